@@ -21,6 +21,9 @@ APPS = """{ script = "bundled:cron", config = { jobs = {
   { script = "bundled:worker", config = { workers = { { name = "w", argv = { "sleep", "600" }, sticky = true } } } }"""
 FILES = {
     "app.lua": 'local mk = require "moonkeeper"\nmk.kv.subscribe("feed", "feed/", function() end)\n',
+    "workers.lua": """return { workers = { { name = "a", argv = { "sleep", "600" } },
+      { name = "b", argv = { "sleep", "601" }, env = { KEY = { from_file = "DIRECTORY/secret" } } } } }""",
+    "secret": "first",
     "config.lua": "return { a = 1 }",
     "m.sm.lua": 'return { name = "m", version = 1, apply = { a = function() end }, query = {} }\n',
 }
@@ -86,6 +89,8 @@ reads apps show app
 reads apps call app
 reads apps console app 1
 acts apps restart app
+holds reload --all
+acts reload --force
 sets apps log-level debug
 sets apps remove app
 acts apps rollback app
@@ -148,7 +153,7 @@ EXEMPT = {
     "prints a document in another format": "manual, completion",
     "needs systemd; see scenarios/cli_services.lua": "services stop, services start, services restart, "
     "services manage, services unmanage",
-    "is not converted yet": "init, join, invite, log, reload, announce, users certificate, certificates, "
+    "is not converted yet": "init, join, invite, log, announce, users certificate, certificates, "
     "backup, restore, recover, lint, test, bench, check-history",
 }
 
@@ -172,7 +177,7 @@ class Rules(unittest.TestCase):
         self.cluster.wait_settled()
         self.enterContext(contextlib.chdir(self.cluster.directory))
         for name, text in FILES.items():
-            pathlib.Path(name).write_text(text)
+            pathlib.Path(name).write_text(text.replace("DIRECTORY", os.getcwd()))
 
     def cli(self, command, output="json", node=None):
         local = {"MOONKEEPER_DATA_DIR": (node or self.cluster.nodes[0]).data, "MOONKEEPER_ENDPOINTS": ""}
@@ -221,6 +226,17 @@ class Rules(unittest.TestCase):
         for command, text in ("cron list", "job"), ("workers list", '"pid"'), ("tasks resume ok", "changed"):
             wait_until(lambda: text in self.cli(command).stdout, TIMEOUT, command)
         self.check(WORK)
+
+    def test_reload_reports_the_rotation_of_a_secret(self):
+        self.start(n=1)
+        self.succeed("apps deploy w bundled:worker --config workers.lua --trial 0")
+        os.remove("secret")
+        done = self.cli("reload --all")
+        self.assertEqual((done.returncode, json.loads(done.stdout)["changed"]), (1, False))
+        self.assertIn("secret does not exist; generation 1 is still running", done.stderr)
+        pathlib.Path("secret").write_text("second")
+        self.assertRegex(self.succeed("reload", output="table"), "n1 +w +reconfigured +1")
+        self.check("holds reload")
 
     def test_nodes(self):
         self.start()

@@ -21,7 +21,7 @@ local function new_node()
 end
 
 local function fake_host(node)
-  local host = { SAVED_APPS_DIR = "saved/" }
+  local host = { INSPECT_PREFIX = "inspect.", SAVED_APPS_DIR = "saved/" }
   function host.state() return node.state end
   function host.app(name) return node.apps[name] end
   function host.copy(name) return { path = "good.lua", files = {}, content = node.apps[name].content } end

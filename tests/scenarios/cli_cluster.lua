@@ -435,6 +435,7 @@ end)
 
 t.it("reload stops at the first node that fails", function()
   local cli = fake_cli.new { members = { member "n1", member "n2", member "n3" }, status = status "n1",
+    app_reloads = sequence({}, failure "not_found", { { app = "d", outcome = "unchanged" } }, {}),
     reload = sequence({ apps = {}, restart = { "peer", "http" } }, { apps = {}, restart = {} },
       { apps = { { app = "a", outcome = "reloaded", generation = 2 } }, restart = {} },
       { apps = { { app = "a", outcome = "failed", generation = 1, error = "broken" },
@@ -444,18 +445,24 @@ t.it("reload stops at the first node that fails", function()
 $ reload --force
 > timeout 30000
 > reload true
-n1 runs no scripts from its configuration file. For deployed apps: moonkeeper apps list
+> app_reloads 5000
+n1 runs no scripts
 Changed settings that require a restart: peer, http
 $ reload --output=json
 > timeout 30000
 > reload false
-print: {apps={} restart={}}
+> app_reloads 5000
+print: {apps={} changed=false node=n1 restart={}}
+! n1 runs an older release; see moonkeeper status for its deployed apps
 $ reload --all
 > timeout 30000
 > reload false
+> app_reloads 5000
 NODE|APP|OUTCOME|>GENERATION
 n1|a|reloaded<good>|2
+n1|d|unchanged<good>|-
 > reload false
+> app_reloads 5000
 NODE|APP|OUTCOME|>GENERATION
 n2|a|failed<bad>|1
 n2|b|failed<bad>|-

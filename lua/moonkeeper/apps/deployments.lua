@@ -9,6 +9,7 @@ local restarts = require "moonkeeper.apps.restarts"
 
 local CRASHES_FILE, WITNESS_FILE = ".mk-app-crashes", ".mk-witness"
 local CRASHES_MAX, CRASH_WINDOW_MS, CRASH_DELAY_MS = 3, 1000, 5000
+local RELOAD_POLL_MS = 20
 local WITNESS_STOP_MS = 300000 -- A witness does not know the stop_ms of the services.
 
 local desired = {} -- Result of the "list" query.
@@ -63,6 +64,32 @@ local function spawn_app_loop(name)
   end)
   return instance
 end
+
+-- Returns the outcome of a reload for one app, or nil if this node does not have to run the app.
+local function await_reload(name, reloads, deadline_ms)
+  while desired[name] and desired[name].current and instances[name] and host.state().deployed_apps do
+    local outcome, err = instances[name]:find_reload_outcome(reloads)
+    if not outcome and core.now_ms() >= deadline_ms then
+      outcome, err = "failed", "the reload is still waiting for a rollout or for work to stop"
+    end
+    if outcome then
+      local app = instances[name]:app()
+      local generation = app and app.state ~= "failed" and app.generation or 0
+      return { app = name, outcome = outcome, error = err, generation = generation }
+    end
+    core.sleep(RELOAD_POLL_MS)
+  end
+end
+
+-- The loops follow a reload only after the RPC method "reload" has replied.
+core.handle(host.INSPECT_PREFIX .. "app_reloads", function(params)
+  local outcomes, reloads = core.array {}, host.state().reloads
+  local deadline_ms = core.now_ms() + params[2].timeout_ms * 0.9 -- leaves time for the reply
+  for _, name in ipairs(names.sorted_keys(desired)) do
+    outcomes[#outcomes + 1] = await_reload(name, reloads, deadline_ms)
+  end
+  return outcomes
+end)
 
 local function list_witnessed_apps() return nodes.is_witness() and names.sorted_keys(desired) or {} end
 

@@ -10,6 +10,8 @@ local references = require "moonkeeper.apps.references"
 --   loaded_id  ID of the version that was last loaded successfully
 --   retry      retry backoff; reset when wanted_id (a version ID) or retry_reloads (a reload count) changes
 --   reloads    the node's reload count when references were last resolved
+--   outcome    effect of the load that set `reloads`, in the terms of `moonkeeper reload`
+--   failed     { reloads, error } for the latest attempt to load an accepted version, if it has failed
 --   has_tried  true after the first attempt to load an accepted version
 --   is_loading true while the host replaces the app, which includes the old version's grace periods
 --   restarts   the node's forced-reload count at the last successful load
@@ -58,6 +60,12 @@ function Instance:replace(spec)
   return host.load(self.name, spec)
 end
 
+local function describe_change(old, new)
+  if not old or not new then return "started" end
+  if old.serial ~= new.serial then return "reloaded" end
+  return old.content == new.content and "unchanged" or "reconfigured"
+end
+
 -- Makes one attempt to load a version. Returns the results of host.load().
 function Instance:try_load(version, options)
   if host.app(self.name) and not self:app() then
@@ -71,7 +79,9 @@ function Instance:try_load(version, options)
   local ok, spec = pcall(build_spec, self.name, version, encoded, is_running)
   if not ok then return false, tostring(spec) end
   spec.restart, spec.fresh = options.restart or self.restarts ~= state.restarts, options.fresh
+  local old = self:app()
   local loaded, failure, role = self:replace(spec)
+  if loaded and self.reloads ~= state.reloads then self.outcome = describe_change(old, self:app()) end
   if loaded then self.loaded_id, self.reloads, self.restarts = version.id, state.reloads, state.restarts end
   return loaded, failure, role
 end
@@ -132,8 +142,15 @@ function Instance:converge(version)
   local loaded, failure = self:load(version)
   if not loaded and not failure then return loop.RETRY_MS end
   self.has_tried = true
+  self.failed = failure and { reloads = state.reloads, error = failure:gsub("\nstack traceback:.*", "") }
   self:set_failure(version, failure)
   return self.retry:postpone()
+end
+
+--- Returns the outcome and the error of the node's reload with this number, or nil if it is pending.
+function Instance:find_reload_outcome(reloads)
+  if self.reloads and self.reloads >= reloads then return self.outcome end
+  if self.failed and self.failed.reloads >= reloads then return "failed", self.failed.error end
 end
 
 --- Like load(), but for a version that is in its trial period. A later call to converge() restores the

@@ -1,5 +1,6 @@
 -- moonkeeper reload: reloads a node's scripts.
 local cli = require "moonkeeper.cli"
+local mk = require "moonkeeper"
 
 local TIMEOUT_MIN_MS = 30000 -- Reloading a slow script can take several seconds.
 
@@ -7,7 +8,7 @@ local function is_running(app) return (app.generation or 0) > 0 end
 
 local function print_outcomes(id, reply)
   if #reply.apps == 0 then
-    cli.printf("%s runs no scripts from its configuration file. For deployed apps: moonkeeper apps list", id)
+    cli.printf("%s runs no scripts", id)
   else
     cli.print_list(reply.apps, "NODE|APP|OUTCOME|>GENERATION", function(app)
       local style = app.outcome == "failed" and "bad" or "good"
@@ -24,9 +25,27 @@ local function describe_failure(app)
   return ('application "%s": %s; generation %d is still running'):format(app.app, app.error, app.generation)
 end
 
-local function reload_node(id, flags)
-  local reply, exit_code = cli.call("reload", flags.force == true), nil
-  if cli.output == "table" then print_outcomes(id, reply) else cli.print(reply) end
+-- Adds the node's reply to `report`, and exits if an app has failed.
+local function reload_node(id, flags, report)
+  local reply, exit_code = cli.decode(cli.call("reload", flags.force == true)), nil
+  local deployed, err = cli.request("app_reloads", cli.timeout_ms())
+  for _, app in ipairs(deployed and cli.decode(deployed) or {}) do table.insert(reply.apps, app) end
+  reply.node, reply.changed = id, false
+  for _, app in ipairs(reply.apps) do
+    if app.outcome ~= "failed" and app.outcome ~= "unchanged" then reply.changed = true end
+  end
+  table.insert(report.nodes, reply)
+  report.changed = report.changed or reply.changed
+  if cli.output == "table" then
+    print_outcomes(id, reply)
+  elseif not flags.all then
+    cli.print(reply)
+  end
+  if err and err.code == "not_found" then
+    cli.note(("%s runs an older release; see moonkeeper status for its deployed apps"):format(id))
+  elseif err then
+    exit_code = cli.report(err)
+  end
   for _, app in ipairs(reply.apps) do
     if app.outcome == "failed" then exit_code = cli.print_error("invalid", describe_failure(app)) end
   end
@@ -34,26 +53,30 @@ local function reload_node(id, flags)
 end
 
 -- Stops at the first failure, so that a broken script does not reach the remaining nodes.
-local function reload_all(flags)
+local function reload_all(flags, report)
   local failed_id
-  return cli.each_member(function(id)
+  local exit_code = cli.each_member(function(id)
     if failed_id then return cli.note(("%s was not reloaded, because %s failed."):format(id, failed_id)) end
     failed_id = id -- reload_node() does not return if it fails.
-    reload_node(id, flags)
+    reload_node(id, flags, report)
     failed_id = nil
   end)
+  if cli.output ~= "table" then cli.print(report) end
+  cli.exit(exit_code)
 end
 
 local function run(_, flags)
   local timeout_ms = math.max(cli.timeout_ms(), TIMEOUT_MIN_MS)
   cli.set_timeout_ms(timeout_ms + cli.fetch_grace_ms())
-  if flags.all then cli.exit(reload_all(flags)) end
-  reload_node(cli.call("status").id, flags)
+  local report = { nodes = mk.array {}, changed = false }
+  if flags.all then return reload_all(flags, report) end
+  reload_node(cli.call("status").id, flags, report)
 end
 
 return {
   synopsis = "reload [--all] [--force]", run = run,
-  about = "Reread the contacted node's configuration file and reload its scripts, like SIGHUP. If a script "
+  about = "Reread the contacted node's configuration file and reload its scripts, like SIGHUP. Deployed "
+    .. "apps read their secrets again. If a script "
     .. "fails to load, the old version keeps running and the exit code is 1. Waits up to --timeout for work "
     .. "in progress. See lua/reference/reloading.md for the state that is preserved across a reload.",
   flags = {

@@ -42,7 +42,7 @@ static const struct {
     {"status", {SCOPE_NODE, true}},     {"range_next", {SCOPE_NODE, false}},
     {"app_call", {SCOPE_NODE, false}},  {"app_console", {SCOPE_NODE, false}},
     {"app_read", {SCOPE_NODE, true}},   {"app_restart", {SCOPE_NODE, false}},
-    {"app_trace", {SCOPE_NODE, true}},
+    {"app_trace", {SCOPE_NODE, true}},  {"app_reloads", {SCOPE_NODE, true}},
 };
 
 static bool is_local_read(struct bytes options)

@@ -1,5 +1,5 @@
 /* Methods that act on a running app. They validate their parameters and pass them, with the caller's
- * identity, to lua/moonkeeper/apps/operations.lua on the target member. */
+ * identity, to the app manager (lua/moonkeeper/apps) on the target member. */
 #include "auth/actions.h"
 #include "base/min.h"
 #include "node/api/handlers.h"
@@ -112,6 +112,13 @@ void method_app_console(const struct call *c, struct params *p)
     struct app_request q = read_target(c, p);
     q.text = params_text(p, PARAMS_BYTES_MAX);
     q.timeout_us = params_timeout_us(p);
+    send_request(c, p, &q);
+}
+
+void method_app_reloads(const struct call *c, struct params *p)
+{
+    const struct app_request q = {.member = bytes_of_string(c->n->name),
+                                  .timeout_us = params_timeout_us(p)};
     send_request(c, p, &q);
 }
 

@@ -134,6 +134,9 @@ const struct node_method node_methods[] = {
      "{records, discarded, epoch, next, more, pending, omitted}",
      "return the recent actions of an app for `apps trace`. To continue, pass epoch and next",
      method_inspect, METHOD_DIAGNOSTIC | METHOD_POLLED},
+    {"app_reloads", "admin", "[timeout_ms]", "[{app, outcome, generation, error}, ...]",
+     "wait until this node's deployed apps have followed the latest reload", method_app_reloads,
+     METHOD_POLLED},
     {"job_output", "any", "member id, {queue, kind, id, token, offset}",
      "{offset, data} or {error}",
      "return the next output of an attempt that the member has kept, at or after a byte offset. "

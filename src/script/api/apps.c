@@ -90,9 +90,9 @@ static void push_error(lua_State *L, const char *message, const char *traceback)
                     has_traceback ? traceback : "");
 }
 
-/* app(name) -> {kind, state, serial, content, main_ended, reload_failed, is_exhausted, failure,
- * last_error} | nil. content identifies the source and configuration. last_error is the latest
- * uncaught error since load() was last called for the app. */
+/* app(name) -> {kind, state, serial, generation, content, main_ended, reload_failed, is_exhausted,
+ * failure, last_error} | nil. content identifies the source and configuration. last_error is the
+ * latest uncaught error since load() was last called for the app. */
 static int host_app(lua_State *L)
 {
     const struct app *app = app_find(get_host(L), luaL_checkstring(L, 1));
@@ -104,6 +104,7 @@ static int host_app(lua_State *L)
     set_text(L, "kind", app_kind_names[app->kind]);
     set_text(L, "state", app_state_name(app->state));
     set_u64(L, "serial", app->serial);
+    set_u64(L, "generation", app->generation);
     set_u64(L, "content", app_content_hash(app));
     set_bool(L, "main_ended", app->main_ended);
     set_bool(L, "reload_failed", app->reload_error != NULL);
