@@ -282,10 +282,9 @@ end
 
 -- Reconfiguration ---------------------------------------------------------------------------------
 
--- Registers fn(new, old) to apply a changed configuration without a restart.
-function config.on_change(fn)
-  if type(fn) ~= "function" then error("on_change(fn): fn must be a function, got " .. type(fn), 2) end
-  if has_handler then error("an application can call mk.config.on_change or reconcile only once", 2) end
+-- `policy` lets `apps deploy --dry-run` predict the effect of fn. See moonkeeper.cli.apps.preview.
+local function register(fn, policy)
+  if has_handler then error("an application can call mk.config.on_change or reconcile only once", 3) end
   has_handler = true
   core.on_reconfigure(function(values)
     local missing = strip_hidden(values)
@@ -295,7 +294,13 @@ function config.on_change(fn)
     if fn(values, current) == false then return false end
     current = values
     return true
-  end)
+  end, core.msgpack.encode(policy))
+end
+
+-- Registers fn(new, old) to apply a changed configuration without a restart.
+function config.on_change(fn)
+  if type(fn) ~= "function" then error("on_change(fn): fn must be a function, got " .. type(fn), 2) end
+  register(fn, {})
 end
 
 local function encode_without_list_setting(values, excluded)
@@ -317,14 +322,15 @@ function config.reconcile(setting, actions)
   mark_missing(initially_missing)
   local instances, other_settings = reconciler.new(actions), encode_without_list_setting(current, setting)
   instances:apply(current[setting] or {})
-  config.on_change(function(new, old)
+  register(function(new, old)
     if encode_without_list_setting(new, setting) ~= other_settings then return false end
     if actions.check then actions.check(new[setting] or {}) end
     local ok, err = pcall(instances.apply, instances, new[setting] or {})
     if ok then return true end
     instances:apply(old[setting] or {})
     error(err, 0)
-  end)
+  end, { setting = setting, key = instances.key, updates = actions.update ~= nil,
+    placement = actions.place and reconciler.PLACEMENT })
 end
 
 return config

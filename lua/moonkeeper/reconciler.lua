@@ -106,4 +106,4 @@ local function new(actions)
   return setmetatable({ actions = actions, key = actions.key or "name", running = {} }, Reconciler)
 end
 
-return { new = new }
+return { new = new, PLACEMENT = PLACEMENT }

@@ -325,6 +325,7 @@ void app_free(struct app *app)
         slice_close(&app->status_fields[i].value);
     }
     free(app->traceback);
+    slice_close(&app->reconfigure_policy);
     free(app->reload_error);
     free(app->withheld_error);
     dead_tasks_close(app);

@@ -152,6 +152,7 @@ struct app {
     struct slice secret_values;   /* see struct script_app */
     struct dead_task *dead_tasks; /* see debug/dead_tasks.h */
     uint32_t dead_tasks_count;
+    struct slice reconfigure_policy;                 /* opaque; see core.on_reconfigure() */
     char *reload_error;                              /* error from the last reload, or NULL */
     enum app_reload_role reload_role;                /* in the app manager's last load */
     uint64_t serial;                                 /* unique in this host */

@@ -238,6 +238,43 @@ class Rules(unittest.TestCase):
         self.assertRegex(self.succeed("reload", output="table"), "n1 +w +reconfigured +1")
         self.check("holds reload")
 
+    def test_a_dry_run_validates_on_the_hosts_and_predicts_restarts(self):
+        self.start()
+        deploy = "apps deploy w bundled:worker --config workers.lua --trial 0"
+        original = pathlib.Path("workers.lua").read_text()
+
+        def predict(old, new):
+            pathlib.Path("workers.lua").write_text(original.replace(old, new, 1))
+            report = json.loads(self.succeed(deploy + " --dry-run"))
+            self.assertEqual([node["outcome"] for node in report["nodes"]], ["valid"] * 3)
+            self.assertEqual(report["changed"], report["effect"] != "keep")
+            return ", ".join([report["effect"], *(f"{x['action']} {x['name']}" for x in report["work"])])
+        self.assertEqual(predict("", ""), "start")
+        self.succeed(deploy)
+        self.assertEqual(predict("", ""), "keep")
+        self.assertEqual(predict('"a"', '"c"'), "reconfigure, stop a, start c")
+        self.assertEqual(predict('"a"', '"a", nodes = { "n1" }'), "reconfigure, move a")
+        self.assertEqual(predict("workers", 'prefix = "p", workers'), "restart, restart a, restart b")
+        self.assertEqual(predict("601", "602"), "reconfigure, restart b")
+        self.assertIn('config.workers.b.argv.2: "601" -> "602"', self.succeed(deploy + " --dry-run", output="table"))
+        self.assertRaisesRegex(AssertionError, "n3: .*missing does not exist", predict, "/secret", "/missing")
+        self.assertRaisesRegex(AssertionError, "n3: config: .*agrv", predict, "argv", "agrv")
+        self.assertEqual(len(json.loads(self.succeed("apps history w"))), 1)
+
+    def test_a_dry_run_shows_changed_lines_and_has_no_effect(self):
+        self.start(n=1)
+        self.succeed("apps deploy app app.lua --trial 0")
+        script, preview = pathlib.Path("app.lua"), "apps deploy app app.lua --dry-run"
+        script.write_text(FILES["app.lua"].replace("\n", '\nmk.kv.set("a", 1)\n', 1))
+        self.assertEqual(self.succeed(preview, output="table"), 'app/app.lua: changed\n  +2: mk.kv.set("a", 1)\n'
+                         "n1: valid\nA deployment would restart app and all of its work.\n")
+        self.check("fails kv get a")
+        for size, outcome in (200000, "n1: valid"), (300000, "n1: references valid"):
+            script.write_text("-" * size)
+            self.assertIn(outcome, self.succeed(preview, output="table"))
+        script.write_text('error(require("moonkeeper").config.get "workers.2.env.KEY")')
+        self.assertIn("app.lua:1: <secret>", self.cli(preview + " --config workers.lua").stderr)
+
     def test_nodes(self):
         self.start()
         self.check(NODES)

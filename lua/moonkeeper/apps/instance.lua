@@ -29,7 +29,8 @@ end
 --- Returns true if this process has tried to start the app, or if deployed apps are disabled on this node.
 function Instance:has_started() return self.has_tried or self.loaded_id or not host.state().deployed_apps end
 
-local function describe_node()
+--- Returns this node's ID and labels, for references.resolve().
+function Instance.describe_node()
   local id = core.info().id
   local args = { key = control_keys.path("node", id .. "/labels") }
   local item, err = core.request("query", "kv", "get", args, { read = "local" })
@@ -44,7 +45,7 @@ local function build_spec(name, version, encoded, is_running)
   local is_trial = version.state == "trial"
   local is_strict = is_trial or is_running
   local config, secrets =
-    references.resolve(bundle.config, core.fs.read, is_strict and describe_node or nil, name)
+    references.resolve(bundle.config, core.fs.read, is_strict and Instance.describe_node or nil, name)
   local values = references.list_values(name)
   for i, value in ipairs(values) do values[i] = core.msgpack.encode(value) end
   return {

@@ -42,6 +42,10 @@ end
 
 function methods.app_restart(request) return restarts.request(request.app, request.is_fresh) end
 
+core.handle(host.INSPECT_PREFIX .. "app_check", function(params)
+  return require "moonkeeper.apps.dry_run"(params[2])
+end)
+
 for name, method in pairs(methods) do
   core.handle(host.INSPECT_PREFIX .. name, function(params)
     local request, id = params[2], core.info().id

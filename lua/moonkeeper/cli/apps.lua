@@ -36,6 +36,7 @@ Lua files; the main script is init.lua, main.lua or NAME.lua. In the configurati
     flags = {
       { "config", "FILE", "Lua file that returns the app's config (default: the current version's)", "c" },
       { "trial", "TIME", "trial period after the last node has switched (default: 10s)" },
+      { "dry-run", false, "validate on the nodes and show the changes, but deploy nothing" },
     },
   },
   {

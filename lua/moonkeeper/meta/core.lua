@@ -400,8 +400,8 @@ function core.on_end(...) end
 ---@return any ...
 function core.on_in_scope(...) end
 
--- on_reconfigure(fn): fn(config) returns whether it applied the configuration, or raises an error
--- (src/script/api/node.c)
+-- on_reconfigure(fn, policy): fn(config) returns whether it applied the configuration, or raises an
+-- error. policy is a string that describes fn to the app manager. (src/script/api/node.c)
 ---@return any ...
 function core.on_reconfigure(...) end
 

@@ -1,5 +1,7 @@
 #include "cli/dev/check_apps.h"
 
+#include <limits.h>
+#include <stdio.h>
 #include <string.h>
 
 #include "base/alloc.h"
@@ -7,6 +9,7 @@
 #include "os/loop.h"
 #include "os/system_entropy.h"
 #include "os/system_zones.h"
+#include "wire/view.h"
 
 static void report_error(const struct cli *cli, enum err e, const char *path, const char *app,
                          struct bytes line)
@@ -76,6 +79,30 @@ static enum err dry_run(const struct script_app *app, const struct script_node *
 enum err check_app(const struct script_app *app, struct script_check_result *out)
 {
     return dry_run(app, &(struct script_node){0}, &(struct script_limits){0}, out);
+}
+
+int check_bundle(const struct cli *cli)
+{
+    struct buffer input = {0};
+    int exit_code = cli_read_argument(cli, "-", &input);
+    if (exit_code == EXIT_OK) {
+        struct bytes bundle = buffer_bytes(&input);
+        char name[SCRIPT_NAME_MAX], id[SCRIPT_NAME_MAX], cluster[SCRIPT_NAME_MAX], path[PATH_MAX];
+        const struct script_node node = {.id = view_text(bundle, "node", id, sizeof id),
+                                         .cluster =
+                                             view_text(bundle, "cluster", cluster, sizeof cluster)};
+        const struct script_app app = {.name = view_text(bundle, "name", name, sizeof name),
+                                       .kind = SCRIPT_APP_DEPLOYED,
+                                       .path = view_text(bundle, "path", path, sizeof path),
+                                       .files = view_get(bundle, "files"),
+                                       .config = view_get(bundle, "config")};
+        struct script_check_result checked;
+        exit_code = cli_exit_code(dry_run(&app, &node, &(struct script_limits){0}, &checked));
+        fputs(buffer_text(&checked.error), stdout);
+        script_check_result_close(&checked);
+    }
+    buffer_close(&input);
+    return exit_code;
 }
 
 int check_apps(const struct cli *cli, const char *path, const struct config *config, bool is_strict,

@@ -10,6 +10,10 @@
 /* Calls script_check_app() for a placeholder node with the default limits. */
 enum err check_app(const struct script_app *app, struct script_check_result *out);
 
+/* Checks a deployed app for moonkeeper.apps.dry_run. Reads {name, node, cluster, path, files, config}
+ * as MessagePack from stdin, prints any error to stdout, and returns the exit code. */
+int check_bundle(const struct cli *cli);
+
 /* Reports all errors in the applications configured in path. Appends a line to notes for each
  * application whose settings could not be checked. Returns EXIT_USAGE for invalid settings and
  * EXIT_ERROR for script errors. is_strict sets script_app.lint_strictly. */

@@ -73,9 +73,11 @@ static int lint_config(const struct cli *cli, const char *path)
 int cmd_lint(struct cli *cli, int argc, char **argv)
 {
     const char *config = NULL;
+    bool is_bundle = false;
     const struct flag flags[] = {
         {"config", 'c', "FILE",
          "check a node configuration, including its scripts and their settings", &config, NULL},
+        {"bundle", 0, NULL, NULL, NULL, &is_bundle},
     };
     const struct usage usage = {
         .synopsis = "lint FILE.lua|bundled:NAME ... | -c FILE",
@@ -94,6 +96,9 @@ int cmd_lint(struct cli *cli, int argc, char **argv)
     };
     int exit_code = EXIT_OK;
     int count = cli_parse(cli, argc, argv, &usage, &exit_code);
+    if (count == 0 && is_bundle) {
+        return check_bundle(cli);
+    }
     if (count == 0 && config == NULL) {
         return cli_usage_error(cli, "usage: lint FILE.lua ..., or lint -c FILE");
     }

@@ -12,8 +12,9 @@ enum { PARAMS_BYTES_MAX = 32 << 10 };
 
 struct app_request {
     struct bytes member, app;
-    struct bytes text; /* name of a command, or source code */
-    struct bytes args; /* MessagePack array of strings, or empty */
+    struct bytes text;   /* name of a command, or source code */
+    struct bytes args;   /* MessagePack array of strings, or empty */
+    struct bytes bundle; /* encoded version of an app, or empty */
     bool is_fresh;
     uint64_t timeout_us;
 };
@@ -58,6 +59,8 @@ static void write_request(struct buffer *out, const struct app_request *q, const
         write_text(out, "args");
         write_raw(out, q->args);
     }
+    write_text(out, "bundle");
+    write_bin(out, q->bundle);
     write_bool_field(out, "is_fresh", q->is_fresh);
     write_u64_field(out, "timeout_ms", q->timeout_us / 1000);
     write_text(out, "user");
@@ -69,7 +72,7 @@ static void write_request(struct buffer *out, const struct app_request *q, const
 
 static void send_request(const struct call *c, struct params *p, const struct app_request *q)
 {
-    if (c->params.size > PARAMS_BYTES_MAX) {
+    if (c->params.size - q->bundle.size > PARAMS_BYTES_MAX) {
         call_reply_status(c, ERR_TOO_LARGE, "the input for an app must not exceed 32 KiB");
         return;
     }
@@ -111,6 +114,14 @@ void method_app_console(const struct call *c, struct params *p)
 {
     struct app_request q = read_target(c, p);
     q.text = params_text(p, PARAMS_BYTES_MAX);
+    q.timeout_us = params_timeout_us(p);
+    send_request(c, p, &q);
+}
+
+void method_app_check(const struct call *c, struct params *p)
+{
+    struct app_request q = read_target(c, p);
+    q.bundle = params_text(p, SCRIPT_MESSAGE_BYTES_MAX);
     q.timeout_us = params_timeout_us(p);
     send_request(c, p, &q);
 }

@@ -58,6 +58,7 @@ void method_events(const struct call *c, struct params *p);
 void method_app_call(const struct call *c, struct params *p);
 void method_app_console(const struct call *c, struct params *p);
 void method_app_read(const struct call *c, struct params *p);
+void method_app_check(const struct call *c, struct params *p);
 void method_app_reloads(const struct call *c, struct params *p);
 void method_app_restart(const struct call *c, struct params *p);
 

@@ -134,6 +134,8 @@ const struct node_method node_methods[] = {
      "{records, discarded, epoch, next, more, pending, omitted}",
      "return the recent actions of an app for `apps trace`. To continue, pass epoch and next",
      method_inspect, METHOD_DIAGNOSTIC | METHOD_POLLED},
+    {"app_check", "admin", "[member id], app, bundle, [timeout_ms]", "{error, policy, is_disabled}",
+     "validate a version of an app on one member without loading it", method_app_check, 0},
     {"app_reloads", "admin", "[timeout_ms]", "[{app, outcome, generation, error}, ...]",
      "wait until this node's deployed apps have followed the latest reload", method_app_reloads,
      METHOD_POLLED},

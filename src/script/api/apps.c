@@ -91,8 +91,9 @@ static void push_error(lua_State *L, const char *message, const char *traceback)
 }
 
 /* app(name) -> {kind, state, serial, generation, content, main_ended, reload_failed, is_exhausted,
- * failure, last_error} | nil. content identifies the source and configuration. last_error is the
- * latest uncaught error since load() was last called for the app. */
+ * policy, failure, last_error} | nil. content identifies the source and configuration. policy is the
+ * argument of core.on_reconfigure(), or "". last_error is the latest uncaught error since load() was
+ * last called for the app. */
 static int host_app(lua_State *L)
 {
     const struct app *app = app_find(get_host(L), luaL_checkstring(L, 1));
@@ -109,6 +110,7 @@ static int host_app(lua_State *L)
     set_bool(L, "main_ended", app->main_ended);
     set_bool(L, "reload_failed", app->reload_error != NULL);
     set_bool(L, "is_exhausted", app->pressure.is_exhausted);
+    set_bytes(L, "policy", slice_bytes(app->reconfigure_policy));
     set_text(L, "failure", app->failure);
     if (app->uncaught.message != NULL) {
         push_error(L, app->uncaught.message, app->uncaught.traceback);

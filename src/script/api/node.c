@@ -321,11 +321,16 @@ bool api_push_on_reload(lua_State *L)
     return lua_rawgetp(L, LUA_REGISTRYINDEX, &on_reload_key) == LUA_TFUNCTION;
 }
 
-/* on_reconfigure(fn): fn(config) returns whether it applied the configuration, or raises an
- * error */
+/* on_reconfigure(fn, policy): fn(config) returns whether it applied the configuration, or raises
+ * an error. policy is a string that describes fn to the app manager. */
 static int core_on_reconfigure(lua_State *L)
 {
     luaL_checktype(L, 1, LUA_TFUNCTION);
+    size_t size;
+    const char *policy = luaL_checklstring(L, 2, &size);
+    struct app *app = thread_app(L);
+    slice_close(&app->reconfigure_policy);
+    app->reconfigure_policy = slice_copy(bytes_of(policy, size));
     lua_settop(L, 1);
     lua_rawsetp(L, LUA_REGISTRYINDEX, &on_reconfigure_key);
     return 0;

@@ -5,6 +5,7 @@ local cli = require "moonkeeper.cli"
 local dependencies = require "moonkeeper.apps.dependencies"
 local inventory = require "moonkeeper.cli.apps.inventory"
 local machines = require "moonkeeper.cli.apps.machines"
+local preview = require "moonkeeper.cli.apps.preview"
 local references = require "moonkeeper.apps.references"
 local survey = require "moonkeeper.cli.survey"
 local versions = require "moonkeeper.cli.apps.versions"
@@ -151,6 +152,7 @@ end
 
 return function(args, flags)
   local name, deployment = args[1], prepare(args[1], args[2], flags)
+  if flags["dry-run"] then return preview(deployment) end
   cli.check(versions.load_machine())
   local stored = cli.check(versions.request("propose", "deploy", deployment))
   if stored.joined then

@@ -1,17 +1,10 @@
 -- Prints a stored version of an app. Only the nodes resolve references to secrets, so a bundle contains none
 -- of their values.
 local cli = require "moonkeeper.cli"
+local differences = require "moonkeeper.cli.apps.differences"
 local mk = require "moonkeeper"
 
-local function sorted_keys(map)
-  local keys = {}
-  for key in pairs(map) do keys[#keys + 1] = key end
-  table.sort(keys, function(a, b)
-    if type(a) ~= type(b) then return type(a) == "number" end
-    return a < b
-  end)
-  return keys
-end
+local function sorted_keys(map) return differences.list_keys(map, {}) end
 
 local function is_identifier(key)
   return type(key) == "string" and key:find "^[%a_][%w_]*$" and load("local " .. key) ~= nil

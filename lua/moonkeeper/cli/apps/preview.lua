@@ -1,0 +1,108 @@
+-- moonkeeper apps deploy --dry-run.
+local cli = require "moonkeeper.cli"
+local differences = require "moonkeeper.cli.apps.differences"
+local inspect = require "moonkeeper.cli.apps.inspect"
+local mk = require "moonkeeper"
+
+local BUNDLE_BYTES_MAX = 240 << 10 -- A message between nodes is limited to 256 KiB.
+local TIMEOUT_MIN_MS = 30000
+local UNCHECKED = { unreachable = "unreachable", not_found = "not checked: it needs release 0.4" }
+
+-- Returns { node, outcome, error } for each member, and the reconfiguration policy of the running version.
+local function check_on_nodes(name, app)
+  local nodes, encoded, success, policy = mk.array {}, cli.to_msgpack(app), "valid", nil
+  if #encoded > BUNDLE_BYTES_MAX then
+    encoded, success = cli.to_msgpack { config = app.config }, "references valid"
+  end
+  cli.set_timeout_ms(math.max(cli.timeout_ms(), TIMEOUT_MIN_MS))
+  for i, id in ipairs(inspect.members {}) do
+    local reply, err = inspect.request_app("app_check", id, name, cli.binary(encoded))
+    if reply then
+      nodes[i] = { node = id, outcome = reply.is_disabled and "disabled" or success }
+      policy = policy or reply.policy
+    elseif UNCHECKED[err.code] then
+      nodes[i] = { node = id, outcome = UNCHECKED[err.code] }
+    else
+      nodes[i] = { node = id, outcome = "failed", error = err.message }
+    end
+  end
+  return nodes, policy
+end
+
+-- A policy is empty for mk.config.on_change, and { setting, key, updates, placement } for reconcile.
+local function predict_effect(old, new, has_new_source, policy)
+  if not old.path then return "start" end
+  if has_new_source then return "restart" end
+  if not differences.exist(old.config, new.config, {}) then return "keep" end
+  if not policy then return "restart" end
+  if policy.setting and differences.exist(old.config, new.config, { policy.setting }) then
+    return "restart"
+  end
+  return "reconfigure"
+end
+
+-- Follows the rules of moonkeeper.reconciler. Returns nil for an entry that is not affected.
+local function predict_action(old, new, effect, policy)
+  if not old then return "start" end
+  if not new then return "stop" end
+  if effect == "restart" then return "restart" end
+  if not differences.exist(old, new, {}) then return nil end
+  if policy.updates then return "update" end
+  return differences.exist(old, new, policy.placement or {}) and "restart" or "move"
+end
+
+local function predict_work(old, new, effect, policy)
+  local function index(app)
+    local list = policy and app.config[policy.setting]
+    return type(list) == "table" and differences.index_by(policy.key, list) or {}
+  end
+  local work, old_entries, new_entries = mk.array {}, index(old), index(new)
+  for _, name in ipairs(differences.list_keys(old_entries, new_entries)) do
+    local action = predict_action(old_entries[name], new_entries[name], effect, policy)
+    work[#work + 1] = action and { name = name, action = action }
+  end
+  return work
+end
+
+local function print_report(report)
+  for _, file in ipairs(report.files) do
+    cli.printf("%s: %s", file.path, file.change)
+    for _, line in ipairs(file.lines or {}) do cli.printf("  %s", line) end
+  end
+  local function format(value) return value == nil and "(not set)" or cli.to_json(value) end
+  for _, setting in ipairs(report.config) do
+    cli.printf("%s: %s -> %s", setting.path, format(setting.old), format(setting.new))
+  end
+  for _, node in ipairs(report.nodes) do cli.printf("%s: %s", node.node, node.outcome) end
+  if not report.effect then return end
+  cli.printf("A deployment would %s %s%s.", report.effect, report.app,
+    ({ keep = " as it is", restart = " and all of its work" })[report.effect] or "")
+  for _, entry in ipairs(report.work) do cli.printf("  %s %s", entry.action, entry.name) end
+end
+
+--- Prints the effect that the arguments of the "deploy" command would have. Exits if a node rejects them.
+return function(deployment)
+  local name, new = deployment.name, cli.from_msgpack(deployment.bundle)
+  local history =
+    cli.check_deletion(cli.request_machine("query", "mk.apps", "history", { name = name })) or {}
+  if history.candidate and history.candidate.hash ~= deployment.hash then
+    cli.fail("conflict", ('cannot deploy "%s": another version is being rolled out'):format(name))
+  end
+  local stored = history.current and cli.query("mk.apps", "bundle", { id = history.current.id })
+  local old = stored and cli.from_msgpack(stored) or { files = {}, config = {} }
+  local nodes, policy = check_on_nodes(name, new)
+  local report = { app = name, dry_run = true, changed = stored ~= deployment.bundle, nodes = nodes,
+    files = differences.of_files(old.files, new.files),
+    config = differences.of_config(old.config, new.config) }
+  if old.path ~= new.path then table.insert(report.files, { path = new.path, change = "new main script" }) end
+  local exit_code
+  for _, node in ipairs(nodes) do
+    if node.error then exit_code = cli.print_error("rejected", node.node .. ": " .. node.error) end
+  end
+  if not exit_code then
+    report.effect = predict_effect(old, new, #report.files > 0, policy)
+    report.work = predict_work(old, new, report.effect, policy)
+  end
+  if cli.output == "table" then print_report(report) else cli.print(report) end
+  cli.exit(exit_code or 0)
+end
