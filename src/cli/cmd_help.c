@@ -3,7 +3,9 @@
 #include <string.h>
 
 #include "cli/cli.h"
+#include "cli/client/client.h"
 #include "cli/topics.h"
+#include "wire/writer.h"
 
 static void print_overview(void)
 {
@@ -27,35 +29,50 @@ static void print_overview(void)
          "Run a demonstration:    moonkeeper demo");
 }
 
+/* Prints the summary of the given subcommand, or of all if it is NULL. */
+static void print_json(const struct cli *cli, const struct cli_subcommand *only)
+{
+    struct buffer out = {0};
+    struct open_map map = map_begin(&out);
+    for (size_t i = 0; i < cli_subcommands_count; i++) {
+        if (only == NULL || only == &cli_subcommands[i]) {
+            write_text_field(&out, cli_subcommands[i].name, cli_subcommands[i].summary);
+        }
+    }
+    client_print_json_take(cli, map);
+}
+
 int cmd_help(struct cli *cli, int argc, char **argv)
 {
-    char *word = cli_hoist_subcommand(argc, argv) != NULL ? argv[1] : NULL;
-    const struct topic *topic = NULL;
-    if (word != NULL && strcmp(word, "help") != 0) {
-        for (size_t i = 0; i < cli_subcommands_count; i++) {
-            if (strcmp(cli_subcommands[i].name, word) == 0) {
-                char help[] = "--help";
-                char *args[] = {word, help, NULL};
-                cli->subcommand = cli_subcommands[i].name;
-                return cli_subcommands[i].run(cli, 2, args);
-            }
-        }
-        topic = topic_find(word);
-        if (topic == NULL) {
-            return cli_unknown_subcommand(cli, word);
-        }
-    }
     const struct usage usage = {.synopsis = "help [COMMAND|TOPIC]",
                                 .description = "Show help for a command or topic.",
-                                .arguments_max = 1};
-    int exit_code;
-    /* Without arguments, the overview is printed even if the environment is invalid. */
-    if (argc > 1 && cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
+                                .arguments_max = 2};
+    int exit_code = EXIT_OK;
+    /* Without flags, the overview and the help of a command are printed even if the environment is invalid. */
+    bool must_parse = argc > 2 || (argc == 2 && (argv[1][0] == '-' || topic_find(argv[1]) != NULL));
+    char *word = cli_hoist_subcommand(argc, argv) != NULL ? argv[1] : NULL;
+    if (must_parse && cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
         return exit_code;
     }
-    if (topic != NULL) {
-        return topic_print(cli, topic);
+    const struct cli_subcommand *command = NULL;
+    for (size_t i = 0; word != NULL && i < cli_subcommands_count; i++) {
+        if (strcmp(cli_subcommands[i].name, word) == 0) {
+            command = &cli_subcommands[i];
+        }
     }
-    print_overview();
+    if (word != NULL && command == NULL) {
+        const struct topic *topic = topic_find(word);
+        return topic != NULL ? topic_print(cli, topic) : cli_unknown_subcommand(cli, word);
+    }
+    if (cli->output == OUTPUT_JSON) {
+        print_json(cli, command);
+    } else if (command == NULL || command->run == cmd_help) {
+        print_overview();
+    } else {
+        char help[] = "--help";
+        char *args[] = {word, help, NULL};
+        cli->subcommand = command->name;
+        return command->run(cli, 2, args);
+    }
     return EXIT_OK;
 }

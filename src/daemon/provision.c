@@ -6,6 +6,7 @@
 
 #include "auth/token.h"
 #include "daemon/addresses.h"
+#include "daemon/invitation.h"
 #include "daemon/keys.h"
 #include "guardian/notify.h"
 #include "net/rpc/client.h"
@@ -143,12 +144,81 @@ static enum err check_new(const char *path, struct errmsg *errmsg)
                           path);
     }
     return used ? err_format(errmsg, ERR_EXISTS,
-                             "%s already contains a node's data. Run moonkeeper start to use it, "
+                             "%s already contains a node's data, which does not match the "
+                             "arguments. Run moonkeeper start to use it, "
                              "and moonkeeper invite to create a join token. Otherwise remove the "
                              "directory or specify --data-dir. To update an outdated member list, "
                              "use moonkeeper join --refresh",
                              path)
                 : ERR_OK;
+}
+
+/* ---- repeated commands ---------------------------------------------------------------------- */
+
+/* Reads a node's own entry from the members that it has stored with its identity. */
+static bool read_own_member(const char *data_dir, struct membership_member *out, bool *is_founder)
+{
+    struct posix_fs *fs;
+    if (posix_fs_open_existing(data_dir, &fs, NULL) != ERR_OK) {
+        return false;
+    }
+    struct store_identity identity = {0};
+    struct roster stored;
+    const struct membership_member *self = NULL;
+    if (identity_read(posix_fs_port(fs), &identity, NULL) == ERR_OK &&
+        membership_decode(buffer_bytes(&identity.bootstrap), &stored.members) == ERR_OK) {
+        self = membership_find(&stored.members, identity.node_id);
+        *is_founder = self != NULL;
+        if (self == NULL && roster_decode(buffer_bytes(&identity.roster), &stored) == ERR_OK) {
+            self = membership_find(&stored.members, identity.node_id);
+        }
+    }
+    if (self != NULL) {
+        *out = *self;
+    }
+    identity_close(&identity);
+    posix_fs_close(fs);
+    return self != NULL;
+}
+
+bool provision_is_founder(const struct config *c)
+{
+    struct provision_names names;
+    struct membership_member self;
+    bool is_founder = false;
+    return read_own_member(c->data_dir, &self, &is_founder) && is_founder &&
+           provision_read_names(c->data_dir, &names, NULL) == ERR_OK &&
+           strcmp(names.node, c->id) == 0 && strcmp(names.cluster, c->cluster) == 0;
+}
+
+static bool has_item(struct bytes list, const char *item)
+{
+    struct buffer all = {0}, wanted = {0};
+    buffer_add_format(&all, ",%.*s,", (int)list.size, (const char *)list.data);
+    buffer_add_format(&wanted, ",%s,", item);
+    bool found = strstr(buffer_text(&all), buffer_text(&wanted)) != NULL;
+    buffer_close(&all);
+    buffer_close(&wanted);
+    return found;
+}
+
+bool provision_has_joined(const struct config *c, const char *token, const char *name)
+{
+    struct membership_member self;
+    bool is_founder;
+    if (!read_own_member(c->data_dir, &self, &is_founder) ||
+        (name != NULL && strcmp(name, self.name) != 0)) {
+        return false;
+    }
+    struct bytes text = bytes_of_string(token), keys = token_keys(text);
+    uint8_t hash[TOKEN_HASH_BYTES];
+    if (invitation_hash(token_secret(text), hash, NULL) == ERR_OK &&
+        memcmp(hash, self.token, sizeof hash) == 0) {
+        return true;
+    }
+    char key[TLS_HASH_TEXT_MAX];
+    return keys.size > 0 ? has_item(keys, tls_hash_text(self.key, key))
+                         : has_item(token_nodes(text), c->client);
 }
 
 /* ---- a new cluster -------------------------------------------------------------------------- */
@@ -225,7 +295,7 @@ static void format_join_file(const char *token, const char *name, struct buffer 
 }
 
 enum err provision_prepare_join(const char *data_dir, const char *token, const char *name,
-                                struct errmsg *errmsg)
+                                bool *changed, struct errmsg *errmsg)
 {
     struct posix_fs *fs;
     enum err e = check_new(data_dir, errmsg);
@@ -233,9 +303,12 @@ enum err provision_prepare_join(const char *data_dir, const char *token, const c
     if (e != ERR_OK) {
         return e;
     }
-    struct buffer text = {0};
+    struct buffer text = {0}, stored = {0};
     format_join_file(token, name, &text);
-    e = small_file_replace(posix_fs_port(fs), join_file, &text, errmsg);
+    *changed = small_file_read(posix_fs_port(fs), join_file, &stored, NULL) != ERR_OK ||
+               !bytes_equal(buffer_bytes(&stored), buffer_bytes(&text));
+    e = *changed ? small_file_replace(posix_fs_port(fs), join_file, &text, errmsg) : ERR_OK;
+    buffer_close(&stored);
     explicit_bzero(text.data, text.size);
     buffer_close(&text);
     posix_fs_close(fs);

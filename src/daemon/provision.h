@@ -21,6 +21,15 @@ struct provision_names {
 enum err provision_read_names(const char *data_dir, struct provision_names *out,
                               struct errmsg *errmsg);
 
+/* Returns true if the data directory belongs to a node with the configured node and cluster names,
+ * and that node has created its cluster. Does not lock the directory. */
+bool provision_is_founder(const struct config *config);
+
+/* Returns true if the data directory belongs to a node that has used this join token or is listed in
+ * it. A token from `members replace` therefore does not match the replaced node. name may be NULL.
+ * Does not lock the directory. */
+bool provision_has_joined(const struct config *config, const char *token, const char *name);
+
 /* Creates the data directory of a single-node cluster with an optional invitation. Appends the
  * node's key hash, if any, to keys. Errors: EXISTS if already initialized; IO, NO_SPACE,
  * INVALID. */
@@ -29,9 +38,9 @@ enum err provision_cluster(const struct config *config,
                            struct errmsg *errmsg);
 
 /* Stores a join token from `moonkeeper invite` in a new data directory. If name is NULL, the
- * cluster assigns one. Errors: same as provision_cluster(). */
+ * cluster assigns one. *changed is false if both were already stored. Errors: same as provision_cluster(). */
 enum err provision_prepare_join(const char *data_dir, const char *token, const char *name,
-                                struct errmsg *errmsg);
+                                bool *changed, struct errmsg *errmsg);
 
 struct provision_token {
     const char *text;

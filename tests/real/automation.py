@@ -7,11 +7,13 @@ import os
 import pathlib
 import re
 import shlex
+import subprocess
 import sys
+import tempfile
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, wait_until  # noqa: E402
+from cluster import Cluster, free_port_base, wait_until  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
 
 TIMEOUT = 30
@@ -23,12 +25,13 @@ FILES = {
     "app.lua": 'local mk = require "moonkeeper"\nmk.kv.subscribe("feed", "feed/", function() end)\n',
     "workers.lua": """return { workers = { { name = "a", argv = { "sleep", "600" } },
       { name = "b", argv = { "sleep", "601" }, env = { KEY = { from_file = "DIRECTORY/secret" } } } } }""",
+    "history": "INFO  jepsen.util - 3 :invoke :read nil\n",
     "secret": "first",
     "config.lua": "return { a = 1 }",
     "m.sm.lua": 'return { name = "m", version = 1, apply = { a = function() end }, query = {} }\n',
 }
 
-# Each line is a rule and a command. ID stands for the field `id` of the latest output that had one.
+# Each line is a rule and a command. ID and TOKEN stand for the latest `id` and `token` in an output.
 #   reads    succeeds and prints one JSON value
 #   streams  succeeds and prints one JSON value per line
 #   sets     reports a change, and none when it is repeated
@@ -60,6 +63,10 @@ reads users refresh
 reads snapshot status
 reads version
 reads help errors
+reads help
+reads help kv
+reads lint app.lua m.sm.lua
+reads check-history history
 holds apps remove nothing
 holds users remove nobody
 holds workers stop --all
@@ -83,6 +90,7 @@ sets users limit ann --leases 7
 acts users rotate ann
 sets users remove ann
 acts snapshot save
+fails test app.lua
 sets apps deploy app app.lua --trial 0
 reads apps history app
 reads apps show app
@@ -146,15 +154,53 @@ fails members add n3 127.0.0.1:2
 sets members remove n4
 sets members remove n3
 """
+# {a} and {b} stand for the flags of two hosts. The first node starts after SETUP, and the second after JOIN.
+SETUP = """
+sets init {a}
+fails init {a} --name n2
+fails init {a} --cluster other
+fails init {a} --port 1
+fails init {a} -c other.lua
+reads start --check -c a.lua
+"""
+JOIN = """
+sets join TOKEN {b}
+fails init {b}
+"""
+JOINED = """
+holds init {a}
+holds join TOKEN {b}
+fails join TOKEN {b} --name n9
+fails init {b} --name n2
+acts invite
+holds join TOKEN {b} --name n2
+acts init {b} -c c.lua --data-dir c
+fails join TOKEN {b}
+reads certificates
+acts backup saved
+holds backup --verify saved
+acts users add ann --observe --write a
+sets kv put a 1 --token-file token
+acts users certificate ann ann --token-file token
+acts members remove n2
+acts invite
+fails join TOKEN {b}
+"""
+STOPPED = """
+reads log a
+sets members update --offline -c a.lua n1 127.0.0.1:1
+acts recover a --yes
+acts restore saved -c a.lua --data-dir restored
+"""
 # The subcommands that this file does not run, by reason.
 EXEMPT = {
-    "runs until it is stopped, or passes a program's output through": "start, dev, demo, ui, kv watch, lock, lead, run, "
+    "runs until it is stopped, or passes a program's output through": "dev, demo, ui, kv watch, lock, lead, run, "
     "runner",
     "prints a document in another format": "manual, completion",
     "needs systemd; see scenarios/cli_services.lua": "services stop, services start, services restart, "
     "services manage, services unmanage",
-    "is not converted yet": "init, join, invite, log, announce, users certificate, certificates, "
-    "backup, restore, recover, lint, test, bench, check-history",
+    "needs a network interface; see systemd/automation.py": "announce",
+    "takes several seconds; see dev_cluster.py": "bench",
 }
 
 
@@ -166,23 +212,27 @@ class Declarations(unittest.TestCase):
     def test_every_subcommand_has_a_rule(self):
         names = re.findall(r"^####? (.*)", moonkeeper("manual", "markdown").stdout, re.M)
         leaves = [name for name in names if not any(other.startswith(name + " ") for other in names)]
-        commands = [command + " " for script in (EMPTY, DATA, WORK, NODES) for _, command in list_steps(script)]
+        scripts = EMPTY, DATA, WORK, NODES, SETUP, JOIN, JOINED, STOPPED
+        commands = [command + " " for script in scripts for _, command in list_steps(script)]
         untested = [name for name in leaves if not any(command.startswith(name + " ") for command in commands)]
         self.assertCountEqual(untested, ", ".join(EXEMPT.values()).split(", "))
 
 
 class Rules(unittest.TestCase):
+    last_id = token = ""
+
     def start(self, **options):
-        self.cluster, self.last_id = self.enterContext(Cluster(BINARY, **options)), ""
+        self.cluster = self.enterContext(Cluster(BINARY, **options))
+        self.data = self.cluster.nodes[0].data
         self.cluster.wait_settled()
         self.enterContext(contextlib.chdir(self.cluster.directory))
         for name, text in FILES.items():
             pathlib.Path(name).write_text(text.replace("DIRECTORY", os.getcwd()))
 
     def cli(self, command, output="json", node=None):
-        local = {"MOONKEEPER_DATA_DIR": (node or self.cluster.nodes[0]).data, "MOONKEEPER_ENDPOINTS": ""}
-        return moonkeeper("--timeout", f"{TIMEOUT}s", "-o", output, *shlex.split(command.replace("ID", self.last_id)),
-                          env=local, timeout=3 * TIMEOUT)
+        local = {"MOONKEEPER_DATA_DIR": node.data if node else self.data, "MOONKEEPER_ENDPOINTS": ""}
+        words = [{"ID": self.last_id, "TOKEN": self.token}.get(word, word) for word in shlex.split(command)]
+        return moonkeeper("--timeout", f"{TIMEOUT}s", "-o", output, *words, env=local, timeout=3 * TIMEOUT)
 
     def succeed(self, command, **options):
         done = self.cli(command, **options)
@@ -204,6 +254,9 @@ class Rules(unittest.TestCase):
                 reply = json.loads(self.succeed(command))
                 self.assertIs(reply["changed"], changed)
                 self.last_id = str(reply.get("id", self.last_id))
+                self.token = str(reply.get("token", self.token))
+                pathlib.Path("token").touch(0o600)
+                pathlib.Path("token").write_text(self.token)
 
     def check(self, script):
         for rule, command in list_steps(script):
@@ -274,6 +327,19 @@ class Rules(unittest.TestCase):
             self.assertIn(outcome, self.succeed(preview, output="table"))
         script.write_text('error(require("moonkeeper").config.get "workers.2.env.KEY")')
         self.assertIn("app.lua:1: <secret>", self.cli(preview + " --config workers.lua").stderr)
+
+    def test_setup_and_recovery(self):
+        self.enterContext(contextlib.chdir(self.enterContext(tempfile.TemporaryDirectory())))
+        self.data = os.path.abspath("a")
+        hosts = {x: f"-a 127.0.0.1 --listen 0.0.0.0 --port {free_port_base(1)} -c {x}.lua --data-dir {x}" for x in "ab"}
+        with contextlib.ExitStack() as nodes:
+            for script, config in (SETUP, "a.lua"), (JOIN, "b.lua"):
+                self.check(script.format(**hosts))
+                node = nodes.enter_context(subprocess.Popen([BINARY, "start", "-c", config], stderr=subprocess.DEVNULL))
+                nodes.callback(node.terminate)
+            wait_until(lambda: self.cli("certificates").stdout.count("BEGIN") == 2, TIMEOUT, "two members")
+            self.check(JOINED.format(**hosts))
+        self.check(STOPPED)
 
     def test_nodes(self):
         self.start()

@@ -106,7 +106,7 @@ class Backup(unittest.TestCase):
         self.assertEqual(stat.S_IMODE(os.stat(self.file).st_mode), 0o600)
         self.assertFalse(os.path.exists(self.file + ".new"))
         again = moonkeeper("backup", "--verify", self.file, "-o", "json")
-        self.assertEqual(json.loads(again.stdout), found)
+        self.assertEqual(json.loads(again.stdout), found | {"changed": False})
 
     def test_corruption_is_detected(self):
         self.assertEqual(self.backup().returncode, 0)

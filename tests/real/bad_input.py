@@ -484,7 +484,7 @@ class Offline(unittest.TestCase):
                 self.assertEqual(done.returncode, OK)
                 self.assertIn(f"Usage: moonkeeper {subcommand}", done.stdout)
                 self.assertEqual(moonkeeper("help", subcommand).stdout, done.stdout)
-        for words in (("-e", "127.0.0.1:1", "help", "kv"), ("help", "-o", "json", "kv")):
+        for words in (("-e", "127.0.0.1:1", "help", "kv"), ("help", "-o", "simple", "kv")):
             self.assertEqual(moonkeeper(*words).stdout, moonkeeper("kv", "--help").stdout)
 
     def test_help_fits_80_columns_and_lists_all_actions(self):

@@ -216,7 +216,7 @@ class Joining(unittest.TestCase):
 
     def test_existing_data_is_not_overwritten(self):
         first, token = self.bootstrap()
-        for done in (first.set_up("init"), first.set_up("join", token)):
+        for done in (first.set_up("init", "--name", "other"), first.set_up("join", token, "--name", "other")):
             self.assertEqual(done.returncode, ERROR, done.stdout)
             self.assertIn("already contains a node", done.stderr)
             self.assertIn("moonkeeper invite", done.stderr)  # Explains how to get a new token.

@@ -85,3 +85,34 @@ t.it("an old failure that a starting node reports late does not fail a command",
   cli:run "services start web"
   t.le(fake_cli.NOW_MS + 2000, cli.now_ms, "the command waits for the service to stay up")
 end)
+
+t.it("a command reports a change only if the service was in another state", function()
+  local order, pin = {}, { node = "n1", is_complete = true, confirm_ms = 1000 }
+  local changed
+  local singleton = { name = "service/web", state = "running", holder = "n1", token = 5 }
+  local function get(key)
+    if key:find "service%-pin" then return order.state == "unmanaged" and pin or nil end
+    return order
+  end
+  local cli = fake_cli.new({ whoami = "ann",
+    status = fake_cli.status("n1", { cluster_version = 3, members = { { id = "n1", client = "n1" } },
+      apps = { { app = "service", singletons = { singleton } } } }),
+    ["kv get"] = function(_, _, args) return { value = get(args.key) } end,
+    ["kv list"] = function(_, _, args)
+      local value = get(args.prefix)
+      return { items = { value and { key = args.prefix .. "web", value = value } } }
+    end,
+    ["kv set"] = function(_, _, args)
+      if args.key:find "restart$" then singleton.token = singleton.token + 1 else order = args.value end
+      singleton.holder = order.state ~= "stopped" and "n1" or nil
+      singleton.state = singleton.holder and "running" or "standby"
+      return { version = 9 }
+    end,
+  }, { print = function(reply) changed = reply.changed end })
+  local steps = "start- stop+ stop- manage- start+ unmanage+ unmanage- manage+ manage- restart+ restart+"
+  for verb, sign in steps:gmatch "(%a+)(.)" do
+    changed = nil
+    cli:run(("services %s web --output=json"):format(verb))
+    t.eq(changed, sign == "+", verb .. sign)
+  end
+end)

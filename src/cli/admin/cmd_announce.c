@@ -1,5 +1,6 @@
 /* moonkeeper announce: tells neighbors that an IP address has moved to this host. */
 #include "cli/cli.h"
+#include "cli/client/client.h"
 #include "net/announce.h"
 
 int cmd_announce(struct cli *cli, int argc, char **argv)
@@ -20,5 +21,8 @@ int cmd_announce(struct cli *cli, int argc, char **argv)
     struct errmsg errmsg = {""};
     enum err e =
         announce_address(&(struct announcement){.address = argv[0], .interface = argv[1]}, &errmsg);
+    if (e == ERR_OK) {
+        client_print_changed(cli, true);
+    }
     return e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
 }

@@ -262,7 +262,8 @@ static enum err prune_backups(const struct fs_port *fs, const char *cluster, uin
 
 /* ---- subcommand ------------------------------------------------------------------------------ */
 
-static int print_summary(const struct cli *cli, const char *path, const struct backup_info *found)
+static int print_summary(const struct cli *cli, const char *path, const struct backup_info *found,
+                         bool changed)
 {
     char time[UTC_TEXT_BYTES];
     utc_text(found->wall_ms, time);
@@ -292,10 +293,9 @@ static int print_summary(const struct cli *cli, const char *path, const struct b
     for (uint32_t i = 0; i < found->members.count; i++) {
         write_text(&out, found->members.at[i].name);
     }
-    map_end(map);
-    int exit_code = client_print(cli, buffer_bytes(&out));
-    buffer_close(&out);
-    return exit_code;
+    write_bool_field(&out, "changed", changed);
+    client_print_json_take(cli, map);
+    return EXIT_OK;
 }
 
 static int save_and_prune(const struct cli *cli, bool local, struct destination *destination,
@@ -324,7 +324,7 @@ static int save_and_prune(const struct cli *cli, bool local, struct destination 
     size_t size = strlen(destination->final.directory);
     snprintf(path, sizeof path, "%s%s%s", destination->final.directory,
              destination->final.directory[size - 1] == '/' ? "" : "/", destination->final.name);
-    return print_summary(cli, strncmp(path, "./", 2) == 0 ? path + 2 : path, &found);
+    return print_summary(cli, strncmp(path, "./", 2) == 0 ? path + 2 : path, &found, true);
 }
 
 static int save_to_path(struct cli *cli, const char *path, bool local, uint64_t keep)
@@ -393,7 +393,8 @@ static int verify(struct cli *cli, const char *path)
         err = backup_check(posix_fs_port(fs), destination.name, &found, &errmsg);
         posix_fs_close(fs);
     }
-    return err == ERR_OK ? print_summary(cli, path, &found) : cli_fail(cli, err, errmsg.text, NULL);
+    return err == ERR_OK ? print_summary(cli, path, &found, false)
+                         : cli_fail(cli, err, errmsg.text, NULL);
 }
 
 int cmd_backup(struct cli *cli, int argc, char **argv)

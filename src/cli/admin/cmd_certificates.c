@@ -4,6 +4,7 @@
 #include "cli/admin/certificates.h"
 #include "cli/cli.h"
 #include "cli/client/client.h"
+#include "wire/writer.h"
 
 int cmd_certificates(struct cli *cli, int argc, char **argv)
 {
@@ -24,7 +25,14 @@ int cmd_certificates(struct cli *cli, int argc, char **argv)
     if (exit_code == EXIT_OK) {
         exit_code = certificates_fetch(cli, buffer_bytes(&members), &pem);
     }
-    fputs(buffer_text(&pem), stdout);
+    if (cli->output != OUTPUT_JSON) {
+        fputs(buffer_text(&pem), stdout);
+    } else if (pem.size > 0) {
+        struct buffer out = {0};
+        struct open_map map = map_begin(&out);
+        write_text_field(&out, "pem", buffer_text(&pem));
+        client_print_json_take(cli, map);
+    }
     buffer_close(&pem);
     buffer_close(&members);
     return exit_code;

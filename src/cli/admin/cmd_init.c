@@ -29,21 +29,50 @@ static enum err create_invitation(uint32_t hosts, char secret[TOKEN_SECRET_MAX],
 }
 
 static void print_next_steps(const struct initial_config *f, const struct config *c,
-                             const struct address *client, const char *secret, const char *key,
-                             uint32_t hosts)
+                             const char *token, uint32_t hosts)
 {
-    char text[ADDRESS_TEXT_MAX];
     printf("%s is the first node of the new cluster \"%s\".\n"
            "Configuration:  %s\n"
            "Data directory: %s\n\n",
            c->id, c->cluster, f->path, f->data_dir);
     initial_config_print_start_hint(f);
     printf("On each additional host, run this command and then start the node:\n\n"
-           "    moonkeeper join %s@%s%s%s\n\n"
+           "    moonkeeper join %s\n\n"
            "The token is valid for %u host%s and expires in %d hours. Use moonkeeper invite to add "
            "more.\n",
-           secret, address_text(client, text), *key != 0 ? "#" : "", key, hosts,
-           hosts == 1 ? "" : "s", HOURS);
+           token, hosts, hosts == 1 ? "" : "s", HOURS);
+}
+
+static enum err create_cluster(const struct cli *cli, const struct initial_config *f,
+                               const struct config *c, uint32_t hosts, struct errmsg *errmsg)
+{
+    struct provision_names names;
+    if (provision_read_names(c->data_dir, &names, NULL) == ERR_OK && names.joining) {
+        return err_format(
+            errmsg, ERR_EXISTS,
+            "this host is about to join a cluster; to create a new one, remove %s first",
+            c->data_dir);
+    }
+    struct addresses addresses;
+    struct membership_invitation others;
+    char secret[TOKEN_SECRET_MAX], client[ADDRESS_TEXT_MAX];
+    struct buffer key = {0}, token = {0};
+    enum err e = create_invitation(hosts, secret, &others, errmsg);
+    e = e != ERR_OK ? e : addresses_from_config(c, &addresses, errmsg);
+    e = e != ERR_OK ? e : provision_cluster(c, &others, &key, errmsg);
+    if (e == ERR_OK) {
+        buffer_add_format(&token, "%s@%s%s%s", secret,
+                          address_text(&addresses.advertised_client, client),
+                          key.size > 0 ? "#" : "", buffer_text(&key));
+        if (cli->output == OUTPUT_JSON) {
+            initial_config_print_json(cli, f, buffer_text(&token), true);
+        } else {
+            print_next_steps(f, c, buffer_text(&token), hosts);
+        }
+    }
+    buffer_close(&token);
+    buffer_close(&key);
+    return e;
 }
 
 int cmd_init(struct cli *cli, int argc, char **argv)
@@ -103,25 +132,21 @@ int cmd_init(struct cli *cli, int argc, char **argv)
     }
     f.port = (uint16_t)number;
     struct config config = {0};
-    struct addresses addresses;
-    struct membership_invitation others;
-    char secret[TOKEN_SECRET_MAX];
-    struct buffer key = {0};
-    enum err e = create_invitation((uint32_t)hosts_count, secret, &others, &errmsg);
-    e = e != ERR_OK ? e : initial_config_write(&f, &config, &errmsg);
+    enum err e = initial_config_write(&f, &config, &errmsg);
     if (e == ERR_OK) {
         config.id = alloc_string(name);
         config.cluster = alloc_string(cluster);
         e = config_check(&config, &errmsg);
     }
-    e = e != ERR_OK ? e : addresses_from_config(&config, &addresses, &errmsg);
-    e = e != ERR_OK ? e : provision_cluster(&config, &others, &key, &errmsg);
-    if (e == ERR_OK) {
-        print_next_steps(&f, &config, &addresses.advertised_client, secret, buffer_text(&key),
-                         others.uses);
+    if (e == ERR_OK && !provision_is_founder(&config)) {
+        e = create_cluster(cli, &f, &config, (uint32_t)hosts_count, &errmsg);
+    } else if (e == ERR_OK && cli->output == OUTPUT_JSON) {
+        initial_config_print_json(cli, &f, NULL, false);
+    } else if (e == ERR_OK) {
+        printf("%s has already created the cluster \"%s\". For a join token: moonkeeper invite\n",
+               name, cluster);
     }
     exit_code = e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
-    buffer_close(&key);
     config_close(&config);
     return exit_code;
 }

@@ -11,6 +11,7 @@
 #include "cli/admin/node_config.h"
 #include "cli/admin/paths.h"
 #include "cli/cli.h"
+#include "cli/client/client.h"
 #include "daemon/provision.h"
 #include "net/address.h"
 #include "wire/membership.h"
@@ -61,8 +62,8 @@ static enum err find_local_address(const char *token, char out[ADDRESS_TEXT_MAX]
     return known;
 }
 
-static enum err prepare_new_node(struct initial_config f, const char *token, const char *name,
-                                 struct errmsg *errmsg)
+static enum err prepare_new_node(const struct cli *cli, struct initial_config f, const char *token,
+                                 const char *name, struct errmsg *errmsg)
 {
     struct config config = {0};
     char own[ADDRESS_TEXT_MAX];
@@ -72,8 +73,15 @@ static enum err prepare_new_node(struct initial_config f, const char *token, con
         f.address = own;
     }
     e = e != ERR_OK ? e : initial_config_write(&f, &config, errmsg);
-    e = e != ERR_OK ? e : provision_prepare_join(f.data_dir, token, name, errmsg);
-    if (e == ERR_OK) {
+    bool has_joined = e == ERR_OK && provision_has_joined(&config, token, name), changed = false;
+    if (e == ERR_OK && !has_joined) {
+        e = provision_prepare_join(f.data_dir, token, name, &changed, errmsg);
+    }
+    if (e == ERR_OK && cli->output == OUTPUT_JSON) {
+        initial_config_print_json(cli, &f, NULL, changed);
+    } else if (has_joined) {
+        puts("This host has already joined the cluster.");
+    } else if (e == ERR_OK) {
         printf("This host will join the cluster when its node first starts.\n"
                "Configuration:  %s\n"
                "Data directory: %s\n\n",
@@ -84,14 +92,16 @@ static enum err prepare_new_node(struct initial_config f, const char *token, con
     return e;
 }
 
-static enum err refresh_member(const struct initial_config *f, const char *token,
-                               struct errmsg *errmsg)
+static enum err refresh_member(const struct cli *cli, const struct initial_config *f,
+                               const char *token, struct errmsg *errmsg)
 {
     struct config config = {0};
     enum err e = node_config_load(f->path, f->data_dir, &config, errmsg);
     e = e != ERR_OK ? e : paths_become_owner(config.data_dir, errmsg);
     e = e != ERR_OK ? e : first_refresh(&config, token, errmsg);
-    if (e == ERR_OK) {
+    if (e == ERR_OK && cli->output == OUTPUT_JSON) {
+        client_print_changed(cli, true);
+    } else if (e == ERR_OK) {
         printf("Updated the member list of %s. Start the node.\n", config.id);
     }
     config_close(&config);
@@ -159,8 +169,8 @@ int cmd_join(struct cli *cli, int argc, char **argv)
                   &errmsg, ERR_INVALID,
                   "invalid join token: no node addresses; create a token with moonkeeper invite");
     if (e == ERR_OK) {
-        e = refresh ? refresh_member(&f, buffer_text(&token), &errmsg)
-                    : prepare_new_node(f, buffer_text(&token), name, &errmsg);
+        e = refresh ? refresh_member(cli, &f, buffer_text(&token), &errmsg)
+                    : prepare_new_node(cli, f, buffer_text(&token), name, &errmsg);
     }
     exit_code = e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
     buffer_close(&token);

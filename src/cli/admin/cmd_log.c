@@ -444,7 +444,12 @@ static int skip_entry(struct cli *cli, const char *text, bool force)
     } else if (exit_code == EXIT_OK && cli->output == OUTPUT_SIMPLE) {
         printf("%" PRIu64 "\n", index);
     } else if (exit_code == EXIT_OK) {
-        exit_code = client_print(cli, buffer_bytes(&result));
+        struct buffer out = {0};
+        struct open_map map = map_begin(&out);
+        write_u64_field(&out, "index", index);
+        write_u64_field(&out, "at", view_u64(buffer_bytes(&result), "at"));
+        write_bool_field(&out, "changed", true);
+        client_print_json_take(cli, map);
     }
     buffer_close(&params);
     buffer_close(&result);

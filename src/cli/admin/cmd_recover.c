@@ -35,7 +35,7 @@ static void print_survivor(const struct survivor *s)
          "All other nodes will be rejected and must rejoin with new data directories.");
 }
 
-static int print_json(const struct cli *cli, const struct survivor *s)
+static void print_json(const struct cli *cli, const struct survivor *s, bool changed)
 {
     struct buffer out = {0};
     struct open_map map = map_begin(&out);
@@ -44,10 +44,8 @@ static int print_json(const struct cli *cli, const struct survivor *s)
     write_u64_field(&out, "last_term", s->last.term);
     write_u64_field(&out, "last_index", s->last.index);
     write_u64_field(&out, "time_ms", (uint64_t)s->wall_ms);
-    map_end(map);
-    int exit_code = client_print(cli, buffer_bytes(&out));
-    buffer_close(&out);
-    return exit_code;
+    write_bool_field(&out, "changed", changed);
+    client_print_json_take(cli, map);
 }
 
 /* Prompts the user to confirm by typing the node name. */
@@ -79,9 +77,7 @@ static int recover(struct cli *cli, const char *directory, bool yes)
     const struct restore_env r = {
         .fs = posix_fs_port(fs), .entropy = system_entropy(), .clock = &clock};
     err = restore_inspect(&r, &found, &errmsg);
-    if (err == ERR_OK && cli->output == OUTPUT_JSON) {
-        print_json(cli, &found);
-    } else if (err == ERR_OK) {
+    if (err == ERR_OK && cli->output != OUTPUT_JSON) {
         print_survivor(&found);
     }
     bool confirmed =
@@ -94,6 +90,7 @@ static int recover(struct cli *cli, const char *directory, bool yes)
     if (err != ERR_OK) {
         return cli_fail(cli, err, errmsg.text, NULL);
     }
+    print_json(cli, &found, confirmed);
     if (!confirmed) {
         return cli_fail(cli, ERR_CANCELED, "nothing was changed",
                         "--yes to proceed without confirmation");

@@ -8,6 +8,7 @@
 #include "cli/admin/node_config.h"
 #include "cli/admin/paths.h"
 #include "cli/cli.h"
+#include "cli/client/client.h"
 #include "cli/output.h"
 #include "cli/utc.h"
 #include "daemon/addresses.h"
@@ -16,6 +17,7 @@
 #include "os/loop.h"
 #include "os/posix_fs.h"
 #include "os/system_entropy.h"
+#include "wire/writer.h"
 
 static enum err write_restored_state(const struct fs_port *fs, const struct config *config,
                                      struct snapshot_reader *backup, struct restore_review *review,
@@ -107,6 +109,22 @@ static void print_review(struct restore_review *review)
     }
 }
 
+static void print_json(const struct cli *cli, const struct config *config,
+                       const struct backup_info *found, struct restore_review *review)
+{
+    struct buffer out = {0};
+    struct open_map map = map_begin(&out);
+    write_text_field(&out, "cluster", config->cluster);
+    write_text_field(&out, "node", config->id);
+    write_u64_field(&out, "index", found->last.index);
+    write_u64_field(&out, "time_ms", (uint64_t)found->wall_ms);
+    write_text_field(&out, "users", buffer_text(&review->users));
+    write_text_field(&out, "cron_jobs", buffer_text(&review->jobs));
+    write_u64_field(&out, "unfinished_tasks", review->tasks_count);
+    write_bool_field(&out, "changed", true);
+    client_print_json_take(cli, map);
+}
+
 int cmd_restore(struct cli *cli, int argc, char **argv)
 {
     const char *path = NULL, *data_dir = NULL;
@@ -146,6 +164,8 @@ int cmd_restore(struct cli *cli, int argc, char **argv)
     }
     if (err != ERR_OK) {
         cli_fail(cli, err, errmsg.text, hint);
+    } else if (cli->output == OUTPUT_JSON) {
+        print_json(cli, &config, &found, &review);
     } else if (cli->output == OUTPUT_TABLE) {
         char time[UTC_TEXT_BYTES];
         printf("%s: restored the state as of %s, up to entry %" PRIu64

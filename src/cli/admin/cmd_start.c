@@ -13,6 +13,7 @@
 #include "cli/admin/node_config.h"
 #include "cli/admin/paths.h"
 #include "cli/cli.h"
+#include "cli/client/client.h"
 #include "cli/dev/check_apps.h"
 #include "config/config.h"
 #include "daemon/addresses.h"
@@ -24,6 +25,7 @@
 #include "os/log_writer.h"
 #include "os/loop.h"
 #include "script/script.h"
+#include "wire/writer.h"
 
 struct start {
     struct cli *cli;
@@ -255,7 +257,14 @@ static int run_check(const struct start *s)
         buffer_add_format(&notes, "  warning: %s\n", conflict.text);
     }
     int exit_code = check_apps(s->cli, s->config_path, &s->config, false, &notes);
-    if (exit_code == EXIT_OK) {
+    if (exit_code == EXIT_OK && s->cli->output == OUTPUT_JSON) {
+        struct buffer out = {0};
+        struct open_map map = map_begin(&out);
+        write_text_field(&out, "cluster", s->config.cluster);
+        write_text_field(&out, "node", s->config.id);
+        write_text_field(&out, "notes", buffer_text(&notes));
+        client_print_json_take(s->cli, map);
+    } else if (exit_code == EXIT_OK) {
         printf("%s: ok (node %s of cluster %s)\n"
                "%s",
                s->config_path, s->config.id, s->config.cluster, buffer_text(&notes));

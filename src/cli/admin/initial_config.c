@@ -11,7 +11,10 @@
 #include "base/alloc.h"
 #include "cli/admin/node_config.h"
 #include "cli/admin/paths.h"
+#include "cli/client/client.h"
+#include "daemon/provision.h"
 #include "net/address.h"
+#include "wire/writer.h"
 
 static void format_config(const struct initial_config *f, struct buffer *out)
 {
@@ -184,6 +187,20 @@ static enum err check_addresses(const struct initial_config *f, struct errmsg *e
     return ERR_OK;
 }
 
+/* Only the configuration file can show that a repeated command has the same addresses. */
+static enum err check_has_config(const char *path, const char *data_dir, struct errmsg *errmsg)
+{
+    struct provision_names names;
+    if (access(path, F_OK) == 0 || provision_read_names(data_dir, &names, NULL) != ERR_OK ||
+        names.cluster[0] == 0) {
+        return ERR_OK;
+    }
+    return err_format(errmsg, ERR_EXISTS,
+                      "%s already contains a node's data, but %s does not exist; restore that "
+                      "file, or specify -c or --data-dir",
+                      data_dir, path);
+}
+
 enum err initial_config_write(struct initial_config *f, struct config *out, struct errmsg *errmsg)
 {
     if (check_addresses(f, errmsg) != ERR_OK) {
@@ -194,11 +211,26 @@ enum err initial_config_write(struct initial_config *f, struct config *out, stru
     struct buffer text = {0};
     format_config(f, &text);
     enum err e = config_load_text(f->path, buffer_bytes(&text), out, errmsg);
+    e = e != ERR_OK ? e : check_has_config(f->path, out->data_dir, errmsg);
     e = e != ERR_OK ? e : make_parent_dir(f->path, errmsg);
     e = e != ERR_OK ? e : write_file(f->path, buffer_bytes(&text), errmsg);
     e = e == ERR_EXISTS && reuse_existing_config(f->path, out) ? ERR_OK : e;
     buffer_close(&text);
     return e != ERR_OK ? e : node_config_prepare_data_dir(out, errmsg);
+}
+
+void initial_config_print_json(const struct cli *cli, const struct initial_config *f,
+                               const char *token, bool changed)
+{
+    struct buffer out = {0};
+    struct open_map map = map_begin(&out);
+    write_text_field(&out, "config", f->path);
+    write_text_field(&out, "data_dir", f->data_dir);
+    if (token != NULL) {
+        write_text_field(&out, "token", token);
+    }
+    write_bool_field(&out, "changed", changed);
+    client_print_json_take(cli, map);
 }
 
 void initial_config_print_start_hint(const struct initial_config *f)

@@ -3,6 +3,7 @@
 #define MK_CLI_ADMIN_INITIAL_CONFIG_H
 
 #include "base/err.h"
+#include "cli/cli.h"
 #include "config/config.h"
 
 struct initial_config {
@@ -22,6 +23,10 @@ enum { INITIAL_PORT = 7117, INITIAL_PORT_MAX = 65533 };
  * that directory. out receives the configuration without the node and cluster names, and must be
  * closed by the caller. Errors: EXISTS if a conflicting file exists; IO, INVALID. */
 enum err initial_config_write(struct initial_config *f, struct config *out, struct errmsg *errmsg);
+
+/* Prints the result for -o json. token may be NULL. */
+void initial_config_print_json(const struct cli *cli, const struct initial_config *f,
+                               const char *token, bool changed);
 
 /* Prints the command that starts the node. */
 void initial_config_print_start_hint(const struct initial_config *f);

@@ -1,16 +1,18 @@
 #include "cli/admin/members_offline.h"
 
 #include <stdio.h>
+#include <string.h>
 
 #include "backup/restore.h"
 #include "cli/admin/node_config.h"
 #include "cli/admin/paths.h"
+#include "cli/client/client.h"
 #include "daemon/addresses.h"
 #include "node/core/address_book.h"
 #include "os/posix_fs.h"
 
 static enum err update_under_lock(const struct fs_port *fs, const struct offline_update *update,
-                                  struct errmsg *errmsg)
+                                  bool *changed, struct errmsg *errmsg)
 {
     struct fs_file *lock;
     enum err e = fs->v->open(fs->ctx, "lock", FS_WRITE | FS_CREATE, &lock);
@@ -23,6 +25,8 @@ static enum err update_under_lock(const struct fs_port *fs, const struct offline
         err_format(errmsg, e, "cannot lock %s: %s. Stop the node first", fs->v->path(fs->ctx),
                    err_message(e));
     } else if ((e = restore_inspect(&(struct restore_env){.fs = fs}, &node, errmsg)) == ERR_OK) {
+        const struct membership_member *member = membership_find_name(&node.members, update->name);
+        *changed = member != NULL && strcmp(member->address, update->address) != 0;
         e = address_book_update_file(fs, &node.members, update->name, update->address, errmsg);
     }
     fs->v->close(lock);
@@ -30,13 +34,13 @@ static enum err update_under_lock(const struct fs_port *fs, const struct offline
 }
 
 static enum err update_directory(const char *data_dir, const struct offline_update *update,
-                                 struct errmsg *errmsg)
+                                 bool *changed, struct errmsg *errmsg)
 {
     struct posix_fs *fs;
     enum err e = paths_become_owner(data_dir, errmsg);
     e = e != ERR_OK ? e : posix_fs_open_existing(data_dir, &fs, errmsg);
     if (e == ERR_OK) {
-        e = update_under_lock(posix_fs_port(fs), update, errmsg);
+        e = update_under_lock(posix_fs_port(fs), update, changed, errmsg);
         posix_fs_close(fs);
     }
     return e;
@@ -46,14 +50,16 @@ int members_update_offline(struct cli *cli, const struct offline_update *update)
 {
     struct config config = {0};
     struct errmsg errmsg = {""};
+    bool changed = false;
     const char *data_dir = update->data_dir;
     enum err e = addresses_check_peer(update->address, &errmsg);
     if (e == ERR_OK && data_dir == NULL) {
         e = node_config_load(update->config_path, NULL, &config, &errmsg);
         data_dir = config.data_dir;
     }
-    e = e != ERR_OK ? e : update_directory(data_dir, update, &errmsg);
+    e = e != ERR_OK ? e : update_directory(data_dir, update, &changed, &errmsg);
     if (e == ERR_OK) {
+        client_print_changed(cli, changed);
         fprintf(stderr, "Set the address of %s to %s in %s. Repeat this on every other host.\n",
                 update->name, update->address, data_dir);
     }

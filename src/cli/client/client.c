@@ -306,3 +306,19 @@ int client_print(const struct cli *cli, struct bytes value)
     buffer_close(&text);
     return e == ERR_OK ? EXIT_OK : cli_fail(cli, e, "malformed reply from node", NULL);
 }
+
+void client_print_json_take(const struct cli *cli, struct open_map map)
+{
+    map_end(map);
+    if (cli->output == OUTPUT_JSON) {
+        client_print(cli, buffer_bytes(map.out));
+    }
+    buffer_close(map.out);
+}
+
+void client_print_changed(const struct cli *cli, bool changed)
+{
+    if (cli->output == OUTPUT_JSON) {
+        printf("{\"changed\": %s}\n", changed ? "true" : "false");
+    }
+}

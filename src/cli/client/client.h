@@ -6,6 +6,7 @@
 #include "base/err.h"
 #include "cli/cli.h"
 #include "net/address.h"
+#include "wire/map.h"
 
 #define CLIENT_DEFAULT_ENDPOINT "127.0.0.1:7117"
 
@@ -63,5 +64,9 @@ void client_make_id(char id[CLIENT_ID_BYTES]);
 
 /* Prints a result in the format selected by --output. */
 int client_print(const struct cli *cli, struct bytes value);
+/* Ends a map that fills its buffer, prints it only for -o json, and closes the buffer. */
+void client_print_json_take(const struct cli *cli, struct open_map map);
+/* Prints an object with only the field `changed` for -o json. */
+void client_print_changed(const struct cli *cli, bool changed);
 
 #endif

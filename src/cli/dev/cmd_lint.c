@@ -3,10 +3,12 @@
 #include <string.h>
 
 #include "cli/cli.h"
+#include "cli/client/client.h"
 #include "cli/dev/check_apps.h"
 #include "cli/read_file.h"
 #include "machine/machine.h"
 #include "script/script.h"
+#include "wire/writer.h"
 
 enum { FILES_MAX = 256 };
 
@@ -41,7 +43,15 @@ static void print_notes(const char *notes)
     }
 }
 
-static int lint_file(const struct cli *cli, const char *path)
+static void write_result(struct buffer *results, const char *path, int exit_code, const char *notes)
+{
+    write_map(results, 3);
+    write_text_field(results, "file", path);
+    write_bool_field(results, "ok", exit_code == EXIT_OK);
+    write_text_field(results, "notes", notes);
+}
+
+static int lint_file(const struct cli *cli, const char *path, struct buffer *results)
 {
     struct buffer notes = {0};
     struct errmsg errmsg = {""};
@@ -53,11 +63,12 @@ static int lint_file(const struct cli *cli, const char *path)
                notes.size > 0 ? ", partially checked without settings (use -c NODE_CONFIG)" : "");
         print_notes(buffer_text(&notes));
     }
+    write_result(results, path, exit_code, buffer_text(&notes));
     buffer_close(&notes);
     return exit_code;
 }
 
-static int lint_config(const struct cli *cli, const char *path)
+static int lint_config(const struct cli *cli, const char *path, struct buffer *results)
 {
     struct buffer notes = {0};
     int exit_code = check_config(cli, path, false, &notes);
@@ -66,6 +77,7 @@ static int lint_config(const struct cli *cli, const char *path)
                "%s",
                path, buffer_text(&notes));
     }
+    write_result(results, path, exit_code, buffer_text(&notes));
     buffer_close(&notes);
     return exit_code;
 }
@@ -102,12 +114,20 @@ int cmd_lint(struct cli *cli, int argc, char **argv)
     if (count == 0 && config == NULL) {
         return cli_usage_error(cli, "usage: lint FILE.lua ..., or lint -c FILE");
     }
-    if (count >= 0 && config != NULL) {
-        exit_code = lint_config(cli, config);
+    if (count < 0) {
+        return exit_code;
+    }
+    struct buffer out = {0};
+    struct open_map map = map_begin(&out);
+    write_text(&out, "files");
+    write_array(&out, (uint32_t)count + (config != NULL));
+    if (config != NULL) {
+        exit_code = lint_config(cli, config, &out);
     }
     for (int i = 0; i < count; i++) {
-        int code = lint_file(cli, argv[i]);
+        int code = lint_file(cli, argv[i], &out);
         exit_code = exit_code != EXIT_OK ? exit_code : code;
     }
+    client_print_json_take(cli, map);
     return exit_code;
 }

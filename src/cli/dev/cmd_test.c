@@ -106,6 +106,10 @@ static bool parse_flags(struct test *t, int *exit_code)
         return false;
     }
     t->options.timeout_scale = (uint32_t)timeout_scale;
+    if (t->cli->output == OUTPUT_JSON && t->format_name == NULL) {
+        cli_usage_error(t->cli, "test has no JSON output; use --format tap or --format junit");
+        return false;
+    }
     if (t->format_name != NULL) {
         t->format = strcmp(t->format_name, "tap") == 0     ? FORMAT_TAP
                     : strcmp(t->format_name, "junit") == 0 ? FORMAT_JUNIT
