@@ -179,7 +179,7 @@ foreach(page ${manual_pages} tests/README.md tests/bench/README.md conf/service.
     install(FILES ${page} DESTINATION ${CMAKE_INSTALL_DOCDIR}/${directory})
 endforeach()
 install(DIRECTORY lua/examples DESTINATION ${CMAKE_INSTALL_DOCDIR}/lua)
-install(DIRECTORY conf/container conf/prometheus conf/proxy DESTINATION ${CMAKE_INSTALL_DOCDIR}/conf)
+install(DIRECTORY conf/ansible conf/container conf/prometheus conf/proxy DESTINATION ${CMAKE_INSTALL_DOCDIR}/conf)
 # The units contain the path of the binary, which `cmake --install --prefix` can still change.
 foreach(unit moonkeeper.service moonkeeper-runner@.service)
     install(CODE "get_filename_component(prefix \"\${CMAKE_INSTALL_PREFIX}/\" ABSOLUTE)

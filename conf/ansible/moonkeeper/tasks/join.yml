@@ -1,0 +1,48 @@
+- name: Create the cluster
+  when: moonkeeper_members | length == 0 and inventory_hostname == groups[moonkeeper_group][0]
+  block:
+    # Standard output contains a token. Each host gets a separate one below.
+    - name: Set up the first node
+      ansible.builtin.shell: >-
+        moonkeeper init --name {{ moonkeeper_name | quote }} --address {{ moonkeeper_address | quote }} > /dev/null
+        && systemctl start moonkeeper && moonkeeper members remove init --timeout 30s
+
+    - name: Record the first member
+      ansible.builtin.set_fact:
+        moonkeeper_state: member
+
+- name: Start the members
+  ansible.builtin.systemd: &start
+    name: moonkeeper
+    state: started
+    enabled: true
+  when: moonkeeper_state == 'member'
+
+- name: Add the new hosts
+  when: moonkeeper_state != 'member'
+  throttle: 1
+  block:
+    - name: Create a join token
+      ansible.builtin.command: moonkeeper invite --timeout 30s
+      delegate_to: "{{ moonkeeper_members[0] }}"
+      register: moonkeeper_invitation
+      no_log: true
+
+    - name: Store the join token
+      ansible.builtin.command:
+        cmd: moonkeeper join - --name {{ moonkeeper_name | quote }} --address {{ moonkeeper_address | quote }}
+        stdin: "{{ moonkeeper_invitation.stdout.split() | last }}"
+      register: moonkeeper_join
+      failed_when: false
+      no_log: true
+
+    - name: Show why the token was not stored
+      ansible.builtin.fail:
+        msg: "{{ moonkeeper_join.stderr }}"
+      when: moonkeeper_join.rc != 0
+
+    - name: Start the new node
+      ansible.builtin.systemd: *start
+
+- name: Wait until the node has caught up
+  ansible.builtin.import_tasks: wait.yml

@@ -1,0 +1,46 @@
+- name: Compare the installed version with the package
+  ansible.builtin.apt:
+    deb: "{{ moonkeeper_deb }}"
+  check_mode: true
+  register: moonkeeper_upgrade
+
+- name: Upgrade {{ moonkeeper_host }}
+  when: moonkeeper_upgrade.changed
+  block:
+    # The file lets a later run finish an interrupted upgrade. A node that an operator has drained stays so.
+    # Release 0.3 needs the name of the node.
+    - name: Record that the node must be undrained
+      ansible.builtin.shell: |
+        set -e
+        node=$(moonkeeper start --check | sed -n 's/.*: ok (node \(.*\) of cluster .*/\1/p' | grep .)
+        moonkeeper status -o json | grep -qF "\"undrain $node\"" || echo "$node" > {{ moonkeeper_cache }}/drained
+        echo "$node"
+      register: moonkeeper_node
+
+    # Queued tasks block the last node of release 0.3, but they only wait during the restart.
+    # Fewer than three nodes lose their quorum in any case.
+    - name: Drain the node
+      ansible.builtin.command: moonkeeper drain {{ moonkeeper_node.stdout | quote }} --deadline 20s
+      register: moonkeeper_drain
+      failed_when:
+        - moonkeeper_drain.rc != 0
+        - moonkeeper_drain.stderr is not search(moonkeeper_only_queued)
+      until: moonkeeper_drain is not failed
+      retries: "{{ moonkeeper_drain_minutes | int * 3 }}"
+      delay: 1
+      when: groups[moonkeeper_group] | length > 2
+      vars:
+        moonkeeper_only_queued: 'after 20s:\n(  no other node is eligible for \d+ tasks? in the queue.*\n)+  try:'
+
+    - name: Install the package, which restarts the node
+      ansible.builtin.apt:
+        deb: "{{ moonkeeper_deb }}"
+
+    - name: Wait until the node has caught up
+      ansible.builtin.import_tasks: wait.yml
+
+- name: Undrain the node
+  ansible.builtin.shell:
+    cmd: moonkeeper undrain "$(cat drained)" --timeout 30s && rm drained
+    chdir: "{{ moonkeeper_cache }}"
+    removes: drained

@@ -1,0 +1,111 @@
+#!/usr/bin/env python3
+"""Runs the Ansible role with the playbook of conf/guide/automation.md."""
+import json
+import os
+import pathlib
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import unittest
+
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
+from hosts import skip  # noqa: E402
+from releases import released_package  # noqa: E402
+from systemd_hosts import ENVIRONMENT, SOURCE, HostsTest, main  # noqa: E402
+
+PLAYBOOK = re.search(r"```yaml\n(.*?)```", (SOURCE / "conf/guide/automation.md").read_text(), re.S)[1]
+JOBS = 'return { jobs = { { name = "job", schedule = "@yearly", argv = { "echo", { from_file = "/etc/hostname" } } } } }'
+# Replaces ssh, whose last argument is the command.
+SSH = '#!/bin/sh\nfor last; do :; done\nexec {} "$last"\n'
+
+
+class RoleTest(HostsTest):
+    @classmethod
+    def prepare(cls):
+        cls.hosts.each(lambda x: x.sh("apt-get install -y --no-install-recommends python3-apt", timeout=300))
+        cls.directory = pathlib.Path(cls.hosts.directory, "controller")
+        (cls.directory / "apps").mkdir(parents=True)
+        (cls.directory / "apps/jobs.lua").write_text(JOBS)
+        (cls.directory / "site.yml").write_text(PLAYBOOK)
+
+    def play(self, *options, unreachable=(), succeeds=True):
+        """Returns the number of changes."""
+        inventory = "[moonkeeper]\n"
+        for x in self.hosts.nodes:
+            ssh = self.directory / f"ssh-{x.name}"
+            ssh.write_text(SSH.format("sh -c 'exit 255'" if x in unreachable else shlex.join(x.command(["sh", "-c"]))))
+            ssh.chmod(0o755)
+            inventory += f"{x.name} moonkeeper_address={x.host} ansible_ssh_executable={ssh}\n"
+        (self.directory / "inventory").write_text(inventory)
+        settings = {"ROLES_PATH": SOURCE / "conf/ansible", "PIPELINING": 1, "SSH_TRANSFER_METHOD": "piped", "SSH_ARGS": "",
+                    "GATHERING": "explicit", "PYTHON_INTERPRETER": "/usr/bin/python3", "HOME": self.directory}
+        done = subprocess.run(["ansible-playbook", "-vvv", "-i", "inventory", "site.yml", *options], cwd=self.directory,
+                              env=ENVIRONMENT | {f"ANSIBLE_{key}": str(value) for key, value in settings.items()},
+                              input="", capture_output=True, text=True, timeout=600, check=False)
+        self.output = done.stdout + done.stderr
+        self.assertEqual(done.returncode == 0, succeeds, self.output[-5000:])
+        self.assertNotRegex(self.output + "".join(x.journal() for x in self.hosts.nodes), r"mk_\S+@")
+        return sum(map(int, re.findall(r" changed=(\d+) ", done.stdout)))
+
+
+class Installation(RoleTest):
+    def test_exactly_one_cluster_is_created(self):
+        first, _, third = self.hosts.nodes
+        shutil.copy(os.environ["MK_PACKAGE"], self.directory / "moonkeeper.deb")
+        for options, unreachable in (["--limit", "n1,n2"], []), ([], [third]):
+            self.assertEqual(self.play(*options, unreachable=unreachable, succeeds=False), 0)
+            self.assertIn("No member has answered", self.output)
+        self.play()
+        self.hosts.wait_settled(voters=3)
+        self.assertEqual(first.sh("moonkeeper members -o simple | sort").split(), ["n1", "n2", "n3"])
+        self.assertEqual(self.play(), 0)
+        (self.directory / "apps/jobs.lua").write_text(JOBS.replace("yearly", "monthly"))
+        self.assertEqual(self.play("--check"), 1)
+        self.assertIn("@yearly", third.sh("moonkeeper cron list"))
+        self.assertTrue(json.loads(first.sh(f"moonkeeper announce {first.host} eth0 -o json"))["changed"])
+
+        # The host that created the cluster is reinstalled.
+        first.sh("systemctl stop moonkeeper; rm -r /etc/moonkeeper/node.lua /var/lib/moonkeeper/*")
+        third.eventually("moonkeeper members remove n1")
+        self.assertEqual(self.play("--limit", "n1", succeeds=False), 0)
+        self.play()
+        self.hosts.wait_settled(voters=3)
+
+
+class Upgrade(RoleTest):
+    def test_an_interrupted_upgrade_stops_and_can_be_continued(self):
+        first, second, third = self.hosts.nodes
+        shutil.copy(released_package(), self.directory / "moonkeeper.deb")
+        self.play()
+        self.hosts.deploy("tasks", "bundled:tasks", 'return { kinds = { ok = { argv = { "true" } } } }')
+        # A development build has the version of the last release.
+        first.sh("cd /opt; dpkg-deb -R moonkeeper.deb tree; sed -i 's/^Version: .*/Version: 99/' tree/DEBIAN/control; "
+                 "dpkg-deb -Znone -b tree new.deb")
+        shutil.copy(first.root / "opt/new.deb", self.directory / "moonkeeper.deb")
+        second.write("/etc/dpkg/dpkg.cfg.d/broken", "pre-invoke=false\n")
+        self.play(succeeds=False)
+        versions = self.hosts.each("dpkg-query -W -f '${Version}' moonkeeper")
+        self.assertEqual([version == "99" for version in versions], [True, False, False])
+        first.sh("moonkeeper reload --all")
+        self.assertIn("n3: not checked", first.sh("moonkeeper apps deploy cron bundled:cron --dry-run"))
+        self.assertIn("to restore it", first.sh("moonkeeper apps remove cron"))
+        third.sh("moonkeeper apps rollback cron; moonkeeper transfer n1")
+        first.sh("moonkeeper tasks submit ok")
+        second.sh("rm /etc/dpkg/dpkg.cfg.d/broken")
+        self.play()
+        self.assertEqual(self.hosts.each("dpkg-query -W -f '${Version}' moonkeeper"), ["99"] * 3)
+        first.eventually("moonkeeper status && moonkeeper tasks list --state done | grep -w ok")
+        self.assertEqual(json.loads(first.sh("moonkeeper status -o json"))["operator_states"], [])
+        self.assertEqual(self.play(), 0)
+
+
+if __name__ == "__main__":
+    if not shutil.which("ansible-playbook"):
+        skip("requires ansible-core")
+    try:
+        released_package()  # The build may install packages, which requires the machine's network.
+    except unittest.SkipTest as reason:
+        skip(reason)
+    main(downloads=["python3-apt"])
