@@ -193,6 +193,7 @@ local function operation(command, done, default_state)
     if args[1] then selection = { id = read_id(args[1]) } end
     local reply = queue:command(command, selection)
     if command == "cancel" and selection.state ~= "queued" then queue:await_cancellation(selection) end
+    reply.state = reply.state and done -- The state machine returns the state before the command.
     cli.confirm_quietly(reply, "%s %s", done, cli.plural(reply.count, "task"))
   end
 end

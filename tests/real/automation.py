@@ -95,6 +95,7 @@ sets apps deploy app app.lua --trial 0
 reads apps history app
 reads apps show app
 reads apps call app
+streams apps trace app
 reads apps console app 1
 acts apps restart app
 holds reload --all
@@ -279,6 +280,8 @@ class Rules(unittest.TestCase):
         for command, text in ("cron list", "job"), ("workers list", '"pid"'), ("tasks resume ok", "changed"):
             wait_until(lambda: text in self.cli(command).stdout, TIMEOUT, command)
         self.check(WORK)
+        for verb, state in ("retry", "queued"), ("cancel", "canceled"):
+            self.assertEqual(json.loads(self.succeed(f"tasks {verb} ID"))["state"], state)
 
     def test_reload_reports_the_rotation_of_a_secret(self):
         self.start(n=1)

@@ -600,7 +600,7 @@ class Online(unittest.TestCase):
 
     def test_transfer_to_the_leader_is_a_noop(self):
         leader = self.cluster.wait_leader().name
-        self.assertEqual(self.call(OK, "transfer", leader).stdout, f"{leader} is now the leader\n")
+        self.assertEqual(self.call(OK, "transfer", leader).stdout, f"{leader} is already the leader\n")
 
     def test_transfer_names_the_new_leader(self):
         leader = self.cluster.wait_leader().name
@@ -631,8 +631,7 @@ class Online(unittest.TestCase):
             self.call(OK, "machines", "load", path)
             self.assertRegex(self.call(OK, "machines", "list").stdout, r"(?m)^counter +2  [0-9a-f]{16}  ready$")
             write(1, "st.n = 1")
-            self.assertEqual(self.call(OK, "machines", "load", path).stdout,
-                             "counter: version 2 is installed; ignoring older version 1\n")
+            self.assertIn("version 2 is installed", self.call(CONFLICT, "machines", "load", path).stderr)
 
     def test_a_value_may_come_from_stdin(self):
         for args, text, expected in ((["-"], "from\nstdin\n", "from\nstdin\n"), (["--json", "-"], "[1]", [1])):
