@@ -170,12 +170,12 @@ t.describe("notify", function()
   t.it("keeps the latest rejected changes as dead letters", function()
     local c <close> = start("bundled:notify", FORWARD)
     for _, key in ipairs { "o/a", "o/b", "o/c", "o/d" } do t.ok(set(c, key)) end
-    t.eq(drain(c, { 400, 404, 422, 200 })[1].changes[1].key, "o/d")
+    t.eq(drain(c, { 400, 409, 422, 200 })[1].changes[1].key, "o/d")
     local reasons = {}
     for _, item in ipairs(dead_letters(c)) do
       reasons[mk.json.decode(item.value.changes)[1].key] = item.value.reason
     end
-    t.eq(reasons, { ["o/b"] = "status 404", ["o/c"] = "status 422" })
+    t.eq(reasons, { ["o/b"] = "status 409", ["o/c"] = "status 422" })
     t.ok(problem_codes(c).app_report)
     t.ok(c:propose("kv", "delete_range", { prefix = "notify/dead/" }))
     c:run_for(2000)
