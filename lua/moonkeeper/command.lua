@@ -50,15 +50,21 @@ local function call_function(fn, request)
     :format(size, RESULT_BYTES_MAX) }
 end
 
+-- No caller must be able to make the app fail its trial, not even by giving up before an error is raised.
+local function run_protected(fn, request)
+  core.begin_run(fn)
+  local ok, outcome = pcall(call_function, fn, request)
+  if not ok or outcome.error then core.fail_run() end
+  return ok, outcome
+end
+
 -- Once a command has started, its failure is part of a successful reply, so that the call is audited.
 local function handle(request)
   if request.text == "" and request.is_read then return { commands = list_commands(request) } end
   local command, err = authorize(request)
   if not command then return nil, err end
-  -- No caller must be able to make the app fail its trial. The join receives a kill, and pcall an error that
-  -- is raised after the caller has given up.
   local where = "command " .. request.text
-  local ok, outcome = core.spawn_named(where, pcall, call_function, command.fn, request):join()
+  local ok, outcome = core.spawn_named(where, run_protected, command.fn, request):join()
   if ok then return outcome end
   local text = core.permits(request.permissions, "admin") and outcome or core.public_error(where, outcome)
   return { error = tostring(text):sub(1, ERROR_BYTES_MAX) }

@@ -96,6 +96,8 @@ class Commands(AppTest):
                                    (["shop", "fail", "a", "b"], "with <secret>"), (["shop", "fail", "raise"], "shop.lua:15")):
             self.assertIn(message, self.apps("call", *arguments, code=1))
         self.assert_unharmed()
+        self.assertRegex(self.apps("trace", "shop"), r"failed .* command fail +v1 shop/shop.lua:14\n")
+        self.assertIn('14  mk.command("fail"', self.apps("show", "shop", "--file", "shop.lua"))
 
     def test_a_command_needs_its_permission_and_is_audited(self):
         viewer = users(self.leader, "add", "viewer", "--observe")

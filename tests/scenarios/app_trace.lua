@@ -178,7 +178,7 @@ $ apps trace app --lines=1
 2023-11-14T22:13:15.000Z n1 write   ok          1.5ms  set c (index 7)                 v2 a:1 < a:9
 ! n1 has discarded some of the most frequent actions up to 2023-11-14T22:12:50.000Z
 ! cannot inspect n2: timeout; its actions are missing
-! earlier entries of the same source lines are hidden (1); use --subject, --until or -n 0
+! earlier entries of the same source lines are hidden (1); use --until or -n 0
 exit 1
 $ apps trace app --node=n1 --since=15s --until=8s
 > app_trace n1 app nil nil

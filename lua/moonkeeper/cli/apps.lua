@@ -54,6 +54,7 @@ Lua files; the main script is init.lua, main.lua or NAME.lua. In the configurati
   {
     name = "show", arguments = "NAME [VERSION]", min = 1, max = 2, run = versions.show,
     summary = "print the source and configuration of a version",
+    flags = { { "file", "PATH", "print only this file, with line numbers" } },
     about = "Print the stored configuration and files of VERSION. The default is the current version or, if "
       .. "there is none, the latest. References such as { from_env = ... } are not resolved. Requires the "
       .. "admin permission.",
@@ -77,7 +78,8 @@ Lua files; the main script is init.lua, main.lua or NAME.lua. In the configurati
     name = "call", arguments = "NAME [COMMAND [ARGUMENT...]]", min = 1, max = 1024, run = call,
     summary = "list or run the commands of an app",
     about = "Run a command that the app has registered with mk.command, and print its result. The command is "
-      .. "canceled after --timeout. Without COMMAND, list the commands and their permissions.",
+      .. "canceled after --timeout. Without COMMAND, list the commands and their permissions. Put -- before "
+      .. "an argument that starts with a hyphen.",
     flags = { TARGET_FLAG, { "all", false, "run the command on every node that has the app", "a" } },
   },
   {

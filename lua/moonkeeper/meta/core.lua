@@ -38,6 +38,11 @@ function core.base64.encode(...) end
 ---@return any ...
 function core.base64.encode_url(...) end
 
+-- begin_run(fn): traces the current task as a call of the function, like a hook
+-- (src/script/api/span.c)
+---@return any ...
+function core.begin_run(...) end
+
 -- begin_span("acquire" | "hold" | "wait", subject) -> span, which is canceled when it is closed.
 -- "wait" is not traced. Except for "hold", the span names the waits of the current task, unless an
 -- enclosing span does. (src/script/api/span.c)
@@ -168,6 +173,10 @@ function core.event_name_error(...) end
 -- deadline of its lease or leadership still applies. (src/script/api/task.c)
 ---@return any ...
 function core.extend_grace(...) end
+
+-- fail_run(): records that call as failed, although the task has no error (src/script/api/span.c)
+---@return any ...
+function core.fail_run(...) end
 
 -- failed(task) -> true if the task raised an error, was canceled or was killed (src/script/api/task.c)
 ---@return any ...

@@ -1877,9 +1877,9 @@ function mk.metrics.histogram(name, labels, opts) end
 ---@field read_only boolean? Declares that the command changes nothing. It is then not audited and, unless it needs arguments, appears in the dashboard.
 
 -- Registers a command for `moonkeeper apps call`, or replaces the command with this name. The function
--- returns up to 240 KiB of data, or nil and an error.
+-- receives a list of strings and `{ user }`, and returns up to 240 KiB of data, or nil and an error.
 ---@param name string
----@param fn async fun(args: string[], caller: { user: string }): any, any
+---@param fn async fun(args: string[], caller: { user: string }): any
 ---@param opts mk.CommandOptions
 function mk.command(name, fn, opts) end
 

@@ -149,6 +149,9 @@ static const char *hint_for_error(const struct cli *cli, enum err e, const char 
             return "another node with --endpoints HOST:PORT. This node is hung, overloaded or has "
                    "crashed; check its log and restart it if the problem persists";
         }
+        if (strncmp(method, "app_", strlen("app_")) == 0) {
+            return "a longer --timeout. moonkeeper apps trace shows what the app has done";
+        }
         return changes
                    ? "reading the value before retrying: the command may have taken effect"
                    : "moonkeeper status, and check that the endpoint is a node's client address";

@@ -2,6 +2,7 @@
 #include "script/debug/span.h"
 
 #include <lauxlib.h>
+#include <string.h>
 
 #include "script/api/api.h"
 #include "script/thread.h"
@@ -11,6 +12,29 @@
 static int close_span(lua_State *L)
 {
     span_end(luaL_checkudata(L, 1, SPAN_TYPE), "canceled");
+    return 0;
+}
+
+/* begin_run(fn): traces the current task as a call of the function, like a hook */
+static int core_begin_run(lua_State *L)
+{
+    struct task *task = task_require_waitable(L);
+    lua_Debug function;
+    luaL_checktype(L, 1, LUA_TFUNCTION);
+    lua_settop(L, 1);
+    lua_getinfo(L, ">S", &function);
+    struct task_location origin = {.line = function.linedefined > 0 ? function.linedefined : 0};
+    memcpy(origin.file, function.short_src, sizeof origin.file);
+    if (task->run == NULL) {
+        span_begin_run(task, &origin);
+    }
+    return 0;
+}
+
+/* fail_run(): records that call as failed, although the task has no error */
+static int core_fail_run(lua_State *L)
+{
+    span_end(&task_require_waitable(L)->run, "failed");
     return 0;
 }
 
@@ -66,6 +90,8 @@ static int core_trace_only_errors(lua_State *L)
 void api_span_add(lua_State *L)
 {
     static const luaL_Reg functions[] = {
+        {"begin_run", core_begin_run},
+        {"fail_run", core_fail_run},
         {"begin_span", core_begin_span},
         {"end_span", core_end_span},
         {"trace_only_errors", core_trace_only_errors},

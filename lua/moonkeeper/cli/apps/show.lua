@@ -28,8 +28,20 @@ local function format_value(value, indent)
   return #lines == 0 and "{}" or ("{\n%s%s}"):format(table.concat(lines), indent)
 end
 
-return function(name, version)
+local function print_numbered(app, name, path)
+  local text = app.files[path] or app.files[name .. "/" .. path]
+    or cli.fail("not_found", ("the version has no file %s; its main script is %s"):format(path, app.path))
+  if cli.output == "json" then return cli.print { path = path, text = text } end
+  local number = 0
+  for line in text:gsub("\n$", ""):gmatch "[^\n]*" do
+    number = number + 1
+    cli.printf("%5d  %s", number, line)
+  end
+end
+
+return function(name, version, file)
   local app = cli.from_msgpack(cli.query("mk.apps", "bundle", { id = version.id }))
+  if file then return print_numbered(app, name, file) end
   local config = app.config or {}
   if cli.output == "json" then
     return cli.print { name = name, version = version.version, state = version.state, hash = version.hash,

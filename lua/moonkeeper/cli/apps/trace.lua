@@ -6,7 +6,9 @@ local mk = require "moonkeeper"
 local names = require "moonkeeper.names"
 local write_report = require "moonkeeper.cli.apps.trace_report"
 
-local LINES, REPORT_LINES = 10, 200
+local LINES = 10
+local REPORT_ACTIONS_MAX = 20000 -- keeps the page small enough for a browser
+local LIBRARY_PATTERN = "^.*/share/lua/5%.4/"
 local POLL_MS = 500
 local PAGES_MAX = 256 -- per member and poll
 local KINDS = { "hook", "write", "read", "http", "socket", "message", "program", "file", "acquire", "hold",
@@ -125,7 +127,7 @@ local function poll(reader, limit)
   end
   local actions = sort_batch(batch)
   if #actions < batch.count then
-    note(reader, "earlier entries of the same source lines are hidden (%d); use --subject, --until or -n 0",
+    note(reader, "earlier entries of the same source lines are hidden (%d); use --until or -n 0",
       batch.count - #actions)
   end
   return actions
@@ -133,13 +135,22 @@ end
 
 -- ---- output --------------------------------------------------------------------------------------
 
+-- Lists the app's own lines. Of a third-party library, only the innermost line is of interest.
+local function format_source(action)
+  local lines = { (action.source:gsub(LIBRARY_PATTERN, "")) }
+  for _, line in ipairs(action.callers) do
+    if not line:find(LIBRARY_PATTERN) then lines[#lines + 1] = line end
+  end
+  return table.concat(lines, " < ")
+end
+
 -- Returns the texts for what an action did and where.
 local function describe(action)
   local label = action.call == "" and action.subject or (action.call .. " " .. action.subject):gsub(" $", "")
   if action.kind == "error" then label = "error in " .. label end
   if action.count > 1 then label = ("%s (%d times)"):format(label, action.count) end
   if action.index then label = ("%s (index %d)"):format(label, action.index) end
-  local source = table.concat({ action.source, table.unpack(action.callers) }, " < ")
+  local source = format_source(action)
   return label, action.version and ("v%d %s"):format(action.version, source) or source
 end
 
@@ -163,11 +174,15 @@ local function run(args, flags)
   if flags.follow and (flags.report or flags["until"]) then
     cli.usage_error "--follow cannot be combined with --report or --until"
   end
-  local limit = cli.integer_flag(flags, "lines") or (flags.report and REPORT_LINES or LINES)
+  local limit = cli.integer_flag(flags, "lines") or (flags.report and REPORT_ACTIONS_MAX or LINES)
   local reader = { app = args[1], flags = flags, cursors = {}, exit_code = 0,
     since_ms = cli.past_time_flag(flags, "since") or 0,
     until_ms = cli.past_time_flag(flags, "until") or math.maxinteger, members = inspect.members(flags) }
   local actions = poll(reader, limit)
+  while flags.report and #actions > REPORT_ACTIONS_MAX and limit ~= 1 do
+    limit, reader.cursors = math.max(1, (limit > 0 and limit or REPORT_ACTIONS_MAX) // 4), {}
+    actions = poll(reader, limit)
+  end
   if #actions == 0 and not flags.follow then
     inspect.check_app(reader.members, reader.app)
     note(reader, "no recorded action matches")
@@ -190,7 +205,7 @@ return {
     .. "and source line. With -o json, print one object per line. Requires the admin permission.",
   flags = {
     { "follow", nil, "keep printing actions as they end", "f" },
-    { "lines", "N", "similar entries per source line, or 0 for all (default: 10; in a report, 200)", "n" },
+    { "lines", "N", "similar entries per source line, or 0 for all (default: 10; in a report, all)", "n" },
     { "subject", "TEXT", "only actions whose key, URL, program or name contains TEXT" },
     { "kind", "KIND", "only one of " .. table.concat(KINDS, ", ") },
     { "failed", nil, "only failures" },

@@ -2,8 +2,6 @@
 local cli = require "moonkeeper.cli"
 local mk = require "moonkeeper"
 
-local ACTIONS_MAX = 20000 -- keeps the page small enough for a browser
-
 local function fetch_events(reader)
   local reply, err = cli.request("events", mk.null)
   if reply then return cli.decode(reply.events) end
@@ -44,10 +42,6 @@ local function list_states(events, lanes, start_us)
 end
 
 return function(reader, actions, describe)
-  if #actions > ACTIONS_MAX then
-    cli.fail("too_large", ("cannot draw %d entries: the limit is %d; use --since, --until or -n")
-      :format(#actions, ACTIONS_MAX))
-  end
   local lanes, items, events = {}, mk.array {}, {}
   local end_us = math.min(reader.until_ms, cli.now_ms()) * 1000
   local start_us = math.max(actions[1] and actions[1].time_us or end_us, reader.since_ms * 1000)

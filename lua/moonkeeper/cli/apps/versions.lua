@@ -83,12 +83,12 @@ local function parse_operands(args)
   return name, number
 end
 
-function versions.show(args)
+function versions.show(args, flags)
   local name, number = parse_operands(args)
   local app = cli.decode(check(name, cli.request_machine("query", "mk.apps", "history", { name = name })))
   number = number or (app.current or app.versions[#app.versions]).version
   for _, version in ipairs(app.versions) do
-    if version.version == number then return show(name, version) end
+    if version.version == number then return show(name, version, flags.file) end
   end
   cli.fail("not_found", ('version %d of "%s" is not stored'):format(number, name),
     "moonkeeper apps history " .. name)
