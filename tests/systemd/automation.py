@@ -70,6 +70,10 @@ class Installation(RoleTest):
         first.sh("systemctl stop moonkeeper; rm -r /etc/moonkeeper/node.lua /var/lib/moonkeeper/*")
         third.eventually("moonkeeper members remove n1")
         self.assertEqual(self.play("--limit", "n1", succeeds=False), 0)
+        first.sh(f"moonkeeper init --address {first.host} >/dev/null")
+        self.play(succeeds=False)
+        self.assertIn("n2 and n1 are in different clusters", self.output)
+        first.sh("systemctl stop moonkeeper; rm -r /etc/moonkeeper/node.lua /var/lib/moonkeeper/*")
         self.play()
         self.hosts.wait_settled(voters=3)
 

@@ -24,7 +24,7 @@
           moonkeeper apps deploy {{ item.name | quote }} {{ item.source | quote }} -o json
           {{ '--config ' ~ item.config | quote if 'config' in item else '' }}
           {{ '--trial ' ~ item.trial if 'trial' in item else '' }}
-          {{ '--dry-run' if ansible_check_mode else '' }}
+          {{ '--dry-run' if moonkeeper_probe is skipped else '' }}
       loop: "{{ moonkeeper_apps }}"
       register: moonkeeper_deployment
       changed_when: moonkeeper_deployment.rc == 0 and (moonkeeper_deployment.stdout | from_json).changed | default(true)

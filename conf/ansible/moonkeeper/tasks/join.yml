@@ -18,6 +18,23 @@
     enabled: true
   when: moonkeeper_state == 'member'
 
+- name: Check that the members belong to one cluster
+  when: moonkeeper_state == 'member'
+  any_errors_fatal: true
+  block:
+    - name: List the members
+      ansible.builtin.command: moonkeeper members -o json --timeout 30s
+      register: moonkeeper_roster
+      changed_when: false
+
+    - name: Compare the keys of the members
+      ansible.builtin.assert:
+        that: >-
+          moonkeeper_roster.stdout | from_json | map(attribute='key') | select
+          | select('in', hostvars[moonkeeper_members[0]].moonkeeper_roster.stdout) | list | length > 0
+        fail_msg: "{{ inventory_hostname }} and {{ moonkeeper_members[0] }} are in different clusters"
+        quiet: true
+
 - name: Add the new hosts
   when: moonkeeper_state != 'member'
   throttle: 1

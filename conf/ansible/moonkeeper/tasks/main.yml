@@ -26,8 +26,14 @@
     dest: "{{ moonkeeper_cache }}/"
     mode: "0644"
 
+# The variable ansible_check_mode reflects --check, but not the keyword check_mode.
+- name: Detect check mode
+  ansible.builtin.command: "true"
+  register: moonkeeper_probe
+  changed_when: false
+
 - name: Install and upgrade the nodes
-  when: not ansible_check_mode
+  when: moonkeeper_probe is not skipped
   vars:
     moonkeeper_deb: "{{ moonkeeper_cache }}/{{ moonkeeper_package | basename }}"
   block:
@@ -51,6 +57,9 @@
         loop_var: moonkeeper_host
       when: inventory_hostname == ansible_play_batch[0]
 
+# With serial, only the last batch deploys, because an app may need the new release.
 - name: Deploy the apps
   ansible.builtin.include_tasks: deploy.yml
-  when: moonkeeper_apps | length > 0 and [inventory_hostname] == moonkeeper_members[:1]
+  when:
+    - moonkeeper_apps | length > 0 and ansible_play_hosts | last in ansible_play_batch
+    - "[inventory_hostname] == (ansible_play_batch | select('in', moonkeeper_members) | list)[:1]"

@@ -7,6 +7,12 @@
 - name: Upgrade {{ moonkeeper_host }}
   when: moonkeeper_upgrade.changed
   block:
+    - name: Refuse to spread a package that may have broken a host
+      ansible.builtin.assert:
+        that: ansible_play_hosts == ansible_play_hosts_all
+        fail_msg: "Repair these hosts first: {{ ansible_play_hosts_all | difference(ansible_play_hosts) }}"
+        quiet: true
+
     # The file lets a later run finish an interrupted upgrade. A node that an operator has drained stays so.
     # Release 0.3 needs the name of the node.
     - name: Record that the node must be undrained
