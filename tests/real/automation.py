@@ -294,6 +294,13 @@ class Rules(unittest.TestCase):
         self.assertRegex(self.succeed("reload", output="table"), "n1 +w +reconfigured +1")
         self.check("holds reload")
 
+    def test_a_version_from_before_a_removal_remains_the_rollback_target(self):
+        self.start(n=1)
+        deploy = "apps deploy app app.lua --trial 0"
+        for command in deploy, "apps remove app", deploy:
+            self.succeed(command)
+        self.assertEqual(json.loads(self.succeed("apps rollback app"))["version"], 1)
+
     def test_a_dry_run_validates_on_the_hosts_and_predicts_restarts(self):
         self.start()
         deploy = "apps deploy w bundled:worker --config workers.lua --trial 0"
@@ -328,8 +335,8 @@ class Rules(unittest.TestCase):
         for size, outcome in (200000, "n1: valid"), (300000, "n1: references valid"):
             script.write_text("-" * size)
             self.assertIn(outcome, self.succeed(preview, output="table"))
-        script.write_text('error(require("moonkeeper").config.get "workers.2.env.KEY")')
-        self.assertIn("app.lua:1: <secret>", self.cli(preview + " --config workers.lua").stderr)
+        script.write_text('error(require("moonkeeper").config.get "workers.2.env.KEY":upper())')
+        self.assertIn("app.lua:1: the error is in the node's log", self.cli(preview + " --config workers.lua").stderr)
 
     def test_setup_and_recovery(self):
         self.enterContext(contextlib.chdir(self.enterContext(tempfile.TemporaryDirectory())))

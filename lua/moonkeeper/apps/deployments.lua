@@ -67,7 +67,8 @@ end
 
 -- Returns the outcome of a reload for one app, or nil if this node does not have to run the app.
 local function await_reload(name, reloads, deadline_ms)
-  while desired[name] and desired[name].current and instances[name] and host.state().deployed_apps do
+  while desired[name] and instances[name] and host.state().deployed_apps do
+    if not (desired[name].current or desired[name].rollout) then return nil end
     local outcome, err = instances[name]:find_reload_outcome(reloads)
     if not outcome and core.now_ms() >= deadline_ms then
       outcome, err = "failed", "the reload is still waiting for a rollout or for work to stop"
@@ -85,6 +86,12 @@ end
 core.handle(host.INSPECT_PREFIX .. "app_reloads", function(params)
   local outcomes, reloads = core.array {}, host.state().reloads
   local deadline_ms = core.now_ms() + params[2].timeout_ms * 0.9 -- leaves time for the reply
+  while deployments_seen == 0 and host.state().is_catching_up do
+    if core.now_ms() >= deadline_ms then
+      return nil, core.error("rejected", "the node has not started its deployed apps; see moonkeeper status")
+    end
+    core.sleep(RELOAD_POLL_MS)
+  end
   for _, name in ipairs(names.sorted_keys(desired)) do
     outcomes[#outcomes + 1] = await_reload(name, reloads, deadline_ms)
   end

@@ -9,19 +9,31 @@ local references = require "moonkeeper.apps.references"
 local SECRETS_OWNER = "dry run" -- cannot be the name of an app
 local ERROR_BYTES_MAX = 8000
 
+-- An error can quote a part of a secret, so only its location leaves the node. The names of settings are
+-- safe.
+local function withhold(app, text)
+  core.log("warn", "a dry run has failed", { name = app, err = text })
+  local misspelling = text:match "config: unknown key [^\n]*"
+  if misspelling then return references.conceal_within(SECRETS_OWNER, misspelling) end
+  local location = text:match "^config: [%w_.%[%]]+" or text:match "^[%w_./-]+%.lua:%d+" or "the app"
+  return location .. ": the error is in the node's log, because it may contain a secret"
+end
+
 local function find_error(request)
   local bundle = assert(core.msgpack.decode(request.bundle))
-  local ok, err =
+  local ok, err, secrets =
     pcall(references.resolve, bundle.config, core.fs.read, instance.describe_node, SECRETS_OWNER)
   if not ok then return tostring(err) end
   if not bundle.files then return nil end
   bundle.name, bundle.node, bundle.cluster = request.app, core.info().id, core.info().cluster
+  bundle.memory_bytes = host.state().memory_bytes
   local result, run_error = exec.run({ "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" lint --bundle' },
     { stdin = core.msgpack.encode(bundle), timeout_ms = request.timeout_ms })
   if not result then return "cannot run the check: " .. run_error.message end
   if result.signal then return "the check was ended by the signal " .. result.signal end
   if result.code == 0 then return nil end
-  return references.conceal_within(SECRETS_OWNER, result.stdout .. result.stderr):sub(1, ERROR_BYTES_MAX)
+  local text = (result.stdout .. result.stderr):sub(1, ERROR_BYTES_MAX)
+  return secrets and withhold(request.app, text) or text
 end
 
 --- Returns { error, policy, is_disabled }. `policy` is set if the running version can be reconfigured.

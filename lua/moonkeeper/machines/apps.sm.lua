@@ -276,7 +276,7 @@ local function deploy(st, args, meta)
   app.versions[number] = {
     version = number, id = id, bytes = bundle:len(), wall_ms = meta.wall_ms, user = meta.admin,
     hash = check_text("hash", args.hash, 16), origin = check_text("origin", args.origin, TEXT_BYTES_MAX),
-    previous = app.current, state = "trial",
+    previous = app.current or app.restorable, state = "trial",
   }
   st.rollouts[name] = {
     id = id, version = number, trial_ms = check_duration("the trial period", args.trial_ms or TRIAL_MS),

@@ -97,7 +97,8 @@ int check_bundle(const struct cli *cli)
                                        .files = view_get(bundle, "files"),
                                        .config = view_get(bundle, "config")};
         struct script_check_result checked;
-        exit_code = cli_exit_code(dry_run(&app, &node, &(struct script_limits){0}, &checked));
+        const struct script_limits limits = {.memory_bytes = view_u64(bundle, "memory_bytes")};
+        exit_code = cli_exit_code(dry_run(&app, &node, &limits, &checked));
         fputs(buffer_text(&checked.error), stdout);
         script_check_result_close(&checked);
     }

@@ -55,7 +55,8 @@ static bool is_busy(const struct script_host *host)
     return host->reload != NULL || host->shutting_down || host->manager->suspended;
 }
 
-/* state() -> the counters and settings of struct manager, failed_apps; is_busy, which is true
+/* state() -> the counters and settings of struct manager, failed_apps, memory_bytes,
+ * is_catching_up; is_busy, which is true
  * while load() cannot be used; and is_transferring, which is true while a transfer of this node's
  * leadership keeps leader-only work from running */
 static int host_state(lua_State *L)
@@ -72,10 +73,12 @@ static int host_state(lua_State *L)
     set_u64(L, "deployments", m->deployments);
     set_u64(L, "reloads", m->reloads);
     set_u64(L, "restarts", m->restarts);
+    set_u64(L, "memory_bytes", host->options.limits.memory_bytes);
     set_u64(L, "failed_apps", failed_apps);
     set_bool(L, "deployed_apps", script_host_runs_deployed_apps(host));
     set_bool(L, "app_console", m->app_console);
     set_bool(L, "event_history", m->event_history);
+    set_bool(L, "is_catching_up", manager_is_catching_up(host));
     set_bool(L, "is_busy", is_busy(host));
     uint64_t ended_token = host->leadership.ended_token;
     set_bool(L, "is_transferring", ended_token != 0 && ended_token == host->view.token);

@@ -95,11 +95,14 @@ return function(deployment)
     files = differences.of_files(old.files, new.files),
     config = differences.of_config(old.config, new.config) }
   if old.path ~= new.path then table.insert(report.files, { path = new.path, change = "new main script" }) end
-  local exit_code
+  local exit_code, is_validated
   for _, node in ipairs(nodes) do
+    is_validated = is_validated or node.outcome:find "valid$"
     if node.error then exit_code = cli.print_error("rejected", node.node .. ": " .. node.error) end
   end
-  if not exit_code then
+  if not exit_code and not is_validated then
+    exit_code = cli.print_error("rejected", "no node has checked the app", "moonkeeper status")
+  elseif not exit_code then
     report.effect = predict_effect(old, new, #report.files > 0, policy)
     report.work = predict_work(old, new, report.effect, policy)
   end
