@@ -112,6 +112,7 @@ struct app {
     lua_State *main;
     struct memory memory;
     struct memory_pressure pressure;
+    size_t console_limit_bytes;  /* memory limit while a task of the console runs */
     struct log_limit failures;   /* rate limit for app_protect() errors */
     struct log_limit slow_tasks; /* rate limit for warnings about long bursts */
     struct app_schedule schedule;

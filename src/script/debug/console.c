@@ -4,9 +4,11 @@
 #include <lualib.h>
 #include <string.h>
 
+#include "base/min.h"
 #include "lua/compile.h"
 #include "lua/embed.h"
 #include "script/manager.h"
+#include "script/thread.h"
 
 struct app *console_find_app(const struct script_host *host, const char *topic)
 {
@@ -29,6 +31,10 @@ void console_push(lua_State *L)
     static const char chunk_name[] = "@moonkeeper/console.lua";
     static const luaL_Reg extras[] = {
         {"next", raw_next}, {"list_files", app_list_files}, {NULL, NULL}};
+    /* A runaway loop must fail before it exhausts the app. */
+    struct app *app = thread_app(L);
+    size_t used_bytes = min_u64(app->memory.used_bytes, app->memory.limit_bytes);
+    app->console_limit_bytes = used_bytes + (app->memory.limit_bytes - used_bytes) / 3 * 2;
     if (compile_chunk(L, embed_find(chunk_name + 1), chunk_name) != LUA_OK) {
         lua_error(L);
     }

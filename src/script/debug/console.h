@@ -16,7 +16,7 @@ enum { CONSOLE_BUDGET_US = 250000 };
 struct app *console_find_app(const struct script_host *host, const char *topic);
 
 /* Pushes the console's function and its first argument, a table with Lua's unrestricted debug
- * library. Stack: [-0, +2]. Raises: out of memory. */
+ * library. Sets the memory limit of the console. Stack: [-0, +2]. Raises: out of memory. */
 void console_push(lua_State *L);
 
 #endif

@@ -376,7 +376,9 @@ struct task *task_spawn(lua_State *L, const struct task_spec *spec, int argument
 {
     struct app *app = thread_app(L);
     luaL_checkstack(L, 6, "tasks");
-    if (app->tasks_count >= app->host->options.limits.tasks_max + app->extra_tasks) {
+    /* A runaway loop in the console must leave room for the app's own tasks. */
+    uint32_t share = spec->creator != NULL && spec->creator->is_console ? 2 : 1;
+    if (app->tasks_count >= (app->host->options.limits.tasks_max + app->extra_tasks) / share) {
         report_raise(L, ERR_BUSY, "too many tasks");
     }
     int slots = arguments + 8;

@@ -428,9 +428,14 @@ void task_run(struct task *task)
     observe_leader_work(task);
     note_activity(task);
     uint64_t allocated_bytes = app->memory.allocated_bytes;
+    const size_t limit_bytes = app->memory.limit_bytes;
+    app->memory.limit_bytes = task->is_console ? app->console_limit_bytes : limit_bytes;
     preempt_begin(task);
     int status = lua_resume(task->L, app->main, arguments, &results);
     preempt_end(task);
+    if (task->is_console) { /* Another task may have raised the limit. */
+        app->memory.limit_bytes = limit_bytes;
+    }
     heap_claim_charge(task, app->memory.allocated_bytes - allocated_bytes);
     memory_pressure_on_slice(task);
     warn_if_slow(task);
