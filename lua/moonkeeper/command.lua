@@ -41,9 +41,16 @@ local function authorize(request)
   return command
 end
 
+local function describe_error(err)
+  if type(err) == "table" and not getmetatable(err) then
+    err = select(2, pcall(core.json.encode, err, 0, true))
+  end
+  return tostring(err):sub(1, ERROR_BYTES_MAX)
+end
+
 local function call_function(fn, request)
   local result, err = fn(request.args, { user = request.user })
-  if not result and err then return { error = tostring(err):sub(1, ERROR_BYTES_MAX) } end
+  if not result and err then return { error = describe_error(err) } end
   local size = #core.msgpack.encode { result = result }
   if size <= RESULT_BYTES_MAX then return { result = result } end
   return { error = ("the command has run, but its result has %d bytes, and the limit is %d")
@@ -66,8 +73,8 @@ local function handle(request)
   local where = "command " .. request.text
   local ok, outcome = core.spawn_named(where, run_protected, command.fn, request):join()
   if ok then return outcome end
-  local text = core.permits(request.permissions, "admin") and outcome or core.public_error(where, outcome)
-  return { error = tostring(text):sub(1, ERROR_BYTES_MAX) }
+  local text = describe_error(outcome)
+  return { error = core.permits(request.permissions, "admin") and text or core.public_error(where, text) }
 end
 
 -- Returns the minimum and maximum number of arguments for a synopsis. A nil maximum means no limit.

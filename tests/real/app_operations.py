@@ -140,7 +140,7 @@ class Console(AppTest):
         self.assertIn("omitted", self.console('for _ = 1, 2000 do print(("x"):rep(1000)) end'))
 
     def test_errors_and_endless_loops_do_not_fail_the_app(self):
-        for source, message in (('error "oops"', "console:1: oops"), ("1 +", "console:1"),
+        for source, message in (('error "oops"', "console:1: oops"), ("1 +", "console:1"), ("type = 1", "part of Lua"),
                                 ("while true do pcall(error) end", "CPU time limit of 250 ms"),
                                 ('hog = {} while true do hog[#hog + 1] = ("x"):rep(99999) end', "memory")):
             self.assertIn(message, self.console(source, code=1))
@@ -155,6 +155,16 @@ class Console(AppTest):
         self.assertNotIn("confidential", self.wait_audit("root requested app_console shop on n1"))
         log = pathlib.Path(self.leader.log)
         wait_until(lambda: "confidential" in log.read_text(), TIMEOUT, "the audit record")
+
+
+class RunawayConsole(AppTest):
+    NODES = 1
+
+    def test_the_app_keeps_room_for_its_work(self):
+        self.console("hog = {}")
+        self.console('while true do hog[#hog + 1] = ("x"):rep(9999) mk.task.checkpoint() end', code=1)
+        self.apps("call", "shop", "grow", "10000")
+        self.assert_unharmed()
 
 
 class DisabledConsole(AppTest):
@@ -179,6 +189,8 @@ class Restart(AppTest):
 
     def test_a_local_app_restarts(self):
         self.apps("console", "etcd", "scratch = 1")
+        with contextlib.closing(rpc(self.leader, self.admin)) as client:  # An invitation is not a target.
+            client.call("members_add", "a", "127.0.0.1:1")
         self.apps("restart", "etcd")
         self.assertEqual(self.apps("console", "etcd", "scratch"), "nil\n")
 

@@ -50,6 +50,7 @@ t.it("a command that spins, hangs or returns a function does not fail the app", 
   for body, pattern in pairs {
     ["while true do end"] = "CPU time limit", ["mk.task.event():wait()"] = "^timeout",
     ["return print"] = "function", ['pcall(mk.task.sleep, 1e9) error "wrapped"'] = "^timeout",
+    ["error { code = 7 }"] = '"code":7',
   } do
     node:eval(('mk.command("a", function() %s end, { help = "" })'):format(body))
     t.match(tostring(select(2, node:call("eval", "a"))), pattern)
@@ -82,6 +83,14 @@ t.it("a restart ends a deadlock", function()
   t.eq(restart(c), { node = "n1" })
   c:run_for(1000)
   t.eq(node:call("app", "tickets"), 0)
+end)
+
+t.it("a restart fails if the main chunk fails after the switch", function()
+  local c <close> = start()
+  c:allow_errors "no database"
+  t.ok(c:deploy("app", APP, { trial_ms = 0 }))
+  t.ok(c:propose("kv", "set", { key = "slow", value = true }))
+  t.match(t.ok(restart(c)).error, "no database")
 end)
 
 t.it("a restart does not disturb a trial", function()

@@ -8,15 +8,29 @@ local restarts = {}
 
 local pending = {} -- { is_fresh, done, failure } by app name
 
+-- The host switches to a main chunk that is still running after a few seconds, but that chunk can yet fail.
+-- Returns its error, or nil.
+local function await_main_chunk(name)
+  while true do
+    local revision, app = host.state().revision, host.app(name)
+    if not app then return "it has been removed" end
+    if app.state == "failed" then return "it has failed after the switch: " .. app.failure end
+    if app.main_ended then return nil end
+    host.wait(revision)
+  end
+end
+
 --- Waits for a restart. Returns { error }, in which `error` is nil after a success, or nil and an error.
 function restarts.request(name, is_fresh)
   if pending[name] then return nil, core.error("conflict", "the app is already being restarted") end
   local request = { is_fresh = is_fresh, done = task.event() }
+  local is_finite = host.app(name).main_ended -- Some main chunks run for as long as their app.
   pending[name] = request
   local _ <close> = setmetatable({}, { __close = function() pending[name] = nil end })
   host.notify()
   request.done:wait()
-  return { error = request.failure }
+  if request.failure or not is_finite then return { error = request.failure } end
+  return { error = await_main_chunk(name) }
 end
 
 --- Carries out the pending request for an app, if there is one.

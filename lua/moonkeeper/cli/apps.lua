@@ -70,8 +70,8 @@ Lua files; the main script is init.lua, main.lua or NAME.lua. In the configurati
     name = "restart", arguments = "NAME", min = 1, run = restart,
     summary = "restart an app on one node after another",
     about = "Give an app a new Lua state on each node, the leader last. Its work stops gracefully, and its "
-      .. "local files and secrets are read again. If the app does not start, the old state keeps running and "
-      .. "the remaining nodes are skipped. Requires the admin permission.",
+      .. "local files and secrets are read again. If the app does not start, the remaining nodes "
+      .. "are skipped. Requires the admin permission.",
     flags = { NODE_FLAG, { "fresh", false, "skip mk.on_reload, so that mk.saved is nil" } },
   },
   {

@@ -1,5 +1,10 @@
--- Takes two locks in opposite orders when the key "go" is written.
+-- Takes two locks in opposite orders when the key "go" is written. Fails late if the key "slow" exists.
 local mk = require "moonkeeper"
+
+if mk.kv.get "slow" then
+  mk.task.sleep(6000)
+  error "no database"
+end
 
 for first, second in pairs { a = "b", b = "a" } do
   mk.on("commit", function(ev)

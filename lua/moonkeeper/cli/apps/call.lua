@@ -19,9 +19,10 @@ end
 
 -- Returns the sorted names of the fields if the value is a list of records, or nil.
 local function list_fields(rows)
-  local fields = {}
-  for index, row in pairs(rows) do
-    if math.type(index) ~= "integer" or index < 1 or index > #rows or not is_record(row) then return nil end
+  local fields, count = {}, 0
+  for _, row in pairs(rows) do
+    count = count + 1
+    if rows[count] == nil or not is_record(row) then return nil end
     for name in pairs(row) do fields[name] = true end
   end
   return names.sorted_keys(fields)

@@ -10,7 +10,7 @@ function inspect.try_members(flags)
   if err then return nil, err end
   local ids = {}
   for _, member in ipairs(members) do
-    if member.id == (flags.node or member.id) then ids[#ids + 1] = member.id end
+    if not member.invited and member.id == (flags.node or member.id) then ids[#ids + 1] = member.id end
   end
   table.sort(ids)
   return ids
