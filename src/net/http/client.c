@@ -1,5 +1,6 @@
 #include "net/http/client.h"
 
+#include <ctype.h>
 #include <errno.h>
 #include <stdlib.h>
 #include <string.h>
@@ -17,6 +18,8 @@
 
 enum { HEADER_BYTES_MAX = 64 << 10 };
 
+enum lookup { LOOKUP_NOT_STARTED, LOOKUP_RUNNING, LOOKUP_FINISHED };
+
 struct http_exchange {
     struct http_client *client;
     char *host; /* Host and port, or socket path, for error messages. */
@@ -25,8 +28,12 @@ struct http_exchange {
     /* Fires at the timeout, or immediately after completion. The callback always runs from this
      * timer, so that it can safely start or cancel other requests. */
     struct loop_timer *timer;
+    enum lookup lookup; /* The DNS lookup that precedes the connection. */
+    bool canceled;      /* The exchange only waits for the end of that lookup. */
 
     size_t header_bytes;
+    struct buffer header_lines; /* Of the latest response, unfolded and separated by LF. */
+    bool headers_ended;
     struct buffer body;
     size_t body_bytes_max;
     enum err err; /* ERR_TIMEOUT until the transfer completes. */
@@ -50,35 +57,63 @@ struct http_client {
 
 /* ---- Responses ------------------------------------------------------------------------------- */
 
+static struct bytes trim(const char *start, const char *end)
+{
+    while (start < end && isspace((unsigned char)*start)) {
+        start++;
+    }
+    while (start < end && isspace((unsigned char)end[-1])) {
+        end--;
+    }
+    return bytes_of(start, (size_t)(end - start));
+}
+
+/* Receives one line. Trailers and the headers of proxies and interim responses are discarded. */
 /* NOLINTNEXTLINE(readability-non-const-parameter): libcurl defines the signature. */
 static size_t on_header(char *data, size_t size, size_t count, void *ctx)
 {
-    (void)data;
     struct http_exchange *x = ctx;
-    x->header_bytes += size * count;
-    return x->header_bytes <= HEADER_BYTES_MAX ? size * count : CURL_WRITEFUNC_ERROR;
+    size_t length = size * count;
+    x->header_bytes += length;
+    if (x->header_bytes > HEADER_BYTES_MAX || length == 0) {
+        return 0;
+    }
+    if (length >= 5 && strncasecmp(data, "HTTP/", 5) == 0) {
+        buffer_clear(&x->header_lines);
+        x->headers_ended = false;
+    } else if (data[0] == '\r' || data[0] == '\n') {
+        x->headers_ended = true;
+    } else if (!x->headers_ended) {
+        bool is_continuation = data[0] == ' ' || data[0] == '\t';
+        buffer_add(&x->header_lines, is_continuation ? " " : "\n", 1);
+        buffer_add_bytes(&x->header_lines, trim(data, data + length));
+    }
+    return length;
 }
 
 static size_t on_body(char *data, size_t size, size_t count, void *ctx)
 {
     struct http_exchange *x = ctx;
     if (size * count > x->body_bytes_max - x->body.size) {
-        return CURL_WRITEFUNC_ERROR;
+        return 0;
     }
     buffer_add(&x->body, data, size * count);
     return size * count;
 }
 
-static void encode_response(const struct http_exchange *x, struct buffer *out)
+static void encode_response(struct http_exchange *x, struct buffer *out)
 {
     struct buffer pairs = {0}, fields = {0};
     uint32_t count = 0;
-    struct curl_header *header = NULL;
-    while ((header = libcurl.easy_nextheader(x->easy, CURLH_HEADER, -1, header)) != NULL) {
-        write_text(&pairs, header->name);
-        /* Some libcurl versions leave the line terminator in an empty value. */
-        write_str(&pairs, bytes_of(header->value, strcspn(header->value, "\r\n")));
-        count += 2;
+    for (const char *line = buffer_text(&x->header_lines); *line != 0;) {
+        const char *end = strchrnul(line, '\n');
+        const char *colon = memchr(line, ':', (size_t)(end - line));
+        if (colon != NULL) {
+            write_str(&pairs, trim(line, colon));
+            write_str(&pairs, trim(colon + 1, colon + strcspn(colon, "\r\n")));
+            count += 2;
+        }
+        line = end + (*end != 0);
     }
     write_array(&fields, count);
     buffer_add_bytes(&fields, buffer_bytes(&pairs));
@@ -134,12 +169,33 @@ static enum err translate_result(struct http_exchange *x, CURLcode code)
 static void complete_exchange(struct http_exchange *x, enum err err)
 {
     x->err = err;
+    x->lookup = LOOKUP_FINISHED;
     loop_timer_set(x->timer, 0);
+}
+
+static void free_exchange(struct http_exchange *x)
+{
+    LIST_REMOVE(x, link);
+    if (x->easy != NULL) {
+        libcurl.multi_remove_handle(x->client->multi, x->easy);
+        libcurl.easy_cleanup(x->easy);
+        libcurl.slist_free_all(x->headers);
+        libcurl.slist_free_all(x->connect_to);
+    }
+    loop_timer_free(x->timer);
+    buffer_close(&x->header_lines);
+    buffer_close(&x->body);
+    free(x->host);
+    free(x);
 }
 
 static void on_exchange_timer(void *ctx)
 {
     struct http_exchange *x = ctx;
+    if (x->canceled) {
+        free_exchange(x);
+        return;
+    }
     struct buffer response = {0};
     if (x->err == ERR_OK) {
         encode_response(x, &response);
@@ -296,9 +352,25 @@ static void set_destination(struct http_exchange *x, const struct http_spec *spe
     }
 }
 
+static int on_lookup_start(void *resolver, void *reserved, void *ctx)
+{
+    (void)resolver, (void)reserved;
+    struct http_exchange *x = ctx;
+    /* A SOCKS proxy can cause a second lookup, which open_socket() does not follow. */
+    if (x->lookup == LOOKUP_NOT_STARTED) {
+        x->lookup = LOOKUP_RUNNING;
+    }
+    return 0;
+}
+
 static curl_socket_t open_socket(void *ctx, curlsocktype purpose, struct curl_sockaddr *address)
 {
-    (void)ctx, (void)purpose;
+    (void)purpose;
+    struct http_exchange *x = ctx;
+    x->lookup = LOOKUP_FINISHED;
+    if (x->canceled) {
+        return CURL_SOCKET_BAD;
+    }
     return socket(address->family, address->socktype | SOCK_CLOEXEC, address->protocol);
 }
 
@@ -308,8 +380,7 @@ static void set_connection_options(CURL *easy)
     libcurl.easy_setopt(easy, CURLOPT_FORBID_REUSE, 1L);
     libcurl.easy_setopt(easy, CURLOPT_DNS_CACHE_TIMEOUT, 0L);
     libcurl.easy_setopt(easy, CURLOPT_NOSIGNAL, 1L);
-    libcurl.easy_setopt(easy, CURLOPT_OPENSOCKETFUNCTION, open_socket);
-    /* Without this option, canceling a request blocks until its DNS lookup finishes. */
+    /* Without this option, freeing the client blocks until its DNS lookups finish. */
     libcurl.easy_setopt(easy, CURLOPT_QUICK_EXIT, 1L);
     libcurl.easy_setopt(easy, CURLOPT_SSLVERSION, (long)CURL_SSLVERSION_TLSv1_2);
     const char *ca_file = getenv("SSL_CERT_FILE"), *ca_dir = getenv("SSL_CERT_DIR");
@@ -371,6 +442,10 @@ static void start_transfer(struct http_exchange *x, const struct http_spec *spec
     libcurl.easy_setopt(x->easy, CURLOPT_HEADERDATA, x);
     libcurl.easy_setopt(x->easy, CURLOPT_WRITEFUNCTION, on_body);
     libcurl.easy_setopt(x->easy, CURLOPT_WRITEDATA, x);
+    libcurl.easy_setopt(x->easy, CURLOPT_RESOLVER_START_FUNCTION, on_lookup_start);
+    libcurl.easy_setopt(x->easy, CURLOPT_RESOLVER_START_DATA, x);
+    libcurl.easy_setopt(x->easy, CURLOPT_OPENSOCKETFUNCTION, open_socket);
+    libcurl.easy_setopt(x->easy, CURLOPT_OPENSOCKETDATA, x);
     set_connection_options(x->easy);
     set_tls_files(x->easy, spec->paths);
     set_destination(x, spec);
@@ -407,17 +482,15 @@ struct http_exchange *http_client_send(struct http_client *c, const struct http_
 
 void http_client_cancel(struct http_exchange *x)
 {
-    LIST_REMOVE(x, link);
-    if (x->easy != NULL) {
-        libcurl.multi_remove_handle(x->client->multi, x->easy);
-        libcurl.easy_cleanup(x->easy);
-        libcurl.slist_free_all(x->headers);
-        libcurl.slist_free_all(x->connect_to);
+    if (x->lookup != LOOKUP_RUNNING) {
+        free_exchange(x);
+        return;
     }
-    loop_timer_free(x->timer);
-    buffer_close(&x->body);
-    free(x->host);
-    free(x);
+    /* Before libcurl 7.87, removing the transfer would block the loop until the lookup finishes.
+     * Release the request body, and let the transfer fail in open_socket(). */
+    x->canceled = true;
+    loop_timer_stop(x->timer);
+    libcurl.easy_setopt(x->easy, CURLOPT_POSTFIELDS, (const char *)NULL);
 }
 
 struct http_client *http_client_new(const struct http_client_options *options)
@@ -442,7 +515,7 @@ void http_client_free(struct http_client *c)
     }
     for (struct http_exchange *x = LIST_FIRST(&c->exchanges), *next; x != NULL; x = next) {
         next = LIST_NEXT(x, link);
-        http_client_cancel(x);
+        free_exchange(x);
     }
     if (c->multi != NULL) {
         libcurl.multi_cleanup(c->multi);

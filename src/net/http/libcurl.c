@@ -26,7 +26,7 @@ static enum err load_library(struct errmsg *errmsg)
     if (!complete) {
         return err_format(
             errmsg, ERR_IO,
-            "cannot load libcurl: %s. Install libcurl 7.87 or later (Debian package libcurl4)",
+            "cannot load libcurl: %s. Install libcurl 7.76 or later (Debian package libcurl4)",
             dlerror());
     }
     CURLcode code = libcurl.global_init(CURL_GLOBAL_DEFAULT);

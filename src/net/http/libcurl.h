@@ -7,11 +7,16 @@
 
 #include "base/err.h"
 
+/* The loaded library may be newer than the headers. An older library rejects these options. */
+#if !CURL_AT_LEAST_VERSION(7, 87, 0)
+#define CURLOPT_CA_CACHE_TIMEOUT ((CURLoption)321)
+#define CURLOPT_QUICK_EXIT       ((CURLoption)322)
+#endif
+
 #define LIBCURL_FUNCTIONS(X) \
     X(easy_cleanup)          \
     X(easy_getinfo)          \
     X(easy_init)             \
-    X(easy_nextheader)       \
     X(easy_setopt)           \
     X(easy_strerror)         \
     X(global_init)           \

@@ -1,6 +1,10 @@
 /* Tests the HTTP client against the built-in server and against raw canned responses. */
 #include "check.h"
 
+#include <dlfcn.h>
+#include <netdb.h>
+#include <semaphore.h>
+
 #include "net/http/calls.h"
 #include "net/http/client.h"
 #include "net/http/server.h"
@@ -212,6 +216,43 @@ static void canceled_request_closes_its_connection(void **state)
     assert_false(outcome.done);
 }
 
+static sem_t lookup_permits;
+static _Atomic unsigned slow_lookups;
+
+/* Replaces the C library's function. Resolves slow.test to loopback when the test permits it. */
+__attribute__((visibility("default"))) int getaddrinfo(const char *name, const char *service,
+                                                       const struct addrinfo *req,
+                                                       struct addrinfo **pai)
+{
+    if (name != NULL && strcmp(name, "slow.test") == 0) {
+        slow_lookups++;
+        sem_wait(&lookup_permits);
+        name = "127.0.0.1";
+    }
+    __typeof__(&getaddrinfo) resolve = dlsym(RTLD_NEXT, "getaddrinfo");
+    return resolve(name, service, req, pai);
+}
+
+static void request_canceled_during_its_lookup_neither_blocks_nor_connects(void **state)
+{
+    (void)state;
+    uint16_t port = http_server_address(server)->port;
+    sem_init(&lookup_permits, 0, 0);
+    struct http_exchange *x =
+        send_request("GET", format_url("slow.test", port, "/later"), "", TIMEOUT_US);
+    run_until(loop, slow_lookups > 0);
+    http_client_cancel(x);
+    send_request("GET", server_url("/"), "", TIMEOUT_US);
+    run_until(loop, outcome.done);
+
+    sem_post(&lookup_permits);
+    sem_post(&lookup_permits);
+    send_request("GET", format_url("slow.test", port, "/"), "", TIMEOUT_US);
+    run_until(loop, outcome.done);
+    assert_int_equal(outcome.status, 404);
+    assert_null(pending_call);
+}
+
 /* ---- Canned responses ------------------------------------------------------------------------ */
 
 static void reply_raw(const char *reply, bool close_after)
@@ -291,6 +332,15 @@ static void interim_responses_are_skipped(void **state)
               false);
     assert_int_equal(outcome.status, 200);
     assert_string_equal(buffer_text(&outcome.fields), "Empty;;Content-Length;2;");
+}
+
+static void headers_are_unfolded_and_trailers_are_ignored(void **state)
+{
+    (void)state;
+    reply_raw("HTTP/1.1 200 OK\r\nA:  b:c\r\n d \r\nTransfer-Encoding: chunked\r\n\r\n"
+              "0\r\nLate: e\r\n\r\n",
+              false);
+    assert_string_equal(buffer_text(&outcome.fields), "A;b:c d;Transfer-Encoding;chunked;");
 }
 
 static void chunk_extensions_are_ignored(void **state)
@@ -469,6 +519,8 @@ int main(void)
         TEST(broken_connection_reports_unreachable),
         TEST(unanswered_request_times_out),
         TEST(canceled_request_closes_its_connection),
+        TEST(request_canceled_during_its_lookup_neither_blocks_nor_connects),
+        TEST(headers_are_unfolded_and_trailers_are_ignored),
         TEST(chunked_response_is_reassembled),
         TEST(response_can_be_delimited_by_close),
         TEST(truncated_response_is_an_error),
