@@ -65,11 +65,6 @@ void mailbox_register(struct mailbox *m, struct mailbox_item *item)
     LIST_INSERT_HEAD(&m->pending, item, link);
 }
 
-void mailbox_unregister(struct mailbox_item *item)
-{
-    LIST_REMOVE(item, link);
-}
-
 bool mailbox_put(struct mailbox_item *item)
 {
     if (item->mailbox == NULL) {

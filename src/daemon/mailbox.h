@@ -31,8 +31,6 @@ struct mailbox *mailbox_new(struct loop *loop, const struct mailbox_callbacks *c
 void mailbox_free(struct mailbox *m);
 /* Registers an item. Call before submitting the request. */
 void mailbox_register(struct mailbox *m, struct mailbox_item *item);
-/* Unregisters an item whose request was not submitted. */
-void mailbox_unregister(struct mailbox_item *item);
 /* Queues a reply from the other thread, or from the loop after close. Returns false if the mailbox
  * is closed; the caller then keeps ownership. */
 bool mailbox_put(struct mailbox_item *item);
