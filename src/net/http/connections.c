@@ -14,6 +14,7 @@
 #include "base/min.h"
 #include "net/address.h"
 #include "net/http/connections_internal.h"
+#include "net/http/evhttp_private.h"
 #include "net/linger.h"
 #include "net/peer_user.h"
 #include "net/socket.h"
@@ -551,17 +552,14 @@ static void on_closed(struct evhttp_connection *connection, void *ctx)
 }
 
 /* Installs close callbacks on new connections, before any input is read. This is deferred because
- * evhttp creates the connection after the bufferevent, and exposes it only as the callback
- * argument. */
+ * evhttp creates the connection after the bufferevent. */
 static void attach_connections(evutil_socket_t fd, short what, void *ctx)
 {
     (void)fd, (void)what;
     struct http_connections *set = ctx;
     for (struct connection *c = set->by_bev; c != NULL; c = c->hh.next) {
-        void *connection = NULL;
         if (!c->attached) {
-            bufferevent_getcb(c->bev, NULL, NULL, NULL, &connection);
-            ASSERT(connection != NULL);
+            struct evhttp_connection *connection = evhttp_private_connection(c->bev);
             evhttp_connection_set_closecb(connection, on_closed, c);
             /* TLS writes a response in parts, which Nagle's algorithm would delay by 40 ms. */
             socket_set_no_delay(bufferevent_getfd(c->bev));

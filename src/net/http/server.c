@@ -18,6 +18,7 @@
 #include "base/assert.h"
 #include "base/json_text.h"
 #include "net/http/connections.h"
+#include "net/http/evhttp_private.h"
 #include "net/socket.h"
 #include "wire/writer.h"
 
@@ -531,14 +532,7 @@ void http_defer(struct http_call *call)
     if (call->request == NULL) {
         return;
     }
-    /* evhttp watches for EOF only once it writes a response. Do as it does then: read, but without
-     * the callback that would parse a pipelined request. */
-    struct bufferevent *stream = request_stream(call->request);
-    bufferevent_event_cb on_event;
-    void *ctx;
-    bufferevent_getcb(stream, NULL, NULL, &on_event, &ctx);
-    bufferevent_setcb(stream, NULL, NULL, on_event, ctx);
-    bufferevent_enable(stream, EV_READ);
+    evhttp_private_watch_eof(request_stream(call->request));
 }
 
 void http_stream(struct http_call *call, int status, const char *content_type,
