@@ -14,6 +14,9 @@
 #include "wire/run_header.h"
 #include "wire/writer.h"
 
+/* RFC 9218. Before version 1.49, nghttp2 sends this setting but still keeps a priority tree. */
+enum { SETTINGS_NO_RFC7540_PRIORITIES = 9 };
+
 enum {
     /* The windows of all streams total 20 MiB, which is well within a user's memory budget. */
     STREAM_WINDOW_BYTES = (20 << 20) / GRPC_STREAMS_MAX,
@@ -726,7 +729,7 @@ struct grpc_session *grpc_session_new(const struct grpc_session_options *options
         {NGHTTP2_SETTINGS_MAX_CONCURRENT_STREAMS, GRPC_STREAMS_MAX},
         {NGHTTP2_SETTINGS_INITIAL_WINDOW_SIZE, STREAM_WINDOW_BYTES},
         {NGHTTP2_SETTINGS_MAX_HEADER_LIST_SIZE, (uint32_t)options->header_bytes_max},
-        {NGHTTP2_SETTINGS_NO_RFC7540_PRIORITIES, 1}, /* Priority trees cost time and memory. */
+        {SETTINGS_NO_RFC7540_PRIORITIES, 1}, /* Priority trees cost time and memory. */
     };
     struct grpc_session *s = NEW(struct grpc_session);
     s->options = *options;
