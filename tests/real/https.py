@@ -127,7 +127,7 @@ class Https(unittest.TestCase):
     def test_untrusted_certificate_is_rejected(self):
         got = self.fetch("localhost")
         self.assertIn("unreachable", got["localhost"])
-        self.assertRegex(got["localhost"], "cannot verify the certificate .* self-signed")
+        self.assertRegex(got["localhost"], "cannot verify the certificate .* self.signed")
 
     def test_host_name_is_verified(self):
         got = self.fetch("localhost", "127.0.0.1", SSL_CERT_FILE=self.cert)
@@ -186,7 +186,7 @@ class Https(unittest.TestCase):
         self.assertIn("in.side.example", got["http://in.side.example/"])
         self.assertIn("unreachable", got["http://in.side.example/"])
         proxy.target = None
-        self.assertIn("response 403", self.fetch("localhost", https_proxy=url)["localhost"])
+        self.assertRegex(self.fetch("localhost", https_proxy=url)["localhost"], "(response|code) 403")
 
 
 if __name__ == "__main__":

@@ -265,12 +265,10 @@ static void reply_raw(const char *reply, bool close_after)
     run_until(loop, (fd = accept(listener, NULL, NULL)) >= 0);
     send_raw(fd, reply, strlen(reply));
     if (close_after) {
-        close(fd);
+        shutdown(fd, SHUT_WR); /* With the request unread, close() would reset the connection. */
     }
     run_until(loop, outcome.done);
-    if (!close_after) {
-        close(fd);
-    }
+    close(fd);
     close(listener);
 }
 
