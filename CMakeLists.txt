@@ -68,7 +68,6 @@ pkg_check_modules(OPENSSL REQUIRED IMPORTED_TARGET openssl>=3.0 libevent_openssl
 # Only the headers are needed at build time: libcurl is loaded on first use.
 pkg_check_modules(CURL REQUIRED libcurl>=7.76)
 pkg_check_modules(XXHASH REQUIRED IMPORTED_TARGET libxxhash)
-pkg_check_modules(JANSSON REQUIRED IMPORTED_TARGET jansson)
 # msgpack-c 6 renamed its package and reports an invalid include path, so search for the files
 # directly. The server uses only inline functions; the tests also link the library.
 pkg_search_module(MSGPACK REQUIRED msgpack-c msgpack)
@@ -144,7 +143,7 @@ list(FILTER cli_sources EXCLUDE REGEX "/main\\.c$")
 add_library(mk_cli STATIC ${cli_sources})
 target_compile_options(mk_cli PRIVATE ${hardening_options})
 target_link_libraries(mk_cli PUBLIC mk_backup mk_daemon mk_guardian mk_scenario mk_sim mk_node mk_net mk_script mk_store
-                                    mk_state PkgConfig::JANSSON)
+                                    mk_state)
 add_executable(moonkeeper src/cli/main.c)
 target_compile_options(moonkeeper PRIVATE ${hardening_options})
 target_link_libraries(moonkeeper PRIVATE mk_cli)

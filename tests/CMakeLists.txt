@@ -1,5 +1,6 @@
 # Each unit/DIRECTORY/test_*.c is a cmocka program that links the library of src/DIRECTORY.
 pkg_check_modules(CMOCKA REQUIRED IMPORTED_TARGET cmocka)
+pkg_check_modules(JANSSON REQUIRED IMPORTED_TARGET jansson)
 math(EXPR unit_timeout "120 * ${MK_TIMEOUT_FACTOR}")
 
 file(GLOB unit_tests CONFIGURE_DEPENDS unit/*/test_*.c)

@@ -1,40 +1,94 @@
 #include "cli/dev/log_line.h"
 
-#include <jansson.h>
 #include <stdlib.h>
 #include <string.h>
 
 #include "base/alloc.h"
 #include "cli/output.h"
+#include "lua/json.h"
+
+struct field {
+    struct buffer key, json;
+    struct buffer text; /* Empty unless the value is a string. */
+    bool is_string;
+};
 
 struct log_line {
-    json_t *object;
+    struct field *fields;
+    uint32_t count;
 };
+
+/* Returns the first match, because a script's fields follow the node's and may repeat their keys. */
+static struct field *find_field(const struct log_line *line, const char *key)
+{
+    for (uint32_t i = 0; i < line->count; i++) {
+        if (strcmp(buffer_text(&line->fields[i].key), key) == 0) {
+            return &line->fields[i];
+        }
+    }
+    return NULL;
+}
+
+static enum err read_fields(struct bytes map, struct log_line *line)
+{
+    struct reader r = reader_of(map);
+    line->count = read_map(&r);
+    line->fields = alloc_zeroed(line->count, sizeof *line->fields);
+    for (uint32_t i = 0; i < line->count; i++) {
+        struct field *field = &line->fields[i];
+        buffer_add_bytes(&field->key, read_str(&r, SIZE_MAX));
+        struct reader value = r;
+        field->is_string = reader_peek(&value) == WIRE_STR;
+        buffer_add_bytes(&field->text, read_str(&value, SIZE_MAX));
+        enum err e = json_from_msgpack(read_raw(&r), NULL, &field->json, NULL);
+        if (e != ERR_OK) {
+            return e;
+        }
+    }
+    return reader_end(&r);
+}
 
 struct log_line *log_line_parse(const char *text)
 {
-    json_t *json = json_loads(text, JSON_ALLOW_NUL, NULL);
-    if (!json_is_object(json) || !json_is_string(json_object_get(json, "msg"))) {
-        json_decref(json);
+    struct buffer map = {0};
+    struct json_parser parser;
+    json_parser_init(&parser, bytes_of_string(text), &map);
+    parser.checked_keys_max = 0; /* Accept duplicate keys. */
+    enum err e = ERR_OK;
+    for (bool is_done = false; e == ERR_OK && !is_done;) {
+        e = json_parser_step(&parser, JSON_BYTES_MAX, &is_done, NULL);
+    }
+    json_parser_close(&parser);
+
+    struct log_line *line = NEW(struct log_line);
+    e = e != ERR_OK ? e : read_fields(buffer_bytes(&map), line);
+    buffer_close(&map);
+    const struct field *message = find_field(line, "msg");
+    if (e != ERR_OK || message == NULL || !message->is_string) {
+        log_line_free(line);
         return NULL;
     }
-    struct log_line *line = NEW(struct log_line);
-    line->object = json;
     return line;
 }
 
 void log_line_free(struct log_line *line)
 {
-    if (line != NULL) {
-        json_decref(line->object);
-        free(line);
+    if (line == NULL) {
+        return;
     }
+    for (uint32_t i = 0; i < line->count; i++) {
+        buffer_close(&line->fields[i].key);
+        buffer_close(&line->fields[i].json);
+        buffer_close(&line->fields[i].text);
+    }
+    free(line->fields);
+    free(line);
 }
 
 const char *log_line_text(const struct log_line *line, const char *key)
 {
-    const char *text = json_string_value(json_object_get(line->object, key));
-    return text != NULL ? text : "";
+    struct field *field = find_field(line, key);
+    return field != NULL ? buffer_text(&field->text) : "";
 }
 
 /* Returns true if text needs no quoting. */
@@ -47,21 +101,10 @@ static bool is_plain(const char *text)
     return c > text && *c == 0;
 }
 
-static void print_value(const json_t *value, FILE *out)
+static void print_value(struct field *field, FILE *out)
 {
-    const char *text = json_string_value(value);
-    if (text != NULL && is_plain(text)) {
-        output_text(out, bytes_of_string(text));
-        return;
-    }
-    char *json = json_dumps(value, JSON_ENCODE_ANY | JSON_COMPACT);
-    output_text(out, bytes_of_string(json != NULL ? json : "?"));
-    free(json);
-}
-
-static void print_message(const json_t *message, FILE *out)
-{
-    output_text(out, bytes_of(json_string_value(message), json_string_length(message)));
+    bool plain = is_plain(buffer_text(&field->text));
+    output_text(out, buffer_bytes(plain ? &field->text : &field->json));
 }
 
 static bool is_one_of(const char *key, const char *const *names)
@@ -102,16 +145,14 @@ void log_line_print(const struct log_line *line, const char *node, const char *n
     if (severe) {
         fprintf(out, "%s%s%s ", level_color, level, off);
     }
-    print_message(json_object_get(line->object, "msg"), out);
-    const char *key;
-    json_t *value;
-    json_object_foreach(line->object, key, value)
-    {
+    output_text(out, buffer_bytes(&find_field(line, "msg")->text));
+    for (uint32_t i = 0; i < line->count; i++) {
+        const char *key = buffer_text(&line->fields[i].key);
         if (!is_one_of(key, own) && !is_one_of(key, omitted)) {
             fprintf(out, " %s", dim);
             output_text(out, bytes_of_string(key));
             fprintf(out, "=%s", off);
-            print_value(value, out);
+            print_value(&line->fields[i], out);
         }
     }
     fputc('\n', out);
