@@ -73,7 +73,7 @@ pkg_check_modules(XXHASH REQUIRED IMPORTED_TARGET libxxhash)
 pkg_search_module(MSGPACK REQUIRED msgpack-c msgpack)
 find_path(MSGPACK_HEADERS msgpack/pack.h HINTS ${MSGPACK_INCLUDE_DIRS} REQUIRED)
 find_library(MSGPACK_LIBRARY NAMES ${MSGPACK_LIBRARIES} HINTS ${MSGPACK_LIBRARY_DIRS} REQUIRED)
-pkg_check_modules(NGHTTP2 REQUIRED IMPORTED_TARGET libnghttp2>=1.52)
+pkg_check_modules(NGHTTP2 REQUIRED IMPORTED_TARGET libnghttp2>=1.43)
 pkg_check_modules(PROTOBUF REQUIRED IMPORTED_TARGET libprotobuf-c>=1.3)
 pkg_check_modules(MD REQUIRED IMPORTED_TARGET libmd)
 

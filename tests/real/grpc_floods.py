@@ -85,6 +85,10 @@ class Floods(unittest.TestCase):
         self.flood(client, [self.headers(3, flags=0)])
         self.assertTrue(self.flood(client, itertools.repeat(h2.frame(h2.CONTINUATION, 0, 3) * 1000, 10000)))
 
+    def test_priority_frames(self):
+        self.assert_disconnected(self.connect(self.token),
+                                 (h2.frame(h2.PRIORITY, 0, n + 2, struct.pack(">IB", n, 1)) for n in range(3, 999, 2)))
+
     def test_compressed_headers(self):
         indexed = b"\x40\x01x\x7f" + h2.varint(3000 - 127) + b"y" * 3000
         self.assert_disconnected(self.connect(self.token), [h2.frame(h2.HEADERS, h2.END_HEADERS, 3, indexed + b"\xbe" * 9000)])

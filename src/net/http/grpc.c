@@ -24,6 +24,7 @@ enum {
     LARGE_WINDOW_BYTES = 64 << 10,
     LARGE_BYTES_MAX = 4 << 20, /* budget for messages that exceed a stream's window */
     CONNECTION_WINDOW_BYTES = 4 << 20,
+    PRIORITY_FRAMES_MAX = 100,   /* per connection; gRPC clients send none */
     STREAM_OVERHEAD_BYTES = 512, /* estimated memory per stream, including nghttp2's state */
     HEADER_OVERHEAD_BYTES = 32,  /* RFC 9113 §6.5.2 */
     CONTINUATIONS_MAX = 8,       /* per header block */
@@ -92,6 +93,7 @@ struct grpc_session {
     struct grpc_usage usage;
     size_t large_bytes;
     unsigned continuations; /* CONTINUATION frames in the current header block */
+    uint32_t priority_frames;
     const char *failure;
 };
 
@@ -567,6 +569,10 @@ static int on_begin_frame(nghttp2_session *http2, const nghttp2_frame_hd *frame,
     if (s->continuations > CONTINUATIONS_MAX) {
         return fail_session(s, "too many CONTINUATION frames");
     }
+    /* Before version 1.49, nghttp2 rearranges a tree of all streams for each of these frames. */
+    if (frame->type == NGHTTP2_PRIORITY && ++s->priority_frames > PRIORITY_FRAMES_MAX) {
+        return fail_session(s, "too many PRIORITY frames");
+    }
     if (nghttp2_session_get_outbound_queue_size(http2) > QUEUED_FRAMES_MAX) {
         return fail_session(s, "the client is not reading its responses");
     }
@@ -638,9 +644,21 @@ static int on_data(nghttp2_session *http2, uint8_t flags, int32_t id, const uint
     return 0;
 }
 
+/* The windows shrink when the client acknowledges our settings. nghttp2 1.43 does not then send the
+ * updates that have become due, so a request that began earlier would stall. */
+static void send_due_updates(struct grpc_session *s)
+{
+    const struct grpc_stream *st;
+    TAILQ_FOREACH (st, &s->streams, link) {
+        nghttp2_session_consume_stream(s->http2, st->id, 0);
+    }
+}
+
 static int on_frame(nghttp2_session *http2, const nghttp2_frame *frame, void *ctx)
 {
-    (void)ctx;
+    if (frame->hd.type == NGHTTP2_SETTINGS && (frame->hd.flags & NGHTTP2_FLAG_ACK) != 0) {
+        send_due_updates(ctx);
+    }
     struct grpc_stream *st = nghttp2_session_get_stream_user_data(http2, frame->hd.stream_id);
     if (st == NULL || (frame->hd.type != NGHTTP2_HEADERS && frame->hd.type != NGHTTP2_DATA)) {
         return 0;
