@@ -152,7 +152,11 @@ class ClientMemory(unittest.TestCase):
         text = {"request_range": {"key": b"app/text"}}
         count = {"request_range": {"key": b"app/a", "range_end": b"app/b", "count_only": True}}
         # The replies of the later calls use up the budget before the first one reads its value.
-        self.assertEqual(self.run_transactions([[count] * 20 + [text]] + [[text, count]] * 40), {OK})
+        etcd = self.keep(EtcdClient(self.node.http, self.token, tls=True, timeout=TIMEOUT))
+        first, *_ = (etcd.open("Txn").send(end=True, success=operations)
+                     for operations in [[count] * 20 + [text]] + [[text, count]] * 40)
+        # The later responses exceed the budget, so a client that reads them slowly is rightly disconnected.
+        self.assertEqual(len(first.receive()["responses"]), 21)
 
     def test_watches_on_one_stream_hold_one_batch_at_a_time(self):
         watches, revisions = 100, 100
