@@ -62,4 +62,5 @@
   ansible.builtin.include_tasks: deploy.yml
   when:
     - moonkeeper_apps | length > 0 and ansible_play_hosts | last in ansible_play_batch
-    - "[inventory_hostname] == (ansible_play_batch | select('in', moonkeeper_members) | list)[:1]"
+    - inventory_hostname == (ansible_play_batch | select('in', moonkeeper_members) | list + ansible_play_batch)[0]
+    - moonkeeper_state == 'member' or moonkeeper_probe is not skipped
