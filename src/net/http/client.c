@@ -78,7 +78,7 @@ static size_t on_header(char *data, size_t size, size_t count, void *ctx)
     if (x->header_bytes > HEADER_BYTES_MAX || length == 0) {
         return 0;
     }
-    if (length >= 5 && strncasecmp(data, "HTTP/", 5) == 0) {
+    if (x->body.size == 0 && length >= 5 && strncasecmp(data, "HTTP/", 5) == 0) {
         buffer_clear(&x->header_lines);
         x->headers_ended = false;
     } else if (data[0] == '\r' || data[0] == '\n') {
