@@ -64,15 +64,16 @@ function Environment.__index(_, name)
   return rawget(_G, name)
 end
 
-local function is_standard(name)
-  local value = rawget(_G, name)
-  if type(value) == "function" then return inspector.getinfo(value, "S").what == "C" end
-  return value ~= nil and value == package.loaded[name]
+local STANDARD = {}
+for name in ([[_G assert collectgarbage coroutine debug error getmetatable io ipairs load math next os package
+  pairs pcall print rawequal rawget rawlen rawset require select setmetatable string table tonumber tostring
+  type utf8 xpcall]]):gmatch "%S+" do
+  STANDARD[name] = true
 end
 
 -- An operator's scratch variable must not overwrite a local variable that happens to have its name.
 function Environment.__newindex(_, name, value)
-  if is_standard(name) then error(("%s is a part of Lua that the app needs"):format(name), 2) end
+  if STANDARD[name] then error(("%s is a part of Lua that the app needs"):format(name), 2) end
   if rawget(_G, name) == nil then
     if heap.variables[name] then
       error(('%s is a local variable of the app; use another name, or setlocal("%s", VALUE)')

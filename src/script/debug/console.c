@@ -31,10 +31,13 @@ void console_push(lua_State *L)
     static const char chunk_name[] = "@moonkeeper/console.lua";
     static const luaL_Reg extras[] = {
         {"next", raw_next}, {"list_files", app_list_files}, {NULL, NULL}};
-    /* A runaway loop must fail before it exhausts the app. */
+    /* A runaway loop must fail before it exhausts the app, but a full heap must remain
+     * open to inspection. */
+    enum { INSPECTION_BYTES = 2 << 20 };
     struct app *app = thread_app(L);
     size_t used_bytes = min_u64(app->memory.used_bytes, app->memory.limit_bytes);
-    app->console_limit_bytes = used_bytes + (app->memory.limit_bytes - used_bytes) / 3 * 2;
+    size_t room_bytes = min_u64(INSPECTION_BYTES, (app->memory.limit_bytes - used_bytes) / 2);
+    app->console_limit_bytes = max_u64(app->memory.limit_bytes / 3 * 2, used_bytes + room_bytes);
     if (compile_chunk(L, embed_find(chunk_name + 1), chunk_name) != LUA_OK) {
         lua_error(L);
     }
