@@ -50,7 +50,7 @@ end
 
 local function call_function(fn, request)
   local result, err = fn(request.args, { user = request.user })
-  if not result and err then return { error = describe_error(err) } end
+  if not result and err then error(err, 0) end
   local size = #core.msgpack.encode { result = result }
   if size <= RESULT_BYTES_MAX then return { result = result } end
   return { error = ("the command has run, but its result has %d bytes, and the limit is %d")

@@ -106,6 +106,7 @@ class Commands(AppTest):
         self.assertIn('"operate"', self.apps("call", "shop", "grow", "1", token=viewer, code=1))
         self.assertEqual(self.apps("call", "shop", "-o", "simple", token=writer), "fail\n")
         self.assertNotIn("hunter2", self.apps("call", "shop", "fail", "raise", token=writer, code=1))
+        self.assertNotIn("no luck", self.apps("call", "shop", "fail", "return", token=writer, code=1))
         self.assertNotIn("viewer requested", self.wait_audit("writer requested app_call shop fail on n"))
         with contextlib.closing(rpc(self.leader, self.admin)) as client:
             self.assertRaisesRegex(RpcError, "not read-only", client.call, "app_read", None, "shop", "grow", ["1"])
