@@ -72,10 +72,7 @@ void table_cell(struct table *t, enum table_style style, const char *format, ...
     struct buffer escaped = {0};
     text_add_printable(&escaped, bytes_of_string(raw), TEXT_ONE_LINE);
     const char *text = buffer_text(&escaped);
-    if (t->cells_count == t->capacity) {
-        t->capacity = t->capacity * 2 + 16;
-        t->cells = alloc_resize(t->cells, t->capacity, sizeof *t->cells);
-    }
+    ARRAY_MAKE_ROOM(t->cells, t->cells_count, t->capacity, 16);
     unsigned width = text_width(text), column = (unsigned)(t->cells_count % t->columns);
     if (width > t->column[column].width) {
         t->column[column].width = width;

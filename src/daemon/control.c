@@ -264,10 +264,7 @@ void daemon_control_applied(struct daemon_control *c, struct raft_pos pos,
     if (command.data == NULL) {
         return;
     }
-    if (c->applied_count == c->applied_capacity) {
-        c->applied_capacity = c->applied_capacity == 0 ? 64 : c->applied_capacity * 2;
-        c->applied = alloc_resize(c->applied, c->applied_capacity, sizeof *c->applied);
-    }
+    ARRAY_MAKE_ROOM(c->applied, c->applied_count, c->applied_capacity, 64);
     c->applied[c->applied_count++] =
         (struct applied){.index = pos.index, .command = slice_copy(command)};
 }

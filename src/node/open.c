@@ -94,10 +94,7 @@ static void on_log_entry(void *ctx, uint64_t index, uint64_t term, struct slice 
     if (r->count == 0) {
         log_cache_reset(&n->log, index);
     }
-    if (r->count == r->capacity) {
-        r->capacity = r->capacity == 0 ? 1024 : r->capacity * 2;
-        r->entries = alloc_resize(r->entries, r->capacity, sizeof *r->entries);
-    }
+    ARRAY_MAKE_ROOM(r->entries, r->count, r->capacity, 1024);
     struct entry entry;
     enum err e = entry_decode(slice_bytes(body), &entry);
     if (e == ERR_OK && entry.kind == ENTRY_CONFIG) {

@@ -57,10 +57,7 @@ struct loop {
 
 static void hooks_add(struct hooks *h, loop_callback *cb, void *ctx)
 {
-    if (h->count == h->capacity) {
-        h->capacity = h->capacity == 0 ? 4 : 2 * h->capacity;
-        h->at = alloc_resize(h->at, h->capacity, sizeof *h->at);
-    }
+    ARRAY_MAKE_ROOM(h->at, h->count, h->capacity, 4);
     h->at[h->count++] = (struct hook){.cb = cb, .ctx = ctx};
 }
 

@@ -113,10 +113,7 @@ static void apply_config(struct raft *r)
 
 static void push_config(struct raft *r, raft_index index, const struct raft_members *m)
 {
-    if (r->configs_count == r->configs_capacity) {
-        r->configs_capacity = r->configs_capacity == 0 ? CAPACITY_MIN : r->configs_capacity * 2;
-        r->configs = alloc_resize(r->configs, r->configs_capacity, sizeof *r->configs);
-    }
+    ARRAY_MAKE_ROOM(r->configs, r->configs_count, r->configs_capacity, CAPACITY_MIN);
     r->configs[r->configs_count++] = (struct config){.index = index, .members = *m};
 }
 

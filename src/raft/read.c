@@ -9,11 +9,7 @@ enum { CAPACITY_MIN = 16 };
 
 static void enqueue_read(struct raft *r, struct pending_read read)
 {
-    if (r->lead.reads_count == r->lead.reads_capacity) {
-        uint32_t capacity = r->lead.reads_capacity;
-        r->lead.reads_capacity = capacity == 0 ? CAPACITY_MIN : capacity * 2;
-        r->lead.reads = alloc_resize(r->lead.reads, r->lead.reads_capacity, sizeof *r->lead.reads);
-    }
+    ARRAY_MAKE_ROOM(r->lead.reads, r->lead.reads_count, r->lead.reads_capacity, CAPACITY_MIN);
     r->lead.reads[r->lead.reads_count++] = read;
 }
 

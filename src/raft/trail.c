@@ -80,10 +80,7 @@ static void grow_totals(struct trail *t)
 
 static void add_run(struct trail *t, struct trail_run run)
 {
-    if (t->runs_count == t->runs_capacity) {
-        t->runs_capacity = t->runs_capacity == 0 ? RUNS_MIN : t->runs_capacity * 2;
-        t->runs = alloc_resize(t->runs, t->runs_capacity, sizeof *t->runs);
-    }
+    ARRAY_MAKE_ROOM(t->runs, t->runs_count, t->runs_capacity, RUNS_MIN);
     t->runs[t->runs_count++] = run;
 }
 

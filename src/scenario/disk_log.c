@@ -19,10 +19,7 @@ static void on_entry(void *ctx, uint64_t index, uint64_t term, struct slice body
         l->base = l->last = index - 1;
     }
     size_t count = l->last - l->base;
-    if (count == l->capacity) {
-        l->capacity = l->capacity == 0 ? 256 : l->capacity * 2;
-        l->entries = alloc_resize(l->entries, l->capacity, sizeof *l->entries);
-    }
+    ARRAY_MAKE_ROOM(l->entries, count, l->capacity, 256);
     l->entries[count] = (struct disk_entry){.term = term, .hash = hash};
     l->last = index;
 }

@@ -83,10 +83,7 @@ void test_history_free(struct test_history *h)
 
 static void add_event(struct test_history *h, struct call_event m)
 {
-    if (h->events_count == h->events_capacity) {
-        h->events_capacity = h->events_capacity == 0 ? 256 : h->events_capacity * 2;
-        h->events = alloc_resize(h->events, h->events_capacity, sizeof *h->events);
-    }
+    ARRAY_MAKE_ROOM(h->events, h->events_count, h->events_capacity, 256);
     h->events[h->events_count++] = m;
 }
 
@@ -239,10 +236,7 @@ uint32_t test_history_begin(struct test_history *h, const char *method, struct b
     if (!classify(h, method, &r, &call)) {
         return TEST_HISTORY_NONE;
     }
-    if (h->calls_count == h->calls_capacity) {
-        h->calls_capacity = h->calls_capacity == 0 ? 128 : h->calls_capacity * 2;
-        h->calls = alloc_resize(h->calls, h->calls_capacity, sizeof *h->calls);
-    }
+    ARRAY_MAKE_ROOM(h->calls, h->calls_count, h->calls_capacity, 128);
     h->calls[h->calls_count] = call;
     add_event(h, (struct call_event){.call = h->calls_count, .time_us = now_us});
     return h->calls_count++;

@@ -165,10 +165,7 @@ uint64_t http_servers_receive(struct http_servers *all, const struct http_incomi
     } else if (outcome == HTTP_ERROR) {
         status = request->error_status != 0 ? request->error_status : STATUS_UNAVAILABLE;
     }
-    if (all->count == all->capacity) {
-        all->capacity = all->capacity == 0 ? FIRST_CAPACITY : all->capacity * 2;
-        all->received = alloc_resize(all->received, all->capacity, sizeof *all->received);
-    }
+    ARRAY_MAKE_ROOM(all->received, all->count, all->capacity, FIRST_CAPACITY);
     all->received[all->count] = (struct http_received){
         .host = request->host,
         .method = alloc_string(request->method),

@@ -200,10 +200,7 @@ static struct script_action *add_action(struct script_actions *all,
                                         struct script_action_origin origin,
                                         enum script_action_kind kind)
 {
-    if (all->count == all->capacity) {
-        all->capacity = all->capacity == 0 ? FIRST_CAPACITY : all->capacity * 2;
-        all->actions = alloc_resize(all->actions, all->capacity, sizeof *all->actions);
-    }
+    ARRAY_MAKE_ROOM(all->actions, all->count, all->capacity, FIRST_CAPACITY);
     struct script_action *a = &all->actions[all->count++];
     *a = (struct script_action){
         .host = origin.host, .what.kind = kind, .called_us = world_now_us(all->world)};

@@ -142,10 +142,7 @@ static uint32_t packet_new(struct sim_net *net, uint32_t link)
     if (i != NONE) {
         net->packets_free = net->packets[i].next;
     } else {
-        if (net->packets_count == net->packets_capacity) {
-            net->packets_capacity = net->packets_capacity == 0 ? 256 : net->packets_capacity * 2;
-            net->packets = alloc_resize(net->packets, net->packets_capacity, sizeof *net->packets);
-        }
+        ARRAY_MAKE_ROOM(net->packets, net->packets_count, net->packets_capacity, 256);
         i = net->packets_count++;
     }
     net->packets[i] = (struct packet){.link = link, .next = NONE};

@@ -178,10 +178,7 @@ uint64_t sim_programs_begin(struct sim_programs *all, uint32_t host,
                             const struct sim_command *command, uint64_t token, uint64_t now_us)
 {
     const char *const *argv = (const char *const *)command->argv;
-    if (all->count == all->capacity) {
-        all->capacity = all->capacity == 0 ? FIRST_CAPACITY : all->capacity * 2;
-        all->runs = alloc_resize(all->runs, all->capacity, sizeof *all->runs);
-    }
+    ARRAY_MAKE_ROOM(all->runs, all->count, all->capacity, FIRST_CAPACITY);
     all->runs[all->count] =
         (struct sim_run){.host = host,
                          .number = FIRST_NUMBER + all->count,

@@ -66,10 +66,7 @@ static bool is_earlier(const struct call *a, const struct call *b)
 
 void world_at(struct world *w, uint64_t time_us, world_fn fn, void *ctx, uint64_t arg)
 {
-    if (w->count == w->capacity) {
-        w->capacity = w->capacity == 0 ? 256 : w->capacity * 2;
-        w->heap = alloc_resize(w->heap, w->capacity, sizeof *w->heap);
-    }
+    ARRAY_MAKE_ROOM(w->heap, w->count, w->capacity, 256);
     struct call call = {
         .time_us = time_us > w->now_us ? time_us : w->now_us,
         .sequence = w->sequence++,

@@ -13,16 +13,10 @@ void wal_index_add(struct wal *w, uint64_t term, uint64_t offset_bytes)
         s->first_index = index;
     }
     ASSERT(s->first_index + s->count == index);
-    if (s->count == s->capacity) {
-        s->capacity = s->capacity == 0 ? 64 : s->capacity * 2;
-        s->offsets = alloc_resize(s->offsets, s->capacity, sizeof *s->offsets);
-    }
+    ARRAY_MAKE_ROOM(s->offsets, s->count, s->capacity, 64);
     s->offsets[s->count++] = (uint32_t)offset_bytes;
     if (w->runs_count == 0 || w->runs[w->runs_count - 1].term != term) {
-        if (w->runs_count == w->runs_capacity) {
-            w->runs_capacity = w->runs_capacity == 0 ? 16 : w->runs_capacity * 2;
-            w->runs = alloc_resize(w->runs, w->runs_capacity, sizeof *w->runs);
-        }
+        ARRAY_MAKE_ROOM(w->runs, w->runs_count, w->runs_capacity, 16);
         w->runs[w->runs_count++] = (struct wal_run){.index = index, .term = term};
     }
     w->last = (struct store_pos){.index = index, .term = term};

@@ -19,10 +19,7 @@ enum { LOW_SPACE_SEGMENTS = 8 };
 static void list_add(struct write_list *l, const struct wal_write *queued)
 {
     const struct store_write *write = &queued->content;
-    if (l->count == l->capacity) {
-        l->capacity = l->capacity == 0 ? 16 : l->capacity * 2;
-        l->writes = alloc_resize(l->writes, l->capacity, sizeof *l->writes);
-    }
+    ARRAY_MAKE_ROOM(l->writes, l->count, l->capacity, 16);
     l->writes[l->count++] = *queued;
     size_t needed = l->entries_count + write->count;
     if (needed > l->entries_capacity) {

@@ -105,10 +105,7 @@ static void add_chunk(struct wal *w, const uint8_t *data, size_t size)
             return;
         }
     }
-    if (w->chunks_count == w->chunks_capacity) {
-        w->chunks_capacity = w->chunks_capacity == 0 ? 16 : w->chunks_capacity * 2;
-        w->chunks = alloc_resize(w->chunks, w->chunks_capacity, sizeof *w->chunks);
-    }
+    ARRAY_MAKE_ROOM(w->chunks, w->chunks_count, w->chunks_capacity, 16);
     w->chunks[w->chunks_count++] = bytes_of(data, size);
 }
 

@@ -184,10 +184,7 @@ static void read_config(struct reader *r, struct bytes payload, struct raft_deco
         reader_fail(r, e);
         return;
     }
-    if (out->configs_count == out->configs_capacity) {
-        out->configs_capacity = out->configs_capacity == 0 ? 2 : 2 * out->configs_capacity;
-        out->configs = alloc_resize(out->configs, out->configs_capacity, sizeof *out->configs);
-    }
+    ARRAY_MAKE_ROOM(out->configs, out->configs_count, out->configs_capacity, 2);
     membership_to_raft(&membership, &out->configs[out->configs_count++]);
 }
 

@@ -252,10 +252,7 @@ static void on_line(void *ctx, const char *text)
 {
     struct local_node *n = ctx;
     struct local_cluster *c = n->cluster;
-    if (c->lines_count == c->lines_capacity) {
-        c->lines_capacity = c->lines_capacity * 2 + 64;
-        c->lines = alloc_resize(c->lines, c->lines_capacity, sizeof *c->lines);
-    }
+    ARRAY_MAKE_ROOM(c->lines, c->lines_count, c->lines_capacity, 64);
     c->lines[c->lines_count++] =
         (struct output_line){.node = (unsigned)(n - c->nodes), .text = alloc_string(text)};
 }

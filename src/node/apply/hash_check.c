@@ -32,10 +32,7 @@ static struct machine_sum *find_or_add_sum(struct machine_sums *s, struct bytes 
     if (at < s->count && bytes_is(name, s->list[at].name)) {
         return &s->list[at];
     }
-    if (s->count == s->capacity) {
-        s->capacity = s->capacity == 0 ? 4 : 2 * s->capacity;
-        s->list = alloc_resize(s->list, s->capacity, sizeof *s->list);
-    }
+    ARRAY_MAKE_ROOM(s->list, s->count, s->capacity, 4);
     memmove(s->list + at + 1, s->list + at, (s->count - at) * sizeof *s->list);
     s->count++;
     struct machine_sum *sum = &s->list[at];

@@ -41,10 +41,7 @@ static void clear_timers(struct machine_timers *w)
 
 static struct wake *add_timer(struct machine_timers *w, const char *machine)
 {
-    if (w->count == w->capacity) {
-        w->capacity = w->capacity == 0 ? 4 : 2 * w->capacity;
-        w->list = alloc_resize(w->list, w->capacity, sizeof *w->list);
-    }
+    ARRAY_MAKE_ROOM(w->list, w->count, w->capacity, 4);
     struct wake *wake = &w->list[w->count++];
     *wake = (struct wake){.due_us = UINT64_MAX};
     memcpy(wake->machine, machine, sizeof wake->machine);

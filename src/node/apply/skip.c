@@ -27,10 +27,7 @@ void skip_appended(struct node *n, raft_index index, struct bytes body)
         return;
     }
     struct skips *s = &n->skips;
-    if (s->count == s->capacity) {
-        s->capacity = s->capacity == 0 ? 4 : 2 * s->capacity;
-        s->list = alloc_resize(s->list, s->capacity, sizeof *s->list);
-    }
+    ARRAY_MAKE_ROOM(s->list, s->count, s->capacity, 4);
     s->list[s->count++] = (struct skip){.at = index, .target = decode_target(e.payload)};
 }
 

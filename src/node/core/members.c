@@ -9,10 +9,7 @@
 
 static void push_config(struct members *m, raft_index index, const struct membership *members)
 {
-    if (m->count == m->capacity) {
-        m->capacity = m->capacity == 0 ? 4 : m->capacity * 2;
-        m->stack = alloc_resize(m->stack, m->capacity, sizeof *m->stack);
-    }
+    ARRAY_MAKE_ROOM(m->stack, m->count, m->capacity, 4);
     m->stack[m->count].index = index;
     m->stack[m->count].members = *members;
     m->count++;

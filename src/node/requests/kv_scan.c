@@ -154,10 +154,7 @@ static bool is_before(struct kv_scan *s, const struct scan_entry *a, const struc
 
 static void push_entry(struct kv_scan *s, const struct scan_entry *e)
 {
-    if (s->matched == s->capacity) {
-        s->capacity = s->capacity > 0 ? 2 * s->capacity : CAPACITY_MIN;
-        s->entries = alloc_resize(s->entries, s->capacity, sizeof *s->entries);
-    }
+    ARRAY_MAKE_ROOM(s->entries, s->matched, s->capacity, CAPACITY_MIN);
     size_t at = s->matched++;
     s->is_ordered = s->is_ordered && (at == 0 || is_before(s, &s->entries[at - 1], e));
     while (!s->is_ordered && at > 0 && is_before(s, e, &s->entries[(at - 1) / 2])) {

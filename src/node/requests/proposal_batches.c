@@ -41,10 +41,7 @@ static struct entry make_entry(const struct pending *x, const struct entry *time
 static void batch_add(struct node *n, size_t start)
 {
     struct batch *b = &n->proposals.batch;
-    if (b->count == b->capacity) {
-        b->capacity = b->capacity == 0 ? 64 : b->capacity * 2;
-        b->sizes_bytes = alloc_resize(b->sizes_bytes, b->capacity, sizeof *b->sizes_bytes);
-    }
+    ARRAY_MAKE_ROOM(b->sizes_bytes, b->count, b->capacity, 64);
     b->sizes_bytes[b->count++] = (uint32_t)(n->bodies.size - start);
 }
 

@@ -80,10 +80,7 @@ void target_real_record_event(struct target_real *t, uint32_t node, struct bytes
     node_marks_add_event(t->options->marks,
                          (struct node_mark_at){.time_us = event.time_us, .node = node}, event.name,
                          event.term, fields);
-    if (t->events_count == t->events_capacity) {
-        t->events_capacity = t->events_capacity == 0 ? 256 : t->events_capacity * 2;
-        t->events = alloc_resize(t->events, t->events_capacity, sizeof *t->events);
-    }
+    ARRAY_MAKE_ROOM(t->events, t->events_count, t->events_capacity, 256);
     size_t at = t->events_count++;
     for (; at > 0 && t->events[at - 1].time_us > event.time_us; at--) {
         t->events[at] = t->events[at - 1];

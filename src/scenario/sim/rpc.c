@@ -199,12 +199,7 @@ void target_sim_applied(void *ctx, uint32_t host, struct raft_pos pos, const str
     if (command.data == NULL || at < t->test_entries_count) {
         return; /* not a test entry, or already recorded from another node */
     }
-    if (t->test_entries_count == t->test_entries_capacity) {
-        t->test_entries_capacity =
-            t->test_entries_capacity == 0 ? 64 : t->test_entries_capacity * 2;
-        t->test_entries =
-            alloc_resize(t->test_entries, t->test_entries_capacity, sizeof *t->test_entries);
-    }
+    ARRAY_MAKE_ROOM(t->test_entries, t->test_entries_count, t->test_entries_capacity, 64);
     t->test_entries[t->test_entries_count++] =
         (struct applied_test_entry){.index = pos.index, .command = slice_copy(command)};
 }

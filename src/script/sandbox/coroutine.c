@@ -18,10 +18,7 @@ static struct task *running_task(lua_State *L)
 
 static void nest_push(struct task *task, lua_State *co)
 {
-    if (task->nest_count == task->nest_capacity) {
-        task->nest_capacity = task->nest_capacity == 0 ? 4 : task->nest_capacity * 2;
-        task->nest = alloc_resize(task->nest, task->nest_capacity, sizeof(lua_State *));
-    }
+    ARRAY_MAKE_ROOM(task->nest, task->nest_count, task->nest_capacity, 4);
     task->nest[task->nest_count++] = co;
 }
 

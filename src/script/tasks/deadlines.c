@@ -73,10 +73,7 @@ void deadline_set(struct deadlines *all, struct deadline *d, uint64_t at_us)
 {
     ASSERT(d->fire != NULL);
     deadline_clear(all, d);
-    if (all->count == all->capacity) {
-        all->capacity = all->capacity == 0 ? 16 : all->capacity * 2;
-        all->heap = alloc_resize(all->heap, all->capacity, sizeof(struct deadline *));
-    }
+    ARRAY_MAKE_ROOM(all->heap, all->count, all->capacity, 16);
     d->at_us = at_us;
     d->order = ++all->order;
     all->count++;

@@ -21,10 +21,7 @@ uint64_t request_table_add(struct request_table *all, struct task *task, share_i
         slot = all->free - 1;
         all->free = all->slots[slot].next_free;
     } else {
-        if (all->count == all->capacity) {
-            all->capacity = all->capacity == 0 ? 16 : all->capacity * 2;
-            all->slots = alloc_resize(all->slots, all->capacity, sizeof *all->slots);
-        }
+        ARRAY_MAKE_ROOM(all->slots, all->count, all->capacity, 16);
         slot = all->count++;
         all->slots[slot].generation = 0;
     }

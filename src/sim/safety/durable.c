@@ -66,10 +66,7 @@ void safety_durable_record_write(struct safety *s, uint32_t host,
     if (effects->persist.truncate_from != 0) {
         truncate(s, host, effects->persist.truncate_from);
     }
-    if (h->writes_count == h->writes_capacity) {
-        h->writes_capacity = h->writes_capacity == 0 ? 64 : h->writes_capacity * 2;
-        h->writes = alloc_resize(h->writes, h->writes_capacity, sizeof *h->writes);
-    }
+    ARRAY_MAKE_ROOM(h->writes, h->writes_count, h->writes_capacity, 64);
     h->writes[h->writes_count++] = (struct pending_write){
         .jobs_started = sim_process_executor(s->options.all[host])->started,
         .hard_state = effects->persist.hard_state,

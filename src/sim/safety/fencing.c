@@ -42,10 +42,7 @@ static void on_run_started(void *ctx, const char *work, bool is_holder, uint64_t
         }
         previous->write_until = s->committed_count;
     }
-    if (m->count == m->capacity) {
-        m->capacity = m->capacity == 0 ? 16 : m->capacity * 2;
-        m->runs = alloc_resize(m->runs, m->capacity, sizeof *m->runs);
-    }
+    ARRAY_MAKE_ROOM(m->runs, m->count, m->capacity, 16);
     m->runs[m->count++] = (struct run_model){.token = token, .write_until = UINT64_MAX};
     *latest = m->count;
     if (is_holder) {

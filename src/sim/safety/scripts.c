@@ -71,10 +71,7 @@ static struct commit_cursor *get_cursor(struct host_model *h, uint64_t cursor)
             return &h->cursors[i];
         }
     }
-    if (h->cursors_count == h->cursors_capacity) {
-        h->cursors_capacity = h->cursors_capacity == 0 ? 4 : h->cursors_capacity * 2;
-        h->cursors = alloc_resize(h->cursors, h->cursors_capacity, sizeof *h->cursors);
-    }
+    ARRAY_MAKE_ROOM(h->cursors, h->cursors_count, h->cursors_capacity, 4);
     h->cursors[h->cursors_count] = (struct commit_cursor){.cursor = cursor};
     return &h->cursors[h->cursors_count++];
 }
@@ -124,10 +121,7 @@ static void record_gap(struct safety *s, uint32_t host, struct bytes fields)
         raft_index value = read_u64(&r);
         *(bytes_is(key, "from") ? &gap.from : &gap.to) = value;
     }
-    if (h->gaps_count == h->gaps_capacity) {
-        h->gaps_capacity = h->gaps_capacity == 0 ? 4 : h->gaps_capacity * 2;
-        h->gaps = alloc_resize(h->gaps, h->gaps_capacity, sizeof *h->gaps);
-    }
+    ARRAY_MAKE_ROOM(h->gaps, h->gaps_count, h->gaps_capacity, 4);
     h->gaps[h->gaps_count++] = gap;
     s->stats.gaps_reported++;
 }
