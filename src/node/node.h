@@ -334,8 +334,6 @@ struct node_load {
     uint64_t cache_bytes;  /* Log cache size. */
 };
 struct node_load node_load(const struct node *n);
-/* Returns true if the disk is full; see disk_full.c. */
-bool node_disk_is_full(const struct node *n);
 /* Explains why this node cannot apply the log, or returns NULL if it is not stuck. */
 const char *node_stuck_reason(const struct node *n);
 /* Returns a message that explains why this node is quarantined (quarantine.h) and how to recover,

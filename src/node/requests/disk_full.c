@@ -29,11 +29,6 @@ const char *disk_full_local_reason(const struct node *n)
                : "this node's disk is full; try another node";
 }
 
-bool node_disk_is_full(const struct node *n)
-{
-    return disk_full_locally(n);
-}
-
 bool disk_full_allows_append(const struct node *n, const struct raft_append *append)
 {
     if (append->count == 0 || !disk_full_locally(n)) {
