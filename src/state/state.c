@@ -277,12 +277,6 @@ void state_snapshot_release(struct state *s, struct state_snapshot *snapshot)
     lifetime_release(&s->lifetime, snapshot);
 }
 
-bool state_snapshot_get(const struct state_snapshot *snapshot, struct bytes key,
-                        struct bytes *value_out)
-{
-    return get_value(tree_get(&snapshot->tree, key), value_out);
-}
-
 struct state_hash state_snapshot_hash(const struct state_snapshot *snapshot)
 {
     return snapshot->tree.hash;

@@ -186,8 +186,6 @@ struct state_snapshot *state_snapshot_take(struct state *s);
 /* Releases a snapshot in O(1); its memory is reclaimed incrementally. Call it on the owner thread
  * after all readers have finished. */
 void state_snapshot_release(struct state *s, struct state_snapshot *snapshot);
-bool state_snapshot_get(const struct state_snapshot *snapshot, struct bytes key,
-                        struct bytes *value_out);
 struct state_hash state_snapshot_hash(const struct state_snapshot *snapshot);
 uint64_t state_snapshot_count(const struct state_snapshot *snapshot);
 uint64_t state_snapshot_bytes(const struct state_snapshot *snapshot);

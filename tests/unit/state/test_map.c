@@ -385,8 +385,9 @@ static void snapshot_is_immutable(void **ctx)
     assert_int_equal(i, 5000);
     assert_int_equal(state_snapshot_count(snapshot), 5000);
     assert_true(state_hash_equal(state_snapshot_hash(snapshot), then));
-    assert_true(state_snapshot_get(snapshot, numbered_key(k, 1), &value));
-    assert_false(state_snapshot_get(snapshot, numbered_key(k, 5000), &value));
+    assert_true(state_seek_snapshot(&c, snapshot, numbered_key(k, 1)));
+    assert_true(bytes_equal(c.key, numbered_key(k, 1)));
+    assert_false(state_seek_snapshot(&c, snapshot, numbered_key(k, 5000)));
     assert_false(state_get(s, numbered_key(k, 1), &value));
     state_check(s);
     state_snapshot_release(s, snapshot);
