@@ -5,11 +5,6 @@
 #include "wire/reader.h"
 #include "wire/writer.h"
 
-static bool encodings_equal(struct bytes a, struct bytes b)
-{
-    return a.size == b.size && (a.size == 0 || memcmp(a.data, b.data, a.size) == 0);
-}
-
 static uint32_t open_map(struct reader *r, struct bytes map)
 {
     *r = reader_of(map);
@@ -23,7 +18,7 @@ static struct bytes find_value(struct bytes map, struct bytes key)
     uint32_t count = open_map(&r, map);
     for (uint32_t i = 0; i < count && r.err == ERR_OK; i++) {
         struct bytes other = read_raw(&r), value = read_raw(&r);
-        if (encodings_equal(other, key)) {
+        if (bytes_equal(other, key)) {
             return value;
         }
     }
@@ -36,7 +31,7 @@ uint32_t config_change_keys(struct bytes before, struct bytes after, struct buff
     uint32_t keys = 0, count = open_map(&r, before);
     for (uint32_t i = 0; i < count && r.err == ERR_OK; i++) {
         struct bytes key = read_raw(&r), value = read_raw(&r);
-        if (r.err == ERR_OK && !encodings_equal(value, find_value(after, key))) {
+        if (r.err == ERR_OK && !bytes_equal(value, find_value(after, key))) {
             write_raw(out, key);
             keys++;
         }

@@ -554,10 +554,8 @@ struct script_stats {
     uint64_t apps;
     uint64_t tasks;
     uint64_t tasks_killed;
-    uint64_t hook_calls;
     uint64_t hook_errors;
     uint64_t events_dropped;
-    uint64_t requests;
     uint64_t requests_pending;
     uint64_t commits_delivered;
     uint64_t commits_held;   /* received but not yet consumed by all hooks */

@@ -121,7 +121,6 @@ static void invoke_hook(struct hook *hook, const struct start *start)
 {
     struct script_host *host = hook->app->host;
     hook->calls++;
-    host->stats.hook_calls++;
     if (!app_protect(hook->app, start_call, (void *)start)) {
         count_failure(hook);
         hook_wake(hook);

@@ -34,7 +34,6 @@ static void submit_request(struct script_host *host, uint64_t id, const char *me
             lead_observe_request(host->current->lead, request);
         }
     }
-    host->stats.requests++;
     host->options.request(host->options.ctx, request);
 }
 
