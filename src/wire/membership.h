@@ -25,7 +25,6 @@ enum {
     MEMBER_ADDRESS_MAX = 127,
     MEMBER_KEY_BYTES = 32,
     MEMBERSHIP_REMOVED_MAX = 256,
-    MEMBERSHIP_BYTES_MAX = 32768, /* Maximum encoded size. */
 };
 
 struct membership_member {
