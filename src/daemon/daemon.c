@@ -145,7 +145,7 @@ static void on_node_stopped(void *ctx, enum err err, const char *message)
         d->exit_status = EXIT_ERROR;
         atomic_store(&d->host->page->next, GUARDIAN_EXIT);
     } else {
-        d->exit_status = GUARDIAN_EXIT_STORAGE;
+        d->exit_status = EXIT_STORAGE;
     }
     loop_stop(d->loop);
 }

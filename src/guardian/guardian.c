@@ -15,6 +15,7 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "base/exit_codes.h"
 #include "base/min.h"
 #include "guardian/backoff.h"
 #include "guardian/cleanups.h"
@@ -366,8 +367,8 @@ static void on_node_exit(struct guardian *g, int status)
     bool exited = WIFEXITED(status);
     int exit_status = exited ? WEXITSTATUS(status) : EXIT_FAILURE;
     uint32_t next = atomic_load(&g->page->next);
-    bool is_final = exited && (exit_status == EXIT_SUCCESS ||
-                               exit_status == GUARDIAN_EXIT_STORAGE || !g->ever_ready);
+    bool is_final =
+        exited && (exit_status == EXIT_SUCCESS || exit_status == EXIT_STORAGE || !g->ever_ready);
     if (is_final || next == GUARDIAN_EXIT || g->stop_requests > 0) {
         request_exit(g, exit_status);
     } else if (g->options->manual_restart) {

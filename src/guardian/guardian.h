@@ -18,10 +18,6 @@
 #include "base/log.h"
 #include "port/guardian_page.h"
 
-/* Exit status after a disk failure. The node is not restarted, because an operator must check the
- * disk first. */
-enum { GUARDIAN_EXIT_STORAGE = 8 };
-
 /* Resources passed to the node process. */
 struct guardian_host {
     struct guardian_page *page;

@@ -21,6 +21,7 @@
 
 #include <cmocka.h>
 
+#include "base/exit_codes.h"
 #include "guardian/backoff.h"
 #include "guardian/memory_holder.h"
 #include "os/process/supervisor.h"
@@ -190,7 +191,7 @@ static int exit_with_disk_error(void *ctx, const struct guardian_host *host)
     (void)ctx;
     record_start(host);
     become_ready(host);
-    return GUARDIAN_EXIT_STORAGE;
+    return EXIT_STORAGE;
 }
 
 static int ready_then_fails_once(void *ctx, const struct guardian_host *host)
@@ -369,7 +370,7 @@ static void startup_failure_is_not_retried(void **state)
 static void node_is_not_restarted_after_disk_failure(void **state)
 {
     (void)state;
-    assert_int_equal(wait_for_exit(run(exit_with_disk_error)), GUARDIAN_EXIT_STORAGE);
+    assert_int_equal(wait_for_exit(run(exit_with_disk_error)), EXIT_STORAGE);
     assert_int_equal(shared->starts, 1);
 }
 
