@@ -420,10 +420,7 @@ static int inspect(struct cli *cli, const char *directory, struct range range, b
 
 static bool parse_index(const char *text, uint64_t *out)
 {
-    char *end;
-    errno = 0;
-    *out = strtoull(text, &end, 10);
-    return text[0] >= '0' && text[0] <= '9' && *end == 0 && errno == 0 && *out < UINT64_MAX;
+    return cli_parse_number(text, UINT64_MAX - 1, out);
 }
 
 /* Implements `log skip INDEX`, which acts on the running cluster. */

@@ -39,15 +39,6 @@ struct test {
 
 /* ---- arguments ------------------------------------------------------------------------------- */
 
-static bool parse_number(const char *text, uint64_t max, uint64_t *out)
-{
-    char *end;
-    errno = 0;
-    unsigned long long value = strtoull(text, &end, 10);
-    *out = value;
-    return text[0] >= '0' && text[0] <= '9' && *end == 0 && errno == 0 && value <= max;
-}
-
 static void add_filter(struct suite_filter *filter, const char *text)
 {
     filter->texts = alloc_resize(filter->texts, filter->count + 1, sizeof *filter->texts);
@@ -75,27 +66,27 @@ static bool parse_flags(struct test *t, int *exit_code)
     uint64_t jobs = 0, timeout_scale = 0;
     *exit_code = EXIT_USAGE;
     if (t->seed_text != NULL) {
-        if (!parse_number(t->seed_text, INT64_MAX, &t->seed)) {
+        if (!cli_parse_number(t->seed_text, INT64_MAX, &t->seed)) {
             cli_usage_error(t->cli, "invalid --seed \"%s\": must be a non-negative integer",
                             t->seed_text);
             return false;
         }
         t->options.seed = &t->seed;
     }
-    if (t->seeds_text != NULL &&
-        (!parse_number(t->seeds_text, 1000000000, &t->options.seeds) || t->options.seeds == 0)) {
+    if (t->seeds_text != NULL && (!cli_parse_number(t->seeds_text, 1000000000, &t->options.seeds) ||
+                                  t->options.seeds == 0)) {
         cli_usage_error(t->cli, "invalid --seeds \"%s\": must be a positive integer",
                         t->seeds_text);
         return false;
     }
-    if (t->jobs_text != NULL && (!parse_number(t->jobs_text, JOBS_MAX, &jobs) || jobs == 0)) {
+    if (t->jobs_text != NULL && (!cli_parse_number(t->jobs_text, JOBS_MAX, &jobs) || jobs == 0)) {
         cli_usage_error(t->cli, "invalid --jobs \"%s\": must be between 1 and %d", t->jobs_text,
                         JOBS_MAX);
         return false;
     }
     t->options.jobs = (uint32_t)jobs;
     if (t->timeout_scale_text != NULL &&
-        (!parse_number(t->timeout_scale_text, TIMEOUT_SCALE_MAX, &timeout_scale) ||
+        (!cli_parse_number(t->timeout_scale_text, TIMEOUT_SCALE_MAX, &timeout_scale) ||
          timeout_scale == 0)) {
         cli_usage_error(t->cli, "invalid --timeout-scale \"%s\": must be between 1 and %d",
                         t->timeout_scale_text, TIMEOUT_SCALE_MAX);
