@@ -53,3 +53,11 @@ bool rng_chance(struct rng *r, double p)
 {
     return rng_unit(r) < p;
 }
+
+void rng_fill(void *rng, void *out, size_t size_bytes)
+{
+    uint8_t *bytes = out;
+    for (size_t i = 0; i < size_bytes; i++) {
+        bytes[i] = (uint8_t)rng_next(rng);
+    }
+}

@@ -4,6 +4,7 @@
 #define MK_BASE_RNG_H
 
 #include <stdbool.h>
+#include <stddef.h>
 #include <stdint.h>
 
 struct rng {
@@ -18,5 +19,7 @@ uint64_t rng_range(struct rng *r, uint64_t lo, uint64_t hi);
 bool rng_chance(struct rng *r, double p);
 /* Returns a uniform value in [0, 1). */
 double rng_unit(struct rng *r);
+/* Fills out from a struct rng, one step for each byte. Serves as a simulated entropy_port.fill. */
+void rng_fill(void *rng, void *out, size_t size_bytes);
 
 #endif

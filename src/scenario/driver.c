@@ -45,15 +45,6 @@ static int64_t wall_ms(void *ctx)
     return d->stage->start_wall_ms + (int64_t)(now_us(ctx) / 1000);
 }
 
-static void fill_entropy(void *ctx, void *out, size_t size_bytes)
-{
-    struct driver *d = ctx;
-    uint8_t *bytes = out;
-    for (size_t i = 0; i < size_bytes; i++) {
-        bytes[i] = (uint8_t)rng_next(&d->rng);
-    }
-}
-
 static void wake(void *ctx)
 {
     struct driver *d = ctx;
@@ -304,7 +295,7 @@ static enum err load(struct driver *d, const struct scenario_file *file, struct 
 static void open_host(struct driver *d)
 {
     d->clock = (struct clock_port){.ctx = d, .now_us = now_us, .wall_ms = wall_ms};
-    d->entropy = (struct entropy_port){.ctx = d, .fill = fill_entropy};
+    d->entropy = (struct entropy_port){.ctx = &d->rng, .fill = rng_fill};
     d->log = (struct log){.level = LOG_LEVEL_DEBUG,
                           .format = LOG_CONSOLE,
                           .wall_ms = wall_ms,

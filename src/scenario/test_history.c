@@ -8,6 +8,7 @@
 #include "base/hash_table.h"
 #include "checker/linearizability.h"
 #include "wire/reader.h"
+#include "wire/view.h"
 
 enum { NAME_MAX_BYTES = 64 };
 
@@ -139,12 +140,6 @@ static struct slice format_value(struct bytes raw)
     return copy;
 }
 
-static bool is_nil(struct bytes raw)
-{
-    struct reader r = reader_of(raw);
-    return raw.size == 0 || reader_peek(&r) == WIRE_NIL;
-}
-
 static struct slice text_field(struct bytes map, const char *name)
 {
     struct bytes raw = field(map, name);
@@ -221,7 +216,7 @@ static bool classify(struct test_history *h, const char *method, struct reader *
         call->function = HISTORY_READ;
     }
     call->key = format_value(field(args, "key"));
-    if (!is_nil(field(args, "lease"))) {
+    if (!view_is_nil(field(args, "lease"))) {
         exclude(h, slice_bytes(call->key));
     }
     return true;
@@ -275,7 +270,7 @@ void test_history_end(struct test_history *h, uint32_t number, const struct node
     call->outcome = classify_outcome(reply->err);
     if (call->function == HISTORY_READ) {
         struct bytes value = field(reply->result, "value");
-        call->has_result = !is_nil(value);
+        call->has_result = !view_is_nil(value);
         call->result = format_value(value);
     }
     add_event(h, (struct call_event){.call = number, .is_end = true, .time_us = now_us});

@@ -328,15 +328,6 @@ static void observe_lease(void *ctx, const char *name, bool is_held)
     script_actions_add_lease(s->process->options.actions, get_origin(s), name, is_held);
 }
 
-static void fill_entropy(void *ctx, void *out, size_t size_bytes)
-{
-    struct sim_scripts *s = ctx;
-    uint8_t *at = out;
-    for (size_t i = 0; i < size_bytes; i++) {
-        at[i] = (uint8_t)rng_next(&s->rng);
-    }
-}
-
 /* ---- lifecycle ------------------------------------------------------------------------------- */
 
 static struct script_host *new_host(struct sim_scripts *s)
@@ -387,7 +378,7 @@ enum err sim_scripts_open(struct sim_process *p, struct sim_scripts **out, struc
     LIST_INIT(&s->recorded);
     uint64_t seed = rng_next(&p->rng);
     rng_seed(&s->rng, seed);
-    s->entropy = (struct entropy_port){.ctx = s, .fill = fill_entropy};
+    s->entropy = (struct entropy_port){.ctx = &s->rng, .fill = rng_fill};
     s->log = (struct log){.level = LOG_LEVEL_INFO,
                           .format = LOG_CONSOLE,
                           .wall_ms = log_wall_ms,

@@ -305,14 +305,6 @@ static struct cluster_options make_cluster_options(struct target_sim *t, uint64_
     return c;
 }
 
-static void fill_entropy(void *ctx, void *out, size_t size_bytes)
-{
-    struct rng *rng = ctx;
-    for (size_t i = 0; i < size_bytes; i++) {
-        ((uint8_t *)out)[i] = (uint8_t)rng_next(rng);
-    }
-}
-
 /* Writes the initial logs. All nodes start in the highest term found in any log. */
 static enum err write_logs(struct target_sim *t, struct errmsg *errmsg)
 {
@@ -320,7 +312,7 @@ static enum err write_logs(struct target_sim *t, struct errmsg *errmsg)
     const struct membership *members = cluster_members(t->cluster);
     struct rng rng;
     rng_seed(&rng, world_next_seed(cluster_world(t->cluster)));
-    const struct entropy_port entropy = {.ctx = &rng, .fill = fill_entropy};
+    const struct entropy_port entropy = {.ctx = &rng, .fill = rng_fill};
     uint64_t term = 0;
     for (uint32_t i = 0; i < o->nodes; i++) {
         const struct target_log *log = &o->logs[i];
