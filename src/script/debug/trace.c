@@ -16,7 +16,8 @@ enum {
     WINDOW_US = 1000000,
     SEPARATE_PER_WINDOW = 10,
     SUBJECT_CLASSES = 251,
-    TEXT_BYTES_MAX = 1024
+    TEXT_BYTES_MAX = 1024,
+    IDLE_DIVISOR = 8
 };
 
 struct trace_record {
@@ -32,8 +33,9 @@ TAILQ_HEAD(record_list, trace_record);
 struct group {
     UT_hash_handle hh;
     struct traced_app *app;
-    struct record_list latest, superseded;            /* oldest first */
-    size_t size_bytes;                                /* of its records */
+    struct record_list latest, superseded; /* oldest first */
+    size_t size_bytes;                     /* of its records */
+    uint64_t last_seq;
     uint64_t window_end_us, window_count, window_seq; /* window_seq precedes the window's records */
     uint8_t key[]; /* the result of write_head(), and one byte for the class of the subjects */
 };
@@ -123,12 +125,21 @@ static void trim_list(struct trace *t, struct group *g, struct record_list *list
     }
 }
 
+/* Returns true if the group has no record in the most recent part of the trace. */
+static bool is_idle(const struct trace *t, const struct group *g)
+{
+    return t->last_seq - g->last_seq > t->bytes_max / sizeof(struct trace_record) / IDLE_DIVISOR;
+}
+
 /* Cuts the groups, oldest first, down to a level until the trace has the target size. */
-static void trim_groups(struct trace *t, size_t level_bytes, size_t target_bytes)
+static void trim_groups(struct trace *t, bool only_idle, size_t level_bytes, size_t target_bytes)
 {
     t->generation++;
     for (struct group *g = t->groups, *next; g != NULL && t->size_bytes > target_bytes; g = next) {
         next = g->hh.next;
+        if (only_idle && !is_idle(t, g)) {
+            continue;
+        }
         trim_list(t, g, &g->superseded, level_bytes);
         trim_list(t, g, &g->latest, level_bytes);
         if (g->size_bytes == 0) {
@@ -145,17 +156,23 @@ static void make_room(struct trace *t)
 {
     const size_t target_bytes = t->bytes_max - t->bytes_max / 32;
     while (t->size_bytes > target_bytes) {
-        size_t largest_bytes = 0;
+        size_t largest_bytes = 0, largest_idle_bytes = 0, idle_bytes = 0;
         for (const struct group *g = t->groups; g != NULL; g = g->hh.next) {
             largest_bytes = max_u64(largest_bytes, g->size_bytes);
+            if (is_idle(t, g)) {
+                largest_idle_bytes = max_u64(largest_idle_bytes, g->size_bytes);
+                idle_bytes += sizeof *g + g->hh.keylen + g->size_bytes;
+            }
         }
-        trim_groups(t, largest_bytes / 16 * 15, target_bytes);
+        const bool only_idle = idle_bytes > t->bytes_max / 2;
+        trim_groups(t, only_idle, (only_idle ? largest_idle_bytes : largest_bytes) / 16 * 15,
+                    target_bytes);
     }
 }
 
 void trace_free(struct trace *t)
 {
-    trim_groups(t, 0, 0);
+    trim_groups(t, false, 0, 0);
     struct traced_app *app = t->apps, *next;
     HASH_CLEAR(hh, t->apps);
     for (; app != NULL; app = next) {
@@ -243,6 +260,7 @@ static struct trace_record *add_record(struct trace *t, struct group *g,
     HASH_ADD_KEYPTR(hh, t->latest, key, (unsigned)t->key.size, r);
     TAILQ_INSERT_TAIL(&g->latest, r, group_link);
     TAILQ_INSERT_TAIL(&t->records, r, link);
+    g->last_seq = r->seq;
     g->window_count++;
     g->size_bytes += sizeof *r + t->key.size;
     t->size_bytes += sizeof *r + t->key.size;

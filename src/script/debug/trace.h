@@ -5,7 +5,8 @@
  * actions from displacing rare ones:
  *
  * 1. Beyond ten actions of a group in a second, repetitions of a subject share one record.
- * 2. When the trace is full, only the largest groups lose records.
+ * 2. When the trace is full, only the largest groups lose records. Idle groups, such as those of
+ *    earlier deployments, lose them first while they occupy more than half of the trace.
  * 3. A group first loses the records whose subject has occurred again. */
 #ifndef MK_SCRIPT_DEBUG_TRACE_H
 #define MK_SCRIPT_DEBUG_TRACE_H

@@ -90,6 +90,21 @@ static void repeated_keys_do_not_displace_a_similar_key(void **state)
     trace_free(restored);
 }
 
+static void idle_groups_leave_room_for_an_active_one(void **state)
+{
+    (void)state;
+    struct trace *t = trace_new(BYTES_MAX);
+    for (int i = 0; i < FLOOD; i++) {
+        char outcome[32];
+        snprintf(outcome, sizeof outcome, "exit %d", i);
+        add(t, i < FLOOD - 1 ? "past" : "last", outcome, 0);
+    }
+    flood(t, FLOOD);
+    assert_int_equal(count_actions(t, "order/4900"), 1);
+    assert_int_equal(count_actions(t, "last"), 1);
+    trace_free(t);
+}
+
 static void repetitions_share_a_record_until_it_is_read_or_freed(void **state)
 {
     (void)state;
@@ -114,6 +129,7 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(distinct_keys_displace_only_similar_successes),
         cmocka_unit_test(repeated_keys_do_not_displace_a_similar_key),
+        cmocka_unit_test(idle_groups_leave_room_for_an_active_one),
         cmocka_unit_test(repetitions_share_a_record_until_it_is_read_or_freed),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
