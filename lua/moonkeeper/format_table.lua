@@ -4,7 +4,8 @@ local core = require "moonkeeper.core"
 
 local BYTES_MAX, DEPTH_MAX = 2000, 5
 local KEYS_MAX = 1000 -- A larger table shows only its sequence, because sorting would delay the app.
-local SECRET_NAMES = { "password", "passwd", "secret", "token", "authorization", "cookie", "api.?key" }
+local SECRET_NAMES = { "password", "passwd", "secret", "token", "authorization", "cookie", "api.?key",
+  "private.?key" }
 
 local function is_secret_name(key)
   for _, pattern in ipairs(SECRET_NAMES) do
@@ -19,7 +20,7 @@ local function is_before(a, b)
   return a < b
 end
 
--- Returns the keys that have an order, and whether there are others.
+-- Returns the keys that have an order, and a text that stands for any others.
 local function list_keys(t)
   local keys, count = {}, 0
   for key in next, t do
@@ -27,12 +28,12 @@ local function list_keys(t)
     if count > KEYS_MAX then
       keys = {}
       while #keys < KEYS_MAX and rawget(t, #keys + 1) ~= nil do keys[#keys + 1] = #keys + 1 end
-      return keys, true
+      return keys, ("<over %d entries>"):format(KEYS_MAX)
     end
     if type(key) == "string" or type(key) == "number" or type(key) == "boolean" then keys[#keys + 1] = key end
   end
   table.sort(keys, is_before)
-  return keys, #keys < count
+  return keys, #keys < count and "..."
 end
 
 return function(root, abridge, is_plain_table)
@@ -50,13 +51,13 @@ return function(root, abridge, is_plain_table)
     if not is_plain_table(value) then return add(format_scalar(value)) end
     if is_open[value] then return add "<cycle>" end
     if depth > DEPTH_MAX then return add "{...}" end
-    local keys, has_more = list_keys(value)
+    local keys, rest = list_keys(value)
     local separator, position = "", 1
     is_open[value] = true
     add "{"
     for _, key in ipairs(keys) do
       if size > BYTES_MAX then
-        has_more = true
+        rest = rest or "..."
         break
       end
       add(separator)
@@ -68,9 +69,10 @@ return function(root, abridge, is_plain_table)
         add((text:match '^"([%a_][%w_]*)"$' or "[" .. text .. "]") .. " = ")
       end
       local field = rawget(value, key)
-      add_value(type(field) == "string" and is_secret_name(key) and "<secret>" or field, depth + 1)
+      local is_secret = (type(field) == "string" or type(field) == "table") and is_secret_name(key)
+      add_value(is_secret and "<secret>" or field, depth + 1)
     end
-    add(has_more and separator .. "...}" or "}")
+    add(rest and separator .. rest .. "}" or "}")
     is_open[value] = nil
   end
 

@@ -48,8 +48,8 @@ function Lease:set_holder(held)
   core.observe_lease(self.description, true, held.key, held.token)
 end
 
-function Lease:finish()
-  if self.span then core.end_span(self.span, self:is_lost() and "lost" or "ok") end
+function Lease:finish(is_revoked)
+  if self.span then core.end_span(self.span, (is_revoked or self:is_lost()) and "lost" or "ok") end
   if self.holder and not self.expired then core.observe_lease(self.description, false) end
   self.expired = true
   self.ended:set()
@@ -143,8 +143,7 @@ local function request_renewal(self, method)
     { id = self.id, ttl_ms = ttl_ms, proof = self.is_bound and proof and proof.hash or nil },
     { timeout_ms = math.min(ttl_ms // 3, self:remaining_ms()), batchable = self.relaxed })
   if not reply then return end
-  if reply.ended and self.span then core.end_span(self.span, "lost") end
-  if reply.ended then return self:finish() end
+  if reply.ended then return self:finish(true) end
   self.has_cleanup_proof = self.has_cleanup_proof or proof ~= nil
   self.method = method
   core.call_atomic(extend, self, requested_ms + budget.local_ttl_ms(math.min(ttl_ms, self.ttl_ms)))

@@ -22,7 +22,7 @@ local function start(code, key)
   c:http_server("http://api/", { status = 503, body = "sesame" })
   c:start()
   c:wait_leader()
-  t.ok(c:node(1):eval "return mk.fs.write('/secret', 'sesame')")
+  t.ok(c:node(1):eval "return mk.fs.write('/secret', 'Sesame')")
   deploy(c, code, key)
   return c
 end
@@ -36,7 +36,7 @@ local function read_trace(c)
   local counts, page = {}, { epoch = 0, next = 0 }
   repeat
     page = call(c, "app_trace", page.epoch, page.next)
-    t.eq(mk.msgpack.encode(page):find "sesame", nil)
+    t.eq(mk.msgpack.encode(page):lower():find "sesame", nil)
     for _, records in ipairs { page.records, page.pending } do
       for _, r in ipairs(records) do
         local text = ("%s %s %s %s: %s"):format(r[2][4], r[2][2], r[2][3], r[4], r[3]):gsub("  ", " ")
@@ -90,8 +90,42 @@ end)
 
 t.it("the trace hides secrets in names", function()
   local c <close> = start([[mk.kv.set("user/" .. mk.config.get("key"), 1)
-    mk.http.get("http://api/" .. mk.config.get("key"):upper())]], SECRET)
+    mk.http.get("http://api/" .. mk.config.get("key"):upper())
+    mk.http.get(("http://%s.api/"):format(mk.config.get("key")))
+    load("local sesame = ...; sesame('b', 1)")(mk.kv.set)]], SECRET)
+  expect_once(c, "[string]:1 write set b: ok")
   expect_once(c, "a.lua:1 write set user/<secret>: ok\na.lua:2 http GET http://api/...: 503")
+end)
+
+t.it("a failed comparison and a revoked singleton are not successes", function()
+  local c <close> = start [[mk.kv.txn { { op = "set", key = "a", value = 1 } }
+    mk.kv.txn({ { op = "delete", key = "a" } }, { compare = { { key = "a", value = 2 } }, otherwise = {} })
+    mk.singleton("s", function(held) mk.kv.set("holder", held.key) mk.task.event():wait() end)]]
+  t.ok(c:node(1):eval 'return mk.kv.delete((mk.kv.get "holder"))')
+  c:run_for(1000)
+  expect_once(c, [[
+    a.lua:1 write txn a: ok
+    a.lua:2 write txn a: mismatch
+    a.lua:3 hold hold the singleton s: lost]])
+end)
+
+t.it("a burst of actions postpones the next save", function()
+  local c <close> = start [[
+    local core = require "moonkeeper.core"
+    for i = 1, 20000 do
+      core.end_span(core.begin_span("acquire", ("x"):rep(80) .. i), "ok")
+      mk.task.checkpoint()
+    end
+    mk.timer.every(100, function() end)]]
+  local function describe_files()
+    return c:node(1):eval [[local names = mk.fs.list ".mk-trace"
+      return names[#names] .. " " .. mk.fs.stat(".mk-trace/" .. names[#names]).size]]
+  end
+  local before = describe_files()
+  c:run_for(3000)
+  t.eq(describe_files(), before)
+  c:run_for(20000)
+  t.ok(describe_files() ~= before)
 end)
 
 t.it("a failure of a hot hook has its own record", function()
@@ -106,9 +140,9 @@ end)
 t.it("the trace outlives deployments, crashes and a damaged file", function()
   local c <close> = start 'mk.kv.set("a", 1)'
   deploy(c, 'if not mk.fs.stat "ran" then mk.fs.write("ran", "") mk.exec.spawn { "hang" } end')
-  restart(c)
   t.ok(c:node(1):eval [[local path = ".mk-trace/" .. mk.fs.list(".mk-trace")[1]
     return mk.fs.write(path, mk.fs.read(path) .. "torn")]])
+  restart(c)
   restart(c)
   expect_once(c, "a.lua:1 write set a: ok\na.lua:1 program run hang: unknown")
   t.eq(#c:node(1):eval 'return mk.fs.list ".mk-trace"', 1)
@@ -142,15 +176,17 @@ end)
 t.it("logged tables are ordered, bounded and free of secrets", function()
   local c <close> = start([[
     local large, wide = {}, {}
-    local a = { 1, "x", z = { url = "u:" .. mk.config.get("key") }, Password = "p", token = 7 }
+    local a = { 1, "x", z = { url = "u:" .. mk.config.get("key") }, Password = { "p" }, token = 7 }
     a["a b"], a[true], a[print] = a, mk.null, 1
     for i = 1, 2000 do large["k" .. i], wide[i] = i, ("x"):rep(500) end
     mk.log.info(a, { large = large, wide = wide, deep = { { { { { { 1 } } } } } } })
-    print("err", { select(2, mk.fs.read "missing") })]], SECRET)
+    local _, err = mk.fs.read "missing"
+    require = nil
+    print("err", { err })]], SECRET)
   local first, second = table.unpack(call(c, "app_logs").lines)
   t.eq(first.message, '{[true] = null, 1, "x", Password = "<secret>", ["a b"] = <cycle>, token = 7, '
     .. 'z = {url = "u:<secret>"}, ...}')
-  t.eq({ first.fields.large, first.fields.deep }, { "{...}", "{{{{{{...}}}}}}" })
+  t.eq({ first.fields.large, first.fields.deep }, { "{<over 1000 entries>}", "{{{{{{...}}}}}}" })
   t.lt(#first.fields.wide, 2500)
   t.match(second.message, "^err {not_found: ")
 end)
@@ -162,7 +198,7 @@ t.it("apps trace filters actions and states what is missing", function()
       1, 7 }
   end
   local page = { epoch = 0, next = 3, omitted = 0, pending = {}, discarded = { { "app", now_us - 3e7 } },
-    records = { record("a", 20, "fenced"), record("b", 10), record("c", 5) } }
+    records = { record("a", 20, "fenced"), record("c", 5), record("b", 10) } }
   local cli = fake_cli.new { members = { { id = "n1" }, { id = "n2" } },
     app_trace = function(id) return id == "n1" and page or fake_cli.failure "timeout" end }
   cli:run("apps trace app --lines=1", "apps trace app --node=n1 --since=15s --until=8s")

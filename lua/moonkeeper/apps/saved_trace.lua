@@ -12,11 +12,13 @@ local task = require "moonkeeper.task"
 local DIR, FRAME = ".mk-trace", "<s4s1"
 local PART_BYTES = 1 << 20
 local PAGES_MAX = 256 -- per save, in case records arrive faster than the disk accepts them
-local SAVE_MS, RETRY_MS = 1000, 10000
+local SAVE_MS, RETRY_MS, RETRY_MAX_MS = 1000, 10000, 300000
+local BYTES_PER_MS = 256 -- average rate of writing, because the disk also serves the Raft log
 local OUTCOME = 3 -- position in a record
 
 local valid = 0 -- number of the valid journal
 local current -- that journal, unless appending to it is unsafe: { number, after, bytes, bytes_max }
+local next_save_ms = 0 -- earliest time that this rate allows
 local stopping, idle = task.event(), task.event()
 
 local function path_of(number, part) return ("%s/%010d.%04d"):format(DIR, number, part) end
@@ -33,13 +35,14 @@ local function delete_other_journals()
   end
 end
 
--- Restores the pages of a file up to any damage, and returns the last of them.
-local function load_part(path)
-  local data, position, last = assert(core.fs.read(path)), 1, nil
+-- Restores the pages of a file up to any damage, and returns the last page restored so far.
+local function load_part(path, last)
+  local data, position = assert(core.fs.read(path)), 1
   while position <= #data do
     local ok, page, checksum, following = pcall(string.unpack, FRAME, data, position)
     if not ok or checksum ~= crypto.hash("sha256", page) or not host.restore_trace(page) then
-      return core.log("warn", "skipped a damaged part of the saved trace", { file = path })
+      core.log("warn", "skipped a damaged part of the saved trace", { file = path })
+      break
     end
     position, last = following, page
     task.checkpoint()
@@ -52,7 +55,7 @@ local function load()
   for _, name in ipairs(list_files()) do
     local number = tonumber(name:match "^%d*")
     if valid == 0 and name:find "^%d+%.0001$" then valid = number end
-    if number == valid then last = load_part(DIR .. "/" .. name) end
+    if number == valid then last = load_part(DIR .. "/" .. name, last) end
   end
   local pending = last and assert(core.msgpack.decode(last)).pending or core.array {}
   for _, record in ipairs(pending) do record[OUTCOME] = "unknown" end
@@ -65,6 +68,7 @@ local function append(journal)
     local frame = FRAME:pack(page, crypto.hash("sha256", page))
     assert(core.append_file(path_of(journal.number, journal.bytes // PART_BYTES + 1), frame))
     journal.after, journal.bytes = after, journal.bytes + #frame
+    next_save_ms = math.max(next_save_ms, core.now_ms()) + #frame // BYTES_PER_MS
     if not has_more then return end
   end
 end
@@ -85,14 +89,17 @@ core.spawn_work(function()
     idle:set()
     host.wait_trace()
     idle:clear()
-    stopping:wait(SAVE_MS)
+    stopping:wait(math.max(SAVE_MS, next_save_ms - core.now_ms()))
+    local retry_ms = RETRY_MS
     repeat
       ok, err = pcall(save)
       host.set_problem("history_not_saved", "trace", err and "cannot save the trace: " .. tostring(err))
       if not ok then
         current = nil -- Its last page may be incomplete.
+        pcall(delete_other_journals) -- A partial copy must not keep the disk full.
         idle:set()
-        core.sleep(RETRY_MS)
+        core.sleep(retry_ms)
+        retry_ms = math.min(2 * retry_ms, RETRY_MAX_MS)
       end
     until ok
   end

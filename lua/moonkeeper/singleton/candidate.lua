@@ -158,7 +158,7 @@ function candidate.update(self)
   if not self.healthy and self.has_passed and reservation.is_own(self.name) then health.set(self, true) end
   local held, last = self.current, self.last_holder
   if held and (last.token ~= held.token or last.has_ended) then
-    held.lease:finish() -- An administrator has deleted the holder key or revoked the lease.
+    held.lease:finish(true) -- An administrator has deleted the holder key or revoked the lease.
   elseif held then
     local reason = find_reason_to_release(self)
     if reason then release(self, reason) end

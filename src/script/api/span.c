@@ -2,9 +2,10 @@
 #include "script/debug/span.h"
 
 #include <lauxlib.h>
-#include <string.h>
 
+#include "base/text.h"
 #include "script/api/api.h"
+#include "script/debug/task_info.h"
 #include "script/thread.h"
 
 #define SPAN_TYPE "moonkeeper.span"
@@ -24,7 +25,7 @@ static int core_begin_run(lua_State *L)
     lua_settop(L, 1);
     lua_getinfo(L, ">S", &function);
     struct task_location origin = {.line = function.linedefined > 0 ? function.linedefined : 0};
-    memcpy(origin.file, function.short_src, sizeof origin.file);
+    text_copy(origin.file, sizeof origin.file, task_info_file(&function));
     if (task->run == NULL) {
         span_begin_run(task, &origin);
     }

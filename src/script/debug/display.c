@@ -1,13 +1,26 @@
 #include "script/debug/display.h"
 
 #include <lauxlib.h>
+#include <strings.h>
 
 #include "base/min.h"
 #include "script/host.h"
+#include "script/sandbox/sandbox.h"
 #include "script/thread.h"
 #include "wire/reader.h"
 
 enum { EMBEDDED_SECRET_BYTES_MIN = 6, STRING_BYTES_MAX = 256 };
+
+/* Like memmem(), but ignores case, which host names do not preserve. */
+static const uint8_t *find_ignoring_case(const uint8_t *text, size_t size, struct bytes part)
+{
+    for (size_t at = 0; at + part.size <= size; at++) {
+        if (strncasecmp((const char *)text + at, (const char *)part.data, part.size) == 0) {
+            return text + at;
+        }
+    }
+    return NULL;
+}
 
 /* Returns the first secret that starts within `range` bytes of the offset, as a part of the text.
  * The longest one wins a tie. The result is zeroed if there is none. */
@@ -21,9 +34,8 @@ static struct bytes find_secret(struct bytes text, size_t offset, size_t range,
         if (secret.size < EMBEDDED_SECRET_BYTES_MIN && secret.size != text.size) {
             continue;
         }
-        const uint8_t *at =
-            memmem(text.data + offset, min_u64(text.size - offset, range + secret.size),
-                   secret.data, secret.size);
+        const uint8_t *at = find_ignoring_case(
+            text.data + offset, min_u64(text.size - offset, range + secret.size), secret);
         if (at != NULL && (first.data == NULL || at < first.data ||
                            (at == first.data && secret.size > first.size))) {
             first = bytes_of(at, secret.size);
@@ -90,9 +102,7 @@ const char *display_push_value(lua_State *L, int index, size_t *size)
         lua_pop(L, 1);
         return luaL_tolstring(L, index, size);
     }
-    lua_getglobal(L, "require");
-    lua_pushliteral(L, "moonkeeper.format_table");
-    lua_call(L, 1, 1);
+    modules_require(L, "moonkeeper.format_table");
     lua_pushvalue(L, index);
     lua_pushcfunction(L, abridge);
     lua_pushcfunction(L, is_plain_table);

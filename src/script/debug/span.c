@@ -210,6 +210,9 @@ void span_end_with_reply(struct span **slot, enum err err, struct bytes reply)
         span_end_with_status(slot, "", (int)view_as_u64(view_at(reply, 0)));
     } else if (s->what.kind == ACTION_WRITE && strchr(s->what.call, '.') == NULL) {
         s->index = view_u64(reply, "index"); /* The reply of another machine than kv is a value. */
+        if (strcmp(s->what.call, "txn") == 0 && !view_bool(reply, "succeeded")) {
+            span_end(slot, "mismatch");
+        }
     }
     span_end(slot, err_name(err));
 }

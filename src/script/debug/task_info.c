@@ -31,9 +31,14 @@ static bool is_script_frame(const lua_Debug *frame)
     return frame->what[0] != 'C' && !is_library_frame(frame);
 }
 
+const char *task_info_file(const lua_Debug *frame)
+{
+    return frame->source[0] == '@' || frame->source[0] == '=' ? frame->short_src : "[string]";
+}
+
 static void set_location(const lua_Debug *frame, int line, struct task_location *out)
 {
-    memcpy(out->file, frame->short_src, sizeof out->file);
+    text_copy(out->file, sizeof out->file, task_info_file(frame));
     out->line = line > 0 ? line : 1;
 }
 
@@ -90,9 +95,9 @@ static void add_site_frame(const lua_Debug *frame, struct script_call_site *out)
         return;
     }
     char line[sizeof out->line];
-    snprintf(line, sizeof line, "%s:%d", frame->short_src, frame->currentline);
+    snprintf(line, sizeof line, "%s:%d", task_info_file(frame), frame->currentline);
     if (is_script_frame(frame) && !out->is_library) {
-        add_caller(frame->short_src, line, out);
+        add_caller(task_info_file(frame), line, out);
     } else {
         memcpy(out->line, line, sizeof line);
         out->is_library = is_library_frame(frame);
@@ -148,7 +153,7 @@ static void add_frame(const lua_Debug *frame, struct stack_summary *s)
         }
     }
     if (frame->currentline > 0) {
-        buffer_add_format(&s->traceback, "%s:%d", frame->short_src, frame->currentline);
+        buffer_add_format(&s->traceback, "%s:%d", task_info_file(frame), frame->currentline);
     } else if (frame->name != NULL) {
         buffer_add_format(&s->traceback, "[C]");
     } else {

@@ -15,4 +15,7 @@ void task_info_set_origin(lua_State *L, struct task *task);
  * wait_ms, due_ms, canceled, internal}. The task must not be running. */
 void task_info_write(const struct task *task, struct buffer *out);
 
+/* Returns the frame's short_src, unless that quotes source code, which may contain a secret. */
+const char *task_info_file(const lua_Debug *frame);
+
 #endif

@@ -7,6 +7,7 @@ local names = require "moonkeeper.names"
 local write_report = require "moonkeeper.cli.apps.trace_report"
 
 local LINES = 10
+local CLASSES_MAX = 20 -- per site; any further classes of subjects count as one
 local REPORT_ACTIONS_MAX = 20000 -- keeps the page small enough for a browser
 local LIBRARY_PATTERN = "^.*/share/lua/5%.4/"
 local POLL_MS = 500
@@ -42,7 +43,7 @@ local function to_action(id, record)
   for line in callers:gmatch "[^\t]+" do table.insert(action.callers, line) end
   -- A busy line must not hide its own unusual subjects.
   local class = (subject:match "^[^%d/]*/" or "") .. (subject:find "%d" and "0" or "")
-  return action, table.concat({ id, version, kind, call, source, callers, outcome, class }, "\n")
+  return action, table.concat({ id, version, kind, call, source, callers, outcome }, "\n"), class
 end
 
 local function is_selected(reader, action)
@@ -54,27 +55,47 @@ local function is_selected(reader, action)
     and action.subject:find(flags.subject or "", 1, true)
 end
 
--- Adds the selected records to a batch, which keeps a ring of the last `limit` actions for each site.
+local function is_earlier(a, b)
+  if a.action.time_us ~= b.action.time_us then return a.action.time_us < b.action.time_us end
+  return a.position < b.position
+end
+
+-- Sorting is necessary because a node restores its saved records while apps already add new ones.
+local function keep_latest(items, limit)
+  table.sort(items, is_earlier)
+  return table.move(items, math.max(1, #items - limit + 1), #items, 1, {})
+end
+
+local function add_action(batch, action, site, class)
+  local key = site .. "\n" .. class
+  if not batch.groups[key] then
+    batch.class_counts[site] = (batch.class_counts[site] or 0) + 1
+    if batch.class_counts[site] > CLASSES_MAX then key = site end
+  end
+  local items = batch.groups[key] or {}
+  batch.count = batch.count + 1
+  items[#items + 1] = { action = action, position = batch.count }
+  batch.groups[key] = #items // 2 < batch.limit and items or keep_latest(items, batch.limit)
+end
+
+-- Adds the selected records to a batch, which keeps the latest `limit` actions of each site and class.
 local function add_records(reader, batch, id, records, ended_after_us)
   for _, record in ipairs(cli.decode(records)) do
-    local action, site = to_action(id, record)
+    local action, site, class = to_action(id, record)
     reader.first_us = math.min(reader.first_us or action.time_us, action.time_us)
     if action.time_us + action.duration_us >= ended_after_us and is_selected(reader, action) then
-      local ring = batch.sites[site] or { count = 0 }
-      batch.count = batch.count + 1
-      ring[ring.count % batch.limit + 1] = { action = action, position = batch.count }
-      batch.sites[site], ring.count = ring, ring.count + 1
+      add_action(batch, action, site, class)
     end
   end
 end
 
 local function sort_batch(batch)
   local list = {}
-  for _, ring in pairs(batch.sites) do table.move(ring, 1, #ring, #list + 1, list) end
-  table.sort(list, function(a, b)
-    if a.action.time_us ~= b.action.time_us then return a.action.time_us < b.action.time_us end
-    return a.position < b.position
-  end)
+  for _, items in pairs(batch.groups) do
+    local latest = keep_latest(items, batch.limit)
+    table.move(latest, 1, #latest, #list + 1, list)
+  end
+  table.sort(list, is_earlier)
   for i, item in ipairs(list) do list[i] = item.action end
   return list
 end
@@ -107,7 +128,8 @@ end
 
 -- Returns the new actions of all members. Notes an unreachable member once per outage.
 local function poll(reader, limit)
-  local batch = { sites = {}, starts = {}, count = 0, limit = limit > 0 and limit or math.maxinteger }
+  local batch = { groups = {}, class_counts = {}, starts = {}, count = 0,
+    limit = limit > 0 and limit or math.maxinteger }
   reader.notes = {}
   for _, id in ipairs(reader.members) do
     local cursor = reader.cursors[id] or {}
