@@ -300,6 +300,7 @@ class Rules(unittest.TestCase):
         for command in deploy, "apps remove app", deploy:
             self.succeed(command)
         self.assertEqual(json.loads(self.succeed("apps rollback app"))["version"], 1)
+        self.check("sets " + self.succeed("apps remove app", output="table").split("moonkeeper ")[1].strip())
 
     def test_a_dry_run_validates_on_the_hosts_and_predicts_restarts(self):
         self.start()
@@ -320,6 +321,9 @@ class Rules(unittest.TestCase):
         self.assertEqual(predict("workers", 'prefix = "p", workers'), "restart, restart a, restart b")
         self.assertEqual(predict("601", "602"), "reconfigure, restart b")
         self.assertIn('config.workers.b.argv.2: "601" -> "602"', self.succeed(deploy + " --dry-run", output="table"))
+        pathlib.Path("secret").write_text("second")
+        self.assertEqual(predict("", ""), "keep")
+        self.assertEqual(predict("600", "602"), "reconfigure, restart a, restart b")
         self.assertRaisesRegex(AssertionError, "n3: .*missing does not exist", predict, "/secret", "/missing")
         self.assertRaisesRegex(AssertionError, "n3: config: .*agrv", predict, "argv", "agrv")
         self.assertEqual(len(json.loads(self.succeed("apps history w"))), 1)
@@ -337,6 +341,18 @@ class Rules(unittest.TestCase):
             self.assertIn(outcome, self.succeed(preview, output="table"))
         script.write_text('error(require("moonkeeper").config.get "workers.2.env.KEY":upper())')
         self.assertIn("app.lua:1: the error is in the node's log", self.cli(preview + " --config workers.lua").stderr)
+
+    def test_a_dry_run_rejects_an_edited_state_machine_with_the_same_version(self):
+        self.start(n=1)
+        deploy, machine = "apps deploy app app.lua --trial 0", pathlib.Path("m.sm.lua")
+        pathlib.Path("app.lua").write_text('local mk = require "moonkeeper"\nassert(mk.sm.load("m.sm.lua"))')
+        self.succeed(deploy)
+        self.succeed("machines load m.sm.lua")
+        self.succeed(deploy + " --dry-run")
+        machine.write_text(FILES["m.sm.lua"] + "-- edited")
+        self.assertIn("different source", self.cli(deploy + " --dry-run").stderr)
+        machine.write_text(FILES["m.sm.lua"].replace("version = 1", "version = 2"))
+        self.succeed(deploy + " --dry-run")
 
     def test_setup_and_recovery(self):
         self.enterContext(contextlib.chdir(self.enterContext(tempfile.TemporaryDirectory())))

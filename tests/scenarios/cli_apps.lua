@@ -411,7 +411,7 @@ $ apps remove app
 > load moonkeeper/machines/apps.sm.lua {timeout_ms=5000}
 > propose mk.apps remove {keep=true name=app} {id=ID timeout_ms=5000}
 ! app: subscription s remains and will fill up; try: moonkeeper subscriptions delete s
-app: removed; to restore it: moonkeeper apps rollback app
+app: removed; to restore it: moonkeeper apps rollback app 1
 $ apps rollback app
 > propose mk.apps rollback {name=app} {id=ID timeout_ms=5000}
 ! app: canceled the rollout of version 1

@@ -19,11 +19,12 @@ local function withhold(app, text)
   return location .. ": the error is in the node's log, because it may contain a secret"
 end
 
-local function find_error(request)
+local function find_error(request, reply)
   local bundle = assert(core.msgpack.decode(request.bundle))
   local ok, err, secrets =
     pcall(references.resolve, bundle.config, core.fs.read, instance.describe_node, SECRETS_OWNER)
   if not ok then return tostring(err) end
+  reply.changed_sources = references.find_changed(request.app, SECRETS_OWNER)
   if not bundle.files then return nil end
   bundle.name, bundle.node, bundle.cluster = request.app, core.info().id, core.info().cluster
   bundle.memory_bytes = host.state().memory_bytes
@@ -36,11 +37,14 @@ local function find_error(request)
   return secrets and withhold(request.app, text) or text
 end
 
---- Returns { error, policy, is_disabled }. `policy` is set if the running version can be reconfigured.
+--- Returns { error, policy, changed_sources, is_disabled }. `policy` is set if the running version can be
+--- reconfigured.
 ---@param request table If its bundle has no `files`, only the references are checked.
 return function(request)
   if not host.state().deployed_apps then return { is_disabled = true } end
-  local reply, app = { error = find_error(request) }, host.app(request.app)
+  local reply = {}
+  reply.error = find_error(request, reply)
+  local app = host.app(request.app)
   if app and app.state == "running" and app.policy ~= "" then
     reply.policy = core.msgpack.decode(app.policy)
   end

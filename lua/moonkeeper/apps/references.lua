@@ -16,6 +16,7 @@ local PROGRAM_SETTINGS = { argv = true, env = true, cwd = true }
 local references = {}
 
 local sources = {} -- by app name, the source of each string that this node has resolved
+local latest_texts = {} -- by app name, the text of each source at the last resolution, or false if missing
 
 local function raise(path, format, ...) error(("%s: " .. format):format(path, ...), 0) end
 
@@ -43,6 +44,11 @@ local function replace(parent, parent_path, visit, keys)
     table.remove(keys)
   end
   return parent
+end
+
+local function describe_source(reference)
+  return reference.from_env and "environment variable " .. reference.from_env
+    or "file " .. reference.from_file
 end
 
 -- Returns the referenced text, or nil if the file or environment variable does not exist.
@@ -101,11 +107,11 @@ end
 ---@return string? secrets The settings that were read, such as "<config.token>", or nil if there are none.
 function references.resolve(config, read_file, describe_node, app)
   if app then sources[app] = sources[app] or {} end
-  local paths, missing, jobs = {}, {}, {}
+  local paths, missing, jobs, texts = {}, {}, {}, {}
   replace(config, "config", function(reference, path, keys)
-    local source = reference.from_env and "environment variable " .. reference.from_env
-      or "file " .. reference.from_file
+    local source = describe_source(reference)
     local text = read_text(reference, path, read_file)
+    texts[source] = text or false
     if not text and reference.default == nil then
       local job, job_keys = find_restricted_job(config, keys)
       local entry = { keys = job_keys, message = ("%s: the %s does not exist"):format(path, source) }
@@ -128,8 +134,26 @@ function references.resolve(config, read_file, describe_node, app)
     if node and may_run(jobs[entry], config, node) then error(entry.message, 0) end
   end
   config[names.MISSING_SETTING] = missing[1] and missing
+  if app then latest_texts[app] = texts end
   table.sort(paths)
   return config, paths[1] and table.concat(paths, ", ")
+end
+
+--- Returns the set of sources that two apps have last resolved to different texts.
+function references.find_changed(old_app, new_app)
+  local changed, old = {}, latest_texts[old_app] or {}
+  for source, text in pairs(latest_texts[new_app] or {}) do
+    if old[source] ~= nil and old[source] ~= text then changed[source] = true end
+  end
+  return changed
+end
+
+--- Makes each reference to a source in such a set compare unequal to its former self.
+function references.mark_changed(config, changed)
+  replace(config, "config", function(reference)
+    reference.has_changed = changed[describe_source(reference)]
+    return reference
+  end)
 end
 
 --- Returns the strings that have come from references of the app, including those of earlier versions.

@@ -25,4 +25,19 @@ function machines.note_newer(version)
   end
 end
 
+--- Exits if the file of an installed state machine was edited without a new version.
+function machines.check_versions(old_files, new_files)
+  for path, source in pairs(new_files) do
+    if path:find "%.sm%.lua$" and old_files[path] and old_files[path] ~= source then
+      local _, old_name, old_version = cli.lint_machine(old_files[path])
+      local _, name, version = cli.lint_machine(source)
+      local installed = cli.find_named(cli.call "machines", name)
+      if installed and installed.version == version and old_name == name and old_version == version then
+        cli.fail("conflict", ("%s: version %d of %s is already installed with different source")
+          :format(path, version, name), "a higher version")
+      end
+    end
+  end
+end
+
 return machines

@@ -2,15 +2,19 @@
 local cli = require "moonkeeper.cli"
 local differences = require "moonkeeper.cli.apps.differences"
 local inspect = require "moonkeeper.cli.apps.inspect"
+local machines = require "moonkeeper.cli.apps.machines"
 local mk = require "moonkeeper"
+local references = require "moonkeeper.apps.references"
 
 local BUNDLE_BYTES_MAX = 240 << 10 -- A message between nodes is limited to 256 KiB.
 local TIMEOUT_MIN_MS = 30000
 local UNCHECKED = { unreachable = "unreachable", not_found = "not checked: it needs release 0.4" }
 
--- Returns { node, outcome, error } for each member, and the reconfiguration policy of the running version.
+-- Returns { node, outcome, error } for each member, the reconfiguration policy of the running version, and
+-- the set of referenced files and variables that have changed on any node.
 local function check_on_nodes(name, app)
   local nodes, encoded, success, policy = mk.array {}, cli.to_msgpack(app), "valid", nil
+  local changed_sources = {}
   if #encoded > BUNDLE_BYTES_MAX then
     encoded, success = cli.to_msgpack { config = app.config }, "references valid"
   end
@@ -20,13 +24,14 @@ local function check_on_nodes(name, app)
     if reply then
       nodes[i] = { node = id, outcome = reply.is_disabled and "disabled" or success }
       policy = policy or reply.policy
+      for source in pairs(reply.changed_sources or {}) do changed_sources[source] = true end
     elseif UNCHECKED[err.code] then
       nodes[i] = { node = id, outcome = UNCHECKED[err.code] }
     else
       nodes[i] = { node = id, outcome = "failed", error = err.message }
     end
   end
-  return nodes, policy
+  return nodes, policy, changed_sources
 end
 
 -- A policy is empty for mk.config.on_change, and { setting, key, updates, placement } for reconcile.
@@ -90,7 +95,8 @@ return function(deployment)
   end
   local stored = history.current and cli.query("mk.apps", "bundle", { id = history.current.id })
   local old = stored and cli.from_msgpack(stored) or { files = {}, config = {} }
-  local nodes, policy = check_on_nodes(name, new)
+  machines.check_versions(old.files, new.files)
+  local nodes, policy, changed_sources = check_on_nodes(name, new)
   local report = { app = name, dry_run = true, changed = stored ~= deployment.bundle, nodes = nodes,
     files = differences.of_files(old.files, new.files),
     config = differences.of_config(old.config, new.config) }
@@ -103,6 +109,8 @@ return function(deployment)
   if not exit_code and not is_validated then
     exit_code = cli.print_error("rejected", "no node has checked the app", "moonkeeper status")
   elseif not exit_code then
+    new = cli.from_msgpack(deployment.bundle) -- The report shares tables with the first copy.
+    if report.changed then references.mark_changed(new.config, changed_sources) end
     report.effect = predict_effect(old, new, #report.files > 0, policy)
     report.work = predict_work(old, new, report.effect, policy)
   end

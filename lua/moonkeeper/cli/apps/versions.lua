@@ -137,7 +137,7 @@ function versions.remove(args, flags)
   versions.note_subscriptions(name)
   local summary = result.unchanged and "not deployed" or "removed"
   if request.keep and app and app.current then
-    summary = summary .. "; to restore it: moonkeeper apps rollback " .. name
+    summary = ("%s; to restore it: moonkeeper apps rollback %s %d"):format(summary, name, app.current.version)
   end
   finish(name, result, summary)
 end
