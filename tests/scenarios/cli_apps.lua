@@ -351,6 +351,15 @@ exit 1
 ]]
 end)
 
+t.it("apps rollback does not wait for a version that has been replaced", function()
+  local cli = new_cli(2)
+  cli.replies["mk.apps rollback"] = { version = 1 }
+  cli.replies["mk.apps history"] = { current = version(2, "accepted") }
+  cli:run "apps rollback app 1"
+  t.eq(cli.sleeps, 0)
+  t.match(table.concat(cli.out.parts), "conflict.*has already been replaced")
+end)
+
 t.it("apps rollback and remove wait for the nodes", function()
   local cli = new_cli(1)
   cli.replies["mk.apps rollback"], cli.replies["mk.apps remove"] = { version = 1, canceled = 2 },

@@ -150,8 +150,17 @@ local function find_failure_reason(status, name, version)
   return status.quarantine and "the node is quarantined" or status.stuck and "the node is stuck" or nil
 end
 
+local function check_not_replaced(name, version)
+  local app = cli.request_machine("query", "mk.apps", "history", { name = name })
+  if not app then return end
+  local current = cli.decode(app).current
+  if current and current.version == version then return end
+  cli.fail("conflict", ('version %d of "%s" has already been replaced'):format(version, name),
+    "moonkeeper apps history " .. name)
+end
+
 --- Waits until the reachable nodes run the given version of a deployed app or, if `version` is nil, have
---- stopped the app. Prints a note for each node that has not switched.
+--- stopped the app. Prints a note for each node that has not switched. Exits if the version is replaced.
 ---@return boolean switched True if all reachable nodes have switched.
 function inventory.await_version(name, version)
   local deadline_ms = cli.now_ms() + SWITCH_TIMEOUT_MS
@@ -170,6 +179,7 @@ function inventory.await_version(name, version)
       for _, note in ipairs(notes) do cli.note("  " .. note) end
       return cluster ~= nil and switched
     end
+    if cluster and version then check_not_replaced(name, version) end
     cli.sleep(POLL_MS)
   end
 end
