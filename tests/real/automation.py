@@ -346,7 +346,6 @@ class Rules(unittest.TestCase):
         self.start(n=1)
         deploy, machine = "apps deploy app app.lua --trial 0", pathlib.Path("m.sm.lua")
         pathlib.Path("app.lua").write_text('local mk = require "moonkeeper"\nassert(mk.sm.load("m.sm.lua"))')
-        self.succeed(deploy)
         self.succeed("machines load m.sm.lua")
         self.succeed(deploy + " --dry-run")
         machine.write_text(FILES["m.sm.lua"] + "-- edited")

@@ -50,7 +50,7 @@ static int core_lint_app(lua_State *L)
     return 1;
 }
 
-/* lint_machine(source) -> error message | nil, name, version */
+/* lint_machine(source) -> error message | nil, name, version, hash */
 static int core_lint_machine(lua_State *L)
 {
     size_t size;
@@ -65,7 +65,10 @@ static int core_lint_machine(lua_State *L)
     lua_pushnil(L);
     lua_pushstring(L, info.name);
     lua_pushinteger(L, (lua_Integer)info.version);
-    return 3;
+    char hash[17];
+    snprintf(hash, sizeof hash, "%016llx", (unsigned long long)info.hash);
+    lua_pushstring(L, hash);
+    return 4;
 }
 
 /* write_timeline(path, data): writes the page of `apps trace --report`. Exits on failure. */

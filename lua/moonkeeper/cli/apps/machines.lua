@@ -1,5 +1,6 @@
 -- Compares the state machines in a version of an app with those that are installed.
 local cli = require "moonkeeper.cli"
+local names = require "moonkeeper.names"
 
 local machines = {}
 
@@ -25,16 +26,15 @@ function machines.note_newer(version)
   end
 end
 
---- Exits if the file of an installed state machine was edited without a new version.
-function machines.check_versions(old_files, new_files)
-  for path, source in pairs(new_files) do
-    if path:find "%.sm%.lua$" and old_files[path] and old_files[path] ~= source then
-      local _, old_name, old_version = cli.lint_machine(old_files[path])
-      local _, name, version = cli.lint_machine(source)
+--- Exits if a state machine among an app's files differs from the installed source of the same version.
+function machines.check_versions(files)
+  for _, path in ipairs(names.sorted_keys(files)) do
+    if path:find "%.sm%.lua$" then
+      local _, name, version, hash = cli.lint_machine(files[path])
       local installed = cli.find_named(cli.call "machines", name)
-      if installed and installed.version == version and old_name == name and old_version == version then
-        cli.fail("conflict", ("%s: version %d of %s is already installed with different source")
-          :format(path, version, name), "a higher version")
+      if installed and installed.version == version and installed.hash ~= hash then
+        cli.fail("rejected", ("%s: version %d of state machine %s is already installed with different source")
+          :format(path, version, name), "incrementing the version")
       end
     end
   end

@@ -95,7 +95,7 @@ return function(deployment)
   end
   local stored = history.current and cli.query("mk.apps", "bundle", { id = history.current.id })
   local old = stored and cli.from_msgpack(stored) or { files = {}, config = {} }
-  machines.check_versions(old.files, new.files)
+  machines.check_versions(new.files)
   local nodes, policy, changed_sources = check_on_nodes(name, new)
   local report = { app = name, dry_run = true, changed = stored ~= deployment.bundle, nodes = nodes,
     files = differences.of_files(old.files, new.files),
