@@ -152,6 +152,17 @@ t.describe("an accepted version", function()
     t.eq({ node.calls, node.problems, instance:has_started() }, { {}, {}, false })
   end)
 
+  t.it("reports the effect of a reload that a second one has followed", function()
+    local node, instance = new_instance()
+    for reloads = 1, 2 do
+      node.state.reloads = reloads
+      instance:converge(version(1))
+    end
+    t.eq(instance:find_reload_outcome(0, 2), "started")
+    t.eq(instance:find_reload_outcome(1, 2), "unchanged")
+    t.eq(instance:find_reload_outcome(2, 3), nil)
+  end)
+
   t.it("is loaded again after it fails, after a reload, and after a failed rollout", function()
     local node, instance = new_instance()
     for _, change in ipairs {

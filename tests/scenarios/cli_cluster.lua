@@ -435,7 +435,8 @@ end)
 
 t.it("reload stops at the first node that fails", function()
   local cli = fake_cli.new { members = { member "n1", member "n2", member "n3" }, status = status "n1",
-    app_reloads = sequence({}, failure "not_found", { { app = "d", outcome = "unchanged" } }, {}),
+    app_reloads = sequence({ reloads = 7 }, { apps = {} }, failure "not_found", { reloads = 7 },
+      { apps = { { app = "d", outcome = "unchanged" } } }, { reloads = 0 }, { apps = {} }),
     reload = sequence({ apps = {}, restart = { "peer", "http" } }, { apps = {}, restart = {} },
       { apps = { { app = "a", outcome = "reloaded", generation = 2 } }, restart = {} },
       { apps = { { app = "a", outcome = "failed", generation = 1, error = "broken" },
@@ -444,25 +445,28 @@ t.it("reload stops at the first node that fails", function()
   cli:expect [[
 $ reload --force
 > timeout 30000
+> app_reloads
 > reload true
-> app_reloads 5000
+> app_reloads 7 5000
 n1 runs no scripts
 Changed settings that require a restart: peer, http
 $ reload --output=json
 > timeout 30000
+> app_reloads
 > reload false
-> app_reloads 5000
 print: {apps={} changed=false node=n1 restart={}}
 ! n1 runs an older release; see moonkeeper status for its deployed apps
 $ reload --all
 > timeout 30000
+> app_reloads
 > reload false
-> app_reloads 5000
+> app_reloads 7 5000
 NODE|APP|OUTCOME|>GENERATION
 n1|a|reloaded<good>|2
 n1|d|unchanged<good>|-
+> app_reloads
 > reload false
-> app_reloads 5000
+> app_reloads 0 5000
 NODE|APP|OUTCOME|>GENERATION
 n2|a|failed<bad>|1
 n2|b|failed<bad>|-

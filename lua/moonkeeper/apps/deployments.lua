@@ -66,10 +66,10 @@ local function spawn_app_loop(name)
 end
 
 -- Returns the outcome of a reload for one app, or nil if this node does not have to run the app.
-local function await_reload(name, reloads, deadline_ms)
+local function await_reload(name, after, reloads, deadline_ms)
   while desired[name] and instances[name] and host.state().deployed_apps do
     if not (desired[name].current or desired[name].rollout) then return nil end
-    local outcome, err = instances[name]:find_reload_outcome(reloads)
+    local outcome, err = instances[name]:find_reload_outcome(after, reloads)
     if not outcome and core.now_ms() >= deadline_ms then
       outcome, err = "failed", "the reload is still waiting for a rollout or for work to stop"
     end
@@ -82,9 +82,11 @@ local function await_reload(name, reloads, deadline_ms)
   end
 end
 
--- The loops follow a reload only after the RPC method "reload" has replied.
+-- The loops follow a reload only after the RPC method "reload" has replied. By then, another client may have
+-- started a further reload, so each client passes the reload count that it has read beforehand.
 core.handle(host.INSPECT_PREFIX .. "app_reloads", function(params)
-  local outcomes, reloads = core.array {}, host.state().reloads
+  local outcomes, after, reloads = core.array {}, params[2].after, host.state().reloads
+  if not after then return { reloads = reloads } end
   local deadline_ms = core.now_ms() + params[2].timeout_ms * 0.9 -- leaves time for the reply
   while deployments_seen == 0 and host.state().is_catching_up do
     if core.now_ms() >= deadline_ms then
@@ -93,9 +95,9 @@ core.handle(host.INSPECT_PREFIX .. "app_reloads", function(params)
     core.sleep(RELOAD_POLL_MS)
   end
   for _, name in ipairs(names.sorted_keys(desired)) do
-    outcomes[#outcomes + 1] = await_reload(name, reloads, deadline_ms)
+    outcomes[#outcomes + 1] = await_reload(name, after, reloads, deadline_ms)
   end
-  return outcomes
+  return { reloads = reloads, apps = outcomes }
 end)
 
 local function list_witnessed_apps() return nodes.is_witness() and names.sorted_keys(desired) or {} end

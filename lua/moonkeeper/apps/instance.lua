@@ -10,7 +10,7 @@ local references = require "moonkeeper.apps.references"
 --   loaded_id  ID of the version that was last loaded successfully
 --   retry      retry backoff; reset when wanted_id (a version ID) or retry_reloads (a reload count) changes
 --   reloads    the node's reload count when references were last resolved
---   outcome    effect of the load that set `reloads`, in the terms of `moonkeeper reload`
+--   change     { reloads, outcome } for the latest reload that has had an effect
 --   failed     { reloads, error } for the latest attempt to load an accepted version, if it has failed
 --   has_tried  true after the first attempt to load an accepted version
 --   is_loading true while the host replaces the app, which includes the old version's grace periods
@@ -64,7 +64,7 @@ end
 local function describe_change(old, new)
   if not old or not new then return "started" end
   if old.serial ~= new.serial then return "reloaded" end
-  return old.content == new.content and "unchanged" or "reconfigured"
+  return old.content ~= new.content and "reconfigured" or nil
 end
 
 -- Makes one attempt to load a version. Returns the results of host.load().
@@ -82,7 +82,8 @@ function Instance:try_load(version, options)
   spec.restart, spec.fresh = options.restart or self.restarts ~= state.restarts, options.fresh
   local old = self:app()
   local loaded, failure, role = self:replace(spec)
-  if loaded and self.reloads ~= state.reloads then self.outcome = describe_change(old, self:app()) end
+  local outcome = loaded and self.reloads ~= state.reloads and describe_change(old, self:app())
+  if outcome then self.change = { reloads = state.reloads, outcome = outcome } end
   if loaded then self.loaded_id, self.reloads, self.restarts = version.id, state.reloads, state.restarts end
   return loaded, failure, role
 end
@@ -148,9 +149,12 @@ function Instance:converge(version)
   return self.retry:postpone()
 end
 
---- Returns the outcome and the error of the node's reload with this number, or nil if it is pending.
-function Instance:find_reload_outcome(reloads)
-  if self.reloads and self.reloads >= reloads then return self.outcome end
+--- Returns the combined outcome and the error of the node's reloads `after` + 1 to `reloads`, in the terms of
+--- `moonkeeper reload`, or nil if the last one is pending.
+function Instance:find_reload_outcome(after, reloads)
+  if self.reloads and self.reloads >= reloads then
+    return self.change and self.change.reloads > after and self.change.outcome or "unchanged"
+  end
   if self.failed and self.failed.reloads >= reloads then return "failed", self.failed.error end
 end
 

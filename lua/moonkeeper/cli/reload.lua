@@ -27,9 +27,10 @@ end
 
 -- Adds the node's reply to `report`, and exits if an app has failed.
 local function reload_node(id, flags, report)
+  local deployed, err = cli.request "app_reloads"
   local reply, exit_code = cli.decode(cli.call("reload", flags.force == true)), nil
-  local deployed, err = cli.request("app_reloads", cli.timeout_ms())
-  for _, app in ipairs(deployed and cli.decode(deployed) or {}) do table.insert(reply.apps, app) end
+  if deployed then deployed, err = cli.request("app_reloads", deployed.reloads, cli.timeout_ms()) end
+  for _, app in ipairs(deployed and cli.decode(deployed.apps) or {}) do table.insert(reply.apps, app) end
   reply.node, reply.changed = id, false
   for _, app in ipairs(reply.apps) do
     if app.outcome ~= "failed" and app.outcome ~= "unchanged" then reply.changed = true end

@@ -16,6 +16,8 @@ struct app_request {
     struct bytes args;   /* MessagePack array of strings, or empty */
     struct bytes bundle; /* encoded version of an app, or empty */
     bool is_fresh;
+    bool has_after;
+    uint64_t after; /* reload count */
     uint64_t timeout_us;
 };
 
@@ -62,6 +64,9 @@ static void write_request(struct buffer *out, const struct app_request *q, const
     write_text(out, "bundle");
     write_bin(out, q->bundle);
     write_bool_field(out, "is_fresh", q->is_fresh);
+    if (q->has_after) {
+        write_u64_field(out, "after", q->after);
+    }
     write_u64_field(out, "timeout_ms", q->timeout_us / 1000);
     write_text(out, "user");
     write_str(out, admin_action_user_name(user));
@@ -128,8 +133,9 @@ void method_app_check(const struct call *c, struct params *p)
 
 void method_app_reloads(const struct call *c, struct params *p)
 {
-    const struct app_request q = {.member = bytes_of_string(c->n->name),
-                                  .timeout_us = params_timeout_us(p)};
+    struct app_request q = {.member = bytes_of_string(c->n->name), .has_after = params_next(p)};
+    q.after = q.has_after ? read_u64(&p->r) : 0;
+    q.timeout_us = params_timeout_us(p);
     send_request(c, p, &q);
 }
 

@@ -137,9 +137,10 @@ const struct node_method node_methods[] = {
     {"app_check", "admin", "[member id], app, bundle, [timeout_ms]",
      "{error, policy, changed_sources, is_disabled}",
      "validate a version of an app on one member without loading it", method_app_check, 0},
-    {"app_reloads", "admin", "[timeout_ms]", "[{app, outcome, generation, error}, ...]",
-     "wait until this node's deployed apps have followed the latest reload", method_app_reloads,
-     METHOD_POLLED},
+    {"app_reloads", "admin", "[after], [timeout_ms]",
+     "{reloads, apps: [{app, outcome, generation, error}, ...]}",
+     "count this node's reloads, and await the effect of those since the count `after`",
+     method_app_reloads, METHOD_POLLED},
     {"job_output", "any", "member id, {queue, kind, id, token, offset}",
      "{offset, data} or {error}",
      "return the next output of an attempt that the member has kept, at or after a byte offset. "
