@@ -25,6 +25,8 @@
 static const char join_file[] =
     "join"; /* token on the first line, optional node name on the second */
 
+static const char removal_file[] = "removed"; /* the error with which the node has exited */
+
 enum { REQUEST_TIMEOUT_US = 5000000, RETRY_DELAY_US = 1000000, LOG_INTERVAL_US = 10000000 };
 
 /* ---- standalone store access ----------------------------------------------------------------- */
@@ -221,6 +223,37 @@ bool provision_has_joined(const struct config *c, const char *token, const char 
                          : has_item(token_nodes(text), c->client);
 }
 
+void provision_record_removal(const struct fs_port *fs, const char *message)
+{
+    struct buffer text = {0};
+    buffer_add_format(&text, "%s\n", message);
+    (void)small_file_replace(fs, removal_file, &text, NULL);
+    buffer_close(&text);
+}
+
+void provision_forget_removal(const struct fs_port *fs)
+{
+    (void)fs->v->remove(fs->ctx, removal_file);
+}
+
+enum err provision_check_not_removed(const char *data_dir, struct errmsg *errmsg)
+{
+    struct posix_fs *fs;
+    if (posix_fs_open_existing(data_dir, &fs, NULL) != ERR_OK) {
+        return ERR_OK;
+    }
+    struct buffer text = {0};
+    enum err e = ERR_OK;
+    if (small_file_read(posix_fs_port(fs), removal_file, &text, NULL) == ERR_OK) {
+        const char *message = buffer_text(&text);
+        e = err_format(errmsg, ERR_EXISTS, "cannot use %s: %.*s", data_dir,
+                       (int)strcspn(message, "\n"), message);
+    }
+    buffer_close(&text);
+    posix_fs_close(fs);
+    return e;
+}
+
 /* ---- a new cluster -------------------------------------------------------------------------- */
 
 static void build_initial_identity(const struct config *c,
@@ -294,6 +327,39 @@ static void format_join_file(const char *token, const char *name, struct buffer 
     buffer_add_format(out, "%s\n%s\n", token, name != NULL ? name : "");
 }
 
+static struct bytes find_requested_name(struct buffer *join_text)
+{
+    const char *end = strchr(buffer_text(join_text), '\n');
+    return end != NULL ? bytes_of(end + 1, strcspn(end + 1, "\n")) : bytes_of_string("");
+}
+
+static enum err update_join_file(const struct fs_port *fs, const char *data_dir, const char *token,
+                                 const char *name, bool *changed, struct errmsg *errmsg)
+{
+    struct buffer text = {0}, stored = {0}, former = {0};
+    bool exists = small_file_read(fs, join_file, &stored, NULL) == ERR_OK;
+    /* The first attempt creates the identity. Afterward the name may change, because the cluster may have rejected it. */
+    if (exists && !has_file(fs, "identity")) {
+        buffer_add_bytes(&former, find_requested_name(&stored));
+    }
+    format_join_file(token, name != NULL ? name : buffer_text(&former), &text);
+    *changed = !exists || !bytes_equal(buffer_bytes(&stored), buffer_bytes(&text));
+    enum err e = ERR_OK;
+    if (name != NULL && former.size > 0 && strcmp(name, buffer_text(&former)) != 0) {
+        e = err_format(
+            errmsg, ERR_EXISTS,
+            "cannot join as %s: this host is about to join as %s. To rename it, delete %s/%s first",
+            name, buffer_text(&former), data_dir, join_file);
+    } else if (*changed) {
+        e = small_file_replace(fs, join_file, &text, errmsg);
+    }
+    explicit_bzero(text.data, text.size);
+    buffer_close(&text);
+    buffer_close(&stored);
+    buffer_close(&former);
+    return e;
+}
+
 enum err provision_prepare_join(const char *data_dir, const char *token, const char *name,
                                 bool *changed, struct errmsg *errmsg)
 {
@@ -303,14 +369,7 @@ enum err provision_prepare_join(const char *data_dir, const char *token, const c
     if (e != ERR_OK) {
         return e;
     }
-    struct buffer text = {0}, stored = {0};
-    format_join_file(token, name, &text);
-    *changed = small_file_read(posix_fs_port(fs), join_file, &stored, NULL) != ERR_OK ||
-               !bytes_equal(buffer_bytes(&stored), buffer_bytes(&text));
-    e = *changed ? small_file_replace(posix_fs_port(fs), join_file, &text, errmsg) : ERR_OK;
-    buffer_close(&stored);
-    explicit_bzero(text.data, text.size);
-    buffer_close(&text);
+    e = update_join_file(posix_fs_port(fs), data_dir, token, name, changed, errmsg);
     posix_fs_close(fs);
     return e;
 }
@@ -464,7 +523,7 @@ static enum err join(const struct config *c, struct directory *d, const struct t
                           c->data_dir, join_file);
     }
     j.token = bytes_of(token, (size_t)(name - token));
-    j.name = bytes_of(name + 1, strcspn(name + 1, "\n"));
+    j.name = find_requested_name(text);
     enum err e = trust_token_keys(&j, errmsg);
     e = e != ERR_OK ? e : retry_join(&j, log, &result, errmsg);
     e = e != ERR_OK ? e : store_join_reply(d, buffer_bytes(&result), errmsg);
@@ -556,7 +615,7 @@ static enum err refresh_identity(const struct config *c, const struct fs_port *f
     return e;
 }
 
-enum err first_refresh(const struct config *c, const char *token, struct errmsg *errmsg)
+enum err provision_refresh(const struct config *c, const char *token, struct errmsg *errmsg)
 {
     struct posix_fs *directory;
     enum err e = posix_fs_open_existing(c->data_dir, &directory, errmsg);

@@ -30,6 +30,13 @@ bool provision_is_founder(const struct config *config);
  * Does not lock the directory. */
 bool provision_has_joined(const struct config *config, const char *token, const char *name);
 
+/* Notes in the data directory, if possible, that the node has exited with this message because the cluster has removed it. */
+void provision_record_removal(const struct fs_port *fs, const char *message);
+/* Deletes the note at startup, because `moonkeeper recover` may have made the node a member again. */
+void provision_forget_removal(const struct fs_port *fs);
+/* Errors: EXISTS if the data directory has such a note. */
+enum err provision_check_not_removed(const char *data_dir, struct errmsg *errmsg);
+
 /* Creates the data directory of a single-node cluster with an optional invitation. Appends the
  * node's key hash, if any, to keys. Errors: EXISTS if already initialized; IO, NO_SPACE,
  * INVALID. */
@@ -37,8 +44,9 @@ enum err provision_cluster(const struct config *config,
                            const struct membership_invitation *invitation, struct buffer *keys,
                            struct errmsg *errmsg);
 
-/* Stores a join token from `moonkeeper invite` in a new data directory. If name is NULL, the
- * cluster assigns one. *changed is false if both were already stored. Errors: same as provision_cluster(). */
+/* Stores a join token from `moonkeeper invite` in a new data directory. If name is NULL, a
+ * stored name is kept, or the cluster assigns one. *changed is false if both were already stored.
+ * Errors: EXISTS if another name is stored and has not been tried; see also provision_cluster(). */
 enum err provision_prepare_join(const char *data_dir, const char *token, const char *name,
                                 bool *changed, struct errmsg *errmsg);
 
@@ -55,6 +63,6 @@ enum err provision_join(const struct config *config, const struct provision_toke
 /* Uses an invitation to fetch and persist the current members and keys for a stopped member. Tries
  * each node in the token once. Errors: LOCKED (the node is running), NOT_FOUND (not a member),
  * WRONG_CLUSTER, UNREACHABLE, or any error from provision_join(). */
-enum err first_refresh(const struct config *config, const char *token, struct errmsg *errmsg);
+enum err provision_refresh(const struct config *config, const char *token, struct errmsg *errmsg);
 
 #endif

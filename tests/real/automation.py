@@ -166,6 +166,9 @@ reads start --check -c a.lua
 """
 JOIN = """
 sets join TOKEN {b}
+sets join TOKEN {b} --name n2
+holds join TOKEN {b}
+fails join TOKEN {b} --name n9
 fails init {b}
 """
 JOINED = """
@@ -363,8 +366,18 @@ class Rules(unittest.TestCase):
                 node = nodes.enter_context(subprocess.Popen([BINARY, "start", "-c", config], stderr=subprocess.DEVNULL))
                 nodes.callback(node.terminate)
             wait_until(lambda: self.cli("certificates").stdout.count("BEGIN") == 2, TIMEOUT, "two members")
+            used_token = self.token
             self.check(JOINED.format(**hosts))
+            node.wait(TIMEOUT)
+            self.assertIn("was removed from the cluster", self.cli(f"join {used_token} {hosts['b']}").stderr)
         self.check(STOPPED)
+
+    def test_a_name_that_the_cluster_has_rejected_can_be_corrected(self):
+        self.start(n=1)
+        join = f"join TOKEN -a 127.0.0.1 --port {free_port_base(1)} -c b.lua --data-dir b --name"
+        self.check(f"acts invite\nsets {join} n1")
+        self.assertNotEqual(moonkeeper("start", "-c", "b.lua").returncode, 0)
+        self.check(f"sets {join} n2")
 
     def test_nodes(self):
         self.start()

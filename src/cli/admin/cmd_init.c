@@ -138,6 +138,7 @@ int cmd_init(struct cli *cli, int argc, char **argv)
         config.cluster = alloc_string(cluster);
         e = config_check(&config, &errmsg);
     }
+    e = e != ERR_OK ? e : provision_check_not_removed(config.data_dir, &errmsg);
     if (e == ERR_OK && !provision_is_founder(&config)) {
         e = create_cluster(cli, &f, &config, (uint32_t)hosts_count, &errmsg);
     } else if (e == ERR_OK && cli->output == OUTPUT_JSON) {

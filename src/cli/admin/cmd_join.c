@@ -73,6 +73,7 @@ static enum err prepare_new_node(const struct cli *cli, struct initial_config f,
         f.address = own;
     }
     e = e != ERR_OK ? e : initial_config_write(&f, &config, errmsg);
+    e = e != ERR_OK ? e : provision_check_not_removed(config.data_dir, errmsg);
     bool has_joined = e == ERR_OK && provision_has_joined(&config, token, name), changed = false;
     if (e == ERR_OK && !has_joined) {
         e = provision_prepare_join(f.data_dir, token, name, &changed, errmsg);
@@ -98,7 +99,7 @@ static enum err refresh_member(const struct cli *cli, const struct initial_confi
     struct config config = {0};
     enum err e = node_config_load(f->path, f->data_dir, &config, errmsg);
     e = e != ERR_OK ? e : paths_become_owner(config.data_dir, errmsg);
-    e = e != ERR_OK ? e : first_refresh(&config, token, errmsg);
+    e = e != ERR_OK ? e : provision_refresh(&config, token, errmsg);
     if (e == ERR_OK && cli->output == OUTPUT_JSON) {
         client_print_changed(cli, true);
     } else if (e == ERR_OK) {
