@@ -193,7 +193,8 @@ local function operation(command, done, default_state)
     if args[1] then selection = { id = read_id(args[1]) } end
     local reply = queue:command(command, selection)
     if command == "cancel" and selection.state ~= "queued" then queue:await_cancellation(selection) end
-    reply.state = reply.state and done -- The state machine returns the state before the command.
+    -- The state machine returns the state before the command.
+    if reply.state and reply.count > 0 then reply.state = done end
     cli.confirm_quietly(reply, "%s %s", done, cli.plural(reply.count, "task"))
   end
 end
@@ -263,7 +264,7 @@ return {
     name = "retry", arguments = "[ID]", max = 1, run = operation("retry", "queued", "failed"),
     summary = "requeue finished tasks",
     about = "Requeue one task or all selected ones, and reset their retries. --state defaults to failed. "
-      .. "Exits with status 6 if the task ID has not finished.",
+      .. "A task that is queued or running is left as it is.",
     flags = { KIND, STATE, PREFIX },
   },
   {

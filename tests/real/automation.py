@@ -129,6 +129,8 @@ acts tasks submit slow
 streams tasks logs ID
 sets tasks resume slow
 sets tasks cancel ID
+sets tasks retry ID
+sets tasks cancel ID
 sets tasks retry --state canceled
 sets tasks cancel --kind slow
 sets workers stop w

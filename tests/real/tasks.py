@@ -88,8 +88,7 @@ class Tasks(unittest.TestCase):
                 self.assertEqual((done.returncode, done.stdout), (0, "queued 1 task\n"), done.stderr)
         nap = self.submit("nap")
         done = self.tasks("retry", nap)
-        self.assertEqual(done.returncode, 6)
-        self.assertRegex(done.stderr, f"cannot retry {nap}: its state is (queued|running)")
+        self.assertEqual((done.returncode, done.stdout), (0, "queued 0 tasks\n"), done.stderr)
 
     def show(self, task):
         done = self.tasks("show", task, "-o", "json")

@@ -1075,7 +1075,9 @@ local function operation(verb, act)
     if args.id ~= nil then
       local run = copy(require_run(c.q, args))
       local state = run.state
-      if verb == "cancel" and state == "canceled" then return { count = 0, state = state } end
+      local is_repeated = verb == "cancel" and state == "canceled"
+        or verb == "retry" and not run.shelf and not run.cancel
+      if is_repeated then return { count = 0, state = state } end
       local applies, reason = act(c, args.id, run, user)
       if applies == false then
         raise("conflict", "cannot %s %s: %s", verb, args.id, reason or "its state is " .. state)

@@ -1216,7 +1216,7 @@ function Queue:wait(id, ms) end
 ---@return true? ok, mk.Error? err
 function Queue:cancel(id) end
 
--- Queues a finished task again, and resets its retries.
+-- Queues a finished task again, and resets its retries. Has no effect on an unfinished task.
 ---@async
 ---@param id string
 ---@return true? ok, mk.Error? err
