@@ -171,6 +171,7 @@ static enum err fill_check_result(struct app *app, struct script_check_result *o
     struct task *task = main_task(app);
     out->declared = app->declared;
     out->blocked = task != NULL;
+    buffer_add_bytes(&out->policy, slice_bytes(app->reconfigure_policy));
     if (task != NULL) {
         format_location(task, out->location, sizeof out->location);
     }
@@ -225,4 +226,5 @@ void script_check_result_close(struct script_check_result *result)
 {
     buffer_close(&result->error);
     buffer_close(&result->paths);
+    buffer_close(&result->policy);
 }

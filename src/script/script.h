@@ -287,10 +287,11 @@ struct script_check_result {
     bool config_invalid; /* configuration violates the declared schema */
     /* A setting or module was missing, so a complete configuration may fix the error. */
     bool config_incomplete;
-    bool blocked;        /* the main chunk blocked before finishing */
-    char location[128];  /* blocking location, e.g. " (at worker.lua:7)" */
-    struct buffer error; /* error text */
-    struct buffer paths; /* NUL-terminated paths of the files that the app tried to read */
+    bool blocked;         /* the main chunk blocked before finishing */
+    char location[128];   /* blocking location, e.g. " (at worker.lua:7)" */
+    struct buffer error;  /* error text */
+    struct buffer paths;  /* NUL-terminated paths of the files that the app tried to read */
+    struct buffer policy; /* argument of core.on_reconfigure(), if the app has called it */
 };
 /* Must be called after every script_check_app(). */
 void script_check_result_close(struct script_check_result *result);

@@ -318,7 +318,7 @@ class Rules(unittest.TestCase):
             self.assertEqual([node["outcome"] for node in report["nodes"]], ["valid"] * 3)
             self.assertEqual(report["changed"], report["effect"] != "keep")
             return ", ".join([report["effect"], *(f"{x['action']} {x['name']}" for x in report["work"])])
-        self.assertEqual(predict("", ""), "start")
+        self.assertEqual(predict("", ""), "start, start a, start b")
         self.succeed(deploy)
         self.assertEqual(predict("", ""), "keep")
         self.assertEqual(predict('"a"', '"c"'), "reconfigure, stop a, start c")

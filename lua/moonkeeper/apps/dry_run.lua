@@ -1,4 +1,4 @@
--- Implements the RPC method app_check. The main chunk runs in a child process with the stub ports of
+-- Implements the RPC method app_check. The main chunk runs in a child process with the inert ports of
 -- `moonkeeper lint`, so it can neither change anything nor block the script thread.
 local core = require "moonkeeper.core"
 local exec = require "moonkeeper.exec"
@@ -32,21 +32,24 @@ local function find_error(request, reply)
     { stdin = core.msgpack.encode(bundle), timeout_ms = request.timeout_ms })
   if not result then return "cannot run the check: " .. run_error.message end
   if result.signal then return "the check was ended by the signal " .. result.signal end
-  if result.code == 0 then return nil end
-  local text = (result.stdout .. result.stderr):sub(1, ERROR_BYTES_MAX)
+  if result.code == 0 then
+    reply.policy = result.stdout ~= "" and core.msgpack.decode(result.stdout) or nil
+    return nil
+  end
+  local text = result.stderr:sub(1, ERROR_BYTES_MAX)
   return secrets and withhold(request.app, text) or text
 end
 
 --- Returns { error, policy, changed_sources, is_disabled }. `policy` is set if the running version can be
---- reconfigured.
+--- reconfigured. If the app is not loaded, it describes the new version.
 ---@param request table If its bundle has no `files`, only the references are checked.
 return function(request)
   if not host.state().deployed_apps then return { is_disabled = true } end
   local reply = {}
   reply.error = find_error(request, reply)
   local app = host.app(request.app)
-  if app and app.state == "running" and app.policy ~= "" then
-    reply.policy = core.msgpack.decode(app.policy)
+  if app then
+    reply.policy = app.state == "running" and app.policy ~= "" and core.msgpack.decode(app.policy) or nil
   end
   return reply
 end

@@ -99,7 +99,8 @@ int check_bundle(const struct cli *cli)
         struct script_check_result checked;
         const struct script_limits limits = {.memory_bytes = view_u64(bundle, "memory_bytes")};
         exit_code = cli_exit_code(dry_run(&app, &node, &limits, &checked));
-        fputs(buffer_text(&checked.error), stdout);
+        fputs(buffer_text(&checked.error), stderr);
+        fwrite(buffer_text(&checked.policy), 1, checked.policy.size, stdout);
         script_check_result_close(&checked);
     }
     buffer_close(&input);

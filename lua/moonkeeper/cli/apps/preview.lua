@@ -10,8 +10,8 @@ local BUNDLE_BYTES_MAX = 240 << 10 -- A message between nodes is limited to 256 
 local TIMEOUT_MIN_MS = 30000
 local UNCHECKED = { unreachable = "unreachable", not_found = "not checked: it needs release 0.4" }
 
--- Returns { node, outcome, error } for each member, the reconfiguration policy of the running version, and
--- the set of referenced files and variables that have changed on any node.
+-- Returns { node, outcome, error } for each member, the reconfiguration policy of the app, and the set of
+-- referenced files and variables that have changed on any node.
 local function check_on_nodes(name, app)
   local nodes, encoded, success, policy = mk.array {}, cli.to_msgpack(app), "valid", nil
   local changed_sources = {}
