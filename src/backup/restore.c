@@ -245,17 +245,19 @@ static enum err load_state(struct snapshot_reader *reader, struct state *state,
 
 struct snapshot_scan {
     const struct snapshot_header *backup;
+    uint64_t log_index; /* Last index in the directory's log. */
     bool any;
     bool is_done;
 };
 
+/* A snapshot describes the directory's state only if no log entry follows it. */
 static void match_snapshot(void *ctx, const struct inspected_snapshot *s)
 {
     struct snapshot_scan *snapshot_scan = ctx;
     snapshot_scan->any = true;
     snapshot_scan->is_done =
         snapshot_scan->is_done ||
-        (s->corruption == ERR_OK &&
+        (s->corruption == ERR_OK && s->info.last.index >= snapshot_scan->log_index &&
          s->info.last.index >= snapshot_scan->backup->last.index + RESTORE_INDEX_GAP &&
          state_hash_equal(s->info.hash, snapshot_scan->backup->hash));
 }
@@ -281,6 +283,7 @@ static enum err check_new(const struct restore_env *r, const struct snapshot_hea
     if (err != ERR_OK || i == NULL) {
         return err;
     }
+    snapshot_scan.log_index = inspect_summary(i)->last.index;
     err = inspect_snapshots(i, false, match_snapshot, &snapshot_scan, errmsg);
     bool is_new = !snapshot_scan.any && is_unused(inspect_summary(i));
     inspect_close(i);
@@ -337,6 +340,9 @@ enum err restore_from_backup(const struct restore_env *r, const struct restore_m
         err = install_state(r, self, backup, state, errmsg);
     }
     err = err == ERR_OK ? remove_marker(r, errmsg) : err;
+    if (err == ERR_OK) {
+        review->was_restored = is_done;
+    }
     state_free(state);
     return err;
 }

@@ -13,6 +13,7 @@ struct restore_review {
     struct buffer users;
     struct buffer jobs;   /* Comma-separated names of the cron jobs. */
     uint64_t tasks_count; /* Number of unfinished tasks in all queues. */
+    bool was_restored;    /* An earlier call had already restored this backup. */
 };
 
 /* Fills in a zeroed review. Errors: INVALID, or any error from machines_query(). */

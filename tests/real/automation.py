@@ -196,7 +196,7 @@ STOPPED = """
 reads log a
 sets members update --offline -c a.lua n1 127.0.0.1:1
 acts recover a --yes
-acts restore saved -c a.lua --data-dir restored
+sets restore saved -c a.lua --data-dir restored
 """
 # The subcommands that this file does not run, by reason.
 EXEMPT = {
@@ -234,6 +234,14 @@ class Rules(unittest.TestCase):
         self.enterContext(contextlib.chdir(self.cluster.directory))
         for name, text in FILES.items():
             pathlib.Path(name).write_text(text.replace("DIRECTORY", os.getcwd()))
+
+    @contextlib.contextmanager
+    def run_node(self, config, *flags):
+        with subprocess.Popen([BINARY, "start", "-c", config, *flags], stderr=subprocess.DEVNULL) as node:
+            try:
+                yield node
+            finally:
+                node.terminate()
 
     def cli(self, command, output="json", node=None):
         local = {"MOONKEEPER_DATA_DIR": node.data if node else self.data, "MOONKEEPER_ENDPOINTS": ""}
@@ -365,14 +373,17 @@ class Rules(unittest.TestCase):
         with contextlib.ExitStack() as nodes:
             for script, config in (SETUP, "a.lua"), (JOIN, "b.lua"):
                 self.check(script.format(**hosts))
-                node = nodes.enter_context(subprocess.Popen([BINARY, "start", "-c", config], stderr=subprocess.DEVNULL))
-                nodes.callback(node.terminate)
+                node = nodes.enter_context(self.run_node(config))
             wait_until(lambda: self.cli("certificates").stdout.count("BEGIN") == 2, TIMEOUT, "two members")
             used_token = self.token
             self.check(JOINED.format(**hosts))
             node.wait(TIMEOUT)
             self.assertIn("was removed from the cluster", self.cli(f"join {used_token} {hosts['b']}").stderr)
         self.check(STOPPED)
+        self.data = os.path.abspath("restored")
+        with self.run_node("a.lua", "--data-dir", self.data):
+            wait_until(lambda: self.cli("kv put b 1").returncode == 0, TIMEOUT, "a write after the restore")
+        self.assertIn("already contains cluster data", self.cli("restore saved -c a.lua --data-dir restored").stderr)
 
     def test_a_name_that_the_cluster_has_rejected_can_be_corrected(self):
         self.start(n=1)

@@ -121,7 +121,7 @@ static void print_json(const struct cli *cli, const struct config *config,
     write_text_field(&out, "users", buffer_text(&review->users));
     write_text_field(&out, "cron_jobs", buffer_text(&review->jobs));
     write_u64_field(&out, "unfinished_tasks", review->tasks_count);
-    write_bool_field(&out, "changed", true);
+    write_bool_field(&out, "changed", !review->was_restored);
     client_print_json_take(cli, map);
 }
 
