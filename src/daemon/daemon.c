@@ -140,9 +140,10 @@ static void flush(void *ctx)
 
 static void on_node_stopped(void *ctx, enum err err, const char *message)
 {
+    (void)message; /* already logged by the node */
     struct daemon *d = ctx;
     if (err == ERR_NOT_FOUND) { /* The cluster rejected this node, so a restart would not help. */
-        provision_record_removal(posix_fs_port(d->fs), message);
+        provision_record_removal(posix_fs_port(d->fs));
         d->exit_status = EXIT_ERROR;
         atomic_store(&d->host->page->next, GUARDIAN_EXIT);
     } else {
@@ -638,9 +639,6 @@ static enum err open_all(struct daemon *d, struct errmsg *errmsg)
     create_budgets(d);
     e = e != ERR_OK ? e : machines_self_test(errmsg);
     e = e != ERR_OK ? e : posix_fs_open(d->config->data_dir, &d->fs, errmsg);
-    if (e == ERR_OK) {
-        provision_forget_removal(posix_fs_port(d->fs));
-    }
     if (e == ERR_OK && disk_thread_start(wake_loop, d, &d->disk) != ERR_OK) {
         e = err_format(errmsg, ERR_IO, "cannot start the disk thread");
     }

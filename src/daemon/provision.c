@@ -1,5 +1,6 @@
 #include "daemon/provision.h"
 
+#include <inttypes.h>
 #include <stdio.h>
 #include <string.h>
 #include <unistd.h>
@@ -25,7 +26,7 @@
 static const char join_file[] =
     "join"; /* token on the first line, optional node name on the second */
 
-static const char removal_file[] = "removed"; /* the error with which the node has exited */
+static const char removal_file[] = "removed"; /* ID of the removed member */
 
 enum { REQUEST_TIMEOUT_US = 5000000, RETRY_DELAY_US = 1000000, LOG_INTERVAL_US = 10000000 };
 
@@ -223,17 +224,23 @@ bool provision_has_joined(const struct config *c, const char *token, const char 
                          : has_item(token_nodes(text), c->client);
 }
 
-void provision_record_removal(const struct fs_port *fs, const char *message)
+/* The note names the ID because `moonkeeper recover` gives the directory a new one. */
+static enum err format_removal(const struct fs_port *fs, struct buffer *out)
 {
-    struct buffer text = {0};
-    buffer_add_format(&text, "%s\n", message);
-    (void)small_file_replace(fs, removal_file, &text, NULL);
-    buffer_close(&text);
+    struct store_identity identity = {0};
+    enum err e = identity_read(fs, &identity, NULL);
+    buffer_add_format(out, "%016" PRIx64 "\n", identity.node_id);
+    identity_close(&identity);
+    return e;
 }
 
-void provision_forget_removal(const struct fs_port *fs)
+void provision_record_removal(const struct fs_port *fs)
 {
-    (void)fs->v->remove(fs->ctx, removal_file);
+    struct buffer text = {0};
+    if (format_removal(fs, &text) == ERR_OK) {
+        (void)small_file_replace(fs, removal_file, &text, NULL);
+    }
+    buffer_close(&text);
 }
 
 enum err provision_check_not_removed(const char *data_dir, struct errmsg *errmsg)
@@ -242,16 +249,18 @@ enum err provision_check_not_removed(const char *data_dir, struct errmsg *errmsg
     if (posix_fs_open_existing(data_dir, &fs, NULL) != ERR_OK) {
         return ERR_OK;
     }
-    struct buffer text = {0};
-    enum err e = ERR_OK;
-    if (small_file_read(posix_fs_port(fs), removal_file, &text, NULL) == ERR_OK) {
-        const char *message = buffer_text(&text);
-        e = err_format(errmsg, ERR_EXISTS, "cannot use %s: %.*s", data_dir,
-                       (int)strcspn(message, "\n"), message);
-    }
-    buffer_close(&text);
+    struct buffer stored = {0}, own = {0};
+    bool is_removed = small_file_read(posix_fs_port(fs), removal_file, &stored, NULL) == ERR_OK &&
+                      format_removal(posix_fs_port(fs), &own) == ERR_OK &&
+                      bytes_equal(buffer_bytes(&stored), buffer_bytes(&own));
+    buffer_close(&stored);
+    buffer_close(&own);
     posix_fs_close(fs);
-    return e;
+    return is_removed ? err_format(errmsg, ERR_EXISTS,
+                                   "the node in %s was removed from the cluster; to rejoin, use an "
+                                   "empty data directory and a new invitation (moonkeeper invite)",
+                                   data_dir)
+                      : ERR_OK;
 }
 
 /* ---- a new cluster -------------------------------------------------------------------------- */
@@ -333,23 +342,40 @@ static struct bytes find_requested_name(struct buffer *join_text)
     return end != NULL ? bytes_of(end + 1, strcspn(end + 1, "\n")) : bytes_of_string("");
 }
 
+static bool is_in_use(const struct fs_port *fs)
+{
+    struct fs_file *lock;
+    if (fs->v->open(fs->ctx, "lock", FS_WRITE, &lock) != ERR_OK) {
+        return false;
+    }
+    enum err e = fs->v->lock(lock);
+    fs->v->close(lock);
+    return e != ERR_OK;
+}
+
 static enum err update_join_file(const struct fs_port *fs, const char *data_dir, const char *token,
                                  const char *name, bool *changed, struct errmsg *errmsg)
 {
     struct buffer text = {0}, stored = {0}, former = {0};
     bool exists = small_file_read(fs, join_file, &stored, NULL) == ERR_OK;
-    /* The first attempt creates the identity. Afterward the name may change, because the cluster may have rejected it. */
-    if (exists && !has_file(fs, "identity")) {
+    if (exists) {
         buffer_add_bytes(&former, find_requested_name(&stored));
     }
     format_join_file(token, name != NULL ? name : buffer_text(&former), &text);
     *changed = !exists || !bytes_equal(buffer_bytes(&stored), buffer_bytes(&text));
     enum err e = ERR_OK;
-    if (name != NULL && former.size > 0 && strcmp(name, buffer_text(&former)) != 0) {
+    bool is_renamed = name != NULL && former.size > 0 && strcmp(name, buffer_text(&former)) != 0;
+    /* The first attempt creates the identity. Afterward the name may change, because the cluster may have rejected it. */
+    if (is_renamed && !has_file(fs, "identity")) {
         e = err_format(
             errmsg, ERR_EXISTS,
             "cannot join as %s: this host is about to join as %s. To rename it, delete %s/%s first",
             name, buffer_text(&former), data_dir, join_file);
+    } else if (*changed && is_in_use(fs)) {
+        e = err_format(
+            errmsg, ERR_LOCKED,
+            "cannot change the token or name: the node in %s is trying to join. Stop it first",
+            data_dir);
     } else if (*changed) {
         e = small_file_replace(fs, join_file, &text, errmsg);
     }

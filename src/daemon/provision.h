@@ -30,10 +30,8 @@ bool provision_is_founder(const struct config *config);
  * Does not lock the directory. */
 bool provision_has_joined(const struct config *config, const char *token, const char *name);
 
-/* Notes in the data directory, if possible, that the node has exited with this message because the cluster has removed it. */
-void provision_record_removal(const struct fs_port *fs, const char *message);
-/* Deletes the note at startup, because `moonkeeper recover` may have made the node a member again. */
-void provision_forget_removal(const struct fs_port *fs);
+/* Notes in the data directory, if possible, that the cluster has removed this member. */
+void provision_record_removal(const struct fs_port *fs);
 /* Errors: EXISTS if the data directory has such a note. */
 enum err provision_check_not_removed(const char *data_dir, struct errmsg *errmsg);
 
@@ -46,7 +44,7 @@ enum err provision_cluster(const struct config *config,
 
 /* Stores a join token from `moonkeeper invite` in a new data directory. If name is NULL, a
  * stored name is kept, or the cluster assigns one. *changed is false if both were already stored.
- * Errors: EXISTS if another name is stored and has not been tried; see also provision_cluster(). */
+ * Errors: EXISTS if another name is stored and has not been tried; LOCKED if the node is running; see also provision_cluster(). */
 enum err provision_prepare_join(const char *data_dir, const char *token, const char *name,
                                 bool *changed, struct errmsg *errmsg);
 

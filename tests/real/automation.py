@@ -390,7 +390,16 @@ class Rules(unittest.TestCase):
         join = f"join TOKEN -a 127.0.0.1 --port {free_port_base(1)} -c b.lua --data-dir b --name"
         self.check(f"acts invite\nsets {join} n1")
         self.assertNotEqual(moonkeeper("start", "-c", "b.lua").returncode, 0)
-        self.check(f"sets {join} n2")
+        self.check(f"sets {join} n2\nholds {join.removesuffix(' --name')}")
+
+    def test_a_node_that_is_trying_to_join_keeps_its_name(self):
+        self.start(n=1)
+        join = f"join TOKEN -a 127.0.0.1 --port {free_port_base(1)} -c b.lua --data-dir b --name"
+        self.check(f"acts invite\nsets {join} n2")
+        self.cluster.nodes[0].stop()
+        with self.run_node("b.lua"):
+            wait_until(lambda: os.path.exists("b/identity"), TIMEOUT, "the first attempt")
+            self.check(f"holds {join} n2\nfails {join} n3")
 
     def test_nodes(self):
         self.start()

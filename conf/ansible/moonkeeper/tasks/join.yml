@@ -39,6 +39,12 @@
   when: moonkeeper_state != 'member'
   throttle: 1
   block:
+    - name: End an earlier attempt to join
+      ansible.builtin.systemd:
+        name: moonkeeper
+        state: stopped
+      when: moonkeeper_state == 'incomplete'
+
     - name: Create a join token
       ansible.builtin.command: moonkeeper invite --timeout 30s
       delegate_to: "{{ moonkeeper_members[0] }}"
