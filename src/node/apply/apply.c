@@ -297,11 +297,7 @@ const struct recent_result *apply_recent_result(const struct node *n, raft_index
 void apply_stop(struct node *n, enum err err, const char *message)
 {
     n->apply.failed = true;
-    struct raft_event event = {.type = RAFT_EVENT_STEP_DOWN,
-                               .now_us = node_now(n),
-                               .step_down = {.reason = RAFT_STEP_DOWN_DISK}};
-    node_turn(n, &event);
-    node_fail(n, err, message);
+    node_fail_storage(n, err, message);
 }
 
 static void apply_entry(struct node *n, struct raft_pos pos, const struct entry *e,

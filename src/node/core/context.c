@@ -99,14 +99,18 @@ void node_fail(struct node *n, enum err err, const char *message)
     }
 }
 
-void node_on_disk_failed(void *ctx, enum err err, const struct errmsg *errmsg)
+void node_fail_storage(struct node *n, enum err err, const char *message)
 {
-    struct node *n = ctx;
     struct raft_event event = {.type = RAFT_EVENT_STEP_DOWN,
                                .now_us = node_now(n),
                                .step_down = {.reason = RAFT_STEP_DOWN_DISK}};
     node_turn(n, &event);
-    node_fail(n, err, errmsg->text);
+    node_fail(n, err == ERR_NOT_FOUND ? ERR_IO : err, message); /* A missing file is no removal. */
+}
+
+void node_on_disk_failed(void *ctx, enum err err, const struct errmsg *errmsg)
+{
+    node_fail_storage(ctx, err, errmsg->text);
 }
 
 void node_log_dropped_frame(struct node *n, raft_id peer, const char *reason, enum err e)

@@ -21,7 +21,9 @@ bool node_is_installing_snapshot(const struct node *n);
 void node_request_round(struct node *n);
 /* Reports a fatal error. */
 void node_fail(struct node *n, enum err err, const char *message);
-/* Steps down and reports a fatal storage error. ctx is the node. */
+/* Steps down and reports a fatal storage error. */
+void node_fail_storage(struct node *n, enum err err, const char *message);
+/* Calls node_fail_storage(). ctx is the node. */
 void node_on_disk_failed(void *ctx, enum err err, const struct errmsg *errmsg);
 /* Logs a dropped frame, subject to rate limiting. */
 void node_log_dropped_frame(struct node *n, raft_id peer, const char *reason, enum err e);

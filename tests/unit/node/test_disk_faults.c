@@ -329,6 +329,19 @@ static void failed_node_accepts_no_new_work(void **ctx)
     rig_end(c);
 }
 
+static void missing_file_is_not_mistaken_for_removal(void **ctx)
+{
+    (void)ctx;
+    uint32_t leader;
+    struct cluster *c = start(&leader);
+    const struct errmsg errmsg = {"cannot open the segment"};
+    node_on_disk_failed(sim_process_node(cluster_host(c, leader)), ERR_NOT_FOUND, &errmsg);
+    assert_true(cluster_run(c, SECOND));
+    assert_true(sim_process_down(cluster_host(c, leader)));
+    assert_false(sim_process_removed(cluster_host(c, leader)));
+    rig_end(c);
+}
+
 static void deferred_write_is_retried_on_an_idle_node(void **state)
 {
     (void)state;
@@ -441,6 +454,7 @@ int main(void)
         cmocka_unit_test(full_follower_disk_does_not_block_commits),
         cmocka_unit_test(disk_failure_completes_pending_calls_and_exits),
         cmocka_unit_test(failed_node_accepts_no_new_work),
+        cmocka_unit_test(missing_file_is_not_mistaken_for_removal),
         cmocka_unit_test(deferred_write_is_retried_on_an_idle_node),
     };
     return cmocka_run_group_tests_name("node/disk_faults", tests, NULL, NULL);
