@@ -342,11 +342,11 @@ def build_package():
     return result.stdout.strip()
 
 
-def build_image(package, downloads):
-    """Returns an image with the dependencies of the package, and creates it on first use."""
+def build_image(packages, downloads):
+    """Returns an image with the dependencies of the packages, and creates it on first use."""
     release = os.environ.get("MK_RELEASE") or platform.freedesktop_os_release()["VERSION_CODENAME"]
-    depends = subprocess.check_output(["dpkg-deb", "--field", package, "Depends"], text=True).strip()
-    contents = [f"{PACKAGES}, {depends}", *downloads]
+    depends = [subprocess.check_output(["dpkg-deb", "--field", x, "Depends"], text=True).strip() for x in packages]
+    contents = [", ".join([PACKAGES, *depends]), *downloads]
     image = BUILD / "images" / f"{release}-{hashlib.sha256(repr(contents).encode()).hexdigest()[:8]}"
     if not image.exists():
         image.parent.mkdir(mode=0o700, exist_ok=True)  # An image contains setuid programs.
@@ -382,7 +382,7 @@ def create_cgroup():
     return cgroup
 
 
-def run_in_namespaces(downloads):
+def run_in_namespaces(downloads, older_packages):
     """Runs this program again in new namespaces, and returns its exit status."""
     argv = namespace_command()
     if "overlay" not in pathlib.Path("/proc/filesystems").read_text().split():
@@ -396,22 +396,23 @@ def run_in_namespaces(downloads):
         with open(BUILD / "systemd-tests.lock", "w", encoding="ascii") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             package = os.environ.get("MK_PACKAGE") or build_package()
-            image = os.environ.get("MK_IMAGE") or build_image(package, downloads)
+            image = os.environ.get("MK_IMAGE") or build_image([package, *older_packages], downloads)
         settings = {"MK_PACKAGE": os.path.abspath(package), "MK_IMAGE": os.path.abspath(image), "MK_CGROUP": str(cgroup)}
         return subprocess.call(["setpriv", "--pdeathsig", "KILL", *argv], env={**os.environ, **settings, INSIDE: "1"})
     finally:
         remove_cgroup(cgroup)
 
 
-def enter_namespaces(downloads):
-    """Returns only in a process that can create hosts. `downloads` names additional packages that the hosts can install with apt-get."""
+def enter_namespaces(downloads, older_packages=()):
+    """Returns only in a process that can create hosts. `downloads` names additional packages that the hosts can
+    install with apt-get. The hosts also get the dependencies of the files in `older_packages`."""
     if INSIDE not in os.environ:
-        sys.exit(run_in_namespaces(downloads))
+        sys.exit(run_in_namespaces(downloads, older_packages))
     os.umask(0o022)
     subprocess.run(["mount", "-t", "tmpfs", "tmpfs", "/run"], check=True)
 
 
-def main(downloads=()):
+def main(downloads=(), older_packages=()):
     """Runs the test cases."""
-    enter_namespaces(downloads)
+    enter_namespaces(downloads, older_packages)
     command.main()

@@ -112,4 +112,4 @@ if __name__ == "__main__":
         released_package()  # The build may install packages, which requires the machine's network.
     except unittest.SkipTest as reason:
         skip(reason)
-    main(downloads=["python3-apt"])
+    main(downloads=["python3-apt"], older_packages=[released_package()])

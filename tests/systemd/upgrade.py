@@ -430,4 +430,4 @@ if __name__ == "__main__":
         released_package()  # The build may install packages, which requires the machine's network.
     except unittest.SkipTest as reason:
         skip(reason)
-    main()
+    main(older_packages=[released_package()])
