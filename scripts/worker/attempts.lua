@@ -61,12 +61,19 @@ end
 function attempts.new(owner, prefix, worker)
   local self = setmetatable({ owner = owner, name = worker.name, key = prefix .. "/workers/" .. worker.name,
     command = fingerprint(worker), argv = abbreviate(worker.argv), failures = 0, losses = 0, exits = 0,
-    exits_total = 0, order = 0, suspects = {}, failed_on = {}, drained = {}, tried = {} }, Attempts)
+    exits_total = 0, order = 0, suspects = {}, failed_on = {}, drained = {}, tried = {},
+    app_version = mk.info().app_version }, Attempts)
   local record = self:fetch()
   if type(record) ~= "table" then return self end
   self.exits_total, self.order = stored.count(record.exits_total), stored.count(record.order)
   self.drained, self.tried = handover.inherit(record), stored.table(record.tried)
-  if record.command ~= self.command then return self end
+  if record.command ~= self.command then
+    if record.node == mk.info().id or record.app_version ~= self.app_version then return self end
+    -- The command can differ between nodes, because of a reference or a local configuration. Without
+    -- failed_on, two broken nodes would pass the worker to each other forever.
+    self.failed_on = stored.table(record.failed_on)
+    if not self.app_version then return self end -- A local app may also have been changed.
+  end
   self.losses, self.exits = stored.count(record.losses), stored.count(record.exits)
   self.reason, self.output, self.trial = record.reason, record.output, record.trial
   self.failed_on, self.suspects = stored.table(record.failed_on), stored.table(record.suspects)
@@ -114,6 +121,7 @@ function Attempts:write(state, extra)
   local record = { state = state, node = mk.info().id, process = mk.job.process_id(),
     at_ms = mk.time.wall_ms(), token = owner.token, term = owner.term, ticket = owner.ticket,
     command = self.command, argv = self.argv, order = self.order, trial = self.trial,
+    app_version = self.app_version,
     failures = self.failures, losses = self.losses, exits = self.exits, exits_total = self.exits_total,
     reason = self.reason, output = self.output, suspects = next(self.suspects) and self.suspects,
     failed_on = next(self.failed_on) and self.failed_on, drained = next(self.drained) and self.drained,

@@ -107,3 +107,21 @@ t.it("the tasks of a kind without its secret hold up no other kind", function()
   for kind in ("ab"):gmatch "." do t.ok(c:propose("mk.jobs", "submit", { queue = "tasks", kind = kind })) end
   c:run_until(function() return c:programs("dump")[1] end, 5000)
 end)
+
+for _, sticky in ipairs { false, true } do
+  t.it(("a worker with a secret per node finds the last working node (sticky: %s)"):format(sticky), function()
+    local c <close> = start()
+    for id = 1, 3 do t.ok(c:node(id):eval "return mk.fs.write('/secret', mk.info().id)") end
+    local attempts, last_id = {}, nil -- consecutive attempts on each node in turn
+    local visited = {}
+    c:program("dump", function(node)
+      if node.id ~= last_id then table.insert(attempts, 0) end
+      attempts[#attempts], last_id, visited[node.id] = attempts[#attempts] + 1, node.id, true
+      return visited[1] and visited[2] and visited[3] and { run_ms = math.huge } or { code = 1 }
+    end)
+    t.ok(c:transfer(1))
+    t.ok(deploy(c, "worker", { sticky = sticky }))
+    c:run_for(50000)
+    t.eq(attempts, { 5, sticky and 1 or 5, 1 })
+  end)
+end

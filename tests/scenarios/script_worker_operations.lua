@@ -48,6 +48,18 @@ local function deploy(c, workers, trial_ms)
   return c:deploy("worker", "bundled:worker", { config = { workers = workers }, trial_ms = trial_ms or 2000 })
 end
 
+t.it("a local worker whose command differs between nodes finds the last working node", function()
+  local c <close> = start(nil, {
+    a = function(node) return node.id == 3 and { run_ms = math.huge } or { code = 1 } end })
+  t.ok(c:transfer(1))
+  for id = 1, 3 do
+    local workers = { worker("a", { argv = { "a", "--id=" .. id } }) }
+    t.ok(c:reload(id, { scripts = { "bundled:worker" }, config = { workers = workers } }))
+  end
+  c:run_for(50000)
+  t.eq(table.remove(c:programs "a").node, 3)
+end)
+
 for _, sticky in ipairs { false, true } do
   t.describe(sticky and "a sticky worker" or "a worker on the leader", function()
     t.it("stays stopped through a failover, without a problem, until it is started", function()
