@@ -434,6 +434,18 @@ t.describe("operator commands", function()
     t.eq({ cron.runs(c, "a")[3].reason, problems(c, 1) }, { "the job was paused by ann", {} })
   end, OPTIONS)
 
+  t.it("a job that was resumed while the clock was ahead runs after the correction", function()
+    local c <close> = start({ jobs = { job("a", { schedule = "0 12 * * *" }) } }, { a = { run_ms = 100 } }, 1)
+    cron.set_clocks(c, "2024-01-05 09:00")
+    c:run_for(2 * MINUTE)
+    pause(c, "a")
+    resume(c, "a")
+    c:run_for(MINUTE)
+    cron.set_clocks(c, "2024-01-02 11:58")
+    c:run_for(3 * MINUTE)
+    t.match(table.remove(c:programs "a").arguments, "2024%-01%-02T12:00")
+  end, OPTIONS)
+
   t.it("a pause that no leader has seen skips its slots and the runs that were queued before it", function()
     local jobs = { job("a", { schedule = "* * * * *", missed = "run_all", overlap = "queue", retries = 1,
       retry_ms = MINUTE }) }
