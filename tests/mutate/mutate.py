@@ -24,7 +24,8 @@ import sample
 
 ROOT = os.path.realpath(os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", ".."))
 COPIED = ["CMakeLists.txt", "conf", "src", "tests", "lua", "scripts"]
-TIMEOUT_S = 300
+TIMEOUT_S = 900
+TIMEOUT_MESSAGE = f"still running after {TIMEOUT_S} s"
 
 
 class Edit:
@@ -194,7 +195,7 @@ class Tree:
             done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
                                   timeout=TIMEOUT_S, cwd=self.source)
         except subprocess.TimeoutExpired:
-            return False, f"still running after {TIMEOUT_S} s"
+            return False, TIMEOUT_MESSAGE
         return done.returncode == 0, done.stdout.decode(errors="replace")
 
 
@@ -243,6 +244,8 @@ def try_rule(tree, rule):
         passed, output = tree.run(test_of(rule), rule.case)
     if passed:
         return False, "SURVIVES"
+    if output == TIMEOUT_MESSAGE:  # A slow machine must not pass for a detection.
+        return False, output
     if not expected_case_failed(rule, output):
         return False, f"detected, but not by {rule.case}"
     return True, failure_summary(output)
