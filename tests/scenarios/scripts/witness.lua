@@ -10,4 +10,4 @@ mk.on("commit", function(ev)
       mk.http.get("http://witness.example/?" .. value.id)
     end
   end
-end)
+end, { from_index = 1 }) -- Every node may crash before it has sent its request.
