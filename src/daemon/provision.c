@@ -365,7 +365,8 @@ static enum err update_join_file(const struct fs_port *fs, const char *data_dir,
     *changed = !exists || !bytes_equal(buffer_bytes(&stored), buffer_bytes(&text));
     enum err e = ERR_OK;
     bool is_renamed = name != NULL && former.size > 0 && strcmp(name, buffer_text(&former)) != 0;
-    /* The first attempt creates the identity. Afterward the name may change, because the cluster may have rejected it. */
+    /* The first attempt creates the identity. Afterward the name may change, because the cluster
+     * may have rejected it. */
     if (is_renamed && !has_file(fs, "identity")) {
         e = err_format(
             errmsg, ERR_EXISTS,

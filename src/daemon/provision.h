@@ -44,7 +44,8 @@ enum err provision_cluster(const struct config *config,
 
 /* Stores a join token from `moonkeeper invite` in a new data directory. If name is NULL, a
  * stored name is kept, or the cluster assigns one. *changed is false if both were already stored.
- * Errors: EXISTS if another name is stored and has not been tried; LOCKED if the node is running; see also provision_cluster(). */
+ * Errors: EXISTS if another name is stored and has not been tried; LOCKED if the node is running;
+ * see also provision_cluster(). */
 enum err provision_prepare_join(const char *data_dir, const char *token, const char *name,
                                 bool *changed, struct errmsg *errmsg);
 

@@ -52,8 +52,8 @@ struct node_ports {
     void (*flush)(void *ctx);
     /* Asks the driver to call node_shutdown() on behalf of a script. Optional. */
     void (*want_shutdown)(void *ctx);
-    /* Reports a fatal error; the process must exit. ERR_NOT_FOUND means that the cluster has removed this node. Called at most once, and never during a
-     * turn. */
+    /* Reports a fatal error; the process must exit. ERR_NOT_FOUND means that the cluster has
+     * removed this node. Called at most once, and never during a turn. */
     void (*stopped)(void *ctx, enum err err, const char *message);
 };
 
