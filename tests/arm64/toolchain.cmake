@@ -7,6 +7,10 @@ set(CMAKE_FIND_ROOT_PATH_MODE_PROGRAM NEVER)
 set(CMAKE_FIND_ROOT_PATH_MODE_LIBRARY ONLY)
 set(CMAKE_FIND_ROOT_PATH_MODE_INCLUDE ONLY)
 
+# The compiler has its own copy of the C library's headers, which may be from another revision.
+set(arm64_headers ${CMAKE_SYSROOT}/usr/include)
+set(CMAKE_C_FLAGS_INIT "-isystem \"${arm64_headers}/aarch64-linux-gnu\" -isystem \"${arm64_headers}\"")
+
 set(arm64_libraries ${CMAKE_SYSROOT}/usr/lib/aarch64-linux-gnu)
 set(ENV{PKG_CONFIG_SYSROOT_DIR} ${CMAKE_SYSROOT})
 set(ENV{PKG_CONFIG_LIBDIR} ${arm64_libraries}/pkgconfig:${CMAKE_SYSROOT}/usr/share/pkgconfig)
