@@ -9,16 +9,30 @@ local ITEMS_PER_YIELD = 200 -- A long list must not exhaust the CPU time limit o
 local config = { has_secrets = core.has_secrets, redact = core.public_error }
 
 local may_lack_secret = setmetatable({}, { __mode = "k" }) -- tables whose schema has `missing_secret`
+local sources = {} -- of each string that has come from a reference, also in an earlier configuration
+
+local function descend(value, keys)
+  for _, key in ipairs(keys) do value = value[key] end
+  return value
+end
 
 -- Removes the hidden settings. Returns the jobs that lack a referenced value, as a list of { job, message }.
 local function strip_hidden(values)
-  local missing = values[names.MISSING_SETTING] or {}
-  values[names.HIDDEN_SETTING], values[names.MISSING_SETTING] = nil, nil
-  for _, entry in ipairs(missing) do
-    entry.job = values
-    for _, key in ipairs(entry.keys) do entry.job = entry.job[key] end
+  local missing, resolved = values[names.MISSING_SETTING] or {}, values[names.RESOLVED_SETTING] or {}
+  values[names.HIDDEN_SETTING], values[names.MISSING_SETTING], values[names.RESOLVED_SETTING] = nil, nil, nil
+  for _, entry in ipairs(missing) do entry.job = descend(values, entry.keys) end
+  for _, path in ipairs(names.sorted_keys(resolved)) do -- Two sources can have the same text.
+    sources[descend(values, resolved[path].keys)] = resolved[path].source
   end
   return missing
+end
+
+function config.conceal(value)
+  if sources[value] then return "<" .. sources[value] .. ">" end
+  if type(value) ~= "table" then return value end
+  local copy = {}
+  for key, item in pairs(value) do copy[key] = config.conceal(item) end
+  return copy
 end
 
 -- Marks those jobs after validation, or raises an error if the schema of one has not provided for that.

@@ -5,6 +5,8 @@ local names = {}
 names.HIDDEN_SETTING = "mk.revision"
 --- Another hidden setting, which lists the jobs that lack a referenced value. See apps/references.lua.
 names.MISSING_SETTING = "mk.missing"
+--- A hidden setting that maps the path of each string that came from a reference to { keys, source }.
+names.RESOLVED_SETTING = "mk.resolved"
 
 -- Returns the Levenshtein distance between two strings.
 local function distance(a, b)

@@ -24,9 +24,10 @@ Attempts.__index = Attempts
 
 local attempts = {}
 
--- Changing the command resets the counters.
+-- Changing the command resets the counters. Secrets are omitted, because a reader of the record could
+-- recover them from the hash.
 local function fingerprint(worker)
-  return mk.job.fingerprint { worker.argv, worker.env or 0, worker.cwd or 0, worker.user }
+  return mk.job.fingerprint(mk.config.conceal { worker.argv, worker.env or 0, worker.cwd or 0, worker.user })
 end
 
 -- Returns the command for display, or nil if any part of it may be secret. The record is rewritten often, so
@@ -69,8 +70,8 @@ function attempts.new(owner, prefix, worker)
   self.drained, self.tried = handover.inherit(record), stored.table(record.tried)
   if record.command ~= self.command then
     if record.node == mk.info().id or record.app_version ~= self.app_version then return self end
-    -- The command can differ between nodes, because of a reference or a local configuration. Without
-    -- failed_on, two broken nodes would pass the worker to each other forever.
+    -- The command can differ between nodes, because of a reference's default or a local configuration.
+    -- Without failed_on, two broken nodes would pass the worker to each other forever.
     self.failed_on = stored.table(record.failed_on)
     if not self.app_version then return self end -- A local app may also have been changed.
   end

@@ -111,7 +111,7 @@ end)
 for _, sticky in ipairs { false, true } do
   t.it(("a worker with a secret per node finds the last working node (sticky: %s)"):format(sticky), function()
     local c <close> = start()
-    for id = 1, 3 do t.ok(c:node(id):eval "return mk.fs.write('/secret', mk.info().id)") end
+    for id = 2, 3 do t.ok(c:node(id):eval "return mk.fs.write('/secret', mk.info().id)") end
     local attempts, last_id = {}, nil -- consecutive attempts on each node in turn
     local visited = {}
     c:program("dump", function(node)
@@ -120,8 +120,24 @@ for _, sticky in ipairs { false, true } do
       return visited[1] and visited[2] and visited[3] and { run_ms = math.huge } or { code = 1 }
     end)
     t.ok(c:transfer(1))
-    t.ok(deploy(c, "worker", { sticky = sticky }))
+    local env = { PASSWORD = { from_file = "/secret", default = "none" } }
+    t.ok(deploy(c, "worker", { sticky = sticky, env = env }))
     c:run_for(50000)
     t.eq(attempts, { 5, sticky and 1 or 5, 1 })
   end)
 end
+
+t.it("the hash in a worker's record depends on its references, but not on their values", function()
+  local function hash_of(path, secret)
+    local c <close> = start()
+    t.ok(deploy(c, "worker", { nodes = { "n2" } }))
+    t.ok(c:node(2):eval(("return mk.fs.write(%q, %q)"):format(path, secret)))
+    local argv = { "dump", { from_file = path } }
+    t.ok(deploy(c, "worker", { nodes = { "n2" }, argv = argv, env = { KEY = { from_file = path } } }))
+    c:run_until(function() return c:programs("dump")[2] end, 5000)
+    return t.ok(c:query("kv", "get", { key = "worker/workers/a" })).value.command
+  end
+  local hash = hash_of("/a", "almond")
+  t.eq(hash_of("/a", "walnut"), hash)
+  t.ne(hash_of("/b", "almond"), hash)
+end)

@@ -107,7 +107,7 @@ end
 ---@return string? secrets The settings that were read, such as "<config.token>", or nil if there are none.
 function references.resolve(config, read_file, describe_node, app)
   if app then sources[app] = sources[app] or {} end
-  local paths, missing, jobs, texts = {}, {}, {}, {}
+  local paths, missing, jobs, texts, resolved = {}, {}, {}, {}, {}
   replace(config, "config", function(reference, path, keys)
     local source = describe_source(reference)
     local text = read_text(reference, path, read_file)
@@ -123,7 +123,10 @@ function references.resolve(config, read_file, describe_node, app)
     if not text then return reference.default end
     local value = CONVERTERS[reference.type or "string"](text)
     if value == nil then raise(path, "the %s does not contain a %s", source, reference.type) end
-    if app and type(value) == "string" and value ~= "" then sources[app][value] = source end
+    if app and type(value) == "string" and value ~= "" then
+      sources[app][value] = source
+      resolved[path] = { keys = { table.unpack(keys) }, source = source }
+    end
     paths[#paths + 1] = "<" .. path .. ">"
     return value
   end)
@@ -134,6 +137,7 @@ function references.resolve(config, read_file, describe_node, app)
     if node and may_run(jobs[entry], config, node) then error(entry.message, 0) end
   end
   config[names.MISSING_SETTING] = missing[1] and missing
+  config[names.RESOLVED_SETTING] = next(resolved) and resolved
   if app then latest_texts[app] = texts end
   table.sort(paths)
   return config, paths[1] and table.concat(paths, ", ")

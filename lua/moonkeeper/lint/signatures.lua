@@ -257,6 +257,7 @@ return {
   ["mk.sm.load"] = { options = { [2] = { timeout_ms = true } }, result = { class = "mk.Machine" } },
   ["mk.config.get"] = {},
   ["mk.config.has_secrets"] = {},
+  ["mk.config.conceal"] = {},
   ["mk.config.redact"] = {},
   ["mk.config.declare"] = {},
   ["mk.config.validate"] = {},

@@ -1067,8 +1067,8 @@ function mk.job.describe_exit(status) end
 ---@return integer
 function mk.job.backoff_ms(first_ms, max_ms, failures) end
 
--- Returns a short hash of settings, by which a script can detect that a job has been changed. The hash is not
--- cryptographic.
+-- Returns a short hash of settings, by which a script can detect that a job has been changed. The hash can
+-- reveal the settings, so apply `mk.config.conceal` first.
 ---@async
 ---@param settings any a value that can be encoded as JSON
 ---@return string
@@ -1712,6 +1712,11 @@ function mk.config.get(path, default) end
 -- Returns true if the configuration contains a resolved reference.
 ---@return boolean
 function mk.config.has_secrets() end
+-- Returns a copy of settings in which each referenced string is replaced by its source, such as
+-- `<file /etc/token>`. Keys and substrings are not examined.
+---@param settings any
+---@return any
+function mk.config.conceal(settings) end
 -- Returns the text of an error for storing or publishing. If the configuration has secrets, it logs the
 -- error under the label `where`, and returns a placeholder.
 ---@param where string
