@@ -73,7 +73,8 @@ function attempts.new(owner, prefix, worker)
     -- The command can differ between nodes, because of a reference's default or a local configuration.
     -- Without failed_on, two broken nodes would pass the worker to each other forever.
     self.failed_on = stored.table(record.failed_on)
-    if not self.app_version then return self end -- A local app may also have been changed.
+    -- A local app may also have been changed, but that would have stopped the attempt.
+    if not self.app_version and record.state ~= "running" then return self end
   end
   self.losses, self.exits = stored.count(record.losses), stored.count(record.exits)
   self.reason, self.output, self.trial = record.reason, record.output, record.trial

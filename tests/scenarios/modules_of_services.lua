@@ -260,6 +260,8 @@ check("worker.attempts", "counts only the node failures that it cannot rule out"
 4b7a77b1055ef0c8
 > resume { command = "other", node = "n1", failures = 1, losses = 2, exits = 3, exits_total = 4 }
 0 0 0 4 {} nil
+> resume { command = "other", node = "n2", losses = 2, exits = 3, state = "given_up", until_ms = 5 }
+0 0 0 0 {} nil
 > resume { node = "n1", failures = 1, losses = 2, exits = 3, exits_total = 4, state = "given_up",
 >>   until_ms = 5 }
 1 2 3 4 {} 5

@@ -222,6 +222,20 @@ t.it("an order ends the suspension of a worker", function()
   singleton.wait_for(c, "a")
 end)
 
+t.it("a local worker that crashes nodes is suspended even if its command differs between them", function()
+  local c <close> = t.cluster { n = 5 }
+  c:program "a"
+  c:start()
+  c:wait_leader()
+  for id = 1, 5 do
+    local workers = { worker("a", { argv = { "a", "--id=" .. id }, give_up_after = 2 }) }
+    t.ok(c:reload(id, { scripts = { "bundled:worker" }, config = { workers = workers } }))
+  end
+  for _ = 1, 2 do c:crash(singleton.wait_for(c, "a").node) end
+  c:wait_leader()
+  c:run_until(function() return record(c, "a").state == "given_up" end, 10000, "the suspension")
+end)
+
 t.it("a restricted worker runs only on permitted nodes, and also fails over only to those", function()
   local a = worker("a", { labels = { "ssd" }, restart_ms = 10, give_up_after = 2 })
   local c <close> = start({ a, worker("b", { nodes = { "n3" } }) }, { a = {}, b = {} })
