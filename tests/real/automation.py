@@ -378,7 +378,9 @@ class Rules(unittest.TestCase):
             used_token = self.token
             self.check(JOINED.format(**hosts))
             node.wait(TIMEOUT)
-            self.assertIn("was removed from the cluster", self.cli(f"join {used_token} {hosts['b']}").stderr)
+            for command in f"join {used_token}", "init":
+                self.assertIn("was removed from the cluster", self.cli(f"{command} {hosts['b']}").stderr)
+                self.assertNotEqual(moonkeeper("start", "-c", "b.lua").returncode, 0)
         self.check(STOPPED)
         self.data = os.path.abspath("restored")
         with self.run_node("a.lua", "--data-dir", self.data):
