@@ -264,7 +264,8 @@ return {
     name = "retry", arguments = "[ID]", max = 1, run = operation("retry", "queued", "failed"),
     summary = "requeue finished tasks",
     about = "Requeue one task or all selected ones, and reset their retries. --state defaults to failed. "
-      .. "A task that is queued or running is left as it is.",
+      .. "A task that is queued or running is left as it is. Exits with status 6 if the task ID is being "
+      .. "canceled.",
     flags = { KIND, STATE, PREFIX },
   },
   {

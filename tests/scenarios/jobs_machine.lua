@@ -209,3 +209,15 @@ t.describe("the late result of a lost attempt", function()
     t.eq(first("unstarted").state, "queued")
   end)
 end)
+
+t.it("the retry of a running task has no effect, and fails once the task is being canceled", function()
+  local c <close> = t.cluster { n = 1, scripts = { "bundled:tasks" } }
+  local self = connect(c, { plain = { policy = new_policy "plain" } })
+  local id = self:propose("submit", { kind = "plain" }).id
+  self:exchange "n1"
+  local reply = self:propose("retry", { id = id })
+  t.eq({ reply.count, reply.state }, { 0, "running" })
+  self:propose("cancel", { id = id })
+  local _, err = c:propose("mk.jobs", "retry", { queue = "q", id = id })
+  t.match(err.message, "it is being canceled")
+end, { seeds = 1 })

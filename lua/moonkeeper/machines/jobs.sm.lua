@@ -1076,7 +1076,7 @@ local function operation(verb, act)
       local run = copy(require_run(c.q, args))
       local state = run.state
       local is_repeated = verb == "cancel" and state == "canceled"
-        or verb == "retry" and not run.shelf and not run.cancel
+        or verb == "retry" and not run.shelf and not run.stop
       if is_repeated then return { count = 0, state = state } end
       local applies, reason = act(c, args.id, run, user)
       if applies == false then
@@ -1100,7 +1100,7 @@ end
 
 local function retry(c, id, run)
   if run.slot or run.is_invalid then return false, "submit it again instead" end
-  if not run.shelf then return false end
+  if not run.shelf then return false, run.stop and "it is being canceled; wait until it has stopped" end
   unshelve(c, run)
   run.failures, run.lost, run.canceled_by = nil, nil, nil
   if run.loss then run.loss.is_forgiven = true end
