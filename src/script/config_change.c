@@ -25,13 +25,21 @@ static struct bytes find_value(struct bytes map, struct bytes key)
     return (struct bytes){0};
 }
 
+static bool is_hidden(struct bytes key)
+{
+    static const char prefix[] = "mk.";
+    struct reader r = reader_of(key);
+    struct bytes name = read_str_or_bin(&r, SIZE_MAX);
+    return name.size >= strlen(prefix) && memcmp(name.data, prefix, strlen(prefix)) == 0;
+}
+
 uint32_t config_change_keys(struct bytes before, struct bytes after, struct buffer *out)
 {
     struct reader r;
     uint32_t keys = 0, count = open_map(&r, before);
     for (uint32_t i = 0; i < count && r.err == ERR_OK; i++) {
         struct bytes key = read_raw(&r), value = read_raw(&r);
-        if (r.err == ERR_OK && !bytes_equal(value, find_value(after, key))) {
+        if (r.err == ERR_OK && !is_hidden(key) && !bytes_equal(value, find_value(after, key))) {
             write_raw(out, key);
             keys++;
         }
@@ -40,7 +48,7 @@ uint32_t config_change_keys(struct bytes before, struct bytes after, struct buff
     for (uint32_t i = 0; i < count && r.err == ERR_OK; i++) {
         struct bytes key = read_raw(&r);
         read_skip(&r);
-        if (r.err == ERR_OK && find_value(before, key).size == 0) {
+        if (r.err == ERR_OK && !is_hidden(key) && find_value(before, key).size == 0) {
             write_raw(out, key);
             keys++;
         }

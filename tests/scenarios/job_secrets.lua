@@ -141,3 +141,15 @@ t.it("the hash in a worker's record depends on its references, but not on their 
   t.eq(hash_of("/a", "walnut"), hash)
   t.ne(hash_of("/b", "almond"), hash)
 end)
+
+t.it("references add no internal key to the event config_change", function()
+  local c <close> = start()
+  t.ok(deploy(c, "worker", { nodes = { "n2" }, env = { A = "a" } }))
+  for id = 1, 2 do
+    t.ok(c:node(id):eval 'mk.on("config_change", function(ev) changed = ev.keys end) return true')
+  end
+  for _, value in ipairs { { from_file = "/secret" }, "a" } do
+    t.ok(deploy(c, "worker", { nodes = { "n2" }, env = { A = value } }))
+    for id = 1, 2 do t.eq(c:node(id):eval "return changed", { "workers" }) end
+  end
+end)
