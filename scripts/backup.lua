@@ -33,7 +33,7 @@ local function run(argv, label)
   if result.code ~= 0 then
     local output = (result.tail or ""):gsub("%s+$", "")
     local message = ("%s failed (%s)"):format(label, result.code or result.signal)
-    if output ~= "" then message = message .. ": " .. output end
+    if output ~= "" then message = message .. ": " .. mk.config.redact(label, output) end
     return nil, message
   end
   return result.stdout

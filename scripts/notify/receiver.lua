@@ -43,7 +43,9 @@ function receiver.send(settings, event, token)
   local r, err = mk.exec.run(settings.argv, { stdin = body, timeout_ms = settings.timeout_ms,
     net_admin = false, env = { NOTIFY_ID = event.id, NOTIFY_EVENT = event.event, NOTIFY_TEXT = event.text } })
   if not r then return false, mk.config.redact("receiver", err) end
-  return r.code == 0, ("exit code %s %s"):format(r.code or r.signal, r.stderr)
+  if r.code == 0 then return true end
+  local output = r.stderr ~= "" and mk.config.redact("receiver", r.stderr) or ""
+  return false, ("exit code %s %s"):format(r.code or r.signal, output)
 end
 
 return receiver

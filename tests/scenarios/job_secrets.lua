@@ -1,4 +1,5 @@
 -- A job needs the values of its references only on the nodes where it may run.
+local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 
 t.requires "sim"
@@ -153,3 +154,29 @@ t.it("references add no internal key to the event config_change", function()
     for id = 1, 2 do t.eq(c:node(id):eval "return changed", { "workers" }) end
   end
 end)
+
+for _, script in ipairs { "backup", "notify" } do
+  t.it(script .. " keeps the output of its program from observers if it has a secret", function()
+    local c <close> = t.cluster { n = 1 }
+    local failure, shells = { run_ms = 5, code = 7, stderr = "wrong password sesame" }, 0
+    c:program("send", failure)
+    c:program("sh", function() -- backup uses one shell to create the file, and another to upload it.
+      shells = shells + 1
+      return shells % 2 == 1 and { run_ms = 5, stdout = "/backups/file" } or failure
+    end)
+    c:start()
+    c:wait_leader()
+    write_secret(c, 1)
+    local config = script == "backup" and { directory = "/backups", schedule = "* * * * *" }
+      or { forward = { { name = "orders", prefix = "orders/" } } }
+    config.argv = { "send", { from_file = "/secret" } }
+    t.ok(c:deploy(script, "bundled:" .. script, { config = config, trial_ms = 0 }))
+    c:run_for(5000)
+    t.ok(c:propose("kv", "set", { key = "orders/1", value = 1 })) -- for notify to forward
+    c:run_for(130000)
+    local keys = t.ok(c:query("kv", "list", { prefix = script .. "/" }))
+    local visible = mk.json.encode { keys, t.ok(c:node(1):status()).problems }
+    t.match(visible, script == "backup" and "send failed %(7%)" or "exit code 7")
+    t.eq(visible:match "sesame", nil)
+  end, { seeds = 1, timeout_ms = 200000 })
+end
