@@ -11,6 +11,12 @@
 #include "base/assert.h"
 #include "net/tls/internal.h"
 
+/* OpenSSL 3.2 introduced this option, and earlier releases ignore its bit. It must be set with any
+ * headers, because an upgrade of the system replaces the library. */
+#ifndef SSL_OP_NO_RX_CERTIFICATE_COMPRESSION
+#define SSL_OP_NO_RX_CERTIFICATE_COMPRESSION SSL_OP_BIT(33)
+#endif
+
 enum {
     HANDSHAKE_BYTES_MAX = 32 << 10,
     RECORD_COST_BYTES = 64, /* added for each record, which limits their number */
@@ -270,7 +276,6 @@ void tls_defer_verification(SSL_CTX *context)
     SSL_CTX_set_cert_verify_callback(context, accept_any_certificate, NULL);
     SSL_CTX_set_max_cert_list(context, CERTIFICATES_BYTES_MAX);
     SSL_CTX_set_msg_callback(context, tls_screen_message);
-#ifdef SSL_OP_NO_RX_CERTIFICATE_COMPRESSION /* A compressed chain would evade both checks. */
+    /* A compressed chain would evade both checks. */
     SSL_CTX_set_options(context, SSL_OP_NO_RX_CERTIFICATE_COMPRESSION);
-#endif
 }

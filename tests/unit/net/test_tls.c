@@ -5,6 +5,7 @@
 
 #include <openssl/ssl.h>
 
+#include "net/tls/internal.h"
 #include "net/tls/tls.h"
 
 enum { SIDES_ROUNDS = 20 };
@@ -329,6 +330,18 @@ static void one_read_decrypts_a_bounded_number_of_records(void **state)
     close_pair(&p);
 }
 
+/* The binary may later run with a library that is newer than the headers. */
+static void certificate_compression_is_disabled_with_any_headers(void **state)
+{
+    (void)state;
+    enum { NO_RX_CERTIFICATE_COMPRESSION_BIT = 33 };
+    SSL_CTX *context = SSL_CTX_new(TLS_method());
+    tls_defer_verification(context);
+    assert_true((SSL_CTX_get_options(context) & SSL_OP_BIT(NO_RX_CERTIFICATE_COMPRESSION_BIT)) !=
+                0);
+    SSL_CTX_free(context);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -342,6 +355,7 @@ int main(void)
         cmocka_unit_test(half_closed_stream_can_still_read),
         cmocka_unit_test(plaintext_peer_is_detected),
         cmocka_unit_test(random_bytes_close_stream),
+        cmocka_unit_test(certificate_compression_is_disabled_with_any_headers),
     };
     return cmocka_run_group_tests(tests, make_sides, free_sides);
 }
