@@ -41,7 +41,7 @@ def padding(size):
     return hello_extension(21, bytes(size))
 
 
-# OpenSSL allocates the announced size of a message when it has read these nine bytes.
+# After these nine bytes, OpenSSL allocates the announced size of the message, or 16 KiB in recent releases.
 UNFINISHED_HELLO = records(b"\1" + (131000).to_bytes(3, "big"))
 REJECTED_HELLOS = {
     "authorities": client_hello(authorities(3500)),

@@ -26,7 +26,7 @@ def first_byte(connection):
 class Handshakes(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
-        # A quarter of this holds about 55 unfinished hellos.
+        # A quarter of this holds 55 to 350 unfinished hellos, depending on the release of OpenSSL.
         cls.cluster = cls.enterClassContext(secured_cluster("limits = { client_bytes = 40 << 20 },", n=1))
         cls.node = cls.cluster.nodes[0]
 
@@ -66,14 +66,19 @@ class Handshakes(unittest.TestCase):
         token = users(self.node, "add", "a", "--observe")
         established = self.enterContext(contextlib.closing(rpc(self.node, token)))
         other = self.enterContext(TLS.wrap_socket(self.send(self.node.http, b"", "127.0.0.2")))
-        before, has_evicted = self.count_evictions(token), []
-        for port in (self.node.http, self.node.client, self.node.peer):
-            for _ in range(22):
+
+        def batch_evicts(port):
+            before = self.count_evictions(token)
+            for _ in range(20):
                 self.send(port, hostile_tls.UNFINISHED_HELLO)
             # The connections of one address start in order, so this one waits for the others.
             self.assertTrue(self.accepts(port, hostile_tls.client_hello()))
-            has_evicted.append(self.count_evictions(token) > before)
-        self.assertEqual(has_evicted, [False, False, True])
+            return self.count_evictions(token) > before
+        self.assertFalse(batch_evicts(self.node.http))
+        self.assertTrue(any(batch_evicts(self.node.http) for _ in range(25)))
+        # One batch would fit if these ports had budgets of their own.
+        self.assertTrue(batch_evicts(self.node.client))
+        self.assertTrue(batch_evicts(self.node.peer))
         other.sendall(b"GET /livez HTTP/1.0\r\n\r\n")
         self.assertIn(b" 200 ", other.recv(100))
         self.assertIn("clients_evicted", [problem["code"] for problem in established.call("health")["problems"]])
