@@ -16,6 +16,7 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 from cluster import Cluster, raise_file_limit, wait_until  # noqa: E402
 from command import BINARY, environment, failure, main, moonkeeper  # noqa: E402
 from scheduling import serial  # noqa: E402
+from unkillable import unkillable  # noqa: E402
 
 LOST = 7
 TLS = 'secret = "0123456789abcdef", tls = { loopback = true }, tokens = true,'
@@ -128,6 +129,17 @@ time.sleep(1000)""")
                 process.kill()
                 wait_until(lambda: not self.has("a"), TTL / 3, "the lease to be revoked")
                 self.assertFalse(is_running(pid))
+
+    def test_leases_end_when_killed_processes_are_slow_to_exit(self):
+        process, pid, _ = self.run_service("a", "time.sleep(1000)")
+        monitor = child_of(process.pid)
+        with unkillable(monitor):
+            os.kill(monitor, signal.SIGKILL)
+            with unkillable(process.pid):
+                os.kill(process.pid, signal.SIGKILL)
+                os.kill(pid, signal.SIGKILL)
+                wait_until(lambda: not os.path.exists(f"/proc/{pid}"), 20, "the service to be reaped")
+            wait_until(lambda: not self.has("a"), TTL / 3, "the lease to be revoked")
 
     @unittest.skipIf(os.geteuid() != 0, "requires root to switch users")
     def test_unkillable_process_keeps_its_lease(self):

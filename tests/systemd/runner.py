@@ -1,7 +1,6 @@
 #!/usr/bin/env python3
 """Tests programs that run as other users, on three hosts."""
 import contextlib
-import ctypes
 import os
 import pathlib
 import queue
@@ -13,6 +12,7 @@ import threading
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from cluster import TIMEOUT, wait_until  # noqa: E402
 from systemd_hosts import HostsTest, main, poll  # noqa: E402
+from unkillable import unkillable  # noqa: E402
 from virtual_ip import kill_together, send_signal  # noqa: E402
 
 NODE, RUNNER = "moonkeeper.service", "moonkeeper-runner@app.service"
@@ -93,21 +93,6 @@ def find_processes(host):
 
 def all_processes(host):
     return [pid for pids in find_processes(host).values() for pid in pids]
-
-
-@contextlib.contextmanager
-def unkillable(pid):
-    """Makes a process hang when it exits, like one that is waiting for storage."""
-    seize, detach, trace_exit = 0x4206, 17, 0x40
-    ptrace = ctypes.CDLL(None).ptrace
-    ptrace.argtypes = [ctypes.c_long] * 4
-    assert ptrace(seize, pid, 0, trace_exit) == 0
-    try:
-        yield
-    finally:
-        send_signal([pid], signal.SIGKILL)
-        os.waitpid(pid, 0)
-        ptrace(detach, pid, 0, 0)
 
 
 class Runner(HostsTest):

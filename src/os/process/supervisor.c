@@ -484,6 +484,9 @@ void supervisor_free(struct supervisor *s)
     if (s == NULL) {
         return;
     }
+    if (s->shared != MAP_FAILED) {
+        s->shared->cleanup_done = true; /* Otherwise, a closed socket means that the owner died. */
+    }
     if (s->fd >= 0) {
         supervisor_kill(s);
         close(s->fd);
@@ -492,7 +495,6 @@ void supervisor_free(struct supervisor *s)
         close(s->witness_fd);
     }
     if (s->shared != MAP_FAILED) {
-        s->shared->cleanup_done = true;
         pid_t last = s->pid > 0 ? s->pid : s->shared->standby_pid;
         if (s->has_cleanup && s->ended && last > 0) {
             kill(last, SIGCONT);

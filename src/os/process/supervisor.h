@@ -13,8 +13,8 @@
  * A stopped supervisor gets SIGCONT from its monitor, and from the kernel at the deadline or on the
  * owner's exit. If either the supervisor or the monitor is killed, the other kills the tree. If
  * both are killed, the owner, also a subreaper, kills the orphans; the guardian does so for a
- * crashed or stopped node. With cleanup_argv, the surviving supervisor or monitor waits for the
- * owner and runs that command if the owner dies.
+ * crashed or stopped node. With cleanup_argv, the supervisor and then the monitor wait for the
+ * owner and run that command if the owner dies, so it must be idempotent.
  *
  * The supervisor executes the helper (helper.h) or this binary, to avoid copying a large node's page
  * tables. Times are microseconds of CLOCK_BOOTTIME, which includes suspend. */

@@ -437,6 +437,22 @@ static void wait_for_owner_cleanup(const struct supervisor_state *s)
     execve("/proc/self/exe", s->cleanup_argv, environ);
 }
 
+/* Sends the final event. Without a monitor, the owner instead detects EOF and reaps this process.
+ *
+ * cleanup_argv cannot be left to the monitor, which may be killed together with the owner. Both
+ * therefore stand by, this process until the owner has closed its socket. */
+static void report_exit(const struct supervisor_state *s)
+{
+    if (getppid() == s->monitor) {
+        send_event(s, &s->last);
+        kill(s->monitor, SIGCONT); /* A stopped monitor would delay cleanup commands. */
+        if (s->cleanup_argv[0] != NULL) {
+            poll(&(struct pollfd){.fd = s->owner_fd}, 1, -1); /* All signals are blocked. */
+        }
+    }
+    wait_for_owner_cleanup(s);
+}
+
 /* Waits until a cleanup command is due and runs it. Returns the exit status of this process, which
  * reports the outcome to the guardian if the owner has exited. */
 static int run_deferred(struct supervisor_state *s, int scopes_fd)
@@ -525,13 +541,7 @@ static int run(char **argv)
     if (start_program(&s)) {
         detach_from_owner(&s, lock_fd);
         supervise(&s);
-        /* Without a monitor, the owner detects the exit and reaps this process. */
-        if (getppid() == s.monitor) {
-            send_event(&s, &s.last);
-            kill(s.monitor, SIGCONT); /* A stopped monitor would delay cleanup commands. */
-        } else {
-            wait_for_owner_cleanup(&s);
-        }
+        report_exit(&s);
     }
     return EXIT_SUCCESS;
 }
