@@ -233,6 +233,8 @@ struct node_caller {
     bool ignores_soft_limit;
     /* A script cannot move to another node, so its reads keep waiting while this node is stale. */
     bool is_script;
+    /* ID with which a script can cancel its read, or 0. */
+    uint64_t request_id;
 };
 void node_call_from(struct node *n, struct bytes method, struct bytes params,
                     const struct node_caller *caller);

@@ -60,7 +60,9 @@ enum { SCRIPT_NAME_MAX = 64 };
  *   cluster_send [id, topic, payload]
  *   exit_hash [], cleanup_proof [], propose_remotely [...]: see node/requests/script_leases.h
  *
- * The host also sends four internal requests.
+ * The host also sends five internal requests.
+ *
+ * cancel_read [id] reports that no task waits for the read with this request ID any longer.
  *
  * leader_runs [last, [open...]] reports that the runs of leader-only work up to the number `last`
  * have ended, except for the listed ones. It succeeds when their fenced writes can no longer be

@@ -111,3 +111,54 @@ t.it("a daemon that starts its successor cannot keep an app from stopping", func
   c:wait_leader()
   t.ok(c:reload(1, { scripts = { { script = script, config = { changed = true } } } }))
 end)
+
+for _, read in ipairs {
+  { "a blocking query",
+    "mk.raft.query('kv', 'get', { key = 'k' }, { changed_from = version, timeout_ms = 60000 })" },
+  { "a query of a future index", "mk.kv.get('k', { index = 1000, timeout_ms = 60000 })" },
+  { "a list at a future index", "mk.kv.list('k', { index = 1000, timeout_ms = 60000 })" },
+  { "a poll for changes", "require('moonkeeper.core').changes('k', version + 1, 60000)" },
+} do
+  t.it(read[1] .. " stops counting as pending when its task is canceled", function()
+    local c <close> = t.cluster { n = 3, limits = { pending = 16 } }
+    c:start()
+    local leader = c:wait_leader()
+    t.ok(leader:eval(([[
+      assert(mk.kv.set("k", 1))
+      local _, version = mk.kv.get "k"
+      local function read() return assert(%s) end
+      local survivor = mk.task.spawn(read)
+      for _ = 1, 100 do assert(not mk.task.with_timeout(5, read)) end
+      assert(not survivor:done())
+      survivor:cancel()
+      return true]]):format(read[2])))
+    for id = 1, 3 do t.eq(c:node(id):eval "return (assert(mk.kv.get 'k'))", 1) end
+  end)
+end
+
+t.it("a read that waits for a leader stops counting as pending when its task is canceled", function()
+  local c <close> = t.cluster { n = 3, limits = { pending = 16 } }
+  c:start()
+  c:wait_leader()
+  c:stop(2)
+  c:stop(3)
+  t.ok(c:node(1):eval [[
+    for _, read in ipairs { mk.raft.barrier, mk.raft.read_index } do
+      for _ = 1, 100 do assert(not mk.task.with_timeout(5, function() return assert(read(60000)) end)) end
+    end
+    return true]])
+end)
+
+t.it("a list that is canceled before its first page arrives leaves no cursor", function()
+  local c <close> = t.cluster { n = 1, limits = { range_bytes = 1 << 20 } }
+  c:start()
+  t.eq(t.ok(c:wait_leader():eval [[
+    for i = 1, 30 do assert(mk.kv.set("k" .. i, ("x"):rep(60000))) end
+    for _ = 1, 1000 do
+      local list = mk.task.spawn(mk.kv.list, "k")
+      mk.task.sleep(0)
+      list:cancel()
+      assert(mk.kv.get "other" == nil)
+    end
+    return #assert(mk.kv.list "k")]]), 30)
+end, { seeds = 1 })

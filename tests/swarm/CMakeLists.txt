@@ -13,6 +13,6 @@ set_tests_properties(swarm/liveness swarm/liveness_40_seeds swarm/operations swa
                      PROPERTIES TIMEOUT ${swarm_timeout})
 set_tests_properties(swarm/liveness_40_seeds swarm/operations_30_seeds PROPERTIES LABELS long)
 # Seeds that have exposed bugs.
-foreach(seed 6240 10431 13038 15487 17759)
+foreach(seed 6240 10431 13038 15487 17335 17759)
     add_test(NAME swarm/seed_${seed} COMMAND moonkeeper test --swarm --seed ${seed})
 endforeach()

@@ -36,6 +36,18 @@ static void resume_feed(struct node *n, const struct script_request *request)
     script_host_reply(n->scripts, request->id, err, NULL, (struct slice){0});
 }
 
+static void cancel_read(struct node *n, const struct script_request *request)
+{
+    struct reader r = reader_of(slice_bytes(request->params));
+    read_array_of(&r, 1);
+    uint64_t id = read_u64(&r);
+    enum err err = id != 0 ? reader_end(&r) : ERR_INVALID;
+    if (err == ERR_OK) {
+        reads_cancel(n, id);
+    }
+    script_host_reply(n->scripts, request->id, err, NULL, (struct slice){0});
+}
+
 static void reply_with(struct node *n, const struct script_request *request,
                        void (*write)(struct node *n, struct buffer *out))
 {
@@ -112,6 +124,7 @@ struct immediate_method {
 };
 
 static const struct immediate_method immediate_methods[] = {
+    {.name = "cancel_read", .handle = cancel_read, .ignores_user = true},
     {.name = "commit_resume", .handle = resume_feed, .ignores_user = true},
     {.name = "leader_idle", .handle = record_leader_idle, .ignores_user = true},
     {.name = "leader_runs", .handle = leader_runs_report, .ignores_user = true},
@@ -163,7 +176,8 @@ static void dispatch_method(struct node *n, const struct script_request *request
                                        .user = user,
                                        .account = request->account,
                                        .ignores_soft_limit = request->ignores_soft_limit,
-                                       .is_script = true};
+                                       .is_script = true,
+                                       .request_id = request->id};
     if (strcmp(request->method, "cluster_call") == 0) {
         script_messages_call(n, params, reply_to_script, c);
     } else if (strcmp(request->method, "cluster_send") == 0) {

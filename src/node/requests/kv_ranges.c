@@ -18,6 +18,7 @@ struct kv_cursor {
     /* The ID is random, so that a cursor from another node or process is not mistaken for this one.
      * It is 0 until the cursor needs to be kept open after its first step. */
     uint64_t id;
+    uint64_t request_id; /* node_caller.request_id of the read that opened the cursor */
     share_id user;
     struct budget_account *account;
     uint64_t deadline_us;
@@ -92,6 +93,17 @@ enum err kv_ranges_get_args(struct node *n, uint64_t cursor, share_id user, stru
 void kv_ranges_close(struct node *n, uint64_t cursor, share_id user)
 {
     struct kv_cursor *c = find_cursor(n, cursor, user);
+    if (c != NULL) {
+        free_cursor(n, c);
+    }
+}
+
+void kv_ranges_cancel(struct node *n, uint64_t request_id)
+{
+    struct kv_cursor *c = TAILQ_FIRST(&n->ranges.cursors);
+    while (c != NULL && c->request_id != request_id) {
+        c = TAILQ_NEXT(c, link);
+    }
     if (c != NULL) {
         free_cursor(n, c);
     }
@@ -215,11 +227,12 @@ static enum err check_revision(struct node *n, raft_index revision, struct errms
 }
 
 static struct kv_cursor *new_cursor(struct node *n, const struct machine_query *query,
-                                    share_id user, struct budget_account *account)
+                                    share_id user, const struct node_caller *caller)
 {
     struct kv_cursor *c = NEW(struct kv_cursor);
     c->user = user;
-    c->account = user != SHARE_EXEMPT ? account : NULL;
+    c->account = user != SHARE_EXEMPT ? caller->account : NULL;
+    c->request_id = caller->request_id;
     c->deadline_us = node_now(n) + KV_CURSOR_SECONDS * UINT64_C(1000000);
     c->args = slice_copy(query->args);
     c->is_list = bytes_is(query->name, "list");
@@ -365,12 +378,12 @@ static enum err advance_cursor(struct node *n, struct kv_cursor *c, struct buffe
 }
 
 enum err kv_ranges_step(struct node *n, const struct machine_query *query, share_id user,
-                        struct budget_account *account, struct kv_range_read *read,
+                        const struct node_caller *caller, struct kv_range_read *read,
                         struct buffer *out, struct errmsg *errmsg)
 {
     bool is_new = read->cursor == 0, stays_open = false;
     struct kv_cursor *c =
-        is_new ? new_cursor(n, query, user, account) : find_cursor(n, read->cursor, user);
+        is_new ? new_cursor(n, query, user, caller) : find_cursor(n, read->cursor, user);
     if (c == NULL) {
         return report_missing_cursor(errmsg);
     }

@@ -14,9 +14,9 @@
 
 #include <sys/queue.h>
 
-#include "auth/budget.h"
 #include "auth/share.h"
 #include "machine/machine.h"
+#include "node/node.h"
 #include "node/requests/kv_scan.h"
 
 enum { KV_CURSOR_SECONDS = 60 }; /* lifetime of a cursor */
@@ -42,18 +42,20 @@ void kv_ranges_close_all(struct node *n);
 /* Performs one step of a read. The reply is appended to out in the last step; until then, out is
  * unchanged and the caller must repeat the call. A query named "range" gets the reply of the RPC
  * method, and one named "list" gets a single page in the format of the kv query. A new cursor is
- * charged to account, which may be NULL.
+ * charged to the caller's account.
  *
  * Errors close the cursor: INVALID (bad arguments or a future revision), EXPIRED (the revision is
  * compacted or the cursor is gone), BUSY (no memory is left, or a snapshot is being installed). */
 enum err kv_ranges_step(struct node *n, const struct machine_query *query, share_id user,
-                        struct budget_account *account, struct kv_range_read *read,
+                        const struct node_caller *caller, struct kv_range_read *read,
                         struct buffer *out, struct errmsg *errmsg);
 /* Gets the arguments of a user's cursor, borrowed until it closes. Errors: EXPIRED. */
 enum err kv_ranges_get_args(struct node *n, uint64_t cursor, share_id user, struct bytes *out,
                             struct errmsg *errmsg);
 /* Closes a user's cursor if it exists. */
 void kv_ranges_close(struct node *n, uint64_t cursor, share_id user);
+/* Closes the cursor, if any, that was opened by the read with this nonzero node_caller.request_id. */
+void kv_ranges_cancel(struct node *n, uint64_t request_id);
 
 /* Closes cursors that keep too much replaced data alive, and releases unneeded history. */
 void kv_ranges_round(struct node *n);

@@ -66,6 +66,9 @@ static void complete_read(struct node *n, struct pending_read *x, const struct n
     n->reads.count--;
     n->reads.standing_count -= x->watched_only;
     TAILQ_REMOVE(&n->reads.all, x, review_link);
+    if (x->caller.request_id != 0) {
+        HASH_DEL(n->reads.by_request_id, x);
+    }
     share_release(&x->bytes_claim);
     share_release(&x->waiting_claim);
     share_release(&x->future_claim);
@@ -84,6 +87,18 @@ static void complete_read(struct node *n, struct pending_read *x, const struct n
 static bool is_disconnected(const struct pending_read *x)
 {
     return x->caller.is_disconnected != NULL && x->caller.is_disconnected(x->caller.ctx);
+}
+
+void reads_cancel(struct node *n, uint64_t request_id)
+{
+    struct pending_read *x;
+    HASH_FIND(hh, n->reads.by_request_id, &request_id, sizeof request_id, x);
+    if (x != NULL) {
+        complete_read(n, x, &(struct node_reply){.err = ERR_CANCELED});
+    } else {
+        /* The script will discard the reply, which may name a cursor. */
+        kv_ranges_cancel(n, request_id);
+    }
 }
 
 void reads_fail_all(struct node *n)
@@ -208,6 +223,9 @@ void reads_add(struct node *n, const struct read_request *q)
     x->recorded_bytes = n->history.recorded_bytes;
     x->query = q->query.size > 0 ? slice_copy(q->query) : (struct slice){0};
     x->caller = q->caller;
+    if (x->caller.request_id != 0) {
+        HASH_ADD(hh, r->by_request_id, caller.request_id, sizeof(uint64_t), x);
+    }
     if (q->awaits_change) {
         x->read_set = NEW(struct state_read_set);
         x->read_set->reader = x;
@@ -441,8 +459,7 @@ static void serve_range(struct node *n, struct pending_read *x)
     buffer_clear(&n->apply.result);
     enum err err = read_query(n, x, &query, &errmsg);
     if (err == ERR_OK) {
-        err = kv_ranges_step(n, &query, x->user, x->caller.account, &x->range, &n->apply.result,
-                             &errmsg);
+        err = kv_ranges_step(n, &query, x->user, &x->caller, &x->range, &n->apply.result, &errmsg);
     }
     if (err == ERR_OK && n->apply.result.size == 0) {
         read_queue_append(x->batch->queue, x);

@@ -5,6 +5,7 @@
 #include <sys/queue.h>
 
 #include "auth/share.h"
+#include "base/hash_table.h"
 #include "base/wheel.h"
 #include "node/node.h"
 #include "node/requests/kv_ranges.h"
@@ -52,6 +53,7 @@ struct pending_read {
     size_t wanted_bytes;    /* Room that the read is waiting for in the caller's account, or 0. */
     uint64_t users_version; /* node_users_generation() at the last permission check */
     TAILQ_ENTRY(pending_read) review_link;
+    UT_hash_handle hh; /* In reads.by_request_id if the caller has a request ID. */
 };
 
 struct reads {
@@ -63,6 +65,7 @@ struct reads {
     struct read_queue held;      /* Delayed by backpressure from the client. */
     struct read_queue unchanged; /* Blocking queries and long polls waiting for a write. */
     struct wheel deadlines;
+    struct pending_read *by_request_id; /* Hash table of the reads of scripts. */
     uint32_t count;
     uint32_t standing_count; /* Those that an app keeps open for as long as it has a watch. */
     uint64_t query_bytes;
@@ -100,6 +103,8 @@ void reads_init(struct node *n);
 /* Fails all pending reads at shutdown. */
 void reads_fail_all(struct node *n);
 void reads_add(struct node *n, const struct read_request *r);
+/* Fails the read with this node_caller.request_id with ERR_CANCELED, and closes its cursor. */
+void reads_cancel(struct node *n, uint64_t request_id);
 void reads_round(struct node *n);
 void reads_on_result(struct node *n, const struct raft_read_result *result);
 void reads_leader_changed(struct node *n);

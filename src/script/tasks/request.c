@@ -2,6 +2,7 @@
 
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 
 #include "base/alloc.h"
 #include "lua/value.h"
@@ -11,6 +12,7 @@
 #include "script/thread.h"
 #include "wire/reader.h"
 #include "wire/view.h"
+#include "wire/writer.h"
 
 static void submit_request(struct script_host *host, uint64_t id, const char *method,
                            struct buffer *params)
@@ -146,6 +148,30 @@ int request_wait_records(lua_State *L, const char *method, struct buffer *params
     return request_wait_then(L, method, params, on_records);
 }
 
+/* Returns true for the reads that can wait for a write or for a leader. */
+static bool can_block(const char *method)
+{
+    static const char *const methods[] = {"query", "range", "changes", "barrier", "read_index"};
+    for (size_t i = 0; i < sizeof methods / sizeof methods[0]; i++) {
+        if (strcmp(method, methods[i]) == 0) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* An abandoned read would count against the node's limit until its timeout, and could crowd out
+ * the reads of clients and followers. */
+static void cancel_read(struct script_host *host, uint64_t id)
+{
+    if (!host->freeing) {
+        struct buffer params = {0};
+        write_array(&params, 1);
+        write_u64(&params, id);
+        request_send(host, "cancel_read", &params);
+    }
+}
+
 int request_wait_then(lua_State *L, const char *method, struct buffer *params, lua_KFunction k)
 {
     uint64_t id = request_begin(L);
@@ -153,7 +179,11 @@ int request_wait_then(lua_State *L, const char *method, struct buffer *params, l
         buffer_close(params);
         return report_fail(L, ERR_BUSY, "too many pending requests");
     }
-    submit_request(thread_app(L)->host, id, method, params);
+    struct script_host *host = thread_app(L)->host;
+    if (can_block(method)) {
+        host->current->cancel_request = cancel_read;
+    }
+    submit_request(host, id, method, params);
     return request_await(L, UINT64_MAX, k);
 }
 

@@ -56,6 +56,9 @@ static void reply_to_canceled_request_is_ignored(void **state)
     struct script_request *first = next_request(&f);
     run_for(&f, 10);
     assert_logged(&f, "joined canceled");
+    struct script_request *cancellation = next_request(&f);
+    assert_string_equal(cancellation->method, "cancel_read");
+    script_request_free(cancellation);
     struct script_request *second = next_request(&f);
     reply_u64(&f, first->id, 1);
     reply_u64(&f, second->id, 2);
