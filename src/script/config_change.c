@@ -1,7 +1,5 @@
 #include "script/config_change.h"
 
-#include <string.h>
-
 #include "wire/reader.h"
 #include "wire/writer.h"
 
@@ -27,10 +25,9 @@ static struct bytes find_value(struct bytes map, struct bytes key)
 
 static bool is_hidden(struct bytes key)
 {
-    static const char prefix[] = "mk.";
     struct reader r = reader_of(key);
     struct bytes name = read_str_or_bin(&r, SIZE_MAX);
-    return name.size >= strlen(prefix) && memcmp(name.data, prefix, strlen(prefix)) == 0;
+    return bytes_is(name, "mk.missing") || bytes_is(name, "mk.resolved");
 }
 
 uint32_t config_change_keys(struct bytes before, struct bytes after, struct buffer *out)

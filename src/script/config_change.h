@@ -7,8 +7,8 @@
 #include "base/bytes.h"
 
 /* Appends the changed top-level keys to out as MessagePack strings, with added keys last, and
- * returns their count. before and after are MessagePack maps or empty. Keys that start with "mk."
- * are omitted; see the hidden settings in lua/moonkeeper/names.lua. */
+ * returns their count. before and after are MessagePack maps or empty. The hidden settings that
+ * describe references are omitted; see lua/moonkeeper/names.lua. */
 uint32_t config_change_keys(struct bytes before, struct bytes after, struct buffer *out);
 
 #endif

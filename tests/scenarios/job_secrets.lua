@@ -155,6 +155,15 @@ t.it("references add no internal key to the event config_change", function()
   end
 end)
 
+t.it("config_change lists a setting whose name resembles an internal key", function()
+  local script = "tests/scenarios/scripts/respawning_daemon.lua"
+  local c <close> = t.cluster { n = 1, scripts = { script } }
+  c:start()
+  t.ok(c:wait_leader():eval 'mk.on("config_change", function(ev) changed = ev.keys end) return true')
+  t.ok(c:reload(1, { scripts = { { script = script, config = { ["mk.example.org"] = true } } } }))
+  t.eq(c:node(1):eval "return changed", { "mk.example.org" })
+end)
+
 for _, script in ipairs { "backup", "notify" } do
   t.it(script .. " keeps the output of its program from observers if it has a secret", function()
     local c <close> = t.cluster { n = 1 }
