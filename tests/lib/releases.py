@@ -1,4 +1,5 @@
 """Builds the oldest release in tests/releases.txt. The results are cached in the build directory."""
+import fcntl
 import os
 import pathlib
 import re
@@ -43,11 +44,13 @@ def released_binary():
         return os.path.abspath(os.environ["MK_OLDER"])
     commit = oldest_commit()
     build = BUILD / "older" / commit
-    if not (build / "moonkeeper").exists():
-        source = extract_source(commit, build.parent)
-        for step in (["-S", source, "-B", build, "-G", "Ninja", "-DCMAKE_BUILD_TYPE=Debug"],
-                     ["--build", build, "--target", "moonkeeper"]):
-            subprocess.run(["cmake", *step], check=True, stdout=subprocess.DEVNULL)
+    with open(BUILD / "older.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # Tests that run in parallel share the build.
+        if not (build / "moonkeeper").exists():
+            source = extract_source(commit, build.parent)
+            for step in (["-S", source, "-B", build, "-G", "Ninja", "-DCMAKE_BUILD_TYPE=Debug"],
+                         ["--build", build, "--target", "moonkeeper"]):
+                subprocess.run(["cmake", *step], check=True, stdout=subprocess.DEVNULL)
     return str(build / "moonkeeper")
 
 
