@@ -135,6 +135,16 @@ uint64_t feed_next_index(struct script_host *host)
     return (view.last_applied > seen ? view.last_applied : seen) + 1;
 }
 
+/* The node applies entries while its local apps are loading. Those apps must receive all of them
+ * that are not replayed. */
+static uint64_t get_default_start(const struct app *app, uint64_t next_index)
+{
+    const uint64_t replay_index = atomic_load(&app->host->feed.replay_index);
+    const bool starts_with_node =
+        !app->host->loaded && app->kind == SCRIPT_APP_LOCAL && app->state == APP_STARTING;
+    return starts_with_node && replay_index < next_index ? replay_index + 1 : next_index;
+}
+
 void feed_subscribe(struct script_host *host, struct hook *hook, uint64_t from_index)
 {
     struct feed *feed = &host->feed;
@@ -143,7 +153,7 @@ void feed_subscribe(struct script_host *host, struct hook *hook, uint64_t from_i
     next = next > skipped_index ? next : skipped_index + 1;
     bool skips_replay = from_index == 0;
     if (from_index == 0) {
-        from_index = next;
+        from_index = get_default_start(hook->app, next);
     }
     hook->cursor = (struct feed_cursor){.position = feed->hi,
                                         .next_index = from_index,

@@ -43,7 +43,8 @@ struct feed {
 void feed_init(struct feed *feed, uint32_t commits_max);
 void feed_close(struct feed *feed);
 
-/* Subscribes a commit hook at from_index, or after the last applied entry if from_index is 0. */
+/* Subscribes a commit hook at from_index, or after the last applied entry if from_index is 0. For
+ * a local app that is starting with its node, 0 means after the last replayed entry. */
 void feed_subscribe(struct script_host *host, struct hook *hook, uint64_t from_index);
 /* Subscribes a hook at the position of `old`, its predecessor in a reload. */
 void feed_inherit(struct script_host *host, struct hook *hook, const struct hook *old);

@@ -642,6 +642,7 @@ static void late_hook_receives_only_later_commits(void **state)
 static void open_with_applied(struct fixture *f, struct feeder *node, uint64_t last_applied)
 {
     open_with_feeder(f, node, 0);
+    script_host_set_replay_index(f->host, last_applied);
     f->view.last_applied = last_applied;
     set_view(f);
 }
@@ -659,6 +660,24 @@ static void hook_without_index_begins_with_next_commit(void **state)
     assert_not_logged(&f, "first 20");
     assert_logged(&f, "first 21");
     assert_logged(&f, "first 22");
+    fixture_close(&f);
+}
+
+static void hook_receives_entries_applied_while_its_app_loads(void **state)
+{
+    (void)state;
+    struct fixture f;
+    struct feeder node = {.count = 20};
+    open_with_applied(&f, &node, 20);
+    script_host_set_replay_index(f.host, 15);
+    load(&f, MK "mk.on('commit', function(ev) log('early ' .. ev.index) end)\n"
+                "task.sleep(5) mk.on('commit', function(ev) log('late ' .. ev.index) end)");
+    run_for(&f, 10);
+    feed_some(&f, 100);
+    settle(&f);
+    assert_not_logged(&f, "early 15");
+    assert_logged(&f, "early 16");
+    assert_not_logged(&f, "late ");
     fixture_close(&f);
 }
 
@@ -784,6 +803,7 @@ int main(void)
         cmocka_unit_test(paused_commit_hook_catches_up_independently),
         cmocka_unit_test(late_hook_receives_only_later_commits),
         cmocka_unit_test(hook_without_index_begins_with_next_commit),
+        cmocka_unit_test(hook_receives_entries_applied_while_its_app_loads),
         cmocka_unit_test(from_index_is_independent_of_other_hooks),
         cmocka_unit_test(from_index_is_honored_while_entries_are_applied),
         cmocka_unit_test(malformed_entry_has_kind_unknown),

@@ -372,6 +372,7 @@ static void idle_commit_hook_gets_no_replay_on_reload(void **state)
     struct feeder node = {.count = 20};
     open_with_feeder(&f, &node, 64);
     f.view.last_applied = 20;
+    script_host_set_replay_index(f.host, 20);
     set_view(&f);
     load(&f, AUDIT("{name = 'audit'}", ""));
     for (int i = 0; i < 2; i++) {
