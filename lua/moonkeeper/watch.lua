@@ -294,6 +294,8 @@ local function add(watch, from)
   watch.registration, watch.registered_index = core.watch_prefix(watch.prefix)
   watch.from = math.max(from or core.next_index(), follower.next_index, watch.registered_index)
   watch.has_start = from ~= nil
+  -- The node applies entries while its local apps are loading.
+  if not from and core.starts_with_node() then from = core.replay_index() + 1 end
   -- A listing reflects every change in the history.
   if from and from < watch.from and not watch.must_list then watch.history_index = from end
   watch.gap_index = (watch.history_index or watch.from) - 1
@@ -611,7 +613,8 @@ local function watch(prefix, opts)
   if core.runs_as_user() then generation, err = authorize(prefix) end
   if err then return nil, err end
   core.call_atomic(start_reaper)
-  reaper_started:wait()
+  -- After a wait, this watch and the task's next ones would miss the changes since the node started.
+  if not core.starts_with_node() then reaper_started:wait() end
   core.reset_budget()
   local self = setmetatable({
     prefix = prefix, queue = new_queue(), capacity = QUEUE_MAX, failure = false, generation = generation,

@@ -397,6 +397,10 @@ void script_host_users_changed(struct script_host *host);
  * thread] */
 bool script_host_wants_commits(const struct script_host *host);
 
+/* Returns true if a commit hook may need the result of the entry that is being applied. This
+ * includes hooks that local apps are about to register. [any thread] */
+bool script_host_wants_results(const struct script_host *host);
+
 /* Queues a commit, acquiring a reference to the entry and copying the result. Returns false if the
  * queue is full; the node must then pause until the next "commit_resume". If the commit is from a
  * stale feed or no hook's filter accepts it, ignores it and returns true. Indexes must be

@@ -38,6 +38,16 @@ t.describe("after a restart", function()
     t.eq(seen(c, id), { hook = "b", watch = "b", hook_from = "ab", watch_from = "ab", members = "" })
   end, SIM)
 
+  t.it("a reloaded local app does not receive the changes again", function()
+    local c <close> = t.cluster { n = 1, scripts = SCRIPTS }
+    c:start()
+    c:wait_leader()
+    set(c, "a")
+    t.ok(c:node(1):reload { force = true })
+    set(c, "b")
+    t.eq(seen(c, 1).watch, "b")
+  end, SIM)
+
   t.it("entries that replace an uncommitted log tail are delivered as new entries", function()
     local c <close> = t.cluster { scripts = SCRIPTS }
     c:start()

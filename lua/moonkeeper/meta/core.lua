@@ -677,6 +677,11 @@ function core.stall_ms(...) end
 ---@return any ...
 function core.start_daemon(...) end
 
+-- starts_with_node() -> true if a local app started the task with its node and it has not waited
+-- (src/script/api/hook.c)
+---@return any ...
+function core.starts_with_node(...) end
+
 -- status() -> {role, term, leader_id, ...} (src/script/api/node.c)
 ---@return any ...
 function core.status(...) end

@@ -264,7 +264,7 @@ static void evict_result(struct apply *a, raft_index index)
 
 static void cache_result(struct node *n, raft_index index, enum err err, bool repeated)
 {
-    if (n->scripts == NULL || !script_host_wants_commits(n->scripts)) {
+    if (n->scripts == NULL || !script_host_wants_results(n->scripts)) {
         return;
     }
     struct apply *a = &n->apply;

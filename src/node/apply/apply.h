@@ -31,7 +31,7 @@ struct apply {
     bool failed;             /* No more entries are applied because of a fatal error. */
     struct store_read read;
     struct buffer result; /* scratch */
-    /* Ring of RECENT_RESULTS slots; allocated only for commit hooks. */
+    /* Ring of RECENT_RESULTS slots; allocated on first use. */
     struct recent_result *recent;
     raft_index recent_first; /* Lowest index that may be cached. */
     size_t recent_bytes;

@@ -270,6 +270,14 @@ static int core_replay_index(lua_State *L)
     return 1;
 }
 
+/* starts_with_node() -> true if a local app started the task with its node and it has not waited */
+static int core_starts_with_node(lua_State *L)
+{
+    const struct task *task = thread_app(L)->host->current;
+    lua_pushboolean(L, task != NULL && task->starts_with_node);
+    return 1;
+}
+
 /* hooks(event?) -> array of the app's hooks, in call order */
 static int core_hooks(lua_State *L)
 {
@@ -391,6 +399,7 @@ void api_hook_add(lua_State *L)
         {"while_leader", core_while_leader},
         {"next_index", core_next_index},
         {"replay_index", core_replay_index},
+        {"starts_with_node", core_starts_with_node},
         {"hooks", core_hooks},
         {"emit", core_emit},
         {"event_name_error", core_event_name_error},

@@ -6,11 +6,12 @@
 #include "base/assert.h"
 #include "script/hooks/hook.h"
 #include "script/tasks/request.h"
+#include "script/tasks/task.h"
 #include "wire/writer.h"
 
 void feed_init(struct feed *feed, uint32_t commits_max)
 {
-    *feed = (struct feed){.capacity = 16};
+    *feed = (struct feed){.capacity = 16, .is_starting = true};
     while (feed->capacity < commits_max) {
         feed->capacity *= 2;
     }
@@ -33,6 +34,33 @@ void feed_close(struct feed *feed)
 bool script_host_wants_commits(const struct script_host *host)
 {
     return atomic_load_explicit(&host->feed.wanted, memory_order_relaxed);
+}
+
+bool script_host_wants_results(const struct script_host *host)
+{
+    /* A starting task sets `wanted` before is_starting is cleared, so the order matters. */
+    return atomic_load(&host->feed.is_starting) || script_host_wants_commits(host);
+}
+
+static bool has_starting_task(const struct script_host *host)
+{
+    const struct app *app;
+    const struct task *task;
+    TAILQ_FOREACH (app, &host->apps, link) {
+        TAILQ_FOREACH (task, &app->tasks, app_link) {
+            if (task->starts_with_node) {
+                return true;
+            }
+        }
+    }
+    return false;
+}
+
+void feed_update_starting(struct script_host *host)
+{
+    if (atomic_load(&host->feed.is_starting) && !has_starting_task(host)) {
+        atomic_store(&host->feed.is_starting, false);
+    }
 }
 
 void script_host_set_replay_index(struct script_host *host, uint64_t index)
@@ -137,11 +165,10 @@ uint64_t feed_next_index(struct script_host *host)
 
 /* The node applies entries while its local apps are loading. Those apps must receive all of them
  * that are not replayed. */
-static uint64_t get_default_start(const struct app *app, uint64_t next_index)
+static uint64_t get_default_start(const struct script_host *host, uint64_t next_index)
 {
-    const uint64_t replay_index = atomic_load(&app->host->feed.replay_index);
-    const bool starts_with_node =
-        !app->host->loaded && app->kind == SCRIPT_APP_LOCAL && app->state == APP_STARTING;
+    const uint64_t replay_index = atomic_load(&host->feed.replay_index);
+    const bool starts_with_node = host->current != NULL && host->current->starts_with_node;
     return starts_with_node && replay_index < next_index ? replay_index + 1 : next_index;
 }
 
@@ -153,7 +180,7 @@ void feed_subscribe(struct script_host *host, struct hook *hook, uint64_t from_i
     next = next > skipped_index ? next : skipped_index + 1;
     bool skips_replay = from_index == 0;
     if (from_index == 0) {
-        from_index = get_default_start(hook->app, next);
+        from_index = get_default_start(host, next);
     }
     hook->cursor = (struct feed_cursor){.position = feed->hi,
                                         .next_index = from_index,

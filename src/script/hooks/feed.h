@@ -37,14 +37,17 @@ struct feed {
     uint64_t released_index; /* newest commit that left the window, initially the start index - 1 */
     bool running;
     atomic_bool wanted;
+    atomic_bool is_starting;       /* a task that starts with the node may still subscribe */
     _Atomic uint64_t replay_index; /* see script_host_set_replay_index() */
 };
 
 void feed_init(struct feed *feed, uint32_t commits_max);
 void feed_close(struct feed *feed);
+/* Clears is_starting once every task that starts with the node has waited or ended. */
+void feed_update_starting(struct script_host *host);
 
 /* Subscribes a commit hook at from_index, or after the last applied entry if from_index is 0. For
- * a local app that is starting with its node, 0 means after the last replayed entry. */
+ * a task that starts with its node (task.h), 0 means after the last replayed entry. */
 void feed_subscribe(struct script_host *host, struct hook *hook, uint64_t from_index);
 /* Subscribes a hook at the position of `old`, its predecessor in a reload. */
 void feed_inherit(struct script_host *host, struct hook *hook, const struct hook *old);

@@ -294,6 +294,10 @@ static void link_task(struct task *task, const struct task_spec *spec)
     task->is_block = spec->is_block;
     task->is_startup =
         spec->kind == TASK_MAIN || (spec->creator != NULL && spec->creator->is_startup);
+    /* Apps that are loaded after the node has started are staged. */
+    task->starts_with_node = spec->kind == TASK_MAIN
+                                 ? app->kind == SCRIPT_APP_LOCAL && app->phase == APP_LIVE
+                                 : spec->creator != NULL && spec->creator->starts_with_node;
     task->parent = spec->parent;
     task->grace_us = spec->parent != NULL ? spec->parent->grace_us : 0;
     task->user = spec->parent != NULL ? spec->parent->user : spec->user;
@@ -474,6 +478,7 @@ int task_wait(lua_State *L, uint64_t until_us, lua_KFunction k, lua_KContext ctx
     ASSERT(task->state == TASK_RUNNING);
     task->state = TASK_WAITING;
     task->is_startup = task->kind == TASK_MAIN;
+    task->starts_with_node = false;
     task->waiting_since_us = host_now_us(host);
     task->wake = WAKE_NONE;
     if (until_us != UINT64_MAX) {

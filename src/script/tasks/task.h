@@ -75,6 +75,7 @@ struct task {
     bool is_scope;   /* owns timers created by descendants */
     bool is_call;    /* serves a request; drained before the app stops */
     bool is_daemon;  /* background service; canceled after regular tasks */
+    bool starts_with_node;  /* descends from a local app's first main chunk without any wait */
     bool fails_with_child;  /* canceled when a child fails */
     bool is_block;          /* its caller joins it and raises its error again (failure.h) */
     bool is_owner;          /* fails when any descendant has an uncaught error (failure.h) */

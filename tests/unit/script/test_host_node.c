@@ -681,6 +681,18 @@ static void hook_receives_entries_applied_while_its_app_loads(void **state)
     fixture_close(&f);
 }
 
+static void results_are_wanted_until_apps_have_started(void **state)
+{
+    (void)state;
+    struct fixture f;
+    struct feeder node = {0};
+    open_with_feeder(&f, &node, 0);
+    assert_true(script_host_wants_results(f.host));
+    load(&f, MK "task.spawn(task.sleep, 1000)");
+    assert_false(script_host_wants_results(f.host));
+    fixture_close(&f);
+}
+
 /* Each hook starts at its own index, regardless of the registration order. */
 static void from_index_is_independent_of_other_hooks(void **state)
 {
@@ -804,6 +816,7 @@ int main(void)
         cmocka_unit_test(late_hook_receives_only_later_commits),
         cmocka_unit_test(hook_without_index_begins_with_next_commit),
         cmocka_unit_test(hook_receives_entries_applied_while_its_app_loads),
+        cmocka_unit_test(results_are_wanted_until_apps_have_started),
         cmocka_unit_test(from_index_is_independent_of_other_hooks),
         cmocka_unit_test(from_index_is_honored_while_entries_are_applied),
         cmocka_unit_test(malformed_entry_has_kind_unknown),
