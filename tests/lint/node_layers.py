@@ -8,8 +8,8 @@ import re
 import subprocess
 import sys
 
-LAYERS = ["node/core", "node/events", "node/requests", "node/membership", "node/apply", "node/health",
-          "node/api", "node"]
+LAYERS = ["node/core", "node/events", "node/kv", "node/requests", "node/membership", "node/apply",
+          "node/health", "node/api", "node"]
 # Every layer submits events to the Raft core through this function.
 ALLOWED = {"node_turn"}
 

@@ -7,8 +7,8 @@
 #include "auth/share.h"
 #include "base/hash_table.h"
 #include "base/wheel.h"
+#include "node/kv/kv_ranges.h"
 #include "node/node.h"
-#include "node/requests/kv_ranges.h"
 #include "raft/raft.h"
 #include "state/state.h"
 

@@ -6,7 +6,7 @@
 
 #include <cmocka.h>
 
-#include "node/requests/kv_history.h"
+#include "node/kv/kv_history.h"
 
 enum { ENTRIES = 1000, LAST_INDEX = 2 * ENTRIES, LARGE_BYTES = 100 << 10 };
 

@@ -10,7 +10,7 @@
 #include <cmocka.h>
 
 #include "base/rng.h"
-#include "node/requests/kv_summary.h"
+#include "node/kv/kv_summary.h"
 #include "wire/writer.h"
 
 enum { CHANGES = 3 * KV_SUMMARY_ITEMS_MAX, KEY_BYTES_MAX = KV_SUMMARY_KEY_BYTES_MAX + 8 };

@@ -1,4 +1,4 @@
-#include "node/requests/kv_summary.h"
+#include "node/kv/kv_summary.h"
 
 #include <stdlib.h>
 #include <string.h>

@@ -1,4 +1,4 @@
-#include "node/requests/kv_scan.h"
+#include "node/kv/kv_scan.h"
 
 #include <stdlib.h>
 

@@ -6,15 +6,15 @@
  *
  * Invariant: floor <= summarized <= first. The blocks contain every change from `first` on, and the
  * summary covers every change in [summarized, first). */
-#ifndef MK_NODE_REQUESTS_KV_HISTORY_H
-#define MK_NODE_REQUESTS_KV_HISTORY_H
+#ifndef MK_NODE_KV_KV_HISTORY_H
+#define MK_NODE_KV_KV_HISTORY_H
 
 #include <stdbool.h>
 #include <sys/queue.h>
 
 #include "base/bytes.h"
 #include "base/waiters.h"
-#include "node/requests/kv_summary.h"
+#include "node/kv/kv_summary.h"
 #include "raft/raft.h"
 
 struct node;

@@ -1,4 +1,4 @@
-#include "node/requests/kv_history.h"
+#include "node/kv/kv_history.h"
 
 #include <stdlib.h>
 #include <string.h>

@@ -1,4 +1,4 @@
-#include "node/requests/kv_history_copy.h"
+#include "node/kv/kv_history_copy.h"
 
 #include <stdlib.h>
 

@@ -1,4 +1,4 @@
-#include "node/requests/kv_query.h"
+#include "node/kv/kv_query.h"
 
 #include "wire/reader.h"
 

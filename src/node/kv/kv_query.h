@@ -1,6 +1,6 @@
 /* Arguments of a kv range read. Private to src/node. */
-#ifndef MK_NODE_REQUESTS_KV_QUERY_H
-#define MK_NODE_REQUESTS_KV_QUERY_H
+#ifndef MK_NODE_KV_KV_QUERY_H
+#define MK_NODE_KV_KV_QUERY_H
 
 #include "base/bytes.h"
 #include "base/err.h"

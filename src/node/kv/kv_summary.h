@@ -3,8 +3,8 @@
  * The summary maps keys to the index of their last change, whether that was a write or a deletion.
  * When it is full, it replaces groups of keys with their common prefix, starting where the keys are
  * densest. It can therefore overstate the last change of a range, but never understates it. */
-#ifndef MK_NODE_REQUESTS_KV_SUMMARY_H
-#define MK_NODE_REQUESTS_KV_SUMMARY_H
+#ifndef MK_NODE_KV_KV_SUMMARY_H
+#define MK_NODE_KV_KV_SUMMARY_H
 
 #include "base/bytes.h"
 #include "raft/raft.h"

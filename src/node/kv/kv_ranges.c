@@ -1,4 +1,4 @@
-#include "node/requests/kv_ranges.h"
+#include "node/kv/kv_ranges.h"
 
 #include <inttypes.h>
 #include <stdlib.h>

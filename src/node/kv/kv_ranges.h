@@ -9,15 +9,15 @@
  * prepares the range before it proposes the transaction, which checks the revision, reports the
  * size and reserves memory. Afterward, it reads the cursor at the position of the range in the
  * transaction. */
-#ifndef MK_NODE_REQUESTS_KV_RANGES_H
-#define MK_NODE_REQUESTS_KV_RANGES_H
+#ifndef MK_NODE_KV_KV_RANGES_H
+#define MK_NODE_KV_KV_RANGES_H
 
 #include <sys/queue.h>
 
 #include "auth/share.h"
 #include "machine/machine.h"
+#include "node/kv/kv_scan.h"
 #include "node/node.h"
-#include "node/requests/kv_scan.h"
 
 enum { KV_CURSOR_SECONDS = 60 }; /* lifetime of a cursor */
 

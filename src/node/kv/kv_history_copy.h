@@ -10,10 +10,10 @@
  * node records them again when it applies the log, and in the summary they only cost precision.
  * Without a copy, the history begins with the snapshot's last entry, whose changes are in the
  * snapshot's metadata. */
-#ifndef MK_NODE_REQUESTS_KV_HISTORY_COPY_H
-#define MK_NODE_REQUESTS_KV_HISTORY_COPY_H
+#ifndef MK_NODE_KV_KV_HISTORY_COPY_H
+#define MK_NODE_KV_KV_HISTORY_COPY_H
 
-#include "node/requests/kv_history.h"
+#include "node/kv/kv_history.h"
 #include "store/snapshot/snapshot.h"
 
 /* The history that belongs to the snapshot being loaded. A zeroed object has no copy. */

@@ -8,11 +8,11 @@
  * The scan references records instead of copying them. If entries may be applied while the scan is
  * open, the caller must first call kv_scan_pin() and must keep the history after R from being
  * evicted. */
-#ifndef MK_NODE_REQUESTS_KV_SCAN_H
-#define MK_NODE_REQUESTS_KV_SCAN_H
+#ifndef MK_NODE_KV_KV_SCAN_H
+#define MK_NODE_KV_KV_SCAN_H
 
-#include "node/requests/kv_history.h"
-#include "node/requests/kv_query.h"
+#include "node/kv/kv_history.h"
+#include "node/kv/kv_query.h"
 #include "state/state.h"
 
 /* The keys as they were after entry `revision` and the first `changes` changes of the next entry. A
