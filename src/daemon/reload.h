@@ -1,5 +1,5 @@
 /* Reloads scripts on SIGHUP or the "reload" RPC. Rereads the configuration, applies application
- * changes (see script/reload.h) and reports settings that require a restart. */
+ * changes (see script/apps/reload.h) and reports settings that require a restart. */
 #ifndef MK_DAEMON_RELOAD_H
 #define MK_DAEMON_RELOAD_H
 

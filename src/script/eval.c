@@ -6,7 +6,7 @@
 
 #include "base/alloc.h"
 #include "lua/value.h"
-#include "script/app.h"
+#include "script/apps/app.h"
 #include "script/report.h"
 #include "script/tasks/task.h"
 #include "wire/reader.h"

@@ -10,7 +10,7 @@
 #include "script/hooks/event_kinds.h"
 #include "script/hooks/handler.h"
 #include "script/host.h"
-#include "script/serve.h"
+#include "script/http/serve.h"
 
 /* Limit on the total size of entries and results buffered for commit hooks. */
 enum { COMMITS_BYTES_MAX = 32 << 20 };

@@ -7,8 +7,8 @@
 #include <stdbool.h>
 #include <sys/queue.h>
 
+#include "script/apps/reload.h"
 #include "script/hooks/commit_filter.h"
-#include "script/reload.h"
 #include "script/script.h"
 
 /* Returns true if both events describe the same state, so the later event supersedes the

@@ -4,10 +4,10 @@
 #include <stdio.h>
 #include <string.h>
 
+#include "script/apps/manager.h"
 #include "script/debug/log_buffer.h"
 #include "script/debug/span.h"
 #include "script/hooks/hook.h"
-#include "script/manager.h"
 #include "wire/reason.h"
 #include "wire/writer.h"
 

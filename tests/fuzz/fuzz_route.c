@@ -5,7 +5,7 @@
 #include <string.h>
 
 #include "base/assert.h"
-#include "script/route.h"
+#include "script/http/route.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 

@@ -3,7 +3,7 @@ local compat = require "moonkeeper.compat"
 local names = require "moonkeeper.names"
 local read_token = require "moonkeeper.lint.lexer"
 
-local ROCKS = "lua_modules/share/lua/5.4/" -- as in src/script/sources.h
+local ROCKS = "lua_modules/share/lua/5.4/" -- as in src/script/apps/sources.h
 local NOT_FILES = { "_G", "coroutine", "debug", "io", "math", "os", "package", "string", "table", "utf8" }
 
 local dependencies = {}

@@ -6,7 +6,7 @@
 #include "lua/embed.h"
 #include "os/lua_files.h"
 #include "scenario/actions/actions.h"
-#include "script/sources.h"
+#include "script/apps/sources.h"
 #include "wire/writer.h"
 
 /* locate_source [path] -> the path within the directory of the test file if it exists only there,

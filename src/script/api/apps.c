@@ -1,4 +1,4 @@
-/* moonkeeper.apps.host: primitives that only the app manager can load (script/manager.h).
+/* moonkeeper.apps.host: primitives that only the app manager can load (script/apps/manager.h).
  *
  * A spec is a table {kind, path, source, files, config, lua_path, lint, version, hash, restart,
  * fresh, is_requested}. is_requested lets it replace a local app that is running. The other
@@ -10,10 +10,10 @@
 #include "base/text.h"
 #include "lua/value.h"
 #include "script/api/api.h"
+#include "script/apps/manager.h"
 #include "script/debug/console.h"
 #include "script/debug/span.h"
 #include "script/hooks/hook.h"
-#include "script/manager.h"
 #include "script/tasks/request.h"
 #include "script/tasks/task.h"
 #include "script/thread.h"

@@ -7,7 +7,7 @@
 #include "base/min.h"
 #include "lua/compile.h"
 #include "lua/embed.h"
-#include "script/manager.h"
+#include "script/apps/manager.h"
 #include "script/thread.h"
 
 struct app *console_find_app(const struct script_host *host, const char *topic)

@@ -6,7 +6,7 @@
 
 #include "base/alloc.h"
 #include "base/text.h"
-#include "script/app.h"
+#include "script/apps/app.h"
 
 /* Further errors are still counted by the script_error problem. */
 enum { DEAD_TASKS_MAX = 16 };

@@ -2,7 +2,7 @@
 
 #include <string.h>
 
-#include "script/app.h"
+#include "script/apps/app.h"
 #include "script/debug/log_buffer.h"
 #include "script/debug/span.h"
 #include "script/debug/task_info.h"

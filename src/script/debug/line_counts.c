@@ -6,8 +6,8 @@
 #include "base/alloc.h"
 #include "lua/coverage.h"
 #include "lua/embed.h"
-#include "script/app.h"
-#include "script/bundled.h"
+#include "script/apps/app.h"
+#include "script/apps/bundled.h"
 #include "script/host.h"
 #include "script/thread.h"
 

@@ -8,7 +8,7 @@
 #include "base/alloc.h"
 #include "base/text.h"
 #include "lua/value.h"
-#include "script/app.h"
+#include "script/apps/app.h"
 #include "script/debug/console.h"
 #include "script/debug/inspect.h"
 #include "script/debug/span.h"

@@ -8,8 +8,8 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "script/apps/manager.h"
 #include "script/debug/task_info.h"
-#include "script/manager.h"
 #include "script/thread.h"
 
 enum { CATCH_UP_US = 60000000 };

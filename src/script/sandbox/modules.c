@@ -8,7 +8,7 @@
 #include "lua/embed.h"
 #include "machine/machine.h"
 #include "script/api/api.h"
-#include "script/bundled.h"
+#include "script/apps/bundled.h"
 #include "script/host.h"
 #include "script/report.h"
 #include "script/sandbox/sandbox.h"

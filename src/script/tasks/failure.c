@@ -2,7 +2,7 @@
 
 #include <lauxlib.h>
 
-#include "script/app.h"
+#include "script/apps/app.h"
 #include "script/debug/dead_tasks.h"
 #include "script/report.h"
 #include "script/tasks/task.h"

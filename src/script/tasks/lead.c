@@ -7,9 +7,9 @@
 #include "base/assert.h"
 #include "base/min.h"
 #include "script/api/api.h"
+#include "script/apps/manager.h"
 #include "script/debug/span.h"
 #include "script/hooks/hook.h"
-#include "script/manager.h"
 #include "script/tasks/request.h"
 #include "wire/writer.h"
 

@@ -7,7 +7,7 @@
 #include <cmocka.h>
 
 #include "daemon/http.h"
-#include "script/route.h"
+#include "script/http/route.h"
 
 static void check_path(void *ctx, const struct daemon_http_path *path)
 {

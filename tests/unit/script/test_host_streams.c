@@ -1,5 +1,5 @@
 /* Tests streaming HTTP responses: errors, flow control, disconnection and shutdown. */
-#include "script/serve.h"
+#include "script/http/serve.h"
 
 #include "host_fixture.h"
 #include "wire/http_reply.h"

@@ -7,7 +7,7 @@
 
 #include <cmocka.h>
 
-#include "script/route.h"
+#include "script/http/route.h"
 
 /* Returns the captured parameters as "name=value;name=value;", or NULL if the path does not
  * match. */

@@ -1,7 +1,7 @@
 /* Scripts embedded in the binary. The path "bundled:cron" refers to scripts/cron.lua, which can
  * load its private modules scripts/cron/PART.lua with require "cron.PART". */
-#ifndef MK_SCRIPT_BUNDLED_H
-#define MK_SCRIPT_BUNDLED_H
+#ifndef MK_SCRIPT_APPS_BUNDLED_H
+#define MK_SCRIPT_APPS_BUNDLED_H
 
 #include <lua.h>
 #include <stdbool.h>

@@ -2,12 +2,12 @@
  * Its policies are in lua/moonkeeper/apps, and its primitives are in api/apps.c.
  *
  * The manager is not in the host's list of apps, so it is neither reloaded nor listed. */
-#ifndef MK_SCRIPT_MANAGER_H
-#define MK_SCRIPT_MANAGER_H
+#ifndef MK_SCRIPT_APPS_MANAGER_H
+#define MK_SCRIPT_APPS_MANAGER_H
 
 #include <stdatomic.h>
 
-#include "script/app.h"
+#include "script/apps/app.h"
 
 struct manager {
     struct app *app;

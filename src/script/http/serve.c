@@ -1,4 +1,4 @@
-#include "script/serve.h"
+#include "script/http/serve.h"
 
 #include <lauxlib.h>
 #include <stdlib.h>
@@ -9,8 +9,8 @@
 #include "base/assert.h"
 #include "base/json_text.h"
 #include "script/api/api.h"
+#include "script/apps/manager.h"
 #include "script/debug/span.h"
-#include "script/manager.h"
 #include "script/tasks/task.h"
 #include "wire/http_origin.h"
 #include "wire/http_reply.h"

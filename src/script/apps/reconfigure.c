@@ -1,4 +1,4 @@
-#include "script/reconfigure.h"
+#include "script/apps/reconfigure.h"
 
 #include <lauxlib.h>
 

@@ -4,7 +4,7 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "script/bundled.h"
+#include "script/apps/bundled.h"
 #include "script/script.h"
 
 /* Compiles a script, including the modules of a bundled script. */

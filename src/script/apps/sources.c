@@ -1,4 +1,4 @@
-#include "script/sources.h"
+#include "script/apps/sources.h"
 
 #include <errno.h>
 #include <fcntl.h>

@@ -1,4 +1,4 @@
-#include "script/config_change.h"
+#include "script/apps/config_change.h"
 
 #include "wire/reader.h"
 #include "wire/writer.h"

@@ -2,8 +2,8 @@
  *
  * A failed allocation alone proves nothing: it may be too large, or requests of clients may be using
  * the heap for a moment. An exhausted app is marked as failed, so the app manager restarts it. */
-#ifndef MK_SCRIPT_MEMORY_PRESSURE_H
-#define MK_SCRIPT_MEMORY_PRESSURE_H
+#ifndef MK_SCRIPT_APPS_MEMORY_PRESSURE_H
+#define MK_SCRIPT_APPS_MEMORY_PRESSURE_H
 
 #include <stdbool.h>
 #include <stddef.h>

@@ -1,9 +1,9 @@
-#include "script/request_lanes.h"
+#include "script/http/request_lanes.h"
 
 #include <stdlib.h>
 
 #include "base/alloc.h"
-#include "script/serve.h"
+#include "script/http/serve.h"
 
 enum { RUNNING_MAX = 2048, USERS_CAPACITY = 512, GUARANTEED_PER_LANE = 16 };
 

@@ -1,4 +1,4 @@
-#include "script/manager.h"
+#include "script/apps/manager.h"
 
 #include <stdlib.h>
 

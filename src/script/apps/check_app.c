@@ -3,7 +3,7 @@
 #include <string.h>
 
 #include "base/alloc.h"
-#include "script/app.h"
+#include "script/apps/app.h"
 #include "script/tasks/task.h"
 
 /* A main chunk that runs this long without an error passes the check. */

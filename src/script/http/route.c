@@ -1,4 +1,4 @@
-#include "script/route.h"
+#include "script/http/route.h"
 
 #include <string.h>
 

@@ -1,6 +1,6 @@
 /* Applications. Each app has its own Lua state. */
-#ifndef MK_SCRIPT_APP_H
-#define MK_SCRIPT_APP_H
+#ifndef MK_SCRIPT_APPS_APP_H
+#define MK_SCRIPT_APPS_APP_H
 
 #include "script/host.h"
 

@@ -1,4 +1,4 @@
-#include "script/bundled.h"
+#include "script/apps/bundled.h"
 
 #include <lauxlib.h>
 #include <stdio.h>

@@ -3,8 +3,8 @@
  *
  * The contents are kept, so that a reload can recognize an unchanged app and the app manager can
  * save a copy. These functions block the script thread while they read a file. */
-#ifndef MK_SCRIPT_SOURCES_H
-#define MK_SCRIPT_SOURCES_H
+#ifndef MK_SCRIPT_APPS_SOURCES_H
+#define MK_SCRIPT_APPS_SOURCES_H
 
 #include <lua.h>
 #include <sys/queue.h>

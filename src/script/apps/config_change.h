@@ -1,6 +1,6 @@
 /* Compares two app configurations for the config_change event. */
-#ifndef MK_SCRIPT_CONFIG_CHANGE_H
-#define MK_SCRIPT_CONFIG_CHANGE_H
+#ifndef MK_SCRIPT_APPS_CONFIG_CHANGE_H
+#define MK_SCRIPT_APPS_CONFIG_CHANGE_H
 
 #include <stdint.h>
 

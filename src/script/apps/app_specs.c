@@ -1,4 +1,4 @@
-#include "script/app_specs.h"
+#include "script/apps/app_specs.h"
 
 #include <stdlib.h>
 #include <string.h>

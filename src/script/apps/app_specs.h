@@ -1,6 +1,6 @@
 /* A list of app specifications that owns everything they point to. */
-#ifndef MK_SCRIPT_APP_SPECS_H
-#define MK_SCRIPT_APP_SPECS_H
+#ifndef MK_SCRIPT_APPS_APP_SPECS_H
+#define MK_SCRIPT_APPS_APP_SPECS_H
 
 #include "script/script.h"
 

@@ -4,8 +4,8 @@
  * a share of 512 requests. Beyond all limits, every lane may run a few, so a backlog on one route
  * does not block the user's other routes. The listeners limit the length of the queues through the
  * memory budget. */
-#ifndef MK_SCRIPT_REQUEST_LANES_H
-#define MK_SCRIPT_REQUEST_LANES_H
+#ifndef MK_SCRIPT_HTTP_REQUEST_LANES_H
+#define MK_SCRIPT_HTTP_REQUEST_LANES_H
 
 #include <stdbool.h>
 #include <stdint.h>

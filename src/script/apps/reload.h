@@ -15,12 +15,12 @@
  *
  * An app whose code is unchanged (sources.h) keeps running if its configuration is also unchanged
  * or if it can apply the new one in place (reconfigure.h). */
-#ifndef MK_SCRIPT_RELOAD_H
-#define MK_SCRIPT_RELOAD_H
+#ifndef MK_SCRIPT_APPS_RELOAD_H
+#define MK_SCRIPT_APPS_RELOAD_H
 
 #include <sys/queue.h>
 
-#include "script/app_specs.h"
+#include "script/apps/app_specs.h"
 
 struct handover;
 

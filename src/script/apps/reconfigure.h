@@ -1,6 +1,6 @@
 /* Applies a new configuration to a running app through its mk.config.on_change handler. */
-#ifndef MK_SCRIPT_RECONFIGURE_H
-#define MK_SCRIPT_RECONFIGURE_H
+#ifndef MK_SCRIPT_APPS_RECONFIGURE_H
+#define MK_SCRIPT_APPS_RECONFIGURE_H
 
 #include "script/host.h"
 

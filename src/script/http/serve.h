@@ -1,10 +1,10 @@
 /* Script HTTP routes (mk.http.route) and request dispatch (script_host_http). */
-#ifndef MK_SCRIPT_SERVE_H
-#define MK_SCRIPT_SERVE_H
+#ifndef MK_SCRIPT_HTTP_SERVE_H
+#define MK_SCRIPT_HTTP_SERVE_H
 
 #include "base/hash_table.h"
 #include "script/host.h"
-#include "script/route.h"
+#include "script/http/route.h"
 #include "script/tasks/location.h"
 
 /* Policy for cross-origin requests. */

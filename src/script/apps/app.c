@@ -1,4 +1,4 @@
-#include "script/app.h"
+#include "script/apps/app.h"
 
 #include <inttypes.h>
 #include <lauxlib.h>
@@ -12,13 +12,13 @@
 #include "lua/embed.h"
 #include "lua/value.h"
 #include "script/api/api.h"
-#include "script/bundled.h"
+#include "script/apps/bundled.h"
+#include "script/apps/manager.h"
 #include "script/debug/dead_tasks.h"
 #include "script/hooks/hook.h"
-#include "script/manager.h"
+#include "script/http/serve.h"
 #include "script/report.h"
 #include "script/sandbox/sandbox.h"
-#include "script/serve.h"
 #include "script/tasks/task.h"
 #include "script/thread.h"
 

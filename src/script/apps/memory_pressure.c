@@ -1,9 +1,9 @@
-#include "script/memory_pressure.h"
+#include "script/apps/memory_pressure.h"
 
 #include <stdio.h>
 #include <string.h>
 
-#include "script/app.h"
+#include "script/apps/app.h"
 #include "script/report.h"
 #include "script/tasks/task.h"
 

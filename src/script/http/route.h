@@ -4,8 +4,8 @@
  *   *name matches the rest of the path, which may be empty
  *
  * Other segments match literally. Paths are percent-decoded; "/a" and "/a/" are distinct. */
-#ifndef MK_SCRIPT_ROUTE_H
-#define MK_SCRIPT_ROUTE_H
+#ifndef MK_SCRIPT_HTTP_ROUTE_H
+#define MK_SCRIPT_HTTP_ROUTE_H
 
 #include <stdbool.h>
 

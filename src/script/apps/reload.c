@@ -1,4 +1,4 @@
-#include "script/reload.h"
+#include "script/apps/reload.h"
 
 #include <lauxlib.h>
 #include <stdlib.h>
@@ -8,13 +8,13 @@
 #include "base/assert.h"
 #include "lua/value.h"
 #include "script/api/api.h"
-#include "script/app.h"
-#include "script/config_change.h"
+#include "script/apps/app.h"
+#include "script/apps/config_change.h"
+#include "script/apps/manager.h"
+#include "script/apps/reconfigure.h"
 #include "script/hooks/hook.h"
-#include "script/manager.h"
-#include "script/reconfigure.h"
+#include "script/http/serve.h"
 #include "script/report.h"
-#include "script/serve.h"
 #include "script/tasks/task.h"
 #include "wire/writer.h"
 
