@@ -206,17 +206,10 @@ static void on_applied(void *ctx, struct raft_pos pos, const struct entry *entry
     daemon_control_applied(d->control, pos, entry);
 }
 
-static void on_script_event(void *ctx, const char *name, raft_term term, struct bytes fields)
-{
-    struct daemon *d = ctx;
-    daemon_control_event(d->control, name, term, fields);
-}
-
 static void on_event(void *ctx, const char *name, raft_term term, struct bytes fields)
 {
     struct daemon *d = ctx;
     daemon_control_event(d->control, name, term, fields);
-    daemon_http_publish(d->http, name, term, fields);
 }
 
 /* ---- the loop ------------------------------------------------------------------------------- */
@@ -616,17 +609,17 @@ static void allocate_descriptors(struct daemon *d)
 
 static enum err open_scripts(struct daemon *d, struct errmsg *errmsg)
 {
-    const struct daemon_scripts_options options = {
-        .config = d->config,
-        .page = d->host->page,
-        .sockets_max = d->descriptors.sockets,
-        .suspended = node_quarantine(d->node) != NULL,
-        .clock = &d->clock,
-        .loop = d->loop,
-        .log = d->log,
-        .on_event = d->test->control ? on_script_event : NULL,
-        .ctx = d,
-        .http_override = d->test->has_http ? &d->test->http : NULL};
+    const struct daemon_scripts_options options = {.config = d->config,
+                                                   .page = d->host->page,
+                                                   .sockets_max = d->descriptors.sockets,
+                                                   .suspended = node_quarantine(d->node) != NULL,
+                                                   .clock = &d->clock,
+                                                   .loop = d->loop,
+                                                   .log = d->log,
+                                                   .on_event = d->test->control ? on_event : NULL,
+                                                   .ctx = d,
+                                                   .http_override =
+                                                       d->test->has_http ? &d->test->http : NULL};
     return daemon_scripts_open(&options, &d->scripts, errmsg);
 }
 

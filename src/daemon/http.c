@@ -10,7 +10,6 @@
 #include "base/nearest.h"
 #include "daemon/changes.h"
 #include "daemon/dashboard.h"
-#include "daemon/events.h"
 #include "daemon/metrics.h"
 #include "daemon/routes.h"
 #include "lua/json.h"
@@ -278,25 +277,10 @@ static void get_dashboard_data(struct daemon_http *h, struct http_call *call,
     buffer_close(&params);
 }
 
-static void get_events(struct daemon_http *h, struct http_call *call,
-                       const struct http_request *request)
-{
-    (void)request;
-    daemon_events_stream(h->events, call, &h->user);
-}
-
 static void get_changes(struct daemon_http *h, struct http_call *call,
                         const struct http_request *request)
 {
     daemon_changes_stream(h->changes, call, request);
-}
-
-void daemon_http_publish(struct daemon_http *h, const char *name, raft_term term,
-                         struct bytes fields)
-{
-    if (h != NULL) {
-        daemon_events_publish(h->events, name, term, fields);
-    }
 }
 
 /* ---- parameters ----------------------------------------------------------------------------- */
@@ -391,13 +375,6 @@ static const struct daemon_http_path routes[] = {
      "200 on a follower; with ?lag=N, only if it is at most N entries behind"},
     {"/status", "observe", get_status, {NULL}, HTTP_GET, false, "node status as JSON"},
     {"/metrics", "observe", get_metrics, {NULL}, HTTP_GET, false, "Prometheus metrics"},
-    {"/events",
-     "observe",
-     get_events,
-     {NULL},
-     HTTP_GET,
-     false,
-     "node events, as server-sent events"},
     {"/changes",
      "any",
      get_changes,
@@ -631,7 +608,6 @@ enum err daemon_http_open(const struct daemon_http_options *o, struct daemon_htt
         return e;
     }
     h->converter = converter_new(o->loop, o->node);
-    h->events = daemon_events_new(o->loop, o->access);
     h->changes = daemon_changes_new(o->node, o->access);
     *out = h;
     return ERR_OK;
@@ -660,7 +636,6 @@ void daemon_http_end_waits(struct daemon_http *h)
 void daemon_http_close(struct daemon_http *h)
 {
     if (h != NULL) {
-        daemon_events_close(h->events);
         daemon_changes_close(h->changes);
         converter_free(h->converter);
         daemon_routes_free(h->routes);

@@ -1,4 +1,4 @@
-/* The node's HTTP API: health and role checks, status, metrics, kv, proposals, events and the
+/* The node's HTTP API: health and role checks, status, metrics, kv, proposals, changes and the
  * dashboard. See `moonkeeper help http`. */
 #ifndef MK_DAEMON_HTTP_H
 #define MK_DAEMON_HTTP_H
@@ -44,9 +44,6 @@ void daemon_http_close(struct daemon_http *h);
 /* Enables script routes and metrics. scripts is borrowed until close. h may be NULL. */
 void daemon_http_set_scripts(struct daemon_http *h, struct script_host *scripts);
 const struct address *daemon_http_address(const struct daemon_http *h);
-/* Publishes an event to /events subscribers. Accepts NULL. */
-void daemon_http_publish(struct daemon_http *h, const char *name, raft_term term,
-                         struct bytes fields);
 
 /* Returns the HTTP status that corresponds to an error. */
 int daemon_http_status_for(enum err e);

@@ -18,7 +18,6 @@ struct daemon_http {
     const struct log *log;
     const struct rpc_server *clients;
     const struct budget *budget;
-    struct daemon_events *events;
     struct daemon_changes *changes;
     struct converter *converter;
     struct http_server *server;

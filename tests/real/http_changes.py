@@ -153,8 +153,8 @@ class Changes(unittest.TestCase):
     def test_head_response_terminates(self):
         connection = http.client.HTTPConnection("127.0.0.1", self.node.http, timeout=10)
         self.addCleanup(connection.close)
-        for path in "/changes", "/events", "/changes":
-            connection.request("HEAD", path)
+        for _ in range(2):
+            connection.request("HEAD", "/changes")
             response = connection.getresponse()
             self.assertEqual((response.status, response.read()), (200, b""))
 

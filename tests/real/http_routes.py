@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""HTTP: health and role checks, kv and proposals, redirects, live events and the dashboard's files."""
+"""HTTP: health and role checks, kv and proposals, redirects and the dashboard's files."""
 import http.client
 import json
 import os
@@ -43,37 +43,6 @@ class WithCluster(unittest.TestCase):
             return Response(connection.getresponse())
         finally:
             connection.close()
-
-    def watch(self, node, headers=None):
-        connection = http.client.HTTPConnection("127.0.0.1", node.http, timeout=10)
-        self.addCleanup(connection.close)
-        connection.request("GET", "/events", headers=headers or {})
-        response = connection.getresponse()
-        self.addCleanup(response.close)
-        response.connection = connection
-        self.assertEqual(response.status, 200)
-        self.assertEqual(response.headers["Content-Type"], "text/event-stream")
-        return response
-
-    def next_event(self, response):
-        """Returns the next event as {"event", "id", "data"}."""
-        fields = {}
-        while True:
-            line = response.readline().decode()
-            self.assertNotEqual(line, "", "the stream has ended")
-            if line == "\n" and fields:
-                return dict(fields, data=json.loads(fields["data"]))
-            if line[0] not in "\n:":  # A keepalive is a comment.
-                name, value = line.rstrip("\n").split(": ", 1)
-                fields[name] = value
-
-    def until_elected(self, response, first_term):
-        """Returns the data of the first leader_elected event of this term or a later one. A stream
-        starts with past events."""
-        while True:
-            event = self.next_event(response)
-            if event["event"] == "leader_elected" and event["data"]["term"] >= first_term:
-                return event["data"]
 
 
 class Http(WithCluster):
@@ -239,7 +208,7 @@ class Http(WithCluster):
         self.assert_error(self.request(self.leader, "POST", "/lease?ttl_ms=1000", None, {"If-None-Match": "*"}), 400, "invalid")
         proposal = '{"machine": "kv", "command": "set", "arsg": {"key": "kept", "value": 1}}'
         self.assert_error(self.request(self.leader, "POST", "/propose", proposal), 400, "invalid")
-        for path in "/", "/status", "/livez", "/readyz", "/leader", "/follower", "/metrics", "/events", "/kv/kept":
+        for path in "/", "/status", "/livez", "/readyz", "/leader", "/follower", "/metrics", "/changes", "/kv/kept":
             self.assert_error(self.request(self.leader, "GET", path + "?log=1"), 400, "invalid")
         self.assertEqual(self.request(self.leader, "GET", "/kv/kept").json()["value"], "mine")
 
@@ -294,30 +263,6 @@ class Http(WithCluster):
         self.assertLessEqual({"/dashboard/style.css", "/dashboard/api.js"}, seen)
         self.assert_error(self.request(self.follower, "GET", "/dashboard/../status"), 404, "not_found")
 
-    def test_past_events_are_replayed(self):
-        stream = self.watch(self.follower)
-        first, second = self.next_event(stream), self.next_event(stream)
-        elected = self.until_elected(self.watch(self.follower), self.leader.status()["term"])
-        self.assertEqual(elected["fields"]["leader_id"], self.leader.name)
-        self.assertEqual(self.next_event(self.watch(self.follower, {"Last-Event-ID": first["id"]})), second)
-
-    def test_event_stream_limit(self):
-        streams = [self.watch(self.follower) for _ in range(64)]
-        self.assert_error(self.request(self.follower, "GET", "/events"), 503, "busy")
-        self.until_elected(streams[63], 1)
-        for stream in streams:
-            stream.connection.close()
-            stream.close()
-
-        def has_free_slot():
-            connection = http.client.HTTPConnection("127.0.0.1", self.follower.http, timeout=10)
-            connection.request("GET", "/events")
-            try:
-                return connection.getresponse().status == 200
-            finally:
-                connection.close()
-        wait_until(has_free_slot, 10, "a free stream slot")
-
 
 class LargeCommands(unittest.TestCase):
     """limits.proposal_bytes also applies to HTTP requests."""
@@ -370,17 +315,6 @@ class Starting(unittest.TestCase):
                     statuses.add(request("/late"))
                 self.assertLessEqual(statuses, {None, 200, 503})
             wait_until(lambda: request("/never") == 404, 60, "the node to catch up")
-
-
-class LiveEvents(WithCluster):
-    """Uses a separate cluster because it kills the leader."""
-
-    def test_leader_change_is_streamed(self):
-        watcher = next(x for x in self.cluster.nodes if x not in (self.leader, self.follower))
-        stream = self.watch(watcher)
-        term = self.leader.status()["term"]
-        self.leader.kill()
-        self.assertNotEqual(self.until_elected(stream, term + 1)["fields"]["leader_id"], self.leader.name)
 
 
 if __name__ == "__main__":

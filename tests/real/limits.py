@@ -66,11 +66,6 @@ class Limits(unittest.TestCase):
             self.connect()
         self.connect(self.admin).call("members")
 
-    def test_a_user_gets_half_of_the_event_streams(self):
-        statuses = [self.send_http("GET", "/events", None, token).getresponse().status
-                    for token in [self.token] * 33 + [self.admin]]
-        self.assertEqual(statuses, [200] * 32 + [503, 200])
-
     def test_a_user_gets_half_of_the_waiting_reads_until_it_disconnects(self):
         clients = [self.connect(self.token) for _ in range(2)]
         for client in clients:

@@ -181,10 +181,9 @@ class Tokens(unittest.TestCase):
                 self.assertEqual(self.get(path).status == 401, needed != "none")
                 self.assertEqual(needed == "none", path in OPEN_PATHS)
                 for permission in PERMISSIONS:
-                    if path != "/events" or permission not in ("admin", "observe"):  # That stream never ends.
-                        allowed = permission == "admin" or needed in ("any", "none", permission)
-                        status = self.get(path, permission).status
-                        self.assertTrue(status != 401 and (allowed or status == 403), (permission, status))
+                    allowed = permission == "admin" or needed in ("any", "none", permission)
+                    status = self.get(path, permission).status
+                    self.assertTrue(status != 401 and (allowed or status == 403), (permission, status))
 
     def test_dashboard_reads_require_their_own_permissions(self):
         needed = required_permissions("methods")
@@ -463,13 +462,11 @@ class Tokens(unittest.TestCase):
         client, token = self.connect(), add_user(self.owner, "gone", "observe", "read a/")
         client.call("login", token)
         client.call("status")
-        events = self.get("/events", header=f"Bearer {token}")
         stream = self.get("/r/long", header=f"Bearer {token}")
         self.owner.call("propose", "kv", "delete", {"key": "a/watched"})
         watch = client.send("query", "kv", "get", {"key": "a/watched"}, {"changed_from": 0, "timeout_ms": 20000})
         self.owner.call("propose", "mk.users", "remove", {"name": "gone"})
         self.assertTrue(self.is_denied(client, "status"))
-        events.read()  # Returns when the stream is closed.
         with self.assertRaises(http.client.IncompleteRead):
             stream.read()
         self.owner.call("propose", "kv", "set", {"key": "a/watched", "value": 1})

@@ -212,7 +212,7 @@ class StallingClient(Actor):
         half = pack([0, 1, "propose", ["kv", "set", {"key": "rude", "value": "x" * 300000}]])[:-1000]
         port, data = self.rng.choice([
             (node.client, b""), (node.client, half), (node.client, os.urandom(100)),
-            (node.http, b"GET /healthz HTTP/1.1\r\nHost: a\r\nX: "), (node.http, b"GET /events HTTP/1.1\r\nHost: localhost\r\n\r\n"),
+            (node.http, b"GET /healthz HTTP/1.1\r\nHost: a\r\nX: "), (node.http, b"GET /changes HTTP/1.1\r\nHost: localhost\r\n\r\n"),
             (node.http, b"PUT /kv/rude HTTP/1.1\r\nHost: localhost\r\nContent-Length: 900000\r\n\r\n" + b"x" * 100000),
             (node.peer, b""), (node.peer, struct.pack(">I", 1 << 20) + b"x" * 1000)])
         try:

@@ -4,8 +4,8 @@
 
 /* Paths reserved for built-in endpoints (daemon/http.c). */
 static const char *const reserved_paths[] = {
-    "/",        "/healthz", "/livez",  "/readyz", "/leader", "/status", "/follower",
-    "/metrics", "/propose", "/events", "/kv",     "/lease",  "/query",  "/changes",
+    "/",        "/healthz", "/livez", "/readyz", "/leader", "/status",  "/follower",
+    "/metrics", "/propose", "/kv",    "/lease",  "/query",  "/changes",
 };
 enum { RESERVED_PATHS = sizeof reserved_paths / sizeof reserved_paths[0] };
 static const char *const reserved_prefixes[] = {"/kv/", "/lease/", "/dashboard/"};

@@ -84,8 +84,8 @@ static void malformed_patterns_are_rejected(void **state)
 static void built_in_paths_are_reserved(void **state)
 {
     (void)state;
-    static const char *const reserved[] = {"/",        "/status", "/kv",           "/kv/a",
-                                           "/kv/:key", "/events", "/dashboard/api"};
+    static const char *const reserved[] = {"/",        "/status",  "/kv",           "/kv/a",
+                                           "/kv/:key", "/changes", "/dashboard/api"};
     for (size_t i = 0; i < sizeof reserved / sizeof reserved[0]; i++) {
         assert_int_equal(route_check(reserved[i], NULL), ERR_EXISTS);
     }
