@@ -79,7 +79,7 @@ end
 
 -- A submission must work as soon as the deployment has succeeded.
 local function delay_acceptance(self)
-  if self.store.upgrade_since_ms or self.kinds.published.is_set and self.runner.version then return nil end
+  if self.kinds.published.is_set and self.runner.version then return nil end
   self.accept_ms = self.accept_ms or core.now_ms() + START_MS
   if core.now_ms() < self.accept_ms then return ("the queue %s is starting"):format(self.name) end
 end

@@ -167,11 +167,7 @@ end
 -- Reports the jobs that the leader does not schedule.
 function monitor.watch_scheduler(queue, configured, scheduler)
   local topic = queue.name .. ".scheduler"
-  mk.cluster.handle(topic, function()
-    -- Nodes of release 0.3 ask too. The queue itself reports that it waits for them.
-    if not queue:is_ready() then return { failing = {} } end
-    return { failing = scheduler:list_failing() }
-  end)
+  mk.cluster.handle(topic, function() return { failing = scheduler:list_failing() } end)
   local health = mk.health.monitor(function()
     local leader, problems = mk.raft.status().leader_id, {}
     if not leader or not queue:is_ready() then return nil end

@@ -37,8 +37,8 @@ local function is_before_deployment(cursor, now_ms)
   return cursor.deployed ~= nil and cursor.deployed.wall_ms > now_ms + AHEAD_MS
 end
 
--- Moves the cursor after a step of the clock, but never to a time before the deployment. Release 0.2 did not
--- record that time.
+-- Moves the cursor after a step of the clock, but never to a time before the deployment. A cursor that
+-- release 0.4 has imported can lack that time.
 local function follow_clock(change, options, now_ms)
   local cursor, earliest_ms = change.cursor, math.mininteger
   if cursor.deployed then

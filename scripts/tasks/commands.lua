@@ -2,7 +2,6 @@
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local logs = require "moonkeeper.cli.job_logs"
-local mk = require "moonkeeper"
 local Queue = require "moonkeeper.cli.queue"
 
 local NO_KIND, ID_DIGITS, RETRIES_MAX = "(none)", 16, 999999999
@@ -106,16 +105,6 @@ local function read_task(args, flags, is_command)
   return task
 end
 
--- Applications must be able to submit during an upgrade. Release 0.3 would ignore the newer options.
-local function try_submit_key(queue, task)
-  for _, name in ipairs { "delay_ms", "at_ms", "key", "keep" } do
-    if task[name] then return nil end
-  end
-  task.state, task.queue = "queued", nil
-  local created = cli.propose("kv", "create", { prefix = queue.name .. "/task/", value = task })
-  return { id = read_id(created.key:match "[^/]*$"), state = "queued" }
-end
-
 local function wait_for(queue, id, kind, changed)
   local task = to_record(queue:wait(id, kind))
   task.changed = changed
@@ -130,7 +119,6 @@ local function submit(args, flags, is_command)
   for _, node in ipairs(task.nodes or {}) do control.require_member("restrict the task to", node) end
   if task.label then check_label(queue, task.label) end
   local created, err = queue:request("propose", "submit", task)
-  if Queue.is_upgrading(err) then created = try_submit_key(queue, task) end
   if not created then
     if task.kind and err.code == "not_found" then suggest_kind(queue, task.kind) end
     queue:check(nil, err)
@@ -153,11 +141,7 @@ local function to_row(task)
 end
 
 local function list_tasks(_, flags)
-  local tasks = mk.array {}
-  -- Tasks no longer have the state "assigned".
-  if flags.state ~= "assigned" then
-    tasks = open(flags):list("runs", { kind = flags.kind, state = read_state(flags) })
-  end
+  local tasks = open(flags):list("runs", { kind = flags.kind, state = read_state(flags) })
   table.sort(tasks, function(a, b) return a.sequence < b.sequence end)
   for _, task in ipairs(tasks) do to_record(task) end
   cli.print_list(tasks, "ID|STATE|NODE|>ATTEMPT|COMMAND|ERROR", to_row)

@@ -1,10 +1,10 @@
 -- Moves a worker that keeps failing to a node on which it has not failed recently.
 --
---   PREFIX/given_up/NODE   { worker, reason, at_ms, workers }
+--   PREFIX/given_up/NODE   { workers }
 --
--- `workers` has { reason, at_ms } for each worker that the node has given up on. The other fields repeat the
--- latest entry. A key that release 0.2 has left behind has only those.
+-- `workers` has { reason, at_ms } for each worker that the node has given up on.
 local mk = require "moonkeeper"
+local stored = require "worker.stored"
 
 local failover = {}
 
@@ -16,26 +16,12 @@ local function given_up_key(settings, node) return settings.prefix .. "/given_up
 local function fetch_entries(settings, node)
   local record, version = mk.kv.get(given_up_key(settings, node))
   if type(version) == "table" then return nil end
-  if type(record) ~= "table" then return {}, version or 0 end
-  if type(record.workers) == "table" then return record.workers, version end
-  return { [tostring(record.worker)] = { reason = record.reason, at_ms = record.at_ms } }, version
+  return stored.table(stored.table(record).workers), version or 0
 end
 
 local function time_of(entry) return type(entry) == "table" and math.tointeger(entry.at_ms) or 0 end
 
 local function is_recent(settings, entry) return mk.time.wall_ms() - time_of(entry) < settings.avoid_ms end
-
--- Returns the value of a node's key, or nil if there are no entries.
-local function to_record(entries)
-  local latest
-  for name, entry in pairs(entries) do
-    local ahead_ms = latest and time_of(entry) - time_of(entries[latest]) or 1
-    if ahead_ms > 0 or ahead_ms == 0 and name < latest then latest = name end
-  end
-  if not latest then return nil end
-  local entry = entries[latest]
-  return { worker = latest, reason = entry.reason, at_ms = entry.at_ms, workers = entries }
-end
 
 -- Sets or removes a worker's entry in this node's key, and drops the expired entries. The entries only guide
 -- the choice of a node, so the write is repeated only if another worker has changed the key.
@@ -50,7 +36,7 @@ local function store_entry(settings, state, entry)
     end
     if not has_changed then return end
     entries[state.name], last_version = entry, version
-    local record = to_record(entries)
+    local record = next(entries) and { workers = entries }
     local _, err = state.owner.write { op = record and "set" or "delete", key = key, value = record,
       if_version = version }
   until type(err) ~= "table" or err.code ~= "conflict"

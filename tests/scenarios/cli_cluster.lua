@@ -435,7 +435,7 @@ end)
 
 t.it("reload stops at the first node that fails", function()
   local cli = fake_cli.new { members = { member "n1", member "n2", member "n3" }, status = status "n1",
-    app_reloads = sequence({ reloads = 7 }, { apps = {} }, failure "not_found", { reloads = 7 },
+    app_reloads = sequence({ reloads = 7 }, { apps = {} }, { reloads = 7 }, { apps = {} }, { reloads = 7 },
       { apps = { { app = "d", outcome = "unchanged" } } }, { reloads = 0 }, { apps = {} }),
     reload = sequence({ apps = {}, restart = { "peer", "http" } }, { apps = {}, restart = {} },
       { apps = { { app = "a", outcome = "reloaded", generation = 2 } }, restart = {} },
@@ -454,8 +454,8 @@ $ reload --output=json
 > timeout 30000
 > app_reloads
 > reload false
+> app_reloads 7 5000
 print: {apps={} changed=false node=n1 restart={}}
-! n1 runs an older release; see moonkeeper status for its deployed apps
 $ reload --all
 > timeout 30000
 > app_reloads

@@ -10,7 +10,7 @@ local NO_QUEUE = failure("not_found", nil, "unknown_queue")
 -- Adds the replies of a cluster with these kinds, by name, in every queue except "none".
 local function serve_kinds(kinds, replies)
   replies = replies or {}
-  replies.status, replies.whoami = fake_cli.status("n1", { cluster_version = 3 }), "ann"
+  replies.status, replies.whoami = fake_cli.status "n1", "ann"
   replies["mk.jobs kinds"] = function(_, _, args)
     local rows = {}
     for name, kind in pairs(kinds) do rows[#rows + 1] = { name = name, kind = kind } end
@@ -51,8 +51,6 @@ t.describe("cron", function()
     cli:run("cron list", "cron list --prefix=none")
     cli.replies = serve_kinds { a = job { failure = { outcome = "failed", node = "n1", signal = "KILL" } } }
     cli:run("cron list --output=simple", "cron list --output=json")
-    cli.replies.status.cluster_version = 2
-    cli:run "cron list --prefix=none"
     cli:expect [[
 $ cron list
 error (invalid): job unknown: cron expression 'x': found 1 field, expected 5: minute, hour, day of month,
@@ -77,10 +75,6 @@ a
 $ cron list --output=json
 print: {{considered_ms=1700000000000 failure={node=n1 reason=killed by SIGKILL state=failed} name=a queued=0
     schedule=@hourly}}
-$ cron list --prefix=none
-error (busy): cron is unavailable until all members run release 0.4
-  try: finish the upgrade, or use this command on a host that has not been upgraded
-exit 1
 ]]
   end)
 
@@ -349,24 +343,6 @@ exit 2
 ]]
   end)
 
-  t.it("submits through a key during an upgrade, unless release 0.3 would ignore an option", function()
-    local cli = fake_cli.new { status = { cluster_version = 2 },
-      ["mk.jobs submit"] = failure("not_found", nil, "unknown_machine"),
-      ["kv create"] = { key = "tasks/task/000000000000002a" } }
-    cli:run("tasks submit mail --retries=1", "tasks submit mail --delay=1m")
-    cli:expect [[
-$ tasks submit mail --retries=1
-> propose mk.jobs submit {kind=mail queue=tasks retries=1} {id=ID timeout_ms=5000}
-> propose kv create {prefix=tasks/task/ value={kind=mail retries=1 state=queued}} {id=ID timeout_ms=5000}
-2a
-$ tasks submit mail --delay=1m
-> propose mk.jobs submit {delay_ms=60000 kind=mail queue=tasks} {id=ID timeout_ms=5000}
-error (busy): tasks is unavailable until all members run release 0.4
-  try: finish the upgrade, or use this command on a host that has not been upgraded
-exit 1
-]]
-  end)
-
   t.it("lists all pages, oldest first", function()
     local function task(number, fields)
       fields.id, fields.sequence, fields.attempt = tostring(number), number, fields.attempt or 0
@@ -382,7 +358,7 @@ exit 1
     } }, { runs = { task(5, { state = "running" }) } }) }
     cli.lists_reads = true
     cli:run("tasks list", "tasks list --kind=mail --read=local --output=simple",
-      "tasks list --state=running --output=json", "tasks list --state=assigned --output=json",
+      "tasks list --state=running --output=json",
       "tasks list --state=faild", "tasks list --state=x")
     cli:expect [[
 $ tasks list
@@ -400,8 +376,6 @@ $ tasks list --kind=mail --read=local --output=simple
 $ tasks list --state=running --output=json
 > query mk.jobs runs {queue=tasks state=running} {timeout_ms=5000}
 print: {{attempt=0 id=5 sequence=5 state=running}}
-$ tasks list --state=assigned --output=json
-print: {}
 $ tasks list --state=faild
 usage: invalid --state "faild": use queued, running, done, failed or canceled; did you mean failed?
 exit 2

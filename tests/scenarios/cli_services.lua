@@ -4,21 +4,15 @@ local t = require "moonkeeper.test"
 
 t.requires "sim"
 
-t.it("maintenance needs upgraded members, and its end needs the host or --force", function()
+t.it("the end of maintenance needs the host or --force", function()
   local records = { service = { state = "unmanaged" }, ["service-pin"] = { node = "n3" } }
-  local status = fake_cli.status("n1", { cluster_version = 2, apps = { { app = "service",
+  local status = fake_cli.status("n1", { apps = { { app = "service",
     singletons = { { name = "service/web", state = "running", holder = "n1", token = 5 } } } } })
   local cli = fake_cli.new { status = status, whoami = "ann", ["kv list"] = { items = {} },
     ["kv get"] = function(_, _, args) return { value = records[args.key:match "/(.*)/web"] } end,
     ["kv set"] = { version = 9 } }
-  cli:run "services unmanage web"
-  status.cluster_version = 3
   cli:run("services start web", "services manage web", "services manage web --force")
   cli:expect [[
-$ services unmanage web
-error (rejected): cannot unmanage web: all members must be upgraded to release 0.4 first
-  try: moonkeeper status
-exit 1
 $ services start web
 error (rejected): cannot start web: it is unmanaged
   try: moonkeeper services manage web
@@ -44,7 +38,7 @@ end)
 t.it("--force bypasses neither a running host nor a removed app, and a refusal is reported", function()
   local records = { ["service-pin"] = { node = "n1", parts = "nginx.service", confirm_ms = 20000 },
     service = { refusal = "the disk is full on n1" } }
-  local status = fake_cli.status("n1", { cluster_version = 3, apps = { { app = "service",
+  local status = fake_cli.status("n1", { apps = { { app = "service",
     singletons = { { name = "service/web", state = "draining", holder = "n1", token = 5 } } } } })
   local cli = fake_cli.new { status = status, whoami = "ann", ["kv list"] = { items = {} },
     ["kv get"] = function(_, _, args) return { value = records[args.key:match "/(.*)/web"] } end,
@@ -77,7 +71,7 @@ end)
 
 t.it("an old failure that a starting node reports late does not fail a command", function()
   local function status(failure)
-    return fake_cli.status("n1", { cluster_version = 3, apps = { { app = "service", singletons = {
+    return fake_cli.status("n1", { apps = { { app = "service", singletons = {
       { name = "service/web", state = "running", holder = "n1", token = 5, failure = failure } } } } })
   end
   local cli = fake_cli.new { status = fake_cli.sequence(status(), status { token = 4, reason = "old" }),
@@ -95,7 +89,7 @@ t.it("a command reports a change only if the service was in another state", func
     return order
   end
   local cli = fake_cli.new({ whoami = "ann",
-    status = fake_cli.status("n1", { cluster_version = 3, members = { { id = "n1", client = "n1" } },
+    status = fake_cli.status("n1", { members = { { id = "n1", client = "n1" } },
       apps = { { app = "service", singletons = { singleton } } } }),
     ["kv get"] = function(_, _, args) return { value = get(args.key) } end,
     ["kv list"] = function(_, _, args)

@@ -125,7 +125,7 @@ t.it("a monitor summarizes the problems that exceed the limit, and displaces non
   t.eq({ count, found.a.severity }, { 1, "error" })
 end)
 
-t.it("the fingerprint is the one in the records of release 0.2", function()
+t.it("the fingerprint is the one in the records of release 0.4", function()
   local c <close> = start(1)
   t.eq(c:node(1):eval 'mk.job.fingerprint { { "w" }, 0, 0 }', "4b7a77b1055ef0c8")
 end)

@@ -18,7 +18,8 @@ history: worker_exited error worker w: exited with code 3
 metric worker_exits_total{name="w"} 1
 problem app/w warning: application "app": worker w failed: exited with code 3. See its output with moonkeeper
     kv get own/workers/w. If a deployment caused the failure, run moonkeeper apps rollback app
-> wait(2) fields(get "own/workers/w", "state failures exits reason output") show(get "own/given_up/n1".reason)
+> wait(2) fields(get "own/workers/w", "state failures exits reason output")
+>> show(get "own/given_up/n1".workers.w.reason)
 {exits=2 failures=2 output=oh
  reason=exited with code 3 state=waiting}
 exited with code 3

@@ -97,8 +97,7 @@ t.describe("worker", function()
     singleton.wait_for(c, "web", bad)
     t.ok(c:transfer(bad))
     local run = singleton.wait_for(c, "web", bad)
-    t.eq(kv(c, "worker/given_up/n" .. bad).worker, "web")
-    t.eq(kv(c, "worker/given_up/n" .. bad).reason, "exited with code 127")
+    t.eq(kv(c, "worker/given_up/n" .. bad).workers.web.reason, "exited with code 127")
     local mark = c:now_ms()
     c:run_for(60000)
     t.eq(#c:events { name = "leader_ready", since_ms = mark }, 0)
@@ -114,7 +113,7 @@ t.describe("worker", function()
     t.eq(run.node, 2)
     for _, key in ipairs { "worker/given_up/n1", "worker/given_up/n3" } do
       local record = kv(c, key)
-      if record then t.match(record.reason, "cannot run web") end
+      if record then t.match(record.workers.web.reason, "cannot run web") end
     end
   end, { seeds = 10 })
 
@@ -221,7 +220,7 @@ t.describe("worker", function()
     c:run_for(850) -- longer than the lease, but shorter than the election timeout
     c:resume(bad)
     singleton.wait_for(c, "web", bad)
-    t.eq(kv(c, "worker/given_up/n" .. bad).reason, "exited with code 1")
+    t.eq(kv(c, "worker/given_up/n" .. bad).workers.web.reason, "exited with code 1")
   end)
 
   t.it("fails over each time the leader is paused, and is not suspended", function()

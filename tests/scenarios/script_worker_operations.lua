@@ -273,7 +273,7 @@ t.it("a worker that becomes healthy on a node does not make another one return t
   c:run_for(4000)
   t.eq(record(c, "a").token, token)
   t.eq(t.ok(c:query("kv", "get", other)).version, version, "nothing is rewritten")
-  for id = 1, 3 do t.eq(t.ok(c:query("kv", "get", { key = "worker/given_up/n" .. id })).value.worker, "a") end
+  for id = 1, 3 do t.ok(t.ok(c:query("kv", "get", { key = "worker/given_up/n" .. id })).value.workers.a) end
 end)
 
 t.it("a node records all workers that it gives up on at the same time", function()

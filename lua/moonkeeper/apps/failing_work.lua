@@ -166,10 +166,7 @@ end
 --- Sends the streaks to a candidate, which counts as tried from now on. Returns true if it has that work.
 function failing_work.offer(id)
   round.tried[id], round.tried[core.info().id] = true, true
-  local has_work, err = core.cluster_call(id, TOPIC, to_message(), CALL_MS)
-  local _, steps_down = failing_work.wants_transfer()
-  -- A node of release 0.3 does not know the topic.
-  return has_work == true or steps_down and err ~= nil and err.code == "not_found"
+  return core.cluster_call(id, TOPIC, to_message(), CALL_MS) == true
 end
 
 -- Replaces this node's streaks with the leader's. Returns true if this node could run all of that work.

@@ -3,7 +3,7 @@ local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"
 
-local MACHINE, CLUSTER_VERSION, RETRY_MS = "mk.jobs", 3, 250
+local MACHINE, RETRY_MS = "mk.jobs", 250
 
 local Queue = {}
 Queue.__index = Queue
@@ -11,13 +11,6 @@ Queue.__index = Queue
 --- `flags` are those of a subcommand of the bundled script with this name.
 function Queue.open(script, flags)
   return setmetatable({ script = script, name = flags.prefix or script, read = flags.read }, Queue)
-end
-
---- Returns true if the error means that the queues wait for the end of an upgrade.
-function Queue.is_upgrading(err)
-  if not err or err.code ~= "not_found" then return false end
-  local status = cli.request "status"
-  return status ~= nil and (status.cluster_version or 0) < CLUSTER_VERSION
 end
 
 --- Returns the result of a "query" or "propose" request, or nil and an error.
@@ -33,10 +26,7 @@ end
 
 --- Returns the result, or explains the error and exits.
 function Queue:check(result, err)
-  if Queue.is_upgrading(err) then
-    cli.fail("busy", ("%s is unavailable until all members run release 0.4"):format(self.script),
-      "finish the upgrade, or use this command on a host that has not been upgraded")
-  elseif is_missing(err) then
+  if is_missing(err) then
     cli.fail("not_found", ('no app has defined the queue "%s"'):format(self.name),
       (("moonkeeper apps deploy NAME bundled:NAME --config FILE, or run moonkeeper dev -c conf/NAME.lua")
         :gsub("NAME", self.script)))
@@ -88,7 +78,7 @@ function Queue:list(name, args)
   local all = mk.array {}
   repeat
     local page, err = self:request("query", name, args, { read = self.read })
-    if is_missing(err) and not Queue.is_upgrading(err) then return all end
+    if is_missing(err) then return all end
     self:check(page, err)
     table.move(page[name], 1, #page[name], #all + 1, all)
     args.after = page.next

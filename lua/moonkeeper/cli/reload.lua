@@ -42,11 +42,7 @@ local function reload_node(id, flags, report)
   elseif not flags.all then
     cli.print(reply)
   end
-  if err and err.code == "not_found" then
-    cli.note(("%s runs an older release; see moonkeeper status for its deployed apps"):format(id))
-  elseif err then
-    exit_code = cli.report(err)
-  end
+  if err then exit_code = cli.report(err) end
   for _, app in ipairs(reply.apps) do
     if app.outcome == "failed" then exit_code = cli.print_error("invalid", describe_failure(app)) end
   end

@@ -7,7 +7,6 @@ local singletons = require "moonkeeper.cli.singletons"
 local survey = require "moonkeeper.cli.survey"
 
 local POLL_MS, ACCEPT_MS = 100, 15000 -- ACCEPT_MS exceeds the longest backoff.
-local CLUSTER_VERSION = 3 -- An older node would ignore the orders.
 local STYLES = { running = "good", starting = "warn", stopping = "warn", stopped = "warn",
   unmanaged = "warn" }
 
@@ -126,8 +125,6 @@ local function order(verb, name, flags)
   if not service and not (state and (verb == "start" or verb == "manage")) then
     cli.fail("not_found", ("cannot %s %s: there is no such service"):format(verb, name),
       "moonkeeper services list")
-  elseif (cluster.contacted.cluster_version or 0) < CLUSTER_VERSION then
-    refuse(verb, name, "all members must be upgraded to release 0.4 first")
   elseif verb == "manage" and not is_unmanaged and state == "stopped" then
     verb = "stop" -- The service is already managed, and stays stopped.
   elseif verb == "manage" and state ~= "stopped" then

@@ -156,12 +156,8 @@ local function limit(args, flags)
   if not cli.find_named(fetch_users(), request.name) then
     cli.fail("not_found", "no such user: " .. request.name, "moonkeeper users list")
   end
-  local result, err = cli.request_machine("query", "kv", "lease_limit", { name = request.name })
-  if err and err.code == "not_found" then
-    cli.fail("version", "cannot use lease limits: some members still run release 0.3",
-      "again when all members have been upgraded")
-  end
-  local former_limit = cli.check(result, err).limit
+  local result = cli.query("kv", "lease_limit", { name = request.name })
+  local former_limit = result.limit
   if request.limit then
     result = cli.propose("kv", "lease_limit", request)
     result.changed = result.limit ~= former_limit

@@ -3,17 +3,10 @@
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 
-local CLUSTER_VERSION = 3 -- Older members ignore the record.
-
 local function is_witness(id) return (control.get("node", id .. "/witness") or {}).state ~= nil end
 
 local function check_addition(id)
-  local status = cli.call "status"
-  if status.cluster_version < CLUSTER_VERSION then
-    cli.fail("rejected", ("cannot make %s a witness: some members run an older release"):format(id),
-      "upgrade all members first")
-  end
-  for _, member in ipairs(status.members) do
+  for _, member in ipairs(cli.call("status").members) do
     if member.voter and member.id ~= id and not is_witness(member.id) then return end
   end
   cli.fail("rejected", ("cannot make %s a witness: no voter would remain to run work"):format(id),

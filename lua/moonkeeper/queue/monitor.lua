@@ -9,7 +9,6 @@ local Placement = require "moonkeeper.queue.placement"
 local task = require "moonkeeper.task"
 
 local INTERVAL_MS, SURVEY_MS, CALL_MS = 30000, 1000, 1000
-local UPGRADE_ERROR_MS = 5 * 60000
 local STARVED_MS, FAILING_MS = 10000, 3600000 -- times for which these problems are reported
 local CLASSES_PER_CALL = 200
 
@@ -70,18 +69,6 @@ end
 
 -- ---- problems ------------------------------------------------------------------------------------
 
--- A member of an earlier release does not know the topic.
-local function describe_upgrade(queue, since_ms)
-  local outdated = {}
-  for _, member in ipairs(cluster.members()) do
-    if not cluster.call(member.id, queue.topic, {}, CALL_MS) then outdated[#outdated + 1] = member.id end
-  end
-  table.sort(outdated)
-  return { severity = core.now_ms() - since_ms < UPGRADE_ERROR_MS and "warning" or "error", after_ms = 1000,
-    cause = ("%s starts no runs on this node until all members run release 0.4"):format(queue.name),
-    remedy = ("Upgrade or remove %s"):format(outdated[1] and table.concat(outdated, ", ") or "the others") }
-end
-
 -- Returns the members on which a kind has recently kept failing while it succeeded elsewhere.
 local function list_failing(record, members)
   local failing, last_good = {}, record.failing[record.succeeded_on]
@@ -136,8 +123,7 @@ end
 
 local function check(self)
   local queue, all = self.queue, {}
-  local prefix, since_ms = queue.name .. "/", queue.store.upgrade_since_ms
-  if since_ms then return { [prefix .. "(upgrade)"] = describe_upgrade(queue, since_ms) } end
+  local prefix = queue.name .. "/"
   local quota = queue.kinds.is_synced and core.status().leader_id and cluster.quota()
   if not quota then return nil end
   examine_changed(self, quota)
@@ -180,7 +166,6 @@ end
 
 local function list_drain_reasons(self)
   local queue, runner, reasons = self.queue, self.queue.runner, {}
-  if queue.store.upgrade_since_ms then return reasons end
   if not runner.version then return { ("the queue %s is being read"):format(queue.name) } end
   -- This can yield, so it comes first. A change to any node in the meantime discards the result.
   while not self.dependents or core.now_ms() >= self.dependents.until_ms do

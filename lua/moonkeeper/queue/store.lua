@@ -3,7 +3,6 @@ local core = require "moonkeeper.core"
 local task = require "moonkeeper.task"
 
 local MACHINE, SOURCE = "mk.jobs", "moonkeeper/machines/jobs.sm.lua"
-local CLUSTER_VERSION = 3 -- Members of earlier releases run their own engines, and do not protect mk.jobs.
 local RETRY_MS, WATCH_MS = 250, 600000
 local LOCAL, NO_OPTIONS = { read = "local" }, {}
 
@@ -14,7 +13,7 @@ Store.__index = Store
 function Store.new(name, on_notice)
   return setmetatable({ name = name, on_notice = on_notice, listeners = {},
     connected = task.event(), -- set when the machine is installed and this node has caught up
-    -- connect() sets `connected_ms` and `connected_index`, and `upgrade_since_ms` while it waits.
+    -- connect() sets `connected_ms` and `connected_index`.
   }, Store)
 end
 
@@ -52,13 +51,6 @@ function Store:propose(command, args, opts, is_remote)
 end
 
 local function try_install(self)
-  local status = core.request "status"
-  if not status then return false end
-  if status.cluster_version < CLUSTER_VERSION then
-    self.upgrade_since_ms = self.upgrade_since_ms or core.now_ms()
-    return false
-  end
-  self.upgrade_since_ms = nil
   return self:peek("version", {}) or core.request("load", core.embedded_file(SOURCE), NO_OPTIONS)
 end
 
@@ -95,7 +87,7 @@ function Store:loop(wake, step, ...)
   end
 end
 
---- Installs the state machine when all members support it, and then notifies the listeners. Does not return.
+--- Installs the state machine, and then notifies the listeners. Does not return.
 function Store:run()
   connect(self)
   local version

@@ -3,7 +3,6 @@
 const TIMEOUT_MS = 8000;
 const PAGE_KEYS = 1000;
 const PAGES_MAX = 100;
-const JOBS_CLUSTER_VERSION = 3;
 const SESSION_ITEM = "moonkeeper-session";
 
 /** A failed request. `code` is an error code of the RPC API, or "offline" if nothing replied. */
@@ -87,10 +86,7 @@ export async function listJobs(name, args = {}) {
 }
 
 /** Returns { name, kind, oldest_ms } by name for the kinds of a queue that are defined or have runs. */
-export async function listKinds(queue, { contacted }) {
-  if (contacted.cluster_version < JOBS_CLUSTER_VERSION) {
-    throw new ApiError("busy", "queues are unavailable until all members run release 0.4");
-  }
+export async function listKinds(queue) {
   // A kind that changes during the listing appears again.
   const rows = new Map((await listJobs("kinds", { queue })).map((row) => [row.name, row]));
   return [...rows.keys()].sort().map((name) => rows.get(name))

@@ -70,7 +70,7 @@ function pageOf(entries, number) {
 
 /** Resolves to the data for jobPanels(). */
 export async function loadJobs(params, cluster) {
-  const kinds = await listKinds(prefixOf(params, "cron"), cluster);
+  const kinds = await listKinds(prefixOf(params, "cron"));
   const search = (params.search ?? "").toLowerCase();
   const all = kinds.map(({ name, kind }) => ({ name, job: toJob(kind) }));
   const found = all.filter(({ name }) => name.toLowerCase().includes(search));

@@ -95,7 +95,7 @@ export const work = {
   load: (params, cluster) => Promise.all([
     loadJobs(params, cluster),
     list(`${prefixOf(params, "worker")}/workers/`),
-    listKinds(prefixOf(params, "tasks"), cluster),
+    listKinds(prefixOf(params, "tasks")),
     list("lock/"),
   ].map(attempt)),
   render: ([jobs, workers, kinds, locks], cluster, params) => [

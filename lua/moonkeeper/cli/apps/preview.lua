@@ -8,7 +8,6 @@ local references = require "moonkeeper.apps.references"
 
 local BUNDLE_BYTES_MAX = 240 << 10 -- A message between nodes is limited to 256 KiB.
 local TIMEOUT_MIN_MS = 30000
-local UNCHECKED = { unreachable = "unreachable", not_found = "not checked: it needs release 0.4" }
 
 -- Returns { node, outcome, error } for each member, the reconfiguration policy of the app, and the set of
 -- referenced files and variables that have changed on any node.
@@ -25,8 +24,8 @@ local function check_on_nodes(name, app)
       nodes[i] = { node = id, outcome = reply.is_disabled and "disabled" or success }
       policy = policy or reply.policy
       for source in pairs(reply.changed_sources or {}) do changed_sources[source] = true end
-    elseif UNCHECKED[err.code] then
-      nodes[i] = { node = id, outcome = UNCHECKED[err.code] }
+    elseif err.code == "unreachable" then
+      nodes[i] = { node = id, outcome = "unreachable" }
     else
       nodes[i] = { node = id, outcome = "failed", error = err.message }
     end
