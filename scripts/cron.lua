@@ -10,13 +10,11 @@
 --   cron.spans       sets of time intervals
 --   cron.delegate    jobs that run as a task of another queue
 --   cron.monitor     health problems, metrics and events, on every node
---   cron.import      the records of release 0.3, and requests through keys
 --   cron.commands    the `moonkeeper cron` subcommands, which run in the client
 --   cron.view        the records that those subcommands print
 local mk = require "moonkeeper"
 local clock = require "cron.clock"
 local delegate = require "cron.delegate"
-local import = require "cron.import"
 local monitor = require "cron.monitor"
 local Scheduler = require "cron.scheduler"
 
@@ -150,12 +148,11 @@ end, { help = "Show the programs of jobs", arguments = "JOB...", read_only = tru
 
 queue:watch(function(name) scheduler:notify(name) end)
 clock.start()
-import.start(queue, configured)
+monitor.watch_old_keys(queue)
 monitor.watch_scheduler(queue, configured, scheduler)
 
 mk.while_leader("cron", function(lead)
   if settings.prefix ~= "cron" then assert(mk.kv.protect(settings.prefix .. "/")) end
-  import.run(queue, configured) -- The imported cursors say which slots have already run.
   mk.log.info("cron: scheduler started", { token = lead.token })
   scheduler:run(lead)
 end)

@@ -1,14 +1,12 @@
 -- tasks: a queue of programs and Lua functions that is defined by settings. See scripts/tasks.md.
 --
--- mk.job.queue does the work. This script translates the settings, and has two more parts:
---
---   tasks.import     the records of release 0.3, and submissions through keys
---   tasks.commands   the `moonkeeper tasks` subcommands, which run in the client
+-- mk.job.queue does the work. This script translates the settings. The `moonkeeper tasks` subcommands,
+-- which run in the client, are in tasks.commands.
 local mk = require "moonkeeper"
-local import = require "tasks.import"
 
 local setting = mk.job.setting
 
+local NO_KIND = "(none)"
 local SHARED_WITH_QUEUE = { "stop_ms", "finish_ms", "move_after_ms", "rebalance_ms", "history",
   "history_bytes", "failed_history", "failed_history_bytes", "output_bytes" }
 
@@ -26,8 +24,7 @@ end
 
 local schema = {
   prefix = { type = "string", min = 1, max = 100, default = "tasks", check = function(prefix)
-    -- Anyone who can write these keys can run programs. Nodes use the "tasks" prefix to determine which keys
-    -- to protect.
+    -- Nodes protect the keys with this prefix, so no other application uses them.
     if prefix:sub(1, 5) ~= "tasks" then return 'must begin with "tasks"' end
   end },
   slots = { type = "integer", min = 1, default = 4 },
@@ -62,7 +59,7 @@ end
 -- Returns the definition for the settings of a kind. Raises an error if they are invalid.
 local function translate(new, name, kind)
   local function reject(text) error(("config: kinds.%s%s"):format(name, text), 0) end
-  if not import.is_kind_name(name) then
+  if #name > 128 or not name:find "^%C+$" then
     reject ": a name must have 1 to 128 bytes and no control characters"
   end
   if (kind.argv == nil) == (kind.handler == nil) then reject " must have either argv or handler" end
@@ -84,7 +81,7 @@ end
 -- All kinds are checked before any is changed. Running tasks are not affected.
 local function apply(new)
   local _, labels = collect_labels(new.nodes)
-  local wanted = { [import.NO_KIND] = { details = { labels = labels } } } -- `tasks submit` checks its label.
+  local wanted = { [NO_KIND] = { details = { labels = labels } } } -- `tasks submit` checks its label.
   for name, kind in pairs(new.kinds) do wanted[name] = translate(new, name, kind) end
   local node = new.nodes[mk.info().id] or {}
   local options = { slots = node.slots or new.slots, labels = node.labels }
@@ -106,4 +103,12 @@ mk.config.on_change(function(new)
   apply(new)
 end)
 
-import.start(queue, function(kind) return definitions[kind] end)
+-- Release 0.4 moved these keys into the queue. It may have left some, or a client may still write them.
+mk.health.monitor(function()
+  local prefix = queue.name .. "/task/"
+  local items = mk.kv.list(prefix, { limit = 1, keys_only = true, read = "local" })
+  if not items then return nil end
+  return { ["(keys)"] = items[1] and { after_ms = 0,
+    cause = ("the keys under %s have no effect, because release 0.5 does not import them"):format(prefix),
+    remedy = "Use moonkeeper tasks submit for those that are not in the queue yet, and delete the keys" } }
+end, { interval_ms = 60000 })

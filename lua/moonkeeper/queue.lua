@@ -4,7 +4,6 @@ local config = require "moonkeeper.config"
 local core = require "moonkeeper.core"
 local fence = require "moonkeeper.fence"
 local health = require "moonkeeper.health"
-local import = require "moonkeeper.queue.import"
 local job = require "moonkeeper.job"
 local Kinds = require "moonkeeper.queue.kinds"
 local Monitor = require "moonkeeper.queue.monitor"
@@ -231,19 +230,6 @@ function Queue:advance(kind, change)
   if not reply then return nil, err end
   self.kinds:update(kind, reply.kind)
   return reply.kind
-end
-
-function Queue:import(prefix, convert, opts)
-  names.check_options(opts, { follow = "boolean" }, 2)
-  import(self, prefix, function(...)
-    local item = convert(...)
-    if not item then return nil end
-    if not self.kinds.records[item.kind] then
-      item.policy = Kinds.policy_of(validate("kind " .. item.kind, item.definition, DEFINITION))
-    end
-    item.definition = nil
-    return item
-  end, opts and opts.follow)
 end
 
 local queues = {} -- by name

@@ -62,11 +62,6 @@ function clock.stamp()
   return { wall_ms = mk.time.wall_ms(), cluster_ms = mk.time.cluster_time_ms(), term = mk.raft.status().term }
 end
 
-function clock.is_stamp(value)
-  return type(value) == "table" and math.type(value.wall_ms) == "integer"
-    and math.type(value.cluster_ms) == "integer" and math.type(value.term) == "integer"
-end
-
 -- Returns an upper bound on the time that has passed since a stamp. Cluster time stands still between
 -- leaders, so there is a bound only if this app has been running since the term of the stamp.
 local function max_age_ms(stamp)

@@ -185,4 +185,24 @@ function monitor.watch_scheduler(queue, configured, scheduler)
   mk.on("leader_elected", function() health:wake() end, { name = "cron" })
 end
 
+-- ---- keys of earlier releases --------------------------------------------------------------------
+
+-- Release 0.4 moved these keys into the queue. It may have left some, or a client may still write them.
+function monitor.watch_old_keys(queue)
+  mk.health.monitor(function()
+    for _, name in ipairs { "jobs", "runs", "requests" } do
+      local prefix = ("%s/%s/"):format(queue.name, name)
+      local items = mk.kv.list(prefix, { limit = 1, keys_only = true, read = "local" })
+      if not items then return nil end
+      if items[1] then
+        return { ["(keys)"] = { after_ms = 0,
+          cause = ("the keys under %s have no effect, because release 0.5 does not import them")
+            :format(prefix),
+          remedy = "Use moonkeeper cron run and cron pause where needed, and delete the keys" } }
+      end
+    end
+    return {}
+  end, { interval_ms = 60000 })
+end
+
 return monitor

@@ -1,8 +1,6 @@
 -- Sorted lists of disjoint intervals (from_ms, to_ms]. When a list exceeds its size limit, neighboring
 -- intervals are merged instead of discarded, so the list still includes every point in time that it included
 -- before.
-local mk = require "moonkeeper"
-
 local SPANS_MAX = 50
 
 local spans = {}
@@ -33,17 +31,6 @@ function spans.add(list, from_ms, to_ms)
   end
   table.insert(list, at, { from_ms = from_ms, to_ms = to_ms })
   if #list > SPANS_MAX then merge_closest(list) end
-end
-
--- Parses a stored list. Invalid entries are ignored because the key can be edited by hand.
-function spans.read(stored)
-  local list = mk.array {}
-  for _, span in ipairs(type(stored) == "table" and stored or {}) do
-    local from_ms = type(span) == "table" and math.tointeger(span.from_ms)
-    local to_ms = from_ms and math.tointeger(span.to_ms)
-    if to_ms and from_ms < to_ms then spans.add(list, from_ms, to_ms) end
-  end
-  return list
 end
 
 return spans

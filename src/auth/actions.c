@@ -79,7 +79,7 @@ static struct operation read_operation(struct bytes name, struct bytes args)
 /* Returns true if the value of this key names the user who wrote it. */
 static bool is_record_key(struct bytes key)
 {
-    return starts_with(key, CONTROL_PREFIX) || starts_with(key, "cron/requests/");
+    return starts_with(key, CONTROL_PREFIX);
 }
 
 static bool writes_record(const struct operation *o)
@@ -92,9 +92,8 @@ static bool is_administrative(const struct user *u, const struct operation *o)
     if (bytes_is(o->name, "delete_range")) {
         return key_is_protected(u, o->key) || prefix_has_protected_keys(u, o->key);
     }
-    bool is_intervention = bytes_is(o->name, "delete") ||
-                           (bytes_is(o->name, "set") && o->is_conditional) ||
-                           (bytes_is(o->name, "create") && contains(o->key, "/requests/"));
+    bool is_intervention =
+        bytes_is(o->name, "delete") || (bytes_is(o->name, "set") && o->is_conditional);
     return writes_record(o) || (is_intervention && key_is_protected(u, o->key));
 }
 

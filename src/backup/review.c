@@ -9,8 +9,7 @@
 /* A paged query and the function that receives its items. */
 struct listing {
     const char *machine, *query;
-    const char *field;  /* Field of the reply that contains the items. */
-    const char *prefix; /* NULL if the query has no prefix argument. */
+    const char *field; /* Field of the reply that contains the items. */
     void (*visit)(struct bytes item, struct restore_review *out);
     bool has_all; /* Pass the argument all = true. */
 };
@@ -27,8 +26,7 @@ static enum err visit_page(struct machines *machines, const struct listing *list
                            struct buffer *after, struct restore_review *out, struct errmsg *errmsg)
 {
     struct buffer page = {0}, args = {0};
-    write_map(&args, (after->size > 0 ? 1U : 0U) + (listing->prefix != NULL ? 1U : 0U) +
-                         (listing->has_all ? 1U : 0U));
+    write_map(&args, (after->size > 0 ? 1U : 0U) + (listing->has_all ? 1U : 0U));
     if (listing->has_all) {
         write_text(&args, "all");
         write_bool(&args, true);
@@ -36,9 +34,6 @@ static enum err visit_page(struct machines *machines, const struct listing *list
     if (after->size > 0) {
         write_text(&args, "after");
         buffer_add_bytes(&args, buffer_bytes(after));
-    }
-    if (listing->prefix != NULL) {
-        write_text_field(&args, "prefix", listing->prefix);
     }
     const struct machine_query query = {.machine = bytes_of_string(listing->machine),
                                         .name = bytes_of_string(listing->query),
@@ -92,68 +87,15 @@ static void visit_kind(struct bytes kind, struct restore_review *out)
     }
 }
 
-/* Until release 0.3, jobs and tasks were keys; see import.lua in scripts/cron and scripts/tasks. */
-static void visit_job(struct bytes item, struct restore_review *out)
-{
-    struct bytes job = view_get(item, "value"), name = get_string(job, "name");
-    if (get_string(job, "schedule").size > 0 && !view_bool(job, "removed")) {
-        add_name(&out->jobs, name);
-    }
-}
-
-static void visit_task(struct bytes item, struct restore_review *out)
-{
-    struct bytes task = view_get(item, "value"), state = get_string(task, "state");
-    bool is_task =
-        state.size > 0 || get_string(task, "kind").size > 0 || !view_is_nil(view_get(task, "argv"));
-    if (is_task && !bytes_is(state, "done") && !bytes_is(state, "failed") &&
-        !bytes_is(state, "canceled")) {
-        out->tasks_count++;
-    }
-}
-
-/* Lists the jobs of a cron instance. prefix ends with a slash. */
-static enum err visit_jobs(struct machines *machines, struct bytes prefix,
-                           struct restore_review *out, struct errmsg *errmsg)
-{
-    struct buffer keys = {0};
-    buffer_add_bytes(&keys, prefix);
-    buffer_add_format(&keys, "jobs/");
-    const struct listing jobs = {"kv", "list", "items", buffer_text(&keys), visit_job, false};
-    enum err err = visit_all(machines, &jobs, out, errmsg);
-    buffer_close(&keys);
-    return err;
-}
-
-/* A cron instance that has a custom key prefix registers that prefix as protected. */
-static enum err visit_all_jobs(struct machines *machines, struct restore_review *out,
-                               struct errmsg *errmsg)
-{
-    static const char standard[] = "cron/";
-    enum err err = visit_jobs(machines, bytes_of_string(standard), out, errmsg);
-    struct bytes prefixes = machines_protected_prefixes(machines);
-    for (uint32_t i = 0; err == ERR_OK && i < view_count(prefixes); i++) {
-        struct reader r = reader_of(view_at(prefixes, i));
-        struct bytes prefix = read_str_or_bin(&r, SIZE_MAX);
-        err = bytes_is(prefix, standard) ? ERR_OK : visit_jobs(machines, prefix, out, errmsg);
-    }
-    return err;
-}
-
 enum err restore_review_build(struct state *state, struct restore_review *out,
                               struct errmsg *errmsg)
 {
-    static const struct listing users = {AUTH_USERS_MACHINE, "list", "users", NULL,
-                                         visit_user,         false};
-    static const struct listing tasks = {"kv", "list", "items", "tasks", visit_task, false};
-    static const struct listing kinds = {AUTH_JOBS_MACHINE, "summary", "kinds", NULL,
-                                         visit_kind,        true};
+    static const struct listing users = {AUTH_USERS_MACHINE, "list", "users", visit_user, false};
+    static const struct listing kinds = {AUTH_JOBS_MACHINE, "summary", "kinds", visit_kind, true};
     struct machines *machines = machines_new(&(struct machines_options){.state = state}, errmsg);
     enum err err = machines != NULL ? machines_reload(machines, errmsg) : ERR_INVALID;
     err = err == ERR_OK ? visit_all(machines, &users, out, errmsg) : err;
     err = err == ERR_OK ? visit_all(machines, &kinds, out, errmsg) : err;
-    err = err == ERR_OK ? visit_all_jobs(machines, out, errmsg) : err;
-    err = err == ERR_OK ? visit_all(machines, &tasks, out, errmsg) : err;
     machines_free(machines);
     return err;
 }

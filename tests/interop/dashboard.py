@@ -288,18 +288,20 @@ class Dashboard(unittest.TestCase):
         self.addCleanup(client.close)
         odd = {"toString": 1, "state": {"toString": 1}, "last": 7, "counts": "x", "argv": [{}], "output": ["<i>"],
                "succeeded_ms": 1e300, "schedule": {"toString": 1}}
-        records = {"worker/workers/odd": odd, "tasks/task/01": odd}
+        records = {"worker/workers/odd": odd}
         records.update({f"x/{name}": f"<svg onload=alert({i})>" for i, name in enumerate(HOSTILE_NAMES)})
         records.update({f"many/{i:03}": i for i in range(250)})
         records.update({"large": 2**63 - 1, "zero\0byte": "hidden", "lock/\udcff/" + "0" * 16: "holder"})
         for key, value in records.items():
             client.call("propose", "kv", "set", {"key": os.fsencode(key), "value": value}, timeout=TIMEOUT)
+        wait_until(lambda: client.call("query", "mk.jobs", "version", {"queue": "tasks"})["version"] > 1, TIMEOUT, "the queue")
+        task = client.call("propose", "mk.jobs", "submit", {"queue": "tasks", "argv": ["<i>"], "args": odd})["id"]
 
         self.visit("work")
         self.expect("Workers", "odd removed .*'{}'")
         self.expect("Locks", re.escape(r"\xff holder"))
         self.activate("main a", "(none)")
-        self.expect("Tasks", "01 .* failed .* invalid task")
+        self.expect("Tasks", f"{task} .* failed .* cannot run <i>")
         self.visit("job", name="--endpoints=attacker")
         self.expect("Runs", "moonkeeper cron run -- '--endpoints=attacker'")
         self.visit("key", key="zero\0byte")

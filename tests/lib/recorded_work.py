@@ -56,9 +56,8 @@ class Work:
         with contextlib.closing(RetryingClient(self.hosts.nodes)) as client:
             return client.call(method, *params)
 
-    def create(self, prefix, value):
-        options = {"id": f"{prefix}{time.monotonic_ns()}"}
-        return self.call("propose", "kv", "create", {"prefix": prefix, "value": value}, options)["key"].removeprefix(prefix)
+    def submit(self, **args):
+        return self.call("propose", "mk.jobs", "submit", args, {"id": f"submit{time.monotonic_ns()}"})["id"]
 
     def list_all(self, machine, query, field, **args):
         """Yields the elements of all pages, or none if the job engine or the queue does not exist yet."""
@@ -74,29 +73,23 @@ class Work:
                 return
             args["after"] = page["next"]
 
-    def keys(self, prefix):
-        return {item["key"].removeprefix(prefix): item["value"] for item in self.list_all("kv", "list", "items", prefix=prefix)}
-
-    # Release 0.3 keeps the records in keys. Those are read first, so that an import in progress hides none.
-
     def task_records(self):
-        records = self.keys("tasks/task/")
-        return records | {task["id"].zfill(16): task for task in self.list_all("mk.jobs", "runs", "runs", queue="tasks")}
+        return {task["id"].zfill(16): task for task in self.list_all("mk.jobs", "runs", "runs", queue="tasks")}
 
     def run_records(self, job):
-        records = self.keys(f"cron/runs/{job}/")
+        records = {}
         for run in self.list_all("mk.jobs", "runs", "runs", queue="cron", kind=job):
             state = run["state"] if run["state"] in ("queued", "running") else run["outcome"]
             records[run["slot"]] = {**run, "state": state, "reason": run.get("error", "")}
         return records
 
     def submit_task(self, kind, **options):
-        task = self.create("tasks/task/", {"state": "queued", "kind": kind, **options})
+        task = self.submit(queue="tasks", kind=kind, **options).zfill(16)
         self.tasks.append(task)
         return task
 
     def request_run(self, job):
-        self.create(f"cron/requests/{job}/", True)
+        self.submit(queue="cron", kind=job, slot=time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()))
         self.requests[job] += 1
 
     @contextlib.contextmanager
@@ -123,8 +116,6 @@ class Work:
     def is_idle(self, jobs):
         """Returns true if all tasks and all requested runs have finished."""
         records = [*self.task_records().values()]
-        if self.keys("cron/requests/"):
-            return False
         for job in jobs:
             records += self.run_records(job).values()
         return all("ended_ms" in record for record in records)

@@ -330,14 +330,12 @@ class Restore(unittest.TestCase):
         deploy(apps + cron("dunning", "reminders"), "dunning", "reminders")
         wait_until(lambda: moonkeeper("tasks", "submit", "k99", "--wait", "-e", self.at(self.leader)).returncode == 0, 20, "a task")
         self.run_ok("tasks", "submit", "k99", "--delay", "1h", "-e", self.at(self.leader))
-        for i in range(150):  # No app imports these keys.
-            self.put(f"tasks2/task/{i}", {"kind": "mail", "state": ("queued", "running", "done")[i % 3]})
         self.run_ok("backup", self.file, "-e", self.at(self.leader))
         self.lose(self.cluster.nodes)
         self.bootstrap_from(self.cluster.nodes[0])
         output = self.run_ok("restore", self.file, "-c", self.leader.config)
         self.assertIn("cron jobs that may repeat runs made after the backup: invoices, reminders\n", output)
-        self.assertIn("unfinished tasks that may run again: 101\n", output)
+        self.assertIn("unfinished tasks that may run again: 1\n", output)
         self.assertIn("moonkeeper certificates", output)
 
     def test_recover_from_last_survivor(self):

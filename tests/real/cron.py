@@ -114,11 +114,10 @@ class Cron(unittest.TestCase):
         wait_until(lambda: self.listed(node, "nightly"), 20, "the job")
         wait_until(lambda: self.cron(node, "run", "nightly").returncode == 0, 20, "the request")
         wait_until(lambda: self.history(node, "nightly"), 20, "the run")
-        task = json.dumps({"state": "done", "output": "x" * 100000})
-        for i in range(1, 6):  # The listing has more than one page.
-            put = ("kv", "put", f"tasks/task/{i:016x}", task, "--json", "-e", node.address())
-            wait_until(lambda: moonkeeper(*put).returncode == 0, 20, "the task")
-        wait_until(lambda: moonkeeper("tasks", "show", "5", "-e", node.address()).returncode == 0, 20, "the import")
+        submit = ("tasks", "submit", "--delay", "1h", "-e", node.address(), "--", "echo", "x" * 100000)
+        wait_until(lambda: moonkeeper(*submit).returncode == 0, 20, "the queue")
+        for _ in range(4):  # The listing has more than one page.
+            self.assertEqual(moonkeeper(*submit).returncode, 0)
         next(x for x in self.cluster.nodes if x is not node).kill(guardian=True)
         wait_until(lambda: "no_quorum" in str(node.status()), 20, "the loss of quorum")
 
@@ -128,7 +127,7 @@ class Cron(unittest.TestCase):
             return done.stdout
         self.assertRegex(read("cron", "list"), r"nightly +@yearly")
         self.assertRegex(read("cron", "history", "nightly"), r"SLOT .*\n\d+-")
-        self.assertEqual(read("tasks", "list").count(" done "), 5)
+        self.assertEqual(read("tasks", "list").count(" queued until "), 5)
 
     def test_missed_run_is_logged(self):
         node = self.start(lambda out: [job("nightly", out, "missed = 'skip'")], n=1)

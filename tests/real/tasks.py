@@ -8,9 +8,10 @@ import unittest
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from cluster import Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
+from msgpack_rpc import Client  # noqa: E402
 from secured import request, secured_cluster, users  # noqa: E402
 
-FIRST, LISTED = 0xf0000000, 700  # more than one page of unused IDs
+LISTED = 700  # more than one page
 
 
 def wait_for_kind(node, kind):
@@ -96,16 +97,13 @@ class Tasks(unittest.TestCase):
 
     def test_json_list_includes_all_pages(self):
         self.start()
-        record = {"state": "done", "kind": "nap", "attempt": 1}
-        ops = [{"op": "set", "key": f"tasks/task/{FIRST + i:016x}", "value": record} for i in range(LISTED)]
-        for i in range(0, LISTED, 100):
-            done = moonkeeper("propose", "-e", f"127.0.0.1:{self.node.client}", "kv", "txn",
-                              json.dumps({"ops": ops[i:i + 100]}))
-            self.assertEqual(done.returncode, 0, done.stderr)
-        self.submit("nap")
-        wait_until(lambda: self.show(f"{FIRST + LISTED - 1:x}"), 20, "the import")
-        listed = json.loads(self.tasks("list", "-o", "json", "--state", "done").stdout)
-        self.assertEqual([task["id"] for task in listed], [f"{FIRST + i:x}" for i in range(LISTED)])
+        client = Client(self.node.address())
+        self.addCleanup(client.close)
+        delayed = {"queue": "tasks", "kind": "nap", "delay_ms": 3600000}
+        calls = [client.send("propose", "mk.jobs", "submit", delayed) for _ in range(LISTED)]
+        ids = [client.wait(call)["id"] for call in calls]
+        listed = json.loads(self.tasks("list", "-o", "json").stdout)
+        self.assertEqual([task["id"] for task in listed], ids)
         self.assertEqual({task["kind"] for task in listed}, {"nap"})
 
     def test_cancel_stops_running_tasks(self):

@@ -110,8 +110,7 @@ t.describe("a controller and its followers", function()
     for _, id in ipairs(others(last)) do c:crash(id) end
     c:run_for(3000)
     t.eq(c:leader(), nil)
-    local task = { argv = { "works" }, state = "queued", attempt = 0 }
-    t.err("not_leader", c:node(last):propose("kv", "create", { prefix = "tasks/task/", value = task },
+    t.err("not_leader", c:node(last):propose("mk.jobs", "submit", { queue = "tasks", argv = { "works" } },
       { timeout_ms = 500 }))
     for _, id in ipairs(others(last)) do c:restart(id) end
     wait_for_controller(c, { 1, 2, 3 })

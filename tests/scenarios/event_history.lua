@@ -1,5 +1,6 @@
 -- Tests of the event history: causes of leader changes, other event sources, limits and persistence.
 local cron = require "lib.cron"
+local tasks = require "lib.tasks"
 local t = require "moonkeeper.test"
 
 local DEPLOYED = "tests/scenarios/scripts/deployed"
@@ -337,17 +338,14 @@ t.describe("event history", function()
   end)
 
   t.it("lists failed and skipped cron runs", function()
-    local jobs = { { name = "slow", schedule = "@yearly", argv = { "job" } } }
-    local c <close>, leader, other = start { scripts = { "bundled:cron" }, config = { jobs = jobs } }
-    c:program("job", { run_ms = 2000, code = 3 })
-    for _ = 1, 2 do
-      t.ok(leader:eval 'return mk.kv.create("cron/requests/slow/", true)')
-      c:run_for(500)
-    end
+    local jobs = { { name = "slow", schedule = "* * * * *", argv = { "job" } } }
+    local c <close>, _, other = start { scripts = { "bundled:cron" }, config = { jobs = jobs } }
+    c:program("job", { run_ms = 61000, code = 3 })
+    c:run_for(100000)
     local skipped = wait_for(c, other, { kind = "run_skipped", app = "cron", subject = "slow" })
     t.match(skipped.message, ": an earlier run had not finished$")
     t.match(wait_for(c, other, { kind = "run_failed", severity = "error" }).message, "exited with code 3")
-  end)
+  end, { timeout_ms = 200000 })
 
   -- tests/real/audit.py covers the events for the commands themselves, which need a client.
   t.it("lists who has canceled a cron run, which is not a failure", function()
@@ -370,7 +368,7 @@ t.describe("event history", function()
     local jobs = { { name = "a", schedule = "@yearly", argv = { "job" }, retries = 1, retry_ms = 100 } }
     local c <close>, leader, other = start { scripts = { "bundled:cron" }, config = { jobs = jobs } }
     c:program("job", { run_ms = 500 })
-    t.ok(c:propose("kv", "create", { prefix = "cron/requests/a/", value = true }))
+    cron.request(c, "a")
     c:run_until(function() return c:programs("job")[1] end, 1000, "the first attempt")
     c:isolate(leader.id)
     c:run_until(function() return c:programs("job")[2] end, 30000, "the retry")
@@ -380,9 +378,10 @@ t.describe("event history", function()
 
   t.it("lists failed tasks", function()
     local kinds = { build = { argv = { "job" }, retries = 0 } }
-    local c <close>, leader, other = start { scripts = { "bundled:tasks" }, config = { kinds = kinds } }
+    local c <close>, _, other = start { scripts = { "bundled:tasks" }, config = { kinds = kinds } }
     c:program("job", { run_ms = 10, code = 3 })
-    t.ok(leader:eval 'return mk.kv.create("tasks/task/", { kind = "build" })')
+    tasks.wait_workers(c)
+    tasks.submit(c, { kind = "build" })
     local event = wait_for(c, other, { kind = "run_failed", app = "tasks", subject = "build" })
     t.eq({ event.severity, event.count }, { "error", 1 })
     t.match(event.message, "^task [1-9a-f]%x* of kind build failed$")

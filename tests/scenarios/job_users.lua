@@ -1,5 +1,6 @@
 -- The option `user` of mk.exec and of the bundled job scripts.
 local t = require "moonkeeper.test"
+local tasks = require "lib.tasks"
 
 t.requires "sim"
 
@@ -106,7 +107,8 @@ end, { timeout_ms = 200000 })
 
 t.it("a task waits for a node that allows the account of its kind", function()
   local c <close> = start(3, "tasks", { kinds = { k = { argv = { "job" }, user = "web" } } })
-  t.ok(c:node(1):eval "mk.kv.create('tasks/task/', { kind = 'k', state = 'queued' })")
+  tasks.wait_workers(c)
+  tasks.submit(c, { kind = "k" })
   c:run_for(3000)
   local id = c:wait_leader().id -- the last choice otherwise
   c:allow_user("web", { node = id })

@@ -7,11 +7,9 @@ t.requires "sim"
 
 local check = modules.check
 
-check("cron.spans", "merges intervals and ignores invalid ones", [=[
-> list = m.read { { from_ms = 5, to_ms = 7 }, 7, { from_ms = 3 }, { to_ms = 3 }, { from_ms = 9, to_ms = 9 },
->>   { from_ms = 1, to_ms = 2 } }
->> return list, m.read(7)
-{{from_ms=1 to_ms=2} {from_ms=5 to_ms=7}} {}
+check("cron.spans", "merges intervals", [=[
+> list = {} m.add(list, 5, 7) m.add(list, 1, 2) return list
+{{from_ms=1 to_ms=2} {from_ms=5 to_ms=7}}
 > m.has(list, 5), m.has(list, 7), m.has(list, 8)
 false true false
 > m.add(list, 2, 6) return list

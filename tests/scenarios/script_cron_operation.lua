@@ -525,11 +525,12 @@ t.describe("operator commands", function()
     t.eq({ cron.states(c, "a"), cron.states(c, "b") }, { { "12:00 canceled" }, { "12:00 running" } })
   end, OPTIONS)
 
-  t.it("pause applies to a job whose time of deployment is unknown, as in release 0.2", function()
-    local c <close> = start({ jobs = {} }, { a = {} }, 1)
-    t.ok(c:propose("kv", "set", { key = "cron/jobs/a",
-      value = { schedule = "@hourly", tz = "UTC", considered_ms = cron.time "2024-01-01 11:00" } }))
-    reconfigure(c, { jobs = { job("a", { schedule = "@hourly" }) }, handlers_dir = RESTART })
+  t.it("pause applies to a job whose time of deployment is unknown, as after an import by 0.4", function()
+    local c <close> = start({ jobs = { job("a", { schedule = "@hourly" }) } }, { a = {} }, 1)
+    local kind = t.ok(c:query("mk.jobs", "kind", { queue = "cron", kind = "a" })).kind
+    kind.cursor.deployed = nil
+    t.ok(c:propose("mk.jobs", "advance",
+      { queue = "cron", kind = "a", version = kind.cursor_version, cursor = kind.cursor }))
     pause(c, "a")
     c:run_for(11000)
     t.eq(cron.states(c, "a"), { "12:00 skipped" })
@@ -661,19 +662,6 @@ t.describe("scale", function()
     label(c, 1, "db")
     reconfigure(c, { jobs = { job "a", job "b" } })
     t.eq(read(), before)
-  end, OPTIONS)
-
-  t.it("an imported history of several pages is trimmed, and its queued runs start", function()
-    local c <close> = start({ jobs = {} }, { a = { run_ms = 10 } }, 1)
-    t.ok(c:node(1):eval [[return mk.task.map({ 1, 2, 3 }, 3, function(page)
-      for i = 100 * page, 100 * page + 99 do
-        assert(mk.kv.set("cron/runs/a/" .. i, { slot = tostring(i), slot_ms = i, attempt = 0,
-          state = i == 399 and "queued" or "skipped", ended_ms = i < 399 and i or nil }))
-      end
-    end)]])
-    reconfigure(c, { jobs = { job("a", { history = 120 }) }, handlers_dir = RESTART })
-    local runs = cron.runs(c, "a")
-    t.eq({ #runs, runs[1].slot, runs[120].state }, { 120, "280", "ok" })
   end, OPTIONS)
 
   t.it("a backlog that needs several commands has each slot once", function()

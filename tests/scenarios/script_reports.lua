@@ -179,20 +179,20 @@ metric cron_last_success_timestamp_seconds{name="j"} 370
 metric cron_running{name="j"} 0
 metric cron_runs_total{name="j",outcome="ok"} 2
 problem app/j is gone
-> set("own/requests/j/a b", true) wait(5)
+> function request() c:propose("mk.jobs", "submit", { queue = "own", kind = "j", slot = "now" }) end
+>> request() wait(5)
 0s run: j j 1
 info: stopping process because its owner finished {program=j}
-warn: cron: timeout {attempt=1 err=exceeded the time limit of 3000 ms job=j signal=TERM
-    slot=2023-11-14T22:20:14Z+a_b}
+warn: cron: timeout {attempt=1 err=exceeded the time limit of 3000 ms job=j signal=TERM slot=now+INDEX}
 history: run_failed error job j did not succeed on n1: exceeded the time limit of 3000 ms
 metric cron_last_duration_seconds{name="j"} 3
 metric cron_runs_total{name="j",outcome="timeout"} 1
 problem app/j error: application "app": job j did not succeed on n1 (timeout): exceeded the time limit of 3000
     ms. See moonkeeper cron history j --prefix own. To try again, use moonkeeper cron run j --prefix own. If a
     deployment caused the failure, run moonkeeper apps rollback app
-> job.argv = { "missing" } start { prefix = "own", jobs = { job } } set("own/requests/j/c", true) wait(1)
+> job.argv = { "missing" } start { prefix = "own", jobs = { job } } request() wait(1)
 warn: cron: failed {attempt=1 err=not_found: cannot run missing: the scenario has no such program
-    (c:program("missing", { ... })) job=j slot=2023-11-14T22:20:19Z+c}
+    (c:program("missing", { ... })) job=j slot=now+INDEX}
 history: run_failed error job j did not succeed on n1: not_found: cannot run missing: the scenario has no such
     program (c:program("missing", { ... }))
 metric cron_last_duration_seconds{name="j"} 0
@@ -201,9 +201,6 @@ problem app/j error: application "app": job j did not succeed on n1 (failed): no
     the scenario has no such program (c:program("missing", { ... })). See moonkeeper cron history j --prefix
     own. To try again, use moonkeeper cron run j --prefix own. If a deployment caused the failure, run
     moonkeeper apps rollback app
-> set("own/requests/unknown/a", true) wait(1) show(get "own/requests/unknown/a", record "unknown")
-nil nil
-warn: cron: run requested for unknown job {job=unknown}
 > start { prefix = "own", jobs = {} } wait(1) show(record "j".is_removed)
 true
 metric cron_last_duration_seconds{name="j"} is gone
@@ -217,12 +214,10 @@ metric cron_runs_total{name="j",outcome="timeout"} is gone
 problem app/j is gone
 ]=])
 
-observe("bundled:cron", "cron reports clock changes and invalid records", [=[
+observe("bundled:cron", "cron reports clock changes", [=[
 > c:program("j", { run_ms = 100 })
->> set("cron/runs/j/edited", { slot = "a;b", state = "queued", slot_ms = 1, attempt = 0 })
 >> start { jobs = { { name = "j", schedule = "0 * * * *", argv = { "j", "{slot}" }, history = 2 } } }
 >> wait(1)
-warn: cron: ignoring invalid run record {run=j/edited}
 info: cron: scheduler started {}
 > c:set_wall(nil, 1700000040000 + 46 * 60000) wait(11)
 9s run: j 2023-11-14T23:00:00Z
@@ -314,109 +309,70 @@ failed: config: kinds.a.label: no node has the label 'gpu'; available: ssd
 failed: config: kinds.a.handler: cannot load handler tasks_handlers.none: no such function
 ]=])
 
-observe("bundled:tasks", "tasks reports results, invalid records and stranded tasks", [=[
+observe("bundled:tasks", "tasks reports results and stranded tasks", [=[
 > c:program("ok", { run_ms = 1000, stdout = "out ", stderr = "err" })
 >> c:program("bad", { run_ms = 10, code = 3 })
 >> start { history = 3, nodes = { n2 = { labels = { "gpu" } } }, handlers_dir = "tests/scenarios/scripts",
->>   kinds = { ok = { argv = { "ok", "{id}" } }, bad = { argv = { "bad" }, retries = 2 },
+>>   kinds = { ok = { argv = { "ok" } }, bad = { argv = { "bad" }, retries = 2 },
 >>   sum = { handler = "tasks_handlers.sum" } } }
 >> wait(0.3)
->> function record(id) return c:query("mk.jobs", "run", { queue = "tasks", id = id }) end
->> function submit(id, task, seconds)
->>   task.state = "queued"
->>   set("tasks/task/" .. id, task)
->>   wait(seconds or 0.1)
->>   fields(record(id), "state attempt failures code signal error output result")
+>> function submit(task, seconds)
+>>   task.queue = "tasks"
+>>   id = c:propose("mk.jobs", "submit", task).id
+>>   wait(seconds)
+>>   fields(c:query("mk.jobs", "run", { queue = "tasks", id = id }),
+>>     "state attempt failures code signal error output result")
 >> end
-> submit("01", { kind = "ok" }, 3)
+> submit({ kind = "ok" }, 3)
 {attempt=1 code=0 output=out err state=done}
-0s run: ok 01
+0s run: ok ""
 metric tasks_last_duration_seconds{kind="ok"} 1
 metric tasks_last_success_timestamp_seconds{kind="ok"} 1
 metric tasks_runs_total{kind="ok",outcome="done"} 1
-> submit("02", { kind = "bad" }, 6)
+> submit({ kind = "bad" }, 6)
 {attempt=3 code=3 failures=3 state=failed}
 0s run: bad ""
 1s run: bad ""
 3s run: bad ""
-error: tasks: task failed {attempt=3 code=3 id=02}
-history: run_failed error task 02 of kind bad failed
+error: tasks: task failed {attempt=3 code=3 id=ID}
+history: run_failed error task ID of kind bad failed
 metric tasks_failed_total 1
 metric tasks_retained_failures{kind="bad",queue="tasks"} 1
 metric tasks_runs_total{kind="bad",outcome="failed"} 1
 problem app/failed/tasks/bad warning: application "app": 1 task of kind bad failed, most recently: exited with
     code 3. See moonkeeper tasks list --state failed --kind bad, and retry or purge the tasks
-> submit("03", { kind = "ok", timeout_ms = 100 }, 3)
+> submit({ kind = "ok", timeout_ms = 100 }, 3)
 {attempt=1 error=exceeded the time limit of 100 ms failures=1 output=out err signal=TERM state=failed}
-0s run: ok 03
+0s run: ok ""
 info: stopping process because its owner finished {program=ok}
-error: tasks: task failed {attempt=1 err=exceeded the time limit of 100 ms id=03 signal=TERM}
-history: run_failed error task 03 of kind ok failed
+error: tasks: task failed {attempt=1 err=exceeded the time limit of 100 ms id=ID signal=TERM}
+history: run_failed error task ID of kind ok failed
 metric tasks_failed_total 2
 metric tasks_last_duration_seconds{kind="ok"} 0
 metric tasks_retained_failures{kind="ok",queue="tasks"} 1
 metric tasks_runs_total{kind="ok",outcome="failed"} 1
 problem app/failed/tasks/ok warning: application "app": 1 task of kind ok failed, most recently: exceeded the
     time limit of 100 ms. See moonkeeper tasks list --state failed --kind ok, and retry or purge the tasks
-> submit("04", { argv = { "missing" } }, 2)
+> submit({ argv = { "missing" } }, 2)
 {attempt=1 error=not_found: cannot run missing: the scenario has no such program (c:program("missing", { ...
     })) failures=1 state=failed}
 error: tasks: task failed {attempt=1 err=not_found: cannot run missing: the scenario has no such program
-    (c:program("missing", { ... })) id=04}
-history: run_failed error task 04 failed
+    (c:program("missing", { ... })) id=ID}
+history: run_failed error task ID failed
 metric tasks_failed_total 3
 metric tasks_retained_failures{kind="(none)",queue="tasks"} 1
 metric tasks_runs_total{kind="(none)",outcome="failed"} 1
 problem app/failed/tasks/(none) warning: application "app": 1 task without a kind failed, most recently:
     not_found: cannot run missing: the scenario has no such program (c:program("missing", { ... })). See
     moonkeeper tasks list --state failed --kind '(none)', and retry or purge the tasks
-> submit("05", { kind = "other" })
->> submit("06", {})
->> submit("07", { argv = {} })
->> submit("08", { argv = { 1 } })
->> submit("09", { kind = "ok", retries = "1" })
->> set("tasks/task/11", 7)
->> wait(3)
->> show(record "11".error)
-{attempt=0 error=invalid task: unknown kind 'other' state=failed}
-{attempt=0 error=invalid task: task has neither a kind nor argv state=failed}
-{attempt=0 error=invalid task: argv must be a list of strings state=failed}
-{attempt=0 error=invalid task: argv must be a list of strings state=failed}
-{attempt=0 error=invalid task: retries must be an integer from 0 to 140737488355328 state=failed}
-invalid task: record must be a table
-error: tasks: task failed {attempt=0 err=invalid task: unknown kind 'other' id=05}
-error: tasks: task failed {attempt=0 err=invalid task: task has neither a kind nor argv id=06}
-error: tasks: task failed {attempt=0 err=invalid task: argv must be a list of strings id=07}
-error: tasks: task failed {attempt=0 err=invalid task: argv must be a list of strings id=08}
-error: tasks: task failed {attempt=0 err=invalid task: retries must be an integer from 0 to 140737488355328
-    id=09}
-error: tasks: task failed {attempt=0 err=invalid task: record must be a table id=11}
-history: run_failed error task 05 failed
-history: run_failed error task 06 failed
-history: run_failed error task 07 failed
-history: run_failed error task 08 failed
-history: run_failed error task 09 of kind ok failed
-history: run_failed error task 11 failed
-metric tasks_failed_total 9
-metric tasks_retained_failures{kind="(none)",queue="tasks"} 6
-metric tasks_retained_failures{kind="ok",queue="tasks"} 2
-metric tasks_runs_total{kind="(none)",outcome="failed"} 6
-metric tasks_runs_total{kind="ok",outcome="failed"} 2
-problem app/failed/tasks/(none) warning: application "app": 6 tasks without a kind failed, most recently:
-    invalid task: record must be a table. See moonkeeper tasks list --state failed --kind '(none)', and retry
-    or purge the tasks
-problem app/failed/tasks/ok warning: application "app": 2 tasks of kind ok failed, most recently: invalid
-    task: retries must be an integer from 0 to 140737488355328. See moonkeeper tasks list --state failed
-    --kind ok, and retry or purge the tasks
-> submit("12", { kind = "ok", label = "gpu" }, 9)
+> submit({ kind = "ok", label = "gpu" }, 9)
 {attempt=0 state=queued}
 metric tasks_oldest_queued_seconds{kind="ok",queue="tasks"} 8
 metric tasks_queued{kind="ok",queue="tasks"} 1
 problem app/stranded/tasks/ok error: application "app": 1 task of kind ok in the queue cannot run on any
     online node. Start a node with the required label and kind, or use moonkeeper tasks cancel --state queued
     --kind ok
-> submit("12", { kind = "ok", label = "gpu", cancel = true }, 4)
-{attempt=0 state=canceled}
+> c:propose("mk.jobs", "cancel", { queue = "tasks", id = id }) wait(4)
 metric tasks_oldest_queued_seconds{kind="ok",queue="tasks"} 0
 metric tasks_queued{kind="ok",queue="tasks"} 0
 problem app/stranded/tasks/ok is gone

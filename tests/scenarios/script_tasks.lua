@@ -55,30 +55,6 @@ t.describe("tasks", function()
     t.err("not_found", tasks.command(c, "submit", { kind = "paint" }))
   end, { seeds = 3, modes = { "sim" } })
 
-  t.it("fail without blocking other tasks if their records are malformed", function(mode)
-    local c <close> = tasks.cluster(mode)
-    tasks.start(c)
-    local malformed = {
-      { 5, "must be a table" }, { "text", "must be a table" },
-      { { state = "queued" }, "neither a kind nor argv" },
-      { { state = "queued", attempt = "x", argv = { "works" } }, "attempt must be of type integer" },
-      { { state = "assigned", node = "n2", attempt = 1, argv = { "works", 5 } },
-        "argv must be a list of strings" },
-      { { state = "running", node = 5, attempt = 1.5, argv = { "works" }, retries = "many" },
-        "retries must be an integer" },
-    }
-    for i, record in ipairs(malformed) do
-      t.ok(c:propose("kv", "set", { key = "tasks/task/odd" .. i, value = record[1] }))
-    end
-    t.ok(c:propose("kv", "set", { key = "tasks/node/n9", value = 5 }))
-    for i, record in ipairs(malformed) do t.match(tasks.wait(c, "odd" .. i, "failed").error, record[2]) end
-    local short = t.ok(c:propose("kv", "create",
-      { prefix = "tasks/task/", value = { state = "queued", argv = { "works" } } }))
-    tasks.wait(c, short.key:match "/0*(%x+)$", "done")
-    t.eq(#c:events { name = "error" }, 0)
-    t.eq(#c:programs("works"), 1)
-  end, { seeds = 3, modes = { "sim" } })
-
   t.it("run the command or handler of their kind and record the result", function(mode)
     local c <close> = tasks.cluster(mode)
     tasks.start(c)

@@ -245,19 +245,14 @@ t.describe("a long queue", function()
 
   t.it("with more placements than one step examines is processed without waiting", function()
     local c <close> = start()
-    for batch = 1, 6 do
-      local ops = {}
-      for i = 1, 100 do
-        local name = ("%d.%d"):format(batch, i)
-        local value = { state = "queued", kind = "sum", args = {}, labels = { name } }
-        ops[i] = { op = "set", key = "tasks/task/" .. name, value = value }
-      end
-      t.ok(c:propose("kv", "txn", { ops = ops }))
-    end
-    tasks.wait(c, "6.99", "queued")
-    for _, name in ipairs { "1.1", "6.1" } do
-      t.ok(c:set_labels(2, { name }))
-      tasks.wait(c, name, "done", 100)
+    local labels = {}
+    for i = 1, 600 do labels[i] = "l" .. i end
+    local ids = t.ok(mk.task.map(labels, 50, function(label)
+      return tasks.submit(c, { kind = "sum", args = {}, labels = { label } })
+    end))
+    for _, i in ipairs { 1, 501 } do
+      t.ok(c:set_labels(2, { labels[i] }))
+      tasks.wait(c, ids[i], "done", 100)
     end
   end)
 

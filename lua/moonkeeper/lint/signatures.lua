@@ -200,7 +200,6 @@ return {
   ["mk.Queue:kind"] = {},
   ["mk.Queue:watch"] = {},
   ["mk.Queue:advance"] = {},
-  ["mk.Queue:import"] = { options = { [3] = { follow = true } } },
   ["mk.http.request"] = { options = { [1] = { headers = true, body = true, json = true,
     query = true, timeout_ms = true, max_body = true, ca_file = true, cert_file = true,
     key_file = true, unix_socket = true, aws = true, url = true, method = { "GET", "HEAD", "POST",

@@ -1,7 +1,7 @@
 -- Queues of runs: every transition of cron, tasks and mk.job.queue. Installed by the first app that defines a
 -- kind. lua/moonkeeper/queue/README.md describes the protocol and the records.
 --
---   submit, advance, import  -> queued
+--   submit, advance -> queued
 --   queued   -> running                  exchange
 --   queued   -> canceled, skipped        cancel; a pause or removal of a serial kind
 --   running  -> done, failed, canceled   the result of the attempt
@@ -12,7 +12,6 @@
 --
 --   version                 log index of the last change, for blocking queries
 --   info                    { sequence, limits, pools, hand }
---   imported                { version, keys } of the last import; `created` is the queue's first log index
 --   kinds[name]             policy, counters and failures
 --   changes[number]         names of the kinds, in order of their last change
 --   runs[id]                the small part of a run, which each transition rewrites
@@ -47,7 +46,6 @@ local BATCH_MAX, SKIPS_MAX, SCAN_MAX, PAGE_BYTES = 100, 25, 2000, 256 * 1024
 -- From this usage of the state quota, a kind may have only a few small runs queued. The rest of the quota is
 -- left to other writes and other kinds.
 local FULL_PERCENT, FULL_QUEUED_MAX, SMALL_BYTES = 75, 10, 1024
-local IMPORT_QUEUED_MAX = 1000 -- replaces FULL_QUEUED_MAX, because an import also deletes keys
 local ENTRY_BYTES = 128 -- approximate cost of a state entry without its value
 
 local STATE_OF = { ok = "done", failed = "failed", timeout = "failed", interrupted = "failed",
@@ -740,7 +738,7 @@ local function submit(st, args, meta)
     check_room(c, kind, args)
     id = format("%x", meta.index)
   end
-  while c.runs[id] do id = id .. "+" end -- An imported run can have any ID.
+  while c.runs[id] do id = id .. "+" end -- A run that version 1 has imported can have any ID.
   local run = new_run(c, id, args)
   if is_serial then run.slot_ms, run.requested_by = c.wall_ms, user_of(c, args) end
   admit(c, id, run)
@@ -805,7 +803,6 @@ local function define(st, args, meta)
     st.queues[args.queue] = {}
     local q = st.queues[args.queue]
     for _, name in ipairs(TABLES) do q[name] = {} end
-    q.imported = { version = 0, keys = {}, created = meta.index }
     q.info = { sequence = 0,
       pools = { history = { bytes = 0, shelves = 0 }, failed_history = { bytes = 0, shelves = 0 } } }
   end
@@ -924,90 +921,6 @@ local function advance(c, args)
   return { kind = kind }
 end
 
-local function import_kind(c, item)
-  local kind = cached(c, "kinds", item.kind)
-  if not kind then
-    kind = add_kind(c, item.kind, item.policy)
-    kind.is_removed = true
-  end
-  if item.kind_fields and not kind.cursor then
-    for name, value in pairs(item.kind_fields) do kind[name] = copy(value) end
-    kind.cursor_version = c.meta.index
-  end
-  return kind
-end
-
--- Returns the ID for an imported run, or nil if there is nothing to add. A client of release 0.3 cancels or
--- repeats a task by writing its key again. A key whose name merely looks like another task's ID does neither.
-local function make_way(c, item)
-  local id, name = item.id, (item.run_fields or {}).name
-  while c.runs[id] and c.runs[id].name ~= name do id = id .. "+" end
-  local old = load_run(c, id)
-  if not old then return id end
-  if item.outcome == "canceled" then
-    if not old.shelf then stop(c, id, old, "canceled") end
-  elseif old.shelf then
-    delete(c, id, old)
-    return id
-  end
-end
-
-local function import_run(c, kind, item)
-  local args, defect = { kind = item.kind }, item.defect
-  -- An invalid task keeps its valid fields.
-  for name, value in pairs(item.submission) do
-    local field_defect = check_field(name, value)
-    if field_defect then defect = field_defect else args[name] = value end
-  end
-  defect = defect or check_combination(args)
-  if args.key and c.q.keys[item.kind .. "\n" .. args.key] then return end
-  local id = make_way(c, item)
-  if not id then return end
-  local run = new_run(c, id, args)
-  for name, value in pairs(item.run_fields or {}) do run[name] = copy(value) end
-  kind.newest = run.sequence
-  run.is_invalid = defect and true -- It may lack a field that restricts it, so it must never run.
-  store_output(c, id, run, item)
-  if item.outcome then
-    run.state, run.outcome, run.timer = STATE_OF[item.outcome], item.outcome, nil
-    shelve(c, id, run)
-  elseif defect then
-    run.timer = nil
-    finish(c, id, run, "failed", "invalid task: " .. defect)
-    notify(c, id, run, "failed")
-  elseif run.lease and not kind.current then
-    run.timer = nil
-    occupy(c, id, run)
-  elseif run.lease then -- The attempt had overtaken a retry. Its process has ended with the upgrade.
-    conclude(c, id, run, { outcome = "interrupted", lost_lease = run.lease })
-  elseif kind.is_removed and kind.policy.overlap then
-    finish(c, id, run, "skipped", "the job was removed")
-  elseif item.is_new then
-    admit(c, id, run)
-  else
-    enqueue(c, id, run)
-  end
-end
-
--- { version, keys, items = mk.QueueImport[] } -> { full }: adds the contents of some keys, and remembers
--- those keys until the next import. The proposer deletes them in between. `full` is the set of the kinds that
--- have had no room for a task, whose `key` must therefore remain.
-local function import(c, args)
-  local previous, keys, full = c.q.imported, copy(args.keys), {}
-  if args.version ~= previous.version then raise("conflict", "another import came first") end
-  for _, item in ipairs(args.items) do
-    local kind = import_kind(c, item)
-    if item.can_wait and c.is_full and kind.queued >= IMPORT_QUEUED_MAX then
-      keys[item.key], full[item.kind] = nil, true
-    elseif item.submission then
-      import_run(c, kind, item)
-    end
-    if item.report then apply_result(c, item.report) end
-  end
-  c.q.imported = { version = c.meta.index, keys = keys, created = previous.created }
-  return { full = full }
-end
-
 -- Returns the key and the run ID of the first timer of a clock, and the time until it is due.
 local function first_timer(st, clock, now_ms)
   local key, id = first(st.timers, clock, clock .. "g")
@@ -1098,6 +1011,7 @@ local function cancel(c, id, run, user)
   stop(c, id, run, "canceled", "canceled by " .. user)
 end
 
+-- Version 1 has set `is_invalid` in imported runs that may lack a field that restricts them.
 local function retry(c, id, run)
   if run.slot or run.is_invalid then return false, "submit it again instead" end
   if not run.shelf then return false, run.stop and "it is being canceled; wait until it has stopped" end
@@ -1286,8 +1200,11 @@ end
 
 return {
   name = "mk.jobs",
-  version = 1,
+  version = 2,
   init = function(st) st.queues, st.timers = {}, {} end,
+  migrate = function(st)
+    for _, q in pairs(st.queues) do q.imported = nil end
+  end,
   wake = wake,
   apply = {
     submit = submit,
@@ -1302,7 +1219,6 @@ return {
     report = command("results", report),
     adopt = command("lease attempts", adopt),
     advance = command("kind version cursor slots omitted forget_after expire", advance),
-    import = command("version keys items", import),
     wake = release,
   },
   query = {
@@ -1318,6 +1234,5 @@ return {
     input = query("id", function(q, args) return q.inputs[args.id] or {} end),
     leases = query("", list_leases),
     attempts = query("lease after", list_attempts),
-    imported = query("", function(q) return q.imported end),
   },
 }

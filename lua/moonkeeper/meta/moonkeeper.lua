@@ -1294,13 +1294,6 @@ function Queue:watch(fn) end
 ---@return mk.Kind? kind, mk.Error? err
 function Queue:advance(kind, change) end
 
--- Moves each key under a prefix into the queue exactly once. Returns when none is left.
----@async
----@param prefix string
----@param convert async fun(name: string, value: any, is_old: boolean): mk.QueueImport? returns nil to discard a key; `is_old` tells that the key is older than the queue
----@param opts { follow: boolean? }? `follow` continues with later keys instead of returning
-function Queue:import(prefix, convert, opts) end
-
 ---@class mk.Kind
 ---@field policy table The replicated part of the definition, including its table `details`.
 ---@field queued integer Number of queued runs.
@@ -1335,12 +1328,6 @@ function Queue:import(prefix, convert, opts) end
 ---@field action "start"|"queue"|"skip"|"miss" Only "start" applies `overlap`. The last two only record the run.
 ---@field reason string? Why it is skipped.
 ---@field expires_ms integer? See `expire`.
-
--- The bundled scripts use further fields for the records of earlier releases.
----@class mk.QueueImport
----@field id string? ID of the new run. It replaces a finished run, and is ignored if an unfinished one has it.
----@field kind string Its kind.
----@field submission table? `args`, and the fields of `mk.SubmitOptions`.
 
 -- Options that replace how the runs of a queue appear.
 ---@class mk.QueueHooks: mk.Options

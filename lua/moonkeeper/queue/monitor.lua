@@ -135,7 +135,6 @@ local function check(self)
       cause = "runs cannot start on this node because it has reached its limit of 256 processes",
       remedy = "Reduce the number of processes of other apps, or the number of this app's simultaneous runs" }
   end
-  all[prefix .. "(import)"] = queue.import_problem
   return all
 end
 

@@ -50,13 +50,17 @@ function Store:propose(command, args, opts, is_remote)
   return reply, err
 end
 
-local function try_install(self)
-  return self:peek("version", {}) or core.request("load", core.embedded_file(SOURCE), NO_OPTIONS)
+-- Every load is a log entry, so the source is sent only if it is newer than the installed one.
+local function try_install()
+  local source = core.embedded_file(SOURCE)
+  local installed = core.request("query", MACHINE, "mk.status", {}, LOCAL)
+  if installed and installed.version >= tonumber(source:match "\n  version = (%d+),") then return true end
+  return core.request("load", source, NO_OPTIONS)
 end
 
 local function connect(self)
   self.connected_index = core.request "barrier"
-  while not self.connected_index or not try_install(self) do
+  while not self.connected_index or not try_install() do
     task.sleep(RETRY_MS)
     self.connected_index = core.request "barrier"
   end
@@ -87,7 +91,7 @@ function Store:loop(wake, step, ...)
   end
 end
 
---- Installs the state machine, and then notifies the listeners. Does not return.
+--- Installs or upgrades the state machine, and then notifies the listeners. Does not return.
 function Store:run()
   connect(self)
   local version

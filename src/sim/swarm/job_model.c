@@ -465,21 +465,17 @@ static const struct {
     const char *prefix;
     void (*apply)(struct job_model *m, const struct write *w);
 } KEYS[] = {
-    {"tasks/task/", on_task},        {"cron/requests/", on_request},
-    {"worker/workers/", on_worker},  {"mk.control/worker/worker/", on_order},
+    {"worker/workers/", on_worker},
+    {"mk.control/worker/worker/", on_order},
     {"mk.control/node/n", on_drain},
 };
 
-/* `op` has the arguments of a set or create command, or is an operation of a transaction. */
+/* `op` has the arguments of a set command, or is an operation of a transaction. */
 static void observe(struct job_model *m, uint32_t host, raft_index index, struct bytes op)
 {
     char key[2 * JOB_TEXT_MAX], state[JOB_TEXT_MAX];
     struct write w = {.host = host, .index = index, .value = view_get(op, "value")};
-    if (view_text(op, "key", key, sizeof key)[0] == 0) {
-        char prefix[JOB_TEXT_MAX];
-        view_text(op, "prefix", prefix, sizeof prefix);
-        snprintf(key, sizeof key, "%s%016" PRIx64, prefix, index);
-    }
+    view_text(op, "key", key, sizeof key);
     w.state = view_text(w.value, "state", state, sizeof state);
     for (size_t i = 0; i < sizeof KEYS / sizeof KEYS[0] && w.value.size > 0; i++) {
         w.name = skip_prefix(key, KEYS[i].prefix);

@@ -173,8 +173,7 @@ static void command_queue(struct run *r, enum job_app app, const char *command, 
     propose_take(r, &params, command, field);
 }
 
-/* Writes a record with one field. A key that ends with a slash is a prefix under which a new
- * key is created. */
+/* Writes a record with one field. */
 __attribute__((format(printf, 3, 4))) static void set_key(struct run *r, struct field field,
                                                           const char *key_format, ...)
 {
@@ -183,13 +182,12 @@ __attribute__((format(printf, 3, 4))) static void set_key(struct run *r, struct 
     va_start(args, key_format);
     vsnprintf(key, sizeof key, key_format, args);
     va_end(args);
-    bool is_prefix = key[strlen(key) - 1] == '/';
     struct buffer params = {0};
     write_array(&params, 3);
     write_text(&params, "kv");
-    write_text(&params, is_prefix ? "create" : "set");
+    write_text(&params, "set");
     write_map(&params, 2);
-    write_text_field(&params, is_prefix ? "prefix" : "key", key);
+    write_text_field(&params, "key", key);
     write_text(&params, "value");
     write_map(&params, 1);
     write_text_field(&params, field.name, field.text);
@@ -206,23 +204,15 @@ static void submit_tasks(struct run *r)
 {
     static const char *const kinds[] = {JOB_SHORT_TASK, JOB_FAILING_TASK, JOB_EXCLUSIVE_TASK};
     uint32_t kind = pick(r, 3);
-    /* A burst of short tasks exceeds the free slots. The keys exercise the import. */
+    /* A burst of short tasks exceeds the free slots. */
     for (uint32_t count = kind == 0 ? 1 + pick(r, 8) : 1; count > 0; count--) {
-        if (rng_chance(&r->rng, 0.5)) {
-            command_queue(r, JOB_APP_TASKS, "submit", (struct field){"kind", kinds[kind]});
-        } else {
-            set_key(r, (struct field){"kind", kinds[kind]}, "tasks/task/");
-        }
+        command_queue(r, JOB_APP_TASKS, "submit", (struct field){"kind", kinds[kind]});
     }
 }
 
 static void request_run_of(struct run *r, const char *job)
 {
-    if (rng_chance(&r->rng, 0.5)) {
-        command_queue(r, JOB_APP_CRON, "submit", (struct field){"kind", job});
-    } else {
-        set_key(r, (struct field){"user", "operator"}, "cron/requests/%s/", job);
-    }
+    command_queue(r, JOB_APP_CRON, "submit", (struct field){"kind", job});
 }
 
 static void request_run(struct run *r)

@@ -8,8 +8,12 @@ local START_MS = 1700000040000 -- 2023-11-14T22:14:00Z
 -- Log fields that repeat the context or depend on the seed.
 local HIDDEN_FIELDS = { "app", "pid", "token", "term", "task", "hook", "generation", "traceback" }
 
--- Hides the log index in the ID of an undelivered change, because it depends on unrelated entries.
-local function hide_index(text) return (text:gsub("(did not accept %a+)%-%d+%-", "%1-INDEX-")) end
+-- Hides the log index in the ID of an undelivered change, a manual run or a task, because it depends on
+-- unrelated entries.
+local function hide_index(text)
+  text = text:gsub("(did not accept %a+)%-%d+%-", "%1-INDEX-"):gsub("^now%+%x+$", "now+INDEX")
+  return (text:gsub("^task %x+ ", "task ID "))
+end
 
 local Observer = {}
 Observer.__index = Observer
@@ -36,11 +40,15 @@ function Observer:add_actions(out, start_ms)
   local logs = self:call("app_logs", "n1", "app", 10000)
   for _, line in ipairs(self:take_new("logs " .. logs.epoch, logs.lines)) do
     for _, name in ipairs(HIDDEN_FIELDS) do line.fields[name] = nil end
-    if type(line.fields.err) == "string" then line.fields.err = hide_index(line.fields.err) end
+    for name, value in pairs(line.fields) do
+      if type(value) == "string" then line.fields[name] = hide_index(value) end
+    end
+    if line.message == "tasks: task failed" then line.fields.id = "ID" end
     out:add(line.level .. ":", line.message, line.fields)
   end
   for _, event in ipairs(self:take_new("events", self.c:events { name = "moonkeeper.history" })) do
-    out:add("history:", event.payload.kind, event.payload.severity or "info", event.payload.message)
+    out:add("history:", event.payload.kind, event.payload.severity or "info",
+      hide_index(event.payload.message))
   end
 end
 

@@ -66,7 +66,7 @@ function tasks.get(c, id) return t.ok(tasks.query(c, "run", { id = id })) end
 function tasks.wait(c, id, state, ms)
   local value
   local function has_state()
-    value = tasks.query(c, "run", { id = id }) or {} -- A key may not have been imported yet.
+    value = tasks.query(c, "run", { id = id }) or {}
     if value.state == state then return true end
     c:run_for(20) -- Frequent queries would dominate the run time.
   end
@@ -97,22 +97,6 @@ function tasks.submit_copies(c, count, task)
   local copies = {}
   for i = 1, count do copies[i] = task end
   return t.ok(mk.task.map(copies, 50, function(copy) return tasks.submit(c, copy) end))
-end
-
--- Writes `count` keys with the same record and consecutive IDs, which follow those of earlier calls with a
--- lower `first`. Returns the IDs.
-function tasks.submit_many(c, first, count, value)
-  local ids, ops = {}, {}
-  value.state = "queued"
-  for i = 1, count do
-    ids[i] = ("%016x"):format((1 << 32) + first + i - 1)
-    ops[#ops + 1] = { op = "set", key = "tasks/task/" .. ids[i], value = value }
-    if #ops == 128 or i == count then
-      t.ok(c:propose("kv", "txn", { ops = ops }))
-      ops = {}
-    end
-  end
-  return ids
 end
 
 -- Unlike c:drain, does not wait.
