@@ -178,7 +178,6 @@ end
 
 local function identify(id)
   if type(id) ~= "string" then core.usage_error("the ID of a run must be a string, got " .. type(id)) end
-  id = #id == 16 and id:match "^0*(%x+)$" or id -- Programs receive the ID with leading zeros.
   return { id = id }
 end
 

@@ -4,7 +4,7 @@ local control = require "moonkeeper.cli.control"
 local logs = require "moonkeeper.cli.job_logs"
 local Queue = require "moonkeeper.cli.queue"
 
-local NO_KIND, ID_DIGITS, RETRIES_MAX = "(none)", 16, 999999999
+local NO_KIND, RETRIES_MAX = "(none)", 999999999
 local STATES = { "queued", "running", "done", "failed", "canceled" }
 local STYLES = { failed = "bad", running = "good" }
 local PREFIX = { "prefix", "PREFIX", "prefix of the script, or name of an app's queue (default: tasks)" }
@@ -12,9 +12,6 @@ local KIND = { "kind", "KIND", "only tasks of this kind" }
 local STATE = { "state", "STATE", "only tasks in this state" }
 
 local function open(flags) return Queue.open("tasks", flags) end
-
--- Programs receive the ID with leading zeros.
-local function read_id(text) return #text == ID_DIGITS and text:match "^0*(%x+)$" or text end
 
 local function read_state(flags)
   for _, state in ipairs(STATES) do
@@ -126,8 +123,6 @@ local function submit(args, flags, is_command)
   if cli.output ~= "json" then print(created.id) end
   created.changed = not created.is_duplicate
   if flags.wait then return wait_for(queue, created.id, task.kind, created.changed) end
-  -- Release 0.3 printed the ID only as a part of this key.
-  created.key = ("%s/task/%s%s"):format(queue.name, ("0"):rep(ID_DIGITS - #created.id), created.id)
   if cli.output == "json" then cli.print(created) end
 end
 
@@ -148,7 +143,7 @@ local function list_tasks(_, flags)
 end
 
 -- A user with the permission `submit` can read a task only by naming its kind.
-local function identify(queue, text) return read_id(text), queue:query("kind_of", { id = read_id(text) }) end
+local function identify(queue, id) return id, queue:query("kind_of", { id = id }) end
 
 local function show(args, flags)
   local queue = open(flags)
@@ -174,7 +169,7 @@ local function operation(command, done, default_state)
       cli.usage_error "expected either a task ID, or --kind or --state"
     end
     local queue, selection = open(flags), { kind = flags.kind, state = read_state(flags) or default_state }
-    if args[1] then selection = { id = read_id(args[1]) } end
+    if args[1] then selection = { id = args[1] } end
     local reply = queue:command(command, selection)
     if command == "cancel" and selection.state ~= "queued" then queue:await_cancellation(selection) end
     -- The state machine returns the state before the command.

@@ -74,7 +74,7 @@ class Work:
             args["after"] = page["next"]
 
     def task_records(self):
-        return {task["id"].zfill(16): task for task in self.list_all("mk.jobs", "runs", "runs", queue="tasks")}
+        return {task["id"]: task for task in self.list_all("mk.jobs", "runs", "runs", queue="tasks")}
 
     def run_records(self, job):
         records = {}
@@ -84,7 +84,7 @@ class Work:
         return records
 
     def submit_task(self, kind, **options):
-        task = self.submit(queue="tasks", kind=kind, **options).zfill(16)
+        task = self.submit(queue="tasks", kind=kind, **options)
         self.tasks.append(task)
         return task
 

@@ -290,7 +290,7 @@ $ tasks submit mail --retries=2 --run-timeout=5s --args=[1] --exclusive --movabl
 2a
 $ tasks submit --prefix=tasks2 --label=gpu --output=json -- echo a
 > propose mk.jobs submit {argv={echo a} label=gpu queue=tasks2} {id=ID timeout_ms=5000}
-print: {changed=true id=2a key=tasks2/task/000000000000002a state=queued}
+print: {changed=true id=2a state=queued}
 $ tasks submit echo a
 usage: expected one KIND, or a command after --: tasks submit -- echo ...
 exit 2
@@ -390,12 +390,12 @@ exit 2
     local cli = fake_cli.new { ["mk.jobs kind_of"] = "mail", ["mk.jobs submit"] = { id = "2a" },
       ["mk.jobs run"] = sequence(done, failure "timeout", done, done, failed, failure "not_found") }
     cli.lists_reads = true
-    cli:run "tasks show 000000000000002a"
+    cli:run "tasks show 2a"
     cli.lists_reads = false
     cli:run("tasks wait 2a", "tasks submit mail --wait --output=json",
       "tasks submit mail --wait --prefix=own", "tasks wait 2a")
     cli:expect [[
-$ tasks show 000000000000002a
+$ tasks show 2a
 > query mk.jobs kind_of {id=2a queue=tasks} {timeout_ms=5000}
 > query mk.jobs run {id=2a kind=mail queue=tasks} {timeout_ms=5000}
 print: {id=2a state=done}

@@ -13,6 +13,7 @@ t.describe("tasks", function()
     t.eq({ failed.code, failed.output, failed.attempt }, { 3, "oh\n", 1 })
     local runs = c:programs("works")
     t.eq(#runs, 7)
+    for _, run in ipairs(runs) do t.eq(tasks.get(c, run.arguments).state, "done", "{id} is the ID") end
     for _, run in ipairs(runs) do t.ne(run.node, leader.id, "followers are preferred") end
   end, { seeds = 4, modes = { "sim" } })
 

@@ -32,8 +32,7 @@ function reporting.describe(run)
 end
 
 function reporting.prepare(run, args)
-  local id = run.id:find "^%x+$" and ("0"):rep(16 - #run.id) .. run.id or run.id
-  id = run.name or id -- A program expects the name of the key from which its task was imported.
+  local id = run.name or run.id -- A task that release 0.4 has imported keeps the name of its key.
   return { id = id },
     { TASK_ID = id, TASK_ATTEMPT = tostring(run.attempt),
       TASK_ARGS = args ~= nil and json.encode(args) or nil }

@@ -340,9 +340,6 @@ static void observe_run(struct job_model *m, uint32_t host, struct bytes value)
 {
     char name[JOB_TEXT_MAX], state[JOB_TEXT_MAX];
     bool is_task = strchr(view_text(value, "id", name, sizeof name), '/') == NULL;
-    if (is_task) {
-        snprintf(name, sizeof name, "%016llx", strtoull(name, NULL, 16));
-    }
     const struct write w = {.host = host,
                             .index = m->applied,
                             .name = name,
@@ -429,7 +426,7 @@ static void on_job_command(struct job_model *m, uint32_t host, struct bytes comm
     view_text(args, "queue", queue, sizeof queue);
     view_text(args, "kind", kind, sizeof kind);
     if (is_text(verb, "submit") && is_text(queue, APP_NAMES[JOB_APP_TASKS])) {
-        snprintf(name, sizeof name, "%016" PRIx64, m->applied);
+        snprintf(name, sizeof name, "%" PRIx64, m->applied);
         on_task(m, &(struct write){.name = name});
     } else if (is_text(verb, "submit")) {
         snprintf(name, sizeof name, "%s/%016" PRIx64, kind, m->applied);

@@ -4,7 +4,7 @@ local mk = require "moonkeeper"
 local tasks = require "lib.tasks"
 local wait_healthy = require "lib.wait_healthy"
 
-local function task_id(run) return run.arguments:match "^0*(.*)" end
+local function task_id(run) return run.arguments end
 
 t.describe("tasks", function()
   t.it("are all completed, and runs of an exclusive task never overlap", function(mode)
@@ -73,8 +73,8 @@ t.describe("tasks", function()
       return tasks.count(c, "done") + tasks.count(c, "failed") == 20
     end, 120000, "all have ended")
     for _, run in ipairs(c:programs()) do
-      t.ge(retries[task_id(run)], 0, "the retries that remain for another start")
-      retries[task_id(run)] = retries[task_id(run)] - 1
+      t.ge(retries[run.arguments], 0, "the retries that remain for another start")
+      retries[run.arguments] = retries[run.arguments] - 1
     end
   end, { modes = { "sim" }, timeout_ms = 600000 })
 
