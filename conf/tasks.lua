@@ -21,7 +21,7 @@ return {
         nodes = { n2 = { labels = { "gpu" } }, n3 = { slots = 4 } },
         kinds = {
           greet = { argv = { "echo", "hello from task {id}" } },
-          nap = { argv = { "sleep", "20" }, movable = true, retries = 2 }, -- rescheduled if its node fails
+          nap = { argv = { "sleep", "20" }, retries = 2 }, -- rescheduled if its node fails
           third_time = { argv = { "sh", "-c", "[ $TASK_ATTEMPT -ge 3 ]" }, retries = 3 },
         },
       },

@@ -7,8 +7,9 @@ local mk = require "moonkeeper"
 local setting = mk.job.setting
 
 local NO_KIND = "(none)"
-local SHARED_WITH_QUEUE = { "stop_ms", "finish_ms", "move_after_ms", "rebalance_ms", "history",
-  "history_bytes", "failed_history", "failed_history_bytes", "output_bytes" }
+local SHARED_WITH_QUEUE = { "stop_ms", "finish_ms", "move_after_ms", "history", "history_bytes",
+  "failed_history", "failed_history_bytes", "output_bytes" }
+local NOT_MOVED = { removed = "delete it, because running tasks are no longer moved to balance load" }
 
 local kind_fields = mk.job.fields {
   argv = { type = "table", min = 1, items = { type = "string" } },
@@ -16,9 +17,10 @@ local kind_fields = mk.job.fields {
   label = { type = "string" },
   retry_ms = setting("retry_ms", nil),
   leader = setting("leader", nil),
+  movable = NOT_MOVED,
 }
-for _, name in ipairs { "exclusive", "movable", "retries", "retry_max_ms", "backoff", "requeue", "timeout_ms",
-  "priority", "concurrency", "max_queued", "missing_secret" } do
+for _, name in ipairs { "exclusive", "retries", "retry_max_ms", "backoff", "requeue", "timeout_ms", "priority",
+  "concurrency", "max_queued", "missing_secret" } do
   kind_fields[name] = setting(name)
 end
 
@@ -38,6 +40,7 @@ local schema = {
   leader = setting "leader",
   lock_ms = { type = "integer", min = 500, default = 10000 },
   history = { type = "integer", min = 0, max = 10000, default = 1000 },
+  rebalance_ms = NOT_MOVED,
 }
 for _, name in ipairs(SHARED_WITH_QUEUE) do schema[name] = schema[name] or setting(name) end
 

@@ -162,8 +162,16 @@ end
 
 local keys_of_schema = setmetatable({}, { __mode = "k" }) -- The items of a list share one schema.
 
+local function list_valid_keys(schema)
+  local keys = {}
+  for _, key in ipairs(sorted_keys(schema)) do
+    if not schema[key].removed then keys[#keys + 1] = key end
+  end
+  return keys
+end
+
 function checks.fields(prefix, values, schema, errors)
-  keys_of_schema[schema] = keys_of_schema[schema] or sorted_keys(schema)
+  keys_of_schema[schema] = keys_of_schema[schema] or list_valid_keys(schema)
   if schema.missing_secret then may_lack_secret[values] = true end
   local known, suggested = keys_of_schema[schema], {}
   for _, key in ipairs(sorted_keys(values)) do
@@ -172,6 +180,8 @@ function checks.fields(prefix, values, schema, errors)
       if hint then suggested[hint] = true end
       errors[#errors + 1] = ("config: unknown key '%s%s'; %s"):format(
         prefix, key, names.suggest(hint, known))
+    elseif schema[key].removed then
+      errors[#errors + 1] = ("config: %s%s has been removed; %s"):format(prefix, key, schema[key].removed)
     end
   end
   for _, key in ipairs(known) do
@@ -227,8 +237,8 @@ end
 -- Schemas -----------------------------------------------------------------------------------------
 
 local types = { string = true, number = true, integer = true, boolean = true, table = true }
-local attributes = { "check", "default", "fields", "format", "items", "max", "min", "one_of", "required",
-  "type", "unique", "values" }
+local attributes = { "check", "default", "fields", "format", "items", "max", "min", "one_of", "removed",
+  "required", "type", "unique", "values" }
 local has_bounds = { number = true, integer = true, string = true }
 local check_schema
 
@@ -256,7 +266,7 @@ local function check_attributes(path, rule)
 end
 
 local function check_rule(path, rule)
-  if type(rule) ~= "table" or not types[rule.type] then
+  if type(rule) ~= "table" or not (types[rule.type] or rule.removed) then
     error(("declare: %s needs a type (string, number, integer, boolean, table)"):format(path), 0)
   end
   check_attributes(path, rule)

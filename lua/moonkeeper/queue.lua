@@ -33,7 +33,7 @@ local OPTIONS = with_settings({
   log_output = { type = "boolean", default = false },
   output_bytes = job.setting "output_bytes",
   patience_ms = { type = "function" },
-}, "stop_ms finish_ms move_after_ms rebalance_ms history_bytes failed_history failed_history_bytes")
+}, "stop_ms finish_ms move_after_ms history_bytes failed_history failed_history_bytes")
 for name, fn in pairs(reporting) do OPTIONS[name] = { type = "function", default = fn } end
 
 local DEFINITION = job.fields(with_settings({
@@ -43,12 +43,12 @@ local DEFINITION = job.fields(with_settings({
   overlap = { type = "string", one_of = { "skip", "queue", "kill" } },
   history = { type = "integer", min = 1 },
   details = { type = "table" },
-}, "timeout_ms retries retry_ms retry_max_ms backoff requeue exclusive lease_ms movable leader priority "
+}, "timeout_ms retries retry_ms retry_max_ms backoff requeue exclusive lease_ms leader priority "
   .. "concurrency max_queued missing_secret"))
 
 local SUBMIT_OPTIONS = { delay_ms = "number", at_ms = "number", key = "string", keep = "boolean",
   argv = "table", nodes = "table", labels = "table", label = "string", exclusive = "boolean",
-  movable = "boolean", retries = "number", timeout_ms = "number", fence = true }
+  retries = "number", timeout_ms = "number", fence = true }
 
 local Queue = {}
 Queue.__index = Queue

@@ -80,7 +80,7 @@ local function read_task(args, flags, is_command)
     cli.usage_error(("expected one KIND, or a command after --: tasks submit -- %s ..."):format(args[1]))
   end
   if flags.delay and flags.at then cli.usage_error "use either --delay or --at" end
-  local task = { label = flags.label, exclusive = flags.exclusive, movable = flags.movable, key = flags.key,
+  local task = { label = flags.label, exclusive = flags.exclusive, key = flags.key,
     keep = flags.wait, timeout_ms = read_duration(flags, "run-timeout"),
     delay_ms = read_duration(flags, "delay") }
   if is_command then task.argv = args else task.kind = args[1] end
@@ -202,7 +202,6 @@ return {
       { "label", "LABEL", "run only on nodes with this label" },
       { "nodes", "ID,...", "run only on these nodes" },
       { "exclusive", false, "run under a lease, so that attempts never overlap" },
-      { "movable", false, "allow restarting the task on another node to balance load" },
       { "retries", "N", "number of retries after a task or node failure" },
       { "run-timeout", "TIME", "time limit per attempt" },
       PREFIX,

@@ -275,7 +275,7 @@ t.describe("tasks", function()
         if args.queue == "none" then return NO_QUEUE end
         return kinds[args.kind or "(none)"] and { id = "2a", state = "queued" } or failure "not_found"
       end }))
-    cli:run("tasks submit mail --retries=2 --run-timeout=5s --args=[1] --exclusive --movable",
+    cli:run("tasks submit mail --retries=2 --run-timeout=5s --args=[1] --exclusive",
       "tasks submit --prefix=tasks2 --label=gpu --output=json -- echo a", "tasks submit echo a",
       "tasks submit mial", "tasks submit resiz")
     for _, flags in ipairs { "--label=large", "--prefix=none", "--retries=x", "--retries=1000000000",
@@ -284,9 +284,9 @@ t.describe("tasks", function()
       cli:run("tasks submit mail " .. flags)
     end
     cli:expect [[
-$ tasks submit mail --retries=2 --run-timeout=5s --args=[1] --exclusive --movable
-> propose mk.jobs submit {args={1} exclusive=true kind=mail movable=true queue=tasks retries=2
-    timeout_ms=5000} {id=ID timeout_ms=5000}
+$ tasks submit mail --retries=2 --run-timeout=5s --args=[1] --exclusive
+> propose mk.jobs submit {args={1} exclusive=true kind=mail queue=tasks retries=2 timeout_ms=5000} {id=ID
+    timeout_ms=5000}
 2a
 $ tasks submit --prefix=tasks2 --label=gpu --output=json -- echo a
 > propose mk.jobs submit {argv={echo a} label=gpu queue=tasks2} {id=ID timeout_ms=5000}

@@ -197,26 +197,6 @@ t.describe("tasks", function()
     t.eq(#tasks.wait(c, id, "done").result, 60000)
   end, { seeds = 2, modes = { "sim" } })
 
-  t.it("are rebalanced once when a node rejoins, provided that they are movable", function(mode)
-    local c <close> = tasks.cluster(mode, { rebalance_ms = 1000 })
-    local leader = tasks.start(c)
-    local back = leader.id % 3 + 1
-    c:crash(back)
-    c:run_for(1000)
-    for _ = 1, 4 do tasks.submit(c, { argv = { "hangs" }, movable = true }) end
-    c:run_until(function() return #tasks.running(c, "hangs") == 4 end, 5000)
-    c:restart(back)
-    c:run_until(function()
-      local here = 0
-      for _, run in ipairs(tasks.running(c, "hangs")) do here = here + (run.node == back and 1 or 0) end
-      return here == 2
-    end, 20000, "two of the four tasks move to the restarted node")
-    c:run_for(3000)
-    local started = #c:programs("hangs")
-    c:run_for(10000)
-    t.eq(#c:programs("hangs"), started, "no further task is moved")
-  end, { seeds = 3, modes = { "sim" }, timeout_ms = 200000 })
-
   t.it("are trimmed from the history when their records exceed history_bytes", function(mode)
     local c <close> = tasks.cluster(mode, { history_bytes = 35000 })
     tasks.start(c)
@@ -258,6 +238,9 @@ t.describe("invalid settings", function()
     t.match(error_of { kinds = { a = {} } }, "config: kinds.a must have either argv or handler")
     t.match(error_of { kinds = { a = { handler = "nothing.there" } } },
       "config: kinds.a.handler: cannot load handler nothing.there")
+    t.match(error_of { rebalance_ms = 1000 }, "config: rebalance_ms has been removed; delete it")
+    t.match(error_of { kinds = { a = { argv = { "x" }, movable = false } } }, "a.movable has been removed")
+    t.eq(error_of({ rebalance = 1 }):find "rebalance_ms", nil, "a removed setting is not suggested")
     t.match(error_of { slot = 3 }, "unknown key 'slot'; did you mean 'slots'")
   end, { modes = { "sim" } })
 end)

@@ -418,7 +418,7 @@ local function begin_attempt(c, id, node, lease)
   run.outcome, run.error, run.code, run.signal, run.duration_ms = nil, nil, nil, nil, nil
   occupy(c, id, run)
   return { id = id, kind = run.kind, attempt = run.attempt, slot = run.slot, timeout_ms = run.timeout_ms,
-    name = run.name, movable = run.movable, has_input = run.input_bytes and true }
+    name = run.name, has_input = run.input_bytes and true }
 end
 
 -- Returns how many more runs of a kind may start.
@@ -511,7 +511,6 @@ local function conclude(c, id, run, result, is_final)
   if run.lost then
     run.loss = { attempt = run.attempt, node = run.node, token = run.token, started_ms = run.started_ms }
   end
-  if result.is_move then run.moves = (run.moves or 0) + 1 end
   local delay_ms
   if outcome == "ok" then
     kind.succeeded_ms, kind.succeeded_on, kind.failure = c.wall_ms, run.node, nil
@@ -632,7 +631,7 @@ local NAMES = { format("a list of strings with at most %d elements and %d bytes"
 local FLAG = { "a boolean", function(value) return type(value) == "boolean" end }
 local FIELDS = {
   queue = NAME, kind = NAME, key = NAME, user = NAME, label = NAME, nodes = NAMES, labels = NAMES,
-  keep = FLAG, exclusive = FLAG, movable = FLAG,
+  keep = FLAG, exclusive = FLAG,
   delay_ms = integer_from(0), at_ms = integer_from(0), retries = integer_from(0),
   timeout_ms = integer_from(1),
   argv = { "a list of strings", list_of(function(value) return type(value) == "string" end) },
@@ -658,7 +657,7 @@ end
 -- Returns a run for a valid submission, and stores its input.
 local function new_run(c, id, args)
   local run = { kind = args.kind or NO_KIND, sequence = next_sequence(c), attempt = 0, key = args.key,
-    submitted_ms = c.wall_ms, keep = args.keep, movable = args.movable, retries = args.retries,
+    submitted_ms = c.wall_ms, keep = args.keep, retries = args.retries,
     timeout_ms = args.timeout_ms, slot = args.slot }
   local placement = { nodes = args.nodes, labels = args.labels, label = args.label,
     exclusive = args.exclusive }

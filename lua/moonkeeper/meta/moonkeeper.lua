@@ -1229,7 +1229,6 @@ function Queue:retry(id) end
 ---@field stop_ms integer? Grace period of programs.
 ---@field finish_ms integer? Time for tasks to finish at a shutdown.
 ---@field move_after_ms integer? Time after which an unreachable node's tasks are lost.
----@field rebalance_ms integer? Interval for moving a task.
 ---@field history integer? Retained tasks that have not failed.
 ---@field history_bytes integer? Their maximum size.
 ---@field failed_history integer? Retained failed tasks of each kind.
@@ -1238,7 +1237,7 @@ function Queue:retry(id) end
 ---@field output_bytes integer? Size of this node's files for `moonkeeper tasks logs`. Default: 128 MiB.
 ---@field log_output boolean? Also writes the output of programs to the node's log. Default: false.
 
--- A submission can also override `argv`, `nodes`, `labels`, `label`, `exclusive`, `movable`, `retries` and
+-- A submission can also override `argv`, `nodes`, `labels`, `label`, `exclusive`, `retries` and
 -- `timeout_ms`.
 ---@class mk.SubmitOptions
 ---@field delay_ms integer? Minimum delay, which does not count time without a leader.
@@ -1676,7 +1675,7 @@ function mk.sm.load(file, opts) end
 -- Configuration -----------------------------------------------------------------------------------
 
 ---@class mk.ConfigRule
----@field type "string"|"number"|"integer"|"boolean"|"table"|"function" Required type.
+---@field type "string"|"number"|"integer"|"boolean"|"table"|"function"|nil Type, which is required unless the setting is `removed`.
 ---@field required boolean? Whether the setting must be present.
 ---@field default any Value used when the setting is absent.
 ---@field min number? Minimum value of a number, or minimum length of a list or string.
@@ -1687,6 +1686,7 @@ function mk.sm.load(file, opts) end
 ---@field values mk.ConfigRule? Rule for each value of a map with arbitrary string keys.
 ---@field unique (string|true)? Field that must be unique among list elements, or true to compare whole elements.
 ---@field format ("name"|"environment"|"schedule"|"time_zone")? A string of letters, digits, `_`, `-` and `.`; a map of environment variables; a cron expression; or the name of a time zone.
+---@field removed string? Rejects a former setting, with this text as the remedy.
 ---@field check (fun(value: any, path: string): string?)? Custom validator that returns an error message or nil.
 
 ---@class mk.config

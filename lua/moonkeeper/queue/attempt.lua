@@ -9,7 +9,7 @@ local SLOT_MS = 3000 -- time to wait for a process slot before returning the run
 local RESULT_BYTES_MAX, ERROR_BYTES_MAX = 65536, 2048
 
 ---@class Attempt
----@field run table The claim: { id, kind, attempt, token, slot, timeout_ms, movable, has_input }.
+---@field run table The claim: { id, kind, attempt, token, slot, timeout_ms, has_input }.
 ---@field started_ms integer? Set from the moment at which the work may have had an effect.
 ---@field ending table? The first reason to end the attempt, as the fields of its result.
 ---@field result table? The argument for the state machine.

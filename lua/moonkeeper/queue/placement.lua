@@ -137,16 +137,4 @@ function Placement:share(class, definition, count_max)
   return share
 end
 
---- Returns true if a run would go to a node that has at least two fewer runs than this node's `load`. The
---- margin prevents oscillation.
-function Placement:should_move(class, definition, load)
-  local candidates = find_candidates(self, class, definition, { since_ms = core.now_ms(), passed = NONE })
-  for i, worker in ipairs(candidates) do
-    -- The move would free a slot here.
-    if worker.id == me then candidates[i] = setmetatable({ load = load - 1 }, { __index = worker }) end
-  end
-  local target = choose(candidates, definition)
-  return target ~= nil and target.id ~= me and target.load + 2 <= load
-end
-
 return Placement

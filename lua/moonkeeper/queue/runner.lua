@@ -16,7 +16,6 @@ local DELIVER_MS, SAVE_MS = 3000, 2000 -- times at a shutdown to deliver results
 
 local me = core.info().id
 local SHUT_DOWN = { outcome = "interrupted", is_planned = true, error = me .. " was shut down" }
-local MOVED = { outcome = "interrupted", is_planned = true, is_move = true, error = "moved to balance load" }
 local STOPPED = { outcome = "interrupted" } -- The state machine knows why.
 
 ---@class Runner
@@ -31,7 +30,7 @@ function Runner.new(queue)
   return setmetatable({ queue = queue, store = queue.store, definitions = queue.kinds.definitions,
     placement = Placement.new(), wake = queue.store:listen(), progressed = task.event(),
     attempts = {}, load = 0, results = {}, sessions = {}, batch_max = BATCH_MAX,
-    starved_ms = -math.huge, search_ms = 0, rebalanced_ms = core.now_ms(), stop_ms = -1,
+    starved_ms = -math.huge, search_ms = 0, stop_ms = -1,
     path = ("queues/%s.results"):format(core.hex.encode(queue.name)),
   }, Runner)
 end
@@ -209,24 +208,6 @@ local function choose_claims(self, page, free)
   return claims, examined
 end
 
-local function rebalance(self)
-  local newest
-  self.rebalanced_ms = core.now_ms()
-  for _, attempt in pairs(self.attempts) do
-    local is_movable, class = attempt.run.movable, attempt.class
-    if is_movable == nil then is_movable = attempt.definition.movable end
-    -- The newest attempt has probably done the least work.
-    if is_movable and (not newest or attempt.run.token > newest.run.token) then
-      local record = self.queue.kinds.records[class.kind] or {}
-      class.failing = record.failing
-      if not record.pause and self.placement:should_move(class, attempt.definition, self.load) then
-        newest = attempt
-      end
-    end
-  end
-  if newest then newest:stop(MOVED) end
-end
-
 -- Reacts to the replicated state. Returns the claims to make, and the delay until the next look.
 local function poll(self, slots)
   local pause_ms = self.search_ms - core.now_ms()
@@ -245,7 +226,6 @@ local function poll(self, slots)
   if pause_ms > 0 then return {}, pause_ms end
   own.slots, own.load = slots, self.load
   self.placement:begin(page.workers)
-  if core.now_ms() >= self.rebalanced_ms + self.queue.options.rebalance_ms then rebalance(self) end
   -- Short attempts end during the query, and their slots are refilled together with their results.
   local free = math.min(slots - self.load, self.batch_max)
   if free <= 0 then return {} end
@@ -316,9 +296,8 @@ local function step(self)
     task.spawn(core.fs.remove, self.path)
   end
   if core.now_ms() < self.starved_ms + STARVED_MS then return DEFER_MS end
-  if self.load == 0 then return wait_ms end
-  extend_shutdown(self, 0)
-  return math.min(wait_ms or math.huge, options.rebalance_ms)
+  if self.load > 0 then extend_shutdown(self, 0) end
+  return wait_ms
 end
 
 --- Runs until the app stops.

@@ -8,7 +8,7 @@ local function task_id(run) return run.arguments end
 
 t.describe("tasks", function()
   t.it("are all completed, and runs of an exclusive task never overlap", function(mode)
-    local c <close> = tasks.cluster(mode, { slots = 4, rebalance_ms = 2000, lock_ms = 2000,
+    local c <close> = tasks.cluster(mode, { slots = 4, lock_ms = 2000,
       move_after_ms = 100, finish_ms = math.random(0, 1) * 3000 })
     c:program("works", { run_ms = { 50, 8000 }, ignores_stop = math.random(3) == 1 })
     tasks.start(c)
@@ -17,7 +17,7 @@ t.describe("tasks", function()
       for number = 1, 12 do
         local exclusive = number % 3 > 0
         local value = { argv = { "works", "{id}" }, exclusive = exclusive, retries = 1000,
-          movable = number % 4 == 0, key = "task " .. number }
+          key = "task " .. number }
         local created
         repeat created = tasks.command(c, "submit", value) until created
         submitted[created.id] = exclusive
