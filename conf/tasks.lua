@@ -2,7 +2,8 @@
 --
 --   moonkeeper dev -c conf/tasks.lua
 --   moonkeeper tasks submit greet
---   moonkeeper tasks submit --label gpu --exclusive -- sleep 5
+--   moonkeeper labels add n2 gpu
+--   moonkeeper tasks submit --labels gpu --exclusive -- sleep 5
 --   moonkeeper tasks list
 --
 -- See scripts/tasks.md for the settings. `dev` overrides the IDs, addresses and directories. In
@@ -18,7 +19,7 @@ return {
       script = "bundled:tasks",
       config = {
         slots = 2, -- per node
-        nodes = { n2 = { labels = { "gpu" } }, n3 = { slots = 4 } },
+        nodes = { n3 = { slots = 4 } },
         kinds = {
           greet = { argv = { "echo", "hello from task {id}" } },
           nap = { argv = { "sleep", "20" }, retries = 2 }, -- rescheduled if its node fails

@@ -14,13 +14,14 @@ local NOT_MOVED = { removed = "delete it, because running tasks are no longer mo
 local kind_fields = mk.job.fields {
   argv = { type = "table", min = 1, items = { type = "string" } },
   handler = { type = "string" },
-  label = { type = "string" },
   retry_ms = setting("retry_ms", nil),
   leader = setting("leader", nil),
+  lease_ms = setting("lease_ms", nil),
+  label = { removed = 'use labels = { "LABEL" }, and moonkeeper labels add NODE LABEL' },
   movable = NOT_MOVED,
 }
-for _, name in ipairs { "exclusive", "retries", "retry_max_ms", "backoff", "requeue", "timeout_ms", "priority",
-  "concurrency", "max_queued", "missing_secret" } do
+for _, name in ipairs { "exclusive", "retries", "retry_max_ms", "backoff", "requeue", "timeout_ms",
+  "priority", "concurrency", "max_queued", "missing_secret" } do
   kind_fields[name] = setting(name)
 end
 
@@ -32,14 +33,15 @@ local schema = {
   slots = { type = "integer", min = 1, default = 4 },
   nodes = { type = "table", default = {}, values = { type = "table", fields = {
     slots = { type = "integer", min = 0 },
-    labels = { type = "table", default = {}, items = { type = "string" } },
+    labels = { removed = "use moonkeeper labels add NODE LABEL" },
   } } },
   kinds = { type = "table", default = {}, values = { type = "table", fields = kind_fields } },
   handlers_dir = { type = "string" },
   retry_ms = setting "retry_ms",
   leader = setting "leader",
-  lock_ms = { type = "integer", min = 500, default = 10000 },
+  lease_ms = setting "lease_ms",
   history = { type = "integer", min = 0, max = 10000, default = 1000 },
+  lock_ms = { removed = "set lease_ms to 70% of its value" },
   rebalance_ms = NOT_MOVED,
 }
 for _, name in ipairs(SHARED_WITH_QUEUE) do schema[name] = schema[name] or setting(name) end
@@ -47,17 +49,6 @@ for _, name in ipairs(SHARED_WITH_QUEUE) do schema[name] = schema[name] or setti
 local settings = mk.config.declare(schema)
 local queue = mk.job.queue(settings.prefix)
 local definitions = {} -- by kind; false for a removed one
-
--- Returns the labels in the setting `nodes` as a set and as a sorted list.
-local function collect_labels(nodes)
-  local set, list = {}, mk.array {}
-  for _, node in pairs(nodes) do
-    for _, label in ipairs(node.labels) do set[label] = true end
-  end
-  for label in pairs(set) do list[#list + 1] = label end
-  table.sort(list)
-  return set, list
-end
 
 -- Returns the definition for the settings of a kind. Raises an error if they are invalid.
 local function translate(new, name, kind)
@@ -67,11 +58,6 @@ local function translate(new, name, kind)
   end
   if (kind.argv == nil) == (kind.handler == nil) then reject " must have either argv or handler" end
   if kind.handler and kind.user then reject ".user requires argv instead of handler" end
-  local is_label, labels = collect_labels(new.nodes)
-  if kind.label and not is_label[kind.label] then
-    reject((".label: no node has the label '%s'; %s"):format(kind.label,
-      labels[1] and "available: " .. table.concat(labels, ", ") or "no labels are configured"))
-  end
   local definition = {}
   for field, value in pairs(kind) do definition[field] = value end
   if kind.handler then
@@ -83,17 +69,16 @@ end
 
 -- All kinds are checked before any is changed. Running tasks are not affected.
 local function apply(new)
-  local _, labels = collect_labels(new.nodes)
-  local wanted = { [NO_KIND] = { details = { labels = labels } } } -- `tasks submit` checks its label.
+  local wanted = { [NO_KIND] = {} }
   for name, kind in pairs(new.kinds) do wanted[name] = translate(new, name, kind) end
   local node = new.nodes[mk.info().id] or {}
-  local options = { slots = node.slots or new.slots, labels = node.labels }
+  local options = { slots = node.slots or new.slots }
   for _, name in ipairs(SHARED_WITH_QUEUE) do options[name] = new[name] end
   queue:configure(options)
   for _, definition in pairs(wanted) do
     definition.retry_ms = definition.retry_ms or new.retry_ms
     definition.leader = definition.leader or new.leader
-    definition.lease_ms = math.max(1000, new.lock_ms * 7 // 10) -- the outage that such a lock would survive
+    definition.lease_ms = definition.lease_ms or new.lease_ms
   end
   for name in pairs(definitions) do wanted[name] = wanted[name] or false end
   queue:define(wanted)

@@ -27,7 +27,6 @@ end
 
 local OPTIONS = with_settings({
   slots = { type = "integer", min = 0, default = 4 },
-  labels = { type = "table", items = { type = "string" } },
   history = { type = "integer", min = 0, default = 1000 },
   tail_bytes = { type = "integer", min = 1, max = 4096, default = 4096 },
   log_output = { type = "boolean", default = false },
@@ -39,7 +38,6 @@ for name, fn in pairs(reporting) do OPTIONS[name] = { type = "function", default
 local DEFINITION = job.fields(with_settings({
   argv = { type = "table", min = 1, items = { type = "string" } },
   run = { type = "function" },
-  label = { type = "string" },
   overlap = { type = "string", one_of = { "skip", "queue", "kill" } },
   history = { type = "integer", min = 1 },
   details = { type = "table" },
@@ -47,8 +45,8 @@ local DEFINITION = job.fields(with_settings({
   .. "concurrency max_queued missing_secret"))
 
 local SUBMIT_OPTIONS = { delay_ms = "number", at_ms = "number", key = "string", keep = "boolean",
-  argv = "table", nodes = "table", labels = "table", label = "string", exclusive = "boolean",
-  retries = "number", timeout_ms = "number", fence = true }
+  argv = "table", nodes = "table", labels = "table", exclusive = "boolean", retries = "number",
+  timeout_ms = "number", fence = true }
 
 local Queue = {}
 Queue.__index = Queue

@@ -3,6 +3,7 @@ local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local logs = require "moonkeeper.cli.job_logs"
 local Queue = require "moonkeeper.cli.queue"
+local stored = require "moonkeeper.job.stored"
 
 local NO_KIND, RETRIES_MAX = "(none)", 999999999
 local STATES = { "queued", "running", "done", "failed", "canceled" }
@@ -53,20 +54,23 @@ local function suggest_kind(queue, name)
   fail_unknown("unknown kind", name, names)
 end
 
--- A label comes from the settings of the script or from `moonkeeper labels`.
-local function check_label(queue, label)
-  local reply, known, names = queue:request("query", "kind", { kind = NO_KIND }), {}, {}
-  if not reply then return end
-  local sources = control.list "node"
-  sources[1] = reply.kind.policy.details
-  for _, source in pairs(sources) do
-    for _, name in ipairs(type(source.labels) == "table" and source.labels or {}) do
-      known[tostring(name)] = true
-    end
+local function check_labels(labels)
+  local known, names = {}, {}
+  for _, record in pairs(control.list "node") do
+    for _, name in ipairs(stored.table(record.labels)) do known[tostring(name)] = true end
   end
   for name in pairs(known) do names[#names + 1] = name end
   table.sort(names)
-  if not known[label] then fail_unknown("no node has the label", label, names) end
+  for _, label in ipairs(labels) do
+    if not known[label] then fail_unknown("no node has the label", label, names) end
+  end
+end
+
+local function read_list(flags, name, elements)
+  if not flags[name] then return nil end
+  local list = {}
+  for element in flags[name]:gmatch "[^,]+" do list[#list + 1] = element end
+  return list[1] and list or cli.invalid_flag(flags, name, "a comma-separated list of " .. elements)
 end
 
 local function read_duration(flags, name)
@@ -80,16 +84,11 @@ local function read_task(args, flags, is_command)
     cli.usage_error(("expected one KIND, or a command after --: tasks submit -- %s ..."):format(args[1]))
   end
   if flags.delay and flags.at then cli.usage_error "use either --delay or --at" end
-  local task = { label = flags.label, exclusive = flags.exclusive, key = flags.key,
-    keep = flags.wait, timeout_ms = read_duration(flags, "run-timeout"),
-    delay_ms = read_duration(flags, "delay") }
+  local task = { exclusive = flags.exclusive, key = flags.key, keep = flags.wait,
+    nodes = read_list(flags, "nodes", "node IDs"), labels = read_list(flags, "labels", "labels"),
+    timeout_ms = read_duration(flags, "run-timeout"), delay_ms = read_duration(flags, "delay") }
   if is_command then task.argv = args else task.kind = args[1] end
   if flags.at then task.at_ms = cli.schedule("@daily", "local"):parse(flags.at) end
-  if flags.nodes then
-    task.nodes = {}
-    for node in flags.nodes:gmatch "[^,]+" do task.nodes[#task.nodes + 1] = node end
-    if not task.nodes[1] then cli.invalid_flag(flags, "nodes", "a comma-separated list of node IDs") end
-  end
   if flags.retries then
     task.retries = cli.integer(flags.retries, RETRIES_MAX)
       or cli.invalid_flag(flags, "retries", "an integer between 0 and " .. RETRIES_MAX)
@@ -114,7 +113,7 @@ end
 local function submit(args, flags, is_command)
   local queue, task = open(flags), read_task(args, flags, is_command)
   for _, node in ipairs(task.nodes or {}) do control.require_member("restrict the task to", node) end
-  if task.label then check_label(queue, task.label) end
+  if task.labels then check_labels(task.labels) end
   local created, err = queue:request("propose", "submit", task)
   if not created then
     if task.kind and err.code == "not_found" then suggest_kind(queue, task.kind) end
@@ -199,7 +198,7 @@ return {
       { "delay", "TIME", "start no earlier than after this duration" },
       { "at", "TIME", 'start no earlier than at this time, e.g. "2026-03-29 02:30"; Z for UTC' },
       { "key", "KEY", "idempotency key: reuse the task of this kind that has it" },
-      { "label", "LABEL", "run only on nodes with this label" },
+      { "labels", "LABEL,...", "run only on nodes with these labels, instead of the kind's" },
       { "nodes", "ID,...", "run only on these nodes" },
       { "exclusive", false, "run under a lease, so that attempts never overlap" },
       { "retries", "N", "number of retries after a task or node failure" },

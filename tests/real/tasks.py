@@ -23,11 +23,12 @@ class Tasks(unittest.TestCase):
     def start(self, **options):
         self.cluster = Cluster(BINARY, n=1, **options)
         self.addCleanup(lambda: self.cluster.__exit__(*failure(self)))
-        self.cluster.set_apps("{ script = 'bundled:tasks', config = { nodes = { n1 = { labels = { 'gpu' } } }, "
+        self.cluster.set_apps("{ script = 'bundled:tasks', config = { "
                               "slots = 20, stop_ms = 100, kinds = { nap = { argv = { 'sleep', '600' } } } } }")
         self.cluster.__enter__()
         self.node = self.cluster.wait_leader()
         wait_for_kind(self.node, "nap")
+        self.assertEqual(moonkeeper("labels", "add", "n1", "gpu", "-e", self.node.address()).returncode, 0)
 
     def tasks(self, subcommand, *args):
         return moonkeeper("tasks", subcommand, "-e", f"127.0.0.1:{self.node.client}", *args)
@@ -43,7 +44,7 @@ class Tasks(unittest.TestCase):
     def test_unknown_kind_or_label_is_rejected(self):
         self.start()
         for args, message in ((("nop",), 'unknown kind "nop"; did you mean "nap"?'),
-                           (("--label", "disk", "nap"), 'no node has the label "disk"; available: gpu')):
+                           (("--labels", "disk", "nap"), 'no node has the label "disk"; available: gpu')):
             done = self.tasks("submit", *args)
             self.assertEqual(done.returncode, 1)
             self.assertIn(message, done.stderr)
@@ -108,7 +109,7 @@ class Tasks(unittest.TestCase):
 
     def test_cancel_stops_running_tasks(self):
         self.start()
-        for task in [self.submit("--label", "gpu", "nap") for _ in range(3)]:
+        for task in [self.submit("--labels", "gpu", "nap") for _ in range(3)]:
             wait_until(lambda: self.state(task) == "running", 10, "the task to start")
             done = self.tasks("cancel", task)
             self.assertEqual(done.returncode, 0, done.stderr)

@@ -267,19 +267,19 @@ end)
 
 t.describe("tasks", function()
   t.it("checks and submits a task", function()
-    local kinds = { resize = {}, mail = {}, old = { is_removed = true },
-      ["(none)"] = { policy = { details = { labels = { "gpu" } } } } }
+    local kinds = { resize = {}, mail = {}, old = { is_removed = true }, ["(none)"] = {} }
     local cli = fake_cli.new(serve_kinds(kinds, {
-      ["kv list"] = { items = { { key = "mk.control/node/n1/labels", value = { labels = { "ssd" } } } } },
+      ["kv list"] = { items = {
+        { key = "mk.control/node/n1/labels", value = { labels = { "ssd", "gpu" } } } } },
       ["mk.jobs submit"] = function(_, _, args)
         if args.queue == "none" then return NO_QUEUE end
         return kinds[args.kind or "(none)"] and { id = "2a", state = "queued" } or failure "not_found"
       end }))
     cli:run("tasks submit mail --retries=2 --run-timeout=5s --args=[1] --exclusive",
-      "tasks submit --prefix=tasks2 --label=gpu --output=json -- echo a", "tasks submit echo a",
+      "tasks submit --prefix=tasks2 --labels=gpu --output=json -- echo a", "tasks submit echo a",
       "tasks submit mial", "tasks submit resiz")
-    for _, flags in ipairs { "--label=large", "--prefix=none", "--retries=x", "--retries=1000000000",
-      "--run-timeout=x", "--args={", "--label=ssd --nodes=n1,n2", "--nodes=n1,n4", "--nodes=,",
+    for _, flags in ipairs { "--labels=ssd,large", "--prefix=none", "--retries=x", "--retries=1000000000",
+      "--run-timeout=x", "--args={", "--labels=ssd --nodes=n1,n2", "--nodes=n1,n4", "--nodes=,",
       "--delay=1m --key=k", "--at=1", "--at=1 --delay=1m" } do
       cli:run("tasks submit mail " .. flags)
     end
@@ -288,8 +288,8 @@ $ tasks submit mail --retries=2 --run-timeout=5s --args=[1] --exclusive
 > propose mk.jobs submit {args={1} exclusive=true kind=mail queue=tasks retries=2 timeout_ms=5000} {id=ID
     timeout_ms=5000}
 2a
-$ tasks submit --prefix=tasks2 --label=gpu --output=json -- echo a
-> propose mk.jobs submit {argv={echo a} label=gpu queue=tasks2} {id=ID timeout_ms=5000}
+$ tasks submit --prefix=tasks2 --labels=gpu --output=json -- echo a
+> propose mk.jobs submit {argv={echo a} labels={gpu} queue=tasks2} {id=ID timeout_ms=5000}
 print: {changed=true id=2a state=queued}
 $ tasks submit echo a
 usage: expected one KIND, or a command after --: tasks submit -- echo ...
@@ -302,7 +302,7 @@ $ tasks submit resiz
 > propose mk.jobs submit {kind=resiz queue=tasks} {id=ID timeout_ms=5000}
 error (not_found): unknown kind "resiz"; did you mean "resize"?
 exit 1
-$ tasks submit mail --label=large
+$ tasks submit mail --labels=ssd,large
 error (not_found): no node has the label "large"; available: gpu, ssd
 exit 1
 $ tasks submit mail --prefix=none
@@ -322,8 +322,8 @@ exit 2
 $ tasks submit mail --args={
 usage: --args: invalid JSON
 exit 2
-$ tasks submit mail --label=ssd --nodes=n1,n2
-> propose mk.jobs submit {kind=mail label=ssd nodes={n1 n2} queue=tasks} {id=ID timeout_ms=5000}
+$ tasks submit mail --labels=ssd --nodes=n1,n2
+> propose mk.jobs submit {kind=mail labels={ssd} nodes={n1 n2} queue=tasks} {id=ID timeout_ms=5000}
 2a
 $ tasks submit mail --nodes=n1,n4
 error (not_found): cannot restrict the task to n4: it is not a member; the members are n1, n2, n3

@@ -71,7 +71,7 @@ end
 
 t.describe("a controller and its followers", function()
   t.it("reassign tasks and leadership when any node stops", function(mode)
-    local c <close> = tasks.cluster(mode, { slots = 6, lock_ms = 2000, move_after_ms = 200, finish_ms = 0 })
+    local c <close> = tasks.cluster(mode, { slots = 6, lease_ms = 1400, move_after_ms = 200, finish_ms = 0 })
     if mode == "sim" then c:program("works", { run_ms = { 2000, 3000 } }) end
     tasks.start(c)
     local controller = wait_for_controller(c, { 1, 2, 3 })

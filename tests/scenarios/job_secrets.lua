@@ -19,10 +19,10 @@ local function start()
   return c
 end
 
-local function deploy(c, script, placement, nodes)
+local function deploy(c, script, placement)
   local job = { argv = { "dump" }, env = { PASSWORD = { from_file = "/secret" } } }
   for name, value in pairs(placement) do job[name] = value end
-  local config = { kinds = { a = job }, nodes = nodes }
+  local config = { kinds = { a = job } }
   if script == "cron" then
     config, job.name, job.schedule = { jobs = { job } }, "a", "* * * * *"
   elseif script == "worker" then
@@ -71,12 +71,6 @@ for _, script in ipairs { "cron", "tasks", "worker" } do
     t.eq(c:programs("dump")[1].env.PASSWORD, "sesame")
   end, { timeout_ms = 180000 })
 end
-
-t.it("the label of a kind may come from the settings of the app", function()
-  local c <close> = start()
-  t.ok(deploy(c, "tasks", { label = "db" }, { n2 = { labels = { "db" } } }))
-  expect_rejection(deploy(c, "tasks", { label = "db" }, { n1 = { labels = { "db" } } }))
-end)
 
 t.it("a script that has not provided for a missing secret never sees its placeholder", function()
   local fakes, references = require "lib.fakes", require "moonkeeper.apps.references"

@@ -385,7 +385,7 @@ for script, key in pairs { tasks = "tasks/task/1", cron = "cron/requests/a/1" } 
 end
 
 t.describe("a task", function()
-  local config = { nodes = { n3 = { labels = { "gpu" } } }, kinds = { a = { argv = { "a" } } } }
+  local config = { kinds = { a = { argv = { "a" } } } }
 
   local function submit(c, task)
     tasks.wait_workers(c)
@@ -408,7 +408,7 @@ t.describe("a task", function()
     c:run_for(2000)
     t.ok(c:transfer(1))
     c:disk(3, "stall", { ms = 20000 })
-    local all = { submit(c, {}), submit(c, {}), submit(c, { label = "gpu" }) }
+    local all = { submit(c, {}), submit(c, {}), submit(c, { nodes = { "n3" } }) }
     c:run_for(12000)
     t.eq({ all[1]().state, all[2]().state, all[3]().state }, { "done", "done", "queued" })
     c:run_for(12000)
@@ -427,7 +427,7 @@ t.describe("a task", function()
     wait_resolved(c, 1, "tasks/failed/tasks/a")
     t.gt(metric(c, 1, 'tasks_last_success_timestamp_seconds{app="tasks",kind="a"}'), 0)
     c:stop(3)
-    submit(c, { label = "gpu" })
+    submit(c, { nodes = { "n3" } })
     wait_problem(c, 1, "tasks/stranded/tasks/a", "1 task of kind a in the queue")
     unload_leader(c)
     tasks.wait(c, tasks.submit(c, { kind = "a" }), "done") -- The leader has no role in running tasks.

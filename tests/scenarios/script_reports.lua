@@ -301,10 +301,6 @@ observe("bundled:tasks", "tasks rejects invalid settings", [=[
 failed: config: prefix: must begin with "tasks"
 > start { kinds = { a = {} } }
 failed: config: kinds.a must have either argv or handler
-> start { kinds = { a = { argv = { "a" }, label = "gpu" } } }
-failed: config: kinds.a.label: no node has the label 'gpu'; no labels are configured
-> start { nodes = { n1 = { labels = { "ssd" } } }, kinds = { a = { argv = { "a" }, label = "gpu" } } }
-failed: config: kinds.a.label: no node has the label 'gpu'; available: ssd
 > start { handlers_dir = "tests/scenarios/scripts", kinds = { a = { handler = "tasks_handlers.none" } } }
 failed: config: kinds.a.handler: cannot load handler tasks_handlers.none: no such function
 ]=])
@@ -312,7 +308,7 @@ failed: config: kinds.a.handler: cannot load handler tasks_handlers.none: no suc
 observe("bundled:tasks", "tasks reports results and stranded tasks", [=[
 > c:program("ok", { run_ms = 1000, stdout = "out ", stderr = "err" })
 >> c:program("bad", { run_ms = 10, code = 3 })
->> start { history = 3, nodes = { n2 = { labels = { "gpu" } } }, handlers_dir = "tests/scenarios/scripts",
+>> start { history = 3, handlers_dir = "tests/scenarios/scripts",
 >>   kinds = { ok = { argv = { "ok" } }, bad = { argv = { "bad" }, retries = 2 },
 >>   sum = { handler = "tasks_handlers.sum" } } }
 >> wait(0.3)
@@ -365,7 +361,7 @@ metric tasks_runs_total{kind="(none)",outcome="failed"} 1
 problem app/failed/tasks/(none) warning: application "app": 1 task without a kind failed, most recently:
     not_found: cannot run missing: the scenario has no such program (c:program("missing", { ... })). See
     moonkeeper tasks list --state failed --kind '(none)', and retry or purge the tasks
-> submit({ kind = "ok", label = "gpu" }, 9)
+> submit({ kind = "ok", labels = { "gpu" } }, 9)
 {attempt=0 state=queued}
 metric tasks_oldest_queued_seconds{kind="ok",queue="tasks"} 8
 metric tasks_queued{kind="ok",queue="tasks"} 1

@@ -44,13 +44,14 @@ t.describe("tasks", function()
   end, { seeds = 3, modes = { "sim" } })
 
   t.it("run on a node with the required label, even if that node is the leader", function(mode)
-    local c <close> = tasks.cluster(mode, { nodes = { n2 = { labels = { "gpu" } } } })
+    local c <close> = tasks.cluster(mode)
     tasks.start(c)
+    t.ok(c:set_labels(2, { "gpu" }))
     for round = 1, 2 do
       if round == 2 then t.ok(c:transfer(2)) end
       c:wait_leader()
       local before = #c:programs("works")
-      tasks.wait(c, tasks.submit(c, { argv = { "works" }, label = "gpu" }), "done")
+      tasks.wait(c, tasks.submit(c, { argv = { "works" }, labels = { "gpu" } }), "done")
       t.eq(c:programs("works")[before + 1].node, 2)
     end
     t.err("not_found", tasks.command(c, "submit", { kind = "paint" }))
@@ -152,7 +153,7 @@ t.describe("tasks", function()
   end
 
   t.it("move immediately on graceful shutdown, even if they are exclusive", function(mode)
-    local c <close> = tasks.cluster(mode, { move_after_ms = 60000, lock_ms = 60000, finish_ms = 0 })
+    local c <close> = tasks.cluster(mode, { move_after_ms = 60000, lease_ms = 42000, finish_ms = 0 })
     tasks.start(c)
     for round = 1, 2 do
       local first, again = run_elsewhere(c, round == 2, function(id)
@@ -232,9 +233,9 @@ t.describe("invalid settings", function()
       t.ok(leader:alive())
       return errors[1].message
     end
-    local nodes = { n1 = { labels = { "gpu" } } }
-    t.match(error_of { kinds = { a = { argv = { "x" }, label = "gpuu" } }, nodes = nodes },
-      "config: kinds.a.label: no node has the label 'gpuu'; available: gpu")
+    t.match(error_of { kinds = { a = { argv = { "x" }, label = "gpu" } } }, "a.label has been .* use labels")
+    t.match(error_of { nodes = { n1 = { labels = { "gpu" } } } }, "n1.labels has been .* labels add NODE")
+    t.match(error_of { lock_ms = 2000 }, "lock_ms has been removed; set lease_ms")
     t.match(error_of { kinds = { a = {} } }, "config: kinds.a must have either argv or handler")
     t.match(error_of { kinds = { a = { handler = "nothing.there" } } },
       "config: kinds.a.handler: cannot load handler nothing.there")

@@ -1,5 +1,6 @@
 -- Placement, maintenance and long queues in the bundled tasks script.
 local t = require "moonkeeper.test"
+local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 local tasks = require "lib.tasks"
 
@@ -40,7 +41,7 @@ t.describe("placement", function()
       task.argv = { "greets" }
       return tasks.wait(c, tasks.submit(c, task), "done").node
     end
-    t.eq({ node_of { labels = { "gpu", "ssd" } }, node_of { label = "ssd" } }, { "n3", "n3" })
+    t.eq({ node_of { labels = { "gpu", "ssd" } }, node_of { labels = { "ssd" } } }, { "n3", "n3" })
     t.eq({ node_of { nodes = { "n1" } }, node_of { nodes = { "n1", "n3" } } }, { "n1", "n3" })
     local waiting = tasks.submit(c, { argv = { "greets" }, nodes = { "n2" }, labels = { "ssd" } })
     t.match(find_problem(c, "stranded/tasks/(none)"), "1 task without a kind in the queue cannot run")
@@ -49,10 +50,34 @@ t.describe("placement", function()
     t.eq(find_problem(c, "stranded/tasks/(none)"), nil)
   end, OPTIONS)
 
+  t.it("follows the label and the other fields of a task that release 0.4 has queued", function()
+    local c <close> = t.cluster { n = 3 }
+    c:program("works", { run_ms = 10 })
+    c:start()
+    -- This stands in for version 1, whose import has set `name` and `is_invalid`.
+    local source = t.ok(core.request("read_source", "lua/moonkeeper/machines/jobs.sm.lua"))
+      :gsub("\n  version = %d+,", "\n  version = 1,"):gsub("key = NAME,", "%0 label = NAME,")
+      :gsub("nodes = args.nodes,", "%0 label = args.label,")
+      :gsub("keep = args.keep,", "%0 name = 'name', is_invalid = true,")
+    t.ok(c:wait_leader():eval([[return require("moonkeeper.core").request("load", ..., {})]], source))
+    t.ok(tasks.command(c, "define", { limits = { history_bytes = 1, failed_history_bytes = 1 }, kinds = {} }))
+    local id = tasks.submit(c, { kind = "a", label = "gpu", policy = {} })
+    t.ok(c:set_labels(1, { "gpu" }))
+    t.ok(c:set_labels(2, { "ssd" }))
+    local config = { kinds = { a = { argv = { "works", "{id}" }, labels = { "ssd" } } } }
+    t.ok(c:deploy("tasks", "bundled:tasks", { config = config, trial_ms = 0 }))
+    t.match(find_problem(c, "stranded/tasks/a"), "1 task of kind a in the queue cannot run")
+    t.ok(c:set_labels(3, { "gpu", "ssd" }))
+    t.eq(tasks.wait(c, id, "done").node, "n3")
+    t.eq(c:programs("works")[1].arguments, "name")
+    t.err("conflict", tasks.command(c, "retry", { id = id }))
+    t.gt(t.ok(c:query("mk.jobs", "mk.status", {})).version, 1)
+  end)
+
   t.it("lets tasks wait while their label moves to another node", function()
     local c <close> = start { slots = 1 }
     t.ok(c:set_labels(2, { "gpu" }))
-    local ids = tasks.submit_copies(c, 2, { argv = { "works" }, label = "gpu" })
+    local ids = tasks.submit_copies(c, 2, { argv = { "works" }, labels = { "gpu" } })
     wait_running(c, "works", 1)
     t.ok(c:set_labels(2, {}))
     c:run_for(1000)
@@ -214,7 +239,7 @@ t.it("a planned stop honors a long stop_ms", function()
 end, { timeout_ms = 300000 })
 
 t.it("an exclusive attempt that loses its lease counts as failed", function()
-  local c <close> = start { lock_ms = 1000, move_after_ms = 60000 }
+  local c <close> = start { lease_ms = 1000, move_after_ms = 60000 }
   local id = tasks.submit(c, { argv = { "hangs" }, exclusive = true })
   local node = wait_running(c, "hangs", 1).node
   c:isolate(node)
@@ -222,6 +247,13 @@ t.it("an exclusive attempt that loses its lease counts as failed", function()
   c:heal()
   local task = tasks.wait(c, id, "failed", 20000)
   t.eq({ task.outcome, task.failures }, { "interrupted", 1 })
+end)
+
+t.it("the lease_ms of a kind replaces that of the app", function()
+  local c <close> = start { lease_ms = 60000 }
+  tasks.submit(c, { kind = "brief" })
+  c:isolate(wait_running(c, "hangs", 1).node)
+  wait_running(c, "hangs", 0)
 end)
 
 t.it("the problem of a failed task clears when its kind is removed", function()

@@ -22,7 +22,7 @@
 --   ready[key][sequence]    IDs of the runs of a class
 --   lanes[kind][sequence]   IDs of the runs that wait for the current run of a serial kind
 --   attempts[lease][id]     tokens of the attempts that are lost if that lease ends
---   workers[node]           { version, slots, labels, load, stops, claims }
+--   workers[node]           { version, slots, load, stops, claims }
 --   shelves[key]            { pool, count, bytes, limit }: finished runs with a common retention limit
 --   shelved[key][sequence]  their IDs, in order of completion
 --
@@ -229,6 +229,7 @@ end
 
 -- ---- queued runs ---------------------------------------------------------------------------------
 
+-- Only the runs that were submitted to version 1 can have a `label`.
 local function class_key(run)
   if not run.placement and not run.avoid then return run.kind .. "\n" end
   local p = run.placement or {}
@@ -630,7 +631,7 @@ local NAMES = { format("a list of strings with at most %d elements and %d bytes"
   end }
 local FLAG = { "a boolean", function(value) return type(value) == "boolean" end }
 local FIELDS = {
-  queue = NAME, kind = NAME, key = NAME, user = NAME, label = NAME, nodes = NAMES, labels = NAMES,
+  queue = NAME, kind = NAME, key = NAME, user = NAME, nodes = NAMES, labels = NAMES,
   keep = FLAG, exclusive = FLAG,
   delay_ms = integer_from(0), at_ms = integer_from(0), retries = integer_from(0),
   timeout_ms = integer_from(1),
@@ -659,8 +660,7 @@ local function new_run(c, id, args)
   local run = { kind = args.kind or NO_KIND, sequence = next_sequence(c), attempt = 0, key = args.key,
     submitted_ms = c.wall_ms, keep = args.keep, retries = args.retries,
     timeout_ms = args.timeout_ms, slot = args.slot }
-  local placement = { nodes = args.nodes, labels = args.labels, label = args.label,
-    exclusive = args.exclusive }
+  local placement = { nodes = args.nodes, labels = args.labels, exclusive = args.exclusive }
   if mk.size(placement) > 1 then run.placement = copy(placement) end
   if args.args ~= nil or args.argv then
     local input = { args = args.args, argv = args.argv }
@@ -828,7 +828,7 @@ local function claim(c, worker, args)
   return claimed
 end
 
--- { node, slots, labels, results, version, wanted = { { class, count, lease }, ... }, void }
+-- { node, slots, results, version, wanted = { { class, count, lease }, ... }, void }
 --   -> { version, claimed }
 --
 -- Records results, and claims runs if `version` is that of the node's last exchange. A delayed or repeated
@@ -843,7 +843,7 @@ local function exchange(c, args)
     end
   end
   if args.wanted and args.version == worker.version then claimed = claim(c, worker, args) end
-  worker.version, worker.slots, worker.labels = c.meta.index, args.slots, args.labels
+  worker.version, worker.slots = c.meta.index, args.slots
   return { version = worker.version, claimed = claimed }
 end
 
@@ -1161,8 +1161,8 @@ local function poll(q, args)
   local reply, count = { workers = {}, classes = mk.array {} }, 0
   for node, worker in pairs(q.workers) do
     local claims = worker.claims
-    reply.workers[node] = { version = worker.version, slots = worker.slots, labels = worker.labels,
-      load = worker.load, last_claim = claims and claims.token or 0 }
+    reply.workers[node] = { version = worker.version, slots = worker.slots, load = worker.load,
+      last_claim = claims and claims.token or 0 }
     if node == args.node then reply.stops = worker.stops end
   end
   for rank, key in range(q.ranks, args.after or "") do
@@ -1202,7 +1202,10 @@ return {
   version = 2,
   init = function(st) st.queues, st.timers = {}, {} end,
   migrate = function(st)
-    for _, q in pairs(st.queues) do q.imported = nil end
+    for _, q in pairs(st.queues) do
+      q.imported = nil
+      for _, worker in pairs(q.workers) do worker.labels = nil end
+    end
   end,
   wake = wake,
   apply = {
@@ -1214,7 +1217,7 @@ return {
     resume = command("kind user", resume),
 
     define = define,
-    exchange = command("node slots labels results version wanted void", exchange),
+    exchange = command("node slots results version wanted void", exchange),
     report = command("results", report),
     adopt = command("lease attempts", adopt),
     advance = command("kind version cursor slots omitted forget_after expire", advance),

@@ -1225,7 +1225,6 @@ function Queue:retry(id) end
 -- Options with the same names as [settings of tasks](../../scripts/tasks.md#configuring-tasks) have their meaning.
 ---@class mk.QueueOptions: mk.QueueHooks
 ---@field slots integer? Concurrent tasks on this node. Default: 4.
----@field labels string[]? Additional labels of this node, for `label`.
 ---@field stop_ms integer? Grace period of programs.
 ---@field finish_ms integer? Time for tasks to finish at a shutdown.
 ---@field move_after_ms integer? Time after which an unreachable node's tasks are lost.
@@ -1237,8 +1236,7 @@ function Queue:retry(id) end
 ---@field output_bytes integer? Size of this node's files for `moonkeeper tasks logs`. Default: 128 MiB.
 ---@field log_output boolean? Also writes the output of programs to the node's log. Default: false.
 
--- A submission can also override `argv`, `nodes`, `labels`, `label`, `exclusive`, `retries` and
--- `timeout_ms`.
+-- A submission can also override `argv`, `nodes`, `labels`, `exclusive`, `retries` and `timeout_ms`.
 ---@class mk.SubmitOptions
 ---@field delay_ms integer? Minimum delay, which does not count time without a leader.
 ---@field at_ms integer? Earliest start, by the leader's wall clock.

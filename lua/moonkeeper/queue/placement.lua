@@ -4,7 +4,6 @@
 -- depends on their agreement: the state machine gives a run to the first node that claims it, and a node that
 -- leaves its share unclaimed, for whatever reason, is passed over.
 local core = require "moonkeeper.core"
-local names = require "moonkeeper.names"
 local nodes = require "moonkeeper.job.nodes"
 
 local PATIENCE_MS = 1000 -- time for another node to claim its share
@@ -20,13 +19,10 @@ local Placement = {}
 Placement.__index = Placement
 
 --- Returns true if a node satisfies a kind's definition and the overrides of a run.
----@param labels string[]? The labels in that node's own settings.
-function Placement.allows(definition, overrides, node, labels)
+function Placement.allows(definition, overrides, node)
   overrides = overrides or NONE
-  local label = overrides.label or definition.label
-  if label and not names.is_one_of(label, labels or NONE) then
-    if not nodes.allows({ labels = { label } }, node) then return false end
-  end
+  -- A run that was queued under release 0.4 can have a `label`, which applies in addition to `labels`.
+  if overrides.label and not nodes.allows({ labels = { overrides.label } }, node) then return false end
   return nodes.allows({ nodes = overrides.nodes or definition.nodes, user = definition.user,
     labels = overrides.labels or definition.labels }, node)
 end
@@ -75,8 +71,7 @@ local function find_candidates(self, class, definition, wait)
   local candidates, lowest, probe = {}, math.huge, nil
   local avoid = core.now_ms() - wait.since_ms < AVOID_MS and class.avoid or NONE
   for _, worker in ipairs(self.workers) do
-    if not wait.passed[worker.id]
-      and Placement.allows(definition, class.placement, worker.id, worker.labels) then
+    if not wait.passed[worker.id] and Placement.allows(definition, class.placement, worker.id) then
       local tier = tier_of(worker, class, definition, avoid)
       if tier < lowest then candidates, lowest = {}, tier end
       if tier == lowest then candidates[#candidates + 1] = worker end

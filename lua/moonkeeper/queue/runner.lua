@@ -45,7 +45,7 @@ end
 function Runner:allows(class)
   local definition, options = self.definitions[class.kind], self.queue.options
   if not definition or definition.missing_secret or options.slots == 0 then return false end
-  return Placement.allows(definition, class.placement, me, options.labels)
+  return Placement.allows(definition, class.placement, me)
 end
 
 local function is_open(self)
@@ -250,8 +250,7 @@ local function start_attempts(self, reply, claims)
 end
 
 local function exchange(self, slots, claims, opts)
-  local args = { node = me, slots = slots, labels = self.queue.options.labels, results = next_results(self),
-    void = self.void }
+  local args = { node = me, slots = slots, results = next_results(self), void = self.void }
   if claims[1] then args.wanted, args.version, self.void = {}, self.version, self.version end
   for i, claim in ipairs(claims) do
     args.wanted[i] = { class = claim.class.key, count = claim.count, lease = claim.session.lease.id }
@@ -266,7 +265,7 @@ local function exchange(self, slots, claims, opts)
     return nil, err
   end
   if claims[1] then self.is_remote = false end
-  self.offered, self.labels, self.batch_max = slots, args.labels, math.min(self.batch_max + 1, BATCH_MAX)
+  self.offered, self.batch_max = slots, math.min(self.batch_max + 1, BATCH_MAX)
   start_attempts(self, reply, claims)
   -- A lease must outlast an unanswered request, or the runs that it may have claimed would count as lost.
   for _, session in pairs(self.sessions) do
@@ -279,14 +278,13 @@ end
 
 local function step(self)
   if not self.queue.kinds.limits then return DEFER_MS end -- The queue does not exist yet.
-  local options, slots, ready = self.queue.options, offered_slots(self), {}
+  local slots, ready = offered_slots(self), {}
   local claims, wait_ms = {}, nil
   if self.version then claims, wait_ms = poll(self, slots) end
   for _, claim in ipairs(claims) do
     if claim.session:is_valid() and is_open(self) then ready[#ready + 1] = claim end
   end
-  local is_outdated = self.offered ~= slots or self.labels ~= options.labels
-  local has_news = self.results[1] or self.void or is_outdated
+  local has_news = self.results[1] or self.void or self.offered ~= slots
   if ready[1] or has_news then
     assert(exchange(self, slots, ready))
     return self.wake:set()

@@ -40,7 +40,7 @@ static const char apps_config[] =
     "end\n"
     "return { apps = {\n"
     "  { name = 'tasks', script = 'bundled:tasks', config = { slots = 2, retry_ms = 50,\n"
-    "    move_after_ms = 500, lock_ms = 2000, stop_ms = 500, finish_ms = 500, kinds = {\n"
+    "    move_after_ms = 500, lease_ms = 1400, stop_ms = 500, finish_ms = 500, kinds = {\n"
     "      " JOB_SHORT_TASK " = kind('" JOB_SHORT_TASK "', retries),\n"
     "      " JOB_FAILING_TASK " = kind('" JOB_FAILING_TASK "', retries),\n"
     "      " JOB_EXCLUSIVE_TASK " = kind('" JOB_EXCLUSIVE_TASK "', 1000, true) } } },\n"

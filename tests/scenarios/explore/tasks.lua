@@ -8,7 +8,7 @@ local function task_id(run) return run.arguments end
 
 t.describe("tasks", function()
   t.it("are all completed, and runs of an exclusive task never overlap", function(mode)
-    local c <close> = tasks.cluster(mode, { slots = 4, lock_ms = 2000,
+    local c <close> = tasks.cluster(mode, { slots = 4, lease_ms = 1400,
       move_after_ms = 100, finish_ms = math.random(0, 1) * 3000 })
     c:program("works", { run_ms = { 50, 8000 }, ignores_stop = math.random(3) == 1 })
     tasks.start(c)
@@ -58,7 +58,7 @@ t.describe("tasks", function()
   -- The faults exclude those whose interrupted attempts do not count. The runs of "greets" are short
   -- enough for results and claims to share a command.
   t.it("start at most 1 + retries times, and always reach a final state", function(mode)
-    local c <close> = tasks.cluster(mode, { slots = 2, lock_ms = 2000 })
+    local c <close> = tasks.cluster(mode, { slots = 2, lease_ms = 1400 })
     tasks.start(c)
     local retries = {}
     local programs = { "works", "fails", "greets", "greets", "greets" }

@@ -15,6 +15,7 @@ function tasks.cluster(mode, config, o)
     stubborn = { handler = "tasks_handlers.stubborn", timeout_ms = 500, retries = 1 },
     hasty = { handler = "tasks_handlers.hasty", retries = 1 },
     patient = { argv = { "stubborn" }, stop_ms = 20000 },
+    brief = { argv = { "hangs" }, exclusive = true, lease_ms = 1000 },
     flaky = { argv = { "fails" }, retries = 2 },
   }
   config.handlers_dir = "tests/scenarios/scripts"
