@@ -176,7 +176,10 @@ test_arm64() {
     install_packages $arm64_packages
     # shellcheck disable=SC2086
     tests/arm64/sysroot.sh build-arm64/sysroot $library_packages libcmocka-dev
-    build_binary # for the comparison of traces
+    # shellcheck disable=SC2086
+    install_packages $build_packages $test_packages
+    build_preset release -DMK_TESTS=ON
+    cmake --build build --parallel "$(jobs)" --target moonkeeper swarm # for the comparison of traces
     build_tests arm64 build-arm64
     exec tests/arm64/emulate.sh tests/run.py build-arm64 --parallel "$(jobs)" "$@"
 }
@@ -237,7 +240,7 @@ do_lint() {
     exec tests/lint/all.sh build "$@"
 }
 
-# build_benches TARGET...: builds benchmarks with the optimizations of the release binary.
+# build_benches TARGET...: builds test programs with the optimizations of the release binary.
 build_benches() {
     # shellcheck disable=SC2086
     install_packages $build_packages $test_packages
@@ -276,14 +279,11 @@ do_bench() {
 }
 
 do_swarm() {
-    # shellcheck disable=SC2086
-    install_packages $build_packages $test_packages
-    build_preset release
-    cmake --build build --parallel "$(jobs)" --target moonkeeper >&2
+    build_benches swarm
     if [ $# -eq 0 ]; then
         set -- --seeds 1000
     fi
-    exec build/moonkeeper test --swarm "$@"
+    exec build-bench/swarm "$@"
 }
 
 do_endurance() {

@@ -24,6 +24,8 @@ foreach(source ${unit_tests})
     endif()
     if(directory STREQUAL "store" OR directory STREQUAL "node")
         target_link_libraries(${target} PRIVATE mk_backup mk_sim mk_net)
+    elseif(directory STREQUAL "checker")
+        target_link_libraries(${target} PRIVATE mk_history_file)
     elseif(directory STREQUAL "lua")
         target_link_libraries(${target} PRIVATE PkgConfig::JANSSON)
     elseif(directory STREQUAL "wire")
@@ -34,6 +36,7 @@ foreach(source ${unit_tests})
     add_test(NAME unit/${directory}/${name} COMMAND ${target} WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})
     set_tests_properties(unit/${directory}/${name} PROPERTIES TIMEOUT ${unit_timeout})
 endforeach()
+target_link_libraries(unit_sim_test_liveness PRIVATE mk_swarm)
 
 # Failing every allocation in turn takes about 40 seconds of CPU time, so the default suite samples them.
 # To check all of them for leaks, run: ./do test --preset asan --long host_memory
@@ -71,7 +74,7 @@ endif()
 
 set_property(TEST ${unsupported_tests} PROPERTY LABELS unsupported)
 
-foreach(part fuzz bench real interop systemd traces types scenarios swarm mutate lint)
+foreach(part history fuzz bench real interop systemd traces types scenarios swarm mutate lint)
     if(EXISTS ${CMAKE_CURRENT_SOURCE_DIR}/${part}/CMakeLists.txt)
         add_subdirectory(${part})
     endif()

@@ -23,10 +23,6 @@ extern const struct lin_model lin_register;
  * equals empty. */
 extern const struct lin_model lin_kv;
 
-const char *lin_model_name(const struct lin_model *m);
-/* Returns the model named "register" or "kv", or NULL. */
-const struct lin_model *lin_model_find(const char *name);
-
 /* Zero selects the default. */
 struct lin_limits {
     uint64_t steps_max; /* operations tried and configurations compared */

@@ -555,15 +555,3 @@ const struct lin_model lin_kv = {
     .is_dead_end = is_dead_end,
     .is_unobservable = is_unobservable,
 };
-
-const char *lin_model_name(const struct lin_model *m)
-{
-    return m->name;
-}
-
-const struct lin_model *lin_model_find(const char *name)
-{
-    return strcmp(name, lin_register.name) == 0 ? &lin_register
-           : strcmp(name, lin_kv.name) == 0     ? &lin_kv
-                                                : NULL;
-}

@@ -75,8 +75,6 @@ const struct cli_subcommand cli_subcommands[] = {
     {DEVELOP, "lint", "lint FILE.lua ...", "check scripts and state machines", cmd_lint},
     {DEVELOP, "test", "test FILE...", "run cluster and script tests", cmd_test},
     {DEVELOP, "bench", "bench", "measure throughput, latency and failover", cmd_bench},
-    {DEVELOP, "check-history", "check-history FILE", "check a history for linearizability",
-     cmd_check_history},
     {HELP, "help", "help [COMMAND|TOPIC]", "show help", cmd_help},
     {HELP, "manual", "manual roff|markdown", "print the reference of all commands", cmd_lua},
     {HELP, "completion", "completion bash|zsh", "print a shell completion script", cmd_lua},

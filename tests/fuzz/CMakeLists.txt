@@ -3,7 +3,8 @@
 # With MK_FUZZ (requires clang), each target is a libFuzzer executable, which ./do fuzz runs.
 # Otherwise, each target is a test that replays its corpus.
 file(GLOB programs CONFIGURE_DEPENDS fuzz_*.c)
-set(libraries mk_calendar mk_auth mk_sim mk_net mk_os mk_node mk_script mk_store mk_state mk_wire mk_raft mk_base)
+set(libraries mk_history_file mk_calendar mk_auth mk_sim mk_net mk_os mk_node mk_script mk_store mk_state mk_wire
+              mk_raft mk_base)
 
 if(MK_FUZZ)
     foreach(library ${libraries})

@@ -3,8 +3,8 @@
 #include <stdint.h>
 
 #include "base/assert.h"
-#include "checker/history_file.h"
 #include "checker/linearizability.h"
+#include "history/history_file.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 

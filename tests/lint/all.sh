@@ -38,7 +38,7 @@ format() {
 # Limiting the analyzer to 50,000 states per function (default: 225,000) gave the same findings in a
 # third of the time.
 tidy() {
-    found=$(find src -name '*.c' -print0 |
+    found=$(find src tests/history tests/swarm -name '*.c' -print0 |
         xargs -0 -P "$(nproc)" -n 4 clang-tidy --quiet -p "$build" --extra-arg=-Xclang \
             --extra-arg=-analyzer-config --extra-arg=-Xclang --extra-arg=max-nodes=50000 2>&1 |
         grep -E '(warning|error):' -A4 || true)
@@ -49,7 +49,8 @@ tidy() {
 headers() {
     flags=$(pkg-config --cflags lua5.4)
     # shellcheck disable=SC2086 # Word splitting is intended.
-    find src -name '*.h' -print0 | xargs -0 -P "$(nproc)" -I{} cc -std=gnu11 -fsyntax-only -Isrc $flags -x c {}
+    find src tests/history tests/swarm -name '*.h' -print0 |
+        xargs -0 -P "$(nproc)" -I{} cc -std=gnu11 -fsyntax-only -Isrc -Itests $flags -x c {}
 }
 
 lua() {

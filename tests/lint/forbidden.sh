@@ -17,7 +17,7 @@ report() {
 calls() {
     pattern=$1
     shift
-    find src -name '*.[ch]' | grep -vE "^src/($*)/" | sort | xargs grep -nE "(^|[^a-z_>.])($pattern) ?\(" |
+    find src tests/swarm -name '*.[ch]' | grep -vE "^src/($*)/" | sort | xargs grep -nE "(^|[^a-z_>.])($pattern) ?\(" |
         grep -vE '^[^:]*:[0-9]*: *(/?\*|//)' || true
 }
 

@@ -183,8 +183,7 @@ class Tree:
         first, _, last = test.removeprefix("swarm:").partition("-")
         if test.startswith("swarm:"):
             seeds = int(last) - int(first) + 1
-            command = [os.path.join(self.build_dir, "moonkeeper"), "test", "--swarm",
-                       "--seed", first, "--seeds", str(seeds)]
+            command = [os.path.join(self.build_dir, "swarm"), "--seed", first, "--seeds", str(seeds)]
         elif test.startswith("scenario/"):
             command = [os.path.join(self.build_dir, "moonkeeper"), "test",
                        f"tests/scenarios/{test.removeprefix('scenario/')}.lua", "--filter", case]
@@ -209,7 +208,9 @@ def test_of(rule):
 
 
 def target_of(test):
-    if test.startswith(("swarm:", "swarm/", "scenario/")):
+    if test.startswith(("swarm:", "swarm/")):
+        return "swarm"
+    if test.startswith("scenario/"):
         return "moonkeeper"
     kind, _, rest = test.partition("/")
     return "raft_traces" if kind == "traces" else test.replace("/", "_")

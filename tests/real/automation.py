@@ -25,7 +25,6 @@ FILES = {
     "app.lua": 'local mk = require "moonkeeper"\nmk.kv.subscribe("feed", "feed/", function() end)\n',
     "workers.lua": """return { workers = { { name = "a", argv = { "sleep", "600" } },
       { name = "b", argv = { "sleep", "601" }, env = { KEY = { from_file = "DIRECTORY/secret" } } } } }""",
-    "history": "INFO  jepsen.util - 3 :invoke :read nil\n",
     "secret": "first",
     "config.lua": "return { a = 1 }",
     "m.sm.lua": 'return { name = "m", version = 1, apply = { a = function() end }, query = {} }\n',
@@ -66,7 +65,6 @@ reads help errors
 reads help
 reads help kv
 reads lint app.lua m.sm.lua
-reads check-history history
 holds apps remove nothing
 holds users remove nobody
 holds workers stop --all

@@ -10,13 +10,14 @@ import itertools
 import os
 import pathlib
 import random
+import subprocess
 import sys
 import threading
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from cluster import SHORT_ELECTION_MS, wait_until  # noqa: E402
-from command import main, moonkeeper  # noqa: E402
+from command import BINARY, main  # noqa: E402
 from etcd_grpc import EtcdClient  # noqa: E402
 from grpc_client import GrpcError  # noqa: E402
 from scheduling import cpu_bound  # noqa: E402
@@ -40,7 +41,7 @@ class Workload:
         self.cluster = cluster
         self.token = users(cluster.wait_leader(), "add", "client", "--write", "r/", "--write", "s/")
         self.stopping = threading.Event()
-        self.history = []  # lines for check-history, in real-time order
+        self.history = []  # lines for check_history, in real-time order
         self.acknowledged = []  # (revision, key, value)
         self.rejected = set()  # values of failed comparisons
         self.range_values = set()
@@ -196,7 +197,8 @@ class LeaderCrashes(unittest.TestCase):
                 self.check_events(workload, records)
             path = pathlib.Path(cluster.directory, "history.edn")
             path.write_text("".join(workload.history))
-            checked = moonkeeper("check-history", str(path), "--model", "kv")
+            checked = subprocess.run([pathlib.Path(BINARY).with_name("check_history"), path],
+                                     capture_output=True, text=True, timeout=TIMEOUT, check=False)
             self.assertEqual(checked.returncode, 0, checked.stdout + checked.stderr)
             unknown = sum(":type :info" in line for line in workload.history)
             print(f"{len(workload.history) // 2} operations, {unknown} with an unknown outcome", file=sys.stderr)

@@ -1,18 +1,29 @@
+# Everything except main() is a library, so that unit tests can link it.
+file(GLOB sources CONFIGURE_DEPENDS *.c)
+list(FILTER sources EXCLUDE REGEX "/main\\.c$")
+add_library(mk_swarm STATIC ${sources})
+target_include_directories(mk_swarm PUBLIC ${CMAKE_SOURCE_DIR}/tests)
+target_link_libraries(mk_swarm PUBLIC mk_scenario)
+
+add_executable(swarm main.c)
+target_link_libraries(swarm PRIVATE mk_swarm mk_cli)
+set_target_properties(swarm PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${CMAKE_BINARY_DIR})
+
 math(EXPR swarm_timeout "900 * ${MK_TIMEOUT_FACTOR}")
 # Each seed runs twice in separate processes and must produce the same trace.
-add_test(NAME swarm/50_seeds COMMAND moonkeeper test --swarm --seeds 50 --twice --jobs 1)
+add_test(NAME swarm/50_seeds COMMAND swarm --seeds 50 --twice --jobs 1)
 set_tests_properties(swarm/50_seeds PROPERTIES TIMEOUT ${swarm_timeout} COST 50 LABELS long)
 add_test(NAME swarm/same_seed_same_trace
-         COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/same_trace.sh $<TARGET_FILE:moonkeeper>)
+         COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/same_trace.sh $<TARGET_FILE:swarm>)
 set_tests_properties(swarm/same_seed_same_trace PROPERTIES TIMEOUT ${swarm_timeout} PROCESSORS 2)
-add_test(NAME swarm/liveness COMMAND moonkeeper test --swarm --liveness --seeds 8 --jobs 1)
-add_test(NAME swarm/liveness_40_seeds COMMAND moonkeeper test --swarm --liveness --seed 9 --seeds 40 --jobs 1)
-add_test(NAME swarm/operations COMMAND moonkeeper test --swarm --operations --seeds 2 --jobs 1)
-add_test(NAME swarm/operations_30_seeds COMMAND moonkeeper test --swarm --operations --seed 3 --seeds 30 --jobs 1)
+add_test(NAME swarm/liveness COMMAND swarm --liveness --seeds 8 --jobs 1)
+add_test(NAME swarm/liveness_40_seeds COMMAND swarm --liveness --seed 9 --seeds 40 --jobs 1)
+add_test(NAME swarm/operations COMMAND swarm --operations --seeds 2 --jobs 1)
+add_test(NAME swarm/operations_30_seeds COMMAND swarm --operations --seed 3 --seeds 30 --jobs 1)
 set_tests_properties(swarm/liveness swarm/liveness_40_seeds swarm/operations swarm/operations_30_seeds
                      PROPERTIES TIMEOUT ${swarm_timeout})
 set_tests_properties(swarm/liveness_40_seeds swarm/operations_30_seeds PROPERTIES LABELS long)
 # Seeds that have exposed bugs.
 foreach(seed 6240 10431 13038 15487 17335 17759)
-    add_test(NAME swarm/seed_${seed} COMMAND moonkeeper test --swarm --seed ${seed})
+    add_test(NAME swarm/seed_${seed} COMMAND swarm --seed ${seed})
 endforeach()

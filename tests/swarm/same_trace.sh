@@ -2,10 +2,10 @@
 # Checks determinism: the same seeds must produce the same traces with any number of jobs.
 set -eu
 hash() {
-    "$moonkeeper" test --swarm --seed 900 --seeds 6 --jobs "$1" 2>/dev/null |
+    "$swarm" --seed 900 --seeds 6 --jobs "$1" 2>/dev/null |
         sed -n 's/.*trace hash \([0-9a-f]*\)$/\1/p'
 }
-moonkeeper=$1
+swarm=$1
 first=$(hash 2)
 second=$(hash 1)
 if [ -z "$first" ] || [ "$first" != "$second" ]; then

@@ -7,7 +7,6 @@
 
 #include "base/alloc.h"
 #include "cli/cli.h"
-#include "cli/dev/test_swarm.h"
 #include "os/loop.h"
 #include "scenario/jobs.h"
 #include "scenario/report.h"
@@ -29,8 +28,6 @@ struct test {
     bool list;
     bool shows_progress;      /* the terminal displays a progress line */
     uint64_t progress_due_us; /* time of the next progress line in a log; 0 before a search */
-    bool swarm;
-    bool liveness, operations, twice, knobs; /* These require swarm. */
     uint64_t seed;
     enum format format;
     struct suite_options options;
@@ -122,9 +119,8 @@ static bool parse_coverage_flags(struct test *t)
     if (t->coverage_path == NULL) {
         t->coverage_path = "lcov.info";
     }
-    if (t->options.real || t->swarm) {
-        cli_usage_error(t->cli, "--coverage works only for test files in simulation; remove %s",
-                        t->swarm ? "--swarm" : "--real");
+    if (t->options.real) {
+        cli_usage_error(t->cli, "--coverage works only in simulation; remove --real");
         return false;
     }
     t->options.coverage = t->coverage_builtin ? LINE_COVERAGE_BUILTIN : LINE_COVERAGE_SCRIPTS;
@@ -335,52 +331,14 @@ static int load_and_run(struct test *t, int count, char **paths)
     return exit_code;
 }
 
-/* ---- the swarm ------------------------------------------------------------------------------- */
-
-static int run_swarm(struct test *t, int count)
-{
-    const struct suite_options *o = &t->options;
-    if (count > 0) {
-        return cli_usage_error(t->cli, "--swarm takes no test files");
-    }
-    if (o->real || t->filter != NULL || t->filter_out != NULL || t->list ||
-        t->format_name != NULL) {
-        return cli_usage_error(
-            t->cli, "--real, --filter, --list and --format are for test files; --swarm "
-                    "accepts --seeds, --seed, --jobs, --trace, --liveness, --operations, "
-                    "--twice and --knobs");
-    }
-    if (t->liveness && t->operations) {
-        return cli_usage_error(t->cli, "--liveness and --operations cannot be combined");
-    }
-    if (t->report_path != NULL) {
-        return cli_usage_error(t->cli, "--report is for test files; use --trace with --swarm");
-    }
-    if (begin_output(t, o->trace) != EXIT_OK) {
-        return EXIT_USAGE;
-    }
-    uint64_t seeds = o->seed != NULL ? 1 : TEST_SWARM_SEEDS;
-    return test_swarm(t->cli,
-                      &(struct swarm_suite_options){
-                          .first_seed = o->seed != NULL ? *o->seed : 1,
-                          .seeds = o->seeds > 0 ? o->seeds : seeds,
-                          .jobs = o->jobs,
-                          .liveness = t->liveness,
-                          .operations = t->operations,
-                          .twice = t->twice,
-                          .trace = o->trace,
-                      },
-                      t->knobs);
-}
-
 static int run_command(struct test *t, int count, char **argv)
 {
     struct cli *cli = t->cli;
     if (!parse_coverage_flags(t)) {
         return EXIT_USAGE;
     }
-    if (t->options.schedule != NULL && (t->swarm || t->options.real)) {
-        return cli_usage_error(cli, "--schedule works only for test files in simulation");
+    if (t->options.schedule != NULL && t->options.real) {
+        return cli_usage_error(cli, "--schedule works only in simulation; remove --real");
     }
     t->options.records = t->report_path != NULL;
     t->options.tmp_dir = getenv("TMPDIR");
@@ -389,16 +347,6 @@ static int run_command(struct test *t, int count, char **argv)
                                      .timeout_scale = t->options.timeout_scale,
                                      .hashes = t->options.trace != NULL,
                                      .program = cli->program};
-    if (t->swarm) {
-        return run_swarm(t, count);
-    }
-    if (count == 0) {
-        return cli_usage_error(cli, "test requires a file, a directory or --swarm");
-    }
-    if (t->liveness || t->operations || t->twice || t->knobs) {
-        return cli_usage_error(cli,
-                               "--liveness, --operations, --twice and --knobs require --swarm");
-    }
     return load_and_run(t, count, argv);
 }
 
@@ -430,30 +378,22 @@ int cmd_test(struct cli *cli, int argc, char **argv)
         {"timeout-scale", 0, "N", "with --real, multiply timeouts by N for slow hosts",
          &t.timeout_scale_text, NULL},
         {"format", 0, "FORMAT", "machine-readable output: tap or junit", &t.format_name, NULL},
-        {"swarm", 0, NULL, "run randomized fault injection instead of test files", NULL, &t.swarm},
-        {"liveness", 0, NULL, "swarm: check that delays do not interrupt work", NULL, &t.liveness},
-        {"operations", 0, NULL, "swarm: check cron, worker, tasks and their commands", NULL,
-         &t.operations},
-        {"twice", 0, NULL, "swarm: run each seed twice, and compare the traces", NULL, &t.twice},
-        {"knobs", 0, NULL, "swarm: print the generated parameters", NULL, &t.knobs},
         {"list", 'l', NULL, "list tests without running them", NULL, &t.list},
     };
     const struct usage usage = {
-        .synopsis = "test FILE|DIR... | --swarm  [--seed N] [--seeds N] [--real]",
+        .synopsis = "test FILE|DIR... [--seed N] [--seeds N] [--real]",
         .description =
             "Run cluster and script tests written in Lua (see lua/TESTING.md). Simulated runs "
             "are\n"
             "deterministic. A failure prints the seed, the last events and a command to reproduce "
             "it.\n\n"
-            "With --swarm, each seed generates a cluster, a workload and faults. Invariants are\n"
-            "checked after every event, and the client history must be linearizable.\n\n"
             "Exit code: 0 all passed, 1 failures, 2 load error, usage error or no test for this "
             "mode.",
         .flags = flags,
         .flags_count = sizeof flags / sizeof flags[0],
         .on_flag = on_flag,
         .on_flag_ctx = &t.options,
-        .arguments_min = 0,
+        .arguments_min = 1,
         .arguments_max = 1000,
     };
     int exit_code;

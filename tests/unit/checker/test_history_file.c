@@ -11,8 +11,8 @@
 #include <cmocka.h>
 
 #include "../../lib/generated_history.h"
-#include "checker/history_file.h"
 #include "checker/linearizability.h"
+#include "history/history_file.h"
 
 #define HISTORY_DIR "../shared/histories/"
 

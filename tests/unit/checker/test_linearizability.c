@@ -7,8 +7,8 @@
 #include <cmocka.h>
 
 #include "../../lib/generated_history.h"
-#include "checker/history_file.h"
 #include "checker/linearizability.h"
+#include "history/history_file.h"
 
 /* ---- Small histories ------------------------------------------------------------------------- */
 

@@ -7,7 +7,7 @@
 
 #include <cmocka.h>
 
-#include "sim/swarm/liveness.h"
+#include "swarm/liveness.h"
 
 /* Every seed of the condition must fail. The seed determines which symptom is detected first, so
  * several are tried until one violates the given rule. */
