@@ -4,7 +4,7 @@
 set -eu
 cd "$(dirname "$0")/../.."
 
-order="base calendar raft port wire auth state store os net lua machine script config node backup checker sim scenario guardian daemon cli"
+order="base calendar raft port wire auth state store os net lua machine script config node backup guardian daemon checker sim scenario cli"
 
 bad=$(
     allowed=
