@@ -45,7 +45,7 @@ t.it("the runtime's fields of the status cannot be replaced", function()
   end
 end)
 
-t.it("a command that spins, hangs or returns a function does not fail the app", function()
+t.it("a command that spins, hangs or returns a function does not fail the app [slow]", function()
   local _ <close>, node = start()
   for body, pattern in pairs {
     ["while true do end"] = "CPU time limit", ["mk.task.event():wait()"] = "^timeout",

@@ -22,7 +22,7 @@ local function expect_errors(work, for_ms)
   end
 end
 
-it("singleton service", "a node that has failed preempts only after a reset", function(work, c)
+it("singleton service", "a node that has failed preempts only after a reset [slow]", function(work, c)
   work:set_broken(1)
   work:wait_working(2500)
   local starts = work:count_starts()
@@ -39,7 +39,7 @@ it("singleton service", "a node that has failed preempts only after a reset", fu
   work:wait_working(1000, 1)
 end)
 
-it("singleton", "neither age nor a deployment permits preemption", function(work, c)
+it("singleton", "neither age nor a deployment permits preemption [slow]", function(work, c)
   work:set_broken(1)
   local holder = work:wait_working(1000)
   work:set_broken()
@@ -59,7 +59,7 @@ it("vip", "a check that has detected the fault is evidence of the repair", funct
   work:wait_working(3000, 1)
 end)
 
-it("singleton service worker vip", "an outage is an error until any one host is repaired", function(work, c)
+it("singleton service worker vip", "an outage is an error until any host is fixed [slow]", function(work, c)
   work:set_broken(1, 2, 3)
   c:run_for(13000)
   expect_errors(work, 60000)
@@ -77,7 +77,7 @@ it("singleton", "attempts that last a few seconds do not hide an outage", functi
 end)
 
 for _, case in ipairs { { hang_ms = 2500, known_ms = 11500 }, { hang_ms = 30000, known_ms = 61500 } } do
-  it("singleton", ("hangs of %d ms are a continuous error"):format(case.hang_ms), function(work, c)
+  it("singleton", ("hangs of %d ms are a continuous error [slow]"):format(case.hang_ms), function(work, c)
     t.ok(c:propose("kv", "set", { key = "hang_ms", value = case.hang_ms }))
     work:set_broken(1)
     work:set_broken()
@@ -100,7 +100,7 @@ it("singleton service worker", "a failed move returns the work", function(work, 
   end
 end)
 
-it("singleton service worker leader", "a failed drain returns the work, and succeeds after a repair",
+it("singleton service worker leader", "a failed drain returns the work, and succeeds after a repair [slow]",
   function(work, c, holder)
     local starts = work:count_starts()
     work:set_broken(others(holder))
@@ -135,7 +135,7 @@ it("singleton service worker leader", "an incomplete drain takes work back late 
     t.eq({ work:count_starts(), work:problems "error" }, { starts, "" })
   end)
 
-it("service", "a slow planned stop or start is a warning", function(work, c)
+it("service", "a slow planned stop or start is a warning [slow]", function(work, c)
   work.hosts.stop_ms["nginx.service"], work.hosts.start_ms = 20000, 20000
   work:move(2)
   for _, phase in ipairs { "stopping", "starting" } do
@@ -174,7 +174,7 @@ it("vip", "a holder that moves down in prefer yields only to a ready node", func
   work:wait_working(3000, 2)
 end)
 
-it("worker", "a restart does not wait for other work to stop", function(work, c, holder)
+it("worker", "a restart does not wait for other work to stop [slow]", function(work, c, holder)
   c:program("queue", { stop_ms = 20000 })
   for release = 1, 2 do
     local env = { RELEASE = tostring(release) }

@@ -65,7 +65,7 @@ t.describe("a lease", function()
     t.ge(c:now_ms() - began, 60000 * 0.99)
   end, { modes = { "sim" }, timeout_ms = 2 * HOUR })
 
-  t.it("expires on time when the leader crashes every second", function(mode)
+  t.it("expires on time when the leader crashes every second [slow]", function(mode)
     local c <close> = t.cluster { n = 3, mode = mode }
     c:start()
     local lease = t.ok(c:wait_leader():propose("kv", "lease_grant", { ttl_ms = 30000 })).id

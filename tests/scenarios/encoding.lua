@@ -13,7 +13,7 @@ end
 for _, format in ipairs { "json", "msgpack" } do
   local encode, decode = mk[format].encode, mk[format].decode
 
-  t.it(format .. " decodes large documents of every shape", function()
+  t.it(format .. " decodes large documents of every shape [slow]", function()
     local records, lists, lines = {}, {}, ("\n\u{e6}\1"):rep(20000)
     for i = 1, 5000 do records[i] = { id = i, tags = { "a", { i / 4 } }, by = mk.null, [i .. "\n"] = {} } end
     for i = 1, 270000 do lists[i] = lists[1] or mk.array {} end

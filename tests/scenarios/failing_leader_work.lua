@@ -43,7 +43,7 @@ t.it("moves to the only node on which it works, and stays there", function()
   t.eq(c:leader().id, healthy)
 end, { seeds = 4 })
 
-t.it("causes few elections if it fails everywhere, is an error throughout, and recovers quickly", function()
+t.it("causes few elections if it fails everywhere, stays an error, and recovers quickly [slow]", function()
   local term = start():term()
   is_broken = { true, true, true }
   local monitor = c:monitor { working = count_posts, max_unreported_ms = 12000, clear_ms = 16000 }

@@ -49,7 +49,7 @@ t.describe("mk.fs", function()
     end
   end, { modes = { "sim", "real" } })
 
-  t.it("a power loss during a write leaves either the old or the new content", function(mode)
+  t.it("a power loss during a write leaves either the old or the new content [slow]", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:start()
     c:wait_leader()

@@ -32,7 +32,7 @@ end
 
 for name, size in pairs(sizes) do
   t.describe("a full disk, " .. name .. " values", function()
-    t.it("on the leader: another node takes over and the old leader rejects requests", function(mode)
+    t.it("on the leader: another node takes over and the old leader rejects requests [slow]", function(mode)
       local c <close> = t.cluster { n = 3, mode = mode }
       c:start()
       local full = c:wait_leader()
@@ -66,7 +66,7 @@ for name, size in pairs(sizes) do
       t.ok(write(full, size))
     end, { modes = { "sim" }, seeds = 3, timeout_ms = 120000 })
 
-    t.it("on a majority: the leader rejects writes immediately", function(mode)
+    t.it("on a majority: the leader rejects writes immediately [slow]", function(mode)
       local c <close> = t.cluster { n = 3, mode = mode }
       c:start()
       local leader = c:wait_leader()

@@ -92,7 +92,7 @@ t.describe("a request", function()
 end)
 
 t.describe("a request interrupted by a node crash", function()
-  t.it("may or may not reach the server, depending on the seed", function()
+  t.it("may or may not reach the server, depending on the seed [slow]", function()
     local arrived, lost = 0, 0
     for seed = 1, 40 do
       local c <close> = t.cluster { n = 1, seed = seed }

@@ -119,7 +119,8 @@ for _, workload in ipairs(WORKLOADS) do
       for retries = 0, fault.effect == "none" and 0 or 1 do
         local is_variant = workload.script == "cron" and workload.sets
         if not is_variant or fault.effect == "planned" and retries == 0 then
-          t.it(("%s with %d retries"):format(fault.name, retries),
+          local mark = workload.name == "cron" and "" or " [slow]"
+          t.it(("%s with %d retries%s"):format(fault.name, retries, mark),
             function() check(workload, fault, retries) end, { seeds = 1, timeout_ms = 300000 })
         end
       end

@@ -87,7 +87,7 @@ t.it("a burst from many programs is saved completely", function()
   t.eq(eval "return usage()", 224 * 30000)
 end)
 
-t.it("a hung disk costs a bounded delay and bounded memory, and is reported", function()
+t.it("a hung disk costs a bounded delay and bounded memory, and is reported [slow]", function()
   local c <close>, eval = start()
   c:disk(1, "stall", { of = "scripts", ms = 20000 })
   local delay_ms, heap_kib = eval [[

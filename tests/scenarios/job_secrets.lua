@@ -55,7 +55,7 @@ for _, script in ipairs { "cron", "tasks", "worker" } do
     expect_rejection(deploy(c, script, { labels = { "web" } }))
   end)
 
-  t.it(script .. " runs nothing on a node that becomes eligible until it has the secret", function()
+  t.it(script .. " runs nothing on a node that becomes eligible until it has the secret [slow]", function()
     local c <close> = start()
     t.ok(deploy(c, script, { labels = { "new" } }))
     c:set_labels(3, { "new" })
@@ -122,7 +122,7 @@ for _, sticky in ipairs { false, true } do
   end)
 end
 
-t.it("the hash in a worker's record depends on its references, but not on their values", function()
+t.it("the hash in a worker's record depends on its references, but not on their values [slow]", function()
   local function hash_of(path, secret)
     local c <close> = start()
     t.ok(deploy(c, "worker", { nodes = { "n2" } }))

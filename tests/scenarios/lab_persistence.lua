@@ -33,7 +33,7 @@ t.describe("persistence", function()
     lab.commit(c, 16, 3)
   end, { modes = { "sim" }, seeds = SEEDS })
 
-  t.it("commits continue while five nodes crash and restart in rotation", function()
+  t.it("commits continue while five nodes crash and restart in rotation [slow]", function()
     local c <close> = lab.cluster(5)
     local value = 1
     for _ = 1, 5 do
@@ -76,7 +76,7 @@ t.describe("persistence", function()
     lab.commit(c, 104, 3)
   end, { modes = { "sim" }, seeds = SEEDS })
 
-  t.it("Figure 8: logs converge after 1,000 rounds of leader crashes", function()
+  t.it("Figure 8: logs converge after 1,000 rounds of leader crashes [slow]", function()
     local c <close> = lab.cluster(5)
     lab.commit(c, "first", 1)
     local up = 5
@@ -156,7 +156,7 @@ t.describe("unreliable networks", function()
   end, { modes = { "sim" }, seeds = 2, timeout_ms = 3600000 })
 
   for _, network in ipairs { "reliable", "unreliable" } do
-    t.it("churn, " .. network .. ": committed entries are never lost", function()
+    t.it("churn, " .. network .. ": committed entries are never lost [slow]", function()
       local c <close> = lab.cluster(5, lab[network])
       local stop, seen, clients = false, {}, {}
       for client = 1, 3 do

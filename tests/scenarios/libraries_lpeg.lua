@@ -25,7 +25,7 @@ t.it("patterns and captures have the results of the original", function()
   t.match(select(2, pcall(lpeg.match, P "" ^ 0, "")), "loop body may accept empty string")
 end)
 
-t.it("an exponential match is killed", function()
+t.it("an exponential match is killed [slow]", function()
   local c <close> = t.cluster { n = 1 }
   c:start()
   local node = c:wait_leader()

@@ -43,7 +43,7 @@ t.describe("locks", function()
     t.eq(#c:events { name = "lock.missed" }, 0)
   end, { seeds = 5, modes = { "sim" } })
 
-  t.it("a lock stays exclusive under crashes and partitions", function(mode)
+  t.it("a lock stays exclusive under crashes and partitions [slow]", function(mode)
     local c <close> = t.cluster { mode = mode, n = 5, scripts = { "tests/scenarios/scripts/locked.lua" } }
     local crashes = {}
     c:start()
@@ -146,7 +146,7 @@ t.describe("locks", function()
     t.le(c:now_ms() - job.ended_ms, 100)
   end, { seeds = 5, modes = { "sim" } })
 
-  t.it("processes of a paused or isolated holder are killed before the lock expires", function(mode)
+  t.it("processes of a paused or isolated holder are killed before the lock expires [slow]", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:program("job", { ignores_stop = true })
     c:start()
@@ -250,7 +250,7 @@ t.describe("locks", function()
     t.le(leader:commit_index() - before, 400, "entries written by 100 waiters in 30 s")
   end, { modes = { "sim" } })
 
-  t.it("1,000 concurrent waiters acquire the lock in token order", function(mode)
+  t.it("1,000 concurrent waiters acquire the lock in token order [slow]", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:start()
     local leader = c:wait_leader()

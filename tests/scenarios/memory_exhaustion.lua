@@ -63,7 +63,7 @@ t.it("a request cannot restart an app that has room for its own data", function(
   t.eq(generation(c), 1)
 end)
 
-t.it("a request cannot restart an app by leaving no room for its work", function()
+t.it("a request cannot restart an app by leaving no room for its work [slow]", function()
   local c <close> = start "scratch"
   for _, pause_ms in ipairs { 31000, 3000 } do
     t.eq(c:node(1):http("POST", "/hold").status, 200)
@@ -90,7 +90,7 @@ t.it("an app that handles oversized allocations is not restarted", function()
   t.eq(generation(c), 1)
 end)
 
-t.it("refusals that are minutes apart do not add up to a restart", function()
+t.it("refusals that are minutes apart do not add up to a restart [slow]", function()
   local c <close> = start "rare"
   t.eq(c:node(1):http("POST", "/keep", "20").status, 200)
   c:run_for(1300000)
@@ -104,7 +104,7 @@ t.it("the text of an error cannot restart an app", function()
   t.eq(generation(c), 1)
 end)
 
-t.it("a leak that follows the leadership causes few elections", function()
+t.it("a leak that follows the leadership causes few elections [slow]", function()
   local c <close> = t.cluster { limits = { script_memory_bytes = 4 << 20 }, config = { leak = "sudden" },
     scripts = { SCRIPT } }
   allow_memory_errors(c)

@@ -203,7 +203,7 @@ local function all_but(id) return { n1 = id ~= 1, n2 = id ~= 2, n3 = id ~= 3 } e
 local ALL = { n1 = true, n2 = true, n3 = true }
 
 t.describe("presence", function()
-  t.it("is reported on all nodes when a follower or leader stops and returns", function(mode)
+  t.it("is reported on all nodes when a follower or leader stops and returns [slow]", function(mode)
     local c <close> = cluster(mode)
     c:start()
     c:run_until(views_match(c, ALL), 5000, "all nodes are online")

@@ -187,7 +187,7 @@ t.describe("a singleton", function()
 end)
 
 t.describe("a redeployment", function()
-  t.it("restarts a singleton on its holder without waiting for `rise` checks", function()
+  t.it("restarts a singleton on its holder without waiting for `rise` checks [slow]", function()
     local c <close> = start()
     for version = 1, 3 do
       deploy(c, { version = version, checks = true, options = { rise = 10 } })
@@ -198,7 +198,7 @@ t.describe("a redeployment", function()
     t.le(longest_gap_ms(c), 100)
   end, SEEDS)
 
-  t.it("keeps a singleton on its node while another one takes long to stop", function()
+  t.it("keeps a singleton on its node while another one takes long to stop [slow]", function()
     local c <close> = start()
     c:program("slow", { stop_ms = 20000 })
     local config = { count = 6, slow = 1, options = { grace_ms = 30000 } }
@@ -244,7 +244,7 @@ t.describe("a redeployment", function()
 end)
 
 t.describe("drain", function()
-  t.it("keeps a slowly rising singleton available through a rolling restart", function()
+  t.it("keeps a slowly rising singleton available through a rolling restart [slow]", function()
     local c <close> = start()
     deploy(c, { checks = true, options = { interval_ms = 2000, rise = 10 } })
     wait_for_all(c, 1, 30000)
@@ -350,7 +350,7 @@ t.describe("drain", function()
     t.ok(c:drain(2, 1000))
   end, SEEDS)
 
-  t.it("respects labels and spreads the moved singletons in a cluster of 32", function()
+  t.it("respects labels and spreads the moved singletons in a cluster of 32 [slow]", function()
     local c <close> = start { n = 32, scripts = { SCRIPT },
       config = { count = 32, options = { labels = { "even" } } } }
     c:run_for(500)

@@ -15,7 +15,7 @@ local function cluster()
 end
 
 t.describe("a worker on the leader", function()
-  t.it("never runs on two nodes at once under crashes, pauses and partitions", function()
+  t.it("never runs on two nodes at once under crashes, pauses and partitions [slow]", function()
     local c <close> = cluster()
     c:program("worker", { ignores_stop = true })
     c:start()
@@ -178,7 +178,7 @@ t.describe("mk.exec.run in simulation", function()
     t.eq(c:programs("stubborn")[1].signal, "KILL")
   end, { modes = { "sim" } })
 
-  t.it("the caller of a killed task resumes only after the task's processes exit", function(mode)
+  t.it("the caller of a killed task resumes only after the task's processes exit [slow]", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:program("job", { ignores_stop = true })
     c:start()

@@ -100,7 +100,7 @@ t.describe("a submission", function()
     t.eq(tasks.count(c), 1)
   end)
 
-  it("is possible as soon as a deployment without a trial has succeeded", function()
+  it("is possible as soon as a deployment without a trial has succeeded [slow]", function()
     local c <close> = start { kinds = {} }
     local kinds = {}
     for i = 1, 1500 do kinds["k" .. i] = { argv = { "work" } } end
@@ -137,7 +137,7 @@ t.describe("a submission", function()
     t.ne(tasks.submit(c, { kind = "a", key = "k" }), id)
   end)
 
-  it("is rejected by a full queue, which leaves room for everything else", function()
+  it("is rejected by a full queue, which leaves room for everything else [slow]", function()
     local c <close> = start { kinds = { a = {}, b = { max_queued = 1 } } }
     deploy(c, "cron", { jobs = { { name = "job", schedule = "@yearly", argv = { "b" } } } })
     t.ok(c:propose("mk.quota", "set", { bytes = 256 << 10 }))
@@ -241,7 +241,7 @@ t.describe("a kind", function()
 end)
 
 t.describe("failed tasks", function()
-  it("outlast successes, are evicted only visibly, and can be retried together", function()
+  it("outlast successes, are evicted only visibly, and can be retried together [slow]", function()
     local c <close> = start { slots = 32, history = 5, failed_history = 120, kinds = { a = {}, b = {},
       c = {} } }
     c:program("a", { run_ms = 1, code = 1 })
@@ -277,7 +277,7 @@ t.describe("failed tasks", function()
 end)
 
 t.describe("a broken host", function()
-  it("fails no task with a retry, gets only probes, and is named until it is repaired", function()
+  it("fails no task with a retry, gets only probes, and is named until it is repaired [slow]", function()
     local c <close> = start { kinds = { a = { retries = 1 }, b = {} } }
     local id = c:wait_leader().id % 3 + 1
     local broken = { [id] = true }
@@ -296,7 +296,7 @@ t.describe("a broken host", function()
     t.eq(problems(c), "")
   end)
 
-  it("and a second one leave the work to the third", function()
+  it("and a second one leave the work to the third [slow]", function()
     local c <close> = start { kinds = { a = { retries = 2 } } }
     local broken = { true, true, true }
     broken[c:wait_leader().id] = nil
@@ -310,7 +310,7 @@ t.describe("a broken host", function()
     t.eq(problems(c):find "succeed elsewhere", nil)
   end)
 
-  it("is not suspected after a failure of all hosts, or of one task", function()
+  it("is not suspected after a failure of all hosts, or of one task [slow]", function()
     local c <close> = start { kinds = { a = { backoff = "constant" } } }
     local broken = { true, true, true }
     break_hosts(c, "a", broken)
@@ -323,7 +323,7 @@ t.describe("a broken host", function()
     t.eq(settle(c, "a").failing, {})
   end)
 
-  it("does not make a leader that is to be avoided run tasks", function()
+  it("does not make a leader that is to be avoided run tasks [slow]", function()
     local c <close> = start { leader = "avoid", kinds = { a = { retries = 3 } } }
     c:program("a", { run_ms = 100, code = 1 })
     submit(c, "a", 20)
@@ -331,7 +331,7 @@ t.describe("a broken host", function()
     t.eq(count_starts(c, "a")[c:wait_leader().id], 0)
   end)
 
-  it("loses a cron job even without retries, until the job is resumed", function()
+  it("loses a cron job even without retries, until the job is resumed [slow]", function()
     local c <close> = start { kinds = {} }
     local leader = c:wait_leader().id
     break_hosts(c, "job", { [leader] = true })
@@ -379,7 +379,7 @@ t.describe("a cron run", function()
     end)
   end
 
-  it("that is a task does not overlap after a crash and a change of its queue", function()
+  it("that is a task does not overlap after a crash and a change of its queue [slow]", function()
     local c <close> = start { kinds = { a = {} } }
     c:program("a", { run_ms = 60000 })
     local other = { prefix = "tasks2", kinds = { a = { argv = { "a" } } } }

@@ -123,7 +123,7 @@ t.describe("reload", function()
     c:run_until(function() return value(c, "duty") == "n1" end, 10000, "the other script runs")
   end, { modes = { "sim", "real" } })
 
-  t.it("a leader-only process never runs twice concurrently under reloads and random faults", function(mode)
+  t.it("a leader-only process never overlaps itself under reloads and random faults [slow]", function(mode)
     local worker = { scripts = { { script = "tests/scenarios/scripts/worker.lua", name = "worker" } } }
     local c <close> = t.cluster { n = 3, mode = mode, scripts = worker.scripts }
     c:program("worker", { stop_ms = 400 })

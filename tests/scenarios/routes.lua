@@ -29,7 +29,7 @@ t.describe("a route", function()
     t.eq(node:http("HEAD", "/hello/you").status, 200)
   end)
 
-  t.it("returns a JSON error when it is missing, fails or exceeds a time limit", function(mode)
+  t.it("returns a JSON error when it is missing, fails or exceeds a time limit [slow]", function(mode)
     local c <close>, node = cluster(mode)
     c:allow_errors()
     c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)

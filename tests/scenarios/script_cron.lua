@@ -6,7 +6,7 @@ local MINUTE, HOUR, DAY = cron.MINUTE, cron.HOUR, cron.DAY
 local SIM = { "sim" }
 
 t.describe("cron", function()
-  t.it("runs each slot once, on the leader", function(mode)
+  t.it("runs each slot once, on the leader [slow]", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "*/10 * * * *" } })
     c:program("job", { run_ms = 1000 })
     cron.set_clocks(c, "2024-01-01 12:05")
@@ -69,7 +69,7 @@ t.describe("cron", function()
     t.eq(c:programs("sh")[1].arguments, "a-2024-01-01T13:00:00Z {other}")
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("deletes the record of a finished run immediately when the history is full", function(mode)
+  t.it("deletes the record of a finished run immediately when the history is full [slow]", function(mode)
     local jobs = { { name = "a", schedule = "* * * * *", history = 1, overlap = "queue" } }
     local c <close> = cron.cluster(mode, jobs)
     c:program("job", { run_ms = 1.5 * MINUTE })
@@ -81,7 +81,7 @@ t.describe("cron", function()
     t.le(#cron.runs(c, "a"), 3)
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("trims the history to the configured length", function(mode)
+  t.it("trims the history to the configured length [slow]", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "* * * * *", history = 5 } })
     c:program("job", { run_ms = 1000 })
     cron.set_clocks(c, "2024-01-01 12:00")
@@ -146,27 +146,27 @@ t.describe("cron, after a period without a leader,", function()
     return c
   end
 
-  t.it("runs only the latest missed slot by default", function(mode)
+  t.it("runs only the latest missed slot by default [slow]", function(mode)
     local c <close> = cluster_after_outage(mode, {})
     t.eq(cron.states(c, "a"), { "12:00 ok", "12:30 missed", "13:00 missed", "13:30 missed", "14:00 missed",
       "14:30 missed", "15:00 ok" })
     t.eq(#c:programs "job", 2)
   end, { modes = SIM, seeds = 3, timeout_ms = DAY })
 
-  t.it("runs all missed slots in order if the `missed` policy is run_all", function(mode)
+  t.it("runs all missed slots in order if the `missed` policy is run_all [slow]", function(mode)
     local c <close> = cluster_after_outage(mode, { missed = "run_all" })
     t.eq(cron.states(c, "a"), { "12:00 ok", "12:30 ok", "13:00 ok", "13:30 ok", "14:00 ok", "14:30 ok",
       "15:00 ok" })
     t.eq(#c:check_no_overlap { program = "job" }, 7)
   end, { modes = SIM, seeds = 3, timeout_ms = DAY })
 
-  t.it("ignores missed slots if the `missed` policy is skip", function(mode)
+  t.it("ignores missed slots if the `missed` policy is skip [slow]", function(mode)
     local c <close> = cluster_after_outage(mode, { missed = "skip" })
     t.eq(cron.states(c, "a")[7], "15:00 missed")
     t.eq(#c:programs "job", 1)
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("runs missed slots that are within window_ms", function(mode)
+  t.it("runs missed slots that are within window_ms [slow]", function(mode)
     local c <close> = cluster_after_outage(mode, { missed = "skip", window_ms = 70 * MINUTE })
     t.eq(cron.states(c, "a"), { "12:00 ok", "12:30 missed", "13:00 missed", "13:30 missed", "14:00 ok",
       "14:30 ok", "15:00 ok" })
@@ -231,7 +231,7 @@ t.describe("cron, when a run fails,", function()
   end, { modes = SIM, timeout_ms = DAY })
 
   -- job_faults.lua covers the other ways to lose a node.
-  t.it("marks the run as interrupted when its node is suspended beyond its lease", function(mode)
+  t.it("marks the run as interrupted when its node is suspended beyond its lease [slow]", function(mode)
     local c <close> = cron.cluster(mode, { { name = "once", schedule = "0 * * * *" },
       { name = "again", schedule = "1 * * * *", argv = { "again", "{slot}" }, retries = 1 } })
     c:program("job", { run_ms = 5 * MINUTE })
@@ -269,7 +269,7 @@ t.it("cron counts attempts interrupted by the loss of their lease", function(mod
   t.eq(#c:programs "job", 2)
 end, { modes = SIM, seeds = 5 })
 
-t.it("cron does not count attempts ended by a shutdown, and reruns only jobs with retries", function(mode)
+t.it("cron counts no attempt ended by a shutdown, and reruns only jobs with retries [slow]", function(mode)
   local c <close> = cron.cluster(mode, { { name = "once", schedule = "0 * * * *" },
     { name = "again", schedule = "0 * * * *", argv = { "again", "{slot}" }, retries = 1 } })
   c:program("job", { run_ms = 5 * MINUTE })
@@ -291,7 +291,7 @@ t.it("cron does not count attempts ended by a shutdown, and reruns only jobs wit
   t.eq({ cron.runs(c, "once")[1].state, #c:programs "job" }, { "interrupted", 1 })
 end, { modes = SIM, seeds = 3, timeout_ms = DAY })
 
-t.it("cron interrupts active runs on a forced reload and then resumes", function(mode)
+t.it("cron interrupts active runs on a forced reload and then resumes [slow]", function(mode)
   local job = { name = "a", schedule = "0,10 * * * *", retries = 1 }
   local c <close> = cron.cluster(mode, { job })
   c:program("job", { run_ms = 3 * MINUTE })
@@ -324,7 +324,7 @@ t.describe("cron, when the leader cannot claim a slot,", function()
     return c, leader
   end
 
-  t.it("the next leader claims it without duplicating an attempt", function(mode)
+  t.it("the next leader claims it without duplicating an attempt [slow]", function(mode)
     local c <close>, old = isolate_before_claim(mode)
     c:run_for(10 * MINUTE)
     local runs = cron.check_starts(c, 1) and c:programs "job"
@@ -348,7 +348,7 @@ t.describe("cron, when the leader cannot claim a slot,", function()
 end)
 
 t.describe("cron and clocks", function()
-  t.it("no slot is started twice by leaders whose clocks are an hour apart", function(mode)
+  t.it("no slot is started twice by leaders whose clocks are an hour apart [slow]", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "*/10 * * * *", missed = "run_all",
       overlap = "queue" } })
     c:program("job", { run_ms = 1000 })
@@ -368,7 +368,7 @@ t.describe("cron and clocks", function()
     t.ge(#runs, 10)
   end, { modes = SIM, seeds = 2, timeout_ms = DAY })
 
-  t.it("a missed slot keeps its record if a leader crashes while it rewinds", function(mode)
+  t.it("a missed slot keeps its record if a leader crashes while it rewinds [slow]", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "0 * * * *", missed = "skip" } })
     c:program("job", { run_ms = 1000 })
     cron.set_clocks(c, "2024-01-01 11:30")
@@ -384,7 +384,7 @@ t.describe("cron and clocks", function()
     t.eq(cron.states(c, "a"), { "12:00 ok", "13:00 missed" })
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("a retry waits no longer than retry_ms on a new leader whose clock is behind", function(mode)
+  t.it("a retry waits no longer than retry_ms on a new leader whose clock is behind [slow]", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "0 * * * *", retries = 1,
       retry_ms = 5 * MINUTE } })
     c:program("job", { run_ms = 1000, code = 1 })
@@ -402,7 +402,7 @@ t.describe("cron and clocks", function()
     t.eq(#c:programs "job", 2)
   end, { modes = SIM, seeds = 2, timeout_ms = DAY })
 
-  t.it("stepping the clock forward and back neither repeats nor loses a slot", function(mode)
+  t.it("stepping the clock forward and back neither repeats nor loses a slot [slow]", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "*/10 * * * *", missed = "run_all",
       overlap = "queue" } })
     c:program("job", { run_ms = 1000 })
@@ -420,7 +420,7 @@ t.describe("cron and clocks", function()
     cron.check_starts(c, 0)
   end, { modes = SIM, seeds = 3, timeout_ms = DAY })
 
-  t.it("a slot that ran while the clock was ahead is not repeated after its record is trimmed", function(mode)
+  t.it("a slot that ran while the clock was ahead is not repeated once it is trimmed [slow]", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "* * * * *", history = 1 } })
     c:program("job", { run_ms = 1000 })
     cron.set_clocks(c, "2024-01-01 12:00")
@@ -434,7 +434,7 @@ t.describe("cron and clocks", function()
     t.ge(#c:programs "job", 43) -- Slots skipped by the clock jump still run when they are due.
   end, { modes = SIM, seeds = 3, timeout_ms = DAY })
 
-  t.it("after many clock changes, no slot has run twice and the job record stays bounded", function(mode)
+  t.it("after many clock changes, no slot has run twice and the job record is bounded [slow]", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "* * * * *", history = 1 } }, { n = 1 })
     c:program("job", { run_ms = 1000 })
     cron.set_clocks(c, "2023-12-31 23:55")
@@ -451,7 +451,7 @@ t.describe("cron and clocks", function()
 
   for _, wrong in ipairs { "2036-01-01 00:00", "2024-01-01 15:00", "1970-01-02 00:00" } do
     for _, minutes in ipairs { 0.5, 20 } do
-      t.it(("jobs resume promptly after the clock showed %s for %g minutes"):format(wrong, minutes),
+      t.it(("jobs resume promptly after the clock showed %s for %g minutes [slow]"):format(wrong, minutes),
         function(mode)
           local c <close> = cron.cluster(mode, { { name = "a", schedule = "* * * * *" } })
           c:program("job", { run_ms = 1000 })
@@ -475,7 +475,7 @@ t.describe("cron and clocks", function()
     end
   end
 
-  t.it("jobs keep running and no slot is repeated when leaders' clocks are years apart", function(mode)
+  t.it("jobs keep running and no slot is repeated when leaders' clocks are years apart [slow]", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "* * * * *" } })
     c:program("job", { run_ms = 1000 })
     cron.set_clocks(c, "2024-01-01 12:00")
@@ -512,7 +512,8 @@ t.describe("cron and clocks", function()
     end,
   }
   for name, change_clock in pairs(histories) do
-    t.it("a slot from before the deployment does not run if the clock " .. name, function(mode)
+    t.it("a slot from before the deployment does not run if the clock " .. name .. " [slow]",
+      function(mode)
       local c <close> = cron.cluster(mode, { { name = "a", schedule = "0 12 * * *" } })
       c:program("job", { run_ms = 1000 })
       cron.set_clocks(c, "2024-01-03 12:05")
@@ -525,7 +526,8 @@ t.describe("cron and clocks", function()
   end
 
   for _, wrong in ipairs { "1970-01-01 13:00", "2024-01-03 09:00" } do
-    t.it("a job that is deployed while the clock shows " .. wrong .. " does not catch up", function(mode)
+    t.it("a job that is deployed while the clock shows " .. wrong .. " does not catch up [slow]",
+      function(mode)
       for _, is_transferred in ipairs { false, true } do
         local c <close> = cron.cluster(mode, { { name = "a", schedule = "0,20 12 * * *" } })
         c:program("job", { run_ms = 1000 })
@@ -554,7 +556,7 @@ t.describe("cron and clocks", function()
     t.eq(cron.states(c, "a"), { "12:00 ok" })
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("a daily job runs once on each daylight saving transition", function(mode)
+  t.it("a daily job runs once on each daylight saving transition [slow]", function(mode)
     local jobs = { { name = "a", schedule = "30 2 * * *", tz = "Europe/Berlin" },
       { name = "b", schedule = "30 * * * *", tz = "Europe/Berlin" } }
     for _, job in ipairs(jobs) do job.argv = { "job", "{slot}", "{attempt}" } end
@@ -583,7 +585,7 @@ t.describe("cron configuration", function()
     return app.state == "failed" and app.error
   end
 
-  t.it("an invalid setting produces an error with its path and the expected value", function(mode)
+  t.it("an invalid setting produces an error with its path and the expected value [slow]", function(mode)
     local good = { name = "a", schedule = "@daily", argv = { "x" } }
     t.eq(failure(mode, { good }), false)
     t.match(failure(mode, { good, { name = "b", schedul = "@daily", argv = { "x" } } }),

@@ -99,7 +99,7 @@ t.describe("placement", function()
     c:check_token_order { program = "a" }
   end, OPTIONS)
 
-  t.it("spreads runs over the eligible nodes of a large cluster, by load and then in turn", function()
+  t.it("spreads runs over the eligible nodes of a large cluster, by load and then in turn [slow]", function()
     local nodes = { "n3", "n14", "n25", "n32" }
     local c <close> = start({ jobs = { job("long", { nodes = { "n3" } }),
       job("a", { spread = true, nodes = nodes }) } }, { long = {}, a = { run_ms = 100 } }, 32)
@@ -190,7 +190,7 @@ t.describe("placement", function()
     t.eq(nodes_of(c, "a"), { 3 })
   end, OPTIONS)
 
-  t.it("a late report that a run never started does not start it after its window", function()
+  t.it("a late report that a run never started does not start it after its window [slow]", function()
     local c <close>, _, follower = start({ jobs = { job("a", { schedule = "@hourly", missed = "skip",
       window_ms = 5000, labels = { "db" } }) } }, { a = { run_ms = 100 }, hog = {} })
     label(c, follower, "db")
@@ -250,7 +250,7 @@ t.describe("maintenance", function()
     restart:join()
   end, OPTIONS)
 
-  t.it("a rolling restart with drain interrupts no run", function()
+  t.it("a rolling restart with drain interrupts no run [slow]", function()
     local c <close> = start({ finish_ms = 0, jobs = { job("a", { spread = true }) } },
       { a = { run_ms = 8000 } })
     for id = 1, 3 do
@@ -264,7 +264,7 @@ t.describe("maintenance", function()
     t.eq(cron.state(c, "a").counts, { ok = 3 })
   end, OPTIONS)
 
-  t.it("a shutdown lets a run finish for finish_ms, and then honors the job's stop settings", function()
+  t.it("a shutdown lets a run finish for finish_ms, then honors the job's stop settings [slow]", function()
     local slow = job("slow", { stop_signal = "INT", stop_ms = 10 * MINUTE })
     local c <close>, leader = start({ finish_ms = 20000, jobs = { job "short", job "stuck", slow } },
       { short = { run_ms = 15000 }, stuck = {}, slow = { stop_ms = 40000 } })
@@ -294,7 +294,7 @@ t.describe("maintenance", function()
     return last
   end
 
-  t.it("a shutdown of all nodes does not use up a retry, and is never recorded as a crash", function()
+  t.it("a shutdown of all nodes does not use up a retry, and is never recorded as a crash [slow]", function()
     local c <close> = start({ jobs = { job("a", { retries = 1 }) } }, { a = {} })
     request(c, "a")
     for attempt = 2, 3 do
@@ -310,7 +310,7 @@ t.describe("maintenance", function()
   end, OPTIONS)
 
   for retries = 0, 1 do
-    t.it(("with %d retries, a success during a shutdown of all nodes is ok"):format(retries), function()
+    t.it(("with %d retries, a success while all nodes shut down is ok [slow]"):format(retries), function()
       local c <close> = start({ jobs = { job("a", { retries = retries }) } }, { a = { run_ms = 4000 } })
       request(c, "a")
       local last = stop_all(c, 0)
@@ -391,7 +391,7 @@ t.describe("maintenance", function()
     t.eq({ run.state, run.code }, { "interrupted", 0 })
   end, OPTIONS)
 
-  t.it("a node that returns late from a shutdown of all nodes corrects the record", function()
+  t.it("a node that returns late from a shutdown of all nodes corrects the record [slow]", function()
     local c <close> = start({ jobs = { impatient_job() } }, { a = { run_ms = 100, code = 1 } })
     request(c, "a")
     c:program("a", {})
@@ -673,7 +673,7 @@ t.describe("scale", function()
     t.eq({ cron.state(c, "a").counts, #c:check_at_most_once { program = "a" } }, { { ok = 121 }, 121 })
   end, OPTIONS)
 
-  t.it("1,000 of 2,000 jobs fail in the same minute, each once, and all are accounted for", function()
+  t.it("1,000 of 2,000 jobs fail in the same minute, each once, and all are accounted for [slow]", function()
     local c <close> = t.cluster { n = 1, limits = { script_budget_ms = 100 } }
     c:program("a", { run_ms = 2000, code = 1 })
     c:start()

@@ -107,7 +107,7 @@ t.describe("a cron run", function()
     end, OPTIONS)
   end
 
-  t.it("is not lost if it starts during a leadership transfer", function()
+  t.it("is not lost if it starts during a leadership transfer [slow]", function()
     local c <close> = start("cron", { jobs = { job "a" } }, { a = { run_ms = 100 } })
     c:run_for(500) -- A transfer requires that the target has connected.
     for i = 1, 20 do

@@ -196,7 +196,7 @@ t.describe("membership changes", function()
 end)
 
 t.describe("a burst of events", function()
-  t.it("is rate limited, and the excess events are summarized", function()
+  t.it("is rate limited, and the excess events are summarized [slow]", function()
     local c <close> = notices.cluster("sim",
       config { rate_limit = 3, window_ms = 40000, events = { "leader_elected" } })
     c:http_server(notices.URL)
@@ -315,7 +315,7 @@ t.describe("a notification command", function()
 end)
 
 t.describe("the event history", function()
-  t.it("is bounded, and trimmed events are not resent", function()
+  t.it("is bounded, and trimmed events are not resent [slow]", function()
     local c <close> = notices.cluster("sim", config { keep = 10, events = { "term_change", "member_added" } },
       { n = 1, spares = 1 })
     c:http_server(notices.URL, { latency_ms = 0 })
@@ -369,7 +369,7 @@ t.describe("Retry-After", function()
     return list
   end
 
-  t.it("is honored across leader changes", function(mode)
+  t.it("is honored across leader changes [slow]", function(mode)
     local c <close> = notices.cluster(mode, config { events = { "leader_elected" } })
     c:http_server(notices.URL, { status = { 429, 503, 429, 200 }, headers = { ["Retry-After"] = "30" } })
     c:set_wall(nil, 1700000000000)
@@ -400,7 +400,7 @@ t.describe("Retry-After", function()
 end)
 
 t.describe("a command that crashes the leader", function()
-  t.it("is retried with backoff and then abandoned", function(mode)
+  t.it("is retried with backoff and then abandoned [slow]", function(mode)
     local c <close> = notices.cluster(mode,
       config { argv = { "tell" }, events = { "member_added" }, retry_ms = 500,
         retry_max_ms = 60000 }, { spares = 1 })

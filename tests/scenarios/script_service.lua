@@ -125,7 +125,7 @@ t.it("a service stays during an election, a 2.5 s loss of quorum and a slow syst
   expect_undisturbed(net)
 end, LONG)
 
-t.it("a node that cannot observe its units for a long time reports it", function()
+t.it("a node that cannot observe its units for a long time reports it [slow]", function()
   local hosts <close>, c, net = start {}
   local function is_reported() return net:problems(2):find "cannot monitor the units of the service web" end
   hosts.show_ms = 60000
@@ -229,7 +229,7 @@ local function new_warming(warmup_ms)
   return hosts, c, function() return is_warm() end
 end
 
-t.it("a slow service starts and fails over without start_ms, but returns from a drain", function()
+t.it("a slow service starts and fails over without start_ms, but returns from a drain [slow]", function()
   local hosts <close>, c, is_warm = new_warming(40000)
   t.eq(hosts.net:count_periods(UNIT), 4, "every host has had a short attempt")
   for _, record in ipairs { { state = "unmanaged" }, {} } do -- Adopting warm units is not a fast start.
@@ -244,7 +244,7 @@ t.it("a slow service starts and fails over without start_ms, but returns from a 
   hosts:wait_running(2, PARTS, 1)
 end, LONG)
 
-t.it("the first deployment of a service allows it 30 s to warm up", function()
+t.it("the first deployment of a service allows it 30 s to warm up [slow]", function()
   local hosts <close> = Hosts.new {}
   local c, entry = hosts.c, web { check = { http = "http://warming/" } }
   c:http_server("http://warming/", function() return { status = c:now_ms() > 25000 and 200 or 503 } end)
@@ -252,7 +252,7 @@ t.it("the first deployment of a service allows it 30 s to warm up", function()
   t.ok(c:deploy("service", "bundled:service", { config = { services = { entry } } }))
 end, LONG)
 
-t.it("a service that has become slow gets one long attempt after every ten short ones", function()
+t.it("a service that has become slow gets one long attempt after every ten short ones [slow]", function()
   local hosts <close>, c, is_warm = new_warming(0)
   hosts.warmup_ms = math.huge
   c:run_for(220000)
@@ -318,7 +318,7 @@ t.it("the units are killed if their lease unit has ended", function()
   hosts:wait_running(2, { UNIT }, 1300)
 end)
 
-t.it("a preferred node on which the check never passes stops taking the service back", function()
+t.it("a preferred node on which the check never passes stops taking the service back [slow]", function()
   local hosts <close>, c, net = new(web { check = { http = "http://service/" }, prefer = { "n1" },
     start_ms = 61000, interval_ms = 5000, ttl_ms = 60000, fall = 1, rise = 1 })
   hosts.sick = 1
@@ -330,7 +330,7 @@ t.it("a preferred node on which the check never passes stops taking the service 
   t.le(net:count_periods(UNIT), 3)
 end, LONG)
 
-t.it("a deployment whose check never passes is rolled back", function()
+t.it("a deployment whose check never passes is rolled back [slow]", function()
   local hosts <close> = Hosts.new {}
   local c = hosts.c
   c:start()
@@ -449,7 +449,7 @@ t.it("addresses without units move together, and use root only if the node lacks
   t.eq(c:programs "systemctl", {})
 end)
 
-t.it("units are guarded on the permitted hosts until their service or app is removed", function()
+t.it("units are guarded on the permitted hosts until their service or app is removed [slow]", function()
   local hosts <close> = Hosts.new {}
   local c, db = hosts.c, { name = "db", units = { "db.service" }, nodes = { "n1", "n2" } }
   local only_db = { ["db.service"] = true }
@@ -478,7 +478,7 @@ t.it("a host that cannot guard its units runs them, and warns until it can", fun
   c:run_until(function() return net:problems(1) == "" end, 12000, "the warning clears")
 end)
 
-t.it("a requested restart has time to finish and warm up in place", function()
+t.it("a requested restart has time to finish and warm up in place [slow]", function()
   local hosts <close>, c, net = start { check = { http = "http://service/" }, fall = 1 }
   hosts.sick, hosts.properties[1][UNIT] = 1, { ActiveState = "deactivating", Job = 7, NRestarts = 2 }
   c:run_for(15000)
@@ -516,7 +516,7 @@ end)
 
 for _, case in ipairs { { 1, 2, 3, gap_ms = 0 }, { 3, 2, 1, gap_ms = 20 }, { 1, 3, 2, gap_ms = 3000 },
   { 2, 3, gap_ms = 3000 } } do
-  t.it("a slow unit is not killed by a shutdown of the nodes " .. table.concat(case, ", "), function()
+  t.it("a slow unit is not killed by stopping the nodes " .. table.concat(case, ", ") .. " [slow]", function()
     local hosts <close>, c, net = start()
     hosts.stop_ms[UNIT] = 20000
     local unit = net:find(UNIT)
@@ -551,7 +551,7 @@ local function deploy(c, ...)
   return c:deploy("service", "bundled:service", { config = { services = { ... } } })
 end
 
-t.it("a witness that ends the quorum waits for a slow unit", function()
+t.it("a witness that ends the quorum waits for a slow unit [slow]", function()
   local hosts <close> = Hosts.new {}
   local c = hosts.c
   c:start()
@@ -570,7 +570,7 @@ t.it("a witness that ends the quorum waits for a slow unit", function()
 end, LONG)
 
 for missing = 1, 3 do
-  t.it(("a unit that is missing on n%d is noticed before anything stops"):format(missing), function()
+  t.it(("a unit that is missing on n%d is noticed before anything stops [slow]"):format(missing), function()
     local hosts <close> = Hosts.new {}
     local c = hosts.c
     c:start()
@@ -590,7 +590,7 @@ end
 for change, previous in pairs {
   app = false, service = { name = "db", units = { "db.service" } }, unit = web { units = { MOUNT } },
 } do
-  t.it(("a unit runs on its old host again if a new %s is rejected"):format(change), function()
+  t.it(("a unit runs on its old host again if a new %s is rejected [slow]"):format(change), function()
     local hosts <close> = Hosts.new {}
     local c = hosts.c
     c:start()
@@ -621,7 +621,7 @@ for script, config in pairs { service = { services = { web() } }, vip = { addres
   end, LONG)
 end
 
-t.it("the guards outlast a restart of the app, but not its replacement by another script", function()
+t.it("the guards outlast a restart of the app, but not its replacement by another script [slow]", function()
   local hosts <close> = Hosts.new {}
   local c = hosts.c
   c:start()
@@ -641,7 +641,7 @@ local function add_witness(c)
   c:run_for(3000)
 end
 
-t.it("a host that is excluded or becomes a witness keeps its guards", function()
+t.it("a host that is excluded or becomes a witness keeps its guards [slow]", function()
   local hosts <close> = Hosts.new {}
   local c, both = hosts.c, { [MOUNT] = true, [UNIT] = true }
   c:start()
@@ -715,7 +715,7 @@ t.it("invalid settings are rejected, and the service keeps running", function()
   expect_undisturbed(net)
 end)
 
-t.it("the largest groups fit into the shortest lease, and services are spread", function()
+t.it("the largest groups fit into the shortest lease, and services are spread [slow]", function()
   local services = {}
   for i = 1, 32 do services[i] = { name = "s" .. i, units = { i .. ".service" }, ttl_ms = 6000 } end
   services[1].addresses = {}

@@ -40,7 +40,7 @@ local function it(name, fn, settings)
 end
 
 for _, fault in ipairs { "crash", "stop", "isolate" } do
-  it("a service outlasts its node, which then adopts it: " .. fault, function(hosts, c, net)
+  it("a service outlasts its node, which then adopts it [slow]: " .. fault, function(hosts, c, net)
     c[fault](c, 1)
     c:run_for(15000)
     t.match(net:problems(2), "the service web is unmanaged on n1")
@@ -57,7 +57,7 @@ for _, fault in ipairs { "crash", "stop", "isolate" } do
 end
 
 for name, units in pairs { ["a service"] = { UNIT }, ["a group of addresses"] = false } do
-  it(name .. " outlasts a shutdown of the cluster and a start without a quorum", function(hosts, c, net)
+  it(name .. " outlasts a cluster shutdown and a start without a quorum [slow]", function(hosts, c, net)
     local began_ms = c:now_ms()
     for id = 3, 1, -1 do c:stop(id) end
     t.le(c:now_ms() - began_ms, 15000)
@@ -71,7 +71,7 @@ for name, units in pairs { ["a service"] = { UNIT }, ["a group of addresses"] = 
   end, { units = units })
 end
 
-it("a stopped unit stays stopped until the service is managed", function(hosts, c, net)
+it("a stopped unit stays stopped until the service is managed [slow]", function(hosts, c, net)
   hosts:stop_unit(1, UNIT, 0)
   c:run_for(5000)
   t.ok(c:reload(1, { force = true }))
@@ -83,13 +83,13 @@ it("a stopped unit stays stopped until the service is managed", function(hosts, 
   hosts:wait_running(1, PARTS, 1)
 end)
 
-it("a service moves if its host turns out to be broken", function(hosts)
+it("a service moves if its host turns out to be broken [slow]", function(hosts)
   hosts.is_broken[1] = true
   order(hosts, {})
   hosts:wait_running(2, PARTS, 1000)
 end)
 
-it("a host that cannot hold the service confirms by stopping it", function(hosts, c, net)
+it("a host that cannot hold the service confirms by stopping it [slow]", function(hosts, c, net)
   net.link_down[1], hosts.stop_ms[UNIT] = true, 8000
   c:run_for(20000)
   t.match(net:problems(1), "^the service web is unmanaged on n1[^\n]*$")
@@ -98,7 +98,7 @@ it("a host that cannot hold the service confirms by stopping it", function(hosts
   hosts:wait_running(2, PARTS, 25000)
 end)
 
-it("a host that waits for the lease of its previous process keeps the service", function(hosts, c, net)
+it("a host that waits for the lease of its previous process keeps the service [slow]", function(hosts, c, net)
   c:crash(1, { host = true }) -- The model keeps the parts, as after a kill of the guardian.
   c:restart(1)
   order(hosts, {})
@@ -107,13 +107,13 @@ it("a host that waits for the lease of its previous process keeps the service", 
   t.lt(net:find(UNIT).until_ms, math.huge)
 end, { ttl_ms = 30000 })
 
-it("a host that fails to adopt the service gives it up", function(hosts, c)
+it("a host that fails to adopt the service gives it up [slow]", function(hosts, c)
   c:program("systemd-run", { node = 1, code = 1, run_ms = 1 })
   order(hosts, {})
   hosts:wait_running(2, PARTS, 30000)
 end)
 
-it("a partitioned host does not act on an order that may be obsolete", function(hosts, c, net)
+it("a partitioned host does not act on an order that may be obsolete [slow]", function(hosts, c, net)
   net.link_down[1] = true
   c:run_for(4000)
   order(hosts, {})
@@ -123,7 +123,7 @@ it("a partitioned host does not act on an order that may be obsolete", function(
   expect_undisturbed(net)
 end)
 
-it("force needs no confirmation, and the host stops its parts when it returns", function(hosts, c, net)
+it("force needs no confirmation, and the host stops its parts when it returns [slow]", function(hosts, c, net)
   c:crash(1)
   order(hosts, { is_forced = true })
   t.ok(net:find(UNIT, 2))
@@ -133,7 +133,7 @@ it("force needs no confirmation, and the host stops its parts when it returns", 
   t.ok(not net:find(UNIT, 1) and not net:find(ADDRESS, 1))
 end)
 
-it("force does not bypass a host that is confirming", function(hosts, _, net)
+it("force does not bypass a host that is confirming [slow]", function(hosts, _, net)
   hosts.notify_ms = 900
   order(hosts, { is_forced = true })
   expect_undisturbed(net)
@@ -152,7 +152,7 @@ for step, fail in pairs {
     end)
   end,
 } do
-  it("a service stays up and managed if it cannot be detached: " .. step, function(hosts, c, net)
+  it("a service stays up and managed if it cannot be detached [slow]: " .. step, function(hosts, c, net)
     order(hosts, {})
     fail(hosts, c)
     order(hosts, UNMANAGED)
@@ -173,7 +173,7 @@ it("a successor does not inherit the order", function(hosts, c)
   t.eq(get_order(c).refusal, "it has been restarted on n2")
 end)
 
-it("no drain, deployment or other app takes the parts", function(hosts, c, net)
+it("no drain, deployment or other app takes the parts [slow]", function(hosts, c, net)
   t.ok(not c:drain(1, 4000))
   c:stop(1)
   c:restart(1)
@@ -189,7 +189,7 @@ it("no drain, deployment or other app takes the parts", function(hosts, c, net)
   t.ok(not net:problems(1):find "is running on this node")
 end)
 
-it("bundled:vip does not remove an unmanaged address, even without a quorum", function(_, c, net)
+it("bundled:vip does not remove an unmanaged address, even without a quorum [slow]", function(_, c, net)
   local addresses = { { address = ADDRESS .. "/24", interface = "eth0" } }
   t.ok(c:deploy("vip", "bundled:vip", { config = { addresses = addresses } }))
   for id = 1, 3 do c:crash(id) end
@@ -198,7 +198,7 @@ it("bundled:vip does not remove an unmanaged address, even without a quorum", fu
   expect_undisturbed(net)
 end)
 
-it("an app that starts with other parts leaves the maintenance in effect", function(hosts, c, net)
+it("an app that starts with other parts leaves the maintenance in effect [slow]", function(hosts, c, net)
   t.ok(c:propose("mk.apps", "remove", { name = "service" }))
   c:run_for(3000)
   t.ok(deploy(c, { units = { "other.service" } }))

@@ -91,7 +91,7 @@ t.describe("tasks", function()
     t.match(timed_out.error, "exceeded the time limit of 500 ms")
   end, { seeds = 3, modes = { "sim" } })
 
-  t.it("are retried only after the failed handler's processes have exited", function(mode)
+  t.it("are retried only after the failed handler's processes have exited [slow]", function(mode)
     local c <close> = tasks.cluster(mode)
     tasks.start(c)
     local function wait_for_runs(name, count)
@@ -166,7 +166,7 @@ t.describe("tasks", function()
     end
   end, { seeds = 3, modes = { "sim" }, timeout_ms = 200000 })
 
-  t.it("respect the retry limit when every attempt crashes the node", function(mode)
+  t.it("respect the retry limit when every attempt crashes the node [slow]", function(mode)
     local c <close> = tasks.cluster(mode)
     tasks.start(c)
     for retries = 0, 2 do

@@ -119,7 +119,7 @@ t.describe("placement", function()
     t.eq(tasks.wait(c, tasks.submit(c, { kind = "greet" }), "done").node, "n1")
   end)
 
-  t.it("uses every eligible one of 32 members, and no other", function()
+  t.it("uses every eligible one of 32 members, and no other [slow]", function()
     local c <close> = start({ slots = 1 }, { n = 32 })
     local expected = {}
     for id = 2, 32, 2 do t.ok(c:set_labels(id, { "even" })) end
@@ -196,7 +196,7 @@ t.describe("a graceful shutdown", function()
     t.eq((c:programs("hangs")[1].ended_ms - run.started_ms) // 1000, 15)
   end, OPTIONS)
 
-  t.it("of all nodes neither counts as a crash nor loses a result", function()
+  t.it("of all nodes neither counts as a crash nor loses a result [slow]", function()
     local c <close> = start { finish_ms = 15000 }
     c:program("locked", {})
     local exclusive = tasks.submit(c, { argv = { "locked" }, exclusive = true, nodes = { "n2" } })
@@ -265,7 +265,7 @@ t.it("the problem of a failed task clears when its kind is removed", function()
 end)
 
 t.describe("a long queue", function()
-  t.it("of blocked tasks delays no others, even after a leader change, and is not kept in memory", function()
+  t.it("of blocked tasks delays no others, even after an election, and is not in memory [slow]", function()
     local c <close> = start({}, { limits = { script_memory_bytes = 8 << 20 } })
     local args = ("x"):rep(20000) -- 10 MB in total
     tasks.submit_copies(c, 250, { kind = "sum", args = args, labels = { "missing" } })
@@ -275,7 +275,7 @@ t.describe("a long queue", function()
     t.match(find_problem(c, "stranded/tasks/sum"), "^[^%d]*250 tasks")
   end)
 
-  t.it("with more placements than one step examines is processed without waiting", function()
+  t.it("with more placements than one step examines is processed without waiting [slow]", function()
     local c <close> = start()
     local labels = {}
     for i = 1, 600 do labels[i] = "l" .. i end
@@ -288,7 +288,7 @@ t.describe("a long queue", function()
     end
   end)
 
-  t.it("of empty tasks is run with fewer log entries than tasks", function()
+  t.it("of empty tasks is run with fewer log entries than tasks [slow]", function()
     local c <close> = start { slots = 16 }
     t.ok(tasks.command(c, "pause", { kind = "sum" }))
     tasks.submit_copies(c, 500, { kind = "sum", args = {} })

@@ -190,7 +190,7 @@ t.it("an address stays assigned during the long computations of another app", fu
   t.eq(net:count_periods(A), 1)
 end, OPTIONS)
 
-t.it("an address stays assigned during the long computations of its own app", function()
+t.it("an address stays assigned during the long computations of its own app [slow]", function()
   local app = { script = "tests/scenarios/scripts/vip_with_hog.lua", lua_path = "scripts/?.lua" }
   local net <close>, c = start({ check = { argv = { "probe" } } }, nil, app)
   c:run_for(30000)

@@ -117,7 +117,7 @@ t.describe("worker", function()
     end
   end, { seeds = 10 })
 
-  t.it("tries each node once and then stops transferring leadership for avoid_ms", function()
+  t.it("tries each node once and then stops transferring leadership for avoid_ms [slow]", function()
     local c <close> = cluster({ restart_ms = 100, restart_max_ms = 1000, give_up_after = 3 },
       { avoid_ms = 300000 })
     c:program("web", { run_ms = 10, code = 1 })
@@ -160,7 +160,7 @@ t.describe("worker", function()
     return #killed
   end
 
-  t.it("is disabled after it crashes several leaders, until its record is deleted", function()
+  t.it("is disabled after it crashes several leaders, until its record is deleted [slow]", function()
     local c <close> = t.cluster { n = 3, scripts = { "scripts/worker.lua" }, config = {
       avoid_ms = 300000, workers = { { name = "good", argv = { "good" } },
         { name = "poison", argv = { "poison" } } } } }
@@ -184,7 +184,7 @@ t.describe("worker", function()
     c:check_no_overlap { program = "good" }
   end, { seeds = 3, timeout_ms = 600000 })
 
-  t.it("is resumed when avoid_ms has elapsed or its command is changed", function()
+  t.it("is resumed when avoid_ms has elapsed or its command is changed [slow]", function()
     local c <close> = cluster({ give_up_after = 3 }, { avoid_ms = 60000 })
     c:program("web")
     c:program("fixed")
@@ -223,7 +223,7 @@ t.describe("worker", function()
     t.eq(kv(c, "worker/given_up/n" .. bad).workers.web.reason, "exited with code 1")
   end)
 
-  t.it("fails over each time the leader is paused, and is not suspended", function()
+  t.it("fails over each time the leader is paused, and is not suspended [slow]", function()
     local c <close> = cluster {}
     c:program("web")
     c:start()
@@ -282,7 +282,7 @@ t.describe("worker", function()
     c:check_no_overlap { program = "b" }
   end, { seeds = 5 })
 
-  t.it("reports an invalid setting by name and leaves the node running", function()
+  t.it("reports an invalid setting by name and leaves the node running [slow]", function()
     local function failure(config)
       local c <close> = t.cluster { n = 1, scripts = { "scripts/worker.lua" }, config = config }
       c:allow_errors "config"

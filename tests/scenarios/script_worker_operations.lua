@@ -322,7 +322,7 @@ t.it("a worker waits for a process slot, which is reported but is not a failure"
   t.eq({ #c:programs "a", record(c, "a").exits_total, problems(c, node) }, { 2, 0, "" })
 end)
 
-t.it("100 sticky workers are spread over the nodes, and survive a drain", function()
+t.it("100 sticky workers are spread over the nodes, and survive a drain [slow]", function()
   local workers = {}
   for i = 1, 100 do workers[i] = worker("w" .. i, { sticky = true, argv = { "w", tostring(i) } }) end
   local c <close> = start(workers, { w = {} })
@@ -377,7 +377,7 @@ t.describe("a broken worker fails its trial while the leader waits for a slow on
       worker("b", { argv = { program } }) }
   end
 
-  t.it("in a rollback", function()
+  t.it("in a rollback [slow]", function()
     local c <close> = start(nil, { a = { stop_ms = 40000 }, b = {} })
     t.ok(deploy(c, workers("1", "b"), 0))
     c:run_for(1000)
@@ -385,7 +385,7 @@ t.describe("a broken worker fails its trial while the leader waits for a slow on
     t.err("rejected", deploy(c, workers("3", "another typo")))
   end, { timeout_ms = 400000 })
 
-  t.it("in a transfer", function()
+  t.it("in a transfer [slow]", function()
     local c <close> = start(nil, { a = { stop_ms = 40000 }, b = {} })
     t.ok(deploy(c, workers("1", "b"), 0))
     c:run_for(1000)

@@ -158,7 +158,7 @@ t.describe("singleton", function()
       { { name = "web", state = "unhealthy", holder = "n3", token = token } })
   end, SEEDS)
 
-  t.it("is not reported as unassigned by a former holder with a hung disk", function()
+  t.it("is not reported as unassigned by a former holder with a hung disk [slow]", function()
     local c <close>, holder = start_service()
     make_leader(c, holder % 3 + 1)
     c:disk(holder, "stall", { ms = 90000 })

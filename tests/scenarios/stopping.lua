@@ -51,7 +51,7 @@ for _, case in ipairs {
   { "singleton", "reconfiguration" }, { "lease", "reload" },
 } do
   local kind, stop = case[1], case[2]
-  t.it(("a %s waits for work under a %s"):format(stop, kind), function()
+  t.it(("a %s waits for work under a %s [slow]"):format(stop, kind), function()
     local c <close>, node = start(kind)
     stops[stop](c, node, kind)
     t.eq(wait_exit(c, STOP_MS + 1000).code, 0)

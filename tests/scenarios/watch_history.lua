@@ -138,7 +138,7 @@ local FAULTS = {
 }
 
 t.describe("the key history", function()
-  t.it("reports exactly the changes of a model, or compaction if a needed change is old", function()
+  t.it("reports exactly the changes of a model, or compaction if a needed change is old [slow]", function()
     local c <close> = start(3)
     local model, outcomes = { sizes = {} }, {}
     for _ = 1, 16 do

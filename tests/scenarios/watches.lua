@@ -109,7 +109,7 @@ t.describe("watches", function()
     t.eq(seen, { gap = 1, set = 128, synced = 1 })
   end, { modes = { "sim" } })
 
-  t.it("a backlog larger than the memory limit is replaced by a gap event and a full listing", function(mode)
+  t.it("a backlog larger than the memory limit is replaced by a gap and a full listing [slow]", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:start()
     t.ok(c:wait_leader():propose("mk.quota", "set", { bytes = 256 << 20 }))
@@ -273,7 +273,7 @@ t.describe("watches", function()
     return { seen[1], seen[2], seen[3], seen[5] }
   ]], { want = { 3, 1, 3, 3 } }), { modes = { "sim" } })
 
-  t.it("a watch closes when its task returns, is canceled or is killed", eval_test([[
+  t.it("a watch closes when its task returns, is canceled or is killed [slow]", eval_test([[
     local ends = {}
     local function begin(name, fn)
       local its = mk.task.event()
@@ -356,7 +356,7 @@ t.describe("watches", function()
     end
   end, { modes = { "sim" } })
 
-  t.it("changes made during a large initial listing are delivered", eval_test([[
+  t.it("changes made during a large initial listing are delivered [slow]", eval_test([[
     local seen, synced, count, stale = {}, false, 0, 0
     mk.task.spawn(function()
       for ev in mk.kv.watch("w/", { initial = true }) do
@@ -389,7 +389,7 @@ t.describe("watches", function()
     return { watch:next().key, has_yielded }
   ]], { want = { "w/2000", true } }), { modes = { "sim" } })
 
-  t.it("10,000 watches that request an initial listing can start concurrently", eval_test([[
+  t.it("10,000 watches that request an initial listing can start concurrently [slow]", eval_test([[
     local synced, seen, all = 0, 0, mk.task.event()
     for i = 1, 10000 do
       mk.task.spawn(function()
