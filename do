@@ -10,7 +10,8 @@ Usage: ./do COMMAND
   build                 Build the release binary, build/moonkeeper
   demo [--for 1m]       Build, then demonstrate a deployment, a failover and a rollback
   test [OPTION...]      Build and run the default suite, whose tests do not depend on timing
-      REGEX             Run only the tests whose names match, including those of --real
+      REGEX             Run only the tests whose names match, including --slow and --real
+      --slow            Run the tests that are too slow for the default suite's two minutes
       --real            Run the tests that use processes or real timers
       --quick           Run only the unit tests, Raft traces and fuzz corpora
       --long            Run the long simulations and the long tests on real processes
@@ -22,8 +23,8 @@ Usage: ./do COMMAND
       --preset NAME     Use another CMake preset, such as asan or clang
       --repeat N        Run each test N times, and fail if any run fails
       --stress          Load every CPU and delay every disk sync during the tests
-  coverage [...]        Run the default suite and --real, or the given tests, and write a line
-                        coverage report to build-coverage/report/
+  coverage [...]        Run the default suite, --slow and --real, or the given tests, and write a
+                        line coverage report to build-coverage/report/
   lint [CHECK...]       Check formatting and layering; run clang-tidy, luacheck and shellcheck
       --fast            Omit clang-tidy
   bench [--json]        Compare with etcd and Redis; installs both, Patroni and PostgreSQL
@@ -201,7 +202,7 @@ do_test() {
         --stress) stress=--stress ;;
         --quick) implied_pattern='^(unit|traces|fuzz)/' ;;
         --arm64) preset=arm64 implied_pattern='^(unit|traces|fuzz|arm64)/' ;;
-        --real | --long | --explorations | --interop | --systemd) suites="$suites --suite=${1#--}" ;;
+        --slow | --real | --long | --explorations | --interop | --systemd) suites="$suites --suite=${1#--}" ;;
         -*) usage_error "unknown option \"$1\"; see ./do help" ;;
         *) pattern=${pattern:+$pattern|}$1 ;;
         esac
@@ -224,7 +225,7 @@ do_coverage() {
     find build-coverage -name '*.gcda' -delete
     status=0
     ./do test --preset coverage "$@" || status=$?
-    [ $# -gt 0 ] || ./do test --preset coverage --real || status=$?
+    [ $# -gt 0 ] || ./do test --preset coverage --slow --real || status=$?
     gcovr --filter src/ --gcov-ignore-parse-errors --print-summary \
         --html-details build-coverage/report/index.html build-coverage/CMakeFiles
     log "coverage report: build-coverage/report/index.html"

@@ -5,7 +5,7 @@ The last line of output is "N passed, N failed, N skipped". A test program repor
 cannot run with a line "skipped: REASON", and then counts as skipped even if its other cases pass.
 
 If MK_ALLOWED_SKIPS is set, a skipped test whose name does not match that regular expression counts
-as failed."""
+as failed. So does a test with a scenario that exceeds the budget of the default suite."""
 import argparse
 import collections
 import contextlib
@@ -23,8 +23,32 @@ SYNC_DELAY_US = 10000
 # The suites, with the number of tests that run at the same time. Tests on real processes are mostly idle.
 # A test's suite is its CTest label, and a test without a label is in the default suite. The label
 # "unsupported" marks a test that does not apply to the build's sanitizer or emulator.
-SLOTS = {"default": CPUS + 1, "real": 5 * CPUS, "long": CPUS + 2, "explorations": CPUS, "interop": CPUS + 2,
-         "systemd": CPUS + 2}
+SLOTS = {"default": CPUS + 1, "slow": CPUS + 1, "real": 5 * CPUS, "long": CPUS + 2, "explorations": CPUS,
+         "interop": CPUS + 2, "systemd": CPUS + 2}
+# The budget of the scenarios that are not marked as slow, in the steps that types/steps.c counts. It keeps
+# the default suite below two minutes on two cores, so mark scenarios instead of raising it.
+SCENARIO_STEPS_MAX = 50_000
+TOTAL_STEPS_MAX = 18_000_000
+SLOW_MARK = "[slow]"
+LARGEST_SCENARIOS = 10
+
+
+def list_steps(case):
+    """Returns the steps and the name of each scenario of a JUnit test case that counts toward the budget."""
+    runs = re.findall(r"^steps: (\d+) (.*)", case.findtext("system-out") or "", re.MULTILINE)
+    return [(int(steps), name) for steps, name in runs if SLOW_MARK not in name]
+
+
+def check_total(scenarios):
+    """Prints the total steps of the scenarios, and returns whether it is within the budget."""
+    total = sum(steps for steps, _ in scenarios)
+    if scenarios:
+        print(f"default scenarios: {total:,} of {TOTAL_STEPS_MAX:,} steps")
+    if total > TOTAL_STEPS_MAX:
+        print(f'the default suite exceeds its budget; add "{SLOW_MARK}" to the names of some scenarios. The largest are:',
+              *(f"{steps:,} {name}" for steps, name in sorted(scenarios, reverse=True)[:LARGEST_SCENARIOS]),
+              sep="\n    ")
+    return total <= TOTAL_STEPS_MAX
 
 
 def classify(case):
@@ -35,6 +59,10 @@ def classify(case):
     message = not_run.get("message") if not_run is not None else ""
     if case.get("status") != "run" and not message.startswith("SKIP_"):
         return "failed", output.splitlines()[-FAILURE_LINES:] or [message]
+    excesses = [f"{name}: {steps:,} steps" for steps, name in list_steps(case) if steps > SCENARIO_STEPS_MAX]
+    if excesses:
+        return "failed", [*excesses, f"a scenario of the default suite may take {SCENARIO_STEPS_MAX:,} steps; "
+                                     f'shorten it, or add "{SLOW_MARK}" to its name']
     reasons = sorted(set(re.findall(r"^skipped: (.*)", output, re.MULTILINE)))
     if not reasons and not_run is None:
         return "passed", []
@@ -53,7 +81,7 @@ def parse_arguments():
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("build_dir")
     parser.add_argument("--suite", action="append", choices=SLOTS,
-                        help="suite to select tests from; can be repeated (default: default and real)")
+                        help="suite to select tests from; can be repeated (default: default, slow and real)")
     parser.add_argument("--repeat", type=positive_integer, default=1, metavar="N",
                         help="run each test N times; it fails if any run fails")
     parser.add_argument("--stress", action="store_true", help="load every CPU and delay every disk sync")
@@ -85,7 +113,7 @@ def start_stress(build_dir, cleanup):
 
 def main():
     arguments = parse_arguments()
-    suites = arguments.suite or ["default", "real"]
+    suites = arguments.suite or ["default", "slow", "real"]
     slots = arguments.parallel or min(SLOTS[suite] for suite in suites)
     with contextlib.ExitStack() as cleanup:
         report = cleanup.enter_context(tempfile.NamedTemporaryFile(suffix=".xml"))
@@ -97,13 +125,15 @@ def main():
              "--parallel", str(slots), "-R", arguments.pattern, *select_suites(suites)], check=False)
         if os.path.getsize(report.name) == 0:
             return "ctest did not run any tests"
-        cases = ElementTree.parse(report.name).iter("testcase")
+        cases = list(ElementTree.parse(report.name).iter("testcase"))
     counts = collections.Counter()
     for case in cases:
         outcome, lines = classify(case)
         counts[outcome] += 1
         if outcome != "passed":
             print(f"{case.get('name')} {outcome}:", *lines, sep="\n    ")
+    if not check_total([scenario for case in cases for scenario in list_steps(case)]):
+        counts["failed"] += 1
     print(", ".join(f"{counts[outcome]} {outcome}" for outcome in ("passed", "failed", "skipped")))
     return 1 if counts["failed"] or ctest.returncode else 0
 

@@ -76,7 +76,7 @@ class Steps(unittest.TestCase):
         return result.returncode, result.stdout.rstrip().rpartition("\n")[2]
 
     def test_failed_step_does_not_hide_later_steps(self):
-        self.assertEqual(self.run_steps(), (1, "22 passed, 4 failed, 2 skipped"))
+        self.assertEqual(self.run_steps(), (1, "32 passed, 4 failed, 3 skipped"))
 
     def test_steps_run_by_name(self):
         self.assertEqual(self.run_steps("long"), (0, "10 passed, 0 failed, 1 skipped"))

@@ -21,10 +21,11 @@ add_test(NAME scenarios/line_coverage
 add_test(NAME scenarios/report_page
          COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/report_page.py $<TARGET_FILE:moonkeeper>)
 set_tests_properties(scenarios/line_coverage scenarios/report_page PROPERTIES TIMEOUT ${scenarios_timeout})
+set_tests_properties(scenarios/report_page PROPERTIES LABELS slow)
 add_test(NAME scenarios/explore
          COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/explore.py $<TARGET_FILE:moonkeeper>
                  Search ScriptErrors Monitors EachFault)
-set_tests_properties(scenarios/explore PROPERTIES TIMEOUT ${scenarios_timeout})
+set_tests_properties(scenarios/explore PROPERTIES TIMEOUT ${scenarios_timeout} LABELS slow COST 20)
 
 # Full explorations of the scripts with known bugs, and of our own Lua code.
 math(EXPR explorations_timeout "3 * ${scenarios_timeout}")
@@ -41,7 +42,7 @@ add_test(NAME scenarios/explore_once
          COMMAND moonkeeper test ${CMAKE_CURRENT_SOURCE_DIR}/explore --seed 1 --jobs 1
                  --schedule "{fault='power_loss', delay_ms=1000}"
          WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})
-set_tests_properties(scenarios/explore_once PROPERTIES TIMEOUT ${scenarios_timeout})
+set_tests_properties(scenarios/explore_once PROPERTIES TIMEOUT ${scenarios_timeout} LABELS slow COST 20)
 
 # The examples. Their tests are written for users, who run them in the example's directory.
 foreach(example announce redis steps)
@@ -55,14 +56,14 @@ foreach(example announce redis steps)
     set_tests_properties(explorations/example_${example} PROPERTIES PROCESSORS 2 LABELS explorations)
 endforeach()
 
-# The default suite runs each scenario with one seed; ./do test --long runs all seeds.
+# The suites "default" and "slow" run each scenario with one seed; ./do test --long runs all seeds.
 set_tests_properties(scenarios/simulated scenarios/chaos scenarios/same_seed_same_trace scenarios/runner
                      PROPERTIES LABELS long)
-file(GLOB scenario_files CONFIGURE_DEPENDS *.lua)
-foreach(file ${scenario_files})
-    get_filename_component(name ${file} NAME_WE)
-    add_test(NAME scenarios/one_seed/${name} COMMAND moonkeeper_typed test ${file} --seed 1 --jobs 1
-             WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})
-    set_tests_properties(scenarios/one_seed/${name} PROPERTIES TIMEOUT ${scenarios_timeout}
-                         FAIL_REGULAR_EXPRESSION "type mismatch: ")
-endforeach()
+file(GENERATE OUTPUT discover.cmake CONTENT "
+set(binary [[$<TARGET_FILE:moonkeeper_typed>]])
+set(root [[${CMAKE_SOURCE_DIR}]])
+set(directory [[${CMAKE_CURRENT_SOURCE_DIR}]])
+set(timeout ${scenarios_timeout})
+include([[${CMAKE_CURRENT_SOURCE_DIR}/one_seed.cmake]])
+")
+set_property(DIRECTORY PROPERTY TEST_INCLUDE_FILES ${CMAKE_CURRENT_BINARY_DIR}/discover.cmake)

@@ -22,6 +22,7 @@ add_test(NAME swarm/operations COMMAND swarm --operations --seeds 2 --jobs 1)
 add_test(NAME swarm/operations_30_seeds COMMAND swarm --operations --seed 3 --seeds 30 --jobs 1)
 set_tests_properties(swarm/liveness swarm/liveness_40_seeds swarm/operations swarm/operations_30_seeds
                      PROPERTIES TIMEOUT ${swarm_timeout})
+set_tests_properties(swarm/same_seed_same_trace swarm/liveness swarm/operations PROPERTIES LABELS slow)
 set_tests_properties(swarm/liveness_40_seeds swarm/operations_30_seeds PROPERTIES LABELS long)
 # Seeds that have exposed bugs.
 foreach(seed 6240 10431 13038 15487 17335 17759)

@@ -1,0 +1,17 @@
+# Registers the scenario files in `directory` with CTest, to be run by `binary` in `root`. CTest
+# reads this file each time it starts, so a case that has been marked as slow needs no build.
+function(add_one_seed_test name file filter_option)
+    add_test(${name} ${binary} test ${file} --seed 1 --jobs 1 ${filter_option} "[slow]")
+    set_tests_properties(${name} PROPERTIES TIMEOUT ${timeout} WORKING_DIRECTORY ${root}
+                         FAIL_REGULAR_EXPRESSION "type mismatch: " ${ARGN})
+endfunction()
+
+file(GLOB files ${directory}/*.lua)
+foreach(file ${files})
+    get_filename_component(name ${file} NAME_WE)
+    add_one_seed_test(scenarios/one_seed/${name} ${file} --filter-out)
+    file(READ ${file} text)
+    if(text MATCHES "\\[slow\\]")
+        add_one_seed_test(scenarios/one_seed/${name}/slow ${file} --filter LABELS slow)
+    endif()
+endforeach()
