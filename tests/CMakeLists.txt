@@ -3,6 +3,15 @@ pkg_check_modules(CMOCKA REQUIRED IMPORTED_TARGET cmocka)
 pkg_check_modules(JANSSON REQUIRED IMPORTED_TARGET jansson)
 math(EXPR unit_timeout "120 * ${MK_TIMEOUT_FACTOR}")
 
+# gold links the 200 test programs in less than half of the time. The installed programs are not affected.
+if(CMAKE_C_COMPILER_ID STREQUAL "GNU" AND NOT CMAKE_CROSSCOMPILING)
+    include(CheckLinkerFlag)
+    check_linker_flag(C -fuse-ld=gold MK_HAVE_GOLD)
+    if(MK_HAVE_GOLD)
+        add_link_options(-fuse-ld=gold)
+    endif()
+endif()
+
 file(GLOB unit_tests CONFIGURE_DEPENDS unit/*/test_*.c)
 foreach(source ${unit_tests})
     get_filename_component(name ${source} NAME_WE)
