@@ -5,12 +5,15 @@ import pathlib
 import re
 import shutil
 import subprocess
+import tempfile
 import unittest
 
 from command import BINARY
 
 SOURCE = pathlib.Path(__file__).resolve().parents[2]
 BUILD = pathlib.Path(BINARY).parent
+# The current code with support for one more cluster version. It stands in for the next series.
+NEXT_BINARY = str(BUILD / "moonkeeper_next")
 
 
 def current_cluster_version():
@@ -70,3 +73,14 @@ def released_package():
         (source / result.stdout.strip()).rename(package)
         shutil.rmtree(source)
     return package
+
+
+def write_next_package(package, output):
+    """Writes a copy of a package that has the version 99 and contains NEXT_BINARY."""
+    with tempfile.TemporaryDirectory() as tree:
+        subprocess.run(["dpkg-deb", "--raw-extract", package, tree], check=True)
+        shutil.copy(NEXT_BINARY, f"{tree}/usr/bin/moonkeeper")
+        control = pathlib.Path(tree, "DEBIAN/control")
+        control.write_text(re.sub("(?m)^Version: .*", "Version: 99", control.read_text()))
+        os.chmod(tree, 0o755)
+        subprocess.run(["dpkg-deb", "-Znone", "--build", tree, output], check=True, stdout=subprocess.DEVNULL)

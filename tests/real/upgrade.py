@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Tests compatibility with the oldest release in tests/releases.txt, and with older backups. Requires root."""
+"""Tests a rolling upgrade from this build to one with the next cluster version. Requires root."""
 import json
 import os
 import pathlib
@@ -10,16 +10,13 @@ import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
-from hosts import CLIENT, Hosts, in_namespaces, wait_until  # noqa: E402
-from releases import current_cluster_version, released_binary  # noqa: E402
+from hosts import Hosts, in_namespaces, wait_until  # noqa: E402
+from releases import NEXT_BINARY, current_cluster_version  # noqa: E402
 from retrying_client import RetryingClient  # noqa: E402
 from scheduling import suite  # noqa: E402
 from virtual_ip import checked, create_cluster  # noqa: E402
 
 TIMEOUT = 60
-# Each file is a backup of the cluster that Upgrade.setUp() creates, written by a release that is no longer built.
-# It also has a cron job with one run, a finished task, and a queued task that only the node n4 can run.
-BACKUPS = pathlib.Path(__file__).resolve().with_name("backups")
 
 COUNTER = """
 return {
@@ -74,7 +71,7 @@ class Jobs:
     """Keeps the task queue busy and starts cron runs. Each program appends a line to a file."""
 
     def __init__(self, hosts, cli):
-        self.hosts, self.cli, self.client = hosts, cli, RetryingClient(hosts.nodes)
+        self.hosts, self.cli = hosts, cli
         self.task_starts, self.cron_starts = (pathlib.Path(hosts.directory, name) for name in ("tasks", "runs"))
         self.tasks, self.runs = [], 0
         self.deploy("tasks", "slots = 2, history = 10000, kinds = { work = { argv = { 'sh', '-c', "
@@ -90,18 +87,13 @@ class Jobs:
         path.write_text(f"return {{ {config} }}")
         self.cli("apps", "deploy", script, "bundled:" + script, "--config", str(path), "--trial", "0")
 
-    def submit(self, count, seconds, **options):
+    def submit(self, count, seconds):
         for _ in range(count):
-            task = {"prefix": "tasks/task/", "value": {"state": "queued", "kind": "work", "args": seconds, **options}}
-            self.tasks.append(self.client.call("propose", "kv", "create", task, {"id": f"t{len(self.tasks)}"})["key"])
+            self.tasks.append(json.loads(self.cli("tasks", "submit", "work", "--args", str(seconds), "-o", "json"))["id"])
 
     def request_run(self):
-        self.client.call("propose", "kv", "create", {"prefix": "cron/requests/job/", "value": True}, {"id": f"r{self.runs}"})
+        self.cli("cron", "run", "job")
         self.runs += 1
-
-    def old_keys(self):
-        return [item for prefix in ("tasks/task/", "cron/", "mk.control/cron")
-                for item in json.loads(self.cli("kv", "list", prefix, "-o", "json"))["items"]]
 
     def records(self):
         return json.loads(self.cli("tasks", "list", "-o", "json"))
@@ -113,26 +105,20 @@ class Jobs:
         wait_until(lambda: self.history() == ["ok"] * self.runs, TIMEOUT, "the cron runs")
         wait_until(lambda: all("ended_ms" in task for task in self.records()), TIMEOUT, "the tasks to finish")
 
-    def add_work(self):
-        self.submit(6, 0.01)
-        self.request_run()
-
     def verify(self, test):
         """Checks after an upgrade that every task and run has started once and succeeded."""
-        self.hosts.binary = BINARY
-        wait_until(lambda: not self.old_keys(), TIMEOUT, "the import")
         self.wait()
         jobs = json.loads(self.cli("cron", "list", "-o", "json"))
         test.assertEqual([(job["name"], "paused_by" in job, job["counts"].get("ok", 0)) for job in jobs],
                          [("job", False, self.runs), ("paused", True, 0)])
         test.assertEqual([(task["state"], task.get("failures")) for task in self.records()], [("done", None)] * len(self.tasks))
         starts = self.task_starts.read_text().splitlines()
-        test.assertCountEqual(["tasks/task/" + line.split()[0] for line in starts], self.tasks)
+        test.assertCountEqual([line.split()[0] for line in starts], self.tasks)
         test.assertEqual(len(self.cron_starts.read_text().splitlines()), self.runs)
 
 
-class ShopTest(unittest.TestCase):
-    """Checks a cluster that runs APP through the host `first`."""
+@suite("long")
+class Upgrade(unittest.TestCase):
     orders = 0
 
     def cli(self, *arguments):
@@ -153,43 +139,8 @@ class ShopTest(unittest.TestCase):
     def assert_cluster_version(self, version):
         wait_until(lambda: self.first.status()["cluster_version"] == version, TIMEOUT, f"cluster version {version}")
 
-    def assert_restores(self, backup, host):
-        self.first = host
-        self.cli("init", "--address", host.host, "--name", host.name)
-        review = self.cli("restore", backup)
-        host.start()
-        wait_until(lambda: host.moonkeeper("kv", "get", "in_log").returncode == 0, TIMEOUT, "the restored node")
-        self.assert_data_is_intact_and_work_runs()
-        self.assertIn("reader", self.cli("users", "list"))
-        self.assert_cluster_version(current_cluster_version())
-        return review
-
-
-class OldBackups(ShopTest):
-    def test_backup_from_0_2_0_can_be_restored(self):
-        hosts = Hosts(BINARY)
-        self.addCleanup(lambda: hosts.__exit__(*failure(self)))
-        review = self.assert_restores(str(BACKUPS / "0.2.0.backup"), hosts.add())
-        self.assertRegex(review, r"(?s)the backup: job\n.*may run again: 1\n")
-
-        def read(*command):
-            return json.loads(self.first.moonkeeper(*command, "-o", "json").stdout or "[]")
-        wait_until(lambda: [(task["state"], task["attempt"], task.get("node") == "n4") for task in read("tasks", "list")]
-                   == [("done", 1, False), ("done", 1, True)], TIMEOUT, "the imported tasks")
-        wait_until(lambda: any(run["state"] == "ok" for run in read("cron", "history", "job")), TIMEOUT, "the imported run")
-        self.assertEqual([(job["schedule"], job["counts"]["ok"]) for job in read("cron", "list")], [("@yearly", 1)])
-
-
-@suite("long")
-class Upgrade(ShopTest):
-    """Each test starts with a cluster that was created and filled by the released binary."""
-
-    @classmethod
-    def setUpClass(cls):
-        cls.released = released_binary()
-
     def setUp(self):
-        self.hosts = Hosts(self.released)
+        self.hosts = Hosts(BINARY)
         self.addCleanup(lambda: self.hosts.__exit__(*failure(self)))
         self.first = self.hosts.nodes[0]
         create_cluster(self.hosts)
@@ -219,97 +170,43 @@ class Upgrade(ShopTest):
             config = pathlib.Path(host.config)
             config.write_text(config.read_text().replace("return {", "return { election_ms = { 4000, 5000 },", 1))
         writer = Writer(self.hosts)
-        old_version = self.first.status()["cluster_version"]
+        old_version = current_cluster_version()
         *others, last = self.hosts.nodes
-        self.restart(others, BINARY, writer, old_version)
+        self.restart(others, NEXT_BINARY, writer, old_version)
         # A downgrade is possible only until the last node has been upgraded.
-        self.restart([self.first], self.released, writer, old_version)
         self.restart([self.first], BINARY, writer, old_version)
-        self.restart([last, self.first], BINARY, writer, current_cluster_version())
+        self.restart([self.first], NEXT_BINARY, writer, old_version)
+        self.restart([last, self.first], NEXT_BINARY, writer, old_version + 1)
         self.assertEqual(checked(moonkeeper("kv", "get", "in_log", "-o", "simple", env={"MOONKEEPER_TOKEN": self.token})), "2")
         writer.end()
         print(f"{writer.written} writes, maximum latency {writer.longest * 1000:.0f} ms")
         self.assertEqual(int(self.cli("kv", "get", "n", "-o", "simple")), writer.written)
         self.assertLess(writer.longest, 4, "a write waited for an election timeout")
 
-    def start_jobs(self):
-        jobs = Jobs(self.hosts, self.cli)
-        self.addCleanup(jobs.client.close)
-        jobs.add_work()
-        jobs.wait()
-        return jobs
+    def test_node_that_is_downgraded_too_late_is_stuck_until_it_is_upgraded(self):
+        for host in self.hosts.nodes:
+            self.install(host, NEXT_BINARY)
+        self.assert_cluster_version(current_cluster_version() + 1)
+        self.assertEqual(self.first.stop(), 0)
+        self.first.start(binary=BINARY)
+        wait_until(lambda: "upgrade moonkeeper" in self.first.moonkeeper("status").stdout, TIMEOUT, "the explanation")
+        self.install(self.first, NEXT_BINARY)
+        self.assert_data_is_intact_and_work_runs()
 
-    def install(self, host, binary, drain=True):
-        if drain:
-            self.cli("drain", host.name, "--deadline", "50s")
+    def install(self, host, binary):
         self.assertEqual(host.stop(), 0)
         host.start(binary=binary)
         self.hosts.wait_settled(TIMEOUT)
-        self.cli("undrain", host.name)
 
-    def test_jobs_wait_for_the_last_node_and_are_neither_lost_nor_repeated(self):
-        jobs, (first, second, last) = self.start_jobs(), self.hosts.nodes
-        jobs.submit(12, 0.3)
-        self.install(first, BINARY)
-        jobs.add_work()  # The old nodes keep working while one of them leads.
-        self.cli("transfer", last.name)
-        jobs.wait()
-
-        self.cli("transfer", first.name)
-        jobs.add_work()
-        jobs.tasks.append(json.loads(checked(first.run([BINARY, "tasks", "submit", "work", "--args", "0", "-o", "json"])))["key"])
-        before = jobs.old_keys(), jobs.task_starts.read_text(), jobs.cron_starts.read_text()
-        wait_until(lambda: f"Upgrade or remove {second.name}, {last.name}" in first.moonkeeper("status").stdout,
-                   TIMEOUT, "the explanation")
-        self.assertIn("until all members run release 0.4", first.run([BINARY, "cron", "list"]).stderr)
-        self.assert_data_is_intact_and_work_runs()
-        self.assertEqual((jobs.old_keys(), jobs.task_starts.read_text(), jobs.cron_starts.read_text()), before)
-
-        self.install(first, self.released)
-        self.cli("transfer", first.name)
-        jobs.wait()
-        for host in first, second, last:
-            self.install(host, BINARY)
-        jobs.add_work()
-        jobs.verify(self)
-
-    def test_last_node_can_be_upgraded_with_queued_work(self):
-        jobs, (first, second, last) = self.start_jobs(), self.hosts.nodes
-        self.install(first, BINARY)
-        self.cli("transfer", first.name)
-        jobs.add_work()
-        self.install(second, BINARY)
-        # The guide says to continue when this is the only reason to wait.
-        only_reason = "after 3s:\n  no other node is eligible for 6 tasks in the queue\n  try:"
-        wait_until(lambda: only_reason in last.moonkeeper("drain", last.name, "--deadline", "3s").stderr, TIMEOUT, "the drain")
-        self.install(last, BINARY, drain=False)
-        jobs.verify(self)
-
-    def test_both_releases_apply_the_same_limit_to_transactions(self):
-        """The limit applies only if a node recognizes the installed kv state machine as a built-in one."""
-        for batch in range(10):
-            ops = [{"op": "set", "key": f"in_{batch}/{i}", "value": 1} for i in range(100)]
-            self.cli("propose", "kv", "txn", json.dumps({"ops": ops}))
-        self.assertEqual(self.first.stop(), 0)
-        self.first.start(binary=BINARY)
-        self.hosts.wait_settled(TIMEOUT)
-        self.cli("transfer", self.first.name)
-        costly = json.dumps({"ops": [{"op": "list", "prefix": "in_", "count_only": True}] * 20})
-        self.cli("propose", "kv", "txn", costly)  # Administrators have a higher limit.
+    def test_jobs_are_neither_lost_nor_repeated(self):
+        jobs = Jobs(self.hosts, self.cli)
         for host in self.hosts.nodes:
-            result = moonkeeper("-e", f"{host.host}:{CLIENT}", "propose", "kv", "txn", costly,
-                                env={"MOONKEEPER_TOKEN": self.token})
-            self.assertIn("instruction limit", result.stderr, host.name)
-
-    def test_backup_from_release_can_be_restored(self):
-        jobs, backup = self.start_jobs(), os.path.join(self.hosts.directory, "cluster.backup")
-        restored = self.hosts.add()
-        jobs.submit(3, 0, nodes=[restored.name])
-        self.cli("backup", backup)
-        for host in self.hosts.others(restored):
-            self.assertEqual(host.stop(), 0)
-        self.hosts.binary = BINARY
-        self.assertRegex(self.assert_restores(backup, restored), r"(?s)the backup: job, paused\n.*may run again: 3\n")
+            jobs.submit(12, 0.3)
+            jobs.request_run()
+            self.cli("drain", host.name, "--deadline", "50s")
+            self.install(host, NEXT_BINARY)
+            self.cli("undrain", host.name)
+        self.assert_cluster_version(current_cluster_version() + 1)
         jobs.verify(self)
 
 

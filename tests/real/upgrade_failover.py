@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Tests exclusive work in a cluster that mixes this release with the oldest supported one. Requires root."""
+"""Tests exclusive work in a cluster that mixes this build with one that has the next cluster version. Requires root."""
 import os
 import pathlib
 import sys
@@ -8,7 +8,7 @@ import unittest
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from command import BINARY, failure, main  # noqa: E402
 from hosts import Hosts, in_namespaces, wait_until  # noqa: E402
-from releases import current_cluster_version, released_binary  # noqa: E402
+from releases import NEXT_BINARY  # noqa: E402
 from scheduling import suite  # noqa: E402
 from virtual_ip import checked, create_cluster  # noqa: E402
 
@@ -36,7 +36,7 @@ return { workers = { { name = "leader", argv = { "sh", program, "leader" } },
 @suite("long")
 class MixedCluster(unittest.TestCase):
     def setUp(self):
-        self.hosts = Hosts(released_binary())
+        self.hosts = Hosts(BINARY)
         self.addCleanup(lambda: self.hosts.__exit__(*failure(self)))
         create_cluster(self.hosts)
         self.directory = pathlib.Path(self.hosts.directory)
@@ -59,7 +59,7 @@ class MixedCluster(unittest.TestCase):
 
     def upgrade(self, host):
         self.assertEqual(host.stop(), 0)
-        self.start(host, BINARY)
+        self.start(host, NEXT_BINARY)
 
     def start(self, host, binary):
         host.start(binary=binary)
@@ -76,22 +76,11 @@ class MixedCluster(unittest.TestCase):
             self.run_cli("drain", source.name, "--deadline", "0")  # A second drain cannot complete.
             self.wait_for_work_on(target)
             self.cli("undrain", source.name)
-        for source, binary, target in (self.old, released_binary(), self.new), (self.new, BINARY, self.old):
+        for source, binary, target in (self.old, BINARY, self.new), (self.new, NEXT_BINARY, self.old):
             source.kill(guardian=True)
             self.wait_for_work_on(target)
             self.start(source, binary)
         self.assertFalse((self.directory / "overlaps").exists())
-
-    def test_new_commands_are_refused_until_the_last_member_is_upgraded(self):
-        commands = [("services", verb, "web") for verb in ("stop", "start", "restart")]
-        self.upgrade(self.third)
-        for command in [*commands, ("witness", "add", self.third.name)]:
-            result = self.run_cli(*command)
-            self.assertEqual(result.returncode, 1)
-            self.assertIn("upgrade", result.stderr)
-        self.upgrade(self.old)
-        wait_until(lambda: self.new.status()["cluster_version"] == current_cluster_version(), TIMEOUT, "the new version")
-        self.cli("witness", "add", self.third.name)
 
 
 if __name__ == "__main__":

@@ -4,10 +4,15 @@
 #include "wire/reader.h"
 #include "wire/writer.h"
 
+/* The tests of rolling upgrades build this file with a higher number. */
+#ifndef CLUSTER_VERSION_SUPPORTED
+#define CLUSTER_VERSION_SUPPORTED MACHINES_CLUSTER_VERSION
+#endif
+
 uint32_t cluster_version_supported(const struct node *n)
 {
     return n->options.max_cluster_version != 0 ? n->options.max_cluster_version
-                                               : MACHINES_CLUSTER_VERSION;
+                                               : CLUSTER_VERSION_SUPPORTED;
 }
 
 void cluster_version_reload(struct node *n)
