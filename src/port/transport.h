@@ -7,6 +7,7 @@
 #include <stdint.h>
 
 #include "base/bytes.h"
+#include "base/err.h"
 
 struct transport_peer {
     uint64_t id;         /* 0 if unknown until the handshake; several peers may have ID 0. */
@@ -43,6 +44,7 @@ struct transport_port {
 };
 
 struct transport_error {
+    enum err err;       /* ERR_VERSION if the peer uses another protocol version. */
     const char *reason; /* Borrowed; use or copy it immediately. */
     uint64_t duration_us;
 };

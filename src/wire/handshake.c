@@ -1,5 +1,6 @@
 #include "wire/handshake.h"
 
+#include <inttypes.h>
 #include <string.h>
 
 #include "wire/reader.h"
@@ -15,11 +16,11 @@ enum {
     REPLY_FIELDS = 4 + SELF_FIELDS
 };
 
-static void write_preamble(struct buffer *out, uint32_t fields)
+static void write_preamble(struct buffer *out, uint32_t fields, uint64_t version)
 {
     write_array(out, fields);
     write_text(out, magic);
-    write_u64(out, HANDSHAKE_VERSION);
+    write_u64(out, version);
 }
 
 static void write_self(struct buffer *out, const struct handshake *h)
@@ -53,6 +54,26 @@ static void read_preamble(struct reader *r, uint32_t fields)
     }
 }
 
+enum err handshake_check_version(struct bytes frame, uint64_t *version, struct errmsg *errmsg)
+{
+    struct reader r = reader_of(frame);
+    read_array(&r);
+    struct bytes word = read_str(&r, sizeof magic - 1);
+    *version = read_u64(&r);
+    if (r.err != ERR_OK || !bytes_is(word, magic) || *version == HANDSHAKE_VERSION) {
+        return ERR_OK;
+    }
+    if (*version < HANDSHAKE_VERSION) {
+        return err_format(errmsg, ERR_VERSION,
+                          "release 0.4 or earlier cannot share a cluster with release " MK_VERSION
+                          "; stop all nodes, upgrade them, and start them again");
+    }
+    return err_format(errmsg, ERR_VERSION,
+                      "release " MK_VERSION " does not support peer protocol %" PRIu64
+                      "; upgrade the nodes that run this release",
+                      *version);
+}
+
 static void read_self(struct reader *r, struct handshake *out)
 {
     out->cluster_id = read_u64(r);
@@ -67,7 +88,7 @@ static void read_self(struct reader *r, struct handshake *out)
 
 void handshake_proof_encode(const uint8_t proof[HANDSHAKE_PROOF_BYTES], struct buffer *out)
 {
-    write_preamble(out, PROOF_FIELDS);
+    write_preamble(out, PROOF_FIELDS, HANDSHAKE_VERSION);
     write_text(out, proof_tag);
     write_bin(out, bytes_of(proof, HANDSHAKE_PROOF_BYTES));
 }
@@ -85,7 +106,7 @@ enum err handshake_proof_decode(struct bytes frame, uint8_t out[HANDSHAKE_PROOF_
 
 void handshake_encode(const struct handshake *h, struct buffer *out)
 {
-    write_preamble(out, HELLO_FIELDS);
+    write_preamble(out, HELLO_FIELDS, HANDSHAKE_VERSION);
     write_self(out, h);
 }
 
@@ -103,7 +124,7 @@ enum err handshake_decode(struct bytes frame, struct handshake *out)
 
 void handshake_reply_encode(const struct handshake_reply *a, struct buffer *out)
 {
-    write_preamble(out, REPLY_FIELDS);
+    write_preamble(out, REPLY_FIELDS, a->older_version != 0 ? a->older_version : HANDSHAKE_VERSION);
     write_text(out, err_name(a->verdict));
     write_text(out, a->message);
     write_self(out, &a->self);

@@ -18,7 +18,7 @@ from msgpack_rpc import Client, RpcError, pack, unpack_first  # noqa: E402
 
 TLS = "tls = { loopback = true }, tokens = true,"
 SECRET = 'secret = "0123456789abcdef",'
-PREAMBLE = ["moonkeeper", 3]
+PREAMBLE = ["moonkeeper", 4]
 NO_IDENTITY = [0, "", 0, "", 0, bytes(32), 0, 0]
 FORGED_TERM = 1000
 TIMEOUT = 20
@@ -295,6 +295,24 @@ class PeerAuthentication(unittest.TestCase):
         n2.stop()
         wait_until(lambda: not n1.status(TIMEOUT)["peers"][0]["online"], TIMEOUT, "the link to close")
         self.assertEqual(self.cli(n1, "members", "replace", "n2").split("#")[1], keys["n1"])
+
+    def test_a_member_with_the_protocol_of_release_0_4_is_rejected_and_reported(self):
+        n1, n2 = self.create(2, first=1)
+        self.start(n1)
+        self.join(n2, n1)
+        n2.stop()
+        old, preamble = Attacker(self.cluster.directory, os.path.join(n2.data, "key.pem")), ["moonkeeper", 3]
+        (reply,) = old.dial(n1, [preamble + NO_IDENTITY])
+        self.assertEqual(reply[:3], preamble + ["version"])  # It can decode only its own version.
+        self.assertIn("stop all nodes", reply[3])
+
+        with socket.create_server(("127.0.0.1", n2.peer)) as listener:
+            listener.settimeout(TIMEOUT)
+
+            def reported_cause():
+                exchange(old.accept(listener), [preamble + ["version", "mismatch"] + NO_IDENTITY])
+                return [x["cause"] for x in n1.status(TIMEOUT)["problems"] if x["code"] == "peer_outdated"]
+            self.assertRegex(wait_until(reported_cause, TIMEOUT, "the problem")[0], "^n2 .*stop all nodes")
 
 
 if __name__ == "__main__":

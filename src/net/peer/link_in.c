@@ -197,16 +197,12 @@ static void handle_hello(struct link_in *i, struct bytes frame)
     struct errmsg errmsg = {0};
     enum err e = handshake_decode(frame, &i->peer);
     link_auth_copy_key(&i->stream, &i->peer);
-    if (e == ERR_VERSION) {
-        err_format(&errmsg, e, "peer protocol version mismatch: this node uses version %d",
-                   HANDSHAKE_VERSION);
-    } else if (e != ERR_OK) {
+    if (e != ERR_OK) {
         log_warning(i, "connection closed: invalid handshake", e, err_message(e));
         link_in_close(i);
         return;
-    } else {
-        e = dial_back_judge(i, links_check_peer(i->links, &i->peer, &errmsg), &errmsg);
     }
+    e = dial_back_judge(i, links_check_peer(i->links, &i->peer, &errmsg), &errmsg);
     if (e == ERR_OK) {
         accept_peer(i);
     } else if (e == ERR_NO_CLUSTER) {
@@ -282,14 +278,29 @@ static void authenticate(struct link_in *i, struct bytes frame)
     }
 }
 
+/* An older peer can decode only replies of its own version. */
+static void reject_version(struct link_in *i, uint64_t version, const char *reason)
+{
+    struct handshake_reply a = {.verdict = ERR_VERSION,
+                                .older_version = version < HANDSHAKE_VERSION ? version : 0};
+    memcpy(a.message, reason, strnlen(reason, HANDSHAKE_MESSAGE_MAX));
+    log_warning(i, "handshake rejected", ERR_VERSION, reason);
+    send_reply(i, &a);
+    link_in_close(i);
+}
+
 /* Handles the only frame that an unauthenticated peer can send. */
 static void take_first_frame(struct link_in *i, struct bytes frame)
 {
     struct exit_proof proof;
-    if (i->stream.tls != NULL) {
-        authenticate(i, frame);
-    } else if (exit_proof_decode(frame, &proof)) {
+    struct errmsg errmsg;
+    uint64_t version;
+    if (i->stream.tls == NULL && exit_proof_decode(frame, &proof)) {
         handle_exit_proof(i, &proof);
+    } else if (handshake_check_version(frame, &version, &errmsg) != ERR_OK) {
+        reject_version(i, version, errmsg.text);
+    } else if (i->stream.tls != NULL) {
+        authenticate(i, frame);
     } else if (i->links->options.tls != NULL) {
         deny(i, ERR_INVALID,
              "the peer port requires TLS. Use the same insecure setting on all nodes");

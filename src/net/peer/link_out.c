@@ -121,7 +121,7 @@ static void retry_later(struct link_out *o)
 static void record_failure(struct link_out *o, const char *reason)
 {
     uint64_t now_us = links_now_us(o->links);
-    err_format(&o->error, ERR_UNREACHABLE, "%s", reason);
+    o->err = err_format(&o->error, ERR_UNREACHABLE, "%s", reason);
     if (o->down_since_us == 0) {
         o->down_since_us = now_us;
     } else if (!o->outage_logged && now_us - o->down_since_us >= UNREACHABLE_WARN_US) {
@@ -138,7 +138,7 @@ static void fail_link(struct link_out *o, const char *reason)
     uint64_t stable_us = (uint64_t)o->links->options.backoff_max_ms * 1000;
     bool was_stable = o->state == LINK_UP && links_now_us(o->links) - o->up_us >= stable_us;
     if (o->state == LINK_UP) {
-        err_format(&o->error, ERR_UNREACHABLE, "%s", reason);
+        o->err = err_format(&o->error, ERR_UNREACHABLE, "%s", reason);
         o->down_since_us = links_now_us(o->links);
         log_info(o->links->log, "link to peer lost", log_text("peer", o->name),
                  log_text("reason", reason));
@@ -191,7 +191,7 @@ void link_out_retry_now(struct link_out *o)
 
 static void log_warning(struct link_out *o, const char *message, enum err e, const char *reason)
 {
-    err_format(&o->error, e, "%s", reason);
+    o->err = err_format(&o->error, e, "%s", reason);
     o->down_since_us = o->down_since_us != 0 ? o->down_since_us : links_now_us(o->links);
     if (log_limit_allows(&o->warnings, links_now_us(o->links))) {
         log_warn(o->links->log, message, log_text("peer", o->name), log_text("address", o->address),
@@ -485,7 +485,7 @@ static bool take_reply(struct link_out *o, struct bytes frame)
     enum err e = handshake_reply_decode(frame, &reply);
     link_auth_copy_key(&o->stream, &reply.self);
     if (e != ERR_OK) {
-        err_format(&errmsg, e, "malformed or incompatible handshake reply");
+        err_format(&errmsg, e, "malformed handshake reply");
     } else if (reply.verdict == ERR_NO_CLUSTER && send_bootstrap(o, &reply.self)) {
         write_queue(o);
         return o->state == LINK_HANDSHAKE;
@@ -526,6 +526,13 @@ static bool take_proof(struct link_out *o, struct bytes frame)
 static bool on_frame(void *ctx, struct slice frame)
 {
     struct link_out *o = ctx;
+    struct errmsg errmsg;
+    uint64_t version;
+    if (o->state != LINK_UP &&
+        handshake_check_version(slice_bytes(frame), &version, &errmsg) != ERR_OK) {
+        reject(o, ERR_VERSION, errmsg.text);
+        return false;
+    }
     if (o->state == LINK_AUTHENTICATING) {
         return take_proof(o, slice_bytes(frame));
     }

@@ -166,8 +166,8 @@ static bool get_link_error(void *ctx, uint64_t peer, struct transport_error *out
     if (o == NULL || o->state == LINK_UP || o->down_since_us == 0) {
         return false;
     }
-    *out = (struct transport_error){.reason = o->error.text,
-                                    .duration_us = links_now_us(l) - o->down_since_us};
+    *out = (struct transport_error){
+        .err = o->err, .reason = o->error.text, .duration_us = links_now_us(l) - o->down_since_us};
     return true;
 }
 

@@ -82,6 +82,7 @@ struct link_out {
     uint32_t backoff_us;
     uint64_t down_since_us; /* start of the current outage, or 0 */
     struct errmsg error;    /* latest failure */
+    enum err err;           /* its code */
     bool outage_logged;
     uint64_t up_us;
     struct log_limit warnings;

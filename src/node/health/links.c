@@ -13,8 +13,6 @@
 #include "wire/writer.h"
 
 enum { SILENT_SAMPLES_MAX = 8, CLOCK_SKEW_MS_MAX = 10000 };
-/* Cluster version of the oldest release in tests/releases.txt. */
-enum { PEER_CLUSTER_VERSION_MIN = 2 };
 
 uint64_t health_link_timeout_us(const struct node *n)
 {
@@ -93,10 +91,15 @@ static void check_link(struct node *n, const struct peer_link *link, struct prob
     if (!is_down && !has_failed(n, link)) {
         return;
     }
+    const char *name = members_name(n, link->id);
+    if (is_down && error.err == ERR_VERSION) {
+        problems_add(out, PROBLEM_PEER_OUTDATED, name, "%s runs an incompatible release: %s", name,
+                     error.reason);
+        return;
+    }
     bool is_silent = link->health.inbound_silence_us >= health_link_timeout_us(n);
     const char *symptom =
         is_silent ? "no messages arrive from it" : "it does not receive this node's messages";
-    const char *name = members_name(n, link->id);
     struct problem *problem =
         problems_add(out, PROBLEM_PEER_UNREACHABLE, name, "%s is unreachable: %s", name,
                      is_down ? error.reason : symptom);
@@ -124,11 +127,6 @@ void health_check_links(struct node *n, struct problems *out)
             continue;
         }
         check_link(n, link, out);
-        if (link->max_version != 0 && link->max_version < PEER_CLUSTER_VERSION_MIN) {
-            problems_add(out, PROBLEM_PEER_OUTDATED, members->at[i].name,
-                         "%s runs a release that is too old for a rolling upgrade to " MK_VERSION,
-                         members->at[i].name);
-        }
         const char *clone = t->duplicate != NULL ? t->duplicate(t->ctx, link->id) : NULL;
         if (clone != NULL) {
             problems_add(out, PROBLEM_PEER_CLONED, members->at[i].name, "rejected a clone: %s",

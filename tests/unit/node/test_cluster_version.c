@@ -152,29 +152,6 @@ static void kv_is_upgraded_only_with_the_cluster_version(void **ctx)
     rig_end(c);
 }
 
-static bool reports_outdated_peer(struct cluster *c)
-{
-    struct problems problems = {0};
-    node_check_health(node_of(c, 0), &problems);
-    bool is_reported = problems_find(&problems, PROBLEM_PEER_OUTDATED, "n3") != NULL;
-    problems_close(&problems);
-    return is_reported;
-}
-
-static void member_of_an_unsupported_release_is_reported(void **ctx)
-{
-    (void)ctx;
-    struct cluster_options o = cluster_defaults(10);
-    o.max_cluster_version = 1;
-    struct cluster *c = rig_start_with(&o);
-    restart_with_version(c, 0, MACHINES_CLUSTER_VERSION);
-    restart_with_version(c, 1, 2);
-    assert_true(reports_outdated_peer(c));
-    restart_with_version(c, 2, 2);
-    assert_false(reports_outdated_peer(c));
-    rig_end(c);
-}
-
 static void load_machine(struct cluster *c, const char *name, const char *expression)
 {
     char params[256];
@@ -301,7 +278,6 @@ int main(void)
         cmocka_unit_test(account_needs_a_token_until_all_members_know_accounts),
         cmocka_unit_test(fence_key_requires_a_cluster_that_understands_it),
         cmocka_unit_test(kv_is_upgraded_only_with_the_cluster_version),
-        cmocka_unit_test(member_of_an_unsupported_release_is_reported),
         cmocka_unit_test(installed_machines_become_portable_at_the_same_index),
         cmocka_unit_test(older_founder_does_not_apply_a_newer_kv),
         cmocka_unit_test(restarted_leader_accepts_a_test_entry_before_it_has_replayed_kv),

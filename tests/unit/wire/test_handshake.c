@@ -97,6 +97,19 @@ static void version_mismatch_is_reported_regardless_of_payload(void **state)
     buffer_close(&b);
 }
 
+static void version_check_ignores_other_frames(void **state)
+{
+    (void)state;
+    uint64_t version;
+    struct buffer b = {0};
+    write_array(&b, 2);
+    write_text(&b, "other");
+    write_u64(&b, HANDSHAKE_VERSION - 1);
+    assert_int_equal(handshake_check_version(buffer_bytes(&b), &version, NULL), ERR_OK);
+    assert_int_equal(handshake_check_version(bytes_of_string("GET /"), &version, NULL), ERR_OK);
+    buffer_close(&b);
+}
+
 static void other_protocols_are_rejected(void **state)
 {
     (void)state;
@@ -167,6 +180,7 @@ int main(void)
         cmocka_unit_test(reply_round_trips),
         cmocka_unit_test(largest_handshake_fits_in_frame),
         cmocka_unit_test(version_mismatch_is_reported_regardless_of_payload),
+        cmocka_unit_test(version_check_ignores_other_frames),
         cmocka_unit_test(other_protocols_are_rejected),
         cmocka_unit_test(unknown_verdict_is_a_rejection),
         cmocka_unit_test(exit_proof_round_trips),
