@@ -40,6 +40,8 @@ struct state;
 /* Highest cluster version that this build supports. The active version is stored in the state and
  * raised once all members support it; see cluster_version.h. */
 #define MACHINES_CLUSTER_VERSION 3
+/* Lowest cluster version whose rules this build has. Release 0.4 introduced it. */
+#define MACHINES_CLUSTER_VERSION_MIN 3
 /* From this version (release 0.4), results, error messages and costs are independent of the Lua
  * release, the C library and the CPU. See "Portability" in README.md. */
 #define MACHINES_VERSION_PORTABLE 3

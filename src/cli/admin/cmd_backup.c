@@ -9,6 +9,7 @@
 #include <unistd.h>
 
 #include "backup/backup.h"
+#include "backup/obsolete.h"
 #include "base/alloc.h"
 #include "cli/admin/paths.h"
 #include "cli/cli.h"
@@ -391,6 +392,8 @@ static int verify(struct cli *cli, const char *path)
     enum err err = posix_fs_open_existing(destination.directory, &fs, &errmsg);
     if (err == ERR_OK) {
         err = backup_check(posix_fs_port(fs), destination.name, &found, &errmsg);
+        err = err == ERR_OK ? obsolete_check_backup(posix_fs_port(fs), destination.name, &errmsg)
+                            : err;
         posix_fs_close(fs);
     }
     return err == ERR_OK ? print_summary(cli, path, &found, false)

@@ -5,6 +5,7 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "backup/obsolete.h"
 #include "backup/restore.h"
 #include "cli/admin/node_config.h"
 #include "cli/admin/paths.h"
@@ -77,6 +78,7 @@ static int recover(struct cli *cli, const char *directory, bool yes)
     const struct restore_env r = {
         .fs = posix_fs_port(fs), .entropy = system_entropy(), .clock = &clock};
     err = restore_inspect(&r, &found, &errmsg);
+    err = err == ERR_OK ? obsolete_check_directory(r.fs, &errmsg) : err;
     if (err == ERR_OK && cli->output != OUTPUT_JSON) {
         print_survivor(&found);
     }

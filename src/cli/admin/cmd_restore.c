@@ -4,6 +4,7 @@
 #include <string.h>
 
 #include "backup/backup.h"
+#include "backup/obsolete.h"
 #include "backup/restore.h"
 #include "cli/admin/node_config.h"
 #include "cli/admin/paths.h"
@@ -76,6 +77,7 @@ static enum err restore_file(const char *path, const struct config *config,
         return err;
     }
     err = backup_read_header(posix_fs_port(fs), place.name, found, errmsg);
+    err = err == ERR_OK ? obsolete_check_backup(posix_fs_port(fs), place.name, errmsg) : err;
     if (err == ERR_OK) {
         err = snapshot_reader_open(&backup, posix_fs_port(fs), place.name, SNAPSHOT_ANY_CLUSTER,
                                    errmsg);

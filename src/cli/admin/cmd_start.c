@@ -9,6 +9,7 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
+#include "backup/obsolete.h"
 #include "cli/admin/first_start.h"
 #include "cli/admin/node_config.h"
 #include "cli/admin/paths.h"
@@ -24,6 +25,7 @@
 #include "guardian/page.h"
 #include "os/log_writer.h"
 #include "os/loop.h"
+#include "os/posix_fs.h"
 #include "script/script.h"
 #include "wire/writer.h"
 
@@ -249,6 +251,17 @@ static enum err check_scripts(const struct start *s, struct errmsg *errmsg)
     return e;
 }
 
+static enum err check_data(const struct start *s, struct errmsg *errmsg)
+{
+    struct posix_fs *fs;
+    enum err e = posix_fs_open_existing(s->config.data_dir, &fs, errmsg);
+    if (e == ERR_OK) {
+        e = obsolete_check_directory(posix_fs_port(fs), errmsg);
+        posix_fs_close(fs);
+    }
+    return e;
+}
+
 static int run_check(const struct start *s)
 {
     struct buffer notes = {0};
@@ -321,7 +334,8 @@ static int start(struct start *s)
     }
     /* A syntax error is fatal only in a script that has never run on this node. Otherwise, the
      * node falls back to the last good source. */
-    if ((s->first.is_joining && join_cluster(s, &errmsg) != ERR_OK) ||
+    if (check_data(s, &errmsg) != ERR_OK ||
+        (s->first.is_joining && join_cluster(s, &errmsg) != ERR_OK) ||
         check_scripts(s, &errmsg) != ERR_OK) {
         log_error(&s->log, "cannot start", log_text("err", errmsg.text));
         log_writer_finish(&s->log);

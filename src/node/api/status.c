@@ -143,11 +143,10 @@ static void put_health(struct node *n, struct buffer *out)
 /* Writes the stuck status, or nil. */
 static void put_stuck(const struct node *n, struct buffer *out)
 {
-    static const char *const reasons[] = {[STUCK_CRASHED] = "crashed",
-                                          [STUCK_FAILED] = "failed",
-                                          [STUCK_SKIPPED] = "skipped",
-                                          [STUCK_VERSION] = "version",
-                                          [STUCK_REQUESTED] = "requested"};
+    static const char *const reasons[] = {
+        [STUCK_CRASHED] = "crashed",   [STUCK_FAILED] = "failed",
+        [STUCK_SKIPPED] = "skipped",   [STUCK_VERSION] = "version",
+        [STUCK_OBSOLETE] = "obsolete", [STUCK_REQUESTED] = "requested"};
     const struct stuck *s = &n->stuck;
     write_text(out, "stuck");
     if (s->at == 0) {

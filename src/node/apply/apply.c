@@ -443,6 +443,7 @@ bool apply_slice(struct node *n)
         /* Skip the stuck check in the common case. */
         bool needs_check = n->skips.count > 0 || pos.index == n->stuck.suspect ||
                            n->stuck.at != 0 || e.kind == ENTRY_VERSION ||
+                           n->cluster_version.current < MACHINES_CLUSTER_VERSION_MIN ||
                            n->cluster_version.current > cluster_version_supported(n);
         if (needs_check && !stuck_check_entry(n, pos.index, &e)) {
             stopped = true;

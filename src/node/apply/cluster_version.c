@@ -27,6 +27,12 @@ uint32_t cluster_version_decode(const struct entry *e)
     return reader_end(&r) == ERR_OK ? version : 0;
 }
 
+bool cluster_version_is_obsolete(uint32_t version, const struct entry *e)
+{
+    return version < MACHINES_CLUSTER_VERSION_MIN &&
+           (e->kind == ENTRY_COMMAND || e->kind == ENTRY_MACHINE);
+}
+
 void cluster_version_apply(struct node *n, const struct entry *e)
 {
     uint32_t version = cluster_version_decode(e);
@@ -52,7 +58,9 @@ static uint32_t max_common_version(struct node *n)
     const struct membership *members = members_current(n);
     for (uint32_t i = 0; i < members->count; i++) {
         const struct peer_link *link = peers_find(n, members->at[i].id);
-        uint32_t supported = link != NULL && link->up ? link->max_version : 0;
+        /* No command may precede the first version entry, so an absent member must not delay it. */
+        bool is_known = link != NULL && link->up && link->max_version != 0;
+        uint32_t supported = is_known ? link->max_version : MACHINES_CLUSTER_VERSION_MIN;
         if (members->at[i].id != n->id && supported < version) {
             version = supported;
         }

@@ -75,6 +75,12 @@ static void format_reason(struct stuck *s, const struct entry *e)
                  ") does not support; upgrade moonkeeper to match the other nodes",
                  s->at, s->version);
         break;
+    case STUCK_OBSOLETE:
+        snprintf(s->text, sizeof s->text,
+                 "entry %" PRIu64 " needs the rules of release 0.3 or earlier; this node will "
+                 "resync from a node that has applied the entry",
+                 s->at);
+        break;
     case STUCK_REQUESTED:
         snprintf(s->text, sizeof s->text,
                  "an operator requested a resync; no entries are applied until it completes");
@@ -163,6 +169,11 @@ bool stuck_check_entry(struct node *n, raft_index index, const struct entry *e)
     if (version > cluster_version_supported(n)) {
         n->stuck.version = version;
         stuck_enter(n, index, e, STUCK_VERSION);
+        return false;
+    }
+    /* A new member can receive old entries that the leader has retained behind its snapshot. */
+    if (cluster_version_is_obsolete(version, e)) {
+        stuck_enter(n, index, e, STUCK_OBSOLETE);
         return false;
     }
     raft_index missing = e->kind == ENTRY_SKIP ? skip_find_missed(n, index, e) : 0;

@@ -17,6 +17,7 @@ enum stuck_reason {
     STUCK_FAILED,    /* A local error occurred, such as running out of memory. */
     STUCK_SKIPPED,   /* This node applied an entry that was later skipped (skip.h). */
     STUCK_VERSION,   /* The cluster version is not supported. */
+    STUCK_OBSOLETE,  /* The entry predates the supported cluster versions. */
     STUCK_REQUESTED, /* An operator requested a resync. */
 };
 

@@ -131,23 +131,6 @@ static void malformed_run_key_is_rejected(void **ctx)
     rig_end(c);
 }
 
-/* A member of release 0.3 would reject the key, and must store the same text for the error. */
-static void run_keys_are_withheld_during_an_upgrade(void **ctx)
-{
-    (void)ctx;
-    struct cluster_options o = cluster_defaults(7);
-    o.max_cluster_version = MACHINES_VERSION_FENCE_RUN - 1;
-    struct cluster *c = rig_start_with(&o);
-    struct holder h = {.id = 1};
-    struct reply write;
-    acquire(c, &h);
-    assert_string_equal(h.key, "");
-    send_write(c, 0, ",\"fence_key\":\"run/d999\"", &write);
-    rig_await(c, &write, 5 * SECOND);
-    assert_string_equal(write.message, "stale fencing token: leadership has changed");
-    rig_end(c);
-}
-
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -156,7 +139,6 @@ int main(void)
         cmocka_unit_test(write_that_a_follower_has_delayed_is_fenced),
         cmocka_unit_test(holder_waits_until_older_leases_are_renewed_or_have_expired),
         cmocka_unit_test(malformed_run_key_is_rejected),
-        cmocka_unit_test(run_keys_are_withheld_during_an_upgrade),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -99,7 +99,11 @@ static struct slice make_entry_body(uint32_t i)
     struct entry e = {
         .kind = ENTRY_NOOP, .cluster_time_ms = i, .wall_ms = WRITTEN_MS - COMMANDS + i};
     char text[40] = "";
-    if (i == 2) {
+    if (i == 1) {
+        e.kind = ENTRY_VERSION;
+        write_u64(&payload, MACHINES_CLUSTER_VERSION);
+        e.payload = buffer_bytes(&payload);
+    } else if (i == 2) {
         make_machine_entry(&e, "moonkeeper/machines/kv.sm.lua");
     } else if (i == 3) {
         make_machine_entry(&e, "moonkeeper/machines/users.sm.lua");
