@@ -155,7 +155,7 @@ static bool covers_key(const struct user *u, const struct permission *granted, b
         return key_is_protected(u, key);
     }
     if (bytes_is(granted->word, "operate")) {
-        return !u->ignores_operate && (writes ? is_operator_record(key) : describes_work(key));
+        return writes ? is_operator_record(key) : describes_work(key);
     }
     if (bytes_is(granted->word, "lock")) { /* Lock tickets are lock/NAME/<index>. */
         return starts_with(key, LOCKS) && !(writes && key_is_protected(u, key)) &&
@@ -287,7 +287,7 @@ static struct permission required_permission(const struct user *u, const char *w
                                              struct bytes argument)
 {
     if (strcmp(word, "write") == 0 && key_is_protected(u, argument)) {
-        bool is_operable = !u->ignores_operate && is_operator_record(argument);
+        bool is_operable = is_operator_record(argument);
         return (struct permission){.word = bytes_of_string(is_operable ? "operate" : "programs")};
     }
     if (strcmp(word, "write") == 0 && starts_with(argument, LOCKS)) {

@@ -15,10 +15,6 @@
 #define PERMISSIONS_QUOTA_MACHINE \
     "mk.quota" /* built into the node; also restricted to administrators */
 
-/* The cluster version from which "operate" covers keys. Members check some commands again when they
- * apply them, and one that did not know the permission would diverge. */
-enum { PERMISSIONS_VERSION_OPERATE = 3 };
-
 /* Terminated by a row with a NULL name. */
 extern const struct permission_info {
     const char *name;
@@ -32,7 +28,6 @@ struct user {
     struct bytes token;       /* Token hash or member key hash; may be empty. */
     uint64_t added_ms;        /* Distinguishes successive users with the same name. */
     bool is_owner;            /* The node's owner bypasses all checks. */
-    bool ignores_operate;     /* The cluster version is below PERMISSIONS_VERSION_OPERATE. */
     /* Key prefixes that require "programs" in addition to the built-in ones. A MessagePack array of
      * strings, or empty. */
     struct bytes protected_prefixes;
@@ -48,7 +43,6 @@ extern const struct user user_unauthenticated;
 
 /* A local account that has a runner is the user "uid:NUMBER". No stored name contains a colon. */
 #define USER_ACCOUNT_PREFIX "uid:"
-enum { PERMISSIONS_VERSION_ACCOUNTS = 3 }; /* the first cluster version with such users */
 enum { USER_ACCOUNT_NAME_BYTES = sizeof USER_ACCOUNT_PREFIX "4294967295" };
 /* Returns the user for such a name, who has only the permission "lock". Borrows the name. Returns
  * false for any other name and for a token hash. */

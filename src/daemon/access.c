@@ -5,6 +5,7 @@
 #include <xxhash.h>
 
 #include "auth/token.h"
+#include "base/assert.h"
 #include "os/process/runner_status.h"
 #include "wire/http_origin.h"
 #include "wire/reader.h"
@@ -109,7 +110,8 @@ enum err daemon_access_job(struct daemon_access *a, struct rpc_call *call, struc
     if (rpc_call_uid(call, &uid) && runner_status_has_uid(RUNNER_DIRECTORY, uid)) {
         /* A user without a name could revoke every lease. */
         snprintf(a->account_name, sizeof a->account_name, USER_ACCOUNT_PREFIX "%u", (unsigned)uid);
-        return node_find_account(a->node, bytes_of_string(a->account_name), out, errmsg);
+        bool is_valid = user_of_account(bytes_of_string(a->account_name), out);
+        ASSERT(is_valid);
     }
     return ERR_OK;
 }

@@ -16,8 +16,6 @@
 #include "machine/sandbox/sandbox.h"
 
 enum {
-    /* Strings of this size are never interned, so creating one always allocates. */
-    COUNTED_STRING_BYTES = 80,
     BYTES_PER_UNIT = 16,
     OBJECT_UNITS = 4,
     ERROR_VALUE_BYTES_MAX = 64 * 1024,
@@ -37,11 +35,10 @@ static const size_t MEMORY_BYTES_MAX_DEFAULT = (size_t)2 * 1024 * 1024 * 1024;
 /* Returns the cost of an allocation. For a new object, Lua passes its type as old_size. Table
  * growth and short strings are free, because those allocations depend on the hash seed and GC
  * state; the instruction count covers them. */
-static uint64_t allocation_units(const struct machines *m, const void *old, size_t old_size,
-                                 size_t new_size)
+static uint64_t allocation_units(const void *old, size_t old_size, size_t new_size)
 {
-    size_t counted_bytes = m->run.is_portable ? MACHINE_COST_MESSAGE_BYTES : COUNTED_STRING_BYTES;
-    if (old != NULL || old_size == 0 || (old_size == LUA_TSTRING && new_size < counted_bytes)) {
+    if (old != NULL || old_size == 0 ||
+        (old_size == LUA_TSTRING && new_size < MACHINE_COST_MESSAGE_BYTES)) {
         return 0;
     }
     return OBJECT_UNITS + new_size / BYTES_PER_UNIT;
@@ -76,7 +73,7 @@ static void *allocate(void *ctx, void *old, size_t old_size, size_t new_size)
     if (new_size == 0 || (old != NULL && new_size <= old_size)) {
         return heap_resize(&m->memory, old, old_size, new_size);
     }
-    uint64_t units = allocation_units(m, old, old_size, new_size);
+    uint64_t units = allocation_units(old, old_size, new_size);
     if (units > m->run.meter.left) {
         meter_spend(&m->run.meter, units); /* exhausts the budget and leaves none of it */
         return NULL;
@@ -100,7 +97,7 @@ static void *allocate(void *ctx, void *old, size_t old_size, size_t new_size)
 bool machine_is_memory_error(const struct machines *m, int status)
 {
     bool has_failed = m->run.out_of_memory || m->failed_alloc.new_size != 0;
-    return status == LUA_ERRMEM && (has_failed || !m->run.is_portable);
+    return status == LUA_ERRMEM && has_failed;
 }
 
 /* Forces a collection when a large heap doubles in size, so that garbage does not push the heap
@@ -159,7 +156,7 @@ static enum err read_error(lua_State *L, void *ctx)
         return err_format(errmsg, code, "error object is a %s value", luaL_typename(L, 1));
     }
     machine_unpack(L, 1);
-    /* At cluster version 1, a file-level table yields neither its code nor its message. */
+    /* In a bundled state machine, a file-level table yields neither its code nor its message. */
     if (call->tracks_tables) {
         machine_contents_push(L, 1);
         lua_replace(L, 1);
@@ -236,15 +233,12 @@ enum err machine_call(struct machines *m, const struct machine_call *call)
     meter_fill(&m->run.meter, units);
     m->run.out_of_memory = false;
     m->run.is_inconsistent = false;
-    m->run.is_portable = call->is_portable;
     m->run.tracks_tables = call->tracks_tables;
     m->run.random_is_seeded = false;
     m->run.has_long_string = false;
     m->run.coverage = call->coverage;
-    m->run.error_units = 1 + call->source_bytes / SOURCE_BYTES_PER_UNIT;
-    if (call->is_portable) {
-        m->run.error_units += MACHINE_COST_MESSAGE_BYTES / BYTES_PER_UNIT;
-    }
+    m->run.error_units = 1 + call->source_bytes / SOURCE_BYTES_PER_UNIT +
+                         MACHINE_COST_MESSAGE_BYTES / BYTES_PER_UNIT;
     m->failed_alloc = (struct machine_alloc_request){0};
     machine_cost_begin(L, call->precise_metering);
     lua_pushcfunction(L, call_body);
@@ -257,9 +251,9 @@ enum err machine_call(struct machines *m, const struct machine_call *call)
 
 /* ---- calling a state machine ----------------------------------------------------------------- */
 
-bool machine_tracks_tables(const struct machines *m, const struct machine *machine)
+bool machine_tracks_tables(const struct machine *machine)
 {
-    return m->cluster_version >= MACHINES_VERSION_PLAIN_TABLES && !machine->is_bundled;
+    return !machine->is_bundled;
 }
 
 void machine_push_st(lua_State *L, const struct machine *machine)
@@ -289,8 +283,7 @@ static enum err flush_st(lua_State *L, void *ctx)
 enum err machine_run(struct machines *m, const struct machine *machine, struct machine_call *call)
 {
     call->precise_metering = machine->precise_metering;
-    call->is_portable = machine->is_portable;
-    call->tracks_tables = machine_tracks_tables(m, machine);
+    call->tracks_tables = machine_tracks_tables(machine);
     call->source_bytes = machine->source_bytes;
     call->coverage = machine->coverage;
     size_t start = call->result != NULL ? call->result->size : 0;
@@ -338,8 +331,6 @@ struct machines *machine_host_new(const struct machines_options *options, struct
     struct machines *m = NEW(struct machines);
     m->state = options->state;
     m->subscriptions.state = options->state;
-    m->cluster_version =
-        m->state != NULL ? machines_cluster_version(m->state) : MACHINES_CLUSTER_VERSION;
     m->log = options->log;
     m->coverage = options->coverage;
     m->instructions_max = options->instructions_max != 0 ? options->instructions_max

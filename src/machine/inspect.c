@@ -57,7 +57,7 @@ static enum err compare_source(struct machines *m, struct bytes source, struct c
                                struct errmsg *errmsg)
 {
     struct machine *earlier;
-    enum err e = machine_load(m, source, c->installed->is_portable, &earlier, errmsg);
+    enum err e = machine_load(m, source, &earlier, errmsg);
     if (e == ERR_OK && earlier->info.version < c->installed->info.version) {
         c->earlier = earlier;
         e = machine_call(m, &(struct machine_call){.body = compare, .ctx = c, .errmsg = errmsg});

@@ -134,7 +134,7 @@ static enum err activate(struct machines *m, struct setup *s, struct bytes sourc
 {
     struct machine_call call = {.body = run_setup,
                                 .ctx = s,
-                                .instructions_max = machine_tracks_tables(m, s->machine)
+                                .instructions_max = machine_tracks_tables(s->machine)
                                                         ? TRACKED_SET_UP_INSTRUCTIONS_MAX
                                                         : SET_UP_INSTRUCTIONS_MAX,
                                 .errmsg = errmsg};
@@ -176,8 +176,7 @@ enum err machines_check_proposal(const struct machines *m, struct bytes source,
         return ERR_OK;
     }
     struct machine_info unused;
-    return machine_check_source(source, m->cluster_version >= MACHINES_VERSION_PORTABLE, &unused,
-                                errmsg);
+    return machines_check(source, &unused, errmsg);
 }
 
 /* Installs machine. If `before` is not NULL, it is the version to replace. Takes ownership of
@@ -219,9 +218,9 @@ static uint64_t loaded_units(const struct machines *m, const struct machine *exc
 static enum err check_installable(struct machines *m, const struct machine *machine,
                                   const struct machine *before, struct errmsg *errmsg)
 {
-    /* Entries of cluster version 1 were rejected for these fields, and must be so on replay. */
+    /* Bundled state machines cannot use these fields. The message is part of the entry's effect. */
     if ((machine->migrate_step_ref != LUA_NOREF || machine->compatible_from != 0) &&
-        !machine_tracks_tables(m, machine)) {
+        !machine_tracks_tables(machine)) {
         return err_format(errmsg, ERR_INVALID,
                           "migrate_step and compatible_from are available only after all members "
                           "have been upgraded to release 0.3");
@@ -248,8 +247,7 @@ enum err machines_install(struct machines *m, const struct machine_position *at,
     m->run.fence = 0;
     m->run.user = (struct bytes){0};
     struct machine *machine;
-    enum err e =
-        machine_load(m, source, m->cluster_version >= MACHINES_VERSION_PORTABLE, &machine, errmsg);
+    enum err e = machine_load(m, source, &machine, errmsg);
     if (e != ERR_OK) {
         return e;
     }
@@ -293,9 +291,9 @@ static enum err attach(lua_State *L, void *ctx)
 
 /* Errors: those of machine_load(), CORRUPT. */
 static enum err load_stored(struct machines *m, struct bytes name, struct bytes source,
-                            bool is_portable, struct machine **out, struct errmsg *errmsg)
+                            struct machine **out, struct errmsg *errmsg)
 {
-    enum err e = machine_load(m, source, is_portable, out, errmsg);
+    enum err e = machine_load(m, source, out, errmsg);
     if (e == ERR_OK && !bytes_is(name, (*out)->info.name)) {
         discard(m, *out);
         err_format(errmsg, ERR_CORRUPT, "source declares a different name");
@@ -309,13 +307,7 @@ static enum err reload_one(struct machines *m, struct bytes name, struct bytes s
 {
     struct errmsg reason = {.text = ""};
     struct machine *machine;
-    bool is_portable = m->cluster_version >= MACHINES_VERSION_PORTABLE;
-    enum err e = load_stored(m, name, source, is_portable, &machine, &reason);
-    if (is_portable && e != ERR_OK && e != ERR_IO) {
-        /* An earlier cluster version accepted this source. Failing would stop every node, so all of
-         * them keep the earlier rules for it, and the leader reports a problem. */
-        e = load_stored(m, name, source, false, &machine, &reason);
-    }
+    enum err e = load_stored(m, name, source, &machine, &reason);
     if (e == ERR_OK) {
         machine->st = new_st(m, machine->info.name);
         struct machine_call call = {.body = attach, .ctx = machine->st, .errmsg = &reason};
@@ -339,7 +331,6 @@ enum err machines_reload(struct machines *m, struct errmsg *errmsg)
         list_remove(m, last);
         discard(m, last);
     }
-    m->cluster_version = machines_cluster_version(m->state);
     subscriptions_load(&m->subscriptions);
     const uint8_t prefix[] = {MACHINES_KEY_SYSTEM, MACHINES_KEY_SOURCES};
     struct state_cursor c;

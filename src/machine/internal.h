@@ -30,7 +30,6 @@ struct machine {
     enum machine_activity activity;
     bool is_bundled;         /* has the name of a state machine that moonkeeper provides */
     bool is_builtin_kv;      /* machine/kv.h */
-    bool is_portable;        /* was loaded under the rules of MACHINES_VERSION_PORTABLE */
     bool precise_metering;   /* needs per-instruction metering; see cost.h */
     uint64_t load_units;     /* cost of loading the source */
     uint64_t estimated_cost; /* see machines_estimated_cost() */
@@ -57,7 +56,6 @@ struct machines {
     struct machine_kv kv;
     struct subscriptions subscriptions;
     size_t collect_at_bytes;
-    uint32_t cluster_version; /* cached from the state */
     uint64_t instructions_max;
     uint64_t spent; /* cost of the last call */
     int environment_ref;
@@ -75,7 +73,6 @@ struct machine_call {
     void *ctx;
     uint64_t instructions_max;      /* 0 for the command limit */
     bool precise_metering;          /* meter every instruction; see cost.h */
-    bool is_portable;               /* see struct machine */
     bool tracks_tables;             /* see machine_tracks_tables() */
     size_t source_bytes;            /* source size of the called state machine */
     struct coverage_file *coverage; /* of the called state machine, or NULL */
@@ -84,10 +81,10 @@ struct machine_call {
 };
 enum err machine_call(struct machines *m, const struct machine_call *call);
 
-/* Returns true if a state machine follows the rules of MACHINES_VERSION_PLAIN_TABLES. The bundled
+/* Returns true if a state machine sees st as tracked tables (st.h). The bundled
  * state machines never do: they are written for views, and the kv fast path and subscriptions
  * depend on the order of their writes. */
-bool machine_tracks_tables(const struct machines *m, const struct machine *machine);
+bool machine_tracks_tables(const struct machine *machine);
 /* Pushes the `st` argument of a state machine's function. [-0, +1, m] */
 void machine_push_st(lua_State *L, const struct machine *machine);
 /* Calls a state machine's function and leaves its result. With tracked tables, `return nil, err`
@@ -118,11 +115,8 @@ struct machines *machine_host_new(const struct machines_options *options, struct
 
 /* Compiles and runs source, then freezes its result. The caller owns *out, whose st is NULL.
  * Errors: INVALID, TOO_LARGE, IO. */
-enum err machine_load(struct machines *m, struct bytes source, bool is_portable,
-                      struct machine **out, struct errmsg *errmsg);
-/* Like machine_load(), in a temporary host. */
-enum err machine_check_source(struct bytes source, bool is_portable, struct machine_info *out,
-                              struct errmsg *errmsg);
+enum err machine_load(struct machines *m, struct bytes source, struct machine **out,
+                      struct errmsg *errmsg);
 /* Frees a state machine that is not in the list. Accepts NULL. */
 void machine_unload(struct machines *m, struct machine *machine);
 

@@ -32,9 +32,7 @@ enum {
 
 bool machine_kv_is_builtin(struct bytes source)
 {
-    const uint64_t version_1_hash = UINT64_C(0x9702414ee4f73d63); /* releases 0.2 and 0.3 */
-    return bytes_equal(source, embed_find("moonkeeper/machines/kv.sm.lua")) ||
-           XXH3_64bits(source.data, source.size) == version_1_hash;
+    return bytes_equal(source, embed_find("moonkeeper/machines/kv.sm.lua"));
 }
 
 /* ---- arguments ------------------------------------------------------------------------------ */

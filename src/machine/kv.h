@@ -28,7 +28,7 @@ struct machine_kv {
 };
 void machine_kv_close(struct machine_kv *kv);
 
-/* Returns true if source is identical to the built-in kv source of this or an earlier release. The
+/* Returns true if source is identical to the built-in kv source of a supported release. The
  * result selects the fast path and the limit on transactions, so it must never change for a
  * released source, and the fast path must remain equivalent to each of them. */
 bool machine_kv_is_builtin(struct bytes source);

@@ -40,13 +40,11 @@ static bool is_valid_name(const char *name, size_t size)
     return true;
 }
 
-/* Release 0.3 treats a state machine named mk.jobs like any other. */
 static bool is_bundled(const struct machine *machine)
 {
     const char *name = machine->info.name;
     return strcmp(name, "kv") == 0 || strcmp(name, AUTH_USERS_MACHINE) == 0 ||
-           strcmp(name, AUTH_APPS_MACHINE) == 0 ||
-           (strcmp(name, AUTH_JOBS_MACHINE) == 0 && machine->is_portable);
+           strcmp(name, AUTH_APPS_MACHINE) == 0 || strcmp(name, AUTH_JOBS_MACHINE) == 0;
 }
 
 /* Replaces the compiled chunk on top of the stack with its normalized form. [-1, +1, e] */
@@ -70,10 +68,8 @@ static void run_source(lua_State *L, struct load_context *l, const char *chunk_n
     if (compile_chunk(L, buffer_bytes(&l->translated), chunk_name) != LUA_OK) {
         lua_error(L);
     }
-    if (l->machine->is_portable) {
-        l->m->run.meter = before; /* Charge for the result, not for the compiler's garbage. */
-        normalize_chunk(L, l);
-    }
+    l->m->run.meter = before; /* Charge for the result, not for the compiler's garbage. */
+    normalize_chunk(L, l);
     lua_rawgeti(L, LUA_REGISTRYINDEX, l->m->environment_ref);
     lua_setupvalue(L, -2, 1); /* _ENV, the one upvalue of every main function */
     lua_call(L, 0, 1);
@@ -261,8 +257,8 @@ static enum err load(lua_State *L, void *ctx)
     return ERR_OK;
 }
 
-enum err machine_load(struct machines *m, struct bytes source, bool is_portable,
-                      struct machine **out, struct errmsg *errmsg)
+enum err machine_load(struct machines *m, struct bytes source, struct machine **out,
+                      struct errmsg *errmsg)
 {
     *out = NULL;
     if (source.size > MACHINE_SOURCE_BYTES_MAX) {
@@ -270,10 +266,9 @@ enum err machine_load(struct machines *m, struct bytes source, bool is_portable,
                           MACHINE_SOURCE_BYTES_MAX);
     }
     struct load_context l = {.m = m, .source = source, .errmsg = errmsg};
-    enum err e = machine_source_translate(source, is_portable, &l.translated, errmsg);
+    enum err e = machine_source_translate(source, &l.translated, errmsg);
     if (e == ERR_OK) {
         l.machine = NEW(struct machine);
-        l.machine->is_portable = is_portable;
         l.machine->init_ref = LUA_NOREF;
         l.machine->migrate_ref = LUA_NOREF;
         l.machine->migrate_step_ref = LUA_NOREF;
@@ -285,7 +280,7 @@ enum err machine_load(struct machines *m, struct bytes source, bool is_portable,
                                     .ctx = &l,
                                     .instructions_max = LOAD_INSTRUCTIONS_MAX,
                                     .precise_metering = true,
-                                    .is_portable = is_portable,
+
                                     .source_bytes = source.size,
                                     .coverage = l.machine->coverage,
                                     .errmsg = errmsg};
@@ -322,8 +317,7 @@ void machine_unload(struct machines *m, struct machine *machine)
     free(machine);
 }
 
-enum err machine_check_source(struct bytes source, bool is_portable, struct machine_info *out,
-                              struct errmsg *errmsg)
+enum err machines_check(struct bytes source, struct machine_info *out, struct errmsg *errmsg)
 {
     struct machines_options options = {.state = NULL};
     struct machines *m = machine_host_new(&options, errmsg);
@@ -331,7 +325,7 @@ enum err machine_check_source(struct bytes source, bool is_portable, struct mach
         return ERR_IO;
     }
     struct machine *machine = NULL;
-    enum err e = machine_load(m, source, is_portable, &machine, errmsg);
+    enum err e = machine_load(m, source, &machine, errmsg);
     if (e == ERR_OK) {
         ASSERT(machine != NULL);
         *out = machine->info;
@@ -339,9 +333,4 @@ enum err machine_check_source(struct bytes source, bool is_portable, struct mach
     }
     machines_free(m);
     return e;
-}
-
-enum err machines_check(struct bytes source, struct machine_info *out, struct errmsg *errmsg)
-{
-    return machine_check_source(source, true, out, errmsg);
 }

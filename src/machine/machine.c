@@ -291,7 +291,7 @@ enum err machines_apply(struct machines *m, const struct machine_command *comman
     if (try_fast_path(&in, command)) {
         return ERR_OK;
     }
-    if (maintenance_handles(m, in.machine, in.name)) {
+    if (maintenance_handles(in.machine, in.name)) {
         m->spent = 0;
         e = maintenance_apply(m, in.machine, in.name, command, errmsg);
         if (e != ERR_IO) {
@@ -453,9 +453,6 @@ void machines_write_list(const struct machines *m, struct buffer *out)
         write_text_field(out, "name", info->name);
         write_u64_field(out, "version", info->version);
         write_text_field(out, "hash", hash);
-        if (m->cluster_version >= MACHINES_VERSION_PORTABLE && !m->list[i]->is_portable) {
-            write_bool_field(out, "is_unportable", true);
-        }
         maintenance_write_fields(m, m->list[i], out);
         map_end(map);
     }

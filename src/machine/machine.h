@@ -42,16 +42,7 @@ struct state;
 #define MACHINES_CLUSTER_VERSION 3
 /* Lowest cluster version whose rules this build has. Release 0.4 introduced it. */
 #define MACHINES_CLUSTER_VERSION_MIN 3
-/* From this version (release 0.4), results, error messages and costs are independent of the Lua
- * release, the C library and the CPU. See "Portability" in README.md. */
-#define MACHINES_VERSION_PORTABLE 3
-/* From this version (release 0.3), users' state machines see st as tracked tables (st.h), can
- * fail with `return nil, err`, and can be migrated in steps or removed (maintenance.h). */
-#define MACHINES_VERSION_PLAIN_TABLES 2
-/* From this version, a command can be fenced with the key of a lock holder (wire/entry.h). */
-#define MACHINES_VERSION_FENCE_KEY 2
-/* From this version, all members accept the fence key of a run of leader-only work (wire/fence.h). */
-#define MACHINES_VERSION_FENCE_RUN 3
+/* Returns 0 until the first version entry of a cluster has been applied. */
 uint32_t machines_cluster_version(const struct state *state);
 
 /* A name must start with a lowercase letter and may contain only lowercase letters, digits, '_',
@@ -81,7 +72,7 @@ struct machines *machines_new(const struct machines_options *options, struct err
 /* Accepts NULL. */
 void machines_free(struct machines *m);
 
-/* Stores a new cluster version, which applies from the next call. If state machines are installed and the change crosses MACHINES_VERSION_PORTABLE, call machines_reload() next. */
+/* Stores a new cluster version, which applies from the next call. */
 void machines_set_cluster_version(struct machines *m, uint32_t version);
 
 /* Checks that sample commands have the results and costs that the cluster version prescribes. Takes
@@ -94,12 +85,11 @@ struct machine_info {
     uint64_t hash; /* XXH3 of the source; not cryptographic */
 };
 
-/* Validates source under the newest rules. Does not access the state. Errors: ERR_INVALID (errmsg
+/* Validates source. Does not access the state. Errors: ERR_INVALID (errmsg
  * has the reason and line), ERR_TOO_LARGE. */
 enum err machines_check(struct bytes source, struct machine_info *out, struct errmsg *errmsg);
 
-/* Like machines_check(), under the rules of the current cluster version. Source that is already
- * installed is always valid. */
+/* Like machines_check(), but does not compile source that is already installed. */
 enum err machines_check_proposal(const struct machines *m, struct bytes source,
                                  struct errmsg *errmsg);
 
@@ -193,7 +183,7 @@ struct bytes machines_protected_prefixes(struct machines *m);
 /* Gets the i-th installed state machine in name order. Returns false if i is out of range. */
 bool machines_list(const struct machines *m, size_t i, struct machine_info *out);
 /* Appends the installed state machines as [{name, version, hash, state, error}, ...]. state is
- * "ready", "migrating" or "removing", and error is nil unless a migration step has failed. A state machine that cannot follow the portable rules also has the field is_unportable. */
+ * "ready", "migrating" or "removing", and error is nil unless a migration step has failed. */
 void machines_write_list(const struct machines *m, struct buffer *out);
 
 #endif

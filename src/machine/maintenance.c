@@ -223,10 +223,9 @@ static void continue_removal(struct machines *m, struct machine *machine)
 
 /* ---- commands -------------------------------------------------------------------------------- */
 
-bool maintenance_handles(const struct machines *m, const struct machine *machine, struct bytes name)
+bool maintenance_handles(const struct machine *machine, struct bytes name)
 {
-    return machine->activity != MACHINE_READY ||
-           (m->cluster_version >= MACHINES_VERSION_PLAIN_TABLES && bytes_is(name, "mk.remove"));
+    return machine->activity != MACHINE_READY || bytes_is(name, "mk.remove");
 }
 
 enum err maintenance_apply(struct machines *m, struct machine *machine, struct bytes name,

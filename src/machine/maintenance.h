@@ -30,8 +30,7 @@ enum err maintenance_migrate(struct machines *m, const struct machine *machine, 
                              const struct machine_quota *quota, struct errmsg *errmsg);
 
 /* Returns true if maintenance_apply() must handle the command instead of the state machine. */
-bool maintenance_handles(const struct machines *m, const struct machine *machine,
-                         struct bytes name);
+bool maintenance_handles(const struct machine *machine, struct bytes name);
 /* Applies such a command, which may free machine. Errors: BUSY, DENIED, INVALID, and those of a
  * migration step. */
 enum err maintenance_apply(struct machines *m, struct machine *machine, struct bytes name,

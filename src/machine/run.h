@@ -33,7 +33,6 @@ struct machine_run {
     /* Set during an update that cannot be interrupted safely. pcall does not catch an error that
      * leaves it set, so the command is rolled back. */
     bool is_inconsistent;
-    bool is_portable;        /* the rules of MACHINES_VERSION_PORTABLE apply */
     const void *root_call;   /* Lua's outermost call record; see cost.c */
     bool tracks_tables;      /* st is a tracked table (st.h) */
     uint64_t tracking_units; /* rest of the tracking budget; see machine_run() */
@@ -87,8 +86,7 @@ static inline void machine_charge_bytes(lua_State *L, size_t size_bytes)
  * it, so this must precede every conversion of a number to text. [-0, +0, -] */
 static inline void machine_normalize_nan(lua_State *L, int index)
 {
-    if (lua_type(L, index) == LUA_TNUMBER && isnan(lua_tonumber(L, index)) &&
-        machine_current_run(L)->is_portable) {
+    if (lua_type(L, index) == LUA_TNUMBER && isnan(lua_tonumber(L, index))) {
         index = lua_absindex(L, index);
         lua_pushnumber(L, fabs(NAN));
         lua_replace(L, index);

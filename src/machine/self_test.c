@@ -84,11 +84,7 @@ enum err machines_self_test(struct errmsg *errmsg)
 {
     struct state *state = state_new();
     struct machines *m = machines_new(&(struct machines_options){.state = state}, errmsg);
-    enum err e = ERR_VERSION;
-    if (m != NULL) {
-        machines_set_cluster_version(m, MACHINES_CLUSTER_VERSION);
-        e = ERR_OK;
-    }
+    enum err e = m != NULL ? ERR_OK : ERR_VERSION;
     for (size_t i = 0; e == ERR_OK && i < sizeof probes / sizeof *probes; i++) {
         e = check_probe(m, i, errmsg);
     }

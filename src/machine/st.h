@@ -11,11 +11,11 @@
  * Reading a table returns a proxy, which is a userdata of one of two kinds:
  *
  * - A *tracked table* has the identity and reference semantics of a Lua table until the end of the
- *   command (st_tracked.c). Users' state machines receive these from cluster version 2.
+ *   command (st_tracked.c). Users' state machines receive these.
  * - A *view* denotes a path. It reflects the current value at that path and raises an error if that
  *   is no longer a table. Views with the same path are equal, and assignment stores a deep copy
- *   immediately. The bundled state machines use views, as do all entries of cluster version 1, so
- *   neither their behavior nor their cost may change.
+ *   immediately. The bundled state machines use views, so neither their behavior nor their cost
+ *   may change.
  *
  * Every full userdata reachable by scripts in this lua_State must begin with a type tag pointer. */
 #ifndef MK_MACHINE_ST_H

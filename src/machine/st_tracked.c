@@ -37,8 +37,7 @@ enum {
     USER_VALUES = SORTED_KEYS,
 };
 
-/* A lookup costs a little less than through a view, which offsets the larger proxies. Commands thus
- * remain within their budget when the cluster version changes. */
+/* A lookup costs a little less than through a view, which offsets the larger proxies. */
 enum { COST_PER_SLOT = 2, COST_PER_LOOKUP = 8 };
 
 /* Registry keys of the metatable, and of the running command's assignments of tables. The latter is

@@ -10,7 +10,7 @@ uint32_t machines_cluster_version(const struct state *state)
 {
     struct bytes value;
     if (!state_get(state, bytes_of(key, sizeof key), &value)) {
-        return 1;
+        return 0;
     }
     struct reader r = reader_of(value);
     return read_u32_max(&r, UINT32_MAX);
@@ -23,5 +23,4 @@ void machines_set_cluster_version(struct machines *m, uint32_t version)
     enum err e = state_set(m->state, bytes_of(key, sizeof key), buffer_bytes(&value));
     ASSERT(e == ERR_OK);
     buffer_close(&value);
-    m->cluster_version = version;
 }

@@ -251,9 +251,6 @@ enum err node_find_user(struct node *n, const uint8_t token_hash[32], struct use
  * The caller must verify that the client holds the private key. */
 enum err node_find_login_key(struct node *n, struct bytes key, struct user *out,
                              struct errmsg *errmsg);
-/* Like user_of_account(), for a valid name. Errors: DENIED until all members know such users. */
-enum err node_find_account(const struct node *n, struct bytes name, struct user *out,
-                           struct errmsg *errmsg);
 /* Like node_find_user(), but the result is not tied to a token. */
 enum err node_find_user_by_name(struct node *n, struct bytes name, struct user *out,
                                 struct errmsg *errmsg);

@@ -445,11 +445,10 @@ struct script_view {
     uint64_t last_applied;
     uint64_t last_index;
     uint32_t quorum;
-    bool is_catching_up;   /* the node has not yet applied all entries committed before startup */
-    bool is_stopping;      /* a graceful shutdown has begun, perhaps not yet for the scripts */
-    bool leader_ready;     /* leader has applied its no-op entry */
-    bool accepts_run_keys; /* all members accept the fence key of a run (wire/fence.h) */
-    uint64_t token;        /* fencing token of the current leadership term; 0 if not the leader */
+    bool is_catching_up; /* the node has not yet applied all entries committed before startup */
+    bool is_stopping;    /* a graceful shutdown has begun, perhaps not yet for the scripts */
+    bool leader_ready;   /* leader has applied its no-op entry */
+    uint64_t token;      /* fencing token of the current leadership term; 0 if not the leader */
     /* Leader lease expiry on the local clock, adjusted for drift. Zero or in the past if there is
      * no lease. */
     uint64_t lease_until_us;

@@ -38,7 +38,7 @@ struct cluster_options {
     uint32_t proposal_bytes_max; /* 0: the node's default */
     uint64_t session_ttl_ms;     /* 0: the node's default */
     /* If 0, the cluster has the newest version from the start, even if a node never runs. Otherwise
-     * it starts at version 1, as real clusters do, and this is the newest that nodes support. */
+     * it starts without one, as real clusters do, and this is the newest that nodes support. */
     uint32_t max_cluster_version;
     struct node_snapshot_options snapshot;
     /* Scripts to run on every node, borrowed for the cluster's lifetime. A load failure is a

@@ -26,8 +26,8 @@ struct lead {
     uint64_t holder; /* random holder ID */
     uint64_t wait_until_us;
     uint64_t term;
-    bool must_wait;                      /* writes of earlier holders can still be applied */
-    char fence_key[FENCE_RUN_KEY_BYTES]; /* "" during an upgrade from release 0.3 */
+    bool must_wait; /* writes of earlier holders can still be applied */
+    char fence_key[FENCE_RUN_KEY_BYTES];
     char node[NAME_BYTES], leader[NAME_BYTES];
 };
 
@@ -153,9 +153,7 @@ static enum err acquire(struct supervision *h, struct errmsg *errmsg)
     supervise_setenv(h, "MOONKEEPER_NODE", l->node);
     supervise_setenv_u64(h, "MOONKEEPER_TERM", l->term);
     supervise_setenv_u64(h, "MOONKEEPER_FENCE", h->token);
-    if (l->fence_key[0] != 0) {
-        supervise_setenv(h, "MOONKEEPER_FENCE_KEY", l->fence_key);
-    }
+    supervise_setenv(h, "MOONKEEPER_FENCE_KEY", l->fence_key);
     return ERR_OK;
 }
 

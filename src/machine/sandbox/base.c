@@ -267,9 +267,7 @@ static int handle_error(lua_State *L)
 {
     /* An error in the handler calls the handler again, without passing through finish_call(). */
     struct machine_run *run = machine_current_run(L);
-    if (run->is_portable) {
-        meter_spend(&run->meter, run->error_units);
-    }
+    meter_spend(&run->meter, run->error_units);
     if (!is_fatal_error(L)) {
         lua_pushvalue(L, lua_upvalueindex(1));
         lua_insert(L, 1);
@@ -438,10 +436,8 @@ static int reject_argument(lua_State *L, const struct value_key *key, const char
     split_words(list, &words);
     value_key_push(L, key);
     const char *name = lua_tostring(L, -1), *suggestion = nearest_name(name, words.at, words.count);
-    if (machine_current_run(L)->is_portable) {
-        /* Only the last part of a message may exceed MACHINE_COST_MESSAGE_BYTES. */
-        name = lua_pushlstring(L, name, strnlen(name, 2 * WORD_BYTES_MAX));
-    }
+    /* Only the last part of a message may exceed MACHINE_COST_MESSAGE_BYTES. */
+    name = lua_pushlstring(L, name, strnlen(name, 2 * WORD_BYTES_MAX));
     lua_createtable(L, 0, 2);
     lua_pushliteral(L, "rejected");
     lua_setfield(L, -2, "code");

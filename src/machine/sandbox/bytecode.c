@@ -337,7 +337,7 @@ enum err machine_bytecode_analyze(lua_State *L, int index, struct machine_byteco
     *out = (struct machine_bytecode){.assigned_upvalue = NO_ROOT_UPVALUE};
     struct dump d = {.found = out};
     size_t size = read_dump(L, index, &d);
-    size -= machine_current_run(L)->is_portable ? d.scope_bytes : 0;
+    size -= d.scope_bytes;
     machine_charge(L, 1 + size / 4);
     return d.bad ? ERR_VERSION : ERR_OK;
 }

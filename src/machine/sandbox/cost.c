@@ -47,9 +47,7 @@ void machine_cost_open(lua_State *L)
 
 void machine_cost_charge_string(lua_State *L, size_t size_bytes)
 {
-    if (machine_current_run(L)->is_portable) {
-        machine_charge_bytes(L, size_bytes < MACHINE_COST_MESSAGE_BYTES ? size_bytes : 0);
-    }
+    machine_charge_bytes(L, size_bytes < MACHINE_COST_MESSAGE_BYTES ? size_bytes : 0);
 }
 
 /* Exhausts the budget if the stack is too large. A command could catch any other error and go on to
@@ -58,8 +56,7 @@ static void check_stack_size(lua_State *L, const lua_Debug *ar)
 {
     const struct machine_run *run = machine_current_run(L);
     const struct call_record *root = run->root_call, *call = (const void *)ar->i_ci;
-    if (run->is_portable &&
-        (const char *)call->function - (const char *)root->function > STACK_BYTES_MAX) {
+    if ((const char *)call->function - (const char *)root->function > STACK_BYTES_MAX) {
         machine_charge(L, UINT64_MAX);
     }
 }

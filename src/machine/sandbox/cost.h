@@ -19,7 +19,7 @@
 enum {
     /* Shorter strings incur no extra cost. */
     MACHINE_COST_STRING_BYTES = 2048,
-    /* Under the portable rules, the allocator does not charge for shorter strings; the operations
+    /* The allocator does not charge for shorter strings; the operations
      * that create them do. Lua builds messages from pieces whose size depends on its release, and
      * caches C strings by their address. */
     MACHINE_COST_MESSAGE_BYTES = 512,

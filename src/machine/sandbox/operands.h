@@ -1,5 +1,5 @@
 /* Rewrites the three kinds of expression whose value depends on the Lua release or the CPU. This is
- * the part of source.h that applies from MACHINES_VERSION_PORTABLE.
+ * a part of source.h.
  *
  *   a .. b        a .. b .. -_LEN            The negation yields "" and clears the sign of each
  *                                            NaN among the other operands (base.c).

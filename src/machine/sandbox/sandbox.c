@@ -16,9 +16,7 @@
 /* Upvalue: the original function, in which the C compiler decides which argument is checked first. */
 static int math_fmod(lua_State *L)
 {
-    if (machine_current_run(L)->is_portable) {
-        luaL_checknumber(L, 1);
-    }
+    luaL_checknumber(L, 1);
     return lua_tocfunction(L, lua_upvalueindex(1))(L);
 }
 
@@ -170,7 +168,7 @@ static int meta_index(lua_State *L)
         lua_pushlstring(L, (const char *)run->user.data, run->user.size);
     } else if (strcmp(name, "admin") == 0 && run->admin.size > 0) {
         lua_pushlstring(L, (const char *)run->admin.data, run->admin.size);
-    } else if (strcmp(name, "quota_percent") == 0 && run->is_portable) {
+    } else if (strcmp(name, "quota_percent") == 0) {
         lua_pushinteger(L, (lua_Integer)run->quota_percent);
     } else if (strcmp(name, "random") == 0) {
         lua_pushcfunction(L, meta_random);

@@ -13,7 +13,6 @@ enum { JUMPS_MAX = 4096, FUNCTIONS_NESTED_MAX = 16, BLOCKS_NESTED_MAX = 200 };
 struct scan {
     const uint8_t *at;
     const uint8_t *end;
-    bool is_portable;
     unsigned line;
     unsigned jumps;
     unsigned functions; /* current function nesting depth */
@@ -87,8 +86,6 @@ static void skip_string(struct scan *s)
     while (s->at < s->end && *s->at != quote) {
         if (*s->at == '\\' && s->end - s->at > 1) {
             s->at++; /* skip the escaped character */
-        } else if (*s->at == '\n' && !s->is_portable) {
-            return; /* wrong after \z, but earlier cluster versions must not change */
         }
         step(s);
     }
@@ -187,7 +184,7 @@ static enum err scan_token(struct scan *s, struct errmsg *errmsg)
 {
     uint8_t c = *s->at;
     uint8_t following = s->end - s->at > 1 ? s->at[1] : 0;
-    if (s->is_portable && (is_digit(c) || (c == '.' && is_digit(following)))) {
+    if (is_digit(c) || (c == '.' && is_digit(following))) {
         skip_numeral(s);
     } else if (c == '"' || c == '\'') {
         skip_string(s);
@@ -215,14 +212,12 @@ static enum err scan_token(struct scan *s, struct errmsg *errmsg)
     return ERR_OK;
 }
 
-enum err machine_source_translate(struct bytes source, bool is_portable, struct buffer *out,
-                                  struct errmsg *errmsg)
+enum err machine_source_translate(struct bytes source, struct buffer *out, struct errmsg *errmsg)
 {
     /* Cache the global in a local for speed. Omit the newline to preserve line numbers. */
     const char *prologue = "local " MACHINE_LENGTH_NAME " <const> = " MACHINE_LENGTH_NAME " ";
     buffer_add_bytes(out, bytes_of_string(prologue));
-    struct scan s = {
-        .at = source.data, .end = source.data + source.size, .is_portable = is_portable, .line = 1};
+    struct scan s = {.at = source.data, .end = source.data + source.size, .line = 1};
     struct operands operands = {0};
     struct bytes token = {0};
     do {
@@ -238,14 +233,12 @@ enum err machine_source_translate(struct bytes source, bool is_portable, struct 
         token = bytes_of(start, (size_t)(s.at - start));
         if (token.size == 1 && *start == '#') {
             /* t.#x would become t._LEN ^ x, which is a power if the field is a number. */
-            if (is_portable && bytes_is(previous, ".")) {
+            if (bytes_is(previous, ".")) {
                 return err_format(errmsg, ERR_INVALID, "line %u: <name> expected near '#'", s.line);
             }
             token = bytes_of_string(" " MACHINE_LENGTH_NAME "^");
         }
-        if (!is_portable) {
-            buffer_add_bytes(out, token);
-        } else if (!operands_add_token(&operands, token, out)) {
+        if (!operands_add_token(&operands, token, out)) {
             return err_format(errmsg, ERR_INVALID,
                               "line %u: nesting is too deep (limit is %d brackets and blocks)",
                               s.line, OPERANDS_NESTED_MAX - 1);

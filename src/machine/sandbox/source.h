@@ -17,9 +17,8 @@
 
 #define MACHINE_LENGTH_NAME "_LEN"
 
-/* Appends the rewritten source to out, including the rewrites of operands.h if is_portable is set. Syntax errors are left for the compiler to report. Errors:
- * INVALID, with the line and reason in errmsg. */
-enum err machine_source_translate(struct bytes source, bool is_portable, struct buffer *out,
-                                  struct errmsg *errmsg);
+/* Appends the rewritten source to out, including the rewrites of operands.h. Syntax errors are left
+ * for the compiler to report. Errors: INVALID, with the line and reason in errmsg. */
+enum err machine_source_translate(struct bytes source, struct buffer *out, struct errmsg *errmsg);
 
 #endif

@@ -138,9 +138,6 @@ static int next_code(lua_State *L)
 
 static int utf8_codes(lua_State *L)
 {
-    if (!machine_current_run(L)->is_portable) {
-        return call_original(L);
-    }
     machine_normalize_nan(L, 1);
     luaL_argcheck(L, !is_continuation(*luaL_checkstring(L, 1)), 1, "invalid UTF-8 code");
     int results = call_original(L);

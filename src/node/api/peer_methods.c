@@ -18,7 +18,7 @@ void peer_methods_send_node_info(struct node *n, raft_id peer)
     write_array(&params, 3);
     write_text(&params, n->client_address);
     write_text(&params, n->http_address);
-    write_u64(&params, cluster_version_supported(n));
+    write_u64(&params, n->cluster_version.supported);
     peer_rpc_notify(n, peer, "about", buffer_bytes(&params));
     buffer_close(&params);
 }

@@ -205,11 +205,10 @@ static struct entry qualify_key(const struct entry *e)
     return qualified;
 }
 
-static bool has_qualified_key(const struct node *n, const struct entry *e)
+static bool has_qualified_key(const struct entry *e)
 {
     static const uint8_t no_key[ENTRY_SESSION_BYTES];
-    return e->seq == 0 && memcmp(e->session, no_key, sizeof no_key) != 0 &&
-           n->cluster_version.current >= MACHINES_VERSION_FENCE_RUN;
+    return e->seq == 0 && memcmp(e->session, no_key, sizeof no_key) != 0;
 }
 
 static enum session_verdict apply_command(struct node *n, struct raft_pos pos,
@@ -227,7 +226,7 @@ static enum session_verdict apply_command(struct node *n, struct raft_pos pos,
     enum session_verdict verdict = sessions_check(&n->sessions, e, outcome);
     const struct entry *if_fenced = e;
     struct entry qualified;
-    if (verdict == SESSION_FRESH && has_qualified_key(n, e)) {
+    if (verdict == SESSION_FRESH && has_qualified_key(e)) {
         qualified = qualify_key(e);
         if_fenced = &qualified;
         verdict = sessions_check(&n->sessions, if_fenced, outcome);
@@ -444,7 +443,7 @@ bool apply_slice(struct node *n)
         bool needs_check = n->skips.count > 0 || pos.index == n->stuck.suspect ||
                            n->stuck.at != 0 || e.kind == ENTRY_VERSION ||
                            n->cluster_version.current < MACHINES_CLUSTER_VERSION_MIN ||
-                           n->cluster_version.current > cluster_version_supported(n);
+                           n->cluster_version.current > n->cluster_version.supported;
         if (needs_check && !stuck_check_entry(n, pos.index, &e)) {
             stopped = true;
             break;

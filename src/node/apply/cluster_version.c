@@ -9,15 +9,12 @@
 #define CLUSTER_VERSION_SUPPORTED MACHINES_CLUSTER_VERSION
 #endif
 
-uint32_t cluster_version_supported(const struct node *n)
-{
-    return n->options.max_cluster_version != 0 ? n->options.max_cluster_version
-                                               : CLUSTER_VERSION_SUPPORTED;
-}
-
 void cluster_version_reload(struct node *n)
 {
-    n->cluster_version.current = machines_cluster_version(n->state);
+    struct cluster_version *v = &n->cluster_version;
+    v->current = machines_cluster_version(n->state);
+    v->supported = n->options.max_cluster_version != 0 ? n->options.max_cluster_version
+                                                       : CLUSTER_VERSION_SUPPORTED;
 }
 
 uint32_t cluster_version_decode(const struct entry *e)
@@ -41,20 +38,13 @@ void cluster_version_apply(struct node *n, const struct entry *e)
     }
     machines_set_cluster_version(n->machines, version);
     n->cluster_version.current = version;
-    /* The version affects compilation, and a node that restarts would compile the sources again. */
-    struct errmsg errmsg = {""};
-    enum err err = machines_reload(n->machines, &errmsg);
-    if (err != ERR_OK) {
-        apply_stop(n, err, errmsg.text);
-        return;
-    }
     log_info(n->ports.log, "cluster version upgraded", log_u64("version", version));
 }
 
 /* Returns the highest version supported by all members, including learners. */
 static uint32_t max_common_version(struct node *n)
 {
-    uint32_t version = cluster_version_supported(n);
+    uint32_t version = n->cluster_version.supported;
     const struct membership *members = members_current(n);
     for (uint32_t i = 0; i < members->count; i++) {
         const struct peer_link *link = peers_find(n, members->at[i].id);
@@ -71,14 +61,13 @@ static uint32_t max_common_version(struct node *n)
 void cluster_version_round(struct node *n)
 {
     struct cluster_version *v = &n->cluster_version;
-    if (v->current >= cluster_version_supported(n) || !node_is_leader(n)) {
+    if (v->current >= v->supported || !node_is_leader(n)) {
         return;
     }
     raft_term term = raft_current_term(n->raft);
     /* A new cluster gets the kv source of this release, which an older member would apply with other
      * limits. The version entry makes such a member stop and ask for an upgrade instead. */
-    uint32_t version =
-        n->proposals.kv_is_new ? cluster_version_supported(n) : max_common_version(n);
+    uint32_t version = n->proposals.kv_is_new ? v->supported : max_common_version(n);
     if (version <= v->current || (v->proposed_term == term && version <= v->proposed)) {
         return;
     }

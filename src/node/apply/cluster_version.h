@@ -15,13 +15,12 @@
 #include "wire/entry.h"
 
 struct cluster_version {
-    uint32_t current;  /* Version stored in the state. */
-    uint32_t proposed; /* Version that this node appended as the leader of proposed_term. */
+    uint32_t current;   /* Version stored in the state. */
+    uint32_t supported; /* Highest version that this binary supports. */
+    uint32_t proposed;  /* Version that this node appended as the leader of proposed_term. */
     raft_term proposed_term;
 };
 
-/* Returns the highest version that this binary supports. */
-uint32_t cluster_version_supported(const struct node *n);
 /* Reloads the version after the state is replaced. */
 void cluster_version_reload(struct node *n);
 /* Returns the version in an ENTRY_VERSION, or 0 if the entry is malformed. */

@@ -41,8 +41,7 @@ static enum err check_holder(struct node *n, const struct entry_origin *origin,
 enum err fence_check(struct node *n, const struct entry_origin *origin,
                      const struct machine_position *at, struct errmsg *errmsg)
 {
-    if (origin->fence == FENCE_RUN_ENDED &&
-        n->cluster_version.current >= MACHINES_VERSION_FENCE_RUN) {
+    if (origin->fence == FENCE_RUN_ENDED) {
         return err_format(errmsg, ERR_FENCED,
                           "stale fence: this run of the leader-only work has ended");
     }
@@ -68,11 +67,6 @@ enum err fence_check_proposal(struct node *n, const struct entry_origin *origin,
         return err_format(errmsg, ERR_INVALID,
                           "option fence_key must be a key under " HOLDER_PREFIX
                           " or the key of a run, and requires the option fence");
-    }
-    if (n->cluster_version.current < MACHINES_VERSION_FENCE_KEY) {
-        return err_format(errmsg, ERR_VERSION,
-                          "cannot use a lock or singleton as a fence: not all members run release "
-                          "0.3 or later. Finish the upgrade first");
     }
     if (user == NULL) {
         return ERR_OK;

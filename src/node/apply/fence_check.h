@@ -18,7 +18,7 @@ enum err fence_check(struct node *n, const struct entry_origin *origin,
                      const struct machine_position *at, struct errmsg *errmsg);
 
 /* Checks that a user may propose a command with this origin now. user is NULL for a script.
- * Errors: INVALID, DENIED, VERSION (some members would not understand the entry). */
+ * Errors: INVALID, DENIED. */
 enum err fence_check_proposal(struct node *n, const struct entry_origin *origin,
                               const struct user *user, struct errmsg *errmsg);
 

@@ -166,7 +166,7 @@ bool stuck_check_entry(struct node *n, raft_index index, const struct entry *e)
     }
     uint32_t version =
         e->kind == ENTRY_VERSION ? cluster_version_decode(e) : n->cluster_version.current;
-    if (version > cluster_version_supported(n)) {
+    if (version > n->cluster_version.supported) {
         n->stuck.version = version;
         stuck_enter(n, index, e, STUCK_VERSION);
         return false;

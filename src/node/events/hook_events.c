@@ -527,7 +527,6 @@ void hook_events_publish_view(struct node *n)
     view->is_catching_up = !node_has_caught_up(n);
     view->is_stopping = n->shutdown.stage != SHUTDOWN_NONE;
     view->leader_ready = hook_events_can_run_leader_work(n);
-    view->accepts_run_keys = n->cluster_version.current >= MACHINES_VERSION_FENCE_RUN;
     view->token = view->leader_ready ? n->hook_events.ready_index : 0;
     view->lease_until_us = status->lease_until_us;
     view->cluster_time_at_us = node_now(n);

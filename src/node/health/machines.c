@@ -1,4 +1,4 @@
-/* Reports state machines that are unavailable because they are migrating their data, or that could diverge. */
+/* Reports state machines that are unavailable because they are migrating their data. */
 #include "node/health/health.h"
 #include "node/node_internal.h"
 #include "wire/problem.h"
@@ -18,12 +18,6 @@ static void check_machine(struct bytes status, struct problems *out)
                      (const char *)error.data);
     } else if (bytes_is(bytes_of_string(state), "migrating")) {
         problems_add(out, PROBLEM_MIGRATING, name, "state machine %s is migrating its data", name);
-    }
-    if (view_get(status, "is_unportable").size > 0) {
-        problems_add(out, PROBLEM_UNPORTABLE_MACHINE, name,
-                     "state machine %s loads only under the rules of release 0.3, so its results "
-                     "can differ between hosts",
-                     name);
     }
 }
 

@@ -140,7 +140,7 @@ static void write_reply(struct node *n, const struct delegated_lease *lease, uin
     write_text(result, "duration_us");
     write_u64(result, duration_us);
     write_bool_field(result, "must_wait", duration_us > 0 && lease->phase != DELEGATED_READY);
-    if (duration_us > 0 && n->cluster_version.current >= MACHINES_VERSION_FENCE_RUN) {
+    if (duration_us > 0) {
         const struct fence_run run = {.is_delegated = true, .number = lease->run};
         char key[FENCE_RUN_KEY_BYTES];
         write_text_field(result, "fence_key", fence_run_format(run, key));

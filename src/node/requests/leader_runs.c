@@ -98,8 +98,7 @@ struct bytes leader_runs_resolve_fence(struct node *n, struct bytes payload)
         origin.fence = FENCE_RUN_ENDED;
     }
     /* The key of an ended run tells the proposers whose command has failed. */
-    if (origin.fence != FENCE_RUN_ENDED ||
-        n->cluster_version.current < MACHINES_VERSION_FENCE_RUN) {
+    if (origin.fence != FENCE_RUN_ENDED) {
         origin.fence_key = (struct bytes){0};
     }
     struct buffer *out = &n->leader_runs.payload;

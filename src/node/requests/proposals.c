@@ -465,7 +465,7 @@ static void check_kv_installed(struct node *n)
     for (size_t i = 0; i < count && machines_list(n->machines, i, &installed); i++) {
         if (strcmp(installed.name, builtin.name) == 0) {
             p->install_kv = installed.version < builtin.version &&
-                            n->cluster_version.current >= cluster_version_supported(n);
+                            n->cluster_version.current >= n->cluster_version.supported;
             return;
         }
     }

@@ -236,26 +236,12 @@ enum err node_find_user_by_name(struct node *n, struct bytes name, struct user *
     return e;
 }
 
-enum err node_find_account(const struct node *n, struct bytes name, struct user *out,
-                           struct errmsg *errmsg)
-{
-    /* An older member would reject the user's commands in users_check_protected(), and diverge. */
-    if (n->cluster_version.current < PERMISSIONS_VERSION_ACCOUNTS) {
-        return err_format(errmsg, ERR_DENIED,
-                          "this account needs a token until all members run release 0.4");
-    }
-    bool is_valid = user_of_account(name, out);
-    ASSERT(is_valid);
-    return ERR_OK;
-}
-
 enum err users_authorize(struct node *n, const struct user *user, const struct machine_request *q,
                          struct errmsg *errmsg)
 {
     struct user subject = *user;
     if (!user->is_owner) {
         subject.protected_prefixes = machines_protected_prefixes(n->machines);
-        subject.ignores_operate = n->cluster_version.current < PERMISSIONS_VERSION_OPERATE;
     }
     return user_authorize(&subject, q, errmsg);
 }

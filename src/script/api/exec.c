@@ -122,8 +122,6 @@ static void add_builtin_variables(lua_State *L, struct strings *s)
     if (task->lead != NULL) {
         lua_pushfstring(L, "MOONKEEPER_FENCE=%I", (LUAI_UACINT)task->lead->lead.token);
         strings_add(L, s);
-    }
-    if (task->lead != NULL && view.accepts_run_keys) {
         const struct fence_run run = {.number = task->lead->lead.run};
         char key[FENCE_RUN_KEY_BYTES];
         lua_pushfstring(L, "MOONKEEPER_FENCE_KEY=%s", fence_run_format(run, key));

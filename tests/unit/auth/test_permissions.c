@@ -70,9 +70,6 @@ static void operate_covers_no_key_that_chooses_a_program_or_its_host(void **stat
     assert_true(has_permission("operate", "observe", ""));
     assert_false(has_permission("operate", "read", "notify/a") ||
                  has_permission("operate", "lead", ""));
-    const struct user early = {.permissions = bytes_of_string("\x91\xa7operate"),
-                               .ignores_operate = true};
-    assert_false(user_has_permission(&early, "write", bytes_of_string(allowed[0])));
 }
 
 static void singleton_keys_require_programs(void **state)

@@ -18,6 +18,7 @@
 #include "base/alloc.h"
 #include "base/bytes.h"
 #include "lua/value.h"
+#include "machine/internal.h"
 #include "machine/machine.h"
 #include "state/state.h"
 #include "wire/reader.h"
@@ -149,6 +150,14 @@ static inline struct host *host_new_limited(uint64_t instructions_max, size_t me
     machines_set_cluster_version(h->machines, MACHINES_CLUSTER_VERSION);
     h->L = new_argument_state();
     return h;
+}
+
+/* Makes the installed state machines see st through views, as the bundled ones do. */
+static inline void use_views(struct host *h)
+{
+    for (size_t i = 0; i < h->machines->count; i++) {
+        h->machines->list[i]->is_bundled = true;
+    }
 }
 
 static inline struct host *host_new(void)

@@ -11,13 +11,6 @@ enum { RECORDED_SEEDS = 60 };
 
 static const char expressions_path[] = "tests/conformance/expressions.lua";
 
-static struct host *host_new_at(uint32_t version)
-{
-    struct host *h = host_new();
-    machines_set_cluster_version(h->machines, version);
-    return h;
-}
-
 /* Pushes the result of a Lua file, and returns it if it is a string. */
 static const char *generate(lua_State *L, const char *path, int seed, bool is_plain)
 {
@@ -38,7 +31,7 @@ static void add_escaped(const char *text, struct buffer *out)
 /* Runs the commands f1, f2 and so on, and appends a line with all their effects. */
 static void add_effects(const char *source, struct buffer *out)
 {
-    struct host *h = host_new_at(MACHINES_VERSION_PORTABLE);
+    struct host *h = host_new();
     if (install(h, source) != ERR_OK) {
         add_escaped(h->errmsg.text, out);
     }
@@ -132,23 +125,27 @@ static void programs_have_the_recorded_effects(void **ctx)
     free(recorded);
 }
 
-/* Cluster version 2 compiles expressions as they are written. */
+/* Plain Lua compiles the expressions as they are written. */
 static void rewritten_expressions_keep_their_values(void **ctx)
 {
     (void)ctx;
     for (int seed = 1; seed <= 3 * RECORDED_SEEDS; seed++) {
-        struct host *hosts[] = {host_new_at(2), host_new()};
-        const char *results[2];
-        for (size_t i = 0; i < 2; i++) {
-            install_ok(hosts[i], generate(hosts[i]->L, expressions_path, seed, true));
-            assert_int_equal(apply(hosts[i], "drawn", "f1", "nil"), ERR_OK);
-            results[i] = show(hosts[i], buffer_bytes(&hosts[i]->result));
+        struct host *h = host_new();
+        struct buffer call = {0}, plain = {0};
+        const char *source = generate(h->L, expressions_path, seed, true);
+        buffer_add_format(&call, "(function() %s end)().apply.f1()", source);
+        install_ok(h, source);
+        add_expression(h, buffer_text(&call), &plain);
+        char *expected = strdup(show(h, buffer_bytes(&plain)));
+        assert_int_equal(apply(h, "drawn", "f1", "nil"), ERR_OK);
+        const char *actual = show(h, buffer_bytes(&h->result));
+        if (strcmp(expected, actual) != 0) {
+            fail_msg("seed %d: %s became %s", seed, expected, actual);
         }
-        if (strcmp(results[0], results[1]) != 0) {
-            fail_msg("seed %d: %s became %s", seed, results[0], results[1]);
-        }
-        host_free(hosts[0]);
-        host_free(hosts[1]);
+        free(expected);
+        buffer_close(&call);
+        buffer_close(&plain);
+        host_free(h);
     }
 }
 

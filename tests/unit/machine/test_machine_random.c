@@ -106,8 +106,7 @@ static void run_seed(uint64_t seed)
     const char *source = generate_source(nodes[0], seed);
     for (size_t i = 0; i < 3; i++) {
         nodes[i]->index = 1000;
-        machines_set_cluster_version(nodes[i]->machines,
-                                     1 + (uint32_t)seed % MACHINES_CLUSTER_VERSION);
+        machines_set_cluster_version(nodes[i]->machines, MACHINES_CLUSTER_VERSION);
         buffer_clear(&nodes[i]->result);
         compare(seed, "install", nodes[i], install(nodes[i], source), &first, i == 0);
     }
@@ -130,6 +129,9 @@ static void run_seed(uint64_t seed)
             }
             if (i == 2 && c % 3 == 1) {
                 restart(nodes[i]);
+            }
+            if (seed % 3 == 0) {
+                use_views(nodes[i]);
             }
             uint64_t began = cpu_time_ms();
             enum err e = apply(nodes[i], "drawn", name, given);

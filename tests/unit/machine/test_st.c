@@ -61,7 +61,7 @@ static int set_up(void **ctx)
 static int set_up_views(void **ctx)
 {
     set_up(ctx);
-    machines_set_cluster_version(((struct host *)*ctx)->machines, 1);
+    use_views(*ctx);
     return 0;
 }
 
@@ -163,8 +163,8 @@ static void same_commands_produce_same_state(void **ctx)
 {
     struct host *a = *ctx;
     struct host *b = host_new();
-    machines_set_cluster_version(b->machines, machines_cluster_version(a->state));
     install_ok(b, tree_machine);
+    b->machines->list[0]->is_bundled = a->machines->list[0]->is_bundled;
     struct rng rng;
     struct buffer arguments = {0};
     rng_seed(&rng, 8);
@@ -318,6 +318,7 @@ static void unserializable_value_is_rejected_with_path(void **ctx)
               "gone_read = function(st) local t = st.t; st.t = 1; return t.x end,"
               "gone_pairs = function(st) local t = st.t; st.t = nil; for _ in pairs(t) do end end,"
               "read = function(st) return st[true] == nil and st[0/0] == nil end }");
+    use_views(h);
     static const struct {
         const char *command;
         const char *reason;
@@ -351,6 +352,7 @@ static void table_can_be_modified_during_iteration(void **ctx)
               "  table.sort(st.t, function(x, y) return x > y end)"
               "  return { table.concat(st.t, ','), table.remove(st.t, 1), table.unpack(st.t) } end,"
               "same = function(st) return st.t == st.t and st ~= st.t and type(st.t) end }");
+    h->machines->list[0]->is_bundled = h->machines->list[1]->is_bundled; /* as the tree machine */
     assert_applies(h, "m", "clear", "nil", "[200,0]");
     assert_applies(h, "m", "queue", "nil", "[\"b,a\",\"b\",\"a\"]");
     assert_applies(h, "m", "same", "nil", "\"table\"");

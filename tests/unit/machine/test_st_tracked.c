@@ -1,4 +1,4 @@
-/* Tests that commands treat st like plain Lua tables, and that cluster version 1 is unchanged.
+/* Tests that commands treat st like plain Lua tables.
  *
  *     test_st_tracked [FIRST_SEED [SEEDS]]
  *
@@ -111,18 +111,11 @@ static const char jobs[] =
     "  share = function(st) st.first = st.q[1] end,"
     "}";
 
-static void rules_change_with_the_cluster_version(void **ctx)
+static void tables_keep_their_identity(void **ctx)
 {
     struct host *h = *ctx;
-    machines_set_cluster_version(h->machines, 1);
     install_m(h, jobs);
-    assert_applies(h, "m", "pop", "nil", "1");
-    assert_applies(h, "m", "late", "nil", "\"lost\"");
-    assert_applies(h, "m", "refuse", "'no'", "nil");
-    assert_applies(h, "m", "share", "nil", "nil");
-
-    machines_set_cluster_version(h->machines, MACHINES_VERSION_PLAIN_TABLES);
-    assert_applies(h, "m", "pop", "nil", "1");
+    assert_applies(h, "m", "pop", "nil", "3");
     assert_applies(h, "m", "late", "nil", "1");
     assert_rejected(h, "m", "refuse", "'no'", ERR_REJECTED, "no");
     assert_rejected(h, "m", "share", "nil", ERR_REJECTED, "two places");
@@ -199,7 +192,7 @@ static void bulky_table_remains_cheap_to_update(void **ctx)
     assert_true(machines_last_cost(h->machines) < 1000);
 }
 
-/* Each size is close to the largest that the command can handle at cluster version 1. */
+/* Each size is close to the largest that the command could handle through views. */
 static void large_commands_still_fit_their_budget(void **ctx)
 {
     (void)ctx;
@@ -213,18 +206,15 @@ static void large_commands_still_fit_their_budget(void **ctx)
         {11000, "table.remove(st.t, 1)"},
         {6500, "for key, record in pairs(st.t) do st.u[key] = record st.t[key] = nil end"},
     };
-    for (size_t i = 0; i < 2 * sizeof commands / sizeof *commands; i++) {
+    for (size_t i = 0; i < sizeof commands / sizeof *commands; i++) {
         struct host *h = host_new();
         struct buffer fields = {0};
         buffer_add_format(&fields,
                           "init = function(st) st.t, st.u = {}, {}"
-                          "  local t, record = st.t, { id = 1, name = 'record' }"
-                          "  for i = 1, %d do t[i] = record end end,"
+                          "  for i = 1, %d do st.t[i] = { id = 1, name = 'record' } end end,"
                           "apply = { f = function(st) %s end }",
-                          commands[i / 2].records, commands[i / 2].body);
-        machines_set_cluster_version(h->machines, 1);
+                          commands[i].records, commands[i].body);
         install_m(h, buffer_text(&fields));
-        machines_set_cluster_version(h->machines, i % 2 == 0 ? 1 : MACHINES_CLUSTER_VERSION);
         assert_applies(h, "m", "f", "nil", "nil");
         buffer_close(&fields);
         host_free(h);
@@ -255,7 +245,7 @@ int main(int argc, char **argv)
 #define TEST(name) cmocka_unit_test_setup_teardown(name, set_up, tear_down)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(random_programs_match_plain_lua),
-        TEST(rules_change_with_the_cluster_version),
+        TEST(tables_keep_their_identity),
         TEST(returning_nil_and_an_error_rejects),
         TEST(constant_can_be_an_error),
         TEST(rejections_name_the_place_and_cannot_be_caught),
