@@ -20,7 +20,7 @@ PYTHON_TESTS = "tests/real/*.py", "tests/scenarios/*.py"
 # Tests that target the C code and are slow or load the host heavily.
 EXCLUDED = set("""addresses.py attack.py client_memory.py clients.py clones.py garbage.py graceful_shutdown.py
     grpc_floods.py grpc_history.py guardian.py host_names.py hostile_input.py hosts.py http_clients.py kill9.py
-    log.py open_files.py peer_auth.py poison.py snapshot.py soak.py upgrade.py user_isolation.py
+    log.py open_files.py peer_auth.py poison.py released_data.py snapshot.py soak.py upgrade.py user_isolation.py
     test_host_memory.c test_machine_random.c test_pattern.c test_st.c test_st_tracked.c""".split())
 EXCLUDED_CLASSES = {"KnownBugs"}  # Full explorations, which take minutes.
 SURVEY_TIMEOUT_S = 120
