@@ -12,7 +12,7 @@ import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from hosts import skip  # noqa: E402
-from releases import released_package  # noqa: E402
+from releases import released_package, write_next_package  # noqa: E402
 from systemd_hosts import ENVIRONMENT, SOURCE, HostsTest, main  # noqa: E402
 
 PLAYBOOK = re.search(r"```yaml\n(.*?)```", (SOURCE / "conf/guide/automation.md").read_text(), re.S)[1]
@@ -80,22 +80,30 @@ class Installation(RoleTest):
 
 class Upgrade(RoleTest):
     def test_an_interrupted_upgrade_stops_and_can_be_continued(self):
-        first, second, third = self.hosts.nodes
+        first, second, _ = self.hosts.nodes
         shutil.copy(released_package(), self.directory / "moonkeeper.deb")
         self.play()
         self.hosts.deploy("tasks", "bundled:tasks", 'return { kinds = { ok = { argv = { "true" } } } }')
-        # A development build has the version of the last release.
-        first.sh("cd /opt; dpkg-deb -R moonkeeper.deb tree; sed -i 's/^Version: .*/Version: 99/' tree/DEBIAN/control; "
-                 "dpkg-deb -Znone -b tree new.deb")
-        shutil.copy(first.root / "opt/new.deb", self.directory / "moonkeeper.deb")
+        first.sh("moonkeeper kv put color blue")
+
+        # All nodes of the release stop before one is upgraded.
+        shutil.copy(os.environ["MK_PACKAGE"], self.directory / "moonkeeper.deb")
+        self.play("--limit", "n1,n2", succeeds=False)
+        self.assertIn("needs all hosts at once", self.output)
+        second.write("/etc/dpkg/dpkg.cfg.d/broken", "pre-invoke=false\n")
+        self.play(succeeds=False)
+        self.assertFalse(second.succeeds("systemctl is-active moonkeeper"))
+        second.sh("rm /etc/dpkg/dpkg.cfg.d/broken")
+        self.play()
+        self.hosts.wait_settled(voters=3)
+        self.assertIn("blue", second.sh("moonkeeper kv get color"))
+
+        # Later upgrades are rolling.
+        write_next_package(os.environ["MK_PACKAGE"], self.directory / "moonkeeper.deb")
         second.write("/etc/dpkg/dpkg.cfg.d/broken", "pre-invoke=false\n")
         self.play(succeeds=False)
         versions = self.hosts.each("dpkg-query -W -f '${Version}' moonkeeper")
         self.assertEqual([version == "99" for version in versions], [True, False, False])
-        first.sh("moonkeeper reload --all")
-        self.assertIn("n3: not checked", first.sh("moonkeeper apps deploy cron bundled:cron --dry-run"))
-        self.assertIn("to restore it", first.sh("moonkeeper apps remove cron"))
-        third.sh("moonkeeper apps rollback cron; moonkeeper transfer n1")
         first.sh("moonkeeper tasks submit ok")
         second.sh("rm /etc/dpkg/dpkg.cfg.d/broken")
         self.play()

@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
-"""Follows conf/guide/upgrading.md on three busy hosts that run the package of the oldest release in
-tests/releases.txt, and then restores a backup that this release has written."""
+"""Follows conf/guide/upgrading.md on three busy hosts. They start with the package of the oldest release in
+tests/releases.txt ("released"), stop for the upgrade to this build ("old"), and then make a rolling upgrade to a
+build with the next cluster version ("new"). Finally, they restore a backup that the release has written."""
 import contextlib
 import os
 import re
@@ -18,7 +19,7 @@ from apps import VIP  # noqa: E402
 from etcd_grpc import EtcdClient  # noqa: E402
 from hosts import CLIENT, HTTP, skip  # noqa: E402
 from recorded_work import DROP_IN, Work, argv, is_running  # noqa: E402
-from releases import current_cluster_version, released_package  # noqa: E402
+from releases import current_cluster_version, released_package, write_next_package  # noqa: E402
 from systemd_hosts import HostsTest, main, poll  # noqa: E402
 
 SECONDS = 120
@@ -26,8 +27,6 @@ DROP_INS = "/etc/systemd/system/moonkeeper.service.d"
 # Small segments let the log be compacted early. The long timeout keeps a slow machine from changing the leader.
 SETTINGS = ("snapshot = { keep_entries = 0, hold_bytes = 0 }, limits = { segment_bytes = 65536 }, "
             "election_ms = { 3000, 4000 },")
-# The errors with which new and old nodes report that work waits for the last upgrade.
-WAITING = re.compile("starts no runs|in the queue cannot run on any online node")
 JOBS = {"minutely": 'schedule = "* * * * *", overlap = "queue", missed = "run_all"',
         "frequent": 'schedule = "0 0 29 2 *"', "once": 'schedule = "0 0 29 2 *"',
         "retried": 'schedule = "0 0 29 2 *", retries = 1'}
@@ -41,8 +40,7 @@ def entries(template, programs):
 
 APPS = {
     "cron": "jobs = { %s }" % entries('{ name = "%s", history = 10000, lease_ms = 20000, %s }', JOBS),
-    "tasks": 'history = 10000, nodes = { n1 = { labels = { "n1" } }, n2 = { labels = { "n2" } }, '
-             'n3 = { labels = { "n3" } } }, kinds = { %s }' % entries("%s = { %s }", KINDS),
+    "tasks": "history = 10000, kinds = { %s }" % entries("%s = { %s }", KINDS),
     "worker": "workers = { %s }" % entries('{ name = "%s", %s }', WORKERS),
     "vip": 'addresses = { { address = "%s/24", interface = "eth0", prefer = { "n1", "n2", "n3" } } }' % VIP,
     "etcd": "",
@@ -56,7 +54,8 @@ def failures(host):
 
 
 def runs_package(host, name):
-    return host.sh(f"dpkg-deb --field /opt/{name}/moonkeeper_*.deb Version").startswith(host.status()["version"] + "-")
+    return host.succeeds(f"dpkg-deb --fsys-tarfile /opt/{name}/moonkeeper_*.deb | tar -xO ./usr/bin/moonkeeper | "
+                         "cmp - /proc/$(systemctl show --property MainPID --value moonkeeper)/exe")
 
 
 class Submitter(workloads.Activity):
@@ -110,11 +109,14 @@ class Upgrade(HostsTest):
 
     @classmethod
     def prepare(cls):
+        next_package = os.path.join(cls.hosts.directory, "next.deb")
+        write_next_package(os.environ["MK_PACKAGE"], next_package)
+
         def install(host):
-            for name, package in ("old", released_package()), ("new", os.environ["MK_PACKAGE"]):
+            for name, package in ("released", released_package()), ("old", os.environ["MK_PACKAGE"]), ("new", next_package):
                 (host.root / "opt" / name).mkdir()
                 shutil.copy(package, host.root / "opt" / name / f"moonkeeper_{name}.deb")
-            host.sh(f"""dpkg --install /opt/old/moonkeeper_*.deb
+            host.sh(f"""dpkg --install /opt/released/moonkeeper_*.deb
                 install -D -m 644 /usr/share/doc/moonkeeper/conf/systemd/vip.conf {DROP_INS}/vip.conf""")
             host.write(f"{DROP_INS}/override.conf", DROP_IN)
             web_service.install(host)
@@ -126,9 +128,10 @@ class Upgrade(HostsTest):
     def test_upgrade(self):
         first, second, last = self.hosts.nodes
         self.activities, self.start_time = [], time.monotonic()
-        self.upgraded, self.interrupted_tasks = set(), []
         self.start_work()
         self.back_up()
+        self.refuse_running_upgrade(first)
+        self.upgrade_stopped()
         self.upgrade(first)
         self.install_snapshot(first, leader=last)
         self.install_snapshot(second, leader=first)
@@ -177,26 +180,12 @@ class Upgrade(HostsTest):
     def wait_healthy(self, host):
         """Waits as the guide instructs after an installation."""
         self.hosts.wait_settled(SECONDS)
-
-        def is_healthy():
-            status = host.run("moonkeeper status")
-            if "unhealthy" in status.stdout:
-                return False
-            errors = [problem["cause"] for node in self.hosts.nodes for problem in node.status()["problems"]
-                      if problem["severity"] != "warning"]
-            return status.returncode == 0 or self.is_mixed() and errors and all(map(WAITING.search, errors))
-        self.wait(is_healthy, f"a healthy status on {host.name}")
-
-    def is_mixed(self):
-        return 0 < len(self.upgraded) < len(self.hosts.nodes)
+        self.wait(lambda: host.succeeds("moonkeeper status"), f"a healthy status on {host.name}")
 
     def wait_for_progress(self):
-        are_jobs_waiting = self.is_mixed() and self.hosts.wait_settled(SECONDS) in self.upgraded
-        programs = () if are_jobs_waiting else ("frequent", "short", "exclusive")
-
         def measure():
             return {**{activity.name: activity.count for activity in self.activities if activity.is_alive()},
-                    **{name: len(self.work.attempts("end", name)) for name in programs}}
+                    **{name: len(self.work.attempts("end", name)) for name in ("frequent", "short", "exclusive")}}
         for name, count in measure().items():
             self.wait(lambda name=name, count=count: measure().get(name, 0) > count, f"progress of {name}")
         for name in WORKERS:
@@ -231,13 +220,12 @@ class Upgrade(HostsTest):
         self.wait(lambda: host.succeeds(f"moonkeeper transfer {host.name}"), f"{host.name} to lead")
         self.assertIs(self.hosts.wait_settled(SECONDS), host)
 
-    # ---- The old release
+    # ---- The released package
 
     def start_work(self):
         self.announce("start the workloads")
         first = self.hosts.nodes[0]
         self.enterContext(self.work.hold(*WORKERS))
-        self.old_cluster_version = first.status()["cluster_version"]
         for name, config in APPS.items():
             self.hosts.deploy(name, "bundled:" + name, f"return {{ {config} }}")
         web_service.deploy(self.hosts)
@@ -261,7 +249,28 @@ class Upgrade(HostsTest):
             moonkeeper backup /opt/old.backup
             moonkeeper kv put written/after backup""")
 
-    # ---- The upgrade
+    def refuse_running_upgrade(self, host):
+        self.announce(f"try to upgrade {host.name} while it runs")
+        with self.work.interrupting(host):  # dpkg restarts the node when it rolls back.
+            result = host.run("cd /opt/old; apt install --yes ./moonkeeper_*.deb 2>&1", timeout=SECONDS)
+            self.wait_healthy(host)
+        self.assertNotEqual(result.returncode, 0)
+        self.assertIn("systemctl stop moonkeeper", result.stdout)
+        self.assertTrue(runs_package(host, "released"))
+
+    def upgrade_stopped(self):
+        self.announce("stop and upgrade all hosts")
+        with contextlib.ExitStack() as stack:
+            for host in self.hosts.nodes:
+                stack.enter_context(self.work.interrupting(host))
+            for script in ("moonkeeper snapshot save", "systemctl stop moonkeeper",
+                           "cd /opt/old; apt install --yes ./moonkeeper_*.deb", "systemctl start moonkeeper"):
+                self.hosts.each(lambda host, script=script: host.sh(script, timeout=SECONDS))
+            self.wait_healthy(self.hosts.nodes[0])
+        self.assertTrue(all(runs_package(host, "old") for host in self.hosts.nodes))
+        self.wait_for_progress()
+
+    # ---- The rolling upgrade
 
     def upgrade(self, host):
         """Upgrades a host without draining it, while it runs a task and two cron jobs."""
@@ -270,20 +279,19 @@ class Upgrade(HostsTest):
         with work.hold("once", "retried", "long"):
             self.lead(host)  # A run starts on the leader.
             once, retried = (self.begin(job, lambda job=job: work.request_run(job)) for job in ("once", "retried"))
-            task = self.begin("long", lambda: work.submit_task("long", label=host.name))
+            task = self.begin("long", lambda: work.submit_task("long", nodes=[host.name]))
             self.assertEqual({once.node, retried.node, task.node}, {host.name})
             self.lead(self.hosts.nodes[-1])
             sticky = self.wait(lambda: self.worker("sticky"), "the sticky worker")
             with work.interrupting(host):
                 host.sh("cd /opt/new; apt install --yes ./moonkeeper_*.deb", timeout=SECONDS)
-            self.upgraded.add(host)
             self.wait_healthy(host)
         self.assertTrue(runs_package(host, "new"))
         self.assertEqual(host.sh("cat /etc/moonkeeper/node.lua"), config)
         record = self.finished_record(once)
         self.assertEqual((record["state"], record["reason"]), ("interrupted", f"{host.name} was shut down"))
         self.assert_repeated(retried, "ok")
-        self.interrupted_tasks.append(task)  # It needs this host, which starts no task during the upgrade.
+        self.assert_repeated(task, "done")
         self.wait_for_progress()
         if sticky.node != host.name:
             self.assertEqual(self.worker("sticky"), sticky)
@@ -292,11 +300,9 @@ class Upgrade(HostsTest):
         self.announce(f"downgrade {host.name}")
         self.lead(host)
         host.sh("cd /opt/old; apt install --yes --allow-downgrades ./moonkeeper_*.deb", timeout=SECONDS)
-        self.upgraded.remove(host)
         self.wait_healthy(host)
         self.assertTrue(runs_package(host, "old"))
         self.lead(host)
-        self.assert_repeated(self.interrupted_tasks.pop(), "done")
         self.wait_for_progress()
 
     def work_while_unpacked(self, host):
@@ -330,7 +336,7 @@ class Upgrade(HostsTest):
             self.lead(server)
             moonkeeper = f"MOONKEEPER_TOKEN={self.token} MOONKEEPER_ENDPOINTS={server.host}:{CLIENT} moonkeeper"
             client.write("/opt/etcd.lua", f"return {{ progress_interval_ms = {5000 + self.journal.count} }}")
-            self.assertIn(f"vip/{VIP}", client.run(f"{moonkeeper} status").stdout)  # It can report WAITING.
+            self.assertIn(f"vip/{VIP}", client.run(f"{moonkeeper} status").stdout)
             for command, expected in (
                     ("members", server.name), ("events", "leader"), ("users list", "operator"),
                     ("kv get written/before", "backup"), ("machines list", "journal"), ("apps list", "worker"),
@@ -338,17 +344,14 @@ class Upgrade(HostsTest):
                     ("tasks list", "done"), ("lock mixed -- echo held", "held"), ("backup /opt/mixed.backup", ""),
                     ("workers list", "sticky"), ("singletons list", "sticky"),
                     ("apps deploy etcd bundled:etcd --config /opt/etcd.lua --trial 1s", "")):
-                if client is new and command.startswith(("cron", "tasks")):
-                    self.assertIn("until all members run", client.run(f"{moonkeeper} {command}").stderr)
-                else:
-                    self.assertIn(expected, client.sh(f"{moonkeeper} {command}"))
+                self.assertIn(expected, client.sh(f"{moonkeeper} {command}"))
 
     def work_under_each_leader(self):
         self.announce("work under each leader")
         for host in self.hosts.nodes:
             self.lead(host)
             self.wait_for_progress()
-            self.assertEqual(host.status()["cluster_version"], self.old_cluster_version)
+            self.assertEqual(host.status()["cluster_version"], current_cluster_version())
 
     def control_work(self):
         self.announce("drain nodes, stop a worker and pause a job")
@@ -373,8 +376,8 @@ class Upgrade(HostsTest):
 
     def wait_for_cluster_version(self):
         for host in self.hosts.nodes:
-            self.wait(lambda host=host: host.status()["cluster_version"] == current_cluster_version(),
-                      f"the current cluster version on {host.name}")
+            self.wait(lambda host=host: host.status()["cluster_version"] == current_cluster_version() + 1,
+                      f"the next cluster version on {host.name}")
 
     def reboot(self):
         self.announce("reboot all hosts")
@@ -391,8 +394,6 @@ class Upgrade(HostsTest):
         self.stop(*(activity for activity in self.activities if activity is not self.address))
         self.wait(lambda: self.work.is_idle(JOBS), "the remaining work")
         journal.check(self.hosts, [self.journal.writer])
-        for task in self.interrupted_tasks:
-            self.assert_repeated(task, "done")
         self.work.check_tasks(KINDS)
         runs = {job: self.work.check_runs(job, has_retries="retries" in fields) for job, fields in JOBS.items()}
         slots = sorted(record["slot_ms"] for record in runs["minutely"].values())

@@ -14,7 +14,6 @@
         quiet: true
 
     # The file lets a later run finish an interrupted upgrade. A node that an operator has drained stays so.
-    # Release 0.3 needs the name of the node.
     - name: Record that the node must be undrained
       ansible.builtin.shell: |
         set -e
@@ -23,7 +22,7 @@
         echo "$node"
       register: moonkeeper_node
 
-    # Queued tasks block the last node of release 0.3, but they only wait during the restart.
+    # Queued tasks that only this node can run block the drain, but they only wait during the restart.
     # Fewer than three nodes lose their quorum in any case.
     - name: Drain the node
       ansible.builtin.command: moonkeeper drain {{ moonkeeper_node.stdout | quote }} --deadline 20s
