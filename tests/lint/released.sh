@@ -14,7 +14,7 @@ machine_version() {
 }
 
 # Clusters store the source of a state machine and reject different source with the same version,
-# even if only a comment differs.
+# even if only a comment differs. A version that has not been released may change freely.
 check_machines() {
     for path in $(git ls-tree -r --name-only "$commit" -- lua/moonkeeper/machines); do
         [ -f "$path" ] || continue
@@ -30,8 +30,8 @@ cluster_version() {
     sed -n 's/^#define MACHINES_CLUSTER_VERSION  *//p'
 }
 
-# Downgrades within a series require a constant cluster version. The version in CMakeLists.txt is
-# raised only when a release is made, so the series is not known before then.
+# Downgrades within a series require a constant cluster version. The series of the coming release
+# is not known until the version in CMakeLists.txt has been raised.
 check_cluster_version() {
     next=$(sed -n 's/^project(.* VERSION \([0-9.]*\).*/\1/p' CMakeLists.txt)
     released=$(git show "$commit:src/machine/machine.h" | cluster_version)
@@ -47,17 +47,19 @@ documented_names() {
     sed -n '/^<!-- [a-z]*: /,/^<!-- end -->/s/^- \**`\([^`( ]*\).*/\1/p' | sort -u
 }
 
-# Prints the names whose removal the release notes declare as an exception to the policy.
-excepted_names() {
+# Prints the names in backquotes in the notes of the releases that follow $release.
+noted_names() {
     # shellcheck disable=SC2016
-    sed -n 's/^- \*\*Removed without deprecation:\*\* [^`]*`\([^`]*\)`.*/\1/p' CHANGELOG.md
+    sed "/^## $release /,\$d" CHANGELOG.md | tr '\n' ' ' | grep -o '`[^`]*`' | sed 's/`//g; s/(.*//'
 }
 
 # check_names PATH...: the reference consists of those of the paths that a commit has.
 check_names() {
     removed=$(git grep -h '' "$commit" -- "$@" | documented_names |
-        grep -vxF "$(git grep -h '' -- "$@" | documented_names; excepted_names)" | paste -sd ' ')
-    [ -z "$removed" ] || fail "$1 no longer documents these names from $release: $removed"
+        grep -vxF "$(git grep -h '' -- "$@" | documented_names; noted_names)" | paste -sd ' ')
+    [ -z "$removed" ] ||
+        fail "$1 no longer documents these names from $release: $removed." \
+            "Name each in backquotes in the notes of the coming release in CHANGELOG.md"
 }
 
 while read -r release commit; do
