@@ -95,10 +95,10 @@ local function start(self)
   health.on_trial_end(function() return delay_acceptance(self) end)
   job.watch_nodes(on_nodes_changed)
   for _, event in ipairs { "leader_elected", "member_added", "member_removed" } do
-    core.on(event, on_nodes_changed, { name = self.topic })
+    core.observe(event, on_nodes_changed, { name = self.topic })
   end
   for _, event in ipairs { "node_online", "node_offline" } do
-    core.on(event, function(ev)
+    core.observe(event, function(ev)
       self.runner.placement.offline[ev.id] = event == "node_offline"
       on_nodes_changed()
     end, { name = self.topic, replay = true })

@@ -60,7 +60,7 @@ function raft.wait_leader(ms)
   local elected = task.event()
   -- The hook has a name, because the script's unnamed hooks are identified by their position.
   waits_count = waits_count + 1
-  local _ <close> = core.on("leader_elected", function() elected:set() end,
+  local _ <close> = core.observe("leader_elected", function() elected:set() end,
     { name = "mk.raft.wait_leader " .. waits_count })
   elected:wait_until(function()
     leader = core.status().leader_id

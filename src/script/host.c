@@ -125,18 +125,8 @@ void script_host_free(struct script_host *host)
         TAILQ_REMOVE(&host->apps, app, link);
         app_free(app);
     }
-    for (int i = 0; i < STATES_COUNT; i++) {
-        if (host->state_events[i] != NULL) {
-            queued_event_release(host->state_events[i]);
-        }
-    }
-    for (uint64_t i = 0; i < SCRIPT_RECENT && i < host->recent_count; i++) {
-        queued_event_release(host->recent[i]);
-    }
-    for (uint32_t i = 0; i < host->node_states_count; i++) {
-        queued_event_release(host->node_states[i]);
-    }
-    election_close(&host->election);
+    event_queue_close(&host->current_events);
+    event_queue_close(&host->recent);
     metrics_close(host);
     deadline_clear(&host->deadlines, &host->leadership.lease_timer);
     deadline_clear(&host->deadlines, &host->shutdown_deadline);
@@ -320,7 +310,6 @@ static void drain_inbox(struct script_host *host)
 
 static void start_due_hooks(struct script_host *host)
 {
-    election_catch_up(host);
     struct hook *hook;
     while ((hook = TAILQ_FIRST(&host->due_hooks)) != NULL) {
         TAILQ_REMOVE(&host->due_hooks, hook, due_link);
@@ -421,11 +410,12 @@ static bool shutdown_hooks_done(const struct script_host *host)
 {
     const struct hook *hook;
     TAILQ_FOREACH (hook, &host->hooks, link) {
-        /* The app manager saves the events and leases that other apps submit while they stop. */
-        bool is_awaited = strcmp(hook->event, "shutdown") == 0 ||
+        /* A leader's hooks must be able to demote its host. The app manager saves the events and
+         * leases that other apps submit while they stop. */
+        bool is_awaited = strcmp(hook->event, "shutdown") == 0 || hook->group == GROUP_ELECTION ||
                           (hook->app->kind == SCRIPT_APP_MANAGER &&
                            strncmp(hook->event, "moonkeeper.", strlen("moonkeeper.")) == 0);
-        if (is_awaited && (hook->call != NULL || hook->queue_count > 0)) {
+        if (is_awaited && (hook->call != NULL || hook->queue.count > 0)) {
             return false;
         }
     }

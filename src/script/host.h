@@ -17,8 +17,8 @@
 #include "script/apps/memory_pressure.h"
 #include "script/apps/sources.h"
 #include "script/debug/line_counts.h"
-#include "script/hooks/election.h"
 #include "script/hooks/event_kinds.h"
+#include "script/hooks/event_queue.h"
 #include "script/hooks/feed.h"
 #include "script/hooks/handler.h"
 #include "script/hooks/watched_prefixes.h"
@@ -41,14 +41,11 @@ struct hook;
 struct route;
 struct served;
 struct task;
-struct queued_event;
 
 LIST_HEAD(eval_list, eval);
 LIST_HEAD(route_list, route);
 LIST_HEAD(served_list, served);
 TAILQ_HEAD(hook_list, hook);
-
-enum { SCRIPT_RECENT = 64 };
 
 /* Reason for a yield. Set before yielding and read by the resumer. */
 enum yield_kind {
@@ -158,7 +155,7 @@ struct app {
     enum app_reload_role reload_role;                /* in the app manager's last load */
     uint64_t serial;                                 /* unique in this host */
     uint64_t load_seq;                               /* last event sequence number at load time */
-    uint32_t unnamed_election_hooks[ELECTION_STEPS]; /* see struct election_hook */
+    struct queued_event *group_events[GROUPS_COUNT]; /* of the running hook calls, or NULL */
     bool metrics_full;                               /* metric limit warning was logged */
     TAILQ_ENTRY(app) link;
 };
@@ -216,14 +213,9 @@ struct script_host {
     struct deadline dispatch_retry;    /* set when a deferred request may have become eligible */
     struct feed feed;
     struct watched_prefixes watched;
-    uint64_t event_seq; /* sequence number of the last delivered event */
-    struct queued_event *state_events[STATES_COUNT];    /* latest event per category, for replay */
-    struct queued_event *node_states[SCRIPT_PEERS_MAX]; /* latest event per node, for replay */
-    uint32_t node_states_count;
-    struct election election;
-    struct queued_event
-        *recent[SCRIPT_RECENT]; /* ring buffer for hooks registered late by a main chunk */
-    uint64_t recent_count;      /* total number of events recorded */
+    uint64_t event_seq;                /* sequence number of the last delivered event */
+    struct event_queue current_events; /* see hooks/states.h */
+    struct event_queue recent;         /* for hooks that a main chunk registers late */
     uint64_t task_ids;
     uint64_t runs;
     _Atomic uint64_t current_run; /* see script_host_current_run() */

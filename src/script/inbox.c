@@ -233,8 +233,7 @@ void script_request_free(struct script_request *request)
  * coalesced. */
 static bool evict_superseded(struct inbox *box, const struct script_event *event)
 {
-    enum event_state state = event_state_of(event->name);
-    if (state == STATE_NONE || state == STATE_LEADING) {
+    if (event_state_of(event->name) == STATE_NONE) {
         return false;
     }
     struct event_item *item;

@@ -347,7 +347,7 @@ struct script_event {
     uint64_t term;
     struct slice fields; /* MessagePack map with text keys; may be empty */
     /* The event describes state that the node recovered from its disk instead of a change. Only the
-     * hooks that catch up with the current election receive it; see hooks/election.h. */
+     * hooks that an app registers while it starts receive it, unless they use `replay`. */
     bool is_recovered;
 };
 /* Allocates an event. [any thread] */
@@ -355,10 +355,9 @@ struct script_event *script_event_new(const char *name);
 /* Accepts NULL. [any thread] */
 void script_event_free(struct script_event *event);
 
-/* Queues an event and takes ownership of it. If the queue is full, a state event (leader_elected,
- * leader_lost, term_change, role_change, node_online, node_offline) replaces its queued
- * predecessor. Other events are dropped and counted; "message" events are the first to be dropped.
- * [any thread] */
+/* Queues an event and takes ownership of it. If the queue is full, a state event replaces a queued
+ * event that it supersedes. Other events are dropped and counted; "message" events are the first to
+ * be dropped. [any thread] */
 void script_host_post(struct script_host *host, struct script_event *event_take);
 
 /* Replies to a request and takes ownership of result (MessagePack; empty means nil). A NULL message

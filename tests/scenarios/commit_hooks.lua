@@ -51,19 +51,6 @@ t.describe("a commit filter", function()
     return sets
   ]], { "a" })
 
-  it_returns("retains commits for a tripped hook until the hook is enabled again", [[
-    local calls, others = 0, record { cmd = "delete" }
-    local hook = mk.on("commit", function()
-      calls = calls + 1
-      if calls <= 10 then error "injected" end
-    end, { cmd = "set" })
-    for i = 1, 15 do write("k" .. i) end
-    local state = hook:stats().state
-    hook:enable()
-    mk.task.sleep(100)
-    return { state, calls, #others }
-  ]], { "tripped", 15, 15 })
-
   local SCRIPT = "tests/scenarios/scripts/filtered_hook.lua"
   apps.it("can change in a reload without losing entries that the old filter skipped", SCRIPT, function(app)
     local c <close> = app.start({ n = 1 }, { cmd = "set" })

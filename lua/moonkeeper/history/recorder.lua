@@ -76,6 +76,7 @@ local function is_quorum_shut_down()
 end
 
 local function on_step_down(ev)
+  if ev.cause == "start" or ev.cause == "shutdown" then return end -- These have their own records.
   local cause = ev.cause == "network" and is_quorum_shut_down() and "shutdown" or ev.cause
   record_loss(ev, NODE, cause, ev.reason)
 end

@@ -391,6 +391,11 @@ function core.notify(...) end
 ---@return any ...
 function core.now_ms(...) end
 
+-- observe(event, fn, opts?) -> Hook. For libraries: the hook does not take turns with the app's own
+-- hooks, which may be waiting for it. (src/script/api/hook.c)
+---@return any ...
+function core.observe(...) end
+
 -- observe_lease(name, is_held, key?, token?): see script_observer (src/script/api/node.c)
 ---@return any ...
 function core.observe_lease(...) end

@@ -55,8 +55,9 @@
 ---@field to string
 ---@field reason string
 
--- This node is no longer the leader; reason: higher_term, quorum_lost, transfer, removed, requested,
--- shutdown or disk; probable cause: transfer, disk, pause or network.
+-- This node is no longer the leader, or has just started; reason: start, higher_term, quorum_lost,
+-- transfer, removed, requested, shutdown or disk; probable cause: start, shutdown, transfer, disk,
+-- pause or network.
 ---@class mk.StepDownEvent: mk.Event
 ---@field reason string
 ---@field cause string

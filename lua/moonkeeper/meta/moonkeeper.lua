@@ -53,14 +53,14 @@ local mk = {}
 ---@field cmd string? Call a commit hook only for commands with this name.
 ---@field fields string[]? Event fields to deliver to a commit hook. Default: all.
 ---@field priority integer? Hooks with a higher priority run first. Default: 0.
----@field once boolean? Remove the hook after its first call.
+---@field once boolean? Remove the hook after its first successful call.
 ---@field replay boolean? For state events, deliver the current state immediately.
 ---@field timeout_ms number? Time limit per call. Default: 30000.
 
 ---@class mk.HookStats
 ---@field event string Event name.
 ---@field name string Hook name.
----@field state "on"|"tripped"|"off" A hook is tripped after repeated failures.
+---@field state "on"|"off" Whether the hook is enabled.
 ---@field calls integer Number of calls.
 ---@field errors integer Number of failed calls.
 ---@field dropped integer Number of events dropped because the queue was full.
@@ -71,7 +71,7 @@ local mk = {}
 local Hook = {}
 -- Unregisters the hook.
 function Hook:remove() end
--- Re-enables a disabled or tripped hook.
+-- Re-enables a disabled hook.
 ---@return mk.Hook
 function Hook:enable() end
 -- Suspends the hook. Events that occur while the hook is suspended are not delivered to it.

@@ -98,11 +98,34 @@ static void on_term_change(struct node *n, const struct raft_note *note)
     post_event(n, "term_change", note->term);
 }
 
+/* Posts a step_down that the Raft core has not reported. The observer is therefore not told. */
+static void post_demotion(struct node *n, const char *reason)
+{
+    fields_begin(n, 2);
+    field_text(n, "reason", reason);
+    field_text(n, "cause", reason);
+    const struct bytes fields = buffer_bytes(&n->hook_events.fields);
+    script_host_post(n->scripts, new_event(n, "step_down", raft_current_term(n->raft), fields));
+}
+
+void hook_events_stop(struct node *n)
+{
+    /* A leader without a successor keeps its role until the scripts have stopped, because they need
+     * it to release their leases. The actual event would come too late for them. */
+    if (node_is_leader(n)) {
+        post_demotion(n, "shutdown");
+    }
+}
+
 void hook_events_start(struct node *n)
 {
     hook_events_publish_view(n); /* Commit hooks start after the view's last_applied. */
-    raft_term term = raft_current_term(n->raft);
-    if (n->scripts == NULL || term == 0) {
+    if (n->scripts == NULL) {
+        return;
+    }
+    post_demotion(n, "start"); /* The previous process may have crashed as the leader. */
+    const raft_term term = raft_current_term(n->raft);
+    if (term == 0) {
         return;
     }
     /* A node that restarts into an unchanged term would otherwise never announce that term. */

@@ -29,6 +29,8 @@ struct hook_events {
 
 /* Publishes the state that the node has recovered from its disk. */
 void hook_events_start(struct node *n);
+/* Must be called before the shutdown of the scripts begins. */
+void hook_events_stop(struct node *n);
 void hook_events_note(struct node *n, const struct raft_note *note);
 /* Records that this leader has applied its no-op. The leader_ready event follows as soon as the
  * leases that earlier leaders delegated have expired. */

@@ -337,6 +337,7 @@ static void advance_transfer(struct node *n)
         s->stage = SHUTDOWN_HOOKS;
         s->next_transfer_us = node_now(n) + RETRANSFER_US;
         if (n->scripts != NULL) {
+            hook_events_stop(n);
             script_host_shutdown_begin(n->scripts, s->deadline_us);
         }
     }

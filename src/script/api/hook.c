@@ -176,7 +176,7 @@ static commit_fields get_fields_option(lua_State *L, const char *event)
     return fields;
 }
 
-static int register_hook(lua_State *L, struct task *owner)
+static int register_hook(lua_State *L, struct task *owner, bool is_ordered)
 {
     static const char *const options[] = {"name",       "priority", "once", "replay", "timeout_ms",
                                           "from_index", "sm",       "cmd",  "fields", NULL};
@@ -190,6 +190,7 @@ static int register_hook(lua_State *L, struct task *owner)
         .replay = get_bool_option(L, 3, "replay"),
         .timeout_us = get_duration_option(L, 3, "timeout_ms", 30000),
         .fields = get_fields_option(L, event),
+        .group = is_ordered ? event_group_of(event) : GROUP_NONE,
         .owner = owner,
     };
     if (lua_istable(L, 3) && lua_getfield(L, 3, "priority") != LUA_TNIL) {
@@ -218,13 +219,20 @@ static int register_hook(lua_State *L, struct task *owner)
 /* on(event, fn, opts?) -> Hook */
 static int core_on(lua_State *L)
 {
-    return register_hook(L, NULL);
+    return register_hook(L, NULL, true);
+}
+
+/* observe(event, fn, opts?) -> Hook. For libraries: the hook does not take turns with the app's own
+ * hooks, which may be waiting for it. */
+static int core_observe(lua_State *L)
+{
+    return register_hook(L, NULL, false);
 }
 
 /* on_in_scope(event, fn, opts?) -> Hook. The hook is removed when the current scope exits. */
 static int core_on_in_scope(lua_State *L)
 {
-    return register_hook(L, task_scope(thread_app(L)->host->current));
+    return register_hook(L, task_scope(thread_app(L)->host->current), true);
 }
 
 /* while_leader(name, fn, opts?) -> Hook */
@@ -395,6 +403,7 @@ void api_hook_add(lua_State *L)
 {
     static const luaL_Reg functions[] = {
         {"on", core_on},
+        {"observe", core_observe},
         {"on_in_scope", core_on_in_scope},
         {"while_leader", core_while_leader},
         {"next_index", core_next_index},

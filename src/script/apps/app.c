@@ -213,6 +213,7 @@ static void set_state(struct app *app, enum app_state state)
 {
     if (app->state == APP_STARTING) {
         app->code_hash = hash_code(app);
+        hooks_wake_app(app);
     }
     app->state = state;
     manager_notify(app->host);

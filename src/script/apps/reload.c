@@ -122,16 +122,6 @@ static bool has_call(const struct app *app)
     return false;
 }
 
-static void wake_hooks(struct app *app)
-{
-    struct hook *hook;
-    TAILQ_FOREACH (hook, &app->host->hooks, link) {
-        if (hook->app == app) {
-            hook_wake(hook);
-        }
-    }
-}
-
 static void start_main_chunk(struct handover *h)
 {
     bool old_has_secrets = h->old != NULL && h->old->withheld_error != NULL;
@@ -318,49 +308,6 @@ static void stop_old_generation(struct handover *h)
 
 /* ---- activation ------------------------------------------------------------------------------ */
 
-/* Returns the hook's registration position among the app's unnamed hooks for the same event. */
-static uint32_t unnamed_hook_position(const struct hook_list *list, const struct hook *hook)
-{
-    uint32_t position = 0;
-    const struct hook *other;
-    TAILQ_FOREACH (other, list, link) {
-        position += other->app == hook->app && other->unnamed && other->order < hook->order &&
-                    strcmp(other->event, hook->event) == 0;
-    }
-    return position;
-}
-
-/* Finds the matching old hook by name, or by registration order if unnamed. */
-static struct hook *find_predecessor(const struct handover *h, const struct hook *hook)
-{
-    uint32_t position = hook->unnamed ? unnamed_hook_position(&h->staged->staged_hooks, hook) : 0;
-    struct hook *old;
-    TAILQ_FOREACH (old, &h->host->hooks, link) {
-        if (old->app != h->old || old->kind != hook->kind || old->unnamed != hook->unnamed ||
-            strcmp(old->event, hook->event) != 0) {
-            continue;
-        }
-        if (hook->unnamed ? unnamed_hook_position(&h->host->hooks, old) == position
-                          : strcmp(old->name, hook->name) == 0) {
-            return old;
-        }
-    }
-    return NULL;
-}
-
-static void move_hooks(struct handover *h)
-{
-    struct hook *hook;
-    TAILQ_FOREACH (hook, &h->staged->staged_hooks, link) {
-        hook->predecessor = h->old != NULL ? find_predecessor(h, hook) : NULL;
-    }
-    h->staged->phase = APP_LIVE;
-    while ((hook = TAILQ_FIRST(&h->staged->staged_hooks)) != NULL) {
-        hook_activate(hook, hook->predecessor);
-        hook->predecessor = NULL;
-    }
-}
-
 static void replace_app(struct handover *h)
 {
     struct app_list *apps = &h->host->apps;
@@ -424,7 +371,8 @@ static void activate_generation(struct handover *h)
     enter_phase(h, PHASE_DONE);
     if (h->staged != NULL) {
         h->generation = h->staged->generation;
-        move_hooks(h);
+        h->staged->phase = APP_LIVE;
+        hooks_activate(h->staged, h->old);
     }
     replace_app(h);
     if (h->staged != NULL) {
@@ -458,7 +406,7 @@ static void resume_old_generation(struct handover *h, const char *traceback)
     *reason = alloc_string(h->errmsg.text);
     old->reload_role = h->old_role;
     old->phase = APP_LIVE;
-    wake_hooks(old);
+    hooks_wake_app(old);
     serve_dispatch_deferred(h->host);
     report_error(old, NULL, "reload", buffer_text(&text), traceback, old->errors + 1);
     buffer_close(&text);

@@ -16,13 +16,14 @@ const struct event_kind event_kinds[] = {
     {"role_change", STATE_ROLE, "from: string, to: string, reason: string",
      "this node changed role: follower, pre_candidate, candidate, leader or learner"},
     {"step_down", STATE_LEADING, "reason: string, cause: string, successor_id: string?",
-     "this node is no longer the leader; reason: higher_term, quorum_lost, transfer, removed, "
-     "requested, shutdown or disk; probable cause: transfer, disk, pause or network"},
+     "this node is no longer the leader, or has just started; reason: start, higher_term, "
+     "quorum_lost, transfer, removed, requested, shutdown or disk; probable cause: start, "
+     "shutdown, transfer, disk, pause or network"},
     {"election_started", STATE_NONE, "attempt: integer, prevote: boolean, votes_needed: integer",
      "this node started an election"},
-    {"quorum_lost", STATE_NONE, "reachable: integer, needed: integer",
+    {"quorum_lost", STATE_QUORUM, "reachable: integer, needed: integer",
      "the leader, or a leaderless node on its second election attempt, cannot reach a quorum"},
-    {"quorum_regained", STATE_NONE, "reachable: integer, needed: integer",
+    {"quorum_regained", STATE_QUORUM, "reachable: integer, needed: integer",
      "this node can reach a quorum again or has found a leader"},
     {"commit", STATE_NONE,
      "index, entry_term, kind, cluster_time_ms, wall_ms, sm?, cmd?, args?, user?, size, id, "
@@ -68,4 +69,12 @@ enum event_state event_state_of(const char *name)
         kind++;
     }
     return kind->state;
+}
+
+enum event_group event_group_of(const char *name)
+{
+    const enum event_state state = event_state_of(name);
+    return state == STATE_NONE     ? GROUP_NONE
+           : state == STATE_ONLINE ? GROUP_PRESENCE
+                                   : GROUP_ELECTION;
 }

@@ -2,16 +2,21 @@
 #ifndef MK_SCRIPT_HOOKS_EVENT_KINDS_H
 #define MK_SCRIPT_HOOKS_EVENT_KINDS_H
 
-/* State categories. The host retains the latest event in each category for hooks with `replay`. */
+/* The condition that a state event describes. A later event for the same condition supersedes it;
+ * see states.h. */
 enum event_state {
-    STATE_NONE = -1,
+    STATE_NONE,
     STATE_LEADER, /* current leader */
     STATE_TERM,
     STATE_ROLE,
-    STATE_ONLINE,  /* tracked per node */
-    STATE_LEADING, /* local leadership; never coalesced */
-    STATES_COUNT,
+    STATE_LEADING, /* local leadership */
+    STATE_QUORUM,
+    STATE_ONLINE, /* tracked per node */
 };
+
+/* The events for which an app's hooks run one at a time. Presence has a group of its own, so that
+ * an unreachable member cannot delay a demotion. */
+enum event_group { GROUP_NONE, GROUP_ELECTION, GROUP_PRESENCE, GROUPS_COUNT };
 
 struct event_kind {
     const char *name;
@@ -28,5 +33,6 @@ extern const struct event_kind event_kinds[];
 
 /* Returns the event's state category, or STATE_NONE for unknown events. */
 enum event_state event_state_of(const char *name);
+enum event_group event_group_of(const char *name);
 
 #endif

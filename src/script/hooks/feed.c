@@ -104,7 +104,7 @@ static void rewind_feed(struct script_host *host)
     uint64_t from = UINT64_MAX;
     struct hook *hook;
     TAILQ_FOREACH (hook, &host->hooks, link) {
-        if (hook->kind == HOOK_COMMIT && hook->state != HOOK_OFF && !hook->cursor.parked &&
+        if (hook->kind == HOOK_COMMIT && hook->state != HOOK_OFF &&
             hook->cursor.next_index < from) {
             from = hook->cursor.next_index;
         }
@@ -203,10 +203,9 @@ void feed_inherit(struct script_host *host, struct hook *hook, const struct hook
 {
     hook->cursor = old->cursor;
     if (commit_filter_equal(&hook->filter, &old->filter)) {
-        feed_unpark(host, hook);
+        seek_cursor(host, hook, host->feed.released_index);
         return;
     }
-    hook->cursor.parked = false;
     hook->cursor.id = ++host->cursors;
     seek_new_cursor(host, hook, update_filters(host));
 }
@@ -225,18 +224,6 @@ void feed_unsubscribe(struct script_host *host, struct hook *leaving)
     feed->running = false;
     drop_window(host);
     inbox_new_feed(&host->inbox, false); /* discard in-flight commits */
-}
-
-void feed_park(struct script_host *host, struct hook *hook)
-{
-    (void)host;
-    hook->cursor.parked = true;
-}
-
-void feed_unpark(struct script_host *host, struct hook *hook)
-{
-    hook->cursor.parked = false;
-    seek_cursor(host, hook, host->feed.released_index);
 }
 
 /* ---- window ---------------------------------------------------------------------------------- */
@@ -299,8 +286,7 @@ void feed_release(struct script_host *host)
     uint64_t keep = feed->hi;
     struct hook *hook;
     TAILQ_FOREACH (hook, &host->hooks, link) {
-        if (hook->kind == HOOK_COMMIT && hook->state != HOOK_OFF && !hook->cursor.parked &&
-            hook->cursor.position < keep) {
+        if (hook->kind == HOOK_COMMIT && hook->state != HOOK_OFF && hook->cursor.position < keep) {
             keep = hook->cursor.position;
         }
     }

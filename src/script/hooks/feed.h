@@ -2,9 +2,6 @@
  * the window is full, the node pauses delivery until half of it is free and the host sends
  * "commit_resume". Slow hooks therefore lag but never miss commits.
  *
- * A tripped hook does not block other hooks. The window advances without it and is rewound when the
- * hook recovers; the other hooks skip commits they have already processed.
- *
  * The window holds only the commits that match at least one hook's filter. It is also rewound when
  * a hook with a new filter needs commits that were skipped. */
 #ifndef MK_SCRIPT_HOOKS_FEED_H
@@ -24,7 +21,6 @@ struct feed_cursor {
     uint64_t position;   /* window position of the next item */
     uint64_t next_index; /* lowest log index still to deliver */
     bool skips_replay;   /* the hook did not request a start index */
-    bool parked;         /* this cursor does not keep commits in the window */
     uint64_t id;         /* subscription ID reported to the observer */
 };
 
@@ -55,9 +51,6 @@ void feed_inherit(struct script_host *host, struct hook *hook, const struct hook
 uint64_t feed_next_index(struct script_host *host);
 /* Unsubscribes a hook that was removed or disabled. */
 void feed_unsubscribe(struct script_host *host, struct hook *hook);
-/* Suspend and resume the subscription of a tripped hook. */
-void feed_park(struct script_host *host, struct hook *hook);
-void feed_unpark(struct script_host *host, struct hook *hook);
 
 /* Appends commits to the window and takes ownership of them. The filters have skipped all other
  * commits up to last_index. */

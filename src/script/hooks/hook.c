@@ -1,5 +1,4 @@
 #include "script/hooks/hook.h"
-#include "script/hooks/event_kinds.h"
 
 #include <lauxlib.h>
 #include <stdio.h>
@@ -10,17 +9,22 @@
 #include "base/assert.h"
 #include "script/apps/manager.h"
 #include "script/debug/task_info.h"
+#include "script/hooks/states.h"
 #include "script/thread.h"
 
-enum { CATCH_UP_US = 60000000 };
+enum { CATCH_UP_US = 60000000, RECENT_EVENTS_MAX = 64 };
 
 /* Registry key of the table that anchors hooks by address. */
 static const char anchors_key;
+/* Registry key of the table that counts the unnamed startup hooks of each event. */
+static const char unnamed_key;
 
 void hooks_open(lua_State *L)
 {
     lua_newtable(L);
     lua_rawsetp(L, LUA_REGISTRYINDEX, &anchors_key);
+    lua_newtable(L);
+    lua_rawsetp(L, LUA_REGISTRYINDEX, &unnamed_key);
 }
 
 bool hook_push(lua_State *L, const struct hook *hook)
@@ -31,123 +35,56 @@ bool hook_push(lua_State *L, const struct hook *hook)
     return !lua_isnil(L, -1);
 }
 
-void queued_event_release(struct queued_event *queued)
-{
-    ASSERT(queued->references > 0);
-    if (--queued->references == 0) {
-        script_event_free(queued->event);
-        free(queued);
-    }
-}
-
 /* ---- event queue ----------------------------------------------------------------------------- */
-
-static struct queued_event **queue_at(struct hook *hook, uint32_t i)
-{
-    return &hook->queue[(hook->queue_head + i) & (hook->queue_capacity - 1)];
-}
-
-static struct queued_event *queue_remove(struct hook *hook, uint32_t i)
-{
-    struct queued_event *queued = *queue_at(hook, i);
-    hook->queue_bytes -= queued->event->fields.size;
-    for (; i + 1 < hook->queue_count; i++) {
-        *queue_at(hook, i) = *queue_at(hook, i + 1);
-    }
-    hook->queue_count--;
-    return queued;
-}
-
-static struct queued_event *queue_pop(struct hook *hook)
-{
-    struct queued_event *queued = *queue_at(hook, 0);
-    hook->queue_bytes -= queued->event->fields.size;
-    hook->queue_head++;
-    hook->queue_count--;
-    return queued;
-}
-
-struct queued_event *hook_dequeue(struct hook *hook)
-{
-    return hook->queue_count > 0 ? queue_pop(hook) : NULL;
-}
 
 /* Returns true if the event fits. In a full queue, a state event evicts the event it supersedes. */
 static bool queue_reserve(struct hook *hook, const struct script_event *event)
 {
-    bool fits =
-        hook->queue_count == 0 || hook->queue_bytes + event->fields.size <= MESSAGES_BYTES_MAX;
-    if (hook->queue_count < hook->app->host->options.limits.events_max && fits) {
+    struct event_queue *queue = &hook->queue;
+    bool fits = queue->count == 0 || queue->bytes + event->fields.size <= MESSAGES_BYTES_MAX;
+    if (queue->count < hook->app->host->options.limits.events_max && fits) {
         return true;
     }
-    enum event_state state = event_state_of(event->name);
-    if (state == STATE_NONE || state == STATE_LEADING) {
+    if (event_state_of(event->name) == STATE_NONE) {
         return false;
     }
-    for (uint32_t i = hook->queue_count; i-- > 0;) {
-        if (event_same_state((*queue_at(hook, i))->event, event)) {
-            queued_event_release(queue_remove(hook, i));
-            return true;
+    /* The hook must receive the current state, so the limit yields if nothing can be evicted. */
+    for (uint32_t i = queue->count; i-- > 0;) {
+        if (event_same_state(event_queue_at(queue, i)->event, event)) {
+            queued_event_release(event_queue_take(queue, i));
+            break;
         }
     }
-    return false;
+    return true;
 }
 
 static void queue_push(struct hook *hook, struct queued_event *queued)
 {
-    if (!queue_reserve(hook, queued->event)) {
+    if (queue_reserve(hook, queued->event)) {
+        event_queue_push(&hook->queue, queued);
+    } else {
         hook->dropped++;
         hook->app->host->stats.events_dropped++;
-        return;
     }
-    if (hook->queue_count == hook->queue_capacity) {
-        uint32_t capacity = hook->queue_capacity == 0 ? 4 : hook->queue_capacity * 2;
-        struct queued_event **grown = alloc_zeroed(capacity, sizeof(struct queued_event *));
-        for (uint32_t i = 0; i < hook->queue_count; i++) {
-            grown[i] = *queue_at(hook, i);
-        }
-        free(hook->queue);
-        hook->queue = grown;
-        hook->queue_head = 0;
-        hook->queue_capacity = capacity;
-    }
-    hook->queue_count++;
-    hook->queue_bytes += queued->event->fields.size;
-    *queue_at(hook, hook->queue_count - 1) = queued;
-    queued->references++;
-}
-
-static bool queue_contains(struct hook *hook, const struct queued_event *queued)
-{
-    for (uint32_t i = 0; i < hook->queue_count; i++) {
-        if (*queue_at(hook, i) == queued) {
-            return true;
-        }
-    }
-    return false;
 }
 
 void hook_queue_missed(struct hook *hook, struct queued_event *queued)
 {
-    if (!queue_contains(hook, queued)) {
+    if (!event_queue_contains(&hook->queue, queued) &&
+        !event_queue_contains(&hook->failed, queued)) {
         queue_push(hook, queued);
     }
-    if (hook->due) {
-        TAILQ_REMOVE(&hook->app->host->due_hooks, hook, due_link);
-        hook->due = false;
-    }
-    hook_wake(hook);
 }
 
+/* Discards the events of a hook that has been removed or disabled. */
 static void queue_clear(struct hook *hook)
 {
-    while (hook->queue_count > 0) {
-        queued_event_release(queue_pop(hook));
+    event_queue_close(&hook->queue);
+    event_queue_close(&hook->failed);
+    deadline_clear(&hook->app->host->deadlines, &hook->retry);
+    if (hook->group != GROUP_NONE) {
+        states_wake_group(hook); /* The others may have been waiting for these events. */
     }
-    free(hook->queue);
-    hook->queue = NULL;
-    hook->queue_capacity = 0;
-    hook->queue_head = 0;
 }
 
 /* ---- registration ---------------------------------------------------------------------------- */
@@ -180,18 +117,12 @@ static void insert_by_priority(struct hook_list *list, struct hook *hook)
     TAILQ_INSERT_TAIL(list, hook, link);
 }
 
-/* Moves the queued events of a replaced hook to its replacement. */
+/* Moves the pending events of a replaced hook to its replacement. */
 static void inherit_queue(struct hook *hook, struct hook *old)
 {
     hook->queue = old->queue;
-    hook->queue_head = old->queue_head;
-    hook->queue_count = old->queue_count;
-    hook->queue_capacity = old->queue_capacity;
-    hook->queue_bytes = old->queue_bytes;
-    old->queue = NULL;
-    old->queue_count = 0;
-    old->queue_bytes = 0;
-    old->queue_capacity = 0;
+    hook->failed = old->failed;
+    old->queue = old->failed = (struct event_queue){0};
 }
 
 static void on_timeout(struct deadline *d)
@@ -203,52 +134,43 @@ static void on_timeout(struct deadline *d)
     task_cancel(hook->call, ERR_TIMEOUT, reason, task_unwind_deadline(hook->call));
 }
 
-static void on_trip_expired(struct deadline *d)
+static void on_retry(struct deadline *d)
 {
-    struct hook *hook = (struct hook *)((char *)d - offsetof(struct hook, trip));
-    hook->state = HOOK_ON;
-    hook->failures = 0;
-    if (hook->kind == HOOK_COMMIT) {
-        feed_unpark(hook->app->host, hook);
-    }
-    hook_wake(hook);
-}
-
-static void replay(struct hook *hook)
-{
-    const struct script_host *host = hook->app->host;
-    enum event_state state = event_state_of(hook->event);
-    struct queued_event *last = state != STATE_NONE ? host->state_events[state] : NULL;
-    if (last != NULL && strcmp(last->event->name, hook->event) == 0) {
-        queue_push(hook, last);
-    }
-    for (uint32_t i = 0; i < host->node_states_count; i++) {
-        if (strcmp(host->node_states[i]->event->name, hook->event) == 0) {
-            queue_push(hook, host->node_states[i]);
-        }
-    }
+    hook_wake((struct hook *)((char *)d - offsetof(struct hook, retry)));
 }
 
 /* Queues events that occurred since the app was loaded, so that a main chunk that blocks before
- * registering a hook does not miss them. Events older than CATCH_UP_US are skipped. */
+ * registering a hook does not miss them. Events older than CATCH_UP_US are skipped, and so are
+ * superseded ones, because another hook may already have handled their successors. */
 static void catch_up(struct hook *hook)
 {
     const struct script_host *host = hook->app->host;
-    if (hook->replay || hook->kind != HOOK_EVENT) {
-        return;
-    }
-    uint64_t first = host->recent_count > SCRIPT_RECENT ? host->recent_count - SCRIPT_RECENT : 0;
-    for (uint64_t i = first; i < host->recent_count; i++) {
-        struct queued_event *queued = host->recent[i % SCRIPT_RECENT];
-        if (queued->event->seq > hook->app->load_seq &&
-            strcmp(queued->event->name, hook->event) == 0 &&
+    for (uint32_t i = 0; i < host->recent.count && !hook->replay; i++) {
+        struct queued_event *queued = event_queue_at(&host->recent, i);
+        if (queued->event->seq > hook->app->load_seq && hook_wants_event(hook, queued->event) &&
+            (hook->group == GROUP_NONE || queued->is_current) &&
             host_now_us(host) - queued->at_us < CATCH_UP_US) {
             queue_push(hook, queued);
         }
     }
 }
 
-static void init_hook(struct hook *hook, struct app *app, const struct hook_spec *spec)
+/* Counts an unnamed startup hook, and returns its position. Stack: [-0, +0]. Raises: out of
+ * memory. */
+static lua_Integer count_unnamed(lua_State *L, const char *event)
+{
+    lua_rawgetp(L, LUA_REGISTRYINDEX, &unnamed_key);
+    lua_getfield(L, -1, event);
+    const lua_Integer position = lua_tointeger(L, -1) + 1;
+    lua_pushinteger(L, position);
+    lua_setfield(L, -3, event);
+    lua_pop(L, 2);
+    return position;
+}
+
+/* position is the result of count_unnamed(), or 0. */
+static void init_hook(struct hook *hook, struct app *app, const struct hook_spec *spec,
+                      lua_Integer position)
 {
     struct script_host *host = app->host;
     hook->app = app;
@@ -257,8 +179,10 @@ static void init_hook(struct hook *hook, struct app *app, const struct hook_spec
     hook->unnamed = spec->name == NULL;
     if (spec->name != NULL) {
         snprintf(hook->name, sizeof hook->name, "%s", spec->name);
+    } else if (position != 0) {
+        snprintf(hook->name, sizeof hook->name, "#%lld", (long long)position);
     } else {
-        snprintf(hook->name, sizeof hook->name, "#%llu", (unsigned long long)hook->order);
+        snprintf(hook->name, sizeof hook->name, "task#%llu", (unsigned long long)hook->order);
     }
     snprintf(hook->where, sizeof hook->where, "hook %s/%s", hook->event, hook->name);
     hook->priority = spec->priority;
@@ -269,18 +193,14 @@ static void init_hook(struct hook *hook, struct app *app, const struct hook_spec
     hook->filter = spec->filter;
     hook->fields = spec->fields;
     hook->owner = spec->owner;
-    hook->trip_us = HOOK_TRIP_US;
+    hook->group = spec->group;
     hook->timeout.fire = on_timeout;
-    hook->trip.fire = on_trip_expired;
+    hook->retry.fire = on_retry;
 }
 
 /* Starts delivering events, commits or leadership changes to a registered hook. */
-static void start_delivery(struct hook *hook, bool may_replay)
+static void start_delivery(struct hook *hook)
 {
-    if (hook->replay && may_replay) {
-        replay(hook);
-    }
-    election_on_activate(hook);
     if (hook->kind == HOOK_COMMIT) {
         feed_subscribe(hook->app->host, hook, hook->from_index);
     } else if (hook->kind == HOOK_LEAD) {
@@ -304,15 +224,17 @@ struct hook *hook_add(lua_State *L, const struct hook_spec *spec, enum hook_kind
         lua_pushlstring(L, (const char *)asker.data, asker.size);
         lua_setiuservalue(L, -2, HOOK_UV_ASKER);
     }
+    hook->is_startup = creator != NULL && creator->is_startup;
+    const lua_Integer position =
+        hook->is_startup && spec->name == NULL ? count_unnamed(L, spec->event) : 0;
     lua_rawgetp(L, LUA_REGISTRYINDEX, &anchors_key);
     lua_pushvalue(L, -2);
     lua_rawsetp(L, -2, hook);
     lua_pop(L, 1);
     /* Nothing below can raise. */
-    init_hook(hook, app, spec);
+    init_hook(hook, app, spec, position);
     hook->kind = kind;
     task_info_locate(L, &hook->origin);
-    election_on_register(hook);
     struct hook *old = find_hook(app, hook->event, hook->name);
     if (old != NULL) {
         inherit_queue(hook, old);
@@ -323,7 +245,10 @@ struct hook *hook_add(lua_State *L, const struct hook_spec *spec, enum hook_kind
         if (old == NULL && !app->main_ended) {
             catch_up(hook);
         }
-        start_delivery(hook, old == NULL);
+        if (old == NULL) {
+            states_catch_up(hook);
+        }
+        start_delivery(hook);
     }
     return hook;
 }
@@ -348,10 +273,9 @@ static void inherit_stats(struct hook *hook, const struct hook *old)
     memcpy(hook->durations_us, old->durations_us, sizeof hook->durations_us);
 }
 
-void hook_activate(struct hook *hook, struct hook *old)
+static void activate_hook(struct hook *hook, struct hook *old)
 {
     struct script_host *host = hook->app->host;
-    ASSERT(hook->app->phase != APP_STAGED);
     TAILQ_REMOVE(&hook->app->staged_hooks, hook, link);
     insert_by_priority(&host->hooks, hook);
     bool continues = old != NULL && old->state != HOOK_OFF;
@@ -367,7 +291,17 @@ void hook_activate(struct hook *hook, struct hook *old)
         feed_inherit(host, hook, old);
         hook_wake(hook);
     } else {
-        start_delivery(hook, hook->queue_count == 0);
+        states_catch_up(hook);
+        start_delivery(hook);
+    }
+}
+
+void hooks_activate(struct app *app, struct app *old)
+{
+    ASSERT(app->phase == APP_LIVE);
+    struct hook *hook;
+    while ((hook = TAILQ_FIRST(&app->staged_hooks)) != NULL) {
+        activate_hook(hook, old != NULL ? find_hook(old, hook->event, hook->name) : NULL);
     }
 }
 
@@ -380,7 +314,6 @@ void hook_remove(struct hook *hook)
     hook->removed = true;
     hook->state = HOOK_OFF;
     TAILQ_REMOVE(app_hook_list(hook->app), hook, link);
-    deadline_clear(&host->deadlines, &hook->trip);
     queue_clear(hook);
     if (hook->app->phase == APP_STAGED) {
         /* A staged hook has no subscriptions yet. */
@@ -402,17 +335,11 @@ void hook_enable(struct hook *hook, bool on)
         hook->state = on ? HOOK_ON : HOOK_OFF;
         return;
     }
-    deadline_clear(&host->deadlines, &hook->trip);
     if (on) {
-        bool was_off = hook->state == HOOK_OFF;
         hook->state = HOOK_ON;
         hook->failures = 0;
-        if (hook->kind == HOOK_COMMIT) {
-            was_off ? feed_subscribe(host, hook, 0) : feed_unpark(host, hook);
-        } else if (hook->kind == HOOK_LEAD) {
-            lead_schedule(hook);
-        }
-        hook_wake(hook);
+        hook->from_index = 0;
+        start_delivery(hook);
         return;
     }
     hook->state = HOOK_OFF;
@@ -429,6 +356,16 @@ void hook_wake(struct hook *hook)
     if (!hook->due) {
         hook->due = true;
         TAILQ_INSERT_TAIL(&hook->app->host->due_hooks, hook, due_link);
+    }
+}
+
+void hooks_wake_app(const struct app *app)
+{
+    struct hook *hook;
+    TAILQ_FOREACH (hook, &app->host->hooks, link) {
+        if (hook->app == app) {
+            hook_wake(hook);
+        }
     }
 }
 
@@ -480,6 +417,7 @@ void hooks_remove_by_owner(const struct task *owner)
 
 void hooks_drop_all(struct app *app)
 {
+    states_drop_calls(app);
     struct hook *hook = TAILQ_FIRST(app_hook_list(app));
     while (hook != NULL) {
         struct hook *next = TAILQ_NEXT(hook, link);
@@ -503,36 +441,6 @@ void hooks_drop_all(struct app *app)
 
 /* ---- delivery -------------------------------------------------------------------------------- */
 
-static void retain_event(struct queued_event **slot, struct queued_event *queued)
-{
-    if (*slot != NULL) {
-        queued_event_release(*slot);
-    }
-    queued->references++;
-    *slot = queued;
-}
-
-/* Retains each node's latest node_online or node_offline event for replay, until the node is
- * removed. */
-static void retain_node_state(struct script_host *host, struct queued_event *queued)
-{
-    uint32_t i = 0;
-    while (i < host->node_states_count &&
-           strcmp(host->node_states[i]->event->subject, queued->event->subject) != 0) {
-        i++;
-    }
-    if (event_state_of(queued->event->name) != STATE_NONE) {
-        if (i < SCRIPT_PEERS_MAX) {
-            retain_event(&host->node_states[i], queued);
-            host->node_states_count += i == host->node_states_count;
-        }
-    } else if (i < host->node_states_count) {
-        queued_event_release(host->node_states[i]);
-        host->node_states[i] = host->node_states[--host->node_states_count];
-        host->node_states[host->node_states_count] = NULL;
-    }
-}
-
 /* Retains an event for catch_up(). Skips messages, which are large and best-effort, and custom
  * events, except those that apps submit to the event history before the manager has started. */
 static void retain_recent(struct script_host *host, struct queued_event *queued)
@@ -543,34 +451,22 @@ static void retain_recent(struct script_host *host, struct queued_event *queued)
     if (!is_awaited && (strchr(name, '.') != NULL || strcmp(name, "message") == 0)) {
         return;
     }
-    retain_event(&host->recent[host->recent_count % SCRIPT_RECENT], queued);
-    host->recent_count++;
-}
-
-/* Retains a state event for replay(). */
-static void retain_state(struct script_host *host, struct queued_event *queued)
-{
-    enum event_state state = event_state_of(queued->event->name);
-    if (queued->event->subject[0] != 0) {
-        retain_node_state(host, queued);
-    } else if (state != STATE_NONE) {
-        retain_event(&host->state_events[state], queued);
+    if (host->recent.count == RECENT_EVENTS_MAX) {
+        queued_event_release(event_queue_take(&host->recent, 0));
     }
+    event_queue_push(&host->recent, queued);
 }
 
-static bool wants_event(const struct hook *hook, const struct script_event *event)
+bool hook_wants_event(const struct hook *hook, const struct script_event *event)
 {
     return hook->kind == HOOK_EVENT && hook->state == HOOK_ON &&
            strcmp(hook->event, event->name) == 0 &&
-           (!event->is_recovered || hook->election.catches_up);
+           (!event->is_recovered || (hook->is_startup && !hook->replay));
 }
 
 void hooks_deliver(struct script_host *host, struct script_event *event_take)
 {
-    struct queued_event *queued = NEW(struct queued_event);
-    queued->references = 1;
-    queued->at_us = host_now_us(host);
-    queued->event = event_take;
+    struct queued_event *queued = queued_event_new(event_take, host_now_us(host));
     if (event_take->seq <= host->event_seq) {
         /* Events generated by the host use the same sequence of numbers. */
         event_take->seq = host->event_seq + 1;
@@ -578,15 +474,14 @@ void hooks_deliver(struct script_host *host, struct script_event *event_take)
     host->event_seq = event_take->seq;
     struct hook *hook;
     TAILQ_FOREACH (hook, &host->hooks, link) {
-        if (wants_event(hook, event_take)) {
+        if (hook_wants_event(hook, event_take)) {
             queue_push(hook, queued);
             hook_wake(hook);
         }
     }
-    election_on_event(&host->election, queued);
+    states_on_event(&host->current_events, queued);
     if (!event_take->is_recovered) {
         retain_recent(host, queued);
-        retain_state(host, queued);
     }
     queued_event_release(queued);
 }

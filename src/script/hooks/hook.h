@@ -1,8 +1,11 @@
 /* Hooks: script callbacks for events.
  *
  * Calls of one hook run sequentially in event order. Calls of different hooks run as concurrent
- * tasks, started by priority and then by registration order. Each hook has a bounded event queue;
- * commit hooks read from the feed instead (feed.h).
+ * tasks, started by priority and then by registration order, except for state events (states.h).
+ * Each hook has a bounded event queue; commit hooks read from the feed instead (feed.h).
+ *
+ * A hook is identified across generations of its app by its event and name. An unnamed hook that the
+ * app registers while it starts is named after its position among such hooks, as in "#2".
  *
  * A hook is a userdata, anchored in the registry until it has been removed and its last call has
  * finished. A while_leader (lead.h) is also a hook, with a name, state and statistics. */
@@ -18,17 +21,10 @@
 #define HOOK_TYPE "moonkeeper.hook"
 enum { HOOK_UV_FUNCTION = 1, HOOK_UV_ASKER, HOOK_UV_COUNT = 2 };
 
-/* Reference-counted event shared by hooks. Script thread only. */
-struct queued_event {
-    uint32_t references;
-    uint64_t at_us; /* arrival time on the host's clock */
-    struct script_event *event;
-};
-
-enum hook_state { HOOK_ON, HOOK_TRIPPED, HOOK_OFF };
+enum hook_state { HOOK_ON, HOOK_OFF };
 enum hook_kind { HOOK_EVENT, HOOK_COMMIT, HOOK_LEAD };
 
-enum { HOOK_DURATIONS = 256, HOOK_FAILURES_TO_TRIP = 10, HOOK_TRIP_US = 60000000 };
+enum { HOOK_DURATIONS = 256 };
 
 struct hook_spec {
     const char *event;
@@ -36,6 +32,7 @@ struct hook_spec {
     lua_Integer priority;
     bool once;
     bool replay;
+    enum event_group group;
     uint64_t from_index; /* first commit to deliver; 0 for the next commit */
     struct commit_filter filter;
     commit_fields fields;
@@ -54,7 +51,8 @@ struct hook {
     enum hook_state state;
     bool removed;
     bool once;
-    bool unnamed; /* name was generated */
+    bool unnamed;    /* name was generated */
+    bool is_startup; /* registered while its app started; see struct task */
     bool replay;
     lua_Integer priority;
     uint64_t order;
@@ -63,31 +61,26 @@ struct hook {
     struct task *owner;
     TAILQ_ENTRY(hook) link;
     TAILQ_ENTRY(hook) due_link;
-    struct hook *predecessor; /* hook being replaced during a reload */
-    bool due;                 /* on host->due_hooks */
+    bool due; /* on host->due_hooks */
 
-    struct queued_event **queue; /* ring buffer */
-    uint32_t queue_head;
-    uint32_t queue_count;
-    uint32_t queue_capacity;
-    size_t queue_bytes; /* total size of queued event fields */
+    struct event_queue queue;
     uint64_t dropped;
     struct task *call; /* running call, or NULL */
     uint64_t call_start_us;
     struct deadline timeout;
+    struct deadline retry; /* set during the backoff after a call that did not succeed */
 
-    struct election_hook election; /* HOOK_EVENT */
-    struct feed_cursor cursor;     /* HOOK_COMMIT */
-    struct commit_filter filter;   /* HOOK_COMMIT */
-    commit_fields fields;          /* HOOK_COMMIT */
-    struct lead lead;              /* HOOK_LEAD */
+    enum event_group group;      /* HOOK_EVENT */
+    struct event_queue failed;   /* HOOK_EVENT in a group: events whose calls did not succeed */
+    struct feed_cursor cursor;   /* HOOK_COMMIT */
+    struct commit_filter filter; /* HOOK_COMMIT */
+    commit_fields fields;        /* HOOK_COMMIT */
+    struct lead lead;            /* HOOK_LEAD */
 
     uint64_t calls;
     uint64_t errors;
     uint64_t killed;
-    uint32_t failures; /* consecutive failures */
-    uint64_t trip_us;  /* duration of the next circuit breaker pause */
-    struct deadline trip;
+    uint32_t failures;                     /* consecutive failures */
     uint32_t durations_us[HOOK_DURATIONS]; /* ring buffer of recent call durations */
     struct histogram durations;            /* all call durations */
 };
@@ -109,25 +102,22 @@ bool hook_push(lua_State *L, const struct hook *hook);
 
 /* Schedules hook_dispatch() on the host's loop. Calls are never started from inside Lua. */
 void hook_wake(struct hook *hook);
-/* Activates a hook after a reload. The hook inherits the events queued for `old`, which is the
- * previous generation's hook of the same name, or NULL. The app must no longer be staged. */
-void hook_activate(struct hook *hook, struct hook *old);
+/* Calls hook_wake() for all active hooks of an app. */
+void hooks_wake_app(const struct app *app);
+/* Activates the staged hooks of an app, which must have become live. Each inherits the events and
+ * counters of the hook with the same name in `old`, the previous generation, which may be NULL. */
+void hooks_activate(struct app *app, struct app *old);
 /* Returns the host's hook list, or the app's private list while it is staged. */
 struct hook_list *app_hook_list(struct app *app);
 /* Starts the next call if an event is queued. Frees the hook if it was removed. */
 void hook_dispatch(struct hook *hook);
-/* Completion callback for hook tasks. Updates statistics and the circuit breaker, then schedules
- * the next call. */
+/* Completion callback for hook tasks. Updates statistics, and schedules the next call. */
 void hook_on_call_finished(struct task *task);
 /* Unanchors a removed, idle hook so that it can be garbage collected. */
 void hook_release(struct hook *hook);
-/* Queues an event that occurred before the hook was registered, unless it is already queued. The
- * call starts after those of the hooks that are already due. */
+bool hook_wants_event(const struct hook *hook, const struct script_event *event);
+/* Queues an event that occurred before the hook was registered, unless the hook already has it. */
 void hook_queue_missed(struct hook *hook, struct queued_event *queued);
-/* Dequeues an event and transfers its reference to the caller. Returns NULL if the queue is
- * empty. */
-struct queued_event *hook_dequeue(struct hook *hook);
-void queued_event_release(struct queued_event *queued);
 
 /* Returns the enclosing hook task, whose owner field is the hook, or NULL. */
 const struct task *hook_enclosing_call(const struct task *task);

@@ -5,12 +5,15 @@
 #include <string.h>
 
 #include "base/assert.h"
+#include "base/min.h"
 #include "lua/value.h"
 #include "script/debug/span.h"
 #include "script/hooks/hook.h"
+#include "script/hooks/states.h"
 #include "script/report.h"
 
-#define TRIP_US_MAX (3600 * UINT64_C(1000000))
+/* The delay before a call is repeated doubles from the first value to the second. */
+enum { RETRY_MIN_US = 100000, RETRY_MAX_US = 10000000 };
 
 /* ---- event tables ---------------------------------------------------------------------------- */
 
@@ -57,6 +60,12 @@ static uint64_t u64_field(lua_State *L, const char *key)
     return value;
 }
 
+/* Returns true if the hook's calls are repeated until they succeed. */
+static bool is_repeated(const struct hook *hook)
+{
+    return hook->group != GROUP_NONE;
+}
+
 struct start {
     struct hook *hook;
     const struct script_event *event;
@@ -88,6 +97,9 @@ static int start_call(lua_State *L)
                              .owner = hook};
     hook->call = task_spawn(L, &spec, 1);
     hook_restrict_call(L, hook);
+    /* An error in any task of the call makes the call fail, so that it is repeated. The calls of a
+     * scoped hook pass their errors on to the work that registered the hook. */
+    hook->call->is_owner = is_repeated(hook) && hook->owner == NULL;
     hook->call->event_term = term;
     hook->call->event_index = index;
     if (hook->kind != HOOK_COMMIT) {
@@ -96,25 +108,30 @@ static int start_call(lua_State *L)
     return 0;
 }
 
-static void count_failure(struct hook *hook)
+enum call_outcome { CALL_SUCCEEDED, CALL_FAILED, CALL_INTERRUPTED };
+
+static void end_call(struct hook *hook, enum call_outcome outcome)
 {
     struct script_host *host = hook->app->host;
-    hook->errors++;
-    host->stats.hook_errors++;
-    hook->failures++;
-    if (hook->failures < HOOK_FAILURES_TO_TRIP || hook->removed || hook->kind == HOOK_LEAD) {
-        return;
+    if (outcome == CALL_SUCCEEDED) {
+        hook->failures = 0;
+    } else if (outcome == CALL_FAILED) {
+        hook->errors++;
+        host->stats.hook_errors++;
+        hook->failures++;
     }
-    log_warn(host->options.log, "hook paused after repeated failures",
-             log_text("app", hook->app->name), log_text("event", hook->event),
-             log_text("hook", hook->name), log_u64("failures", hook->failures),
-             log_u64("pause_ms", hook->trip_us / 1000));
-    hook->state = HOOK_TRIPPED;
-    deadline_set(&host->deadlines, &hook->trip, host_now_us(host) + hook->trip_us);
-    hook->trip_us = hook->trip_us * 2 < TRIP_US_MAX ? hook->trip_us * 2 : TRIP_US_MAX;
-    if (hook->kind == HOOK_COMMIT) {
-        feed_park(host, hook);
+    if (outcome != CALL_SUCCEEDED && is_repeated(hook) && hook->state == HOOK_ON) {
+        const uint64_t doublings = min_u64(max_u64(hook->failures, 1) - 1, 16);
+        const uint64_t delay_us = min_u64((uint64_t)RETRY_MIN_US << doublings, RETRY_MAX_US);
+        deadline_set(&host->deadlines, &hook->retry, host_now_us(host) + delay_us);
     }
+    if (hook->group != GROUP_NONE) {
+        states_end_call(hook, outcome == CALL_SUCCEEDED);
+    }
+    if (hook->once && outcome == CALL_SUCCEEDED) {
+        hook_remove(hook);
+    }
+    hook_wake(hook);
 }
 
 static void invoke_hook(struct hook *hook, const struct start *start)
@@ -122,8 +139,7 @@ static void invoke_hook(struct hook *hook, const struct start *start)
     struct script_host *host = hook->app->host;
     hook->calls++;
     if (!app_protect(hook->app, start_call, (void *)start)) {
-        count_failure(hook);
-        hook_wake(hook);
+        end_call(hook, CALL_FAILED);
         return;
     }
     hook->call_start_us = hook->call->created_us;
@@ -146,29 +162,28 @@ static void dispatch_commit(struct hook *hook)
     invoke_hook(hook, &start);
     feed_advance(hook, item);
     hook->app->host->stats.commits_delivered++;
-    if (hook->once) {
-        hook_remove(hook);
-    }
 }
 
 static void dispatch_event(struct hook *hook)
 {
-    struct queued_event *queued = hook_dequeue(hook);
-    if (queued == NULL) {
-        return;
-    }
-    struct start start = {.hook = hook, .event = queued->event};
-    election_on_call(hook, queued->event);
-    invoke_hook(hook, &start);
-    queued_event_release(queued);
-    if (hook->once) {
-        hook_remove(hook);
+    if (hook->group != GROUP_NONE) {
+        const struct start start = {.hook = hook, .event = states_begin_call(hook)};
+        if (start.event != NULL) {
+            invoke_hook(hook, &start);
+        }
+    } else if (hook->queue.count > 0) {
+        struct queued_event *queued = event_queue_take(&hook->queue, 0);
+        invoke_hook(hook, &(struct start){.hook = hook, .event = queued->event});
+        queued_event_release(queued);
     }
 }
 
-/* Returns false if a reload has suspended the hook. */
 static bool can_dispatch(const struct hook *hook)
 {
+    /* A main chunk that has only been preempted may yet register a hook that must run first. */
+    if (is_repeated(hook) && hook->app->state == APP_STARTING) {
+        return false;
+    }
     enum app_phase phase = hook->app->phase;
     return phase == APP_LIVE || (phase == APP_PAUSED && hook->kind == HOOK_LEAD);
 }
@@ -215,16 +230,17 @@ void hook_on_call_finished(struct task *task)
         report_error(hook->app, task, task->where, task->cancel_reason, NULL,
                      hook->app->errors + 1);
     }
-    if (task->outcome == TASK_RETURNED && !timed_out) {
-        hook->failures = 0;
-        hook->trip_us = HOOK_TRIP_US;
-    } else if (task->outcome != TASK_WAS_CANCELED || timed_out) {
-        count_failure(hook);
+    /* A call that has caught its cancellation and returned may not have done its work. */
+    if (task->outcome == TASK_RETURNED && task->canceled == ERR_OK) {
+        end_call(hook, CALL_SUCCEEDED);
+    } else if (task->outcome == TASK_FAILED || task->outcome == TASK_WAS_KILLED || timed_out) {
+        end_call(hook, CALL_FAILED);
+    } else {
+        end_call(hook, CALL_INTERRUPTED);
     }
     if (hook->kind == HOOK_LEAD) {
         lead_on_finished(hook, task);
     }
-    hook_wake(hook);
 }
 
 /* ---- statistics ------------------------------------------------------------------------------ */
@@ -255,7 +271,7 @@ uint64_t hook_p99_us(const struct hook *hook)
 uint64_t hook_lag(const struct hook *hook)
 {
     if (hook->kind != HOOK_COMMIT) {
-        return hook->queue_count;
+        return hook->queue.count + (states_find_retry(hook) != NULL);
     }
     const struct script_host *host = hook->app->host;
     uint64_t applied = host->view.last_applied;
@@ -268,6 +284,6 @@ uint64_t hook_lag(const struct hook *hook)
 
 const char *hook_state_name(enum hook_state state)
 {
-    static const char *const names[] = {"on", "tripped", "off"};
+    static const char *const names[] = {"on", "off"};
     return names[state];
 }

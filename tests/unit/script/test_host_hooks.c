@@ -29,7 +29,7 @@ static void hooks_start_by_priority_then_by_registration(void **state)
                 "  mk.on('leader_ready', function() order[#order + 1] = tag end, {priority = p})\n"
                 "end\n"
                 "add('c') add('d') add('b', 5) add('a', 9) add('e', -1)\n"
-                "mk.on('leader_ready', function() mk.task.sleep(1) log(table.concat(order)) end)");
+                "mk.on('leader_ready', function() log(table.concat(order)) end, {priority = -2})");
     post(&f, "leader_ready", "index", 1);
     run_for(&f, 5);
     assert_logged(&f, "abcde");
@@ -144,14 +144,14 @@ static void calls_of_one_hook_are_serial_and_in_order(void **state)
     struct fixture f;
     fixture_open(&f);
     load(&f, MK "local busy = false\n"
-                "mk.on('leader_ready', function(ev)\n"
+                "mk.on('member_added', function(ev)\n"
                 "  assert(not busy) busy = true\n"
                 "  mk.task.sleep(10 - ev.index)\n"
                 "  busy = false log('call ' .. ev.index)\n"
                 "end)\n"
-                "mk.on('leader_ready', function(ev) log('quick ' .. ev.index) end)");
+                "mk.on('member_added', function(ev) log('quick ' .. ev.index) end)");
     for (uint64_t i = 1; i <= 3; i++) {
-        post(&f, "leader_ready", "index", i);
+        post(&f, "member_added", "index", i);
     }
     settle(&f);
     assert_logged(&f, "quick 3"); /* A slow hook does not delay other hooks. */
@@ -204,46 +204,56 @@ static void error_hook_that_throws_does_not_loop(void **state)
     fixture_close(&f);
 }
 
-static void ten_consecutive_failures_pause_hook(void **state)
+/* Only the hooks for state events and commits are called again. */
+static void failing_hook_receives_each_event_once(void **state)
 {
     (void)state;
     struct fixture f;
     fixture_open(&f);
-    load(&f,
-         MK "bad = true\n"
-            "hook = mk.on('my.event', function() calls = (calls or 0) + 1\n"
-            "  if bad then error('no') end end, {name = 'h'})\n"
-            "mk.on('my.report', function() local s = hook:stats()\n"
-            "  log('state ' .. s.state .. ' calls ' .. s.calls .. ' errors ' .. s.errors) end)\n"
-            "mk.on('my.heal', function() bad = false end)\n"
-            "mk.on('my.go', function() mk.emit('my.event') end)\n"
-            "mk.on('my.ten', function() for i = 1, 10 do mk.emit('my.event') end end)\n");
-    load_named(&f, "drive",
-               MK "mk.task.spawn(function()\n"
-                  "  mk.emit('my.ten') mk.task.sleep(1000) mk.emit('my.report')\n"
-                  "  mk.emit('my.go') mk.task.sleep(58000) mk.emit('my.report')\n"
-                  "  mk.task.sleep(2000) mk.emit('my.report')\n"
-                  /* The pause has doubled. */
-                  "  mk.emit('my.ten') mk.task.sleep(61000) mk.emit('my.report')\n"
-                  "  mk.task.sleep(60000) mk.emit('my.heal') mk.emit('my.go') mk.task.sleep(1)\n"
-                  "  mk.emit('my.report')\n"
-                  "end)");
-    run_for(&f, 500);
-    assert_logged(&f, "hook paused after repeated failures");
-    run_for(&f, 1000);
-    assert_logged(&f, "state tripped calls 10 errors 10");
-    clear_log(&f);
-    run_for(&f, 58000);
-    assert_logged(&f, "state tripped calls 10"); /* Events are dropped while the hook is paused. */
-    clear_log(&f);
-    run_for(&f, 2000);
-    assert_logged(&f, "state on calls 10");
-    clear_log(&f);
+    load(&f, MK "local hook = mk.on('my.event', function() error('no') end)\n"
+                "for i = 1, 30 do mk.emit('my.event') end\n"
+                "mk.task.sleep(60000)\n"
+                "log('calls ' .. hook:stats().calls .. ' errors ' .. hook:stats().errors)");
     run_for(&f, 61000);
-    assert_logged(&f, "state tripped calls 20 errors 20");
-    clear_log(&f);
-    run_for(&f, 60100);
-    assert_logged(&f, "state on calls 21 errors 20");
+    assert_logged(&f, "calls 30 errors 30");
+    fixture_close(&f);
+}
+
+static void failed_call_is_repeated_with_backoff(void **state)
+{
+    (void)state;
+    struct fixture f;
+    fixture_open(&f);
+    load(&f, MK "local delays, last_ms = {}\n"
+                "mk.on('leader_ready', function()\n"
+                "  delays[#delays + 1] = last_ms and math.floor(mk.time.now_ms() - last_ms)\n"
+                "  last_ms = mk.time.now_ms()\n"
+                "  assert(#delays == 9)\n"
+                "  log(table.concat(delays, ' '))\n"
+                "end, {once = true})\n"
+                "mk.timer.after(60000, function() log('hooks ' .. #mk.hooks()) end)");
+    post(&f, "leader_ready", "index", 1);
+    run_for(&f, 61000);
+    assert_logged(&f, "100 200 400 800 1600 3200 6400 10000 10000");
+    assert_logged(&f, "hooks 0");
+    fixture_close(&f);
+}
+
+static void removed_hook_passes_on_its_turn(void **state)
+{
+    (void)state;
+    struct fixture f;
+    fixture_open(&f);
+    load(&f, MK "local first = mk.on('leader_lost', function() log('lost') end)\n"
+                "mk.on('leader_elected', function() log('elected') end)\n"
+                "mk.on('term_change', function() mk.task.sleep(10) end)\n"
+                "mk.timer.after(5, function() first:disable() end)");
+    post(&f, "term_change", "n", 1);
+    post(&f, "leader_lost", "n", 1);
+    post(&f, "leader_elected", "n", 1);
+    run_for(&f, 20);
+    assert_not_logged(&f, "lost");
+    assert_logged(&f, "elected");
     fixture_close(&f);
 }
 
@@ -308,17 +318,20 @@ static void blocked_main_chunk_misses_no_event(void **state)
            "mk.on('leader_ready', function(ev) log('ready ' .. ev.index) end)\n"
            "mk.on('term_change', function(ev) log('term ' .. ev.old_term) end)\n"
            "mk.on('term_change', function(ev) log('now ' .. ev.old_term) end, {replay = true})\n"
+           "mk.on('member_added', function(ev) log('added ' .. ev.index) end)\n"
            "mk.on('my.go', function() log('my own') end)\n"
            "mk.timer.after(0, function()\n"
            "  mk.on('leader_ready', function(ev) log('later ' .. ev.index) end)\n"
            "end)");
     run_for(&f, 50);
+    post(&f, "member_added", "index", 7);
     post(&f, "leader_ready", "index", 2);
     post(&f, "term_change", "old_term", 3);
     post(&f, "term_change", "old_term", 4);
     run_for(&f, 100);
     assert_logged(&f, "ready 2");
-    assert_logged(&f, "term 3");
+    assert_logged(&f, "added 7");
+    assert_not_logged(&f, "term 3"); /* Another hook may already have handled its successor. */
     assert_logged(&f, "term 4");
     assert_logged(&f, "now 4");
     assert_not_logged(&f, "now 3");
@@ -338,11 +351,11 @@ static void full_queue_keeps_latest_state_and_counts_drops(void **state)
     f.host = script_host_new(&options);
     load(&f,
          MK "mk.on('term_change', function(ev) log('term ' .. ev.old_term) mk.task.sleep(1) end)\n"
-            "mk.on('leader_ready', function(ev) log('ready ' .. ev.index) mk.task.sleep(1) end)");
+            "mk.on('member_added', function(ev) log('ready ' .. ev.index) mk.task.sleep(1) end)");
     for (uint64_t i = 1; i <= 10; i++) {
         post(&f, "term_change", "old_term", i);
         settle(&f);
-        post(&f, "leader_ready", "index", i);
+        post(&f, "member_added", "index", i);
         settle(&f);
     }
     run_for(&f, 50);
@@ -364,9 +377,9 @@ static void full_inbox_keeps_latest_state_and_counts_drops(void **state)
     options.limits.events_max = 4;
     f.host = script_host_new(&options);
     load(&f, MK "mk.on('term_change', function(ev) log('term ' .. ev.old_term) end)\n"
-                "mk.on('leader_ready', function(ev) log('ready ' .. ev.index) end)");
+                "mk.on('member_added', function(ev) log('ready ' .. ev.index) end)");
     for (uint64_t i = 1; i <= 10; i++) {
-        post(&f, "leader_ready", "index", i);
+        post(&f, "member_added", "index", i);
         post(&f, "term_change", "old_term", i);
     }
     settle(&f);
@@ -681,7 +694,9 @@ int main(void)
         cmocka_unit_test(calls_of_one_hook_are_serial_and_in_order),
         cmocka_unit_test(hook_error_does_not_affect_other_hooks),
         cmocka_unit_test(error_hook_that_throws_does_not_loop),
-        cmocka_unit_test(ten_consecutive_failures_pause_hook),
+        cmocka_unit_test(failing_hook_receives_each_event_once),
+        cmocka_unit_test(failed_call_is_repeated_with_backoff),
+        cmocka_unit_test(removed_hook_passes_on_its_turn),
         cmocka_unit_test(hook_is_canceled_at_timeout),
         cmocka_unit_test(child_task_timeout_is_reported),
         cmocka_unit_test(blocked_main_chunk_misses_no_event),

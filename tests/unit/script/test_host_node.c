@@ -576,42 +576,6 @@ static void slow_hooks_receive_each_commit_once(void **state)
     fixture_close(&f);
 }
 
-static void paused_commit_hook_catches_up_independently(void **state)
-{
-    (void)state;
-    struct fixture f;
-    struct feeder node = {.count = 3000};
-    open_with_feeder(&f, &node, 64);
-    load(&f, MK "local expected, n = 1, 0\n"
-                "mk.on('commit', function(ev)\n"
-                "  if ev.index ~= expected then log('NO: good got ' .. ev.index) end\n"
-                "  expected = ev.index + 1\n"
-                "  if ev.index == 3000 then log('good has all at ' .. mk.time.now_ms()) end\n"
-                "end)\n"
-                "local bad_expected = 1\n"
-                "mk.on('commit', function(ev)\n"
-                "  if ev.index ~= bad_expected then log('NO: bad got ' .. ev.index) end\n"
-                "  bad_expected = ev.index + 1\n"
-                "  if ev.index == 3000 then log('bad has all') end\n"
-                "  if ev.index > 100 and ev.index <= 110 then error('failing') end\n"
-                "end)");
-    for (int i = 0; i < 1000; i++) {
-        feed_some(&f, 100);
-        run_for(&f, 1);
-    }
-    assert_logged(&f, "hook paused after repeated failures");
-    assert_logged(&f, "good has all at");
-    assert_not_logged(&f, "bad has all");
-    for (int i = 0; i < 2000; i++) {
-        feed_some(&f, 100);
-        run_for(&f, 50);
-    }
-    assert_logged(&f, "bad has all");
-    assert_not_logged(&f, "NO");
-    assert_int_equal(node.rewinds, 1);
-    fixture_close(&f);
-}
-
 static void late_hook_receives_only_later_commits(void **state)
 {
     (void)state;
@@ -812,7 +776,6 @@ int main(void)
         cmocka_unit_test(nested_config_errors_include_path),
         cmocka_unit_test(commit_event_includes_entry_fields),
         cmocka_unit_test(slow_hooks_receive_each_commit_once),
-        cmocka_unit_test(paused_commit_hook_catches_up_independently),
         cmocka_unit_test(late_hook_receives_only_later_commits),
         cmocka_unit_test(hook_without_index_begins_with_next_commit),
         cmocka_unit_test(hook_receives_entries_applied_while_its_app_loads),

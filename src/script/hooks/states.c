@@ -1,0 +1,171 @@
+#include "script/hooks/states.h"
+
+#include <string.h>
+
+#include "script/hooks/hook.h"
+#include "wire/view.h"
+
+/* ---- current events -------------------------------------------------------------------------- */
+
+static bool supersedes(const struct script_event *event, const struct script_event *earlier)
+{
+    if (event->subject[0] != 0 && strcmp(event->name, "member_removed") == 0) {
+        return strcmp(event->subject, earlier->subject) == 0;
+    }
+    /* A script may promote its host as soon as it is elected, before leader_ready. A repetition of
+     * step_down would undo that. */
+    if (strcmp(event->name, "leader_elected") == 0 && strcmp(earlier->name, "step_down") == 0) {
+        return view_bool(slice_bytes(event->fields), "is_self");
+    }
+    return event_same_state(event, earlier);
+}
+
+void states_on_event(struct event_queue *current, struct queued_event *queued)
+{
+    const bool is_state = event_state_of(queued->event->name) != STATE_NONE;
+    if (!is_state && queued->event->subject[0] == 0) {
+        return;
+    }
+    for (uint32_t i = current->count; i-- > 0;) {
+        if (supersedes(queued->event, event_queue_at(current, i)->event)) {
+            struct queued_event *earlier = event_queue_take(current, i);
+            earlier->is_current = false;
+            queued_event_release(earlier);
+        }
+    }
+    if (is_state) {
+        queued->is_current = true;
+        event_queue_push(current, queued);
+    }
+}
+
+/* ---- hooks that start late ------------------------------------------------------------------- */
+
+static bool has_handled(const struct hook *hook, const struct queued_event *queued)
+{
+    for (size_t at = 0; at < queued->handlers.size;) {
+        const char *app = (const char *)queued->handlers.data + at;
+        const char *name = app + strlen(app) + 1;
+        if (strcmp(app, hook->app->name) == 0 && strcmp(name, hook->name) == 0) {
+            return true;
+        }
+        at += strlen(app) + strlen(name) + 2;
+    }
+    return false;
+}
+
+static void record_handler(const struct hook *hook, struct queued_event *queued)
+{
+    /* The generated name of any other hook is never used again. */
+    if ((!hook->unnamed || hook->is_startup) && !has_handled(hook, queued)) {
+        buffer_add(&queued->handlers, hook->app->name, strlen(hook->app->name) + 1);
+        buffer_add(&queued->handlers, hook->name, strlen(hook->name) + 1);
+    }
+}
+
+void states_catch_up(struct hook *hook)
+{
+    const struct event_queue *current = &hook->app->host->current_events;
+    for (uint32_t i = 0; i < current->count; i++) {
+        struct queued_event *queued = event_queue_at(current, i);
+        if (hook_wants_event(hook, queued->event) &&
+            (hook->replay || (hook->is_startup && !has_handled(hook, queued)))) {
+            hook_queue_missed(hook, queued);
+        }
+    }
+}
+
+/* ---- turns ----------------------------------------------------------------------------------- */
+
+static bool is_in_group(const struct hook *other, const struct hook *hook)
+{
+    return other->app == hook->app && other->group == hook->group;
+}
+
+/* Returns the hook in the group that has the oldest new event, or NULL. Among the hooks for one
+ * event, the order of the list decides. */
+static struct hook *find_first(const struct hook *hook)
+{
+    struct hook *other, *first = NULL;
+    uint64_t first_seq = UINT64_MAX;
+    TAILQ_FOREACH (other, &hook->app->host->hooks, link) {
+        if (is_in_group(other, hook) && other->queue.count > 0 &&
+            event_queue_at(&other->queue, 0)->event->seq < first_seq) {
+            first = other;
+            first_seq = event_queue_at(&other->queue, 0)->event->seq;
+        }
+    }
+    return first;
+}
+
+static void drop_superseded(struct event_queue *failed)
+{
+    for (uint32_t i = failed->count; i-- > 0;) {
+        if (!event_queue_at(failed, i)->is_current) {
+            queued_event_release(event_queue_take(failed, i));
+        }
+    }
+}
+
+const struct script_event *states_begin_call(struct hook *hook)
+{
+    struct queued_event **called = &hook->app->group_events[hook->group];
+    drop_superseded(&hook->failed);
+    const bool can_retry = hook->failed.count > 0 && !deadline_is_set(&hook->retry);
+    if (*called != NULL || (hook->queue.count == 0 && !can_retry)) {
+        return NULL;
+    }
+    struct hook *first = find_first(hook);
+    if (first != NULL && first != hook) {
+        hook_wake(first);
+        return NULL;
+    }
+    *called = event_queue_take(first != NULL ? &hook->queue : &hook->failed, 0);
+    return (*called)->event;
+}
+
+void states_end_call(struct hook *hook, bool has_succeeded)
+{
+    struct queued_event **called = &hook->app->group_events[hook->group];
+    if (has_succeeded) {
+        record_handler(hook, *called);
+    } else if (hook->state == HOOK_ON) {
+        event_queue_push(&hook->failed, *called);
+    }
+    queued_event_release(*called);
+    *called = NULL;
+    states_wake_group(hook);
+}
+
+void states_drop_calls(struct app *app)
+{
+    for (enum event_group group = 0; group < GROUPS_COUNT; group++) {
+        if (app->group_events[group] != NULL) {
+            queued_event_release(app->group_events[group]);
+        }
+    }
+}
+
+void states_wake_group(const struct hook *hook)
+{
+    struct hook *other = find_first(hook);
+    if (other != NULL) {
+        hook_wake(other);
+        return;
+    }
+    TAILQ_FOREACH (other, &hook->app->host->hooks, link) {
+        if (is_in_group(other, hook) && other->failed.count > 0) {
+            hook_wake(other);
+        }
+    }
+}
+
+const struct queued_event *states_find_retry(const struct hook *hook)
+{
+    for (uint32_t i = 0; i < hook->failed.count; i++) {
+        if (event_queue_at(&hook->failed, i)->is_current) {
+            return event_queue_at(&hook->failed, i);
+        }
+    }
+    return NULL;
+}

@@ -1,0 +1,39 @@
+/* State events, which describe a condition that lasts until a later event supersedes it. An event
+ * that has not been superseded is current. Three rules make the hooks of an app converge on the
+ * current events:
+ *
+ * 1. The hooks of one group (event_kinds.h) run one at a time, in the order of their events.
+ * 2. A call that does not succeed is repeated for as long as its event is current. A repetition
+ *    starts only while the group has no new event, so it never overtakes one.
+ * 3. A hook that an app registers while it starts receives the current events that it has not yet
+ *    handled. The events remember their handlers by name, so a reload repeats nothing.
+ *
+ * Each hook keeps its own queue, which its successor inherits in a reload. The order within a group
+ * follows from the sequence numbers at the heads of these queues. */
+#ifndef MK_SCRIPT_HOOKS_STATES_H
+#define MK_SCRIPT_HOOKS_STATES_H
+
+#include "script/hooks/event_queue.h"
+
+struct app;
+struct hook;
+
+/* Updates the current events, which are kept in the order of their occurrence. Accepts any event. */
+void states_on_event(struct event_queue *current, struct queued_event *queued);
+
+/* Queues the current events that a newly activated hook needs, because of rule 3 or `replay`. */
+void states_catch_up(struct hook *hook);
+
+/* Returns the event for the next call of a hook in a group, or NULL if it is not the hook's turn.
+ * The event is valid until states_end_call(). */
+const struct script_event *states_begin_call(struct hook *hook);
+void states_end_call(struct hook *hook, bool has_succeeded);
+/* Releases the events of the running calls of an app that is being freed. */
+void states_drop_calls(struct app *app);
+/* Wakes the hooks in the group of this one whose turn may have come. */
+void states_wake_group(const struct hook *hook);
+
+/* Returns the first event for which a call of the hook is to be repeated, or NULL. */
+const struct queued_event *states_find_retry(const struct hook *hook);
+
+#endif

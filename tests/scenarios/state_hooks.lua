@@ -1,0 +1,171 @@
+-- The hooks for state events run in order and are repeated, so their last call describes the present.
+local t = require "moonkeeper.test"
+local apps = require "lib.apps"
+
+local SCRIPT = "tests/scenarios/scripts/state_reporter.lua"
+local SIM = { modes = { "sim" }, seeds = 5, timeout_ms = 300000 }
+local LEADER_EVENTS, ROLE_EVENTS = { "leader_lost", "leader_elected" }, { "leader_ready", "step_down" }
+local RETRY_MAX_MS = 10000
+
+-- Starts a cluster and a proxy. proxy.reports has the accepted reports of each node. proxy.delay_ms has the
+-- processing time by event, and proxy.rejects the events that are refused.
+local function start(app, config, n)
+  local proxy = { reports = { {}, {}, {} }, delay_ms = {}, rejects = {} }
+  local c = app.start({ n = n or 3 }, config, function(c)
+    c:allow_errors "the proxy is down"
+    c:http_server("http://proxy.example/", function(node, request)
+      local event = request.body:match "^%S+"
+      local is_rejected = proxy.rejects[event]
+      if proxy.delay_ms[event] then c:run_for(proxy.delay_ms[event]) end
+      if is_rejected then return { status = 503 } end
+      table.insert(proxy.reports[node.id], request.body)
+    end)
+  end)
+  c:run_for(2000)
+  function proxy.last(id) return proxy.reports[id][#proxy.reports[id]] end
+  function proxy.forget() proxy.reports = { {}, {}, {} } end
+  return c, proxy
+end
+
+local function transfer(c)
+  local old = c:wait_leader().id
+  t.ok(c:transfer(old % 3 + 1))
+  return old, old % 3 + 1
+end
+
+local function expect_leader_everywhere(c, proxy)
+  for id = 1, 3 do t.eq(proxy.last(id), "leader_elected " .. tostring(c:wait_leader()), "n" .. id) end
+end
+
+t.describe("the hooks for elections", function()
+  apps.it("do not overtake a slower hook for an earlier event", SCRIPT, function(app)
+    local c <close>, proxy = start(app, { events = LEADER_EVENTS })
+    proxy.delay_ms.leader_lost = 300
+    transfer(c)
+    c:run_for(2000)
+    expect_leader_everywhere(c, proxy)
+  end, SIM)
+
+  apps.it("do not delay leader-only work", SCRIPT, function(app)
+    local c <close>, proxy = start(app, { events = LEADER_EVENTS })
+    proxy.delay_ms.leader_lost = 4000
+    local mark_ms = c:now_ms()
+    transfer(c)
+    c:run_for(1000)
+    t.eq(#c:events { name = "work.started", since_ms = mark_ms }, 1)
+  end, SIM)
+
+  apps.it("can wait for a leader", SCRIPT, function(app)
+    local c <close>, proxy = start(app, { events = LEADER_EVENTS, waits_for_leader = true })
+    local old = c:wait_leader().id
+    c:crash(old)
+    c:run_for(3000)
+    c:restart(old)
+    c:run_for(2000)
+    expect_leader_everywhere(c, proxy)
+  end, SIM)
+
+  for _, spawns in ipairs { false, true } do
+    apps.it("are repeated after an error" .. (spawns and " in a child task" or ""), SCRIPT, function(app)
+      local c <close>, proxy = start(app, { events = LEADER_EVENTS, spawns = spawns })
+      proxy.rejects.leader_elected = true
+      transfer(c)
+      c:run_for(40000)
+      proxy.rejects = {}
+      c:run_for(RETRY_MAX_MS + 100)
+      expect_leader_everywhere(c, proxy)
+    end, SIM)
+  end
+
+  apps.it("are repeated after a timeout", SCRIPT, function(app)
+    local c <close>, proxy = start(app, { events = LEADER_EVENTS })
+    c:allow_errors "exceeded timeout_ms"
+    proxy.delay_ms.leader_elected, proxy.rejects.leader_elected = 6000, true
+    transfer(c)
+    c:run_for(1000)
+    proxy.delay_ms, proxy.rejects = {}, {}
+    c:run_for(5000)
+    expect_leader_everywhere(c, proxy)
+  end, SIM)
+
+  apps.it("are not repeated for an event that has been superseded", SCRIPT, function(app)
+    local c <close>, proxy = start(app, { events = ROLE_EVENTS })
+    proxy.rejects.leader_ready = true
+    local _, second = transfer(c)
+    c:run_for(20000)
+    proxy.forget()
+    local _, third = transfer(c)
+    c:run_for(500)
+    t.eq(proxy.reports[second], { "step_down transfer" }, "the failing hook does not hold up this one")
+    proxy.rejects = {}
+    c:run_for(2 * RETRY_MAX_MS)
+    t.eq(proxy.reports[second], { "step_down transfer" })
+    t.eq(proxy.reports[third], { "leader_ready " })
+  end, SIM)
+
+  apps.it("do not repeat a demotion on a node that has been elected", SCRIPT, function(app)
+    local c <close>, proxy = start(app, { events = { "step_down" } })
+    proxy.rejects.step_down = true
+    local first = transfer(c)
+    c:run_for(1000)
+    t.ok(c:transfer(first))
+    c:run_for(100)
+    proxy.forget()
+    proxy.rejects = {}
+    c:run_for(RETRY_MAX_MS)
+    t.eq(proxy.reports[first], {})
+  end, SIM)
+
+  apps.it("receive in a new version the event on which the old one failed", SCRIPT, function(app)
+    local c <close>, proxy = start(app, { events = LEADER_EVENTS })
+    proxy.rejects.leader_elected = true
+    transfer(c)
+    c:run_for(27000) -- The next repetition is several seconds away.
+    proxy.rejects = {}
+    proxy.forget()
+    app.update(c, { events = LEADER_EVENTS, revision = 1 })
+    c:run_for(500)
+    expect_leader_everywhere(c, proxy)
+    c:run_for(RETRY_MAX_MS)
+    t.eq(#proxy.reports[1], 1)
+  end, SIM)
+
+  apps.it("demote a leader that has crashed", SCRIPT, function(app)
+    local c <close>, proxy = start(app, { events = ROLE_EVENTS })
+    local old = c:wait_leader().id
+    t.eq(proxy.last(old), "leader_ready ")
+    c:crash(old)
+    c:wait_leader()
+    c:restart(old)
+    c:run_for(3000)
+    t.eq(proxy.last(old), "step_down start")
+  end, SIM)
+
+  for _, n in ipairs { 1, 3 } do
+    apps.it(("demote the leader of %d before it stops"):format(n), SCRIPT, function(app)
+      local c <close>, proxy = start(app, { events = ROLE_EVENTS }, n)
+      local old = c:wait_leader().id
+      proxy.delay_ms.step_down = 1000
+      c:stop(old)
+      t.eq(proxy.last(old), n == 1 and "step_down shutdown" or "step_down transfer")
+    end, SIM)
+  end
+end)
+
+t.describe("the hooks for presence", function()
+  apps.it("converge for each member, and do not delay those for elections", SCRIPT, function(app)
+    local c <close>, proxy = start(app, { events = { "node_offline", "node_online", "step_down" } })
+    local leader = c:wait_leader().id
+    local absent, other = leader % 3 + 1, (leader + 1) % 3 + 1
+    proxy.delay_ms.node_offline = 4500
+    c:stop(absent)
+    c:run_until(function() return #c:events { name = "node_offline" } > 0 end, 10000)
+    proxy.forget()
+    t.ok(c:transfer(other))
+    c:run_for(200)
+    t.eq(proxy.reports[leader], { "step_down transfer" })
+    c:restart(absent)
+    c:run_for(6000)
+    t.eq(proxy.last(leader), "node_online n" .. absent)
+  end, SIM)
+end)
