@@ -8,6 +8,7 @@
 
 #include <stdbool.h>
 
+/* The numbers are stored on disk, so add new codes at the end. */
 /* clang-format off */
 #define ERR_TABLE(X)                                                                               \
     X(OK, "ok", "success")                                                                         \

@@ -116,6 +116,36 @@ static void on_log_entry(void *ctx, uint64_t index, uint64_t term, struct slice 
     log_cache_trim(&n->log, (struct raft_pos){.index = index, .term = term});
 }
 
+static enum err on_changes_piece(void *ctx, struct bytes piece)
+{
+    struct node *n = ctx;
+    /* The outcomes come first, but the files of release 0.4 have none. */
+    const bool is_first = n->history_import.copy == NULL;
+    return is_first && outcomes_import(&n->apply.outcomes, piece)
+               ? ERR_OK
+               : kv_history_import_piece(n, piece);
+}
+
+/* Loads the outcomes and the key history that were saved with the snapshot. Without a snapshot,
+ * applying the log restores all of them. */
+static void load_changes(struct node *n)
+{
+    struct errmsg errmsg = {""};
+    const enum err e = n->apply.last_applied > 0
+                           ? store_read_changes(n->store, on_changes_piece, n, &errmsg)
+                           : ERR_OK;
+    if (e != ERR_OK) {
+        kv_history_import_discard(n);
+    }
+    if (e != ERR_OK && e != ERR_NOT_FOUND) {
+        log_warn(n->ports.log, "cannot load the key history; it begins at the snapshot",
+                 log_text("reason", errmsg.text));
+    }
+    kv_history_import_end(n);
+    outcomes_set_end(&n->apply.outcomes, n->apply.last_applied);
+    outcomes_compact(&n->apply.outcomes, n->compacted_index);
+}
+
 static void start_core(struct node *n, const struct store_recovered *recovered,
                        const struct recovery *recovery)
 {
@@ -272,11 +302,10 @@ enum err node_open(const struct node_options *options, const struct node_ports *
         log_cache_reset(&n->log, recovered.base.index + 1);
     }
     n->apply.last_applied = recovered.snapshot.index;
-    kv_history_import_file(n);
-    kv_history_import_end(n);
+    n->compacted_index = recovered.base.index;
+    load_changes(n);
     kv_history_listen(n);
     n->commit_index = recovered.snapshot.index;
-    n->compacted_index = recovered.base.index;
     start_core(n, &recovered, &recovery);
     n->catch_up.replay_index = raft_last_index(n->raft);
     members_compact(n, recovered.snapshot.index);

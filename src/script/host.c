@@ -652,7 +652,6 @@ static void publish(struct script_host *host)
     pthread_mutex_lock(&host->publish_lock);
     host->published = stats;
     pthread_mutex_unlock(&host->publish_lock);
-    feed_update_starting(host);
     bool loaded = !host->loaded && !starting;
     if (loaded || host_now_us(host) - host->published_us >= PUBLISH_US) {
         host_publish_lists(host);

@@ -12,7 +12,7 @@
 #include "script/host.h"
 #include "script/http/serve.h"
 
-/* Limit on the total size of entries and results buffered for commit hooks. */
+/* Limit on the total size of entries buffered for commit hooks. */
 enum { COMMITS_BYTES_MAX = 32 << 20 };
 
 bool event_same_state(const struct script_event *a, const struct script_event *b)
@@ -23,7 +23,7 @@ bool event_same_state(const struct script_event *a, const struct script_event *b
 
 size_t commit_item_bytes(const struct commit_item *item)
 {
-    return item->entry.size + item->result_size;
+    return item->entry.size;
 }
 
 void commit_item_free(struct commit_item *item)
@@ -323,19 +323,13 @@ void script_host_reply(struct script_host *host, uint64_t id, enum err err, cons
 
 static struct commit_item *commit_item_new(const struct script_commit *commit)
 {
-    struct commit_item *item = alloc_bytes(sizeof *item + commit->result.size);
+    struct commit_item *item = alloc_bytes(sizeof *item);
     *item = (struct commit_item){
         .index = commit->index,
         .term = commit->term,
         .entry = slice_ref(commit->entry),
-        .has_result = commit->has_result,
-        .err = commit->err,
-        .repeated = commit->repeated,
-        .result_size = commit->result.size,
+        .outcome = commit->outcome,
     };
-    if (commit->result.size > 0) {
-        memcpy(item->result, commit->result.data, commit->result.size);
-    }
     return item;
 }
 

@@ -37,12 +37,8 @@ struct commit_item {
     uint64_t index;
     uint64_t term;
     struct slice entry;
-    bool has_result;
-    enum err err;
-    bool repeated;
+    commit_outcome outcome;
     STAILQ_ENTRY(commit_item) link;
-    size_t result_size;
-    uint8_t result[];
 };
 STAILQ_HEAD(commit_items, commit_item);
 void commit_item_free(struct commit_item *item);

@@ -377,16 +377,19 @@ struct script_call {
  * the queue is full. [any thread] */
 bool script_host_call(struct script_host *host, const struct script_call *call);
 
+/* What applying an entry did: the enum err that it produced, plus COMMIT_DUPLICATE for a repeated
+ * command that was not applied again. The entry took effect if the outcome is 0. Stored on disk. */
+typedef uint8_t commit_outcome;
+enum { COMMIT_DUPLICATE = 0x80 };
+_Static_assert((int)ERR_COUNT <= (int)COMMIT_DUPLICATE, "an error code must fit into an outcome");
+
 /* A committed entry that has been applied locally. */
 struct script_commit {
     uint64_t index;
     uint64_t term;
-    uint64_t feed;       /* from the last "commit_resume" */
-    struct slice entry;  /* the raw log entry (wire/entry.h) */
-    bool has_result;     /* the fields below are valid (result still cached) */
-    enum err err;        /* reason the command was rejected */
-    bool repeated;       /* duplicate command that was not reapplied */
-    struct bytes result; /* MessagePack */
+    uint64_t feed;      /* from the last "commit_resume" */
+    struct slice entry; /* the raw log entry (wire/entry.h) */
+    commit_outcome outcome;
 };
 
 /* Triggers a new permission check for every watch that runs on behalf of a user. [any thread] */
@@ -396,11 +399,7 @@ void script_host_users_changed(struct script_host *host);
  * thread] */
 bool script_host_wants_commits(const struct script_host *host);
 
-/* Returns true if a commit hook may need the result of the entry that is being applied. This
- * includes hooks that local apps are about to register. [any thread] */
-bool script_host_wants_results(const struct script_host *host);
-
-/* Queues a commit, acquiring a reference to the entry and copying the result. Returns false if the
+/* Queues a commit, acquiring a reference to the entry. Returns false if the
  * queue is full; the node must then pause until the next "commit_resume". If the commit is from a
  * stale feed or no hook's filter accepts it, ignores it and returns true. Indexes must be
  * consecutive within a feed, except after a gap event. [any thread] */

@@ -94,3 +94,21 @@ t.describe("a commit hook", function()
     return { calls, deferred, tasks[1] ~= tasks[2] }
   ]], { 6, 2, true })
 end)
+
+t.it("the outcome of an entry survives a snapshot and a restart", function()
+  local c <close> = t.cluster { n = 1 }
+  c:start()
+  t.ok(c:propose("kv", "set", { key = "k", value = 1 }))
+  t.err("conflict", c:propose("kv", "set", { key = "k", value = 2, if_version = 0 }))
+  t.ok(c:node(1):eval "return mk.raft.snapshot()")
+  t.err("conflict", c:propose("kv", "set", { key = "k", value = 3, if_version = 0 }))
+  c:crash(1)
+  c:restart(1)
+  t.eq(t.ok(c:wait_leader():eval [[
+    local events = {}
+    mk.on("commit", function(ev) events[#events + 1] = ev end,
+      { cmd = "set", from_index = 1, fields = { "applied", "err" } })
+    mk.task.sleep(1000)
+    return events
+  ]]), { { applied = true }, { applied = false, err = "conflict" }, { applied = false, err = "conflict" } })
+end, SIM)

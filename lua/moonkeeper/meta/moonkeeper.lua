@@ -42,9 +42,8 @@ local mk = {}
 ---@field user string? Name of the user who proposed the command, if a token was used.
 ---@field size integer Size in bytes.
 ---@field id string Identifier that is stable across nodes and restarts.
----@field result any Command result, available only for recent entries.
----@field applied boolean? Whether the command took effect, available only for recent entries.
----@field err string? Error code of a rejected command, available only for recent entries.
+---@field applied boolean False for a rejected or duplicate command.
+---@field err string? Error code of a rejected command.
 
 ---@class mk.HookOptions: mk.Options
 ---@field name string? Hook name. Replaces an existing hook with the same event and name.

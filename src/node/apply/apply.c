@@ -1,10 +1,8 @@
 /* Applies committed entries in order, in short time slices that keep the event loop responsive. */
 #include <stdio.h>
-#include <stdlib.h>
 #include <string.h>
 #include <xxhash.h>
 
-#include "base/alloc.h"
 #include "base/assert.h"
 #include "base/min.h"
 #include "node/apply/fence_check.h"
@@ -17,20 +15,13 @@ enum {
     SLICE_US = 1000,
     SLICE_US_MAX = 25000,
     READ_BYTES_MAX = 1 << 20,
-    RESULT_BYTES_REUSED = 128, /* A cached result's buffer is reused up to this size. */
 };
 
 void apply_close(struct node *n)
 {
     store_read_close(&n->apply.read);
     buffer_close(&n->apply.result);
-    if (n->apply.recent != NULL) {
-        for (int i = 0; i < RECENT_RESULTS; i++) {
-            buffer_close(&n->apply.recent[i].result);
-        }
-        free(n->apply.recent);
-        n->apply.recent = NULL;
-    }
+    outcomes_close(&n->apply.outcomes);
 }
 
 /* ---- Applying an entry ----------------------------------------------------------------------- */
@@ -67,6 +58,7 @@ void apply_on_state_replaced(struct node *n, raft_index last_applied,
     catch_up_limit_replay(n, last_applied);
     hook_events_machine_changed(n, (struct bytes){0});
     n->apply.last_applied = last_applied;
+    outcomes_set_end(&n->apply.outcomes, last_applied);
     kv_ranges_close_all(n);
     kv_history_import_end(n);
     n->snapshot_take.is_history_unsaved = true;
@@ -250,49 +242,6 @@ static enum session_verdict apply_command(struct node *n, struct raft_pos pos,
     return verdict;
 }
 
-static void evict_result(struct apply *a, raft_index index)
-{
-    struct recent_result *slot = &a->recent[index % RECENT_RESULTS];
-    a->recent_bytes -= slot->result.size;
-    if (slot->result.capacity > RESULT_BYTES_REUSED) {
-        buffer_close(&slot->result);
-    }
-    buffer_clear(&slot->result);
-    slot->index = 0;
-}
-
-static void cache_result(struct node *n, raft_index index, enum err err, bool repeated)
-{
-    if (n->scripts == NULL || !script_host_wants_results(n->scripts)) {
-        return;
-    }
-    struct apply *a = &n->apply;
-    if (a->recent == NULL) {
-        a->recent = alloc_zeroed(RECENT_RESULTS, sizeof *a->recent);
-    }
-    if (a->recent_first + RECENT_RESULTS <= index) {
-        a->recent_first = index + 1 - RECENT_RESULTS;
-    }
-    evict_result(a, index);
-    a->recent_bytes += a->result.size;
-    while (a->recent_bytes > RECENT_BYTES_MAX && a->recent_first < index) {
-        evict_result(a, a->recent_first++);
-    }
-    struct recent_result *slot = &a->recent[index % RECENT_RESULTS];
-    slot->index = index;
-    slot->err = err;
-    slot->repeated = repeated;
-    buffer_add_bytes(&slot->result, buffer_bytes(&n->apply.result));
-}
-
-const struct recent_result *apply_recent_result(const struct node *n, raft_index index)
-{
-    if (n->apply.recent == NULL || n->apply.recent[index % RECENT_RESULTS].index != index) {
-        return NULL;
-    }
-    return &n->apply.recent[index % RECENT_RESULTS];
-}
-
 void apply_stop(struct node *n, enum err err, const char *message)
 {
     n->apply.failed = true;
@@ -348,7 +297,9 @@ static void apply_entry(struct node *n, struct raft_pos pos, const struct entry 
     n->apply.wall_ms = e->wall_ms;
     n->snapshot_take.log_bytes += size_bytes;
     hash_check_on_applied(n, pos.index);
-    cache_result(n, pos.index, outcome.err, verdict == SESSION_DUPLICATE);
+    outcomes_add(
+        &n->apply.outcomes,
+        (commit_outcome)(outcome.err | (verdict == SESSION_DUPLICATE ? COMMIT_DUPLICATE : 0)));
     if (n->options.observer.applied != NULL) {
         sessions_flush(&n->sessions); /* The observer may compare states. */
         n->options.observer.applied(n->options.observer.ctx, pos, e, outcome.err,

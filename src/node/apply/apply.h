@@ -4,22 +4,12 @@
 
 #include "base/bytes.h"
 #include "base/err.h"
+#include "node/core/outcomes.h"
 #include "raft/raft.h"
 #include "store/store.h"
 
 struct node;
 struct snapshot_meta;
-
-struct recent_result {
-    raft_index index;
-    enum err err;
-    bool repeated; /* The command was a duplicate. */
-    struct buffer result;
-};
-
-/* Limits on results cached for commit hooks. A hook that lags further receives entries without
- * results. */
-enum { RECENT_RESULTS = 4096, RECENT_BYTES_MAX = 16 << 20 };
 
 struct apply {
     raft_index last_applied;
@@ -31,10 +21,7 @@ struct apply {
     bool failed;             /* No more entries are applied because of a fatal error. */
     struct store_read read;
     struct buffer result; /* scratch */
-    /* Ring of RECENT_RESULTS slots; allocated on first use. */
-    struct recent_result *recent;
-    raft_index recent_first; /* Lowest index that may be cached. */
-    size_t recent_bytes;
+    struct outcomes outcomes;
 };
 
 void apply_close(struct node *n);
@@ -47,7 +34,5 @@ void apply_on_state_replaced(struct node *n, raft_index last_applied,
 void apply_load_fencing_token(struct node *n);
 /* Stops applying entries, steps down and marks the node as failed. */
 void apply_stop(struct node *n, enum err err, const char *message);
-/* Returns the cached result of an entry, or NULL. */
-const struct recent_result *apply_recent_result(const struct node *n, raft_index index);
 
 #endif

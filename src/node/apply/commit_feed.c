@@ -44,19 +44,13 @@ void commit_feed_resume(struct node *n, raft_index from, uint64_t generation)
 /* Delivers one entry. Returns false if the script queue is full. */
 static bool deliver_entry(struct node *n, raft_index index, raft_term term, struct slice body)
 {
-    const struct recent_result *recent = apply_recent_result(n, index);
     struct script_commit commit = {
         .index = index,
         .term = term,
         .feed = n->commit_feed.generation,
         .entry = body,
+        .outcome = outcomes_at(&n->apply.outcomes, index),
     };
-    if (recent != NULL) {
-        commit.has_result = true;
-        commit.err = recent->err;
-        commit.repeated = recent->repeated;
-        commit.result = buffer_bytes(&recent->result);
-    }
     return script_host_commit(n->scripts, &commit);
 }
 
@@ -76,6 +70,7 @@ static void on_read_done(struct store_read *read)
     for (uint32_t i = 0; i < read->count && f->active; i++) {
         /* The cursor may have moved, or the entry may have been overwritten, during the read. */
         if (read->lo + i != f->next || f->next > n->apply.last_applied ||
+            f->next < n->apply.outcomes.first ||
             read->entries[i].term != raft_term_at(n->raft, f->next)) {
             continue;
         }
@@ -94,9 +89,9 @@ void commit_feed_pump(struct node *n)
     }
     while (f->active && !f->reading && f->next <= n->apply.last_applied) {
         const struct log_cache_entry *entry = log_cache_at(&n->log, f->next);
-        if (entry == NULL && f->next <= n->compacted_index) {
-            emit_gap(n, f->next, n->compacted_index);
-            f->next = n->compacted_index + 1;
+        if (f->next < n->apply.outcomes.first) {
+            emit_gap(n, f->next, n->apply.outcomes.first - 1);
+            f->next = n->apply.outcomes.first;
             continue;
         }
         if (entry == NULL && node_now(n) < f->retry_us) {

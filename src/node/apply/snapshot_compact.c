@@ -110,5 +110,6 @@ void snapshot_compact(struct node *n)
     node_turn(n, &event);
     store_compact(n->store, (struct store_pos){.index = last.index, .term = last.term});
     n->compacted_index = upto;
+    outcomes_compact(&n->apply.outcomes, min_u64(upto, n->apply.last_applied));
     skip_compact(n, upto);
 }

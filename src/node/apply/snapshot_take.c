@@ -170,12 +170,14 @@ void snapshot_encode_current_meta(struct node *n, struct buffer *out)
     buffer_close(&last_changes);
 }
 
-/* Adds the kv history to the prepared request and submits it. */
+/* Adds the outcomes and the kv history to the prepared request and submits it. */
 static void start_save(struct node *n)
 {
     struct snapshot_take *t = &n->snapshot_take;
     t->saving = true;
     t->is_history_unsaved = false;
+    t->save.changes = (struct store_changes){.pieces = NEW(struct slice), .count = 1};
+    t->save.changes.pieces[0] = outcomes_export(&n->apply.outcomes);
     kv_history_export(&n->history, &t->save.changes);
     store_save(n->store, &t->save);
 }

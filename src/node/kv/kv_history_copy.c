@@ -51,7 +51,7 @@ void kv_history_export(const struct kv_history *h, struct store_changes *out)
 {
     struct buffer head = {0};
     write_head(h, &head);
-    *out = (struct store_changes){.pieces = alloc_zeroed(1 + h->blocks_count, sizeof *out->pieces)};
+    out->pieces = alloc_resize(out->pieces, out->count + 1 + h->blocks_count, sizeof *out->pieces);
     out->pieces[out->count++] = slice_copy(buffer_bytes(&head));
     buffer_close(&head);
     const struct history_block *block;
@@ -71,7 +71,7 @@ void kv_history_export_close(struct store_changes *changes)
 
 /* ---- Import ---------------------------------------------------------------------------------- */
 
-static void drop_copy(struct node *n)
+void kv_history_import_discard(struct node *n)
 {
     struct kv_history_import *in = &n->history_import;
     if (in->copy != NULL) {
@@ -85,7 +85,7 @@ static void drop_copy(struct node *n)
 
 void kv_history_import_close(struct node *n)
 {
-    drop_copy(n);
+    kv_history_import_discard(n);
     buffer_close(&n->history_import.last_changes);
     n->history_import.last = 0;
 }
@@ -100,7 +100,7 @@ void kv_history_import_begin(struct node *n, raft_index last, struct bytes last_
 static struct kv_history *start_empty_copy(struct node *n)
 {
     struct kv_history_import *in = &n->history_import;
-    drop_copy(n);
+    kv_history_import_discard(n);
     in->copy = NEW(struct kv_history);
     kv_history_init(in->copy, n->options.history_bytes_max);
     in->copy->floor = in->copy->summarized = in->copy->first = in->last + 1;
@@ -156,26 +156,9 @@ static enum err import_changes(struct node *n, struct bytes piece)
     return ERR_OK;
 }
 
-static enum err on_file_piece(void *ctx, struct bytes piece)
+enum err kv_history_import_piece(struct node *n, struct bytes piece)
 {
-    struct node *n = ctx;
     return n->history_import.copy == NULL ? import_head(n, piece) : import_changes(n, piece);
-}
-
-void kv_history_import_file(struct node *n)
-{
-    if (n->history_import.last == 0) {
-        return; /* Applying the log restores the entire history. */
-    }
-    struct errmsg errmsg = {""};
-    enum err e = store_read_changes(n->store, on_file_piece, n, &errmsg);
-    if (e != ERR_OK) {
-        drop_copy(n);
-    }
-    if (e != ERR_OK && e != ERR_NOT_FOUND) {
-        log_warn(n->ports.log, "cannot load the key history; it begins at the snapshot",
-                 log_text("reason", errmsg.text));
-    }
 }
 
 /* Adds the changes of the snapshot's last entry to a copy that begins after that entry. */

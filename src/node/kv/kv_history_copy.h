@@ -28,15 +28,17 @@ struct kv_history_import {
 /* Encodes the last applied entry's changes for a snapshot as [key, before, after, ...], or nil if
  * they are too large. */
 void kv_history_write_last(const struct node *n, struct buffer *out);
-/* Makes a copy for store_save() that shares the history's memory. */
+/* Appends the pieces of a copy for store_save(). They share the history's memory. */
 void kv_history_export(const struct kv_history *h, struct store_changes *out);
 /* Accepts a zeroed object. */
 void kv_history_export_close(struct store_changes *changes);
 
 /* Begins the import for a snapshot, discarding any unfinished one. */
 void kv_history_import_begin(struct node *n, raft_index last, struct bytes last_changes);
-/* Imports the copy in the data directory, if it is usable. Blocks, so call it only at startup. */
-void kv_history_import_file(struct node *n);
+/* Imports the next piece of the copy in the data directory. Errors: INVALID. */
+enum err kv_history_import_piece(struct node *n, struct bytes piece);
+/* Discards the pieces that have been imported. */
+void kv_history_import_discard(struct node *n);
 /* Ends a transfer that cannot be completed. The changes are lost, but the floor remains known, so
  * a watch of one unchanged key can still resume. */
 void kv_history_import_give_up(struct node *n);

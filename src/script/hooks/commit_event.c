@@ -23,7 +23,6 @@ enum field {
     FIELD_USER,
     FIELD_CMD,
     FIELD_ARGS,
-    FIELD_RESULT,
     FIELD_APPLIED,
     FIELD_ERR,
     FIELDS_COUNT
@@ -45,7 +44,6 @@ static const char *const field_names[FIELDS_COUNT] = {
     [FIELD_USER] = "user",
     [FIELD_CMD] = "cmd",
     [FIELD_ARGS] = "args",
-    [FIELD_RESULT] = "result",
     [FIELD_APPLIED] = "applied",
     [FIELD_ERR] = "err",
 };
@@ -191,13 +189,13 @@ static void set_entry(const struct builder *b, const struct entry *entry)
 
 static void set_outcome(const struct builder *b, const struct commit_item *item)
 {
-    set_decoded(b, FIELD_RESULT, bytes_of(item->result, item->result_size));
+    const enum err err = (enum err)(item->outcome & ~COMMIT_DUPLICATE);
     if (begin_field(b, FIELD_APPLIED)) {
-        lua_pushboolean(b->L, item->err == ERR_OK && !item->repeated);
+        lua_pushboolean(b->L, item->outcome == 0);
         lua_rawset(b->L, -3);
     }
-    if (item->err != ERR_OK) {
-        set_text(b, FIELD_ERR, err_name(item->err));
+    if (err != ERR_OK) {
+        set_text(b, FIELD_ERR, err_name(err));
     }
 }
 
@@ -225,9 +223,7 @@ void commit_event_push(lua_State *L, const struct commit_item *item, uint64_t te
         set_text(b, FIELD_KIND, "unknown");
     } else {
         set_entry(b, &entry);
-        if (item->has_result) {
-            set_outcome(b, item);
-        }
     }
+    set_outcome(b, item);
     lua_remove(L, -2);
 }

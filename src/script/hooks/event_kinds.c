@@ -27,7 +27,7 @@ const struct event_kind event_kinds[] = {
      "this node can reach a quorum again or has found a leader"},
     {"commit", STATE_NONE,
      "index, entry_term, kind, cluster_time_ms, wall_ms, sm?, cmd?, args?, user?, size, id, "
-     "result?, applied?, err?",
+     "applied, err?",
      "a log entry was applied locally; delivered in order, at most once per run. applied is false "
      "if the entry was rejected (see err) or was a duplicate"},
     {"gap", STATE_NONE, "from: integer, to: integer",

@@ -11,7 +11,7 @@
 
 void feed_init(struct feed *feed, uint32_t commits_max)
 {
-    *feed = (struct feed){.capacity = 16, .is_starting = true};
+    *feed = (struct feed){.capacity = 16};
     while (feed->capacity < commits_max) {
         feed->capacity *= 2;
     }
@@ -34,33 +34,6 @@ void feed_close(struct feed *feed)
 bool script_host_wants_commits(const struct script_host *host)
 {
     return atomic_load_explicit(&host->feed.wanted, memory_order_relaxed);
-}
-
-bool script_host_wants_results(const struct script_host *host)
-{
-    /* A starting task sets `wanted` before is_starting is cleared, so the order matters. */
-    return atomic_load(&host->feed.is_starting) || script_host_wants_commits(host);
-}
-
-static bool has_starting_task(const struct script_host *host)
-{
-    const struct app *app;
-    const struct task *task;
-    TAILQ_FOREACH (app, &host->apps, link) {
-        TAILQ_FOREACH (task, &app->tasks, app_link) {
-            if (task->starts_with_node) {
-                return true;
-            }
-        }
-    }
-    return false;
-}
-
-void feed_update_starting(struct script_host *host)
-{
-    if (atomic_load(&host->feed.is_starting) && !has_starting_task(host)) {
-        atomic_store(&host->feed.is_starting, false);
-    }
 }
 
 void script_host_set_replay_index(struct script_host *host, uint64_t index)

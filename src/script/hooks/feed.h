@@ -33,14 +33,11 @@ struct feed {
     uint64_t released_index; /* newest commit that left the window, initially the start index - 1 */
     bool running;
     atomic_bool wanted;
-    atomic_bool is_starting;       /* a task that starts with the node may still subscribe */
     _Atomic uint64_t replay_index; /* see script_host_set_replay_index() */
 };
 
 void feed_init(struct feed *feed, uint32_t commits_max);
 void feed_close(struct feed *feed);
-/* Clears is_starting once every task that starts with the node has waited or ended. */
-void feed_update_starting(struct script_host *host);
 
 /* Subscribes a commit hook at from_index, or after the last applied entry if from_index is 0. For
  * a task that starts with its node (task.h), 0 means after the last replayed entry. */

@@ -535,9 +535,10 @@ static void commit_event_includes_entry_fields(void **state)
     assert_true(script_host_wants_commits(f.host));
     feed_some(&f, 1);
     settle(&f);
-    assert_logged(&f, "commit args=10 cluster_time_ms=1 cmd=add entry_term=2 id=2-1 index=1 "
-                      "kind=command name=commit "
-                      "seq=1 size=");
+    assert_logged(
+        &f, "commit applied=true args=10 cluster_time_ms=1 cmd=add entry_term=2 id=2-1 index=1 "
+            "kind=command name=commit "
+            "seq=1 size=");
     assert_logged(&f, "sm=m term=0 time_ms=0 wall_ms=0");
     fixture_close(&f);
 }
@@ -642,18 +643,6 @@ static void hook_receives_entries_applied_while_its_app_loads(void **state)
     assert_not_logged(&f, "early 15");
     assert_logged(&f, "early 16");
     assert_not_logged(&f, "late ");
-    fixture_close(&f);
-}
-
-static void results_are_wanted_until_apps_have_started(void **state)
-{
-    (void)state;
-    struct fixture f;
-    struct feeder node = {0};
-    open_with_feeder(&f, &node, 0);
-    assert_true(script_host_wants_results(f.host));
-    load(&f, MK "task.spawn(task.sleep, 1000)");
-    assert_false(script_host_wants_results(f.host));
     fixture_close(&f);
 }
 
@@ -779,7 +768,6 @@ int main(void)
         cmocka_unit_test(late_hook_receives_only_later_commits),
         cmocka_unit_test(hook_without_index_begins_with_next_commit),
         cmocka_unit_test(hook_receives_entries_applied_while_its_app_loads),
-        cmocka_unit_test(results_are_wanted_until_apps_have_started),
         cmocka_unit_test(from_index_is_independent_of_other_hooks),
         cmocka_unit_test(from_index_is_honored_while_entries_are_applied),
         cmocka_unit_test(malformed_entry_has_kind_unknown),
