@@ -382,7 +382,6 @@ static const struct {
     {shutdown_deadline, shutdown_tick},
     {change_deadline, change_tick},
     {reconcile_deadline, reconcile_tick},
-    {commit_feed_deadline, commit_feed_tick},
     {machine_timers_deadline, machine_timers_tick},
     {snapshot_take_deadline, snapshot_take_tick},
     {snapshot_send_deadline, snapshot_send_tick},

@@ -130,8 +130,8 @@ void script_host_free(struct script_host *host)
     metrics_close(host);
     deadline_clear(&host->deadlines, &host->leadership.lease_timer);
     deadline_clear(&host->deadlines, &host->shutdown_deadline);
+    feed_close(host);
     deadlines_close(&host->deadlines);
-    feed_close(&host->feed);
     watched_prefixes_close(&host->watched);
     inbox_close(&host->inbox);
     request_table_close(&host->requests);
@@ -269,7 +269,7 @@ static void dispatch_batch(struct script_host *host, struct inbox_batch *batch)
         hooks_deliver(host, item->event);
         free(item);
     }
-    feed_append_take(host, &batch->commits, batch->commits_last);
+    feed_receive(host, batch);
     eval_start_queued(host, &batch->evals);
     reload_start_queued(host, &batch->reloads);
     calls_start_queued(host, &batch->calls);
@@ -647,6 +647,7 @@ static void publish(struct script_host *host)
         has_pressure |= app->pressure.is_high;
     }
     atomic_store(&host->grace_us, grace_us);
+    atomic_store(&host->feed.needed_index, feed_first_needed(host));
     stats.requests_pending = host->requests.pending;
     stats.events_dropped += host->inbox_dropped;
     pthread_mutex_lock(&host->publish_lock);

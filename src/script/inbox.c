@@ -12,18 +12,13 @@
 #include "script/host.h"
 #include "script/http/serve.h"
 
-/* Limit on the total size of entries buffered for commit hooks. */
-enum { COMMITS_BYTES_MAX = 32 << 20 };
+/* Entries that no hook wants wake the host only this often, so that its cursors release the log. */
+enum { SKIPPED_PER_WAKE = 4096 };
 
 bool event_same_state(const struct script_event *a, const struct script_event *b)
 {
     return event_state_of(a->name) == event_state_of(b->name) &&
            strcmp(a->subject, b->subject) == 0;
-}
-
-size_t commit_item_bytes(const struct commit_item *item)
-{
-    return item->entry.size;
 }
 
 void commit_item_free(struct commit_item *item)
@@ -132,6 +127,9 @@ void inbox_drain(struct inbox *box, struct script_view *view, struct inbox_batch
     STAILQ_CONCAT(&out->events, &box->events);
     STAILQ_CONCAT(&out->commits, &box->commits);
     out->commits_last = box->commits_last;
+    out->commits_floor = box->commits_floor;
+    box->commits_count = 0;
+    box->commits_bytes = 0;
     STAILQ_CONCAT(&out->evals, &box->evals);
     STAILQ_CONCAT(&out->reloads, &box->reloads);
     STAILQ_CONCAT(&out->calls, &box->calls);
@@ -154,53 +152,17 @@ void inbox_counts(struct inbox *box, uint64_t *events, uint64_t *commits)
 {
     pthread_mutex_lock(&box->lock);
     *events = box->events_count;
-    *commits = box->commits_held;
+    *commits = box->commits_count;
     pthread_mutex_unlock(&box->lock);
-}
-
-uint64_t inbox_new_feed(struct inbox *box, bool keep_waiting)
-{
-    pthread_mutex_lock(&box->lock);
-    uint64_t feed = ++box->feed;
-    box->commits_rejected = false;
-    if (!keep_waiting) {
-        uint32_t waiting = 0;
-        size_t bytes = 0;
-        struct commit_item *item;
-        STAILQ_FOREACH (item, &box->commits, link) {
-            waiting++;
-            bytes += commit_item_bytes(item);
-        }
-        ASSERT(waiting <= box->commits_held);
-        box->commits_held -= waiting;
-        box->commits_bytes -= bytes;
-        drop_commits(&box->commits);
-        box->commits_last = 0;
-        box->commits_skipped = 0;
-    }
-    pthread_mutex_unlock(&box->lock);
-    return feed;
 }
 
 uint64_t inbox_set_filters(struct inbox *box, const struct commit_filters *filters)
 {
     pthread_mutex_lock(&box->lock);
     box->filters = *filters;
-    uint64_t skipped = box->commits_skipped;
+    const uint64_t last = box->commits_last;
     pthread_mutex_unlock(&box->lock);
-    return skipped;
-}
-
-bool inbox_release_commits(struct inbox *box, uint32_t count, size_t bytes)
-{
-    pthread_mutex_lock(&box->lock);
-    ASSERT(count <= box->commits_held);
-    box->commits_held -= count;
-    box->commits_bytes -= bytes;
-    bool resume = box->commits_rejected && box->commits_held <= box->commits_max / 2 &&
-                  box->commits_bytes <= COMMITS_BYTES_MAX / 2;
-    pthread_mutex_unlock(&box->lock);
-    return resume;
+    return last;
 }
 
 /* ---- from any thread ------------------------------------------------------------------------- */
@@ -333,33 +295,43 @@ static struct commit_item *commit_item_new(const struct script_commit *commit)
     return item;
 }
 
-bool script_host_commit(struct script_host *host, const struct script_commit *commit)
+static bool has_filters(const struct inbox *box)
+{
+    return box->filters.accepts_all || box->filters.count > 0;
+}
+
+void script_host_commit(struct script_host *host, const struct script_commit *commit)
 {
     struct inbox *box = &host->inbox;
     pthread_mutex_lock(&box->lock);
-    if (commit->feed != box->feed || commit->index <= box->commits_last) {
-        pthread_mutex_unlock(&box->lock);
-        return true;
-    }
-    if (!box->commits_rejected &&
-        !commit_filters_accept(&box->filters, slice_bytes(commit->entry))) {
-        box->commits_last = box->commits_skipped = commit->index;
-        pthread_mutex_unlock(&box->lock);
-        return true;
-    }
-    if (box->commits_rejected || box->commits_held >= box->commits_max ||
-        box->commits_bytes >= COMMITS_BYTES_MAX) {
-        box->commits_rejected = true;
-        unlock_and_wake(box);
-        return false;
-    }
-    struct commit_item *item = commit_item_new(commit);
-    STAILQ_INSERT_TAIL(&box->commits, item, link);
     box->commits_last = commit->index;
-    box->commits_held++;
-    box->commits_bytes += commit_item_bytes(item);
+    if (!commit_filters_accept(&box->filters, slice_bytes(commit->entry))) {
+        if (commit->index % SKIPPED_PER_WAKE != 0) {
+            pthread_mutex_unlock(&box->lock);
+            return;
+        }
+    } else if (box->commits_count >= box->commits_max || box->commits_bytes >= COMMITS_BYTES_MAX) {
+        box->commits_floor = commit->index;
+    } else {
+        struct commit_item *item = commit_item_new(commit);
+        STAILQ_INSERT_TAIL(&box->commits, item, link);
+        box->commits_count++;
+        box->commits_bytes += commit->entry.size;
+    }
     unlock_and_wake(box);
-    return true;
+}
+
+void script_host_skip_commits(struct script_host *host, uint64_t index)
+{
+    struct inbox *box = &host->inbox;
+    pthread_mutex_lock(&box->lock);
+    box->commits_last = box->commits_floor = index;
+    /* A hook may have subscribed since the node called script_host_wants_commits(). */
+    if (has_filters(box)) {
+        unlock_and_wake(box);
+    } else {
+        pthread_mutex_unlock(&box->lock);
+    }
 }
 
 /* Extends the deadline of leader-only processes to match the lease. Bypasses the script thread,
@@ -382,6 +354,7 @@ void script_host_set_view(struct script_host *host, const struct script_view *vi
     const struct script_view *old = &box->view;
     bool wake = view->role != old->role || view->term != old->term ||
                 view->leader_ready != old->leader_ready || view->token != old->token ||
+                view->is_catching_up != old->is_catching_up ||
                 view->lease_until_us < old->lease_until_us;
     script_view_copy(&box->view, view);
     box->flags |= INBOX_VIEW;

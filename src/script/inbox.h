@@ -17,6 +17,8 @@ bool event_same_state(const struct script_event *a, const struct script_event *b
 
 /* Limit on queued message payloads, applied separately to the inbox and to each hook. */
 enum { MESSAGES_BYTES_MAX = 8 << 20 };
+/* Limit on the entries for commit hooks, applied separately to the inbox and to the feed. */
+enum { COMMITS_BYTES_MAX = 16 << 20 };
 
 struct event_item {
     struct script_event *event;
@@ -96,14 +98,12 @@ struct inbox {
     struct stream_events streams;
 
     struct commit_items commits;
-    uint64_t feed;         /* current feed ID; other feeds are ignored */
-    uint64_t commits_last; /* index of the last commit accepted or skipped in this feed; 0: none */
-    uint32_t commits_held; /* accepted and not yet released */
-    size_t commits_bytes;  /* number of commits accepted and not yet released */
+    uint32_t commits_count;
     uint32_t commits_max;
-    bool commits_rejected;         /* the current feed has overflowed */
+    size_t commits_bytes;
+    uint64_t commits_last;         /* last entry that the node has reported */
+    uint64_t commits_floor;        /* last entry that may be missing although a filter accepts it */
     struct commit_filters filters; /* union of the filters of all commit hooks */
-    uint64_t commits_skipped;      /* index of the last commit skipped in this feed; 0: none */
 };
 
 void inbox_init(struct inbox *box, const struct script_options *options);
@@ -116,7 +116,7 @@ struct inbox_batch {
     struct reply_items replies;
     struct event_items events;
     struct commit_items commits;
-    uint64_t commits_last; /* see struct inbox */
+    uint64_t commits_last, commits_floor; /* see struct inbox */
     struct eval_items evals;
     struct reload_items reloads;
     struct call_items calls;
@@ -130,18 +130,10 @@ void inbox_drain(struct inbox *box, struct script_view *view, struct inbox_batch
 /* Copies the latest view to out. */
 void inbox_view(struct inbox *box, struct script_view *out);
 
-/* Reports the number of queued events and unreleased commits. */
+/* Reports the number of queued events and commits. */
 void inbox_counts(struct inbox *box, uint64_t *events, uint64_t *commits);
 
-/* Starts a new feed and returns its ID. Later commits from the old feed are ignored. Already queued
- * commits are dropped unless keep_waiting is set. */
-uint64_t inbox_new_feed(struct inbox *box, bool keep_waiting);
-/* Replaces the filters. Returns the index of the last commit that earlier filters have skipped in
- * the current feed, or 0. */
+/* Replaces the filters. Returns commits_last. */
 uint64_t inbox_set_filters(struct inbox *box, const struct commit_filters *filters);
-size_t commit_item_bytes(const struct commit_item *item);
-/* Releases commits consumed by all hooks. Returns true if the feed overflowed and is now at most
- * half full, in which case the caller should resume it. */
-bool inbox_release_commits(struct inbox *box, uint32_t count, size_t bytes);
 
 #endif

@@ -73,10 +73,9 @@ enum { SCRIPT_NAME_MAX = 64 };
  *
  * message_reply [call, err_name(), message, result] replies to script_host_call().
  *
- * commit_resume [from_index, feed] replaces any earlier feed and requests commits starting at
- * from_index (>= 1), tagged with this feed ID. from_index may already have been sent or may not be
- * applied yet. If it has been compacted, the node posts a "gap" event {from, to} and continues at
- * to + 1. */
+ * read_commits [from] returns [first, term, outcome, entry, term, outcome, entry, ...] with some of
+ * the applied entries from that index on. If that entry is gone, the reply is [first], the index of
+ * the first one that is not. Errors: BUSY (not applied, or another read is pending), CORRUPT, IO. */
 struct script_request {
     uint64_t id;
     char method[48];
@@ -115,6 +114,13 @@ struct script_node {
     const char *cluster;
 };
 
+/* Entries that a commit hook has passed. */
+struct script_delivery {
+    uint64_t cursor;      /* changes whenever the hook subscribes */
+    uint64_t first, last; /* inclusive log indexes */
+    bool is_gap;
+};
+
 /* Optional callbacks for the simulator. Except for accepts_reply, they run inside script_host_run()
  * and may call no host function other than script_host_call_site(). */
 struct script_observer {
@@ -126,9 +132,8 @@ struct script_observer {
     void (*run_started)(void *ctx, const char *work, bool is_holder, uint64_t token);
     /* Called for each request of a leader-only task. */
     void (*run_request)(void *ctx, const char *work, const struct script_request *request);
-    /* Called before each call of a commit hook without a filter. cursor changes whenever the hook
-     * resubscribes. Indexes are consecutive within a cursor, except after a gap event. */
-    void (*commit)(void *ctx, uint64_t cursor, uint64_t index);
+    /* Called when a commit hook that accepts every entry has handled an entry or a gap. */
+    void (*commit)(void *ctx, const struct script_delivery *delivery);
     /* Called for host-generated events, such as error, shutdown and mk.emit events. */
     void (*event)(void *ctx, const char *name, uint64_t term, struct bytes fields);
     /* Called when scripts begin or cease to hold "leadership", "the lock NAME" or "the singleton
@@ -387,7 +392,6 @@ _Static_assert((int)ERR_COUNT <= (int)COMMIT_DUPLICATE, "an error code must fit 
 struct script_commit {
     uint64_t index;
     uint64_t term;
-    uint64_t feed;      /* from the last "commit_resume" */
     struct slice entry; /* the raw log entry (wire/entry.h) */
     commit_outcome outcome;
 };
@@ -395,15 +399,17 @@ struct script_commit {
 /* Triggers a new permission check for every watch that runs on behalf of a user. [any thread] */
 void script_host_users_changed(struct script_host *host);
 
-/* Returns true if a commit hook is registered. Otherwise the node need not send commits. [any
- * thread] */
-bool script_host_wants_commits(const struct script_host *host);
+/* The node reports each applied entry through one of the next two functions, in order. */
 
-/* Queues a commit, acquiring a reference to the entry. Returns false if the
- * queue is full; the node must then pause until the next "commit_resume". If the commit is from a
- * stale feed or no hook's filter accepts it, ignores it and returns true. Indexes must be
- * consecutive within a feed, except after a gap event. [any thread] */
-bool script_host_commit(struct script_host *host, const struct script_commit *commit);
+/* Passes on an entry, and acquires a reference to it if a hook may need it. [any thread] */
+void script_host_commit(struct script_host *host, const struct script_commit *commit);
+/* Reports the entries up to an index without their contents. A hook that needs them sends
+ * "read_commits". [any thread] */
+void script_host_skip_commits(struct script_host *host, uint64_t index);
+/* Returns false if no commit hook is registered, so that skipping costs nothing. [any thread] */
+bool script_host_wants_commits(const struct script_host *host);
+/* Returns the first log index that a commit hook may still read, or UINT64_MAX. [any thread] */
+uint64_t script_host_needed_index(const struct script_host *host);
 
 /* Returns false if no script is watching the key, in which case the node may omit the change from
  * its reply to a "changes" request without a prefix. index identifies the entry that changed the
@@ -442,6 +448,8 @@ struct script_view {
     uint64_t commit_index;
     uint64_t last_applied;
     uint64_t last_index;
+    /* Once the node has caught up, the last entry that was committed before it started. */
+    uint64_t start_index;
     uint32_t quorum;
     bool is_catching_up; /* the node has not yet applied all entries committed before startup */
     bool is_stopping;    /* a graceful shutdown has begun, perhaps not yet for the scripts */
@@ -457,11 +465,11 @@ struct script_view {
 };
 /* Copies a view. Skips unused peer slots for speed, because the view changes with every commit. */
 void script_view_copy(struct script_view *to, const struct script_view *from);
-/* Replaces the view. Wakes the host only if the role, term or readiness changed or the lease was
- * shortened. [any thread] */
+/* Replaces the view. Wakes the host only if the role, term or readiness changed, the node has caught
+ * up, or the lease was shortened. [any thread] */
 void script_host_set_view(struct script_host *host, const struct script_view *view);
-/* Sets the last log entry that the node replays after a restart. Hooks and watches without a start
- * index skip the entries up to it. [any thread] */
+/* Sets the last log entry that the node replays after a restart. Watches without a start index
+ * skip the entries up to it. [any thread] */
 void script_host_set_replay_index(struct script_host *host, uint64_t index);
 
 /* ---- leader-only work, shutdown ------------------------------------------------------------ */
@@ -562,7 +570,7 @@ struct script_stats {
     uint64_t events_dropped;
     uint64_t requests_pending;
     uint64_t commits_delivered;
-    uint64_t commits_held;   /* received but not yet consumed by all hooks */
+    uint64_t commits_held;   /* still in the inbox */
     uint64_t events_waiting; /* still in the inbox */
     uint64_t memory_bytes;
 };

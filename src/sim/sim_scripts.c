@@ -308,12 +308,12 @@ static void observe_run_request(void *ctx, const char *work, const struct script
     }
 }
 
-static void observe_commit(void *ctx, uint64_t cursor, uint64_t index)
+static void observe_commit(void *ctx, const struct script_delivery *delivery)
 {
     struct sim_process *p = ((struct sim_scripts *)ctx)->process;
-    world_mix(p->world, UINT64_C(0x400) | p->options.host, index);
+    world_mix(p->world, UINT64_C(0x400) | p->options.host, delivery->last);
     if (p->watch->commit_delivered != NULL) {
-        p->watch->commit_delivered(p->watch->ctx, p->options.host, cursor, index);
+        p->watch->commit_delivered(p->watch->ctx, p->options.host, delivery);
     }
 }
 

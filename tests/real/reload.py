@@ -23,7 +23,7 @@ local mk = require "moonkeeper"
 mk.log.info("this is GEN", { generation = mk.info().generation, saved = mk.saved })
 mk.on_reload(function() return "from GEN" end)
 mk.on("commit", function(ev)
-  if ev.cmd == "set" and ev.applied ~= false then mk.log.info("observed", { key = ev.args.key }) end
+  if ev.cmd == "set" then mk.log.info("observed", { key = ev.args.key }) end
 end, { name = "audit" })
 """
 
@@ -31,7 +31,7 @@ FIRST = """
 local mk = require "moonkeeper"
 mk.while_leader("work", function() mk.log.info("leader task started") end)
 mk.on("commit", function(ev)
-  if ev.cmd == "set" and ev.applied ~= false then mk.log.info("observed", { key = ev.args.key }) end
+  if ev.cmd == "set" then mk.log.info("observed", { key = ev.args.key }) end
 end)
 mk.http.route("GET", "/hello", function() return { body = "hello" } end)
 """

@@ -20,7 +20,7 @@ repeat until mk.raft.status().last_applied >= %d
 
 local function hook(name)
   mk.on("commit", function(ev)
-    if ev.applied and ev.args.key == "k" then mk.log.info(name, { value = ev.args.value }) end
+    if ev.args.key == "k" then mk.log.info(name, { value = ev.args.value }) end
   end, { sm = "kv", cmd = "set" })
 end
 

@@ -129,12 +129,13 @@ t.it("a burst of actions postpones the next save", function()
 end)
 
 t.it("a failure of a hot hook has its own record", function()
-  local c <close> = start [[mk.on("commit", function(ev) assert(ev.args.value ~= 40, "sesame") end,
-    { cmd = "set", name = "h" })]]
+  local c <close> = start [[mk.on("commit", function(ev)
+      assert(ev.args.value ~= 40 or mk.hooks()[1]:stats().errors > 0, "sesame")
+    end, { cmd = "set", name = "h" })]]
   for i = 1, 50 do t.ok(c:propose("kv", "set", { key = "k", value = i })) end
-  c:run_for(100)
+  c:run_for(200)
   expect_once(c, "a.lua:1 hook hook commit/h: failed")
-  t.eq(read_trace(c)["a.lua:1 hook hook commit/h: ok"], 49)
+  t.eq(read_trace(c)["a.lua:1 hook hook commit/h: ok"], 50)
 end)
 
 t.it("the trace outlives deployments, crashes and a damaged file", function()

@@ -75,7 +75,7 @@ t.describe("a commit hook", function()
   it_returns("rejects invalid options", [[
     local function check(event, opts) return select(2, pcall(mk.on, event, print, opts)):match "option.*" end
     return { check("commit", { fields = { "indx" } }), check("commit", { sm = "" }),
-      check("gap", { cmd = "set" }), check("commit", { fields = "index" }) }
+      check("reload", { cmd = "set" }), check("commit", { fields = "index" }) }
   ]], {
     "option fields must list fields of mk.CommitEvent, not 'indx'",
     "option sm must not be empty and requires a commit hook",
@@ -107,7 +107,7 @@ t.it("the outcome of an entry survives a snapshot and a restart", function()
   t.eq(t.ok(c:wait_leader():eval [[
     local events = {}
     mk.on("commit", function(ev) events[#events + 1] = ev end,
-      { cmd = "set", from_index = 1, fields = { "applied", "err" } })
+      { cmd = "set", from_index = 1, include_rejected = true, fields = { "applied", "err" } })
     mk.task.sleep(1000)
     return events
   ]]), { { applied = true }, { applied = false, err = "conflict" }, { applied = false, err = "conflict" } })

@@ -7,8 +7,8 @@ return {
   ["mk.Hook:disable"] = { result = { class = "mk.Hook" } },
   ["mk.Hook:stats"] = {},
   ["mk.on"] = { event = 1, options = { [3] = { name = true, from_index = true, sm = true,
-    cmd = true, fields = true, priority = true, once = true, replay = true, timeout_ms = true } },
-    result = { class = "mk.Hook" } },
+    cmd = true, include_rejected = true, on_gap = true, fields = true, priority = true, once = true,
+    replay = true, timeout_ms = true } }, result = { class = "mk.Hook" } },
   ["mk.hooks"] = {},
   ["mk.emit"] = {},
   ["mk.Lead:valid"] = {},
@@ -17,8 +17,8 @@ return {
   ["mk.Lead:check"] = {},
   ["mk.Lead:spawn"] = { result = { class = "mk.Task" } },
   ["mk.Lead:on"] = { event = 1, options = { [3] = { name = true, from_index = true, sm = true,
-    cmd = true, fields = true, priority = true, once = true, replay = true, timeout_ms = true } },
-    result = { class = "mk.Hook" } },
+    cmd = true, include_rejected = true, on_gap = true, fields = true, priority = true, once = true,
+    replay = true, timeout_ms = true } }, result = { class = "mk.Hook" } },
   ["mk.Lead:every"] = { result = { class = "mk.Timer" } },
   ["mk.while_leader"] = { callbacks = { [2] = { { class = "mk.Lead" } } }, options = { [3] = {
     grace_ms = true, settle_ms = true, on_error = { "retry", "step_down", "stop" } } }, result = {

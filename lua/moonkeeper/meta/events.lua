@@ -12,7 +12,6 @@
 ---| "quorum_lost"
 ---| "quorum_regained"
 ---| "commit"
----| "gap"
 ---| "snapshot"
 ---| "member_added"
 ---| "member_promoted"
@@ -78,11 +77,6 @@
 ---@class mk.QuorumRegainedEvent: mk.Event
 ---@field reachable integer
 ---@field needed integer
-
--- A range of commits was installed from a snapshot and will not be delivered individually.
----@class mk.GapEvent: mk.Event
----@field from integer
----@field to integer
 
 -- kind: created, installed (from peer) or sent (to peer).
 ---@class mk.SnapshotEvent: mk.Event

@@ -45,11 +45,17 @@ local mk = {}
 ---@field applied boolean False for a rejected or duplicate command.
 ---@field err string? Error code of a rejected command.
 
+---@class mk.Gap
+---@field from integer Log index of the first entry that is gone.
+---@field to integer Log index of the last one.
+
 ---@class mk.HookOptions: mk.Options
 ---@field name string? Hook name. Replaces an existing hook with the same event and name.
 ---@field from_index integer? First log index to deliver to a commit hook. Default: the next commit.
 ---@field sm string? Call a commit hook only for commands sent to this state machine.
 ---@field cmd string? Call a commit hook only for commands with this name.
+---@field include_rejected boolean? Call a commit hook also for rejected and duplicate commands.
+---@field on_gap (async fun(gap: mk.Gap))? Called in place of a commit hook for entries that are no longer in the log.
 ---@field fields string[]? Event fields to deliver to a commit hook. Default: all.
 ---@field priority integer? Hooks with a higher priority run first. Default: 0.
 ---@field once boolean? Remove the hook after its first successful call.
@@ -95,7 +101,6 @@ function Hook:stats() end
 ---@overload fun(event: "quorum_lost", fn: (async fun(ev: mk.QuorumLostEvent)), opts: mk.HookOptions?): mk.Hook
 ---@overload fun(event: "quorum_regained", fn: (async fun(ev: mk.QuorumRegainedEvent)), opts: mk.HookOptions?): mk.Hook
 ---@overload fun(event: "commit", fn: (async fun(ev: mk.CommitEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(event: "gap", fn: (async fun(ev: mk.GapEvent)), opts: mk.HookOptions?): mk.Hook
 ---@overload fun(event: "snapshot", fn: (async fun(ev: mk.SnapshotEvent)), opts: mk.HookOptions?): mk.Hook
 ---@overload fun(event: "member_added", fn: (async fun(ev: mk.MemberAddedEvent)), opts: mk.HookOptions?): mk.Hook
 ---@overload fun(event: "member_promoted", fn: (async fun(ev: mk.MemberPromotedEvent)), opts: mk.HookOptions?): mk.Hook
@@ -159,7 +164,6 @@ function Lead:spawn(fn, ...) end
 ---@overload fun(self: mk.Lead, event: "quorum_lost", fn: (async fun(ev: mk.QuorumLostEvent)), opts: mk.HookOptions?): mk.Hook
 ---@overload fun(self: mk.Lead, event: "quorum_regained", fn: (async fun(ev: mk.QuorumRegainedEvent)), opts: mk.HookOptions?): mk.Hook
 ---@overload fun(self: mk.Lead, event: "commit", fn: (async fun(ev: mk.CommitEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(self: mk.Lead, event: "gap", fn: (async fun(ev: mk.GapEvent)), opts: mk.HookOptions?): mk.Hook
 ---@overload fun(self: mk.Lead, event: "snapshot", fn: (async fun(ev: mk.SnapshotEvent)), opts: mk.HookOptions?): mk.Hook
 ---@overload fun(self: mk.Lead, event: "member_added", fn: (async fun(ev: mk.MemberAddedEvent)), opts: mk.HookOptions?): mk.Hook
 ---@overload fun(self: mk.Lead, event: "member_promoted", fn: (async fun(ev: mk.MemberPromotedEvent)), opts: mk.HookOptions?): mk.Hook

@@ -23,19 +23,6 @@ static void reply_to_script(void *ctx, const struct node_reply *reply)
     free(c);
 }
 
-static void resume_feed(struct node *n, const struct script_request *request)
-{
-    struct reader r = reader_of(slice_bytes(request->params));
-    read_array_of(&r, 2);
-    uint64_t from = read_u64(&r);
-    uint64_t feed = read_u64(&r);
-    enum err err = reader_end(&r);
-    if (err == ERR_OK) {
-        commit_feed_resume(n, from, feed);
-    }
-    script_host_reply(n->scripts, request->id, err, NULL, (struct slice){0});
-}
-
 static void cancel_read(struct node *n, const struct script_request *request)
 {
     struct reader r = reader_of(slice_bytes(request->params));
@@ -125,9 +112,9 @@ struct immediate_method {
 
 static const struct immediate_method immediate_methods[] = {
     {.name = "cancel_read", .handle = cancel_read, .ignores_user = true},
-    {.name = "commit_resume", .handle = resume_feed, .ignores_user = true},
     {.name = "leader_idle", .handle = record_leader_idle, .ignores_user = true},
     {.name = "leader_runs", .handle = leader_runs_report, .ignores_user = true},
+    {.name = "read_commits", .handle = commit_feed_read, .permission = "admin"},
     {.name = "shutdown", .handle = request_shutdown, .permission = "admin"},
     {.name = "message_reply", .handle = forward_message_reply},
     {.name = "user_of", .handle = find_user},

@@ -1,127 +1,148 @@
-/* The commit feed is a cursor over the applied log. Slow scripts exert backpressure, so they lag
- * instead of losing entries. */
-#include "base/assert.h"
+#include "base/min.h"
 #include "node/node_internal.h"
+#include "wire/reader.h"
 #include "wire/writer.h"
 
-enum {
-    READ_BYTES_MAX = 1 << 20,
-    RETRY_US = 1000000, /* Delay after a failed read. */
-};
+/* A hook that is stuck keeps its last reply in memory. */
+enum { READ_BYTES_MAX = 256 << 10 };
 
 void commit_feed_close(struct node *n)
 {
     store_read_close(&n->commit_feed.read);
 }
 
-static void emit_gap(struct node *n, raft_index from, raft_index to)
+/* Returns the first entry that is in the log and has a known outcome. */
+static raft_index first_available(const struct node *n)
 {
-    struct buffer fields = {0};
-    write_map(&fields, 2);
-    write_text(&fields, "from");
-    write_u64(&fields, from);
-    write_text(&fields, "to");
-    write_u64(&fields, to);
-    hook_events_emit(n, "gap", raft_current_term(n->raft), buffer_bytes(&fields));
-    buffer_close(&fields);
-}
-
-void commit_feed_resume(struct node *n, raft_index from, uint64_t generation)
-{
-    ASSERT(from > 0);
-    struct raft_status *status = &n->status;
-    raft_status(n->raft, status);
-    n->commit_feed.generation = generation;
-    n->commit_feed.next = from;
-    n->commit_feed.active = true;
-    if (n->commit_feed.next <= status->snapshot.index) {
-        emit_gap(n, n->commit_feed.next, status->snapshot.index);
-        n->commit_feed.next = status->snapshot.index + 1;
-    }
-    node_request_round(n);
-}
-
-/* Delivers one entry. Returns false if the script queue is full. */
-static bool deliver_entry(struct node *n, raft_index index, raft_term term, struct slice body)
-{
-    struct script_commit commit = {
-        .index = index,
-        .term = term,
-        .feed = n->commit_feed.generation,
-        .entry = body,
-        .outcome = outcomes_at(&n->apply.outcomes, index),
-    };
-    return script_host_commit(n->scripts, &commit);
-}
-
-static void on_read_done(struct store_read *read)
-{
-    struct node *n = read->ctx;
-    struct commit_feed *f = &n->commit_feed;
-    f->reading = false;
-    /* NOT_FOUND is reported as a gap. */
-    bool failed = read->err != ERR_OK && read->err != ERR_NOT_FOUND;
-    if (failed && !f->failing) {
-        log_warn(n->ports.log, "cannot read the log for commit hooks; retrying",
-                 log_text("err", read->errmsg.text));
-    }
-    f->failing = failed;
-    f->retry_us = failed ? node_now(n) + RETRY_US : 0;
-    for (uint32_t i = 0; i < read->count && f->active; i++) {
-        /* The cursor may have moved, or the entry may have been overwritten, during the read. */
-        if (read->lo + i != f->next || f->next > n->apply.last_applied ||
-            f->next < n->apply.outcomes.first ||
-            read->entries[i].term != raft_term_at(n->raft, f->next)) {
-            continue;
-        }
-        f->active = deliver_entry(n, f->next, read->entries[i].term, read->entries[i].body);
-        f->next += f->active;
-    }
-    store_read_close(read);
-    node_request_round(n);
+    return max_u64(n->compacted_index + 1, n->apply.outcomes.first);
 }
 
 void commit_feed_pump(struct node *n)
 {
     struct commit_feed *f = &n->commit_feed;
-    if (n->scripts == NULL || !script_host_wants_commits(n->scripts)) {
+    const raft_index last = n->apply.last_applied;
+    if (n->scripts == NULL || last <= f->reported) {
         return;
     }
-    while (f->active && !f->reading && f->next <= n->apply.last_applied) {
-        const struct log_cache_entry *entry = log_cache_at(&n->log, f->next);
-        if (f->next < n->apply.outcomes.first) {
-            emit_gap(n, f->next, n->apply.outcomes.first - 1);
-            f->next = n->apply.outcomes.first;
-            continue;
-        }
-        if (entry == NULL && node_now(n) < f->retry_us) {
-            return;
-        }
-        if (entry == NULL) {
-            f->read = (struct store_read){.lo = f->next,
-                                          .hi = n->apply.last_applied + 1,
-                                          .bytes_max = READ_BYTES_MAX,
-                                          .done = on_read_done,
-                                          .ctx = n};
-            f->reading = true;
-            store_read(n->store, &f->read);
-            return;
-        }
-        f->active = deliver_entry(n, f->next, entry->term, entry->body);
-        f->next += f->active;
+    const raft_index first = script_host_wants_commits(n->scripts)
+                                 ? max_u64(first_available(n), n->log.first)
+                                 : last + 1;
+    if (first > f->reported + 1) {
+        f->reported = min_u64(first - 1, last);
+        script_host_skip_commits(n->scripts, f->reported);
+    }
+    while (f->reported < last) {
+        const struct log_cache_entry *entry = log_cache_at(&n->log, ++f->reported);
+        const struct script_commit commit = {
+            .index = f->reported,
+            .term = entry->term,
+            .entry = entry->body,
+            .outcome = outcomes_at(&n->apply.outcomes, f->reported),
+        };
+        script_host_commit(n->scripts, &commit);
     }
 }
 
-void commit_feed_tick(struct node *n, uint64_t now_us)
+/* ---- reading --------------------------------------------------------------------------------- */
+
+static void reply_take(struct node *n, uint64_t request_id, struct buffer *reply)
 {
-    if (now_us >= commit_feed_deadline(n)) {
-        n->commit_feed.retry_us = 0;
-        node_request_round(n);
-    }
+    script_host_reply(n->scripts, request_id, ERR_OK, NULL, slice_copy(buffer_bytes(reply)));
+    buffer_close(reply);
 }
 
-uint64_t commit_feed_deadline(const struct node *n)
+static void write_entry(const struct node *n, raft_index index, raft_term term, struct slice body,
+                        struct buffer *out)
 {
-    const struct commit_feed *f = &n->commit_feed;
-    return f->active && !f->reading && f->retry_us != 0 ? f->retry_us : UINT64_MAX;
+    write_u64(out, term);
+    write_u64(out, outcomes_at(&n->apply.outcomes, index));
+    write_bin(out, slice_bytes(body));
+}
+
+static void write_header(raft_index first, uint32_t count, struct buffer *out)
+{
+    write_array(out, 1 + 3 * count);
+    write_u64(out, first);
+}
+
+static void reply_with_gap(struct node *n, uint64_t request_id)
+{
+    struct buffer reply = {0};
+    write_header(first_available(n), 0, &reply);
+    reply_take(n, request_id, &reply);
+}
+
+static void reply_from_cache(struct node *n, uint64_t request_id, raft_index from)
+{
+    uint32_t count = 0;
+    for (size_t bytes = 0; from + count <= n->apply.last_applied && bytes < READ_BYTES_MAX;
+         count++) {
+        bytes += log_cache_at(&n->log, from + count)->body.size;
+    }
+    struct buffer reply = {0};
+    write_header(from, count, &reply);
+    for (raft_index index = from; index < from + count; index++) {
+        const struct log_cache_entry *entry = log_cache_at(&n->log, index);
+        write_entry(n, index, entry->term, entry->body, &reply);
+    }
+    reply_take(n, request_id, &reply);
+}
+
+/* Returns the number of entries that can be delivered. An entry is applied before it is durable, so
+ * the disk may still have had one that it replaces. The state may also have been rolled back. */
+static uint32_t count_valid(const struct node *n, const struct store_read *read)
+{
+    uint32_t count = 0;
+    while (count < read->count && read->lo + count <= n->apply.last_applied &&
+           read->entries[count].term == raft_term_at(n->raft, read->lo + count)) {
+        count++;
+    }
+    return count;
+}
+
+static void on_read_done(struct store_read *read)
+{
+    struct node *n = read->ctx;
+    const uint64_t request_id = n->commit_feed.request_id;
+    n->commit_feed.request_id = 0;
+    const uint32_t count = count_valid(n, read);
+    if (read->lo < first_available(n)) {
+        reply_with_gap(n, request_id);
+    } else if (count == 0) {
+        script_host_reply(n->scripts, request_id, read->err != ERR_OK ? read->err : ERR_BUSY,
+                          read->errmsg.text, (struct slice){0});
+    } else {
+        struct buffer reply = {0};
+        write_header(read->lo, count, &reply);
+        for (uint32_t i = 0; i < count; i++) {
+            write_entry(n, read->lo + i, read->entries[i].term, read->entries[i].body, &reply);
+        }
+        reply_take(n, request_id, &reply);
+    }
+    store_read_close(read);
+}
+
+void commit_feed_read(struct node *n, const struct script_request *request)
+{
+    struct commit_feed *f = &n->commit_feed;
+    struct reader r = reader_of(slice_bytes(request->params));
+    read_array_of(&r, 1);
+    const raft_index from = read_u64(&r);
+    if (reader_end(&r) != ERR_OK) {
+        script_host_reply(n->scripts, request->id, ERR_INVALID, NULL, (struct slice){0});
+    } else if (from < first_available(n)) {
+        reply_with_gap(n, request->id);
+    } else if (from > n->apply.last_applied || f->request_id != 0) {
+        script_host_reply(n->scripts, request->id, ERR_BUSY, NULL, (struct slice){0});
+    } else if (from >= n->log.first) {
+        reply_from_cache(n, request->id, from);
+    } else {
+        f->request_id = request->id;
+        f->read = (struct store_read){.lo = from,
+                                      .hi = n->apply.last_applied + 1,
+                                      .bytes_max = READ_BYTES_MAX,
+                                      .done = on_read_done,
+                                      .ctx = n};
+        store_read(n->store, &f->read);
+    }
 }

@@ -1,27 +1,26 @@
-/* Delivers committed entries to commit hooks. Private to src/node. */
+/* Supplies applied entries to commit hooks (script/hooks/feed.h). Private to src/node.
+ *
+ * The node reports each entry once, whatever the hooks are doing. A hook that has missed entries
+ * reads them from the log. */
 #ifndef MK_NODE_APPLY_COMMIT_FEED_H
 #define MK_NODE_APPLY_COMMIT_FEED_H
 
 #include "raft/raft.h"
+#include "script/script.h"
 #include "store/store.h"
 
 struct node;
 
 struct commit_feed {
-    bool active;
-    uint64_t generation;
-    raft_index next;
-    bool reading;
-    bool failing;      /* The last read failed. */
-    uint64_t retry_us; /* Earliest retry time, or 0. */
+    raft_index reported; /* Last entry that the script host knows of. */
+    uint64_t request_id; /* Request that `read` serves, or 0. */
     struct store_read read;
 };
 
-/* Moves the cursor to from (>= 1), which need not be applied yet. */
-void commit_feed_resume(struct node *n, raft_index from, uint64_t generation);
+/* Reports the entries that have been applied since the previous call. */
 void commit_feed_pump(struct node *n);
+/* Serves the request "read_commits"; see struct script_request. */
+void commit_feed_read(struct node *n, const struct script_request *request);
 void commit_feed_close(struct node *n);
-void commit_feed_tick(struct node *n, uint64_t now_us);
-uint64_t commit_feed_deadline(const struct node *n);
 
 #endif

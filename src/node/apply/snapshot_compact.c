@@ -1,6 +1,6 @@
 /* Compacts the log after a snapshot. The last keep_entries entries are retained as far as they fit
  * in keep_bytes, plus up to hold_bytes that followers or commit hooks still need. Followers that lag
- * further receive a snapshot, and hooks receive a gap event. Nothing is retained when disk space is
+ * further receive a snapshot, and hooks receive a gap. Nothing is retained when disk space is
  * low. */
 #include "base/assert.h"
 #include "base/min.h"
@@ -37,8 +37,8 @@ static void retain_for_followers(struct node *n, raft_index *upto)
 
 static void retain_for_hooks(const struct node *n, raft_index *upto)
 {
-    if (n->scripts != NULL && script_host_wants_commits(n->scripts) && n->commit_feed.next > 0) {
-        clamp_index(upto, n->commit_feed.next - 1);
+    if (n->scripts != NULL) {
+        clamp_index(upto, script_host_needed_index(n->scripts) - 1);
     }
 }
 

@@ -26,6 +26,14 @@ void catch_up_limit_replay(struct node *n, raft_index index)
     }
 }
 
+static void finish(struct node *n)
+{
+    n->catch_up.done = true;
+    n->view_stale = true;
+    catch_up_limit_replay(n, n->apply.last_applied); /* The rest was uncommitted at startup. */
+    n->catch_up.start_index = n->catch_up.replay_index;
+}
+
 void catch_up_round(struct node *n)
 {
     struct catch_up *c = &n->catch_up;
@@ -33,18 +41,14 @@ void catch_up_round(struct node *n)
         return;
     }
     if (n->stuck.at != 0) { /* A stuck node cannot advance further. */
-        c->done = true;
-        n->view_stale = true;
-        catch_up_limit_replay(n, n->apply.last_applied);
+        finish(n);
         return;
     }
     raft_index applied = n->apply.last_applied;
     struct machine_info first;
-    c->done = raft_leader(n->raft) != 0 && applied >= c->index &&
-              raft_term_at(n->raft, applied) == raft_current_term(n->raft) &&
-              (n->options.kv_source == NULL || machines_list(n->machines, 0, &first));
-    if (c->done) {
-        n->view_stale = true;
-        catch_up_limit_replay(n, applied); /* The rest of the log was uncommitted at startup. */
+    if (raft_leader(n->raft) != 0 && applied >= c->index &&
+        raft_term_at(n->raft, applied) == raft_current_term(n->raft) &&
+        (n->options.kv_source == NULL || machines_list(n->machines, 0, &first))) {
+        finish(n);
     }
 }

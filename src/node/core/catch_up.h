@@ -23,6 +23,7 @@ struct catch_up {
     raft_term term;   /* Term of the most recent leader. */
     raft_index index; /* Highest commit index that any leader reported in its first append. */
     raft_index replay_index; /* Last entry that counts as replayed. Never increases. */
+    raft_index start_index;  /* Once done, the last entry that was committed before the start. */
 };
 
 /* Must be called for each received message, after the core has processed it. */

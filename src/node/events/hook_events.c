@@ -547,6 +547,7 @@ void hook_events_publish_view(struct node *n)
     view->commit_index = status->commit_index;
     view->last_applied = n->apply.last_applied;
     view->last_index = status->last.index;
+    view->start_index = n->catch_up.start_index;
     view->is_catching_up = !node_has_caught_up(n);
     view->is_stopping = n->shutdown.stage != SHUTDOWN_NONE;
     view->leader_ready = hook_events_can_run_leader_work(n);

@@ -178,8 +178,9 @@ static commit_fields get_fields_option(lua_State *L, const char *event)
 
 static int register_hook(lua_State *L, struct task *owner, bool is_ordered)
 {
-    static const char *const options[] = {"name",       "priority", "once", "replay", "timeout_ms",
-                                          "from_index", "sm",       "cmd",  "fields", NULL};
+    static const char *const options[] = {"name",       "priority",         "once",   "replay",
+                                          "timeout_ms", "from_index",       "sm",     "cmd",
+                                          "fields",     "include_rejected", "on_gap", NULL};
     const char *event = check_event(L, 1);
     luaL_checktype(L, 2, LUA_TFUNCTION);
     api_check_options(L, 3, options);
@@ -211,8 +212,22 @@ static int register_hook(lua_State *L, struct task *owner, bool is_ordered)
         app->shutdown_hook_us =
             max_u64(app->shutdown_hook_us, get_duration_option(L, 3, "timeout_ms", 0));
     }
+    const bool is_commit = strcmp(event, "commit") == 0;
+    spec.filter.includes_rejected = get_bool_option(L, 3, "include_rejected");
+    if (spec.filter.includes_rejected && !is_commit) {
+        luaL_error(L, "option include_rejected requires a commit hook");
+    }
+    const bool handles_gaps = lua_istable(L, 3) && lua_getfield(L, 3, "on_gap") != LUA_TNIL;
+    if (handles_gaps && (!is_commit || !lua_isfunction(L, -1))) {
+        luaL_error(L, "option on_gap must be a function and requires a commit hook");
+    }
     lua_pushvalue(L, 2);
-    hook_add(L, &spec, strcmp(event, "commit") == 0 ? HOOK_COMMIT : HOOK_EVENT);
+    struct hook *hook = hook_add(L, &spec, is_commit ? HOOK_COMMIT : HOOK_EVENT);
+    if (handles_gaps) {
+        hook->handles_gaps = true;
+        lua_pushvalue(L, -2);
+        lua_setiuservalue(L, -2, HOOK_UV_ON_GAP);
+    }
     return 1;
 }
 

@@ -151,11 +151,11 @@ static char *put_digits(char *end, uint64_t value)
 }
 
 /* Sets the ID to "TERM-INDEX". Avoids printf, which would add about 10% to the cost of a call. */
-static void set_id(const struct builder *b, const struct commit_item *item)
+static void set_id(const struct builder *b, const struct feed_item *item)
 {
     char text[2 * 20 + 1];
     char *end = text + sizeof text;
-    char *at = put_digits(end, item->index);
+    char *at = put_digits(end, item->first);
     *--at = '-';
     at = put_digits(at, item->term);
     set_bytes(b, FIELD_ID, bytes_of(at, (size_t)(end - at)));
@@ -187,7 +187,7 @@ static void set_entry(const struct builder *b, const struct entry *entry)
     }
 }
 
-static void set_outcome(const struct builder *b, const struct commit_item *item)
+static void set_outcome(const struct builder *b, const struct feed_item *item)
 {
     const enum err err = (enum err)(item->outcome & ~COMMIT_DUPLICATE);
     if (begin_field(b, FIELD_APPLIED)) {
@@ -199,7 +199,7 @@ static void set_outcome(const struct builder *b, const struct commit_item *item)
     }
 }
 
-void commit_event_push(lua_State *L, const struct commit_item *item, uint64_t term,
+void commit_event_push(lua_State *L, const struct feed_item *item, uint64_t term,
                        commit_fields fields)
 {
     /* Lua rounds the capacity up to a power of two, and most events have no user and no error. */
@@ -210,16 +210,16 @@ void commit_event_push(lua_State *L, const struct commit_item *item, uint64_t te
     lua_createtable(L, 0, count < USUAL_FIELDS ? count : USUAL_FIELDS);
     const struct builder *b = &(struct builder){.L = L, .fields = fields};
     set_text(b, FIELD_NAME, "commit");
-    set_u64(b, FIELD_SEQ, item->index);
+    set_u64(b, FIELD_SEQ, item->first);
     set_u64(b, FIELD_TERM, term);
-    set_u64(b, FIELD_INDEX, item->index);
+    set_u64(b, FIELD_INDEX, item->first);
     set_u64(b, FIELD_ENTRY_TERM, item->term);
     set_u64(b, FIELD_SIZE, item->entry.size);
     if (wants(b, FIELD_ID)) {
         set_id(b, item);
     }
     struct entry entry;
-    if (entry_decode(slice_bytes(item->entry), &entry) != ERR_OK) {
+    if (entry_decode(item->entry, &entry) != ERR_OK) {
         set_text(b, FIELD_KIND, "unknown");
     } else {
         set_entry(b, &entry);

@@ -4,7 +4,7 @@
 
 #include <lua.h>
 
-#include "script/inbox.h"
+#include "script/hooks/feed.h"
 
 /* A set of fields of the event, with one bit for each. */
 typedef uint32_t commit_fields;
@@ -13,7 +13,7 @@ typedef uint32_t commit_fields;
 /* Converts the list of names at the absolute index. Stack: [-0, +0]. Raises: unknown name. */
 commit_fields commit_event_check_fields(lua_State *L, int index);
 /* term is the node's current term. Stack: [-0, +1]. Raises: out of memory. */
-void commit_event_push(lua_State *L, const struct commit_item *item, uint64_t term,
+void commit_event_push(lua_State *L, const struct feed_item *item, uint64_t term,
                        commit_fields fields);
 
 #endif

@@ -39,9 +39,11 @@ static bool matches_any(const struct commit_filter *filters, uint32_t count, str
     return false;
 }
 
-bool commit_filter_accepts(const struct commit_filter *filter, struct bytes entry)
+bool commit_filter_accepts(const struct commit_filter *filter, struct bytes entry,
+                           commit_outcome outcome)
 {
-    return commit_filter_accepts_all(filter) || matches_any(filter, 1, entry);
+    return (outcome == 0 || filter->includes_rejected) &&
+           (commit_filter_accepts_all(filter) || matches_any(filter, 1, entry));
 }
 
 void commit_filters_add(struct commit_filters *set, const struct commit_filter *filter)

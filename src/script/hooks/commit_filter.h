@@ -7,20 +7,24 @@
 #include <stdint.h>
 
 #include "base/bytes.h"
+#include "script/script.h"
 #include "wire/entry.h"
 
 enum { COMMIT_FILTER_COMMAND_MAX = 256, COMMIT_FILTERS_MAX = 16 };
 
-/* An empty name matches anything, so a zeroed filter accepts every entry. */
+/* An empty name matches anything, so a zeroed filter accepts every entry that took effect. */
 struct commit_filter {
     char machine[ENTRY_MACHINE_NAME_MAX + 1];
     char command[COMMIT_FILTER_COMMAND_MAX + 1];
+    bool includes_rejected; /* also accept rejected and duplicate commands */
 };
 
+/* The next two functions, and unions of filters, ignore includes_rejected. */
 bool commit_filter_accepts_all(const struct commit_filter *filter);
 bool commit_filter_equal(const struct commit_filter *a, const struct commit_filter *b);
 /* Tests an encoded log entry. A filter that has a name accepts only commands. */
-bool commit_filter_accepts(const struct commit_filter *filter, struct bytes entry);
+bool commit_filter_accepts(const struct commit_filter *filter, struct bytes entry,
+                           commit_outcome outcome);
 
 /* A union of filters. A zeroed union accepts nothing. To bound the cost of a test, a union of more
  * than COMMIT_FILTERS_MAX distinct filters accepts everything. */

@@ -28,10 +28,7 @@ const struct event_kind event_kinds[] = {
     {"commit", STATE_NONE,
      "index, entry_term, kind, cluster_time_ms, wall_ms, sm?, cmd?, args?, user?, size, id, "
      "applied, err?",
-     "a log entry was applied locally; delivered in order, at most once per run. applied is false "
-     "if the entry was rejected (see err) or was a duplicate"},
-    {"gap", STATE_NONE, "from: integer, to: integer",
-     "a range of commits was installed from a snapshot and will not be delivered individually"},
+     "this node applied a log entry; delivered in order, at least once"},
     {"snapshot", STATE_NONE,
      "kind: string, index: integer, entry_term: integer, bytes: integer, peer: string?",
      "kind: created, installed (from peer) or sent (to peer)"},

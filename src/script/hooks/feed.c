@@ -4,31 +4,335 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "base/min.h"
 #include "script/hooks/hook.h"
 #include "script/tasks/request.h"
 #include "script/tasks/task.h"
 #include "wire/writer.h"
 
-void feed_init(struct feed *feed, uint32_t commits_max)
+enum { READ_RETRY_US = 1000000 };
+
+static bool is_subscribed(const struct hook *hook)
 {
-    *feed = (struct feed){.capacity = 16};
-    while (feed->capacity < commits_max) {
-        feed->capacity *= 2;
-    }
+    return hook->kind == HOOK_COMMIT && hook->state == HOOK_ON;
 }
+
+/* ---- window ---------------------------------------------------------------------------------- */
 
 static struct commit_item **ring_slot(struct feed *feed, uint64_t position)
 {
     return &feed->ring[position & (feed->capacity - 1)];
 }
 
-void feed_close(struct feed *feed)
+static void evict_oldest(struct feed *feed)
 {
-    for (; feed->lo < feed->hi; feed->lo++) {
-        commit_item_free(*ring_slot(feed, feed->lo));
+    struct commit_item *item = *ring_slot(feed, feed->lo++);
+    feed->floor = max_u64(feed->floor, item->index);
+    feed->bytes -= item->entry.size;
+    commit_item_free(item);
+}
+
+static void append_take(struct feed *feed, struct commit_item *item)
+{
+    if (feed->ring == NULL) {
+        feed->ring = alloc_zeroed(feed->capacity, sizeof(struct commit_item *));
+    }
+    while (feed->hi - feed->lo == feed->capacity || feed->bytes > COMMITS_BYTES_MAX) {
+        evict_oldest(feed);
+    }
+    *ring_slot(feed, feed->hi++) = item;
+    feed->bytes += item->entry.size;
+}
+
+void feed_receive(struct script_host *host, struct inbox_batch *batch)
+{
+    struct feed *feed = &host->feed;
+    struct commit_item *item;
+    while ((item = STAILQ_FIRST(&batch->commits)) != NULL) {
+        STAILQ_REMOVE_HEAD(&batch->commits, link);
+        append_take(feed, item);
+    }
+    const bool has_started = !host->view.is_catching_up;
+    if (batch->commits_last == feed->last_index && has_started == feed->has_started) {
+        return;
+    }
+    feed->floor = max_u64(feed->floor, batch->commits_floor);
+    feed->last_index = batch->commits_last;
+    feed->has_started = has_started;
+    if (!script_host_wants_commits(host)) {
+        return;
+    }
+    struct hook *hook;
+    TAILQ_FOREACH (hook, &host->hooks, link) {
+        if (is_subscribed(hook)) {
+            hook_wake(hook);
+        }
+    }
+}
+
+void feed_release(struct script_host *host)
+{
+    struct feed *feed = &host->feed;
+    if (feed->lo == feed->hi) {
+        return;
+    }
+    const uint64_t needed = feed_first_needed(host);
+    while (feed->lo < feed->hi && (*ring_slot(feed, feed->lo))->index < needed) {
+        evict_oldest(feed);
+    }
+}
+
+static bool peek_window(struct feed *feed, struct hook *hook, struct feed_item *out)
+{
+    struct feed_cursor *cursor = &hook->cursor;
+    for (cursor->position = max_u64(cursor->position, feed->lo); cursor->position < feed->hi;
+         cursor->position++) {
+        const struct commit_item *item = *ring_slot(feed, cursor->position);
+        if (item->index >= cursor->next_index &&
+            commit_filter_accepts(&hook->filter, slice_bytes(item->entry), item->outcome)) {
+            *out = (struct feed_item){.first = item->index,
+                                      .last = item->index,
+                                      .term = item->term,
+                                      .entry = slice_bytes(item->entry),
+                                      .outcome = item->outcome};
+            cursor->next_index = item->index;
+            return true;
+        }
+    }
+    feed_advance(hook, feed->last_index);
+    return false;
+}
+
+/* ---- reading the log ------------------------------------------------------------------------- */
+
+static void close_batch(struct feed_batch *batch)
+{
+    slice_close(&batch->reply);
+    *batch = (struct feed_batch){0};
+}
+
+/* Sends the read of the hook that has waited longest. */
+static void send_next_read(struct script_host *host)
+{
+    struct feed *feed = &host->feed;
+    if (feed->request_id != 0 || deadline_is_set(&feed->retry)) {
+        return;
+    }
+    const struct hook *hook, *first = NULL;
+    TAILQ_FOREACH (hook, &host->hooks, link) {
+        if (hook->cursor.ticket != 0 &&
+            (first == NULL || hook->cursor.ticket < first->cursor.ticket)) {
+            first = hook;
+        }
+    }
+    if (first == NULL) {
+        feed->failing_since_us = 0;
+        return;
+    }
+    struct buffer params = {0};
+    write_array(&params, 1);
+    write_u64(&params, first->cursor.next_index);
+    feed->request_from = first->cursor.next_index;
+    feed->request_id = request_send(host, "read_commits", &params);
+}
+
+static void on_retry(struct deadline *d)
+{
+    send_next_read((struct script_host *)((char *)d - offsetof(struct script_host, feed.retry)));
+}
+
+static void on_read_failed(struct script_host *host, enum err err, const char *message)
+{
+    struct feed *feed = &host->feed;
+    err_format(&feed->failure, err, "%s",
+               message != NULL && message[0] != 0 ? message : err_message(err));
+    if (feed->failing_since_us == 0) {
+        feed->failing_since_us = host_now_us(host);
+        LOG_AT(host->options.log, err == ERR_BUSY ? LOG_LEVEL_DEBUG : LOG_LEVEL_WARN,
+               "cannot read the log for commit hooks; retrying",
+               log_text("err", feed->failure.text));
+    }
+    /* The unreadable part of the log must not keep the other hooks from their turn. */
+    struct hook *hook;
+    TAILQ_FOREACH (hook, &host->hooks, link) {
+        if (hook->cursor.ticket != 0 && hook->cursor.next_index == feed->request_from) {
+            hook->cursor.ticket = ++feed->tickets;
+        }
+    }
+    deadline_set(&host->deadlines, &feed->retry, host_now_us(host) + READ_RETRY_US);
+}
+
+void feed_on_reply(struct script_host *host, uint64_t id, enum err err, const char *message,
+                   struct slice result)
+{
+    struct feed *feed = &host->feed;
+    if (feed->request_id == 0 || id != feed->request_id) {
+        return;
+    }
+    feed->request_id = 0;
+    if (err != ERR_OK) {
+        on_read_failed(host, err, message);
+        return;
+    }
+    feed->failing_since_us = 0;
+    struct feed_batch batch = {.rest = reader_of(slice_bytes(result))};
+    const uint32_t count = read_array(&batch.rest) / 3;
+    batch.index = read_u64(&batch.rest);
+    batch.end = batch.index + count;
+    ASSERT(batch.end > feed->request_from);
+    /* The reply says nothing about the entries before the request, which may still exist. */
+    struct hook *hook;
+    TAILQ_FOREACH (hook, &host->hooks, link) {
+        struct feed_cursor *cursor = &hook->cursor;
+        if (cursor->ticket != 0 && cursor->next_index >= feed->request_from &&
+            cursor->next_index < batch.end) {
+            cursor->ticket = 0;
+            cursor->batch = batch;
+            cursor->batch.reply = slice_ref(result);
+            hook_wake(hook);
+        }
+    }
+    send_next_read(host);
+}
+
+static bool peek_batch(struct hook *hook, struct feed_item *out)
+{
+    struct feed_cursor *cursor = &hook->cursor;
+    struct feed_batch *batch = &cursor->batch;
+    if (cursor->next_index < batch->index) {
+        *out = (struct feed_item){
+            .first = cursor->next_index, .last = batch->index - 1, .is_gap = true};
+        return true;
+    }
+    for (; batch->index < batch->end; batch->index++) {
+        struct reader r = batch->rest;
+        *out = (struct feed_item){.first = batch->index, .last = batch->index};
+        out->term = read_u64(&r);
+        out->outcome = (commit_outcome)read_u64(&r);
+        out->entry = read_bin(&r, SIZE_MAX);
+        if (batch->index >= cursor->next_index &&
+            commit_filter_accepts(&hook->filter, out->entry, out->outcome)) {
+            return true;
+        }
+        batch->rest = r;
+        feed_advance(hook, batch->index);
+    }
+    close_batch(batch);
+    return false;
+}
+
+/* ---- cursors --------------------------------------------------------------------------------- */
+
+bool feed_peek(struct hook *hook, struct feed_item *out)
+{
+    struct script_host *host = hook->app->host;
+    struct feed *feed = &host->feed;
+    struct feed_cursor *cursor = &hook->cursor;
+    if (cursor->ticket != 0 || (cursor->awaits_start && !feed->has_started)) {
+        return false;
+    }
+    if (cursor->awaits_start) {
+        cursor->awaits_start = false;
+        feed_advance(hook, host->view.start_index);
+    }
+    if (cursor->batch.end != 0 && peek_batch(hook, out)) {
+        return true;
+    }
+    if (cursor->next_index > max_u64(feed->floor, cursor->floor)) {
+        return peek_window(feed, hook, out);
+    }
+    cursor->ticket = ++feed->tickets;
+    send_next_read(host);
+    return false;
+}
+
+void feed_advance(struct hook *hook, uint64_t index)
+{
+    hook->cursor.next_index = max_u64(hook->cursor.next_index, index + 1);
+}
+
+/* Either the view or the feed may be ahead, so use the maximum. */
+uint64_t feed_next_index(struct script_host *host)
+{
+    struct script_view view;
+    inbox_view(&host->inbox, &view);
+    return max_u64(view.last_applied, host->feed.last_index) + 1;
+}
+
+/* Passes the filters of all subscribed hooks to the inbox. Returns the index of the last commit
+ * that the previous filters have seen. */
+static uint64_t update_filters(struct script_host *host)
+{
+    struct commit_filters filters = {0};
+    const struct hook *hook;
+    TAILQ_FOREACH (hook, &host->hooks, link) {
+        if (is_subscribed(hook)) {
+            commit_filters_add(&filters, &hook->filter);
+        }
+    }
+    atomic_store(&host->feed.wanted, filters.accepts_all || filters.count > 0);
+    return inbox_set_filters(&host->inbox, &filters);
+}
+
+void feed_subscribe(struct hook *hook, uint64_t from_index)
+{
+    struct script_host *host = hook->app->host;
+    const uint64_t floor = update_filters(host);
+    hook->cursor = (struct feed_cursor){
+        .next_index = from_index, .awaits_start = from_index == 0, .floor = floor};
+    if (from_index == 0) {
+        /* The node applies entries while its local apps are loading. */
+        const bool starts_with_node = host->current != NULL && host->current->starts_with_node;
+        hook->cursor.next_index = starts_with_node ? 1 : max_u64(feed_next_index(host), floor + 1);
+    }
+}
+
+void feed_seek(struct hook *hook, uint64_t next_index)
+{
+    close_batch(&hook->cursor.batch);
+    hook->cursor = (struct feed_cursor){.next_index = next_index, .floor = hook->cursor.floor};
+}
+
+void feed_unsubscribe(struct hook *hook)
+{
+    close_batch(&hook->cursor.batch);
+    hook->cursor.ticket = 0;
+    update_filters(hook->app->host);
+}
+
+uint64_t feed_first_needed(const struct script_host *host)
+{
+    uint64_t index = UINT64_MAX;
+    if (!script_host_wants_commits(host)) {
+        return index;
+    }
+    const struct hook *hook;
+    TAILQ_FOREACH (hook, &host->hooks, link) {
+        if (is_subscribed(hook)) {
+            index = min_u64(index, hook->cursor.next_index);
+        }
+    }
+    return index;
+}
+
+/* ---- host ------------------------------------------------------------------------------------ */
+
+void feed_init(struct feed *feed, uint32_t commits_max)
+{
+    *feed = (struct feed){.capacity = 1, .retry.fire = on_retry, .needed_index = UINT64_MAX};
+    while (feed->capacity < commits_max) {
+        feed->capacity *= 2;
+    }
+}
+
+void feed_close(struct script_host *host)
+{
+    struct feed *feed = &host->feed;
+    deadline_clear(&host->deadlines, &feed->retry);
+    while (feed->lo < feed->hi) {
+        evict_oldest(feed);
     }
     free(feed->ring);
-    feed->ring = NULL;
 }
 
 bool script_host_wants_commits(const struct script_host *host)
@@ -36,241 +340,12 @@ bool script_host_wants_commits(const struct script_host *host)
     return atomic_load_explicit(&host->feed.wanted, memory_order_relaxed);
 }
 
+uint64_t script_host_needed_index(const struct script_host *host)
+{
+    return atomic_load_explicit(&host->feed.needed_index, memory_order_relaxed);
+}
+
 void script_host_set_replay_index(struct script_host *host, uint64_t index)
 {
     atomic_store(&host->feed.replay_index, index);
-}
-
-/* ---- requesting commits ---------------------------------------------------------------------- */
-
-static void request_commits(struct script_host *host, uint64_t from_index, bool keep_waiting)
-{
-    uint64_t number = inbox_new_feed(&host->inbox, keep_waiting);
-    struct buffer params = {0};
-    write_array(&params, 2);
-    write_u64(&params, from_index);
-    write_u64(&params, number);
-    request_send(host, "commit_resume", &params);
-}
-
-static void drop_window(struct script_host *host)
-{
-    struct feed *feed = &host->feed;
-    uint32_t count = (uint32_t)(feed->hi - feed->lo);
-    size_t bytes = 0;
-    for (; feed->lo < feed->hi; feed->lo++) {
-        bytes += commit_item_bytes(*ring_slot(feed, feed->lo));
-        commit_item_free(*ring_slot(feed, feed->lo));
-    }
-    inbox_release_commits(&host->inbox, count, bytes);
-}
-
-static void start_at(struct script_host *host, uint64_t from_index)
-{
-    host->feed.last_index = host->feed.released_index = from_index - 1;
-    request_commits(host, from_index, false);
-}
-
-/* Restarts the feed at the lowest index that a hook still needs. */
-static void rewind_feed(struct script_host *host)
-{
-    uint64_t from = UINT64_MAX;
-    struct hook *hook;
-    TAILQ_FOREACH (hook, &host->hooks, link) {
-        if (hook->kind == HOOK_COMMIT && hook->state != HOOK_OFF &&
-            hook->cursor.next_index < from) {
-            from = hook->cursor.next_index;
-        }
-    }
-    ASSERT(from != UINT64_MAX);
-    drop_window(host);
-    TAILQ_FOREACH (hook, &host->hooks, link) {
-        if (hook->kind == HOOK_COMMIT) {
-            hook->cursor.position = host->feed.hi;
-        }
-    }
-    start_at(host, from);
-}
-
-/* Positions the cursor at next_index. Rewinds the feed if the hook needs a commit up to
- * missing_index, the newest one that may be missing from the window. */
-static void seek_cursor(struct script_host *host, struct hook *hook, uint64_t missing_index)
-{
-    hook->cursor.position = host->feed.lo;
-    if (hook->cursor.next_index <= missing_index) {
-        rewind_feed(host);
-    }
-}
-
-/* Like seek_cursor(), for a hook whose filter was not in effect up to skipped_index. */
-static void seek_new_cursor(struct script_host *host, struct hook *hook, uint64_t skipped_index)
-{
-    struct feed *feed = &host->feed;
-    uint64_t before_window =
-        feed->lo < feed->hi ? (*ring_slot(feed, feed->lo))->index - 1 : feed->last_index;
-    seek_cursor(host, hook, before_window > skipped_index ? before_window : skipped_index);
-}
-
-/* Passes the filters of all subscribed hooks to the inbox. Returns the index of the last commit
- * that the inbox has skipped, or 0. */
-static uint64_t update_filters(struct script_host *host)
-{
-    struct commit_filters filters = {0};
-    const struct hook *hook;
-    TAILQ_FOREACH (hook, &host->hooks, link) {
-        if (hook->kind == HOOK_COMMIT && hook->state != HOOK_OFF) {
-            commit_filters_add(&filters, &hook->filter);
-        }
-    }
-    return inbox_set_filters(&host->inbox, &filters);
-}
-
-/* ---- subscriptions --------------------------------------------------------------------------- */
-
-/* Either the view or the feed may be ahead, so use the maximum. */
-uint64_t feed_next_index(struct script_host *host)
-{
-    struct script_view view;
-    inbox_view(&host->inbox, &view);
-    uint64_t seen = host->feed.last_index;
-    return (view.last_applied > seen ? view.last_applied : seen) + 1;
-}
-
-/* The node applies entries while its local apps are loading. Those apps must receive all of them
- * that are not replayed. */
-static uint64_t get_default_start(const struct script_host *host, uint64_t next_index)
-{
-    const uint64_t replay_index = atomic_load(&host->feed.replay_index);
-    const bool starts_with_node = host->current != NULL && host->current->starts_with_node;
-    return starts_with_node && replay_index < next_index ? replay_index + 1 : next_index;
-}
-
-void feed_subscribe(struct script_host *host, struct hook *hook, uint64_t from_index)
-{
-    struct feed *feed = &host->feed;
-    uint64_t skipped_index = update_filters(host);
-    uint64_t next = feed_next_index(host);
-    next = next > skipped_index ? next : skipped_index + 1;
-    bool skips_replay = from_index == 0;
-    if (from_index == 0) {
-        from_index = get_default_start(host, next);
-    }
-    hook->cursor = (struct feed_cursor){.position = feed->hi,
-                                        .next_index = from_index,
-                                        .skips_replay = skips_replay,
-                                        .id = ++host->cursors};
-    atomic_store_explicit(&feed->wanted, true, memory_order_relaxed);
-    if (!feed->running) {
-        if (feed->ring == NULL) {
-            feed->ring = alloc_zeroed(feed->capacity, sizeof(struct commit_item *));
-        }
-        feed->running = true;
-        /* Start no later than the next commit, because other hooks may subscribe. */
-        start_at(host, from_index < next ? from_index : next);
-    } else {
-        seek_new_cursor(host, hook, skipped_index);
-    }
-}
-
-void feed_inherit(struct script_host *host, struct hook *hook, const struct hook *old)
-{
-    hook->cursor = old->cursor;
-    if (commit_filter_equal(&hook->filter, &old->filter)) {
-        seek_cursor(host, hook, host->feed.released_index);
-        return;
-    }
-    hook->cursor.id = ++host->cursors;
-    seek_new_cursor(host, hook, update_filters(host));
-}
-
-void feed_unsubscribe(struct script_host *host, struct hook *leaving)
-{
-    update_filters(host);
-    struct hook *hook;
-    TAILQ_FOREACH (hook, &host->hooks, link) {
-        if (hook != leaving && hook->kind == HOOK_COMMIT && hook->state != HOOK_OFF) {
-            return;
-        }
-    }
-    struct feed *feed = &host->feed;
-    atomic_store_explicit(&feed->wanted, false, memory_order_relaxed);
-    feed->running = false;
-    drop_window(host);
-    inbox_new_feed(&host->inbox, false); /* discard in-flight commits */
-}
-
-/* ---- window ---------------------------------------------------------------------------------- */
-
-void feed_append_take(struct script_host *host, struct commit_items *items, uint64_t last_index)
-{
-    struct feed *feed = &host->feed;
-    struct commit_item *item;
-    while ((item = STAILQ_FIRST(items)) != NULL) {
-        STAILQ_REMOVE_HEAD(items, link);
-        ASSERT(feed->hi - feed->lo < feed->capacity);
-        *ring_slot(feed, feed->hi) = item;
-        feed->hi++;
-    }
-    struct hook *hook;
-    if (last_index > feed->last_index) {
-        feed->last_index = last_index;
-        TAILQ_FOREACH (hook, &host->hooks, link) {
-            if (hook->kind == HOOK_COMMIT) {
-                hook_wake(hook);
-            }
-        }
-    }
-}
-
-bool feed_peek(struct script_host *host, struct hook *hook, const struct commit_item **out)
-{
-    struct feed *feed = &host->feed;
-    struct feed_cursor *cursor = &hook->cursor;
-    for (; cursor->position < feed->hi; cursor->position++) {
-        struct commit_item *item = *ring_slot(feed, cursor->position);
-        if (item->index < cursor->next_index) {
-            continue;
-        }
-        bool is_replay = cursor->skips_replay && item->index <= atomic_load(&feed->replay_index);
-        if (!is_replay && commit_filter_accepts(&hook->filter, slice_bytes(item->entry))) {
-            *out = item;
-            return true;
-        }
-        cursor->next_index = item->index + 1;
-    }
-    if (cursor->next_index <= feed->last_index) {
-        cursor->next_index = feed->last_index + 1;
-    }
-    return false;
-}
-
-void feed_advance(struct hook *hook, const struct commit_item *item)
-{
-    hook->cursor.position++;
-    hook->cursor.next_index = item->index + 1;
-}
-
-void feed_release(struct script_host *host)
-{
-    struct feed *feed = &host->feed;
-    if (!feed->running) {
-        return;
-    }
-    uint64_t keep = feed->hi;
-    struct hook *hook;
-    TAILQ_FOREACH (hook, &host->hooks, link) {
-        if (hook->kind == HOOK_COMMIT && hook->state != HOOK_OFF && hook->cursor.position < keep) {
-            keep = hook->cursor.position;
-        }
-    }
-    uint32_t count = 0;
-    size_t bytes = 0;
-    for (; feed->lo < keep; feed->lo++, count++) {
-        feed->released_index = (*ring_slot(feed, feed->lo))->index;
-        bytes += commit_item_bytes(*ring_slot(feed, feed->lo));
-        commit_item_free(*ring_slot(feed, feed->lo));
-    }
-    if (inbox_release_commits(&host->inbox, count, bytes)) {
-        request_commits(host, feed->last_index + 1, true);
-    }
 }

@@ -1,9 +1,9 @@
-/* Commit feed: a sliding window over the log, in which each commit hook has its own cursor. When
- * the window is full, the node pauses delivery until half of it is free and the host sends
- * "commit_resume". Slow hooks therefore lag but never miss commits.
+/* The commit feed, in which each commit hook has its own cursor.
  *
- * The window holds only the commits that match at least one hook's filter. It is also rewound when
- * a hook with a new filter needs commits that were skipped. */
+ * The node pushes each applied entry that matches the filter of any hook into a window. The window
+ * is only a cache: when it is full, its oldest entries are evicted. A hook that has fallen behind
+ * the window reads batches from the log until it has caught up, so no hook waits for another. If the
+ * log no longer has the entries, the hook receives a gap in their place. */
 #ifndef MK_SCRIPT_HOOKS_FEED_H
 #define MK_SCRIPT_HOOKS_FEED_H
 
@@ -12,51 +12,85 @@
 #include <stdint.h>
 
 #include "script/inbox.h"
+#include "script/tasks/deadlines.h"
+#include "wire/reader.h"
 
 struct hook;
 struct script_host;
 
-/* Read position of a commit hook. */
+/* What a commit hook has to handle next: an entry, or a range of entries that are gone. */
+struct feed_item {
+    uint64_t first, last; /* inclusive log indexes; equal for an entry */
+    bool is_gap;          /* the fields below are unused */
+    uint64_t term;
+    struct bytes entry; /* valid until the next call of a feed function */
+    commit_outcome outcome;
+};
+
+/* A reply to "read_commits", which the hooks that need it share. A zeroed batch is empty. */
+struct feed_batch {
+    struct slice reply;
+    struct reader rest; /* the entries [index, end) */
+    uint64_t index, end;
+};
+
 struct feed_cursor {
-    uint64_t position;   /* window position of the next item */
-    uint64_t next_index; /* lowest log index still to deliver */
-    bool skips_replay;   /* the hook did not request a start index */
-    uint64_t id;         /* subscription ID reported to the observer */
+    uint64_t next_index; /* the hook has handled all matching entries before this one */
+    bool awaits_start;   /* next_index has yet to be raised above script_view.start_index */
+    uint64_t floor;      /* the hook's filter was not in effect for the entries up to this one */
+    uint64_t position;   /* no earlier item in the window is of interest */
+    struct feed_batch batch;
+    uint64_t ticket; /* place in the queue for reading the log, or 0 */
 };
 
 struct feed {
     struct commit_item **ring;
     uint64_t capacity; /* power of two */
-    uint64_t lo;       /* positions [lo, hi) are in the window */
-    uint64_t hi;
-    uint64_t last_index;     /* newest commit received or skipped, initially the start index - 1 */
-    uint64_t released_index; /* newest commit that left the window, initially the start index - 1 */
-    bool running;
+    uint64_t lo, hi;   /* positions [lo, hi) are in the window */
+    size_t bytes;      /* total size of their entries */
+    /* The window has all entries in (floor, last_index] that matched a filter when they arrived. */
+    uint64_t floor, last_index;
+    bool has_started; /* the node has caught up */
+
+    /* One read at a time is sent to the node. */
+    uint64_t tickets;
+    uint64_t request_id; /* 0 if no read is pending */
+    uint64_t request_from;
+    struct deadline retry;     /* set after a failed read */
+    uint64_t failing_since_us; /* 0 if the last read succeeded */
+    struct errmsg failure;
+
     atomic_bool wanted;
+    _Atomic uint64_t needed_index; /* see script_host_needed_index() */
     _Atomic uint64_t replay_index; /* see script_host_set_replay_index() */
 };
 
 void feed_init(struct feed *feed, uint32_t commits_max);
-void feed_close(struct feed *feed);
+void feed_close(struct script_host *host);
 
-/* Subscribes a commit hook at from_index, or after the last applied entry if from_index is 0. For
- * a task that starts with its node (task.h), 0 means after the last replayed entry. */
-void feed_subscribe(struct script_host *host, struct hook *hook, uint64_t from_index);
-/* Subscribes a hook at the position of `old`, its predecessor in a reload. */
-void feed_inherit(struct script_host *host, struct hook *hook, const struct hook *old);
+/* Subscribes an active commit hook at from_index, or at the present if that is 0. For a task that
+ * starts with its node (task.h), the present is the start of the node. */
+void feed_subscribe(struct hook *hook, uint64_t from_index);
+/* Moves the cursor of a subscribed hook. */
+void feed_seek(struct hook *hook, uint64_t next_index);
+/* Must be called after a hook was removed or disabled. */
+void feed_unsubscribe(struct hook *hook);
 /* Returns the index of the first commit not yet visible to scripts. */
 uint64_t feed_next_index(struct script_host *host);
-/* Unsubscribes a hook that was removed or disabled. */
-void feed_unsubscribe(struct script_host *host, struct hook *hook);
 
-/* Appends commits to the window and takes ownership of them. The filters have skipped all other
- * commits up to last_index. */
-void feed_append_take(struct script_host *host, struct commit_items *items, uint64_t last_index);
-/* Sets *out to the hook's next commit (borrowed). Returns false if the hook is caught up. */
-bool feed_peek(struct script_host *host, struct hook *hook, const struct commit_item **out);
-/* Advances the hook's cursor past item. */
-void feed_advance(struct hook *hook, const struct commit_item *item);
-/* Frees commits consumed by all hooks and resumes delivery if it was paused. */
+/* Moves the commits of a drained batch to the window, and wakes the hooks. */
+void feed_receive(struct script_host *host, struct inbox_batch *batch);
+/* Accepts the reply to any internal request. */
+void feed_on_reply(struct script_host *host, uint64_t id, enum err err, const char *message,
+                   struct slice result);
+/* Finds the hook's next item, without moving past it. If there is none, returns false, and the hook
+ * is woken when there may be one. */
+bool feed_peek(struct hook *hook, struct feed_item *out);
+/* Moves the cursor past the entries up to this index. */
+void feed_advance(struct hook *hook, uint64_t index);
+/* Frees the commits that all hooks have passed. */
 void feed_release(struct script_host *host);
+/* Returns the first log index that any cursor needs, or UINT64_MAX. */
+uint64_t feed_first_needed(const struct script_host *host);
 
 #endif

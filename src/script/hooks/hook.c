@@ -202,7 +202,8 @@ static void init_hook(struct hook *hook, struct app *app, const struct hook_spec
 static void start_delivery(struct hook *hook)
 {
     if (hook->kind == HOOK_COMMIT) {
-        feed_subscribe(hook->app->host, hook, hook->from_index);
+        hook->cursor_id = ++hook->app->host->cursors;
+        feed_subscribe(hook, hook->from_index);
     } else if (hook->kind == HOOK_LEAD) {
         lead_schedule(hook);
     }
@@ -288,8 +289,10 @@ static void activate_hook(struct hook *hook, struct hook *old)
     if (hook->state == HOOK_OFF) {
         queue_clear(hook);
     } else if (hook->kind == HOOK_COMMIT && continues && hook->from_index == 0) {
-        feed_inherit(host, hook, old);
-        hook_wake(hook);
+        start_delivery(hook);
+        if (!old->cursor.awaits_start) {
+            feed_seek(hook, old->cursor.next_index);
+        }
     } else {
         states_catch_up(hook);
         start_delivery(hook);
@@ -307,7 +310,6 @@ void hooks_activate(struct app *app, struct app *old)
 
 void hook_remove(struct hook *hook)
 {
-    struct script_host *host = hook->app->host;
     if (hook->removed) {
         return;
     }
@@ -318,7 +320,7 @@ void hook_remove(struct hook *hook)
     if (hook->app->phase == APP_STAGED) {
         /* A staged hook has no subscriptions yet. */
     } else if (hook->kind == HOOK_COMMIT) {
-        feed_unsubscribe(host, hook);
+        feed_unsubscribe(hook);
     } else if (hook->kind == HOOK_LEAD) {
         lead_stop(hook, "while_leader was removed");
     }
@@ -327,7 +329,6 @@ void hook_remove(struct hook *hook)
 
 void hook_enable(struct hook *hook, bool on)
 {
-    struct script_host *host = hook->app->host;
     if (hook->removed || on == (hook->state == HOOK_ON)) {
         return;
     }
@@ -345,7 +346,7 @@ void hook_enable(struct hook *hook, bool on)
     hook->state = HOOK_OFF;
     queue_clear(hook);
     if (hook->kind == HOOK_COMMIT) {
-        feed_unsubscribe(host, hook);
+        feed_unsubscribe(hook);
     } else if (hook->kind == HOOK_LEAD) {
         lead_stop(hook, "while_leader was disabled");
     }

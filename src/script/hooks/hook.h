@@ -19,12 +19,17 @@
 #include "script/tasks/task.h"
 
 #define HOOK_TYPE "moonkeeper.hook"
-enum { HOOK_UV_FUNCTION = 1, HOOK_UV_ASKER, HOOK_UV_COUNT = 2 };
+enum { HOOK_UV_FUNCTION = 1, HOOK_UV_ASKER, HOOK_UV_ON_GAP, HOOK_UV_COUNT = 3 };
 
 enum hook_state { HOOK_ON, HOOK_OFF };
 enum hook_kind { HOOK_EVENT, HOOK_COMMIT, HOOK_LEAD };
 
 enum { HOOK_DURATIONS = 256 };
+
+/* Inclusive log indexes. The range is empty if `last` is 0. */
+struct commit_range {
+    uint64_t first, last;
+};
 
 struct hook_spec {
     const char *event;
@@ -72,6 +77,11 @@ struct hook {
 
     enum event_group group;      /* HOOK_EVENT */
     struct event_queue failed;   /* HOOK_EVENT in a group: events whose calls did not succeed */
+    struct commit_range called;  /* HOOK_COMMIT: the entry or gap of the latest call */
+    bool is_gap_called;          /* HOOK_COMMIT */
+    bool handles_gaps;           /* HOOK_COMMIT: has an on_gap function */
+    struct commit_range lost;    /* HOOK_COMMIT: spans the gaps that nobody has handled */
+    uint64_t cursor_id;          /* HOOK_COMMIT: see struct script_delivery */
     struct feed_cursor cursor;   /* HOOK_COMMIT */
     struct commit_filter filter; /* HOOK_COMMIT */
     commit_fields fields;        /* HOOK_COMMIT */

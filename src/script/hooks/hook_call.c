@@ -63,13 +63,13 @@ static uint64_t u64_field(lua_State *L, const char *key)
 /* Returns true if the hook's calls are repeated until they succeed. */
 static bool is_repeated(const struct hook *hook)
 {
-    return hook->group != GROUP_NONE;
+    return hook->kind == HOOK_COMMIT || hook->group != GROUP_NONE;
 }
 
 struct start {
     struct hook *hook;
     const struct script_event *event;
-    const struct commit_item *commit;
+    const struct feed_item *commit;
 };
 
 /* Runs under app_protect(). */
@@ -79,11 +79,15 @@ static int start_call(lua_State *L)
     struct hook *hook = start->hook;
     luaL_checkstack(L, 8, NULL);
     hook_push(L, hook);
-    lua_getiuservalue(L, -1, HOOK_UV_FUNCTION);
-    uint64_t term, index;
-    if (start->commit != NULL) {
-        term = hook->app->host->view.term;
-        index = start->commit->index;
+    const bool is_gap = start->commit != NULL && start->commit->is_gap;
+    lua_getiuservalue(L, -1, is_gap ? HOOK_UV_ON_GAP : HOOK_UV_FUNCTION);
+    uint64_t term = hook->app->host->view.term;
+    uint64_t index = start->commit != NULL ? start->commit->first : 0;
+    if (is_gap) {
+        lua_createtable(L, 0, 2);
+        set_u64(L, "from", start->commit->first);
+        set_u64(L, "to", start->commit->last);
+    } else if (start->commit != NULL) {
         commit_event_push(L, start->commit, term, hook->fields);
     } else {
         push_event(L, start->event);
@@ -108,6 +112,21 @@ static int start_call(lua_State *L)
     return 0;
 }
 
+/* Moves a commit hook past the entry or gap in hook->called. */
+static void pass_commits(struct hook *hook)
+{
+    feed_advance(hook, hook->called.last);
+    const struct script_observer *observer = &hook->app->host->options.observer;
+    if (observer->commit != NULL && commit_filter_accepts_all(&hook->filter) &&
+        hook->filter.includes_rejected) {
+        const struct script_delivery delivery = {.cursor = hook->cursor_id,
+                                                 .first = hook->called.first,
+                                                 .last = hook->called.last,
+                                                 .is_gap = hook->is_gap_called};
+        observer->commit(observer->ctx, &delivery);
+    }
+}
+
 enum call_outcome { CALL_SUCCEEDED, CALL_FAILED, CALL_INTERRUPTED };
 
 static void end_call(struct hook *hook, enum call_outcome outcome)
@@ -127,8 +146,10 @@ static void end_call(struct hook *hook, enum call_outcome outcome)
     }
     if (hook->group != GROUP_NONE) {
         states_end_call(hook, outcome == CALL_SUCCEEDED);
+    } else if (hook->kind == HOOK_COMMIT && outcome == CALL_SUCCEEDED) {
+        pass_commits(hook);
     }
-    if (hook->once && outcome == CALL_SUCCEEDED) {
+    if (hook->once && outcome == CALL_SUCCEEDED && !hook->is_gap_called) {
         hook_remove(hook);
     }
     hook_wake(hook);
@@ -148,20 +169,34 @@ static void invoke_hook(struct hook *hook, const struct start *start)
     }
 }
 
+static void record_loss(struct hook *hook)
+{
+    log_warn(hook->app->host->options.log,
+             "commit hook has missed entries that are no longer in the log",
+             log_text("app", hook->app->name), log_text("hook", hook->name),
+             log_u64("from", hook->called.first), log_u64("to", hook->called.last));
+    hook->lost.first =
+        hook->lost.last != 0 ? min_u64(hook->lost.first, hook->called.first) : hook->called.first;
+    hook->lost.last = max_u64(hook->lost.last, hook->called.last);
+    hook->app->host->unpublished = true;
+}
+
 static void dispatch_commit(struct hook *hook)
 {
-    const struct commit_item *item;
-    if (!feed_peek(hook->app->host, hook, &item)) {
+    struct feed_item item;
+    if (deadline_is_set(&hook->retry) || !feed_peek(hook, &item)) {
         return;
     }
-    struct start start = {.hook = hook, .commit = item};
-    const struct script_observer *observer = &hook->app->host->options.observer;
-    if (observer->commit != NULL && commit_filter_accepts_all(&hook->filter)) {
-        observer->commit(observer->ctx, hook->cursor.id, item->index);
+    hook->called = (struct commit_range){.first = item.first, .last = item.last};
+    hook->is_gap_called = item.is_gap;
+    if (item.is_gap && !hook->handles_gaps) {
+        record_loss(hook);
+        pass_commits(hook);
+        hook_wake(hook);
+        return;
     }
-    invoke_hook(hook, &start);
-    feed_advance(hook, item);
     hook->app->host->stats.commits_delivered++;
+    invoke_hook(hook, &(struct start){.hook = hook, .commit = &item});
 }
 
 static void dispatch_event(struct hook *hook)
@@ -279,7 +314,9 @@ uint64_t hook_lag(const struct hook *hook)
         applied = host->feed.last_index;
     }
     uint64_t next = hook->cursor.next_index;
-    return next == 0 || applied < next ? 0 : applied - next + 1;
+    return hook->state == HOOK_OFF || hook->cursor.awaits_start || next == 0 || applied < next
+               ? 0
+               : applied - next + 1;
 }
 
 const char *hook_state_name(enum hook_state state)

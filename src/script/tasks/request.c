@@ -192,6 +192,7 @@ void request_complete(struct script_host *host, uint64_t id, enum err err, char 
 {
     struct task *task = request_table_take(&host->requests, id);
     if (task == NULL) {
+        feed_on_reply(host, id, err, message_take, result_take);
         free(message_take);
         slice_close(&result_take);
         process_on_released(host, id);

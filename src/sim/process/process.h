@@ -76,7 +76,7 @@ struct sim_watch {
     void (*leader_work)(void *ctx, uint32_t host, uint64_t token);
     void (*run_started)(void *ctx, const char *work, bool is_holder, uint64_t token);
     void (*run_request)(void *ctx, const char *work, const struct script_request *request);
-    void (*commit_delivered)(void *ctx, uint32_t host, uint64_t cursor, uint64_t index);
+    void (*commit_delivered)(void *ctx, uint32_t host, const struct script_delivery *delivery);
     void (*scripts_ran)(void *ctx, uint32_t host, const struct sim_script_queues *queues);
     /* Called when a mock program starts and when it ends. */
     void (*program)(void *ctx, const struct sim_run *run);

@@ -29,11 +29,6 @@ struct commit_cursor {
     uint64_t last; /* last delivered index */
 };
 
-/* Inclusive range of commits reported to hooks as a gap. */
-struct commit_gap {
-    raft_index from, to;
-};
-
 enum { ELECTION_EVENTS = 3 }; /* term_change, leader_elected and leader_ready */
 
 /* The latest occurrences of one election event in a process. */
@@ -78,10 +73,9 @@ struct host_model {
     uint64_t promised_hash; /* prefix hash at promised_index */
 
     /* scripts.c: reset on each restart. */
+    raft_index applied_max; /* by this process; a resynchronization can lower last_applied */
     struct commit_cursor *cursors;
     size_t cursors_count, cursors_capacity;
-    struct commit_gap *gaps;
-    size_t gaps_count, gaps_capacity;
     struct election_model election[ELECTION_EVENTS];
 };
 

@@ -101,7 +101,7 @@ static void on_started(void *ctx, uint32_t host, const struct node *n)
     h->role = raft_role(core);
     h->term = raft_current_term(core);
     h->commit_index = raft_commit_index(core);
-    h->last_applied = node_last_applied(n);
+    h->last_applied = h->applied_max = node_last_applied(n);
     h->applied_cluster_time_ms = 0;
     h->leader_since = 0;
     h->updated_peers = 0;
@@ -224,6 +224,7 @@ static void on_applied(void *ctx, uint32_t host, struct raft_pos pos, const stru
                     (unsigned long long)h->commit_index);
     }
     h->last_applied = pos.index;
+    h->applied_max = pos.index > h->applied_max ? pos.index : h->applied_max;
     if (entry->cluster_time_ms < h->applied_cluster_time_ms) {
         safety_fail(s, host, "monotonic cluster time",
                     "entry %llu is %lld ms older than its predecessor",
@@ -409,7 +410,6 @@ void safety_free(struct safety *s)
         free(s->hosts[i].voters);
         free(s->hosts[i].writes);
         free(s->hosts[i].cursors);
-        free(s->hosts[i].gaps);
     }
     pair_map_close(&s->leaders);
     pair_map_close(&s->votes);

@@ -4,7 +4,6 @@
 #include "base/alloc.h"
 #include "base/min.h"
 #include "sim/safety/internal.h"
-#include "wire/reader.h"
 #include "wire/view.h"
 
 enum { INTERNAL_REQUESTS_MAX = 64 }; /* allowance for the script host's internal requests */
@@ -20,7 +19,6 @@ static struct timeline_at timeline_position(const struct safety *s, uint32_t hos
 void safety_scripts_started(struct safety *s, uint32_t host)
 {
     s->hosts[host].cursors_count = 0;
-    s->hosts[host].gaps_count = 0;
     memset(s->hosts[host].election, 0, sizeof s->hosts[host].election);
     raft_term term = s->hosts[host].term;
     s->hosts[host].election[TERM_CHANGE] =
@@ -76,54 +74,23 @@ static struct commit_cursor *get_cursor(struct host_model *h, uint64_t cursor)
     return &h->cursors[h->cursors_count++];
 }
 
-/* Returns true if reported gaps cover [lo, hi). Gaps are ordered and may be adjacent. */
-static bool is_in_gap(const struct host_model *h, raft_index lo, raft_index hi)
-{
-    for (size_t i = 0; i < h->gaps_count && lo < hi; i++) {
-        if (h->gaps[i].from <= lo && lo <= h->gaps[i].to) {
-            lo = h->gaps[i].to + 1;
-        }
-    }
-    return lo >= hi;
-}
-
-static void on_commit_delivered(void *ctx, uint32_t host, uint64_t cursor, uint64_t index)
+static void on_commit_delivered(void *ctx, uint32_t host, const struct script_delivery *delivery)
 {
     struct safety *s = ctx;
     struct host_model *h = &s->hosts[host];
-    struct commit_cursor *position = get_cursor(h, cursor);
-    s->stats.commits_delivered++;
-    if (index > h->last_applied) {
+    struct commit_cursor *position = get_cursor(h, delivery->cursor);
+    s->stats.commits_delivered += !delivery->is_gap;
+    s->stats.gaps_reported += delivery->is_gap;
+    if (!delivery->is_gap && delivery->last > h->applied_max) {
         safety_fail(s, host, "commit hooks: applied first",
                     "hook received index %llu, but the applied index is %llu",
-                    (unsigned long long)index, (unsigned long long)h->last_applied);
-    } else if (position->last != 0 && index <= position->last) {
+                    (unsigned long long)delivery->last, (unsigned long long)h->applied_max);
+    } else if (position->last != 0 && delivery->first != position->last + 1) {
         safety_fail(s, host, "commit hooks receive each entry once, in order",
-                    "hook received index %llu after %llu", (unsigned long long)index,
+                    "hook received index %llu after %llu", (unsigned long long)delivery->first,
                     (unsigned long long)position->last);
-    } else if (position->last != 0 && index != position->last + 1 &&
-               !is_in_gap(h, position->last + 1, index)) {
-        safety_fail(s, host, "commit hooks: without holes",
-                    "hook received index %llu after %llu without a gap event",
-                    (unsigned long long)index, (unsigned long long)position->last);
     }
-    position->last = index;
-}
-
-static void record_gap(struct safety *s, uint32_t host, struct bytes fields)
-{
-    struct host_model *h = &s->hosts[host];
-    struct commit_gap gap = {0};
-    struct reader r = reader_of(fields);
-    uint32_t count = read_map(&r);
-    for (uint32_t i = 0; i < count && r.err == ERR_OK; i++) {
-        struct bytes key = read_str(&r, SIZE_MAX);
-        raft_index value = read_u64(&r);
-        *(bytes_is(key, "from") ? &gap.from : &gap.to) = value;
-    }
-    ARRAY_MAKE_ROOM(h->gaps, h->gaps_count, h->gaps_capacity, 4);
-    h->gaps[h->gaps_count++] = gap;
-    s->stats.gaps_reported++;
+    position->last = delivery->last;
 }
 
 /* ---- elections ------------------------------------------------------------------------------- */
@@ -179,9 +146,7 @@ static void on_event(void *ctx, uint32_t host, const char *name, raft_term term,
     struct safety *s = ctx;
     node_marks_add_event(s->options.marks, safety_mark_position(s, host), name, term, fields);
     record_election_event(&s->hosts[host], name, term);
-    if (strcmp(name, "gap") == 0) {
-        record_gap(s, host, fields);
-    } else if (strcmp(name, SAFETY_ELECTION_EVENT) == 0) {
+    if (strcmp(name, SAFETY_ELECTION_EVENT) == 0) {
         check_election_call(s, host, fields);
     } else if (strcmp(name, SAFETY_SINGLETON_EVENT) == 0) {
         safety_singleton_on_event(s, host, fields);

@@ -6,9 +6,11 @@ if mk.kv.get "slow" then
   error "no database"
 end
 
+local was_restarted = mk.kv.get "go" -- The interrupted calls are then repeated.
+
 for first, second in pairs { a = "b", b = "a" } do
   mk.on("commit", function(ev)
-    if ev.args.key ~= "go" then return end
+    if ev.args.key ~= "go" or was_restarted then return end
     mk.lock.with(first, function()
       mk.task.sleep(200)
       mk.lock.with(second, function() end)

@@ -1,4 +1,4 @@
-/* Tests flow control and disk reads in the feed of committed entries to commit hooks. The simulator
+/* Tests how a commit hook that has fallen behind reads the log from the disk. The simulator
  * continuously checks that hooks receive each index once and in order, and that their queue is
  * bounded. */
 #include "rig.h"
@@ -12,7 +12,8 @@ static const struct script_app slow_hook = {
     .name = "slow",
     .path = "slow.lua",
     .source = "local mk = require 'moonkeeper'\n"
-              "mk.on('commit', function(ev) mk.task.sleep(5) mk.emit('my.fed') end)\n",
+              "mk.on('commit', function(ev) mk.task.sleep(5) mk.emit('my.fed') end,\n"
+              "  {include_rejected = true, on_gap = function() mk.emit('my.gap') end})\n",
 };
 
 static struct node *node_of(struct cluster *c, uint32_t host)
@@ -37,9 +38,6 @@ static struct cluster *start_ahead_of_the_hook(void)
         assert_true(cluster_run(c, MS / 2));
     }
     rig_await(c, &a[COMMANDS - 1], SECOND);
-    for (int i = 0; i < 100 && node_of(c, 0)->commit_feed.active; i++) {
-        assert_true(cluster_run(c, MS)); /* Let the pending queue refill finish. */
-    }
     return c;
 }
 
@@ -48,23 +46,20 @@ static uint64_t count_delivered(const struct cluster *c)
     const struct events *e = cluster_events(c);
     uint64_t count = 0;
     for (uint64_t i = events_begin(e); i < events_end(e); i++) {
-        assert_string_not_equal(events_at(e, i)->name, "gap");
+        assert_string_not_equal(events_at(e, i)->name, "my.gap");
         count += strcmp(events_at(e, i)->name, "my.fed") == 0;
     }
     return count;
 }
 
-static void slow_hook_throttles_feed_without_loss(void **ctx)
+static void slow_hook_reads_the_disk_without_loss(void **ctx)
 {
     (void)ctx;
     struct cluster *c = start_ahead_of_the_hook();
     const struct node *n = node_of(c, 0);
-    assert_false(n->commit_feed.active); /* The queue is full, so the feed is paused. */
-    assert_in_range(n->commit_feed.next, 1, COMMANDS / 2);
-    assert_null(log_cache_at(&n->log, n->commit_feed.next)); /* The next entry is only on disk. */
+    assert_null(log_cache_at(&n->log, count_delivered(c) + 1));
     assert_true(cluster_run(c, COMMANDS * 8 * MS));
-    assert_int_equal(n->commit_feed.next, n->apply.last_applied + 1);
-    assert_true(count_delivered(c) >= COMMANDS);
+    assert_int_equal(count_delivered(c), n->apply.last_applied);
     rig_end(c);
 }
 
@@ -73,47 +68,26 @@ static void failed_read_is_retried_without_loss(void **ctx)
     (void)ctx;
     struct cluster *c = start_ahead_of_the_hook();
     const struct node *n = node_of(c, 0);
-    for (int times = 0; times < 3; times++) {
-        sim_fs_fail(sim_process_disk(cluster_host(c, 0)), SIM_FS_READ, 1, ERR_IO);
-        assert_true(cluster_run(c, 100 * MS));
-        assert_true(n->commit_feed.failing);
-        uint64_t before = count_delivered(c);
-        assert_true(cluster_run(c, 500 * MS)); /* Retries are delayed. */
-        assert_int_equal(count_delivered(c), before);
-        assert_true(cluster_run(c, 500 * MS));
-        assert_false(n->commit_feed.failing);
-        assert_true(count_delivered(c) > before);
-    }
+    sim_fs_fail(sim_process_disk(cluster_host(c, 0)), SIM_FS_READ, 1, ERR_IO);
+    assert_true(cluster_run(c, 500 * MS));
+    const uint64_t before = count_delivered(c);
+    assert_true(cluster_run(c, 400 * MS)); /* The retry is delayed. */
+    assert_int_equal(count_delivered(c), before);
+    assert_true(before < COMMANDS);
+    assert_true(cluster_run(c, SECOND));
     assert_true(cluster_run(c, COMMANDS * 8 * MS));
-    assert_int_equal(n->commit_feed.next, n->apply.last_applied + 1);
-    assert_true(count_delivered(c) >= COMMANDS);
+    assert_int_equal(count_delivered(c), n->apply.last_applied);
     /* The node still accepts commands. */
     assert_int_equal(rig_call(c, 0, "propose", "[\"kv\",\"set\",{\"key\":\"k\",\"value\":2}]").err,
                      ERR_OK);
     rig_end(c);
 }
 
-/* A stale deadline would make the event loop spin. */
-static void unneeded_retry_sets_no_deadline(void **ctx)
-{
-    (void)ctx;
-    struct cluster *c = start_ahead_of_the_hook();
-    struct node *n = node_of(c, 0);
-    n->commit_feed.active = true;
-    n->commit_feed.failing = true;
-    n->commit_feed.retry_us = node_now(n);
-    assert_true(node_deadline(n) <= node_now(n));
-    commit_feed_tick(n, node_now(n));
-    assert_true(node_deadline(n) > node_now(n));
-    rig_end(c);
-}
-
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(slow_hook_throttles_feed_without_loss),
+        cmocka_unit_test(slow_hook_reads_the_disk_without_loss),
         cmocka_unit_test(failed_read_is_retried_without_loss),
-        cmocka_unit_test(unneeded_retry_sets_no_deadline),
     };
     return cmocka_run_group_tests_name("node/commit_feed", tests, NULL, NULL);
 }

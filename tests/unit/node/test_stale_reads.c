@@ -43,7 +43,7 @@ static struct store_read *read_for_apply(struct node *n)
 
 static struct store_read *read_for_hooks(struct node *n)
 {
-    return n->commit_feed.reading ? &n->commit_feed.read : NULL;
+    return n->commit_feed.request_id != 0 ? &n->commit_feed.read : NULL;
 }
 
 static struct store_read *read_for_peer(struct node *n)
@@ -111,8 +111,7 @@ static void stale_entries_are_not_delivered_to_hooks(void **ctx)
         fed += strcmp(events_at(e, i)->name, "my.fed") == 0;
         assert_string_not_equal(events_at(e, i)->name, "my.stale");
     }
-    assert_true(fed >= COMMANDS);
-    assert_int_equal(node_of(c, 0)->commit_feed.next, node_last_applied(node_of(c, 0)) + 1);
+    assert_int_equal(fed, node_last_applied(node_of(c, 0)));
     rig_end(c);
 }
 

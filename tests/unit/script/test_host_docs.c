@@ -56,7 +56,7 @@ static void reply_ok(struct fixture *f, struct script_request *request)
         write_text(&result, "version");
         write_u64(&result, 4);
     }
-    if (strcmp(request->method, "commit_resume") != 0) {
+    if (strcmp(request->method, "read_commits") != 0) {
         script_host_reply(f->host, request->id, ERR_OK, NULL, slice_copy(buffer_bytes(&result)));
     }
     buffer_close(&result);

@@ -33,9 +33,8 @@ static void reply(struct fixture *f, struct script_request *request)
         write_u64(&result, 3);
         script_host_reply(f->host, request->id, ERR_OK, NULL, slice_copy(buffer_bytes(&result)));
         buffer_close(&result);
-    } else if (strcmp(request->method, "commit_resume") == 0) {
         struct script_commit commit = {
-            .index = 1, .term = 1, .feed = 1, .entry = slice_copy(bytes_of("\xc0", 1))};
+            .index = 1, .term = 1, .entry = slice_copy(bytes_of("\xc0", 1))};
         script_host_commit(f->host, &commit);
         slice_close(&commit.entry);
     }

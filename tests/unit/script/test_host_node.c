@@ -569,8 +569,7 @@ static void slow_hooks_receive_each_commit_once(void **state)
     assert_logged(&f, "hook 1 has all");
     assert_logged(&f, "hook 2 has all");
     assert_logged(&f, "hook 3 has all");
-    assert_int_equal(node.fed, 100000); /* No entry was fed twice. */
-    assert_true(node.resumes > 100);
+    assert_true(node.reads > 100);
     struct script_stats stats;
     script_host_stats(f.host, &stats);
     assert_int_equal(stats.commits_delivered, 300000);
@@ -604,14 +603,6 @@ static void late_hook_receives_only_later_commits(void **state)
     fixture_close(&f);
 }
 
-static void open_with_applied(struct fixture *f, struct feeder *node, uint64_t last_applied)
-{
-    open_with_feeder(f, node, 0);
-    script_host_set_replay_index(f->host, last_applied);
-    f->view.last_applied = last_applied;
-    set_view(f);
-}
-
 static void hook_without_index_begins_with_next_commit(void **state)
 {
     (void)state;
@@ -619,7 +610,6 @@ static void hook_without_index_begins_with_next_commit(void **state)
     struct feeder node = {.count = 22};
     open_with_applied(&f, &node, 20);
     load(&f, MK "mk.on('commit', function(ev) log('first ' .. ev.index) end)");
-    assert_int_equal(node.next, 21);
     feed_some(&f, 100);
     settle(&f);
     assert_not_logged(&f, "first 20");
@@ -634,7 +624,8 @@ static void hook_receives_entries_applied_while_its_app_loads(void **state)
     struct fixture f;
     struct feeder node = {.count = 20};
     open_with_applied(&f, &node, 20);
-    script_host_set_replay_index(f.host, 15);
+    f.view.start_index = 15;
+    set_view(&f);
     load(&f, MK "mk.on('commit', function(ev) log('early ' .. ev.index) end)\n"
                 "task.sleep(5) mk.on('commit', function(ev) log('late ' .. ev.index) end)");
     run_for(&f, 10);
@@ -681,35 +672,6 @@ static void from_index_is_independent_of_other_hooks(void **state)
     }
 }
 
-/* Advances the applied index while the host is running. */
-static void apply_more(struct fixture *f, struct script_request *request)
-{
-    on_request(f, request);
-    if (strcmp(request->method, "barrier") == 0) {
-        f->view.last_applied = 9;
-        set_view(f);
-    }
-}
-
-static void from_index_is_honored_while_entries_are_applied(void **state)
-{
-    (void)state;
-    struct fixture f;
-    struct feeder node = {.count = 20};
-    open_with_applied(&f, &node, 5);
-    f.reply = apply_more;
-    load(&f,
-         MK "mk.task.spawn(mk.raft.barrier)\n"
-            "mk.task.spawn(function()\n"
-            "  local from = mk.raft.status().last_applied + 1\n"
-            "  log('from ' .. from)\n"
-            "  mk.on('commit', function(ev) log('told ' .. ev.index) end, {from_index = from})\n"
-            "end)");
-    assert_logged(&f, "from 10");
-    assert_int_equal(node.next, 10);
-    fixture_close(&f);
-}
-
 static void malformed_entry_has_kind_unknown(void **state)
 {
     (void)state;
@@ -718,29 +680,79 @@ static void malformed_entry_has_kind_unknown(void **state)
     open_with_feeder(&f, &node, 0);
     load(&f, MK "mk.on('commit', function(ev) log('commit ' .. ev.index .. ' ' .. ev.kind) end)");
     struct script_commit commit = {
-        .index = 5, .term = 2, .feed = node.feed, .entry = slice_copy(bytes_of("\xc1garbage", 8))};
-    assert_true(script_host_commit(f.host, &commit));
+        .index = 1, .term = 2, .entry = slice_copy(bytes_of("\xc1garbage", 8))};
+    script_host_commit(f.host, &commit);
     slice_close(&commit.entry);
     settle(&f);
-    assert_logged(&f, "commit 5 unknown");
+    assert_logged(&f, "commit 1 unknown");
     fixture_close(&f);
 }
 
-static void commit_from_stale_feed_is_ignored(void **state)
+static void stuck_hook_delays_no_other_hook(void **state)
 {
     (void)state;
     struct fixture f;
-    struct feeder node = {0};
-    open_with_feeder(&f, &node, 0);
-    load(&f, MK "mk.on('commit', function(ev) log('commit ' .. ev.index) end)");
-    uint64_t current_feed = node.feed;
-    node.feed = current_feed - 1; /* an entry in flight from the previous feed */
-    assert_true(feed_one(&f, 8));
-    node.feed = current_feed;
-    assert_true(feed_one(&f, 5));
-    settle(&f);
-    assert_logged(&f, "commit 5");
-    assert_not_logged(&f, "commit 8");
+    struct feeder node = {.count = 3000};
+    open_with_feeder(&f, &node, 64);
+    load(&f, MK "for _, name in ipairs { 'good', 'bad' } do\n"
+                "  local expected = 1\n"
+                "  mk.on('commit', function(ev)\n"
+                "    if ev.index ~= expected then log('NO: ' .. name .. ' got ' .. ev.index) end\n"
+                "    assert(name == 'good' or ev.index ~= 100 or mk.time.now_ms() > 5000)\n"
+                "    expected = ev.index + 1\n"
+                "    if ev.index == 3000 then log(name .. ' has all') end\n"
+                "  end)\n"
+                "end");
+    for (int i = 0; i < 100; i++) {
+        feed_some(&f, 30);
+        run_for(&f, 10);
+    }
+    assert_logged(&f, "good has all");
+    assert_not_logged(&f, "bad has all");
+    assert_int_equal(script_host_needed_index(f.host), 100);
+    for (int i = 0; i < 1000; i++) {
+        run_for(&f, 10); /* The fixture does not wake the host for a reply. */
+    }
+    assert_logged(&f, "bad has all");
+    assert_not_logged(&f, "NO");
+    assert_int_equal(script_host_needed_index(f.host), 3001);
+    fixture_close(&f);
+}
+
+static void each_hook_is_told_its_own_gap(void **state)
+{
+    (void)state;
+    struct fixture f;
+    struct feeder node = {.count = 20, .compacted = 10};
+    open_with_applied(&f, &node, 20);
+    load(&f, MK "for _, from in ipairs { 7, 3, 11, 9 } do\n"
+                "  local calls = {}\n"
+                "  mk.on('commit', function(ev) log(table.concat(calls, ' ') .. ' then ' .. "
+                "ev.index) end, {\n"
+                "    from_index = from, once = true, on_gap = function(gap)\n"
+                "      calls[#calls + 1] = gap.from .. '-' .. gap.to\n"
+                "      assert(from ~= 9 or #calls == 2)\n"
+                "    end })\n"
+                "end");
+    run_for(&f, 1000);
+    assert_logged(&f, " 7-10 then 11");
+    assert_logged(&f, " 3-10 then 11");
+    assert_logged(&f, "  then 11");
+    assert_logged(&f, " 9-10 9-10 then 11");
+    fixture_close(&f);
+}
+
+/* Otherwise, a hundred hooks would read the same part of the log a hundred times after a restart. */
+static void hooks_at_one_index_share_their_reads(void **state)
+{
+    (void)state;
+    struct fixture f;
+    struct feeder node = {.count = 50};
+    open_with_applied(&f, &node, 50);
+    load(&f, MK "for _ = 1, 100 do mk.on('commit', function() end, {from_index = 1}) end");
+    run_for(&f, 1000);
+    assert_int_equal(script_host_needed_index(f.host), 51);
+    assert_int_equal(node.reads, 1);
     fixture_close(&f);
 }
 
@@ -769,9 +781,10 @@ int main(void)
         cmocka_unit_test(hook_without_index_begins_with_next_commit),
         cmocka_unit_test(hook_receives_entries_applied_while_its_app_loads),
         cmocka_unit_test(from_index_is_independent_of_other_hooks),
-        cmocka_unit_test(from_index_is_honored_while_entries_are_applied),
         cmocka_unit_test(malformed_entry_has_kind_unknown),
-        cmocka_unit_test(commit_from_stale_feed_is_ignored),
+        cmocka_unit_test(stuck_hook_delays_no_other_hook),
+        cmocka_unit_test(each_hook_is_told_its_own_gap),
+        cmocka_unit_test(hooks_at_one_index_share_their_reads),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -337,7 +337,6 @@ static void each_commit_reaches_exactly_one_generation(void **state)
         assert_int_equal(a.count, 4);
         assert_reply(&a, "app reloaded 4;");
         assert_each_commit_once(&f, 60);
-        assert_int_equal(node.rewinds, 0);
         replies_close(&a);
         fixture_close(&f);
     }
@@ -349,9 +348,7 @@ static void from_index_replays_log_after_reload(void **state)
     struct fixture f;
     struct replies a = {0};
     struct feeder node = {.count = 20};
-    open_with_feeder(&f, &node, 64);
-    f.view.last_applied = 20;
-    set_view(&f);
+    open_with_applied(&f, &node, 20);
     load(&f, AUDIT("{name = 'audit', from_index = 1}", ""));
     feed_some(&f, 20);
     settle(&f);
@@ -370,10 +367,7 @@ static void idle_commit_hook_gets_no_replay_on_reload(void **state)
     struct fixture f;
     struct replies a = {0};
     struct feeder node = {.count = 20};
-    open_with_feeder(&f, &node, 64);
-    f.view.last_applied = 20;
-    script_host_set_replay_index(f.host, 20);
-    set_view(&f);
+    open_with_applied(&f, &node, 20);
     load(&f, AUDIT("{name = 'audit'}", ""));
     for (int i = 0; i < 2; i++) {
         reload_with(&f, &a, AUDIT("{name = 'audit'}", ""));
@@ -381,7 +375,7 @@ static void idle_commit_hook_gets_no_replay_on_reload(void **state)
         settle(&f);
     }
     assert_not_logged(&f, "commit ");
-    assert_int_equal(node.resumes, 1);
+    assert_int_equal(node.reads, 0);
     node.count = 21;
     feed_some(&f, 100);
     settle(&f);

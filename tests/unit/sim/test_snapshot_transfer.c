@@ -453,12 +453,12 @@ static void snapshot_includes_membership(void **state)
 }
 
 static const char listener[] = "local mk = require 'moonkeeper'\n"
-                               "mk.on('commit', function(ev) end, {name = 'all'})\n"
-                               "mk.on('gap', function(ev) mk.emit('my.gap', {to = ev.to}) end)\n";
+                               "mk.on('commit', function(ev) end, {include_rejected = true,\n"
+                               "  on_gap = function() mk.emit('my.gap') end})\n";
 
 /* The safety checker verifies that hooks receive each entry once and in order, except for reported
  * gaps. */
-static void install_emits_gap_event(void **state)
+static void install_causes_a_gap(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= 5; seed++) {
@@ -472,8 +472,7 @@ static void install_emits_gap_event(void **state)
         assert_true(run_until(c, has_new_install, &installed, 20 * SECOND));
         sim_clients_stop(cluster_clients(c));
         assert_true(cluster_run(c, SECOND));
-        assert_true(count_events(c, victim, "gap") > 0);
-        assert_int_equal(count_events(c, victim, "my.gap"), count_events(c, victim, "gap"));
+        assert_true(count_events(c, victim, "my.gap") > 0);
         assert_true(safety_stats(cluster_safety(c))->commits_delivered > 0);
         sim_clients_start(cluster_clients(c));
         check_and_free(c);
@@ -496,7 +495,7 @@ int main(void)
         cmocka_unit_test(restored_state_equals_replayed_state),
         cmocka_unit_test(snapshot_includes_sessions),
         cmocka_unit_test(snapshot_includes_membership),
-        cmocka_unit_test(install_emits_gap_event),
+        cmocka_unit_test(install_causes_a_gap),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
