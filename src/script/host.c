@@ -88,6 +88,7 @@ struct script_host *script_host_new(const struct script_options *options)
     TAILQ_INIT(&host->apps);
     TAILQ_INIT(&host->hooks);
     TAILQ_INIT(&host->due_hooks);
+    TAILQ_INIT(&host->positions.list);
     TAILQ_INIT(&host->ready);
     TAILQ_INIT(&host->users_ready);
     host->requests.users.capacity = host->options.limits.requests_max;
@@ -131,6 +132,7 @@ void script_host_free(struct script_host *host)
     deadline_clear(&host->deadlines, &host->leadership.lease_timer);
     deadline_clear(&host->deadlines, &host->shutdown_deadline);
     feed_close(host);
+    positions_close(&host->positions);
     deadlines_close(&host->deadlines);
     watched_prefixes_close(&host->watched);
     inbox_close(&host->inbox);
@@ -647,7 +649,8 @@ static void publish(struct script_host *host)
         has_pressure |= app->pressure.is_high;
     }
     atomic_store(&host->grace_us, grace_us);
-    atomic_store(&host->feed.needed_index, feed_first_needed(host));
+    atomic_store(&host->feed.needed_index,
+                 min_u64(feed_first_needed(host), positions_first_needed(host)));
     stats.requests_pending = host->requests.pending;
     stats.events_dropped += host->inbox_dropped;
     pthread_mutex_lock(&host->publish_lock);

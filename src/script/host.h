@@ -21,6 +21,7 @@
 #include "script/hooks/event_queue.h"
 #include "script/hooks/feed.h"
 #include "script/hooks/handler.h"
+#include "script/hooks/positions.h"
 #include "script/hooks/watched_prefixes.h"
 #include "script/http/request_lanes.h"
 #include "script/inbox.h"
@@ -156,6 +157,7 @@ struct app {
     uint64_t serial;                                 /* unique in this host */
     uint64_t load_seq;                               /* last event sequence number at load time */
     struct queued_event *group_events[GROUPS_COUNT]; /* of the running hook calls, or NULL */
+    bool has_matched_hooks;                          /* see hooks/positions.c */
     bool metrics_full;                               /* metric limit warning was logged */
     TAILQ_ENTRY(app) link;
 };
@@ -212,6 +214,7 @@ struct script_host {
     struct share_pool bodies;          /* request bodies in the heaps of apps, in bytes */
     struct deadline dispatch_retry;    /* set when a deferred request may have become eligible */
     struct feed feed;
+    struct positions positions;
     struct watched_prefixes watched;
     uint64_t event_seq;                /* sequence number of the last delivered event */
     struct event_queue current_events; /* see hooks/states.h */

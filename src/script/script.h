@@ -448,7 +448,7 @@ struct script_view {
     uint64_t commit_index;
     uint64_t last_applied;
     uint64_t last_index;
-    /* Once the node has caught up, the last entry that was committed before it started. */
+    /* Once the node has caught up, the last entry that precedes its process. */
     uint64_t start_index;
     uint32_t quorum;
     bool is_catching_up; /* the node has not yet applied all entries committed before startup */

@@ -54,6 +54,7 @@ t.describe("a commit filter", function()
   local SCRIPT = "tests/scenarios/scripts/filtered_hook.lua"
   apps.it("can change in a reload without losing entries that the old filter skipped", SCRIPT, function(app)
     local c <close> = app.start({ n = 1 }, { cmd = "set" })
+    c:run_for(100)
     t.ok(c:propose("kv", "set", { key = "block", value = 1 }))
     t.ok(c:propose("kv", "delete", { key = "block" }))
     app.update(c, { cmd = "delete" })

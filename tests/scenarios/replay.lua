@@ -25,7 +25,7 @@ t.describe("after a restart", function()
     t.eq(seen(c, id), { hook = "b", watch = "b", hook_from = "ab", watch_from = "ab", members = "" })
   end, SIM)
 
-  t.it("a deployed app starts only after its node has caught up", function()
+  t.it("the watch of a deployed app starts only after its node has caught up", function()
     local c <close> = t.cluster {}
     c:start()
     local id = c:wait_leader().id % 3 + 1
@@ -35,7 +35,7 @@ t.describe("after a restart", function()
     c:restart(id)
     c:run_for(5000)
     set(c, "b")
-    t.eq(seen(c, id), { hook = "b", watch = "b", hook_from = "ab", watch_from = "ab", members = "" })
+    t.eq(seen(c, id), { hook = "ab", watch = "b", hook_from = "ab", watch_from = "ab", members = "" })
   end, SIM)
 
   t.it("a reloaded local app does not receive the changes again", function()
@@ -53,6 +53,7 @@ t.describe("after a restart", function()
     c:start()
     local old = c:wait_leader()
     set(c, "a")
+    c:run_for(1500) -- The hook's position is saved.
     c:isolate(old.id)
     for _ = 1, 10 do old:submit "uncommitted" end
     c:run_for(100)

@@ -9,6 +9,7 @@ end
 require "moonkeeper.apps.job_output"
 require "moonkeeper.apps.operations"
 require "moonkeeper.apps.revocations"
+loop.spawn("hook positions", require "moonkeeper.apps.positions")
 loop.spawn("local apps", require "moonkeeper.apps.local_apps")
 loop.spawn("deployed apps", require "moonkeeper.apps.deployments")
 loop.spawn("leadership", require "moonkeeper.apps.leadership")

@@ -1,3 +1,4 @@
+#include "base/min.h"
 #include "node/node_internal.h"
 
 void catch_up_on_message(struct node *n, const struct raft_message *m)
@@ -26,12 +27,30 @@ void catch_up_limit_replay(struct node *n, raft_index index)
     }
 }
 
+static bool is_founder(const struct node *n)
+{
+    struct membership first;
+    return membership_decode(buffer_bytes(&store_identity(n->store)->bootstrap), &first) ==
+               ERR_OK &&
+           membership_find(&first, n->id) != NULL;
+}
+
+/* A node starts at the end of the log that it had. One that had none starts where it joins, and a
+ * founding member has joined at the first entry, however late it hears from the leader. Entries that
+ * a snapshot has replaced in the meantime count as earlier ones. */
+static raft_index find_start_index(const struct node *n)
+{
+    const struct catch_up *c = &n->catch_up;
+    const bool has_joined = c->replay_index == 0 && !is_founder(n);
+    return max_u64(has_joined ? c->index : c->replay_index, n->compacted_index);
+}
+
 static void finish(struct node *n)
 {
     n->catch_up.done = true;
     n->view_stale = true;
     catch_up_limit_replay(n, n->apply.last_applied); /* The rest was uncommitted at startup. */
-    n->catch_up.start_index = n->catch_up.replay_index;
+    n->catch_up.start_index = find_start_index(n);
 }
 
 void catch_up_round(struct node *n)

@@ -6,7 +6,7 @@
  * state machine is installed.
  *
  * Until then, the node replays entries from its recovered log. The previous process may have applied
- * them, so they are not reported to hooks and watches as new events. */
+ * them, so they are not reported to watches as new events. */
 #ifndef MK_NODE_CORE_CATCH_UP_H
 #define MK_NODE_CORE_CATCH_UP_H
 
@@ -23,7 +23,7 @@ struct catch_up {
     raft_term term;   /* Term of the most recent leader. */
     raft_index index; /* Highest commit index that any leader reported in its first append. */
     raft_index replay_index; /* Last entry that counts as replayed. Never increases. */
-    raft_index start_index;  /* Once done, the last entry that was committed before the start. */
+    raft_index start_index;  /* Once done, the last entry that precedes this process. */
 };
 
 /* Must be called for each received message, after the core has processed it. */

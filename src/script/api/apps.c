@@ -93,7 +93,7 @@ static void push_error(lua_State *L, const char *message, const char *traceback)
                     has_traceback ? traceback : "");
 }
 
-/* app(name) -> {kind, state, serial, generation, content, main_ended, reload_failed, is_exhausted,
+/* app(name) -> {kind, state, serial, generation, version, content, main_ended, reload_failed, is_exhausted,
  * policy, failure, last_error} | nil. content identifies the source and configuration. policy is the
  * argument of core.on_reconfigure(), or "". last_error is the latest uncaught error since load() was
  * last called for the app. */
@@ -109,6 +109,7 @@ static int host_app(lua_State *L)
     set_text(L, "state", app_state_name(app->state));
     set_u64(L, "serial", app->serial);
     set_u64(L, "generation", app->generation);
+    set_u64(L, "version", app->version.number);
     set_u64(L, "content", app_content_hash(app));
     set_bool(L, "main_ended", app->main_ended);
     set_bool(L, "reload_failed", app->reload_error != NULL);
@@ -401,12 +402,80 @@ static int host_restore_trace(lua_State *L)
     return 1;
 }
 
+/* ---- positions of commit hooks --------------------------------------------------------------- */
+
+/* import_positions(contents) -> nothing, or the reason why the contents are unusable */
+static int host_import_positions(lua_State *L)
+{
+    size_t size;
+    const char *contents = luaL_checklstring(L, 1, &size);
+    const enum err err = positions_import(get_host(L), bytes_of(contents, size));
+    lua_pushstring(L, err != ERR_OK ? err_message(err) : NULL);
+    return 1;
+}
+
+/* export_positions() -> contents, which are empty if there are no positions */
+static int host_export_positions(lua_State *L)
+{
+    struct buffer *contents = value_buffer_push(L);
+    positions_export(get_host(L), contents);
+    lua_pushlstring(L, (const char *)contents->data, contents->size);
+    buffer_close(contents);
+    return 1;
+}
+
+/* end_saving_positions(has_succeeded) */
+static int host_end_saving_positions(lua_State *L)
+{
+    positions_on_saved(get_host(L), lua_toboolean(L, 1));
+    return 0;
+}
+
+/* list_idle_positions() -> the name of the app of each position that has no hook */
+static int host_list_idle_positions(lua_State *L)
+{
+    lua_newtable(L);
+    const struct position *p;
+    TAILQ_FOREACH (p, &get_host(L)->positions.list, link) {
+        if (p->hook == NULL) {
+            lua_pushstring(L, p->app);
+            lua_rawseti(L, -2, (lua_Integer)lua_rawlen(L, -2) + 1);
+        }
+    }
+    return 1;
+}
+
+/* forget_positions(app): deletes the idle positions of an app */
+static int host_forget_positions(lua_State *L)
+{
+    positions_forget(get_host(L), luaL_checkstring(L, 1));
+    return 0;
+}
+
+/* is_calling_commit_hooks() -> true if a running call may yet move a position */
+static int host_is_calling_commit_hooks(lua_State *L)
+{
+    bool is_calling = false;
+    const struct position *p;
+    TAILQ_FOREACH (p, &get_host(L)->positions.list, link) {
+        is_calling |= p->hook != NULL && p->hook->call != NULL;
+    }
+    lua_pushboolean(L, is_calling);
+    return 1;
+}
+
 int api_apps_open(lua_State *L)
 {
     static const luaL_Reg functions[] = {
         {"app", host_app},
         {"configured", host_configured},
         {"copy", host_copy},
+        {"end_saving_positions", host_end_saving_positions},
+        {"export_positions", host_export_positions},
+        {"forget_positions", host_forget_positions},
+        {"import_positions", host_import_positions},
+        {"is_calling_commit_hooks", host_is_calling_commit_hooks},
+        {"list_idle_positions", host_list_idle_positions},
         {"leader_work", host_leader_work},
         {"load", host_load},
         {"mark_caught_up", host_mark_caught_up},

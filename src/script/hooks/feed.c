@@ -59,6 +59,11 @@ void feed_receive(struct script_host *host, struct inbox_batch *batch)
     feed->floor = max_u64(feed->floor, batch->commits_floor);
     feed->last_index = batch->commits_last;
     feed->has_started = has_started;
+    feed_wake_hooks(host);
+}
+
+void feed_wake_hooks(struct script_host *host)
+{
     if (!script_host_wants_commits(host)) {
         return;
     }
@@ -223,17 +228,23 @@ static bool peek_batch(struct hook *hook, struct feed_item *out)
 
 /* ---- cursors --------------------------------------------------------------------------------- */
 
+bool feed_find_start(struct hook *hook)
+{
+    const struct script_host *host = hook->app->host;
+    if (hook->cursor.awaits_start && host->feed.has_started) {
+        hook->cursor.awaits_start = false;
+        feed_advance(hook, host->view.start_index);
+    }
+    return !hook->cursor.awaits_start;
+}
+
 bool feed_peek(struct hook *hook, struct feed_item *out)
 {
     struct script_host *host = hook->app->host;
     struct feed *feed = &host->feed;
     struct feed_cursor *cursor = &hook->cursor;
-    if (cursor->ticket != 0 || (cursor->awaits_start && !feed->has_started)) {
+    if (cursor->ticket != 0 || !feed_find_start(hook)) {
         return false;
-    }
-    if (cursor->awaits_start) {
-        cursor->awaits_start = false;
-        feed_advance(hook, host->view.start_index);
     }
     if (cursor->batch.end != 0 && peek_batch(hook, out)) {
         return true;

@@ -71,6 +71,9 @@ void feed_close(struct script_host *host);
 /* Subscribes an active commit hook at from_index, or at the present if that is 0. For a task that
  * starts with its node (task.h), the present is the start of the node. */
 void feed_subscribe(struct hook *hook, uint64_t from_index);
+/* Makes next_index final for a hook that starts at the present. That is impossible until the node has
+ * caught up, in which case the result is false and the hook will be woken. */
+bool feed_find_start(struct hook *hook);
 /* Moves the cursor of a subscribed hook. */
 void feed_seek(struct hook *hook, uint64_t next_index);
 /* Must be called after a hook was removed or disabled. */
@@ -80,6 +83,7 @@ uint64_t feed_next_index(struct script_host *host);
 
 /* Moves the commits of a drained batch to the window, and wakes the hooks. */
 void feed_receive(struct script_host *host, struct inbox_batch *batch);
+void feed_wake_hooks(struct script_host *host);
 /* Accepts the reply to any internal request. */
 void feed_on_reply(struct script_host *host, uint64_t id, enum err err, const char *message,
                    struct slice result);

@@ -16,7 +16,7 @@ enum { CATCH_UP_US = 60000000, RECENT_EVENTS_MAX = 64 };
 
 /* Registry key of the table that anchors hooks by address. */
 static const char anchors_key;
-/* Registry key of the table that counts the unnamed startup hooks of each event. */
+/* Registry key of the table that counts the unnamed startup hooks of each event and filter. */
 static const char unnamed_key;
 
 void hooks_open(lua_State *L)
@@ -155,15 +155,15 @@ static void catch_up(struct hook *hook)
     }
 }
 
-/* Counts an unnamed startup hook, and returns its position. Stack: [-0, +0]. Raises: out of
- * memory. */
-static lua_Integer count_unnamed(lua_State *L, const char *event)
+/* Increments the counter of unnamed startup hooks with this key, and returns it. Stack: [-0, +0].
+ * Raises: out of memory. */
+static lua_Integer count_unnamed(lua_State *L, const char *key)
 {
     lua_rawgetp(L, LUA_REGISTRYINDEX, &unnamed_key);
-    lua_getfield(L, -1, event);
+    lua_getfield(L, -1, key);
     const lua_Integer position = lua_tointeger(L, -1) + 1;
     lua_pushinteger(L, position);
-    lua_setfield(L, -3, event);
+    lua_setfield(L, -3, key);
     lua_pop(L, 2);
     return position;
 }
@@ -213,7 +213,7 @@ static void start_delivery(struct hook *hook)
 struct hook *hook_add(lua_State *L, const struct hook_spec *spec, enum hook_kind kind)
 {
     struct app *app = thread_app(L);
-    luaL_checkstack(L, 4, NULL);
+    luaL_checkstack(L, 6, NULL);
     struct hook *hook = lua_newuserdatauv(L, sizeof *hook, HOOK_UV_COUNT);
     memset(hook, 0, sizeof *hook);
     luaL_setmetatable(L, HOOK_TYPE);
@@ -228,6 +228,11 @@ struct hook *hook_add(lua_State *L, const struct hook_spec *spec, enum hook_kind
     hook->is_startup = creator != NULL && creator->is_startup;
     const lua_Integer position =
         hook->is_startup && spec->name == NULL ? count_unnamed(L, spec->event) : 0;
+    if (kind == HOOK_COMMIT && position != 0) {
+        const char *key = lua_pushfstring(L, "%s\n%s", spec->filter.machine, spec->filter.command);
+        hook->ordinal = (uint32_t)count_unnamed(L, key);
+        lua_pop(L, 1);
+    }
     lua_rawgetp(L, LUA_REGISTRYINDEX, &anchors_key);
     lua_pushvalue(L, -2);
     lua_rawsetp(L, -2, hook);
@@ -237,6 +242,8 @@ struct hook *hook_add(lua_State *L, const struct hook_spec *spec, enum hook_kind
     hook->kind = kind;
     task_info_locate(L, &hook->origin);
     struct hook *old = find_hook(app, hook->event, hook->name);
+    hook->is_durable =
+        kind == HOOK_COMMIT && (hook->is_startup || (old != NULL && old->is_durable));
     if (old != NULL) {
         inherit_queue(hook, old);
         hook_remove(old);
@@ -279,7 +286,6 @@ static void activate_hook(struct hook *hook, struct hook *old)
     struct script_host *host = hook->app->host;
     TAILQ_REMOVE(&hook->app->staged_hooks, hook, link);
     insert_by_priority(&host->hooks, hook);
-    bool continues = old != NULL && old->state != HOOK_OFF;
     if (old != NULL) {
         inherit_stats(hook, old);
         inherit_queue(hook, old);
@@ -288,11 +294,6 @@ static void activate_hook(struct hook *hook, struct hook *old)
     }
     if (hook->state == HOOK_OFF) {
         queue_clear(hook);
-    } else if (hook->kind == HOOK_COMMIT && continues && hook->from_index == 0) {
-        start_delivery(hook);
-        if (!old->cursor.awaits_start) {
-            feed_seek(hook, old->cursor.next_index);
-        }
     } else {
         states_catch_up(hook);
         start_delivery(hook);
@@ -339,7 +340,7 @@ void hook_enable(struct hook *hook, bool on)
     if (on) {
         hook->state = HOOK_ON;
         hook->failures = 0;
-        hook->from_index = 0;
+        hook->from_index = feed_next_index(hook->app->host);
         start_delivery(hook);
         return;
     }
@@ -347,6 +348,7 @@ void hook_enable(struct hook *hook, bool on)
     queue_clear(hook);
     if (hook->kind == HOOK_COMMIT) {
         feed_unsubscribe(hook);
+        positions_detach(hook);
     } else if (hook->kind == HOOK_LEAD) {
         lead_stop(hook, "while_leader was disabled");
     }
@@ -385,9 +387,10 @@ void hook_release(struct hook *hook)
     ASSERT(hook->removed);
     ASSERT(hook->call == NULL);
     deadline_clear(&hook->app->host->deadlines, &hook->lead.start);
+    positions_detach(hook);
     struct hook *next = find_hook(hook->app, hook->event, hook->name);
     if (next != NULL) {
-        /* A while_leader hook starts only after its predecessor has finished. */
+        /* A while_leader or commit hook starts only after its predecessor has finished. */
         hook_wake(next);
     }
     app_protect(hook->app, unanchor, hook);
@@ -419,6 +422,7 @@ void hooks_remove_by_owner(const struct task *owner)
 void hooks_drop_all(struct app *app)
 {
     states_drop_calls(app);
+    positions_detach_app(app);
     struct hook *hook = TAILQ_FIRST(app_hook_list(app));
     while (hook != NULL) {
         struct hook *next = TAILQ_NEXT(hook, link);

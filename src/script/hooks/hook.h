@@ -26,11 +26,6 @@ enum hook_kind { HOOK_EVENT, HOOK_COMMIT, HOOK_LEAD };
 
 enum { HOOK_DURATIONS = 256 };
 
-/* Inclusive log indexes. The range is empty if `last` is 0. */
-struct commit_range {
-    uint64_t first, last;
-};
-
 struct hook_spec {
     const char *event;
     const char *name; /* NULL to generate a name */
@@ -75,13 +70,17 @@ struct hook {
     struct deadline timeout;
     struct deadline retry; /* set during the backoff after a call that did not succeed */
 
-    enum event_group group;      /* HOOK_EVENT */
-    struct event_queue failed;   /* HOOK_EVENT in a group: events whose calls did not succeed */
-    struct commit_range called;  /* HOOK_COMMIT: the entry or gap of the latest call */
-    bool is_gap_called;          /* HOOK_COMMIT */
-    bool handles_gaps;           /* HOOK_COMMIT: has an on_gap function */
-    struct commit_range lost;    /* HOOK_COMMIT: spans the gaps that nobody has handled */
-    uint64_t cursor_id;          /* HOOK_COMMIT: see struct script_delivery */
+    enum event_group group;     /* HOOK_EVENT */
+    struct event_queue failed;  /* HOOK_EVENT in a group: events whose calls did not succeed */
+    struct commit_range called; /* HOOK_COMMIT: the entry or gap of the latest call */
+    bool is_gap_called;         /* HOOK_COMMIT */
+    bool handles_gaps;          /* HOOK_COMMIT: has an on_gap function */
+    struct commit_range lost;   /* HOOK_COMMIT: spans the gaps that nobody has handled */
+    uint64_t cursor_id;         /* HOOK_COMMIT: see struct script_delivery */
+    bool is_durable;  /* HOOK_COMMIT: resumes where its predecessor stopped (positions.h) */
+    uint32_t ordinal; /* HOOK_COMMIT: see struct position */
+    struct position *position; /* HOOK_COMMIT: NULL unless it is attached */
+    uint64_t unmatched_us; /* HOOK_COMMIT: when its predecessor was found to be uncertain, or 0 */
     struct feed_cursor cursor;   /* HOOK_COMMIT */
     struct commit_filter filter; /* HOOK_COMMIT */
     commit_fields fields;        /* HOOK_COMMIT */

@@ -184,7 +184,10 @@ static void record_loss(struct hook *hook)
 static void dispatch_commit(struct hook *hook)
 {
     struct feed_item item;
-    if (deadline_is_set(&hook->retry) || !feed_peek(hook, &item)) {
+    /* The position of a durable hook is about to be saved for the last time. */
+    const bool is_stopping = hook->is_durable && hook->app->host->shutting_down;
+    if (is_stopping || deadline_is_set(&hook->retry) || !positions_attach(hook) ||
+        !feed_peek(hook, &item)) {
         return;
     }
     hook->called = (struct commit_range){.first = item.first, .last = item.last};

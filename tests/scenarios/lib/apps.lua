@@ -31,24 +31,32 @@ function Local.install() end
 
 Deployed.install = Deployed.update
 
+local function new_app(way, script)
+  local app = { kind = way.kind }
+  function app.start(options, config, prepare)
+    local c = way.cluster(options, script, config)
+    if prepare then prepare(c) end
+    c:start()
+    c:wait_leader()
+    way.install(c, script, config)
+    return c
+  end
+  function app.update(c, config) way.update(c, script, config) end
+  return app
+end
+
 -- Like t.it, but calls fn(app, mode) in two tests. `app` has these members:
 --   kind                               "local" or "deployed"
 --   start(options, config, prepare?)   returns a running cluster; calls prepare(c) before starting it
 --   update(c, config)                  reloads or redeploys the script with a new configuration
 function apps.it(name, script, fn, test_options)
   for _, way in ipairs { Local, Deployed } do
-    local app = { kind = way.kind }
-    function app.start(options, config, prepare)
-      local c = way.cluster(options, script, config)
-      if prepare then prepare(c) end
-      c:start()
-      c:wait_leader()
-      way.install(c, script, config)
-      return c
-    end
-    function app.update(c, config) way.update(c, script, config) end
-    t.it(("%s (%s app)"):format(name, way.kind), function(mode) fn(app, mode) end, test_options)
+    t.it(("%s (%s app)"):format(name, way.kind), function(mode) fn(new_app(way, script), mode) end,
+      test_options)
   end
 end
+
+-- Returns the `app` of apps.it() for a test that applies only to deployed apps.
+function apps.deployed(script) return new_app(Deployed, script) end
 
 return apps

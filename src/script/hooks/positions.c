@@ -1,0 +1,318 @@
+#include "script/hooks/positions.h"
+
+#include <stdlib.h>
+#include <string.h>
+
+#include "base/alloc.h"
+#include "base/min.h"
+#include "base/text.h"
+#include "script/apps/manager.h"
+#include "script/hooks/hook.h"
+#include "wire/reader.h"
+#include "wire/writer.h"
+
+enum { FORMAT_VERSION = 1, POSITION_FIELDS = 8 };
+
+static void delete_position(struct positions *positions, struct position *p)
+{
+    TAILQ_REMOVE(&positions->list, p, link);
+    free(p);
+}
+
+void positions_close(struct positions *positions)
+{
+    while (!TAILQ_EMPTY(&positions->list)) {
+        delete_position(positions, TAILQ_FIRST(&positions->list));
+    }
+}
+
+static struct position *find_position(const struct hook *hook)
+{
+    struct position *p;
+    TAILQ_FOREACH (p, &hook->app->host->positions.list, link) {
+        if (strcmp(p->app, hook->app->name) == 0 && p->ordinal == hook->ordinal &&
+            (hook->unnamed ? commit_filter_equal(&p->filter, &hook->filter)
+                           : strcmp(p->name, hook->name) == 0)) {
+            return p;
+        }
+    }
+    return NULL;
+}
+
+static bool needs_position(const struct hook *hook)
+{
+    return hook->is_durable && hook->state == HOOK_ON && hook->position == NULL;
+}
+
+/* ---- unnamed hooks of a new version ---------------------------------------------------------- */
+
+static bool is_unnamed_of(const struct position *p, const struct app *app)
+{
+    return p->ordinal != 0 && strcmp(p->app, app->name) == 0;
+}
+
+/* The unnamed hooks and positions of an app that have the same filter. */
+struct peers {
+    uint32_t hooks, positions;
+    uint64_t oldest_index; /* of the positions */
+};
+
+static struct peers count_peers(const struct app *app, const struct commit_filter *filter)
+{
+    struct peers peers = {.oldest_index = UINT64_MAX};
+    const struct hook *hook;
+    TAILQ_FOREACH (hook, &app->host->hooks, link) {
+        peers.hooks +=
+            hook->app == app && hook->ordinal != 0 && commit_filter_equal(&hook->filter, filter);
+    }
+    const struct position *p;
+    TAILQ_FOREACH (p, &app->host->positions.list, link) {
+        if (is_unnamed_of(p, app) && commit_filter_equal(&p->filter, filter)) {
+            peers.positions++;
+            peers.oldest_index = min_u64(peers.oldest_index, p->next_index);
+        }
+    }
+    return peers;
+}
+
+/* Returns the oldest position whose hook may have been given a name or another filter, or
+ * UINT64_MAX. */
+static uint64_t find_oldest_orphan(const struct app *app)
+{
+    uint64_t index = UINT64_MAX;
+    const struct position *p;
+    TAILQ_FOREACH (p, &app->host->positions.list, link) {
+        if (is_unnamed_of(p, app)) {
+            const struct peers peers = count_peers(app, &p->filter);
+            index = peers.hooks < peers.positions ? min_u64(index, p->next_index) : index;
+        }
+    }
+    return index;
+}
+
+/* Returns the index at which a hook must start because its predecessor is uncertain, or UINT64_MAX.
+ * is_complete is false if the app may register more hooks. */
+static uint64_t guess_start(const struct hook *hook, bool is_complete, uint64_t orphan_index)
+{
+    if (!hook->unnamed) {
+        return find_position(hook) == NULL ? orphan_index : UINT64_MAX;
+    }
+    const struct peers peers = count_peers(hook->app, &hook->filter);
+    if (peers.positions == 0) {
+        return orphan_index;
+    }
+    const bool is_certain =
+        peers.hooks == peers.positions || (peers.hooks < peers.positions && !is_complete);
+    return is_certain ? UINT64_MAX : peers.oldest_index;
+}
+
+/* Must run before any hook of this generation is attached, while all positions are still those of
+ * the previous one. */
+static void match_unnamed(struct app *app)
+{
+    /* A reload has waited for the main chunk. */
+    const bool is_complete = app->main_ended || app->generation > 1;
+    const uint64_t orphan_index = is_complete ? find_oldest_orphan(app) : UINT64_MAX;
+    struct hook *hook;
+    TAILQ_FOREACH (hook, &app->host->hooks, link) {
+        if (hook->app != app || !needs_position(hook) || hook->from_index != 0) {
+            continue;
+        }
+        const uint64_t index = guess_start(hook, is_complete, orphan_index);
+        if (index == UINT64_MAX) {
+            continue;
+        }
+        hook->from_index = index;
+        feed_seek(hook, index);
+        if (hook->unnamed) {
+            hook->unmatched_us = host_now_us(app->host);
+            log_warn(app->host->options.log,
+                     "cannot match an unnamed commit hook with its predecessor",
+                     log_text("app", app->name), log_text("hook", hook->name),
+                     log_u64("resumes_at", index));
+        }
+    }
+}
+
+/* ---- attaching ------------------------------------------------------------------------------- */
+
+static struct position *add_position(struct hook *hook)
+{
+    struct script_host *host = hook->app->host;
+    struct position *p = NEW(struct position);
+    text_copy(p->app, sizeof p->app, hook->app->name);
+    if (hook->unnamed) {
+        p->ordinal = hook->ordinal;
+        p->filter = hook->filter;
+    } else {
+        text_copy(p->name, sizeof p->name, hook->name);
+    }
+    /* If the hook handled an entry before its position is on disk, a crash would make it a new hook
+     * again, which would continue at the present and leave a hole. */
+    p->awaits_save = host->manager != NULL;
+    TAILQ_INSERT_TAIL(&host->positions.list, p, link);
+    manager_notify(host);
+    return p;
+}
+
+static void attach(struct hook *hook)
+{
+    if (!hook->app->has_matched_hooks) {
+        hook->app->has_matched_hooks = true;
+        match_unnamed(hook->app);
+    }
+    struct position *p = find_position(hook);
+    if (p == NULL) {
+        if (!feed_find_start(hook)) {
+            return;
+        }
+        p = add_position(hook);
+    } else if (p->hook != NULL) {
+        return; /* This hook has replaced one whose call is still running. */
+    } else if (hook->from_index == 0) {
+        feed_seek(hook, p->next_index);
+    }
+    hook->lost = p->lost;
+    hook->position = p;
+    p->hook = hook;
+}
+
+bool positions_attach(struct hook *hook)
+{
+    if (needs_position(hook) && !hook->app->host->positions.awaits_import) {
+        attach(hook);
+    }
+    return !hook->is_durable || (hook->position != NULL && !hook->position->awaits_save);
+}
+
+static void update_from_hook(struct position *p)
+{
+    if (p->hook != NULL) {
+        p->next_index = p->hook->cursor.next_index;
+        p->lost = p->hook->lost;
+    }
+}
+
+void positions_detach(struct hook *hook)
+{
+    struct position *p = hook->position;
+    if (p != NULL) {
+        update_from_hook(p);
+        p->hook = NULL;
+        hook->position = NULL;
+    }
+}
+
+void positions_detach_app(const struct app *app)
+{
+    struct position *p;
+    TAILQ_FOREACH (p, &app->host->positions.list, link) {
+        if (p->hook != NULL && p->hook->app == app) {
+            positions_detach(p->hook);
+        }
+    }
+}
+
+void positions_forget(struct script_host *host, const char *app)
+{
+    const struct hook *hook;
+    TAILQ_FOREACH (hook, &host->hooks, link) {
+        if (needs_position(hook) && strcmp(hook->app->name, app) == 0) {
+            return;
+        }
+    }
+    for (struct position *p = TAILQ_FIRST(&host->positions.list), *next; p != NULL; p = next) {
+        next = TAILQ_NEXT(p, link);
+        if (p->hook == NULL && strcmp(p->app, app) == 0) {
+            delete_position(&host->positions, p);
+        }
+    }
+}
+
+uint64_t positions_first_needed(const struct script_host *host)
+{
+    uint64_t index = host->positions.awaits_import ? 1 : UINT64_MAX;
+    const struct position *p;
+    TAILQ_FOREACH (p, &host->positions.list, link) {
+        index = p->hook == NULL ? min_u64(index, p->next_index) : index;
+        index = p->saved_index != 0 ? min_u64(index, p->saved_index) : index;
+    }
+    return index;
+}
+
+/* ---- the file -------------------------------------------------------------------------------- */
+
+/* The format is the version, followed by [app, name, ordinal, machine, command, next_index,
+ * lost.first, lost.last] for each position. */
+void positions_export(struct script_host *host, struct buffer *out)
+{
+    if (!TAILQ_EMPTY(&host->positions.list)) {
+        write_u64(out, FORMAT_VERSION);
+    }
+    struct position *p;
+    TAILQ_FOREACH (p, &host->positions.list, link) {
+        update_from_hook(p);
+        p->exported_index = p->next_index;
+        write_array(out, POSITION_FIELDS);
+        write_text(out, p->app);
+        write_text(out, p->name);
+        write_u64(out, p->ordinal);
+        write_text(out, p->filter.machine);
+        write_text(out, p->filter.command);
+        write_u64(out, p->next_index);
+        write_u64(out, p->lost.first);
+        write_u64(out, p->lost.last);
+    }
+}
+
+void positions_on_saved(struct script_host *host, bool has_succeeded)
+{
+    struct position *p;
+    TAILQ_FOREACH (p, &host->positions.list, link) {
+        p->saved_index = has_succeeded ? p->exported_index : p->saved_index;
+        /* A full disk is reported, but must not stop the hooks. */
+        if (p->awaits_save && p->exported_index != 0) {
+            p->awaits_save = false;
+            if (p->hook != NULL) {
+                hook_wake(p->hook);
+            }
+        }
+    }
+}
+
+static struct position *read_position(struct reader *r)
+{
+    struct position *p = NEW(struct position);
+    read_array_of(r, POSITION_FIELDS);
+    read_text(r, p->app, sizeof p->app);
+    read_text(r, p->name, sizeof p->name);
+    p->ordinal = read_u32_max(r, UINT32_MAX);
+    read_text(r, p->filter.machine, sizeof p->filter.machine);
+    read_text(r, p->filter.command, sizeof p->filter.command);
+    p->next_index = p->saved_index = p->exported_index = read_u64(r);
+    p->lost.first = read_u64(r);
+    p->lost.last = read_u64(r);
+    if (p->next_index == 0) {
+        reader_fail(r, ERR_INVALID);
+    }
+    return p;
+}
+
+enum err positions_import(struct script_host *host, struct bytes saved)
+{
+    struct reader r = reader_of(saved);
+    if (saved.size > 0 && read_u64(&r) != FORMAT_VERSION) {
+        reader_fail(&r, ERR_VERSION);
+    }
+    while (r.err == ERR_OK && reader_left(&r) > 0) {
+        struct position *p = read_position(&r);
+        TAILQ_INSERT_TAIL(&host->positions.list, p, link);
+    }
+    if (r.err != ERR_OK) {
+        positions_close(&host->positions); /* No hook is attached before the import. */
+        return r.err;
+    }
+    host->positions.awaits_import = false;
+    feed_wake_hooks(host);
+    return ERR_OK;
+}

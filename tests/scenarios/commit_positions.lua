@@ -1,0 +1,194 @@
+-- Commit hooks receive every matching entry across restarts, crashes, snapshots and deployments.
+local t = require "moonkeeper.test"
+local apps = require "lib.apps"
+local archive = require "lib.archive"
+
+local SCRIPT, RETRY_MAX_MS = archive.SCRIPT, archive.RETRY_MAX_MS
+local SIM = { modes = { "sim" }, seeds = 5, timeout_ms = 1000000 }
+local SAVED_MS = 1500 -- Positions are saved once a second.
+
+local function find_follower(c) return c:wait_leader().id % 3 + 1 end
+
+local function snapshot(c, id) t.ok(c:node(id):eval "mk.raft.barrier() return mk.raft.snapshot()") end
+
+local function first_index(c, id) return t.ok(c:node(id):status()).snapshot.first_index end
+
+t.describe("a commit hook", function()
+  apps.it("receives the writes that took effect while its node was stopped", SCRIPT, function(app)
+    local c <close>, a = archive.start(app, { n = 3 })
+    local id = find_follower(c)
+    a.delay_ms = 300 -- The stop waits for the first call, and does not start the second.
+    a:write(1, 2)
+    c:stop(id)
+    a.delay_ms = nil
+    a:write(3)
+    t.err("conflict", c:propose("kv", "set", { key = "k", value = "rejected", if_version = 0 }))
+    c:restart(id)
+    c:run_for(3000)
+    t.eq(a:list(id), "1 2 3")
+  end, SIM)
+
+  apps.it("repeats only the last second after a power loss on all nodes", SCRIPT, function(app)
+    local c <close>, a = archive.start(app, { n = 3 })
+    a:write(1)
+    c:run_for(SAVED_MS)
+    a.down.a = true
+    a:write(2, 3)
+    for id = 1, 3 do c:crash(id, { host = true }) end
+    a.down.a = nil
+    c:start()
+    c:run_for(5000)
+    for id = 1, 3 do t.eq(a:list(id), "1 2 3") end
+  end, SIM)
+
+  apps.it("keeps the log through snapshots and a crash while it fails", SCRIPT, function(app)
+    local c <close>, a = archive.start(app, { n = 1, snapshot = { keep_entries = 0 } })
+    a.down.a = true
+    a:write(1)
+    t.err("conflict", c:propose("kv", "set", { key = "k", value = "rejected", if_version = 0 }))
+    local last = a:write(2)
+    snapshot(c, 1)
+    c:crash(1)
+    a.down.a = nil
+    c:restart(1)
+    c:run_for(3000)
+    t.eq(a:list(1), "1 2")
+    t.gt(first_index(c, 1), last, "the log is released")
+  end, SIM)
+
+  apps.it("keeps the log from the position on disk", SCRIPT, function(app)
+    local c <close>, a = archive.start(app, { n = 1, snapshot = { keep_entries = 0 } })
+    c:run_for(SAVED_MS)
+    a:write(1, 2)
+    snapshot(c, 1)
+    c:run_for(50)
+    c:crash(1)
+    c:restart(1)
+    c:run_for(3000)
+    t.eq(a:list(1), "1 2 1 2")
+  end, SIM)
+
+  apps.it("is told the exact range that is gone, once and in order", SCRIPT, function(app)
+    local c <close>, a = archive.start(app, { n = 3, snapshot = { keep_entries = 0, hold_bytes = 0 } },
+      { hooks = { { label = "a", handles_gaps = true } } })
+    local id = find_follower(c)
+    local before = a:write(1)
+    c:run_for(500)
+    c:stop(id)
+    local last = a:write(2, 3)
+    c:run_for(SAVED_MS)
+    snapshot(c, c:wait_leader().id)
+    a:write(4)
+    c:restart(id)
+    c:run_for(5000)
+    t.eq(a:list(id), ("1 %d-%d 4"):format(before + 1, last))
+    t.eq(a:list(c:wait_leader().id), "1 2 3 4")
+  end, SIM)
+
+  apps.it("starts at the present on a node that joins", SCRIPT, function(app)
+    local c <close>, a = archive.start(app, { n = 3, spares = 1 })
+    a:write(1)
+    t.ok(c:add(4))
+    c:run_for(2000)
+    a:write(2)
+    c:run_for(500)
+    t.eq(a:list(4), "2")
+  end, SIM)
+
+  t.it("starts at the first entry on a founding member that is late", function()
+    local seen = {}
+    local c <close> = t.cluster { n = 3, scripts = { SCRIPT } }
+    c:http_server("http://archive.example/", function(node) seen[node.id] = true end)
+    c:start()
+    c:isolate(3)
+    c:wait_leader()
+    t.ok(c:propose("kv", "set", { key = "k", value = 1 }))
+    c:heal()
+    c:run_for(3000)
+    t.eq(seen, { true, true, true })
+  end, SIM)
+end)
+
+t.describe("after a new version", function()
+  local A, B, X = { label = "a" }, { label = "b" }, { label = "x" }
+  local NAMED_A, NAMED_B = { label = "a", name = "a" }, { label = "b", name = "b" }
+
+  -- The hook b is stuck on the value 1 when the version changes, and a has handled it.
+  local function it_resumes(name, old, new, expected)
+    apps.it(name, SCRIPT, function(app)
+      local c <close>, a = archive.start(app, { n = 1 }, { hooks = old })
+      a.down.b = true
+      a:write(1)
+      c:run_for(27000) -- The next repetition is several seconds away.
+      a.down.b = nil
+      app.update(c, { hooks = new, revision = 1 })
+      a:write(2)
+      c:run_for(1000)
+      t.eq({ a = a:list(1, "a"), b = a:list(1, "b"), x = a:list(1, "x") }, expected)
+    end, SIM)
+  end
+
+  it_resumes("named hooks resume, and a new one starts at the present", { NAMED_A, NAMED_B },
+    { { label = "x", name = "x" }, NAMED_B, NAMED_A }, { a = "1 2", b = "1 2", x = "2" })
+  it_resumes("unnamed hooks resume in their order", { A, B }, { A, B }, { a = "1 2", b = "1 2", x = "" })
+  it_resumes("unnamed hooks are not confused by one with another filter", { A, B },
+    { { label = "x", cmd = "delete" }, A, B }, { a = "1 2", b = "1 2", x = "" })
+  it_resumes("ambiguous hooks resume at the oldest position", { A, B }, { X, B, A },
+    { a = "1 1 2", b = "1 2", x = "1 2" })
+  it_resumes("the remaining hook of two loses nothing", { A, B }, { B }, { a = "1", b = "1 2", x = "" })
+  it_resumes("a hook that has been given a name loses nothing", { B }, { NAMED_B },
+    { a = "", b = "1 2", x = "" })
+
+  apps.it("a removed hook is forgotten", SCRIPT, function(app)
+    local c <close>, a = archive.start(app, { n = 1 }, { hooks = { NAMED_A, NAMED_B } })
+    app.update(c, { hooks = { NAMED_A } })
+    a:write(1)
+    c:run_for(SAVED_MS)
+    app.update(c, { hooks = { NAMED_A, NAMED_B } })
+    a:write(2)
+    c:run_for(500)
+    t.eq({ a:list(1, "a"), a:list(1, "b") }, { "1 2", "2" })
+  end, SIM)
+
+  t.it("a hook that only a rejected version lacked misses nothing", function()
+    local c <close>, a = archive.start(apps.deployed(SCRIPT), { n = 1 }, { hooks = { NAMED_A } })
+    c:allow_errors "the version is broken"
+    t.ok(c:deploy("archiver", SCRIPT, { config = { hooks = { NAMED_B }, fails_trial = true }, wait = false }))
+    c:run_for(500)
+    a:write(1)
+    t.eq(a:list(1), "")
+    c:run_for(5000)
+    t.eq(a:list(1), "1")
+  end, SIM)
+end)
+
+t.it("an app that was removed while its node was down is forgotten", function()
+  local app = apps.deployed(SCRIPT)
+  local c <close>, a = archive.start(app, { n = 3 })
+  local id = find_follower(c)
+  c:stop(id)
+  t.ok(c:remove_app "archiver")
+  a:write(1)
+  c:restart(id)
+  c:run_for(5000)
+  app.update(c, {})
+  a:write(2)
+  c:run_for(500)
+  t.eq(a:list(id), "2")
+end, SIM)
+
+apps.it("hooks wait while their positions are unreadable", SCRIPT, function(app)
+  local c <close>, a = archive.start(app, { n = 1 })
+  c:run_for(SAVED_MS)
+  t.ok(c:node(1):eval 'return mk.fs.write(".mk-hook-positions", "damaged")')
+  c:crash(1)
+  c:restart(1)
+  c:run_for(3000)
+  a:write(1)
+  c:run_for(RETRY_MAX_MS)
+  t.eq(a:list(1), "")
+  t.match(a:problem(1, "hook_positions_failed").cause, "commit hooks cannot start")
+  t.ok(c:node(1):eval 'return mk.fs.remove ".mk-hook-positions"')
+  c:run_for(3000)
+  t.eq({ a:list(1), a:problem(1, "hook_positions_failed") }, { "1" })
+end, SIM)
