@@ -33,7 +33,7 @@ const struct cli_subcommand cli_subcommands[] = {
     {INSPECT, "status", "status", "show the status of all nodes", cmd_lua},
     {INSPECT, "events", "events [--since TIME] [-f]", "show the cluster's event history", cmd_lua},
     {INSPECT, "ui", "ui [--port N]", "serve the dashboard on this host", cmd_ui},
-    {INSPECT, "hooks", "hooks", "list script hooks and their statistics", cmd_lua},
+    {INSPECT, "hooks", "hooks [skip APP INDEX]", "list script hooks, or skip an entry", cmd_lua},
     {INSPECT, "log", "log DIR | log skip INDEX", "inspect the log or skip an entry", cmd_log},
     {DATA, "kv", "kv get|put|del|list|watch ...", "read and write keys", cmd_lua},
     {DATA, "propose", "propose MACHINE COMMAND [ARGS]", "send a command to a state machine",

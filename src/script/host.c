@@ -429,6 +429,7 @@ static bool shutdown_hooks_done(const struct script_host *host)
 struct hook_row {
     uint64_t order; /* identifies the hook, and thus its names */
     uint64_t state; /* enum hook_state */
+    uint64_t is_running, is_failing, error_reports;
     uint64_t calls, errors, killed, lag, p99_us, dropped;
     struct histogram durations;
 };
@@ -438,6 +439,9 @@ static struct hook_row make_hook_row(const struct hook *hook)
     return (struct hook_row){
         .order = hook->order,
         .state = hook->state,
+        .is_running = hook->call != NULL,
+        .is_failing = hook_is_failing(hook),
+        .error_reports = hook->error_reports,
         .calls = hook->calls,
         .errors = hook->errors,
         .killed = hook->killed,
@@ -456,6 +460,14 @@ static void write_hook(struct buffer *out, const struct hook *hook)
     write_text_field(out, "event", hook->event);
     write_text_field(out, "name", hook->name);
     write_text_field(out, "state", hook_state_name((enum hook_state)row.state));
+    char origin[sizeof hook->origin.file + 16];
+    snprintf(origin, sizeof origin, "%s:%d", hook->origin.file, hook->origin.line);
+    write_text_field(out, "origin", origin);
+    write_bool_field(out, "is_running", row.is_running != 0);
+    write_bool_field(out, "is_failing", row.is_failing != 0);
+    if (hook->failures.message[0] != 0) {
+        write_text_field(out, "last_error", hook->failures.message);
+    }
     write_u64_field(out, "calls", row.calls);
     write_u64_field(out, "errors", row.errors);
     write_u64_field(out, "killed", row.killed);
@@ -617,7 +629,10 @@ static void publish_problems(struct script_host *host)
     if (host->manager != NULL) {
         app_check_health(host->manager->app, &problems);
     }
+    const bool can_change = hooks_check_health(host, &problems) ||
+                            problems_find(&problems, PROBLEM_SCRIPT_ERROR, NULL) != NULL;
     pthread_mutex_lock(&host->publish_lock);
+    host->problems_can_change = can_change;
     problems_close(&host->published_problems);
     host->published_problems = problems;
     pthread_mutex_unlock(&host->publish_lock);
@@ -770,10 +785,10 @@ void script_host_check_health(struct script_host *host, struct problems *out)
 {
     pthread_mutex_lock(&host->publish_lock);
     problems_add_all(out, &host->published_problems);
-    bool can_expire = problems_find(&host->published_problems, PROBLEM_SCRIPT_ERROR, NULL) != NULL;
+    const bool can_change = host->problems_can_change;
     pthread_mutex_unlock(&host->publish_lock);
     /* Wake the host, which does not update the problem list while idle. */
-    if (can_expire && host->options.wake != NULL) {
+    if (can_change && host->options.wake != NULL) {
         host->options.wake(host->options.ctx);
     }
 }

@@ -269,6 +269,7 @@ struct script_host {
     struct slice published_apps;
     struct slice published_metrics;
     struct problems published_problems;
+    bool problems_can_change; /* without any event; protected by publish_lock */
     pthread_mutex_t publish_lock;
 };
 

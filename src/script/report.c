@@ -277,10 +277,13 @@ void report_error(struct app *app, const struct task *task, const char *where, c
         }
         return;
     }
-    if (app->uncaught.message == NULL) {
-        manager_notify(app->host);
+    /* Otherwise, no version could pass its trial while the destination of a hook is down. */
+    if (!hook_note_error(task, public.message)) {
+        if (app->uncaught.message == NULL) {
+            manager_notify(app->host);
+        }
+        app_set_uncaught(app, public.message, public.traceback);
     }
-    app_set_uncaught(app, public.message, public.traceback);
     app->last_error_us = now_us;
     snprintf(app->last_error, sizeof app->last_error, "%s: %s", where, public.message);
     log_uncaught_limited(app, task, e);

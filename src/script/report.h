@@ -51,7 +51,8 @@ const char *report_withhold(struct app *app, const char *where, const char *mess
                             const char *traceback);
 
 /* Logs and counts an uncaught error, and emits an "error" event unless an error hook caused it.
- * Unless the task is anonymous, the error also fails a trial and becomes a health problem.
+ * Unless the task is anonymous, the error also becomes a health problem, and fails a trial unless it
+ * is that of a hook that was already failing.
  * task and traceback may be NULL. count is the number of errors so far from the same source. */
 void report_error(struct app *app, const struct task *task, const char *where, const char *message,
                   const char *traceback, uint64_t count);

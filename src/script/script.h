@@ -577,8 +577,9 @@ struct script_stats {
 /* Copies the statistics as of the last run. [any thread] */
 void script_host_stats(const struct script_host *host, struct script_stats *out);
 /* Returns the data for `moonkeeper hooks`, at most 250 ms old: a MessagePack array of {app, event,
- * name, state, calls, errors, killed, lag, p99_us, sum_us, buckets, dropped}. buckets is a call
- * duration histogram (base/histogram.h). The caller owns the result. [any thread] */
+ * name, state, origin, is_running, is_failing, last_error?, calls, errors, killed, lag, p99_us, sum_us,
+ * buckets, dropped}. buckets is a call duration histogram (base/histogram.h). The caller owns the
+ * result. [any thread] */
 struct slice script_host_hooks(const struct script_host *host);
 /* Returns a MessagePack array of {app, kind, version, hash, path, state, error, generation,
  * reload_error, tasks, tasks_killed, errors, anonymous_errors, memory_bytes, singletons,

@@ -35,6 +35,7 @@ t.describe("a commit hook", function()
     a.down.a = true
     a:write(2, 3)
     for id = 1, 3 do c:crash(id, { host = true }) end
+    c:run_for(100) -- Requests in flight are refused.
     a.down.a = nil
     c:start()
     c:run_for(5000)
@@ -65,7 +66,8 @@ t.describe("a commit hook", function()
     c:crash(1)
     c:restart(1)
     c:run_for(3000)
-    t.eq(a:list(1), "1 2 1 2")
+    t.match(a:list(1), "^1 2[ 12]*$")
+    t.eq(a:problem(1, "hook_gap"), nil)
   end, SIM)
 
   apps.it("is told the exact range that is gone, once and in order", SCRIPT, function(app)

@@ -12,7 +12,7 @@ local function seen(c, id)
 end
 
 t.describe("after a restart", function()
-  t.it("replayed entries are delivered only to hooks and watches that have a start index", function()
+  t.it("replayed entries are delivered again only to hooks and watches that have a start index", function()
     local c <close> = t.cluster { n = 4, scripts = SCRIPTS }
     c:start()
     local id = c:wait_leader().id % 4 + 1
@@ -29,6 +29,7 @@ t.describe("after a restart", function()
     local c <close> = t.cluster {}
     c:start()
     local id = c:wait_leader().id % 3 + 1
+    c:run_for(500) -- All nodes take part in the rollout.
     t.ok(c:deploy("recorder", SCRIPTS[1], { trial_ms = 0 }))
     c:crash(id)
     set(c, "a")

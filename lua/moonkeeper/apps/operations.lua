@@ -1,5 +1,5 @@
--- Implements the RPC methods app_read, app_call, app_console and app_restart. The node that received the
--- request has validated it; see src/node/api/app_methods.c.
+-- Implements the RPC methods app_read, app_call, app_console, app_restart and hook_skip. The node that
+-- received the request has validated it; see src/node/api/app_methods.c.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local references = require "moonkeeper.apps.references"
@@ -41,6 +41,12 @@ function methods.app_console(request)
 end
 
 function methods.app_restart(request) return restarts.request(request.app, request.is_fresh) end
+
+function methods.hook_skip(request)
+  local hooks = host.skip_commit(request.app, request.text, request.index)
+  host.notify() -- saves the positions
+  return { hooks = hooks }
+end
 
 core.handle(host.INSPECT_PREFIX .. "app_check", function(params)
   return require "moonkeeper.apps.dry_run"(params[2])

@@ -8,6 +8,7 @@ local loop = require "moonkeeper.apps.loop"
 
 -- Minimum time that a new version must run on this node before the next node switches to that version.
 local SOAK_MS = 1000
+local SAVE_POLL_MS, SAVE_MAX_MS = 10, 10000 -- for the positions of new commit hooks
 local REPORTS_PER_TIMEOUT = 5
 
 local NODE = core.info().id
@@ -116,6 +117,11 @@ function Participant:report_progress(rollout)
   -- The trial must not begin while a transfer keeps the new version's leader-only work from running.
   if self.trial.reported_state == "loading" and host.state().is_transferring then
     soak_ms = math.max(soak_ms, loop.RETRY_MS)
+  end
+  -- Once the deployment has succeeded, a new commit hook must not miss entries because of a crash.
+  local app = self.instance:app()
+  if app and app.has_unsaved_hooks and loaded_ms and core.now_ms() < loaded_ms + SAVE_MAX_MS then
+    soak_ms = math.max(soak_ms, SAVE_POLL_MS)
   end
   if soak_ms > 0 then return math.min(soak_ms, self:report(rollout, "loading")) end
   if self.trial.delay then return math.min(loop.RETRY_MS, self:report(rollout, "running")) end

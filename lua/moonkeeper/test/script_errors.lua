@@ -20,7 +20,8 @@ local STOP_TIMEOUTS = { "^killed: did not exit in time", "^killed: deferred func
 
 -- The places of errors after which moonkeeper runs the same code again.
 local REPEATED_PLACES = { "^while_leader ", "^singleton ", "^subscription ", "^timer$", "^route ",
-  "^handler ", "^health monitor", "^main chunk" }
+  "^handler ", "^health monitor", "^main chunk", "^hook commit/", "^hook leader_", "^hook step_down/",
+  "^hook term_change/", "^hook role_change/", "^hook quorum_", "^hook node_o" }
 
 -- The errors that a fault can cause in a correct call to moonkeeper.
 local TRANSIENT_ERRORS = { "fenced: ", "not_leader: ", "outcome_unknown: ", "shutdown: ", "timeout: ",

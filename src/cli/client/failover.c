@@ -43,7 +43,7 @@ static const struct {
     {"app_call", {SCOPE_NODE, false}},   {"app_console", {SCOPE_NODE, false}},
     {"app_read", {SCOPE_NODE, true}},    {"app_restart", {SCOPE_NODE, false}},
     {"app_trace", {SCOPE_NODE, true}},   {"app_check", {SCOPE_NODE, true}},
-    {"app_reloads", {SCOPE_NODE, true}},
+    {"app_reloads", {SCOPE_NODE, true}}, {"hook_skip", {SCOPE_NODE, false}},
 };
 
 static bool is_local_read(struct bytes options)

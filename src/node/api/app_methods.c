@@ -12,12 +12,13 @@ enum { PARAMS_BYTES_MAX = 32 << 10 };
 
 struct app_request {
     struct bytes member, app;
-    struct bytes text;   /* name of a command, or source code */
+    struct bytes text;   /* name of a command or a hook, or source code */
     struct bytes args;   /* MessagePack array of strings, or empty */
     struct bytes bundle; /* encoded version of an app, or empty */
     bool is_fresh;
     bool has_after;
     uint64_t after; /* reload count */
+    uint64_t index; /* of a log entry */
     uint64_t timeout_us;
 };
 
@@ -67,6 +68,7 @@ static void write_request(struct buffer *out, const struct app_request *q, const
     if (q->has_after) {
         write_u64_field(out, "after", q->after);
     }
+    write_u64_field(out, "index", q->index);
     write_u64_field(out, "timeout_ms", q->timeout_us / 1000);
     write_text(out, "user");
     write_str(out, admin_action_user_name(user));
@@ -143,6 +145,20 @@ void method_app_restart(const struct call *c, struct params *p)
 {
     struct app_request q = read_target(c, p);
     q.is_fresh = params_next(p) && read_bool(&p->r);
+    q.timeout_us = params_timeout_us(p);
+    send_request(c, p, &q);
+}
+
+void method_hook_skip(const struct call *c, struct params *p)
+{
+    struct app_request q = read_target(c, p);
+    q.index = params_next(p) ? read_u64(&p->r) : 0;
+    if (q.index == 0 || q.index > INT64_MAX) {
+        reader_fail(&p->r, ERR_INVALID);
+    }
+    if (params_next(p)) {
+        q.text = read_str_or_bin(&p->r, SCRIPT_NAME_MAX - 1);
+    }
     q.timeout_us = params_timeout_us(p);
     send_request(c, p, &q);
 }

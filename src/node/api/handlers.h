@@ -61,5 +61,6 @@ void method_app_read(const struct call *c, struct params *p);
 void method_app_check(const struct call *c, struct params *p);
 void method_app_reloads(const struct call *c, struct params *p);
 void method_app_restart(const struct call *c, struct params *p);
+void method_hook_skip(const struct call *c, struct params *p);
 
 #endif

@@ -130,6 +130,10 @@ const struct node_method node_methods[] = {
      method_app_console, METHOD_ACTS_ON_APP},
     {"app_restart", "admin", "[member id], app, [fresh], [timeout_ms]", "{node} or {node, error}",
      "restart an app on one member", method_app_restart, METHOD_ACTS_ON_APP},
+    {"hook_skip", "admin", "[member id], app, index, [hook], [timeout_ms]", "{node, hooks}",
+     "make the commit hooks of an app on one member give up on an entry or a gap; hooks is the "
+     "number of those affected",
+     method_hook_skip, METHOD_ACTS_ON_APP},
     {"app_trace", "admin", "member id, app, [epoch], [after]",
      "{records, discarded, epoch, next, more, pending, omitted}",
      "return the recent actions of an app for `apps trace`. To continue, pass epoch and next",

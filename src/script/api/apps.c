@@ -93,7 +93,7 @@ static void push_error(lua_State *L, const char *message, const char *traceback)
                     has_traceback ? traceback : "");
 }
 
-/* app(name) -> {kind, state, serial, generation, version, content, main_ended, reload_failed, is_exhausted,
+/* app(name) -> {kind, state, serial, generation, version, content, has_unsaved_hooks, main_ended, reload_failed, is_exhausted,
  * policy, failure, last_error} | nil. content identifies the source and configuration. policy is the
  * argument of core.on_reconfigure(), or "". last_error is the latest uncaught error since load() was
  * last called for the app. */
@@ -111,6 +111,7 @@ static int host_app(lua_State *L)
     set_u64(L, "generation", app->generation);
     set_u64(L, "version", app->version.number);
     set_u64(L, "content", app_content_hash(app));
+    set_bool(L, "has_unsaved_hooks", positions_await_save(app));
     set_bool(L, "main_ended", app->main_ended);
     set_bool(L, "reload_failed", app->reload_error != NULL);
     set_bool(L, "is_exhausted", app->pressure.is_exhausted);
@@ -464,6 +465,17 @@ static int host_is_calling_commit_hooks(lua_State *L)
     return 1;
 }
 
+/* skip_commit(app, hook name or "", index) -> the result of hooks_skip() */
+static int host_skip_commit(lua_State *L)
+{
+    const struct app *app = app_find(get_host(L), luaL_checkstring(L, 1));
+    const char *name = luaL_checkstring(L, 2);
+    const uint64_t index = (uint64_t)luaL_checkinteger(L, 3);
+    lua_pushinteger(L, app != NULL && index != 0 ? hooks_skip(app, name, index) : 0);
+    host_publish_lists(get_host(L)); /* The operator may ask for the status next. */
+    return 1;
+}
+
 int api_apps_open(lua_State *L)
 {
     static const luaL_Reg functions[] = {
@@ -484,6 +496,7 @@ int api_apps_open(lua_State *L)
         {"restore_trace", host_restore_trace},
         {"set_problem", host_set_problem},
         {"set_witness", host_set_witness},
+        {"skip_commit", host_skip_commit},
         {"state", host_state},
         {"wait", host_wait},
         {"wait_trace", host_wait_trace},

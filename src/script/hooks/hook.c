@@ -277,6 +277,7 @@ static void inherit_stats(struct hook *hook, const struct hook *old)
     hook->errors = old->errors;
     hook->killed = old->killed;
     hook->dropped = old->dropped;
+    hook->failures = old->failures;
     hook->durations = old->durations;
     memcpy(hook->durations_us, old->durations_us, sizeof hook->durations_us);
 }
@@ -339,7 +340,7 @@ void hook_enable(struct hook *hook, bool on)
     }
     if (on) {
         hook->state = HOOK_ON;
-        hook->failures = 0;
+        hook->failures.count = 0;
         hook->from_index = feed_next_index(hook->app->host);
         start_delivery(hook);
         return;

@@ -15,6 +15,7 @@
 #include "base/histogram.h"
 #include "script/debug/trace.h"
 #include "script/hooks/commit_event.h"
+#include "script/hooks/failures.h"
 #include "script/host.h"
 #include "script/tasks/task.h"
 
@@ -89,7 +90,8 @@ struct hook {
     uint64_t calls;
     uint64_t errors;
     uint64_t killed;
-    uint32_t failures;                     /* consecutive failures */
+    uint64_t error_reports; /* changes whenever failures.message may have */
+    struct hook_failures failures;
     uint32_t durations_us[HOOK_DURATIONS]; /* ring buffer of recent call durations */
     struct histogram durations;            /* all call durations */
 };
@@ -120,6 +122,10 @@ void hooks_activate(struct app *app, struct app *old);
 struct hook_list *app_hook_list(struct app *app);
 /* Starts the next call if an event is queued. Frees the hook if it was removed. */
 void hook_dispatch(struct hook *hook);
+/* Returns true if the hook's calls are repeated until they succeed. */
+bool hook_is_repeated(const struct hook *hook);
+/* Moves a commit hook past the entry or gap in hook->called. */
+void hook_pass_commits(struct hook *hook);
 /* Completion callback for hook tasks. Updates statistics, and schedules the next call. */
 void hook_on_call_finished(struct task *task);
 /* Unanchors a removed, idle hook so that it can be garbage collected. */

@@ -6,14 +6,12 @@
 
 #include "base/assert.h"
 #include "base/min.h"
+#include "base/text.h"
 #include "lua/value.h"
 #include "script/debug/span.h"
 #include "script/hooks/hook.h"
 #include "script/hooks/states.h"
 #include "script/report.h"
-
-/* The delay before a call is repeated doubles from the first value to the second. */
-enum { RETRY_MIN_US = 100000, RETRY_MAX_US = 10000000 };
 
 /* ---- event tables ---------------------------------------------------------------------------- */
 
@@ -60,8 +58,7 @@ static uint64_t u64_field(lua_State *L, const char *key)
     return value;
 }
 
-/* Returns true if the hook's calls are repeated until they succeed. */
-static bool is_repeated(const struct hook *hook)
+bool hook_is_repeated(const struct hook *hook)
 {
     return hook->kind == HOOK_COMMIT || hook->group != GROUP_NONE;
 }
@@ -103,7 +100,7 @@ static int start_call(lua_State *L)
     hook_restrict_call(L, hook);
     /* An error in any task of the call makes the call fail, so that it is repeated. The calls of a
      * scoped hook pass their errors on to the work that registered the hook. */
-    hook->call->is_owner = is_repeated(hook) && hook->owner == NULL;
+    hook->call->is_owner = hook_is_repeated(hook) && hook->owner == NULL;
     hook->call->event_term = term;
     hook->call->event_index = index;
     if (hook->kind != HOOK_COMMIT) {
@@ -112,9 +109,11 @@ static int start_call(lua_State *L)
     return 0;
 }
 
-/* Moves a commit hook past the entry or gap in hook->called. */
-static void pass_commits(struct hook *hook)
+void hook_pass_commits(struct hook *hook)
 {
+    if (hook->cursor.next_index > hook->called.last) {
+        return; /* The hook was disabled, or an operator skipped the entry, during the call. */
+    }
     feed_advance(hook, hook->called.last);
     const struct script_observer *observer = &hook->app->host->options.observer;
     if (observer->commit != NULL && commit_filter_accepts_all(&hook->filter) &&
@@ -131,23 +130,18 @@ enum call_outcome { CALL_SUCCEEDED, CALL_FAILED, CALL_INTERRUPTED };
 
 static void end_call(struct hook *hook, enum call_outcome outcome)
 {
-    struct script_host *host = hook->app->host;
     if (outcome == CALL_SUCCEEDED) {
-        hook->failures = 0;
+        hook->failures.count = 0;
     } else if (outcome == CALL_FAILED) {
-        hook->errors++;
-        host->stats.hook_errors++;
-        hook->failures++;
+        hook_count_failure(hook);
     }
-    if (outcome != CALL_SUCCEEDED && is_repeated(hook) && hook->state == HOOK_ON) {
-        const uint64_t doublings = min_u64(max_u64(hook->failures, 1) - 1, 16);
-        const uint64_t delay_us = min_u64((uint64_t)RETRY_MIN_US << doublings, RETRY_MAX_US);
-        deadline_set(&host->deadlines, &hook->retry, host_now_us(host) + delay_us);
+    if (outcome != CALL_SUCCEEDED && hook_is_repeated(hook) && hook->state == HOOK_ON) {
+        hook_back_off(hook);
     }
     if (hook->group != GROUP_NONE) {
         states_end_call(hook, outcome == CALL_SUCCEEDED);
     } else if (hook->kind == HOOK_COMMIT && outcome == CALL_SUCCEEDED) {
-        pass_commits(hook);
+        hook_pass_commits(hook);
     }
     if (hook->once && outcome == CALL_SUCCEEDED && !hook->is_gap_called) {
         hook_remove(hook);
@@ -160,6 +154,9 @@ static void invoke_hook(struct hook *hook, const struct start *start)
     struct script_host *host = hook->app->host;
     hook->calls++;
     if (!app_protect(hook->app, start_call, (void *)start)) {
+        hook->call_start_us = host_now_us(host);
+        text_copy(hook->failures.message, sizeof hook->failures.message,
+                  "cannot start the call; see the log");
         end_call(hook, CALL_FAILED);
         return;
     }
@@ -186,15 +183,21 @@ static void dispatch_commit(struct hook *hook)
     struct feed_item item;
     /* The position of a durable hook is about to be saved for the last time. */
     const bool is_stopping = hook->is_durable && hook->app->host->shutting_down;
-    if (is_stopping || deadline_is_set(&hook->retry) || !positions_attach(hook) ||
-        !feed_peek(hook, &item)) {
+    if (is_stopping || deadline_is_set(&hook->retry) || !positions_attach(hook)) {
+        return;
+    }
+    const bool has_item = feed_peek(hook, &item);
+    if (hook->cursor.next_index > hook->failures.index) {
+        hook->failures.count = 0; /* The entry is gone, or no longer matches the filter. */
+    }
+    if (!has_item) {
         return;
     }
     hook->called = (struct commit_range){.first = item.first, .last = item.last};
     hook->is_gap_called = item.is_gap;
     if (item.is_gap && !hook->handles_gaps) {
         record_loss(hook);
-        pass_commits(hook);
+        hook_pass_commits(hook);
         hook_wake(hook);
         return;
     }
@@ -219,7 +222,7 @@ static void dispatch_event(struct hook *hook)
 static bool can_dispatch(const struct hook *hook)
 {
     /* A main chunk that has only been preempted may yet register a hook that must run first. */
-    if (is_repeated(hook) && hook->app->state == APP_STARTING) {
+    if (hook_is_repeated(hook) && hook->app->state == APP_STARTING) {
         return false;
     }
     enum app_phase phase = hook->app->phase;

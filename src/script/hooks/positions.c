@@ -213,6 +213,17 @@ void positions_detach_app(const struct app *app)
     }
 }
 
+bool positions_await_save(const struct app *app)
+{
+    const struct position *p;
+    TAILQ_FOREACH (p, &app->host->positions.list, link) {
+        if (p->awaits_save && strcmp(p->app, app->name) == 0) {
+            return true;
+        }
+    }
+    return false;
+}
+
 void positions_forget(struct script_host *host, const char *app)
 {
     const struct hook *hook;

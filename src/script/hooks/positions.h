@@ -50,6 +50,8 @@ bool positions_attach(struct hook *hook);
 void positions_detach(struct hook *hook);
 /* Detaches all hooks of an app, including removed ones. */
 void positions_detach_app(const struct app *app);
+/* Returns true if a crash would make the node forget a new hook of the app. */
+bool positions_await_save(const struct app *app);
 /* Deletes the idle positions of an app, unless one of its hooks has yet to be attached. */
 void positions_forget(struct script_host *host, const char *app);
 /* Returns the first log index at which a hook could have to resume, or UINT64_MAX. */

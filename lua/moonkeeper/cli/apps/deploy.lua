@@ -120,12 +120,15 @@ local function follow(name, id)
   cli.fail("rejected", ('cannot deploy "%s": the app was removed during the rollout'):format(name))
 end
 
+local DEPLOYMENT_PROBLEMS = { app_report = true, hook_failing = true, hook_unmatched = true }
+
 -- Returns the cause of each health problem that an app reports on the reachable nodes, omitting duplicates.
 local function list_problems(name)
   local cluster, causes, seen = survey.try_collect(), {}, {}
   for _, status in ipairs(cluster and cluster.statuses or {}) do
     for _, problem in ipairs(status.problems) do
-      local is_relevant = problem.code == "app_report" and problem.subject:sub(1, #name + 1) == name .. "/"
+      local is_relevant = DEPLOYMENT_PROBLEMS[problem.code]
+        and problem.subject:sub(1, #name + 1) == name .. "/"
       if is_relevant and not seen[problem.cause] then
         causes[#causes + 1], seen[problem.cause] = problem.cause, true
       end

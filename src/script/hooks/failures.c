@@ -1,0 +1,196 @@
+#include "script/hooks/failures.h"
+
+#include <inttypes.h>
+#include <stdio.h>
+#include <string.h>
+
+#include "base/min.h"
+#include "base/text.h"
+#include "script/hooks/hook.h"
+#include "script/hooks/states.h"
+
+enum {
+    /* The delay before a call is repeated doubles from the first value to the second. */
+    RETRY_MIN_US = 100000,
+    RETRY_MAX_US = 10000000,
+    ERROR_AFTER_US = 10000000,
+    SHOWN_US = 120000000, /* for a problem that no later call can resolve */
+};
+
+bool hook_note_error(const struct task *task, const char *message)
+{
+    const struct task *call = hook_enclosing_call(task);
+    struct hook *hook = call != NULL ? call->owner : task != NULL ? task->lead : NULL;
+    if (hook == NULL) {
+        return false;
+    }
+    text_copy(hook->failures.message, sizeof hook->failures.message, message);
+    hook->error_reports++;
+    return hook->kind != HOOK_LEAD && hook->failures.count > 0;
+}
+
+void hook_count_failure(struct hook *hook)
+{
+    struct hook_failures *f = &hook->failures;
+    hook->errors++;
+    hook->app->host->stats.hook_errors++;
+    f->since_us = f->count++ == 0 ? hook->call_start_us : f->since_us;
+    f->last_us = host_now_us(hook->app->host);
+    f->index = hook->called.first;
+}
+
+void hook_back_off(struct hook *hook)
+{
+    struct script_host *host = hook->app->host;
+    const uint64_t doublings = min_u64(max_u64(hook->failures.count, 1) - 1, 16);
+    const uint64_t delay_us = min_u64((uint64_t)RETRY_MIN_US << doublings, RETRY_MAX_US);
+    deadline_set(&host->deadlines, &hook->retry, host_now_us(host) + delay_us);
+}
+
+bool hook_is_failing(const struct hook *hook)
+{
+    if (hook->failures.count == 0 || hook->state == HOOK_OFF || hook->kind == HOOK_LEAD) {
+        return false;
+    }
+    if (hook->group != GROUP_NONE) {
+        return hook->call != NULL || hook->queue.count > 0 || states_find_retry(hook) != NULL;
+    }
+    return hook->kind == HOOK_COMMIT ||
+           host_now_us(hook->app->host) - hook->failures.last_us < SHOWN_US;
+}
+
+/* ---- health ---------------------------------------------------------------------------------- */
+
+/* The subject of a hook's problems, and the start of their causes. */
+struct hook_label {
+    char subject[SCRIPT_NAME_MAX + TASK_WHERE_MAX];
+    char text[SCRIPT_NAME_MAX + TASK_WHERE_MAX + LUA_IDSIZE + 64];
+};
+
+static struct hook_label label_hook(const struct hook *hook)
+{
+    struct hook_label label;
+    snprintf(label.subject, sizeof label.subject, "%s/%s/%s", hook->app->name, hook->event,
+             hook->name);
+    snprintf(label.text, sizeof label.text, "application \"%s\": the %s hook at %s:%d",
+             hook->app->name, hook->event, hook->origin.file, hook->origin.line);
+    return label;
+}
+
+static void report_failing(const struct hook *hook, struct problems *out)
+{
+    const struct hook_failures *f = &hook->failures;
+    /* A single failure of a call that is not repeated is only a script_error. */
+    const uint64_t until_us = hook_is_repeated(hook) ? host_now_us(hook->app->host) : f->last_us;
+    if (until_us - f->since_us < ERROR_AFTER_US) {
+        return;
+    }
+    const struct hook_label label = label_hook(hook);
+    if (hook->kind != HOOK_COMMIT) {
+        problems_add(out, PROBLEM_HOOK_FAILING, label.subject, "%s keeps failing: %s", label.text,
+                     f->message);
+        return;
+    }
+    problem_set_remedy(
+        problems_add(out, PROBLEM_HOOK_FAILING, label.subject,
+                     "%s keeps failing on entry %" PRIu64 ": %s", label.text, f->index, f->message),
+        "Fix the cause or deploy a corrected version; the call is repeated. To give up on "
+        "the entry, run moonkeeper hooks skip %s %" PRIu64,
+        hook->app->name, f->index);
+}
+
+static void report_unreadable(const struct hook *hook, struct problems *out)
+{
+    const struct feed *feed = &hook->app->host->feed;
+    if (host_now_us(hook->app->host) - feed->failing_since_us >= ERROR_AFTER_US) {
+        const struct hook_label label = label_hook(hook);
+        problem_set_remedy(problems_add(out, PROBLEM_HOOK_FAILING, label.subject,
+                                        "%s cannot read the log: %s", label.text,
+                                        feed->failure.text),
+                           "Check the disk of this node; the read is repeated");
+    }
+}
+
+static void report_gap(const struct hook *hook, struct problems *out)
+{
+    const struct hook_label label = label_hook(hook);
+    problem_set_remedy(
+        problems_add(out, PROBLEM_HOOK_GAP, label.subject,
+                     "%s has missed entries between %" PRIu64 " and %" PRIu64
+                     ", which were no longer in this node's log",
+                     label.text, hook->lost.first, hook->lost.last),
+        "Repair what the hook maintains on this node, and run moonkeeper hooks skip %s %" PRIu64
+        ". A script can handle gaps with the option on_gap",
+        hook->app->name, hook->lost.last);
+}
+
+static void report_unmatched(const struct hook *hook, struct problems *out)
+{
+    const struct hook_label label = label_hook(hook);
+    problems_add(
+        out, PROBLEM_HOOK_UNMATCHED, label.subject,
+        "%s has no name, and cannot be matched with a hook of the previous version. It may "
+        "receive entries again",
+        label.text);
+}
+
+bool hooks_check_health(const struct script_host *host, struct problems *out)
+{
+    bool can_change = false;
+    const struct hook *hook;
+    TAILQ_FOREACH (hook, &host->hooks, link) {
+        if (hook_is_failing(hook)) {
+            can_change = true;
+            report_failing(hook, out);
+        } else if (hook->cursor.ticket != 0 && host->feed.failing_since_us != 0) {
+            can_change = true;
+            report_unreadable(hook, out);
+        }
+        if (hook->lost.last != 0) {
+            report_gap(hook, out);
+        }
+        if (hook->unmatched_us != 0 && host_now_us(host) - hook->unmatched_us < SHOWN_US) {
+            can_change = true;
+            report_unmatched(hook, out);
+        }
+    }
+    return can_change;
+}
+
+/* ---- skipping -------------------------------------------------------------------------------- */
+
+static bool skip_call(struct hook *hook, uint64_t index)
+{
+    /* The same order goes to all nodes. It must not affect one whose hook has yet to try the entry. */
+    if (!hook_is_failing(hook) || hook->called.first != index || hook->cursor.next_index != index) {
+        return false;
+    }
+    log_warn(hook->app->host->options.log, "an operator has made a commit hook skip an entry",
+             log_text("app", hook->app->name), log_text("hook", hook->name),
+             log_u64("index", index));
+    if (hook->call != NULL) {
+        task_cancel(hook->call, ERR_CANCELED, "an operator has skipped the entry",
+                    task_unwind_deadline(hook->call));
+    }
+    hook_pass_commits(hook);
+    hook->failures.count = 0;
+    deadline_clear(&hook->app->host->deadlines, &hook->retry);
+    hook_wake(hook);
+    return true;
+}
+
+uint32_t hooks_skip(const struct app *app, const char *name, uint64_t index)
+{
+    uint32_t count = 0;
+    struct hook *hook;
+    TAILQ_FOREACH (hook, &app->host->hooks, link) {
+        if (hook->app != app || hook->kind != HOOK_COMMIT ||
+            (name[0] != 0 && strcmp(hook->name, name) != 0)) {
+            continue;
+        }
+        const bool ends_gap = hook->lost.last == index;
+        hook->lost = ends_gap ? (struct commit_range){0} : hook->lost;
+        count += skip_call(hook, index) || ends_gap;
+    }
+    return count;
+}

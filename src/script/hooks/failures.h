@@ -1,0 +1,42 @@
+/* Failing hooks: their backoff, their health problems, and an operator's order to skip an entry. The
+ * failures of leader-only work are handled in tasks/lead.h instead. */
+#ifndef MK_SCRIPT_HOOKS_FAILURES_H
+#define MK_SCRIPT_HOOKS_FAILURES_H
+
+#include <stdbool.h>
+#include <stdint.h>
+
+struct app;
+struct hook;
+struct problems;
+struct script_host;
+struct task;
+
+/* A hook passes this on to its successor in a reload. */
+struct hook_failures {
+    uint32_t count;    /* calls that have failed since the last success */
+    uint64_t since_us; /* start of the first of them */
+    uint64_t last_us;  /* end of the latest */
+    uint64_t index;    /* of a commit hook: the entry on which they have failed */
+    char message[256]; /* the hook's latest error, which a success does not clear */
+};
+
+/* Records an uncaught error with the hook that the task works for, if any. Returns true if that hook
+ * was already failing. */
+bool hook_note_error(const struct task *task, const char *message);
+/* Counts the latest call as failed. */
+void hook_count_failure(struct hook *hook);
+/* Delays the repetition of the latest call. */
+void hook_back_off(struct hook *hook);
+/* Returns true if the hook's work is undone because of a failure. */
+bool hook_is_failing(const struct hook *hook);
+
+/* Adds the problems of all hooks. Returns true if time alone can change them. */
+bool hooks_check_health(const struct script_host *host, struct problems *out);
+
+/* Gives up on a log index for the commit hooks of an app, or for the one with this name unless that is
+ * empty. A hook that is failing on the index moves past it, and a gap that ends there is no longer
+ * reported. Returns the number of hooks that were affected. */
+uint32_t hooks_skip(const struct app *app, const char *name, uint64_t index);
+
+#endif

@@ -1,0 +1,147 @@
+-- What operators see of a hook that fails or has missed entries, and what they can do about it.
+local t = require "moonkeeper.test"
+local apps = require "lib.apps"
+local archive = require "lib.archive"
+local core = require "moonkeeper.core"
+
+local SCRIPT, RETRY_MAX_MS = archive.SCRIPT, archive.RETRY_MAX_MS
+local REPORTER = "tests/scenarios/scripts/state_reporter.lua"
+local SIM = { modes = { "sim" }, seeds = 3, timeout_ms = 1000000 }
+
+local function call(c, method, ...) return t.ok(core.request("node_call", c.number, 1, method, { ... })) end
+
+local function skip(c, index, name) return call(c, "hook_skip", "n1", "archiver", index, name).hooks end
+
+t.describe("a commit hook that keeps failing", function()
+  apps.it("is an error after 10 s, until a call succeeds", SCRIPT, function(app)
+    local c <close>, a = archive.start(app, { n = 1 })
+    a.down.a = true
+    local index = a:write(1)
+    c:run_for(9000)
+    t.eq(a:problem(1, "hook_failing"), nil)
+    c:run_for(2500)
+    local problem = a:problem(1, "hook_failing")
+    t.eq({ problem.severity, problem.subject }, { "error", "archiver/commit/#1" })
+    t.match(problem.cause, "commit hook at %S*archiver.lua:14 keeps failing on entry " .. index)
+    t.match(problem.cause, "archiver.lua:9: the archive is down")
+    local hook = call(c, "hooks", "n1")[1]
+    t.ok(hook.is_failing and hook.lag > 0)
+    t.match(hook.last_error, "the archive is down")
+    a.down.a = nil
+    c:run_for(RETRY_MAX_MS)
+    t.eq(a:problem(1, "hook_failing"), nil)
+  end, SIM)
+
+  apps.it("moves on when an operator skips exactly that entry", SCRIPT, function(app)
+    local c <close>, a = archive.start(app, { n = 1 },
+      { hooks = { { label = "a", name = "a", rejects = 1 }, { label = "b", name = "b", rejects = 1 } } })
+    c:allow_errors "the value is invalid"
+    local index = a:write(1)
+    local next_index = a:write(2)
+    c:run_for(27000)
+    t.eq(skip(c, next_index), 0)
+    t.eq(skip(c, index, "a"), 1)
+    c:run_for(100)
+    t.eq({ a:list(1, "a"), a:list(1, "b") }, { "2", "" })
+    t.eq({ skip(c, index), skip(c, index) }, { 1, 0 })
+    c:run_for(1500)
+    t.eq({ a:list(1, "b"), a:problem(1, "hook_failing") }, { "2" })
+  end, SIM)
+
+  apps.it("has recovered if a new version no longer wants the entry", SCRIPT, function(app)
+    local c <close>, a = archive.start(app, { n = 1 })
+    a.down.a = true
+    a:write(1)
+    c:run_for(12000)
+    app.update(c, { hooks = { { label = "a", cmd = "delete" } } })
+    c:run_for(1500)
+    t.eq(a:problem(1, "hook_failing"), nil)
+    t.match(a:problem(1, "hook_unmatched").cause, "archiver.lua:14 has no name")
+  end, SIM)
+end)
+
+t.describe("a trial", function()
+  local function deploy(c, config)
+    return c:deploy("archiver", SCRIPT, { config = config, trial_ms = 3000 })
+  end
+
+  t.it("is not failed by a hook that was already failing", function()
+    local c <close>, a = archive.start(apps.deployed(SCRIPT), { n = 3 })
+    a.down.a = true
+    a:write(1)
+    c:run_for(500)
+    t.ok(deploy(c, { revision = 1 }))
+  end, SIM)
+
+  t.it("is failed by any other hook, after which the old version receives the entry", function()
+    local c <close>, a = archive.start(apps.deployed(SCRIPT), { n = 1 })
+    c:allow_errors "the value is invalid"
+    a.down.a = true
+    a:write(1, 2)
+    c:run_for(27000)
+    a.down.a = nil
+    local _, err = deploy(c, { hooks = { { label = "a", rejects = 2 } } })
+    t.match(err.message, "the value is invalid")
+    c:run_for(1000)
+    t.eq(a:list(1), "1 2")
+  end, SIM)
+end)
+
+apps.it("a gap that the script does not handle is reported until it is skipped", SCRIPT, function(app)
+  local c <close>, a = archive.start(app, { n = 3, snapshot = { keep_entries = 0, hold_bytes = 0 } })
+  if c:wait_leader().id == 1 then t.ok(c:transfer(2)) end
+  c:stop(1)
+  local last = a:write(1, 2)
+  c:run_for(1500)
+  t.ok(c:wait_leader():eval "return mk.raft.snapshot()")
+  for _ = 1, 2 do
+    c:restart(1)
+    c:run_for(3000)
+    t.match(a:problem(1, "hook_gap").cause, "archiver.lua:14 has missed entries between %d+ and " .. last)
+    c:stop(1)
+  end
+  c:restart(1)
+  c:run_for(3000)
+  t.eq({ skip(c, last - 1), skip(c, last) }, { 0, 1 })
+  c:run_for(1500)
+  t.eq(a:problem(1, "hook_gap"), nil)
+end, SIM)
+
+local function find_failing(node)
+  for _, problem in ipairs(t.ok(node:status()).problems) do
+    if problem.code == "hook_failing" then return problem end
+  end
+end
+
+apps.it("an election hook is an error for as long as its event is current", REPORTER, function(app)
+  local c <close> = app.start({ n = 3 }, { events = { "leader_ready" } }, function(c)
+    c:allow_errors "the proxy is down"
+    c:http_server("http://proxy.example/", function()
+      return { status = c:now_ms() > 2000 and 503 or 200 }
+    end)
+  end)
+  c:run_for(3000)
+  local old = c:wait_leader().id
+  local new = c:node(old % 3 + 1)
+  t.ok(c:transfer(new.id))
+  c:run_for(11500)
+  t.match(find_failing(new).cause, "leader_ready hook at %S*state_reporter.lua:12 keeps failing")
+  t.ok(c:transfer(old))
+  c:run_for(1500)
+  t.eq(find_failing(new), nil)
+end, SIM)
+
+t.it("a hook whose calls are not repeated is an error only if they keep failing", function()
+  local c <close> = t.cluster { n = 1 }
+  c:allow_errors "injected"
+  c:start()
+  local node = c:wait_leader()
+  node:eval [[mk.on("my.event", function() error "injected" end) mk.emit "my.event"]]
+  c:run_for(12000)
+  t.eq(find_failing(node), nil)
+  node:eval [[mk.emit "my.event"]]
+  c:run_for(1500)
+  t.match(find_failing(node).cause, "injected")
+  c:run_for(125000)
+  t.eq(find_failing(node), nil)
+end, SIM)
