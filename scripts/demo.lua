@@ -15,11 +15,10 @@ end)
 
 -- Only recent commits are logged, because a restarted node also receives all commits that it missed.
 mk.on("commit", function(ev)
-  local is_recent = mk.time.wall_ms() - ev.time_ms < 1000
-  if is_recent and ev.kind == "command" and ev.cmd == "set" and not ev.args.key:find "^demo/" then
+  if mk.time.wall_ms() - ev.time_ms < 1000 and not ev.args.key:find "^demo/" then
     mk.log.info("hook commit", { index = ev.index, key = ev.args.key, value = tostring(ev.args.value) })
   end
-end)
+end, { sm = "kv", cmd = "set" })
 
 -- Runs the next step as a child process and writes a checkpoint. The write is fenced, so a former leader
 -- cannot store a checkpoint. Returns nil and an error on failure.

@@ -51,7 +51,7 @@ local mk = {}
 
 ---@class mk.HookOptions: mk.Options
 ---@field name string? Hook name. Replaces an existing hook with the same event and name.
----@field from_index integer? First log index to deliver to a commit hook. Default: the next commit.
+---@field from_index integer? First log index to deliver to a commit hook, regardless of where it stopped.
 ---@field sm string? Call a commit hook only for commands sent to this state machine.
 ---@field cmd string? Call a commit hook only for commands with this name.
 ---@field include_rejected boolean? Call a commit hook also for rejected and duplicate commands.
@@ -59,7 +59,7 @@ local mk = {}
 ---@field fields string[]? Event fields to deliver to a commit hook. Default: all.
 ---@field priority integer? Hooks with a higher priority run first. Default: 0.
 ---@field once boolean? Remove the hook after its first successful call.
----@field replay boolean? For state events, deliver the current state immediately.
+---@field replay boolean? For state events, deliver the current one at every registration.
 ---@field timeout_ms number? Time limit per call. Default: 30000.
 
 ---@class mk.HookStats

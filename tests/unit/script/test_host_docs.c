@@ -98,7 +98,13 @@ static void run_example(const char *source, int number)
         fail_msg("%s", errmsg.text);
     }
     run_for(&f, 100);
-    post(&f, "leader_elected", "term", 3);
+    struct script_event *event = script_event_new("leader_elected");
+    struct buffer fields = {0};
+    write_map(&fields, 1);
+    write_text_field(&fields, "leader_id", "n1");
+    event->fields = slice_copy(buffer_bytes(&fields));
+    buffer_close(&fields);
+    script_host_post(f.host, event);
     run_for(&f, 3000);
     assert_not_logged(&f, "script error");
     fixture_close(&f);
