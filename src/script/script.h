@@ -37,6 +37,7 @@
 #include "port/sockets.h"
 #include "port/zones.h"
 
+struct commit_filter;
 struct coverage;
 struct problems;
 struct script_host;
@@ -116,6 +117,8 @@ struct script_node {
 
 /* Entries that a commit hook has passed. */
 struct script_delivery {
+    const char *name; /* of the hook */
+    const struct commit_filter *filter;
     uint64_t cursor;      /* changes whenever the hook subscribes */
     uint64_t first, last; /* inclusive log indexes */
     bool is_gap;
@@ -132,7 +135,7 @@ struct script_observer {
     void (*run_started)(void *ctx, const char *work, bool is_holder, uint64_t token);
     /* Called for each request of a leader-only task. */
     void (*run_request)(void *ctx, const char *work, const struct script_request *request);
-    /* Called when a commit hook that accepts every entry has handled an entry or a gap. */
+    /* Called when a commit hook has handled, or an operator has skipped, an entry or a gap. */
     void (*commit)(void *ctx, const struct script_delivery *delivery);
     /* Called for host-generated events, such as error, shutdown and mk.emit events. */
     void (*event)(void *ctx, const char *name, uint64_t term, struct bytes fields);

@@ -28,6 +28,35 @@ t.describe("a commit hook", function()
     t.eq(a:list(id), "1 2 3")
   end, SIM)
 
+  apps.it("repeats nothing after a stop during a backlog", SCRIPT, function(app)
+    local c <close>, a = archive.start(app, { n = 1 })
+    a.delay_ms = 900
+    a:write(1, 2, 3, 4, 5)
+    c:stop(1)
+    a.delay_ms = nil
+    c:restart(1)
+    c:run_for(2000)
+    t.eq(a:list(1), "1 2 3 4 5")
+  end, SIM)
+
+  t.it("leaves no hole if its node crashes during its first call", function()
+    local values = {}
+    local c <close> = t.cluster { n = 3, scripts = { SCRIPT } }
+    c:http_server("http://archive.example/", function(node, request)
+      if node.id == 3 then values[#values + 1] = request.body end
+    end)
+    c:start(1)
+    c:start(2)
+    c:wait_leader()
+    for value = 1, 2 do t.ok(c:propose("kv", "set", { key = "k", value = value })) end
+    c:start(3)
+    while #values == 0 do c:run_for(0.1) end
+    c:crash(3)
+    c:restart(3)
+    c:run_for(3000)
+    t.eq(values[#values], "2")
+  end, SIM)
+
   apps.it("repeats only the last second after a power loss on all nodes", SCRIPT, function(app)
     local c <close>, a = archive.start(app, { n = 3 })
     a:write(1)

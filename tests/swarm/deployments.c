@@ -8,8 +8,9 @@
 #include "wire/view.h"
 #include "wire/writer.h"
 
-#define APP   "deployed"
-#define HOOKS SAFETY_ELECTION_HOOKS("1")
+#define APP "deployed"
+#define HOOKS \
+    SAFETY_ELECTION_HOOKS("1", "if math.random(3) == 1 then core.sleep(math.random(30)) end")
 enum { MS = 1000 };
 
 /* The sources use only moonkeeper.core, because loading the full API would dominate their run

@@ -5,6 +5,10 @@
 
 enum { MS = 1000, PENDING_MIN = 20, HOLD_BYTES = 64 << 10 };
 
+#define ELECTION_HOOKS         \
+    SAFETY_ELECTION_HOOKS("0", \
+                          "mk.task.sleep(math.random(0, unit // 4)) assert(math.random(5) > 1)")
+
 static const char source[] =
     "local mk = require 'moonkeeper'\n"
     "local unit = mk.config.get('unit_ms')\n"
@@ -17,17 +21,13 @@ static const char source[] =
     "  if left >= 0 then mk.kv.set(key, unique(), { timeout_ms = 4 * unit }) end\n"
     "end\n"
     "\n"
-    "local seen = 0\n"
-    "mk.on('commit', function(ev)\n"
-    "  if ev.index <= seen then error('out of order') end\n"
-    "  seen = ev.index\n"
-    "end, { name = 'quick', include_rejected = true })\n"
+    "mk.on('commit', function() end, { name = '" SAFETY_HOOK_PREFIX "quick' })\n"
     "mk.on('commit', function(ev)\n"
     "  if ev.index % 5 == 0 then mk.task.sleep(math.random(unit)) end\n"
-    "end, { name = 'slow', include_rejected = true })\n"
-    "mk.on('commit', function(ev)\n"
-    "  if math.random(3) == 1 then error('as always') end\n"
-    "end, { name = 'failing', include_rejected = true })\n"
+    "end, { name = '" SAFETY_HOOK_PREFIX "slow', include_rejected = true })\n"
+    "local function often_fail() assert(math.random(3) > 1, 'as planned') end\n"
+    "mk.on('commit', often_fail,\n"
+    "  { name = '" SAFETY_HOOK_PREFIX "failing', sm = 'kv', cmd = 'set', on_gap = often_fail })\n"
     "\n"
     "mk.while_leader('obedient', function(lead)\n"
     "  mk.task.defer(function() mk.emit('swarm.ended', { token = lead.token }) end)\n"
@@ -85,27 +85,26 @@ static const char source[] =
     "end)\n"
     "mk.timer.every(2 * unit, function()\n"
     "  if spins and math.random(5) == 1 then while true do end end\n"
-    "end)\n" SAFETY_ELECTION_HOOKS(
-        "0") "mk.on('shutdown', function() mk.task.sleep(math.random(unit)) end)\n"
-             "\n"
-             "mk.singleton('swarm', function(held)\n"
-             "  mk.emit('" SAFETY_SINGLETON_EVENT "', held.token)\n"
-             "  mk.exec.defer({ '" SAFETY_SINGLETON_UNDO "', held.token }, { timeout_ms = unit })\n"
-             "  mk.exec.spawn({ '" SAFETY_SINGLETON_WORK "', held.token },\n"
-             "    { stdout = 'drop', stderr = 'drop' })\n"
-             "  while math.random(100) > 1 do\n"
-             "    mk.emit('" SAFETY_SINGLETON_EVENT "', held.token)\n"
-             "    if not pcall(mk.task.sleep, unit) then break end\n"
-             "  end\n"
-             "  mk.emit('" SAFETY_SINGLETON_EVENT "', held.token)\n"
-             "  abandon_write(held)\n"
-             "  error('as planned')\n"
-             "end, {\n"
-             "  ttl_ms = math.random(6, 12) * unit, grace_ms = math.random(0, 1) * unit,\n"
-             "  check = function() return math.random(7) > 1 end,\n"
-             "  interval_ms = 2 * unit, rise = 1, fall = 1,\n"
-             "  prefer = mk.config.get('prefers') and { 'n2', 'n1' } or nil,\n"
-             "})\n";
+    "end)\n" ELECTION_HOOKS "mk.on('shutdown', function() mk.task.sleep(math.random(unit)) end)\n"
+    "\n"
+    "mk.singleton('swarm', function(held)\n"
+    "  mk.emit('" SAFETY_SINGLETON_EVENT "', held.token)\n"
+    "  mk.exec.defer({ '" SAFETY_SINGLETON_UNDO "', held.token }, { timeout_ms = unit })\n"
+    "  mk.exec.spawn({ '" SAFETY_SINGLETON_WORK "', held.token },\n"
+    "    { stdout = 'drop', stderr = 'drop' })\n"
+    "  while math.random(100) > 1 do\n"
+    "    mk.emit('" SAFETY_SINGLETON_EVENT "', held.token)\n"
+    "    if not pcall(mk.task.sleep, unit) then break end\n"
+    "  end\n"
+    "  mk.emit('" SAFETY_SINGLETON_EVENT "', held.token)\n"
+    "  abandon_write(held)\n"
+    "  error('as planned')\n"
+    "end, {\n"
+    "  ttl_ms = math.random(6, 12) * unit, grace_ms = math.random(0, 1) * unit,\n"
+    "  check = function() return math.random(7) > 1 end,\n"
+    "  interval_ms = 2 * unit, rise = 1, fall = 1,\n"
+    "  prefer = mk.config.get('prefers') and { 'n2', 'n1' } or nil,\n"
+    "})\n";
 
 /* Excludes the settings under which a fault-free cluster cannot converge while the script runs. */
 static void relax_limits(struct cluster_options *o)

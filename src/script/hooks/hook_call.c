@@ -116,9 +116,10 @@ void hook_pass_commits(struct hook *hook)
     }
     feed_advance(hook, hook->called.last);
     const struct script_observer *observer = &hook->app->host->options.observer;
-    if (observer->commit != NULL && commit_filter_accepts_all(&hook->filter) &&
-        hook->filter.includes_rejected) {
-        const struct script_delivery delivery = {.cursor = hook->cursor_id,
+    if (observer->commit != NULL) {
+        const struct script_delivery delivery = {.name = hook->name,
+                                                 .filter = &hook->filter,
+                                                 .cursor = hook->cursor_id,
                                                  .first = hook->called.first,
                                                  .last = hook->called.last,
                                                  .is_gap = hook->is_gap_called};

@@ -25,11 +25,19 @@ struct pending_write {
 
 /* Delivery position of a commit hook. */
 struct commit_cursor {
-    uint64_t cursor;
-    uint64_t last; /* last delivered index */
+    uint64_t cursor;    /* see struct script_delivery; 0 if it belonged to an earlier process */
+    uint32_t name_hash; /* 0 unless the name has SAFETY_HOOK_PREFIX */
+    uint64_t last;      /* last delivered index */
 };
 
-enum { ELECTION_EVENTS = 3 }; /* term_change, leader_elected and leader_ready */
+/* What the filter of a commit hook can examine in an entry. */
+struct applied_entry {
+    uint32_t machine_hash, command_hash; /* 0 unless it is a command */
+    bool is_known;                       /* this host has applied the entry */
+    bool took_effect;
+};
+
+enum { ELECTION_EVENTS = 4 }; /* see hooks.c */
 
 /* The latest occurrences of one election event in a process. */
 struct election_model {
@@ -72,8 +80,9 @@ struct host_model {
     raft_index promised_index;
     uint64_t promised_hash; /* prefix hash at promised_index */
 
-    /* scripts.c: reset on each restart. */
-    raft_index applied_max; /* by this process; a resynchronization can lower last_applied */
+    /* hooks.c */
+    struct applied_entry *applied; /* by log index */
+    size_t applied_count, applied_capacity;
     struct commit_cursor *cursors;
     size_t cursors_count, cursors_capacity;
     struct election_model election[ELECTION_EVENTS];
@@ -172,6 +181,15 @@ uint64_t safety_log_hash(const struct safety *s, uint32_t host, raft_index index
 /* scripts.c */
 void safety_scripts_watch(struct sim_watch *watch);
 void safety_scripts_started(struct safety *s, uint32_t host);
+
+/* hooks.c */
+void safety_hooks_started(struct safety *s, uint32_t host);
+void safety_hooks_close(struct host_model *h);
+void safety_hooks_applied(struct host_model *h, raft_index index, const struct entry *entry,
+                          bool took_effect);
+void safety_hooks_on_delivery(void *ctx, uint32_t host, const struct script_delivery *delivery);
+void safety_hooks_on_event(struct safety *s, uint32_t host, const char *name, raft_term term,
+                           struct bytes fields);
 
 /* fencing.c */
 void safety_fencing_watch(struct sim_watch *watch);

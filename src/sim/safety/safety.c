@@ -101,7 +101,7 @@ static void on_started(void *ctx, uint32_t host, const struct node *n)
     h->role = raft_role(core);
     h->term = raft_current_term(core);
     h->commit_index = raft_commit_index(core);
-    h->last_applied = h->applied_max = node_last_applied(n);
+    h->last_applied = node_last_applied(n);
     h->applied_cluster_time_ms = 0;
     h->leader_since = 0;
     h->updated_peers = 0;
@@ -111,6 +111,7 @@ static void on_started(void *ctx, uint32_t host, const struct node *n)
     safety_log_started(s, host);
     safety_durable_started(s, host);
     safety_scripts_started(s, host);
+    safety_hooks_started(s, host);
 }
 
 static void on_exited(void *ctx, uint32_t host, const struct node *n, enum sim_end how)
@@ -224,7 +225,6 @@ static void on_applied(void *ctx, uint32_t host, struct raft_pos pos, const stru
                     (unsigned long long)h->commit_index);
     }
     h->last_applied = pos.index;
-    h->applied_max = pos.index > h->applied_max ? pos.index : h->applied_max;
     if (entry->cluster_time_ms < h->applied_cluster_time_ms) {
         safety_fail(s, host, "monotonic cluster time",
                     "entry %llu is %lld ms older than its predecessor",
@@ -233,6 +233,7 @@ static void on_applied(void *ctx, uint32_t host, struct raft_pos pos, const stru
     }
     h->applied_cluster_time_ms = entry->cluster_time_ms;
     safety_log_applied(s, host, pos, entry, outcome, duplicate);
+    safety_hooks_applied(h, pos.index, entry, outcome == ERR_OK && !duplicate);
     safety_fencing_applied(s, host, pos.index, entry, outcome == ERR_OK && !duplicate);
     if (s->options.applied != NULL) {
         s->options.applied(s->options.observer_ctx, host, pos, entry, outcome, duplicate);
@@ -409,7 +410,7 @@ void safety_free(struct safety *s)
         free(s->hosts[i].hashes);
         free(s->hosts[i].voters);
         free(s->hosts[i].writes);
-        free(s->hosts[i].cursors);
+        safety_hooks_close(&s->hosts[i]);
     }
     pair_map_close(&s->leaders);
     pair_map_close(&s->votes);

@@ -239,6 +239,29 @@ static void failed_call_is_repeated_with_backoff(void **state)
     fixture_close(&f);
 }
 
+/* The script may have promoted its host on leader_elected, long before leader_ready. */
+static void demotion_is_not_repeated_after_an_election(void **state)
+{
+    (void)state;
+    struct fixture f;
+    fixture_open(&f);
+    load(&f, MK "mk.on('step_down', function() error 'demoting' end)");
+    post(&f, "step_down", "n", 1);
+    run_for(&f, 10);
+    assert_logged(&f, "demoting");
+    clear_log(&f);
+    struct script_event *event = script_event_new("leader_elected");
+    struct buffer fields = {0};
+    write_map(&fields, 1);
+    write_bool_field(&fields, "is_self", true);
+    event->fields = slice_copy(buffer_bytes(&fields));
+    buffer_close(&fields);
+    script_host_post(f.host, event);
+    run_for(&f, 20000);
+    assert_not_logged(&f, "demoting");
+    fixture_close(&f);
+}
+
 static void removed_hook_passes_on_its_turn(void **state)
 {
     (void)state;
@@ -696,6 +719,7 @@ int main(void)
         cmocka_unit_test(error_hook_that_throws_does_not_loop),
         cmocka_unit_test(failing_hook_receives_each_event_once),
         cmocka_unit_test(failed_call_is_repeated_with_backoff),
+        cmocka_unit_test(demotion_is_not_repeated_after_an_election),
         cmocka_unit_test(removed_hook_passes_on_its_turn),
         cmocka_unit_test(hook_is_canceled_at_timeout),
         cmocka_unit_test(child_task_timeout_is_reported),
