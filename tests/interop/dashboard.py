@@ -169,6 +169,7 @@ class Dashboard(unittest.TestCase):
         self.activate("#tabs a", "Work")
         for panel, pattern in (("Cron jobs", r"report sh -c .* waiting – (\w+ \d+ )?\d\d:\d\d:00 @yearly"),
                                ("Workers", "indexer running n1"),
+                               ("Leader-only work", "cron cron running n1 1 0"),
                                ("Singletons", "vip shop running n1"), ("Locks", "migration n1"),
                                ("Subscriptions", "orders orders/ shop")):
             self.expect(panel, pattern)
@@ -195,7 +196,7 @@ class Dashboard(unittest.TestCase):
         self.expect("Versions by node", "shop running v1")
         self.activate("main a", "shop")
         self.expect("Errors", "out of stock .* stack traceback: .*shop.lua:5")
-        self.expect("Hooks", "n1 shop.fail checkout on 1 1")
+        self.expect("Hooks", r"n1 shop.fail checkout \S*shop.lua:5 failing 1 1 0 .* \S*shop.lua:5: out of stock")
         self.expect("Versions", "v1 current .* operator")
         self.expect("Log", "singleton acquired")
         self.assert_fits_a_phone()

@@ -104,10 +104,13 @@ function errorPanel(lines, name, cluster) {
   ]);
 }
 
-const hookTable = (hooks) => table("Node|Event|Hook|State|>Calls|>Errors|>Lag|>p99", hooks.map((hook) => [
-  hook.node, mono(hook.event), hook.name, badge(hook.state), hook.calls, hook.errors, hook.lag,
-  hook.event === "while_leader" ? null : `${(hook.p99_us / 1000).toFixed(1)} ms`,
-]), "The app has no hooks.");
+const hookTable = (hooks) => table("Node|Event|Hook|Line|State|>Calls|>Errors|>Lag|>p99|Last error",
+  hooks.map((hook) => [
+    hook.node, mono(hook.event), hook.name, mono(hook.origin), badge(hook.is_failing ? "failing" : hook.state),
+    hook.calls, hook.errors, hook.lag,
+    hook.event === "while_leader" ? null : `${(hook.p99_us / 1000).toFixed(1)} ms`,
+    hook.last_error && h("span", { class: "prose" }, hook.last_error),
+  ]), "The app has no hooks.");
 
 function logView(lines) {
   if (lines.length === 0) return note("The app has not logged anything.");

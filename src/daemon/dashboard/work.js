@@ -1,5 +1,5 @@
-// The Work tab: cron jobs, workers, tasks, singletons, locks and subscriptions.
-import { attempt, list, listKinds } from "./api.js";
+// The Work tab: cron jobs, workers, tasks, leader-only work, singletons, locks and subscriptions.
+import { attempt, call, list, listKinds } from "./api.js";
 import { jobPanels, loadJobs } from "./cron.js";
 import { h, toText } from "./dom.js";
 import { commandLine, confirmState, describeResult, fieldsOf, prefixOf } from "./records.js";
@@ -52,6 +52,20 @@ function workerPanel(result, cluster, params) {
   return panel("Workers", recordTable(result, columns, (items) => items.map(toRow), "There are no workers."));
 }
 
+// A function is idle if it has returned, or if it waits to be started again.
+const stateOfLeaderWork = (hook) => (hook.is_running ? "running" : hook.state === "on" ? "idle" : "off");
+
+function leaderWorkPanel(hooks, { leader }) {
+  const toRow = (hook) => [
+    hook.name, link(hook.app, "app", { name: hook.app }), badge(stateOfLeaderWork(hook)), leader.id, hook.calls,
+    hook.errors, hook.last_error && h("span", { class: "prose" }, hook.last_error),
+  ];
+  return panel("Leader-only work", unlessFailed(hooks, (all) =>
+    table("Work|App|State|Node|>Starts|>Failures|Last error",
+      all.filter((hook) => hook.event === "while_leader").map(toRow),
+      leader ? "There is no leader-only work." : "There is no leader, so none of it is running.")));
+}
+
 function singletonPanel(cluster) {
   const all = cluster.statuses.flatMap((status) =>
     status.apps.flatMap((app) => app.singletons.map((entry) => ({ ...entry, node: status.id, app: app.app }))));
@@ -97,12 +111,14 @@ export const work = {
     list(`${prefixOf(params, "worker")}/workers/`),
     listKinds(prefixOf(params, "tasks")),
     list("lock/"),
+    cluster.leader ? call("hooks", cluster.leader.id) : Promise.resolve([]),
   ].map(attempt)),
-  render: ([jobs, workers, kinds, locks], cluster, params) => [
+  render: ([jobs, workers, kinds, locks, hooks], cluster, params) => [
     heading("Work"),
     jobPanels(jobs, cluster, params),
     workerPanel(workers, cluster, params),
     kindPanel(kinds, params),
+    leaderWorkPanel(hooks, cluster),
     singletonPanel(cluster),
     panel("Locks", recordTable(locks, "Lock|Holder|>Token|>Waiters", lockRows, "No locks are held.")),
     subscriptionPanel(cluster),
