@@ -96,6 +96,10 @@ static void protect_durable_range(struct sim_fs *fs, const struct change *durabl
             continue;
         }
         c->old_size = durable->new_size;
+        /* A write that a failed sync has dropped cannot reappear beyond a durable truncation. */
+        if (c->kind == CHANGE_WRITE && c->offset + c->length > durable->new_size) {
+            c->length = c->offset < durable->new_size ? durable->new_size - c->offset : 0;
+        }
         if (c->data == NULL) {
             continue;
         }
