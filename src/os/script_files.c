@@ -32,6 +32,7 @@ struct job {
     enum files_operation operation;
     char path[FILES_PATH_MAX + 1];
     struct slice data;
+    bool starts_line;
     int mode;
 };
 
@@ -48,8 +49,8 @@ struct script_files {
 
 /* ---- on the thread --------------------------------------------------------------------------- */
 
-/* Builds the full path. For a write, follows symlinks, which rename() would replace. Returns false if
- * the path is too long. */
+/* Builds the full path. For a durable write, follows symlinks, because it is the target's directory
+ * that changes. Returns false if the path is too long. */
 static bool resolve_path(const struct script_files *f, const struct job *job, char out[PATH_MAX])
 {
     const char *path = job->path;
@@ -59,7 +60,8 @@ static bool resolve_path(const struct script_files *f, const struct job *job, ch
     if (size < 0 || (size_t)size >= sizeof named) {
         return false;
     }
-    if (job->operation != FILES_WRITE || realpath(named, out) == NULL) {
+    const bool follows_links = job->operation == FILES_WRITE || job->operation == FILES_APPEND;
+    if (!follows_links || realpath(named, out) == NULL) {
         memcpy(out, named, (size_t)size + 1);
     }
     return true;
@@ -143,16 +145,25 @@ static enum err sync_dir(char *full_path, char *slash)
     return e;
 }
 
-/* Creates missing parent directories under the base directory. */
-static void make_dirs(const struct script_files *f, char *full_path)
+/* Creates the missing directories of a relative path, including the base directory. */
+static enum err make_dirs(const struct script_files *f, const struct job *job, char *full_path)
 {
-    mkdir(f->dir, DIR_MODE);
-    for (char *slash = full_path + strlen(f->dir) + 1; (slash = strchr(slash, '/')) != NULL;
-         slash++) {
+    if (job->path[0] == '/' || strncmp(full_path, f->dir, strlen(f->dir)) != 0) {
+        return ERR_OK;
+    }
+    enum err e = ERR_OK;
+    for (char *slash = full_path + strlen(f->dir);
+         e == ERR_OK && (slash = strchr(slash, '/')) != NULL; slash++) {
         *slash = 0;
-        mkdir(full_path, DIR_MODE);
+        mkdir(full_path, DIR_MODE); /* A failure shows when the file is opened. */
+        /* An existing directory may stem from a call that failed or did not sync. */
+        char *parent_end = strrchr(full_path, '/');
+        if (job->operation != FILES_APPEND_UNSYNCED && parent_end != NULL) {
+            e = sync_dir(full_path, parent_end);
+        }
         *slash = '/';
     }
+    return e;
 }
 
 /* Applies the requested mode, which defaults to the mode of the replaced file, and preserves the
@@ -172,18 +183,20 @@ static enum err set_permissions(int descriptor, const struct stat *old, int mode
     return ERR_OK;
 }
 
-static enum err write_file(const struct script_files *f, const char *path, char full_path[PATH_MAX],
-                           struct bytes data, int mode)
+static enum err write_file(const struct script_files *f, const struct job *job,
+                           char full_path[PATH_MAX])
 {
-    char temp_path[PATH_MAX + sizeof temp_prefix + 16];
-    if (path[0] != '/' && strncmp(full_path, f->dir, strlen(f->dir)) == 0) {
-        make_dirs(f, full_path);
+    const int mode = job->mode;
+    struct stat old;
+    bool exists = stat(full_path, &old) == 0;
+    enum err e = exists ? ERR_OK : make_dirs(f, job, full_path);
+    if (e != ERR_OK) {
+        return e;
     }
+    char temp_path[PATH_MAX + sizeof temp_prefix + 16];
     int dir_size = (int)(strrchr(full_path, '/') - full_path);
     snprintf(temp_path, sizeof temp_path, "%.*s/%s%016" PRIx64, dir_size, full_path, temp_prefix,
              entropy_u64(system_entropy()));
-    struct stat old;
-    bool exists = stat(full_path, &old) == 0;
     /* Another user must not be able to open the file before it has its final mode. */
     mode_t initial_mode = exists || mode != FILES_MODE_DEFAULT ? S_IRUSR | S_IWUSR : FILE_MODE;
     int descriptor =
@@ -191,8 +204,8 @@ static enum err write_file(const struct script_files *f, const char *path, char 
     if (descriptor < 0) {
         return err_from_errno(errno);
     }
-    enum err e = set_permissions(descriptor, exists ? &old : NULL, mode);
-    e = e != ERR_OK ? e : write_all(descriptor, data);
+    e = set_permissions(descriptor, exists ? &old : NULL, mode);
+    e = e != ERR_OK ? e : write_all(descriptor, slice_bytes(job->data));
     if (e == ERR_OK && fsync(descriptor) != 0) {
         e = err_from_errno(errno);
     }
@@ -207,13 +220,71 @@ static enum err write_file(const struct script_files *f, const char *path, char 
     return sync_dir(full_path, strrchr(full_path, '/'));
 }
 
+/* Appends to a file of size_bytes and syncs it. On failure, errno describes the first error. */
+static enum err append_record(int descriptor, off_t size_bytes, const struct job *job)
+{
+    char last = '\n';
+    if (job->starts_line && size_bytes > 0 && pread(descriptor, &last, 1, size_bytes - 1) < 0) {
+        return err_from_errno(errno);
+    }
+    struct buffer record = {0};
+    buffer_add_bytes(&record, bytes_of_string(last != '\n' ? "\n" : ""));
+    buffer_add_bytes(&record, slice_bytes(job->data));
+    enum err e = write_all(descriptor, buffer_bytes(&record));
+    if (e == ERR_OK && fsync(descriptor) != 0) {
+        e = err_from_errno(errno);
+    }
+    if (e != ERR_OK) {
+        const int cause = errno;
+        /* The offset is the end of what this call wrote. If the file ends elsewhere, or has grown by
+         * more than the record, truncating it would remove the data of another process. */
+        const off_t end = lseek(descriptor, 0, SEEK_CUR);
+        if (end > size_bytes && end - size_bytes <= (off_t)record.size &&
+            lseek(descriptor, 0, SEEK_END) == end && ftruncate(descriptor, size_bytes) == 0) {
+            fsync(descriptor);
+        }
+        errno = cause;
+    }
+    buffer_close(&record);
+    return e;
+}
+
+/* Opens the file for each call, so that another program can rotate it. */
 static enum err append_file(const struct script_files *f, const struct job *job,
-                            char full_path[PATH_MAX])
+                            char full_path[PATH_MAX], struct errmsg *errmsg)
+{
+    struct stat info;
+    const bool exists = stat(full_path, &info) == 0;
+    if (exists && !S_ISREG(info.st_mode)) {
+        return err_format(errmsg, ERR_IO, "not a regular file");
+    }
+    enum err e = exists ? ERR_OK : make_dirs(f, job, full_path);
+    if (e != ERR_OK) {
+        return e;
+    }
+    const int flags = O_RDWR | O_APPEND | O_CREAT | O_CLOEXEC | O_NOFOLLOW | O_NONBLOCK;
+    int descriptor =
+        open(full_path, flags, job->mode != FILES_MODE_DEFAULT ? S_IRUSR | S_IWUSR : FILE_MODE);
+    if (descriptor < 0) {
+        return err_from_errno(errno);
+    }
+    e = fstat(descriptor, &info) == 0 ? ERR_OK : err_from_errno(errno);
+    e = e != ERR_OK ? e : set_permissions(descriptor, NULL, job->mode);
+    /* The name becomes durable before the file has any data, so later calls need only one sync, even
+     * if this call fails or the process crashes. */
+    if (e == ERR_OK && info.st_size == 0) {
+        e = sync_dir(full_path, strrchr(full_path, '/'));
+    }
+    e = e != ERR_OK ? e : append_record(descriptor, info.st_size, job);
+    close(descriptor);
+    return e;
+}
+
+static enum err append_unsynced(const struct script_files *f, const struct job *job,
+                                char full_path[PATH_MAX])
 {
     const int flags = O_WRONLY | O_APPEND | O_CREAT | O_CLOEXEC | O_NOFOLLOW | O_NONBLOCK;
-    if (job->path[0] != '/') {
-        make_dirs(f, full_path);
-    }
+    (void)make_dirs(f, job, full_path); /* Only a sync can fail. */
     int descriptor = open(full_path, flags, (mode_t)job->mode);
     if (descriptor < 0) {
         return err_from_errno(errno);
@@ -331,7 +402,7 @@ static enum err run_operation(const struct script_files *f, const struct job *jo
     case FILES_READ:
         return read_file(full_path, result, errmsg);
     case FILES_WRITE:
-        return write_file(f, job->path, full_path, slice_bytes(job->data), job->mode);
+        return write_file(f, job, full_path);
     case FILES_STAT:
         return stat_file(full_path, result);
     case FILES_LIST:
@@ -339,7 +410,9 @@ static enum err run_operation(const struct script_files *f, const struct job *jo
     case FILES_REMOVE:
         return remove_file(full_path);
     case FILES_APPEND:
-        return append_file(f, job, full_path);
+        return append_file(f, job, full_path, errmsg);
+    case FILES_APPEND_UNSYNCED:
+        return append_unsynced(f, job, full_path);
     case FILES_DISCARD:
         return remove(full_path) == 0 ? ERR_OK : err_from_errno(errno);
     }
@@ -352,7 +425,8 @@ static void execute_job(const struct script_files *f, struct job *job)
     struct buffer result = {0};
     enum err e = run_operation(f, job, &result, &errmsg);
     if (e == ERR_NOT_FOUND) {
-        bool needs_dir = job->operation == FILES_WRITE || job->operation == FILES_LIST;
+        bool needs_dir = job->operation == FILES_WRITE || job->operation == FILES_APPEND ||
+                         job->operation == FILES_LIST;
         err_format(&errmsg, e, needs_dir ? "no such directory" : "no such file");
     } else if (e == ERR_IO && errmsg.text[0] == 0) {
         err_format(&errmsg, e, "%s", strerror(errno));
@@ -395,6 +469,7 @@ static void submit(void *ctx, uint64_t call, const struct files_request *request
     job->call = call;
     job->operation = request->operation;
     job->mode = request->mode;
+    job->starts_line = request->starts_line;
     snprintf(job->path, sizeof job->path, "%s", request->path);
     job->data = slice_copy(request->data);
     pthread_mutex_lock(&f->lock);

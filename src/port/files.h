@@ -10,6 +10,7 @@
 #ifndef MK_PORT_FILES_H
 #define MK_PORT_FILES_H
 
+#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 
@@ -23,6 +24,10 @@ enum files_operation {
     FILES_READ,
     /* Atomically replaces the file and replies with nil once it is durable. Errors: NOT_FOUND (parent of an absolute path), NO_SPACE, IO. */
     FILES_WRITE,
+    /* Appends to a regular file of any size, which is created if necessary, and replies with nil once the
+     * data and the file's name are durable. A failure removes the data again if possible, but a crash
+     * can leave a part of it. Errors: as for FILES_WRITE. */
+    FILES_APPEND,
     /* Follows symbolic links and replies with write_file_info() of wire/file_reply.h. Errors: NOT_FOUND, IO. */
     FILES_STAT,
     /* Replies with write_file_names(). Errors: NOT_FOUND, TOO_LARGE, IO. */
@@ -33,7 +38,7 @@ enum files_operation {
 
     /* Appends to a file, which is created with the given mode, and replies with nil. A failure may leave
      * a part of the data in the file. Errors: as for FILES_WRITE. */
-    FILES_APPEND,
+    FILES_APPEND_UNSYNCED,
     /* Otherwise like FILES_REMOVE. */
     FILES_DISCARD,
 };
@@ -42,9 +47,10 @@ enum files_operation {
 struct files_request {
     enum files_operation operation;
     const char *path;
-    struct bytes data; /* FILES_WRITE and FILES_APPEND only */
-    /* The exact permission bits. FILES_WRITE also accepts FILES_MODE_DEFAULT, which preserves those
-     * of an existing file. */
+    struct bytes data; /* for writing and appending */
+    bool starts_line;  /* FILES_APPEND: first end the file's last line if it has no newline. */
+    /* The exact permission bits. FILES_WRITE and FILES_APPEND also accept FILES_MODE_DEFAULT, which
+     * preserves those of an existing file. */
     int mode;
 };
 

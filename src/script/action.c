@@ -18,9 +18,10 @@ const char *script_action_kind_name(enum script_action_kind kind)
 const char *action_file_call(enum files_operation operation)
 {
     static const char *const names[] = {
-        [FILES_READ] = "fs.read",      [FILES_WRITE] = "fs.write",   [FILES_STAT] = "fs.stat",
-        [FILES_LIST] = "fs.list",      [FILES_REMOVE] = "fs.remove", [FILES_APPEND] = "fs.append",
-        [FILES_DISCARD] = "fs.discard"};
+        [FILES_READ] = "fs.read",       [FILES_WRITE] = "fs.write",
+        [FILES_STAT] = "fs.stat",       [FILES_LIST] = "fs.list",
+        [FILES_REMOVE] = "fs.remove",   [FILES_APPEND] = "fs.append",
+        [FILES_DISCARD] = "fs.discard", [FILES_APPEND_UNSYNCED] = "fs.append"};
     return names[operation];
 }
 

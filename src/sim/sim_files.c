@@ -34,6 +34,7 @@ struct job {
     enum files_operation operation;
     char *path;
     struct slice data;
+    bool starts_line;
     int mode;
     enum err err;
     struct errmsg errmsg;
@@ -61,7 +62,8 @@ static void hash_path(const char *path, char out[NAME_BYTES])
              (uint64_t)hash.low64);
 }
 
-static enum err read_file(const struct fs_port *fs, const char *name, struct buffer *out)
+static enum err read_file(const struct fs_port *fs, const char *name, struct buffer *out,
+                          struct errmsg *errmsg)
 {
     struct fs_file *file;
     uint64_t size = 0;
@@ -71,6 +73,10 @@ static enum err read_file(const struct fs_port *fs, const char *name, struct buf
         return e;
     }
     e = fs->v->size(file, &size);
+    if (size > FILES_BYTES_MAX) {
+        fs->v->close(file);
+        return err_format(errmsg, ERR_TOO_LARGE, "file is larger than 4 MiB");
+    }
     uint8_t *content = alloc_zeroed((size_t)size + 1, 1);
     e = e != ERR_OK ? e : fs->v->read(file, 0, content, (size_t)size, &got);
     if (e == ERR_OK) {
@@ -103,8 +109,34 @@ static enum err replace_file(const struct fs_port *fs, const char *name, struct 
     return e;
 }
 
-static enum err append_file(const struct fs_port *fs, const char *name, struct bytes data)
+/* Performs the same steps as os/script_files.c, so that a crash can leave the same states. */
+static enum err append_record(const struct fs_port *fs, struct fs_file *file, uint64_t size,
+                              const struct job *job)
 {
+    char last = '\n';
+    size_t got;
+    enum err e = ERR_OK;
+    if (size == 0) {
+        e = fs->v->sync_dir(fs->ctx, ".");
+    } else if (job->starts_line) {
+        e = fs->v->read(file, size - 1, &last, 1, &got);
+    }
+    if (e != ERR_OK || job->data.size == 0) {
+        return e;
+    }
+    const struct bytes chunks[] = {bytes_of_string(last != '\n' ? "\n" : ""),
+                                   slice_bytes(job->data)};
+    e = fs->v->write(file, size, chunks, 2);
+    e = e != ERR_OK ? e : fs->v->sync(file);
+    if (e != ERR_OK && fs->v->truncate(file, size) == ERR_OK) {
+        (void)fs->v->sync(file);
+    }
+    return e;
+}
+
+static enum err append_file(const struct fs_port *fs, const char *name, const struct job *job)
+{
+    const struct bytes data = slice_bytes(job->data);
     struct fs_file *file;
     uint64_t size = 0;
     enum err e = fs->v->open(fs->ctx, name, FS_WRITE | FS_CREATE, &file);
@@ -112,7 +144,9 @@ static enum err append_file(const struct fs_port *fs, const char *name, struct b
         return e;
     }
     e = fs->v->size(file, &size);
-    if (e == ERR_OK && data.size > 0) {
+    if (e == ERR_OK && job->operation == FILES_APPEND) {
+        e = append_record(fs, file, size, job);
+    } else if (e == ERR_OK && data.size > 0) {
         e = fs->v->write(file, size, &data, 1);
     }
     fs->v->close(file);
@@ -183,10 +217,12 @@ static enum err write_file(struct job *job, const char *name)
     if (has_file_as_parent(f, job->path)) {
         return err_format(&job->errmsg, ERR_IO, "Not a directory");
     }
-    const bool is_append = job->operation == FILES_APPEND;
-    const struct bytes data = slice_bytes(job->data);
-    enum err e = is_append ? append_file(fs, name, data) : replace_file(fs, name, data);
-    if (e != ERR_OK) {
+    const bool is_append = job->operation != FILES_WRITE;
+    enum err e =
+        is_append ? append_file(fs, name, job) : replace_file(fs, name, slice_bytes(job->data));
+    uint64_t size_bytes;
+    /* A failed append can leave a new, empty file. */
+    if (e != ERR_OK && !(is_append && get_file_size(f, job->path, &size_bytes) == ERR_OK)) {
         return e;
     }
     for (const char *slash = job->path; (slash = strchr(slash + 1, '/')) != NULL;) {
@@ -196,7 +232,7 @@ static enum err write_file(struct job *job, const char *name)
     if (job->mode != FILES_MODE_DEFAULT) {
         entry->mode = job->mode;
     }
-    return is_append ? ERR_OK : fs->v->sync_dir(fs->ctx, ".");
+    return is_append ? e : fs->v->sync_dir(fs->ctx, ".");
 }
 
 static enum err stat_file(struct job *job)
@@ -280,15 +316,17 @@ static enum err run_operation(struct job *job)
 {
     char name[NAME_BYTES];
     hash_path(job->path, name);
-    bool needs_file = job->operation == FILES_READ || job->operation == FILES_WRITE;
+    bool needs_file = job->operation == FILES_READ || job->operation == FILES_WRITE ||
+                      job->operation == FILES_APPEND;
     if (needs_file && is_dir(job->files, job->path)) {
         return err_format(&job->errmsg, ERR_IO, "not a regular file");
     }
     switch (job->operation) {
     case FILES_READ:
-        return read_file(sim_fs_port(job->files->fs), name, &job->result);
+        return read_file(sim_fs_port(job->files->fs), name, &job->result, &job->errmsg);
     case FILES_WRITE:
     case FILES_APPEND:
+    case FILES_APPEND_UNSYNCED:
         return write_file(job, name);
     case FILES_STAT:
         return stat_file(job);
@@ -308,7 +346,8 @@ static void run(struct executor_job *executor_job)
     if (script_actions_fault(actions, job->action).kind != CALL_FAULT_ERROR) {
         job->err = run_operation(job);
     } else {
-        job->err = job->operation == FILES_WRITE ? ERR_NO_SPACE : ERR_IO;
+        const bool needs_space = job->operation == FILES_WRITE || job->operation == FILES_APPEND;
+        job->err = needs_space ? ERR_NO_SPACE : ERR_IO;
     }
 }
 
@@ -402,6 +441,7 @@ static void port_submit(void *ctx, uint64_t call, const struct files_request *re
     job->path = alloc_string(request->path);
     job->data = slice_copy(request->data);
     job->mode = request->mode;
+    job->starts_line = request->starts_line;
     LIST_INSERT_HEAD(&f->jobs, job, link);
     executor_submit(&f->executor.port, &job->job);
 }

@@ -100,6 +100,62 @@ t.describe("mk.fs", function()
     t.match(tostring(err), "only to the log disk")
   end, { modes = { "sim" } })
 
+  t.it("appends create a file, separate lines and can exceed the limit of reads", function(mode)
+    local c <close> = t.cluster { n = 1, mode = mode }
+    c:start()
+    local function eval(source) return t.ok(c:node(1):eval(source)) end
+    t.eq(eval [[
+      for _, data in ipairs { "a\n", "b", "", "c", "d\n", "e", "\0\n", "f", "\x80\n" } do
+        assert(mk.fs.append("d/log", data, data == "a\n" and { mode = "0640" } or nil))
+      end
+      return { mk.fs.read "d/log", mk.fs.stat("d/log").mode, select(2, mk.fs.append("d", "x")).code }
+    ]], { "a\nbc\nd\ne\0\nf\x80\n", "0640", "io" })
+    t.eq(eval [[
+      for _ = 1, 2 do assert(mk.fs.append("large", ("x"):rep(3 << 20))) end
+      return { mk.fs.stat("large").size, select(2, mk.fs.read "large").code }
+    ]], { 6 << 20, "too_large" })
+  end, { modes = { "sim", "real" } })
+
+  t.it("each acknowledged line is intact after a power loss [slow]", function()
+    local c <close> = t.cluster { n = 1 }
+    c:start()
+    local has_fragment = false
+    for round = 1, 40 do
+      local path, line = "log" .. round, ("x"):rep(2000) .. "\n"
+      local function append() t.ok(c:node(1):eval("return mk.fs.append(...)", path, line)) end
+      append()
+      c:disk(1, "slow", { of = "scripts", ms = 100 })
+      c:node(1):eval("do mk.task.spawn(mk.fs.append, ...) end", path, line)
+      c:run_for(10)
+      c:crash(1, { host = true })
+      c:disk(1, "ok")
+      c:restart(1)
+      append()
+      local content = t.ok(c:node(1):eval("return mk.fs.read(...)", path))
+      t.eq({ content:sub(1, #line), content:sub(-#line - 1) }, { line, "\n" .. line })
+      has_fragment = has_fragment or #content % #line ~= 0
+    end
+    t.ok(has_fragment, "a power loss tore a line")
+  end, { modes = { "sim" }, timeout_ms = 120000 })
+
+  t.it("a failed append leaves no part of its data", function()
+    local c <close> = t.cluster { n = 1 }
+    c:start()
+    local function append(text)
+      return c:node(1):eval("local d, e = mk.fs.append('x', ...) return d or e.code", text)
+    end
+    t.eq(append "old\n", true)
+    for kind, code in pairs { full = "no_space", write_fail = "io", fsync_fail = "io" } do
+      c:disk(1, kind, { of = "scripts" })
+      t.eq(append(("new"):rep(10000)), code)
+      c:disk(1, "ok")
+    end
+    t.eq(append "next\n", true)
+    c:crash(1, { host = true })
+    c:restart(1)
+    t.eq(c:node(1):eval "return mk.fs.read 'x'", "old\nnext\n")
+  end, { modes = { "sim" } })
+
   t.it("extra arguments and invalid modes are rejected", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:start()

@@ -265,6 +265,7 @@ return {
     stop = true, update = true, place = true } } },
   ["mk.fs.read"] = {},
   ["mk.fs.write"] = { options = { [3] = { mode = true } } },
+  ["mk.fs.append"] = { options = { [3] = { mode = true } } },
   ["mk.fs.stat"] = {},
   ["mk.fs.list"] = {},
   ["mk.fs.remove"] = {},

@@ -187,6 +187,10 @@ function core.failed(...) end
 ---@return any ...
 function core.failed_by_descendant(...) end
 
+-- fs.append(path, data, {mode}?) -> true | nil, err (src/script/api/fs.c)
+---@return any ...
+function core.fs.append(...) end
+
 -- fs.list(path?) -> {name, ...} | nil, err (src/script/api/fs.c)
 ---@return any ...
 function core.fs.list(...) end

@@ -1761,6 +1761,13 @@ function mk.fs.read(path) end
 ---@param opts { mode: string?, [string]: mk.UnknownOption }?
 ---@return true? done, mk.Error? err not_found (missing directory), no_space, too_large, io
 function mk.fs.write(path, data, opts) end
+-- Appends up to 4 MiB to a file of any size. Creates the file and applies `opts.mode` as `mk.fs.write` does.
+---@async
+---@param path string
+---@param data string
+---@param opts { mode: string?, [string]: mk.UnknownOption }?
+---@return true? done, mk.Error? err not_found (missing directory), no_space, too_large, io
+function mk.fs.append(path, data, opts) end
 
 ---@class mk.FileInfo
 ---@field type "file"|"directory"|"other" File type.

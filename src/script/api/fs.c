@@ -3,6 +3,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "base/json_text.h"
 #include "port/files.h"
 #include "script/api/api.h"
 #include "script/debug/span.h"
@@ -74,7 +75,7 @@ static int submit(lua_State *L, const struct files_request *request, lua_KFuncti
     const struct files_port *port = get_files_port(L);
     struct task *task = task_require_waitable(L);
     if (request->data.size > FILES_BYTES_MAX) {
-        return report_fail(L, ERR_TOO_LARGE, "file exceeds 4 MiB");
+        return report_fail(L, ERR_TOO_LARGE, "data exceeds 4 MiB");
     }
     uint64_t call = request_begin(L);
     if (call == 0) {
@@ -100,15 +101,38 @@ static int fs_read(lua_State *L)
     return submit_path(L, FILES_READ, check_path(L, 1), on_result);
 }
 
-/* fs.write(path, data, {mode}?) -> true | nil, err */
-static int fs_write(lua_State *L)
+/* Checks the arguments (path, data, {mode}?). Stack: [-0, +0 or +1]. */
+static struct files_request check_write(lua_State *L, enum files_operation operation)
 {
     size_t size;
-    struct files_request request = {.operation = FILES_WRITE, .path = check_path(L, 1)};
+    struct files_request request = {.operation = operation, .path = check_path(L, 1)};
     const char *data = luaL_checklstring(L, 2, &size);
     luaL_argcheck(L, lua_gettop(L) <= 3, 4, "too many arguments");
     request.data = bytes_of(data, size);
     request.mode = check_mode(L, 3);
+    return request;
+}
+
+/* fs.write(path, data, {mode}?) -> true | nil, err */
+static int fs_write(lua_State *L)
+{
+    const struct files_request request = check_write(L, FILES_WRITE);
+    return submit(L, &request, request_on_done);
+}
+
+/* Binary data can end with a newline by chance. */
+static bool is_line_of_text(struct bytes data)
+{
+    return data.size > 0 && data.size <= FILES_BYTES_MAX && data.data[data.size - 1] == '\n' &&
+           memchr(data.data, 0, data.size) == NULL && text_is_utf8(data);
+}
+
+/* fs.append(path, data, {mode}?) -> true | nil, err */
+static int fs_append(lua_State *L)
+{
+    struct files_request request = check_write(L, FILES_APPEND);
+    /* A record that a crash has cut short must not spoil the next one, which is acknowledged. */
+    request.starts_line = is_line_of_text(request.data);
     return submit(L, &request, request_on_done);
 }
 
@@ -140,7 +164,7 @@ static int core_append_file(lua_State *L)
 {
     size_t size;
     struct files_request request = {
-        .operation = FILES_APPEND, .path = check_path(L, 1), .mode = 0600};
+        .operation = FILES_APPEND_UNSYNCED, .path = check_path(L, 1), .mode = 0600};
     const char *data = luaL_checklstring(L, 2, &size);
     request.data = bytes_of(data, size);
     return submit(L, &request, request_on_done);
@@ -154,9 +178,9 @@ static int core_discard_file(lua_State *L)
 
 void api_fs_add(lua_State *L)
 {
-    static const luaL_Reg functions[] = {{"read", fs_read},     {"write", fs_write},
-                                         {"stat", fs_stat},     {"list", fs_list},
-                                         {"remove", fs_remove}, {NULL, NULL}};
+    static const luaL_Reg functions[] = {
+        {"read", fs_read},     {"write", fs_write},   {"stat", fs_stat}, {"list", fs_list},
+        {"remove", fs_remove}, {"append", fs_append}, {NULL, NULL}};
     static const luaL_Reg internal[] = {
         {"append_file", core_append_file}, {"discard_file", core_discard_file}, {NULL, NULL}};
     luaL_setfuncs(L, internal, 0);

@@ -8,6 +8,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/resource.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
@@ -310,10 +311,38 @@ static void stop_can_race_with_the_first_call(void **state)
     }
 }
 
+static void submit_append(struct fixture *f, const char *path, const char *text)
+{
+    const struct files_port *port = script_files_port(f->files);
+    port->submit(port->ctx, ++f->calls,
+                 &(struct files_request){.operation = FILES_APPEND,
+                                         .path = path,
+                                         .data = bytes_of_string(text),
+                                         .mode = FILES_MODE_DEFAULT});
+}
+
+static void failed_append_leaves_no_partial_record(void **state)
+{
+    struct fixture *f = *state;
+    submit_append(f, "a/log", "first\n");
+    expect(f, ERR_OK, NULL);
+    struct rlimit before;
+    assert_int_equal(getrlimit(RLIMIT_FSIZE, &before), 0);
+    /* The kernel writes the part that fits, as on a full disk. */
+    assert_int_equal(setrlimit(RLIMIT_FSIZE, &(struct rlimit){9, before.rlim_max}), 0);
+    submit_append(f, "a/log", "second\n");
+    expect(f, ERR_IO, "a/log: File too large");
+    assert_int_equal(setrlimit(RLIMIT_FSIZE, &before), 0);
+    expect_read(f, "a/log", ERR_OK, "first\n");
+    submit_append(f, "/dev/null", "x");
+    expect(f, ERR_IO, "not a regular file");
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test_setup_teardown(file_contents_round_trip, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(failed_append_leaves_no_partial_record, set_up, tear_down),
         cmocka_unit_test_setup_teardown(kernel_settings_can_be_read, set_up, tear_down),
         cmocka_unit_test_setup_teardown(failures_name_the_path_and_the_reason, set_up, tear_down),
         cmocka_unit_test_setup_teardown(overwrite_preserves_mode_and_symlink, set_up, tear_down),
