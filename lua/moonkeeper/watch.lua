@@ -5,10 +5,13 @@
 -- that reads a watch decodes values, so an oversized value affects only the watches that cover its key. A
 -- failed watch is closed and reports the error to its reader.
 --
--- The initial keys are listed from the local state. Changes made before the follower started are read from
--- the node's change history. A change that the listing already reflects is skipped. If changes are lost (the
--- node has evicted them or the reader is too slow), the watch emits a "gap" and lists the keys again. All
--- changes made by one log entry become readable together.
+-- A queue is only a cache of the node's change history. A watch reads, in this order:
+--   1. the listing, if it has asked for the initial keys or has had a gap;
+--   2. the history, from `history_index` until just before `from`, if it is behind;
+--   3. its queue, which receives the changes from the index `from` on.
+-- A watch is behind if it starts in the past or if its queue was discarded for lack of space. Only if the
+-- history has lost the changes too does the watch emit a "gap" and list the keys again. A change that the
+-- listing already reflects is skipped. All changes made by one log entry become readable together.
 --
 -- A task can be killed anywhere in this module, so shared state is changed inside core.call_atomic().
 local core = require "moonkeeper.core"
@@ -18,6 +21,7 @@ local task = require "moonkeeper.task"
 
 local QUEUE_MAX = 4096
 local QUEUES_BYTES_MAX = 16 << 20 -- encoded changes in all queues
+local BATCHES_BYTES = 4 << 20 -- divided among the watches that read from the history
 local WAIT_MS = 60000
 local RETRY_MS = 100
 local REAUTHORIZE_MS = 1000 -- how often an idle watch checks for permission changes
@@ -28,32 +32,20 @@ Watch.__name = "watch"
 
 -- ---- registry -----------------------------------------------------------------------------------
 
-local all = {}
+local all, behind = {}, {}
 local by_prefix, by_owner = {}, {}
 local lengths = {} -- number of watches per prefix length
 local follower -- nil while there is no watch
 
 local queued_bytes = 0 -- bytes in all queues
 
-local function new_queue() return { first = 1, last = 0, bytes = 0 } end
+-- `taken` counts the changes of the entry `taken_index` that the reader has removed.
+local function new_queue() return { first = 1, last = 0, bytes = 0, taken_index = 0, taken = 0 } end
 
 local function drop_queue(watch)
+  if watch.queue.last == 0 then return end
   queued_bytes = queued_bytes - watch.queue.bytes
   watch.queue = new_queue()
-end
-
--- watch.history is { batch, index }, where index belongs to the batch's current change. The batch stays
--- outside the Lua heap, and is charged to the watch's user until it is closed.
-local function drop_history(watch)
-  if watch.history then watch.history.batch:close() end
-  watch.history = nil
-end
-
--- Moves to the next change that the queue does not contain.
-local function advance_history(watch)
-  local index = watch.history.batch:next()
-  watch.history.index = index
-  if not index or index >= watch.from then drop_history(watch) end
 end
 
 -- A bag is an unordered array. Each item stores its position for constant-time removal.
@@ -80,12 +72,43 @@ end
 
 local function copy_bag(bag) return table.move(bag, 1, #bag, 1, {}) end
 
+-- The reader has already received the first `skip` changes of the entry at `index`.
+local function enter_history(watch, index, skip)
+  watch.history_index, watch.history_skip = index, skip
+  bag_add(behind, watch)
+end
+
+-- watch.history is { batch, index }, where index belongs to the batch's current change. The batch stays
+-- outside the Lua heap, and is charged to the watch's user until it is closed. history_index then refers to
+-- the next batch.
+local function close_batch(watch)
+  if watch.history then watch.history.batch:close() end
+  watch.history = nil
+end
+
+local function leave_history(watch)
+  close_batch(watch)
+  if watch.history_index then bag_remove(behind, watch) end
+  watch.history_index = nil
+end
+
+-- Returns true if some changes are neither in the current batch nor in the queue, which is then empty.
+local function needs_history(watch) return watch.history_index and watch.history_index < watch.from end
+
+-- Moves to the next change that the queue does not contain.
+local function advance_history(watch)
+  local index = watch.history.batch:next()
+  watch.history.index = index
+  if index and index < watch.from then return end
+  if needs_history(watch) then close_batch(watch) else leave_history(watch) end
+end
+
 local function remove(watch)
   if watch.closed then return end
   watch.closed, watch.idle_from = true, false
   core.unwatch_prefix(watch.registration)
   drop_queue(watch)
-  drop_history(watch)
+  leave_history(watch)
   bag_remove(all, watch)
   index_remove(by_prefix, watch.prefix, watch)
   if watch.owner then index_remove(by_owner, watch.owner, watch) end
@@ -97,41 +120,36 @@ end
 
 -- Returns true if the next event can come only from the queue, provided that the reader is authorized.
 local function is_caught_up(watch)
-  return not (watch.closed or watch.failure or watch.lost or watch.must_list or watch.listed
-    or watch.history or watch.history_index)
+  return not (watch.closed or watch.failure or watch.must_list or watch.listed or watch.history_index)
 end
 
--- Discards pending events and forces a new listing. `index` is the index of the last known log entry.
---
--- bundled:etcd resumes from the change history instead of listing the keys again, and reads two fields for
--- that purpose. `first_lost_index` is the earliest index whose changes may have been lost, and `is_compacted`
--- is true if the start index is no longer in the history.
-local function mark_gap(watch, index)
-  if watch.lost then return end
-  local oldest = watch.queue[watch.queue.first]
-  if is_caught_up(watch) then watch.first_lost_index = oldest and oldest.index or index end
-  watch.gap_index = math.max(watch.gap_index, index)
+-- Makes the watch read its queued changes, and those of the log entries `first` through `last`, from the
+-- history.
+local function fall_behind(watch, first, last)
+  local queue = watch.queue
+  if not watch.history_index then
+    local index = queue.first <= queue.last and queue[queue.first].index or first
+    enter_history(watch, index, queue.taken_index == index and queue.taken or 0)
+  end
   drop_queue(watch)
-  drop_history(watch)
-  watch.listed, watch.history_index = nil, nil
-  watch.lost, watch.idle_from = true, false
+  watch.from, watch.idle_from = last + 1, false
   watch.ready:set()
 end
 
--- A watch without a start index ignores the entries that the node replays after a restart.
-local function wants_entry(watch, index)
-  return index >= watch.from and (watch.has_start or index > core.replay_index())
+-- Returns the first index that the queue accepts. A watch without a start index ignores the entries that the
+-- node replays after a restart.
+local function first_wanted_index(watch)
+  return watch.has_start and watch.from or math.max(watch.from, core.replay_index() + 1)
 end
 
 -- Reads a watch's changes from the history. bundled:etcd narrows the prefix with `first_key` and `end_key`,
 -- so that evicted changes to other keys do not count as lost.
-local function read_changes(watch, from, last)
-  return core.changes(watch.prefix, from, 0, watch.first_key, watch.end_key, last)
+local function read_changes(watch, from, last, batch_bytes)
+  return core.changes(watch.prefix, from, 0, watch.first_key, watch.end_key, last, batch_bytes)
 end
 
 -- `answers` avoids repeating the request for watches of the same keys.
-local function is_unchanged(watch, first, last, answers)
-  local from = math.max(first, watch.from)
+local function is_unchanged(watch, from, last, answers)
   local question = ("sssj"):pack(watch.prefix, watch.first_key or "", watch.end_key or "", from)
   if answers[question] == nil then
     local batch <close>, next_index, compacted = read_changes(watch, from, last)
@@ -140,40 +158,42 @@ local function is_unchanged(watch, first, last, answers)
   return answers[question]
 end
 
--- Reports a gap to each watch that may need any of the lost log entries `first` through `last`.
-local function mark_gap_all(first, last)
+-- The follower has missed the log entries `first` through `last`. A watch that they do not concern keeps its
+-- queue, because the history may have lost the queued changes too.
+local function skip_entries(first, last)
   local answers = {}
   for _, watch in ipairs(core.call_atomic(copy_bag, all)) do
     core.reset_budget()
-    local is_affected = not watch.closed and not watch.lost and wants_entry(watch, last)
-    if is_affected and not is_unchanged(watch, first, last, answers) then
-      core.call_atomic(mark_gap, watch, first - 1)
-    end
+    local from = math.max(first, first_wanted_index(watch))
+    local is_affected = from <= last and not watch.closed and not is_unchanged(watch, from, last, answers)
+    if is_affected and not watch.closed then core.call_atomic(fall_behind, watch, from, last) end
   end
 end
 
 -- Frees space in the shared budget. If this watch is within its fair share, the largest queue is
 -- discarded to make room.
 local function reserve_bytes(watch, bytes, index)
-  while queued_bytes + bytes > QUEUES_BYTES_MAX and not watch.lost do
+  while queued_bytes + bytes > QUEUES_BYTES_MAX and index >= watch.from do
     local victim = watch
     if watch.queue.bytes + bytes <= QUEUES_BYTES_MAX // #all then
       for _, other in ipairs(all) do
         if other.queue.bytes > victim.queue.bytes then victim = other end
       end
     end
-    mark_gap(victim, index)
+    fall_behind(victim, index, index)
   end
 end
 
 -- change: { index, encoded, is_alone }, shared between watches.
 local function enqueue(watch, change)
   watch.idle_from = false
-  if watch.closed or watch.failure or not wants_entry(watch, change.index) then return end
+  if watch.closed or watch.failure or change.index < first_wanted_index(watch) then return end
   local queue, bytes = watch.queue, #change.encoded
-  if queue.last - queue.first >= watch.capacity then mark_gap(watch, change.index) end
+  if needs_history(watch) or queue.last - queue.first >= watch.capacity then
+    return fall_behind(watch, change.index, change.index)
+  end
   reserve_bytes(watch, bytes, change.index)
-  if watch.lost then return end
+  if change.index < watch.from then return end -- Its own queue was discarded.
   queue[queue.last + 1] = change
   queue.last = queue.last + 1
   queue.bytes, queued_bytes = queue.bytes + bytes, queued_bytes + bytes
@@ -184,6 +204,8 @@ local function dequeue(queue)
   queue[queue.first] = nil
   queue.bytes, queued_bytes = queue.bytes - #change.encoded, queued_bytes - #change.encoded
   queue.first = queue.first + 1
+  queue.taken = queue.taken_index == change.index and queue.taken + 1 or 1
+  queue.taken_index = change.index
   return change
 end
 
@@ -272,7 +294,7 @@ local function follow(self)
     local batch <close>, next_index, compacted = core.changes(nil, from, WAIT_MS)
     if batch then
       self.next_index = next_index -- watches added from now on start after this batch
-      if compacted then mark_gap_all(from, next_index - 1) end
+      if compacted then skip_entries(from, next_index - 1) end
       dispatch_batch(batch)
       self.queued_until = next_index
     else -- The node is shutting down or overloaded.
@@ -297,8 +319,7 @@ local function add(watch, from)
   -- The node applies entries while its local apps are loading.
   if not from and core.starts_with_node() then from = core.replay_index() + 1 end
   -- A listing reflects every change in the history.
-  if from and from < watch.from and not watch.must_list then watch.history_index = from end
-  watch.gap_index = (watch.history_index or watch.from) - 1
+  if from and from < watch.from and not watch.must_list then enter_history(watch, from, 0) end
   watch.owner = core.watch_exit()
   bag_add(all, watch)
   index_add(by_prefix, watch.prefix, watch)
@@ -356,34 +377,55 @@ function Watch:read_page()
   local after = pages[1] and pages[#pages].upto
   local page, err = raft.query("kv", "list", { prefix = self.prefix, after = after, limit = 1000 },
     { read = "local" })
-  if not page then fail_if_permanent(self, err) end
-  if not page or self.lost then return false end
+  if not page then
+    fail_if_permanent(self, err)
+    return false
+  end
   pages[#pages + 1] = { index = page.index, upto = page.next }
   self.capacity = self.capacity + #page.items -- A long listing must not cause a queue overflow.
   self.pages, self.listed = pages, { items = page.items, first = 1, is_last = not page.next }
   return true
 end
 
--- Reads changes that predate the follower and precede queued changes. Returns false to request a
--- retry.
+-- The listing that follows a gap replaces all changes before `from`.
+local function mark_gap(watch, index)
+  leave_history(watch)
+  watch.gap_index, watch.must_list, watch.pages, watch.capacity = index, true, nil, QUEUE_MAX
+end
+
+local function open_batch(watch, batch, next_index)
+  watch.history, watch.history_index, watch.history_skip = { batch = batch }, next_index, 0
+  advance_history(watch)
+end
+
+-- Reads the next batch from the history. Returns false to request a retry.
 function Watch:read_history()
-  local batch, next_or_err, compacted = read_changes(self, self.history_index)
+  local position = self.history_index
+  local from, skip = position, self.history_skip
+  -- The history may have lost changes that the whole listing reflects.
+  if self.pages and from <= self.pages[1].index then from, skip = self.pages[1].index + 1, 0 end
+  local batch, next_or_err, compacted
+  if skip > 0 then -- `skip` counts queued changes, which first_key and end_key do not narrow.
+    batch, next_or_err, compacted = core.changes(self.prefix, from, 0, nil, nil, from)
+  else
+    batch, next_or_err, compacted = read_changes(self, from, nil, BATCHES_BYTES // #behind + 1)
+  end
   if not batch then
     fail_if_permanent(self, next_or_err)
     return false
   end
-  if self.lost or self.closed then
+  for _ = 1, skip do
+    core.reset_budget()
+    batch:next()
+  end
+  if self.history or self.history_index ~= position then -- Another task has closed or read the watch.
     batch:close()
-    return false
+  elseif compacted then
+    batch:close()
+    core.call_atomic(mark_gap, self, from - 1)
+  else
+    core.call_atomic(open_batch, self, batch, next_or_err)
   end
-  self.history = { batch = batch }
-  if compacted then
-    self.is_compacted = true
-    core.call_atomic(mark_gap, self, self.history_index - 1)
-    return false
-  end
-  self.history_index = next_or_err < self.from and next_or_err or nil
-  advance_history(self)
   return true
 end
 
@@ -421,7 +463,7 @@ function Watch:read_ahead()
     local done = self:read_page()
     if done then self.must_list = false end
     return done
-  elseif self.history_index and not self.history then
+  elseif self.history_index and not self.history and not self.listed then
     return self:read_history()
   end
 end
@@ -442,17 +484,25 @@ function Watch:is_listed(event)
   return event.index <= pages[low].index
 end
 
--- Returns true if no further event will be delivered for the log entry at `index`, and none of that entry's
--- events was lost.
+local function is_redundant(watch, change)
+  local event = watch.pages and decode(watch, change)
+  return event and watch:is_listed(event)
+end
+
+-- Returns true if no further event will be delivered for the log entry at `index`.
 function Watch:is_entry_complete(index)
-  if self.history then return self.history.index ~= index end
+  while self.history and self.history.index == index do
+    if not (self.pages and is_redundant(self, { encoded = self.history.batch:encoded() })) then
+      return false
+    end
+    core.call_atomic(advance_history, self)
+  end
   local changes, position = self.queue, self.queue.first
   while changes[position] and changes[position].index == index do
-    local event = self.pages and decode(self, changes[position])
-    if not event or not self:is_listed(event) then return false end
+    if not is_redundant(self, changes[position]) then return false end
     position = position + 1
   end
-  return not self.lost and not self.closed
+  return not self.closed
 end
 
 -- Returns the next event of the listing if there is one. Otherwise returns the next encoded change
@@ -495,13 +545,13 @@ function Watch:next(ms)
     if self.failure then
       self:close()
       break
-    elseif self.lost then
-      self.pages, self.listed, self.must_list, self.capacity = nil, nil, true, QUEUE_MAX
-      self.lost = false
-      return { type = "gap", index = self.gap_index }
+    elseif self.gap_index then
+      local event = { type = "gap", index = self.gap_index }
+      self.gap_index = nil
+      return event
     end
     local is_read = self:read_ahead()
-    self.must_retry = is_read == false and not self.lost and not self.failure
+    self.must_retry = is_read == false and not self.failure
     if self.must_retry then -- The node is starting, or the user is at one of its limits.
       if until_ms and core.now_ms() >= until_ms then
         return nil, core.error("timeout", "the state of this node cannot be read yet")

@@ -47,6 +47,7 @@ local EVENT_TYPES = { set = 0, delete = 1 }
 ---@field created integer Revision at which the watch was created.
 ---@field compacted integer Compaction revision at that time, or 0 if it does not apply.
 ---@field next_revision integer All events of earlier revisions have been sent.
+---@field is_compacted? boolean Whether the history has lost changes that the watch has not sent.
 ---@field is_quiet boolean Whether no event was sent in this progress interval.
 ---@field id_field? string Encoded watch_id, to append to a shared response; nil if that is impossible.
 
@@ -84,8 +85,8 @@ end
 
 local function is_open(session, watcher) return session.watchers[watcher.id] == watcher end
 
--- Records that there are no unsent events before a revision. Otherwise, after a gap, an idle watch would try
--- to resume from a revision that is no longer in the history.
+-- Records that there are no unsent events before a revision. Otherwise, an idle watch could try to resume
+-- from a revision that is no longer in the history.
 local function skip_to(watcher, revision)
   watcher.next_revision = math.max(watcher.next_revision, revision or 0)
 end
@@ -96,7 +97,8 @@ end
 local function add_next_event(watcher, events)
   local _ <close> = capacity.claim_heap()
   local change, err = watcher.changes:next(0)
-  if not change or change.type == "gap" then return nil, err end
+  watcher.is_compacted = change and change.type == "gap"
+  if not change or watcher.is_compacted then return nil, err end
   if #events == 0 then skip_to(watcher, change.index) end
   if matches(watcher, change) then
     messages.check_buffered(events:add { event_of(change, watcher.request.prev_kv) })
@@ -155,7 +157,6 @@ local function send_available(session, watcher)
     if not revision then
       local is_complete = #events == complete_bytes
       if is_complete and latest then flush(session, watcher, events, latest) end
-      if is_complete then skip_to(watcher, watcher.changes.first_lost_index) end
       return err and err.code == "timeout" and is_complete, err
     end
     if not can_batch(session, watcher, events, revision) then flush(session, watcher, events, revision) end
@@ -278,7 +279,7 @@ local function send_events(session, watcher)
   end
 end
 
--- A gap usually means that the watch's queue has overflowed, so the watch resumes from the history.
+-- A watch that is interrupted within a revision starts again at that revision.
 local function run_watcher(session, watcher)
   local _ <close> = capacity.claim(session.stream.req.user, capacity.watch_units(watcher.request))
   if watcher.compacted > 0 and watcher.next_revision < watcher.compacted then
@@ -288,7 +289,7 @@ local function run_watcher(session, watcher)
     local err = send_events(session, watcher)
     if err then
       close_watcher(session, watcher, { cancel_reason = tostring(err) })
-    elseif is_open(session, watcher) and watcher.changes.is_compacted then
+    elseif is_open(session, watcher) and watcher.is_compacted then
       close_watcher(session, watcher, { compact_revision = mk.raft.status().last_applied + 1 })
     end
   end

@@ -309,9 +309,10 @@ class KnownBugs(unittest.TestCase):
 
 class Recipes(ScriptTest):
     def test_recipes_survive_faults(self):
-        with open(os.path.join(HERE, "..", "..", "lua", "RECIPES.md")) as page:
-            for text, name in re.findall(r"(?s)```lua\n(-- (\S+\.lua)\n.*?)```", page.read()):
-                self.write(name, text)
+        for path in ("RECIPES.md", "reference/kv.md"):
+            with open(os.path.join(HERE, "..", "..", "lua", path)) as page:
+                for text, name in re.findall(r"(?s)```lua\n(-- (\S+\.lua)\n.*?)```", page.read()):
+                    self.write(name, text)
         result = run(os.path.join(HERE, "recipes", "explore.lua"), cwd=self.directory)
         self.assertEqual(result.returncode, 0, result.stdout)
 

@@ -111,9 +111,13 @@ t.it("a watch resumes at the first revision that it has not sent completely", fu
   function api.kv.watch(_, options)
     table.insert(starts, options.from)
     local changes = table.remove(batches, 1)
-    return setmetatable({ is_compacted = not batches[1], wait = function() end, close = function() end,
-      next = function() return table.remove(changes, 1) or { type = "gap" } end },
-        { __close = function() end })
+    local function next_change()
+      if changes[1] then return table.remove(changes, 1) end
+      if batches[1] then return nil, { code = "timeout" } end
+      return { type = "gap" }
+    end
+    return setmetatable({ wait = function() end, close = function() end, next = next_change },
+      { __close = function() end })
   end
   package.path = package.path .. ";scripts/?.lua"
   local messages = fakes.extend("etcd.messages", { query = function() return { index = 9 } end,

@@ -90,24 +90,112 @@ t.describe("watches", function()
     t.eq(seen, { "set", "w/1", "fenced" })
   end, { modes = { "sim" } })
 
-  t.it("a lagging reader receives one gap event and then the current keys", function(mode)
-    local c <close> = t.cluster { mode = mode }
-    c:start()
-    local leader = c:wait_leader()
-    local seen = t.ok(leader:eval [[
-      local seen = {}
-      local changes <close> = mk.kv.watch("w/")
-      local ops = {}
-      for i = 1, 128 do ops[i] = { op = "set", key = "w/" .. i, value = i } end
-      for _ = 1, 40 do assert(mk.raft.propose("kv", "txn", { ops = ops })) end
-      for ev in changes do
-        if ev.type == "gap" then assert(mk.kv.set("w/1", "new")) end
-        seen[ev.type] = (seen[ev.type] or 0) + 1
-        if ev.type == "synced" then return seen end
+  -- write(n) commits n transactions of 128 keys, whose values count upward. read() checks that a watch
+  -- returns these values in order, and returns the last one and the type of the event that interrupts them.
+  local SLOW_READER = [[
+    local written = 0
+    local function write(count, padding)
+      for _ = 1, count do
+        local ops = {}
+        for i = 1, 128 do ops[i] = { op = "set", key = "w/" .. i, value = { written + i, padding } } end
+        written = written + 128
+        assert(mk.kv.txn(ops))
       end
-    ]])
-    t.eq(seen, { gap = 1, set = 128, synced = 1 })
-  end, { modes = { "sim" } })
+    end
+    local function read(watch, seen, count)
+      for number = seen + 1, seen + (count or 1000000) do
+        local ev = watch:next(100)
+        if not ev or ev.type ~= "set" then return number - 1, ev and ev.type end
+        assert(ev.value[1] == number and ev.last == (number % 128 == 0), number)
+      end
+      return seen + count
+    end
+  ]]
+
+  local function slow_test(name, source, want, history_bytes)
+    t.it(name, function()
+      local c <close> = t.cluster { n = 1, limits = { history_bytes = history_bytes } }
+      c:start()
+      t.eq(t.ok(c:wait_leader():eval(SLOW_READER .. source)), want)
+    end, { modes = { "sim" } })
+  end
+
+  slow_test("a slow reader continues from the history, even within a transaction", [[
+    local watch <close> = mk.kv.watch "w/"
+    write(2)
+    local seen = read(watch, 0, 130)
+    write(34)
+    seen = read(watch, seen, 4400) -- into the last batch, so that the queue fills again
+    write(34)
+    seen = read(watch, seen)
+    write(1)
+    return { read(watch, seen), watch:progress() ~= nil }
+  ]], { 71 * 128, true })
+
+  slow_test("slow readers of large values lose nothing when their queues run out of memory", [[
+    local watches, seen = {}, {}
+    for i = 1, 5 do watches[i] = mk.kv.watch "w/" end
+    local fast = mk.task.spawn(function() return (read(mk.kv.watch "w/", 0)) end)
+    write(1, ("x"):rep(8000))
+    for i = 1, 5 do seen[i] = read(watches[i], 0, i) end
+    write(3, ("x"):rep(8000))
+    seen[6] = fast:join()
+    for i = 1, 5 do seen[i] = read(watches[i], seen[i]) end
+    return seen
+  ]], { 512, 512, 512, 512, 512, 512 })
+
+  slow_test("a slow reader's queue stays empty after it has run out of memory", [[
+    local watch <close> = mk.kv.watch "w/"
+    local function write_large(first, last)
+      for i = first, last do assert(mk.kv.set("w/" .. i, ("x"):rep(1000000))) end
+      mk.task.sleep(10)
+      collectgarbage()
+      return collectgarbage "count"
+    end
+    local overflow_kib, later_kib, count = write_large(1, 17), write_large(18, 19), 0
+    while watch:next(100) do count = count + 1 end
+    -- The queue has its whole capacity of 16 such changes again.
+    return { later_kib - overflow_kib < 500, count, write_large(20, 35) - later_kib > 15000 }
+  ]], { true, 19, true }, 32 << 20)
+
+  slow_test("a reader that is behind the history receives one gap and then the current keys", [[
+    local watch <close> = mk.kv.watch "w/"
+    write(40, ("x"):rep(100))
+    local types = { set = 0 }
+    for ev in function() return watch:next(100) end do
+      if ev.type == "gap" then write(40, ("x"):rep(100)) end -- The listing covers these changes too.
+      types[ev.type] = (types[ev.type] or 0) + 1
+    end
+    return types
+  ]], { gap = 1, set = 128, synced = 1 }, 1 << 20)
+
+  slow_test("changes from the history follow a listing and do not repeat it", [[
+    for first = 1000, 2000, 100 do
+      local ops = {}
+      for i = 1, 100 do ops[i] = { op = "set", key = "w/" .. first + i, value = 0 } end
+      assert(mk.kv.txn(ops))
+    end
+    local watch <close> = mk.kv.watch("w/", { initial = true })
+    watch:next() -- Reads the first of two pages.
+    assert(mk.kv.txn { { op = "set", key = "w/1001", value = 1 }, { op = "set", key = "w/2100", value = 1 } })
+    write(42)
+    repeat local ev = watch:next() until assert(ev.last == nil) and ev.type == "synced"
+    local ev = watch:next()
+    return { ev.key, ev.last }
+  ]], { "w/1001", true })
+
+  slow_test("the batches of many slow readers share a limit", [[
+    local core, from, watches = require "moonkeeper.core", assert(mk.kv.set("start", 1)).index, {}
+    for i = 1, 10 do assert(mk.kv.set("w/" .. i, ("x"):rep(10000))) end
+    for i = 1, 200 do watches[i] = mk.kv.watch("w/", { from = from }) end
+    local changes, requests = core.changes, 0
+    core.changes = function(prefix, ...)
+      requests = requests + (prefix and 1 or 0)
+      return changes(prefix, ...)
+    end
+    for i = 1, 10 do assert(watches[1]:next().key == "w/" .. i) end
+    return requests
+  ]], 4)
 
   t.it("a backlog larger than the memory limit is replaced by a gap and a full listing [slow]", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }

@@ -64,9 +64,9 @@ function core.call_atomic(...) end
 ---@return any ...
 function core.cancel_children(...) end
 
--- changes(prefix, from, wait_ms, [first_key], [end_key], [last]) -> Batch, next index, compacted |
--- nil, err. The caller closes the batch. If compacted is true, the changes before the next index are
--- lost. A nil prefix selects the prefixes that were passed to watch_prefix().
+-- changes(prefix, from, wait_ms, [first_key], [end_key], [last], [batch_bytes]) -> Batch, next index,
+-- compacted | nil, err. The caller closes the batch. If compacted is true, the changes before the next
+-- index are lost. A nil prefix selects the prefixes that were passed to watch_prefix().
 -- (src/script/api/changes.c)
 ---@return any ...
 function core.changes(...) end

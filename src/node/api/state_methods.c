@@ -153,6 +153,7 @@ static void submit_read(const struct call *c, const struct machine_request *q,
         write_str(&query, r.first_key);
         write_str(&query, r.end_key);
         write_u64(&query, r.last_index);
+        write_u64(&query, r.batch_bytes);
     }
     r.query = buffer_bytes(&query);
     r.caller = *c->caller;
@@ -250,6 +251,7 @@ void method_changes(const struct call *c, struct params *p)
     struct bytes lo = params_next(p) ? read_str_or_bin(&p->r, SIZE_MAX) : bytes_of_string("");
     struct bytes hi = params_next(p) ? read_str_or_bin(&p->r, SIZE_MAX) : bytes_of_string("");
     uint64_t last = params_next(p) ? read_u64(&p->r) : 0;
+    uint64_t batch_bytes = params_next(p) ? read_u64(&p->r) : 0;
     if (!params_end(p) || from == 0 || (!has_prefix && !c->caller->is_script)) {
         call_reject_params(c, NULL);
         return;
@@ -269,6 +271,7 @@ void method_changes(const struct call *c, struct params *p)
                                       .first_key = lo,
                                       .end_key = hi,
                                       .last_index = last,
+                                      .batch_bytes = batch_bytes,
                                       .timeout_us =
                                           timeout_us > 0 ? timeout_us : DEFAULT_TIMEOUT_MS * 1000});
     buffer_close(&args);

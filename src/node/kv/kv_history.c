@@ -372,7 +372,8 @@ static bool scan_change(struct history_scan *r, const struct kv_change *change,
                         struct kv_history_position rest)
 {
     bool is_full = r->count >= REPLY_CHANGES_MAX || r->changes.size >= REPLY_BYTES_MAX ||
-                   ++r->visited > VISITED_MAX || (r->q->last != 0 && change->index > r->q->last);
+                   ++r->visited > VISITED_MAX || (r->q->last != 0 && change->index > r->q->last) ||
+                   (r->q->batch_bytes != 0 && r->changes.size >= r->q->batch_bytes);
     if (r->last != change->index && is_full) {
         r->next = change->index;
         return false;

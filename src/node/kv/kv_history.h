@@ -102,6 +102,8 @@ bool kv_history_blocks_eviction(const struct kv_history *h, raft_index from);
 struct kv_history_query {
     raft_index from;
     raft_index last; /* If not 0, the reply may end after this entry. */
+    /* If not 0, the reply ends with the entry that makes it reach this size, or earlier. */
+    uint64_t batch_bytes;
     struct kv_keys keys;
     /* If not NULL, omit keys that the scripts in this script host are not watching. */
     struct script_host *watcher;

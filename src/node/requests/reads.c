@@ -396,6 +396,7 @@ static struct kv_history_query read_history_query(const struct pending_read *x, 
     q.keys.lo = read_str_or_bin(&r, SIZE_MAX);
     q.keys.hi = read_str_or_bin(&r, SIZE_MAX);
     q.last = read_u64(&r);
+    q.batch_bytes = read_u64(&r);
     return q;
 }
 

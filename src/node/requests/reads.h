@@ -95,6 +95,7 @@ struct read_request {
     /* READ_CHANGES: bounds that narrow the prefix, and therefore need no permission. */
     struct bytes first_key, end_key;
     raft_index last_index;      /* READ_CHANGES: last entry of interest, or 0. */
+    uint64_t batch_bytes;       /* READ_CHANGES: see struct kv_history_query. */
     struct kv_range_read range; /* READ_RANGE */
     uint64_t timeout_us;
     struct node_caller caller;

@@ -127,7 +127,7 @@ static struct bytes opt_bytes(lua_State *L, int index)
     return bytes_of(text, size);
 }
 
-/* changes(prefix, from, wait_ms, [first_key], [end_key], [last]) -> Batch, next index, compacted | nil, err.
+/* changes(prefix, from, wait_ms, [first_key], [end_key], [last], [batch_bytes]) -> Batch, next index, compacted | nil, err.
  * The caller closes the batch. If compacted is true, the changes before the next index are lost. A nil prefix selects the
  * prefixes that were passed to watch_prefix(). Stack: [-0, +2 or +3]. */
 static int core_changes(lua_State *L)
@@ -135,11 +135,11 @@ static int core_changes(lua_State *L)
     const struct bytes prefix = opt_bytes(L, 1), first_key = opt_bytes(L, 4),
                        end_key = opt_bytes(L, 5);
     lua_Integer from = luaL_checkinteger(L, 2), wait_ms = luaL_checkinteger(L, 3);
-    lua_Integer last = luaL_optinteger(L, 6, 0);
-    const bool has_bounds = first_key.data != NULL || last != 0;
+    lua_Integer last = luaL_optinteger(L, 6, 0), batch_bytes = luaL_optinteger(L, 7, 0);
+    const bool has_bounds = first_key.data != NULL || last != 0 || batch_bytes != 0;
     task_require_waitable(L);
     struct buffer params = {0};
-    write_array(&params, has_bounds ? 6 : 3);
+    write_array(&params, has_bounds ? 7 : 3);
     if (prefix.data != NULL) {
         write_str(&params, prefix);
     } else {
@@ -151,6 +151,7 @@ static int core_changes(lua_State *L)
         write_str(&params, first_key);
         write_str(&params, end_key);
         write_i64(&params, last);
+        write_i64(&params, batch_bytes);
     }
     return request_wait_then(L, "changes", &params, changes_received);
 }

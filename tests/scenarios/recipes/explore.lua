@@ -1,4 +1,5 @@
--- Explores the scripts of lua/RECIPES.md, which ../explore.py saves in the working directory.
+-- Explores the scripts of lua/RECIPES.md and lua/reference/kv.md, which ../explore.py saves in the working
+-- directory.
 local t = require "moonkeeper.test"
 
 t.requires "sim"
@@ -38,6 +39,27 @@ t.it("haproxy.lua loads the services that register.lua finds healthy", function(
   c:start()
   explore_until(c, counts, 3)
 end)
+
+t.it("journal.lua records every change of a burst, or lists the keys again after a restart", function()
+  local c <close> = t.cluster {}
+  c:start()
+  t.ok(c:deploy("journal", "journal.lua", { trial_ms = 0 }))
+  for batch = 0, 39 do
+    local ops = {}
+    for i = 1, 128 do ops[i] = { op = "set", key = "orders/" .. i, value = batch * 128 + i } end
+    t.ok(c:propose("kv", "txn", { ops = ops }))
+  end
+  c:explore { for_ms = 3000, runs = 12, max_faults = 2 }
+  for _, node in ipairs(c:nodes()) do
+    c:run_until(function()
+      c:run_for(1000)
+      local text = t.ok(node:eval 'return mk.fs.read "orders.jsonl" or ""')
+      t.eq(text:find '"gap"', nil)
+      local changes, listings = select(2, text:gsub('"last"', "")), select(2, text:gsub('"synced"', ""))
+      return changes == 40 * 128 or listings > 1
+    end, 60000, "the journal is complete")
+  end
+end, { timeout_ms = 300000 })
 
 t.it("sessions.lua names the leader", function()
   local c <close> = t.cluster { scripts = { "sessions.lua" } }

@@ -121,6 +121,8 @@ static void watch_from_compacted_index_gets_gap(void **state)
     settle(&f);
     reply_changes(&f); /* The watch asks whether its own prefix has changed. */
     settle(&f);
+    reply_changes(&f); /* It then tries to read the changes. */
+    settle(&f);
     assert_logged(&f, "1: gap 0");
     node.last = 9;
     reply_changes(&f);
