@@ -92,6 +92,20 @@ for _, case in ipairs {
   end)
 end
 
+for _, case in ipairs { { "http", "unreachable" }, { "socket", "unreachable" }, { "program", "1 " } } do
+  local kind, outcome = table.unpack(case)
+  t.it(("dependency_down fails the %s calls of all nodes, even of one that was down"):format(kind), function()
+    c:crash(1)
+    local injection = c:inject { fault = "dependency_down", mock = MOCKS[kind], for_ms = 2000 }
+    c:run_for(1)
+    c:restart(1)
+    t.eq({ call(1, kind), call(2, kind), effects }, { outcome, outcome, 0 })
+    t.eq({ c:node(2):is_broken(MOCKS[kind]), (call(2, "file")) }, { true, SUCCESS.file })
+    injection:wait()
+    t.eq({ call(2, kind), c:node(2):is_broken() }, { SUCCESS[kind], false })
+  end)
+end
+
 t.it("host_error ends the runs and connections that began earlier", function()
   c:program "daemon"
   c:inject { fault = "host_error", mock = "daemon", target = 1, delay_ms = 500 }
@@ -119,6 +133,8 @@ t.it("invalid options are rejected", function()
   for pattern, fn in pairs {
     ["mock must be one of db"] = function() c:inject { fault = "host_error", mock = "dumb" } end,
     ["mock must be one of"] = function() c:inject { fault = "host_hang" } end,
+    ["accepts no target"] = function() c:inject { fault = "dependency_down", mock = URL, target = 1 } end,
+    ["not apply to mk.fs"] = function() c:inject { fault = "dependency_down", mock = "mk.fs" } end,
     ["status must be"] = function() c:inject { fault = "exit_error", kind = "program", status = 0 } end,
     ["unknown fault of a mock 'crash'"] = function() c:program("dump", { faults = { "crash" } }) end,
     ["unknown fault 'drian'"] = function() c:explore { for_ms = 1, exclude = { "drian" } } end,

@@ -130,6 +130,19 @@ class Search(ScriptTest):
           c:run_for(100)"""
         self.assertIn("timeout: no fault", self.run_test(body, code=1))
 
+    def test_default_search_takes_a_server_away_from_all_nodes(self):
+        script = """local mk = require "moonkeeper"
+          mk.timer.every(1000, function() mk.http.get "http://bank.example/" end)"""
+        body = """local last_ms = 0
+          c:http_server("http://bank.example/", function()
+            t.ok(c:now_ms() - last_ms < 30000, "a long outage")
+            last_ms = c:now_ms()
+          end)
+          c:explore { for_ms = 2000, runs = 48, max_faults = 1 }
+          c:run_for(1500)"""
+        output = self.run_test(body, "--seed", "1", code=1, script=script)
+        self.assertRegex(list_schedules(output)[0][0], "^all nodes got only errors from http://bank.example/")
+
     def test_mocks_limit_their_faults(self):
         body = """c:http_server("http://bank.example/", { faults = { %s } })
           c:program("ship", { run_ms = 10, faults = {} })

@@ -479,6 +479,7 @@ function Cluster:check_token_order(opts) end
 ---| "move" # The singletons that the node holds are moved.
 ---| "host_error" # For for_ms, the node's calls to `mock` fail. Without `status`, a server refuses connections.
 ---| "host_hang" # For for_ms, the node's calls to `mock` get no answer.
+---| "dependency_down" # Like host_error, but for all nodes at once.
 ---| "late_request" # The request reaches the server for_ms after its timeout.
 ---| "slow_reply" # The reply takes for_ms (default: 95% of the timeout), or the program runs that much longer.
 ---| "refuse" # An HTTP or TCP connection is refused.
@@ -532,7 +533,7 @@ function Cluster:check_token_order(opts) end
 ---@field for_ms number? Length of the fault. Default: 1000.
 ---@field heal_at t.ActionFilter? An action that ends the fault before for_ms has passed.
 ---@field by_ms integer? Size of a clock_step; may be negative.
----@field mock string? The mock that host_error or host_hang breaks. Default: that of the action.
+---@field mock string? The mock that host_error, host_hang or dependency_down breaks. Default: that of the action.
 ---@field status integer? HTTP status or exit code. Default: 503 or 1.
 ---@field settings table<string, table>? For reconfigure, new top-level settings by app.
 
@@ -721,7 +722,7 @@ function Node:alive() end
 ---@async
 ---@return boolean
 function Node:is_running() end
----Returns true while the fault host_error or host_hang affects the node.
+---Returns true while the fault host_error, host_hang or dependency_down affects the node.
 ---@param mock string? Considers only this program, URL prefix or address.
 ---@return boolean
 function Node:is_broken(mock) end

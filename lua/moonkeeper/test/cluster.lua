@@ -632,7 +632,7 @@ function Node:alive() return try("node_process", self.cluster.number, self.id) ~
 -- Unlike alive(), returns false while the node is paused.
 function Node:is_running() return try("node_process", self.cluster.number, self.id) == "running" end
 
--- Returns true during the faults host_error and host_hang, optionally only for one mock.
+-- Returns true during host_error, host_hang and dependency_down, optionally only for one mock.
 function Node:is_broken(mock)
   if mock == nil then return next(self.broken) ~= nil end
   mock = self.cluster.mock_names[mock] or mock

@@ -9,6 +9,7 @@
 --               nil for a call to moonkeeper itself.
 --   options     The set of the optional fields of t.Fault that only some faults accept.
 --   weights     How often the planner aims the fault at each point, or at a mock that may be `idle`.
+--   hits_all    Whether the fault affects all nodes at once, so that it has no target.
 --   times_out   Whether the call fails only when its timeout has passed.
 --   is_outage   Whether the minimizer may try a crash instead, which is easier to understand.
 --   is_unsafe   Whether the fault violates the documented assumptions, so that it must be requested by name.
@@ -53,12 +54,15 @@ return {
   drain = { verb = "was drained", layer = "drain", options = PERIOD, weights = RARE },
   move = { verb = "had its singletons moved", layer = "singletons", weights = RARE },
 
-  -- ---- broken hosts ----
+  -- ---- broken hosts and dependencies ----
   host_error = { verb = "got only errors from", layer = "mock",
     options = { for_ms = true, mock = true, status = true }, weights = { before = 4, idle = 12 },
     can_hit = function(_, mock) return mock ~= nil end },
   host_hang = { verb = "got no answer from", layer = "mock", options = { for_ms = true, mock = true },
     weights = { before = 3, idle = 5 }, can_hit = can_stall },
+  dependency_down = { verb = "got only errors from", layer = "mock", hits_all = true,
+    options = { for_ms = true, mock = true, status = true }, weights = { before = 4, idle = 8 },
+    can_hit = function(_, mock) return mock and mock.kind ~= "file" end },
 
   -- ---- calls ----
   lose_request = { verb = "lost the request", call = "lose_request", times_out = true,

@@ -29,11 +29,14 @@ end
 
 local function format_line(time_ms, text) return ("%8.3f  %s"):format(time_ms / 1000, text) end
 
-local function describe_moment(action, node, delay_ms)
+local function describe_moment(action, entry, delay_ms)
+  local is_obvious = action.node == entry.node.id and not entry.kind.hits_all
   return ("%s%s%s%s"):format(delay_ms and format_ms(delay_ms) .. " " or "",
     actions.describe_point(action):gsub("^before", delay_ms and "after the call, before" or "%0"),
-    action.node ~= node.id and " on n" .. action.node or "", actions.describe_location(action))
+    is_obvious and "" or " on n" .. action.node, actions.describe_location(action))
 end
+
+local function describe_victim(entry) return entry.kind.hits_all and "all nodes" or tostring(entry.node) end
 
 local function describe_fault(entry)
   local fault, kind, action = entry.fault, entry.kind, entry.action
@@ -41,13 +44,13 @@ local function describe_fault(entry)
     return ("%s %s %s%s%s"):format(entry.node, kind.verb, actions.describe(action),
       actions.describe_location(action), fault.for_ms and ", delay " .. format_ms(fault.for_ms) or "")
   end
-  local parts = { ("%s %s"):format(entry.node, entry.was_leader and kind.leader_verb or kind.verb) }
+  local parts = { describe_victim(entry) .. " " .. (entry.was_leader and kind.leader_verb or kind.verb) }
   if kind.layer == "mock" then parts[1] = parts[1] .. " " .. (fault.mock or action.mock) end
   if fault.by_ms then parts[1] = ("%s by %s"):format(parts[1], format_ms(fault.by_ms)) end
-  if action then parts[1] = parts[1] .. " " .. describe_moment(action, entry.node, fault.delay_ms) end
+  if action then parts[1] = parts[1] .. " " .. describe_moment(action, entry, fault.delay_ms) end
   if entry.healed_ms then table.insert(parts, "for " .. format_ms(entry.healed_ms - entry.time_ms)) end
   if entry.heal_action then
-    table.insert(parts, "until " .. describe_moment(entry.heal_action, entry.node))
+    table.insert(parts, "until " .. describe_moment(entry.heal_action, entry))
   end
   return table.concat(parts, ", ")
 end
@@ -133,14 +136,14 @@ function fault_log.add(fault, node, action)
   local entry = { fault = fault, kind = KINDS[fault.fault], node = node, action = action,
     time_ms = core.now_ms(), was_leader = node == node.cluster:leader() }
   table.insert(fault_log.entries, entry)
-  show_event(("%s ! %s"):format(node, fault.fault))
+  show_event(("%s ! %s"):format(describe_victim(entry), fault.fault))
   return entry
 end
 
 --- Records that a fault is about to be healed, optionally because of an action.
 function fault_log.set_end(entry, action)
   entry.healed_ms, entry.heal_action = core.now_ms(), action
-  show_event(("%s ! end of %s"):format(entry.node, entry.fault.fault))
+  show_event(("%s ! end of %s"):format(describe_victim(entry), entry.fault.fault))
 end
 
 --- Returns true if a fault in the cluster has been active at some time since since_ms or, for math.huge,

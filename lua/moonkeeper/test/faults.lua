@@ -25,6 +25,9 @@ function faults.is_allowed(name, mock)
   return not (mock and mock.faults) or names.is_one_of(name, mock.faults)
 end
 
+--- Returns the nodes that a fault affects if it is aimed at `node`.
+function faults.list_victims(c, node, fault) return KINDS[fault.fault].hits_all and c.members or { node } end
+
 -- ---- calls ---------------------------------------------------------------------------------------
 
 local function alter_call(c, action, effect, delay_ms, status)
@@ -155,22 +158,26 @@ end
 
 function hit_node.host_error(c, node, fault, hold, trigger)
   local name, until_ms = fault.mock or trigger.mock, core.now_ms() + (fault.for_ms or faults.DEFAULT_FOR_MS)
+  local victims, is_hang = faults.list_victims(c, node, fault), fault.fault == "host_hang"
   local function on_action(action)
-    if action.point == "before" and action.node == node.id and action.mock == name then
+    local is_hit = action.mock == name and names.is_one_of(c.members[action.node], victims)
+    if is_hit and action.point == "before" then
       break_call(c, fault, action, math.max(0, until_ms - core.now_ms()))
     end
   end
   local _ <close> = actions.listen(c, on_action)
   if trigger and not fault.delay_ms then on_action(trigger) end
-  node.broken[name] = true
-  if fault.fault == "host_error" then
-    core.notify("node_fail_runs", c.number, node.id, name)
-    if c.mocks[name].server then c.mocks[name].server:reset_connections(node) end
+  for _, victim in ipairs(victims) do
+    victim.broken[name] = true
+    if not is_hang and victim:alive() then
+      core.notify("node_fail_runs", c.number, victim.id, name)
+      if c.mocks[name].server then c.mocks[name].server:reset_connections(victim) end
+    end
   end
-  hold(name .. (fault.fault == "host_error" and " fails" or " hangs"))
-  node.broken[name] = nil
+  hold(name .. (is_hang and " hangs" or " fails"))
+  for _, victim in ipairs(victims) do victim.broken[name] = nil end
 end
 
-hit_node.host_hang = hit_node.host_error
+hit_node.host_hang, hit_node.dependency_down = hit_node.host_error, hit_node.host_error
 
 return faults

@@ -59,6 +59,7 @@ local function find_fault_error(c, fault)
   if not is_target(c, fault.target) then
     return 'target must be "actor", "leader", "other" or a node number'
   end
+  if kind.hits_all and fault.target then return fault.fault .. " affects all nodes, and accepts no target" end
   if kind.call and (not is_aimed(fault) or fault.point or fault.target or fault.delay_ms) then
     return fault.fault .. " requires at, call, subject or kind, and accepts no point, target or delay_ms"
   end
@@ -69,7 +70,9 @@ local function find_fault_error(c, fault)
   if (fault.mock or needs_mock) and not c.mocks[fault.mock] then
     return "mock must be one of " .. table.concat(names.sorted_keys(c.mocks), ", ")
   end
-  if fault.fault == "host_hang" and fault.mock == "mk.fs" then return "host_hang does not apply to mk.fs" end
+  if fault.mock == "mk.fs" and not kind.can_hit(nil, c.mocks[fault.mock]) then
+    return fault.fault .. " does not apply to mk.fs"
+  end
   if fault.status
     and not (math.type(fault.status) == "integer" and 0 < fault.status and fault.status < 600) then
     return "status must be an exit code or an HTTP status"
@@ -127,30 +130,37 @@ local function try_hit_call(self, kind, action)
 end
 
 local function hold(self, healer, label)
-  local c, node, for_ms = self.cluster, self.entry.node, self.fault.for_ms or faults.DEFAULT_FOR_MS
-  if label then core.notify("cluster_mark", c.number, node.id, label, true, core.now_ms()) end
+  local c, for_ms = self.cluster, self.fault.for_ms or faults.DEFAULT_FOR_MS
+  local function mark(is_start)
+    for _, node in ipairs(label and faults.list_victims(c, self.entry.node, self.fault) or {}) do
+      core.notify("cluster_mark", c.number, node.id, label, is_start, core.now_ms())
+    end
+  end
+  mark(true)
   if healer then
     fault_log.set_end(self.entry, healer:wait(for_ms))
   else
     core.sleep(for_ms)
     fault_log.set_end(self.entry)
   end
-  if label then core.notify("cluster_mark", c.number, node.id, label, false, core.now_ms()) end
+  mark(false)
 end
 
 -- Returns false if the target does not exist, is down, or already has a fault of this layer.
 local function try_hit_node(self, kind, action, healer)
   local c, fault = self.cluster, self.fault
   if kind.can_hit and not can_hit_dependency(self, kind, action) then return false end
-  local node = find_target(c, fault, action)
-  if not (node and node:alive() and faults.can_hit_node(node, fault)) then return false end
-  local mock = kind.can_hit and (fault.mock or action.mock)
-  local key = ("%d/%d/%s/%s"):format(c.number, node.id, kind.layer, mock)
-  if busy[key] then return false end
-  busy[key] = true
+  local node = kind.hits_all and c.members[action and action.node or 1] or find_target(c, fault, action)
+  if not (node and (kind.hits_all or node:alive()) and faults.can_hit_node(node, fault)) then return false end
+  local mock, keys = kind.can_hit and (fault.mock or action.mock), {}
+  for i, victim in ipairs(faults.list_victims(c, node, fault)) do
+    keys[i] = ("%d/%d/%s/%s"):format(c.number, victim.id, kind.layer, mock)
+    if busy[keys[i]] then return false end
+  end
+  for _, key in ipairs(keys) do busy[key] = true end
   activate(self, node, action)
   faults.hit_node[fault.fault](c, node, fault, function(label) hold(self, healer, label) end, action)
-  busy[key] = nil
+  for _, key in ipairs(keys) do busy[key] = nil end
   return true
 end
 

@@ -64,7 +64,7 @@ end
 function Monitor:find_healthy_node(nodes)
   for _, node in ipairs(nodes) do
     local has_fault = fault_log.was_active(self.cluster, math.huge, function(entry)
-      return entry.node == node and entry.kind.layer
+      return (entry.node == node or entry.kind.hits_all) and entry.kind.layer
     end)
     if not has_fault and not node.is_drained and self.is_eligible(node) then return node end
   end

@@ -84,7 +84,7 @@ end
 
 -- A node that has crashed or reloaded its apps starts afresh, so those faults explain nothing by themselves.
 local DISTURBS_CALLS = { pause = true, host_pause = true, partition = true, host_error = true,
-  host_hang = true }
+  host_hang = true, dependency_down = true }
 
 local function is_explained(c, event)
   if matches_any(event.message, TRANSIENT_ERRORS) then return true end
@@ -93,7 +93,7 @@ local function is_explained(c, event)
     if call.from_ms <= event.time_ms and call.until_ms >= since_ms then return true end
   end
   return fault_log.was_active(c, since_ms, function(entry)
-    return entry.node.id == event.node and entry.time_ms <= event.time_ms + 1
+    return (entry.node.id == event.node or entry.kind.hits_all) and entry.time_ms <= event.time_ms + 1
       and (entry.kind.call or DISTURBS_CALLS[entry.fault.fault])
   end)
 end

@@ -4,7 +4,7 @@ local t = require "moonkeeper.test"
 
 t.requires "sim"
 
-local FAULTS = { "host_error", "crash", "restart", "redeploy", "drain", "move" }
+local FAULTS = { "host_error", "dependency_down", "crash", "restart", "redeploy", "drain", "move" }
 
 -- A broken host is recognized only by trying it, which takes longest for a service or a worker.
 local CASES = { { "singleton", 15000 }, { "vip", 15000 }, { "service", 30000 }, { "worker", 30000 } }

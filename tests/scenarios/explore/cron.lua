@@ -122,7 +122,8 @@ t.describe("bundled:cron", function()
       c:run_for(10000)
       persist(cron.command, "cancel", { id = "hung/2024-01-01T12:01:00Z" })
     end)
-    c:explore { for_ms = 80000, runs = 160, exclude = { "start_error", "drain" } }
+    -- A run that has failed on all nodes cannot be canceled.
+    c:explore { for_ms = 80000, runs = 160, exclude = { "start_error", "drain", "dependency_down" } }
     operator:join()
     c:run_for(30000)
     persist(cron.command, "resume", { kind = "paused" })
@@ -149,14 +150,14 @@ t.describe("bundled:cron", function()
     end
   end, { modes = { "sim" }, seeds = 2, timeout_ms = 3 * cron.HOUR })
 
-  t.it("completes a run with one retry despite any one fault, including a broken host", function(mode)
+  t.it("completes a run with one retry despite any fault of one node, such as a broken host", function(mode)
     local jobs = { { name = "a", schedule = "@hourly", retries = 1, lease_ms = 10000 } }
     local c <close> = cron.cluster(mode, jobs, { heartbeat_ms = 300, election_ms = { 1000, 1200 } })
     c:program("job", { run_ms = 500 })
     c:set_wall(nil, cron.time "2024-01-01 11:59" + 55000)
     c:start()
     c:run_until(function() return (cron.state(c, "a") or {}).next_ms end, 4000, "the job is scheduled")
-    c:explore { for_ms = 10000, max_faults = 1, runs = 96 }
+    c:explore { for_ms = 10000, max_faults = 1, runs = 96, exclude = { "dependency_down" } }
     cron.settle(c, "a", 1, 2 * cron.MINUTE)
     t.eq(cron.states(c, "a"), { "12:00 ok" })
   end, { modes = { "sim" }, timeout_ms = cron.HOUR })

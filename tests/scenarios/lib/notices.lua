@@ -17,7 +17,7 @@ function notices.cluster(mode, config, options)
     "tests/scenarios/scripts/witness.lua" }
   o.script = nil
   local c = t.cluster(o)
-  c:http_server("http://witness.example/", { latency_ms = 0 })
+  c:http_server("http://witness.example/", { latency_ms = 0, faults = {} }) -- It is a part of the test.
   return c
 end
 

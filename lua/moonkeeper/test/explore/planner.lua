@@ -192,7 +192,9 @@ local function make_fault(self, move, occurrence, interval)
   if options.status and move.site.survey.kind == "http" and (kind.call or math.random() < 0.6) then
     fault.status = HTTP_STATUSES[move.tries % #HTTP_STATUSES + 1]
   end
-  if fault.mock then
+  if kind.hits_all then
+    return fault
+  elseif fault.mock then
     fault.target = move.tries % interval.nodes + 1
     return fault
   elseif kind.call then
