@@ -242,7 +242,8 @@ static void add_failure(const struct suite_case *c, const struct scenario_result
     report_trace(failure, &text);
     add_block(out, "called from", &text);
     add_copied_block(out, "faults (seconds, fault)", &failure->faults);
-    add_copied_block(out, "script actions around the faults", &failure->actions);
+    add_copied_block(out, "script actions around the faults and before the failure",
+                     &failure->actions);
     add_copied_block(out, "test output", &failure->log);
     /* A search can report several failures, and their causes are rarely in the last events. */
     if (c->search_runs == 0) {

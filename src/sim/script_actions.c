@@ -114,7 +114,7 @@ static uint64_t announce(const struct script_actions *all, const char *mock)
 {
     const struct script_action *a = script_actions_at(all, all->count);
     struct buffer input = {0};
-    write_map(&input, 13);
+    write_map(&input, 14);
     write_text_field(&input, "point", a->returned_us != 0 ? "after" : "before");
     write_text_field(&input, "mock", mock);
     write_text_field(&input, "kind", script_action_kind_name(a->what.kind));
@@ -124,6 +124,7 @@ static uint64_t announce(const struct script_actions *all, const char *mock)
     write_text_field(&input, "app", a->site.app);
     write_text_field(&input, "at", a->site.line);
     write_text_field(&input, "callers", a->site.callers);
+    write_text_field(&input, "entry", a->site.entry);
     write_bool_field(&input, "is_library", a->site.is_library);
     write_bool_field(&input, "is_blocking", a->what.is_blocking);
     write_bool_field(&input, "is_stream", a->is_stream);

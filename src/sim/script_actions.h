@@ -70,8 +70,8 @@ struct script_actions *script_actions_new(struct world *w);
 void script_actions_free(struct script_actions *all);
 
 /* Replaces the observer, which may be zeroed. It receives the action's number and, at its first
- * point, {point, kind, call, subject, mock, app, at, callers, is_library, is_blocking, is_stream,
- * timeout_ms, ttl_ms}. `mock` is the name, URL prefix or address under which the test has defined the
+ * point, {point, kind, call, subject, mock, app, at, callers, entry, is_library, is_blocking,
+ * is_stream, timeout_ms, ttl_ms}. `mock` is the name, URL prefix or address under which the test has defined the
  * dependency, or "mk.fs". The later points have only {point, error, status}. */
 void script_actions_observe(struct script_actions *all, const struct mock_handler *observer);
 /* Records all further actions, with or without an observer. */

@@ -143,6 +143,24 @@ class Search(ScriptTest):
         output = self.run_test(body, "--seed", "1", code=1, script=script)
         self.assertRegex(list_schedules(output)[0][0], "^all nodes got only errors from http://bank.example/")
 
+    def test_report_omits_internal_calls_and_ends_with_the_last_actions(self):
+        script = """local mk = require "moonkeeper"
+          mk.singleton("pay", function()
+            for i = 1, 20 do mk.lock.with("l", function() mk.kv.set("step/" .. i, true) end) end
+            for i = 1, 1000 do mk.http.get("http://bank.example/" .. math.min(i, 15)) mk.task.sleep(100) end
+          end)"""
+        body = """c:inject { fault = "slow_reply", kind = "http", nth = 3, for_ms = 1 }
+          c:inject { fault = "transfer", subject = "^step/1$" }
+          c:run_for(3000)
+          c:http_server("http://bank.example/", { status = 502 })
+          c:wait_action { kind = "http" }
+          t.fail "stop" """
+        output = self.run_test(body, "--seed", "1", code=1, script=script)
+        actions = re.search(r"(?s)script actions .*?\n(.*?)\n\n", output)[1]
+        self.assertIn("kv set step/1 ", actions)
+        self.assertNotRegex(actions, r"lock/|lease_|mk\.cluster")
+        self.assertRegex(actions.splitlines()[-1], r"GET http://bank.example/15 -> status 502")
+
     def test_mocks_limit_their_faults(self):
         body = """c:http_server("http://bank.example/", { faults = { %s } })
           c:program("ship", { run_ms = 10, faults = {} })

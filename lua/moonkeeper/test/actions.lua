@@ -127,6 +127,15 @@ function actions.is_background(action)
     or action.app == "(manager)" or action.app == "eval"
 end
 
+local COORDINATION_KINDS = { read = true, write = true, message = true }
+
+--- Returns true for the library's bookkeeping: the coordination in its own tasks, the steps of taking a lock,
+--- whose result is a separate action, and the use of the node's own files.
+function actions.is_internal(action)
+  if action.kind == "file" then return action.subject:find "^%.mk%-" end
+  return COORDINATION_KINDS[action.kind] and (action.is_library or action.entry:find "^lock[./]")
+end
+
 --- Returns a phrase such as "POST http://bank.example/pay" or "kv set order/1".
 function actions.describe(action)
   local text = action.subject ~= "" and action.call .. " " .. action.subject or action.call

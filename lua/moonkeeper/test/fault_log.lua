@@ -1,13 +1,14 @@
--- Describes the aimed faults of a test, and the actions around them, for the failure report.
+-- Describes the aimed faults of a test, the actions around them and the last actions, for the failure report.
 --
 -- The driver receives the text whenever it changes, because a violated invariant ends the test at once.
 local actions = require "moonkeeper.test.actions"
 local core = require "moonkeeper.core"
 local KINDS = require "moonkeeper.test.fault_kinds"
 
--- The numbers of actions that are shown before and after a fault begins or is healed.
-local ACTIONS_BEFORE, ACTIONS_AFTER = 3, 6
+-- The numbers of actions that are shown before and after a fault begins or is healed, and at the end.
+local ACTIONS_BEFORE, ACTIONS_AFTER, ACTIONS_LAST = 3, 6, 8
 local NOTES_MAX = 8
+local GAP = "     ..."
 
 local fault_log = {}
 
@@ -61,69 +62,91 @@ local function describe_action(action)
     action.is_repeated and ", repeatedly" or "")
 end
 
+local fault_text, shown_text = "", "" -- shown_text is nil if `shown` has changed
+
+local function format_lines(items)
+  local lines = {}
+  for i, item in ipairs(items) do
+    local is_text = type(item) == "string"
+    if not (is_text or item.text) then item.text = format_line(item.time_ms, describe_action(item)) end
+    lines[i] = (is_text and item or item.text) .. "\n"
+  end
+  return table.concat(lines)
+end
+
+-- This runs for almost every action, so the texts are cached.
 local function publish()
-  local fault_lines, lines = {}, {}
-  for i, entry in ipairs(fault_log.entries) do
-    fault_lines[i] = format_line(entry.time_ms, describe_fault(entry)) .. "\n"
-  end
-  for i, item in ipairs(shown) do
-    lines[i] = (type(item) == "string" and item or format_line(item.time_ms, describe_action(item))) .. "\n"
-  end
-  core.notify("scenario_faults", table.concat(fault_lines), table.concat(lines))
+  if not fault_log.entries[1] then return end
+  shown_text = shown_text or format_lines(shown)
+  local gap_text = has_gap and GAP .. "\n" or ""
+  core.notify("scenario_faults", fault_text, shown_text .. gap_text .. format_lines(recent))
 end
 
 local function show_event(text)
-  if has_gap then table.insert(shown, "     ...") end
-  table.move(recent, 1, #recent, #shown + 1, shown)
+  if has_gap or #recent > ACTIONS_BEFORE then table.insert(shown, GAP) end
+  table.move(recent, math.max(1, #recent - ACTIONS_BEFORE + 1), #recent, #shown + 1, shown)
   table.insert(shown, format_line(core.now_ms(), text))
   recent, has_gap, remaining = {}, false, ACTIONS_AFTER
+  local lines = {}
+  for i, entry in ipairs(fault_log.entries) do
+    lines[i] = format_line(entry.time_ms, describe_fault(entry))
+  end
+  fault_text, shown_text = format_lines(lines), nil
   publish()
 end
 
--- A call is listed when it is made. Its error is added when it returns.
+local function add_line(action, failure)
+  -- The error must not appear in the fault's action.
+  local line = setmetatable({ error = failure }, { __index = action })
+  if remaining > 0 then
+    remaining, shown_text = remaining - 1, nil
+    table.insert(shown, line)
+  else
+    table.insert(recent, line)
+  end
+  if #recent > ACTIONS_LAST then
+    table.remove(recent, 1)
+    has_gap = true
+  end
+  publish()
+end
+
+local function update_line(line, list, field, value)
+  if rawget(line, field) == value then return end
+  line[field], line.text = value, nil
+  if list == shown then shown_text = nil end
+  publish()
+end
+
+-- A call is listed when it is made. Its error is added when it returns, or gets a line of its own if the call
+-- has none.
 local function record_error(action, failure)
   for _, list in ipairs { recent, shown } do
     for i = #list, 1, -1 do
-      if list[i].number == action.number then
-        list[i].error = failure
-        if list == shown then publish() end
-        return
-      end
+      if list[i].number == action.number then return update_line(list[i], list, "error", failure) end
     end
   end
+  add_line(action, failure)
 end
 
 -- Polling would fill the report, so a call that repeats the previous line is only noted on that line.
 local function merge_repetition(action)
-  local last = recent[#recent] or shown[#shown]
+  local list = recent[1] and recent or shown
+  local last = list[#list]
   if type(last) ~= "table" or last.error then return false end
   for _, field in ipairs { "node", "at", "from", "call", "subject" } do
     if last[field] ~= action[field] then return false end
   end
-  if not last.is_repeated then
-    last.is_repeated = true
-    publish()
-  end
+  update_line(last, list, "is_repeated", true)
   return true
 end
 
 local function on_action(action)
-  if actions.is_background(action) then return end
+  if actions.is_background(action) or actions.is_internal(action) then return end
   local failure = actions.describe_failure(action)
   if failure then return record_error(action, failure) end
   if action.point ~= "before" and action.kind ~= "acquire" and action.kind ~= "release" then return end
-  if merge_repetition(action) then return end
-  local line = setmetatable({}, { __index = action }) -- The error must not appear in the fault's action.
-  if remaining > 0 then
-    remaining = remaining - 1
-    table.insert(shown, line)
-    return publish()
-  end
-  table.insert(recent, line)
-  if #recent > ACTIONS_BEFORE then
-    table.remove(recent, 1)
-    has_gap = true
-  end
+  if not merge_repetition(action) then add_line(action) end
 end
 
 --- Follows the actions of a cluster for the rest of the test.

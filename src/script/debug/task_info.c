@@ -91,6 +91,10 @@ static void add_caller(const char *file, const char *line, struct script_call_si
 
 static void add_site_frame(const lua_Debug *frame, struct script_call_site *out)
 {
+    if (out->is_library &&
+        is_library_frame(frame)) { /* No frame of the script has been seen yet. */
+        text_copy(out->entry, sizeof out->entry, frame->source + sizeof library_prefix - 1);
+    }
     if (!is_script_frame(frame) && (out->line[0] != 0 || !is_library_frame(frame))) {
         return;
     }
