@@ -280,7 +280,6 @@ enum err machine_load(struct machines *m, struct bytes source, struct machine **
                                     .ctx = &l,
                                     .instructions_max = LOAD_INSTRUCTIONS_MAX,
                                     .precise_metering = true,
-
                                     .source_bytes = source.size,
                                     .coverage = l.machine->coverage,
                                     .errmsg = errmsg};
