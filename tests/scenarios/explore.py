@@ -340,10 +340,12 @@ class KnownBugs(unittest.TestCase):
 
 class Recipes(ScriptTest):
     def test_recipes_survive_faults(self):
-        for path in ("RECIPES.md", "reference/kv.md"):
+        for path in ("RECIPES.md", "reference/events.md", "reference/kv.md"):
             with open(os.path.join(HERE, "..", "..", "lua", path)) as page:
                 for text, name in re.findall(r"(?s)```lua\n(-- (\S+\.lua)\n.*?)```", page.read()):
                     self.write(name, text)
+                    if name == "audit.lua":
+                        self.write("audit_from_index.lua", text.replace('{ name =', '{ from_index = 1, name ='))
         result = run(os.path.join(HERE, "recipes", "explore.lua"), cwd=self.directory)
         self.assertEqual(result.returncode, 0, result.stdout)
 

@@ -1,5 +1,5 @@
--- Explores the scripts of lua/RECIPES.md and lua/reference/kv.md, which ../explore.py saves in the working
--- directory.
+-- Explores the scripts of the manual, which ../explore.py saves in the working directory.
+local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 
 t.requires "sim"
@@ -39,6 +39,81 @@ t.it("haproxy.lua loads the services that register.lua finds healthy", function(
   c:start()
   explore_until(c, counts, 3)
 end)
+
+-- Deploys an app that publishes the name of the leader. read_name(node) returns what it has published.
+local function explore_leader_names(c, name, read_name)
+  c:start()
+  t.ok(c:deploy(name, name .. ".lua", { trial_ms = 0 }))
+  local operator = mk.task.spawn(function()
+    c:run_for(1000)
+    c:transfer(c:wait_leader().id % 3 + 1)
+  end)
+  c:explore { for_ms = 3000, runs = RUNS }
+  operator:join()
+  c:run_until(function()
+    c:run_for(500)
+    local leader = tostring(c:leader())
+    for _, node in ipairs(c:nodes()) do
+      if read_name(node) ~= leader then return false end
+    end
+    return true
+  end, 60000, "every host has the name of the leader")
+end
+
+t.it("leader_name.lua keeps the name of the leader on every host", function()
+  local c <close> = t.cluster {}
+  explore_leader_names(c, "leader_name", function(node) return node:eval 'return mk.fs.read "leader"' end)
+end)
+
+t.it("proxy.lua tells every proxy where the leader is", function()
+  local c <close>, proxies = t.cluster {}, { { term = 0 }, { term = 0 }, { term = 0 } }
+  c:http_server("http://127.0.0.1:8080/", function(node, request)
+    local update = mk.json.decode(request.body)
+    if update.term >= proxies[node.id].term then proxies[node.id] = update end
+  end)
+  explore_leader_names(c, "proxy", function(node) return proxies[node.id].leader end)
+end)
+
+-- Returns the values in a node's audit log, without repetitions.
+local function read_audit_log(node)
+  local values, last = {}, 0
+  for index, value in t.ok(node:eval 'return mk.fs.read "audit.log" or ""'):gmatch "(%d+) %S+ (%w+)%.\n" do
+    if tonumber(index) > last then values[#values + 1], last = value, tonumber(index) end
+  end
+  return table.concat(values, " ")
+end
+
+for _, variant in ipairs { { "audit", "1 2 3 4 5" }, { "audit_from_index", "early 1 2 3 4 5" } } do
+  local name, expected = table.unpack(variant)
+  t.it(name .. ".lua records the applied writes on every host", function()
+    local c <close> = t.cluster {}
+    local function set(value, version)
+      local args = { key = "balance/a", value = value .. ".", if_version = version }
+      repeat
+        local _, err = c:propose("kv", "set", args, { id = "write " .. value })
+      until not err or err.code == "conflict"
+    end
+    c:start()
+    set "early"
+    t.ok(c:deploy(name, name .. ".lua", { trial_ms = 0 }))
+    c:run_for(1000)
+    local client = mk.task.spawn(function()
+      for i = 1, 5 do
+        c:run_for(500)
+        set(i)
+        set("rejected" .. i, 0)
+      end
+    end)
+    c:explore { for_ms = 3000, runs = RUNS }
+    client:join()
+    for _, node in ipairs(c:nodes()) do
+      c:run_until(function()
+        c:run_for(500)
+        return read_audit_log(node) == expected
+      end, 60000, "the audit log is complete")
+    end
+  end)
+end
 
 t.it("journal.lua records every change of a burst, or lists the keys again after a restart", function()
   local c <close> = t.cluster {}
