@@ -5,9 +5,9 @@
 
 enum { MS = 1000, PENDING_MIN = 20, HOLD_BYTES = 64 << 10 };
 
-#define ELECTION_HOOKS         \
-    SAFETY_ELECTION_HOOKS("0", \
-                          "mk.task.sleep(math.random(0, unit // 4)) assert(math.random(5) > 1)")
+#define ELECTION_HOOKS                                                     \
+    SAFETY_ELECTION_HOOKS("0", "mk.task.sleep(math.random(0, unit // 4)) " \
+                               "if math.random(5) == 1 then error 'as planned' end")
 
 static const char source[] =
     "local mk = require 'moonkeeper'\n"
@@ -25,7 +25,7 @@ static const char source[] =
     "mk.on('commit', function(ev)\n"
     "  if ev.index % 5 == 0 then mk.task.sleep(math.random(unit)) end\n"
     "end, { name = '" SAFETY_HOOK_PREFIX "slow', include_rejected = true })\n"
-    "local function often_fail() assert(math.random(3) > 1, 'as planned') end\n"
+    "local function often_fail() if math.random(3) == 1 then error 'as planned' end end\n"
     "mk.on('commit', often_fail,\n"
     "  { name = '" SAFETY_HOOK_PREFIX "failing', sm = 'kv', cmd = 'set', on_gap = often_fail })\n"
     "\n"
