@@ -116,6 +116,18 @@ t.describe("the hooks for elections", function()
     t.eq(proxy.reports[first], {})
   end, SIM)
 
+  apps.it("do not repeat a promotion on a leader that stops", SCRIPT, function(app)
+    local c <close>, proxy = start(app, { events = { "leader_elected", "step_down" } }, 1)
+    proxy.rejects.leader_elected = true
+    c:crash(1)
+    c:restart(1)
+    c:wait_leader()
+    c:run_for(1000)
+    proxy.rejects, proxy.delay_ms.step_down = {}, 2000 -- The repetition becomes due meanwhile.
+    c:stop(1)
+    t.eq(proxy.last(1), "step_down shutdown")
+  end, SIM)
+
   apps.it("receive in a new version the event on which the old one failed", SCRIPT, function(app)
     local c <close>, proxy = start(app, { events = LEADER_EVENTS })
     proxy.rejects.leader_elected = true

@@ -17,6 +17,10 @@ static bool supersedes(const struct script_event *event, const struct script_eve
     if (strcmp(event->name, "leader_elected") == 0 && strcmp(earlier->name, "step_down") == 0) {
         return view_bool(slice_bytes(event->fields), "is_self");
     }
+    /* The reverse matters for a leader that stops, because no leader_lost follows. */
+    if (strcmp(event->name, "step_down") == 0 && strcmp(earlier->name, "leader_elected") == 0) {
+        return view_bool(slice_bytes(earlier->fields), "is_self");
+    }
     return event_same_state(event, earlier);
 }
 
