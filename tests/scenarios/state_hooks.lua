@@ -88,6 +88,19 @@ t.describe("the hooks for elections", function()
     expect_leader_everywhere(c, proxy)
   end, SIM)
 
+  apps.it("are repeated in turn while other hooks keep timing out", SCRIPT, function(app)
+    local events = { "term_change", "term_change", "term_change", "term_change", "leader_elected" }
+    local c <close>, proxy = start(app, { events = events })
+    c:allow_errors "exceeded timeout_ms"
+    proxy.delay_ms.term_change, proxy.rejects.leader_elected = 6000, true
+    transfer(c)
+    c:run_for(60000)
+    proxy.forget()
+    proxy.rejects = {}
+    c:run_for(#events * 5000)
+    t.match(table.concat(proxy.reports[1], ","), "leader_elected " .. tostring(c:wait_leader()))
+  end, SIM)
+
   apps.it("are not repeated for an event that has been superseded", SCRIPT, function(app)
     local c <close>, proxy = start(app, { events = ROLE_EVENTS })
     proxy.rejects.leader_ready = true

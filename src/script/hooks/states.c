@@ -86,20 +86,26 @@ static bool is_in_group(const struct hook *other, const struct hook *hook)
     return other->app == hook->app && other->group == hook->group;
 }
 
-/* Returns the hook in the group that has the oldest new event, or NULL. Among the hooks for one
- * event, the order of the list decides. */
+/* Returns the hook in the group whose turn it is, or NULL. That is the one with the oldest new event,
+ * or else the one whose repetition has waited longest. In a tie, the order of the list decides. */
 static struct hook *find_first(const struct hook *hook)
 {
-    struct hook *other, *first = NULL;
+    struct hook *other, *first = NULL, *repeated = NULL;
     uint64_t first_seq = UINT64_MAX;
     TAILQ_FOREACH (other, &hook->app->host->hooks, link) {
-        if (is_in_group(other, hook) && other->queue.count > 0 &&
-            event_queue_at(&other->queue, 0)->event->seq < first_seq) {
+        if (!is_in_group(other, hook)) {
+            continue;
+        }
+        if (other->queue.count > 0 && event_queue_at(&other->queue, 0)->event->seq < first_seq) {
             first = other;
             first_seq = event_queue_at(&other->queue, 0)->event->seq;
         }
+        if (other->failed.count > 0 && !deadline_is_set(&other->retry) &&
+            (repeated == NULL || other->failures.last_us < repeated->failures.last_us)) {
+            repeated = other;
+        }
     }
-    return first;
+    return first != NULL ? first : repeated;
 }
 
 static void drop_superseded(struct event_queue *failed)
@@ -114,17 +120,15 @@ static void drop_superseded(struct event_queue *failed)
 const struct script_event *states_begin_call(struct hook *hook)
 {
     struct queued_event **called = &hook->app->group_events[hook->group];
+    if (*called != NULL || (hook->queue.count == 0 && hook->failed.count == 0)) {
+        return NULL;
+    }
     drop_superseded(&hook->failed);
-    const bool can_retry = hook->failed.count > 0 && !deadline_is_set(&hook->retry);
-    if (*called != NULL || (hook->queue.count == 0 && !can_retry)) {
+    if (find_first(hook) != hook) {
+        states_wake_group(hook); /* This hook may have been woken for an event that is now gone. */
         return NULL;
     }
-    struct hook *first = find_first(hook);
-    if (first != NULL && first != hook) {
-        hook_wake(first);
-        return NULL;
-    }
-    *called = event_queue_take(first != NULL ? &hook->queue : &hook->failed, 0);
+    *called = event_queue_take(hook->queue.count > 0 ? &hook->queue : &hook->failed, 0);
     return (*called)->event;
 }
 
@@ -152,15 +156,9 @@ void states_drop_calls(struct app *app)
 
 void states_wake_group(const struct hook *hook)
 {
-    struct hook *other = find_first(hook);
-    if (other != NULL) {
-        hook_wake(other);
-        return;
-    }
-    TAILQ_FOREACH (other, &hook->app->host->hooks, link) {
-        if (is_in_group(other, hook) && other->failed.count > 0) {
-            hook_wake(other);
-        }
+    struct hook *first = find_first(hook);
+    if (first != NULL) {
+        hook_wake(first);
     }
 }
 

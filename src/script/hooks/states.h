@@ -30,7 +30,7 @@ const struct script_event *states_begin_call(struct hook *hook);
 void states_end_call(struct hook *hook, bool has_succeeded);
 /* Releases the events of the running calls of an app that is being freed. */
 void states_drop_calls(struct app *app);
-/* Wakes the hooks in the group of this one whose turn may have come. */
+/* Wakes the hook in the group of this one whose turn it is. */
 void states_wake_group(const struct hook *hook);
 
 /* Returns the first event for which a call of the hook is to be repeated, or NULL. */
