@@ -131,6 +131,32 @@ apps.it("an election hook is an error for as long as its event is current", REPO
   t.eq(find_failing(new), nil)
 end, SIM)
 
+t.it("an election hook that failed long ago fails a trial again", function()
+  local is_down = false
+  local c <close> = apps.deployed(REPORTER).start({ n = 3 }, { events = { "leader_ready" } }, function(c)
+    c:allow_errors "the proxy is down"
+    c:http_server("http://proxy.example/", function() return { status = is_down and 503 or 200 } end)
+  end)
+  c:run_for(1000)
+  is_down = true
+  local old = c:wait_leader().id
+  local new = old % 3 + 1
+  t.ok(c:transfer(new))
+  c:run_for(500)
+  is_down = false
+  t.ok(c:transfer(old))
+  c:run_for(125000)
+  local config = { events = { "leader_ready" }, revision = 1 }
+  t.ok(c:deploy("state_reporter", REPORTER, { config = config, trial_ms = 10000, wait = false }))
+  c:run_for(6000)
+  is_down = true
+  t.ok(c:transfer(new))
+  c:run_for(1500)
+  t.eq(find_failing(c:node(new)), nil)
+  c:run_for(15000)
+  t.eq(t.ok(c:query("mk.apps", "list")).state_reporter.current.version, 1)
+end, SIM)
+
 t.it("a hook whose calls are not repeated is an error only if they keep failing", function()
   local c <close> = t.cluster { n = 1 }
   c:allow_errors "injected"
@@ -144,4 +170,7 @@ t.it("a hook whose calls are not repeated is an error only if they keep failing"
   t.match(find_failing(node).cause, "injected")
   c:run_for(125000)
   t.eq(find_failing(node), nil)
+  node:eval [[mk.emit "my.event"]]
+  c:run_for(1500)
+  t.eq(find_failing(node), nil, "the earlier failures are forgotten")
 end, SIM)

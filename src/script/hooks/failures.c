@@ -39,6 +39,14 @@ void hook_count_failure(struct hook *hook)
     f->index = hook->called.first;
 }
 
+void hook_expire_failures(struct hook *hook)
+{
+    if (hook->failures.count > 0 && states_find_retry(hook) == NULL &&
+        host_now_us(hook->app->host) - hook->failures.last_us >= SHOWN_US) {
+        hook->failures.count = 0;
+    }
+}
+
 void hook_back_off(struct hook *hook)
 {
     struct script_host *host = hook->app->host;

@@ -26,6 +26,8 @@ struct hook_failures {
 bool hook_note_error(const struct task *task, const char *message);
 /* Counts the latest call as failed. */
 void hook_count_failure(struct hook *hook);
+/* Forgets the failures of an idle event hook if they are old and no call is to be repeated. */
+void hook_expire_failures(struct hook *hook);
 /* Delays the repetition of the latest call. */
 void hook_back_off(struct hook *hook);
 /* Returns true if the hook's work is undone because of a failure. */

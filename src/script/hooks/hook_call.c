@@ -208,6 +208,7 @@ static void dispatch_commit(struct hook *hook)
 
 static void dispatch_event(struct hook *hook)
 {
+    hook_expire_failures(hook);
     if (hook->group != GROUP_NONE) {
         const struct start start = {.hook = hook, .event = states_begin_call(hook)};
         if (start.event != NULL) {
