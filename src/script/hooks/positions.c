@@ -113,6 +113,7 @@ static void match_unnamed(struct app *app)
     /* A reload has waited for the main chunk. */
     const bool is_complete = app->main_ended || app->generation > 1;
     const uint64_t orphan_index = is_complete ? find_oldest_orphan(app) : UINT64_MAX;
+    bool has_warned = false;
     struct hook *hook;
     TAILQ_FOREACH (hook, &app->host->hooks, link) {
         if (hook->app != app || !needs_position(hook) || hook->from_index != 0) {
@@ -125,12 +126,16 @@ static void match_unnamed(struct app *app)
         hook->from_index = index;
         feed_seek(hook, index);
         if (hook->unnamed) {
+            has_warned = true;
             hook->unmatched_us = host_now_us(app->host);
             log_warn(app->host->options.log,
                      "cannot match an unnamed commit hook with its predecessor",
                      log_text("app", app->name), log_text("hook", hook->name),
                      log_u64("resumes_at", index));
         }
+    }
+    if (has_warned) {
+        host_publish_lists(app->host); /* `apps deploy` asks for the problems next. */
     }
 }
 
