@@ -75,34 +75,50 @@ static struct peers count_peers(const struct app *app, const struct commit_filte
     return peers;
 }
 
-/* Returns the oldest position whose hook may have been given a name or another filter, or
- * UINT64_MAX. */
-static uint64_t find_oldest_orphan(const struct app *app)
+static bool has_named_hook(const struct app *app, const char *name)
 {
-    uint64_t index = UINT64_MAX;
+    const struct hook *hook;
+    TAILQ_FOREACH (hook, &app->host->hooks, link) {
+        if (hook->app == app && hook->kind == HOOK_COMMIT && strcmp(hook->name, name) == 0) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* The oldest positions that the new version has no hook for, or UINT64_MAX. Such a hook may have
+ * gained or lost a name, or have another filter. */
+struct orphans {
+    uint64_t unnamed_index, named_index;
+};
+
+static void find_orphans(const struct app *app, struct orphans *out)
+{
     const struct position *p;
     TAILQ_FOREACH (p, &app->host->positions.list, link) {
         if (is_unnamed_of(p, app)) {
             const struct peers peers = count_peers(app, &p->filter);
-            index = peers.hooks < peers.positions ? min_u64(index, p->next_index) : index;
+            if (peers.hooks < peers.positions) {
+                out->unnamed_index = min_u64(out->unnamed_index, p->next_index);
+            }
+        } else if (strcmp(p->app, app->name) == 0 && !has_named_hook(app, p->name)) {
+            out->named_index = min_u64(out->named_index, p->next_index);
         }
     }
-    return index;
 }
 
 /* Returns the index at which a hook must start because its predecessor is uncertain, or UINT64_MAX.
  * is_complete is false if the app may register more hooks. */
-static uint64_t guess_start(const struct hook *hook, bool is_complete, uint64_t orphan_index)
+static uint64_t guess_start(const struct hook *hook, bool is_complete, struct orphans orphans)
 {
     if (!hook->unnamed) {
-        return find_position(hook) == NULL ? orphan_index : UINT64_MAX;
+        return find_position(hook) == NULL ? orphans.unnamed_index : UINT64_MAX;
     }
     const struct peers peers = count_peers(hook->app, &hook->filter);
-    if (peers.positions == 0) {
-        return orphan_index;
+    if (peers.hooks > peers.positions) {
+        return min_u64(peers.oldest_index, min_u64(orphans.unnamed_index, orphans.named_index));
     }
-    const bool is_certain =
-        peers.hooks == peers.positions || (peers.hooks < peers.positions && !is_complete);
+    const bool is_certain = peers.hooks == peers.positions || !is_complete;
     return is_certain ? UINT64_MAX : peers.oldest_index;
 }
 
@@ -112,14 +128,17 @@ static void match_unnamed(struct app *app)
 {
     /* A reload has waited for the main chunk. */
     const bool is_complete = app->main_ended || app->generation > 1;
-    const uint64_t orphan_index = is_complete ? find_oldest_orphan(app) : UINT64_MAX;
+    struct orphans orphans = {.unnamed_index = UINT64_MAX, .named_index = UINT64_MAX};
+    if (is_complete) {
+        find_orphans(app, &orphans);
+    }
     bool has_warned = false;
     struct hook *hook;
     TAILQ_FOREACH (hook, &app->host->hooks, link) {
         if (hook->app != app || !needs_position(hook) || hook->from_index != 0) {
             continue;
         }
-        const uint64_t index = guess_start(hook, is_complete, orphan_index);
+        const uint64_t index = guess_start(hook, is_complete, orphans);
         if (index == UINT64_MAX) {
             continue;
         }
