@@ -195,6 +195,19 @@ t.describe("after a new version", function()
     c:run_for(5000)
     t.eq(a:list(1), "1")
   end, SIM)
+
+  t.it("an unnamed hook that only a rejected version lacked misses nothing", function()
+    local c <close>, a = archive.start(apps.deployed(SCRIPT), { n = 1 }, { hooks = { A, B } })
+    c:allow_errors "the version is broken"
+    a.down.a = true
+    a:write(1)
+    t.ok(c:deploy("archiver", SCRIPT, { config = { hooks = { B }, fails_trial = true }, wait = false }))
+    c:run_for(500)
+    a.down.a = nil
+    a:write(2)
+    c:run_for(5000)
+    t.eq(a:list(1), "1 2")
+  end, SIM)
 end)
 
 t.it("an app that was removed while its node was down is forgotten", function()

@@ -11,7 +11,7 @@
 #include "wire/reader.h"
 #include "wire/writer.h"
 
-enum { FORMAT_VERSION = 1, POSITION_FIELDS = 8 };
+enum { FORMAT_VERSION = 1, POSITION_FIELDS = 9 };
 
 static void delete_position(struct positions *positions, struct position *p)
 {
@@ -55,6 +55,7 @@ static bool is_unnamed_of(const struct position *p, const struct app *app)
 struct peers {
     uint32_t hooks, positions;
     uint64_t oldest_index; /* of the positions */
+    bool is_uncertain;     /* any of the positions is */
 };
 
 static struct peers count_peers(const struct app *app, const struct commit_filter *filter)
@@ -69,6 +70,7 @@ static struct peers count_peers(const struct app *app, const struct commit_filte
     TAILQ_FOREACH (p, &app->host->positions.list, link) {
         if (is_unnamed_of(p, app) && commit_filter_equal(&p->filter, filter)) {
             peers.positions++;
+            peers.is_uncertain |= p->is_uncertain;
             peers.oldest_index = min_u64(peers.oldest_index, p->next_index);
         }
     }
@@ -94,12 +96,18 @@ struct orphans {
 
 static void find_orphans(const struct app *app, struct orphans *out)
 {
-    const struct position *p;
+    struct position *p;
     TAILQ_FOREACH (p, &app->host->positions.list, link) {
         if (is_unnamed_of(p, app)) {
             const struct peers peers = count_peers(app, &p->filter);
             if (peers.hooks < peers.positions) {
                 out->unnamed_index = min_u64(out->unnamed_index, p->next_index);
+                /* The remaining hooks move positions that may not have been theirs. A rollback then
+                 * needs the oldest index from a position that has stayed idle. */
+                if (peers.hooks > 0) {
+                    p->is_uncertain = true;
+                    p->next_index = peers.oldest_index;
+                }
             }
         } else if (strcmp(p->app, app->name) == 0 && !has_named_hook(app, p->name)) {
             out->named_index = min_u64(out->named_index, p->next_index);
@@ -107,9 +115,8 @@ static void find_orphans(const struct app *app, struct orphans *out)
     }
 }
 
-/* Returns the index at which a hook must start because its predecessor is uncertain, or UINT64_MAX.
- * is_complete is false if the app may register more hooks. */
-static uint64_t guess_start(const struct hook *hook, bool is_complete, struct orphans orphans)
+/* Returns the index at which a hook must start because its predecessor is uncertain, or UINT64_MAX. */
+static uint64_t guess_start(const struct hook *hook, struct orphans orphans)
 {
     if (!hook->unnamed) {
         return find_position(hook) == NULL ? orphans.unnamed_index : UINT64_MAX;
@@ -118,8 +125,7 @@ static uint64_t guess_start(const struct hook *hook, bool is_complete, struct or
     if (peers.hooks > peers.positions) {
         return min_u64(peers.oldest_index, min_u64(orphans.unnamed_index, orphans.named_index));
     }
-    const bool is_certain = peers.hooks == peers.positions || !is_complete;
-    return is_certain ? UINT64_MAX : peers.oldest_index;
+    return peers.is_uncertain ? peers.oldest_index : UINT64_MAX;
 }
 
 /* Must run before any hook of this generation is attached, while all positions are still those of
@@ -138,7 +144,7 @@ static void match_unnamed(struct app *app)
         if (hook->app != app || !needs_position(hook) || hook->from_index != 0) {
             continue;
         }
-        const uint64_t index = guess_start(hook, is_complete, orphans);
+        const uint64_t index = guess_start(hook, orphans);
         if (index == UINT64_MAX) {
             continue;
         }
@@ -199,6 +205,7 @@ static void attach(struct hook *hook)
     hook->lost = p->lost;
     hook->position = p;
     p->hook = hook;
+    p->is_uncertain = false;
 }
 
 bool positions_attach(struct hook *hook)
@@ -278,7 +285,7 @@ uint64_t positions_first_needed(const struct script_host *host)
 /* ---- the file -------------------------------------------------------------------------------- */
 
 /* The format is the version, followed by [app, name, ordinal, machine, command, next_index,
- * lost.first, lost.last] for each position. */
+ * lost.first, lost.last, is_uncertain] for each position. */
 void positions_export(struct script_host *host, struct buffer *out)
 {
     if (!TAILQ_EMPTY(&host->positions.list)) {
@@ -297,6 +304,7 @@ void positions_export(struct script_host *host, struct buffer *out)
         write_u64(out, p->next_index);
         write_u64(out, p->lost.first);
         write_u64(out, p->lost.last);
+        write_bool(out, p->is_uncertain);
     }
 }
 
@@ -327,6 +335,7 @@ static struct position *read_position(struct reader *r)
     p->next_index = p->saved_index = p->exported_index = read_u64(r);
     p->lost.first = read_u64(r);
     p->lost.last = read_u64(r);
+    p->is_uncertain = read_bool(r);
     if (p->next_index == 0) {
         reader_fail(r, ERR_INVALID);
     }

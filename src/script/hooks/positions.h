@@ -30,6 +30,7 @@ struct position {
     struct hook *hook;           /* NULL while the position is idle */
     uint64_t next_index;         /* this field and the next are valid while it is idle */
     struct commit_range lost;
+    bool is_uncertain;       /* the order of the unnamed hooks with this filter cannot be trusted */
     uint64_t exported_index; /* next_index in the last export, or 0 */
     uint64_t saved_index;    /* next_index on disk, or 0 */
     bool awaits_save;        /* no attempt has been made to save it */
