@@ -4,6 +4,7 @@ local apps = require "lib.apps"
 local archive = require "lib.archive"
 
 local SCRIPT, RETRY_MAX_MS = archive.SCRIPT, archive.RETRY_MAX_MS
+local SWAPPED = "tests/scenarios/scripts/two_archivers.lua"
 local SIM = { modes = { "sim" }, seeds = 5, timeout_ms = 1000000 }
 local SAVED_MS = 1500 -- Positions are saved once a second.
 
@@ -173,6 +174,19 @@ t.describe("after a new version", function()
     { a = "", b = "1 2", x = "" })
   it_resumes("a hook that has taken the filter of another loses nothing", { A, { label = "b", cmd = false } },
     { A, B }, { a = "1 1 2", b = "1 2", x = "" })
+
+  apps.it("unnamed hooks that have changed places lose nothing", SWAPPED, function(app)
+    local c <close>, a = archive.start(app, { n = 1 })
+    a.down.b = true
+    a:write(1)
+    c:run_for(27000)
+    a.down.b = nil
+    app.update(c, { is_swapped = true })
+    a:write(2)
+    c:run_for(1000)
+    t.eq({ a:list(1, "a"), a:list(1, "b") }, { "1 1 2", "1 2" })
+    t.ok(a:problem(1, "hook_unmatched"))
+  end, SIM)
 
   apps.it("a removed hook is forgotten", SCRIPT, function(app)
     local c <close>, a = archive.start(app, { n = 1 }, { hooks = { NAMED_A, NAMED_B } })

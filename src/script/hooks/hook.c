@@ -241,6 +241,7 @@ struct hook *hook_add(lua_State *L, const struct hook_spec *spec, enum hook_kind
     init_hook(hook, app, spec, position);
     hook->kind = kind;
     task_info_locate(L, &hook->origin);
+    hook->text_hash = hook->ordinal != 0 ? positions_hash_text(L, hook) : 0;
     struct hook *old = find_hook(app, hook->event, hook->name);
     hook->is_durable =
         kind == HOOK_COMMIT && (hook->is_startup || (old != NULL && old->is_durable));

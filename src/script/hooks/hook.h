@@ -78,8 +78,9 @@ struct hook {
     bool handles_gaps;          /* HOOK_COMMIT: has an on_gap function */
     struct commit_range lost;   /* HOOK_COMMIT: spans the gaps that nobody has handled */
     uint64_t cursor_id;         /* HOOK_COMMIT: see struct script_delivery */
-    bool is_durable;  /* HOOK_COMMIT: resumes where its predecessor stopped (positions.h) */
-    uint32_t ordinal; /* HOOK_COMMIT: see struct position */
+    bool is_durable;    /* HOOK_COMMIT: resumes where its predecessor stopped (positions.h) */
+    uint32_t ordinal;   /* HOOK_COMMIT: see struct position */
+    uint64_t text_hash; /* HOOK_COMMIT: likewise */
     struct position *position; /* HOOK_COMMIT: NULL unless it is attached */
     uint64_t unmatched_us; /* HOOK_COMMIT: when its predecessor was found to be uncertain, or 0 */
     struct feed_cursor cursor;   /* HOOK_COMMIT */

@@ -2,6 +2,7 @@
 
 #include <stdlib.h>
 #include <string.h>
+#include <xxhash.h>
 
 #include "base/alloc.h"
 #include "base/min.h"
@@ -11,7 +12,7 @@
 #include "wire/reader.h"
 #include "wire/writer.h"
 
-enum { FORMAT_VERSION = 1, POSITION_FIELDS = 9 };
+enum { FORMAT_VERSION = 1, POSITION_FIELDS = 10 };
 
 static void delete_position(struct positions *positions, struct position *p)
 {
@@ -46,6 +47,35 @@ static bool needs_position(const struct hook *hook)
 
 /* ---- unnamed hooks of a new version ---------------------------------------------------------- */
 
+/* Returns the hash of the lines [first, last] of a source file, or the seed if it is unknown. */
+static uint64_t hash_lines(const struct app *app, const char *path, int first, int last,
+                           uint64_t seed)
+{
+    struct bytes text;
+    bool is_from_spec;
+    if (!sources_find(&app->sources, path, &text, &is_from_spec)) {
+        return seed;
+    }
+    size_t lo = 0, hi = 0;
+    for (int line = 1; line <= last && hi < text.size; line++) {
+        lo = line <= first ? hi : lo;
+        const uint8_t *end = memchr(text.data + hi, '\n', text.size - hi);
+        hi = end != NULL ? (size_t)(end - text.data) + 1 : text.size;
+    }
+    return hi > lo ? XXH3_64bits_withSeed(text.data + lo, hi - lo, seed) : seed;
+}
+
+uint64_t positions_hash_text(lua_State *L, const struct hook *hook)
+{
+    lua_Debug function;
+    lua_getiuservalue(L, -1, HOOK_UV_FUNCTION);
+    lua_getinfo(L, ">S", &function);
+    const struct task_location *origin = &hook->origin;
+    return hash_lines(hook->app, function.source + (function.source[0] == '@'),
+                      function.linedefined, function.lastlinedefined,
+                      hash_lines(hook->app, origin->file, origin->line, origin->line, 0));
+}
+
 static bool is_unnamed_of(const struct position *p, const struct app *app)
 {
     return p->ordinal != 0 && strcmp(p->app, app->name) == 0;
@@ -75,6 +105,20 @@ static struct peers count_peers(const struct app *app, const struct commit_filte
         }
     }
     return peers;
+}
+
+/* Makes a position uncertain if the text of its hook has moved to another place in the order. */
+static void detect_move(const struct hook *hook)
+{
+    const struct position *own = find_position(hook);
+    if (own == NULL || own->text_hash == hook->text_hash) {
+        return;
+    }
+    struct position *p;
+    TAILQ_FOREACH (p, &hook->app->host->positions.list, link) {
+        p->is_uncertain |= is_unnamed_of(p, hook->app) && p->text_hash == hook->text_hash &&
+                           commit_filter_equal(&p->filter, &hook->filter);
+    }
 }
 
 static bool has_named_hook(const struct app *app, const char *name)
@@ -138,8 +182,13 @@ static void match_unnamed(struct app *app)
     if (is_complete) {
         find_orphans(app, &orphans);
     }
-    bool has_warned = false;
     struct hook *hook;
+    TAILQ_FOREACH (hook, &app->host->hooks, link) {
+        if (hook->app == app && hook->ordinal != 0) {
+            detect_move(hook);
+        }
+    }
+    bool has_warned = false;
     TAILQ_FOREACH (hook, &app->host->hooks, link) {
         if (hook->app != app || !needs_position(hook) || hook->from_index != 0) {
             continue;
@@ -205,6 +254,7 @@ static void attach(struct hook *hook)
     hook->lost = p->lost;
     hook->position = p;
     p->hook = hook;
+    p->text_hash = hook->text_hash;
     p->is_uncertain = false;
 }
 
@@ -285,7 +335,7 @@ uint64_t positions_first_needed(const struct script_host *host)
 /* ---- the file -------------------------------------------------------------------------------- */
 
 /* The format is the version, followed by [app, name, ordinal, machine, command, next_index,
- * lost.first, lost.last, is_uncertain] for each position. */
+ * lost.first, lost.last, is_uncertain, text_hash] for each position. */
 void positions_export(struct script_host *host, struct buffer *out)
 {
     if (!TAILQ_EMPTY(&host->positions.list)) {
@@ -305,6 +355,7 @@ void positions_export(struct script_host *host, struct buffer *out)
         write_u64(out, p->lost.first);
         write_u64(out, p->lost.last);
         write_bool(out, p->is_uncertain);
+        write_u64(out, p->text_hash);
     }
 }
 
@@ -336,6 +387,7 @@ static struct position *read_position(struct reader *r)
     p->lost.first = read_u64(r);
     p->lost.last = read_u64(r);
     p->is_uncertain = read_bool(r);
+    p->text_hash = read_u64(r);
     if (p->next_index == 0) {
         reader_fail(r, ERR_INVALID);
     }

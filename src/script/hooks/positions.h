@@ -2,14 +2,16 @@
  * so that the same hook resumes there in the next generation of the app or the next node process.
  *
  * A named hook is identified by its name. An unnamed one is identified by its filter and by its
- * order among the unnamed hooks with that filter. If a new version makes this ambiguous, its hooks
- * resume at the oldest position that may be theirs, which can repeat entries but loses none.
+ * order among the unnamed hooks with that filter. If a new version changes their number or moves the
+ * text of one to another place in that order, they resume at the oldest position that may be theirs,
+ * which can repeat entries but loses none.
  *
  * The app manager saves the positions and decides when to forget them; see
  * lua/moonkeeper/apps/positions.lua. Without a manager, they last as long as the host. */
 #ifndef MK_SCRIPT_HOOKS_POSITIONS_H
 #define MK_SCRIPT_HOOKS_POSITIONS_H
 
+#include <lua.h>
 #include <sys/queue.h>
 
 #include "script/hooks/commit_filter.h"
@@ -27,6 +29,7 @@ struct position {
     char name[SCRIPT_NAME_MAX];  /* empty for an unnamed hook */
     uint32_t ordinal;            /* of an unnamed hook, from 1; otherwise 0 */
     struct commit_filter filter; /* of an unnamed hook */
+    uint64_t text_hash;          /* of an unnamed hook; see positions_hash_text() */
     struct hook *hook;           /* NULL while the position is idle */
     uint64_t next_index;         /* this field and the next are valid while it is idle */
     struct commit_range lost;
@@ -43,6 +46,10 @@ struct positions {
 };
 
 void positions_close(struct positions *positions);
+
+/* Returns a hash of the source lines that register the hook and that define its function. The hook is
+ * on top of the stack. Stack: [-0, +0]. */
+uint64_t positions_hash_text(lua_State *L, const struct hook *hook);
 
 /* Connects a subscribed hook with its position, and moves its cursor there, unless that has been
  * done. Returns false if the hook may not be called yet, in which case it will be woken. */
