@@ -113,3 +113,16 @@ t.it("the outcome of an entry survives a snapshot and a restart", function()
     return events
   ]]), { { applied = true }, { applied = false, err = "conflict" }, { applied = false, err = "conflict" } })
 end, SIM)
+
+t.it("a node stops during the last call of a removed hook", function()
+  local c <close> = t.cluster { n = 1 }
+  c:start()
+  t.ok(c:wait_leader():eval [[
+    local hook = mk.on("commit", function() mk.task.sleep(20000) end, { cmd = "set" })
+    assert(mk.kv.set("k", 1))
+    mk.task.sleep(10)
+    hook:remove()
+    return true
+  ]])
+  c:stop(1)
+end, SIM)

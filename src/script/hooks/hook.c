@@ -421,6 +421,20 @@ void hooks_remove_by_owner(const struct task *owner)
     }
 }
 
+/* Clears the deadlines of the hooks that are no longer listed, but whose last call has not ended. */
+static void drop_removed_hooks(struct app *app)
+{
+    lua_State *L = app->main;
+    if (lua_rawgetp(L, LUA_REGISTRYINDEX, &anchors_key) == LUA_TTABLE) {
+        for (lua_pushnil(L); lua_next(L, -2) != 0; lua_pop(L, 1)) {
+            struct hook *hook = lua_touserdata(L, -1);
+            deadline_clear(&app->host->deadlines, &hook->timeout);
+            deadline_clear(&app->host->deadlines, &hook->lead.start);
+        }
+    }
+    lua_pop(L, 1);
+}
+
 void hooks_drop_all(struct app *app)
 {
     states_drop_calls(app);
@@ -436,6 +450,7 @@ void hooks_drop_all(struct app *app)
         }
         hook = next;
     }
+    drop_removed_hooks(app);
     hook = TAILQ_FIRST(&app->host->due_hooks);
     while (hook != NULL) {
         struct hook *next = TAILQ_NEXT(hook, due_link);
