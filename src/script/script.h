@@ -202,6 +202,7 @@ enum script_app_kind {
 struct script_version {
     uint64_t number;
     char hash[17];
+    uint64_t index; /* New commit hooks start after this entry, or at the present if it is 0. */
 };
 
 struct script_app {

@@ -127,6 +127,35 @@ t.describe("a commit hook", function()
     t.eq(a:list(4), "2")
   end, SIM)
 
+  for _, absence in ipairs { { "stop", "restart" }, { "isolate", "heal" } } do
+    t.it(("starts at its deployment on a node that has missed it (%s)"):format(absence[1]), function()
+      local app = apps.deployed(SCRIPT)
+      local c <close>, a = archive.start(app, { n = 3 }, { hooks = {} })
+      local id = find_follower(c)
+      c[absence[1]](c, id)
+      c:run_for(3000)
+      a:write(1)
+      app.update(c, { hooks = { { label = "a" } } })
+      a:write(2)
+      c[absence[2]](c, absence[1] == "stop" and id or nil)
+      c:run_for(10000)
+      for node = 1, 3 do t.eq(a:list(node), "2") end
+    end, SIM)
+  end
+
+  t.it("starts at the present if a rollback brings it back", function()
+    local app = apps.deployed(SCRIPT)
+    local c <close>, a = archive.start(app, { n = 1 })
+    app.update(c, { hooks = {} })
+    c:run_for(3000)
+    a:write(1)
+    t.ok(c:propose("mk.apps", "rollback", { name = "archiver" }))
+    c:run_for(3000)
+    a:write(2)
+    c:run_for(500)
+    t.eq(a:list(1), "2")
+  end, SIM)
+
   t.it("starts at the first entry on a founding member that is late", function()
     local seen = {}
     local c <close> = t.cluster { n = 3, scripts = { SCRIPT } }

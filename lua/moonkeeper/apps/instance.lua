@@ -8,6 +8,7 @@ local references = require "moonkeeper.apps.references"
 
 -- Fields:
 --   loaded_id  ID of the version that was last loaded successfully
+--   newest     log index of the latest deployment that has been loaded
 --   retry      retry backoff; reset when wanted_id (a version ID) or retry_reloads (a reload count) changes
 --   reloads    the node's reload count when references were last resolved
 --   change     { reloads, outcome } for the latest reload that has had an effect
@@ -18,7 +19,7 @@ local references = require "moonkeeper.apps.references"
 local Instance = {}
 Instance.__index = Instance
 
-function Instance.new(name) return setmetatable({ name = name }, Instance) end
+function Instance.new(name) return setmetatable({ name = name, newest = 0 }, Instance) end
 
 --- Returns the result of host.app() if a version of the app is loaded, or nil.
 function Instance:app()
@@ -80,11 +81,18 @@ function Instance:try_load(version, options)
   local ok, spec = pcall(build_spec, self.name, version, encoded, is_running)
   if not ok then return false, tostring(spec) end
   spec.restart, spec.fresh = options.restart or self.restarts ~= state.restarts, options.fresh
+  -- New commit hooks start at the deployment, however late this node learns of it. A rollback or a restart
+  -- would take them far into the past.
+  local index = version.restored or version.id
+  spec.index = index > self.newest and index or nil
   local old = self:app()
   local loaded, failure, role = self:replace(spec)
   local outcome = loaded and self.reloads ~= state.reloads and describe_change(old, self:app())
   if outcome then self.change = { reloads = state.reloads, outcome = outcome } end
-  if loaded then self.loaded_id, self.reloads, self.restarts = version.id, state.reloads, state.restarts end
+  if loaded then
+    self.loaded_id, self.reloads, self.restarts = version.id, state.reloads, state.restarts
+    self.newest = math.max(self.newest, index)
+  end
   return loaded, failure, role
 end
 

@@ -223,6 +223,9 @@ static void read_spec(lua_State *L, struct script_app *spec, bool *restart)
     text_copy(spec->version.hash, sizeof spec->version.hash, luaL_optstring(L, -1, ""));
     lua_getfield(L, 2, "version");
     spec->version.number = (uint64_t)luaL_optinteger(L, -1, 0);
+    lua_getfield(L, 2, "index");
+    spec->version.index = (uint64_t)luaL_optinteger(L, -1, 0);
+    lua_pop(L, 1);
     lua_getfield(L, 2, "lint");
     spec->lint = lua_toboolean(L, -1);
     lua_getfield(L, 2, "restart");

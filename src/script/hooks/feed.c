@@ -291,7 +291,9 @@ void feed_subscribe(struct hook *hook, uint64_t from_index)
     const uint64_t floor = update_filters(host);
     hook->cursor = (struct feed_cursor){
         .next_index = from_index, .awaits_start = from_index == 0, .floor = floor};
-    if (from_index == 0) {
+    if (from_index == 0 && hook->is_durable && hook->app->version.index != 0) {
+        hook->cursor.next_index = hook->app->version.index + 1;
+    } else if (from_index == 0) {
         /* The node applies entries while its local apps are loading. */
         const bool starts_with_node = host->current != NULL && host->current->starts_with_node;
         hook->cursor.next_index = starts_with_node ? 1 : max_u64(feed_next_index(host), floor + 1);
