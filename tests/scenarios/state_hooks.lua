@@ -88,6 +88,22 @@ t.describe("the hooks for elections", function()
     expect_leader_everywhere(c, proxy)
   end, SIM)
 
+  apps.it("do not wait long for a repetition that hangs", SCRIPT, function(app)
+    local c <close>, proxy = start(app, { events = { "term_change", "step_down" } })
+    proxy.rejects.term_change = true
+    local _, new = transfer(c)
+    c:run_for(50)
+    proxy.delay_ms.term_change = 60000
+    c:run_for(500)
+    proxy.delay_ms, proxy.rejects = {}, {}
+    proxy.forget()
+    transfer(c)
+    c:run_for(1500)
+    t.eq(proxy.reports[new], {}, "the repetition may finish")
+    c:run_for(1000)
+    t.match(table.concat(proxy.reports[new], ","), "step_down transfer")
+  end, SIM)
+
   apps.it("are repeated in turn while other hooks keep timing out", SCRIPT, function(app)
     local events = { "term_change", "term_change", "term_change", "term_change", "leader_elected" }
     local c <close>, proxy = start(app, { events = events })

@@ -62,6 +62,9 @@ static void queue_push(struct hook *hook, struct queued_event *queued)
 {
     if (queue_reserve(hook, queued->event)) {
         event_queue_push(&hook->queue, queued);
+        if (hook->group != GROUP_NONE) {
+            states_limit_repetition(hook);
+        }
     } else {
         hook->dropped++;
         hook->app->host->stats.events_dropped++;
@@ -129,6 +132,11 @@ static void on_timeout(struct deadline *d)
 {
     struct hook *hook = (struct hook *)((char *)d - offsetof(struct hook, timeout));
     ASSERT(hook->call != NULL);
+    if (hook->timeout_us == 0 || d->at_us < hook->call_start_us + hook->timeout_us) {
+        task_cancel(hook->call, ERR_CANCELED, "a later event is waiting",
+                    task_unwind_deadline(hook->call));
+        return;
+    }
     const char *reason = hook->call->has_returned ? "child tasks exceeded the hook's timeout_ms"
                                                   : "hook exceeded timeout_ms";
     task_cancel(hook->call, ERR_TIMEOUT, reason, task_unwind_deadline(hook->call));

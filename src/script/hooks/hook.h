@@ -73,6 +73,7 @@ struct hook {
 
     enum event_group group;     /* HOOK_EVENT */
     struct event_queue failed;  /* HOOK_EVENT in a group: events whose calls did not succeed */
+    bool is_repeating;          /* HOOK_EVENT in a group: the running call is a repetition */
     struct commit_range called; /* HOOK_COMMIT: the entry or gap of the latest call */
     bool is_gap_called;         /* HOOK_COMMIT */
     bool handles_gaps;          /* HOOK_COMMIT: has an on_gap function */

@@ -5,6 +5,8 @@
 #include "script/hooks/hook.h"
 #include "wire/view.h"
 
+enum { REPETITION_GRACE_US = 2000000 };
+
 /* ---- current events -------------------------------------------------------------------------- */
 
 static bool supersedes(const struct script_event *event, const struct script_event *earlier)
@@ -128,7 +130,8 @@ const struct script_event *states_begin_call(struct hook *hook)
         states_wake_group(hook); /* This hook may have been woken for an event that is now gone. */
         return NULL;
     }
-    *called = event_queue_take(hook->queue.count > 0 ? &hook->queue : &hook->failed, 0);
+    hook->is_repeating = hook->queue.count == 0;
+    *called = event_queue_take(hook->is_repeating ? &hook->failed : &hook->queue, 0);
     return (*called)->event;
 }
 
@@ -142,7 +145,21 @@ void states_end_call(struct hook *hook, bool has_succeeded)
     }
     queued_event_release(*called);
     *called = NULL;
+    hook->is_repeating = false;
     states_wake_group(hook);
+}
+
+void states_limit_repetition(const struct hook *hook)
+{
+    struct script_host *host = hook->app->host;
+    const uint64_t limit_us = host_now_us(host) + REPETITION_GRACE_US;
+    struct hook *other;
+    TAILQ_FOREACH (other, &host->hooks, link) {
+        if (is_in_group(other, hook) && other->is_repeating &&
+            (!deadline_is_set(&other->timeout) || other->timeout.at_us > limit_us)) {
+            deadline_set(&host->deadlines, &other->timeout, limit_us);
+        }
+    }
 }
 
 void states_drop_calls(struct app *app)

@@ -4,7 +4,8 @@
  *
  * 1. The hooks of one group (event_kinds.h) run one at a time, in the order of their events.
  * 2. A call that does not succeed is repeated for as long as its event is current. A repetition
- *    starts only while the group has no new event, so it never overtakes one.
+ *    starts only while the group has no new event, so it never overtakes one, and is
+ *    interrupted if it keeps one waiting.
  * 3. A hook that an app registers while it starts receives the current events that it has not yet
  *    handled. The events remember their handlers by name, so a reload repeats nothing.
  *
@@ -28,6 +29,8 @@ void states_catch_up(struct hook *hook);
  * The event is valid until states_end_call(). */
 const struct script_event *states_begin_call(struct hook *hook);
 void states_end_call(struct hook *hook, bool has_succeeded);
+/* Shortens the timeout of any repetition for which a new event of this hook has to wait. */
+void states_limit_repetition(const struct hook *hook);
 /* Releases the events of the running calls of an app that is being freed. */
 void states_drop_calls(struct app *app);
 /* Wakes the hook in the group of this one whose turn it is. */
