@@ -22,6 +22,7 @@ struct recovery {
     struct snapshot_meta meta;
     struct state_hash hash;  /* Hash recorded in the snapshot. */
     int64_t cluster_time_ms; /* Highest value seen. */
+    uint32_t version;        /* Cluster version after the entries so far, if the log begins at 1. */
     struct raft_entry *entries;
     size_t count, capacity;
     enum err err;
@@ -105,6 +106,13 @@ static void on_log_entry(void *ctx, uint64_t index, uint64_t term, struct slice 
     }
     if (e == ERR_OK && entry.cluster_time_ms > r->cluster_time_ms) {
         r->cluster_time_ms = entry.cluster_time_ms;
+    }
+    if (e == ERR_OK && entry.kind == ENTRY_VERSION) {
+        r->version = cluster_version_decode(&entry);
+    }
+    bool has_whole_log = index == r->count + 1;
+    if (e == ERR_OK && has_whole_log && cluster_version_is_obsolete(r->version, &entry)) {
+        n->cluster_version.obsolete_index = index;
     }
     r->entries[r->count++] = (struct raft_entry){
         .term = term,
@@ -281,7 +289,7 @@ enum err node_open(const struct node_options *options, const struct node_ports *
     stuck_init(n);
 
     struct store_recovered recovered;
-    struct recovery recovery = {0};
+    struct recovery recovery = {.version = options->initial_cluster_version};
     enum err e = check_restore_complete(ports->fs, errmsg);
     e = e == ERR_OK ? open_machines(n, errmsg) : e;
     if (e == ERR_OK) {

@@ -19,6 +19,9 @@ struct cluster_version {
     uint32_t supported; /* Highest version that this binary supports. */
     uint32_t proposed;  /* Version that this node appended as the leader of proposed_term. */
     raft_term proposed_term;
+    /* Last obsolete entry in the log at startup, or 0. It is set only if the log began at index 1,
+     * because a new member otherwise starts from a snapshot. */
+    raft_index obsolete_index;
 };
 
 /* Reloads the version after the state is replaced. */

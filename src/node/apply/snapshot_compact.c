@@ -1,7 +1,7 @@
 /* Compacts the log after a snapshot. The last keep_entries entries are retained as far as they fit
  * in keep_bytes, plus up to hold_bytes that followers or commit hooks still need. Followers that lag
  * further receive a snapshot, and hooks receive a gap. Nothing is retained when disk space is
- * low. */
+ * low, or if a new member would receive entries that this release cannot apply. */
 #include "base/assert.h"
 #include "base/min.h"
 #include "node/node_internal.h"
@@ -92,7 +92,9 @@ void snapshot_compact(struct node *n)
     if (covered <= n->compacted_index || node_is_installing_snapshot(n) || n->failed) {
         return;
     }
-    raft_index upto = store_is_space_low(n->store) ? covered : apply_retention(n, covered);
+    bool retains_nothing =
+        store_is_space_low(n->store) || n->compacted_index < n->cluster_version.obsolete_index;
+    raft_index upto = retains_nothing ? covered : apply_retention(n, covered);
     if (upto == n->compacted_index) {
         return;
     }

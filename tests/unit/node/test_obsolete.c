@@ -90,12 +90,13 @@ static void machine_that_needs_the_old_rules_is_named(void **ctx)
     rig_end(c);
 }
 
-static void new_member_resyncs_instead_of_applying_old_entries(void **ctx)
+/* Starts three members whose logs begin with old entries. Host 3 is a spare. */
+static struct cluster *start_upgraded_cluster(void)
 {
-    (void)ctx;
     struct cluster_options o = cluster_defaults(2);
     o.spares = 1;
     o.max_cluster_version = MACHINES_CLUSTER_VERSION;
+    o.snapshot = (struct node_snapshot_options){.keep_entries = 1000, .keep_bytes = 1 << 20};
     struct cluster *c = cluster_new(&o);
     cluster_boot_all(c);
     /* The founders install kv without a version entry, as release 0.2 did, and are then upgraded. */
@@ -109,12 +110,59 @@ static void new_member_resyncs_instead_of_applying_old_entries(void **ctx)
     for (uint32_t i = 0; i < 3; i++) {
         cluster_version_reload(node_of(c, i));
     }
+    return c;
+}
+
+static void new_member_resyncs_instead_of_applying_old_entries(void **ctx)
+{
+    (void)ctx;
+    struct cluster *c = start_upgraded_cluster();
     const struct cluster_change add = {.kind = CLUSTER_ADD, .host = 3, .timeout_us = 5 * SECOND};
     assert_int_equal(cluster_change(c, 0, add), ERR_OK);
     assert_true(cluster_run(c, 15 * SECOND));
     assert_true(cluster_await_convergence(c, 10 * SECOND));
     assert_int_equal(node_of(c, 3)->cluster_version.current, MACHINES_CLUSTER_VERSION);
     assert_string_equal(check(c, 3).text, "");
+    rig_end(c);
+}
+
+/* A new member that had stored old entries would be refused if it restarted before its resync. */
+static void new_member_receives_no_old_entries(void **ctx)
+{
+    (void)ctx;
+    struct cluster *c = start_upgraded_cluster();
+    assert_true(cluster_run(c, 5 * SECOND));
+    for (uint32_t i = 0; i < 3; i++) {
+        assert_int_equal(rig_call(c, i, "snapshot", "[]").err, ERR_OK);
+        sim_process_terminate(cluster_host(c, i), SIM_END_CRASH);
+        assert_true(cluster_run(c, 10 * SECOND));
+    }
+    const struct cluster_change add = {.kind = CLUSTER_ADD, .host = 3, .timeout_us = 5 * SECOND};
+    assert_int_equal(cluster_change(c, 0, add), ERR_OK);
+    while (node_of(c, 3)->cluster_version.current != MACHINES_CLUSTER_VERSION) {
+        assert_string_equal(check(c, 3).text, "");
+        assert_true(cluster_run(c, SECOND / 1000));
+    }
+    rig_end(c);
+}
+
+static void log_without_old_entries_is_retained_at_startup(void **ctx)
+{
+    (void)ctx;
+    struct cluster_options o = cluster_defaults(1);
+    o.nodes = 1;
+    o.max_cluster_version = MACHINES_CLUSTER_VERSION;
+    o.snapshot = (struct node_snapshot_options){.keep_entries = 10, .keep_bytes = 1 << 20};
+    struct cluster *c = rig_start_with(&o);
+    /* The version entry is retained at first, and then compacted. */
+    for (int i = 0; i < 10; i++) {
+        take_snapshot(c);
+        assert_true(cluster_run(c, SECOND));
+        sim_process_terminate(cluster_host(c, 0), SIM_END_CRASH);
+        assert_true(cluster_run(c, 10 * SECOND));
+        assert_int_equal(node_of(c, 0)->cluster_version.obsolete_index, 0);
+    }
+    assert_true(node_of(c, 0)->compacted_index > 3);
     rig_end(c);
 }
 
@@ -143,6 +191,8 @@ int main(void)
         cmocka_unit_test(snapshot_with_the_old_kv_is_refused),
         cmocka_unit_test(machine_that_needs_the_old_rules_is_named),
         cmocka_unit_test(new_member_resyncs_instead_of_applying_old_entries),
+        cmocka_unit_test(new_member_receives_no_old_entries),
+        cmocka_unit_test(log_without_old_entries_is_retained_at_startup),
         cmocka_unit_test(first_version_entry_does_not_wait_for_absent_members),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
