@@ -39,11 +39,14 @@ struct process_scopes {
 
 /* Marks a process as a cleanup command. The events that would kill an ordinary process start a
  * cleanup command instead: a signal, the release of the process, the exit of the node, or reaching
- * hold_until_us. It first waits for the other processes in its innermost scope, except for cleanup
+ * its deadline. It first waits for the other processes in its innermost scope, except for cleanup
  * commands with a lower position.
  *
- * The command runs at least once and is retried until timeout_us after hold_until_us. stdout has
+ * The command runs at least once and is retried until timeout_us after its deadline. stdout has
  * one line for each failed attempt. The exit status is 0 if an attempt succeeded.
+ *
+ * A command of leader-only work has a group, and outlasts its lease: it waits for the commands that
+ * precede it however long they take, and is retried until timeout_us after its first attempt began.
  *
  * A command with a user ends with SIGPIPE if its runner has exited. systemd then runs it, before a
  * new runner starts. After any other signal, the runner may still be running it. */
@@ -51,6 +54,7 @@ struct process_cleanup {
     uint64_t timeout_us; /* Limit for one attempt; 0 for an ordinary process. */
     uint32_t position;   /* Less than PROCESS_CLEANUPS_MAX. */
     uint8_t secret[16];  /* See struct guardian_cleanup. */
+    uint64_t group;      /* See has_cleanup(); less than 2^62, and 0 for none. */
 };
 
 /* Returns the delay before a cleanup command's next attempt. */
@@ -142,6 +146,9 @@ struct process_port {
     void (*lease)(void *ctx, uint64_t token, uint64_t until_us);
     /* Returns at once. */
     enum process_user_state (*check_user)(void *ctx, const char *user);
+    /* Returns true if a cleanup command of the group has not finished, including one of an earlier
+     * node process. Returns at once. */
+    bool (*has_cleanup)(void *ctx, uint64_t group);
 };
 
 #endif

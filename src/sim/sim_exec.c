@@ -400,6 +400,11 @@ static enum process_user_state port_check_user(void *ctx, const char *user)
                : PROCESS_USER_NOT_ALLOWED;
 }
 
+static bool port_has_cleanup(void *ctx, uint64_t group)
+{
+    return sim_cleanups_has_group(((const struct sim_exec *)ctx)->process, group);
+}
+
 static void port_start(void *ctx, uint64_t call, uint64_t id, const struct process_spec *spec)
 {
     struct sim_exec *exec = ctx;
@@ -572,7 +577,9 @@ static void update_deadline(struct child *c)
     uint64_t until_us = process_deadline_us(c->lease_until_us, c->hold_until_us);
     bool sooner = until_us < c->deadline_us;
     c->deadline_us = until_us;
-    if (sooner && c->state == CHILD_RUNNING) {
+    if (c->state == CHILD_DEFERRED) {
+        sim_cleanup_set_deadline(c->cleanup, until_us);
+    } else if (sooner && c->state == CHILD_RUNNING) {
         arm_deadline(c);
     }
 }
@@ -592,9 +599,7 @@ static void port_lease(void *ctx, uint64_t token, uint64_t until_us)
 static void port_hold(void *ctx, uint64_t id, uint64_t until_us)
 {
     struct child *c = find_child(ctx, id);
-    if (c != NULL && c->state == CHILD_DEFERRED) {
-        sim_cleanup_set_deadline(c->cleanup, until_us);
-    } else if (c != NULL && c->hold_until_us != 0) {
+    if (c != NULL && c->hold_until_us != 0) {
         c->hold_until_us = until_us;
         update_deadline(c);
     }
@@ -620,7 +625,8 @@ struct sim_exec *sim_exec_new(struct sim_process *p, uint64_t seed)
                                        .hold = port_hold,
                                        .release = port_release,
                                        .lease = port_lease,
-                                       .check_user = port_check_user};
+                                       .check_user = port_check_user,
+                                       .has_cleanup = port_has_cleanup};
     return exec;
 }
 

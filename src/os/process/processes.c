@@ -13,6 +13,7 @@
 #include "base/alloc.h"
 #include "os/process/processes_internal.h"
 #include "os/process/runner_status.h"
+#include "os/process/scopes.h"
 
 /* ---- commands ------------------------------------------------------------------------------- */
 
@@ -311,6 +312,12 @@ static void port_lease(void *ctx, uint64_t token, uint64_t until_us)
     pthread_mutex_unlock(&all->lock);
 }
 
+static bool port_has_cleanup(void *ctx, uint64_t group)
+{
+    const struct processes *all = ctx;
+    return scopes_has_group(all->lock_fd, group);
+}
+
 /* ---- lifecycle ------------------------------------------------------------------------------- */
 
 static void *thread_main(void *ctx)
@@ -336,7 +343,8 @@ enum err processes_open(const struct processes_options *options, struct processe
                                       .hold = port_hold,
                                       .release = port_release,
                                       .lease = port_lease,
-                                      .check_user = port_check_user};
+                                      .check_user = port_check_user,
+                                      .has_cleanup = port_has_cleanup};
     all->loop = loop_new();
     all->lock_fd = all->scopes_fd = -1;
     LIST_INIT(&all->subprocesses);

@@ -11,8 +11,8 @@
 #include "wire/writer.h"
 
 enum {
-    VERSION = 1,
-    REQUEST_FIELDS = 10,
+    VERSION = 2,
+    REQUEST_FIELDS = 11,
     EVENT_FIELDS = 7,
     ERRNO_MAX = 4095,
     STATUS_MAX = 0xffff,
@@ -66,6 +66,7 @@ void runner_request_encode(const struct supervisor_spec *spec, struct buffer *ou
     write_bool(out, spec->signals_main_only);
     write_u64(out, spec->deferral.timeout_us);
     write_u64(out, spec->deferral.position);
+    write_bool(out, spec->deferral.outlasts_lease);
     write_array(out, spec->deferral.scopes.count);
     for (uint32_t i = 0; i < spec->deferral.scopes.count; i++) {
         write_u64(out, spec->deferral.scopes.ids[i]);
@@ -116,6 +117,7 @@ static void read_deferral(struct reader *r, struct supervisor_deferral *out)
 {
     out->timeout_us = read_u64_max(r, RUNNER_TIME_MAX_US);
     out->position = read_u32_max(r, PROCESS_CLEANUPS_MAX - 1);
+    out->outlasts_lease = read_bool(r);
     uint32_t count = read_array(r);
     if (count > PROCESS_SCOPES_MAX || (count == 0 && out->timeout_us != 0)) {
         reader_fail(r, ERR_INVALID);

@@ -52,10 +52,38 @@ bool scopes_hold(int fd)
     return mmap(NULL, 1, PROT_NONE, MAP_SHARED, fd, 0) != MAP_FAILED && close(fd) == 0;
 }
 
+static bool is_locked(int fd, off_t start, off_t length)
+{
+    struct flock lock = {.l_type = F_WRLCK, .l_start = start, .l_len = length};
+    return fcntl(fd, F_OFD_GETLK, &lock) == 0 && lock.l_type != F_UNLCK;
+}
+
 bool scopes_is_blocked(int fd, uint64_t scope, uint32_t position)
 {
     struct flock lock = {.l_type = F_WRLCK,
                          .l_start = byte_offset(scope, position + 1),
                          .l_len = LAST_POSITION - position};
     return fcntl(fd, F_OFD_GETLK, &lock) != 0 || lock.l_type != F_UNLCK;
+}
+
+bool scopes_has_preceding_cleanup(int fd, uint64_t scope, uint32_t position)
+{
+    off_t count = LAST_POSITION - position - 1; /* A length of 0 would extend to the end. */
+    return count > 0 && is_locked(fd, byte_offset(scope, position + 1), count);
+}
+
+int scopes_join_group(int directory_fd, uint64_t group)
+{
+    int fd = openat(directory_fd, ".", O_RDONLY | O_DIRECTORY | O_CLOEXEC);
+    struct flock lock = {.l_type = F_RDLCK, .l_start = (off_t)group, .l_len = 1};
+    if (fd >= 0 && fcntl(fd, F_OFD_SETLK, &lock) != 0) {
+        close(fd);
+        return -1;
+    }
+    return fd;
+}
+
+bool scopes_has_group(int directory_fd, uint64_t group)
+{
+    return is_locked(directory_fd, (off_t)group, 1);
 }

@@ -76,9 +76,18 @@ enum err spawn(struct supervisors *all, const struct process_spec *spec, const c
         return err_format(errmsg, ERR_IO, "cannot run %s: cannot bind it to its lease: %s",
                           spec->argv[0], strerror(errno));
     }
+    bool has_group = spec->cleanup.group != 0 && lock_fd >= 0;
+    int group_fd = has_group ? scopes_join_group(lock_fd, spec->cleanup.group) : -1;
+    if (has_group && !move_above_stdio(&group_fd)) {
+        int saved_errno = errno;
+        close_one(&scopes_fd);
+        return err_format(errmsg, ERR_IO, "cannot defer %s: cannot lock the data directory: %s",
+                          spec->argv[0], strerror(saved_errno));
+    }
     struct ends ends;
     if (!open_pipes(spec, &ends)) {
         int saved_errno = errno;
+        close_one(&group_fd);
         close_one(&scopes_fd);
         close_ends(ends.child);
         close_ends(ends.parent);
@@ -97,14 +106,16 @@ enum err spawn(struct supervisors *all, const struct process_spec *spec, const c
         .signals_main_only = spec->signals_main_only,
         .drops_net_admin = spec->drops_net_admin,
         /* Cleanup commands and proxies outlive the node, and must not prevent its restart. */
-        .lock_fd = spec->cleanup.timeout_us == 0 && runner == NULL ? lock_fd : -1,
+        .lock_fd = spec->cleanup.timeout_us == 0 && runner == NULL ? lock_fd : group_fd,
         .runner = runner,
         .scopes_fd = &scopes_fd,
         .deferral = {.timeout_us = spec->cleanup.timeout_us,
                      .scopes = spec->scopes,
-                     .position = spec->cleanup.position},
+                     .position = spec->cleanup.position,
+                     .outlasts_lease = spec->cleanup.group != 0},
     };
     enum err e = supervisor_start(all, &supervised, &out->supervisor, errmsg);
+    close_one(&group_fd);
     close_one(&scopes_fd);
     close_ends(ends.child);
     if (e != ERR_OK) {

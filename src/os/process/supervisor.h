@@ -38,6 +38,7 @@ struct supervisor_deferral {
     uint64_t timeout_us; /* 0: not deferred */
     struct process_scopes scopes;
     uint32_t position;
+    bool outlasts_lease;
 };
 
 struct supervisor_spec {

@@ -91,11 +91,15 @@ static bool attempt(const struct supervisor_spec *command, uint64_t deadline_us,
     return e == ERR_OK;
 }
 
-/* The wait is limited, because an unkillable process must not prevent the cleanup. It can extend past
+/* The wait for other processes is limited, because an unkillable process must not prevent the cleanup. It can extend past
  * end_us if all supervisors were suspended and have just resumed. */
 static void wait_for_scope(const struct supervisor_spec *command, uint64_t end_us)
 {
     const struct supervisor_deferral *d = &command->deferral;
+    while (d->outlasts_lease &&
+           scopes_has_preceding_cleanup(*command->scopes_fd, d->scopes.ids[0], d->position)) {
+        poll(NULL, 0, 1);
+    }
     uint64_t earliest_us = now_us() + d->timeout_us;
     while (scopes_is_blocked(*command->scopes_fd, d->scopes.ids[0], d->position) &&
            (now_us() < end_us || now_us() < earliest_us)) {
@@ -105,10 +109,12 @@ static void wait_for_scope(const struct supervisor_spec *command, uint64_t end_u
 
 bool supervisor_run_deferred(const struct supervisor_spec *command, int owner_fd)
 {
-    uint64_t timeout_us = command->deferral.timeout_us, end_us = command->deadline_us + timeout_us;
+    uint64_t timeout_us = command->deferral.timeout_us;
     fcntl(STDOUT_FILENO, F_SETFL, O_NONBLOCK); /* A stopped node does not read its pipe. */
     wait_for_scope(command, command->deadline_us);
     uint64_t deadline_us = now_us() + timeout_us;
+    uint64_t end_us =
+        command->deferral.outlasts_lease ? deadline_us : command->deadline_us + timeout_us;
     for (uint32_t failures = 1; !attempt(command, deadline_us, owner_fd); failures++) {
         uint64_t delay_us = process_cleanup_retry_us(failures);
         if (now_us() + delay_us >= end_us) {

@@ -82,6 +82,9 @@ static void begin_attempt(struct sim_cleanup *c)
     struct sim_process *p = c->process;
     const struct sim_program *program =
         sim_programs_find(p->options.programs, p->options.host, c->command.argv[0]);
+    if (c->failures == 0 && c->spec.group != 0) {
+        c->deadline_us = now_us(c);
+    }
     uint64_t from_us = c->failures == 0 ? now_us(c) : min_u64(now_us(c), c->deadline_us);
     c->step_us = from_us + c->spec.timeout_us;
     c->state = RUNNING;
@@ -175,7 +178,7 @@ struct sim_cleanup *sim_cleanup_new(struct sim_process *p, const struct process_
                               .spec = spec->cleanup};
     sim_command_init(&c->command, spec);
     LIST_INSERT_HEAD(&p->cleanups, c, link);
-    sim_cleanup_set_deadline(c, spec->hold_until_us);
+    sim_cleanup_set_deadline(c, process_deadline_us(spec->lease_until_us, spec->hold_until_us));
     return c;
 }
 
@@ -209,6 +212,17 @@ void sim_cleanup_orphan(struct sim_cleanup *c)
     if (c->state == FINISHED) {
         schedule(c, 0);
     }
+}
+
+bool sim_cleanups_has_group(const struct sim_process *p, uint64_t group)
+{
+    const struct sim_cleanup *c;
+    LIST_FOREACH (c, &p->cleanups, link) {
+        if (c->spec.group == group && c->state != FINISHED) {
+            return true;
+        }
+    }
+    return false;
 }
 
 void sim_cleanups_clock_changed(struct sim_process *p)

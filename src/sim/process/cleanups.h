@@ -25,6 +25,8 @@ void sim_cleanup_trigger(struct sim_cleanup *c);
 /* Triggers the command of an exited node and passes ownership to the host. */
 void sim_cleanup_orphan(struct sim_cleanup *c);
 
+/* See process_port.has_cleanup. */
+bool sim_cleanups_has_group(const struct sim_process *p, uint64_t group);
 /* Reschedules all deadlines after a clock change. */
 void sim_cleanups_clock_changed(struct sim_process *p);
 /* Kills and frees all commands, which must be orphaned. */

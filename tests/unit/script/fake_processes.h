@@ -48,6 +48,11 @@ static inline void fake_lease(void *ctx, uint64_t token, uint64_t until_us)
 {
     (void)ctx, (void)token, (void)until_us;
 }
+static inline bool fake_has_cleanup(void *ctx, uint64_t group)
+{
+    (void)ctx, (void)group;
+    return false;
+}
 
 static inline struct process_port fake_processes(struct fixture *f)
 {
@@ -61,7 +66,8 @@ static inline struct process_port fake_processes(struct fixture *f)
                                  .signal = fake_signal,
                                  .release = fake_release,
                                  .hold = fake_hold,
-                                 .lease = fake_lease};
+                                 .lease = fake_lease,
+                                 .has_cleanup = fake_has_cleanup};
 }
 
 #endif
