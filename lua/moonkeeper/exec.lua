@@ -4,6 +4,7 @@ local account = require "moonkeeper.account"
 local cleanup = require "moonkeeper.lease.cleanup"
 local core = require "moonkeeper.core"
 local holder = require "moonkeeper.lease.holder"
+local leader_run = require "moonkeeper.lease.leader_run"
 local leases_by_task = require "moonkeeper.lease.by_task"
 local names = require "moonkeeper.names"
 local retry_while_busy = require "moonkeeper.retry_while_busy"
@@ -12,7 +13,6 @@ local task = require "moonkeeper.task"
 local exec = {}
 
 local STOP_MS = 5000
-local CLEANUP_TIMEOUT_MS = 200
 local OUTPUT_MAX = 1 << 20
 local LINE_MAX = 8192
 
@@ -340,22 +340,25 @@ function exec.run(argv, opts)
   return exec.finish_run(p, opts)
 end
 
--- Registers a cleanup command for the enclosing lease. Every failure raises an error, so that the caller
--- does not go on to make a change that would never be cleaned up.
+-- Registers a cleanup command for the enclosing lease or leader-only work. Every failure raises an error, so
+-- that the caller does not go on to make a change that would never be cleaned up.
 function exec.defer(argv, opts)
   opts = opts or {}
   names.check_options(opts, { env = "table", cwd = "string", user = "string", timeout_ms = "number" }, 2)
   names.check_integers(opts, { timeout_ms = 1 }, 2)
   check_args(argv, opts, 2)
-  local lease = core.lookup_inherited(leases_by_task)
-  if not lease then
-    error("cannot defer the command: no lease is held. Call it inside mk.singleton or mk.lock.with", 2)
+  local lease, lead = core.lookup_inherited(leases_by_task), core.current_lead()
+  if not lease and not lead then
+    error("cannot defer the command: no lease is held. Call it inside mk.while_leader, mk.singleton or "
+      .. "mk.lock.with", 2)
   end
   local err = account.find_error(opts.user, argv[1])
   if err then error(err) end
-  cleanup.register(lease, { argv = table.move(argv, 1, #argv, 1, {}),
-    env = account.environment(opts.user, lease:environment(opts.env)),
-    cwd = opts.cwd, user = opts.user, timeout_ms = opts.timeout_ms or CLEANUP_TIMEOUT_MS }, 2)
+  local env = lease and lease:environment(opts.env) or opts.env
+  local command = { argv = table.move(argv, 1, #argv, 1, {}), cwd = opts.cwd, user = opts.user,
+    env = account.environment(opts.user, lead and leader_run.environment(lead, env) or env),
+    timeout_ms = opts.timeout_ms }
+  if lease then cleanup.register(lease, command, 2) else leader_run.register(lead, command) end
   return true
 end
 

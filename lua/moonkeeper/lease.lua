@@ -84,6 +84,9 @@ end
 -- Returns the time at which the lease's processes are killed.
 function Lease:deadline_ms() return self:expiry_ms() - budget.reserve_ms(self.ttl_ms, self.cleanup_ms) end
 
+-- Returns the time at which the supervisor of a cleanup command starts it unasked.
+function Lease:cleanup_deadline_ms(command) return self:expiry_ms() - command.lead_ms end
+
 -- Returns the process scopes of this lease and its enclosing leases, innermost first.
 function Lease:scopes() return { self.scope, table.unpack(self.outer and self.outer:scopes() or {}) } end
 
@@ -100,7 +103,7 @@ local function update_deadlines(self)
   local deadline_ms = self:deadline_ms()
   for _, process in ipairs(self.processes) do core.process_set_deadline(process.handle, deadline_ms) end
   for _, command in ipairs(self.cleanups) do
-    if command.handle then core.process_set_deadline(command.handle, self:expiry_ms() - command.lead_ms) end
+    if command.handle then core.process_set_deadline(command.handle, self:cleanup_deadline_ms(command)) end
   end
   -- The host enforces this deadline itself, because no other task can run while the work is computing.
   if self.work and not self.expired then

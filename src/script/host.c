@@ -133,6 +133,7 @@ void script_host_free(struct script_host *host)
     deadline_clear(&host->deadlines, &host->shutdown_deadline);
     feed_close(host);
     positions_close(&host->positions);
+    deadline_clear(&host->deadlines, &host->cleanup_problems.expiry);
     deadlines_close(&host->deadlines);
     watched_prefixes_close(&host->watched);
     inbox_close(&host->inbox);
@@ -421,7 +422,7 @@ static bool shutdown_hooks_done(const struct script_host *host)
             return false;
         }
     }
-    return host->leadership.tasks == 0 && host->ending_apps == 0;
+    return !script_host_has_leader_work(host) && host->ending_apps == 0;
 }
 
 /* The variable part of an entry in the hook list. It has no padding, because it is compared as
@@ -629,6 +630,7 @@ static void publish_problems(struct script_host *host)
     if (host->manager != NULL) {
         app_check_health(host->manager->app, &problems);
     }
+    cleanup_problems_check_health(host, &problems);
     const bool can_change = hooks_check_health(host, &problems) ||
                             problems_find(&problems, PROBLEM_SCRIPT_ERROR, NULL) != NULL;
     pthread_mutex_lock(&host->publish_lock);

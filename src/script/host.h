@@ -28,6 +28,7 @@
 #include "script/metric.h"
 #include "script/sandbox/memory.h"
 #include "script/script.h"
+#include "script/tasks/cleanup_problems.h"
 #include "script/tasks/deadlines.h"
 #include "script/tasks/heap_claims.h"
 #include "script/tasks/lead.h"
@@ -104,6 +105,7 @@ struct app {
      * of reloads, transfers and shutdowns. */
     uint64_t grace_us;         /* grace_ms of a lease or while_leader hook */
     uint64_t shutdown_hook_us; /* explicit timeout_ms of a shutdown hook */
+    bool has_led;              /* leader-only work of this generation has started */
     struct {
         char *message, *traceback;
     } uncaught; /* the latest error, for the app manager; both fields may be NULL */
@@ -241,6 +243,7 @@ struct script_host {
     struct script_view view; /* the host's copy of the view, taken at the start of a run */
     struct leadership leadership;
     atomic_bool leader_work;
+    struct cleanup_problems cleanup_problems;
     bool shutting_down;
     uint32_t ending_apps; /* on_end callbacks that the shutdown is waiting for */
     struct deadline shutdown_deadline;

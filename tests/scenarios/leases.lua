@@ -80,6 +80,7 @@ t.describe("the supervisor of a cleanup command", function()
     end
     function core.process_release(handle) table.insert(core.calls, "release " .. handle) end
     function core.process_read() end
+    function core.keep_cleanup_failure() end
     function core.process_wait() return core.exits:recv() end
     function core.health.report(_, problem) core.problem = problem.cause end
     function core.health.clear() core.problem = nil end
@@ -89,6 +90,7 @@ t.describe("the supervisor of a cleanup command", function()
       lease[method] = function() return true end
     end
     function lease.expiry_ms() return 10000 end
+    function lease.cleanup_deadline_ms() return 9800 end
     return fakes.require("moonkeeper.lease.cleanup", { ["moonkeeper.core"] = core }), lease, core
   end
 

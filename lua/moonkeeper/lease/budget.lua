@@ -9,6 +9,10 @@
 -- Only the grace period that follows a failed renewal must fit in the TTL, and it is shortened until it does.
 local budget = {}
 
+-- Bounds of the default time limit of a cleanup command.
+local TIMEOUT_MIN_MS = 200
+budget.TIMEOUT_MAX_MS = 10000
+
 -- Returns the duration of a lease on the local clock. The result allows for the holder's clock running 10%
 -- slow and the leader's clock running 10% fast.
 function budget.local_ttl_ms(ttl_ms) return ttl_ms * 9 // 11 end
@@ -48,6 +52,13 @@ function budget.interval_ms(settings, cleanup_ms)
   if settings.renew_ms then return settings.renew_ms end
   if not settings.grace_ms and cleanup_ms == 0 then return settings.ttl_ms // 3 end
   return math.min(settings.ttl_ms // 10, window_ms(settings, cleanup_ms) // 3)
+end
+
+-- Returns the default time limit of the next cleanup command: a quarter of the time that renewal can spare,
+-- which leaves most of that time to outages and to further commands.
+function budget.default_timeout_ms(settings, cleanup_ms)
+  local spare_ms = usable_ms(settings, cleanup_ms) - window_min_ms(settings)
+  return math.min(math.max(spare_ms // 4, TIMEOUT_MIN_MS), budget.TIMEOUT_MAX_MS)
 end
 
 -- Returns an error message if the settings leave too little time for renewal, or nil otherwise.

@@ -1,6 +1,6 @@
 -- The cleanup commands of a lease (mk.exec.defer). Each command has a supervisor process that determines when
 -- to run and retry the command (struct process_cleanup in src/port/process.h), so this module only starts and
--- monitors the supervisors.
+-- monitors the supervisors. A run of leader-only work takes the place of a lease; see leader_run.lua.
 local budget = require "moonkeeper.lease.budget"
 local core = require "moonkeeper.core"
 local retry_while_busy = require "moonkeeper.retry_while_busy"
@@ -22,9 +22,10 @@ end
 local function problem_key(command) return ("cleanup/" .. describe(command)):sub(1, 255) end
 
 local function report_failure(command, cause)
+  command.failure = ("cleanup command `%s` failed: %s"):format(describe(command), cause)
   core.health.report(problem_key(command), {
-    cause = ("cleanup command `%s` failed: %s"):format(describe(command), cause),
-    remedy = "Fix the command and clean up manually; the lease expires even if cleanup fails",
+    cause = command.failure,
+    remedy = "Fix the command and clean up manually; the work starts again even if cleanup fails",
   })
 end
 
@@ -32,8 +33,9 @@ local function start_supervisor(lease, command)
   local handle, err = core.process_start(command.argv, {
     env = command.env, cwd = command.cwd, user = command.user,
     stdout = true, stop_signal = "KILL", stop_ms = 0,
-    until_ms = lease:expiry_ms() - command.lead_ms, scopes = lease:scopes(),
-    cleanup = { timeout_ms = command.timeout_ms, position = command.position, secret = lease.proof.secret },
+    until_ms = lease:cleanup_deadline_ms(command), scopes = lease:scopes(),
+    cleanup = { timeout_ms = command.timeout_ms, position = command.position, secret = lease.proof.secret,
+      token = lease.leader_token },
   })
   command.handle = handle or error(err, 0)
   lease:update_deadlines()
@@ -83,7 +85,11 @@ local function supervise(lease, command)
     status = wait_for_supervisor(command)
   end
   if status < 0 then report_failure(command, "its supervisor was killed") end
-  if status == 0 then core.health.clear(problem_key(command)) end
+  if status == 0 then
+    core.health.clear(problem_key(command))
+  elseif command.failure then
+    core.keep_cleanup_failure(problem_key(command), command.failure)
+  end
   command.failed = status ~= 0 or command.unconfirmed ~= nil
   lease:finish() -- The supervisor may have reached its deadline before the holder detected the expiration.
   command.finished:set()
@@ -117,9 +123,8 @@ local function bind_to_cleanup_proof(lease)
   until lease.has_cleanup_proof
 end
 
-local function reserve_time(lease, command)
-  local err = budget.find_error(lease, lease.cleanup_ms + command.timeout_ms)
-  if err then return err end
+-- Adds a command and starts its supervisor. Must be called atomically, and followed by wait_until_armed().
+function cleanup.add(lease, command)
   lease.cleanup_ms = lease.cleanup_ms + command.timeout_ms
   command.lead_ms, command.position = lease.cleanup_ms, #lease.cleanups
   command.registered, command.finished = task.event(), task.event()
@@ -127,13 +132,24 @@ local function reserve_time(lease, command)
   table.insert(lease.cleanups, command)
 end
 
--- Registers a cleanup command {argv, env, cwd, user, timeout_ms}. Raises an error at `level` on failure.
+function cleanup.wait_until_armed(command)
+  command.registered:wait()
+  if command.start_error then error(command.start_error, 0) end
+end
+
+local function reserve_time(lease, command)
+  command.timeout_ms = command.timeout_ms or budget.default_timeout_ms(lease, lease.cleanup_ms)
+  local err = budget.find_error(lease, lease.cleanup_ms + command.timeout_ms)
+  if err then return err end
+  cleanup.add(lease, command)
+end
+
+-- Registers a cleanup command {argv, env, cwd, user, timeout_ms?}. Raises an error at `level` on failure.
 function cleanup.register(lease, command, level)
   bind_to_cleanup_proof(lease)
   local err = core.call_atomic(reserve_time, lease, command)
   if err then error("cannot defer the command: " .. err, level + 1) end
-  command.registered:wait()
-  if command.start_error then error(command.start_error, 0) end
+  cleanup.wait_until_armed(command)
   lease.renewal_wanted:set() -- The renewal interval may have become shorter.
 end
 

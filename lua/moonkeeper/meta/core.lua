@@ -17,6 +17,10 @@ core.metrics = {}
 core.msgpack = {}
 core.url = {}
 
+-- abandon_cleaner(task) (src/script/api/lead.c)
+---@return any ...
+function core.abandon_cleaner(...) end
+
 -- append_file(path, data) -> true | nil, err. Creates a private file, and does not sync it.
 -- (src/script/api/fs.c)
 ---@return any ...
@@ -119,6 +123,11 @@ function core.crypto.random_bytes(...) end
 ---@return any ...
 function core.current(...) end
 
+-- current_lead() -> the handle of the run that the current task belongs to, or nil
+-- (src/script/api/lead.c)
+---@return any ...
+function core.current_lead(...) end
+
 -- decode_change(encoded, keeps_values_encoded) -> {index, key, after, before} | nil, err.
 -- (src/script/api/changes.c)
 ---@return any ...
@@ -215,6 +224,11 @@ function core.fs.write(...) end
 -- (src/script/api/cluster.c)
 ---@return any ...
 function core.handle(...) end
+
+-- has_run(cleaner) -> true until its run has ended, which also wakes the cleaner from park()
+-- (src/script/api/lead.c)
+---@return any ...
+function core.has_run(...) end
 
 -- has_secrets() -> true if the app's configuration contains a resolved reference
 -- (src/script/api/node.c)
@@ -330,6 +344,11 @@ function core.json.decode_request(...) end
 -- (src/script/api/json.c)
 ---@return any ...
 function core.json.encode(...) end
+
+-- keep_cleanup_failure(key, cause): if the app is being replaced or removed, which discards its
+-- mk.health reports, reports the failure on behalf of the node (src/script/api/exec.c)
+---@return any ...
+function core.keep_cleanup_failure(...) end
 
 -- lead_methods() -> method table of the handle (src/script/api/lead.c)
 ---@return any ...
@@ -542,6 +561,10 @@ function core.request_records(...) end
 ---@return any ...
 function core.reset_budget(...) end
 
+-- restart_run(cleaner, reason): cancels the cleaner's run unless it has ended (src/script/api/lead.c)
+---@return any ...
+function core.restart_run(...) end
+
 -- runs_as_user() -> true if the task's requests are checked against a user's permissions
 -- (src/script/api/node.c)
 ---@return any ...
@@ -554,6 +577,10 @@ function core.saved(...) end
 -- schedule(spec, zone) -> Schedule | nil, err (src/script/api/cron.c)
 ---@return any ...
 function core.schedule(...) end
+
+-- set_cleaner(task, limit_ms) -> process scope of the current run (src/script/api/lead.c)
+---@return any ...
+function core.set_cleaner(...) end
 
 -- set_expiry(task, at_ms, grace_ms?, cancels?): prevents the task and its descendants from running
 -- after at_ms, even if the process was paused. A time in the past kills them. grace_ms extends the

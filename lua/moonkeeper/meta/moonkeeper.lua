@@ -975,8 +975,9 @@ mk.exec = {}
 ---@param opts mk.RunOptions?
 ---@return mk.RunResult? result, mk.Error? err
 function mk.exec.run(argv, opts) end
--- Registers a [cleanup command](singletons.md#cleanup-commands) for the enclosing singleton, `mk.lock.with` or
--- `lease:run`. Raises an error on failure. `timeout_ms` limits each attempt and defaults to 200.
+-- Registers a cleanup command for the innermost [singleton](singletons.md#cleanup-commands), `mk.lock.with`,
+-- `lease:run` or [leader-only work](leader.md#cleanup-commands). Raises an error on failure. `timeout_ms`
+-- limits each attempt. It defaults to 10000, or to less under the short lease of a singleton or lock.
 ---@async
 ---@param argv string[]
 ---@param opts {timeout_ms: integer?, env: table<string, string>?, cwd: string?, user: string?, [string]: mk.UnknownOption}?

@@ -219,15 +219,15 @@ static struct task *get_process_owner(struct task *task)
     return task->kind == TASK_MAIN || task->kind == TASK_EVAL ? NULL : task;
 }
 
-static void set_lease(struct script_host *host, const struct task *task, struct process_spec *spec)
+/* Binds the process to the lease of the leadership with spec->token, if any. */
+static void set_lease(struct script_host *host, struct process_spec *spec)
 {
     spec->lease_until_us = UINT64_MAX;
-    if (task->lead == NULL) {
+    if (spec->token == 0) {
         return;
     }
     struct script_view view;
     inbox_view(&host->inbox, &view);
-    spec->token = task->lead->lead.token;
     uint64_t margin_us = host->options.limits.lease_margin_us;
     spec->lease_until_us = view.lease_until_us > margin_us ? view.lease_until_us - margin_us : 0;
 }
@@ -271,22 +271,28 @@ static void read_stop_options(lua_State *L, struct process_spec *spec)
     lua_pop(L, 2);
 }
 
-/* Reads the optional list `scopes`. Stack: [-0, +0]. */
-static void read_scopes(lua_State *L, struct process_scopes *out)
+/* Reads the optional list `scopes`, and adds that of leader-only work. Stack: [-0, +0]. */
+static void read_scopes(lua_State *L, const struct hook *lead, struct process_scopes *out)
 {
     size_t count = lua_getfield(L, 2, "scopes") == LUA_TTABLE ? lua_rawlen(L, -1) : 0;
-    check_usage(L, count <= PROCESS_SCOPES_MAX, "cannot start a process under more than 16 locks");
+    check_usage(L, count + (lead != NULL ? 1 : 0) <= PROCESS_SCOPES_MAX,
+                "cannot start a process under more than 16 nested leases");
     for (; out->count < count; out->count++) {
         lua_rawgeti(L, -1, out->count + 1);
         out->ids[out->count] = (uint64_t)luaL_checkinteger(L, -1);
         lua_pop(L, 1);
     }
+    if (lead != NULL) {
+        out->ids[out->count++] = lead->lead.scope;
+    }
     lua_pop(L, 1);
 }
 
-/* Reads the optional table `cleanup`: {timeout_ms, position, secret}. Stack: [-0, +0]. */
-static void read_cleanup(lua_State *L, struct process_cleanup *out)
+/* Reads the optional table `cleanup`: {timeout_ms, position, secret, token?}. The token marks a
+ * command of leader-only work. Stack: [-0, +0]. */
+static void read_cleanup(lua_State *L, struct process_spec *spec)
 {
+    struct process_cleanup *out = &spec->cleanup;
     if (lua_getfield(L, 2, "cleanup") == LUA_TTABLE) {
         lua_getfield(L, -1, "timeout_ms");
         lua_getfield(L, -2, "position");
@@ -299,7 +305,11 @@ static void read_cleanup(lua_State *L, struct process_cleanup *out)
         out->position = (uint32_t)luaL_checkinteger(L, -2);
         check_usage(L, out->position < PROCESS_CLEANUPS_MAX,
                     "cannot defer more than 63 commands under one lease");
-        lua_pop(L, 3);
+        if (lua_getfield(L, -4, "token") != LUA_TNIL) {
+            spec->token = (uint64_t)luaL_checkinteger(L, -1);
+            out->group = lead_cleanup_group(thread_app(L));
+        }
+        lua_pop(L, 4);
     }
     lua_pop(L, 1);
 }
@@ -383,11 +393,12 @@ static int core_process_start(lua_State *L)
                  [PROCESS_STDERR] = get_bool_option(L, "stderr")},
     };
     spec.user = lua_getfield(L, 2, "user") != LUA_TNIL ? check_user(L, -1) : NULL;
-    set_lease(host, task, &spec);
+    spec.token = task->lead != NULL ? task->lead->lead.token : 0;
     spec.hold_until_us = get_deadline_option(L);
     read_stop_options(L, &spec);
-    read_scopes(L, &spec.scopes);
-    read_cleanup(L, &spec.cleanup);
+    read_scopes(L, task->lead, &spec.scopes);
+    read_cleanup(L, &spec);
+    set_lease(host, &spec);
     uint64_t call = request_begin(L);
     if (call == 0) {
         return report_fail(L, ERR_BUSY, "too many pending requests");
@@ -498,6 +509,16 @@ static int core_process_set_deadline(lua_State *L)
     return 0;
 }
 
+/* keep_cleanup_failure(key, cause): if the app is being replaced or removed, which discards its
+ * mk.health reports, reports the failure on behalf of the node */
+static int core_keep_cleanup_failure(lua_State *L)
+{
+    if (thread_app(L)->phase == APP_STOPPING) {
+        cleanup_problems_add_failure(thread_app(L), luaL_checkstring(L, 1), luaL_checkstring(L, 2));
+    }
+    return 0;
+}
+
 /* signal_name(number) -> name, such as "TERM" */
 static int core_signal_name(lua_State *L)
 {
@@ -552,6 +573,7 @@ void api_exec_add(lua_State *L)
         {"process_signal", core_process_signal},
         {"process_release", core_process_release},
         {"process_set_deadline", core_process_set_deadline},
+        {"keep_cleanup_failure", core_keep_cleanup_failure},
         {"signal_name", core_signal_name},
         {"signal_number", core_signal_number},
         {NULL, NULL},

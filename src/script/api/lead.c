@@ -3,6 +3,7 @@
 #include <lauxlib.h>
 #include <string.h>
 
+#include "base/min.h"
 #include "script/api/api.h"
 #include "script/hooks/hook.h"
 #include "script/host.h"
@@ -111,6 +112,57 @@ static int core_lead_methods(lua_State *L)
     return 1;
 }
 
+/* ---- cleaners (tasks/lead.h) ----------------------------------------------------------------- */
+
+/* current_lead() -> the handle of the run that the current task belongs to, or nil */
+static int core_current_lead(lua_State *L)
+{
+    const struct task *task = thread_app(L)->host->current;
+    if (task == NULL || task->lead == NULL) {
+        lua_pushnil(L);
+    } else {
+        api_lead_push(L, &task->lead->lead);
+    }
+    return 1;
+}
+
+/* set_cleaner(task, limit_ms) -> process scope of the current run */
+static int core_set_cleaner(lua_State *L)
+{
+    struct task *cleaner = luaL_checkudata(L, 1, TASK_TYPE);
+    uint64_t limit_us = min_u64((uint64_t)luaL_checkinteger(L, 2), INT32_MAX) * 1000;
+    const struct task *task = thread_app(L)->host->current;
+    const struct hook *hook = task != NULL ? task->lead : NULL;
+    luaL_argcheck(L, hook != NULL && cleaner->state != TASK_ENDED, 1, "cannot be a cleaner");
+    lead_set_cleaner(cleaner, hook, limit_us);
+    lua_pushinteger(L, (lua_Integer)hook->lead.scope);
+    return 1;
+}
+
+/* abandon_cleaner(task) */
+static int core_abandon_cleaner(lua_State *L)
+{
+    lead_abandon_cleaner(luaL_checkudata(L, 1, TASK_TYPE));
+    return 0;
+}
+
+/* has_run(cleaner) -> true until its run has ended, which also wakes the cleaner from park() */
+static int core_has_run(lua_State *L)
+{
+    lua_pushboolean(L, lead_find_run(luaL_checkudata(L, 1, TASK_TYPE)) != NULL);
+    return 1;
+}
+
+/* restart_run(cleaner, reason): cancels the cleaner's run unless it has ended */
+static int core_restart_run(lua_State *L)
+{
+    struct hook *hook = lead_find_run(luaL_checkudata(L, 1, TASK_TYPE));
+    if (hook != NULL) {
+        lead_stop(hook, luaL_checkstring(L, 2));
+    }
+    return 0;
+}
+
 void api_lead_prepare(lua_State *L)
 {
     static const luaL_Reg methods[] = {
@@ -132,6 +184,14 @@ void api_lead_prepare(lua_State *L)
 
 void api_lead_add(lua_State *L)
 {
-    lua_pushcfunction(L, core_lead_methods);
-    lua_setfield(L, -2, "lead_methods");
+    static const luaL_Reg functions[] = {
+        {"lead_methods", core_lead_methods},
+        {"current_lead", core_current_lead},
+        {"set_cleaner", core_set_cleaner},
+        {"abandon_cleaner", core_abandon_cleaner},
+        {"has_run", core_has_run},
+        {"restart_run", core_restart_run},
+        {NULL, NULL},
+    };
+    luaL_setfuncs(L, functions, 0);
 }

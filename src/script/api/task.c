@@ -682,7 +682,9 @@ static int core_defer(lua_State *L)
     }
     if (lua_getiuservalue(L, -1, TASK_UV_DEFERRED) != LUA_TTABLE) {
         lua_pop(L, 1);
-        lua_newtable(L);
+        lua_createtable(L, 1, 1); /* Setting TASK_DEFERRED_RUNNING must not allocate memory. */
+        lua_pushboolean(L, false);
+        lua_rawseti(L, -2, TASK_DEFERRED_RUNNING);
         lua_pushvalue(L, -1);
         lua_setiuservalue(L, -3, TASK_UV_DEFERRED);
     }

@@ -270,7 +270,7 @@ static bool has_regular_tasks(const struct app *app)
         while (root->parent != NULL) {
             root = root->parent;
         }
-        if (!root->is_daemon) {
+        if (!root->is_daemon || root->cleaner.is_awaited) {
             return true;
         }
     }

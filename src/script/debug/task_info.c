@@ -55,6 +55,18 @@ bool task_info_locate(lua_State *L, struct task_location *out)
     return false;
 }
 
+bool task_info_locate_function(lua_State *L, int index, struct task_location *out)
+{
+    if (!lua_isfunction(L, index)) {
+        return false;
+    }
+    lua_Debug definition;
+    lua_pushvalue(L, index);
+    lua_getinfo(L, ">S", &definition);
+    set_location(&definition, definition.linedefined, out);
+    return is_script_frame(&definition);
+}
+
 void task_info_set_origin(lua_State *L, struct task *task)
 {
     const struct task *creator = task->app->host->current;

@@ -8,6 +8,9 @@
 /* Finds the innermost line of the script that is calling. Returns false if there is none.
  * Stack: [-0, +0]. */
 bool task_info_locate(lua_State *L, struct task_location *out);
+/* Finds the definition of the value at index. Returns false unless it is a function of the script.
+ * Stack: [-0, +0]. */
+bool task_info_locate_function(lua_State *L, int index, struct task_location *out);
 /* Sets the origin of a task that L has just spawned. Stack: [-0, +0]. */
 void task_info_set_origin(lua_State *L, struct task *task);
 

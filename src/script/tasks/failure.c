@@ -234,20 +234,10 @@ static void report_uncaught(lua_State *L, struct task *task, int index)
     lua_settop(L, top);
 }
 
-/* A partition or a pause leaves the cleanup only milliseconds, which is not the script's fault. */
-static void warn_of_unfinished_cleanup(const struct task *task)
-{
-    log_warn(task->app->host->options.log, "cleanup was interrupted because the lease ended",
-             log_text("app", task->app->name), log_text("where", task->where));
-}
-
 /* Returns false if the error is left to a joining task, or if it is not an error at all. */
 static bool propagate(lua_State *L, struct task *task, int index)
 {
     bool has_lost_lease = task->outcome == TASK_WAS_KILLED && task->lease_lost;
-    if (has_lost_lease && task->shielded) {
-        warn_of_unfinished_cleanup(task);
-    }
     if (fails_its_scope(task)) {
         task->parent->has_own_error = true;
         cancel_ancestor(L, task->parent, index, "a task in the scope failed");

@@ -5,11 +5,13 @@
 #include <string.h>
 
 #include "base/assert.h"
+#include "base/checksum.h"
 #include "base/min.h"
 #include "script/api/api.h"
 #include "script/apps/manager.h"
 #include "script/debug/span.h"
 #include "script/hooks/hook.h"
+#include "script/report.h"
 #include "script/tasks/request.h"
 #include "wire/writer.h"
 
@@ -174,11 +176,27 @@ void lead_on_reply(struct script_host *host, uint64_t id, enum err err)
 static void notify_if_idle(struct script_host *host)
 {
     struct leadership *l = &host->leadership;
-    if (l->idle_wanted && l->tasks == 0) {
+    if (l->idle_wanted && l->tasks == 0 && (l->cleaners == 0 || l->is_hurried)) {
         l->idle_wanted = false;
         struct buffer params = {0};
         write_array(&params, 0);
         request_send(host, "leader_idle", &params);
+    }
+}
+
+static void on_work_ended(struct script_host *host)
+{
+    atomic_store(&host->leader_work, host->leadership.tasks > 0 || host->leadership.cleaners > 0);
+    notify_if_idle(host);
+}
+
+static void wake_cleaner(const struct hook *hook)
+{
+    struct task *task;
+    TAILQ_FOREACH (task, &hook->app->tasks, app_link) {
+        if (task->cleaner.scope == hook->lead.scope) {
+            task_wake(task, WAKE_CALL);
+        }
     }
 }
 
@@ -196,6 +214,7 @@ void lead_attach_task(struct task *task, struct hook *hook)
 void lead_detach_task(struct task *task)
 {
     struct script_host *host = task->app->host;
+    lead_abandon_cleaner(task);
     if (task->lead == NULL) {
         return;
     }
@@ -203,18 +222,80 @@ void lead_detach_task(struct task *task)
     ASSERT(task->lead->lead.tasks > 0);
     if (--task->lead->lead.tasks == 0) {
         note_end_of_run(task->lead);
+        wake_cleaner(task->lead);
         hook_wake(task->lead);
     }
     task->lead = NULL;
-    if (--host->leadership.tasks == 0) {
-        atomic_store(&host->leader_work, false);
-        notify_if_idle(host);
-    }
+    host->leadership.tasks--;
+    on_work_ended(host);
 }
 
 bool script_host_has_leader_work(const struct script_host *host)
 {
     return atomic_load(&host->leader_work);
+}
+
+/* ---- cleanup commands ------------------------------------------------------------------------ */
+
+/* The result is nonzero, and the same in every node process. */
+static uint64_t hash_name(const char *name)
+{
+    return XXH64(name, strlen(name), 0) >> 2 | 1;
+}
+
+uint64_t lead_cleanup_group(const struct app *app)
+{
+    return hash_name(app->name);
+}
+
+void lead_set_cleaner(struct task *task, const struct hook *hook, uint64_t limit_us)
+{
+    struct app *app = task->app;
+    app->host->leadership.cleaners += task->cleaner.is_awaited ? 0 : 1;
+    task->cleaner = (struct lead_cleaner){
+        .scope = hook->lead.scope, .work = hash_name(hook->name), .is_awaited = true};
+    app->grace_us = max_u64(app->grace_us, hook->lead.grace_us + limit_us);
+}
+
+void lead_abandon_cleaner(struct task *task)
+{
+    if (task->cleaner.is_awaited) {
+        task->cleaner.is_awaited = false;
+        task->app->host->leadership.cleaners--;
+        on_work_ended(task->app->host);
+    }
+}
+
+struct hook *lead_find_run(const struct task *cleaner)
+{
+    const struct task *task;
+    TAILQ_FOREACH (task, &cleaner->app->tasks, app_link) {
+        if (task->lead != NULL && task->lead->lead.scope == cleaner->cleaner.scope) {
+            return task->lead;
+        }
+    }
+    return NULL;
+}
+
+/* Returns the cleaner of an earlier run of this hook or of one with the same name, or NULL. */
+static const struct task *find_cleaner(const struct hook *hook)
+{
+    const uint64_t work = hash_name(hook->name);
+    const struct task *task;
+    TAILQ_FOREACH (task, &hook->app->tasks, app_link) {
+        if (task->cleaner.work == work) {
+            return task;
+        }
+    }
+    return NULL;
+}
+
+/* The group covers the whole app, because a new version may have renamed its work. Once this
+ * generation has led, the group has only its own commands, which have cleaners. */
+static bool has_inherited_cleanup(const struct app *app)
+{
+    const struct process_port *port = app->host->options.processes;
+    return !app->has_led && port != NULL && port->has_cleanup(port->ctx, lead_cleanup_group(app));
 }
 
 /* ---- while_leader hooks ---------------------------------------------------------------------- */
@@ -304,6 +385,37 @@ static bool is_witness(const struct script_host *host)
     return host->manager != NULL && atomic_load(&host->manager->is_witness);
 }
 
+/* Returns true if the hook cannot start yet, and schedules the next attempt. A wait without a known
+ * limit eventually counts as a failure of the work, so that another node takes over. */
+static bool wait_for_cleanup(struct hook *hook)
+{
+    enum { POLL_US = 10000, PATIENCE_US = 15000000 };
+    struct script_host *host = hook->app->host;
+    struct lead *lead = &hook->lead;
+    const struct task *cleaner = find_cleaner(hook);
+    if (cleaner == NULL && !has_inherited_cleanup(hook->app)) {
+        lead->blocked_us = 0;
+        return false;
+    }
+    uint64_t now_us = host_now_us(host);
+    if (lead->blocked_us == 0 || (cleaner != NULL && cleaner->cleaner.is_awaited)) {
+        lead->blocked_us = now_us;
+    }
+    if (now_us - lead->blocked_us < PATIENCE_US) {
+        deadline_set(&host->deadlines, &lead->start, now_us + POLL_US);
+        return true;
+    }
+    char where[TASK_WHERE_MAX];
+    snprintf(where, sizeof where, "while_leader %s", hook->name);
+    report_error(hook->app, NULL, where,
+                 "cannot start the work: a cleanup command of an earlier run has not finished",
+                 NULL, ++hook->errors);
+    hook->call_start_us = now_us;
+    note_failure(hook, 0);
+    retry_later(hook);
+    return true;
+}
+
 void lead_dispatch(struct hook *hook)
 {
     struct script_host *host = hook->app->host;
@@ -316,8 +428,14 @@ void lead_dispatch(struct hook *hook)
     if (lead->token != host->leadership.token) {
         lead->retry_us = LEAD_RETRY_US;
         lead->failed_us = 0;
+        lead->blocked_us = 0;
     }
     lead->token = host->leadership.token;
+    if (wait_for_cleanup(hook)) {
+        return;
+    }
+    hook->app->has_led = true;
+    lead->scope = ++host->process_ids;
     lead->term = host->leadership.term;
     lead->run = ++host->leadership.last_run;
     observe_start(hook);
@@ -435,6 +553,7 @@ static void on_leadership_gained(struct script_host *host)
         l->report_id = 0;
     }
     l->active = true;
+    l->is_hurried = false;
     l->term = host->view.term;
     l->token = host->view.token;
     struct hook *hook;
@@ -541,6 +660,8 @@ void lead_hurry_work(struct script_host *host)
             }
         }
     }
+    host->leadership.is_hurried = true;
+    notify_if_idle(host);
 }
 
 void lead_resume_work(struct script_host *host)

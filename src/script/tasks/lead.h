@@ -7,7 +7,12 @@
  * During a leadership transfer (script_host_end_leader_work), tasks have grace_ms to finish.
  *
  * Each call of the function is a run. After a run has ended, no other starts with the same token
- * until the node has settled the fenced writes (node/requests/leader_runs.h). */
+ * until the node has settled the fenced writes (node/requests/leader_runs.h).
+ *
+ * A run that defers commands has a cleaner: a daemon task that outlasts the run and ends when the
+ * commands have finished (lua/moonkeeper/lease/leader_run.lua). Transfers, reloads, shutdowns and
+ * the next run wait for it. The first run of an app's generation also waits for the commands that
+ * earlier generations and node processes have left behind. */
 #ifndef MK_SCRIPT_TASKS_LEAD_H
 #define MK_SCRIPT_TASKS_LEAD_H
 
@@ -17,6 +22,7 @@
 #include "base/err.h"
 #include "script/tasks/deadlines.h"
 
+struct app;
 struct hook;
 struct script_host;
 struct script_request;
@@ -31,6 +37,8 @@ struct leadership {
     uint64_t ended_token;    /* token of the leadership being transferred, or 0 */
     bool idle_wanted;        /* send "leader_idle" when the last task has ended */
     uint32_t tasks;          /* number of leader-only tasks */
+    uint32_t cleaners;       /* number of awaited cleaners */
+    bool is_hurried;         /* the transfer does not wait for cleaners */
     uint64_t last_run;       /* number of the latest run */
     bool has_unreported_end; /* a run with this token has ended since the last "leader_runs" */
     uint64_t report_id;      /* ID of the pending "leader_runs" request, or 0 */
@@ -47,7 +55,9 @@ struct lead {
     uint64_t done_token; /* the hook must not run again with this fencing token */
     uint64_t token;      /* token of the current or last run */
     uint64_t run;        /* number of that run */
+    uint64_t scope;      /* process scope of that run */
     uint64_t term;
+    uint64_t blocked_us; /* start of the wait for cleanup without a known limit, or 0 */
     uint64_t retry_us;
     uint64_t failed_us;       /* end of the last run that failed, or 0 */
     uint64_t failed_after_us; /* length of that run */
@@ -55,6 +65,13 @@ struct lead {
     bool has_stopped;         /* LEAD_STOP has disabled the hook */
     struct deadline start;    /* settle or retry timer */
     uint32_t tasks;           /* live tasks, which may outlive the callback */
+};
+
+/* The part of a task that makes it a cleaner; zeroed in other tasks. */
+struct lead_cleaner {
+    uint64_t scope;  /* of the run */
+    uint64_t work;   /* hash of the hook's name */
+    bool is_awaited; /* false once it is overdue, after which only the next run waits for it */
 };
 
 /* The delay before a retry doubles. It is reset by a run that lasts longer than its maximum. */
@@ -67,7 +84,7 @@ void lead_update(struct script_host *host);
  * the default message. lead_resume_work() restarts them if the transfer is aborted. */
 void lead_end_work(struct script_host *host, const char *reason);
 void lead_resume_work(struct script_host *host);
-/* Shortens the grace periods that lead_end_work() has started. */
+/* Shortens the grace periods that lead_end_work() has started, and stops waiting for cleaners. */
 void lead_hurry_work(struct script_host *host);
 /* Schedules a newly registered or enabled while_leader if this node is the leader. */
 void lead_schedule(struct hook *hook);
@@ -95,6 +112,15 @@ uint64_t lead_remaining_us(struct script_host *host, uint64_t token);
  * suspended (SIGSTOP). If the latest view confirms that the lease has expired, stops the tasks
  * immediately. */
 void lead_check_lease(struct script_host *host);
+
+/* Makes the task the cleaner of the hook's current run, or updates the time that it needs. */
+void lead_set_cleaner(struct task *task, const struct hook *hook, uint64_t limit_us);
+/* Lets transfers, reloads and shutdowns proceed without a cleaner. Ignores other tasks. */
+void lead_abandon_cleaner(struct task *task);
+/* Returns the hook whose run the task cleans up after, or NULL if that run has ended. */
+struct hook *lead_find_run(const struct task *cleaner);
+/* Returns the group of the app's cleanup commands; see struct process_cleanup. */
+uint64_t lead_cleanup_group(const struct app *app);
 
 /* Associates a task with a while_leader hook (may be NULL) for the task's lifetime. */
 void lead_attach_task(struct task *task, struct hook *hook);

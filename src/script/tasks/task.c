@@ -112,10 +112,14 @@ static bool next_deferred(lua_State *L, struct task *task)
     }
     lua_Integer n = (lua_Integer)lua_rawlen(L, -1);
     if (n == 0) {
+        lua_pushboolean(L, false);
+        lua_rawseti(L, -2, TASK_DEFERRED_RUNNING);
         lua_pop(L, 1);
         return false;
     }
     lua_rawgeti(L, -1, n);
+    lua_pushvalue(L, -1);
+    lua_rawseti(L, -3, TASK_DEFERRED_RUNNING);
     lua_pushnil(L);
     lua_rawseti(L, -3, n);
     lua_remove(L, -2);
@@ -193,6 +197,9 @@ static int main_done(lua_State *L, int status, lua_KContext ctx)
     if (status != LUA_OK && status != LUA_YIELD) {
         if (task->raising) {
             return lua_error(L);
+        }
+        if (task->shielded && report_code(L, -1) == ERR_NOT_LEADER && task->lease_lost) {
+            cleanup_problems_add_interruption(task); /* It can no longer start programs. */
         }
         /* An error in a deferred function replaces a successful result, but not an earlier error;
          * see on_error(). */

@@ -47,6 +47,9 @@ enum {
     TASK_UV_COUNT = 6
 };
 
+/* TASK_UV_DEFERRED lists the functions that have not started. The running one has this index. */
+enum { TASK_DEFERRED_RUNNING = 0 };
+
 enum { TASK_WHERE_MAX = 128, TASK_CATCHES_MAX = 16 };
 
 struct task {
@@ -62,6 +65,7 @@ struct task {
     bool is_timer; /* this task starts the callbacks of an mk.timer */
 
     struct hook *lead; /* owning while_leader hook, or NULL */
+    struct lead_cleaner cleaner;
     /* Effective user as [name, added_ms, permissions]; empty if unrestricted. */
     struct slice principal;
     share_id user; /* client whose HTTP request this task serves; used for scheduling */

@@ -262,6 +262,9 @@ static void finish(struct task *task, enum task_outcome outcome)
 {
     struct script_host *host = task->app->host;
     task->outcome = outcome;
+    if (outcome == TASK_WAS_KILLED) {
+        cleanup_problems_add_interruption(task);
+    }
     if (release_dependents(task)) {
         finalize_task(task);
         return;

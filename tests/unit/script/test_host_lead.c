@@ -230,7 +230,6 @@ static void cleanup_is_limited_to_remaining_lease(void **state)
     assert_false(script_host_has_leader_work(f.host));
     run_for(&f, 100);
     assert_not_logged(&f, " cleaned up app=app hook=while_leader/w term=3\n22:13:21.055");
-    assert_logged(&f, "cleanup was interrupted because the lease ended");
     fixture_close(&f);
 }
 
