@@ -349,6 +349,12 @@ class Recipes(ScriptTest):
         result = run(os.path.join(HERE, "recipes", "explore.lua"), cwd=self.directory)
         self.assertEqual(result.returncode, 0, result.stdout)
 
+    def test_only_the_leader_stays_promoted(self):
+        with open(os.path.join(HERE, "..", "..", "lua", "reference", "leader.md")) as page:
+            self.write("role.lua", re.search(r"(?s)```lua\n(-- role\.lua\n.*?)```", page.read())[1])
+        result = run(os.path.join(HERE, "recipes", "role.lua"), cwd=self.directory)
+        self.assertEqual(result.returncode, 0, result.stdout)
+
 
 if __name__ == "__main__":
     main()

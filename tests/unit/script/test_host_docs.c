@@ -48,6 +48,9 @@ static void reply_ok(struct fixture *f, struct script_request *request)
         write_u64(&result, 3);
         write_text(&result, "items");
         write_array(&result, 0);
+    } else if (strcmp(request->method, "cleanup_proof") == 0) {
+        write_map(&result, 1);
+        write_text_field(&result, "secret", "0123456789abcdef");
     } else {
         write_map(&result, 3);
         write_u64_field(&result, "acknowledged", 0);

@@ -1,5 +1,6 @@
 #include "fake_processes.h"
 #include "host_fixture.h"
+#include "wire/problem.h"
 
 #define MK "local mk = require 'moonkeeper' local log, task = mk.log.info, mk.task\n"
 
@@ -353,6 +354,132 @@ static void open_with_hung_process(struct fixture *f, struct process_port *port,
        "  log('begins')\n"                              \
        "  assert(mk.exec.spawn { 'program' }):wait()\n" \
        "end, {grace_ms = 100})\n"
+
+static uint64_t wait_call;
+
+static void record_wait(void *ctx, uint64_t call, uint64_t process)
+{
+    (void)ctx, (void)process;
+    wait_call = call;
+}
+
+static void reply_with_secret(struct fixture *f, struct script_request *request)
+{
+    struct buffer proof = {0};
+    write_map(&proof, 1);
+    write_text_field(&proof, "secret", "0123456789abcdef");
+    script_host_reply(f->host, request->id, ERR_OK, NULL, slice_copy(buffer_bytes(&proof)));
+    buffer_close(&proof);
+}
+
+/* Unlike run_for(), also delivers the replies that the fixture sends while the host runs. */
+static void run_until_logged(struct fixture *f, const char *text)
+{
+    for (int ms = 0; ms < 10000 && !was_logged(f, text); ms++) {
+        run_for(f, 1);
+    }
+    assert_logged(f, text);
+}
+
+/* Scopes of the last ordinary process and of the last cleanup command. */
+static struct process_scopes started_scopes[2];
+
+static void record_start(void *ctx, uint64_t call, uint64_t process,
+                         const struct process_spec *spec)
+{
+    started_scopes[spec->cleanup.timeout_us != 0] = spec->scopes;
+    fake_start(ctx, call, process, spec);
+}
+
+static void cleanup_shares_a_scope_with_the_programs_of_its_run(void **state)
+{
+    (void)state;
+    struct fixture f;
+    struct process_port port;
+    open_with_hung_process(&f, &port,
+                           MK "mk.while_leader('w', function()\n"
+                              "  local process = mk.exec.spawn { 'program' }\n"
+                              "  mk.exec.defer { 'undo' }\n"
+                              "  log('armed')\n"
+                              "  process:wait()\n"
+                              "end)\n");
+    port.start = record_start;
+    f.reply = reply_with_secret;
+    lead(&f, 3, 17, 0);
+    run_until_logged(&f, "armed");
+    assert_int_equal(started_scopes[0].count, 1);
+    assert_int_equal(started_scopes[0].ids[0], started_scopes[1].ids[0]);
+    fixture_close(&f);
+}
+
+/* Starts work with a cleanup command, whose supervisor exits when the test answers wait_call. */
+static void open_with_cleanup(struct fixture *f, struct process_port *port)
+{
+    open_with_hung_process(f, port,
+                           MK "mk.while_leader('w', function()\n"
+                              "  mk.exec.defer({ 'undo' }, { timeout_ms = 500 })\n"
+                              "  log('armed')\n"
+                              "  task.sleep(math.huge)\n"
+                              "end)\n");
+    port->wait = record_wait;
+    f->reply = reply_with_secret;
+    lead(f, 3, 17, 0);
+    run_until_logged(f, "armed");
+    clear_log(f);
+}
+
+/* The supervisor can see a lapse of the lease that the script thread misses. */
+static void premature_cleanup_restarts_the_work(void **state)
+{
+    (void)state;
+    struct fixture f;
+    struct process_port port;
+    open_with_cleanup(&f, &port);
+    reply_u64(&f, wait_call, 0);
+    run_until_logged(&f, "armed");
+    fixture_close(&f);
+}
+
+static void unkillable_cleanup_blocks_the_next_run_but_not_a_transfer(void **state)
+{
+    (void)state;
+    struct fixture f;
+    struct process_port port;
+    open_with_cleanup(&f, &port);
+    script_host_end_leader_work(f.host);
+    run_for(&f, 1400);
+    assert_true(script_host_has_leader_work(f.host));
+    run_for(&f, 200);
+    assert_false(script_host_has_leader_work(f.host));
+    script_host_resume_leader_work(f.host);
+    run_for(&f, 16000);
+    assert_logged(&f, "a cleanup command of an earlier run has not finished");
+    assert_not_logged(&f, "armed");
+    reply_u64(&f, wait_call, 0);
+    run_until_logged(&f, "armed");
+    fixture_close(&f);
+}
+
+static void deferred_function_that_cannot_start_a_program_is_reported(void **state)
+{
+    (void)state;
+    struct fixture f;
+    struct process_port port;
+    open_with_hung_process(&f, &port,
+                           MK "mk.while_leader('w', function()\n"
+                              "  task.defer(function() mk.exec.run { 'undo' } end)\n"
+                              "  task.sleep(math.huge)\n"
+                              "end)\n");
+    lead(&f, 3, 17, 1000);
+    settle(&f);
+    follow(&f, 4, "n2"); /* The lease remains, so the task is not killed. */
+    run_for(&f, 500);
+    struct problems problems = {0};
+    script_host_check_health(f.host, &problems);
+    assert_non_null(problems_find(&problems, PROBLEM_CLEANUP_INTERRUPTED, NULL));
+    problems_close(&problems);
+    fixture_close(&f);
+}
 
 static void transfer_waits_for_killed_processes(void **state)
 {
@@ -723,6 +850,10 @@ int main(void)
         cmocka_unit_test(kill_at_lease_loss_is_not_an_error),
         cmocka_unit_test(transfer_waits_for_grace_period),
         cmocka_unit_test(restart_waits_for_earlier_writes_unless_the_token_is_new),
+        cmocka_unit_test(cleanup_shares_a_scope_with_the_programs_of_its_run),
+        cmocka_unit_test(premature_cleanup_restarts_the_work),
+        cmocka_unit_test(unkillable_cleanup_blocks_the_next_run_but_not_a_transfer),
+        cmocka_unit_test(deferred_function_that_cannot_start_a_program_is_reported),
         cmocka_unit_test(transfer_waits_for_killed_processes),
         cmocka_unit_test(next_run_waits_for_previous_processes),
         cmocka_unit_test(killed_process_stays_in_its_scope_after_its_owner_gives_up),
