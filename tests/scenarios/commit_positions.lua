@@ -199,6 +199,8 @@ t.describe("after a new version", function()
   it_resumes("the remaining hook of two loses nothing", { A, B }, { B }, { a = "1", b = "1 2", x = "" })
   it_resumes("a hook that has been given a name loses nothing", { B }, { NAMED_B },
     { a = "", b = "1 2", x = "" })
+  it_resumes("a hook that has been renamed loses nothing", { NAMED_B }, { { label = "b", name = "other" } },
+    { a = "", b = "1 2", x = "" })
   it_resumes("a hook that has lost its name loses nothing", { NAMED_B }, { B },
     { a = "", b = "1 2", x = "" })
   it_resumes("a hook that has taken the filter of another loses nothing", { A, { label = "b", cmd = false } },

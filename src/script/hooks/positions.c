@@ -132,20 +132,17 @@ static bool has_named_hook(const struct app *app, const char *name)
     return false;
 }
 
-/* The oldest positions that the new version has no hook for, or UINT64_MAX. Such a hook may have
- * gained or lost a name, or have another filter. */
-struct orphans {
-    uint64_t unnamed_index, named_index;
-};
-
-static void find_orphans(const struct app *app, struct orphans *out)
+/* Returns the oldest position that the new version has no hook for, or UINT64_MAX. Its hook may now
+ * have another name or another filter. */
+static uint64_t find_oldest_orphan(const struct app *app)
 {
+    uint64_t index = UINT64_MAX;
     struct position *p;
     TAILQ_FOREACH (p, &app->host->positions.list, link) {
         if (is_unnamed_of(p, app)) {
             const struct peers peers = count_peers(app, &p->filter);
             if (peers.hooks < peers.positions) {
-                out->unnamed_index = min_u64(out->unnamed_index, p->next_index);
+                index = min_u64(index, p->next_index);
                 /* The remaining hooks move positions that may not have been theirs. A rollback then
                  * needs the oldest index from a position that has stayed idle. */
                 if (peers.hooks > 0) {
@@ -154,20 +151,21 @@ static void find_orphans(const struct app *app, struct orphans *out)
                 }
             }
         } else if (strcmp(p->app, app->name) == 0 && !has_named_hook(app, p->name)) {
-            out->named_index = min_u64(out->named_index, p->next_index);
+            index = min_u64(index, p->next_index);
         }
     }
+    return index;
 }
 
 /* Returns the index at which a hook must start because its predecessor is uncertain, or UINT64_MAX. */
-static uint64_t guess_start(const struct hook *hook, struct orphans orphans)
+static uint64_t guess_start(const struct hook *hook, uint64_t orphan_index)
 {
     if (!hook->unnamed) {
-        return find_position(hook) == NULL ? orphans.unnamed_index : UINT64_MAX;
+        return find_position(hook) == NULL ? orphan_index : UINT64_MAX;
     }
     const struct peers peers = count_peers(hook->app, &hook->filter);
     if (peers.hooks > peers.positions) {
-        return min_u64(peers.oldest_index, min_u64(orphans.unnamed_index, orphans.named_index));
+        return min_u64(peers.oldest_index, orphan_index);
     }
     return peers.is_uncertain ? peers.oldest_index : UINT64_MAX;
 }
@@ -178,10 +176,7 @@ static void match_unnamed(struct app *app)
 {
     /* A reload has waited for the main chunk. */
     const bool is_complete = app->main_ended || app->generation > 1;
-    struct orphans orphans = {.unnamed_index = UINT64_MAX, .named_index = UINT64_MAX};
-    if (is_complete) {
-        find_orphans(app, &orphans);
-    }
+    const uint64_t orphan_index = is_complete ? find_oldest_orphan(app) : UINT64_MAX;
     struct hook *hook;
     TAILQ_FOREACH (hook, &app->host->hooks, link) {
         if (hook->app == app && hook->ordinal != 0) {
@@ -193,7 +188,7 @@ static void match_unnamed(struct app *app)
         if (hook->app != app || !needs_position(hook) || hook->from_index != 0) {
             continue;
         }
-        const uint64_t index = guess_start(hook, orphans);
+        const uint64_t index = guess_start(hook, orphan_index);
         if (index == UINT64_MAX) {
             continue;
         }
