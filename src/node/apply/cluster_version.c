@@ -26,8 +26,10 @@ uint32_t cluster_version_decode(const struct entry *e)
 
 bool cluster_version_is_obsolete(uint32_t version, const struct entry *e)
 {
+    /* A scenario can preset a log that has only test entries, which no rule affects. */
     return version < MACHINES_CLUSTER_VERSION_MIN &&
-           (e->kind == ENTRY_COMMAND || e->kind == ENTRY_MACHINE);
+           (e->kind == ENTRY_COMMAND || e->kind == ENTRY_MACHINE) &&
+           node_test_entry_command(e).data == NULL;
 }
 
 void cluster_version_apply(struct node *n, const struct entry *e)
