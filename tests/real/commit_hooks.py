@@ -213,6 +213,7 @@ class Audit(unittest.TestCase):
         self.assertIn("no hook of audit is failing", self.cli("hooks", "skip", "audit", str(index + 1)))
         self.assertIn(f"has given up on entry {index}", self.cli("hooks", "skip", "audit", str(index)))
         self.assert_lists_are_complete()
+        wait_until(lambda: f"audit {index} on n" in self.cli("events"), TIMEOUT, "the record of the skip")
 
 
 if __name__ == "__main__":

@@ -62,8 +62,10 @@ local function skip(args, flags)
   if result.changed then
     cli.confirm(result, "%s has given up on entry %d on %s", app, index, table.concat(changed_ids, ", "))
   else
-    cli.confirm(result, "no hook of %s is failing on entry %d, or has a gap that ends there", app, index)
+    cli.confirm(result, "no hook of %s%s is failing on entry %d, or has a gap that ends there", app,
+      flags.hook and (' named "%s"'):format(flags.hook) or "", index)
   end
+  if exit_code ~= 0 then cli.note "Repeat the command later for the nodes that have not answered." end
   cli.exit(exit_code)
 end
 

@@ -131,7 +131,7 @@ static void log_console_input(const struct call *c, const struct record *r)
     users_log_audit(c->n, "console input", fields, sizeof fields / sizeof *fields);
 }
 
-/* Sets the subject to "APP [COMMAND] on MEMBER". */
+/* Sets the subject to "APP [COMMAND | INDEX] on MEMBER". */
 static void describe_app_request(const struct call *c, struct record *r)
 {
     char member[TEXT_BYTES], app[TEXT_BYTES], command[TEXT_BYTES] = "";
@@ -139,6 +139,8 @@ static void describe_app_request(const struct call *c, struct record *r)
     copy_printable(get_text_param(c, 1), app);
     if (strcmp(r->method, "app_call") == 0) {
         copy_printable(get_text_param(c, 2), command);
+    } else if (strcmp(r->method, "hook_skip") == 0) {
+        snprintf(command, sizeof command, "%" PRIu64, view_as_u64(view_at(c->params, 2)));
     }
     snprintf(r->subject, sizeof r->subject, "%.64s%s%.64s on %.64s", app,
              command[0] != 0 ? " " : "", command, member[0] != 0 ? member : "the leader");
