@@ -36,6 +36,6 @@ add_executable(delay_syncs ../lib/delay_syncs.c)
 
 # A stand-in for the next series in the tests of rolling upgrades. It supports one more cluster version.
 add_executable(moonkeeper_next ${CMAKE_SOURCE_DIR}/src/cli/main.c ${CMAKE_SOURCE_DIR}/src/node/apply/cluster_version.c)
-target_compile_definitions(moonkeeper_next PRIVATE CLUSTER_VERSION_SUPPORTED=MACHINES_CLUSTER_VERSION+1)
+target_compile_definitions(moonkeeper_next PRIVATE "CLUSTER_VERSION_SUPPORTED=(MACHINES_CLUSTER_VERSION+1)")
 target_link_libraries(moonkeeper_next PRIVATE mk_cli)
 set_target_properties(moonkeeper_next PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${CMAKE_BINARY_DIR})

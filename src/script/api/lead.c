@@ -133,7 +133,9 @@ static int core_set_cleaner(lua_State *L)
     uint64_t limit_us = min_u64((uint64_t)luaL_checkinteger(L, 2), INT32_MAX) * 1000;
     const struct task *task = thread_app(L)->host->current;
     const struct hook *hook = task != NULL ? task->lead : NULL;
-    luaL_argcheck(L, hook != NULL && cleaner->state != TASK_ENDED, 1, "cannot be a cleaner");
+    if (hook == NULL || cleaner->state == TASK_ENDED) {
+        return luaL_argerror(L, 1, "cannot be a cleaner");
+    }
     lead_set_cleaner(cleaner, hook, limit_us);
     lua_pushinteger(L, (lua_Integer)hook->lead.scope);
     return 1;

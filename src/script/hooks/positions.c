@@ -22,8 +22,9 @@ static void delete_position(struct positions *positions, struct position *p)
 
 void positions_close(struct positions *positions)
 {
-    while (!TAILQ_EMPTY(&positions->list)) {
-        delete_position(positions, TAILQ_FIRST(&positions->list));
+    for (struct position *p = TAILQ_FIRST(&positions->list), *next; p != NULL; p = next) {
+        next = TAILQ_NEXT(p, link);
+        delete_position(positions, p);
     }
 }
 
