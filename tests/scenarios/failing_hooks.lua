@@ -1,4 +1,4 @@
--- What operators see of a hook that fails or has missed entries, and what they can do about it.
+-- Reports and operator commands for hooks that fail or have missed entries.
 local t = require "moonkeeper.test"
 local apps = require "lib.apps"
 local archive = require "lib.archive"

@@ -28,7 +28,7 @@ function Run:expiry_ms() return self.ended_ms and self.ended_ms + self:limit_ms(
 function Run.cleanup_deadline_ms() return nil end
 function Run.update_deadlines() end
 
--- A command that has run, or has lost its supervisor for good, no longer matches a run that continues.
+-- A command that has run, or has permanently lost its supervisor, no longer matches a run that continues.
 function Run:finish() core.restart_run(self.cleaner, "a cleanup command has ended") end
 
 local function clean(run, key)

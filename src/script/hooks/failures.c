@@ -169,7 +169,7 @@ bool hooks_check_health(const struct script_host *host, struct problems *out)
 
 static bool skip_call(struct hook *hook, uint64_t index)
 {
-    /* The same order goes to all nodes. It must not affect one whose hook has yet to try the entry. */
+    /* The same order goes to all nodes. A hook that has not tried the entry must ignore it. */
     if (!hook_is_failing(hook) || hook->called.first != index || hook->cursor.next_index != index) {
         return false;
     }

@@ -85,7 +85,7 @@ static bool is_unnamed_of(const struct position *p, const struct app *app)
 /* The unnamed hooks and positions of an app that have the same filter. */
 struct peers {
     uint32_t hooks, positions;
-    uint64_t oldest_index; /* of the positions */
+    uint64_t oldest_index; /* lowest next_index of the positions */
     bool is_uncertain;     /* any of the positions is */
 };
 
@@ -243,7 +243,7 @@ static void attach(struct hook *hook)
         }
         p = add_position(hook);
     } else if (p->hook != NULL) {
-        return; /* This hook has replaced one whose call is still running. */
+        return; /* The last call of this hook's predecessor is still running. */
     } else if (hook->from_index == 0) {
         feed_seek(hook, p->next_index);
     }

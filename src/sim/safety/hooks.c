@@ -1,4 +1,4 @@
-/* Invariants on what commit hooks and election hooks receive. */
+/* Invariants on the calls of commit hooks and election hooks. */
 #include <stdlib.h>
 #include <string.h>
 #include <xxhash.h>
