@@ -31,9 +31,9 @@ mk.while_leader("worker", function(lead)
 end, { grace_ms = 15000 })
 """
 
-# The equivalent configuration for bundled:worker.
-BUNDLED = """{ script = "bundled:worker", config = { workers = {
-  { name = "lines", argv = { %r, %r, %r }, stop_ms = 1000, restart_ms = 10 } } } }"""
+# The equivalent configuration for bundled:leader.
+BUNDLED = """{ script = "bundled:leader", config = { programs = {
+  { name = "lines", argv = { %r, %r, %r }, stop_ms = 1000 } } } }"""
 
 # Runs workers sequentially, with a sequence number as their token. Half of them exit and orphan
 # their child and daemon. The others are stopped, like a cron job that times out.
@@ -236,7 +236,7 @@ class ChildProcesses(unittest.TestCase):
             print(f"\n    {first - last:.1f} ms without a worker before {token}", end="", file=sys.stderr)
             self.assertLess(last, first, f"the worker of {token} began too early: {spans}")
 
-    def test_bundled_worker_follows_leadership(self):
+    def test_bundled_script_follows_leadership(self):
         """Covers a crash, a suspension longer than the lease, and a graceful shutdown."""
         cluster, lines = self.start(bundled=True)
         tokens = set()

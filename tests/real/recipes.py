@@ -18,7 +18,7 @@ from cluster import free_port_base, wait_until  # noqa: E402
 from command import BINARY, environment, main  # noqa: E402
 from scheduling import cpu_bound, slow  # noqa: E402
 
-READS = re.compile(r"^cat |^moonkeeper \w+ (get|list|history|show)\b")
+READS = re.compile(r"^cat |^moonkeeper \w+ (get|list|history|logs|show)\b")
 FAILURE = re.compile(r"^moonkeeper [a-z ]+: |^  FAIL ", re.MULTILINE)
 PROGRESS = re.compile(r"^  exploring .*\n", re.MULTILINE)
 DEV_WITH_APP = re.compile(r"^\$ moonkeeper dev \S", re.MULTILINE)

@@ -26,10 +26,9 @@ SINGLETON = """
 local mk = require "moonkeeper"
 mk.singleton("service/web", function() mk.exec.spawn { "sh", "%s", "singleton" } end)
 """
+PROGRAMS = 'return { programs = { { name = "leader", argv = { "sh", "%s", "leader" } } } }'
 WORKERS = """
-local program = "%s"
-return { workers = { { name = "leader", argv = { "sh", program, "leader" } },
-  { name = "sticky", argv = { "sh", program, "sticky" }, sticky = true } } }
+return { workers = { { name = "sticky", argv = { "sh", "%s", "sticky" }, sticky = true } } }
 """
 
 
@@ -45,6 +44,8 @@ class MixedCluster(unittest.TestCase):
         self.cli("apps", "deploy", "web", self.write("web.lua", SINGLETON % program), "--trial", "0")
         self.cli("apps", "deploy", "worker", "bundled:worker", "--trial", "0",
                  "--config", self.write("workers.lua", WORKERS % program))
+        self.cli("apps", "deploy", "leader", "bundled:leader", "--trial", "0",
+                 "--config", self.write("programs.lua", PROGRAMS % program))
         self.upgrade(self.new)
 
     def write(self, name, text):

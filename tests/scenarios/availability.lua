@@ -103,11 +103,12 @@ end)
 it("singleton service worker leader", "a failed drain returns the work, and succeeds after a repair [slow]",
   function(work, c, holder)
     local starts = work:count_starts()
+    local tries = work.kind.name and 3 or 7 -- Leader-only work is also retried in place.
     work:set_broken(others(holder))
     local _, err = c:drain(holder, 30000)
     t.match(tostring(err), "remains on this node, because .* has failed on n%d: ")
     c:run_for(1000)
-    t.eq({ work:find_working(), work:count_starts() }, { holder, starts + 3 })
+    t.eq({ work:find_working(), work:count_starts() }, { holder, starts + tries })
     _, err = c:drain(holder, 30000)
     t.match(tostring(err), "remains on this node")
     c:run_for(20000)

@@ -107,8 +107,8 @@ t.describe("a process started by a deferred function in while_leader", function(
 end)
 
 t.it("a program that is slow to stop does not make the loss of leadership a script error", function(mode)
-  local c <close> = t.cluster { mode = mode, scripts = { "bundled:worker" },
-    config = { workers = { { name = "worker", argv = { "worker" } } } } }
+  local c <close> = t.cluster { mode = mode, scripts = { "bundled:leader" },
+    config = { programs = { { name = "worker", argv = { "worker" } } } } }
   c:program("worker", { stop_ms = 200 })
   c:start()
   local first = wait_worker(c)

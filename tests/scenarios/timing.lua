@@ -6,13 +6,13 @@ t.requires "sim"
 
 local LONG_ELECTION_MS = { 60000, 70000 }
 
-local function worker_cluster(options)
-  options.scripts = { "bundled:worker" }
-  options.config = { workers = { { name = "w", argv = { "w" } } } }
+local function program_cluster(options)
+  options.scripts = { "bundled:leader" }
+  options.config = { programs = { { name = "w", argv = { "w" } } } }
   local c = t.cluster(options)
   c:program("w")
   c:start()
-  c:run_until(function() return #c:programs("w") == 1 end, 10000, "the worker starts")
+  c:run_until(function() return #c:programs("w") == 1 end, 10000, "the program starts")
   c:run_for(1000)
   return c
 end
@@ -33,8 +33,8 @@ local function severity_of(node, code)
   end
 end
 
-t.it("a worker survives 400 ms pauses with a round-trip time of 200 ms", function()
-  local c <close> = worker_cluster { latency_ms = { 90, 110 } }
+t.it("a program survives 400 ms pauses with a round-trip time of 200 ms", function()
+  local c <close> = program_cluster { latency_ms = { 90, 110 } }
   local term = c:leader():term()
   for id = 1, 3 do
     c:pause(id)
@@ -67,8 +67,8 @@ t.describe("bootstrap and crash failover do not wait for the election timeout", 
 end)
 
 t.describe("a leader with a stalled disk", function()
-  t.it("keeps serving requests and running its worker", function()
-    local c <close> = worker_cluster {}
+  t.it("keeps serving requests and running its program", function()
+    local c <close> = program_cluster {}
     local leader, term = c:leader(), c:leader():term()
     c:disk(leader.id, "stall", { ms = 8000 })
     for _ = 1, 12 do
@@ -80,11 +80,11 @@ t.describe("a leader with a stalled disk", function()
   end, { seeds = 5 })
 
   t.it("transfers leadership after disk_timeout_ms", function()
-    local c <close> = worker_cluster { disk_timeout_ms = 4000 }
+    local c <close> = program_cluster { disk_timeout_ms = 4000 }
     local leader, since = c:leader(), c:now_ms()
     c:disk(leader.id, "stall", { ms = 60000 })
     write(leader, 200)
-    c:run_until(function() return #c:programs("w") == 2 end, 4500, "the worker moves")
+    c:run_until(function() return #c:programs("w") == 2 end, 4500, "the program moves")
     t.ge(c:programs("w")[1].ended_ms, since + 3900)
     t.eq(c:programs("w")[1].signal, "TERM")
     t.ne(c:leader().id, leader.id)

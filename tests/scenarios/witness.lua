@@ -4,8 +4,8 @@ local t = require "moonkeeper.test"
 t.requires "sim"
 
 local WITNESS = 3
-local CONFIG = { workers = { { name = "bound", argv = { "bound" } }, { name = "sticky", argv = { "sticky" },
-  sticky = true } } }
+local CONFIG = { workers = { { name = "sticky", argv = { "sticky" }, sticky = true } } }
+local PROGRAMS = { programs = { { name = "bound", argv = { "bound" } } } }
 
 local c
 
@@ -35,6 +35,7 @@ t.before_each(function()
   c:start()
   c:run_for(1000)
   set_witness "witness"
+  t.ok(c:deploy("leader", "bundled:leader", { config = PROGRAMS, trial_ms = 0 }))
   t.ok(c:deploy("worker", "bundled:worker", { config = CONFIG, trial_ms = 0 }))
 end)
 
@@ -71,7 +72,7 @@ t.it("loads no app after a restart of the cluster, until it stops being a witnes
   t.ne(c:leader().id, WITNESS)
   t.eq({ count_loads(), t.ok(c:node(WITNESS):status()).deployed_apps }, { 0, false })
   set_witness(nil)
-  c:run_until(function() return count_loads() == 1 end, 2000)
+  c:run_until(function() return count_loads() == 2 end, 2000)
   set_witness "witness"
   c:run_until(function() return #t.ok(c:node(WITNESS):status()).apps == 0 end, 5000)
 end, { seeds = 5 })
@@ -91,6 +92,7 @@ t.it("reports an error if it has to remain the leader", function()
 end)
 
 t.it("is not chosen as the successor of a draining leader", function()
+  t.ok(c:remove_app "leader")
   t.ok(c:remove_app "worker")
   t.ok(c:drain(2))
   local term = c:wait_leader():term()

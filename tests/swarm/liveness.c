@@ -53,8 +53,9 @@ static const struct condition CONDITIONS[SWARM_LIVENESS_CONDITIONS] = {
 
 static const char apps_config[] =
     "return { apps = {\n"
+    "  { name = 'leader', script = 'bundled:leader', config = { programs = {\n"
+    "    { name = 'leader', argv = { '" LEADER_WORKER "' } } } } },\n"
     "  { name = 'worker', script = 'bundled:worker', config = { workers = {\n"
-    "    { name = 'leader', argv = { '" LEADER_WORKER "' } },\n"
     "    { name = 'sticky', argv = { '" STICKY_WORKER "' }, sticky = true } } } },\n"
     "  { name = 'cron', script = 'bundled:cron', config = { jobs = {\n"
     "    { name = 'long', schedule = '* * * * *', spread = true,\n"
@@ -67,7 +68,7 @@ static const char singleton_source[] = "local mk = require 'moonkeeper'\n"
                                        "  mk.exec.spawn { '" SINGLETON "' }\n"
                                        "end)\n";
 
-enum { BUNDLED_APPS = 2 };
+enum { BUNDLED_APPS = 3 };
 
 struct run {
     const struct condition *condition;

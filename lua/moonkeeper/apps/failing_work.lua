@@ -57,7 +57,8 @@ end
 -- Subscriptions and the other bundled scripts resume on the next leader without an interruption.
 local function belongs_to_user(work)
   if work.name:find "^subscription:" then return false end
-  return work.path == "bundled:worker" or not work.path:find "^bundled:"
+  return work.path == "bundled:leader" or work.path == "bundled:worker"
+    or not work.path:find "^bundled:"
 end
 
 local function report(key, streak, has_stopped)

@@ -8,7 +8,7 @@ local KINDS = {
   singleton = { name = "web", script = "tests/scenarios/scripts/web_singleton.lua", mock = "web" },
   worker = { name = "worker/web", script = "bundled:worker", mock = "web", list = "workers",
     entry = { name = "web", argv = { "web" }, sticky = true } },
-  leader = { script = "bundled:worker", mock = "web", list = "workers",
+  leader = { script = "bundled:leader", mock = "web", list = "programs",
     entry = { name = "web", argv = { "web" } } },
   vip = { name = "vip/" .. ADDRESS, script = "bundled:vip", mock = URL, part = ADDRESS, list = "addresses",
     entry = { address = ADDRESS .. "/24", interface = "eth0", check = { http = URL }, prefer = { "n1" } } },
@@ -102,6 +102,7 @@ function Work.start(kind, settings)
     if self.broken[node.id] then return { run_ms = self.fails_after_ms or 300, code = 1 } end
     return { run_ms = math.huge }
   end)
+  if kind == "leader" then c:allow_errors "web exited" end
   c:start()
   self:deploy(settings)
   c:run_for(12000)

@@ -1,0 +1,36 @@
+-- leader: runs programs on the leader. See scripts/leader.md for the settings.
+--
+-- The script only starts each program and reports its exit as an error. mk.while_leader does the rest: it
+-- stops the program before another node can lead, restarts it after an error, and moves the leadership if
+-- the errors continue.
+local mk = require "moonkeeper"
+
+mk.config.declare {
+  programs = { type = "table", required = true, min = 1, unique = "name", items = {
+    type = "table",
+    fields = mk.job.fields({
+      name = { type = "string", required = true, max = 56, format = "name" },
+      stop_ms = mk.job.setting "stop_ms",
+      missing_secret = mk.job.setting "missing_secret",
+    }, { "argv", "env", "cwd", "stop_signal", "stop_scope" }),
+  } },
+}
+
+-- Raises an error when the program ends, because a function that returned would count as complete.
+local function run(program)
+  local process, err = mk.job.spawn(program)
+  if not process then
+    -- The message may quote the command, which may contain a secret.
+    error(program.missing_secret or mk.config.redact(program.name, err), 0)
+  end
+  local status = process:wait()
+  error(("%s %s"):format(program.name, mk.job.describe_exit(status)), 0)
+end
+
+-- A deployment starts and stops only the programs whose settings have changed.
+mk.config.reconcile("programs", {
+  start = function(program)
+    return mk.while_leader(program.name, function() run(program) end, { grace_ms = program.stop_ms })
+  end,
+  stop = function(hook) hook:remove() end,
+})
