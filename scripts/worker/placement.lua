@@ -56,10 +56,10 @@ end
 -- Returns the time within which a canceled attempt must finish: slightly less than its grace period.
 function placement.cleanup_ms(worker) return worker.stop_ms + REFUND_MS * 9 // 10 end
 
--- Returns true if the hook with this name is the only leader-only work of all apps and `moonkeeper lead`.
+-- Returns true if the hook with this name is the only leader-only work of all apps.
 local function is_only_leader_work(name)
-  local hooks, status = mk.cluster.hooks(), mk.cluster.status()
-  if not hooks or not status or status.has_delegated_lease then return false end
+  local hooks = mk.cluster.hooks()
+  if not hooks then return false end
   for _, hook in ipairs(hooks) do
     local is_own = hook.app == mk.info().app and hook.name == name
     if hook.event == "while_leader" and hook.state == "on" and not is_own then return false end

@@ -11,7 +11,7 @@ const struct permission_info permission_table[] = {
     {"admin", "", "full access, including members, users, state machines, snapshots and scripts"},
     {"backup", "", "snapshot and read the entire state; moonkeeper backup also needs observe"},
     {"observe", "", "view status, members, events, hooks and metrics"},
-    {"lead", "", "transfer leadership and run leader-only commands (moonkeeper lead)"},
+    {"lead", "", "transfer leadership"},
     {"operate", "",
      "observe, view jobs, drain nodes, and pause, cancel, move or restart configured work"},
     {"programs", "",

@@ -10,7 +10,7 @@ enum exit_code {
     EXIT_UNREACHABLE = 4,
     EXIT_OUTCOME_UNKNOWN = 5,
     EXIT_CONFLICT = 6, /* Version conflict or stale fencing token. */
-    EXIT_LOST = 7,     /* Lock or leadership lost. */
+    EXIT_LOST = 7,     /* Lock lost. */
     /* Disk failure (start subcommand only). The guardian does not restart the node, because an
      * operator must check the disk first. */
     EXIT_STORAGE = 8,

@@ -229,7 +229,7 @@ static int set_trusted_keys(struct cli *cli, const char *keys)
     return EXIT_OK;
 }
 
-/* Exports the connection flags so that child processes of lock and lead inherit them. */
+/* Exports the connection flags so that child processes of lock inherit them. */
 static void export_connection_flags(const struct parser *p)
 {
     const char *const given[][2] = {{"MOONKEEPER_ENDPOINTS", p->cli->endpoints},

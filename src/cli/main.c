@@ -51,7 +51,6 @@ const struct cli_subcommand cli_subcommands[] = {
     {WORK, "singletons", "singletons list|move|reset ...", "manage singletons", cmd_lua},
     {PROGRAMS, "lock", "lock NAME [-- COMMAND]", "run a command under a distributed lock",
      cmd_lock},
-    {PROGRAMS, "lead", "lead [-- COMMAND]", "run a command while a node is the leader", cmd_lead},
     {PROGRAMS, "run", "run -- COMMAND", "run a service; revoke its leases on exit", cmd_run},
     {PROGRAMS, "announce", "announce ADDRESS INTERFACE", "announce an IP address to neighbors",
      cmd_announce},
@@ -99,6 +98,10 @@ int cli_unknown_subcommand(struct cli *cli, const char *word)
     }
     const char *nearest = nearest_name(word, names, cli_subcommands_count);
     cli->subcommand = word;
+    if (strcmp(word, "lead") == 0) {
+        return cli_usage_error(cli, "this command was removed; deploy bundled:leader to run a "
+                                    "program on the leader, or use moonkeeper lock");
+    }
     return nearest != NULL ? cli_usage_error(cli, "unknown command; did you mean %s?", nearest)
                            : cli_usage_error(cli, "unknown command; see moonkeeper help");
 }

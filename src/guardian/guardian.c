@@ -57,9 +57,9 @@ struct guardian {
     pid_t node;   /* 0 if not running. */
     bool stopped; /* Stopped by a signal such as SIGSTOP. */
     uint64_t started_us;
-    uint64_t start_due_us;                 /* Time of the next restart. */
-    uint64_t delay_us;                     /* Current backoff. */
-    uint8_t seed[EXIT_PROOF_SECRET_BYTES]; /* Seed for the running node's exit proof. */
+    uint64_t start_due_us;                   /* Time of the next restart. */
+    uint64_t delay_us;                       /* Current backoff. */
+    uint8_t secret[EXIT_PROOF_SECRET_BYTES]; /* Secret of the running node's exit proof. */
 
     struct exit_notices *notices;
     struct cleanups cleanups;
@@ -113,12 +113,10 @@ static _Noreturn void become_node(struct guardian *g, pid_t guardian)
 
 static void start_node(struct guardian *g)
 {
-    if (getrandom(g->seed, sizeof g->seed, 0) != sizeof g->seed) {
+    if (getrandom(g->secret, sizeof g->secret, 0) != sizeof g->secret) {
         abort(); /* Cannot happen: getrandom() blocks until it is seeded. */
     }
-    uint8_t secret[EXIT_PROOF_SECRET_BYTES];
-    exit_proof_derive_secret(g->seed, EXIT_PROOF_DELEGATED_MAX_US, secret);
-    page_prepare(g->page, secret);
+    page_prepare(g->page, g->secret);
     g->peers_seen = 0;
     g->ready_notified = false;
     g->killed_for_hang = false;
@@ -314,7 +312,7 @@ static void send_exit_proof(struct guardian *g)
         return;
     }
     struct exit_proof proof = {.id = g->page->node_id};
-    exit_proof_derive_secret(g->seed, guardian_delegated_us(g->page, now_us()), proof.secret);
+    memcpy(proof.secret, g->secret, sizeof proof.secret);
     reveal(g, &proof);
 }
 

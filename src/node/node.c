@@ -94,7 +94,6 @@ void node_turn(struct node *n, const struct raft_event *event)
     }
 
     persist(n, event, &fx);
-    delegated_lease_save_inherited(n);
     if (fx.promise != NULL) {
         guardian_page_write_promise(n->ports.page, fx.promise);
     }
@@ -149,7 +148,7 @@ void node_on_durable(void *ctx, uint64_t write_seq, struct store_pos last)
 
 static void hash_exit_proof(struct raft_exit_proof *proof)
 {
-    proof->delegated_us = exit_proof_resolve_secret(proof->secret, proof->incarnation.hash);
+    exit_proof_hash_secret(proof->secret, proof->incarnation.hash);
 }
 
 void node_on_exit_proof(struct node *n, raft_id peer, const uint8_t secret[16])
@@ -394,7 +393,6 @@ static const struct {
     {skip_deadline, skip_tick},
     {disk_full_deadline, disk_full_tick},
     {disk_stall_deadline, disk_stall_tick},
-    {hook_events_deadline, hook_events_tick},
     {health_deadline, health_tick},
 };
 enum { TIMERS = sizeof timers / sizeof timers[0] };

@@ -45,7 +45,6 @@
 #include "node/membership/rollback.h"
 #include "node/membership/updates.h"
 #include "node/node.h"
-#include "node/requests/delegated_lease.h"
 #include "node/requests/disk_full.h"
 #include "node/requests/disk_stall.h"
 #include "node/requests/leader_runs.h"
@@ -95,7 +94,6 @@ struct node {
     struct commit_feed commit_feed;
     struct hook_events hook_events;
     struct transfer transfer;
-    struct delegated_leases delegated_leases;
     struct leader_runs leader_runs;
     struct script_leases script_leases;
     struct change change;

@@ -106,10 +106,6 @@ struct guardian_page {
     /* The node grants no votes before this time, because promises made under a previous guardian
      * are unknown. Preserved across restarts. */
     _Atomic uint64_t quiet_until_us;
-    /* Expiration of the leases delegated by this node or by earlier leaders. The lease holders keep
-     * running if the node crashes, so the exit proof states the remaining time. Preserved across
-     * restarts. */
-    _Atomic uint64_t delegated_until_us;
     _Atomic uint32_t peers_seq;
     uint32_t peers_count;
     struct guardian_peer peers[GUARDIAN_PEERS_MAX];
@@ -137,13 +133,6 @@ static inline void guardian_page_reveal(struct guardian_page *page, const uint8_
 {
     memcpy(page->revealed[page->revealed_count % GUARDIAN_SECRETS_MAX], secret, 16);
     page->revealed_count++;
-}
-
-/* Returns the time until all delegated leases have expired. */
-static inline uint64_t guardian_delegated_us(const struct guardian_page *page, uint64_t now_us)
-{
-    uint64_t until_us = page->delegated_until_us;
-    return until_us > now_us ? until_us - now_us : 0;
 }
 
 #endif

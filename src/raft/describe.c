@@ -125,9 +125,6 @@ void raft_describe_message(const struct raft_message *m, struct buffer *out)
 {
     buffer_add_format(out, "%s %" PRIu64 "->%" PRIu64 " term=%" PRIu64, raft_message_name(m->type),
                       m->from, m->to, m->term);
-    if (m->delegated_us != 0) {
-        buffer_add_format(out, " delegated=%" PRIu64, m->delegated_us);
-    }
     switch (m->type) {
     case RAFT_MESSAGE_APPEND:
         describe_append(&m->append, out);

@@ -281,7 +281,6 @@ void election_receive_reply(struct raft *r, const struct raft_message *m)
     raft_peer(r, m->from)->granted = true;
     if (!prevote) {
         cluster_time_on_vote(r, m->cluster_time_us);
-        lease_observe_delegation(r, m->delegated_us);
     }
     bool own_vote = prevote || (r->durable_term == r->term && r->durable_vote == r->options.self);
     if (own_vote && majority_granted(r)) {

@@ -65,7 +65,6 @@ bool follower_accept_leader(struct raft *r, const struct raft_event *event, uint
     raft_set_leader(r, m->from);
     cluster_time_follow(r, m->cluster_time_us);
     r->follower.last_contact_us = r->now_us;
-    lease_observe_delegation(r, m->delegated_us);
     lease_promise(r, m->from, lease_us, &event->receive.sender);
     election_reset_timer(r);
     return true;

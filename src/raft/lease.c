@@ -35,27 +35,6 @@ void lease_void_promise(struct raft *r)
     outbox_note(r, RAFT_NOTE_PROMISE_VOIDED);
 }
 
-/* ---- Delegated leases ------------------------------------------------------------------------ */
-
-/* The holder of a delegated lease outlives the leader. A majority of the voters have made promises
- * that last at least as long as the lease. A promise ends early only through an exit proof or a
- * message from a later leader, and both carry the lease's remaining time. Votes report the time, so
- * every later leader learns it too.
- *
- * The delegating node expresses the duration in terms of the fastest permitted clock. Counting it
- * down on any clock is therefore safe, and passing it on needs no further allowance for drift. */
-void lease_observe_delegation(struct raft *r, uint64_t delegated_us)
-{
-    if (delegated_us > 0 && r->now_us + delegated_us > r->delegated_until_us) {
-        r->delegated_until_us = r->now_us + delegated_us;
-    }
-}
-
-uint64_t raft_delegated_until(const struct raft *r)
-{
-    return r->delegated_until_us;
-}
-
 /* ---- Exit proofs ----------------------------------------------------------------------------- */
 
 static bool is_incarnation_known(const struct raft_incarnation *incarnation)
@@ -84,10 +63,6 @@ void lease_on_exit_proof(struct raft *r, const struct raft_exit_proof *c)
 {
     if (!r->options.fast_failover || !matches_promise(r, c)) {
         return;
-    }
-    /* A proof that arrives late overstates the remaining time. */
-    if (r->promise.until_us > r->now_us) {
-        lease_observe_delegation(r, min_u64(c->delegated_us, r->promise.until_us - r->now_us));
     }
     lease_void_promise(r);
     r->exit_proof = *c;

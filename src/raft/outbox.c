@@ -76,7 +76,6 @@ static struct raft_message *init_header(struct raft *r, struct raft_message *m,
     m->to = to;
     m->term = r->term;
     m->cluster_time_us = r->cluster_time.known_us;
-    m->delegated_us = r->delegated_until_us > r->now_us ? r->delegated_until_us - r->now_us : 0;
     return m;
 }
 

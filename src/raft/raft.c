@@ -42,7 +42,6 @@ struct raft *raft_new(const struct raft_options *options, const struct raft_boot
     r->cluster_time.resume_us = boot->cluster_time_us;
     r->promise = boot->promise;
     r->quiet_until_us = boot->quiet_until_us;
-    r->delegated_until_us = boot->delegated_until_us;
 
     r->installing.last = boot->incoming;
     r->installing.received_bytes = r->installing.stored_bytes = boot->incoming_bytes;
@@ -282,7 +281,7 @@ bool raft_message_plausible(const struct raft *r, const struct raft_message *m)
         m->type == RAFT_MESSAGE_INSTALL_SNAPSHOT ? m->install_snapshot.last.index : 0;
     return m->term <= r->term + AHEAD_MAX && m->term <= RAFT_PLAUSIBLE_MAX &&
            cluster_time_is_plausible(r, m->cluster_time_us) && lease_us <= LEASE_MAX_US &&
-           m->delegated_us <= RAFT_DELEGATED_MAX_US && snapshot <= INDEX_MAX;
+           snapshot <= INDEX_MAX;
 }
 
 static void receive_message(struct raft *r, const struct raft_event *event)

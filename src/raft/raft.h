@@ -76,11 +76,7 @@ struct raft_exit_proof {
     raft_id node_id; /* 0: none */
     uint8_t secret[16];
     struct raft_incarnation incarnation;
-    uint64_t delegated_us; /* Remaining duration of the leases that the process delegated. */
 };
-
-/* Maximum remaining duration of a delegated lease; see raft_delegated_until(). */
-enum { RAFT_DELEGATED_MAX_US = 5000000 };
 
 /* ---- Options and initialization -------------------------------------------------------------- */
 
@@ -145,8 +141,7 @@ struct raft_boot {
     /* No votes or pre-votes are granted before this time, because a new guardian has no record of
      * earlier promises. 0 for a new data directory. */
     uint64_t quiet_until_us;
-    uint64_t delegated_until_us; /* Includes the leases that this node delegated. */
-    uint64_t cluster_time_us;    /* Highest cluster time on disk. */
+    uint64_t cluster_time_us; /* Highest cluster time on disk. */
     /* Partially received snapshot to resume at incoming_bytes, or {0,0}. */
     struct raft_pos incoming;
     uint64_t incoming_bytes;
@@ -253,7 +248,6 @@ struct raft_message {
     raft_id to;
     raft_term term;
     uint64_t cluster_time_us; /* Sender's cluster time; see cluster_time.c. */
-    uint64_t delegated_us;    /* Time remaining until the sender's raft_delegated_until(). */
     union {
         struct raft_append append;
         struct raft_append_reply append_reply;
@@ -540,10 +534,6 @@ uint64_t raft_cluster_time_us(const struct raft *r, uint64_t now_us);
 bool raft_has_lease(const struct raft *r, uint64_t now_us);
 /* Returns the expiration of the leader lease, or 0 if there is none. */
 uint64_t raft_lease_until(const struct raft *r);
-/* Returns the time until which a lease delegated by an exited leader may be valid. A leader must
- * not start or delegate leader-only work earlier. The node saves this value before it saves the
- * promise. */
-uint64_t raft_delegated_until(const struct raft *r);
 /* Returns true if this node is the leader and a transfer is in progress. */
 bool raft_is_transferring(const struct raft *r);
 /* Returns the time when the oldest pending write was requested, or UINT64_MAX if there is none. */

@@ -83,8 +83,7 @@ struct raft {
 
     struct raft_promise promise;
     uint64_t quiet_until_us;
-    uint64_t delegated_until_us; /* See lease.c. Never decreases. */
-    struct raft_pos vote_floor;  /* See RAFT_EVENT_VOTE_FLOOR. */
+    struct raft_pos vote_floor; /* See RAFT_EVENT_VOTE_FLOOR. */
 
     /* Election state. */
     uint64_t election_due_us;
@@ -207,8 +206,6 @@ void lease_promise(struct raft *r, raft_id leader, uint64_t lease_us,
                    const struct raft_incarnation *incarnation);
 void lease_void_promise(struct raft *r);
 void lease_on_exit_proof(struct raft *r, const struct raft_exit_proof *c);
-/* Records that a delegated lease may remain valid for delegated_us. */
-void lease_observe_delegation(struct raft *r, uint64_t delegated_us);
 /* Returns true if sender matches the exit proof that triggered the current election. */
 bool lease_sender_has_exited(const struct raft *r, const struct raft_incarnation *sender);
 /* Returns the lease expiration, assuming worst-case clock drift. */

@@ -42,25 +42,23 @@ void fence_write(const struct fence *f, struct buffer *out)
     }
 }
 
-#define RUN_PREFIX "run/"
+#define RUN_PREFIX "run/s"
 
-const char *fence_run_format(struct fence_run run, char out[FENCE_RUN_KEY_BYTES])
+const char *fence_run_format(uint64_t run, char out[FENCE_RUN_KEY_BYTES])
 {
-    snprintf(out, FENCE_RUN_KEY_BYTES, RUN_PREFIX "%c%" PRIu64, run.is_delegated ? 'd' : 's',
-             run.number);
+    snprintf(out, FENCE_RUN_KEY_BYTES, RUN_PREFIX "%" PRIu64, run);
     return out;
 }
 
-bool fence_run_parse(struct bytes key, struct fence_run *out)
+bool fence_run_parse(struct bytes key, uint64_t *out)
 {
-    const size_t kind_at = strlen(RUN_PREFIX);
+    const size_t number_at = strlen(RUN_PREFIX);
     char text[FENCE_RUN_KEY_BYTES] = "";
-    if (key.size <= kind_at || key.size >= sizeof text ||
-        memcmp(key.data, RUN_PREFIX, kind_at) != 0) {
+    if (key.size <= number_at || key.size >= sizeof text ||
+        memcmp(key.data, RUN_PREFIX, number_at) != 0) {
         return false;
     }
     memcpy(text, key.data, key.size);
-    *out = (struct fence_run){.is_delegated = text[kind_at] == 'd',
-                              .number = strtoull(text + kind_at + 1, NULL, 10)};
+    *out = strtoull(text + number_at, NULL, 10);
     return bytes_is(key, fence_run_format(*out, text));
 }

@@ -28,20 +28,15 @@ static inline bool fence_is_option(const struct fence *f)
 /* Writes the "fence" key and value, unless the fence is empty. */
 void fence_write(const struct fence *f, struct buffer *out);
 
-/* A run of leader-only work; see node/requests/leader_runs.h. Its fence key is "run/sNUMBER" for a
- * script and "run/dNUMBER" for a delegated lease. These keys are not stored anywhere. */
-struct fence_run {
-    bool is_delegated;
-    uint64_t number;
-};
-
+/* A run of leader-only work has a number, and the fence key "run/sNUMBER". See
+ * node/requests/leader_runs.h. */
 enum { FENCE_RUN_KEY_BYTES = 32 };
 /* Replaces the token of an ended run in the log. No leadership has this token. */
 #define FENCE_RUN_ENDED ((uint64_t)INT64_MAX)
 
 /* Writes the run's fence key to out, and returns out. */
-const char *fence_run_format(struct fence_run run, char out[FENCE_RUN_KEY_BYTES]);
+const char *fence_run_format(uint64_t run, char out[FENCE_RUN_KEY_BYTES]);
 /* Returns false if the fence key is not that of a run. */
-bool fence_run_parse(struct bytes key, struct fence_run *out);
+bool fence_run_parse(struct bytes key, uint64_t *out);
 
 #endif

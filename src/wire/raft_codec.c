@@ -9,8 +9,7 @@
 #include "wire/reader.h"
 #include "wire/writer.h"
 
-/* Array length of each message. The common fields are type, from, to, term and cluster_time_us.
- * If delegated_us is nonzero, it follows these fields; it is not counted here. */
+/* Array length of each message. The common fields are type, from, to, term and cluster_time_us. */
 enum {
     COMMON_FIELDS = 5,
     APPEND_FIELDS = COMMON_FIELDS + 7,
@@ -41,15 +40,12 @@ static void write_pos(struct buffer *out, struct raft_pos pos)
 
 static void write_common(struct buffer *out, const struct raft_message *m, uint32_t fields)
 {
-    write_array(out, fields + (m->delegated_us != 0));
+    write_array(out, fields);
     write_u64(out, (uint64_t)m->type + RAFT_WIRE_TYPE_BASE);
     write_u64(out, m->from);
     write_u64(out, m->to);
     write_u64(out, m->term);
     write_u64(out, m->cluster_time_us);
-    if (m->delegated_us != 0) {
-        write_u64(out, m->delegated_us);
-    }
 }
 
 static void write_append(struct buffer *out, const struct raft_append *a,
@@ -311,18 +307,13 @@ static void read_common(struct reader *r, struct raft_message *m)
         return;
     }
     m->type = (enum raft_message_type)(type - RAFT_WIRE_TYPE_BASE);
-    bool has_delegation = fields == field_count(m->type) + 1;
-    if (fields != field_count(m->type) && !has_delegation) {
+    if (fields != field_count(m->type)) {
         reader_fail(r, ERR_INVALID);
     }
     m->from = read_u64(r);
     m->to = read_u64(r);
     m->term = read_u64(r);
     m->cluster_time_us = read_u64(r);
-    m->delegated_us = has_delegation ? read_u64(r) : 0;
-    if (has_delegation && m->delegated_us == 0) {
-        reader_fail(r, ERR_INVALID);
-    }
 }
 
 static void read_fields(struct reader *r, struct raft_decoded *out)

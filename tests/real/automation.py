@@ -198,7 +198,7 @@ sets restore saved -c a.lua --data-dir restored
 """
 # The subcommands that this file does not run, by reason.
 EXEMPT = {
-    "runs until it is stopped, or passes a program's output through": "dev, demo, ui, kv watch, lock, lead, run, "
+    "runs until it is stopped, or passes a program's output through": "dev, demo, ui, kv watch, lock, run, "
     "runner",
     "prints a document in another format": "manual, completion",
     "needs systemd; see scenarios/cli_services.lua": "services stop, services start, services restart, "

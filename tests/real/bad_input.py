@@ -281,6 +281,7 @@ class Offline(unittest.TestCase):
     def test_missing_and_superfluous_arguments(self):
         self.assert_fails(USAGE, "kv", "put", "a", messages=["kv put KEY VALUE"])
         self.assert_fails(USAGE, "status", "all", messages=["too many"])
+        self.assert_fails(USAGE, "lead", "--", "true", messages=["bundled:leader", "moonkeeper lock"])
         self.assert_fails(USAGE, "status", "--timeout", messages=["requires a value"])
         self.assert_fails(USAGE, "status", "--timeout", "soon", messages=["500ms"])
         self.assert_fails(USAGE, "status", "-o", "xml", messages=["table, json or simple"])
@@ -551,10 +552,6 @@ class Online(unittest.TestCase):
             self.assertIn("stale token", done.stderr)
             self.call(OK, "kv", *change, "--fence", f"another:{older}")
         self.call(OK, "lock", "a:b", "--", BINARY, "kv", "put", "from-within", "x")  # Inherits the endpoints.
-        leads = token(("lead",))
-        self.call(OK, "kv", "put", "fenced", "x", "--fence", str(leads))
-        self.call(OK, "transfer", node=leader)
-        self.call(CONFLICT, "kv", "put", "fenced", "x", "--fence", str(leads))
         for wrong in ("", ":1", "a:", "a:x", "0", "a:0", "-1"):
             self.assertIn("LOCK:TOKEN", self.call(USAGE, "kv", "put", "fenced", "x", "--fence", wrong).stderr)
         self.assertIn("--prefix", self.call(USAGE, "kv", "del", "fenced", "--prefix", "--fence", "a:1").stderr)

@@ -201,16 +201,6 @@ t.it("a worker that has failed one trial also fails the next", function()
   t.err("rejected", deploy(c, { worker("typo", { stop_ms = 1 }) }))
 end)
 
-t.it("a failing worker does not take the leadership from `moonkeeper lead`", function()
-  local c <close> = start({ worker("a", { restart_ms = 100, give_up_after = 2 }) }, { a = { run_ms = 200 } })
-  t.ok(c:leader():eval [[
-    return mk.timer.every(50, function() require("moonkeeper.core").request("lead", 1) end) and true
-  ]])
-  c:run_for(3000)
-  t.ge(#c:programs "a", 4)
-  t.eq(#c:events { name = "leader_ready" }, 1)
-end)
-
 t.it("an order ends the suspension of a worker", function()
   local c <close> = start({ worker("a", { give_up_after = 1 }) }, { a = {} })
   local node = singleton.wait_for(c, "a").node

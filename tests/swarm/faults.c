@@ -33,7 +33,6 @@ static const fault_fn FAULTS[FAULT_COUNT] = {
     [FAULT_CLOCK_JUMP] = fault_clock_jump,
     [FAULT_TRANSFER] = fault_transfer,
     [FAULT_EXIT_PROOF_REPLAY] = fault_exit_proof_replay,
-    [FAULT_CRASH_DELEGATED] = fault_crash_delegated,
     [FAULT_SNAPSHOT] = fault_snapshot,
     [FAULT_MEMBERS] = fault_members,
 };

@@ -39,7 +39,6 @@
     X(CLOCK_JUMP, "boot clock jumps beyond the drift bound")                                     \
     X(TRANSFER, "leadership transfer requested")                                                   \
     X(EXIT_PROOF_REPLAY, "exit proof replayed")                                            \
-    X(CRASH_DELEGATED, "leader crash after delegating its lease")                                  \
     X(SNAPSHOT, "snapshot requested")                                                              \
     X(MEMBERS, "membership change requested")
 /* clang-format on */
@@ -82,8 +81,6 @@ struct faults {
     struct fault_flip flip;      /* at most one per run, so a majority can recover */
     uint32_t crash_promised; /* bitmask of hosts to crash after their next vote or acknowledgment */
     uint32_t crash_transfer; /* bitmask of hosts to crash after their next snapshot step */
-    uint32_t delegating_host;     /* recipient of the outstanding lease request */
-    uint64_t delegating_since_us; /* time of that request, or 0 if there is none */
     uint32_t loops_left[SIM_NET_HOSTS_MAX];
     /* Optional callback before each graceful shutdown. Set it after faults_init(). */
     void (*stopping)(void *ctx, uint32_t host);

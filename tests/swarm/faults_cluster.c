@@ -58,53 +58,6 @@ bool fault_snapshot(struct faults *f, uint32_t host)
     return true;
 }
 
-/* ---- delegated leases ------------------------------------------------------------------------ */
-
-/* Crashes the leader, and often also its successor while the delegated lease is still valid. */
-static void on_crash_leader(void *ctx, uint64_t arg)
-{
-    struct faults *f = ctx;
-    uint32_t leader = cluster_leader(f->cluster);
-    if (!faults_round_is_current(f, arg) || leader == CLUSTER_NO_HOST) {
-        return;
-    }
-    fault_crash(f, leader);
-    if (rng_chance(&f->rng, 0.5)) {
-        faults_schedule(f, rng_range(&f->rng, 0, f->plan.unit_us / 3), on_crash_leader, leader);
-    }
-}
-
-static void on_delegated(void *ctx, const struct node_reply *reply)
-{
-    struct faults *f = ctx;
-    uint64_t duration_us = reply->err == ERR_OK ? view_u64(reply->result, "duration_us") : 0;
-    if (duration_us > 0) {
-        safety_record_delegation(cluster_safety(f->cluster), f->delegating_host,
-                                 f->delegating_since_us, duration_us);
-    }
-    f->delegating_since_us = 0;
-}
-
-bool fault_crash_delegated(struct faults *f, uint32_t host)
-{
-    (void)host;
-    uint32_t leader = cluster_leader(f->cluster);
-    if (leader == CLUSTER_NO_HOST || f->delegating_since_us != 0) {
-        return false;
-    }
-    cluster_note(f->cluster, leader, "requested: delegated lease");
-    f->delegating_host = leader;
-    f->delegating_since_us = world_now_us(cluster_world(f->cluster));
-    struct buffer params = {0};
-    write_array(&params, 1);
-    write_u64(&params, 1);
-    sim_process_call(cluster_host(f->cluster, leader), bytes_of_string("lead"),
-                     buffer_bytes(&params), on_delegated, f);
-    buffer_close(&params);
-    faults_schedule(f, rng_range(&f->rng, 0, f->plan.unit_us / 8), on_crash_leader, leader);
-    return true;
-}
-
 /* ---- members --------------------------------------------------------------------------------- */
 
 /* Prefers non-voters, so that the cluster does not steadily shrink. */

@@ -50,7 +50,6 @@ bool fault_wall_clock(struct faults *f, uint32_t host);
 bool fault_clock_rate(struct faults *f, uint32_t host);
 bool fault_clock_jump(struct faults *f, uint32_t host);
 bool fault_transfer(struct faults *f, uint32_t host);
-bool fault_crash_delegated(struct faults *f, uint32_t host);
 bool fault_exit_proof_replay(struct faults *f, uint32_t host);
 bool fault_snapshot(struct faults *f, uint32_t host);
 bool fault_members(struct faults *f, uint32_t host);

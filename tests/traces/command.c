@@ -309,7 +309,6 @@ static void run_simple(struct cluster *c, const struct words *w)
         uint64_t life = get_number(w, "life", c->nodes[dead].life);
         event.type = RAFT_EVENT_EXIT_PROOF;
         event.exit_proof.node_id = dead;
-        event.exit_proof.delegated_us = get_number(w, "delegated", 0);
         event.exit_proof.incarnation = cluster_incarnation(dead, life);
     }
     cluster_step(c, operand(w, 1), &event, NULL);

@@ -1,4 +1,4 @@
-/* A persistent RPC connection that retries and fails over between endpoints, used by lock and lead.
+/* A persistent RPC connection that retries and fails over between endpoints, used by lock and run.
  *
  * Requests are resent when no reply arrives, so they must be idempotent. */
 #ifndef MK_CLI_CLIENT_RETRY_H

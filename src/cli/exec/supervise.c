@@ -127,15 +127,14 @@ struct run {
     bool stopping;
 };
 
-/* Reserves the last part of the lease for graceful shutdown. Leadership leases are too short for
- * this. */
+/* Reserves the last part of the lease for graceful shutdown. */
 static void schedule_stop(struct run *r)
 {
     const struct supervision *h = r->hold;
     uint64_t now_us = retry_now_us();
     uint64_t held_us = h->until_us > now_us ? h->until_us - now_us : 0;
     r->stop_at_us = h->until_us;
-    if (held_us >= GRACEFUL_STOP_MIN_US && !h->is_service && !h->uses_whole_lease) {
+    if (held_us >= GRACEFUL_STOP_MIN_US && !h->is_service) {
         r->stop_at_us -= min_u64(h->stop_us, held_us / 3);
     }
 }
@@ -193,18 +192,15 @@ static void monitor_child(struct run *r)
     struct supervision *h = r->hold;
     schedule_stop(r);
     while (!has_exited(r)) {
-        bool renewing = h->state == SUPERVISE_ENDING || !r->stopping;
         forward_early_signal(r);
-        if (renewing && (retry_now_us() >= h->next_us || is_wake_fd_ready(h))) {
+        if (!r->stopping && (retry_now_us() >= h->next_us || is_wake_fd_ready(h))) {
             renew(r);
         }
         if (!r->stopping && (h->state != SUPERVISE_HELD || retry_now_us() >= r->stop_at_us)) {
             stop(r);
         }
         supervisor_set_deadline(r->supervisor, min_u64(h->until_us, r->stop_by_us));
-        retry_sleep(h->retry, !renewing     ? UINT64_MAX
-                              : r->stopping ? h->next_us
-                                            : min_u64(h->next_us, r->stop_at_us));
+        retry_sleep(h->retry, r->stopping ? UINT64_MAX : min_u64(h->next_us, r->stop_at_us));
     }
 }
 

@@ -1,5 +1,5 @@
-/* Runs a command only while a lease is valid. The lease is a lock (`moonkeeper lock`), leadership
- * (`lead`) or a watchdog timer (`run`).
+/* Runs a command only while a lease is valid. The lease is a lock (`moonkeeper lock`) or a
+ * watchdog timer (`run`).
  *
  * Renewals extend the deadline. The supervisor (os/process/supervisor.h) kills the command at the
  * deadline even if this process fails; time permitting, the command gets SIGTERM first. Signals are
@@ -17,7 +17,6 @@ struct supervisor;
 
 enum supervise_state {
     SUPERVISE_HELD,
-    SUPERVISE_ENDING, /* still valid but about to be released; stop the command */
     SUPERVISE_LOST,
 };
 
@@ -29,8 +28,6 @@ struct supervision {
     /* Service mode: the command runs in its own process group, is restarted if it leaves children
      * behind (os/process/supervisor.h), and gets no SIGTERM before the deadline. */
     bool is_service;
-    /* The lease is too short to reserve part of it for a graceful stop. */
-    bool uses_whole_lease;
     int wake_fd; /* triggers a renewal when readable; -1: none */
     /* If this process is killed, the supervisor runs this cleanup command after the child exits.
      * May be NULL. */

@@ -36,7 +36,6 @@ void method_members_join(const struct call *c, struct params *p);
 /* leader_methods.c */
 void method_transfer(const struct call *c, struct params *p);
 void method_step_down(const struct call *c, struct params *p);
-void method_lead(const struct call *c, struct params *p);
 
 /* storage_methods.c */
 void method_snapshot(const struct call *c, struct params *p);

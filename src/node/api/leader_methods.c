@@ -1,4 +1,4 @@
-/* Methods that move or delegate leadership. */
+/* Methods that move the leadership. */
 #include "node/api/handlers.h"
 #include "node/node_internal.h"
 #include "wire/writer.h"
@@ -62,23 +62,4 @@ void method_step_down(const struct call *c, struct params *p)
                                .step_down = {.reason = RAFT_STEP_DOWN_REQUESTED}};
     node_turn(n, &event);
     call_reply_status(c, n->turn_result, NULL);
-}
-
-void method_lead(const struct call *c, struct params *p)
-{
-    uint64_t holder = params_next(p) ? read_u64(&p->r) : 0;
-    bool has_word = params_next(p);
-    bool done = has_word && bytes_is(read_str_or_bin(&p->r, 16), "done");
-    struct buffer result = {0};
-    if (!params_end(p) || holder == 0 || has_word != done) {
-        call_reject_params(c, NULL);
-        return;
-    }
-    enum err err = delegated_lease_request(c->n, holder, done, &result);
-    if (err == ERR_OK) {
-        call_reply_buffer(c, &result);
-    } else {
-        call_reply_status(
-            c, err, "too many processes hold a delegated leader lease; stop one or retry later");
-    }
 }

@@ -85,12 +85,6 @@ const struct node_method node_methods[] = {
      method_transfer, METHOD_LEADER_ONLY},
     {"step_down", "lead", "", "nil", "step down as leader; must be sent to the leader",
      method_step_down, 0},
-    {"lead", "lead", "holder id, [\"done\"]",
-     "{is_leader, transferring, node, leader, term, token, duration_us, must_wait, fence_key}",
-     "acquire, renew or release a leader lease delegated to an external process. While must_wait "
-     "is true, fenced writes of earlier holders can still be applied, so keep renewing before you "
-     "start the work",
-     method_lead, METHOD_POLLED},
     {"snapshot", "backup", "[timeout_ms]", "{index, term, bytes}", "save a snapshot on this node",
      method_snapshot, 0},
     {"snapshot_read", "backup", "[min], [index], [term], [offset]", "[index, term, end, bytes]",

@@ -288,7 +288,6 @@ void node_status(struct node *n, struct buffer *out)
     write_u64_field(out, "quorum", quorum_size(members_current(n)));
     write_u64_field(out, "lease_remaining_ms", lease_us / 1000);
     write_u64_field(out, "leader_silence_max_us", leader_contact_longest_us(n));
-    write_bool_field(out, "has_delegated_lease", delegated_lease_is_active(n));
     write_u64_field(out, "grace_ms", transfer_grace_us(n) / 1000);
     write_u64_field(out, "pending", node_pending(n));
     write_text(out, "members");

@@ -58,7 +58,7 @@ enum err fence_check_proposal(struct node *n, const struct entry_origin *origin,
                               const struct user *user, struct errmsg *errmsg)
 {
     struct bytes key = origin->fence_key;
-    struct fence_run run;
+    uint64_t run;
     if (key.size == 0 || (origin->fence != 0 && fence_run_parse(key, &run))) {
         return ERR_OK;
     }

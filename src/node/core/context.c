@@ -35,7 +35,6 @@ void node_start_raft(struct node *n, const struct store_recovered *recovered,
         page->quiet_until_us = boot.now_us + options.lease_us + 2 * drift_us;
     }
     boot.quiet_until_us = page->quiet_until_us;
-    boot.delegated_until_us = page->delegated_until_us;
     n->raft = raft_new(&options, &boot);
 }
 

@@ -437,36 +437,15 @@ void hook_events_leader_ready(struct node *n, raft_index index)
     }
     n->hook_events.ready_term = term;
     n->hook_events.ready_index = index;
-    hook_events_tick(n, node_now(n));
-}
-
-bool hook_events_can_run_leader_work(const struct node *n)
-{
-    return node_is_leader(n) && n->hook_events.work_term == raft_current_term(n->raft) &&
-           !n->failed;
-}
-
-uint64_t hook_events_deadline(const struct node *n)
-{
-    const struct hook_events *h = &n->hook_events;
-    bool is_waiting = h->work_term != h->ready_term && node_is_leader(n) &&
-                      h->ready_term == raft_current_term(n->raft);
-    return is_waiting ? raft_delegated_until(n->raft) : UINT64_MAX;
-}
-
-void hook_events_tick(struct node *n, uint64_t now_us)
-{
-    struct hook_events *h = &n->hook_events;
-    if (now_us < hook_events_deadline(n)) {
+    if (!node_is_leader(n)) {
         return;
     }
-    h->work_term = h->ready_term;
     n->view_stale = true;
     node_request_round(n);
     fields_begin(n, 2);
-    field_u64(n, "index", h->ready_index);
-    field_u64(n, "token", h->ready_index);
-    post_event(n, "leader_ready", h->work_term);
+    field_u64(n, "index", index);
+    field_u64(n, "token", index);
+    post_event(n, "leader_ready", term);
 }
 
 void hook_events_machine_changed(struct node *n, struct bytes machine)
@@ -550,7 +529,8 @@ void hook_events_publish_view(struct node *n)
     view->start_index = n->catch_up.start_index;
     view->is_catching_up = !node_has_caught_up(n);
     view->is_stopping = n->shutdown.stage != SHUTDOWN_NONE;
-    view->leader_ready = hook_events_can_run_leader_work(n);
+    view->leader_ready =
+        node_is_leader(n) && n->hook_events.ready_term == raft_current_term(n->raft) && !n->failed;
     view->token = view->leader_ready ? n->hook_events.ready_index : 0;
     view->lease_until_us = status->lease_until_us;
     view->cluster_time_at_us = node_now(n);

@@ -17,7 +17,6 @@ struct hook_events {
     raft_index ready_index;
     raft_term leader_term;  /* Term of the last leader_elected event. */
     uint64_t leaders_found; /* Number of leader_elected events; a term can have several. */
-    raft_term work_term;    /* Term in which leader_ready was emitted. */
     /* Time of the last pause check, or 0 if this node was not the leader. */
     uint64_t leader_turn_us;
     uint64_t pause_until_us; /* Until this time, a loss of leadership is attributed to a pause. */
@@ -32,13 +31,8 @@ void hook_events_start(struct node *n);
 /* Must be called before the shutdown of the scripts begins. */
 void hook_events_stop(struct node *n);
 void hook_events_note(struct node *n, const struct raft_note *note);
-/* Records that this leader has applied its no-op. The leader_ready event follows as soon as the
- * leases that earlier leaders delegated have expired. */
+/* Records that this leader has applied its no-op, and emits leader_ready. */
 void hook_events_leader_ready(struct node *n, raft_index index);
-/* Returns true if this node may start or delegate leader-only work while it holds the lease. */
-bool hook_events_can_run_leader_work(const struct node *n);
-uint64_t hook_events_deadline(const struct node *n);
-void hook_events_tick(struct node *n, uint64_t now_us);
 /* Emits an event to hooks and the observer. fields is a MessagePack map. */
 void hook_events_emit(struct node *n, const char *name, raft_term term, struct bytes fields);
 /* Sends an internal event, which is not part of the Lua API, to the app manager. */

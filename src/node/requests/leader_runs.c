@@ -66,7 +66,7 @@ void leader_runs_round(struct node *n)
     }
 }
 
-static bool is_script_run_open(const struct leader_runs *runs, uint64_t number)
+static bool is_run_open(const struct leader_runs *runs, uint64_t number)
 {
     if (number > runs->last_reported) {
         return true;
@@ -86,15 +86,13 @@ struct bytes leader_runs_resolve_fence(struct node *n, struct bytes payload)
 {
     struct entry_origin origin;
     const struct bytes command = entry_command(payload, &origin);
-    struct fence_run run;
+    uint64_t run;
     if (!fence_run_parse(origin.fence_key, &run)) {
         return payload;
     }
-    const bool is_open = run.is_delegated ? delegated_lease_is_run_open(n, run.number)
-                                          : is_script_run_open(&n->leader_runs, run.number);
     /* The command is appended even so. It may be a retransmission of one that has succeeded, and
      * only its session can tell. */
-    if (!is_open && origin.fence == n->hook_events.ready_index) {
+    if (!is_run_open(&n->leader_runs, run) && origin.fence == n->hook_events.ready_index) {
         origin.fence = FENCE_RUN_ENDED;
     }
     /* The key of an ended run tells the proposers whose command has failed. */

@@ -1,8 +1,8 @@
 /* Separates consecutive runs of leader-only work within one leadership. Private to src/node.
  *
- * A run is one call of a mk.while_leader function or one delegated lease. All runs of a leadership
- * share its token, so the token alone cannot keep the writes of an ended run from being applied
- * after the next run has read the state. Two mechanisms do:
+ * A run is one call of a mk.while_leader function. All runs of a leadership share its token, so the
+ * token alone cannot keep the writes of an ended run from being applied after the next run has read
+ * the state. Two mechanisms do:
  *
  *   - A command can name its run in the fence key (wire/fence.h). The leader invalidates the fence
  *     if that run has ended by the time it appends the command.

@@ -19,7 +19,7 @@ enum {
 static const char *hash_secret(const uint8_t secret[16], char out[SHA256_DIGEST_STRING_LENGTH])
 {
     uint8_t hash[SHA256_DIGEST_LENGTH];
-    exit_proof_resolve_secret(secret, hash);
+    exit_proof_hash_secret(secret, hash);
     for (size_t i = 0; i < sizeof hash; i++) {
         snprintf(out + 2 * i, 3, "%02x", hash[i]);
     }

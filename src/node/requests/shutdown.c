@@ -158,12 +158,9 @@ void transfer_begin(struct node *n, raft_id target, uint64_t timeout_us, node_re
         .reply = reply,
         .ctx = ctx,
     };
-    if (has_leader_work(n) || delegated_lease_is_active(n)) {
+    if (has_leader_work(n)) {
         t->waiting_for_work = true;
-        t->scripts_idle = n->scripts == NULL;
-        if (n->scripts != NULL) { /* The script host reports when it is idle. */
-            script_host_end_leader_work(n->scripts);
-        }
+        script_host_end_leader_work(n->scripts); /* The script host reports when it is idle. */
         return;
     }
     transfer_start(n);
@@ -171,7 +168,7 @@ void transfer_begin(struct node *n, raft_id target, uint64_t timeout_us, node_re
 
 static bool can_hurry(const struct transfer *t)
 {
-    return t->waiting_for_work && !t->scripts_idle && !t->is_urgent;
+    return t->waiting_for_work && !t->is_urgent;
 }
 
 void transfer_hurry(struct node *n)
@@ -200,17 +197,11 @@ void transfer_evacuate(struct node *n, raft_id target, uint64_t timeout_us, node
     transfer_hurry(n);
 }
 
-void transfer_resume_if_idle(struct node *n)
-{
-    if (n->transfer.waiting_for_work && n->transfer.scripts_idle && !delegated_lease_is_active(n)) {
-        transfer_start(n);
-    }
-}
-
 void transfer_leader_idle(struct node *n)
 {
-    n->transfer.scripts_idle = true;
-    transfer_resume_if_idle(n);
+    if (n->transfer.waiting_for_work) {
+        transfer_start(n);
+    }
 }
 
 void transfer_leader_changed(struct node *n)
@@ -408,7 +399,6 @@ void shutdown_tick(struct node *n, uint64_t now_us)
     if (t->active && now_us >= t->deadline_us) {
         complete_transfer(n, ERR_TIMEOUT, "leadership transfer timed out");
     }
-    transfer_resume_if_idle(n);
     if (is_stopping(n)) {
         n->shutdown.poll_us = now_us + POLL_US;
         node_request_round(n);
@@ -418,9 +408,6 @@ void shutdown_tick(struct node *n, uint64_t now_us)
 uint64_t shutdown_deadline(const struct node *n)
 {
     uint64_t at = n->transfer.active ? n->transfer.deadline_us : UINT64_MAX;
-    if (n->transfer.waiting_for_work && n->transfer.scripts_idle && delegated_lease_until(n) < at) {
-        at = delegated_lease_until(n);
-    }
     if (is_stopping(n)) {
         at = at < n->shutdown.poll_us ? at : n->shutdown.poll_us;
     }

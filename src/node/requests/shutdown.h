@@ -15,8 +15,7 @@ enum shutdown_stage {
 
 struct transfer {
     bool active;
-    bool waiting_for_work; /* Waiting for scripts and delegated leases to finish. */
-    bool scripts_idle;     /* Scripts have stopped their leader-only work. */
+    bool waiting_for_work; /* Waiting for the leader-only work to stop. */
     bool is_urgent;        /* The grace periods of leader-only work have been shortened. */
     raft_id target;
     raft_term term;
@@ -57,8 +56,6 @@ uint64_t transfer_grace_us(const struct node *n);
 void transfer_leader_changed(struct node *n);
 void transfer_aborted(struct node *n);
 void transfer_leader_idle(struct node *n);
-/* Continues a pending transfer if all leader-only work has stopped. */
-void transfer_resume_if_idle(struct node *n);
 /* Returns true if requests must be rejected because the node is draining, or is isolated during
  * shutdown. */
 bool shutdown_rejects_requests(struct node *n);

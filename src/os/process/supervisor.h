@@ -1,5 +1,5 @@
 /* Runs a program under a supervisor process that can kill its whole process tree. Used by scripts,
- * `moonkeeper lock` and `moonkeeper lead`.
+ * `moonkeeper lock` and `moonkeeper run`.
  *
  *   owner (node or CLI) -> monitor -> supervisor -> program
  *

@@ -122,9 +122,8 @@ static void add_builtin_variables(lua_State *L, struct strings *s)
     if (task->lead != NULL) {
         lua_pushfstring(L, "MOONKEEPER_FENCE=%I", (LUAI_UACINT)task->lead->lead.token);
         strings_add(L, s);
-        const struct fence_run run = {.number = task->lead->lead.run};
         char key[FENCE_RUN_KEY_BYTES];
-        lua_pushfstring(L, "MOONKEEPER_FENCE_KEY=%s", fence_run_format(run, key));
+        lua_pushfstring(L, "MOONKEEPER_FENCE_KEY=%s", fence_run_format(task->lead->lead.run, key));
         strings_add(L, s);
     }
     const struct task *call = hook_enclosing_call(task);

@@ -20,7 +20,7 @@ static const char methods_key;
 struct lead_handle {
     uint64_t term;
     uint64_t token;
-    struct fence_run run;
+    uint64_t run;
     uint64_t losses; /* leadership loss count at creation */
 };
 
@@ -34,7 +34,7 @@ void api_lead_push(lua_State *L, const struct lead *lead)
     struct lead_handle *handle = lua_newuserdatauv(L, sizeof *handle, 0);
     *handle = (struct lead_handle){.term = lead->term,
                                    .token = lead->token,
-                                   .run = {.number = lead->run},
+                                   .run = lead->run,
                                    .losses = thread_app(L)->host->leadership.losses};
     luaL_setmetatable(L, LEAD_TYPE);
 }

@@ -17,8 +17,7 @@ static void new_incarnation(struct sim_process *p)
     p->page.guardian_is_new = p->page.starts == 0 && !p->skip_promise_wait;
     p->skip_promise_wait = false;
     p->page.starts++;
-    sim_process_entropy(p, p->exit_proof_seed, sizeof p->exit_proof_seed);
-    exit_proof_derive_secret(p->exit_proof_seed, EXIT_PROOF_DELEGATED_MAX_US, p->page.incarnation);
+    sim_process_entropy(p, p->page.incarnation, sizeof p->page.incarnation);
     p->page.ready = false;
 }
 
@@ -97,8 +96,7 @@ static void on_reaped(void *ctx, uint64_t generation)
 
 static void prepare_exit_proof(struct sim_process *p)
 {
-    uint64_t delegated_us = guardian_delegated_us(&p->page, sim_clock_now_us(sim_process_clock(p)));
-    exit_proof_derive_secret(p->exit_proof_seed, delegated_us, p->last_exit_proof);
+    memcpy(p->last_exit_proof, p->page.incarnation, sizeof p->last_exit_proof);
     p->has_exit_proof = true;
 }
 

@@ -67,7 +67,6 @@ struct sim_process {
     uint64_t guardian_generation; /* invalidates timers of earlier guardians */
     uint64_t restart_us;          /* the next back-off */
     uint64_t started_us;
-    uint8_t exit_proof_seed[SIM_INCARNATION_BYTES];
     uint8_t last_exit_proof[SIM_INCARNATION_BYTES]; /* most recent exit proof */
     bool has_exit_proof;
     uint64_t unguarded_incarnation;    /* last incarnation whose guardian was killed */

@@ -140,8 +140,6 @@ struct safety {
     /* Minimum amount by which cluster time was ahead of the fastest allowed clock. */
     int64_t min_lead_us;
     uint64_t work_token;         /* highest fencing token used by a leader-only task */
-    uint64_t delegated_until_us; /* world time at which the last delegated lease expires */
-    uint32_t delegator; /* host + 1 of the process that delegated it; 0 after that host restarts */
     struct raft_decoded decoded; /* scratch */
     struct raft_status status;   /* scratch */
     struct singleton_model singleton;
@@ -180,7 +178,6 @@ uint64_t safety_log_hash(const struct safety *s, uint32_t host, raft_index index
 
 /* scripts.c */
 void safety_scripts_watch(struct sim_watch *watch);
-void safety_scripts_started(struct safety *s, uint32_t host);
 
 /* hooks.c */
 void safety_hooks_started(struct safety *s, uint32_t host);

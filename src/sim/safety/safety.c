@@ -110,7 +110,6 @@ static void on_started(void *ctx, uint32_t host, const struct node *n)
     node_marks_add_up(s->options.marks, safety_mark_position(s, host));
     safety_log_started(s, host);
     safety_durable_started(s, host);
-    safety_scripts_started(s, host);
     safety_hooks_started(s, host);
 }
 

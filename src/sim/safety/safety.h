@@ -23,7 +23,6 @@
  *   Leader-only tasks: never run after tasks of a newer leader have started.
  *   Singletons: a holder's code, processes and cleanup finish before the next holder starts.
  *   Fencing: a fenced write is committed before the next run or holder starts, or it fails.
- *   Delegated leases: expire before another process starts or delegates leader-only work.
  *   Memory: peer, disk, client and script queues are bounded. */
 #ifndef MK_SIM_SAFETY_SAFETY_H
 #define MK_SIM_SAFETY_SAFETY_H
@@ -97,10 +96,6 @@ void safety_fail(struct safety *s, uint32_t host, const char *rule, const char *
 
 /* Discards the durability state and obligations of a host whose disk was wiped. */
 void safety_reset_disk(struct safety *s, uint32_t host);
-
-/* Records a lease that host delegated in reply to a request made at sent_us in world time. */
-void safety_record_delegation(struct safety *s, uint32_t host, uint64_t sent_us,
-                              uint64_t duration_us);
 
 /* Disables lease checks after clocks have exceeded the drift bound. */
 void safety_disable_lease_checks(struct safety *s);

@@ -11,11 +11,6 @@ static struct timeline_at timeline_position(const struct safety *s, uint32_t hos
     return (struct timeline_at){.time_us = world_now_us(s->world), .host = host};
 }
 
-void safety_scripts_started(struct safety *s, uint32_t host)
-{
-    s->delegator = s->delegator == host + 1 ? 0 : s->delegator;
-}
-
 static void on_script_log(void *ctx, uint32_t host, const char *line)
 {
     struct safety *s = ctx;
@@ -28,28 +23,6 @@ static void on_script_load_failed(void *ctx, uint32_t host, const char *errmsg)
     safety_fail(ctx, host, "scripts can be loaded", "%s", errmsg);
 }
 
-/* ---- delegated leases ------------------------------------------------------------------------ */
-
-static void check_delegation_expired(struct safety *s, uint32_t host, const char *action)
-{
-    uint64_t now_us = world_now_us(s->world);
-    if (s->options.leases && s->delegator != host + 1 && now_us < s->delegated_until_us) {
-        safety_fail(s, host, "delegated leases are exclusive",
-                    "%s %llu us before the lease delegated by an earlier leader expired", action,
-                    (unsigned long long)(s->delegated_until_us - now_us));
-    }
-}
-
-void safety_record_delegation(struct safety *s, uint32_t host, uint64_t sent_us,
-                              uint64_t duration_us)
-{
-    check_delegation_expired(s, host, "delegated a lease");
-    /* The holder has the slowest permitted clock. */
-    uint64_t until_us = sent_us + duration_us * 1000 / (1000 - s->options.drift_permille);
-    s->delegated_until_us = max_u64(s->delegated_until_us, until_us);
-    s->delegator = host + 1;
-}
-
 static void on_event(void *ctx, uint32_t host, const char *name, raft_term term,
                      struct bytes fields)
 {
@@ -58,8 +31,6 @@ static void on_event(void *ctx, uint32_t host, const char *name, raft_term term,
     safety_hooks_on_event(s, host, name, term, fields);
     if (strcmp(name, SAFETY_SINGLETON_EVENT) == 0) {
         safety_singleton_on_event(s, host, fields);
-    } else if (strcmp(name, "leader_ready") == 0) {
-        check_delegation_expired(s, host, "became ready");
     }
 }
 
@@ -69,7 +40,6 @@ static void on_leader_work(void *ctx, uint32_t host, uint64_t token)
 {
     struct safety *s = ctx;
     s->stats.leader_slices++;
-    check_delegation_expired(s, host, "ran a leader-only task");
     if (token > s->work_token) {
         s->work_token = token;
     } else if (token < s->work_token && s->options.leader_work) {

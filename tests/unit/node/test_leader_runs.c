@@ -1,5 +1,5 @@
-/* Tests that the fenced writes of a delegated lease cannot overlap with the next holder's work. The
- * runs of scripts are covered by scenarios/fencing.lua. */
+/* Tests that the fenced writes of a run cannot overlap with the next run. scenarios/fencing.lua covers
+ * the part of the script host. */
 #include "rig.h"
 
 #include <inttypes.h>
@@ -7,33 +7,14 @@
 #include "node/node_internal.h"
 #include "sim/process/internal.h"
 
-struct holder {
-    int id;
-    char key[64]; /* The option fence_key in JSON, with a leading comma. */
-};
-
 static struct node *leader_of(struct cluster *c)
 {
     return sim_process_node(cluster_host(c, cluster_leader(c)));
 }
 
-/* Acquires or renews the lease. Returns true if the work may start. */
-static bool renew(struct cluster *c, struct holder *h)
+static void await_barrier(struct cluster *c, struct run_barrier barrier)
 {
-    char params[16];
-    snprintf(params, sizeof params, "[%d]", h->id);
-    const struct reply a = rig_call(c, cluster_leader(c), "lead", params);
-    assert_non_null(strstr(a.result, "\"is_leader\":true"));
-    const char *key = strstr(a.result, "\"fence_key\"");
-    if (key != NULL) {
-        snprintf(h->key, sizeof h->key, ",%.*s", (int)strcspn(key, ",}"), key);
-    }
-    return strstr(a.result, "\"must_wait\":false") != NULL;
-}
-
-static void acquire(struct cluster *c, struct holder *h)
-{
-    for (int polls = 0; !renew(c, h); polls++) {
+    for (int polls = 0; !run_barrier_poll(leader_of(c), &barrier); polls++) {
         assert_in_range(polls, 0, 100000);
         assert_true(cluster_run(c, 50));
     }
@@ -56,32 +37,37 @@ static enum err write_with(struct cluster *c, const char *options)
     return a.err;
 }
 
-static void holder_waits_for_a_write_that_is_not_in_the_log_yet(void **ctx)
+static void assert_key_is_set(struct cluster *c)
+{
+    const struct reply read = rig_call(c, cluster_leader(c), "query",
+                                       "[\"kv\",\"get\",{\"key\":\"k\"},{\"read\":\"local\"}]");
+    assert_non_null(strstr(read.result, "\"value\""));
+}
+
+static void run_waits_for_a_write_that_is_not_in_the_log_yet(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(3);
     struct reply write;
     send_write(c, cluster_leader(c), ",\"batchable\":true", &write);
-    acquire(c, &(struct holder){.id = 1});
-    assert_int_equal(write.count, 1);
+    await_barrier(c, run_barrier_begin(leader_of(c)));
+    assert_key_is_set(c);
     rig_end(c);
 }
 
-static void holder_waits_for_a_forwarded_write(void **ctx)
+static void run_waits_for_a_forwarded_write(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(3);
-    struct holder h = {.id = 1};
     struct reply write;
     leader_of(c)->proposals.blocked = true; /* As if too many entries were uncommitted. */
     send_write(c, (cluster_leader(c) + 1) % 3, "", &write);
     assert_true(cluster_run(c, 10 * MS));
-    assert_false(renew(c, &h));
+    struct run_barrier barrier = run_barrier_begin(leader_of(c));
+    assert_false(run_barrier_poll(leader_of(c), &barrier));
     leader_of(c)->proposals.blocked = false;
-    acquire(c, &h);
-    const struct reply read = rig_call(c, cluster_leader(c), "query",
-                                       "[\"kv\",\"get\",{\"key\":\"k\"},{\"read\":\"local\"}]");
-    assert_non_null(strstr(read.result, "\"value\""));
+    await_barrier(c, barrier);
+    assert_key_is_set(c);
     rig_end(c);
 }
 
@@ -90,32 +76,15 @@ static void write_that_a_follower_has_delayed_is_fenced(void **ctx)
     (void)ctx;
     struct cluster *c = rig_start(3);
     const uint32_t leader = cluster_leader(c), follower = (leader + 1) % 3;
-    struct holder h = {.id = 1};
     struct reply write;
-    acquire(c, &h);
     sim_net_cut(cluster_net(c), follower, leader, true);
-    send_write(c, follower, h.key, &write);
-    assert_int_equal(rig_call(c, leader, "lead", "[1,\"done\"]").err, ERR_OK);
-    acquire(c, &h);
+    send_write(c, follower, ",\"fence_key\":\"run/s1\"", &write);
+    leader_of(c)->leader_runs.last_reported = 1; /* The run has ended. */
+    buffer_clear(&leader_of(c)->leader_runs.open);
     sim_net_cut(cluster_net(c), follower, leader, false);
     rig_await(c, &write, 5 * SECOND);
     assert_rejected(write, ERR_FENCED);
-    assert_int_equal(write_with(c, h.key), ERR_OK);
-    rig_end(c);
-}
-
-static void holder_waits_until_older_leases_are_renewed_or_have_expired(void **ctx)
-{
-    (void)ctx;
-    struct cluster *c = rig_start(3);
-    struct holder killed = {.id = 1}, successor = {.id = 2}, other = {.id = 3};
-    acquire(c, &killed);
-    acquire(c, &successor);
-    assert_int_equal(write_with(c, killed.key), ERR_FENCED);
-    assert_false(renew(c, &other));
-    assert_true(renew(c, &successor));
-    assert_true(renew(c, &other));
-    assert_int_equal(write_with(c, successor.key), ERR_OK);
+    assert_int_equal(write_with(c, ",\"fence_key\":\"run/s2\""), ERR_OK);
     rig_end(c);
 }
 
@@ -134,10 +103,9 @@ static void malformed_run_key_is_rejected(void **ctx)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(holder_waits_for_a_write_that_is_not_in_the_log_yet),
-        cmocka_unit_test(holder_waits_for_a_forwarded_write),
+        cmocka_unit_test(run_waits_for_a_write_that_is_not_in_the_log_yet),
+        cmocka_unit_test(run_waits_for_a_forwarded_write),
         cmocka_unit_test(write_that_a_follower_has_delayed_is_fenced),
-        cmocka_unit_test(holder_waits_until_older_leases_are_renewed_or_have_expired),
         cmocka_unit_test(malformed_run_key_is_rejected),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

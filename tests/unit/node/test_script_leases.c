@@ -17,7 +17,7 @@ static void forged_notices_do_not_displace_a_real_one(void **unused)
     (void)unused;
     const uint8_t secret[16] = {0xaa};
     uint8_t hash[32];
-    exit_proof_resolve_secret(secret, hash);
+    exit_proof_hash_secret(secret, hash);
     struct buffer grant = {0};
     buffer_add_format(&grant, "[\"kv\",\"lease_grant\",{\"ttl_ms\":600000,\"proof\":\"");
     for (size_t i = 0; i < sizeof hash; i++) {

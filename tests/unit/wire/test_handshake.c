@@ -156,23 +156,6 @@ static void exit_proof_round_trips(void **state)
     assert_false(exit_proof_decode(bytes_of(encoded, sizeof encoded), &back));
 }
 
-static void delegated_time_in_exit_proof_cannot_be_reduced(void **state)
-{
-    (void)state;
-    const uint8_t seed[EXIT_PROOF_SECRET_BYTES] = "0123456789abcde";
-    uint8_t secret[EXIT_PROOF_SECRET_BYTES], incarnation[32], resolved[32];
-    exit_proof_derive_secret(seed, 0, secret);
-    assert_int_equal(exit_proof_resolve_secret(secret, incarnation), 0);
-    for (uint64_t us = 1; us <= EXIT_PROOF_DELEGATED_MAX_US; us += 99999) {
-        exit_proof_derive_secret(seed, us, secret);
-        assert_in_range(exit_proof_resolve_secret(secret, resolved), us, us + EXIT_PROOF_STEP_US);
-        assert_memory_equal(resolved, incarnation, sizeof resolved);
-        secret[EXIT_PROOF_SECRET_BYTES - 1]++;
-        assert_true(exit_proof_resolve_secret(secret, resolved) < us);
-        assert_memory_not_equal(resolved, incarnation, sizeof resolved);
-    }
-}
-
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -184,7 +167,6 @@ int main(void)
         cmocka_unit_test(other_protocols_are_rejected),
         cmocka_unit_test(unknown_verdict_is_a_rejection),
         cmocka_unit_test(exit_proof_round_trips),
-        cmocka_unit_test(delegated_time_in_exit_proof_cannot_be_reduced),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""Checks that a command under `moonkeeper lock` or `moonkeeper lead` never outlives the lock or
-the leadership, under failures of the holder, the node and the cluster.
+"""Checks that a command under `moonkeeper lock` never outlives the lock, under failures of the holder,
+the node and the cluster.
 
 Every 10 ms, a worker and its child (in a separate session) append their fencing token, PID and
 a monotonic timestamp to a shared file. The tests check these records for overlap."""
@@ -17,14 +17,14 @@ import time
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import LEASE_ELECTION_MS, STABLE_ELECTION_MS, TIMEOUT, Cluster, free_ports, wait_until  # noqa: E402
+from cluster import STABLE_ELECTION_MS, TIMEOUT, Cluster, free_ports, wait_until  # noqa: E402
 from command import BINARY, environment, failure, main  # noqa: E402
 from growing_file import complete_lines  # noqa: E402
 from msgpack_rpc import Client, Incomplete, pack, unpack_first  # noqa: E402
 
 LOST, NO_LEADER, UNREACHABLE, CONFLICT = 7, 3, 4, 6
-# The command is killed before another holder can start, with a margin of 10% of the TTL (lock) or
-# 10 ms plus 10% of the lease (lead). No overlap is tolerated.
+# The command is killed before another holder can start, with a margin of 10% of the TTL.
+# No overlap is tolerated.
 TTL_MS = 10000
 
 WORKER = """
@@ -253,24 +253,20 @@ class LockTest(WorkerTest):
 
     def test_unusable_stdin_holds_until_signal_or_parent_exit(self):
         """Covers /dev/null (background job), a closed descriptor, and a pipe at EOF (cron)."""
-        for subcommand in ("lock", "job"), ("lead",):
-            command = shlex.join([BINARY, "-e", f"127.0.0.1:{self.leader.client}", *subcommand])
-            for stdin in "</dev/null", "<&-", "< <(:)":
-                # The first read waits for EOF on the pipe. The second lets the test end the shell.
-                script = f"exec 9<&0; {{ read 2>/dev/null; exec {command}; }} {stdin} & read line <&9; {{}}"
-                for end in "kill $!; wait $!; exit 0", "exit 0":
-                    shell = subprocess.Popen(["bash", "-c", script.replace("{}", end)], stdin=subprocess.PIPE,
-                                             stdout=subprocess.PIPE, env=environment())
-                    self.assertGreater(int(shell.stdout.readline()), 0)
-                    if subcommand[0] == "lock":
-                        self.assertEqual(self.run_command("lock", "job", "--wait", "0", "--", "true")[0], CONFLICT)
-                    else:
-                        time.sleep(0.2)  # Give a premature exit time to occur.
-                    self.assertTrue(any(is_alive(pid) for pid in self.children_of(shell.pid)), f"{subcommand} {stdin}")
-                    shell.stdin.close()
-                    self.assertEqual(shell.wait(10), 0)
-                    self.assertEqual(shell.stdout.read(), b"", "the holder must exit too")
-                    shell.stdout.close()
+        command = shlex.join([BINARY, "-e", f"127.0.0.1:{self.leader.client}", "lock", "job"])
+        for stdin in "</dev/null", "<&-", "< <(:)":
+            # The first read waits for EOF on the pipe. The second lets the test end the shell.
+            script = f"exec 9<&0; {{ read 2>/dev/null; exec {command}; }} {stdin} & read line <&9; {{}}"
+            for end in "kill $!; wait $!; exit 0", "exit 0":
+                shell = subprocess.Popen(["bash", "-c", script.replace("{}", end)], stdin=subprocess.PIPE,
+                                         stdout=subprocess.PIPE, env=environment())
+                self.assertGreater(int(shell.stdout.readline()), 0)
+                self.assertEqual(self.run_command("lock", "job", "--wait", "0", "--", "true")[0], CONFLICT)
+                self.assertTrue(any(is_alive(pid) for pid in self.children_of(shell.pid)), stdin)
+                shell.stdin.close()
+                self.assertEqual(shell.wait(10), 0)
+                self.assertEqual(shell.stdout.read(), b"", "the holder must exit too")
+                shell.stdout.close()
 
     def test_all_endpoints_are_tried(self):
         dead = [f"127.0.0.1:{port}" for port in free_ports(3)]
@@ -402,154 +398,6 @@ class LockTest(WorkerTest):
         self.assertIn(b"hello interrupted 1", seen)
         os.close(terminal)
         os.waitpid(pid, 0)
-
-
-class LeadTest(WorkerTest):
-    election_ms = LEASE_ELECTION_MS
-
-    def endpoint(self, node):
-        return f"127.0.0.1:{node.client}"
-
-    def others(self):
-        return [node for node in self.cluster.nodes if node is not self.leader]
-
-    def test_command_runs_only_on_the_leader(self):
-        done = subprocess.run([BINARY, "-e", self.endpoint(self.leader), "lead", "--", "sh", "-c",
-                               "echo $MOONKEEPER_NODE $MOONKEEPER_TERM $MOONKEEPER_FENCE; exit 4"],
-                              env=environment(), text=True, capture_output=True, timeout=30)
-        self.assertEqual(done.returncode, 4, done.stderr)
-        self.assertRegex(done.stdout, f"^{self.leader.name} [0-9]+ [0-9]+$")
-        for wait in "0", "300ms":
-            done = subprocess.run([BINARY, "-e", self.endpoint(self.others()[0]), "lead", "--wait", wait, "--", "true"],
-                                  env=environment(), text=True, capture_output=True, timeout=30)
-            self.assertEqual(done.returncode, NO_LEADER, done.stderr)
-            self.assertIn(f"the leader is {self.leader.name}", done.stderr)
-
-    def test_wait_that_expires_during_a_request_is_not_a_timeout(self):
-        with socket.create_server(("127.0.0.1", 0)) as server:
-            server.settimeout(30)
-            process = subprocess.Popen([BINARY, "-e", f"127.0.0.1:{server.getsockname()[1]}", "--timeout", "30s",
-                                        "lead", "--wait", "1s", "--", "true"],
-                                       env=environment(), text=True, stderr=subprocess.PIPE)
-            with server.accept()[0] as connection:  # Only the first request gets a reply.
-                request = unpack_first(connection.recv(4096))[0]
-                connection.sendall(pack([1, request[1], None, {"is_leader": False, "node": "n2", "leader": "n1"}]))
-                message = process.communicate(timeout=30)[1]
-        self.assertEqual(process.returncode, NO_LEADER, message)
-
-    def start_on_all(self, *stop_delay):
-        """Starts `moonkeeper lead` for every node. Returns {node name: process}."""
-        return {node.name: self.start_worker(("lead",), *stop_delay, endpoints=self.endpoint(node))
-                for node in self.cluster.nodes}
-
-    def test_no_new_holder_before_the_lease_expires(self):
-        """Neither an exit proof nor a leadership transfer may cut the lease short."""
-        def kill():
-            self.leader.kill()
-            self.leader.start()
-
-        def transfer():
-            # Contact the leader directly, because a restarted node may not know it yet.
-            self.spawn("transfer", stdout=subprocess.DEVNULL, endpoints=self.endpoint(self.leader))
-
-        for fault in kill, transfer, kill:
-            self.leader = self.cluster.wait_settled()
-            holder = Client(self.endpoint(self.leader), 5)
-            expiry = wait_until(lambda: self.request_lease(holder), 10, "a leader that is ready")
-            term = holder.call("status")["term"]
-            fault()
-
-            wait_until(lambda: any(self.delegates_after(node, term) for node in self.cluster.nodes), 20, "a new holder")
-            self.assertGreater(time.monotonic(), expiry)
-            holder.close()
-
-    def delegates_after(self, node, term):
-        """Returns whether the node delegates its lease in a later term."""
-        try:
-            with contextlib.closing(Client(self.endpoint(node), 5)) as client:
-                return client.call("status")["term"] > term and client.call("lead", 7)["is_leader"]
-        except OSError:
-            return False
-
-    @staticmethod
-    def request_lease(client):
-        """Returns the lease expiry in time.monotonic() seconds, or False if the node is not the
-        leader."""
-        asked = time.monotonic()
-        reply = client.call("lead", 7)
-        return reply["is_leader"] and asked + reply["duration_us"] / 1e6
-
-    def test_lease_is_renewed_while_leader(self):
-        seconds = self.election_ms[1] // 1000 + 1
-        self.assertEqual(self.spawn("lead", "--", "sleep", str(seconds), endpoints=self.endpoint(self.leader)).wait(30), 0)
-
-    def test_command_survives_a_pause_of_half_the_lease(self):
-        holder = self.spawn("lead", "--", "sh", "-c", "echo; read line; sleep 0.5", endpoints=self.endpoint(self.leader),
-                            stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-        holder.stdout.readline()
-        node = self.leader.node_pid()
-        os.kill(node, signal.SIGSTOP)
-        time.sleep(0.42 * self.election_ms[0] / 1000)  # The lease is 80% of the timeout.
-        os.kill(node, signal.SIGCONT)
-        holder.communicate(timeout=30)
-        self.assertEqual(holder.returncode, 0)
-
-    def check_stopped(self, token):
-        """Checks that the worker and then its orphaned child stopped gracefully before the next
-        worker started."""
-        stopped = [float(at) for t, what, at in self.lines() if what == "stopped" and int(t) == token]
-        self.assertEqual(len(stopped), 2)
-        self.assertGreaterEqual(stopped[1] - stopped[0], 700, "the child must be signaled after the worker exits")
-        self.assertLess(stopped[1], min(at for t, _, at in self.working() if t != token))
-
-    def test_transfer_waits_for_the_command(self):
-        workers = self.start_on_all("0.7")
-        token, _ = self.wait_for_worker()
-        self.assertEqual(self.run_command("transfer")[0], 0)
-        self.wait_for_worker({token})
-        self.assertEqual(workers[self.leader.name].wait(TIMEOUT), LOST)
-        self.check_stopped(token)
-        self.assert_no_overlap(2)
-
-    def test_graceful_shutdown_waits_for_the_command(self):
-        workers = self.start_on_all("0.7")
-        token, _ = self.wait_for_worker()
-        self.assertEqual(self.leader.stop(), 0)
-        self.wait_for_worker({token})
-        self.assertEqual(workers[self.leader.name].wait(TIMEOUT), LOST)
-        self.check_stopped(token)
-        self.assert_no_overlap(2)
-
-    def test_no_overlap_when_node_is_killed(self):
-        workers = self.start_on_all(IGNORE_SIGTERM)
-        token, pids = self.wait_for_worker()
-        self.leader.kill()
-        self.wait_for_worker({token})
-        self.assertFalse(any(is_alive(pid) for pid in pids))
-        self.assertEqual(workers[self.leader.name].wait(TIMEOUT), LOST)
-        self.assert_no_overlap(2)
-
-    def test_no_overlap_when_node_is_suspended(self):
-        workers = self.start_on_all(IGNORE_SIGTERM)
-        token, pids = self.wait_for_worker()
-        node = self.leader.node_pid()
-        os.kill(node, signal.SIGSTOP)
-        self.wait_for_worker({token})
-        self.assertFalse(any(is_alive(pid) for pid in pids))
-        os.kill(node, signal.SIGCONT)
-        self.assertEqual(workers[self.leader.name].wait(TIMEOUT), LOST)
-        self.assert_no_overlap(2)
-
-    def test_no_overlap_when_holder_is_suspended(self):
-        workers = self.start_on_all(IGNORE_SIGTERM)
-        token, pids = self.wait_for_worker()
-        workers[self.leader.name].send_signal(signal.SIGSTOP)
-        self.leader.kill()
-        self.wait_for_worker({token})
-        self.assertFalse(any(is_alive(pid) for pid in pids))
-        workers[self.leader.name].send_signal(signal.SIGCONT)
-        self.assertEqual(workers[self.leader.name].wait(TIMEOUT), LOST)
-        self.assert_no_overlap(2)
 
 
 if __name__ == "__main__":
