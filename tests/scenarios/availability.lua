@@ -103,7 +103,7 @@ end)
 it("singleton service worker leader", "a failed drain returns the work, and succeeds after a repair [slow]",
   function(work, c, holder)
     local starts = work:count_starts()
-    local tries = work.kind.name and 3 or 7 -- Leader-only work is also retried in place.
+    local tries = work.kind.name and 3 or 4 -- Leader-only work is restarted in place once.
     work:set_broken(others(holder))
     local _, err = c:drain(holder, 30000)
     t.match(tostring(err), "remains on this node, because .* has failed on n%d: ")
@@ -118,7 +118,8 @@ it("singleton service worker leader", "a failed drain returns the work, and succ
     work:set_broken(others(holder))
     c:run_for(30000)
     t.eq(work:find_working(), nil, "a drained node takes nothing back")
-    t.match(work:problems("error", "remedy"), "moonkeeper undrain n" .. holder)
+    t.match(work:problems("error", "remedy"),
+      work.kind.name and "moonkeeper undrain n" .. holder or "undrain")
   end)
 
 it("singleton service worker leader", "an incomplete drain takes work back late and after a restart",

@@ -35,7 +35,7 @@ t.it("moves to the only node on which it works, and stays there", function()
   local first = start()
   local healthy = (first.id + math.random(0, 1)) % 3 + 1
   for id = 1, 3 do is_broken[id] = id ~= healthy end
-  c:monitor { working = count_posts, max_outage_ms = 9000 }
+  c:monitor { working = count_posts, max_outage_ms = 3500 }
   for _ = 1, 40 do
     c:run_for(1000)
     t.eq(find_error(), nil)
@@ -56,15 +56,59 @@ t.it("causes few elections if it fails everywhere, stays an error, and recovers 
   monitor:stop()
 end, LONG)
 
-t.it("stays in place if a transfer would restart healthy work", function()
-  local leader = start { has_neighbor = true }
-  is_broken[leader.id] = true
-  c:run_for(40000)
-  t.ok(c:leader() == leader)
-  t.match(find_error(), "not to restart poster/neighbor; make it a singleton")
-  t.ok(c:remove_app "poster")
-  c:run_for(2000)
-  t.eq(find_error(), nil)
+t.it("returns to a node on which it has not failed, even during a pause [slow]", function()
+  local healthy = start().id % 3 + 1
+  for id = 1, 3 do is_broken[id] = id ~= healthy end
+  c:run_for(6000)
+  t.eq(c:leader().id, healthy)
+  c:stop(healthy)
+  c:run_for(8000)
+  c:restart(healthy)
+  local before = posts
+  c:run_until(function() return posts > before end, 4000)
+end, { seeds = 4 })
+
+t.describe("beside healthy work", function()
+  local function count_elections(for_ms)
+    local term = c:wait_leader():term()
+    c:run_for(for_ms)
+    return c:wait_leader():term() - term
+  end
+
+  t.it("tries each node once, and again after a deployment", function()
+    start { has_neighbor = true }
+    is_broken = { true, true, true }
+    t.eq(count_elections(45000), 2)
+    t.match(find_error(), "not to restart poster/neighbor; make it a singleton")
+    is_broken = {}
+    t.ok(c:deploy("poster", "scripts/poster.lua", { config = { has_neighbor = true, x = 1 }, trial_ms = 0 }))
+    is_broken = { true, true, true }
+    t.eq(count_elections(5000), 2)
+    t.ok(c:remove_app "poster")
+    c:run_for(2000)
+    t.eq(find_error(), nil)
+  end, LONG)
+
+  t.it("moves again after it has stayed up [slow]", function()
+    start { has_neighbor = true }
+    for _ = 1, 4 do
+      is_broken = { [c:leader().id] = true }
+      t.eq({ count_elections(15000), find_error() }, { 1 })
+    end
+  end, LONG)
+
+  t.it("comes to rest if that work needs another node [slow]", function()
+    local first = start().id
+    c:allow_errors "exited"
+    c:program("picky", function(node)
+      return node.id == first and { run_ms = math.huge } or { run_ms = 100, code = 1 }
+    end)
+    t.ok(c:deploy("leader", "bundled:leader",
+      { config = { programs = { { name = "picky", argv = { "picky" } } } }, trial_ms = 0 }))
+    for id = 1, 3 do is_broken[id] = id ~= first % 3 + 1 end
+    t.le(count_elections(120000), 8)
+    t.eq(count_elections(300000), 0)
+  end, { seeds = 4, timeout_ms = LONG.timeout_ms })
 end)
 
 t.it("restarts in place and without a growing delay after occasional failures", function()
@@ -89,7 +133,7 @@ t.it("is an error and moves if every call of a slow timer fails", function()
   local leader = start { timer_ms = 40000 }
   is_broken[leader.id] = true
   c:run_for(83000)
-  expect_error(true, 70)
+  expect_error(true, 35)
   c:run_for(20000)
   t.eq({ posts, find_error() }, { 1 })
 end, LONG)

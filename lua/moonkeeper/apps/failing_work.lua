@@ -1,7 +1,9 @@
 -- Follows the leader-only work that keeps failing, reports it, and decides when another node should try it.
 --
--- A streak begins with a failure, and ends when a run has returned or has lasted long enough. The leader
--- sends its streaks to the other nodes, so that the error and the delay between elections outlast it.
+-- A streak begins with a failure, and ends when a run has returned or has stayed up. Each further failure
+-- moves the work to a node on which it has not failed in this round. When none is left, a pause precedes the
+-- next round. Beside healthy work, which each transfer restarts, all rounds count as one. The leader sends
+-- its streaks to the other nodes, so that the error and the rounds outlast it.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local names = require "moonkeeper.names"
@@ -9,7 +11,6 @@ local stability = require "moonkeeper.job.stability"
 
 local TOPIC, CALL_MS, SHARE_MS = "moonkeeper.failing_work", 1000, 1000
 local ERROR_MS = 10000
-local FAILURES_PER_NODE = 3
 -- The pause after all candidates have failed, which then doubles.
 local PAUSE_MIN_MS, PAUSE_MAX_MS = 30000, 300000
 -- Streaks outlast a leadership by this much, and arrive at most this long before the next one.
@@ -17,13 +18,20 @@ local HANDOVER_MS = 15000
 
 local failing_work = {}
 
--- By "APP/NAME", { since_ms, worked_ms, stable_ms, is_down, error, failures }. `worked_ms` is the length of
--- the last run, and `failures` counts those on this node.
+-- By "APP/NAME":
+--   since_ms, error   time of the first failure, and message of the last
+--   worked_ms         length of the last failed run
+--   stable_ms         time after which a run has stayed up
+--   is_repeated       true from the second failure on
+--   has_failed_here   true if the work has failed since this node received the streak
+--   is_down           true once the streak is an error
+--   tried             by node, the last round in which the work has failed there
+--   version           deployed version of the app to which `tried` applies
 local streaks = {}
 local counted = {} -- the last failed run of each work that has been counted
 local shared_ms -- when the streaks were last sent to all nodes, unless there were none
--- `tried` is the set of the nodes that have failed in this round, and `due_ms` is the start of the next.
-local round = { tried = {}, pause_ms = 0 }
+-- During a pause, `due_ms` is the start of the next round. `last_offered` is the last round with a candidate.
+local round = { number = 1, pause_ms = 0 }
 local active_ms = 0 -- the last time at which this node was the leader or received streaks
 local obstacle -- a healthy work that a transfer would restart, or nil
 
@@ -37,28 +45,30 @@ local function end_streak(key)
   streaks[key] = nil
   host.set_problem("leader_work_failed", key, nil)
   host.set_problem("leader_work_stopped", key, nil)
-  if not next(streaks) then round = { tried = {}, pause_ms = 0 } end
+  if not next(streaks) then round = { number = 1, pause_ms = 0 } end
 end
 
 local function count_failure(key, work)
   local required_ms = stability.required_ms(work, (streaks[key] or counted[key] or {}).worked_ms)
   if not required_ms then end_streak(key) end
-  local streak = streaks[key] or { since_ms = work.failed_ms, failures = 0 }
-  if not streaks[key] and required_ms and work.worked_ms >= stability.LONG_MS then
+  local app = host.app(work.app)
+  local streak = streaks[key] or { since_ms = work.failed_ms, tried = {}, version = app.version }
+  if streaks[key] then
+    streak.is_repeated = true
+  elseif required_ms and work.worked_ms >= stability.LONG_MS then
     -- The run was mistaken for a recovery from the failure before it.
-    streak.since_ms, streak.failures = work.failed_ms - work.worked_ms, 1
+    streak.since_ms, streak.is_repeated = work.failed_ms - work.worked_ms, true
   end
   streaks[key], counted[key] = streak, work
-  streak.failures, streak.worked_ms = streak.failures + 1, work.worked_ms
+  streak.has_failed_here, streak.worked_ms = true, work.worked_ms
   streak.stable_ms = math.max(required_ms or 0, stability.LONG_MS)
-  streak.error = (host.app(work.app).last_error or "it was killed"):match "^[^\n]*"
+  streak.error = (app.last_error or "it was killed"):match "^[^\n]*"
 end
 
 -- Subscriptions and the other bundled scripts resume on the next leader without an interruption.
 local function belongs_to_user(work)
   if work.name:find "^subscription:" then return false end
-  return work.path == "bundled:leader" or work.path == "bundled:worker"
-    or not work.path:find "^bundled:"
+  return work.path == "bundled:leader" or not work.path:find "^bundled:"
 end
 
 local function report(key, streak, has_stopped)
@@ -73,9 +83,18 @@ local function report(key, streak, has_stopped)
     and ("leader-only work %s has stopped: %s"):format(key, streak.error) or nil)
 end
 
+-- The leader knows whether the work has failed here, and so corrects the assumption of offer().
+local function update_tried(streak, version)
+  if version > streak.version then
+    streak.version, streak.tried, streak.has_failed_here = version, {}, false
+  end
+  streak.tried[core.info().id] = streak.has_failed_here and round.number or nil
+end
+
 local function update_on_leader()
   local all, now_ms = index_work(), core.now_ms()
   active_ms, obstacle = now_ms, nil
+  if round.due_ms and now_ms >= round.due_ms then round.number, round.due_ms = round.number + 1, nil end
   for key in pairs(counted) do counted[key] = all[key] and counted[key] end
   for _, key in ipairs(names.sorted_keys(all)) do
     local work = all[key]
@@ -88,8 +107,9 @@ local function update_on_leader()
     if not work or work.is_done or (work.running_ms or 0) >= streak.stable_ms then
       end_streak(key)
     else
+      update_tried(streak, host.app(work.app).version)
       -- A run in progress may well succeed, so only a failure turns the streak into an error.
-      local is_waiting = work.has_stopped or streak.failures > 0 and not work.running_ms
+      local is_waiting = work.has_stopped or streak.has_failed_here and not work.running_ms
       streak.is_down = streak.is_down or is_waiting and now_ms - streak.since_ms >= ERROR_MS
       report(key, streak, work.has_stopped)
     end
@@ -124,21 +144,23 @@ function failing_work.update(status)
   return next(streaks) ~= nil
 end
 
---- Returns a reason if the work should move to a node for which is_untried() is true. The second result is
---- true if its `on_error` is "step_down".
-function failing_work.wants_transfer()
-  if round.due_ms and core.now_ms() < round.due_ms then return nil end
-  local all = index_work()
+--- Returns the work that should move, as a list of { reason, steps_down, is_untried(id) }.
+function failing_work.list_due()
+  local all, due = index_work(), {}
   for _, key in ipairs(names.sorted_keys(streaks)) do
     local streak, work = streaks[key], all[key]
-    if work and not work.running_ms and not work.has_stopped then
-      local is_due = streak.failures >= FAILURES_PER_NODE and not obstacle
-      if is_due or work.steps_down and streak.failures > 0 then
-        return ("leader-only work %s has failed on %s: %s"):format(key, core.info().id, streak.error),
-          work.steps_down
-      end
+    local is_waiting = work and streak.has_failed_here and not work.running_ms and not work.has_stopped
+    if is_waiting and (streak.is_repeated or work.steps_down) then
+      local first_round = round.number
+      if obstacle and not work.steps_down then first_round = 1 end
+      due[#due + 1] = {
+        reason = ("leader-only work %s has failed on %s: %s"):format(key, core.info().id, streak.error),
+        steps_down = work.steps_down,
+        is_untried = function(id) return (streak.tried[id] or 0) < first_round end,
+      }
     end
   end
+  return due
 end
 
 --- Returns the set of the user's leader-only work that runs here and is not failing.
@@ -152,21 +174,22 @@ end
 
 function failing_work.is_failing(key) return streaks[key] ~= nil end
 
-function failing_work.is_untried(id) return not round.tried[id] end
-
---- Notes that no candidate remains. If none was available at all, there is no reason to pause, unless the
---- work asks this node to step down regardless.
-function failing_work.end_round()
-  local is_alone, _, steps_down = not next(round.tried), failing_work.wants_transfer()
-  if is_alone and not steps_down then return end
-  local pause_ms = math.min(math.max(2 * round.pause_ms, PAUSE_MIN_MS), PAUSE_MAX_MS)
-  round = { tried = {}, pause_ms = pause_ms, due_ms = core.now_ms() + pause_ms }
-  if is_alone then core.request "step_down" end
+--- Begins the pause, unless it has begun. Work that asks this node to step down does not need a candidate.
+function failing_work.end_round(steps_down)
+  if round.due_ms then return end
+  round.pause_ms = math.min(math.max(2 * round.pause_ms, PAUSE_MIN_MS), PAUSE_MAX_MS)
+  round.due_ms = core.now_ms() + round.pause_ms
+  if steps_down and round.last_offered ~= round.number then core.request "step_down" end
 end
 
---- Sends the streaks to a candidate, which counts as tried from now on. Returns true if it has that work.
+--- Sends the streaks to a candidate. Returns true if it has that work.
 function failing_work.offer(id)
-  round.tried[id], round.tried[core.info().id] = true, true
+  -- The candidate counts as tried until it leads, or one that cannot take over would be chosen forever. This
+  -- node counts for all streaks, or two works that need different nodes would take turns without a pause.
+  for _, streak in pairs(streaks) do
+    streak.tried[id], streak.tried[core.info().id] = round.number, round.number
+  end
+  round.last_offered = round.number
   return core.cluster_call(id, TOPIC, to_message(), CALL_MS) == true
 end
 
@@ -178,7 +201,7 @@ local function receive(message)
   active_ms, obstacle, streaks, round = core.now_ms(), nil, message.streaks, message.round
   round.due_ms = round.due_ms and round.due_ms + offset_ms
   for key, streak in pairs(streaks) do
-    streak.since_ms, streak.failures = streak.since_ms + offset_ms, 0
+    streak.since_ms, streak.has_failed_here = streak.since_ms + offset_ms, false
     can_run = can_run and all[key] ~= nil
   end
   host.notify()

@@ -191,25 +191,43 @@ local function transfer_if_needed()
   transfer(successor, has_failed_app(deployed))
 end
 
-local function transfer_failing_work(reason)
-  local deployed, own = fetch_settled_deployments(), core.request "status"
-  if not deployed or not own then return end
-  local ours = running_apps(own, deployed)
+-- Returns a voter on which the work, an element of failing_work.list_due(), has yet to be tried, or nil.
+local function find_untried_voter(work, deployed, ours)
   local successor = find_best_voter(deployed, function(theirs, id)
     for name in pairs(ours) do
       if not theirs[name] then return 0 end
     end
-    return failing_work.is_untried(id) and 1 or 0
+    return work.is_untried(id) and 1 or 0
   end)
   for _, member in ipairs(core.members()) do
-    local is_wanted = member.voter and not member.is_self and failing_work.is_untried(member.id)
-    if not successor and is_wanted and nodes.fail_drain(member.id, reason) then successor = member.id end
+    local is_wanted = member.voter and not member.is_self and work.is_untried(member.id)
+    if not successor and is_wanted and nodes.fail_drain(member.id, work.reason) then successor = member.id end
   end
-  if not successor then return failing_work.end_round() end
+  return successor
+end
+
+local function has_untried_voter(work)
+  for _, member in ipairs(core.members()) do
+    local is_candidate = member.voter and member.online and not nodes.is_witness(member.id)
+    if is_candidate and work.is_untried(member.id) then return true end
+  end
+  return false
+end
+
+local function transfer_failing_work(due)
+  local deployed, own = fetch_settled_deployments(), core.request "status"
+  if not deployed or not own then return end
+  local successor, steps_down
+  for _, work in ipairs(due) do
+    -- This runs throughout a pause, when there is usually no reason to ask the voters.
+    if not successor and has_untried_voter(work) then
+      successor = find_untried_voter(work, deployed, running_apps(own, deployed))
+    end
+    steps_down = steps_down or work.steps_down
+  end
+  if not successor then return failing_work.end_round(steps_down) end
   -- A retry may have begun while the voters were asked.
-  if not (failing_work.wants_transfer() and failing_work.offer(successor) and core.is_leader()) then
-    return
-  end
+  if not (failing_work.list_due()[1] and failing_work.offer(successor) and core.is_leader()) then return end
   core.log("warn", "transferring leadership because leader-only work keeps failing", { to = successor })
   transfer(successor, false)
 end
@@ -237,8 +255,8 @@ local function step_as_leader(status)
     transfer_for_drain()
     return DRAIN_RETRY_MS
   end
-  local reason = failing_work.wants_transfer()
-  if reason then transfer_failing_work(reason) end
+  local due = failing_work.list_due()
+  if due[1] then transfer_failing_work(due) end
   local current = describe_situation(status.term)
   if current ~= situation then
     situation, backoff = current, loop.backoff(CHECK_MAX_MS)
