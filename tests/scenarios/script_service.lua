@@ -515,8 +515,9 @@ t.it("a check runs as its user, and a node without that account is not eligible"
 end)
 
 for _, case in ipairs { { 1, 2, 3, gap_ms = 0 }, { 3, 2, 1, gap_ms = 20 }, { 1, 3, 2, gap_ms = 3000 },
-  { 2, 3, gap_ms = 3000 } } do
-  t.it("a slow unit is not killed by stopping the nodes " .. table.concat(case, ", ") .. " [slow]", function()
+  { 2, 3, gap_ms = 3000 }, { 2, 3, gap_ms = 0 } } do
+  local nodes = ("%s, %d ms apart"):format(table.concat(case, ", "), case.gap_ms)
+  t.it("a slow unit is not killed by stopping the nodes " .. nodes .. " [slow]", function()
     local hosts <close>, c, net = start()
     hosts.stop_ms[UNIT] = 20000
     local unit = net:find(UNIT)
@@ -524,11 +525,39 @@ for _, case in ipairs { { 1, 2, 3, gap_ms = 0 }, { 3, 2, 1, gap_ms = 20 }, { 1, 
       c:node(id):eval "mk.shutdown()"
       c:run_for(case.gap_ms)
     end
-    c:run_for(25000)
-    t.eq(unit.until_ms, unit.stops_ms)
+    c:run_for(27000)
+    t.eq(unit.until_ms, t.ok(unit.stops_ms))
     t.eq(net:count_periods(UNIT), 1)
     for _, id in ipairs(case) do t.ok(not c:node(id):status()) end
   end, LONG)
+end
+
+-- Shuts the nodes down, and starts each one again 2 s after it has exited.
+local function restart_together(c, ids, gap_ms)
+  local exited_ms = {}
+  for _, id in ipairs(ids) do
+    c:node(id):eval "mk.shutdown()"
+    c:run_for(gap_ms)
+  end
+  for _ = 1, 150 do
+    for _, id in ipairs(ids) do
+      if not c:node(id):is_running() then
+        exited_ms[id] = exited_ms[id] or c:now_ms()
+        if c:now_ms() - exited_ms[id] >= 2000 then c:restart(id) end
+      end
+    end
+    c:run_for(100)
+  end
+  for _, id in ipairs(ids) do t.ok(exited_ms[id]) end
+end
+
+for _, case in ipairs { { 2, 3, gap_ms = 0 }, { 3, 2, gap_ms = 0 }, { 3, 2, gap_ms = 300 } } do
+  local nodes = ("%s, %d ms apart"):format(table.concat(case, ", "), case.gap_ms)
+  t.it("a service survives a restart of the standbys " .. nodes .. " [slow]", function()
+    local _ <close>, c, net = start()
+    restart_together(c, case, case.gap_ms)
+    expect_undisturbed(net)
+  end, { seeds = 3, timeout_ms = LONG.timeout_ms })
 end
 
 t.it("a shutdown that leaves a quorum does not affect the service", function()
@@ -551,6 +580,22 @@ local function deploy(c, ...)
   return c:deploy("service", "bundled:service", { config = { services = { ... } } })
 end
 
+for witness = 2, 3 do
+  t.it(("a service survives a restart of its standby and the witness n%d [slow]"):format(witness), function()
+    local hosts <close> = Hosts.new {}
+    local c = hosts.c
+    c:start()
+    t.ok(deploy(c, web()))
+    t.ok(c:deploy("demo", "bundled:demo", { trial_ms = 0 }))
+    local key = ("mk.control/node/n%d/witness"):format(witness)
+    t.ok(c:propose("kv", "set", { key = key, value = { state = "witness" } }))
+    hosts:wait_running(1, PARTS, 6000)
+    c:run_for(3000)
+    restart_together(c, { 2, 3 }, 0)
+    expect_undisturbed(hosts.net)
+  end, LONG)
+end
+
 t.it("a witness that ends the quorum waits for a slow unit [slow]", function()
   local hosts <close> = Hosts.new {}
   local c = hosts.c
@@ -564,7 +609,7 @@ t.it("a witness that ends the quorum waits for a slow unit [slow]", function()
   c:stop(2)
   c:run_for(3000)
   c:node(3):eval "mk.shutdown()"
-  c:run_for(25000)
+  c:run_for(27000)
   t.eq(unit.until_ms, t.ok(unit.stops_ms))
   t.ok(not c:node(3):status())
 end, LONG)

@@ -1,14 +1,20 @@
 -- Stops all units of bundled:service gracefully before a shutdown of nodes ends the quorum.
 --
 -- Without a quorum, a holder cannot renew its lease, and systemd kills its units within seconds. A node whose
--- exit would leave too few voters therefore asks all nodes to suspend their groups, and keeps voting until
--- the units have stopped. A suspension expires, so the groups resume if the quorum survives after all.
+-- exit would leave too few voters therefore waits a while for another voter to return. It then asks all nodes
+-- to suspend their groups, and keeps voting until the units have stopped. A suspension expires, so the groups
+-- resume if the quorum survives after all.
+--
+-- Nodes that restart together would wait for each other. A waiting node therefore covers for the stopping
+-- nodes with lower IDs, which count its vote and leave. They learn of that from the nodes that stay, because
+-- a stopping node answers no calls.
+--
 -- On a witness, which does not load that script, the app manager takes its part.
 local mk = require "moonkeeper"
 local core = require "moonkeeper.core"
 
 local ASK_MS, ASK_INTERVAL_MS = 1000, 200
-local INQUIRIES = 3 -- before the first suspension, because a busy voter can miss one
+local RETURN_MS = 5000 -- time for another voter to return
 local SUSPENSION_MS = 3000
 local LEADERLESS_MS = 4000 -- time without a leader after which the quorum is considered lost already
 local UNIT_LOCKS = "lock/singleton/unit/"
@@ -17,19 +23,45 @@ local shutdown = {}
 
 local me, TOPIC = mk.info().id, "service.shutdown/"
 local suspended_until_ms, limit_ms, hook = 0, 0, nil
+local covers = {} -- by waiting node, { ids, at_ms } from its last inquiry
 
--- Returns true if this node is a voter, and the other voters that are not shutting down are no majority.
-local function is_needed(app, should_suspend)
-  local voters, staying, is_voter = 0, 0, false
-  mk.task.map(mk.cluster.members() or {}, math.huge, function(member)
-    if member.voter then voters = voters + 1 end
-    if member.id == me then is_voter = member.voter end
-    if member.id == me or not member.online then return end
-    local is_staying, err = mk.cluster.call(member.id, TOPIC .. app, should_suspend, ASK_MS)
-    if err and err.code == "not_found" then is_staying = true end -- The node votes without running the app.
-    if member.voter and is_staying then staying = staying + 1 end
+-- Returns true if the member is not shutting down. Adds the nodes that cover for this one to `covering`.
+local function ask(id, apps, inquiry, covering)
+  local is_staying = true
+  for _, app in ipairs(apps) do
+    local reply, err = mk.cluster.call(id, TOPIC .. app, inquiry, ASK_MS)
+    if reply then
+      for other in pairs(reply.covering) do covering[other] = true end
+      is_staying = is_staying and reply.is_staying
+    elseif err.code ~= "not_found" then -- Otherwise, the node votes without running the app.
+      return false
+    end
+  end
+  return is_staying
+end
+
+-- Returns true if this node is a voter, and the other voters that stay are no majority. The second result is
+-- the set of the nodes for which it covers if it waits.
+local function is_needed(apps, should_suspend, covered)
+  local members, staying, covering, leaving = mk.cluster.members() or {}, {}, {}, {}
+  local inquiry = { id = me, should_suspend = should_suspend, covered = covered }
+  mk.task.map(members, math.huge, function(member)
+    if member.id == me then return end
+    -- Offline members are asked too, because one that has returned may not be reported online yet.
+    if ask(member.id, apps, inquiry, covering) then
+      staying[member.id] = true
+    elseif member.id < me then
+      leaving[member.id] = true
+    end
   end)
-  return is_voter and staying <= voters // 2
+  local voters, votes, is_voter = 0, 0, false
+  for _, member in ipairs(members) do
+    if member.id == me then is_voter = member.voter end
+    if member.voter then voters = voters + 1 end
+    local stays = staying[member.id] or member.online and covering[member.id]
+    if member.voter and stays then votes = votes + 1 end
+  end
+  return is_voter and votes <= voters // 2, leaving
 end
 
 -- A node that is shutting down answers no calls, but its units stay locked until they have stopped.
@@ -43,14 +75,16 @@ local function has_locked_units()
 end
 
 -- A node counts as stopping before it asks, so of two nodes that stop together, at least one sees the other.
-local function keep_quorum(app)
-  for _ = 1, INQUIRIES do
-    if not is_needed(app, false) then return end
-  end
-  local until_ms, led_ms = mk.time.now_ms() + limit_ms, mk.time.now_ms()
-  while is_needed(app, true) and has_locked_units() do
+local function keep_quorum(apps)
+  local began_ms, covered = mk.time.now_ms(), {}
+  local led_ms = began_ms
+  while apps[1] do
+    local waited_ms = mk.time.now_ms() - began_ms
+    local must_stay, leaving = is_needed(apps, waited_ms >= RETURN_MS, covered)
+    if not must_stay or not has_locked_units() then return end
     if mk.raft.status().leader_id then led_ms = mk.time.now_ms() end
-    if mk.time.now_ms() >= math.min(until_ms, led_ms + LEADERLESS_MS) then return end
+    if waited_ms >= RETURN_MS + limit_ms or mk.time.now_ms() - led_ms >= LEADERLESS_MS then return end
+    covered = leaving
     mk.task.sleep(ASK_INTERVAL_MS)
   end
 end
@@ -61,8 +95,8 @@ function shutdown.allow(stop_ms, list_apps)
   if stop_ms <= limit_ms then return end
   if hook then hook:remove() end
   limit_ms, list_apps = stop_ms, list_apps or function() return { mk.info().app } end
-  hook = mk.on("shutdown", function() mk.task.map(list_apps(), math.huge, keep_quorum) end,
-    { name = "keep_quorum", timeout_ms = limit_ms + (INQUIRIES + 2) * ASK_MS })
+  hook = mk.on("shutdown", function() keep_quorum(list_apps()) end,
+    { name = "keep_quorum", timeout_ms = RETURN_MS + limit_ms + 3 * ASK_MS })
 end
 
 local Guard = {}
@@ -73,15 +107,24 @@ function Guard.allow(_, stop_ms) shutdown.allow(stop_ms) end
 
 function Guard.is_suspended() return mk.time.now_ms() < suspended_until_ms end
 
+local function find_covering(id)
+  local covering = {}
+  for other, cover in pairs(covers) do
+    covering[other] = cover.ids[id] and mk.time.now_ms() - cover.at_ms <= 2 * ASK_MS or nil
+  end
+  return covering
+end
+
 --- Answers other nodes. suspend() begins to stop this node's units.
 function shutdown.new_guard(suspend)
   if type(suspend) ~= "function" then error("quorum_guard(suspend): suspend must be a function", 2) end
-  mk.cluster.handle(TOPIC .. mk.info().app, function(should_suspend)
-    if should_suspend then
+  mk.cluster.handle(TOPIC .. mk.info().app, function(inquiry)
+    if inquiry.should_suspend then
       suspended_until_ms = mk.time.now_ms() + SUSPENSION_MS
       suspend()
     end
-    return not core.is_node_stopping()
+    covers[inquiry.id] = { ids = inquiry.covered, at_ms = mk.time.now_ms() }
+    return { is_staying = not core.is_node_stopping(), covering = find_covering(inquiry.id) }
   end)
   return setmetatable({}, Guard)
 end

@@ -1149,8 +1149,9 @@ function mk.job.watch_controls(kind, fn) end
 ---@param name string
 ---@return string
 function mk.job.control_key(kind, name) end
--- Calls `suspend` repeatedly on the remaining nodes when a graceful shutdown is about to end the quorum. The
--- shutdown waits while any key under `lock/singleton/unit/` has a lease.
+-- Calls `suspend` repeatedly on the remaining nodes when a graceful shutdown is about to end the quorum, and
+-- no other voter has returned within 5 s. The shutdown waits while any key under `lock/singleton/unit/` has a
+-- lease.
 ---@param suspend fun()
 ---@return mk.QuorumGuard
 function mk.job.quorum_guard(suspend) end
