@@ -102,15 +102,11 @@ groups:
           runbook: conf/prometheus/README.md#moonkeeperquotanearlyfull
 
       - alert: MoonkeeperJobFailing
-        expr: |
-          max by (job, subject) (
-            moonkeeper_health_problem{code="app_report", severity="error"}
-            unless on (job, instance) moonkeeper_ready == 0
-          )
+        expr: max by (job, code, subject) (moonkeeper_health_problem{impact="work"})
         for: 1m
-        labels: { severity: warning }
+        labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.subject }} is failing."
+          summary: "Work is down: {{ $labels.code }} {{ $labels.subject }}"
           runbook: conf/prometheus/README.md#moonkeeperjobfailing
 
       - alert: MoonkeeperTasksWaiting
@@ -157,7 +153,9 @@ groups:
       - alert: MoonkeeperHealthError
         expr: |
           max by (job, code, subject) (
-            moonkeeper_health_problem{severity="error", code!~"app_report|diverged|peer_unreachable"}
+            moonkeeper_health_problem{
+              severity="error", impact="redundancy", code!~"app_report|diverged|peer_unreachable"
+            }
           )
         for: 5m
         labels: { severity: warning }

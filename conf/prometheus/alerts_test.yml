@@ -103,9 +103,9 @@ tests:
 
   - interval: 1m
     input_series:
-      - series: moonkeeper_health_problem{job="moonkeeper", instance="n1", code="peer_unreachable", severity="error", subject="n3"}
+      - series: moonkeeper_health_problem{job="moonkeeper", instance="n1", code="peer_unreachable", severity="error", subject="n3", impact="redundancy"}
         values: _x5 1x20
-      - series: moonkeeper_health_problem{job="moonkeeper", instance="n2", code="peer_unreachable", severity="error", subject="n3"}
+      - series: moonkeeper_health_problem{job="moonkeeper", instance="n2", code="peer_unreachable", severity="error", subject="n3", impact="redundancy"}
         values: _x5 1x20
     alert_rule_test:
       - { alertname: MoonkeeperMemberUnreachable, eval_time: 6m, exp_alerts: [] }
@@ -199,28 +199,22 @@ tests:
 
   - interval: 1m
     input_series:
-      - series: moonkeeper_health_problem{job="moonkeeper", instance="n1", code="app_report", severity="error", subject="cron/invoices"}
+      - series: moonkeeper_health_problem{job="moonkeeper", instance="n1", code="app_report", severity="error", subject="cron/invoices", impact="work"}
         values: _x5 1x20
-      - series: moonkeeper_health_problem{job="moonkeeper", instance="n2", code="app_report", severity="error", subject="cron/invoices"}
+      - series: moonkeeper_health_problem{job="moonkeeper", instance="n2", code="app_report", severity="error", subject="cron/invoices", impact="work"}
         values: _x5 1x20
-      - series: moonkeeper_health_problem{job="moonkeeper", instance="n1", code="app_report", severity="warning", subject="cron/report"}
+      - series: moonkeeper_health_problem{job="moonkeeper", instance="n1", code="app_report", severity="warning", subject="cron/report", impact="none"}
         values: 1x25
-      - series: moonkeeper_health_problem{job="moonkeeper", instance="n3", code="app_report", severity="error", subject="worker/web"}
+      - series: moonkeeper_health_problem{job="moonkeeper", instance="n3", code="app_report", severity="error", subject="worker/web", impact="redundancy"}
         values: 1x25
-      - series: moonkeeper_ready{job="moonkeeper", instance="n1"}
-        values: 1x25
-      - series: moonkeeper_ready{job="moonkeeper", instance="n2"}
-        values: 1x25
-      - series: moonkeeper_ready{job="moonkeeper", instance="n3"}
-        values: 0x25
     alert_rule_test:
       - { alertname: MoonkeeperJobFailing, eval_time: 5m, exp_alerts: [] }
       - alertname: MoonkeeperJobFailing
         eval_time: 7m
         exp_alerts:
-          - exp_labels: { job: moonkeeper, subject: cron/invoices, severity: warning }
+          - exp_labels: { job: moonkeeper, code: app_report, subject: cron/invoices, severity: critical }
             exp_annotations:
-              summary: cron/invoices is failing.
+              summary: "Work is down: app_report cron/invoices"
               runbook: conf/prometheus/README.md#moonkeeperjobfailing
 
   - interval: 1m
@@ -290,18 +284,18 @@ tests:
 
   - interval: 1m
     input_series:
-      - series: moonkeeper_health_problem{job="moonkeeper", instance="n1", code="task_died", severity="error", subject="report"}
+      - series: moonkeeper_health_problem{job="moonkeeper", instance="n1", code="app_failed", severity="error", subject="report", impact="redundancy"}
         values: 1x25
-      - series: moonkeeper_health_problem{job="moonkeeper", instance="n1", code="peer_unreachable", severity="error", subject="n3"}
+      - series: moonkeeper_health_problem{job="moonkeeper", instance="n1", code="peer_unreachable", severity="error", subject="n3", impact="redundancy"}
         values: 1x25
     alert_rule_test:
       - { alertname: MoonkeeperHealthError, eval_time: 4m, exp_alerts: [] }
       - alertname: MoonkeeperHealthError
         eval_time: 6m
         exp_alerts:
-          - exp_labels: { job: moonkeeper, code: task_died, subject: report, severity: warning }
+          - exp_labels: { job: moonkeeper, code: app_failed, subject: report, severity: warning }
             exp_annotations:
-              summary: Cluster moonkeeper reports the error task_died.
+              summary: Cluster moonkeeper reports the error app_failed.
               runbook: conf/prometheus/README.md#moonkeeperhealtherror
 
   - interval: 1m

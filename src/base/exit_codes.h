@@ -14,6 +14,7 @@ enum exit_code {
     /* Disk failure (start subcommand only). The guardian does not restart the node, because an
      * operator must check the disk first. */
     EXIT_STORAGE = 8,
+    EXIT_DEGRADED = 9, /* Only redundancy is lost (status subcommand only). */
 };
 
 #endif

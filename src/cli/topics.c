@@ -106,7 +106,13 @@ static void list_problems(struct topic_rows *rows)
     for (size_t i = 0; i < PROBLEM_COUNT; i++) {
         const struct problem_kind *kind = &problem_kinds[i];
         char help[1024];
-        snprintf(help, sizeof help, "%s. %s", kind->description, kind->remedy);
+        const char *impact = "";
+        if ((kind->flags & PROBLEM_FLAG_REDUNDANCY) != 0) {
+            impact = " Only redundancy is lost.";
+        } else if ((kind->flags & PROBLEM_FLAG_LOCAL) != 0) {
+            impact = " On a follower, only redundancy is lost.";
+        }
+        snprintf(help, sizeof help, "%s.%s %s", kind->description, impact, kind->remedy);
         topic_row(rows, kind->code, severity_name(kind->severity), help);
     }
 }

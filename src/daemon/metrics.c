@@ -116,13 +116,14 @@ static void problem_metrics(struct metrics *m, struct node *node)
     gauge(m, "ready", "1 if this node has no critical problem.",
           problems_find_critical(&problems) == NULL);
     metrics_family(m, "health_problem", METRICS_GAUGE,
-                   "1 for each current problem, by code, severity and subject.");
+                   "1 for each current problem, by code, severity, subject and impact.");
     for (uint32_t i = 0; i < problems.count; i++) {
         const struct problem *p = &problems.at[i];
         const struct metrics_label labels[] = {{"code", problem_kinds[p->code].code},
                                                {"severity", severity_name(p->severity)},
-                                               {"subject", p->subject}};
-        metrics_sample(m, labels, 3, 1);
+                                               {"subject", p->subject},
+                                               {"impact", impact_name(p->impact)}};
+        metrics_sample(m, labels, 4, 1);
     }
     problems_close(&problems);
 }

@@ -22,6 +22,12 @@ const char *severity_name(enum severity severity)
     return names[severity];
 }
 
+const char *impact_name(enum impact impact)
+{
+    static const char *const names[IMPACT_COUNT] = {"none", "redundancy", "work"};
+    return names[impact];
+}
+
 __attribute__((format(printf, 1, 0))) static char *format_text(const char *format, va_list args)
 {
     static const char ellipsis[] = "...";
@@ -111,6 +117,26 @@ const struct problem *problems_find_critical(const struct problems *list)
     return NULL;
 }
 
+void problems_assess(struct problems *list, bool is_leader)
+{
+    /* The apps of a follower that is not ready fail as a consequence, and cannot see whether their
+     * work runs elsewhere. The other nodes report it if it does not. */
+    const bool is_disabled = !is_leader && problems_find_critical(list) != NULL;
+    for (uint32_t i = 0; i < list->count; i++) {
+        struct problem *p = &list->at[i];
+        const unsigned flags = problem_kinds[p->code].flags;
+        if (p->severity == SEVERITY_WARNING) {
+            p->impact = IMPACT_NONE;
+        } else if ((flags & PROBLEM_FLAG_REDUNDANCY) != 0 ||
+                   ((flags & PROBLEM_FLAG_LOCAL) != 0 && !is_leader) ||
+                   (p->severity == SEVERITY_ERROR && is_disabled)) {
+            p->impact = IMPACT_REDUNDANCY;
+        } else {
+            p->impact = IMPACT_WORK;
+        }
+    }
+}
+
 void problems_close(struct problems *list)
 {
     for (uint32_t i = 0; i < list->count; i++) {
@@ -135,6 +161,7 @@ void problems_write(const struct problems *list, struct buffer *out)
     for (uint32_t i = 0; i < list->count; i++) {
         struct open_map map = map_begin(out);
         problem_write_fields(&list->at[i], out);
+        write_text_field(out, "impact", impact_name(list->at[i].impact));
         map_end(map);
     }
 }

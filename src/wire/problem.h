@@ -24,7 +24,19 @@ enum {
     PROBLEM_FLAG_ROUTINE = 1,
     /* Logged with a traceback where it occurs, so the health monitor does not log it again. */
     PROBLEM_FLAG_LOGGED = 2,
+    /* Stops no work, but leaves the cluster less able to survive another failure. */
+    PROBLEM_FLAG_REDUNDANCY = 4,
+    /* Disables only the node that reports it. That is a loss of redundancy, except on the leader. */
+    PROBLEM_FLAG_LOCAL = 8,
 };
+
+enum impact {
+    IMPACT_NONE,       /* The problem is a warning. */
+    IMPACT_REDUNDANCY, /* Only redundancy is lost. */
+    IMPACT_WORK,       /* Work is down. */
+    IMPACT_COUNT,
+};
+const char *impact_name(enum impact impact);
 
 struct problem_kind {
     const char *code;
@@ -42,7 +54,8 @@ enum { PROBLEM_TEXT_BYTES_MAX = 1024 };
 struct problem {
     enum problem_code code;
     enum severity severity;
-    char *subject; /* Affected peer, app or job; empty for the node itself. */
+    enum impact impact; /* Set by problems_assess(). */
+    char *subject;      /* Affected peer, app or job; empty for the node itself. */
     char *cause;
     char *remedy;
     uint64_t age_us; /* Maintained only by the monitor that announces changes. */
@@ -70,11 +83,13 @@ struct problem *problems_find(const struct problems *list, enum problem_code cod
 void problems_remove(struct problems *list, enum problem_code code, const char *subject);
 /* Returns the first critical problem, or NULL if there is none, in which case the node is ready. */
 const struct problem *problems_find_critical(const struct problems *list);
+/* Sets the impact of each problem in the complete list of a node. */
+void problems_assess(struct problems *list, bool is_leader);
 void problems_close(struct problems *list);
 
 /* Writes the map entries code, severity, subject, cause and remedy, without a map header. */
 void problem_write_fields(const struct problem *problem, struct buffer *out);
-/* Writes the list as a MessagePack array of maps. */
+/* Writes the list as a MessagePack array of maps, which also have the entry impact. */
 void problems_write(const struct problems *list, struct buffer *out);
 
 #endif

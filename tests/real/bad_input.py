@@ -20,6 +20,7 @@ from command import BINARY, environment, failure, main, moonkeeper  # noqa: E402
 from growing_file import complete_lines  # noqa: E402
 
 OK, ERROR, USAGE, NO_LEADER, UNREACHABLE, UNKNOWN, CONFLICT = range(7)
+DEGRADED = 9
 
 
 class Start(unittest.TestCase):
@@ -714,7 +715,7 @@ class Wiped(unittest.TestCase):
         wiped.start()
         wait_until(lambda: "members replace" in ((wiped.status() or {}).get("wait_reason") or ""), 10, "the recovery hint")
         done = moonkeeper("status", *endpoint)
-        self.assertEqual(done.returncode, ERROR)
+        self.assertEqual(done.returncode, DEGRADED)
         self.assertIn(f"{wiped.name} is unreachable: ", done.stdout)
         self.assertIn(f"{wiped.name}: node has not joined a cluster", done.stdout)
 

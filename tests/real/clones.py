@@ -14,6 +14,7 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 from cluster import SHORT_ELECTION_MS, Cluster, Node, free_ports, wait_until  # noqa: E402
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
 
+DEGRADED = 9
 APP = """local mk = require "moonkeeper"
 mk.log.info("script started")
 mk.on_remove(function() mk.log.info("changes to the host undone") end)
@@ -154,7 +155,7 @@ class Addresses(ClusterTest):
         wait_until(lambda: any(p["duplicate"] for p in self.leader.status()["peers"]), 20, "a report")
         done = moonkeeper("-e", self.leader.address(), "status")
         self.assertIn(f"a second process claims to be {node.name}", done.stdout)
-        self.assertEqual(done.returncode, 1)
+        self.assertEqual(done.returncode, DEGRADED)
         self.assertNotIn(address, self.run_ok(self.leader, "members"))
         self.assertEqual(clone.status()["leader"], "")
         self.run_ok(node, "kv", "put", "key", "unaffected")
@@ -212,7 +213,7 @@ class Rollback(ClusterTest):
         os.kill(pid, signal.SIGCONT)
         self.await_quarantine(survivor, "log_conflict", "moonkeeper recover")
         done = moonkeeper("-e", survivor.address(), "status")
-        self.assertEqual(done.returncode, 1)
+        self.assertEqual(done.returncode, DEGRADED)
         self.assertIn(f"{survivor.name}: node is quarantined: log conflict", done.stdout)
         survivor.stop()
         survivor.start()

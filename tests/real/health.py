@@ -14,6 +14,7 @@ from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
 
 TIMEOUT = 60
+DEGRADED = 9
 
 
 def problems(node):
@@ -38,13 +39,24 @@ class Health(unittest.TestCase):
     def path(self, name):
         return os.path.join(self.cluster.directory, name)
 
-    def assert_unready(self, node, code):
+    def assert_unready(self, node, code, exit_code=1):
         wait_until(lambda: code in problems(node), TIMEOUT, code)
         self.assertEqual(node.http_request("GET", "/readyz")[0], 503)
         self.assertIn(f'moonkeeper_health_problem{{code="{code}",severity="critical"',
                       str(node.http_request("GET", "/metrics")[1]))
         done = moonkeeper("status", "-e", node.address())
-        self.assertEqual((done.returncode, code in done.stdout), (1, True), done)
+        self.assertEqual((done.returncode, code in done.stdout), (exit_code, True), done)
+
+    def test_status_tells_lost_redundancy_from_work_that_is_down(self):
+        self.start(3)
+        leader = self.cluster.wait_settled()
+        follower = next(node for node in self.cluster.nodes if node is not leader)
+        os.rename(follower.data, follower.data + ".moved")
+        self.assert_unready(follower, "disk_unwritable", DEGRADED)
+        self.assertIn('impact="redundancy"} 1', str(follower.http_request("GET", "/metrics")[1]))
+        follower.kill(guardian=True)
+        self.assertEqual(moonkeeper("status", "-e", leader.address()).returncode, DEGRADED)
+        self.assertEqual(leader.http_request("GET", "/readyz")[0], 200)
 
     def test_missing_data_directory_ends_readiness(self):
         node, = self.start(1)

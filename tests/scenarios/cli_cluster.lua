@@ -7,7 +7,8 @@ t.requires "sim"
 local failure, sequence, status = fake_cli.failure, fake_cli.sequence, fake_cli.status
 
 local function problem(code, severity)
-  return { code = code, severity = severity, cause = code, remedy = "fix" }
+  local impact = severity == "warning" and "none" or "work"
+  return { code = code, severity = severity, impact = impact, cause = code, remedy = "fix" }
 end
 
 local function member(id, fields)
@@ -91,7 +92,7 @@ n2|follower<plain>|2|9|-<dim>|-<dim>|-<dim>|1.5 s|n2
 n3|unreachable<bad>|-<dim>|-<dim>|-<dim>|-<dim>|-<dim>|-<dim>|n3
 
 cluster c: 2 of 3 nodes reachable, quorum is 2
-exit 1
+exit 9
 $ status --output=simple
 n1 leader
 n2 follower

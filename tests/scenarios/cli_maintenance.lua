@@ -323,7 +323,8 @@ end)
 t.it("status summarizes a long series of similar problems", function()
   local cli, problems = new_cli(), {}
   for i, name in ipairs { "backup", "report", "db.dump", "mail", "other", "last" } do
-    problems[i] = { code = "app_report", severity = "error", subject = "cron/" .. name, remedy = "fix it",
+    problems[i] = { code = "app_report", severity = "error", impact = "work", subject = "cron/" .. name,
+      remedy = "fix it",
       cause = ("job %s %s %d"):format(name, name == "other" and "timed out after" or "failed with code", i) }
   end
   cli.replies.status = status("n1", { problems = problems })

@@ -138,6 +138,28 @@ t.describe("a node without a leader", function()
   end, SIM)
 end)
 
+t.describe("the impact of a problem", function()
+  t.it("is redundancy for an unreachable member, whatever that member's apps report [slow]", function()
+    local c <close> = t.cluster {}
+    c:start()
+    local leader = c:wait_leader()
+    local follower = c:node(leader.id % 3 + 1)
+    follower:eval [[mk.health.report("job", { cause = "failed" })]]
+    follower:eval [[mk.health.report("late", { severity = "warning", cause = "late" })]]
+    local function list_impacts(node)
+      local impacts = {}
+      for _, problem in ipairs(node:status().problems) do impacts[problem.impact] = true end
+      return impacts
+    end
+    c:run_for(3000)
+    t.eq(list_impacts(follower), { work = true, none = true })
+    c:isolate(follower.id)
+    c:run_for(15000)
+    t.eq(list_impacts(follower), { redundancy = true, none = true })
+    t.eq(list_impacts(leader), { redundancy = true })
+  end, SIM)
+end)
+
 t.describe("a script's problem", function()
   t.it("lasts until it is cleared and does not affect readiness", function()
     local c <close> = t.cluster { n = 1 }
@@ -146,8 +168,8 @@ t.describe("a script's problem", function()
     node:eval [[mk.health.report("job", { severity = "warning", cause = "late" })]]
     node:eval [[mk.health.report("job", { cause = "failed", remedy = "Retry" })]]
     c:run_for(1000)
-    t.eq(node:status().problems, { { code = "app_report", severity = "error", subject = "eval/job",
-      cause = 'application "eval": failed', remedy = "Retry" } })
+    t.eq(node:status().problems, { { code = "app_report", severity = "error", impact = "work",
+      subject = "eval/job", cause = 'application "eval": failed', remedy = "Retry" } })
     t.ok(node:status().ready)
     t.eq(node:eval [[(pcall(mk.health.report, "job", { severity = "critical", cause = "" }))]], false)
     node:eval [[mk.health.clear "job"]]

@@ -32,7 +32,8 @@ local function has_problem(cluster, matches)
 end
 
 local function is_transient(problem) return TRANSIENT_PROBLEMS[problem.code] end
-local function is_failure(problem) return problem.severity ~= "warning" end
+local function stops_work(problem) return problem.impact == "work" end
+local function costs_redundancy(problem) return problem.impact == "redundancy" end
 
 -- Members learn the result of an election at different times, so this function waits briefly until all
 -- members know the result.
@@ -223,13 +224,16 @@ local function run()
   local cluster = collect_settled()
   printers[cli.output](cluster)
   if not cluster.leader then cli.exit(cli.EXIT_NO_LEADER) end
-  if #cluster.statuses < #cluster.nodes or has_problem(cluster, is_failure) then cli.exit(cli.EXIT_ERROR) end
+  if has_problem(cluster, stops_work) then cli.exit(cli.EXIT_ERROR) end
+  if #cluster.statuses < #cluster.nodes or has_problem(cluster, costs_redundancy) then
+    cli.exit(cli.EXIT_DEGRADED)
+  end
 end
 
 return {
   synopsis = "status", run = run,
   about = "Show the role, term, commit index, lag, round-trip time and lease of every node, followed by the "
     .. "location of leader-only work and singletons, and any problems. Exits with status 3 if there is no "
-    .. "leader, or with status 1 if a member is unreachable or has a problem other than a warning. See "
+    .. "leader, 1 if work is down, and 9 if only redundancy is lost, as when a member is unreachable. See "
     .. "moonkeeper help problems.",
 }

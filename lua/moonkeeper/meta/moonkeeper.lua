@@ -1931,7 +1931,7 @@ function mk.health.monitor(check, opts) end
 ---@field ready boolean true if there is no critical problem, as in `/readyz`
 ---@field has_leader boolean true if the node can exchange messages with a leader
 ---@field is_stale boolean true if the node has been unable to keep up with the log for a few seconds
----@field problems table[]? list of `{ code, severity, subject, cause, remedy }`; absent in a task that runs as a user without the `observe` permission
+---@field problems table[]? list of `{ code, severity, impact, subject, cause, remedy }`; absent in a task that runs as a user without the `observe` permission
 
 -- Returns the health of this node.
 ---@async

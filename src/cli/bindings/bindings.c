@@ -64,6 +64,7 @@ int bindings_open(lua_State *L)
     luaL_setfuncs(L, bindings_terminal_functions, 0);
     luaL_setfuncs(L, bindings_value_functions, 0);
     set_integer(L, "EXIT_ERROR", EXIT_ERROR);
+    set_integer(L, "EXIT_DEGRADED", EXIT_DEGRADED);
     set_integer(L, "EXIT_NO_LEADER", EXIT_NO_LEADER);
     set_integer(L, "EXIT_OUTCOME_UNKNOWN", EXIT_OUTCOME_UNKNOWN);
     set_integer(L, "MEMBERS_MAX", RAFT_MEMBERS_MAX);

@@ -65,6 +65,7 @@ void node_check_health(struct node *n, struct problems *out)
     for (size_t i = 0; i < sizeof checks / sizeof checks[0]; i++) {
         checks[i](n, out);
     }
+    problems_assess(out, node_is_leader(n));
 }
 
 void health_write(struct node *n, bool with_problems, struct buffer *out)

@@ -169,7 +169,8 @@ function Session:expect(text) self.out:expect(text) end
 -- each "MACHINE COMMAND", and for each "METHOD ENDPOINT". `primitives` extends moonkeeper.cli.core. The
 -- transcript marks standard error with "!", and lists the requests other than common reads after ">".
 function fake_cli.new(replies, primitives)
-  local core = { EXIT_ERROR = 1, EXIT_NO_LEADER = 3, EXIT_OUTCOME_UNKNOWN = 5, MEMBERS_MAX = 64 }
+  local core = { EXIT_ERROR = 1, EXIT_NO_LEADER = 3, EXIT_OUTCOME_UNKNOWN = 5, EXIT_DEGRADED = 9,
+    MEMBERS_MAX = 64 }
   local out = transcript.new()
   local session = setmetatable({ replies = replies, core = core, out = out, now_ms = fake_cli.NOW_MS },
     Session)
