@@ -116,8 +116,8 @@ mk_library(lua mk_wire mk_base PkgConfig::LUA m)
 mk_library(machine mk_lua mk_auth mk_state mk_wire mk_base PkgConfig::LUA m)
 mk_library(script mk_machine mk_lua mk_calendar mk_wire mk_port mk_base PkgConfig::LUA PkgConfig::PROTOBUF
                   PkgConfig::OPENSSL m)
-if(LUA_ARCHIVE AND LUA_VERSION VERSION_EQUAL 5.4.4) # See error_concat.c.
-    set_source_files_properties(src/script/error_concat.c PROPERTIES COMPILE_DEFINITIONS MK_WRAPS_LUA_CONCAT
+if(LUA_ARCHIVE AND LUA_VERSION VERSION_EQUAL 5.4.4) # See concat.c.
+    set_source_files_properties(src/script/sandbox/concat.c PROPERTIES COMPILE_DEFINITIONS MK_WRAPS_LUA_CONCAT
                                 COMPILE_OPTIONS -fno-lto)
     target_link_options(mk_script INTERFACE LINKER:--wrap=luaT_tryconcatTM,--undefined=__wrap_luaT_tryconcatTM)
 endif()

@@ -11,6 +11,8 @@
 #include "wire/reason.h"
 #include "wire/writer.h"
 
+#define ERROR_TYPE "moonkeeper.error" /* Registry key of the metatable. */
+
 enum { ERROR_LINES_MAX = 20 }; /* Per app and period; see log_limit.h. */
 
 static int error_tostring(lua_State *L)
@@ -22,13 +24,11 @@ static int error_tostring(lua_State *L)
     return 1;
 }
 
-/* Either operand may be the error. The other one follows the usual rules of concatenation. See
- * also error_concat.c. */
+/* Either operand may be the error. The other one follows the usual rules of concatenation. */
 static int error_concat(lua_State *L)
 {
     for (int i = 1; i <= 2; i++) {
-        bool is_error = lua_getmetatable(L, i) &&
-                        luaL_getmetatable(L, REPORT_ERROR_TYPE) == LUA_TTABLE &&
+        bool is_error = lua_getmetatable(L, i) && luaL_getmetatable(L, ERROR_TYPE) == LUA_TTABLE &&
                         lua_rawequal(L, -1, -2);
         if (is_error) {
             report_text(L, i);
@@ -42,7 +42,7 @@ static int error_concat(lua_State *L)
 
 void report_open(lua_State *L)
 {
-    luaL_newmetatable(L, REPORT_ERROR_TYPE);
+    luaL_newmetatable(L, ERROR_TYPE);
     lua_pushcfunction(L, error_tostring);
     lua_setfield(L, -2, "__tostring");
     lua_pushcfunction(L, error_concat);
@@ -62,7 +62,7 @@ void report_push(lua_State *L, enum err code, const char *message)
     lua_setfield(L, -2, "message");
     lua_pushstring(L, reason_of(code, message));
     lua_setfield(L, -2, "reason");
-    luaL_setmetatable(L, REPORT_ERROR_TYPE);
+    luaL_setmetatable(L, ERROR_TYPE);
 }
 
 int report_fail(lua_State *L, enum err code, const char *message)

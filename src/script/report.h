@@ -7,9 +7,6 @@
 #include "base/err.h"
 #include "base/log.h"
 
-/* Registry key of the error metatable. */
-#define REPORT_ERROR_TYPE "moonkeeper.error"
-
 struct app;
 struct task;
 

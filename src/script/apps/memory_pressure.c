@@ -121,6 +121,9 @@ static void check_exhaustion(struct app *app)
 void memory_pressure_update(struct app *app)
 {
     struct memory_pressure *p = &app->pressure;
+    if (!lua_gc(app->main, LUA_GCISRUNNING)) { /* after a memory error in sandbox/concat.c */
+        lua_gc(app->main, LUA_GCRESTART);
+    }
     /* By default Lua waits for the heap to double, which would trigger an emergency full collection
      * and stall all scripts. */
     lua_gc(app->main, LUA_GCINC, app->memory.used_bytes > app->memory.limit_bytes / 3 ? 125 : 200,

@@ -215,20 +215,29 @@ void preempt_begin(struct task *task)
     preempt_enter(task, task->nest_count > 0 ? task->nest[task->nest_count - 1] : task->L);
 }
 
+void preempt_switch(lua_State *L)
+{
+    struct script_host *host = thread_app(L)->host;
+    if (host->current == NULL) {
+        return;
+    }
+    /* A tick that precedes this store has armed the hook of the previous thread. */
+    set_running(host, L);
+    if (host->current->raising || atomic_load_explicit(&host->tick, memory_order_relaxed)) {
+        lua_sethook(L, on_count, LUA_MASKCOUNT, 1);
+    }
+}
+
 void preempt_enter(struct task *task, lua_State *L)
 {
     struct script_host *host = task->app->host;
-    set_running(host, L);
-    if (task->raising) {
-        lua_sethook(L, on_count, LUA_MASKCOUNT, 1);
-    } else if (counts_instructions(host)) {
+    preempt_switch(L);
+    if (counts_instructions(host) && !task->raising) {
         host->slice_instructions += INSTRUCTIONS_PER_SWITCH;
         bool check_now = preempt_used_us(task) >= task->burst_us + host->options.limits.slice_us;
         if (check_now || lua_gethook(L) != on_resume) {
             set_counting_hook(host, L, check_now ? 1 : INSTRUCTIONS_PER_CHECK);
         }
-    } else if (atomic_load_explicit(&host->tick, memory_order_relaxed)) {
-        lua_sethook(L, on_count, LUA_MASKCOUNT, 1);
     }
 }
 

@@ -27,6 +27,9 @@ void preempt_begin(struct task *task);
 void preempt_end(struct task *task);
 /* Records L as the running coroutine. */
 void preempt_enter(struct task *task, lua_State *L);
+/* Like preempt_enter() for a switch that the script did not request, so it is free in simulation.
+ * Does nothing outside a task. */
+void preempt_switch(lua_State *L);
 /* Returns the CPU time used since the task last yielded. */
 uint64_t preempt_used_us(const struct task *task);
 /* Returns the CPU time that the task may use without yielding. */

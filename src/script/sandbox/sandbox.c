@@ -111,15 +111,16 @@ static int print_to_log(lua_State *L)
 static int collect_garbage(lua_State *L)
 {
     static const char *const options[] = {"collect", "count", "step", NULL};
+    const bool may_collect = lua_gc(L, LUA_GCISRUNNING) == 1; /* See concat.c. */
     switch (luaL_checkoption(L, 1, "collect", options)) {
     case 1:
         lua_pushnumber(L, (lua_Number)thread_app(L)->memory.used_bytes / 1024.0);
         break;
     case 2:
-        lua_pushboolean(L, lua_gc(L, LUA_GCSTEP, 0));
+        lua_pushboolean(L, may_collect && lua_gc(L, LUA_GCSTEP, 0));
         break;
     default:
-        lua_pushinteger(L, lua_gc(L, LUA_GCCOLLECT));
+        lua_pushinteger(L, may_collect ? lua_gc(L, LUA_GCCOLLECT) : 0);
         break;
     }
     return 1;

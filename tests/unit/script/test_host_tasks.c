@@ -41,7 +41,7 @@ static void join_returns_results_or_error(void **state)
            50, "results 3", "3nilx", "err nil test.lua:5: oops", "kind table", "nil timeout");
 }
 
-/* At some depths, a metamethod call would move the stack; see error_concat.c. */
+/* At some depths, a metamethod call would move the stack; see sandbox/concat.c. */
 static void errors_concatenate_at_every_stack_depth(void **state)
 {
     (void)state;
@@ -53,6 +53,37 @@ static void errors_concatenate_at_every_stack_depth(void **state)
            "end\n"
            "assert(not pcall(function() return e .. {} end)) log('all equal')",
            10, "all equal");
+}
+
+static void concat_metamethod_may_move_the_stack(void **state)
+{
+    (void)state;
+    EXPECT("local function deep(n) return n == 0 and 0 or 1 + deep(n - 1) end\n"
+           "local function check(change_stack)\n"
+           "  local o = setmetatable({}, { __concat = function(a, b)\n"
+           "    change_stack() return type(a):sub(1, 1) .. type(b):sub(1, 1) end })\n"
+           "  local function f() deep(300) return 'a' .. o .. 'b' .. o .. o end\n"
+           "  for _ = 1, 5 do assert(coroutine.wrap(f)() == 'ats') end\n"
+           "end\n"
+           "check(function() deep(2000) end) check(collectgarbage)\n"
+           "check(function() for _ = 1, 50 do local _ = ('x'):rep(20000) end end)\n"
+           "log('intact')",
+           100, "intact");
+}
+
+static void errors_pass_through_concat_metamethods(void **state)
+{
+    (void)state;
+    EXPECT(
+        "local function try(f)\n"
+        "  return select(2, pcall(function() return setmetatable({}, { __concat = f }) .. 1 end))\n"
+        "end\n"
+        "log(try(function(a, b) return a .. b end))\n"
+        "log(try(function()\n"
+        "  local _ <close> = setmetatable({}, { __close = function() log('closed') end })\n"
+        "  error { code = 'mine' } end).code)\n"
+        "local plain = {} log(select(2, pcall(function() return plain .. 1 end)))",
+        100, "stack overflow", "closed", "mine", "concatenate a table value (upvalue 'plain')");
 }
 
 static void unjoined_error_is_reported(void **state)
@@ -684,6 +715,8 @@ int main(void)
         cmocka_unit_test(main_chunk_runs_as_task),
         cmocka_unit_test(join_returns_results_or_error),
         cmocka_unit_test(errors_concatenate_at_every_stack_depth),
+        cmocka_unit_test(concat_metamethod_may_move_the_stack),
+        cmocka_unit_test(errors_pass_through_concat_metamethods),
         cmocka_unit_test(unjoined_error_is_reported),
         cmocka_unit_test(children_are_canceled_with_their_parent),
         cmocka_unit_test(child_tasks_outlive_parent_function),
