@@ -22,6 +22,7 @@ struct script_timer {
     timer_t timer;
     bool created; /* created lazily by the script thread */
     pthread_t thread;
+    uint64_t period_us;
     void (*tick)(void *arg);
     void *arg;
     atomic_bool started;
@@ -31,6 +32,15 @@ struct script_timer {
 static int preempt_signal(void)
 {
     return SIGRTMIN + 5;
+}
+
+/* Schedules one signal, or cancels it if delay_us is 0. Async-signal-safe. */
+static void set_timer(struct script_timer *t, uint64_t delay_us)
+{
+    const struct itimerspec spec = {.it_value = {.tv_sec = (time_t)(delay_us / 1000000),
+                                                 .tv_nsec = (long)(delay_us % 1000000) * 1000}};
+    int failed = timer_settime(t->timer, 0, &spec, NULL);
+    ASSERT(failed == 0);
 }
 
 static void on_signal(int number, siginfo_t *info, void *context)
@@ -43,6 +53,9 @@ static void on_signal(int number, siginfo_t *info, void *context)
         /* Ignore a signal that was already pending when the timer stopped. */
         if (atomic_load_explicit(&t->started, memory_order_relaxed)) {
             t->tick(t->arg);
+            /* A tick visits every frame of the Lua stack, which in a runaway recursion takes longer
+             * than a period. With a periodic timer, the thread would run nothing but ticks. */
+            set_timer(t, t->period_us);
         }
     }
     errno = saved;
@@ -65,15 +78,6 @@ static void create(struct script_timer *t)
     t->thread = pthread_self();
 }
 
-static void set_period(struct script_timer *t, uint64_t period_us)
-{
-    struct timespec period = {.tv_sec = (time_t)(period_us / 1000000),
-                              .tv_nsec = (long)(period_us % 1000000) * 1000};
-    struct itimerspec spec = {.it_interval = period, .it_value = period};
-    int failed = timer_settime(t->timer, 0, &spec, NULL);
-    ASSERT(failed == 0);
-}
-
 static void start(void *ctx, uint64_t period_us, void (*tick)(void *arg), void *arg)
 {
     struct script_timer *t = ctx;
@@ -81,17 +85,18 @@ static void start(void *ctx, uint64_t period_us, void (*tick)(void *arg), void *
         create(t);
     }
     ASSERT(pthread_equal(t->thread, pthread_self()));
+    t->period_us = period_us;
     t->tick = tick;
     t->arg = arg;
     atomic_store_explicit(&t->started, true, memory_order_relaxed);
-    set_period(t, period_us);
+    set_timer(t, period_us);
 }
 
 static void stop(void *ctx)
 {
     struct script_timer *t = ctx;
     atomic_store_explicit(&t->started, false, memory_order_relaxed);
-    set_period(t, 0);
+    set_timer(t, 0);
 }
 
 static uint64_t cpu_us(void *ctx)

@@ -1,5 +1,6 @@
 /* Preemption timer for long-running Lua code. tick() is called periodically from a signal handler
- * on the thread that called start(), so it must be async-signal-safe.
+ * on the thread that called start(), so it must be async-signal-safe. A period begins when the
+ * previous tick has returned.
  *
  * The simulator counts instructions instead of using this port. */
 #ifndef MK_PORT_PREEMPT_H

@@ -123,6 +123,37 @@ static void long_c_call_does_not_block_node(void **state)
     rig_close(&rig);
 }
 
+struct ticks {
+    struct clock_port clock;
+    atomic_uint count;
+};
+
+static void tick_slowly(void *arg)
+{
+    struct ticks *ticks = arg;
+    const uint64_t end_us = clock_now_us(&ticks->clock) + 20000;
+    while (atomic_load(&ticks->count) < 100 && clock_now_us(&ticks->clock) < end_us) {
+    }
+    atomic_fetch_add(&ticks->count, 1);
+}
+
+/* Ticks take this long on the stack of a runaway recursion. */
+static void slow_ticks_leave_time_for_the_thread(void **state)
+{
+    (void)state;
+    struct ticks ticks = {.clock = loop_clock()};
+    struct script_timer *timer;
+    assert_int_equal(script_timer_new(&timer, NULL), ERR_OK);
+    const struct preempt_port *port = script_timer_port(timer);
+    port->start(port->ctx, 2000, tick_slowly, &ticks);
+    while (atomic_load(&ticks.count) < 2) {
+        sched_yield();
+    }
+    port->stop(port->ctx);
+    assert_in_range(atomic_load(&ticks.count), 2, 99);
+    script_timer_free(timer);
+}
+
 static void requests_and_replies_cross_threads(void **state)
 {
     (void)state;
@@ -151,6 +182,7 @@ int main(void)
         cmocka_unit_test(preempted_code_is_atomic_within_its_app),
         cmocka_unit_test(code_that_cannot_yield_is_killed_when_its_lease_expires),
         cmocka_unit_test(long_c_call_does_not_block_node),
+        cmocka_unit_test(slow_ticks_leave_time_for_the_thread),
         cmocka_unit_test(requests_and_replies_cross_threads),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
