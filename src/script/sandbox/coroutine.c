@@ -7,6 +7,8 @@
 #include "script/tasks/task.h"
 #include "script/thread.h"
 
+enum { NESTED_CLOSES_MAX = 30 };
+
 static struct task *running_task(lua_State *L)
 {
     struct task *task = thread_app(L)->host->current;
@@ -46,8 +48,11 @@ static int transfer_results(lua_State *L, lua_State *co, int status, int results
         return lua_error(L);
     }
     if (is_wrap) {
-        preempt_close_thread(task, co);
-        if (status == LUA_ERRRUN && lua_type(L, -1) == LUA_TSTRING) {
+        /* A <close> handler may replace the error. Taking it leaves the coroutine dead. */
+        status = preempt_close_thread(task, co);
+        lua_pop(L, 1);
+        lua_xmove(co, L, 1);
+        if (status != LUA_ERRMEM && lua_type(L, -1) == LUA_TSTRING) {
             luaL_where(L, 1); /* prepend the caller's location */
             lua_insert(L, -2);
             lua_concat(L, 2);
@@ -213,8 +218,11 @@ static int co_close(lua_State *L)
     if (state[0] != 's' && state[0] != 'd') {
         return luaL_error(L, "cannot close a %s coroutine", state);
     }
-    preempt_close_thread(running_task(L), co);
-    if (lua_gettop(co) == 0) {
+    struct task *task = running_task(L);
+    if (task->blocked >= NESTED_CLOSES_MAX) { /* Lua counts only the C calls of each thread. */
+        return luaL_error(L, "C stack overflow");
+    }
+    if (preempt_close_thread(task, co) == LUA_OK) {
         lua_pushboolean(L, 1);
         return 1;
     }

@@ -316,16 +316,17 @@ void preempt_charge_error(struct task *task)
     task->app->host->slice_instructions += INSTRUCTIONS_PER_ERROR;
 }
 
-void preempt_close_thread(struct task *task, lua_State *L)
+int preempt_close_thread(struct task *task, lua_State *L)
 {
     lua_State *outer = atomic_load_explicit(&task->app->host->running, memory_order_relaxed);
     thread_set(L, THREAD_CLOSING, true);
     task->blocked++;
     preempt_enter(task, L);
-    lua_resetthread(L);
+    const int status = lua_resetthread(L);
     if (outer != NULL) {
         preempt_enter(task, outer);
     }
     task->blocked--;
     thread_set(L, THREAD_CLOSING, false);
+    return status;
 }

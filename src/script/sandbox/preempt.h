@@ -62,7 +62,7 @@ uint64_t preempt_call_units(lua_State *L);
 void preempt_charge_error(struct task *task);
 
 /* Closes the <close> variables of a suspended or dead coroutine. The handlers may use one fifth of
- * the CPU budget. */
-void preempt_close_thread(struct task *task, lua_State *L);
+ * the CPU budget. Returns the status of lua_resetthread(), which leaves any error on L. */
+int preempt_close_thread(struct task *task, lua_State *L);
 
 #endif

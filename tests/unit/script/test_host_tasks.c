@@ -468,6 +468,24 @@ static void timer_made_in_hook_outlives_call(void **state)
            100, "later");
 }
 
+static void failed_wrap_behaves_as_in_lua(void **state)
+{
+    (void)state;
+    EXPECT("local function closer(f) return setmetatable({}, { __close = f }) end\n"
+           "local f = coroutine.wrap(function() error 'first' end)\n"
+           "log(select(2, pcall(f))) log(select(2, pcall(f)))\n"
+           "log(select(2, pcall(coroutine.wrap(function()\n"
+           "  local _ <close> = closer(function() error 'flush failed' end) error 'NO' end))))\n"
+           "local function nest()\n"
+           "  local co = coroutine.create(function()\n"
+           "    local _ <close> = closer(nest) coroutine.yield() end)\n"
+           "  coroutine.resume(co) assert(coroutine.close(co))\n"
+           "end\n"
+           "log(select(2, pcall(nest)))",
+           10, "test.lua:3: first", "cannot resume dead coroutine", "flush failed",
+           "C stack overflow");
+}
+
 static void coroutines_may_wait(void **state)
 {
     (void)state;
@@ -740,6 +758,7 @@ int main(void)
         cmocka_unit_test(canceled_waiter_consumes_no_wakeup),
         cmocka_unit_test(timers_fire_do_not_overlap_and_survive_errors),
         cmocka_unit_test(timer_made_in_hook_outlives_call),
+        cmocka_unit_test(failed_wrap_behaves_as_in_lua),
         cmocka_unit_test(coroutines_may_wait),
         cmocka_unit_test(script_cannot_resume_task),
         cmocka_unit_test(blocking_across_c_call_raises_error),
