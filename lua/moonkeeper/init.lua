@@ -72,9 +72,6 @@ function mk.singleton(name, fn, opts) return require "moonkeeper.singleton"(name
 
 function mk.command(name, fn, opts) return require "moonkeeper.command"(name, fn, opts) end
 
--- Shuts down the node gracefully, like SIGTERM.
-function mk.shutdown() core.notify("shutdown") end
-
 for name, part in pairs(mk) do
   if type(part) == "table" and name ~= "saved" and not getmetatable(part) then
     names.strict(part, "mk." .. name)

@@ -158,12 +158,6 @@ static void on_shutdown_done(void *ctx)
     loop_stop(d->loop);
 }
 
-static void begin_shutdown(void *ctx)
-{
-    struct daemon *d = ctx;
-    node_shutdown(d->node, d->config->stop_ms * 1000, on_shutdown_done, d);
-}
-
 /* Logs granted votes, which are rare and help in tracing elections. */
 static void log_votes(void *ctx, const struct raft_event *event, const struct raft_effects *effects)
 {
@@ -263,7 +257,7 @@ static void on_terminate(void *ctx)
     struct daemon *d = ctx;
     d->sigterm_count++;
     if (d->sigterm_count == 1) {
-        begin_shutdown(d);
+        node_shutdown(d->node, d->config->stop_ms * 1000, on_shutdown_done, d);
     } else {
         log_warn(d->log, "second SIGTERM received; stopping immediately");
         loop_stop(d->loop);
@@ -421,7 +415,6 @@ static enum err open_node(struct daemon *d, struct errmsg *errmsg)
         .ctx = d,
         .want_round_end = request_round_end,
         .flush = flush,
-        .want_shutdown = begin_shutdown,
         .stopped = on_node_stopped,
     };
     return node_open(&options, &ports, &d->node, errmsg);

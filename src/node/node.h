@@ -50,8 +50,6 @@ struct node_ports {
     void (*want_round_end)(void *ctx);
     /* Sends queued messages and replies before slow work in node_round_end(). Optional. */
     void (*flush)(void *ctx);
-    /* Asks the driver to call node_shutdown() on behalf of a script. Optional. */
-    void (*want_shutdown)(void *ctx);
     /* Reports a fatal error; the process must exit. ERR_NOT_FOUND means that the cluster has
      * removed this node. Called at most once, and never during a turn. */
     void (*stopped)(void *ctx, enum err err, const char *message);

@@ -55,7 +55,6 @@ enum { SCRIPT_NAME_MAX = 64 };
  *   read_index [timeout_ms]
  *   transfer [id or nil, timeout_ms]
  *   step_down []
- *   shutdown []
  *   changes [prefix, from, timeout_ms]; a nil prefix selects the keys that scripts are watching
  *   cluster_call [id, topic, payload, timeout_ms] -> remote handler's result
  *   cluster_send [id, topic, payload]

@@ -300,7 +300,7 @@ t.describe("event history", function()
     wait_for(c, c:node(2), { message = "n1 no longer holds the singleton s1: its lease has ended" })
     c:start(1)
     c:run_for(1000)
-    c:node(1):eval "mk.shutdown()"
+    c:stop(1, { wait = false })
     c:run_for(1000)
     c:pause(1)
     c:run_for(15000)

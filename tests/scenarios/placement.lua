@@ -306,7 +306,7 @@ t.describe("drain", function()
     c:node(3):eval "mk.while_leader('slow', function() mk.exec.run({ 'slow' }, { stop_ms = 2e4 }) end, \z
       { grace_ms = 20000 }) and true"
     c:run_for(500)
-    c:node(3):eval "mk.shutdown()"
+    c:stop(3, { wait = false })
     t.match(obstacles(c, 1, 3000), "n3 is not ready; singleton s1 is waiting for another healthy")
   end, SEEDS)
 

@@ -106,7 +106,7 @@ end, LONG)
 t.it("the units are killed after stop_ms", function()
   local hosts <close>, c = start { stop_ms = 1000 }
   hosts.stop_ms[UNIT] = 60000
-  c:node(1):eval "mk.shutdown()"
+  c:stop(1, { wait = false })
   hosts:wait_running(2, PARTS, 1500)
 end)
 
@@ -522,7 +522,7 @@ for _, case in ipairs { { 1, 2, 3, gap_ms = 0 }, { 3, 2, 1, gap_ms = 20 }, { 1, 
     hosts.stop_ms[UNIT] = 20000
     local unit = net:find(UNIT)
     for _, id in ipairs(case) do
-      c:node(id):eval "mk.shutdown()"
+      c:stop(id, { wait = false })
       c:run_for(case.gap_ms)
     end
     c:run_for(27000)
@@ -536,7 +536,7 @@ end
 local function restart_together(c, ids, gap_ms)
   local exited_ms = {}
   for _, id in ipairs(ids) do
-    c:node(id):eval "mk.shutdown()"
+    c:stop(id, { wait = false })
     c:run_for(gap_ms)
   end
   for _ = 1, 150 do
@@ -608,7 +608,7 @@ t.it("a witness that ends the quorum waits for a slow unit [slow]", function()
   c:run_for(3000)
   c:stop(2)
   c:run_for(3000)
-  c:node(3):eval "mk.shutdown()"
+  c:stop(3, { wait = false })
   c:run_for(27000)
   t.eq(unit.until_ms, t.ok(unit.stops_ms))
   t.ok(not c:node(3):status())

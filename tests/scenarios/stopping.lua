@@ -75,7 +75,7 @@ end, OPTIONS)
 
 t.it("a node that is elected during a long shutdown passes the leadership on", function()
   local c <close>, node = start "singleton"
-  c:node(node):eval "mk.shutdown()"
+  c:stop(node, { wait = false })
   c:run_for(1000)
   t.ok(c:transfer(node))
   c:run_for(6000)
@@ -84,7 +84,7 @@ end)
 
 t.it("a failed renewal ends a planned stop in time for the cleanup and the next holder", function()
   local c <close>, node = start "singleton"
-  c:node(node):eval "mk.shutdown()"
+  c:stop(node, { wait = false })
   c:run_for(15000)
   c:isolate(node)
   t.eq(wait_exit(c, 10000).signal, "KILL")
@@ -163,7 +163,7 @@ end)
 for _, is_stopping in ipairs { false, true } do
   t.it("a full disk cuts the grace period short" .. (is_stopping and " during a shutdown" or ""), function()
     local c <close>, node = start "leader"
-    if is_stopping then c:node(node):eval "mk.shutdown()" end
+    if is_stopping then c:stop(node, { wait = false }) end
     c:disk(node, "full")
     while not c:node(node):status().disk.full do
       c:propose("kv", "set", { key = "a", value = ("x"):rep(400000) }, { timeout_ms = 100 })
@@ -185,7 +185,7 @@ t.it("two nodes in a long shutdown do not pass the leadership between them", fun
     c:node(near):eval "mk.timer.every(10, function() mk.task.spawn(mk.kv.set, 'a', 1) end) and true"
   end
   c:run_for(300)
-  for near = 2, 1, -1 do c:node(near):eval "mk.shutdown()" end
+  for near = 2, 1, -1 do c:stop(near, { wait = false }) end
   c:run_for(12000)
   t.gt(c:wait_leader().id, 2)
 end)

@@ -305,7 +305,6 @@ return {
   ["mk.on_reload"] = {},
   ["mk.on_remove"] = {},
   ["mk.info"] = {},
-  ["mk.shutdown"] = {},
   ["mk.json.encode"] = { options = { [2] = { indent = true, yield = true } } },
   ["mk.json.decode"] = {},
   ["mk.msgpack.encode"] = {},

@@ -1991,7 +1991,7 @@ function mk.on_remove(fn) end
 ---@type any
 mk.saved = nil
 
--- Node information and shutdown -------------------------------------------------------------------
+-- Node information --------------------------------------------------------------------------------
 
 ---@class mk.Info
 ---@field id string Node ID.
@@ -2007,9 +2007,6 @@ mk.saved = nil
 -- Returns information about this node and application.
 ---@return mk.Info
 function mk.info() end
-
--- Shuts down this node gracefully, like SIGTERM.
-function mk.shutdown() end
 
 -- Data encoding -----------------------------------------------------------------------------------
 

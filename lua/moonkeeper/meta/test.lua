@@ -164,7 +164,8 @@ function Cluster:restart(id) end
 ---Stops a node gracefully, with a leadership transfer.
 ---@async
 ---@param id integer
-function Cluster:stop(id) end
+---@param opts { wait: boolean? }? With `wait = false`, returns when the shutdown begins.
+function Cluster:stop(id, opts) end
 ---@async
 ---@param id integer
 ---@param how { host: boolean?, auto_restart: boolean? }? `host` crashes the host and loses unsynced data.

@@ -11,6 +11,7 @@ local usage_error = expect.usage_error
 
 local OPTIONS = {
   crash = { host = "boolean", auto_restart = "boolean" },
+  stop = { wait = "boolean" },
   delay = { type = "string", probability = "number" },
   drop = { type = "string", count = "number" },
   disk = { ms = "number", bytes = "number", offset = "number", of = "string", file = "string" },

@@ -106,7 +106,10 @@ function Cluster:start(id) return (id and try or must)("cluster_start", self.num
 
 function Cluster:restart(id) return try("cluster_start", self.number, self:node(id).id) end
 
-function Cluster:stop(id) must("cluster_stop", self.number, self:node(id).id) end
+function Cluster:stop(id, opts)
+  local send = (check.options("stop", opts) or {}).wait == false and core.notify or must
+  send("cluster_stop", self.number, self:node(id).id)
+end
 
 function Cluster:crash(id, opts)
   must("cluster_crash", self.number, self:node(id).id, check.options("crash", opts) or {})

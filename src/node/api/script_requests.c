@@ -87,14 +87,6 @@ static void record_leader_idle(struct node *n, const struct script_request *requ
     script_host_reply(n->scripts, request->id, ERR_OK, NULL, (struct slice){0});
 }
 
-static void request_shutdown(struct node *n, const struct script_request *request)
-{
-    if (n->ports.want_shutdown != NULL) {
-        n->ports.want_shutdown(n->ports.ctx);
-    }
-    script_host_reply(n->scripts, request->id, ERR_OK, NULL, (struct slice){0});
-}
-
 static void forward_message_reply(struct node *n, const struct script_request *request)
 {
     script_messages_reply(n, slice_bytes(request->params));
@@ -115,7 +107,6 @@ static const struct immediate_method immediate_methods[] = {
     {.name = "leader_idle", .handle = record_leader_idle, .ignores_user = true},
     {.name = "leader_runs", .handle = leader_runs_report, .ignores_user = true},
     {.name = "read_commits", .handle = commit_feed_read, .permission = "admin"},
-    {.name = "shutdown", .handle = request_shutdown, .permission = "admin"},
     {.name = "message_reply", .handle = forward_message_reply},
     {.name = "user_of", .handle = find_user},
     {.name = "quota", .handle = report_quota},

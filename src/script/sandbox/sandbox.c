@@ -242,7 +242,7 @@ static void open_os(lua_State *L, bool simulated)
 {
     static const char *const kept[] = {"time", "date", "clock", "getenv", "difftime", NULL};
     static const struct disabled_function disabled[] = {
-        {"exit", "os.exit is not available: use mk.shutdown()"},
+        {"exit", "os.exit is not available: it would stop all apps; return, or raise an error"},
         {NULL, NULL},
     };
     luaL_requiref(L, LUA_OSLIBNAME, luaopen_os, 0);

@@ -83,20 +83,6 @@ void sim_process_event(struct sim_process *p, const char *name, raft_term term, 
     }
 }
 
-static void on_shutdown_requested(void *ctx, uint64_t incarnation)
-{
-    struct sim_process *p = ctx;
-    if (sim_process_is_current(p, incarnation)) {
-        sim_process_stop(p);
-    }
-}
-
-static void request_shutdown(void *ctx)
-{
-    struct sim_process *p = ctx;
-    world_after(p->world, 0, on_shutdown_requested, p, p->incarnations);
-}
-
 static void request_round_end(void *ctx)
 {
     struct sim_process *p = ctx;
@@ -292,7 +278,6 @@ struct node_ports sim_process_ports(struct sim_process *p)
         .page = &p->page,
         .ctx = p,
         .want_round_end = request_round_end,
-        .want_shutdown = request_shutdown,
         .stopped = node_stopped,
     };
 }

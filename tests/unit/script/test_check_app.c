@@ -148,7 +148,7 @@ static void hooks_timers_and_tasks_are_not_run(void **state)
         "mk.while_leader('a', function() error 'lead' end)\n"
         "mk.timer.every(1, function() error 'timer' end)\n"
         "mk.task.spawn(function() error 'task' end)\n"
-        "mk.shutdown() mk.log.error 'log' print 'print' mk.emit('a.b', 1)\n"
+        "mk.log.error 'log' print 'print' mk.emit('a.b', 1)\n"
         "mk.task.sleep(1000)",
         (struct bytes){0}, &c);
     assert_error(&c, "");

@@ -83,7 +83,6 @@ static void api_calls_map_to_rpc_methods(void **state)
         {"mk.raft.transfer_leadership('n2', 50)", "transfer", "\x92\xa2n2\x32", 5},
         {"mk.raft.step_down()", "step_down", "\x90", 1},
         {"mk.raft.snapshot(7)", "snapshot", "\x91\x07", 2},
-        {"mk.shutdown()", "shutdown", "\x90", 1},
         {"mk.kv.get('k', {read = 'local'})", "query",
          "\x94\xa2kv\xa3get\x81\xa3key\xa1k\x81\xa4read\xa5local", 27},
         {"mk.kv.set('k', 1, {if_version = 3, fence = 4})", "propose",

@@ -660,7 +660,7 @@ static void sandbox_restricts_standard_library(void **state)
         "mk.kv))\n"
         "log('11 ' .. os.date('%Y') .. ' ' .. os.time() .. ' ' .. tostring(os.getenv('HOME')))\n"
         "print('printed', 1, nil, {} ~= nil)",
-        10, "1 os.exit is not available: use mk.shutdown()", "2 io.open is not available",
+        10, "1 os.exit is not available", "2 io.open is not available",
         "3 io.lines is not available", "4 io.read is not available", "5 table", "6 nilnil",
         "7 nilnilnilnil", "8 42", "9 false", "10 truetrue", "11 2023 1700000001 nil",
         "printed 1 nil true");
