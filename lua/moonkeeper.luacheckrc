@@ -14,7 +14,7 @@ stds.moonkeeper = {
   globals = {
     "_G", "_VERSION", "assert", "collectgarbage", "error", "getmetatable", "ipairs", "load", "next", "pairs",
     "pcall", "print", "rawequal", "rawget", "rawlen", "rawset", "require", "select", "setmetatable", "tonumber",
-    "tostring", "type", "xpcall", "ngx", "unpack",
+    "tostring", "type", "xpcall", "unpack",
     coroutine = fields "close create isyieldable resume running status wrap yield",
     debug = fields "gethook getinfo getmetatable getupvalue setmetatable setupvalue traceback upvaluejoin",
     io = fields "popen stderr stdout type",

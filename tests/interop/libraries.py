@@ -52,7 +52,7 @@ class Libraries(unittest.TestCase):
         wait_until(unix.exists, TIMEOUT, "Redis")
 
     def run_lua(self, source):
-        body = self.node.http_request("POST", "/run", self.prelude + source)[1]
+        body = self.node.http_request("POST", "/run", self.prelude + 'local ngx = require "ngx"' + source)[1]
         self.assertEqual(body, "ok", body)
 
     def test_lua_resty_redis(self):

@@ -60,8 +60,8 @@ raises test:1: socket.bind is not supported by moonkeeper
 abc YWJj d
 ]=])
 
-check("OpenResty needs no require", [=[
-> s = ngx.socket.tcp(); s:settimeouts(9000, 9000, 2000); start = ngx.now()
+check("OpenResty has its own units, results and errors", [=[
+> ngx = require "ngx"; s = ngx.socket.tcp(); s:settimeouts(9000, 9000, 2000); start = ngx.now()
 > s:connect("echo", 7, { pool = "p" }), s:sslhandshake(), s:send { "a", { 1, "--b" } }, s:receiveuntil "--"()
 1 true 5 a1
 > s:receive()

@@ -168,7 +168,7 @@ static void disable_functions(lua_State *L, const struct disabled_function *disa
     }
 }
 
-/* ---- os, io, ngx ----------------------------------------------------------------------------- */
+/* ---- os, io ---------------------------------------------------------------------------------- */
 
 static int virtual_time(lua_State *L)
 {
@@ -269,9 +269,7 @@ static int index_module(lua_State *L)
     return 1;
 }
 
-/* Lets the table on top of the stack inherit the fields of a module, which is loaded on first use.
- * Stack: [-0, +0]. */
-static void extend_lazily(lua_State *L, const char *module)
+void sandbox_extend_lazily(lua_State *L, const char *module)
 {
     lua_createtable(L, 0, 1);
     lua_pushstring(L, module);
@@ -293,16 +291,13 @@ static void open_io(lua_State *L)
     };
     lua_newtable(L);
     disable_functions(L, disabled);
-    extend_lazily(L, "moonkeeper.compat.io");
+    sandbox_extend_lazily(L, "moonkeeper.compat.io");
     register_library(L, LUA_IOLIBNAME);
 }
 
-/* Libraries for OpenResty use these globals without requiring a module. */
-static void open_openresty(lua_State *L)
+/* Libraries for LuaJIT use this global. */
+static void open_unpack(lua_State *L)
 {
-    lua_newtable(L);
-    extend_lazily(L, "ngx");
-    lua_setglobal(L, "ngx");
     lua_getglobal(L, LUA_TABLIBNAME);
     lua_getfield(L, -1, "unpack");
     lua_setglobal(L, "unpack");
@@ -371,7 +366,7 @@ void sandbox_open(lua_State *L, const struct script_app *app)
     open_math(L);
     open_os(L, simulated);
     open_io(L);
-    open_openresty(L);
+    open_unpack(L);
     modules_open(L, app);
     shell_open(L);
     if (simulated) {

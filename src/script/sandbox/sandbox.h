@@ -31,4 +31,8 @@ void modules_require(lua_State *L, const char *name);
 /* shell.c: installs os.execute and io.popen. Stack: [-0, +0]. */
 void shell_open(lua_State *L);
 
+/* Lets the table on top of the stack inherit the fields of a module, which is loaded on first use.
+ * Stack: [-0, +0]. */
+void sandbox_extend_lazily(lua_State *L, const char *module);
+
 #endif

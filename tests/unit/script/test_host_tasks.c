@@ -486,6 +486,21 @@ static void failed_wrap_behaves_as_in_lua(void **state)
            "C stack overflow");
 }
 
+static void only_files_that_do_not_test_for_ngx_see_it(void **state)
+{
+    (void)state;
+    EXPECT("if not ngx.config then return end shared = ngx.md5 '' log(_G.shared .. type(_G['n' .. "
+           "'gx']))",
+           10, "d41d8cd98f00b204e9800998ecf8427enil");
+    EXPECT("if ngx and ngx.get_phase() == 'init' then log(type(ngx.socket)) end", 10, "table");
+    EXPECT("if ngx then log(ngx.location.capture) end log 'plain'", 10, "plain");
+    EXPECT("local ngx = ngx log(ngx\nand ngx.var.uri or 'plain')", 10, "plain");
+    EXPECT("log((ngx or {}).null or 'plain') return false and ngx.null", 10, "plain");
+    EXPECT("log(type(ngx) == 'table' and ngx.var.uri or 'plain')", 10, "plain");
+    EXPECT("log(ngx == nil and 'plain' or ngx.var.uri)", 10, "plain");
+    EXPECT("log(ngx ~= nil and ngx.var.uri or 'plain')", 10, "plain");
+}
+
 static void coroutines_may_wait(void **state)
 {
     (void)state;
@@ -759,6 +774,7 @@ int main(void)
         cmocka_unit_test(timers_fire_do_not_overlap_and_survive_errors),
         cmocka_unit_test(timer_made_in_hook_outlives_call),
         cmocka_unit_test(failed_wrap_behaves_as_in_lua),
+        cmocka_unit_test(only_files_that_do_not_test_for_ngx_see_it),
         cmocka_unit_test(coroutines_may_wait),
         cmocka_unit_test(script_cannot_resume_task),
         cmocka_unit_test(blocking_across_c_call_raises_error),

@@ -63,7 +63,7 @@ for key, value in pairs(std.stds.moonkeeper.globals) do
   end
 end
 for name, value in pairs(_G) do
-  if type(value) ~= "table" or name == "_G" or name == "ngx" then
+  if type(value) ~= "table" or name == "_G" then
     real[name] = true
   else
     for field in pairs(value) do
