@@ -58,7 +58,7 @@ info: slept {valid=true}
 >>   mk.lock.with("a", { ttl_ms = 1000 }, function() mk.task.sleep(2000) mk.exec.run { "print", "b" } end)]] }
 2s run: print b
 > c:program("slow", {}) start { source = "mk.exec.spawn { 'slow' } mk.task.sleep(10) error('broken', 0)" }
-failed: broken
+failed: broken (at source:1)
 > show(c:programs "slow"[1].ended_ms ~= nil) start { source = "" }
 true
 > start { source = [[

@@ -88,7 +88,7 @@ for owner, run in pairs(OWNERS) do
           local c <close> = start_work(body)
           c:run_until(function() return count(c, "test.cleaned") > 0 end, 2000)
           local errors = c:events { name = "error" }
-          t.eq({ #errors, errors[1].message }, { 1, "boom" })
+          t.eq({ #errors, errors[1].message }, { 1, "boom (at eval:1)" })
           t.match(errors[1].traceback, "eval:1:")
           t.lt(errors[1].time_ms, c:events { name = "test.cleaned" }[1].time_ms - 400)
           c:run_until(function() return count(c, "test.started") == 2 end, 2000, "the work is restarted")
@@ -116,7 +116,7 @@ t.describe("an error in a block", function()
       local c <close> = start(PROLOGUE .. "mk.task.spawn(function() " .. body .. " end)")
       c:run_for(2000)
       local errors = c:events { name = "error" }
-      t.eq({ #errors, errors[1].message }, { 1, "boom" })
+      t.eq({ #errors, errors[1].message }, { 1, "boom (at eval:1)" })
       t.match(errors[1].traceback, "eval:1:")
       t.lt(errors[1].time_ms, c:events { name = "test.cleaned" }[1].time_ms - 400)
     end, SIM)
@@ -141,7 +141,7 @@ t.describe("an error in a block", function()
     ]]
     c:run_for(100)
     local errors = c:events { name = "error" }
-    t.eq({ #errors, errors[1].message, errors[2].message }, { 2, "boom", "again" })
+    t.eq({ #errors, errors[1].message, errors[2].message }, { 2, "boom (at eval:1)", "again (at eval:3)" })
   end, SIM)
 end)
 

@@ -155,29 +155,31 @@ problem app/singleton/a error: application "app": singleton a is not running on 
 {holder=n1 state=running}
 info: singleton health changed {healthy=true singleton=a}
 info: singleton acquired {singleton=a}
-error: script error {err=work failed where=singleton a}
+error: script error {err=work failed (at tests/scenarios/scripts/singleton_states.lua:7) where=singleton a}
 error: singleton failed {err=work failed retry_in_ms=1000 singleton=a}
 info: singleton acquired {singleton=a}
 history: singleton_acquired info n1 acquired the singleton a
 history: singleton_released info n1 released the singleton a: work failed
 history: singleton_acquired info n1 acquired the singleton a
-problem app warning: application "app": singleton a: work failed (total errors: 1). Run moonkeeper apps logs
-    to see the traceback
+problem app warning: application "app": singleton a: work failed (at
+    tests/scenarios/scripts/singleton_states.lua:7) (total errors: 1). Run moonkeeper apps logs to see the
+    traceback
 problem app/singleton_error/a warning: application "app": singleton a has failed on this node: work failed.
     Repair the host, and then run moonkeeper singletons reset a
 problem app/singleton/a is gone
 > state(3.8)
 {state=backoff}
-error: script error {err=work failed where=singleton a}
+error: script error {err=work failed (at tests/scenarios/scripts/singleton_states.lua:7) where=singleton a}
 error: singleton failed {err=work failed retry_in_ms=2000 singleton=a}
 info: singleton acquired {singleton=a}
-error: script error {err=work failed where=singleton a}
+error: script error {err=work failed (at tests/scenarios/scripts/singleton_states.lua:7) where=singleton a}
 error: singleton failed {err=work failed retry_in_ms=4000 singleton=a}
 history: singleton_released info n1 released the singleton a: work failed
 history: singleton_acquired info n1 acquired the singleton a
 history: singleton_released info n1 released the singleton a: work failed
-problem app warning: application "app": singleton a: work failed (total errors: 3). Run moonkeeper apps logs
-    to see the traceback
+problem app warning: application "app": singleton a: work failed (at
+    tests/scenarios/scripts/singleton_states.lua:7) (total errors: 3). Run moonkeeper apps logs to see the
+    traceback
 problem app/singleton/a error: application "app": singleton a is not working on any node; it has failed on n1:
     work failed. Repair one of its hosts; it is retried automatically. See moonkeeper events for all attempts
 > set("work", "resign") state(4)

@@ -169,6 +169,7 @@ enum err app_new(struct script_host *host, const struct script_app *spec, enum a
     app_add_secrets(app, spec->secrets, spec->secret_values);
     memory_init(&app->memory, spec->kind == SCRIPT_APP_MANAGER ? MANAGER_MEMORY_BYTES
                                                                : host->options.limits.memory_bytes);
+    app->memory.on_refusal = memory_pressure_on_refusal;
     app->memory.fail_after = host->fail_after;
     app->phase = phase;
     app->generation = 1;

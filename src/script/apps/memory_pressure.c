@@ -4,6 +4,7 @@
 #include <string.h>
 
 #include "script/apps/app.h"
+#include "script/debug/task_info.h"
 #include "script/report.h"
 #include "script/tasks/task.h"
 
@@ -37,6 +38,34 @@ static bool has_requests(const struct app *app)
         }
     }
     return false;
+}
+
+/* Returns true if the block that could not grow may be the stack of L. While Lua 5.4.6 moves a stack,
+ * its frames hold offsets instead of pointers. A frame's function is the first field of its CallInfo. */
+static bool is_moving_stack(lua_State *L, size_t held_bytes)
+{
+    lua_Debug frame;
+    uintptr_t function = 0;
+    if (lua_getstack(L, 0, &frame)) {
+        memcpy(&function, frame.i_ci, sizeof function);
+    }
+    return function <= held_bytes;
+}
+
+void memory_pressure_on_refusal(struct memory *memory, size_t held_bytes)
+{
+    const struct app *app = (struct app *)((char *)memory - offsetof(struct app, memory));
+    struct task *task = app->host->current;
+    if (task == NULL || task->app != app || task->failed || task->raising || task->closing) {
+        return;
+    }
+    bool is_moving = is_moving_stack(task->L, held_bytes);
+    for (uint32_t i = 0; i < task->nest_count; i++) {
+        is_moving |= is_moving_stack(task->nest[i], held_bytes);
+    }
+    if (!is_moving) {
+        task_info_locate_task(task, &task->failed_at);
+    }
 }
 
 void memory_pressure_on_error(struct app *app, const struct task *task, const char *message)

@@ -10,6 +10,7 @@
 #include <stdint.h>
 
 struct app;
+struct memory;
 struct problems;
 struct task;
 
@@ -24,6 +25,9 @@ struct memory_pressure {
     uint64_t step_us; /* time of the next forced step of the collector */
 };
 
+/* Records the line of the running task. Lua calls no message handler for a memory error, so this is
+ * the last moment at which the line is known. See struct memory. */
+void memory_pressure_on_refusal(struct memory *memory, size_t held_bytes);
 /* Notes an uncaught error. task may be NULL. */
 void memory_pressure_on_error(struct app *app, const struct task *task, const char *message);
 /* Call this after each time slice of a task. */

@@ -5,6 +5,7 @@
 
 #include "base/text.h"
 #include "script/debug/span.h"
+#include "script/hooks/hook.h"
 #include "wire/map.h"
 #include "wire/writer.h"
 
@@ -42,10 +43,10 @@ static void set_location(const lua_Debug *frame, int line, struct task_location 
     out->line = line > 0 ? line : 1;
 }
 
-bool task_info_locate(lua_State *L, struct task_location *out)
+static bool locate_from(lua_State *L, int level, struct task_location *out)
 {
     lua_Debug frame;
-    for (int level = 1; level < FRAMES_MAX && lua_getstack(L, level, &frame); level++) {
+    for (; level < FRAMES_MAX && lua_getstack(L, level, &frame); level++) {
         lua_getinfo(L, "Sl", &frame);
         if (is_script_frame(&frame)) {
             set_location(&frame, frame.currentline, out);
@@ -53,6 +54,11 @@ bool task_info_locate(lua_State *L, struct task_location *out)
         }
     }
     return false;
+}
+
+bool task_info_locate(lua_State *L, struct task_location *out)
+{
+    return locate_from(L, 1, out);
 }
 
 bool task_info_locate_function(lua_State *L, int index, struct task_location *out)
@@ -79,6 +85,18 @@ void task_info_set_origin(lua_State *L, struct task *task)
 static lua_State *get_thread(const struct task *task, uint32_t depth)
 {
     return depth < task->nest_count ? task->nest[task->nest_count - 1 - depth] : task->L;
+}
+
+void task_info_locate_task(const struct task *task, struct task_location *out)
+{
+    for (uint32_t depth = 0; depth <= task->nest_count; depth++) {
+        if (locate_from(get_thread(task, depth), 0, out)) {
+            return;
+        }
+    }
+    const struct hook *hook =
+        task->kind == TASK_HOOK || task->kind == TASK_LEAD ? task->owner : NULL;
+    *out = hook != NULL ? hook->origin : task->origin;
 }
 
 static uint32_t count_occurrences(const char *text, const char *part)

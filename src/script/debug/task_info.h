@@ -21,4 +21,8 @@ void task_info_write(const struct task *task, struct buffer *out);
 /* Returns the frame's short_src, unless that quotes source code, which may contain a secret. */
 const char *task_info_file(const lua_Debug *frame);
 
+/* Finds the script line that a task is executing. If its stack has none, as after a tail call, finds
+ * the line that started it or registered its hook. Allocates nothing. Stack: [-0, +0]. */
+void task_info_locate_task(const struct task *task, struct task_location *out);
+
 #endif

@@ -12,6 +12,7 @@
 #include "script/hooks/hook.h"
 #include "script/hooks/states.h"
 #include "script/report.h"
+#include "script/tasks/failure.h"
 
 /* ---- event tables ---------------------------------------------------------------------------- */
 
@@ -270,7 +271,9 @@ void hook_on_call_finished(struct task *task)
     bool timed_out =
         task->canceled == ERR_TIMEOUT && (task->outcome == TASK_WAS_CANCELED || task->has_returned);
     if (timed_out) {
-        report_error(hook->app, task, task->where, task->cancel_reason, NULL,
+        char text[FAILURE_TEXT_BYTES];
+        report_error(hook->app, task, task->where,
+                     failure_describe(task, task->cancel_reason, text), NULL,
                      hook->app->errors + 1);
     }
     /* A call that has caught its cancellation and returned may not have done its work. */

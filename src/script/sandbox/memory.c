@@ -45,6 +45,9 @@ void *memory_resize(void *ud, void *old, size_t old_size, size_t new_size)
         growth == 0 || (growth <= m->limit_bytes && m->used_bytes <= m->limit_bytes - growth);
     void *block = fits ? heap_resize(&m->heap, old, held, new_size) : NULL;
     if (block == NULL && new_size > 0) {
+        if (m->on_refusal != NULL) {
+            m->on_refusal(m, held);
+        }
         m->has_run_out |= m->was_refused;
         m->lacking_bytes = m->was_refused ? growth : m->lacking_bytes;
         m->was_refused = m->has_refusals = true;

@@ -18,6 +18,8 @@ struct memory {
     bool has_run_out;         /* so did its retry after the collection; the owner clears this */
     size_t lacking_bytes;     /* growth that such a retry asked for; the owner clears this */
     bool has_refusals;        /* any request has been refused; the owner clears this */
+    /* Optional. Called from the allocator when a block of held_bytes, which may be 0, cannot grow. */
+    void (*on_refusal)(struct memory *m, size_t held_bytes);
     /* Fault injection: a value of n + 1 fails the nth allocation from now and its retry after the
      * emergency collection. 0 disables injection. */
     uint64_t fail_after;

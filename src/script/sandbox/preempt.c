@@ -3,6 +3,7 @@
 #include "base/assert.h"
 #include "base/min.h"
 #include "script/debug/console.h"
+#include "script/debug/task_info.h"
 #include "script/thread.h"
 
 /* Cost model for simulation. Coroutine switches, which reset the hook counter, and caught errors
@@ -70,10 +71,20 @@ static void read_slice_cpu(struct script_host *host)
 /* Raises the kill error and arms the hook to raise it again at every instruction. */
 static void raise_killed(struct task *task, lua_State *L, lua_Hook hook)
 {
+    if (!task->raising && !task->closing) {
+        task_info_locate_task(task, &task->failed_at);
+    }
     task->raising = true;
     lua_sethook(L, hook, LUA_MASKCOUNT, 1);
     lua_pushlightuserdata(L, &killed); /* allocates nothing */
     lua_error(L);
+}
+
+/* After a yield from a hook, Lua would report the line of the previous instruction. */
+static enum yield_kind prepare_kill(struct task *task)
+{
+    task_info_locate_task(task, &task->failed_at);
+    return YIELD_KILL;
 }
 
 /* The scheduler checks the deadlines between time slices, so a task that overruns its slice because
@@ -160,7 +171,7 @@ static void on_count(lua_State *L, lua_Debug *ar)
         if (!can_yield) {
             raise_killed(task, L, on_count);
         }
-        host->yield = YIELD_KILL;
+        host->yield = prepare_kill(task);
         lua_yield(L, 0);
     } else if (can_yield && used_us - task->burst_us >= limits->slice_us) {
         if (counts_instructions(host)) {
@@ -286,7 +297,7 @@ static int continue_steps(lua_State *L, int status, lua_KContext ctx)
         task->exempt_us = max_u64(task->exempt_us, used_us - steps->start_us);
         bool is_killed = must_kill(task, used_us);
         if (is_killed || used_us - task->burst_us >= host->options.limits.slice_us) {
-            host->yield = is_killed ? YIELD_KILL : YIELD_PREEMPT;
+            host->yield = is_killed ? prepare_kill(task) : YIELD_PREEMPT;
             return lua_yieldk(L, 0, ctx, continue_steps);
         }
     }

@@ -1,11 +1,26 @@
 #include "script/tasks/failure.h"
 
 #include <lauxlib.h>
+#include <string.h>
 
 #include "script/apps/app.h"
+#include "script/apps/bundled.h"
 #include "script/debug/dead_tasks.h"
 #include "script/report.h"
 #include "script/tasks/task.h"
+
+const char *failure_describe(const struct task *task, const char *message,
+                             char out[FAILURE_TEXT_BYTES])
+{
+    char file[sizeof task->failed_at.file + 1], suffix[LOCATION_SUFFIX_BYTES];
+    snprintf(file, sizeof file, "%s:", task->failed_at.file);
+    if (is_bundled_path(task->app->path) || strstr(message, file) != NULL ||
+        strlen(message) + sizeof suffix > FAILURE_TEXT_BYTES) {
+        return message;
+    }
+    snprintf(out, FAILURE_TEXT_BYTES, "%s%s", message, location_suffix(&task->failed_at, suffix));
+    return out;
+}
 
 /* Returns a task that will receive the error of this task, or NULL. */
 static struct task *find_joiner(const struct task *task)
@@ -128,7 +143,8 @@ static int report_early(lua_State *L)
     if (final == NULL || is_reported(L, final, 2)) {
         return 0;
     }
-    const char *message = report_text(L, 2);
+    char text[FAILURE_TEXT_BYTES];
+    const char *message = failure_describe(task, report_text(L, 2), text);
     /* A cancellation can make any task on the way the last one to receive the error. */
     for (struct task *t = task; t != final && t->parent != NULL; t = t->parent) {
         mark_reported(L, t, 2);
@@ -217,6 +233,8 @@ static void report_uncaught(lua_State *L, struct task *task, int index)
         lua_getiuservalue(L, -1, TASK_UV_TRACEBACK);
         traceback = lua_tostring(L, -1);
     }
+    char text[FAILURE_TEXT_BYTES];
+    message = failure_describe(task, message, text);
     /* This cancels the task too, so it is not listed as dead while its owner is restarted. */
     fail_owner(L, task, index);
     if (task->kind == TASK_MAIN) {

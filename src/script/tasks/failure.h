@@ -23,6 +23,13 @@
 
 struct task;
 
+/* Returns the message of the task's failure, followed by the line at which it failed unless the message
+ * names one, as that of `error "text"` does, or the script is bundled. The result is message,
+ * or is stored in out. */
+enum { FAILURE_TEXT_BYTES = 1024 };
+const char *failure_describe(const struct task *task, const char *message,
+                             char out[FAILURE_TEXT_BYTES]);
+
 /* Reports the error at index, which the running task is raising, if it will be uncaught. Cancels
  * nothing, so <close> handlers can still make async calls. Stack: [-0, +0]. */
 void failure_before_unwind(lua_State *L, struct task *task, int index);

@@ -62,6 +62,7 @@ static int on_error(lua_State *L)
     luaL_traceback(L, L, NULL, 1);
     if (!task->failed) {
         lua_setiuservalue(L, -2, TASK_UV_TRACEBACK);
+        task_info_locate_task(task, &task->failed_at);
         failure_before_unwind(L, task, 1);
     } else if (!task_is_cancellation(L, task, 1)) {
         /* A deferred function failed. The task keeps its first error, so report this error now

@@ -153,7 +153,9 @@ struct task {
     uint32_t nest_count;
     uint32_t nest_capacity;
 
-    uint32_t arguments;        /* argument count for the first resume */
+    uint32_t arguments; /* argument count for the first resume */
+    /* The script line at which it last raised an error, lacked memory or was killed. */
+    struct task_location failed_at;
     bool failed;               /* function raised an error, stored as the result */
     bool has_own_error;        /* it or a task in its scope failed, not due to a cancellation */
     bool is_abandoned;         /* its parent has been canceled */

@@ -6,12 +6,12 @@
 #include <string.h>
 
 #include "base/assert.h"
-#include "base/text.h"
 #include "script/apps/app.h"
 #include "script/apps/manager.h"
 #include "script/apps/memory_pressure.h"
 #include "script/debug/dead_tasks.h"
 #include "script/debug/span.h"
+#include "script/debug/task_info.h"
 #include "script/hooks/hook.h"
 #include "script/report.h"
 #include "script/sandbox/preempt.h"
@@ -168,29 +168,6 @@ static void drop_resources(struct task *task)
     task->nest_count = 0;
 }
 
-/* Formats the task's current source location as " (at worker.lua:7)", or "" if unknown. */
-static void format_location(struct task *task, char *out, size_t size)
-{
-    lua_State *L = task->nest_count > 0 ? task->nest[task->nest_count - 1] : task->L;
-    lua_Debug at;
-    out[0] = 0;
-    for (int level = 0; lua_getstack(L, level, &at) != 0; level++) {
-        lua_getinfo(L, "Sl", &at);
-        if (at.currentline > 0) {
-            snprintf(out, size, " (at %s:%d)", at.short_src, at.currentline);
-            return;
-        }
-    }
-}
-
-static void set_budget_kill_reason(struct task *task, const char *location)
-{
-    char reason[2 * TASK_WHERE_MAX];
-    snprintf(reason, sizeof reason, "killed: exceeded the CPU time limit of %" PRIu64 " ms%s",
-             preempt_budget_us(task) / 1000, location);
-    text_copy(task->kill_reason, sizeof task->kill_reason, reason);
-}
-
 /* Finalizes the task and wakes all waiters. */
 static void finalize_task(struct task *task)
 {
@@ -206,7 +183,9 @@ static void finalize_task(struct task *task)
         app->tasks_killed++;
         app->host->stats.tasks_killed++;
         if (task->kill_reason[0] == 0) {
-            set_budget_kill_reason(task, "");
+            snprintf(task->kill_reason, sizeof task->kill_reason,
+                     "killed: exceeded the CPU time limit of %" PRIu64 " ms",
+                     preempt_budget_us(task) / 1000);
         }
     }
     bool kept = is_returned_hook(task) || app_protect(app, store_result, task);
@@ -304,11 +283,17 @@ static void close_threads(struct task *task)
     preempt_end(task);
 }
 
-static void kill_now(struct task *task)
+static void finish_killed(struct task *task)
 {
     run_queue_end_burst(task);
     close_threads(task);
     finish(task, TASK_WAS_KILLED);
+}
+
+static void kill_now(struct task *task)
+{
+    task_info_locate_task(task, &task->failed_at);
+    finish_killed(task);
 }
 
 /* ---- time slices ----------------------------------------------------------------------------- */
@@ -349,12 +334,7 @@ static void handle_yield(struct task *task)
         kill_now(task);
         break;
     case YIELD_KILL:
-        if (task->kill_reason[0] == 0) {
-            char location[LUA_IDSIZE + 32];
-            format_location(task, location, sizeof location);
-            set_budget_kill_reason(task, location);
-        }
-        kill_now(task);
+        finish_killed(task);
         break;
     }
 }
@@ -380,9 +360,10 @@ static void warn_if_slow(struct task *task)
         !log_limit_allows(&app->slow_tasks, host_now_us(app->host))) {
         return;
     }
-    char location[LUA_IDSIZE + 32], where[TASK_WHERE_MAX + sizeof location];
-    format_location(task, location, sizeof location);
-    snprintf(where, sizeof where, "%s%s", task->where, location);
+    struct task_location at;
+    char suffix[LOCATION_SUFFIX_BYTES], where[TASK_WHERE_MAX + sizeof suffix];
+    task_info_locate_task(task, &at);
+    snprintf(where, sizeof where, "%s%s", task->where, location_suffix(&at, suffix));
     const struct log_field fields[] = {
         log_text("app", app->name),
         log_text("where", where),

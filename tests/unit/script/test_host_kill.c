@@ -56,6 +56,20 @@ static void kill_reports_current_line(void **state)
     expect_killed("coroutine.wrap(function() while true do end end)()", " (at ");
 }
 
+static void every_failure_names_its_line(void **state)
+{
+    (void)state;
+    expect_killed("\nerror { reason = 1 }", "a table value) (at test.lua:3)");
+    expect_killed("\nerror('bare', 0)", "bare (at test.lua:3)");
+    expect_killed("\nerror 'own'", "err=\"test.lua:3: own\"");
+    expect_killed("local t = {}\nwhile true do t[#t + 1] = ('x'):rep(9999) .. #t end",
+                  "not enough memory (at test.lua:3)");
+    expect_killed("table.sort({ 1, 2 }, function()\nwhile true do end end)",
+                  KILLED " (at test.lua:3)");
+    expect_killed("\nwhile true do end", KILLED " (at test.lua:3)");
+    expect_killed("\nwhile true do mk.sorted_keys(_G) end", KILLED " (at test.lua:3)");
+}
+
 /* These C functions execute no Lua instructions, and __len can return any length. */
 static void uninterruptible_calls_are_bounded(void **state)
 {
@@ -408,6 +422,7 @@ int main(void)
         cmocka_unit_test(load_is_subject_to_budget),
         cmocka_unit_test(load_accepts_strings_and_readers),
         cmocka_unit_test(kill_reports_current_line),
+        cmocka_unit_test(every_failure_names_its_line),
         cmocka_unit_test(uninterruptible_calls_are_bounded),
         cmocka_unit_test(pcall_cannot_catch_kill),
         cmocka_unit_test(xpcall_cannot_catch_kill),

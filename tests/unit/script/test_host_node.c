@@ -304,8 +304,8 @@ static void hook_log_lines_include_hook_term_and_index(void **state)
                       "index=12\n");
     assert_logged(&f, " printed app=app hook=leader_ready/h term=7 index=12\n");
     assert_logged(&f, " below app=app hook=leader_ready/h term=7 index=12\n");
-    assert_logged(
-        &f, "script error app=app hook=member_added/m term=7 where=\"hook member_added/m\" err=x ");
+    assert_logged(&f, "script error app=app hook=member_added/m term=7 where=\"hook "
+                      "member_added/m\" err=\"x (at ");
     assert_logged(&f, " within app=app hook=leader_ready/h term=7 index=12\n");
     assert_logged(&f, " in it token=3 app=app hook=leader_ready/h term=7 index=13\n");
     assert_logged(&f, " no index app=app hook=member_added/m term=7\n");
