@@ -27,8 +27,7 @@ enum { ROUNDS_MAX = 1000, RUN_US_MAX = 20000 };
 enum { PUBLISH_US = 250000 };
 /* Time for cleanup commands and the release of leases at the end of an extended shutdown. */
 enum { RELEASE_US = 2000000 };
-/* In simulation, CPU time is charged once SPENT_US_MIN has accumulated. */
-enum { SPENT_US_MIN = 100, RESUME_DELAY_US = 1000 };
+enum { RESUME_DELAY_US = 1000 }; /* in simulation */
 
 const char *script_role_name(enum script_role role)
 {
@@ -89,8 +88,7 @@ struct script_host *script_host_new(const struct script_options *options)
     TAILQ_INIT(&host->hooks);
     TAILQ_INIT(&host->due_hooks);
     TAILQ_INIT(&host->positions.list);
-    TAILQ_INIT(&host->ready);
-    TAILQ_INIT(&host->users_ready);
+    TAILQ_INIT(&host->turns);
     host->requests.users.capacity = host->options.limits.requests_max;
     serve_init(host);
     TAILQ_INIT(&host->metrics);
@@ -321,60 +319,9 @@ static void start_due_hooks(struct script_host *host)
     }
 }
 
-static bool should_charge_cpu(const struct script_host *host)
-{
-    return is_simulated_time(host) && host->spent_us >= SPENT_US_MIN + host->options.free_cpu_us;
-}
-
-/* Runs each currently ready task for one time slice. */
-static void run_round(struct script_host *host)
-{
-    struct task *last = TAILQ_LAST(&host->ready, task_list);
-    struct task *task;
-    do {
-        task = TAILQ_FIRST(&host->ready);
-        if (run_queue_admit(task)) {
-            task_run(task); /* may free the task; only its address is used below */
-        }
-    } while (task != last && !TAILQ_EMPTY(&host->ready) && !should_charge_cpu(host));
-}
-
-static void move_to_back(struct task_list *queue, share_id user)
-{
-    struct task_list moved = TAILQ_HEAD_INITIALIZER(moved);
-    for (struct task *task = TAILQ_FIRST(queue), *next; task != NULL; task = next) {
-        next = TAILQ_NEXT(task, run_link);
-        if (task->user == user) {
-            TAILQ_REMOVE(queue, task, run_link);
-            TAILQ_INSERT_TAIL(&moved, task, run_link);
-        }
-    }
-    TAILQ_CONCAT(queue, &moved, run_link);
-}
-
-/* Runs users' tasks for a limited time, so that a large number of them cannot delay other tasks. If
- * the time runs out, the user whose task ran last moves to the back of the queue. */
-static void run_users_round(struct script_host *host)
-{
-    enum { USERS_ROUND_US = 2000, USERS_ROUND_TASKS = 256 };
-    uint64_t end_us = host_now_us(host) + USERS_ROUND_US;
-    for (int i = 0; i < USERS_ROUND_TASKS && !TAILQ_EMPTY(&host->users_ready); i++) {
-        struct task *task = TAILQ_FIRST(&host->users_ready);
-        share_id user = task->user;
-        if (run_queue_admit(task)) {
-            task_run(task);
-        }
-        if (host_now_us(host) >= end_us || should_charge_cpu(host)) {
-            move_to_back(&host->users_ready, user);
-            return;
-        }
-    }
-}
-
 static bool has_work(const struct script_host *host)
 {
-    return !TAILQ_EMPTY(&host->ready) || !TAILQ_EMPTY(&host->users_ready) ||
-           !TAILQ_EMPTY(&host->due_hooks) || reload_is_due(host);
+    return !TAILQ_EMPTY(&host->turns) || !TAILQ_EMPTY(&host->due_hooks) || reload_is_due(host);
 }
 
 static void run_rounds(struct script_host *host)
@@ -387,19 +334,14 @@ static void run_rounds(struct script_host *host)
         reload_step(host);
         start_due_hooks(host);
         feed_release(host);
-        if (!has_work(host) || now_us - began_us > RUN_US_MAX || should_charge_cpu(host)) {
+        if (!has_work(host) || now_us - began_us > RUN_US_MAX || host_should_charge_cpu(host)) {
             break;
         }
         if (!ticking) {
             preempt_start(host);
             ticking = true;
         }
-        if (!TAILQ_EMPTY(&host->ready)) {
-            run_round(host);
-        }
-        if (!TAILQ_EMPTY(&host->users_ready)) {
-            run_users_round(host);
-        }
+        run_queue_run_round(host);
     }
     if (ticking) {
         preempt_stop(host);
@@ -690,7 +632,7 @@ static void publish(struct script_host *host)
 static uint64_t next_run(struct script_host *host)
 {
     uint64_t now_us = host_now_us(host);
-    if (should_charge_cpu(host)) {
+    if (host_should_charge_cpu(host)) {
         host->busy_until_us = now_us + host->spent_us;
         host->spent_us = 0;
     }

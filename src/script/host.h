@@ -188,8 +188,7 @@ struct script_host {
     struct hook_list hooks;     /* all hooks, by descending priority, then registration order */
     struct hook_list due_hooks; /* hooks awaiting hook_dispatch() */
     uint64_t hooks_order;
-    struct task_list ready;       /* FIFO run queue */
-    struct task_list users_ready; /* ready tasks that serve clients with per-user limits */
+    struct app_list turns; /* apps that may have ready tasks; see tasks/run_queue.h */
     struct deadlines deadlines;
     struct inbox inbox;
     struct request_table requests; /* pending task requests */
@@ -279,6 +278,14 @@ struct script_host {
 static inline uint64_t host_now_us(const struct script_host *host)
 {
     return clock_now_us(host->options.clock);
+}
+
+/* Returns true if simulated tasks have used enough CPU time that the clock must catch up with it. */
+static inline bool host_should_charge_cpu(const struct script_host *host)
+{
+    enum { SPENT_US_MIN = 100 };
+    return host->options.preempt == NULL &&
+           host->spent_us >= SPENT_US_MIN + host->options.free_cpu_us;
 }
 
 /* Publishes the hook list, app list and metrics to other threads. Called periodically, after the

@@ -175,7 +175,7 @@ enum err app_new(struct script_host *host, const struct script_app *spec, enum a
     app->generation = 1;
     app->serial = ++host->app_serials;
     app->load_seq = host->event_seq;
-    run_queue_init(&app->schedule);
+    run_queue_init(app);
     TAILQ_INIT(&app->tasks);
     TAILQ_INIT(&app->spare_tasks);
     TAILQ_INIT(&app->exited_tasks);

@@ -16,6 +16,9 @@ enum {
     INSTRUCTIONS_PER_STEP = 10000,
 };
 
+/* A slice that is this many times too long cannot be due to the resolution of the timer. */
+enum { OVERRUN_SLICES = 10 };
+
 /* The CPU time at the start of the slice has not been sampled yet. */
 #define NOT_READ UINT64_MAX
 
@@ -256,10 +259,12 @@ void preempt_end(struct task *task)
 {
     struct script_host *host = task->app->host;
     ASSERT(host->current == task);
+    const uint64_t slice_us = preempt_used_us(task) - task->burst_us;
     if (counts_instructions(host)) {
-        host->spent_us += preempt_used_us(task) - task->burst_us;
+        host->spent_us += slice_us;
     }
-    task->burst_us = preempt_used_us(task);
+    task->burst_us += slice_us;
+    task->has_overrun |= slice_us >= OVERRUN_SLICES * host->options.limits.slice_us;
     set_running(host, NULL);
     host->current = NULL;
 }

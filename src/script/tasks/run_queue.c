@@ -5,19 +5,36 @@
 
 enum { BUSY_US_MAX = 100000, REST_DIVISOR = 10, REST_US_MAX = 100000 };
 
-/* A preempted task blocks its whole app, so it does not wait behind the tasks of other users. */
-static struct task_list *host_queue_of(const struct task *task)
+/* ---- queues ---------------------------------------------------------------------------------- */
+
+static void request_turn(struct app *app)
 {
-    struct script_host *host = task->app->host;
-    bool is_limited = task->user != SHARE_EXEMPT && task != task->app->schedule.preempted;
-    return is_limited ? &host->users_ready : &host->ready;
+    if (!app->schedule.awaits_turn) {
+        app->schedule.awaits_turn = true;
+        TAILQ_INSERT_TAIL(&app->host->turns, app, schedule.turn_link);
+    }
+}
+
+static void withdraw_turn(struct app *app)
+{
+    if (app->schedule.awaits_turn) {
+        app->schedule.awaits_turn = false;
+        TAILQ_REMOVE(&app->host->turns, app, schedule.turn_link);
+    }
+}
+
+static struct task_list *queue_of(const struct task *task)
+{
+    struct app_schedule *s = &task->app->schedule;
+    return task->user != SHARE_EXEMPT ? &s->users_ready : &s->ready;
 }
 
 void run_queue_add(struct task *task)
 {
     if (task->queue == NULL) {
-        task->queue = host_queue_of(task);
+        task->queue = queue_of(task);
         TAILQ_INSERT_TAIL(task->queue, task, run_link);
+        request_turn(task->app);
     }
 }
 
@@ -29,44 +46,154 @@ void run_queue_remove(struct task *task)
     }
 }
 
-bool run_queue_admit(struct task *task)
+/* Returns the postponed tasks to the front of their queues, which preserves their order. */
+static void on_rest_ended(struct deadline *d)
 {
-    struct app_schedule *s = &task->app->schedule;
-    bool may_run =
-        s->preempted != NULL ? task == s->preempted : task->is_urgent || !deadline_is_set(&s->rest);
+    struct app *app = (struct app *)((char *)d - offsetof(struct app, schedule.rest));
+    struct task *task;
+    while ((task = TAILQ_LAST(&app->schedule.postponed, task_list)) != NULL) {
+        run_queue_remove(task);
+        task->queue = queue_of(task);
+        TAILQ_INSERT_HEAD(task->queue, task, run_link);
+        request_turn(app);
+    }
+}
+
+void run_queue_init(struct app *app)
+{
+    struct app_schedule *s = &app->schedule;
+    *s = (struct app_schedule){.rest.fire = on_rest_ended};
+    TAILQ_INIT(&s->ready);
+    TAILQ_INIT(&s->users_ready);
+    TAILQ_INIT(&s->postponed);
+}
+
+void run_queue_close(struct app *app)
+{
+    withdraw_turn(app);
+    deadline_clear(&app->host->deadlines, &app->schedule.rest);
+}
+
+/* ---- turns ----------------------------------------------------------------------------------- */
+
+/* Times are host_now_us(), plus the simulated CPU time that the clock does not include yet. */
+struct turn {
+    struct app *app;
+    uint64_t now_us;
+    uint64_t end_us;
+};
+
+static struct turn begin_turn(struct app *app)
+{
+    const uint64_t now_us = host_now_us(app->host) + app->host->spent_us;
+    return (struct turn){app, now_us, now_us + app->host->options.limits.slice_us};
+}
+
+static bool is_over(const struct turn *turn)
+{
+    return turn->now_us >= turn->end_us || turn->app->schedule.preempted != NULL ||
+           host_should_charge_cpu(turn->app->host);
+}
+
+static bool has_ready_tasks(const struct app_schedule *s)
+{
+    return !TAILQ_EMPTY(&s->ready) || !TAILQ_EMPTY(&s->users_ready);
+}
+
+/* Dequeues a task, and runs it for one slice unless it must be postponed. May free the task. */
+static void run_or_postpone(struct turn *turn, struct task *task)
+{
+    struct script_host *host = turn->app->host;
+    struct app_schedule *s = &turn->app->schedule;
     run_queue_remove(task);
-    if (!may_run) {
-        task->queue = &s->postponed;
-    } else if (task != s->preempted) {
-        task->queue = heap_claim_admit(task);
+    if (task != s->preempted) {
+        const bool must_rest = deadline_is_set(&s->rest) && !task->is_urgent;
+        task->queue = must_rest ? &s->postponed : heap_claim_admit(task);
     }
     if (task->queue != NULL) {
         TAILQ_INSERT_TAIL(task->queue, task, run_link);
+        return;
     }
-    return task->queue == NULL;
+    task_run(task, turn->now_us - host->spent_us);
+    turn->now_us = host_now_us(host) + host->spent_us;
 }
 
-/* Returns the postponed tasks to the front of the host's queues, which preserves their order. */
-static void resume_postponed(struct app_schedule *s)
+/* Tasks that become ready meanwhile wait for the next turn, so that hooks and timers can start. */
+static void run_own_tasks(struct app *app)
 {
-    struct task *task;
-    while ((task = TAILQ_LAST(&s->postponed, task_list)) != NULL) {
-        run_queue_remove(task);
-        task->queue = host_queue_of(task);
-        TAILQ_INSERT_HEAD(task->queue, task, run_link);
+    struct task_list *queue = &app->schedule.ready;
+    struct turn turn = begin_turn(app);
+    struct task *task, *last = TAILQ_LAST(queue, task_list);
+    do {
+        task = TAILQ_FIRST(queue);
+        run_or_postpone(&turn, task); /* Only the address of the task is used below. */
+    } while (task != last && !TAILQ_EMPTY(queue) && !is_over(&turn));
+}
+
+static void move_to_back(struct task_list *queue, share_id user)
+{
+    struct task_list moved = TAILQ_HEAD_INITIALIZER(moved);
+    for (struct task *task = TAILQ_FIRST(queue), *next; task != NULL; task = next) {
+        next = TAILQ_NEXT(task, run_link);
+        if (task->user == user) {
+            TAILQ_REMOVE(queue, task, run_link);
+            TAILQ_INSERT_TAIL(&moved, task, run_link);
+        }
+    }
+    TAILQ_CONCAT(queue, &moved, run_link);
+}
+
+/* If the time runs out, the user whose task ran last moves to the back of the queue. */
+static void run_users_tasks(struct app *app)
+{
+    enum { TASKS_MAX = 256 };
+    struct task_list *queue = &app->schedule.users_ready;
+    struct turn turn = begin_turn(app);
+    for (int i = 0; i < TASKS_MAX && !TAILQ_EMPTY(queue); i++) {
+        const share_id user = TAILQ_FIRST(queue)->user;
+        run_or_postpone(&turn, TAILQ_FIRST(queue));
+        if (is_over(&turn)) {
+            move_to_back(queue, user);
+            return;
+        }
     }
 }
 
-static void on_rest_ended(struct deadline *d)
+static void run_turn(struct app *app)
 {
-    resume_postponed((struct app_schedule *)((char *)d - offsetof(struct app_schedule, rest)));
+    struct app_schedule *s = &app->schedule;
+    /* A queue whose burst continues starts no other, or two long bursts in a row could keep the other
+     * queue waiting forever. */
+    const struct task_list *continued = s->preempted != NULL ? queue_of(s->preempted) : NULL;
+    if (continued != NULL) {
+        struct turn turn = begin_turn(app);
+        run_or_postpone(&turn, s->preempted);
+    }
+    if (s->preempted == NULL && continued != &s->ready && !TAILQ_EMPTY(&s->ready)) {
+        run_own_tasks(app);
+    }
+    if (s->preempted == NULL && continued != &s->users_ready && !TAILQ_EMPTY(&s->users_ready)) {
+        run_users_tasks(app);
+    }
+    /* The app has kept its place until now, so it goes behind the apps that its tasks have woken. */
+    withdraw_turn(app);
+    if (has_ready_tasks(s)) {
+        request_turn(app);
+    }
 }
 
-void run_queue_init(struct app_schedule *schedule)
+void run_queue_run_round(struct script_host *host)
 {
-    *schedule = (struct app_schedule){.rest.fire = on_rest_ended};
-    TAILQ_INIT(&schedule->postponed);
+    struct app *app, *last = TAILQ_LAST(&host->turns, app_list);
+    while ((app = TAILQ_FIRST(&host->turns)) != NULL) {
+        run_turn(app);
+        if (app == last || host_should_charge_cpu(host)) {
+            break;
+        }
+    }
 }
+
+/* ---- bursts ---------------------------------------------------------------------------------- */
 
 void run_queue_preempt(struct task *task)
 {
@@ -82,7 +209,8 @@ void run_queue_end_burst(struct task *task)
 {
     struct script_host *host = task->app->host;
     struct app_schedule *s = &task->app->schedule;
-    if (s->urgent_count > 0 && task->burst_us >= host->options.limits.slice_us) {
+    if (task->has_overrun ||
+        (s->urgent_count > 0 && task->burst_us >= host->options.limits.slice_us)) {
         s->busy_us += task->burst_us;
     }
     if (s->busy_us >= BUSY_US_MAX) {
@@ -93,11 +221,10 @@ void run_queue_end_burst(struct task *task)
         s->busy_us = 0;
     }
     task->burst_us = task->exempt_us = 0;
-    task->is_slow = false;
+    task->is_slow = task->has_overrun = false;
     if (s->preempted == task) {
         s->preempted = NULL;
         s->blocked_us += task->is_urgent ? 0 : host_now_us(host) - s->preempted_at_us;
-        resume_postponed(s);
     }
 }
 

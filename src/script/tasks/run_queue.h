@@ -1,12 +1,17 @@
-/* The queues of ready tasks, and the rules that decide whether a task may run now.
+/* The queues of ready tasks, and the rules that decide which task runs next.
+ *
+ * Apps take turns. A turn runs the app's ready tasks in order, and ends when they have used one time
+ * slice together, so an app gains nothing by having many tasks. The tasks that serve clients with
+ * per-user limits follow in a queue of their own, with a second slice.
  *
  * Code between two yields (a "burst") is atomic within its app. While a task is preempted, other
- * apps run, but the other tasks of its app are postponed until the burst ends.
+ * apps run, but the turns of its app continue only that task.
  *
  * Long bursts must not starve the renewal of the app's leases, however many tasks are ready. The
  * tasks that maintain leases are therefore marked as urgent, as is the mk.on_reload callback. Each
  * time an app with urgent tasks has accumulated 100 ms of long bursts, it rests for a tenth of that
- * time, and only its urgent tasks run. */
+ * time, and only its urgent tasks run. So does any app after bursts that could not be preempted,
+ * because each reply to another app would otherwise wait for one of them. */
 #ifndef MK_SCRIPT_TASKS_RUN_QUEUE_H
 #define MK_SCRIPT_TASKS_RUN_QUEUE_H
 
@@ -16,28 +21,37 @@
 
 #include "script/tasks/deadlines.h"
 
+struct app;
+struct script_host;
 struct task;
 TAILQ_HEAD(task_list, task);
 
 /* The scheduling state of one app. */
 struct app_schedule {
-    struct task *preempted;     /* task in the middle of a burst, or NULL */
-    struct task_list postponed; /* ready tasks that wait for the end of a burst or a rest */
-    uint64_t preempted_at_us;   /* time of the first preemption of that burst */
+    struct task_list ready;
+    struct task_list users_ready; /* ready tasks that serve clients with per-user limits */
+    struct task_list postponed;   /* ready tasks that wait for the end of a rest */
+    bool awaits_turn;             /* the app is in host->turns */
+    TAILQ_ENTRY(app) turn_link;
+    struct task *preempted;   /* task in the middle of a burst, or NULL */
+    uint64_t preempted_at_us; /* time of the first preemption of that burst */
     uint64_t blocked_us; /* total time for which tasks that are not urgent have blocked the app */
     uint32_t urgent_count;
     uint64_t busy_us;     /* CPU time of the long bursts since the last rest */
     struct deadline rest; /* set during a rest */
 };
 
-void run_queue_init(struct app_schedule *schedule);
+void run_queue_init(struct app *app);
+/* Call this when the app has no tasks left. */
+void run_queue_close(struct app *app);
 
-/* Appends a task to the appropriate queue of its host, unless it is already queued. */
+/* Appends a task to the appropriate queue of its app, unless it is already queued. */
 void run_queue_add(struct task *task);
 /* Does nothing if the task is not queued. */
 void run_queue_remove(struct task *task);
-/* Dequeues a task, and returns true if it may run now. Otherwise, postpones it. */
-bool run_queue_admit(struct task *task);
+
+/* Gives one turn to each app that awaits one. Returns early if host_should_charge_cpu(). */
+void run_queue_run_round(struct script_host *host);
 
 /* Queues a task whose time slice has expired in the middle of a burst. */
 void run_queue_preempt(struct task *task);

@@ -1,4 +1,4 @@
-/* Tasks: coroutines scheduled round-robin in time slices (run_queue.h).
+/* Tasks: coroutines scheduled in time slices (run_queue.h).
  *
  * A task is a full userdata, anchored in the registry until it finishes so that C lists can point
  * to it. A finished hook task that Lua has never referenced stays anchored as a spare, because
@@ -147,6 +147,7 @@ struct task {
     uint64_t burst_us;  /* CPU time of completed slices since the last yield */
     uint64_t exempt_us; /* part of the burst that does not count toward the budget */
     bool is_slow;       /* the burst has exceeded limits.warning_us */
+    bool has_overrun;   /* one of its slices was far too long, because it could not be preempted */
     uint32_t blocked;   /* number of enclosing non-yieldable frames */
     bool closing;
     lua_State **nest; /* active nested coroutines, outermost first */
@@ -280,8 +281,8 @@ void task_try_finish(struct task *task);
 /* Finishes a TASK_ENDING task without waiting for its processes or children. */
 void task_force_finish(struct task *task);
 
-/* Runs a task for one time slice. The task must have been admitted by run_queue_admit(). */
-void task_run(struct task *task);
+/* Runs a ready task, which is in no queue, for one time slice. May free the task. */
+void task_run(struct task *task, uint64_t now_us);
 /* Closes and drops all tasks of an app before its Lua state is closed. */
 void task_drop_all(struct app *app);
 

@@ -376,10 +376,9 @@ static void warn_if_slow(struct task *task)
                fields, sizeof fields / sizeof *fields);
 }
 
-static void note_activity(struct task *task)
+static void note_activity(struct task *task, uint64_t now_us)
 {
     enum { STALL_MIN_US = 1000000 }; /* Keeps the search for processes off the hot path. */
-    uint64_t now_us = host_now_us(task->app->host);
     for (; task != NULL; task = task->parent) {
         uint64_t gap_us = now_us - task->active_us;
         if (task->is_owner && gap_us > STALL_MIN_US && gap_us > task->stall_us &&
@@ -390,7 +389,7 @@ static void note_activity(struct task *task)
     }
 }
 
-void task_run(struct task *task)
+void task_run(struct task *task, uint64_t now_us)
 {
     struct app *app = task->app;
     ASSERT(task->state == TASK_READY);
@@ -410,7 +409,7 @@ void task_run(struct task *task)
     task->arguments = 0;
     int results = 0;
     observe_leader_work(task);
-    note_activity(task);
+    note_activity(task, now_us);
     uint64_t allocated_bytes = app->memory.allocated_bytes;
     const size_t limit_bytes = app->memory.limit_bytes;
     app->memory.limit_bytes = task->is_console ? app->console_limit_bytes : limit_bytes;
@@ -448,7 +447,7 @@ void task_drop_all(struct app *app)
         drop_resources(task);
         task->state = TASK_ENDED;
     }
-    deadline_clear(&app->host->deadlines, &app->schedule.rest);
+    run_queue_close(app);
     TAILQ_INIT(&app->tasks);
     app->tasks_count = 0;
 }
