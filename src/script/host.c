@@ -574,7 +574,9 @@ static void publish_problems(struct script_host *host)
     }
     cleanup_problems_check_health(host, &problems);
     const bool can_change = hooks_check_health(host, &problems) ||
-                            problems_find(&problems, PROBLEM_SCRIPT_ERROR, NULL) != NULL;
+                            problems_find(&problems, PROBLEM_SCRIPT_ERROR, NULL) != NULL ||
+                            problems_find(&problems, PROBLEM_APP_LIMIT, NULL) != NULL ||
+                            problems_find(&problems, PROBLEM_APP_BUSY, NULL) != NULL;
     pthread_mutex_lock(&host->publish_lock);
     host->problems_can_change = can_change;
     problems_close(&host->published_problems);

@@ -15,6 +15,7 @@
 #include "base/rng.h"
 #include "lua/meter.h"
 #include "script/apps/memory_pressure.h"
+#include "script/apps/overuse.h"
 #include "script/apps/sources.h"
 #include "script/debug/line_counts.h"
 #include "script/hooks/event_kinds.h"
@@ -112,6 +113,7 @@ struct app {
     lua_State *main;
     struct memory memory;
     struct memory_pressure pressure;
+    struct overuse overuse;
     size_t console_limit_bytes;  /* memory limit while a task of the console runs */
     struct log_limit failures;   /* rate limit for app_protect() errors */
     struct log_limit slow_tasks; /* rate limit for warnings about long bursts */
@@ -134,8 +136,9 @@ struct app {
     uint64_t tasks_killed;
     uint32_t extra_tasks; /* allowed in addition to limits.tasks_max */
     enum app_state state;
-    char *failure;   /* APP_FAILED: the error */
-    char *traceback; /* APP_FAILED: stack trace; may be NULL */
+    char *failure;     /* APP_FAILED: the error */
+    char *traceback;   /* APP_FAILED: stack trace; may be NULL */
+    bool is_exhausted; /* APP_FAILED: see app_mark_exhausted() */
     bool main_ended;
     bool traces_only_errors;
     enum app_phase phase;

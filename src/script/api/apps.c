@@ -114,7 +114,7 @@ static int host_app(lua_State *L)
     set_bool(L, "has_unsaved_hooks", positions_await_save(app));
     set_bool(L, "main_ended", app->main_ended);
     set_bool(L, "reload_failed", app->reload_error != NULL);
-    set_bool(L, "is_exhausted", app->pressure.is_exhausted);
+    set_bool(L, "is_exhausted", app->is_exhausted);
     set_bytes(L, "policy", slice_bytes(app->reconfigure_policy));
     set_text(L, "failure", app->failure);
     if (app->uncaught.message != NULL) {

@@ -258,6 +258,33 @@ void app_mark_failed(struct app *app, const char *failure, const char *traceback
     }
 }
 
+void app_mark_exhausted(struct app *app, const char *reason, const struct task_location *at)
+{
+    if (app->state != APP_RUNNING || app->host->manager == NULL) {
+        return;
+    }
+    char suffix[LOCATION_SUFFIX_BYTES], text[sizeof app->last_error];
+    snprintf(text, sizeof text, "%s%s", reason, location_suffix(at, suffix));
+    set_state(app, APP_FAILED);
+    app->is_exhausted = true;
+    app->failure = alloc_string(text); /* It cannot contain a secret. */
+    const struct log_field fields[] = {log_text("app", app->name), log_text("reason", text)};
+    report_log(app, LOG_LEVEL_ERROR, bytes_of_string("restarting the application"), fields, 2);
+}
+
+void app_prepare_stop(struct app *app, struct app *successor)
+{
+    if (!app->is_exhausted) {
+        return;
+    }
+    memory_set_limit(&app->memory, app->memory.limit_bytes + app->memory.limit_bytes / 8);
+    if (successor != NULL) {
+        snprintf(successor->last_error, sizeof successor->last_error, "restarted because %s",
+                 app->failure);
+        successor->last_error_us = host_now_us(app->host);
+    }
+}
+
 void app_set_uncaught(struct app *app, const char *message, const char *traceback)
 {
     free(app->uncaught.message);
@@ -278,7 +305,7 @@ void app_check_health(const struct app *app, struct problems *out)
     const char *name = app->name;
     /* A faulty deployed app runs on every node, so its failure must not take nodes out of
      * service. */
-    bool affects_readiness = app->kind == SCRIPT_APP_LOCAL && !app->pressure.is_exhausted;
+    bool affects_readiness = app->kind == SCRIPT_APP_LOCAL && !app->is_exhausted;
     if (app->failure != NULL) {
         struct problem *problem = problems_add(out, PROBLEM_APP_FAILED, name,
                                                "application \"%s\" failed: %s", name, app->failure);
@@ -298,6 +325,7 @@ void app_check_health(const struct app *app, struct problems *out)
                      name, app->generation, app->reload_error);
     }
     memory_pressure_check_health(app, out);
+    overuse_check_health(app, out);
     dead_tasks_check_health(app, out);
     problems_add_all(out, &app->reports);
 }

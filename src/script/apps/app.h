@@ -12,6 +12,12 @@ enum err app_new(struct script_host *host, const struct script_app *spec, enum a
 void app_mark_started(struct app *app);
 /* Records a failure of the main chunk. traceback may be NULL. */
 void app_mark_failed(struct app *app, const char *failure, const char *traceback);
+/* Fails a running app that has used up its memory or CPU time, so that the app manager restarts it
+ * without its saved state. reason can follow "because". Does nothing without a manager. */
+void app_mark_exhausted(struct app *app, const char *reason, const struct task_location *at);
+/* Gives an exhausted app the memory to stop its work. Its successor, which may be NULL, reports the
+ * restart for a while. */
+void app_prepare_stop(struct app *app, struct app *successor);
 /* Replaces app->uncaught with copies of the arguments, which may be NULL. */
 void app_set_uncaught(struct app *app, const char *message, const char *traceback);
 /* Records that the app has access to the secrets described by script_app.secrets. NULL has no

@@ -1,11 +1,9 @@
 #include "script/apps/memory_pressure.h"
 
-#include <stdio.h>
 #include <string.h>
 
 #include "script/apps/app.h"
 #include "script/debug/task_info.h"
-#include "script/report.h"
 #include "script/tasks/task.h"
 
 /* Percentages of the limit. A table that doubles needs three times its size, so a leak can hit the
@@ -14,8 +12,6 @@ enum { LARGE = 25, HIGH_ENDS = 70, HIGH_BEGINS = 80, FULL = 90 };
 enum { STEP_US = 250000, STEP_KIB = 256, REFUSALS_MAX = 3 };
 /* The longest time for which a request, or a series of overlapping ones, prevents a restart. */
 enum { REQUEST_US = 30000000 };
-
-static const char failure[] = "it exhausted its memory (limits.script_memory_bytes)";
 
 static bool exceeds(const struct app *app, unsigned percent)
 {
@@ -54,7 +50,7 @@ static bool is_moving_stack(lua_State *L, size_t held_bytes)
 
 void memory_pressure_on_refusal(struct memory *memory, size_t held_bytes)
 {
-    const struct app *app = (struct app *)((char *)memory - offsetof(struct app, memory));
+    struct app *app = (struct app *)((char *)memory - offsetof(struct app, memory));
     struct task *task = app->host->current;
     if (task == NULL || task->app != app || task->failed || task->raising || task->closing) {
         return;
@@ -65,6 +61,8 @@ void memory_pressure_on_refusal(struct memory *memory, size_t held_bytes)
     }
     if (!is_moving) {
         task_info_locate_task(task, &task->failed_at);
+        app->pressure.refused_at =
+            serves_request(task) ? app->pressure.refused_at : task->failed_at;
     }
 }
 
@@ -134,13 +132,8 @@ static void check_exhaustion(struct app *app)
         lua_gc(app->main, LUA_GCCOLLECT); /* The data may have belonged to the task that failed. */
         app->pressure.refusals = cannot_grow(app) ? app->pressure.refusals + 1 : 0;
         if (is_full(app) || app->pressure.refusals >= REFUSALS_MAX) {
-            app->pressure.is_exhausted = true;
-            app_mark_failed(app, failure, NULL);
-            const struct log_field name = log_text("app", app->name);
-            report_log(
-                app, LOG_LEVEL_ERROR,
-                bytes_of_string("restarting the application because it exhausted its memory"),
-                &name, 1);
+            app_mark_exhausted(app, "it exhausted its memory (limits.script_memory_bytes)",
+                               &app->pressure.refused_at);
         }
     }
     app->pressure.has_lost_task = app->memory.has_run_out = false;
@@ -171,22 +164,9 @@ void memory_pressure_update(struct app *app)
 
 void memory_pressure_check_health(const struct app *app, struct problems *out)
 {
-    if (app->pressure.is_high && !app->pressure.is_exhausted) {
+    if (app->pressure.is_high && !app->is_exhausted) {
         problems_add(out, PROBLEM_APP_MEMORY_LOW, app->name,
                      "application \"%s\" uses most of its %zu MiB of memory", app->name,
                      app->memory.limit_bytes >> 20);
-    }
-}
-
-void memory_pressure_on_stop(struct app *app, struct app *successor)
-{
-    if (!app->pressure.is_exhausted) {
-        return;
-    }
-    memory_set_limit(&app->memory, app->memory.limit_bytes + app->memory.limit_bytes / 8);
-    if (successor != NULL) {
-        snprintf(successor->last_error, sizeof successor->last_error, "restarted because %s",
-                 failure);
-        successor->last_error_us = host_now_us(app->host);
     }
 }

@@ -9,6 +9,8 @@
 #include <stddef.h>
 #include <stdint.h>
 
+#include "script/tasks/location.h"
+
 struct app;
 struct memory;
 struct problems;
@@ -21,7 +23,8 @@ struct memory_pressure {
     uint64_t excused_us;  /* since when requests have explained a full heap */
     uint64_t pressure_us; /* last time at which the heap was under pressure */
     size_t excused_bytes; /* size of the heap at that time, or 0 */
-    bool is_high, is_exhausted;
+    struct task_location refused_at; /* latest line of background work that lacked memory */
+    bool is_high;
     uint64_t step_us; /* time of the next forced step of the collector */
 };
 
@@ -35,8 +38,5 @@ void memory_pressure_on_slice(const struct task *task);
 /* Call this after each run of the host. It may collect garbage. */
 void memory_pressure_update(struct app *app);
 void memory_pressure_check_health(const struct app *app, struct problems *out);
-/* Gives an exhausted app the memory to stop its work. Its successor, which may be NULL, reports the
- * restart for a while. */
-void memory_pressure_on_stop(struct app *app, struct app *successor);
 
 #endif

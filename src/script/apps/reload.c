@@ -221,7 +221,7 @@ static int start_save(lua_State *L)
 static void begin_save(struct handover *h)
 {
     /* The saved state of an exhausted app would probably contain the leak. */
-    if (!h->old->pressure.is_exhausted && !app_protect(h->old, start_save, h)) {
+    if (!h->old->is_exhausted && !app_protect(h->old, start_save, h)) {
         err_format(&h->errmsg, ERR_TOO_LARGE,
                    "not enough memory to call the mk.on_reload callback");
         enter_phase(h, PHASE_FAILED);
@@ -293,7 +293,7 @@ static void stop_old_generation(struct handover *h)
     if (h->old == NULL) {
         return;
     }
-    memory_pressure_on_stop(h->old, h->staged);
+    app_prepare_stop(h->old, h->staged);
     struct hook *hook;
     TAILQ_FOREACH (hook, &h->host->hooks, link) {
         if (hook->app == h->old && hook->kind == HOOK_LEAD) {

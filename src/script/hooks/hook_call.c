@@ -218,6 +218,10 @@ static void dispatch_event(struct hook *hook)
     } else if (hook->queue.count > 0) {
         struct queued_event *queued = event_queue_take(&hook->queue, 0);
         invoke_hook(hook, &(struct start){.hook = hook, .event = queued->event});
+        if (hook->call != NULL) { /* The app has had work since the event occurred. */
+            hook->call->waits_busily = true;
+            hook->call->waiting_since_us = queued->at_us;
+        }
         queued_event_release(queued);
     }
 }

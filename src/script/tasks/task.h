@@ -112,6 +112,7 @@ struct task {
     enum task_wake wake;
     uint64_t ticket; /* ID of the current or last wait */
     struct deadline alarm;
+    bool waits_busily;   /* its last wait was no pause; see apps/overuse.h */
     uint64_t request_id; /* pending request, or 0 */
     /* Optional callback to cancel the request if the wait ends before the reply arrives. */
     void (*cancel_request)(struct script_host *host, uint64_t request_id);

@@ -186,6 +186,7 @@ static void finalize_task(struct task *task)
             snprintf(task->kill_reason, sizeof task->kill_reason,
                      "killed: exceeded the CPU time limit of %" PRIu64 " ms",
                      preempt_budget_us(task) / 1000);
+            overuse_on_kill(task);
         }
     }
     bool kept = is_returned_hook(task) || app_protect(app, store_result, task);
@@ -405,6 +406,7 @@ void task_run(struct task *task, uint64_t now_us)
         return;
     }
     task->state = TASK_RUNNING;
+    task->waits_busily = false;
     int arguments = (int)task->arguments;
     task->arguments = 0;
     int results = 0;

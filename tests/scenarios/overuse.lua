@@ -1,0 +1,57 @@
+-- An app that keeps exceeding its CPU limit is restarted, and one that never pauses is reported.
+local t = require "moonkeeper.test"
+
+t.requires "sim"
+
+local function start(config, n)
+  local c = t.cluster { n = n or 1, limits = { script_budget_ms = 10 } }
+  c:allow_errors "CPU time limit"
+  c:start()
+  t.ok(c:deploy("spinner", "scripts/spinner.lua", { config = config, trial_ms = 0 }))
+  return c
+end
+
+local function generation(c) return t.ok(c:node(1):status()).apps[1].generation end
+
+local function find_cause(c, code)
+  for _, problem in ipairs(t.ok(c:node(1):status()).problems) do
+    if problem.code == code then return problem.cause end
+  end
+end
+
+t.it("an app whose tasks keep being killed is restarted with backoff [slow]", function()
+  local c <close> = start { way = "spinning", every_ms = 100 }
+  c:run_for(5000)
+  t.match(find_cause(c, "app_failed"), "CPU time limit.*spinner.lua:4")
+  t.gt(generation(c), 1)
+  t.lt(generation(c), 5)
+end)
+
+t.it("kills that are far apart do not restart an app [slow]", function()
+  local c <close> = start { way = "spinning", every_ms = 31000 }
+  c:run_for(4 * 31000 + 1000)
+  t.eq(#c:events { name = "error" }, 4)
+  t.eq(generation(c), 1)
+end, { timeout_ms = 200000 })
+
+t.it("the console cannot fail an app", function()
+  local c <close> = start { way = "writing" }
+  for _ = 1, 4 do c:node(1):call("app_console", "n1", "spinner", "while true do end") end
+  c:run_for(2000)
+  t.eq(generation(c), 1)
+end)
+
+t.it("a commit hook that triggers itself makes its app busy [slow]", function()
+  local c <close> = start { way = "echoing" }
+  c:run_for(11000)
+  t.match(find_cause(c, "app_busy"), '"spinner".*spinner.lua:9')
+end)
+
+t.it("an app that waits for changes or for a quorum is not busy [slow]", function()
+  local c <close> = start({ way = "writing following" }, 3)
+  c:run_for(11000)
+  t.eq(find_cause(c, "app_busy"), nil)
+  c:isolate(1)
+  c:run_for(21000)
+  t.eq(find_cause(c, "app_busy"), nil)
+end)
