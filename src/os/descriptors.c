@@ -6,7 +6,7 @@ enum {
     ACCEPTED_MAX = 256,
     SOCKETS_MAX = 1024,
     /* Descriptors for internal use: three per child process, one per script request. */
-    OWN_MAX = 2048,
+    OWN_MAX = 3072,
     CLIENTS_SHARE = 8, /* share in sixteenths; applies when the open file limit is too low */
     HTTP_SHARE = 3,
     ACCEPTED_SHARE = 2,

@@ -65,7 +65,7 @@ static inline void guardian_record_crash(struct guardian_crashes *d, uint64_t wo
     }
 }
 
-enum { GUARDIAN_CLEANUPS_MAX = 256, GUARDIAN_PROXIES_MAX = 256, GUARDIAN_SECRETS_MAX = 64 };
+enum { GUARDIAN_CLEANUPS_MAX = 512, GUARDIAN_PROXIES_MAX = 512, GUARDIAN_SECRETS_MAX = 64 };
 
 /* Stands for a surviving program of a runner, whose process ID is unknown. */
 enum { GUARDIAN_PID_OF_RUNNER = -1 };

@@ -30,6 +30,9 @@ struct http_field {
 
 enum { HTTP_FIELDS_MAX = 100, HTTP_FIELD_BYTES_MAX = 16 << 10, HTTP_BODY_BYTES_MAX = 16 << 20 };
 
+/* Requests in progress. An implementation must accept more, so that one app cannot use them all. */
+enum { HTTP_REQUESTS_PER_APP_MAX = 256 };
+
 /* Optional paths that affect the connection. The simulator ignores them. */
 enum http_path {
     HTTP_UNIX_SOCKET, /* replaces the URL's host and port, and any proxy */

@@ -26,8 +26,8 @@ enum process_stream { PROCESS_STDOUT, PROCESS_STDERR, PROCESS_STREAMS };
 /* Maximum unread bytes buffered per stream before the child blocks. */
 enum { PROCESS_UNREAD_MAX = 65536 };
 
-/* Maximum number of running processes of a node. A further start fails with ERR_BUSY. */
-enum { PROCESS_RUNNING_MAX = 256 };
+/* Running processes of an app and of a node. A further start fails with ERR_BUSY. */
+enum { PROCESS_PER_APP_MAX = 256, PROCESS_RUNNING_MAX = 2 * PROCESS_PER_APP_MAX };
 
 enum { PROCESS_SCOPES_MAX = 16, PROCESS_CLEANUPS_MAX = 63 };
 

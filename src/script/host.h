@@ -123,6 +123,9 @@ struct app {
     struct task_list exited_tasks; /* pending exit notifications; see task_notify_exit() */
     struct task *exit_waiter;      /* task waiting for exit notifications, or NULL */
     uint32_t tasks_count;
+    uint32_t hooks_count;
+    uint32_t requests_counts[REQUEST_KINDS]; /* pending; see tasks/request.h */
+    size_t requests_bytes;
     struct script_socket_list sockets; /* open sockets, newest first */
     uint32_t sockets_count;
     uint64_t socket_ids;
@@ -133,6 +136,7 @@ struct app {
     uint64_t anonymous_errors;      /* the part of `errors` that unauthenticated requests caused */
     struct log_limit anonymous_log; /* rate limit for logging those errors */
     struct log_limit error_lines;   /* rate limit for logging all other errors */
+    struct log_limit own_lines;     /* rate limit for the lines that the script logs */
     uint64_t tasks_killed;
     uint32_t extra_tasks; /* allowed in addition to limits.tasks_max */
     enum app_state state;

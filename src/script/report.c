@@ -4,6 +4,7 @@
 #include <stdio.h>
 #include <string.h>
 
+#include "base/min.h"
 #include "script/apps/manager.h"
 #include "script/debug/log_buffer.h"
 #include "script/debug/span.h"
@@ -181,6 +182,29 @@ void report_log(const struct app *app, enum log_level level, struct bytes messag
                                       .fields_count = fields_count};
     log_buffer_add(host->log_buffer, &record);
     log_write(host->options.log, level, message, fields, fields_count);
+}
+
+void report_own_line(struct app *app, enum log_level level, struct bytes message,
+                     const struct log_field *fields, size_t fields_count)
+{
+    enum { LINES_MAX = 10000, BYTES_PER_LINE = 500 };
+    struct log_limit *limit = &app->own_lines;
+    if (!log_limit_allows_burst(limit, host_now_us(app->host), LINES_MAX)) {
+        overuse_on_limit(app, LINES_MAX, "log lines in 10 s");
+        return;
+    }
+    if (limit->last_suppressed > 0) {
+        const struct log_field notice[] = {log_text("app", app->name),
+                                           log_u64("lines", limit->last_suppressed)};
+        report_log(app, LOG_LEVEL_WARN, bytes_of_string("dropped log lines of the application"),
+                   notice, 2);
+    }
+    size_t size_bytes = message.size;
+    for (size_t i = 0; i < fields_count; i++) {
+        size_bytes += fields[i].kind == LOG_FIELD_TEXT ? fields[i].text.size : 0;
+    }
+    limit->allowed += (uint32_t)min_u64(size_bytes / BYTES_PER_LINE, LINES_MAX);
+    report_log(app, level, message, fields, fields_count);
 }
 
 struct uncaught {

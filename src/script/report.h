@@ -42,6 +42,11 @@ size_t report_fields(const struct app *app, const struct task *task,
 void report_log(const struct app *app, enum log_level level, struct bytes message,
                 const struct log_field *fields, size_t fields_count);
 
+/* Like report_log(), for a line that the script itself logs. Drops the line if the app has reached
+ * its limit. A later line reports the number of dropped ones. */
+void report_own_line(struct app *app, enum log_level level, struct bytes message,
+                     const struct log_field *fields, size_t fields_count);
+
 /* Returns app_public_error() for an error that is not passed to report_error(). If the text is
  * withheld, logs it, so that administrators can still read it. traceback may be NULL. */
 const char *report_withhold(struct app *app, const char *where, const char *message,

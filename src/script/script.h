@@ -91,6 +91,8 @@ void script_request_free(struct script_request *request);
 
 /* Number of requests beyond requests_max that tasks may have pending to maintain their leases. */
 enum { SCRIPT_URGENT_REQUESTS_MAX = 4096 };
+/* Data of an app's pending requests, including the largest responses that it accepts over HTTP. */
+enum { SCRIPT_REQUESTS_BYTES_MAX = 256 << 20 };
 
 struct script_limits {
     uint64_t slice_us;        /* CPU time slice; default 2 ms */
@@ -100,7 +102,7 @@ struct script_limits {
     uint32_t events_max;      /* queued events per host and per hook; default 1024 */
     uint32_t commits_max;     /* commits buffered for hooks; default 4096 */
     uint32_t tasks_max;       /* tasks per app; default 20000 */
-    uint32_t requests_max;    /* pending requests per host; default 16384 */
+    uint32_t requests_max;    /* pending requests per app; default 16384 */
     uint64_t lease_margin_us; /* safety margin before lease expiry; default 10 ms */
 };
 

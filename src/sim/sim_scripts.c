@@ -75,6 +75,7 @@ static void report_queues(struct sim_scripts *s)
     script_host_stats(s->host, &stats);
     p->watch->scripts_ran(p->watch->ctx, p->options.host,
                           &(struct sim_script_queues){
+                              .apps = stats.apps,
                               .events = stats.events_waiting,
                               .commits = stats.commits_held,
                               .pending = stats.requests_pending,

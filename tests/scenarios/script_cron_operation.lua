@@ -1,4 +1,5 @@
 -- Placement, operator commands, maintenance and scale of the bundled cron script, with the default timeouts.
+local process_slots = require "lib.process_slots"
 local t = require "moonkeeper.test"
 local mk = require "moonkeeper"
 local cron = require "lib.cron"
@@ -59,14 +60,6 @@ local function cancel(c, name) command(c, "cancel", { id = cron.runs(c, name)[1]
 local function label(c, id, ...) control(c, ("node/n%d/labels"):format(id), { labels = { ... } }) end
 local function drain(c, id) control(c, ("node/n%d/drain"):format(id), { state = "draining" }) end
 local function drain_reasons(c, id) return c:node(id):status().apps[1].drain.reasons end
-
-local function use_up_processes(c, id)
-  t.ok(c:node(id):eval [[mk.timer.after(0, function()
-    for _ = 1, 256 do mk.exec.spawn({ "hog" }, { stdout = "drop", stderr = "drop" }) end
-    mk.task.event():wait()
-  end) return true]])
-  c:run_for(1000)
-end
 
 local function nodes_of(c, program)
   local nodes = {}
@@ -169,10 +162,10 @@ t.describe("placement", function()
     local c <close>, _, follower, other = start({ jobs = { job("a", { labels = { "db" } }) } },
       { a = { run_ms = 100 }, hog = {} })
     label(c, follower, "db")
-    use_up_processes(c, follower)
+    process_slots.use_up(c, follower)
     request(c, "a")
     t.eq({ cron.runs(c, "a")[1].state, #c:programs "a" }, { "running", 0 })
-    t.match(problems(c, follower, 4000)["cron/(processes)"].cause, "limit of 256 processes")
+    t.match(problems(c, follower, 4000)["cron/(processes)"].cause, "limit on processes")
     t.eq({ cron.runs(c, "a")[1].state, cron.runs(c, "a")[1].attempt }, { "queued", 0 })
     label(c, other, "db")
     t.eq(problems(c, follower, 15000), {})
@@ -183,7 +176,7 @@ t.describe("placement", function()
   t.it("reaches a busier node if several nodes have no process slot", function()
     local c <close> = start({ jobs = { job("a", { spread = true }), job("long", { nodes = { "n3" } }) } },
       { a = { run_ms = 100 }, hog = {}, long = {} })
-    for id = 1, 2 do use_up_processes(c, id) end
+    for id = 1, 2 do process_slots.use_up(c, id) end
     request(c, "long")
     request(c, "a")
     c:run_for(8000)
@@ -194,7 +187,7 @@ t.describe("placement", function()
     local c <close>, _, follower = start({ jobs = { job("a", { schedule = "@hourly", missed = "skip",
       window_ms = 5000, labels = { "db" } }) } }, { a = { run_ms = 100 }, hog = {} })
     label(c, follower, "db")
-    use_up_processes(c, follower)
+    process_slots.use_up(c, follower)
     c:run_until(function() return cron.state(c, "a").running end, 20000, "the claim")
     c:run_for(300)
     c:isolate(follower)

@@ -1,4 +1,5 @@
 -- Placement, maintenance and long queues in the bundled tasks script.
+local process_slots = require "lib.process_slots"
 local t = require "moonkeeper.test"
 local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
@@ -154,14 +155,8 @@ t.describe("a draining node", function()
 
   t.it("returns a task that was waiting for a process slot", function()
     local c <close> = start()
-    c:program("filler", {})
-    t.ok(c:node(2):eval [[
-      return mk.task.spawn(function()
-        repeat until not mk.exec.spawn({ "filler" }, { stdout = "drop", stderr = "drop" })
-        mk.task.event():wait()
-      end) and true
-    ]])
-    c:run_for(2000)
+    c:program("hog", {})
+    process_slots.use_up(c, 2)
     local id = tasks.submit(c, { kind = "greet" })
     t.eq(tasks.wait(c, id, "running").node, "n2")
     t.ok(c:drain(2))

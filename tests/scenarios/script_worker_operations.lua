@@ -297,7 +297,9 @@ t.it("a worker waits for a process slot, which is reported but is not a failure"
   local c <close> = start({ worker "a" }, { a = {}, hog = {} })
   local node = singleton.wait_for(c, "a").node
   wait_order(c, "a", order(c, "a", "stopped"))
+  t.ok(c:deploy("filler", "scripts/filler.lua", { trial_ms = 0 }))
   t.ok(c:node(node):eval [[
+    mk.emit "filler.start"
     repeat
       local process = mk.exec.spawn({ "hog" }, { stdout = "drop", stderr = "drop" })
       hog = process or hog
@@ -307,7 +309,7 @@ t.it("a worker waits for a process slot, which is reported but is not a failure"
   order(c, "a", nil)
   c:run_for(7500)
   t.match(problems(c, node), "worker a is waiting for a process slot on n" .. node)
-  c:node(node):eval "hog:kill()"
+  t.ok(c:remove_app "filler")
   c:run_for(1500)
   t.eq({ #c:programs "a", record(c, "a").exits_total, problems(c, node) }, { 2, 0, "" })
 end)

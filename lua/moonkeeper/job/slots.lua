@@ -1,5 +1,5 @@
--- Waiting for a process slot. All apps of a node share its process limit, so only an attempt to start a
--- process shows whether a slot is free. The callers of one app form a queue, and only the first one tries.
+-- Waiting for a process slot. The node has a limit besides that of the app, so only an attempt to start
+-- a process shows whether a slot is free. The callers of one app form a queue, and only the first one tries.
 local core = require "moonkeeper.core"
 local task = require "moonkeeper.task"
 

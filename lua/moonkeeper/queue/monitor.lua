@@ -132,7 +132,7 @@ local function check(self)
   end
   if core.now_ms() - queue.runner.starved_ms < STARVED_MS then
     all[prefix .. "(processes)"] = { severity = "warning", after_ms = 0,
-      cause = "runs cannot start on this node because it has reached its limit of 256 processes",
+      cause = "runs cannot start on this node because it or the app has reached its limit on processes",
       remedy = "Reduce the number of processes of other apps, or the number of this app's simultaneous runs" }
   end
   return all

@@ -11,7 +11,11 @@
 #include "net/http/client.h"
 
 /* Limits on concurrent requests, their total memory, and queued commands. */
-enum { CALLS_MAX = 256, CALLS_BYTES_MAX = 256 << 20, COMMANDS_MAX = 4096 };
+enum {
+    CALLS_MAX = 2 * HTTP_REQUESTS_PER_APP_MAX,
+    CALLS_BYTES_MAX = 512 << 20,
+    COMMANDS_MAX = 4096
+};
 
 /* A request or cancellation from the script thread. */
 struct command {

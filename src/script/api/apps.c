@@ -298,7 +298,7 @@ static int host_load(lua_State *L)
         app_set_uncaught(old, NULL, NULL);
         old->reload_role = RELOAD_ROLE_NONE;
     }
-    host->manager->load_request = request_begin(L);
+    host->manager->load_request = request_begin(L, (struct request_cost){0});
     host->reload = reload_new(&reload); /* reload_step() starts the reload outside this task. */
     return request_await(L, UINT64_MAX, on_loaded);
 }

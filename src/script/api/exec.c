@@ -398,7 +398,13 @@ static int core_process_start(lua_State *L)
     read_scopes(L, task->lead, &spec.scopes);
     read_cleanup(L, &spec);
     set_lease(host, &spec);
-    uint64_t call = request_begin(L);
+    if (process_count_running(task->app) >= PROCESS_PER_APP_MAX) {
+        overuse_on_limit(task->app, PROCESS_PER_APP_MAX, "processes");
+        return report_fail(L, ERR_BUSY,
+                           lua_pushfstring(L, "cannot run %s: this app already has %d processes",
+                                           argv.items[0], (int)PROCESS_PER_APP_MAX));
+    }
+    uint64_t call = request_begin(L, (struct request_cost){0});
     if (call == 0) {
         return report_fail(L, ERR_BUSY, "too many pending requests");
     }
@@ -427,7 +433,7 @@ static int core_process_read(lua_State *L)
     };
     uint64_t until_us = api_opt_deadline_us(L, 4);
     task_require_waitable(L);
-    uint64_t call = request_begin(L);
+    uint64_t call = request_begin(L, (struct request_cost){0});
     if (call == 0) {
         return report_fail(L, ERR_BUSY, "too many pending requests");
     }
@@ -444,7 +450,7 @@ static int core_process_write(lua_State *L)
     check_usage(L, data != NULL, "write(data): data must be a string");
     check_usage(L, size <= DATA_BYTES_MAX, "write(data): data exceeds 8 MiB");
     task_require_waitable(L);
-    uint64_t call = request_begin(L);
+    uint64_t call = request_begin(L, (struct request_cost){.size_bytes = size});
     if (call == 0) {
         return report_fail(L, ERR_BUSY, "too many pending requests");
     }
@@ -468,7 +474,7 @@ static int core_process_wait(lua_State *L)
 {
     uint64_t id = check_process(L);
     task_require_waitable(L);
-    uint64_t call = request_begin(L);
+    uint64_t call = request_begin(L, (struct request_cost){0});
     if (call == 0) {
         return report_fail(L, ERR_BUSY, "too many pending requests");
     }

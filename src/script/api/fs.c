@@ -77,7 +77,7 @@ static int submit(lua_State *L, const struct files_request *request, lua_KFuncti
     if (request->data.size > FILES_BYTES_MAX) {
         return report_fail(L, ERR_TOO_LARGE, "data exceeds 4 MiB");
     }
-    uint64_t call = request_begin(L);
+    uint64_t call = request_begin(L, (struct request_cost){REQUEST_FILE, request->data.size});
     if (call == 0) {
         return report_fail(L, ERR_BUSY, "too many pending requests");
     }

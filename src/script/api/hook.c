@@ -176,6 +176,17 @@ static commit_fields get_fields_option(lua_State *L, const char *event)
     return fields;
 }
 
+/* Each event visits all hooks of the node, outside the turn of any app. */
+static void check_room_for_hook(lua_State *L)
+{
+    enum { HOOKS_MAX = 1000 };
+    if (thread_app(L)->hooks_count >= HOOKS_MAX) {
+        overuse_on_limit(thread_app(L), HOOKS_MAX, "hooks");
+        report_raise(L, ERR_BUSY,
+                     "too many hooks; a hook stays registered after it has been called");
+    }
+}
+
 static int register_hook(lua_State *L, struct task *owner, bool is_ordered)
 {
     static const char *const options[] = {"name",       "priority",         "once",   "replay",
@@ -220,6 +231,9 @@ static int register_hook(lua_State *L, struct task *owner, bool is_ordered)
     const bool handles_gaps = lua_istable(L, 3) && lua_getfield(L, 3, "on_gap") != LUA_TNIL;
     if (handles_gaps && (!is_commit || !lua_isfunction(L, -1))) {
         luaL_error(L, "option on_gap must be a function and requires a commit hook");
+    }
+    if (is_ordered) { /* The library's observers are bounded by its tasks. */
+        check_room_for_hook(L);
     }
     lua_pushvalue(L, 2);
     struct hook *hook = hook_add(L, &spec, is_commit ? HOOK_COMMIT : HOOK_EVENT);
@@ -269,6 +283,7 @@ static int core_while_leader(lua_State *L)
         lua_pushstring(L, reaction);
         on_error = luaL_checkoption(L, lua_gettop(L), NULL, reactions);
     }
+    check_room_for_hook(L);
     lua_pushvalue(L, 2);
     struct hook *hook = hook_add(L, &spec, HOOK_LEAD);
     hook->lead.grace_us = grace_us;

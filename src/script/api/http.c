@@ -126,7 +126,8 @@ static int core_http_request(lua_State *L)
     spec.body = bytes_of(body, body_size);
     spec.timeout_us = (uint64_t)timeout_ms * US_PER_MS;
     spec.reply_bytes_max = (size_t)reply_max;
-    uint64_t call = request_begin(L);
+    uint64_t call =
+        request_begin(L, (struct request_cost){REQUEST_HTTP, body_size + spec.reply_bytes_max});
     if (call == 0) {
         return report_fail(L, ERR_BUSY, "too many pending requests");
     }

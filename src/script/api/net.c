@@ -118,6 +118,7 @@ static int core_socket_connect(lua_State *L)
     struct errmsg errmsg;
     enum err e = check_leases(app->host, owner, &lease_us, &errmsg);
     if (e == ERR_OK && app->sockets_count >= port->per_app_max) {
+        overuse_on_limit(app, port->per_app_max, "open sockets");
         e = err_format(&errmsg, ERR_BUSY,
                        "this app already has %u open sockets; close those that it no longer needs",
                        port->per_app_max);
@@ -127,7 +128,7 @@ static int core_socket_connect(lua_State *L)
     }
     lua_pushinteger(L, (lua_Integer)(app->socket_ids + 1));
     lua_setfield(L, 1, "id"); /* This may raise an error, so it precedes the request. */
-    uint64_t call = request_begin(L);
+    uint64_t call = request_begin(L, (struct request_cost){0});
     if (call == 0) {
         lua_pushnil(L);
         lua_setfield(L, 1, "id");
@@ -156,7 +157,7 @@ static int core_socket_start_tls(lua_State *L)
     if (s == NULL) {
         return fail_closed(L);
     }
-    uint64_t call = request_begin(L);
+    uint64_t call = request_begin(L, (struct request_cost){0});
     if (call == 0) {
         return report_fail(L, ERR_BUSY, "too many pending requests");
     }
@@ -202,7 +203,7 @@ static int await_ready(lua_State *L, struct script_socket *s, enum socket_direct
     if (host_now_us(s->app->host) >= until_us) {
         return report_fail(L, ERR_TIMEOUT, NULL);
     }
-    uint64_t call = request_begin(L);
+    uint64_t call = request_begin(L, (struct request_cost){0});
     if (call == 0) {
         return report_fail(L, ERR_BUSY, "too many pending requests");
     }

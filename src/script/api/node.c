@@ -488,7 +488,7 @@ static size_t push_fields(lua_State *L, int index, struct builtin_fields *builti
 static int core_log(lua_State *L)
 {
     static const char *const levels[] = {"debug", "info", "warn", "error", NULL};
-    const struct app *app = thread_app(L);
+    struct app *app = thread_app(L);
     const struct log *log = app->host->options.log;
     int level = luaL_checkoption(L, 1, NULL, levels);
     struct log_field fields[LOG_FIELDS_MAX + REPORT_FIELDS_MAX];
@@ -504,7 +504,7 @@ static int core_log(lua_State *L)
     }
     memcpy(fields + count, builtin.at, builtin.count * sizeof *builtin.at);
     count += builtin.count;
-    report_log(app, (enum log_level)level, bytes_of(message, size), fields, count);
+    report_own_line(app, (enum log_level)level, bytes_of(message, size), fields, count);
     return 0;
 }
 

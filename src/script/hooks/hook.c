@@ -247,6 +247,7 @@ struct hook *hook_add(lua_State *L, const struct hook_spec *spec, enum hook_kind
     lua_pop(L, 1);
     /* Nothing below can raise. */
     init_hook(hook, app, spec, position);
+    app->hooks_count++;
     hook->kind = kind;
     task_info_locate(L, &hook->origin);
     hook->text_hash = hook->ordinal != 0 ? positions_hash_text(L, hook) : 0;
@@ -325,6 +326,7 @@ void hook_remove(struct hook *hook)
         return;
     }
     hook->removed = true;
+    hook->app->hooks_count--;
     hook->state = HOOK_OFF;
     TAILQ_REMOVE(app_hook_list(hook->app), hook, link);
     queue_clear(hook);

@@ -95,13 +95,13 @@ static int print_to_log(lua_State *L)
         luaL_addvalue(&line);
     }
     luaL_pushresult(&line);
-    const struct app *app = thread_app(L);
+    struct app *app = thread_app(L);
     const struct log *log = app->host->options.log;
     if (log != NULL && log->level <= LOG_LEVEL_INFO) {
         struct log_field fields[REPORT_FIELDS_MAX];
         size_t size, fields_count = report_fields(app, app->host->current, fields);
         const char *text = lua_tolstring(L, -1, &size);
-        report_log(app, LOG_LEVEL_INFO, bytes_of(text, size), fields, fields_count);
+        report_own_line(app, LOG_LEVEL_INFO, bytes_of(text, size), fields, fields_count);
     }
     return 0;
 }

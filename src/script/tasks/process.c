@@ -1,6 +1,7 @@
 #include "script/tasks/process.h"
 
 #include <stdlib.h>
+#include <string.h>
 
 #include "base/alloc.h"
 #include "script/debug/span.h"
@@ -18,6 +19,16 @@ uint64_t process_add(struct app *app, struct task *owner, const struct process_s
                          spec->argv[0]);
     LIST_INSERT_HEAD(&app->host->processes, p, link);
     return p->id;
+}
+
+uint32_t process_count_running(const struct app *app)
+{
+    uint32_t count = 0;
+    const struct process *p;
+    LIST_FOREACH (p, &app->host->processes, link) {
+        count += !p->exited && strcmp(p->app->name, app->name) == 0;
+    }
+    return count;
 }
 
 bool process_is_dying_in(const struct script_host *host, uint64_t scope)

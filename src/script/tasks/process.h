@@ -35,6 +35,8 @@ enum { PROCESS_KILL_TIMEOUT_US = 30000000 };
 
 /* Registers a process and returns its ID. If owner is NULL, the app owns the process. */
 uint64_t process_add(struct app *app, struct task *owner, const struct process_spec *spec);
+/* Returns the number of an app's processes that have not exited, in all of its generations. */
+uint32_t process_count_running(const struct app *app);
 /* Returns true if a process in the scope has been killed but has not exited yet. */
 bool process_is_dying_in(const struct script_host *host, uint64_t scope);
 /* Returns true if the task or a descendant owns a process that has not been released. */

@@ -116,21 +116,45 @@ static int on_reply(lua_State *L, int status, lua_KContext ctx)
     return request_result(L);
 }
 
-uint64_t request_begin(lua_State *L)
+/* The node's own limits are several times as high, so one app cannot cause another to reach them. */
+static bool admit(const struct task *task, struct request_cost cost)
+{
+    enum { FILE_OPERATIONS_MAX = 1024, MIB_MAX = SCRIPT_REQUESTS_BYTES_MAX >> 20 };
+    struct app *app = task->app;
+    const struct {
+        uint32_t count;
+        const char *name;
+    } limits[REQUEST_KINDS] = {
+        [REQUEST_OTHER] = {app->host->options.limits.requests_max, "pending requests"},
+        [REQUEST_HTTP] = {HTTP_REQUESTS_PER_APP_MAX, "HTTP requests"},
+        [REQUEST_FILE] = {FILE_OPERATIONS_MAX, "pending file operations"},
+    };
+    /* A lease must survive a backlog of other requests. */
+    const bool has_reserve = task->is_urgent && cost.kind == REQUEST_OTHER;
+    if (app->requests_counts[cost.kind] >=
+        limits[cost.kind].count + (has_reserve ? SCRIPT_URGENT_REQUESTS_MAX : 0)) {
+        overuse_on_limit(app, limits[cost.kind].count, limits[cost.kind].name);
+        return false;
+    }
+    if (!has_reserve && cost.size_bytes > 0 &&
+        app->requests_bytes + cost.size_bytes > SCRIPT_REQUESTS_BYTES_MAX) {
+        overuse_on_limit(app, MIB_MAX, "MiB in pending requests");
+        return false;
+    }
+    return true;
+}
+
+uint64_t request_begin(lua_State *L, struct request_cost cost)
 {
     struct script_host *host = thread_app(L)->host;
-    /* The manager must be able to roll back an app that has exhausted the limit, and a lease must
-     * survive a backlog of other requests. */
-    const bool is_urgent = host->current->is_urgent;
-    const uint32_t limit =
-        host->options.limits.requests_max + (is_urgent ? SCRIPT_URGENT_REQUESTS_MAX : 0);
-    if (host->requests.pending >= limit && thread_app(L)->kind != SCRIPT_APP_MANAGER) {
+    struct task *task = host->current;
+    if (task->app->kind != SCRIPT_APP_MANAGER && !admit(task, cost)) {
         return 0;
     }
-    host->current->cancel_request = NULL;
-    host->current->request_id = request_table_add(&host->requests, host->current,
-                                                  is_urgent ? SHARE_EXEMPT : host->current->user);
-    return host->current->request_id;
+    task->cancel_request = NULL;
+    task->request_id =
+        request_table_add(&host->requests, task, task->is_urgent ? SHARE_EXEMPT : task->user, cost);
+    return task->request_id;
 }
 
 int request_await(lua_State *L, uint64_t until_us, lua_KFunction k)
@@ -181,7 +205,7 @@ static void cancel_read(struct script_host *host, uint64_t id)
 
 int request_wait_then(lua_State *L, const char *method, struct buffer *params, lua_KFunction k)
 {
-    uint64_t id = request_begin(L);
+    uint64_t id = request_begin(L, (struct request_cost){.size_bytes = params->size});
     if (id == 0) {
         buffer_close(params);
         return report_fail(L, ERR_BUSY, "too many pending requests");

@@ -20,9 +20,9 @@ int request_wait_records(lua_State *L, const char *method, struct buffer *params
 int request_wait_then(lua_State *L, const char *method, struct buffer *params, lua_KFunction k);
 
 /* The individual steps of request_wait(), for requests to ports. request_begin() returns an ID for
- * script_host_reply(), or 0 if too many requests are pending. request_await() blocks until the
+ * script_host_reply(), or 0 if the app has reached a limit on its pending requests. request_await() blocks until the
  * reply or until_us, then continues in k. Nothing may raise between the two calls. */
-uint64_t request_begin(lua_State *L);
+uint64_t request_begin(lua_State *L, struct request_cost cost);
 int request_await(lua_State *L, uint64_t until_us, lua_KFunction k);
 /* Pushes the result or nil, err, and returns the count. Raises an error if the task was canceled.
  * Stack: [-0, +1 or +2]. */

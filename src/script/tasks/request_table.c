@@ -3,6 +3,7 @@
 #include <stdlib.h>
 
 #include "base/alloc.h"
+#include "script/tasks/task.h"
 
 void request_table_close(struct request_table *all)
 {
@@ -10,7 +11,8 @@ void request_table_close(struct request_table *all)
     *all = (struct request_table){0};
 }
 
-uint64_t request_table_add(struct request_table *all, struct task *task, share_id user)
+uint64_t request_table_add(struct request_table *all, struct task *task, share_id user,
+                           struct request_cost cost)
 {
     struct share_claim claim = {0};
     if (!share_acquire(&all->users, user, 1, &claim)) {
@@ -28,7 +30,10 @@ uint64_t request_table_add(struct request_table *all, struct task *task, share_i
     struct request_slot *s = &all->slots[slot];
     s->task = task;
     s->claim = claim;
+    s->cost = cost;
     s->generation++;
+    task->app->requests_counts[cost.kind]++;
+    task->app->requests_bytes += cost.size_bytes;
     all->pending++;
     return (uint64_t)s->generation << 32 | (slot + 1);
 }
@@ -41,6 +46,8 @@ struct task *request_table_take(struct request_table *all, uint64_t id)
         return NULL;
     }
     struct task *task = all->slots[slot].task;
+    task->app->requests_counts[all->slots[slot].cost.kind]--;
+    task->app->requests_bytes -= all->slots[slot].cost.size_bytes;
     all->slots[slot].task = NULL;
     share_release(&all->slots[slot].claim);
     all->slots[slot].next_free = all->free;

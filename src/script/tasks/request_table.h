@@ -11,8 +11,17 @@
 
 struct task;
 
+/* Each kind has its own limit per app. */
+enum request_kind { REQUEST_OTHER, REQUEST_HTTP, REQUEST_FILE, REQUEST_KINDS };
+
+struct request_cost {
+    enum request_kind kind;
+    size_t size_bytes; /* memory outside the Lua heap that the request may occupy */
+};
+
 struct request_slot {
     struct task *task; /* NULL if the slot is free */
+    struct request_cost cost;
     struct share_claim claim;
     uint32_t generation;
     uint32_t next_free; /* slot + 1; 0: none */
@@ -29,9 +38,10 @@ struct request_table {
 };
 
 void request_table_close(struct request_table *all);
-/* Registers a request and returns its ID. Returns 0 if the user has reached its share of
+/* Registers a request, adds its cost to the totals of the task's app, and returns its ID. Returns 0 if the user has reached its share of
  * users.capacity. */
-uint64_t request_table_add(struct request_table *all, struct task *task, share_id user);
+uint64_t request_table_add(struct request_table *all, struct task *task, share_id user,
+                           struct request_cost cost);
 /* Removes a request and returns the waiting task, or NULL. */
 struct task *request_table_take(struct request_table *all, uint64_t id);
 /* Removes a request whose task has stopped waiting. */

@@ -390,7 +390,9 @@ struct task *task_spawn(lua_State *L, const struct task_spec *spec, int argument
     luaL_checkstack(L, 6, "tasks");
     /* A runaway loop in the console must leave room for the app's own tasks. */
     uint32_t share = spec->creator != NULL && spec->creator->is_console ? 2 : 1;
-    if (app->tasks_count >= (app->host->options.limits.tasks_max + app->extra_tasks) / share) {
+    const uint32_t tasks_max = app->host->options.limits.tasks_max + app->extra_tasks;
+    if (app->tasks_count >= tasks_max / share) {
+        overuse_on_limit(app, tasks_max, "tasks");
         report_raise(L, ERR_BUSY, "too many tasks");
     }
     int slots = arguments + 8;

@@ -40,6 +40,7 @@ const char *sim_end_name(enum sim_end end);
 
 /* Lengths of the queues between a node and its scripts. */
 struct sim_script_queues {
+    uint64_t apps;     /* excluding the app manager */
     uint64_t events;   /* in the script host's inbox */
     uint64_t commits;  /* buffered for hooks */
     uint64_t pending;  /* requests awaiting a reply */

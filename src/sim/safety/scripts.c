@@ -55,7 +55,8 @@ static void on_scripts_ran(void *ctx, uint32_t host, const struct sim_script_que
     struct script_limits limits = s->options.script_limits;
     script_limits_set_defaults(&limits);
     const uint64_t pending_max =
-        limits.requests_max + SCRIPT_URGENT_REQUESTS_MAX + INTERNAL_REQUESTS_MAX;
+        (queues->apps + 1) * (limits.requests_max + SCRIPT_URGENT_REQUESTS_MAX) +
+        INTERNAL_REQUESTS_MAX;
     /* Each request may follow the cancellation of another. */
     const uint64_t in_transit_max = 2 * pending_max;
     if (queues->events > limits.events_max || queues->commits > limits.commits_max ||
