@@ -48,6 +48,7 @@ local ERRORS_BY_CODE = {
   -- Every node would reject the request.
   invalid = { 3 },
   rejected = { 3 },
+  machine_error = { 3 },
   truncated = { 3 },
   too_large = { 3, "etcdserver: request is too large" },
   not_found = { 5 },

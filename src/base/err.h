@@ -38,7 +38,8 @@
     X(STUCK, "stuck", "this node cannot apply the log any further")                                \
     X(DENIED, "denied", "permission denied")                                                      \
     X(NO_CLUSTER, "no_cluster", "this node has not joined a cluster yet")                              \
-    X(QUOTA_EXCEEDED, "quota_exceeded", "a quota is exhausted")
+    X(QUOTA_EXCEEDED, "quota_exceeded", "a quota is exhausted")                                    \
+    X(MACHINE_ERROR, "machine_error", "the state machine had a runtime error or exceeded a limit")
 /* clang-format on */
 
 enum err {

@@ -44,6 +44,7 @@ int daemon_http_status_for(enum err e)
     case ERR_TOO_LARGE:
         return 413;
     case ERR_REJECTED:
+    case ERR_MACHINE_ERROR:
         return 422;
     case ERR_NOT_LEADER:
     case ERR_NO_SPACE:

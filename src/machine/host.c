@@ -30,6 +30,17 @@ enum {
  * take almost 48 bytes per instruction, and migrate can execute 30 million (install.c). */
 static const size_t MEMORY_BYTES_MAX_DEFAULT = (size_t)2 * 1024 * 1024 * 1024;
 
+void machine_record_line(lua_State *L)
+{
+    lua_Debug at;
+    for (int level = 0; lua_getstack(L, level, &at) && lua_getinfo(L, "l", &at); level++) {
+        if (at.currentline > 0) {
+            machine_current_run(L)->line = at.currentline;
+            return;
+        }
+    }
+}
+
 /* ---- memory -------------------------------------------------------------------------------- */
 
 /* Returns the cost of an allocation. For a new object, Lua passes its type as old_size. Table
@@ -76,6 +87,9 @@ static void *allocate(void *ctx, void *old, size_t old_size, size_t new_size)
     uint64_t units = allocation_units(old, old_size, new_size);
     if (units > m->run.meter.left) {
         meter_spend(&m->run.meter, units); /* exhausts the budget and leaves none of it */
+        if (m->L != NULL) {
+            machine_record_line(m->L);
+        }
         return NULL;
     }
     const struct machine_alloc_request request = {
@@ -233,6 +247,7 @@ enum err machine_call(struct machines *m, const struct machine_call *call)
     meter_fill(&m->run.meter, units);
     m->run.out_of_memory = false;
     m->run.is_inconsistent = false;
+    m->run.is_rejecting = false;
     m->run.tracks_tables = call->tracks_tables;
     m->run.random_is_seeded = false;
     m->run.has_long_string = false;
@@ -267,8 +282,16 @@ void machine_push_st(lua_State *L, const struct machine *machine)
 
 void machine_call_function(lua_State *L, int arguments)
 {
+    struct machine_run *run = machine_current_run(L);
+    if (run->tracks_tables) {
+        lua_Debug function;
+        lua_pushvalue(L, -arguments - 1);
+        lua_getinfo(L, ">S", &function);
+        run->line = function.linedefined;
+    }
     lua_call(L, arguments, 2);
-    if (machine_current_run(L)->tracks_tables && lua_isnil(L, -2) && lua_toboolean(L, -1)) {
+    if (run->tracks_tables && lua_isnil(L, -2) && lua_toboolean(L, -1)) {
+        run->is_rejecting = true;
         lua_error(L);
     }
     lua_pop(L, 1);
@@ -290,6 +313,7 @@ enum err machine_run(struct machines *m, const struct machine *machine, struct m
     const uint64_t tracking_units =
         m->instructions_max + max_u64(call->instructions_max, m->instructions_max);
     m->run.tracking_units = tracking_units;
+    m->run.line = 0;
     enum err e = machine_call(m, call);
     m->spent += tracking_units - m->run.tracking_units;
     if (e != ERR_OK || !st_needs_flush(machine->st)) {

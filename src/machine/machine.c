@@ -19,6 +19,7 @@ enum {
     /* About 1 ms. The leader polls every state machine after each batch of entries. */
     WAKE_INSTRUCTIONS_MAX = 100000,
     UNTRUSTED_TXN_INSTRUCTIONS_MAX = 400000, /* about 20 ms */
+    MACHINE_ERROR_CLUSTER_VERSION = 4,
 };
 
 /* Execution state of a command or query. */
@@ -109,6 +110,14 @@ static enum err invoke(lua_State *L, void *ctx)
 /* Large arguments receive extra budget to cover decoding and storing them. */
 enum { ARGUMENT_BYTES_PER_INSTRUCTION = 2 };
 
+/* Returns true if an invocation that ended with ERR_REJECTED did not mean to reject. */
+static bool has_failed_by_mistake(const struct invocation *in)
+{
+    const struct machine_run *run = &in->m->run;
+    return !in->machine->is_bundled && (!run->is_rejecting || run->meter.exhausted) &&
+           machines_cluster_version(in->m->state) >= MACHINE_ERROR_CLUSTER_VERSION;
+}
+
 static enum err run(struct invocation *in)
 {
     size_t start = in->result->size;
@@ -125,7 +134,7 @@ static enum err run(struct invocation *in)
     if (e != ERR_OK && in->result->size == start) {
         write_nil(in->result);
     }
-    return e;
+    return e == ERR_REJECTED && has_failed_by_mistake(in) ? ERR_MACHINE_ERROR : e;
 }
 
 /* [name] or [name, arguments] */
@@ -326,6 +335,17 @@ bool machines_is_in_maintenance(const struct machines *m, struct bytes machine)
 const struct subscriptions *machines_subscriptions(const struct machines *m)
 {
     return &m->subscriptions;
+}
+
+void machines_locate_error(const struct machines *m, struct bytes machine, struct errmsg *errmsg)
+{
+    const struct errmsg cause = *errmsg;
+    const bool has_line = strncmp(cause.text, (const char *)machine.data, machine.size) == 0 &&
+                          cause.text[machine.size] == ':';
+    if (!has_line && m->run.line > 0) {
+        err_format(errmsg, ERR_MACHINE_ERROR, "%.*s:%d: %s", (int)machine.size,
+                   (const char *)machine.data, m->run.line, cause.text);
+    }
 }
 
 uint64_t machines_last_cost(const struct machines *m)

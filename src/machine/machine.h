@@ -39,7 +39,7 @@ struct state;
 
 /* Highest cluster version that this build supports. The active version is stored in the state and
  * raised once all members support it; see cluster_version.h. */
-#define MACHINES_CLUSTER_VERSION 3
+#define MACHINES_CLUSTER_VERSION 4
 /* Lowest cluster version whose rules this build has. Release 0.4 introduced it. */
 #define MACHINES_CLUSTER_VERSION_MIN 3
 /* Returns 0 until the first version entry of a cluster has been applied. */
@@ -137,9 +137,11 @@ struct machine_command {
 /* Applies a committed command and appends its MessagePack-encoded return value to result. If the
  * command fails, result receives the error value if that is a table, or nil otherwise.
  *
- * Errors: NOT_FOUND (unknown state machine or command), INVALID (malformed payload), REJECTED (Lua
- * error or instruction limit), QUOTA_EXCEEDED, IO (see above). A command can also raise CONFLICT,
- * FENCED, NOT_FOUND, TOO_LARGE, BUSY, EXPIRED, EXISTS or DENIED with error{code = ...}. */
+ * Errors: NOT_FOUND (unknown state machine or command), INVALID (malformed payload), REJECTED (by
+ * error, assert, mk.only or `return nil, err`), MACHINE_ERROR (any other runtime error, or an exceeded
+ * limit), QUOTA_EXCEEDED, IO (see above). A command can also raise CONFLICT, FENCED, NOT_FOUND,
+ * TOO_LARGE, BUSY, EXPIRED, EXISTS or DENIED with error{code = ...}. MACHINE_ERROR is REJECTED before
+ * cluster version 4, and in the bundled state machines, where it results from the arguments. */
 enum err machines_apply(struct machines *m, const struct machine_command *command,
                         struct buffer *result, struct errmsg *errmsg);
 
@@ -153,6 +155,10 @@ struct machine_query {
      * arguments. */
     bool is_untrusted;
 };
+
+/* Makes the message of the last call's error begin with "MACHINE:LINE: " if it does not. That line
+ * is not part of a command's replicated outcome. */
+void machines_locate_error(const struct machines *m, struct bytes machine, struct errmsg *errmsg);
 
 /* Returns the instruction cost of the last command. */
 uint64_t machines_last_cost(const struct machines *m);

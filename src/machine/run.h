@@ -33,6 +33,9 @@ struct machine_run {
     /* Set during an update that cannot be interrupted safely. pcall does not catch an error that
      * leaves it set, so the command is rolled back. */
     bool is_inconsistent;
+    bool is_rejecting; /* The error that is being raised is a deliberate rejection. */
+    /* Where the budget ran out or, until then, where the called function is defined. */
+    int line;
     const void *root_call;   /* Lua's outermost call record; see cost.c */
     bool tracks_tables;      /* st is a tracked table (st.h) */
     uint64_t tracking_units; /* rest of the tracking budget; see machine_run() */
@@ -67,6 +70,9 @@ static inline struct machine_run *machine_current_run(lua_State *L)
 
 /* Returns true if the status of a protected call means that an allocation has failed. */
 bool machine_is_memory_error(const struct machines *m, int status);
+
+/* Sets machine_run.line from the innermost Lua function. Does not allocate. [-0, +0, -] */
+void machine_record_line(lua_State *L);
 
 /* Charges for work done in C. Raises an error if the budget is exhausted. [-0, +0, e] */
 static inline void machine_charge(lua_State *L, uint64_t units)

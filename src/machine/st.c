@@ -23,6 +23,7 @@ const char st_proxy_type;
 
 int st_raise_exhausted(lua_State *L)
 {
+    machine_record_line(L);
     return luaL_error(L, "command exceeded the instruction limit");
 }
 

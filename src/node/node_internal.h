@@ -12,6 +12,7 @@
 #include "node/apply/commit_feed.h"
 #include "node/apply/divergence.h"
 #include "node/apply/hash_check.h"
+#include "node/apply/machine_errors.h"
 #include "node/apply/machine_timers.h"
 #include "node/apply/resync.h"
 #include "node/apply/skip.h"
@@ -98,6 +99,7 @@ struct node {
     struct script_leases script_leases;
     struct change change;
     struct reconcile reconcile;
+    struct machine_errors machine_errors;
     struct machine_timers machine_timers;
     struct disk_full disk_full;
     struct disk_stall disk_stall;

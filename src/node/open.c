@@ -367,6 +367,7 @@ void node_free(struct node *n)
     resync_close(n);
     state_export_close(n);
     hash_check_close(n);
+    machine_errors_close(n);
     machine_timers_close(n);
     proposals_close(n);
     leader_runs_close(n);

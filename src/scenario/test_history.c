@@ -248,6 +248,7 @@ static enum history_outcome classify_outcome(enum err err)
     case ERR_FENCED:
     case ERR_NOT_FOUND:
     case ERR_REJECTED:
+    case ERR_MACHINE_ERROR:
     case ERR_BUSY:
     case ERR_TOO_LARGE:
     case ERR_NO_SPACE:

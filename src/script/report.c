@@ -313,3 +313,17 @@ void report_error(struct app *app, const struct task *task, const char *where, c
     log_uncaught_limited(app, task, e);
     emit_uncaught(app, &public);
 }
+
+void report_machine_error(const struct task *task, const char *message)
+{
+    struct app *app = task->app;
+    const bool acts_for_client =
+        task->is_anonymous || task->is_console || task->is_command || task->principal.size > 0;
+    if (!acts_for_client && app->uncaught.message == NULL) {
+        struct errmsg text;
+        err_format(&text, ERR_MACHINE_ERROR, "state machine error: %s",
+                   message != NULL ? message : err_message(ERR_MACHINE_ERROR));
+        app_set_uncaught(app, text.text, "");
+        manager_notify(app->host);
+    }
+}

@@ -59,4 +59,8 @@ const char *report_withhold(struct app *app, const char *where, const char *mess
 void report_error(struct app *app, const struct task *task, const char *where, const char *message,
                   const char *traceback, uint64_t count);
 
+/* Makes an app fail its trial because a task has received ERR_MACHINE_ERROR, unless the task acts for
+ * a client. The node has already logged the error. message may be NULL. */
+void report_machine_error(const struct task *task, const char *message);
+
 #endif

@@ -79,6 +79,7 @@ enum { SCRIPT_NAME_MAX = 64 };
 struct script_request {
     uint64_t id;
     char method[48];
+    char app[SCRIPT_NAME_MAX];      /* empty if the script host itself makes the request */
     struct slice params;            /* MessagePack array */
     struct slice principal;         /* [user name, added_ms, permissions]; empty if unrestricted */
     struct budget_account *account; /* of the client that the task serves, or NULL */

@@ -19,7 +19,7 @@ import unittest
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
 from hosts import Hosts, in_namespaces, wait_until  # noqa: E402
-from releases import released_binary  # noqa: E402
+from releases import current_cluster_version, released_binary  # noqa: E402
 from scheduling import suite  # noqa: E402
 from virtual_ip import checked, create_cluster  # noqa: E402
 
@@ -163,6 +163,7 @@ class DataTest(unittest.TestCase):
         def tasks(records):
             return sorted((task["kind"], task["state"]) for task in records)
         self.wait_for(host, "query ledger list", list, [1, 2])
+        wait_until(lambda: host.status()["cluster_version"] == current_cluster_version(), TIMEOUT, "the cluster version")
         as_user = {"MOONKEEPER_TOKEN": (self.directory / "token").read_text(), "MOONKEEPER_ENDPOINTS": host.address()}
         self.assertEqual([cli("kv", "get", f"keys/{i}", "-o", "simple") for i in (1, 2)], ["1", "2"])
         self.assertEqual([user["name"] for user in read(host, "users", "list")], ["ann"])

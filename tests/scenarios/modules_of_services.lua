@@ -235,7 +235,7 @@ t.it("service.check omits the output of a check if the configuration has referen
   local run = fakes.require("service.command", { moonkeeper = node })
   local m = fakes.require("service.check", { moonkeeper = node, ["service.command"] = run })
   for has_secrets, ending in pairs { [false] = ": wrong password hunter2", [true] = "" } do
-    node.config = { has_secrets = function() return has_secrets end }
+    node.config = { conceal = tostring, has_secrets = function() return has_secrets end }
     local _, reason = m.service { check = { argv = { "probe" } } }
     t.eq(reason, "`probe` failed with exit status 1" .. ending)
   end

@@ -248,10 +248,24 @@ static int finish_call(lua_State *L, int status)
     if (status == LUA_OK) {
         return lua_gettop(L);
     }
+    machine_current_run(L)->is_rejecting = false;
     machine_charge(L, machine_current_run(L)->error_units);
     lua_pushboolean(L, 0);
     lua_insert(L, -2);
     return 2;
+}
+
+/* Upvalue: the original function. */
+static int base_error(lua_State *L)
+{
+    machine_current_run(L)->is_rejecting = true;
+    return lua_tocfunction(L, lua_upvalueindex(1))(L);
+}
+
+/* Upvalue: the original function. */
+static int base_assert(lua_State *L)
+{
+    return lua_toboolean(L, 1) ? lua_gettop(L) : base_error(L);
 }
 
 static int base_pcall(lua_State *L)
@@ -449,6 +463,7 @@ static int reject_argument(lua_State *L, const struct value_key *key, const char
         lua_pushfstring(L, "unknown argument '%s'; no arguments are accepted", name);
     }
     lua_setfield(L, -2, "message");
+    machine_current_run(L)->is_rejecting = true;
     return lua_error(L);
 }
 
@@ -461,6 +476,7 @@ static int mk_only(lua_State *L)
     struct value_key key, unknown = {0};
     bool found = false;
     if (lua_type(L, 1) != LUA_TTABLE) {
+        machine_current_run(L)->is_rejecting = true;
         return luaL_error(L, "arguments must be a table, got %s",
                           value_is_null(L, 1) ? "nil" : luaL_typename(L, 1));
     }
@@ -499,9 +515,16 @@ void machine_base_push(lua_State *L)
         {"tostring", base_tostring}, {"type", base_type},   {NULL, NULL},
     };
     static const char *const stock[] = {"assert", "error", "ipairs", "select"};
+    static const luaL_Reg rejecting[] = {{"assert", base_assert}, {"error", base_error}};
 
     luaL_newlib(L, functions);
     luaL_requiref(L, LUA_GNAME, luaopen_base, 0);
+    /* Lua finds the name for the message of a bad argument in the original table. */
+    for (size_t i = 0; i < sizeof rejecting / sizeof *rejecting; i++) {
+        lua_getfield(L, -1, rejecting[i].name);
+        lua_pushcclosure(L, rejecting[i].func, 1);
+        lua_setfield(L, -2, rejecting[i].name);
+    }
     for (size_t i = 0; i < sizeof stock / sizeof *stock; i++) {
         lua_getfield(L, -1, stock[i]);
         lua_setfield(L, -3, stock[i]);

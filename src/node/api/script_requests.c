@@ -7,6 +7,7 @@
 #include "node/api/lease_renewals.h"
 #include "node/node_internal.h"
 #include "wire/reader.h"
+#include "wire/view.h"
 #include "wire/writer.h"
 
 struct script_caller {
@@ -142,6 +143,36 @@ static enum err authorize(struct node *n, const struct script_request *request, 
     return e;
 }
 
+/* A request to load a state machine, whose name only the reply has. */
+struct loader {
+    struct node *n;
+    struct script_caller *caller;
+    char app[SCRIPT_NAME_MAX];
+};
+
+static void on_loaded(void *ctx, const struct node_reply *reply)
+{
+    struct loader *l = ctx;
+    char machine[MACHINE_NAME_BYTES_MAX + 1];
+    if (reply->err == ERR_OK) {
+        machine_errors_set_app(l->n, view_text(reply->result, "name", machine, sizeof machine),
+                               l->app);
+    }
+    reply_to_script(l->caller, reply);
+    free(l);
+}
+
+static void load_machine(struct node *n, const struct script_request *request,
+                         struct node_caller caller)
+{
+    struct loader *l = NEW(struct loader);
+    *l = (struct loader){.n = n, .caller = caller.ctx};
+    memcpy(l->app, request->app, sizeof l->app);
+    caller.reply = on_loaded;
+    caller.ctx = l;
+    node_call_from(n, bytes_of_string("load"), slice_bytes(request->params), &caller);
+}
+
 /* user is NULL for a request with the script's own, unrestricted permissions. */
 static void dispatch_method(struct node *n, const struct script_request *request,
                             const struct user *user)
@@ -168,6 +199,8 @@ static void dispatch_method(struct node *n, const struct script_request *request
                          &(struct node_reply){.err = ERR_STUCK, .message = node_quarantine(n)});
     } else if (strcmp(request->method, "renew_leases") == 0) {
         lease_renewals_propose(n, params, &caller);
+    } else if (strcmp(request->method, "load") == 0) {
+        load_machine(n, request, caller);
     } else {
         node_call_from(n, bytes_of_string(request->method), params, &caller);
     }

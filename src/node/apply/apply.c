@@ -239,6 +239,11 @@ static enum session_verdict apply_command(struct node *n, struct raft_pos pos,
     if (verdict == SESSION_FRESH && outcome->err != ERR_IO) {
         sessions_record(&n->sessions, outcome->err == ERR_FENCED ? if_fenced : e, outcome);
     }
+    /* This changes the message, so it must follow the replicated record. */
+    if (verdict == SESSION_FRESH && outcome->err == ERR_MACHINE_ERROR) {
+        machine_errors_add(n, e->machine, errmsg);
+        outcome->message = bytes_of_string(errmsg->text);
+    }
     return verdict;
 }
 

@@ -118,7 +118,7 @@ void machine_timers_applied(struct node *n, const struct machine_command *comman
         log_warn(n->ports.log, "state machine requests wake-ups continuously; throttling",
                  log_text("machine", throttle->machine));
     }
-    if (err != ERR_OK && log_limit_allows(&w->rejected, now_us)) {
+    if (err != ERR_OK && err != ERR_MACHINE_ERROR && log_limit_allows(&w->rejected, now_us)) {
         log_warn(n->ports.log, "state machine rejected its wake command",
                  log_text("machine", throttle->machine), log_text("reason", errmsg->text));
     }
@@ -136,8 +136,7 @@ static void poll_machine(struct node *n, size_t i, const struct machine_info *in
     int64_t in_ms;
     bool wanted = machines_wake(n->machines, i, &now, &in_ms, &errmsg);
     if (errmsg.text[0] != '\0') {
-        log_warn(n->ports.log, "state machine wake() failed", log_text("machine", info->name),
-                 log_text("reason", errmsg.text));
+        machine_errors_add(n, bytes_of_string(info->name), &errmsg);
         struct wake *failed = add_timer(w, info->name);
         failed->version = info->version;
         failed->failed = true;

@@ -57,6 +57,7 @@ static void (*const checks[])(struct node *n, struct problems *out) = {
     check_apps,
     backlogs_check_health,
     health_check_machines,
+    machine_errors_check_health,
     script_leases_check_health,
 };
 

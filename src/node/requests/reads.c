@@ -436,6 +436,9 @@ static void serve_query(struct node *n, struct pending_read *x)
         err = machines_query(n->machines, &query, &n->apply.result, &errmsg);
         state_track_reads(n->state, NULL);
     }
+    if (err == ERR_MACHINE_ERROR) {
+        machine_errors_add(n, query.machine, &errmsg);
+    }
     if (err == ERR_OK && x->read_set != NULL && !shutdown_rejects_requests(n) &&
         view_u64(buffer_bytes(&n->apply.result), "version") == x->version) {
         state_watch(n->state, x->read_set);

@@ -315,7 +315,8 @@ static int spawn_handler_task(lua_State *L)
     struct task_spec spec = {
         .kind = TASK_CALL, .where = where, .on_finish = on_call_finished, .owner = call};
     call->task = task_spawn(L, &spec, 2);
-    if (!inspect_owns_topic(call->request.topic)) {
+    call->task->is_command = inspect_owns_topic(call->request.topic);
+    if (!call->task->is_command) {
         span_begin_run(call->task, &s->handler->origin);
     }
     call->task->completes_early = true;

@@ -5,6 +5,7 @@
 #include <string.h>
 
 #include "base/alloc.h"
+#include "base/text.h"
 #include "lua/value.h"
 #include "script/debug/span.h"
 #include "script/report.h"
@@ -23,6 +24,7 @@ static void submit_request(struct script_host *host, uint64_t id, const char *me
     request->params = slice_copy(buffer_bytes(params));
     buffer_close(params);
     if (host->current != NULL) {
+        text_copy(request->app, sizeof request->app, host->current->app->name);
         request->principal = slice_ref(host->current->principal);
         request->account = host->current->account;
         request->ignores_soft_limit = heap_claim_is_finisher(host->current);
@@ -230,6 +232,9 @@ void request_complete(struct script_host *host, uint64_t id, enum err err, char 
         process_on_released(host, id);
         lead_on_reply(host, id, err);
         return;
+    }
+    if (err == ERR_MACHINE_ERROR) {
+        report_machine_error(task, message_take);
     }
     task->request_id = 0;
     span_end_with_reply(&task->request, err, slice_bytes(result_take));

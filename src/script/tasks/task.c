@@ -313,6 +313,7 @@ static void link_task(struct task *task, const struct task_spec *spec)
     if (spec->creator != NULL) {
         task->principal = slice_ref(spec->creator->principal);
         task->is_console = spec->creator->is_console;
+        task->is_command = spec->creator->is_command;
         task->is_anonymous = spec->creator->is_anonymous;
         run_queue_set_urgent(task, spec->creator->is_urgent);
     }

@@ -73,6 +73,7 @@ struct task {
     struct heap_claim heap;
     bool is_anonymous; /* serves a request without a token; inherited from the creator */
     bool is_console;   /* runs an operator's code (debug/console.h); also inherited */
+    bool is_command;   /* runs an operator command; also inherited */
     struct task *parent;
     struct task_list children;
     bool is_startup; /* the main chunk, or a task that it spawned and that has not yet waited */

@@ -32,6 +32,7 @@ static void add_escaped(const char *text, struct buffer *out)
 static void add_effects(const char *source, struct buffer *out)
 {
     struct host *h = host_new();
+    machines_set_cluster_version(h->machines, 3); /* It is part of the recorded state hashes. */
     if (install(h, source) != ERR_OK) {
         add_escaped(h->errmsg.text, out);
     }

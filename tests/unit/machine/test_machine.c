@@ -251,11 +251,11 @@ static void file_scope_tables_are_read_only(void **ctx)
                   "   table.unpack(list) } end } }");
     static const char *const writes[] = {"write", "add", "insert", "sort", "deep"};
     for (size_t i = 0; i < sizeof writes / sizeof *writes; i++) {
-        assert_rejected(h, "m", writes[i], "nil", ERR_REJECTED, "read-only");
+        assert_rejected(h, "m", writes[i], "nil", ERR_MACHINE_ERROR, "read-only");
     }
-    assert_rejected(h, "m", "global", "nil", ERR_REJECTED, "global variables are read-only");
-    assert_rejected(h, "m", "library", "nil", ERR_REJECTED, "libraries are read-only");
-    assert_rejected(h, "m", "meta", "nil", ERR_REJECTED, "meta is read-only");
+    assert_rejected(h, "m", "global", "nil", ERR_MACHINE_ERROR, "global variables are read-only");
+    assert_rejected(h, "m", "library", "nil", ERR_MACHINE_ERROR, "libraries are read-only");
+    assert_rejected(h, "m", "meta", "nil", ERR_MACHINE_ERROR, "meta is read-only");
     assert_applies(h, "m", "read", "nil", "[3,20,\"10+20+30\",60,{a={b=1}},[10,20,30],10,20,30]");
 }
 
@@ -312,7 +312,7 @@ static void query_cannot_write(void **ctx)
                  " read = function(st) return st.t end }");
     static const char *const names[] = {"set", "deep", "insert"};
     for (size_t i = 0; i < sizeof names / sizeof *names; i++) {
-        assert_int_equal(query(h, "m", names[i], "nil"), ERR_REJECTED);
+        assert_int_equal(query(h, "m", names[i], "nil"), ERR_MACHINE_ERROR);
         assert_non_null(strstr(h->errmsg.text, "a query cannot write to st"));
     }
     assert_replies(h, "m", "caught", "nil", "false");
@@ -347,8 +347,8 @@ static void error_rolls_back_and_is_returned(void **ctx)
     assert_rejected(h, "m", "odd", "nil", ERR_REJECTED, "nil");
     assert_rejected(h, "m", "fun", "nil", ERR_REJECTED, "rejected");
     assert_string_equal(show(h, buffer_bytes(&h->result)), "nil");
-    assert_rejected(h, "m", "runtime", "nil", ERR_REJECTED, "attempt to index a nil value");
-    assert_rejected(h, "m", "bad_result", "nil", ERR_REJECTED,
+    assert_rejected(h, "m", "runtime", "nil", ERR_MACHINE_ERROR, "attempt to index a nil value");
+    assert_rejected(h, "m", "bad_result", "nil", ERR_MACHINE_ERROR,
                     "cannot encode a function (at .f[1])");
     assert_applies(h, "m", "caught", "nil", "[false,\"x\",1]");
 }
@@ -419,7 +419,7 @@ static void meta_reports_log_position(void **ctx)
     assert_applies(h, "m", "f", "nil", first);
     assert_int_equal(apply(h, "m", "f", "nil"), ERR_OK);
     assert_string_not_equal(show(h, buffer_bytes(&h->result)) + 22, first + 22);
-    assert_rejected(h, "m", "empty", "nil", ERR_REJECTED, "interval is empty");
+    assert_rejected(h, "m", "empty", "nil", ERR_MACHINE_ERROR, "interval is empty");
     free((void *)(uintptr_t)first);
 }
 
@@ -460,7 +460,8 @@ static void instruction_limit_cannot_be_caught(void **ctx)
                           "apply = { run = function(st) %s end }",
                           runaways[i]);
         install_m(limited, buffer_text(&fields));
-        assert_rejected(limited, "m", "run", "nil", ERR_REJECTED, "exceeded the instruction limit");
+        assert_rejected(limited, "m", "run", "nil", ERR_MACHINE_ERROR,
+                        "exceeded the instruction limit");
         buffer_close(&fields);
         host_free(limited);
     }
@@ -554,7 +555,7 @@ static void out_of_memory_fails_node_cleanly(void **ctx)
         assert_applies(h, "m", "ok", "nil", "1"); /* The state is unchanged. */
     }
     enum err deep = apply(h, "m", "deep", "nil");
-    assert_true(deep == ERR_IO || deep == ERR_REJECTED);
+    assert_true(deep == ERR_IO || deep == ERR_MACHINE_ERROR);
     host_free(h);
     struct errmsg errmsg = {.text = ""};
     struct state *state = state_new();
@@ -624,7 +625,7 @@ static void unserializable_result_is_an_ordinary_error(void **ctx)
                                               {"code", "cannot encode a function"},
                                               {"long", "instruction limit"}};
     for (size_t i = 0; i < sizeof commands / sizeof *commands; i++) {
-        assert_rejected(h, "m", commands[i][0], "nil", ERR_REJECTED, commands[i][1]);
+        assert_rejected(h, "m", commands[i][0], "nil", ERR_MACHINE_ERROR, commands[i][1]);
         assert_int_equal(h->result.size, 1);
         assert_int_equal(h->result.data[0], 0xc0); /* nil */
     }
@@ -660,9 +661,9 @@ static void arguments_are_plain_tables(void **ctx)
     assert_rejected(h, "m", "raise",
                     "{ e = (function() local t = {} for i = 1, 450000 do t[i] = { 1 } end "
                     "return t end)() }",
-                    ERR_REJECTED, "the error value is too large");
-    assert_rejected(h, "m", "sort", "{ l = { ('x'):rep(300), 1 } }", ERR_REJECTED, "compare");
-    assert_rejected(h, "m", "deep", list, ERR_REJECTED, "nested too deep");
+                    ERR_MACHINE_ERROR, "the error value is too large");
+    assert_rejected(h, "m", "sort", "{ l = { ('x'):rep(300), 1 } }", ERR_MACHINE_ERROR, "compare");
+    assert_rejected(h, "m", "deep", list, ERR_MACHINE_ERROR, "nested too deep");
     assert_applies(h, "m", "keep", list, "[false,true,\"table\",300]");
 }
 
@@ -677,7 +678,7 @@ static void library_function_returns_a_bounded_number_of_values(void **ctx)
     static const char *const too_many[] = {"{9000, 1, -1}", "{9000, 0, -1}", "{9000, -9001, -1}",
                                            "{9000, math.mininteger, math.maxinteger}"};
     for (size_t i = 0; i < sizeof too_many / sizeof *too_many; i++) {
-        assert_rejected(h, "m", "count", too_many[i], ERR_REJECTED,
+        assert_rejected(h, "m", "count", too_many[i], ERR_MACHINE_ERROR,
                         "too many results (limit is 8000)");
     }
 }
@@ -743,7 +744,7 @@ static void recursion_limit_is_independent_of_caller(void **ctx)
     install_m(h, "apply = { lua = function() local function f(n) return 1 + f(n + 1) end f(1) end,"
                  " c = function() local function f() return (pcall(f)) end return f() end,"
                  " pattern = function() return ('x'):rep(100, ('y'):rep(10)) ~= nil end }");
-    assert_rejected(h, "m", "lua", "nil", ERR_REJECTED, "instruction limit");
+    assert_rejected(h, "m", "lua", "nil", ERR_MACHINE_ERROR, "instruction limit");
     assert_applies(h, "m", "c", "nil", "true");
     assert_applies(h, "m", "pattern", "nil", "true");
     host_free(h);
@@ -769,12 +770,13 @@ static void nondeterministic_features_are_unavailable(void **ctx)
         "  end return { next, load, rawget, rawset, rawequal, rawlen, setmetatable, getmetatable,"
         "  collectgarbage, dofile, loadfile, require, io, os, debug, coroutine, print, _G,"
         "  math.random, math.sin, math.exp, math.log, math.pow, string.dump, string.pack } end }");
-    assert_rejected(h, "m", "text", "nil", ERR_REJECTED, "to a string deterministically");
-    assert_rejected(h, "m", "text_f", "nil", ERR_REJECTED, "to a string deterministically");
-    assert_rejected(h, "m", "format", "nil", ERR_REJECTED, "address");
-    assert_rejected(h, "m", "format_zero", "nil", ERR_REJECTED, "address");
-    assert_rejected(h, "m", "format_table", "nil", ERR_REJECTED, "to a string deterministically");
-    assert_rejected(h, "m", "pairs", "nil", ERR_REJECTED, "keys, got table");
+    assert_rejected(h, "m", "text", "nil", ERR_MACHINE_ERROR, "to a string deterministically");
+    assert_rejected(h, "m", "text_f", "nil", ERR_MACHINE_ERROR, "to a string deterministically");
+    assert_rejected(h, "m", "format", "nil", ERR_MACHINE_ERROR, "address");
+    assert_rejected(h, "m", "format_zero", "nil", ERR_MACHINE_ERROR, "address");
+    assert_rejected(h, "m", "format_table", "nil", ERR_MACHINE_ERROR,
+                    "to a string deterministically");
+    assert_rejected(h, "m", "pairs", "nil", ERR_MACHINE_ERROR, "keys, got table");
     assert_applies(h, "m", "missing", "nil", "{}");
 }
 
@@ -805,7 +807,7 @@ static void table_behavior_is_independent_of_insertion_order(void **ctx)
            "  table.sort(t, function() return true end) return #t end,"
            " sort2 = function() local t = { 3, 1, 2 } table.sort(t) return t end }");
     assert_applies(h, "m", "f", "nil", "[8,8,8,4,4,0]");
-    assert_rejected(h, "m", "twice", "nil", ERR_REJECTED, "get length of a number value");
+    assert_rejected(h, "m", "twice", "nil", ERR_MACHINE_ERROR, "get length of a number value");
     assert_applies(h, "m", "length", "nil", "[3,0,-1,5,false,1,\"1b\"]");
     assert_applies(h, "m", "order", "nil", "[-1,3,10,1.5f,\"B\",\"a\",\"z\"]");
     assert_applies(h, "m", "change", "nil", "[1,3,5,7,9]");
@@ -833,9 +835,10 @@ static void table_error_message_is_deterministic(void **ctx)
               " through = function() local t = { [true] = 1, [{}] = 2, [mk.null] = 3 }"
               "  for i = 1, 9 do t[i] = i end for _ in pairs(t) do end end }");
     for (int i = 0; i < 20; i++) {
-        assert_rejected(h, "m", "back", "nil", ERR_REJECTED,
+        assert_rejected(h, "m", "back", "nil", ERR_MACHINE_ERROR,
                         "invalid key of type function: keys must be");
-        assert_rejected(h, "m", "through", "nil", ERR_REJECTED, "number or string keys, got table");
+        assert_rejected(h, "m", "through", "nil", ERR_MACHINE_ERROR,
+                        "number or string keys, got table");
     }
 }
 

@@ -258,7 +258,7 @@ static void short_strings_are_charged_by_size(void **ctx)
                           "for i = 1, 1e9 do %s end end }",
                           statements[i]);
         install_m(h, buffer_text(&fields));
-        assert_rejected(h, "m", "run", "nil", ERR_REJECTED, "instruction limit");
+        assert_rejected(h, "m", "run", "nil", ERR_MACHINE_ERROR, "instruction limit");
         size_t bytes = h->machines->memory.peak_bytes / INSTRUCTIONS_MAX;
         if (bytes > BYTES_PER_INSTRUCTION_MAX) {
             fail_msg("%s: %zu bytes per instruction", statements[i], bytes);

@@ -203,7 +203,7 @@ static void index_of_a_dump_changes_with_the_data(void **ctx)
     assert_int_equal(dumped_index(h, "kv"), first);
     assert_int_equal(apply(h, "kv", "set", "{ key = 'a', value = 1 }"), ERR_OK);
     assert_int_equal(dumped_index(h, "kv"), h->index);
-    assert_int_equal(apply(h, "m", "fill", "nil"), ERR_REJECTED);
+    assert_int_equal(apply(h, "m", "fill", "nil"), ERR_MACHINE_ERROR);
     assert_int_equal(dumped_index(h, "m"), first);
 
     fill(h, 2500);

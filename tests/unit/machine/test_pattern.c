@@ -124,9 +124,10 @@ static void pathological_pattern_hits_limit(void **ctx)
            " loop = function() while true do ('a'):rep(1000):gsub('a', 'b') end end }");
     static const char *const commands[] = {"find", "lazy", "gsub", "loop"};
     for (size_t i = 0; i < sizeof commands / sizeof *commands; i++) {
-        assert_rejected(h, "m", commands[i], "nil", ERR_REJECTED, "exceeded the instruction limit");
+        assert_rejected(h, "m", commands[i], "nil", ERR_MACHINE_ERROR,
+                        "exceeded the instruction limit");
     }
-    assert_int_equal(apply(h, "m", "grow", "nil"), ERR_REJECTED);
+    assert_int_equal(apply(h, "m", "grow", "nil"), ERR_MACHINE_ERROR);
     host_free(h);
 }
 
@@ -139,7 +140,7 @@ static void malformed_pattern_is_an_error(void **ctx)
                                       "'(x%1)'",       "'%b'", "'%f'", "'[%'", "('x?'):rep(201)",
                                       "('()'):rep(33)"};
     for (size_t i = 0; i < sizeof bad / sizeof *bad; i++) {
-        assert_rejected(h, "m", "f", bad[i], ERR_REJECTED, "");
+        assert_rejected(h, "m", "f", bad[i], ERR_MACHINE_ERROR, "");
     }
     host_free(h);
 }

@@ -118,7 +118,7 @@ static void tables_keep_their_identity(void **ctx)
     assert_applies(h, "m", "pop", "nil", "3");
     assert_applies(h, "m", "late", "nil", "1");
     assert_rejected(h, "m", "refuse", "'no'", ERR_REJECTED, "no");
-    assert_rejected(h, "m", "share", "nil", ERR_REJECTED, "two places");
+    assert_rejected(h, "m", "share", "nil", ERR_MACHINE_ERROR, "two places");
 }
 
 static void returning_nil_and_an_error_rejects(void **ctx)
@@ -159,10 +159,10 @@ static void rejections_name_the_place_and_cannot_be_caught(void **ctx)
                  "  code = function(st) local t = {} st.users.bob = t t.f = type end,"
                  "  long = function(st) pcall(function() st[('k'):rep(5000)] = {} end) end,"
                  "}");
-    assert_rejected(h, "m", "share", "nil", ERR_REJECTED, "(at st.users[7].tags)");
-    assert_rejected(h, "m", "twice", "nil", ERR_REJECTED, "store mk.copy(t)");
-    assert_rejected(h, "m", "code", "nil", ERR_REJECTED, "function (at st.users.bob.f)");
-    assert_rejected(h, "m", "long", "nil", ERR_REJECTED, "key path must be at most");
+    assert_rejected(h, "m", "share", "nil", ERR_MACHINE_ERROR, "(at st.users[7].tags)");
+    assert_rejected(h, "m", "twice", "nil", ERR_MACHINE_ERROR, "store mk.copy(t)");
+    assert_rejected(h, "m", "code", "nil", ERR_MACHINE_ERROR, "function (at st.users.bob.f)");
+    assert_rejected(h, "m", "long", "nil", ERR_MACHINE_ERROR, "key path must be at most");
 }
 
 static void constants_are_stored_as_copies(void **ctx)
@@ -174,8 +174,8 @@ static void constants_are_stored_as_copies(void **ctx)
                   "  range = function() local f, t, k = mk.range(EMPTY) t[f(t, k)] = 1 end,"
                   "  later = function(st) st.a.n = 1 return st end } }");
     assert_applies(h, "m", "reset", "nil", "nil");
-    assert_rejected(h, "m", "early", "nil", ERR_REJECTED, "store mk.copy(t)");
-    assert_rejected(h, "m", "range", "nil", ERR_REJECTED, "read-only");
+    assert_rejected(h, "m", "early", "nil", ERR_MACHINE_ERROR, "store mk.copy(t)");
+    assert_rejected(h, "m", "range", "nil", ERR_MACHINE_ERROR, "read-only");
     assert_applies(h, "m", "later", "nil", "{a={n=1,tags={}},b={tags={}}}");
 }
 

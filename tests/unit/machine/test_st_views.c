@@ -66,6 +66,7 @@ static void commands_have_the_effect_of_release_0_4(void **ctx)
     (void)ctx;
     for (size_t i = 0; i < sizeof commands / sizeof *commands; i++) {
         struct host *h = host_new();
+        machines_set_cluster_version(h->machines, 3); /* It is part of the recorded state hashes. */
         struct buffer source = {0}, outcome = {0};
         buffer_add_format(&source, "%s %s end } }", source_start, commands[i].body);
         install_ok(h, buffer_text(&source));

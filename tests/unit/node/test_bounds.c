@@ -285,7 +285,7 @@ static void expensive_commands_are_throttled_on_admission(void **ctx)
             .err,
         ERR_OK);
     for (int i = 0; i < 10; i++) {
-        assert_rejected(rig_call(c, 0, "propose", "[\"m\",\"spin\"]"), ERR_REJECTED);
+        assert_rejected(rig_call(c, 0, "propose", "[\"m\",\"spin\"]"), ERR_MACHINE_ERROR);
     }
     unsigned taken = 0;
     for (int i = 0; i < SPINS; i++) {
@@ -295,15 +295,15 @@ static void expensive_commands_are_throttled_on_admission(void **ctx)
                      ERR_OK);
     for (int i = 0; i < SPINS; i++) {
         rig_await(c, &a[i], SECOND);
-        assert_true(a[i].err == ERR_REJECTED || a[i].err == ERR_BUSY);
-        taken += a[i].err == ERR_REJECTED;
+        assert_true(a[i].err == ERR_MACHINE_ERROR || a[i].err == ERR_BUSY);
+        taken += a[i].err == ERR_MACHINE_ERROR;
     }
     assert_in_range(taken, 20, 30);
     for (int i = 0; i < 50; i++) {
         assert_int_equal(rig_call(c, 0, "propose", "[\"m\",\"inc\"]").err, ERR_OK);
     }
     /* An occasional expensive command does not throttle cheap commands. */
-    assert_rejected(rig_call(c, 0, "propose", "[\"m\",\"spin\"]"), ERR_REJECTED);
+    assert_rejected(rig_call(c, 0, "propose", "[\"m\",\"spin\"]"), ERR_MACHINE_ERROR);
     for (int i = 0; i < SPINS; i++) {
         rig_send(c, 0, "propose", "[\"m\",\"inc\"]", &a[i]);
     }

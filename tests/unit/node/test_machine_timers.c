@@ -11,7 +11,7 @@ static unsigned warnings;
 static void count_warning(void *sink, const char *line, size_t size_bytes)
 {
     (void)sink, (void)size_bytes;
-    warnings += strstr(line, "state machine wake() failed") != NULL;
+    warnings += strstr(line, "state machine error") != NULL;
 }
 
 static int64_t zero_clock(void *clock)
