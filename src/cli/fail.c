@@ -25,10 +25,10 @@ int cli_exit_code(enum err e)
     }
 }
 
-static void print_json(enum err e, const char *errmsg, const char *hint)
+static void print_json(const char *code, const char *errmsg, const char *hint)
 {
     struct buffer text = {0};
-    buffer_add_format(&text, "{\"error\":{\"code\":\"%s\",\"message\":", err_name(e));
+    buffer_add_format(&text, "{\"error\":{\"code\":\"%s\",\"message\":", code);
     json_add_text(&text, bytes_of_string(errmsg));
     if (hint != NULL) {
         buffer_add_format(&text, ",\"try\":");
@@ -50,7 +50,7 @@ int cli_fail(const struct cli *cli, enum err e, const char *errmsg, const char *
         errmsg = whole;
     }
     if (cli->output == OUTPUT_JSON) {
-        print_json(e, errmsg, hint);
+        print_json(err_name(e), errmsg, hint);
         return cli_exit_code(e);
     }
     fflush(stdout);
@@ -65,6 +65,16 @@ int cli_fail(const struct cli *cli, enum err e, const char *errmsg, const char *
     fprintf(stderr, "%s\n", buffer_text(&text));
     buffer_close(&text);
     return cli_exit_code(e);
+}
+
+int cli_fail_rejected(const struct cli *cli, const char *code, const char *errmsg)
+{
+    if (cli->output == OUTPUT_JSON) {
+        print_json(code, errmsg, NULL);
+        return cli_exit_code(ERR_REJECTED);
+    }
+    struct errmsg text;
+    return cli_fail(cli, err_format(&text, ERR_REJECTED, "%s: %s", code, errmsg), text.text, NULL);
 }
 
 int cli_usage_error(const struct cli *cli, const char *format, ...)

@@ -17,6 +17,7 @@
 #include "wire/http_origin.h"
 #include "wire/problem.h"
 #include "wire/reader.h"
+#include "wire/reason.h"
 #include "wire/view.h"
 #include "wire/writer.h"
 
@@ -130,7 +131,10 @@ void daemon_http_reply(void *ctx, const struct node_reply *reply)
     if (reply->err == ERR_OK) {
         daemon_http_value(call, reply->result);
     } else {
-        http_fail(call, daemon_http_status_for(reply->err), reply->err, reply->message);
+        char code[REASON_CODE_BYTES];
+        http_fail_with_code(call, daemon_http_status_for(reply->err),
+                            reason_code_of(reply->err, reply->result, code),
+                            reply->message != NULL ? reply->message : err_message(reply->err));
     }
 }
 

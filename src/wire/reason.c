@@ -2,6 +2,10 @@
 
 #include <fnmatch.h>
 #include <stddef.h>
+#include <string.h>
+
+#include "wire/reader.h"
+#include "wire/view.h"
 
 /* The scenarios error_values.lua and fencing.lua provoke each of these errors. */
 const struct reason reasons[] = {
@@ -49,4 +53,20 @@ const char *reason_of(enum err code, const char *message)
         }
     }
     return NULL;
+}
+
+const char *reason_code_of(enum err code, struct bytes details, char own[REASON_CODE_BYTES])
+{
+    static const char allowed[] =
+        "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_.-";
+    struct reader r = reader_of(view_get(details, "code"));
+    const struct bytes name = read_str_or_bin(&r, REASON_CODE_BYTES - 1);
+    if (code != ERR_REJECTED || name.size == 0) {
+        return err_name(code);
+    }
+    memcpy(own, name.data, name.size);
+    own[name.size] = 0;
+    /* A code such as "timeout" would make clients repeat the command. */
+    const bool is_own = strspn(own, allowed) == name.size && err_from_name(own) == ERR_COUNT;
+    return is_own ? own : err_name(code);
 }

@@ -6,6 +6,7 @@
 #ifndef MK_WIRE_REASON_H
 #define MK_WIRE_REASON_H
 
+#include "base/bytes.h"
 #include "base/err.h"
 
 struct reason {
@@ -20,5 +21,11 @@ extern const struct reason reasons[];
 
 /* Returns the name of the error's reason, or NULL if it has none. message may be NULL. */
 const char *reason_of(enum err code, const char *message);
+
+enum { REASON_CODE_BYTES = 64 };
+/* Returns the error code that the caller of a request sees. details is the result of the failed
+ * request, which is the error table if a state machine has raised one. If that table has a code of the
+ * state machine's own, the code is copied to `own`. Otherwise the result is err_name(code). */
+const char *reason_code_of(enum err code, struct bytes details, char own[REASON_CODE_BYTES]);
 
 #endif

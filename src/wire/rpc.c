@@ -225,3 +225,13 @@ enum err rpc_error_decode(struct bytes error, struct rpc_error *out)
     }
     return reader_end(&r);
 }
+
+enum err rpc_error_code(const struct rpc_error *error)
+{
+    for (unsigned e = ERR_OK + 1; e < ERR_COUNT; e++) {
+        if (bytes_is(error->code, err_name((enum err)e))) {
+            return (enum err)e;
+        }
+    }
+    return error->data.size > 0 ? ERR_REJECTED : ERR_INVALID;
+}

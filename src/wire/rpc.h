@@ -71,7 +71,7 @@ void rpc_write_result(struct buffer *out, uint32_t msgid, struct bytes result);
 
 /* Error response, encoded as {code, message, leader?, data?}. */
 struct rpc_error {
-    struct bytes code;    /* err_name(): "not_leader" */
+    struct bytes code;    /* reason_code_of(): "not_leader" */
     struct bytes message; /* Human-readable description. */
     struct bytes leader;  /* Leader's client address, if known. */
     struct bytes data;    /* Optional encoded details. */
@@ -80,5 +80,8 @@ void rpc_write_error(struct buffer *out, uint32_t msgid, const struct rpc_error 
 /* Decodes an error map, ignoring unknown keys, or a plain message string. Errors: TRUNCATED,
  * INVALID. */
 enum err rpc_error_decode(struct bytes error, struct rpc_error *out);
+/* Returns the code of an error: REJECTED for a state machine's own code, and INVALID for any other
+ * unknown one. */
+enum err rpc_error_code(const struct rpc_error *error);
 
 #endif

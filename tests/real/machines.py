@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Tests the life cycle of a user's state machine: migration, rollback of its app, dump and removal."""
+import contextlib
 import json
 import os
 import pathlib
@@ -10,6 +11,7 @@ import unittest
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
+from msgpack_rpc import Client, RpcError  # noqa: E402
 
 TIMEOUT = 60
 REFERENCE = pathlib.Path(__file__).parent / ".." / ".." / "lua" / "reference" / "state-machines.md"
@@ -68,6 +70,18 @@ class Machines(unittest.TestCase):
         self.assertNotIn("accounts", self.cli("machines", "list").stdout)
         self.assertIn("not installed", self.cli("machines", "remove", "accounts").stdout)
         self.assertIn("part of moonkeeper", self.cli("machines", "remove", "kv", code=1).stderr)
+
+    def test_own_error_codes_reach_clients(self):
+        self.start(1)
+        command = 'take = function() error { code = "sold_out", message = "none left" } end'
+        self.cli("machines", "load", self.write("ids.sm.lua", IDS.format(version=1, commands=command)))
+        self.assertIn("sold_out: none left", self.cli("propose", "ids", "take", code=1).stderr)
+        self.assertEqual(json.loads(self.cli("propose", "ids", "take", "-o", "json", code=1).stderr),
+                         {"error": {"code": "sold_out", "message": "none left"}})
+        with contextlib.closing(Client(f"127.0.0.1:{self.node.client}", TIMEOUT)) as client, \
+                self.assertRaises(RpcError) as raised:
+            client.call("propose", "ids", "take")
+        self.assertEqual(raised.exception.code, "sold_out")
 
     def deploy(self, version, commands, fails=False):
         self.write("app/ids.sm.lua", IDS.format(version=version, commands=", ".join(c + " = type" for c in commands)))

@@ -44,6 +44,14 @@ t.describe("an error", function()
     "not_found/unknown_machine", "rejected/duplicate_key", "rejected/too_many_operations", "conflict/nil",
   })
 
+  it_returns("carries the code of a state machine unless it is reserved or malformed", [[
+    local machine, found = assert(mk.sm.load "tests/scenarios/scripts/refusing.sm.lua"), {}
+    for i, code in ipairs { "sold_out", "exists", "timeout", "machine_error", "a b", ("x"):rep(64), 7 } do
+      found[i] = select(2, machine:propose("refuse_with", code)).code
+    end
+    return table.concat(found, " ")
+  ]], "sold_out exists" .. (" rejected"):rep(5))
+
   it_returns("carries the reason of a state machine", [[
     local machine = assert(mk.sm.load "tests/scenarios/scripts/refusing.sm.lua")
     local function reason(_, err) return err.reason end

@@ -10,7 +10,7 @@
 
 -- The value of `error(err)` or `return nil, err` that also sets the caller's error code.
 ---@class mk.sm.Error
----@field code "rejected"|"conflict"|"fenced"|"not_found"|"too_large"|"busy"|"invalid"|"exists"|"expired"|"denied"|"quota_exceeded"
+---@field code "rejected"|"conflict"|"fenced"|"not_found"|"too_large"|"busy"|"invalid"|"exists"|"expired"|"denied"|"quota_exceeded"|string
 ---@field message string?
 
 -- The log entry that is being applied. For a query, the last applied entry and the current time.

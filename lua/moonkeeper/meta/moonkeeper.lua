@@ -11,7 +11,7 @@
 local mk = {}
 
 ---@class mk.Error
----@field code "not_leader"|"outcome_unknown"|"timeout"|"conflict"|"fenced"|"not_found"|"rejected"|"busy"|"too_large"|"unreachable"|"shutdown"|"io"|"invalid"|"corrupt"|"exists"|"no_space"|"locked"|"wrong_cluster"|"wrong_node"|"version"|"canceled"|"truncated"|"expired"|"stuck"|"denied"|"no_cluster"|"quota_exceeded"|"machine_error"
+---@field code "not_leader"|"outcome_unknown"|"timeout"|"conflict"|"fenced"|"not_found"|"rejected"|"busy"|"too_large"|"unreachable"|"shutdown"|"io"|"invalid"|"corrupt"|"exists"|"no_space"|"locked"|"wrong_cluster"|"wrong_node"|"version"|"canceled"|"truncated"|"expired"|"stuck"|"denied"|"no_cluster"|"quota_exceeded"|"machine_error"|string The last stands for the codes of a state machine.
 ---@field message string
 ---@field reason string? Distinguishes errors that share a code.
 ---@operator concat(string): string

@@ -26,12 +26,14 @@ static int push_result(lua_State *L, struct buffer *result)
     return 1;
 }
 
-static int push_error(lua_State *L, const char *method, enum err e, const struct errmsg *errmsg)
+static int push_error(lua_State *L, const char *method, enum err e, const struct errmsg *errmsg,
+                      const struct buffer *details)
 {
+    char code[REASON_CODE_BYTES];
     lua_pushnil(L);
     lua_createtable(L, 0, 3);
     bindings_set_text(L, "method", method);
-    bindings_set_text(L, "code", err_name(e));
+    bindings_set_text(L, "code", reason_code_of(e, buffer_bytes(details), code));
     bindings_set_text(L, "message", errmsg->text);
     lua_pushstring(L, reason_of(e, errmsg->text));
     lua_setfield(L, -2, "reason");
@@ -50,7 +52,7 @@ static int core_request(lua_State *L)
     struct bytes params = push_params(L, 2);
     struct buffer *result = value_buffer_push(L);
     enum err e = client_try(bindings_cli(L), method, params, result, &errmsg);
-    return e == ERR_OK ? push_result(L, result) : push_error(L, method, e, &errmsg);
+    return e == ERR_OK ? push_result(L, result) : push_error(L, method, e, &errmsg, result);
 }
 
 /* request_node(endpoint, timeout_ms, method, ...) -> result | nil, error. Makes one attempt. */
@@ -63,7 +65,7 @@ static int core_request_node(lua_State *L)
     struct buffer *result = value_buffer_push(L);
     enum err e =
         client_call(bindings_cli(L), endpoint, method, params, timeout_us, result, &errmsg);
-    return e == ERR_OK ? push_result(L, result) : push_error(L, method, e, &errmsg);
+    return e == ERR_OK ? push_result(L, result) : push_error(L, method, e, &errmsg, result);
 }
 
 /* report(error) -> exit code. Prints the error from a failed request, with a hint. */
@@ -75,7 +77,11 @@ static int core_report(lua_State *L)
     lua_getfield(L, 1, "message");
     struct errmsg errmsg;
     enum err e = err_from_name(luaL_checkstring(L, 3));
-    luaL_argcheck(L, e != ERR_COUNT, 1, "unknown error code");
+    if (e == ERR_COUNT) {
+        lua_pushinteger(
+            L, cli_fail_rejected(bindings_cli(L), lua_tostring(L, 3), luaL_checkstring(L, 4)));
+        return 1;
+    }
     err_format(&errmsg, e, "%s", luaL_checkstring(L, 4));
     lua_pushinteger(L, client_report_error(bindings_cli(L), luaL_checkstring(L, 2), e, &errmsg));
     return 1;

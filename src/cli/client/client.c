@@ -115,6 +115,9 @@ enum err client_send(struct rpc_client *client, const char *method, struct bytes
     struct rpc_outcome outcome = {0};
     enum err e =
         rpc_client_call(client, method, params, timeout_us + REPLY_GRACE_US, &outcome, errmsg);
+    if (e == ERR_REJECTED) {
+        buffer_add_bytes(out, outcome.error.data);
+    }
     if (e != ERR_OK) {
         return copy_error_message(e, &outcome, errmsg);
     }

@@ -21,7 +21,8 @@ enum err client_parse_endpoint(const char *endpoint, struct address *out, struct
 enum err client_open(const struct cli *cli, const char *endpoint, uint64_t timeout_us,
                      int cancel_fd, struct rpc_client **out, struct errmsg *errmsg);
 /* Sends a request to one node and appends the encoded result to out. Errors: same as client_open()
- * and rpc_client_call(), with the node's message in errmsg. */
+ * and rpc_client_call(), with the node's message in errmsg. After REJECTED, out has the error's
+ * details, if any. */
 enum err client_call(const struct cli *cli, const char *endpoint, const char *method,
                      struct bytes params, uint64_t timeout_us, struct buffer *out,
                      struct errmsg *errmsg);

@@ -438,12 +438,16 @@ void http_reply(struct http_call *call, int status, const char *content_type, st
 
 void http_fail(struct http_call *call, int status, enum err e, const char *message)
 {
+    http_fail_with_code(call, status, err_name(e), message == NULL ? err_message(e) : message);
+}
+
+void http_fail_with_code(struct http_call *call, int status, const char *code, const char *message)
+{
     struct buffer body = {0};
-    message = message == NULL ? err_message(e) : message;
     if (call->is_grpc) {
         http_set_header(call, "grpc-message", message);
     }
-    buffer_add_format(&body, "{\"error\":{\"code\":\"%s\",\"message\":", err_name(e));
+    buffer_add_format(&body, "{\"error\":{\"code\":\"%s\",\"message\":", code);
     json_add_text(&body, bytes_of_string(message));
     buffer_add_format(&body, "}}\n");
     http_reply(call, status, "application/json", buffer_bytes(&body));

@@ -131,6 +131,8 @@ void http_abort(struct http_call *call);
 /* Sends {"error":{"code":...,"message":...}} and completes the call. message defaults to
  * err_message(e). */
 void http_fail(struct http_call *call, int status, enum err e, const char *message);
+/* Likewise. code must need no escaping in JSON, and message must not be NULL. */
+void http_fail_with_code(struct http_call *call, int status, const char *code, const char *message);
 
 /* Returns false if the client is not an administrator and streaming responses already account for
  * 3/4 of the limit on connections or long-lived gRPC calls. */

@@ -131,12 +131,11 @@ static void handle_response(struct rpc_channel *c, const struct rpc_message *m)
     }
     struct rpc_reply reply = {.result = m->result};
     struct rpc_error error;
-    char code[64], message[512], leader[ADDRESS_TEXT_MAX];
+    char message[512], leader[ADDRESS_TEXT_MAX];
     if (!rpc_is_nil(m->error)) {
         reply = (struct rpc_reply){.err = ERR_INVALID, .message = "malformed error response"};
         if (rpc_error_decode(m->error, &error) == ERR_OK) {
-            enum err e = err_from_name(copy_text(error.code, code, sizeof code));
-            reply.err = e == ERR_OK || e == ERR_COUNT ? ERR_INVALID : e;
+            reply.err = rpc_error_code(&error);
             reply.message = copy_text(error.message, message, sizeof message);
             reply.leader =
                 error.leader.size > 0 ? copy_text(error.leader, leader, sizeof leader) : NULL;

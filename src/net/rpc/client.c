@@ -323,15 +323,7 @@ static enum err decode_response(const struct rpc_message *m, struct rpc_outcome 
     if (rpc_error_decode(m->error, &out->error) != ERR_OK) {
         return err_format(errmsg, ERR_INVALID, "malformed error response from server");
     }
-    char code[64] = {0};
-    if (out->error.code.size > 0 && out->error.code.size < sizeof code) {
-        memcpy(code, out->error.code.data, out->error.code.size);
-    }
-    enum err e = err_from_name(code);
-    if (e == ERR_COUNT || e == ERR_OK) {
-        e = ERR_INVALID;
-    }
-    return err_format(errmsg, e, "%.*s", (int)out->error.message.size,
+    return err_format(errmsg, rpc_error_code(&out->error), "%.*s", (int)out->error.message.size,
                       (const char *)out->error.message.data);
 }
 

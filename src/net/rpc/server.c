@@ -9,6 +9,7 @@
 #include "base/assert.h"
 #include "net/rpc/server_internal.h"
 #include "net/socket.h"
+#include "wire/reason.h"
 
 enum {
     INTAKE_US = 1000, /* time budget per round for reading clients */
@@ -271,8 +272,9 @@ void rpc_fail(struct rpc_call *call, enum err e, const char *message, const char
               struct bytes data)
 {
     if (expects_reply(call)) {
+        char code[REASON_CODE_BYTES];
         struct rpc_error error = {
-            .code = bytes_of_string(err_name(e)),
+            .code = bytes_of_string(reason_code_of(e, data, code)),
             .message = bytes_of_string(message == NULL ? err_message(e) : message),
             .leader = leader == NULL ? (struct bytes){0} : bytes_of_string(leader),
             .data = data,

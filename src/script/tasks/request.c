@@ -12,6 +12,7 @@
 #include "script/tasks/task.h"
 #include "script/thread.h"
 #include "wire/reader.h"
+#include "wire/reason.h"
 #include "wire/view.h"
 #include "wire/writer.h"
 
@@ -55,10 +56,13 @@ uint64_t request_send(struct script_host *host, const char *method, struct buffe
 }
 
 /* Pushes nil and the error of a reply. A state machine's error table arrives as the reply's result,
- * and can name a reason. */
+ * and can name a code of its own and a reason. */
 static int push_failure(lua_State *L, const struct task *task)
 {
     report_fail(L, task->reply_err, task->reply_message);
+    char code[REASON_CODE_BYTES];
+    lua_pushstring(L, reason_code_of(task->reply_err, slice_bytes(task->reply), code));
+    lua_setfield(L, -2, "code");
     struct reader r = reader_of(view_get(slice_bytes(task->reply), "reason"));
     struct bytes reason = read_str_or_bin(&r, SIZE_MAX);
     if (r.err == ERR_OK) {

@@ -8,6 +8,7 @@ return {
   apply = {
     accept = function() return true end,
     refuse = refuse,
+    refuse_with = function(_, code) return nil, { code = code, message = "no" } end,
     spin = function() while true do end end, -- luacheck: ignore
     return_function = function() return refuse end,
   },
