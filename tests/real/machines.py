@@ -90,9 +90,14 @@ class Machines(unittest.TestCase):
 
     def test_app_that_is_left_with_a_newer_machine_is_reported(self):
         self.start(1)
+        self.assertRegex(self.deploy(1, ["take"], fails=True), r"ids remains at version 1.*\n.* as version 2")
         self.assertNotIn("remains at", self.deploy(1, ["take"]))
+        preview = "apps", "deploy", "app", os.path.join(self.cluster.directory, "app", "init.lua"), "--dry-run"
+        self.assertNotIn("rolled back", self.cli(*preview).stdout)
+        self.write("app/ids.sm.lua", IDS.format(version=2, commands=""))
+        self.assertRegex(self.cli(*preview).stdout, r"ids from version 1 to 2.*rolled back.*\n.* as version 3")
         compatible = self.deploy(2, ["take", "allocate"], fails=True)
-        self.assertIn("state machine ids remains at version 2", compatible)
+        self.assertRegex(compatible, r"(?s)state machine ids remains at version 2.* as version 3")
         self.assertNotIn("cannot use", compatible)
         self.cli("reload", "--force")
         self.cli("status")

@@ -102,6 +102,7 @@ $ apps deploy app app.lua --trial=2s
 ! warning: state machine m remains at version 2, because an upgrade cannot be rolled back
 !   version 2 of the app was written for version 1 of the state machine
 !   the app cannot use the installed version, which lacks a command
+!   to correct or undo the upgrade, deploy the state machine as version 3
 app: version 2 is deployed
 ! warning: app reports problems, which do not cause an automatic rollback:
 !   app/job failed

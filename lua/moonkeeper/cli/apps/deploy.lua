@@ -60,7 +60,7 @@ local function check_name_is_free(name)
   end
 end
 
--- Returns the arguments of the "deploy" command. Exits if the app is invalid.
+-- Returns the arguments of the "deploy" command, and the app's files. Exits if the app is invalid.
 local function prepare(name, origin, flags)
   local trial_ms = flags.trial
     and (cli.duration(flags.trial) or cli.invalid_flag(flags, "trial", "a time such as 0, 30s or 10m"))
@@ -78,7 +78,7 @@ local function prepare(name, origin, flags)
       :format(call.path, call.line, call.module))
   end
   check_name_is_free(name)
-  return args
+  return args, app.files
 end
 
 -- ---- rollout -------------------------------------------------------------------------------------
@@ -155,7 +155,7 @@ local function warn_about_problems(name, version, history)
 end
 
 return function(args, flags)
-  local name, deployment = args[1], prepare(args[1], args[2], flags)
+  local name, deployment, files = args[1], prepare(args[1], args[2], flags)
   if flags["dry-run"] then return preview(deployment) end
   cli.check(versions.load_machine())
   local stored = cli.check(versions.request("propose", "deploy", deployment))
@@ -175,8 +175,12 @@ return function(args, flags)
   else
     versions.require_applied(name, current)
   end
-  if not current then versions.note_subscriptions(name) end
-  if current then machines.note_newer(history.current) end
+  if current then
+    machines.note_newer(history.current)
+  else
+    versions.note_subscriptions(name)
+    machines.note_installed(files)
+  end
   if version.failure then
     cli.fail("rejected", ('version %d of "%s" failed; %s'):format(version.version, name,
       current and "rolled back to version " .. current or "rolled back, so the app is not running"),

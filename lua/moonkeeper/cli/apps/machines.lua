@@ -1,6 +1,9 @@
 -- Compares the state machines in a version of an app with those that are installed.
 local cli = require "moonkeeper.cli"
+local mk = require "moonkeeper"
 local names = require "moonkeeper.names"
+
+local REMEDY = "to correct or undo the upgrade, deploy the state machine as version %d"
 
 local machines = {}
 
@@ -15,6 +18,7 @@ local function note_if_newer(app_version, source)
   if status.incompatibility then
     cli.note(("  the app cannot use the installed version, which %s"):format(status.incompatibility))
   end
+  cli.note("  " .. REMEDY:format(status.version + 1))
 end
 
 --- Warns about each state machine that is newer than the source in this version of an app. Prints nothing
@@ -26,8 +30,24 @@ function machines.note_newer(version)
   end
 end
 
---- Exits if a state machine among an app's files differs from the installed source of the same version.
-function machines.check_versions(files)
+--- Warns about the state machines of an app whose first version has failed its trial.
+function machines.note_installed(files)
+  for _, path in ipairs(names.sorted_keys(files)) do
+    local _, name, version
+    if path:find "%.sm%.lua$" then _, name, version = cli.lint_machine(files[path]) end
+    local status = name and cli.request_machine("query", name, "mk.status")
+    if status and status.version == version then
+      cli.note(("warning: state machine %s remains at version %d, because it cannot be rolled back")
+        :format(name, version))
+      cli.note(("  to correct it, deploy the state machine as version %d"):format(version + 1))
+    end
+  end
+end
+
+--- Returns the upgrades that an app's files would make, as a list of { name, from, to }. Exits if one of its
+--- state machines differs from the installed source of the same version.
+function machines.list_upgrades(files)
+  local upgrades = mk.array {}
   for _, path in ipairs(names.sorted_keys(files)) do
     if path:find "%.sm%.lua$" then
       local _, name, version, hash = cli.lint_machine(files[path])
@@ -35,9 +55,19 @@ function machines.check_versions(files)
       if installed and installed.version == version and installed.hash ~= hash then
         cli.fail("rejected", ("%s: version %d of state machine %s is already installed with different source")
           :format(path, version, name), "incrementing the version")
+      elseif installed and installed.version < version then
+        table.insert(upgrades, { name = name, from = installed.version, to = version })
       end
     end
   end
+  return upgrades
+end
+
+--- Prints the consequences of an element of that list.
+function machines.print_upgrade(upgrade)
+  cli.printf("It would upgrade state machine %s from version %d to %d, which cannot be rolled back.",
+    upgrade.name, upgrade.from, upgrade.to)
+  cli.printf("  Test it first with moonkeeper test; %s.", REMEDY:format(upgrade.to + 1))
 end
 
 return machines

@@ -82,6 +82,7 @@ local function print_report(report)
   cli.printf("A deployment would %s %s%s.", report.effect, report.app,
     ({ keep = " as it is", restart = " and all of its work" })[report.effect] or "")
   for _, entry in ipairs(report.work) do cli.printf("  %s %s", entry.action, entry.name) end
+  for _, upgrade in ipairs(report.machine_upgrades) do machines.print_upgrade(upgrade) end
 end
 
 --- Prints the effect that the arguments of the "deploy" command would have. Exits if a node rejects them.
@@ -94,10 +95,10 @@ return function(deployment)
   end
   local stored = history.current and cli.query("mk.apps", "bundle", { id = history.current.id })
   local old = stored and cli.from_msgpack(stored) or { files = {}, config = {} }
-  machines.check_versions(new.files)
+  local upgrades = machines.list_upgrades(new.files)
   local nodes, policy, changed_sources = check_on_nodes(name, new)
   local report = { app = name, dry_run = true, changed = stored ~= deployment.bundle, nodes = nodes,
-    files = differences.of_files(old.files, new.files),
+    files = differences.of_files(old.files, new.files), machine_upgrades = upgrades,
     config = differences.of_config(old.config, new.config) }
   if old.path ~= new.path then table.insert(report.files, { path = new.path, change = "new main script" }) end
   local exit_code, is_validated
