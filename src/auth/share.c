@@ -1,6 +1,7 @@
 #include "auth/share.h"
 
 #include <stdlib.h>
+#include <string.h>
 #include <xxhash.h>
 
 #include "base/alloc.h"
@@ -29,6 +30,11 @@ share_id share_id_of(const struct user *user)
         return SHARE_EXEMPT;
     }
     return XXH3_64bits(user->name.data, user->name.size) | UINT64_C(1) << 63;
+}
+
+share_id share_id_of_app(const char *name)
+{
+    return XXH3_64bits(name, strlen(name)) >> 2 | UINT64_C(1) << 62;
 }
 
 static struct share *find_share(const struct share_pool *pool, share_id user)

@@ -18,12 +18,14 @@
 /* Identifies a user by a hash of its name. */
 typedef uint64_t share_id;
 enum {
-    SHARE_EXEMPT = 0, /* administrators, scripts, peers, and clients that need no token */
+    SHARE_EXEMPT = 0, /* administrators, bundled scripts, peers, and clients that need no token */
     SHARE_UNAUTHENTICATED = 1,
 };
 
 /* user is NULL for scripts and peers. */
 share_id share_id_of(const struct user *user);
+/* Returns the ID under which an app counts as a user. No user has the same ID. */
+share_id share_id_of_app(const char *name);
 
 /* Initialize a pool by setting capacity. A pool must outlive its claims. It holds no memory while
  * it has no claims. */
@@ -50,5 +52,7 @@ void share_release(struct share_claim *claim);
 /* Message for ERR_BUSY. resources is a string literal. */
 #define SHARE_EXCEEDED(resources) \
     "cannot accept the request: the per-user limit on " resources " is reached. Retry later."
+#define APP_SHARE_EXCEEDED(resources) \
+    "cannot accept the request: the per-app limit on " resources " is reached. Retry later."
 
 #endif

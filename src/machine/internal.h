@@ -28,12 +28,11 @@ struct machine {
     int wake_ref;
     uint64_t compatible_from; /* oldest version whose callers are supported, or 0 */
     enum machine_activity activity;
-    bool is_bundled;         /* has the name of a state machine that moonkeeper provides */
-    bool is_builtin_kv;      /* machine/kv.h */
-    bool precise_metering;   /* needs per-instruction metering; see cost.h */
-    uint64_t load_units;     /* cost of loading the source */
-    uint64_t estimated_cost; /* see machines_estimated_cost() */
-    uint64_t dumped_index;   /* index of the first dump since the data last changed, or 0 */
+    bool is_bundled;       /* has the name of a state machine that moonkeeper provides */
+    bool is_builtin_kv;    /* machine/kv.h */
+    bool precise_metering; /* needs per-instruction metering; see cost.h */
+    uint64_t load_units;   /* cost of loading the source */
+    uint64_t dumped_index; /* index of the first dump since the data last changed, or 0 */
     size_t source_bytes;
     struct coverage_file *coverage; /* NULL if lines are not counted */
 };

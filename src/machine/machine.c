@@ -30,8 +30,7 @@ struct invocation {
     const char *kind; /* "command" or "query" */
     struct bytes name;
     struct reader arguments;
-    uint64_t instructions_max; /* 0: the replicated limit plus argument_units */
-    uint64_t argument_units;   /* extra budget for the arguments */
+    uint64_t instructions_max; /* 0: the replicated limit plus an allowance for the arguments */
     struct buffer *result;
     struct errmsg *errmsg;
 };
@@ -121,13 +120,12 @@ static bool has_failed_by_mistake(const struct invocation *in)
 static enum err run(struct invocation *in)
 {
     size_t start = in->result->size;
-    in->argument_units = reader_left(&in->arguments) / ARGUMENT_BYTES_PER_INSTRUCTION;
+    const uint64_t argument_units = reader_left(&in->arguments) / ARGUMENT_BYTES_PER_INSTRUCTION;
     struct machine_call call = {.body = invoke,
                                 .ctx = in,
-                                .instructions_max =
-                                    in->instructions_max != 0
-                                        ? in->instructions_max
-                                        : in->m->instructions_max + in->argument_units,
+                                .instructions_max = in->instructions_max != 0
+                                                        ? in->instructions_max
+                                                        : in->m->instructions_max + argument_units,
                                 .result = in->result,
                                 .errmsg = in->errmsg};
     enum err e = machine_run(in->m, in->machine, &call);
@@ -162,13 +160,6 @@ static enum err find_machine(struct invocation *in, struct bytes name)
     return ERR_OK;
 }
 
-/* Updates the exponential moving average of command cost, excluding the argument allowance. */
-static void update_cost_estimate(struct machine *machine, uint64_t spent, uint64_t argument_units)
-{
-    uint64_t own = spent > argument_units ? spent - argument_units : 0;
-    machine->estimated_cost = (7 * machine->estimated_cost + own) / 8;
-}
-
 static struct machine_kv_call make_kv_call(const struct invocation *in, uint64_t index)
 {
     const struct reader *r = &in->arguments;
@@ -188,7 +179,6 @@ static bool try_fast_path(const struct invocation *in, const struct machine_comm
     }
     in->m->spent = 0;
     in->machine->dumped_index = 0;
-    update_cost_estimate(in->machine, 0, 0);
     return true;
 }
 
@@ -276,7 +266,6 @@ static enum err run_command(struct invocation *in, const struct machine_command 
     }
     m->run.admin = (struct bytes){0};
     m->run.quota_percent = 0;
-    update_cost_estimate(in->machine, m->spent, in->argument_units);
     machine_end_changes(m, in->machine, e);
     if (e == ERR_IO) {
         in->result->size = start;
@@ -318,12 +307,6 @@ enum err machines_apply(struct machines *m, const struct machine_command *comman
         return subscriptions_handle(&m->subscriptions, &request, result, errmsg);
     }
     return run_command(&in, command);
-}
-
-uint64_t machines_estimated_cost(const struct machines *m, struct bytes machine)
-{
-    const struct machine *found = machine_find(m, machine);
-    return found != NULL ? found->estimated_cost : 0;
 }
 
 bool machines_is_in_maintenance(const struct machines *m, struct bytes machine)

@@ -162,9 +162,6 @@ void machines_locate_error(const struct machines *m, struct bytes machine, struc
 
 /* Returns the instruction cost of the last command. */
 uint64_t machines_last_cost(const struct machines *m);
-/* Estimates the cost of the next command from recent commands. The estimate is node-local and must
- * not affect replicated state. */
-uint64_t machines_estimated_cost(const struct machines *m, struct bytes machine);
 
 /* Returns true if the state machine is being migrated in steps or removed. Each "wake" command then
  * performs one step, and other requests fail with BUSY. */

@@ -15,6 +15,7 @@
 
 #include "auth/budget.h"
 #include "auth/permissions.h"
+#include "auth/share.h"
 #include "base/bytes.h"
 #include "base/err.h"
 #include "base/log.h"
@@ -223,6 +224,8 @@ struct node_caller {
     /* Authenticated user, borrowed for the call. NULL for scripts and peers, which are
      * unrestricted. */
     const struct user *user;
+    /* The app whose shares, send window and lanes apply if user is NULL, or SHARE_EXEMPT. */
+    share_id app;
     /* Account that is charged for the pending request. A read waits until its result fits into the
      * account, to which the caller must charge any copy that it keeps. NULL: no limit. */
     struct budget_account *account;

@@ -80,6 +80,7 @@ struct script_request {
     uint64_t id;
     char method[48];
     char app[SCRIPT_NAME_MAX];      /* empty if the script host itself makes the request */
+    bool is_limited;                /* The app is a user's script, not a part of moonkeeper. */
     struct slice params;            /* MessagePack array */
     struct slice principal;         /* [user name, added_ms, permissions]; empty if unrestricted */
     struct budget_account *account; /* of the client that the task serves, or NULL */

@@ -60,3 +60,11 @@ t.it("status names the machine, its app and the line until the bug is past [slow
   c:run_for(1000)
   t.eq(find_problem(node), nil, "without the app")
 end, { timeout_ms = 300000 })
+
+t.it("an app gets only half of the capacity for pending commands [slow]", function()
+  local c <close> = start()
+  t.ok(c:deploy("writer", "tests/scenarios/scripts/large_writes.lua", { trial_ms = 0 }))
+  t.ok(c:propose("kv", "set", { key = "go", value = true }))
+  c:run_for(6000)
+  t.eq(t.ok(c:query("kv", "get", { key = "results" })).value, { ok = 34, busy = 46 })
+end, { seeds = 1 })

@@ -183,6 +183,8 @@ static void dispatch_method(struct node *n, const struct script_request *request
     const struct node_caller caller = {.reply = reply_to_script,
                                        .ctx = c,
                                        .user = user,
+                                       .app = request->is_limited ? share_id_of_app(request->app)
+                                                                  : SHARE_EXEMPT,
                                        .account = request->account,
                                        .ignores_soft_limit = request->ignores_soft_limit,
                                        .is_script = true,

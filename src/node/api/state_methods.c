@@ -128,6 +128,7 @@ void method_propose(const struct call *c, struct params *p)
                                            .machine = machine,
                                            .payload = buffer_bytes(&payload),
                                            .user = c->caller->user,
+                                           .app = c->caller->app,
                                            .request = &q,
                                            .is_fenced = o.fenced,
                                            .account = c->caller->account,
@@ -295,6 +296,7 @@ void method_load(const struct call *c, struct params *p)
     }
     proposals_add(c->n, &(struct proposal){.kind = ENTRY_MACHINE,
                                            .payload = source,
+                                           .app = c->caller->app,
                                            .timeout_us = o.timeout_us,
                                            .forward = o.forward,
                                            .reply = c->caller->reply,

@@ -172,6 +172,9 @@ static void install_machine(struct node *n, struct raft_pos pos, const struct en
     if (outcome->err == ERR_OK) {
         hash_check_update(n, bytes_of_string(info.name), before);
         users_machine_changed(n, bytes_of_string(info.name));
+        if (!state_hash_equal(before, state_hash(n->state))) {
+            send_windows_forget_costs(&n->proposals.windows);
+        }
         write_map(&n->apply.result, 2);
         write_text(&n->apply.result, "name");
         write_text(&n->apply.result, info.name);

@@ -94,7 +94,6 @@ static void complete_call(struct node *n, struct pending *x, const struct node_r
         node_request_round(n);
     }
     share_release(&x->bytes_claim);
-    share_release(&x->instructions_claim);
     p->bytes -= x->counted_bytes;
     p->instructions -= x->instructions;
     n->counters.proposals[reply->err]++;

@@ -41,7 +41,6 @@ void proposals_init(struct node *n)
     STAILQ_INIT(&n->proposals.forwarded);
     n->proposals.bytes_pool.capacity = PENDING_BYTES_MAX;
     n->proposals.renewals_pool.capacity = n->options.pending_max;
-    n->proposals.instructions_pool.capacity = 2 * (uint64_t)PENDING_INSTRUCTIONS_MAX;
     wheel_init(&n->proposals.deadlines, node_now(n));
     n->proposals.resend_timeout_us = base_resend_timeout_us(n);
 }
@@ -106,8 +105,8 @@ static void reject_proposal(struct node *n, const struct proposal *q, enum err e
 }
 
 /* When too much work is pending, long-running commands are rejected before they enter the log,
- * where they would delay all other commands. Commands from ordinary users are limited by charge()
- * instead, so that they cannot block an administrator. */
+ * where they would delay all other commands. The commands of ordinary users and apps wait for
+ * their windows instead, so that they cannot block an administrator. */
 static bool exceeds_cost_limit(const struct node *n, uint64_t instructions)
 {
     const struct proposals *p = &n->proposals;
@@ -119,6 +118,12 @@ static bool is_renewal(const struct proposal *q)
 {
     return q->request != NULL && bytes_is(q->request->machine, "kv") &&
            bytes_is(q->request->name, "lease_keep") && q->payload.size <= RENEWAL_BYTES_MAX;
+}
+
+/* An app counts as a user, except that the renewals of all scripts share their capacity. */
+static share_id get_share_id(const struct proposal *q)
+{
+    return q->user != NULL || is_renewal(q) ? share_id_of(q->user) : q->app;
 }
 
 /* Renewals have a capacity of their own, so other commands cannot exhaust it. Clients cannot
@@ -135,8 +140,7 @@ static bool has_capacity(const struct node *n, const struct proposal *q)
 
 /* Charges the command to its user. Each command has a minimum weight, so a single pool limits both
  * the number of commands and their total size. */
-static bool charge(struct node *n, const struct proposal *q, share_id user, uint64_t instructions,
-                   struct pending *x)
+static bool charge(struct node *n, const struct proposal *q, share_id user, struct pending *x)
 {
     struct proposals *p = &n->proposals;
     x->charge.account = q->account;
@@ -147,13 +151,10 @@ static bool charge(struct node *n, const struct proposal *q, share_id user, uint
     uint64_t weight = x->content.size > weight_min ? x->content.size : weight_min;
     if (budget_admits(q->account, x->content.size) &&
         (x->is_renewal ? share_acquire(&p->renewals_pool, user, 1, &x->bytes_claim)
-                       : share_acquire(&p->bytes_pool, user, weight, &x->bytes_claim)) &&
-        (instructions <= LONG_INSTRUCTIONS ||
-         share_acquire(&p->instructions_pool, user, instructions, &x->instructions_claim))) {
+                       : share_acquire(&p->bytes_pool, user, weight, &x->bytes_claim))) {
         budget_charge_set(&x->charge, q->account, sizeof *x + x->content.size);
         return true;
     }
-    share_release(&x->bytes_claim);
     return false;
 }
 
@@ -230,21 +231,23 @@ void proposals_add(struct node *n, const struct proposal *q)
         reject_proposal(n, q, ERR_STUCK);
         return;
     }
-    /* The estimate for kv averages over all users, so one of them could raise it for everybody.
-     * Their windows limit the kv commands instead. */
-    uint64_t instructions =
-        bytes_is(q->machine, "kv") ? 0 : machines_estimated_cost(n->machines, q->machine);
-    share_id user = share_id_of(q->user);
-    if (user == SHARE_EXEMPT && exceeds_cost_limit(n, instructions)) {
+    const share_id user = get_share_id(q);
+    /* The bundled scripts share the estimates of administrators, and cannot do without kv. */
+    const uint64_t instructions = user == SHARE_EXEMPT && !bytes_is(q->machine, "kv")
+                                      ? send_windows_estimate(&p->windows, q->request)
+                                      : 0;
+    if (exceeds_cost_limit(n, instructions)) {
         reject_with_message(
             n, q, ERR_BUSY,
             "too many expensive commands are pending for this state machine; retry shortly");
         return;
     }
     struct pending *x = pending_new(q);
-    x->instructions = user == SHARE_EXEMPT ? instructions : 0;
-    if (!charge(n, q, user, instructions, x)) {
-        reject_with_message(n, q, ERR_BUSY, SHARE_EXCEEDED("pending commands"));
+    x->instructions = instructions;
+    if (!charge(n, q, user, x)) {
+        reject_with_message(n, q, ERR_BUSY,
+                            q->user != NULL ? SHARE_EXCEEDED("pending commands")
+                                            : APP_SHARE_EXCEEDED("pending commands"));
         slice_close(&x->content);
         free(x);
         return;
@@ -431,6 +434,9 @@ void proposals_applied(struct node *n, const struct entry *e, enum session_verdi
     }
     if (outcome->err == ERR_FENCED && x->keyed && !is_copy_of(e, x)) {
         return; /* A former holder has failed, but this command can still succeed. */
+    }
+    if (verdict == SESSION_FRESH && outcome->err != ERR_FENCED) {
+        send_window_record_cost(&p->windows, x, machines_last_cost(n->machines), node_now(n));
     }
     reply_applied(n, x, verdict, outcome);
 }

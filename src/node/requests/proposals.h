@@ -33,8 +33,7 @@ struct pending {
     size_t machine_size;
     size_t counted_bytes;  /* Contribution of content to proposals.bytes. */
     uint64_t instructions; /* Estimated cost, if the caller is exempt from per-user limits. */
-    /* This proposal's claims on the pools in struct proposals. */
-    struct share_claim bytes_claim, instructions_claim;
+    struct share_claim bytes_claim; /* on one of the pools in struct proposals */
     struct budget_charge charge;
     struct window_slot slot;
     struct wheel_timer deadline;
@@ -88,13 +87,12 @@ struct proposals {
     struct pending_list fenced; /* All calls with a fence, oldest first. */
     uint64_t arrivals;          /* Counter that numbers the fenced and the forwarded commands. */
     struct wheel deadlines;
-    uint32_t count;                      /* Number of pending calls. */
-    uint32_t renewals_count;             /* Number of those calls that are renewals. */
-    uint64_t bytes;                      /* Total content size, without renewals. */
-    uint64_t instructions;               /* Sum of pending.instructions. */
-    struct share_pool bytes_pool;        /* Users' commands, weighted by size. */
-    struct share_pool renewals_pool;     /* Users' renewals. */
-    struct share_pool instructions_pool; /* Users' long-running commands. */
+    uint32_t count;                  /* Number of pending calls. */
+    uint32_t renewals_count;         /* Number of those calls that are renewals. */
+    uint64_t bytes;                  /* Total content size, without renewals. */
+    uint64_t instructions;           /* Sum of pending.instructions. */
+    struct share_pool bytes_pool;    /* Users' commands, weighted by size. */
+    struct share_pool renewals_pool; /* Users' renewals. */
     STAILQ_HEAD(, forwarded) forwarded;
     uint32_t forwarded_count;
     uint64_t forwarded_bytes;
@@ -114,7 +112,8 @@ struct proposal {
     struct bytes machine;
     struct bytes payload;
     const struct user *user;               /* User whose limits apply, or NULL. */
-    const struct machine_request *request; /* The decoded command; required if user is set. */
+    share_id app;                          /* See struct node_caller. */
+    const struct machine_request *request; /* The decoded command, or NULL. */
     struct budget_account *account;        /* See struct node_caller. */
     const uint8_t *key;                    /* Idempotency key of ENTRY_SESSION_BYTES, or NULL. */
     uint64_t timeout_us;

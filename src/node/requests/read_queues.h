@@ -4,7 +4,7 @@
  * A queue is a list of batches. The reads of a batch wait for the same event, so that they move
  * from one queue to the next in constant time.
  *
- * A lane holds the reads of one user that are ready to run. Lanes are served round-robin, so a
+ * A lane holds the reads of one user or app that are ready to run. Lanes are served round-robin, so a
  * backlog delays only its owner. */
 #ifndef MK_NODE_REQUESTS_READ_QUEUES_H
 #define MK_NODE_REQUESTS_READ_QUEUES_H

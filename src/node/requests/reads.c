@@ -177,11 +177,12 @@ static bool charge(struct node *n, const struct read_request *q, struct pending_
     uint64_t weight_min = QUERY_BYTES_MAX / n->options.pending_max;
     uint64_t weight = q->query.size > weight_min ? q->query.size : weight_min;
     x->user = share_id_of(q->caller.user);
-    if (x->user == SHARE_EXEMPT) {
+    x->owner = q->caller.user != NULL ? x->user : q->caller.app;
+    if (x->owner == SHARE_EXEMPT) {
         return true;
     }
     if (budget_admits(q->caller.account, q->query.size) &&
-        share_acquire(&r->bytes_pool, x->user, weight, &x->bytes_claim) &&
+        share_acquire(&r->bytes_pool, x->owner, weight, &x->bytes_claim) &&
         (!may_wait(n, q) || share_acquire(&r->waiting_pool, x->user, weight, &x->waiting_claim)) &&
         (q->index <= node_last_pos(n).index + 1 ||
          share_acquire(&r->future_pool, x->user, 1, &x->future_claim))) {
@@ -210,7 +211,9 @@ void reads_add(struct node *n, const struct read_request *q)
     struct pending_read *x = NEW(struct pending_read);
     if (!charge(n, q, x)) {
         const struct node_reply busy = {.err = ERR_BUSY,
-                                        .message = SHARE_EXCEEDED("pending reads")};
+                                        .message = q->caller.user != NULL
+                                                       ? SHARE_EXCEEDED("pending reads")
+                                                       : APP_SHARE_EXCEEDED("pending reads")};
         node_reply_later(n, q->caller.reply, q->caller.ctx, &busy);
         free(x);
         return;
@@ -286,7 +289,8 @@ static bool queue_woken_reads(struct node *n, struct pending_read *(*take)(struc
     struct pending_read *x;
     while ((x = take(n)) != NULL) {
         /* A read usually completes when it is woken, and must not wait behind those that do not. */
-        read_lanes_add(&n->reads, x->user, x->was_woken ? READ_LANE_WOKEN_AGAIN : READ_LANE_NEW, x);
+        read_lanes_add(&n->reads, x->owner, x->was_woken ? READ_LANE_WOKEN_AGAIN : READ_LANE_NEW,
+                       x);
         x->was_woken = true;
         uint64_t now_us = node_now(n);
         end_us = end_us != 0 ? end_us : now_us + SLICE_US;
@@ -549,10 +553,10 @@ static void serve_ready(struct node *n)
     uint64_t end_us = node_now(n) + SLICE_US;
     while (!TAILQ_EMPTY(&r->ready) && node_now(n) <= end_us) {
         struct pending_read *x = read_queue_first(&r->ready);
-        if (x->user == SHARE_EXEMPT) {
+        if (x->owner == SHARE_EXEMPT) {
             serve_or_hold(n, x);
         } else {
-            read_lanes_add(r, x->user, READ_LANE_NEW, x);
+            read_lanes_add(r, x->owner, READ_LANE_NEW, x);
         }
     }
 }

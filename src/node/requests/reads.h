@@ -47,6 +47,7 @@ struct pending_read {
     struct node_caller caller;
     raft_index min_index; /* read_request.index */
     share_id user;
+    share_id owner; /* of its claims and lanes: the user or, if there is none, the app */
     /* This read's claims on the pools in struct reads. */
     struct share_claim bytes_claim, waiting_claim, future_claim;
     struct budget_charge charge;

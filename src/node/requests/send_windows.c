@@ -1,9 +1,12 @@
 #include "node/requests/send_windows.h"
 
 #include <stdlib.h>
+#include <string.h>
+#include <xxhash.h>
 
 #include "base/alloc.h"
 #include "base/min.h"
+#include "machine/machine.h"
 #include "node/requests/proposals.h"
 #include "wire/view.h"
 
@@ -11,8 +14,12 @@ enum {
     WINDOW_BYTES = 2 << 20,
     COMMAND_OVERHEAD_BYTES = 256, /* in a weight */
     ENTRY_OVERHEAD_BYTES = 48,    /* on the wire */
-    /* The instruction limit lets a command take up to 10 ms, whatever its size. */
+    /* Any such command may turn out to use its whole instruction limit, whatever its size. */
     UNPREDICTABLE_WEIGHT = WINDOW_BYTES / 64,
+    /* An instruction weighs as much as a byte. The estimates allow this multiple of the commands
+     * that the window has recently held, and expire without use. */
+    GROWTH_FACTOR = 4,
+    COST_LIFETIME_US = 1000000,
     /* The limit for all windows, and the time in which that amount should complete. */
     LIMIT_BYTES_MIN = 256 << 10,
     LIMIT_BYTES_MAX = 4 << 20,
@@ -28,6 +35,7 @@ struct send_window {
     share_id user;
     bool has_renewals, has_internal_renewals;
     uint64_t sent_weight, sent_bytes; /* of the admitted commands */
+    uint32_t sent_count;
     struct pending_list waiting;
 };
 
@@ -50,13 +58,67 @@ static bool has_predictable_cost(const struct machine_request *q)
            bytes_is(q->name, "lease_grant") || bytes_is(q->name, "lease_keep");
 }
 
-static uint64_t weigh(share_id user, const struct machine_request *request, const struct pending *x)
+/* Exempt users have the lower half of the table, so that no other user can raise their estimates. */
+static uint32_t get_cost_index(share_id user, const struct machine_request *q)
+{
+    enum { HALF = SEND_COSTS_COUNT / 2 };
+    if (q == NULL ||
+        (user == SHARE_EXEMPT ? bytes_is(q->machine, "kv") : has_predictable_cost(q))) {
+        return 0;
+    }
+    const uint64_t seed = XXH3_64bits_withSeed(q->machine.data, q->machine.size, user);
+    const uint64_t hash = XXH3_64bits_withSeed(q->name.data, q->name.size, seed);
+    return (uint32_t)(1 + hash % (HALF - 1)) + (user == SHARE_EXEMPT ? 0 : HALF);
+}
+
+/* An unknown command counts as expensive, so that a burst of a faulty one does not enter the log. */
+static uint64_t get_cost(const struct send_windows *all, uint32_t index, uint64_t now_us)
+{
+    const struct send_cost *cost = &all->costs[index];
+    const bool is_known = cost->instructions != 0 && now_us - cost->updated_us < COST_LIFETIME_US;
+    return is_known ? cost->instructions : MACHINES_INSTRUCTIONS_MAX_DEFAULT;
+}
+
+uint64_t send_windows_estimate(const struct send_windows *all,
+                               const struct machine_request *request)
+{
+    return all->costs[get_cost_index(SHARE_EXEMPT, request)].instructions;
+}
+
+void send_window_record_cost(struct send_windows *all, const struct pending *x,
+                             uint64_t instructions, uint64_t now_us)
+{
+    const struct window_slot *slot = &x->slot;
+    if (slot->cost_index == 0) {
+        return;
+    }
+    struct send_cost *cost = &all->costs[slot->cost_index];
+    /* The size already accounts for the instructions that store large arguments. */
+    uint64_t observed = instructions - min_u64(instructions, x->content.size / 2);
+    /* Exempt users are rejected instead of waiting, so their estimates are not cautious. */
+    if (slot->window->user != SHARE_EXEMPT) {
+        cost->instructions = get_cost(all, slot->cost_index, now_us);
+        observed = max_u64(observed, WINDOW_BYTES / GROWTH_FACTOR / slot->position);
+    }
+    *cost = (struct send_cost){(7 * cost->instructions + observed) / 8, now_us};
+}
+
+void send_windows_forget_costs(struct send_windows *all)
+{
+    memset(all->costs, 0, sizeof all->costs);
+}
+
+/* Returns the weight of a command without its estimate, which can change while the command waits. */
+static uint64_t weigh(share_id user, uint32_t cost_index, const struct pending *x)
 {
     if (user == SHARE_EXEMPT && !x->is_renewal) {
         return 0;
     }
+    if (x->kind == ENTRY_MACHINE) {
+        return WINDOW_BYTES; /* A migration that fails costs as much as 30 commands each time. */
+    }
     uint64_t weight = x->content.size + COMMAND_OVERHEAD_BYTES;
-    return has_predictable_cost(request) ? weight : max_u64(weight, UNPREDICTABLE_WEIGHT);
+    return cost_index == 0 ? weight : max_u64(weight, UNPREDICTABLE_WEIGHT);
 }
 
 static struct send_window *find_or_add_window(struct send_windows *all, share_id user,
@@ -90,6 +152,10 @@ static bool can_send(const struct send_windows *all, const struct window_slot *s
 static void admit(struct send_windows *all, struct window_slot *slot, uint64_t now_us)
 {
     struct send_window *w = slot->window;
+    if (w->user != SHARE_EXEMPT && slot->cost_index != 0) {
+        slot->weight = max_u64(slot->weight, get_cost(all, slot->cost_index, now_us));
+    }
+    slot->position = ++w->sent_count;
     slot->admitted_us = now_us;
     slot->completed_bytes = all->completed_bytes;
     w->sent_weight += slot->weight;
@@ -106,9 +172,11 @@ bool send_window_enter(struct send_windows *all, share_id user,
         all->limit_bytes = LIMIT_BYTES_MIN; /* The last measurement may no longer be valid. */
     }
     struct send_window *w = find_or_add_window(all, user, x);
+    const uint32_t cost_index = get_cost_index(user, request);
     x->slot =
         (struct window_slot){.window = w,
-                             .weight = weigh(user, request, x),
+                             .cost_index = cost_index,
+                             .weight = weigh(user, cost_index, x),
                              .bytes = x->is_renewal ? 0 : x->content.size + ENTRY_OVERHEAD_BYTES};
     x->slot.is_waiting = !TAILQ_EMPTY(&w->waiting) || !can_send(all, &x->slot);
     if (x->slot.is_waiting) {
@@ -146,6 +214,7 @@ void send_window_leave(struct send_windows *all, struct pending *x, uint64_t now
         TAILQ_REMOVE(&w->waiting, x, link);
         all->waiting_count--;
     } else {
+        w->sent_count--;
         w->sent_weight -= x->slot.weight;
         w->sent_bytes -= x->slot.bytes;
         all->sent_bytes -= x->slot.bytes;

@@ -7,6 +7,7 @@
 #include "base/alloc.h"
 #include "base/text.h"
 #include "lua/value.h"
+#include "script/apps/bundled.h"
 #include "script/debug/span.h"
 #include "script/report.h"
 #include "script/tasks/task.h"
@@ -25,7 +26,10 @@ static void submit_request(struct script_host *host, uint64_t id, const char *me
     request->params = slice_copy(buffer_bytes(params));
     buffer_close(params);
     if (host->current != NULL) {
-        text_copy(request->app, sizeof request->app, host->current->app->name);
+        const struct app *app = host->current->app;
+        text_copy(request->app, sizeof request->app, app->name);
+        request->is_limited = app->kind != SCRIPT_APP_MANAGER && app->kind != SCRIPT_APP_EVAL &&
+                              !is_bundled_path(app->path);
         request->principal = slice_ref(host->current->principal);
         request->account = host->current->account;
         request->ignores_soft_limit = heap_claim_is_finisher(host->current);

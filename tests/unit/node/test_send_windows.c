@@ -212,6 +212,108 @@ static void timeouts_do_not_release_a_backlog_into_the_log(void **ctx)
     rig_end(c);
 }
 
+/* ---- apps ------------------------------------------------------------------------------------ */
+
+enum { BACKLOG = 200 };
+
+#define MACHINE(version)                                                                         \
+    "[\"return { name = 'm', version = " version ", query = { spin = function() for _ = 1, 9e5 " \
+    "do end end }, apply = { add = type, run = function(_, n) for _ = 1, n do end end } }\"]"
+
+static void call_from_app(struct node *n, const char *app, const char *method, const char *json,
+                          struct reply *a)
+{
+    struct buffer params = {0};
+    *a = (struct reply){0};
+    assert_int_equal(json_to_msgpack(bytes_of_string(json), &params, NULL), ERR_OK);
+    const struct node_caller caller = {
+        .app = share_id_of_app(app), .is_script = true, .reply = rig_on_reply, .ctx = a};
+    node_call_from(n, bytes_of_string(method), buffer_bytes(&params), &caller);
+    buffer_close(&params);
+}
+
+/* Returns how many commands of a backlog enter the log at once. All of them must succeed. */
+static uint32_t count_admitted(struct cluster *c, const char *method, const char *json)
+{
+    static struct reply replies[BACKLOG];
+    struct node *n = node_of(c, 0);
+    for (int i = 0; i < BACKLOG; i++) {
+        call_from_app(n, "faulty", method, json, &replies[i]);
+    }
+    const uint32_t waiting_count = n->proposals.windows.waiting_count;
+    struct reply other;
+    call_from_app(n, "healthy", "propose", "[\"m\", \"add\"]", &other);
+    assert_int_equal(n->proposals.windows.waiting_count, waiting_count);
+    sim_process_after_event(cluster_host(c, 0));
+    for (int i = 0; i < BACKLOG; i++) {
+        rig_await(c, &replies[i], 5 * SECOND);
+        assert_int_equal(replies[i].err, ERR_OK);
+    }
+    return BACKLOG - waiting_count;
+}
+
+static void window_of_an_app_follows_the_cost_of_its_commands(void **ctx)
+{
+    (void)ctx;
+    const char *cheap = "[\"m\", \"run\", 1]", *expensive = "[\"m\", \"run\", 400000]";
+    struct cluster *c = rig_start(1);
+    assert_int_equal(rig_call(c, 0, "load", MACHINE("1")).err, ERR_OK);
+    assert_int_equal(count_admitted(c, "propose", "[\"m\", \"add\"]"), 3);
+    assert_int_equal(count_admitted(c, "propose", cheap), 3); /* Each name has its own estimate. */
+    assert_in_range(count_admitted(c, "propose", cheap), 32, 64);
+    assert_in_range(count_admitted(c, "propose", expensive), 32, 64);
+    assert_in_range(count_admitted(c, "propose", cheap), 5, 6);
+
+    assert_int_equal(count_admitted(c, "load", MACHINE("1")), 1);
+    assert_in_range(count_admitted(c, "propose", cheap), 32, 64);
+    assert_int_equal(rig_call(c, 0, "load", MACHINE("2")).err, ERR_OK);
+    assert_int_equal(count_admitted(c, "propose", cheap), 3);
+
+    /* Neither an earlier backlog nor occasional commands open the window for a burst. */
+    assert_true(cluster_run(c, SECOND));
+    assert_int_equal(count_admitted(c, "propose", cheap), 3);
+    for (int i = 0; i < 30; i++) {
+        struct reply a;
+        call_from_app(node_of(c, 0), "faulty", "propose", cheap, &a);
+        sim_process_after_event(cluster_host(c, 0));
+        rig_await(c, &a, SECOND);
+    }
+    assert_in_range(count_admitted(c, "propose", cheap), 4, 5);
+    assert_int_equal(
+        count_admitted(c, "propose", "[\"kv\", \"set\", {\"key\": \"k\", \"value\": 1}]"), BACKLOG);
+    rig_end(c);
+}
+
+static void expect_early_reply(void *ctx, const struct node_reply *reply)
+{
+    assert_int_equal(reply->err, ERR_OK);
+    struct reply *backlog = ctx;
+    assert_int_equal(backlog[2].count, 0);
+    backlog[BACKLOG].count++;
+}
+
+static void query_of_an_app_passes_the_backlog_of_another(void **ctx)
+{
+    (void)ctx;
+    static struct reply replies[BACKLOG + 1];
+    const char *json = "[\"m\", \"spin\"]";
+    struct cluster *c = rig_start(1);
+    assert_int_equal(rig_call(c, 0, "load", MACHINE("1")).err, ERR_OK);
+    for (int i = 0; i < 10; i++) {
+        call_from_app(node_of(c, 0), "faulty", "query", json, &replies[i]);
+    }
+    struct buffer params = {0};
+    assert_int_equal(json_to_msgpack(bytes_of_string(json), &params, NULL), ERR_OK);
+    const struct node_caller caller = {
+        .app = share_id_of_app("healthy"), .reply = expect_early_reply, .ctx = replies};
+    node_call_from(node_of(c, 0), bytes_of_string("query"), buffer_bytes(&params), &caller);
+    buffer_close(&params);
+    sim_process_after_event(cluster_host(c, 0));
+    rig_await(c, &replies[9], SECOND);
+    assert_int_equal(replies[BACKLOG].count, 1);
+    rig_end(c);
+}
+
 /* ---- renewal notices ------------------------------------------------------------------------- */
 
 static bool is_always_congested(void *ctx, uint64_t peer)
@@ -257,6 +359,8 @@ int main(void)
         cmocka_unit_test(log_stays_short_and_the_link_stays_busy_at_any_speed),
         cmocka_unit_test(users_take_turns_and_small_commands_do_not_wait),
         cmocka_unit_test(timeouts_do_not_release_a_backlog_into_the_log),
+        cmocka_unit_test(window_of_an_app_follows_the_cost_of_its_commands),
+        cmocka_unit_test(query_of_an_app_passes_the_backlog_of_another),
         cmocka_unit_test(follower_behind_a_congested_link_learns_only_of_its_renewals),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
