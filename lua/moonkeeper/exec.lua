@@ -15,6 +15,7 @@ local exec = {}
 local STOP_MS = 5000
 local OUTPUT_MAX = 1 << 20
 local LINE_MAX = 8192
+local WARN_INTERVAL_MS = 10000
 
 -- Options -----------------------------------------------------------------------------------------
 
@@ -169,12 +170,29 @@ local function log_lines(p, stream)
   until not data
 end
 
+local warned_ms = {} -- when leftover processes were last logged, by their name
+
+-- Returns the text for the field `leftovers` of an exit status. A periodic check must not flood the log.
+local function report_leftovers(p, name)
+  local text = ("%s was stopped because it outlived the program; run a daemon in the foreground with "
+    .. "mk.exec.spawn, or start it with a service manager such as systemd"):format(name)
+  for other, at_ms in pairs(warned_ms) do
+    if core.now_ms() - at_ms >= WARN_INTERVAL_MS then warned_ms[other] = nil end
+  end
+  if not warned_ms[name] then
+    warned_ms[name] = core.now_ms()
+    core.log("warn", "stopped leftover processes", { job = p.job, program = p.program, reason = text })
+  end
+  return text
+end
+
 -- Records the exit status and unregisters the process, even if no caller waits for it.
 local function monitor(p, owner)
   local _ <close> = set_on_exit(p.exited)
-  local status = retry_while_busy(core.process_wait, p.handle)
+  local status, leftover = retry_while_busy(core.process_wait, p.handle)
   if status then
     p.status = status >= 0 and { code = status } or { signal = core.signal_name(-status) }
+    if leftover and not p.is_stopping then p.status.leftovers = report_leftovers(p, leftover) end
   end
   p.exited:set()
   for _, logged in pairs(p.logged) do logged:wait() end
@@ -328,6 +346,7 @@ function exec.finish_run(p, opts)
   for _, done in ipairs(collected) do done:wait() end
   result.tail = opts.tail_bytes and p:tail()
   result.code, result.signal = status and status.code, status and status.signal
+  result.leftovers = status and status.leftovers
   return result
 end
 

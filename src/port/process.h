@@ -126,8 +126,8 @@ struct process_port {
     /* Writes to stdin and replies with nil when done. data is borrowed. Errors: IO (stdin is
      * closed). */
     void (*write)(void *ctx, uint64_t call, uint64_t process, struct bytes data);
-    /* Waits for the process tree to exit. Replies with the exit code or the negated signal
-     * number. */
+    /* Waits for the process tree to exit. Replies with [exit code or negated signal number, name of
+     * a descendant that was stopped because it outlived the process, or ""]. */
     void (*wait)(void *ctx, uint64_t call, uint64_t process);
 
     /* Kills the process tree, cancels pending calls and frees the handle. Replies with nil once the

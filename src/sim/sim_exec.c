@@ -128,7 +128,9 @@ static void serve_reader(struct child *c, enum process_stream stream)
 static void reply_exit_status(struct child *c, uint64_t call)
 {
     struct buffer result = {0};
+    write_array(&result, 2);
     write_i64(&result, c->status);
+    write_text(&result, "");
     script_actions_set_status(c->exec->process->options.actions, c->action, c->status);
     script_actions_on_reply(c->exec->process->options.actions, c->action, ERR_OK);
     send_reply(c->exec, call, ERR_OK, NULL, &result);

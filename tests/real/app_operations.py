@@ -126,6 +126,13 @@ class Console(AppTest):
         self.assertEqual(json.loads(self.console("{ 1 }, nil, false, type", "-o", "json"))["values"],
                          [[1], None, False, "<function>"])
 
+    def test_a_daemon_that_outlives_its_program_is_reported(self):
+        run = 'mk.exec.run({ "sh", "-c", "%s" }).leftovers'
+        self.assertEqual(self.console(run % "sleep 0 & wait"), "nil\n")
+        for _ in range(2):
+            self.assertRegex(self.console(run % "while :; do sleep 1; done &"), "sh was stopped .* foreground")
+        self.assertEqual(self.apps("logs", "shop").count("stopped leftover processes"), 1)
+
     def test_local_variables_are_read_by_name_and_set_explicitly(self):
         self.assertEqual(self.console("limit, pending"), '5\n{ "job" }\n')
         self.assertRegex(self.console("locals()"), r"limit +shop/shop.lua:5 +5")

@@ -931,6 +931,7 @@ function mk.singleton(name, fn, opts) end
 ---@field stdout string? Captured standard output.
 ---@field stderr string? Captured standard error.
 ---@field tail string? Last part of the combined stdout and stderr output, if `tail_bytes` is set.
+---@field leftovers string? A message if descendants were stopped because they outlived the program.
 ---@field timed_out boolean Whether the process exceeded `timeout_ms`.
 ---@field truncated boolean Whether the output exceeded `max_output`.
 
@@ -940,7 +941,7 @@ local Process = {}
 -- Waits up to ms for the process and all its descendants to exit.
 ---@async
 ---@param ms number?
----@return {code: integer?, signal: string?}? status, mk.Error? err
+---@return {code: integer?, signal: string?, leftovers: string?}? status, mk.Error? err
 function Process:wait(ms) end
 -- Sends a signal to the processes that `stop_scope` selects. The default, "KILL", is sent to all descendants.
 ---@param signal string?
@@ -952,7 +953,7 @@ function Process:kill(signal) end
 function Process:tail() end
 -- Sends the stop signal, then SIGKILL after `stop_ms`, and waits for the process to exit.
 ---@async
----@return {code: integer?, signal: string?}? status, mk.Error? err
+---@return {code: integer?, signal: string?, leftovers: string?}? status, mk.Error? err
 function Process:stop() end
 -- Writes to standard input and waits until all data is written.
 ---@async

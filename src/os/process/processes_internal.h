@@ -8,6 +8,7 @@
 #include <sys/queue.h>
 
 #include "os/loop.h"
+#include "os/process/proc.h"
 #include "os/process/processes.h"
 #include "os/process/spawn.h"
 #include "port/guardian_page.h"
@@ -54,6 +55,7 @@ struct subprocess {
     bool released;         /* free after exit */
     uint64_t release_call; /* pending release call, or 0 */
     int status;
+    char leftover[PROCESS_NAME_MAX]; /* see supervisor_event.name */
     struct guardian_cleanup
         *cleanup;                  /* slot in the guardian's page; NULL for an ordinary process */
     _Atomic int32_t *proxy;        /* slot in the guardian's page, or NULL */

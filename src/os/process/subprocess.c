@@ -219,7 +219,9 @@ void subprocess_close_input(struct subprocess *r)
 static void reply_exit_status(struct subprocess *r, uint64_t call)
 {
     struct buffer result = {0};
+    write_array(&result, 2);
     write_i64(&result, WIFEXITED(r->status) ? WEXITSTATUS(r->status) : -WTERMSIG(r->status));
+    write_text(&result, r->leftover);
     reply_result(r, call, &result);
 }
 
@@ -460,6 +462,8 @@ static void on_supervisor_event(evutil_socket_t fd, short what, void *ctx)
         case SUPERVISOR_EXITED:
             if (event.pid != 0) {
                 report_unkillable(r, &event);
+            } else {
+                memcpy(r->leftover, event.name, sizeof r->leftover);
             }
             if (r->start_call != 0) {
                 reply_error(r, r->start_call, ERR_IO, "the process supervisor was killed");

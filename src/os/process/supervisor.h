@@ -85,12 +85,14 @@ struct supervisor_event {
         SUPERVISOR_EXITED,
     } kind;
     pid_t pid;
-    int errnum;    /* errno; ETIME with FAILED if the deadline had passed */
-    bool cwd;      /* FAILED: chdir() failed */
-    bool runner;   /* FAILED: the request did not reach the runner */
-    int status;    /* EXITED: the program's wait(2) status */
-    bool expired;  /* EXITED: killed at the deadline */
-    char name[16]; /* name of the unkillable process */
+    int errnum;   /* errno; ETIME with FAILED if the deadline had passed */
+    bool cwd;     /* FAILED: chdir() failed */
+    bool runner;  /* FAILED: the request did not reach the runner */
+    int status;   /* EXITED: the program's wait(2) status */
+    bool expired; /* EXITED: killed at the deadline */
+    /* Name of the unkillable process. EXITED without a pid: name of a descendant that was stopped
+     * because it outlived the program, or empty. */
+    char name[16];
 };
 
 /* Starts a supervisor without waiting for the program. *out is set before signals are unblocked, so

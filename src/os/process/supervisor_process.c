@@ -301,6 +301,25 @@ static void restart_program(struct supervisor_state *s)
     }
 }
 
+static void name_leftover(void *ctx, pid_t pid)
+{
+    struct supervisor_event *last = ctx;
+    if (last->name[0] == 0) {
+        process_name(pid, last->name);
+    }
+}
+
+/* Asks the processes that have outlived the program to stop. They are reported unless the program
+ * itself was being stopped. */
+static void stop_leftovers(struct supervisor_state *s, uint64_t now)
+{
+    if (!s->terminating && s->killed_us == 0) {
+        process_each_descendant(getpid(), name_leftover, &s->last);
+    }
+    s->stop_by_us = now + s->shared->stop_us;
+    signal_all(s->shared->stop_signal);
+}
+
 static void supervise(struct supervisor_state *s)
 {
     while (reap(s)) {
@@ -311,8 +330,7 @@ static void supervise(struct supervisor_state *s)
         if (restart && now >= s->exited_us + RESTART_DELAY_US) {
             restart_program(s);
         } else if (!restart && s->program == 0 && s->stop_by_us == UINT64_MAX) {
-            s->stop_by_us = now + s->shared->stop_us;
-            signal_all(s->shared->stop_signal);
+            stop_leftovers(s, now);
         }
         s->last.expired |= (s->program != 0 || restart) && now >= deadline_us;
         uint64_t end_us = min_u64(deadline_us, s->stop_by_us);

@@ -463,13 +463,20 @@ static int on_exited(lua_State *L, int status, lua_KContext ctx)
     (void)status;
     (void)ctx;
     int results = request_result(L);
-    if (results == 1) {
-        process_mark_exited(thread_app(L)->host, check_process(L), (int)lua_tointeger(L, -1));
+    if (results != 1) {
+        return results;
     }
-    return results;
+    lua_geti(L, -1, 1);
+    process_mark_exited(thread_app(L)->host, check_process(L), (int)lua_tointeger(L, -1));
+    lua_geti(L, -2, 2);
+    if (lua_rawlen(L, -1) > 0) {
+        return 2;
+    }
+    lua_pop(L, 1);
+    return 1;
 }
 
-/* process_wait(process) -> exit code or negated signal number | nil, err */
+/* process_wait(process) -> exit code or negated signal number, leftover? | nil, err */
 static int core_process_wait(lua_State *L)
 {
     uint64_t id = check_process(L);

@@ -20,10 +20,20 @@ static inline void fake_write(void *ctx, uint64_t call, uint64_t process, struct
     (void)process, (void)data;
     script_host_reply(((struct fixture *)ctx)->host, call, ERR_OK, NULL, (struct slice){0});
 }
+static inline void reply_exit(struct fixture *f, uint64_t call, uint64_t code)
+{
+    struct buffer result = {0};
+    write_array(&result, 2);
+    write_u64(&result, code);
+    write_text(&result, "");
+    script_host_reply(f->host, call, ERR_OK, NULL, slice_copy(buffer_bytes(&result)));
+    buffer_close(&result);
+}
+
 static inline void fake_wait(void *ctx, uint64_t call, uint64_t process)
 {
     (void)process;
-    reply_u64(ctx, call, 0);
+    reply_exit(ctx, call, 0);
 }
 static inline void fake_signal(void *ctx, uint64_t process, int number)
 {

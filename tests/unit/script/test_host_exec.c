@@ -452,9 +452,9 @@ static void descendants_are_killed_with_process(void **state)
                      "local p = spawn(argv, { stdout = 'capture' })\n"
                      "local pid = p:read_line()\n"
                      "p:stop()\n"
-                     "say('stopped ' .. pid)\n");
+                     "say('signaled ' .. pid)\n");
     assert_false(is_running(pid_after(&rig, "ended ")));
-    assert_false(is_running(pid_after(&rig, "stopped ")));
+    assert_false(is_running(pid_after(&rig, "signaled ")));
     rig_close(&rig);
 }
 

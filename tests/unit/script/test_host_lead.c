@@ -435,7 +435,7 @@ static void premature_cleanup_restarts_the_work(void **state)
     struct fixture f;
     struct process_port port;
     open_with_cleanup(&f, &port);
-    reply_u64(&f, wait_call, 0);
+    reply_exit(&f, wait_call, 0);
     run_until_logged(&f, "armed");
     fixture_close(&f);
 }
@@ -455,7 +455,7 @@ static void unkillable_cleanup_blocks_the_next_run_but_not_a_transfer(void **sta
     run_for(&f, 16000);
     assert_logged(&f, "a cleanup command of an earlier run has not finished");
     assert_not_logged(&f, "armed");
-    reply_u64(&f, wait_call, 0);
+    reply_exit(&f, wait_call, 0);
     run_until_logged(&f, "armed");
     fixture_close(&f);
 }
