@@ -70,9 +70,13 @@ local function handle(request)
   if request.text == "" and request.is_read then return { commands = list_commands(request) } end
   local command, err = authorize(request)
   if not command then return nil, err end
+  if request.is_check then return {} end
   local where = "command " .. request.text
   local ok, outcome = core.spawn_named(where, run_protected, command.fn, request):join()
-  if ok then return outcome end
+  if ok then
+    outcome.is_concealed = command.declaration.read_only or nil
+    return outcome
+  end
   local text = describe_error(outcome)
   return { error = core.permits(request.permissions, "admin") and text or core.public_error(where, text) }
 end

@@ -112,6 +112,22 @@ class Commands(AppTest):
             self.assertRaisesRegex(RpcError, "not read-only", client.call, "app_read", None, "shop", "grow", ["1"])
             self.assertRaisesRegex(RpcError, "takes", client.call, "app_call", None, "shop", "grow", [1])
 
+    def test_both_methods_conceal_the_secrets_of_a_read_only_command(self):
+        with contextlib.closing(rpc(self.leader, users(self.leader, "add", "monitor", "--observe"))) as client:
+            for method in "app_read", "app_call":
+                reply = client.call(method, "n1", "shop", "rows", ["1"])
+                self.assertEqual(reply, {"node": "n1", "result": [{"id": 1, "password": f"<file {self.secret}>"}]})
+
+    def test_a_forbidden_command_is_not_audited_when_it_times_out(self):
+        busy = "local until_ms = mk.time.now_ms() + 1500 while mk.time.now_ms() < until_ms do end"
+        with contextlib.closing(rpc(self.leader, users(self.leader, "add", "reader", "--read", "a/"))) as client:
+            self.console(f"mk.timer.after(0, function() {busy} end)", "--node", "n1")
+            with self.assertRaises(RpcError) as raised:
+                client.call("app_call", "n1", "shop", "grow", ["1"], 1)
+        self.assertIn(raised.exception.code, ("busy", "denied"))
+        self.apps("call", "shop", "grow", "0", "--node", "n1")
+        self.assertNotIn("reader requested", self.wait_audit("root requested app_call shop grow on n1"))
+
     def test_a_script_cannot_reach_a_console_through_a_message(self):
         forged = 'mk.cluster.call("n1", "moonkeeper.inspect.console.shop", "1")'
         self.assertIn("reserved", self.console(forged, code=1))

@@ -19,21 +19,25 @@ end
 
 local methods = {}
 
-function methods.app_call(request)
-  request.args = request.args or core.array {}
+-- The manager conceals the secrets, because it also knows those of the app's earlier versions.
+local function run_command(request, is_read)
+  request.args, request.is_read = request.args or core.array {}, is_read
   local reply, err = ask_app(core.COMMANDS_PREFIX, request, request)
-  if reply and reply.error then reply.error = references.conceal_within(request.app, reply.error) end
+  if reply and reply.error then
+    if request.is_check then return fail("busy", "the app has not checked the command: %s", reply.error) end
+    reply.error = references.conceal_within(request.app, reply.error)
+  end
+  if reply and reply.is_concealed then
+    reply.result, reply.is_concealed = references.conceal(request.app, reply.result), nil
+  end
   if not err or err.code ~= "not_found" then return reply, err end
-  if request.is_read and request.text == "" then return { commands = core.array {} } end
+  if is_read and request.text == "" then return { commands = core.array {} } end
   return fail("not_found", '%s has no command "%s"', request.app, request.text)
 end
 
-function methods.app_read(request)
-  request.is_read = true
-  local reply, err = methods.app_call(request)
-  if reply then reply.result = references.conceal(request.app, reply.result) end
-  return reply, err
-end
+function methods.app_call(request) return run_command(request, false) end
+
+function methods.app_read(request) return run_command(request, true) end
 
 function methods.app_console(request)
   if host.state().app_console then return ask_app(host.CONSOLE_PREFIX, request, request.text) end

@@ -1,6 +1,9 @@
 /* Methods that act on a running app. They validate their parameters and pass them, with the caller's
  * identity, to the app manager (lua/moonkeeper/apps) on the target member. */
+#include <stdlib.h>
+
 #include "auth/actions.h"
+#include "base/alloc.h"
 #include "base/min.h"
 #include "node/api/handlers.h"
 #include "node/api/methods.h"
@@ -16,6 +19,7 @@ struct app_request {
     struct bytes args;   /* MessagePack array of strings, or empty */
     struct bytes bundle; /* encoded version of an app, or empty */
     bool is_fresh;
+    bool is_check; /* The app only authorizes the command. */
     bool has_after;
     uint64_t after; /* reload count */
     uint64_t index; /* of a log entry */
@@ -65,6 +69,7 @@ static void write_request(struct buffer *out, const struct app_request *q, const
     write_text(out, "bundle");
     write_bin(out, q->bundle);
     write_bool_field(out, "is_fresh", q->is_fresh);
+    write_bool_field(out, "is_check", q->is_check);
     if (q->has_after) {
         write_u64_field(out, "after", q->after);
     }
@@ -77,6 +82,64 @@ static void write_request(struct buffer *out, const struct app_request *q, const
     map_end(map);
 }
 
+static void write_params(const struct call *c, const struct app_request *q, struct buffer *out)
+{
+    write_array(out, 2);
+    write_str(out, q->member);
+    write_request(out, q, c->caller->user != NULL ? c->caller->user : &user_owner);
+}
+
+/* A command that waits for its app to authorize it. */
+struct unchecked_command {
+    struct node *n;
+    const char *method;
+    struct buffer params;
+    struct relay_options options;
+    uint64_t until_us;
+    struct node_caller caller;
+};
+
+static void on_checked(void *ctx, const struct node_reply *reply)
+{
+    struct unchecked_command *u = ctx;
+    const uint64_t now_us = node_now(u->n);
+    if (reply->err == ERR_TIMEOUT || (reply->err == ERR_OK && now_us >= u->until_us)) {
+        /* The audit trail records a request that times out, because it may have had an effect. */
+        node_reply(u->n, u->caller.reply, u->caller.ctx,
+                   &(struct node_reply){
+                       .err = ERR_BUSY,
+                       .message = "the app did not answer in time; the command has not run"});
+    } else if (reply->err != ERR_OK) {
+        node_reply(u->n, u->caller.reply, u->caller.ctx, reply);
+    } else {
+        u->options.timeout_us = u->until_us - now_us;
+        script_messages_relay(u->n, u->method, buffer_bytes(&u->params), u->options, &u->caller);
+    }
+    buffer_close(&u->params);
+    free(u);
+}
+
+/* Only the app knows the permission of a command. It is asked first, so that a request is either known
+ * to be authorized or fails with an error that is not audited. */
+static void send_after_check(const struct call *c, struct app_request q,
+                             struct relay_options options)
+{
+    struct unchecked_command *u = NEW(struct unchecked_command);
+    *u = (struct unchecked_command){.n = c->n,
+                                    .method = c->method->name,
+                                    .options = options,
+                                    .until_us = node_now(c->n) + q.timeout_us,
+                                    .caller = {.reply = c->caller->reply, .ctx = c->caller->ctx}};
+    write_params(c, &q, &u->params);
+    struct buffer params = {0};
+    q.is_check = true;
+    options.has_effects = false;
+    write_params(c, &q, &params);
+    script_messages_relay(c->n, u->method, buffer_bytes(&params), options,
+                          &(struct node_caller){.reply = on_checked, .ctx = u});
+    buffer_close(&params);
+}
+
 static void send_request(const struct call *c, struct params *p, const struct app_request *q)
 {
     if (c->params.size - q->bundle.size > PARAMS_BYTES_MAX) {
@@ -87,31 +150,28 @@ static void send_request(const struct call *c, struct params *p, const struct ap
         call_reject_params(c, NULL);
         return;
     }
+    const struct user *user = c->caller->user;
+    const struct relay_options options = {.timeout_us = q->timeout_us,
+                                          .user = share_id_of(user),
+                                          .has_effects =
+                                              (c->method->flags & METHOD_ACTS_ON_APP) != 0};
+    if (options.has_effects && user != NULL &&
+        !user_has_permission(user, "admin", (struct bytes){0})) {
+        send_after_check(c, *q, options);
+        return;
+    }
     struct buffer params = {0};
-    write_array(&params, 2);
-    write_str(&params, q->member);
-    write_request(&params, q, c->caller->user != NULL ? c->caller->user : &user_owner);
-    const struct relay_options options = {
-        .timeout_us = q->timeout_us, .has_effects = (c->method->flags & METHOD_ACTS_ON_APP) != 0};
+    write_params(c, q, &params);
     script_messages_relay(c->n, c->method->name, buffer_bytes(&params), options, c->caller);
     buffer_close(&params);
 }
 
-void method_app_read(const struct call *c, struct params *p)
+void method_app_command(const struct call *c, struct params *p)
 {
     struct app_request q = read_target(c, p);
     if (params_next(p)) {
         q.text = read_str_or_bin(&p->r, SCRIPT_NAME_MAX - 1);
     }
-    q.args = read_arguments(p);
-    q.timeout_us = params_timeout_us(p);
-    send_request(c, p, &q);
-}
-
-void method_app_call(const struct call *c, struct params *p)
-{
-    struct app_request q = read_target(c, p);
-    q.text = params_text(p, SCRIPT_NAME_MAX - 1);
     q.args = read_arguments(p);
     q.timeout_us = params_timeout_us(p);
     send_request(c, p, &q);

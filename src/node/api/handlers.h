@@ -54,9 +54,8 @@ void method_hooks(const struct call *c, struct params *p);
 void method_events(const struct call *c, struct params *p);
 
 /* app_methods.c */
-void method_app_call(const struct call *c, struct params *p);
+void method_app_command(const struct call *c, struct params *p);
 void method_app_console(const struct call *c, struct params *p);
-void method_app_read(const struct call *c, struct params *p);
 void method_app_check(const struct call *c, struct params *p);
 void method_app_reloads(const struct call *c, struct params *p);
 void method_app_restart(const struct call *c, struct params *p);

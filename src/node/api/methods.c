@@ -116,10 +116,10 @@ const struct node_method node_methods[] = {
      "{node, result} or {node, error}",
      "run a command of an app, by default on the leader. args is a list of strings. Requires the "
      "command's permission",
-     method_app_call, METHOD_ACTS_ON_APP},
+     method_app_command, METHOD_ACTS_ON_APP},
     {"app_read", "any", "[member id], app, [command], [args], [timeout_ms]",
      "as for app_call, or {node, commands}", "run a read-only command, or list an app's commands",
-     method_app_read, 0},
+     method_app_command, 0},
     {"app_console", "admin", "[member id], app, source, [timeout_ms]",
      "{node, output, values} or {node, output, error}", "evaluate Lua in an app",
      method_app_console, METHOD_ACTS_ON_APP},

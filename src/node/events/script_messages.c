@@ -339,8 +339,10 @@ static void finish_inspection(void *ctx, const struct node_reply *reply)
 void script_messages_inspect(struct node *n, const char *method, struct bytes params,
                              const struct node_caller *caller)
 {
-    script_messages_relay(n, method, params,
-                          (struct relay_options){.timeout_us = INSPECT_TIMEOUT_US}, caller);
+    script_messages_relay(
+        n, method, params,
+        (struct relay_options){.timeout_us = INSPECT_TIMEOUT_US, .user = share_id_of(caller->user)},
+        caller);
 }
 
 void script_messages_relay(struct node *n, const char *method, struct bytes params,
@@ -358,7 +360,7 @@ void script_messages_relay(struct node *n, const char *method, struct bytes para
         return;
     }
     struct share_claim claim = {0};
-    if (!share_acquire(&n->messages.inspections, share_id_of(caller->user), 1, &claim)) {
+    if (!share_acquire(&n->messages.inspections, options.user, 1, &claim)) {
         reply_error(n, caller->reply, caller->ctx, ERR_BUSY, SHARE_EXCEEDED("requests to scripts"));
         return;
     }

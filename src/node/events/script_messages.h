@@ -40,10 +40,11 @@ uint64_t script_messages_deadline(const struct node *n);
 
 struct relay_options {
     uint64_t timeout_us;
+    share_id user;    /* whose share of the pending calls applies */
     bool has_effects; /* An interrupted call fails with OUTCOME_UNKNOWN. */
 };
 /* Passes an RPC method to the script host of the member named by its first parameter.
- * Replies with BUSY if the caller's user has too many such calls pending. */
+ * Replies with BUSY if the user has too many such calls pending. */
 void script_messages_relay(struct node *n, const char *method, struct bytes params,
                            struct relay_options options, const struct node_caller *caller);
 /* Like script_messages_relay(), for a method that has no timeout parameter. */
