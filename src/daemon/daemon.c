@@ -417,6 +417,7 @@ static enum err open_node(struct daemon *d, struct errmsg *errmsg)
         .flush = flush,
         .stopped = on_node_stopped,
     };
+    options.tls_defect = d->keys.defects.cause.text[0] != 0 ? d->keys.defects.cause.text : NULL;
     return node_open(&options, &ports, &d->node, errmsg);
 }
 
@@ -428,7 +429,11 @@ static enum err open_keys(struct daemon *d, struct errmsg *errmsg)
         .fs = posix_fs_port(d->fs),
         .log = d->log,
     };
-    return daemon_keys_open(&options, &d->keys, errmsg);
+    enum err e = daemon_keys_open(&options, &d->keys, errmsg);
+    if (d->keys.defects.lacks_memory_count) {
+        admission_assume_tls_memory(d->admission);
+    }
+    return e;
 }
 
 static enum err open_links(struct daemon *d, struct errmsg *errmsg)

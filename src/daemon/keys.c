@@ -121,13 +121,14 @@ enum err daemon_keys_open(const struct daemon_keys_options *options, struct daem
     }
     enum err e = open_key(options, &out->key, errmsg);
     e = e != ERR_OK ? e : tls_new(out->key, &out->own, errmsg);
-    e = e != ERR_OK ? e : tls_self_test(out->key, errmsg);
+    e = e != ERR_OK ? e : tls_self_test(out->key, &out->defects, errmsg);
     if (e == ERR_OK && a->http_has_tls) {
         const struct tls_server_options site = {
             .key = out->key,
             .certificate_file = options->config->tls_certificate,
             .private_key_file = options->config->tls_key,
             .client_ca_file = options->config->tls_client_ca,
+            .refuses_certificates = out->defects.lacks_screening,
             .log = options->log,
         };
         e = tls_server_new(&site, &out->http, errmsg);

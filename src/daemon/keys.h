@@ -15,6 +15,7 @@ struct daemon_keys {
     struct tls_key *key;
     struct tls *own;         /* for peers and clients that pin node keys */
     struct tls_server *http; /* NULL without HTTPS */
+    struct tls_defects defects;
 };
 
 struct daemon_keys_options {

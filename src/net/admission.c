@@ -44,6 +44,7 @@ struct admission_queue {
 };
 
 struct admission {
+    size_t assumed_tls_bytes; /* see admission_assume_tls_memory() */
     struct admission_options options;
     struct loop *loop;
     struct clock_port clock;
@@ -258,7 +259,7 @@ static void run_turn(struct admission *a)
     tls_memory_count(NULL);
     if (a->current != NULL) {
         /* A turn can also free what was allocated between turns. */
-        p->tls_bytes = tls_bytes > 0 ? (size_t)tls_bytes : 0;
+        p->tls_bytes = max_u64(tls_bytes > 0 ? (size_t)tls_bytes : 0, a->assumed_tls_bytes);
         update_charge(p);
         a->current = NULL;
     }
@@ -319,6 +320,11 @@ struct admission *admission_new(struct loop *loop, const struct admission_option
     TAILQ_INIT(&a->queues);
     loop_at_round_end(loop, LOOP_INTAKE, on_intake, a);
     return a;
+}
+
+void admission_assume_tls_memory(struct admission *a)
+{
+    a->assumed_tls_bytes = 400 << 10; /* 1,500 DER values of 200 bytes, and the buffers */
 }
 
 void admission_free(struct admission *a)

@@ -29,6 +29,9 @@ struct admission_options {
 };
 
 struct admission *admission_new(struct loop *loop, const struct admission_options *options);
+/* Charges each applicant the most that a screened handshake can allocate, because OpenSSL's memory
+ * cannot be measured. */
+void admission_assume_tls_memory(struct admission *a);
 /* All queues must have been freed. Accepts NULL. */
 void admission_free(struct admission *a);
 

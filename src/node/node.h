@@ -116,7 +116,8 @@ struct node_options {
     struct coverage *coverage; /* Simulation only: see lua/coverage.h. May be NULL. */
     /* Tests only: highest supported cluster version; 0 for the default. */
     uint32_t max_cluster_version;
-    const char *kv_source; /* Source of the built-in kv state machine, or NULL. */
+    const char *tls_defect; /* Cause of the problem tls_degraded, or NULL. Borrowed. */
+    const char *kv_source;  /* Source of the built-in kv state machine, or NULL. */
     size_t kv_source_size;
     /* Validates a new member's address. Optional. Errors: INVALID. */
     enum err (*check_address)(const char *peer_address, struct errmsg *errmsg);

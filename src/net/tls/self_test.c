@@ -30,7 +30,7 @@ static bool parses_chain(SSL_CTX *context, X509 *certificate, int copies)
     return is_parsed;
 }
 
-enum err tls_self_test(const struct tls_key *key, struct errmsg *errmsg)
+enum err tls_self_test(const struct tls_key *key, struct tls_defects *out, struct errmsg *errmsg)
 {
     int64_t bytes = 0;
     tls_memory_count(&bytes);
@@ -38,19 +38,27 @@ enum err tls_self_test(const struct tls_key *key, struct errmsg *errmsg)
     tls_memory_count(NULL);
     ASSERT(context != NULL);
     tls_defer_verification(context);
-    const char *failure = NULL;
-    if (bytes == 0) {
-        failure = "its memory cannot be measured";
-    } else if (!tls_key_use(key, context) || !parses_chain(context, key->ca, 0)) {
-        failure = "a handshake with the node's key fails";
-    } else if (parses_chain(context, key->ca, TLS_CHAIN_LENGTH_MAX)) {
-        failure = "it parses certificates that the node has rejected";
-    }
+    const bool works = tls_key_use(key, context) && parses_chain(context, key->ca, 0);
+    *out = (struct tls_defects){.lacks_memory_count = bytes == 0,
+                                .lacks_screening =
+                                    works && parses_chain(context, key->ca, TLS_CHAIN_LENGTH_MAX)};
     SSL_CTX_free(context);
-    if (failure != NULL) {
+    const char *library = OpenSSL_version(OPENSSL_VERSION);
+    if (!works) {
         return err_format(errmsg, ERR_VERSION,
-                          "cannot use %s: %s. Install another build of OpenSSL",
-                          OpenSSL_version(OPENSSL_VERSION), failure);
+                          "cannot use %s: a handshake with the node's key fails. Install another "
+                          "build of OpenSSL",
+                          library);
+    }
+    if (out->lacks_screening) {
+        err_format(&out->cause, ERR_VERSION,
+                   "%s parses certificates that the node has rejected, so the HTTP port accepts no "
+                   "client certificates",
+                   library);
+    } else if (out->lacks_memory_count) {
+        err_format(&out->cause, ERR_VERSION,
+                   "the memory of %s cannot be measured, so fewer clients can connect at once",
+                   library);
     }
     return ERR_OK;
 }

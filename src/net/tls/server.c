@@ -136,6 +136,9 @@ static enum err load(struct tls_server *s, struct errmsg *errmsg)
     ASSERT(c != NULL); /* Allocation failure is fatal. */
     enum err e = configure_context(&s->options, c, errmsg);
     e = e != ERR_OK ? e : request_certificates(s->options.client_ca_file, c, &authorities, errmsg);
+    if (s->options.refuses_certificates) {
+        SSL_CTX_set_verify(c, SSL_VERIFY_NONE, NULL);
+    }
     if (e != ERR_OK) {
         X509_STORE_free(authorities);
         SSL_CTX_free(c);

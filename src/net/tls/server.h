@@ -21,6 +21,7 @@ struct tls_server_options {
     const char *certificate_file; /* PEM certificate chain; may be NULL */
     const char *private_key_file; /* PEM */
     const char *client_ca_file;   /* PEM certificates; may be NULL */
+    bool refuses_certificates;    /* Clients are not asked for a certificate. */
     const struct log *log;
 };
 

@@ -27,8 +27,14 @@ enum err tls_new_web_client(const struct socket_tls *options, const struct tls *
 /* Frees the context. Free its streams first. Accepts NULL. */
 void tls_free(struct tls *t);
 
-/* Checks that the limits on handshakes work with the linked OpenSSL library. Errors: VERSION. */
-enum err tls_self_test(const struct tls_key *key, struct errmsg *errmsg);
+/* The limits on handshakes that do not work with the linked OpenSSL library. */
+struct tls_defects {
+    bool lacks_memory_count; /* see memory.h */
+    bool lacks_screening;    /* see screen.c */
+    struct errmsg cause;     /* empty if there is no defect */
+};
+/* Tests the linked OpenSSL library. Errors: VERSION (it cannot complete a handshake). */
+enum err tls_self_test(const struct tls_key *key, struct tls_defects *out, struct errmsg *errmsg);
 
 enum tls_role {
     TLS_ROLE_CLIENT,

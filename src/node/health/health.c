@@ -32,6 +32,13 @@ static void check_state(struct node *n, struct problems *out)
     }
 }
 
+static void check_tls(struct node *n, struct problems *out)
+{
+    if (n->options.tls_defect != NULL) {
+        problems_add(out, PROBLEM_TLS_DEGRADED, "", "%s", n->options.tls_defect);
+    }
+}
+
 static void check_apps(struct node *n, struct problems *out)
 {
     if (n->scripts != NULL) {
@@ -53,6 +60,7 @@ static void (*const checks[])(struct node *n, struct problems *out) = {
     health_check_clock,
     margins_check_health,
     quota_check_health,
+    check_tls,
     evictions_check_health,
     check_apps,
     backlogs_check_health,
