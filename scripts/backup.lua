@@ -11,7 +11,7 @@ local POLL_MS = 60000 -- polling interval, to detect wall clock changes
 local RETRY_MS, RETRY_MAX_MS = 60000, 3600000 -- bounds of the exponential backoff
 local OUTPUT_BYTES = 512
 
-local settings = mk.config.declare {
+local settings = mk.config.declare({
   directory = { type = "string", required = true, min = 1 },
   schedule = { type = "string", default = "@daily", format = "schedule" },
   tz = { type = "string", default = "UTC", format = "time_zone" },
@@ -19,7 +19,7 @@ local settings = mk.config.declare {
   argv = { type = "table", min = 1, items = { type = "string" } },
   timeout_ms = { type = "integer", min = 1000, default = 3600000 },
   prefix = { type = "string", min = 1, default = "backup" },
-}
+}, { local_settings = { "argv", "keep", "timeout_ms" } })
 
 local KEY = settings.prefix .. "/last"
 local schedule = mk.cron.parse(settings.schedule, { tz = settings.tz })
@@ -51,7 +51,7 @@ local function create_backup()
       argv[#argv + 1] = arg:gsub("{name}", function() return file:match "[^/]*$" end)
     end
     local uploaded
-    uploaded, reason = run(argv, settings.argv[1])
+    uploaded, reason = run(argv, mk.config.conceal(settings.argv[1]))
     if not uploaded then return nil, reason end
   end
   return file

@@ -63,7 +63,7 @@ local function check_job(job)
   if job.user and not job.argv then return "user requires argv" end
 end
 
-local settings = mk.config.declare {
+local settings = mk.config.declare({
   prefix = { type = "string", min = 1, max = 100, default = "cron" },
   stop_ms = setting "stop_ms",
   finish_ms = setting "finish_ms",
@@ -74,7 +74,8 @@ local settings = mk.config.declare {
   handlers_dir = { type = "string" },
   jobs = { type = "table", required = true, unique = "name",
     items = { type = "table", fields = job_fields, check = check_job } },
-}
+}, { local_settings = { "jobs.*.argv", "jobs.*.env", "jobs.*.cwd", "jobs.*.timeout_ms", "jobs.*.stop_ms",
+  "concurrency", "stop_ms", "finish_ms", "output_bytes", "handlers_dir" } })
 
 local queue = mk.job.queue(settings.prefix)
 local configured = {} -- the settings of each job, by name

@@ -25,7 +25,7 @@ local dead_letters = require "notify.dead_letters"
 local forward = require "notify.forward"
 local receiver = require "notify.receiver"
 
-local settings = mk.config.declare {
+local settings = mk.config.declare({
   prefix = { type = "string", min = 1, default = "notify" },
   url = { type = "string", check = receiver.check_url },
   headers = { type = "table", values = { type = "string" }, check = receiver.check_headers },
@@ -45,7 +45,7 @@ local settings = mk.config.declare {
   rate_limit = { type = "integer", min = 1, default = 10 },
   window_ms = { type = "integer", min = 1, default = 60000 },
   keep = { type = "integer", min = 1, max = 10000, default = 500 },
-}
+}, { local_settings = { "url", "headers", "argv", "timeout_ms" } })
 if (settings.url == nil) == (settings.argv == nil) then
   error("config: exactly one of url (a webhook) and argv (a program) is required", 0)
 end

@@ -3,7 +3,7 @@
 -- guarantees.
 local mk = require "moonkeeper"
 
-local settings = mk.config.declare {
+local settings = mk.config.declare({
   prefix = { type = "string", min = 1, default = "request" },
   path = { type = "string", default = "/req", check = function(path)
     if path:sub(1, 1) ~= "/" then return "must begin with a slash" end
@@ -13,7 +13,7 @@ local settings = mk.config.declare {
   timeout_ms = { type = "integer", min = 1, default = 2000 },
   keep = { type = "integer", min = 1 },
   permission = { type = "string" },
-}
+}, { local_settings = { "path", "permission", "timeout_ms", "keep" } })
 
 local STORED = settings.prefix .. "/stored/"
 local NAMED = settings.prefix .. "/named/"

@@ -33,7 +33,7 @@ local function check_parts(entry)
   end
 end
 
-mk.config.declare {
+mk.config.declare({
   services = { type = "table", required = true, min = 1, max = 32, unique = "name",
     check = groups.find_duplicate,
     items = { type = "table", check = check_parts, fields = groups.fields {
@@ -45,7 +45,8 @@ mk.config.declare {
       start_ms = { type = "integer", min = 100 },
       stop_ms = { type = "integer", min = 100, max = 86400000, default = 120000 },
     } } },
-}
+}, { local_settings = { "services.*.addresses.*.interface", "services.*.check.http",
+  "services.*.check.argv" } })
 
 local function start(entry) return groups.start(KIND, "the service " .. entry.name, entry) end
 

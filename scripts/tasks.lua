@@ -46,7 +46,9 @@ local schema = {
 }
 for _, name in ipairs(SHARED_WITH_QUEUE) do schema[name] = schema[name] or setting(name) end
 
-local settings = mk.config.declare(schema)
+local settings = mk.config.declare(schema, { local_settings = { "kinds.*.argv", "kinds.*.env", "kinds.*.cwd",
+  "kinds.*.timeout_ms", "kinds.*.stop_ms", "slots", "nodes.*.slots", "stop_ms", "finish_ms", "output_bytes",
+  "handlers_dir" } })
 local queue = mk.job.queue(settings.prefix)
 local definitions = {} -- by kind; false for a removed one
 

@@ -14,10 +14,10 @@ local function find_duplicate(entries)
   return groups.find_duplicate(as_groups)
 end
 
-mk.config.declare {
+mk.config.declare({
   addresses = { type = "table", required = true, min = 1, max = 32, check = find_duplicate,
     items = { type = "table", fields = groups.fields(groups.ADDRESS_FIELDS) } },
-}
+}, { local_settings = { "addresses.*.interface", "addresses.*.check.http", "addresses.*.check.argv" } })
 
 local function start(entry)
   entry.name = address.parse(entry.address).ip

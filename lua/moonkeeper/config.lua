@@ -16,19 +16,36 @@ local function descend(value, keys)
   return value
 end
 
+local referenced = setmetatable({}, { __mode = "k" }) -- by configuration, { keys, source } by path
+
 -- Removes the hidden settings. Returns the jobs that lack a referenced value, as a list of { job, message }.
 local function strip_hidden(values)
   local missing, resolved = values[names.MISSING_SETTING] or {}, values[names.RESOLVED_SETTING] or {}
   values[names.HIDDEN_SETTING], values[names.MISSING_SETTING], values[names.RESOLVED_SETTING] = nil, nil, nil
   for _, entry in ipairs(missing) do entry.job = descend(values, entry.keys) end
   for _, path in ipairs(names.sorted_keys(resolved)) do -- Two sources can have the same text.
-    sources[descend(values, resolved[path].keys)] = resolved[path].source
+    if resolved[path].source then sources[descend(values, resolved[path].keys)] = resolved[path].source end
   end
+  referenced[values] = resolved
   return missing
+end
+
+-- Replaces the occurrences that are not part of a longer word.
+local function conceal_within(text)
+  local secrets = names.sorted_keys(sources)
+  table.sort(secrets, function(a, b) return #a > #b end) -- One secret can contain another.
+  for _, secret in ipairs(secrets) do
+    text = text:gsub("()" .. secret:gsub("%p", "%%%0") .. "()", function(first, after)
+      local neighbors = text:sub(first - 1, first - 1) .. text:sub(after, after)
+      return not neighbors:find "%w" and "<" .. sources[secret] .. ">"
+    end)
+  end
+  return text
 end
 
 function config.conceal(value)
   if sources[value] then return "<" .. sources[value] .. ">" end
+  if type(value) == "string" then return conceal_within(value) end
   if type(value) ~= "table" then return value end
   local copy = {}
   for key, item in pairs(value) do copy[key] = config.conceal(item) end
@@ -45,7 +62,7 @@ end
 
 local current = core.config()
 local initially_missing = strip_hidden(current)
-local declared_schema, has_handler
+local declared_schema, local_settings, has_handler
 
 local function lookup(path)
   local value = current
@@ -279,6 +296,35 @@ function check_schema(prefix, schema)
   for _, key in ipairs(sorted_keys(schema)) do check_rule(prefix .. key, schema[key]) end
 end
 
+local function is_within(keys, setting)
+  local depth = 0
+  for name in setting:gmatch "[^.]+" do
+    depth = depth + 1
+    if name ~= "*" and name ~= keys[depth] then return false end
+  end
+  return keys[depth] ~= nil
+end
+
+local function is_local(keys)
+  for _, setting in ipairs(local_settings) do
+    if is_within(keys, setting) then return true end
+  end
+  return false
+end
+
+-- Returns a message if a setting that the app replicates is a reference.
+local function check_references(values)
+  local resolved = local_settings and referenced[values] or {}
+  for _, path in ipairs(names.sorted_keys(resolved)) do
+    if not is_local(resolved[path].keys) then
+      local message = ("config: %s cannot be a reference, because its value would be stored in the cluster; "
+        .. "write the value itself"):format(path:sub(#"config." + 1))
+      core.mark_error_harmless(message)
+      return message
+    end
+  end
+end
+
 -- Validates the settings and fills in defaults. Returns nil on success, or an error message with one line per
 -- invalid setting.
 local function validate(values, schema)
@@ -293,10 +339,12 @@ config.validate = validate
 
 -- Validates the configuration, fills in defaults and returns it. Raises an error with one line per
 -- invalid setting. See mk.ConfigRule in meta/moonkeeper.lua for the rule attributes.
-function config.declare(schema)
+function config.declare(schema, opts)
+  names.check_options(opts, { local_settings = "table" }, 2)
+  local_settings = opts and opts.local_settings
   local ok, problem = pcall(check_schema, "", schema)
   if not ok then error(problem, 2) end
-  problem = validate(current, schema)
+  problem = check_references(current) or validate(current, schema)
   core.mark_config_validated(not problem)
   if problem then error(problem, 0) end
   mark_missing(initially_missing)
@@ -312,7 +360,7 @@ local function register(fn, policy)
   has_handler = true
   core.on_reconfigure(function(values)
     local missing = strip_hidden(values)
-    local problem = declared_schema and validate(values, declared_schema)
+    local problem = check_references(values) or declared_schema and validate(values, declared_schema)
     if problem then error(problem, 0) end
     mark_missing(missing)
     if fn(values, current) == false then return false end

@@ -80,7 +80,9 @@ function interface.check_link(vip)
   if cache[vip.interface] and now_ms - cache[vip.interface] < LINK_CACHE_MS then return true end
   local link, err = run_ip { "ip", "-oneline", "link", "show", "dev", vip.interface }
   if not link then return nil, err end
-  if not link:find "[<,]LOWER_UP[,>]" then return nil, ("the link of %s is down"):format(vip.interface) end
+  if not link:find "[<,]LOWER_UP[,>]" then
+    return nil, ("the link of %s is down"):format(mk.config.conceal(vip.interface))
+  end
   cache[vip.interface] = now_ms
   return true
 end

@@ -60,7 +60,8 @@ end
 function orders.format_parts(entry)
   local words = { table.unpack(entry.units or {}) }
   for _, vip in ipairs(entry.addresses or {}) do
-    table.insert(words, (vip.cidr or address.parse(vip.address).cidr) .. "@" .. vip.interface)
+    local cidr = vip.cidr or address.parse(vip.address).cidr
+    table.insert(words, cidr .. "@" .. mk.config.conceal(vip.interface))
   end
   words[#words + 1] = entry.check and entry.check.user
   return table.concat(words, " ")

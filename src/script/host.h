@@ -157,6 +157,7 @@ struct app {
     char last_error[256]; /* last reported error, including its location */
     uint64_t last_error_us;
     char *withheld_error;         /* replaces the text of errors; NULL unless the app has secrets */
+    char *harmless_error;         /* an error that is known to contain no secret, or NULL */
     struct slice secret_values;   /* see struct script_app */
     struct dead_task *dead_tasks; /* see debug/dead_tasks.h */
     uint32_t dead_tasks_count;

@@ -283,7 +283,7 @@ void report_error(struct app *app, const struct task *task, const char *where, c
     /* Everything except the log can reach the Raft log or a user who is not an administrator. */
     struct uncaught public = e;
     if (app->withheld_error != NULL) {
-        public.message = app->withheld_error;
+        public.message = app_public_error(app, message);
         public.traceback = "";
     }
     uint64_t now_us = host_now_us(app->host);

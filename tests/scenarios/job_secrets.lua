@@ -183,3 +183,29 @@ for _, script in ipairs { "backup", "notify" } do
     t.eq(visible:match "sesame", nil)
   end, { seeds = 1, timeout_ms = 200000 })
 end
+
+t.it("bundled scripts refuse a reference whose value they would replicate [slow]", function()
+  local c <close> = t.cluster { n = 1 }
+  c:allow_errors "cannot be a reference"
+  c:start()
+  c:wait_leader()
+  write_secret(c, 1)
+  local secret, number = { from_file = "/secret" }, { from_file = "/none", type = "number", default = 1 }
+  local job = { name = "a", schedule = "@daily", task = { kind = "a", args = { env = secret } } }
+  for _, case in ipairs {
+    { "cron", "jobs.1.task.args.env", { jobs = { job } } },
+    { "tasks", "kinds.env.retries", { kinds = { env = { argv = { "a" }, retries = number } } } },
+    { "notify", "prefix", { url = "http://a/", prefix = secret } },
+    { "request", "prefix", { prefix = secret } },
+    { "backup", "directory", { directory = secret } },
+    { "service", "services.1.name", { services = { { name = secret, units = { "a.service" } } } } },
+    { "vip", "addresses.1.address", { addresses = { { address = secret, interface = "eth0" } } } },
+  } do
+    local app, setting, config = table.unpack(case)
+    t.match(select(2, c:deploy(app, "bundled:" .. app, { config = config })).message,
+      setting .. " cannot be a reference")
+  end
+  -- A running app checks its new settings too.
+  t.ok(c:deploy("cron", "bundled:cron", { config = { jobs = {} }, trial_ms = 0 }))
+  t.match(select(2, c:deploy("cron", "bundled:cron", { config = { jobs = { job } } })).message, "a reference")
+end)

@@ -13,8 +13,9 @@ local ERROR_BYTES_MAX = 8000
 -- safe.
 local function withhold(app, text)
   core.log("warn", "a dry run has failed", { name = app, err = text })
-  local misspelling = text:match "config: unknown key [^\n]*"
-  if misspelling then return references.conceal_within(SECRETS_OWNER, misspelling) end
+  local harmless = text:match "config: unknown key [^\n]*"
+    or text:match "config: [^\n]* cannot be a reference, because[^\n]*"
+  if harmless then return references.conceal_within(SECRETS_OWNER, harmless) end
   local location = text:match "^config: [%w_.%[%]]+" or text:match "^[%w_./-]+%.lua:%d+" or "the app"
   return location .. ": the error is in the node's log, because it may contain a secret"
 end

@@ -112,6 +112,7 @@ function references.resolve(config, read_file, describe_node, app)
     local source = describe_source(reference)
     local text = read_text(reference, path, read_file)
     texts[source] = text or false
+    if app then resolved[path] = { keys = { table.unpack(keys) } } end
     if not text and reference.default == nil then
       local job, job_keys = find_restricted_job(config, keys)
       local entry = { keys = job_keys, message = ("%s: the %s does not exist"):format(path, source) }
@@ -124,8 +125,7 @@ function references.resolve(config, read_file, describe_node, app)
     local value = CONVERTERS[reference.type or "string"](text)
     if value == nil then raise(path, "the %s does not contain a %s", source, reference.type) end
     if app and type(value) == "string" and value ~= "" then
-      sources[app][value] = source
-      resolved[path] = { keys = { table.unpack(keys) }, source = source }
+      sources[app][value], resolved[path].source = source, source
     end
     paths[#paths + 1] = "<" .. path .. ">"
     return value

@@ -1693,6 +1693,10 @@ function mk.sm.load(file, opts) end
 ---@field removed string? Rejects a former setting, with this text as the remedy.
 ---@field check (fun(value: any, path: string): string?)? Custom validator that returns an error message or nil.
 
+---@class mk.DeclareOptions
+---@field local_settings string[]? The settings that the app never replicates, such as `"jobs.*.env"`. If this option is given, only they and their contents may be references.
+---@field [string] mk.UnknownOption
+
 ---@class mk.config
 mk.config = {}
 -- Returns an application setting, or the default if it is not set.
@@ -1704,7 +1708,7 @@ function mk.config.get(path, default) end
 ---@return boolean
 function mk.config.has_secrets() end
 -- Returns a copy of settings in which each referenced string is replaced by its source, such as
--- `<file /etc/token>`. Keys and substrings are not examined.
+-- `<file /etc/token>`. Keys and parts of words are not examined.
 ---@param settings any
 ---@return any
 function mk.config.conceal(settings) end
@@ -1717,8 +1721,9 @@ function mk.config.redact(where, err) end
 -- Validates the application's configuration, fills in defaults and returns it. Raises an error that
 -- lists the invalid settings.
 ---@param schema table<string, mk.ConfigRule>
+---@param opts mk.DeclareOptions?
 ---@return table
-function mk.config.declare(schema) end
+function mk.config.declare(schema, opts) end
 -- Validates any table like `mk.config.declare`, and fills in its defaults. Returns a message if it is invalid.
 ---@param values table
 ---@param schema table<string, mk.ConfigRule>

@@ -1,8 +1,10 @@
 /* moonkeeper.core: node requests, status, clocks, logging and configuration. */
 #include <lauxlib.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 
+#include "base/alloc.h"
 #include "base/text.h"
 #include "lua/value.h"
 #include "script/api/api.h"
@@ -515,6 +517,15 @@ static int core_has_secrets(lua_State *L)
     return 1;
 }
 
+/* mark_error_harmless(text): lets one error be published although the app has secrets */
+static int core_mark_error_harmless(lua_State *L)
+{
+    const char *text = luaL_checkstring(L, 1);
+    free(thread_app(L)->harmless_error);
+    thread_app(L)->harmless_error = alloc_string(text);
+    return 0;
+}
+
 /* public_error(where, err) -> the text that library code may store or publish for an error. See
  * report_withhold(). */
 static int core_public_error(lua_State *L)
@@ -588,6 +599,7 @@ void api_node_add(lua_State *L)
         {"log", core_log},
         {"report_error", core_report_error},
         {"has_secrets", core_has_secrets},
+        {"mark_error_harmless", core_mark_error_harmless},
         {"public_error", core_public_error},
         {"array", core_array},
         {NULL, NULL},

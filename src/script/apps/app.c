@@ -245,7 +245,12 @@ void app_add_secrets(struct app *app, const char *secrets, struct bytes values)
 
 const char *app_public_error(const struct app *app, const char *message)
 {
-    return app->withheld_error != NULL ? app->withheld_error : message;
+    if (app->withheld_error == NULL) {
+        return message;
+    }
+    const bool is_harmless =
+        app->harmless_error != NULL && strstr(message, app->harmless_error) != NULL;
+    return is_harmless ? app->harmless_error : app->withheld_error;
 }
 
 void app_mark_failed(struct app *app, const char *failure, const char *traceback)
@@ -358,6 +363,7 @@ void app_free(struct app *app)
     slice_close(&app->reconfigure_policy);
     free(app->reload_error);
     free(app->withheld_error);
+    free(app->harmless_error);
     dead_tasks_close(app);
     problems_close(&app->reports);
     free(app);
