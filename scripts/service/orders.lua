@@ -8,6 +8,7 @@
 --                          may run the service; see service.maintenance
 local mk = require "moonkeeper"
 local address = require "service.address"
+local read_record = require("moonkeeper.job.control_keys").read
 
 -- Without the final slash, one watch delivers both kinds in the order of their commits.
 local PREFIX = mk.job.control_key("service", ""):sub(1, -2)
@@ -29,7 +30,7 @@ function orders.is_unmanaged(group) return orders.get(group).state == "unmanaged
 
 function orders.get_pin(group)
   local pin = records[orders.pin_key(group)]
-  return pin and type(pin.locks) == "table" and pin or nil
+  return pin and pin.locks and pin or nil
 end
 
 function orders.is_pinned_here(group) return (orders.get_pin(group) or {}).node == me end
@@ -104,7 +105,7 @@ function orders.wait(condition, ms) changed:wait_until(condition, ms) end
 function orders.watch(on_change)
   mk.task.spawn_daemon(mk.kv.follow, PREFIX, function(key, record, version)
     if not key then return orders.loaded:set() end
-    records[PREFIX .. key], versions[PREFIX .. key] = type(record) == "table" and record or nil, version
+    records[PREFIX .. key], versions[PREFIX .. key] = read_record(record), version
     changed:set()
     on_change(key:match "/([^/]*)")
   end)

@@ -219,3 +219,21 @@ it("no record that an operator may write replaces the pin", function(hosts, c, n
   c:run_for(5000)
   expect_undisturbed(net)
 end)
+
+it("a malformed control record fails no app [slow]", function(hosts, c, net)
+  order(hosts, {})
+  local fields = { "state", "action", "user", "node", "app", "parts", "refusal", "reset", "at_ms", "token",
+    "labels", "units", "is_pending", "is_complete" }
+  for _, value in ipairs { 0 / 0, 7, true, { { 1 } }, { [2] = "a", b = 1 } } do
+    for _, name in ipairs { "service/web", "service/web/restart", "service-pin/old", "singleton/service/web",
+      "singleton/service/web/reset", "node/n1/labels", "node/n1/witness", "node/n1/drain" } do
+      local record = { locks = {} }
+      for _, field in ipairs(fields) do record[field] = value end
+      if name == "service-pin/old" then record.app = "service" end
+      t.ok(c:propose("kv", "set", { key = "mk.control/" .. name, value = record }))
+    end
+    c:run_for(11000) -- The guards of the units are updated in this time.
+  end
+  t.ok(net:find(UNIT, 1))
+  expect_undisturbed(net)
+end)

@@ -107,7 +107,7 @@ local function update_role()
   local key = controls.key("node", core.info().id .. "/witness")
   local item = core.request("query", "kv", "get", { key = key }, { read = "local" })
   if not item then return false end
-  local is_witness = type(item.value) == "table" and item.value.state ~= nil
+  local is_witness = (controls.read(item.value) or {}).state ~= nil
   host.set_witness(is_witness)
   if is_witness then require("moonkeeper.job.shutdown").allow(WITNESS_STOP_MS, list_witnessed_apps) end
   if is_witness ~= has_witness_file and core.fs.write(WITNESS_FILE, tostring(is_witness)) then

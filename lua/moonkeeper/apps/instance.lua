@@ -36,7 +36,7 @@ function Instance.describe_node()
   local args = { key = control_keys.path("node", id .. "/labels") }
   local item, err = core.request("query", "kv", "get", args, { read = "local" })
   if err then error(err) end
-  return { id = id, labels = item and type(item.value) == "table" and item.value.labels or nil }
+  return { id = id, labels = (control_keys.read(item and item.value) or {}).labels }
 end
 
 local function build_spec(name, version, encoded, is_running)

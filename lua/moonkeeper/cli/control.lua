@@ -35,7 +35,7 @@ end
 --- Returns a record and its version, or nil. Exits on failure.
 function control.get(kind, name)
   local item = cli.query("kv", "get", { key = keys.path(kind, name) })
-  return type(item.value) == "table" and item.value or nil, item.version
+  return keys.read(item.value), item.version
 end
 
 --- Returns the records of a kind by name, or nil and an error. If `kind` is nil, returns all records by
@@ -47,7 +47,7 @@ function control.try_list(kind, level)
       { read = level })
     if not page then return nil, err end
     for _, item in ipairs(cli.decode(page.items)) do
-      if type(item.value) == "table" then records[item.key:sub(#prefix + 1)] = item.value end
+      records[item.key:sub(#prefix + 1)] = keys.read(item.value)
     end
     after = page.next
   until not after

@@ -119,7 +119,7 @@ local function order(verb, name, flags)
   local is_unmanaged = state == "unmanaged" or pin
   if pin and not service then
     refuse(verb, name, ("it is unmanaged on %s, but no running app has it"):format(pin.node),
-      "deploy the service again with the same parts: " .. pin.parts)
+      "deploy the service again with the same parts: " .. tostring(pin.parts))
   end
   -- An order outlasts the removal of a service, and must remain revocable.
   if not service and not (state and (verb == "start" or verb == "manage")) then

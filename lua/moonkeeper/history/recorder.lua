@@ -131,15 +131,18 @@ local states = {} -- versions of the control records that are in effect, by name
 -- Every node sees the same control records, so the ID is derived from the version of the key.
 local function on_control(name, value, version)
   if not name then return end
-  local record, ended = type(value) == "table" and value or {}, states[name]
+  local record, omitted = controls.read(type(value) == "table" and value or {})
+  local ended = states[name]
+  if omitted then
+    core.log("warn", "ignoring a control record's field of the wrong type", { name = name, field = omitted })
+  end
   local event = { source = "operator", kind = "operator_command", subject = name }
   states[name] = record.state and version or nil
-  local action = type(record.action) == "string" and record.action
-  if action or record.user then
-    event.id, event.time_ms = "control/" .. version, math.tointeger(record.at_ms)
+  if record.action or record.user then
+    event.id, event.time_ms = "control/" .. version, record.at_ms
     event.user = tostring(record.user)
     -- The client supplies the action, whose control characters could erase the name on a terminal.
-    event.message = ("%s %s"):format(event.user, action or "changed " .. controls.PREFIX .. name)
+    event.message = ("%s %s"):format(event.user, record.action or "changed " .. controls.PREFIX .. name)
       :gsub("%c", "?")
   elseif ended and not version then
     event.id, event.message = "control_deleted/" .. ended, controls.PREFIX .. name .. " was deleted"

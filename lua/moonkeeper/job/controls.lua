@@ -10,7 +10,7 @@ local core = require "moonkeeper.core"
 local follow = require "moonkeeper.kv.follow"
 local keys = require "moonkeeper.job.control_keys"
 
-local controls = { PREFIX = keys.PREFIX, key = keys.path }
+local controls = { PREFIX = keys.PREFIX, key = keys.path, read = keys.read }
 
 -- Calls fn(name, record, version) for each existing record of a kind and for each change, and fn(nil) once
 -- the existing records have been delivered. The record is nil if the key was deleted or has no valid value.
@@ -19,7 +19,7 @@ function controls.watch(kind, fn)
     error("watch_controls(kind, fn): a string and a function are required", 2)
   end
   core.spawn_shared(follow, controls.key(kind, ""), function(name, value, version)
-    fn(name, type(value) == "table" and value or nil, version)
+    fn(name, (keys.read(value)), version)
   end)
 end
 

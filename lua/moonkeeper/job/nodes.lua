@@ -35,7 +35,7 @@ local function apply(name, record, version)
     accounts[user] = accounts[user] or {}
     accounts[user][owner] = record and record.is_allowed == true or nil
   elseif field == "labels" then
-    labels[node] = record and type(record.labels) == "table" and record.labels or nil
+    labels[node] = record and record.labels
   elseif field == "drain" then
     drains[node] = record and record.state and version or nil
     is_drained[node] = drains[node] and not record.is_pending
