@@ -23,6 +23,7 @@ struct inspection {
     int64_t wall_ms;
     struct admin_action *action;
     bool has_records, has_invalid_record;
+    bool is_forced;         /* A record bypasses a host that may still run a service. */
     bool has_hidden_record; /* Earlier keys push that of a record out of the subject. */
 };
 
@@ -109,6 +110,7 @@ static void inspect_operation(struct inspection *in, const struct operation *o)
     }
     if (writes_record(o)) {
         in->has_records = true;
+        in->is_forced |= view_get(o->value, "is_forced").size > 0;
         in->has_invalid_record |= o->is_indirect || o->value.size > RECORD_BYTES_MAX;
     }
     for (int i = 0; i < 2 && bytes_is(o->name, "txn"); i++) {
@@ -230,6 +232,9 @@ enum err admin_action_inspect(const struct user *u, const struct machine_request
     struct inspection in = {.user = u, .wall_ms = wall_ms, .action = out};
     const struct operation o = read_operation(q->name, q->args);
     inspect_operation(&in, &o);
+    if (in.is_forced && !user_has_permission(u, "admin", (struct bytes){0})) {
+        return user_require(u, "admin", (struct bytes){0}, errmsg);
+    }
     if (in.has_invalid_record) {
         return err_format(errmsg, ERR_INVALID,
                           "cannot write a control record or cron request with a lease, with "

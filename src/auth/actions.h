@@ -26,7 +26,8 @@ struct admin_action {
 
 /* A cheap test that spares the most frequent command the call of admin_action_inspect(). */
 bool admin_action_is_plain_write(const struct machine_request *q);
-/* Inspects an authorized command. The caller closes out even on failure. Errors: INVALID if a control
+/* Inspects an authorized command. The caller closes out even on failure. Errors: DENIED if a user
+ * other than an administrator writes a control record with the field is_forced; INVALID if a control
  * record could not be attributed to the user, or if the arguments are ambiguous. */
 enum err admin_action_inspect(const struct user *u, const struct machine_request *q,
                               int64_t wall_ms, struct admin_action *out, struct errmsg *errmsg);

@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 """The audit trail and the permission "operate", with real tokens."""
 import contextlib
+import json
 import os
 import re
 import sys
@@ -53,6 +54,12 @@ class Audit(unittest.TestCase):
         self.expect_event("oncall paused it")
         for args in ({"keep_value": True}, {"value": FORGED, "lease": 1}, {"value": "x" * 20000}):
             self.assertRaisesRegex(RpcError, "control record", self.propose, "set", key=key + "set", **args)
+
+    def test_only_an_administrator_can_force_the_end_of_a_maintenance(self):
+        forced = {"key": "mk.control/service/web", "value": {"is_forced": True}}
+        self.assertRaisesRegex(RpcError, "denied.*admin", self.propose, "set", **forced)
+        self.assertRaisesRegex(RpcError, "denied.*admin", self.propose, "txn", ops=[{"op": "set", **forced}])
+        self.cli(self.boss, "propose", "kv", "set", json.dumps(forced))
 
     def test_every_way_of_lifting_a_state_is_recorded(self):
         key = "mk.control/node/n9/drain"

@@ -178,5 +178,5 @@ return {
   order_command("manage", "end the maintenance of a service",
     "Wait until the host of an unmanaged service has confirmed, and the service has been up for 2 s. Units "
     .. "that are running are not restarted.",
-    { { "force", nil, "bypass a host that does not answer; the service runs twice unless it is off" } }),
+    { { "force", nil, "bypass a silent host; the service runs twice unless it is off (requires admin)" } }),
 }

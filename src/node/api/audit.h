@@ -16,7 +16,7 @@ bool audit_covers_method(const struct call *c);
 /* Returns a replacement for the caller's reply function, which must be called exactly once. */
 struct audit_reply audit_method(const struct call *c);
 /* Replaces *reply likewise if an authorized command is an administrative action (auth/actions.h),
- * and appends the arguments to propose. Errors: INVALID. */
+ * and appends the arguments to propose. Errors: INVALID, DENIED. */
 enum err audit_command(const struct call *c, const struct machine_request *q,
                        struct audit_reply *reply, struct buffer *args, struct errmsg *errmsg);
 
