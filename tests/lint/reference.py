@@ -223,7 +223,7 @@ def with_event_overloads(source, events):
 
 
 def with_error_codes(source, rows):
-    codes = "|".join(f'"{row[0]}"' for row in rows)
+    codes = "|".join(f'"{row[0]}"' for row in rows) + "|string A state machine can have codes of its own."
     return re.sub(r"(@class mk.Error\n---@field code ).*", lambda match: match[1] + codes, source)
 
 

@@ -26,7 +26,8 @@ class Defects(unittest.TestCase):
         self.node = self.enterContext(cluster).nodes[0]
 
     def causes(self, code):
-        return "".join(problem["cause"] for problem in self.node.status()["problems"] if problem["code"] == code)
+        status = self.node.status() or {"problems": []}  # This connection can be evicted too.
+        return "".join(problem["cause"] for problem in status["problems"] if problem["code"] == code)
 
     def test_without_screening_the_http_port_ignores_certificates(self):
         self.start("NO_SCREENING")

@@ -186,6 +186,7 @@ end
 
 t.it("bundled scripts refuse a reference whose value they would replicate [slow]", function()
   local c <close> = t.cluster { n = 1 }
+  c:allow_errors "error text withheld"
   c:allow_errors "cannot be a reference"
   c:start()
   c:wait_leader()

@@ -258,7 +258,7 @@ return {
   ["mk.config.has_secrets"] = {},
   ["mk.config.conceal"] = {},
   ["mk.config.redact"] = {},
-  ["mk.config.declare"] = {},
+  ["mk.config.declare"] = { options = { [2] = { local_settings = true } } },
   ["mk.config.validate"] = {},
   ["mk.config.on_change"] = {},
   ["mk.config.reconcile"] = { options = { [2] = { key = true, check = true, start = true,

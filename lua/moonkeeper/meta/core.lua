@@ -368,6 +368,11 @@ function core.lookup_inherited(...) end
 ---@return any ...
 function core.mark_config_validated(...) end
 
+-- mark_error_harmless(text): lets one error be published although the app has secrets
+-- (src/script/api/node.c)
+---@return any ...
+function core.mark_error_harmless(...) end
+
 -- mark_setting_missing(): records that the script accessed a missing setting (src/script/api/node.c)
 ---@return any ...
 function core.mark_setting_missing(...) end
@@ -509,7 +514,8 @@ function core.process_signal(...) end
 ---@return any ...
 function core.process_start(...) end
 
--- process_wait(process) -> exit code or negated signal number | nil, err (src/script/api/exec.c)
+-- process_wait(process) -> exit code or negated signal number, leftover? | nil, err
+-- (src/script/api/exec.c)
 ---@return any ...
 function core.process_wait(...) end
 

@@ -11,7 +11,7 @@
 local mk = {}
 
 ---@class mk.Error
----@field code "not_leader"|"outcome_unknown"|"timeout"|"conflict"|"fenced"|"not_found"|"rejected"|"busy"|"too_large"|"unreachable"|"shutdown"|"io"|"invalid"|"corrupt"|"exists"|"no_space"|"locked"|"wrong_cluster"|"wrong_node"|"version"|"canceled"|"truncated"|"expired"|"stuck"|"denied"|"no_cluster"|"quota_exceeded"|"machine_error"|string The last stands for the codes of a state machine.
+---@field code "not_leader"|"outcome_unknown"|"timeout"|"conflict"|"fenced"|"not_found"|"rejected"|"busy"|"too_large"|"unreachable"|"shutdown"|"io"|"invalid"|"corrupt"|"exists"|"no_space"|"locked"|"wrong_cluster"|"wrong_node"|"version"|"canceled"|"truncated"|"expired"|"stuck"|"denied"|"no_cluster"|"quota_exceeded"|"machine_error"|string A state machine can have codes of its own.
 ---@field message string
 ---@field reason string? Distinguishes errors that share a code.
 ---@operator concat(string): string
@@ -1693,10 +1693,6 @@ function mk.sm.load(file, opts) end
 ---@field removed string? Rejects a former setting, with this text as the remedy.
 ---@field check (fun(value: any, path: string): string?)? Custom validator that returns an error message or nil.
 
----@class mk.DeclareOptions
----@field local_settings string[]? The settings that the app never replicates, such as `"jobs.*.env"`. If this option is given, only they and their contents may be references.
----@field [string] mk.UnknownOption
-
 ---@class mk.config
 mk.config = {}
 -- Returns an application setting, or the default if it is not set.
@@ -1719,9 +1715,10 @@ function mk.config.conceal(settings) end
 ---@return string
 function mk.config.redact(where, err) end
 -- Validates the application's configuration, fills in defaults and returns it. Raises an error that
--- lists the invalid settings.
+-- lists the invalid settings. If `local_settings` is given, such as `{ "jobs.*.env" }`, only those
+-- settings may contain references. List the settings that the app never replicates.
 ---@param schema table<string, mk.ConfigRule>
----@param opts mk.DeclareOptions?
+---@param opts { local_settings: string[]?, [string]: mk.UnknownOption }?
 ---@return table
 function mk.config.declare(schema, opts) end
 -- Validates any table like `mk.config.declare`, and fills in its defaults. Returns a message if it is invalid.
