@@ -1,4 +1,4 @@
-#include "node/apply/machine_errors.h"
+#include "node/core/machine_errors.h"
 
 #include <stdio.h>
 #include <stdlib.h>

@@ -1,7 +1,7 @@
 /* Logs the bugs of users' state machines (ERR_MACHINE_ERROR), and reports them as health problems.
  * These records are local to the node. Private to src/node. */
-#ifndef MK_NODE_APPLY_MACHINE_ERRORS_H
-#define MK_NODE_APPLY_MACHINE_ERRORS_H
+#ifndef MK_NODE_CORE_MACHINE_ERRORS_H
+#define MK_NODE_CORE_MACHINE_ERRORS_H
 
 #include "base/log_limit.h"
 #include "machine/machine.h"
