@@ -42,6 +42,7 @@ local job = {
   on_drain = nodes.on_drain,
   watch_controls = controls.watch,
   control_key = controls.key,
+  read_control = controls.read,
 }
 
 local shared_fields = {}

@@ -8,7 +8,6 @@
 --                          may run the service; see service.maintenance
 local mk = require "moonkeeper"
 local address = require "service.address"
-local read_record = require("moonkeeper.job.control_keys").read
 
 -- Without the final slash, one watch delivers both kinds in the order of their commits.
 local PREFIX = mk.job.control_key("service", ""):sub(1, -2)
@@ -105,7 +104,7 @@ function orders.wait(condition, ms) changed:wait_until(condition, ms) end
 function orders.watch(on_change)
   mk.task.spawn_daemon(mk.kv.follow, PREFIX, function(key, record, version)
     if not key then return orders.loaded:set() end
-    records[PREFIX .. key], versions[PREFIX .. key] = read_record(record), version
+    records[PREFIX .. key], versions[PREFIX .. key] = mk.job.read_control(record), version
     changed:set()
     on_change(key:match "/([^/]*)")
   end)

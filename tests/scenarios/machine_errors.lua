@@ -11,7 +11,8 @@ local function start()
 end
 
 local function deploy(c, command)
-  return c:deploy("shop", "tests/scenarios/scripts/faulty", { config = { command = command }, trial_ms = 2000 })
+  local opts = { config = { command = command }, trial_ms = 2000 }
+  return c:deploy("shop", "tests/scenarios/scripts/faulty", opts)
 end
 
 local function find_problem(node)

@@ -183,6 +183,7 @@ return {
   ["mk.job.on_drain"] = {},
   ["mk.job.watch_controls"] = {},
   ["mk.job.control_key"] = {},
+  ["mk.job.read_control"] = {},
   ["mk.job.quorum_guard"] = { result = { class = "mk.QuorumGuard" } },
   ["mk.QuorumGuard:allow"] = {},
   ["mk.QuorumGuard:is_suspended"] = {},

@@ -1150,6 +1150,11 @@ function mk.job.watch_controls(kind, fn) end
 ---@param name string
 ---@return string
 function mk.job.control_key(kind, name) end
+-- Converts a stored value to a control record, as `mk.job.watch_controls` does. Omits each of moonkeeper's
+-- fields that has the wrong type, and also returns the name of one.
+---@param value any
+---@return table? record, string? omitted
+function mk.job.read_control(value) end
 -- Calls `suspend` repeatedly on the remaining nodes when a graceful shutdown is about to end the quorum, and
 -- no other voter has returned within 5 s. The shutdown waits while any key under `lock/singleton/unit/` has a
 -- lease.
