@@ -5,7 +5,7 @@
 -- the errors continue.
 local mk = require "moonkeeper"
 
-mk.config.declare {
+mk.config.declare({
   programs = { type = "table", required = true, min = 1, unique = "name", items = {
     type = "table",
     fields = mk.job.fields({
@@ -14,7 +14,7 @@ mk.config.declare {
       missing_secret = mk.job.setting "missing_secret",
     }, { "argv", "env", "cwd", "stop_signal", "stop_scope" }),
   } },
-}
+}, { local_settings = { "programs.*.argv", "programs.*.env", "programs.*.cwd", "programs.*.stop_ms" } })
 
 -- Raises an error when the program ends, because a function that returned would count as complete.
 local function run(program)

@@ -196,6 +196,7 @@ t.it("bundled scripts refuse a reference whose value they would replicate [slow]
   for _, case in ipairs {
     { "cron", "jobs.1.task.args.env", { jobs = { job } } },
     { "tasks", "kinds.env.retries", { kinds = { env = { argv = { "a" }, retries = number } } } },
+    { "leader", "programs.1.name", { programs = { { name = secret, argv = { "a" } } } } },
     { "notify", "prefix", { url = "http://a/", prefix = secret } },
     { "request", "prefix", { prefix = secret } },
     { "backup", "directory", { directory = secret } },
