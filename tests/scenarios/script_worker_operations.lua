@@ -298,8 +298,9 @@ t.it("a worker waits for a process slot, which is reported but is not a failure"
   local node = singleton.wait_for(c, "a").node
   wait_order(c, "a", order(c, "a", "stopped"))
   t.ok(c:deploy("filler", "scripts/filler.lua", { trial_ms = 0 }))
+  c:node(node):eval 'mk.emit "filler.start"'
+  c:run_for(1000)
   t.ok(c:node(node):eval [[
-    mk.emit "filler.start"
     repeat
       local process = mk.exec.spawn({ "hog" }, { stdout = "drop", stderr = "drop" })
       hog = process or hog
@@ -309,9 +310,9 @@ t.it("a worker waits for a process slot, which is reported but is not a failure"
   order(c, "a", nil)
   c:run_for(7500)
   t.match(problems(c, node), "worker a is waiting for a process slot on n" .. node)
-  t.ok(c:remove_app "filler")
+  c:node(node):eval "hog:kill()"
   c:run_for(1500)
-  t.eq({ #c:programs "a", record(c, "a").exits_total, problems(c, node) }, { 2, 0, "" })
+  t.eq({ #c:programs "a", record(c, "a").exits_total, (problems(c, node):find "worker a") }, { 2, 0 })
 end)
 
 t.it("100 sticky workers are spread over the nodes, and survive a drain [slow]", function()

@@ -14,8 +14,10 @@ const char *failure_describe(const struct task *task, const char *message,
 {
     char file[sizeof task->failed_at.file + 1], suffix[LOCATION_SUFFIX_BYTES];
     snprintf(file, sizeof file, "%s:", task->failed_at.file);
-    if (is_bundled_path(task->app->path) || strstr(message, file) != NULL ||
-        strlen(message) + sizeof suffix > FAILURE_TEXT_BYTES) {
+    /* Neither a bundled script nor the line that declares the settings is at fault. */
+    const struct app *app = task->app;
+    if (is_bundled_path(app->path) || (app->declared && !app->config_valid) ||
+        strstr(message, file) != NULL || strlen(message) + sizeof suffix > FAILURE_TEXT_BYTES) {
         return message;
     }
     snprintf(out, FAILURE_TEXT_BYTES, "%s%s", message, location_suffix(&task->failed_at, suffix));

@@ -24,7 +24,7 @@
 struct task;
 
 /* Returns the message of the task's failure, followed by the line at which it failed unless the message
- * names one, as that of `error "text"` does, or the script is bundled. The result is message,
+ * names one, as that of `error "text"` does. The result is message,
  * or is stored in out. */
 enum { FAILURE_TEXT_BYTES = 1024 };
 const char *failure_describe(const struct task *task, const char *message,

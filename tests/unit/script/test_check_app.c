@@ -72,7 +72,7 @@ static void other_failures_are_script_errors(void **state)
     struct script_check_result c;
     assert_int_equal(check(DECLARE "error('no', 0)", (struct bytes){0}, &c), ERR_INVALID);
     assert_true(c.declared && !c.config_invalid);
-    assert_error(&c, "no");
+    assert_error(&c, "no (at a.lua:3)");
     script_check_result_close(&c);
     assert_int_equal(check("x = = 1", (struct bytes){0}, &c), ERR_INVALID);
     assert_false(c.declared || c.config_invalid);
