@@ -9,18 +9,22 @@
 --   singleton.rivals        choice among the eligible nodes, by rank or by load
 --   singleton.reservation   handover to a given node
 --   singleton.failures      nodes on which the work has failed
+--   singleton.starts        delay for work that takes its nodes down
+--   singleton.orders        an operator's orders to stop, start or restart the work
 --   singleton.outage        whether the work is up anywhere; health problems
 --   singleton.report        events
+--   singleton.metrics       metrics
 local account = require "moonkeeper.account"
 local accounts = require "moonkeeper.job.accounts"
 local budget = require "moonkeeper.lease.budget"
 local candidate = require "moonkeeper.singleton.candidate"
-local controls = require "moonkeeper.job.controls"
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
 local keys = require "moonkeeper.singleton.keys"
 local names = require "moonkeeper.names"
+local new_metrics = require "moonkeeper.singleton.metrics"
 local nodes = require "moonkeeper.job.nodes"
+local orders = require "moonkeeper.singleton.orders"
 local outages = require "moonkeeper.singleton.outage"
 local rivals = require "moonkeeper.singleton.rivals"
 local task = require "moonkeeper.task"
@@ -50,8 +54,13 @@ local function publish()
   for i, self in ipairs(list_singletons()) do
     local node, token = keys.get(self.name, "holder")
     local failure = failures.get(self, core.info().id)
-    list[i] = { name = self.name, state = candidate.state(self), holder = node, token = token,
-      moved_by = self.moved_by, is_idle = self.is_idle,
+    local state = candidate.state(self)
+    self.metrics.running:set(state == "running" and 1 or 0)
+    self.metrics.healthy:set(self.healthy and 1 or 0)
+    self.metrics.idle:set(self.is_idle and 1 or 0)
+    list[i] = { name = self.name, state = state, holder = node, token = token,
+      moved_by = self.moved_by, is_idle = self.is_idle, pid = self.current and self.current.pid,
+      has_stayed_up = outages.has_stayed_up(self) or nil, is_futile = failures.is_futile_here(self) or nil,
       is_fallback = self.is_fallback and self.outage ~= nil or nil, -- until a successor is stable
       failure = failure and { reason = failure.reason, token = failure.token },
       drain_failure = self.current and self.current.drain_failure }
@@ -101,13 +110,14 @@ local function start_views()
   nodes.watch(update)
   nodes.on_drain(on_drain)
   keys.watch(update)
-  controls.watch("singleton", on_control)
+  core.spawn_shared(orders.watch, on_control, update)
   core.spawn_shared(publish_loop)
 end
 
 local function unregister(self)
   by_name[self.name] = nil
   self.release_account()
+  for _, metric in pairs(self.metrics) do metric:remove() end
   rivals.count(self, nil)
   on_state()
 end
@@ -143,9 +153,9 @@ end
 
 -- Declares whether the singleton currently has nothing to do, so that it does not need a holder.
 function Singleton:set_idle(is_idle)
-  self.is_idle = is_idle and true or nil
-  if is_idle then self.is_fallback = false end
-  on_state()
+  if self.is_declared_idle == (is_idle and true or nil) then return end
+  self.is_declared_idle = is_idle and true or nil
+  candidate.update(self)
 end
 
 -- Withdraws this node as a candidate and waits until the singleton's work and cleanup on this node have
@@ -160,7 +170,7 @@ end
 local option_types = { check = "function", interval_ms = "number", rise = "number", fall = "number",
   prefer = "table", rank = "function", nodes = "table", labels = "table", user = "string",
   ttl_ms = "number", grace_ms = "number", expiry_grace_ms = "number", renew_ms = "number",
-  start_ms = "number" }
+  start_ms = "number", restart_in_place = "boolean", prepare = "function" }
 local minimums = { interval_ms = 1, rise = 1, fall = 1, ttl_ms = 100, grace_ms = 0, expiry_grace_ms = 0,
   renew_ms = 1, start_ms = 0 }
 
@@ -206,6 +216,7 @@ local function check_args(name, fn, opts)
   names.check_options(opts, option_types, 3)
   names.check_integers(opts, minimums, 3)
   check_placement(opts, opts.rank, 4)
+  if opts.prepare and not opts.check then error("prepare requires check", 3) end
   local user_error = opts.user and account.check(opts.user)
   if user_error then error("user " .. user_error, 3) end
   if by_name[name] then error(("singleton %s already exists; stop it first"):format(name), 3) end
@@ -222,19 +233,21 @@ return function(name, fn, opts)
     name = name, fn = fn, user = opts.user, rank = opts.rank,
     ttl_ms = ttl_ms, grace_ms = opts.grace_ms or math.min(GRACE_MS, ttl_ms // 5), renew_ms = opts.renew_ms,
     expiry_grace_ms = opts.expiry_grace_ms, start_ms = opts.start_ms or START_MS,
-    check = opts.check, interval_ms = opts.interval_ms or INTERVAL_MS,
+    prepare = opts.prepare, check = opts.check, interval_ms = opts.interval_ms or INTERVAL_MS,
     rise = opts.rise or RISE, fall = opts.fall or FALL,
     healthy = not opts.check, check_failure = "the health check has not passed yet",
     failures = 0, -- consecutive errors of fn on this node
-    reset_version = resets[name] or 0,
+    reset_version = resets[name] or 0, order_version = 0,
+    restart_in_place = opts.restart_in_place, app_version = core.info().app_version,
     active_ms = 0, -- when this node last held the singleton or left it to another node
+    outage = { since_ms = core.now_ms(), held_ms = core.now_ms() }, -- until a holder is known to work
     changed = task.event(), unsettled = task.event(), on_state = on_state,
   }, Singleton)
   set_placement(self, opts)
   local err = budget.find_error(self, 0)
   if err then error(("cannot create singleton %s: %s"):format(name, err), 2) end
   if not has_started then start_views() end
-  self.release_account = accounts.use(self)
+  self.release_account, self.metrics = accounts.use(self), new_metrics(name)
   self.task = core.spawn_daemon(run, self)
   core.set_urgent(self.task, true)
   by_name[name] = self

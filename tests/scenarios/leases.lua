@@ -159,7 +159,7 @@ error: script error {err=work failed (at tests/scenarios/scripts/singleton_state
 error: singleton failed {err=work failed retry_in_ms=1000 singleton=a}
 info: singleton acquired {singleton=a}
 history: singleton_acquired info n1 acquired the singleton a
-history: singleton_released info n1 released the singleton a: work failed
+history: singleton_released error n1 released the singleton a: work failed
 history: singleton_acquired info n1 acquired the singleton a
 problem app warning: application "app": singleton a: work failed (at
     tests/scenarios/scripts/singleton_states.lua:7) (total errors: 1). Run moonkeeper apps logs to see the
@@ -174,9 +174,9 @@ error: singleton failed {err=work failed retry_in_ms=2000 singleton=a}
 info: singleton acquired {singleton=a}
 error: script error {err=work failed (at tests/scenarios/scripts/singleton_states.lua:7) where=singleton a}
 error: singleton failed {err=work failed retry_in_ms=4000 singleton=a}
-history: singleton_released info n1 released the singleton a: work failed
+history: singleton_released error n1 released the singleton a: work failed
 history: singleton_acquired info n1 acquired the singleton a
-history: singleton_released info n1 released the singleton a: work failed
+history: singleton_released error n1 released the singleton a: work failed
 problem app warning: application "app": singleton a: work failed (at
     tests/scenarios/scripts/singleton_states.lua:7) (total errors: 3). Run moonkeeper apps logs to see the
     traceback

@@ -2,9 +2,6 @@
 -- no I/O; `moonkeeper drain` and c:drain in scenarios collect the replies repeatedly.
 local drain = { COMPLETION_MS = 5000 } -- least time allowed for the check of a completion record
 
--- A singleton has moved only if its new holder keeps it for this long. The time covers a function that fails
--- at its start.
-local STABLE_MS = 2000
 -- What the apps report in a status can be this much older than the rest, such as the node's role.
 local CONFIRM_MS = 400
 local IS_STARTING = { app_starting = true, catching_up = true }
@@ -70,19 +67,13 @@ local function check_quorum(reasons, cluster, node, index)
     missing[1] and table.concat(missing, ", ") or "it has too few voters")
 end
 
--- Returns { token, since_ms } for each singleton that is running on another node. `known` is the previous
--- result.
-local function track_singletons(cluster, node, known, now_ms)
+-- Returns the entry of each singleton that is running on another node, by name.
+local function find_successors(cluster, node)
   local running = {}
   for _, member in ipairs(cluster.nodes) do
     for _, app in ipairs(member ~= node and member.status and member.status.apps or {}) do
       for _, singleton in ipairs(app.singletons) do
-        local old = known[singleton.name]
-        if singleton.state == "running" and old and old.token == singleton.token then
-          running[singleton.name] = old
-        elseif singleton.state == "running" then
-          running[singleton.name] = { token = singleton.token, since_ms = now_ms }
-        end
+        if singleton.state == "running" then running[singleton.name] = singleton end
       end
     end
   end
@@ -105,10 +96,10 @@ local function check_leadership(reasons, cluster, node)
     missing[1] and "; no other voter runs " .. table.concat(missing, ", ") or "")
 end
 
--- A singleton that is idle, or that this node could not hold anyway, does not depend on the node.
-local function check_singleton(reasons, singleton, successor, now_ms)
+-- A singleton that is idle, or that does not work on this node anyway, does not depend on the node.
+local function check_singleton(reasons, singleton, successor)
   local name, state = singleton.name, singleton.state
-  if singleton.is_idle then return end
+  if singleton.is_idle and state ~= "stopping" or singleton.is_futile and state == "draining" then return end
   if state == "running" or state == "starting" then
     add(reasons, "singleton %s is waiting for another healthy, eligible node", name)
   elseif state == "stopping" then
@@ -117,15 +108,15 @@ local function check_singleton(reasons, singleton, successor, now_ms)
     add(reasons, "singleton %s may be about to start", name)
   elseif state == "draining" and not successor then
     add(reasons, "singleton %s is not running on another node yet", name)
-  elseif state == "draining" and (singleton.is_fallback or now_ms - successor.since_ms < STABLE_MS) then
-    add(reasons, "singleton %s must keep running on its node for %d s", name, STABLE_MS // 1000)
+  elseif state == "draining" and (singleton.is_fallback or not successor.has_stayed_up) then
+    add(reasons, "singleton %s has yet to stay up on %s", name, successor.holder or "its next node")
   end
 end
 
 -- Returns why a singleton has returned to the node during this drain, or nil.
 local function find_failure(singleton, version)
   local failure = singleton.drain_failure
-  if not failure or failure.version < version or singleton.state ~= "running" then return nil end
+  if not failure or failure.version < version or not singleton.has_stayed_up then return nil end
   return ("singleton %s remains on this node, because %s"):format(singleton.name, failure.reason)
 end
 
@@ -147,7 +138,7 @@ Check.__index = Check
 --- Returns an object that follows the progress of a drain.
 ---@param version integer Version of the node's drain record.
 function drain.new_check(version)
-  return setmetatable({ version = version, index = version, singletons = {} }, Check)
+  return setmetatable({ version = version, index = version }, Check)
 end
 
 --- Returns true if the last call found no obstacle, so that only its confirmation is outstanding.
@@ -168,7 +159,7 @@ function Check:find_obstacles(cluster, node, now_ms)
   local reasons, status, leader = {}, node.status, find_leader(cluster)
   check_quorum(reasons, cluster, node, self.index)
   if leader then self.index = math.max(self.index, leader.commit_index) end -- Due by the next call.
-  self.singletons = track_singletons(cluster, node, self.singletons, now_ms)
+  local successors = find_successors(cluster, node)
   if not status then
     add(reasons, "%s is unreachable, so its work is unknown", node.id)
     self:reset()
@@ -186,7 +177,7 @@ function Check:find_obstacles(cluster, node, now_ms)
     for _, singleton in ipairs(app.singletons) do
       local failure = find_failure(singleton, self.version)
       if failure then return { failure }, true end
-      check_singleton(reasons, singleton, self.singletons[singleton.name], now_ms)
+      check_singleton(reasons, singleton, successors[singleton.name])
     end
     if cluster.apps[app.app] and cluster.apps[app.app].rollout then
       add(reasons, "app %s is being rolled out, and a restart would fail its trial", app.app)

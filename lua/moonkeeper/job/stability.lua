@@ -3,7 +3,9 @@
 -- A failed run is { worked_ms, stall_ms }: its length, and the longest time for which none of its tasks or
 -- programs ran. A short run is futile. A long one has done its job, unless it has mostly been waiting and has
 -- ended at the same point as the run before it, such as the first call of a timer or the first timeout.
-local stability = { LONG_MS = 10000 }
+--
+-- Work has stayed up once it has lasted for MIN_MS, and for what required_ms() demands after a futile run.
+local stability = { MIN_MS = 2000, LONG_MS = 10000 }
 
 local TOLERANCE_MS = 5000
 local FUTILE_MAX_MS = 300000 -- A longer run has worked, even if a periodic event such as a timeout ends it.

@@ -4,9 +4,10 @@
 --   stopping    holds the singleton and is stopping its work
 --   starting    holds the singleton, whose function has declared that it is not working yet
 --   running     holds the singleton
+--   stopped     an operator has stopped the singleton
 --   excluded    `nodes` or `labels` does not permit this node
 --   unhealthy   the health check fails, or has not passed `rise` times yet
---   backoff     waits after an error or after resigning
+--   backoff     waits after an error, after resigning, or after the loss of nodes; see singleton.starts
 --   draining    takes no new work, because the node is draining or shutting down
 --   failing     fills a vacancy, but does not take the singleton from a holder; see singleton.failures
 --   standby     ready
@@ -25,10 +26,12 @@ local keys = require "moonkeeper.singleton.keys"
 local kv = require "moonkeeper.kv"
 local leases = require "moonkeeper.lease"
 local nodes = require "moonkeeper.job.nodes"
+local orders = require "moonkeeper.singleton.orders"
 local outages = require "moonkeeper.singleton.outage"
 local report = require "moonkeeper.singleton.report"
 local reservation = require "moonkeeper.singleton.reservation"
 local rivals = require "moonkeeper.singleton.rivals"
+local starts = require "moonkeeper.singleton.starts"
 local supervise = require "moonkeeper.supervise"
 local task = require "moonkeeper.task"
 
@@ -47,12 +50,15 @@ local function is_stopped(self) return self.stopped or holder.is_app_stopping() 
 
 -- Returns the state that keeps this node from claiming the singleton and a description of it, or nil.
 local function find_obstacle(self)
+  if orders.get(self.name).is_stopped then return "stopped", "an operator has stopped it" end
   if self.user and not nodes.has_account(me, self.user) then
     return "excluded", ("the node does not allow the account %s"):format(self.user)
   end
   if not nodes.allows(self) then return "excluded", "the nodes or labels setting excludes the node" end
   if not self.healthy then return "unhealthy", self.check_failure end
   if self.backoff_reason then return "backoff", self.backoff_reason end
+  local delay = starts.find_delay(self)
+  if delay then return "backoff", delay end
   if core.is_node_stopping() then return "draining", "the node is shutting down" end
   -- Resuming a singleton after a restart of the app does not count as new work.
   if nodes.is_draining() and not reservation.is_own(self.name) then
@@ -73,7 +79,7 @@ function candidate.state(self)
 end
 
 local function is_eligible(self)
-  if not keys.is_synced or not nodes.is_synced() or is_stopped(self) then return false end
+  if not (keys.is_synced and orders.is_synced and nodes.is_synced()) or is_stopped(self) then return false end
   local obstacle = find_obstacle(self)
   if obstacle == "draining" then return self.is_fallback and not core.is_node_stopping() end
   return not obstacle
@@ -130,7 +136,7 @@ local function track_holder(self)
 end
 
 local function count_for_spreading(self)
-  if self.stopped or keys.get(self.name, "holder") or not nodes.allows(self) then
+  if self.stopped or self.is_idle or keys.get(self.name, "holder") or not nodes.allows(self) then
     return rivals.count(self, nil)
   end
   rivals.count(self, self.is_claiming and "claiming" or "vacant")
@@ -148,11 +154,14 @@ end
 
 --- Reacts to a change of anything that the decisions of the candidate depend on.
 function candidate.update(self)
+  local order = orders.get(self.name)
+  if order.version > self.order_version then self.failures, self.backoff_reason = 0, nil end
+  self.order_version, self.is_idle = order.version, self.is_declared_idle or order.is_stopped or nil
   track_holder(self)
   failures.update(self)
   if has_check_detected_failure(self) then failures.clear(self) end
   -- A singleton that has never had a holder is new work.
-  self.is_fallback = nodes.is_fallback() and not self.is_idle
+  self.is_fallback = nodes.is_fallback() and not self.is_idle and not failures.is_futile_here(self)
     and (self.last_holder or failures.describe_latest(self, 0)) ~= nil
   -- The node was healthy when its app restarted, so one check is enough to continue.
   if not self.healthy and self.has_passed and reservation.is_own(self.name) then health.set(self, true) end
@@ -161,7 +170,12 @@ function candidate.update(self)
     held.lease:finish(true) -- An administrator has deleted the holder key or revoked the lease.
   elseif held then
     local reason = find_reason_to_release(self)
-    if reason then release(self, reason) end
+    if reason then
+      release(self, reason)
+    elseif order.version > held.token and not held.lease.stop_error then
+      held.pause_ms, held.successor = 0, { node = me, moved_by = self.moved_by }
+      release(self, "an operator has restarted it")
+    end
   end
   count_for_spreading(self)
   outages.update(self)
@@ -220,6 +234,12 @@ function Held:set_starting(is_starting, detail)
   self.working_since_ms = not is_starting and (self.working_since_ms or core.now_ms()) or nil
   self.detail = detail
   candidate.update(self.singleton)
+end
+
+function Held:set_pid(pid)
+  if math.type(pid) ~= "integer" then error("set_pid(pid): pid must be an integer", 2) end
+  self.pid = pid
+  self.singleton.on_state()
 end
 
 -- Returns the node on which the work was up before this attempt, if the work can return there.
@@ -289,7 +309,11 @@ local function record_failure(self, held)
   if not reason then return end
   if core.now_ms() - (self.failed_ms or 0) >= failures.RECENT_MS then self.failures = 0 end
   held.has_failed, self.failed_ms = true, core.now_ms()
-  failures.add(self, held, reason)
+  self.metrics.failures_total:add(1)
+  local has_stayed_up = self.stable_token == held.token
+  if not failures.add(self, held, reason).stable_ms then self.failures = 0 end -- The attempt was not futile.
+  held.is_retried = self.restart_in_place and has_stayed_up and self.failures == 0 and self.healthy
+  if held.is_retried then return reservation.make(self.name, me, self.moved_by) end
   local predecessor = find_predecessor(self, held)
   if predecessor then reservation.make(self.name, predecessor) end
 end
@@ -298,6 +322,7 @@ end
 -- then, and a node that is shutting down exits right after the revocation.
 local function before_release(self, held)
   local lease = held.lease
+  starts.withdraw(self, held)
   record_failure(self, held)
   if held.failure ~= nil or not lease.stop_error then return end
   held.is_recorded = true
@@ -323,6 +348,7 @@ end
 local function back_off(self, held, reason)
   local what = (held.failure_reason and "failed: " or "raised an error: ") .. reason
   local delay_ms = math.min(BACKOFF_MIN_MS << math.min(self.failures, 10), BACKOFF_MAX_MS)
+  if held.is_retried then delay_ms = 0 end
   self.failures = self.failures + 1
   core.log("error", "singleton failed", { singleton = self.name, err = held.failure, retry_in_ms = delay_ms })
   pause(self, "it " .. what, delay_ms)
@@ -337,6 +363,8 @@ local function run_function(self, held, where)
     end })
     local _, failure = supervise(where, function()
       held.task = core.current()
+      starts.record(self, held)
+      held.working_since_ms = core.now_ms()
       self.fn(held)
       task.event():wait() -- Keeps the singleton function's processes and timers running.
     end)
@@ -356,6 +384,7 @@ local function hold(self, lease, token, predecessor)
   lease:set_holder(held)
   lease.is_standby, lease.before_release = false, function() before_release(self, held) end
   report.acquisition(self, token)
+  self.metrics.starts_total:add(1)
   -- The view may not contain the claim yet. Until it does, a missing holder key is not a deletion.
   if not self.last_holder or self.last_holder.token < token then
     self.last_holder = { node = me, token = token, is_pending = true }
@@ -372,7 +401,7 @@ local function hold(self, lease, token, predecessor)
   if not reason then
     reason = held.failure ~= nil and core.public_error(where, held.failure) or stop_error.message
   end
-  if not held.is_recorded then report.release(self, token, reason) end
+  if not held.is_recorded then report.release(self, token, reason, held.failure ~= nil) end
   if held.failure ~= nil then
     back_off(self, held, reason)
   else
@@ -438,6 +467,7 @@ local function campaign(self)
   reservation.remove(self.name)
   self.moved_by = reserved and reserved.moved_by
   if self.moved_by then predecessor = reserved.from end
+  if not orders.permits_start(self.name) then return end
   -- If the app began to stop during the claim, the lease is already being revoked; see holder.stop_all().
   if not find_reason_to_release(self) then hold(self, lease, claim.index, predecessor) end
 end
@@ -472,6 +502,7 @@ local function is_reserved_or_stopped(self) return is_stopped(self) or reservati
 function candidate.run(self)
   core.spawn(outages.monitor, self, find_obstacle, candidate.update)
   if self.check then core.spawn(health.monitor, self, candidate.update) end
+  core.spawn(starts.sweep, self)
   candidate.update(self)
   wait_until(self, function() return is_eligible(self) or is_reserved_or_stopped(self) end)
   if self.position > 1 then -- When all nodes start together, the most preferred one becomes the first holder.

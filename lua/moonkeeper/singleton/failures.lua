@@ -3,6 +3,7 @@
 --
 --   reason      summary of the failure
 --   token       fencing token of the attempt
+--   app_version version of the app at that time
 --   at_ms       wall-clock time of the failure
 --   worked_ms   time for which the attempt had appeared to work
 --   stall_ms    see job.stability
@@ -26,7 +27,6 @@ local summarize = require "moonkeeper.history.summarize"
 
 local WRITE_MS = 1000
 local AVOID_MS = 600000 -- how long a node comes last for a vacancy
-local STABLE_MIN_MS = 2000
 
 local failures = { RECENT_MS = 60000 } -- duration of the warning and of an increased backoff
 
@@ -67,8 +67,16 @@ local function find_latest(self, index)
   return latest, node
 end
 
--- Returns the latest failure since the work was last stable, or an empty table.
-local function get_current(self) return find_latest(self, self.stable_token or keys.synced_index) or {} end
+--- Returns the latest failure since the work was last stable, or an empty table.
+function failures.get_current(self)
+  return find_latest(self, self.stable_token or keys.synced_index) or {}
+end
+
+--- Returns true if the latest attempt on this node was futile, and the work has not stayed up anywhere since.
+function failures.is_futile_here(self)
+  local record, version = failures.get(self, me)
+  return record ~= nil and record.stable_ms ~= nil and version > (self.stable_token or keys.synced_index)
+end
 
 --- Describes the latest failure of any member after a log index. Returns nil if there is none.
 function failures.describe_latest(self, index)
@@ -80,12 +88,12 @@ end
 --- attempt on this node, and the one that it succeeds.
 function failures.stable_ms(self)
   local own_ms = math.min(stored.count((failures.get(self, me) or {}).stable_ms), 2 * stability.LONG_MS)
-  return math.max(STABLE_MIN_MS, own_ms, stored.count(get_current(self).stable_ms))
+  return math.max(stability.MIN_MS, own_ms, stored.count(failures.get_current(self).stable_ms))
 end
 
 --- Returns how long the attempt that was last found stable had in fact been hanging.
 function failures.hidden_ms(self)
-  local record = get_current(self)
+  local record = failures.get_current(self)
   return record.stable_ms and record.token == self.stable_token and stored.count(record.stall_ms) or 0
 end
 
@@ -99,15 +107,17 @@ function failures.save(self)
   end
 end
 
---- Records a failure of this node's attempt.
+--- Records a failure of this node's attempt, and returns the record.
 function failures.add(self, held, reason)
   local record = { reason = summarize(reason), token = held.token, at_ms = core.wall_ms(),
+    app_version = core.info().app_version,
     worked_ms = math.floor(held.worked_ms or 0), stall_ms = held.task and core.stall_ms(held.task) or 0 }
   local previous, own = find_latest(self, 0) or {}, self.own_failure
   if own and own.token > stored.count(previous.token) then previous = own end
   record.stable_ms = stability.required_ms(record, stored.count(previous.worked_ms))
   self.unsaved_failure, self.own_failure = record, record
   failures.save(self)
+  return record
 end
 
 --- Forgets this node's failure. The change is committed by a later call of save().

@@ -5,6 +5,7 @@
 --   has_passed      the result of the latest check; nil before the first result
 --   check_failure   why a check last failed
 --   failed_check_ms when that check began
+--   is_preparing    true until the option `prepare` has returned
 local core = require "moonkeeper.core"
 local task = require "moonkeeper.task"
 
@@ -41,6 +42,11 @@ end
 
 --- Runs forever. Calls on_change(self) when `healthy` or `has_passed` has changed, or a check has failed.
 function health.monitor(self, on_change)
+  if self.prepare then
+    self.is_preparing, self.check_failure = true, "it is still being prepared"
+    self.prepare()
+    self.is_preparing = nil
+  end
   local streak = 0 -- number of consecutive checks with the same result
   while true do
     local next_ms = core.now_ms() + self.interval_ms

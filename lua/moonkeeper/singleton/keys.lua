@@ -4,8 +4,10 @@
 --   ready/N      the ID of the node at position N of `prefer`, while that node is ready to take over
 --   next         the reservation for the next holder; see singleton.reservation
 --   failed=ID    the last failure of the work on a node; see singleton.failures
+--   start=TOKEN  a start that has not lasted yet; see singleton.starts
 local core = require "moonkeeper.core"
 local follow = require "moonkeeper.kv.follow"
+local names = require "moonkeeper.names"
 
 local PREFIX = "lock/singleton/"
 
@@ -13,6 +15,7 @@ local keys = { is_synced = false, synced_index = 0 } -- The index is the highest
 
 local records = {} -- { value, version } by key without PREFIX
 local loads = {} -- number of singletons that each node holds
+local starts = {} -- set of the tokens with a start key, by name
 
 function keys.path(name, suffix) return ("%s%s/%s"):format(PREFIX, name, suffix) end
 
@@ -25,6 +28,9 @@ end
 --- Returns the number of singletons that a node holds, in all apps.
 function keys.load(node) return loads[node] or 0 end
 
+--- Returns the tokens of a singleton's start keys in ascending order.
+function keys.list_starts(name) return starts[name] and names.sorted_keys(starts[name]) or {} end
+
 local function count_holder(record, change)
   if record and type(record.value) == "string" then loads[record.value] = keys.load(record.value) + change end
 end
@@ -33,7 +39,14 @@ end
 local function apply(key, value, version)
   local old, new = records[key], version and { value = value, version = version }
   records[key] = new
-  local name = key:match "^(.*)/holder$"
+  local name, token = key:match "^(.*)/start=(%d+)$"
+  if math.tointeger(token) then
+    starts[name] = starts[name] or {}
+    starts[name][math.tointeger(token)] = new and true
+    if not next(starts[name]) then starts[name] = nil end
+    return name
+  end
+  name = key:match "^(.*)/holder$"
   if not name then
     return key:match "^(.*)/next$" or key:match "^(.*)/ready/%d+$" or key:match "^(.*)/failed=[^/]*$"
   end

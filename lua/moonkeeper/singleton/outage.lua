@@ -8,6 +8,7 @@
 --   hidden_ms   time before that for which the work turned out to have been hanging
 --   held_ms     when the singleton last had a holder
 --   cause       why the outage is not a planned one, or nil
+--   is_delayed  true while singleton.starts keeps the work from starting
 --   is_error    true while an error is reported
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
@@ -15,6 +16,7 @@ local keys = require "moonkeeper.singleton.keys"
 local nodes = require "moonkeeper.job.nodes"
 local raft = require "moonkeeper.raft"
 local rivals = require "moonkeeper.singleton.rivals"
+local starts = require "moonkeeper.singleton.starts"
 local task = require "moonkeeper.task"
 
 local DOWN_MS = 10000 -- duration after which any outage is reported
@@ -26,7 +28,7 @@ local NO_HOLDER_REMEDY = "Make sure that the cluster has a quorum and that one n
 local PLACEMENT_REMEDY = "Compare its nodes and labels settings with moonkeeper labels"
 local CONFIRM_MS = 1000
 
-local outages = {}
+local outages = { DOWN_MS = DOWN_MS }
 
 local me = core.info().id
 
@@ -64,13 +66,20 @@ local function find_fault(self, held)
   if (held.lease.stop_error or {}).code == "fenced" then return me .. " has lost its lease" end
 end
 
+--- Returns true if this node is the holder and its work has stayed up. Commands and trials rely on this.
+function outages.has_stayed_up(self)
+  return self.current ~= nil and self.outage == nil and not self.is_idle
+end
+
 --- Begins an outage unless the holder that was last found stable is still working.
 function outages.update(self)
   local held, node, token = self.current, find_holder(self)
   if node and token == self.stable_token and (not held or outages.get_progress(self).working_ms) then
     return
   end
+  if self.is_idle and not node then return end
   self.outage = self.outage or { since_ms = core.now_ms(), held_ms = core.now_ms() }
+  self.outage.is_delayed = starts.find_delay(self) ~= nil
   if held then self.outage.cause = find_fault(self, held) or self.outage.cause end
 end
 
@@ -91,6 +100,9 @@ local function find_missing_holder(self, find_obstacle)
   local remedy = NO_HOLDER_REMEDY
   if self.user and not nodes.has_account(me, self.user) then
     remedy = ("On each host, run: systemctl enable --now moonkeeper-runner@%s.socket"):format(self.user)
+  elseif starts.find_delay(self) then
+    remedy = "Check whether it exhausts the hosts' memory. To retry, run moonkeeper singletons start "
+      .. self.name
   elseif state == "excluded" or state == "draining" then
     remedy = PLACEMENT_REMEDY
   elseif not state and record.value then
@@ -105,9 +117,11 @@ local function describe_outage(self, cause)
     remedy = "Repair one of its hosts; it is retried automatically. See moonkeeper events for all attempts" }
 end
 
+local function describe_start(held) return "still starting" .. (held.detail and "; " .. held.detail or "") end
+
 -- Returns the problem of a planned start or stop on this node. A stop is limited by the grace period.
 local function describe_transition(self, held)
-  local text = "still starting" .. (held.detail and "; " .. held.detail or "")
+  local text = describe_start(held)
   if held.lease.stop_error then
     text = "still stopping"
   elseif core.now_ms() - held.starting_since_ms >= self.start_ms then
@@ -130,7 +144,7 @@ local function find_problem(self, outage, progress, find_obstacle)
   end
   if outage.cause and (is_long or outage.is_error) then return describe_outage(self, outage.cause) end
   if not progress or working_ms then return nil end
-  if outage.is_error then return describe_outage(self, "it is still starting") end
+  if outage.is_error then return describe_outage(self, "it is " .. describe_start(self.current or {})) end
   if is_long and self.current and not outages.get_progress(self).working_ms then
     return describe_transition(self, self.current)
   end
@@ -142,9 +156,24 @@ local function is_lagging()
   return status.has_leader and status.is_stale
 end
 
+local function is_member(node)
+  for _, member in ipairs(core.members()) do
+    if member.id == node then return true end
+  end
+  return false
+end
+
+-- The lease of a removed member expires, but a key that was written by hand may have none.
+local function describe_stranger(self, outage, node)
+  if core.now_ms() - outage.held_ms < math.max(DOWN_MS, self.ttl_ms) then return nil end
+  return { cause = ("singleton %s is held by %s, which is not a member"):format(self.name, node),
+    remedy = "If the work is not running, delete the key " .. keys.path(self.name, "holder") }
+end
+
 -- Ends the outage or returns its problem, if any.
 local function review(self, outage, find_obstacle)
   local node, token = find_holder(self)
+  if node and not is_member(node) then return describe_stranger(self, outage, node) end
   local progress = node and fetch_progress(self, node)
   if node then outage.held_ms = core.now_ms() end
   if node and not progress then return nil end -- The node itself reports an unreachable member.
@@ -183,7 +212,7 @@ function outages.is_unsettled(self)
   return self.outage ~= nil or self.unsaved_failure ~= nil or failures.penalty(self, me) > 0
 end
 
---- Runs forever. Calls on_change(self) when an outage or the penalty for a failure has ended.
+--- Runs forever. Calls on_change(self) when an outage, a delay or the penalty for a failure has ended.
 function outages.monitor(self, find_obstacle, on_change)
   local outage_key, failure_key = "singleton/" .. self.name, "singleton_error/" .. self.name
   local _ <close> = setmetatable({}, { __close = function()
@@ -195,7 +224,8 @@ function outages.monitor(self, find_obstacle, on_change)
     set_problem(outage_key, outage and review(self, outage, find_obstacle))
     set_problem(failure_key, describe_failure(self))
     if not outages.is_unsettled(self) then self.unsettled:clear() end
-    if self.outage ~= outage or not self.unsettled.is_set then on_change(self) end
+    local has_delay_ended = outage and outage.is_delayed and not starts.find_delay(self)
+    if self.outage ~= outage or has_delay_ended or not self.unsettled.is_set then on_change(self) end
     task.sleep(POLL_MS)
     if self.unsaved_failure == unsaved then failures.save(self) end
   end

@@ -35,9 +35,9 @@ function report.vacancy(self, previous)
 end
 
 --- Records that this node has released the singleton.
-function report.release(self, token, reason)
-  record_event(self, "singleton_released", token,
-    { message = ("%s released the singleton %s: %s"):format(me, self.name, reason) })
+function report.release(self, token, reason, has_failed)
+  record_event(self, "singleton_released", token, { severity = has_failed and "error" or nil,
+    message = ("%s released the singleton %s: %s"):format(me, self.name, reason) })
 end
 
 --- Records the loss of the lease. The work has ended by the lease deadline, even if this node was paused and

@@ -76,13 +76,15 @@ function rivals.listen(describe)
   core.handle(TOPIC, function(request)
     local self, state, progress = describe(request.name)
     if not self then return { state = "absent" } end
+    local is_unhealthy = state == "unhealthy"
     if state == "starting" then state = "running" end -- In an answer, that state refers to the health check.
     if state == "unhealthy" and (self.has_passed or not self.was_healthy) then state = "starting" end
     if state == "draining" and self.is_fallback and not core.is_node_stopping() then state = "fallback" end
     if IS_READY[state] and self.has_passed == false then state = "unhealthy" end -- `fall` is not reached.
     -- A node that cannot keep up with the log would not notice a vacancy.
     if (core.request "health" or {}).is_stale then state = "stale" end
-    local answer = { state = state, progress = progress, sees_vacancy = not keys.get(self.name, "holder") }
+    local answer = { state = state, progress = progress, sees_vacancy = not keys.get(self.name, "holder"),
+      is_preparing = self.is_preparing, check_failure = is_unhealthy and self.check_failure or nil }
     if request.wants_rank and self.rank and state == "standby" then
       answer.rank = start_ranking(self):join()
     end
@@ -90,7 +92,8 @@ function rivals.listen(describe)
   end)
 end
 
--- Returns { state, progress, sees_vacancy, rank }. The state is "unreachable" if the node does not answer.
+-- Returns { state, progress, sees_vacancy, rank, is_preparing, check_failure }. The state is "unreachable" if
+-- the node does not answer.
 local function ask(self, node)
   local wants_rank = self.rank ~= nil
   local answer, err = core.cluster_call(node, TOPIC, { name = self.name, wants_rank = wants_rank },

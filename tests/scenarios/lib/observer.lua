@@ -62,7 +62,8 @@ function Observer:add_changes(out)
   for series, value in pairs(t.ok(node:metrics())) do
     local name = series:gsub("^moonkeeper_script_", ""):gsub('app="%w+",?', ""):gsub("{}", "")
     if name:find "timestamp" and value > 0 then value = value - START_MS // 1000 end
-    if series:find "^moonkeeper_script_" then state["metric " .. name] = math.floor(value + 0.25) end
+    local is_own = series:find "^moonkeeper_script_" and not series:find "^moonkeeper_script_singleton_"
+    if is_own then state["metric " .. name] = math.floor(value + 0.25) end
   end
   for name, value in pairs(state) do
     if value ~= (self.state[name] or 0) then out:add(name, value) end

@@ -1,0 +1,64 @@
+-- An operator's orders for the singletons: the control records singleton/NAME/order. While the state of an
+-- order is "stopped", the singleton has no holder. Any other order restarts the work that began before it.
+local controls = require "moonkeeper.job.controls"
+local kv = require "moonkeeper.kv"
+local stored = require "moonkeeper.job.stored"
+local task = require "moonkeeper.task"
+
+local RETRY_MS = 200
+local NONE = { version = 0 }
+-- Where release 0.4 has stored its orders, and the prefix that makes their names those of singletons.
+local OLD_KINDS = { { "worker", "" }, { "service", "service/" } }
+
+local orders = { is_synced = false }
+
+local known = {} -- { version, is_stopped } by name, also for singletons that do not exist yet
+
+local function key_of(name) return controls.key("singleton", name .. "/order") end
+
+local function is_stop(record) return stored.table(record).state == "stopped" end
+
+--- Returns { version, is_stopped } from this node's view, which can be out of date.
+function orders.get(name) return known[name] or NONE end
+
+--- Returns true if the work may start. The node must have applied its claim, and with it all earlier orders.
+function orders.permits_start(name)
+  local record, version = kv.get(key_of(name), { read = "local" })
+  return type(version) ~= "table" and not is_stop(record)
+end
+
+-- Moves the orders to stop of release 0.4 to their present keys. Returns false if it must be repeated.
+local function convert(kind, name_prefix)
+  local prefix = controls.key(kind, "")
+  local items = kv.list(prefix)
+  for _, item in ipairs(items or {}) do
+    if is_stop(item.value) then
+      item.value.action = nil -- The history has the command already.
+      local ops = { { op = "delete", key = item.key, if_version = item.version },
+        { op = "set", key = key_of(name_prefix .. item.key:sub(#prefix + 1)), value = item.value } }
+      if not kv.txn(ops, { reserve = true }) then return false end
+    end
+  end
+  return items ~= nil
+end
+
+--- Follows the control records of all singletons. Calls on_record(key, record, version) for each, as
+--- job.controls does, and on_order(name) when an order has changed. The name is nil after a listing.
+function orders.watch(on_record, on_order)
+  for _, old in ipairs(OLD_KINDS) do
+    while not convert(table.unpack(old)) do task.sleep(RETRY_MS) end
+  end
+  controls.watch("singleton", function(key, record, version)
+    if not key then
+      orders.is_synced = true
+      return on_order(nil)
+    end
+    on_record(key, record, version)
+    local name = key:match "^(.*)/order$"
+    if not name then return end
+    known[name] = record and { version = version, is_stopped = is_stop(record) }
+    on_order(name)
+  end)
+end
+
+return orders

@@ -1,0 +1,91 @@
+-- Delays work that takes its nodes down, as it does if it exhausts their memory.
+--
+-- Before the work begins, the holder writes the key start=TOKEN. The same node process deletes it when the
+-- attempt is over, so a pause or a partition does not count. All keys are deleted once an attempt has lasted
+-- for stability.LONG_MS, or has stayed up and then ended without harm to its node. The keys that remain are
+-- the consecutive starts that have ended with the loss of a node:
+--
+--   process       ID of the node process
+--   app_version   version of the app that has created the singleton; another version starts afresh
+--   due_ms        cluster time before which the work must not start again if the node is lost
+local core = require "moonkeeper.core"
+local job = require "moonkeeper.job"
+local keys = require "moonkeeper.singleton.keys"
+local kv = require "moonkeeper.kv"
+local orders = require "moonkeeper.singleton.orders"
+local stability = require "moonkeeper.job.stability"
+local stored = require "moonkeeper.job.stored"
+local task = require "moonkeeper.task"
+
+local LOSSES_MIN, DELAY_MIN_MS, DELAY_MAX_MS = 4, 8000, 600000 -- Each further loss quadruples the delay.
+local KEYS_MAX = 9 -- enough to reach the longest delay
+local WRITE_MS = 1000
+
+local starts = {}
+
+local function suffix_of(token) return "start=" .. token end
+
+local function list_losses(self)
+  local losses, since = {}, math.max(self.reset_version, orders.get(self.name).version)
+  for _, token in ipairs(keys.list_starts(self.name)) do
+    local record = stored.table((keys.get(self.name, suffix_of(token))))
+    if token > since and record.app_version == self.app_version then losses[#losses + 1] = record end
+  end
+  return losses
+end
+
+--- Returns the reason why the vacant singleton must not start yet, or nil.
+function starts.find_delay(self)
+  if self.current or keys.get(self.name, "holder") then return nil end
+  local losses = list_losses(self)
+  if #losses < LOSSES_MIN then return nil end
+  if core.cluster_time_ms() >= stored.count(losses[#losses].due_ms) then return nil end
+  return ("it is delayed, because %d nodes in a row have failed while it was starting"):format(#losses)
+end
+
+--- Records the start of an attempt in the task of that attempt. A failed write does not prevent the start.
+function starts.record(self, held)
+  local limit_ms = job.backoff_ms(DELAY_MIN_MS, DELAY_MAX_MS, 2 * (#list_losses(self) + 1 - LOSSES_MIN) + 1)
+  -- The random part separates the culprit from other work that has been lost with the same nodes.
+  local due_ms = core.cluster_time_ms() + math.random(limit_ms // 2, limit_ms)
+  kv.set(keys.path(self.name, suffix_of(held.token)),
+    { process = job.process_id(), app_version = self.app_version, due_ms = due_ms },
+    { reserve = true, timeout_ms = WRITE_MS })
+  core.spawn(function()
+    task.sleep(stability.LONG_MS)
+    self.lasting_token = held.token
+    self.changed:set()
+  end)
+end
+
+--- Withdraws the record of an attempt that has ended, without waiting. The node may be about to exit.
+function starts.withdraw(self, held)
+  if self.lasting_token == held.token then return end
+  if self.stable_token == held.token then self.lasting_token = held.token end
+  core.notify("propose", "kv", "delete", { key = keys.path(self.name, suffix_of(held.token)) }, {})
+end
+
+local function find_obsolete(self)
+  local tokens, _, holder_token = keys.list_starts(self.name), keys.get(self.name, "holder")
+  for _, token in ipairs(tokens) do
+    local record = stored.table((keys.get(self.name, suffix_of(token))))
+    local has_survived = token ~= holder_token and record.process == job.process_id()
+    if has_survived or token <= (self.lasting_token or 0) or #tokens > KEYS_MAX then return token end
+  end
+end
+
+--- Runs forever, and deletes the keys that do not stand for a loss.
+function starts.sweep(self)
+  while true do
+    local token
+    self.changed:wait_until(function()
+      token = find_obsolete(self)
+      return token
+    end)
+    local suffix = suffix_of(token)
+    kv.delete(keys.path(self.name, suffix), { timeout_ms = WRITE_MS })
+    self.changed:wait_until(function() return not keys.get(self.name, suffix) end, WRITE_MS)
+  end
+end
+
+return starts
