@@ -12,6 +12,7 @@
 --   singleton.starts        delay for work that takes its nodes down
 --   singleton.orders        an operator's orders to stop, start or restart the work
 --   singleton.outage        whether the work is up anywhere; health problems
+--   singleton.trial         whether it runs under a version on trial
 --   singleton.report        events
 --   singleton.metrics       metrics
 local account = require "moonkeeper.account"
@@ -27,7 +28,9 @@ local nodes = require "moonkeeper.job.nodes"
 local orders = require "moonkeeper.singleton.orders"
 local outages = require "moonkeeper.singleton.outage"
 local rivals = require "moonkeeper.singleton.rivals"
+local roster = require "moonkeeper.job.roster"
 local task = require "moonkeeper.task"
+local trial = require "moonkeeper.singleton.trial"
 
 local TTL_MS, GRACE_MS, INTERVAL_MS, RISE, FALL = 10000, 2000, 1000, 2, 2
 local START_MS = 90000
@@ -117,6 +120,7 @@ end
 local function unregister(self)
   by_name[self.name] = nil
   self.release_account()
+  self.leave_roster()
   for _, metric in pairs(self.metrics) do metric:remove() end
   rivals.count(self, nil)
   on_state()
@@ -248,6 +252,12 @@ return function(name, fn, opts)
   if err then error(("cannot create singleton %s: %s"):format(name, err), 2) end
   if not has_started then start_views() end
   self.release_account, self.metrics = accounts.use(self), new_metrics(name)
+  self.leave_roster = roster.add {
+    id = "singleton/" .. name, title = "singleton " .. name, placement = self,
+    is_stopped = function() return self.is_idle end,
+    is_down = function(is_first) return trial.is_down(self, is_first) end,
+    judge = function(current) return trial.judge(self, current) end,
+  }
   self.task = core.spawn_daemon(run, self)
   core.set_urgent(self.task, true)
   by_name[name] = self

@@ -149,6 +149,12 @@ struct script_observer {
     bool (*accepts_reply)(void *ctx, uint64_t id, enum err err);
 };
 
+/* The arguments of core.declare_work(), as consecutive MessagePack values. */
+struct script_declarations {
+    struct buffer values;
+    uint32_t count;
+};
+
 struct script_options {
     const struct clock_port *clock;
     const struct entropy_port *entropy;
@@ -166,8 +172,9 @@ struct script_options {
      * to the clock. 0 charges all of it. */
     uint64_t free_cpu_us;
     struct coverage *coverage; /* counts lines (lua/coverage.h) if preempt is NULL; may be NULL */
-    const char *no_route_message; /* Body of 404 responses; NULL: "no such path". */
-    struct script_node node;      /* copied */
+    struct script_declarations *work; /* set only by script_check_app() */
+    const char *no_route_message;     /* Body of 404 responses; NULL: "no such path". */
+    struct script_node node;          /* copied */
     /* Optional NULL-terminated list of "NAME=value" strings for all child processes. */
     const char *const *environment;
     struct script_limits limits; /* 0: the default */
@@ -306,6 +313,7 @@ struct script_check_result {
     struct buffer error;  /* error text */
     struct buffer paths;  /* NUL-terminated paths of the files that the app tried to read */
     struct buffer policy; /* argument of core.on_reconfigure(), if the app has called it */
+    struct script_declarations work;
 };
 /* Must be called after every script_check_app(). */
 void script_check_result_close(struct script_check_result *result);

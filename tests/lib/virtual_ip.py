@@ -35,12 +35,12 @@ def create_cluster(hosts):
     hosts.wait_settled(SECONDS, voters=len(hosts.nodes))
 
 
-def deploy(hosts, addresses):
+def deploy(hosts, addresses, trial="1s"):
     """Deploys bundled:vip. addresses is the contents of the Lua list."""
     path = pathlib.Path(hosts.directory, "vip.lua")
     path.write_text(f"return {{ addresses = {{ {addresses} }} }}")
     checked(hosts.nodes[0].moonkeeper("apps", "deploy", "vip", "bundled:vip", "--config", str(path),
-                                      "--trial", "1s"))
+                                      "--trial", trial))
 
 
 def process_tree(pid):

@@ -42,7 +42,7 @@ class VirtualIp(unittest.TestCase):
                 ip("neighbor", "add", address.split("/")[0], "dev", "bridge", "lladdr", mac_of(third),
                    "nud", "stale", "proto", "static")
             deploy(hosts, ", ".join(f'{{ address = "{address}", interface = "eth0", prefer = {{ "n1", "n2" }} }}'
-                                    for address in (f"{IPV4}/24", f"{IPV6}/64", f"{third.host}/24")))
+                                    for address in (f"{IPV4}/24", f"{IPV6}/64", f"{third.host}/24")), trial="0")
             poll(lambda: "::100" not in third.run(["ip", "address"]).stdout, "the removal of the stale address")
             self.wait_announced(first)
             poll(lambda: "10.0.0.3 is the peer address of n3" in str(third.status()), "the problem")

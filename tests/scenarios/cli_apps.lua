@@ -48,6 +48,9 @@ t.describe("apps deploy", function()
       lint_machine = function(text) return text == "invalid" and "invalid machine" or nil, "m", 1 end,
       lint_app = function(_, _, _, config) return config and config.broken and "invalid config" or nil end,
       to_msgpack = function(app) return app.path end,
+      from_msgpack = function(text)
+        return text:find "^[%w/.:]+$" and { path = text } or mk.msgpack.decode(text)
+      end,
     })
     function io.open(path) -- luacheck: ignore 122
       if files[path] == nil then return nil, path .. ": no such file" end
@@ -55,9 +58,24 @@ t.describe("apps deploy", function()
         not files[path] and "is a directory" or nil end },
         { __close = function() end })
     end
-    cli.replies["mk.apps deploy"] = { version = 2, id = 20 }
+    cli.replies["mk.apps deploy"], cli.replies.members = { version = 2, id = 20 }, {}
     return cli
   end
+
+  t.it("refuses work for a missing account only if all of its nodes lack the account", function()
+    local cli = new_deployer(1)
+    local lacks = { obstacles = { { id = "a", reason = "no runner", nodes = { "n1", "n2" } } } }
+    cli.replies.members = { { id = "n1" }, { id = "n2" } }
+    cli.replies["mk.apps history"] = failure "not_found"
+    cli.replies["mk.apps deploy"] = failure("rejected", "the rollout has begun")
+    for second, ending in pairs { [lacks] = "no runner", [{ obstacles = {} }] = "has begun",
+      [failure "unreachable"] = "has begun" } do
+      local first = #cli.out.parts + 1
+      cli.replies.app_check = sequence(lacks, second)
+      cli:run "apps deploy app app.lua"
+      t.match(table.concat(cli.out.parts, "", first), ending)
+    end
+  end)
 
   local function rollout(phase, ...)
     local nodes = {}

@@ -1,13 +1,16 @@
 -- Implements the RPC method app_check. The main chunk runs in a child process with the inert ports of
 -- `moonkeeper lint`, so it can neither change anything nor block the script thread.
+local account = require "moonkeeper.account"
 local core = require "moonkeeper.core"
 local exec = require "moonkeeper.exec"
 local host = require "moonkeeper.apps.host"
 local instance = require "moonkeeper.apps.instance"
 local references = require "moonkeeper.apps.references"
+local roster = require "moonkeeper.job.roster"
 
 local SECRETS_OWNER = "dry run" -- cannot be the name of an app
 local ERROR_BYTES_MAX = 8000
+local OUTPUT_BYTES_MAX, OBSTACLES_MAX = 16 << 20, 100
 
 -- An error can quote a part of a secret, so only its location leaves the node. The names of settings are
 -- safe.
@@ -20,6 +23,26 @@ local function withhold(app, text)
   return location .. ": the error is in the node's log, because it may contain a secret"
 end
 
+-- Returns { id, reason, nodes } for the work that this node finds it may not run anywhere. If `nodes` is not
+-- empty, this host lacks the account, and the reason applies only if those nodes all agree.
+local function list_obstacles(app, declared)
+  local obstacles, previous = core.array {}, declared[1] and roster.fetch(app, true) or {}
+  for _, work in ipairs(declared) do
+    local permitted, reason = roster.list_permitted(work.title, work)
+    if not reason and work.user and account.find_problem(work.user) then
+      reason = roster.describe_missing_account(work.title, work.user)
+    end
+    if reason and previous[work.id] ~= "exempt" and #obstacles < OBSTACLES_MAX then
+      local ids = core.array {}
+      for i, member in ipairs(permitted) do ids[i] = member.id end
+      obstacles[#obstacles + 1] =
+        { id = work.id, reason = references.conceal_within(SECRETS_OWNER, reason), nodes = ids }
+    end
+    core.checkpoint()
+  end
+  return obstacles
+end
+
 local function find_error(request, reply)
   local bundle = assert(core.msgpack.decode(request.bundle))
   local ok, err, secrets =
@@ -30,19 +53,20 @@ local function find_error(request, reply)
   bundle.name, bundle.node, bundle.cluster = request.app, core.info().id, core.info().cluster
   bundle.memory_bytes = host.state().memory_bytes
   local result, run_error = exec.run({ "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" lint --bundle' },
-    { stdin = core.msgpack.encode(bundle), timeout_ms = request.timeout_ms })
+    { stdin = core.msgpack.encode(bundle), timeout_ms = request.timeout_ms, max_output = OUTPUT_BYTES_MAX })
   if not result then return "cannot run the check: " .. run_error.message end
   if result.signal then return "the check was ended by the signal " .. result.signal end
   if result.code == 0 then
-    reply.policy = result.stdout ~= "" and core.msgpack.decode(result.stdout) or nil
+    local found = assert(core.msgpack.decode(result.stdout))
+    reply.policy, reply.obstacles = found.policy, list_obstacles(request.app, found.work)
     return nil
   end
   local text = result.stderr:sub(1, ERROR_BYTES_MAX)
   return secrets and withhold(request.app, text) or text
 end
 
---- Returns { error, policy, changed_sources, is_disabled }. `policy` is set if the running version can be
---- reconfigured. If the app is not loaded, it describes the new version.
+--- Returns { error, policy, obstacles, changed_sources, is_disabled }. `policy` is set if the running version
+--- can be reconfigured. If the app is not loaded, it describes the new version.
 ---@param request table If its bundle has no `files`, only the references are checked.
 return function(request)
   if not host.state().deployed_apps then return { is_disabled = true } end

@@ -5,17 +5,20 @@ local core = require "moonkeeper.core"
 local format_failure = require("moonkeeper.apps.trial").format_failure
 local host = require "moonkeeper.apps.host"
 local loop = require "moonkeeper.apps.loop"
+local roster = require "moonkeeper.job.roster"
 
 -- Minimum time that a new version must run on this node before the next node switches to that version.
 local SOAK_MS = 1000
 local SAVE_POLL_MS, SAVE_MAX_MS = 10, 10000 -- for the positions of new commit hooks
+local JUDGE_MS = 500 -- interval at which the app's work is judged
 local REPORTS_PER_TIMEOUT = 5
 
 local NODE = core.info().id
 local INCARNATION = ("%016x"):format(math.random(0))
 
--- The field `trial` is { id, loaded_ms, reported_ms, reported_state, failure, delay } for the latest rollout.
--- `delay` is the app's reason to postpone the confirmation.
+-- The field `trial` is { id, loaded_ms, reported_ms, reported_state, failure, delay, work } for the latest
+-- rollout. `delay` is the app's reason to postpone the confirmation, and `work` is a roster.Trial if this
+-- node judges the app's work.
 local Participant = {}
 Participant.__index = Participant
 
@@ -71,6 +74,19 @@ function Participant:report(rollout, state)
   return math.max(1, trial.reported_ms + interval_ms - core.now_ms())
 end
 
+-- Notes the state of the work before this node switches. A later node cannot judge without that state,
+-- because its previous version may not have been running yet.
+function Participant:survey_work(app)
+  local rollout, running, is_first = app.rollout, self.instance:app(), true
+  if rollout.trial_ms == 0 then return nil end
+  for _, node in ipairs(rollout.nodes) do
+    if node.incarnation and node.id ~= NODE then is_first = false end
+  end
+  local previous = running and running.state == "running" and roster.fetch(self.instance.name, is_first)
+  if not previous and not is_first and app.current then return nil end
+  return { id = rollout.id, version = rollout.version, previous = app.current and previous or {} }
+end
+
 -- Loads the new version. Rollout heartbeats continue during the load, because the old version may take a long
 -- time to stop.
 function Participant:switch(app)
@@ -79,6 +95,7 @@ function Participant:switch(app)
     while self.trial == trial do core.sleep(self:report(app.rollout, "loading")) end
   end)
   local _ <close> = setmetatable({}, { __close = function() heartbeats:cancel() end })
+  trial.work = self:survey_work(app)
   local loaded, failure = self.instance:load_candidate(app.candidate)
   trial.loaded_ms, trial.failure = loaded and core.now_ms() or nil, failure
 end
@@ -99,11 +116,19 @@ function Participant:reject(app)
   return loop.RETRY_MS
 end
 
--- The time limit of the call leaves room for the next heartbeat.
+-- The time limit of the calls leaves room for the next heartbeat.
 function Participant:consult_app(rollout)
-  local trial = self.trial
-  if rollout.phase ~= "confirming" or trial.reported_state == "confirmed" or trial.failure then return end
-  local delay = ask_for_delay(self.instance.name, math.max(1, rollout.timeout_ms // 3))
+  local trial, work, timeout_ms = self.trial, self.trial.work, math.max(1, rollout.timeout_ms // 6)
+  if not trial.loaded_ms or trial.reported_state == "confirmed" or trial.failure then return end
+  local delay
+  if work then
+    local is_confirming = rollout.phase == "confirming"
+    work.began_ms = (is_confirming or rollout.phase == "trial") and (work.began_ms or core.now_ms()) or nil
+    work.ended_ms = is_confirming and (work.ended_ms or core.now_ms()) or nil
+    trial.failure, delay = roster.judge(self.instance.name, work, timeout_ms)
+  end
+  if rollout.phase ~= "confirming" then return end
+  delay = delay or ask_for_delay(self.instance.name, timeout_ms)
   if delay and delay ~= trial.delay then
     core.log("info", "extending the trial", { name = self.instance.name, reason = delay })
   end
@@ -125,7 +150,8 @@ function Participant:report_progress(rollout)
   end
   if soak_ms > 0 then return math.min(soak_ms, self:report(rollout, "loading")) end
   if self.trial.delay then return math.min(loop.RETRY_MS, self:report(rollout, "running")) end
-  return self:report(rollout, rollout.phase == "confirming" and "confirmed" or "running")
+  local delay_ms = self:report(rollout, rollout.phase == "confirming" and "confirmed" or "running")
+  return self.trial.work and math.min(delay_ms, JUDGE_MS) or delay_ms
 end
 
 function Participant:enter_trial(rollout)

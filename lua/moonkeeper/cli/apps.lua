@@ -23,8 +23,8 @@ return {
     about = [[
 Check an app, store it as a new version, and switch the nodes to it one at a time. If the version fails
 to load, raises an uncaught error or crashes a node before the trial period ends, all nodes return to the
-previous version and the exit code is 1. The same applies if a worker or service of the new version cannot
-start or keeps failing. Other problems, such as a failed cron job, cause only a warning. The rollout
+previous version and the exit code is 1. The same applies if a singleton does not run and stay up, or if
+no node may run a job. Other problems, such as a failed cron job, cause only a warning. The rollout
 continues if this command is interrupted. If an identical version is on trial, the command waits for it.
 
 FILE is deployed with the modules and state machines that it names. DIRECTORY is deployed with all of its

@@ -128,6 +128,11 @@ function core.current(...) end
 ---@return any ...
 function core.current_lead(...) end
 
+-- declare_work(table): describes work of the app to a check of its main chunk. Does nothing in a
+-- running node. (src/script/api/node.c)
+---@return any ...
+function core.declare_work(...) end
+
 -- decode_change(encoded, keeps_values_encoded) -> {index, key, after, before} | nil, err.
 -- (src/script/api/changes.c)
 ---@return any ...

@@ -6,6 +6,7 @@ local accounts = require "moonkeeper.job.accounts"
 local cluster = require "moonkeeper.cluster"
 local core = require "moonkeeper.core"
 local job = require "moonkeeper.job"
+local roster = require "moonkeeper.job.roster"
 local task = require "moonkeeper.task"
 
 local POLICY = { "retries", "retry_ms", "retry_max_ms", "backoff", "requeue", "priority", "concurrency",
@@ -65,9 +66,16 @@ function Kinds:define(name, definition)
   local old = self.definitions[name]
   if definition then
     definition.release_account = accounts.use(definition)
+    definition.leave_roster = roster.add {
+      id = ("queue/%s/%s"):format(self.queue.name, name), title = self.queue.options.describe { kind = name },
+      placement = definition, is_stopped = function() return (self.records[name] or {}).pause ~= nil end,
+    }
     definition.is_repair = old and encode(command_of(old)) ~= encode(command_of(definition))
   end
-  if old then old.release_account() end
+  if old then
+    old.release_account()
+    old.leave_roster()
+  end
   self.definitions[name] = definition
   self.published:clear()
   self.wake:set()

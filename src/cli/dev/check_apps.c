@@ -10,6 +10,7 @@
 #include "os/system_entropy.h"
 #include "os/system_zones.h"
 #include "wire/view.h"
+#include "wire/writer.h"
 
 static void report_error(const struct cli *cli, enum err e, const char *path, const char *app,
                          struct bytes line)
@@ -81,6 +82,22 @@ enum err check_app(const struct script_app *app, struct script_check_result *out
     return dry_run(app, &(struct script_node){0}, &(struct script_limits){0}, out);
 }
 
+static void print_findings(const struct script_check_result *checked)
+{
+    struct buffer out = {0};
+    bool has_policy = checked->policy.size > 0;
+    write_map(&out, has_policy ? 2 : 1);
+    if (has_policy) {
+        write_text(&out, "policy");
+        buffer_add_bytes(&out, buffer_bytes(&checked->policy));
+    }
+    write_text(&out, "work");
+    write_array(&out, checked->work.count);
+    buffer_add_bytes(&out, buffer_bytes(&checked->work.values));
+    fwrite(out.data, 1, out.size, stdout);
+    buffer_close(&out);
+}
+
 int check_bundle(const struct cli *cli)
 {
     struct buffer input = {0};
@@ -100,7 +117,7 @@ int check_bundle(const struct cli *cli)
         const struct script_limits limits = {.memory_bytes = view_u64(bundle, "memory_bytes")};
         exit_code = cli_exit_code(dry_run(&app, &node, &limits, &checked));
         fputs(buffer_text(&checked.error), stderr);
-        fwrite(buffer_text(&checked.policy), 1, checked.policy.size, stdout);
+        print_findings(&checked);
         script_check_result_close(&checked);
     }
     buffer_close(&input);

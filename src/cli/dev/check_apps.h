@@ -11,8 +11,8 @@
 enum err check_app(const struct script_app *app, struct script_check_result *out);
 
 /* Checks a deployed app for moonkeeper.apps.dry_run. Reads {name, node, cluster, path, files,
- * config} as MessagePack from stdin, writes the app's reconfiguration policy to stdout and any
- * error to stderr, and returns the exit code. */
+ * config} as MessagePack from stdin, writes {policy, work} from script_check_result to stdout and
+ * any error to stderr, and returns the exit code. */
 int check_bundle(const struct cli *cli);
 
 /* Reports all errors in the applications configured in path. Appends a line to notes for each

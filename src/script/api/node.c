@@ -305,6 +305,26 @@ static int core_publish_status(lua_State *L)
     return err == ERR_OK ? 0 : luaL_error(L, "%s", errmsg.text);
 }
 
+/* declare_work(table): describes work of the app to a check of its main chunk. Does nothing in a
+ * running node. */
+static int core_declare_work(lua_State *L)
+{
+    struct script_declarations *work = thread_app(L)->host->options.work;
+    luaL_checktype(L, 1, LUA_TTABLE);
+    if (work == NULL || work->values.size > VALUE_BYTES_MAX) {
+        return 0;
+    }
+    struct buffer encoded = {0};
+    struct errmsg errmsg = {0};
+    enum err err = value_encode(L, 1, VALUE_BYTES_MAX, &encoded, &errmsg);
+    if (err == ERR_OK) {
+        buffer_add_bytes(&work->values, buffer_bytes(&encoded));
+        work->count++;
+    }
+    buffer_close(&encoded);
+    return err == ERR_OK ? 0 : luaL_error(L, "%s", errmsg.text);
+}
+
 /* ---- generations ----------------------------------------------------------------------------- */
 
 /* on_reload(fn | nil): the result of fn becomes mk.saved in the next generation */
@@ -592,6 +612,7 @@ void api_node_add(lua_State *L)
         {"mark_config_validated", core_mark_config_validated},
         {"mark_setting_missing", core_mark_setting_missing},
         {"on_reload", core_on_reload},
+        {"declare_work", core_declare_work},
         {"on_reconfigure", core_on_reconfigure},
         {"publish_status", core_publish_status},
         {"on_end", core_on_end},

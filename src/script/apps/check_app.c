@@ -199,6 +199,7 @@ enum err script_check_app(const struct script_check *check, struct script_check_
         .sockets = &no_sockets,
         .files = &no_files,
         .log = &log,
+        .work = &out->work,
         .node = check->node,
         .limits = check->limits,
         .request = drop_request,
@@ -227,4 +228,5 @@ void script_check_result_close(struct script_check_result *result)
     buffer_close(&result->error);
     buffer_close(&result->paths);
     buffer_close(&result->policy);
+    buffer_close(&result->work.values);
 }

@@ -156,7 +156,8 @@ end
 
 return function(args, flags)
   local name, deployment, files = args[1], prepare(args[1], args[2], flags)
-  if flags["dry-run"] then return preview(deployment) end
+  if flags["dry-run"] then return preview.run(deployment) end
+  preview.require_nodes(deployment)
   cli.check(versions.load_machine())
   local stored = cli.check(versions.request("propose", "deploy", deployment))
   if stored.joined then

@@ -1,4 +1,4 @@
--- moonkeeper apps deploy --dry-run.
+-- moonkeeper apps deploy --dry-run, and the part of its checks that precedes every deployment.
 local cli = require "moonkeeper.cli"
 local differences = require "moonkeeper.cli.apps.differences"
 local inspect = require "moonkeeper.cli.apps.inspect"
@@ -9,20 +9,21 @@ local references = require "moonkeeper.apps.references"
 local BUNDLE_BYTES_MAX = 240 << 10 -- A message between nodes is limited to 256 KiB.
 local TIMEOUT_MIN_MS = 30000
 
--- Returns { node, outcome, error } for each member, the reconfiguration policy of the app, and the set of
--- referenced files and variables that have changed on any node.
+local preview = {}
+
+-- Returns { node, outcome, error } for each member, the reconfiguration policy of the app, the set of
+-- referenced files and variables that have changed on any node, and the obstacles of apps.dry_run by node.
 local function check_on_nodes(name, app)
   local nodes, encoded, success, policy = mk.array {}, cli.to_msgpack(app), "valid", nil
-  local changed_sources = {}
+  local changed_sources, obstacles = {}, {}
   if #encoded > BUNDLE_BYTES_MAX then
     encoded, success = cli.to_msgpack { config = app.config }, "references valid"
   end
-  cli.set_timeout_ms(math.max(cli.timeout_ms(), TIMEOUT_MIN_MS))
   for i, id in ipairs(inspect.members {}) do
     local reply, err = inspect.request_app("app_check", id, name, cli.binary(encoded))
     if reply then
       nodes[i] = { node = id, outcome = reply.is_disabled and "disabled" or success }
-      policy = policy or reply.policy
+      policy, obstacles[id] = policy or reply.policy, reply.obstacles
       for source in pairs(reply.changed_sources or {}) do changed_sources[source] = true end
     elseif err.code == "unreachable" then
       nodes[i] = { node = id, outcome = "unreachable" }
@@ -30,7 +31,44 @@ local function check_on_nodes(name, app)
       nodes[i] = { node = id, outcome = "failed", error = err.message }
     end
   end
-  return nodes, policy, changed_sources
+  return nodes, policy, changed_sources, obstacles
+end
+
+-- A node that has not answered may be able to run the work.
+local function is_unanimous(obstacle, obstacles)
+  for _, node in ipairs(obstacle.nodes) do
+    local agrees = false
+    for _, other in ipairs(obstacles[node] or {}) do agrees = agrees or other.id == obstacle.id end
+    if not agrees then return false end
+  end
+  return true
+end
+
+-- Reports the work that no node may run. Returns an exit code if that prevents the deployment.
+local function report_obstacles(deployment, nodes, obstacles)
+  local is_reported, exit_code = {}, nil
+  for _, node in ipairs(nodes) do
+    for _, obstacle in ipairs(obstacles[node.node] or {}) do
+      if not is_reported[obstacle.id] and is_unanimous(obstacle, obstacles) then
+        is_reported[obstacle.id] = true
+        if deployment.trial_ms == 0 then
+          cli.note("warning: " .. obstacle.reason)
+        else
+          exit_code = cli.print_error("rejected",
+            ('cannot deploy "%s": %s'):format(deployment.name, obstacle.reason),
+            "correcting that, or --trial 0 to let the work wait for a node")
+        end
+      end
+    end
+  end
+  return exit_code
+end
+
+--- Exits if no node may run some work of the version. Other errors are left to the rollout.
+function preview.require_nodes(deployment)
+  local nodes, _, _, obstacles = check_on_nodes(deployment.name, cli.from_msgpack(deployment.bundle))
+  local exit_code = report_obstacles(deployment, nodes, obstacles)
+  if exit_code then cli.exit(exit_code) end
 end
 
 -- A policy is empty for mk.config.on_change, and { setting, key, updates, placement } for reconcile.
@@ -86,7 +124,7 @@ local function print_report(report)
 end
 
 --- Prints the effect that the arguments of the "deploy" command would have. Exits if a node rejects them.
-return function(deployment)
+function preview.run(deployment)
   local name, new = deployment.name, cli.from_msgpack(deployment.bundle)
   local history =
     cli.check_deletion(cli.request_machine("query", "mk.apps", "history", { name = name })) or {}
@@ -96,12 +134,13 @@ return function(deployment)
   local stored = history.current and cli.query("mk.apps", "bundle", { id = history.current.id })
   local old = stored and cli.from_msgpack(stored) or { files = {}, config = {} }
   local upgrades = machines.list_upgrades(new.files)
-  local nodes, policy, changed_sources = check_on_nodes(name, new)
+  cli.set_timeout_ms(math.max(cli.timeout_ms(), TIMEOUT_MIN_MS))
+  local nodes, policy, changed_sources, obstacles = check_on_nodes(name, new)
   local report = { app = name, dry_run = true, changed = stored ~= deployment.bundle, nodes = nodes,
     files = differences.of_files(old.files, new.files), machine_upgrades = upgrades,
     config = differences.of_config(old.config, new.config) }
   if old.path ~= new.path then table.insert(report.files, { path = new.path, change = "new main script" }) end
-  local exit_code, is_validated
+  local exit_code, is_validated = report_obstacles(deployment, nodes, obstacles), false
   for _, node in ipairs(nodes) do
     is_validated = is_validated or node.outcome:find "valid$"
     if node.error then exit_code = cli.print_error("rejected", node.node .. ": " .. node.error) end
@@ -117,3 +156,5 @@ return function(deployment)
   if cli.output == "table" then print_report(report) else cli.print(report) end
   cli.exit(exit_code or 0)
 end
+
+return preview

@@ -1,0 +1,72 @@
+-- Decides for job.roster whether a singleton runs and stays up under a version on trial. It does not if it
+-- fails twice, or once with an outage that `status` reports. After the trial period, it also does not if no
+-- node takes it, or if its start exceeds all time limits.
+local core = require "moonkeeper.core"
+local failures = require "moonkeeper.singleton.failures"
+local outages = require "moonkeeper.singleton.outage"
+local rivals = require "moonkeeper.singleton.rivals"
+local stored = require "moonkeeper.job.stored"
+
+local FAILURES_MAX = 2
+
+local trial = {}
+
+--- Returns true if the work is down under the running version. Work that is merely starting is not, nor is
+--- work that is recovering from a rejected version.
+function trial.is_down(self, is_first)
+  local outage, failure = self.outage, failures.get_current(self)
+  if not outage then return false end
+  local has_failed = failure.reason and stored.count(failure.app_version) <= (core.info().app_version or 0)
+  return not is_first or outage.is_error or has_failed
+end
+
+-- Returns the number of attempts that have failed under the version, and a description of the last one. A
+-- node keeps only its latest failure, so they are collected over time.
+local function count_failures(self, state, current)
+  for _, member in ipairs(core.members()) do
+    local record, index = failures.get(self, member.id)
+    local token = record and record.app_version == current.version and index > current.id and record.token
+    if token and not state.tokens[token] then
+      state.tokens[token], state.count = true, state.count + 1
+      state.failure = ("singleton %s has failed on %s: %s"):format(self.name, member.id, record.reason)
+    end
+  end
+  return state.count, state.failure
+end
+
+-- Returns why no node takes the singleton, once they have all had the time to.
+local function find_refusal(self, state, current)
+  local limit_ms = outages.DOWN_MS + (self.check and self.rise * self.interval_ms or 0)
+  local vacant_ms = core.now_ms() - math.max(self.outage.held_ms, current.began_ms, state.preparing_ms)
+  if vacant_ms < limit_ms // 2 then return nil end
+  local reason = "no online node takes it"
+  for _, member in ipairs(core.members()) do
+    local answer = member.online and rivals.ask(self, member.id) or {}
+    if answer.is_preparing then
+      state.preparing_ms = core.now_ms()
+      return nil
+    end
+    if answer.check_failure then reason = ("on %s, %s"):format(member.id, answer.check_failure) end
+  end
+  return vacant_ms >= limit_ms and reason or nil
+end
+
+--- Returns the reason why the version has failed, or nil and the reason why it cannot be accepted yet.
+---@param current roster.Trial
+function trial.judge(self, current)
+  if (self.trial or {}).id ~= current.id then
+    self.trial = { id = current.id, tokens = {}, count = 0, preparing_ms = 0 }
+  end
+  local count, failure = count_failures(self, self.trial, current)
+  if count >= FAILURES_MAX or failure and self.outage and self.outage.is_error then return failure end
+  if not self.outage then return nil end
+  local delay = ("singleton %s has not stayed up yet"):format(self.name)
+  local refusal = current.began_ms and find_refusal(self, self.trial, current)
+  if not current.ended_ms then return nil, delay end
+  if refusal then return ("singleton %s does not run: %s"):format(self.name, refusal) end
+  local limit_ms = self.ttl_ms + self.grace_ms + self.start_ms + failures.stable_ms(self) + outages.DOWN_MS
+  if core.now_ms() - current.ended_ms < limit_ms then return nil, delay end
+  return ("singleton %s has not started within %d s"):format(self.name, limit_ms // 1000)
+end
+
+return trial
