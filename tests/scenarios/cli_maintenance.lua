@@ -15,7 +15,8 @@ local function status(id, fields)
 end
 
 local function with_singleton(id, state, holder, token)
-  local singleton = { name = "web", state = state, holder = holder, token = token }
+  local singleton = { name = "web", state = state, holder = holder, token = token,
+    has_stayed_up = state == "running" }
   return status(id, { apps = { { app = "a", singletons = { singleton } } } })
 end
 
@@ -311,6 +312,7 @@ t.it("singletons move reports a failure soon after the start, and reset clears i
   cli.replies["status n2"] = function()
     if cli.now_ms == started_ms then return with_singleton("n2", "failing", "n1", 5) end
     local reply = with_singleton("n2", "running", "n2", 8)
+    reply.apps[1].singletons[1].has_stayed_up = nil
     if cli.now_ms > started_ms + 1500 then
       reply.apps[1].singletons[1].failure = { token = 8, reason = "502" }
     end

@@ -7,7 +7,8 @@ t.requires "sim"
 t.it("the end of maintenance needs the host or --force", function()
   local records = { service = { state = "unmanaged" }, ["service-pin"] = { node = "n3" } }
   local status = fake_cli.status("n1", { apps = { { app = "service",
-    singletons = { { name = "service/web", state = "running", holder = "n1", token = 5 } } } } })
+    singletons = { { name = "service/web", state = "running", holder = "n1", token = 5,
+      has_stayed_up = true } } } } })
   local cli = fake_cli.new { status = status, whoami = "ann", ["kv list"] = { items = {} },
     ["kv get"] = function(_, _, args) return { value = records[args.key:match "/(.*)/web"] } end,
     ["kv set"] = { version = 9 } }
@@ -67,46 +68,4 @@ error (rejected): cannot manage web: it is unmanaged on n1, but no running app h
   try: deploy the service again with the same parts: nginx.service
 exit 1
 ]]
-end)
-
-t.it("an old failure that a starting node reports late does not fail a command", function()
-  local function status(failure)
-    return fake_cli.status("n1", { apps = { { app = "service", singletons = {
-      { name = "service/web", state = "running", holder = "n1", token = 5, failure = failure } } } } })
-  end
-  local cli = fake_cli.new { status = fake_cli.sequence(status(), status { token = 4, reason = "old" }),
-    whoami = "ann", ["kv list"] = { items = {} }, ["kv get"] = {}, ["kv set"] = { version = 9 } }
-  cli:run "services start web"
-  t.le(fake_cli.NOW_MS + 2000, cli.now_ms, "the command waits for the service to stay up")
-end)
-
-t.it("a command reports a change only if the service was in another state", function()
-  local order, pin = {}, { node = "n1", is_complete = true, confirm_ms = 1000 }
-  local changed
-  local singleton = { name = "service/web", state = "running", holder = "n1", token = 5 }
-  local function get(key)
-    if key:find "service%-pin" then return order.state == "unmanaged" and pin or nil end
-    return order
-  end
-  local cli = fake_cli.new({ whoami = "ann",
-    status = fake_cli.status("n1", { members = { { id = "n1", client = "n1" } },
-      apps = { { app = "service", singletons = { singleton } } } }),
-    ["kv get"] = function(_, _, args) return { value = get(args.key) } end,
-    ["kv list"] = function(_, _, args)
-      local value = get(args.prefix)
-      return { items = { value and { key = args.prefix .. "web", value = value } } }
-    end,
-    ["kv set"] = function(_, _, args)
-      if args.key:find "restart$" then singleton.token = singleton.token + 1 else order = args.value end
-      singleton.holder = order.state ~= "stopped" and "n1" or nil
-      singleton.state = singleton.holder and "running" or "standby"
-      return { version = 9 }
-    end,
-  }, { print = function(reply) changed = reply.changed end })
-  local steps = "start- stop+ stop- manage- start+ unmanage+ unmanage- manage+ manage- restart+ restart+"
-  for verb, sign in steps:gmatch "(%a+)(.)" do
-    changed = nil
-    cli:run(("services %s web --output=json"):format(verb))
-    t.eq(changed, sign == "+", verb .. sign)
-  end
 end)

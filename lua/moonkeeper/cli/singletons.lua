@@ -1,9 +1,10 @@
--- moonkeeper singletons: lists singletons and moves them between nodes.
+-- moonkeeper singletons: lists singletons, moves them between nodes, and stops and starts them.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"
 local names = require "moonkeeper.names"
 local survey = require "moonkeeper.cli.survey"
+local View = require "moonkeeper.cli.singleton_view"
 
 local POLL_MS = 100
 local ACCEPT_MS = 10000 -- time for the holder to start the handover, and for the next holder to appear
@@ -13,41 +14,15 @@ local CAN_TAKE = { standby = true, failing = true }
 local IS_CHANGING = { starting = true, stopping = true }
 
 local singletons = {
-  synopsis = "singletons list|move|reset ...",
-  about = "Inspect and move the singletons of all apps, including sticky workers and virtual IP addresses.",
+  synopsis = "singletons list|stop|start|restart|move|reset ...",
+  about = "Manage the singletons of all apps, including workers, services and virtual IP addresses.",
 }
 
 -- ---- listing -------------------------------------------------------------------------------------
 
---- Returns the singletons in the status replies, sorted by name. An entry is { name, holder, token, moved_by,
---- states, failure }, with the latest known holder, the state of each candidate, and the latest failure as
---- { node, token, reason }.
-function singletons.collect(statuses)
-  local by_name, entries = {}, mk.array {}
-  for _, status in ipairs(statuses) do
-    for _, app in ipairs(status.apps) do
-      for _, singleton in ipairs(app.singletons) do
-        local entry = by_name[singleton.name] or { name = singleton.name, states = {} }
-        by_name[singleton.name], entry.moved_by = entry, entry.moved_by or singleton.moved_by
-        if (singleton.token or 0) > (entry.token or 0) then
-          entry.holder, entry.token = singleton.holder, singleton.token
-        end
-        local failure = singleton.failure
-        if failure and failure.token > (entry.failure and entry.failure.token or 0) then
-          entry.failure = { node = status.id, token = failure.token, reason = failure.reason }
-        end
-        if entry.states[status.id] ~= "running" then entry.states[status.id] = singleton.state end
-      end
-    end
-  end
-  for _, entry in pairs(by_name) do entries[#entries + 1] = entry end
-  table.sort(entries, function(a, b) return a.name < b.name end)
-  return entries
-end
-
 -- The holder's key remains until its lease expires, which can be long after the work has stopped.
 local function format_holder(entry)
-  if not entry.holder then return { "none", "bad" } end
+  if not entry.holder then return entry.is_stopped and { "stopped", "warn" } or { "none", "bad" } end
   local state = entry.states[entry.holder]
   if IS_CHANGING[state] then return { ("%s (%s)"):format(entry.holder, state), "warn" } end
   if state ~= "running" then
@@ -59,7 +34,9 @@ end
 local function format_candidates(entry)
   local others = {}
   for id, state in pairs(entry.states) do
-    if id ~= entry.holder and state ~= "running" then others[#others + 1] = ("%s (%s)"):format(id, state) end
+    if id ~= entry.holder and state ~= "running" and state ~= "stopped" then
+      others[#others + 1] = ("%s (%s)"):format(id, state)
+    end
   end
   table.sort(others)
   return table.concat(others, ", ")
@@ -71,7 +48,7 @@ function singletons.print_list(entries)
   end)
 end
 
-local function list() singletons.print_list(singletons.collect(survey.collect().statuses)) end
+local function list() singletons.print_list(View.merge(survey.collect().statuses)) end
 
 -- ---- moving --------------------------------------------------------------------------------------
 
@@ -79,7 +56,7 @@ local function list() singletons.print_list(singletons.collect(survey.collect().
 -- because the names of different workers have much in common.
 local function find(cluster, name)
   local known, full_names = {}, {}
-  for i, entry in ipairs(singletons.collect(cluster.statuses)) do
+  for i, entry in ipairs(View.merge(cluster.statuses)) do
     if entry.name == name then return entry end
     known[i] = entry.name:match "[^/]*$"
     full_names[known[i]] = entry.name
@@ -107,7 +84,7 @@ end
 
 -- Returns the entry of the next holder once its work has stayed up.
 local function wait_for_move(old)
-  local has_stopped, successor, running_ms = false, nil, nil
+  local has_stopped, successor = false, nil
   return control.wait(ACCEPT_MS, POLL_MS, function()
     local cluster = survey.try_collect()
     local entry = cluster and find(cluster, old.name) or { states = {} }
@@ -120,8 +97,8 @@ local function wait_for_move(old)
       if state == "starting" and not successor then
         cli.note(("waiting for %s to start on %s"):format(old.name, entry.holder))
       end
-      successor, running_ms = entry, state == "running" and (running_ms or cli.now_ms())
-      if running_ms and cli.now_ms() - running_ms >= control.STABLE_MS then return entry end
+      if entry.has_stayed_up then return entry end
+      successor = entry
       return nil, true
     end
     if entry.states[old.holder] ~= "stopping" then return nil end
@@ -164,7 +141,7 @@ local function move(args)
     control.set("singleton", name, { token = entry.token, node = target,
       action = ("requested a move of the singleton %s to %s"):format(name, target or "another node") })
     entry = wait_for_move(entry)
-  elseif entry.states[target] ~= "running" then
+  elseif not entry.has_stayed_up then
     entry = wait_for_move { name = name, holder = target, token = entry.token - 1 } -- It may be starting.
   end
   if target and entry.holder ~= target then refuse(name, "%s has taken it instead", entry.holder) end
@@ -180,7 +157,7 @@ local function reset(args, flags)
   end
   local entries = args[1] and { require_entry("reset", args[1]) }
   local done = mk.array {}
-  for i, entry in ipairs(entries or singletons.collect(survey.collect().statuses)) do
+  for i, entry in ipairs(entries or View.merge(survey.collect().statuses)) do
     control.set("singleton", entry.name .. "/reset",
       { reset = entry.name, action = "reset the failures of the singleton " .. entry.name })
     done[i] = entry.name
@@ -191,11 +168,12 @@ end
 
 singletons[1] = { name = "list", summary = "list singletons with their holders and candidates", run = list,
   about = "List each singleton with its holder, its fencing token and the states of the other candidates." }
-singletons[2] = { name = "move", arguments = "NAME [NODE]", summary = "move a singleton to another node",
+View.new("singleton"):add_orders(singletons)
+singletons[5] = { name = "move", arguments = "NAME [NODE]", summary = "move a singleton to another node",
   min = 1, max = 2, run = move,
   about = "Stop the singleton gracefully, start it on NODE (default: the best other candidate), and wait for "
     .. "it. The singleton stays there, even if it prefers another node, until it has to move again." }
-singletons[3] = { name = "reset", arguments = "NAME|--all", summary = "forget the failures of a singleton",
+singletons[6] = { name = "reset", arguments = "NAME|--all", summary = "forget the failures of a singleton",
   max = 1, run = reset, flags = { { "all", false, "apply the command to every singleton", "a" } },
   about = "Declare all hosts repaired. This ends the singleton's backoff, clears its warnings and cleanup "
     .. "errors, and lets a preferred node take it back." }

@@ -7,6 +7,7 @@ local problems = require "moonkeeper.cli.problems"
 local Queue = require "moonkeeper.cli.queue"
 local singletons = require "moonkeeper.cli.singletons"
 local survey = require "moonkeeper.cli.survey"
+local View = require "moonkeeper.cli.singleton_view"
 local mk = require "moonkeeper"
 local subscriptions = require "moonkeeper.cli.subscriptions"
 
@@ -17,7 +18,7 @@ local ROLE_STYLES = { leader = "good", follower = "plain", learner = "plain" }
 local NONE = { "-", "dim" }
 local UNDO_COMMANDS = {
   ["undrain"] = true, ["cron resume"] = true, ["workers start"] = true, ["services start"] = true,
-  ["witness remove"] = true, ["services manage"] = true, ["tasks resume"] = true,
+  ["witness remove"] = true, ["services manage"] = true, ["tasks resume"] = true, ["singletons start"] = true,
 }
 
 -- ---- collection ----------------------------------------------------------------------------------
@@ -80,7 +81,7 @@ local function to_row(node, leader)
 end
 
 local function print_singletons(statuses)
-  local entries = singletons.collect(statuses)
+  local entries = View.merge(statuses)
   if #entries == 0 then return end
   cli.printf ""
   singletons.print_list(entries)
@@ -163,8 +164,7 @@ local function print_operator_states(kinds)
   end)
 end
 
--- Lists the while_leader hooks that are enabled on the leader, such as the cron scheduler and leader-bound
--- workers.
+-- Lists the while_leader hooks that are enabled on the leader, such as the cron scheduler.
 local function print_leader_work(leader)
   local rows = {}
   for _, hook in ipairs(survey.ask(leader, "hooks") or {}) do
