@@ -5,22 +5,23 @@
 --   service.holder      starting, keeping and stopping a group on the node that holds it
 --   service.warmup      more time for a service that may be slow instead of broken
 --   service.check       whether this node can hold a group
+--   service.probe       the setting `check`, which bundled:worker also has
 --   service.parts       locks on the addresses and units, and stopping leftovers
 --   service.systemd     commands for units, and the unit that enforces the lease
 --   service.guards      drop-in files that let a unit start only on the holder
---   service.orders      the orders of `moonkeeper services`
+--   service.orders      the orders of `moonkeeper services unmanage` and `manage`
 --   service.maintenance leaving a group unmanaged, and taking it back
 --   service.rollout     validating a deployment, and undoing a rejected one
 --   service.interface   commands that change and announce addresses
 --   service.coprocess   long-running programs in place of the frequent commands
 --   service.address     parsing of IPv4 and IPv6 addresses
---   service.monitor     health problems and metrics
+--   service.monitor     health problems
 local mk = require "moonkeeper"
 local groups = require "service.group"
 local rollout = require "service.rollout"
 local systemd = require "service.systemd"
 
-local KIND = { name = "service", label = "service", has_units = true }
+local KIND = { name = "service", has_units = true }
 local UNITS_TTL_MIN_MS = 6000
 
 local check_account = mk.job.fields({}, { "user" }).user.check

@@ -6,7 +6,7 @@ local mk = require "moonkeeper"
 local address = require "service.address"
 local groups = require "service.group"
 
-local KIND = { name = "vip", label = "address" }
+local KIND = { name = "vip" }
 
 local function find_duplicate(entries)
   local as_groups = {}

@@ -5,42 +5,13 @@ local address = require "service.address"
 local interface = require "service.interface"
 local orders = require "service.orders"
 local parts = require "service.parts"
+local probe = require "service.probe"
 local run = require "service.command"
 local systemd = require "service.systemd"
 
 local ACCOUNT_TIMEOUT_MS = 5000
 
 local check = {}
-
--- Configuration rule for the `check` setting.
-check.rule = { type = "table", fields = {
-  http = { type = "string", check = function(url)
-    return not url:find "^https?://[^/%s]%S*$" and "must be a URL such as http://127.0.0.1:8080/health"
-  end },
-  argv = { type = "table", min = 1, items = { type = "string" } },
-  user = mk.job.fields({}, { "user" }).user,
-}, check = function(service)
-  if service.user and not service.argv then return "can have user only with argv" end
-  return (service.http == nil) == (service.argv == nil) and "must have exactly one of http and argv"
-end }
-
--- The message omits the URL, which can contain credentials.
-local function check_http(url)
-  local response, err = mk.http.get(url)
-  if not response then return nil, "the HTTP check failed: " .. err.code end
-  if response.status < 200 or response.status >= 400 then
-    return nil, "the HTTP check returned status " .. response.status
-  end
-  return true
-end
-
---- Runs the group's `check`, if it has one. The caller enforces the timeout.
-function check.service(group)
-  if not group.check then return true end
-  if group.check.http then return check_http(group.check.http) end
-  return run(("`%s`"):format(group.check.argv[1]), group.check.argv,
-    { is_private = true, user = group.check.user })
-end
 
 -- Otherwise, a standby would learn that the account is not allowed only after it has started the units.
 local function check_account(group)
@@ -147,7 +118,7 @@ function check.node(group)
     checked[vip.interface] = true
   end
   if group.user or group.is_detached then return true end
-  return check.service(group)
+  return probe.run(group)
 end
 
 return check

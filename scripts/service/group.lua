@@ -10,6 +10,7 @@ local maintenance = require "service.maintenance"
 local monitor = require "service.monitor"
 local orders = require "service.orders"
 local parts = require "service.parts"
+local probe = require "service.probe"
 local rollout = require "service.rollout"
 local systemd = require "service.systemd"
 
@@ -22,8 +23,7 @@ local HOLDER_OBSERVE_MS = 60000 -- service.holder monitors the units itself.
 local RELEASE_POLL_MS = 100
 
 ---@class service.Kind How a script names its groups.
----@field name string Prefix of singletons, metrics and log messages.
----@field label string What a group is called in metrics.
+---@field name string Prefix of singletons and log messages.
 ---@field has_units boolean? Whether a group can have units.
 ---@field quorum_guard mk.QuorumGuard? Set by groups.open() if it can.
 
@@ -65,10 +65,8 @@ groups.ADDRESS_FIELDS = {
 function groups.fields(own)
   local fields = mk.job.fields({
     prefer = { type = "table", unique = true, items = { type = "string", min = 1 } },
-    check = check.rule,
-    interval_ms = { type = "integer", min = 100, default = 1000 },
+    check = probe.RULE, interval_ms = probe.INTERVAL_RULE, fall = probe.FALL_RULE,
     rise = { type = "integer", min = 1, default = 2 },
-    fall = { type = "integer", min = 1, default = 2 },
     ttl_ms = { type = "integer", min = 4000, max = 600000 },
   }, { "nodes", "labels" })
   for name, rule in pairs(own) do fields[name] = rule end
@@ -170,22 +168,10 @@ local function watch_host(group)
   end
 end
 
--- A version must not pass its trial before its services have had the chance to fail.
-local function find_starting()
-  for _, name in ipairs(mk.sorted_keys(by_name)) do
-    local group = by_name[name]
-    if not group.inspected.is_set then return group.title .. " is being prepared" end
-    if group.singleton:held() and group.phase == "starting" then return group.title .. " is starting" end
-  end
-end
-
 -- ---- starting and stopping -----------------------------------------------------------------------
 
 local function obey_orders(name)
-  local group = by_name[name]
-  if not group then return end
-  if group.running and orders.interrupts(group, group.running.token) then holder.interrupt(group) end
-  orders.update_idle(group)
+  if by_name[name] then orders.update_idle(by_name[name]) end
 end
 
 --- Makes this node a candidate for a group. `group` has the settings of bundled:service, and becomes a
@@ -193,7 +179,7 @@ end
 function groups.start(kind, title, group)
   group.kind, group.title, group.units, group.prefer = kind, title, group.units or {}, group.prefer or {}
   group.user = #group.units > 0 and systemd.USER or nil
-  group.obstacle, group.inspected = "its parts are still being inspected or stopped", mk.task.event()
+  group.inspected = mk.task.event()
   group.start_ms, group.warmup_ms = group.start_ms or START_MS, group.start_ms or WARMUP_MS
   group.created_ms, group.version = mk.time.now_ms(), mk.info().app_version
   local addresses = {}
@@ -203,10 +189,7 @@ function groups.start(kind, title, group)
   end
   group.addresses = addresses
   group.singleton = mk.singleton(kind.name .. "/" .. group.name, function(held) holder.run(group, held) end, {
-    check = function()
-      group.inspected:wait(group.interval_ms * 9 // 10)
-      return check.node(group)
-    end,
+    prepare = function() group.inspected:wait() end, check = function() return check.node(group) end,
     interval_ms = group.interval_ms, rise = group.rise, fall = group.fall,
     prefer = group.prefer, nodes = group.nodes, labels = group.labels, user = group.user,
     ttl_ms = group.ttl_ms or (group.user and UNITS_TTL_MS or TTL_MS), renew_ms = RENEW_MS,
@@ -272,7 +255,6 @@ function groups.open(kind)
   mk.on_remove(function() release_parts(kind) end)
   rollout.listen(by_name)
   mk.job.watch_nodes(function() has_labels:set() end)
-  mk.health.on_trial_end(find_starting)
   parts.listen(function(name) return by_name[name] end)
   monitor.start()
   mk.task.spawn_daemon(interface.monitor_links)

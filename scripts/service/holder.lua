@@ -10,12 +10,11 @@
 --   3. Each part has a lifetime that ends before the lease does. The kernel enforces it for an address, and
 --      systemd for the units, so it does not depend on any process of moonkeeper.
 local mk = require "moonkeeper"
-local check = require "service.check"
 local interface = require "service.interface"
 local maintenance = require "service.maintenance"
-local monitor = require "service.monitor"
 local orders = require "service.orders"
 local parts = require "service.parts"
+local probe = require "service.probe"
 local rollout = require "service.rollout"
 local systemd = require "service.systemd"
 local warmup = require "service.warmup"
@@ -35,20 +34,11 @@ local UNCHANGED_MS, UNCHECKED_MS = 10000, 3000
 
 local holder = {}
 
-local function fail_trial(reason)
-  local trial = mk.health.trial()
-  if trial then trial:fail(reason) end
-end
-
 -- Returns the result of a step if it has succeeded. Otherwise, gives up the group and does not return.
 local function must(group, result, reason)
   if result then return result end
   local held = group.singleton:held()
-  if held and group.phase ~= "stopping" then
-    -- The failover cannot wait.
-    mk.task.spawn_daemon(fail_trial, ("%s failed: %s"):format(group.title, reason))
-    held:fail(reason)
-  end
+  if held and group.phase ~= "stopping" then held:fail(reason) end
   mk.task.event():wait() -- until the task is canceled
 end
 
@@ -92,10 +82,7 @@ local function extend_address(group, held, vip, fast)
     return extend_address(group, held, vip) -- The attempt may have used up some of the lifetime.
   end
   if mk.time.now_ms() >= vip.expires_ms then -- The address was just added, or restored after it expired.
-    if vip.announcer then
-      vip.announcer:cancel()
-      monitor.count_assignment(group)
-    end
+    if vip.announcer then vip.announcer:cancel() end
     vip.announcer = mk.task.spawn(announce, vip)
     mk.log.info(group.kind.name .. ": address assigned", { address = vip.cidr, interface = vip.interface })
   end
@@ -186,12 +173,6 @@ local function find_failed_unit(group, is_suspect)
   return change, change ~= nil
 end
 
-local function find_failed_check(group)
-  local passed, reason = mk.task.with_timeout(group.interval_ms, check.service, group)
-  if passed then return nil end
-  return type(reason) == "string" and reason or "the health check timed out"
-end
-
 -- Gives up after `fall` consecutive failures. Until the check has passed once, or the time is
 -- ready_ms, only the states of the units count. A restart by an administrator or a package script has the
 -- time limits of a stop and a start.
@@ -202,7 +183,7 @@ local function watch_units(group, held, ready_ms)
     -- If systemctl hangs, a series of failed checks waits for it only once.
     local failed_unit, is_restart
     if failures == 0 or not group.is_unresponsive then failed_unit, is_restart = find_failed_unit(group) end
-    local failure = failed_unit or find_failed_check(group)
+    local failure = failed_unit or probe.find_failure(group)
     if failure and not failed_unit and not group.is_unresponsive then -- A restart may have just begun.
       failed_unit, is_restart = find_failed_unit(group, true)
     end
@@ -256,16 +237,6 @@ end
 
 -- ---- the singleton's function --------------------------------------------------------------------
 
--- A stopped service keeps its holder, so that it starts again on the same host.
-local function wait_while_stopped(group, held)
-  if not orders.is_stopped(group) then return end
-  group.phase = "stopped"
-  held:set_starting(false)
-  while orders.is_stopped(group) do mk.task.sleep(RESUME_POLL_MS) end
-  held:set_starting(true)
-  group.phase = "starting"
-end
-
 -- Starts the parts or adopts those that are running, and keeps them until the group has been marked.
 local function run_managed(group, held)
   mk.task.set_urgent()
@@ -275,7 +246,6 @@ local function run_managed(group, held)
   local assigned = mk.task.event()
   mk.task.spawn(keep, extend_addresses, group, held, assigned)
   assigned:wait()
-  monitor.count_assignment(group)
   if group.user then start_timer(group, held) end
   must(group, maintenance.unpin(group, held)) -- From here on, a failure can move the group.
   if group.user then
@@ -303,17 +273,13 @@ function holder.interrupt(group)
 end
 
 --- Starts the group and keeps it running. Sets group.phase, which is meaningful only while the singleton is
---- held, to "stopped", "waiting", "starting", "running", "unmanaged" or "stopping".
+--- held, to "waiting", "starting", "running", "unmanaged" or "stopping".
 function holder.run(group, held)
   mk.task.set_urgent()
   held:set_starting(true)
   group.phase, group.last_held = "starting", { lease = held.lease, at_ms = mk.time.now_ms() }
   if group.kind.has_units then orders.loaded:wait() end
-  wait_while_stopped(group, held)
-  while group.user and group.kind.quorum_guard:is_suspended() do
-    mk.task.sleep(RESUME_POLL_MS)
-    wait_while_stopped(group, held)
-  end
+  while group.user and group.kind.quorum_guard:is_suspended() do mk.task.sleep(RESUME_POLL_MS) end
   group.running = held
   if not parts.lock(group, held, function() group.phase = "waiting" end) then return held:resign() end
   group.phase = "starting"

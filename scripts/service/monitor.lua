@@ -1,5 +1,5 @@
--- Reports health problems and metrics for the groups on this node. Outages, slow starts, errors on the
--- holder and failed cleanup commands are reported by mk.singleton.
+-- Reports health problems for the groups on this node. Outages, slow starts, errors on the holder and
+-- failed cleanup commands are reported by mk.singleton.
 local mk = require "moonkeeper"
 local guards = require "service.guards"
 local orders = require "service.orders"
@@ -12,7 +12,7 @@ local WAITING_MS = 3000
 
 local monitor = {}
 
-local watched = {} -- metrics by group
+local watched = {} -- set of groups
 
 local function find_unknown_node(group, members)
   for _, id in ipairs(group.prefer) do
@@ -80,15 +80,6 @@ local function add_unit_problems(group, problems)
   end
 end
 
-local function is_up(group)
-  if orders.is_pinned_here(group) then return true end
-  if not group.singleton:held() or group.phase ~= "running" then return false end
-  for _, vip in ipairs(group.addresses) do
-    if mk.time.now_ms() >= vip.expires_ms then return false end
-  end
-  return true
-end
-
 -- A failed cleanup command no longer matters once the addresses have expired and no unit is running.
 local function review_cleanup(group)
   local last = group.last_held
@@ -103,9 +94,7 @@ local function check()
   local list, members, problems = mk.cluster.members(), {}, {}
   if not list then return nil end
   for _, member in ipairs(list) do members[member.id] = true end
-  for group, metrics in pairs(watched) do
-    metrics.held:set(is_up(group) and 1 or 0)
-    metrics.healthy:set(group.singleton:is_healthy() and 1 or 0)
+  for group in pairs(watched) do
     problems[group.name] = find_problem(group, members)
     add_unit_problems(group, problems)
     review_cleanup(group)
@@ -113,25 +102,9 @@ local function check()
   return problems
 end
 
-function monitor.add(group)
-  local kind = group.kind
-  local labels = { [kind.label] = group.name }
-  watched[group] = {
-    held = mk.metrics.gauge(kind.name .. "_held", labels,
-      { help = ("Whether this node has the %s."):format(kind.label) }),
-    healthy = mk.metrics.gauge(kind.name .. "_healthy", labels,
-      { help = ("Whether the health checks for this %s pass on this node."):format(kind.label) }),
-    assignments = mk.metrics.counter(kind.name .. "_assignments_total", labels,
-      { help = ("Number of times that this node took the %s."):format(kind.label) }),
-  }
-end
+function monitor.add(group) watched[group] = true end
 
-function monitor.count_assignment(group) watched[group].assignments:add(1) end
-
-function monitor.remove(group)
-  for _, metric in pairs(watched[group]) do metric:remove() end
-  watched[group] = nil
-end
+function monitor.remove(group) watched[group] = nil end
 
 function monitor.start() mk.health.monitor(check, { interval_ms = INTERVAL_MS }) end
 

@@ -1,9 +1,8 @@
--- Follows the control records of the services. `moonkeeper services` writes the first two. The third
--- has a kind of its own, so that the permission `operate` does not allow writing it.
+-- Follows the control records for the maintenance of services. `moonkeeper services` writes the first. The
+-- second has a kind of its own, so that the permission `operate` does not allow writing it.
 --
---   service/NAME           { state = "stopped" }, { state = "unmanaged", token } for one holder,
---                          { refusal } if that has failed, or { is_forced } after `manage --force`
---   service/NAME/restart   { token }: the holder with this fencing token must restart the service
+--   service/NAME           { state = "unmanaged", token } for one holder, { refusal } if that has failed,
+--                          or { is_forced } after `manage --force`
 --   service-pin/NAME       { node, app, locks, units, parts, confirm_ms, is_complete }: only this node
 --                          may run the service; see service.maintenance
 local mk = require "moonkeeper"
@@ -22,8 +21,6 @@ function orders.key(group) return mk.job.control_key("service", group.name) end
 function orders.pin_key(group) return mk.job.control_key("service-pin", group.name) end
 
 function orders.get(group) return records[orders.key(group)] or {} end
-
-function orders.is_stopped(group) return orders.get(group).state == "stopped" end
 
 function orders.is_unmanaged(group) return orders.get(group).state == "unmanaged" end
 
@@ -78,11 +75,6 @@ function orders.compare(group)
   return { { key = key, version = versions[key] or 0 }, { key = pin_key, version = versions[pin_key] or 0 } }
 end
 
---- Returns true if the holder with this token must stop the group.
-function orders.interrupts(group, token)
-  return orders.is_stopped(group) or (records[orders.key(group) .. "/restart"] or {}).token == token
-end
-
 --- Returns the reason why maintenance keeps this node from holding the group, or nil.
 function orders.find_obstacle(group)
   local pin = orders.get_pin(group)
@@ -94,7 +86,7 @@ end
 --- Declares whether the singleton needs a holder.
 function orders.update_idle(group)
   local is_unmanaged = group.is_detached or (orders.get_pin(group) or {}).is_complete
-  group.singleton:set_idle(orders.is_stopped(group) or is_unmanaged and not group.singleton:held())
+  group.singleton:set_idle(is_unmanaged and not group.singleton:held())
 end
 
 --- Waits until condition() is true after a change of any record. `ms` is an optional timeout.

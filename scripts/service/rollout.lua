@@ -36,9 +36,15 @@ local function is_rejected(version)
   return false
 end
 
+-- With --trial 0, a host that cannot run a group only reports a warning.
+local function find_strict_trial()
+  local trial = mk.health.trial()
+  return trial and trial.period_ms > 0 and trial or nil
+end
+
 --- Rejects the version on trial, if any.
 function rollout.reject(group, reason)
-  local trial = mk.health.trial()
+  local trial = find_strict_trial()
   if trial then trial:fail(("cannot run %s: %s"):format(group.title, reason)) end
 end
 
@@ -85,7 +91,7 @@ local function validate_changes(entries)
       table.insert(changed, entry)
     end
   end
-  if #changed == 0 or not mk.health.trial() then return end
+  if #changed == 0 or not find_strict_trial() then return end
   local reason
   parts.for_each_host(function(node)
     -- The values of references apply only to this host.
@@ -132,7 +138,7 @@ function rollout.admit(group, is_permitted)
   local trial = mk.health.trial()
   local states = trial and group.user and is_permitted and systemd.observe(group)
   local reason = states and check.find_setup_error(group, states)
-  while reason and mk.health.trial() do
+  while reason and find_strict_trial() do
     rollout.reject(group, reason)
     mk.task.sleep(POLL_MS)
   end

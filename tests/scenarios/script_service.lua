@@ -188,7 +188,7 @@ t.it("one failed check does not move a service, and a slow start is not a failur
   c:start()
   hosts:wait_running(1, PARTS, 6000)
   c:run_for(5000)
-  local metric = 'moonkeeper_script_service_held{app="service",service="web"}'
+  local metric = 'moonkeeper_script_singleton_running{app="service",name="service/web"}'
   t.eq(t.ok(c:node(1):metrics())[metric], 0)
   for _ = 1, 3 do
     hosts.sick = nil
@@ -645,7 +645,7 @@ for change, previous in pairs {
     t.ok(not deploy(c, web { check = { http = "http://nowhere/" }, start_ms = 2000 }))
     c:run_for(10000)
     hosts:wait_running(3, { UNIT }, 1)
-    t.eq(hosts.net:count_periods(UNIT), 3)
+    t.eq(hosts.net:count_periods(UNIT), 4, "the version gets two attempts")
     t.ok(deploy(c, web()))
     t.ok(deploy(c, web { units = { MOUNT } }))
     t.ok(not hosts.net:find(UNIT), "a removal restores nothing")
@@ -716,31 +716,13 @@ t.it("a check with an unknown user is rejected before anything stops", function(
   t.eq(hosts.net:count_periods(UNIT), 1)
 end, LONG)
 
-t.it("a service restarts in place, and stays stopped through a failover until it is started", function()
-  local hosts <close>, c, net = start()
-  local function order(key, record)
-    t.ok(c:node(3):propose("kv", "set", { key = "mk.control/service/" .. key, value = record }))
-    c:run_for(3000)
-  end
-  order("web/restart", { token = t.ok(c:node(1):status()).apps[1].singletons[1].token })
-  t.ok(net:find(UNIT, 1))
-  order("web", { state = "stopped" })
-  t.ok(not net:find(UNIT) and not net:find(ADDRESS))
-  c:crash(1)
-  c:run_for(15000)
-  t.eq(net:count_periods(UNIT), 2)
-  t.ok(not net:problems(2):find "service")
-  order("web", {})
-  hosts:wait_running(2, PARTS, 1)
-end, LONG)
-
 t.it("a restart does not undo a move away from the preferred node", function()
-  local hosts <close>, c, net = start()
+  local _ <close>, c, net = start()
   local function token() return t.ok(c:node(1):status()).apps[1].singletons[1].token end
   t.ok(c:propose("kv", "set",
     { key = "mk.control/singleton/service/web", value = { token = token(), node = "n2", user = "ann" } }))
   c:run_for(4000)
-  t.ok(hosts:order("web/restart", { token = token() }))
+  t.ok(c:propose("kv", "set", { key = "mk.control/singleton/service/web/order", value = {} }))
   c:run_for(8000)
   t.eq({ net:find(UNIT).node, net:count_periods(UNIT) }, { 2, 3 })
 end)

@@ -7,11 +7,12 @@ t.requires "sim"
 local ADDRESS, UNIT = "10.0.0.100", "nginx.service"
 local PARTS, UNMANAGED = { ADDRESS, UNIT }, { state = "unmanaged" }
 
-local function deploy(c, settings, app)
+local function deploy(c, settings, app, trial_ms)
   local entry = { name = "web", addresses = { { address = ADDRESS .. "/24", interface = "eth0" } },
     units = { UNIT }, prefer = { "n1", "n2" } }
   for name, value in pairs(settings) do entry[name] = value or nil end
-  return c:deploy(app or "service", "bundled:service", { config = { services = { entry } } })
+  return c:deploy(app or "service", "bundled:service",
+    { config = { services = { entry } }, trial_ms = trial_ms })
 end
 
 local function order(hosts, record)
@@ -78,7 +79,7 @@ it("a stopped unit stays stopped until the service is managed [slow]", function(
   t.ok(deploy(c, { fall = 3 }))
   c:run_for(5000)
   t.eq(net:find(UNIT), nil)
-  t.eq(t.ok(c:node(1):metrics())['moonkeeper_script_service_held{app="service",service="web"}'], 1)
+  t.eq(t.ok(c:node(1):metrics())['moonkeeper_script_singleton_running{app="service",name="service/web"}'], 1)
   order(hosts, {})
   hosts:wait_running(1, PARTS, 1)
 end)
@@ -183,7 +184,7 @@ it("no drain, deployment or other app takes the parts [slow]", function(hosts, c
   t.ok(c:propose("mk.apps", "remove", { name = "service" }))
   c:run_for(3000)
   t.ok(hosts.guards[2][UNIT])
-  t.ok(deploy(c, { name = "www" }, "other"))
+  t.ok(deploy(c, { name = "www" }, "other", 0))
   c:run_for(10000)
   expect_undisturbed(net)
   t.ok(not net:problems(1):find "is running on this node")
@@ -191,7 +192,8 @@ end)
 
 it("bundled:vip does not remove an unmanaged address, even without a quorum [slow]", function(_, c, net)
   local addresses = { { address = ADDRESS .. "/24", interface = "eth0" } }
-  t.ok(c:deploy("vip", "bundled:vip", { config = { addresses = addresses } }))
+  t.ok(c:deploy("vip", "bundled:vip", { config = { addresses = addresses }, trial_ms = 0 }))
+  c:run_for(3000)
   for id = 1, 3 do c:crash(id) end
   c:restart(1)
   c:run_for(15000)

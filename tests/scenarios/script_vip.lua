@@ -38,7 +38,7 @@ t.describe("vip", function()
       c:restart(1)
       net:wait_holder(A, 1, 5000)
       c:run_for(1500)
-      t.eq({ net:metric(1, "held", A), net:metric(2, "held", A), net:metric(2, "assignments_total", A) },
+      t.eq({ net:metric(1, "running", A), net:metric(2, "running", A), net:metric(2, "starts_total", A) },
         { 1, 0, 1 })
     end, OPTIONS)
   end
@@ -85,7 +85,7 @@ t.describe("vip", function()
     c:partition({ 1 }, { 2 }, { 3 })
     c:run_for(8000)
     t.eq(net:find(A), nil)
-    t.eq(net:metric(1, "held", A), 0)
+    t.eq(net:metric(1, "running", A), 0)
     c:heal()
     net:wait_holder(A, 1, 10000)
   end, OPTIONS)

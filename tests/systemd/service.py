@@ -81,7 +81,7 @@ class Service(HostsTest):
         self.assertFalse(is_mounted(host))
         self.assertRegex(host.sh("moonkeeper services list"), r"web\s+stopped \(by ")
         self.assertIn("services start web", host.sh("moonkeeper status"))
-        self.assertIn("it is stopped", host.run("moonkeeper services restart web").stderr)
+        self.assertIn("has stopped it", host.run("moonkeeper services restart web").stderr)
         self.assertIn("no such service", host.run("moonkeeper services start www").stderr)
         self.assertEqual(host.sh("moonkeeper services start web"), running)
         before = host.processes("nginx.service")

@@ -74,7 +74,7 @@ end
 
 function Network:metric(node, name, address)
   return t.ok(self.c:node(node):metrics())[
-    ('moonkeeper_script_vip_%s{app="vip",address="%s"}'):format(name, address)]
+    ('moonkeeper_script_singleton_%s{app="vip",name="vip/%s"}'):format(name, address)]
 end
 
 function Network:run_announce(node, argv)
