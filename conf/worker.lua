@@ -1,8 +1,8 @@
 -- Example configuration for bundled:worker. Start the cluster, then use a second terminal:
 --
 --   moonkeeper dev -c conf/worker.lua
---   moonkeeper transfer
---   moonkeeper kv list worker/
+--   moonkeeper workers list
+--   moonkeeper singletons move worker/clock
 --
 -- See scripts/worker.md for the settings. `dev` overrides the IDs, addresses and directories. In
 -- production, use the same `apps` on every node.
@@ -21,7 +21,7 @@ return {
             name = "clock",
             argv = { "sh", "-c", "while sleep 2; do date +%T; echo my token is $MOONKEEPER_FENCE; done" },
           },
-          { name = "flaky", argv = { "sh", "-c", "sleep 3; exit 1" }, well_after_ms = 1000, stop_ms = 1000 },
+          { name = "flaky", argv = { "sh", "-c", "sleep 3; exit 1" }, stop_ms = 1000 },
         },
       },
     },

@@ -6,6 +6,7 @@
 --   job.nodes        labels, drain states and placement rules
 --   job.accounts     the accounts that each host allows
 --   job.controls     the replicated records that operator commands write
+--   job.roster       the work that an app defines, and how it decides a trial
 --   job.shutdown     stopping work before a shutdown ends the quorum
 --
 -- The commands require the following modules directly:
@@ -36,8 +37,6 @@ local job = {
   allows = nodes.allows,
   is_eligible = nodes.is_eligible,
   node_state = nodes.state,
-  fail_drain = nodes.fail_drain,
-  suggest_undrain = nodes.suggest_undrain,
   use_account = accounts.use,
   on_drain = nodes.on_drain,
   watch_controls = controls.watch,

@@ -71,9 +71,6 @@ function control.wait(timeout_ms, poll_ms, check)
   end
 end
 
---- Time for which work must stay up before the command that has started it succeeds.
-control.STABLE_MS = 2000
-
 --- Returns the operand NODE, which defaults to the node on this host. Any other contacted node is arbitrary.
 function control.read_node(operand)
   if operand then return operand end

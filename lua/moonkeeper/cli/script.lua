@@ -1,7 +1,5 @@
 -- What the subcommands of a bundled script have in common. They find its keys under the prefix that the
 -- option --prefix selects, because a script can be deployed several times.
-local cli = require "moonkeeper.cli"
-local stored = require "moonkeeper.job.stored"
 
 -- Returns the helpers for the script whose default prefix is given. `flags` are the flags of a subcommand.
 return function(default)
@@ -13,16 +11,6 @@ return function(default)
 
   -- Returns PREFIX/PATH, which is a key or the name of a control record.
   function script.key(flags, path) return script.prefix(flags) .. "/" .. path end
-
-  -- Returns the records under PREFIX/DIRECTORY/ as { key, name, value }, where each value is a table.
-  function script.list(flags, directory, name_prefix)
-    local start = script.key(flags, directory .. "/")
-    local items = cli.list(start .. (name_prefix or ""), flags.read)
-    for _, item in ipairs(items) do
-      item.name, item.value = item.key:sub(#start + 1), stored.table(item.value)
-    end
-    return items
-  end
 
   -- Returns a command line that applies to the same deployment.
   function script.format_command(flags, command)

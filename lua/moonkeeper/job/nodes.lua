@@ -88,8 +88,7 @@ function nodes.is_fallback(node) return nodes.is_draining(node) and not is_drain
 
 function nodes.state(node)
   require_view()
-  return { is_witness = nodes.is_witness(node),
-    pending_drain = nodes.is_fallback(node) and nodes.drain_version(node) or nil }
+  return { is_witness = nodes.is_witness(node) }
 end
 
 -- Asks a fallback node to keep the leadership, which the caller then transfers. Returns true if it agrees.

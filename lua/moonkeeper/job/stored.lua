@@ -6,11 +6,4 @@ function stored.count(value) return math.type(value) == "integer" and math.max(0
 
 function stored.table(value) return type(value) == "table" and value or {} end
 
--- Joins the elements of a list, such as `argv`, with spaces.
-function stored.words(value)
-  local words = {}
-  for i, word in ipairs(stored.table(value)) do words[i] = tostring(word) end
-  return table.concat(words, " ")
-end
-
 return stored

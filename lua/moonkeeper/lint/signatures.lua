@@ -128,6 +128,7 @@ return {
   ["mk.Held:resign"] = {},
   ["mk.Held:fail"] = {},
   ["mk.Held:set_starting"] = {},
+  ["mk.Held:set_pid"] = {},
   ["mk.Held:has_fallback"] = {},
   ["mk.Singleton:held"] = { result = { class = "mk.Held" } },
   ["mk.Singleton:is_healthy"] = {},
@@ -138,8 +139,8 @@ return {
   ["mk.singleton"] = { callbacks = { [2] = { { class = "mk.Held" } } }, options = { [3] = {
     check = true, interval_ms = true, rise = true, fall = true, prefer = true, rank = true,
     nodes = true, labels = true, user = true, ttl_ms = true, grace_ms = true,
-    expiry_grace_ms = true, renew_ms = true, start_ms = true } }, result = { class = "mk.Singleton"
-    } },
+    expiry_grace_ms = true, renew_ms = true, start_ms = true, prepare = true,
+    restart_in_place = true } }, result = { class = "mk.Singleton" } },
   ["mk.Process:wait"] = {},
   ["mk.Process:kill"] = {},
   ["mk.Process:tail"] = {},
@@ -177,8 +178,6 @@ return {
   ["mk.job.allows"] = {},
   ["mk.job.is_eligible"] = {},
   ["mk.job.node_state"] = {},
-  ["mk.job.fail_drain"] = {},
-  ["mk.job.suggest_undrain"] = {},
   ["mk.job.use_account"] = {},
   ["mk.job.on_drain"] = {},
   ["mk.job.watch_controls"] = {},

@@ -822,6 +822,8 @@ function mk.lock.with(name, opts, fn) end
 ---@field expiry_grace_ms integer? Limit of the grace period if the lease cannot be renewed. A lower value lets the work survive longer outages. Default: half of the time that cleanup leaves.
 ---@field renew_ms integer? Renewal interval. Default: at most a tenth of the TTL.
 ---@field start_ms integer? Time after which a planned start is reported as an error; see `held:set_starting`. Default: 90000.
+---@field prepare (async fun())? Runs once before the first `check`, without its time limit. The trial of a deployment waits for it.
+---@field restart_in_place boolean? Whether work that has stayed up gets one immediate retry on the same node before it moves. Default: false.
 
 ---@class mk.Held
 ---@field token integer Fencing token, greater than that of every previous holder.
@@ -849,6 +851,9 @@ function Held:fail(reason) end
 ---@param is_starting boolean
 ---@param detail string? what the work is waiting for, shown by `moonkeeper status`
 function Held:set_starting(is_starting, detail) end
+-- Names the main process of the work, for `moonkeeper singletons list`.
+---@param pid integer
+function Held:set_pid(pid) end
 -- Returns true if the singleton has just been moved here from a node that can take it back. Work that
 -- normally retries in place should then call `held:fail` instead.
 ---@async
@@ -875,9 +880,9 @@ function Singleton:is_healthy() end
 -- Returns this node's view of the singleton.
 ---@return mk.SingletonState
 function Singleton:state() end
--- Declares whether the singleton currently has nothing to do, for example because an operator has stopped
--- its work. `moonkeeper drain` does not wait for an idle singleton, and a vacancy is not a problem. Call it
--- on every node.
+-- Declares whether the singleton currently has nothing to do, for example because its work is unmanaged.
+-- `moonkeeper drain` does not wait for an idle singleton, and a vacancy is not a problem. Call it on every
+-- node.
 ---@param is_idle boolean
 function Singleton:set_idle(is_idle) end
 -- Replaces the three placement options without interrupting the work. Returns false and changes nothing
@@ -1085,7 +1090,7 @@ function mk.job.fingerprint(settings) end
 function mk.job.process_id() end
 
 -- Keeps the application's view of the labels and drain states of all nodes up to date. Calls `fn` when the
--- view is complete and after each change. The seven functions below require this view.
+-- view is complete and after each change. The five functions below require this view.
 ---@param fn fun()
 function mk.job.watch_nodes(fn) end
 
@@ -1111,22 +1116,11 @@ function mk.job.allows(placement, node) end
 ---@param node string? defaults to this node
 ---@return boolean
 function mk.job.is_eligible(placement, node) end
--- Returns `is_witness`, and in `pending_drain` the log index of a drain that has not yet succeeded.
+
+-- Returns whether a node is a witness.
 ---@param node string? defaults to this node
----@return { is_witness: boolean, pending_drain: integer? } state
+---@return { is_witness: boolean } state
 function mk.job.node_state(node) end
--- Fails a pending drain, so that the caller can return the leadership to that node. Returns true if the node
--- agrees.
----@async
----@param node string
----@param reason string
----@return boolean
-function mk.job.fail_drain(node, reason) end
--- Adds advice to the remedy of a problem if the placement permits a draining node.
----@param placement mk.Placement
----@param remedy string
----@return string
-function mk.job.suggest_undrain(placement, remedy) end
 
 -- Declares that a job is configured on this node. If it has a `user`, the node tells the cluster whether its
 -- host allows that account, and otherwise reports a problem. Call the result when the job is removed.
@@ -1141,7 +1135,7 @@ function mk.job.on_drain(fn) end
 
 -- Follows the control records that operator commands write. Calls `fn` for each existing record of the kind
 -- and for each change, with a nil record after a deletion. A call with a nil name marks the end of a listing.
----@param kind string a kind such as "worker", or KIND/PREFIX for the names under a prefix, which is then removed
+---@param kind string a kind such as "node", or KIND/PREFIX for the names under a prefix, which is then removed
 ---@param fn fun(name: string?, record: table?, version: integer?)
 function mk.job.watch_controls(kind, fn) end
 

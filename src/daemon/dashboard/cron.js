@@ -101,7 +101,7 @@ function filters(configured, params) {
     return count > 0 && link(text, "work", { ...params, show, page: undefined });
   };
   const search = form("work", "Search", ["search", "Name", params.search]);
-  for (const name of ["cron", "worker", "tasks", "show"]) {
+  for (const name of ["cron", "tasks", "show"]) {
     search.append(h("input", { type: "hidden", name, value: params[name] }));
   }
   return h("div", { class: "choices" },

@@ -1,14 +1,14 @@
-// The Work tab: cron jobs, workers, tasks, leader-only work, singletons, locks and subscriptions.
+// The Work tab: cron jobs, tasks, leader-only work, singletons, locks and subscriptions.
 import { attempt, call, list, listKinds } from "./api.js";
 import { jobPanels, loadJobs } from "./cron.js";
 import { h, toText } from "./dom.js";
-import { commandLine, confirmState, describeResult, fieldsOf, prefixOf } from "./records.js";
+import { prefixOf } from "./records.js";
 import { kindPanel } from "./tasks.js";
 import {
-  badge, form, formatBytes, formatDuration, heading, link, mono, note, panel, table, time, unlessFailed,
+  badge, form, formatBytes, formatDuration, heading, link, mono, note, panel, table, unlessFailed,
 } from "./widgets.js";
 
-const SCRIPTS = ["cron", "worker", "tasks"];
+const SCRIPTS = ["cron", "tasks"];
 
 // Shows one page of records.
 function recordTable(result, columns, toRows, empty) {
@@ -16,40 +16,6 @@ function recordTable(result, columns, toRows, empty) {
     table(columns, toRows(page.items), empty),
     page.next && note(`Only the first ${page.items.length} records are shown.`),
   ]);
-}
-
-// Returns what the nodes report about each worker that they define or run; see scripts/worker/roster.lua.
-function collectWorkers({ statuses }, prefix) {
-  const workers = new Map();
-  for (const app of statuses.flatMap((status) => status.apps)) {
-    for (const entry of app.workers?.prefix === prefix && Array.isArray(app.workers.list) ? app.workers.list : []) {
-      workers.set(entry.name, { ...workers.get(entry.name), ...entry });
-    }
-  }
-  return workers;
-}
-
-function stateOfWorker(worker, reported, cluster) {
-  if (reported?.is_stopping) return "stopping";
-  const isRemoved = !reported && !cluster.isStale;
-  const state = worker.state === "waiting" ? "restarting" : confirmState(worker.state, worker.node, cluster);
-  if (isRemoved && state !== "unconfirmed") return "removed";
-  return state === "running" && worker.is_queued ? "queued" : state;
-}
-
-function workerPanel(result, cluster, params) {
-  const prefix = prefixOf(params, "worker");
-  const reports = collectWorkers(cluster, prefix);
-  const toRow = (item) => {
-    const [name, worker] = [item.key.slice(`${prefix}/workers/`.length), fieldsOf(item)];
-    return [
-      name, badge(stateOfWorker(worker, reports.get(name), cluster)), worker.node,
-      reports.get(name)?.placement, mono(commandLine(worker.argv)),
-      time(worker.at_ms), describeResult(worker), worker.pid, worker.exits_total,
-    ];
-  };
-  const columns = "Worker|State|Node|Placement|Command|Updated|Last exit|>PID|>Exits";
-  return panel("Workers", recordTable(result, columns, (items) => items.map(toRow), "There are no workers."));
 }
 
 // A function is idle if it has returned, or if it waits to be started again.
@@ -72,15 +38,18 @@ function singletonPanel(cluster) {
   const rows = [...new Set(all.map((entry) => entry.name))].sort().map((name) => {
     const candidates = all.filter((entry) => entry.name === name);
     const [latest] = [...candidates].sort((a, b) => (b.token ?? 0) - (a.token ?? 0));
-    const holding = candidates.find((entry) => ["starting", "running"].includes(entry.state));
+    const holding = candidates.find((entry) => ["starting", "running", "stopping"].includes(entry.state));
     const others = candidates.filter((entry) => entry !== holding && entry.state !== "running");
+    const [failed] = candidates.filter((entry) => entry.failure).sort((a, b) => b.failure.token - a.failure.token);
+    const vacancy = latest.state === "stopped" ? "stopped" : "vacant";
     return [
       name, link(latest.app, "app", { name: latest.app }),
-      badge(holding?.state ?? (latest.holder ? "unconfirmed" : "vacant")), latest.holder,
-      others.map((entry) => `${entry.node} (${entry.state})`).join(", "), latest.token,
+      badge(holding?.state ?? (latest.holder ? "unconfirmed" : vacancy)), latest.holder,
+      others.map((entry) => `${entry.node} (${entry.state})`).join(", "), latest.token, holding?.pid,
+      failed && h("span", { class: "prose" }, `${failed.node}: ${failed.failure.reason}`),
     ];
   });
-  return panel("Singletons", table("Singleton|App|State|Holder|Other candidates|>Token", rows,
+  return panel("Singletons", table("Singleton|App|State|Holder|Other candidates|>Token|>PID|Last failure", rows,
     cluster.isStale ? "The state of the singletons is unknown." : "There are no singletons."));
 }
 
@@ -108,15 +77,13 @@ export const work = {
   tab: "Work",
   load: (params, cluster) => Promise.all([
     loadJobs(params, cluster),
-    list(`${prefixOf(params, "worker")}/workers/`),
     listKinds(prefixOf(params, "tasks")),
     list("lock/"),
     cluster.leader ? call("hooks", cluster.leader.id) : Promise.resolve([]),
   ].map(attempt)),
-  render: ([jobs, workers, kinds, locks, hooks], cluster, params) => [
+  render: ([jobs, kinds, locks, hooks], cluster, params) => [
     heading("Work"),
     jobPanels(jobs, cluster, params),
-    workerPanel(workers, cluster, params),
     kindPanel(kinds, params),
     leaderWorkPanel(hooks, cluster),
     singletonPanel(cluster),

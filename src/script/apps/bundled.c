@@ -71,10 +71,10 @@ enum err bundled_find(const char *path, struct bytes *out, struct errmsg *errmsg
     return unknown_script_error(name, errmsg);
 }
 
-/* vip has no modules of its own. */
+/* vip and worker have no modules of their own. */
 static const char *module_directory(const char *script)
 {
-    return strcmp(script, "vip") == 0 ? "service" : script;
+    return strcmp(script, "vip") == 0 || strcmp(script, "worker") == 0 ? "service" : script;
 }
 
 const struct embedded_file *bundled_next_module(const char *path, const struct embedded_file *last)
