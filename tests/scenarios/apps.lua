@@ -120,14 +120,15 @@ t.describe("a deployment", function()
     expect_label(c, nil)
   end)
 
-  t.it("survives a failing child process and leaves unchanged workers running", function()
+  t.it("with a trial of 0 survives a failing worker, and leaves unchanged workers running", function()
     local c <close> = start()
     c:program("steady", {})
     c:program("failing", { run_ms = 10, code = 1 })
     local config = { workers = { { name = "steady", argv = { "steady" } } } }
     t.eq(c:deploy("worker", "bundled:worker", { config = config, trial_ms = 1000 }), 1)
-    config.workers[2] = { name = "failing", argv = { "failing" }, fails_trial = false }
-    t.eq(c:deploy("worker", "bundled:worker", { config = config, trial_ms = 3000 }), 2)
+    config.workers[2] = { name = "failing", argv = { "failing" } }
+    t.eq(c:deploy("worker", "bundled:worker", { config = config, trial_ms = 0 }), 2)
+    c:run_for(3000)
     t.ok(#c:programs "failing" > 0)
     t.eq(#c:programs "steady", 1)
   end)

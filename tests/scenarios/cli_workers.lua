@@ -1,142 +1,114 @@
--- `moonkeeper workers`, against prepared replies.
+-- The views `moonkeeper workers`, `services` and `singletons`, against a model of the nodes.
 local fake_cli = require "lib.fake_cli"
 local t = require "moonkeeper.test"
 
 t.requires "sim"
 
-local function status(id, list)
-  local workers = { prefix = "worker", list = list }
-  return fake_cli.status(id, { grace_ms = 1000,
-    apps = { { app = "other" }, { app = "worker", workers = workers } } })
-end
+local ORDERS = "mk.control/singleton/"
 
-local function items(prefix, values)
-  local list = {}
-  for name, value in pairs(values) do list[#list + 1] = { key = prefix .. name, value = value } end
-  table.sort(list, function(a, b) return a.key < b.key end)
-  return { items = list }
-end
-
--- Returns a session in which n3 is unreachable. An order for a worker replaces its record with the one in
--- `outcomes`, if there is one, and n1 then reports that record's process, except for the worker "held".
-local function new_session(outcomes)
-  local records = {
-    web = { state = "running", node = "n1", pid = 7, argv = { "web", "-p", 80 }, exits_total = 2 },
-    old = { state = "running", node = "n2", pid = 8 }, gone = { state = "stopped", node = "n1" },
-    far = { state = "running", node = "n3", pid = 9 }, idle = { state = "stopped", node = "n1", order = 3 },
-    bad = { state = "waiting", node = "n2", reason = "exited with code 1" },
-    held = { state = "given_up", node = "n1" }, late = { state = "running", node = "n1", is_queued = true },
-  }
-  local list = { { name = "web", placement = "leader", pid = 7 }, { name = "new", placement = "labels ssd" } }
-  for _, name in ipairs { "idle", "bad", "held", "late" } do
-    list[#list + 1] = { name = name, placement = "any node" }
+-- Returns a session, and the entries of the singletons in the status of n1 by name. n1 carries out an order
+-- when model.obey(entry, record, version) does.
+local function new_session(...)
+  local model, records, version = { entries = {}, holder_keys = {} }, {}, 10
+  for _, name in ipairs { ... } do
+    model.entries[name] = { name = name, state = "running", holder = "n1", token = 5, has_stayed_up = true }
   end
-  local orders = { ["worker/idle"] = { state = "stopped", user = "ann" }, ["worker/web"] = {},
-    ["other/web"] = { state = "stopped" } }
-  return fake_cli.new {
-    whoami = "bob", status = status("n1", list),
-    ["status n2"] = status("n2", { { name = "old", pid = 8, is_stopping = true } }),
-    range = function() return items("worker/workers/", records) end,
-    ["kv list"] = function() return items("mk.control/worker/", orders) end,
-    ["kv set"] = function(_, _, args)
-      local name = args.key:match "[^/]*$"
-      records[name], orders["worker/" .. name] = outcomes[name] or records[name], args.value
-      for _, entry in ipairs(list) do
-        if entry.name == name and name ~= "held" then entry.pid = (records[name] or {}).pid end
-      end
-      return { version = 5 }
+  function model.obey(entry, record, index)
+    entry.state, entry.holder = record.state or "running", not record.state and "n1" or nil
+    entry.token = entry.holder and index + 1
+  end
+  model.records = records
+  local cli = fake_cli.new({ whoami = "ann",
+    status = function()
+      local list = {}
+      for _, entry in pairs(model.entries) do list[#list + 1] = entry end
+      return fake_cli.status("n1", { members = { { id = "n1", client = "n1" } },
+        apps = { { app = "app", singletons = list } } })
     end,
-  }
+    ["kv get"] = function(_, _, args) return { value = records[args.key] or model.holder_keys[args.key] } end,
+    ["kv list"] = function(_, _, args)
+      local items = {}
+      for key, value in pairs(records) do
+        items[#items + 1] = key:sub(1, #args.prefix) == args.prefix and { key = key, value = value } or nil
+      end
+      return { items = items }
+    end,
+    ["kv set"] = function(_, _, args)
+      local entry = model.entries[args.key:match "singleton/(.*)/order"]
+      local service = args.key:match "control/service/(.*)"
+      records[args.key], version = args.value, version + 10
+      if entry then model.obey(entry, args.value, version) end
+      if service then
+        records["mk.control/service-pin/" .. service] =
+          args.value.state and { node = "n1", is_complete = true, confirm_ms = 1000 }
+      end
+      return { version = version }
+    end,
+  }, { print = function(reply) model.printed = reply end })
+  -- Returns the output of a command.
+  function model.run(command)
+    local first = #cli.out.parts + 1
+    model.printed = nil
+    cli:run(command)
+    return table.concat(cli.out.parts, "", first)
+  end
+  return model, cli
 end
 
-t.it("list combines the records with the processes that the nodes report", function()
-  local cli = new_session {}
-  cli:run("workers list", "workers list old --output=json", "workers list wbe")
-  cli:expect [[
-$ workers list
-WORKER|STATE|NODE|>PID|>EXITS|PLACEMENT|COMMAND|LAST FAILURE
-bad|restarting<bad>|n2|-|0|any node|-|exited with code 1
-far|unconfirmed<bad>|n3|-|0|-<dim>|-|-
-held|suspended<bad>|n1|-|0|any node|-|-
-idle|stopped (by ann)<warn>|-|-|0|any node|-|-
-late|queued<warn>|n1|-|0|any node|-|-
-new|not running<bad>|-|-|0|labels ssd|-|-
-old|stopping<warn>|n2|8|0|removed<dim>|-|-
-web|running<good>|n1|7|2|leader|web -p 80|-
-$ workers list old --output=json
-print: {{exits_total=0 name=old node=n2 pid=8 removed=true state=stopping}}
-$ workers list wbe
-error (not_found): cannot list wbe: there is no such worker
-  try: moonkeeper workers list
-exit 1
-]]
-end)
-
-t.it("stop waits for a worker that starts while the order is being written", function()
-  local cli = new_session { new = { state = "running", node = "n1", pid = 4, order = 0 } }
-  cli:run "workers stop new"
-  t.match(table.concat(cli.out.parts), "no node has carried it out yet")
-end)
-
-t.it("an order waits for the worker's node and reports the outcome", function()
-  local cli = new_session { web = { state = "stopped", order = 5 },
-    idle = { state = "running", node = "n1", pid = 3, order = 6 },
-    bad = { state = "waiting", order = 5, reason = "cannot run bad" },
-    held = { state = "running", node = "n1", pid = 4, order = 5 } }
-  cli:run("workers start web", "workers stop web", "workers restart idle", "workers start idle",
-    "workers restart bad", "workers start held", "workers stop new", "workers stop",
-    "workers stop web --all")
-  cli:expect [[
-$ workers start web
-web is running on n1
-$ workers stop web
-> whoami
-> propose kv set {key=mk.control/worker/worker/web value={action=stopped the worker web at_ms=1700000000000
-    state=stopped subject=worker web undo=workers start web user=bob}} {id=ID timeout_ms=5000}
-web is stopped
-$ workers restart idle
-error (rejected): cannot restart idle: ann has stopped it
-  try: moonkeeper workers start idle
-exit 1
-$ workers start idle
-> whoami
-> propose kv set {key=mk.control/worker/worker/idle value={action=started the worker idle at_ms=1700000000000
-    user=bob}} {id=ID timeout_ms=5000}
-idle is running on n1
-$ workers restart bad
-> whoami
-> propose kv set {key=mk.control/worker/worker/bad value={action=restarted the worker bad at_ms=1700000002000
-    user=bob}} {id=ID timeout_ms=5000}
-error (rejected): cannot restart bad: cannot run bad
-exit 1
-$ workers start held
-> whoami
-> propose kv set {key=mk.control/worker/worker/held value={action=started the worker held at_ms=1700000002000
-    user=bob}} {id=ID timeout_ms=5000}
-error (timeout): the order to start held is in effect, but no node has carried it out yet
-  try: moonkeeper status
-exit 1
-$ workers stop new
-> whoami
-> propose kv set {key=mk.control/worker/worker/new value={action=stopped the worker new at_ms=1700000007000
-    state=stopped subject=worker new undo=workers start new user=bob}} {id=ID timeout_ms=5000}
-new is stopped
-$ workers stop
-usage: workers stop needs either the name of a worker or --all
-exit 2
-$ workers stop web --all
-usage: workers stop needs either the name of a worker or --all
-exit 2
-]]
-end)
-
-t.it("a restart fails unless the process stays up", function()
-  local cli = new_session { web = { state = "running", node = "n1", pid = 10, order = 5 } }
-  local first = cli.replies.status
-  cli.replies.status = function()
-    if cli.now_ms < fake_cli.NOW_MS + 1500 then return first end
-    return status("n1", { { name = "web", placement = "leader", pid = 11 } })
+t.it("a view lists only its singletons, and the orders that have outlasted theirs", function()
+  local model = new_session("worker/a", "worker/far", "worker/bad", "other/b")
+  model.entries["worker/a"].pid, model.entries["worker/far"].state = 7, "standby"
+  model.entries["worker/bad"] =
+    { name = "worker/bad", state = "backoff", failure = { token = 3, reason = "oh" } }
+  model.records[ORDERS .. "worker/gone/order"] = { state = "stopped", user = "bob" }
+  local output = model.run "workers list"
+  for _, row in ipairs { "a|running<good>|n1|7|%-", "bad|not running<bad>|%-|%-|n1: oh", "far|unconfirmed",
+    "gone|stopped %(by bob%)" } do
+    t.match(output, "\n" .. row)
   end
-  cli:run "workers restart web"
-  t.match(table.concat(cli.out.parts), "cannot restart web: its process did not stay up\nexit 1")
+  t.eq(output:find "\nb|", nil)
+  t.match(model.run "workers list --prefix=other", "\nb|running")
+  t.match(model.run "workers list wbe", "there is no such worker")
+  t.match(model.run "workers start gone", "gone is removed")
+end)
+
+for view, name in pairs { workers = "web", services = "web", singletons = "worker/web" } do
+  t.it(view .. " reports a change only if the work was in another state", function()
+    local model = new_session("worker/web", "service/web")
+    local steps = "start- stop+ stop- start+ restart+ restart+"
+    if view == "services" then steps = "unmanage+ unmanage- manage+ manage- " .. steps end
+    for verb, sign in steps:gmatch "(%a+)(.)" do
+      model.run(("%s %s %s --output=json"):format(view, verb, name))
+      t.eq(t.ok(model.printed, verb).changed, sign == "+", verb .. sign)
+    end
+  end)
+end
+
+t.it("a restart succeeds only when a later holder has stayed up", function()
+  local model = new_session "worker/a"
+  local entry = model.entries["worker/a"]
+  function model.obey() entry.failure = { token = 4, reason = "old" } end
+  t.match(model.run "workers restart a", "no node has carried it out yet")
+  function model.obey(_, _, index)
+    entry.token, entry.has_stayed_up, entry.failure = index + 1, nil, { token = index + 1, reason = "exited" }
+  end
+  t.match(model.run "workers restart a", "cannot restart a: it has failed on n1: exited.*exit 1")
+end)
+
+t.it("a stop waits for a claim that the status does not show yet", function()
+  local model = new_session "worker/a"
+  model.holder_keys["lock/singleton/worker/a/holder"] = "n1"
+  t.match(model.run "workers stop a", "no node has carried it out yet")
+end)
+
+t.it("no command undoes another operator's stop or maintenance", function()
+  local model = new_session("worker/a", "worker/b", "service/web")
+  model.run "workers stop a"
+  model.run "services unmanage web"
+  t.match(model.run "workers restart a", "ann has stopped it\n  try: moonkeeper workers start a")
+  t.match(model.run "singletons stop service/web", "it is unmanaged")
+  model.run "singletons restart --all"
+  t.eq({ model.entries["worker/a"].state, model.entries["service/web"].token }, { "stopped", 5 })
+  t.gt(model.entries["worker/b"].token, 5)
+  t.match(model.run "workers stop a --all", "either the name of a worker or %-%-all")
 end)

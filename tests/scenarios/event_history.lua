@@ -388,13 +388,12 @@ t.describe("event history", function()
   end)
 
   t.it("lists each time that a worker exits", function()
-    local workers = { { name = "daemon", argv = { "job" }, give_up_after = 0 } }
-    local c <close>, leader, other = start { scripts = { "bundled:worker" }, config = { workers = workers } }
+    local workers = { { name = "daemon", argv = { "job" } } }
+    local c <close>, _, other = start { scripts = { "bundled:worker" }, config = { workers = workers } }
     c:program("job", { run_ms = 10, code = 3 })
-    local message = "worker daemon: exited with code 3"
-    local event = wait_for(c, other, { kind = "worker_exited", message = message })
-    t.eq({ event.app, event.subject, event.severity, event.nodes },
-      { "worker", "daemon", "error", { name_of(leader) } })
+    local message = "n1 released the singleton worker/daemon: exited with code 3"
+    local event = wait_for(c, other, { kind = "singleton_released", message = message })
+    t.eq({ event.app, event.subject, event.severity }, { "worker", "worker/daemon", "error" })
   end)
 
   t.it("lists the reconfiguration and the reload of a local app", function()

@@ -26,9 +26,9 @@ local function deploy(c, script, placement)
   if script == "cron" then
     config, job.name, job.schedule = { jobs = { job } }, "a", "* * * * *"
   elseif script == "worker" then
-    config, job.name, job.fails_trial = { workers = { job } }, "a", false
+    config, job.name = { workers = { job } }, "a"
   end
-  return c:deploy(script, "bundled:" .. script, { config = config, trial_ms = 500 })
+  return c:deploy(script, "bundled:" .. script, { config = config, trial_ms = job.labels and 0 or 500 })
 end
 
 local function expect_rejection(version, err)
@@ -97,44 +97,10 @@ t.it("the tasks of a kind without its secret hold up no other kind", function()
   local c <close> = start()
   local kinds = { a = { argv = { "dump", { from_file = "/secret" } }, labels = { "new" } },
     b = { argv = { "dump" }, labels = { "new" } } }
-  t.ok(c:deploy("tasks", "bundled:tasks", { config = { slots = 1, kinds = kinds }, trial_ms = 500 }))
+  t.ok(c:deploy("tasks", "bundled:tasks", { config = { slots = 1, kinds = kinds }, trial_ms = 0 }))
   c:set_labels(3, { "new" })
   for kind in ("ab"):gmatch "." do t.ok(c:propose("mk.jobs", "submit", { queue = "tasks", kind = kind })) end
   c:run_until(function() return c:programs("dump")[1] end, 5000)
-end)
-
-for _, sticky in ipairs { false, true } do
-  t.it(("a worker with a secret per node finds the last working node (sticky: %s)"):format(sticky), function()
-    local c <close> = start()
-    for id = 2, 3 do t.ok(c:node(id):eval "return mk.fs.write('/secret', mk.info().id)") end
-    local attempts, last_id = {}, nil -- consecutive attempts on each node in turn
-    local visited = {}
-    c:program("dump", function(node)
-      if node.id ~= last_id then table.insert(attempts, 0) end
-      attempts[#attempts], last_id, visited[node.id] = attempts[#attempts] + 1, node.id, true
-      return visited[1] and visited[2] and visited[3] and { run_ms = math.huge } or { code = 1 }
-    end)
-    t.ok(c:transfer(1))
-    local env = { PASSWORD = { from_file = "/secret", default = "none" } }
-    t.ok(deploy(c, "worker", { sticky = sticky, env = env }))
-    c:run_for(50000)
-    t.eq(attempts, { 5, sticky and 1 or 5, 1 })
-  end)
-end
-
-t.it("the hash in a worker's record depends on its references, but not on their values [slow]", function()
-  local function hash_of(path, secret)
-    local c <close> = start()
-    t.ok(deploy(c, "worker", { nodes = { "n2" } }))
-    t.ok(c:node(2):eval(("return mk.fs.write(%q, %q)"):format(path, secret)))
-    local argv = { "dump", { from_file = path } }
-    t.ok(deploy(c, "worker", { nodes = { "n2" }, argv = argv, env = { KEY = { from_file = path } } }))
-    c:run_until(function() return c:programs("dump")[2] end, 5000)
-    return t.ok(c:query("kv", "get", { key = "worker/workers/a" })).value.command
-  end
-  local hash = hash_of("/a", "almond")
-  t.eq(hash_of("/a", "walnut"), hash)
-  t.ne(hash_of("/b", "almond"), hash)
 end)
 
 t.it("references add no internal key to the event config_change", function()

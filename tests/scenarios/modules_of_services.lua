@@ -225,149 +225,19 @@ nil the link of eth0 is down
 nil `ip -oneline link show dev eth0` timed out
 > result = { signal = "KILL" } return run()
 nil `ip -oneline link show dev eth0` failed with SIGKILL
-> m.rule.check {}, m.rule.check { http = "u" }, m.rule.fields.http.check "u"
-must have exactly one of http and argv false must be a URL such as http://127.0.0.1:8080/health
 ]=])
 
-t.it("service.check omits the output of a check if the configuration has references", function()
+t.it("service.probe omits the output of a check if the configuration has references", function()
   local node = modules.new_node()
   node.exec = { run = function() return { code = 1, tail = "wrong password hunter2" } end }
   local run = fakes.require("service.command", { moonkeeper = node })
-  local m = fakes.require("service.check", { moonkeeper = node, ["service.command"] = run })
+  local m = fakes.require("service.probe", { moonkeeper = node, ["service.command"] = run })
   for has_secrets, ending in pairs { [false] = ": wrong password hunter2", [true] = "" } do
     node.config = { conceal = tostring, has_secrets = function() return has_secrets end }
-    local _, reason = m.service { check = { argv = { "probe" } } }
+    local _, reason = m.run { check = { argv = { "probe" } } }
     t.eq(reason, "`probe` failed with exit status 1" .. ending)
   end
 end)
-
-check("worker.attempts", "counts only the node failures that it cannot rule out", [=[
-> node.job = setmetatable({ process_id = function() return "process" end }, { __index = mk.job })
-> owner = { token = 1, write = function(op)
->>   written = op.value
->>   return { { version = 2 } }
->> end }
->> worker = { name = "w", argv = { "w" } }
->> m.new(owner, "p", worker):begin()
->> command = written.command
->> function resume(record)
->>   record.command, node.keys["p/workers/w"] = record.command or command, record
->>   state = m.new(owner, "p", worker)
->>   return state.failures, state.losses, state.exits, state.exits_total, state.suspects,
->>     state.suspended_until_ms
->> end
->> return command
-4b7a77b1055ef0c8
-> resume { command = "other", node = "n1", failures = 1, losses = 2, exits = 3, exits_total = 4 }
-0 0 0 4 {} nil
-> resume { command = "other", node = "n2", losses = 2, exits = 3, state = "given_up", until_ms = 5 }
-0 0 0 0 {} nil
-> resume { node = "n1", failures = 1, losses = 2, exits = 3, exits_total = 4, state = "given_up",
->>   until_ms = 5 }
-1 2 3 4 {} 5
-> resume { node = "n1", failures = -1, losses = "x", suspects = 7, state = "running" }
-0 0 0 0 {} nil
-> resume { node = "n2", failures = 1, state = "running", process = "a", suspects = { n3 = "b" }, losses = 1 }
-0 2 0 0 {n2=a n3=b} nil
-> node.answers = { n2 = { process = "a", stopped = {} }, n3 = { process = "new", stopped = {} } }
->> state:review_losses()
->> return state.losses, state.suspects
-1 {}
-> node.answers.n1 = { process = "process", stopped = { "older", "old" } }
-> resume { node = "n1", failures = 1, state = "running", process = "old" }
-0 0 0 0 {} nil
-> resume { node = "n1", failures = 1, state = "running", process = "process" }
-1 0 0 0 {} nil
-> state:refund() return written.state, written.failures, written.suspects
-stopped 0 nil
-> function exit(trial)
->>   state:record_exit("reason", nil, trial)
->>   return written.trial
->> end
-> exit { version = 2, previous = 1 }, exit { version = 3, previous = 1 }, exit { version = 4, previous = 3 }
-2 3 nil
-> state:forget_failures() return exit(nil), exit { version = 5, previous = 4 }
-nil nil
-> function is_elsewhere(record)
->>   record.state = record.state or "running"
->>   return state:has_other_instance(record)
->> end
-> node.keys.held = 1
->> return is_elsewhere { ticket = "held" }, is_elsewhere { ticket = "free" }, is_elsewhere {},
->>   is_elsewhere { ticket = "held", state = "waiting" }
-true false false false
-> owner.ticket, node.answers.n2.tokens = "own", { w = 8 }
-> is_elsewhere { term = 4 }, is_elsewhere { term = 5, node = "n9" },
->>   is_elsewhere { term = 5, node = "n2", token = 8 },
->>   is_elsewhere { term = 5, node = "n2", token = 7 }
-false true true false
-> node.leader_id = false return is_elsewhere { term = 4 }
-true
-]=])
-
-check("worker.orders", "ignores a notification of an order that it has already fetched", [=[
-> node.job = { control_key = mk.job.control_key, watch_controls = function(_, fn) notify = notify or fn end }
->> m.start "p"
->> order = m.fetch "w"
->> function is_replaced()
->>   notify("w", node.keys["mk.control/worker/p/w"])
->>   return not select(2, mk.task.with_timeout(10, m.wait_change, "w", order))
->> end
->> return is_replaced()
-false
-> node.keys["mk.control/worker/p/w"] = { state = "stopped" } return is_replaced(), m.is_stopped "w"
-true true
-]=])
-
-check("worker.monitor", "explains why a worker is not running", [=[
-> node.job = { is_eligible = function() return not node.keys.excluded end }
-> m.start "p"
->> m.add { name = "w" }
->> function node.raft.query() return { version = 1, created = 8 } end
->> function problem(record)
->>   node.keys["p/workers/w"] = record
->>   return node.check().w
->> end
-> problem(7)
-{after_ms=5000 cause=worker w is not running remedy=Check that every node runs this application and that
-    election_ms suits the network}
-> problem { pid = 1, token = 8, node = "n2", ticket = "held" }
-{after_ms=5000 cause=worker w may not be running; its last node, n2, does not respond remedy=Wait until the
-    lease of n2 expires; the worker then starts automatically}
-> node.answers = { n2 = { tokens = { w = 8 } } } return problem { pid = 1, token = 8, node = "n2" }
-nil
-> problem { pid = 1, token = 7, node = "n2", ticket = "held" }
-{after_ms=5000 cause=worker w is not running remedy=Check that every node runs this application and that
-    election_ms suits the network}
-> problem { token = 8, node = "n2" }.cause
-worker w is not running
-> problem { is_queued = true, token = 8, node = "n2" }.cause
-worker w is waiting for a process slot on n2
-> node.keys.excluded = true return problem {}.remedy
-No node is eligible. Compare its nodes and labels with moonkeeper labels list, or undrain a node
-> node.status = { has_leader = false, is_stale = true } return problem {}.remedy
-Restore the quorum, or this node's connection to it. No worker can start without a leader
-> node.status.has_leader = true return problem {}
-nil
-> function node.kv.list() end return node.check()
-nil
-]=])
-
-t.it("worker.probation starts suspect workers one at a time, the least suspect first", function()
-  local probation, started = require "worker.probation", {}
-  mk.task.scope(function()
-    for _, worker in ipairs { { "first", 0, 100 }, { "c", 3, 100 }, { "b", 2, 100 }, { "a", 2, 100 },
-      { "trusted", 1, 50 }, { "hangs", 4, 70000 }, { "last", 5, 0 } } do
-      mk.task.spawn(function()
-        local start_ms = mk.time.now_ms()
-        probation.begin(worker[1], worker[2])
-        table.insert(started, worker[1] .. "@" .. mk.time.now_ms() - start_ms)
-        mk.task.sleep(worker[3])
-      end)
-    end
-  end)
-  t.eq(started, { "first@0", "trusted@0", "a@100", "b@200", "c@300", "hangs@400", "last@60000" })
-end, { timeout_ms = 100000 })
 
 t.describe("notify.collector", function()
   -- Starts the collector on a fake node. node.fire(name, fields) delivers a hook event, and node.posts has

@@ -258,12 +258,12 @@ t.describe("a cron run", function()
 end)
 
 t.describe("a worker", function()
-  local function worker(name, sticky, argument)
-    return { name = name, argv = { name, argument }, sticky = sticky, restart_ms = 100, give_up_after = 3 }
-  end
+  local PROBLEM = "worker/singleton/worker/a"
 
-  t.it("in sticky mode survives pauses and leadership transfers, and moves if its node fails", function()
-    local c <close> = start("worker", { workers = { worker("a", true) } }, { a = { stop_ms = 100 } })
+  local function worker(name, argument) return { name = name, argv = { name, argument } } end
+
+  t.it("survives pauses and leadership transfers, and moves if its node fails", function()
+    local c <close> = start("worker", { workers = { worker "a" } }, { a = { stop_ms = 100 } })
     local node = singleton.wait_for(c, "a").node
     disturb(c, node)
     t.eq({ #c:programs "a", c:programs("a")[1].ended_ms }, { 1 })
@@ -281,24 +281,9 @@ t.describe("a worker", function()
     t.eq(#c:check_no_overlap { program = "a" }, 4)
   end, OPTIONS)
 
-  t.it("in sticky mode is reported and moved without an election if it keeps failing", function()
-    local c <close> = start("worker", { workers = { worker("a", true) } }, { a = { run_ms = 1000 } })
-    local bad = singleton.wait_for(c, "a").node
-    c:program("a")
-    c:program("a", { node = bad, run_ms = 10, code = 7, stderr = "no device" })
-    local good = singleton.wait_for(c, "a", bad).node
-    local problem = wait_problem(c, good, "worker/a", "exited with code 7")
-    t.eq(problem.severity, "error")
-    t.match(problem.remedy, "moonkeeper apps rollback worker$")
-    t.eq(t.ok(c:query("kv", "get", { key = "worker/workers/a" })).value.output, "no device")
-    wait_resolved(c, good, "worker/a")
-    t.eq(metric(c, good, 'worker_exits_total{app="worker",name="a"}'), 3)
-    t.eq(#c:events { name = "leader_ready" }, 1)
-  end, OPTIONS)
-
   for name, fail_disk in pairs(disk_faults) do
-    t.it(("in sticky mode keeps running with a %s disk and moves when it exits"):format(name), function()
-      local c <close> = start("worker", { workers = { worker("a", true) } }, { a = { run_ms = 30000 } })
+    t.it(("keeps running with a %s disk and moves when it exits"):format(name), function()
+      local c <close> = start("worker", { workers = { worker "a" } }, { a = { run_ms = 30000 } })
       local node = singleton.wait_for(c, "a").node
       fail_disk(c, node)
       c:run_for(40000)
@@ -306,16 +291,16 @@ t.describe("a worker", function()
       t.eq({ #runs, runs[1].code }, { 2, 0 })
       t.ne(runs[2].node, node)
       c:run_for(6000)
-      t.eq(find_problem(c, node, "worker/a"), nil, "no problem is reported from the node's outdated record")
+      t.eq(find_problem(c, node, PROBLEM), nil, "no problem is reported from the node's outdated record")
     end, OPTIONS)
   end
 
   t.it("is reconfigured node by node without overlapping runs or restarts of other workers", function()
-    local function config(changed) return { workers = { worker "a", worker("b", true), changed } } end
+    local function config(changed) return { workers = { worker "a", worker "b", changed } } end
     local c <close> = start("worker", config(worker "w"), { a = {}, b = {}, w = { stop_ms = 500 } })
-    for version, sticky in ipairs { false, true, true, false, true, false } do
+    for version = 1, 3 do
       for i = 1, 3 do
-        local changed = worker("w", sticky, tostring(version))
+        local changed = worker("w", tostring(version))
         t.eq(reload(c, (i + version) % 3 + 1, "worker", config(changed)), "reconfigured")
         c:run_for(1500)
       end
@@ -327,46 +312,26 @@ t.describe("a worker", function()
     t.eq({ #c:programs "a", #c:programs "b" }, { 1, 1 })
   end, OPTIONS)
 
-  t.it("is reported as not running even if its stale record shows it as running", function()
+  t.it("is reported by a node that has lost it in a partition", function()
     local c <close> = start("worker", { workers = { worker "a" } }, { a = {} })
-    local node, running = singleton.wait_for(c, "a").node, 'worker_running{app="worker",name="a"}'
+    local node, running = singleton.wait_for(c, "a").node, 'singleton_running{app="worker",name="worker/a"}'
     c:run_until(function() return metric(c, node, running) == 1 end, 10000, "the metric")
-    c:isolate(node) -- The node can neither update the record nor read the new leader's record.
-    t.match(wait_problem(c, node, "worker/a", "worker a is not running").remedy, "^Restore the quorum")
+    c:isolate(node)
+    t.match(wait_problem(c, node, PROBLEM, "may not be running").remedy, "has a quorum")
     t.eq(metric(c, node, running), 0)
     c:connect(node)
-    wait_resolved(c, node, "worker/a")
+    wait_resolved(c, node, PROBLEM)
   end, OPTIONS)
 
-  t.it("in sticky mode is not reported as stopped while an unreachable node holds its lease", function()
-    local config = { workers = { { name = "a", argv = { "a" }, sticky = true, lease_ms = 20000 } } }
-    local c <close> = start("worker", config, { a = {} })
-    local node = singleton.wait_for(c, "a").node
-    local other = node % 3 + 1
-    c:run_for(2000)
-    c:isolate(node)
-    local problem = wait_problem(c, other, "worker/a", "worker a")
-    t.eq(c:programs("a")[1].ended_ms, nil, "the worker is still running")
-    t.match(problem.cause, "worker a may not be running; its last node, n" .. node .. ", does not respond")
-    t.match(problem.remedy, "^Wait until the lease of n" .. node)
-    t.eq(find_problem(c, node, "worker/a"), nil, "the holder knows that the worker is running")
-    wait_resolved(c, other, "worker/a")
-  end, OPTIONS)
-
-  t.it("in sticky mode is reported as waiting for its old lease to expire after a host crash", function()
-    local c <close> = start("worker", { workers = { worker("a", true) } }, { a = {} })
+  t.it("is reported as waiting for its old lease to expire after a host crash", function()
+    local c <close> = start("worker", { workers = { worker "a" } }, { a = {} })
     local node = singleton.wait_for(c, "a").node
     c:run_for(2000)
     c:crash(node, { host = true })
     c:restart(node)
     c:run_for(100)
-    t.match(wait_problem(c, node, "worker/singleton/worker/a", "has not expired").remedy, "^Wait until")
-    t.match(wait_problem(c, node, "worker/a", "worker a is not running").remedy, "^Wait until")
-    for id = 1, 3 do c:isolate(id) end
-    c:run_for(6000)
-    t.match(find_problem(c, node, "worker/a").remedy, "^Restore the quorum")
-    c:heal()
-    wait_resolved(c, node, "worker/a")
+    t.match(wait_problem(c, node, PROBLEM, "has not expired").remedy, "^Wait until")
+    wait_resolved(c, node, PROBLEM)
   end, OPTIONS)
 end)
 

@@ -2,118 +2,6 @@
 -- test their guarantees under faults.
 local observe = require "lib.observer"
 
-observe("bundled:worker", "worker reports exits, recovery and removal", [=[
-> c:program("w", { run_ms = 1000, code = 3, stderr = "oh\n" })
->> worker = { name = "w", argv = { "w" }, restart_ms = 1000, give_up_after = 2, well_after_ms = 2000 }
->> start { prefix = "own", workers = { worker } }
->> wait(2.5)
-0s run: w ""
-2s run: w ""
-info: worker: started {worker=w}
-info: oh {job=w program=w stream=stderr}
-warn: worker: exited with code 3 {failures=1 retry_in_ms=1000 worker=w}
-info: worker: started {worker=w}
-info: oh {job=w program=w stream=stderr}
-history: worker_exited error worker w: exited with code 3
-metric worker_exits_total{name="w"} 1
-problem app/w warning: application "app": worker w failed: exited with code 3. See its output with moonkeeper
-    kv get own/workers/w. If a deployment caused the failure, run moonkeeper apps rollback app
-> wait(2) fields(get "own/workers/w", "state failures exits reason output")
->> show(get "own/given_up/n1".workers.w.reason)
-{exits=2 failures=2 output=oh
- reason=exited with code 3 state=waiting}
-exited with code 3
-warn: worker: exited with code 3 {failures=2 retry_in_ms=2000 worker=w}
-error: worker: failing, but no other node is eligible {reason=exited with code 3 worker=w}
-history: worker_exited error worker w: exited with code 3
-metric worker_exits_total{name="w"} 2
-problem app/w error: application "app": worker w failed: exited with code 3. See its output with moonkeeper kv
-    get own/workers/w. If a deployment caused the failure, run moonkeeper apps rollback app
-> c:program("w", { run_ms = 5000 })
->> wait(4)
->> fields(get "own/workers/w", "state failures exits exits_total reason")
->> show(get "own/given_up/n1", c:propose("kv", "protect", { prefix = "own/" }) ~= nil)
-{exits=0 exits_total=2 failures=0 state=running}
-nil true
-0s run: w ""
-info: worker: started {worker=w}
-metric worker_running{name="w"} 1
-problem app/w is gone
-> c:run_until(function() return get "own/workers/w".state == "waiting" end, 5000)
->> fields(get "own/workers/w", "state failures")
->> wait(5) -- The worker recovers, and the monitor sees it.
-{failures=1 state=waiting}
-2s run: w ""
-warn: worker: exited with code 0 {failures=1 retry_in_ms=1000 worker=w}
-info: worker: started {worker=w}
-history: worker_exited error worker w: exited with code 0
-metric worker_exits_total{name="w"} 3
-> start { prefix = "own", workers = { { name = "other", argv = { "missing" }, restart_ms = 9000 } } } wait(2)
-info: stopping process because its owner finished {program=w}
-warn: worker: not_found: cannot run missing: the scenario has no such program (c:program("missing", { ... }))
-    {failures=1 retry_in_ms=9000 worker=other}
-history: worker_exited error worker other: not_found: cannot run missing: the scenario has no such program
-    (c:program("missing", { ... }))
-metric worker_exits_total{name="other"} 1
-problem app/other warning: application "app": worker other failed: not_found: cannot run missing: the scenario
-    has no such program (c:program("missing", { ... })). See its output with moonkeeper kv get
-    own/workers/other. If a deployment caused the failure, run moonkeeper apps rollback app
-metric worker_exits_total{name="w"} is gone
-metric worker_running{name="w"} is gone
-]=])
-
-observe("bundled:worker", "worker delays and suspends a program that crashes its node", [=[
-> c:program("w", {})
->> start { avoid_ms = 20000, workers = { { name = "w", argv = { "w" }, give_up_after = 3 } } }
-0s run: w ""
-info: worker: started {worker=w}
-> function crash(seconds)
->>   c:crash(1)
->>   c:start()
->>   wait(seconds)
->>   fields(get "worker/workers/w", "state losses")
->> end
-> crash(0.5)
-{losses=1 state=running}
-0s run: w ""
-info: worker: started {worker=w}
-> crash(1.5)
-{losses=2 state=running}
-1s run: w ""
-warn: worker: delaying start after node failures {losses=2 retry_in_ms=1000 worker=w}
-info: worker: started {worker=w}
-> crash(2)
-{losses=3 state=given_up}
-error: worker: suspended after repeated node failures {losses=3 resume_with=moonkeeper workers start w
-    retry_in_ms=20000 worker=w}
-metric worker_given_up 1
-problem app/w error: application "app": worker w is suspended after repeated node failures. To resume it, run
-    moonkeeper workers start w
-> wait(20) fields(get "worker/workers/w", "state losses")
-{losses=2 state=running}
-18s run: w ""
-info: worker: started {worker=w}
-metric worker_given_up 0
-metric worker_running{name="w"} 1
-problem app/w is gone
-> crash(2)
-{losses=3 state=given_up}
-error: worker: suspended after repeated node failures {losses=3 resume_with=moonkeeper workers start w
-    retry_in_ms=20000 worker=w}
-metric worker_given_up 1
-metric worker_running{name="w"} 0
-problem app/w error: application "app": worker w is suspended after repeated node failures. To resume it, run
-    moonkeeper workers start w
-> delete "worker/workers/w" wait(3) fields(get "worker/workers/w", "state losses")
-{losses=0 state=running}
-0s run: w ""
-info: worker: resumed manually {worker=w}
-info: worker: started {worker=w}
-metric worker_given_up 0
-metric worker_running{name="w"} 1
-problem app/w is gone
-]=])
-
 observe("bundled:cron", "cron reports failures, retries and overruns", [=[
 > start { jobs = { { name = "j", schedule = "x", tz = "../x", argv = { "j" } } } }
 failed: config: jobs[1].schedule: cron expression 'x': found 1 field, expected 5: minute, hour, day of month,
@@ -497,9 +385,6 @@ info: singleton health changed {healthy=true singleton=vip/10.9.0.1}
 info: singleton acquired {singleton=vip/10.9.0.1}
 info: vip: address assigned {address=10.9.0.1/24 interface=eth0}
 history: singleton_acquired info n1 acquired the singleton vip/10.9.0.1
-metric vip_assignments_total{address="10.9.0.1"} 1
-metric vip_healthy{address="10.9.0.1"} 1
-metric vip_held{address="10.9.0.1"} 1
 problem app/10.9.0.1 error: application "app": cannot announce 10.9.0.1: `moonkeeper announce` failed with
     exit status 1. Grant CAP_NET_RAW and AF_PACKET to the node, as in conf/systemd/vip.conf
 > c:program("sh", { run_ms = 1 }) is_quiet.sh = false wait(9)
@@ -516,12 +401,6 @@ info: singleton acquired {singleton=vip/2001:db8::1}
 info: vip: address assigned {address=2001:db8::1/64 interface=eth0}
 history: singleton_released info n1 released the singleton vip/10.9.0.1: the singleton was stopped
 history: singleton_acquired info n1 acquired the singleton vip/2001:db8::1
-metric vip_assignments_total{address="2001:db8::1"} 1
-metric vip_healthy{address="2001:db8::1"} 1
-metric vip_held{address="2001:db8::1"} 1
-metric vip_assignments_total{address="10.9.0.1"} is gone
-metric vip_healthy{address="10.9.0.1"} is gone
-metric vip_held{address="10.9.0.1"} is gone
 problem app/10.9.0.1 is gone
 ]=])
 

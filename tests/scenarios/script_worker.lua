@@ -1,312 +1,313 @@
--- The bundled worker script: startup, restart, graceful stop and failover.
+-- The bundled worker script. failure_rule.lua has what it shares with other singletons.
+local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 local singleton = require "lib.singleton"
 
 t.requires "sim" -- for c:program()
 
-local function cluster(worker, more)
-  worker.name, worker.argv = worker.name or "web", worker.argv or { "web", "--port", "80" }
-  local config = { workers = { worker } }
-  for key, value in pairs(more or {}) do config[key] = value end
-  return t.cluster { n = 3, scripts = { "scripts/worker.lua" }, config = config }
+local URL = "http://127.0.0.1/"
+
+-- Returns the settings of a worker that runs the program with the same name.
+local function worker(name, settings)
+  settings = settings or {}
+  settings.name, settings.argv = name, settings.argv or { name }
+  return settings
 end
 
-local function starts(c, name)
-  local list = {}
-  for i, run in ipairs(c:programs(name)) do list[i] = run.started_ms end
-  return list
+local function start(workers, programs, n)
+  local c = t.cluster { n = n, scripts = { "bundled:worker" }, config = { workers = workers } }
+  for name, behavior in pairs(programs) do c:program(name, behavior) end
+  c:start()
+  c:wait_leader()
+  return c
 end
 
--- Returns the value of a key, or nil.
-local function kv(c, key)
-  local found, err = c:query("kv", "get", { key = key })
-  t.eq(err, nil)
-  return type(found) == "table" and found.value or nil
+local function set(c, key, value) t.ok(c:propose("kv", "set", { key = key, value = value })) end
+
+local function order(c, name, state)
+  set(c, "mk.control/singleton/worker/" .. name .. "/order", { state = state })
 end
 
-t.describe("worker", function()
-  t.it("stops without an error if it cannot update its record in time", function()
-    local c <close> = cluster { stop_ms = 300 }
-    c:program "web"
-    c:start()
-    singleton.wait_for(c, "web")
-    c:run_for(100)
-    c:inject { fault = "lose_request", kind = "write", subject = "^worker/workers/" }
-    t.ok(c:transfer())
-    t.eq(c:events { name = "error" }, {})
-  end)
+local function problems(c, node)
+  local causes = {}
+  for i, problem in ipairs(t.ok(c:node(node):status()).problems) do causes[i] = problem.cause end
+  return table.concat(causes, "\n")
+end
 
-  t.it("runs on the current leader and publishes its location", function()
-    local c <close> = cluster { stop_ms = 500, well_after_ms = 100 }
-    c:program("web", { stop_ms = 100 })
-    c:start()
-    for _ = 1, 5 do
-      local run = singleton.wait_for(c, "web")
-      t.eq(run.node, c:wait_leader().id)
-      t.eq(run.arguments, "--port 80")
-      c:run_until(function() return (kv(c, "worker/workers/web") or {}).pid == run.pid end, 2000, "the key")
-      t.eq(kv(c, "worker/workers/web").node, "n" .. run.node)
-      c:run_until(function() return kv(c, "worker/workers/web").failures == 0 end, 2000, "a stable run")
-      c:crash(run.node)
-      singleton.wait_for(c, "web", run.node)
-      c:restart(run.node)
-    end
-    t.eq(#c:check_no_overlap { program = "web" }, 6)
-    c:check_token_order { program = "web" }
-  end, { seeds = 10 })
+local function entry_of(c, node) return t.ok(c:node(node):status()).apps[1].singletons[1] end
 
-  t.it("stops gracefully before the next instance starts", function()
-    local c <close> = cluster { stop_ms = 4000 }
-    c:program("web", { stop_ms = 3000 })
-    c:start()
-    local first = singleton.wait_for(c, "web")
-    c:run_for(100)
-    c:stop(first.node)
-    singleton.wait_for(c, "web", first.node)
-    local runs = c:check_no_overlap { program = "web" }
-    t.eq(runs[1].code, 0)
-    t.ge(runs[1].ended_ms - runs[1].started_ms, 3000)
-    t.gt(runs[2].token, runs[1].token)
-  end, { seeds = 10 })
+local function list_nodes(c, name)
+  local nodes = {}
+  for i, run in ipairs(c:check_no_overlap { program = name }) do nodes[i] = run.node end
+  return nodes
+end
 
-  t.it("restarts with capped exponential backoff that resets after a stable run", function()
-    local c <close> = cluster { restart_ms = 100, restart_max_ms = 1000, well_after_ms = 500,
-      give_up_after = 0 }
-    c:program("web", { run_ms = 50, code = 1 })
-    c:start()
-    c:run_until(function() return #c:programs("web") >= 7 end, 20000)
-    local at, pauses = starts(c, "web"), {}
-    for i = 2, 7 do pauses[i - 1] = at[i] - at[i - 1] - 50 end
-    for i, expected in ipairs { 100, 200, 400, 800, 1000, 1000 } do
-      t.ge(pauses[i], expected)
-      t.le(pauses[i], expected + 60)
-    end
-    c:program("web", { run_ms = 600, code = 1 })
-    c:run_until(function() return #c:programs("web") >= 9 end, 20000)
-    at = starts(c, "web")
-    t.le(at[9] - at[8] - 600, 160)
-  end)
+t.it("a worker keeps running through a change of leader, and stops gracefully before it moves", function()
+  local c <close> = start({ worker("a", { argv = { "a", "--port", "80" } }) }, { a = { stop_ms = 3000 } })
+  local first = singleton.wait_for(c, "a")
+  t.ok(c:transfer())
+  c:run_for(1000)
+  t.eq({ first.arguments, entry_of(c, first.node).pid, #c:programs "a" }, { "--port 80", first.pid, 1 })
+  c:stop(first.node)
+  singleton.wait_for(c, "a", first.node)
+  t.eq(c:check_no_overlap({ program = "a" })[1].code, 0)
+  c:check_token_order { program = "a" }
+end, { seeds = 10 })
 
-  t.it("transfers leadership away from a host on which the program keeps failing", function()
-    local c <close> = cluster { restart_ms = 100, give_up_after = 3 }
-    c:program("web")
-    c:start()
-    local bad = singleton.wait_for(c, "web").node
-    c:program("web", { run_ms = 10, code = 127, node = bad })
-    c:transfer(bad % 3 + 1)
-    singleton.wait_for(c, "web", bad)
-    t.ok(c:transfer(bad))
-    local run = singleton.wait_for(c, "web", bad)
-    t.eq(kv(c, "worker/given_up/n" .. bad).workers.web.reason, "exited with code 127")
-    local mark = c:now_ms()
-    c:run_for(60000)
-    t.eq(#c:events { name = "leader_ready", since_ms = mark }, 0)
-    t.eq(c:leader().id, run.node)
-    c:check_no_overlap { program = "web" }
-  end, { seeds = 10, timeout_ms = 200000 })
+t.it("a worker that had stayed up restarts in place once, and then moves", function()
+  local c <close> = start({ worker "a" }, {})
+  local lifetimes_ms = { 3000, 15000, 3000, math.huge }
+  c:program("a", function() return { run_ms = lifetimes_ms[#c:programs "a"], code = 1 } end)
+  c:run_until(function() return c:programs("a")[4] end, 30000, "the fourth run")
+  local runs = c:check_no_overlap { program = "a" }
+  t.eq({ runs[2].node, runs[3].node }, { runs[1].node, runs[1].node })
+  t.ne(runs[4].node, runs[1].node)
+  for i = 2, 4 do t.le(runs[i].started_ms - runs[i - 1].ended_ms, 500) end
+end)
 
-  t.it("treats a missing executable as a failure", function()
-    local c <close> = cluster { restart_ms = 100, give_up_after = 2 }
-    c:program("web", { node = 2 })
-    c:start()
-    local run = singleton.wait_for(c, "web")
-    t.eq(run.node, 2)
-    for _, key in ipairs { "worker/given_up/n1", "worker/given_up/n3" } do
-      local record = kv(c, key)
-      if record then t.match(record.workers.web.reason, "cannot run web") end
-    end
-  end, { seeds = 10 })
+t.it("a worker that exits at its start moves at once, and only to permitted nodes", function()
+  local c <close> = start({ worker("a", { nodes = { "n1", "n3" } }) }, { a = { run_ms = 100 } })
+  c:run_until(function() return c:programs("a")[2] end, 5000, "the second run")
+  t.eq(list_nodes(c, "a")[1] + list_nodes(c, "a")[2], 4)
+end)
 
-  t.it("tries each node once and then stops transferring leadership for avoid_ms [slow]", function()
-    local c <close> = cluster({ restart_ms = 100, restart_max_ms = 1000, give_up_after = 3 },
-      { avoid_ms = 300000 })
-    c:program("web", { run_ms = 10, code = 1 })
+t.describe("a worker with a check", function()
+  local function start_checked(settings)
+    local c, server = t.cluster { scripts = { "bundled:worker" }, config = { workers = { settings } } }, {}
+    c:program "a"
+    c:http_server(URL, function(node)
+      server[node.id] = true
+      return { status = server.status or 503 }
+    end)
     c:start()
-    c:run_for(30000)
-    t.le(#c:events { name = "leader_ready" }, 3)
-    local mark, before = c:now_ms(), #c:programs("web")
-    c:run_for(200000)
-    t.eq(#c:events { name = "leader_ready", since_ms = mark }, 0)
-    t.ge(#c:programs("web"), before + 100)
-    c:run_for(200000)
-    t.ge(#c:events { name = "leader_ready", since_ms = mark }, 1)
-  end, { seeds = 3, timeout_ms = 600000 })
-
-  t.it("clears a node's failure record after a stable run", function()
-    local c <close> = cluster { restart_ms = 100, give_up_after = 2, well_after_ms = 1000 }
-    c:program("web", { run_ms = 10, code = 1 })
-    c:start()
-    c:run_until(function() return kv(c, "worker/given_up/n" .. c:wait_leader().id) end, 20000)
-    c:program("web")
-    local run = singleton.wait_for(c, "web")
-    c:run_for(1500)
-    t.eq(kv(c, "worker/given_up/n" .. run.node), nil)
-  end, { seeds = 5 })
-
-  -- For `ms` milliseconds, crashes every node that starts the program. Returns the number of
-  -- crashes.
-  local function poison(c, name, ms)
-    local end_ms, killed = c:now_ms() + ms, {}
-    while c:now_ms() < end_ms do
-      for _, run in ipairs(c:programs(name)) do
-        if not run.ended_ms and not killed[run.started_ms] and c:node(run.node):alive() then
-          killed[run.started_ms] = true
-          killed[#killed + 1] = run
-          c:crash(run.node, { auto_restart = true })
-        end
-      end
-      c:run_for(20)
-    end
-    return #killed
+    return c, server, singleton.wait_for(c, "a").node
   end
 
-  t.it("is disabled after it crashes several leaders, until its record is deleted [slow]", function()
-    local c <close> = t.cluster { n = 3, scripts = { "scripts/worker.lua" }, config = {
-      avoid_ms = 300000, workers = { { name = "good", argv = { "good" } },
-        { name = "poison", argv = { "poison" } } } } }
-    c:program("poison")
-    c:program("good")
-    c:start()
-    t.eq(poison(c, "poison", 100000), 5)
-    t.eq(kv(c, "worker/workers/poison").state, "given_up")
-    t.eq(kv(c, "worker/workers/poison").losses, 5)
-    t.eq(kv(c, "worker/workers/good").failures, 0, "the other worker is not suspended")
-    t.eq(c:wait_leader():metrics()['moonkeeper_script_worker_given_up{app="worker"}'], 1)
-    c:run_until(function()
-      for _, problem in ipairs(c:wait_leader():status().problems) do
-        if problem.cause:find "worker poison is suspended" then return true end
-      end
-    end, 2000, "a status alert")
-    c:transfer()
-    t.eq(poison(c, "poison", 20000), 0, "the next leader does not start the worker")
-    t.ok(c:propose("kv", "delete", { key = "worker/workers/poison" }))
-    singleton.wait_for(c, "poison")
-    c:check_no_overlap { program = "good" }
-  end, { seeds = 3, timeout_ms = 600000 })
-
-  t.it("is resumed when avoid_ms has elapsed or its command is changed [slow]", function()
-    local c <close> = cluster({ give_up_after = 3 }, { avoid_ms = 60000 })
-    c:program("web")
-    c:program("fixed")
-    c:start()
-    t.eq(poison(c, "web", 50000), 3)
-    t.eq(poison(c, "web", 60000), 1)
-    for id = 1, 3 do
-      c:reload(id, { scripts = { "scripts/worker.lua" },
-        config = { workers = { { name = "web", argv = { "fixed" } } } } })
-    end
-    singleton.wait_for(c, "fixed")
-  end, { seeds = 3, timeout_ms = 600000 })
-
-  t.it("is resumed when a node that appeared to have crashed responds again", function()
-    local c <close> = cluster { give_up_after = 1 }
-    c:program("web")
-    c:start()
-    local paused = singleton.wait_for(c, "web").node
-    c:pause(paused)
+  t.it("is starting until it passes, and restarts after `fall` failures", function()
+    local c <close>, server, node = start_checked(worker("a", { fall = 3, check = { http = URL } }))
     c:run_for(5000)
-    t.eq(#c:programs("web"), 1)
-    c:resume(paused)
-    c:run_until(function() return #c:programs("web") == 2 end, 3000, "the next attempt")
+    t.eq(entry_of(c, node).state, "starting")
+    server.status = 200
+    c:run_for(4000)
+    t.eq(entry_of(c, node).has_stayed_up, true)
+    for _, failing_ms in ipairs { 2000, 2000, 3100 } do
+      t.eq(#c:programs "a", 1)
+      server.status = 503
+      c:run_for(failing_ms)
+      server.status = 200
+      c:run_for(2000)
+    end
+    t.eq(list_nodes(c, "a"), { node, node })
+    t.eq(server[node % 3 + 1], nil, "a standby runs no check")
   end)
 
-  t.it("moves to another node after an interrupted attempt is followed by a failure", function()
-    local c <close> = cluster { give_up_after = 1 }
-    c:program("web")
-    c:start()
-    local bad = singleton.wait_for(c, "web").node
-    c:program("web", { run_ms = 10, code = 1, node = bad })
-    c:pause(bad)
-    c:run_for(850) -- longer than the lease, but shorter than the election timeout
-    c:resume(bad)
-    singleton.wait_for(c, "web", bad)
-    t.eq(kv(c, "worker/given_up/n" .. bad).workers.web.reason, "exited with code 1")
+  t.it("moves if it does not pass within start_ms", function()
+    local c <close>, _, node = start_checked(worker("a", { start_ms = 3000, check = { http = URL } }))
+    t.ge(singleton.wait_for(c, "a", node).started_ms - c:programs("a")[1].started_ms, 3000)
+    c:run_for(500)
+    t.match(problems(c, node), "status 503 %(raise start_ms")
   end)
+end)
 
-  t.it("fails over each time the leader is paused, and is not suspended [slow]", function()
-    local c <close> = cluster {}
-    c:program("web")
-    c:start()
-    local run = singleton.wait_for(c, "web")
-    for _ = 1, 8 do
-      c:pause(run.node)
-      local next_run = singleton.wait_for(c, "web", run.node)
-      c:resume(run.node)
-      run = next_run
-    end
-    c:check_no_overlap { program = "web" }
-  end, { seeds = 5, timeout_ms = 300000 })
+t.it("a long stop_ms does not delay the failover after a partition", function()
+  local c <close> = start({ worker("a", { stop_ms = 600000 }) }, { a = { ignores_stop = true } })
+  local node, failed_ms = singleton.wait_for(c, "a").node, c:now_ms()
+  c:isolate(node)
+  t.lt(singleton.wait_for(c, "a", node).started_ms - failed_ms, 8000)
+  c:check_no_overlap { program = "a" }
+end, { seeds = 10 })
 
-  t.it("restarts immediately when a paused leader regains its lease", function()
-    local c <close> = t.cluster { n = 1, scripts = { "scripts/worker.lua" },
-      config = { workers = { { name = "web", argv = { "web" }, restart_ms = 100 } } } }
-    c:program("web")
-    c:start()
-    for lost = 1, 2 do -- After two crashes, workers are started one at a time.
-      c:run_until(function() return #c:programs("web") == lost end, 5000, "a worker")
-      c:crash(1)
-      c:restart(1)
-    end
-    c:run_until(function() return #c:programs("web") == 3 end, 5000, "a trial run")
+t.it("a worker is reported and delays a drain while it is stopping, even if it was removed", function()
+  local c <close> = t.cluster {}
+  local function deploy(...)
+    return c:deploy("w", "bundled:worker", { config = { workers = { ... } }, trial_ms = 0 })
+  end
+  c:program("a", { stop_ms = 20000 })
+  c:program "b"
+  c:start()
+  t.ok(deploy(worker("a", { stop_ms = 600000, nodes = { "n1" } }), worker "b"))
+  local run = singleton.wait_for(c, "a")
+  c:run_for(1000)
+  local removal = mk.task.spawn(deploy, worker "b")
+  c:run_until(function() return entry_of(c, 1).state == "stopping" end, 5000, "the stop")
+  t.eq(entry_of(c, 1).pid, run.pid)
+  t.match(select(2, c:drain(1, 1000)).message, "singleton worker/a is stopping")
+  t.ok(removal:join())
+  t.eq(c:programs("a")[1].code, 0)
+end, { timeout_ms = 200000 })
+
+t.it("a worker that is stopping for a restart of its app is not reported as a problem", function()
+  local c <close> = start({ worker("a", { stop_ms = 600000 }) }, { a = { stop_ms = 10000 } })
+  local node = singleton.wait_for(c, "a").node
+  local reload = mk.task.spawn(c.reload, c, node, { force = true })
+  c:run_for(9000)
+  t.eq(problems(c, node % 3 + 1), "")
+  t.ok(reload:join())
+end)
+
+t.it("a worker waits for a process slot, which is reported but is not a failure", function()
+  local c <close> = start({ worker "a" }, { a = {}, hog = {} }, 1)
+  singleton.wait_for(c, "a")
+  order(c, "a", "stopped")
+  c:run_for(500)
+  t.ok(c:deploy("filler", "scripts/filler.lua", { trial_ms = 0 }))
+  t.ok(c:node(1):eval [[
+    mk.emit "filler.start"
+    repeat until not mk.exec.spawn({ "hog" }, { stdout = "drop", stderr = "drop" })
+    return true
+  ]])
+  c:run_for(500)
+  order(c, "a", nil)
+  c:run_for(11000)
+  t.match(problems(c, 1), "worker/a is not working .* waiting for a process slot")
+  t.ok(c:remove_app "filler")
+  c:run_for(3000)
+  t.eq({ #c:programs "a", problems(c, 1), entry_of(c, 1).failure }, { 2, "" })
+end)
+
+t.it("a stopped worker does not keep its only node from being drained, nor start there", function()
+  local c <close> = start({ worker("a", { nodes = { "n1" } }) }, { a = { stop_ms = 2000 } })
+  singleton.wait_for(c, "a")
+  order(c, "a", "stopped")
+  t.ok(c:drain(1, 5000))
+  t.ok(c:programs("a")[1].ended_ms)
+  order(c, "a", nil)
+  c:run_for(3000)
+  t.eq(#c:programs "a", 1)
+end)
+
+t.it("a node with an outdated view of the orders does not start stopped work", function()
+  local c <close> = start({ worker "b" }, { a = {}, b = {} }, 1)
+  order(c, "a", "stopped")
+  t.ok(c:node(1):eval [[
+    require("moonkeeper.singleton.orders").get = function() return { version = 0 } end
+    return mk.singleton("worker/a", function() mk.exec.run { "a" } end) and true
+  ]])
+  c:run_for(1000)
+  t.eq(#c:programs "a", 0)
+  order(c, "a", nil)
+  singleton.wait_for(c, "a")
+end)
+
+t.it("a node that is partitioned after each start does not count as lost [slow]", function()
+  local c <close> = start({ worker("a", { nodes = { "n1" } }) }, { a = {} })
+  for number = 1, 7 do
+    c:run_until(function() return c:programs("a")[number] end, 3000, "the start")
+    c:isolate(1)
     c:pause(1)
-    c:run_for(1000) -- longer than its lease
+    c:run_for(8000)
     c:resume(1)
-    c:run_until(function() return #c:programs("web") == 4 end, 5000, "the next attempt")
-    t.eq(c:programs("web")[4].token, c:programs("web")[3].token)
-    c:check_no_overlap { program = "web" }
-  end, { seeds = 5 })
+    c:run_for(12000)
+    c:heal()
+  end
+end, { timeout_ms = 200000 })
 
-  t.it("does not count attempts ended by a leadership transfer", function()
-    local c <close> = cluster { stop_ms = 500, give_up_after = 2 }
-    c:program("web", { stop_ms = 100 })
-    c:start()
-    local run = singleton.wait_for(c, "web")
-    for _ = 1, 6 do
-      t.ok(c:transfer(run.node % 3 + 1))
-      run = singleton.wait_for(c, "web", run.node)
+t.it("a node deletes only its own records of past starts", function()
+  local c <close> = start({ worker "a" }, { a = {} }, 1)
+  singleton.wait_for(c, "a")
+  local prefix = "lock/singleton/worker/a/start="
+  set(c, prefix .. 1, { process = c:node(1):eval "mk.job.process_id()" })
+  set(c, prefix .. 2, { process = "lost" })
+  c:run_for(500)
+  local function exists(token) return t.ok(c:query("kv", "get", { key = prefix .. token })).value ~= nil end
+  t.eq({ exists(1), exists(2) }, { false, true })
+  c:run_for(10000)
+  t.eq(t.ok(c:query("kv", "list", { prefix = prefix })).items, {})
+end)
+
+t.it("malformed records neither fail the app nor stop the worker", function()
+  local c <close> = start({ worker "a" }, { a = {} }, 1)
+  local odd = { state = {}, reset = 0 / 0, token = {}, due_ms = "x", process = {} }
+  for _, value in ipairs { 7, "text", odd } do
+    for _, key in ipairs { "mk.control/singleton/worker/a/order", "mk.control/singleton/worker/a/reset",
+      "mk.control/singleton/worker/a", "mk.control/worker/worker/a", "lock/singleton/worker/a/start=1",
+      "lock/singleton/worker/a/start=99999999999999999999" } do
+      set(c, key, value)
     end
-    t.eq(#c:check_no_overlap { program = "web" }, 7)
-  end, { seeds = 5 })
+    t.ok(c:reload(1, { force = true }))
+    c:run_for(3000)
+    t.eq({ entry_of(c, 1).state, problems(c, 1) }, { "running", "" })
+  end
+end)
 
-  t.it("supervises several processes independently", function()
-    local c <close> = t.cluster { n = 3, scripts = { "scripts/worker.lua" }, config = { workers = {
-      { name = "a", argv = { "a" } }, { name = "b", argv = { "b" }, restart_ms = 100 } } } }
-    c:program("a")
-    c:program("b", { run_ms = { 100, 300 } })
-    c:start()
-    c:run_until(function() return #c:programs("b") >= 3 end, 10000)
-    t.eq(#c:programs("a"), 1)
-    c:crash(c:leader().id)
-    singleton.wait_for(c, "a", c:programs("a")[1].node)
-    c:check_no_overlap { program = "a" }
-    c:check_no_overlap { program = "b" }
-  end, { seeds = 5 })
+t.it("workers and services that release 0.4 has stopped stay stopped until they are started", function()
+  local c <close> = t.cluster {}
+  c:program "a"
+  c:start()
+  c:wait_leader()
+  local record = { state = "stopped", user = "ann", undo = "workers start a --prefix p", action = "stopped" }
+  set(c, "mk.control/worker/p/a", record)
+  set(c, "mk.control/service/web", record)
+  set(c, "mk.control/service/db", { state = "unmanaged", token = 5 })
+  t.ok(c:deploy("w", "bundled:worker",
+    { config = { prefix = "p", workers = { worker "a" } }, trial_ms = 1000 }))
+  local states = {}
+  for _, item in ipairs(t.ok(c:query("kv", "list", { prefix = "mk.control/" })).items) do
+    states[item.key:sub(#"mk.control/" + 1)] = item.value.state
+  end
+  t.eq(states, { ["singleton/p/a/order"] = "stopped", ["singleton/service/web/order"] = "stopped",
+    ["service/db"] = "unmanaged" })
+  t.eq(#c:programs "a", 0)
+  set(c, "mk.control/singleton/p/a/order", {})
+  singleton.wait_for(c, "a")
+end)
 
-  t.it("reports an invalid setting by name and leaves the node running [slow]", function()
-    local function failure(config)
-      local c <close> = t.cluster { n = 1, scripts = { "scripts/worker.lua" }, config = config }
-      c:allow_errors "config"
-      c:start()
-      c:wait_leader()
-      c:run_until(function() return c:node(1):status().apps[1].state ~= "starting" end, 2000)
-      local app = c:node(1):status().apps[1]
-      t.eq(app.state, "failed")
-      return app.error
+t.it("a healthy worker recovers although a neighbor keeps crashing their only node [slow]", function()
+  local c <close> = start({ worker "good", worker "poison" }, { good = {}, poison = {} }, 1)
+  local crashes, good_ms = 0, 0
+  for _ = 1, 3000 do
+    c:run_for(200)
+    local runs = c:programs "poison"
+    if runs[crashes + 1] then
+      c:run_for(500)
+      c:crash(1, { auto_restart = true })
+      crashes = crashes + 1
     end
-    local function failure_of(...) return failure { workers = { ... } } end
-    t.match(failure {}, "workers is missing")
-    t.match(failure_of { name = "a", argvs = { "a" } }, "workers%[1%]%.argvs'; did you mean 'argv'")
-    t.match(failure_of { name = "a" }, "workers%[1%]%.argv is missing")
-    t.match(failure_of { name = "a", argv = {} }, "workers%[1%]%.argv must have at least 1")
-    t.match(failure_of { name = "a/b", argv = { "a" } }, "name must contain only letters")
-    t.match(failure_of { name = "a", argv = { "a" }, stop_signal = "FOO" }, "stop_signal must be one of TERM")
-    t.match(failure_of { name = "a", argv = { "a" }, sticky = false, labels = { "x" } },
-      "workers%[1%]: a worker with nodes or labels cannot follow the leader")
-    t.match(failure_of { name = "a", argv = { "a" }, env = { ["A=B"] = "" } },
-      "env: invalid variable name 'A=B'")
-    t.match(failure_of({ name = "a", argv = { "a" } }, { name = "a", argv = { "b" } }),
-      "config: workers%[2%]%.name must be unique, but workers%[1%]%.name is also 'a'")
-  end)
+    runs = c:programs "good"
+    if runs[1] and not runs[#runs].ended_ms then good_ms = good_ms + 200 end
+  end
+  t.le(crashes, 9)
+  t.ge(good_ms, 300000)
+end, { seeds = 5, timeout_ms = 1000000 })
+
+t.it("100 workers are spread over the nodes, and survive a drain [slow]", function()
+  local workers = {}
+  for i = 1, 100 do workers[i] = worker("w" .. i, { argv = { "w", tostring(i) } }) end
+  local c <close> = start(workers, { w = {} })
+  local function count_running()
+    local counts = { 0, 0, 0 }
+    for _, run in ipairs(c:programs "w") do
+      if not run.ended_ms then counts[run.node] = counts[run.node] + 1 end
+    end
+    return counts
+  end
+  c:run_for(3000)
+  t.eq(#c:programs "w", 100)
+  t.le(math.max(table.unpack(count_running())), 40)
+  t.ok(c:drain(1))
+  c:run_for(500)
+  local counts = count_running()
+  t.eq({ counts[1], counts[2] + counts[3], problems(c, 2) }, { 0, 100, "" })
+end)
+
+t.it("an invalid or removed setting is reported by name [slow]", function()
+  local function failure(...)
+    local c <close> = t.cluster { n = 1, scripts = { "bundled:worker" }, config = { workers = { ... } } }
+    c:allow_errors "config"
+    c:start()
+    c:wait_leader()
+    c:run_until(function() return c:node(1):status().apps[1].state == "failed" end, 2000)
+    return c:node(1):status().apps[1].error
+  end
+  t.match(failure { name = "a", argvs = { "a" } }, "workers%[1%]%.argvs'; did you mean 'argv'")
+  t.match(failure { name = "a", argv = {} }, "workers%[1%]%.argv must have at least 1")
+  t.match(failure(worker "a/b"), "name must contain only letters")
+  t.match(failure(worker("a", { stop_signal = "FOO" })), "stop_signal must be one of TERM")
+  t.match(failure(worker("a", { sticky = false })), "sticky has been removed; .* bundled:leader")
+  t.match(failure(worker("a", { check = {} })), "exactly one of http and argv")
+  t.match(failure(worker("a", { check = { http = "u" } })), "must be a URL")
+  t.match(failure(worker("a", { env = { ["A=B"] = "" } })), "env: invalid variable name 'A=B'")
+  t.match(failure(worker "a", worker "a"), "workers%[2%]%.name must be unique")
 end)
 
 t.describe("the API documentation example", function()

@@ -4,7 +4,7 @@ local t = require "moonkeeper.test"
 t.requires "sim"
 
 local WITNESS = 3
-local CONFIG = { workers = { { name = "sticky", argv = { "sticky" }, sticky = true } } }
+local CONFIG = { workers = { { name = "free", argv = { "free" } } } }
 local PROGRAMS = { programs = { { name = "bound", argv = { "bound" } } } }
 
 local c
@@ -31,7 +31,7 @@ local function count_loads() return #c:events { name = "reload", node = WITNESS 
 t.before_each(function()
   c = t.cluster {}
   c:program "bound"
-  c:program "sticky"
+  c:program "free"
   c:start()
   c:run_for(1000)
   set_witness "witness"
@@ -103,7 +103,7 @@ end)
 t.it("holds no singleton of a local app", function()
   c:program "own"
   t.ok(c:reload(WITNESS, { scripts = { { script = "bundled:worker", name = "own" } },
-    config = { prefix = "own", workers = { { name = "own", argv = { "own" }, sticky = true } } } }))
+    config = { prefix = "own", workers = { { name = "own", argv = { "own" } } } } }))
   c:run_for(10000)
   t.eq(c:programs "own", {})
   set_witness(nil)
