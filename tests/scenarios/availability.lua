@@ -59,16 +59,6 @@ it("vip", "a check that has detected the fault is evidence of the repair", funct
   work:wait_working(3000, 1)
 end)
 
-it("singleton service worker vip", "an outage is an error until any host is fixed [slow]", function(work, c)
-  work:set_broken(1, 2, 3)
-  c:run_for(13000)
-  expect_errors(work, 60000)
-  work:set_broken(1, 2)
-  work:wait_working(32000)
-  c:run_for(12000)
-  t.eq(work:problems "error", "")
-end)
-
 it("singleton", "attempts that last a few seconds do not hide an outage", function(work, c)
   work.fails_after_ms = 4000
   work:set_broken(1, 2, 3)
@@ -188,9 +178,9 @@ it("worker", "a restart does not wait for other work to stop [slow]", function(w
 end)
 
 it("worker", "a reset ends its backoff, but does not restart it", function(work, c)
-  work:deploy { restart_ms = 60000 }
   work:set_broken(1, 2, 3)
-  c:run_for(3000)
+  c:run_for(20000)
+  c:run_until(function() return not work:find_node() end, 5000, "the backoff")
   work:set_broken()
   t.eq(work:find_working(), nil)
   work:reset()

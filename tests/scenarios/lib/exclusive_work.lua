@@ -3,20 +3,32 @@ local Hosts = require "lib.systemd_hosts"
 local t = require "moonkeeper.test"
 
 local ADDRESS, UNIT, URL = "10.0.0.100", "nginx.service", "http://127.0.0.1/"
+local ROUND_MS = 320000 -- longest pause between rounds of leadership transfers, and one round
+local BAD_CHECK = { check = { http = "http://127.0.0.1:8/" } }
 
+-- `name` is that of the singleton. The work runs the program "web", or else has a `part` on its host. `list`
+-- is the setting that has the `entry`. `detect_ms` is the time that an attempt on a broken host can take
+-- beyond 1 s, and `host_failure_ms` is the longest interruption after a host failure. `typo` has settings
+-- with which the work runs nowhere. The other durations replace the defaults of failure_rule.lua.
 local KINDS = {
-  singleton = { name = "web", script = "tests/scenarios/scripts/web_singleton.lua", mock = "web" },
+  singleton = { name = "web", script = "tests/scenarios/scripts/web_singleton.lua", mock = "web",
+    host_failure_ms = 12000, typo = { program = "wbe" } },
   worker = { name = "worker/web", script = "bundled:worker", mock = "web", list = "workers",
-    entry = { name = "web", argv = { "web" }, sticky = true } },
+    entry = { name = "web", argv = { "web" } }, host_failure_ms = 8000, typo = { argv = { "wbe" } } },
   leader = { script = "bundled:leader", mock = "web", list = "programs",
-    entry = { name = "web", argv = { "web" } } },
+    entry = { name = "web", argv = { "web" } }, host_failure_ms = 2500, repair_ms = ROUND_MS },
+  while_leader = { script = "tests/scenarios/scripts/web_on_leader.lua", mock = "web",
+    host_failure_ms = 2500, repair_ms = ROUND_MS },
   vip = { name = "vip/" .. ADDRESS, script = "bundled:vip", mock = URL, part = ADDRESS, list = "addresses",
-    entry = { address = ADDRESS .. "/24", interface = "eth0", check = { http = URL }, prefer = { "n1" } } },
+    entry = { address = ADDRESS .. "/24", interface = "eth0", check = { http = URL }, prefer = { "n1" } },
+    detect_ms = 2000, host_failure_ms = 7000, typo = BAD_CHECK },
   service = { name = "service/web", script = "bundled:service", mock = URL, part = UNIT, list = "services",
-    entry = { name = "web", units = { UNIT }, check = { http = URL }, prefer = { "n1" } } },
+    entry = { name = "web", units = { UNIT }, check = { http = URL }, prefer = { "n1" } },
+    detect_ms = 11000, max_outage_ms = 30000, host_failure_ms = 9000, typo = BAD_CHECK,
+    repair_ms = 115000 }, -- Without start_ms, an attempt on a broken host can be extended to 90 s.
 }
 
-local Work = {}
+local Work = { KINDS = KINDS }
 Work.__index = Work
 
 function Work:__close() self.c:close() end
@@ -61,8 +73,8 @@ end
 -- Returns the causes, or another field, of the problems of all nodes that have a severity, one per line.
 function Work:problems(severity, field)
   local causes = {}
-  for id = 1, 3 do
-    for _, problem in ipairs(t.ok(self.c:node(id):status()).problems) do
+  for _, node in ipairs(self.c:nodes()) do
+    for _, problem in ipairs(node:alive() and t.ok(node:status()).problems or {}) do
       if problem.severity == severity then causes[#causes + 1] = problem[field or "cause"] end
     end
   end
@@ -75,20 +87,25 @@ end
 
 function Work:reset() control(self, self.kind.name .. "/reset", { reset = self.kind.name }) end
 
+function Work:order(state) control(self, self.kind.name .. "/order", { state = state, user = "ann" }) end
+
 function Work:move(id)
   local holder = t.ok(self.c:query("kv", "get", { key = "lock/singleton/" .. self.kind.name .. "/holder" }))
   control(self, self.kind.name, { token = holder.version, node = "n" .. id, user = "ann" })
 end
 
--- Deploys the work with additional settings. Further arguments are other entries of its list.
-function Work:deploy(settings, ...)
+-- Deploys the work with additional settings, and returns the results of c:deploy(). Further arguments are
+-- other entries of its list.
+function Work:try_deploy(settings, ...)
   local entry = {}
   for _, source in ipairs { self.kind.entry or {}, settings or {} } do
     for name, value in pairs(source) do entry[name] = value end
   end
   local config = self.kind.list and { [self.kind.list] = { entry, ... } } or entry
-  t.ok(self.c:deploy("web", self.kind.script, { config = config, trial_ms = 1000 }))
+  return self.c:deploy("web", self.kind.script, { config = config, trial_ms = self.trial_ms or 1000 })
 end
+
+function Work:deploy(...) t.ok(self:try_deploy(...)) end
 
 -- Returns the work, its cluster and the node on which it is up.
 function Work.start(kind, settings)
@@ -102,7 +119,8 @@ function Work.start(kind, settings)
     if self.broken[node.id] then return { run_ms = self.fails_after_ms or 300, code = 1 } end
     return { run_ms = math.huge }
   end)
-  if kind == "leader" then c:allow_errors "web exited" end
+  c:program "other"
+  if not self.kind.name then c:allow_errors "web exited" end
   c:start()
   self:deploy(settings)
   c:run_for(12000)

@@ -7,7 +7,7 @@ mk.singleton("web", function(held)
     mk.task.sleep(hang_ms)
     return held:fail "timeout"
   end
-  local process = mk.exec.spawn { "web" }
+  local process = mk.exec.spawn { mk.config.get("program", "web") }
   if process then process:wait() end
   held:fail "web has exited"
-end, { prefer = { "n1" } })
+end, { prefer = { "n1" }, nodes = mk.config.get "nodes", labels = mk.config.get "labels" })
