@@ -52,12 +52,12 @@ def compare_times(current, baseline, rounds=15):
 DAY_SCENARIO = """
 local t = require "moonkeeper.test"
 local MINUTES = %d
-t.it("a cron job and a sticky worker", function()
+t.it("a cron job and a worker", function()
   local c <close> = t.cluster { scripts = {
     { script = "bundled:cron",
       config = { jobs = { { name = "job", schedule = "* * * * *", argv = { "job" } } } } },
     { script = "bundled:worker",
-      config = { workers = { { name = "web", argv = { "web" }, sticky = true } } } },
+      config = { workers = { { name = "web", argv = { "web" } } } } },
   } }
   c:program("job", { run_ms = 1000 })
   c:program "web"

@@ -131,7 +131,7 @@ class Dashboard(unittest.TestCase):
         self.expect("Set by operators", "node n1 draining operator")
         self.cli("undrain", "n1")
         self.visit("work")
-        self.expect("Workers", "indexer running")
+        self.expect("Singletons", "worker/indexer worker running")
 
         old = self.cluster.wait_settled(TIMEOUT)
         old.kill()
@@ -150,7 +150,7 @@ class Dashboard(unittest.TestCase):
         self.assert_fits_a_phone()
         self.visit("work")
         self.expect("Cron jobs", "report .*@yearly")
-        self.expect("Workers", "indexer (unconfirmed|stopped|restarting)")
+        self.expect("Singletons", "worker/indexer worker (unconfirmed|vacant|running)")
         self.visit("overview")
         self.expect(".tiles", "1 of 3")
 
@@ -168,7 +168,7 @@ class Dashboard(unittest.TestCase):
         self.start(1)
         self.activate("#tabs a", "Work")
         for panel, pattern in (("Cron jobs", r"report sh -c .* waiting – (\w+ \d+ )?\d\d:\d\d:00 @yearly"),
-                               ("Workers", "indexer running n1"),
+                               ("Singletons", "worker/indexer worker running n1"),
                                ("Leader-only work", "cron cron running n1 1 0"),
                                ("Singletons", "vip shop running n1"), ("Locks", "migration n1"),
                                ("Subscriptions", "orders orders/ shop")):
@@ -218,8 +218,6 @@ class Dashboard(unittest.TestCase):
         self.log_in(users(self.cluster.wait_settled(TIMEOUT), "add", "viewer", "--observe"))
         self.visit("app", name="shop")
         self.expect('[aria-label="stock"]', 'requires the permission "admin"')
-        self.visit("app", name="worker")
-        self.expect('[aria-label="workers"]', r"indexer leader \d+")
 
     def test_tasks(self):
         self.start(1)
@@ -289,8 +287,7 @@ class Dashboard(unittest.TestCase):
         self.addCleanup(client.close)
         odd = {"toString": 1, "state": {"toString": 1}, "last": 7, "counts": "x", "argv": [{}], "output": ["<i>"],
                "succeeded_ms": 1e300, "schedule": {"toString": 1}}
-        records = {"worker/workers/odd": odd}
-        records.update({f"x/{name}": f"<svg onload=alert({i})>" for i, name in enumerate(HOSTILE_NAMES)})
+        records = {f"x/{name}": f"<svg onload=alert({i})>" for i, name in enumerate(HOSTILE_NAMES)}
         records.update({f"many/{i:03}": i for i in range(250)})
         records.update({"large": 2**63 - 1, "zero\0byte": "hidden", "lock/\udcff/" + "0" * 16: "holder"})
         for key, value in records.items():
@@ -299,7 +296,6 @@ class Dashboard(unittest.TestCase):
         task = client.call("propose", "mk.jobs", "submit", {"queue": "tasks", "argv": ["<i>"], "args": odd})["id"]
 
         self.visit("work")
-        self.expect("Workers", "odd removed .*'{}'")
         self.expect("Locks", re.escape(r"\xff holder"))
         self.activate("main a", "(none)")
         self.expect("Tasks", f"{task} .* failed .* cannot run <i>")

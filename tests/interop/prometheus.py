@@ -61,7 +61,7 @@ class Prometheus(unittest.TestCase):
         script.write_text(SCRIPT)
         cluster.set_apps(APPS % (cluster.directory, script))
         wanted = {*re.findall(r"moonkeeper_\w+", RULES), "moonkeeper_script_cron_runs_total",
-                  "moonkeeper_script_worker_exits_total", "moonkeeper_subscription_lag_changes"}
+                  "moonkeeper_script_singleton_failures_total", "moonkeeper_subscription_lag_changes"}
         with cluster:
             leader = cluster.wait_settled()
 

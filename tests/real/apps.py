@@ -145,13 +145,34 @@ class Apps(unittest.TestCase):
         note = '"app" has failed on 2 unauthenticated requests'
         wait_until(lambda: note in self.cli("status").stdout, TIMEOUT, "the note")
 
-    def test_status_shows_where_a_leader_bound_worker_runs(self):
+    def test_status_shows_where_leader_only_work_runs(self):
         self.create(n=1)
         self.start()
-        config = self.write("config.lua", "return { workers = { { name = 'poller', argv = { 'sleep', '600' } } } }")
-        self.deploy("bundled:worker", "--config", config)
-        listed = re.compile(r"LEADER-ONLY WORK +APP +NODE\nworker poller +app +n1\n")
-        wait_until(lambda: listed.search(moonkeeper("status", "-e", self.node.address()).stdout), TIMEOUT, "the worker")
+        config = self.write("config.lua", "return { programs = { { name = 'poller', argv = { 'sleep', '600' } } } }")
+        self.deploy("bundled:leader", "--config", config)
+        listed = re.compile(r"LEADER-ONLY WORK +APP +NODE\npoller +app +n1\n")
+        wait_until(lambda: listed.search(moonkeeper("status", "-e", self.node.address()).stdout), TIMEOUT, "the program")
+
+    def test_work_that_no_node_may_run_is_refused_before_anything_stops(self):
+        self.create(n=1)
+        self.start()
+        for script, template in (("worker", "workers = { { name = 'a', argv = { 'sleep', '600' }, %s } }"),
+                                 ("cron", "jobs = { { name = 'a', argv = { 'true' }, schedule = '@yearly', %s } }"),
+                                 ("tasks", "kinds = { a = { argv = { 'true' }, %s } }")):
+            def deploy(placement, *flags):
+                config = self.write("config.lua", "return { %s }" % (template % placement))
+                return moonkeeper("apps", "deploy", script, "bundled:" + script, "--config", config, *flags,
+                                  "-e", self.node.address())
+            self.assertEqual(deploy("nodes = { 'n1' }", "--trial", "0").returncode, 0)
+            for flags in [], ["--dry-run"]:
+                refused = deploy("labels = { 'ssd' }", *flags)
+                self.assertEqual(refused.returncode, 1)
+                self.assertIn("no member matches its labels (ssd)", refused.stderr)
+                self.assertNotIn("rolling out", refused.stderr)
+            waiting = deploy("labels = { 'ssd' }", "--trial", "0")
+            self.assertEqual(waiting.returncode, 0)
+            self.assertIn("warning: no node may run", waiting.stderr)
+            self.assertEqual(deploy("labels = { 'ssd' }, cwd = '/'", "--dry-run").returncode, 0)
 
     def test_app_close_to_the_size_limit_is_linted_and_deployed(self):
         self.create(n=1)
@@ -205,13 +226,13 @@ class Apps(unittest.TestCase):
         self.start()
         program = '{ { from_file = "%s" } }' % self.write("secret", "/missing/swordfish")
         for name, config in (("cron", 'jobs = { { name = "j", schedule = "@daily", argv = %s } }'),
-                             ("worker", 'workers = { { name = "w", argv = %s, fails_trial = false } }'),
+                             ("worker", 'workers = { { name = "w", argv = %s } }'),
                              ("tasks", "kinds = { k = { argv = %s } }")):
             path = self.write(name + ".lua", "return { %s }" % (config % program))
             self.cli("apps", "deploy", name, "bundled:" + name, "--config", path, "--trial", "0")
         self.cli("tasks", "submit", "k")
         self.cli("cron", "run", "j")
-        for name, listing in ("cron", "cron history j"), ("worker", "kv list worker/"), ("tasks", "tasks list"):
+        for name, listing in ("cron", "cron history j"), ("worker", "workers list"), ("tasks", "tasks list"):
             wait_until(lambda n=name, c=listing: "apps logs " + n in self.cli(*c.split(), "-o", "json").stdout, TIMEOUT,
                        "the error of " + name)
             self.assertIn("swordfish", self.cli("apps", "logs", name).stdout)

@@ -20,7 +20,7 @@ TIMEOUT = 30
 APPS = """{ script = "bundled:cron", config = { jobs = {
     { name = "job", schedule = "@yearly", argv = { "sleep", "600" } } } } },
   { script = "bundled:tasks", config = { kinds = { ok = { argv = { "echo" } }, slow = { argv = { "sleep", "600" } } } } },
-  { script = "bundled:worker", config = { workers = { { name = "w", argv = { "sleep", "600" }, sticky = true } } } }"""
+  { script = "bundled:worker", config = { workers = { { name = "w", argv = { "sleep", "600" } } } } }"""
 FILES = {
     "app.lua": 'local mk = require "moonkeeper"\nmk.kv.subscribe("feed", "feed/", function() end)\n',
     "workers.lua": """return { workers = { { name = "a", argv = { "sleep", "600" } },
@@ -136,6 +136,9 @@ sets workers start w
 acts workers restart w
 reads singletons move worker/w n1
 sets singletons move worker/w n2
+sets singletons stop worker/w
+sets singletons start worker/w
+acts singletons restart worker/w
 acts singletons reset worker/w
 """
 NODES = """

@@ -129,15 +129,15 @@ class BundledScripts(DeploymentTest):
 
     def check_worker_moves(self, fault):
         self.deploy("worker", "{ workers = { { name = 'a', ARGV } } }", then="exec sleep 600")
-        self.assertEqual(self.wait_starts(1), [self.leader.name])
-        fault()
-        self.assertIn(self.wait_starts(2)[1], [node.name for node in self.followers])
+        holder = next(node for node in [self.leader, *self.followers] if [node.name] == self.wait_starts(1))
+        fault(holder)
+        self.assertNotEqual(self.wait_starts(2)[1], holder.name)
 
     def test_worker_moves_when_its_node_crashes(self):
-        self.check_worker_moves(self.leader.kill)
+        self.check_worker_moves(lambda holder: holder.kill())
 
     def test_worker_moves_when_its_node_stops(self):
-        self.check_worker_moves(lambda: self.assertEqual(self.leader.stop(TIMEOUT), 0))
+        self.check_worker_moves(lambda holder: self.assertEqual(holder.stop(TIMEOUT), 0))
 
     def test_cron_run_is_retried_on_another_node_after_a_crash(self):
         self.deploy("cron", "{ jobs = { { name = 'a', schedule = '@yearly', retries = 1, retry_ms = 0, ARGV } } }",

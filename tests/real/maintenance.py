@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
 """Follows the documented upgrade procedure on three hosts that were set up with init and join, while they run
-a long cron job, a sticky worker, queued tasks and a virtual IP address. Requires root.
+a long cron job, a worker, queued tasks and a virtual IP address. Requires root.
 
 Prints the longest period for which the address was unassigned."""
 import collections
@@ -27,7 +27,7 @@ APPS = {
         interval_ms = 300, rise = 8 } }""",
     "cron": """jobs = { { name = "long", schedule = "@yearly", cwd = "DIRECTORY", argv = { "sh", "-c",
         "echo cron start >> log; until rm finish 2> /dev/null; do sleep 0.1; done; echo cron end >> log" } } }""",
-    "worker": """workers = { { name = "service", sticky = true, labels = { "app" }, well_after_ms = 500,
+    "worker": """workers = { { name = "service", labels = { "app" },
         cwd = "DIRECTORY", argv = { "sh", "-c", [[echo worker start >> log
         trap 'sleep 0.3; echo worker end >> log; exit' TERM; while :; do sleep 0.1; done]] } } }""",
     "tasks": """slots = 1, kinds = { nap = { argv = { "sh", "-c",

@@ -28,7 +28,7 @@ mk.singleton("service/web", function() mk.exec.spawn { "sh", "%s", "singleton" }
 """
 PROGRAMS = 'return { programs = { { name = "leader", argv = { "sh", "%s", "leader" } } } }'
 WORKERS = """
-return { workers = { { name = "sticky", argv = { "sh", "%s", "sticky" }, sticky = true } } }
+return { workers = { { name = "sticky", argv = { "sh", "%s", "sticky" } } } }
 """
 
 

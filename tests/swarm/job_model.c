@@ -11,7 +11,7 @@
 #include "wire/view.h"
 #include "wire/writer.h"
 
-const char *const JOB_WORKER_NAMES[JOB_WORKERS] = {JOB_LEADER_WORKER, JOB_STICKY_WORKER};
+const char *const JOB_WORKER_NAMES[JOB_WORKERS] = {JOB_FIRST_WORKER, JOB_SECOND_WORKER};
 static const char *const APP_NAMES[JOB_APPS] = {[JOB_APP_TASKS] = "tasks", [JOB_APP_CRON] = "cron"};
 
 /* A committed write of one key or run. */
@@ -52,6 +52,18 @@ static struct job_worker *find_worker(struct job_model *m, const char *name)
 {
     for (uint32_t i = 0; i < JOB_WORKERS; i++) {
         if (is_text(JOB_WORKER_NAMES[i], name)) {
+            return &m->workers[i];
+        }
+    }
+    return NULL;
+}
+
+/* Returns the worker if the key consists of its name and the suffix, and otherwise NULL. */
+static struct job_worker *find_owner(struct job_model *m, const char *key, const char *suffix)
+{
+    for (uint32_t i = 0; i < JOB_WORKERS; i++) {
+        const char *rest = skip_prefix(key, JOB_WORKER_NAMES[i]);
+        if (rest != NULL && is_text(rest, suffix)) {
             return &m->workers[i];
         }
     }
@@ -381,19 +393,13 @@ static void observe_queue(struct job_model *m, uint32_t host, const char *queue)
     buffer_close(&args);
 }
 
-/* `moonkeeper workers` relies on the owner to stop the process before it confirms an order. */
-static void on_worker(struct job_model *m, const struct write *w)
+/* A node that claims a worker has applied all earlier orders. */
+static void on_holder(struct job_model *m, const struct write *w)
 {
-    struct job_worker *worker = find_worker(m, w->name);
-    raft_index order = view_u64(w->value, "order");
-    if (order <= worker->confirmed) {
-        return;
-    }
-    worker->confirmed = order;
-    m->orders_confirmed++;
-    if (count_processes(m, w->name) > 0) {
-        safety_fail(cluster_safety(m->cluster), w->host, "an order stops the worker's process",
-                    "%s is still running, but order %" PRIu64 " is confirmed", w->name, order);
+    struct job_worker *worker = find_owner(m, w->name, "/holder");
+    if (worker != NULL) {
+        m->orders_confirmed += worker->confirmed != worker->order;
+        worker->confirmed = worker->order;
     }
 }
 
@@ -401,7 +407,7 @@ static void on_worker(struct job_model *m, const struct write *w)
 
 static void on_order(struct job_model *m, const struct write *w)
 {
-    struct job_worker *worker = find_worker(m, w->name);
+    struct job_worker *worker = find_owner(m, w->name, "/order");
     worker->order = w->index;
     worker->is_stopped = is_text(w->state, "stopped");
 }
@@ -462,8 +468,8 @@ static const struct {
     const char *prefix;
     void (*apply)(struct job_model *m, const struct write *w);
 } KEYS[] = {
-    {"worker/workers/", on_worker},
-    {"mk.control/worker/worker/", on_order},
+    {"lock/singleton/worker/", on_holder},
+    {"mk.control/singleton/worker/", on_order},
     {"mk.control/node/n", on_drain},
 };
 
@@ -524,7 +530,12 @@ static const char *find_undrained(const struct job_model *m, uint32_t host)
     if (!node->is_drained[JOB_APP_CRON] && !is_running_on(m, JOB_HUNG_CRON, host)) {
         return APP_NAMES[JOB_APP_CRON];
     }
-    return is_running_on(m, JOB_STICKY_WORKER, host) ? "the worker " JOB_STICKY_WORKER : NULL;
+    for (uint32_t i = 0; i < JOB_WORKERS; i++) {
+        if (is_running_on(m, JOB_WORKER_NAMES[i], host)) {
+            return "a worker";
+        }
+    }
+    return NULL;
 }
 
 bool job_model_is_drained(const struct job_model *m, struct buffer *out)
@@ -563,7 +574,7 @@ bool job_model_is_settled(const struct job_model *m, struct buffer *out)
     }
     for (uint32_t i = 0; i < JOB_WORKERS; i++) {
         const struct job_worker *worker = &m->workers[i];
-        if (worker->confirmed != worker->order ||
+        if ((!worker->is_stopped && worker->confirmed != worker->order) ||
             count_processes(m, JOB_WORKER_NAMES[i]) != !worker->is_stopped) {
             buffer_add_format(out, "the worker %s does not obey order %" PRIu64,
                               JOB_WORKER_NAMES[i], worker->order);

@@ -14,8 +14,8 @@
 #define JOB_EXCLUSIVE_TASK "exclusive" /* succeeds, with unlimited retries */
 #define JOB_FLAKY_CRON     "flaky"     /* fails, with JOB_RETRIES retries; is paused and resumed */
 #define JOB_HUNG_CRON      "hung"      /* never exits, with unlimited retries; is canceled */
-#define JOB_LEADER_WORKER  "leader"
-#define JOB_STICKY_WORKER  "sticky"
+#define JOB_FIRST_WORKER   "first"
+#define JOB_SECOND_WORKER  "second"
 
 /* The apps that must finish their work on a draining node. */
 enum job_app { JOB_APP_TASKS, JOB_APP_CRON, JOB_APPS };
@@ -52,7 +52,7 @@ struct job_node {
 
 struct job_worker {
     raft_index order;     /* latest stop, start or restart command, or 0 */
-    raft_index confirmed; /* latest order that an owner has carried out */
+    raft_index confirmed; /* latest order before the latest claim of the worker */
     bool is_stopped;      /* the latest order is a stop */
 };
 

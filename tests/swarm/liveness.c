@@ -46,7 +46,7 @@ static const struct condition CONDITIONS[SWARM_LIVENESS_CONDITIONS] = {
 };
 
 #define LEADER_WORKER "leader-worker"
-#define STICKY_WORKER "sticky-worker"
+#define WORKER        "worker"
 #define SINGLETON     "singleton"
 #define LONG_JOB      "long-job"
 #define SHORT_JOB     "short-job"
@@ -56,7 +56,7 @@ static const char apps_config[] =
     "  { name = 'leader', script = 'bundled:leader', config = { programs = {\n"
     "    { name = 'leader', argv = { '" LEADER_WORKER "' } } } } },\n"
     "  { name = 'worker', script = 'bundled:worker', config = { workers = {\n"
-    "    { name = 'sticky', argv = { '" STICKY_WORKER "' }, sticky = true } } } },\n"
+    "    { name = 'worker', argv = { '" WORKER "' } } } } },\n"
     "  { name = 'cron', script = 'bundled:cron', config = { jobs = {\n"
     "    { name = 'long', schedule = '* * * * *', spread = true,\n"
     "      argv = { '" LONG_JOB "' } },\n"
@@ -132,7 +132,7 @@ static void define_programs(struct cluster *c)
 {
     const struct sim_program programs[] = {
         {LEADER_WORKER, SIM_EVERY_HOST, .forever = true},
-        {STICKY_WORKER, SIM_EVERY_HOST, .forever = true},
+        {WORKER, SIM_EVERY_HOST, .forever = true},
         {SINGLETON, SIM_EVERY_HOST, .forever = true},
         {LONG_JOB, SIM_EVERY_HOST, .run = {.min_us = 30 * SECOND, .max_us = 40 * SECOND}},
         {SHORT_JOB, SIM_EVERY_HOST, .run = {.min_us = 10 * MS, .max_us = 5 * SECOND}},
@@ -249,7 +249,7 @@ static uint64_t count_runs(const struct run *r, const char *name, bool ended)
 /* Returns the name of a permanent program that does not have exactly one process, or NULL. */
 static const char *find_missing_program(const struct run *r)
 {
-    static const char *const names[] = {LEADER_WORKER, STICKY_WORKER, SINGLETON};
+    static const char *const names[] = {LEADER_WORKER, WORKER, SINGLETON};
     for (size_t i = 0; i < sizeof names / sizeof names[0]; i++) {
         if (count_runs(r, names[i], false) != 1) {
             return names[i];

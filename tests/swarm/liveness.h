@@ -1,4 +1,4 @@
-/* The liveness mode of the swarm. A cluster with the default settings runs a worker, a sticky
+/* The liveness mode of the swarm. A cluster with the default settings runs leader-only work, a
  * worker, a singleton and cron jobs while one kind of delay (a condition) is injected. No process
  * crashes and no frame is dropped, so the work must not be interrupted:
  *

@@ -34,9 +34,8 @@ static const char apps_config[] =
     "  return { name = name, argv = { name, '{job}/{slot}' }, schedule = '* * * * *',\n"
     "    retries = retries, retry_ms = 300, lease_ms = 1000, spread = spread }\n"
     "end\n"
-    "local function worker(name, sticky)\n"
-    "  return { name = name, argv = { name }, sticky = sticky, lease_ms = 1000, stop_ms = 500,\n"
-    "    restart_max_ms = 2000, give_up_after = 0 }\n"
+    "local function worker(name)\n"
+    "  return { name = name, argv = { name }, lease_ms = 1000, stop_ms = 500 }\n"
     "end\n"
     "return { apps = {\n"
     "  { name = 'tasks', script = 'bundled:tasks', config = { slots = 2, retry_ms = 50,\n"
@@ -47,7 +46,7 @@ static const char apps_config[] =
     "  { name = 'cron', script = 'bundled:cron', config = { stop_ms = 500, finish_ms = 500,\n"
     "    jobs = { job('" JOB_FLAKY_CRON "', retries), job('" JOB_HUNG_CRON "', 1000, true) } } },\n"
     "  { name = 'worker', script = 'bundled:worker', config = { workers = {\n"
-    "    worker('" JOB_LEADER_WORKER "'), worker('" JOB_STICKY_WORKER "', true) } } } } }\n";
+    "    worker('" JOB_FIRST_WORKER "'), worker('" JOB_SECOND_WORKER "') } } } } }\n";
 
 struct run {
     struct rng rng;
@@ -114,8 +113,8 @@ static void define_programs(struct run *r)
         {JOB_EXCLUSIVE_TASK, SIM_EVERY_HOST, .run = {.min_us = SECOND, .max_us = 5 * SECOND}},
         {JOB_FLAKY_CRON, SIM_EVERY_HOST, .run = {.min_us = 1 * MS, .max_us = SECOND}, .code = 1},
         {JOB_HUNG_CRON, SIM_EVERY_HOST, .forever = true, .stopping = stopping},
-        {JOB_LEADER_WORKER, SIM_EVERY_HOST, .forever = true, .stopping = stopping},
-        {JOB_STICKY_WORKER, SIM_EVERY_HOST, .forever = true, .stopping = stopping},
+        {JOB_FIRST_WORKER, SIM_EVERY_HOST, .forever = true, .stopping = stopping},
+        {JOB_SECOND_WORKER, SIM_EVERY_HOST, .forever = true, .stopping = stopping},
     };
     for (size_t i = 0; i < sizeof programs / sizeof programs[0]; i++) {
         sim_programs_define(cluster_programs(r->cluster), &programs[i]);
@@ -242,8 +241,8 @@ static void cancel_run(struct run *r)
 static void order_worker(struct run *r)
 {
     const char *name = JOB_WORKER_NAMES[pick(r, JOB_WORKERS)];
-    set_key(r, make_control("stopped", rng_chance(&r->rng, 0.4)), "mk.control/worker/worker/%s",
-            name);
+    set_key(r, make_control("stopped", rng_chance(&r->rng, 0.4)),
+            "mk.control/singleton/worker/%s/order", name);
 }
 
 static void set_draining(struct run *r, uint32_t host, bool is_draining)

@@ -25,8 +25,7 @@ WORK = f"""#!/bin/sh
 sudo setsid --fork bash -c 'exec 3<>/dev/tcp/10.0.0.254/{PORT} sleep infinity'
 exec sleep infinity
 """
-WORKER = """return { workers = { { name = "w", argv = { "/opt/work" }, %s, stop_signal = "KILL", stop_ms = 0,
-  restart_ms = 100, restart_max_ms = 100, give_up_after = 0, fails_trial = false } } }"""
+WORKER = """return { workers = { { name = "w", argv = { "/opt/work" }, %s, stop_signal = "KILL", stop_ms = 0 } } }"""
 # The cleanup command logs its steps, and whether a root process of the work is still running.
 CLEANUP = """
 local mk = require "moonkeeper"
@@ -245,7 +244,7 @@ class Runner(HostsTest):
         self.hosts.each(f"ln -s /dev/null {mask}; systemctl daemon-reload; systemctl restart moonkeeper")
         self.addCleanup(self.hosts.each, f"rm {mask}; systemctl daemon-reload; systemctl restart moonkeeper")
         self.hosts.wait_settled()
-        host = self.start_worker("sticky = true, lease_ms = 2000")
+        host = self.start_worker("lease_ms = 2000")
         self.addCleanup(self.hosts.each, "echo exec sleep infinity >/opt/work; pkill -u root -x sleep || true")
 
         # Without the guardian, systemd kills the root process.

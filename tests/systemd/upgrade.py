@@ -31,7 +31,7 @@ JOBS = {"minutely": 'schedule = "* * * * *", overlap = "queue", missed = "run_al
         "frequent": 'schedule = "0 0 29 2 *"', "once": 'schedule = "0 0 29 2 *"',
         "retried": 'schedule = "0 0 29 2 *", retries = 1'}
 KINDS = {"short": "", "exclusive": "exclusive = true", "long": ""}
-WORKERS = {"sticky": "sticky = true, lease_ms = 20000", "leading": ""}
+WORKERS = {"sticky": 'nodes = { "n1", "n2", "n3" }, lease_ms = 20000', "plain": ""}
 
 
 def entries(template, programs):
