@@ -8,7 +8,7 @@ local probe = require "service.probe"
 local KILL_MS = 1000 -- time for a killed process to exit
 local MOVES_AT_ONCE = { removed = "a worker that fails now moves at once, so delete the setting" }
 
-local settings = mk.config.declare {
+local settings = mk.config.declare({
   prefix = { type = "string", min = 1, default = "worker" },
   avoid_ms = { removed = "a node on which a worker has failed comes last for ten minutes" },
   workers = { type = "table", required = true, min = 1, unique = "name", items = {
@@ -25,7 +25,8 @@ local settings = mk.config.declare {
       well_after_ms = MOVES_AT_ONCE,
     },
   } },
-}
+}, { local_settings = { "workers.*.argv", "workers.*.env", "workers.*.cwd", "workers.*.stop_ms",
+  "workers.*.check.http", "workers.*.check.argv" } })
 
 -- The worker is starting until its check passes, which must happen within start_ms.
 local function watch(worker, held)

@@ -103,6 +103,16 @@ t.it("the tasks of a kind without its secret hold up no other kind", function()
   c:run_until(function() return c:programs("dump")[1] end, 5000)
 end)
 
+t.it("the stored output of a run omits a secret that the program has printed [slow]", function()
+  local c <close> = start()
+  c:program("dump", { run_ms = 5, code = 1, stderr = "wrong password sesame\n" })
+  t.ok(deploy(c, "tasks", { nodes = { "n2" } }))
+  local id = t.ok(c:propose("mk.jobs", "submit", { queue = "tasks", kind = "a" })).id
+  c:run_for(1000)
+  local run = t.ok(c:query("mk.jobs", "run", { queue = "tasks", id = id }))
+  t.match(mk.json.encode(run), "password <file /secret>")
+end)
+
 t.it("references add no internal key to the event config_change", function()
   local c <close> = start()
   t.ok(deploy(c, "worker", { nodes = { "n2" }, env = { A = "a" } }))
@@ -163,6 +173,7 @@ t.it("bundled scripts refuse a reference whose value they would replicate [slow]
     { "cron", "jobs.1.task.args.env", { jobs = { job } } },
     { "tasks", "kinds.env.retries", { kinds = { env = { argv = { "a" }, retries = number } } } },
     { "leader", "programs.1.name", { programs = { { name = secret, argv = { "a" } } } } },
+    { "worker", "workers.1.name", { workers = { { name = secret, argv = { "a" } } } } },
     { "notify", "prefix", { url = "http://a/", prefix = secret } },
     { "request", "prefix", { prefix = secret } },
     { "backup", "directory", { directory = secret } },

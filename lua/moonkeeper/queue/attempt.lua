@@ -2,6 +2,7 @@
 --
 -- The work runs in a child of the attempt's task, so that it can be canceled or killed without losing the
 -- result. The result exists only after everything that the work started has ended.
+local config = require "moonkeeper.config"
 local core = require "moonkeeper.core"
 local program = require "moonkeeper.job.program"
 
@@ -147,6 +148,7 @@ function Attempt:conclude()
     local status = self.process:stop() or {}
     result.code, result.signal, result.output = status.code, status.signal, self.process:tail()
     result.is_output_cut = result.output ~= self.process.recent or nil
+    result.output = config.conceal(result.output) -- The result is replicated.
     self.log:close(result.outcome == "ok")
   end
   self.result = result
