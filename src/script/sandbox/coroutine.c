@@ -48,10 +48,12 @@ static int transfer_results(lua_State *L, lua_State *co, int status, int results
         return lua_error(L);
     }
     if (is_wrap) {
-        /* A <close> handler may replace the error. Taking it leaves the coroutine dead. */
-        status = preempt_close_thread(task, co);
-        lua_pop(L, 1);
-        lua_xmove(co, L, 1);
+        /* A resume that was refused, as at the limit of the C stack, has not harmed the coroutine. */
+        if (lua_status(co) != LUA_OK && lua_status(co) != LUA_YIELD) {
+            status = preempt_close_thread(task, co); /* A <close> handler may replace the error. */
+            lua_pop(L, 1);
+            lua_xmove(co, L, 1);
+        }
         if (status != LUA_ERRMEM && lua_type(L, -1) == LUA_TSTRING) {
             luaL_where(L, 1); /* prepend the caller's location */
             lua_insert(L, -2);

@@ -482,8 +482,11 @@ static void failed_wrap_behaves_as_in_lua(void **state)
            "    local _ <close> = closer(nest) coroutine.yield() end)\n"
            "  coroutine.resume(co) assert(coroutine.close(co))\n"
            "end\n"
-           "log(select(2, pcall(nest)))",
-           10, "test.lua:3: first", "cannot resume dead coroutine", "flush failed",
+           "log(select(2, pcall(nest)))\n"
+           "local count = coroutine.wrap(function() for i = 1, 1e3 do coroutine.yield(i) end end)\n"
+           "local function deepen() return ('x'):gsub('x', deepen) end\n"
+           "count() xpcall(deepen, function() pcall(count) end) log('alive ' .. type(count()))",
+           10, "test.lua:3: first", "cannot resume dead coroutine", "flush failed", "alive number",
            "C stack overflow");
 }
 
