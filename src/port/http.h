@@ -44,6 +44,7 @@ enum http_path {
 
 /* Request parameters. All pointers are borrowed for the duration of the call. */
 struct http_spec {
+    uint64_t owner;     /* Identifies the app, whose abandoned DNS lookups are limited. */
     const char *method; /* GET, HEAD, POST, PUT, DELETE, OPTIONS or PATCH */
     const struct url *url;
     const struct http_field *fields;

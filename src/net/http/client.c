@@ -22,8 +22,9 @@ enum lookup { LOOKUP_NOT_STARTED, LOOKUP_RUNNING, LOOKUP_FINISHED };
 
 struct http_exchange {
     struct http_client *client;
-    char *host; /* Host and port, or socket path, for error messages. */
-    CURL *easy; /* NULL if the transfer could not start. */
+    uint64_t owner; /* See struct http_spec. */
+    char *host;     /* Host and port, or socket path, for error messages. */
+    CURL *easy;     /* NULL if the transfer could not start. */
     struct curl_slist *headers, *connect_to;
     /* Fires at the timeout, or immediately after completion. The callback always runs from this
      * timer, so that it can safely start or cancel other requests. */
@@ -455,12 +456,32 @@ static void start_transfer(struct http_exchange *x, const struct http_spec *spec
     ASSERT(code == CURLM_OK);
 }
 
+/* A lookup cannot be interrupted, and keeps a thread and several descriptors after its request has
+ * ended. Retries during an outage of DNS would otherwise use up those of the node. */
+static enum err check_lookups(struct http_exchange *x)
+{
+    enum { ABANDONED_MAX = 64 };
+    uint32_t count = 0;
+    const struct http_exchange *other;
+    LIST_FOREACH (other, &x->client->exchanges, link) {
+        count += other->canceled && other->owner == x->owner;
+    }
+    if (count >= ABANDONED_MAX) {
+        return err_format(
+            &x->errmsg, ERR_BUSY,
+            "cannot connect to %s: the DNS lookups of %u earlier requests have not ended", x->host,
+            count);
+    }
+    return ERR_OK;
+}
+
 struct http_exchange *http_client_send(struct http_client *c, const struct http_spec *spec,
                                        http_client_done *done, void *ctx)
 {
     char host[URL_TEXT_MAX];
     struct http_exchange *x = NEW(struct http_exchange);
     x->client = c;
+    x->owner = spec->owner;
     const char *socket_path = spec->paths[HTTP_UNIX_SOCKET];
     x->host = alloc_string(socket_path != NULL ? socket_path : url_host_text(spec->url, host));
     x->body_bytes_max = spec->reply_bytes_max;
@@ -470,6 +491,7 @@ struct http_exchange *http_client_send(struct http_client *c, const struct http_
     x->timer = loop_timer_new(c->loop, on_exchange_timer, x);
     LIST_INSERT_HEAD(&c->exchanges, x, link);
     enum err e = c->multi != NULL ? ERR_OK : open_multi(c, &x->errmsg);
+    e = e != ERR_OK ? e : check_lookups(x);
     e = e != ERR_OK ? e : check_tls_files(spec->paths, &x->errmsg);
     if (e == ERR_OK) {
         loop_timer_set(x->timer, spec->timeout_us);

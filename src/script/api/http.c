@@ -122,6 +122,7 @@ static int core_http_request(lua_State *L)
     if (!url.tls && (spec.paths[HTTP_CA_FILE] != NULL || spec.paths[HTTP_CERT_FILE] != NULL)) {
         return report_fail(L, ERR_INVALID, "ca_file and cert_file require an https:// URL");
     }
+    spec.owner = share_id_of_app(task->app->name);
     spec.url = &url;
     spec.body = bytes_of(body, body_size);
     spec.timeout_us = (uint64_t)timeout_ms * US_PER_MS;

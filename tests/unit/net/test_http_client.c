@@ -98,6 +98,8 @@ static int tear_down(void **state)
     return 0;
 }
 
+static uint64_t owner;
+
 static struct http_exchange *send_request(const char *method, const char *text, const char *body,
                                           uint64_t timeout_us)
 {
@@ -106,7 +108,8 @@ static struct http_exchange *send_request(const char *method, const char *text, 
     const struct http_field fields[] = {{"Color", "blue"}, {"Connection", "keep-alive"}};
     reset_outcome();
     return http_client_send(client,
-                            &(struct http_spec){.method = method,
+                            &(struct http_spec){.owner = owner,
+                                                .method = method,
                                                 .url = &url,
                                                 .fields = fields,
                                                 .fields_count = 2,
@@ -251,6 +254,35 @@ static void request_canceled_during_its_lookup_neither_blocks_nor_connects(void 
     run_until(loop, outcome.done);
     assert_int_equal(outcome.status, 404);
     assert_null(pending_call);
+}
+
+static enum err get_root(void)
+{
+    send_request("GET", server_url("/"), "", TIMEOUT_US);
+    run_until(loop, outcome.done);
+    return outcome.err;
+}
+
+static void abandoned_lookups_are_limited_for_each_owner(void **state)
+{
+    (void)state;
+    enum { LIMIT = 64 };
+    slow_lookups = 0;
+    sem_init(&lookup_permits, 0, 0);
+    for (unsigned i = 1; i <= LIMIT; i++) {
+        struct http_exchange *x = send_request("GET", "http://slow.test:1/", "", TIMEOUT_US);
+        run_until(loop, slow_lookups == i);
+        http_client_cancel(x);
+    }
+    assert_int_equal(get_root(), ERR_BUSY);
+    owner++;
+    assert_int_equal(get_root(), ERR_OK);
+    owner--;
+    for (unsigned i = 0; i < LIMIT; i++) {
+        sem_post(&lookup_permits);
+    }
+    while (get_root() == ERR_BUSY) {
+    }
 }
 
 /* ---- Canned responses ------------------------------------------------------------------------ */
@@ -518,6 +550,7 @@ int main(void)
         TEST(unanswered_request_times_out),
         TEST(canceled_request_closes_its_connection),
         TEST(request_canceled_during_its_lookup_neither_blocks_nor_connects),
+        TEST(abandoned_lookups_are_limited_for_each_owner),
         TEST(headers_are_unfolded_and_trailers_are_ignored),
         TEST(chunked_response_is_reassembled),
         TEST(response_can_be_delimited_by_close),
