@@ -28,6 +28,7 @@ uint64_t request_table_add(struct request_table *all, struct task *task, share_i
         all->slots[slot].generation = 0;
     }
     struct request_slot *s = &all->slots[slot];
+    s->app = task->app;
     s->task = task;
     s->claim = claim;
     s->cost = cost;
@@ -38,25 +39,49 @@ uint64_t request_table_add(struct request_table *all, struct task *task, share_i
     return (uint64_t)s->generation << 32 | (slot + 1);
 }
 
-struct task *request_table_take(struct request_table *all, uint64_t id)
+static struct request_slot *find_slot(struct request_table *all, uint64_t id)
 {
-    uint32_t slot = (uint32_t)id - 1;
-    if (slot >= all->count || all->slots[slot].generation != id >> 32 ||
-        all->slots[slot].task == NULL) {
-        return NULL;
-    }
-    struct task *task = all->slots[slot].task;
-    task->app->requests_counts[all->slots[slot].cost.kind]--;
-    task->app->requests_bytes -= all->slots[slot].cost.size_bytes;
-    all->slots[slot].task = NULL;
-    share_release(&all->slots[slot].claim);
-    all->slots[slot].next_free = all->free;
-    all->free = slot + 1;
-    all->pending--;
-    return task;
+    const uint32_t slot = (uint32_t)id - 1;
+    struct request_slot *s = slot < all->count ? &all->slots[slot] : NULL;
+    return s != NULL && s->generation == id >> 32 && s->app != NULL ? s : NULL;
 }
 
-void request_table_remove(struct request_table *all, uint64_t id)
+static void free_slot(struct request_table *all, struct request_slot *s)
 {
-    request_table_take(all, id);
+    s->app->requests_counts[s->cost.kind]--;
+    s->app->requests_bytes -= s->cost.size_bytes;
+    s->app = NULL;
+    share_release(&s->claim);
+    s->next_free = all->free;
+    all->free = (uint32_t)(s - all->slots) + 1;
+    all->pending--;
+}
+
+struct task *request_table_take(struct request_table *all, uint64_t id)
+{
+    struct request_slot *s = find_slot(all, id);
+    if (s == NULL) {
+        return NULL;
+    }
+    free_slot(all, s);
+    return s->task;
+}
+
+void request_table_abandon(struct request_table *all, uint64_t id)
+{
+    struct request_slot *s = find_slot(all, id);
+    if (s != NULL && s->cost.kind == REQUEST_FILE) {
+        s->task = NULL;
+    } else if (s != NULL) {
+        free_slot(all, s);
+    }
+}
+
+void request_table_remove_by_app(struct request_table *all, const struct app *app)
+{
+    for (uint32_t i = 0; i < all->count; i++) {
+        if (all->slots[i].app == app) {
+            free_slot(all, &all->slots[i]);
+        }
+    }
 }

@@ -9,6 +9,7 @@
 
 #include "auth/share.h"
 
+struct app;
 struct task;
 
 /* Each kind has its own limit per app. */
@@ -20,7 +21,8 @@ struct request_cost {
 };
 
 struct request_slot {
-    struct task *task; /* NULL if the slot is free */
+    struct app *app;   /* NULL if the slot is free */
+    struct task *task; /* NULL if it has stopped waiting */
     struct request_cost cost;
     struct share_claim claim;
     uint32_t generation;
@@ -44,7 +46,10 @@ uint64_t request_table_add(struct request_table *all, struct task *task, share_i
                            struct request_cost cost);
 /* Removes a request and returns the waiting task, or NULL. */
 struct task *request_table_take(struct request_table *all, uint64_t id);
-/* Removes a request whose task has stopped waiting. */
-void request_table_remove(struct request_table *all, uint64_t id);
+/* Records that the task has stopped waiting. A file operation cannot be canceled, so its cost remains
+ * until the reply. Any other request is removed. */
+void request_table_abandon(struct request_table *all, uint64_t id);
+/* Removes the remaining requests of an app that has no tasks. */
+void request_table_remove_by_app(struct request_table *all, const struct app *app);
 
 #endif

@@ -541,7 +541,7 @@ void task_clear_wait(struct task *task)
     }
     if (task->request_id != 0) {
         span_end(&task->request, "canceled");
-        request_table_remove(&host->requests, task->request_id);
+        request_table_abandon(&host->requests, task->request_id);
         if (task->cancel_request != NULL) {
             task->cancel_request(host, task->request_id);
         }

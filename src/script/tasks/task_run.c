@@ -450,6 +450,7 @@ void task_drop_all(struct app *app)
         task->state = TASK_ENDED;
     }
     run_queue_close(app);
+    request_table_remove_by_app(&app->host->requests, app);
     TAILQ_INIT(&app->tasks);
     app->tasks_count = 0;
 }

@@ -130,6 +130,25 @@ static void limits_apply_to_each_app(void **state)
     expect_limit("mk.fs.write('a', data)", 64, "256 MiB in pending requests");
 }
 
+static void canceled_file_operations_count_until_they_end(void **state)
+{
+    (void)state;
+    struct fixture f;
+    fixture_init(&f);
+    const struct files_port files = {.submit = ignore_file};
+    struct script_options options = fixture_options(&f);
+    options.files = &files;
+    f.host = script_host_new(&options);
+    load_named(&f, "greedy",
+               MK "local data = ('x'):rep(4 << 20)\n"
+                  "for i = 1, 65 do print(i, select(2, mk.task.with_timeout(1, mk.fs.write, 'a', "
+                  "data))) end");
+    run_for(&f, 200);
+    assert_logged(&f, "64 timeout");
+    assert_logged(&f, "65 busy");
+    fixture_close(&f);
+}
+
 static void hooks_are_limited(void **state)
 {
     (void)state;
@@ -170,6 +189,7 @@ int main(void)
         cmocka_unit_test(many_tasks_get_one_turn),
         cmocka_unit_test(app_rests_after_code_that_cannot_be_preempted),
         cmocka_unit_test(limits_apply_to_each_app),
+        cmocka_unit_test(canceled_file_operations_count_until_they_end),
         cmocka_unit_test(hooks_are_limited),
         cmocka_unit_test(dropped_log_lines_are_counted),
     };
