@@ -124,6 +124,7 @@ struct app {
     struct task *exit_waiter;      /* task waiting for exit notifications, or NULL */
     uint32_t tasks_count;
     uint32_t hooks_count;
+    uint32_t calls_count; /* running calls of its handlers; see hooks/handler.h */
     uint32_t requests_counts[REQUEST_KINDS]; /* pending; see tasks/request.h */
     size_t requests_bytes;
     struct script_socket_list sockets; /* open sockets, newest first */

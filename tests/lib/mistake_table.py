@@ -85,6 +85,8 @@ add("task_bomb", "limit of 20000 tasks|memory",
 add("growing_table", "memory", 'local t = {} while true do t[#t + 1] = ("x"):rep(999) .. #t task.checkpoint() end')
 add("leaking_timer", "exhausted its memory",
     '_G.leak = {} mk.timer.every(1, function() table.insert(_G.leak, ("x"):rep(1e5)) end)')
+add("singleton_for_each_item", "memory",
+    'for i = 1, 5000 do mk.singleton("item" .. i, function() task.sleep(1e9) end) end')
 add("doubling_string", "not enough memory", 'local text = "x" while true do text = text .. text end')
 
 # ---- shared resources
@@ -101,6 +103,10 @@ add("concurrent_reads", "limit of 16384 pending requests|" + BUSY,
     'times(17000, function() while true do mk.kv.get "faulty" end end)')
 add("concurrent_file_writes", "pending file operations",
     'times(3000, function() mk.fs.write("DIRECTORY/faulty-" .. mk.info().id, "x") end)')
+add("abandoned_file_writes", "app_limit", """local data = ("x"):rep(1 << 20)
+    times(100, function() while true do task.with_timeout(1, mk.fs.write, "DIRECTORY/faulty", data) task.sleep(5) end end)""")
+add("hanging_handler", "running handlers", """mk.cluster.handle("hang", function() task.sleep(1e9) end)
+    times(2000, function() mk.cluster.call(mk.info().id, "hang", nil, 1e6) end)""", is_sample=True)
 add("logging_loop", "log lines", 'while true do mk.log.info "waiting" task.checkpoint() end', is_sample=True)
 add("printing_large_values", "log lines", 'while true do print(("x"):rep(1e5)) task.sleep(1) end')
 add("error_storm", "script_error", 'while true do times(100, function() error "again" end) task.sleep(1) end')

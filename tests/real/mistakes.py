@@ -72,7 +72,7 @@ class Mistakes(unittest.TestCase):
 
     def wait_reported(self, mistake):
         lines = "|".join(str(FIRST_LINE + i) for i in range(mistake.source.count("\n") + 1))
-        location = rf"faulty\.lua:({lines})\b|faulty\.sm\.lua:\d"
+        location = rf"faulty\.lua:({lines})\b|faulty:\d"
 
         def is_reported():
             return any(re.search(mistake.report, text) and re.search(location, text) for text in self.problems())

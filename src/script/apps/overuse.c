@@ -21,22 +21,29 @@ static bool acts_for_app(const struct task *task)
            task->app->kind != SCRIPT_APP_EVAL;
 }
 
-void overuse_on_limit(struct app *app, uint64_t limit, const char *resource)
+void overuse_on_limit_at(struct app *app, uint64_t limit, const char *resource,
+                         const struct task_location *at)
 {
     struct overuse *o = &app->overuse;
-    const struct task *task = app->host->current;
-    if (task != NULL && !acts_for_app(task)) {
-        return;
-    }
-    if (task != NULL) {
-        task_info_locate_task(task, &o->limit_warning.at);
-    } else if (resource != o->resource) {
-        o->limit_warning.at.line = 0;
+    if (at->line != 0 || resource != o->resource) {
+        o->limit_warning.at = *at;
     }
     o->limit_warning.until_us = host_now_us(app->host) + LIMIT_SHOWN_US;
     o->limit = limit;
     o->resource = resource;
     app->host->unpublished = true;
+}
+
+void overuse_on_limit(struct app *app, uint64_t limit, const char *resource)
+{
+    const struct task *task = app->host->current;
+    struct task_location at = {0};
+    if (task != NULL) {
+        task_info_locate_task(task, &at);
+    }
+    if (task == NULL || acts_for_app(task)) {
+        overuse_on_limit_at(app, limit, resource, &at);
+    }
 }
 
 void overuse_on_kill(const struct task *task)

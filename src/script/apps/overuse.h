@@ -38,6 +38,9 @@ struct overuse {
 /* Records that the app was refused a resource, at the line of the running task if there is one.
  * resource is a string literal that can follow the number, such as "processes". */
 void overuse_on_limit(struct app *app, uint64_t limit, const char *resource);
+/* Likewise, at a given line. */
+void overuse_on_limit_at(struct app *app, uint64_t limit, const char *resource,
+                         const struct task_location *at);
 /* Records that a task was killed for exceeding its CPU budget. May mark the app as exhausted. */
 void overuse_on_kill(const struct task *task);
 

@@ -258,6 +258,7 @@ static void on_call_finished(struct task *task)
         err_format(&e.errmsg, ERR_TOO_LARGE, "not enough memory for the result");
     }
     LIST_REMOVE(call, link);
+    task->app->calls_count--;
     deadline_clear(&call->host->deadlines, &call->deadline);
     send_reply(call, e.err, e.errmsg.text, buffer_bytes(&e.result));
     buffer_close(&e.result);
@@ -332,6 +333,20 @@ static void run_inspection(struct call *call)
     buffer_close(&result);
 }
 
+/* An app gets half of the calls that its node accepts (node/events/script_messages.c). The operator's
+ * commands have a limit of their own. */
+static bool admit_call(const struct handler *handler)
+{
+    enum { CALLS_MAX = 512 };
+    struct app *app = handler->app;
+    if (app->calls_count < CALLS_MAX || app->kind == SCRIPT_APP_MANAGER ||
+        inspect_owns_topic(handler->topic)) {
+        return true;
+    }
+    overuse_on_limit_at(app, CALLS_MAX, "running handlers", &handler->origin);
+    return false;
+}
+
 static void start_call(struct script_host *host, struct call *call)
 {
     struct handler *handler = find_active_handler(host, call->request.topic);
@@ -339,6 +354,10 @@ static void start_call(struct script_host *host, struct call *call)
     struct app *inspected = console_find_app(host, call->request.topic);
     if (inspected != NULL) {
         app_protect(inspected, spawn_console_task, call);
+    } else if (handler != NULL && !admit_call(handler)) {
+        send_reply(call, ERR_BUSY, "the target app has too many running handlers",
+                   (struct bytes){0});
+        return;
     } else if (handler != NULL) {
         struct spawn_args s = {.handler = handler, .call = call};
         app_protect(handler->app, spawn_handler_task, &s);
@@ -356,6 +375,7 @@ static void start_call(struct script_host *host, struct call *call)
     }
     slice_close(&call->request.payload);
     LIST_INSERT_HEAD(&host->calls, call, link);
+    call->task->app->calls_count++;
     call->deadline.fire = on_deadline;
     deadline_set(&host->deadlines, &call->deadline, call->request.until_us);
 }
