@@ -8,6 +8,7 @@
 #include <xxhash.h>
 
 #include "base/alloc.h"
+#include "base/min.h"
 #include "lua/compile.h"
 #include "lua/embed.h"
 #include "lua/value.h"
@@ -279,11 +280,9 @@ void app_mark_exhausted(struct app *app, const char *reason, const struct task_l
 
 void app_prepare_stop(struct app *app, struct app *successor)
 {
-    if (!app->is_exhausted) {
-        return;
-    }
-    memory_set_limit(&app->memory, app->memory.limit_bytes + app->memory.limit_bytes / 8);
-    if (successor != NULL) {
+    /* In a full heap, each allocation would cost a full collection, and the stop would take minutes. */
+    memory_set_limit(&app->memory, max_u64(app->memory.limit_bytes, 2 * app->memory.used_bytes));
+    if (app->is_exhausted && successor != NULL) {
         snprintf(successor->last_error, sizeof successor->last_error, "restarted because %s",
                  app->failure);
         successor->last_error_us = host_now_us(app->host);

@@ -15,8 +15,8 @@ void app_mark_failed(struct app *app, const char *failure, const char *traceback
 /* Fails a running app that has used up its memory or CPU time, so that the app manager restarts it
  * without its saved state. reason can follow "because". Does nothing without a manager. */
 void app_mark_exhausted(struct app *app, const char *reason, const struct task_location *at);
-/* Gives an exhausted app the memory to stop its work. Its successor, which may be NULL, reports the
- * restart for a while. */
+/* Gives an app the memory to stop its work. If it is exhausted, its successor, which may be NULL,
+ * reports the restart for a while. */
 void app_prepare_stop(struct app *app, struct app *successor);
 /* Replaces app->uncaught with copies of the arguments, which may be NULL. */
 void app_set_uncaught(struct app *app, const char *message, const char *traceback);
