@@ -10,7 +10,7 @@
 #include "script/tasks/task.h"
 
 enum { LIMIT_SHOWN_US = 60000000, KILL_COUNTED_US = 60000000 };
-enum { WINDOW_US = 5000000, BUSY_PERCENT = 80 };
+enum { WINDOW_US = 5000000, BUSY_PERCENT = 66 };
 /* A longer wait is due to another app or to an outage, and does not count. */
 enum { WAIT_US_MAX = 250000 };
 
