@@ -513,7 +513,7 @@ static void on_rejected(void *ctx, uint64_t call, enum err err, const char *mess
     rejected++;
 }
 
-/* The total budget is 256 MiB, and each response can use up to 16 MiB. */
+/* The total budget is 512 MiB, and each response can use up to 16 MiB. */
 static void request_memory_is_bounded(void **state)
 {
     (void)state;
@@ -527,13 +527,13 @@ static void request_memory_is_bounded(void **state)
                                    .timeout_us = TIMEOUT_US,
                                    .reply_bytes_max = HTTP_BODY_BYTES_MAX};
     rejected = 0;
-    for (uint64_t call = 1; call <= 18; call++) {
+    for (uint64_t call = 1; call <= 34; call++) {
         port->request(port->ctx, call, &spec);
     }
     run_until(loop, rejected == 2);
     port->cancel(port->ctx, 1);
-    port->request(port->ctx, 19, &spec);
-    port->request(port->ctx, 20, &spec);
+    port->request(port->ctx, 35, &spec);
+    port->request(port->ctx, 36, &spec);
     run_until(loop, rejected == 3);
     http_calls_free(calls);
 }
