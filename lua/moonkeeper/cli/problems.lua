@@ -14,7 +14,8 @@ local function merge_nodes(statuses)
         by_cause[problem.cause] = { problem = problem, nodes = {} }
         table.insert(merged, by_cause[problem.cause])
       end
-      table.insert(by_cause[problem.cause].nodes, status.id)
+      local nodes = by_cause[problem.cause].nodes
+      if nodes[#nodes] ~= status.id then table.insert(nodes, status.id) end
     end
   end
   return merged
