@@ -9,6 +9,7 @@
 #include "script/debug/log_buffer.h"
 #include "script/debug/span.h"
 #include "script/hooks/hook.h"
+#include "script/tasks/failure.h"
 #include "wire/reason.h"
 #include "wire/writer.h"
 
@@ -282,8 +283,11 @@ void report_error(struct app *app, const struct task *task, const char *where, c
     }
     /* Everything except the log can reach the Raft log or a user who is not an administrator. */
     struct uncaught public = e;
+    char text[FAILURE_TEXT_BYTES];
     if (app->withheld_error != NULL) {
         public.message = app_public_error(app, message);
+        public.message =
+            task != NULL ? failure_describe(task, public.message, text) : public.message;
         public.traceback = "";
     }
     uint64_t now_us = host_now_us(app->host);

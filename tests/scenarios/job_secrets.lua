@@ -113,6 +113,15 @@ t.it("the stored output of a run omits a secret that the program has printed [sl
   t.match(mk.json.encode(run), "password <file /secret>")
 end)
 
+t.it("a withheld error still has its line [slow]", function()
+  local c <close> = start()
+  c:allow_errors "withheld"
+  for id = 1, 3 do write_secret(c, id) end
+  local config = { way = "spinning", every_ms = { from_file = "/secret" } }
+  local _, err = c:deploy("spinner", "scripts/spinner.lua", { config = config })
+  t.match(err.message, "withheld.*spinner.lua:7")
+end)
+
 t.it("references add no internal key to the event config_change", function()
   local c <close> = start()
   t.ok(deploy(c, "worker", { nodes = { "n2" }, env = { A = "a" } }))
