@@ -13,7 +13,7 @@
 static struct loop *loop;
 static struct http_server *server;
 static struct http_client *client;
-static struct http_call *pending_call, *held[32];
+static struct http_call *pending_call, *held[64];
 static unsigned held_count;
 static struct buffer seen; /* "POST /path body=..." */
 
