@@ -111,15 +111,15 @@ t.describe("beside healthy work", function()
   end, { seeds = 4, timeout_ms = LONG.timeout_ms })
 end)
 
-t.it("restarts in place and without a growing delay after occasional failures", function()
-  local leader = start()
-  local term = leader:term()
+t.it("restarts without a growing delay after occasional failures, and leaves a node once [slow]", function()
+  local term = start():term()
   c:monitor { working = count_posts, max_outage_ms = 2500 }
-  for _ = 1, 5 do
+  for _ = 1, 12 do
     c:inject { fault = "http_error", kind = "http" }
     c:run_for(35000)
-    t.eq({ leader:term(), find_error() }, { term })
+    t.eq(find_error(), nil)
   end
+  t.le(c:leader():term(), term + 3)
 end, LONG)
 
 local function expect_error(is_expected, seconds)
@@ -145,7 +145,7 @@ for _, has_program in ipairs { false, true } do
       if not has_program then c:inject { fault = "http_error", kind = "http" } end
       expect_error(false, 25)
     end
-    t.eq(c:leader():term(), term)
+    t.le(c:leader():term(), term + 3)
   end, LONG)
 end
 

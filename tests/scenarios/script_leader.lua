@@ -36,6 +36,14 @@ t.it("restarts a program that exits [slow]", function()
   wait_start("web", 2, 1500)
 end)
 
+t.it("moves a program that keeps exiting on one host, even after long runs [slow]", function()
+  c:allow_errors "web exited with code 1"
+  local first = c:leader().id
+  c:program("late", function(node) return { run_ms = node.id == first and 12000 or math.huge, code = 1 } end)
+  t.ok(deploy(program("web", "late")))
+  t.ne(wait_start("late", 3, 30000).node, first)
+end)
+
 t.it("gives a program its stop_ms before a transfer [slow]", function()
   t.ok(deploy(program "slow"))
   local started_ms = c:now_ms()

@@ -54,16 +54,16 @@ t.it("a worker keeps running through a change of leader, and stops gracefully be
   c:check_token_order { program = "a" }
 end, { seeds = 10 })
 
-t.it("a worker that had stayed up restarts in place once, and then moves", function()
+t.it("a worker that had stayed up restarts in place once in ten minutes, and then moves [slow]", function()
   local c <close> = start({ worker "a" }, {})
-  local lifetimes_ms = { 3000, 15000, 3000, math.huge }
+  local lifetimes_ms = { 3000, 601000, 15000, math.huge }
   c:program("a", function() return { run_ms = lifetimes_ms[#c:programs "a"], code = 1 } end)
-  c:run_until(function() return c:programs("a")[4] end, 30000, "the fourth run")
+  c:run_until(function() return c:programs("a")[4] end, 630000, "the fourth run")
   local runs = c:check_no_overlap { program = "a" }
   t.eq({ runs[2].node, runs[3].node }, { runs[1].node, runs[1].node })
   t.ne(runs[4].node, runs[1].node)
   for i = 2, 4 do t.le(runs[i].started_ms - runs[i - 1].ended_ms, 500) end
-end)
+end, { seeds = 1, timeout_ms = 700000 })
 
 t.it("a worker that exits at its start moves at once, and only to permitted nodes", function()
   local c <close> = start({ worker("a", { nodes = { "n1", "n3" } }) }, { a = { run_ms = 100 } })

@@ -23,12 +23,14 @@ local failing_work = {}
 --   worked_ms         length of the last failed run
 --   stable_ms         time after which a run has stayed up
 --   is_repeated       true from the second failure on
+--   is_relapse        true if the work had stayed up, but has failed on this node shortly before
 --   has_failed_here   true if the work has failed since this node received the streak
 --   is_down           true once the streak is an error
 --   tried             by node, the last round in which the work has failed there
 --   version           deployed version of the app to which `tried` applies
 local streaks = {}
 local counted = {} -- the last failed run of each work that has been counted
+local offered_ms = -math.huge -- when this node last offered its streaks to a candidate
 local shared_ms -- when the streaks were last sent to all nodes, unless there were none
 -- During a pause, `due_ms` is the start of the next round. `last_offered` is the last round with a candidate.
 local round = { number = 1, pause_ms = 0 }
@@ -59,6 +61,9 @@ local function count_failure(key, work)
     -- The run was mistaken for a recovery from the failure before it.
     streak.since_ms, streak.is_repeated = work.failed_ms - work.worked_ms, true
   end
+  -- Work that keeps relapsing on all nodes must not cause an election each time.
+  streak.is_relapse = counted[key] and work.failed_ms - counted[key].failed_ms < stability.RELAPSE_MS
+    and work.failed_ms - offered_ms >= stability.RELAPSE_MS
   streaks[key], counted[key] = streak, work
   streak.has_failed_here, streak.worked_ms = true, work.worked_ms
   streak.stable_ms = math.max(required_ms or 0, stability.LONG_MS)
@@ -150,7 +155,7 @@ function failing_work.list_due()
   for _, key in ipairs(names.sorted_keys(streaks)) do
     local streak, work = streaks[key], all[key]
     local is_waiting = work and streak.has_failed_here and not work.running_ms and not work.has_stopped
-    if is_waiting and (streak.is_repeated or work.steps_down) then
+    if is_waiting and (streak.is_repeated or work.steps_down or streak.is_relapse and not obstacle) then
       local first_round = round.number
       if obstacle and not work.steps_down then first_round = 1 end
       due[#due + 1] = {
@@ -189,7 +194,7 @@ function failing_work.offer(id)
   for _, streak in pairs(streaks) do
     streak.tried[id], streak.tried[core.info().id] = round.number, round.number
   end
-  round.last_offered = round.number
+  round.last_offered, offered_ms = round.number, core.now_ms()
   return core.cluster_call(id, TOPIC, to_message(), CALL_MS) == true
 end
 

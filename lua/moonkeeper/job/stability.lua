@@ -5,7 +5,8 @@
 -- ended at the same point as the run before it, such as the first call of a timer or the first timeout.
 --
 -- Work has stayed up once it has lasted for MIN_MS, and for what required_ms() demands after a futile run.
-local stability = { MIN_MS = 2000, LONG_MS = 10000 }
+-- Work that fails twice on a node within RELAPSE_MS leaves that node, however long its runs were.
+local stability = { MIN_MS = 2000, LONG_MS = 10000, RELAPSE_MS = 600000 }
 
 local TOLERANCE_MS = 5000
 local FUTILE_MAX_MS = 300000 -- A longer run has worked, even if a periodic event such as a timeout ends it.

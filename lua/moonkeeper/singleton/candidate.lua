@@ -31,6 +31,7 @@ local outages = require "moonkeeper.singleton.outage"
 local report = require "moonkeeper.singleton.report"
 local reservation = require "moonkeeper.singleton.reservation"
 local rivals = require "moonkeeper.singleton.rivals"
+local stability = require "moonkeeper.job.stability"
 local starts = require "moonkeeper.singleton.starts"
 local supervise = require "moonkeeper.supervise"
 local task = require "moonkeeper.task"
@@ -308,11 +309,12 @@ local function record_failure(self, held)
   local reason = not held.has_failed and find_failure(self, held)
   if not reason then return end
   if core.now_ms() - (self.failed_ms or 0) >= failures.RECENT_MS then self.failures = 0 end
+  local is_relapse = self.failed_ms and core.now_ms() - self.failed_ms < stability.RELAPSE_MS
   held.has_failed, self.failed_ms = true, core.now_ms()
   self.metrics.failures_total:add(1)
   local has_stayed_up = self.stable_token == held.token
   if not failures.add(self, held, reason).stable_ms then self.failures = 0 end -- The attempt was not futile.
-  held.is_retried = self.restart_in_place and has_stayed_up and self.failures == 0 and self.healthy
+  held.is_retried = self.restart_in_place and has_stayed_up and not is_relapse and self.healthy
   if held.is_retried then return reservation.make(self.name, me, self.moved_by) end
   local predecessor = find_predecessor(self, held)
   if predecessor then reservation.make(self.name, predecessor) end
