@@ -40,6 +40,7 @@ local PUBLISH_MS = 50 -- minimum interval between updates of the node status
 -- ---- the app's singletons ------------------------------------------------------------------------
 
 local by_name = {}
+local stable_tokens = {} -- of stopped singletons, for their replacements
 local resets = {} -- version of the last reset by name, also for singletons that do not exist yet
 local unpublished = task.event()
 local has_started = false
@@ -118,7 +119,7 @@ local function start_views()
 end
 
 local function unregister(self)
-  by_name[self.name] = nil
+  by_name[self.name], stable_tokens[self.name] = nil, self.stable_token or self.former_stable_token
   self.release_account()
   self.leave_roster()
   for _, metric in pairs(self.metrics) do metric:remove() end
@@ -242,6 +243,7 @@ return function(name, fn, opts)
     healthy = not opts.check, check_failure = "the health check has not passed yet",
     failures = 0, -- consecutive errors of fn on this node
     reset_version = resets[name] or 0, order_version = 0,
+    former_stable_token = stable_tokens[name],
     restart_in_place = opts.restart_in_place, app_version = core.info().app_version,
     active_ms = 0, -- when this node last held the singleton or left it to another node
     outage = { since_ms = core.now_ms(), held_ms = core.now_ms() }, -- until a holder is known to work

@@ -40,6 +40,33 @@ t.it("one failure is tolerated, but two are not, even if the work has stayed up 
     deploy(c, { worker("a", { argv = { "often" } }) }, 10000))
 end)
 
+t.it("an offline node does not excuse an account that no node allows [slow]", function()
+  local c <close> = start()
+  t.ok(deploy(c, { worker "a" }))
+  c:stop(3)
+  c:run_for(3000)
+  expect_rejection("account nobdy", deploy(c, { worker("a", { user = "nobdy" }) }))
+end)
+
+for broken = 1, 3 do
+  t.it(("new work is accepted if it fails only on n%d [slow]"):format(broken), function()
+    local c <close> = start()
+    local healthy = c:leader().id == broken and broken % 3 + 1 or c:leader().id
+    c:program("picky", function(node) return { run_ms = node.id == broken and 0 or math.huge, code = 1 } end)
+    t.ok(deploy(c, { worker("a", { argv = { "picky" }, nodes = { "n" .. broken, "n" .. healthy } }) }))
+  end, { seeds = 2 })
+end
+
+t.it("a failure from which the work has recovered does not prolong later trials [slow]", function()
+  local c <close> = start()
+  c:program("late", function() return { run_ms = #c:programs "late" > 2 and math.huge or 5000, code = 1 } end)
+  t.ok(deploy(c, { worker("a", { argv = { "late" } }) }, 0))
+  c:run_for(40000)
+  local began_ms = c:now_ms()
+  t.ok(deploy(c, { worker("a", { argv = { "late", "2" } }) }))
+  t.lt(c:now_ms() - began_ms, 8000)
+end)
+
 t.it("a failure of the work ends a long trial early", function()
   local c <close> = start(1)
   expect_rejection("exited with code 3", deploy(c, { worker("a", { argv = { "exits" } }) }, 3600000))

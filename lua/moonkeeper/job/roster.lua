@@ -68,7 +68,7 @@ local function review_placement(work)
   local may_run = false
   for _, member in ipairs(permitted) do
     if member.online and nodes.is_eligible(placement, member.id) then return true end
-    may_run = may_run or not member.online or nodes.allows(placement, member.id)
+    may_run = may_run or nodes.allows(placement, member.id) -- An offline node has published its accounts.
   end
   if may_run then return false end
   return false, roster.describe_missing_account(work.title, placement.user), true

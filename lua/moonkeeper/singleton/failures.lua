@@ -69,13 +69,13 @@ end
 
 --- Returns the latest failure since the work was last stable, or an empty table.
 function failures.get_current(self)
-  return find_latest(self, self.stable_token or keys.synced_index) or {}
+  return find_latest(self, keys.recovery_index(self)) or {}
 end
 
 --- Returns true if the latest attempt on this node was futile, and the work has not stayed up anywhere since.
 function failures.is_futile_here(self)
   local record, version = failures.get(self, me)
-  return record ~= nil and record.stable_ms ~= nil and version > (self.stable_token or keys.synced_index)
+  return record ~= nil and record.stable_ms ~= nil and version > keys.recovery_index(self)
 end
 
 --- Describes the latest failure of any member after a log index. Returns nil if there is none.

@@ -28,6 +28,11 @@ end
 --- Returns the number of singletons that a node holds, in all apps.
 function keys.load(node) return loads[node] or 0 end
 
+--- Returns the log index before which the failures of a singleton are past.
+function keys.recovery_index(singleton)
+  return singleton.stable_token or singleton.former_stable_token or keys.synced_index
+end
+
 --- Returns the tokens of a singleton's start keys in ascending order.
 function keys.list_starts(name) return starts[name] and names.sorted_keys(starts[name]) or {} end
 

@@ -183,7 +183,7 @@ local function review(self, outage, find_obstacle)
   elseif self.is_idle then
     self.outage = nil
   else
-    local failure = failures.describe_latest(self, self.stable_token or keys.synced_index)
+    local failure = failures.describe_latest(self, keys.recovery_index(self))
     outage.cause = failure or outage.cause
     outage.hidden_ms = math.max(outage.hidden_ms or 0, failures.hidden_ms(self))
     -- Work that appears to be up is doubted only if an earlier attempt has failed.

@@ -21,13 +21,15 @@ function trial.is_down(self, is_first)
 end
 
 -- Returns the number of attempts that have failed under the version, and a description of the last one. A
--- node keeps only its latest failure, so they are collected over time.
+-- node keeps only its latest failure, so they are collected over time. Until all nodes have the version, the
+-- work may have nowhere else to go, so each node counts only once.
 local function count_failures(self, state, current)
   for _, member in ipairs(core.members()) do
     local record, index = failures.get(self, member.id)
     local token = record and record.app_version == current.version and index > current.id and record.token
     if token and not state.tokens[token] then
-      state.tokens[token], state.count = true, state.count + 1
+      if current.began_ms or not state.nodes[member.id] then state.count = state.count + 1 end
+      state.tokens[token], state.nodes[member.id] = true, true
       state.failure = ("singleton %s has failed on %s: %s"):format(self.name, member.id, record.reason)
     end
   end
@@ -55,7 +57,7 @@ end
 ---@param current roster.Trial
 function trial.judge(self, current)
   if (self.trial or {}).id ~= current.id then
-    self.trial = { id = current.id, tokens = {}, count = 0, preparing_ms = 0 }
+    self.trial = { id = current.id, tokens = {}, nodes = {}, count = 0, preparing_ms = 0 }
   end
   local count, failure = count_failures(self, self.trial, current)
   if count >= FAILURES_MAX or failure and self.outage and self.outage.is_error then return failure end
