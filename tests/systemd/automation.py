@@ -78,6 +78,40 @@ class Installation(RoleTest):
         self.hosts.wait_settled(voters=3)
 
 
+class Preparation(RoleTest):
+    def set_variables(self, name, **variables):
+        (self.directory / "host_vars").mkdir(exist_ok=True)
+        (self.directory / f"host_vars/{name}.json").write_text(json.dumps(variables))
+
+    def test_hosts_are_prepared_and_a_failed_deployment_ends_the_play(self):
+        first, second, third = self.hosts.nodes
+        shutil.copy(os.environ["MK_PACKAGE"], self.directory / "moonkeeper.deb")
+        (self.directory / "apps/vip.lua").write_text(
+            'return { addresses = { { address = "10.0.0.100/24", interface = "eth0", labels = { "front" } } } }')
+        (self.directory / "apps/web.lua").write_text(
+            'return { workers = { { name = "web", argv = { "sleep", "infinity" }, user = "www-data" } } }')
+        (self.directory / "apps/bad.lua").write_text('error "a typo"')
+        apps = [{"name": "vip", "source": "bundled:vip", "config": "vip.lua", "trial": "3s"},
+                {"name": "web", "source": "bundled:worker", "config": "web.lua", "trial": "3s"}]
+        self.set_variables("n1", moonkeeper_vip=True, moonkeeper_runners=["www-data"])
+        self.set_variables("n3", moonkeeper_witness=True)
+        self.play("-e", json.dumps({"moonkeeper_apps": [{"name": "bad", "source": "bad.lua"}, *apps]}), succeeds=False)
+        self.assertIn("a typo", self.output)
+        self.assertEqual(first.sh("moonkeeper apps list -o simple").split(), [])
+        self.assertIn("witness remove n3", third.sh("moonkeeper status"))
+
+        # Only the node that runs without the drop-in is restarted.
+        before = self.hosts.each("systemctl show --property MainPID moonkeeper")
+        self.set_variables("n2", moonkeeper_vip=True, moonkeeper_labels=["front", "zone=east"])
+        options = "-e", json.dumps({"moonkeeper_apps": apps})
+        self.play(*options)
+        after = self.hosts.each("systemctl show --property MainPID moonkeeper")
+        self.assertEqual([old == new for old, new in zip(before, after)], [True, False, True])
+        second.eventually("ip address show eth0 | grep 10.0.0.100")
+        first.eventually("pgrep -u www-data sleep")
+        self.assertEqual(self.play(*options), 0)
+
+
 class Upgrade(RoleTest):
     def test_an_interrupted_upgrade_stops_and_can_be_continued(self):
         first, second, _ = self.hosts.nodes

@@ -8,6 +8,7 @@
 
 - name: Deploy from that directory
   check_mode: false
+  any_errors_fatal: true
   block:
     - name: Copy the apps
       ansible.builtin.copy:
@@ -26,7 +27,11 @@
           {{ '--trial ' ~ item.trial if 'trial' in item else '' }}
           {{ '--dry-run' if moonkeeper_probe is skipped else '' }}
       loop: "{{ moonkeeper_apps }}"
+      loop_control:
+        index_var: moonkeeper_index
       register: moonkeeper_deployment
+      # Within the loop, the variable has the result of the previous app. A skipped app passes the failure on.
+      when: moonkeeper_index == 0 or moonkeeper_deployment.rc | default(1) == 0
       changed_when: moonkeeper_deployment.rc == 0 and (moonkeeper_deployment.stdout | from_json).changed | default(true)
   always:
     - name: Remove the directory

@@ -46,11 +46,18 @@
         deb: "{{ moonkeeper_deb }}"
       when: moonkeeper_state != 'member'
 
+    - name: Prepare the hosts
+      ansible.builtin.import_tasks: host.yml
+
     - name: Set up the nodes
       ansible.builtin.import_tasks: join.yml
 
+    - name: Declare where work may run
+      ansible.builtin.import_tasks: placement.yml
+      when: moonkeeper_labels | length > 0 or moonkeeper_witness | bool
+
     # One host directs the loop, so the upgrades are sequential and the first failure ends them.
-    - name: Upgrade one host after another
+    - name: Upgrade or restart one host after another
       ansible.builtin.include_tasks:
         file: upgrade.yml
         apply:

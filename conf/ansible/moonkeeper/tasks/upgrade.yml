@@ -4,8 +4,8 @@
   check_mode: true
   register: moonkeeper_upgrade
 
-- name: Upgrade {{ moonkeeper_host }}
-  when: moonkeeper_upgrade.changed
+- name: Upgrade or restart {{ moonkeeper_host }}
+  when: moonkeeper_upgrade.changed or hostvars[moonkeeper_host].moonkeeper_capabilities.stdout | default('') == 'lacking'
   block:
     - name: Refuse to spread a package that may have broken a host
       ansible.builtin.assert:
@@ -17,7 +17,7 @@
     - name: Record that the node must be undrained
       ansible.builtin.shell: |
         set -e
-        node=$(moonkeeper start --check | sed -n 's/.*: ok (node \(.*\) of cluster .*/\1/p' | grep .)
+        node=$({{ moonkeeper_print_node }})
         moonkeeper status -o json | grep -qF "\"undrain $node\"" || echo "$node" > {{ moonkeeper_cache }}/drained
         echo "$node"
       register: moonkeeper_node
@@ -40,6 +40,12 @@
     - name: Install the package, which restarts the node
       ansible.builtin.apt:
         deb: "{{ moonkeeper_deb }}"
+
+    - name: Restart the node with the drop-in
+      ansible.builtin.systemd:
+        name: moonkeeper
+        state: restarted
+      when: not moonkeeper_upgrade.changed
 
     - name: Wait until the node has caught up
       ansible.builtin.import_tasks: wait.yml
