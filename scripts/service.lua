@@ -22,16 +22,12 @@ local rollout = require "service.rollout"
 local systemd = require "service.systemd"
 
 local KIND = { name = "service", has_units = true }
-local UNITS_TTL_MIN_MS = 6000
 
 local check_account = mk.job.fields({}, { "user" }).user.check
 
 local function check_parts(entry)
   if not entry.addresses and not entry.units then return "must have addresses, units or both" end
-  if entry.units and entry.ttl_ms and entry.ttl_ms < UNITS_TTL_MIN_MS then
-    return ("ttl_ms must be at least %d with units, which would otherwise stop during an election")
-      :format(UNITS_TTL_MIN_MS)
-  end
+  return groups.find_ttl_error(entry)
 end
 
 mk.config.declare({

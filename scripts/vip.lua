@@ -16,7 +16,8 @@ end
 
 mk.config.declare({
   addresses = { type = "table", required = true, min = 1, max = 32, check = find_duplicate,
-    items = { type = "table", fields = groups.fields(groups.ADDRESS_FIELDS) } },
+    items = { type = "table", check = groups.find_ttl_error,
+      fields = groups.fields(groups.ADDRESS_FIELDS) } },
 }, { local_settings = { "addresses.*.interface", "addresses.*.check.http", "addresses.*.check.argv" } })
 
 local function start(entry)

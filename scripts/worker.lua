@@ -8,6 +8,13 @@ local probe = require "service.probe"
 local KILL_MS = 1000 -- time for a killed process to exit
 local MOVES_AT_ONCE = { removed = "a worker that fails now moves at once, so delete the setting" }
 
+-- mk.singleton would refuse a shorter lease too, but in terms of its own options.
+local LEASE_RULE = mk.job.setting("lease_ms", mk.lease.scale(4000))
+function LEASE_RULE.check(lease_ms)
+  local min_ms = mk.info().election_ms * 4 // 3
+  return lease_ms < min_ms and ("must be at least %d, or an election could stop the worker"):format(min_ms)
+end
+
 local settings = mk.config.declare({
   prefix = { type = "string", min = 1, default = "worker" },
   avoid_ms = { removed = "a node on which a worker has failed comes last for ten minutes" },
@@ -16,7 +23,7 @@ local settings = mk.config.declare({
       name = { type = "string", required = true, max = 56, format = "name" },
       check = probe.RULE, interval_ms = probe.INTERVAL_RULE, fall = probe.FALL_RULE,
       start_ms = { type = "integer", min = 100, default = 10000 },
-      lease_ms = mk.job.setting("lease_ms", 4000),
+      lease_ms = LEASE_RULE,
       stop_ms = mk.job.setting "stop_ms",
       missing_secret = mk.job.setting "missing_secret",
       sticky = { removed = "every worker is now sticky; to follow the leader, use bundled:leader" },

@@ -14,7 +14,7 @@ local options = require "moonkeeper.options"
 local raft = require "moonkeeper.raft"
 local task = require "moonkeeper.task"
 
-local lease = { ttl_for = budget.ttl_for }
+local lease = { ttl_for = budget.ttl_for, scale = budget.scale }
 
 local Lease = { run = holder.run, cancel_work = holder.cancel }
 Lease.__index = Lease

@@ -32,7 +32,7 @@ local roster = require "moonkeeper.job.roster"
 local task = require "moonkeeper.task"
 local trial = require "moonkeeper.singleton.trial"
 
-local TTL_MS, GRACE_MS, INTERVAL_MS, RISE, FALL = 10000, 2000, 1000, 2, 2
+local TTL_MS, INTERVAL_MS, RISE, FALL = budget.scale(10000), 1000, 2, 2
 local START_MS = 90000
 local NAME_BYTES_MAX = 200
 local PUBLISH_MS = 50 -- minimum interval between updates of the node status
@@ -236,7 +236,8 @@ return function(name, fn, opts)
   local ttl_ms = opts.ttl_ms or TTL_MS
   local self = setmetatable({
     name = name, fn = fn, user = opts.user, rank = opts.rank,
-    ttl_ms = ttl_ms, grace_ms = opts.grace_ms or math.min(GRACE_MS, ttl_ms // 5), renew_ms = opts.renew_ms,
+    ttl_ms = ttl_ms, grace_ms = opts.grace_ms or budget.default_grace_ms(ttl_ms), renew_ms = opts.renew_ms,
+    has_default_grace = not opts.grace_ms, outlasts_election = true,
     expiry_grace_ms = opts.expiry_grace_ms, start_ms = opts.start_ms or START_MS,
     prepare = opts.prepare, check = opts.check, interval_ms = opts.interval_ms or INTERVAL_MS,
     rise = opts.rise or RISE, fall = opts.fall or FALL,

@@ -14,7 +14,10 @@ local probe = require "service.probe"
 local rollout = require "service.rollout"
 local systemd = require "service.systemd"
 
-local TTL_MS, UNITS_TTL_MS = 5000, 7000 -- Units need more of the lease for their cleanup.
+-- Units need more of the lease for their cleanup. The lifetimes of the parts end before the lease does, so
+-- the minimums are higher than those of mk.singleton.
+local TTL_MS, UNITS_TTL_MS = mk.lease.scale(5000), mk.lease.scale(7000)
+local TTL_MIN_MS, UNITS_TTL_MIN_MS = mk.lease.scale(4000), mk.lease.scale(6000)
 local START_MS, WARMUP_MS = 90000, 10000 -- The setting start_ms replaces both.
 local RENEW_MS = 500
 local EXPIRY_GRACE_MS = 500 -- A longer period would make the units stop during an election.
@@ -67,10 +70,18 @@ function groups.fields(own)
     prefer = { type = "table", unique = true, items = { type = "string", min = 1 } },
     check = probe.RULE, interval_ms = probe.INTERVAL_RULE, fall = probe.FALL_RULE,
     rise = { type = "integer", min = 1, default = 2 },
-    ttl_ms = { type = "integer", min = 4000, max = 600000 },
+    ttl_ms = { type = "integer", max = 600000 },
   }, { "nodes", "labels" })
   for name, rule in pairs(own) do fields[name] = rule end
   return fields
+end
+
+--- Returns an error message if an election could interrupt a group with these settings.
+function groups.find_ttl_error(entry)
+  local min_ms = entry.units and UNITS_TTL_MIN_MS or TTL_MIN_MS
+  if not entry.ttl_ms or entry.ttl_ms >= min_ms then return nil end
+  return ("ttl_ms must be at least %d%s, or an election could stop a healthy holder")
+    :format(min_ms, entry.units and " with units" or "")
 end
 
 --- Returns an error message if two groups, or two parts of one, have the same address or unit. An element of

@@ -4,11 +4,11 @@ enum { MS = 1000 };
 
 /* Widens the timeout range when pre-vote is disabled, because randomization is then the only
  * protection against repeated split votes. */
-static uint64_t election_max_us(const struct config *c)
+uint64_t config_election_ms(const struct config *c)
 {
     uint64_t max_ms = c->election_max_ms;
     bool is_narrow = !c->prevote && max_ms < 2 * c->election_min_ms;
-    return (is_narrow ? 2 * c->election_min_ms : max_ms) * MS;
+    return is_narrow ? 2 * c->election_min_ms : max_ms;
 }
 
 static struct raft_options make_raft_options(const struct config *c)
@@ -16,7 +16,7 @@ static struct raft_options make_raft_options(const struct config *c)
     uint64_t min_us = c->election_min_ms * MS;
     return (struct raft_options){
         .election_min_us = min_us,
-        .election_max_us = election_max_us(c),
+        .election_max_us = config_election_ms(c) * MS,
         .heartbeat_us = c->heartbeat_ms * MS,
         .lease_us = min_us,
         .drift_permille = 100,

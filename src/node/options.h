@@ -10,4 +10,7 @@
 struct node_options config_options(const struct config *c);
 struct script_limits config_script_limits(const struct config *c);
 
+/* Returns the longest election timeout that the node uses. */
+uint64_t config_election_ms(const struct config *c);
+
 #endif

@@ -116,6 +116,7 @@ struct script_node {
     const char *addr;
     const char *version;
     const char *cluster;
+    uint64_t election_ms; /* longest election timeout; 0 in a check without a node */
 };
 
 /* Entries that a commit hook has passed. */

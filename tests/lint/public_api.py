@@ -28,7 +28,7 @@ def find_private_names(line, declared):
     for name in re.findall(r"\bmk\.saved|\bmk(?:\.\w+)+", code):
         if name not in declared:
             yield name
-    for variable, member in re.findall(rf"(?<!metrics\.)\b({'|'.join(OBJECTS)})[.:](?=([a-z]\w*))", code):
+    for variable, member in re.findall(rf"(?<!metrics\.)(?<!mk\.)\b({'|'.join(OBJECTS)})[.:](?=([a-z]\w*))", code):
         if f"mk.{variable.title()}.{member}" not in declared:
             yield f"{variable}.{member}"
 

@@ -13,7 +13,7 @@ import sys
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, wait_until  # noqa: E402
+from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from command import BINARY, main  # noqa: E402
 from growing_file import complete_lines  # noqa: E402
 from msgpack_rpc import Client  # noqa: E402
@@ -45,8 +45,8 @@ def children(pid):
 
 
 class Singleton(unittest.TestCase):
-    def start(self, n=3, ttl_ms=600000, cleanups=("outer", "inner")):
-        self.cleanups, self.cluster = cleanups, Cluster(BINARY, n, auto_restart=True)
+    def start(self, n=3, ttl_ms=600000, cleanups=("outer", "inner"), **options):
+        self.cleanups, self.cluster = cleanups, Cluster(BINARY, n, auto_restart=True, **options)
         self.dir = pathlib.Path(self.cluster.directory)
         (self.dir / "app.lua").write_text(SCRIPT)
         (self.dir / "journal").touch()
@@ -139,7 +139,7 @@ class Singleton(unittest.TestCase):
         self.expect_work()
 
     def test_cleanup_runs_while_all_processes_are_stopped(self):
-        node = self.start(n=1, ttl_ms=10000, cleanups=("undo",))
+        node = self.start(n=1, ttl_ms=10000, cleanups=("undo",), election_ms=SHORT_ELECTION_MS)
         pids = [node.guardian_pid(), node.node_pid()]
         for pid in pids:
             os.kill(pid, signal.SIGSTOP)

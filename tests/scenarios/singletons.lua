@@ -108,10 +108,11 @@ t.describe("singleton", function()
     c:isolate(deposed)
     local leader = c:wait_leader(10000, { among = { deposed % 3 + 1, (deposed + 1) % 3 + 1 } }).id
     local holder = 6 - deposed - leader
-    local source = [[ mk.singleton("a", function(held)
-      mk.exec.defer { "undo", held.token }
-      mk.exec.run { "work", held.token }
-    end, { ttl_ms = 1000 }) and true ]]
+    -- A singleton would refuse this TTL.
+    local source = [[ mk.task.spawn(mk.lock.with, "a", { ttl_ms = 1000 }, function(lock)
+      mk.exec.defer { "undo", lock.token }
+      mk.exec.run { "work", lock.token }
+    end) and true ]]
     t.ok(c:node(holder):eval(source))
     wait_for_run(c, 1, 1000)
     t.ok(c:node(leader):eval(source))
@@ -222,7 +223,7 @@ t.describe("singleton", function()
   t.it("rejects timeouts that do not fit within the TTL", function()
     local c <close> = new_cluster { n = 1 }
     local function failure(source) return tostring(select(2, c:node(1):eval(source))) end
-    t.match(failure "mk.singleton('a', print, { ttl_ms = 2000, renew_ms = 1000 })", "do not fit")
+    t.match(failure "mk.singleton('a', print, { ttl_ms = 4000, renew_ms = 2000 })", "at least 4900$")
     t.match(failure "mk.singleton('a', print, { rise = 0 })", "rise must be")
     t.match(failure "mk.exec.defer { 'undo' }", "no lease is held")
     t.match(failure "mk.lock.with('a', function() mk.exec.defer({ 'undo' }, { timeout_ms = 8000 }) end)",

@@ -33,7 +33,7 @@ mk.singleton("work", function()
   mk.exec.defer({ "sh", "-c", [[exec >>~/log; pgrep -u root -x sleep; grep -o /job- /proc/self/cgroup
     echo begin; sleep 0.2; echo end]] }, { user = "app", timeout_ms = 1000 })
   mk.exec.run({ "/opt/work" }, { user = "app", stop_signal = "KILL" })
-end, { ttl_ms = 4000 })
+end, { ttl_ms = 5000 })
 """
 ONE_CLEANUP = ["/job-", "begin", "end"]
 

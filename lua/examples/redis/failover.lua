@@ -8,7 +8,7 @@ local config = mk.config.declare {
   interface = { type = "string", required = true },
   port = { type = "integer", min = 1, max = 65535, default = 6379 },
   password = { type = "string" },
-  ttl_ms = { type = "integer", min = 3000, default = 5000 },
+  ttl_ms = { type = "integer", min = 4000, default = mk.lease.scale(5000) },
 }
 
 local PRIMARY = "redis/primary" -- the host of the primary, for as long as there is one

@@ -51,6 +51,7 @@ local function find_error(request, reply)
   reply.changed_sources = references.find_changed(request.app, SECRETS_OWNER)
   if not bundle.files then return nil end
   bundle.name, bundle.node, bundle.cluster = request.app, core.info().id, core.info().cluster
+  bundle.election_ms = core.info().election_ms
   bundle.memory_bytes = host.state().memory_bytes
   local result, run_error = exec.run({ "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" lint --bundle' },
     { stdin = core.msgpack.encode(bundle), timeout_ms = request.timeout_ms, max_output = OUTPUT_BYTES_MAX })

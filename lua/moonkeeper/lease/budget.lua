@@ -7,7 +7,17 @@
 --
 -- During a planned stop, the lease is still renewed, so the work gets all of grace_ms, however long that is.
 -- Only the grace period that follows a failed renewal must fit in the TTL, and it is shortened until it does.
+--
+-- The settings of a singleton have `outlasts_election`. An election can begin just before a renewal is due,
+-- so it must then fit in the renewal window together with the renewal interval.
+local core = require "moonkeeper.core"
+
 local budget = {}
+
+local ELECTION_MS, DEFAULT_ELECTION_MS = core.info().election_ms, 1200
+local FAILOVER_MS = ELECTION_MS + ELECTION_MS // 10 -- includes the votes and the first commit
+local STEP_MS = 100 -- precision of the values in error messages
+local GRACE_MS = 2000
 
 -- Bounds of the default time limit of a cleanup command.
 local TIMEOUT_MIN_MS = 200
@@ -30,6 +40,8 @@ local function window_min_ms(settings)
   return math.max(settings.ttl_ms // 10, 2 * (settings.renew_ms or 0))
 end
 
+function budget.default_grace_ms(ttl_ms) return math.min(GRACE_MS, ttl_ms // 5) end
+
 -- Returns the grace period after a failed renewal, which is never longer than the renewal window.
 function budget.grace_ms(settings, cleanup_ms)
   local shared_ms = usable_ms(settings, cleanup_ms)
@@ -46,6 +58,9 @@ function budget.ttl_for(outage_ms, grace_ms)
   return (math.max(outage_ms, grace_ms // 7 + 1) + grace_ms) * 11 // 9 + 1
 end
 
+-- Renewal gets only about half of any additional TTL, because the other periods grow with it.
+function budget.scale(ttl_ms) return ttl_ms + 2 * math.max(0, ELECTION_MS - DEFAULT_ELECTION_MS) end
+
 -- Returns the renewal interval for the settings {ttl_ms, grace_ms, renew_ms}. A lease with a shortened
 -- renewal window is renewed more often, so that most of the window remains when an outage begins.
 function budget.interval_ms(settings, cleanup_ms)
@@ -54,15 +69,54 @@ function budget.interval_ms(settings, cleanup_ms)
   return math.min(settings.ttl_ms // 10, window_ms(settings, cleanup_ms) // 3)
 end
 
+local function outlasts_election(settings, cleanup_ms)
+  return usable_ms(settings, cleanup_ms) >= window_min_ms(settings)
+    and window_ms(settings, cleanup_ms) - budget.interval_ms(settings, cleanup_ms) >= FAILOVER_MS
+end
+
+-- Returns the first multiple of STEP_MS for which a condition holds that holds for all greater ones.
+local function find_first(condition)
+  local low, high = 0, 1 << 32
+  while low < high do
+    local middle = (low + high) // 2
+    if condition(middle * STEP_MS) then high = middle else low = middle + 1 end
+  end
+  return low * STEP_MS
+end
+
+-- Returns the longest cleanup with which the holder outlasts an election. It is negative if there is none.
+local function cleanup_max_ms(settings)
+  return find_first(function(cleanup_ms) return not outlasts_election(settings, cleanup_ms) end) - STEP_MS
+end
+
 -- Returns the default time limit of the next cleanup command: a quarter of the time that renewal can spare,
 -- which leaves most of that time to outages and to further commands.
 function budget.default_timeout_ms(settings, cleanup_ms)
-  local spare_ms = usable_ms(settings, cleanup_ms) - window_min_ms(settings)
-  return math.min(math.max(spare_ms // 4, TIMEOUT_MIN_MS), budget.TIMEOUT_MAX_MS)
+  local timeout_ms = (usable_ms(settings, cleanup_ms) - window_min_ms(settings)) // 4
+  if settings.outlasts_election then
+    timeout_ms = math.min(timeout_ms, (cleanup_max_ms(settings) - cleanup_ms) // 2)
+  end
+  return math.min(math.max(timeout_ms, TIMEOUT_MIN_MS), budget.TIMEOUT_MAX_MS)
+end
+
+local function describe_election_error(settings, cleanup_ms)
+  local ttl_ms = find_first(function(ttl_ms)
+    local grace_ms = settings.has_default_grace and budget.default_grace_ms(ttl_ms) or settings.grace_ms
+    return outlasts_election({ ttl_ms = ttl_ms, grace_ms = grace_ms, renew_ms = settings.renew_ms,
+      expiry_grace_ms = settings.expiry_grace_ms }, cleanup_ms)
+  end)
+  local text = ("with ttl_ms = %d and %d ms of cleanup, an election of %d ms could stop a healthy holder. "
+    .. "Set ttl_ms to at least %d"):format(settings.ttl_ms, cleanup_ms, ELECTION_MS, ttl_ms)
+  local limit_ms = cleanup_max_ms(settings)
+  if limit_ms <= 0 then return text end
+  return ("%s, or the timeout_ms of all cleanup commands to at most %d in total"):format(text, limit_ms)
 end
 
 -- Returns an error message if the settings leave too little time for renewal, or nil otherwise.
 function budget.find_error(settings, cleanup_ms)
+  if settings.outlasts_election and not outlasts_election(settings, cleanup_ms) then
+    return describe_election_error(settings, cleanup_ms)
+  end
   local needed_ms = window_min_ms(settings)
   local missing_ms = needed_ms - usable_ms(settings, cleanup_ms)
   if missing_ms <= 0 then return nil end

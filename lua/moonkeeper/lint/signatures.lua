@@ -114,6 +114,7 @@ return {
     batchable = true, id = true, grace_ms = true, expiry_grace_ms = true, renew_ms = true,
     stop_on_shutdown = true } }, result = { class = "mk.Lease" } },
   ["mk.lease.ttl_for"] = {},
+  ["mk.lease.scale"] = {},
   ["mk.lease.get"] = { options = { [2] = { read = { "linearizable", "lease", "local" },
     timeout_ms = true } } },
   ["mk.Lock:valid"] = {},

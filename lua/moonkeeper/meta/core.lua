@@ -308,7 +308,7 @@ function core.http_stream_id(...) end
 ---@return any ...
 function core.http_unroute(...) end
 
--- info() -> {id, addr, version, cluster, uptime_ms, app, generation, simulated}
+-- info() -> {id, addr, version, cluster, election_ms, uptime_ms, app, generation, simulated}
 -- (src/script/api/node.c)
 ---@return any ...
 function core.info(...) end

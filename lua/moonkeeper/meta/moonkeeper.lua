@@ -759,6 +759,11 @@ function mk.lease.grant(ttl_ms, opts) end
 ---@param grace_ms integer
 ---@return integer
 function mk.lease.ttl_for(outage_ms, grace_ms) end
+--- Adapts a TTL that suits the default election timeout to this node, by adding twice the time by which its
+--- elections can take longer.
+---@param ttl_ms integer
+---@return integer
+function mk.lease.scale(ttl_ms) end
 -- Returns the replicated state of a lease, or nil if it does not exist.
 ---@async
 ---@param id integer
@@ -817,7 +822,7 @@ function mk.lock.with(name, opts, fn) end
 ---@field nodes string[]? IDs of the nodes that may hold the singleton. Default: all nodes.
 ---@field labels string[]? Labels that a node must have, all of them. Default: none.
 ---@field user string? Account that a node must allow. The function passes it to `mk.exec` itself.
----@field ttl_ms integer? Time after which an unreachable holder is replaced. Default: 10000.
+---@field ttl_ms integer? Time after which an unreachable holder is replaced. Default: `mk.lease.scale(10000)`.
 ---@field grace_ms integer? Time allowed for canceled work to stop. Default: 2000, at most a fifth of the TTL.
 ---@field expiry_grace_ms integer? Limit of the grace period if the lease cannot be renewed. A lower value lets the work survive longer outages. Default: half of the time that cleanup leaves.
 ---@field renew_ms integer? Renewal interval. Default: at most a tenth of the TTL.
@@ -2000,6 +2005,7 @@ mk.saved = nil
 ---@field addr string Peer address.
 ---@field version string Version of moonkeeper.
 ---@field cluster string Cluster name.
+---@field election_ms integer Longest election timeout of the node; 0 if a script is checked without a node.
 ---@field uptime_ms integer Time since the node started.
 ---@field app string Application name.
 ---@field app_version integer? Version number of a deployed application. During `mk.config.on_change`, it is the new one.

@@ -458,6 +458,7 @@ local function campaign(self)
     { grace_ms = self.grace_ms, expiry_grace_ms = self.expiry_grace_ms, renew_ms = self.renew_ms })
   if not lease then return end
   lease.description, lease.is_standby = "the singleton " .. self.name, true
+  lease.outlasts_election, lease.has_default_grace = self.outlasts_election, self.has_default_grace
   local predecessor = preempts(self) and keys.get(self.name, "holder") or nil
   if preempts(self) and not wait_as_preferred(self, lease) then return end
   if not is_open(self) then return end

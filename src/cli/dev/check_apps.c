@@ -68,7 +68,8 @@ static enum err dry_run(const struct script_app *app, const struct script_node *
         .node = {.id = text_or(node->id, "n1"),
                  .addr = text_or(node->addr, "127.0.0.1:7118"),
                  .version = MK_VERSION,
-                 .cluster = text_or(node->cluster, "moonkeeper")},
+                 .cluster = text_or(node->cluster, "moonkeeper"),
+                 .election_ms = node->election_ms},
         .limits = *limits,
         .clock = &clock,
         .entropy = system_entropy(),
@@ -107,7 +108,8 @@ int check_bundle(const struct cli *cli)
         char name[SCRIPT_NAME_MAX], id[SCRIPT_NAME_MAX], cluster[SCRIPT_NAME_MAX], path[PATH_MAX];
         const struct script_node node = {.id = view_text(bundle, "node", id, sizeof id),
                                          .cluster =
-                                             view_text(bundle, "cluster", cluster, sizeof cluster)};
+                                             view_text(bundle, "cluster", cluster, sizeof cluster),
+                                         .election_ms = view_u64(bundle, "election_ms")};
         const struct script_app app = {.name = view_text(bundle, "name", name, sizeof name),
                                        .kind = SCRIPT_APP_DEPLOYED,
                                        .path = view_text(bundle, "path", path, sizeof path),
@@ -127,8 +129,10 @@ int check_bundle(const struct cli *cli)
 int check_apps(const struct cli *cli, const char *path, const struct config *config, bool is_strict,
                struct buffer *notes)
 {
-    const struct script_node node = {
-        .id = config->id, .addr = config->address, .cluster = config->cluster};
+    const struct script_node node = {.id = config->id,
+                                     .addr = config->address,
+                                     .cluster = config->cluster,
+                                     .election_ms = config_election_ms(config)};
     const struct script_limits limits = config_script_limits(config);
     int exit_code = EXIT_OK;
     for (uint32_t i = 0; i < config->apps_count; i++) {

@@ -201,7 +201,7 @@ static int core_is_node_stopping(lua_State *L)
     return 1;
 }
 
-/* info() -> {id, addr, version, cluster, uptime_ms, app, generation, simulated} */
+/* info() -> {id, addr, version, cluster, election_ms, uptime_ms, app, generation, simulated} */
 static int core_info(lua_State *L)
 {
     const struct app *app = thread_app(L);
@@ -211,6 +211,7 @@ static int core_info(lua_State *L)
     set_text(L, "addr", host->node_addr);
     set_text(L, "version", host->node_version);
     set_text(L, "cluster", host->node_cluster);
+    set_u64(L, "election_ms", host->options.node.election_ms);
     set_text(L, "app", app->name);
     set_u64(L, "generation", app->generation);
     if (app->kind == SCRIPT_APP_DEPLOYED) {
