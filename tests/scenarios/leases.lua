@@ -134,9 +134,7 @@ end)
 
 observe("tests/scenarios/scripts/singleton_states.lua", "a singleton reports each change of its state", [=[
 > function state(seconds) wait(seconds) fields(c:node(1):status().apps[1].singletons[1], "state holder") end
-> start {} state(0.3)
-{state=unhealthy}
-> state(2)
+> start {} state(2.3)
 {holder=n1 state=running}
 info: singleton health changed {healthy=true singleton=a}
 info: singleton acquired {singleton=a}

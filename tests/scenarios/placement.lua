@@ -97,10 +97,10 @@ t.describe("spreading", function()
   end, SEEDS)
 
   t.it("does not wait for a less loaded node that is unhealthy or does not answer", function()
-    local c <close> = start { n = 5, scripts = { SCRIPT },
-      config = { count = 2, checks = true, options = { labels = { "a" } } } }
+    local c <close> = start { n = 5 }
     t.ok(c:transfer(5))
     for id = 1, 2 do t.ok(c:set_labels(id, { "a" })) end
+    deploy(c, { count = 2, checks = true, options = { labels = { "a" } } })
     wait_for_all(c, 2)
     t.eq(count_running(c), { 1, 1 })
     for id = 3, 4 do t.ok(c:set_labels(id, { "a" })) end

@@ -619,6 +619,7 @@ for missing = 1, 3 do
     local hosts <close> = Hosts.new {}
     local c = hosts.c
     c:start()
+    c:run_for(1000) -- The first holder does not wait for a host to which it has no connection yet.
     hosts:start_unit(2, UNIT)
     hosts.properties[missing]["db.service"] = { LoadState = "not-found" }
     t.ok(not deploy(c, web(), { name = "db", units = { "db.service" } }))

@@ -114,6 +114,29 @@ t.describe("vip", function()
     end, OPTIONS)
   end
 
+  t.it("starts after one check, but returns to the preferred node only after `rise` checks", function()
+    local net <close>, c = start { rise = 8 }
+    c:crash(1)
+    net:wait_holder(A, 2, 200)
+    c:restart(1)
+    c:run_for(6500)
+    t.ok(net:find(A, 2))
+    net:wait_holder(A, 1, 2000)
+  end)
+
+  t.it("waits for `rise` checks on a node that has failed one, even if there is no holder", function()
+    local net <close> = Network.new { entry(A, { rise = 4 }) }
+    net.link_down = { false, true, true }
+    net.c:start()
+    net:wait_holder(A, 1, 2000)
+    net.c:run_for(1000)
+    net.c:stop(1)
+    net.link_down[2] = false
+    net.c:run_for(2900)
+    t.eq(net:find(A), nil)
+    net:wait_holder(A, 2, 1500)
+  end)
+
   t.it("removes a stale address even if there is no quorum", function()
     local net <close> = Network.new { entry(B) }
     net:assign(3, B, math.huge)

@@ -815,7 +815,7 @@ function mk.lock.with(name, opts, fn) end
 ---@class mk.SingletonOptions: mk.Options
 ---@field check (async fun(): any, any)? Health check. False, nil, an error or a timeout counts as a failure. A second result describes the failure.
 ---@field interval_ms integer? Interval and timeout of the check. Default: 1000.
----@field rise integer? Consecutive successes required to become healthy, even at startup. Default: 2.
+---@field rise integer? Consecutive successes required to become healthy. One is enough for the first start, and to fill a vacancy if the check has never failed. Default: 2.
 ---@field fall integer? Consecutive failures required to become unhealthy. Default: 2.
 ---@field prefer string[]? Node IDs in order of preference. Unlisted nodes come last. Default: no preference.
 ---@field rank (async fun(): (number|number[])?)? Suitability of this node, computed when a holder must be chosen. The highest rank wins. Lists of up to 8 numbers are compared by their first difference. Calls can overlap. Nil, an error or exceeding `interval_ms` ranks last. Cannot be combined with `prefer`.

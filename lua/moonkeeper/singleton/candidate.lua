@@ -153,6 +153,14 @@ local function has_check_detected_failure(self)
   return delay_ms >= 0 and delay_ms <= detection_ms(self)
 end
 
+-- `rise` keeps a node that has just started or recovered from disturbing the work. It delays neither the
+-- holder after a restart of its app, nor the first start, nor a node without failures in filling a vacancy.
+local function is_one_check_enough(self)
+  if reservation.is_own(self.name) then return true end
+  if self.was_healthy or not keys.is_synced or keys.get(self.name, "holder") then return false end
+  return not self.last_holder or not self.failed_check_ms
+end
+
 --- Reacts to a change of anything that the decisions of the candidate depend on.
 function candidate.update(self)
   local order = orders.get(self.name)
@@ -164,8 +172,7 @@ function candidate.update(self)
   -- A singleton that has never had a holder is new work.
   self.is_fallback = nodes.is_fallback() and not self.is_idle and not failures.is_futile_here(self)
     and (self.last_holder or failures.describe_latest(self, 0)) ~= nil
-  -- The node was healthy when its app restarted, so one check is enough to continue.
-  if not self.healthy and self.has_passed and reservation.is_own(self.name) then health.set(self, true) end
+  if not self.healthy and self.has_passed and is_one_check_enough(self) then health.set(self, true) end
   local held, last = self.current, self.last_holder
   if held and (last.token ~= held.token or last.has_ended) then
     held.lease:finish(true) -- An administrator has deleted the holder key or revoked the lease.
@@ -508,7 +515,8 @@ function candidate.run(self)
   core.spawn(starts.sweep, self)
   candidate.update(self)
   wait_until(self, function() return is_eligible(self) or is_reserved_or_stopped(self) end)
-  if self.position > 1 then -- When all nodes start together, the most preferred one becomes the first holder.
+  -- When all nodes start together, the most preferred one becomes the first holder.
+  if self.position > 1 and not self.last_holder then
     local stagger_ms = math.min(self.interval_ms // 2, STAGGER_MAX_MS)
     wait_until(self, is_reserved_or_stopped, stagger_ms * (self.position - 1) // #self.prefer)
   end

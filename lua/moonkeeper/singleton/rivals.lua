@@ -2,6 +2,7 @@
 -- decision is due, so an idle standby writes nothing, and a rank is never older than the vacancy.
 --
 -- These decisions affect only placement. If a node does not answer, the others proceed without it.
+local account = require "moonkeeper.account"
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
 local health = require "moonkeeper.singleton.health"
@@ -70,6 +71,10 @@ local function start_ranking(self)
   return self.ranking.task
 end
 
+local function is_publishing_account(self)
+  return self.user and not nodes.has_account(me, self.user) and not account.find_problem(self.user)
+end
+
 --- Answers the inquiries of other nodes. describe(name) returns a singleton, its state and its progress
 --- (see singleton.outage), or nil.
 function rivals.listen(describe)
@@ -79,6 +84,7 @@ function rivals.listen(describe)
     local is_unhealthy = state == "unhealthy"
     if state == "starting" then state = "running" end -- In an answer, that state refers to the health check.
     if state == "unhealthy" and (self.has_passed or not self.was_healthy) then state = "starting" end
+    if state == "excluded" and is_publishing_account(self) then state = "starting" end
     if state == "draining" and self.is_fallback and not core.is_node_stopping() then state = "fallback" end
     if IS_READY[state] and self.has_passed == false then state = "unhealthy" end -- `fall` is not reached.
     -- A node that cannot keep up with the log would not notice a vacancy.
