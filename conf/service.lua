@@ -29,7 +29,6 @@ return {
             },
             -- units = { "srv.mount", "nginx.service" },
             -- check = { http = "http://127.0.0.1/" },
-            prefer = { "n1" },
           },
         },
       },

@@ -6,13 +6,14 @@ That takes about ten minutes."""
 import contextlib
 import itertools
 import os
+import re
 import signal
 import sys
 import time
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 import web_service  # noqa: E402
-from systemd_hosts import HostsTest, main, poll  # noqa: E402
+from systemd_hosts import SOURCE, HostsTest, main, poll  # noqa: E402
 from virtual_ip import ArpProber, kill_together, send_signal  # noqa: E402
 from web_service import (ADDRESS, MOUNT_UNIT, RUNNER, PortProber, find_holder, find_processes, is_mounted,  # noqa: E402
                          wait_moved, wait_ready)
@@ -216,6 +217,58 @@ class Service(HostsTest):
         self.assertIn("web is running on", other.sh("moonkeeper services manage web --force"))
         host.boot()
         wait_ready(self.hosts, after_fault=True)
+
+
+class PromotionScripts(HostsTest):
+    """Runs the example of scripts/service.md."""
+    SCRIPT = """#!/bin/sh
+sleep 0.2
+echo $(date +%s%N) NODE ${0##*/} $(ip -o address show to 10.0.0.101 | wc -l) >>/run/roles
+[ ! -e /run/${0##*/}-fails ]
+"""
+
+    def read_calls(self):
+        """Returns the calls on all hosts in order, each as the host, the script and the number of addresses."""
+        return [line.split(" ", 1)[1] for line in sorted("\n".join(self.hosts.each("cat /run/roles")).split("\n")) if line]
+
+    def expect_calls(self, *patterns):
+        """Checks the next calls, and returns the host of the last one once the service has stayed up."""
+        poll(lambda: len(self.read_calls()) >= len(patterns), f"the calls {patterns}")
+        self.assertRegex("\n".join(self.read_calls()), "^" + "\n".join(patterns) + "$")
+        host = next(x for x in self.hosts.nodes if self.read_calls()[-1].startswith(x.name))
+        self.hosts.each(": >/run/roles")
+        host.sh("moonkeeper services start primary")
+        return host
+
+    def test_a_host_is_demoted_before_the_next_is_promoted(self):
+        section = (SOURCE / "scripts/service.md").read_text().split("## Running promotion")[1]
+        unit, config = re.findall(r"```\w+\n(.*?)```", section, re.S)[:2]
+        for x in self.hosts.nodes:
+            x.write("/etc/systemd/system/primary.service", unit)
+            for name in "promote", "demote":
+                x.write(f"/usr/local/bin/{name}", self.SCRIPT.replace("NODE", x.name))
+            x.sh("chmod +x /usr/local/bin/*mote; touch /run/roles; systemctl daemon-reload; "
+                 "systemctl enable --now moonkeeper-runner@root.socket")
+        self.hosts.deploy("service", "bundled:service", config)
+        holder = self.expect_calls("n. promote 1")
+
+        other = next(x for x in self.hosts.nodes if x is not holder)
+        other.sh("touch /run/promote-fails")
+        self.assertFalse(holder.succeeds(f"moonkeeper singletons move service/primary {other.name}"))
+        other.sh("rm /run/promote-fails")
+        holder = self.expect_calls(f"{holder.name} demote 1", f"{other.name} promote 1", f"{other.name} demote 1",
+                                   f"{holder.name} promote 1")
+
+        kill_together(lambda: find_processes(holder, ["node"]))
+        holder = self.expect_calls(f"{holder.name} demote 1", "n. promote 1")
+
+        # Only systemd is left to run the script.
+        switches = [next(holder.cgroup.glob(f"system.slice/**/{name}")) / "cgroup.freeze"
+                    for name in ("moonkeeper.service", RUNNER)]
+        for switch in switches:
+            switch.write_text("1")
+            self.addCleanup(switch.write_text, "0")
+        self.expect_calls(f"{holder.name} demote .", "n. promote 1")
 
 
 if __name__ == "__main__":
