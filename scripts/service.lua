@@ -11,6 +11,7 @@
 --   service.guards      drop-in files that let a unit start only on the holder
 --   service.orders      the orders of `moonkeeper services unmanage` and `manage`
 --   service.maintenance leaving a group unmanaged, and taking it back
+--   service.nonexclusive   giving up an address of bundled:vip that is not exclusive
 --   service.rollout     validating a deployment, and undoing a rejected one
 --   service.interface   commands that change and announce addresses
 --   service.coprocess   long-running programs in place of the frequent commands

@@ -1,5 +1,4 @@
--- vip: assigns each virtual IP address to at most one healthy node. See scripts/vip.md for settings
--- and guarantees.
+-- vip: assigns each virtual IP address to one healthy node. See scripts/vip.md for settings and guarantees.
 --
 -- Each address is a group of bundled:service that has no other parts, and that script's modules do the work.
 local mk = require "moonkeeper"
@@ -14,10 +13,12 @@ local function find_duplicate(entries)
   return groups.find_duplicate(as_groups)
 end
 
+local fields = groups.fields(groups.ADDRESS_FIELDS)
+fields.exclusive = { type = "boolean", default = true }
+
 mk.config.declare({
   addresses = { type = "table", required = true, min = 1, max = 32, check = find_duplicate,
-    items = { type = "table", check = groups.find_ttl_error,
-      fields = groups.fields(groups.ADDRESS_FIELDS) } },
+    items = { type = "table", check = groups.find_ttl_error, fields = fields } },
 }, { local_settings = { "addresses.*.interface", "addresses.*.check.http", "addresses.*.check.argv" } })
 
 local function start(entry)

@@ -16,6 +16,8 @@ local task = require "moonkeeper.task"
 
 local lease = { ttl_for = budget.ttl_for, scale = budget.scale }
 
+local FOREVER_MS = 1 << 40
+
 local Lease = { run = holder.run, cancel_work = holder.cancel }
 Lease.__index = Lease
 Lease.__name = "lease"
@@ -48,7 +50,13 @@ function Lease:set_holder(held)
   core.observe_lease(self.description, true, held.key, held.token)
 end
 
+-- Keeps the lease valid until it is released or the cluster reports that it has ended. Work under it can
+-- therefore overlap with that of the next holder.
+function Lease:waive_exclusivity() self.is_nonexclusive, self.until_ms = true, core.now_ms() + FOREVER_MS end
+
 function Lease:finish(is_revoked)
+  -- The wait for an unkillable process ends with the lease.
+  if self.is_nonexclusive then self.until_ms = math.min(self.until_ms, core.now_ms() + self.ttl_ms) end
   if self.span then core.end_span(self.span, (is_revoked or self:is_lost()) and "lost" or "ok") end
   if self.holder and not self.expired then core.observe_lease(self.description, false) end
   self.expired = true

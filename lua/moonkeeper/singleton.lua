@@ -153,7 +153,7 @@ function Singleton:is_healthy() return self.healthy, not self.healthy and self.c
 function Singleton:state()
   return { key = keys.path(self.name, "holder"), holder = keys.get(self.name, "holder"),
     failed_ms = self.failed_ms, is_backing_off = self.backoff_reason ~= nil,
-    is_avoided = failures.penalty(self, core.info().id) > 0 }
+    is_avoided = failures.penalty(self, core.info().id) > 0, is_eligible = candidate.is_eligible(self) }
 end
 
 -- Declares whether the singleton currently has nothing to do, so that it does not need a holder.
@@ -175,7 +175,7 @@ end
 local option_types = { check = "function", interval_ms = "number", rise = "number", fall = "number",
   prefer = "table", rank = "function", nodes = "table", labels = "table", user = "string",
   ttl_ms = "number", grace_ms = "number", expiry_grace_ms = "number", renew_ms = "number",
-  start_ms = "number", restart_in_place = "boolean", prepare = "function" }
+  start_ms = "number", restart_in_place = "boolean", prepare = "function", exclusive = "boolean" }
 local minimums = { interval_ms = 1, rise = 1, fall = 1, ttl_ms = 100, grace_ms = 0, expiry_grace_ms = 0,
   renew_ms = 1, start_ms = 0 }
 
@@ -233,11 +233,11 @@ end
 return function(name, fn, opts)
   opts = opts or {}
   check_args(name, fn, opts)
-  local ttl_ms = opts.ttl_ms or TTL_MS
+  local ttl_ms, is_exclusive = opts.ttl_ms or TTL_MS, opts.exclusive ~= false
   local self = setmetatable({
     name = name, fn = fn, user = opts.user, rank = opts.rank,
     ttl_ms = ttl_ms, grace_ms = opts.grace_ms or budget.default_grace_ms(ttl_ms), renew_ms = opts.renew_ms,
-    has_default_grace = not opts.grace_ms, outlasts_election = true,
+    has_default_grace = not opts.grace_ms, is_exclusive = is_exclusive, outlasts_election = is_exclusive,
     expiry_grace_ms = opts.expiry_grace_ms, start_ms = opts.start_ms or START_MS,
     prepare = opts.prepare, check = opts.check, interval_ms = opts.interval_ms or INTERVAL_MS,
     rise = opts.rise or RISE, fall = opts.fall or FALL,

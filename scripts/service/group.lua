@@ -8,6 +8,7 @@ local holder = require "service.holder"
 local interface = require "service.interface"
 local maintenance = require "service.maintenance"
 local monitor = require "service.monitor"
+local nonexclusive = require "service.nonexclusive"
 local orders = require "service.orders"
 local parts = require "service.parts"
 local probe = require "service.probe"
@@ -18,6 +19,8 @@ local systemd = require "service.systemd"
 -- the minimums are higher than those of mk.singleton.
 local TTL_MS, UNITS_TTL_MS = mk.lease.scale(5000), mk.lease.scale(7000)
 local TTL_MIN_MS, UNITS_TTL_MIN_MS = mk.lease.scale(4000), mk.lease.scale(6000)
+local NONEXCLUSIVE_TTL_MS, NONEXCLUSIVE_TTL_MIN_MS = 1500, 1000
+local NONEXCLUSIVE_GRACE_MS = 2000 -- time to remove the address
 local START_MS, WARMUP_MS = 90000, 10000 -- The setting start_ms replaces both.
 local RENEW_MS = 500
 local EXPIRY_GRACE_MS = 500 -- A longer period would make the units stop during an election.
@@ -35,6 +38,8 @@ local RELEASE_POLL_MS = 100
 ---@field title string Name of the group in messages.
 ---@field addresses table[] Parsed addresses; see service.interface.
 ---@field user string? The account that manages the units; nil if the group has none.
+---@field is_exclusive boolean False only for a single address; see service.nonexclusive.
+---@field withdrawal mk.Task? Removes such an address after the end of its lease.
 ---@field obstacle string? Why this node cannot hold the group, apart from the periodic checks.
 ---@field is_stopped boolean? Whether this node has withdrawn, and the group has stopped on it.
 ---@field is_detached boolean? Whether the parts may be running on this host without lifetimes.
@@ -76,8 +81,12 @@ function groups.fields(own)
   return fields
 end
 
---- Returns an error message if an election could interrupt a group with these settings.
+--- Returns an error message if the lease of a group with these settings is too short.
 function groups.find_ttl_error(entry)
+  if entry.exclusive == false then
+    local is_short = entry.ttl_ms and entry.ttl_ms < NONEXCLUSIVE_TTL_MIN_MS
+    return is_short and ("ttl_ms must be at least %d"):format(NONEXCLUSIVE_TTL_MIN_MS) or nil
+  end
   local min_ms = entry.units and UNITS_TTL_MIN_MS or TTL_MIN_MS
   if not entry.ttl_ms or entry.ttl_ms >= min_ms then return nil end
   return ("ttl_ms must be at least %d%s, or an election could stop a healthy holder")
@@ -185,26 +194,35 @@ local function obey_orders(name)
   if by_name[name] then orders.update_idle(by_name[name]) end
 end
 
+-- Returns the TTL and the grace period of the group's singleton.
+local function choose_timing(group)
+  if not group.is_exclusive then return group.ttl_ms or NONEXCLUSIVE_TTL_MS, NONEXCLUSIVE_GRACE_MS end
+  if group.user then return group.ttl_ms or UNITS_TTL_MS, group.stop_ms + systemd.KILL_MS end
+  return group.ttl_ms or TTL_MS, 0
+end
+
 --- Makes this node a candidate for a group. `group` has the settings of bundled:service, and becomes a
 --- service.Group.
 function groups.start(kind, title, group)
   group.kind, group.title, group.units, group.prefer = kind, title, group.units or {}, group.prefer or {}
   group.user = #group.units > 0 and systemd.USER or nil
-  group.inspected = mk.task.event()
+  group.inspected, group.is_exclusive = mk.task.event(), group.exclusive ~= false
   group.start_ms, group.warmup_ms = group.start_ms or START_MS, group.start_ms or WARMUP_MS
   group.created_ms, group.version = mk.time.now_ms(), mk.info().app_version
   local addresses = {}
   for i, entry in ipairs(group.addresses or {}) do
     addresses[i] = address.parse(entry.address)
     addresses[i].interface, addresses[i].user, addresses[i].expires_ms = entry.interface, group.user, 0
+    addresses[i].is_contested = mk.task.event() -- set to have the holder announce the address again
   end
   group.addresses = addresses
+  local ttl_ms, grace_ms = choose_timing(group)
   group.singleton = mk.singleton(kind.name .. "/" .. group.name, function(held) holder.run(group, held) end, {
     prepare = function() group.inspected:wait() end, check = function() return check.node(group) end,
     interval_ms = group.interval_ms, rise = group.rise, fall = group.fall,
     prefer = group.prefer, nodes = group.nodes, labels = group.labels, user = group.user,
-    ttl_ms = group.ttl_ms or (group.user and UNITS_TTL_MS or TTL_MS), renew_ms = RENEW_MS,
-    grace_ms = group.user and group.stop_ms + systemd.KILL_MS or 0, expiry_grace_ms = EXPIRY_GRACE_MS,
+    ttl_ms = ttl_ms, renew_ms = math.min(RENEW_MS, ttl_ms // 3), exclusive = group.is_exclusive,
+    grace_ms = grace_ms, expiry_grace_ms = EXPIRY_GRACE_MS,
     start_ms = group.user and group.stop_ms + group.start_ms, -- A start first waits for leftovers to stop.
   })
   group.watcher = mk.task.spawn_daemon(function()
@@ -267,6 +285,7 @@ function groups.open(kind)
   rollout.listen(by_name)
   mk.job.watch_nodes(function() has_labels:set() end)
   parts.listen(function(name) return by_name[name] end)
+  if not kind.has_units then nonexclusive.listen(function(name) return by_name[name] end) end
   monitor.start()
   mk.task.spawn_daemon(interface.monitor_links)
 end

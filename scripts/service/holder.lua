@@ -9,9 +9,12 @@
 --   2. Cleanup commands stop the units and remove the addresses, even if the node is killed or stopped.
 --   3. Each part has a lifetime that ends before the lease does. The kernel enforces it for an address, and
 --      systemd for the units, so it does not depend on any process of moonkeeper.
+--
+-- An address that is not exclusive has no cleanup command and a fixed lifetime; see service.nonexclusive.
 local mk = require "moonkeeper"
 local interface = require "service.interface"
 local maintenance = require "service.maintenance"
+local nonexclusive = require "service.nonexclusive"
 local orders = require "service.orders"
 local parts = require "service.parts"
 local probe = require "service.probe"
@@ -28,6 +31,7 @@ local NOTIFY_DELAY_MS = 300 -- part of LATENESS_MS that a slow command may use
 local GAIN_MIN_MS = 750 -- An extension of the units' lifetime by less than this is not worth a request.
 local REMOVAL_MS, REMOVAL_MIN_MS = 500, 100 -- time to remove all addresses; least time for each
 local ANNOUNCE_MIN_MS, ANNOUNCE_MAX_MS = 1000, 60000
+local NONEXCLUSIVE_ANNOUNCE_MAX_MS = 8000 -- A second holder can disappear without notice.
 local RESUME_POLL_MS = 200
 -- Longest time for which active units are assumed to stay active, with a check and without one.
 local UNCHANGED_MS, UNCHECKED_MS = 10000, 3000
@@ -58,23 +62,32 @@ local function keep(extend, group, held, extended)
     local final_ms = mk.time.now_ms() + delay_ms
     extend(group, held, fast)
     if extended then extended:set() end
-    held.lease:wait_renewal(delay_ms > 0 and math.max(0, final_ms - mk.time.now_ms()) or nil)
+    if group.is_exclusive then
+      held.lease:wait_renewal(delay_ms > 0 and math.max(0, final_ms - mk.time.now_ms()) or nil)
+    else
+      nonexclusive.wait(group.addresses[1], held)
+    end
   end
 end
 
 -- Repeats the announcement at increasing intervals, because neighboring hosts may miss an announcement.
-local function announce(vip)
+local function announce(group, vip)
   local wait_ms = ANNOUNCE_MIN_MS
   while true do
+    vip.is_contested:clear()
     vip.announce_error = select(2, interface.announce(vip))
     if vip.announce_error then wait_ms = ANNOUNCE_MIN_MS end
-    mk.task.sleep(wait_ms)
-    wait_ms = math.min(2 * wait_ms, ANNOUNCE_MAX_MS)
+    if vip.is_contested:wait(wait_ms) then
+      wait_ms = ANNOUNCE_MIN_MS
+    else
+      wait_ms = math.min(2 * wait_ms, group.is_exclusive and ANNOUNCE_MAX_MS or NONEXCLUSIVE_ANNOUNCE_MAX_MS)
+    end
   end
 end
 
 local function extend_address(group, held, vip, fast)
-  local now_ms, seconds = mk.time.now_ms(), usable_ms(held) // 1000
+  local now_ms = mk.time.now_ms()
+  local seconds = (group.is_exclusive and usable_ms(held) or nonexclusive.LIFETIME_MS) // 1000
   if seconds <= 0 then return end
   if not fast then
     must(group, interface.assign(vip, seconds))
@@ -83,7 +96,7 @@ local function extend_address(group, held, vip, fast)
   end
   if mk.time.now_ms() >= vip.expires_ms then -- The address was just added, or restored after it expired.
     if vip.announcer then vip.announcer:cancel() end
-    vip.announcer = mk.task.spawn(announce, vip)
+    vip.announcer = mk.task.spawn(announce, group, vip)
     mk.log.info(group.kind.name .. ": address assigned", { address = vip.cidr, interface = vip.interface })
   end
   vip.expires_ms = now_ms + 1000 * seconds
@@ -286,8 +299,12 @@ function holder.run(group, held)
   if group.user then parts.wait_for_leftovers(group) end
   rollout.wait_if_rejected(group)
   -- Cleanup commands run in reverse order, so the addresses are removed after the units have stopped.
-  for _, vip in ipairs(group.addresses) do
-    interface.defer_removal(vip, math.max(REMOVAL_MIN_MS, REMOVAL_MS // #group.addresses))
+  if group.is_exclusive then
+    for _, vip in ipairs(group.addresses) do
+      interface.defer_removal(vip, math.max(REMOVAL_MIN_MS, REMOVAL_MS // #group.addresses))
+    end
+  else
+    nonexclusive.defer_removal(group, held)
   end
   if group.user then systemd.defer_stop(group) end
   -- If the pin is incomplete, the cleanup of the previous term may have stopped the parts.

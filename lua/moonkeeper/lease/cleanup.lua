@@ -146,6 +146,9 @@ end
 
 -- Registers a cleanup command {argv, env, cwd, user, timeout_ms?}. Raises an error at `level` on failure.
 function cleanup.register(lease, command, level)
+  if lease.is_nonexclusive then -- Without a deadline, the supervisor would retry a failing command forever.
+    error("cannot defer the command: the singleton has exclusive = false. Use mk.task.defer", level + 1)
+  end
   bind_to_cleanup_proof(lease)
   local err = core.call_atomic(reserve_time, lease, command)
   if err then error("cannot defer the command: " .. err, level + 1) end

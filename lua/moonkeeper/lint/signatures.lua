@@ -140,7 +140,7 @@ return {
   ["mk.singleton"] = { callbacks = { [2] = { { class = "mk.Held" } } }, options = { [3] = {
     check = true, interval_ms = true, rise = true, fall = true, prefer = true, rank = true,
     nodes = true, labels = true, user = true, ttl_ms = true, grace_ms = true,
-    expiry_grace_ms = true, renew_ms = true, start_ms = true, prepare = true,
+    expiry_grace_ms = true, renew_ms = true, start_ms = true, prepare = true, exclusive = true,
     restart_in_place = true } }, result = { class = "mk.Singleton" } },
   ["mk.Process:wait"] = {},
   ["mk.Process:kill"] = {},

@@ -828,6 +828,7 @@ function mk.lock.with(name, opts, fn) end
 ---@field renew_ms integer? Renewal interval. Default: at most a tenth of the TTL.
 ---@field start_ms integer? Time after which a planned start is reported as an error; see `held:set_starting`. Default: 90000.
 ---@field prepare (async fun())? Runs once before the first `check`, without its time limit. The trial of a deployment waits for it.
+---@field exclusive boolean? If false, a holder that cannot renew its lease continues until it learns that the lease has ended, so **two nodes can run the work**. `held:valid` then guarantees nothing, `ttl_ms` need not outlast an election, and `mk.exec.defer` is not available. Default: true.
 ---@field restart_in_place boolean? Whether work that has stayed up gets one immediate retry on the same node before it moves. Default: false.
 
 ---@class mk.Held
@@ -870,6 +871,7 @@ function Held:has_fallback() end
 ---@field holder string? ID of the holder.
 ---@field failed_ms integer? Monotonic time of the last failure on this node.
 ---@field is_backing_off boolean Whether this node is pausing before it competes again.
+---@field is_eligible boolean Whether this node may fill a vacancy.
 ---@field is_avoided boolean Whether other nodes are tried first because of a failure.
 
 ---@class mk.Singleton

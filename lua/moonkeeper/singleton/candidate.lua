@@ -86,6 +86,8 @@ local function is_eligible(self)
   return not obstacle
 end
 
+candidate.is_eligible = is_eligible
+
 -- Returns the ID of a ready node that comes before this one in `prefer`, or nil.
 local function find_preferred(self)
   for position = 1, self.position - 1 do
@@ -464,6 +466,8 @@ local function campaign(self)
   local lease <close> = leases.grant(self.ttl_ms,
     { grace_ms = self.grace_ms, expiry_grace_ms = self.expiry_grace_ms, renew_ms = self.renew_ms })
   if not lease then return end
+  -- This precedes the claim, which can be committed long after it was proposed.
+  if not self.is_exclusive then lease:waive_exclusivity() end
   lease.description, lease.is_standby = "the singleton " .. self.name, true
   lease.outlasts_election, lease.has_default_grace = self.outlasts_election, self.has_default_grace
   local predecessor = preempts(self) and keys.get(self.name, "holder") or nil

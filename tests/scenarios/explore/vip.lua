@@ -26,3 +26,32 @@ t.it("bundled:vip stays exclusive while its programs fail", function()
   net.c:run_until(function() return net:find(ADDRESS) end, 90000, "the address is assigned")
   net:count_periods(ADDRESS)
 end, { modes = { "sim" }, timeout_ms = 120000 })
+
+t.it("an address that is not exclusive ends up on one host, which has announced it last", function()
+  local net <close> = Network.new { { address = ADDRESS .. "/24", interface = "eth0", exclusive = false } }
+  local c = net.c
+  c:start()
+  c:explore { for_ms = 10000, runs = 320 }
+  wait_healthy(c, 90000)
+  c:run_for(3000) -- the lifetime of an address that a crashed node has left behind
+  local holders, periods = net:list_holders(ADDRESS), #net.periods
+  t.eq(#holders, 1)
+  net:wait_announced(ADDRESS, holders[1], 8100)
+  c:run_for(10000)
+  t.eq({ net:list_holders(ADDRESS), #net.periods }, { holders, periods })
+end, { modes = { "sim" }, timeout_ms = 200000 })
+
+t.it("an address that is not exclusive is never missing, whichever nodes are cut off", function()
+  local net <close> = Network.new { { address = ADDRESS .. "/24", interface = "eth0", exclusive = false } }
+  local c = net.c
+  c:start()
+  c:run_until(function() return net:find(ADDRESS) end, 5000, "the address is assigned")
+  c:explore { for_ms = 10000, faults = { "partition", "transfer" }, runs = 160 }
+  c:run_for(5000)
+  local covered_ms = net.periods[1].from_ms
+  for _, period in ipairs(net.periods) do
+    t.le(period.from_ms, covered_ms + 100, "a successor adds the address right after its claim")
+    covered_ms = math.max(covered_ms, period.until_ms)
+  end
+  t.le(c:now_ms(), covered_ms)
+end, { modes = { "sim" }, timeout_ms = 120000 })

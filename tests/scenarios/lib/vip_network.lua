@@ -55,12 +55,24 @@ function Network:count_periods(address)
   return count
 end
 
+-- Returns the nodes that have the address, in ascending order.
+function Network:list_holders(address)
+  local holders = {}
+  for _, node in ipairs(self.c:nodes()) do holders[#holders + 1] = self:find(address, node.id) and node.id end
+  return holders
+end
+
 -- Waits until the node has the address and has announced it.
-function Network:wait_holder(address, node, timeout_ms)
+function Network:wait_announced(address, node, timeout_ms)
   self.c:run_until(function()
     local period, last = self:find(address, node), self.announced[address]
     return period and last and last.node == node and last.at_ms >= period.from_ms
   end, timeout_ms, ("n%d announces %s"):format(node, address))
+end
+
+-- Also checks that no two nodes have ever had the address at once.
+function Network:wait_holder(address, node, timeout_ms)
+  self:wait_announced(address, node, timeout_ms)
   self:count_periods(address)
 end
 

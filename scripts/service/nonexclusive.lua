@@ -1,0 +1,90 @@
+-- An address with `exclusive = false`. Its singleton keeps the holder until the cluster has ended the lease,
+-- however long the node is cut off, so the address has a fixed lifetime that the holder keeps renewing.
+--
+-- This module removes the address. A cleanup command cannot do that, because it would also run when the lease
+-- has ended but no other node has taken over.
+local mk = require "moonkeeper"
+local interface = require "service.interface"
+local parts = require "service.parts"
+
+local LIFETIME_MS, REFRESH_MS = 3000, 1000
+local POLL_MS, ASK_MS = 200, 250
+local CONTESTS_MAX = 25
+
+local nonexclusive = { LIFETIME_MS = LIFETIME_MS }
+
+local me, TOPIC = mk.info().id, "service.announce/" .. mk.info().app
+
+--- Waits until the lifetime should be renewed.
+function nonexclusive.wait(vip, held)
+  held.lease:wait_renewal(REFRESH_MS)
+  -- A node that was paused gets a chance to learn of its successor before it restores the address.
+  if mk.time.now_ms() >= vip.expires_ms then held.lease:wait_renewal(REFRESH_MS) end
+end
+
+local function remove(vip)
+  local removed, err = interface.remove(vip)
+  if not removed then mk.log.warn("vip: the address is left to expire", { address = vip.ip, err = err }) end
+end
+
+-- Returns true if another node answers that it is the holder. That node also announces the address.
+local function contest(group)
+  local is_held = false
+  parts.for_each_host(function(node)
+    if node ~= me and mk.cluster.call(node, TOPIC, group.name, ASK_MS) then is_held = true end
+  end)
+  return is_held
+end
+
+-- Keeps the address while this node may fill the vacancy. The other nodes are asked as well, because a node
+-- that cannot apply its log never sees the new holder.
+local function bridge_vacancy(group, vip)
+  while true do
+    local state = group.singleton:state()
+    if not state.is_eligible or (state.holder or me) ~= me or contest(group) then return end
+    local now_ms = mk.time.now_ms()
+    if vip.expires_ms - now_ms <= LIFETIME_MS - REFRESH_MS and interface.assign(vip, LIFETIME_MS // 1000) then
+      vip.expires_ms = now_ms + LIFETIME_MS
+    end
+    mk.task.sleep(POLL_MS)
+  end
+end
+
+-- Neighbors may have learned this host's hardware address, so the last announcement must follow the removal.
+local function withdraw(group, vip)
+  bridge_vacancy(group, vip)
+  remove(vip)
+  for _ = 1, CONTESTS_MAX do
+    if contest(group) then return end
+    mk.task.sleep(POLL_MS)
+  end
+end
+
+--- Arranges the removal of the address when the calling task, the singleton's function, ends.
+function nonexclusive.defer_removal(group, held)
+  local vip = group.addresses[1]
+  if group.withdrawal then group.withdrawal:cancel() end
+  -- The end of the lease kills the holder's tasks, so another task has to handle it.
+  local withdrawal = mk.task.spawn_daemon(function()
+    held.lease:wait_end()
+    withdraw(group, vip)
+  end)
+  group.withdrawal = withdrawal
+  mk.task.defer(function()
+    if not held:valid() then return end
+    mk.task.scope(remove, vip)
+    withdrawal:cancel()
+  end)
+end
+
+--- Answers former holders. find_group(name) returns one of this node's groups, or nil.
+function nonexclusive.listen(find_group)
+  mk.cluster.handle(TOPIC, function(name)
+    local group = find_group(name)
+    if not (group and group.singleton:held()) then return false end
+    group.addresses[1].is_contested:set()
+    return true
+  end)
+end
+
+return nonexclusive
