@@ -2,7 +2,7 @@
 # Packages: keepalived
 """Compares virtual IP failover with keepalived, as observed by a client. Requires root.
 
-    ./do bench vip [--rounds 3] [--only REGEX]
+    ./do bench vip [--rounds 3] [--only REGEX] [--verbose]
 
 Three hosts in network namespaces run moonkeeper, keepalived and a service. Each fault is applied to both
 daemons at once on the host that has their addresses, which is also the Raft leader. Every 10 ms, the client
@@ -27,12 +27,14 @@ from hosts import Hosts, in_namespaces, wait_until  # noqa: E402
 from virtual_ip import (SECONDS, ArpProber, Prober, checked, create_cluster, deploy, kill_together,  # noqa: E402
                         process_tree, receive_all, send_signal)
 
-OURS = "10.0.0.100"
+OURS, NONEXCLUSIVE = "10.0.0.100", "10.0.0.103"
 KEEPALIVED = {"10.0.0.101": 1, "10.0.0.102": 0.1}  # advertisement interval in seconds, by address
-ADDRESSES = [OURS, *KEEPALIVED]
+KEEPALIVED_DEFAULT = "10.0.0.101"
+ADDRESSES = [OURS, NONEXCLUSIVE, *KEEPALIVED]
 PORT = 8080
 LATE_SECONDS = 0.1  # A later reply was queued during an outage, so it does not count.
 TARGET_SECONDS = 0.2
+HOST_FAILURE_RATIO = 1.2  # limit of the outage with `exclusive = false`, relative to keepalived's defaults
 
 # Echoes datagrams and answers the health check.
 SERVICE = f"""
@@ -242,10 +244,11 @@ def print_row(*cells):
     print("| " + " | ".join(cells) + " |", flush=True)
 
 
-def measure(experiment, faults, rounds):
+def measure(experiment, faults, rounds, is_verbose):
     """Prints the results as a table and returns the list of missed targets."""
     print("Median seconds of outage / median seconds with two holders\n")
-    print_row("Fault", "moonkeeper", *(f"keepalived, {interval} s" for interval in KEEPALIVED.values()))
+    print_row("Fault", "moonkeeper", "`exclusive = false`",
+              *(f"keepalived, {interval} s" for interval in KEEPALIVED.values()))
     print_row("---", *["---:"] * len(ADDRESSES))
     missed, all_trials = [], []
     for name, seconds, fault in faults:
@@ -253,10 +256,18 @@ def measure(experiment, faults, rounds):
         medians = {address: [statistics.median(trial[address][i] for trial in trials) for i in (0, 1)]
                    for address in ADDRESSES}
         print_row(name, *("{:.2f} / {:.2f}".format(*medians[address]) for address in ADDRESSES))
+        if is_verbose:
+            print_row("  each outage", *(" ".join(f"{trial[address][0]:.2f}" for trial in trials)
+                                         for address in ADDRESSES))
         if any(trial[OURS][1] for trial in trials):
             missed.append(f"{name}: two hosts had the address")
         if name in FAST_FAULTS and medians[OURS][0] >= TARGET_SECONDS:
             missed.append(f"{name}: the outage was not below {TARGET_SECONDS} s")
+        outage, reference = medians[NONEXCLUSIVE][0], medians[KEEPALIVED_DEFAULT][0]
+        if name == "Host failure" and outage > HOST_FAILURE_RATIO * reference:
+            missed.append(f"{name}: with exclusive = false, the outage exceeded {HOST_FAILURE_RATIO} times keepalived's")
+        if name == "Both other hosts down" and outage > 0:
+            missed.append(f"{name}: with exclusive = false, there was an outage")
         all_trials += trials
     print_row("Trials with two holders", *(f"{sum(trial[address][1] > 0 for trial in all_trials)} of {len(all_trials)}"
                                            for address in ADDRESSES))
@@ -267,6 +278,7 @@ def run():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=3, help="trials per fault (default: 3)")
     parser.add_argument("--only", default="", metavar="REGEX", help="run only the faults whose names match")
+    parser.add_argument("--verbose", action="store_true", help="also print the outage of each trial")
     options = parser.parse_args(sys.argv[2:])
     faults = [fault for fault in FAULTS if re.search(options.only, fault[0])]
     if not faults or options.rounds < 1:
@@ -276,11 +288,15 @@ def run():
     in_namespaces()
     with Hosts(BINARY) as hosts, ArpProber(hosts, ADDRESSES) as arp, ServiceProber() as client:
         create_cluster(hosts)
-        deploy(hosts, f'{{ address = "{OURS}/24", interface = "eth0", prefer = {{ "n1" }}, '
-                      f'check = {{ http = "http://127.0.0.1:{PORT}/" }} }}')
         experiment = Experiment(hosts, arp, client)
+        for server in experiment.servers:  # The trial of the deployment requires the check to pass.
+            server.start_missing()
+        deploy(hosts, ", ".join(
+            f'{{ address = "{address}/24", interface = "eth0", prefer = {{ "n1" }}, exclusive = {exclusive}, '
+            f'check = {{ http = "http://127.0.0.1:{PORT}/" }} }}'
+            for address, exclusive in ((OURS, "true"), (NONEXCLUSIVE, "false"))))
         experiment.recover()
-        missed = measure(experiment, faults, options.rounds)
+        missed = measure(experiment, faults, options.rounds, options.verbose)
     sys.exit("\n".join(missed) or 0)
 
 
