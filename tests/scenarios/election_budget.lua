@@ -49,6 +49,9 @@ t.it("a singleton refuses a TTL that an election can exhaust, and names one that
   local ttl_ms = t.ok(try_role(nil, 2000, ""):match "Set ttl_ms to at least (%d+)$")
   t.eq(try_role(nil, ttl_ms, ""), nil)
   t.match(try_role(nil, ttl_ms - 100, ""), "an election of 1200 ms")
+end, { timeout_ms = 300000 })
+
+t.it("faster elections allow a shorter TTL", function()
   t.eq(try_role({ 150, 170 }, 2000, ""), nil)
 end, { timeout_ms = 300000 })
 
