@@ -15,21 +15,11 @@ local transport = {}
 local STALL_MS = mk.config.get "stall_timeout_ms" -- declared in etcd.lua
 local STREAM_REQUEST_BYTES_MAX = 4096
 
--- A valid token can be rejected while the node is catching up. In that case, the client must receive a
--- retryable error.
-local function reject_unauthenticated(req)
-  local token = req.headers.authorization
-  if token and messages.user_of((token:gsub("^Bearer ", ""))) then
-    messages.fail(14, "cannot verify the token yet: the node was catching up")
-  end
-  messages.raise { code = "denied" }
-end
-
 --- Raises an error if the call must be rejected before its request is parsed.
 function transport.admit(method, req)
   req.task = core.current()
   req.query = nil -- No method has parameters, and a stream would retain them.
-  if not req.authenticated and not method.is_public then reject_unauthenticated(req) end
+  if not req.authenticated and not method.is_public then messages.raise { code = "denied" } end
   if not req.requires_leader or mk.raft.status().leader_id then return end
   -- The Go client gives up a watch for good after "no leader", which must not happen at a restart.
   if method.unary or leader_monitor.has_lost_leader() then messages.raise { code = "not_leader" } end

@@ -60,12 +60,12 @@ static void log_in(struct daemon_clients *c, struct rpc_call *call, struct bytes
     struct user user = {0};
     struct errmsg errmsg = {""};
     enum err e = daemon_access_log_in(c->access, call, params, &user, &errmsg);
+    if (e == ERR_OK && !rpc_call_admit(call)) {
+        e = err_format(&errmsg, ERR_BUSY, SHARE_EXCEEDED("connections"));
+    }
+    rpc_call_set_login_postponed(call, e == ERR_BUSY);
     if (e != ERR_OK) {
         reject(call, e, errmsg.text);
-        return;
-    }
-    if (!rpc_call_admit(call)) {
-        reject(call, ERR_BUSY, SHARE_EXCEEDED("connections"));
         return;
     }
     struct buffer result = {0};
@@ -103,6 +103,9 @@ void daemon_clients_on_request(void *ctx, struct rpc_call *call, struct bytes me
     }
     enum err e = c->is_for_jobs ? daemon_access_job(c->access, call, &user, &errmsg)
                                 : daemon_access_rpc(c->access, call, c->is_local, &user, &errmsg);
+    if (e == ERR_OK && user.permissions.size == 0 && rpc_call_is_login_postponed(call)) {
+        e = err_format(&errmsg, ERR_BUSY, RPC_LOGIN_POSTPONED);
+    }
     bool reloads = bytes_is(method, "reload");
     if (e == ERR_OK && reloads) {
         e = user_require(&user, "admin", (struct bytes){0}, &errmsg);

@@ -510,27 +510,23 @@ bool daemon_http_authorize(struct daemon_http *h, struct http_call *call, const 
 }
 
 /* Sets h->user. A request for a script continues without a user if its credentials are invalid,
- * because the route may be public. */
+ * because the route may be public. It does not if they cannot be verified yet, because the script
+ * would treat a valid client as a stranger. */
 static enum err authenticate(struct daemon_http *h, struct http_call *call, bool is_for_script,
                              struct errmsg *errmsg)
 {
     char client[ADDRESS_TEXT_MAX];
     enum err e = daemon_access_http(h->access, call, &h->user, errmsg);
-    if (e == ERR_OK) {
+    if (e != ERR_DENIED) {
         return e;
     }
-    if (!daemon_access_uses_certificate(http_credentials(call))) {
-        if (e == ERR_DENIED && !is_for_script) {
-            daemon_access_log_failure(h->access, http_remote(call, client));
-        }
-        return is_for_script ? ERR_OK : e; /* A script may recognize the token. */
-    }
-    /* A script cannot examine a certificate, so it could neither explain a rejection nor tell that
-     * the client should retry. */
-    if (e == ERR_DENIED) {
+    if (daemon_access_uses_certificate(http_credentials(call))) {
+        /* A script cannot examine a certificate, so it could not explain the rejection. */
         daemon_access_log_certificate(h->access, http_remote(call, client), errmsg->text);
+    } else if (!is_for_script) { /* A script may recognize the token. */
+        daemon_access_log_failure(h->access, http_remote(call, client));
     }
-    return e == ERR_DENIED && is_for_script ? ERR_OK : e;
+    return is_for_script ? ERR_OK : e;
 }
 
 static void on_request(void *ctx, struct http_call *call, const struct http_request *request)

@@ -279,6 +279,8 @@ class WithoutLeader(unittest.TestCase):
             response = connection.getresponse()
             self.assertEqual(response.status, 503)
             self.assertIn(b"cannot verify the certificate yet", response.read())
+            connection.request("POST", "/v3/kv/put", " " * 9000)
+            self.assertEqual(connection.getresponse().status, 503)
         for value in b"", b"x" * 9000:
             with contextlib.closing(EtcdClient(node.http, tls=context)) as client:
                 with self.assertRaisesRegex(GrpcError, "status 14"):

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Tests the `moonkeeper tasks` subcommands and the HTTP endpoint of the queue."""
+import contextlib
 import json
 import os
 import sys
@@ -8,8 +9,8 @@ import unittest
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from cluster import Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
-from msgpack_rpc import Client  # noqa: E402
-from secured import request, secured_cluster, users  # noqa: E402
+from msgpack_rpc import Client, RpcError  # noqa: E402
+from secured import bearer, https, request, rpc, secured_cluster, users  # noqa: E402
 
 LISTED = 700  # more than one page
 
@@ -115,6 +116,31 @@ class Tasks(unittest.TestCase):
             self.assertEqual(done.returncode, 0, done.stderr)
             wait_until(lambda: self.state(task) == "canceled", 10, "the task to finish")
             self.assertEqual(self.tasks("cancel", task).returncode, 0, "cancel must be idempotent")
+
+    def test_node_that_cannot_verify_a_token_asks_for_a_retry(self):
+        cluster = self.enterContext(secured_cluster(apps='{ script = "bundled:tasks" }', n=2))
+        node = cluster.nodes[0]
+        token = users(node, "add", "shop", "--submit", "mail")
+        self.assertEqual(request(node, "POST", "/queues/tasks", " " * 10000, "wrong")[0], 413)
+        for each in cluster.nodes:
+            each.kill(guardian=True)
+        node.start()
+        self.addCleanup(node.kill, guardian=True)  # A graceful shutdown would wait for a leader.
+        wait_until(lambda: node.status() and request(node, "GET", "/version")[0] == 200, 60, "the scripts")
+        for path in "/queues/tasks", "/v3/kv/put", "/kv/a", "/unknown":
+            for large in " " * 10000, " " * 900000, iter([b" " * 5000] * 20):  # The last one is chunked.
+                with contextlib.closing(https(node)) as connection:
+                    for body in "{}", large:
+                        connection.request("POST", path, body, bearer(token))
+                        response = connection.getresponse()
+                        self.assertEqual((response.status, json.load(response)["error"]["code"]), (503, "busy"))
+        self.assertEqual([request(node, "POST", "/queues/tasks", " " * size)[0] for size in (1, 10000)], [401, 413])
+        for size in 1, 10000:
+            with contextlib.closing(rpc(node)) as client:
+                for call in client.send("login", token), client.send("propose", "kv", "set", {"key": "a" * size}):
+                    with self.assertRaises(RpcError) as raised:
+                        client.wait(call)
+                    self.assertEqual(raised.exception.code, "busy")
 
     def test_http_client_is_confined_to_its_kind(self):
         app = """{ script = "bundled:tasks", config = { kinds = {

@@ -136,6 +136,9 @@ class UserIsolation(unittest.TestCase):
         tokens = [self.user] * (HTTP_CONNECTIONS // 2 + 1) + [self.other, self.admin]
         statuses = [self.get("/kv/a/missing", token)[0] for token in tokens]
         self.assertEqual((set(statuses[:-3]), statuses[-3:]), ({404}, [503, 404, 404]))
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.node.http, timeout=TIMEOUT)) as connection:
+            connection.request("PUT", "/kv/a/large", "1" * 10000, {"Authorization": f"Bearer {self.user}"})
+            self.assertEqual(connection.getresponse().status, 503)
 
     def test_requests_to_scripts_are_queued_within_the_memory_budget(self):
         self.start(limits="client_bytes = 32 << 20")

@@ -183,15 +183,11 @@ raises other
 
 -- Returns the transport module and a fake of its API, whose health status is `api.status`.
 local function new_transport()
-  local api = fakes.extend("moonkeeper", { config = {}, health = {}, http = {}, status = {}, polls = 0 })
+  local api = fakes.extend("moonkeeper", { config = {}, health = {}, status = {}, polls = 0 })
   function api.config.get() return 1000 end
   function api.health.status()
     api.polls = api.polls + 1
     return api.status
-  end
-  function api.http.user_of(token)
-    if token == "valid" then return "ann" end
-    return nil, { code = token, message = "cannot check the token" }
   end
   package.path = package.path .. ";scripts/?.lua"
   return fakes.require("etcd.transport", { moonkeeper = api }), api
@@ -219,16 +215,9 @@ t.it("the JSON gateway reports a condition that another member can resolve with 
 end)
 
 t.describe("the transport", function()
-  t.it("tells clients whether a token is invalid or cannot be checked yet", function()
+  t.it("admits an unauthenticated client only to public methods", function()
     local transport = new_transport()
-    for token, expected in pairs {
-      valid = "14 cannot verify the token yet: the node was catching up",
-        timeout = "14 cannot check the token",
-      denied = "7 etcdserver: permission denied", invalid = "7 etcdserver: permission denied",
-      too_large = "7 etcdserver: permission denied",
-    } do
-      t.eq(failure_of(transport.admit, {}, { headers = { authorization = "Bearer " .. token } }), expected)
-    end
+    t.eq(failure_of(transport.admit, {}, { headers = {} }), "7 etcdserver: permission denied")
     local req = { headers = {}, query = {} }
     t.eq({ failure_of(transport.admit, { is_public = true }, req), req.query }, {})
   end)

@@ -99,16 +99,49 @@ static share_id identify(struct connection *c)
     return a->identify_http(a->ctx, credentials_of(c, buffer_text(&c->authorization)));
 }
 
+/* Responds with 503 in place of evhttp, which sees no further input. The connection stays open until
+ * the client closes it or misses the authentication deadline, because a reset could destroy the
+ * response while the client is still sending. */
+static void refuse_for_now(struct connection *c, const char *message)
+{
+    struct buffer body = {0};
+    buffer_add_format(&body, "{\"error\":{\"code\":\"busy\",\"message\":\"%s\"}}\n", message);
+    bufferevent_data_cb on_read;
+    bufferevent_event_cb on_event;
+    void *ctx;
+    c->is_refused = true;
+    /* evhttp would take the end of this write for the end of its own response. */
+    bufferevent_getcb(c->bev, &on_read, NULL, &on_event, &ctx);
+    bufferevent_setcb(c->bev, on_read, NULL, on_event, ctx);
+    evbuffer_add_printf(bufferevent_get_output(c->bev),
+                        "HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\n"
+                        "Content-Type: application/json\r\nContent-Length: %zu\r\n\r\n%s",
+                        body.size, buffer_text(&body));
+    bufferevent_enable(c->bev, EV_WRITE);
+    buffer_close(&body);
+}
+
 /* Raises the body size limit if the request has valid credentials. This runs before evhttp sees
- * the end of the headers, where it would reject a large body with 413. */
+ * the end of the headers, where it would reject a large body with 413. Clients do not retry after
+ * that status, so it is reserved for those that a retry would not help. */
 static void authenticate_early(struct connection *c)
 {
-    if (c->user == SHARE_UNAUTHENTICATED && c->call == NULL && c->deferred == NULL && !c->evicted &&
-        c->received_bytes + c->framing.left > c->set->options.public_bytes_max) {
-        share_id user = identify(c);
-        if (user != SHARE_UNAUTHENTICATED) {
-            (void)charge_connection(c, user);
-        }
+    const struct authenticator *a = c->set->options.authenticator;
+    if (c->user != SHARE_UNAUTHENTICATED || c->call != NULL || c->deferred != NULL || c->evicted ||
+        c->received_bytes + c->framing.left <= c->set->options.public_bytes_max) {
+        return;
+    }
+    share_id user = identify(c);
+    if (user != SHARE_UNAUTHENTICATED && charge_connection(c, user)) {
+        return;
+    }
+    if (c->rejected || c->framing.state == FRAMING_HEADER) {
+        return; /* The credentials may be incomplete. */
+    }
+    if (user != SHARE_UNAUTHENTICATED) {
+        refuse_for_now(c, SHARE_EXCEEDED("HTTP connections (limits.http_clients)"));
+    } else if (!a->can_verify_http(a->ctx, credentials_of(c, buffer_text(&c->authorization)))) {
+        refuse_for_now(c, "cannot verify the token yet; try again or use another node");
     }
 }
 
@@ -290,20 +323,23 @@ static struct grpc_message_limit on_grpc_headers(void *ctx, const struct grpc_st
     struct connection *c = ctx;
     const struct http_connections_options *o = &c->set->options;
     const char *token = grpc_stream_header(stream, "authorization");
-    bool has_credentials = token != NULL || c->has_certificate;
+    bool has_credentials = token != NULL || c->has_certificate, lacks_slot = false;
     if (c->user == SHARE_UNAUTHENTICATED && has_credentials) {
         buffer_clear(&c->authorization);
         buffer_add_bytes(&c->authorization, bytes_of_string(token != NULL ? token : ""));
         share_id user = identify(c);
         if (user != SHARE_UNAUTHENTICATED && charge_connection(c, user)) {
             c->revoked = false;
+        } else {
+            lacks_slot = user != SHARE_UNAUTHENTICATED;
         }
     }
     const struct authenticator *a = o->authenticator;
     bool is_public = a != NULL && (!has_credentials || c->user == SHARE_UNAUTHENTICATED);
     return (struct grpc_message_limit){
         .bytes_max = is_public ? o->public_bytes_max : o->body_bytes_max,
-        .is_provisional = is_public && !a->can_verify_http(a->ctx, credentials_of(c, token)),
+        .is_provisional =
+            lacks_slot || (is_public && !a->can_verify_http(a->ctx, credentials_of(c, token))),
     };
 }
 
@@ -473,11 +509,24 @@ static void check_framing(struct connection *c, struct evbuffer *in, size_t new_
     inject_bad_request(c, in, (is_whole ? request_bytes : line_bytes) + new_bytes);
 }
 
+static void discard_input(struct connection *c, struct evbuffer *in)
+{
+    c->discarded_bytes += evbuffer_get_length(in);
+    evbuffer_drain(in, evbuffer_get_length(in));
+    if (c->discarded_bytes > c->set->options.body_bytes_max + READ_AHEAD_BYTES) {
+        evict(c, "too much data before authentication");
+    }
+}
+
 static void on_input(struct evbuffer *in, const struct evbuffer_cb_info *info, void *ctx)
 {
     struct connection *c = ctx;
     loop_limit_client_events(c->set->loop);
     if (c->evicted || c->rejected || info->n_added == 0) {
+        return;
+    }
+    if (c->is_refused) {
+        discard_input(c, in);
         return;
     }
     size_t unchecked_bytes = info->n_added;
@@ -496,6 +545,10 @@ static void on_input(struct evbuffer *in, const struct evbuffer_cb_info *info, v
     }
     c->received_bytes += info->n_added;
     authenticate_early(c);
+    if (c->is_refused) {
+        c->received_bytes = 0;
+        discard_input(c, in);
+    }
     enforce_input_limits(c);
 }
 

@@ -43,6 +43,8 @@ struct connection {
     /* Before authentication. */
     struct applicant applicant;
     bool in_handshake;
+    bool is_refused; /* 503 has been sent, and all input is discarded */
+    size_t discarded_bytes;
     struct event *wakeup;            /* watches the socket in place of evhttp; may be NULL */
     struct evhttp_request *deferred; /* request that is waiting for a turn, or NULL */
     /* HTTP/2 only. */

@@ -204,7 +204,10 @@ static bool reject_request(struct rpc_connection *c, enum err e, struct bytes in
     if (!rpc_peek_request_id(input, &msgid)) {
         return false;
     }
-    if (e == ERR_TOO_LARGE && c->class == RPC_CLASS_UNAUTHENTICATED) {
+    if (e == ERR_TOO_LARGE && c->class == RPC_CLASS_UNAUTHENTICATED && c->is_login_postponed) {
+        e = ERR_BUSY;
+        snprintf(text, sizeof text, RPC_LOGIN_POSTPONED);
+    } else if (e == ERR_TOO_LARGE && c->class == RPC_CLASS_UNAUTHENTICATED) {
         e = ERR_DENIED;
         snprintf(
             text, sizeof text,

@@ -235,6 +235,16 @@ void rpc_call_set_identity(struct rpc_call *call, const uint8_t mark[RPC_IDENTIT
     call->connection->has_identity = true;
 }
 
+void rpc_call_set_login_postponed(struct rpc_call *call, bool is_postponed)
+{
+    call->connection->is_login_postponed = is_postponed;
+}
+
+bool rpc_call_is_login_postponed(const struct rpc_call *call)
+{
+    return call->connection->is_login_postponed;
+}
+
 static bool expects_reply(const struct rpc_call *call)
 {
     ASSERT(call->connection != NULL);

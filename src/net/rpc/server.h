@@ -104,6 +104,12 @@ bool rpc_call_key(const struct rpc_call *call, uint8_t out[TLS_HASH_BYTES]);
 enum { RPC_IDENTITY_BYTES = 32 };
 const uint8_t *rpc_call_identity(const struct rpc_call *call);
 void rpc_call_set_identity(struct rpc_call *call, const uint8_t mark[RPC_IDENTITY_BYTES]);
+/* Records whether the latest login has failed with BUSY. If so, a request that needs a login must
+ * fail with BUSY and this message, because the client may have sent it without awaiting the reply. */
+void rpc_call_set_login_postponed(struct rpc_call *call, bool is_postponed);
+bool rpc_call_is_login_postponed(const struct rpc_call *call);
+#define RPC_LOGIN_POSTPONED \
+    "cannot accept the request: the login was not possible yet. Log in again."
 /* Charges the connection to the user who has just logged in. Returns false and leaves the
  * connection unauthenticated if that user has too many connections. */
 bool rpc_call_admit(struct rpc_call *call);

@@ -46,6 +46,7 @@ struct rpc_connection {
     struct stream stream;
     bool login_checked;           /* A login signature was checked, successfully or not. */
     bool owner_checked, is_owner; /* cached result of peer_is_owner() */
+    bool is_login_postponed;      /* see rpc_call_set_login_postponed() */
     bool has_identity;
     uint8_t identity[RPC_IDENTITY_BYTES];
     share_id user;

@@ -650,8 +650,8 @@ static void dispatch_request(struct script_host *host, struct served *s)
     }
     LIST_INSERT_HEAD(&host->served, s, link);
     struct errmsg errmsg;
-    /* A node that is starting up may not have loaded the token yet, and gRPC clients do not retry
-     * after a 401. */
+    /* The method may be public once its script has started, and gRPC clients do not retry after a
+     * 401. */
     bool is_early_grpc = s->route == NULL && s->receive != NULL && is_starting(host);
     if (!is_early_grpc && check_permission(s, &errmsg) != ERR_OK) {
         send_error(s, s->permissions.size == 0 ? 401 : 403, err_name(ERR_DENIED), errmsg.text);
