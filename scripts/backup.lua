@@ -48,7 +48,7 @@ local function create_backup()
   if settings.argv then
     local argv = { "sh", "-c", 'exec "$@" < "$0"', file }
     for _, arg in ipairs(settings.argv) do
-      argv[#argv + 1] = arg:gsub("{name}", function() return file:match "[^/]*$" end)
+      argv[#argv + 1] = arg:gsub("%$?{name}", { ["{name}"] = file:match "[^/]*$" })
     end
     local uploaded
     uploaded, reason = run(argv, mk.config.conceal(settings.argv[1]))

@@ -3,7 +3,9 @@
 import contextlib
 import json
 import os
+import pathlib
 import sys
+import tempfile
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
@@ -21,11 +23,11 @@ def wait_for_kind(node, kind):
 
 
 class Tasks(unittest.TestCase):
-    def start(self, **options):
+    def start(self, kinds="", **options):
         self.cluster = Cluster(BINARY, n=1, **options)
         self.addCleanup(lambda: self.cluster.__exit__(*failure(self)))
         self.cluster.set_apps("{ script = 'bundled:tasks', config = { "
-                              "slots = 20, stop_ms = 100, kinds = { nap = { argv = { 'sleep', '600' } } } } }")
+                              "slots = 20, stop_ms = 100, kinds = { nap = { argv = { 'sleep', '600' } }, " + kinds + " } } }")
         self.cluster.__enter__()
         self.node = self.cluster.wait_leader()
         wait_for_kind(self.node, "nap")
@@ -70,6 +72,18 @@ class Tasks(unittest.TestCase):
             task = self.submit("--", "sh", "-c", command)
             wait_until(lambda: self.state(task) == "failed", 10, "the task to finish")
             self.assertRegex(self.tasks("list").stdout, f"{task} +failed +n1 +1 .* {message}\n")
+
+    def test_program_is_found_in_its_own_path_and_receives_its_id(self):
+        directory = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory(prefix="moonkeeper-")))
+        for name, mode in ("first/greet", 0o644), ("second/greet", 0o755):
+            (directory / name).parent.mkdir()
+            (directory / name).write_text('echo "$TASK_ID" "$@"\n')
+            (directory / name).chmod(mode)
+        env = f"env = {{ PATH = '/none:{directory}/first:{directory}/second' }}"
+        self.start(f"own = {{ argv = {{ 'greet', '{{id}}${{id}}{{id}}' }}, {env} }}, other = {{ argv = {{ 'true' }}, {env} }}")
+        own, other = (json.loads(self.tasks("submit", kind, "--wait", "-o", "json").stdout) for kind in ("own", "other"))
+        self.assertEqual(own.get("output"), "ID ID${id}ID\n".replace("ID", own["id"]))
+        self.assertIn("No such file", other["error"])
 
     def test_task_that_kills_its_node_is_retried_only_manually(self):
         self.start(auto_restart=True)

@@ -170,6 +170,11 @@ class RemovedMember(TokenTest):
         self.assertNotIn(self.secret.encode(), b"".join(self.rpc.received + self.http.received))
         return done
 
+    def test_shell_variable_is_not_a_placeholder(self):
+        done = moonkeeper("run", "-e", f"127.0.0.1:{self.node.client}", "--", "echo", "${http} ${watchdog} {http}",
+                          env={"MOONKEEPER_TOKEN": self.token})
+        self.assertRegex(done.stdout, r"^\${http} \${watchdog} 127\.")
+
     def test_receives_no_reusable_secret(self):
         self.assertIn("commit_index", self.run_curl(self.rpc.address, f"127.0.0.1:{self.node.client}").stdout)
         _, _, method, credentials = unpack_first(self.rpc.received[0])[0]

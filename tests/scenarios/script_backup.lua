@@ -40,12 +40,13 @@ t.describe("the backup script", function()
   end, { modes = SIM, timeout_ms = DAY })
 
   t.it("passes the backup file to the configured command", function(mode)
-    local c <close> = cluster(mode, { argv = { "upload", "{name}" } })
+    local c <close> = cluster(mode, { argv = { "upload", "{name}", "${name}" } })
     c:start()
     c:run_for(HOUR)
     local runs = c:programs "sh"
     t.eq(#runs, 2)
-    t.eq(runs[2].arguments, ('-c exec "$@" < "$0" %s upload test-20240101T120000Z-7.backup'):format(FILE))
+    t.eq(runs[2].arguments, ('-c exec "$@" < "$0" %s upload test-20240101T120000Z-7.backup ${name}')
+      :format(FILE))
   end, { modes = SIM, timeout_ms = DAY })
 
   t.it("catches up on a backup missed during an outage [slow]", function(mode)

@@ -22,10 +22,12 @@ local spawn_options = { env = "table", values = "table", stop_ms = "number", tai
 local run_options = { timeout_ms = "number", max_output = "number" }
 for name, kind in pairs(spawn_options) do run_options[name] = kind end
 
+-- Replaces each {NAME} that has a value. ${NAME} belongs to the shell.
 local function expand(argv, values)
   if not values then return argv end
+  local function replace(dollar, name) return dollar == "" and values[name] end
   local expanded = {}
-  for i, text in ipairs(argv) do expanded[i] = text:gsub("{(%l+)}", values) end
+  for i, text in ipairs(argv) do expanded[i] = text:gsub("(%$?){(%l+)}", replace) end
   return expanded
 end
 

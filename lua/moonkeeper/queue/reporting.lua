@@ -32,9 +32,8 @@ function reporting.describe(run)
 end
 
 function reporting.prepare(run, args)
-  local id = run.name or run.id -- A task that release 0.4 has imported keeps the name of its key.
-  return { id = id },
-    { TASK_ID = id, TASK_ATTEMPT = tostring(run.attempt),
+  return { id = run.id },
+    { TASK_ID = run.id, TASK_ATTEMPT = tostring(run.attempt),
       TASK_ARGS = args ~= nil and json.encode(args) or nil }
 end
 

@@ -301,11 +301,22 @@ static int run_cleanup(struct run *r, const char *name)
 
 /* ---- subcommand ------------------------------------------------------------------------------ */
 
+/* Returns the first occurrence of a placeholder, or NULL. "${http}" belongs to the shell. */
+static const char *find_placeholder(const char *text, const char *name)
+{
+    const char *at = strstr(text, name);
+    while (at != NULL && at > text && at[-1] == '$') {
+        at = strstr(at + 1, name);
+    }
+    return at;
+}
+
 /* Returns an allocated copy of argument with a placeholder such as "{http}" expanded. */
 static char *expand_placeholder(const char *argument, const char *name, const char *value)
 {
     struct buffer out = {0};
-    for (const char *at; (at = strstr(argument, name)) != NULL; argument = at + strlen(name)) {
+    for (const char *at; (at = find_placeholder(argument, name)) != NULL;
+         argument = at + strlen(name)) {
         buffer_add(&out, argument, (size_t)(at - argument));
         buffer_add_bytes(&out, bytes_of_string(value));
     }
@@ -317,7 +328,7 @@ static char *expand_placeholder(const char *argument, const char *name, const ch
 static int expand_arguments(const struct run *r, char **argv)
 {
     for (int i = 0; argv[i] != NULL; i++) {
-        if (r->watchdog.path == NULL && strstr(argv[i], "{watchdog}") != NULL) {
+        if (r->watchdog.path == NULL && find_placeholder(argv[i], "{watchdog}") != NULL) {
             return cli_usage_error(r->hold.cli, "{watchdog} requires --watchdog");
         }
         char *filled = expand_placeholder(argv[i], "{http}", r->http);

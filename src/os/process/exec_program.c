@@ -2,48 +2,60 @@
 
 #include <errno.h>
 #include <limits.h>
-#include <stdbool.h>
 #include <stdint.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
-/* Returns true if an accessible PATH directory contains the file. */
-static bool is_in_path(const char *name)
+static const char *find_search_path(char **environment)
 {
-    const char *dir = getenv("PATH");
-    if (dir == NULL) {
-        dir = "/bin:/usr/bin"; /* execvpe() default */
-    }
-    char file[PATH_MAX];
-    size_t name_size = strlen(name) + 1;
-    for (;; dir++) {
-        size_t size = strcspn(dir, ":"); /* An empty element means the current directory. */
-        if (size + 1 + name_size <= sizeof file) {
-            memcpy(file, dir, size);
-            file[size] = '/';
-            memcpy(file + size + (size > 0), name, name_size);
-            struct stat info;
-            if (stat(file, &info) == 0 && !S_ISDIR(info.st_mode)) {
-                return true;
-            }
-        }
-        dir += size;
-        if (*dir == '\0') {
-            return false;
+    for (char **variable = environment; *variable != NULL; variable++) {
+        if (strncmp(*variable, "PATH=", strlen("PATH=")) == 0) {
+            return *variable + strlen("PATH=");
         }
     }
+    const char *own = getenv("PATH");
+    return own != NULL ? own : "/bin:/usr/bin"; /* execvpe() default */
+}
+
+/* file contains a slash, so execvpe() does not search. Unlike execve(), it passes a script without
+ * "#!" to the shell. It does not modify argv. */
+static void exec_file(const char *file, const char *const *argv, char **environment)
+{
+    execvpe(file, (char *const *)(uintptr_t)argv, environment);
 }
 
 void exec_program(const char *const *argv, char **environment)
 {
-    /* execvpe() does not modify argv. */
-    execvpe(argv[0], (char *const *)(uintptr_t)argv, environment);
-    int saved_errno = errno;
-    bool is_path_error = saved_errno == EACCES || saved_errno == ENOTDIR;
-    if (is_path_error && strchr(argv[0], '/') == NULL && !is_in_path(argv[0])) {
-        saved_errno = ENOENT;
+    if (strchr(argv[0], '/') != NULL) {
+        exec_file(argv[0], argv, environment);
+        return;
     }
-    errno = saved_errno;
+    char file[PATH_MAX];
+    const size_t name_size = strlen(argv[0]) + 1;
+    int result = ENOENT;
+    for (const char *dir = find_search_path(environment);; dir++) {
+        const size_t size = strcspn(dir, ":");
+        const size_t prefix_size = size > 0 ? size : 1; /* An empty element means ".". */
+        if (prefix_size + 1 + name_size <= sizeof file) {
+            memcpy(file, size > 0 ? dir : ".", prefix_size);
+            file[prefix_size] = '/';
+            memcpy(file + prefix_size + 1, argv[0], name_size);
+            struct stat info;
+            if (stat(file, &info) == 0 && !S_ISDIR(info.st_mode)) {
+                exec_file(file, argv, environment);
+                if (errno == EACCES) {
+                    result = EACCES; /* A later directory may have an executable file. */
+                } else if (errno != ENOENT) {
+                    return;
+                }
+            }
+        }
+        dir += size;
+        if (*dir == '\0') {
+            errno = result;
+            return;
+        }
+    }
 }

@@ -1,10 +1,10 @@
-/* execvpe() wrapper with more accurate errors. */
+/* Replacement for execvpe(), which searches the PATH of the caller instead of the program. */
 #ifndef MK_OS_PROCESS_EXEC_PROGRAM_H
 #define MK_OS_PROCESS_EXEC_PROGRAM_H
 
-/* Executes a program, searching PATH. Returns only on failure, with errno set. Unlike execvpe(),
- * reports a missing program as ENOENT even if a PATH directory is inaccessible. Safe after
- * vfork(). */
+/* Executes a program, searching the PATH in its environment or, if it has none, in the caller's.
+ * Returns only on failure, with errno set. Reports a missing program as ENOENT even if a PATH
+ * directory is inaccessible. Safe after vfork(). */
 void exec_program(const char *const *argv, char **environment);
 
 #endif
