@@ -419,7 +419,7 @@ local function begin_attempt(c, id, node, lease)
   run.outcome, run.error, run.code, run.signal, run.duration_ms = nil, nil, nil, nil, nil
   occupy(c, id, run)
   return { id = id, kind = run.kind, attempt = run.attempt, slot = run.slot, timeout_ms = run.timeout_ms,
-    name = run.name, has_input = run.input_bytes and true }
+    has_input = run.input_bytes and true }
 end
 
 -- Returns how many more runs of a kind may start.
@@ -639,6 +639,8 @@ local FIELDS = {
   policy = { "a table", function(value) return type(value) == "table" end },
   -- Replies enclose the arguments in further tables.
   args = { "nested at most 16 levels deep", function(value) return not has_depth(value, 17) end },
+  packed_args = { "at most 300 KiB", function(text) return type(text) == "string" and #text <= 307200 end },
+  json_bytes = integer_from(0), -- These two replace large args; see moonkeeper.job.arguments.
   -- A slot is substituted into commands, so it must be safe in a shell.
   slot = { "a time", function(value) return is_name(value) and value:find "^%w[%w:+_.-]*$" end },
 }
@@ -658,12 +660,12 @@ end
 -- Returns a run for a valid submission, and stores its input.
 local function new_run(c, id, args)
   local run = { kind = args.kind or NO_KIND, sequence = next_sequence(c), attempt = 0, key = args.key,
-    submitted_ms = c.wall_ms, keep = args.keep, retries = args.retries,
+    submitted_ms = c.wall_ms, keep = args.keep, retries = args.retries, owner = c.meta.user,
     timeout_ms = args.timeout_ms, slot = args.slot }
   local placement = { nodes = args.nodes, labels = args.labels, exclusive = args.exclusive }
   if mk.size(placement) > 1 then run.placement = copy(placement) end
-  if args.args ~= nil or args.argv then
-    local input = { args = args.args, argv = args.argv }
+  if args.args ~= nil or args.packed_args or args.argv then
+    local input = { args = args.args, packed_args = args.packed_args, argv = args.argv }
     c.q.inputs[id], run.input_bytes = input, mk.size(input) + ENTRY_BYTES
   end
   if args.key then c.q.keys[run.kind .. "\n" .. args.key] = id end
@@ -700,7 +702,8 @@ local function user_of(c, args)
 end
 
 local function check_room(c, kind, args)
-  if args.args and mk.size(args.args) > (kind.policy.args_bytes_max or math.maxinteger) then
+  local bytes = args.args and mk.size(args.args) or args.json_bytes
+  if bytes and bytes > (kind.policy.args_bytes_max or math.maxinteger) then
     raise("too_large", "cannot submit the task: the args of a program must not exceed %d bytes. Pass the "
       .. "name of a file or key instead", kind.policy.args_bytes_max)
   elseif kind.queued >= (kind.policy.max_queued or math.maxinteger) then
@@ -953,11 +956,13 @@ end
 
 -- ---- commands of operators -----------------------------------------------------------------------
 
--- A permission can be limited to a kind, so a request that names one must not reach a run of another.
+-- src/auth makes a submitter name itself as the `owner`, so such a request must not reach other runs.
 local function require_run(q, args)
   local run = is_name(args.id) and q.runs[args.id]
   if not run or args.kind ~= nil and run.kind ~= args.kind then
     raise("not_found", "no such task: %s", tostring(args.id))
+  elseif args.owner ~= nil and run.owner ~= args.owner then
+    raise("denied", 'access to the task %s of another user needs the permission "operate"', args.id)
   end
   return run
 end
@@ -975,6 +980,7 @@ local function scan(q, args, visit)
   for id, run in range(q.runs, args.after and args.after .. "\0" or from, to) do
     count = count + 1
     local is_match = (not name or run.kind == name) and (not state or run.state == state)
+    if args.owner ~= nil and run.owner ~= args.owner then is_match = false end
     if is_match and visit(id, run) or count == SCAN_MAX then return id end
   end
 end
@@ -982,7 +988,7 @@ end
 -- Returns a command that takes { id, kind } and returns the previous { state }, or takes { kind, state,
 -- after } and returns { count, next }. act(c, id, run, user) returns false if it does not apply to the run.
 local function operation(verb, act)
-  return command("id kind state after user", function(c, args)
+  return command("id kind state after user owner", function(c, args)
     local user, count = user_of(c, args), 0
     if args.id ~= nil then
       local run = copy(require_run(c.q, args))
@@ -1024,6 +1030,7 @@ local function purge(c, id, run, user)
   if run.state == "running" then return false end
   cancel(c, id, run, user)
   delete(c, id, run)
+  if run.attempt > 0 then kind_of(c, run).purge_index = c.meta.index end -- The nodes delete its output.
 end
 
 -- { kind, user } -> { changed }. A change invalidates what the producer has decided without knowing of it.
@@ -1089,6 +1096,13 @@ local function list_runs(q, args)
     return #runs == 3 * BATCH_MAX or bytes > PAGE_BYTES
   end)
   return { runs = runs, next = after }
+end
+
+-- { after } -> { ids, version, next }: the runs that can have output files.
+local function list_started(q, args)
+  local ids = mk.array {}
+  local after = scan(q, args, function(id, run) ids[#ids + 1] = run.attempt > 0 and id or nil end)
+  return { ids = ids, version = q.version, next = after }
 end
 
 -- Returns the time since which the first run of any of a kind's first few classes has been ready, or nil.
@@ -1227,13 +1241,14 @@ return {
     summary = summarize,
     kinds = query("after", list_kinds),
     kind = query("kind", get_kind),
-    run = query("id key kind finished", get_run),
-    runs = query("kind state after", list_runs),
+    run = query("id key kind finished owner", get_run),
+    runs = query("kind state after owner", list_runs),
     kind_of = query("id", function(q, args) return require_run(q, args).kind end),
 
     version = function(st, args) return { version = (st.queues[args.queue] or {}).version or 1 } end,
     poll = query("node limit after all", poll),
     input = query("id", function(q, args) return q.inputs[args.id] or {} end),
+    started = query("after", list_started),
     leases = query("", list_leases),
     attempts = query("lease after", list_attempts),
   },
