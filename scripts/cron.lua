@@ -120,7 +120,7 @@ local function apply(new)
   end
   queue:configure { slots = new.concurrency, stop_ms = new.stop_ms, finish_ms = new.finish_ms,
     history_bytes = new.history_bytes, tail_bytes = OUTPUT_BYTES, prepare = prepare,
-    output_bytes = new.output_bytes, log_output = true,
+    output_bytes = new.output_bytes,
     patience_ms = patience_ms, describe = function(run) return "cron job " .. run.kind end,
     on_result = monitor.on_result,
     examine = function(kind) return monitor.examine(kind, configured[kind.name]) end }

@@ -29,7 +29,6 @@ local OPTIONS = with_settings({
   slots = { type = "integer", min = 0, default = 4 },
   history = { type = "integer", min = 0, default = 1000 },
   tail_bytes = { type = "integer", min = 1, max = 4096, default = 4096 },
-  log_output = { type = "boolean", default = false },
   output_bytes = job.setting "output_bytes",
   patience_ms = { type = "function" },
 }, "stop_ms finish_ms move_after_ms history_bytes failed_history failed_history_bytes")

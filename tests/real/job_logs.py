@@ -84,6 +84,8 @@ class Logs(unittest.TestCase):
         listed = re.split("  +", self.cli("cron", "history", "yearly").stdout.splitlines()[-1])[0]
         for arguments, slot in ([], last), ([first], first), ([listed], last):
             self.assertEqual(self.cli("cron", "logs", "yearly", *arguments).stdout, f"{slot}\n{seq(1000)}")
+        for node in self.cluster.nodes:
+            self.assertLess(pathlib.Path(node.log).read_text().count("\n"), 1000)
 
     def test_the_tail_is_shown_while_the_node_is_down(self):
         node = next(node for node in self.cluster.nodes if node is not self.node)

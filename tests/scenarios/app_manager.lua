@@ -51,6 +51,7 @@ local function fake_core(node)
   function core.is_leader() return node.is_leader end
   function core.log(_, message) node.logged = message end
   function core.fs.read(path) return node.files[path] end
+  function core.fs.list() return {} end
   function core.fs.write(path, data)
     if node.is_disk_full then return nil, "disk full" end
     node.files[path] = data

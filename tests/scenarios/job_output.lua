@@ -1,5 +1,6 @@
 -- The files in which a node keeps the output of attempts. tests/real/job_logs.py tests the subcommands.
 local t = require "moonkeeper.test"
+local tasks = require "lib.tasks"
 
 t.requires "sim"
 
@@ -9,7 +10,8 @@ local KIB, MIB = 1 << 10, 1 << 20
 local PRELUDE = [[
   local output = require "moonkeeper.queue.output"
   output.tested = output.tested
-    or output.start { name = "q", options = { output_bytes = %d, tail_bytes = 100 } }
+    or output.start { name = "q", options = { output_bytes = %d, tail_bytes = 100 },
+      store = { loop = function() end }, watch = function() end }
   local store = output.tested
   local function open(kind, token) return store:open { kind = kind, id = "1", token = token } end
   local function run(kind, token, bytes, has_succeeded)
@@ -127,4 +129,65 @@ t.it("the warning ends with the disk's failure, even without further output", fu
   t.ok(find_warning(c))
   c:run_for(10000)
   t.eq({ find_warning(c), eval "return usage()" }, { nil, 0, 0 })
+end)
+
+t.describe("deletion [slow]", function()
+  local function deploy(c, name)
+    local config = { prefix = name, kinds = { a = { argv = { "fails" }, nodes = { "n3" } } } }
+    t.ok(c:deploy(name, "bundled:tasks", { config = config, trial_ms = 200 }))
+  end
+
+  local function fail_task(c, queue)
+    local id = t.ok(c:propose("mk.jobs", "submit", { queue = queue, kind = "a" })).id
+    c:run_for(2000)
+    return id
+  end
+
+  -- Each failed attempt has two files.
+  local function count_attempts(c)
+    c:run_for(5000)
+    return c:node(3):eval [[
+      local count = 0
+      for _, dir in ipairs(mk.fs.list ".mk-output" or {}) do
+        count = count + #(mk.fs.list(".mk-output/" .. dir) or {})
+      end
+      return count // 2]]
+  end
+
+  local function start_cluster()
+    local c = t.cluster { n = 3 }
+    c:program("fails", { run_ms = 10, code = 1, stdout = "private" })
+    c:start()
+    deploy(c, "tasks")
+    return c
+  end
+
+  t.it("follows the purge of a task, also on a node that was down", function()
+    local c <close> = start_cluster()
+    local first, second = fail_task(c, "tasks"), fail_task(c, "tasks")
+    fail_task(c, "tasks")
+    t.ok(tasks.command(c, "purge", { id = first }))
+    t.eq(count_attempts(c), 2)
+    c:crash(3)
+    c:run_for(5000)
+    t.ok(tasks.command(c, "purge", { id = second }))
+    c:restart(3)
+    t.eq(count_attempts(c), 1)
+  end)
+
+  t.it("follows the purge of an app, but not its removal", function()
+    local c <close> = start_cluster()
+    deploy(c, "tasks2")
+    deploy(c, "tasks3")
+    for _, queue in ipairs { "tasks", "tasks2", "tasks3" } do fail_task(c, queue) end
+    t.ok(c:propose("mk.apps", "remove", { name = "tasks", keep = true }))
+    t.eq(count_attempts(c), 3)
+    t.ok(c:propose("mk.apps", "remove", { name = "tasks2" }))
+    t.eq(count_attempts(c), 2)
+    c:crash(3)
+    c:run_for(5000)
+    t.ok(c:propose("mk.apps", "remove", { name = "tasks" }))
+    c:restart(3)
+    t.eq(count_attempts(c), 1)
+  end)
 end)

@@ -2,6 +2,7 @@
 local controls = require "moonkeeper.job.controls"
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
+local job_output = require "moonkeeper.apps.job_output"
 local loop = require "moonkeeper.apps.loop"
 local names = require "moonkeeper.names"
 local nodes = require "moonkeeper.job.nodes"
@@ -136,6 +137,7 @@ return function()
       return 0
     end
     desired, deployments_seen, was_witness = apps, deployments, is_witness
+    if deployments > 0 then job_output.discard_purged() end
     host.notify()
   end
   local is_starting, has_rollout = false, false

@@ -4,7 +4,8 @@ local cluster = require "moonkeeper.cluster"
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 
-local CALL_MS = 2000
+local DIR = ".mk-output"
+local CALL_MS, STOP_POLL_MS = 2000, 250
 local FIELDS = { queue = "string", kind = "string", id = "string", token = "integer", offset = "integer" }
 
 local function is_valid(request)
@@ -28,3 +29,47 @@ core.handle(host.INSPECT_PREFIX .. "job_output", function(params)
   if err and err.code == "not_found" then return nil, "no app runs the queue on that node" end
   return reply, err
 end)
+
+local function is_purged(name)
+  local _, err = core.request("query", "mk.apps", "history", { name = name }, { read = "local" })
+  return err ~= nil and err.code == "not_found"
+end
+
+-- The marker goes last, so that an interrupted deletion is repeated.
+local function discard_if_purged(dir, marker)
+  local name = core.fs.read(marker)
+  while name and is_purged(name) do
+    local app = host.app(name)
+    if app and app.kind ~= "deployed" then return end -- A local app has taken over the name.
+    if not app then
+      for _, file in ipairs(core.fs.list(dir) or {}) do core.discard_file(dir .. "/" .. file) end
+      local _, err = core.discard_file(dir)
+      if not err or err.code == "not_found" then return core.discard_file(marker) end
+      return core.log("warn", "cannot delete the output of a purged app", { name = name, err = err.message })
+    end
+    core.sleep(STOP_POLL_MS) -- Its programs can write until they have stopped.
+  end
+end
+
+local job_output = {}
+local is_requested, is_running = false, false
+
+--- Deletes the output files of the apps that mk.apps no longer knows, in the background. This node's copy of
+--- that state machine must be up to date.
+function job_output.discard_purged()
+  is_requested = true
+  if is_running then return end
+  is_running = true
+  core.spawn_work(function()
+    while is_requested do
+      is_requested = false
+      for _, file in ipairs(core.fs.list(DIR) or {}) do
+        local queue = file:match "^(%x+)%.app$"
+        if queue then discard_if_purged(DIR .. "/" .. queue, DIR .. "/" .. file) end
+      end
+    end
+    is_running = false
+  end)
+end
+
+return job_output

@@ -6,7 +6,6 @@ if host.state().event_history then
   require "moonkeeper.history.recorder"
   require "moonkeeper.apps.saved_trace"
 end
-require "moonkeeper.apps.job_output"
 require "moonkeeper.apps.operations"
 require "moonkeeper.apps.revocations"
 loop.spawn("hook positions", require "moonkeeper.apps.positions")

@@ -95,7 +95,7 @@ Lua files; the main script is init.lua, main.lua or NAME.lua. In the configurati
     summary = "stop an app on all nodes",
     about = "Stop a deployed app on all nodes. Its data, state machines and subscriptions remain. The "
       .. "cluster keeps the versions of up to eight removed apps for apps rollback.",
-    flags = { { "purge", false, "also delete the stored versions" } },
+    flags = { { "purge", false, "also delete the stored versions and the output files of jobs" } },
   },
   {
     name = "tasks", arguments = "[NAME]", max = 1, run = tasks,

@@ -1246,7 +1246,6 @@ function Queue:retry(id) end
 ---@field failed_history_bytes integer? Their maximum size for all kinds.
 ---@field tail_bytes integer? Output in the record of a task. Default and maximum: 4096.
 ---@field output_bytes integer? Size of this node's files for `moonkeeper tasks logs`. Default: 128 MiB.
----@field log_output boolean? Also writes the output of programs to the node's log. Default: false.
 
 -- A submission can also override `argv`, `nodes`, `labels`, `exclusive`, `retries` and `timeout_ms`.
 ---@class mk.SubmitOptions

@@ -69,7 +69,7 @@ local function run_program(self, input)
   local give_up_ms = self.started_ms + SLOT_MS
   self.log = self.runner.queue.output:open(self.run)
   local process, err = program.spawn(spec, { values = values, env = env, stop_ms = options.stop_ms,
-    on_output = function(data) self.log:write(data) end, quiet = not options.log_output,
+    on_output = function(data) self.log:write(data) end, quiet = true,
     tail_bytes = options.tail_bytes, should_wait = function()
       self.started_ms = core.now_ms() -- The duration and the time limit exclude the wait.
       return may_start(self) and self.started_ms < give_up_ms

@@ -3,6 +3,7 @@
 --
 --   .mk-output/QUEUE/TOKEN-KIND-ID.OFFSET        a part of the output, which starts at this byte offset
 --   .mk-output/QUEUE/TOKEN-KIND-ID.SIZE.failed   empty; the attempt has ended without success
+--   .mk-output/QUEUE.app                         name of the deployed app; see apps/job_output.lua
 --
 -- QUEUE, KIND and ID are hashes. Whatever is deleted or cannot be written leaves a gap between the offsets,
 -- which the reader reports. One task performs all writes, so no attempt depends on the disk.
@@ -27,7 +28,7 @@ local output = {}
 
 local function digest(text) return ("%016x"):format((">i8"):unpack(crypto.hash("sha256", text))) end
 
--- The name includes the kind, because that is what a reader is authorized for. Names sort by age.
+-- Names sort by age.
 local function format_name(run) return ("%016x-%s-%s"):format(run.token, digest(run.kind), digest(run.id)) end
 
 function output.topic(queue) return "moonkeeper.output." .. digest(queue) end
@@ -39,6 +40,7 @@ function output.topic(queue) return "moonkeeper.output." .. digest(queue) end
 --   used_bytes   total size of the files; `count` is their number
 --   backlog      chunks to write, as { name, offset, data, suffix }, from the index `first` to `last`
 --   running      by attempt name, the open logs that have output
+--   purges       by kind, the log index of its latest purge
 local Store = {}
 Store.__index = Store
 
@@ -95,8 +97,18 @@ function Store:evict()
   end
 end
 
+-- Deletes the attempts up to a log index, except for those of the runs in a set of hashed IDs.
+function Store:sweep(index, retained)
+  for _, name in ipairs(names.sorted_keys(self.parts)) do
+    local token, id = name:match "^(%x+)%-%x+%-(%x+)$"
+    local is_deleted = tonumber(token, 16) <= index and not retained[id]
+    while is_deleted and self.parts[name] do self:remove_part(name, 1) end
+  end
+end
+
 -- Writes a chunk and enforces the limits. Returns an error on failure.
 function Store:save(chunk)
+  if chunk.retained then return self:sweep(chunk.index, chunk.retained) end
   local name, parts = chunk.name, self.parts[chunk.name] or {}
   local part = parts[#parts]
   local continues = part and part.offset + part.size == chunk.offset and part.suffix == chunk.suffix
@@ -147,8 +159,23 @@ function Store:probe()
   return err
 end
 
+-- Comparing the files with the runs also covers the purges that this node has missed while it was down.
+function Store:request_sweep()
+  if not next(self.purges) then return end
+  local chunk = { data = "", retained = {} }
+  for page in self.queue.store:pages("started", {}) do
+    chunk.index = chunk.index or page.version
+    for _, id in ipairs(page.ids) do chunk.retained[digest(id)] = true end
+  end
+  self:enqueue(chunk, math.huge)
+  task.sleep(HOLD_MS) -- A large purge consists of many commands.
+end
+
 -- The files are not examined before they are needed, because the previous generation may still be writing.
 function Store:write_loop()
+  local info, marker = core.info(), self.dir .. ".app"
+  if info.app_version then retry_while_busy(core.fs.write, marker, info.app) end
+  if not info.app_version then retry_while_busy(core.discard_file, marker) end
   while true do
     local is_idle = not self.has_work:wait(self.has_problem and PROBE_MS or nil)
     self.has_work:clear()
@@ -291,9 +318,16 @@ function output.start(queue)
   local self = setmetatable({
     dir = ".mk-output/" .. digest(queue.name), queue = queue, parts = {}, used_bytes = 0, running = {},
     backlog = {}, first = 1, last = 0, backlog_bytes = 0, has_work = task.event(), progress = task.event(),
-    problem_key = queue.name .. "/(output)", has_problem = false, count = 0,
+    problem_key = queue.name .. "/(output)", has_problem = false, count = 0, purges = {},
   }, Store)
   core.spawn_shared(self.write_loop, self)
+  local purged = task.event()
+  task.spawn(queue.store.loop, queue.store, purged, self.request_sweep, self)
+  queue:watch(function(kind)
+    local index = (queue.kinds.records[kind] or {}).purge_index
+    if index ~= self.purges[kind] then purged:set() end
+    self.purges[kind] = index
+  end)
   core.handle(output.topic(queue.name), function(request)
     -- The error of a handler would lose its code and, if the app has secrets, its text.
     local reply, err = self:read(request)
