@@ -82,7 +82,7 @@ end
 
 local function start(self)
   if self.runner then return end
-  add_routes(self)
+  add_routes(self, SUBMIT_OPTIONS)
   self.output = output.start(self)
   self.runner = Runner.new(self)
   self.monitor = Monitor.new(self)
@@ -163,15 +163,15 @@ function Queue:submit(kind, args, opts)
   return reply.id, nil, reply.is_duplicate
 end
 
--- A user with the permission `submit` can read a run only by naming its kind, which is added to `args`.
-local function query_run(self, args, opts)
-  if not args.kind and core.runs_as_user() then
-    local kind, err = self.store:query("kind_of", { id = args.id })
-    if not kind then return nil, err end
-    args.kind = kind
-  end
-  return self.store:query("run", args, opts)
+-- The permission `submit` suffices for a request that is limited to the user's own runs.
+local function request_run(self, send, name, args, opts)
+  local reply, err = send(self.store, name, args, opts)
+  if not err or err.code ~= "denied" or args.owner then return reply, err end
+  args.owner = core.request "whoami"
+  return send(self.store, name, args, opts)
 end
+
+local function query_run(self, args, opts) return request_run(self, Store.query, "run", args, opts) end
 
 local function identify(id)
   if type(id) ~= "string" then core.usage_error("the ID of a run must be a string, got " .. type(id)) end
@@ -180,7 +180,7 @@ end
 
 function Queue:get(id) return query_run(self, identify(id)) end
 
-function Queue:find(kind, key) return self.store:query("run", { kind = kind, key = key }) end
+function Queue:find(kind, key) return query_run(self, { kind = kind, key = key }) end
 
 function Queue:wait(id, ms)
   local until_ms, args = core.until_ms(ms) or math.huge, identify(id)
@@ -199,7 +199,7 @@ function Queue:wait(id, ms)
 end
 
 function Queue:cancel(id)
-  local reply, err = self.store:propose("cancel", identify(id))
+  local reply, err = request_run(self, Store.propose, "cancel", identify(id))
   return reply and true, err
 end
 

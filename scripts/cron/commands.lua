@@ -237,7 +237,7 @@ local function run(args, flags)
     return confirm("run requested; check its status with: " .. see_history,
       { slot = slot, state = created.state, changed = true })
   end
-  local record = view.run(queue:wait(created.id, job.name))
+  local record = view.run(queue:wait(created.id))
   record.changed = true
   if record.state == "ok" then
     return confirm(("the run %s succeeded on %s"):format(slot, record.node), record)

@@ -101,8 +101,8 @@ local function read_task(args, flags, is_command)
   return task
 end
 
-local function wait_for(queue, id, kind, changed)
-  local task = to_record(queue:wait(id, kind))
+local function wait_for(queue, id, changed)
+  local task = to_record(queue:wait(id))
   task.changed = changed
   if cli.output == "json" then cli.print(task) end
   if task.state == "done" then return end
@@ -121,7 +121,7 @@ local function submit(args, flags, is_command)
   end
   if cli.output ~= "json" then print(created.id) end
   created.changed = not created.is_duplicate
-  if flags.wait then return wait_for(queue, created.id, task.kind, created.changed) end
+  if flags.wait then return wait_for(queue, created.id, created.changed) end
   if cli.output == "json" then cli.print(created) end
 end
 
@@ -141,22 +141,14 @@ local function list_tasks(_, flags)
   cli.print_list(tasks, "ID|STATE|NODE|>ATTEMPT|COMMAND|ERROR", to_row)
 end
 
--- A user with the permission `submit` can read a task only by naming its kind.
-local function identify(queue, id) return id, queue:query("kind_of", { id = id }) end
-
-local function show(args, flags)
-  local queue = open(flags)
-  local id, kind = identify(queue, args[1])
-  cli.print(to_record(queue:query("run", { id = id, kind = kind })))
-end
+local function show(args, flags) cli.print(to_record(open(flags):query("run", { id = args[1] }))) end
 
 local function show_logs(args, flags)
   local queue = open(flags)
-  local id, kind = identify(queue, args[1])
-  logs.show(queue, queue:query("run", { id = id, kind = kind }), flags)
+  logs.show(queue, queue:query("run", { id = args[1] }), flags)
 end
 
-local function wait(args, flags) wait_for(open(flags), identify(open(flags), args[1])) end
+local function wait(args, flags) wait_for(open(flags), args[1]) end
 
 -- ---- cancel, retry, purge, pause, resume ---------------------------------------------------------
 

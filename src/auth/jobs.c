@@ -9,9 +9,11 @@
 enum {
     BY_OPERATOR = 1,
     BY_OBSERVER = 2,
-    BY_READER = 4,         /* of the keys under QUEUE/ */
-    BY_SUBMITTER = 8,      /* of the kind, to which the state machine confines the request */
-    BY_ANY_SUBMITTER = 16, /* of any kind in the queue */
+    BY_READER = 4,    /* of the keys under QUEUE/ */
+    BY_SUBMITTER = 8, /* of the kind, to which the state machine confines the request */
+    /* A submitter of any kind in the queue who names itself as the owner. The state machine confines
+     * the request to that user's runs. */
+    BY_OWNER = 16,
 };
 
 /* All other operations are internal to the nodes. */
@@ -21,23 +23,40 @@ static const struct operation {
     const char *verb; /* for the audit trail; NULL for a query */
 } operations[] = {
     {"submit", BY_SUBMITTER, "requested a run of"},
-    {"cancel", BY_OPERATOR, "canceled"},
+    {"cancel", BY_OPERATOR | BY_OWNER, "canceled"},
     {"retry", 0, "retried"},
     {"purge", 0, "purged"},
     {"pause", BY_OPERATOR, "paused"},
     {"resume", BY_OPERATOR, "resumed"},
     {"summary", BY_OBSERVER, NULL},
     {"kinds", BY_OPERATOR | BY_READER, NULL},
-    {"kind", BY_OPERATOR | BY_READER | BY_SUBMITTER, NULL},
-    {"run", BY_OPERATOR | BY_READER | BY_SUBMITTER, NULL},
-    {"runs", BY_OPERATOR | BY_READER | BY_SUBMITTER, NULL},
-    {"kind_of", BY_OPERATOR | BY_READER | BY_ANY_SUBMITTER, NULL},
+    {"kind", BY_OPERATOR | BY_READER, NULL},
+    {"run", BY_OPERATOR | BY_READER | BY_OWNER, NULL},
+    {"runs", BY_OPERATOR | BY_READER | BY_OWNER, NULL},
 };
 
 /* The fields up to KEEP are those that the permission "submit" may set. */
-enum field { QUEUE, KIND, ARGS, DELAY, AT, KEY, KEEP, ID, STATE, SLOT, USER, POLICY, FIELDS };
-static const char *const fields[FIELDS] = {"queue", "kind", "args",  "delay_ms", "at_ms", "key",
-                                           "keep",  "id",   "state", "slot",     "user",  "policy"};
+enum field {
+    QUEUE,
+    KIND,
+    ARGS,
+    PACKED_ARGS,
+    JSON_BYTES,
+    DELAY,
+    AT,
+    KEY,
+    KEEP,
+    ID,
+    STATE,
+    SLOT,
+    USER,
+    OWNER,
+    POLICY,
+    FIELDS
+};
+static const char *const fields[FIELDS] = {"queue",    "kind",  "args", "packed_args", "json_bytes",
+                                           "delay_ms", "at_ms", "key",  "keep",        "id",
+                                           "state",    "slot",  "user", "owner",       "policy"};
 
 struct arguments {
     bool has[FIELDS];
@@ -107,8 +126,9 @@ enum err jobs_authorize(const struct user *u, const struct machine_request *q,
     }
     /* With a slash, the kind "b/c" of the queue "a" would pass for the kind "c" of "a/b". */
     const struct bytes kind = a.text[KIND];
-    const bool is_confined = kind.size > 0 && memchr(kind.data, '/', kind.size) == NULL &&
-                             (q->is_query || !a.has_privileged_field);
+    const bool is_confined =
+        kind.size > 0 && memchr(kind.data, '/', kind.size) == NULL && !a.has_privileged_field;
+    const bool is_owner = u->name.size > 0 && bytes_equal(a.text[OWNER], u->name);
 
     /* The error names the last alternative that was tried, so the broadest comes first. */
     e = user_require(u, "programs", none, errmsg);
@@ -121,7 +141,7 @@ enum err jobs_authorize(const struct user *u, const struct machine_request *q,
     if (e != ERR_OK && (o->allowed & BY_SUBMITTER) != 0 && is_confined) {
         e = require_in_queue(u, "submit", &a, kind, errmsg);
     }
-    if (e != ERR_OK && (o->allowed & BY_ANY_SUBMITTER) != 0) {
+    if (e != ERR_OK && (o->allowed & BY_OWNER) != 0 && is_owner) {
         e = require_in_queue(u, "submit", &a, none, errmsg);
     }
     if (e != ERR_OK && (o->allowed & BY_READER) != 0) {

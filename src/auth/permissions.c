@@ -19,7 +19,8 @@ const struct permission_info permission_table[] = {
      "worker/, notify/, "
      "backup/, mk.control/, lock/singleton/, lock/tasks* and their custom prefixes"},
     {"submit", "KIND",
-     "submit tasks of this kind and read their results; QUEUE/KIND for a queue other than tasks"},
+     "submit tasks of this kind, and read and cancel them; QUEUE/KIND for a queue other than "
+     "tasks"},
     {"read", "PREFIX", "read kv keys with this prefix; \"\" matches all keys"},
     {"write", "PREFIX",
      "read and write kv keys with this prefix; keys of bundled scripts and locks are read-only"},

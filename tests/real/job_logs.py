@@ -44,7 +44,7 @@ class Logs(unittest.TestCase):
     def run_task(self, *arguments, **options):
         return self.cli("tasks", "submit", "--wait", *arguments, **options).stdout.strip()
 
-    def test_a_submitter_reads_only_the_output_of_its_kind(self):
+    def test_a_submitter_reads_only_the_output_of_its_tasks(self):
         own, other = self.run_task("mail", token=self.shop), self.run_task("other")
         self.assertEqual(self.cli("tasks", "logs", own, token=self.shop).stdout, seq(50000))
         for command in f"logs {other}", f"show {other}", "submit other", "submit mail --retries 9", "submit -- id":
@@ -52,12 +52,13 @@ class Logs(unittest.TestCase):
         run = json.loads(self.cli("tasks", "show", other, "-o", "json").stdout)
         client = self.enterContext(contextlib.closing(rpc(self.node, self.shop)))
 
-        def read(kind, offset):
-            return client.call("job_output", run["node"],
-                               {"queue": "tasks", "kind": kind, "id": other, "token": run["token"], "offset": offset})
-        self.assertEqual(read("mail", 0)["error"]["code"], "not_found")
-        self.assertRaisesRegex(RpcError, "needs the permission", read, "other", 0)
-        self.assertRaisesRegex(RpcError, "job_output takes", read, "mail", -1)
+        def read(offset, **fields):
+            return client.call("job_output", run["node"], {"queue": "tasks", "kind": "other", "id": other,
+                                                           "token": run["token"], "offset": offset, **fields})
+        self.assertEqual(read(0, owner="shop")["error"]["code"], "denied")
+        for fields in {}, {"owner": "ops"}:
+            self.assertRaisesRegex(RpcError, "needs the permission", read, 0, **fields)
+        self.assertRaisesRegex(RpcError, "job_output takes", read, -1, owner="shop")
         files = pathlib.Path(self.cluster.directory).glob("**/.mk-output/*/*")
         self.assertEqual({file.stat().st_mode & 0o777 for file in files}, {0o600})
 

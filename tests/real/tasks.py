@@ -176,11 +176,42 @@ class Tasks(unittest.TestCase):
             self.assertEqual((send(token, kind="mail")[0], send(token, path)[0]), (401, 401))
         for fields in {"argv": ["id"]}, {"nodes": ["n1"]}, {"retries": 9}, {"kind": "other"}, {"kind": "(none)"}:
             self.assertEqual(send(mailer, **{"kind": "mail", **fields})[0], 403, fields)
-        for fields in {"user": "root"}, {"queue": "cron"}, {"delay_ms": "soon"}:
+        for fields in {"user": "root"}, {"queue": "cron"}, {"delay_ms": "soon"}, {"arg": 1}, {"fence": 1}:
             self.assertEqual(send(mailer, kind="mail", **fields)[0], 400, fields)
         for query in "", "?wait_ms=15000":
             self.assertEqual(send(other, path + query)[0], 403)
             self.assertEqual(send(mailer, "/ffffff" + query)[0], 404)
+
+    def test_submitter_reads_and_cancels_only_its_own_tasks(self):
+        app = """{ script = "bundled:tasks", config = { kinds = { short = { argv = { "echo", "a" } },
+            long = { argv = { "sh", "-c", "seq 50000; sleep 600" } }, silent = { argv = { "true" } } } } }"""
+        node = self.enterContext(secured_cluster(apps=app, n=1)).nodes[0]
+        wait_for_kind(node, "long")
+        ann, bob = (users(node, "add", name, "--submit", "short", "--submit", "long", "--submit", "silent")
+                    for name in ("ann", "bob"))
+
+        def send(token, method, path, body=None):
+            return request(node, method, "/queues/tasks" + path, body, token)
+
+        def cli(token, *args):
+            return moonkeeper("tasks", *args, env={"MOONKEEPER_TOKEN": token})
+        short, silent, long, spare = (json.loads(send(ann, "POST", "", json.dumps({"kind": kind}))[1])["id"]
+                                      for kind in ("short", "silent", "long", "long"))
+        self.assertEqual(send(ann, "GET", f"/{short}/output?wait_ms=15000"), (200, b"a\n"))
+        self.assertEqual(send(ann, "GET", f"/{silent}/output?wait_ms=15000"), (200, b""))
+        output = (200, "".join(f"{i + 1}\n" for i in range(50000)).encode())
+        wait_until(lambda: send(ann, "GET", f"/{long}/output") == output, 20, "the output of the running task")
+        for method, path in ("GET", ""), ("GET", "/output"), ("DELETE", ""):
+            self.assertEqual([send(token, method, f"/{long}{path}")[0] for token in (bob, None)], [403, 401])
+        for command in "show", "logs", "wait", "cancel":
+            self.assertIn("of another user", cli(bob, command, long).stderr)
+        self.assertEqual(cli(bob, "cancel", "--kind", "long").stdout, "canceled 0 tasks\n")
+        self.assertEqual([len(json.loads(cli(token, "list", "-o", "json").stdout)) for token in (ann, bob)], [4, 0])
+        self.assertEqual(cli(ann, "cancel", spare).stdout, "canceled 1 task\n")
+        status, body = send(ann, "DELETE", f"/{long}?wait_ms=15000")
+        self.assertEqual((status, json.loads(body)["state"], json.loads(body)["canceled_by"]), (200, "canceled", "ann"))
+        self.assertEqual(send(ann, "GET", f"/{long}/output"), output)
+        self.assertEqual([send(ann, "DELETE", "/" + task)[0] for task in (long, short, "ffffff")], [200, 409, 404])
 
 
 if __name__ == "__main__":

@@ -387,7 +387,7 @@ exit 2
 
   t.it("shows a task, and waits for it", function()
     local done, failed = { id = "2a", state = "done" }, { id = "2a", state = "failed", code = 3 }
-    local cli = fake_cli.new { ["mk.jobs kind_of"] = "mail", ["mk.jobs submit"] = { id = "2a" },
+    local cli = fake_cli.new { ["mk.jobs submit"] = { id = "2a" },
       ["mk.jobs run"] = sequence(done, failure "timeout", done, done, failed, failure "not_found") }
     cli.lists_reads = true
     cli:run "tasks show 2a"
@@ -396,8 +396,7 @@ exit 2
       "tasks submit mail --wait --prefix=own", "tasks wait 2a")
     cli:expect [[
 $ tasks show 2a
-> query mk.jobs kind_of {id=2a queue=tasks} {timeout_ms=5000}
-> query mk.jobs run {id=2a kind=mail queue=tasks} {timeout_ms=5000}
+> query mk.jobs run {id=2a queue=tasks} {timeout_ms=5000}
 print: {id=2a state=done}
 $ tasks wait 2a
 $ tasks submit mail --wait --output=json

@@ -1,5 +1,5 @@
 -- Implements the RPC method job_output by asking the app that runs the queue. The node that received the
--- request has authorized its queue and kind.
+-- request has authorized its queue and owner.
 local cluster = require "moonkeeper.cluster"
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
@@ -11,7 +11,7 @@ local FIELDS = { queue = "string", kind = "string", id = "string", token = "inte
 local function is_valid(request)
   if type(request) ~= "table" then return false end
   for name, value in pairs(request) do
-    if FIELDS[name] ~= (math.type(value) or type(value)) then return false end
+    if name ~= "owner" and FIELDS[name] ~= (math.type(value) or type(value)) then return false end
   end
   for name in pairs(FIELDS) do
     if not request[name] then return false end
@@ -23,6 +23,11 @@ core.handle(host.INSPECT_PREFIX .. "job_output", function(params)
   local request = params[2]
   if not is_valid(request) then
     return nil, core.error("invalid", "job_output takes member id, {queue, kind, id, token, offset}")
+  end
+  if request.owner ~= nil then
+    local args = { queue = request.queue, id = request.id, owner = request.owner }
+    local _, err = core.request("query", "mk.jobs", "run", args, { read = "local" })
+    if err then return { error = { code = err.code, message = err.message } } end
   end
   local topic = require("moonkeeper.queue.output").topic(request.queue)
   local reply, err = cluster.call(core.info().id, topic, request, CALL_MS)

@@ -43,7 +43,8 @@ end
 
 -- Prints what the node has now. Returns an error on failure.
 function Printer:fetch(run)
-  local request = { queue = self.queue.name, kind = run.kind, id = run.id, token = self.attempt.token or 0 }
+  local request = { queue = self.queue.name, kind = run.kind, id = run.id, token = self.attempt.token or 0,
+    owner = self.queue.owner }
   local tries = 0
   while true do
     request.offset = self.offset

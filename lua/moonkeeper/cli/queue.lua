@@ -4,6 +4,7 @@ local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"
 
 local MACHINE, RETRY_MS = "mk.jobs", 250
+local FOR_OWNERS = { run = true, runs = true, cancel = true }
 
 local Queue = {}
 Queue.__index = Queue
@@ -13,10 +14,15 @@ function Queue.open(script, flags)
   return setmetatable({ script = script, name = flags.prefix or script, read = flags.read }, Queue)
 end
 
---- Returns the result of a "query" or "propose" request, or nil and an error.
+--- Returns the result of a "query" or "propose" request, or nil and an error. If a request for runs is
+--- denied, it is limited to the user's own runs, for which the permission `submit` suffices.
 function Queue:request(method, name, args, options)
-  args.queue = self.name
+  args.queue, args.owner = self.name, FOR_OWNERS[name] and self.owner
   local result, err = cli.request_machine(method, MACHINE, name, args, options)
+  if err and err.code == "denied" and FOR_OWNERS[name] and not self.owner then
+    self.owner = cli.request "whoami"
+    if self.owner then return self:request(method, name, args, options) end
+  end
   return result and cli.decode(result), err
 end
 
@@ -97,10 +103,9 @@ function Queue:list_kinds()
 end
 
 --- Waits until a run has finished, through any outage of the cluster, and returns it.
-function Queue:wait(id, kind)
+function Queue:wait(id)
   while true do
-    local run, err = self:request("query", "run", { id = id, kind = kind, finished = true },
-      { changed_from = 1 })
+    local run, err = self:request("query", "run", { id = id, finished = true }, { changed_from = 1 })
     if run and run.id then return run end
     if err and (err.code == "not_found" or err.code == "denied") then self:check(nil, err) end
     if not err or err.code ~= "timeout" then cli.sleep(RETRY_MS) end

@@ -1243,7 +1243,6 @@ return {
     kind = query("kind", get_kind),
     run = query("id key kind finished owner", get_run),
     runs = query("kind state after owner", list_runs),
-    kind_of = query("id", function(q, args) return require_run(q, args).kind end),
 
     version = function(st, args) return { version = (st.queues[args.queue] or {}).version or 1 } end,
     poll = query("node limit after all", poll),

@@ -1276,6 +1276,7 @@ function Queue:retry(id) end
 ---@field duration_ms integer? Duration of the attempt.
 ---@field token integer? Its fencing token.
 ---@field key string? Idempotency key.
+---@field owner string? User who submitted the task, unless that was an administrator or a script.
 ---@field canceled_by string? User who canceled the run.
 ---@field [string] any Private fields.
 

@@ -1,12 +1,13 @@
 -- The HTTP interface of a queue; see scripts/tasks.md. Its requests have the caller's permissions.
 local core = require "moonkeeper.core"
 local http = require "moonkeeper.http"
+local output_stream = require "moonkeeper.job.output_stream"
 
 local WAIT_MS_MAX = 60000
 local OPTIONS = { permission = "public", as_user = true, cross_origin = false, timeout_ms = 2 * WAIT_MS_MAX }
-local STATUSES = { invalid = 400, rejected = 400, denied = 403, not_found = 404, too_large = 413,
-  quota_exceeded = 507 }
-local INTERNAL_FIELDS = { "queue", "policy", "slot", "user" }
+local TEXT = { ["content-type"] = "text/plain", ["x-content-type-options"] = "nosniff" }
+local STATUSES = { invalid = 400, rejected = 400, denied = 403, not_found = 404, conflict = 409,
+  too_large = 413, quota_exceeded = 507 }
 
 -- Unlike json.encode, this accepts binary output and any result, in the format of `tasks show`.
 local function respond(status, value)
@@ -39,13 +40,15 @@ local function fetch(queue, id, wait_ms)
   return queue:get(id)
 end
 
-local function submit(queue, request, wait_ms)
+local function submit(queue, options, request, wait_ms)
   local task, err = core.json.decode_request(request.body)
   if type(task) ~= "table" then
     return reject("the body must be a JSON object%s", err and ": " .. err or "")
   end
-  for _, name in ipairs(INTERNAL_FIELDS) do
-    if task[name] ~= nil then return reject('cannot submit the task: unknown field "%s"', name) end
+  for name in pairs(task) do
+    if name ~= "kind" and name ~= "args" and type(options[name]) ~= "string" then
+      return reject('cannot submit the task: unknown field "%s"', tostring(name):sub(1, 255))
+    end
   end
   if wait_ms > 0 then task.keep = true end
   local ok, created, failure = pcall(queue.store.propose, queue.store, "submit", task)
@@ -57,12 +60,21 @@ local function submit(queue, request, wait_ms)
   return respond(created.is_duplicate and 200 or 201, reply or { id = created.id, state = created.state })
 end
 
-return function(queue)
+--- `options` has the Lua type of each option that a submission may contain.
+return function(queue, options)
   if not queue.name:find "^%w[%w_.-]*$" then return end
   local path = ("/queues/%s"):format(queue.name)
-  route("POST", path, function(request, wait_ms) return submit(queue, request, wait_ms) end)
+  route("POST", path, function(request, wait_ms) return submit(queue, options, request, wait_ms) end)
   route("GET", path .. "/*id", function(request, wait_ms)
-    local run, err = fetch(queue, request.params.id, wait_ms)
+    local output_id = request.params.id:match "^(.+)/output$"
+    local run, err = fetch(queue, output_id or request.params.id, wait_ms)
+    if not run or not output_id then return run and respond(200, run) or fail(err) end
+    local body, failure = output_stream(queue.name, run)
+    return body and { headers = TEXT, body = body } or fail(failure, failure.code ~= "not_found" and 503)
+  end)
+  route("DELETE", path .. "/*id", function(request, wait_ms)
+    local run, err = queue:cancel(request.params.id)
+    if run then run, err = fetch(queue, request.params.id, wait_ms) end
     return run and respond(200, run) or fail(err)
   end)
 end

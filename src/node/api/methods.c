@@ -140,10 +140,11 @@ const struct node_method node_methods[] = {
      "{reloads, apps: [{app, outcome, generation, error}, ...]}",
      "count this node's reloads, and await the effect of those since the count `after`",
      method_app_reloads, METHOD_POLLED},
-    {"job_output", "any", "member id, {queue, kind, id, token, offset}",
+    {"job_output", "any", "member id, {queue, kind, id, token, offset, [owner]}",
      "{offset, data} or {error}",
      "return the next output of an attempt that the member has kept, at or after a byte offset. "
-     "data is empty at the end. Requires the permission to view the run",
+     "data is empty at the end. Requires the permission to view the run; a submitter must name "
+     "itself as the owner",
      method_job_output, 0},
     {"log_level", "admin", "member id, [level]", "the level",
      "return a member's log level, or change it until the node restarts", method_inspect,

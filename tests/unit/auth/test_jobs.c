@@ -41,6 +41,7 @@ static enum err authorize(const char *permission, const char *request)
     if (permission != NULL) {
         write_array(&permissions, 1);
         write_text(&permissions, permission);
+        user.name = bytes_of_string("ann");
         user.permissions = buffer_bytes(&permissions);
     }
     const struct machine_request q = parse_request(request, &args);
@@ -87,12 +88,17 @@ static void each_permission_allows_exactly_its_operations(void **state)
         {"A", "?mk.dump"},
         {"APOVN", "?summary"},
         {"APORN", "?kinds,queue=tasks,kind=mail"},
-        {"APORNS", "?kind,queue=tasks,kind=mail"},
-        {"APORNS", "?run,queue=tasks,kind=mail,id=1"},
-        {"APORN", "?run,queue=tasks,id=1"},
-        {"APORNS", "?runs,queue=tasks,kind=mail,state=failed"},
-        {"APON", "?runs,queue=tasks2,kind=mail"},
-        {"APORNS", "?kind_of,queue=tasks,id=1"},
+        {"APORN", "?kind,queue=tasks,kind=mail"},
+        {"APORN", "?run,queue=tasks,kind=mail,id=1"},
+        {"APORNS", "?run,queue=tasks,id=1,owner=ann"},
+        {"APORN", "?run,queue=tasks,id=1,owner=bob"},
+        {"APORN", "?runs,queue=tasks,kind=mail"},
+        {"APORNS", "?runs,queue=tasks,state=failed,owner=ann"},
+        {"APON", "?runs,queue=tasks2,owner=ann"},
+        {"APOS", "cancel,queue=tasks,id=1,owner=ann"},
+        {"APO", "cancel,queue=tasks,id=1,owner=bob"},
+        {"AP", "purge,queue=tasks,id=1,owner=ann"},
+        {"AP", "submit,queue=tasks,kind=mail,owner=ann"},
     };
     for (size_t i = 0; i < sizeof cases / sizeof *cases; i++) {
         for (size_t j = 0; j < sizeof users / sizeof *users; j++) {
