@@ -96,7 +96,7 @@ local function read_task(args, flags, is_command)
   if flags.args then
     local value, err = cli.json(flags.args)
     if err then cli.usage_error("--args: " .. err) end
-    task.args = value
+    task.args = cli.decode(value)
   end
   return task
 end

@@ -3,6 +3,7 @@
  * rules do not affect how an entry is applied. */
 #include "auth/actions.h"
 #include "auth/internal.h"
+#include "wire/extent.h"
 #include "wire/reader.h"
 
 /* What suffices for an operation, in addition to "programs". */
@@ -98,6 +99,29 @@ static enum err read_arguments(struct bytes encoded, struct arguments *a, struct
     return ERR_OK;
 }
 
+/* The state machine does not look into packed arguments (lua/moonkeeper/job/arguments.lua). The
+ * number of values, as many as fit in 128 KiB of JSON, bounds the memory for decoding them. */
+static enum err check_packed_args(struct bytes packed, struct errmsg *errmsg)
+{
+    enum { VALUES_MAX = 1 << 16, LEVELS_MAX = 16 };
+    struct reader r = reader_of(packed);
+    const struct extent extent = read_extent(&r);
+    if (reader_end(&r) != ERR_OK ||
+        extent.levels > LEVELS_MAX + 1 /* The last level may be empty. */) {
+        return err_format(
+            errmsg, ERR_INVALID,
+            "cannot submit the task: args must be a value that is nested at most %d levels deep",
+            LEVELS_MAX);
+    }
+    if (extent.values > VALUES_MAX) {
+        return err_format(
+            errmsg, ERR_TOO_LARGE,
+            "cannot submit the task: args has more than %d values. Pass a string instead",
+            VALUES_MAX);
+    }
+    return ERR_OK;
+}
+
 /* Requires the permission "WORD QUEUE/SUFFIX". */
 static enum err require_in_queue(const struct user *u, const char *word, const struct arguments *a,
                                  struct bytes suffix, struct errmsg *errmsg)
@@ -119,6 +143,9 @@ enum err jobs_authorize(const struct user *u, const struct machine_request *q,
     struct arguments a;
     enum err e = read_arguments(q->args, &a, errmsg);
     if (e != ERR_OK) {
+        return e;
+    }
+    if (a.has[PACKED_ARGS] && (e = check_packed_args(a.text[PACKED_ARGS], errmsg)) != ERR_OK) {
         return e;
     }
     if (o == NULL || a.has[POLICY]) {

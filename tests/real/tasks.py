@@ -85,6 +85,33 @@ class Tasks(unittest.TestCase):
         self.assertEqual(own.get("output"), "ID ID${id}ID\n".replace("ID", own["id"]))
         self.assertIn("No such file", other["error"])
 
+    def test_arguments_of_any_shape_are_accepted_up_to_their_size(self):
+        self.start("size = { argv = { 'sh', '-c', 'printf ${#TASK_ARGS}' } }")
+
+        def nest(levels, value=0):
+            return nest(levels - 1, [value]) if levels else value
+
+        def submit(args):
+            text = json.dumps(args, separators=(",", ":"))
+            body = json.dumps({"kind": "size", "args": args, "key": str(hash(text)), "delay_ms": 0, "keep": True})
+            status, reply = self.node.http_request("POST", "/queues/tasks?wait_ms=15000", body)[:2]
+            return text, status, reply, self.tasks("submit", "size", "--args", text, "--wait", "-o", "json")
+        for args in ([0] * 65530, [[], {}] * 21843, [0.1, None] * 14562, [nest(15)] * 4095, "x" * 131059,
+                     {f"{i:x}": 0 for i in range(15000)}, [[]] * 1000):
+            text, status, reply, done = submit(args)
+            self.assertEqual((status, done.returncode), (201, 0), (text[:20], reply[:200], done.stderr))
+            for task in json.loads(reply), json.loads(done.stdout):
+                self.assertTrue(task["args"] == args, text[:20])
+                self.assertEqual(task["output"], str(len(text)))
+        for args, expected in ("x" * 131060, 413), ("\1" * 21844, 413), (nest(17, "x" * 2000), 400):
+            _, status, _, done = submit(args)
+            self.assertEqual((status, done.returncode), (expected, 1))
+        with contextlib.closing(Client(self.node.address())) as client:
+            for packed in b"\xc1", b"\x91" * 17 + b"\0":  # Only an administrator gets these past the node.
+                task = client.call("propose", "mk.jobs", "submit", {"queue": "tasks", "kind": "size", "packed_args": packed})
+                self.assertIn("packed_args is invalid", self.tasks("wait", task["id"]).stderr)
+        self.assertEqual(len(json.loads(self.tasks("list", "-o", "json").stdout)), 16)
+
     def test_task_that_kills_its_node_is_retried_only_manually(self):
         self.start(auto_restart=True)
         pid = os.path.join(self.cluster.directory, "node.pid")

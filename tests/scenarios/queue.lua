@@ -175,6 +175,15 @@ t.describe("a submission", function()
     t.eq(request("GET", "/0"), { 404, "not_found" })
   end)
 
+  it("from Lua accepts arguments with many values [slow]", function()
+    local c <close> = start({ kinds = { a = {} } }, 1)
+    t.eq({ c:node(1):eval [[
+      local queue, args = mk.job.queue "tasks", {}
+      for i = 1, 40000 do args[i] = {} end
+      local run = assert(queue:wait(assert(queue:submit("a", args))))
+      return run.state, #run.args]] }, { "done", 40000 })
+  end)
+
   it("over HTTP returns output that is not UTF-8", function()
     local c <close> = start { kinds = { a = {} } }
     c:program("a", { run_ms = 1, stdout = "caf\xE9" })

@@ -6,6 +6,9 @@ local mk = require "moonkeeper"
 local MACHINE, RETRY_MS = "mk.jobs", 250
 local FOR_OWNERS = { run = true, runs = true, cancel = true }
 
+local arguments = require "moonkeeper.job.arguments" { encode = cli.to_msgpack, decode = cli.from_msgpack,
+  to_json = cli.to_json }
+
 local Queue = {}
 Queue.__index = Queue
 
@@ -18,12 +21,16 @@ end
 --- denied, it is limited to the user's own runs, for which the permission `submit` suffices.
 function Queue:request(method, name, args, options)
   args.queue, args.owner = self.name, FOR_OWNERS[name] and self.owner
+  arguments.pack(args)
   local result, err = cli.request_machine(method, MACHINE, name, args, options)
   if err and err.code == "denied" and FOR_OWNERS[name] and not self.owner then
     self.owner = cli.request "whoami"
     if self.owner then return self:request(method, name, args, options) end
   end
-  return result and cli.decode(result), err
+  if not result then return nil, err end
+  result = cli.decode(result)
+  for _, run in ipairs(name == "run" and { result } or result.runs or {}) do arguments.unpack(run) end
+  return result
 end
 
 local function is_missing(err)

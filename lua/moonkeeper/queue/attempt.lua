@@ -93,6 +93,7 @@ local function execute(self)
   if self.run.has_input then input, err = store:peek("input", { id = self.run.id }) end
   if err and store.is_permanent(err) then error("cannot read the arguments: " .. err, 0) end
   if not input or not may_start(self) then return nil end
+  if input.packed_args then error("cannot read the arguments: packed_args is invalid", 0) end
   if self.definition.run then return call_function(self, input) end
   return run_program(self, input)
 end

@@ -16,7 +16,7 @@ local BATCH_MAX, CALL_MS, RECHECK_MS = 50, 1000, 1000
 local COALESCE_MS = 50 -- minimum interval between updates of the copy
 local SUBSTITUTE_MS = 2000 -- time for the leader to start the app, before another node publishes instead
 local FAILING_AFTER, SERIAL_FAILING_AFTER = 3, 2 -- consecutive failed runs that make a node suspect
-local ENVIRONMENT_BYTES_MAX = 128 << 10 -- limit of Linux for one variable, such as TASK_ARGS
+local ENVIRONMENT_BYTES_MAX = (128 << 10) - #"TASK_ARGS=\0" -- limit of Linux for one variable
 
 local encode = core.msgpack.encode
 

@@ -1,4 +1,5 @@
 -- Access to one queue of the mk.jobs state machine, and the loops that react to its changes.
+local arguments = require "moonkeeper.job.arguments"()
 local core = require "moonkeeper.core"
 local task = require "moonkeeper.task"
 
@@ -24,7 +25,9 @@ end
 
 function Store:query(name, args, opts)
   args.queue = self.name
-  return core.request("query", MACHINE, name, args, opts or NO_OPTIONS)
+  local reply, err = core.request("query", MACHINE, name, args, opts or NO_OPTIONS)
+  if name == "run" or name == "input" then arguments.unpack(reply) end
+  return reply, err
 end
 
 --- Queries this node's copy of the state.
@@ -44,6 +47,7 @@ end
 ---@param is_remote boolean? Let the leader reply, which works even if this node's disk is full or hung.
 function Store:propose(command, args, opts, is_remote)
   args.queue = self.name
+  if args.args then arguments.pack(args) end
   local method = is_remote and not core.is_leader() and "propose_remotely" or "propose"
   local reply, err = core.request(method, MACHINE, command, args, opts or NO_OPTIONS)
   for _, notice in ipairs(reply and reply.notices or NO_OPTIONS) do self.on_notice(notice) end

@@ -181,7 +181,8 @@ static int json_decode_lenient(lua_State *L)
  * so that one client cannot stall or exhaust an app that serves others. Stack: [-1, +1 or +2]. */
 static int json_decode_request(lua_State *L)
 {
-    enum { REQUEST_VALUES_MAX = 1 << 16 };
+    /* Enough for the 128 KiB of arguments of a task, and the rest of its submission. */
+    enum { REQUEST_VALUES_MAX = (1 << 16) + 256 };
     return decode_up_to(L, REQUEST_VALUES_MAX, true);
 }
 

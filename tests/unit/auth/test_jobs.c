@@ -108,7 +108,32 @@ static void each_permission_allows_exactly_its_operations(void **state)
             }
         }
     }
+    assert_int_equal(authorize("submit a", "submit,queue=tasks,kind=a,packed_args=1"), ERR_OK);
+    assert_int_equal(authorize("submit a", "submit,queue=tasks,kind=a,packed_args=12"),
+                     ERR_INVALID);
     assert_int_equal(authorize("submit", "submit,queue=tasks,kind=mail"), ERR_DENIED);
+}
+
+static void packed_arguments_have_a_limited_number_of_values(void **state)
+{
+    (void)state;
+    for (uint32_t count = 65535; count <= 65536; count++) {
+        struct buffer packed = {0}, args = {0};
+        write_array(&packed, count);
+        for (uint32_t i = 0; i < count; i++) {
+            write_map(&packed, 0);
+        }
+        write_map(&args, 1);
+        write_text(&args, "packed_args");
+        write_bin(&args, buffer_bytes(&packed));
+        const struct machine_request q = {.machine = bytes_of_string(AUTH_JOBS_MACHINE),
+                                          .name = bytes_of_string("submit"),
+                                          .args = buffer_bytes(&args)};
+        assert_int_equal(user_authorize(&user_anonymous, &q, &(struct errmsg){""}),
+                         count == 65535 ? ERR_DENIED : ERR_TOO_LARGE);
+        buffer_close(&packed);
+        buffer_close(&args);
+    }
 }
 
 static void duplicate_fields_are_rejected(void **state)
@@ -148,6 +173,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(each_permission_allows_exactly_its_operations),
+        cmocka_unit_test(packed_arguments_have_a_limited_number_of_values),
         cmocka_unit_test(duplicate_fields_are_rejected),
         cmocka_unit_test(interventions_are_described_for_the_audit_trail),
     };
