@@ -372,7 +372,10 @@ return {
     summary = "run a job immediately",
     about = "Run a job once, outside its schedule. If it is already running, its `overlap` setting applies. "
       .. "Exits with status 6 if the run is skipped.",
-    flags = { { "wait", false, "wait for the run, and fail unless it succeeds" }, PREFIX },
+    flags = {
+      { "wait", false, "wait for the run, at most for an explicit --timeout; fail unless it succeeds" },
+      PREFIX,
+    },
   },
   {
     name = "pause", arguments = "JOB", min = 1, run = pause,

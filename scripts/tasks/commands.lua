@@ -186,7 +186,7 @@ return {
     about = "Submit a task of a configured KIND, or an arbitrary command, and print its ID.",
     flags = {
       { "args", "JSON", "arguments for the handler, or TASK_ARGS for a program" },
-      { "wait", false, "wait for the task, and fail unless it succeeds" },
+      { "wait", false, "wait for the task, at most for an explicit --timeout; fail unless it succeeds" },
       { "delay", "TIME", "start no earlier than after this duration" },
       { "at", "TIME", 'start no earlier than at this time, e.g. "2026-03-29 02:30"; Z for UTC' },
       { "key", "KEY", "idempotency key: reuse the task of this kind that has it" },
@@ -219,7 +219,7 @@ return {
   {
     name = "wait", arguments = "ID", min = 1, run = wait,
     summary = "wait for a task to finish",
-    about = "Wait until a task has finished, and fail unless it has succeeded.",
+    about = "Wait until a task has finished, at most for an explicit --timeout. Fail unless it succeeds.",
     flags = { PREFIX },
   },
   {

@@ -257,6 +257,7 @@ static int apply_common_flags(struct parser *p)
         }
         cli->output = (enum output)i;
     }
+    cli->has_timeout |= p->timeout != NULL;
     if (p->timeout != NULL && !cli_parse_duration(p->timeout, &cli->timeout_ms)) {
         return cli_usage_error(
             cli, "invalid --timeout \"%s\": must be a duration such as 500ms or 5s", p->timeout);

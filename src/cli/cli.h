@@ -26,6 +26,7 @@ struct cli {
     const struct tls_hashes *trusted; /* trusted node keys; NULL: no TLS */
     enum output output;
     uint64_t timeout_ms;
+    bool has_timeout;       /* timeout_ms is not the default */
     const char *log_level;  /* NULL if unset */
     const char *log_format; /* NULL if unset */
     bool color;             /* on stdout */

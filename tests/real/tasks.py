@@ -4,13 +4,14 @@ import contextlib
 import json
 import os
 import pathlib
+import subprocess
 import sys
 import tempfile
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from cluster import Cluster, wait_until  # noqa: E402
-from command import BINARY, failure, main, moonkeeper  # noqa: E402
+from command import BINARY, environment, failure, main, moonkeeper  # noqa: E402
 from msgpack_rpc import Client, RpcError  # noqa: E402
 from secured import bearer, https, request, rpc, secured_cluster, users  # noqa: E402
 
@@ -111,6 +112,27 @@ class Tasks(unittest.TestCase):
                 task = client.call("propose", "mk.jobs", "submit", {"queue": "tasks", "kind": "size", "packed_args": packed})
                 self.assertIn("packed_args is invalid", self.tasks("wait", task["id"]).stderr)
         self.assertEqual(len(json.loads(self.tasks("list", "-o", "json").stdout)), 16)
+
+    def test_wait_obeys_an_explicit_timeout_and_gives_the_reason(self):
+        self.start("one = { argv = { 'sleep', '600' }, concurrency = 1 }, far = { argv = { 'true' }, labels = { 'x' } }")
+
+        def expect(reason, *args):
+            done = self.tasks(*args, "--timeout", "1s")
+            self.assertNotEqual(done.returncode, 0)
+            self.assertRegex(done.stderr, rf"timed out waiting for \w+: .*{reason}")
+        task = self.submit("one")
+        wait_until(lambda: self.state(task) == "running", 10, "the task to start")
+        expect("attempt 1 is running on n1", "wait", task)
+        expect("concurrency", "submit", "one", "--wait")
+        expect("eligible node", "submit", "far", "--wait")
+        expect("is due at", "submit", "nap", "--wait", "--delay", "1h")
+        self.tasks("pause", "nap")
+        expect("paused", "submit", "nap", "--wait")
+        command = ["timeout", "30", BINARY, "tasks", "wait", task, "-e", self.node.address()]
+        with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=environment()) as waiter:
+            self.assertEqual(waiter.stderr.readline(), f"waiting for {task}: attempt 1 is running on n1\n")
+            self.tasks("cancel", task)
+            self.assertIn("canceled by", waiter.stderr.read())
 
     def test_task_that_kills_its_node_is_retried_only_manually(self):
         self.start(auto_restart=True)

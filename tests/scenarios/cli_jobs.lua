@@ -149,6 +149,7 @@ print: {changed=true slot=2 state=queued}
 $ cron run a --wait
 > whoami
 > propose mk.jobs submit {kind=a queue=cron slot=2023-11-14T22:13:20Z user=ann} {id=ID timeout_ms=5000}
+! waiting for a/2: the cluster does not respond: unreachable
 the run 2 succeeded on n2
 $ cron run a --wait --output=json
 > whoami

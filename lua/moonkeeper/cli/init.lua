@@ -149,7 +149,7 @@ function cli.call(method, ...) return cli.check(cli.request(method, ...)) end
 -- Every proposal carries a request ID, which makes retries safe.
 function cli.request_machine(method, machine, name, args, options)
   options = options or {}
-  options.timeout_ms = cli.timeout_ms()
+  options.timeout_ms = options.timeout_ms or cli.timeout_ms()
   if method == "propose" then options.id = options.id or cli.request_id() end
   return cli.request(method, machine, name, args, options)
 end

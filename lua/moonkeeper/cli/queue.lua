@@ -4,6 +4,7 @@ local control = require "moonkeeper.cli.control"
 local mk = require "moonkeeper"
 
 local MACHINE, RETRY_MS = "mk.jobs", 250
+local NOTE_MS = 2000 -- A longer wait is explained.
 local FOR_OWNERS = { run = true, runs = true, cancel = true }
 
 local arguments = require "moonkeeper.job.arguments" { encode = cli.to_msgpack, decode = cli.from_msgpack,
@@ -14,7 +15,8 @@ Queue.__index = Queue
 
 --- `flags` are those of a subcommand of the bundled script with this name.
 function Queue.open(script, flags)
-  return setmetatable({ script = script, name = flags.prefix or script, read = flags.read }, Queue)
+  return setmetatable({ script = script, name = flags.prefix or script, read = flags.read,
+    deadline_ms = cli.has_timeout() and cli.now_ms() + cli.timeout_ms() or nil }, Queue)
 end
 
 --- Returns the result of a "query" or "propose" request, or nil and an error. If a request for runs is
@@ -109,12 +111,48 @@ function Queue:list_kinds()
   return rows
 end
 
---- Waits until a run has finished, through any outage of the cluster, and returns it.
+-- Returns why a run has not finished. A submitter may not read the record of the kind.
+local function explain(self, id)
+  local run, err = self:request("query", "run", { id = id }, { timeout_ms = NOTE_MS // 2 })
+  if not run then return "the cluster does not respond: " .. err.message end
+  if run.state == "running" then return ("attempt %d is running on %s"):format(run.attempt, run.node) end
+  if run.state ~= "queued" then return "it has just finished" end
+  if run.due_ms then
+    return (run.attempt > 0 and "its retry" or "it") .. os.date("! is due at %Y-%m-%dT%H:%M:%SZ",
+      run.due_ms // 1000)
+  end
+  local kind = (self:request("query", "kind", { kind = run.kind }, { read = "local" }) or {}).kind
+  if not kind then return "it is queued" end
+  if kind.is_removed then return "its kind has been removed" end
+  if kind.pause and not run.slot then return "its kind is paused" end
+  if kind.current and kind.current.id ~= id then return "an earlier run has not finished" end
+  if kind.running >= (kind.policy.concurrency or math.huge) then return "its kind is at its concurrency" end
+  return "it needs an eligible node with a free slot"
+end
+
+--- Waits until a run has finished, through any outage of the cluster, and returns it. Reports on stderr what
+--- it is waiting for. Exits if an explicit --timeout has passed since the queue was opened.
 function Queue:wait(id)
+  local deadline_ms, reported = self.deadline_ms or math.huge, nil
   while true do
-    local run, err = self:request("query", "run", { id = id, finished = true }, { changed_from = 1 })
+    local start_ms = cli.now_ms()
+    local left_ms = math.max(1, deadline_ms - start_ms)
+    if self.deadline_ms then cli.set_timeout_ms(math.max(left_ms, RETRY_MS)) end
+    local run, err = self:request("query", "run", { id = id, finished = true },
+      { changed_from = 1, timeout_ms = math.min(NOTE_MS, left_ms) })
     if run and run.id then return run end
     if err and (err.code == "not_found" or err.code == "denied") then self:check(nil, err) end
+    local is_late = cli.now_ms() >= deadline_ms
+    if is_late then cli.set_timeout_ms(NOTE_MS // 2) end
+    local reason = reported
+    if err and err.code ~= "timeout" then
+      reason = "the cluster does not respond: " .. err.message
+    elseif is_late or cli.now_ms() - start_ms >= NOTE_MS // 2 then
+      reason = explain(self, id)
+    end
+    if is_late then cli.fail("timeout", ("timed out waiting for %s: %s"):format(id, reason)) end
+    if reason ~= reported then cli.note(("waiting for %s: %s"):format(id, reason)) end
+    reported = reason
     if not err or err.code ~= "timeout" then cli.sleep(RETRY_MS) end
   end
 end

@@ -139,6 +139,13 @@ static int core_timeout_ms(lua_State *L)
     return 1;
 }
 
+/* has_timeout() -> whether the user has set the request timeout */
+static int core_has_timeout(lua_State *L)
+{
+    lua_pushboolean(L, bindings_cli(L)->has_timeout);
+    return 1;
+}
+
 /* set_timeout_ms(ms): overrides --timeout. */
 static int core_set_timeout_ms(lua_State *L)
 {
@@ -148,6 +155,7 @@ static int core_set_timeout_ms(lua_State *L)
 
 const luaL_Reg bindings_rpc_functions[] = {
     {"each_member", core_each_member},
+    {"has_timeout", core_has_timeout},
     {"local_socket", core_local_socket},
     {"report", core_report},
     {"request", core_request},

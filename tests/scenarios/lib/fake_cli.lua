@@ -48,6 +48,7 @@ local function add_requests(core, session)
   end
   function core.request_id() return "ID" end
   function core.timeout_ms() return session.timeout_ms or 5000 end
+  function core.has_timeout() return session.timeout_ms ~= nil end
   function core.set_timeout_ms(ms) session.out:add("> timeout", ms) end
   function core.trust_members() end
   function core.local_socket() return nil end
