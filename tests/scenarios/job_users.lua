@@ -114,3 +114,19 @@ t.it("a task waits for a node that allows the account of its kind", function()
   c:allow_user("web", { node = id })
   check_runs(c, id)
 end)
+
+t.it("a node does not take work for an account that it has withdrawn while nothing needed it", function()
+  local c <close> = start(3)
+  local settings = { config = { workers = { { name = "w", argv = { "job" }, user = "web" } } } }
+  c:program "job"
+  c:allow_user "web"
+  t.ok(c:deploy("w", "bundled:worker", settings))
+  t.ok(c:remove_app "w")
+  c:run_for(1000)
+  local runs = #c:programs "job"
+  for id = 1, 2 do c:allow_user("web", { node = id, allowed = false }) end
+  t.ok(c:deploy("w", "bundled:worker", settings))
+  c:run_until(function() return c:programs "job"[runs + 1] end, 10000, "the worker runs")
+  t.eq({ c:programs "job"[runs + 1].node, c:events { name = "error" } }, { 3, {} })
+  for id = 1, 2 do t.eq(t.ok(c:node(id):status()).apps[1].singletons[1].failure, nil) end
+end, { timeout_ms = 120000 })

@@ -17,6 +17,12 @@ local me = core.info().id
 local uses = {} -- by account name, a set with one { job } for each call of use()
 local monitor
 
+local function find_problem(user)
+  local cause, remedy = account.find_problem(user)
+  nodes.set_account_missing(user, cause ~= nil)
+  return cause, remedy
+end
+
 local function publish(user, is_allowed)
   if nodes.has_account(me, user) == is_allowed then return end
   local action = ("%s the account %s"):format(is_allowed and "allows" or "no longer allows", user)
@@ -41,7 +47,7 @@ local function check()
   if not nodes.is_synced() then return nil end
   local problems = {}
   for _, user in ipairs(names.sorted_keys(uses)) do
-    local cause, remedy = account.find_problem(user)
+    local cause, remedy = find_problem(user)
     publish(user, cause == nil)
     local severity = cause and find_severity(user)
     if severity then
@@ -62,6 +68,7 @@ function accounts.use(job)
   end
   if not uses[user] then
     uses[user] = {}
+    find_problem(user) -- The record is not kept up to date while no job needs the account.
     monitor:wake()
   end
   uses[user][use] = true

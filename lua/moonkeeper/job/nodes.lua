@@ -24,6 +24,7 @@ local drains = {} -- version of the drain record by node ID, for the nodes that 
 local is_drained = {} -- set of the draining nodes that the operator has been told to be safe to stop
 local witnesses = {} -- set of node IDs
 local accounts = {} -- set of the nodes that allow an account, by its name
+local is_missing_here = {} -- by account name; this node knows that before its record says so
 local listeners, is_watching, is_synced = {}, false, false
 
 -- ---- view ----------------------------------------------------------------------------------------
@@ -100,6 +101,8 @@ function nodes.account_record(node, user) return ("%s/account=%s"):format(node, 
 
 function nodes.has_account(node, user) return accounts[user] ~= nil and accounts[user][node] == true end
 
+function nodes.set_account_missing(user, is_missing) is_missing_here[user] = is_missing end
+
 -- ---- placement -----------------------------------------------------------------------------------
 
 -- Returns true if the `nodes`, `labels` and `user` of a job permit the node, and it is not a witness.
@@ -109,6 +112,7 @@ function nodes.allows(spec, node)
   if witnesses[node] then return false end
   if spec.nodes and not names.is_one_of(node, spec.nodes) then return false end
   if spec.user and not nodes.has_account(node, spec.user) then return false end
+  if node == me and is_missing_here[spec.user] then return false end
   for _, label in ipairs(spec.labels or {}) do
     if not names.is_one_of(label, labels[node] or {}) then return false end
   end
