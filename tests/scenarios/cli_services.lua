@@ -69,3 +69,22 @@ error (rejected): cannot manage web: it is unmanaged on n1, but no running app h
 exit 1
 ]]
 end)
+
+t.it("manage accepts a holder whose claim was committed before any status showed it", function()
+  local singleton = { name = "service/web", state = "standby" }
+  local status = fake_cli.status("n1", { commit_index = 9,
+    apps = { { app = "service", singletons = { singleton } } } })
+  local cli = fake_cli.new { status = status, whoami = "ann", ["kv list"] = { items = {} }, ["kv get"] = {},
+    ["kv set"] = function()
+      singleton.state, singleton.holder, singleton.token, singleton.has_stayed_up = "running", "n1", 5, true
+      return { version = 10 }
+    end }
+  cli:run "services manage web"
+  cli:expect [[
+$ services manage web
+> whoami
+> propose kv set {key=mk.control/service/web value={action=resumed managing the service web
+    at_ms=1700000000000 user=ann}} {id=ID timeout_ms=5000}
+web is running on n1
+]]
+end)

@@ -64,7 +64,9 @@ local function order(verb, name, flags)
   service = view:find(verb, services, name)
   -- A node that is just starting reports the failures of earlier holders only later.
   local goal = { state = "unmanaged", token = service.token or cluster.contacted.commit_index }
-  if service.failure then goal.token = math.max(goal.token, service.failure.token + 1) end
+  -- It may also have claimed the service already, and not show that yet.
+  goal.holder_token = service.failure and service.failure.token + 1 or 0
+  goal.token = math.max(goal.token, goal.holder_token)
   if verb == "unmanage" then
     unmanage(service, is_unmanaged)
     function goal.find_error() return (control.get("service", name) or {}).refusal end

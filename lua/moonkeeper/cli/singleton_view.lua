@@ -109,8 +109,9 @@ local function is_vacant(name)
 end
 
 --- Waits until the outcome of a command is known for each name in `goals`, and returns the items by name. A
---- goal is { state, token, find_error }: "running" needs a holder with at least that token whose work has
---- stayed up. If such a holder fails, or find_error() returns a message, the item has the field `error`.
+--- goal is { state, token, holder_token, find_error }: "running" needs a holder whose work has stayed up,
+--- with at least `holder_token`, which defaults to `token`. If a holder with at least `token` fails, or
+--- find_error() returns a message, the item has the field `error`.
 function View:wait(verb, flags, goals)
   local outcomes, pending = {}, nil
   return control.wait(ACCEPT_MS, POLL_MS, function()
@@ -122,8 +123,8 @@ function View:wait(verb, flags, goals)
       elseif goal and goal.find_error then
         item.error = goal.find_error()
       end
-      local is_reached = goal and item.state == goal.state
-        and (goal.state ~= "running" or item.has_stayed_up and item.token >= goal.token)
+      local is_reached = goal and item.state == goal.state and (goal.state ~= "running"
+        or item.has_stayed_up and item.token >= (goal.holder_token or goal.token))
         and (goal.state ~= "stopped" or is_vacant(self:full_name(flags, item.name)))
       if is_reached or item.error then outcomes[item.name] = item end
       if goal and IS_HOLDING[item.state] and not item.has_stayed_up then is_changing = true end
