@@ -48,7 +48,7 @@ class Package(HostsTest):
 
     def install(self):
         sh = self.host.sh
-        self.host.install(version="0.0.1")
+        self.host.install(version="0.5~0")
         sh("moonkeeper version")
         self.assertIn("\nSYNOPSIS", sh("man moonkeeper"))
         sh(["bash", "-c", ". /usr/share/bash-completion/completions/moonkeeper && complete -p moonkeeper"])
