@@ -27,6 +27,7 @@ local setting = mk.job.setting
 local queue_fields = mk.job.fields {
   argv = { type = "table", min = 1, items = { type = "string" } },
   timeout_ms = setting "timeout_ms",
+  overdue_ms = setting "overdue_ms",
   lease_ms = setting "lease_ms",
   overlap = { type = "string", one_of = { "skip", "queue", "kill" }, default = "skip" },
   retries = setting "retries",

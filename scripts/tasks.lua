@@ -21,7 +21,7 @@ local kind_fields = mk.job.fields {
   movable = NOT_MOVED,
 }
 for _, name in ipairs { "exclusive", "retries", "retry_max_ms", "backoff", "requeue", "timeout_ms",
-  "priority", "concurrency", "max_queued", "missing_secret" } do
+  "priority", "concurrency", "max_queued", "overdue_ms", "missing_secret" } do
   kind_fields[name] = setting(name)
 end
 

@@ -52,6 +52,7 @@ end
 -- The settings that apply to only some kinds of jobs, or to a whole app.
 local OPTIONAL_FIELDS = {
   timeout_ms = { type = "integer", min = 1 },
+  overdue_ms = { type = "integer", min = 1000 },
   retries = { type = "integer", min = 0, default = 0 },
   lease_ms = { type = "integer", min = 1000, default = 7000 },
   output_bytes = { type = "integer", min = 1 << 20, default = 128 << 20 },

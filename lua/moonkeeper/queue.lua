@@ -41,7 +41,7 @@ local DEFINITION = job.fields(with_settings({
   history = { type = "integer", min = 1 },
   details = { type = "table" },
 }, "timeout_ms retries retry_ms retry_max_ms backoff requeue exclusive lease_ms leader priority "
-  .. "concurrency max_queued missing_secret"))
+  .. "concurrency max_queued overdue_ms missing_secret"))
 
 local SUBMIT_OPTIONS = { delay_ms = "number", at_ms = "number", key = "string", keep = "boolean",
   argv = "table", nodes = "table", labels = "table", exclusive = "boolean", retries = "number",

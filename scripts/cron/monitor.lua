@@ -2,7 +2,8 @@
 -- records, so they remain available after a leader change and when the leader is not running this script.
 local mk = require "moonkeeper"
 
-local INTERVAL_MS, PROBE_MS, UNSCHEDULED_MS, WAITING_MS = 30000, 2000, 5000, 3000
+local INTERVAL_MS, PROBE_MS, UNSCHEDULED_MS = 30000, 2000, 5000
+local GRACE_MIN_MS, GRACE_MAX_MS = 60000, 3600000 -- bounds of the time that the next slot has to succeed
 
 local OUTCOMES = { "ok", "failed", "timeout", "killed", "canceled", "interrupted", "skipped", "missed" }
 local IS_ERROR = { failed = true, timeout = true }
@@ -11,6 +12,7 @@ local DROP_REASONS = {
 }
 local HELP = {
   cron_runs_total = "Number of finished runs in the cluster, by outcome.",
+  cron_failed_attempts_total = "Number of failed attempts in the cluster, including retried ones.",
   cron_last_success_timestamp_seconds = "Unix time at which the last successful run ended, or 0.",
   cron_last_duration_seconds = "Duration of the last attempt.",
   cron_running = "Whether the job is running.",
@@ -49,12 +51,13 @@ end
 -- Series outlive a restart of the app, so they must be opened before they can be removed.
 local function export(name, record, is_obsolete)
   local function set(metric, value, outcome)
-    local open = outcome and mk.metrics.counter or mk.metrics.gauge
+    local open = metric:find "_total$" and mk.metrics.counter or mk.metrics.gauge
     local series = open(metric, { name = name, outcome = outcome }, { help = HELP[metric] })
     if is_obsolete then series:remove() else series:set(value) end
   end
   set("cron_last_success_timestamp_seconds", (record.succeeded_ms or 0) // 1000)
   set("cron_last_duration_seconds", (record.duration_ms or 0) / 1000)
+  set("cron_failed_attempts_total", record.failed_attempts or 0)
   set("cron_running", record.running)
   for _, outcome in ipairs(OUTCOMES) do
     local count = record.counts[outcome] or 0
@@ -71,17 +74,46 @@ local function command(kind, action)
   return kind.queue == "cron" and text or text .. " --prefix " .. kind.queue
 end
 
-local function describe_failure(kind)
-  local failure = kind.record.failure
-  if not failure then return nil end
-  local is_final = IS_ERROR[failure.outcome] and not failure.is_retrying
-  return {
-    severity = is_final and "error" or "warning",
-    cause = ("job %s did not succeed on %s (%s): %s")
-      :format(kind.name, failure.node, failure.outcome, describe_exit(failure)),
-    remedy = ("See %s. To try again, use %s. If a deployment caused the failure, run moonkeeper apps "
-      .. "rollback %s"):format(command(kind, "history"), command(kind, "run"), mk.info().app),
-  }
+-- Returns the time by which the job must succeed again. It is due from its first slot after its last success,
+-- its deployment and its last pause. A clock that was behind at the deployment does not make it due earlier.
+local function find_deadline(record, job)
+  local cursor, schedule = record.cursor or {}, mk.cron.parse(job.schedule, { tz = job.tz })
+  if cursor.schedule ~= job.schedule or cursor.tz ~= job.tz then return math.huge end
+  local succeeded_ms = record.succeeded_ms or 0 -- A clock that was ahead must not excuse later runs.
+  if succeeded_ms > mk.time.wall_ms() + GRACE_MAX_MS and record.last.outcome ~= "ok" then succeeded_ms = 0 end
+  local due_ms = schedule:next(math.max(succeeded_ms, (cursor.deployed or {}).wall_ms or 0,
+    (record.ended_pause or {}).until_ms or 0, (cursor.processed[1] or {}).from_ms or cursor.considered_ms))
+  if due_ms and job.overdue_ms then return due_ms + job.overdue_ms end
+  local next_ms = due_ms and schedule:next(due_ms)
+  return next_ms and next_ms + math.min(math.max(next_ms - due_ms, GRACE_MIN_MS), GRACE_MAX_MS) or math.huge
+end
+
+-- Returns what keeps a job from succeeding, if anything is known.
+local function describe_obstacle(kind)
+  local record, current, failure = kind.record, kind.record.current, kind.record.failure
+  -- A slot that was skipped for any other cause than an overlap has a reason.
+  local has_skipped = record.last and record.last.outcome == "skipped" and not record.last.reason
+  if current and (has_skipped or record.queued > (current.node and not current.is_stopping and 0 or 1)) then
+    return "is behind schedule because its " .. (current.node and ("run %s is still in progress on %s")
+      :format(current.slot, current.node) or "next run is waiting for a retry or a free slot")
+  end
+  return failure
+    and ("did not succeed on %s (%s): %s"):format(failure.node, failure.outcome, describe_exit(failure))
+end
+
+-- Unless the job has its own limit, a run that has failed for good need not wait for the deadline.
+local function describe_health(kind, job)
+  local obstacle, failure = describe_obstacle(kind), kind.record.failure
+  local is_overdue = kind.is_late or kind.is_overdue(find_deadline(kind.record, job) - mk.time.wall_ms())
+  local has_failed = failure and IS_ERROR[failure.outcome] and not failure.is_retrying and not job.overdue_ms
+  local remedy = ("To try again, use %s. If a deployment caused the failure, run moonkeeper apps rollback %s")
+    :format(command(kind, "run"), mk.info().app)
+  if kind.record.running > 0 and not failure then
+    remedy = ("If the run hangs, use %s, and set timeout_ms"):format(command(kind, "cancel"))
+  end
+  return (obstacle or is_overdue) and { severity = (is_overdue or has_failed) and "error" or "warning",
+    cause = ("job %s %s"):format(kind.name, obstacle or "is overdue: no run has succeeded since it was due"),
+    remedy = ("See %s. %s"):format(command(kind, "history"), remedy) } or nil
 end
 
 local function describe_failing_nodes(kind)
@@ -94,52 +126,20 @@ local function describe_failing_nodes(kind)
   }
 end
 
--- A hung run is not recorded as a failure, but it prevents all later runs from starting.
-local function describe_overrun(kind)
-  local record, current = kind.record, kind.record.current
-  if not current then return nil end
-  -- A slot that was skipped for any other cause than an overlap has a reason.
-  local has_skipped = record.last and record.last.outcome == "skipped" and not record.last.reason
-  if not current.node then
-    return has_skipped and {
-      severity = "warning", after_ms = WAITING_MS, remedy = "See " .. command(kind, "history"),
-      cause = ("job %s is behind schedule because its next run is waiting for a retry or a free slot")
-        :format(kind.name),
-    } or nil
-  end
-  local expected_waiting = record.policy.overlap == "kill" and 1 or 0
-  if not has_skipped and record.queued <= expected_waiting then return nil end
-  return {
-    severity = "warning",
-    cause = ("job %s is behind schedule because its run %s is still in progress on %s")
-      :format(kind.name, current.slot, current.node),
-    remedy = ("If the run hangs, use %s, and set timeout_ms to limit later runs")
-      :format(command(kind, "cancel")),
-  }
-end
-
 -- An absence of the job's nodes is an error only once it holds up a run.
 local function describe_placement(kind, job)
-  local cause, remedy, severity = "no member matches its nodes and labels",
-    "Change the job's nodes or labels, or label a node", "error"
-  if job.user then
-    cause = ("%s and allows the account %s"):format(cause, job.user)
-    remedy = "Allow the account on a host, or change the job's nodes or labels"
-  end
+  local cause = "no member matches its nodes and labels" .. (job.user and " and allows " .. job.user or "")
   for _, member in ipairs(kind.members) do
     if member.online and mk.job.is_eligible(job, member.id) then
-      if not kind.stranded then return nil end
-      cause, remedy, severity = "none of its nodes accepts the run",
-        "Check that the nodes are healthy and run this app with the same jobs", "error"
+      cause = kind.stranded and "none of its nodes accepts the run"
       break
-    elseif mk.job.allows(job, member.id) then
-      cause = "its nodes are offline or draining"
-      remedy = "Start or undrain one of the nodes, or pause the job"
-      severity = kind.record.queued > 0 and "error" or "warning"
     end
+    if mk.job.allows(job, member.id) then cause = "its nodes are offline or draining" end
   end
-  return { after_ms = UNSCHEDULED_MS, severity = severity, remedy = remedy,
-    cause = ("job %s has no eligible node: %s"):format(job.name, cause) }
+  return cause and { after_ms = job.overdue_ms or UNSCHEDULED_MS,
+    severity = kind.record.queued > 0 and "error" or "warning",
+    cause = ("job %s has no eligible node: %s"):format(job.name, cause),
+    remedy = "Start, undrain or label a node that runs this app with the same jobs, or pause the job" }
 end
 
 -- Updates the metrics of a job and returns its problems. `job` is nil if this node has no such job.
@@ -147,8 +147,7 @@ function monitor.examine(kind, job)
   local name, record = kind.name, kind.record
   export(name, record, not job and record.running == 0)
   if not job or record.pause then return nil end
-  return { [name] = describe_failure(kind), [name .. "/overrun"] = describe_overrun(kind),
-    [name .. "/placement"] = describe_placement(kind, job),
+  return { [name] = describe_health(kind, job), [name .. "/placement"] = describe_placement(kind, job),
     [name .. "/nodes"] = describe_failing_nodes(kind) }
 end
 

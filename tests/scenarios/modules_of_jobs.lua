@@ -51,9 +51,10 @@ check("cron.monitor", "derives problems from the record of a job", [=[
 >>   record.counts, record.running, record.queued = {}, 0, record.queued or 0
 >>   record.policy = record.policy or {}
 >>   local kind = { queue = "cron", name = "j", record = record, failing = {},
->>     members = { { online = true } } }
+>>     members = { { online = true } }, is_overdue = function() return false end }
 >>   local found = {}
->>   for _, p in pairs(m.examine(kind, {})) do table.insert(found, { p.severity, p.cause }) end
+>>   local job = { schedule = "@daily" }
+>>   for _, p in pairs(m.examine(kind, job)) do table.insert(found, { p.severity, p.cause }) end
 >>   return found
 >> end
 >> running = { slot = "s", node = "n1" }
@@ -65,7 +66,7 @@ check("cron.monitor", "derives problems from the record of a job", [=[
 {{warning job j is behind schedule because its next run is waiting for a retry or a free slot}}
 > causes { current = running, queued = 1 }
 {{warning job j is behind schedule because its run s is still in progress on n1}}
-> causes { current = running, queued = 1, policy = { overlap = "kill" } }
+> causes { current = { slot = "s", node = "n1", is_stopping = true }, queued = 1 }
 {}
 > causes { failure = { outcome = "timeout", node = "n1", error = "slow" } }
 {{error job j did not succeed on n1 (timeout): slow}}

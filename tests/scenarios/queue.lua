@@ -291,9 +291,12 @@ t.describe("a broken host", function()
     local id = c:wait_leader().id % 3 + 1
     local broken = { [id] = true }
     break_hosts(c, "a", broken)
-    submit(c, "a", 200)
+    submit(c, "a", 12)
+    c:run_for(600)
+    local before = count_starts(c, "a")[id]
+    submit(c, "a", 188)
     t.eq(settle(c, "a").counts, { ok = 200 })
-    t.le(count_starts(c, "a")[id], 12)
+    t.le(count_starts(c, "a")[id] - before, 12)
     t.ge(count_starts(c, "a")[c:wait_leader().id], 80)
     t.match(problems(c), "kind a keep failing on n" .. id .. " and")
     submit(c, "b", 8)
@@ -310,7 +313,10 @@ t.describe("a broken host", function()
     local broken = { true, true, true }
     broken[c:wait_leader().id] = nil
     break_hosts(c, "a", broken)
-    submit(c, "a", 40)
+    for _ = 1, 2 do
+      submit(c, "a", 20)
+      c:run_for(600)
+    end
     t.eq(settle(c, "a").counts, { ok = 40 })
     t.match(problems(c), "succeed elsewhere")
     broken[c:wait_leader().id] = true
@@ -324,12 +330,12 @@ t.describe("a broken host", function()
     local broken = { true, true, true }
     break_hosts(c, "a", broken)
     tasks.submit(c, { kind = "a", retries = 12 })
-    for _, streak in pairs(settle(c, "a").failing) do t.eq(streak.count, 1) end
+    for _, streak in pairs(settle(c, "a").failing) do t.le(streak.runs or 0, 1) end
     submit(c, "a", 30)
     settle(c, "a")
     break_hosts(c, "a", {})
     submit(c, "a", 1)
-    t.eq(settle(c, "a").failing, {})
+    for _, streak in pairs(settle(c, "a").failing) do t.eq(streak.runs, nil) end
   end)
 
   it("does not make a leader that is to be avoided run tasks [slow]", function()
@@ -347,9 +353,72 @@ t.describe("a broken host", function()
     deploy(c, "cron", { jobs = { { name = "job", schedule = "* * * * *", argv = { "job" } } } })
     cron.settle(c, "job", 5)
     t.eq(cron.state(c, "job").counts, { failed = 2, ok = 3 })
+    t.eq(problems(c), "", "nothing has succeeded between the failures")
+    cron.settle(c, "job", 14)
+    t.eq(cron.state(c, "job").counts, { failed = 3, ok = 11 })
     t.match(problems(c), "job job keeps failing on n" .. leader)
     t.ok(c:propose("mk.jobs", "resume", { queue = "cron", kind = "job" }))
     t.eq(problems(c), "")
+  end)
+end)
+
+t.describe("placement", function()
+  -- Returns a cluster in which only n1 has free slots for ten minutes.
+  local function start_busy(kind)
+    local c = start { kinds = { a = kind, long = { nodes = { "n2", "n3" } } } }
+    c:program("long", { run_ms = 600000 })
+    submit(c, "long", 8)
+    c:run_for(1000)
+    return c
+  end
+
+  it("lets each retry wait for a busy node for at most 30 s [slow]", function()
+    local c <close> = start_busy { retries = 5 }
+    c:program("a", function() return { run_ms = 10, code = #c:programs "a" <= 20 and 1 or 0 } end)
+    submit(c, "a", 20)
+    c:run_for(25000)
+    t.eq(#c:programs "a", 20)
+    c:run_for(10000)
+    t.eq(record(c, "a").counts, { ok = 20 })
+  end)
+
+  it("keeps a last retry from a host that keeps failing, however busy the others are [slow]", function()
+    local c <close> = start_busy { retries = 2 }
+    break_hosts(c, "a", { true })
+    submit(c, "a", 1)
+    c:run_for(400000)
+    t.eq(count_starts(c, "a"), { 2, 0, 0 })
+    t.eq(settle(c, "a").counts, { ok = 1 })
+  end)
+
+  it("neither throttles nor blames a host for a burst of bad tasks [slow]", function()
+    local c <close> = start { kinds = { a = {} } }
+    c:program("a", { run_ms = 10, code = 1 })
+    for id = 1, 2 do tasks.submit_copies(c, 3, { kind = "a", nodes = { "n" .. id } }) end
+    settle(c, "a")
+    c:program("a", { run_ms = 10 })
+    tasks.wait(c, tasks.submit(c, { kind = "a", nodes = { "n3" } }), "done")
+    t.eq(problems(c):find "succeed elsewhere", nil)
+    c:program("a", {})
+    submit(c, "a", 12)
+    c:run_for(300)
+    t.eq(record(c, "a").running, 12)
+  end)
+
+  it("restores a host whose attempt outlasts its failures [slow]", function()
+    local c <close> = start { kinds = { a = {} } }
+    break_hosts(c, "a", { true })
+    for _ = 1, 3 do
+      tasks.submit(c, { kind = "a", nodes = { "n1" } })
+      tasks.wait(c, tasks.submit(c, { kind = "a", nodes = { "n2" } }), "done")
+    end
+    t.match(problems(c), "keep failing on n1 and")
+    c:program("a", {})
+    submit(c, "a", 12)
+    c:run_for(300)
+    t.eq(record(c, "a").running, 9)
+    c:run_for(3000)
+    t.eq({ record(c, "a").running, problems(c):find "succeed elsewhere" }, { 12 })
   end)
 end)
 

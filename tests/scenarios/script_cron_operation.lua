@@ -108,7 +108,7 @@ t.describe("placement", function()
     local c <close>, leader, follower = start({ jobs = { job("a", { labels = { "db" } }) } },
       { a = { run_ms = 100 } })
     local problem = problems(c, leader, 7000)["a/placement"]
-    t.eq({ problem.severity, problem.cause:match "no member matches" }, { "error", "no member matches" })
+    t.eq({ problem.severity, problem.cause:match "no member matches" }, { "warning", "no member matches" })
     c:stop(follower)
     label(c, follower, "db")
     t.eq(problems(c, leader, 7000)["a/placement"].severity, "warning")

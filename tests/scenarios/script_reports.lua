@@ -17,6 +17,7 @@ config: jobs[1].tz: invalid time zone name '../x'; expected a name such as Europ
 info: cron: scheduler started {}
 warn: cron: failed {attempt=1 code=3 job=j slot=2023-11-14T22:15:00Z}
 history: run_failed error job j did not succeed on n1: exited with code 3
+metric cron_failed_attempts_total{name="j"} 1
 metric cron_last_duration_seconds{name="j"} 2
 problem app/j warning: application "app": job j did not succeed on n1 (failed): exited with code 3. See
     moonkeeper cron history j --prefix own. To try again, use moonkeeper cron run j --prefix own. If a
@@ -27,6 +28,7 @@ problem app/j warning: application "app": job j did not succeed on n1 (failed): 
 3s run: j j 2
 warn: cron: failed {attempt=2 code=3 job=j slot=2023-11-14T22:15:00Z}
 history: run_failed error job j did not succeed on n1: exited with code 3
+metric cron_failed_attempts_total{name="j"} 2
 metric cron_runs_total{name="j",outcome="failed"} 1
 problem app/j error: application "app": job j did not succeed on n1 (failed): exited with code 3. See
     moonkeeper cron history j --prefix own. To try again, use moonkeeper cron run j --prefix own. If a
@@ -37,9 +39,9 @@ warn: cron: skipped {attempt=0 job=j slot=2023-11-14T22:17:00Z}
 history: run_skipped warning job j skipped its run of 2023-11-14T22:17:00Z: an earlier run had not finished
 metric cron_running{name="j"} 1
 metric cron_runs_total{name="j",outcome="skipped"} 1
-problem app/j/overrun warning: application "app": job j is behind schedule because its run
-    2023-11-14T22:16:00Z is still in progress on n1. If the run hangs, use moonkeeper cron cancel j --prefix
-    own, and set timeout_ms to limit later runs
+problem app/j error: application "app": job j is behind schedule because its run 2023-11-14T22:16:00Z is still
+    in progress on n1. See moonkeeper cron history j --prefix own. To try again, use moonkeeper cron run j
+    --prefix own. If a deployment caused the failure, run moonkeeper apps rollback app
 > wait(10)
 info: cron: ok {attempt=1 code=0 job=j slot=2023-11-14T22:16:00Z}
 metric cron_last_duration_seconds{name="j"} 70
@@ -47,13 +49,13 @@ metric cron_last_success_timestamp_seconds{name="j"} 190
 metric cron_running{name="j"} 0
 metric cron_runs_total{name="j",outcome="ok"} 1
 problem app/j is gone
-problem app/j/overrun is gone
 > job.overlap, job.retries = "kill", 0 start { prefix = "own", jobs = { job } } wait(110)
 46s run: j j 1
 106s run: j j 1
 info: stopping process because its owner finished {program=j}
 warn: cron: killed {attempt=1 err=the next run was due job=j signal=TERM slot=2023-11-14T22:18:00Z}
 history: run_failed warning job j did not succeed on n1: the next run was due
+metric cron_failed_attempts_total{name="j"} 3
 metric cron_last_duration_seconds{name="j"} 60
 metric cron_running{name="j"} 1
 metric cron_runs_total{name="j",outcome="killed"} 1
@@ -73,6 +75,7 @@ problem app/j is gone
 info: stopping process because its owner finished {program=j}
 warn: cron: timeout {attempt=1 err=exceeded the time limit of 3000 ms job=j signal=TERM slot=now+INDEX}
 history: run_failed error job j did not succeed on n1: exceeded the time limit of 3000 ms
+metric cron_failed_attempts_total{name="j"} 4
 metric cron_last_duration_seconds{name="j"} 3
 metric cron_runs_total{name="j",outcome="timeout"} 1
 problem app/j error: application "app": job j did not succeed on n1 (timeout): exceeded the time limit of 3000
@@ -83,6 +86,7 @@ warn: cron: failed {attempt=1 err=not_found: cannot run missing: the scenario ha
     (c:program("missing", { ... })) job=j slot=now+INDEX}
 history: run_failed error job j did not succeed on n1: not_found: cannot run missing: the scenario has no such
     program (c:program("missing", { ... }))
+metric cron_failed_attempts_total{name="j"} 5
 metric cron_last_duration_seconds{name="j"} 0
 metric cron_runs_total{name="j",outcome="failed"} 2
 problem app/j error: application "app": job j did not succeed on n1 (failed): not_found: cannot run missing:
@@ -91,6 +95,7 @@ problem app/j error: application "app": job j did not succeed on n1 (failed): no
     moonkeeper apps rollback app
 > start { prefix = "own", jobs = {} } wait(1) show(record "j".is_removed)
 true
+metric cron_failed_attempts_total{name="j"} is gone
 metric cron_last_duration_seconds{name="j"} is gone
 metric cron_last_success_timestamp_seconds{name="j"} is gone
 metric cron_running{name="j"} is gone
@@ -129,12 +134,16 @@ warn: cron: clock moved backward; resuming from the current time {before=2023-11
     clock=2023-11-14T22:14:06Z job=j}
 > c:set_wall(nil, 1700000040000 + 48 * 3600000) wait(30)
 warn: cron: clock jumped forward by more than a day; pausing for one minute {days=1}
+problem app/j error: application "app": job j is overdue: no run has succeeded since it was due. See
+    moonkeeper cron history j. To try again, use moonkeeper cron run j. If a deployment caused the failure,
+    run moonkeeper apps rollback app
 > c:set_wall(nil, 1700000040000 + 2 * 3600000) wait(11)
 6s run: j 2023-11-15T00:00:00Z
 warn: cron: clock moved backward {seconds=165630}
 info: cron: ok {attempt=1 code=0 job=j slot=2023-11-15T00:00:00Z}
 metric cron_last_success_timestamp_seconds{name="j"} 7206
 metric cron_runs_total{name="j",outcome="ok"} 3
+problem app/j is gone
 ]=])
 
 observe("bundled:backup", "backup reports failures and retries with backoff", [=[
@@ -220,6 +229,7 @@ metric tasks_runs_total{kind="ok",outcome="done"} 1
 3s run: bad ""
 error: tasks: task failed {attempt=3 code=3 id=ID}
 history: run_failed error task ID of kind bad failed
+metric tasks_failed_attempts_total{kind="bad",queue="tasks"} 3
 metric tasks_failed_total 1
 metric tasks_retained_failures{kind="bad",queue="tasks"} 1
 metric tasks_runs_total{kind="bad",outcome="failed"} 1
@@ -231,6 +241,7 @@ problem app/failed/tasks/bad warning: application "app": 1 task of kind bad fail
 info: stopping process because its owner finished {program=ok}
 error: tasks: task failed {attempt=1 err=exceeded the time limit of 100 ms id=ID signal=TERM}
 history: run_failed error task ID of kind ok failed
+metric tasks_failed_attempts_total{kind="ok",queue="tasks"} 1
 metric tasks_failed_total 2
 metric tasks_last_duration_seconds{kind="ok"} 0
 metric tasks_retained_failures{kind="ok",queue="tasks"} 1
@@ -243,6 +254,7 @@ problem app/failed/tasks/ok warning: application "app": 1 task of kind ok failed
 error: tasks: task failed {attempt=1 err=not_found: cannot run missing: the scenario has no such program
     (c:program("missing", { ... })) id=ID}
 history: run_failed error task ID failed
+metric tasks_failed_attempts_total{kind="(none)",queue="tasks"} 1
 metric tasks_failed_total 3
 metric tasks_retained_failures{kind="(none)",queue="tasks"} 1
 metric tasks_runs_total{kind="(none)",outcome="failed"} 1

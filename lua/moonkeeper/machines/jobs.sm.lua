@@ -17,7 +17,7 @@
 --   runs[id]                the small part of a run, which each transition rewrites
 --   inputs[id], outputs[id] { args, argv } and { result, output }, which no transition reads
 --   keys[text]              run IDs by kind and idempotency key
---   classes[key]            { kind, placement, avoid, count, rank }: ready runs that need the same nodes
+--   classes[key]            { kind, placement, avoid, is_last, since_ms, count, rank }: see class_key()
 --   ranks[rank]             keys of the classes, by priority and then by the age of their first run
 --   ready[key][sequence]    IDs of the runs of a class
 --   lanes[kind][sequence]   IDs of the runs that wait for the current run of a serial kind
@@ -229,12 +229,12 @@ end
 
 -- ---- queued runs ---------------------------------------------------------------------------------
 
--- Only the runs that were submitted to version 1 can have a `label`.
+-- The ready runs that need the same nodes form a class. Only those of version 1 can have a `label`.
 local function class_key(run)
   if not run.placement and not run.avoid then return run.kind .. "\n" end
   local p = run.placement or {}
   return table.concat({ run.kind, table.concat(p.nodes or {}, "\t"), table.concat(p.labels or {}, "\t"),
-    p.label or "", tostring(p.exclusive), table.concat(run.avoid or {}, "\t") }, "\n")
+    p.label or "", tostring(p.exclusive), table.concat(run.avoid or {}, "\t"), run.is_last and "last" }, "\n")
 end
 
 local function classes_of(q, kind) return range(q.classes, kind .. "\n", kind .. "\v") end
@@ -248,6 +248,7 @@ local function make_ready(c, id, run)
   local key = class_key(run)
   if not cached(c, "classes", key) then
     c.classes[key] = copy { kind = run.kind, placement = run.placement, avoid = run.avoid, count = 0 }
+    if run.avoid then c.classes[key].is_last, c.classes[key].since_ms = run.is_last, c.now_ms end
   end
   c.classes[key].count = c.classes[key].count + 1
   group(c, "ready", key)[run.sequence] = id
@@ -306,7 +307,7 @@ end
 function finish(c, id, run, outcome, reason)
   local kind = kind_of(c, run)
   run.state, run.outcome, run.ended_ms, run.error = STATE_OF[outcome], outcome, c.wall_ms, reason or run.error
-  run.stop, run.avoid, run.due_ms = nil, nil, nil
+  run.stop, run.avoid, run.is_last, run.due_ms = nil, nil, nil, nil
   count_outcome(kind, outcome, 1)
   kind.last = { outcome = outcome, slot_ms = run.slot_ms, ended_ms = c.wall_ms, reason = reason }
   if run.state == "failed" then
@@ -367,6 +368,7 @@ local function commit(c)
     q.classes[key] = class.count > 0 and class or nil
   end
   for name, kind in pairs(c.kinds) do
+    if kind.outage and kind.queued + kind.running + kind.failed == 0 then kind.outage = nil end
     if kind.change then q.changes[kind.change] = nil end
     kind.change = next_sequence(c)
     q.changes[kind.change], q.kinds[name] = name, kind
@@ -386,9 +388,11 @@ end
 -- Stores a run that has `node`, `lease` and `token` as running.
 local function occupy(c, id, run)
   local kind, worker = kind_of(c, run), worker_of(c, run.node)
+  if kind.running == 0 then kind.busy_ms = c.wall_ms end
   run.state, kind.running, worker.load = "running", kind.running + 1, worker.load + 1
   if run.slot then kind.current = { id = id, slot = run.slot, node = run.node } end
-  if kind.failing[run.node] then kind.failing[run.node].is_probing = true end
+  local streak = kind.failing[run.node]
+  if streak then streak.probe_ms = streak.probe_ms or c.now_ms end
   group(c, "attempts", run.lease)[id], c.runs[id] = run.token, run
 end
 
@@ -396,7 +400,7 @@ local function vacate(c, id, run)
   local kind, worker = kind_of(c, run), worker_of(c, run.node)
   kind.running, worker.load, worker.stops[id] = kind.running - 1, worker.load - 1, nil
   if kind.current and kind.current.id == id then kind.current = { id = id } end
-  if kind.failing[run.node] then kind.failing[run.node].is_probing = nil end
+  if kind.failing[run.node] then kind.failing[run.node].probe_ms = nil end
   group(c, "attempts", run.lease)[id] = nil
   run.lease = nil
 end
@@ -440,31 +444,44 @@ local function store_output(c, id, run, source)
   c.q.outputs[id], run.output_bytes = output, mk.size(output) + ENTRY_BYTES
 end
 
--- Moves the run's node to the end of the nodes that its retries avoid. Returns true if the node is new.
+-- Moves the run's node to the end of the nodes that its retries avoid.
 local function avoid_node(run)
   local others = {}
   for _, node in ipairs(run.avoid or {}) do
     if node ~= run.node then others[#others + 1] = node end
   end
-  local is_new = #others == #(run.avoid or {})
   run.avoid = append_bounded(others, run.node, AVOID_MAX)
-  return is_new
 end
 
--- Counts the different runs of a kind that have failed in a row on each node; see queue.placement.
-local function judge_node(c, id, run, outcome)
+-- Extends a node's streak, which describes its failed attempts in a row; see queue.placement. `runs` counts
+-- those whose run had not failed before, and the `successes` are the kind's at the first and last of these.
+local function blame_node(c, id, run)
   local kind = kind_of(c, run)
-  local streak = kind.failing[run.node]
-  if outcome == "ok" then
-    -- If a failing node recovers, the cause may have been common to all nodes.
-    if streak and streak.count >= kind.policy.failing_after then kind.failing = {} end
-    kind.failing[run.node] = nil
-  elseif avoid_node(run) and outcome ~= "interrupted" then
-    local successes = kind.counts.ok or 0
-    streak = streak or { count = 0, first_ms = c.now_ms, first_successes = successes }
-    streak.count, streak.last_ms, streak.last_successes = streak.count + 1, c.now_ms, successes
-    streak.id, streak.attempt, kind.failing[run.node] = id, run.attempt, streak
+  local successes = kind.counts.ok or 0
+  local streak = kind.failing[run.node] or { count = 0, first_ms = c.now_ms, last_successes = successes }
+  streak.count, streak.last_ms, streak.id, streak.attempt = streak.count + 1, c.now_ms, id, run.attempt
+  streak.longest_ms, kind.failing[run.node] = math.max(streak.longest_ms or 0, run.duration_ms or 0), streak
+  if run.avoid then return end
+  if not streak.runs then streak.first_successes = successes end
+  streak.runs, streak.last_successes = (streak.runs or 0) + 1, successes
+end
+
+-- If a failing node recovers, the cause may have been common to all nodes.
+local function clear_node(kind, node)
+  if kind.failing[node].count >= kind.policy.failing_after then
+    for _, streak in pairs(kind.failing) do streak.runs = nil end
   end
+  kind.failing[node] = nil
+end
+
+-- Extends a kind's outage, which describes its failed attempts since the last success. It has an `id` while
+-- they all belong to one run, and `is_isolated` if the kind has succeeded since that run was submitted.
+local function count_failure(c, id, run)
+  local kind = kind_of(c, run)
+  local outage = kind.outage
+    or { id = id, first_ms = c.now_ms, is_isolated = (kind.succeeded_ms or 0) > run.submitted_ms }
+  if outage.id ~= id then outage.id, outage.is_isolated = nil, nil end
+  kind.outage, outage.last_ms, kind.failed_attempts = outage, c.now_ms, (kind.failed_attempts or 0) + 1
 end
 
 -- Returns the delay until the next attempt of a run whose attempt has not succeeded, or nil if it has none.
@@ -477,6 +494,7 @@ local function charge_failure(c, run, result)
   end
   run.failures = (run.failures or 0) + 1
   if run.failures > retries then return nil end
+  run.is_last = run.failures == retries or nil
   local delay_ms = math.min(policy.retry_ms, TIME_MS_MAX)
   if policy.backoff == "constant" then return delay_ms end
   local max_ms, doublings = math.min(policy.retry_max_ms or delay_ms << 10, TIME_MS_MAX), run.failures - 1
@@ -514,17 +532,19 @@ local function conclude(c, id, run, result, is_final)
   end
   local delay_ms
   if outcome == "ok" then
-    kind.succeeded_ms, kind.succeeded_on, kind.failure = c.wall_ms, run.node, nil
-    judge_node(c, id, run, outcome)
+    kind.succeeded_ms, kind.succeeded_on, kind.failure, kind.outage = c.wall_ms, run.node, nil, nil
+    if kind.failing[run.node] then clear_node(kind, run.node) end
   elseif run.stop then
     outcome, run.error = run.stop.outcome, run.stop.reason
   else
-    if not result.is_planned then judge_node(c, id, run, outcome) end
+    if outcome ~= "interrupted" then blame_node(c, id, run) end
+    if not result.is_planned then avoid_node(run) end
     delay_ms = charge_failure(c, run, result)
   end
   if outcome ~= "ok" and outcome ~= "canceled" then
     kind.failure = { id = id, outcome = outcome, node = run.node, error = run.error, code = run.code,
       signal = run.signal, is_retrying = true }
+    if not result.is_planned then count_failure(c, id, run) end
   end
   if delay_ms and not is_final then
     -- No retention limit covers queued runs, so they must not grow while the queue is full.
@@ -764,11 +784,10 @@ local function command(fields, handle)
   end
 end
 
-local function forget_failures(kind) kind.failure, kind.failing = nil, {} end
-
 local function redefine(c, name, kind, change)
   local old, new = kind.policy, copy(change.policy)
-  if kind.is_removed or change.is_repair or old.revision ~= new.revision then forget_failures(kind) end
+  local is_new = kind.is_removed or change.is_repair or old.revision ~= new.revision
+  if is_new then kind.failure, kind.outage, kind.failing = nil, nil, {} end
   if kind.is_removed then
     kind.is_removed, kind.revivals = nil, (kind.revivals or 0) + 1
     spare_running(kind)
@@ -1048,7 +1067,7 @@ local function resume(c, args)
   kind.failing = {}
   if not kind.pause then return { changed = false } end
   kind.ended_pause = { user = kind.pause.user, version = c.meta.index, until_ms = c.wall_ms }
-  kind.pause, kind.cursor_version = nil, c.meta.index
+  kind.pause, kind.outage, kind.cursor_version = nil, nil, c.meta.index
   spare_running(kind)
   return { changed = true }
 end
@@ -1063,7 +1082,7 @@ local function query(fields, handle)
 end
 
 local PRIVATE_FIELDS = { "placement", "avoid", "timer", "is_in_lane", "stop", "loss", "shelf",
-  "position", "bytes", "input_bytes", "output_bytes", "ready_ms", "keep" }
+  "position", "bytes", "input_bytes", "output_bytes", "ready_ms", "keep", "is_last" }
 
 -- Returns an mk.Run.
 local function describe_run(q, id, stored)
@@ -1188,7 +1207,9 @@ local function poll(q, args)
     local class = copy(q.classes[key])
     local kind = q.kinds[class.kind]
     class.key, class.startable = key, math.min(class.count, room_of(kind))
-    if first(kind.failing) then class.failing, class.successes = kind.failing, kind.counts.ok or 0 end
+    if first(kind.failing) then
+      class.failing, class.succeeded_on, class.successes = kind.failing, kind.succeeded_on, kind.counts.ok
+    end
     if class.startable > 0 or args.all and not kind.pause then table.insert(reply.classes, class) end
   end
   return reply

@@ -61,6 +61,7 @@ local function survey(self)
     stranded[class.kind] = (stranded[class.kind] or 0) + class.count
   end
   for name in pairs(self.stranded) do self:notify(name) end
+  for name in pairs(self.expiring) do self:notify(name) end
   for _, class in ipairs(ready) do self:notify(class.kind) end
   self.stranded = stranded
   task.sleep(SURVEY_MS)
@@ -71,15 +72,11 @@ end
 
 -- Returns the members on which a kind has recently kept failing while it succeeded elsewhere.
 local function list_failing(record, members)
-  local failing, last_good = {}, record.failing[record.succeeded_on]
-  if last_good and last_good.count >= record.policy.failing_after then return failing end
+  local failing = {}
   for _, member in ipairs(members) do
-    local streak = record.failing[member.id]
-    if streak and streak.count >= record.policy.failing_after then
-      local is_recent = core.cluster_time_ms() - streak.last_ms < FAILING_MS
-      if is_recent and (record.counts.ok or 0) > streak.first_successes then
-        failing[#failing + 1] = member.id
-      end
+    local is_broken = Placement.is_broken(record, record.policy, member.id)
+    if is_broken and core.cluster_time_ms() - record.failing[member.id].last_ms < FAILING_MS then
+      failing[#failing + 1] = member.id
     end
   end
   return failing
@@ -102,6 +99,34 @@ local function check_secret(queue, name)
       :format(queue.options.describe { kind = name }, definition.missing_secret) }
 end
 
+-- Returns the time that the ready or running work of a kind has left until `overdue_ms`.
+local function time_left_ms(record, overdue_ms)
+  local since_ms = record.oldest_ms or math.huge
+  if record.running > 0 and record.busy_ms then
+    since_ms = math.min(since_ms, math.max(record.busy_ms, record.succeeded_ms or 0))
+  end
+  return math.max(since_ms, record.ended_pause and record.ended_pause.until_ms or 0) + overdue_ms
+    - core.wall_ms()
+end
+
+local function examine(self, name, members, quota)
+  local queue, record = self.queue, self.queue.kinds.records[name]
+  local overdue_ms = (queue.kinds.definitions[name] or {}).overdue_ms
+  -- Time passes without a change of the record, so a kind near its deadline is examined with each survey.
+  local function is_overdue(left_ms)
+    if left_ms > 0 and left_ms <= INTERVAL_MS then
+      self.expiring[name] = true
+      self.wake:set()
+    end
+    return left_ms <= 0 and not record.pause
+  end
+  self.expiring[name] = nil
+  return record and queue.options.examine { queue = queue.name, name = name, record = record,
+    members = members, stranded = self.stranded[name], failing = list_failing(record, members),
+    is_full = is_full(record, queue.kinds.full, quota), overdue_ms = overdue_ms, is_overdue = is_overdue,
+    is_late = overdue_ms and is_overdue(time_left_ms(record, overdue_ms)) }
+end
+
 local function examine_changed(self, quota)
   local queue, changed, members = self.queue, self.changed, cluster.members()
   self.changed = {}
@@ -110,11 +135,7 @@ local function examine_changed(self, quota)
     for name in pairs(queue.kinds.records) do changed[name] = true end
   end
   for name in pairs(changed) do
-    local record = queue.kinds.records[name]
-    local problems = record and queue.options.examine { queue = queue.name, name = name, record = record,
-      members = members, stranded = self.stranded[name], failing = list_failing(record, members),
-      is_full = is_full(record, queue.kinds.full, quota) }
-    problems = problems or {}
+    local problems = examine(self, name, members, quota) or {}
     problems[("%s/%s/secret"):format(queue.name, name)] = check_secret(queue, name)
     self.problems[name] = next(problems) and problems or nil
     core.reset_budget()
@@ -185,7 +206,7 @@ end
 
 function Monitor.new(queue)
   local self = setmetatable({ queue = queue, wake = queue.store:listen(), examine_all_ms = 0,
-    changed = {}, problems = {}, stranded = {}, -- by kind
+    changed = {}, problems = {}, stranded = {}, expiring = {}, -- by kind
   }, Monitor)
   cluster.handle(queue.topic, function(classes) return refuse(queue, classes) end)
   self.health = health.monitor(function() return check(self) end, { interval_ms = INTERVAL_MS })

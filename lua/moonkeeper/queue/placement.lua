@@ -7,10 +7,11 @@ local core = require "moonkeeper.core"
 local nodes = require "moonkeeper.job.nodes"
 
 local PATIENCE_MS = 1000 -- time for another node to claim its share
-local AVOID_MS = 30000 -- time for which a retry waits for a slot on a node where it has not failed
+local AVOID_MS = 30000 -- longest wait of a retry for a slot on a node where it has not failed
+local FAILING_AFTER = 2 -- failed attempts in a row from which a node keeps failing
 local PROBE_MIN_MS, PROBE_MAX_MS = 1000, 60000
 local PROBE_SUCCESSES = 10 -- runs that succeed elsewhere between two probes, unless runs are waiting
-local TIER_AVOIDED, TIER_FAILING, TIER_EXCLUDED = 2, 100, 200
+local TIER_AVOIDED, TIER_FAILING, TIER_BROKEN, TIER_EXCLUDED = 2, 50, 100, 200
 local NONE = {}
 
 local me = core.info().id
@@ -27,11 +28,20 @@ function Placement.allows(definition, overrides, node)
     labels = overrides.labels or definition.labels }, node)
 end
 
+--- Returns true if different runs have failed on a node while others succeeded on a node that still works,
+--- unless an attempt is clearly outlasting those failures. `kind` is a record or a class.
+function Placement.is_broken(kind, policy, node)
+  local streak, witness = kind.failing[node] or NONE, kind.failing[kind.succeeded_on] or NONE
+  if (streak.runs or 0) < policy.failing_after or (witness.count or 0) >= FAILING_AFTER then return false end
+  local probed_ms = streak.probe_ms and core.cluster_time_ms() - streak.probe_ms or 0
+  return streak.last_successes > streak.first_successes and probed_ms < 2 * streak.longest_ms + PROBE_MIN_MS
+end
+
 function Placement.new()
   return setmetatable({
     offline = {}, -- set of node IDs; unlike in the member list, a node whose state is unknown is online
     absent = {}, -- by node, the version of its worker record when it was passed over
-    waits = {}, -- by class, { rank, since_ms, rival, rival_ms, passed }
+    waits = {}, -- by class, { rank, rival, rival_ms, passed }
   }, Placement)
 end
 
@@ -50,42 +60,46 @@ end
 
 -- A run waits for a slot on a node of the lowest tier, even if nodes of a higher tier are idle.
 local function tier_of(worker, class, definition, avoid)
-  local tier, streak = 0, class.failing and class.failing[worker.id]
-  if definition.leader == "prefer" and not worker.is_leader then tier = 1 end
   if definition.leader == "avoid" and worker.is_leader then return TIER_EXCLUDED end
+  local tier = definition.leader == "prefer" and (worker.streak or not worker.is_leader) and 1 or 0
   for position, node in ipairs(avoid) do
     if node == worker.id then tier = tier + position * TIER_AVOIDED end
   end
-  if streak and streak.count >= definition.policy.failing_after then tier = tier + TIER_FAILING end
-  return tier
+  if not worker.streak then return tier end
+  if Placement.is_broken(class, definition.policy, worker.id) then return tier + TIER_BROKEN end
+  return class.is_last and tier + TIER_FAILING or tier
 end
 
 -- The interval doubles, because it equals the time for which the node has been failing.
 local function is_probe_due(streak)
   local interval_ms = math.min(math.max(streak.last_ms - streak.first_ms, PROBE_MIN_MS), PROBE_MAX_MS)
-  return not streak.is_probing and core.cluster_time_ms() >= streak.last_ms + interval_ms
+  return not streak.probe_ms and core.cluster_time_ms() >= streak.last_ms + interval_ms
 end
 
--- Returns the eligible workers of the lowest tier, and a failing worker that may try one run.
+-- Returns the eligible workers of the lowest tier, and a failing worker that may try one run. Sets `streak`
+-- in the workers on which the kind keeps failing.
 local function find_candidates(self, class, definition, wait)
   local candidates, lowest, probe = {}, math.huge, nil
-  local avoid = core.now_ms() - wait.since_ms < AVOID_MS and class.avoid or NONE
+  -- No run of a class has waited for longer than the class has existed.
+  local avoid = class.since_ms and core.cluster_time_ms() - class.since_ms < AVOID_MS and class.avoid or NONE
   for _, worker in ipairs(self.workers) do
     if not wait.passed[worker.id] and Placement.allows(definition, class.placement, worker.id) then
+      local streak = class.failing and class.failing[worker.id]
+      worker.streak = streak and streak.count >= FAILING_AFTER and streak or nil
       local tier = tier_of(worker, class, definition, avoid)
       if tier < lowest then candidates, lowest = {}, tier end
       if tier == lowest then candidates[#candidates + 1] = worker end
-      local can_probe = tier >= TIER_FAILING and tier < TIER_EXCLUDED and worker.load < worker.slots
-      if can_probe and is_probe_due(class.failing[worker.id]) then probe = worker end
+      local can_probe = worker.streak and tier < TIER_EXCLUDED and worker.load < worker.slots
+      if can_probe and is_probe_due(streak) then probe = worker end
     end
   end
-  -- A run that has already failed is not put at risk again, unless it has waited for long.
-  if lowest >= TIER_FAILING or avoid[1] then probe = nil end
-  return candidates, probe
+  -- A run that has already failed is not put at risk again, unless it has waited and has a further retry.
+  return candidates, not class.is_last and not avoid[1] and probe
 end
 
 -- Nodes with equal utilization take turns, so that runs are spread even if they never coincide.
 local function is_better(worker, other, definition)
+  if not worker.streak ~= not other.streak then return not worker.streak end
   if definition.leader == "overflow" and worker.is_leader ~= other.is_leader then return other.is_leader end
   local difference = worker.load * other.slots - other.load * worker.slots
   if difference ~= 0 then return difference < 0 end
@@ -114,12 +128,10 @@ end
 --- passed in order.
 function Placement:share(class, definition, count_max)
   local wait = self.previous_waits[class.key]
-  if not wait or wait.rank ~= class.rank then
-    wait = { rank = class.rank, since_ms = core.now_ms(), passed = {} }
-  end
+  if not wait or wait.rank ~= class.rank then wait = { rank = class.rank, passed = {} } end
   self.waits[class.key] = wait
   local candidates, probe = find_candidates(self, class, definition, wait)
-  local is_probe_first = probe and class.successes - class.failing[probe.id].last_successes >= PROBE_SUCCESSES
+  local is_probe_first = probe and (class.successes or 0) >= probe.streak.last_successes + PROBE_SUCCESSES
   local share = 0
   for i = 1, class.startable do
     local worker = choose(candidates, definition)

@@ -5,11 +5,12 @@ local json = require "moonkeeper.json"
 local program = require "moonkeeper.job.program"
 
 local NO_KIND = "(none)"
-local STRANDED_MS = 5000
+local STRANDED_MS, FAILING_MS = 5000, 30000 -- defaults of overdue_ms
 local RECENT_MS = 3600000 -- time for which a failure or an eviction is reported despite later successes
 local HELP = {
   tasks_runs_total = "Number of tasks that this node recorded as finished, by outcome.",
   tasks_failed_total = "Permanently failed tasks.",
+  tasks_failed_attempts_total = "Number of failed attempts in the cluster, including retried ones.",
   tasks_last_duration_seconds = "Duration of the last attempt.",
   tasks_last_success_timestamp_seconds = "Unix time at which the last successful task ended.",
   tasks_queued = "Number of queued tasks in the cluster, including delayed ones.",
@@ -66,10 +67,25 @@ local function export(kind)
   metric("tasks_queued", labels):set(record.queued)
   metric("tasks_running", labels):set(record.running)
   metric("tasks_retained_failures", labels):set(record.failed)
+  metric("tasks_failed_attempts_total", labels):set(record.failed_attempts or 0)
   metric("tasks_evicted_total", labels):set(record.evicted or 0)
 end
 
 local function is_recent(at_ms) return at_ms and core.cluster_time_ms() - at_ms < RECENT_MS end
+
+local function describe_exit(run)
+  return run.error or program.describe_exit(run) or "no reason was recorded"
+end
+
+-- Time counts only up to the last failure while an attempt may still succeed, or after one task has failed.
+local function is_failing(kind)
+  local outage, failure = kind.record.outage, kind.record.failure or {}
+  if not outage then return false end
+  local limit_ms = kind.overdue_ms or FAILING_MS
+  if outage.last_ms - outage.first_ms >= limit_ms then return kind.is_overdue(0) end
+  if kind.record.running > 0 or outage.id and not failure.is_retrying then return false end
+  return kind.is_overdue(outage.first_ms + limit_ms - core.cluster_time_ms())
+end
 
 function reporting.examine(kind)
   export(kind)
@@ -85,17 +101,23 @@ function reporting.examine(kind)
   local function add(key, problem) problems[("%s/%s/%s"):format(key, kind.queue, kind.name)] = problem end
 
   if kind.stranded then
-    add("stranded", { after_ms = STRANDED_MS,
+    add("stranded", { after_ms = kind.overdue_ms or STRANDED_MS,
       cause = count_tasks(kind.stranded) .. " in the queue cannot run on any online node",
       remedy = "Start a node with the required label and kind, or use "
         .. command "cancel --state queued --kind" })
   end
   if record.is_removed then return problems end
+  local is_down = is_failing(kind)
+  if is_down or kind.is_late then
+    add("overdue", { severity = not kind.is_late and record.outage.is_isolated and "warning" or "error",
+      cause = ("tasks %s are overdue: %s"):format(which, is_down and "no attempt succeeds, most recently: "
+        .. describe_exit(record.failure or {}) or "they have waited or run for longer than overdue_ms"),
+      remedy = ("See %s. Remove the cause, or use %s"):format(command "list --kind", command "pause") })
+  end
   local last = record.failed > 0 and record.last_failed
   if last and (last.successes == record.counts.ok or is_recent(last.at_ms)) then
     add("failed", { severity = "warning",
-      cause = ("%s failed, most recently: %s"):format(count_tasks(record.failed),
-        last.error or program.describe_exit(last) or "no reason was recorded"),
+      cause = ("%s failed, most recently: %s"):format(count_tasks(record.failed), describe_exit(last)),
       remedy = ("See %s, and retry or purge the tasks"):format(command "list --state failed --kind") })
   end
   if is_recent(record.evicted_ms) and record.failed > 0 then

@@ -161,4 +161,18 @@ t.describe("bundled:cron", function()
     cron.settle(c, "a", 1, 2 * cron.MINUTE)
     t.eq(cron.states(c, "a"), { "12:00 ok" })
   end, { modes = { "sim" }, timeout_ms = cron.HOUR })
+
+  t.it("reports an error if a job with retries left does not succeed, whatever the reason", function(mode)
+    local jobs = { { name = "a", schedule = "* * * * *", retries = 1000, retry_ms = 5000, lease_ms = 10000 } }
+    local c <close> = cron.cluster(mode, jobs, { heartbeat_ms = 1000, election_ms = { 3000, 4000 } })
+    c:program("job", { run_ms = 500 })
+    c:start()
+    local function count_successes()
+      local count = 0
+      for _, run in ipairs(c:programs "job") do count = count + (run.code == 0 and 1 or 0) end
+      return count
+    end
+    c:monitor { working = count_successes, max_unreported_ms = 190000, clear_ms = 130000, poll_ms = 1000 }
+    c:explore { for_ms = 70000, max_faults = 1, runs = 16, faults = { "dependency_down", "host_hang" } }
+  end, { modes = { "sim" }, timeout_ms = cron.HOUR })
 end)

@@ -89,4 +89,46 @@ t.describe("tasks", function()
     end, 60000, "all have ended")
     t.eq(tasks.count(c, "failed"), 0, "failed tasks")
   end, { modes = { "sim" }, timeout_ms = 600000 })
+
+  t.it("that keep failing are an error, which clears with the cause", function(mode)
+    local c <close> = t.cluster { mode = mode, scripts = { "bundled:tasks" }, config = { kinds = {
+      a = { argv = { "works" }, retries = 1000, retry_max_ms = 2000, overdue_ms = 5000 } } } }
+    c:program("works", { run_ms = 200 })
+    tasks.start(c)
+    for i = 0, 29 do tasks.submit(c, { kind = "a", delay_ms = i * 1000 }) end
+    local function count_done()
+      local done = 0
+      for _, run in ipairs(c:programs "works") do done = done + (run.code == 0 and 1 or 0) end
+      return done >= 30 or done
+    end
+    c:monitor { working = count_done, max_unreported_ms = 10000 }
+    c:explore { for_ms = 25000, max_faults = 1, runs = 16,
+      faults = { "dependency_down", "host_error", "host_hang", "crash", "transfer" } }
+  end, { modes = { "sim" }, timeout_ms = 600000 })
+
+  t.it("use every slot again after a host or a dependency has failed", function(mode)
+    local c <close> = tasks.cluster(mode, { slots = 2 })
+    tasks.start(c)
+    tasks.submit_copies(c, 30, { argv = { "works" }, retries = 1000 })
+    c:explore { for_ms = 3000, runs = 32, faults = { "dependency_down", "host_error", "exit_error" } }
+    tasks.submit_copies(c, 6, { argv = { "hangs" } })
+    c:run_until(function()
+      c:run_for(500)
+      return #tasks.running(c, "hangs") == 6
+    end, 70000, "all slots are in use")
+  end, { modes = { "sim" }, timeout_ms = 600000 })
+
+  t.it("with one retry survive a broken host while the others are busy", function(mode)
+    local c <close> = tasks.cluster(mode, { slots = 1 })
+    c:program("long", { run_ms = 45000, faults = {} })
+    tasks.start(c)
+    tasks.submit_copies(c, 2, { argv = { "long" } })
+    tasks.submit_copies(c, 20, { argv = { "works" }, retries = 1 })
+    c:explore { for_ms = 60000, max_faults = 1, runs = 16, faults = { "host_error" } }
+    c:run_until(function()
+      c:run_for(500)
+      return tasks.count(c, "done") + tasks.count(c, "failed") == 22
+    end, 120000, "all have ended")
+    t.eq(tasks.count(c, "failed"), 0, "failed tasks")
+  end, { modes = { "sim" }, timeout_ms = 600000 })
 end)
