@@ -202,12 +202,6 @@ t.describe("the late result of a lost attempt", function()
     t.eq(first("failed").state, "queued")
     t.eq(first("ok").state, "done")
   end)
-
-  it("queues an unstarted run again although a later slot was skipped", "skip", 0, function(self, first)
-    t.eq(self:propose("submit", { kind = "skip", slot = "second" }).state, "skipped")
-    first "interrupted"
-    t.eq(first("unstarted").state, "queued")
-  end)
 end)
 
 t.it("the retry of a running task has no effect, and fails once the task is being canceled", function()

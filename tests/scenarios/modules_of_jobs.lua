@@ -145,23 +145,23 @@ t.describe("mk.jobs", function()
     t.eq(jobs.claim(0), nil)
   end)
 
-  t.it("applies a late result to no later attempt, but refunds a planned stop", function()
+  t.it("applies a late result to no later attempt", function()
     local _ <close>, jobs = open "skip"
     jobs.add(1)
     local token = jobs.lose(1)
     jobs.claim()
-    t.eq(jobs.report(1, token, { outcome = "interrupted", is_planned = true }), { "running", 2, 0 })
+    t.eq(jobs.report(1, token, { outcome = "ok" }), { "running", 2, 1 })
   end)
 
   -- The expected state, attempts and failures of a run that has a successor, and of the latest run.
   local LATE_RESULTS = {
     { { outcome = "ok" }, { "ok", 2, 1 }, { "ok", 2, 1 } },
-    { { outcome = "interrupted", is_planned = true }, { "interrupted", 2, 1 }, { "queued", 2, 1 } },
-    { { outcome = "unstarted" }, { "missed", 1, 1 }, { "queued", 1, 1 } },
+    { { outcome = "interrupted", is_planned = true }, { "interrupted", 2, 2 }, { "interrupted", 2, 2 } },
+    { { outcome = "unstarted" }, { "interrupted", 2, 2 }, { "interrupted", 2, 2 } },
   }
   for _, case in ipairs(LATE_RESULTS) do
     local result, superseded, latest = table.unpack(case)
-    t.it("replaces a loss once, and revives only the latest run: " .. result.outcome, function()
+    t.it("replaces a loss once, and only with a success: " .. result.outcome, function()
       local _ <close>, jobs = open "skip"
       local tokens = {}
       for slot = 1, 2 do

@@ -182,22 +182,6 @@ t.describe("placement", function()
     c:run_for(8000)
     t.eq(nodes_of(c, "a"), { 3 })
   end, OPTIONS)
-
-  t.it("a late report that a run never started does not start it after its window [slow]", function()
-    local c <close>, _, follower = start({ jobs = { job("a", { schedule = "@hourly", missed = "skip",
-      window_ms = 5000, labels = { "db" } }) } }, { a = { run_ms = 100 }, hog = {} })
-    label(c, follower, "db")
-    process_slots.use_up(c, follower)
-    c:run_until(function() return cron.state(c, "a").running end, 20000, "the claim")
-    c:run_for(300)
-    c:isolate(follower)
-    c:stop(follower)
-    c:connect(follower)
-    c:run_for(30000)
-    c:start(follower)
-    c:run_for(5000)
-    t.eq({ cron.states(c, "a"), c:programs "a" }, { { "12:00 missed" }, {} })
-  end, OPTIONS)
 end)
 
 t.describe("maintenance", function()
@@ -368,7 +352,6 @@ t.describe("maintenance", function()
     c:connect(node)
     c:start(node)
     c:run_for(20000)
-    t.match(cron.runs(c, "a")[1].reason, "could not renew the lease")
     t.eq({ cron.state(c, "a").counts, #c:programs "a" }, { { interrupted = 1 }, 2 })
   end, OPTIONS)
 
@@ -382,28 +365,6 @@ t.describe("maintenance", function()
     c:run_for(5000)
     local run = cron.runs(c, "a")[1]
     t.eq({ run.state, run.code }, { "interrupted", 0 })
-  end, OPTIONS)
-
-  t.it("a node that returns late from a shutdown of all nodes corrects the record [slow]", function()
-    local c <close> = start({ jobs = { impatient_job() } }, { a = { run_ms = 100, code = 1 } })
-    request(c, "a")
-    c:program("a", {})
-    c:run_for(2000)
-    local last = stop_all(c, 0)
-    for id = 1, 3 do
-      if id ~= last then c:start(id) end
-    end
-    c:run_for(40000)
-    t.match(cron.runs(c, "a")[1].reason, "^the outcome is unknown")
-    c:program("a", { run_ms = 100, code = 1 })
-    for _ = 1, 2 do
-      c:start(last)
-      c:run_for(5000)
-      c:crash(last)
-    end
-    local run = cron.runs(c, "a")[1]
-    t.eq({ run.state, run.attempt, run.raw.failures, #c:programs "a" }, { "failed", 3, 2, 3 })
-    t.eq(cron.state(c, "a").counts, { failed = 1, interrupted = 0 })
   end, OPTIONS)
 end)
 

@@ -119,7 +119,7 @@ t.describe("a cron run", function()
     t.eq({ cron.state(c, "a").counts, #c:programs "a" }, { { ok = 20 }, 20 })
   end, OPTIONS)
 
-  local reasons = { crash = "crashed", stop = "was shut down", isolate = "could not renew the lease" }
+  local reasons = { crash = "crashed", stop = "was shut down", isolate = "was unreachable" }
   for fault, reason in pairs(reasons) do
     t.it("records the reason for an interruption: " .. fault, function()
       local c <close> = start("cron", { jobs = { job "a" } }, { a = { stdout = "step 1\n", stop_ms = 3000 } })
@@ -131,7 +131,7 @@ t.describe("a cron run", function()
       t.eq(cron.runs(c, "a")[1].state, "interrupted")
       c:connect(node)
       c:run_until(function() return cron.runs(c, "a")[1].reason:find(reason) end, 20000, reason)
-      t.eq(cron.runs(c, "a")[1].output, fault ~= "crash" and "step 1\n" or nil)
+      t.eq(cron.runs(c, "a")[1].output, fault == "stop" and "step 1\n" or nil)
       t.eq(cron.state(c, "a").counts, { interrupted = 1 })
     end, OPTIONS)
   end

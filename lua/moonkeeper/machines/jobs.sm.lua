@@ -6,7 +6,19 @@
 --   queued   -> canceled, skipped        cancel; a pause or removal of a serial kind
 --   running  -> done, failed, canceled   the result of the attempt
 --   running  -> queued                   for a retry, or because the attempt never started
---   finished -> queued                   retry; a late result of an attempt that was considered lost
+--   finished -> queued                   retry
+--   queued, finished -> done             the late success of an attempt that was considered lost
+--
+-- A run has these fields, by state. Versions before 2 can also have set name, is_invalid and loss.
+--
+--   always      kind, sequence, state, attempt, submitted_ms, failures, earlier, input_bytes, output_bytes;
+--               from the submission: key, keep, retries, timeout_ms, placement
+--   serial      slot, slot_ms, expires_ms, requested_by
+--   attempted   node, token, started_ms; after the result: outcome, error, code, signal, duration_ms, lost
+--   unfinished  avoid and is_last, which place the next attempt
+--   queued      timer and due_ms, or is_in_lane, or ready_ms
+--   running     lease; once it is asked to end: stop, canceled_by
+--   finished    outcome, ended_ms, canceled_by, shelf, position, bytes
 --
 -- Each st.queues[name] has these members:
 --
@@ -286,7 +298,6 @@ local function enqueue(c, id, run)
     run.timer = timer_key(c, run, "c", c.now_ms)
   end
   run.state, kind.queued = "queued", kind.queued + 1
-  kind.newest = math.max(kind.newest or 0, run.sequence)
   if run.slot and kind.current.id ~= id then
     run.is_in_lane, run.timer, group(c, "lanes", run.kind)[run.sequence] = true, nil, id
   elseif run.timer then
@@ -503,33 +514,23 @@ local function charge_failure(c, run, result)
 end
 
 -- Takes back the claim of an attempt that has not started.
-local function undo_attempt(c, id, run, is_final)
-  run.attempt, run.node, run.token, run.started_ms = run.attempt - 1, nil, nil, nil
-  run.outcome, run.error, run.lost = nil, nil, nil
-  local loss = run.loss
-  if loss and loss.attempt == run.attempt then -- The lost attempt is the latest again, so its result counts.
-    run.node, run.token, run.started_ms = loss.node, loss.token, loss.started_ms
-    run.outcome, run.lost = "interrupted", true
-    local earlier = run.earlier or {}
-    if earlier[1] and earlier[#earlier].token == loss.token then table.remove(earlier) end
-    run.earlier = earlier[1] and earlier
-  end
+local function undo_attempt(c, id, run)
+  local previous = run.earlier and table.remove(run.earlier) or {}
+  run.attempt, run.node, run.token = run.attempt - 1, previous.node, previous.token
+  run.outcome, run.started_ms = previous.outcome, nil
+  if run.earlier and not run.earlier[1] then run.earlier = nil end
   if run.stop then return finish(c, id, run, run.stop.outcome, run.stop.reason) end
-  if is_final then return finish(c, id, run, "missed") end
   enqueue(c, id, run)
 end
 
--- Applies the result of the latest attempt to a run that is in no index. `is_final` rules out a retry.
-local function conclude(c, id, run, result, is_final)
+-- Applies the result of the latest attempt to a run that is in no index.
+local function conclude(c, id, run, result)
   local kind, outcome = kind_of(c, run), result.outcome
   if result.is_starved then avoid_node(run) end -- Otherwise, two such nodes could take turns forever.
-  if outcome == "unstarted" then return undo_attempt(c, id, run, is_final) end
+  if outcome == "unstarted" then return undo_attempt(c, id, run) end
   run.code, run.signal, run.error = result.code, result.signal, result.error
   run.duration_ms, kind.duration_ms = result.duration_ms, result.duration_ms or kind.duration_ms
   run.lost = result.lost_lease and true
-  if run.lost then
-    run.loss = { attempt = run.attempt, node = run.node, token = run.token, started_ms = run.started_ms }
-  end
   local delay_ms
   if outcome == "ok" then
     kind.succeeded_ms, kind.succeeded_on, kind.failure, kind.outage = c.wall_ms, run.node, nil, nil
@@ -546,7 +547,7 @@ local function conclude(c, id, run, result, is_final)
       signal = run.signal, is_retrying = true }
     if not result.is_planned then count_failure(c, id, run) end
   end
-  if delay_ms and not is_final then
+  if delay_ms then
     -- No retention limit covers queued runs, so they must not grow while the queue is full.
     store_output(c, id, run, c.is_full and {} or result)
     if c.is_full then run.error = nil end
@@ -562,28 +563,18 @@ local function conclude(c, id, run, result, is_final)
   if outcome ~= "ok" then notify(c, id, run, outcome) end
 end
 
--- Replaces the loss of a run's latest attempt with its true result.
+-- Replaces the loss of a run's latest attempt with its success.
 local function correct(c, id, run, result)
-  local kind, is_final = kind_of(c, run), false
-  if run.state == "queued" then
-    dequeue(c, run)
-  elseif run.state == "failed" then
-    unshelve(c, run)
+  local kind = kind_of(c, run)
+  if run.state == "queued" then dequeue(c, run) else unshelve(c, run) end
+  if run.state == "failed" then
     count_outcome(kind, "interrupted", -1)
     kind.retracted = (kind.retracted or 0) + 1 -- An exported counter must not decrease.
-    local is_superseded = kind.policy.overlap and kind.newest ~= run.sequence
-    local has_expired = run.attempt == 1 and c.wall_ms > (run.expires_ms or math.maxinteger)
-    is_final = is_superseded or has_expired and result.outcome == "unstarted"
-  elseif result.outcome == "ok" then
-    unshelve(c, run)
-  else
-    return -- The run has been canceled or skipped in the meantime.
   end
-  run.loss, run.failures = nil, math.max(0, (run.failures or 0) - 1)
-  if kind.failure and kind.failure.id == id then kind.failure = nil end
-  local last, failure = kind.last, kind.failure
-  conclude(c, id, run, result, is_final)
-  if last and last.slot_ms ~= run.slot_ms then kind.last, kind.failure = last, failure or kind.failure end
+  local last, failure = kind.last, kind.failure and kind.failure.id ~= id and kind.failure or nil
+  run.failures = math.max(0, (run.failures or 0) - 1)
+  conclude(c, id, run, result)
+  if last and last.slot_ms ~= run.slot_ms then kind.last, kind.failure = last, failure end
 end
 
 -- A result can arrive twice, or after its attempt has been considered lost.
@@ -595,20 +586,13 @@ local function apply_result(c, result)
     if result.lost_lease and result.lost_lease ~= run.lease then return end -- Another lease has adopted it.
     vacate(c, id, run)
     conclude(c, id, run, result)
-  elseif result.lost_lease then
-    return
-  elseif not run.loss or run.loss.token ~= token then
-    -- The node repeats a result only if it has missed the reply, and with it the notice.
-    if run.token == token and run.outcome ~= "ok" then notify(c, id, run, run.outcome) end
-  elseif run.loss.is_forgiven and result.outcome ~= "ok" then
-    return -- The failure must not use up the attempts that `retry` has granted.
-  elseif run.token == token then
-    correct(c, id, run, result)
-  else -- A later attempt has begun.
+  elseif run.token ~= token then
     if result.outcome == "ok" then notify(c, id, run, "repeated") end
-    if result.is_planned or result.outcome == "unstarted" then run.failures = (run.failures or 1) - 1 end
-    run.loss = nil
-    c.runs[id] = run
+  elseif result.outcome == "ok" then
+    if run.outcome ~= "ok" then correct(c, id, run, result) end
+  elseif not run.lost and run.outcome ~= "ok" and not result.lost_lease then
+    -- The node repeats a result only if it has missed the reply, and with it the notice.
+    notify(c, id, run, run.outcome)
   end
 end
 
@@ -1041,7 +1025,6 @@ local function retry(c, id, run)
   if not run.shelf then return false, run.stop and "it is being canceled; wait until it has stopped" end
   unshelve(c, run)
   run.failures, run.lost, run.canceled_by = nil, nil, nil
-  if run.loss then run.loss.is_forgiven = true end
   enqueue(c, id, run)
 end
 
