@@ -123,7 +123,7 @@ local function apply(new)
     history_bytes = new.history_bytes, tail_bytes = OUTPUT_BYTES, prepare = prepare,
     output_bytes = new.output_bytes,
     patience_ms = patience_ms, describe = function(run) return "cron job " .. run.kind end,
-    on_result = monitor.on_result,
+    on_result = monitor.on_result, old_keys = { "jobs", "runs", "requests" },
     examine = function(kind) return monitor.examine(kind, configured[kind.name]) end }
   for name in pairs(configured) do
     if not wanted[name] then configured[name], definitions[name] = nil, false end
@@ -150,8 +150,6 @@ end, { help = "Show the programs of jobs", arguments = "JOB...", read_only = tru
 
 queue:watch(function(name) scheduler:notify(name) end)
 clock.start()
-monitor.watch_old_keys(queue)
-monitor.watch_scheduler(queue, configured, scheduler)
 
 mk.while_leader("cron", function(lead)
   if settings.prefix ~= "cron" then assert(mk.kv.protect(settings.prefix .. "/")) end

@@ -74,7 +74,7 @@ local function apply(new)
   local wanted = { [NO_KIND] = {} }
   for name, kind in pairs(new.kinds) do wanted[name] = translate(new, name, kind) end
   local node = new.nodes[mk.info().id] or {}
-  local options = { slots = node.slots or new.slots }
+  local options = { slots = node.slots or new.slots, old_keys = { "task" } }
   for _, name in ipairs(SHARED_WITH_QUEUE) do options[name] = new[name] end
   queue:configure(options)
   for _, definition in pairs(wanted) do
@@ -92,13 +92,3 @@ mk.config.on_change(function(new)
   if new.prefix ~= settings.prefix or new.handlers_dir ~= settings.handlers_dir then return false end
   apply(new)
 end)
-
--- Release 0.4 moved these keys into the queue. It may have left some, or a client may still write them.
-mk.health.monitor(function()
-  local prefix = queue.name .. "/task/"
-  local items = mk.kv.list(prefix, { limit = 1, keys_only = true, read = "local" })
-  if not items then return nil end
-  return { ["(keys)"] = items[1] and { after_ms = 0,
-    cause = ("the keys under %s have no effect, because release 0.5 does not import them"):format(prefix),
-    remedy = "Use moonkeeper tasks submit for those that are not in the queue yet, and delete the keys" } }
-end, { interval_ms = 60000 })

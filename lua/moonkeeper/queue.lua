@@ -30,6 +30,7 @@ local OPTIONS = with_settings({
   history = { type = "integer", min = 0, default = 1000 },
   tail_bytes = { type = "integer", min = 1, max = 4096, default = 4096 },
   output_bytes = job.setting "output_bytes",
+  old_keys = { type = "table" },
   patience_ms = { type = "function" },
 }, "stop_ms finish_ms move_after_ms history_bytes failed_history failed_history_bytes")
 for name, fn in pairs(reporting) do OPTIONS[name] = { type = "function", default = fn } end

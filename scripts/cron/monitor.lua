@@ -1,8 +1,9 @@
 -- The health problems, metrics and events of cron jobs. Every node derives the first two from the replicated
 -- records, so they remain available after a leader change and when the leader is not running this script.
 local mk = require "moonkeeper"
+local plan = require "cron.plan"
 
-local INTERVAL_MS, PROBE_MS, UNSCHEDULED_MS = 30000, 2000, 5000
+local UNSCHEDULED_MS = 5000
 local GRACE_MIN_MS, GRACE_MAX_MS = 60000, 3600000 -- bounds of the time that the next slot has to succeed
 
 local OUTCOMES = { "ok", "failed", "timeout", "killed", "canceled", "interrupted", "skipped", "missed" }
@@ -108,7 +109,7 @@ local function describe_health(kind, job)
   local has_failed = failure and IS_ERROR[failure.outcome] and not failure.is_retrying and not job.overdue_ms
   local remedy = ("To try again, use %s. If a deployment caused the failure, run moonkeeper apps rollback %s")
     :format(command(kind, "run"), mk.info().app)
-  if kind.record.running > 0 and not failure then
+  if kind.record.running > 0 then
     remedy = ("If the run hangs, use %s, and set timeout_ms"):format(command(kind, "cancel"))
   end
   return (obstacle or is_overdue) and { severity = (is_overdue or has_failed) and "error" or "warning",
@@ -142,66 +143,27 @@ local function describe_placement(kind, job)
     remedy = "Start, undrain or label a node that runs this app with the same jobs, or pause the job" }
 end
 
+-- The cursor shows whether the leader decides the job's slots.
+local function describe_scheduling(kind, job)
+  local cursor, now_ms = kind.record.cursor or {}, mk.time.wall_ms()
+  local remedy = "Check that the leader runs this application with the same jobs, and see its log"
+  if cursor.deployed and cursor.deployed.wall_ms > now_ms + GRACE_MIN_MS then
+    remedy = ("The clock shows a time before the deployment at %s. Correct the clock or, if it was wrong "
+      .. "then, pause and resume the job"):format(plan.format_slot(cursor.deployed.wall_ms))
+  elseif cursor.schedule == job.schedule and not kind.record.is_removed then
+    if not kind.is_overdue((cursor.next_ms or math.huge) + UNSCHEDULED_MS - now_ms) then return nil end
+  end
+  return { after_ms = UNSCHEDULED_MS, remedy = remedy,
+    cause = ("job %s is not being scheduled by the leader"):format(kind.name) }
+end
+
 -- Updates the metrics of a job and returns its problems. `job` is nil if this node has no such job.
 function monitor.examine(kind, job)
   local name, record = kind.name, kind.record
   export(name, record, not job and record.running == 0)
   if not job or record.pause then return nil end
   return { [name] = describe_health(kind, job), [name .. "/placement"] = describe_placement(kind, job),
-    [name .. "/nodes"] = describe_failing_nodes(kind) }
-end
-
--- ---- the leader's scheduler ----------------------------------------------------------------------
-
-local function describe_unscheduled(name, leader, reason)
-  return {
-    after_ms = UNSCHEDULED_MS,
-    cause = ("job %s is not being scheduled by the leader %s%s")
-      :format(name, leader, reason and ": " .. reason or ""),
-    remedy = "If the leader is handing over, wait for its work to stop. Otherwise, check that all nodes run "
-      .. "this application with the same jobs, and see the leader's log",
-  }
-end
-
--- Reports the jobs that the leader does not schedule.
-function monitor.watch_scheduler(queue, configured, scheduler)
-  local topic = queue.name .. ".scheduler"
-  mk.cluster.handle(topic, function() return { failing = scheduler:list_failing() } end)
-  local health = mk.health.monitor(function()
-    local leader, problems = mk.raft.status().leader_id, {}
-    if not leader or not queue:is_ready() then return nil end
-    local failing = (mk.cluster.call(leader, topic, {}, PROBE_MS) or {}).failing
-    for name in pairs(configured) do
-      local record = queue:kind(name) or { is_removed = true }
-      local is_scheduled = failing and not failing[name] and not record.is_removed
-      if not is_scheduled and not record.pause then
-        problems[name .. "/scheduler"] = describe_unscheduled(name, leader, failing and failing[name])
-      end
-    end
-    return problems
-  end, { interval_ms = INTERVAL_MS })
-  queue:watch(function() health:wake() end)
-  mk.on("leader_elected", function() health:wake() end, { name = "cron" })
-end
-
--- ---- keys of earlier releases --------------------------------------------------------------------
-
--- Release 0.4 moved these keys into the queue. It may have left some, or a client may still write them.
-function monitor.watch_old_keys(queue)
-  mk.health.monitor(function()
-    for _, name in ipairs { "jobs", "runs", "requests" } do
-      local prefix = ("%s/%s/"):format(queue.name, name)
-      local items = mk.kv.list(prefix, { limit = 1, keys_only = true, read = "local" })
-      if not items then return nil end
-      if items[1] then
-        return { ["(keys)"] = { after_ms = 0,
-          cause = ("the keys under %s have no effect, because release 0.5 does not import them")
-            :format(prefix),
-          remedy = "Use moonkeeper cron run and cron pause where needed, and delete the keys" } }
-      end
-    end
-    return {}
-  end, { interval_ms = 60000 })
+    [name .. "/scheduler"] = describe_scheduling(kind, job), [name .. "/nodes"] = describe_failing_nodes(kind) }
 end
 
 return monitor

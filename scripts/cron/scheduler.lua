@@ -112,7 +112,7 @@ function Job:advance(options, record, stranded)
   return cursor
 end
 
--- Returns the delay until the next step, or nil, and the reason why the job cannot make progress, or nil.
+-- Returns the delay until the next step, or nil.
 function Job:step()
   local scheduler = self.scheduler
   local options, record, stranded = scheduler.configured[self.name], scheduler.queue:kind(self.name)
@@ -122,10 +122,7 @@ function Job:step()
     self.schedule, self.options = mk.cron.parse(options.schedule, { tz = options.tz }), options
   end
   local cursor = self:advance(options, record, stranded)
-  if is_before_deployment(cursor, mk.time.wall_ms()) then
-    return AHEAD_MS, ("the clock shows a time before the job's deployment at %s; correct the clock or, if it "
-      .. "was wrong then, pause and resume the job"):format(plan.format_slot(cursor.deployed.wall_ms))
-  end
+  if is_before_deployment(cursor, mk.time.wall_ms()) then return AHEAD_MS end
   local wait_ms = (self.schedule:next(cursor.considered_ms) or math.huge) - mk.time.wall_ms()
   if options.missed == "skip" and record.queued > 0 then wait_ms = math.min(wait_ms, RETRY_MS) end
   return math.max(0, wait_ms)
@@ -134,16 +131,11 @@ end
 function Job:run()
   while true do
     self.wake:clear()
-    local ok, wait_ms, obstacle = mk.task.try(self.step, self)
-    if not ok then
-      local is_conflict = type(wait_ms) ~= "string" and wait_ms.code == "conflict"
-      wait_ms, obstacle = RETRY_MS, tostring(wait_ms)
-      if not is_conflict then
-        mk.log.warn("cron: retrying after error", { job = self.name, err = obstacle })
-      end
+    local ok, result = mk.task.try(self.step, self)
+    if not ok and (type(result) == "string" or result.code ~= "conflict") then
+      mk.log.warn("cron: retrying after error", { job = self.name, err = tostring(result) })
     end
-    self.scheduler.failing[self.name] = obstacle
-    self.wake:wait(wait_ms)
+    self.wake:wait(not ok and RETRY_MS or result)
   end
 end
 
@@ -163,14 +155,9 @@ function Scheduler:notify(name)
   if self.jobs[name] then self.jobs[name].wake:set() else self.added:set() end
 end
 
--- Returns the reason why each failing job cannot make progress, or nil if the scheduler is not running.
-function Scheduler:list_failing()
-  if self.lead and self.lead:valid() and not self.lead:is_lost() then return self.failing end
-end
-
 -- Runs until this node loses leadership.
 function Scheduler:run(lead)
-  self.lead, self.jobs, self.failing, self.commands = lead, {}, {}, mk.task.channel(COMMANDS_MAX)
+  self.lead, self.jobs, self.commands = lead, {}, mk.task.channel(COMMANDS_MAX)
   mk.task.defer(function() self.lead, self.jobs = nil, {} end)
   self.clock = clock.reader(function()
     for _, job in pairs(self.jobs) do job.wake:set() end

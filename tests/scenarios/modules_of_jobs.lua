@@ -49,7 +49,7 @@ check("cron.monitor", "derives problems from the record of a job", [=[
 > node.job = { is_eligible = function() return true end }
 >> function causes(record)
 >>   record.counts, record.running, record.queued = {}, 0, record.queued or 0
->>   record.policy = record.policy or {}
+>>   record.cursor = { schedule = "@daily", processed = {}, considered_ms = 0 }
 >>   local kind = { queue = "cron", name = "j", record = record, failing = {},
 >>     members = { { online = true } }, is_overdue = function() return false end }
 >>   local found = {}

@@ -248,8 +248,17 @@ t.describe("a cron run", function()
     end
   end, OPTIONS)
 
+  t.it("is reported as unscheduled if the leader's settings lack it", function()
+    local c <close> = start("cron", { jobs = {} }, {})
+    local follower = c:wait_leader().id % 3 + 1
+    reload(c, follower, "cron", { jobs = { job "a" } })
+    wait_problem(c, follower, "cron/a", "job a is not being scheduled")
+  end, { seeds = 1 })
+
   t.it("is reported as unscheduled if the leader is not running cron", function()
-    local c <close> = start("cron", { jobs = { job "a" } }, {})
+    local jobs = { { name = "a", schedule = "* * * * *", argv = { "a" } } }
+    local c <close> = start("cron", { jobs = jobs }, { a = { run_ms = 10 } })
+    c:run_for(1000)
     local follower = unload_leader(c)
     wait_problem(c, follower, "cron/a/scheduler", "job a is not being scheduled")
     t.ok(c:transfer(follower))

@@ -40,8 +40,8 @@ history: run_skipped warning job j skipped its run of 2023-11-14T22:17:00Z: an e
 metric cron_running{name="j"} 1
 metric cron_runs_total{name="j",outcome="skipped"} 1
 problem app/j error: application "app": job j is behind schedule because its run 2023-11-14T22:16:00Z is still
-    in progress on n1. See moonkeeper cron history j --prefix own. To try again, use moonkeeper cron run j
-    --prefix own. If a deployment caused the failure, run moonkeeper apps rollback app
+    in progress on n1. See moonkeeper cron history j --prefix own. If the run hangs, use moonkeeper cron
+    cancel j --prefix own, and set timeout_ms
 > wait(10)
 info: cron: ok {attempt=1 code=0 job=j slot=2023-11-14T22:16:00Z}
 metric cron_last_duration_seconds{name="j"} 70
@@ -60,8 +60,8 @@ metric cron_last_duration_seconds{name="j"} 60
 metric cron_running{name="j"} 1
 metric cron_runs_total{name="j",outcome="killed"} 1
 problem app/j warning: application "app": job j did not succeed on n1 (killed): the next run was due. See
-    moonkeeper cron history j --prefix own. To try again, use moonkeeper cron run j --prefix own. If a
-    deployment caused the failure, run moonkeeper apps rollback app
+    moonkeeper cron history j --prefix own. If the run hangs, use moonkeeper cron cancel j --prefix own, and
+    set timeout_ms
 > job.timeout_ms, job.schedule = 3000, "@yearly" start { prefix = "own", jobs = { job } } wait(70)
 info: cron: ok {attempt=1 code=0 job=j slot=2023-11-14T22:19:00Z}
 metric cron_last_duration_seconds{name="j"} 70

@@ -1343,7 +1343,8 @@ function Queue:advance(kind, change) end
 ---@field prepare (fun(run: table, args: any): table, table)? Returns the values for `{name}` in `argv`, and the environment.
 ---@field describe (fun(run: table): string)? Names a run, or a kind if there is no `id`.
 ---@field on_result fun(run: table)? Logs an `outcome` that this node has recorded.
----@field examine (fun(kind: table): table?)? Exports the metrics of `{ name, record, stranded, failing }`, and returns its problems.
+---@field examine (fun(kind: table): table?)? Exports the metrics of `{ name, record, stranded, failing, is_late, is_overdue(left_ms) }`, and returns its problems.
+---@field old_keys string[]? Names under `QUEUE/` whose keys are reported as left over from release 0.4.
 ---@field patience_ms (fun(kind: string): number)? After a shutdown of all nodes, the time to wait for a node that may have a result.
 
 -- HTTP --------------------------------------------------------------------------------------------

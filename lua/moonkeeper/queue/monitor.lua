@@ -3,6 +3,7 @@
 local cluster = require "moonkeeper.cluster"
 local core = require "moonkeeper.core"
 local health = require "moonkeeper.health"
+local kv = require "moonkeeper.kv"
 local names = require "moonkeeper.names"
 local nodes = require "moonkeeper.job.nodes"
 local Placement = require "moonkeeper.queue.placement"
@@ -61,11 +62,13 @@ local function survey(self)
     stranded[class.kind] = (stranded[class.kind] or 0) + class.count
   end
   for name in pairs(self.stranded) do self:notify(name) end
-  for name in pairs(self.expiring) do self:notify(name) end
+  for name, at_ms in pairs(self.deadlines) do
+    if core.now_ms() >= at_ms then self:notify(name) end
+  end
   for _, class in ipairs(ready) do self:notify(class.kind) end
   self.stranded = stranded
   task.sleep(SURVEY_MS)
-  return ready[1] and 0
+  return (ready[1] or next(self.deadlines)) and 0
 end
 
 -- ---- problems ------------------------------------------------------------------------------------
@@ -99,6 +102,24 @@ local function check_secret(queue, name)
       :format(queue.options.describe { kind = name }, definition.missing_secret) }
 end
 
+-- A serial kind has no record to examine if the leader's settings lack it.
+local function check_published(queue, name)
+  if queue.kinds.records[name] or not (queue.kinds.definitions[name] or {}).overlap then return nil end
+  return { cause = queue.options.describe { kind = name } .. " is not being scheduled by the leader",
+    remedy = "Check that all nodes run this application with the same jobs", after_ms = STARVED_MS }
+end
+
+-- Release 0.4 moved these keys into the queue. It may have left some, or a client may still write them.
+local function check_old_keys(queue)
+  for _, name in ipairs(queue.options.old_keys or {}) do
+    local prefix = ("%s/%s/"):format(queue.name, name)
+    if (kv.list(prefix, { limit = 1, keys_only = true, read = "local" }) or {})[1] then
+      return { cause = ("the keys under %s have no effect since release 0.5"):format(prefix),
+        remedy = "Repeat what they request with moonkeeper cron or moonkeeper tasks, and delete them" }
+    end
+  end
+end
+
 -- Returns the time that the ready or running work of a kind has left until `overdue_ms`.
 local function time_left_ms(record, overdue_ms)
   local since_ms = record.oldest_ms or math.huge
@@ -112,15 +133,15 @@ end
 local function examine(self, name, members, quota)
   local queue, record = self.queue, self.queue.kinds.records[name]
   local overdue_ms = (queue.kinds.definitions[name] or {}).overdue_ms
-  -- Time passes without a change of the record, so a kind near its deadline is examined with each survey.
+  -- Time passes without a change of the record, so the survey has the kind examined at its deadline.
   local function is_overdue(left_ms)
     if left_ms > 0 and left_ms <= INTERVAL_MS then
-      self.expiring[name] = true
+      self.deadlines[name] = math.min(self.deadlines[name] or math.huge, core.now_ms() + left_ms)
       self.wake:set()
     end
     return left_ms <= 0 and not record.pause
   end
-  self.expiring[name] = nil
+  self.deadlines[name] = nil
   return record and queue.options.examine { queue = queue.name, name = name, record = record,
     members = members, stranded = self.stranded[name], failing = list_failing(record, members),
     is_full = is_full(record, queue.kinds.full, quota), overdue_ms = overdue_ms, is_overdue = is_overdue,
@@ -133,9 +154,10 @@ local function examine_changed(self, quota)
   if core.now_ms() >= self.examine_all_ms then
     self.examine_all_ms = core.now_ms() + INTERVAL_MS
     for name in pairs(queue.kinds.records) do changed[name] = true end
+    self.old_keys = check_old_keys(queue)
   end
   for name in pairs(changed) do
-    local problems = examine(self, name, members, quota) or {}
+    local problems = examine(self, name, members, quota) or { [name] = check_published(queue, name) }
     problems[("%s/%s/secret"):format(queue.name, name)] = check_secret(queue, name)
     self.problems[name] = next(problems) and problems or nil
     core.reset_budget()
@@ -151,6 +173,7 @@ local function check(self)
   for _, problems in pairs(self.problems) do
     for key, problem in pairs(problems) do all[key] = problem end
   end
+  all["(keys)"] = self.old_keys
   if core.now_ms() - queue.runner.starved_ms < STARVED_MS then
     all[prefix .. "(processes)"] = { severity = "warning", after_ms = 0,
       cause = "runs cannot start on this node because it or the app has reached its limit on processes",
@@ -206,7 +229,7 @@ end
 
 function Monitor.new(queue)
   local self = setmetatable({ queue = queue, wake = queue.store:listen(), examine_all_ms = 0,
-    changed = {}, problems = {}, stranded = {}, expiring = {}, -- by kind
+    changed = {}, problems = {}, stranded = {}, deadlines = {}, -- by kind
   }, Monitor)
   cluster.handle(queue.topic, function(classes) return refuse(queue, classes) end)
   self.health = health.monitor(function() return check(self) end, { interval_ms = INTERVAL_MS })
