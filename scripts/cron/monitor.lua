@@ -163,7 +163,8 @@ function monitor.examine(kind, job)
   export(name, record, not job and record.running == 0)
   if not job or record.pause then return nil end
   return { [name] = describe_health(kind, job), [name .. "/placement"] = describe_placement(kind, job),
-    [name .. "/scheduler"] = describe_scheduling(kind, job), [name .. "/nodes"] = describe_failing_nodes(kind) }
+    [name .. "/scheduler"] = describe_scheduling(kind, job),
+    [name .. "/nodes"] = describe_failing_nodes(kind) }
 end
 
 return monitor

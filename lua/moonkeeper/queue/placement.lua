@@ -99,7 +99,7 @@ end
 
 -- Nodes with equal utilization take turns, so that runs are spread even if they never coincide.
 local function is_better(worker, other, definition)
-  if not worker.streak ~= not other.streak then return not worker.streak end
+  if (worker.streak == nil) ~= (other.streak == nil) then return not worker.streak end
   if definition.leader == "overflow" and worker.is_leader ~= other.is_leader then return other.is_leader end
   local difference = worker.load * other.slots - other.load * worker.slots
   if difference ~= 0 then return difference < 0 end
