@@ -510,33 +510,21 @@ t.it("a job deployed by a clock that was ahead is reported until it is paused an
   t.eq(cron.state(c, "a").next_ms, cron.time "2020-01-01 13:00")
 end, OPTIONS)
 
-t.it("a failure is no longer a problem when the job is paused, changed or removed", function()
+t.it("a failure is no longer a problem when the job is paused or removed", function()
   local c <close> = start({ jobs = { job "a" } }, { a = { run_ms = 100, code = 1 } }, 1)
   local function has_problem(jobs, handlers_dir)
     reconfigure(c, { jobs = jobs, handlers_dir = handlers_dir })
     return problems(c, 1).a ~= nil
   end
   request(c, "a")
-  t.eq(has_problem { job("a", { history = 7 }) }, true, "a change that cannot be the remedy")
   t.eq(has_problem({ job "a" }, RESTART), true, "a restart")
   pause(c, "a")
   t.eq(problems(c, 1), {})
   resume(c, "a")
   t.ok(problems(c, 1).a)
-  t.eq(has_problem({ job("a", { cwd = "/srv" }) }, RESTART), false, "a change")
-  request(c, "a")
-  t.eq(has_problem { job "a" }, false, "a change with a restart")
-  reconfigure(c, { jobs = { job("a", { env = { SECRET = "1" } }) } })
-  request(c, "a")
-  local function policy()
-    return t.ok(c:query("mk.jobs", "kind", { queue = "cron", kind = "a" })).kind.policy
-  end
-  local stored = policy()
-  t.eq(has_problem { job("a", { env = { SECRET = "2" } }) }, false, "a change of a variable")
-  request(c, "a")
-  t.eq(policy(), stored, "the record does not depend on a secret")
-  request(c, "a")
-  t.eq({ has_problem { job "b" }, has_problem { job "a" } }, { false, false }, "a removal")
+  t.eq(has_problem { job("a", { cwd = "/srv" }) }, true, "a change")
+  t.eq(has_problem {}, false, "a removal")
+  t.eq(has_problem { job "a" }, false, "a return")
 end, OPTIONS)
 
 t.it("a job that is removed by a restart of the app loses its metrics", function()

@@ -770,9 +770,8 @@ end
 
 local function redefine(c, name, kind, change)
   local old, new = kind.policy, copy(change.policy)
-  local is_new = kind.is_removed or change.is_repair or old.revision ~= new.revision
-  if is_new then kind.failure, kind.outage, kind.failing = nil, nil, {} end
   if kind.is_removed then
+    kind.failure, kind.outage, kind.failing = nil, nil, {}
     kind.is_removed, kind.revivals = nil, (kind.revivals or 0) + 1
     spare_running(kind)
   end
@@ -786,7 +785,7 @@ local function redefine(c, name, kind, change)
   end
 end
 
--- { limits, kinds = { [name] = { policy, is_repair } } }: a kind without a policy is removed.
+-- { limits, kinds = { [name] = { policy } } }: a kind without a policy is removed.
 local define_kinds = command("limits kinds", function(c, args)
   c.info.limits = copy(args.limits)
   for name, change in pairs(args.kinds) do

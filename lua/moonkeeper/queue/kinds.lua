@@ -5,7 +5,6 @@
 local accounts = require "moonkeeper.job.accounts"
 local cluster = require "moonkeeper.cluster"
 local core = require "moonkeeper.core"
-local job = require "moonkeeper.job"
 local roster = require "moonkeeper.job.roster"
 local task = require "moonkeeper.task"
 
@@ -29,22 +28,11 @@ local function select_fields(source, fields)
   return selected
 end
 
--- Returns the settings that can make a run fail.
-local function command_of(d)
-  return { d.argv or 0, d.env or 0, d.cwd or 0, d.timeout_ms or 0, d.nodes or 0, d.labels or 0, d.user }
-end
-
 --- Returns the policy for a definition.
 function Kinds.policy_of(definition)
-  local policy, command = select_fields(definition, POLICY), command_of(definition)
+  local policy = select_fields(definition, POLICY)
   policy.failing_after = definition.overlap and SERIAL_FAILING_AFTER or FAILING_AFTER
   policy.args_bytes_max = not definition.run and ENVIRONMENT_BYTES_MAX or nil
-  -- Arguments and variables can be secret, so only their total length is hashed. The value of a reference
-  -- may differ between nodes, which would look like a change.
-  if definition.argv and not core.has_secrets() then
-    command[1], command[2] = definition.argv[1], #encode { command[1], command[2] }
-    policy.revision = job.fingerprint(command)
-  end
   return policy
 end
 
@@ -70,7 +58,6 @@ function Kinds:define(name, definition)
       id = ("queue/%s/%s"):format(self.queue.name, name), title = self.queue.options.describe { kind = name },
       placement = definition, is_stopped = function() return (self.records[name] or {}).pause ~= nil end,
     }
-    definition.is_repair = old and encode(command_of(old)) ~= encode(command_of(definition))
   end
   if old then
     old.release_account()
@@ -106,10 +93,8 @@ end
 local function find_change(definition, record)
   local is_stored = record and not record.is_removed
   if not definition then return is_stored and {} or nil end
-  if not core.is_leader() then definition.is_repair = nil end
-  local is_current = is_stored and encode(record.policy) == encode(definition.policy)
-  if is_current and not definition.is_repair then return nil end
-  return { policy = definition.policy, is_repair = definition.is_repair }
+  if is_stored and encode(record.policy) == encode(definition.policy) then return nil end
+  return { policy = definition.policy }
 end
 
 local function collect_changes(self)
@@ -145,9 +130,6 @@ local function step(self)
     task.sleep(COALESCE_MS)
   elseif is_publisher(self) then
     assert(self.store:propose("define", { limits = limits, kinds = changes }))
-    for name in pairs(changes) do
-      if self.definitions[name] then self.definitions[name].is_repair = nil end
-    end
     return 0
   else
     task.sleep(COALESCE_MS)
