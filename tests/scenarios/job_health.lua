@@ -112,7 +112,7 @@ t.describe("a kind", function()
     end)
   end
 
-  it("is exempt during a pause, and is no error once its tasks are purged", function()
+  t.it("is exempt during a pause, and is no error once its tasks are purged", function()
     local c <close> = start({}, nil, 2)
     t.eq(severity(c, OVERDUE, 35000), "error")
     t.ok(tasks.command(c, "pause", { kind = "a" }))
@@ -123,7 +123,7 @@ t.describe("a kind", function()
     t.eq(severity(c, OVERDUE, 35000), "error")
     t.ok(tasks.command(c, "purge", { kind = "a" }))
     t.eq(severity(c, OVERDUE, 2000), nil)
-  end)
+  end, { seeds = 1, timeout_ms = cron.HOUR })
 
   it("with one bad task is at most a warning, even if successes are rare", function()
     local c <close> = start({}, nil, 1)

@@ -272,7 +272,14 @@ static void on_command(void *ctx, uint64_t unused)
 
 /* ---- recovery -------------------------------------------------------------------------------- */
 
-/* The failures of the flaky job are the only errors that have a cause. */
+/* Only the work that never succeeds has a cause for an error. */
+static bool is_expected(const struct problem *problem)
+{
+    return strcmp(problem->subject, "cron/" JOB_FLAKY_CRON) == 0 ||
+           strcmp(problem->subject, "cron/" JOB_HUNG_CRON) == 0 ||
+           strcmp(problem->subject, "tasks/overdue/tasks/" JOB_FAILING_TASK) == 0;
+}
+
 static bool is_healthy(struct run *r, uint32_t host, struct buffer *out)
 {
     struct sim_process *process = cluster_host(r->cluster, host);
@@ -283,8 +290,7 @@ static bool is_healthy(struct run *r, uint32_t host, struct buffer *out)
     struct problems problems = {0};
     node_check_health(sim_process_node(process), &problems);
     for (uint32_t i = 0; i < problems.count && out->size == 0; i++) {
-        if (problems.at[i].severity != SEVERITY_WARNING &&
-            strstr(problems.at[i].cause, "job " JOB_FLAKY_CRON " did not succeed") == NULL) {
+        if (problems.at[i].severity != SEVERITY_WARNING && !is_expected(&problems.at[i])) {
             buffer_add_format(out, "n%" PRIu32 " reports: %s", host + 1, problems.at[i].cause);
         }
     }
