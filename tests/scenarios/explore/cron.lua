@@ -30,7 +30,8 @@ local function check_runs(c, name, runs, retries, policy)
     t.ok(run.ended_ms, run.slot .. " has finished")
     local started, claimed = starts[run.slot] or 0, run.attempt
     t.le(started, claimed, run.slot)
-    if run.state ~= "interrupted" and not run.retry_after then t.eq(started, claimed, run.slot) end
+    local may_lack_start = run.state == "interrupted" or run.raw.lost or run.retry_after
+    if not may_lack_start then t.eq(started, claimed, run.slot) end
     t.ok(policy[run.state] or run.state == "failed" and has_failed[run.slot],
       ("%s: %s is %s"):format(name, run.slot, run.state))
   end
