@@ -34,7 +34,7 @@ function probe.run(entry)
   if not entry.check then return true end
   if entry.check.http then return check_http(entry.check.http) end
   return run(("`%s`"):format(entry.check.argv[1]), entry.check.argv,
-    { is_private = true, user = entry.check.user })
+    { is_private = true, user = entry.check.user, env = entry.env })
 end
 
 --- Runs the check for at most the entry's `interval_ms`. Returns why it has failed, or nil.

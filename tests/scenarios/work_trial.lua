@@ -154,3 +154,16 @@ for script, wrap in pairs {
       t.ok(try { labels = { "ssd" }, cwd = "/" })
     end, LONG)
 end
+
+t.it("the failures of a rejected version do not blame a host under the next one", function()
+  local c <close> = start(3)
+  expect_rejection("has failed", deploy(c, { worker("a", { argv = { "exits" } }) }))
+  t.ok(deploy(c, { worker "a" }))
+  for id = 1, 3 do t.eq(t.ok(c:node(id):status()).problems, {}) end
+end, LONG)
+
+t.it("the check of a worker has the worker's environment", function()
+  local c <close> = start(1)
+  c:program("check", function(_, _, process) return { run_ms = 1, code = process.env.PORT and 0 or 1 } end)
+  t.ok(deploy(c, { worker("a", { env = { PORT = "80" }, check = { argv = { "check" } } }) }))
+end, LONG)

@@ -196,11 +196,12 @@ local function review(self, outage, find_obstacle)
   end
 end
 
+-- A failure under another version, which may have been rejected for it, says nothing about the host.
 local function describe_failure(self)
   local failure = failures.get_recent(self)
-  return failure and { severity = "warning",
+  return failure and failure.app_version == core.info().app_version and { severity = "warning",
     cause = ("singleton %s has failed on this node: %s"):format(self.name, failure.reason),
-    remedy = "Repair the host, and then run moonkeeper singletons reset " .. self.name }
+    remedy = "Repair the host, and then run moonkeeper singletons reset " .. self.name } or nil
 end
 
 local function set_problem(key, problem)
