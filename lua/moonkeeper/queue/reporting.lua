@@ -77,13 +77,16 @@ local function describe_exit(run)
   return run.error or program.describe_exit(run) or "no reason was recorded"
 end
 
--- Time counts only up to the last failure while an attempt may still succeed, or after one task has failed.
+-- Time counts only up to the last failure while an attempt may still succeed. By default, it also does after
+-- a single bad task, unless the kind has never worked.
 local function is_failing(kind)
   local outage, failure = kind.record.outage, kind.record.failure or {}
   if not outage then return false end
   local limit_ms = kind.overdue_ms or FAILING_MS
   if outage.last_ms - outage.first_ms >= limit_ms then return kind.is_overdue(0) end
-  if kind.record.running > 0 or outage.id and not failure.is_retrying then return false end
+  local has_worked = kind.record.succeeded_ms or kind.name == NO_KIND
+  local is_bad_task = outage.id and not failure.is_retrying and has_worked and not kind.overdue_ms
+  if kind.record.running > 0 or is_bad_task then return false end
   return kind.is_overdue(outage.first_ms + limit_ms - core.cluster_time_ms())
 end
 
