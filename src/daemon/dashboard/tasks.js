@@ -23,7 +23,8 @@ function kindRow({ name, kind, oldest_ms: oldestMs }, params) {
 }
 
 export function kindPanel(result, params) {
-  const isUsed = ({ name, kind }) => name !== NO_KIND || kind.newest;
+  const isUsed = ({ name, kind }) =>
+    name !== NO_KIND || kind.queued + kind.running > 0 || Object.keys(kind.counts).length > 0;
   const columns = "Kind|Last failure|>Queued|>Delayed|>Oldest|>Running|>Succeeded|>Failed|>Evicted";
   return panel("Tasks", unlessFailed(result, (rows) =>
     table(columns, rows.filter(isUsed).map((row) => kindRow(row, params)), "There are no tasks.")));
