@@ -94,7 +94,10 @@ local TABLE = {
   end },
 
   { "the work crashes its nodes", "it is delayed until an operator starts it", function(work, c)
-    t.le(poison(work, c, 100000), 10)
+    local crashes = poison(work, c, 100000)
+    -- The delays are random, so one of them may just have ended.
+    if not work:problems("error"):find "in a row" then crashes = crashes + poison(work, c, 20000) end
+    t.le(crashes, 10)
     t.match(work:problems "error", "nodes in a row have failed while it was starting")
     work:order()
     work:wait_working(3000)

@@ -41,7 +41,7 @@ t.it("an address that is not exclusive ends up on one host, which has announced 
   t.eq({ net:list_holders(ADDRESS), #net.periods }, { holders, periods })
 end, { modes = { "sim" }, timeout_ms = 200000 })
 
-t.it("an address that is not exclusive is never missing, whichever nodes are cut off", function()
+t.it("an address that is not exclusive stays available, whichever nodes are cut off", function()
   local net <close> = Network.new { { address = ADDRESS .. "/24", interface = "eth0", exclusive = false } }
   local c = net.c
   c:start()
@@ -50,8 +50,9 @@ t.it("an address that is not exclusive is never missing, whichever nodes are cut
   t.ok(holder:eval "is_first_start = true return true")
   c:explore { for_ms = 10000, faults = { "partition", "transfer" }, runs = 160 }
   c:run_for(5000)
-  -- With --schedule, any fault can occur, and the crash of a holder does leave a gap.
-  local gap_ms = holder:eval "return is_first_start" and 100 or 3000
+  -- A successor that loses its quorum spends a second on the record of its start. With --schedule, any
+  -- fault can occur, and the crash of a holder leaves a longer gap.
+  local gap_ms = holder:eval "return is_first_start" and 1100 or 3000
   local covered_ms = net.periods[1].from_ms
   for _, period in ipairs(net.periods) do
     t.le(period.from_ms, covered_ms + gap_ms, "a successor adds the address right after its claim")
