@@ -96,6 +96,7 @@ t.describe("a kind", function()
     local c = t.cluster { scripts = { "bundled:tasks" }, config = { kinds = { a = kind } } }
     c:program("a", behavior or { run_ms = 10, code = 1 })
     c:program("good", { run_ms = 10 })
+    c:set_wall(nil, cron.time "2024-01-01 12:00") -- Each node judges by its own clock.
     tasks.start(c)
     tasks.submit_copies(c, count, { kind = "a" })
     return c
@@ -142,7 +143,26 @@ t.describe("a kind", function()
     local c <close> = start({ overdue_ms = 10000 }, nil, 0)
     tasks.wait(c, tasks.submit(c, { kind = "a", argv = { "good" } }), "done")
     tasks.submit(c, { kind = "a" })
-    t.eq({ severity(c, OVERDUE, 8000) or "none", severity(c, OVERDUE, 6000) }, { "none", "error" })
+    t.eq({ severity(c, OVERDUE, 8000) or "none", severity(c, OVERDUE, 8000) }, { "none", "error" })
+  end)
+
+  it("is an error although one attempt hangs, until its failed tasks are purged", function()
+    local c <close> = start({}, nil, 5)
+    c:program "hangs"
+    tasks.submit(c, { kind = "a", argv = { "hangs" } })
+    t.eq(severity(c, OVERDUE, 35000), "error")
+    t.ok(tasks.command(c, "purge", { kind = "a", state = "failed" }))
+    t.eq(severity(c, OVERDUE, 2000), nil)
+  end)
+
+  it("of long tasks is no error while some of them fail early", function()
+    local c <close> = start({}, nil, 0)
+    c:program("long", { run_ms = 60000 })
+    tasks.submit(c, { kind = "a", argv = { "long" } })
+    c:run_for(61000)
+    tasks.submit(c, { kind = "a", argv = { "long" } })
+    tasks.submit_copies(c, 5, { kind = "a" })
+    t.eq(severity(c, OVERDUE, 50000), nil)
   end)
 
   it("whose long tasks are retried after a crash is no error", function()
@@ -160,7 +180,7 @@ t.describe("a kind", function()
       t.eq(severity(c, OVERDUE, 70000), nil)
       local kinds = { a = { argv = { "a" }, concurrency = 1, overdue_ms = 80000 } }
       for id = 1, 3 do t.ok(c:reload(id, { scripts = { "bundled:tasks" }, config = { kinds = kinds } })) end
-      t.eq({ severity(c, OVERDUE, 2000) or "none", severity(c, OVERDUE, 12000) }, { "none", "error" })
+      t.eq({ severity(c, OVERDUE, 2000) or "none", severity(c, OVERDUE, 14000) }, { "none", "error" })
     end)
   end
 end)

@@ -391,6 +391,49 @@ t.describe("placement", function()
     t.eq(settle(c, "a").counts, { ok = 1 })
   end)
 
+  it("uses all hosts for last retries after a failure that was common to them [slow]", function()
+    local c <close> = start { kinds = { a = { retries = 1, retry_ms = 5000 } } }
+    c:program("a", { run_ms = 10, code = 1 })
+    submit(c, "a", 36)
+    c:run_for(2000)
+    c:program("a", { run_ms = 10 })
+    tasks.wait(c, tasks.submit(c, { kind = "a" }), "done")
+    c:program("a", {})
+    c:run_for(40000)
+    t.eq(record(c, "a").running, 12)
+  end)
+
+  it("keeps a last retry from a failing host while a working one is stalled [slow]", function()
+    local c <close> = start { kinds = { a = { retries = 1, retry_ms = 2000 } } }
+    local leader = c:wait_leader().id
+    local stalled = leader % 3 + 1
+    break_hosts(c, "a", { [leader] = true })
+    tasks.submit_copies(c, 2, { kind = "a", nodes = { "n" .. leader }, retries = 0 })
+    c:run_for(500)
+    c:pause(stalled)
+    local id = tasks.submit(c, { kind = "a", nodes = { "n" .. leader, "n" .. stalled } })
+    c:run_until(function() return count_starts(c, "a")[leader] == 3 end, 5000, "the first attempt")
+    c:resume(stalled)
+    c:run_for(1700)
+    c:pause(stalled)
+    c:run_for(1900)
+    c:resume(stalled)
+    tasks.wait(c, id, "done")
+  end)
+
+  it("keeps avoiding a broken host after one bad task has failed everywhere [slow]", function()
+    local c <close> = start { kinds = { a = {} } }
+    break_hosts(c, "a", { true })
+    for _ = 1, 3 do
+      tasks.submit(c, { kind = "a", nodes = { "n1" } })
+      tasks.wait(c, tasks.submit(c, { kind = "a", nodes = { "n2" } }), "done")
+    end
+    c:program("bad", { run_ms = 10, code = 1 })
+    tasks.submit(c, { kind = "a", argv = { "bad" }, nodes = { "n2" }, retries = 3 })
+    settle(c, "a")
+    t.match(problems(c), "keep failing on n1 and")
+  end)
+
   it("neither throttles nor blames a host for a burst of bad tasks [slow]", function()
     local c <close> = start { kinds = { a = {} } }
     c:program("a", { run_ms = 10, code = 1 })

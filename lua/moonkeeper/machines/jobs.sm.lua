@@ -477,21 +477,26 @@ local function blame_node(c, id, run)
   streak.runs, streak.last_successes = (streak.runs or 0) + 1, successes
 end
 
--- If a failing node recovers, the cause may have been common to all nodes.
+-- If a node recovers after different runs have failed there, the cause may have been common to all nodes.
+-- Only those that have also failed between successes remain suspect.
 local function clear_node(kind, node)
-  if kind.failing[node].count >= kind.policy.failing_after then
-    for _, streak in pairs(kind.failing) do streak.runs = nil end
+  local is_common = (kind.failing[node].runs or 0) >= kind.policy.failing_after
+  for other, streak in pairs(is_common and kind.failing or {}) do
+    streak.runs = nil
+    kind.failing[other] = streak.last_successes > (streak.first_successes or math.huge) and streak or nil
   end
   kind.failing[node] = nil
 end
 
 -- Extends a kind's outage, which describes its failed attempts since the last success. It has an `id` while
 -- they all belong to one run, and `is_isolated` if the kind has succeeded since that run was submitted.
+-- `count` excludes the attempts that have lost their node.
 local function count_failure(c, id, run)
   local kind = kind_of(c, run)
   local outage = kind.outage
     or { id = id, first_ms = c.now_ms, is_isolated = (kind.succeeded_ms or 0) > run.submitted_ms }
   if outage.id ~= id then outage.id, outage.is_isolated = nil, nil end
+  if kind.failure.outcome ~= "interrupted" then outage.count = (outage.count or 0) + 1 end
   kind.outage, outage.last_ms, kind.failed_attempts = outage, c.now_ms, (kind.failed_attempts or 0) + 1
 end
 
@@ -534,6 +539,7 @@ local function conclude(c, id, run, result)
   local delay_ms
   if outcome == "ok" then
     kind.succeeded_ms, kind.succeeded_on, kind.failure, kind.outage = c.wall_ms, run.node, nil, nil
+    kind.success_ms = run.duration_ms
     if kind.failing[run.node] then clear_node(kind, run.node) end
   elseif run.stop then
     outcome, run.error = run.stop.outcome, run.stop.reason
@@ -1012,8 +1018,14 @@ local function operation(verb, act)
   end)
 end
 
+-- An outage ends when an operator disposes of the run that has failed last.
+local function dismiss(kind, id)
+  if kind.failure and kind.failure.id == id then kind.outage = nil end
+end
+
 local function cancel(c, id, run, user)
   if run.shelf then return false end
+  dismiss(kind_of(c, run), id)
   run.canceled_by = user
   stop(c, id, run, "canceled", "canceled by " .. user)
 end
@@ -1029,6 +1041,7 @@ end
 
 local function purge(c, id, run, user)
   if run.state == "running" then return false end
+  dismiss(kind_of(c, run), id)
   cancel(c, id, run, user)
   delete(c, id, run)
   if run.attempt > 0 then kind_of(c, run).purge_index = c.meta.index end -- The nodes delete its output.

@@ -64,6 +64,7 @@ end
 local function run_program(self, input)
   local options, spec = self.options, setmetatable({ argv = input.argv }, { __index = self.definition })
   local values, env = options.prepare(self.run, input.args)
+  input.args = nil -- As tables, they can take 50 times the size of their JSON.
   env.MOONKEEPER_FENCE = tostring(self.run.token)
   self.is_spawning, self.started_ms = true, core.now_ms()
   local give_up_ms = self.started_ms + SLOT_MS

@@ -32,7 +32,7 @@ end
 --- unless an attempt is clearly outlasting those failures. `kind` is a record or a class.
 function Placement.is_broken(kind, policy, node)
   local streak, witness = kind.failing[node] or NONE, kind.failing[kind.succeeded_on] or NONE
-  if (streak.runs or 0) < policy.failing_after or (witness.count or 0) >= FAILING_AFTER then return false end
+  if (streak.runs or 0) < policy.failing_after or (witness.runs or 0) >= FAILING_AFTER then return false end
   local probed_ms = streak.probe_ms and core.cluster_time_ms() - streak.probe_ms or 0
   return streak.last_successes > streak.first_successes and probed_ms < 2 * streak.longest_ms + PROBE_MIN_MS
 end
@@ -41,6 +41,7 @@ function Placement.new()
   return setmetatable({
     offline = {}, -- set of node IDs; unlike in the member list, a node whose state is unknown is online
     absent = {}, -- by node, the version of its worker record when it was passed over
+    passed_ms = -math.huge, -- when that last happened
     waits = {}, -- by class, { rank, rival, rival_ms, passed }
   }, Placement)
 end
@@ -93,6 +94,9 @@ local function find_candidates(self, class, definition, wait)
       if can_probe and is_probe_due(streak) then probe = worker end
     end
   end
+  if class.is_last and lowest >= TIER_FAILING and core.now_ms() - self.passed_ms < AVOID_MS then
+    candidates, self.is_deferring = NONE, true -- The node that was passed over may merely be stalled.
+  end
   -- A run that has already failed is not put at risk again, unless it has waited and has a further retry.
   return candidates, not class.is_last and not avoid[1] and probe
 end
@@ -121,7 +125,7 @@ local function supervise(self, wait, worker)
   if not rival then return end
   self.is_deferring = true
   if core.now_ms() - wait.rival_ms < PATIENCE_MS then return end
-  wait.passed[rival], self.absent[rival] = true, worker.version
+  wait.passed[rival], self.absent[rival], self.passed_ms = true, worker.version, core.now_ms()
 end
 
 --- Distributes the runs of a class, and returns this node's share of at most count_max. Classes must be

@@ -77,8 +77,8 @@ local function describe_exit(run)
   return run.error or program.describe_exit(run) or "no reason was recorded"
 end
 
--- Time counts only up to the last failure while an attempt may still succeed. By default, it also does after
--- a single bad task, unless the kind has never worked.
+-- Time counts only up to the last failure while an attempt may still succeed; after many failures, that is
+-- for twice the duration of the last success. The same applies after a single bad task, by default.
 local function is_failing(kind)
   local outage, failure = kind.record.outage, kind.record.failure or {}
   if not outage then return false end
@@ -86,7 +86,11 @@ local function is_failing(kind)
   if outage.last_ms - outage.first_ms >= limit_ms then return kind.is_overdue(0) end
   local has_worked = kind.record.succeeded_ms or kind.name == NO_KIND
   local is_bad_task = outage.id and not failure.is_retrying and has_worked and not kind.overdue_ms
-  if kind.record.running > 0 or is_bad_task then return false end
+  if is_bad_task then return false end
+  if kind.record.running > 0 then
+    if (outage.count or 0) < kind.record.policy.failing_after then return false end
+    limit_ms = math.max(limit_ms, 2 * (kind.record.success_ms or 0))
+  end
   return kind.is_overdue(outage.first_ms + limit_ms - core.cluster_time_ms())
 end
 
