@@ -465,6 +465,18 @@ t.describe("placement", function()
   end)
 end)
 
+it("running programs do not keep their decoded arguments in the app's memory [slow]", function()
+  local c <close> = start({ slots = 64, kinds = { a = {} } }, 1)
+  c:program "a"
+  t.ok(c:node(1):eval [[
+    local points = {}
+    for i = 1, 20000 do points[i] = { 1, 2 } end
+    for _ = 1, 64 do assert(mk.job.queue("tasks"):submit("a", points)) end
+    return true]])
+  c:run_for(5000)
+  t.eq({ #c:programs "a", record(c, "a").running }, { 64, 64 })
+end)
+
 t.describe("a cron run", function()
   local function request(c)
     t.ok(c:propose("mk.jobs", "submit", { queue = "cron", kind = "job", slot = "now" }))
