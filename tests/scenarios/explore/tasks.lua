@@ -122,7 +122,7 @@ t.describe("tasks", function()
     local c <close> = tasks.cluster(mode, { slots = 1 })
     c:program("long", { run_ms = 45000, faults = {} })
     tasks.start(c)
-    tasks.submit_copies(c, 2, { argv = { "long" } })
+    tasks.submit_copies(c, 2, { argv = { "long" }, retries = 1 })
     tasks.submit_copies(c, 20, { argv = { "works" }, retries = 1 })
     c:explore { for_ms = 60000, max_faults = 1, runs = 16, faults = { "host_error" } }
     c:run_until(function()
