@@ -280,7 +280,8 @@ end
 --- may send notifications on behalf of another process; see sd_pid_notify(3).
 function systemd.extend_lease(pid, lifetime_ms)
   local argv = { "systemd-notify", "--pid=" .. pid, "WATCHDOG_USEC=" .. 1000 * lifetime_ms }
-  return run("`systemd-notify`", argv, { user = USER, env = NOTIFY_ENV })
+  return run("`systemd-notify`", argv,
+    { user = USER, env = NOTIFY_ENV, timeout_ms = math.max(SHOW_TIMEOUT_MS, lifetime_ms) })
 end
 
 --- Returns a function like extend_lease() that uses a service.coprocess.

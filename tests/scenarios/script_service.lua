@@ -182,6 +182,13 @@ t.it("without a check, a holder notices within 5 s that a unit is stuck in its s
   hosts:wait_running(2, PARTS, 5000)
 end)
 
+t.it("a service moves if systemd-notify hangs during its start", function()
+  local hosts <close>, c = new(web())
+  c:program("systemd-notify", { node = 1, run_ms = math.huge })
+  c:start()
+  hosts:wait_running(2, PARTS, 8000)
+end)
+
 t.it("one failed check does not move a service, and a slow start is not a failure", function()
   local hosts <close>, c, net = new(web { check = { http = "http://service/" }, start_ms = 8000 })
   hosts.sick = 1
