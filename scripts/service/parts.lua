@@ -9,6 +9,7 @@ local systemd = require "service.systemd"
 local RETRY_MIN_MS, RETRY_MAX_MS = 50, 1000
 local READ_MS, ASK_MS, ASK_INTERVAL_MS = 200, 250, 100
 local TIMEOUTS_MAX = 4 -- unanswered inquiries after which a node that has never answered is ignored
+local OBSERVE_MS = 2000 -- interval at which units are observed while they stop
 local ROLLOUT_MS = 10000 -- time for a rollout to reach the other nodes
 
 local parts = { UNIT_LOCKS = "lock/singleton/unit/" } -- mk.job.quorum_guard waits for these keys.
@@ -119,9 +120,31 @@ function parts.remove_stale_address(vip, group)
   return interface.remove(vip)
 end
 
+local function is_any_running(states)
+  for _, state in ipairs(states) do
+    if systemd.is_running(state) then return true end
+  end
+  return systemd.is_running(states.lease)
+end
+
+-- The next holder may be waiting, so a command that hangs gets no more time once the units have stopped.
+local function stop_gracefully(group)
+  local stop = mk.task.spawn(systemd.stop, group, group.stop_ms)
+  local observer = mk.task.spawn(function()
+    repeat
+      mk.task.sleep(OBSERVE_MS)
+      local states = systemd.observe(group)
+    until states and not is_any_running(states)
+    stop:cancel "the units have stopped"
+  end)
+  stop:wait()
+  observer:cancel()
+  return stop:join()
+end
+
 --- Stops units that run without a lease, and kills them after stop_ms if their `states` are known.
 function parts.stop_units(group, states)
-  if systemd.stop(group, group.stop_ms) then return true end
+  if stop_gracefully(group) then return true end
   if states then systemd.kill(group, states) end
   return systemd.stop(group, systemd.KILL_MS)
 end
@@ -135,9 +158,7 @@ function parts.stop_leftover_units(group)
   if conflict then return nil, conflict end
   local states, err = systemd.observe(group)
   if not states then return nil, err end
-  local has_leftovers = systemd.is_running(states.lease)
-  for _, state in ipairs(states) do has_leftovers = has_leftovers or systemd.is_running(state) end
-  if not has_leftovers then return true end
+  if not is_any_running(states) then return true end
   mk.log.warn("service: stopping leftover units", { service = group.name })
   return parts.stop_units(group, states)
 end

@@ -294,6 +294,15 @@ for _, stop_ms in ipairs { 2000, 120000 } do
   end, LONG)
 end
 
+t.it("a command that hangs does not delay the start once the leftovers have stopped", function()
+  local hosts <close>, c = new(web())
+  hosts:start_unit(3, UNIT)
+  hosts:stop_unit(3, UNIT, 3000)
+  c:inject { fault = "host_hang", subject = "Stop the units", point = "before", for_ms = 60000 }
+  c:start()
+  hosts:wait_running(1, PARTS, 10000)
+end)
+
 t.it("a leftover that cannot be stopped and ignored watchdog timers are reported", function()
   local hosts <close>, c, net = new(web())
   hosts:start_unit(2, MOUNT)
