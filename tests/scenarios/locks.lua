@@ -317,6 +317,27 @@ t.describe("locks", function()
     t.eq(code, "outcome_unknown", "the timeout expires after the lease is granted, before the lock request")
   end, { seeds = 5, modes = { "sim" } })
 
+  t.it("a pause during a release is not reported as a task that does not stop", function()
+    local c <close> = t.cluster { n = 1 }
+    c:start()
+    for turns = 0, 5 do
+      local node = c:wait_leader()
+      local pause = c:inject { fault = "pause", subject = "^trigger$", point = "before", for_ms = 6000 }
+      node:eval(([[ local finished = mk.task.event()
+        mk.task.spawn_daemon(mk.lock.with, "l", function() finished:set() end)
+        mk.task.spawn_daemon(function()
+          finished:wait()
+          for _ = 1, %d do mk.task.sleep(0) end
+          for _ = 1, 20000 do end -- ends the run of the script thread after this turn
+          mk.kv.set("trigger", true)
+        end)
+        return true ]]):format(turns))
+      pause:wait()
+      c:run_for(500)
+    end
+    t.eq(c:events { name = "error" }, {})
+  end, { modes = { "sim" } })
+
   t.it("wait_end returns when an abandoned lease expires", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:start()

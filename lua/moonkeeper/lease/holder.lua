@@ -30,26 +30,32 @@ function holder.cancel(lease)
   lease.work:cancel(lease.stop_error.message)
 end
 
--- Waits until remaining_ms() reaches zero. The function is called again whenever the lease changes.
+-- Waits until remaining_ms() reaches zero. The function is called again whenever the lease changes. Returns
+-- false if the work has finished first.
 local function wait_while_valid(lease, remaining_ms)
-  while true do
+  while not lease.is_work_finished do
     lease.changed:clear()
     local wait_ms = lease:valid() and remaining_ms() or 0
-    if wait_ms <= 0 then return end
+    if wait_ms <= 0 then return true end
     lease.changed:wait(wait_ms)
   end
+  return false
 end
 
 local function guard(lease)
-  wait_while_valid(lease, function()
+  local is_due = wait_while_valid(lease, function()
     if lease.stop_error then return 0 end
     return lease:deadline_ms() - budget.grace_ms(lease, lease.cleanup_ms) - core.now_ms()
   end)
+  if not is_due then return end
   holder.cancel(lease)
   if not lease.grace_ms then return end
   -- Each renewal moves the deadline, so it cuts the grace period short only if the renewals fail.
   local kill_ms = core.now_ms() + lease.grace_ms
-  wait_while_valid(lease, function() return math.min(kill_ms, lease:deadline_ms()) - core.now_ms() end)
+  is_due = wait_while_valid(lease, function()
+    return math.min(kill_ms, lease:deadline_ms()) - core.now_ms()
+  end)
+  if not is_due then return end
   lease:finish()
   core.set_expiry(lease.work, 0)
 end
@@ -70,7 +76,9 @@ end
 local function release(lease)
   local guard_task = core.spawn(guard, lease)
   core.wait_task(lease.work)
-  guard_task:cancel("work finished")
+  -- A canceled guard would be reported as overdue if the node were paused before the guard's next turn.
+  lease.is_work_finished = true
+  lease.changed:set()
   stop_if_expired(lease)
   local _, inner = next(lease.inner)
   while inner do
@@ -91,6 +99,7 @@ local function release(lease)
   running[lease.id] = nil
   if lease.outer then lease.outer.inner[lease.id] = nil end
   lease.released:set()
+  core.wait_task(guard_task) -- Returning would cancel it.
 end
 
 local function work(lease, fn, ...)
