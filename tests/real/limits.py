@@ -61,7 +61,7 @@ class Limits(unittest.TestCase):
             self.connect(self.token)
         extra = self.connect()
         self.assert_fails("busy", extra.call, "login", self.token)
-        self.assert_fails("denied", extra.call, "members")
+        self.assert_fails("busy", extra.call, "members")
         for _ in range(CONNECTIONS):
             self.connect()
         self.connect(self.admin).call("members")

@@ -397,7 +397,7 @@ static void conversions_are_bounded_by_memory(void **state)
     expect_killed("local t = 0 for _ = 1, 20 do t = { t, t } end mk.msgpack.encode(t)",
                   "the value is too large");
     expect_killed("assert(require 'moonkeeper.core'.json.decode_request('[' .. ('0,'):rep(70000)))",
-                  "more than 65536 values");
+                  "more than 65792 values");
 }
 
 static void repeated_errors_are_rate_limited_in_the_log(void **state)
