@@ -36,7 +36,11 @@ end, { timeout_ms = 200000 })
 
 t.it("the console cannot fail an app", function()
   local c <close> = start { way = "writing" }
-  for _ = 1, 4 do c:node(1):call("app_console", "n1", "spinner", "while true do end") end
+  for _ = 1, 4 do
+    local reply = t.ok(c:node(1):eval [[
+      return require("moonkeeper.core").request("app_console", "n1", "spinner", "while true do end", 5000)]])
+    t.match(reply.error, "CPU time limit")
+  end
   c:run_for(2000)
   t.eq(generation(c), 1)
 end)
