@@ -106,7 +106,7 @@ add("concurrent_file_writes", "pending file operations",
 add("abandoned_file_writes", "app_limit", """local data = ("x"):rep(1 << 20)
     times(100, function() while true do task.with_timeout(1, mk.fs.write, "DIRECTORY/faulty", data) task.sleep(5) end end)""")
 add("hanging_handler", "running handlers", """mk.cluster.handle("hang", function() task.sleep(1e9) end)
-    times(2000, function() mk.cluster.call(mk.info().id, "hang", nil, 1e6) end)""", is_sample=True)
+    times(2000, function() while true do mk.cluster.call(mk.info().id, "hang", nil, 1e6) task.sleep(500) end end)""", is_sample=True)
 add("logging_loop", "log lines", 'while true do mk.log.info "waiting" task.checkpoint() end', is_sample=True)
 add("printing_large_values", "log lines", 'while true do print(("x"):rep(1e5)) task.sleep(1) end')
 add("error_storm", "script_error", 'while true do times(100, function() error "again" end) task.sleep(1) end')
