@@ -8,6 +8,7 @@
 local main, list_files, is_strict = ...
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.names"
+local removed = is_strict and require "moonkeeper.removed"
 local walk = require "moonkeeper.lint.walker"
 local signatures = is_strict and require "moonkeeper.lint.signatures"
 
@@ -30,9 +31,9 @@ local mistakes -- { at, message } for the current walk
 local protected_calls = 0 -- number of enclosing calls of pcall
 
 -- Under pcall, a script may be probing for a feature of another release. Such a name is reported only if it
--- resembles a known name.
+-- resembles a known name or, in the strict check, has been removed.
 local function report(at, message)
-  if protected_calls == 0 or message:find("did you mean", 1, true) then
+  if protected_calls == 0 or message:find "did you mean" or is_strict and message:find "was removed" then
     mistakes[#mistakes + 1] = { at = at, message = message }
   end
 end
@@ -48,6 +49,7 @@ end
 local function index_object(class, name, at)
   local path = class .. ":" .. name
   if signatures[path] then return { path = path } end
+  if removed.explain(path) then return report(at, removed.explain(path)) end
   local methods = {}
   for other in pairs(signatures) do
     if other:sub(1, #class + 1) == class .. ":" then methods[#methods + 1] = other:sub(#class + 2) end
@@ -106,7 +108,7 @@ function rules.close_call(callee, arguments)
   local signature = find_signature(callee)
   local event = arguments[signature.event]
   local message = event and event.string and core.event_name_error(event.string)
-  if message then report(event.at, message) end
+  if message then report(event.at, removed.explain("event " .. event.string) or message) end
   for position, known in pairs(signature.options or {}) do
     local keys = arguments[position] and arguments[position].keys
     if keys then check_options(callee.path, keys, known, assigned and assigned.fields or {}) end

@@ -387,6 +387,18 @@ class Offline(unittest.TestCase):
         done = self.lint_function("", module="return function() mk.on('comit', print) end")
         self.assertIn("m.lua:2: unknown event 'comit'", done.stderr)
 
+    def test_lint_names_the_replacement_of_a_removed_name(self):
+        for body, remedy in [
+            ("mk.shutdown()", "stop the node's service"),
+            ("pcall(function() mk.shutdown() end)", "stop the node's service"),
+            ("mk.on('gap', print)", "on_gap"),
+            ("mk.job.queue('a'):import {}", "queue:submit"),
+        ]:
+            with self.subTest(body):
+                done = self.lint_function(body)
+                self.assertEqual(done.returncode, ERROR)
+                self.assertRegex(done.stderr, rf"a\.lua:3: .* was removed in release 0\.5; .*{remedy}")
+
     def test_lint_accepts_code_that_resembles_a_misspelling(self):
         for body in [
             "mk.on('my.event', print) mk.on('leader_' .. x, print) mk.on('comm\\105t', print)",
