@@ -28,12 +28,12 @@ local schedule = mk.cron.parse(settings.schedule, { tz = settings.tz })
 local function run(argv, label)
   local result, err = mk.exec.run(argv,
     { timeout_ms = settings.timeout_ms, tail_bytes = OUTPUT_BYTES, net_admin = false })
-  if not result then return nil, ("%s: %s"):format(label, mk.config.redact(label, err)) end
+  if not result then return nil, ("%s: %s"):format(label, mk.unstable.config.redact(label, err)) end
   if result.timed_out then return nil, label .. " timed out" end
   if result.code ~= 0 then
     local output = (result.tail or ""):gsub("%s+$", "")
     local message = ("%s failed (%s)"):format(label, result.code or result.signal)
-    if output ~= "" then message = message .. ": " .. mk.config.redact(label, output) end
+    if output ~= "" then message = message .. ": " .. mk.unstable.config.redact(label, output) end
     return nil, message
   end
   return result.stdout
@@ -51,7 +51,7 @@ local function create_backup()
       argv[#argv + 1] = arg:gsub("%$?{name}", { ["{name}"] = file:match "[^/]*$" })
     end
     local uploaded
-    uploaded, reason = run(argv, mk.config.conceal(settings.argv[1]))
+    uploaded, reason = run(argv, mk.unstable.config.conceal(settings.argv[1]))
     if not uploaded then return nil, reason end
   end
   return file
@@ -65,7 +65,7 @@ local function load_last(lead, now_ms)
   last = last or {}
   if not last.at_ms or last.at_ms > now_ms + POLL_MS then
     last.at_ms = now_ms
-    assert(mk.kv.set(KEY, last, { fence = lead.token, reserve = true }))
+    assert(mk.kv.set(KEY, last, { fence = lead, reserve = true }))
   end
   return last
 end
@@ -81,7 +81,7 @@ local function attempt(lead, last, now_ms)
   else
     last.failed = (last.failed or 0) + 1
   end
-  assert(mk.kv.set(KEY, last, { fence = lead.token, reserve = true }))
+  assert(mk.kv.set(KEY, last, { fence = lead, reserve = true }))
   return file, reason
 end
 

@@ -1,7 +1,7 @@
 -- cron: runs each scheduled job once per slot across the cluster. See scripts/cron.md for settings and
 -- guarantees, and lua/TUTORIAL.md for a simplified implementation.
 --
--- A slot is a point in time at which a job is scheduled to run. Each job is a serial kind of an mk.job.queue,
+-- A slot is a point in time at which a job is scheduled to run. Each job is a serial kind of an mk.queue,
 -- which places, executes, retries and records its runs. This script decides which slots become runs.
 --
 --   cron.scheduler   submits the due slots of each job, on the leader
@@ -21,10 +21,10 @@ local Scheduler = require "cron.scheduler"
 local OUTPUT_BYTES = 1024
 local RETURN_MS = 300000 -- time by which a node may start later than the others
 
-local setting = mk.job.setting
+local setting = mk.unstable.job.setting
 
 -- The settings that the queue takes as they are.
-local queue_fields = mk.job.fields {
+local queue_fields = mk.unstable.job.fields {
   argv = { type = "table", min = 1, items = { type = "string" } },
   timeout_ms = setting "timeout_ms",
   overdue_ms = setting "overdue_ms",
@@ -78,7 +78,7 @@ local settings = mk.config.declare({
 }, { local_settings = { "jobs.*.argv", "jobs.*.env", "jobs.*.cwd", "jobs.*.timeout_ms", "jobs.*.stop_ms",
   "concurrency", "stop_ms", "finish_ms", "output_bytes", "handlers_dir" } })
 
-local queue = mk.job.queue(settings.prefix)
+local queue = mk.queue(settings.prefix)
 local configured = {} -- the settings of each job, by name
 local scheduler = Scheduler.new(queue, configured)
 
@@ -90,7 +90,7 @@ local function translate(job)
   for name in pairs(queue_fields) do definition[name] = job[name] end
   if job.task then definition.run = delegate(queue, job.task) end
   if job.handler then
-    local fn, err = mk.job.load_handler(job.handler, settings.handlers_dir)
+    local fn, err = mk.unstable.job.load_handler(job.handler, settings.handlers_dir)
     definition.run = fn or error(("config: job %s: %s"):format(job.name, err), 0)
   end
   return definition
@@ -120,11 +120,7 @@ local function apply(new)
     if i % 100 == 0 then mk.task.checkpoint() end
   end
   queue:configure { slots = new.concurrency, stop_ms = new.stop_ms, finish_ms = new.finish_ms,
-    history_bytes = new.history_bytes, tail_bytes = OUTPUT_BYTES, prepare = prepare,
-    output_bytes = new.output_bytes,
-    patience_ms = patience_ms, describe = function(run) return "cron job " .. run.kind end,
-    on_result = monitor.on_result, old_keys = { "jobs", "runs", "requests" },
-    examine = function(kind) return monitor.examine(kind, configured[kind.name]) end }
+    history_bytes = new.history_bytes, tail_bytes = OUTPUT_BYTES, output_bytes = new.output_bytes }
   for name in pairs(configured) do
     if not wanted[name] then configured[name], definitions[name] = nil, false end
   end
@@ -132,6 +128,12 @@ local function apply(new)
   queue:define(definitions)
 end
 
+mk.unstable.queue.set_hooks(queue, {
+  prepare = prepare, patience_ms = patience_ms, on_result = monitor.on_result,
+  describe = function(run) return "cron job " .. run.kind end,
+  examine = function(kind) return monitor.examine(kind, configured[kind.name]) end,
+  old_keys = { "jobs", "runs", "requests" },
+})
 apply(settings)
 mk.config.on_change(function(new)
   if new.prefix ~= settings.prefix or new.handlers_dir ~= settings.handlers_dir then return false end
@@ -140,7 +142,7 @@ end)
 
 -- The arguments of a job can contain secrets, so they are not stored in the queue. The dashboard finds this
 -- app by its prefix and asks for them.
-mk.health.publish("cron", { prefix = settings.prefix })
+mk.unstable.health.publish("cron", { prefix = settings.prefix })
 mk.command("argv", function(names)
   local rows = mk.array {}
   for i, name in ipairs(names) do rows[i] = { job = name, argv = (configured[name] or {}).argv } end
@@ -148,7 +150,7 @@ mk.command("argv", function(names)
 end, { help = "Show the programs of jobs", arguments = "JOB...", read_only = true,
   columns = { "job", "argv" } })
 
-queue:watch(function(name) scheduler:notify(name) end)
+mk.unstable.queue.watch(queue, function(name) scheduler:notify(name) end)
 clock.start()
 
 mk.while_leader("cron", function(lead)

@@ -29,7 +29,7 @@ local function run_step(lead)
   mk.log.info("job: running step " .. step)
   local result, exec_err = mk.exec.run { "sleep", "2" }
   if not result then return nil, exec_err end
-  return mk.kv.set(PROGRESS, { step = step, node = mk.info().id }, { fence = lead.token })
+  return mk.kv.set(PROGRESS, { step = step, node = mk.info().id }, { fence = lead })
 end
 
 -- The job starts when the leader is ready and is canceled before the leader's lease can expire.

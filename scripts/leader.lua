@@ -8,23 +8,23 @@ local mk = require "moonkeeper"
 mk.config.declare({
   programs = { type = "table", required = true, min = 1, unique = "name", items = {
     type = "table",
-    fields = mk.job.fields({
+    fields = mk.unstable.job.fields({
       name = { type = "string", required = true, max = 56, format = "name" },
-      stop_ms = mk.job.setting "stop_ms",
-      missing_secret = mk.job.setting "missing_secret",
+      stop_ms = mk.unstable.job.setting "stop_ms",
+      missing_secret = mk.unstable.job.setting "missing_secret",
     }, { "argv", "env", "cwd", "stop_signal", "stop_scope" }),
   } },
 }, { local_settings = { "programs.*.argv", "programs.*.env", "programs.*.cwd", "programs.*.stop_ms" } })
 
 -- Raises an error when the program ends, because a function that returned would count as complete.
 local function run(program)
-  local process, err = mk.job.spawn(program)
+  local process, err = mk.unstable.job.spawn(program)
   if not process then
     -- The message may quote the command, which may contain a secret.
-    error(program.missing_secret or mk.config.redact(program.name, err), 0)
+    error(program.missing_secret or mk.unstable.config.redact(program.name, err), 0)
   end
   local status = process:wait()
-  error(("%s %s"):format(program.name, mk.job.describe_exit(status)), 0)
+  error(("%s %s"):format(program.name, mk.unstable.job.describe_exit(status)), 0)
 end
 
 -- A deployment starts and stops only the programs whose settings have changed.

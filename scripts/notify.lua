@@ -110,7 +110,7 @@ function Sender:deliver(item)
   local accepted, reason, after_ms, is_permanent = receiver.send(settings, event, self.lead.token)
   accepted_here[event.id] = accepted or nil
   if accepted and is_saved then mk.emit("notify.accepted", { prefix = settings.prefix, id = event.id }) end
-  self.lead:check()
+  mk.unstable.lead.check(self.lead)
   if accepted then
     self:mark_accepted(item)
     return 0
@@ -166,7 +166,7 @@ end
 
 mk.while_leader("notify", function(lead)
   if settings.prefix ~= "notify" then assert(mk.kv.protect(settings.prefix .. "/")) end
-  lead:spawn(rejected.monitor, rejected)
+  mk.task.spawn(rejected.monitor, rejected)
   if not settings.events[1] then return end
   local changed = mk.task.event()
   local sender = setmetatable({ lead = lead, outbox = outbox.new(lead, settings, keys),
@@ -176,7 +176,7 @@ mk.while_leader("notify", function(lead)
   sender.outbox:barrier()
   sender.backoff = backoff.new(lead, settings, keys.attempt, saved.process)
   mk.task.defer(function() sender.backoff:close() end)
-  lead:spawn(function()
+  mk.task.spawn(function()
     sender.outbox:follow(changed, function()
       for id in pairs(accepted_here) do
         if not sender.outbox:is_pending(id) then accepted_here[id] = nil end

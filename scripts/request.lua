@@ -118,7 +118,7 @@ if settings.keep then
     while true do
       local ops, count = plan_trim()
       for i = 1, count, BATCH do
-        mk.kv.txn(table.move(ops, i, math.min(i + BATCH - 1, count), 1, {}), { fence = lead.token })
+        mk.kv.txn(table.move(ops, i, math.min(i + BATCH - 1, count), 1, {}), { fence = lead })
       end
       mk.task.sleep(10000)
     end

@@ -24,7 +24,7 @@ local systemd = require "service.systemd"
 
 local KIND = { name = "service", has_units = true }
 
-local check_account = mk.job.fields({}, { "user" }).user.check
+local check_account = mk.unstable.job.fields({}, { "user" }).user.check
 
 local function check_parts(entry)
   if not entry.addresses and not entry.units then return "must have addresses, units or both" end

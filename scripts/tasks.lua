@@ -1,17 +1,17 @@
 -- tasks: a queue of programs and Lua functions that is defined by settings. See scripts/tasks.md.
 --
--- mk.job.queue does the work. This script translates the settings. The `moonkeeper tasks` subcommands,
+-- mk.queue does the work. This script translates the settings. The `moonkeeper tasks` subcommands,
 -- which run in the client, are in tasks.commands.
 local mk = require "moonkeeper"
 
-local setting = mk.job.setting
+local setting = mk.unstable.job.setting
 
 local NO_KIND = "(none)"
 local SHARED_WITH_QUEUE = { "stop_ms", "finish_ms", "move_after_ms", "history", "history_bytes",
   "failed_history", "failed_history_bytes", "output_bytes" }
 local NOT_MOVED = { removed = "delete it, because running tasks are no longer moved to balance load" }
 
-local kind_fields = mk.job.fields {
+local kind_fields = mk.unstable.job.fields {
   argv = { type = "table", min = 1, items = { type = "string" } },
   handler = { type = "string" },
   retry_ms = setting("retry_ms", nil),
@@ -49,7 +49,7 @@ for _, name in ipairs(SHARED_WITH_QUEUE) do schema[name] = schema[name] or setti
 local settings = mk.config.declare(schema, { local_settings = { "kinds.*.argv", "kinds.*.env", "kinds.*.cwd",
   "kinds.*.timeout_ms", "kinds.*.stop_ms", "slots", "nodes.*.slots", "stop_ms", "finish_ms", "output_bytes",
   "handlers_dir" } })
-local queue = mk.job.queue(settings.prefix)
+local queue = mk.queue(settings.prefix)
 local definitions = {} -- by kind; false for a removed one
 
 -- Returns the definition for the settings of a kind. Raises an error if they are invalid.
@@ -63,7 +63,7 @@ local function translate(new, name, kind)
   local definition = {}
   for field, value in pairs(kind) do definition[field] = value end
   if kind.handler then
-    local fn, err = mk.job.load_handler(kind.handler, new.handlers_dir)
+    local fn, err = mk.unstable.job.load_handler(kind.handler, new.handlers_dir)
     definition.handler, definition.run = nil, fn or reject(".handler: " .. err)
   end
   return definition
@@ -74,7 +74,7 @@ local function apply(new)
   local wanted = { [NO_KIND] = {} }
   for name, kind in pairs(new.kinds) do wanted[name] = translate(new, name, kind) end
   local node = new.nodes[mk.info().id] or {}
-  local options = { slots = node.slots or new.slots, old_keys = { "task" } }
+  local options = { slots = node.slots or new.slots }
   for _, name in ipairs(SHARED_WITH_QUEUE) do options[name] = new[name] end
   queue:configure(options)
   for _, definition in pairs(wanted) do
@@ -87,6 +87,7 @@ local function apply(new)
   definitions = wanted
 end
 
+mk.unstable.queue.set_hooks(queue, { old_keys = { "task" } })
 apply(settings)
 mk.config.on_change(function(new)
   if new.prefix ~= settings.prefix or new.handlers_dir ~= settings.handlers_dir then return false end

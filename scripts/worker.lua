@@ -9,7 +9,7 @@ local KILL_MS = 1000 -- time for a killed process to exit
 local MOVES_AT_ONCE = { removed = "a worker that fails now moves at once, so delete the setting" }
 
 -- mk.singleton would refuse a shorter lease too, but in terms of its own options.
-local LEASE_RULE = mk.job.setting("lease_ms", mk.lease.scale(4000))
+local LEASE_RULE = mk.unstable.job.setting("lease_ms", mk.lease.scale(4000))
 function LEASE_RULE.check(lease_ms)
   local min_ms = mk.info().election_ms * 4 // 3
   return lease_ms < min_ms and ("must be at least %d, or an election could stop the worker"):format(min_ms)
@@ -19,13 +19,13 @@ local settings = mk.config.declare({
   prefix = { type = "string", min = 1, default = "worker" },
   avoid_ms = { removed = "a node on which a worker has failed comes last for ten minutes" },
   workers = { type = "table", required = true, min = 1, unique = "name", items = {
-    type = "table", fields = mk.job.fields {
+    type = "table", fields = mk.unstable.job.fields {
       name = { type = "string", required = true, max = 56, format = "name" },
       check = probe.RULE, interval_ms = probe.INTERVAL_RULE, fall = probe.FALL_RULE,
       start_ms = { type = "integer", min = 100, default = 10000 },
       lease_ms = LEASE_RULE,
-      stop_ms = mk.job.setting "stop_ms",
-      missing_secret = mk.job.setting "missing_secret",
+      stop_ms = mk.unstable.job.setting "stop_ms",
+      missing_secret = mk.unstable.job.setting "missing_secret",
       sticky = { removed = "every worker is now sticky; to follow the leader, use bundled:leader" },
       fails_trial = { removed = "to deploy a failing worker, use moonkeeper apps deploy --trial 0" },
       give_up_after = MOVES_AT_ONCE, restart_ms = MOVES_AT_ONCE, restart_max_ms = MOVES_AT_ONCE,
@@ -36,43 +36,44 @@ local settings = mk.config.declare({
   "workers.*.check.http", "workers.*.check.argv" } })
 
 -- The worker is starting until its check passes, which must happen within start_ms.
-local function watch(worker, held)
+local function watch(worker, singleton)
   local ready_ms, failures = mk.time.now_ms() + worker.start_ms, 0
   while true do
     local next_ms = mk.time.now_ms() + worker.interval_ms
     local failure = probe.find_failure(worker)
     if not failure then
-      if ready_ms then held:set_starting(false) end
+      if ready_ms then singleton:set_starting(false) end
       ready_ms, failures = nil, 0
     elseif not ready_ms then
       failures = failures + 1
-      if failures >= worker.fall then return held:fail(failure) end
+      if failures >= worker.fall then return singleton:fail(failure) end
     elseif mk.time.now_ms() >= ready_ms then
-      return held:fail(failure .. " (raise start_ms if the worker needs longer to warm up)")
+      return singleton:fail(failure .. " (raise start_ms if the worker needs longer to warm up)")
     else
-      held:set_starting(true, failure)
+      singleton:set_starting(true, failure)
     end
     mk.task.sleep(math.max(0, next_ms - mk.time.now_ms()))
   end
 end
 
-local function run(worker, held)
-  held:set_starting(true, "it is waiting for a process slot")
-  local process, err = mk.job.spawn(worker)
+local function run(worker, singleton)
+  singleton:set_starting(true, "it is waiting for a process slot")
+  local process, err = mk.unstable.job.spawn(worker)
   if not process then
-    return held:fail(worker.missing_secret or mk.config.redact("worker " .. worker.name, err))
+    return singleton:fail(worker.missing_secret or mk.unstable.config.redact("worker " .. worker.name, err))
   end
-  held:set_pid(process.pid)
-  held:set_starting(worker.check ~= nil)
-  if worker.check then mk.task.spawn(watch, worker, held) end
-  held:fail(mk.job.describe_exit(process:wait()))
+  mk.unstable.singleton.set_pid(singleton, process.pid)
+  singleton:set_starting(worker.check ~= nil)
+  if worker.check then mk.task.spawn(watch, worker, singleton) end
+  singleton:fail(mk.unstable.job.describe_exit(process:wait()))
 end
 
 local function start(worker)
   -- The stop after a failed renewal is part of the lease, and thus of each failover after a host failure.
   local expiry_grace_ms = worker.lease_ms // 4
-  local ttl_ms, renew_ms = mk.job.lease_timing(worker.lease_ms, expiry_grace_ms)
-  return mk.singleton(settings.prefix .. "/" .. worker.name, function(held) run(worker, held) end, {
+  local ttl_ms, renew_ms = mk.unstable.job.lease_timing(worker.lease_ms, expiry_grace_ms)
+  local function work(_, singleton) run(worker, singleton) end
+  return mk.singleton(settings.prefix .. "/" .. worker.name, work, {
     nodes = worker.nodes, labels = worker.labels, user = worker.user, restart_in_place = true,
     ttl_ms = ttl_ms, renew_ms = renew_ms, expiry_grace_ms = expiry_grace_ms,
     grace_ms = worker.stop_ms + KILL_MS, start_ms = worker.start_ms,
@@ -81,6 +82,6 @@ end
 
 mk.config.reconcile("workers", {
   start = start,
-  place = function(singleton, placement) return singleton:place(placement) end,
+  place = mk.unstable.singleton.place,
   stop = function(singleton, is_removed) singleton:stop { will_restart = not is_removed } end,
 })

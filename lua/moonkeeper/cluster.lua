@@ -1,40 +1,31 @@
--- mk.cluster: membership changes and messaging between nodes.
+-- mk.cluster: the members, and calls between nodes.
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.names"
+local nodes = require "moonkeeper.job.nodes"
 
 local cluster = {
   members = core.members,
   handle = core.handle,
 }
 
-local function membership_method(method)
-  return function(id, ...)
-    if type(id) ~= "string" then error("member ID must be a string, got " .. type(id), 2) end
-    local members, err = core.request(method, id, ...)
-    if not members then return nil, err end
-    return true
-  end
+local function check_id(id)
+  if id ~= nil and type(id) ~= "string" then error("member ID must be a string, got " .. type(id), 3) end
 end
 
--- Adds a learner. Start the new node with the same configuration as the other members.
-local add = membership_method "members_add"
-function cluster.add(id, addr)
-  if type(addr) ~= "string" then error("add(id, addr): addr must be a peer address", 2) end
-  return add(id, addr)
+function cluster.labels(id)
+  check_id(id)
+  local is_synced, err = nodes.wait_until_synced()
+  if not is_synced then return nil, err end
+  return nodes.labels(id)
 end
 
-cluster.promote = membership_method "members_promote"
-cluster.remove = membership_method "members_remove"
-
--- Returns the state quota and this node's current quota usage.
-function cluster.quota() return core.request "quota" end
-
-function cluster.status(id)
-  if id ~= nil and type(id) ~= "string" then error("member ID must be a string, got " .. type(id), 2) end
-  return core.request("status", id)
+function cluster.is_eligible(opts, id)
+  names.check_options(opts, { nodes = "table", labels = "table" }, 2)
+  check_id(id)
+  local is_synced, err = nodes.wait_until_synced()
+  if not is_synced then return nil, err end
+  return nodes.is_eligible(opts or {}, id)
 end
-
-function cluster.hooks() return core.request "hooks" end
 
 -- Calls the handler for a topic on the given node and returns its result.
 function cluster.call(id, topic, payload, ms)
@@ -43,8 +34,5 @@ function cluster.call(id, topic, payload, ms)
   end
   return core.cluster_call(id, topic, payload, ms and math.floor(ms))
 end
-
--- Sends a message to the `message` hooks of a node. Delivery is not guaranteed.
-function cluster.send(id, topic, payload) return core.cluster_send(id, topic, payload) end
 
 return cluster

@@ -6,7 +6,7 @@ local reconciler = require "moonkeeper.reconciler"
 local ERRORS_MAX = 10 -- errors reported per validation
 local ITEMS_PER_YIELD = 200 -- A long list must not exhaust the CPU time limit of a task.
 
-local config = { has_secrets = core.has_secrets, redact = core.public_error }
+local config = {}
 
 local may_lack_secret = setmetatable({}, { __mode = "k" }) -- tables whose schema has `missing_secret`
 local sources = {} -- of each string that has come from a reference, also in an earlier configuration

@@ -13,12 +13,4 @@ function cron.parse(spec, opts)
   return core.schedule(spec, opts and opts.tz or "UTC")
 end
 
--- Returns the next scheduled time after after_ms (default: now), in Unix milliseconds.
-function cron.next(spec, after_ms, opts)
-  names.check_options(opts, option_types, 2)
-  local schedule, err = cron.parse(spec, opts)
-  if not schedule then return nil, err end
-  return schedule:next(after_ms)
-end
-
 return cron

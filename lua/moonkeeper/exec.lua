@@ -317,17 +317,8 @@ local function write_input(p, input)
   core.process_close_input(p.handle)
 end
 
--- The first half of exec.run(), for mk.job. Returns the process, or nil and an error.
-function exec.start_run(argv, opts)
-  check_args(argv, opts, 3)
-  if opts.stdin ~= nil and type(opts.stdin) ~= "string" then
-    error("stdin of mk.exec.run must be a string", 3)
-  end
-  return start(argv, opts, { stdout = opts.stdout or "capture", stderr = opts.stderr or "capture" })
-end
-
--- The second half of exec.run(). Returns an mk.RunResult.
-function exec.finish_run(p, opts)
+-- Returns the mk.RunResult of a process once it has exited.
+local function finish_run(p, opts)
   local _ <close> = label_wait(p)
   local result, collected = { timed_out = false, truncated = false }, {}
   for stream, kind in pairs(p.output) do
@@ -354,9 +345,13 @@ end
 -- be started. Output is captured by default.
 function exec.run(argv, opts)
   opts = opts or {}
-  local p, err = exec.start_run(argv, opts)
+  check_args(argv, opts, 2)
+  if opts.stdin ~= nil and type(opts.stdin) ~= "string" then
+    error("stdin of mk.exec.run must be a string", 2)
+  end
+  local p, err = start(argv, opts, { stdout = opts.stdout or "capture", stderr = opts.stderr or "capture" })
   if not p then return nil, err end
-  return exec.finish_run(p, opts)
+  return finish_run(p, opts)
 end
 
 -- Registers a cleanup command for the enclosing lease or leader-only work. Every failure raises an error, so

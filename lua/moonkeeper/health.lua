@@ -13,7 +13,6 @@ local SUMMARY_KEY, SUMMARY_EXAMPLES = "(more)", 3
 
 local health = {
   report = core.health.report, clear = core.health.clear, trial = trial.find, on_trial_end = trial.on_end,
-  is_rejected = trial.is_rejected,
 }
 
 -- These fields of an app's status belong to the runtime.
@@ -24,6 +23,7 @@ local RESERVED_FIELDS = { "anonymous_errors", "app", "drain", "error", "errors",
 local FIELDS_MAX, FIELD_BYTES_MAX = 8, 256 << 10
 local published = {} -- names of the fields
 
+-- Sets a field of the app's entry in the node status, until the app has stopped.
 function health.publish(field, value)
   if type(field) ~= "string" or #field > 31 or not field:find "^%l[%l%d_]*$" or type(value) ~= "table" then
     error("publish(field, value) takes a snake_case name of at most 31 bytes and a table", 2)

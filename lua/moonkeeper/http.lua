@@ -215,12 +215,6 @@ function http.route(method, path, fn, opts)
   return setmetatable({ id = id }, Route)
 end
 
--- Returns the user name for a token, or nil and a "denied" error if the token is invalid.
-function http.user_of(token)
-  if type(token) ~= "string" then error("user_of(token): token must be a string", 2) end
-  return core.request("user_of", token)
-end
-
 http.get = with_method "GET"
 http.post = with_method "POST"
 

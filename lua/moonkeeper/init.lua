@@ -9,28 +9,30 @@ local exec = require "moonkeeper.exec"
 local health = require "moonkeeper.health"
 local history = require "moonkeeper.history"
 local http = require "moonkeeper.http"
-local job = require "moonkeeper.job"
 local json = require "moonkeeper.json"
 local kv = require "moonkeeper.kv"
 local lease = require "moonkeeper.lease"
 local lock = require "moonkeeper.lock"
 local names = require "moonkeeper.names"
 local net = require "moonkeeper.net"
+local nodes = require "moonkeeper.job.nodes"
 local raft = require "moonkeeper.raft"
 local sm = require "moonkeeper.sm"
 local task = require "moonkeeper.task"
 local timer = require "moonkeeper.timer"
+local unstable = require "moonkeeper.unstable"
 local url = require "moonkeeper.url"
 require "moonkeeper.lead"
 
 local mk = {
   on = core.on,
-  hooks = core.hooks,
   emit = core.emit,
   while_leader = core.while_leader,
   info = core.info,
-  health = health,
+  health = { report = health.report, clear = health.clear, monitor = health.monitor, status = health.status,
+    trial = health.trial, on_trial_end = health.on_trial_end },
   history = history,
+  on_drain = nodes.on_drain,
   on_reload = core.on_reload,
   on_remove = exec.on_remove,
   saved = core.saved(),
@@ -43,14 +45,13 @@ local mk = {
   crypto = crypto,
   null = core.null,
   array = core.array,
-  sorted_keys = names.sorted_keys,
   cluster = cluster,
-  config = config,
+  config = { get = config.get, declare = config.declare, on_change = config.on_change,
+    reconcile = config.reconcile },
   cron = cron,
   exec = { spawn = exec.spawn, run = exec.run, defer = exec.defer },
   fs = core.fs,
   http = http,
-  job = job,
   kv = kv,
   lease = lease,
   lock = lock,
@@ -61,14 +62,17 @@ local mk = {
   timer = timer,
   time = { now_ms = core.now_ms, wall_ms = core.wall_ms, cluster_time_ms = core.cluster_time_ms },
   log = {},
+  unstable = unstable,
 }
 
 for _, level in ipairs { "debug", "info", "warn", "error" } do
   mk.log[level] = function(message, fields) core.log(level, message, fields) end
 end
 
--- These two modules are loaded on first use, because most applications do not need them.
+-- These modules are loaded on first use, because most applications do not need them.
 function mk.singleton(name, fn, opts) return require "moonkeeper.singleton"(name, fn, opts) end
+
+function mk.queue(name) return require "moonkeeper.queue"(name) end
 
 function mk.command(name, fn, opts) return require "moonkeeper.command"(name, fn, opts) end
 
@@ -81,6 +85,9 @@ end
 return setmetatable(mk, {
   __index = function(_, name)
     -- mk.saved is nil until the first reload.
-    if name ~= "saved" then names.raise_unknown(mk, "mk", name, 2) end
+    if name == "saved" then return nil end
+    -- The replacement of a removed module depends on the function that the script wants.
+    if require("moonkeeper.removed").is_module(name) then return names.strict({}, "mk." .. name) end
+    names.raise_unknown(mk, "mk", name, 2)
   end,
 })

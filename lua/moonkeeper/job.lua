@@ -1,4 +1,4 @@
--- mk.job: what scripts that run jobs have in common. The bundled cron, worker and tasks scripts and
+-- What scripts that run jobs have in common. The bundled cron, worker and tasks scripts and
 -- mk.singleton are built on it, so each setting has the same meaning everywhere.
 --
 --   job.program      settings of a job's program, starting it, and describing its exit
@@ -15,11 +15,8 @@
 --   job.drain        whether a draining node can be stopped
 --
 -- Work that finishes runs in a queue (moonkeeper.queue). Work that does not is a singleton.
-local accounts = require "moonkeeper.job.accounts"
 local budget = require "moonkeeper.lease.budget"
-local controls = require "moonkeeper.job.controls"
 local core = require "moonkeeper.core"
-local json = require "moonkeeper.json"
 local nodes = require "moonkeeper.job.nodes"
 local program = require "moonkeeper.job.program"
 local retry_while_busy = require "moonkeeper.retry_while_busy"
@@ -27,22 +24,7 @@ local retry_while_busy = require "moonkeeper.retry_while_busy"
 local PROCESS_ID_DIGITS = 16
 local RENEWALS_PER_LEASE = 8
 
-local job = {
-  spawn = program.spawn,
-  run = program.run,
-  describe_exit = program.describe_exit,
-  watch_nodes = nodes.watch,
-  labels = nodes.labels,
-  is_draining = nodes.is_draining,
-  allows = nodes.allows,
-  is_eligible = nodes.is_eligible,
-  node_state = nodes.state,
-  use_account = accounts.use,
-  on_drain = nodes.on_drain,
-  watch_controls = controls.watch,
-  control_key = controls.key,
-  read_control = controls.read,
-}
+local job = {}
 
 local shared_fields = {}
 for _, fields in ipairs { program.FIELDS, nodes.FIELDS } do
@@ -71,7 +53,9 @@ local OPTIONAL_FIELDS = {
   priority = { type = "integer", min = -1000, max = 1000, default = 0 },
   concurrency = { type = "integer", min = 1 },
   max_queued = { type = "integer", min = 1 },
-  missing_secret = { type = "string" }, -- set by mk.config
+  -- With this setting, a job needs its references only where it may run. Elsewhere, mk.config sets it to the
+  -- reason why one is missing.
+  missing_secret = { type = "string" },
 }
 
 local function reject_setting(name) error(("'%s' is not a shared job setting"):format(name), 3) end
@@ -83,11 +67,6 @@ function job.setting(name, ...)
   if select("#", ...) > 0 then rule.default = ... end
   return rule
 end
-
--- The engine is loaded on first use, because most apps do not need it.
-function job.queue(name) return require "moonkeeper.queue"(name) end
-
-function job.quorum_guard(suspend) return require("moonkeeper.job.shutdown").new_guard(suspend) end
 
 -- Resolves a name such as "thumbnails.make" to a function. Returns nil and a message on failure.
 function job.load_handler(handler, directory)
@@ -123,16 +102,6 @@ function job.backoff_ms(first_ms, max_ms, failures)
   local doublings = math.max(0, failures - 1)
   if first_ms > max_ms >> doublings then return max_ms end -- The comparison cannot overflow.
   return first_ms << doublings
-end
-
--- Returns the FNV-1a hash of the settings in JSON. Stored records contain it, so it must not change.
-function job.fingerprint(settings)
-  local text, hash = json.encode(settings), 0xcbf29ce484222325
-  for i = 1, #text do
-    hash = (hash ~ text:byte(i)) * 0x100000001b3
-    if i % 65536 == 0 then core.checkpoint() end
-  end
-  return ("%016x"):format(hash)
 end
 
 local process_id

@@ -1,7 +1,6 @@
 -- mk.kv: client for the replicated key-value store (machines/kv.sm.lua).
 local core = require "moonkeeper.core"
 local cursor = require "moonkeeper.cursor"
-local fence = require "moonkeeper.fence"
 local names = require "moonkeeper.names"
 local options = require "moonkeeper.options"
 local raft = require "moonkeeper.raft"
@@ -35,14 +34,13 @@ local function check_key(key)
   if type(key) ~= "string" then error("key must be a string, got " .. type(key), 3) end
 end
 
--- Splits options into command arguments and proposal options. A fence of the form {name, token} is
--- passed to the state machine. Other fences are proposal options.
+-- Splits options into command arguments and proposal options.
 local function split_options(opts, args)
   local proposal = {}
   for name, value in pairs(opts or {}) do
     if name == "lease" then
       args[name] = type(value) == "table" and value.id or value
-    elseif arguments[name] or name == "fence" and not args.ops and fence.is_named(value) then
+    elseif arguments[name] then
       args[name] = value
     else
       proposal[name] = value
@@ -119,15 +117,6 @@ function kv.create(prefix, value, opts)
   return raft.propose("kv", "create", split_options(opts, args))
 end
 
--- Raises the named fence, so that writes with older tokens are rejected.
-function kv.fence(name, token, opts)
-  if type(name) ~= "string" then error("fence(name, token): name must be a string", 2) end
-  names.check_options(opts, options.propose, 2)
-  local result, err = raft.propose("kv", "fence", { name = name, token = token }, opts)
-  if not result then return nil, err end
-  return true
-end
-
 -- Requires the "programs" permission for writes under a prefix.
 function kv.protect(prefix, opts)
   check_key(prefix)
@@ -150,8 +139,8 @@ local function normalize_ops(ops)
     if type(op) ~= "table" then
       error(("txn: operation %d must be a table, got %s"):format(i, type(op)), 3)
     end
-    if op.fence ~= nil and not fence.is_named(op.fence) then
-      error("txn: this fence applies to the whole transaction: txn(ops, { fence = token })", 3)
+    if op.fence ~= nil then
+      error("txn: a fence applies to the whole transaction: txn(ops, { fence = holder })", 3)
     end
     if type(op.lease) == "table" or op.op == "txn" then
       local copy = {}

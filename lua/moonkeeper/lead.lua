@@ -1,20 +1,12 @@
--- Methods of the `lead` object that mk.while_leader passes to its callback.
+-- Completes the holder object that mk.while_leader passes to its callback.
 local core = require "moonkeeper.core"
-local timer = require "moonkeeper.timer"
 
-local methods = core.lead_methods()
+local Lead = core.lead_methods()
 
-function methods:spawn(fn, ...)
-  self:check()
-  return core.spawn_in_scope(fn, ...)
-end
-
-function methods:on(event, fn, opts)
-  self:check()
-  return core.on_in_scope(event, fn, opts)
-end
-
-function methods:every(ms, fn)
-  self:check()
-  return timer.every(ms, fn)
+function Lead:release()
+  -- A former holder must not end a later leadership of this node.
+  if not self:is_valid() then return true end
+  local _, err = core.request("transfer", nil, nil)
+  if err then return nil, err end
+  return true
 end

@@ -7,14 +7,13 @@
 local budget = require "moonkeeper.lease.budget"
 local cleanup = require "moonkeeper.lease.cleanup"
 local core = require "moonkeeper.core"
-local fence = require "moonkeeper.fence"
 local holder = require "moonkeeper.lease.holder"
 local names = require "moonkeeper.names"
 local options = require "moonkeeper.options"
 local raft = require "moonkeeper.raft"
 local task = require "moonkeeper.task"
 
-local lease = { ttl_for = budget.ttl_for, scale = budget.scale }
+local lease = { scale = budget.scale }
 
 local FOREVER_MS = 1 << 40
 
@@ -29,7 +28,7 @@ function Lease:remaining_ms()
 end
 
 -- Returns true if the lease is guaranteed to be valid. An invalid lease never becomes valid again.
-function Lease:valid()
+function Lease:is_valid()
   if not self.expired and core.now_ms() >= self.until_ms then self:finish() end
   return not self.expired
 end
@@ -40,11 +39,9 @@ function Lease:is_lost()
   return core.now_ms() >= self:deadline_ms()
 end
 
--- Makes the lease the basis of an mk.Lock or mk.Held that has just been acquired.
+-- Makes the lease the basis of a lock or singleton that has just been acquired.
 function Lease:set_holder(held)
-  fence.register(held)
-  self.holder = held -- This keeps the fence valid if the script retains only the token.
-  self.key = held.key
+  self.holder, self.key = held, held.key
   if self.expired then return end
   self.span = core.begin_span("hold", self.description)
   core.observe_lease(self.description, true, held.key, held.token)
@@ -79,7 +76,7 @@ Lease.clear_problems = cleanup.clear_problems
 -- Waits for the next successful renewal. Returns false on timeout or if the lease becomes invalid.
 function Lease:wait_renewal(ms)
   core.check()
-  return self:valid() and self.renewal:wait(ms) and self:valid()
+  return self:is_valid() and self.renewal:wait(ms) and self:is_valid()
 end
 
 -- ---- processes -----------------------------------------------------------------------------------
@@ -141,7 +138,7 @@ function Lease:bind_process(process) core.call_atomic(bind_process, self, proces
 
 local function extend(self, until_ms)
   -- A deadline that has passed cannot be extended, because the supervisors may already have enforced it.
-  if not self:valid() or core.now_ms() >= self:deadline_ms() then return self:finish() end
+  if not self:is_valid() or core.now_ms() >= self:deadline_ms() then return self:finish() end
   self.until_ms = math.max(self.until_ms, until_ms)
   update_deadlines(self)
   self.renewal:set()
@@ -166,13 +163,13 @@ end
 -- apply entries would not detect that it can take over.
 function Lease:renew()
   local renewal, pending = self.renewal, nil
-  while self:valid() and not self.owner:done() do
+  while self:is_valid() and not self.owner:is_done() do
     if pending and self.is_bound and not self.is_standby then
       core.spawn(request_renewal, self, "propose_remotely")
     end
-    if not pending or pending:done() then pending = core.spawn(request_renewal, self, "propose") end
+    if not pending or pending:is_done() then pending = core.spawn(request_renewal, self, "propose") end
     if renewal:wait(math.min(math.max(10, self.ttl_ms // 30), self:remaining_ms())) then
-      return self:valid()
+      return self:is_valid()
     end
   end
   return false
@@ -182,7 +179,7 @@ end
 -- the owner finishes, the loop waits for the lease to expire and wakes any waiters.
 local function renew_loop(self)
   local last_ms = self.granted_ms
-  while self:valid() do
+  while self:is_valid() do
     local interval_ms = budget.interval_ms(self, self.cleanup_ms)
     local jitter_ms = self.relaxed and self.id * 7919 % interval_ms or 0
     local due_ms = math.min(last_ms + interval_ms + jitter_ms, self.until_ms)
@@ -224,10 +221,10 @@ function Lease:send_revocation(send)
   return revoked, err
 end
 
--- Revokes the lease and deletes its keys. If the lease protects work with a grace period or cleanup
--- commands, this method stops that work instead, and the lease is revoked afterward.
+-- Revokes the lease and deletes its keys. If the lease protects work, this method stops that work instead,
+-- and the lease is revoked afterward.
 function Lease:revoke()
-  if self.work and (self.grace_ms or self.proof) then
+  if self.work then
     holder.stop(self, core.error("canceled", self.description .. " was released"))
     return true
   end

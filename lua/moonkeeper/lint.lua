@@ -23,8 +23,8 @@ local UNDOCUMENTED = {
 -- In addition to the walker's literals, a value is one of:
 --   { builtin }            a global function that the rules know, such as `require`
 --   { path, part }         the module or one of its tables, such as "mk.kv"
---   { path }               a function or method, such as "mk.kv.get" or "mk.Lead:on"
---   { class }              an object, such as "mk.Lead"
+--   { path }               a function or method, such as "mk.kv.get" or "mk.Holder:on"
+--   { class }              an object, such as "mk.Holder"
 local BUILTINS = { require = true, assert = true, pcall = true, xpcall = true }
 
 local mistakes -- { at, message } for the current walk

@@ -18,10 +18,10 @@ local lock = {}
 
 local Lock = {}
 Lock.__index = Lock
-Lock.__name = "lock"
+Lock.__name = "holder"
 
 -- Returns true if the lock is guaranteed to be held. A lost lock never becomes valid again.
-function Lock:valid() return self.lease:valid() end
+function Lock:is_valid() return self.lease:is_valid() end
 
 function Lock:remaining_ms() return self.lease:remaining_ms() end
 
@@ -80,7 +80,7 @@ end
 -- avoids waking every waiter on each release.
 local function wait_turn(held, prefix, ttl_ms, until_ms)
   local old
-  while held:valid() do
+  while held:is_valid() do
     local before, is_far = find_predecessor(held, prefix, old)
     if before == false then
       held.lease.is_standby = false

@@ -90,7 +90,7 @@ end
 
 -- The work under a lease is canceled when the lease ends, but its deferred functions may run for longer.
 local function abort_at_end(lease)
-  while lease:valid() and core.now_ms() < lease:deadline_ms() do
+  while lease:is_valid() and core.now_ms() < lease:deadline_ms() do
     lease:wait_end(lease:deadline_ms() - core.now_ms())
   end
   core.socket_abort_under(lease.work)
@@ -350,7 +350,6 @@ end
 
 function Udp:connect(host, port) return connect(self, host, port) end
 
-Udp.setpeername = Udp.connect
 
 function Udp:receive(max_bytes)
   if max_bytes ~= nil and math.type(max_bytes) ~= "integer" then

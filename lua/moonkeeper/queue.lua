@@ -1,4 +1,4 @@
--- mk.job.queue: replicated queues of programs and Lua functions. See queue/README.md for the design.
+-- mk.queue: replicated queues of programs and Lua functions. See queue/README.md for the design.
 local add_routes = require "moonkeeper.queue.routes"
 local config = require "moonkeeper.config"
 local core = require "moonkeeper.core"
@@ -8,6 +8,7 @@ local job = require "moonkeeper.job"
 local Kinds = require "moonkeeper.queue.kinds"
 local Monitor = require "moonkeeper.queue.monitor"
 local names = require "moonkeeper.names"
+local nodes = require "moonkeeper.job.nodes"
 local output = require "moonkeeper.queue.output"
 local Recovery = require "moonkeeper.queue.recovery"
 local reporting = require "moonkeeper.queue.reporting"
@@ -30,10 +31,15 @@ local OPTIONS = with_settings({
   history = { type = "integer", min = 0, default = 1000 },
   tail_bytes = { type = "integer", min = 1, max = 4096, default = 4096 },
   output_bytes = job.setting "output_bytes",
-  old_keys = { type = "table" },
-  patience_ms = { type = "function" },
 }, "stop_ms finish_ms move_after_ms history_bytes failed_history failed_history_bytes")
-for name, fn in pairs(reporting) do OPTIONS[name] = { type = "function", default = fn } end
+
+-- The hooks change how the runs of a queue appear. reporting.lua has the defaults of the other hooks.
+local HOOKS = {
+  old_keys = { type = "table" }, -- names under QUEUE/ whose keys are reported as left over from release 0.4
+  -- Returns how long a run of a kind waits, after a shutdown of all nodes, for a node that may have a result.
+  patience_ms = { type = "function" },
+}
+for name, fn in pairs(reporting) do HOOKS[name] = { type = "function", default = fn } end
 
 local DEFINITION = job.fields(with_settings({
   argv = { type = "table", min = 1, items = { type = "string" } },
@@ -93,7 +99,7 @@ local function start(self)
     self.kinds.wake:set()
   end
   health.on_trial_end(function() return delay_acceptance(self) end)
-  job.watch_nodes(on_nodes_changed)
+  nodes.watch(on_nodes_changed)
   for _, event in ipairs { "leader_elected", "member_added", "member_removed" } do
     core.observe(event, on_nodes_changed, { name = self.topic })
   end
@@ -109,8 +115,8 @@ local function start(self)
   end
 end
 
-function Queue:configure(options)
-  self.options = validate("queue " .. self.name, options, OPTIONS)
+function Queue:configure(opts)
+  self.options = validate("queue " .. self.name, opts, OPTIONS)
   if not self.runner then return end
   self.kinds.wake:set()
   self.runner:notify()
@@ -209,17 +215,32 @@ function Queue:retry(id)
   return reply and true, err
 end
 
--- ---- producers -----------------------------------------------------------------------------------
+-- ---- schedulers; see mk.unstable.queue -----------------------------------------------------------
 
-function Queue:is_ready() return self.kinds.is_synced == true end
+function Queue:set_hooks(hooks) self.hooks = validate("queue " .. self.name, hooks, HOOKS) end
 
+-- Calls fn(name), which must not yield, when the definition or the record of a kind has changed.
 function Queue:watch(fn) table.insert(self.kinds.listeners, fn) end
 
+-- Returns this node's copy of a kind's record (see jobs.sm.lua), and the number of its ready runs that no
+-- node accepts.
 function Queue:kind(name)
   if not self.runner then return nil end
   return self.kinds.records[name], self.monitor.stranded[name]
 end
 
+-- Adds runs of a serial kind and stores a cursor, atomically, and returns the kind's record. Fails with
+-- `conflict` if the cursor has changed, or if the kind has been paused or resumed. `change` has these fields:
+--
+--   version        the expected cursor_version
+--   cursor         the new cursor
+--   slots          up to 50 of { slot, slot_ms, action, reason, expires_ms }. The ID of the run is KIND/SLOT.
+--                  The action "start" applies `overlap`, "queue" does not, and "skip" and "miss" only
+--                  record the run.
+--   omitted        numbers to add to the kind's counts, by outcome
+--   forget_after   deletes the missed runs with a later slot
+--   expire         ends the current run if it has not started by its expires_ms
+--   fence          as in mk.raft.propose
 function Queue:advance(kind, change)
   local args = copy(change)
   args.kind, args.fence = kind, nil
@@ -235,8 +256,8 @@ return function(name)
   check_name("queue", name, QUEUE_BYTES_MAX)
   if not queues[name] then
     local self = setmetatable({ name = name, topic = name .. ".queue",
-      options = validate(name, {}, OPTIONS) }, Queue)
-    self.store = Store.new(name, function(notice) self.options.on_result(notice) end)
+      options = validate(name, {}, OPTIONS), hooks = validate(name, {}, HOOKS) }, Queue)
+    self.store = Store.new(name, function(notice) self.hooks.on_result(notice) end)
     self.kinds = Kinds.new(self)
     queues[name] = self
   end

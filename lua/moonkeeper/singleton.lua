@@ -143,13 +143,44 @@ local Singleton = {}
 Singleton.__index = Singleton
 Singleton.__name = "singleton"
 
--- Returns the mk.Held object if this node is the holder, or nil otherwise.
-function Singleton:held() return self.current and self.current:valid() and self.current or nil end
+-- Returns the mk.Holder object if this node is the holder, or nil otherwise.
+function Singleton:held() return self.current and self.current:is_valid() and self.current or nil end
 
 -- Returns true if this node is healthy. Otherwise, returns false and the reason why the last health check
 -- failed.
 function Singleton:is_healthy() return self.healthy, not self.healthy and self.check_failure or nil end
 
+function Singleton:resign(pause_ms, node)
+  if pause_ms ~= nil and (math.type(pause_ms) ~= "integer" or pause_ms < 0) then
+    error("resign(pause_ms): pause_ms must be a non-negative integer", 2)
+  end
+  if node ~= nil and type(node) ~= "string" then error("resign(pause_ms, node): node must be an ID", 2) end
+  if self.current then candidate.resign(self.current, pause_ms, node) end
+end
+
+function Singleton:fail(reason)
+  if type(reason) ~= "string" then error("fail(reason): reason must be a string", 2) end
+  if self.current then candidate.fail(self.current, reason) end
+end
+
+function Singleton:set_starting(is_starting, detail)
+  if detail ~= nil and type(detail) ~= "string" then
+    error("set_starting(is_starting, detail): detail must be a string", 2)
+  end
+  if self.current then candidate.set_starting(self.current, is_starting, detail) end
+end
+
+-- Names the main process of the work, for `moonkeeper singletons list`.
+function Singleton:set_pid(pid)
+  if self.current then self.current.pid = pid end
+  on_state()
+end
+
+-- Returns true if the singleton has just been moved here from a node that can take it back.
+Singleton.has_fallback = candidate.has_fallback
+
+-- Returns this node's view: the holder and its key, the monotonic time of the last failure here, and whether
+-- the node is pausing, comes last because of a failure, and may fill a vacancy.
 function Singleton:state()
   return { key = keys.path(self.name, "holder"), holder = keys.get(self.name, "holder"),
     failed_ms = self.failed_ms, is_backing_off = self.backoff_reason ~= nil,

@@ -5,13 +5,10 @@ local task = {
   spawn = core.spawn_work,
   spawn_daemon = core.spawn_daemon_work,
   current = core.current,
-  cancel_children = core.cancel_children,
   sleep = core.sleep,
   checkpoint = core.checkpoint,
   defer = core.defer,
 }
-
-function task.set_urgent() core.set_urgent(core.current(), true) end
 
 -- Sleeps until the given wall-clock time.
 function task.sleep_until(wall_ms)
@@ -71,7 +68,7 @@ function task.with_timeout(ms, fn, ...)
     return table.unpack(run.results, 1, run.results.n)
   end, ...)
   child:join(ms)
-  if run.finished or child:done() then
+  if run.finished or child:is_done() then
     local results = table.pack(child:join())
     if run.results and core.was_killed(child) then
       core.log("warn", "killed leftover tasks or processes", { reason = tostring(results[2]) })

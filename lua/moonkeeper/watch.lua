@@ -344,7 +344,7 @@ local function reap()
 end
 
 local function start_reaper()
-  if not reaper or reaper:done() then reaper = core.spawn_shared(reap) end
+  if not reaper or reaper:is_done() then reaper = core.spawn_shared(reap) end
 end
 
 -- ---- reading -------------------------------------------------------------------------------------

@@ -12,7 +12,7 @@ local function reserve_key(marker, current)
   if previous then
     local has_same_target = previous.queue == current.queue and previous.kind == current.kind
     if has_same_target and previous.run == current.run then return previous.key end
-    local target = mk.job.queue(previous.queue)
+    local target = mk.queue(previous.queue)
     local task, err = target:find(previous.kind, previous.key)
     if err and err.code ~= "not_found" then error(err, 0) end
     if task and not task.ended_ms then
@@ -33,7 +33,7 @@ local function revive(target, id)
 end
 
 return function(queue, settings)
-  local target = mk.job.queue(settings.queue)
+  local target = mk.queue(settings.queue)
   return function(_, run)
     local marker, finished = ("%s/delegated/%s"):format(queue.name, run.kind), nil
     local key = reserve_key(marker, { queue = target.name, kind = settings.kind, run = run.id })
@@ -45,6 +45,7 @@ return function(queue, settings)
     if is_duplicate then revive(target, id) end
     finished = assert(target:wait(id))
     if finished.state == "done" then return finished.result end
-    return nil, ("task %s did not succeed: %s"):format(id, finished.error or mk.job.describe_exit(finished))
+    local reason = finished.error or mk.unstable.job.describe_exit(finished)
+    return nil, ("task %s did not succeed: %s"):format(id, reason)
   end
 end

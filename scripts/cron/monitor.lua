@@ -22,7 +22,7 @@ local HELP = {
 local monitor = {}
 
 local function describe_exit(run)
-  return run.error or mk.job.describe_exit(run) or "ended without an exit status"
+  return run.error or mk.unstable.job.describe_exit(run) or "ended without an exit status"
 end
 
 -- ---- events and metrics --------------------------------------------------------------------------
@@ -131,11 +131,11 @@ end
 local function describe_placement(kind, job)
   local cause = "no member matches its nodes and labels" .. (job.user and " and allows " .. job.user or "")
   for _, member in ipairs(kind.members) do
-    if member.online and mk.job.is_eligible(job, member.id) then
+    if member.online and mk.unstable.job.is_eligible(job, member.id) then
       cause = kind.stranded and "none of its nodes accepts the run"
       break
     end
-    if mk.job.allows(job, member.id) then cause = "its nodes are offline or draining" end
+    if mk.unstable.job.allows(job, member.id) then cause = "its nodes are offline or draining" end
   end
   return cause and { after_ms = job.overdue_ms or UNSCHEDULED_MS,
     severity = kind.record.queued > 0 and "error" or "warning",

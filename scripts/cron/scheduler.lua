@@ -70,7 +70,7 @@ function Job:commit(change, record)
   change.cursor.next_ms = self.schedule:next(change.cursor.considered_ms)
   scheduler.commands:send(true)
   local _ <close> = setmetatable({}, { __close = function() scheduler.commands:recv() end })
-  return assert(scheduler.queue:advance(self.name, change))
+  return assert(mk.unstable.queue.advance(scheduler.queue, self.name, change))
 end
 
 -- A job that forbids late runs waits for a node only as long as its window.
@@ -115,7 +115,8 @@ end
 -- Returns the delay until the next step, or nil.
 function Job:step()
   local scheduler = self.scheduler
-  local options, record, stranded = scheduler.configured[self.name], scheduler.queue:kind(self.name)
+  local options = scheduler.configured[self.name]
+  local record, stranded = mk.unstable.queue.kind(scheduler.queue, self.name)
   if not options or not record or record.is_removed then return nil end
   if not scheduler.clock:is_trusted() then return nil end
   if options ~= self.options then
@@ -162,13 +163,13 @@ function Scheduler:run(lead)
   self.clock = clock.reader(function()
     for _, job in pairs(self.jobs) do job.wake:set() end
   end)
-  lead:every(POLL_MS, function() self.clock:detect_step() end)
+  mk.timer.every(POLL_MS, function() self.clock:detect_step() end)
   repeat
     self.added:clear()
     for name in pairs(self.configured) do
       if not self.jobs[name] then
         self.jobs[name] = setmetatable({ scheduler = self, name = name, wake = mk.task.event() }, Job)
-        lead:spawn(Job.run, self.jobs[name])
+        mk.task.spawn(Job.run, self.jobs[name])
       end
     end
   until not self.added:wait()

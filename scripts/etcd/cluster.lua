@@ -37,7 +37,7 @@ local function is_learner()
 end
 
 function cluster.status()
-  local quota, err = mk.cluster.quota()
+  local quota, err = mk.unstable.cluster.quota()
   if not quota then messages.raise(err) end
   local now = mk.raft.status()
   return { header = messages.header(now.last_applied), version = cluster.VERSION,

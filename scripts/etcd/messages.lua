@@ -94,7 +94,7 @@ end
 -- Returns the name of a token's user, or nil if the token is invalid. Raises UNAVAILABLE if the node cannot
 -- verify the token.
 function messages.user_of(token)
-  local name, err = mk.http.user_of(token)
+  local name, err = mk.unstable.http.user_of(token)
   local is_bad_token = err and (err.code == "denied" or err.code == "invalid" or err.code == "too_large")
   if err and not is_bad_token then messages.fail(UNAVAILABLE, err.message) end
   return name

@@ -40,7 +40,7 @@ function Backoff:fetch()
   while true do
     local record, err = mk.kv.get(self.key)
     if record ~= nil or type(err) ~= "table" then return record end
-    self.lead:check()
+    mk.unstable.lead.check(self.lead)
     mk.task.sleep(RETRY_MS)
   end
 end
@@ -48,8 +48,8 @@ end
 function Backoff:write(state, wait_ms)
   local record = { state = state, id = self.id, lost = self.lost, pause_ms = self.pause_ms,
     until_ms = mk.time.cluster_time_ms() + wait_ms, process = self.process }
-  while not mk.kv.set(self.key, record, { fence = self.lead.token, reserve = true, timeout_ms = 2000 }) do
-    self.lead:check()
+  while not mk.kv.set(self.key, record, { fence = self.lead, reserve = true, timeout_ms = 2000 }) do
+    mk.unstable.lead.check(self.lead)
     mk.task.sleep(RETRY_MS)
   end
 end

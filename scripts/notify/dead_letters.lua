@@ -34,7 +34,7 @@ end
 -- Stores an event and removes the oldest records beyond the limit. Raises an error on failure.
 function DeadLetters:add(event, reason, lead)
   local key = self.prefix .. event.id
-  local options = { fence = lead.token, reserve = true }
+  local options = { fence = lead, reserve = true }
   assert(mk.kv.set(key, to_record(event, reason), options))
   rejected:add()
   if mk.time.now_ms() >= self.next_log_ms then

@@ -91,7 +91,7 @@ end
 -- means that the cache is stale.
 function Outbox:commit(ops)
   while true do
-    local done, err = mk.kv.txn(ops, { fence = self.lead.token, reserve = true })
+    local done, err = mk.kv.txn(ops, { fence = self.lead, reserve = true })
     if done then
       for i, op in ipairs(ops) do
         if op.op == "set" and op.key ~= self.keys.trimmed then
@@ -102,7 +102,7 @@ function Outbox:commit(ops)
       end
       return true
     end
-    self.lead:check()
+    mk.unstable.lead.check(self.lead)
     mk.task.sleep(100)
     if err.code == "conflict" then return false end
   end

@@ -36,15 +36,15 @@ function receiver.send(settings, event, token)
     local resp, err = mk.http.post(settings.url,
       { body = body, headers = headers, timeout_ms = settings.timeout_ms })
     -- The reason is stored in the outbox, and the error can quote a URL that is secret.
-    if not resp then return false, mk.config.redact("webhook", err) end
+    if not resp then return false, mk.unstable.config.redact("webhook", err) end
     local is_permanent = resp.status // 100 == 4 and not TEMPORARY[resp.status] and not resp.retry_after_ms
     return resp.status // 100 == 2, "status " .. resp.status, resp.retry_after_ms, is_permanent
   end
   local r, err = mk.exec.run(settings.argv, { stdin = body, timeout_ms = settings.timeout_ms,
     net_admin = false, env = { NOTIFY_ID = event.id, NOTIFY_EVENT = event.event, NOTIFY_TEXT = event.text } })
-  if not r then return false, mk.config.redact("receiver", err) end
+  if not r then return false, mk.unstable.config.redact("receiver", err) end
   if r.code == 0 then return true end
-  local output = r.stderr ~= "" and mk.config.redact("receiver", r.stderr) or ""
+  local output = r.stderr ~= "" and mk.unstable.config.redact("receiver", r.stderr) or ""
   return false, ("exit code %s %s"):format(r.code or r.signal, output)
 end
 

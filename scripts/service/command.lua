@@ -10,14 +10,16 @@ return function(label, argv, opts)
     stop_signal = "KILL", max_output = OUTPUT_BYTES, tail_bytes = TAIL_BYTES })
   -- If the node was paused, it can notice the timeout before it notices that the command has succeeded.
   if result and result.code == 0 then return result.stdout end
-  label = mk.config.conceal(label)
+  label = mk.unstable.config.conceal(label)
   if not result and err.code == "denied" and opts.user then
     return nil, ("the account %s is not available"):format(opts.user) -- mk.singleton reports the remedy.
   end
-  if not result then return nil, ("%s failed: %s"):format(label, mk.config.redact("service", err)) end
+  if not result then
+    return nil, ("%s failed: %s"):format(label, mk.unstable.config.redact("service", err))
+  end
   if result.timed_out then return nil, label .. " timed out", true end
   local status = result.code and "exit status " .. result.code or "SIG" .. tostring(result.signal)
-  local output = mk.config.conceal(result.tail or ""):gsub("%s+", " "):gsub(" $", "")
-  if opts.is_private and mk.config.has_secrets() then output = "" end
+  local output = mk.unstable.config.conceal(result.tail or ""):gsub("%s+", " "):gsub(" $", "")
+  if opts.is_private and mk.unstable.config.has_secrets() then output = "" end
   return nil, ("%s failed with %s%s"):format(label, status, output ~= "" and ": " .. output or "")
 end

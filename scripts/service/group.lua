@@ -54,7 +54,7 @@ local RELEASE_POLL_MS = 100
 ---@field last_active table? When the holder last found all units active: { stamp, at_ms }.
 ---@field stray_unit string? A unit that is running although this node does not hold the group.
 ---@field phase string? See holder.run().
----@field running mk.Held? The latest term as the holder in which the group began to start.
+---@field running mk.Holder? The latest term as the holder in which the group began to start.
 ---@field timer table? The lease unit as { pid, expires_ms, delay_ms }; nil if it has ended.
 ---@field warmup_ms integer Time for the check to pass once the units are active.
 ---@field last_held table? The latest lease and when it was last seen to be held: { lease, at_ms }.
@@ -71,7 +71,7 @@ groups.ADDRESS_FIELDS = {
 
 --- Returns the schema of a group with the settings that both scripts have, in addition to `own`.
 function groups.fields(own)
-  local fields = mk.job.fields({
+  local fields = mk.unstable.job.fields({
     prefer = { type = "table", unique = true, items = { type = "string", min = 1 } },
     check = probe.RULE, interval_ms = probe.INTERVAL_RULE, fall = probe.FALL_RULE,
     rise = { type = "integer", min = 1, default = 2 },
@@ -115,7 +115,7 @@ end
 
 -- On a host that must not run the group, units of the same names may serve another purpose.
 local function may_touch(group)
-  return not group.user or mk.job.allows { nodes = group.nodes, labels = group.labels }
+  return not group.user or mk.unstable.job.allows { nodes = group.nodes, labels = group.labels }
 end
 
 -- A host that has been excluded keeps its guards, because its units may be enabled at boot. So does a
@@ -183,7 +183,7 @@ local function watch_host(group)
     local held = not (reason or group.observe_error or guards.error) and group.singleton:held()
     if held and group.user and held.lease:wait_end(HOLDER_OBSERVE_MS - OBSERVE_MS) then
       -- Until the cleanup has finished, a surviving unit appears to be still in use.
-      while held.lease:phase() ~= "released" do mk.task.sleep(RELEASE_POLL_MS) end
+      while mk.unstable.lease.phase(held.lease) ~= "released" do mk.task.sleep(RELEASE_POLL_MS) end
     end
   end
 end
@@ -242,7 +242,7 @@ end
 
 --- Applies new placement settings to a group that this node holds and may keep. Returns false otherwise.
 function groups.place(group, placement)
-  if not group.singleton:place(placement) then return false end
+  if not mk.unstable.singleton.place(group.singleton, placement) then return false end
   group.nodes, group.labels, group.prefer = placement.nodes, placement.labels, placement.prefer or {}
   return true
 end
@@ -259,15 +259,15 @@ function groups.stop(group, is_removed)
 end
 
 local function suspend_units()
-  for _, name in ipairs(mk.sorted_keys(by_name)) do
+  for _, name in ipairs(mk.unstable.sorted_keys(by_name)) do
     if by_name[name].user and not by_name[name].is_detached then holder.interrupt(by_name[name]) end
   end
 end
 
 -- The guards outlast a shutdown and a restart of the app, but not its removal or replacement.
 local function release_parts(kind)
-  if mk.job.node_state().is_witness then return end
-  for _, name in ipairs(mk.sorted_keys(by_name)) do
+  if mk.unstable.job.is_witness() then return end
+  for _, name in ipairs(mk.unstable.sorted_keys(by_name)) do
     by_name[name].watcher:cancel()
     by_name[name] = nil
   end
@@ -278,12 +278,12 @@ end
 function groups.open(kind)
   if kind.has_units then
     orders.watch(obey_orders)
-    mk.job.on_drain(orders.list_drain_reasons)
-    kind.quorum_guard = mk.job.quorum_guard(suspend_units)
+    mk.on_drain(orders.list_drain_reasons)
+    kind.quorum_guard = mk.unstable.job.quorum_guard(suspend_units)
   end
   mk.on_remove(function() release_parts(kind) end)
   rollout.listen(by_name)
-  mk.job.watch_nodes(function() has_labels:set() end)
+  mk.unstable.job.watch_nodes(function() has_labels:set() end)
   parts.listen(function(name) return by_name[name] end)
   if not kind.has_units then nonexclusive.listen(function(name) return by_name[name] end) end
   monitor.start()

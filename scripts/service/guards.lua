@@ -44,7 +44,7 @@ idle:set()
 
 local function apply(wanted)
   local argv = { "sh", "-c", SCRIPT, ("moonkeeper-guard-%s.conf"):format(mk.info().app) }
-  for _, unit in ipairs(mk.sorted_keys(wanted)) do
+  for _, unit in ipairs(mk.unstable.sorted_keys(wanted)) do
     table.insert(argv, unit)
     table.insert(argv, wanted[unit] and systemd.permit_path(unit) or "")
   end

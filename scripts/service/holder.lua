@@ -41,8 +41,7 @@ local holder = {}
 -- Returns the result of a step if it has succeeded. Otherwise, gives up the group and does not return.
 local function must(group, result, reason)
   if result then return result end
-  local held = group.singleton:held()
-  if held and group.phase ~= "stopping" then held:fail(reason) end
+  if group.singleton:held() and group.phase ~= "stopping" then group.singleton:fail(reason) end
   mk.task.event():wait() -- until the task is canceled
 end
 
@@ -54,16 +53,17 @@ local function usable_ms(held) return math.floor(held:remaining_ms()) - LATENESS
 -- The lifetime of an address is rounded down to whole seconds, so it can end before the usable lease time
 -- does. If renewals stop, a final call covers most of the difference.
 local function keep(extend, group, held, extended)
-  mk.task.set_urgent() -- Like the renewal, the update must not wait for long computations.
+  mk.unstable.task.set_urgent() -- Like the renewal, the update must not wait for long computations.
   local fast = { extend_lease = systemd.new_extender(),
     assign = interface.new_assigner((group.addresses[1] or {}).user) }
-  while held:valid() do
+  while held:is_valid() do
     local delay_ms = usable_ms(held) - LAST_SECOND_MS
     local final_ms = mk.time.now_ms() + delay_ms
     extend(group, held, fast)
     if extended then extended:set() end
     if group.is_exclusive then
-      held.lease:wait_renewal(delay_ms > 0 and math.max(0, final_ms - mk.time.now_ms()) or nil)
+      local wait_ms = delay_ms > 0 and math.max(0, final_ms - mk.time.now_ms()) or nil
+      mk.unstable.lease.wait_renewal(held.lease, wait_ms)
     else
       nonexclusive.wait(group.addresses[1], held)
     end
@@ -135,7 +135,7 @@ end
 local function stop_units(group, held)
   if group.phase == "unmanaged" then return end
   group.phase = "stopping"
-  if not held:valid() then return end
+  if not held:is_valid() then return end
   -- Without the lease unit, nothing would end a slow stop in time.
   if not group.timer then return systemd.kill(group, group.states) end
   local keepers = {}
@@ -189,7 +189,7 @@ end
 -- Gives up after `fall` consecutive failures. Until the check has passed once, or the time is
 -- ready_ms, only the states of the units count. A restart by an administrator or a package script has the
 -- time limits of a stop and a start.
-local function watch_units(group, held, ready_ms)
+local function watch_units(group, ready_ms)
   local failures, restart_until_ms, extension_ms = 0, nil, nil
   while true do
     local next_ms = mk.time.now_ms() + group.interval_ms
@@ -206,15 +206,15 @@ local function watch_units(group, held, ready_ms)
       group.phase, failed_unit = "starting", nil
     end
     if failure and group.phase == "starting" then
-      held:set_starting(true, failure)
+      group.singleton:set_starting(true, failure)
       if not (extension_ms or failed_unit or is_restart) and mk.time.now_ms() >= ready_ms then
-        extension_ms = warmup.extend(group, held)
+        extension_ms = warmup.extend(group)
         ready_ms = ready_ms + extension_ms
       end
     end
     if not failure then
       if group.phase ~= "running" then
-        held:set_starting(false)
+        group.singleton:set_starting(false)
         warmup.finish(group, (extension_ms or 0) > 0)
         group.is_adopted = false
       end
@@ -240,20 +240,20 @@ local function start_timer(group, held)
   extended:wait()
 end
 
-local function run_units(group, held)
+local function run_units(group)
   local ready_ms = mk.time.now_ms() + group.start_ms
   must(group, mk.task.with_timeout(group.start_ms, start_units, group),
     ("the units did not start within %d ms"):format(group.start_ms))
   mk.log.info("service: units started", { service = group.name })
-  mk.task.spawn(watch_units, group, held, math.min(ready_ms, mk.time.now_ms() + group.warmup_ms))
+  mk.task.spawn(watch_units, group, math.min(ready_ms, mk.time.now_ms() + group.warmup_ms))
 end
 
 -- ---- the singleton's function --------------------------------------------------------------------
 
 -- Starts the parts or adopts those that are running, and keeps them until the group has been marked.
 local function run_managed(group, held)
-  mk.task.set_urgent()
-  held:set_starting(true)
+  mk.unstable.task.set_urgent()
+  group.singleton:set_starting(true)
   group.phase, group.is_adopted = "starting", group.is_detached
   for _, vip in ipairs(group.addresses) do vip.expires_ms, vip.announcer, vip.announce_error = 0, nil, nil end
   local assigned = mk.task.event()
@@ -262,39 +262,41 @@ local function run_managed(group, held)
   if group.user then start_timer(group, held) end
   must(group, maintenance.unpin(group, held)) -- From here on, a failure can move the group.
   if group.user then
-    run_units(group, held)
+    run_units(group)
   else
-    held:set_starting(false)
+    group.singleton:set_starting(false)
     group.phase = "running"
   end
   maintenance.wait_until_marked(group, held)
   group.phase = "unmanaged"
-  mk.task.cancel_children "the group is unmanaged"
+  mk.unstable.task.cancel_children "the group is unmanaged"
 end
 
 local function run_unmanaged(group, held)
   group.phase = "unmanaged"
   must(group, maintenance.detach(group, held))
-  held:set_starting(false)
+  group.singleton:set_starting(false)
   orders.wait(function() return not orders.is_unmanaged(group) end)
 end
 
 --- Stops the group gracefully if it runs on this node, which then takes the singleton again.
 function holder.interrupt(group)
   local held = group.running
-  if held and held:valid() and held.lease:phase() == "active" then held:resign(0, mk.info().id) end
+  if held and held:is_valid() and mk.unstable.lease.phase(held.lease) == "active" then
+    group.singleton:resign(0, mk.info().id)
+  end
 end
 
 --- Starts the group and keeps it running. Sets group.phase, which is meaningful only while the singleton is
 --- held, to "waiting", "starting", "running", "unmanaged" or "stopping".
 function holder.run(group, held)
-  mk.task.set_urgent()
-  held:set_starting(true)
+  mk.unstable.task.set_urgent()
+  group.singleton:set_starting(true)
   group.phase, group.last_held = "starting", { lease = held.lease, at_ms = mk.time.now_ms() }
   if group.kind.has_units then orders.loaded:wait() end
   while group.user and group.kind.quorum_guard:is_suspended() do mk.task.sleep(RESUME_POLL_MS) end
   group.running = held
-  if not parts.lock(group, held, function() group.phase = "waiting" end) then return held:resign() end
+  if not parts.lock(group, held, function() group.phase = "waiting" end) then return held:release() end
   group.phase = "starting"
   if group.user then parts.wait_for_leftovers(group) end
   rollout.wait_if_rejected(group)

@@ -81,7 +81,7 @@ function interface.check_link(vip)
   local link, err = run_ip { "ip", "-oneline", "link", "show", "dev", vip.interface }
   if not link then return nil, err end
   if not link:find "[<,]LOWER_UP[,>]" then
-    return nil, ("the link of %s is down"):format(mk.config.conceal(vip.interface))
+    return nil, ("the link of %s is down"):format(mk.unstable.config.conceal(vip.interface))
   end
   cache[vip.interface] = now_ms
   return true

@@ -32,7 +32,8 @@ local function commit(group, held, pin)
   local old, compare = orders.get_pin(group), orders.compare(group)
   local locks = held and parts.list_locks(group) or {}
   local ops = { { op = pin and "set" or "delete", key = orders.pin_key(group), value = pin } }
-  table.insert(compare, { key = group.singleton:state().key, version = held and held.token or 0 })
+  local holder_key = mk.unstable.singleton.state(group.singleton).key
+  table.insert(compare, { key = holder_key, version = held and held.token or 0 })
   for key in pairs(old and old.locks or {}) do
     if not locks[key] then table.insert(ops, { op = "delete", key = key }) end
   end
@@ -109,7 +110,7 @@ end
 function maintenance.mark(group)
   group.is_detached = true -- A write that fails may still have created the file.
   local ok, err = mk.fs.write(parts.file_name(group),
-    table.concat(mk.sorted_keys(parts.list_locks(group)), "\n"))
+    table.concat(mk.unstable.sorted_keys(parts.list_locks(group)), "\n"))
   if not ok then return nil, ("cannot write %s: %s"):format(parts.file_name(group), err) end
   if not group.user then return true end
   return systemd.set_marker(group, true)
@@ -167,7 +168,7 @@ end
 -- order is no excuse.
 local function is_claim_delayed(singleton, ordered_ms)
   if singleton:held() or not mk.raft.status().leader_id then return true end
-  local state = singleton:state()
+  local state = mk.unstable.singleton.state(singleton)
   if state.failed_ms and state.failed_ms >= ordered_ms then return false end
   return state.is_backing_off or state.holder
 end

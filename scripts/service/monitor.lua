@@ -49,7 +49,7 @@ local function find_problem(group, members)
   if problem then return problem end
   local is_healthy, reason = group.singleton:is_healthy()
   local unknown = find_unknown_node(group, members)
-  if not is_healthy and mk.job.allows(group) then
+  if not is_healthy and mk.unstable.job.allows(group) then
     return { severity = "warning", after_ms = (group.rise + 1) * group.interval_ms,
       cause = ("this node cannot hold %s: %s"):format(group.title, reason),
       remedy = group.user and "Repair the unit or the interface, or exclude this node with the nodes setting"
@@ -73,7 +73,7 @@ local function add_unit_problems(group, problems)
       cause = ("this node cannot monitor the units of %s: %s"):format(group.title, group.observe_error),
       remedy = "Check that systemctl status works on that host" }
   end
-  if guards.error and group.states and not group.observe_error and mk.job.allows(group) then
+  if guards.error and group.states and not group.observe_error and mk.unstable.job.allows(group) then
     problems.guards = { severity = "warning",
       cause = "this host cannot prevent starts of units that it does not hold: " .. guards.error,
       remedy = "Check that root can write to /etc/systemd/system and run systemctl daemon-reload" }
@@ -84,9 +84,9 @@ end
 local function review_cleanup(group)
   local last = group.last_held
   if not last then return end
-  if last.lease:phase() ~= "released" then last.at_ms = mk.time.now_ms() end
+  if mk.unstable.lease.phase(last.lease) ~= "released" then last.at_ms = mk.time.now_ms() end
   if mk.time.now_ms() - last.at_ms < SETTLED_MS or group.stray_unit or group.observe_error then return end
-  last.lease:clear_problems()
+  mk.unstable.lease.clear_problems(last.lease)
   group.last_held = nil
 end
 

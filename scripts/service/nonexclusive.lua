@@ -17,9 +17,9 @@ local me, TOPIC = mk.info().id, "service.announce/" .. mk.info().app
 
 --- Waits until the lifetime should be renewed.
 function nonexclusive.wait(vip, held)
-  held.lease:wait_renewal(REFRESH_MS)
+  mk.unstable.lease.wait_renewal(held.lease, REFRESH_MS)
   -- A node that was paused gets a chance to learn of its successor before it restores the address.
-  if mk.time.now_ms() >= vip.expires_ms then held.lease:wait_renewal(REFRESH_MS) end
+  if mk.time.now_ms() >= vip.expires_ms then mk.unstable.lease.wait_renewal(held.lease, REFRESH_MS) end
 end
 
 local function remove(vip)
@@ -40,7 +40,7 @@ end
 -- that cannot apply its log never sees the new holder.
 local function bridge_vacancy(group, vip)
   while true do
-    local state = group.singleton:state()
+    local state = mk.unstable.singleton.state(group.singleton)
     if not state.is_eligible or (state.holder or me) ~= me or contest(group) then return end
     local now_ms = mk.time.now_ms()
     if vip.expires_ms - now_ms <= LIFETIME_MS - REFRESH_MS and interface.assign(vip, LIFETIME_MS // 1000) then
@@ -71,7 +71,7 @@ function nonexclusive.defer_removal(group, held)
   end)
   group.withdrawal = withdrawal
   mk.task.defer(function()
-    if not held:valid() then return end
+    if not held:is_valid() then return end
     mk.task.scope(remove, vip)
     withdrawal:cancel()
   end)

@@ -9,16 +9,16 @@ local mk = require "moonkeeper"
 local address = require "service.address"
 
 -- Without the final slash, one watch delivers both kinds in the order of their commits.
-local PREFIX = mk.job.control_key("service", ""):sub(1, -2)
+local PREFIX = mk.unstable.job.control_key("service", ""):sub(1, -2)
 
 local orders = { loaded = mk.task.event() } -- set when the existing records are known
 
 local me = mk.info().id
 local records, versions, changed = {}, {}, mk.task.event() -- by key
 
-function orders.key(group) return mk.job.control_key("service", group.name) end
+function orders.key(group) return mk.unstable.job.control_key("service", group.name) end
 
-function orders.pin_key(group) return mk.job.control_key("service-pin", group.name) end
+function orders.pin_key(group) return mk.unstable.job.control_key("service-pin", group.name) end
 
 function orders.get(group) return records[orders.key(group)] or {} end
 
@@ -45,7 +45,7 @@ end
 function orders.list_drain_reasons()
   local pins, reasons = orders.list_pins(), {}
   if not orders.loaded.is_set then return { "the states of the services are not known yet" } end
-  for _, name in ipairs(mk.sorted_keys(pins)) do
+  for _, name in ipairs(mk.unstable.sorted_keys(pins)) do
     if pins[name].node == me then
       table.insert(reasons, ("service %s is unmanaged; run moonkeeper services manage %s"):format(name, name))
     end
@@ -58,7 +58,7 @@ function orders.format_parts(entry)
   local words = { table.unpack(entry.units or {}) }
   for _, vip in ipairs(entry.addresses or {}) do
     local cidr = vip.cidr or address.parse(vip.address).cidr
-    table.insert(words, cidr .. "@" .. mk.config.conceal(vip.interface))
+    table.insert(words, cidr .. "@" .. mk.unstable.config.conceal(vip.interface))
   end
   words[#words + 1] = entry.check and entry.check.user
   return table.concat(words, " ")
@@ -86,7 +86,7 @@ end
 --- Declares whether the singleton needs a holder.
 function orders.update_idle(group)
   local is_unmanaged = group.is_detached or (orders.get_pin(group) or {}).is_complete
-  group.singleton:set_idle(is_unmanaged and not group.singleton:held())
+  mk.unstable.singleton.set_idle(group.singleton, is_unmanaged and not group.singleton:held())
 end
 
 --- Waits until condition() is true after a change of any record. `ms` is an optional timeout.
@@ -96,7 +96,7 @@ function orders.wait(condition, ms) changed:wait_until(condition, ms) end
 function orders.watch(on_change)
   mk.task.spawn_daemon(mk.kv.follow, PREFIX, function(key, record, version)
     if not key then return orders.loaded:set() end
-    records[PREFIX .. key], versions[PREFIX .. key] = mk.job.read_control(record), version
+    records[PREFIX .. key], versions[PREFIX .. key] = mk.unstable.job.read_control(record), version
     changed:set()
     on_change(key:match "/([^/]*)")
   end)

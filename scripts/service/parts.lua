@@ -12,7 +12,7 @@ local TIMEOUTS_MAX = 4 -- unanswered inquiries after which a node that has never
 local OBSERVE_MS = 2000 -- interval at which units are observed while they stop
 local ROLLOUT_MS = 10000 -- time for a rollout to reach the other nodes
 
-local parts = { UNIT_LOCKS = "lock/singleton/unit/" } -- mk.job.quorum_guard waits for these keys.
+local parts = { UNIT_LOCKS = "lock/singleton/unit/" } -- The quorum guard waits for these keys.
 
 local me, TOPIC = mk.info().id, "service.leftovers/" .. mk.info().app
 
@@ -42,7 +42,7 @@ end
 function parts.list_locks(group)
   local locks = {}
   for _, vip in ipairs(group.addresses) do locks[address_key(vip)] = me end
-  for _, unit in ipairs(group.units) do locks[unit_key(unit)] = mk.job.process_id() end
+  for _, unit in ipairs(group.units) do locks[unit_key(unit)] = mk.unstable.job.process_id() end
   return locks
 end
 
@@ -80,14 +80,14 @@ function parts.lock(group, held, on_wait)
     local locked, err = mk.kv.txn(ops, { compare = compare, reserve = true })
     if locked or err.code ~= "conflict" then return locked ~= nil end
     on_wait()
-    mk.task.sleep(mk.job.backoff_ms(RETRY_MIN_MS, RETRY_MAX_MS, failures))
+    mk.task.sleep(mk.unstable.job.backoff_ms(RETRY_MIN_MS, RETRY_MAX_MS, failures))
   end
 end
 
 --- Returns a unit of the group that is locked by this node process, or nil.
 function parts.find_locked_unit(group)
   for _, unit in ipairs(group.units) do
-    if may_be_owner(unit_key(unit), mk.job.process_id()) then return unit end
+    if may_be_owner(unit_key(unit), mk.unstable.job.process_id()) then return unit end
   end
 end
 
@@ -214,7 +214,7 @@ end
 --- Calls fn(id) concurrently for this node and the online members, except witnesses, which lack the app.
 function parts.for_each_host(fn)
   mk.task.map(mk.cluster.members() or {}, math.huge, function(member)
-    if member.id == me or member.online and not mk.job.node_state(member.id).is_witness then fn(member.id) end
+    if member.id == me or member.online and not mk.unstable.job.is_witness(member.id) then fn(member.id) end
   end)
 end
 

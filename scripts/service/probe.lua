@@ -12,7 +12,7 @@ probe.RULE = { type = "table", fields = {
     return not url:find "^https?://[^/%s]%S*$" and "must be a URL such as http://127.0.0.1:8080/health"
   end },
   argv = { type = "table", min = 1, items = { type = "string" } },
-  user = mk.job.fields({}, { "user" }).user,
+  user = mk.unstable.job.fields({}, { "user" }).user,
 }, check = function(service)
   if service.user and not service.argv then return "can have user only with argv" end
   return (service.http == nil) == (service.argv == nil) and "must have exactly one of http and argv"

@@ -29,7 +29,7 @@ local adopted = {} -- the parts for stage 3 in start order, as { unit or vip, gr
 
 local function is_rejected(version)
   while version and mk.info().app_version do
-    local rejected, err = mk.health.is_rejected(version)
+    local rejected, err = mk.unstable.health.is_rejected(version)
     if not err then return rejected end
     mk.task.sleep(POLL_MS)
   end
@@ -61,7 +61,7 @@ end
 
 local function find_error(entries)
   for _, entry in ipairs(entries) do
-    local reason = mk.job.allows { nodes = entry.nodes, labels = entry.labels }
+    local reason = mk.unstable.job.allows { nodes = entry.nodes, labels = entry.labels }
       and check.find_setup_error(entry, (systemd.observe(entry)))
     if reason then return ("cannot run the service %s: %s on %s"):format(entry.name, reason, me) end
   end
@@ -95,7 +95,7 @@ local function validate_changes(entries)
   local reason
   parts.for_each_host(function(node)
     -- The values of references apply only to this host.
-    if node == me or not mk.config.has_secrets() then
+    if node == me or not mk.unstable.config.has_secrets() then
       reason = mk.cluster.call(node, VALIDATE_TOPIC, changed, ASK_MS) or reason
     end
   end)

@@ -14,7 +14,9 @@ local TRIAL_EXTENSION_MS = 20000 -- The rollback of a deployment waits for the a
 
 local warmup = {}
 
-local function key_of(group) return (group.singleton:state().key:gsub("holder$", "warmup")) end
+local function key_of(group)
+  return (mk.unstable.singleton.state(group.singleton).key:gsub("holder$", "warmup"))
+end
 
 local function load(group) return (mk.kv.get(key_of(group), { read = "local" })) end
 
@@ -26,8 +28,9 @@ local function store(group, value)
 end
 
 --- Returns the additional time for an attempt that has used up group.warmup_ms, which may be 0.
-function warmup.extend(group, held)
-  if group.warmup_ms == group.start_ms or held:has_fallback() then return 0 end
+function warmup.extend(group)
+  if group.warmup_ms == group.start_ms then return 0 end
+  if mk.unstable.singleton.has_fallback(group.singleton) then return 0 end
   local stored = load(group)
   local short_attempts = math.tointeger(stored) or 0
   if short_attempts > 0 then
@@ -37,7 +40,7 @@ function warmup.extend(group, held)
   local trial = mk.health.trial()
   if stored ~= "slow" then
     -- A trial has only one attempt. Otherwise, a host gets its second one after all others have failed.
-    if not trial and not group.singleton:state().is_avoided then return 0 end
+    if not trial and not mk.unstable.singleton.state(group.singleton).is_avoided then return 0 end
     store(group, SHORT_ATTEMPTS)
   end
   return trial and TRIAL_EXTENSION_MS or group.start_ms - group.warmup_ms

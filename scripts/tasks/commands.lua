@@ -1,4 +1,4 @@
--- The `moonkeeper tasks` subcommands. They run in the client process, and work with any mk.job.queue.
+-- The `moonkeeper tasks` subcommands. They run in the client process, and work with any mk.queue.
 local cli = require "moonkeeper.cli"
 local control = require "moonkeeper.cli.control"
 local logs = require "moonkeeper.cli.job_logs"

@@ -68,12 +68,12 @@ static void proposal_metrics(struct metrics *m, const struct node *node)
 static void message_metrics(struct metrics *m, const struct node *node)
 {
     const struct node_counters *c = node_counters(node);
-    counter(m, "messages_sent_total", "Script messages, calls and replies sent to other nodes.",
+    counter(m, "messages_sent_total", "Script calls and replies sent to other nodes.",
             (double)c->messages_sent);
-    counter(m, "messages_received_total", "Script messages and calls received from other nodes.",
+    counter(m, "messages_received_total", "Script calls received from other nodes.",
             (double)c->messages_received);
     counter(m, "messages_dropped_total",
-            "Script messages dropped because a send or receive queue was full.",
+            "Script calls refused because a send or receive queue was full.",
             (double)c->messages_dropped);
 }
 

@@ -103,7 +103,7 @@ bool action_describe_request(const struct script_request *request, struct action
         a->kind = ACTION_READ;
         action_add_call(a, bytes_of_string("list"));
         describe_params(&r, a, out);
-    } else if (bytes_is(method, "cluster_call") || bytes_is(method, "cluster_send")) {
+    } else if (bytes_is(method, "cluster_call")) {
         a->kind = ACTION_MESSAGE;
         action_add_call(a, bytes_of_string(bytes_is(method, "cluster_call") ? "call" : "send"));
         read_skip(&r); /* member ID */

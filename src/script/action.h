@@ -12,7 +12,7 @@ enum script_action_kind {
     ACTION_FILE,
     ACTION_READ,
     ACTION_WRITE,
-    ACTION_MESSAGE, /* mk.cluster.call or mk.cluster.send */
+    ACTION_MESSAGE, /* mk.cluster.call */
     ACTION_ACQUIRE,
     ACTION_RELEASE,
     /* The rest occur only in the trace of a live app. */

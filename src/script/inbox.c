@@ -211,8 +211,7 @@ static bool evict_superseded(struct inbox *box, const struct script_event *event
     return true;
 }
 
-/* Reserves space for a message. Messages are limited to half of the queue so that fast senders
- * cannot crowd out other events. */
+/* Reserves space for the payload of a call. */
 static bool reserve_message(struct inbox *box, size_t size_bytes)
 {
     if (box->messages_count >= box->events_max / 2 ||
@@ -226,9 +225,6 @@ static bool reserve_message(struct inbox *box, size_t size_bytes)
 
 static bool reserve_event(struct inbox *box, const struct script_event *event)
 {
-    if (strcmp(event->name, "message") == 0 && !reserve_message(box, event->fields.size)) {
-        return false;
-    }
     return box->events_count < box->events_max || evict_superseded(box, event);
 }
 

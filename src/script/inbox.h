@@ -15,7 +15,7 @@
  * earlier. */
 bool event_same_state(const struct script_event *a, const struct script_event *b);
 
-/* Limit on queued message payloads, applied separately to the inbox and to each hook. */
+/* Limit on the payloads of the calls in the inbox, and on the events in each hook's queue. */
 enum { MESSAGES_BYTES_MAX = 8 << 20 };
 /* Limit on the entries for commit hooks, applied separately to the inbox and to the feed. */
 enum { COMMITS_BYTES_MAX = 16 << 20 };
@@ -89,7 +89,7 @@ struct inbox {
     uint64_t events_dropped;
     struct eval_items evals;
     struct reload_items reloads;
-    /* Inter-node traffic. The counters include both calls and message events. */
+    /* Calls from other nodes, and the number and size of their payloads. */
     struct call_items calls;
     uint32_t messages_count;
     size_t messages_bytes;

@@ -57,7 +57,6 @@ enum { SCRIPT_NAME_MAX = 64 };
  *   step_down []
  *   changes [prefix, from, timeout_ms]; a nil prefix selects the keys that scripts are watching
  *   cluster_call [id, topic, payload, timeout_ms] -> remote handler's result
- *   cluster_send [id, topic, payload]
  *   exit_hash [], cleanup_proof [], propose_remotely [...]: see node/requests/script_leases.h
  *
  * The host also sends five internal requests.
@@ -378,8 +377,7 @@ struct script_event *script_event_new(const char *name);
 void script_event_free(struct script_event *event);
 
 /* Queues an event and takes ownership of it. If the queue is full, a state event replaces a queued
- * event that it supersedes. Other events are dropped and counted; "message" events are the first to
- * be dropped. [any thread] */
+ * event that it supersedes. Other events are dropped and counted. [any thread] */
 void script_host_post(struct script_host *host, struct script_event *event_take);
 
 /* Replies to a request and takes ownership of result (MessagePack; empty means nil). A NULL message

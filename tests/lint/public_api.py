@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """Checks that the bundled scripts and the examples use only the API in meta/moonkeeper.lua.
 
-The etcd server and the client commands are exempt. Objects are recognized by their usual variable names."""
+The bundled scripts may also use mk.unstable. The etcd server and the client commands are exempt.
+Objects are recognized by their usual variable names."""
 import glob
 import os
 import re
@@ -11,7 +12,8 @@ sys.dont_write_bytecode = True
 from reference import DECLARATIONS, ROOT, parse_api, read  # noqa: E402
 
 EXEMPT = r"scripts/etcd[./]|scripts/\w+/commands\.lua|.*_test\.lua"
-OBJECTS = ("held", "lead", "lease", "lock", "process", "singleton", "watch")
+CLASSES = {"held": "Holder", "lead": "Holder", "lock": "Holder", "lease": "Lease", "process": "Process",
+           "singleton": "Singleton", "watch": "Watch"}
 STRING_OR_COMMENT = r""""(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|--.*"""
 
 
@@ -28,8 +30,8 @@ def find_private_names(line, declared):
     for name in re.findall(r"\bmk\.saved|\bmk(?:\.\w+)+", code):
         if name not in declared:
             yield name
-    for variable, member in re.findall(rf"(?<!metrics\.)(?<!mk\.)\b({'|'.join(OBJECTS)})[.:](?=([a-z]\w*))", code):
-        if f"mk.{variable.title()}.{member}" not in declared:
+    for variable, member in re.findall(rf"(?<!metrics\.)(?<!mk\.)(?<!unstable\.)\b({'|'.join(CLASSES)})[.:](?=([a-z]\w*))", code):
+        if f"mk.{CLASSES[variable]}.{member}" not in declared:
             yield f"{variable}.{member}"
 
 
@@ -40,7 +42,8 @@ def main():
     errors = [f"{path}:{number}: {name} is not part of the public API"
               for path in sorted(paths) if not re.match(EXEMPT, path)
               for number, line in enumerate(read(path).splitlines(), 1)
-              for name in find_private_names(line, declared)]
+              for name in find_private_names(line, declared)
+              if not (path.startswith("scripts/") and name.startswith("mk.unstable."))]
     sys.exit("\n".join(errors) or None)
 
 

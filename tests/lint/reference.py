@@ -214,12 +214,10 @@ def core_declarations():
 
 
 def with_event_overloads(source, events):
-    """Gives each function that registers a hook one @overload per event."""
-    def overloads(match):
-        receiver = "self: mk.Lead, " if ":" in match[1] else ""
-        return "".join(f'---@overload fun({receiver}event: "{name}", fn: (async fun(ev: {event_class(name)})), '
-                       "opts: mk.HookOptions?): mk.Hook\n" for name in events) + match[1]
-    return re.sub(r"(?:^---@overload .*\n)*(^function (?:mk\.|Lead:)on\()", overloads, source, flags=re.MULTILINE)
+    """Gives mk.on one @overload per event."""
+    overloads = "".join(f'---@overload fun(event: "{name}", fn: (async fun(ev: {event_class(name)})), '
+                        "opts: mk.HookOptions?): mk.Hook\n" for name in events)
+    return re.sub(r"(?:^---@overload .*\n)*(?=^function mk\.on\()", overloads, source, count=1, flags=re.MULTILINE)
 
 
 def with_error_codes(source, rows):

@@ -41,10 +41,27 @@ check_cluster_version() {
     fi
 }
 
-# Prints the name that starts each list item in the generated sections of a reference page.
+# Prints the name that starts each list item in the generated sections of a reference page, except
+# for the fields of a type that no longer exists.
 documented_names() {
     # shellcheck disable=SC2016 # The backquotes are Markdown.
-    sed -n '/^<!-- [a-z]*: /,/^<!-- end -->/s/^- \**`\([^`( ]*\).*/\1/p' | sort -u
+    sed -n '/^<!-- [a-z]*: /,/^<!-- end -->/p' |
+        awk -F'`' -v types=" $(git grep -ho '^\*\*`[^`]*' -- lua/reference | cut -c4- | paste -sd ' ') " '
+            /^<!--/ { is_gone = 0 }
+            /^\*\*`/ { is_gone = !index(types, " " $2 " ") }
+            /^- \**`/ && !is_gone { sub(/[( ].*/, "", $2); print $2 }' | sort -u
+}
+
+declared_functions() {
+    sed -nE 's/^function ([^(]*)\(.*/\1/p' | sed -E 's/^(Lead|Held|Lock):/Holder:/; s/^[A-Z]/mk.&/'
+}
+
+# `moonkeeper lint` must be able to name the replacement of each function that has been removed.
+check_replacements() {
+    meta=lua/moonkeeper/meta/moonkeeper.lua
+    for name in $(git show "$commit:$meta" | declared_functions | grep -vxF "$(declared_functions <"$meta")"); do
+        grep -qF "[\"$name\"]" lua/moonkeeper/removed.lua || fail "lua/moonkeeper/removed.lua lacks $name"
+    done
 }
 
 # Prints the names in backquotes in the notes of the releases that follow $release.
@@ -68,6 +85,7 @@ while read -r release commit; do
     elif git cat-file -e "$commit" 2>/dev/null; then
         check_machines
         check_cluster_version
+        check_replacements
         check_names lua/REFERENCE.md lua/reference
         check_names conf/REFERENCE.md
     else

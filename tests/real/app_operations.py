@@ -32,7 +32,7 @@ mk.command("fail", function(args)
   if args[1] == "raise" then error(mk.config.get "password") end
   return nil, "no luck with " .. mk.config.get "password"
 end, { help = "Fail", permission = "write a/", arguments = "HOW..." })
-for _, twin in ipairs { "a", "b" } do mk.on("message", function() print(twin) end) end
+for _, twin in ipairs { "a", "b" } do mk.on("my.event", function() print(twin) end) end
 mk.task.spawn(function()
   local pending = { "job" }
   mk.task.event():wait()

@@ -374,7 +374,7 @@ class Offline(unittest.TestCase):
             ("local opts = { timeout = 1 }; mk.exec.run({ 'a' }, opts)", "timeout_ms"),
             ("mk.http.request { url = 'a', header = {} }", "headers"),
             ("mk.kv.get('a', { read = 'locl' })", "local"),
-            ("mk.while_leader('a', function(lead) lead:on('comit', print) end)", "commit"),
+            ("mk.while_leader('a', function(lead) mk.on('comit', print) end)", "commit"),
             ("mk.singleton('a', function(held) while held:vaid() do end end)", "valid"),
             ("local m <const> = assert(mk.sm.load 'a'); m:query('a', {}, { reed = x })", "read"),
             ("pcall(function() mk.kv.delete('a', { fense = x }) end)", "fence"),
@@ -392,7 +392,9 @@ class Offline(unittest.TestCase):
             ("mk.shutdown()", "stop the node's service"),
             ("pcall(function() mk.shutdown() end)", "stop the node's service"),
             ("mk.on('gap', print)", "on_gap"),
-            ("mk.job.queue('a'):import {}", "queue:submit"),
+            ("mk.queue('a'):import {}", "queue:submit"),
+            ("local job = mk.job; job.queue 'a'", "mk.queue"),
+            ("mk.lease.grant(1000):run(print)", "mk.lock.with"),
         ]:
             with self.subTest(body):
                 done = self.lint_function(body)

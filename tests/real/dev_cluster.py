@@ -81,7 +81,7 @@ class Dev(unittest.TestCase):
             f.write("""local mk = require "moonkeeper"
                 mk.while_leader("count", function(lead)
                   while true do
-                    mk.kv.set("count", (mk.kv.get("count") or 0) + 1, { fence = lead.token })
+                    mk.kv.set("count", (mk.kv.get("count") or 0) + 1, { fence = lead })
                   end
                 end, { grace_ms = 60000 })""")
         self.start(script)

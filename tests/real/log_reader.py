@@ -18,7 +18,7 @@ mk.while_leader("talk", function(lead)
   local line = ("x"):rep(900)
   for n = 1, 1000000 do
     for _ = 1, 100 do mk.log.info(line) end
-    assert(mk.kv.set("count", n, { fence = lead.token }))
+    assert(mk.kv.set("count", n, { fence = lead }))
     mk.task.sleep(1)
   end
 end)

@@ -32,7 +32,7 @@ mk.while_leader("work", function(lead)
   while true do
     mk.task.sleep(%d)
     local at_ms = mk.time.now_ms() -- The process can be suspended directly after the check.
-    lead:check()
+    mk.unstable.lead.check(lead)
     say("continues", at_ms)
   end
 end)

@@ -49,11 +49,11 @@ raises test:1: indent must be between 0 and 8
 [
  1
 ]
-> mk.cron.next("@daily", 0, { tz = "Asia/Tokyo" }), mk.cron.next("@daily", 0)
+> mk.cron.parse("@daily", { tz = "Asia/Tokyo" }):next(0), mk.cron.parse("@daily"):next(0)
 54000000 86400000
-> mk.cron.next("@daily", 0, { zone = "UTC" })
+> mk.cron.parse("@daily", { zone = "UTC" })
 raises test:1: unknown option 'zone'; expected tz
-> mk.cron.next("x")
+> mk.cron.parse("x")
 nil {code=invalid message=cron expression 'x': found 1 field, expected 5: minute, hour, day of month, month,
     day of week}
 > mk.history.record("Kind", "text")
@@ -87,18 +87,10 @@ raises test:1: unknown option 'timeout'; did you mean 'timeout_ms'?
 raises test:1: expected a duration in ms, got -1
 > mk.raft.wait_leader "1"
 raises test:1: expected a duration in ms, got string
-> mk.raft.wait_leader(), mk.raft.read_index(1000.5) > 0
+> mk.raft.wait_leader(), mk.raft.barrier(1000.5) > 0
 n1 true
-> mk.cluster.add("n2", 7)
-raises test:1: add(id, addr): addr must be a peer address
-> mk.cluster.promote(7)
+> mk.cluster.labels(7)
 raises test:1: member ID must be a string, got number
-> mk.cluster.remove "n9"
-nil {code=not_found message=n9 is not a member; did you mean n1?}
-> mk.cluster.add("n2", "10.0.0.2:7000")
-true
-> mk.cluster.remove "n2"
-true
 > mk.cluster.call("n1", "topic", nil, -1)
 raises test:1: expected a duration in ms, got -1
 > mk.cluster.call("n1", "topic", nil, "1")
@@ -181,14 +173,6 @@ raises test:1: prefix must be a string, got number
 > mk.kv.create("a", 1, { if_version = 0 })
 raises test:1: unknown option 'if_version'; expected one of batchable, fence, forward, id, lease, reserve,
     timeout_ms
-> mk.kv.fence(7, 1)
-raises test:1: fence(name, token): name must be a string
-> mk.kv.fence("a", 1, { typo = 1 })
-raises test:1: unknown option 'typo'; expected one of batchable, fence, forward, id, timeout_ms
-> mk.kv.fence("a", 2)
-true
-> mk.kv.fence("a", 1)
-nil {code=fenced message=stale token 1 for fence a: the current token is 2}
 > mk.kv.protect(7)
 raises test:1: key must be a string, got number
 > mk.kv.protect("a/", { typo = 1 })
@@ -231,10 +215,7 @@ invalid nil
 > mk.kv.count { to = "b" }, mk.kv.count { from = "b" }, select("#", mk.kv.list "a")
 1 1 1
 > mk.kv.set("a", 1, { fence = "token" })
-raises test:1: fence must be lead, a lock, a singleton's held object or a token, got string
-> mk.kv.txn({}, { fence = { name = "a", token = 2 } })
-raises test:1: a fence { name =, token = } applies only to a single kv write or operation; pass the lock, the
-    singleton's held object or lead instead
+raises test:1: fence must be a holder or a copy of its token and key, as in { fence = lead }
 > mk.kv.watch(7)
 raises test:1: prefix must be a string, got number
 > mk.kv.watch("a", { from = 0 })
@@ -283,8 +264,6 @@ raises test:1: cannot grant the lease: 0 ms of cleanup and 1000 ms for renewal d
     Raise ttl_ms or shorten them by 182 ms
 > mk.lease.grant(1)
 nil {code=rejected message=ttl_ms must be an integer from 100 to 9000000000000}
-> mk.lease.ttl_for(7000, 6000), mk.lease.ttl_for(100, 7000)
-15889 9780
 > mk.lease.get(1, { typo = 1 })
 raises test:1: unknown option 'typo'; expected one of changed_from, index, read, timeout_ms
 > mk.lease.get(0)
@@ -337,9 +316,9 @@ raises test:1: prefer must be a list of node IDs
 > one = mk.singleton("a", function() end)
 > mk.singleton("a", print)
 raises test:1: singleton a already exists; stop it first
-> mk.task.sleep(100) one:held():resign(-1)
+> mk.task.sleep(100) one:resign(-1)
 raises test:1: resign(pause_ms): pause_ms must be a non-negative integer
-> one:held():resign(0.5)
+> one:resign(0.5)
 raises test:1: resign(pause_ms): pause_ms must be a non-negative integer
 > one:is_healthy()
 true nil
@@ -500,7 +479,7 @@ raises test:1: route handler must be a function, got nil
 raises test:1: path must start with a slash and be at most 512 bytes: "a"
 > mk.http.route("GET", "/a", print, { timeout = 1 })
 raises test:1: unknown option 'timeout'; did you mean 'timeout_ms'?
-> mk.http.user_of(7)
+> mk.unstable.http.user_of(7)
 raises test:1: user_of(token): token must be a string
 ]=], function(c)
   c:http_server("http://echo/", function(_, request)

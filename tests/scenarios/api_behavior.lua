@@ -52,7 +52,7 @@ info: err {program=print stream=stderr}
 > start { source = [[
 >>   local lease = mk.lease.grant(1000)
 >>   mk.task.sleep(2000)
->>   mk.log.info("slept", { valid = lease:valid() })]] }
+>>   mk.log.info("slept", { valid = lease:is_valid() })]] }
 info: slept {valid=true}
 > start { source = [[
 >>   mk.lock.with("a", { ttl_ms = 1000 }, function() mk.task.sleep(2000) mk.exec.run { "print", "b" } end)]] }
@@ -388,7 +388,7 @@ t.it("a subscription retries failed requests and resumes after the last acknowle
       { code = "conflict" } }
   local function send(_, name, _, opts)
     table.insert(requests, ("%d %s %s"):format(mk.time.now_ms() - start_ms, name,
-      opts.changed_from or opts.fence))
+      opts.changed_from or opts.fence.token))
     local reply = table.remove(replies, 1)
     if reply.code then return nil, reply end
     return reply
@@ -433,7 +433,7 @@ t.it("a function that finds nothing returns nil", function()
   t.eq(t.ok(c:wait_leader():eval [[
     local process = mk.exec.spawn({ "quiet" }, { stdout = "capture" })
     return type(mk.kv.get "k") .. type(mk.lease.get(1)) .. type(mk.config.get "k") .. type(mk.health.trial())
-      .. type(mk.job.describe_exit {}) .. type(process:read_line()) .. type(process:tail())
+      .. type(mk.unstable.job.describe_exit {}) .. type(process:read_line()) .. type(process:tail())
       .. type(mk.kv.delete("k", { previous = true }).previous)
       .. type(mk.kv.set("k", 1, { previous = true }).previous)]]), ("nil"):rep(9))
 end)

@@ -16,7 +16,7 @@ check("a daemon outlives its creator and waits for its children", [[
   mk.task.scope(function()
     daemon = mk.task.spawn_daemon(mk.task.spawn, function() mk.task.sleep(100) is_finished = true end)
   end)
-  local was_done = daemon:done()
+  local was_done = daemon:is_done()
   daemon:wait()
   return { was_done, is_finished }]], { false, true })
 
@@ -32,18 +32,19 @@ check("mk.kv.follow delivers the listing and then the changes", [[
 check("every member reports its status", [[
   mk.task.sleep(500)
   return mk.task.map({ "n1", "n2", "n3" }, 1, function(id)
-    return assert(mk.cluster.status(id)).id
+    return assert(mk.unstable.cluster.status(id)).id
   end)]], { "n1", "n2", "n3" })
 
 check("a singleton shows its holder, the phases of its lease, and its failure", [[
   local singleton = mk.singleton("s", function() mk.task.event():wait() end)
   mk.task.sleep(3000)
-  local held, before = singleton:held(), singleton:state()
-  local phases = held.lease:phase()
-  held:fail "broken"
-  phases = phases .. " " .. held.lease:phase()
+  local held, before = singleton:held(), mk.unstable.singleton.state(singleton)
+  local phases = mk.unstable.lease.phase(held.lease)
+  singleton:fail "broken"
+  phases = phases .. " " .. mk.unstable.lease.phase(held.lease)
   mk.task.sleep(200)
-  local after = singleton:state()
-  return { phases, held.lease:phase(), before.key == held.key and before.holder == mk.info().id,
+  local after = mk.unstable.singleton.state(singleton)
+  return { phases, mk.unstable.lease.phase(held.lease),
+    before.key == held.key and before.holder == mk.info().id,
     before.is_avoided or before.is_backing_off, after.is_avoided and after.is_backing_off }]],
   { "active stopping", "released", true, false, true })

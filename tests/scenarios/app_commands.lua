@@ -1,4 +1,4 @@
--- mk.command, mk.health.publish and restarts. app_operations.py covers the clients and the console.
+-- mk.command, mk.unstable.health.publish and restarts. app_operations.py covers the clients and the console.
 local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
@@ -27,9 +27,9 @@ t.it("invalid declarations are rejected", function()
     ['mk.command("a", print, { help = "", columns = { 1 } })'] = "columns must",
     ['mk.command("a", print, { help = ("x"):rep(800) })'] = "must not exceed",
     ['for i = 1, 257 do mk.command("a" .. i, print, { help = "" }) end'] = "at most 256",
-    ['mk.health.publish("state", {})'] = "reserved",
-    ['mk.health.publish("large", { ("x"):rep(300000) })'] = "exceeds",
-    ['for i = 1, 9 do mk.health.publish("a" .. i, { i }) end'] = "at most 8",
+    ['mk.unstable.health.publish("state", {})'] = "reserved",
+    ['mk.unstable.health.publish("large", { ("x"):rep(300000) })'] = "exceeds",
+    ['for i = 1, 9 do mk.unstable.health.publish("a" .. i, { i }) end'] = "at most 8",
   } do
     t.match(node:eval(("return select(2, pcall(function() %s end))"):format(call)), pattern)
   end
@@ -41,7 +41,7 @@ t.it("the runtime's fields of the status cannot be replaced", function()
   local c <close>, node = start()
   t.ok(c:deploy("app", APP, { trial_ms = 0 }))
   for field in pairs(t.ok(node:status()).apps[1]) do
-    t.eq(node:eval("return (pcall(mk.health.publish, ..., {}))", field), false, field)
+    t.eq(node:eval("return (pcall(mk.unstable.health.publish, ..., {}))", field), false, field)
   end
 end)
 

@@ -130,7 +130,9 @@ end)
 
 t.it("a failure of a hot hook has its own record", function()
   local c <close> = start [[mk.on("commit", function(ev)
-      assert(ev.args.value ~= 40 or mk.hooks()[1]:stats().errors > 0, "sesame")
+      local must_fail = ev.args.value == 40 and not has_failed
+      has_failed = has_failed or must_fail
+      assert(not must_fail, "sesame")
     end, { cmd = "set", name = "h" })]]
   for i = 1, 50 do t.ok(c:propose("kv", "set", { key = "k", value = i })) end
   c:run_for(200)

@@ -129,7 +129,7 @@ for _, read in ipairs {
       local function read() return assert(%s) end
       local survivor = mk.task.spawn(read)
       for _ = 1, 100 do assert(not mk.task.with_timeout(5, read)) end
-      assert(not survivor:done())
+      assert(not survivor:is_done())
       survivor:cancel()
       return true]]):format(read[2])))
     for id = 1, 3 do t.eq(c:node(id):eval "return (assert(mk.kv.get 'k'))", 1) end
@@ -143,8 +143,8 @@ t.it("a read that waits for a leader stops counting as pending when its task is 
   c:stop(2)
   c:stop(3)
   t.ok(c:node(1):eval [[
-    for _, read in ipairs { mk.raft.barrier, mk.raft.read_index } do
-      for _ = 1, 100 do assert(not mk.task.with_timeout(5, function() return assert(read(60000)) end)) end
+    for _ = 1, 200 do
+      assert(not mk.task.with_timeout(5, function() return assert(mk.raft.barrier(60000)) end))
     end
     return true]])
 end)

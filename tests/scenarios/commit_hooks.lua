@@ -29,12 +29,12 @@ end
 t.describe("a commit filter", function()
   it_returns("selects commands independently of other hooks", [[
     local sets, deletes = record { cmd = "set" }, record { sm = "kv", cmd = "delete" }
-    local other, other_hook = record { sm = "other" }
+    local other = record { sm = "other" }
     write "a"
     local all = record {}
     write "b"
-    return { sets, deletes, other, all, other_hook:stats().lag }
-  ]], { { "a", "b" }, { "a", "b" }, {}, { "b", "b" }, 0 })
+    return { sets, deletes, other, all }
+  ]], { { "a", "b" }, { "a", "b" }, {}, { "b", "b" } })
 
   it_returns("does not hide earlier entries from a hook with a start index", [[
     local sets = record { cmd = "set" }

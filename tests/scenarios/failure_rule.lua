@@ -182,7 +182,7 @@ local TABLE = {
   end, needs_singleton = true },
 }
 
-for _, kind in ipairs(mk.sorted_keys(Work.KINDS)) do
+for _, kind in ipairs(mk.unstable.sorted_keys(Work.KINDS)) do
   for _, row in ipairs(TABLE) do
     if Work.KINDS[kind].name or not row.needs_singleton then
       t.it(("%s: if %s, %s%s"):format(kind, row[1], row[2], row.is_quick and "" or " [slow]"), function()

@@ -150,7 +150,7 @@ t.describe("on_error", function()
     local c <close> = start [[
       mk.while_leader("w", function(lead)
         mk.emit("test.started")
-        lead:spawn(function() mk.task.sleep(100) boom() end)
+        mk.task.spawn(function() mk.task.sleep(100) boom() end)
       end, { on_error = "step_down" })
     ]]
     c:run_until(function() return count(c, "step_down") > 0 end, 1000)
@@ -159,12 +159,12 @@ t.describe("on_error", function()
   t.it("applies to a hook of the leadership", function()
     local c <close> = start [[
       hook = mk.while_leader("w", function(lead)
-        lead:on("test.event", boom)
+        mk.on("test.event", boom)
         mk.emit("test.event")
       end, { on_error = "stop" })
     ]]
     c:run_for(100)
-    t.eq(t.ok(c:node(1):eval "return hook:stats().state"), "off")
+    t.match(t.ok(c:node(1):eval "return tostring(hook)"), "%(off%)")
   end, SIM)
 
   t.it("does not apply when a nested lock handles the failure", function()

@@ -21,6 +21,7 @@ local PROLOGUE = [[
     add(mk.lease.grant(1000, opts))
     return outcomes
   end
+  local function copy(holder) return { token = holder.token, key = holder.key } end
   -- Calls work(holder) as the holder, and returns when that holder has been replaced.
   local function hold(kind, work)
     local done = mk.task.event()
@@ -54,15 +55,61 @@ for kind, reason in pairs { lock = "not_holder", singleton = "not_holder", leade
         local results, former = {}, nil
         hold(..., function(holder)
           former = holder
-          results[1], results[2] = write_all(holder), write_all(holder.token)
+          results[1], results[2] = write_all(holder), write_all(copy(holder))
         end)
         assert(mk.kv.set("k", "new"))
-        results[3], results[4] = write_all(former), write_all(former.token)
+        results[3], results[4] = write_all(former), write_all(copy(former))
         results[5] = mk.kv.get "k"
         return results
       ]], kind), { ok, ok, fenced, fenced, "new" })
     end, SIM)
+
+    t.it("ends its work when it is released, and cannot release a later holder", function()
+      local c <close> = t.cluster { n = 3 }
+      t.eq(eval(c, [[
+        local ended, former = mk.task.event(), nil
+        local function work(holder)
+          if former then return end
+          former = holder
+          mk.task.defer(function() ended:set() end)
+          assert(holder:is_valid() and holder:remaining_ms() > 0)
+          holder:release()
+          mk.task.sleep(math.huge)
+        end
+        local start = { lock = mk.lock.with, singleton = mk.singleton, leadership = mk.while_leader }
+        mk.task.spawn_daemon(start[...], "x", work)
+        ended:wait()
+        mk.task.sleep(500)
+        if ... == "leadership" then assert(mk.raft.transfer_leadership(mk.info().id)) end
+        local term = mk.raft.status().term
+        former:release()
+        return { former:is_valid(), write_all(former), mk.raft.status().term == term }
+      ]], kind), { false, { ["fenced/" .. reason] = true }, true })
+    end, { modes = { "sim" } })
   end)
+end
+
+for _, start in ipairs { "while_leader", "singleton" } do
+  t.it("a hook that is registered in " .. start .. " ends with the work", function()
+    local c <close> = t.cluster { n = 1 }
+    t.eq(eval(c, [[
+      local started, calls = mk.task.event(), 0
+      local work = mk[...]("x", function()
+        mk.task.scope(mk.on, "x.go", function() calls = calls + 1 end)
+        started:set()
+      end)
+      local function count()
+        mk.emit "x.go"
+        mk.task.sleep(100)
+        return calls
+      end
+      started:wait()
+      local during = count()
+      if ... == "singleton" then work:stop() else work:remove() end
+      mk.task.sleep(100)
+      return { during, count() }
+    ]], start), { 1, 1 })
+  end, { modes = { "sim" } })
 end
 
 t.describe("a fence", function()
@@ -77,16 +124,6 @@ t.describe("a fence", function()
     ]]), { { ["fenced/not_holder"] = true }, { ok = true } })
   end, SIM)
 
-  t.it("remains valid if the script keeps only the token of its lock", function()
-    local c <close> = t.cluster { n = 1 }
-    t.eq(eval(c, [[
-      local token = assert(mk.lock.acquire "x").token
-      local canary = setmetatable({ {} }, { __mode = "v" })
-      while canary[1] do local _ = ("x"):rep(10000) end
-      return write_all(token)
-    ]]), { ok = true })
-  end, SIM)
-
   t.it("of the wrong kind raises an error that explains the alternatives", function()
     local c <close> = t.cluster { n = 1 }
     local messages = eval(c, [[
@@ -94,11 +131,11 @@ t.describe("a fence", function()
       local function message(...) return (select(2, pcall(...))) end
       return { message(mk.kv.txn, {}, { fence = { name = "x", token = lock.token } }),
         message(mk.kv.txn, { { op = "delete", key = "k", fence = lock } }),
-        message(mk.kv.set, "k", 1, { fence = "x" }) }
+        message(mk.kv.set, "k", 1, { fence = lock.token }) }
     ]])
-    t.match(messages[1], "applies only to a single kv write")
+    t.match(messages[1], "fence must be a holder")
     t.match(messages[2], "applies to the whole transaction")
-    t.match(messages[3], "fence must be lead, a lock")
+    t.match(messages[3], "fence must be a holder")
   end, SIM)
 end)
 
@@ -212,8 +249,8 @@ t.describe("under one leader", function()
     local function write_as(run)
       return c:node(run.node % 3 + 1):eval([[
         local env = ...
-        local _, err = require("moonkeeper.core").request("propose", "kv", "set", { key = "k", value = 1 },
-          { fence = tonumber(env.MOONKEEPER_FENCE), fence_key = env.MOONKEEPER_FENCE_KEY })
+        local _, err = mk.kv.set("k", 1,
+          { fence = { token = tonumber(env.MOONKEEPER_FENCE), key = env.MOONKEEPER_FENCE_KEY } })
         return err and err.reason or "ok"
       ]], run.env)
     end
@@ -257,7 +294,7 @@ t.describe("under one leader", function()
     c:program("work", { run_ms = 1 })
     local key = eval(c, START .. [[
       return start("x", function(lead)
-        lead:on("x.go", function() mk.exec.run({ "work" }, { env = { OWN = "1" } }) end)
+        mk.on("x.go", function() mk.exec.run({ "work" }, { env = { OWN = "1" } }) end)
         mk.emit "x.go"
         wait()
       end).key
@@ -271,12 +308,12 @@ end)
 t.it("a named fence rejects a former holder before the lock's next holder has written", function()
   local c <close> = t.cluster { n = 1 }
   t.eq(eval(c, [[
-    local opts
+    local args
     hold("lock", function(lock)
-      opts = { fence = { name = "x", token = lock.token } }
-      assert(mk.kv.set("k", 1, opts))
+      args = { key = "k", value = 1, fence = { name = "x", token = lock.token } }
+      assert(mk.raft.propose("kv", "set", args))
     end)
-    return select(2, mk.kv.set("k", 2, opts)).code
+    return select(2, mk.raft.propose("kv", "set", args)).code
   ]]), "fenced")
 end, SIM)
 
@@ -284,7 +321,8 @@ t.it("a fenced write with an idempotency key stays rejected until its fence chan
   local c <close> = t.cluster { n = 1 }
   t.eq(eval(c, [[
     local function write(lock)
-      local _, err = mk.kv.set("k", 1, { id = "once", fence = { name = "x", token = lock.token } })
+      local _, err = mk.raft.propose("kv", "set",
+        { key = "k", value = 1, fence = { name = "x", token = lock.token } }, { id = "once" })
       return err and err.code or "ok"
     end
     local former = mk.lock.with("x", function(lock) return lock end)

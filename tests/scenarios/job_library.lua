@@ -1,4 +1,4 @@
--- mk.job: shared settings, placement rules, control records and drain reports.
+-- The job library: shared settings, placement rules, control records and drain reports.
 local t = require "moonkeeper.test"
 
 t.requires "sim"
@@ -17,7 +17,7 @@ end
 
 t.it("the backoff doubles up to its maximum without overflowing", function()
   local c <close> = start(1)
-  local function backoff(...) return c:node(1):eval("mk.job.backoff_ms(...)", ...) end
+  local function backoff(...) return c:node(1):eval("mk.unstable.job.backoff_ms(...)", ...) end
   t.eq({ backoff(500, 60000, 0), backoff(500, 60000, 1), backoff(500, 60000, 3) }, { 500, 500, 2000 })
   t.eq({ backoff(500, 60000, 8), backoff(500, 60000, 64), backoff(500, 100, 1) }, { 60000, 60000, 100 })
   t.eq(backoff(0, 60000, 1000), 0)
@@ -25,26 +25,26 @@ end)
 
 t.it("the process ID changes only when the node restarts", function()
   local c <close> = start(1)
-  local id = t.ok(c:node(1):eval "mk.job.process_id()")
+  local id = t.ok(c:node(1):eval "mk.unstable.job.process_id()")
   t.ok(c:reload(1, { force = true }))
-  t.eq(c:node(1):eval "mk.job.process_id()", id)
+  t.eq(c:node(1):eval "mk.unstable.job.process_id()", id)
   c:stop(1)
   c:start(1)
-  t.ne(t.ok(c:node(1):eval "mk.job.process_id()"), id)
+  t.ne(t.ok(c:node(1):eval "mk.unstable.job.process_id()"), id)
 end)
 
 t.it("a node is eligible if it is listed, has all labels and is not draining", function()
   local c <close> = start(1)
   local node = c:node(1)
-  local function is_eligible(placement) return node:eval("mk.job.is_eligible(..., 'a')", placement) end
-  t.match(tostring(select(2, is_eligible {})), "call mk.job.watch_nodes first")
-  t.eq(node:eval "mk.job.watch_nodes(function() end) return mk.job.is_eligible {}", false, "no view yet")
+  local function is_eligible(placement) return node:eval("mk.cluster.is_eligible(..., 'a')", placement) end
   set(c, "node/a/labels", { labels = { "gpu", "ssd" } })
+  t.eq(is_eligible { labels = { "gpu" } }, true, "the first call waits for the view")
+  t.eq(node:eval "mk.cluster.labels 'a'", { "gpu", "ssd" })
   t.eq(is_eligible { nodes = { "b", "a" }, labels = { "ssd", "gpu" } }, true)
   t.eq(is_eligible { nodes = { "b" } }, false)
   t.eq(is_eligible { labels = { "ssd", "tape" } }, false)
   set(c, "node/a/drain", { state = "draining" })
-  t.eq({ is_eligible {}, node:eval "mk.job.allows({}, 'a')" }, { false, true })
+  t.eq({ is_eligible {}, node:eval "mk.unstable.job.allows({}, 'a')" }, { false, true })
   set(c, "node/a/drain", { action = "undrained a" })
   t.eq(is_eligible {}, true)
   set(c, "node/a/labels", "not a record")
@@ -58,7 +58,7 @@ t.it("a drain report answers the current drain record", function()
     c:run_for(400)
     return node:status().apps[1].drain
   end
-  t.ok(node:eval "reasons = {} mk.job.on_drain(function() return assert(reasons, 'no list') end) return true")
+  t.ok(node:eval "reasons = {} mk.on_drain(function() return assert(reasons, 'no list') end) return true")
   node:eval "for i = 1, 30 do reasons[i] = 'job ' .. i end"
   t.eq({ report().version, report().count }, { 0, 0 })
   set(c, "node/n1/drain", { state = "draining" })
@@ -80,7 +80,7 @@ t.it("jobs beyond the process limit start in order of arrival, unless they stop 
     local is_patient = true
     for i = 1, 6 do
       tasks[i] = mk.task.spawn(function()
-        local process, err = mk.job.spawn({ argv = { "job", tostring(i) } },
+        local process, err = mk.unstable.job.spawn({ argv = { "job", tostring(i) } },
           { should_wait = i == 4 and function() return is_patient end or nil })
         results[tostring(i)] = process and process:wait().code or err.code
       end)
@@ -123,11 +123,6 @@ t.it("a monitor summarizes the problems that exceed the limit, and displaces non
   t.match(found["(more)"].cause, "47 more problems are not listed, such as: a failed; w354")
   found, count = problems "all = { a = all.a }"
   t.eq({ count, found.a.severity }, { 1, "error" })
-end)
-
-t.it("the fingerprint is the one in the records of release 0.4", function()
-  local c <close> = start(1)
-  t.eq(c:node(1):eval 'mk.job.fingerprint { { "w" }, 0, 0 }', "4b7a77b1055ef0c8")
 end)
 
 t.it("wait_until checks its condition whenever the event is set, within one time limit", function()

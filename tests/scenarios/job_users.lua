@@ -70,7 +70,7 @@ t.it("user is a configuration error without systemd", function()
   local c <close> = start(1)
   t.match(c:node(1):eval [[
     require("moonkeeper.core").process_check_user = function() return "unsupported" end
-    return mk.job.fields({}).user.check "web"]], "requires systemd")
+    return mk.unstable.job.fields({}).user.check "web"]], "requires systemd")
 end)
 
 t.it("a worker follows the permission for its account", function()

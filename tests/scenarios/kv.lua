@@ -26,7 +26,7 @@ t.describe("a transaction", function()
     t.match(eval_on_single_node(mode, [[
       local _, err = pcall(mk.kv.txn, { { op = "set", key = "a", value = 1, fence = 7 } })
       return err
-    ]]), "txn%(ops, { fence = token }%)")
+    ]]), "txn%(ops, { fence = holder }%)")
   end, { modes = { "sim" } })
 end)
 

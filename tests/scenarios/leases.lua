@@ -53,7 +53,7 @@ t.it("a singleton is reported as missing only 3 s after its last holder was seen
   local node = c:node(1)
   t.ok(node:eval "one = mk.singleton('a', function() end) return true")
   c:run_for(5000)
-  node:eval "one:held():resign(5000)"
+  node:eval "one:resign(5000)"
   c:run_for(2000)
   t.eq(node:status().problems, {})
   c:run_for(2000)

@@ -40,11 +40,11 @@ node: ok, strict: a:1: unknown field mk.kv.lst; did you mean 'mk.kv.list'?
 > local other = mk other.kvv()
 node: ok, strict: a:1: unknown field mk.kvv; did you mean 'mk.kv'?
 > local lock = assert(mk.lock.acquire "a") lock:release() lock:releas()
-node: ok, strict: a:1: unknown method mk.Lock:releas; did you mean 'release'?
+node: ok, strict: a:1: unknown method mk.Holder:releas; did you mean 'release'?
 > mk.lock.acquire "a":unknown()
-node: ok, strict: a:1: unknown method mk.Lock:unknown; expected ...
-> mk.while_leader("a", function(lead, other) other:x() lead.x() lead:chek() end)
-node: ok, strict: a:1: unknown method mk.Lead:chek; did you mean 'check'?
+node: ok, strict: a:1: unknown method mk.Holder:unknown; expected ...
+> mk.while_leader("a", function(lead, other) other:x() lead.x() lead:isvalid() end)
+node: ok, strict: a:1: unknown method mk.Holder:isvalid; did you mean 'is_valid'?
 > mk.on("comit", print)
 node: ok, strict: a:1: unknown event 'comit'; did you mean 'commit'?
 > mk.on("commit", print, { once = true; ["prioity"] = 1 })

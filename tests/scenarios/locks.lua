@@ -343,7 +343,7 @@ t.describe("locks", function()
     c:start()
     local ended = c:wait_leader():eval [[ local lease
       mk.task.spawn(function() lease = assert(mk.lease.grant(1000)) end):join()
-      return { ended = lease:wait_end(3000), valid = lease:valid() } ]]
+      return { ended = lease:wait_end(3000), valid = lease:is_valid() } ]]
     t.eq(ended, { ended = true, valid = false })
   end, { modes = { "sim", "real" } })
 

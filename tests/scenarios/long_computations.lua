@@ -83,7 +83,7 @@ t.describe("a computation that outlasts its lease", function()
           local _ <close> = setmetatable({}, { __close = function() mk.emit("test.ended") end })
           while true do
             compute(50)
-            mk.emit("test.working", held:valid())
+            mk.emit("test.working", held:is_valid())
           end
         end
       ]] .. holder, { n = 3, limits = { script_budget_ms = 60000 } })

@@ -114,28 +114,7 @@ t.describe("calls between scripts", function()
   end, { seeds = 3, modes = { "sim" } })
 end)
 
-t.describe("messages between scripts", function()
-  t.it("are delivered to the target node's hooks in order", function(mode)
-    local c <close> = cluster(mode)
-    c:start()
-    c:wait_leader()
-    c:run_for(500)
-    t.ok(c:node(1):eval [[
-      for i = 1, 20 do
-        assert(mk.cluster.send("n2", "news", { number = i }))
-        assert(mk.cluster.send("n1", "own", { number = i }))
-      end
-      return true
-    ]])
-    for id, topic in ipairs { "own", "news" } do
-      c:run_until(function() return #seen(c, id).messages == 20 end, 2000, "all messages arrive")
-      for i, message in ipairs(seen(c, id).messages) do
-        t.eq(message, { from = "n1", topic = topic, payload = { number = i } })
-      end
-    end
-    t.eq(c:node(1):eval [[ return select(2, mk.cluster.send("n9", "x")).code ]], "not_found")
-  end, { seeds = 3, modes = { "sim", "real" } })
-
+t.describe("calls between scripts", function()
   t.it("do not trigger elections when sent in bulk", function(mode)
     local c <close> = cluster(mode)
     c:start()
@@ -146,7 +125,8 @@ t.describe("messages between scripts", function()
       t.ok(c:node(id):eval [[
         local text = ("x"):rep(200000)
         for i = 1, 60 do
-          for _, m in ipairs(mk.cluster.members()) do mk.cluster.send(m.id, "bulk", text) end
+          for _, m in ipairs(mk.cluster.members()) do mk.task.spawn(mk.cluster.call, m.id, "bulk", text) end
+          mk.task.checkpoint()
         end
         return true
       ]])

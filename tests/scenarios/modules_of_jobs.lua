@@ -46,7 +46,7 @@ check("cron.plan", "applies the catch-up policies", [=[
 ]=])
 
 check("cron.monitor", "derives problems from the record of a job", [=[
-> node.job = { is_eligible = function() return true end }
+> node.unstable = { job = { is_eligible = function() return true end } }
 >> function causes(record)
 >>   record.counts, record.running, record.queued = {}, 0, record.queued or 0
 >>   record.cursor = { schedule = "@daily", processed = {}, considered_ms = 0 }

@@ -233,7 +233,7 @@ t.it("service.probe omits the output of a check if the configuration has referen
   local run = fakes.require("service.command", { moonkeeper = node })
   local m = fakes.require("service.probe", { moonkeeper = node, ["service.command"] = run })
   for has_secrets, ending in pairs { [false] = ": wrong password hunter2", [true] = "" } do
-    node.config = { conceal = tostring, has_secrets = function() return has_secrets end }
+    node.unstable = { config = { conceal = tostring, has_secrets = function() return has_secrets end } }
     local _, reason = m.run { check = { argv = { "probe" } } }
     t.eq(reason, "`probe` failed with exit status 1" .. ending)
   end

@@ -344,7 +344,7 @@ t.describe("drain", function()
 
   t.it("waits for the work that an app reports", function()
     local c <close> = start()
-    c:node(2):eval "reasons = { 'an export is running' } mk.job.on_drain(function() return reasons end)"
+    c:node(2):eval "reasons = { 'an export is running' } mk.on_drain(function() return reasons end)"
     t.eq(obstacles(c, 2, 3000), "an export is running")
     c:node(2):eval "reasons = {}"
     t.ok(c:drain(2, 1000))

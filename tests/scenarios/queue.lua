@@ -178,7 +178,7 @@ t.describe("a submission", function()
   it("from Lua accepts arguments with many values [slow]", function()
     local c <close> = start({ kinds = { a = {} } }, 1)
     t.eq({ c:node(1):eval [[
-      local queue, args = mk.job.queue "tasks", {}
+      local queue, args = mk.queue "tasks", {}
       for i = 1, 40000 do args[i] = {} end
       local run = assert(queue:wait(assert(queue:submit("a", args))))
       return run.state, #run.args]] }, { "done", 40000 })
@@ -471,7 +471,7 @@ it("running programs do not keep their decoded arguments in the app's memory [sl
   t.ok(c:node(1):eval [[
     local points = {}
     for i = 1, 20000 do points[i] = { 1, 2 } end
-    for _ = 1, 64 do assert(mk.job.queue("tasks"):submit("a", points)) end
+    for _ = 1, 64 do assert(mk.queue("tasks"):submit("a", points)) end
     return true]])
   c:run_for(5000)
   t.eq({ #c:programs "a", record(c, "a").running }, { 64, 64 })
@@ -551,7 +551,7 @@ it("an app's functions fail and are canceled without affecting others under the 
   c:allow_errors "the child had no luck"
   t.ok(c:deploy("app", APP, { trial_ms = 200 }))
   local outcomes = t.ok(c:node(1):eval [[
-    local queue = mk.job.queue "images"
+    local queue = mk.queue "images"
     local function wait(id) return assert(queue:wait(id)) end
     local short, long = queue:submit("sleeps", 2000), queue:submit("sleeps", 60000)
     local outcomes = { timeout = select(2, queue:wait(long, 200)).code }

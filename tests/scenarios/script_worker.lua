@@ -206,7 +206,7 @@ t.it("a node deletes only its own records of past starts", function()
   local c <close> = start({ worker "a" }, { a = {} }, 1)
   singleton.wait_for(c, "a")
   local prefix = "lock/singleton/worker/a/start="
-  set(c, prefix .. 1, { process = c:node(1):eval "mk.job.process_id()" })
+  set(c, prefix .. 1, { process = c:node(1):eval "mk.unstable.job.process_id()" })
   set(c, prefix .. 2, { process = "lost" })
   c:run_for(500)
   local function exists(token) return t.ok(c:query("kv", "get", { key = prefix .. token })).value ~= nil end

@@ -74,10 +74,7 @@ t.describe("scripts in a cluster", function()
     local first = c:wait_leader()
     local successor = first.id % 3 + 1
     t.eq(first:eval("return mk.raft.transfer_leadership(...)", "n" .. successor), "n" .. successor)
-    local second = c:wait_leader()
-    local other = c:node(second.id % 3 + 1)
-    t.eq(other:eval "local _, err = mk.raft.step_down() return err.code", "not_leader")
-    t.eq(second:eval "return mk.raft.step_down()", true)
+    t.eq(c:wait_leader().id, successor)
   end)
 
   t.it("fenced writes are delivered to commit hooks and watches", function(mode)
@@ -100,8 +97,8 @@ t.describe("scripts in a cluster", function()
     c:run_until(function() return leader:eval "#watched" == 1 end, 5000, "the watch's first change")
     leader:eval [[
       writer = mk.while_leader("writer", function(lead)
-        mk.kv.set("a/fenced", 1, { fence = lead.token })
-        mk.kv.delete("a/fenced", { fence = lead.token })
+        mk.kv.set("a/fenced", 1, { fence = lead })
+        mk.kv.delete("a/fenced", { fence = lead })
       end) ]]
     c:run_until(function() return leader:eval "#watched + #seen" == 6 end, 5000, "three events on each")
     t.eq(leader:eval "watched", { "set a/plain", "set a/fenced", "delete a/fenced" })

@@ -209,7 +209,7 @@ t.describe("singleton", function()
       mk.task.sleep(1000)
       local held = singleton:held()
       singleton:stop()
-      return not held:valid() and not mk.kv.get(held.key) and mk.singleton("a", function() end) and true
+      return not held:is_valid() and not mk.kv.get(held.key) and mk.singleton("a", function() end) and true
     ]])
     local runs = c:programs()
     t.ge(runs[1].ended_ms - runs[1].started_ms, 1400)
@@ -306,7 +306,7 @@ t.it("a holder that resigns hands over without an error, and competes again late
   c:wait_leader()
   for id = 1, 2 do
     t.ok(c:node(id):eval [[
-      mk.singleton("s", function(held) current = held mk.emit "test.acquired" end, { prefer = { "n1" } })
+      mk.singleton("s", function(_, self) current = self mk.emit "test.acquired" end, { prefer = { "n1" } })
       return true
     ]])
   end

@@ -213,7 +213,7 @@ false
 
 check("datagrams keep their boundaries", [=[
 > s = mk.net.udp { timeout_ms = 50 }
-> s:setpeername("dns", 53), s:send { "q", 1 }
+> s:connect("dns", 53), s:send { "q", 1 }
 true 2
 > s:receive(), s:receive(), select(2, s:receive())
 q1? "" {code=timeout message=cannot receive from dns:53: timed out}

@@ -83,7 +83,7 @@ t.describe("watches", function()
     c:start()
     local seen = t.ok(c:wait_leader():eval [[
       local changes <close> = mk.kv.watch("w/")
-      mk.while_leader("writer", function(lead) assert(mk.kv.set("w/1", "fenced", { fence = lead.token })) end)
+      mk.while_leader("writer", function(lead) assert(mk.kv.set("w/1", "fenced", { fence = lead })) end)
       local ev = assert(changes:next(1000))
       return { ev.type, ev.key, ev.value }
     ]])

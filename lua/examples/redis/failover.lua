@@ -73,13 +73,13 @@ local function supervise(redis, held)
   end
 end
 
-local function lead(held)
+local function lead(held, singleton)
   -- The cleanup runs in reverse order, so clients lose the address before the server is demoted.
   mk.exec.defer(DEMOTE, { env = { REDISCLI_AUTH = config.password }, timeout_ms = 300 })
   mk.exec.defer(REMOVE_ADDRESS, { timeout_ms = 200 })
   local redis = connect(2000 + config.ttl_ms)
   local ok, err = promote(redis, held)
-  held:fail(ok and supervise(redis, held) or tostring(err))
+  singleton:fail(ok and supervise(redis, held) or tostring(err))
 end
 
 local singleton

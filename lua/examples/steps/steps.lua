@@ -78,7 +78,7 @@ local function advance(job, progress, version)
     progress.error, progress.due_ms = message, mk.time.cluster_time_ms() + math.floor(delay_ms)
     save(job, version, progress)
     -- The host may be at fault, so let another one try unless that would interrupt a step of another job.
-    if progress.attempt > 1 and attempts_running == 0 then job.held:resign() end
+    if progress.attempt > 1 and attempts_running == 0 then job.held:release() end
     return
   end
   progress.results[step.name] = result
@@ -123,7 +123,7 @@ return function(name, steps)
         task:cancel "the job has ended"
         task:join() -- A job with the same ID must not overlap with this one.
         running[event.key] = nil
-      elseif event.type == "set" and (not task or task:done()) then
+      elseif event.type == "set" and (not task or task:is_done()) then
         running[event.key] = mk.task.spawn(run_job,
           { name = name, steps = steps, held = held, key = event.key, id = event.key:sub(#prefix + 1) })
       end

@@ -15,9 +15,6 @@ local controls = { PREFIX = keys.PREFIX, key = keys.path, read = keys.read }
 -- Calls fn(name, record, version) for each existing record of a kind and for each change, and fn(nil) once
 -- the existing records have been delivered. The record is nil if the key was deleted or has no valid value.
 function controls.watch(kind, fn)
-  if type(kind) ~= "string" or type(fn) ~= "function" then
-    error("watch_controls(kind, fn): a string and a function are required", 2)
-  end
   core.spawn_shared(follow, controls.key(kind, ""), function(name, value, version)
     fn(name, (keys.read(value)), version)
   end)

@@ -11,7 +11,7 @@ local task = require "moonkeeper.task"
 
 local REPORT_MS = 100 -- interval at which a draining node updates its report
 local REASONS_MAX = 20 -- reasons in the report of one app
-local CALL_MS = 1000
+local CALL_MS, SYNC_MS = 1000, 10000
 
 local nodes = { DRAIN_TOPIC = "moonkeeper.drain_failed" }
 
@@ -25,7 +25,7 @@ local is_drained = {} -- set of the draining nodes that the operator has been to
 local witnesses = {} -- set of node IDs
 local accounts = {} -- set of the nodes that allow an account, by its name
 local is_missing_here = {} -- by account name; this node knows that before its record says so
-local listeners, is_watching, is_synced = {}, false, false
+local listeners, is_watching, synced = {}, false, task.event()
 
 -- ---- view ----------------------------------------------------------------------------------------
 
@@ -46,26 +46,37 @@ local function apply(name, record, version)
 end
 
 local function on_record(name, record, version)
-  if name then apply(name, record, version) else is_synced = true end
-  if not is_synced then return end
+  if name then apply(name, record, version) else synced:set() end
+  if not synced.is_set then return end
   for _, fn in ipairs(listeners) do fn() end
+end
+
+local function start_view()
+  if is_watching then return end
+  is_watching = true
+  controls.watch("node", on_record)
 end
 
 -- Starts to maintain the view. Calls fn() as soon as the view is complete, and again after each change.
 function nodes.watch(fn)
   if type(fn) ~= "function" then error("watch_nodes(fn): fn must be a function", 2) end
   listeners[#listeners + 1] = fn
-  if is_synced then return fn() end
-  if is_watching then return end
-  is_watching = true
-  controls.watch("node", on_record)
+  if synced.is_set then return fn() end
+  start_view()
 end
 
-function nodes.is_synced() return is_synced end
+function nodes.is_synced() return synced.is_set end
+
+-- Starts to maintain the view, and waits until it is complete. Returns true, or nil and an error.
+function nodes.wait_until_synced()
+  start_view()
+  if synced:wait(SYNC_MS) then return true end
+  return nil, core.error("timeout", "timed out reading the states of the nodes")
+end
 
 -- Without the view, every answer would silently be wrong.
 local function require_view()
-  if not is_watching then error("the states of the nodes are unknown; call mk.job.watch_nodes first", 3) end
+  if not is_watching then error("the states of the nodes are unknown; call watch_nodes first", 3) end
 end
 
 function nodes.labels(node)
@@ -86,11 +97,6 @@ function nodes.drain_version(node) return drains[node or me] end
 
 -- Returns true if the node's drain is not complete, so that it takes back work that fails elsewhere.
 function nodes.is_fallback(node) return nodes.is_draining(node) and not is_drained[node or me] end
-
-function nodes.state(node)
-  require_view()
-  return { is_witness = nodes.is_witness(node) }
-end
 
 -- Asks a fallback node to keep the leadership, which the caller then transfers. Returns true if it agrees.
 function nodes.fail_drain(node, reason)
@@ -130,7 +136,7 @@ end
 -- Returns true if the job may start on the node.
 function nodes.is_eligible(spec, node)
   require_view()
-  return is_synced and not drains[node or me] and nodes.allows(spec, node)
+  return synced.is_set and not drains[node or me] and nodes.allows(spec, node)
 end
 
 -- Extends the remedy for work that is down if a draining node could run it.

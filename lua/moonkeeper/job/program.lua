@@ -19,8 +19,6 @@ program.FIELDS = {
 
 local spawn_options = { env = "table", values = "table", stop_ms = "number", tail_bytes = "number",
   should_wait = "function", on_output = "function", quiet = "boolean" }
-local run_options = { timeout_ms = "number", max_output = "number" }
-for name, kind in pairs(spawn_options) do run_options[name] = kind end
 
 -- Replaces each {NAME} that has a value. ${NAME} belongs to the shell.
 local function expand(argv, values)
@@ -41,30 +39,18 @@ local function prepare(spec, opts)
   if stop_ms then core.extend_grace(math.floor(stop_ms)) end
   return expand(spec.argv, opts.values), { env = env, cwd = spec.cwd, user = spec.user, net_admin = false,
     job = spec.name, stop_signal = spec.stop_signal, stop_scope = spec.stop_scope, stop_ms = stop_ms,
-    tail_bytes = opts.tail_bytes, timeout_ms = opts.timeout_ms, max_output = opts.max_output,
-    on_output = opts.on_output, quiet = opts.quiet }
+    tail_bytes = opts.tail_bytes, on_output = opts.on_output, quiet = opts.quiet }
 end
 
 -- Starts the program of a job as soon as the node has a free process slot. Returns the process, or nil and an
--- error.
+-- error. `values` replace {NAME} in argv, `env` overrides the job's own, and `stop_ms` is only a default. If
+-- should_wait() returns false during the wait, the call fails with `busy` and has started nothing.
 function program.spawn(spec, opts)
   opts = opts or {}
   names.check_options(opts, spawn_options, 2)
   if spec.missing_secret then return nil, core.error("not_found", spec.missing_secret) end
   local argv, exec_options = prepare(spec, opts)
   return slots.start(function() return exec.spawn(argv, exec_options) end, opts.should_wait)
-end
-
--- Like spawn(), but captures the output and waits for the program. Returns an mk.RunResult, or nil and an
--- error.
-function program.run(spec, opts)
-  opts = opts or {}
-  names.check_options(opts, run_options, 2)
-  if spec.missing_secret then return nil, core.error("not_found", spec.missing_secret) end
-  local argv, exec_options = prepare(spec, opts)
-  local process, err = slots.start(function() return exec.start_run(argv, exec_options) end, opts.should_wait)
-  if not process then return nil, err end
-  return exec.finish_run(process, exec_options)
 end
 
 -- Describes an mk.ExitStatus, or the same fields of a record. Returns nil if neither field is valid.

@@ -92,7 +92,7 @@ function Consumer:request(send, name, args, opts)
 end
 
 function Consumer:propose(name, args)
-  return self:request(raft.propose, name, args, { fence = self.lead.token })
+  return self:request(raft.propose, name, args, { fence = self.lead })
 end
 
 -- Waits for a batch of at most `limit` changes.

@@ -35,7 +35,7 @@ end
 local function wait_while_valid(lease, remaining_ms)
   while not lease.is_work_finished do
     lease.changed:clear()
-    local wait_ms = lease:valid() and remaining_ms() or 0
+    local wait_ms = lease:is_valid() and remaining_ms() or 0
     if wait_ms <= 0 then return true end
     lease.changed:wait(wait_ms)
   end

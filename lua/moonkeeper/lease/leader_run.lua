@@ -40,7 +40,7 @@ local function clean(run, key)
   local commands = core.spawn(cleanup.run_all, run)
   -- Only a process that cannot be killed takes longer, and it must not prevent a transfer.
   commands:join(run:limit_ms())
-  if not commands:done() then core.abandon_cleaner(run.cleaner) end
+  if not commands:is_done() then core.abandon_cleaner(run.cleaner) end
   core.wait_task(commands)
   run.released:set()
 end

@@ -1,4 +1,4 @@
--- Queues of runs: every transition of cron, tasks and mk.job.queue. Installed by the first app that defines a
+-- Queues of runs: every transition of cron, tasks and mk.queue. Installed by the first app that defines a
 -- kind. lua/moonkeeper/queue/README.md describes the protocol and the records.
 --
 --   submit, advance -> queued

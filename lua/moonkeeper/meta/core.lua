@@ -94,10 +94,6 @@ function core.claim_heap(...) end
 ---@return any ...
 function core.cluster_call(...) end
 
--- cluster_send(id, topic, payload) -> true | nil, err (src/script/api/cluster.c)
----@return any ...
-function core.cluster_send(...) end
-
 -- cluster_time_ms() -> this node's estimate of cluster time (src/script/api/node.c)
 ---@return any ...
 function core.cluster_time_ms(...) end
@@ -259,10 +255,6 @@ function core.hex.decode(...) end
 -- hex.encode(bytes) -> text (src/script/api/encoding.c)
 ---@return any ...
 function core.hex.encode(...) end
-
--- hooks(event?) -> array of the app's hooks, in call order (src/script/api/hook.c)
----@return any ...
-function core.hooks(...) end
 
 -- http_defer() -> true | nil, err Lets the current task's request wait like a stream, which a
 -- disconnect or a reload cancels. The handler must drop the request's body first, and must then return
@@ -433,7 +425,8 @@ function core.observe(...) end
 ---@return any ...
 function core.observe_lease(...) end
 
--- on(event, fn, opts?) -> Hook (src/script/api/hook.c)
+-- on(event, fn, opts?) -> Hook. Inside leader-only work, a singleton or a subscription handler, the
+-- hook is removed when that work ends. (src/script/api/hook.c)
 ---@return any ...
 function core.on(...) end
 
@@ -441,11 +434,6 @@ function core.on(...) end
 -- when this generation ends (src/script/api/node.c)
 ---@return any ...
 function core.on_end(...) end
-
--- on_in_scope(event, fn, opts?) -> Hook. The hook is removed when the current scope exits.
--- (src/script/api/hook.c)
----@return any ...
-function core.on_in_scope(...) end
 
 -- on_reconfigure(fn, policy): fn(config) returns whether it applied the configuration, or raises an
 -- error. policy is a string that describes fn to the app manager. (src/script/api/node.c)
@@ -601,7 +589,8 @@ function core.set_cleaner(...) end
 function core.set_expiry(...) end
 
 -- set_owner(task, is_scope): makes a task that has not started an owner (tasks/failure.h). If is_scope
--- is true, the task also owns the timers that its descendants create. (src/script/api/task.c)
+-- is true, the task also owns the timers and hooks that its descendants create.
+-- (src/script/api/task.c)
 ---@return any ...
 function core.set_owner(...) end
 

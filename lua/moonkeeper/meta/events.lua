@@ -19,7 +19,6 @@
 ---| "node_online"
 ---| "node_offline"
 ---| "health_change"
----| "message"
 ---| "config_change"
 ---| "reload"
 ---| "shutdown"
@@ -127,12 +126,6 @@
 ---@field cause string
 ---@field remedy string
 ---@field resolved boolean
-
--- A message sent with mk.cluster.send arrived.
----@class mk.MessageEvent: mk.Event
----@field from string
----@field topic string
----@field payload any
 
 -- A reload changed an application's configuration; keys lists the changed settings.
 ---@class mk.ConfigChangeEvent: mk.Event

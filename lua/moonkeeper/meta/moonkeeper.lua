@@ -10,6 +10,10 @@
 ---@class mk
 local mk = {}
 
+-- For the bundled scripts only. It can change in any release; see lua/moonkeeper/unstable.lua.
+---@type table
+mk.unstable = {}
+
 ---@class mk.Error
 ---@field code "not_leader"|"outcome_unknown"|"timeout"|"conflict"|"fenced"|"not_found"|"rejected"|"busy"|"too_large"|"unreachable"|"shutdown"|"io"|"invalid"|"corrupt"|"exists"|"no_space"|"locked"|"wrong_cluster"|"wrong_node"|"version"|"canceled"|"truncated"|"expired"|"stuck"|"denied"|"no_cluster"|"quota_exceeded"|"machine_error"|string A state machine can have codes of its own.
 ---@field message string
@@ -62,31 +66,13 @@ local mk = {}
 ---@field replay boolean? For state events, deliver the current one at every registration.
 ---@field timeout_ms number? Time limit per call. Default: 30000.
 
----@class mk.HookStats
----@field event string Event name.
----@field name string Hook name.
----@field state "on"|"off" Whether the hook is enabled.
----@field calls integer Number of calls.
----@field errors integer Number of failed calls.
----@field dropped integer Number of events dropped because the queue was full.
----@field lag integer Number of pending events, or of log entries that a commit hook has yet to examine.
----@field p99_us integer 99th percentile duration of the last 256 calls, in microseconds.
-
 ---@class mk.Hook
 local Hook = {}
 -- Unregisters the hook.
 function Hook:remove() end
--- Re-enables a disabled hook.
----@return mk.Hook
-function Hook:enable() end
--- Suspends the hook. Events that occur while the hook is suspended are not delivered to it.
----@return mk.Hook
-function Hook:disable() end
--- Returns call, error and queue statistics.
----@return mk.HookStats
-function Hook:stats() end
 
--- Registers fn as a hook for an event.
+-- Registers fn as a hook for an event. A hook that is registered inside leader-only work, a singleton or a
+-- subscription handler is removed when that work ends.
 ---@param event mk.EventName names of custom events must contain a dot
 ---@param fn async fun(ev: table)
 ---@param opts mk.HookOptions?
@@ -108,17 +94,11 @@ function Hook:stats() end
 ---@overload fun(event: "node_online", fn: (async fun(ev: mk.NodeOnlineEvent)), opts: mk.HookOptions?): mk.Hook
 ---@overload fun(event: "node_offline", fn: (async fun(ev: mk.NodeOfflineEvent)), opts: mk.HookOptions?): mk.Hook
 ---@overload fun(event: "health_change", fn: (async fun(ev: mk.HealthChangeEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(event: "message", fn: (async fun(ev: mk.MessageEvent)), opts: mk.HookOptions?): mk.Hook
 ---@overload fun(event: "config_change", fn: (async fun(ev: mk.ConfigChangeEvent)), opts: mk.HookOptions?): mk.Hook
 ---@overload fun(event: "reload", fn: (async fun(ev: mk.ReloadEvent)), opts: mk.HookOptions?): mk.Hook
 ---@overload fun(event: "shutdown", fn: (async fun(ev: mk.ShutdownEvent)), opts: mk.HookOptions?): mk.Hook
 ---@overload fun(event: "error", fn: (async fun(ev: mk.ErrorEvent)), opts: mk.HookOptions?): mk.Hook
 function mk.on(event, fn, opts) end
-
--- Returns the application's hooks in call order, optionally filtered by event.
----@param event string?
----@return mk.Hook[] hooks
-function mk.hooks(event) end
 
 -- Delivers a custom event to all applications on this node. Hooks receive the payload as
 -- `ev.payload`.
@@ -126,62 +106,27 @@ function mk.hooks(event) end
 ---@param payload any
 function mk.emit(event, payload) end
 
--- Leader-only work --------------------------------------------------------------------------------
+-- Holders -----------------------------------------------------------------------------------------
 
----@class mk.Lead
----@field term integer Term in which this node became leader.
----@field token integer Fencing token, which increases each time a node becomes leader.
----@field key string Identifies this run among those with the same token; see the RPC option `fence_key`.
-local Lead = {}
--- Returns true while this leadership is valid.
+---@class mk.Holder
+---@field token integer Fencing token, greater than that of every previous leader or holder.
+---@field key string Identifies the run among those with the same token.
+---@field lease mk.Lease? Lease of a lock or singleton. Keys attached to it are deleted when the holder changes.
+---@field term integer? In leader-only work, the term in which this node became leader.
+local Holder = {}
+-- Returns true while this node is guaranteed to hold the leadership, singleton or lock.
 ---@return boolean
-function Lead:valid() end
--- Returns true if the lease expired or another node took over, as opposed to a graceful transfer.
----@return boolean lost
-function Lead:is_lost() end
--- Returns the time until the work is terminated if the lease is not renewed.
+function Holder:is_valid() end
+-- Returns how long the holder will remain valid if its lease is not renewed.
 ---@return integer ms
-function Lead:remaining_ms() end
--- Raises an error if this leadership is no longer valid: `canceled` in a canceled task, and otherwise
--- `not_leader`.
-function Lead:check() end
--- Starts a task that is canceled when the leadership ends.
----@param fn async fun(...)
----@return mk.Task task
-function Lead:spawn(fn, ...) end
--- Registers a hook that is removed when the leadership ends.
----@param event mk.EventName
----@param fn async fun(ev: table)
----@param opts mk.HookOptions?
----@return mk.Hook hook
----@overload fun(self: mk.Lead, event: "leader_elected", fn: (async fun(ev: mk.LeaderElectedEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(self: mk.Lead, event: "leader_ready", fn: (async fun(ev: mk.LeaderReadyEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(self: mk.Lead, event: "leader_lost", fn: (async fun(ev: mk.LeaderLostEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(self: mk.Lead, event: "term_change", fn: (async fun(ev: mk.TermChangeEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(self: mk.Lead, event: "role_change", fn: (async fun(ev: mk.RoleChangeEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(self: mk.Lead, event: "step_down", fn: (async fun(ev: mk.StepDownEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(self: mk.Lead, event: "election_started", fn: (async fun(ev: mk.ElectionStartedEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(self: mk.Lead, event: "quorum_lost", fn: (async fun(ev: mk.QuorumLostEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(self: mk.Lead, event: "quorum_regained", fn: (async fun(ev: mk.QuorumRegainedEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(self: mk.Lead, event: "commit", fn: (async fun(ev: mk.CommitEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(self: mk.Lead, event: "snapshot", fn: (async fun(ev: mk.SnapshotEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(self: mk.Lead, event: "member_added", fn: (async fun(ev: mk.MemberAddedEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(self: mk.Lead, event: "member_promoted", fn: (async fun(ev: mk.MemberPromotedEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(self: mk.Lead, event: "member_removed", fn: (async fun(ev: mk.MemberRemovedEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(self: mk.Lead, event: "node_online", fn: (async fun(ev: mk.NodeOnlineEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(self: mk.Lead, event: "node_offline", fn: (async fun(ev: mk.NodeOfflineEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(self: mk.Lead, event: "health_change", fn: (async fun(ev: mk.HealthChangeEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(self: mk.Lead, event: "message", fn: (async fun(ev: mk.MessageEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(self: mk.Lead, event: "config_change", fn: (async fun(ev: mk.ConfigChangeEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(self: mk.Lead, event: "reload", fn: (async fun(ev: mk.ReloadEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(self: mk.Lead, event: "shutdown", fn: (async fun(ev: mk.ShutdownEvent)), opts: mk.HookOptions?): mk.Hook
----@overload fun(self: mk.Lead, event: "error", fn: (async fun(ev: mk.ErrorEvent)), opts: mk.HookOptions?): mk.Hook
-function Lead:on(event, fn, opts) end
--- Starts a periodic timer that is canceled when the leadership ends.
----@param ms number
----@param fn async fun()
----@return mk.Timer timer
-function Lead:every(ms, fn) end
+function Holder:remaining_ms() end
+-- Gives up the leadership, singleton or lock, so that another node can take it. The function that received
+-- the holder is canceled. Has no effect on a former holder.
+---@async
+---@return true? done, mk.Error? err
+function Holder:release() end
+
+-- Leader-only work --------------------------------------------------------------------------------
 
 ---@class mk.LeadOptions: mk.Options
 ---@field grace_ms number? Time allowed for the work to stop before a leadership transfer. Default: 2000.
@@ -190,7 +135,7 @@ function Lead:every(ms, fn) end
 
 -- Runs fn whenever this node becomes leader, and cancels it when the leadership ends.
 ---@param name string
----@param fn async fun(lead: mk.Lead)
+---@param fn async fun(lead: mk.Holder)
 ---@param opts mk.LeadOptions?
 ---@return mk.Hook
 function mk.while_leader(name, fn, opts) end
@@ -213,7 +158,7 @@ function Task:wait() end
 function Task:cancel(reason) end
 -- Returns true if the task has finished.
 ---@return boolean
-function Task:done() end
+function Task:is_done() end
 
 ---@class mk.TaskEvent
 ---@field is_set boolean Whether the event is set.
@@ -261,12 +206,6 @@ function mk.task.spawn_daemon(fn, ...) end
 -- Returns the running task.
 ---@return mk.Task
 function mk.task.current() end
--- Cancels the children of the current task.
----@param reason string?
-function mk.task.cancel_children(reason) end
--- Lets the current task and its future children run between long computations of the application, as lease
--- renewals do.
-function mk.task.set_urgent() end
 -- Suspends the current task for ms milliseconds.
 ---@async
 ---@param ms number
@@ -352,12 +291,6 @@ mk.cron = {}
 ---@param opts mk.CronOptions?
 ---@return mk.Schedule? schedule, mk.Error? err
 function mk.cron.parse(spec, opts) end
--- Returns the next time after after_ms (default: now) that matches a cron expression.
----@param spec string
----@param after_ms integer?
----@param opts mk.CronOptions?
----@return integer? wall_ms, mk.Error? err
-function mk.cron.next(spec, after_ms, opts) end
 
 ---@class mk.time
 mk.time = {}
@@ -397,7 +330,7 @@ function mk.time.cluster_time_ms() end
 ---@class mk.ProposeOptions: mk.Options
 ---@field timeout_ms number? Time limit for the request.
 ---@field forward boolean? Whether a follower forwards the command to the leader. Default: true.
----@field fence (mk.Lead|mk.Lock|mk.Held|integer)? Holder or its token. The command fails with `fenced` if the holder has been replaced.
+---@field fence (mk.Holder|{token: integer, key: string})? The command fails with `fenced` if this holder has been replaced.
 ---@field batchable boolean? Allow a short delay, so that the command can share a disk write with others.
 ---@field id string? Idempotency key. The cluster remembers the latest 100,000 keys for up to an hour.
 
@@ -418,11 +351,6 @@ function mk.raft.is_leader() end
 ---@param ms number?
 ---@return string? id, mk.Error? err
 function mk.raft.wait_leader(ms) end
--- Returns the log index that a linearizable read must observe.
----@async
----@param ms number?
----@return integer? index, mk.Error? err
-function mk.raft.read_index(ms) end
 -- Waits until this node has applied all entries committed before the call.
 ---@async
 ---@param ms number?
@@ -450,10 +378,6 @@ function mk.raft.query(sm, name, args, opts) end
 ---@param ms number?
 ---@return string? id, mk.Error? err
 function mk.raft.transfer_leadership(id, ms) end
--- Gives up leadership. Fails with `not_leader` on other nodes.
----@async
----@return true?, mk.Error? err
-function mk.raft.step_down() end
 -- Saves a snapshot of this node's applied state.
 ---@async
 ---@param ms number?
@@ -483,7 +407,6 @@ function mk.raft.snapshot(ms) end
 
 ---@class mk.KvDeleteOptions: mk.ProposeOptions
 ---@field if_version integer? Required current version. Use 0 to require that the key does not exist.
----@field fence (mk.Lead|mk.Lock|mk.Held|integer|{name: string, token: integer})? Holder, its token, or a named fence.
 ---@field previous boolean? Return the old record in `previous`.
 
 ---@class mk.KvSetOptions: mk.KvDeleteOptions
@@ -494,10 +417,8 @@ function mk.raft.snapshot(ms) end
 ---@class mk.KvCreateOptions: mk.ProposeOptions
 ---@field reserve boolean? Allow the write to use the quota reserve. Intended for small bookkeeping records.
 ---@field lease (mk.Lease|integer)? Lease to attach. The key is deleted when the lease expires or is revoked.
----@field fence (mk.Lead|mk.Lock|mk.Held|integer|{name: string, token: integer})? Holder, its token, or a named fence.
 
 ---@class mk.KvDeleteRangeOptions: mk.ProposeOptions
----@field fence (mk.Lead|mk.Lock|mk.Held|integer|{name: string, token: integer})? Holder, its token, or a named fence.
 ---@field limit integer? Maximum number of keys to delete. The result sets `more` if keys remain.
 ---@field previous boolean? Return the deleted records in `previous`.
 
@@ -547,14 +468,6 @@ local Watch = {}
 ---@param ms number?
 ---@return mk.KvEvent? event, mk.Error? err
 function Watch:next(ms) end
--- Waits until an event may be available or the watch has ended, without consuming an event.
----@async
-function Watch:wait() end
--- Returns a log index up to which `next` has returned every change, or nil while the watch is
--- catching up. Must not be called while a call to `next` is in progress.
----@async
----@return integer? index
-function Watch:progress() end
 -- Closes the watch.
 function Watch:close() end
 
@@ -639,13 +552,6 @@ function mk.kv.count(keys, opts) end
 ---@param opts mk.KvCreateOptions?
 ---@return {key: string, version: integer, index: integer}? created, mk.Error? err
 function mk.kv.create(prefix, value, opts) end
--- Raises the named fence. Later writes with an older token fail with `fenced`.
----@async
----@param name string
----@param token integer
----@param opts mk.ProposeOptions?
----@return boolean? done, mk.Error? err
-function mk.kv.fence(name, token, opts) end
 
 -- Requires the `programs` permission for writes under a prefix that ends in "/". Fails with
 -- `exists` if the prefix is not yet protected and has keys.
@@ -673,7 +579,7 @@ function mk.kv.follow(prefix, fn) end
 -- `as_user` route, the call fails with `denied`.
 ---@param name string up to 48 letters, digits, `_`, `-` and `.`
 ---@param prefix string
----@param fn async fun(changes: mk.KvChange[], lead: mk.Lead)
+---@param fn async fun(changes: mk.KvChange[], lead: mk.Holder)
 ---@param opts mk.SubscribeOptions?
 ---@return mk.Hook? hook, mk.Error? err
 function mk.kv.subscribe(name, prefix, fn, opts) end
@@ -703,46 +609,22 @@ function mk.kv.txn(ops, opts) end
 local Lease = {}
 -- Returns true if the lease is guaranteed to be valid. An invalid lease never becomes valid again.
 ---@return boolean
-function Lease:valid() end
--- Returns true if the work under the lease was stopped because renewal failed, as opposed to a
--- planned stop such as a shutdown.
----@return boolean
-function Lease:is_lost() end
+function Lease:is_valid() end
 -- Returns how long the lease will remain valid if it is not renewed.
 ---@return integer
 function Lease:remaining_ms() end
--- Returns the phase of the work under the lease.
----@return "active"|"stopping"|"released"
-function Lease:phase() end
--- Clears the health problems of its failed cleanup commands.
-function Lease:clear_problems() end
 -- Waits until the lease becomes invalid. Returns false on timeout.
 ---@async
 ---@param ms number?
 ---@return boolean
 function Lease:wait_end(ms) end
--- Waits for the next successful renewal. Returns false on timeout or if the lease becomes invalid.
----@async
----@param ms number?
----@return boolean
-function Lease:wait_renewal(ms) end
--- Runs fn under the lease like `mk.lock.with`, and then revokes the lease. Returns the results of fn, or
--- nil and a `fenced`, `shutdown` or `canceled` error if fn was canceled.
----@async
----@param fn async fun(...): ...
----@return any ...
-function Lease:run(fn, ...) end
--- Revokes the lease and deletes its keys. If the work under the lease has a grace period or cleanup commands,
--- the work is stopped first, and the call returns without waiting for it to stop.
+-- Revokes the lease and deletes its keys.
 ---@async
 ---@return boolean? done, mk.Error? err
 function Lease:revoke() end
 
 ---@class mk.LeaseOptions: mk.ProposeOptions
----@field grace_ms integer? Time allowed for the `lease:run` function to stop after it is canceled.
----@field expiry_grace_ms integer? Limit of the grace period if the lease cannot be renewed. A lower value lets the work survive longer outages. Default: half of the time that cleanup leaves.
----@field renew_ms integer? Renewal interval. Default: TTL/3, or TTL/10 with a grace period or cleanup.
----@field stop_on_shutdown boolean? If false, a graceful shutdown does not cancel the `lease:run` function, so that a `shutdown` hook can decide when it ends. Default: true.
+---@field renew_ms integer? Renewal interval. Default: a third of the TTL.
 
 ---@class mk.lease
 mk.lease = {}
@@ -752,13 +634,6 @@ mk.lease = {}
 ---@param opts mk.LeaseOptions?
 ---@return mk.Lease? lease, mk.Error? err
 function mk.lease.grant(ttl_ms, opts) end
--- Returns a TTL that lets work continue for `outage_ms` after the last renewal and allows a further
--- `grace_ms` for the work to stop, or half of their sum if that is less. The result does not include time for
--- cleanup commands. A planned stop does not depend on the TTL.
----@param outage_ms integer
----@param grace_ms integer
----@return integer
-function mk.lease.ttl_for(outage_ms, grace_ms) end
 --- Adapts a TTL that suits the default election timeout to this node, by adding twice the time by which its
 --- elections can take longer.
 ---@param ttl_ms integer
@@ -770,21 +645,6 @@ function mk.lease.scale(ttl_ms) end
 ---@param opts mk.QueryOptions?
 ---@return {id: integer, ttl_ms: integer, remaining_ms: integer, keys: string[], count: integer, owner: string?, index: integer}? lease, mk.Error? err
 function mk.lease.get(id, opts) end
-
----@class mk.Lock
----@field name string Lock name.
----@field token integer Fencing token, greater than that of every previous holder.
-local Lock = {}
--- Returns true if the lock is guaranteed to be held. A lost lock never becomes valid again.
----@return boolean
-function Lock:valid() end
--- Returns how long the lock will remain valid if it is not renewed.
----@return integer
-function Lock:remaining_ms() end
--- Releases the lock.
----@async
----@return boolean? done, mk.Error? err
-function Lock:release() end
 
 ---@class mk.LockOptions: mk.Options
 ---@field ttl_ms integer? Time after which an unreachable holder loses the lock. Default: 10000.
@@ -799,14 +659,14 @@ mk.lock = {}
 ---@async
 ---@param name string
 ---@param opts mk.LockOptions?
----@return mk.Lock? lock, mk.Error? err
+---@return mk.Holder? lock, mk.Error? err
 function mk.lock.acquire(name, opts) end
 -- Runs fn while holding a lock and returns its results. If the lock is lost, cancels fn and returns
 -- nil and a `fenced` error. A graceful shutdown also cancels fn, but the error is `shutdown`.
 ---@async
 ---@param name string
 ---@param opts mk.LockWithOptions?
----@param fn async fun(lock: mk.Lock): ...
+---@param fn async fun(lock: mk.Holder): ...
 ---@return any ...
 function mk.lock.with(name, opts, fn) end
 
@@ -826,77 +686,34 @@ function mk.lock.with(name, opts, fn) end
 ---@field grace_ms integer? Time allowed for canceled work to stop. Default: 2000, at most a fifth of the TTL.
 ---@field expiry_grace_ms integer? Limit of the grace period if the lease cannot be renewed. A lower value lets the work survive longer outages. Default: half of the time that cleanup leaves.
 ---@field renew_ms integer? Renewal interval. Default: at most a tenth of the TTL.
----@field start_ms integer? Time after which a planned start is reported as an error; see `held:set_starting`. Default: 90000.
+---@field start_ms integer? Time after which a planned start is reported as an error; see `singleton:set_starting`. Default: 90000.
 ---@field prepare (async fun())? Runs once before the first `check`, without its time limit. The trial of a deployment waits for it.
----@field exclusive boolean? If false, a holder that cannot renew its lease continues until it learns that the lease has ended, so **two nodes can run the work**. `held:valid` then guarantees nothing, `ttl_ms` need not outlast an election, and `mk.exec.defer` is not available. Default: true.
+---@field exclusive boolean? If false, a holder that cannot renew its lease continues until it learns that the lease has ended, so **two nodes can run the work**. `holder:is_valid` then guarantees nothing, `ttl_ms` need not outlast an election, and `mk.exec.defer` is not available. Default: true.
 ---@field restart_in_place boolean? Whether work that has stayed up gets one immediate retry on the same node before it moves. Default: false.
-
----@class mk.Held
----@field token integer Fencing token, greater than that of every previous holder.
----@field lease mk.Lease The holder's lease. Keys attached to it are deleted when the singleton moves.
----@field key string Key that identifies the holder. The key's creation index is the fencing token.
-local Held = {}
--- Returns true if this node is guaranteed to still hold the singleton, including during the grace period.
----@return boolean
-function Held:valid() end
--- Returns how long the lease will remain valid if it is not renewed, including the grace period and the time
--- reserved for cleanup commands.
----@return integer
-function Held:remaining_ms() end
--- Releases the singleton gracefully, without reporting an error. The call returns at once, and the
--- singleton's function is then canceled.
----@param pause_ms integer? time before this node competes again; defaults to 1000
----@param node string? successor, for which the other nodes wait up to 5 s
-function Held:resign(pause_ms, node) end
--- Releases the singleton gracefully because its work has failed on this node. The node backs off as it does
--- after an error, but no script error is reported. Has no effect if the work is already being stopped.
----@param reason string shown by `moonkeeper status` and `events`; must not contain secrets
-function Held:fail(reason) end
--- Declares whether the work is still starting. `singletons move` and `drain` wait until it has started, and
--- the time until then counts as an outage.
----@param is_starting boolean
----@param detail string? what the work is waiting for, shown by `moonkeeper status`
-function Held:set_starting(is_starting, detail) end
--- Names the main process of the work, for `moonkeeper singletons list`.
----@param pid integer
-function Held:set_pid(pid) end
--- Returns true if the singleton has just been moved here from a node that can take it back. Work that
--- normally retries in place should then call `held:fail` instead.
----@async
----@return boolean
-function Held:has_fallback() end
-
----@class mk.SingletonState
----@field key string Same as `held.key`.
----@field holder string? ID of the holder.
----@field failed_ms integer? Monotonic time of the last failure on this node.
----@field is_backing_off boolean Whether this node is pausing before it competes again.
----@field is_eligible boolean Whether this node may fill a vacancy.
----@field is_avoided boolean Whether other nodes are tried first because of a failure.
 
 ---@class mk.Singleton
 ---@field ttl_ms integer Effective value of the option.
 ---@field grace_ms integer Effective value of the option.
 local Singleton = {}
--- Returns the `mk.Held` object if this node is the holder, or nil otherwise.
----@return mk.Held?
+-- Returns the holder object if this node holds the singleton, or nil otherwise.
+---@return mk.Holder?
 function Singleton:held() end
 -- Returns true if this node passes the health check. Otherwise, returns false and the reason for the failure.
 ---@return boolean healthy, string? reason
 function Singleton:is_healthy() end
--- Returns this node's view of the singleton.
----@return mk.SingletonState
-function Singleton:state() end
--- Declares whether the singleton currently has nothing to do, for example because its work is unmanaged.
--- `moonkeeper drain` does not wait for an idle singleton, and a vacancy is not a problem. Call it on every
--- node.
----@param is_idle boolean
-function Singleton:set_idle(is_idle) end
--- Replaces the three placement options without interrupting the work. Returns false and changes nothing
--- unless this node is the holder and they permit it; stop the singleton and create it again in that case.
----@param opts { nodes: string[]?, labels: string[]?, prefer: string[]?, [string]: mk.UnknownOption }
----@return boolean
-function Singleton:place(opts) end
+-- Like `holder:release`, with control over what follows.
+---@param pause_ms integer? time before this node competes again; defaults to 1000
+---@param node string? successor, for which the other nodes wait up to 5 s
+function Singleton:resign(pause_ms, node) end
+-- Releases the singleton because its work has failed on this node. The node backs off as it does after an
+-- error, but no script error is reported. Has no effect unless the work is running here.
+---@param reason string shown by `moonkeeper status` and `events`; must not contain secrets
+function Singleton:fail(reason) end
+-- Declares whether the work on this node is still starting. `singletons move` and `drain` wait until it has
+-- started, and the time until then counts as an outage.
+---@param is_starting boolean
+---@param detail string? what the work is waiting for, shown by `moonkeeper status`
+function Singleton:set_starting(is_starting, detail) end
 -- Withdraws this node as a candidate and waits for the singleton's work and cleanup on this node to finish.
 -- The singleton name can then be reused. With `will_restart`, the other nodes leave the singleton to this
 -- node for up to 5 s, so that it does not move if the script creates it again with new settings.
@@ -907,7 +724,7 @@ function Singleton:stop(opts) end
 -- Makes this node a candidate to run fn. All applications in the cluster share one namespace for singleton
 -- names.
 ---@param name string
----@param fn async fun(held: mk.Held)
+---@param fn async fun(holder: mk.Holder, singleton: mk.Singleton)
 ---@param opts mk.SingletonOptions?
 ---@return mk.Singleton
 function mk.singleton(name, fn, opts) end
@@ -988,8 +805,8 @@ mk.exec = {}
 ---@param opts mk.RunOptions?
 ---@return mk.RunResult? result, mk.Error? err
 function mk.exec.run(argv, opts) end
--- Registers a cleanup command for the innermost [singleton](singletons.md#cleanup-commands), `mk.lock.with`,
--- `lease:run` or [leader-only work](leader.md#cleanup-commands). Raises an error on failure. `timeout_ms`
+-- Registers a cleanup command for the innermost [singleton](singletons.md#cleanup-commands), `mk.lock.with`
+-- or [leader-only work](leader.md#cleanup-commands). Raises an error on failure. `timeout_ms`
 -- limits each attempt. It defaults to 10000, or to less under the short lease of a singleton or lock.
 ---@async
 ---@param argv string[]
@@ -1003,175 +820,6 @@ function mk.exec.defer(argv, opts) end
 ---@return mk.Process? process, mk.Error? err
 function mk.exec.spawn(argv, opts) end
 
--- Jobs --------------------------------------------------------------------------------------------
-
----@class mk.job
-mk.job = {}
-
--- Where a job may run. A node must satisfy all fields.
----@class mk.Placement
----@field nodes string[]? IDs of the permitted nodes. Default: all nodes.
----@field labels string[]? Labels that a node must have, all of them. Default: none.
----@field user string? Account that a node must allow. Each node must call `mk.job.use_account`.
-
----@class mk.JobSpawnOptions: mk.Options
----@field env table<string, string>? Variables that are added to the job's own and take precedence.
----@field values table<string, string>? Replacements for `{name}` in `argv`.
----@field stop_ms integer? Grace period of a job that does not set `stop_ms`.
----@field tail_bytes integer? Amount of output that `process:tail()` returns.
----@field on_output fun(data: string)? As for `mk.exec.spawn`.
----@field quiet boolean? As for `mk.exec.spawn`.
----@field should_wait (fun(): boolean)? Polled during the wait for a process slot. If it returns false, the call fails with `busy` and has started nothing.
-
----@class mk.JobRunOptions: mk.JobSpawnOptions
----@field timeout_ms number? Time limit, which does not include the wait for a process slot.
----@field max_output integer? Maximum bytes captured per stream. Default: 1 MiB.
-
--- Returns a schema for `mk.config.declare` that combines the
--- [shared job settings](../../scripts/README.md#settings-of-a-job) with the script's own, which take
--- precedence.
----@param own table<string, mk.ConfigRule>
----@param selected string[]? names of the shared settings to include; defaults to all
----@return table<string, mk.ConfigRule>
-function mk.job.fields(own, selected) end
-
--- Returns the rule of a shared setting that applies to only some kinds of jobs, or to a whole application.
---
--- With `missing_secret` in its schema, a job needs its
--- [references](../../conf/guide/apps.md#configuration-and-secrets) only where it may run. A node that lacks
--- one sets this field to the reason, and `mk.job.spawn` and `mk.job.run` fail with `not_found`.
----@param name string such as "timeout_ms", "retries" or "finish_ms"
----@param default any? replaces the rule's default, even if it is an explicit nil
----@return mk.ConfigRule
-function mk.job.setting(name, default) end
-
--- Returns the function that a name such as "images.resize" denotes, or nil and a message.
----@param handler string
----@param directory string? is added to `package.path`
----@return function? fn, string? message
-function mk.job.load_handler(handler, directory) end
-
--- Returns the TTL and the renewal interval of a lease under which a job survives an outage of `lease_ms`.
----@param lease_ms integer
----@param grace_ms integer time that the job needs for a planned stop
----@return integer ttl_ms, integer renew_ms
-function mk.job.lease_timing(lease_ms, grace_ms) end
-
--- Starts the program of a job like `mk.exec.spawn`, but waits if the node has reached its process limit.
--- The waiting jobs of an application start in the order of their calls. Logged output has the job's `name`.
----@async
----@param spec table a job with the shared settings
----@param opts mk.JobSpawnOptions?
----@return mk.Process? process, mk.Error? err
-function mk.job.spawn(spec, opts) end
-
--- Starts the program of a job like `mk.job.spawn`, and completes it like `mk.exec.run`.
----@async
----@param spec table a job with the shared settings
----@param opts mk.JobRunOptions?
----@return mk.RunResult? result, mk.Error? err
-function mk.job.run(spec, opts) end
-
--- Returns a text such as "exited with code 1" or "killed by SIGTERM", or nil if there is no exit status.
----@param status { code: integer?, signal: string? }
----@return string?
-function mk.job.describe_exit(status) end
-
--- Returns `first_ms` after the first failure and twice as much after each further one, up to `max_ms`.
----@param first_ms integer
----@param max_ms integer
----@param failures integer
----@return integer
-function mk.job.backoff_ms(first_ms, max_ms, failures) end
-
--- Returns a short hash of settings, by which a script can detect that a job has been changed. The hash can
--- reveal the settings, so apply `mk.config.conceal` first.
----@async
----@param settings any a value that can be encoded as JSON
----@return string
-function mk.job.fingerprint(settings) end
-
--- Returns a string that identifies this node process. It is the same in all applications and across reloads.
----@async
----@return string
-function mk.job.process_id() end
-
--- Keeps the application's view of the labels and drain states of all nodes up to date. Calls `fn` when the
--- view is complete and after each change. The five functions below require this view.
----@param fn fun()
-function mk.job.watch_nodes(fn) end
-
--- Returns the labels of a node.
----@param node string? defaults to this node
----@return string[]
-function mk.job.labels(node) end
-
--- Returns true from `moonkeeper drain` until `moonkeeper undrain`.
----@param node string? defaults to this node
----@return boolean
-function mk.job.is_draining(node) end
-
--- Returns true if the placement permits the node.
----@param placement mk.Placement
----@param node string? defaults to this node
----@return boolean
-function mk.job.allows(placement, node) end
-
--- Returns true if new work may start on the node: the view is complete, the placement permits the node, and
--- the node is not draining. The function does not check that the node is online.
----@param placement mk.Placement
----@param node string? defaults to this node
----@return boolean
-function mk.job.is_eligible(placement, node) end
-
--- Returns whether a node is a witness.
----@param node string? defaults to this node
----@return { is_witness: boolean } state
-function mk.job.node_state(node) end
-
--- Declares that a job is configured on this node. If it has a `user`, the node tells the cluster whether its
--- host allows that account, and otherwise reports a problem. Call the result when the job is removed.
----@param placement mk.Placement
----@return fun() release
-function mk.job.use_account(placement) end
-
--- Makes `moonkeeper drain` wait for the application. While this node is draining, `fn` is called every
--- 100 ms and returns one sentence for each reason to wait, such as "the export is running".
----@param fn async fun(): string[]
-function mk.job.on_drain(fn) end
-
--- Follows the control records that operator commands write. Calls `fn` for each existing record of the kind
--- and for each change, with a nil record after a deletion. A call with a nil name marks the end of a listing.
----@param kind string a kind such as "node", or KIND/PREFIX for the names under a prefix, which is then removed
----@param fn fun(name: string?, record: table?, version: integer?)
-function mk.job.watch_controls(kind, fn) end
-
--- Returns the key of a control record, for example for a comparison in a transaction.
----@param kind string
----@param name string
----@return string
-function mk.job.control_key(kind, name) end
--- Converts a stored value to a control record, as `mk.job.watch_controls` does. Omits each of moonkeeper's
--- fields that has the wrong type, and also returns the name of one.
----@param value any
----@return table? record, string? omitted
-function mk.job.read_control(value) end
--- Calls `suspend` repeatedly on the remaining nodes when a graceful shutdown is about to end the quorum, and
--- no other voter has returned within 5 s. The shutdown waits while any key under `lock/singleton/unit/` has a
--- lease.
----@param suspend fun()
----@return mk.QuorumGuard
-function mk.job.quorum_guard(suspend) end
-
----@class mk.QuorumGuard
-local QuorumGuard = {}
--- Raises the limit of that wait, which is initially 0.
----@param stop_ms integer
-function QuorumGuard:allow(stop_ms) end
--- Returns true while no work should start.
----@return boolean
-function QuorumGuard:is_suspended() end
-
 -- Queues ------------------------------------------------------------------------------------------
 
 ---@class mk.Queue
@@ -1181,7 +829,7 @@ local Queue = {}
 -- Returns the queue with this name. The bundled scripts use their `prefix`, such as "tasks".
 ---@param name string
 ---@return mk.Queue
-function mk.job.queue(name) end
+function mk.queue(name) end
 
 -- Adds, replaces or removes a kind, and makes this node run its tasks. Attempts in progress are not affected.
 -- Make the first call in the main chunk. Only one app may define the kinds of a queue.
@@ -1190,8 +838,8 @@ function mk.job.queue(name) end
 function Queue:define(kind, definition) end
 
 -- Replaces the options of the queue on this node.
----@param options mk.QueueOptions
-function Queue:configure(options) end
+---@param opts mk.QueueOptions
+function Queue:configure(opts) end
 
 -- Submits a task. Errors: `not_found` (unknown kind), `invalid`, `quota_exceeded` (the queue is full), and
 -- those of `mk.raft.propose`. With a `key`, the call can be repeated after any error.
@@ -1235,7 +883,7 @@ function Queue:cancel(id) end
 function Queue:retry(id) end
 
 -- Options with the same names as [settings of tasks](../../scripts/tasks.md#configuring-tasks) have their meaning.
----@class mk.QueueOptions: mk.QueueHooks
+---@class mk.QueueOptions: mk.Options
 ---@field slots integer? Concurrent tasks on this node. Default: 4.
 ---@field stop_ms integer? Grace period of programs.
 ---@field finish_ms integer? Time for tasks to finish at a shutdown.
@@ -1253,7 +901,7 @@ function Queue:retry(id) end
 ---@field at_ms integer? Earliest start, by the leader's wall clock.
 ---@field key string? Idempotency key. While a task of the kind with this key is retained, its ID is returned instead.
 ---@field keep boolean? Retain the task like one with a key, so that a busy queue cannot displace it before `wait`.
----@field fence (mk.Lead|mk.Lock|mk.Held|integer)? As in `mk.raft.propose`.
+---@field fence (mk.Holder|{token: integer, key: string})? As in `mk.raft.propose`.
 
 ---@class mk.Run
 ---@field id string ID.
@@ -1279,73 +927,6 @@ function Queue:retry(id) end
 ---@field owner string? User who submitted the task, unless that was an administrator or a script.
 ---@field canceled_by string? User who canceled the run.
 ---@field [string] any Private fields.
-
--- Schedulers --------------------------------------------------------------------------------------
-
--- Returns true once this node has read the records of the kinds.
----@return boolean
-function Queue:is_ready() end
-
--- Returns this node's copy of a kind's record, and the number of its ready runs that no node accepts.
----@param name string
----@return mk.Kind? kind, integer? stranded
-function Queue:kind(name) end
-
--- Calls fn, which must not yield, when the definition or the record of a kind has changed.
----@param fn fun(name: string)
-function Queue:watch(fn) end
-
--- Adds runs of a serial kind and stores a cursor, atomically. Fails with `conflict` if the cursor has
--- changed, or if the kind has been paused or resumed.
----@async
----@param kind string
----@param change mk.QueueAdvance
----@return mk.Kind? kind, mk.Error? err
-function Queue:advance(kind, change) end
-
----@class mk.Kind
----@field policy table The replicated part of the definition, including its table `details`.
----@field queued integer Number of queued runs.
----@field running integer Number of running runs.
----@field counts table<string, integer> Number of finished runs by outcome.
----@field current table? `{ id, node }` of a serial kind's first unfinished run.
----@field last table? `{ outcome, ended_ms }` of the last finished run.
----@field failure table? `{ outcome, node, error, is_retrying }` of the last failure since the last success.
----@field pause table? `{ user, at_ms }` during a pause.
----@field ended_pause table? `{ user, version, until_ms }` of the last pause that has ended.
----@field is_removed boolean? Whether the kind is no longer defined.
----@field revivals integer? Number of times that it was defined again after a removal.
----@field retracted integer? Number of interrupted runs in `counts` that a late result has replaced.
----@field succeeded_ms integer? Time of the last success.
----@field duration_ms integer? Duration of the last run.
----@field cursor any Value from the last `advance`.
----@field cursor_version integer Its version.
----@field [string] any Private fields.
-
----@class mk.QueueAdvance
----@field version integer Expected `cursor_version`.
----@field cursor any New cursor.
----@field slots mk.QueueSlot[]? Up to 50 runs.
----@field omitted table<string, integer>? Numbers to add to `counts`.
----@field forget_after string? Deletes the missed runs with a later `slot`.
----@field expire boolean? Ends the current run if it has not started by its `expires_ms`.
----@field fence mk.Lead? As in `mk.raft.propose`.
-
----@class mk.QueueSlot
----@field slot string Name of the run, whose ID is KIND/SLOT.
----@field slot_ms integer Its scheduled time.
----@field action "start"|"queue"|"skip"|"miss" Only "start" applies `overlap`. The last two only record the run.
----@field reason string? Why it is skipped.
----@field expires_ms integer? See `expire`.
-
--- Options that replace how the runs of a queue appear.
----@class mk.QueueHooks: mk.Options
----@field prepare (fun(run: table, args: any): table, table)? Returns the values for `{name}` in `argv`, and the environment.
----@field describe (fun(run: table): string)? Names a run, or a kind if there is no `id`.
----@field on_result fun(run: table)? Logs an `outcome` that this node has recorded.
----@field examine (fun(kind: table): table?)? Exports the metrics of `{ name, record, stranded, failing, is_late, is_overdue(left_ms) }`, and returns its problems.
----@field old_keys string[]? Names under `QUEUE/` whose keys are reported as left over from release 0.4.
----@field patience_ms (fun(kind: string): number)? After a shutdown of all nodes, the time to wait for a node that may have a result.
 
 -- HTTP --------------------------------------------------------------------------------------------
 
@@ -1439,11 +1020,6 @@ function Route:remove() end
 ---@param opts mk.RouteOptions?
 ---@return mk.Route
 function mk.http.route(method, path, fn, opts) end
--- Returns the user name for a token. Intended for routes with a custom authentication scheme.
----@async
----@param token string
----@return string? name, mk.Error? err
-function mk.http.user_of(token) end
 
 -- Sockets -----------------------------------------------------------------------------------------
 
@@ -1550,12 +1126,6 @@ local Udp = {}
 ---@param port integer?
 ---@return true? ok, mk.Error? err
 function Udp:connect(host, port) end
---- The name that LuaSocket and OpenResty use for `connect`.
----@async
----@param host string
----@param port integer?
----@return true? ok, mk.Error? err
-function Udp:setpeername(host, port) end
 --- Sends one datagram. An error can also concern an earlier datagram.
 ---@async
 ---@param data string|(string|number|table)[]
@@ -1594,35 +1164,22 @@ mk.cluster = {}
 -- Returns this node's current list of cluster members.
 ---@return mk.Member[]
 function mk.cluster.members() end
--- Returns the state quota and the size of the replicated state on this node.
----@async
----@return { limit_bytes: integer, reserve_limit_bytes: integer, used_bytes: integer }? quota, mk.Error? err
-function mk.cluster.quota() end
--- Returns the result of the RPC method `status` for a member, by default this node.
+-- Returns the labels of a member, by default this node.
 ---@async
 ---@param id string?
----@return table? status, mk.Error? err
-function mk.cluster.status(id) end
--- Returns the result of the RPC method `hooks`, which covers all applications on this node.
+---@return string[]? labels, mk.Error? err
+function mk.cluster.labels(id) end
+-- Returns true if new work may start on a member, by default this node: it is not draining, is not a witness,
+-- is among `nodes` and has all `labels`. The member may be offline.
 ---@async
----@return table[]? hooks, mk.Error? err
-function mk.cluster.hooks() end
--- Adds a member as a non-voting learner.
----@async
----@param id string
----@param addr string
----@return true? ok, mk.Error? err
-function mk.cluster.add(id, addr) end
--- Promotes a learner to voter once it has caught up.
----@async
----@param id string
----@return true? ok, mk.Error? err
-function mk.cluster.promote(id) end
--- Removes a member.
----@async
----@param id string
----@return true? ok, mk.Error? err
-function mk.cluster.remove(id) end
+---@param opts { nodes: string[]?, labels: string[]?, [string]: mk.UnknownOption }?
+---@param id string?
+---@return boolean? is_eligible, mk.Error? err
+function mk.cluster.is_eligible(opts, id) end
+-- Makes `moonkeeper drain` wait for the application. While this node is draining, `fn` is called every
+-- 100 ms and returns one sentence for each reason to wait, such as "the export is running".
+---@param fn async fun(): string[]
+function mk.on_drain(fn) end
 -- Calls the handler for a topic on any node, including this one, and returns its result. Errors:
 -- `unreachable`, `timeout` (the handler may have run), `not_found` (unknown member or topic),
 -- `rejected` (the handler raised or returned an error), `busy`, `too_large` (over 256 KiB).
@@ -1633,13 +1190,6 @@ function mk.cluster.remove(id) end
 ---@param ms integer? timeout, 5000 by default
 ---@return any value, mk.Error? err
 function mk.cluster.call(id, topic, payload, ms) end
--- Sends a message to the `message` hooks of a node. Delivery is not guaranteed.
----@async
----@param id string
----@param topic string
----@param payload any?
----@return true? ok, mk.Error? err
-function mk.cluster.send(id, topic, payload) end
 ---@class mk.Handler
 local Handler = {}
 -- Unregisters the handler.
@@ -1707,20 +1257,6 @@ mk.config = {}
 ---@param default any
 ---@return any
 function mk.config.get(path, default) end
--- Returns true if the configuration contains a resolved reference.
----@return boolean
-function mk.config.has_secrets() end
--- Returns a copy of settings in which each referenced string is replaced by its source, such as
--- `<file /etc/token>`. Keys and parts of words are not examined.
----@param settings any
----@return any
-function mk.config.conceal(settings) end
--- Returns the text of an error for storing or publishing. If the configuration has secrets, it logs the
--- error under the label `where`, and returns a placeholder.
----@param where string
----@param err any
----@return string
-function mk.config.redact(where, err) end
 -- Validates the application's configuration, fills in defaults and returns it. Raises an error that
 -- lists the invalid settings. If `local_settings` is given, such as `{ "jobs.*.env" }`, only those
 -- settings may contain references. List the settings that the app never replicates.
@@ -1728,11 +1264,6 @@ function mk.config.redact(where, err) end
 ---@param opts { local_settings: string[]?, [string]: mk.UnknownOption }?
 ---@return table
 function mk.config.declare(schema, opts) end
--- Validates any table like `mk.config.declare`, and fills in its defaults. Returns a message if it is invalid.
----@param values table
----@param schema table<string, mk.ConfigRule>
----@return string? message
-function mk.config.validate(values, schema) end
 -- Registers fn to apply a changed configuration while the application keeps running. `new` has been
 -- validated against the declared schema. fn can raise an error to reject the change, or return
 -- false to restart the application. The application is also restarted if fn runs for more than 60 s.
@@ -1916,12 +1447,6 @@ function mk.health.report(key, report) end
 ---@param key string
 function mk.health.clear(key) end
 
--- Sets a field of the app's entry in the node status, which `moonkeeper status -o json` shows. The field lasts
--- until the app has stopped. An app can have 8 fields.
----@param field string
----@param value table
-function mk.health.publish(field, value) end
-
 ---@class mk.Monitor
 local Monitor = {}
 -- Schedules the health check to run without waiting for the interval to elapse.
@@ -1963,11 +1488,6 @@ function Trial:fail(reason) end
 ---@async
 ---@return mk.Trial? trial
 function mk.health.trial() end
--- Returns true if a version of this application has failed its trial.
----@async
----@param version integer
----@return boolean? rejected, mk.Error? err
-function mk.health.is_rejected(version) end
 -- Extends the trial of a deployment for as long as `fn` returns a reason, for example because the work that
 -- would reveal a defect has not started yet. Each node calls `fn` about four times per second once the trial
 -- period has elapsed, and logs the reason. A call must return within 5 seconds. There is no limit on the
@@ -2093,10 +1613,6 @@ mk.null = {}
 ---@param t table?
 ---@return table
 function mk.array(t) end
--- Returns the keys of a table in order. They must be all strings or all numbers.
----@param t table
----@return any[]
-function mk.sorted_keys(t) end
 
 -- Cryptography ------------------------------------------------------------------------------------
 

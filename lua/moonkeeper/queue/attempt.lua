@@ -27,7 +27,7 @@ function Attempt.new(runner, claim, run)
 end
 
 local function describe(self, err)
-  local text = core.public_error(self.options.describe(self.run), err)
+  local text = core.public_error(self.runner.queue.hooks.describe(self.run), err)
   if #text <= ERROR_BYTES_MAX then return text end
   return text:sub(1, ERROR_BYTES_MAX):gsub("[\xC0-\xFF][\x80-\xBF]*$", "") .. " [truncated]"
 end
@@ -63,7 +63,7 @@ end
 
 local function run_program(self, input)
   local options, spec = self.options, setmetatable({ argv = input.argv }, { __index = self.definition })
-  local values, env = options.prepare(self.run, input.args)
+  local values, env = self.runner.queue.hooks.prepare(self.run, input.args)
   input.args = nil -- As tables, they can take 50 times the size of their JSON.
   env.MOONKEEPER_FENCE = tostring(self.run.token)
   self.is_spawning, self.started_ms = true, core.now_ms()
@@ -120,7 +120,7 @@ end
 local function supervise(self)
   local timeout_ms = self.run.timeout_ms or self.definition.timeout_ms
   local _, err = self.work:join(timeout_ms)
-  while not self.work:done() do
+  while not self.work:is_done() do
     local left_ms = timeout_ms
     if self.started_ms and not self.is_spawning then
       left_ms = self.started_ms + timeout_ms - core.now_ms()

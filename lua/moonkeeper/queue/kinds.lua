@@ -55,7 +55,7 @@ function Kinds:define(name, definition)
   if definition then
     definition.release_account = accounts.use(definition)
     definition.leave_roster = roster.add {
-      id = ("queue/%s/%s"):format(self.queue.name, name), title = self.queue.options.describe { kind = name },
+      id = ("queue/%s/%s"):format(self.queue.name, name), title = self.queue.hooks.describe { kind = name },
       placement = definition, is_stopped = function() return (self.records[name] or {}).pause ~= nil end,
     }
   end

@@ -99,19 +99,19 @@ local function check_secret(queue, name)
   if not Placement.allows(definition, nil, core.info().id) then return nil end
   return { remedy = "Provide the value and run moonkeeper reload, or exclude this node from the job",
     cause = ("%s cannot run on this node: %s")
-      :format(queue.options.describe { kind = name }, definition.missing_secret) }
+      :format(queue.hooks.describe { kind = name }, definition.missing_secret) }
 end
 
 -- A serial kind has no record to examine if the leader's settings lack it.
 local function check_published(queue, name)
   if queue.kinds.records[name] or not (queue.kinds.definitions[name] or {}).overlap then return nil end
-  return { cause = queue.options.describe { kind = name } .. " is not being scheduled by the leader",
+  return { cause = queue.hooks.describe { kind = name } .. " is not being scheduled by the leader",
     remedy = "Check that all nodes run this application with the same jobs", after_ms = STARVED_MS }
 end
 
 -- Release 0.4 moved these keys into the queue. It may have left some, or a client may still write them.
 local function check_old_keys(queue)
-  for _, name in ipairs(queue.options.old_keys or {}) do
+  for _, name in ipairs(queue.hooks.old_keys or {}) do
     local prefix = ("%s/%s/"):format(queue.name, name)
     if (kv.list(prefix, { limit = 1, keys_only = true, read = "local" }) or {})[1] then
       return { cause = ("the keys under %s have no effect since release 0.5"):format(prefix),
@@ -142,7 +142,7 @@ local function examine(self, name, members, quota)
     return left_ms <= 0 and not record.pause
   end
   self.deadlines[name] = nil
-  return record and queue.options.examine { queue = queue.name, name = name, record = record,
+  return record and queue.hooks.examine { queue = queue.name, name = name, record = record,
     members = members, stranded = self.stranded[name], failing = list_failing(record, members),
     is_full = is_full(record, queue.kinds.full, quota), overdue_ms = overdue_ms, is_overdue = is_overdue,
     is_late = overdue_ms and is_overdue(time_left_ms(record, overdue_ms)) }
@@ -167,7 +167,7 @@ end
 local function check(self)
   local queue, all = self.queue, {}
   local prefix = queue.name .. "/"
-  local quota = queue.kinds.is_synced and core.status().leader_id and cluster.quota()
+  local quota = queue.kinds.is_synced and core.status().leader_id and core.request "quota"
   if not quota then return nil end
   examine_changed(self, quota)
   for _, problems in pairs(self.problems) do
@@ -202,7 +202,7 @@ local function list_dependents(queue)
   end
   for _, class in ipairs(find_stranded(queue, own)) do counts[class.kind] = true end
   for i, name in ipairs(names.sorted_keys(counts)) do
-    reasons[i] = queue.options.describe { kind = name } .. " has no other eligible node"
+    reasons[i] = queue.hooks.describe { kind = name } .. " has no other eligible node"
   end
   return reasons
 end
@@ -218,7 +218,7 @@ local function list_drain_reasons(self)
     entry.until_ms = core.now_ms() + SURVEY_MS
   end
   for _, attempt in pairs(runner.attempts) do
-    reasons[#reasons + 1] = queue.options.describe(attempt.run) .. " is running"
+    reasons[#reasons + 1] = queue.hooks.describe(attempt.run) .. " is running"
   end
   table.sort(reasons)
   if runner.results[1] or runner.void then

@@ -29,9 +29,9 @@ end
 -- app has started after the attempt.
 local function awaits_result(self, attempt, holds)
   if attempt.token > self.store.connected_index then return false end
-  local now_ms, options, key = core.now_ms(), self.queue.options, attempt.id
+  local now_ms, patience_ms, key = core.now_ms(), self.queue.hooks.patience_ms, attempt.id
   holds[key] = self.hold_ms[key] or now_ms + SAVED_RESULTS_MS
-  local limit_ms = options.patience_ms and options.patience_ms(attempt.kind) or options.move_after_ms
+  local limit_ms = patience_ms and patience_ms(attempt.kind) or self.queue.options.move_after_ms
   if now_ms - self.store.connected_ms < limit_ms and is_offline(attempt.node) then
     holds[key] = now_ms + SAVED_RESULTS_MS
   end

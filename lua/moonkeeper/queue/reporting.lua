@@ -27,11 +27,13 @@ local function metric(name, labels)
   return open(name, labels, { help = HELP[name] })
 end
 
+-- Names a run, or a kind if there is no `id`.
 function reporting.describe(run)
   if run.id then return "task " .. run.id end
   return run.kind == NO_KIND and "a queued task" or "a queued task of kind " .. run.kind
 end
 
+-- Returns the values for {name} in argv, and the environment.
 function reporting.prepare(run, args)
   return { id = run.id },
     { TASK_ID = run.id, TASK_ATTEMPT = tostring(run.attempt),
@@ -40,6 +42,7 @@ end
 
 local counters = { done = {}, failed = {}, canceled = {} } -- by state and kind
 
+-- Logs an outcome that this node has recorded.
 function reporting.on_result(run)
   local by_kind = counters[run.state]
   if not by_kind or run.outcome == "repeated" then return end
@@ -94,6 +97,8 @@ local function is_failing(kind)
   return kind.is_overdue(outage.first_ms + limit_ms - core.cluster_time_ms())
 end
 
+-- Exports the metrics of { name, record, stranded, failing, is_late, is_overdue(left_ms) }, and returns its
+-- problems.
 function reporting.examine(kind)
   export(kind)
   local record, problems = kind.record, {}

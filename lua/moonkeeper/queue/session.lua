@@ -29,12 +29,12 @@ function Session.new(runner, terms)
 end
 
 --- Returns true if attempts may be claimed and started.
-function Session:is_valid() return self.is_open and self.lease:valid() and not self.lease.stop_error end
+function Session:is_valid() return self.is_open and self.lease:is_valid() and not self.lease.stop_error end
 
 --- Returns true if the attempts are being stopped because the lease could not be renewed.
 function Session:is_lost()
   local held = self.is_exclusive and self.lease
-  return held and (held:is_lost() or not held:valid())
+  return held and (held:is_lost() or not held:is_valid())
 end
 
 --- Returns the ending of an attempt that has been canceled together with the session.
@@ -72,7 +72,7 @@ local function serve(self)
     local unstarted = self.unstarted
     self.unstarted = {}
     for _, attempt in ipairs(unstarted) do task.spawn(attempt.execute, attempt) end
-  until needed_ms(self) <= 0 or not self.lease:valid()
+  until needed_ms(self) <= 0 or not self.lease:is_valid()
   self.is_open = false
 end
 
@@ -123,7 +123,7 @@ local function run_shared(self)
     if self.lease then self.lease:__close() end
   end)
   while needed_ms(self) > 0 do
-    if not self.lease or not self.lease:valid() then self.lease = lease.grant(ttl_ms) end
+    if not self.lease or not self.lease:is_valid() then self.lease = lease.grant(ttl_ms) end
     if self.lease and try_adopt(self) then serve(self) else task.sleep(RETRY_MS) end
   end
 end

@@ -210,46 +210,37 @@ end
 
 local Held = {}
 Held.__index = Held
-Held.__name = "held"
+Held.__name = "holder"
 
-function Held:valid() return self.lease:valid() end
+function Held:is_valid() return self.lease:is_valid() end
 
 function Held:remaining_ms() return self.lease:remaining_ms() end
 
+function Held:release()
+  candidate.resign(self)
+  return true
+end
+
 -- Releases the singleton gracefully. This node does not compete for it during the next pause_ms.
-function Held:resign(pause_ms, node)
-  pause_ms = pause_ms or RESIGN_MS
-  if math.type(pause_ms) ~= "integer" or pause_ms < 0 then
-    error("resign(pause_ms): pause_ms must be a non-negative integer", 2)
-  end
-  if node ~= nil and type(node) ~= "string" then error("resign(pause_ms, node): node must be an ID", 2) end
-  local moved_by = node == me and self.singleton.moved_by or nil -- A restart in place does not undo a move.
-  self.pause_ms, self.successor = pause_ms, node and { node = node, moved_by = moved_by } or self.successor
-  holder.stop(self.lease, core.error("canceled", "the holder resigned"))
+function candidate.resign(held, pause_ms, node)
+  local moved_by = node == me and held.singleton.moved_by or nil -- A restart in place does not undo a move.
+  held.pause_ms = pause_ms or RESIGN_MS
+  held.successor = node and { node = node, moved_by = moved_by } or held.successor
+  holder.stop(held.lease, core.error("canceled", "the holder resigned"))
 end
 
 -- Releases the singleton as an error would, for a cause that is not a defect of the script.
-function Held:fail(reason)
-  if type(reason) ~= "string" then error("fail(reason): reason must be a string", 2) end
-  if self.lease.stop_error then return end
-  self.failure, self.failure_reason = reason, reason
-  holder.stop(self.lease, core.error("canceled", reason))
+function candidate.fail(held, reason)
+  if held.lease.stop_error then return end
+  held.failure, held.failure_reason = reason, reason
+  holder.stop(held.lease, core.error("canceled", reason))
 end
 
-function Held:set_starting(is_starting, detail)
-  if detail ~= nil and type(detail) ~= "string" then
-    error("set_starting(is_starting, detail): detail must be a string", 2)
-  end
-  if is_starting and self.working_since_ms then self.starting_since_ms = core.now_ms() end
-  self.working_since_ms = not is_starting and (self.working_since_ms or core.now_ms()) or nil
-  self.detail = detail
-  candidate.update(self.singleton)
-end
-
-function Held:set_pid(pid)
-  if math.type(pid) ~= "integer" then error("set_pid(pid): pid must be an integer", 2) end
-  self.pid = pid
-  self.singleton.on_state()
+function candidate.set_starting(held, is_starting, detail)
+  if is_starting and held.working_since_ms then held.starting_since_ms = core.now_ms() end
+  held.working_since_ms = not is_starting and (held.working_since_ms or core.now_ms()) or nil
+  held.detail = detail
+  candidate.update(held.singleton)
 end
 
 -- Returns the node on which the work was up before this attempt, if the work can return there.
@@ -259,9 +250,8 @@ local function find_predecessor(self, held)
   return rivals.can_take(self, node) and node or nil
 end
 
-function Held:has_fallback()
-  local singleton = self.singleton
-  return find_predecessor(singleton, self) ~= nil or rivals.has_fallback(singleton)
+function candidate.has_fallback(self)
+  return self.current ~= nil and find_predecessor(self, self.current) ~= nil or rivals.has_fallback(self)
 end
 
 -- Carries out `moonkeeper singletons move`. A request is tried only once, because the operator is waiting for
@@ -376,7 +366,7 @@ local function run_function(self, held, where)
       held.task = core.current()
       starts.record(self, held)
       held.working_since_ms = core.now_ms()
-      self.fn(held)
+      self.fn(held, self)
       task.event():wait() -- Keeps the singleton function's processes and timers running.
     end)
     held.failure = failure or "the function was canceled"
@@ -437,8 +427,8 @@ local function wait_as_preferred(self, lease)
     lease:wait_end()
     self.changed:set()
   end)
-  wait_until(self, function() return can_claim(self) or not is_eligible(self) or not lease:valid() end)
-  return lease:valid()
+  wait_until(self, function() return can_claim(self) or not is_eligible(self) or not lease:is_valid() end)
+  return lease:is_valid()
 end
 
 local function is_open(self) return is_eligible(self) and can_claim(self) end

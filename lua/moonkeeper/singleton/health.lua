@@ -21,8 +21,8 @@ function health.call(fn, limit_ms)
   local until_ms = unblocked_time_ms() + limit_ms
   repeat
     returned, result, reason = call:join(math.max(0, until_ms - unblocked_time_ms()))
-  until call:done() or unblocked_time_ms() >= until_ms
-  if call:done() then return returned or false, result, reason end
+  until call:is_done() or unblocked_time_ms() >= until_ms
+  if call:is_done() then return returned or false, result, reason end
   core.set_expiry(call, 0)
 end
 

@@ -102,7 +102,6 @@ static const struct {
     {"online", presence_on_update},              /* [term, number, members] */
     {"state_diverged", hash_check_on_result},    /* See hash_check.h. */
     {"withdrawn", divergence_on_peer_report},    /* [] */
-    {"message", script_messages_receive},        /* [topic, payload] */
 };
 
 /* Unknown notifications are ignored because a peer may run a newer version. */

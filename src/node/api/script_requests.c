@@ -191,8 +191,6 @@ static void dispatch_method(struct node *n, const struct script_request *request
                                        .request_id = request->id};
     if (strcmp(request->method, "cluster_call") == 0) {
         script_messages_call(n, params, reply_to_script, c);
-    } else if (strcmp(request->method, "cluster_send") == 0) {
-        script_messages_send(n, params, reply_to_script, c);
     } else if (strcmp(request->method, "propose_remotely") == 0 && user == NULL &&
                node_quarantine(n) == NULL) {
         script_leases_propose_remotely(n, params, reply_to_script, c);

@@ -112,14 +112,6 @@ enum err peer_rpc_request_low_priority(struct node *n, const struct peer_rpc_cal
     return ERR_BUSY;
 }
 
-enum err peer_rpc_notify_low_priority(struct node *n, raft_id to, const char *method,
-                                      struct bytes params)
-{
-    buffer_clear(&n->scratch);
-    rpc_write_notify(&n->scratch, bytes_of_string(method), params);
-    return peers_send_low_priority(n, to, buffer_bytes(&n->scratch)) ? ERR_OK : ERR_BUSY;
-}
-
 void peer_rpc_notify(struct node *n, raft_id to, const char *method, struct bytes params)
 {
     buffer_clear(&n->scratch);

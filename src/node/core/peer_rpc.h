@@ -49,11 +49,9 @@ void peer_rpc_request_mutating(struct node *n, raft_id to, const char *method, s
 void peer_rpc_notify(struct node *n, raft_id to, const char *method, struct bytes params);
 /* Overtakes the frames that wait for the link, which must be congested. params must be small. */
 void peer_rpc_notify_urgently(struct node *n, raft_id to, const char *method, struct bytes params);
-/* Low-priority variants. Errors: BUSY (queue full). */
+/* Sends a request behind the Raft traffic. Errors: BUSY (queue full). */
 enum err peer_rpc_request_low_priority(struct node *n, const struct peer_rpc_call *q,
                                        struct bytes params);
-enum err peer_rpc_notify_low_priority(struct node *n, raft_id to, const char *method,
-                                      struct bytes params);
 void peer_rpc_on_response(struct node *n, raft_id from, const struct rpc_message *m);
 void peer_rpc_link_down(struct node *n, raft_id peer);
 void peer_rpc_tick(struct node *n, uint64_t now_us);

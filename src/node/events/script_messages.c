@@ -1,6 +1,5 @@
-/* Implements mk.cluster messaging. Messages go to `message` hooks; calls go to a handler and
- * receive exactly one reply or error. Both share the peer links with Raft at a lower priority.
- * Excess messages are dropped and counted. */
+/* Implements mk.cluster.call. A call goes to a handler and receives exactly one reply or error.
+ * Calls share the peer links with Raft at a lower priority. Excess calls are refused and counted. */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -191,47 +190,6 @@ uint64_t script_messages_deadline(const struct node *n)
     return at;
 }
 
-/* ---- Incoming messages ----------------------------------------------------------------------- */
-
-static void post_message_event(struct node *n, const char *from, struct bytes topic,
-                               struct bytes payload)
-{
-    if (n->scripts == NULL) {
-        return;
-    }
-    struct buffer fields = {0};
-    write_map(&fields, 3);
-    write_text(&fields, "from");
-    write_text(&fields, from);
-    write_text(&fields, "topic");
-    write_str(&fields, topic);
-    write_text(&fields, "payload");
-    write_raw(&fields, payload);
-    struct script_event *event = script_event_new("message");
-    event->seq = ++n->hook_events.seq;
-    event->time_ms = clock_wall_ms(n->ports.clock);
-    event->term = raft_current_term(n->raft);
-    event->fields = slice_copy(buffer_bytes(&fields));
-    script_host_post(n->scripts, event);
-    buffer_close(&fields);
-}
-
-void script_messages_receive(struct node *n, raft_id from, struct bytes params)
-{
-    struct reader r = reader_of(params);
-    read_array_of(&r, 2);
-    struct bytes topic = read_topic(&r);
-    struct bytes payload = read_payload(&r);
-    enum err err = reader_end(&r);
-    const char *name = members_name(n, from);
-    n->counters.messages_received++;
-    if (err != ERR_OK) {
-        node_log_dropped_frame(n, from, "malformed script message", err);
-    } else if (name[0] != 0) {
-        post_message_event(n, name, topic, payload);
-    }
-}
-
 /* ---- Requests from local scripts ------------------------------------------------------------- */
 
 struct message {
@@ -377,31 +335,4 @@ void script_messages_relay(struct node *n, const char *method, struct bytes para
     write_u64(&call, options.timeout_us / 1000);
     script_messages_call(n, buffer_bytes(&call), finish_inspection, i);
     buffer_close(&call);
-}
-
-void script_messages_send(struct node *n, struct bytes params, node_reply_fn reply, void *ctx)
-{
-    struct message m;
-    raft_id to = resolve_message(n, params, &m, reply, ctx);
-    if (to == 0) {
-        return;
-    }
-    enum err err = ERR_OK;
-    struct buffer encoded = {0};
-    write_array(&encoded, 2);
-    write_str(&encoded, m.topic);
-    write_raw(&encoded, m.payload);
-    if (to == n->id) {
-        script_messages_receive(n, to, buffer_bytes(&encoded));
-    } else {
-        err = peer_rpc_notify_low_priority(n, to, "message", buffer_bytes(&encoded));
-    }
-    buffer_close(&encoded);
-    if (err != ERR_OK) {
-        reply_error(n, reply, ctx, err, "the send queue for the target node is full");
-        return;
-    }
-    static const uint8_t encoded_true = 0xc3;
-    node_reply_later(n, reply, ctx,
-                     &(struct node_reply){.err = ERR_OK, .result = bytes_of(&encoded_true, 1)});
 }

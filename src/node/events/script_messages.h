@@ -28,13 +28,10 @@ void script_messages_init(struct node *n);
 void script_messages_close(struct node *n);
 /* These handle requests from local scripts. See script.h for the parameters. */
 void script_messages_call(struct node *n, struct bytes params, node_reply_fn reply, void *ctx);
-void script_messages_send(struct node *n, struct bytes params, node_reply_fn reply, void *ctx);
 void script_messages_reply(struct node *n, struct bytes params);
 /* Handles an incoming call: [topic, payload, timeout_ms]. */
 void script_messages_receive_call(struct node *n, raft_id from, struct bytes params,
                                   node_reply_fn reply, void *ctx);
-/* Handles an incoming message: [topic, payload]. */
-void script_messages_receive(struct node *n, raft_id from, struct bytes params);
 void script_messages_tick(struct node *n, uint64_t now_us);
 uint64_t script_messages_deadline(const struct node *n);
 

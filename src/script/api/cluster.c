@@ -84,31 +84,19 @@ static enum err write_message(lua_State *L, struct buffer *params, struct errmsg
     return err;
 }
 
-/* Submits the message to the node. Returns reply | nil, err to Lua. */
-static int send_message(lua_State *L, const char *method)
+/* cluster_call(id, topic, payload, ms?) -> remote handler's result | nil, err */
+static int core_cluster_call(lua_State *L)
 {
     struct buffer params = {0};
     struct errmsg errmsg = {0};
     task_require_waitable(L);
     enum err err = write_message(L, &params, &errmsg);
     if (err == ERR_OK) {
-        return request_wait(L, method, &params);
+        return request_wait(L, "cluster_call", &params);
     }
     buffer_close(&params);
     return err == ERR_TOO_LARGE ? report_fail(L, err, errmsg.text)
                                 : luaL_error(L, "%s", errmsg.text);
-}
-
-/* cluster_call(id, topic, payload, ms?) -> remote handler's result | nil, err */
-static int core_cluster_call(lua_State *L)
-{
-    return send_message(L, "cluster_call");
-}
-
-/* cluster_send(id, topic, payload) -> true | nil, err */
-static int core_cluster_send(lua_State *L)
-{
-    return send_message(L, "cluster_send");
 }
 
 /* ---- handlers -------------------------------------------------------------------------------- */
@@ -163,9 +151,11 @@ void api_cluster_prepare(lua_State *L)
 void api_cluster_add(lua_State *L)
 {
     static const luaL_Reg functions[] = {
-        {"members", core_members},           {"cluster_call", core_cluster_call},
-        {"cluster_send", core_cluster_send}, {"handle", core_handle},
-        {"permits", core_permits},           {NULL, NULL},
+        {"members", core_members},
+        {"cluster_call", core_cluster_call},
+        {"handle", core_handle},
+        {"permits", core_permits},
+        {NULL, NULL},
     };
     luaL_setfuncs(L, functions, 0);
     lua_pushliteral(L, SCRIPT_COMMANDS_PREFIX);

@@ -245,10 +245,16 @@ static int register_hook(lua_State *L, struct task *owner, bool is_ordered)
     return 1;
 }
 
-/* on(event, fn, opts?) -> Hook */
+/* on(event, fn, opts?) -> Hook. Inside leader-only work, a singleton or a subscription handler, the
+ * hook is removed when that work ends. */
 static int core_on(lua_State *L)
 {
-    return register_hook(L, NULL, true);
+    /* A plain mk.task.scope is not such work. It would end at once, and take the hook with it. */
+    struct task *work = task_scope(thread_app(L)->host->current);
+    while (work != NULL && !work->is_owner) {
+        work = task_scope(work->parent);
+    }
+    return register_hook(L, work, true);
 }
 
 /* observe(event, fn, opts?) -> Hook. For libraries: the hook does not take turns with the app's own
@@ -256,12 +262,6 @@ static int core_on(lua_State *L)
 static int core_observe(lua_State *L)
 {
     return register_hook(L, NULL, false);
-}
-
-/* on_in_scope(event, fn, opts?) -> Hook. The hook is removed when the current scope exits. */
-static int core_on_in_scope(lua_State *L)
-{
-    return register_hook(L, task_scope(thread_app(L)->host->current), true);
 }
 
 /* while_leader(name, fn, opts?) -> Hook */
@@ -316,23 +316,6 @@ static int core_starts_with_node(lua_State *L)
     return 1;
 }
 
-/* hooks(event?) -> array of the app's hooks, in call order */
-static int core_hooks(lua_State *L)
-{
-    struct app *app = thread_app(L);
-    const char *event = luaL_optstring(L, 1, NULL);
-    struct hook *hook;
-    lua_Integer count = 0;
-    lua_newtable(L);
-    TAILQ_FOREACH (hook, app_hook_list(app), link) {
-        if (hook->app == app && (event == NULL || strcmp(hook->event, event) == 0)) {
-            hook_push(L, hook);
-            lua_rawseti(L, -2, ++count);
-        }
-    }
-    return 1;
-}
-
 /* emit(event, payload): dispatches an event to all apps on this node */
 static int core_emit(lua_State *L)
 {
@@ -362,45 +345,6 @@ static int remove_method(lua_State *L)
     return 0;
 }
 
-static int enable_method(lua_State *L)
-{
-    hook_enable(check_hook(L), true);
-    lua_settop(L, 1);
-    return 1;
-}
-
-static int disable_method(lua_State *L)
-{
-    hook_enable(check_hook(L), false);
-    lua_settop(L, 1);
-    return 1;
-}
-
-static void set_count(lua_State *L, const char *key, uint64_t value)
-{
-    lua_pushinteger(L, (lua_Integer)value);
-    lua_setfield(L, -2, key);
-}
-
-/* Hook:stats() -> {event, name, calls, errors, dropped, lag, p99_us, state} */
-static int stats_method(lua_State *L)
-{
-    const struct hook *hook = check_hook(L);
-    lua_createtable(L, 0, 8);
-    lua_pushstring(L, hook->event);
-    lua_setfield(L, -2, "event");
-    lua_pushstring(L, hook->name);
-    lua_setfield(L, -2, "name");
-    lua_pushstring(L, hook_state_name(hook->state));
-    lua_setfield(L, -2, "state");
-    set_count(L, "calls", hook->calls);
-    set_count(L, "errors", hook->errors);
-    set_count(L, "dropped", hook->dropped);
-    set_count(L, "lag", hook_lag(hook));
-    set_count(L, "p99_us", hook_p99_us(hook));
-    return 1;
-}
-
 static int hook_tostring(lua_State *L)
 {
     const struct hook *hook = check_hook(L);
@@ -412,9 +356,6 @@ void api_hook_prepare(lua_State *L)
 {
     static const luaL_Reg methods[] = {
         {"remove", remove_method},
-        {"enable", enable_method},
-        {"disable", disable_method},
-        {"stats", stats_method},
         {NULL, NULL},
     };
     luaL_newmetatable(L, HOOK_TYPE);
@@ -434,12 +375,10 @@ void api_hook_add(lua_State *L)
     static const luaL_Reg functions[] = {
         {"on", core_on},
         {"observe", core_observe},
-        {"on_in_scope", core_on_in_scope},
         {"while_leader", core_while_leader},
         {"next_index", core_next_index},
         {"replay_index", core_replay_index},
         {"starts_with_node", core_starts_with_node},
-        {"hooks", core_hooks},
         {"emit", core_emit},
         {"event_name_error", core_event_name_error},
         {NULL, NULL},

@@ -1,5 +1,5 @@
-/* moonkeeper.core: the leadership handle passed to while_leader callbacks. Its spawn, on and every
- * methods delegate to the enclosing scope (lua/moonkeeper/lead.lua). */
+/* moonkeeper.core: the holder object of while_leader callbacks. lua/moonkeeper/lead.lua adds its
+ * method release. */
 #include <lauxlib.h>
 #include <string.h>
 
@@ -21,7 +21,6 @@ struct lead_handle {
     uint64_t term;
     uint64_t token;
     uint64_t run;
-    uint64_t losses; /* leadership loss count at creation */
 };
 
 static struct lead_handle *check_handle(lua_State *L)
@@ -32,10 +31,7 @@ static struct lead_handle *check_handle(lua_State *L)
 void api_lead_push(lua_State *L, const struct lead *lead)
 {
     struct lead_handle *handle = lua_newuserdatauv(L, sizeof *handle, 0);
-    *handle = (struct lead_handle){.term = lead->term,
-                                   .token = lead->token,
-                                   .run = lead->run,
-                                   .losses = thread_app(L)->host->leadership.losses};
+    *handle = (struct lead_handle){.term = lead->term, .token = lead->token, .run = lead->run};
     luaL_setmetatable(L, LEAD_TYPE);
 }
 
@@ -56,18 +52,10 @@ void api_lead_require(lua_State *L, const struct task *task)
     }
 }
 
-/* lead:valid() -> boolean */
+/* lead:is_valid() -> boolean */
 static int lead_valid(lua_State *L)
 {
     lua_pushboolean(L, lead_is_valid(thread_app(L)->host, check_handle(L)->token));
-    return 1;
-}
-
-/* lead:is_lost() -> boolean. True if leadership was lost rather than transferred. The node may
- * regain leadership with the same token. */
-static int lead_is_lost(lua_State *L)
-{
-    lua_pushboolean(L, check_handle(L)->losses != thread_app(L)->host->leadership.losses);
     return 1;
 }
 
@@ -168,8 +156,7 @@ static int core_restart_run(lua_State *L)
 void api_lead_prepare(lua_State *L)
 {
     static const luaL_Reg methods[] = {
-        {"valid", lead_valid},
-        {"is_lost", lead_is_lost},
+        {"is_valid", lead_valid},
         {"remaining_ms", lead_remaining},
         {"check", lead_check},
         {NULL, NULL},
@@ -179,7 +166,7 @@ void api_lead_prepare(lua_State *L)
     luaL_newmetatable(L, LEAD_TYPE);
     lua_pushcfunction(L, lead_index);
     lua_setfield(L, -2, "__index");
-    lua_pushliteral(L, "lead");
+    lua_pushliteral(L, "holder");
     lua_setfield(L, -2, "__metatable");
     lua_pop(L, 1);
 }

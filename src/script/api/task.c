@@ -502,7 +502,7 @@ static int core_failed(lua_State *L)
 }
 
 /* set_owner(task, is_scope): makes a task that has not started an owner (tasks/failure.h). If
- * is_scope is true, the task also owns the timers that its descendants create. */
+ * is_scope is true, the task also owns the timers and hooks that its descendants create. */
 static int core_set_owner(lua_State *L)
 {
     struct task *task = check_task(L, 1);
@@ -608,7 +608,7 @@ static int core_stall_ms(lua_State *L)
     return 1;
 }
 
-/* Task:done() -> boolean */
+/* Task:is_done() -> boolean */
 static int task_done(lua_State *L)
 {
     lua_pushboolean(L, check_task(L, 1)->state == TASK_ENDED);
@@ -699,7 +699,7 @@ void api_task_prepare(lua_State *L)
         {"join", task_join},
         {"wait", task_wait_method},
         {"cancel", task_cancel_method},
-        {"done", task_done},
+        {"is_done", task_done},
         {NULL, NULL},
     };
     luaL_newmetatable(L, TASK_TYPE);

@@ -46,8 +46,6 @@ const struct event_kind event_kinds[] = {
      "code: string, severity: string, subject: string, cause: string, remedy: string, resolved: "
      "boolean",
      "a health problem on this node appeared, changed its severity or was resolved"},
-    {"message", STATE_NONE, "from: string, topic: string, payload: any",
-     "a message sent with mk.cluster.send arrived"},
     {"config_change", STATE_NONE, "app: string, keys: string[]",
      "a reload changed an application's configuration; keys lists the changed settings"},
     {"reload", STATE_NONE, "app: string, generation: integer", "an application was reloaded"},

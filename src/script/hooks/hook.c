@@ -303,12 +303,8 @@ static void activate_hook(struct hook *hook, struct hook *old)
     } else {
         catch_up(hook);
     }
-    if (hook->state == HOOK_OFF) {
-        queue_clear(hook);
-    } else {
-        states_catch_up(hook);
-        start_delivery(hook);
-    }
+    states_catch_up(hook);
+    start_delivery(hook);
 }
 
 void hooks_activate(struct app *app, struct app *old)
@@ -338,32 +334,6 @@ void hook_remove(struct hook *hook)
         lead_stop(hook, "while_leader was removed");
     }
     hook_wake(hook);
-}
-
-void hook_enable(struct hook *hook, bool on)
-{
-    if (hook->removed || on == (hook->state == HOOK_ON)) {
-        return;
-    }
-    if (hook->app->phase == APP_STAGED) {
-        hook->state = on ? HOOK_ON : HOOK_OFF;
-        return;
-    }
-    if (on) {
-        hook->state = HOOK_ON;
-        hook->failures.count = 0;
-        hook->from_index = feed_next_index(hook->app->host);
-        start_delivery(hook);
-        return;
-    }
-    hook->state = HOOK_OFF;
-    queue_clear(hook);
-    if (hook->kind == HOOK_COMMIT) {
-        feed_unsubscribe(hook);
-        positions_detach(hook);
-    } else if (hook->kind == HOOK_LEAD) {
-        lead_stop(hook, "while_leader was disabled");
-    }
 }
 
 void hook_wake(struct hook *hook)
@@ -473,14 +443,13 @@ void hooks_drop_all(struct app *app)
 
 /* ---- delivery -------------------------------------------------------------------------------- */
 
-/* Retains an event for catch_up(). Skips messages, which are large and best-effort, and custom
- * events, except those that apps submit to the event history before the manager has started. */
+/* Retains an event for catch_up(). Skips custom events, except those that apps submit to the event history before the manager has started. */
 static void retain_recent(struct script_host *host, struct queued_event *queued)
 {
     const char *name = queued->event->name;
     bool is_awaited = host->manager != NULL && host->manager->app->state == APP_STARTING &&
                       strcmp(name, "moonkeeper.history") == 0;
-    if (!is_awaited && (strchr(name, '.') != NULL || strcmp(name, "message") == 0)) {
+    if (!is_awaited && strchr(name, '.') != NULL) {
         return;
     }
     if (host->recent.count == RECENT_EVENTS_MAX) {

@@ -104,7 +104,6 @@ void hooks_open(lua_State *L);
 /* Registers the function on top of the stack. Stack: [-1, +1 (hook)]. Raises: out of memory. */
 struct hook *hook_add(lua_State *L, const struct hook_spec *spec, enum hook_kind kind);
 void hook_remove(struct hook *hook);
-void hook_enable(struct hook *hook, bool on);
 /* Removes the hooks owned by a finished task. */
 void hooks_remove_by_owner(const struct task *owner);
 /* Returns true if the task owns any hook. */

@@ -271,7 +271,6 @@ void hook_on_call_finished(struct task *task)
     hook->killed += task->outcome == TASK_WAS_KILLED;
     hook->call = NULL;
     deadline_clear(&host->deadlines, &hook->timeout);
-    hooks_remove_by_owner(task);
     bool timed_out =
         task->canceled == ERR_TIMEOUT && (task->outcome == TASK_WAS_CANCELED || task->has_returned);
     if (timed_out) {

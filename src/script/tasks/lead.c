@@ -540,7 +540,6 @@ static void on_leadership_lost(struct script_host *host, const char *reason, boo
 {
     observe_leadership(host, false);
     host->leadership.active = false;
-    host->leadership.losses += !planned;
     cancel_all(host, reason, planned);
 }
 

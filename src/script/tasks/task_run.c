@@ -175,6 +175,9 @@ static void finalize_task(struct task *task)
     enum task_outcome outcome = task->outcome;
     task->state = TASK_ENDED;
     drop_resources(task);
+    if (task->is_scope && task->is_owner) {
+        hooks_remove_by_owner(task);
+    }
     task_notify_exit(task);
     if (app->exit_waiter == task) {
         app->exit_waiter = NULL;

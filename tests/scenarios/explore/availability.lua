@@ -8,7 +8,7 @@ t.requires "sim"
 
 local FAULTS = { "host_error", "dependency_down", "crash", "restart", "redeploy", "drain", "move" }
 
-for _, kind in ipairs(mk.sorted_keys(Work.KINDS)) do
+for _, kind in ipairs(mk.unstable.sorted_keys(Work.KINDS)) do
   -- A broken host is recognized only by trying it.
   local max_outage_ms = Work.KINDS[kind].max_outage_ms or 15000
   t.it(kind .. " stays available with broken hosts", function()

@@ -27,7 +27,6 @@ function modules.new_node()
     return { version = 1 }
   end
   function node.cluster.handle() end
-  function node.cluster.status() end
   function node.cluster.call(id) return (node.answers or {})[id] end
   function node.cluster.members() return { { id = "n1", is_leader = true }, { id = "n2" }, { id = "n3" } } end
   function node.raft.status() return { leader_id = node.leader_id or nil, term = 5 } end

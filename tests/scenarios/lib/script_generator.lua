@@ -91,7 +91,6 @@ end
 
 function kinds.check(out) write(out, "check(at)") end
 function kinds.transfer(out) write(out, "transfer(at)") end
-function kinds.lead_spawn(out, rank) enclose(out, rank, "lead_spawn(at, ") end
 function kinds.spin(out) write(out, "spin(at, %d)", ms(1000, 300000)) end
 
 function kinds.lease(out, rank)
@@ -122,7 +121,7 @@ end
 local leaves = { "sleep", "run", "run", "run", "run", "run", "start", "start", "fail", "event", "channel",
   "call", "tick", "check", "transfer", "spin" }
 local blocks = { "spawn", "spawn", "spawn", "defer", "scope", "scope", "map", "within_ms", "within_ms", "try",
-  "try", "in_coroutine", "every", "after", "lead_spawn", "lease", "hold", "lock", "lock", "lock", "lock",
+  "try", "in_coroutine", "every", "after", "lease", "hold", "lock", "lock", "lock", "lock",
   "lock", "lock" }
 
 function statements(out, rank)

@@ -1,9 +1,9 @@
 -- Writes the leader's ID and the duration of its leadership, in hours, to the key-value store.
 local mk = require "moonkeeper"
-mk.while_leader("duty", function(lead)
+mk.while_leader("duty", function()
   mk.kv.set("duty", mk.info().id)
   local hours = 0
-  lead:every(3600 * 1000, function()
+  mk.timer.every(3600 * 1000, function()
     hours = hours + 1
     mk.kv.set("hours", hours)
   end)

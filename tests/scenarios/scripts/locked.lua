@@ -6,7 +6,7 @@ local function work(lock)
   local _ <close> = setmetatable({}, { __close = leave })
   mk.emit("lock.held", { token = lock.token })
   for _ = 1, 3 do
-    assert(mk.kv.set("job", mk.info().id, { fence = { name = "job", token = lock.token } }))
+    assert(mk.kv.set("job", mk.info().id, { fence = lock }))
     mk.task.sleep(100)
   end
   return true

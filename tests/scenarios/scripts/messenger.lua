@@ -1,4 +1,4 @@
--- Registers call handlers for messages.lua and records received messages.
+-- Registers call handlers for messages.lua.
 local mk = require "moonkeeper"
 
 local messages, slow_left = mk.array {}, 0
@@ -24,9 +24,4 @@ mk.cluster.handle("slow", function(ms)
   return "done"
 end)
 mk.cluster.handle("large", function(size) return ("x"):rep(size) end)
-
-mk.on("message", function(ev)
-  if #messages < 100 then
-    messages[#messages + 1] = { from = ev.from, topic = ev.topic, payload = ev.payload }
-  end
-end)
+mk.cluster.handle("bulk", function() end)

@@ -3,5 +3,5 @@ local mk = require "moonkeeper"
 local greeting = require "greeting"
 
 mk.while_leader("greeter", function(lead)
-  assert(mk.kv.set("greeting", greeting.of(mk.info().id), { fence = lead.token }))
+  assert(mk.kv.set("greeting", greeting.of(mk.info().id), { fence = lead }))
 end, { on_error = "retry" })

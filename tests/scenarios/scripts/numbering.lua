@@ -30,5 +30,7 @@ elseif config.kind == "lock" then
 elseif config.kind == "renamed work" then
   mk.while_leader("count" .. config.version, count)
 else
-  mk.while_leader("count", function(lead) count(config.kind == "token" and lead.token or lead) end)
+  mk.while_leader("count", function(lead)
+    count(config.kind == "token" and { token = lead.token, key = lead.key } or lead)
+  end)
 end

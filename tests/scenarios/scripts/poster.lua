@@ -5,9 +5,9 @@ local function post()
   assert(assert(mk.http.post("http://feed.example/", { timeout_ms = 2000 })).status == 200, "rejected")
 end
 
-mk.while_leader("post", function(lead)
+mk.while_leader("post", function()
   local timer_ms = mk.config.get("timer_ms", 0)
-  if timer_ms > 0 then return lead:every(timer_ms, post) end
+  if timer_ms > 0 then return mk.timer.every(timer_ms, post) end
   if mk.config.get("has_program", false) then
     mk.exec.run { "feed" }
     error "rejected"

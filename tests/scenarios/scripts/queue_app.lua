@@ -1,7 +1,7 @@
 -- An app with its own queue, whose functions misbehave in various ways.
 local mk = require "moonkeeper"
 
-local queue = mk.job.queue "images"
+local queue = mk.queue "images"
 queue:configure { slots = 8 }
 queue:define("double", function(args, run) return { value = 2 * args.value, attempt = run.attempt } end)
 queue:define {

@@ -40,7 +40,7 @@ end
 local function within(at, more)
   local function join(list, item) return not item and list or list == "-" and item or list .. "," .. item end
   return { locks = join(at.locks, more.lock), blocks = join(at.blocks, more.block),
-    scope = more.scope or at.scope, lead = more.lead or at.lead, lead_at = at.lead_at }
+    scope = more.scope or at.scope, lead = more.lead or at.lead }
 end
 
 -- One blocking call of each kind.
@@ -229,16 +229,17 @@ local function write_late(name, fence, token, late_ms)
 end
 
 function ops.lock(at, name, o, late_ms, fn)
-  local token
+  local former
   block(at, {}, function(inner)
     return mk.lock.with(name, o, function(lock)
-      token = lock.token
+      local token = lock.token
+      former = lock
       report("held", { lock = name, token = token })
-      write(name, { name = name, token = token }, token)
+      write(name, lock, token)
       fn(within(inner, { lock = name .. ":" .. token }))
     end)
   end)
-  if token then write_late(name, { name = name, token = token }, token, late_ms) end
+  if former then write_late(name, former, former.token, late_ms) end
 end
 
 -- mk.lock.acquire does not stop processes on release, so the lock is not added to the context.
@@ -247,7 +248,7 @@ function ops.hold(at, name, o, fn)
   check("acquire:", err)
   if lock then
     report("held", { lock = name, token = lock.token })
-    write(name, { name = name, token = lock.token }, lock.token)
+    write(name, lock, lock.token)
     fn(at)
   end
 end
@@ -279,10 +280,6 @@ function ops.check(at)
   if at.lead then at.lead:check() end
 end
 
-function ops.lead_spawn(at, fn)
-  if at.lead then at.lead:spawn(fn, at.lead_at) end
-end
-
 -- Top-level statements
 
 -- Repeats fn until the test emits the stop event.
@@ -302,9 +299,9 @@ function ops.leader(name, o, fn)
     runs = runs + 1
     local holder = ("%s:%d.%s.%d"):format(name, lead.token, me, runs)
     report("leads", { lock = name, token = lead.token })
-    write(name, lead.token, lead.token)
+    write(name, lead, lead.token)
     local at = { locks = holder, blocks = "-", lead = lead }
-    at.scope, at.lead_at = at, at
+    at.scope = at
     fn(at)
   end, o)
 end

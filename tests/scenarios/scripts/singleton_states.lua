@@ -1,11 +1,11 @@
 -- A singleton whose health check and function follow the keys "check" and "work".
 local mk = require "moonkeeper"
 
-mk.singleton("a", function(held)
+mk.singleton("a", function(_, singleton)
   local work = mk.kv.get "work"
   mk.task.sleep(700)
   if work == "fail" then error("work failed", 0) end
-  if work == "resign" then held:resign(2000) end
+  if work == "resign" then singleton:resign(2000) end
 end, {
   check = function()
     local check = mk.kv.get "check"

@@ -6,7 +6,7 @@ local function work(job) mk.exec.run({ "work" }, { stop_ms = job.grace_ms - 1000
 local starters = {}
 
 function starters.leader(job)
-  local hook = mk.while_leader("work", function(lead) lead:spawn(work, job) end, { grace_ms = job.grace_ms })
+  local hook = mk.while_leader("work", function() mk.task.spawn(work, job) end, { grace_ms = job.grace_ms })
   return function() hook:remove() end
 end
 

@@ -150,6 +150,16 @@ static inline void load_named(struct fixture *f, const char *name, const char *s
     }
 }
 
+/* Returns the number of hooks in the list of the host, which is at most 250 ms old. */
+static inline uint32_t count_listed_hooks(struct fixture *f)
+{
+    struct slice hooks = script_host_hooks(f->host);
+    struct reader r = reader_of(slice_bytes(hooks));
+    uint32_t count = read_array(&r);
+    slice_close(&hooks);
+    return count;
+}
+
 /* Runs all work that is due. The clock advances only by the scripts' CPU time. */
 static inline void settle(struct fixture *f)
 {

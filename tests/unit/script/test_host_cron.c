@@ -27,7 +27,7 @@ static void script_sleeps_until_next_occurrence(void **state)
     struct fixture f;
     fixture_open(&f); /* The wall clock reads 2023-11-14 22:13:21. */
     load(&f, "local mk = require 'moonkeeper'\n"
-             "mk.task.sleep_until(mk.cron.next('*/5 * * * *'))\n"
+             "mk.task.sleep_until(mk.cron.parse('*/5 * * * *'):next())\n"
              "mk.log.info('it is ' .. os.date('!%R:%S', mk.time.wall_ms() // 1000))\n");
     run_for(&f, 98 * 1000);
     assert_not_logged(&f, "it is");
@@ -49,7 +49,7 @@ static void zone_is_read_once(void **state)
              "  assert(tostring(s) == '0 12 * * *')\n"
              "  mk.log.info(os.date('!%F %R', s:next(1700000000000) // 1000))\n"
              "end\n"
-             "mk.log.info('utc ' .. mk.cron.next('0 12 * * *', 1700000000000))\n");
+             "mk.log.info('utc ' .. mk.cron.parse('0 12 * * *'):next(1700000000000))\n");
     assert_logged(&f, "2023-11-15 03:00");
     assert_logged(&f, "utc 1700049600000");
     assert_int_equal(reads, 1);
@@ -66,8 +66,9 @@ static void invalid_arguments_have_specific_errors(void **state)
              "try('0 0 31 2 *')\n"
              "try('* * * * *', { tz = 'Europe/Berln' })\n"
              "try('* * * * *', { tz = '../../etc/passwd' })\n"
-             "mk.log.info(select(2, mk.cron.next('* * * * *', 253402300799999)))\n"
-             "mk.log.info(select(2, pcall(mk.cron.next, '* * * * *', 1 << 60)))\n"
+             "local s = mk.cron.parse('* * * * *')\n"
+             "mk.log.info(select(2, s:next(253402300799999)))\n"
+             "mk.log.info(select(2, pcall(s.next, s, 1 << 60)))\n"
              "mk.log.info(select(2, pcall(mk.cron.parse, '* * * * *', { zone = 'UTC' })))\n");
     assert_logged(&f, "invalid: cron expression '0 0 31 2 *': day of month: '31' never occurs");
     assert_logged(&f, "not_found: time zone 'Europe/Berln': cannot open");

@@ -41,14 +41,14 @@ static void hook_replaces_hook_with_same_name(void **state)
     (void)state;
     struct fixture f;
     fixture_open(&f);
-    load(&f, MK "local old = mk.on('leader_ready', function() log('old') end, {name = 'x'})\n"
+    load(&f, MK "mk.on('leader_ready', function() log('old') end, {name = 'x'})\n"
                 "mk.on('leader_ready', function() log('new') end, {name = 'x'})\n"
                 "mk.on('leader_ready', function() log('unnamed 1') end)\n"
-                "mk.on('leader_ready', function() log('unnamed 2') end)\n"
-                "log('hooks ' .. #mk.hooks() .. ' ' .. old:stats().state)");
+                "mk.on('leader_ready', function() log('unnamed 2') end)");
     post(&f, "leader_ready", "index", 1);
     settle(&f);
-    assert_logged(&f, "hooks 3 off");
+    run_for(&f, 300);
+    assert_int_equal(count_listed_hooks(&f), 3);
     assert_not_logged(&f, "old app");
     assert_logged(&f, "new");
     assert_logged(&f, "unnamed 1");
@@ -210,12 +210,13 @@ static void failing_hook_receives_each_event_once(void **state)
     (void)state;
     struct fixture f;
     fixture_open(&f);
-    load(&f, MK "local hook = mk.on('my.event', function() error('no') end)\n"
+    load(&f, MK "local calls = 0\n"
+                "mk.on('my.event', function() calls = calls + 1 error('no') end)\n"
                 "for i = 1, 30 do mk.emit('my.event') end\n"
                 "mk.task.sleep(60000)\n"
-                "log('calls ' .. hook:stats().calls .. ' errors ' .. hook:stats().errors)");
+                "log('calls ' .. calls .. '.')");
     run_for(&f, 61000);
-    assert_logged(&f, "calls 30 errors 30");
+    assert_logged(&f, "calls 30.");
     fixture_close(&f);
 }
 
@@ -230,12 +231,11 @@ static void failed_call_is_repeated_with_backoff(void **state)
                 "  last_ms = mk.time.now_ms()\n"
                 "  assert(#delays == 9)\n"
                 "  log(table.concat(delays, ' '))\n"
-                "end, {once = true})\n"
-                "mk.timer.after(60000, function() log('hooks ' .. #mk.hooks()) end)");
+                "end, {once = true})");
     post(&f, "leader_ready", "index", 1);
     run_for(&f, 61000);
     assert_logged(&f, "100 200 400 800 1600 3200 6400 10000 10000");
-    assert_logged(&f, "hooks 0");
+    assert_int_equal(count_listed_hooks(&f), 0);
     fixture_close(&f);
 }
 
@@ -270,7 +270,7 @@ static void removed_hook_passes_on_its_turn(void **state)
     load(&f, MK "local first = mk.on('leader_lost', function() log('lost') end)\n"
                 "mk.on('leader_elected', function() log('elected') end)\n"
                 "mk.on('term_change', function() mk.task.sleep(10) end)\n"
-                "mk.timer.after(5, function() first:disable() end)");
+                "mk.timer.after(5, function() first:remove() end)");
     post(&f, "term_change", "n", 1);
     post(&f, "leader_lost", "n", 1);
     post(&f, "leader_elected", "n", 1);
@@ -415,7 +415,7 @@ static void full_inbox_keeps_latest_state_and_counts_drops(void **state)
     fixture_close(&f);
 }
 
-static void hook_can_be_disabled_and_removed(void **state)
+static void hook_can_be_removed(void **state)
 {
     (void)state;
     struct fixture f;
@@ -423,19 +423,13 @@ static void hook_can_be_disabled_and_removed(void **state)
     load(&f, MK "local h = mk.on('my.event', function(ev) log('got ' .. ev.payload.n) end)\n"
                 "mk.task.spawn(function()\n"
                 "  mk.emit('my.event', {n = 1}) mk.task.sleep(1)\n"
-                "  h:disable() mk.emit('my.event', {n = 2}) mk.task.sleep(1)\n"
-                "  h:enable() mk.emit('my.event', {n = 3}) mk.task.sleep(1)\n"
-                "  h:remove() mk.emit('my.event', {n = 4}) mk.task.sleep(1)\n"
-                "  h:remove() h:enable() mk.emit('my.event', {n = 5})\n"
-                "  log(h:stats().state .. h:stats().calls .. ' of ' .. #mk.hooks())\n"
+                "  h:remove() mk.emit('my.event', {n = 2}) mk.task.sleep(1)\n"
+                "  h:remove() log('removed twice')\n"
                 "end)");
     run_for(&f, 10);
     assert_logged(&f, "got 1");
     assert_not_logged(&f, "got 2");
-    assert_logged(&f, "got 3");
-    assert_not_logged(&f, "got 4");
-    assert_not_logged(&f, "got 5");
-    assert_logged(&f, "off2 of 0");
+    assert_logged(&f, "removed twice");
     fixture_close(&f);
 }
 
@@ -605,15 +599,6 @@ static void hook_list_includes_latency_statistics(void **state)
     fixture_close(&f);
 }
 
-static uint32_t count_listed_hooks(struct fixture *f)
-{
-    struct slice hooks = script_host_hooks(f->host);
-    struct reader r = reader_of(slice_bytes(hooks));
-    uint32_t count = read_array(&r);
-    slice_close(&hooks);
-    return count;
-}
-
 static void hook_list_is_refreshed_before_host_idles(void **state)
 {
     (void)state;
@@ -636,7 +621,6 @@ static void hook_list_is_encoded_only_after_a_change(void **state)
         bool changes;
     } cases[] = {
         {"", false},
-        {"hook:disable()", true},
         {"hook:remove() mk.on('leader_ready', print, {name = 'other'})", true},
     };
     for (size_t i = 0; i < sizeof cases / sizeof *cases; i++) {
@@ -726,7 +710,7 @@ int main(void)
         cmocka_unit_test(blocked_main_chunk_misses_no_event),
         cmocka_unit_test(full_queue_keeps_latest_state_and_counts_drops),
         cmocka_unit_test(full_inbox_keeps_latest_state_and_counts_drops),
-        cmocka_unit_test(hook_can_be_disabled_and_removed),
+        cmocka_unit_test(hook_can_be_removed),
         cmocka_unit_test(unknown_event_or_option_is_rejected),
         cmocka_unit_test(script_that_does_not_compile_is_rejected),
         cmocka_unit_test(bundled_script_is_loaded_by_name),

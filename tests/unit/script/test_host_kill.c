@@ -67,7 +67,7 @@ static void every_failure_names_its_line(void **state)
     expect_killed("table.sort({ 1, 2 }, function()\nwhile true do end end)",
                   KILLED " (at test.lua:3)");
     expect_killed("\nwhile true do end", KILLED " (at test.lua:3)");
-    expect_killed("\nwhile true do mk.sorted_keys(_G) end", KILLED " (at test.lua:3)");
+    expect_killed("\nwhile true do mk.unstable.sorted_keys(_G) end", KILLED " (at test.lua:3)");
 }
 
 /* These C functions execute no Lua instructions, and __len can return any length. */

@@ -5,12 +5,13 @@
 #define MK "local mk = require 'moonkeeper' local log, task = mk.log.info, mk.task\n"
 
 /* A while_leader function that logs its start and its cancellation. */
-#define WORKER                                                                                    \
-    MK "hook = mk.while_leader('w', function(lead)\n"                                             \
-       "  log('begin ' .. lead.term .. '/' .. lead.token)\n"                                      \
-       "  task.defer(function() log('deferred') end)\n"                                           \
-       "  local ok, err = pcall(function() while true do task.sleep(10) end end)\n"               \
-       "  log('canceled ' .. err.code .. ': ' .. err.message .. ' ' .. tostring(lead:valid()))\n" \
+#define WORKER                                                                      \
+    MK "hook = mk.while_leader('w', function(lead)\n"                               \
+       "  log('begin ' .. lead.term .. '/' .. lead.token)\n"                        \
+       "  task.defer(function() log('deferred') end)\n"                             \
+       "  local ok, err = pcall(function() while true do task.sleep(10) end end)\n" \
+       "  log('canceled ' .. err.code .. ': ' .. err.message .. ' ' .. "            \
+       "tostring(lead:is_valid()))\n"                                               \
        "end)\n"
 
 static void work_starts_and_stops_with_leadership(void **state)
@@ -80,12 +81,12 @@ static void timers_and_hooks_outlive_run_function(void **state)
     (void)state;
     struct fixture f;
     fixture_open(&f);
-    load(&f,
-         MK "mk.while_leader('a', function(lead) lead:every(10, function() log('tick') end) end)\n"
-            "mk.while_leader('b', function(lead)\n"
-            "  lead:on('my.event', function() log('heard') end)\n"
-            "end)\n"
-            "mk.timer.every(15, function() mk.emit('my.event') end)");
+    load(&f, MK
+         "mk.while_leader('a', function(lead) mk.timer.every(10, function() log('tick') end) end)\n"
+         "mk.while_leader('b', function(lead)\n"
+         "  mk.on('my.event', function() log('heard') end)\n"
+         "end)\n"
+         "mk.timer.every(15, function() mk.emit('my.event') end)");
     lead(&f, 3, 17, 0);
     run_for(&f, 50);
     clear_log(&f);
@@ -165,8 +166,8 @@ static void no_slice_starts_after_pause_expires_lease(void **state)
     fixture_open(&f);
     load(&f, MK "mk.while_leader('w', function(lead)\n"
                 "  local go = task.event()\n"
-                "  lead:spawn(function() go:wait() mk.raft.step_down() log('asked') end)\n"
-                "  lead:spawn(function()\n"
+                "  mk.task.spawn(function() go:wait() lead:release() log('asked') end)\n"
+                "  mk.task.spawn(function()\n"
                 "    local x <close> = setmetatable({}, {__close = function() log('closed') end})\n"
                 "    pcall(go.wait, go) log('worked on')\n"
                 "  end)\n"
@@ -197,8 +198,8 @@ static void renewal_during_pause_keeps_work_running(void **state)
     fixture_open(&f);
     load(&f, MK "mk.while_leader('w', function(lead)\n"
                 "  local go = task.event()\n"
-                "  lead:spawn(function() go:wait() mk.raft.step_down() end)\n"
-                "  lead:spawn(function() go:wait() log('worked on') end)\n"
+                "  mk.task.spawn(function() go:wait() lead:release() end)\n"
+                "  mk.task.spawn(function() go:wait() log('worked on') end)\n"
                 "  task.sleep(50) go:set() task.sleep(1000)\n"
                 "end)");
     lead(&f, 3, 17, 100);
@@ -712,9 +713,9 @@ static void lead_tasks_timers_and_hooks_stop_on_step_down(void **state)
     struct fixture f;
     fixture_open(&f);
     load(&f, MK "mk.while_leader('w', function(lead)\n"
-                "  lead:spawn(function() task.sleep(50) log('spawned') end)\n"
-                "  lead:every(10, function() log('tick') end)\n"
-                "  lead:on('my.event', function() log('heard') end)\n"
+                "  mk.task.spawn(function() task.sleep(50) log('spawned') end)\n"
+                "  mk.timer.every(10, function() log('tick') end)\n"
+                "  mk.on('my.event', function() log('heard') end)\n"
                 "  mk.timer.every(20, function() log('tock') end)\n"
                 "  task.sleep(1e6)\n"
                 "end)\n"
@@ -777,12 +778,9 @@ static void on_error_can_step_down_or_stop(void **state)
     (void)state;
     struct fixture f;
     fixture_open(&f);
-    load(&f,
-         MK "mk.while_leader('a', function() error('no') end, {on_error = 'step_down'})\n"
-            "stop = mk.while_leader('b', function() log('b runs') error('no') end, {on_error = "
-            "'stop'})\n"
-            "mk.on('my.ask', function() log('state ' .. stop:stats().state) stop:enable() end)\n"
-            "mk.timer.after(5000, function() mk.emit('my.ask') end)");
+    load(&f, MK "mk.while_leader('a', function() error('no') end, {on_error = 'step_down'})\n"
+                "mk.while_leader('b', function() log('b runs') error('no') end, {on_error = "
+                "'stop'})");
     lead(&f, 3, 17, 0);
     settle(&f);
     struct script_request *request = next_request(&f);
@@ -791,9 +789,6 @@ static void on_error_can_step_down_or_stop(void **state)
     clear_log(&f);
     run_for(&f, 4990);
     assert_not_logged(&f, "b runs");
-    run_for(&f, 20);
-    assert_logged(&f, "state off");
-    assert_logged(&f, "b runs");
     fixture_close(&f);
 }
 
@@ -803,12 +798,12 @@ static void lead_object_reports_lease_state(void **state)
     struct fixture f;
     fixture_open(&f);
     load(&f, MK "mk.while_leader('w', function(lead)\n"
-                "  log('left ' .. lead:remaining_ms() .. tostring(lead:valid()) .. "
+                "  log('left ' .. lead:remaining_ms() .. tostring(lead:is_valid()) .. "
                 "tostring(mk.raft.is_leader()))\n"
                 "  kept = lead\n"
                 "end)\n"
                 "mk.on('my.later', function()\n"
-                "  log('later ' .. kept:remaining_ms() .. tostring(kept:valid()))\n"
+                "  log('later ' .. kept:remaining_ms() .. tostring(kept:is_valid()))\n"
                 "  log(tostring(select(2, pcall(kept.check, kept))))\n"
                 "  log(tostring(select(2, pcall(kept.spawn, kept, print))))\n"
                 "end)\n"

@@ -11,7 +11,7 @@ static const char *const script =
     "mk.on('error', function(ev) mk.log.info(ev.message) end)\n"
     "mk.on('commit', function(ev) mk.log.info('commit ' .. ev.index) end)\n"
     "mk.while_leader('w', function(lead)\n"
-    "  lead:every(5, function() end) lead:on('my.event', function() lead:check() end)\n"
+    "  mk.timer.every(5, function() end) mk.on('my.event', function() lead:check() end)\n"
     "  mk.task.sleep(1000) end)\n"
     "mk.emit('my.event', {n = 1, text = 'some text', list = {1, 2, 3}})\n"
     "mk.timer.every(3, function() error('in a timer') end)\n"
@@ -22,7 +22,7 @@ static const char *const script =
     "local ch = mk.task.channel(1) mk.task.spawn(function() ch:send(mk.json.encode{a = 1}) end) "
     "ch:recv()\n"
     "mk.raft.propose('kv', 'set', {key = 'k', value = mk.null})\n"
-    "mk.config.get('a.b') mk.raft.status() mk.info() mk.hooks() hook:stats() hook:remove()\n";
+    "mk.config.get('a.b') mk.raft.status() mk.info() hook:remove()\n";
 
 static void reply(struct fixture *f, struct script_request *request)
 {

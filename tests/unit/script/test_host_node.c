@@ -79,16 +79,16 @@ static void api_calls_map_to_rpc_methods(void **state)
         const char *params;
         size_t size_bytes;
     } cases[] = {
-        {"mk.raft.read_index()", "read_index", "\x91\xc0", 2},
+        {"mk.raft.barrier()", "barrier", "\x91\xc0", 2},
         {"mk.raft.transfer_leadership('n2', 50)", "transfer", "\x92\xa2n2\x32", 5},
-        {"mk.raft.step_down()", "step_down", "\x90", 1},
         {"mk.raft.snapshot(7)", "snapshot", "\x91\x07", 2},
         {"mk.kv.get('k', {read = 'local'})", "query",
          "\x94\xa2kv\xa3get\x81\xa3key\xa1k\x81\xa4read\xa5local", 27},
-        {"mk.kv.set('k', 1, {if_version = 3, fence = 4})", "propose",
-         "\x94\xa2kv\xa3set\x83\xaaif_version\x03\xa3key\xa1k\xa5value\x01\x81\xa5"
-         "fence\x04",
-         42},
+        {"mk.kv.set('k', 1, {if_version = 3, fence = {token = 4, key = 'l'}})", "propose",
+         "\x94\xa2kv\xa3set\x83\xaaif_version\x03\xa3key\xa1k\xa5value\x01\x82\xa5"
+         "fence\x04\xa9"
+         "fence_key\xa1l",
+         54},
     };
     for (size_t i = 0; i < sizeof cases / sizeof cases[0]; i++) {
         struct fixture f;
@@ -204,11 +204,11 @@ static void usage_errors_report_script_line(void **state)
                 "try(function() mk.kv.get('a', {read = 'locl'}) end)\n"
                 "try(function() mk.raft.query('kv', 'get', {}, {read = 'bogus'}) end)\n"
                 "try(function() mk.kv.txn({}, {timeout = 5}) end)\n"
-                "try(function() mk.kv.fence('a', 1, {timeout = 5}) end)\n"
+                "try(function() mk.kv.protect('a/', {timeout = 5}) end)\n"
                 "try(function() mk.lease.grant(1000, {timeout = 5}) end)\n"
                 "try(function() mk.lease.get(7, {red = 'local'}) end)\n"
                 "try(function() mk.lock.acquire('a', {ttl_ms = 0.5}) end)\n"
-                "try(function() mk.cron.next('@daily', 1.5) end)\n"
+                "try(function() mk.cron.parse('@daily'):next(1.5) end)\n"
                 "try(function() mk.cron.parse(7) end)\n"
                 "try(function() task.event():wait('5s') end)\n"
                 "try(function() task.channel():recv('5s') end)\n"
@@ -222,9 +222,9 @@ static void usage_errors_report_script_line(void **state)
     assert_logged(&f, "t.lua:7: argv must be a list such as { ");
     assert_logged(&f, "t.lua:8: method must be ");
     assert_logged(&f, "t.lua:9: unknown field mk.whileleader; did you mean 'mk.while_leader'?");
-    assert_logged(
-        &f, "t.lua:10: unknown field mk.kv.put; expected one of count, create, delete, "
-            "delete_range, fence, follow, get, list, protect, retry, set, subscribe, txn, watch");
+    assert_logged(&f,
+                  "t.lua:10: unknown field mk.kv.put; expected one of count, create, delete, "
+                  "delete_range, follow, get, list, protect, retry, set, subscribe, txn, watch");
     assert_logged(&f, "t.lua:11: every(ms, fn): ms must be a positive number, got string");
     assert_logged(&f, "t.lua:12: with(name, opts, fn): fn must be a function, got table");
     assert_logged(&f, "t.lua:13: invalid read = 'locl'; did you mean 'local'?");
@@ -283,7 +283,7 @@ static void hook_log_lines_include_hook_term_and_index(void **state)
             "end, {name = 'h'})\n"
             "mk.on('member_added', function() log('no index') error('x', 0) end, {name = 'm'})\n"
             "mk.while_leader('w', function(lead)\n"
-            "  lead:on('leader_ready', function() log('of the work') end, {name = 'i'})\n"
+            "  mk.on('leader_ready', function() log('of the work') end, {name = 'i'})\n"
             "  task.spawn(function() log('work') end)\n"
             "  task.sleep(50)\n"
             "end)\n"
@@ -340,26 +340,25 @@ static void wait_leader_waits_for_election(void **state)
     (void)state;
     struct fixture f;
     fixture_open(&f);
-    load(&f,
-         MK "log('leader ' .. tostring((mk.raft.wait_leader(100))) .. ' of ' .. #mk.hooks())\n"
-            "local t = task.spawn(function() mk.raft.wait_leader() log('NO') end) task.sleep(1)\n"
-            "log('hooks ' .. #mk.hooks()) t:cancel() task.sleep(1) log('left ' .. #mk.hooks())");
+    load(&f, MK "log('leader ' .. tostring((mk.raft.wait_leader(100))))");
     run_for(&f, 50);
     follow(&f, 2, "n3");
     post(&f, "leader_elected", "term", 2);
     run_for(&f, 1);
-    assert_logged(&f, "leader n3 of 0");
+    assert_logged(&f, "leader n3");
+    run_for(&f, 300);
+    assert_int_equal(count_listed_hooks(&f), 0);
     fixture_close(&f);
 
     fixture_open(&f);
-    load(&f,
-         MK "local l, e = mk.raft.wait_leader(100) log(tostring(l) .. ' ' .. e.code)\n"
-            "local t = task.spawn(function() mk.raft.wait_leader() log('NO') end) task.sleep(1)\n"
-            "log('hooks ' .. #mk.hooks()) t:cancel() task.sleep(1) log('left ' .. #mk.hooks())");
-    run_for(&f, 150);
+    load(&f, MK "local l, e = mk.raft.wait_leader(100) log(tostring(l) .. ' ' .. e.code)\n"
+                "local t = task.spawn(function() mk.raft.wait_leader() log('NO') end) \n"
+                "task.sleep(500) t:cancel()");
+    run_for(&f, 500);
     assert_logged(&f, "nil timeout");
-    assert_logged(&f, "hooks 1");
-    assert_logged(&f, "left 0");
+    assert_int_equal(count_listed_hooks(&f), 1);
+    run_for(&f, 500);
+    assert_int_equal(count_listed_hooks(&f), 0);
     fixture_close(&f);
 }
 
@@ -581,12 +580,12 @@ static void late_hook_receives_only_later_commits(void **state)
     struct fixture f;
     struct feeder node = {.count = 50};
     open_with_feeder(&f, &node, 0);
-    load(&f, MK "first = mk.on('commit', function() end)\n"
-                "mk.timer.after(10, function()\n"
-                "  mk.on('commit', function(ev) log('late ' .. ev.index) end, {name = 'late'})\n"
-                "end)\n"
-                "mk.timer.after(30, function() for _, h in ipairs(mk.hooks('commit')) do "
-                "h:remove() end end)");
+    load(&f,
+         MK "first = mk.on('commit', function() end)\n"
+            "mk.timer.after(10, function()\n"
+            "  late = mk.on('commit', function(ev) log('late ' .. ev.index) end, {name = 'late'})\n"
+            "end)\n"
+            "mk.timer.after(30, function() first:remove() late:remove() end)");
     feed_some(&f, 20);
     run_for(&f, 20);
     feed_some(&f, 20);

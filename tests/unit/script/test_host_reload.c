@@ -395,8 +395,7 @@ static void queued_events_pass_to_hook_with_same_name(void **state)
     settle(&f);
     reload_with(&f, &a,
                 MK "mk.on('leader_ready', function(ev) log('new ' .. ev.index) end,\n"
-                   "  {name = 'h'}) task.sleep(100)\n"
-                   "log('calls ' .. mk.hooks()[1]:stats().calls)");
+                   "  {name = 'h'}) task.sleep(100)");
     post(&f, "leader_ready", "index", 2);
     post(&f, "leader_ready", "index", 3);
     run_for(&f, 50);

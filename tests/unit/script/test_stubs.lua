@@ -9,7 +9,7 @@ local stubs = assert(load(source, "=stubs", "t", {}))()
 
 local function names(prefix, t, into)
   for name, value in pairs(t) do
-    if type(value) == "table" and name ~= "null" and not name:match "^class " then
+    if type(value) == "table" and name ~= "null" and name ~= "unstable" and not name:match "^class " then
       names(prefix .. name .. ".", value, into)
     elseif not name:match "^class " then
       into[prefix .. name] = true
@@ -86,6 +86,6 @@ compare_methods("Histogram", mk.metrics.histogram("c_seconds"))
 compare_methods("Route", mk.http.route("GET", "/x", print))
 mk.task.spawn(function() compare_methods("Process", assert(mk.exec.spawn { "true" })) end)
 mk.while_leader("x", function(lead)
-  compare_methods("Lead", lead)
+  compare_methods("Holder", lead)
   mk.log.info("comparison complete")
 end)

@@ -3,11 +3,8 @@ local mk = require "moonkeeper"
 local is_corrected = mk.config.get "is_corrected"
 
 mk.task.spawn(function()
-  local known = mk.task.event()
-  mk.job.watch_nodes(function() known:set() end)
-  known:wait()
-  while is_corrected or not mk.job.is_draining() do
-    if not mk.job.is_draining() then mk.exec.run { "sync" } end
+  while is_corrected or mk.cluster.is_eligible() do
+    if mk.cluster.is_eligible() then mk.exec.run { "sync" } end
     mk.task.sleep(2000)
   end
 end)

@@ -7,5 +7,5 @@ local holder
 mk.singleton("sync", function(held) holder = held end)
 
 mk.timer.every(2000, function()
-  if holder and (not is_corrected or holder:valid()) then mk.exec.run { "sync" } end
+  if holder and (not is_corrected or holder:is_valid()) then mk.exec.run { "sync" } end
 end)

@@ -1,0 +1,77 @@
+-- mk.unstable: what only the bundled scripts need. Nothing here is covered by COMPATIBILITY.md, so a copy of
+-- a bundled script must be made again after an upgrade. A function that is taken from another module is
+-- described there.
+local config = require "moonkeeper.config"
+local controls = require "moonkeeper.job.controls"
+local core = require "moonkeeper.core"
+local job = require "moonkeeper.job"
+local names = require "moonkeeper.names"
+local nodes = require "moonkeeper.job.nodes"
+local program = require "moonkeeper.job.program"
+local trial = require "moonkeeper.apps.trial"
+
+local unstable = {
+  sorted_keys = names.sorted_keys,
+  cluster = {},
+  config = { has_secrets = core.has_secrets, conceal = config.conceal, redact = core.public_error },
+  health = { is_rejected = trial.is_rejected, publish = require("moonkeeper.health").publish },
+  http = {},
+  job = {
+    fields = job.fields, setting = job.setting, load_handler = job.load_handler,
+    lease_timing = job.lease_timing, backoff_ms = job.backoff_ms, process_id = job.process_id,
+    spawn = program.spawn, describe_exit = program.describe_exit,
+    watch_nodes = nodes.watch, allows = nodes.allows, is_eligible = nodes.is_eligible,
+    is_witness = nodes.is_witness, control_key = controls.key, read_control = controls.read,
+  },
+  lead = {},
+  lease = {},
+  queue = {},
+  singleton = {},
+  task = { cancel_children = core.cancel_children },
+}
+
+--- Returns the state quota and this node's usage, as { limit_bytes, reserve_limit_bytes, used_bytes }.
+function unstable.cluster.quota() return core.request "quota" end
+
+--- Returns the result of the RPC method `status` for a member, by default this node.
+function unstable.cluster.status(id)
+  if id ~= nil and type(id) ~= "string" then error("member ID must be a string, got " .. type(id), 2) end
+  return core.request("status", id)
+end
+
+--- Returns the user name for a token, or nil and a `denied` error if the token is invalid.
+function unstable.http.user_of(token)
+  if type(token) ~= "string" then error("user_of(token): token must be a string", 2) end
+  return core.request("user_of", token)
+end
+
+--- Calls `suspend` on the remaining nodes when a shutdown is about to end the quorum; see job/shutdown.lua.
+function unstable.job.quorum_guard(suspend) return require("moonkeeper.job.shutdown").new_guard(suspend) end
+
+--- Lets the current task and its future children run between long computations, as lease renewals do.
+function unstable.task.set_urgent() core.set_urgent(core.current(), true) end
+
+-- The remaining functions expose private methods, which `moonkeeper lint` would reject.
+
+function unstable.lead.check(lead) return lead:check() end
+
+function unstable.lease.phase(lease) return lease:phase() end
+function unstable.lease.clear_problems(lease) return lease:clear_problems() end
+function unstable.lease.wait_renewal(lease, ms) return lease:wait_renewal(ms) end
+
+function unstable.queue.set_hooks(queue, hooks) return queue:set_hooks(hooks) end
+function unstable.queue.kind(queue, name) return queue:kind(name) end
+function unstable.queue.watch(queue, fn) return queue:watch(fn) end
+function unstable.queue.advance(queue, kind, change) return queue:advance(kind, change) end
+
+function unstable.singleton.state(singleton) return singleton:state() end
+function unstable.singleton.set_idle(singleton, is_idle) return singleton:set_idle(is_idle) end
+function unstable.singleton.place(singleton, placement) return singleton:place(placement) end
+function unstable.singleton.set_pid(singleton, pid) return singleton:set_pid(pid) end
+function unstable.singleton.has_fallback(singleton) return singleton:has_fallback() end
+
+for name, part in pairs(unstable) do
+  if type(part) == "table" then names.strict(part, "mk.unstable." .. name) end
+end
+
+return unstable
