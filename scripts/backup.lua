@@ -61,7 +61,7 @@ end
 -- timestamp is in the future.
 local function load_last(lead, now_ms)
   local last, err = mk.kv.get(KEY)
-  if last == nil and err then error(err) end
+  if err then error(err) end
   last = last or {}
   if not last.at_ms or last.at_ms > now_ms + POLL_MS then
     last.at_ms = now_ms

@@ -24,7 +24,7 @@ end, { sm = "kv", cmd = "set" })
 -- cannot store a checkpoint. Returns nil and an error on failure.
 local function run_step(lead)
   local progress, err = mk.kv.get(PROGRESS)
-  if not progress and err then return nil, err end
+  if err then return nil, err end
   local step = (progress and progress.step or 0) + 1
   mk.log.info("job: running step " .. step)
   local result, exec_err = mk.exec.run { "sleep", "2" }

@@ -48,7 +48,7 @@ local function store_named(key, value)
   if err.code ~= "conflict" then return nil, err end
   local existing, get_err = mk.kv.get(key, { timeout_ms = math.max(1, until_ms - mk.time.now_ms()) })
   if type(existing) == "table" and is_same(existing, value) then return { key = key } end
-  return nil, type(get_err) == "table" and get_err or err
+  return nil, get_err or err
 end
 
 -- Stores a request with one command. Followers forward it to the leader automatically.

@@ -76,10 +76,10 @@ local function get_at_revision(key, opts)
   local record = page.items[1]
   if not record then return nil end
   record.key, record.index = nil, page.revision
-  return record.value, record.version, record
+  return record.value, nil, record
 end
 
--- Returns the value, version and full record of a key, or nil if the key does not exist.
+-- Returns the value of a key, an error and the full record. A missing key is not an error.
 function kv.get(key, opts)
   check_key(key)
   names.check_options(opts, get_options, 2)
@@ -87,7 +87,7 @@ function kv.get(key, opts)
   local found, err = raft.query("kv", "get", { key = key }, opts)
   if not found then return nil, err end
   if not found.version then return nil end
-  return found.value, found.version, found
+  return found.value, nil, found
 end
 
 -- The state machine reports a missing record as null, which is true in a condition.
@@ -155,7 +155,16 @@ local function normalize_ops(ops)
   return core.array(normalized)
 end
 
--- Runs operations atomically. Returns their results and whether the comparisons succeeded.
+-- In release 0.4, txn returned the list of results. A script that expects it must not see an empty list.
+local function reject_list_access()
+  error("mk.kv.txn returns { succeeded, results }; use the list in its field 'results'", 2)
+end
+local TxnResult = { __len = reject_list_access }
+function TxnResult.__index(_, key)
+  if math.type(key) then return reject_list_access() end
+end
+
+-- Runs operations atomically. Returns { succeeded, results }.
 function kv.txn(ops, opts)
   if type(ops) ~= "table" then error("txn(ops): ops must be a list of operations", 2) end
   names.check_options(opts, txn_options, 2)
@@ -163,7 +172,7 @@ function kv.txn(ops, opts)
   args.otherwise = args.otherwise and normalize_ops(args.otherwise)
   local result, err = raft.propose("kv", "txn", args, proposal)
   if not result then return nil, err end
-  return result.results, result.succeeded
+  return setmetatable(result, TxnResult)
 end
 
 -- Appends the records of a page to items. Values are decoded one at a time, because the writers of a whole

@@ -20,12 +20,22 @@ local UNDOCUMENTED = {
   ["mk.exec.spawn"] = { timeout_ms = true, max_output = true },
 }
 
+-- The first results of the functions whose results differ from those of release 0.4. The second result is now
+-- the error, so it must not be given a name that contains `was`.
+local GET_FORM = "mk.kv.get returns value, err, record; use record.version"
+local TXN_FORM = "mk.kv.txn returns result, err; use result.results and result.succeeded"
+local CHANGED_RESULTS = {
+  ["mk.kv.get"] = { second = { was = "version", form = GET_FORM } },
+  ["mk.kv.txn"] = { second = { was = "succeeded", form = TXN_FORM }, was_list = true, form = TXN_FORM },
+}
+
 -- In addition to the walker's literals, a value is one of:
 --   { builtin }            a global function that the rules know, such as `require`
 --   { path, part }         the module or one of its tables, such as "mk.kv"
 --   { path }               a function or method, such as "mk.kv.get" or "mk.Holder:on"
 --   { class }              an object, such as "mk.Holder"
-local BUILTINS = { require = true, assert = true, pcall = true, xpcall = true }
+--   { second } or { was }  a result in CHANGED_RESULTS
+local BUILTINS = { require = true, assert = true, ipairs = true, pcall = true, xpcall = true }
 
 local mistakes -- { at, message } for the current walk
 local protected_calls = 0 -- number of enclosing calls of pcall
@@ -37,6 +47,8 @@ local function report(at, message)
     mistakes[#mistakes + 1] = { at = at, message = message }
   end
 end
+
+local function report_change(value, at) mistakes[#mistakes + 1] = { at = at, message = value.form } end
 
 local function index_module(value, name, at)
   local ok, found = pcall(function() return value.part[name] end)
@@ -94,14 +106,23 @@ function rules.index(value, name, at, is_method)
   end
 end
 
+function rules.name(value, name, at)
+  if value.was and name:find(value.was, 1, true) then report_change(value, at) end
+end
+
+function rules.use_as_list(value, at)
+  if value.was_list then report_change(value, at) end
+end
+
 function rules.open_call(callee)
   if is_protected_call(callee) then protected_calls = protected_calls + 1 end
   return find_signature(callee).callbacks
 end
 
-function rules.close_call(callee, arguments)
+function rules.close_call(callee, arguments, at)
   if is_protected_call(callee) then protected_calls = protected_calls - 1 end
   if callee.builtin == "assert" then return is_strict and arguments[1] or nil end
+  if callee.builtin == "ipairs" and arguments[1] then rules.use_as_list(arguments[1], at) end
   if callee.builtin == "require" and arguments[1] and arguments[1].string == "moonkeeper" then
     return { path = "mk", part = require "moonkeeper", is_require = true }
   end
@@ -113,7 +134,7 @@ function rules.close_call(callee, arguments)
     local keys = arguments[position] and arguments[position].keys
     if keys then check_options(callee.path, keys, known, assigned and assigned.fields or {}) end
   end
-  return signature.result
+  return is_strict and CHANGED_RESULTS[callee.path] or signature.result
 end
 
 -- Raises an error for the first mistake in a file.

@@ -39,7 +39,7 @@ local function start(key, schedule)
   mk.cluster.handle(key, function() return mk.raft.is_leader() end)
   mk.health.monitor(function()
     local last, err = mk.kv.get(key)
-    if last == nil and err then return nil end
+    if err then return nil end
     export(last or {})
     return { backup = find_problem(last or {}, schedule, key) }
   end, { interval_ms = INTERVAL_MS, prefix = key })

@@ -8,7 +8,7 @@ local mk = require "moonkeeper"
 -- may submit the kind could otherwise occupy it in advance.
 local function reserve_key(marker, current)
   local previous, read_err = mk.kv.get(marker)
-  if previous == nil and read_err then error(read_err, 0) end
+  if read_err then error(read_err, 0) end
   if previous then
     local has_same_target = previous.queue == current.queue and previous.kind == current.kind
     if has_same_target and previous.run == current.run then return previous.key end

@@ -39,7 +39,7 @@ end
 function Backoff:fetch()
   while true do
     local record, err = mk.kv.get(self.key)
-    if record ~= nil or type(err) ~= "table" then return record end
+    if not err then return record end
     mk.unstable.lead.check(self.lead)
     mk.task.sleep(RETRY_MS)
   end

@@ -14,7 +14,7 @@ local function record(settings, keys, event)
     local number = event.details.index or event.term
     local is_trimmed = trimmed and number <= (event.details.index and trimmed.index or trimmed.term)
     if is_trimmed and event.event ~= "health_change" then return end -- Health changes are never replayed.
-    if trimmed or not err then
+    if not err then
       local _, reason = mk.kv.set(keys.events .. event.id, event, { if_version = 0, reserve = true })
       if not reason or reason.code == "conflict" then return end
     end

@@ -95,7 +95,7 @@ function Outbox:commit(ops)
     if done then
       for i, op in ipairs(ops) do
         if op.op == "set" and op.key ~= self.keys.trimmed then
-          self:cache(op.key, op.value, done[i].version)
+          self:cache(op.key, op.value, done.results[i].version)
         else
           self.items[op.key] = nil
         end
@@ -148,7 +148,7 @@ function Outbox:trim(finished)
   local keep = self.settings.keep
   if #finished <= keep + math.min(keep, BATCH) then return end
   local trimmed, err = mk.kv.get(self.keys.trimmed)
-  if not trimmed and err then error(err, 0) end
+  if err then error(err, 0) end
   trimmed = trimmed or { term = 0, index = 0 }
   local ops = { { op = "set", key = self.keys.trimmed, value = trimmed } }
   for i = 1, math.min(#finished - keep, BATCH) do

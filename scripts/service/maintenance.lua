@@ -153,8 +153,8 @@ end
 -- Stops the detached parts. A node that is catching up must not do that because of an obsolete order.
 local function evict(group)
   for _, known in ipairs(orders.compare(group)) do
-    local _, version_or_error = mk.kv.get(known.key)
-    if (version_or_error or 0) ~= known.version then return end
+    local _, err, record = mk.kv.get(known.key)
+    if err or (record and record.version or 0) ~= known.version then return end
   end
   if group.singleton:held() then return end
   group.is_evicting = true

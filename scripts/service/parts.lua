@@ -30,7 +30,7 @@ local has_read = false
 local function may_be_owner(key, owner)
   repeat
     local value, err = mk.kv.get(key, { read = "local", timeout_ms = READ_MS })
-    if value ~= nil or not err then
+    if not err then
       has_read = true
       return value == owner
     end

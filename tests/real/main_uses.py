@@ -29,7 +29,7 @@ LEADER_ONLY = """
 local mk = require "moonkeeper"
 mk.while_leader("counter", function(lead)
   local count, err = mk.kv.get("count", { timeout_ms = 60000 })
-  if not count and err then return end
+  if err then return end
   count = (count or 0) + 1
   if mk.kv.set("count", count, { fence = lead, timeout_ms = 60000 }) then
     mk.log.info("counted", { value = count })

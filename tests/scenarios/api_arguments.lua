@@ -196,6 +196,14 @@ raises test:1: txn: operation 1 must be a table, got number
 raises test:1: unknown option 'compares'; did you mean 'compare'?
 > mk.kv.txn({}, { compare = { { key = "a", version = 1 } } })
 nil {code=conflict message=comparison failed}
+> local result, err = mk.kv.txn({}, { compare = { { key = "a", version = 1 } }, otherwise = {} })
+>> return { result.succeeded, #result.results, not err, not result.other, mk.json.encode(result.results),
+>>   mk.json.decode(mk.json.encode(result)).succeeded }
+{false 0 true true [] false}
+> mk.kv.txn({})[1]
+raises test:1: mk.kv.txn returns { succeeded, results }; use the list in its field 'results'
+> #mk.kv.txn {}
+raises test:1: mk.kv.txn returns { succeeded, results }; use the list in its field 'results'
 > mk.kv.list("a", { limit = 0 })
 raises test:1: limit must be a positive integer
 > mk.kv.list("a", { limit = 1.5 })
@@ -209,9 +217,9 @@ raises test:1: unknown option 'limit'; expected one of index, read, revision, ti
 invalid invalid
 > select(2, mk.kv.get("a", { revision = 1000 })).code, mk.kv.get("b", { revision = first })
 invalid nil
-> local value, version, record = mk.kv.get("a", { revision = first })
->> return { value, version == first, record.index == first, record.key }
-{1 true true}
+> local value, err, record = mk.kv.get("a", { revision = first })
+>> return { value, not err, record.version == first, record.index == first, record.key }
+{1 true true true}
 > mk.kv.count { to = "b" }, mk.kv.count { from = "b" }, select("#", mk.kv.list "a")
 1 1 1
 > mk.kv.set("a", 1, { fence = "token" })

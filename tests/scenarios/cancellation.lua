@@ -125,7 +125,7 @@ for _, read in ipairs {
     local leader = c:wait_leader()
     t.ok(leader:eval(([[
       assert(mk.kv.set("k", 1))
-      local _, version = mk.kv.get "k"
+      local version = select(3, mk.kv.get "k").version
       local function read() return assert(%s) end
       local survivor = mk.task.spawn(read)
       for _ = 1, 100 do assert(not mk.task.with_timeout(5, read)) end

@@ -12,7 +12,7 @@ local HELPERS = [[
     for first = 1, count, 100 do
       local ops = {}
       for i = 1, 100 do ops[i] = { op = "set", key = key_of(first + i - 1), value = value } end
-      results = assert(mk.kv.txn(ops))
+      results = assert(mk.kv.txn(ops)).results
     end
     return results[1].index
   end
@@ -200,7 +200,7 @@ end)
 t.it("a transaction either returns a complete listing or has no effect", function()
   t.eq(eval [[
     fill(1100, 0)
-    local complete = assert(mk.kv.txn { { op = "list", prefix = "k/00" } })[1]
+    local complete = assert(mk.kv.txn { { op = "list", prefix = "k/00" } }).results[1]
     local code = code_of(mk.kv.txn { { op = "set", key = "flag", value = 1 },
       { op = "list", prefix = "k/" } })
     return { #complete.items, code, (mk.kv.count "flag") }

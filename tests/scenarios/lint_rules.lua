@@ -25,6 +25,30 @@ local function check(name, text)
   end)
 end
 
+local GET = "node: ok, strict: a:1: mk.kv.get returns value, err, record; use record.version"
+local TXN = "node: ok, strict: a:1: mk.kv.txn returns result, err; use result.results and result.succeeded"
+
+t.it("lint finds uses of the results that mk.kv.get and mk.kv.txn had in release 0.4", function()
+  for script, expected in pairs {
+    ['local value, old_version = mk.kv.get "a"'] = GET,
+    ['local _, v = assert(mk.kv.get "a") mk.kv.set("a", 1, { if_version = v })'] = GET,
+    ['local _, v = mk.kv.get "a" return { key = "a", version = v or 0 }'] = GET,
+    ['local _, err, record = mk.kv.get "a" return { version = err and 0 or record.version }'] = false,
+    ['local _, err = mk.kv.get "a" return { version = not err or 0, reason = err }'] = false,
+    ['local version, other_version = mk.kv.get "a", 1'] = false,
+    ["local results, succeeded = mk.kv.txn {}"] = TXN,
+    ["pcall(function() return assert(mk.kv.txn {})[1] end)"] = TXN,
+    ["local results = mk.kv.txn {} return #results"] = TXN,
+    ["for _ in ipairs(mk.kv.txn {}) do end"] = TXN,
+    ['local r = mk.kv.txn {} return #r.results, r.results[1], r["a"], not r, ipairs(r.results)'] = false,
+    ["local r = mk.kv.txn {} r = r.results return #r"] = false,
+  } do
+    local text = 'local mk = require "moonkeeper" ' .. script
+    t.eq(("node: %s, strict: %s"):format(lint(text, false), lint(text, true)),
+      expected or "node: ok, strict: ok", script)
+  end
+end)
+
 check("lint finds misspelled fields, methods, events and options", [=[
 > mk.kv.get "a" mk.saved.x = mk.null.y mk.kv.get.z = 1
 both: ok

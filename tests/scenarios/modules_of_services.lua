@@ -67,7 +67,7 @@ check("notify.outbox", "caches valid events, limits their rate and trims them", 
 >>   { events = "e/", trimmed = "trimmed", attempt = "attempt" })
 >> function node.kv.txn(ops)
 >>   last_ops = ops
->>   return setmetatable({}, { __index = function() return { version = 99 } end })
+>>   return { results = setmetatable({}, { __index = function() return { version = 99 } end }) }
 >> end
 >> function event(id, version, fields)
 >>   local value = { id = id, event = "e", text = id, term = version, details = {}, observed_ms = NOW - 70,

@@ -86,7 +86,7 @@ t.it("a watch flags the last change that it receives from each transaction", fun
   local flags = t.ok(c:wait_leader():eval [[
     local live, ops = mk.kv.watch "o/", {}
     for i, key in ipairs { "o/1", "o/2", "other" } do ops[i] = { op = "set", key = key, value = i } end
-    local index = assert(mk.kv.txn(ops))[1].index
+    local index = assert(mk.kv.txn(ops)).results[1].index
     assert(mk.kv.set("o/3", 3))
     local function read(watch) return { watch:next().last, watch:next().last, watch:next().last } end
     return { read(live), read(mk.kv.watch("o/", { from = index })) }

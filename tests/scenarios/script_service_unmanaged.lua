@@ -167,7 +167,7 @@ end
 
 it("a successor does not inherit the order", function(hosts, c)
   order(hosts, {})
-  local token = c:node(3):eval 'return (select(2, mk.kv.get "lock/singleton/service/web/holder"))'
+  local token = c:node(3):eval 'return select(3, mk.kv.get "lock/singleton/service/web/holder").version'
   c:pause(1)
   order(hosts, { state = "unmanaged", token = token })
   hosts:wait_running(2, PARTS, 10000)

@@ -389,7 +389,7 @@ t.describe("watches", function()
 
   t.it("a watch that starts at an earlier index causes no duplicate events on other watches", eval_test([[
     local now <close> = mk.kv.watch("w/")
-    local first = assert(mk.kv.txn { { op = "set", key = "w/a", value = 1 },
+    assert(mk.kv.txn { { op = "set", key = "w/a", value = 1 },
       { op = "set", key = "w/b", value = 1 } })
     assert(mk.kv.set("w/c", 1))
     local seen = {}

@@ -47,7 +47,7 @@ end
 
 local function promote(redis, held)
   local safe_epoch, failure = mk.kv.get(SAFE_EPOCH)
-  if not safe_epoch and failure then return nil, failure end
+  if failure then return nil, failure end
   local ok, err = has_current_data(redis, safe_epoch)
   if ok then ok, err = redis:call("REPLICAOF", "NO", "ONE") end
   if ok then redis:call("SET", EPOCH, held.token) end -- If Redis refuses writes, supervise() tries again.

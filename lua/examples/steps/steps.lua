@@ -36,8 +36,8 @@ local function save(job, version, progress, key)
   local conditions = { compare = { { key = job.key, version = version } }, fence = job.held }
   local _ <close> = setmetatable({}, { __close = function() mk.health.clear(job.key) end })
   while true do
-    local results, err = mk.kv.txn(ops, conditions)
-    if results then return results[1].version end
+    local saved, err = mk.kv.txn(ops, conditions)
+    if saved then return saved.results[1].version end
     if err.code == "conflict" then return nil end
     mk.health.report(job.key, { severity = "warning", cause = ("cannot save %s: %s"):format(job.key, err) })
     mk.task.sleep(1000)
@@ -89,10 +89,10 @@ end
 -- Each transition starts from the stored progress, so resuming needs no code of its own.
 local function run_job(job)
   while true do
-    local progress, version = mk.kv.get(job.key)
-    if progress ~= nil then
-      advance(job, progress, version)
-    elseif version then -- The read has failed.
+    local progress, err, record = mk.kv.get(job.key)
+    if record then
+      advance(job, progress, record.version)
+    elseif err then
       mk.task.sleep(1000)
     else
       return

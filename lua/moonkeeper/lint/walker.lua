@@ -3,6 +3,7 @@
 --
 -- A value is a table that holds what is known about an expression. The walker creates literals,
 -- { at, string } and { at, keys = { { name, at, value }... } }, and UNKNOWN. The rules create all others.
+-- The value of a call can describe the second result in its field `second`.
 local core = require "moonkeeper.core"
 local read_token = require "moonkeeper.lint.lexer"
 
@@ -10,8 +11,10 @@ local read_token = require "moonkeeper.lint.lexer"
 ---@field global fun(name: string): table? Returns the value of a global variable.
 ---@field bind fun(value: table): table Returns the value of a variable that is initialized with `value`.
 ---@field index fun(value: table, name: string, at: integer, is_method: boolean): table? Returns a field.
+---@field name fun(value: table, name: string, at: integer) Sees a value that initializes a variable or field.
+---@field use_as_list fun(value: table, at: integer) Sees the operand of `#` or of an index that is a number.
 ---@field open_call fun(callee: table): table<integer, table[]>? Returns callback parameters by position.
----@field close_call fun(callee: table, arguments: table[]): table? Returns the first result.
+---@field close_call fun(callee: table, arguments: table[], at: integer): table? Returns the first result.
 
 local UNKNOWN = {}
 
@@ -52,6 +55,7 @@ function Walker:close_scope() self.scope = self.scope.outer end
 
 -- A variable that is assigned anywhere has no known value, even before the assignment.
 function Walker:declare(name, at, value)
+  if value then self.rules.name(value, name, at) end
   local is_known = value and not self.assigned.variables[at]
   self.scope.variables[name] = { at = at, value = is_known and self.rules.bind(value) or UNKNOWN }
 end
@@ -94,7 +98,10 @@ function Walker:table_constructor()
     end
     self:accept "="
     local value = self:expression()
-    if name then table.insert(result.keys, { name = name, at = at, value = value.string }) end
+    if name then
+      self.rules.name(value.choice or value, name, at)
+      table.insert(result.keys, { name = name, at = at, value = value.string })
+    end
     if not self:accept "," then self:accept ";" end
   end
   return result
@@ -109,14 +116,14 @@ function Walker:expression_list(callbacks)
 end
 
 function Walker:call(callee)
-  local callbacks, arguments = self.rules.open_call(callee), {}
+  local callbacks, arguments, at = self.rules.open_call(callee), {}, self.at
   if self:accept "(" then
     if self.kind ~= ")" then arguments = self:expression_list(callbacks) end
     self:take()
   else
     arguments[1] = self:operand()
   end
-  return self.rules.close_call(callee, arguments) or UNKNOWN
+  return self.rules.close_call(callee, arguments, at) or UNKNOWN
 end
 
 -- Reads a name or a parenthesized expression with its fields and calls. The second result describes the
@@ -140,6 +147,7 @@ function Walker:suffixed_expression()
       value = not self.assigned.fields[name] and self.rules.index(value, name, at, is_method) or UNKNOWN
       target = { field = name }
     elseif self:accept "[" then
+      if self.kind == "number" then self.rules.use_as_list(value, self.at) end
       value, target = UNKNOWN, { field = self:expression().string }
       self:take()
     elseif ARGUMENTS[self.kind] then
@@ -167,13 +175,21 @@ function Walker:operand(parameters)
   return UNKNOWN
 end
 
--- Precedence does not matter, because the result of every operator is unknown.
+-- Precedence does not matter, because the result of every operator is unknown. For `x or default`, the result
+-- is { choice = x }.
 function Walker:expression(parameters)
-  local has_operator = false
+  local has_operator, result = false, UNKNOWN
   while true do
-    while UNARY[self.kind] do has_operator = self:accept(self.kind) end
+    local unary
+    while UNARY[self.kind] do
+      unary = self.kind
+      has_operator = self:accept(unary)
+    end
+    local at = self.at
     local value = self:operand(parameters)
-    if not BINARY[self.kind] then return has_operator and UNKNOWN or value end
+    if unary == "#" then self.rules.use_as_list(value, at) end
+    if self.kind == "or" and not has_operator then result = { choice = value } end
+    if not BINARY[self.kind] then return has_operator and result or value end
     has_operator = self:accept(self.kind)
   end
 end
@@ -283,6 +299,7 @@ statements["local"] = function(self)
     return self:function_body()
   end
   local variables, values = self:declaration()
+  if values[1] then values[#values + 1] = values[#values].second end
   for i, variable in ipairs(variables) do self:declare(variable[1], variable[2], values[i]) end
 end
 

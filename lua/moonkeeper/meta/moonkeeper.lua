@@ -500,15 +500,12 @@ function Watch:close() end
 
 ---@class mk.kv
 mk.kv = {}
--- Returns the value, version and full record of a key, or nil if the key does not exist. A failed
--- read returns nil and an error, so check the second result before treating nil as a missing key.
--- A stored value can be false, so compare it with nil.
+-- Returns the value of a key and its full record, which includes the version. A missing key yields nil
+-- without an error, so check `err` first. A stored value can be false.
 ---@async
 ---@param key string
 ---@param opts mk.KvReadOptions?
----@return any value nil if there is no such key
----@return integer|mk.Error|nil version
----@return mk.KvRecord? record
+---@return any value, mk.Error? err, mk.KvRecord? record
 function mk.kv.get(key, opts) end
 -- Creates or updates a key.
 ---@async
@@ -592,11 +589,12 @@ function mk.kv.retry(reason) end
 -- "delete_range", "get", "list", "abort" or "txn") and the arguments of that operation. A
 -- transaction can modify each key only once. If a "list" exceeds 1,000 keys or 1 MiB, the
 -- transaction fails with `too_large`. An "abort" rejects the transaction with the given `message`.
--- Returns the results in order and whether the comparisons succeeded.
+-- `result.succeeded` tells whether the comparisons were true, and `result.results` lists the results of
+-- the operations that ran.
 ---@async
 ---@param ops table[]
 ---@param opts mk.KvTxnOptions?
----@return any[]? results, boolean|mk.Error succeeded
+---@return {succeeded: boolean, results: any[]}? result, mk.Error? err
 function mk.kv.txn(ops, opts) end
 
 -- Leases and locks --------------------------------------------------------------------------------

@@ -23,8 +23,8 @@ function orders.get(name) return known[name] or NONE end
 
 --- Returns true if the work may start. The node must have applied its claim, and with it all earlier orders.
 function orders.permits_start(name)
-  local record, version = kv.get(key_of(name), { read = "local" })
-  return type(version) ~= "table" and not is_stop(record)
+  local record, err = kv.get(key_of(name), { read = "local" })
+  return not err and not is_stop(record)
 end
 
 -- Moves the orders to stop of release 0.4 to their present keys. Returns false if it must be repeated.

@@ -20,7 +20,7 @@ function modules.new_node()
     node.time[clock] = function() return NOW_MS end
   end
   function node.kv.get(key)
-    if node.keys[key] then return mk.msgpack.decode(mk.msgpack.encode(node.keys[key])), 1 end
+    if node.keys[key] then return (mk.msgpack.decode(mk.msgpack.encode(node.keys[key]))) end
   end
   function node.kv.set(key, value)
     node.keys[key] = value

@@ -4,8 +4,8 @@ local mk = require "moonkeeper"
 local function work(lock)
   mk.exec.defer { "undo", lock.token }
   mk.exec.run { "work", lock.token }
-  local count, version = mk.kv.get "count"
-  if count or not version then mk.kv.set("count", (count or 0) + 1, { fence = lock }) end
+  local count, err = mk.kv.get "count"
+  if not err then mk.kv.set("count", (count or 0) + 1, { fence = lock }) end
 end
 
 mk.task.spawn(function()

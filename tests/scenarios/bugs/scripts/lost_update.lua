@@ -5,9 +5,9 @@ local is_corrected = mk.config.get "is_corrected"
 mk.task.spawn(function()
   mk.task.sleep(1000 * tonumber(mk.info().id:sub(2)))
   while true do
-    local value, version, record = mk.kv.get "serial"
-    if record or not version then
-      local opts = is_corrected and { if_version = version or 0 } or nil
+    local value, err, record = mk.kv.get "serial"
+    if not err then
+      local opts = is_corrected and { if_version = record and record.version or 0 } or nil
       local serial = (value or 0) + 1
       if mk.kv.set("serial", serial, opts) then mk.exec.run { "label", tostring(serial) } end
     end

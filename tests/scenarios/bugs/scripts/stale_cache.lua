@@ -7,7 +7,7 @@ local last
 mk.while_leader("invoice", function(lead)
   if not last or is_corrected then
     local value, err = mk.kv.get "invoice"
-    assert(value or not err, err)
+    assert(not err, err)
     last = value or 0
   end
   while true do
