@@ -296,7 +296,8 @@ end
 function Tcp:peer_certificate()
   local connection = get_connection(self)
   if not connection or not connection.uses_tls then return nil end
-  return core.socket_peer_certificate(connection.id)
+  local der, algorithm = core.socket_peer_certificate(connection.id)
+  return der and { der = der, algorithm = algorithm }
 end
 
 local function read(socket, method, argument)

@@ -185,9 +185,15 @@ local function identify(id)
   return { id = id }
 end
 
-function Queue:get(id) return query_run(self, identify(id)) end
+local function find_run(self, args)
+  local run, err = query_run(self, args)
+  if err and err.code ~= "not_found" then return nil, err end
+  return run
+end
 
-function Queue:find(kind, key) return query_run(self, { kind = kind, key = key }) end
+function Queue:get(id) return find_run(self, identify(id)) end
+
+function Queue:find(kind, key) return find_run(self, { kind = kind, key = key }) end
 
 function Queue:wait(id, ms)
   local until_ms, args = core.until_ms(ms) or math.huge, identify(id)

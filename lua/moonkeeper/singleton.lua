@@ -148,7 +148,10 @@ function Singleton:held() return self.current and self.current:is_valid() and se
 
 -- Returns true if this node is healthy. Otherwise, returns false and the reason why the last health check
 -- failed.
-function Singleton:is_healthy() return self.healthy, not self.healthy and self.check_failure or nil end
+function Singleton:is_healthy()
+  if self.healthy then return true end
+  return false, core.error("rejected", self.check_failure)
+end
 
 function Singleton:resign(pause_ms, node)
   if pause_ms ~= nil and (math.type(pause_ms) ~= "integer" or pause_ms < 0) then

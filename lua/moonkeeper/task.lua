@@ -99,7 +99,9 @@ function task.map(list, limit, fn)
   task.scope(function()
     for _ = 1, math.min(limit, count) do core.spawn(worker) end
   end)
-  if next(errors) then return results, errors end
+  for index = 1, count do
+    if errors[index] ~= nil then return results, errors[index], errors end
+  end
   return results
 end
 

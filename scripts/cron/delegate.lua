@@ -14,7 +14,7 @@ local function reserve_key(marker, current)
     if has_same_target and previous.run == current.run then return previous.key end
     local target = mk.queue(previous.queue)
     local task, err = target:find(previous.kind, previous.key)
-    if err and err.code ~= "not_found" then error(err, 0) end
+    if err then error(err, 0) end
     if task and not task.ended_ms then
       target:cancel(task.id)
       assert(target:wait(task.id))
@@ -27,7 +27,8 @@ end
 
 -- Repeats the task of an earlier attempt, unless it has succeeded or is still at work.
 local function revive(target, id)
-  local task = assert(target:get(id))
+  local task, err = target:get(id)
+  if not task then error(err or ("task %s is no longer retained"):format(id), 0) end
   if task.cancel then task = assert(target:wait(id)) end
   if task.ended_ms and task.state ~= "done" then assert(target:retry(id)) end
 end

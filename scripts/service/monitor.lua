@@ -47,11 +47,11 @@ local function find_problem(group, members)
   end
   local problem = group.singleton:held() and find_holder_problem(group)
   if problem then return problem end
-  local is_healthy, reason = group.singleton:is_healthy()
+  local is_healthy, err = group.singleton:is_healthy()
   local unknown = find_unknown_node(group, members)
   if not is_healthy and mk.unstable.job.allows(group) then
     return { severity = "warning", after_ms = (group.rise + 1) * group.interval_ms,
-      cause = ("this node cannot hold %s: %s"):format(group.title, reason),
+      cause = ("this node cannot hold %s: %s"):format(group.title, err.message),
       remedy = group.user and "Repair the unit or the interface, or exclude this node with the nodes setting"
         or "Repair the service or the interface; under systemd, install conf/systemd/vip.conf" }
   elseif unknown then

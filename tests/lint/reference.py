@@ -100,13 +100,16 @@ class Declaration:
             owner, method = name.split(":")
             name = owner[0].lower() + owner[1:] + ":" + method
         given = [a + "?" * self.params.get(a, ("", ""))[0].endswith("?") for a in arguments.split(", ") if a]
-        returned = ", ".join(self.returned(r) for r in self.returns)
+        returned = ", ".join(self.results())
         text = f"- **`{name}({', '.join(given)})`**" + (f" → {code(returned)}" if returned else "")
         text += " *async*" if self.is_async else ""
         notes = [f"`{p}`: {words}" for p, (_, words) in self.params.items() if words]
         meaning = [sentence(self.words)] if self.words else []
         description = " ".join(meaning + [sentence([note]) for note in notes])
         return f"{text}<br>\n{wrap('  ' + description, '  ')}" if description else text
+
+    def results(self):
+        return [name for annotation in self.returns for name in self.returned(annotation)]
 
     @staticmethod
     def returned(rest):
@@ -118,7 +121,7 @@ class Declaration:
             word = name.split()[0] if name.strip() and not name.startswith("#") else type_
             names.append(word)
             rest = after.strip() if comma and " " not in name.strip() else ""
-        return ", ".join(names)
+        return names
 
     def field_list(self):
         """Formats a class and its fields."""

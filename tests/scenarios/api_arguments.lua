@@ -118,8 +118,8 @@ raises test:1: map(list, limit, fn): limit must be at least 1
 raises test:1: map(list, limit, fn): limit must be at least 1
 > mk.task.map({ 1, 2 }, 1, function(n) return 2 * n end)
 {2 4}
-> mk.task.map({ 1, 2 }, 1, function(n) return n == 1 or nil, "failed" end)
-{true} {2=failed}
+> mk.task.map({ 1, 2, 3 }, 1, function(n) return n == 1 or nil, "failed" .. n end)
+{true} failed2 {2=failed2 3=failed3}
 > mk.task.channel():send(nil)
 raises test:1: cannot send nil
 > mk.task.channel():recv(1)
@@ -329,7 +329,7 @@ raises test:1: resign(pause_ms): pause_ms must be a non-negative integer
 > one:resign(0.5)
 raises test:1: resign(pause_ms): pause_ms must be a non-negative integer
 > one:is_healthy()
-true nil
+true
 > one:stop() return { one:held() }
 {}
 ]=])

@@ -11,7 +11,7 @@ local function commit_value(c, value, least)
     local index = c:submit(value, { timeout_ms = 5000 })
     local retry_ms = c:now_ms() + 2000
     while index and c:now_ms() < retry_ms do
-      local count, bytes = c:committed(index)
+      local count, _, bytes = c:committed(index)
       if count >= least and bytes == value then return index end
       if count > 0 and bytes ~= value then break end -- overwritten by another leader
       c:run_for(10)
@@ -187,7 +187,7 @@ t.describe("three nodes", function()
     end
     local index = t.ok(leader:submit("104"))
     c:run_for(2000)
-    local _, bytes = c:committed(index)
+    local _, _, bytes = c:committed(index)
     t.ne(bytes, "104")
     c:heal()
     commit_value(c, "105", 3)
@@ -205,7 +205,7 @@ t.describe("three nodes", function()
     for _, node in ipairs(c:nodes()) do accepted[#accepted + 1] = node:submit("104") end
     c:run_for(2000)
     for _, index in ipairs(accepted) do
-      local _, bytes = c:committed(index)
+      local _, _, bytes = c:committed(index)
       t.ne(bytes, "104")
     end
     c:heal()
@@ -259,7 +259,7 @@ t.describe("three nodes", function()
     commit_value(c, "104", 2)
     c:connect(second.id)
     commit_value(c, "105", 3)
-    local _, bytes = c:committed(index)
+    local _, _, bytes = c:committed(index)
     t.eq(bytes, "103")
     c:check()
   end, BOTH)
@@ -271,7 +271,7 @@ t.describe("three nodes", function()
     for id = 1, 3 do c:crash(id, { host = id == 2 }) end
     c:start()
     commit_value(c, "102", 3)
-    local _, bytes = c:committed(index)
+    local _, _, bytes = c:committed(index)
     t.eq(bytes, "101")
     t.eq(t.ok(c:query("kv", "get", { key = "a" })).value, "kept")
     c:check()

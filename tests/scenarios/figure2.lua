@@ -35,7 +35,7 @@ t.describe("a Raft node (Figure 2)", function()
     end
     c:heal()
     lab.commit(c, "and more", 3)
-    t.eq(select(2, c:committed(index)), "kept")
+    t.eq(select(3, c:committed(index)), "kept")
     c:check()
   end, BOTH)
 

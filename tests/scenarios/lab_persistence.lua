@@ -171,7 +171,7 @@ t.describe("unreliable networks", function()
             end
             if index then
               for _, pause in ipairs { 10, 20, 50, 100, 200 } do
-                local count, bytes = c:committed(index)
+                local count, _, bytes = c:committed(index)
                 if count > 0 then
                   if bytes == value then seen[#seen + 1] = { index = index, value = value } end
                   break
@@ -208,7 +208,7 @@ t.describe("unreliable networks", function()
       lab.commit(c, "the end", 5)
       t.gt(#seen, 0)
       for _, commit in ipairs(seen) do
-        local _, bytes = c:committed(commit.index)
+        local _, _, bytes = c:committed(commit.index)
         t.eq(bytes, commit.value, "the committed value")
       end
     end, { modes = { "sim" }, seeds = SEEDS, timeout_ms = 600000 })

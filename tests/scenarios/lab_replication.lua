@@ -20,9 +20,9 @@ t.describe("log replication", function()
   t.it("each command is sent to each follower once", function()
     local c <close> = lab.cluster(3)
     lab.commit(c, 99, 3)
-    local _, before = c:rpcs { type = "all" }
+    local _, _, before = c:rpcs { type = "all" }
     for i = 1, 10 do lab.commit(c, ("%04d "):format(i):rep(1000), 3) end
-    local _, after = c:rpcs { type = "all" }
+    local _, _, after = c:rpcs { type = "all" }
     t.le(after - before, 3 * 10 * 5000 + 50000, "bytes sent")
   end, { modes = { "sim" }, seeds = SEEDS })
 
@@ -99,7 +99,7 @@ t.describe("log replication", function()
     for i = 1, 5 do
       t.ok(indexes[i], "command " .. i .. " was accepted")
       c:run_until(function() return lab.committed(c, indexes[i]) == 3 end, 2000, "all nodes apply it")
-      local _, bytes = c:committed(indexes[i])
+      local _, _, bytes = c:committed(indexes[i])
       t.eq(bytes, tostring(100 + i))
     end
   end, { modes = { "sim" }, seeds = SEEDS })
@@ -119,7 +119,7 @@ t.describe("log replication", function()
     lab.connect(c, second.id)
     local last = lab.commit(c, 105, 3)
     for index = first, last do
-      local _, bytes = c:committed(index)
+      local _, _, bytes = c:committed(index)
       t.ok(not (bytes and bytes:find "uncommitted"), "the entry was discarded")
     end
   end, { modes = { "sim" }, seeds = SEEDS })

@@ -37,7 +37,7 @@ local function commit(c, id, value, count)
   repeat
     t.lt(c:now_ms(), give_up_ms, "n" .. id .. " remains leader long enough to commit")
     local node = elect(c, id)
-    local index, term = node:submit(value)
+    local index, _, term = node:submit(value)
     if not index then c:run_for(10) end -- A new leader does not accept commands at once.
     local done = index and c:run_until(function()
       if lab.committed(c, index) >= count then return "committed" end
@@ -95,7 +95,7 @@ t.describe("Figure 8", function()
     local s1 = elect(c, 1)
     wait_for_all(c, t.ok(s1:submit "common to all"), 5)
     c:partition({ 1, 2 }, { 3, 4, 5 })
-    local index, term = s1:submit(LARGE)
+    local index, _, term = s1:submit(LARGE)
     t.ok(index, term)
     c:run_until(function() return c:node(2):last_index() == index end, 5000, "the entry on S2")
     c:crash(1)

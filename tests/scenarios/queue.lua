@@ -559,6 +559,7 @@ it("an app's functions fail and are canceled without affecting others under the 
     assert(queue:cancel(long))
     outcomes.long, outcomes.short = wait(long).state, wait(short).state .. " " .. wait(short).attempt
     outcomes.first = wait(queue:find("double", "first").id).result
+    assert(not select(2, queue:get "0") and not select(2, queue:find("double", "none")))
     return outcomes]])
   t.eq(outcomes, { timeout = "timeout", raises = "no luck", child_raises = "the child had no luck",
     long = "canceled", short = "done 1", first = { value = 2, attempt = 1 } })

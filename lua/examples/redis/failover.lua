@@ -127,7 +127,8 @@ end
 
 mk.health.monitor(function()
   follow_primary()
-  local is_healthy, reason = singleton:is_healthy()
-  if is_healthy or not reason then return {} end
-  return { redis = { severity = "warning", after_ms = 10000, cause = reason, remedy = "see Redis's log" } }
+  local is_healthy, err = singleton:is_healthy()
+  if is_healthy then return {} end
+  local cause = err.message
+  return { redis = { severity = "warning", after_ms = 10000, cause = cause, remedy = "see Redis's log" } }
 end, { prefix = PRIMARY })

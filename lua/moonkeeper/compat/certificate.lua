@@ -29,8 +29,8 @@ end
 
 --- Returns the certificate of the server of an mk.net socket, or nil.
 function certificate.of_peer(socket)
-  local der, algorithm = socket:peer_certificate()
-  return der and setmetatable({ der = der, algorithm = algorithm }, Certificate)
+  local found = socket:peer_certificate()
+  return found and setmetatable(found, Certificate)
 end
 
 return certificate

@@ -239,13 +239,14 @@ function mk.task.scope(fn, ...) end
 ---@return any ...
 function mk.task.with_timeout(ms, fn, ...) end
 -- Calls fn(item, index) concurrently for the items of a list and returns the results in order.
--- If any call returns nil and an error, its result is nil and `errors` maps its index to the error.
+-- If a call returns nil and an error, its result is nil and `errors` maps its index to the error. `err` is
+-- the error with the lowest index.
 ---@async
 ---@generic T, R
 ---@param list T[]
 ---@param limit integer maximum number of concurrent calls
 ---@param fn async fun(item: T, index: integer): R
----@return R[] results, table<integer, any>? errors
+---@return R[] results, any err, table<integer, any>? errors
 function mk.task.map(list, limit, fn) end
 -- Creates an event for synchronizing tasks.
 ---@return mk.TaskEvent
@@ -696,8 +697,9 @@ local Singleton = {}
 -- Returns the holder object if this node holds the singleton, or nil otherwise.
 ---@return mk.Holder?
 function Singleton:held() end
--- Returns true if this node passes the health check. Otherwise, returns false and the reason for the failure.
----@return boolean healthy, string? reason
+-- Returns true if this node passes the health check. Otherwise, returns false and a `rejected` error
+-- whose message is the reason.
+---@return boolean healthy, mk.Error? err
 function Singleton:is_healthy() end
 -- Like `holder:release`, with control over what follows.
 ---@param pause_ms integer? time before this node competes again; defaults to 1000
@@ -848,13 +850,13 @@ function Queue:configure(opts) end
 ---@return string? id, mk.Error? err, boolean? is_duplicate
 function Queue:submit(kind, args, opts) end
 
--- Returns a task. Fails with `not_found` if it is no longer retained.
+-- Returns a task, or nil without an error if it is no longer retained.
 ---@async
 ---@param id string
 ---@return mk.Run? run, mk.Error? err
 function Queue:get(id) end
 
--- Returns the task with an idempotency key. Fails with `not_found` if there is none.
+-- Returns the task with an idempotency key, or nil without an error if there is none.
 ---@async
 ---@param kind string
 ---@param key string
@@ -1072,9 +1074,9 @@ function Socket:connect(host, port, opts) end
 ---@param opts mk.TlsOptions?
 ---@return true? ok, mk.Error? err
 function Socket:starttls(opts) end
---- Returns the server's certificate in DER format and its signature algorithm, such as "RSA-SHA256".
+--- Returns the server's certificate as `der` and its signature `algorithm`, such as "RSA-SHA256".
 --- Returns nil without a TLS connection, and in simulation.
----@return string? der, string? algorithm
+---@return {der: string, algorithm: string}? certificate
 function Socket:peer_certificate() end
 --- Sends a string, or the strings and numbers of a nested list. Returns the number of bytes once the
 --- kernel has accepted all of them. A timeout, an error or a cancellation closes the socket.

@@ -647,12 +647,12 @@ function Cluster:query(sm, name, args, opts) end
 ---@async
 ---@param bytes string
 ---@param opts { node: integer?, timeout_ms: number? }?
----@return integer? index, integer|mk.Error term
+---@return integer? index, mk.Error? err, integer? term
 function Cluster:submit(bytes, opts) end
 ---Returns the number of nodes that have applied an entry, and the entry's payload.
 ---@async
 ---@param index integer
----@return integer, string?
+---@return integer count, nil err, string? bytes
 function Cluster:committed(index) end
 
 ---Starts a spare node, adds it as a learner, and promotes it once it has caught up.
@@ -678,7 +678,7 @@ function Cluster:transfer(id, opts) end
 function Cluster:events(filter) end
 ---@async
 ---@param filter { node: integer?, type: t.Message? }?
----@return integer count, integer bytes
+---@return integer count, nil err, integer bytes
 function Cluster:rpcs(filter) end
 ---@async
 ---@param rule "election_safety"|"log_matching"|"leader_completeness"|"state_machine_safety"|"durability"|"linearizable"|nil
@@ -743,7 +743,7 @@ function Node:vote() end
 function Node:campaign() end
 ---@async
 ---@param bytes string
----@return integer? index, integer|mk.Error term
+---@return integer? index, mk.Error? err, integer? term
 function Node:submit(bytes) end
 ---@async
 ---@param sm string

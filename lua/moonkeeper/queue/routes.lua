@@ -37,7 +37,9 @@ end
 local function fetch(queue, id, wait_ms)
   local run = wait_ms > 0 and queue:wait(id, wait_ms)
   if run then return run end
-  return queue:get(id)
+  local found, err = queue:get(id)
+  if found then return found end
+  return nil, err or core.error("not_found", "no such task: " .. id)
 end
 
 local function submit(queue, options, request, wait_ms)

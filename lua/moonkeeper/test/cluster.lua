@@ -497,12 +497,12 @@ function Cluster:submit(bytes, opts)
   if opts and opts.node then return self:node(opts.node):submit(bytes) end
   local start_ms = core.now_ms()
   local end_ms = start_ms + (opts and opts.timeout_ms or PROPOSE_TIMEOUT_MS)
-  local index, err
+  local index, err, term
   repeat
     local leader = self:leader()
     if leader then
-      index, err = leader:submit(bytes)
-      if index then return index, err end
+      index, err, term = leader:submit(bytes)
+      if index then return index, nil, term end
     end
     poll_delay(self, start_ms)
   until core.now_ms() > end_ms
@@ -520,7 +520,7 @@ function Cluster:committed(index)
       bytes = type(applied) == "string" and applied or bytes
     end
   end
-  return count, bytes
+  return count, nil, bytes
 end
 
 -- Members -----------------------------------------------------------------------------------------
@@ -586,7 +586,7 @@ function Cluster:rpcs(filter)
   filter = check.options("rpcs", filter) or {}
   if filter.node then self:node(filter.node) end
   local sum = must("cluster_rpcs", self.number, filter)
-  return sum.count, sum.bytes
+  return sum.count, nil, sum.bytes
 end
 
 -- Fails the test if an invariant is violated.
@@ -675,7 +675,7 @@ function Node:campaign() return control(self, "campaign") end
 function Node:submit(bytes)
   local at, err = control(self, "submit", bytes)
   if not at then return nil, err end
-  return at[1], at[2]
+  return at[1], nil, at[2]
 end
 
 function Node:reload(opts) return self.cluster:reload(self.id, opts) end

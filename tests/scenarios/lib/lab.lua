@@ -100,7 +100,7 @@ function lab.commit(c, value, k)
     if index then
       local retry_at_ms = c:now_ms() + 2000
       while c:now_ms() < retry_at_ms do
-        local count, bytes = c:committed(index)
+        local count, _, bytes = c:committed(index)
         if count >= k and bytes == value then return index end
         c:run_for(2)
       end
