@@ -145,7 +145,7 @@ local function list_jobs(_, flags)
   if not overdue[1] then return end
   local subject = overdue[1] .. " is"
   if overdue[2] then subject = ("%s and %s are"):format(overdue[1], cli.plural(#overdue - 1, "other job")) end
-  cli.note(subject .. " overdue; check that the leader runs the cron script: moonkeeper hooks")
+  cli.note(subject .. " overdue; check that the leader runs the cron script: moonkeeper apps hooks")
 end
 
 -- ---- history, run --------------------------------------------------------------------------------

@@ -50,16 +50,17 @@ struct flag {
 
 enum { CLI_ACTIONS_MAX = 16 };
 
-/* A second-level subcommand, such as "put" in "kv put". */
+/* A second-level subcommand, such as "set" in "kv set". */
 struct cli_action {
     const char *name;
-    const char *full;      /* "kv put", for messages */
+    const char *alias;     /* another name that the help does not list, or NULL */
+    const char *full;      /* "kv set", for messages */
     const char *arguments; /* "KEY VALUE" */
     const char *summary;
 };
 
 struct usage {
-    const char *synopsis;    /* "put KEY VALUE" */
+    const char *synopsis;    /* "set KEY VALUE" */
     const char *description; /* description; see help.h for formatting */
     /* Space-separated keywords for the first argument, which shell completion offers; may be NULL.
      * The subcommand validates the argument itself. */

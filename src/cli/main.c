@@ -33,9 +33,8 @@ const struct cli_subcommand cli_subcommands[] = {
     {INSPECT, "status", "status", "show the status of all nodes", cmd_lua},
     {INSPECT, "events", "events [--since TIME] [-f]", "show the cluster's event history", cmd_lua},
     {INSPECT, "ui", "ui [--port N]", "serve the dashboard on this host", cmd_ui},
-    {INSPECT, "hooks", "hooks [skip APP INDEX]", "list script hooks, or skip an entry", cmd_lua},
     {INSPECT, "log", "log DIR | log skip INDEX", "inspect the log or skip an entry", cmd_log},
-    {DATA, "kv", "kv get|put|del|list|watch ...", "read and write keys", cmd_lua},
+    {DATA, "kv", "kv get|set|delete|list|watch ...", "read and write keys", cmd_lua},
     {DATA, "propose", "propose MACHINE COMMAND [ARGS]", "send a command to a state machine",
      cmd_lua},
     {DATA, "query", "query MACHINE NAME [ARGS]", "query a state machine", cmd_lua},
@@ -43,7 +42,6 @@ const struct cli_subcommand cli_subcommands[] = {
     {DATA, "subscriptions", "subscriptions list|delete", "manage durable subscriptions", cmd_lua},
     {DATA, "quota", "quota show|set ...", "show or change the state quota", cmd_lua},
     {WORK, "apps", "apps deploy|list|rollback|...", "deploy and manage applications", cmd_lua},
-    {WORK, "reload", "reload [--all]", "reload a node's scripts", cmd_lua},
     {WORK, "cron", "cron list|history|run|simulate ...", "manage scheduled jobs", cmd_lua},
     {WORK, "tasks", "tasks submit|list|show|cancel ...", "manage distributed tasks", cmd_lua},
     {WORK, "workers", "workers list|stop|start|restart ...", "manage supervised programs", cmd_lua},
@@ -52,10 +50,6 @@ const struct cli_subcommand cli_subcommands[] = {
     {PROGRAMS, "lock", "lock NAME [-- COMMAND]", "run a command under a distributed lock",
      cmd_lock},
     {PROGRAMS, "run", "run -- COMMAND", "run a service; revoke its leases on exit", cmd_run},
-    {PROGRAMS, "announce", "announce ADDRESS INTERFACE", "announce an IP address to neighbors",
-     cmd_announce},
-    {PROGRAMS, "runner", "runner serve|recover|notify", "run programs for a node (used by systemd)",
-     cmd_runner},
     {NODES, "members", "members [list|add|replace|...]", "list or change cluster members", cmd_lua},
     {NODES, "labels", "labels list|add|remove ...", "manage the labels of the nodes", cmd_lua},
     {NODES, "drain", "drain [NODE]", "move all work away from a node", cmd_lua},
@@ -81,6 +75,35 @@ const struct cli_subcommand cli_subcommands[] = {
 };
 const size_t cli_subcommands_count = sizeof cli_subcommands / sizeof cli_subcommands[0];
 
+/* Only scripts and systemd units run these, so the help does not list them. */
+static const struct {
+    const char *name;
+    cli_subcommand_fn *run;
+} internal_subcommands[] = {{"announce", cmd_announce}, {"runner", cmd_runner}};
+
+static const struct {
+    const char *name, *remedy;
+} removed_subcommands[] = {
+    {"hooks", "use moonkeeper apps hooks"},
+    {"lead", "deploy bundled:leader to run a program on the leader, or use moonkeeper lock"},
+    {"reload", "use moonkeeper apps reload"},
+};
+
+static cli_subcommand_fn *find_subcommand(const char *name)
+{
+    for (size_t i = 0; i < cli_subcommands_count; i++) {
+        if (strcmp(name, cli_subcommands[i].name) == 0) {
+            return cli_subcommands[i].run;
+        }
+    }
+    for (size_t i = 0; i < sizeof internal_subcommands / sizeof *internal_subcommands; i++) {
+        if (strcmp(name, internal_subcommands[i].name) == 0) {
+            return internal_subcommands[i].run;
+        }
+    }
+    return NULL;
+}
+
 enum { DEFAULT_TIMEOUT_MS = 5000 };
 
 static bool should_use_color(int fd)
@@ -98,9 +121,11 @@ int cli_unknown_subcommand(struct cli *cli, const char *word)
     }
     const char *nearest = nearest_name(word, names, cli_subcommands_count);
     cli->subcommand = word;
-    if (strcmp(word, "lead") == 0) {
-        return cli_usage_error(cli, "this command was removed; deploy bundled:leader to run a "
-                                    "program on the leader, or use moonkeeper lock");
+    for (size_t i = 0; i < sizeof removed_subcommands / sizeof *removed_subcommands; i++) {
+        if (strcmp(word, removed_subcommands[i].name) == 0) {
+            return cli_usage_error(cli, "this command was removed; %s",
+                                   removed_subcommands[i].remedy);
+        }
     }
     return nearest != NULL ? cli_usage_error(cli, "unknown command; did you mean %s?", nearest)
                            : cli_usage_error(cli, "unknown command; see moonkeeper help");
@@ -161,13 +186,12 @@ int main(int argc, char **argv)
     if (cli_hoist_subcommand(argc, argv) == NULL) {
         return report_missing_subcommand(&cli, argc, argv);
     }
-    for (size_t i = 0; i < cli_subcommands_count; i++) {
-        if (strcmp(argv[1], cli_subcommands[i].name) == 0) {
-            cli.subcommand = cli_subcommands[i].name;
-            int exit_code = cli_subcommands[i].run(&cli, argc - 1, argv + 1);
-            fflush(stdout);
-            return ferror(stdout) && exit_code == EXIT_OK ? EXIT_ERROR : exit_code;
-        }
+    cli_subcommand_fn *run = find_subcommand(argv[1]);
+    if (run == NULL) {
+        return cli_unknown_subcommand(&cli, argv[1]);
     }
-    return cli_unknown_subcommand(&cli, argv[1]);
+    cli.subcommand = argv[1];
+    int exit_code = run(&cli, argc - 1, argv + 1);
+    fflush(stdout);
+    return ferror(stdout) && exit_code == EXIT_OK ? EXIT_ERROR : exit_code;
 }

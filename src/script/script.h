@@ -591,7 +591,7 @@ struct script_stats {
 };
 /* Copies the statistics as of the last run. [any thread] */
 void script_host_stats(const struct script_host *host, struct script_stats *out);
-/* Returns the data for `moonkeeper hooks`, at most 250 ms old: a MessagePack array of {app, event,
+/* Returns the data for `moonkeeper apps hooks`, at most 250 ms old: a MessagePack array of {app, event,
  * name, state, origin, is_running, is_failing, last_error?, calls, errors, killed, lag, p99_us, sum_us,
  * buckets, dropped}. buckets is a call duration histogram (base/histogram.h). The caller owns the
  * result. [any thread] */

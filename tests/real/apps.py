@@ -107,7 +107,7 @@ class Apps(unittest.TestCase):
         self.assertEqual((b"lib.greeting" in contents, b"swordfish" in contents), (True, False))
 
         self.write("secret", "marlin")
-        self.cli("reload")
+        self.cli("apps", "reload")
         self.expect_hello("hello marlin")
         self.write("app/lib/greeting.lua", "return 'hi '")
         self.deploy(os.path.dirname(self.script))
@@ -213,7 +213,7 @@ class Apps(unittest.TestCase):
 
         def shown():
             return "".join(moonkeeper(*command, "-o", "json", env={"MOONKEEPER_DATA_DIR": self.node.data}).stdout
-                           for command in (["status"], ["events"], ["hooks"], ["apps", "history", "app"]))
+                           for command in (["status"], ["events"], ["apps", "hooks"], ["apps", "history", "app"]))
 
         wait_until(lambda: all(text in shown() for text in ("script_error", "task_died", "singleton_released")),
                    TIMEOUT, "the errors to be reported")
@@ -286,10 +286,10 @@ class Apps(unittest.TestCase):
         wait_until(lambda: "disabled" in output("apps", "list"), TIMEOUT, "n2 to be listed")
         self.assertNotIn("differs", output("status"))
         self.write("app/lib/greeting.lua", "return 'hi '")
-        self.cli("reload")
+        self.cli("apps", "reload")
         wait_until(lambda: '"app" differs between nodes' in output("status"), TIMEOUT, "the difference")
         self.write("app/init.lua", SERVER + "return function() mk.kv.sett() end")
-        self.assertRegex(self.cli("reload", "--all", code=1).stderr, r"(?s)mk.kv.sett.*n\d was not reloaded")
+        self.assertRegex(self.cli("apps", "reload", "--all", code=1).stderr, r"(?s)mk.kv.sett.*n\d was not reloaded")
 
     def test_only_administrators_can_read_or_change_apps(self):
         with secured.secured_cluster(n=1) as self.cluster:

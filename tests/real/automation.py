@@ -40,7 +40,7 @@ FILES = {
 EMPTY = """
 reads status
 streams events
-reads hooks
+reads apps hooks
 reads kv list
 reads machines list
 reads subscriptions list
@@ -70,13 +70,13 @@ holds users remove nobody
 holds workers stop --all
 """
 DATA = """
-sets kv put a 1
-sets kv put a '{"b":[1],"a":null}' --json
+sets kv set a 1
+sets kv set a '{"b":[1],"a":null}' --json
 reads kv get a
 reads query kv get '{"key":"a"}'
 reads propose kv set '{"key":"b","value":1}'
-sets kv del a
-sets kv del b --prefix
+sets kv delete a
+sets kv delete b --prefix
 sets machines load m.sm.lua
 reads machines dump m
 sets machines remove m
@@ -96,8 +96,8 @@ reads apps call app
 streams apps trace app
 reads apps console app 1
 acts apps restart app
-holds reload --all
-acts reload --force
+holds apps reload --all
+acts apps reload --force
 sets apps log-level debug
 sets apps remove app
 acts apps rollback app
@@ -187,7 +187,7 @@ reads certificates
 acts backup saved
 holds backup --verify saved
 acts users add ann --observe --write a
-sets kv put a 1 --token-file token
+sets kv set a 1 --token-file token
 acts users certificate ann ann --token-file token
 acts members remove n2
 acts invite
@@ -201,12 +201,10 @@ sets restore saved -c a.lua --data-dir restored
 """
 # The subcommands that this file does not run, by reason.
 EXEMPT = {
-    "runs until it is stopped, or passes a program's output through": "dev, demo, ui, kv watch, lock, run, "
-    "runner",
+    "runs until it is stopped, or passes a program's output through": "dev, demo, ui, kv watch, lock, run",
     "prints a document in another format": "manual, completion",
     "needs systemd; see scenarios/cli_services.lua": "services stop, services start, services restart, "
     "services manage, services unmanage",
-    "needs a network interface; see systemd/automation.py": "announce",
     "takes several seconds; see dev_cluster.py": "bench",
 }
 
@@ -301,12 +299,12 @@ class Rules(unittest.TestCase):
         self.start(n=1)
         self.succeed("apps deploy w bundled:worker --config workers.lua --trial 0")
         os.remove("secret")
-        done = self.cli("reload --all")
+        done = self.cli("apps reload --all")
         self.assertEqual((done.returncode, json.loads(done.stdout)["changed"]), (1, False))
         self.assertIn("secret does not exist; generation 1 is still running", done.stderr)
         pathlib.Path("secret").write_text("second")
-        self.assertRegex(self.succeed("reload", output="table"), "n1 +w +reconfigured +1")
-        self.check("holds reload")
+        self.assertRegex(self.succeed("apps reload", output="table"), "n1 +w +reconfigured +1")
+        self.check("holds apps reload")
 
     def test_a_version_from_before_a_removal_remains_the_rollback_target(self):
         self.start(n=1)
@@ -385,7 +383,7 @@ class Rules(unittest.TestCase):
         self.check(STOPPED)
         self.data = os.path.abspath("restored")
         with self.run_node("a.lua", "--data-dir", self.data):
-            wait_until(lambda: self.cli("kv put b 1").returncode == 0, TIMEOUT, "a write after the restore")
+            wait_until(lambda: self.cli("kv set b 1").returncode == 0, TIMEOUT, "a write after the restore")
         self.assertIn("already contains cluster data", self.cli("restore saved -c a.lua --data-dir restored").stderr)
 
     def test_a_name_that_the_cluster_has_rejected_can_be_corrected(self):

@@ -319,7 +319,7 @@ class Restore(unittest.TestCase):
 
         def deploy(apps, prefix, text):
             self.cluster.set_apps(apps)
-            self.run_ok("reload", "--all", "-e", self.at(self.leader))
+            self.run_ok("apps", "reload", "--all", "-e", self.at(self.leader))
             wait_until(lambda: text in moonkeeper("cron", "list", "--prefix", prefix, "-e", self.at(self.leader)).stdout, 20, text)
 
         deploy(cron("cron", "invoices", "retired"), "cron", "retired")

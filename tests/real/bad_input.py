@@ -280,9 +280,12 @@ class Offline(unittest.TestCase):
         self.assert_fails(USAGE, "status", "--timout", "1s", messages=["did you mean --timeout?"])
 
     def test_missing_and_superfluous_arguments(self):
-        self.assert_fails(USAGE, "kv", "put", "a", messages=["kv put KEY VALUE"])
+        self.assert_fails(USAGE, "kv", "put", "a", messages=["kv set KEY VALUE"])
+        self.assert_fails(USAGE, "kv", "del", messages=["kv delete KEY"])
         self.assert_fails(USAGE, "status", "all", messages=["too many"])
         self.assert_fails(USAGE, "lead", "--", "true", messages=["bundled:leader", "moonkeeper lock"])
+        self.assert_fails(USAGE, "hooks", "skip", "a", "1", messages=["moonkeeper apps hooks"])
+        self.assert_fails(USAGE, "reload", "--all", messages=["moonkeeper apps reload"])
         self.assert_fails(USAGE, "status", "--timeout", messages=["requires a value"])
         self.assert_fails(USAGE, "status", "--timeout", "soon", messages=["500ms"])
         self.assert_fails(USAGE, "status", "-o", "xml", messages=["table, json or simple"])
@@ -462,12 +465,12 @@ class Offline(unittest.TestCase):
     def test_bash_completion(self):
         script = moonkeeper("completion", "bash").stdout
         for line, expected in (
-                ("sta", "start status"), ("--v", "--version"), ("kv ", "get put del list watch"), ("kv get ", ""),
+                ("sta", "start status"), ("--v", "--version"), ("kv ", "get set delete list watch"), ("kv get ", ""),
                 ("dev --no", "--nodes"), ("machines l", "list load"), ("apps lo", "logs log-level"),
-                ("apps deploy web --con", "--config"), ("kv get --pre", ""), ("kv del --pre", "--prefix"),
-                ("members re", "remove replace"), ("members remove ", ""), ("runner ", "serve recover notify"),
+                ("apps deploy web --con", "--config"), ("kv get --pre", ""), ("kv delete --pre", "--prefix"),
+                ("members re", "remove replace"), ("members remove ", ""), ("ru", "run"),
                 ("backup ", ""), ("help pro", "propose problems"), ("start --test", ""), ("status --ti", "--timeout"),
-                ("-e ", ""), ("-e host : 7117 --timeout = 1s kv p", "put"), ("lock a -- ls --", "")):
+                ("-e ", ""), ("-e host : 7117 --timeout = 1s kv s", "set"), ("lock a -- ls --", "")):
             words = line.split(" ")
             done = subprocess.run(["bash", "-c", f'{script}\nCOMP_WORDS=("$0" "$@"); COMP_CWORD=$#; '
                                    '_moonkeeper; echo "${COMPREPLY[*]}"', "moonkeeper", *words],
@@ -503,6 +506,11 @@ class Offline(unittest.TestCase):
         for words in (("-e", "127.0.0.1:1", "help", "kv"), ("help", "-o", "simple", "kv")):
             self.assertEqual(moonkeeper(*words).stdout, moonkeeper("kv", "--help").stdout)
 
+    def test_internal_subcommands_work_but_are_not_listed(self):
+        for name in "announce", "runner":
+            self.assertIn(f"Usage: moonkeeper {name}", moonkeeper(name, "--help").stdout)
+            self.assertNotIn(name, moonkeeper("help").stdout)
+
     def test_help_fits_80_columns_and_lists_all_actions(self):
         pages = {"help": moonkeeper("help").stdout}
         for subcommand in re.findall(r"^  ([a-z-]+)", pages["help"], re.MULTILINE):
@@ -510,7 +518,7 @@ class Offline(unittest.TestCase):
             for action in re.findall(rf"^  {subcommand} ([a-z-]+)", pages[subcommand], re.MULTILINE):
                 pages[f"{subcommand} {action}"] = moonkeeper(subcommand, action, "--help").stdout
                 self.assertIn(f"Usage: moonkeeper {subcommand} {action}", pages[f"{subcommand} {action}"])
-        for page in ("kv put", "tasks submit", "cron simulate", "machines load"):
+        for page in ("kv set", "tasks submit", "cron simulate", "machines load"):
             self.assertIn(page, pages)
         wide = [(page, line) for page, text in pages.items() for line in text.splitlines() if len(line) > 80]
         self.assertEqual(wide, [])

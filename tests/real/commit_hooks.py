@@ -210,8 +210,8 @@ class Audit(unittest.TestCase):
         self.assertRegex(self.deploy(SECOND_HOOK), r"audit.lua:\d+ has no name, and cannot be matched")
         self.wait_until_failing()
         index, _ = self.booked.pop(0)
-        self.assertIn("no hook of audit is failing", self.cli("hooks", "skip", "audit", str(index + 1)))
-        self.assertIn(f"has given up on entry {index}", self.cli("hooks", "skip", "audit", str(index)))
+        self.assertIn("no hook of audit is failing", self.cli("apps", "hooks", "skip", "audit", str(index + 1)))
+        self.assertIn(f"has given up on entry {index}", self.cli("apps", "hooks", "skip", "audit", str(index)))
         self.assert_lists_are_complete()
         wait_until(lambda: f"audit {index} on n" in self.cli("events"), TIMEOUT, "the record of the skip")
 

@@ -242,7 +242,7 @@ class InitAndJoin(unittest.TestCase):
         self.wait_members(n1=True, n2=True, n3=True)
         self.hosts.wait_settled()
         token = self.run_on(first, "users", "add", "deploy", "--write", "deploy/").strip()
-        for subcommand in (["reload", "--all"], ["hooks"], ["certificates"]):  # Root on a member host needs no token.
+        for subcommand in (["apps", "reload", "--all"], ["apps", "hooks"], ["certificates"]):  # Root on a member host needs no token.
             self.run_on(first, *subcommand)
         self.run_on(first, "backup", "/var/lib/moonkeeper/file", "--endpoints", f"{second.host}:7117,{third.host}:7117")
         with open(os.path.join(self.hosts.directory, "ca.pem"), "w", encoding="utf-8") as pem:

@@ -99,7 +99,7 @@ class Machines(unittest.TestCase):
         compatible = self.deploy(2, ["take", "allocate"], fails=True)
         self.assertRegex(compatible, r"(?s)state machine ids remains at version 2.* as version 3")
         self.assertNotIn("cannot use", compatible)
-        self.cli("reload", "--force")
+        self.cli("apps", "reload", "--force")
         self.cli("status")
 
         self.assertIn('cannot use the installed version, which has no command "take"',

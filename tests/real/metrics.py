@@ -216,8 +216,8 @@ class FailedScripts(unittest.TestCase):
         self.assertEqual(get(node, "/livez")[0], 200)
         self.assertIn("app.lua:2:", get(node, "/status")[1])
         self.assertIn('moonkeeper_app_failed{app="app"} 1\n', get(node, "/metrics")[1])
-        for subcommand, exit_code in ("status", 1), ("hooks", 0):
-            done = self.cli(node, subcommand)
+        for subcommand, exit_code in ("status", 1), ("apps hooks", 0):
+            done = self.cli(node, *subcommand.split())
             self.assertEqual(done.returncode, exit_code, done.stderr)
             self.assertRegex(done.stdout, r'n1: application "app" failed: \S*app.lua:2:')
 
@@ -225,15 +225,15 @@ class FailedScripts(unittest.TestCase):
         node = self.start("error('no such thing')\n", n=3)
         summary = r'(?m)^n1, n2, n3: application "app" failed: \S*app.lua:1: no such thing$'
         wait_until(lambda: re.search(summary, self.cli(node, "status").stdout), 10, "one line for all nodes")
-        for subcommand in ("status", "hooks"):
-            self.assertEqual(self.cli(node, subcommand).stdout.count("no such thing"), 1)
+        for subcommand in ("status", "apps hooks"):
+            self.assertEqual(self.cli(node, *subcommand.split()).stdout.count("no such thing"), 1)
 
     def test_repeated_errors_appear_in_status(self):
         node = self.start("local mk = require 'moonkeeper'\nmk.while_leader('w', function() error 'every time' end)\n")
         wait_until(lambda: "every time" in self.cli(node, "status").stdout, 10, "the error")
         self.assertRegex(self.cli(node, "status").stdout,
                          r'n1: application "app": while_leader w: \S*app.lua:2: every time \(total errors: \d+\)')
-        self.assertRegex(self.cli(node, "hooks").stdout, r"(?m)^n1 +app +while_leader +w +on +\d+ +\d+ +\d+ +- +0$")
+        self.assertRegex(self.cli(node, "apps", "hooks").stdout, r"(?m)^n1 +app +while_leader +w +on +\d+ +\d+ +\d+ +- +0$")
 
     def test_failure_after_a_yield_is_reported(self):
         node = self.start("local mk = require 'moonkeeper'\nmk.kv.watch('go', { from = 1 }):next()\nerror('later')\n")
@@ -248,13 +248,13 @@ class FailedScripts(unittest.TestCase):
     def test_hooks_prints_a_hint_when_empty(self):
         node = self.start("local mk = require 'moonkeeper'\n")
         wait_until(lambda: get(node, "/readyz")[0] == 200, 10, "readiness")
-        self.assertIn('mk.on("leader_elected"', self.cli(node, "hooks").stdout)
+        self.assertIn('mk.on("leader_elected"', self.cli(node, "apps", "hooks").stdout)
         with Cluster(BINARY, n=3) as bare:
             bare.wait_settled()
-            self.assertEqual(self.cli(bare.nodes[0], "hooks").stdout.count("n1, n2, n3 run no scripts."), 1)
+            self.assertEqual(self.cli(bare.nodes[0], "apps", "hooks").stdout.count("n1, n2, n3 run no scripts."), 1)
             bare.nodes[2].stop()
-            for subcommand in ["hooks"], ["reload", "--all"]:
-                self.assertIn(f"moonkeeper {subcommand[0]}: n3: cannot reach", self.cli(bare.nodes[0], *subcommand).stderr)
+            for subcommand in ["apps", "hooks"], ["apps", "reload", "--all"]:
+                self.assertIn(f"moonkeeper apps {subcommand[1]}: n3: cannot reach", self.cli(bare.nodes[0], *subcommand).stderr)
 
 
 if __name__ == "__main__":

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Tests script reloading by SIGHUP and by `moonkeeper reload`. A failed reload must keep the old
+"""Tests script reloading by SIGHUP and by `moonkeeper apps reload`. A failed reload must keep the old
 generation, and leader tasks of two generations must never overlap."""
 import json
 import os
@@ -120,19 +120,19 @@ class Reload(unittest.TestCase):
         self.write_part('return "a tree of modules"', "tree")
         self.write('require("moonkeeper").log.info("found: " .. require "part")\n')
         for generation in (2, 3):
-            self.assertIn("reloaded", self.cli(node, "reload", "--force").stdout)
+            self.assertIn("reloaded", self.cli(node, "apps", "reload", "--force").stdout)
             wait_until(lambda: self.log(node).count("found: a tree of modules") == generation - 1, TIMEOUT, "the module")
 
     def test_reload_reports_each_outcome(self):
         node = self.start(SCRIPT.replace("GEN", "one"))
         self.wait_log(node, "this is one")
-        self.assertRegex(self.cli(node, "reload").stdout, r"(?m)^n1 +app +unchanged +1$")
-        done = self.cli(node, "reload", "--force")
+        self.assertRegex(self.cli(node, "apps", "reload").stdout, r"(?m)^n1 +app +unchanged +1$")
+        done = self.cli(node, "apps", "reload", "--force")
         self.assertEqual((done.returncode, done.stderr), (0, ""))
         self.assertRegex(done.stdout, r"(?m)^n1 +app +reloaded +2$")
         self.cluster.extra += "heartbeat_ms = 40,"
         self.cluster.set_apps(f'{{ name = "other", script = "{self.script}" }}')
-        done = self.cli(node, "reload", "-o", "json")
+        done = self.cli(node, "apps", "reload", "-o", "json")
         self.assertEqual(done.returncode, 0, done.stderr)
         reply = json.loads(done.stdout)
         self.assertEqual([(x["app"], x["outcome"], x["generation"]) for x in reply["apps"]],
@@ -142,10 +142,10 @@ class Reload(unittest.TestCase):
 
     def test_reload_starts_the_first_application(self):
         node = self.start(None)
-        self.assertIn("n1 runs no scripts", self.cli(node, "reload").stdout)
+        self.assertIn("n1 runs no scripts", self.cli(node, "apps", "reload").stdout)
         self.write(FIRST)
         self.cluster.set_apps(f'{{ name = "app", script = "{self.script}" }}')
-        done = self.cli(node, "reload")
+        done = self.cli(node, "apps", "reload")
         self.assertEqual((done.returncode, done.stderr), (0, ""))
         self.assertRegex(done.stdout, r"(?m)^n1 +app +started +1$")
         self.assertNotIn("restart", done.stdout)
@@ -154,7 +154,7 @@ class Reload(unittest.TestCase):
         self.wait_log(node, "key=k1")
         with urllib.request.urlopen(f"http://127.0.0.1:{node.http}/hello") as r:
             self.assertEqual(r.read(), b"hello")
-        self.assertRegex(self.cli(node, "reload", "--force").stdout, r"(?m)^n1 +app +reloaded +2$")
+        self.assertRegex(self.cli(node, "apps", "reload", "--force").stdout, r"(?m)^n1 +app +reloaded +2$")
         self.assertEqual(node.stop(), 0)
 
     def test_modules_are_reloaded_and_named_in_errors(self):
@@ -162,13 +162,13 @@ class Reload(unittest.TestCase):
         self.wait_log(node, "no part yet")
         self.write("require('moonkeeper').log.info('part ' .. require 'app.part')")
         self.write_part("return 'one'")
-        self.assertEqual(self.cli(node, "reload").returncode, 0)
+        self.assertEqual(self.cli(node, "apps", "reload").returncode, 0)
         self.wait_log(node, "part one")
         self.write_part("return 'two'")
-        self.assertEqual(self.cli(node, "reload").returncode, 0)
+        self.assertEqual(self.cli(node, "apps", "reload").returncode, 0)
         self.wait_log(node, "part two")
         self.write_part("local x = 1\nreturn x.y.z\n")
-        done = self.cli(node, "reload")
+        done = self.cli(node, "apps", "reload")
         self.assertEqual(done.returncode, 1)
         self.assertRegex(done.stderr, r'"app": \S*app/part.lua:2: attempt to index .*; generation 3 is still running')
 
@@ -176,7 +176,7 @@ class Reload(unittest.TestCase):
         node = self.start(SCRIPT.replace("GEN", "one"))
         wait_until(lambda: self.ready(node) == 200, TIMEOUT, "the node to be ready")
         self.write("local mk = require 'moonkeeper'\nlocal x = nil + 1\n")
-        done = self.cli(node, "reload")
+        done = self.cli(node, "apps", "reload")
         self.assertEqual(done.returncode, 1)
         self.assertRegex(done.stdout, r"(?m)^n1 +app +failed +1$")
         self.assertRegex(done.stderr, r'application "app": \S*app.lua:2: attempt to perform .*; generation 1 is still running')
@@ -188,10 +188,10 @@ class Reload(unittest.TestCase):
         self.wait_log(node, "key=k1")
         with open(node.config, "a") as f:
             f.write("}")
-        done = self.cli(node, "reload")
+        done = self.cli(node, "apps", "reload")
         self.assertEqual(done.returncode, 1)
         self.assertIn("n1.lua", done.stderr)
-        done = self.cli(node, "reload", "--all")
+        done = self.cli(node, "apps", "reload", "--all")
         self.assertRegex(done.stderr, r"(?s)reload: n1: .*n1\.lua:.*cannot restart until the file is valid")
 
     def test_failed_new_application_is_reported_until_fixed(self):
@@ -200,12 +200,12 @@ class Reload(unittest.TestCase):
         self.write("local mk = require 'moonkeeper'\nmk.config.declare { url = { type = 'string' } }\n")
         app = f'{{ name = "app", script = "{self.script}", config = {{ ulr = "x" }} }}'
         self.cluster.set_apps(app)
-        self.assertEqual(self.cli(node, "reload").returncode, 1)
+        self.assertEqual(self.cli(node, "apps", "reload").returncode, 1)
         self.assertEqual(self.ready(node), 503)
         self.assertRegex(self.cli(node, "status").stdout, r'application "app" failed: config: .*ulr')
         self.assertEqual(self.failed_gauge(node), "1")
         self.cluster.set_apps(app.replace("ulr", "url"))
-        self.assertEqual(self.cli(node, "reload").returncode, 0)
+        self.assertEqual(self.cli(node, "apps", "reload").returncode, 0)
         self.assertEqual((self.ready(node), self.failed_gauge(node)), (200, "0"))
 
     def failed_gauge(self, node):
@@ -223,7 +223,7 @@ class Reload(unittest.TestCase):
         wait_until(lambda: self.log(node).count("this is one") == 2, 60, "the saved copy to run")
         self.assertEqual(self.cli(node, "kv", "put", "k", "v", "--timeout", "10s").returncode, 0)
         self.write(SCRIPT.replace("GEN", "two"))
-        self.assertEqual(self.cli(node, "reload").returncode, 0)
+        self.assertEqual(self.cli(node, "apps", "reload").returncode, 0)
         self.wait_log(node, "this is two")
         self.assertEqual(self.ready(node), 200)
 
@@ -231,14 +231,14 @@ class Reload(unittest.TestCase):
         node = self.start(SCRIPT.replace("GEN", "one"))
         os.unlink(node.config)
         os.mkfifo(node.config)
-        done = self.cli(node, "reload", "--timeout", "5s")
+        done = self.cli(node, "apps", "reload", "--timeout", "5s")
         self.assertEqual(done.returncode, 1)
         self.assertIn("not a regular file", done.stderr)
         self.assertEqual(self.cli(node, "kv", "put", "k", "v").returncode, 0)
 
     def test_commits_are_delivered_once_across_reloads(self):
         node = self.start(SCRIPT.replace("GEN", "one"))
-        self.cli(node, "reload")  # Returns after the commit hook is registered.
+        self.cli(node, "apps", "reload")  # Returns after the commit hook is registered.
         client = Client(f"127.0.0.1:{node.client}", 5)
         self.addCleanup(client.close)
 
@@ -263,7 +263,7 @@ class Reload(unittest.TestCase):
 
     def reload_with(self, node, script, generation):
         self.write(script.replace("GEN", generation).replace("FILE", self.output))
-        self.assertEqual(self.cli(node, "reload").returncode, 0)
+        self.assertEqual(self.cli(node, "apps", "reload").returncode, 0)
 
     def wait_lines(self, expected):
         wait_until(lambda: len(complete_lines(self.output)) >= len(expected), TIMEOUT, f"the output {expected}")

@@ -383,7 +383,7 @@ class Sockets(unittest.TestCase):
         listener, address = self.listen()
         self.lua(f"assert(kept:connect {address}) mk.timer.after(0, function() kept:receive() end)")
         idle = self.accept(listener)
-        done = moonkeeper("reload", "--force", env={"MOONKEEPER_DATA_DIR": self.node.data}, timeout=TIMEOUT)
+        done = moonkeeper("apps", "reload", "--force", env={"MOONKEEPER_DATA_DIR": self.node.data}, timeout=TIMEOUT)
         self.assertEqual(done.returncode, 0, done.stderr)
         self.assertEqual(read_all(idle), (b"", False))
         self.assertEqual(self.lua(f"return kept:is_connected(), kept:connect {address}"), [False, True])

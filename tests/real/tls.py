@@ -194,7 +194,7 @@ class HostOwner(unittest.TestCase):
     def test_owner_reaches_all_nodes_without_a_token(self):
         with Cluster(BINARY, extra=TLS + " tokens = true,") as cluster:
             cluster.wait_settled()
-            for subcommand in ["reload", "--all"], ["hooks"], ["certificates"]:
+            for subcommand in ["apps", "reload", "--all"], ["apps", "hooks"], ["certificates"]:
                 done = moonkeeper(*subcommand, env={"MOONKEEPER_DATA_DIR": cluster.nodes[0].data})
                 self.assertEqual((done.returncode, done.stderr), (0, ""))
                 for x in cluster.nodes if subcommand != ["certificates"] else []:

@@ -108,7 +108,7 @@ class Audit(TokenTest):
                          [("add", "boss", "(host)"), ("add", "marker", "boss"), ("remove", "marker", "boss")])
         request = node_log.lines(self.node, "administrative request")[-1]
         self.assertEqual((request["method"], request["member"], request["by"]), ("members_remove", "n1", "boss"))
-        self.cli("reload", token=token)
+        self.cli("apps", "reload", token=token)
         request = node_log.lines(self.node, "administrative request")[-1]
         self.assertEqual((request["method"], request["by"]), ("reload", "boss"))
 

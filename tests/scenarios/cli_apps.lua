@@ -247,7 +247,7 @@ error (rejected): cannot deploy "app": app/bad.sm.lua: invalid machine
 exit 1
 $ apps deploy app app.lua
 error (rejected): cannot deploy "app": a local app on n2 has the same name
-  try: another name, or removing the app from node.lua and running moonkeeper reload
+  try: another name, or removing the app from node.lua and running moonkeeper apps reload
 exit 1
 ]]
     t.match(select(2, pcall(cli.run, cli, "apps deploy app none.lua")), "^cannot read none.lua: no such file")

@@ -398,36 +398,36 @@ t.it("hooks lists hooks or explains why there are none", function()
     hooks = { hook("commit", "on", 0), hook("while_leader", "off", 1) },
     status = status("n1", { problems = { problem("slow", "warning") } }) }
   cli.core.color = true
-  cli:run "hooks"
+  cli:run "apps hooks"
   cli.replies.hooks, cli.replies.status = {}, status("n1", { apps = { {} } })
-  cli:run("hooks", "hooks --output=json")
+  cli:run("apps hooks", "apps hooks --output=json")
   cli.replies.status = status "n1"
-  cli:run "hooks"
+  cli:run "apps hooks"
   cli.replies.members[2], cli.replies.status = member "n2",
     sequence(status "n1", status "n2", failure "timeout")
-  cli:run("hooks", "hooks")
+  cli:run("apps hooks", "apps hooks")
   cli:expect [[
-$ hooks
+$ apps hooks
 NODE|APP|EVENT|HOOK|STATE|>CALLS|>ERRORS|>LAG|>P99 MS|>DROPPED
 n1|app|commit|h|on<good>|2|0<plain>|0|1.5|0
 n1|app|while_leader|h|off<bad>|2|1<warn>|0|-|0
 ^[33mn1: slow^[0m
   warning (slow): fix
-$ hooks
+$ apps hooks
 The scripts have no hooks. A script adds one with mk.on:
     local mk = require "moonkeeper"
     mk.on("leader_elected", function(ev) mk.log.info(ev.leader_id) end)
-$ hooks --output=json
+$ apps hooks --output=json
 print: {}
-$ hooks
+$ apps hooks
 n1 runs no scripts. Deploy one to all nodes:
     moonkeeper apps deploy demo demo.lua
 or try one in a local cluster: moonkeeper dev demo.lua
-$ hooks
+$ apps hooks
 n1, n2 run no scripts. Deploy one to all nodes:
     moonkeeper apps deploy demo demo.lua
 or try one in a local cluster: moonkeeper dev demo.lua
-$ hooks
+$ apps hooks
 error (timeout): timeout
 error (timeout): timeout
 exit 1
@@ -442,22 +442,22 @@ t.it("reload stops at the first node that fails", function()
       { apps = { { app = "a", outcome = "reloaded", generation = 2 } }, restart = {} },
       { apps = { { app = "a", outcome = "failed", generation = 1, error = "broken" },
         { app = "b", outcome = "failed", error = "missing" } }, restart = {} }) }
-  cli:run("reload --force", "reload --output=json", "reload --all")
+  cli:run("apps reload --force", "apps reload --output=json", "apps reload --all")
   cli:expect [[
-$ reload --force
+$ apps reload --force
 > timeout 30000
 > app_reloads
 > reload true
 > app_reloads 7 5000
 n1 runs no scripts
 Changed settings that require a restart: peer, http
-$ reload --output=json
+$ apps reload --output=json
 > timeout 30000
 > app_reloads
 > reload false
 > app_reloads 7 5000
 print: {apps={} changed=false node=n1 restart={}}
-$ reload --all
+$ apps reload --all
 > timeout 30000
 > app_reloads
 > reload false

@@ -23,12 +23,12 @@ t.describe("kv", function()
     cli.lists_reads = true
     cli:run("kv get a --read=local", "kv get a", "kv get a --output=json", "kv get a",
       "kv get a --revision=3 --output=simple", "kv get a --revision=3", "kv get a --revision=x")
-    cli:run("kv put a 1 --if-version=0", "kv put a [1] --json --output=json",
-      "kv put a null --json --output=simple",
-      "kv put a { --json", "kv put a 1 --fence=job:4", "kv del a --fence=4")
+    cli:run("kv set a 1 --if-version=0", "kv set a [1] --json --output=json",
+      "kv set a null --json --output=simple",
+      "kv set a { --json", "kv set a 1 --fence=job:4", "kv delete a --fence=4")
     local inherited = { MOONKEEPER_FENCE = "4", MOONKEEPER_FENCE_KEY = "lock/a" }
     function os.getenv(name) return inherited[name] end -- luacheck: ignore 122
-    cli:run("kv del a --fence=4", "kv del a --fence=5")
+    cli:run("kv delete a --fence=4", "kv delete a --fence=5")
     cli:expect [[
 $ kv get a --read=local
 > query kv get {key=a} {read=local timeout_ms=5000}
@@ -53,28 +53,28 @@ exit 1
 $ kv get a --revision=x
 usage: invalid --revision "x": must be a log index
 exit 2
-$ kv put a 1 --if-version=0
+$ kv set a 1 --if-version=0
 > propose kv set {if_version=0 key=a value=1} {id=ID timeout_ms=5000}
 ok (version 7)
-$ kv put a [1] --json --output=json
+$ kv set a [1] --json --output=json
 > query kv get {key=a} {timeout_ms=5000}
 > propose kv set {key=a value={1}} {id=ID timeout_ms=5000}
 print: {changed=true version=7}
-$ kv put a null --json --output=simple
+$ kv set a null --json --output=simple
 > propose kv set {key=a value=null} {id=ID timeout_ms=5000}
-$ kv put a { --json
+$ kv set a { --json
 usage: VALUE: invalid JSON
 exit 2
-$ kv put a 1 --fence=job:4
+$ kv set a 1 --fence=job:4
 > propose kv set {fence={name=job token=4} key=a value=1} {id=ID timeout_ms=5000}
 ok (version 7)
-$ kv del a --fence=4
+$ kv delete a --fence=4
 > propose kv delete {key=a} {fence=4 id=ID timeout_ms=5000}
 ok
-$ kv del a --fence=4
+$ kv delete a --fence=4
 > propose kv delete {key=a} {fence=4 fence_key=lock/a id=ID timeout_ms=5000}
 ok (the key did not exist)
-$ kv del a --fence=5
+$ kv delete a --fence=5
 > propose kv delete {key=a} {fence=5 id=ID timeout_ms=5000}
 ok (the key did not exist)
 ]]
@@ -85,27 +85,27 @@ ok (the key did not exist)
     local cli = fake_cli.new({ ["kv delete_range"] = sequence(more, { deleted = { "c" } }, { deleted = {} },
       more,
       failure "timeout") }, { parse_fence = parse_fence })
-    cli:run("kv del a --prefix", "kv del a --prefix --output=json", "kv del a --prefix", "kv del a --prefix",
-      "kv del a --prefix --fence=1")
+    cli:run("kv delete a --prefix", "kv delete a --prefix --output=json", "kv delete a --prefix",
+      "kv delete a --prefix", "kv delete a --prefix --fence=1")
     cli:expect [[
-$ kv del a --prefix
+$ kv delete a --prefix
 > propose kv delete_range {limit=1000 prefix=a} {id=ID timeout_ms=5000}
 > propose kv delete_range {limit=1000 prefix=a} {id=ID timeout_ms=5000}
 3 deleted
-$ kv del a --prefix --output=json
+$ kv delete a --prefix --output=json
 > propose kv delete_range {limit=1000 prefix=a} {id=ID timeout_ms=5000}
 print: {changed=false deleted=0}
-$ kv del a --prefix
+$ kv delete a --prefix
 > propose kv delete_range {limit=1000 prefix=a} {id=ID timeout_ms=5000}
 > propose kv delete_range {limit=1000 prefix=a} {id=ID timeout_ms=5000}
 2 deleted
 error (timeout): timeout
 exit 1
-$ kv del a --prefix
+$ kv delete a --prefix
 > propose kv delete_range {limit=1000 prefix=a} {id=ID timeout_ms=5000}
 error (timeout): timeout
 exit 1
-$ kv del a --prefix --fence=1
+$ kv delete a --prefix --fence=1
 usage: deleting a prefix is not atomic, so --prefix cannot be used with --fence
 exit 2
 ]]

@@ -158,7 +158,7 @@ function Instance:converge(version)
 end
 
 --- Returns the combined outcome and the error of the node's reloads `after` + 1 to `reloads`, in the terms of
---- `moonkeeper reload`, or nil if the last one is pending.
+--- `moonkeeper apps reload`, or nil if the last one is pending.
 function Instance:find_reload_outcome(after, reloads)
   if self.reloads and self.reloads >= reloads then
     return self.change and self.change.reloads > after and self.change.outcome or "unchanged"

@@ -74,6 +74,7 @@ Lua files; the main script is init.lua, main.lua or NAME.lua. In the configurati
       .. "are skipped. Requires the admin permission.",
     flags = { NODE_FLAG, { "fresh", false, "skip mk.on_reload, so that mk.saved is nil" } },
   },
+  (require "moonkeeper.cli.apps.reload"),
   {
     name = "call", arguments = "NAME [COMMAND [ARGUMENT...]]", min = 1, max = 1024, run = call,
     summary = "list or run the commands of an app",
@@ -105,6 +106,7 @@ Lua files; the main script is init.lua, main.lua or NAME.lua. In the configurati
       .. "WAIT is the call that blocks it, and DUE is the time until it wakes up by itself, if known. "
       .. "Requires the admin permission.",
   },
+  (require "moonkeeper.cli.apps.hooks"),
   (require "moonkeeper.cli.apps.trace"),
   {
     name = "logs", arguments = "[NAME]", max = 1, run = logs,

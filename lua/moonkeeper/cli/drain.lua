@@ -110,11 +110,11 @@ local function run(args, flags)
 end
 
 return {
-  synopsis = "drain [NODE] [--deadline DURATION]", max = 1, run = run,
+  synopsis = "drain [NODE] [--deadline TIME]", max = 1, run = run,
   about = "Stop starting work on NODE, move its leadership, workers and singletons to other nodes, and wait "
     .. "for its running jobs. Succeeds when NODE can be stopped without losing the quorum or leaving work "
     .. "without a healthy, eligible node. The node remains drained, even across restarts, until moonkeeper "
     .. "undrain. At the deadline, the command exits with status 1 and interrupts nothing. NODE defaults to "
     .. "the node on this host.",
-  flags = { { "deadline", "DURATION", "time to wait (default: " .. DEADLINE .. ")" } },
+  flags = { { "deadline", "TIME", "time to wait (default: " .. DEADLINE .. ")" } },
 }

@@ -26,7 +26,7 @@ local function get(args, flags)
   if cli.is_terminal and cli.output == "table" then io.write "\n" end
 end
 
--- ---- put, del ------------------------------------------------------------------------------------
+-- ---- set, delete ---------------------------------------------------------------------------------
 
 -- Returns the arguments and options of a command that changes a key. A lock's fencing token is passed as
 -- an argument, and a leadership token is passed as an option.
@@ -52,7 +52,7 @@ local function read_value(argument, is_json)
   return value == nil and mk.null or value
 end
 
-local function put(args, flags)
+local function set(args, flags)
   local change, options = prepare_change(args[1], flags)
   change.if_version = cli.integer_flag(flags, "if-version")
   change.value = read_value(args[2], flags.json)
@@ -185,7 +185,7 @@ local function watch(args, flags)
 end
 
 return {
-  synopsis = "kv get|put|del|list|watch ...",
+  synopsis = "kv get|set|delete|list|watch ...",
   about = "Access the built-in key-value store.",
   {
     name = "get", arguments = "KEY", min = 1, run = get,
@@ -195,7 +195,7 @@ return {
     flags = { REVISION_FLAG, cli.READ_FLAG },
   },
   {
-    name = "put", arguments = "KEY VALUE", min = 2, run = put,
+    name = "set", alias = "put", arguments = "KEY VALUE", min = 2, run = set,
     summary = "write a value, optionally checking its version",
     about = "Set KEY to VALUE. If VALUE is -, read it from stdin. Exits with status 6 if the --if-version or "
       .. "--fence check fails.",
@@ -206,7 +206,7 @@ return {
     },
   },
   {
-    name = "del", arguments = "KEY", min = 1, run = delete,
+    name = "delete", alias = "del", arguments = "KEY", min = 1, run = delete,
     summary = "delete a key",
     about = "Delete KEY. A missing key is not an error. Exits with status 6 if the --fence check fails.",
     flags = { FENCE_FLAG, { "prefix", false, "delete all keys that start with KEY" } },

@@ -1,4 +1,4 @@
--- Prints the health problems listed in status replies. Used by the status and hooks subcommands.
+-- Prints the health problems listed in status replies. Used by the subcommands status and apps hooks.
 local cli = require "moonkeeper.cli"
 
 local SIMILAR_SHOWN = 3 -- problems that are printed from a long series of similar ones

@@ -180,7 +180,7 @@ Permission flags may be repeated, and the value "" matches everything. If the us
 permissions, the command succeeds and prints no token.
 
     moonkeeper users add deploy --write deploy/ --lock deploy > token
-    moonkeeper kv put deploy/version 12 --token-file token]],
+    moonkeeper kv set deploy/version 12 --token-file token]],
     flags = permission_flags(),
   },
   {

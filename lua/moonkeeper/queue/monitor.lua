@@ -97,7 +97,7 @@ local function check_secret(queue, name)
   local definition = queue.kinds.definitions[name]
   if not definition or not definition.missing_secret or queue.options.slots == 0 then return nil end
   if not Placement.allows(definition, nil, core.info().id) then return nil end
-  return { remedy = "Provide the value and run moonkeeper reload, or exclude this node from the job",
+  return { remedy = "Provide the value and run moonkeeper apps reload, or exclude this node from the job",
     cause = ("%s cannot run on this node: %s")
       :format(queue.hooks.describe { kind = name }, definition.missing_secret) }
 end

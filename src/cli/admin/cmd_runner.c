@@ -64,7 +64,6 @@ int cmd_runner(struct cli *cli, int argc, char **argv)
 {
     const struct usage usage = {
         .synopsis = "runner serve USER | runner recover | runner notify",
-        .keywords = "serve recover notify",
         .description =
             "Runs programs under the current account for a node that runs as USER. Only systemd "
             "starts this command. To allow an account, run systemctl enable --now "

@@ -322,7 +322,7 @@ static void show_deployment(struct demo *d)
 static void show_commit_hook(struct demo *d)
 {
     print_heading(d, "any node accepts a write, and the commit hook fires on every node");
-    COMMAND(d, "kv put failed", "kv", "put", "greeting", "hello");
+    COMMAND(d, "kv set failed", "kv", "set", "greeting", "hello");
     pause_for_reader(d);
 }
 

@@ -134,7 +134,7 @@ static void print_banner(const struct dev *d, bool keep)
         "\n"
         "In another terminal:\n"
         "  %s status%s\n"
-        "  %s kv put greeting hello%s\n"
+        "  %s kv set greeting hello%s\n"
         "  %s kv get greeting%s\n"
         "and in a browser: http://%s\n"
         "Type \"kill\" to kill the leader or \"kill n2\" to kill n2. Ctrl-C stops all nodes.\n\n",

@@ -103,7 +103,7 @@ static void report_failing(const struct hook *hook, struct problems *out)
         problems_add(out, PROBLEM_HOOK_FAILING, label.subject,
                      "%s keeps failing on entry %" PRIu64 ": %s", label.text, f->index, f->message),
         "Fix the cause or deploy a corrected version; the call is repeated. To give up on "
-        "the entry, run moonkeeper hooks skip %s %" PRIu64,
+        "the entry, run moonkeeper apps hooks skip %s %" PRIu64,
         hook->app->name, f->index);
 }
 
@@ -122,14 +122,13 @@ static void report_unreadable(const struct hook *hook, struct problems *out)
 static void report_gap(const struct hook *hook, struct problems *out)
 {
     const struct hook_label label = label_hook(hook);
-    problem_set_remedy(
-        problems_add(out, PROBLEM_HOOK_GAP, label.subject,
-                     "%s has missed entries between %" PRIu64 " and %" PRIu64
-                     ", which were no longer in this node's log",
-                     label.text, hook->lost.first, hook->lost.last),
-        "Repair what the hook maintains on this node, and run moonkeeper hooks skip %s %" PRIu64
-        ". A script can handle gaps with the option on_gap",
-        hook->app->name, hook->lost.last);
+    problem_set_remedy(problems_add(out, PROBLEM_HOOK_GAP, label.subject,
+                                    "%s has missed entries between %" PRIu64 " and %" PRIu64
+                                    ", which were no longer in this node's log",
+                                    label.text, hook->lost.first, hook->lost.last),
+                       "Repair what the hook maintains on this node, and run moonkeeper apps hooks "
+                       "skip %s %" PRIu64 ". A script can handle gaps with the option on_gap",
+                       hook->app->name, hook->lost.last);
 }
 
 static void report_unmatched(const struct hook *hook, struct problems *out)

@@ -55,7 +55,7 @@ local function check_name_is_free(name)
     if app and app.kind ~= "deployed" then
       cli.fail("rejected",
         ('cannot deploy "%s": a local app on %s has the same name'):format(name, status.id),
-        "another name, or removing the app from node.lua and running moonkeeper reload")
+        "another name, or removing the app from node.lua and running moonkeeper apps reload")
     end
   end
 end

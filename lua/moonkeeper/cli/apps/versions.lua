@@ -125,7 +125,7 @@ function versions.remove(args, flags)
   local own = not app and inventory.find(cli.call "status", name)
   if own and own.kind ~= "deployed" then
     cli.fail("rejected", ('cannot remove "%s": it is a local app'):format(name),
-      "removing it from node.lua and running moonkeeper reload")
+      "removing it from node.lua and running moonkeeper apps reload")
   end
   local request = { name = name, keep = not flags.purge or nil }
   local result, err = versions.request("propose", "remove", request)

@@ -1,4 +1,4 @@
--- moonkeeper hooks: lists script hooks and their statistics, and lets a commit hook skip an entry.
+-- moonkeeper apps hooks: lists script hooks and their statistics, and lets a commit hook skip an entry.
 local cli = require "moonkeeper.cli"
 local inspect = require "moonkeeper.cli.apps.inspect"
 local mk = require "moonkeeper"
@@ -77,7 +77,8 @@ local function run(args, flags)
 end
 
 return {
-  synopsis = "hooks [skip APP INDEX]", max = 3, run = run, keywords = "skip",
+  name = "hooks", arguments = "[skip APP INDEX]", max = 3, run = run, keywords = "skip",
+  summary = "list script hooks, or skip an entry",
   about = [[
 List the script hooks on all nodes, with call and error counts. With -o json,
 list only the hooks on the contacted node.

@@ -1,4 +1,4 @@
--- moonkeeper reload: reloads a node's scripts.
+-- moonkeeper apps reload: reloads a node's scripts.
 local cli = require "moonkeeper.cli"
 local mk = require "moonkeeper"
 
@@ -71,7 +71,8 @@ local function run(_, flags)
 end
 
 return {
-  synopsis = "reload [--all] [--force]", run = run,
+  name = "reload", synopsis = "apps reload [--all] [--force]", run = run,
+  summary = "reload a node's scripts",
   about = "Reread the contacted node's configuration file and reload its scripts, like SIGHUP. Deployed "
     .. "apps read their secrets again. If a script "
     .. "fails to load, the old version keeps running and the exit code is 1. Waits up to --timeout for work "
