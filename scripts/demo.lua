@@ -18,7 +18,7 @@ mk.on("commit", function(ev)
   if mk.time.wall_ms() - ev.time_ms < 1000 and not ev.args.key:find "^demo/" then
     mk.log.info("hook commit", { index = ev.index, key = ev.args.key, value = tostring(ev.args.value) })
   end
-end, { sm = "kv", cmd = "set" })
+end, { machine = "kv", cmd = "set" })
 
 -- Runs the next step as a child process and writes a checkpoint. The write is fenced, so a former leader
 -- cannot store a checkpoint. Returns nil and an error on failure.

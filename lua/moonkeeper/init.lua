@@ -17,7 +17,7 @@ local names = require "moonkeeper.names"
 local net = require "moonkeeper.net"
 local nodes = require "moonkeeper.job.nodes"
 local raft = require "moonkeeper.raft"
-local sm = require "moonkeeper.sm"
+local machine = require "moonkeeper.machine"
 local task = require "moonkeeper.task"
 local timer = require "moonkeeper.timer"
 local unstable = require "moonkeeper.unstable"
@@ -57,7 +57,7 @@ local mk = {
   lock = lock,
   net = net,
   raft = raft,
-  sm = sm,
+  machine = machine,
   task = task,
   timer = timer,
   time = { now_ms = core.now_ms, wall_ms = core.wall_ms, cluster_time_ms = core.cluster_time_ms },

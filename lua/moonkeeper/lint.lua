@@ -34,6 +34,7 @@ local CHANGED_RESULTS = {
 --   { path, part }         the module or one of its tables, such as "mk.kv"
 --   { path }               a function or method, such as "mk.kv.get" or "mk.Holder:on"
 --   { class }              an object, such as "mk.Holder"
+--   { reads }              the parameter of a hook, with the position at which each field is read
 --   { second } or { was }  a result in CHANGED_RESULTS
 local BUILTINS = { require = true, assert = true, ipairs = true, pcall = true, xpcall = true }
 
@@ -82,6 +83,13 @@ local function check_options(path, keys, known, assigned)
   end
 end
 
+local function check_commit_hook(hook)
+  for name, at in pairs(hook and hook.parameters and hook.parameters[1].reads or {}) do
+    local message = removed.explain("mk.CommitEvent." .. name)
+    if message then report(at, message) end
+  end
+end
+
 local function is_protected_call(callee) return callee.builtin == "pcall" or callee.builtin == "xpcall" end
 
 local function find_signature(callee) return signatures and signatures[callee.path] or {} end
@@ -100,6 +108,7 @@ function rules.bind(value)
 end
 
 function rules.index(value, name, at, is_method)
+  if value.reads then value.reads[name] = value.reads[name] or at end
   if value.class and is_method then return index_object(value.class, name, at) end
   if value.part and not is_method and (is_strict or not value.is_require) then
     return index_module(value, name, at)
@@ -116,7 +125,9 @@ end
 
 function rules.open_call(callee)
   if is_protected_call(callee) then protected_calls = protected_calls + 1 end
-  return find_signature(callee).callbacks
+  local signature = find_signature(callee)
+  if signature.event then return { [signature.event + 1] = { { reads = {} } } } end
+  return signature.callbacks
 end
 
 function rules.close_call(callee, arguments, at)
@@ -130,6 +141,7 @@ function rules.close_call(callee, arguments, at)
   local event = arguments[signature.event]
   local message = event and event.string and core.event_name_error(event.string)
   if message then report(event.at, removed.explain("event " .. event.string) or message) end
+  if event and event.string == "commit" then check_commit_hook(arguments[signature.event + 1]) end
   for position, known in pairs(signature.options or {}) do
     local keys = arguments[position] and arguments[position].keys
     if keys then check_options(callee.path, keys, known, assigned and assigned.fields or {}) end

@@ -18,20 +18,20 @@ local function check_ms(ms)
 end
 
 -- Proposes a command, forwarding it to the leader if necessary, and waits until it is applied.
-function raft.propose(sm, cmd, args, opts)
-  if type(sm) ~= "string" or type(cmd) ~= "string" then
-    error("propose(sm, cmd, args, opts): sm and cmd must be strings", 2)
+function raft.propose(machine, cmd, args, opts)
+  if type(machine) ~= "string" or type(cmd) ~= "string" then
+    error("propose(machine, cmd, args, opts): machine and cmd must be strings", 2)
   end
   names.check_options(opts, options.propose, 2)
-  return core.request("propose", sm, cmd, args, opts and fence.resolve(opts) or {})
+  return core.request("propose", machine, cmd, args, opts and fence.resolve(opts) or {})
 end
 
-function raft.query(sm, name, args, opts)
-  if type(sm) ~= "string" or type(name) ~= "string" then
-    error("query(sm, name, args, opts): sm and name must be strings", 2)
+function raft.query(machine, name, args, opts)
+  if type(machine) ~= "string" or type(name) ~= "string" then
+    error("query(machine, name, args, opts): machine and name must be strings", 2)
   end
   names.check_options(opts, options.query, 2)
-  return core.request("query", sm, name, args, opts or {})
+  return core.request("query", machine, name, args, opts or {})
 end
 
 function raft.barrier(ms) return core.request("barrier", check_ms(ms)) end

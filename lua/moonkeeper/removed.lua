@@ -4,8 +4,10 @@ local removed = {}
 
 local UNSTABLE = "only the bundled scripts need it; a new copy of such a script finds it in mk.unstable"
 
--- Functions by path, methods as CLASS:NAME, and events as "event NAME".
+-- Functions by path, methods as CLASS:NAME, fields as CLASS.NAME, and events as "event NAME".
 local REMEDIES = {
+  ["mk.sm"] = "use mk.machine",
+  ["mk.CommitEvent.sm"] = "use the field machine",
   ["event gap"] = "use the option on_gap of the commit hook",
   ["event message"] = "use mk.cluster.handle",
   ["mk.cluster.add"] = "run moonkeeper members add",
@@ -92,7 +94,9 @@ local REMEDIES = {
 }
 
 -- The present names of options, by their former name. A function has at most one of them.
-local OPTIONS = {}
+local OPTIONS = {
+  sm = { "machine" },
+}
 
 local function describe(name, remedy) return ("%s was removed in release 0.5; %s"):format(name, remedy) end
 

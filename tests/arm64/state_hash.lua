@@ -5,7 +5,7 @@ t.it("logs the state that results from CPU-dependent operations", function()
   local c <close> = t.cluster { n = 1 }
   c:start()
   t.ok(c:wait_leader():eval [[
-    local machine = assert(mk.sm.load "tests/arm64/portable.sm.lua")
+    local machine = assert(mk.machine.load "tests/arm64/portable.sm.lua")
     assert(select(2, machine:propose "numbers") == nil)
     assert(select(2, machine:propose "bytes") == nil)
     local fits, exceeds = 1, 1 << 16

@@ -24,7 +24,7 @@ from etcd_grpc import EtcdClient  # noqa: E402
 # Each script counts the events that it receives. The route appears after all hooks and watches.
 PROLOGUE = 'local mk, events = require "moonkeeper", 0\n'
 EPILOGUE = '\nmk.http.route("GET", "/count", function() return { body = tostring(events) } end)'
-COUNT_SETS = 'function(ev) if ev.sm == "kv" and ev.cmd == "set" then events = events + 1 end end'
+COUNT_SETS = 'function(ev) if ev.machine == "kv" and ev.cmd == "set" then events = events + 1 end end'
 # {case: (description, whether the script receives the writes, source)}
 CASES = {
     "none": ("No hook (control)", False, ""),
@@ -34,15 +34,15 @@ CASES = {
           mk.task.spawn(function() for _ in watch do events = events + 1 end end)
         end"""),
     "filtered": ("Hook whose filter does not match", False,
-                 f'mk.on("commit", {COUNT_SETS}, {{ sm = "kv", cmd = "delete" }})'),
+                 f'mk.on("commit", {COUNT_SETS}, {{ machine = "kv", cmd = "delete" }})'),
     "every": ("Hook for every commit", True, f'mk.on("commit", {COUNT_SETS})'),
     "fields": ("Hook for every commit, two fields", True,
-               f'mk.on("commit", {COUNT_SETS}, {{ fields = {{ "sm", "cmd" }} }})'),
+               f'mk.on("commit", {COUNT_SETS}, {{ fields = {{ "machine", "cmd" }} }})'),
 }
 LATENCY_SCRIPT = """
 mk.http.route("GET", "/commits", function()
   return { body = function(send)
-    local _ <close> = mk.on("commit", function(ev) send(ev.args.key .. "\\n") end, { sm = "kv", cmd = "set" })
+    local _ <close> = mk.on("commit", function(ev) send(ev.args.key .. "\\n") end, { machine = "kv", cmd = "set" })
     send "ready\\n"
     mk.task.event():wait()
   end }

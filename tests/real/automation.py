@@ -357,7 +357,7 @@ class Rules(unittest.TestCase):
     def test_a_dry_run_rejects_an_edited_state_machine_with_the_same_version(self):
         self.start(n=1)
         deploy, machine = "apps deploy app app.lua --trial 0", pathlib.Path("m.sm.lua")
-        pathlib.Path("app.lua").write_text('local mk = require "moonkeeper"\nassert(mk.sm.load("m.sm.lua"))')
+        pathlib.Path("app.lua").write_text('local mk = require "moonkeeper"\nassert(mk.machine.load("m.sm.lua"))')
         self.succeed("machines load m.sm.lua")
         self.succeed(deploy + " --dry-run")
         machine.write_text(FILES["m.sm.lua"] + "-- edited")

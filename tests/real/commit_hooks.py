@@ -34,9 +34,9 @@ local mk = require "moonkeeper"
 mk.on("commit", function(ev)
   local url = ("%s/%%s/%%d/%%d"):format(mk.info().id, ev.index, ev.args.number)
   assert(assert(mk.http.post(url)).status == 200, "the archive has refused the entry")
-end, { sm = "ledger" })
+end, { machine = "ledger" })
 """
-SECOND_HOOK = 'mk.on("commit", function() end, { sm = "ledger" })'
+SECOND_HOOK = 'mk.on("commit", function() end, { machine = "ledger" })'
 AMOUNTS = 5, -3, -3, 1, -2, -4, 2
 PIPELINE = 250
 ROUNDS = 10

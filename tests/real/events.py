@@ -219,7 +219,7 @@ class Failover(unittest.TestCase):
             if indexes:
                 self.assertEqual(indexes, list(range(indexes[0], indexes[0] + len(indexes))), name)
             for ev in commits:
-                what = (ev["entry_term"], ev["kind"], ev["id"], ev["size"], ev.get("sm"), ev.get("cmd"),
+                what = (ev["entry_term"], ev["kind"], ev["id"], ev["size"], ev.get("machine"), ev.get("cmd"),
                         json.dumps(ev.get("args"), sort_keys=True))
                 self.assertEqual(entries.setdefault(ev["index"], what), what)
         keys = [json.loads(e[6])["key"] for e in entries.values() if e[5] == "set"]

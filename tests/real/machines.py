@@ -26,7 +26,7 @@ return {
 }
 """
 IDS = 'return {{ name = "ids", version = {version}, apply = {{ {commands} }} }}'
-APP = 'local mk = require "moonkeeper"\nassert(mk.sm.load "ids.sm.lua")\n'
+APP = 'local mk = require "moonkeeper"\nassert(mk.machine.load "ids.sm.lua")\n'
 
 
 class Machines(unittest.TestCase):

@@ -35,7 +35,7 @@ end, { help = "Use each resource of the node" })
 # The mistake runs once the app has been deployed, as if an unusual input had arrived.
 FAULTY = """local mk, task = require "moonkeeper", require("moonkeeper").task
 local function times(n, fn) for i = 1, n do task.spawn(fn, i) end end
-local function machine() return assert(mk.sm.load "faulty.sm.lua") end
+local function machine() return assert(mk.machine.load "faulty.sm.lua") end
 mk.command("fail", function() mk.timer.after(0, function() task.spawn(_G.mistake) task.sleep(1e9) end) end,
   { help = "Make the mistake" })
 function _G.mistake()

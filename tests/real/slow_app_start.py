@@ -21,7 +21,7 @@ repeat until mk.raft.status().last_applied >= %d
 local function hook(name)
   mk.on("commit", function(ev)
     if ev.args.key == "k" then mk.log.info(name, { value = ev.args.value }) end
-  end, { sm = "kv", cmd = "set" })
+  end, { machine = "kv", cmd = "set" })
 end
 
 local function read(name, watch)

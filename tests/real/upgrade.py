@@ -32,7 +32,7 @@ return {
 """
 APP = """
 local mk = require "moonkeeper"
-local counter = assert(mk.sm.load "counter.sm.lua")
+local counter = assert(mk.machine.load "counter.sm.lua")
 mk.kv.subscribe("orders", "orders/", function(changes)
   for _, change in ipairs(changes) do assert(mk.kv.set("shipped/" .. change.key, true)) end
 end)

@@ -72,15 +72,15 @@ raises test:1: invalid severity = 'fatal'; expected one of info, warning, error
 
 check("mk.raft and mk.cluster", [=[
 > mk.raft.propose("kv")
-raises test:1: propose(sm, cmd, args, opts): sm and cmd must be strings
+raises test:1: propose(machine, cmd, args, opts): machine and cmd must be strings
 > mk.raft.propose(7, "set")
-raises test:1: propose(sm, cmd, args, opts): sm and cmd must be strings
+raises test:1: propose(machine, cmd, args, opts): machine and cmd must be strings
 > mk.raft.propose("kv", "set", {}, { timeout = 1 })
 raises test:1: unknown option 'timeout'; did you mean 'timeout_ms'?
 > mk.raft.query("kv")
-raises test:1: query(sm, name, args, opts): sm and name must be strings
+raises test:1: query(machine, name, args, opts): machine and name must be strings
 > mk.raft.query(7, "get")
-raises test:1: query(sm, name, args, opts): sm and name must be strings
+raises test:1: query(machine, name, args, opts): machine and name must be strings
 > mk.raft.query("kv", "get", {}, { timeout = 1 })
 raises test:1: unknown option 'timeout'; did you mean 'timeout_ms'?
 > mk.raft.barrier(-1)
@@ -95,11 +95,11 @@ raises test:1: member ID must be a string, got number
 raises test:1: expected a duration in ms, got -1
 > mk.cluster.call("n1", "topic", nil, "1")
 raises test:1: expected a duration in ms, got string
-> mk.sm.load(7)
+> mk.machine.load(7)
 raises test:1: load(file, opts): file must be a string
-> mk.sm.load("a.sm.lua", { timeout = 1 })
+> mk.machine.load("a.sm.lua", { timeout = 1 })
 raises test:1: unknown option 'timeout'; did you mean 'timeout_ms'?
-> select(2, mk.sm.load "/missing.sm.lua").code
+> select(2, mk.machine.load "/missing.sm.lua").code
 not_found
 ]=])
 

@@ -213,7 +213,7 @@ t.it("only the waiters near the front of a lock's queue renew their leases often
   for i = 1, 25 do t.eq(order[i], i, "waiters hold the lock in order, with the requested TTL") end
 end)
 
-t.describe("mk.sm.load", function()
+t.describe("mk.machine.load", function()
   -- Returns the module and a fake core. Status queries return core.statuses in order, and then block.
   local function new_sm(...)
     local core = fakes.extend("moonkeeper.core",
@@ -232,7 +232,8 @@ t.describe("mk.sm.load", function()
       return status
     end
     local raft = { query = query, propose = query }
-    return fakes.require("moonkeeper.sm", { ["moonkeeper.core"] = core, ["moonkeeper.raft"] = raft }), core
+    local modules = { ["moonkeeper.core"] = core, ["moonkeeper.raft"] = raft }
+    return fakes.require("moonkeeper.machine", modules), core
   end
 
   local READY, MIGRATING = { state = "ready", version = 1 }, { state = "migrating" }

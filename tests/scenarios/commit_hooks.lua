@@ -1,4 +1,4 @@
--- Tests the sm, cmd and fields options of commit hooks, and the reuse of tasks across hook calls.
+-- Tests the machine, cmd and fields options of commit hooks, and the reuse of tasks across hook calls.
 local t = require "moonkeeper.test"
 local apps = require "lib.apps"
 
@@ -28,8 +28,8 @@ end
 
 t.describe("a commit filter", function()
   it_returns("selects commands independently of other hooks", [[
-    local sets, deletes = record { cmd = "set" }, record { sm = "kv", cmd = "delete" }
-    local other = record { sm = "other" }
+    local sets, deletes = record { cmd = "set" }, record { machine = "kv", cmd = "delete" }
+    local other = record { machine = "other" }
     write "a"
     local all = record {}
     write "b"
@@ -45,7 +45,7 @@ t.describe("a commit filter", function()
   ]], { { "a", "b" }, { "a", "b" } })
 
   it_returns("works when there are more filters than the node can evaluate natively", [[
-    for i = 1, 20 do record { sm = "machine" .. i } end
+    for i = 1, 20 do record { machine = "machine" .. i } end
     local sets = record { cmd = "set" }
     write "a"
     return sets
@@ -68,21 +68,31 @@ end)
 t.describe("a commit hook", function()
   it_returns("receives only the requested fields", [[
     local events = {}
-    mk.on("commit", function(ev) events[#events + 1] = ev end, { sm = "kv", fields = { "cmd", "applied" } })
+    mk.on("commit", function(ev) events[#events + 1] = ev end,
+      { machine = "kv", fields = { "cmd", "applied" } })
     write "a"
     return events
   ]], { { cmd = "set", applied = true }, { cmd = "delete", applied = true } })
 
   it_returns("rejects invalid options", [[
     local function check(event, opts) return select(2, pcall(mk.on, event, print, opts)):match "option.*" end
-    return { check("commit", { fields = { "indx" } }), check("commit", { sm = "" }),
+    return { check("commit", { fields = { "indx" } }), check("commit", { machine = "" }),
       check("reload", { cmd = "set" }), check("commit", { fields = "index" }) }
   ]], {
     "option fields must list fields of mk.CommitEvent, not 'indx'",
-    "option sm must not be empty and requires a commit hook",
+    "option machine must not be empty and requires a commit hook",
     "option cmd must not be empty and requires a commit hook",
     "option fields must be a list of names and requires a commit hook",
   })
+
+  it_returns("names the replacement of sm as an option and as a field", [[
+    local function check(...) return select(2, pcall(...)):match "use machine$" end
+    local event
+    mk.on("commit", function(ev) event = ev end, { machine = "kv" })
+    write "a"
+    return { event.machine, event.err or event[1] or "absent", check(function() return event.sm end),
+      check(mk.on, "commit", print, { sm = "kv" }), check(mk.on, "commit", print, { fields = { "sm" } }) }
+  ]], { "kv", "absent", "use machine", "use machine", "use machine" })
 
   it_returns("never reuses a task that was referenced by an earlier call", [[
     local core, calls, tasks, deferred = require "moonkeeper.core", 0, {}, 0
@@ -90,7 +100,7 @@ t.describe("a commit hook", function()
       calls = calls + 1
       if calls % 3 == 1 then tasks[#tasks + 1] = core.current() end
       if calls % 3 == 2 then mk.task.defer(function() deferred = deferred + 1 end) end
-    end, { sm = "kv" })
+    end, { machine = "kv" })
     for _ = 1, 3 do write "a" end
     return { calls, deferred, tasks[1] ~= tasks[2] }
   ]], { 6, 2, true })

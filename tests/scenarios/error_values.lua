@@ -45,7 +45,7 @@ t.describe("an error", function()
   })
 
   it_returns("carries the code of a state machine unless it is reserved or malformed", [[
-    local machine, found = assert(mk.sm.load "tests/scenarios/scripts/refusing.sm.lua"), {}
+    local machine, found = assert(mk.machine.load "tests/scenarios/scripts/refusing.sm.lua"), {}
     for i, code in ipairs { "sold_out", "exists", "timeout", "machine_error", "a b", ("x"):rep(64), 7 } do
       found[i] = select(2, machine:propose("refuse_with", code)).code
     end
@@ -53,7 +53,7 @@ t.describe("an error", function()
   ]], "sold_out exists" .. (" rejected"):rep(5))
 
   it_returns("carries the reason of a state machine", [[
-    local machine = assert(mk.sm.load "tests/scenarios/scripts/refusing.sm.lua")
+    local machine = assert(mk.machine.load "tests/scenarios/scripts/refusing.sm.lua")
     local function reason(_, err) return err.reason end
     return { reason(machine:propose("refuse", {}, { id = "a" })), reason(machine:query "refuse"),
       reason(machine:propose("refuse", {}, { id = "a" })), reason(machine:propose "spin"),

@@ -5,7 +5,7 @@ local SIM = { modes = { "sim" }, seeds = 2 }
 
 -- write_all(fence) makes every kind of proposal and returns the distinct outcomes.
 local PROLOGUE = [[
-  local machine = assert(mk.sm.load "tests/scenarios/scripts/refusing.sm.lua")
+  local machine = assert(mk.machine.load "tests/scenarios/scripts/refusing.sm.lua")
   local function write_all(fence)
     local opts, outcomes = { fence = fence }, {}
     local function add(result, err)

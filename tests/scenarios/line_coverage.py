@@ -29,7 +29,7 @@ local function unused(...)
 
   return 1
 end
-local counter = assert(mk.sm.load "counter.sm.lua")
+local counter = assert(mk.machine.load "counter.sm.lua")
 for _ = 1, 3 do
   util.add(counter)
 end
@@ -66,7 +66,7 @@ end
 spin(1000003)
 mk.task.sleep(1)
 coroutine.wrap(spin)(1000003)
-local machine = assert(mk.sm.load "spin.sm.lua")
+local machine = assert(mk.machine.load "spin.sm.lua")
 mk.log.info("rejected", { err = tostring(select(2, machine:propose "spin")) })
 """
 SPIN = """return { name = "spin", version = 1, apply = { spin = function(st)

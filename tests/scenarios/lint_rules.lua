@@ -73,6 +73,14 @@ node: ok, strict: a:1: unknown method mk.Holder:isvalid; did you mean 'is_valid'
 node: ok, strict: a:1: unknown event 'comit'; did you mean 'commit'?
 > mk.on("commit", print, { once = true; ["prioity"] = 1 })
 node: ok, strict: a:1: mk.on: unknown option 'prioity'; did you mean 'priority'?
+> mk.on("commit", function(ev) return ev.machine, ev.args.sm end) mk.on("a.b", function(e) return e.sm end)
+both: ok
+> mk.on("commit", function(ev) return ev.sm end)
+node: ok, strict: a:1: mk.CommitEvent.sm was removed in release 0.5; use the field machine
+> mk.on("commit", print, { sm = "kv" })
+node: ok, strict: a:1: mk.on: the option sm was removed in release 0.5; use machine
+> mk.sm.load "a.sm.lua"
+both: a:1: mk.sm was removed in release 0.5; use mk.machine
 > mk.kv.get("a", { read = "locl" })
 node: ok, strict: a:1: mk.kv.get: invalid read = 'locl'; did you mean 'local'?
 > mk.kv.get("a", { read = "future", index = 1, [1] = 2, 3 })

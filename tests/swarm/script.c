@@ -27,7 +27,8 @@ static const char source[] =
     "end, { name = '" SAFETY_HOOK_PREFIX "slow', include_rejected = true })\n"
     "local function often_fail() if math.random(3) == 1 then error 'as planned' end end\n"
     "mk.on('commit', often_fail,\n"
-    "  { name = '" SAFETY_HOOK_PREFIX "failing', sm = 'kv', cmd = 'set', on_gap = often_fail })\n"
+    "  { name = '" SAFETY_HOOK_PREFIX
+    "failing', machine = 'kv', cmd = 'set', on_gap = often_fail })\n"
     "\n"
     "mk.while_leader('obedient', function(lead)\n"
     "  mk.task.defer(function() mk.emit('swarm.ended', { token = lead.token }) end)\n"

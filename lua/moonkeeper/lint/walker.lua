@@ -2,8 +2,8 @@
 -- must already be known to compile. No tree is built, so large files need little memory.
 --
 -- A value is a table that holds what is known about an expression. The walker creates literals,
--- { at, string } and { at, keys = { { name, at, value }... } }, and UNKNOWN. The rules create all others.
--- The value of a call can describe the second result in its field `second`.
+-- { at, string }, { at, keys = { { name, at, value }... } } and { parameters }, and UNKNOWN.
+-- The rules create all others. The value of a call can describe the second result in its field `second`.
 local core = require "moonkeeper.core"
 local read_token = require "moonkeeper.lint.lexer"
 
@@ -167,6 +167,7 @@ function Walker:operand(parameters)
     return self:table_constructor()
   elseif self:accept "function" then
     self:function_body(parameters)
+    return { parameters = parameters }
   elseif CONSTANTS[self.kind] then
     self:take()
   else

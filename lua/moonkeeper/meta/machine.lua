@@ -2,19 +2,19 @@
 -- Type declarations of the state machine API for the Lua language server. Nodes never load this file.
 -- A test compares it with the sandbox. To have a state machine checked, annotate its definition:
 --
---   ---@type mk.sm.Definition
+--   ---@type mk.machine.Definition
 --   return { name = "counter", version = 1, apply = { ... } }
 
 -- The persistent data. Keys are numbers or strings, and values can be encoded as MessagePack.
----@alias mk.sm.State table<string|number, any>
+---@alias mk.machine.State table<string|number, any>
 
 -- The value of `error(err)` or `return nil, err` that also sets the caller's error code.
----@class mk.sm.Error
+---@class mk.machine.Error
 ---@field code "rejected"|"conflict"|"fenced"|"not_found"|"too_large"|"busy"|"invalid"|"exists"|"expired"|"denied"|"quota_exceeded"|string
 ---@field message string?
 
 -- The log entry that is being applied. For a query, the last applied entry and the current time.
----@class (exact) mk.sm.Meta
+---@class (exact) mk.machine.Meta
 ---@field index integer Log index of the entry.
 ---@field term integer Term of the entry.
 ---@field cluster_time_ms integer Cluster time, for durations and expiration.
@@ -27,22 +27,22 @@
 ---@field quota fun(class: "reserve"|"exempt") Lets this command use the reserve or skip the quota check.
 
 -- A command or query. Returning `nil, err` rejects it, as `error(err)` does.
----@alias mk.sm.Handler fun(st: mk.sm.State, args: any, meta: mk.sm.Meta): any, (string|mk.sm.Error)?
+---@alias mk.machine.Handler fun(st: mk.machine.State, args: any, meta: mk.machine.Meta): any, (string|mk.machine.Error)?
 
 -- The table that a state machine's file returns.
----@class (exact) mk.sm.Definition
+---@class (exact) mk.machine.Definition
 ---@field name string A lowercase letter followed by lowercase letters, digits, `_`, `-` or `.`.
 ---@field version integer Positive number that must increase whenever the source changes.
 ---@field compatible_from integer? Oldest version whose callers can use this one.
----@field apply table<string, mk.sm.Handler> Commands, which can modify `st`.
----@field query table<string, mk.sm.Handler>? Queries, which are read-only.
----@field init fun(st: mk.sm.State, meta: mk.sm.Meta)? Runs when the state machine is first installed.
----@field migrate fun(st: mk.sm.State, from: integer, meta: mk.sm.Meta)? Runs once on an upgrade.
----@field migrate_step (fun(st: mk.sm.State, from: integer, cursor: any, meta: mk.sm.Meta): any, (string|mk.sm.Error)?)? Runs after `migrate` until it returns no cursor.
----@field wake (fun(st: mk.sm.State, meta: mk.sm.Meta): integer?)? Returns the delay in milliseconds until the command `wake` is due.
+---@field apply table<string, mk.machine.Handler> Commands, which can modify `st`.
+---@field query table<string, mk.machine.Handler>? Queries, which are read-only.
+---@field init fun(st: mk.machine.State, meta: mk.machine.Meta)? Runs when the state machine is first installed.
+---@field migrate fun(st: mk.machine.State, from: integer, meta: mk.machine.Meta)? Runs once on an upgrade.
+---@field migrate_step (fun(st: mk.machine.State, from: integer, cursor: any, meta: mk.machine.Meta): any, (string|mk.machine.Error)?)? Runs after `migrate` until it returns no cursor.
+---@field wake (fun(st: mk.machine.State, meta: mk.machine.Meta): integer?)? Returns the delay in milliseconds until the command `wake` is due.
 
 -- The global `mk` of state machines. Scripts use `require "moonkeeper"` instead.
----@class mk.sm.Library
+---@class mk.machine.Library
 ---@field null lightuserdata The value of MessagePack nil and JSON null inside a table.
 mk = {}
 

@@ -40,7 +40,7 @@ mk.unstable = {}
 ---@field kind "command"|"config"|"noop"|"machine"|"session"|"time"|"skip"|"version" Entry type.
 ---@field cluster_time_ms integer Cluster time recorded in the entry.
 ---@field wall_ms integer Unix time in milliseconds that the leader recorded in the entry.
----@field sm string? Target state machine.
+---@field machine string? Target state machine.
 ---@field cmd string? Command name.
 ---@field args any Command arguments.
 ---@field user string? Name of the user who proposed the command, if a token was used.
@@ -56,7 +56,7 @@ mk.unstable = {}
 ---@class mk.HookOptions: mk.Options
 ---@field name string? Hook name. Replaces an existing hook with the same event and name.
 ---@field from_index integer? First log index to deliver to a commit hook, regardless of where it stopped.
----@field sm string? Call a commit hook only for commands sent to this state machine.
+---@field machine string? Call a commit hook only for commands sent to this state machine.
 ---@field cmd string? Call a commit hook only for commands with this name.
 ---@field include_rejected boolean? Call a commit hook also for rejected and duplicate commands.
 ---@field on_gap (async fun(gap: mk.Gap))? Called in place of a commit hook for entries that are no longer in the log.
@@ -359,20 +359,20 @@ function mk.raft.wait_leader(ms) end
 function mk.raft.barrier(ms) end
 -- Replicates a state machine command and returns its result.
 ---@async
----@param sm string
+---@param machine string
 ---@param cmd string
 ---@param args any
 ---@param opts mk.ProposeOptions?
 ---@return any result, mk.Error? err
-function mk.raft.propose(sm, cmd, args, opts) end
+function mk.raft.propose(machine, cmd, args, opts) end
 -- Runs a read-only query on a state machine.
 ---@async
----@param sm string
+---@param machine string
 ---@param name string
 ---@param args any
 ---@param opts mk.QueryOptions?
 ---@return any result, mk.Error? err
-function mk.raft.query(sm, name, args, opts) end
+function mk.raft.query(machine, name, args, opts) end
 -- Transfers leadership and returns the ID of the new leader.
 ---@async
 ---@param id string? defaults to the most up-to-date voter
@@ -1205,7 +1205,7 @@ function mk.cluster.handle(topic, fn) end
 -- Handle to a replicated state machine.
 ---@class mk.Machine
 ---@field name string State machine name.
----@field version integer Version that was installed when `mk.sm.load` returned.
+---@field version integer Version that was installed when `mk.machine.load` returned.
 local Machine = {}
 -- Calls `mk.raft.propose` for this state machine.
 ---@async
@@ -1222,8 +1222,8 @@ function Machine:propose(cmd, args, opts) end
 ---@return any result, mk.Error? err
 function Machine:query(name, args, opts) end
 
----@class mk.sm
-mk.sm = {}
+---@class mk.machine
+mk.machine = {}
 -- Loads a state machine from a file and installs it on all nodes, unless it is already installed. A
 -- relative path is resolved against the script's directory. Waits for a migration to end. Fails with
 -- `conflict` if a newer, incompatible version is installed.
@@ -1231,7 +1231,7 @@ mk.sm = {}
 ---@param file string
 ---@param opts {timeout_ms: number?, [string]: mk.UnknownOption}?
 ---@return mk.Machine? machine, mk.Error? err not_found, rejected (invalid source or version), conflict, busy, not_leader, timeout
-function mk.sm.load(file, opts) end
+function mk.machine.load(file, opts) end
 
 -- Configuration -----------------------------------------------------------------------------------
 

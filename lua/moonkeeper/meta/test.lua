@@ -630,19 +630,19 @@ function Cluster:wait_leader(timeout_ms, opts) end
 function Cluster:leader(opts) end
 
 ---@async
----@param sm string
+---@param machine string
 ---@param cmd string
 ---@param args any
 ---@param opts table?
 ---@return any, mk.Error?
-function Cluster:propose(sm, cmd, args, opts) end
+function Cluster:propose(machine, cmd, args, opts) end
 ---@async
----@param sm string
+---@param machine string
 ---@param name string
 ---@param args any
 ---@param opts table?
 ---@return any, mk.Error?
-function Cluster:query(sm, name, args, opts) end
+function Cluster:query(machine, name, args, opts) end
 ---Appends an opaque test entry to the leader's log.
 ---@async
 ---@param bytes string
@@ -746,19 +746,19 @@ function Node:campaign() end
 ---@return integer? index, mk.Error? err, integer? term
 function Node:submit(bytes) end
 ---@async
----@param sm string
+---@param machine string
 ---@param cmd string
 ---@param args any
 ---@param opts table?
 ---@return any, mk.Error?
-function Node:propose(sm, cmd, args, opts) end
+function Node:propose(machine, cmd, args, opts) end
 ---@async
----@param sm string
+---@param machine string
 ---@param name string
 ---@param args any
 ---@param opts table?
 ---@return any, mk.Error?
-function Node:query(sm, name, args, opts) end
+function Node:query(machine, name, args, opts) end
 ---Runs a command that an app has registered with mk.command, and returns its result.
 ---@async
 ---@param app string

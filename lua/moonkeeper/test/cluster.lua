@@ -476,18 +476,18 @@ local function fail_no_node(timeout_ms)
   return nil, core.error("not_leader", "no node is running")
 end
 
-function Cluster:propose(sm, cmd, args, opts)
+function Cluster:propose(machine, cmd, args, opts)
   check.options("propose", opts)
   local node = pick_node(self)
   if not node then return fail_no_node(opts and opts.timeout_ms or PROPOSE_TIMEOUT_MS) end
-  return node:propose(sm, cmd, args, opts)
+  return node:propose(machine, cmd, args, opts)
 end
 
-function Cluster:query(sm, name, args, opts)
+function Cluster:query(machine, name, args, opts)
   check.options("query", opts)
   local node = pick_node(self)
   if not node then return fail_no_node(opts and opts.timeout_ms or PROPOSE_TIMEOUT_MS) end
-  return node:query(sm, name, args, opts)
+  return node:query(machine, name, args, opts)
 end
 
 -- Appends an entry on the leader (or opts.node) and returns its index and term without waiting for
@@ -730,8 +730,8 @@ local function call(node, method, name, command, args, opts)
     { name, command, args == nil and core.null or args, given })
 end
 
-function Node:propose(sm, cmd, args, opts) return call(self, "propose", sm, cmd, args, opts) end
+function Node:propose(machine, cmd, args, opts) return call(self, "propose", machine, cmd, args, opts) end
 
-function Node:query(sm, name, args, opts) return call(self, "query", sm, name, args, opts) end
+function Node:query(machine, name, args, opts) return call(self, "query", machine, name, args, opts) end
 
 return Cluster

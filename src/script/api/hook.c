@@ -189,11 +189,14 @@ static void check_room_for_hook(lua_State *L)
 
 static int register_hook(lua_State *L, struct task *owner, bool is_ordered)
 {
-    static const char *const options[] = {"name",       "priority",         "once",   "replay",
-                                          "timeout_ms", "from_index",       "sm",     "cmd",
-                                          "fields",     "include_rejected", "on_gap", NULL};
+    static const char *const options[] = {"name",       "priority",         "once",    "replay",
+                                          "timeout_ms", "from_index",       "machine", "cmd",
+                                          "fields",     "include_rejected", "on_gap",  NULL};
     const char *event = check_event(L, 1);
     luaL_checktype(L, 2, LUA_TFUNCTION);
+    if (lua_istable(L, 3) && lua_getfield(L, 3, "sm") != LUA_TNIL) {
+        commit_event_check_name(L, "sm");
+    }
     api_check_options(L, 3, options);
     struct hook_spec spec = {
         .event = event,
@@ -214,7 +217,7 @@ static int register_hook(lua_State *L, struct task *owner, bool is_ordered)
                       "from_index must be a positive log index and requires a commit hook");
         spec.from_index = (uint64_t)from;
     }
-    get_filter_option(L, event, "sm", spec.filter.machine, sizeof spec.filter.machine);
+    get_filter_option(L, event, "machine", spec.filter.machine, sizeof spec.filter.machine);
     get_filter_option(L, event, "cmd", spec.filter.command, sizeof spec.filter.command);
     luaL_argcheck(L, !spec.replay || event_state_of(event) != STATE_NONE, 3,
                   "only state events can be replayed");
@@ -273,6 +276,9 @@ static int core_while_leader(lua_State *L)
     const char *name = luaL_checklstring(L, 1, &size);
     luaL_argcheck(L, size > 0 && size < SCRIPT_NAME_MAX, 1, "name is empty or too long");
     luaL_checktype(L, 2, LUA_TFUNCTION);
+    if (lua_istable(L, 3) && lua_getfield(L, 3, "sm") != LUA_TNIL) {
+        commit_event_check_name(L, "sm");
+    }
     api_check_options(L, 3, options);
     struct hook_spec spec = {.event = "while_leader", .name = name};
     uint64_t grace_us = get_duration_option(L, 3, "grace_ms", 2000);

@@ -19,7 +19,7 @@ enum field {
     FIELD_CLUSTER_TIME_MS,
     FIELD_WALL_MS,
     FIELD_TIME_MS,
-    FIELD_SM,
+    FIELD_MACHINE,
     FIELD_USER,
     FIELD_CMD,
     FIELD_ARGS,
@@ -40,13 +40,29 @@ static const char *const field_names[FIELDS_COUNT] = {
     [FIELD_CLUSTER_TIME_MS] = "cluster_time_ms",
     [FIELD_WALL_MS] = "wall_ms",
     [FIELD_TIME_MS] = "time_ms",
-    [FIELD_SM] = "sm",
+    [FIELD_MACHINE] = "machine",
     [FIELD_USER] = "user",
     [FIELD_CMD] = "cmd",
     [FIELD_ARGS] = "args",
     [FIELD_APPLIED] = "applied",
     [FIELD_ERR] = "err",
 };
+
+void commit_event_check_name(lua_State *L, const char *name)
+{
+    if (strcmp(name, "sm") == 0) {
+        luaL_error(L, "the name sm was removed in release 0.5; use machine");
+    }
+}
+
+/* The __index of events, which keeps a script from reading nil from a renamed field. [-0, +0, v] */
+static int on_missing_field(lua_State *L)
+{
+    if (lua_type(L, 2) == LUA_TSTRING) {
+        commit_event_check_name(L, lua_tostring(L, 2));
+    }
+    return 0;
+}
 
 commit_fields commit_event_check_fields(lua_State *L, int index)
 {
@@ -59,6 +75,7 @@ commit_fields commit_event_check_fields(lua_State *L, int index)
             field++;
         }
         if (field == FIELDS_COUNT) {
+            commit_event_check_name(L, name);
             luaL_error(L, "option fields must list fields of mk.CommitEvent, not '%s'", name);
         }
         fields |= 1u << field;
@@ -66,8 +83,10 @@ commit_fields commit_event_check_fields(lua_State *L, int index)
     return fields;
 }
 
-/* Registry key of the array of field names, which avoids interning the names for every event. */
+/* Registry key of the array of field names, which avoids interning the names for every event. The
+ * names are followed by the metatable of events. */
 static const char names_key;
+enum { METATABLE_SLOT = FIELDS_COUNT + 1 };
 
 /* Pushes the array of field names. Stack: [-0, +1]. */
 static void push_names(lua_State *L)
@@ -76,11 +95,15 @@ static void push_names(lua_State *L)
         return;
     }
     lua_pop(L, 1);
-    lua_createtable(L, FIELDS_COUNT, 0);
+    lua_createtable(L, METATABLE_SLOT, 0);
     for (int i = 0; i < FIELDS_COUNT; i++) {
         lua_pushstring(L, field_names[i]);
         lua_rawseti(L, -2, i + 1);
     }
+    lua_createtable(L, 0, 1);
+    lua_pushcfunction(L, on_missing_field);
+    lua_setfield(L, -2, "__index");
+    lua_rawseti(L, -2, METATABLE_SLOT);
     lua_pushvalue(L, -1);
     lua_rawsetp(L, LUA_REGISTRYINDEX, &names_key);
 }
@@ -181,7 +204,7 @@ static void set_entry(const struct builder *b, const struct entry *entry)
     set_u64(b, FIELD_CLUSTER_TIME_MS, (uint64_t)entry->cluster_time_ms);
     set_u64(b, FIELD_WALL_MS, (uint64_t)entry->wall_ms);
     set_u64(b, FIELD_TIME_MS, (uint64_t)entry->wall_ms); /* common to all events */
-    set_bytes(b, FIELD_SM, entry->machine);
+    set_bytes(b, FIELD_MACHINE, entry->machine);
     if (entry->kind == ENTRY_COMMAND) {
         set_command(b, entry);
     }
@@ -225,5 +248,7 @@ void commit_event_push(lua_State *L, const struct feed_item *item, uint64_t term
         set_entry(b, &entry);
     }
     set_outcome(b, item);
+    lua_rawgeti(L, -2, METATABLE_SLOT);
+    lua_setmetatable(L, -2);
     lua_remove(L, -2);
 }

@@ -26,7 +26,7 @@ const struct event_kind event_kinds[] = {
     {"quorum_regained", STATE_QUORUM, "reachable: integer, needed: integer",
      "this node can reach a quorum again or has found a leader"},
     {"commit", STATE_NONE,
-     "index, entry_term, kind, cluster_time_ms, wall_ms, sm?, cmd?, args?, user?, size, id, "
+     "index, entry_term, kind, cluster_time_ms, wall_ms, machine?, cmd?, args?, user?, size, id, "
      "applied, err?",
      "this node applied a log entry; delivered in order, at least once"},
     {"snapshot", STATE_NONE,

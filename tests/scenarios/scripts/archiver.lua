@@ -14,7 +14,7 @@ for _, hook in ipairs(mk.config.get("hooks", { { label = "a" } })) do
   mk.on("commit", function(ev)
     assert(ev.args.value ~= (hook.rejects or false), "the value is invalid")
     if ev.args.key == "k" then send(hook.label, tostring(ev.args.value)) end
-  end, { name = hook.name, sm = "kv", cmd = hook.cmd ~= false and (hook.cmd or "set") or nil,
+  end, { name = hook.name, machine = "kv", cmd = hook.cmd ~= false and (hook.cmd or "set") or nil,
     on_gap = hook.handles_gaps and on_gap or nil })
 end
 

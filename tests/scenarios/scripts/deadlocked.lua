@@ -15,7 +15,7 @@ for first, second in pairs { a = "b", b = "a" } do
       mk.task.sleep(200)
       mk.lock.with(second, function() end)
     end)
-  end, { name = first, sm = "kv", cmd = "set" })
+  end, { name = first, machine = "kv", cmd = "set" })
 end
 
 mk.command("tickets", function() return #assert(mk.kv.list "lock/") end,

@@ -12,5 +12,5 @@ local function send_b(ev) if ev.args.key == "k" then send("b", ev) end end
 
 local is_swapped = mk.config.get("is_swapped", false)
 for _, fn in ipairs(is_swapped and { send_b, send_a } or { send_a, send_b }) do
-  mk.on("commit", fn, { sm = "kv", cmd = "set" })
+  mk.on("commit", fn, { machine = "kv", cmd = "set" })
 end

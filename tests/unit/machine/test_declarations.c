@@ -31,7 +31,7 @@ static void declared_meta_fields_exist(void **ctx)
                  "    if not meta[name] then names[#names + 1] = name end end"
                  "  return names end }");
     /* user and admin exclude each other. */
-    assert_applies(h, "m", "absent", DECLARED("mk.sm.Meta\\n.-\\n\\n", "@field ([%w_]+)"),
+    assert_applies(h, "m", "absent", DECLARED("mk.machine.Meta\\n.-\\n\\n", "@field ([%w_]+)"),
                    "[\"admin\"]");
     host_free(h);
 }
@@ -49,9 +49,10 @@ static void declared_definition_fields_are_accepted(void **ctx)
                  "  for name in a[1]:match('expected (.*)'):gsub(' or ', ' '):gmatch('[%w_]+') do"
                  "    names[#names + 1] = name end table.sort(names)"
                  "  assert(table.concat(names, ' ') == table.concat(a[2], ' ')) end }");
-    assert_applies(h, "m", "compare",
-                   "{ message, " DECLARED("%) mk.sm.Definition\\n.-\\n\\n", "@field ([%w_]+)") "}",
-                   "nil");
+    assert_applies(
+        h, "m", "compare",
+        "{ message, " DECLARED("%) mk.machine.Definition\\n.-\\n\\n", "@field ([%w_]+)") "}",
+        "nil");
     host_free(h);
 }
 

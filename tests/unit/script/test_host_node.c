@@ -121,7 +121,7 @@ static void invalid_and_excess_requests_are_rejected(void **state)
             "for i = 1, 2 do task.spawn(function() mk.raft.barrier() end) end task.sleep(1)\n"
             "local r, e = mk.raft.barrier() log('third ' .. e.code)");
     run_for(&f, 2);
-    assert_logged(&f, "sm and cmd must be strings");
+    assert_logged(&f, "machine and cmd must be strings");
     assert_logged(&f, "function");
     assert_logged(&f, "key must be a string");
     assert_logged(&f, "big too_large");
@@ -535,9 +535,9 @@ static void commit_event_includes_entry_fields(void **state)
     settle(&f);
     assert_logged(
         &f, "commit applied=true args=10 cluster_time_ms=1 cmd=add entry_term=2 id=2-1 index=1 "
-            "kind=command name=commit "
+            "kind=command machine=m name=commit "
             "seq=1 size=");
-    assert_logged(&f, "sm=m term=0 time_ms=0 wall_ms=0");
+    assert_logged(&f, " term=0 time_ms=0 wall_ms=0");
     fixture_close(&f);
 }
 

@@ -1,7 +1,7 @@
 -- Keeps proposing the command in the setting `command`, if any, and ignores the failures.
 local mk = require "moonkeeper"
 
-local machine = assert(mk.sm.load "faulty.sm.lua")
+local machine = assert(mk.machine.load "faulty.sm.lua")
 local command = mk.config.get("command", false)
 
 mk.command("crash", function() return machine:propose "crash" end, { help = "Propose the faulty command" })

@@ -1,4 +1,4 @@
--- mk.sm: user-defined replicated state machines.
+-- mk.machine: user-defined replicated state machines.
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.names"
 local options = require "moonkeeper.options"
@@ -9,7 +9,6 @@ local POLL_MS, RETRY_MS, WATCH_MS = 100, 1000, 600000
 local REMEDY = "Deploy a version of the app that matches the installed state machine, or load a higher "
   .. "version of the state machine that supports this app"
 
-local sm = {}
 
 local Machine = {}
 Machine.__index = Machine
@@ -86,7 +85,7 @@ end
 
 -- Installs a state machine on all nodes through the log. Loading is idempotent, so every node's
 -- script can call this function.
-function sm.load(file, opts)
+local function load_machine(file, opts)
   if type(file) ~= "string" then error("load(file, opts): file must be a string", 2) end
   names.check_options(opts, { timeout_ms = "number" }, 2)
   local source, err = core.read_relative_file(file)
@@ -100,4 +99,4 @@ function sm.load(file, opts)
   return setmetatable({ name = loaded.name, version = loaded.version }, Machine)
 end
 
-return sm
+return { load = load_machine }
