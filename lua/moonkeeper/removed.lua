@@ -95,6 +95,7 @@ local REMEDIES = {
 
 -- The present names of options, by their former name. A function has at most one of them.
 local OPTIONS = {
+  from = { "from_index" },
   sm = { "machine" },
 }
 

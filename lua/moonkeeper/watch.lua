@@ -648,10 +648,10 @@ Watch.__close = Watch.close
 
 local function check_args(prefix, opts)
   if type(prefix) ~= "string" then error("prefix must be a string, got " .. type(prefix), 3) end
-  names.check_options(opts, { initial = "boolean", from = true }, 3)
-  local from = opts.from
+  names.check_options(opts, { initial = "boolean", from_index = true }, 3)
+  local from = opts.from_index
   if from ~= nil and (math.type(from) ~= "integer" or from < 1) then
-    error("from must be a log index (a positive integer)", 3)
+    error("from_index must be a log index (a positive integer)", 3)
   end
 end
 
@@ -670,7 +670,7 @@ local function watch(prefix, opts)
     prefix = prefix, queue = new_queue(), capacity = QUEUE_MAX, failure = false, generation = generation,
     idle_from = false, ready = task.event(), must_list = opts.initial and true or false,
   }, Watch)
-  core.call_atomic(add, self, opts.from)
+  core.call_atomic(add, self, opts.from_index)
   return self, nil, nil, self
 end
 

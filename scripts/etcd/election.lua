@@ -92,7 +92,7 @@ end
 
 -- Reports each value of one leader. Without a leader, the first key that is written becomes the leader.
 local function follow_leader(observer)
-  local changes <close> = messages.check(mk.kv.watch(observer.prefix, { from = observer.revision + 1 }))
+  local changes <close> = messages.check(mk.kv.watch(observer.prefix, { from_index = observer.revision + 1 }))
   changes.keeps_values_encoded = true
   while not changes.closed do
     changes:wait()

@@ -121,7 +121,7 @@ end
 
 -- Returns when the key may have changed. A gap or a failure of the watch also ends the wait.
 local function wait_for_change(key, from)
-  local changes <close> = messages.check(mk.kv.watch(key, { from = from }))
+  local changes <close> = messages.check(mk.kv.watch(key, { from_index = from }))
   changes.first_key, changes.end_key, changes.keeps_values_encoded = key, key .. "\0", true
   repeat
     changes:wait()

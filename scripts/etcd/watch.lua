@@ -266,7 +266,8 @@ end
 
 -- Sends events until the watch is closed, fails or encounters a gap. Returns the error if the watch failed.
 local function send_events(session, watcher)
-  local changes <close>, open_err = mk.kv.watch(prefix_of(watcher.request), { from = watcher.next_revision })
+  local changes <close>, open_err = mk.kv.watch(prefix_of(watcher.request),
+    { from_index = watcher.next_revision })
   if not changes or not is_open(session, watcher) then return open_err end
   watcher.changes, changes.keeps_values_encoded = changes, true
   changes.first_key, changes.end_key = watcher.first_key, watcher.end_key

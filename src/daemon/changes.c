@@ -289,7 +289,7 @@ void daemon_changes_stream(struct daemon_changes *d, struct http_call *call,
     char prefix[HTTP_VALUE_BYTES_MAX] = "";
     const char *last = http_header(call, "Last-Event-ID");
     raft_index now = node_last_applied(d->node) + 1, from = NO_START;
-    if (!daemon_http_number(call, request, "from", &from)) {
+    if (!daemon_http_number(call, request, "from_index", &from)) {
         return;
     }
     http_query(request, "prefix", prefix, sizeof prefix);

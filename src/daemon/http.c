@@ -383,10 +383,10 @@ static const struct daemon_http_path routes[] = {
     {"/changes",
      "any",
      get_changes,
-     {"prefix", "from"},
+     {"prefix", "from_index"},
      HTTP_GET,
      false,
-     "changes to keys that start with prefix, as server-sent events; from: first log index "
+     "changes to keys that start with prefix, as server-sent events; from_index: first log index "
      "(default: next entry)"},
     {"/propose",
      "any",

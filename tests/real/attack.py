@@ -125,7 +125,7 @@ def reader_attacks(token, deletion, certificate):
         (over_rpc(token, "members", []), 600),
         (over_http(token, "/query", wide), 10),
         (over_http(None, "/kv/app/numbers", context=certificate), 50),
-        (over_http(token, "/changes?prefix=app/&from=1"), 200),
+        (over_http(token, "/changes?prefix=app/&from_index=1"), 200),
         (over_http(token, "/v3/watch", json.dumps({"create_request": etcd_key(b"app/probe/n1")})), 1100),
         (over_http(token, "/v3/kv/range", json.dumps(etcd_key(b"app/numbers"))), 50),
         (over_http(token, "/v3/lease/keepalive", "{" * 20000), 50),

@@ -286,6 +286,7 @@ class Offline(unittest.TestCase):
         self.assert_fails(USAGE, "lead", "--", "true", messages=["bundled:leader", "moonkeeper lock"])
         self.assert_fails(USAGE, "hooks", "skip", "a", "1", messages=["moonkeeper apps hooks"])
         self.assert_fails(USAGE, "reload", "--all", messages=["moonkeeper apps reload"])
+        self.assert_fails(USAGE, "kv", "watch", "--from", "1", messages=["--from-index"])
         self.assert_fails(USAGE, "status", "--timeout", messages=["requires a value"])
         self.assert_fails(USAGE, "status", "--timeout", "soon", messages=["500ms"])
         self.assert_fails(USAGE, "status", "-o", "xml", messages=["table, json or simple"])

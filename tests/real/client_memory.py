@@ -99,7 +99,7 @@ class ClientMemory(unittest.TestCase):
 
     def test_unread_change_streams(self):
         for _ in range(60):
-            self.keep(https(self.node)).request("GET", f"/changes?prefix=app/&from={self.deletion}",
+            self.keep(https(self.node)).request("GET", f"/changes?prefix=app/&from_index={self.deletion}",
                                                 headers=bearer(self.token))
         self.await_spent_budget()
         self.assert_other_user_is_served()

@@ -80,7 +80,7 @@ class Health(unittest.TestCase):
             wait_until(lambda: f'"{key}"' in read(self.path("changes")), TIMEOUT, "the change")
 
         with open(self.path("changes"), "w") as out:
-            watch = subprocess.Popen([BINARY, "kv", "watch", "--from", "1", *options], stdout=out)
+            watch = subprocess.Popen([BINARY, "kv", "watch", "--from-index", "1", *options], stdout=out)
         self.addCleanup(watch.wait)
         self.addCleanup(watch.kill)
         put_and_observe("first")
@@ -116,7 +116,7 @@ class Health(unittest.TestCase):
         other.kill(guardian=True)
         self.assertRegex(stream.read().decode(), r'event: error\ndata: .*"not_leader"')
         self.assertEqual(node.http_request("GET", "/changes")[0], 503)
-        self.assertEqual(moonkeeper("kv", "watch", "--from", "1", "-e", node.address()).returncode, 3)
+        self.assertEqual(moonkeeper("kv", "watch", "--from-index", "1", "-e", node.address()).returncode, 3)
         # The command is never sent, so its outcome is known.
         options = "--timeout", "500ms", "-e", f"{other.address()},{node.address()}"
         wait_until(lambda: moonkeeper("kv", "put", "k", "v", *options).returncode == 3, TIMEOUT, "the rejection")

@@ -91,7 +91,7 @@ class Changes(unittest.TestCase):
     def test_changes_are_filtered_by_prefix(self):
         first = self.put("ä/1")
         self.put("b")
-        old, new = EventSource(self, self.node, f"?prefix={quote('ä/')}&from={first}"), EventSource(self, self.node)
+        old, new = EventSource(self, self.node, f"?prefix={quote('ä/')}&from_index={first}"), EventSource(self, self.node)
         name, change = old.next()
         self.assertEqual((name, change["index"], change["key"], change["after"]["value"]), ("message", first, "ä/1", "x"))
         self.assertIsNone(new.block())  # The first block only sets the position.
@@ -133,7 +133,7 @@ class Changes(unittest.TestCase):
         idle = EventSource(self, self.node, "?prefix=none/")
         for _ in range(24):
             last = self.put("b", "x" * 900_000)
-        source = EventSource(self, self.node, f"?from={first}")
+        source = EventSource(self, self.node, f"?from_index={first}")
         name, event = source.next()
         self.assertEqual((name, source.last_id), ("compacted", str(event["compacted"] - 1)))
         self.assertTrue(first < event["compacted"] <= last)
@@ -145,7 +145,7 @@ class Changes(unittest.TestCase):
     def test_invalid_parameters_are_rejected(self):
         connection = http.client.HTTPConnection("127.0.0.1", self.node.http, timeout=10)
         self.addCleanup(connection.close)
-        for query in "prefix=" + "x" * 1025, "from=now", "from=" + "1" * 40, "perfix=a":
+        for query in "prefix=" + "x" * 1025, "from_index=now", "from_index=" + "1" * 40, "perfix=a":
             connection.request("GET", "/changes?" + query)
             response = connection.getresponse()
             self.assertEqual((response.status, json.load(response)["error"]["code"]), (400, "invalid"))

@@ -41,7 +41,7 @@ class KvWatch(unittest.TestCase):
         first = self.propose("set", key="a/x", value=1)
         self.propose("set", key="b", value=1)
         second = self.propose("delete", key="a/x")
-        watch = self.watch("a/", "--from", str(first))
+        watch = self.watch("a/", "--from-index", str(first))
         self.assertEqual(json.loads(watch.stdout.readline()), {
             "index": first, "key": "a/x", "last": True,
             "after": {"changes": 1, "created": first, "value": 1, "version": first}})
@@ -60,14 +60,14 @@ class KvWatch(unittest.TestCase):
         for node in self.cluster.nodes:
             node.start()
         self.cluster.wait_settled()
-        self.assertEqual(json.loads(self.watch("--from", str(read + 1)).stdout.readline())["index"], last)
+        self.assertEqual(json.loads(self.watch("--from-index", str(read + 1)).stdout.readline())["index"], last)
 
     def test_compaction_is_reported(self):
         first = self.propose("set", key="a", value="x")
         for _ in range(24):
             self.propose("set", key="a", value="x" * 900_000)
         self.cluster.wait_settled()
-        out, err = self.watch("--from", str(first)).communicate(timeout=20)
+        out, err = self.watch("--from-index", str(first)).communicate(timeout=20)
         self.assertEqual(out, "")
         self.assertRegex(err, r"changes before revision \d+ have been compacted")
 

@@ -236,7 +236,7 @@ class FailedScripts(unittest.TestCase):
         self.assertRegex(self.cli(node, "apps", "hooks").stdout, r"(?m)^n1 +app +while_leader +w +on +\d+ +\d+ +\d+ +- +0$")
 
     def test_failure_after_a_yield_is_reported(self):
-        node = self.start("local mk = require 'moonkeeper'\nmk.kv.watch('go', { from = 1 }):next()\nerror('later')\n")
+        node = self.start("local mk = require 'moonkeeper'\nmk.kv.watch('go', { from_index = 1 }):next()\nerror('later')\n")
         wait_until(lambda: get(node, "/readyz")[0] == 200, 10, "readiness after the first yield")
         self.cli(node, "kv", "put", "go", "1")
         wait_until(lambda: "app.lua:3: later" in get(node, "/readyz")[1], 10, "the failure")

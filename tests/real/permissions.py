@@ -63,7 +63,7 @@ mk.http.route("GET", "/r/watch", function()
   end }
 end, { permission = "public" })
 mk.http.route("GET", "/r/watch_as_user", function(req)
-  local changes, err = mk.kv.watch("a/", { from = tonumber(req.query.from) })
+  local changes, err = mk.kv.watch("a/", { from_index = tonumber(req.query.from_index) })
   if not changes then return { body = err.code } end
   return { body = function(send)
     send "begun\\n"
@@ -440,7 +440,7 @@ class Tokens(unittest.TestCase):
 
     def test_as_user_watch_has_caller_permissions(self):
         index = self.owner.call("propose", "kv", "set", {"key": "a/watch", "value": 0})["index"]
-        for query in "", f"?from={index}":
+        for query in "", f"?from_index={index}":
             path = "/r/watch_as_user" + query
             for permission in "observe", "read a/", "admin":
                 response = self.get(path, permission)

@@ -30,7 +30,7 @@ end
 
 mk.task.spawn(read, "first_watch", mk.kv.watch "k")
 mk.task.spawn(read, "second_watch", mk.kv.watch "k")
-mk.task.spawn(read, "watch_from", mk.kv.watch("k", { from = 1 }))
+mk.task.spawn(read, "watch_from", mk.kv.watch("k", { from_index = 1 }))
 hook "main_hook"
 mk.task.spawn(function()
   hook "task_hook"

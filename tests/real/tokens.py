@@ -83,7 +83,7 @@ class Rotation(TokenTest):
     def test_running_commands_reread_the_token_file(self):
         self.write_token(self.cli("users", "add", "app", "--lock", "l"))
         holder = self.start("lock", "l", "--ttl", "6s", "--", "sh", "-c", "echo held; read line")
-        watcher = self.start("kv", "watch", "lock/l/", "--from", "1")
+        watcher = self.start("kv", "watch", "lock/l/", "--from-index", "1")
         self.assertEqual(holder.stdout.readline(), "held\n")
         self.assertIn('"after"', watcher.stdout.readline())
         self.write_token(self.cli("users", "rotate", "app", "--grace", "0"))

@@ -226,12 +226,12 @@ invalid nil
 raises test:1: fence must be a holder or a copy of its token and key, as in { fence = lead }
 > mk.kv.watch(7)
 raises test:1: prefix must be a string, got number
-> mk.kv.watch("a", { from = 0 })
-raises test:1: from must be a log index (a positive integer)
-> mk.kv.watch("a", { from = 1.5 })
-raises test:1: from must be a log index (a positive integer)
-> mk.kv.watch("a", { form = 1 })
-raises test:1: unknown option 'form'; expected one of from, initial
+> mk.kv.watch("a", { from_index = 0 })
+raises test:1: from_index must be a log index (a positive integer)
+> mk.kv.watch("a", { from_index = 1.5 })
+raises test:1: from_index must be a log index (a positive integer)
+> mk.kv.watch("a", { from = 1 })
+raises test:1: the option from was removed in release 0.5; use from_index
 > mk.kv.retry()
 raises test:1: retry(reason): reason is required
 > tostring(mk.kv.retry(7))

@@ -174,7 +174,7 @@ t.it("a watch fails on a permanent error and retries other errors", function()
   function core.next_index() return 9 end
   local watch = fakes.require("moonkeeper.watch",
     { ["moonkeeper.core"] = core, ["moonkeeper.raft"] = { query = fail } })
-  for _, options in ipairs { { initial = true }, { from = 1 } } do
+  for _, options in ipairs { { initial = true }, { from_index = 1 } } do
     errors = { "busy", "busy", "denied" }
     local changes, start_ms = watch("a", options), mk.time.now_ms()
     t.match(select(2, changes(0)).message, "cannot be read yet")

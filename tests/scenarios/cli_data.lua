@@ -163,7 +163,7 @@ exit 2
   t.it("watches until the history is compacted", function()
     local cli = fake_cli.new { barrier = 6, changes = sequence(
       { changes = { { index = 7 }, { index = 7 }, { index = 8 } }, next = 9 }, { compacted = 20 }) }
-    cli:run("kv watch a", "kv watch --from=3", "kv watch --from=0")
+    cli:run("kv watch a", "kv watch --from-index=3", "kv watch --from-index=0")
     cli:expect [[
 $ kv watch a
 > barrier 5000
@@ -174,12 +174,12 @@ $ kv watch a
 > changes a 9 2501
 error (not_found): changes before revision 20 have been compacted; read the keys again
 exit 1
-$ kv watch --from=3
+$ kv watch --from-index=3
 > changes "" 3 2501
 error (not_found): changes before revision 20 have been compacted; read the keys again
 exit 1
-$ kv watch --from=0
-usage: invalid --from "0": must be a log index
+$ kv watch --from-index=0
+usage: invalid --from-index "0": must be a log index
 exit 2
 ]]
   end)

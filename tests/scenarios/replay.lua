@@ -89,7 +89,7 @@ t.it("a watch flags the last change that it receives from each transaction", fun
     local index = assert(mk.kv.txn(ops)).results[1].index
     assert(mk.kv.set("o/3", 3))
     local function read(watch) return { watch:next().last, watch:next().last, watch:next().last } end
-    return { read(live), read(mk.kv.watch("o/", { from = index })) }
+    return { read(live), read(mk.kv.watch("o/", { from_index = index })) }
   ]])
   t.eq(flags, { { false, true, true }, { false, true, true } })
 end, SIM)

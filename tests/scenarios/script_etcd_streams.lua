@@ -109,7 +109,7 @@ t.it("a watch resumes at the first revision that it has not sent completely", fu
   local api = fakes.extend("moonkeeper", { kv = {},
     raft = { status = function() return { last_applied = 30 } end } })
   function api.kv.watch(_, options)
-    table.insert(starts, options.from)
+    table.insert(starts, options.from_index)
     local changes = table.remove(batches, 1)
     local function next_change()
       if changes[1] then return table.remove(changes, 1) end

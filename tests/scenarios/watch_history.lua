@@ -157,7 +157,7 @@ t.describe("the key history", function()
     snapshot(c, 1)
     restart_all(c)
     t.eq(eval(c, 1, [[
-      local watch <close> = mk.kv.watch("a", { from = %d })
+      local watch <close> = mk.kv.watch("a", { from_index = %d })
       return { watch:next().value, watch:next().value, watch:next().type,
         assert(mk.raft.query("kv", "list", { prefix = "a", revision = %d })).items[1].value }
     ]], first, first), { "old", "new", "delete", "old" })

@@ -187,7 +187,7 @@ t.describe("watches", function()
   slow_test("the batches of many slow readers share a limit", [[
     local core, from, watches = require "moonkeeper.core", assert(mk.kv.set("start", 1)).index, {}
     for i = 1, 10 do assert(mk.kv.set("w/" .. i, ("x"):rep(10000))) end
-    for i = 1, 200 do watches[i] = mk.kv.watch("w/", { from = from }) end
+    for i = 1, 200 do watches[i] = mk.kv.watch("w/", { from_index = from }) end
     local changes, requests = core.changes, 0
     core.changes = function(prefix, ...)
       requests = requests + (prefix and 1 or 0)
@@ -315,7 +315,7 @@ t.describe("watches", function()
     closed:close()
     local first = assert(mk.kv.set("a/1", 1)).index
     for i = 2, 20 do assert(mk.kv.set("a/" .. i, i)) end
-    local replies, live, resumed = received, mk.kv.watch "a/", mk.kv.watch("a/2", { from = first })
+    local replies, live, resumed = received, mk.kv.watch "a/", mk.kv.watch("a/2", { from_index = first })
     local is_current = live:progress() >= first + 19
     for _, key in ipairs { long .. "/2", long .. "/1", "a/21" } do assert(mk.kv.set(key, 0)) end
     return { replies, is_current, live:next().key, deep:next().key:sub(-2), idle:next(0) == nil,
@@ -401,8 +401,8 @@ t.describe("watches", function()
     end
     read(now, 10)
     local from = mk.kv.list("w/")[1].version
-    local back <close> = mk.kv.watch("w/", { from = from })
-    local more <close> = mk.kv.watch("w/c", { from = from + 1 })
+    local back <close> = mk.kv.watch("w/", { from_index = from })
+    local more <close> = mk.kv.watch("w/c", { from_index = from + 1 })
     assert(mk.kv.set("w/cd", 1))
     read(back, 10) read(now, 10) read(more, 10)
     return table.concat(seen, " ")
@@ -413,7 +413,7 @@ t.describe("watches", function()
     assert(mk.kv.txn { { op = "set", key = "x", value = 1 }, { op = "set", key = "w/a", value = 2 } })
     assert(mk.kv.delete "w/a")
     local seen = {}
-    local watch <close> = mk.kv.watch("w/", { from = a })
+    local watch <close> = mk.kv.watch("w/", { from_index = a })
     for i = 1, 3 do
       local ev = watch:next(1000)
       local previous = ev.previous or {}
@@ -437,7 +437,7 @@ t.describe("watches", function()
     end
     for _, node in ipairs(c:nodes()) do
       local ev = t.ok(node:eval([[
-        local watch <close> = mk.kv.watch("w/", { from = ... })
+        local watch <close> = mk.kv.watch("w/", { from_index = ... })
         return watch:next(5000)
       ]], read + 1))
       t.eq({ ev.type, ev.key }, { "delete", "w/7" })

@@ -170,8 +170,9 @@ local function print_changes(changes)
 end
 
 local function watch(args, flags)
-  local from = cli.integer_flag(flags, "from", "a log index") or cli.call("barrier", cli.timeout_ms()) + 1
-  if from == 0 then cli.invalid_flag(flags, "from", "a log index") end
+  local from = cli.integer_flag(flags, "from-index", "a log index")
+    or cli.call("barrier", cli.timeout_ms()) + 1
+  if from == 0 then cli.invalid_flag(flags, "from-index", "a log index") end
   while true do
     local reply = cli.call("changes", args[1] or "", from, cli.timeout_ms() // 2 + 1)
     if (reply.compacted or 0) > 0 then
@@ -230,8 +231,8 @@ return {
     summary = "stream changes",
     about = "Stream changes to keys that start with PREFIX. Each change is a JSON line with the old record, "
       .. "the new record and the log index. The changes of a transaction share an index, and "
-      .. '"last" is true for the final one. To resume, pass the index of the latest line to --from, plus 1 '
-      .. 'if its "last" is true.',
-    flags = { { "from", "REVISION", "log index to start from" } },
+      .. '"last" is true for the final one. To resume, pass the index of the latest line to --from-index, '
+      .. 'plus 1 if its "last" is true.',
+    flags = { { "from-index", "INDEX", "log index to start from" } },
   },
 }

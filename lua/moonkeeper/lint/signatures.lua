@@ -73,7 +73,7 @@ return {
     batchable = true, id = true, reserve = true, lease = true } } },
   ["mk.kv.protect"] = { options = { [2] = { timeout_ms = true, forward = true, fence = true,
     batchable = true, id = true } } },
-  ["mk.kv.watch"] = { options = { [2] = { initial = true, from = true } }, result = {
+  ["mk.kv.watch"] = { options = { [2] = { initial = true, from_index = true } }, result = {
     class = "mk.Watch" } },
   ["mk.kv.follow"] = {},
   ["mk.kv.subscribe"] = { callbacks = { [3] = { {}, { class = "mk.Holder" } } }, options = { [4] = {

@@ -474,7 +474,7 @@ function Watch:close() end
 
 ---@class mk.WatchOptions: mk.Options
 ---@field initial boolean? Start with a "set" event for each existing key, followed by "synced".
----@field from integer? First log index to deliver. If changes since then may have been evicted, the watch reports a "gap".
+---@field from_index integer? First log index to deliver. If changes since then may have been evicted, the watch reports a "gap".
 
 -- An element of the batch that a subscription handler receives. A "set" also has the fields of
 -- `mk.KvRecord`.

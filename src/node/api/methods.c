@@ -32,9 +32,10 @@ const struct node_method node_methods[] = {
      method_range_next, 0},
     {"range_close", "any", "cursor", "nil", "close a cursor before its last page",
      method_range_close, 0},
-    {"changes", "any", "prefix, from, [timeout_ms], [first_key], [end_key], [last], [batch_bytes]",
+    {"changes", "any",
+     "prefix, from_index, [timeout_ms], [first_key], [end_key], [last], [batch_bytes]",
      "{changes = [{index, key, after, before}, ...], next}, or {compacted}",
-     "list locally applied kv changes under a prefix, starting at index `from`. Waits for the "
+     "list locally applied kv changes under a prefix, starting at from_index. Waits for the "
      "first change unless timeout_ms is 0. first_key and the exclusive end_key narrow the prefix, "
      "and no change after the index `last` is listed. The list ends with the entry that makes it "
      "reach batch_bytes, or earlier. "

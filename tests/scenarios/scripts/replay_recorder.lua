@@ -11,7 +11,9 @@ for name, from in pairs { [""] = false, _from = 1 } do
     if ev.cmd == "set" and ev.args.key == "k" then record("hook" .. name, ev.args.value) end
   end, { from_index = from or nil })
   mk.task.spawn(function()
-    for ev in mk.kv.watch("k", { from = from or nil }) do record("watch" .. name, ev.value or ev.type) end
+    for ev in mk.kv.watch("k", { from_index = from or nil }) do
+      record("watch" .. name, ev.value or ev.type)
+    end
   end)
 end
 mk.on("member_removed", function(ev) record("members", ev.id) end)

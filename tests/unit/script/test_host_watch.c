@@ -110,7 +110,7 @@ static void watch_from_compacted_index_gets_gap(void **state)
     open_with(&f, &node);
     load(&f, MK "for _, from in ipairs { 1, 9 } do\n"
                 "  task.spawn(function()\n"
-                "    for ev in mk.kv.watch('other', { from = from }) do\n"
+                "    for ev in mk.kv.watch('other', { from_index = from }) do\n"
                 "      log(from .. ': ' .. ev.type .. ' ' .. ev.index)\n"
                 "    end\n"
                 "  end)\n"
