@@ -21,7 +21,7 @@ local WARN_INTERVAL_MS = 10000
 
 local outputs = { "capture", "log", "drop" }
 local option_types = { env = "table", cwd = "string", stdin = true, stdout = outputs, stderr = outputs,
-  stop_signal = "string", stop_ms = "number", timeout_ms = "number", max_output = "number",
+  stop_signal = "string", stop_ms = "number", timeout_ms = "number", max_bytes = "number",
   stop_scope = { "group", "main" }, tail_bytes = "number", user = "string", net_admin = "boolean",
   job = "string", on_output = "function", quiet = "boolean" }
 
@@ -289,7 +289,7 @@ end
 function exec.spawn(argv, opts)
   opts = opts or {}
   check_args(argv, opts, 2)
-  if opts.timeout_ms or opts.max_output then error("timeout_ms and max_output require mk.exec.run", 2) end
+  if opts.timeout_ms or opts.max_bytes then error("timeout_ms and max_bytes require mk.exec.run", 2) end
   if opts.stderr == "capture" then error("stderr of a spawned process must be 'log' or 'drop'", 2) end
   if opts.stdin ~= nil and type(opts.stdin) ~= "boolean" then
     error("stdin of mk.exec.spawn must be a boolean; use process:write or mk.exec.run to pass input", 2)
@@ -325,7 +325,7 @@ local function finish_run(p, opts)
     if kind == "capture" then
       local done = task.event()
       collected[#collected + 1] = done
-      core.start_daemon(collect, p, stream, opts.max_output or OUTPUT_MAX, result, done)
+      core.start_daemon(collect, p, stream, opts.max_bytes or OUTPUT_MAX, result, done)
     end
   end
   if opts.stdin then core.start_daemon(write_input, p, opts.stdin) end

@@ -13,7 +13,7 @@ local methods = { ["*"] = true, GET = true, HEAD = true, POST = true, PUT = true
   OPTIONS = true, PATCH = true, GRPC = true }
 
 local options = { method = "string", url = "string", headers = "table", body = "string",
-  json = true, query = "table", timeout_ms = "number", max_body = "number", aws = "table",
+  json = true, query = "table", timeout_ms = "number", max_bytes = "number", aws = "table",
   ca_file = "string", cert_file = "string", key_file = "string", unix_socket = "string" }
 
 local function check_options(opts, level)
@@ -116,7 +116,7 @@ local function request(opts, method)
     url = signed.url
   end
   local res, err = core.http_request(method, url, fields, body, math.ceil(opts.timeout_ms or TIMEOUT_MS),
-    opts.max_body or BODY_MAX, opts.unix_socket, opts.ca_file, opts.cert_file, opts.key_file)
+    opts.max_bytes or BODY_MAX, opts.unix_socket, opts.ca_file, opts.cert_file, opts.key_file)
   if not res then return nil, err end
   local headers = index_headers(res[2])
   return { status = res[1], headers = headers, body = res[3], retry_after_ms = retry_after(headers) }

@@ -17,7 +17,7 @@ local READ_OPTIONS = { index = true, changed_from = true }
 local UNDOCUMENTED = {
   ["mk.raft.query"] = READ_OPTIONS, ["mk.Machine:query"] = READ_OPTIONS, ["mk.lease.get"] = READ_OPTIONS,
   ["mk.kv.get"] = READ_OPTIONS, ["mk.kv.list"] = { index = true }, ["mk.kv.count"] = { index = true },
-  ["mk.exec.spawn"] = { timeout_ms = true, max_output = true },
+  ["mk.exec.spawn"] = { timeout_ms = true, max_bytes = true },
 }
 
 -- The first results of the functions whose results differ from those of release 0.4. The second result is now

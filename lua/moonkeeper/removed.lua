@@ -96,6 +96,8 @@ local REMEDIES = {
 -- The present names of options, by their former name. A function has at most one of them.
 local OPTIONS = {
   from = { "from_index" },
+  max_body = { "max_bytes" },
+  max_output = { "max_bytes" },
   sm = { "machine" },
 }
 

@@ -7,7 +7,7 @@ local OUTPUT_BYTES, TAIL_BYTES = 65536, 200
 
 return function(label, argv, opts)
   local result, err = mk.exec.run(argv, { timeout_ms = opts.timeout_ms, user = opts.user, env = opts.env,
-    stop_signal = "KILL", max_output = OUTPUT_BYTES, tail_bytes = TAIL_BYTES })
+    stop_signal = "KILL", max_bytes = OUTPUT_BYTES, tail_bytes = TAIL_BYTES })
   -- If the node was paused, it can notice the timeout before it notices that the command has succeeded.
   if result and result.code == 0 then return result.stdout end
   label = mk.unstable.config.conceal(label)

@@ -113,7 +113,7 @@ static void reply(struct exchange *x)
     struct http_reply a;
     http_servers_write_response(servers, x->received, &out);
     if (read_http_reply(buffer_bytes(&out), &a) == ERR_OK && a.body.size > x->reply_bytes_max) {
-        finish_exchange(x, ERR_TOO_LARGE, "response exceeds max_body", NULL);
+        finish_exchange(x, ERR_TOO_LARGE, "response exceeds max_bytes", NULL);
     } else {
         http_servers_mark_delivered(servers, x->received);
         script_actions_set_status(x->http->process->options.actions, x->action,

@@ -96,7 +96,7 @@ add("hanging_requests", "app_limit",
     'times(1000, function() while true do mk.http.get("SILENT_URL", { timeout_ms = 1e6 }) task.sleep(1000) end end)',
     is_sample=True)
 add("hanging_large_requests", "limit of 256 MiB",
-    'times(100, function() mk.http.get("SILENT_URL", { timeout_ms = 1e6, max_body = 16 << 20 }) end)')
+    'times(100, function() mk.http.get("SILENT_URL", { timeout_ms = 1e6, max_bytes = 16 << 20 }) end)')
 add("leaked_sockets", "open sockets", """local kept, port = {}, tonumber(("SILENT_URL"):match "%d+$")
     while true do kept[#kept + 1] = mk.net.connect("127.0.0.1", port) or nil task.sleep(1) end""")
 add("concurrent_reads", "limit of 16384 pending requests|" + BUSY,

@@ -350,7 +350,7 @@ raises test:1: stdin of mk.exec.run must be a string
 > mk.exec.run { "missing" }
 nil {code=not_found message=cannot run missing: the scenario has no such program (c:program("missing", { ...
     }))}
-> mk.exec.run({ "print" }, { max_output = 4, tail_bytes = 3, stderr = "drop" })
+> mk.exec.run({ "print" }, { max_bytes = 4, tail_bytes = 3, stderr = "drop" })
 {code=0 stdout=one
  tail=...two timed_out=false truncated=true}
 > mk.exec.run({ "sleep" }, { timeout_ms = 10 })
@@ -358,9 +358,9 @@ nil {code=not_found message=cannot run missing: the scenario has no such program
 > mk.exec.spawn "date"
 raises test:1: argv must be a list such as { "date", "+%F" } or { "sh", "-c", ... }, got string
 > mk.exec.spawn({ "print" }, { timeout_ms = 1 })
-raises test:1: timeout_ms and max_output require mk.exec.run
-> mk.exec.spawn({ "print" }, { max_output = 1 })
-raises test:1: timeout_ms and max_output require mk.exec.run
+raises test:1: timeout_ms and max_bytes require mk.exec.run
+> mk.exec.spawn({ "print" }, { max_bytes = 1 })
+raises test:1: timeout_ms and max_bytes require mk.exec.run
 > mk.exec.spawn({ "print" }, { stderr = "capture" })
 raises test:1: stderr of a spawned process must be 'log' or 'drop'
 > mk.exec.spawn({ "print" }, { stdin = "text" })
@@ -459,7 +459,7 @@ raises test:1: headers: the value of a contains a line break or another control 
 {PUT http://echo/ [1] - - application/json}
 > mk.http.post("http://echo/", { json = false, headers = { ["Content-Type"] = "text/x" } }).body
 {POST http://echo/ false - - text/x}
-> select(2, mk.http.get("http://echo/", { max_body = 1 })).code
+> select(2, mk.http.get("http://echo/", { max_bytes = 1 })).code
 too_large
 > function delay(value, date)
 >>   return mk.http.get("http://retry/", { headers = { ["retry-after"] = value,

@@ -63,8 +63,8 @@ t.describe("a request", function()
     for _, host in ipairs { "down", "cut", "none" } do
       t.match(select(2, node:eval(REQUEST, ("http://%s.example/"):format(host), {})), "^unreachable: ")
     end
-    t.match(select(2, node:eval(REQUEST, "http://big.example/", { max_body = 999 })), "^too_large: ")
-    t.eq(#node:eval(REQUEST, "http://big.example/", { max_body = 1000 }).body, 1000)
+    t.match(select(2, node:eval(REQUEST, "http://big.example/", { max_bytes = 999 })), "^too_large: ")
+    t.eq(#node:eval(REQUEST, "http://big.example/", { max_bytes = 1000 }).body, 1000)
     t.match(select(2, node:eval(REQUEST, "hook.example", {})), "^invalid: .* must start with http://")
     for message, o in pairs {
       ["the value of a contains a line break"] = { headers = { a = "b\r\nc: d" } },

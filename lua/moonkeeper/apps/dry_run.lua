@@ -54,7 +54,7 @@ local function find_error(request, reply)
   bundle.election_ms = core.info().election_ms
   bundle.memory_bytes = host.state().memory_bytes
   local result, run_error = exec.run({ "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" lint --bundle' },
-    { stdin = core.msgpack.encode(bundle), timeout_ms = request.timeout_ms, max_output = OUTPUT_BYTES_MAX })
+    { stdin = core.msgpack.encode(bundle), timeout_ms = request.timeout_ms, max_bytes = OUTPUT_BYTES_MAX })
   if not result then return "cannot run the check: " .. run_error.message end
   if result.signal then return "the check was ended by the signal " .. result.signal end
   if result.code == 0 then

@@ -272,7 +272,7 @@ function core.http_offer(...) end
 ---@return any ...
 function core.http_receive(...) end
 
--- http_request(method, url, {name, value, ...}, body, timeout_ms, max_body, unix_socket?, ca_file?,
+-- http_request(method, url, {name, value, ...}, body, timeout_ms, max_bytes, unix_socket?, ca_file?,
 -- cert_file?, key_file?) -> {status, {name, value, ...}, body} | nil, err (src/script/api/http.c)
 ---@return any ...
 function core.http_request(...) end

@@ -749,7 +749,7 @@ function mk.singleton(name, fn, opts) end
 ---@class mk.RunOptions: mk.ExecOptions
 ---@field stdin string? Data for standard input.
 ---@field timeout_ms number? Time after which the process is stopped. Default: no limit.
----@field max_output integer? Maximum bytes captured per stream. Default: 1 MiB.
+---@field max_bytes integer? Maximum bytes captured per stream. Default: 1 MiB.
 
 ---@class mk.SpawnOptions: mk.ExecOptions
 ---@field stdin boolean? Open a pipe to standard input for `process:write`.
@@ -762,7 +762,7 @@ function mk.singleton(name, fn, opts) end
 ---@field tail string? Last part of the combined stdout and stderr output, if `tail_bytes` is set.
 ---@field leftovers string? A message if descendants were stopped because they outlived the program.
 ---@field timed_out boolean Whether the process exceeded `timeout_ms`.
----@field truncated boolean Whether the output exceeded `max_output`.
+---@field truncated boolean Whether the output exceeded `max_bytes`.
 
 ---@class mk.Process
 ---@field pid integer Process ID.
@@ -936,7 +936,7 @@ function Queue:retry(id) end
 ---@field json any Value to send as a JSON body, with the content type application/json.
 ---@field query table<string, string|number|boolean|(string|number)[]>? Parameters to encode and append to the URL.
 ---@field timeout_ms number? Time limit for the entire request. Default: 10000.
----@field max_body integer? Maximum response body size in bytes. Default: 1 MiB.
+---@field max_bytes integer? Maximum response body size in bytes. Default: 1 MiB.
 ---@field ca_file string? Absolute path of the PEM certificates to trust instead of the system's.
 ---@field cert_file string? Absolute path of a PEM client certificate and its chain.
 ---@field key_file string? Absolute path of the certificate's unencrypted key. Default: `cert_file`.

@@ -89,7 +89,7 @@ static const struct http_port *get_http_port(lua_State *L)
     return port;
 }
 
-/* http_request(method, url, {name, value, ...}, body, timeout_ms, max_body, unix_socket?,
+/* http_request(method, url, {name, value, ...}, body, timeout_ms, max_bytes, unix_socket?,
  *              ca_file?, cert_file?, key_file?)
  *   -> {status, {name, value, ...}, body} | nil, err */
 static int core_http_request(lua_State *L)
@@ -112,7 +112,7 @@ static int core_http_request(lua_State *L)
     luaL_argcheck(L, timeout_ms >= 1 && timeout_ms <= INT32_MAX, 5,
                   "timeout_ms must be at least 1");
     luaL_argcheck(L, reply_max >= 0 && reply_max <= HTTP_BODY_BYTES_MAX, 6,
-                  "max_body must be between 0 and 16 MiB");
+                  "max_bytes must be between 0 and 16 MiB");
     const struct http_port *port = get_http_port(L);
     struct task *task = task_require_waitable(L);
     api_lead_require(L, task);

@@ -50,7 +50,7 @@ static void run_passes_stdin_env_and_cwd(void **state)
 {
     (void)state;
     EXPECT(
-        "local r = run({ 'tr', 'a-z', 'A-Z' }, { stdin = ('hello '):rep(50000), max_output = 5 })\n"
+        "local r = run({ 'tr', 'a-z', 'A-Z' }, { stdin = ('hello '):rep(50000), max_bytes = 5 })\n"
         "say('tr', r.stdout, tostring(r.truncated), r.code)\n"
         "r = run({ 'sh', '-c', 'echo $COLOUR $MOONKEEPER_NODE $MOONKEEPER_TERM; pwd; cat' },\n"
         "  { env = { COLOUR = 'blue' }, cwd = '/usr' })\n"

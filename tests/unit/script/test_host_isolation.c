@@ -123,8 +123,8 @@ static void limits_apply_to_each_app(void **state)
     (void)state;
     expect_limit("mk.kv.get 'k'", 300, "300 pending requests");
     expect_limit("mk.exec.spawn { 'true' }", 256, "256 processes");
-    expect_limit("mk.http.get('http://a/', { max_body = 1 })", 256, "256 HTTP requests");
-    expect_limit("mk.http.get('http://a/', { max_body = 16 << 20 })", 16,
+    expect_limit("mk.http.get('http://a/', { max_bytes = 1 })", 256, "256 HTTP requests");
+    expect_limit("mk.http.get('http://a/', { max_bytes = 16 << 20 })", 16,
                  "256 MiB in pending requests");
     expect_limit("mk.fs.read 'a'", 1024, "1024 pending file operations");
     expect_limit("mk.fs.write('a', data)", 64, "256 MiB in pending requests");
