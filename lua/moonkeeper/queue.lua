@@ -50,9 +50,9 @@ local DEFINITION = job.fields(with_settings({
 }, "timeout_ms retries retry_ms retry_max_ms backoff requeue exclusive lease_ms leader priority "
   .. "concurrency max_queued overdue_ms missing_secret"))
 
-local SUBMIT_OPTIONS = { delay_ms = "number", at_ms = "number", key = "string", keep = "boolean",
-  argv = "table", nodes = "table", labels = "table", exclusive = "boolean", retries = "number",
-  timeout_ms = "number", fence = true }
+local SUBMIT_OPTIONS = { delay_ms = "number", at_ms = "number", idempotency_key = "string",
+  keep = "boolean", argv = "table", nodes = "table", labels = "table", exclusive = "boolean",
+  retries = "number", timeout_ms = "number", fence = true }
 
 local Queue = {}
 Queue.__index = Queue
@@ -156,6 +156,7 @@ function Queue:submit(kind, args, opts)
   local request = copy(opts)
   local proposal = fence.resolve { fence = request.fence }
   request.kind, request.args, request.fence = kind, args, nil
+  request.key, request.idempotency_key = request.idempotency_key, nil
   local until_ms = core.now_ms() + START_MS
   local reply, err = self.store:propose("submit", request, proposal)
   -- The kinds of an app that has just started, or that has yet to reach the leader, may not be replicated.

@@ -98,6 +98,8 @@ local OPTIONS = {
   from = { "from_index" },
   max_body = { "max_bytes" },
   max_output = { "max_bytes" },
+  id = { "idempotency_key" },
+  key = { "idempotency_key" },
   sm = { "machine" },
 }
 

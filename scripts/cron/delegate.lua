@@ -38,7 +38,7 @@ return function(queue, settings)
   return function(_, run)
     local marker, finished = ("%s/delegated/%s"):format(queue.name, run.kind), nil
     local key = reserve_key(marker, { queue = target.name, kind = settings.kind, run = run.id })
-    local id, err, is_duplicate = target:submit(settings.kind, settings.args, { key = key })
+    local id, err, is_duplicate = target:submit(settings.kind, settings.args, { idempotency_key = key })
     if not id then return nil, err end
     mk.task.defer(function()
       if not finished then target:cancel(id) end

@@ -84,7 +84,7 @@ local function read_task(args, flags, is_command)
     cli.usage_error(("expected one KIND, or a command after --: tasks submit -- %s ..."):format(args[1]))
   end
   if flags.delay and flags.at then cli.usage_error "use either --delay or --at" end
-  local task = { exclusive = flags.exclusive, key = flags.key, keep = flags.wait,
+  local task = { exclusive = flags.exclusive, key = flags["idempotency-key"], keep = flags.wait,
     nodes = read_list(flags, "nodes", "node IDs"), labels = read_list(flags, "labels", "labels"),
     timeout_ms = read_duration(flags, "run-timeout"), delay_ms = read_duration(flags, "delay") }
   if is_command then task.argv = args else task.kind = args[1] end
@@ -189,7 +189,7 @@ return {
       { "wait", false, "wait for the task, at most for an explicit --timeout; fail unless it succeeds" },
       { "delay", "TIME", "start no earlier than after this duration" },
       { "at", "TIME", 'start no earlier than at this time, e.g. "2026-03-29 02:30"; Z for UTC' },
-      { "key", "KEY", "idempotency key: reuse the task of this kind that has it" },
+      { "idempotency-key", "KEY", "reuse the task of this kind that has this key" },
       { "labels", "LABEL,...", "run only on nodes with these labels, instead of the kind's" },
       { "nodes", "ID,...", "run only on these nodes" },
       { "exclusive", false, "run under a lease, so that attempts never overlap" },

@@ -414,7 +414,8 @@ static const struct daemon_http_path kv_paths[] = {
     {.path = "/kv/KEY",
      .permission = "any",
      .help = "GET, PUT or DELETE a key. GET: read, raw=1 (value only). PUT: lease. PUT and DELETE: "
-             "if_version, fence (LOCK:TOKEN or TOKEN), fence_key, id, redirect=1 (redirect to "
+             "if_version, fence (LOCK:TOKEN or TOKEN), fence_key, idempotency_key, redirect=1 "
+             "(redirect to "
              "the leader). The version is also the ETag, for If-Match: \"VERSION\" and "
              "If-None-Match: * (412 on mismatch)"},
     {.path = "/lease",

@@ -150,7 +150,7 @@ static bool add_condition(struct http_call *call, const struct http_request *req
     return true;
 }
 
-/* Appends the named query parameters as map pairs. Keys, "id" and "read" are strings; the rest are
+/* Appends the named query parameters as map pairs. Keys of any kind and "read" are strings; the rest are
  * integers. */
 static bool add_parameters(struct http_call *call, const struct http_request *request,
                            const char *const *names, struct buffer *out, uint32_t *count)
@@ -162,7 +162,7 @@ static bool add_parameters(struct http_call *call, const struct http_request *re
             continue;
         }
         uint64_t number;
-        bool is_text = strcmp(*names, "id") == 0 || strcmp(*names, "read") == 0 ||
+        bool is_text = strcmp(*names, "idempotency_key") == 0 || strcmp(*names, "read") == 0 ||
                        strcmp(*names, "prefix") == 0 || strcmp(*names, "after") == 0 ||
                        strcmp(*names, "fence_key") == 0;
         if (!is_text && !daemon_http_number(call, request, *names, &number)) {
@@ -265,7 +265,7 @@ static const struct kv_method {
     {"/lease/", HTTP_DELETE, "lease_revoke", {NULL}, daemon_http_reply},
 };
 static const char *const read_options[] = {"read", "timeout_ms", NULL};
-static const char *const write_options[] = {"id", "timeout_ms", "fence_key", NULL};
+static const char *const write_options[] = {"idempotency_key", "timeout_ms", "fence_key", NULL};
 
 /* Lists the parameters that the method accepts. */
 static void list_parameters(const struct kv_method *m, const char *known[PARAMETERS_MAX])

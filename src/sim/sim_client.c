@@ -163,7 +163,7 @@ static void encode_params(struct client *c, const struct operation *o)
         write_text(b, c->value);
         write_map(b, c->keyed ? 2 : 1);
         if (c->keyed) {
-            write_text(b, "id");
+            write_text(b, "idempotency_key");
             write_bin(b, bytes_of(c->key, sizeof c->key));
         }
     }

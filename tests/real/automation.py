@@ -117,7 +117,7 @@ sets cron cancel job
 reads cron history job
 sets cron purge job
 reads cron simulate --from 2030-01-01
-sets tasks submit ok --key a --wait
+sets tasks submit ok --idempotency-key a --wait
 reads tasks show ID
 reads tasks wait ID
 streams tasks logs ID

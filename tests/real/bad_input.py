@@ -287,6 +287,8 @@ class Offline(unittest.TestCase):
         self.assert_fails(USAGE, "hooks", "skip", "a", "1", messages=["moonkeeper apps hooks"])
         self.assert_fails(USAGE, "reload", "--all", messages=["moonkeeper apps reload"])
         self.assert_fails(USAGE, "kv", "watch", "--from", "1", messages=["--from-index"])
+        self.assert_fails(USAGE, "propose", "kv", "set", "--id", "a", messages=["--idempotency-key"])
+        self.assert_fails(USAGE, "tasks", "submit", "a", "--key", "a", messages=["--idempotency-key"])
         self.assert_fails(USAGE, "status", "--timeout", messages=["requires a value"])
         self.assert_fails(USAGE, "status", "--timeout", "soon", messages=["500ms"])
         self.assert_fails(USAGE, "status", "-o", "xml", messages=["table, json or simple"])

@@ -107,7 +107,7 @@ class Audit(unittest.TestCase):
             try:
                 requests = [(number, client.send("propose", "ledger", "book",
                                                  {"number": number, "amount": AMOUNTS[number % len(AMOUNTS)]},
-                                                 {"id": f"command {number}"})) for number in pending[:PIPELINE]]
+                                                 {"idempotency_key": f"command {number}"})) for number in pending[:PIPELINE]]
                 if fault:
                     fault, _ = None, fault()
                 for number, request in requests:

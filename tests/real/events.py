@@ -110,7 +110,7 @@ class Failover(unittest.TestCase):
     def write(cls, prefix):
         client = RetryingClient(cls.cluster.nodes)
         for i in range(WRITES):
-            client.call("propose", "kv", "set", {"key": f"{prefix}{i}", "value": i}, {"id": f"{prefix}{i}"})
+            client.call("propose", "kv", "set", {"key": f"{prefix}{i}", "value": i}, {"idempotency_key": f"{prefix}{i}"})
         client.close()
 
     @classmethod

@@ -32,7 +32,7 @@ class Writer(threading.Thread):
         try:
             while not self.stopping.is_set():
                 name = f"{self.number}-{len(self.acknowledged_ms)}"
-                self.client.call("propose", "kv", "set", {"key": name, "value": name}, {"id": name})
+                self.client.call("propose", "kv", "set", {"key": name, "value": name}, {"idempotency_key": name})
                 self.acknowledged_ms.append(time.monotonic() * 1000)
         except Exception as e:  # reported by the main thread
             self.failure = e

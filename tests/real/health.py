@@ -76,7 +76,7 @@ class Health(unittest.TestCase):
 
         def put_and_observe(key):
             wait_until(lambda: moonkeeper("propose", "kv", "set", json.dumps({"key": key, "value": 1}),
-                                          "--id", key, *options).returncode == 0, TIMEOUT, "the write")
+                                          "--idempotency-key", key, *options).returncode == 0, TIMEOUT, "the write")
             wait_until(lambda: f'"{key}"' in read(self.path("changes")), TIMEOUT, "the change")
 
         with open(self.path("changes"), "w") as out:

@@ -404,7 +404,8 @@ class Tokens(unittest.TestCase):
 
     def test_idempotency_keys_are_per_user(self):
         first = self.connect("write a/").call("propose", "kv", "create", {"prefix": "a/", "value": 1}, {"id": "x"})
-        again = self.connect("write a/").call("propose", "kv", "create", {"prefix": "a/", "value": 1}, {"id": "x"})
+        again = self.connect("write a/").call("propose", "kv", "create", {"prefix": "a/", "value": 1},
+                                              {"idempotency_key": "x"})  # The same option as "id".
         other = self.connect("programs").call("propose", "kv", "create", {"prefix": "tasks/", "value": 1}, {"id": "x"})
         self.assertEqual(first, again)
         self.assertTrue(other["key"].startswith("tasks/"))

@@ -70,7 +70,7 @@ class SlowAppStart(unittest.TestCase):
             self.addCleanup(client.close)
 
             def write(value):
-                return client.call("propose", "kv", "set", {"key": "k", "value": value}, {"id": value})["index"]
+                return client.call("propose", "kv", "set", {"key": "k", "value": value}, {"idempotency_key": value})["index"]
 
             write("replayed")
             cluster.wait_applied(cluster.wait_leader())

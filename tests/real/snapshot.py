@@ -43,7 +43,7 @@ class Writer(threading.Thread):
                 key = f"{self.client_name}/{self.count % 500}"
                 value = f"{self.count}:" + "x" * 200
                 client.call("propose", "kv", "set", {"key": key, "value": value},
-                            {"id": f"{self.client_name}-{self.count}", "timeout_ms": 3000})
+                            {"idempotency_key": f"{self.client_name}-{self.count}", "timeout_ms": 3000})
                 self.written[key] = value
                 self.count += 1
         except Exception as e:  # reported by the main thread

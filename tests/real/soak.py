@@ -160,7 +160,7 @@ class KvClient(Actor):
 
     def act(self):
         key = f"{self.name}/{self.rng.randrange(KEYS)}"
-        once = {"id": f"{self.name} {self.done}", "timeout_ms": 3000}
+        once = {"idempotency_key": f"{self.name} {self.done}", "timeout_ms": 3000}
         if self.rng.random() < 0.15:
             reply = self.request("propose", "kv", "delete", {"key": key}, once)
             value = None
@@ -195,7 +195,7 @@ class FaultyCaller(Actor):
         reply = self.request("propose", "odd", command, {}, {"timeout_ms": 10000})
         if not isinstance(reply, RpcError) and command != "find":
             raise AssertionError(f"odd.{command} was accepted: {str(reply)[:100]}")
-        reply = self.request("propose", "odd", "count", {}, {"id": f"count {self.done}", "timeout_ms": 10000})
+        reply = self.request("propose", "odd", "count", {}, {"idempotency_key": f"count {self.done}", "timeout_ms": 10000})
         self.counted += 1
         if reply != self.counted:
             raise AssertionError(f"odd.count is {reply}, not {self.counted}")

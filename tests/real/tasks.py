@@ -216,11 +216,11 @@ class Tasks(unittest.TestCase):
             status, body = request(node, "POST" if task else "GET", "/queues/tasks" + path,
                                    json.dumps(task) if task else None, token)
             return status, json.loads(body)
-        status, task = send(mailer, "?wait_ms=15000", kind="mail", args={"order": 17}, key="17")
+        status, task = send(mailer, "?wait_ms=15000", kind="mail", args={"order": 17}, idempotency_key="17")
         self.assertEqual((status, task["state"], task["output"]), (201, "done", '{"order":17}\n'))
         path = "/" + task["id"]
         self.assertEqual(send(mailer, path), (200, task))
-        self.assertEqual(send(mailer, kind="mail", key="17"), (200, {"id": task["id"], "state": "done"}))
+        self.assertEqual(send(mailer, kind="mail", idempotency_key="17"), (200, {"id": task["id"], "state": "done"}))
         for token in None, "wrong":
             self.assertEqual((send(token, kind="mail")[0], send(token, path)[0]), (401, 401))
         for fields in {"argv": ["id"]}, {"nodes": ["n1"]}, {"retries": 9}, {"kind": "other"}, {"kind": "(none)"}:

@@ -57,7 +57,7 @@ class Writer(threading.Thread):
     def run(self):
         while not self.stopping.is_set():
             since = time.monotonic()
-            self.client.call("propose", "kv", "set", {"key": "n", "value": self.written + 1}, {"id": f"w{self.written}"})
+            self.client.call("propose", "kv", "set", {"key": "n", "value": self.written + 1}, {"idempotency_key": f"w{self.written}"})
             self.written += 1
             self.longest = max(self.longest, time.monotonic() - since)
 

@@ -161,22 +161,22 @@ raises test:1: key must be a string, got number
 > mk.kv.set(7, 1)
 raises test:1: key must be a string, got number
 > mk.kv.set("a", 1, { version = 1 })
-raises test:1: unknown option 'version'; expected one of batchable, fence, forward, id, if_version,
-    keep_lease, lease, previous, reserve, timeout_ms
+raises test:1: unknown option 'version'; expected one of batchable, fence, forward, idempotency_key,
+    if_version, keep_lease, lease, previous, reserve, timeout_ms
 > mk.kv.delete(7)
 raises test:1: key must be a string, got number
 > mk.kv.delete("a", { lease = 1 })
-raises test:1: unknown option 'lease'; expected one of batchable, fence, forward, id, if_version, previous,
-    timeout_ms
+raises test:1: unknown option 'lease'; expected one of batchable, fence, forward, idempotency_key, if_version,
+    previous, timeout_ms
 > mk.kv.create(7, 1)
 raises test:1: prefix must be a string, got number
 > mk.kv.create("a", 1, { if_version = 0 })
-raises test:1: unknown option 'if_version'; expected one of batchable, fence, forward, id, lease, reserve,
-    timeout_ms
+raises test:1: unknown option 'if_version'; expected one of batchable, fence, forward, idempotency_key, lease,
+    reserve, timeout_ms
 > mk.kv.protect(7)
 raises test:1: key must be a string, got number
 > mk.kv.protect("a/", { typo = 1 })
-raises test:1: unknown option 'typo'; expected one of batchable, fence, forward, id, timeout_ms
+raises test:1: unknown option 'typo'; expected one of batchable, fence, forward, idempotency_key, timeout_ms
 > mk.kv.protect "a"
 nil {code=rejected message=cannot protect the prefix: it must end in '/'}
 > mk.kv.protect "p/"
@@ -186,8 +186,8 @@ raises test:1: key range must be a prefix or {from = , to = }, got number
 > mk.kv.delete_range { form = "a" }
 raises test:1: unknown option 'form'; expected one of from, to
 > mk.kv.delete_range("a", { lease = 1 })
-raises test:1: unknown option 'lease'; expected one of batchable, fence, forward, id, limit, previous,
-    timeout_ms
+raises test:1: unknown option 'lease'; expected one of batchable, fence, forward, idempotency_key, limit,
+    previous, timeout_ms
 > mk.kv.txn(7)
 raises test:1: txn(ops): ops must be a list of operations
 > mk.kv.txn { 7 }

@@ -281,7 +281,7 @@ t.describe("tasks", function()
       "tasks submit mial", "tasks submit resiz")
     for _, flags in ipairs { "--labels=ssd,large", "--prefix=none", "--retries=x", "--retries=1000000000",
       "--run-timeout=x", "--args={", "--labels=ssd --nodes=n1,n2", "--nodes=n1,n4", "--nodes=,",
-      "--delay=1m --key=k", "--at=1", "--at=1 --delay=1m" } do
+      "--delay=1m --idempotency-key=k", "--at=1", "--at=1 --delay=1m" } do
       cli:run("tasks submit mail " .. flags)
     end
     cli:expect [[
@@ -332,7 +332,7 @@ exit 1
 $ tasks submit mail --nodes=,
 usage: invalid --nodes ",": must be a comma-separated list of node IDs
 exit 2
-$ tasks submit mail --delay=1m --key=k
+$ tasks submit mail --delay=1m --idempotency-key=k
 > propose mk.jobs submit {delay_ms=60000 key=k kind=mail queue=tasks} {id=ID timeout_ms=5000}
 2a
 $ tasks submit mail --at=1

@@ -25,7 +25,8 @@ t.describe("a command with an idempotency key", function()
       local skewed = c:wait_leader().id % 3 + 1
       c:set_wall(skewed, mk.time.wall_ms() + offset_ms)
       for i = 1, 3 do
-        t.ok(c:wait_leader():propose("kv", "create", { prefix = "paid/", value = 10 }, { id = "invoice 7" }))
+        t.ok(c:wait_leader():propose("kv", "create", { prefix = "paid/", value = 10 },
+          { idempotency_key = "invoice 7" }))
         if i == 1 then t.ok(c:transfer(skewed)) end
       end
       t.eq(#t.ok(c:query("kv", "list", { prefix = "paid/" })).items, 1)

@@ -55,8 +55,8 @@ t.describe("an error", function()
   it_returns("carries the reason of a state machine", [[
     local machine = assert(mk.machine.load "tests/scenarios/scripts/refusing.sm.lua")
     local function reason(_, err) return err.reason end
-    return { reason(machine:propose("refuse", {}, { id = "a" })), reason(machine:query "refuse"),
-      reason(machine:propose("refuse", {}, { id = "a" })), reason(machine:propose "spin"),
+    return { reason(machine:propose("refuse", {}, { idempotency_key = "a" })), reason(machine:query "refuse"),
+      reason(machine:propose("refuse", {}, { idempotency_key = "a" })), reason(machine:propose "spin"),
       reason(machine:propose "return_function") }
   ]], { "sold_out", "sold_out", "sold_out", "instruction_limit", "invalid_result" })
 end)

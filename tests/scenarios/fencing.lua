@@ -280,9 +280,9 @@ t.describe("under one leader", function()
       -- The former run's write has failed, is still pending, or times out before or after the retry.
       for i, case in ipairs { { 500, 1000 }, { 1, 1000 }, { 10, 2 }, { 1, 5 } } do
         local id, pause_ms, timeout_ms = "id" .. i, table.unpack(case)
-        mk.task.spawn(mk.kv.set, "k", 1, { id = id, fence = former, timeout_ms = timeout_ms })
+        mk.task.spawn(mk.kv.set, "k", 1, { idempotency_key = id, fence = former, timeout_ms = timeout_ms })
         mk.task.sleep(pause_ms)
-        local _, err = mk.kv.set("k", 1, { id = id, fence = current })
+        local _, err = mk.kv.set("k", 1, { idempotency_key = id, fence = current })
         codes[i] = err and err.code or "ok"
       end
       return codes
@@ -322,7 +322,7 @@ t.it("a fenced write with an idempotency key stays rejected until its fence chan
   t.eq(eval(c, [[
     local function write(lock)
       local _, err = mk.raft.propose("kv", "set",
-        { key = "k", value = 1, fence = { name = "x", token = lock.token } }, { id = "once" })
+        { key = "k", value = 1, fence = { name = "x", token = lock.token } }, { idempotency_key = "once" })
       return err and err.code or "ok"
     end
     local former = mk.lock.with("x", function(lock) return lock end)

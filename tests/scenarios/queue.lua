@@ -164,14 +164,15 @@ t.describe("a submission", function()
       local value = mk.json.decode(response.body)
       return { response.status, value.state or value.error.code }, value.id
     end
-    local reply, id = request("POST", "", '{"kind": "a", "key": "k"}')
+    local reply, id = request("POST", "", '{"kind": "a", "idempotency_key": "k"}')
     t.eq(reply, { 201, "queued" })
     t.eq(request("GET", "/" .. id .. "?wait_ms=200"), { 200, "running" })
-    t.eq({ request("POST", "?wait_ms=5000", '{"kind": "a", "key": "k"}') }, { { 200, "done" }, id })
+    t.eq({ request("POST", "?wait_ms=5000", '{"kind": "a", "idempotency_key": "k"}') }, { { 200, "done" }, id })
     for _, body in ipairs { "", "[1]", '{"kind": "a", "x": 1}', '{"kind": "z", "policy": {}}' } do
       t.eq(request("POST", "", body), { 400, "invalid" })
     end
     t.eq(request("POST", "?wait=1", '{"kind": "a"}'), { 400, "invalid" })
+    t.match(c:node(2):http("POST", "/queues/tasks", '{"key": "k"}').body, "use idempotency_key")
     t.eq(request("GET", "/0"), { 404, "not_found" })
   end)
 

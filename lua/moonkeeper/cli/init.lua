@@ -150,7 +150,7 @@ function cli.call(method, ...) return cli.check(cli.request(method, ...)) end
 function cli.request_machine(method, machine, name, args, options)
   options = options or {}
   options.timeout_ms = options.timeout_ms or cli.timeout_ms()
-  if method == "propose" then options.id = options.id or cli.request_id() end
+  if method == "propose" then options.idempotency_key = options.idempotency_key or cli.request_id() end
   return cli.request(method, machine, name, args, options)
 end
 

@@ -3,7 +3,7 @@ local cli = require "moonkeeper.cli"
 
 local function run(args, flags)
   local options = {
-    id = flags.id,
+    idempotency_key = flags["idempotency-key"],
     forward = not flags["no-forward"],
     fence = cli.integer_flag(flags, "fence", "an integer fencing token"),
   }
@@ -17,7 +17,7 @@ return {
     .. "JSON from stdin.",
   flags = {
     { "fence", "TOKEN", "reject the command if a newer fencing token exists" },
-    { "id", "KEY", "idempotency key, remembered for one hour (up to the newest 100,000 keys)" },
+    { "idempotency-key", "KEY", "apply once; remembered for one hour (up to the newest 100,000 keys)" },
     { "no-forward", false, "fail if the contacted node is not the leader" },
   },
 }

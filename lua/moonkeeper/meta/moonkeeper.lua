@@ -333,7 +333,7 @@ function mk.time.cluster_time_ms() end
 ---@field forward boolean? Whether a follower forwards the command to the leader. Default: true.
 ---@field fence (mk.Holder|{token: integer, key: string})? The command fails with `fenced` if this holder has been replaced.
 ---@field batchable boolean? Allow a short delay, so that the command can share a disk write with others.
----@field id string? Idempotency key. The cluster remembers the latest 100,000 keys for up to an hour.
+---@field idempotency_key string? Makes a repeated command take effect once. The cluster remembers the latest 100,000 keys for up to an hour.
 
 ---@class mk.QueryOptions: mk.Options
 ---@field read "linearizable"|"lease"|"local"|nil Consistency level. Default: "linearizable".
@@ -842,7 +842,7 @@ function Queue:define(kind, definition) end
 function Queue:configure(opts) end
 
 -- Submits a task. Errors: `not_found` (unknown kind), `invalid`, `quota_exceeded` (the queue is full), and
--- those of `mk.raft.propose`. With a `key`, the call can be repeated after any error.
+-- those of `mk.raft.propose`. With an `idempotency_key`, the call can be repeated after any error.
 ---@async
 ---@param kind string
 ---@param args any?
@@ -899,7 +899,7 @@ function Queue:retry(id) end
 ---@class mk.SubmitOptions
 ---@field delay_ms integer? Minimum delay, which does not count time without a leader.
 ---@field at_ms integer? Earliest start, by the leader's wall clock.
----@field key string? Idempotency key. While a task of the kind with this key is retained, its ID is returned instead.
+---@field idempotency_key string? While a task of the kind with this key is retained, its ID is returned instead.
 ---@field keep boolean? Retain the task like one with a key, so that a busy queue cannot displace it before `wait`.
 ---@field fence (mk.Holder|{token: integer, key: string})? As in `mk.raft.propose`.
 

@@ -49,9 +49,12 @@ local function submit(queue, options, request, wait_ms)
   end
   for name in pairs(task) do
     if name ~= "kind" and name ~= "args" and type(options[name]) ~= "string" then
+      local removal = require("moonkeeper.removed").explain_option(name, options)
+      if removal then return reject("cannot submit the task: %s", removal) end
       return reject('cannot submit the task: unknown field "%s"', tostring(name):sub(1, 255))
     end
   end
+  task.key, task.idempotency_key = task.idempotency_key, nil
   if wait_ms > 0 then task.keep = true end
   local ok, created, failure = pcall(queue.store.propose, queue.store, "submit", task)
   core.check()

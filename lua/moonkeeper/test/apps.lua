@@ -72,7 +72,7 @@ end
 -- Proposes a deployment until its outcome is known, because nodes may be down.
 local function commit(c, args)
   local source = core.request("cluster_prepare_deploy", c.number)
-  local opts = { id = ("deploy %s %s"):format(args.name, core.now_ms()) }
+  local opts = { idempotency_key = ("deploy %s %s"):format(args.name, core.now_ms()) }
   local result, err
   c:run_until(function()
     local leader = c.members[core.request("cluster_leader", c.number, nil, true)]

@@ -73,7 +73,7 @@ end
 function maintenance.force_drain(c, node, is_draining)
   local name = tostring(node)
   -- The ID keeps an attempt that has timed out from taking effect after the opposite command.
-  local opts = { id = ("drain %s %s"):format(name, core.now_ms()) }
+  local opts = { idempotency_key = ("drain %s %s"):format(name, core.now_ms()) }
   while not set(c, "node", name .. "/drain", drain.record(name, is_draining), opts) do core.sleep(POLL_MS) end
 end
 

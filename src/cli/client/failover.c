@@ -56,7 +56,7 @@ static struct policy find_policy(const char *method, struct bytes params)
 {
     struct bytes options = view_at(params, 3);
     if (strcmp(method, "propose") == 0) {
-        return (struct policy){SCOPE_CLUSTER, !view_is_nil(view_get(options, "id"))};
+        return (struct policy){SCOPE_CLUSTER, !view_is_nil(view_get(options, "idempotency_key"))};
     }
     if (strcmp(method, "query") == 0) {
         return (struct policy){is_local_read(options) ? SCOPE_REPLICA : SCOPE_CLUSTER, true};

@@ -71,7 +71,7 @@ static void write_options(struct buffer *params, const struct kv_request *q, uin
         write_bool(params, true);
     }
     if (q->id != NULL) {
-        write_text(params, "id");
+        write_text(params, "idempotency_key");
         write_text(params, q->id);
     }
     if (q->index != 0) {

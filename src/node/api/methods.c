@@ -9,7 +9,7 @@
 #define OPTIONS_OF_PROPOSE                                                          \
     "Options: timeout_ms; forward (forward to the leader); fence (fencing token); " \
     "fence_key (key of the lock ticket, singleton or run that holds the token); "   \
-    "id (idempotency key); batchable (allow a short delay for batching)"
+    "idempotency_key; batchable (allow a short delay for batching)"
 #define OPTIONS_OF_QUERY                                                     \
     "Options: timeout_ms; read (\"linearizable\", \"lease\" or \"local\"); " \
     "index (wait until this entry is applied); "                             \

@@ -60,14 +60,14 @@ static void set_key(struct options *o, struct bytes value)
     o->key[0] |= 1; /* all zero means no key */
 }
 
-/* Derives the idempotency key by hashing the id option. */
+/* Derives the idempotency key by hashing the option. */
 static void parse_key(struct options *o, struct bytes value)
 {
     struct reader r = reader_of(value);
     enum wire_type type = reader_peek(&r);
     bool is_text = type == WIRE_STR || type == WIRE_BIN;
     if (type == WIRE_BOOL || (is_text && read_str_or_bin(&r, SIZE_MAX).size == 0)) {
-        o->error = "option id must not be empty or a boolean";
+        o->error = "option idempotency_key must not be empty or a boolean";
     }
     set_key(o, value);
     o->keyed = true;
@@ -100,7 +100,7 @@ static void parse_option(struct params *p, struct options *o, struct bytes key)
         o->fenced = true;
     } else if (bytes_is(key, "fence_key")) {
         o->fence_key = read_str_or_bin(&p->r, SIZE_MAX);
-    } else if (bytes_is(key, "id")) {
+    } else if (bytes_is(key, "idempotency_key") || bytes_is(key, "id")) {
         parse_key(o, read_raw(&p->r));
     } else if (bytes_is(key, "read")) {
         o->level = params_level(o, read_str_or_bin(&p->r, COMMAND_NAME_MAX));

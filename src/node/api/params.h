@@ -27,7 +27,7 @@ bool params_end(struct params *p);
 
 /* Options accepted by a method. Unknown options are rejected to catch typos. */
 struct option_names {
-    const char *at[7]; /* NULL-terminated. */
+    const char *at[8]; /* NULL-terminated. */
     const char *rejection;
 };
 

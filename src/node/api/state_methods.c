@@ -6,9 +6,12 @@
 #include "wire/view.h"
 #include "wire/writer.h"
 
+/* "id" is the name of idempotency_key in release 0.4. A client must be able to repeat a write across
+ * the upgrade. */
 static const struct option_names propose_options = {
-    {"timeout_ms", "forward", "batchable", "fence", "fence_key", "id"},
-    "unknown option; valid options: timeout_ms, forward, batchable, fence, fence_key and id"};
+    {"timeout_ms", "forward", "batchable", "fence", "fence_key", "idempotency_key", "id"},
+    "unknown option; valid options: timeout_ms, forward, batchable, fence, fence_key and "
+    "idempotency_key"};
 static const struct option_names query_options = {
     {"timeout_ms", "read", "index", "changed_from"},
     "unknown option; valid options: timeout_ms, read, index and changed_from"};

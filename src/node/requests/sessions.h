@@ -4,7 +4,7 @@
  * commands. The replicated state records the applied numbers. Results are not stored because the
  * proposer obtains them by applying the entry.
  *
- * An idempotency key is the "id" option of a proposal. A client may retry through another node, so
+ * An idempotency key is an option of a proposal. A client may retry through another node, so
  * the outcome is stored for the session TTL, up to a limit beyond which the oldest outcomes are
  * evicted. A command is rejected if its key could already have been evicted.
  *

@@ -6,7 +6,8 @@ local mk = require "moonkeeper"
 local ORDERS = { "order/1", "order/2", "order/3", "order/4" }
 
 local function set(c, key, value)
-  repeat until c:propose("kv", "set", { key = key, value = value }, { id = key .. tostring(value) })
+  local opts = { idempotency_key = key .. tostring(value) }
+  repeat until c:propose("kv", "set", { key = key, value = value }, opts)
 end
 
 local function list(c, prefix) return t.ok(c:query("kv", "list", { prefix = prefix })).items end

@@ -30,11 +30,21 @@ local function answer(session, key, ...)
   return copy(reply)
 end
 
+-- Nearly every proposal has an idempotency key, which transcripts show as `id`.
+local function abbreviate(...)
+  local params = table.pack(...)
+  if type(params[4]) == "table" and params[4].idempotency_key then
+    params[4] = copy(params[4])
+    params[4].id, params[4].idempotency_key = params[4].idempotency_key, nil
+  end
+  return table.unpack(params, 1, params.n)
+end
+
 local function add_requests(core, session)
   function core.request(method, ...)
     local key = method
     if method == "query" or method == "propose" then key = table.concat({ ... }, " ", 1, 2) end
-    if not UNLISTED[method] or session.lists_reads then session.out:add(">", method, ...) end
+    if not UNLISTED[method] or session.lists_reads then session.out:add(">", method, abbreviate(...)) end
     return answer(session, key, ...)
   end
   function core.request_node(endpoint, _, method) return answer(session, method .. " " .. endpoint) end

@@ -90,7 +90,7 @@ for _, variant in ipairs { { "audit", "1 2 3 4 5" }, { "audit_from_index", "earl
     local function set(value, version)
       local args = { key = "balance/a", value = value .. ".", if_version = version }
       repeat
-        local _, err = c:propose("kv", "set", args, { id = "write " .. value })
+        local _, err = c:propose("kv", "set", args, { idempotency_key = "write " .. value })
       until not err or err.code == "conflict"
     end
     c:start()

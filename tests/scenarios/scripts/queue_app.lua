@@ -14,4 +14,6 @@ queue:define {
 }
 
 -- The first node of a rollout submits before the leader has the app.
-mk.task.spawn(function() assert(queue:submit("double", { value = 1 }, { key = "first" })) end)
+mk.task.spawn(function()
+  assert(queue:submit("double", { value = 1 }, { idempotency_key = "first" }))
+end)

@@ -26,7 +26,7 @@ static void method_parameters_are_validated(void **ctx)
         {"propose", "[\"kv\",\"set\",[],{\"tiemout_ms\":1}]", ERR_INVALID,
          "valid options: timeout_ms"},
         {"propose", "[\"kv\",\"set\",[],{\"read\":\"local\"}]", ERR_INVALID,
-         "batchable, fence, fence_key and id"},
+         "batchable, fence, fence_key and idempotency_key"},
         {"propose", "[\"kv\",\"set\",[],{\"fence_key\":\"lock/a\"}]", ERR_INVALID, "fence_key"},
         {"propose", "[\"kv\",\"set\",[],{\"fence\":1,\"fence_key\":\"a\"}]", ERR_INVALID,
          "under lock/"},

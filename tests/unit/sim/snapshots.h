@@ -205,7 +205,7 @@ static inline enum err set(struct cluster *c, uint32_t host, const char *key, st
     write_text(&b, "timeout_ms");
     write_u64(&b, 5000);
     if (id != NULL) {
-        write_text(&b, "id");
+        write_text(&b, "idempotency_key");
         write_bin(&b, bytes_of(id, 16));
     }
     return call(c, host, "propose", &b);
