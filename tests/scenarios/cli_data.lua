@@ -188,13 +188,13 @@ end)
 t.it("propose and query pass their arguments and options", function()
   local cli = fake_cli.new { ["m c"] = { ok = true } }
   cli.lists_reads = true
-  cli:run("propose m c", "propose m c [1] --id=k --no-forward --fence=3", "propose m c {",
+  cli:run("propose m c", "propose m c [1] --idempotency-key=k --no-forward --fence=3", "propose m c {",
     "query m c 1 --read=lease")
   cli:expect [[
 $ propose m c
 > propose m c nil {forward=true id=ID timeout_ms=5000}
 print: {ok=true}
-$ propose m c [1] --id=k --no-forward --fence=3
+$ propose m c [1] --idempotency-key=k --no-forward --fence=3
 > propose m c {1} {fence=3 forward=false id=k timeout_ms=5000}
 print: {ok=true}
 $ propose m c {

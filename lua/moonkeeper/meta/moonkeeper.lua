@@ -595,7 +595,7 @@ function mk.kv.retry(reason) end
 ---@async
 ---@param ops table[]
 ---@param opts mk.KvTxnOptions?
----@return {succeeded: boolean, results: any[]}? result, mk.Error? err
+---@return {succeeded: boolean, results: any[], index: integer}? result, mk.Error? err
 function mk.kv.txn(ops, opts) end
 
 -- Leases and locks --------------------------------------------------------------------------------
