@@ -94,7 +94,7 @@ class Tasks(unittest.TestCase):
 
         def submit(args):
             text = json.dumps(args, separators=(",", ":"))
-            body = json.dumps({"kind": "size", "args": args, "key": str(hash(text)), "delay_ms": 0, "keep": True})
+            body = json.dumps({"kind": "size", "args": args, "idempotency_key": str(hash(text)), "delay_ms": 0, "keep": True})
             status, reply = self.node.http_request("POST", "/queues/tasks?wait_ms=15000", body)[:2]
             return text, status, reply, self.tasks("submit", "size", "--args", text, "--wait", "-o", "json")
         for args in ([0] * 65530, [[], {}] * 21843, [0.1, None] * 14562, [nest(15)] * 4095, "x" * 131059,

@@ -167,7 +167,8 @@ t.describe("a submission", function()
     local reply, id = request("POST", "", '{"kind": "a", "idempotency_key": "k"}')
     t.eq(reply, { 201, "queued" })
     t.eq(request("GET", "/" .. id .. "?wait_ms=200"), { 200, "running" })
-    t.eq({ request("POST", "?wait_ms=5000", '{"kind": "a", "idempotency_key": "k"}') }, { { 200, "done" }, id })
+    t.eq({ request("POST", "?wait_ms=5000", '{"kind": "a", "idempotency_key": "k"}') },
+      { { 200, "done" }, id })
     for _, body in ipairs { "", "[1]", '{"kind": "a", "x": 1}', '{"kind": "z", "policy": {}}' } do
       t.eq(request("POST", "", body), { 400, "invalid" })
     end
