@@ -83,6 +83,7 @@ check headers headers
 check layers tests/lint/layers.sh
 check forbidden tests/lint/forbidden.sh
 check public-api tests/lint/public_api.py
+check results tests/lint/results.py
 check released tests/lint/released.sh
 check links tests/lint/manual.py
 check luacheck lua
