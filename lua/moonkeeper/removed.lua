@@ -6,7 +6,7 @@ local UNSTABLE = "only the bundled scripts need it; a new copy of such a script 
 
 -- Functions by path, methods as CLASS:NAME, fields as CLASS.NAME, and events as "event NAME".
 local REMEDIES = {
-  ["mk.sm"] = "use mk.machine",
+  ["mk.sm.load"] = "use mk.machine.load",
   ["mk.CommitEvent.sm"] = "use the field machine",
   ["event gap"] = "use the option on_gap of the commit hook",
   ["event message"] = "use mk.cluster.handle",
@@ -109,7 +109,7 @@ local function describe(name, remedy) return ("%s was removed in release 0.5; %s
 function removed.explain(name) return REMEDIES[name] and describe(name, REMEDIES[name]) end
 
 --- Returns true if mk[name] was a table of functions.
-function removed.is_module(name) return name == "job" end
+function removed.is_module(name) return name == "job" or name == "sm" end
 
 --- Returns the error message for a former option of a function that accepts the options `known`, or nil.
 function removed.explain_option(name, known)

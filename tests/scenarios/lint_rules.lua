@@ -80,7 +80,7 @@ node: ok, strict: a:1: mk.CommitEvent.sm was removed in release 0.5; use the fie
 > mk.on("commit", print, { sm = "kv" })
 node: ok, strict: a:1: mk.on: the option sm was removed in release 0.5; use machine
 > mk.sm.load "a.sm.lua"
-both: a:1: mk.sm was removed in release 0.5; use mk.machine
+both: a:1: mk.sm.load was removed in release 0.5; use mk.machine.load
 > mk.kv.get("a", { read = "locl" })
 node: ok, strict: a:1: mk.kv.get: invalid read = 'locl'; did you mean 'local'?
 > mk.kv.get("a", { read = "future", index = 1, [1] = 2, 3 })
