@@ -381,7 +381,7 @@ class Offline(unittest.TestCase):
             ("mk.http.request { url = 'a', header = {} }", "headers"),
             ("mk.kv.get('a', { read = 'locl' })", "local"),
             ("mk.while_leader('a', function(lead) mk.on('comit', print) end)", "commit"),
-            ("mk.singleton('a', function(held) while held:vaid() do end end)", "valid"),
+            ("mk.singleton('a', function(held) while held:is_vaid() do end end)", "is_valid"),
             ("local m <const> = assert(mk.machine.load 'a'); m:query('a', {}, { reed = x })", "read"),
             ("pcall(function() mk.kv.delete('a', { fense = x }) end)", "fence"),
             ("for mk in x do end repeat local mk until mk.a; x = 0x1p-1 .. '\\'' .. [=[]]]=] .. mk.inf()", "mk.info"),
