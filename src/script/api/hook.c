@@ -276,9 +276,6 @@ static int core_while_leader(lua_State *L)
     const char *name = luaL_checklstring(L, 1, &size);
     luaL_argcheck(L, size > 0 && size < SCRIPT_NAME_MAX, 1, "name is empty or too long");
     luaL_checktype(L, 2, LUA_TFUNCTION);
-    if (lua_istable(L, 3) && lua_getfield(L, 3, "sm") != LUA_TNIL) {
-        commit_event_check_name(L, "sm");
-    }
     api_check_options(L, 3, options);
     struct hook_spec spec = {.event = "while_leader", .name = name};
     uint64_t grace_us = get_duration_option(L, 3, "grace_ms", 2000);
