@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""Runs the examples in README.md, lua/TUTORIAL.md and lua/RECIPES.md in order and compares their output.
-"..." matches any text. The scripts of the last two pages are tested as deployed apps.
+"""Runs the examples in README.md and the guides in lua/ in order and compares their output.
+"..." matches any text. The scripts of the tutorial and the recipes are tested as deployed apps.
 
 Effects can be asynchronous, so read-only commands and failed commands are retried."""
 import contextlib
@@ -140,6 +140,9 @@ class Recipes(unittest.TestCase):
         text = read_page("../README.md")
         self.assertRegex(text, DEV_WITH_APP)
         self.check(text, deploys=False)
+
+    def test_running_on_one_node_produces_the_documented_output(self):
+        self.check(read_page("ONE-NODE.md"), deploys=False)
 
     @cpu_bound
     def test_tutorial_produces_the_documented_output(self):

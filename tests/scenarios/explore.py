@@ -339,21 +339,34 @@ class KnownBugs(unittest.TestCase):
 
 
 class Recipes(ScriptTest):
-    def test_recipes_survive_faults(self):
-        for path in ("RECIPES.md", "reference/events.md", "reference/kv.md"):
+    def save_examples(self, *pages):
+        for path in pages:
             with open(os.path.join(HERE, "..", "..", "lua", path)) as page:
                 for text, name in re.findall(r"(?s)```lua\n(-- (\S+\.lua)\n.*?)```", page.read()):
                     self.write(name, text)
                     if name == "audit.lua":
                         self.write("audit_from_index.lua", text.replace('{ name =', '{ from_index = 1, name ='))
-        result = run(os.path.join(HERE, "recipes", "explore.lua"), cwd=self.directory)
+
+    def explore(self, name):
+        """Runs a copy of recipes/NAME, which can then require the examples that are settings."""
+        shutil.copytree(os.path.join(HERE, "lib"), os.path.join(self.directory, "lib"), dirs_exist_ok=True)
+        shutil.copy(os.path.join(HERE, "recipes", name), os.path.join(self.directory, "test.lua"))
+        result = run("test.lua", cwd=self.directory)
         self.assertEqual(result.returncode, 0, result.stdout)
 
+    def test_recipes_survive_faults(self):
+        self.save_examples("RECIPES.md", "reference/events.md", "reference/kv.md")
+        self.explore("explore.lua")
+
+    def test_each_choice_of_mechanism_survives_faults(self):
+        self.save_examples("ONE-NODE.md", "REACTING.md")
+        self.explore("choices.lua")
+
     def test_only_the_leader_stays_promoted(self):
-        with open(os.path.join(HERE, "..", "..", "lua", "reference", "leader.md")) as page:
-            self.write("role.lua", re.search(r"(?s)```lua\n(-- role\.lua\n.*?)```", page.read())[1])
-        result = run(os.path.join(HERE, "recipes", "role.lua"), cwd=self.directory)
-        self.assertEqual(result.returncode, 0, result.stdout)
+        for page in "reference/leader.md", "REACTING.md":
+            with self.subTest(page):
+                self.save_examples(page)
+                self.explore("role.lua")
 
 
 if __name__ == "__main__":

@@ -1,0 +1,196 @@
+-- Explores the examples of lua/ONE-NODE.md and lua/REACTING.md, which ../explore.py saves beside this file.
+local mk = require "moonkeeper"
+local t = require "moonkeeper.test"
+local Hosts = require "lib.systemd_hosts"
+local Network = require "lib.vip_network"
+
+t.requires "sim"
+
+local RUNS = 160
+local OPTIONS = { timeout_ms = 300000 }
+
+local function deploy(c, name, config)
+  c:start()
+  t.ok(c:deploy(name, config and "bundled:" .. name or name .. ".lua", { config = config, trial_ms = 0 }))
+end
+
+local function wait_for(c, what, condition)
+  c:run_until(function()
+    c:run_for(500)
+    return condition()
+  end, 120000, what)
+end
+
+-- Explores while a client sends each of the kv commands once.
+local function explore_commands(c, commands)
+  local client = mk.task.spawn(function()
+    for i, command in ipairs(commands) do
+      repeat c:run_for(500) until c:propose("kv", command[1], command[2], { idempotency_key = "write " .. i })
+    end
+  end)
+  c:explore { for_ms = 3000, runs = RUNS }
+  client:join()
+end
+
+local function read_file(node, path) return node:eval("return mk.fs.read(...)", path) end
+
+local function count_successes(c, program)
+  local count = 0
+  for _, run in ipairs(c:programs(program)) do
+    if run.code == 0 then count = count + 1 end
+  end
+  return count
+end
+
+-- The directory explore/ searches for faults in the bundled scripts themselves.
+t.describe("the settings", function()
+  for script, list in pairs { worker = "workers", leader = "programs" } do
+    t.it("of bundled:" .. script .. " run one program", function()
+      local c <close> = t.cluster {}
+      c:program("sleep", { run_ms = math.huge })
+      deploy(c, script, { [list] = require("workers").workers })
+      c:run_for(5000)
+      t.eq(#c:programs "sleep", 1)
+    end)
+  end
+
+  t.it("of bundled:cron run the job at 02:30", function()
+    local c <close> = t.cluster {}
+    c:program("report", { run_ms = 100 })
+    c:set_wall(nil, 1704076200000 - 20000)
+    deploy(c, "cron", require "jobs")
+    c:run_for(30000)
+    t.eq(count_successes(c, "report"), 1)
+  end)
+
+  t.it("of bundled:tasks are accepted", function()
+    local c <close> = t.cluster {}
+    deploy(c, "tasks", require "kinds")
+  end)
+
+  t.it("of bundled:vip assign the address", function()
+    local net <close> = Network.new(require("addresses").addresses)
+    net.c:start()
+    wait_for(net.c, "the address is assigned", function() return net:find "10.0.0.100" end)
+  end)
+
+  t.it("of bundled:service start the unit", function()
+    local hosts <close> = Hosts.new { scripts = { "bundled:service" }, config = require "services" }
+    hosts.c:start()
+    wait_for(hosts.c, "the unit runs", function() return hosts.net:find "nginx.service" end)
+  end)
+
+  t.it("of bundled:notify deliver elections and changes", function()
+    local c <close>, seen = t.cluster {}, {}
+    c:http_server("http://chat.example/", function(_, request)
+      seen[mk.json.decode(request.body).event] = true
+    end)
+    deploy(c, "notify", require "alerts")
+    c:run_for(1000)
+    t.ok(c:propose("kv", "set", { key = "orders/1", value = 1 }))
+    c:crash(c:wait_leader().id)
+    wait_for(c, "both events arrive", function() return seen.leader_elected and seen.change end)
+  end)
+end)
+
+t.it("primary.lua never has two hosts promoted, and ends with one", function()
+  local c <close>, promoted_ms = t.cluster {}, {}
+  local function list_promoted()
+    local ids = {}
+    for _, node in ipairs(c:nodes()) do
+      if (promoted_ms[node.id] or -1) > (node.power_lost_ms or 0) then ids[#ids + 1] = node.id end
+    end
+    return ids
+  end
+  -- A promotion takes effect at once, and a demotion only when it has finished.
+  c:program("promote", function(node)
+    promoted_ms[node.id] = c:now_ms()
+    t.le(#list_promoted(), 1, "promoted hosts")
+    return { run_ms = 200 }
+  end)
+  c:program("demote", function(node)
+    c:run_for(math.random(300, 4000))
+    promoted_ms[node.id] = nil
+  end)
+  deploy(c, "primary")
+  c:inject { fault = "redeploy", delay_ms = 500 } -- Lets faults also hit a demotion and a promotion.
+  c:explore { for_ms = 6000, runs = RUNS }
+  c:run_for(40000)
+  t.eq(#list_promoted(), 1, "promoted hosts")
+end, OPTIONS)
+
+t.it("sweep.lua deletes the keys", function()
+  local c <close> = t.cluster {}
+  deploy(c, "sweep")
+  explore_commands(c, { { "set", { key = "trash/a", value = 1 } }, { "set", { key = "trash/a", value = 2 } },
+    { "set", { key = "trash/b", value = 3 } } })
+  wait_for(c, "no key is left", function()
+    local page = c:query("kv", "list", { prefix = "trash/" })
+    return page and #page.items == 0
+  end)
+end, OPTIONS)
+
+t.it("compact.lua runs on the hosts in turn", function()
+  local c <close> = t.cluster {}
+  c:program("compact", { run_ms = 1000 })
+  deploy(c, "compact")
+  c:run_for(58000)
+  c:explore { for_ms = 6000, runs = RUNS }
+  wait_for(c, "three runs succeed", function() return count_successes(c, "compact") >= 3 end)
+  c:check_no_overlap { program = "compact" }
+end, OPTIONS)
+
+t.it("follow.lua tells every host which node leads", function()
+  local c <close>, followed = t.cluster {}, {}
+  c:program("follow", function(node, argv) followed[node.id] = argv[2] end)
+  deploy(c, "follow")
+  c:inject { fault = "transfer", delay_ms = 500 }
+  c:explore { for_ms = 3000, runs = RUNS }
+  wait_for(c, "every host follows the leader", function()
+    local leader = tostring(c:leader())
+    return followed[1] == leader and followed[2] == leader and followed[3] == leader
+  end)
+end, OPTIONS)
+
+t.it("audit.lua records every command on every host", function()
+  local c <close> = t.cluster {}
+  deploy(c, "audit")
+  explore_commands(c, { { "set", { key = "a", value = 1 } }, { "set", { key = "b", value = "\xff" } },
+    { "txn", { ops = { { op = "set", key = "c", value = 3 } } } }, { "delete", { key = "a" } } })
+  for _, node in ipairs(c:nodes()) do
+    wait_for(c, "the audit file is complete", function()
+      local commands, last = {}, 0
+      for index, command, args in (read_file(node, "audit.log") or ""):gmatch "(%d+) (%S+) ([^\n]+)\n" do
+        if tonumber(index) > last and not args:find '"mk%.' then -- A drain also writes keys.
+          commands[#commands + 1], last = command, tonumber(index)
+        end
+      end
+      return table.concat(commands, " ") == "set set txn delete"
+    end)
+  end
+end, OPTIONS)
+
+t.it("banner.lua writes the last value on every host", function()
+  local c <close> = t.cluster {}
+  deploy(c, "banner")
+  explore_commands(c, { { "set", { key = "banner", value = "old" } }, { "delete", { key = "banner" } },
+    { "set", { key = "banner", value = "new" } }, { "set", { key = "banners", value = "other" } } })
+  for _, node in ipairs(c:nodes()) do
+    wait_for(c, "the file has the value", function() return read_file(node, "banner") == "new" end)
+  end
+end, OPTIONS)
+
+t.it("ship.lua ships each order once", function()
+  local c <close>, seen, shipped = t.cluster {}, {}, {}
+  c:http_server("http://shop.example/", function(_, request)
+    local key = request.headers["idempotency-key"]
+    if not seen[key] then seen[key], shipped[#shipped + 1] = true, request.body end
+  end)
+  deploy(c, "ship")
+  c:run_for(1000)
+  explore_commands(c, { { "set", { key = "orders/1", value = 1 } }, { "delete", { key = "orders/1" } },
+    { "set", { key = "orders/2", value = 2 } } })
+  wait_for(c, "both orders are shipped", function() return #shipped >= 2 end)
+  c:run_for(10000)
+  t.eq(shipped, { "orders/1", "orders/2" })
+end, OPTIONS)
