@@ -76,7 +76,7 @@ build_packages="gcc cmake ninja-build pkgconf|pkg-config protobuf-c-compiler $li
 test_packages="curl git iproute2 libcmocka-dev procps python3 python3-pynvim openssl tzdata"
 interop_packages="etcd-client etcd-server haproxy patroni postgresql python3-etcd python3-etcd3gw
     chromium nftables nginx promtool|prometheus python3-yaml golang-etcd-server-dev golang-go python3-etcd3
-    curl knot redis-server lua-nginx-redis lua-redis lua-penlight lua-luassert"
+    curl knot redis-server lua-nginx-redis lua-redis lua-penlight lua-luassert mkdocs python3-pygments"
 clang_packages="clang libclang-rt-dev" # includes the sanitizer and libFuzzer runtimes
 lint_packages="$clang_packages clang-format clang-tidy lua-check shellcheck git"
 arm64_packages="gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user"
@@ -334,7 +334,7 @@ do_fuzz() {
 }
 
 do_docs() {
-    install_packages python3 mkdocs
+    install_packages python3 mkdocs python3-pygments
     tests/lint/manual.py --build build/manual
     log "Open build/manual/index.html. Searching requires a web server:"
     log "    python3 -m http.server --bind 127.0.0.1 --directory build/manual"

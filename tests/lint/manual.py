@@ -16,6 +16,9 @@ ROOT = pathlib.Path(__file__).resolve().parents[2]
 INDEX = "MANUAL.md"
 USER_PAGES = re.compile(r"conf/guide/|scripts/\w+\.md|lua/reference/")
 LINK = re.compile(r"\]\((?!\w+:)([^)\s]+)\)")
+FUNCTION = re.compile(r"(?m)^- \*\*`(?P<call>(?P<name>[\w.:]+)\(.*?)`\*\*(?P<results>.*)<br>\n(?P<description>(?:  .*\n)*)")
+# Debian 12 ships MkDocs' themes with missing files, and they load their highlighter from the network.
+THEME = ROOT / "tests/lint/manual_theme"
 
 
 def read_prose(page):
@@ -79,11 +82,20 @@ def indent_list_contents(text):
     return "".join(lines)
 
 
-def provide_jquery(site):
-    """Debian 12's theme installs jQuery under another name than its pages use. The menu needs it to expand."""
-    for name in re.findall(r'src="(js/jquery[^"]*)"', (site / "index.html").read_text()):
-        if not (site / name).exists():
-            shutil.copy(next(site.glob("js/jquery*.js")), site / name)
+def make_function_headings(text):
+    """Turns each function of the reference into a heading, which gives it an anchor and a search result."""
+    def convert(entry):
+        description = re.sub(r"(?m)^  ", "", entry["description"])
+        attributes = f"#{entry['name']} .function data-toc-label={entry['name']}"
+        return f"\n#### `{entry['call']}`{entry['results']} {{{attributes}}}\n\n{description}\n"
+    return FUNCTION.sub(convert, text)
+
+
+def convert_page(page):
+    def unlink_directory(link):  # The site has no listings of directories.
+        return link[1] if (ROOT / page).parent.joinpath(link[2]).is_dir() else link[0]
+    text = re.sub(r"\[([^][]+)\]\(([\w./-]+)\)", unlink_directory, (ROOT / page).read_text())
+    return indent_list_contents(make_function_headings(text))
 
 
 def build(pages, site):
@@ -92,18 +104,16 @@ def build(pages, site):
         for path in {*pages, *(target for page in pages for target, _ in list_links(page))}:
             (source / path).parent.mkdir(parents=True, exist_ok=True)
             if path in pages:
-                (source / path).write_text(indent_list_contents((ROOT / path).read_text()))
+                (source / path).write_text(convert_page(path))
             elif (ROOT / path).is_file():
                 shutil.copy(ROOT / path, source / path)
-        (source / "tables.css").write_text(".rst-content table.docutils td { white-space: normal; }\n")
-        # JSON is a subset of YAML. The theme would load its syntax highlighter from the network.
-        config = pathlib.Path(directory, "mkdocs.yml")
+        config = pathlib.Path(directory, "mkdocs.yml")  # JSON is a subset of YAML.
         config.write_text(json.dumps({
             "site_name": "moonkeeper", "docs_dir": str(source), "site_dir": os.path.abspath(site), "nav": make_navigation(),
-            "use_directory_urls": False, "extra_css": ["tables.css"],
-            "theme": {"name": "readthedocs", "highlightjs": False}}))
-        status = subprocess.run(["mkdocs", "build", "--quiet", "--strict", "--config-file", config]).returncode
-    return status or provide_jquery(pathlib.Path(site))
+            "use_directory_urls": False,
+            "theme": {"name": None, "custom_dir": str(THEME), "static_templates": ["search.html"], "search_index_only": True},
+            "markdown_extensions": ["attr_list", {"toc": {"permalink": "#"}}, {"codehilite": {"guess_lang": False}}]}))
+        return subprocess.run(["mkdocs", "build", "--quiet", "--strict", "--config-file", config]).returncode
 
 
 def main():
