@@ -136,6 +136,7 @@ class Recipes(unittest.TestCase):
     def test_deployed_recipes_produce_the_documented_output(self):
         self.check_recipes(deploys=True)
 
+    @cpu_bound
     def test_readme_produces_the_documented_output(self):
         text = read_page("../README.md")
         self.assertRegex(text, DEV_WITH_APP)

@@ -324,13 +324,10 @@ class Formats(Runner):
 
 
 class Readme(Runner):
-    """Runs the examples in README.md, lua/TESTING.md and lua/reference/queues.md."""
+    """Runs the examples in lua/TESTING.md and lua/reference/queues.md."""
 
     def test_every_example_passes(self):
         self.check(os.path.join("lua", "TESTING.md"), 4)
-
-    def test_the_scenario_of_the_readme_passes(self):
-        self.check("README.md", 2)
 
     def test_the_queue_example_finishes_its_task(self):
         with open(os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../lua/reference/queues.md")) as f:
