@@ -172,6 +172,7 @@ install(TARGETS moonkeeper)
 install(TARGETS supervisor DESTINATION libexec/moonkeeper)
 # Editor annotations of the public API.
 install(DIRECTORY lua/moonkeeper/meta/ DESTINATION ${CMAKE_INSTALL_DATADIR}/moonkeeper/meta PATTERN core.lua EXCLUDE)
+install(FILES lua/moonkeeper.luacheckrc DESTINATION ${CMAKE_INSTALL_DATADIR}/moonkeeper)
 install(FILES conf/node.lua DESTINATION ${CMAKE_INSTALL_DOCDIR}/conf)
 file(GLOB manual_pages CONFIGURE_DEPENDS RELATIVE ${CMAKE_SOURCE_DIR}
      *.md lua/*.md lua/*.png lua/reference/*.md scripts/*.md conf/*.md conf/*.png conf/guide/*.md conf/patroni/*)

@@ -3,6 +3,9 @@ add_test(NAME lint/reference COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/referen
 add_test(NAME lint/summary COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/summary.py)
 add_test(NAME lint/node_layers COMMAND_EXPAND_LISTS
          COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/node_layers.py $<TARGET_OBJECTS:mk_node>)
+if(NOT CMAKE_CROSSCOMPILING)
+    add_test(NAME lint/installation COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/installation.sh ${CMAKE_BINARY_DIR})
+endif()
 if(CMAKE_BUILD_TYPE STREQUAL "Release" AND NOT MK_SANITIZE AND NOT CMAKE_INTERPROCEDURAL_OPTIMIZATION)
     add_test(NAME lint/hardening
              COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/hardening.sh $<TARGET_FILE:moonkeeper> $<TARGET_FILE:mk_base>)

@@ -100,8 +100,8 @@ int cmd_lint(struct cli *cli, int argc, char **argv)
             "Misspelled functions, methods, events and options are also found in code that does\n"
             "not run, such as hooks.\n\n"
             "Exit code: 0 success, 1 script error, 2 invalid setting or usage.\n\n"
-            "To find misspelled variables:\n"
-            "luacheck --config lua/moonkeeper.luacheckrc FILE.lua",
+            "To find misspelled variables (in the source tree, the file is in lua/):\n"
+            "luacheck --config /usr/share/moonkeeper/moonkeeper.luacheckrc FILE.lua",
         .flags = flags,
         .flags_count = sizeof flags / sizeof flags[0],
         .arguments_max = FILES_MAX,
