@@ -44,11 +44,11 @@ end
 
 -- The directory explore/ searches for faults in the bundled scripts themselves.
 t.describe("the settings", function()
-  for script, list in pairs { worker = "workers", leader = "programs" } do
+  for script, file in pairs { worker = "workers", leader = "programs" } do
     t.it("of bundled:" .. script .. " run one program", function()
       local c <close> = t.cluster {}
       c:program("sleep", { run_ms = math.huge })
-      deploy(c, script, { [list] = require("workers").workers })
+      deploy(c, script, require(file))
       c:run_for(5000)
       t.eq(#c:programs "sleep", 1)
     end)
