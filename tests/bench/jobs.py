@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
 # Packages: redis-server nodejs|npm
-"""Measures the bundled tasks and cron scripts at scale, and prints the table in README.md.
+"""Measures the bundled tasks and cron scripts at scale, and prints a table of the results.
 
 Each case uses three nodes with the default limits. A case first fills a paused queue, and then starts
 the clock by resuming it. BullMQ is installed from npm next to the binary.
