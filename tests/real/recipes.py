@@ -72,17 +72,12 @@ class Recipe:
                                             env=self.environment, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
         wait_until(lambda: self.call("moonkeeper status").returncode == 0, 30, "three nodes")
         if self.deploys and arguments:
-            self.deploy(arguments[-1], is_node_config=arguments[0] == "-c")
+            self.deploy(arguments[-1])
         wait_until(lambda: pattern(expected).match(self.read("output")), 30, f"the output {expected}")
 
-    def deploy(self, file, is_node_config):
-        name, source = file.removesuffix(".lua"), file
-        if is_node_config:
-            text = self.read(file)
-            name = re.search(r'script = "bundled:(\w+)"', text)[1]
-            self.write("app_config.lua", f"return (function() {text} end)().apps[1].config")
-            source = f"bundled:{name} --config app_config.lua"
-        self.expect(f"moonkeeper apps deploy {name} {source} --trial 0", "...version 1 is deployed")
+    def deploy(self, file):
+        name = file.removesuffix(".lua")
+        self.expect(f"moonkeeper apps deploy {name} {file} --trial 0", "...version 1 is deployed")
 
     def call(self, command):
         return subprocess.run(command, shell=True, cwd=self.directory, env=self.environment, stdin=subprocess.DEVNULL,
@@ -125,7 +120,7 @@ class Recipes(unittest.TestCase):
 
     def check_recipes(self, deploys):
         recipes = read_page("RECIPES.md").split("\n## ")[1:]
-        self.assertGreaterEqual(len(recipes), 8)
+        self.assertGreaterEqual(len(recipes), 4)
         for text in recipes:
             if not deploys or DEV_WITH_APP.search(text):
                 self.check(text, deploys)

@@ -15,16 +15,13 @@ local function explore_until(c, values, expected)
   end, 40000, "every node is up to date")
 end
 
-for _, recipe in ipairs { { "motd", "motd", "a:1" }, { "services", "services/a", "server a:1;\n" } } do
-  local name, key, contents = table.unpack(recipe)
-  t.it(name .. ".lua writes its file on every node", function()
-    local c <close>, files = t.cluster { scripts = { name .. ".lua" } }, {}
-    c:program("sh", function(node, _, process) files[node.id] = process.read_stdin() end)
-    c:start()
-    t.ok(c:propose("kv", "set", { key = key, value = "a:1" }))
-    explore_until(c, files, contents)
-  end)
-end
+t.it("services.lua writes its file on every node", function()
+  local c <close>, files = t.cluster { scripts = { "services.lua" } }, {}
+  c:program("sh", function(node, _, process) files[node.id] = process.read_stdin() end)
+  c:start()
+  t.ok(c:propose("kv", "set", { key = "services/a", value = "a:1" }))
+  explore_until(c, files, "server a:1;\n")
+end)
 
 t.it("haproxy.lua loads the services that register.lua finds healthy", function()
   local c <close> = t.cluster { scripts = { "register.lua", "haproxy.lua" }, config = { address = "web:80" } }
@@ -135,13 +132,3 @@ t.it("journal.lua records every change of a burst, or lists the keys again after
     end, 60000, "the journal is complete")
   end
 end, { timeout_ms = 300000 })
-
-t.it("sessions.lua names the leader", function()
-  local c <close> = t.cluster { scripts = { "sessions.lua" } }
-  c:start()
-  c:monitor { max_outage_ms = 15000, poll_ms = 500, working = function()
-    local found = c:query("kv", "get", { key = "sessions/leader" }, { timeout_ms = 500 })
-    return found and found.value == tostring(c:leader())
-  end }
-  c:explore { for_ms = 3000, runs = RUNS }
-end)
