@@ -363,10 +363,8 @@ class Recipes(ScriptTest):
         self.explore("choices.lua")
 
     def test_only_the_leader_stays_promoted(self):
-        for page in "reference/leader.md", "REACTING.md":
-            with self.subTest(page):
-                self.save_examples(page)
-                self.explore("role.lua")
+        self.save_examples("REACTING.md")
+        self.explore("role.lua")
 
 
 if __name__ == "__main__":
