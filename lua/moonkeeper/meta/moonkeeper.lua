@@ -1148,7 +1148,7 @@ function Udp:is_connected() end
 ---@return true
 function Udp:close() end
 
--- Membership and messaging ------------------------------------------------------------------------
+-- Members and calls -------------------------------------------------------------------------------
 
 ---@class mk.cluster
 mk.cluster = {}
