@@ -219,6 +219,18 @@ t.describe("inject", function()
     t.ne(c:wait_leader().id, 2)
   end)
 
+  t.it("completes a redeployment after a long loss of the quorum [slow]", function()
+    local c <close> = t.cluster {}
+    c:start()
+    t.ok(c:deploy("app", "tests/scenarios/scripts/duty.lua", { trial_ms = 5000 }))
+    local fault = c:inject { fault = "redeploy" }
+    c:run_for(1000)
+    for id = 1, 2 do c:crash(id) end
+    c:run_for(150000)
+    for id = 1, 2 do c:restart(id) end
+    fault:wait()
+  end, { timeout_ms = 300000 })
+
   t.it("redeploys local and deployed apps", function()
     local c <close> = start()
     c:run_for(500)

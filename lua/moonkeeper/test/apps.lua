@@ -59,6 +59,21 @@ local function build_args(name, deployment)
   return bundle.deploy_args(name, deployment.origin, encoded, deployment.trial_ms)
 end
 
+local function find_leader(c) return c.members[core.request("cluster_leader", c.number, nil, true)] end
+
+-- Like c:run_until, but the time limit starts again after each period without a leader. A fault can take the
+-- quorum away for longer than a rollout may take.
+local function run_until_with_quorum(c, condition, timeout_ms, message)
+  local value
+  repeat
+    while not find_leader(c) do core.sleep(POLL_MS) end
+    c:run_until(function()
+      value = condition()
+      return value or not find_leader(c)
+    end, timeout_ms, message)
+  until value
+end
+
 function apps.wait_rollout(c, name, timeout_ms)
   local latest = c:run_until(function()
     local app = c:query(MACHINE, "history", { name = name })
@@ -74,8 +89,8 @@ local function commit(c, args)
   local source = core.request("cluster_prepare_deploy", c.number)
   local opts = { idempotency_key = ("deploy %s %s"):format(args.name, core.now_ms()) }
   local result, err
-  c:run_until(function()
-    local leader = c.members[core.request("cluster_leader", c.number, nil, true)]
+  run_until_with_quorum(c, function()
+    local leader = find_leader(c)
     if not leader then return false end
     result, err = core.request("node_call", c.number, leader.id, "load", { source })
     if result then result, err = c:propose(MACHINE, "deploy", args, opts) end
@@ -142,7 +157,7 @@ local function deploy_again(c, change)
       deployment.is_busy = true
       change(deployment.bundle, name)
       commit(c, build_args(name, deployment))
-      c:run_until(function()
+      run_until_with_quorum(c, function()
         core.sleep(POLL_MS)
         local list = c:query(MACHINE, "list")
         return list and not (list[name] and list[name].rollout)

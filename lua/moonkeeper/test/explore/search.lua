@@ -147,7 +147,7 @@ function Search:count_coverage(run)
   for _, interval in ipairs(run.intervals) do
     for _, site in ipairs(interval.sites or {}) do
       local line = site.role == "script" and describe_line(site.filter)
-      if line and not self.is_line_seen[line] then
+      if line and not line:find "^moonkeeper/" and not self.is_line_seen[line] then
         self.is_line_seen[line] = true
         table.insert(self.lines, line)
       end
