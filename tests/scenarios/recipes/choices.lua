@@ -112,11 +112,13 @@ t.it("primary.lua never has two hosts promoted, and ends with one", function()
     c:run_for(math.random(300, 4000))
     promoted_ms[node.id] = nil
   end)
+  c:program("is-ready", { run_ms = 10 })
   deploy(c, "primary")
   c:inject { fault = "redeploy", delay_ms = 500 } -- Lets faults also hit a demotion and a promotion.
   c:explore { for_ms = 6000, runs = RUNS }
   c:run_for(40000)
   t.eq(#list_promoted(), 1, "promoted hosts")
+  t.eq(t.ok(c:query("kv", "get", { key = "db/primary" })).value, "n" .. list_promoted()[1])
 end, OPTIONS)
 
 t.it("sweep.lua deletes the keys", function()
@@ -166,6 +168,28 @@ t.it("audit.lua records every command on every host", function()
         end
       end
       return table.concat(commands, " ") == "set set txn delete"
+    end)
+  end
+end, OPTIONS)
+
+t.it("changes.lua records every changed key on every host", function()
+  local c <close> = t.cluster {}
+  deploy(c, "changes")
+  c:run_for(1000)
+  local lease = t.ok(c:propose("kv", "lease_grant", { ttl_ms = 2000 })).id
+  t.ok(c:propose("kv", "set", { key = "config/leased", value = 1, lease = lease }))
+  explore_commands(c, { { "set", { key = "config/a", value = "\xff" } },
+    { "txn", { ops = { { op = "set", key = "config/b/1", value = 1 },
+      { op = "set", key = "config/b/2", value = 2 } } } },
+    { "delete_range", { prefix = "config/b/" } } })
+  for _, node in ipairs(c:nodes()) do
+    wait_for(c, "the file is complete", function()
+      local text = read_file(node, "changes.log") or ""
+      for _, change in ipairs { "set config/a", "set config/b/1", "set config/b/2", "delete config/b/1",
+        "delete config/b/2", "set config/leased", "delete config/leased" } do
+        if not text:find(" " .. change .. "\n", 1, true) then return false end
+      end
+      return true
     end)
   end
 end, OPTIONS)
