@@ -199,6 +199,7 @@ function checks.fields(prefix, values, schema, errors)
         prefix, key, names.suggest(hint, known))
     elseif schema[key].removed then
       errors[#errors + 1] = ("config: %s%s has been removed; %s"):format(prefix, key, schema[key].removed)
+      table.insert(errors.removed, errors[#errors])
     end
   end
   for _, key in ipairs(known) do
@@ -328,11 +329,16 @@ end
 -- Validates the settings and fills in defaults. Returns nil on success, or an error message with one line per
 -- invalid setting.
 local function validate(values, schema)
-  local errors = {}
+  local errors = { removed = {} }
   checks.fields("", values, schema, errors)
+  -- The other errors can quote a secret, and would have the whole message withheld.
+  local is_harmless = errors.removed[1] and core.has_secrets()
+  if is_harmless then errors = errors.removed end
   local omitted = #errors - ERRORS_MAX
   if omitted > 0 then errors[ERRORS_MAX + 1] = ("config: and %d more"):format(omitted) end
-  return errors[1] and table.concat(errors, "\n", 1, math.min(#errors, ERRORS_MAX + 1))
+  local message = errors[1] and table.concat(errors, "\n", 1, math.min(#errors, ERRORS_MAX + 1))
+  if is_harmless then core.mark_error_harmless(message) end
+  return message
 end
 
 config.validate = validate

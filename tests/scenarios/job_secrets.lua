@@ -169,6 +169,18 @@ for _, script in ipairs { "backup", "notify" } do
   end, { seeds = 1, timeout_ms = 200000 })
 end
 
+t.it("the error for a removed setting is not withheld [slow]", function()
+  local c <close> = t.cluster { n = 1 }
+  c:allow_errors()
+  c:start()
+  c:wait_leader()
+  write_secret(c, 1)
+  local kind = { argv = { "a", { from_file = "/secret" } }, movable = true, retries = "other errors" }
+  local _, err = c:deploy("tasks", "bundled:tasks", { config = { kinds = { a = kind } } })
+  t.match(err.message, "kinds.a.movable has been removed; delete it")
+  t.ok(not err.message:find "retries", "an error that could quote a secret is still withheld")
+end)
+
 t.it("bundled scripts refuse a reference whose value they would replicate [slow]", function()
   local c <close> = t.cluster { n = 1 }
   c:allow_errors "error text withheld"

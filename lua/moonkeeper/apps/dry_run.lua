@@ -17,6 +17,7 @@ local OUTPUT_BYTES_MAX, OBSTACLES_MAX = 16 << 20, 100
 local function withhold(app, text)
   core.log("warn", "a dry run has failed", { name = app, err = text })
   local harmless = text:match "config: unknown key [^\n]*"
+    or text:match "config: [%w_.%[%]-]+ has been removed; [^\n]*"
     or text:match "config: [^\n]* cannot be a reference, because[^\n]*"
   if harmless then return references.conceal_within(SECRETS_OWNER, harmless) end
   local location = text:match "^config: [%w_.%[%]]+" or text:match "^[%w_./-]+%.lua:%d+" or "the app"
