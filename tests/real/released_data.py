@@ -170,7 +170,7 @@ class DataTest(unittest.TestCase):
         if host.name == "n1":  # The token lists the keys of the original hosts.
             del as_user["MOONKEEPER_ENDPOINTS"]
             self.assertEqual(checked(moonkeeper("kv", "get", "keys/2", "-o", "simple", env=as_user)), "2")
-        self.wait_for(host, "status", lambda status: "undrain n3" in json.dumps(status["operator_states"]), True)
+        wait_until(lambda: "undrain n3" in host.moonkeeper("status", "-o", "json").stdout, TIMEOUT, "the drain")
         cli("undrain", "n3")
 
         self.wait_for(host, "cron list", lambda jobs: [(job["name"], "paused_by" in job) for job in jobs],
@@ -184,6 +184,7 @@ class DataTest(unittest.TestCase):
         self.wait_for(host, "tasks list", tasks, [("held", "done")] * 2 + [("work", "done")] * 3)
 
         cli("kv", "put", "open", "1")
+        self.deploy_waiting_app(host)
         self.wait_for(host, "kv list shipped/", lambda page: [item["key"] for item in page["items"]],
                       ["shipped/orders/1", "shipped/orders/2"])
 
@@ -191,6 +192,25 @@ class DataTest(unittest.TestCase):
         cli("workers", "start", "stopped")
         wait_until(lambda: len(started_workers(self.hosts)) == 2, TIMEOUT, "the stopped worker")
         wait_until(lambda: host.moonkeeper("status").returncode == 0, TIMEOUT, "a healthy cluster")
+
+    def deploy_waiting_app(self, host):
+        """Checks that the user's app has not run, and deploys its stored source again."""
+        status = host.moonkeeper("status")
+        self.assertEqual(status.returncode, 1)
+        self.assertIn("moonkeeper apps deploy shop SOURCE", " ".join(status.stdout.split()))
+        self.assertEqual({app["state"] for app in read(host, "apps", "list") if app["app"] == "shop"}, {"outdated"})
+        self.assertNotEqual(host.moonkeeper("apps", "restart", "shop").returncode, 0)
+        checked(host.moonkeeper("reload"))
+        self.assertEqual(read(host, "kv", "list", "shipped/")["items"], [])
+
+        (self.directory / "shop").mkdir()
+        for path, text in read(host, "apps", "show", "shop")["files"].items():
+            (self.directory / path).write_text(text)
+        deploy = "apps", "deploy", "shop", str(self.directory / "shop/shop.lua"), "--trial", "0"
+        self.assertEqual(read(host, *deploy, "--dry-run")["effect"], "start")
+        self.assertEqual([read(host, *deploy)["changed"] for _ in range(2)], [True, False])
+        result = host.moonkeeper("apps", "rollback", "shop")
+        self.assertIn("deployed under release 0.4", result.stderr)
 
     def assert_cluster_starts(self):
         self.hosts.binary = BINARY

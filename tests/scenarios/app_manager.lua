@@ -7,6 +7,10 @@ t.requires "sim"
 
 local RETRY_MS = 250
 
+local function encode_bundle(config)
+  return mk.msgpack.encode { api = 1, path = "app/init.lua", files = {}, config = config }
+end
+
 -- Returns the state of a fake node. `calls` lists the manager's actions, and `replies` has a value or a
 -- function for each request.
 local function new_node()
@@ -16,7 +20,7 @@ local function new_node()
     status = { leader_ready = true, term = 1, leader_id = "n1", peers = {} },
     apps = {}, configured = {}, members = {}, problems = {}, files = {}, calls = {}, specs = {},
     load_results = {}, is_leader = true,
-    replies = { get = {}, bundle = mk.msgpack.encode { path = "app/init.lua", files = {}, config = {} } },
+    replies = { get = {}, bundle = encode_bundle {} },
   }
 end
 
@@ -203,9 +207,25 @@ t.describe("an accepted version", function()
     expect_calls(node, "load 1", "load 2")
   end)
 
+  t.it("is not retried if it is from release 0.4 and has invalid settings", function()
+    local node, instance = new_instance()
+    node.load_result = { false, "config: x has been removed", "none" }
+    local accepted = { version = 1, id = 1, state = "accepted", origin = "bundled:x" }
+    for bundle, calls in pairs { [{ api = 1 }] = { "load 1", "load 1" }, [{}] = { "load 1" } } do
+      bundle.path, bundle.files, bundle.config = "bundled:x", {}, {}
+      node.replies.bundle, instance = mk.msgpack.encode(bundle), instance.new "app"
+      for _ = 1, 2 do
+        instance:converge(accepted)
+        mk.task.sleep(1000)
+      end
+      expect_calls(node, table.unpack(calls))
+      t.eq(node.specs[#node.specs].index, bundle.api and 1, "its commit hooks must not replay the old log")
+    end
+  end)
+
   t.it("is reported if its configuration refers to a missing variable", function()
     local node, instance = new_instance()
-    node.replies.bundle = mk.msgpack.encode { config = { key = { from_env = "MK_UNSET" } } }
+    node.replies.bundle = encode_bundle { key = { from_env = "MK_UNSET" } }
     instance:converge(version(1))
     t.match(node.problems.app_not_deployed, "config.key: the environment variable MK_UNSET does not exist")
   end)
@@ -346,7 +366,7 @@ t.describe("a local app", function()
     t.eq(step(), 6000, "a restart starts the period again")
     node.apps.app.main_ended = true
     t.eq(step(), nil)
-    t.eq(mk.msgpack.decode(node.files["saved/app"]).content, 1)
+    t.eq(mk.msgpack.decode(node.files["saved/app"]), { api = 1, path = "good.lua", files = {}, content = 1 })
     node.files = {}
     step()
     t.eq({ node.files, node.logged }, { {} })
@@ -369,10 +389,17 @@ t.describe("a local app", function()
     end)
   end
 
+  t.it("does not run from a copy that release 0.4 has saved", function()
+    local node, step = new_local_app { state = "failed", content = 1, failure = "broken" }
+    node.files["saved/app"] = mk.msgpack.encode { path = "good.lua", content = 2, files = {} }
+    step()
+    expect_calls(node)
+  end)
+
   t.it("runs from its saved copy between retries, unless the copy is the same", function()
     for content, calls in ipairs { {}, { "load fallback" } } do
       local node, step = new_local_app { state = "failed", content = 1, failure = "broken" }
-      node.files["saved/app"] = mk.msgpack.encode { content = content, files = {} }
+      node.files["saved/app"] = mk.msgpack.encode { api = 1, path = "good.lua", content = content, files = {} }
       t.eq({ step(), step() }, { 1000, 1000 })
       expect_calls(node, table.unpack(calls))
       t.eq(node.problems.app_fallback ~= nil, content == 2)

@@ -21,7 +21,7 @@ local function running(number, kind)
 end
 
 local function bundle(config, files)
-  return mk.msgpack.encode { path = "app/init.lua", config = config, files = files or {} }
+  return mk.msgpack.encode { api = 1, path = "app/init.lua", config = config, files = files or {} }
 end
 
 -- Returns a session in which all nodes run this version of the app, or none.
@@ -373,17 +373,42 @@ end)
 t.it("apps rollback does not wait for a version that has been replaced", function()
   local cli = new_cli(2)
   cli.replies["mk.apps rollback"] = { version = 1 }
-  cli.replies["mk.apps history"] = { current = version(2, "accepted") }
+  cli.replies["mk.apps history"] = { current = version(2, "accepted"), versions = {} }
   cli:run "apps rollback app 1"
   t.eq(cli.sleeps, 0)
   t.match(table.concat(cli.out.parts), "conflict.*has already been replaced")
+end)
+
+t.it("apps rollback refuses a version that would wait for a new deployment", function()
+  local cli = new_cli(2)
+  local old, new = version(1, "accepted"), version(2, "accepted", { previous = 1 })
+  cli.replies["mk.apps rollback"] = failure("rejected", "proposed")
+  local function expect(outcome, history, path, operand)
+    history.versions, cli.replies["mk.apps history"] = { old, new }, history
+    cli.replies["mk.apps bundle"] = function(_, _, args)
+      return args.id == old.id and mk.msgpack.encode { path = path, files = {}, config = {} } or bundle {}
+    end
+    local first = #cli.out.parts + 1
+    cli:run("apps rollback app " .. (operand or ""))
+    t.match(table.concat(cli.out.parts, "", first), outcome)
+  end
+  local refused = "to version 1: it was deployed under release 0.4"
+  expect(refused, { current = new }, "app/init.lua")
+  expect(refused, { current = new, rollout = {} }, "app/init.lua", "1")
+  expect(refused, {}, "app/init.lua") -- The app has been removed.
+  expect("proposed", {}, "app/init.lua", "2")
+  expect("proposed", { current = new, rollout = {} }, "app/init.lua")
+  cli.replies.app_check = {}
+  expect("proposed", { current = new }, "bundled:worker")
+  cli.replies.app_check = { error = "sticky has been removed" }
+  expect(refused .. ".*sticky", { current = new }, "bundled:worker")
 end)
 
 t.it("apps rollback and remove wait for the nodes", function()
   local cli = new_cli(1)
   cli.replies["mk.apps rollback"], cli.replies["mk.apps remove"] = { version = 1, canceled = 2 },
     { name = "app" }
-  cli.replies["mk.apps history"] = { current = version(1, "accepted") }
+  cli.replies["mk.apps history"] = { current = version(1, "accepted"), versions = {} }
   local switched = cli.replies["status n2"]
   cli.replies["status n2"] = sequence(status("n2", { apps = running(2) }), switched)
   cli.replies.status = sequence(failure "timeout", cli.replies.status)

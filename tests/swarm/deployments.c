@@ -61,7 +61,8 @@ static void write_deployment(struct swarm_deployments *d, struct buffer *params)
     char hash[17];
     snprintf(hash, sizeof hash, "%016" PRIx64, rng_next(&d->rng));
     struct buffer bundle = {0};
-    write_map(&bundle, 3);
+    write_map(&bundle, 4);
+    write_u64_field(&bundle, "api", 1);
     write_text_field(&bundle, "path", APP "/init.lua");
     write_text(&bundle, "files");
     write_map(&bundle, 1);

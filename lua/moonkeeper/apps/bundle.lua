@@ -1,7 +1,8 @@
--- Builds bundles for `moonkeeper apps deploy` and for scenario tests. A bundle is { path, files, config }.
--- `files` maps "APP/RELATIVE_PATH" to source text, and `path` is the key of the main script or
--- "bundled:NAME". On failure, all functions raise an error whose value is a string.
+-- Builds bundles for `moonkeeper apps deploy` and for scenario tests. A bundle is
+-- { api, path, files, config }. `files` maps "APP/RELATIVE_PATH" to source text, and `path` is the key of the
+-- main script or "bundled:NAME". On failure, all functions raise an error whose value is a string.
 local dependencies = require "moonkeeper.apps.dependencies"
+local outdated = require "moonkeeper.apps.outdated"
 
 local BYTES_MAX = 1536 * 1024 -- The mk.apps state machine enforces the same size limit.
 
@@ -38,7 +39,7 @@ end
 --- Reads an app from one of three sources: a script and its dependencies, a directory, or "bundled:NAME".
 ---@param fs bundle.FileSystem
 function bundle.collect(fs, name, origin, config)
-  if origin:find "^bundled:" then return { path = origin, files = {}, config = config } end
+  if origin:find "^bundled:" then return { api = outdated.API, path = origin, files = {}, config = config } end
   local paths = fs.list(origin)
   local main, found
   if paths then
@@ -48,7 +49,7 @@ function bundle.collect(fs, name, origin, config)
   end
   local files = {}
   for path, text in pairs(found) do files[name .. "/" .. path] = text end
-  return { path = name .. "/" .. main, files = files, config = config }
+  return { api = outdated.API, path = name .. "/" .. main, files = files, config = config }
 end
 
 -- Returns the 32-bit FNV-1a hash, which is displayed to identify an app version.

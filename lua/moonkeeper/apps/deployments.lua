@@ -69,7 +69,7 @@ end
 -- Returns the outcome of a reload for one app, or nil if this node does not have to run the app.
 local function await_reload(name, after, reloads, deadline_ms)
   while desired[name] and instances[name] and host.state().deployed_apps do
-    if not (desired[name].current or desired[name].rollout) then return nil end
+    if not (desired[name].current or desired[name].rollout) or instances[name].is_waiting then return nil end
     local outcome, err = instances[name]:find_reload_outcome(after, reloads)
     if not outcome and core.now_ms() >= deadline_ms then
       outcome, err = "failed", "the reload is still waiting for a rollout or for work to stop"

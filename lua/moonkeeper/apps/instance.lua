@@ -4,6 +4,7 @@ local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local load_problem = require "moonkeeper.apps.load_problem"
 local loop = require "moonkeeper.apps.loop"
+local outdated = require "moonkeeper.apps.outdated"
 local references = require "moonkeeper.apps.references"
 
 -- Fields:
@@ -14,6 +15,7 @@ local references = require "moonkeeper.apps.references"
 --   change     { reloads, outcome } for the latest reload that has had an effect
 --   failed     { reloads, error } for the latest attempt to load an accepted version, if it has failed
 --   has_tried  true after the first attempt to load an accepted version
+--   is_waiting true if the accepted version is outdated, so that retries are futile
 --   is_loading true while the host replaces the app, which includes the old version's grace periods
 --   restarts   the node's forced-reload count at the last successful load
 local Instance = {}
@@ -39,8 +41,7 @@ function Instance.describe_node()
   return { id = id, labels = (control_keys.read(item and item.value) or {}).labels }
 end
 
-local function build_spec(name, version, encoded, is_running)
-  local bundle = assert(core.msgpack.decode(encoded))
+local function build_spec(name, version, bundle, is_running)
   -- Once a version is accepted, a job without its secret must not keep the app's other jobs from starting.
   -- If they are running already, a failed reload leaves them and the previous values in place.
   local is_trial = version.state == "trial"
@@ -68,7 +69,8 @@ local function describe_change(old, new)
   return old.content ~= new.content and "reconfigured" or nil
 end
 
--- Makes one attempt to load a version. Returns the results of host.load().
+-- Makes one attempt to load a version. Returns the results of host.load(), in which the role can also be
+-- "outdated".
 function Instance:try_load(version, options)
   if host.app(self.name) and not self:app() then
     return false, "the node's configuration file defines an app with the same name"
@@ -77,14 +79,17 @@ function Instance:try_load(version, options)
   local encoded = not state.is_busy
     and core.request("query", "mk.apps", "bundle", { id = version.id }, { read = "local" })
   if not encoded then return false end
+  local bundle = core.msgpack.decode(encoded)
+  if type(bundle) ~= "table" or type(bundle.path) ~= "string" then return false, "its bundle is malformed" end
+  if outdated.has_source(bundle) then return false, outdated.REASON, "outdated" end
   local is_running = self.loaded_id == version.id and self:app() and self:app().state ~= "failed"
-  local ok, spec = pcall(build_spec, self.name, version, encoded, is_running)
+  local ok, spec = pcall(build_spec, self.name, version, bundle, is_running)
   if not ok then return false, tostring(spec) end
   spec.restart, spec.fresh = options.restart or self.restarts ~= state.restarts, options.fresh
-  -- New commit hooks start at the deployment, however late this node learns of it. A rollback or a restart
-  -- would take them far into the past.
+  -- New commit hooks start at the deployment, however late this node learns of it. A rollback, a restart
+  -- or the upgrade from release 0.4 would take them far into the past.
   local index = version.restored or version.id
-  spec.index = index > self.newest and index or nil
+  spec.index = bundle.api and index > self.newest and index or nil
   local old = self:app()
   local loaded, failure, role = self:replace(spec)
   local outcome = loaded and self.reloads ~= state.reloads and describe_change(old, self:app())
@@ -93,6 +98,7 @@ function Instance:try_load(version, options)
     self.loaded_id, self.reloads, self.restarts = version.id, state.reloads, state.restarts
     self.newest = math.max(self.newest, index)
   end
+  if failure and outdated.has_settings(bundle, failure) then role = "outdated" end
   return loaded, failure, role
 end
 
@@ -106,6 +112,7 @@ end
 ---@param version table Version record from the mk.apps state machine.
 ---@return boolean loaded
 ---@return string? failure Error and traceback. Nil if the attempt could not be made and should be repeated.
+---@return string? role As for try_load().
 function Instance:load(version)
   local app, outgoing_id = self:app(), self.loaded_id
   local is_rollback = app and outgoing_id and outgoing_id > version.id
@@ -121,10 +128,16 @@ function Instance:load(version)
     core.log("warn", "starting the new version without the state of the old one",
       { name = self.name, err = failure })
   else
-    return false, failure
+    return false, failure, role
   end
-  loaded, failure = self:try_load(version, { fresh = true })
-  return loaded, failure
+  return self:try_load(version, { fresh = true })
+end
+
+-- Reports that a version waits for a new deployment or, without arguments, that none does.
+function Instance:set_waiting(version, failure)
+  self.is_waiting = version ~= nil
+  if not version then return host.set_problem(outdated.CODE, self.name, nil) end
+  host.set_problem(outdated.CODE, self.name, outdated.describe(self.name, version, failure))
 end
 
 function Instance:set_failure(version, failure)
@@ -138,8 +151,11 @@ function Instance:converge(version)
   local state, app = host.state(), self:app()
   if not version or not state.deployed_apps then
     self:set_failure(nil)
+    self:set_waiting(nil)
     return self:unload()
   end
+  if self.is_waiting and self.wanted_id == version.id then return self:unload() end
+  self:set_waiting(nil)
   if self.wanted_id ~= version.id or self.retry_reloads ~= state.reloads then
     self.wanted_id, self.retry_reloads, self.retry = version.id, state.reloads, loop.backoff()
   end
@@ -149,9 +165,14 @@ function Instance:converge(version)
     return self:set_failure(nil)
   end
   if self.retry:remaining_ms() > 0 then return self.retry:remaining_ms() end
-  local loaded, failure = self:load(version)
+  local loaded, failure, role = self:load(version)
   if not loaded and not failure then return loop.RETRY_MS end
   self.has_tried = true
+  if role == "outdated" then
+    self:set_failure(nil)
+    self:set_waiting(version, failure)
+    return self:unload()
+  end
   self.failed = failure and { reloads = state.reloads, error = failure:gsub("\nstack traceback:.*", "") }
   self:set_failure(version, failure)
   return self.retry:postpone()
@@ -170,6 +191,7 @@ end
 --- accepted version without delay.
 function Instance:load_candidate(version)
   self.wanted_id = nil
+  self:set_waiting(nil)
   return self:load(version)
 end
 

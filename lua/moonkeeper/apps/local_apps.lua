@@ -3,6 +3,7 @@
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local loop = require "moonkeeper.apps.loop"
+local outdated = require "moonkeeper.apps.outdated"
 local restarts = require "moonkeeper.apps.restarts"
 
 -- An app whose main chunk is still running after this time is considered to have started successfully.
@@ -16,7 +17,8 @@ local records
 local function read_saved_copy(name)
   local data = core.fs.read(host.SAVED_APPS_DIR .. name)
   local ok, saved = pcall(core.msgpack.decode, data)
-  return ok and type(saved) == "table" and saved or nil
+  local is_valid = ok and type(saved) == "table" and type(saved.path) == "string"
+  return is_valid and not outdated.has_source(saved) and saved or nil
 end
 
 local function write_saved_copy(name, copy)
@@ -43,7 +45,7 @@ local function save(name, app, record)
   if delay_ms > 0 then return delay_ms end
   local copy = host.copy(name)
   if not copy or copy.content ~= app.content then return 0 end
-  record.saved = copy
+  copy.api, record.saved = outdated.API, copy
   local ok, err = pcall(write_saved_copy, name, copy)
   if not ok then core.log("warn", "cannot save a copy of the application", { name = name, err = err }) end
 end

@@ -17,7 +17,8 @@ const versionOf = (entry) => (entry.kind === "deployed" ? `v${entry.version}` : 
 
 function stateOn({ status }, name, cluster) {
   if (!status) return cluster.isStale ? "unknown" : "unreachable";
-  return findApp(status, name)?.state ?? "not loaded";
+  const isOutdated = status.problems.some(({ code, subject }) => code === "app_outdated" && subject === name);
+  return findApp(status, name)?.state ?? (isOutdated ? "outdated" : "not loaded");
 }
 
 // ---- all apps ------------------------------------------------------------------------------------

@@ -354,17 +354,20 @@ static int host_set_witness(lua_State *L)
     return 0;
 }
 
-/* set_problem(code, subject, cause | nil): reports or clears a health problem of the node */
+/* set_problem(code, subject, cause | nil, remedy?): reports or clears a health problem of the node */
 static int host_set_problem(lua_State *L)
 {
     const char *name = luaL_checkstring(L, 1), *subject = luaL_checkstring(L, 2);
-    const char *cause = luaL_optstring(L, 3, NULL);
+    const char *cause = luaL_optstring(L, 3, NULL), *remedy = luaL_optstring(L, 4, NULL);
     struct problems *reports = &thread_app(L)->reports;
     for (enum problem_code code = 0; code < PROBLEM_COUNT; code++) {
         if (strcmp(problem_kinds[code].code, name) == 0) {
             problems_remove(reports, code, subject);
             if (cause != NULL) {
-                problems_add(reports, code, subject, "%s", cause);
+                struct problem *problem = problems_add(reports, code, subject, "%s", cause);
+                if (remedy != NULL) {
+                    problem_set_remedy(problem, "%s", remedy);
+                }
             }
             return 0;
         }

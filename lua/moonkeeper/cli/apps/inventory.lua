@@ -2,6 +2,7 @@
 local cli = require "moonkeeper.cli"
 local load_problem = require "moonkeeper.apps.load_problem"
 local mk = require "moonkeeper"
+local outdated = require "moonkeeper.apps.outdated"
 local survey = require "moonkeeper.cli.survey"
 
 local POLL_MS, SWITCH_TIMEOUT_MS = 100, 60000
@@ -25,10 +26,20 @@ local function list_names(cluster, deployed)
     for _, app in ipairs(status.apps) do
       if app.kind ~= "eval" then deployed[app.app] = deployed[app.app] or app.kind == "deployed" end
     end
+    for _, problem in ipairs(status.problems) do
+      if problem.code == outdated.CODE then deployed[problem.subject] = true end
+    end
   end
   for name in pairs(deployed) do names[#names + 1] = name end
   table.sort(names)
   return names, deployed
+end
+
+local function is_outdated(status, name)
+  for _, problem in ipairs(status.problems) do
+    if problem.code == outdated.CODE and problem.subject == name then return true end
+  end
+  return false
 end
 
 -- Returns { app, node, state, kind, version, hash, source }. The last four fields are set if the app is
@@ -40,6 +51,9 @@ local function describe(node, name, is_deployed)
       app = name, node = node.id, state = app.state, kind = app.kind, hash = app.hash, source = app.path,
       version = app.kind == "deployed" and app.version or nil,
     }
+  end
+  if node.status and is_outdated(node.status, name) then
+    return { app = name, node = node.id, state = "outdated" }
   end
   local is_disabled = node.status and is_deployed and not node.status.deployed_apps
   local state = is_disabled and "disabled" or node.status and "missing" or "unreachable"
@@ -144,8 +158,10 @@ end
 
 -- Returns the reason why a node cannot run the given app version, or nil if no such reason is known.
 local function find_failure_reason(status, name, version)
-  for _, problem in ipairs(status.problems) do
-    if version and load_problem.matches(problem, name, version) then return problem.cause end
+  for _, problem in ipairs(version and status.problems or {}) do
+    if load_problem.matches(problem, name, version) or outdated.matches(problem, name, version) then
+      return problem.cause
+    end
   end
   return status.quarantine and "the node is quarantined" or status.stuck and "the node is stuck" or nil
 end

@@ -4,6 +4,7 @@ local differences = require "moonkeeper.cli.apps.differences"
 local inspect = require "moonkeeper.cli.apps.inspect"
 local machines = require "moonkeeper.cli.apps.machines"
 local mk = require "moonkeeper"
+local outdated = require "moonkeeper.apps.outdated"
 local references = require "moonkeeper.apps.references"
 
 local BUNDLE_BYTES_MAX = 240 << 10 -- A message between nodes is limited to 256 KiB.
@@ -71,9 +72,16 @@ function preview.require_nodes(deployment)
   if exit_code then cli.exit(exit_code) end
 end
 
+--- Returns the first error that a reachable node finds in a bundle, or nil.
+function preview.find_error(name, app)
+  for _, node in ipairs((check_on_nodes(name, app))) do
+    if node.error then return node.error end
+  end
+end
+
 -- A policy is empty for mk.config.on_change, and { setting, key, updates, placement } for reconcile.
 local function predict_effect(old, new, has_new_source, policy)
-  if not old.path then return "start" end
+  if not old.path or outdated.has_source(old) then return "start" end
   if has_new_source then return "restart" end
   if not differences.exist(old.config, new.config, {}) then return "keep" end
   if not policy then return "restart" end

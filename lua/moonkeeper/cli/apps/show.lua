@@ -3,6 +3,7 @@
 local cli = require "moonkeeper.cli"
 local differences = require "moonkeeper.cli.apps.differences"
 local mk = require "moonkeeper"
+local outdated = require "moonkeeper.apps.outdated"
 
 local function sorted_keys(map) return differences.list_keys(map, {}) end
 
@@ -43,6 +44,9 @@ return function(name, version, file)
   local app = cli.from_msgpack(cli.query("mk.apps", "bundle", { id = version.id }))
   if file then return print_numbered(app, name, file) end
   local config = app.config or {}
+  if outdated.has_source(app) then
+    cli.note(("%s: version %d cannot run, because %s"):format(name, version.version, outdated.REASON))
+  end
   if cli.output == "json" then
     return cli.print { name = name, version = version.version, state = version.state, hash = version.hash,
       main = app.path, files = app.files, config = config }

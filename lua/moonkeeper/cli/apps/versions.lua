@@ -2,6 +2,8 @@
 local cli = require "moonkeeper.cli"
 local inventory = require "moonkeeper.cli.apps.inventory"
 local machines = require "moonkeeper.cli.apps.machines"
+local outdated = require "moonkeeper.apps.outdated"
+local preview = require "moonkeeper.cli.apps.preview"
 local show = require "moonkeeper.cli.apps.show"
 
 -- If an app causes nodes to crash, the cluster is unavailable for several seconds at a time.
@@ -94,9 +96,37 @@ function versions.show(args, flags)
     "moonkeeper apps history " .. name)
 end
 
+-- Returns true if a rollback may select this version. The history does not show which version of a removed
+-- app was current.
+local function may_select(history, number, version)
+  if version.state ~= "accepted" then return false end
+  if number then return version.version == number end
+  if history.rollout then return false end
+  return not history.current or version.version == history.current.previous
+end
+
+-- The nodes would stop the running version, and then refuse to start this one.
+local function refuse_outdated(name, version)
+  local app = cli.from_msgpack(check(name, versions.request("query", "bundle", { id = version.id })))
+  if app.api then return end
+  local reason = outdated.REASON
+  if not outdated.has_source(app) then
+    local failure = preview.find_error(name, app)
+    if not failure then return end
+    reason = ("%s, and fails its check: %s"):format(reason, failure)
+  end
+  cli.fail("rejected", ('cannot roll back "%s" to version %d: %s'):format(name, version.version, reason),
+    ("naming a later version, or adapting and deploying what moonkeeper apps show %s %d prints")
+      :format(name, version.version))
+end
+
 function versions.rollback(args)
   local name, number = parse_operands(args)
-  local former = check(name, versions.request("query", "history", { name = name })).current
+  local history = check(name, versions.request("query", "history", { name = name }))
+  local former = history.current
+  for _, version in ipairs(history.versions) do
+    if may_select(history, number, version) then refuse_outdated(name, version) end
+  end
   local result = check(name, versions.request("propose", "rollback", { name = name, version = number }))
   -- Version 1 of the state machine does not report this, and a rollback must not depend on an upgrade.
   if former and former.version == number and not result.canceled then result.unchanged = true end
