@@ -133,6 +133,16 @@ class Apps(unittest.TestCase):
         other = self.cli("apps", "deploy", "ap", self.write("empty.lua", ""), "--trial", "0")
         self.assertNotIn("warning", other.stderr)
 
+    def test_lint_checks_the_settings_without_a_node(self):
+        self.create(n=1)
+        self.addCleanup(shutil.rmtree, self.cluster.directory)
+        secret = self.write("secret", "sesame")
+        for setting, path, code, message in (("", secret, 0, "^$"), ("sticky = true", secret, 1, "sticky has been removed"),
+                                             ("sticky = true", secret + ".missing", 0, "not checked")):
+            config = self.write("worker.lua", 'return { workers = { { name = "w", argv = { { from_file = "%s" } }, %s } } }'
+                                % (path, setting))
+            self.assertRegex(self.cli("apps", "lint", "worker", "bundled:worker", "--config", config, code=code).stderr, message)
+
     def test_status_notes_the_errors_of_unauthenticated_requests(self):
         self.create(n=1)
         self.start()

@@ -10,6 +10,8 @@ local tasks = require "moonkeeper.cli.apps.tasks"
 local versions = require "moonkeeper.cli.apps.versions"
 
 local NODE_FLAG = { "node", "ID", "member to contact (default: all members)" }
+local CONFIG_FLAG =
+  { "config", "FILE", "Lua file that returns the app's config (default: the current version's)", "c" }
 local TARGET_FLAG = { "node", "ID", "member on which the code runs (default: the leader)" }
 
 return {
@@ -17,7 +19,7 @@ return {
   about = "Manage the apps of the cluster. A deployed app is part of the replicated state, so every node "
     .. "runs it, including nodes that join later, and backups contain it.",
   {
-    name = "deploy", arguments = "NAME SOURCE", min = 2, run = deploy,
+    name = "deploy", arguments = "NAME SOURCE", min = 2, run = deploy.deploy,
     summary = "store a new version and roll it out",
     synopsis = "apps deploy NAME FILE|DIRECTORY|bundled:NAME [OPTION...]",
     about = [[
@@ -34,10 +36,16 @@ Lua files; the main script is init.lua, main.lua or NAME.lua. In the configurati
     moonkeeper apps deploy hello hello.lua
     moonkeeper apps deploy cron bundled:cron --config jobs.lua]],
     flags = {
-      { "config", "FILE", "Lua file that returns the app's config (default: the current version's)", "c" },
+      CONFIG_FLAG,
       { "trial", "TIME", "trial period after the last node has switched (default: 10s)" },
       { "dry-run", false, "validate on the nodes and show the changes, but deploy nothing" },
     },
+  },
+  {
+    name = "lint", arguments = "NAME SOURCE", min = 2, run = deploy.lint, flags = { CONFIG_FLAG },
+    summary = "check a version and its settings on this host",
+    about = "Check an app as apps deploy does, but only with this program, so that a new release can check "
+      .. "apps before an upgrade. References are read on this host. With --config, no node is contacted.",
   },
   {
     name = "list", run = inventory.list,

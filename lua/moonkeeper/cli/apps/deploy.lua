@@ -1,5 +1,4 @@
--- moonkeeper apps deploy. The cluster performs the rollout; this command only starts and monitors the
--- rollout.
+-- moonkeeper apps deploy and lint. The cluster performs the rollout; deploy only starts and monitors it.
 local bundle = require "moonkeeper.apps.bundle"
 local cli = require "moonkeeper.cli"
 local dependencies = require "moonkeeper.apps.dependencies"
@@ -14,6 +13,8 @@ local MACHINE, POLL_MS, FILE_BYTES_MAX = "mk.apps", 100, 16 << 20
 local PROBLEMS_SHOWN = 10
 local CONFIRM_MS = 2000 -- time after which a missing confirmation is mentioned
 local NODE_STATES = { loading = "loading", running = "running", confirmed = "running", skipped = "skipped" }
+
+local commands = {}
 
 -- ---- preparation ---------------------------------------------------------------------------------
 
@@ -38,15 +39,36 @@ local function fetch_current_config(name)
   return config
 end
 
--- Returns the first error in a bundle, or nil. If the configuration refers to files or environment variables
--- on the nodes, the main chunk cannot run in the client, and the first node in the rollout order validates
--- the configuration instead.
-local function lint(name, app)
+-- Returns the first error in a bundle, or nil. Without a configuration, the main chunk does not run.
+local function find_error(name, app, config)
   for path, text in pairs(app.files) do
     local message = path:find "%.sm%.lua$" and cli.lint_machine(text)
     if message then return path .. ": " .. message end
   end
-  return cli.lint_app(name, app.path, app.files, references.count(app.config) == 0 and app.config or nil)
+  return cli.lint_app(name, app.path, app.files, config)
+end
+
+local function read_app(name, origin, flags)
+  local app = bundle.collect(fs, name, origin)
+  app.config = flags.config and cli.read_config(flags.config) or fetch_current_config(name)
+  if app.config.data_dir and (app.config.peer or app.config.members) then
+    cli.fail("invalid", flags.config .. " configures a node, not an app",
+      "a file that returns only the app's config table")
+  end
+  return app
+end
+
+local function read_reference(path) return fs.read(path), { code = "not_found" } end
+
+function commands.lint(args, flags)
+  local name, app = args[1], read_app(args[1], args[2], flags)
+  references.count(app.config) -- A malformed reference is an error, but a missing value is not.
+  local is_resolved, config = pcall(references.resolve, app.config, read_reference, nil, name)
+  local message = find_error(name, app, is_resolved and config or nil)
+  if message then cli.fail("rejected", ('cannot deploy "%s": %s'):format(name, message)) end
+  if not is_resolved then cli.note(("warning: the settings are not checked: %s"):format(config)) end
+  if cli.output == "table" then return cli.printf("%s: ok", name) end
+  cli.print { app = name, changed = false, has_checked_settings = is_resolved }
 end
 
 local function check_name_is_free(name)
@@ -64,14 +86,10 @@ end
 local function prepare(name, origin, flags)
   local trial_ms = flags.trial
     and (cli.duration(flags.trial) or cli.invalid_flag(flags, "trial", "a time such as 0, 30s or 10m"))
-  local app = bundle.collect(fs, name, origin)
-  app.config = flags.config and cli.read_config(flags.config) or fetch_current_config(name)
-  if app.config.data_dir and (app.config.peer or app.config.members) then
-    cli.fail("invalid", flags.config .. " configures a node, not an app",
-      "a file that returns only the app's config table")
-  end
+  local app = read_app(name, origin, flags)
   local args = bundle.deploy_args(name, origin, cli.to_msgpack(app), trial_ms)
-  local message = lint(name, app)
+  -- References name files and variables of the nodes, so the first node validates such a configuration.
+  local message = find_error(name, app, references.count(app.config) == 0 and app.config or nil)
   if message then cli.fail("rejected", ('cannot deploy "%s": %s'):format(name, message)) end
   for _, call in ipairs(dependencies.list_missing(app.files, name .. "/")) do
     cli.note(("warning: %s:%d: cannot find module '%s'; add it to the app if this line can run")
@@ -154,7 +172,7 @@ local function warn_about_problems(name, version, history)
     :format(action, name, version))
 end
 
-return function(args, flags)
+function commands.deploy(args, flags)
   local name, deployment, files = args[1], prepare(args[1], args[2], flags)
   if flags["dry-run"] then return preview.run(deployment) end
   preview.require_nodes(deployment)
@@ -195,3 +213,5 @@ return function(args, flags)
   end
   warn_about_problems(name, version.version, history)
 end
+
+return commands
