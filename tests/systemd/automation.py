@@ -124,6 +124,11 @@ class Upgrade(RoleTest):
         shutil.copy(os.environ["MK_PACKAGE"], self.directory / "moonkeeper.deb")
         self.play("--limit", "n1,n2", succeeds=False)
         self.assertIn("needs all hosts at once", self.output)
+        (self.directory / "apps/jobs.lua").write_text(JOBS.replace("schedule", "shedule"))
+        self.play(succeeds=False)
+        self.assertIn("unknown key", self.output)
+        self.hosts.each("systemctl is-active moonkeeper")
+        (self.directory / "apps/jobs.lua").write_text(JOBS)
         second.write("/etc/dpkg/dpkg.cfg.d/broken", "pre-invoke=false\n")
         self.play(succeeds=False)
         self.assertFalse(second.succeeds("systemctl is-active moonkeeper"))
@@ -131,6 +136,7 @@ class Upgrade(RoleTest):
         self.play()
         self.hosts.wait_settled(voters=3)
         self.assertIn("blue", second.sh("moonkeeper kv get color"))
+        self.assertEqual(first.sh("moonkeeper apps show cron -o json | grep -o '\"version\": *[0-9]*'")[-1], "2")
 
         # Later upgrades are rolling.
         write_next_package(os.environ["MK_PACKAGE"], self.directory / "moonkeeper.deb")

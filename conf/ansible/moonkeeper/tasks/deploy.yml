@@ -1,3 +1,5 @@
+# With moonkeeper_linter, that program only checks the apps.
+
 # A new directory cannot contain files that have been deleted on the controller.
 - name: Create a directory for the apps
   ansible.builtin.tempfile:
@@ -18,13 +20,14 @@
       changed_when: false
       diff: false
 
-    - name: Deploy each app
+    - name: Deploy or check each app
       ansible.builtin.command:
         chdir: "{{ moonkeeper_staging.path }}"
         cmd: >-
-          moonkeeper apps deploy {{ item.name | quote }} {{ item.source | quote }} -o json
+          {{ moonkeeper_linter ~ ' apps lint' if moonkeeper_linter is defined else 'moonkeeper apps deploy' }}
+          {{ item.name | quote }} {{ item.source | quote }} -o json
           {{ '--config ' ~ item.config | quote if 'config' in item else '' }}
-          {{ '--trial ' ~ item.trial if 'trial' in item else '' }}
+          {{ '--trial ' ~ item.trial if 'trial' in item and moonkeeper_linter is undefined else '' }}
           {{ '--dry-run' if moonkeeper_probe is skipped else '' }}
       loop: "{{ moonkeeper_apps }}"
       loop_control:

@@ -24,6 +24,26 @@
       changed_when: false
       failed_when: "'unportable_machine' in moonkeeper_status.stdout"
 
+    - name: Unpack the new release, and check the node's configuration with it
+      ansible.builtin.shell: |
+        set -e
+        dpkg-deb -x {{ moonkeeper_deb | quote }} {{ moonkeeper_cache }}/new
+        {{ moonkeeper_cache }}/new/usr/bin/moonkeeper lint -c /etc/moonkeeper/node.lua
+      changed_when: false
+
+    # After an interrupted run, the apps have been checked, and no node could provide their settings.
+    - name: Check the apps with the new release
+      ansible.builtin.include_tasks: deploy.yml
+      vars:
+        moonkeeper_linter: "{{ moonkeeper_cache }}/new/usr/bin/moonkeeper"
+      when: moonkeeper_apps | length > 0 and moonkeeper_status.stdout != ''
+
+    - name: Remove the unpacked release
+      ansible.builtin.file:
+        path: "{{ moonkeeper_cache }}/new"
+        state: absent
+      changed_when: false
+
     # The new release refuses a log that it would have to replay with the rules of release 0.3. After an
     # interrupted run, the node is already stopped.
     - name: Save a snapshot
