@@ -28,7 +28,8 @@
       ansible.builtin.shell: |
         set -e
         dpkg-deb -x {{ moonkeeper_deb | quote }} {{ moonkeeper_cache }}/new
-        {{ moonkeeper_cache }}/new/usr/bin/moonkeeper lint -c /etc/moonkeeper/node.lua
+        cd /etc/moonkeeper
+        {{ moonkeeper_cache }}/new/usr/bin/moonkeeper lint -c node.lua
       changed_when: false
 
     # After an interrupted run, the apps have been checked, and no node could provide their settings.
