@@ -201,6 +201,9 @@ class DataTest(unittest.TestCase):
         self.assertEqual({app["state"] for app in read(host, "apps", "list") if app["app"] == "shop"}, {"outdated"})
         self.assertNotEqual(host.moonkeeper("apps", "restart", "shop").returncode, 0)
         checked(host.moonkeeper("reload"))
+        broken = self.directory / "broken.lua"
+        broken.write_text('require "moonkeeper".while_leader("work", function() error "broken" end)')
+        self.assertIn("waits for a new deployment", host.moonkeeper("apps", "deploy", "shop", str(broken)).stderr)
         self.assertEqual(read(host, "kv", "list", "shipped/")["items"], [])
 
         (self.directory / "shop").mkdir()

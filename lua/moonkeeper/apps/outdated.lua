@@ -17,9 +17,9 @@ end
 function outdated.describe(name, version, failure)
   local is_bundled = failure ~= outdated.REASON
   return format_heading(name, version.version) .. failure:gsub("\nstack traceback:.*", ""),
-    ("Adapt the %s that moonkeeper apps show %s prints to the release notes, and run moonkeeper apps deploy "
-      .. "%s %s"):format(is_bundled and "settings" or "source", name, name,
-      is_bundled and version.origin .. " --config FILE" or "SOURCE")
+    ("Adapt its %s (moonkeeper apps show %s) to the release notes, and run moonkeeper apps deploy %s %s")
+      :format(is_bundled and "settings" or "source", name, name,
+        is_bundled and version.origin .. " --config FILE" or "SOURCE")
 end
 
 --- Returns true if a problem from a node's status concerns this version of the app.
