@@ -399,7 +399,7 @@ t.describe("a local app", function()
   t.it("runs from its saved copy between retries, unless the copy is the same", function()
     for content, calls in ipairs { {}, { "load fallback" } } do
       local node, step = new_local_app { state = "failed", content = 1, failure = "broken" }
-      node.files["saved/app"] = mk.msgpack.encode { api = 1, path = "good.lua", content = content, files = {} }
+      node.files["saved/app"] = mk.msgpack.encode { api = 1, path = "a.lua", content = content, files = {} }
       t.eq({ step(), step() }, { 1000, 1000 })
       expect_calls(node, table.unpack(calls))
       t.eq(node.problems.app_fallback ~= nil, content == 2)

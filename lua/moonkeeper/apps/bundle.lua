@@ -39,7 +39,9 @@ end
 --- Reads an app from one of three sources: a script and its dependencies, a directory, or "bundled:NAME".
 ---@param fs bundle.FileSystem
 function bundle.collect(fs, name, origin, config)
-  if origin:find "^bundled:" then return { api = outdated.API, path = origin, files = {}, config = config } end
+  if origin:find "^bundled:" then
+    return { api = outdated.API, path = origin, files = {}, config = config }
+  end
   local paths = fs.list(origin)
   local main, found
   if paths then
