@@ -194,13 +194,13 @@ class DataTest(unittest.TestCase):
         wait_until(lambda: host.moonkeeper("status").returncode == 0, TIMEOUT, "a healthy cluster")
 
     def deploy_waiting_app(self, host):
-        """Checks that the user's app has not run, and deploys its stored source again."""
+        """Checks that the user's app has not run, and deploys its adapted source."""
         status = host.moonkeeper("status")
         self.assertEqual(status.returncode, 1)
         self.assertIn("moonkeeper apps deploy shop SOURCE", " ".join(status.stdout.split()))
         self.assertEqual({app["state"] for app in read(host, "apps", "list") if app["app"] == "shop"}, {"outdated"})
         self.assertNotEqual(host.moonkeeper("apps", "restart", "shop").returncode, 0)
-        checked(host.moonkeeper("reload"))
+        checked(host.moonkeeper("apps", "reload"))
         broken = self.directory / "broken.lua"
         broken.write_text('require "moonkeeper".while_leader("work", function() error "broken" end)')
         self.assertIn("waits for a new deployment", host.moonkeeper("apps", "deploy", "shop", str(broken)).stderr)
@@ -208,10 +208,12 @@ class DataTest(unittest.TestCase):
 
         (self.directory / "shop").mkdir()
         for path, text in read(host, "apps", "show", "shop")["files"].items():
-            (self.directory / path).write_text(text)
+            (self.directory / path).write_text(text.replace("mk.sm.load", "mk.machine.load"))
         deploy = "apps", "deploy", "shop", str(self.directory / "shop/shop.lua"), "--trial", "0"
         self.assertEqual(read(host, *deploy, "--dry-run")["effect"], "start")
-        self.assertEqual([read(host, *deploy)["changed"] for _ in range(2)], [True, False])
+        read(host, *deploy)
+        identical = "apps", "deploy", "tasks", "bundled:tasks", "--trial", "0"
+        self.assertEqual([read(host, *identical)["changed"] for _ in range(2)], [True, False])
         result = host.moonkeeper("apps", "rollback", "shop")
         self.assertIn("deployed under release 0.4", result.stderr)
 
