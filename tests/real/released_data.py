@@ -12,12 +12,13 @@ import json
 import os
 import pathlib
 import shutil
+import subprocess
 import sys
 import tarfile
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from command import BINARY, failure, main, moonkeeper  # noqa: E402
+from command import BINARY, environment, failure, main, moonkeeper  # noqa: E402
 from hosts import Hosts, in_namespaces, wait_until  # noqa: E402
 from releases import current_cluster_version, released_binary  # noqa: E402
 from scheduling import suite  # noqa: E402
@@ -100,7 +101,8 @@ def fill(hosts):
     # A replay rejects this transaction only if it recognizes the released kv as the built-in one.
     cli("propose", "kv", "txn", json.dumps({"ops": [{"op": "set", "key": f"keys/many/{i}", "value": 1} for i in range(100)]}))
     costly = [{"op": "set", "key": "keys/1", "value": 0}] + [{"op": "list", "prefix": "keys/"}] * 100
-    result = moonkeeper("propose", "kv", "txn", json.dumps({"ops": costly}), env={"MOONKEEPER_TOKEN": token})
+    result = subprocess.run([hosts.binary, "propose", "kv", "txn", json.dumps({"ops": costly})], capture_output=True,
+                            text=True, env=environment({"MOONKEEPER_TOKEN": token}), check=False)
     assert "instruction limit" in result.stderr, result
     cli("cron", "pause", "paused")
     cli("workers", "stop", "stopped")
