@@ -113,10 +113,13 @@ t.it("primary.lua never has two hosts promoted, and ends with one", function()
     promoted_ms[node.id] = nil
   end)
   c:program("is-ready", { run_ms = 10 })
+  c:program("is-primary", function(node) return { run_ms = 10, code = promoted_ms[node.id] and 0 or 1 } end)
   deploy(c, "primary")
   c:inject { fault = "redeploy", delay_ms = 500 } -- Lets faults also hit a demotion and a promotion.
   c:explore { for_ms = 6000, runs = RUNS }
   c:run_for(40000)
+  promoted_ms = {} -- The database restarts.
+  c:run_for(20000)
   t.eq(#list_promoted(), 1, "promoted hosts")
   t.eq(t.ok(c:query("kv", "get", { key = "db/primary" })).value, "n" .. list_promoted()[1])
 end, OPTIONS)
@@ -192,6 +195,22 @@ t.it("changes.lua records every changed key on every host", function()
       return true
     end)
   end
+end, OPTIONS)
+
+t.it("changes.lua resumes although its position cannot be read at first", function()
+  local c <close> = t.cluster {}
+  deploy(c, "changes")
+  c:run_for(1000)
+  c:stop(1)
+  for _, command in ipairs { "set", "delete" } do
+    t.ok(c:propose("kv", command, { key = "config/a", value = command == "set" and 1 or nil }))
+  end
+  local fault = c:inject { fault = "host_error", at = "changes.lua:5", point = "before", for_ms = 500 }
+  c:start(1)
+  fault:wait()
+  wait_for(c, "the deletion is recorded", function()
+    return (read_file(c:node(1), "changes.log") or ""):find "delete config/a"
+  end)
 end, OPTIONS)
 
 t.it("banner.lua writes the last value on every host", function()
