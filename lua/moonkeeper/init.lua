@@ -22,7 +22,6 @@ local task = require "moonkeeper.task"
 local timer = require "moonkeeper.timer"
 local unstable = require "moonkeeper.unstable"
 local url = require "moonkeeper.url"
-require "moonkeeper.lead"
 
 local mk = {
   on = core.on,

@@ -31,6 +31,24 @@ local function find_error()
   end
 end
 
+for _, n in ipairs { 1, 3 } do
+  t.it(("that each of %d nodes releases causes few elections, and is an error [slow]"):format(n), function()
+    c = t.cluster { n = n, scripts = { "scripts/releaser.lua" } }
+    c:start()
+    c:run_for(25000)
+    t.le(c:wait_leader():term(), 4)
+    t.le(#c:events { name = "releaser.started" }, 12)
+    t.match(find_error(), "it has released the leadership")
+  end)
+end
+
+t.it("that is released moves to the node that keeps it", function()
+  c = t.cluster { scripts = { "scripts/releaser.lua" }, config = { keeper = "n1" } }
+  c:start()
+  c:run_for(3000)
+  t.eq({ c:wait_leader().id, find_error() }, { 1 })
+end)
+
 t.it("moves to the only node on which it works, and stays there", function()
   local first = start()
   local healthy = (first.id + math.random(0, 1)) % 3 + 1

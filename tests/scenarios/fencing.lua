@@ -79,7 +79,7 @@ for kind, reason in pairs { lock = "not_holder", singleton = "not_holder", leade
         local start = { lock = mk.lock.with, singleton = mk.singleton, leadership = mk.while_leader }
         mk.task.spawn_daemon(start[...], "x", work)
         ended:wait()
-        mk.task.sleep(500)
+        mk.task.sleep(3000)
         if ... == "leadership" then assert(mk.raft.transfer_leadership(mk.info().id)) end
         local term = mk.raft.status().term
         former:release()
@@ -218,6 +218,25 @@ t.describe("under one leader", function()
         write_all(returned), current.token == canceled.token }
     ]]), { ENDED, ENDED, OK, OK, OK, true })
   end, SIM)
+
+  t.it("the holder of an earlier run is invalid, and cannot release the next one", function()
+    local c <close> = t.cluster { n = 1 }
+    t.eq(eval(c, START .. [[
+      local former, current = start("x", wait), start("x", wait)
+      former:release()
+      mk.task.sleep(100)
+      return { former:is_valid(), former:remaining_ms(), current:is_valid() }
+    ]]), { false, 0, true })
+  end, { modes = { "sim" } })
+
+  t.it("the work cannot register a hook for an event that follows its end", function()
+    local c <close> = t.cluster { n = 1 }
+    t.match(eval(c, START .. [[
+      local message
+      start("x", function() message = select(2, pcall(mk.on, "step_down", print)) end)
+      return message
+    ]]), "use mk.exec.defer")
+  end, { modes = { "sim" } })
 
   t.it("removed work can write until its deferred functions have finished", function()
     local c <close> = t.cluster { n = 1 }

@@ -67,7 +67,8 @@ local function count_failure(key, work)
   streaks[key], counted[key] = streak, work
   streak.has_failed_here, streak.worked_ms = true, work.worked_ms
   streak.stable_ms = math.max(required_ms or 0, stability.LONG_MS)
-  streak.error = (app.last_error or "it was killed"):match "^[^\n]*"
+  streak.error = work.has_released and "it has released the leadership"
+    or (app.last_error or "it was killed"):match "^[^\n]*"
 end
 
 -- Subscriptions and the other bundled scripts resume on the next leader without an interruption.

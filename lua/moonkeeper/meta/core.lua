@@ -347,10 +347,6 @@ function core.json.encode(...) end
 ---@return any ...
 function core.keep_cleanup_failure(...) end
 
--- lead_methods() -> method table of the handle (src/script/api/lead.c)
----@return any ...
-function core.lead_methods(...) end
-
 -- log(level, message, fields?) (src/script/api/node.c)
 ---@return any ...
 function core.log(...) end

@@ -124,7 +124,7 @@ static int host_app(lua_State *L)
     return 1;
 }
 
-/* leader_work() -> {app, path, name, is_done, steps_down, has_stopped, running_ms?, failed_ms?,
+/* leader_work() -> {app, path, name, is_done, steps_down, has_stopped, has_released, running_ms?, failed_ms?,
  * worked_ms?, stall_ms?} for each while_leader hook that its script has not disabled. The last three
  * describe a run that has failed during this leadership or has stopped the hook. */
 static int host_leader_work(lua_State *L)
@@ -143,7 +143,8 @@ static int host_leader_work(lua_State *L)
         set_text(L, "name", hook->name);
         set_bool(L, "is_done",
                  hook->lead.done_token != 0 && hook->lead.done_token == host->view.token);
-        set_bool(L, "steps_down", hook->lead.on_error == LEAD_STEP_DOWN);
+        set_bool(L, "steps_down", hook->lead.on_error == LEAD_STEP_DOWN || hook->lead.has_released);
+        set_bool(L, "has_released", hook->lead.has_released);
         set_bool(L, "has_stopped", hook->lead.has_stopped);
         if (hook->call != NULL) {
             set_u64(L, "running_ms", (host_now_us(host) - hook->call_start_us) / 1000);

@@ -257,6 +257,15 @@ static int core_on(lua_State *L)
     while (work != NULL && !work->is_owner) {
         work = task_scope(work->parent);
     }
+    const char *event = luaL_checkstring(L, 1);
+    if (work != NULL && work->kind == TASK_LEAD &&
+        (strcmp(event, "step_down") == 0 || strcmp(event, "leader_lost") == 0 ||
+         strcmp(event, "shutdown") == 0)) {
+        return luaL_error(L,
+                          "cannot register a hook for %s inside leader-only work, which ends "
+                          "before that event; use mk.exec.defer or mk.task.defer",
+                          event);
+    }
     return register_hook(L, work, true);
 }
 

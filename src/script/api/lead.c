@@ -1,5 +1,4 @@
-/* moonkeeper.core: the holder object of while_leader callbacks. lua/moonkeeper/lead.lua adds its
- * method release. */
+/* moonkeeper.core: the holder object of while_leader callbacks, and their cleaners. */
 #include <lauxlib.h>
 #include <string.h>
 
@@ -14,7 +13,7 @@
 
 #define LEAD_TYPE "moonkeeper.lead"
 
-/* Registry key of the method table, which Lua code extends. */
+/* Registry key of the method table. */
 static const char methods_key;
 
 struct lead_handle {
@@ -52,10 +51,29 @@ void api_lead_require(lua_State *L, const struct task *task)
     }
 }
 
+/* Returns the hook of the handle's run, or NULL if that run or its leadership has ended. */
+static struct hook *find_run(lua_State *L)
+{
+    struct script_host *host = thread_app(L)->host;
+    const struct lead_handle *handle = check_handle(L);
+    return lead_is_valid(host, handle->token) ? lead_find_open_run(host, handle->run) : NULL;
+}
+
 /* lead:is_valid() -> boolean */
 static int lead_valid(lua_State *L)
 {
-    lua_pushboolean(L, lead_is_valid(thread_app(L)->host, check_handle(L)->token));
+    lua_pushboolean(L, find_run(L) != NULL);
+    return 1;
+}
+
+/* lead:release() -> true */
+static int lead_release_method(lua_State *L)
+{
+    struct hook *hook = find_run(L);
+    if (hook != NULL) {
+        lead_release(hook);
+    }
+    lua_pushboolean(L, true);
     return 1;
 }
 
@@ -63,7 +81,7 @@ static int lead_valid(lua_State *L)
 static int lead_remaining(lua_State *L)
 {
     uint64_t us = lead_remaining_us(thread_app(L)->host, check_handle(L)->token);
-    lua_pushinteger(L, (lua_Integer)(us / 1000));
+    lua_pushinteger(L, find_run(L) != NULL ? (lua_Integer)(us / 1000) : 0);
     return 1;
 }
 
@@ -90,13 +108,6 @@ static int lead_index(lua_State *L)
         lua_pushvalue(L, 2);
         lua_rawget(L, -2);
     }
-    return 1;
-}
-
-/* lead_methods() -> method table of the handle */
-static int core_lead_methods(lua_State *L)
-{
-    lua_rawgetp(L, LUA_REGISTRYINDEX, &methods_key);
     return 1;
 }
 
@@ -158,6 +169,7 @@ void api_lead_prepare(lua_State *L)
     static const luaL_Reg methods[] = {
         {"is_valid", lead_valid},
         {"remaining_ms", lead_remaining},
+        {"release", lead_release_method},
         {"check", lead_check},
         {NULL, NULL},
     };
@@ -174,13 +186,9 @@ void api_lead_prepare(lua_State *L)
 void api_lead_add(lua_State *L)
 {
     static const luaL_Reg functions[] = {
-        {"lead_methods", core_lead_methods},
-        {"current_lead", core_current_lead},
-        {"set_cleaner", core_set_cleaner},
-        {"abandon_cleaner", core_abandon_cleaner},
-        {"has_run", core_has_run},
-        {"restart_run", core_restart_run},
-        {NULL, NULL},
+        {"current_lead", core_current_lead},       {"set_cleaner", core_set_cleaner},
+        {"abandon_cleaner", core_abandon_cleaner}, {"has_run", core_has_run},
+        {"restart_run", core_restart_run},         {NULL, NULL},
     };
     luaL_setfuncs(L, functions, 0);
 }

@@ -107,6 +107,17 @@ static bool has_open_run(const struct hook *hook)
                                hook->app->phase <= APP_PAUSED);
 }
 
+struct hook *lead_find_open_run(const struct script_host *host, uint64_t run)
+{
+    struct hook *hook;
+    TAILQ_FOREACH (hook, &host->hooks, link) {
+        if (hook->kind == HOOK_LEAD && hook->lead.run == run && has_open_run(hook)) {
+            return hook;
+        }
+    }
+    return NULL;
+}
+
 /* Writes the numbers of the runs that have not ended, possibly repeated. Returns the count. */
 static uint32_t write_open_runs(const struct script_host *host, struct buffer *out)
 {
@@ -435,6 +446,7 @@ void lead_dispatch(struct hook *hook)
         return;
     }
     hook->app->has_led = true;
+    lead->has_released = false;
     lead->scope = ++host->process_ids;
     lead->term = host->leadership.term;
     lead->run = ++host->leadership.last_run;
@@ -455,27 +467,44 @@ static void step_down(struct script_host *host)
     request_send(host, "step_down", &params);
 }
 
-void lead_on_finished(struct hook *hook, const struct task *task)
+static void handle_failure(struct hook *hook, enum lead_on_error action, uint64_t stall_us)
 {
     struct script_host *host = hook->app->host;
+    struct lead *lead = &hook->lead;
+    note_failure(hook, stall_us);
+    /* The app manager paces the elections for the apps that it manages. */
+    bool is_managed = host->manager != NULL && hook->app->kind != SCRIPT_APP_EVAL;
+    if (action == LEAD_STOP) {
+        hook->state = HOOK_OFF;
+        lead->has_stopped = true;
+    } else if (action == LEAD_STEP_DOWN && !is_managed) {
+        lead->done_token = lead->token;
+        step_down(host);
+    } else {
+        retry_later(hook);
+    }
+}
+
+void lead_on_finished(struct hook *hook, const struct task *task)
+{
     struct lead *lead = &hook->lead;
     if (task->outcome == TASK_RETURNED && task->canceled == ERR_OK) {
         lead->done_token = lead->token;
     } else if (task->outcome != TASK_WAS_CANCELED && hook->state == HOOK_ON &&
                (task->canceled == ERR_OK || task->failed_by_descendant)) {
-        note_failure(hook, task->stall_us);
-        /* The app manager paces the elections for the apps that it manages. */
-        bool is_managed = host->manager != NULL && hook->app->kind != SCRIPT_APP_EVAL;
-        if (lead->on_error == LEAD_STOP) {
-            hook->state = HOOK_OFF;
-            lead->has_stopped = true;
-        } else if (lead->on_error == LEAD_STEP_DOWN && !is_managed) {
-            lead->done_token = lead->token;
-            step_down(host);
-        } else {
-            retry_later(hook);
-        }
+        handle_failure(hook, lead->on_error, task->stall_us);
     }
+}
+
+void lead_release(struct hook *hook)
+{
+    if (hook->lead.has_released) {
+        return;
+    }
+    hook->lead.has_released = true;
+    hook->lead.done_token = 0; /* The function may have returned. */
+    lead_stop(hook, "the leadership was released");
+    handle_failure(hook, LEAD_STEP_DOWN, 0);
 }
 
 /* Returns the kill deadline for a task canceled now. */

@@ -62,6 +62,7 @@ struct lead {
     uint64_t failed_after_us; /* length of that run */
     uint64_t failed_stall_us; /* stall_us of its task */
     bool has_stopped;         /* LEAD_STOP has disabled the hook */
+    bool has_released;        /* the last run has ended with holder:release */
     struct deadline start;    /* settle or retry timer */
     uint32_t tasks;           /* live tasks, which may outlive the callback */
 };
@@ -98,6 +99,11 @@ void lead_observe_request(const struct hook *hook, const struct script_request *
 void lead_on_finished(struct hook *hook, const struct task *task);
 /* Returns true if the token is current and the lease has not expired. */
 bool lead_is_valid(struct script_host *host, uint64_t token);
+/* Returns the hook of a run whose fence is still valid, or NULL. */
+struct hook *lead_find_open_run(const struct script_host *host, uint64_t run);
+/* Ends the hook's run as if it had failed with LEAD_STEP_DOWN, but reports no script error. Work
+ * that every node releases is thereby paced and reported like work that fails everywhere. */
+void lead_release(struct hook *hook);
 /* Returns the reason why tasks with this token must stop, or NULL if they may continue. */
 const char *lead_stop_reason(struct script_host *host, uint64_t token);
 /* Like lead_stop_reason(), but ignores a transfer in progress, during which deferred functions may

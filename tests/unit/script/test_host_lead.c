@@ -164,15 +164,16 @@ static void no_slice_starts_after_pause_expires_lease(void **state)
     (void)state;
     struct fixture f;
     fixture_open(&f);
-    load(&f, MK "mk.while_leader('w', function(lead)\n"
-                "  local go = task.event()\n"
-                "  mk.task.spawn(function() go:wait() lead:release() log('asked') end)\n"
-                "  mk.task.spawn(function()\n"
-                "    local x <close> = setmetatable({}, {__close = function() log('closed') end})\n"
-                "    pcall(go.wait, go) log('worked on')\n"
-                "  end)\n"
-                "  task.sleep(50) go:set() task.sleep(1000)\n"
-                "end)");
+    load(&f,
+         MK "mk.while_leader('w', function(lead)\n"
+            "  local go = task.event()\n"
+            "  mk.task.spawn(function() go:wait() mk.raft.transfer_leadership() log('asked') end)\n"
+            "  mk.task.spawn(function()\n"
+            "    local x <close> = setmetatable({}, {__close = function() log('closed') end})\n"
+            "    pcall(go.wait, go) log('worked on')\n"
+            "  end)\n"
+            "  task.sleep(50) go:set() task.sleep(1000)\n"
+            "end)");
     lead(&f, 3, 17, 100);
     run_for(&f, 49);
     f.reply = pause_process;
@@ -198,7 +199,7 @@ static void renewal_during_pause_keeps_work_running(void **state)
     fixture_open(&f);
     load(&f, MK "mk.while_leader('w', function(lead)\n"
                 "  local go = task.event()\n"
-                "  mk.task.spawn(function() go:wait() lead:release() end)\n"
+                "  mk.task.spawn(function() go:wait() mk.raft.transfer_leadership() end)\n"
                 "  mk.task.spawn(function() go:wait() log('worked on') end)\n"
                 "  task.sleep(50) go:set() task.sleep(1000)\n"
                 "end)");

@@ -1,0 +1,8 @@
+-- Leader-only work that releases the leadership on every node except `keeper`.
+local mk = require "moonkeeper"
+
+mk.while_leader("work", function(holder)
+  mk.emit "releaser.started"
+  if mk.info().id ~= mk.config.get "keeper" then holder:release() end
+  mk.task.sleep(math.huge)
+end)
