@@ -21,19 +21,25 @@ local UNDOCUMENTED = {
 }
 
 -- The first results of the functions whose results differ from those of release 0.4. The second result is now
--- the error, so it must not be given a name that contains `was`.
+-- the error, so it must not be given a name that matches a pattern in `was`.
 local GET_FORM = "mk.kv.get returns value, err, record; use record.version"
 local TXN_FORM = "mk.kv.txn returns result, err; use result.results and result.succeeded"
 local CHANGED_RESULTS = {
-  ["mk.kv.get"] = { second = { was = "version", form = GET_FORM } },
-  ["mk.kv.txn"] = { second = { was = "succeeded", form = TXN_FORM }, was_list = true, form = TXN_FORM },
+  ["mk.kv.get"] = { second = { was = { "version", "^ver$", "^rev$" }, form = GET_FORM } },
+  ["mk.kv.txn"] = { second = { was = { "succe", "^ok$", "^won$" }, form = TXN_FORM }, was_list = true,
+    form = TXN_FORM },
+  ["mk.task.map"] = { second = { was = { "errors", "errs" },
+    form = "mk.task.map returns results, err, errors" } },
+  ["mk.Socket:peer_certificate"] = { second = { was = { "" },
+    form = "socket:peer_certificate returns { der, algorithm }" } },
 }
 
 -- In addition to the walker's literals, a value is one of:
 --   { builtin }            a global function that the rules know, such as `require`
 --   { path, part }         the module or one of its tables, such as "mk.kv"
---   { path }               a function or method, such as "mk.kv.get" or "mk.Holder:on"
+--   { path }               a function or method, such as "mk.kv.get" or "mk.Holder:release"
 --   { class }              an object, such as "mk.Holder"
+--   { is_token }           a field named `token`
 --   { reads }              the parameter of a hook, with the position at which each field is read
 --   { second } or { was }  a result in CHANGED_RESULTS
 local BUILTINS = { require = true, assert = true, ipairs = true, pcall = true, xpcall = true }
@@ -71,14 +77,24 @@ local function index_object(class, name, at)
   report(at, ("unknown method %s; %s"):format(path, names.suggest(names.nearest(name, methods), methods)))
 end
 
+local function is_former_fence(value)
+  for _, key in ipairs(value.keys or {}) do
+    if key.name == "name" then return true end
+  end
+  return value.is_token
+end
+
 local function check_options(path, keys, known, assigned)
   local undocumented = UNDOCUMENTED[path] or {}
   for _, key in ipairs(keys) do
-    local words = known[key.name]
-    local is_misspelled_word = type(words) == "table" and key.value and names.nearest(key.value, words)
+    local words, word = known[key.name], key.value.string
+    local is_misspelled_word = type(words) == "table" and word and names.nearest(word, words)
     if (not words or is_misspelled_word) and not undocumented[key.name] and not assigned[key.name] then
-      local message = names.option_error({ [key.name] = key.value or true }, known)
-      if message then report(key.at, path .. ": " .. message) end
+      local message = names.option_error({ [key.name] = word or true }, known)
+      message = removed.explain(path .. " option " .. key.name) or message and path .. ": " .. message
+      if message then report(key.at, message) end
+    elseif key.name == "fence" and is_former_fence(key.value) then
+      report(key.at, removed.explain "a token or a name as a fence")
     end
   end
 end
@@ -113,10 +129,13 @@ function rules.index(value, name, at, is_method)
   if value.part and not is_method and (is_strict or not value.is_require) then
     return index_module(value, name, at)
   end
+  if name == "token" then return { is_token = true } end
 end
 
 function rules.name(value, name, at)
-  if value.was and name:find(value.was, 1, true) then report_change(value, at) end
+  for _, pattern in ipairs(value.was or {}) do
+    if name:find(pattern) then return report_change(value, at) end
+  end
 end
 
 function rules.use_as_list(value, at)

@@ -4,10 +4,10 @@ local removed = {}
 
 local UNSTABLE = "only the bundled scripts need it; a new copy of such a script finds it in mk.unstable"
 
--- Functions by path, methods as CLASS:NAME, fields as CLASS.NAME, and events as "event NAME".
+-- Functions by path, methods as CLASS:NAME, fields as CLASS.NAME, events as "event NAME", and options that
+-- have no successor as "FUNCTION option NAME".
 local REMEDIES = {
-  ["mk.sm.load"] = "use mk.machine.load",
-  ["mk.CommitEvent.sm"] = "use the field machine",
+  ["a token or a name as a fence"] = "pass the holder itself, as in fence = lead",
   ["event gap"] = "use the option on_gap of the commit hook",
   ["event message"] = "use mk.cluster.handle",
   ["mk.cluster.add"] = "run moonkeeper members add",
@@ -17,6 +17,8 @@ local REMEDIES = {
   ["mk.cluster.remove"] = "run moonkeeper members remove",
   ["mk.cluster.send"] = "use mk.cluster.call",
   ["mk.cluster.status"] = UNSTABLE,
+  ["mk.CommitEvent.result"] = "query the state machine",
+  ["mk.CommitEvent.sm"] = "use the field machine",
   ["mk.config.conceal"] = UNSTABLE,
   ["mk.config.has_secrets"] = UNSTABLE,
   ["mk.config.redact"] = UNSTABLE,
@@ -64,6 +66,9 @@ local REMEDIES = {
   ["mk.job.watch_controls"] = "use mk.command for orders from operators",
   ["mk.job.watch_nodes"] = "mk.cluster.is_eligible and mk.cluster.labels no longer need it",
   ["mk.kv.fence"] = "use a lock or singleton, and pass its holder as the fence",
+  ["mk.lease.grant option expiry_grace_ms"] = "use mk.lock.with or mk.singleton",
+  ["mk.lease.grant option grace_ms"] = "use mk.lock.with or mk.singleton",
+  ["mk.lease.grant option stop_on_shutdown"] = "use mk.lock.with or mk.singleton",
   ["mk.lease.ttl_for"] = "use mk.lease.scale",
   ["mk.Lease:clear_problems"] = UNSTABLE,
   ["mk.Lease:is_lost"] = "use lease:is_valid",
@@ -72,9 +77,18 @@ local REMEDIES = {
   ["mk.Lease:valid"] = "use lease:is_valid",
   ["mk.Lease:wait_renewal"] = UNSTABLE,
   ["mk.Queue:advance"] = UNSTABLE,
+  ["mk.Queue:configure option describe"] = UNSTABLE,
+  ["mk.Queue:configure option examine"] = UNSTABLE,
+  ["mk.Queue:configure option labels"] = "run moonkeeper labels add",
+  ["mk.Queue:configure option log_output"] = "run moonkeeper tasks logs",
+  ["mk.Queue:configure option on_result"] = UNSTABLE,
+  ["mk.Queue:configure option patience_ms"] = UNSTABLE,
+  ["mk.Queue:configure option prepare"] = UNSTABLE,
+  ["mk.Queue:configure option rebalance_ms"] = "a running task stays on its node",
   ["mk.Queue:import"] = "use queue:submit",
   ["mk.Queue:is_ready"] = "delete the call",
   ["mk.Queue:kind"] = UNSTABLE,
+  ["mk.Queue:submit option label"] = "use labels",
   ["mk.Queue:watch"] = UNSTABLE,
   ["mk.QuorumGuard:allow"] = UNSTABLE,
   ["mk.QuorumGuard:is_suspended"] = UNSTABLE,
@@ -84,6 +98,7 @@ local REMEDIES = {
   ["mk.Singleton:place"] = UNSTABLE,
   ["mk.Singleton:set_idle"] = UNSTABLE,
   ["mk.Singleton:state"] = UNSTABLE,
+  ["mk.sm.load"] = "use mk.machine.load",
   ["mk.sorted_keys"] = UNSTABLE,
   ["mk.task.cancel_children"] = UNSTABLE,
   ["mk.task.set_urgent"] = UNSTABLE,

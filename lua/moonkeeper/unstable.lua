@@ -28,6 +28,7 @@ local unstable = {
   queue = {},
   singleton = {},
   task = { cancel_children = core.cancel_children },
+  watch = {},
 }
 
 --- Returns the state quota and this node's usage, as { limit_bytes, reserve_limit_bytes, used_bytes }.
@@ -69,6 +70,9 @@ function unstable.singleton.set_idle(singleton, is_idle) return singleton:set_id
 function unstable.singleton.place(singleton, placement) return singleton:place(placement) end
 function unstable.singleton.set_pid(singleton, pid) return singleton:set_pid(pid) end
 function unstable.singleton.has_fallback(singleton) return singleton:has_fallback() end
+
+function unstable.watch.wait(watch) return watch:wait() end
+function unstable.watch.progress(watch) return watch:progress() end
 
 for name, part in pairs(unstable) do
   if type(part) == "table" then names.strict(part, "mk.unstable." .. name) end

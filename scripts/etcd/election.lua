@@ -95,7 +95,7 @@ local function follow_leader(observer)
   local changes <close> = messages.check(mk.kv.watch(observer.prefix, { from_index = observer.revision + 1 }))
   changes.keeps_values_encoded = true
   while not changes.closed do
-    changes:wait()
+    mk.unstable.watch.wait(changes)
     observer.stream:send_lazily(read_change, observer, changes)
   end
 end

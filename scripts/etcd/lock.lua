@@ -124,7 +124,7 @@ local function wait_for_change(key, from)
   local changes <close> = messages.check(mk.kv.watch(key, { from_index = from }))
   changes.first_key, changes.end_key, changes.keeps_values_encoded = key, key .. "\0", true
   repeat
-    changes:wait()
+    mk.unstable.watch.wait(changes)
     local _ <close> = capacity.claim_heap()
     local change, err = changes:next(0)
   until change or err.code ~= "timeout"

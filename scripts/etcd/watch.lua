@@ -273,7 +273,7 @@ local function send_events(session, watcher)
   changes.first_key, changes.end_key = watcher.first_key, watcher.end_key
   changes.watcher, changes.deliver = watcher, watcher.id_field and deliver
   while true do
-    changes:wait()
+    mk.unstable.watch.wait(changes)
     local is_intact, err = send_available(session, watcher)
     if not is_intact then return err and err.code ~= "timeout" and err end
     if not err then mk.task.sleep(0) end -- More events are available, but other tasks may need the lock.
@@ -300,7 +300,7 @@ end
 
 -- Returns a revision up to which the watch has sent all events. The caller holds the stream's lock.
 local function progress_of(watcher)
-  local revision = watcher.changes and watcher.changes:progress()
+  local revision = watcher.changes and mk.unstable.watch.progress(watcher.changes)
   skip_to(watcher, revision and revision + 1)
   return watcher.next_revision - 1
 end

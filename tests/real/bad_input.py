@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Tests the error messages and exit codes of the command line."""
+import glob
 import json
 import os
 import re
@@ -400,6 +401,8 @@ class Offline(unittest.TestCase):
             ("mk.on('gap', print)", "on_gap"),
             ("mk.queue('a'):import {}", "queue:submit"),
             ("local job = mk.job; job.queue 'a'", "mk.queue"),
+            ("mk.lease.grant(1000, { grace_ms = 1 })", "mk.lock.with"),
+            ("mk.on('commit', function(ev) print(ev.result) end)", "query the state machine"),
             ("mk.lease.grant(1000):run(print)", "mk.lock.with"),
         ]:
             with self.subTest(body):
@@ -410,7 +413,7 @@ class Offline(unittest.TestCase):
     def test_lint_accepts_code_that_resembles_a_misspelling(self):
         for body in [
             "mk.on('my.event', print) mk.on('leader_' .. x, print) mk.on('comm\\105t', print)",
-            "mk.kv.set('a', { any = 1 }, { fence = { name = 'a', token = 1 } }) mk.kv.get('a', { index = 1 })",
+            "mk.kv.set('a', { any = 1 }, { fence = { key = 'a', token = 1 } }) mk.kv.get('a', { index = 1 })",
             "local function f(mk) return mk.other end",
             "local kv = mk.kv; for _ = 1, 2 do if x then kv.other() end kv, x = x, kv end",
             "local opts = { mine = 1 }; opts.mine = nil; mk.kv.get('a', opts)",
@@ -464,6 +467,13 @@ class Offline(unittest.TestCase):
             if os.path.exists(conf):
                 checked = moonkeeper("lint", "-c", conf)
                 self.assertEqual((checked.returncode, checked.stderr), (OK, ""))
+
+    def test_lint_accepts_copies_of_the_bundled_scripts(self):
+        paths = sorted(glob.glob(os.path.join(os.path.dirname(__file__), "../../scripts/*.lua")))
+        self.assertGreater(len(paths), 10)
+        for path in paths:
+            done = moonkeeper("lint", path)
+            self.assertEqual((done.returncode, done.stderr), (OK, ""), path)
 
     def test_bash_completion(self):
         script = moonkeeper("completion", "bash").stdout

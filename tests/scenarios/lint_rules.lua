@@ -25,10 +25,13 @@ local function check(name, text)
   end)
 end
 
-local GET = "node: ok, strict: a:1: mk.kv.get returns value, err, record; use record.version"
-local TXN = "node: ok, strict: a:1: mk.kv.txn returns result, err; use result.results and result.succeeded"
+local STRICT = "node: ok, strict: a:1: "
+local GET = STRICT .. "mk.kv.get returns value, err, record; use record.version"
+local FENCE = STRICT .. "a token or a name as a fence was removed in release 0.5; pass the holder itself, "
+  .. "as in fence = lead"
+local TXN = STRICT .. "mk.kv.txn returns result, err; use result.results and result.succeeded"
 
-t.it("lint finds uses of the results that mk.kv.get and mk.kv.txn had in release 0.4", function()
+t.it("lint finds uses of the results and fences of release 0.4", function()
   for script, expected in pairs {
     ['local value, old_version = mk.kv.get "a"'] = GET,
     ['local _, v = assert(mk.kv.get "a") mk.kv.set("a", 1, { if_version = v })'] = GET,
@@ -36,6 +39,14 @@ t.it("lint finds uses of the results that mk.kv.get and mk.kv.txn had in release
     ['local _, err, record = mk.kv.get "a" return { version = err and 0 or record.version }'] = false,
     ['local _, err = mk.kv.get "a" return { version = not err or 0, reason = err }'] = false,
     ['local version, other_version = mk.kv.get "a", 1'] = false,
+    ['local value, ver value, ver = mk.kv.get "a"'] = GET,
+    ['local value, err value, err = mk.kv.get "a"'] = false,
+    ["local _, ok = mk.kv.txn {}"] = TXN,
+    ["local _, errors = mk.task.map({}, 1, print)"] = STRICT .. "mk.task.map returns results, err, errors",
+    ["local _, err, errors = mk.task.map({}, 1, print)"] = false,
+    ['return function(x) mk.kv.delete("a", { fence = x.token }) end'] = FENCE,
+    ['mk.kv.delete("a", { fence = { name = "a", token = 1 } })'] = FENCE,
+    ['return function(x) mk.kv.delete("a", { fence = { token = x.token, key = x.key } }) end'] = false,
     ["local results, succeeded = mk.kv.txn {}"] = TXN,
     ["pcall(function() return assert(mk.kv.txn {})[1] end)"] = TXN,
     ["local results = mk.kv.txn {} return #results"] = TXN,

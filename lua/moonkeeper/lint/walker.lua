@@ -100,7 +100,7 @@ function Walker:table_constructor()
     local value = self:expression()
     if name then
       self.rules.name(value.choice or value, name, at)
-      table.insert(result.keys, { name = name, at = at, value = value.string })
+      table.insert(result.keys, { name = name, at = at, value = value })
     end
     if not self:accept "," then self:accept ";" end
   end
@@ -137,7 +137,7 @@ function Walker:suffixed_expression()
     local name = self:take()
     local variable = self:find_local(name)
     value = variable and variable.value or self.rules.global(name) or UNKNOWN
-    target = { variable = variable and variable.at or name }
+    target = { variable = variable and variable.at or name, name = name }
   end
   while true do
     if self.kind == "." or self.kind == ":" then
@@ -203,11 +203,18 @@ function Walker:note_assignment(target)
 end
 
 function Walker:call_or_assignment()
+  local targets, at = {}, self.at
   repeat
     local _, target = self:suffixed_expression()
+    targets[#targets + 1] = target or {}
     if self.kind == "," or self.kind == "=" then self:note_assignment(target) end
   until not self:accept ","
-  if self:accept "=" then self:expression_list() end
+  if not self:accept "=" then return end
+  local values = self:expression_list()
+  values[#values + 1] = values[#values].second
+  for i, target in ipairs(targets) do
+    if values[i] then self.rules.name(values[i], target.name or target.field or "", at) end
+  end
 end
 
 function Walker:scoped_block()
