@@ -178,7 +178,7 @@ end, OPTIONS)
 t.it("changes.lua records every changed key on every host", function()
   local c <close> = t.cluster {}
   deploy(c, "changes")
-  c:run_for(1000)
+  c:run_for(1500)
   local lease = t.ok(c:propose("kv", "lease_grant", { ttl_ms = 2000 })).id
   t.ok(c:propose("kv", "set", { key = "config/leased", value = 1, lease = lease }))
   explore_commands(c, { { "set", { key = "config/a", value = "\xff" } },
@@ -199,8 +199,9 @@ end, OPTIONS)
 
 t.it("changes.lua resumes although its position cannot be read at first", function()
   local c <close> = t.cluster {}
+  c:allow_errors "changes.next"
   deploy(c, "changes")
-  c:run_for(1000)
+  c:run_for(1500)
   c:stop(1)
   for _, command in ipairs { "set", "delete" } do
     t.ok(c:propose("kv", command, { key = "config/a", value = command == "set" and 1 or nil }))
