@@ -92,6 +92,7 @@ fails test app.lua
 sets apps deploy app app.lua --trial 0
 reads apps history app
 reads apps show app
+reads apps lint app app.lua
 reads apps call app
 streams apps trace app
 reads apps console app 1
