@@ -78,10 +78,9 @@ local function index_object(class, name, at)
 end
 
 local function is_former_fence(value)
-  for _, key in ipairs(value.keys or {}) do
-    if key.name == "name" then return true end
-  end
-  return value.is_token
+  local has = {}
+  for _, key in ipairs(value.keys or {}) do has[key.name] = true end
+  return value.is_token or has.name and not has.key
 end
 
 local function check_options(path, keys, known, assigned)
@@ -133,6 +132,7 @@ function rules.index(value, name, at, is_method)
 end
 
 function rules.name(value, name, at)
+  if name == "_" or name:find "err$" then return end
   for _, pattern in ipairs(value.was or {}) do
     if name:find(pattern) then return report_change(value, at) end
   end

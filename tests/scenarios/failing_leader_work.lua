@@ -49,6 +49,15 @@ t.it("that is released moves to the node that keeps it", function()
   t.eq({ c:wait_leader().id, find_error() }, { 1 })
 end)
 
+t.it("that is released after a long run moves, although its cleanup is slow [slow]", function()
+  c = t.cluster { scripts = { "scripts/releaser.lua" }, config = { work_ms = 15000, cleanup_ms = 1500 } }
+  c:start()
+  local first = c:wait_leader()
+  c:run_for(20000)
+  t.ne(c:wait_leader().id, first.id)
+  t.eq(#c:events { name = "releaser.started", node = first.id }, 1)
+end)
+
 t.it("moves to the only node on which it works, and stays there", function()
   local first = start()
   local healthy = (first.id + math.random(0, 1)) % 3 + 1

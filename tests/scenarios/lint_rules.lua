@@ -41,6 +41,8 @@ t.it("lint finds uses of the results and fences of release 0.4", function()
     ['local version, other_version = mk.kv.get "a", 1'] = false,
     ['local value, ver value, ver = mk.kv.get "a"'] = GET,
     ['local value, err value, err = mk.kv.get "a"'] = false,
+    ["local _, successor_err = mk.kv.txn {}"] = false,
+    ['mk.kv.delete("a", { fence = { name = "a", token = 1, key = "b" } })'] = false,
     ["local _, ok = mk.kv.txn {}"] = TXN,
     ["local _, errors = mk.task.map({}, 1, print)"] = STRICT .. "mk.task.map returns results, err, errors",
     ["local _, err, errors = mk.task.map({}, 1, print)"] = false,

@@ -121,8 +121,8 @@ function Holder:is_valid() end
 ---@return integer ms
 function Holder:remaining_ms() end
 -- Gives up the leadership, singleton or lock, so that another node can take it. The function that received
--- the holder is canceled. Work that no node keeps is reported like work that fails everywhere. Has no effect
--- on a former holder.
+-- the holder is canceled. Leader-only work starts again in place if no node can take over, as during a
+-- deployment. Work that no node keeps is reported as failing. Has no effect on a former holder.
 ---@async
 ---@return true? done, mk.Error? err
 function Holder:release() end

@@ -109,7 +109,11 @@ static bool has_open_run(const struct hook *hook)
 
 struct hook *lead_find_open_run(const struct script_host *host, uint64_t run)
 {
-    struct hook *hook;
+    /* A removed hook is on no list, but its deferred functions may still write. */
+    struct hook *hook = host->current != NULL ? host->current->lead : NULL;
+    if (hook != NULL && hook->lead.run == run) {
+        return hook;
+    }
     TAILQ_FOREACH (hook, &host->hooks, link) {
         if (hook->kind == HOOK_LEAD && hook->lead.run == run && has_open_run(hook)) {
             return hook;
@@ -488,7 +492,11 @@ static void handle_failure(struct hook *hook, enum lead_on_error action, uint64_
 void lead_on_finished(struct hook *hook, const struct task *task)
 {
     struct lead *lead = &hook->lead;
-    if (task->outcome == TASK_RETURNED && task->canceled == ERR_OK) {
+    if (lead->has_released) {
+        if (hook->state == HOOK_ON) {
+            handle_failure(hook, LEAD_STEP_DOWN, 0);
+        }
+    } else if (task->outcome == TASK_RETURNED && task->canceled == ERR_OK) {
         lead->done_token = lead->token;
     } else if (task->outcome != TASK_WAS_CANCELED && hook->state == HOOK_ON &&
                (task->canceled == ERR_OK || task->failed_by_descendant)) {
@@ -498,13 +506,16 @@ void lead_on_finished(struct hook *hook, const struct task *task)
 
 void lead_release(struct hook *hook)
 {
-    if (hook->lead.has_released) {
+    if (hook->lead.has_released || hook->removed) {
         return;
     }
     hook->lead.has_released = true;
     hook->lead.done_token = 0; /* The function may have returned. */
     lead_stop(hook, "the leadership was released");
-    handle_failure(hook, LEAD_STEP_DOWN, 0);
+    /* The manager would take a run that is still cleaning up for one that has recovered. */
+    if (hook->call == NULL) {
+        handle_failure(hook, LEAD_STEP_DOWN, 0);
+    }
 }
 
 /* Returns the kill deadline for a task canceled now. */
