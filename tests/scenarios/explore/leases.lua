@@ -91,7 +91,7 @@ t.it("a subscription delivers every change in order", function()
   local client = mk.task.spawn(function()
     for value = 1, 10 do
       local args = { key = "o/" .. value % 3, value = value }
-      repeat until c:propose("kv", "set", args, { id = tostring(value) })
+      repeat until c:propose("kv", "set", args, { idempotency_key = tostring(value) })
       c:run_for(math.random(1500))
     end
   end)
