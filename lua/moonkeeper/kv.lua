@@ -152,6 +152,11 @@ local function normalize_ops(ops)
     end
     normalized[i] = op
   end
+  for key in pairs(ops) do
+    if normalized[key] == nil then
+      error(("txn: the operations must be a list, but have the key '%s'"):format(tostring(key)), 3)
+    end
+  end
   return core.array(normalized)
 end
 

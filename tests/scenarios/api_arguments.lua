@@ -224,6 +224,8 @@ invalid nil
 1 1 1
 > mk.kv.set("a", 1, { fence = "token" })
 raises test:1: fence must be a holder or a copy of its token and key, as in { fence = lead }
+> mk.kv.txn { success = { { op = "delete", key = "a" } } }
+raises test:1: txn: the operations must be a list, but have the key 'success'
 > mk.kv.watch(7)
 raises test:1: prefix must be a string, got number
 > mk.kv.watch("a", { from_index = 0 })
