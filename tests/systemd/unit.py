@@ -57,11 +57,14 @@ class Unit(HostsTest):
         return self.host.sh("systemctl show -P MainPID moonkeeper")
 
     def test_journal_has_priorities_and_job_names(self):
+        self.deploy("worker", "bundled:worker", """return { workers = { { name = "poller",
+            argv = { "sh", "-c", "echo marker $NOTIFY_SOCKET$WATCHDOG_USEC$WATCHDOG_PID.; exec sleep 600" } } } }""")
         self.deploy("cron", "bundled:cron", """return { jobs = { { name = "nightly", schedule = "0 3 1 1 *",
-            argv = { "sh", "-c", "echo marker $NOTIFY_SOCKET$WATCHDOG_USEC$WATCHDOG_PID.; exit 1" } } } }""")
+            argv = { "false" } } } }""")
         self.host.sh("moonkeeper cron run nightly")
         poll(lambda: "cron: failed" in self.host.journal("--priority=warning..warning"), "the warning")
-        self.assertRegex(self.host.journal("--priority=info..info"), r'(?m)^ts=.* msg="marker \." .*job=nightly')
+        poll(lambda: "marker" in self.host.journal("--priority=info..info"), "the worker's output")
+        self.assertRegex(self.host.journal("--priority=info..info"), r'(?m)^ts=.* msg="marker \." .*job=poller')
         self.assertNotIn("level=info", self.host.journal("--priority=notice"))
 
     def test_programs_are_supervised_by_the_packaged_helper(self):
