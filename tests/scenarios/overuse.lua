@@ -51,6 +51,13 @@ t.it("a commit hook that triggers itself makes its app busy [slow]", function()
   t.match(find_cause(c, "app_busy"), '"spinner".*spinner.lua:9')
 end)
 
+t.it("a writer is busy although other tasks run while it waits [slow]", function()
+  local c <close> = start({ way = "looping ticking" }, 3)
+  for id = 1, 3 do c:disk(id, "slow", { ms = 20 }) end
+  c:run_for(11000)
+  t.match(find_cause(c, "app_busy"), '"spinner"')
+end)
+
 t.it("an app that waits for changes or for a quorum is not busy [slow]", function()
   local c <close> = start({ way = "writing following" }, 3)
   c:run_for(11000)

@@ -68,13 +68,13 @@ static void end_window(const struct task *task, uint64_t now_us)
     struct app *app = task->app;
     struct overuse *o = &app->overuse;
     /* Bundled scripts are built for a sustained load, and their lines are of no use to an operator. */
-    if (o->busy_us >= (now_us - o->window_start_us) / 100 * BUSY_PERCENT && acts_for_app(task) &&
-        app->kind != SCRIPT_APP_MANAGER && !is_bundled_path(app->path)) {
+    if (o->busy_us - o->window_busy_us >= (now_us - o->window_start_us) / 100 * BUSY_PERCENT &&
+        acts_for_app(task) && app->kind != SCRIPT_APP_MANAGER && !is_bundled_path(app->path)) {
         task_info_locate_task(task, &o->busy_warning.at);
         o->busy_warning.until_us = now_us + 2 * WINDOW_US;
     }
     o->window_start_us = now_us;
-    o->busy_us = 0;
+    o->window_busy_us = o->busy_us;
 }
 
 void overuse_begin_slice(const struct task *task, uint64_t now_us)
@@ -84,6 +84,11 @@ void overuse_begin_slice(const struct task *task, uint64_t now_us)
     const uint64_t since_us = o->had_ready_tasks ? o->busy_until_us : task->waiting_since_us;
     if ((o->had_ready_tasks || task->waits_busily) && now_us - since_us <= WAIT_US_MAX) {
         o->busy_us += now_us - max_u64(since_us, o->busy_until_us);
+    }
+    /* Other tasks may have run during the wait. All of it is busy, not only the part after them. */
+    if (task->waits_busily && task->app_busy_us != 0 &&
+        now_us - task->waiting_since_us <= WAIT_US_MAX) {
+        o->busy_us = max_u64(o->busy_us, task->app_busy_us + (now_us - task->waiting_since_us));
     }
     o->busy_until_us = now_us;
     if (now_us - o->window_start_us >= WINDOW_US) {

@@ -29,9 +29,11 @@ struct overuse {
     struct overuse_warning limit_warning, busy_warning;
     const char *resource; /* of limit_warning */
     uint64_t limit;
-    uint64_t window_start_us, busy_us;                /* the current measurement */
-    uint64_t busy_until_us;                           /* end of the last slice */
-    bool had_ready_tasks;                             /* at that time */
+    uint64_t busy_us; /* since the app started */
+    uint64_t window_start_us,
+        window_busy_us;     /* start of the current measurement, and busy_us then */
+    uint64_t busy_until_us; /* end of the last slice */
+    bool had_ready_tasks;   /* at that time */
     uint64_t kill_expiries_us[OVERUSE_KILLS_MAX - 1]; /* of the latest kills, oldest first */
 };
 

@@ -491,6 +491,7 @@ int task_wait(lua_State *L, uint64_t until_us, lua_KFunction k, lua_KContext ctx
     task->is_startup = task->kind == TASK_MAIN;
     task->starts_with_node = false;
     task->waiting_since_us = host_now_us(host);
+    task->app_busy_us = task->app->overuse.busy_us;
     task->waits_busily |= until_us <= task->waiting_since_us;
     task->wake = WAKE_NONE;
     if (until_us != UINT64_MAX) {

@@ -108,8 +108,9 @@ struct task {
 
     /* Waiting. */
     uint64_t waiting_since_us;
-    uint64_t active_us; /* when it or a descendant last ran */
-    uint64_t stall_us;  /* of an owner: the longest pause in which they had no process */
+    uint64_t app_busy_us; /* the app's busy time at that moment, or 0; see apps/overuse.h */
+    uint64_t active_us;   /* when it or a descendant last ran */
+    uint64_t stall_us;    /* of an owner: the longest pause in which they had no process */
     enum task_wake wake;
     uint64_t ticket; /* ID of the current or last wait */
     struct deadline alarm;

@@ -10,6 +10,10 @@ local WAYS = {
     mk.kv.set("echo", 0)
   end,
   writing = function() mk.timer.every(100, function() mk.task.spawn(mk.kv.set, "beat", 1) end) end,
+  looping = function()
+    while true do mk.kv.set("loop", 1) end
+  end,
+  ticking = function() mk.timer.every(3, function() end) end,
   following = function() mk.kv.follow("beat", function() end) end,
 }
 
