@@ -123,6 +123,7 @@ struct app {
     struct task_list exited_tasks; /* pending exit notifications; see task_notify_exit() */
     struct task *exit_waiter;      /* task waiting for exit notifications, or NULL */
     uint32_t tasks_count;
+    uint32_t regular_roots_count; /* tasks that have no parent and are not daemons */
     uint32_t hooks_count;
     uint32_t calls_count; /* running calls of its handlers; see hooks/handler.h */
     uint32_t requests_counts[REQUEST_KINDS]; /* pending; see tasks/request.h */

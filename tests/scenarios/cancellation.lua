@@ -112,6 +112,16 @@ t.it("a daemon that starts its successor cannot keep an app from stopping", func
   t.ok(c:reload(1, { scripts = { { script = script, config = { changed = true } } } }))
 end)
 
+t.it("daemons stop after the other tasks, including one that has outlived its parent", function()
+  local c <close> = t.cluster { n = 1 }
+  c:start()
+  t.ok(c:deploy("orphan", "scripts/orphan.lua", { trial_ms = 0 }))
+  t.ok(c:remove_app "orphan")
+  c:run_for(2000)
+  local stops = c:events { name = "orphan.stopped" }
+  t.eq({ stops[1].payload.task, stops[2].payload.task }, { "orphan", "daemon" })
+end)
+
 for _, read in ipairs {
   { "a blocking query",
     "mk.raft.query('kv', 'get', { key = 'k' }, { changed_from = version, timeout_ms = 60000 })" },

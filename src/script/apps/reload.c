@@ -262,19 +262,21 @@ static int spawn_cleanup_task(lua_State *L)
     return 0;
 }
 
-static bool has_regular_tasks(const struct app *app)
+static bool has_awaited_cleaner(const struct app *app)
 {
     const struct task *task;
     TAILQ_FOREACH (task, &app->tasks, app_link) {
-        const struct task *root = task;
-        while (root->parent != NULL) {
-            root = root->parent;
-        }
-        if (!root->is_daemon || root->cleaner.is_awaited) {
+        if (task->cleaner.is_awaited) {
             return true;
         }
     }
     return false;
+}
+
+/* This is called in every round, so it must not visit all tasks while thousands of them unwind. */
+static bool has_regular_tasks(const struct app *app)
+{
+    return app->regular_roots_count > 0 || has_awaited_cleaner(app);
 }
 
 static void cancel_calls(struct app *app)

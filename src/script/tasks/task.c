@@ -325,6 +325,7 @@ static void link_task(struct task *task, const struct task_spec *spec)
     TAILQ_INIT(&task->joiners);
     TAILQ_INSERT_TAIL(&app->tasks, task, app_link);
     app->tasks_count++;
+    app->regular_roots_count += task->parent == NULL && !task->is_daemon;
     if (task->parent != NULL) {
         TAILQ_INSERT_TAIL(&task->parent->children, task, sibling);
         task->lease_lost = task->parent->lease_lost;

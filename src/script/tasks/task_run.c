@@ -147,6 +147,8 @@ static void reparent_children(struct task *task)
         child->parent = task->parent;
         if (task->parent != NULL) {
             TAILQ_INSERT_TAIL(&task->parent->children, child, sibling);
+        } else if (!child->is_daemon) {
+            task->app->regular_roots_count++;
         }
     }
 }
@@ -221,6 +223,7 @@ static void finalize_task(struct task *task)
     struct task *parent = unlink_from_parent(task);
     TAILQ_REMOVE(&app->tasks, task, app_link);
     app->tasks_count--;
+    app->regular_roots_count -= parent == NULL && !task->is_daemon;
     lead_detach_task(task);
     retire(task);
     if (parent != NULL && parent->awaits_children && !task_is_awaiting_children(parent)) {
@@ -455,5 +458,5 @@ void task_drop_all(struct app *app)
     run_queue_close(app);
     request_table_remove_by_app(&app->host->requests, app);
     TAILQ_INIT(&app->tasks);
-    app->tasks_count = 0;
+    app->tasks_count = app->regular_roots_count = 0;
 }
