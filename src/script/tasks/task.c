@@ -59,12 +59,18 @@ static int on_error(lua_State *L)
         lua_settop(L, 1);
         return 1;
     }
-    luaL_traceback(L, L, NULL, 1);
+    /* A cancellation is never reported, and a traceback costs far more than the unwinding. */
+    bool is_cancellation = task_is_cancellation(L, task, 1);
+    if (is_cancellation) {
+        lua_pushnil(L);
+    } else {
+        luaL_traceback(L, L, NULL, 1);
+    }
     if (!task->failed) {
         lua_setiuservalue(L, -2, TASK_UV_TRACEBACK);
         task_info_locate_task(task, &task->failed_at);
         failure_before_unwind(L, task, 1);
-    } else if (!task_is_cancellation(L, task, 1)) {
+    } else if (!is_cancellation) {
         /* A deferred function failed. The task keeps its first error, so report this error now
          * unless it only repeats the cancellation. */
         const char *traceback = lua_tostring(L, -1);
