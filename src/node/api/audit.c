@@ -166,10 +166,9 @@ struct audit_reply audit_method(const struct call *c)
 }
 
 enum err audit_command(const struct call *c, const struct machine_request *q,
-                       struct audit_reply *reply, struct buffer *args, struct errmsg *errmsg)
+                       struct audit_reply *reply, struct buffer *new_args, struct errmsg *errmsg)
 {
     if (c->caller->user == NULL || admin_action_is_plain_write(q)) {
-        write_raw(args, q->args);
         return ERR_OK;
     }
     struct user user = *c->caller->user;
@@ -190,7 +189,7 @@ enum err audit_command(const struct call *c, const struct machine_request *q,
         r.is_control_record = action.is_control_record;
         *reply = await_reply(c, &r);
     }
-    write_raw(args, action.args.size > 0 ? buffer_bytes(&action.args) : q->args);
+    buffer_add_bytes(new_args, buffer_bytes(&action.args));
     admin_action_close(&action);
     return e;
 }

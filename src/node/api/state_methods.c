@@ -98,7 +98,6 @@ void method_propose(const struct call *c, struct params *p)
         propose_as_read(c, &q, &o);
         return;
     }
-    struct buffer payload = {0};
     const struct user *user = c->caller->user != NULL ? c->caller->user : &user_owner;
     const struct entry_origin origin = {.fence = o.fence,
                                         .fence_key = o.fence_key,
@@ -111,25 +110,29 @@ void method_propose(const struct call *c, struct params *p)
         call_reply_status(c, err, errmsg.text);
         return;
     }
-    enum { USUAL_OVERHEAD_BYTES = 64 };
-    buffer_reserve(&payload, USUAL_OVERHEAD_BYTES + args.size); /* avoids a reallocation */
-    entry_begin_command(&origin, &payload);
-    write_array(&payload, 2);
-    write_str(&payload, command);
+    struct buffer new_args = {0};
     struct audit_reply reply = {c->caller->reply, c->caller->ctx};
-    err = audit_command(c, &q, &reply, &payload, &errmsg);
+    err = audit_command(c, &q, &reply, &new_args, &errmsg);
     if (err != ERR_OK) {
         call_reply_status(c, err, errmsg.text);
-        buffer_close(&payload);
+        buffer_close(&new_args);
         return;
     }
-    entry_end_command(&origin, &payload);
+    struct buffer envelope = {0}; /* what precedes and follows the arguments */
+    entry_begin_command(&origin, &envelope);
+    write_array(&envelope, 2);
+    write_str(&envelope, command);
+    const size_t head_size = envelope.size;
+    entry_end_command(&origin, &envelope);
+    const struct bytes head = bytes_of(envelope.data, head_size);
+    const struct bytes tail = bytes_of(envelope.data + head_size, envelope.size - head_size);
+    args = new_args.size > 0 ? buffer_bytes(&new_args) : args;
     if (o.keyed) {
         params_scope_key(&o, origin.user);
     }
     proposals_add(c->n, &(struct proposal){.kind = ENTRY_COMMAND,
                                            .machine = machine,
-                                           .payload = buffer_bytes(&payload),
+                                           .payload = {head, args, tail},
                                            .user = c->caller->user,
                                            .app = c->caller->app,
                                            .request = &q,
@@ -141,7 +144,8 @@ void method_propose(const struct call *c, struct params *p)
                                            .batchable = o.batchable,
                                            .reply = reply.fn,
                                            .ctx = reply.ctx});
-    buffer_close(&payload);
+    buffer_close(&envelope);
+    buffer_close(&new_args);
 }
 
 /* Authorizes a query, stores the query and its caller in r, and queues r. */
@@ -298,7 +302,7 @@ void method_load(const struct call *c, struct params *p)
         return;
     }
     proposals_add(c->n, &(struct proposal){.kind = ENTRY_MACHINE,
-                                           .payload = source,
+                                           .payload = {source},
                                            .app = c->caller->app,
                                            .timeout_us = o.timeout_us,
                                            .forward = o.forward,

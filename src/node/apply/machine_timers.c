@@ -208,7 +208,7 @@ static void propose_wake(struct node *n, const char *machine)
     const struct proposal q = {
         .kind = ENTRY_COMMAND,
         .machine = bytes_of_string(machine),
-        .payload = buffer_bytes(&payload),
+        .payload = {buffer_bytes(&payload)},
         .timeout_us = RETRY_US,
     };
     proposals_add(n, &q);

@@ -113,11 +113,16 @@ static bool exceeds_cost_limit(const struct node *n, uint64_t instructions)
     return instructions > LONG_INSTRUCTIONS && p->instructions > PENDING_INSTRUCTIONS_MAX;
 }
 
+static size_t get_payload_size(const struct proposal *q)
+{
+    return q->payload[0].size + q->payload[1].size + q->payload[2].size;
+}
+
 /* A larger command cannot be a valid renewal, and must not get around the limits on bytes. */
 static bool is_renewal(const struct proposal *q)
 {
     return q->request != NULL && bytes_is(q->request->machine, "kv") &&
-           bytes_is(q->request->name, "lease_keep") && q->payload.size <= RENEWAL_BYTES_MAX;
+           bytes_is(q->request->name, "lease_keep") && get_payload_size(q) <= RENEWAL_BYTES_MAX;
 }
 
 /* An app counts as a user, except that the renewals of all scripts share their capacity. */
@@ -135,7 +140,7 @@ static bool has_capacity(const struct node *n, const struct proposal *q)
         return p->renewals_count < n->options.pending_max * (q->user == NULL ? 2 : 1);
     }
     return p->count - p->renewals_count < n->options.pending_max &&
-           p->bytes + q->machine.size + q->payload.size <= PENDING_BYTES_MAX;
+           p->bytes + q->machine.size + get_payload_size(q) <= PENDING_BYTES_MAX;
 }
 
 /* Charges the command to its user. Each command has a minimum weight, so a single pool limits both
@@ -148,11 +153,12 @@ static bool charge(struct node *n, const struct proposal *q, share_id user, stru
         return true;
     }
     uint64_t weight_min = PENDING_BYTES_MAX / n->options.pending_max;
-    uint64_t weight = x->content.size > weight_min ? x->content.size : weight_min;
-    if (budget_admits(q->account, x->content.size) &&
+    uint64_t size = q->machine.size + get_payload_size(q);
+    uint64_t weight = size > weight_min ? size : weight_min;
+    if (budget_admits(q->account, size) &&
         (x->is_renewal ? share_acquire(&p->renewals_pool, user, 1, &x->bytes_claim)
                        : share_acquire(&p->bytes_pool, user, weight, &x->bytes_claim))) {
-        budget_charge_set(&x->charge, q->account, sizeof *x + x->content.size);
+        budget_charge_set(&x->charge, q->account, sizeof *x + size);
         return true;
     }
     return false;
@@ -161,27 +167,37 @@ static bool charge(struct node *n, const struct proposal *q, share_id user, stru
 static struct pending *pending_new(const struct proposal *q)
 {
     struct pending *x = NEW(struct pending);
-    struct blob *content = blob_new(q->machine.size + q->payload.size);
-    if (q->machine.size > 0) {
-        memcpy(content->data, q->machine.data, q->machine.size);
-    }
-    if (q->payload.size > 0) {
-        memcpy(content->data + q->machine.size, q->payload.data, q->payload.size);
-    }
     if (q->key != NULL) {
         memcpy(x->session, q->key, sizeof x->session);
         x->keyed = true;
     }
     x->kind = q->kind;
-    x->content = slice_of_take(content);
     x->batchable = q->batchable;
     x->is_renewal = is_renewal(q);
     x->is_internal = q->user == NULL;
-    x->counted_bytes = x->is_renewal ? 0 : x->content.size;
     x->machine_size = q->machine.size;
     x->reply = q->reply;
     x->ctx = q->ctx;
     return x;
+}
+
+static uint8_t *put_bytes(uint8_t *at, struct bytes part)
+{
+    if (part.size > 0) {
+        memcpy(at, part.data, part.size);
+    }
+    return at + part.size;
+}
+
+static void copy_content(struct pending *x, const struct proposal *q)
+{
+    struct blob *content = blob_new(q->machine.size + get_payload_size(q));
+    uint8_t *at = put_bytes(content->data, q->machine);
+    for (int i = 0; i < PAYLOAD_PARTS; i++) {
+        at = put_bytes(at, q->payload[i]);
+    }
+    x->content = slice_of_take(content);
+    x->counted_bytes = x->is_renewal ? 0 : x->content.size;
 }
 
 static void queue_command(struct node *n, struct pending *x)
@@ -209,7 +225,7 @@ void proposals_add(struct node *n, const struct proposal *q)
         reject_proposal(n, q, ERR_SHUTDOWN);
         return;
     }
-    if (q->payload.size > n->options.proposal_bytes_max) {
+    if (get_payload_size(q) > n->options.proposal_bytes_max) {
         reject_proposal(n, q, ERR_TOO_LARGE);
         return;
     }
@@ -248,10 +264,10 @@ void proposals_add(struct node *n, const struct proposal *q)
         reject_with_message(n, q, ERR_BUSY,
                             q->user != NULL ? SHARE_EXCEEDED("pending commands")
                                             : APP_SHARE_EXCEEDED("pending commands"));
-        slice_close(&x->content);
         free(x);
         return;
     }
+    copy_content(x, q);
     p->instructions += x->instructions;
     p->count++;
     p->renewals_count += x->is_renewal;

@@ -106,11 +106,15 @@ struct proposals {
     struct batch batch;
 };
 
+enum { PAYLOAD_PARTS = 3 };
+
 /* proposals.c */
 struct proposal {
     enum entry_kind kind;
     struct bytes machine;
-    struct bytes payload;
+    /* The parts are concatenated only after admission. Otherwise, a caller that keeps retrying large
+     * commands would keep the consensus thread busy with copying. */
+    struct bytes payload[PAYLOAD_PARTS];
     const struct user *user;               /* User whose limits apply, or NULL. */
     share_id app;                          /* See struct node_caller. */
     const struct machine_request *request; /* The decoded command, or NULL. */

@@ -76,7 +76,7 @@ static void propose_revocation(struct node *n, struct release_proof *p)
     p->is_verified = true;
     proposals_add(n, &(struct proposal){.kind = ENTRY_COMMAND,
                                         .machine = bytes_of_string("kv"),
-                                        .payload = buffer_bytes(&payload),
+                                        .payload = {buffer_bytes(&payload)},
                                         .timeout_us = TIMEOUT_US,
                                         .forward = true,
                                         .reply = on_revoked,

@@ -1,5 +1,6 @@
 /* Tests that a backlog of commands stays out of the log, and that lease renewals pass it. */
 #include <stdlib.h>
+#include <sys/mman.h>
 
 #include "rig.h"
 
@@ -24,7 +25,7 @@ static struct cluster *start_with_lease(void)
     return c;
 }
 
-static void send_write(struct node *n, const struct user *user, size_t size, struct reply *a)
+static struct buffer encode_write(size_t size)
 {
     static char text[MEGABYTE];
     struct buffer params = {0};
@@ -35,6 +36,12 @@ static void send_write(struct node *n, const struct user *user, size_t size, str
     write_text_field(&params, "key", "k");
     write_text(&params, "value");
     write_str(&params, bytes_of(text, size));
+    return params;
+}
+
+static void send_write(struct node *n, const struct user *user, size_t size, struct reply *a)
+{
+    struct buffer params = encode_write(size);
     *a = (struct reply){0};
     node_call_from(n, bytes_of_string("propose"), buffer_bytes(&params),
                    &(struct node_caller){.user = user, .reply = rig_on_reply, .ctx = a});
@@ -84,6 +91,34 @@ static void renewal_passes_a_backlog_of_large_writes(void **ctx)
         check_renewal_passes_backlog(is_on_leader, NULL);
         check_renewal_passes_backlog(is_on_leader, &user);
     }
+}
+
+/* Most of the value is in unreadable memory. */
+static void rejected_write_is_not_copied(void **ctx)
+{
+    (void)ctx;
+    enum { READABLE_BYTES = 64 << 10 }; /* a multiple of the page size */
+    static struct reply writes[WRITES];
+    const struct user user = {.name = bytes_of_string("app"),
+                              .permissions = user_anonymous.permissions};
+    struct cluster *c = rig_start(3);
+    struct node *n = node_of(c, cluster_leader(c));
+    for (int i = 0; i < WRITES; i++) {
+        send_write(n, &user, MEGABYTE, &writes[i]);
+    }
+    struct buffer params = encode_write(MEGABYTE);
+    void *pages = mmap(NULL, params.size, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    assert_int_equal(mprotect(pages, READABLE_BYTES, PROT_READ | PROT_WRITE), 0);
+    memcpy(pages, params.data, READABLE_BYTES);
+    struct reply last = {0};
+    node_call_from(n, bytes_of_string("propose"), bytes_of(pages, params.size),
+                   &(struct node_caller){.user = &user, .reply = rig_on_reply, .ctx = &last});
+    sim_process_after_event(cluster_host(c, cluster_leader(c)));
+    rig_await(c, &last, SECOND);
+    assert_int_equal(last.err, ERR_BUSY);
+    munmap(pages, params.size);
+    buffer_close(&params);
+    rig_end(c);
 }
 
 static void renewal_of_a_script_passes_those_of_clients(void **ctx)
@@ -354,6 +389,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(renewal_passes_a_backlog_of_large_writes),
+        cmocka_unit_test(rejected_write_is_not_copied),
         cmocka_unit_test(renewal_of_a_script_passes_those_of_clients),
         cmocka_unit_test(renewal_and_write_with_the_same_key_release_their_capacity),
         cmocka_unit_test(log_stays_short_and_the_link_stays_busy_at_any_speed),
