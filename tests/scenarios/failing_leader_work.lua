@@ -36,16 +36,36 @@ for _, n in ipairs { 1, 3 } do
     c = t.cluster { n = n, scripts = { "scripts/releaser.lua" } }
     c:start()
     c:run_for(25000)
-    t.le(c:wait_leader():term(), 4)
+    -- Each node may step down once before it knows that the others are online. One round follows.
+    t.le(c:wait_leader():term(), 2 * n)
     t.le(#c:events { name = "releaser.started" }, 12)
     t.match(find_error(), "it has released the leadership")
   end)
 end
 
+t.it("that is released after it has returned causes few elections, and is an error [slow]", function()
+  c = t.cluster { scripts = { "scripts/releaser.lua" }, config = { returns = true } }
+  c:start()
+  c:run_for(6000)
+  local term = c:wait_leader():term()
+  c:run_for(19000)
+  t.eq(c:leader():term(), term)
+  t.match(find_error(), "it has released the leadership")
+end)
+
+t.it("that is released after it has returned stays on the node that keeps it [slow]", function()
+  c = t.cluster { scripts = { "scripts/releaser.lua" }, config = { returns = true, keeper = "n1" } }
+  c:start()
+  c:run_for(6000)
+  local term = c:wait_leader():term()
+  c:run_for(40000)
+  t.eq({ c:leader().id, c:leader():term(), find_error() }, { 1, term })
+end)
+
 t.it("that is released moves to the node that keeps it", function()
   c = t.cluster { scripts = { "scripts/releaser.lua" }, config = { keeper = "n1" } }
   c:start()
-  c:run_for(3000)
+  c:run_for(6000)
   t.eq({ c:wait_leader().id, find_error() }, { 1 })
 end)
 

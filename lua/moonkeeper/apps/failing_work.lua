@@ -21,6 +21,7 @@ local failing_work = {}
 -- By "APP/NAME":
 --   since_ms, error   time of the first failure, and message of the last
 --   worked_ms         length of the last failed run
+--   was_released      true if that run has released the leadership
 --   stable_ms         time after which a run has stayed up
 --   is_repeated       true from the second failure on
 --   is_relapse        true if the work had stayed up, but has failed on this node shortly before
@@ -39,7 +40,14 @@ local obstacle -- a healthy work that a transfer would restart, or nil
 
 local function index_work()
   local by_key = {}
-  for _, work in ipairs(host.leader_work()) do by_key[work.app .. "/" .. work.name] = work end
+  for _, work in ipairs(host.leader_work()) do
+    local key = work.app .. "/" .. work.name
+    -- The holder of a run that has returned can still be released, so the return proves nothing.
+    if work.done_ms and (streaks[key] or {}).was_released then
+      work.running_ms, work.done_ms = work.done_ms, nil
+    end
+    by_key[key] = work
+  end
   return by_key
 end
 
@@ -65,7 +73,7 @@ local function count_failure(key, work)
   streak.is_relapse = counted[key] and work.failed_ms - counted[key].failed_ms < stability.RELAPSE_MS
     and work.failed_ms - offered_ms >= stability.RELAPSE_MS
   streaks[key], counted[key] = streak, work
-  streak.has_failed_here, streak.worked_ms = true, work.worked_ms
+  streak.has_failed_here, streak.worked_ms, streak.was_released = true, work.worked_ms, work.has_released
   streak.stable_ms = math.max(required_ms or 0, stability.LONG_MS)
   streak.error = work.has_released and "it has released the leadership"
     or (app.last_error or "it was killed"):match "^[^\n]*"
@@ -110,7 +118,7 @@ local function update_on_leader()
   end
   for key, streak in pairs(streaks) do
     local work = all[key]
-    if not work or work.is_done or (work.running_ms or 0) >= streak.stable_ms then
+    if not work or work.done_ms or (work.running_ms or 0) >= streak.stable_ms then
       end_streak(key)
     else
       update_tried(streak, host.app(work.app).version)

@@ -124,9 +124,10 @@ static int host_app(lua_State *L)
     return 1;
 }
 
-/* leader_work() -> {app, path, name, is_done, steps_down, has_stopped, has_released, running_ms?, failed_ms?,
- * worked_ms?, stall_ms?} for each while_leader hook that its script has not disabled. The last three
- * describe a run that has failed during this leadership or has stopped the hook. */
+/* leader_work() -> {app, path, name, steps_down, has_stopped, has_released, running_ms?, done_ms?,
+ * failed_ms?, worked_ms?, stall_ms?} for each while_leader hook. running_ms and done_ms are the age
+ * of a run that is in progress or has returned. The last three describe a run that has failed during
+ * this leadership or has stopped the hook. */
 static int host_leader_work(lua_State *L)
 {
     const struct script_host *host = get_host(L);
@@ -141,13 +142,14 @@ static int host_leader_work(lua_State *L)
         set_text(L, "app", hook->app->name);
         set_text(L, "path", hook->app->path);
         set_text(L, "name", hook->name);
-        set_bool(L, "is_done",
-                 hook->lead.done_token != 0 && hook->lead.done_token == host->view.token);
         set_bool(L, "steps_down", hook->lead.on_error == LEAD_STEP_DOWN || hook->lead.has_released);
         set_bool(L, "has_released", hook->lead.has_released);
         set_bool(L, "has_stopped", hook->lead.has_stopped);
+        const uint64_t age_ms = (host_now_us(host) - hook->call_start_us) / 1000;
         if (hook->call != NULL) {
-            set_u64(L, "running_ms", (host_now_us(host) - hook->call_start_us) / 1000);
+            set_u64(L, "running_ms", age_ms);
+        } else if (hook->lead.done_token != 0 && hook->lead.done_token == host->view.token) {
+            set_u64(L, "done_ms", age_ms);
         }
         if (hook->lead.failed_us != 0 &&
             (hook->lead.token == host->view.token || hook->lead.has_stopped)) {
