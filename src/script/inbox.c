@@ -223,11 +223,6 @@ static bool reserve_message(struct inbox *box, size_t size_bytes)
     return true;
 }
 
-static bool reserve_event(struct inbox *box, const struct script_event *event)
-{
-    return box->events_count < box->events_max || evict_superseded(box, event);
-}
-
 bool script_host_call(struct script_host *host, const struct script_call *request)
 {
     struct inbox *box = &host->inbox;
@@ -246,7 +241,7 @@ void script_host_post(struct script_host *host, struct script_event *event_take)
 {
     struct inbox *box = &host->inbox;
     pthread_mutex_lock(&box->lock);
-    if (!reserve_event(box, event_take)) {
+    if (box->events_count >= box->events_max && !evict_superseded(box, event_take)) {
         box->events_dropped++;
         script_event_free(event_take);
     } else {

@@ -52,7 +52,6 @@ enum { SCRIPT_NAME_MAX = 64 };
  *   propose [machine, command, args, {timeout_ms, forward, fence, id}]
  *   query [machine, name, args, {read, timeout_ms}]
  *   barrier [timeout_ms]
- *   read_index [timeout_ms]
  *   transfer [id or nil, timeout_ms]
  *   step_down []
  *   changes [prefix, from, timeout_ms]; a nil prefix selects the keys that scripts are watching

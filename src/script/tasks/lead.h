@@ -86,7 +86,7 @@ void lead_end_work(struct script_host *host, const char *reason);
 void lead_resume_work(struct script_host *host);
 /* Shortens the grace periods that lead_end_work() has started, and stops waiting for cleaners. */
 void lead_hurry_work(struct script_host *host);
-/* Schedules a newly registered or enabled while_leader if this node is the leader. */
+/* Schedules a newly registered while_leader hook if this node is the leader. */
 void lead_schedule(struct hook *hook);
 void lead_stop(struct hook *hook, const char *reason);
 /* Starts the callback if it is due. */

@@ -185,7 +185,7 @@ int request_wait_records(lua_State *L, const char *method, struct buffer *params
 /* Returns true for the reads that can wait for a write or for a leader. */
 static bool can_block(const char *method)
 {
-    static const char *const methods[] = {"query", "range", "changes", "barrier", "read_index"};
+    static const char *const methods[] = {"query", "range", "changes", "barrier"};
     for (size_t i = 0; i < sizeof methods / sizeof methods[0]; i++) {
         if (strcmp(method, methods[i]) == 0) {
             return true;
