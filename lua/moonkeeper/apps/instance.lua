@@ -136,13 +136,13 @@ end
 -- Reports that a version waits for a new deployment or, without arguments, that none does.
 function Instance:set_waiting(version, failure)
   self.is_waiting = version ~= nil
-  if not version then return host.set_problem(outdated.CODE, self.name, nil) end
-  host.set_problem(outdated.CODE, self.name, outdated.describe(self.name, version, failure))
+  if not version then return host.set_problem(load_problem.OUTDATED, self.name, nil) end
+  host.set_problem(load_problem.OUTDATED, self.name, outdated.describe(self.name, version, failure))
 end
 
 function Instance:set_failure(version, failure)
-  host.set_problem(load_problem.CODE, self.name,
-    failure and load_problem.format_cause(self.name, version.version, failure))
+  host.set_problem(load_problem.FAILED, self.name,
+    failure and load_problem.format_cause(load_problem.FAILED, self.name, version.version, failure))
 end
 
 --- Performs the next step required to run an accepted version, or to stop the app if version is nil.

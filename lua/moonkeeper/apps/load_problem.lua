@@ -1,22 +1,23 @@
--- The health problem of a node that cannot load the accepted version of an app.
+-- The health problems of a node that does not run the accepted version of an app.
 --
 -- A problem has no field for the version, so its cause starts with a heading that clients can recognize. The
--- heading must stay the same across releases.
-local load_problem = { CODE = "app_not_deployed" }
+-- headings must stay the same across releases.
+local load_problem = { FAILED = "app_not_deployed", OUTDATED = "app_outdated" }
 
-local function format_heading(name, version)
-  return ('cannot load version %d of application "%s": '):format(version, name)
-end
+local HEADINGS = {
+  [load_problem.FAILED] = 'cannot load version %d of application "%s": ',
+  [load_problem.OUTDATED] = 'version %d of application "%s" waits for a new deployment: ',
+}
 
---- Returns the cause of the problem, given the error and traceback of the failed attempt.
-function load_problem.format_cause(name, version, failure)
-  return format_heading(name, version) .. failure:gsub("\nstack traceback:.*", "")
+--- Returns the cause of the problem with this code, given the error and traceback of the failed attempt.
+function load_problem.format_cause(code, name, version, failure)
+  return HEADINGS[code]:format(version, name) .. failure:gsub("\nstack traceback:.*", "")
 end
 
 --- Returns true if a problem from a node's status concerns this version of the app.
 function load_problem.matches(problem, name, version)
-  local heading = format_heading(name, version)
-  return problem.code == load_problem.CODE and problem.cause:sub(1, #heading) == heading
+  local heading = HEADINGS[problem.code] and HEADINGS[problem.code]:format(version, name)
+  return heading ~= nil and problem.cause:sub(1, #heading) == heading
 end
 
 return load_problem

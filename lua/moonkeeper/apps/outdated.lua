@@ -1,7 +1,9 @@
 -- Apps from release 0.4, under whose Lua API the same source has another meaning. Bundles and the saved
 -- copies of local apps record their API in the field `api`, which that release did not write. Without it,
 -- only a bundled script with valid settings runs. Any other version waits for a new deployment.
-local outdated = { API = 1, CODE = "app_outdated", REASON = "it was deployed under release 0.4" }
+local load_problem = require "moonkeeper.apps.load_problem"
+
+local outdated = { API = 1, REASON = "it was deployed under release 0.4" }
 
 --- Returns true if a bundle or saved copy has a user's source code from release 0.4.
 function outdated.has_source(stored) return not stored.api and not stored.path:find "^bundled:" end
@@ -9,23 +11,13 @@ function outdated.has_source(stored) return not stored.api and not stored.path:f
 --- Returns true if the error of a bundle shows that its settings are those of release 0.4.
 function outdated.has_settings(stored, failure) return not stored.api and failure:find "^config: " ~= nil end
 
-local function format_heading(name, version)
-  return ('version %d of application "%s" waits for a new deployment: '):format(version, name)
-end
-
 --- Returns the cause and the remedy of the health problem, given a version record and why it cannot run.
 function outdated.describe(name, version, failure)
   local is_bundled = failure ~= outdated.REASON
-  return format_heading(name, version.version) .. failure:gsub("\nstack traceback:.*", ""),
+  return load_problem.format_cause(load_problem.OUTDATED, name, version.version, failure),
     ("Adapt its %s (moonkeeper apps show %s) to the release notes, and run moonkeeper apps deploy %s %s")
       :format(is_bundled and "settings" or "source", name, name,
         is_bundled and version.origin .. " --config FILE" or "SOURCE")
-end
-
---- Returns true if a problem from a node's status concerns this version of the app.
-function outdated.matches(problem, name, version)
-  local heading = format_heading(name, version)
-  return problem.code == outdated.CODE and problem.cause:sub(1, #heading) == heading
 end
 
 return outdated

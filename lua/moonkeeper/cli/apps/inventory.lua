@@ -2,7 +2,6 @@
 local cli = require "moonkeeper.cli"
 local load_problem = require "moonkeeper.apps.load_problem"
 local mk = require "moonkeeper"
-local outdated = require "moonkeeper.apps.outdated"
 local survey = require "moonkeeper.cli.survey"
 
 local POLL_MS, SWITCH_TIMEOUT_MS = 100, 60000
@@ -27,7 +26,7 @@ local function list_names(cluster, deployed)
       if app.kind ~= "eval" then deployed[app.app] = deployed[app.app] or app.kind == "deployed" end
     end
     for _, problem in ipairs(status.problems) do
-      if problem.code == outdated.CODE then deployed[problem.subject] = true end
+      if problem.code == load_problem.OUTDATED then deployed[problem.subject] = true end
     end
   end
   for name in pairs(deployed) do names[#names + 1] = name end
@@ -37,7 +36,7 @@ end
 
 local function is_outdated(status, name)
   for _, problem in ipairs(status.problems) do
-    if problem.code == outdated.CODE and problem.subject == name then return true end
+    if problem.code == load_problem.OUTDATED and problem.subject == name then return true end
   end
   return false
 end
@@ -159,9 +158,7 @@ end
 -- Returns the reason why a node cannot run the given app version, or nil if no such reason is known.
 local function find_failure_reason(status, name, version)
   for _, problem in ipairs(version and status.problems or {}) do
-    if load_problem.matches(problem, name, version) or outdated.matches(problem, name, version) then
-      return problem.cause
-    end
+    if load_problem.matches(problem, name, version) then return problem.cause end
   end
   return status.quarantine and "the node is quarantined" or status.stuck and "the node is stuck" or nil
 end
