@@ -58,6 +58,13 @@ t.it("a writer is busy although other tasks run while it waits [slow]", function
   t.match(find_cause(c, "app_busy"), '"spinner"')
 end)
 
+t.it("the renewals of its leases do not make an app busy [slow]", function()
+  local c <close> = start({ way = "holding" }, 1)
+  c:disk(1, "slow", { ms = 20 })
+  c:run_for(26000)
+  t.eq(find_cause(c, "app_busy"), nil)
+end)
+
 t.it("an app that waits for changes or for a quorum is not busy [slow]", function()
   local c <close> = start({ way = "writing following" }, 3)
   c:run_for(11000)

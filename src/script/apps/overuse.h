@@ -2,7 +2,8 @@
  * limit. The limits themselves are enforced where the resources are acquired.
  *
  * An app is busy while it computes, has tasks that are ready, or waits for the node to perform a
- * write or a read. One that is busy for two thirds of the time probably has a loop without a pause. */
+ * write or a read, except in an urgent task. One that is busy for two thirds of the time probably has
+ * a loop without a pause. */
 #ifndef MK_SCRIPT_APPS_OVERUSE_H
 #define MK_SCRIPT_APPS_OVERUSE_H
 

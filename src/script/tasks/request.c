@@ -224,7 +224,9 @@ int request_wait_then(lua_State *L, const char *method, struct buffer *params, l
     if (can_block(method)) {
         host->current->cancel_request = cancel_read;
     }
-    host->current->waits_busily = !awaits_change(method, buffer_bytes(params));
+    /* Urgent tasks belong to the library. The renewals of many leases can overlap all the time. */
+    host->current->waits_busily =
+        !host->current->is_urgent && !awaits_change(method, buffer_bytes(params));
     submit_request(host, id, method, params);
     return request_await(L, UINT64_MAX, k);
 }

@@ -14,6 +14,12 @@ local WAYS = {
     while true do mk.kv.set("loop", 1) end
   end,
   ticking = function() mk.timer.every(3, function() end) end,
+  holding = function()
+    for i = 1, 100 do
+      mk.singleton("work" .. i, function() end)
+      mk.task.sleep(37)
+    end
+  end,
   following = function() mk.kv.follow("beat", function() end) end,
 }
 
