@@ -76,15 +76,17 @@ class Service(HostsTest):
         self.assertEqual(self.holder.sh("systemctl show -P Result nginx.service"), "success")
         self.holder.sh(f"moonkeeper undrain {self.holder.name}")
 
-    def test_commands_stop_and_start_the_service_in_place(self):
-        host, running = self.holder, f"web is running on {self.holder.name}"
+    def test_commands_stop_start_and_restart_the_service(self):
+        host = self.holder
         self.assertEqual(host.sh("moonkeeper services stop web"), "web is stopped")
         self.assertFalse(is_mounted(host))
         self.assertRegex(host.sh("moonkeeper services list"), r"web\s+stopped \(by ")
         self.assertIn("services start web", host.sh("moonkeeper status"))
         self.assertIn("has stopped it", host.run("moonkeeper services restart web").stderr)
         self.assertIn("no such service", host.run("moonkeeper services start www").stderr)
-        self.assertEqual(host.sh("moonkeeper services start web"), running)
+        running = host.sh("moonkeeper services start web")
+        host = wait_ready(self.hosts, after_fault=True)  # A stopped service can start on any host.
+        self.assertEqual(running, f"web is running on {host.name}")
         before = host.processes("nginx.service")
         self.assertEqual(host.sh("moonkeeper services restart web"), running)
         self.assertNotEqual(host.processes("nginx.service"), before)
