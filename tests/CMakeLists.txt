@@ -19,6 +19,7 @@ foreach(source ${unit_tests})
     get_filename_component(directory ${directory} NAME)
     set(target unit_${directory}_${name})
     add_executable(${target} ${source})
+    set_property(TARGET ${target} PROPERTY LINK_DEPENDS_NO_SHARED ON) # See src/lua/embed.cmake.
     target_link_libraries(${target} PRIVATE mk_${directory} PkgConfig::CMOCKA)
     if(directory STREQUAL "raft")
         list(APPEND core_tests ${target})

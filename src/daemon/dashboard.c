@@ -12,7 +12,7 @@
 #include "wire/writer.h"
 
 /* Generated from the files in dashboard/. */
-extern const struct embedded_file dashboard_files[];
+extern const struct embedded_file *const dashboard_files;
 
 /* Trusted Types make the browser reject any attempt to parse a string as HTML or as a script. */
 static const char content_security_policy[] =

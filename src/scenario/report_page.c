@@ -9,7 +9,7 @@
 #include "scenario/file.h"
 #include "wire/writer.h"
 
-extern const struct embedded_file report_page_files[];
+extern const struct embedded_file *const report_page_files;
 
 /* Further runs are left out once the page has this much data. */
 enum { DATA_BYTES_MAX = 16 << 20 };

@@ -19,6 +19,7 @@ foreach(source ${programs})
     get_filename_component(target ${source} NAME_WE)
     string(REPLACE "fuzz_" "" name ${target})
     add_executable(${target} ${source})
+    set_property(TARGET ${target} PROPERTY LINK_DEPENDS_NO_SHARED ON) # See src/lua/embed.cmake.
     target_link_libraries(${target} PRIVATE ${libraries} PkgConfig::JANSSON)
     if(MK_FUZZ)
         target_compile_options(${target} PRIVATE -fsanitize=fuzzer)

@@ -20,7 +20,9 @@ struct embedded_file {
     const char *name;
     const unsigned char *data;
     size_t size;
-} embedded_files[FILES_MAX], bundled_files[FILES_MAX];
+};
+static struct embedded_file tables[2][FILES_MAX];
+struct embedded_file *embedded_files = tables[0], *bundled_files = tables[1];
 size_t embedded_files_count, bundled_files_count;
 
 /* One byte per probe. The mapping is shared, so it survives fork() and SIGKILL. */
