@@ -10,6 +10,7 @@
 #include "base/min.h"
 #include "node/api/methods.h"
 #include "node/node_internal.h"
+#include "wire/map.h"
 #include "wire/view.h"
 #include "wire/writer.h"
 
@@ -58,12 +59,13 @@ static void write_log_line(struct record *r)
 static void emit_event(const struct record *r, bool is_certain)
 {
     struct buffer fields = {0};
-    write_map(&fields, 5);
+    struct open_map map = map_begin(&fields);
     write_text_field(&fields, "user", r->user);
     write_text_field(&fields, "method", r->method);
     write_text_field(&fields, "subject", r->subject);
     write_text_field(&fields, "action", r->action);
     write_bool_field(&fields, "is_certain", is_certain);
+    map_end(map);
     hook_events_post(r->n, "moonkeeper.audit", buffer_bytes(&fields));
     buffer_close(&fields);
 }

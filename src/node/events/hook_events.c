@@ -4,34 +4,25 @@
 
 #include "base/text.h"
 #include "node/node_internal.h"
+#include "wire/map.h"
 #include "wire/writer.h"
 
 enum { CLUSTER_TIME_STALE_US = 1000000 };
 
 /* ---- events for hooks ----------------------------------------------------------------------- */
 
-static void fields_begin(struct node *n, uint32_t count)
+/* Starts the fields of an event in the scratch buffer, which holds one event at a time. */
+static struct open_map fields_begin(struct node *n)
 {
     buffer_clear(&n->hook_events.fields);
-    write_map(&n->hook_events.fields, count);
+    return map_begin(&n->hook_events.fields);
 }
 
-static void field_text(struct node *n, const char *key, const char *value)
+/* Returns the encoded fields, which are valid until the next fields_begin(). */
+static struct bytes fields_end(struct open_map fields)
 {
-    write_text(&n->hook_events.fields, key);
-    write_text(&n->hook_events.fields, value);
-}
-
-static void field_u64(struct node *n, const char *key, uint64_t value)
-{
-    write_text(&n->hook_events.fields, key);
-    write_u64(&n->hook_events.fields, value);
-}
-
-static void field_bool(struct node *n, const char *key, bool value)
-{
-    write_text(&n->hook_events.fields, key);
-    write_bool(&n->hook_events.fields, value);
+    map_end(fields);
+    return buffer_bytes(fields.out);
 }
 
 static struct script_event *new_event(struct node *n, const char *name, raft_term term,
@@ -79,33 +70,23 @@ void hook_events_emit(struct node *n, const char *name, raft_term term, struct b
     emit_event(n, name, term, fields, "");
 }
 
-static void post_member_event(struct node *n, const char *name, raft_term term, const char *subject)
-{
-    emit_event(n, name, term, buffer_bytes(&n->hook_events.fields), subject);
-}
-
-static void post_event(struct node *n, const char *name, raft_term term)
-{
-    post_member_event(n, name, term, "");
-}
-
 static void on_term_change(struct node *n, const struct raft_note *note)
 {
     log_debug(n->ports.log, "term changed", log_u64("term", note->term),
               log_u64("old_term", note->term_change.old_term));
-    fields_begin(n, 1);
-    field_u64(n, "old_term", note->term_change.old_term);
-    post_event(n, "term_change", note->term);
+    struct open_map fields = fields_begin(n);
+    write_u64_field(fields.out, "old_term", note->term_change.old_term);
+    hook_events_emit(n, "term_change", note->term, fields_end(fields));
 }
 
 /* Posts a step_down that the Raft core has not reported. The observer is therefore not told. */
 static void post_demotion(struct node *n, const char *reason)
 {
-    fields_begin(n, 2);
-    field_text(n, "reason", reason);
-    field_text(n, "cause", reason);
-    const struct bytes fields = buffer_bytes(&n->hook_events.fields);
-    script_host_post(n->scripts, new_event(n, "step_down", raft_current_term(n->raft), fields));
+    struct open_map fields = fields_begin(n);
+    write_text_field(fields.out, "reason", reason);
+    write_text_field(fields.out, "cause", reason);
+    script_host_post(n->scripts,
+                     new_event(n, "step_down", raft_current_term(n->raft), fields_end(fields)));
 }
 
 void hook_events_stop(struct node *n)
@@ -129,10 +110,9 @@ void hook_events_start(struct node *n)
         return;
     }
     /* A node that restarts into an unchanged term would otherwise never announce that term. */
-    fields_begin(n, 1);
-    field_u64(n, "old_term", 0);
-    struct script_event *event =
-        new_event(n, "term_change", term, buffer_bytes(&n->hook_events.fields));
+    struct open_map fields = fields_begin(n);
+    write_u64_field(fields.out, "old_term", 0);
+    struct script_event *event = new_event(n, "term_change", term, fields_end(fields));
     event->is_recovered = true;
     script_host_post(n->scripts, event);
 }
@@ -161,11 +141,11 @@ static void on_role_change(struct node *n, const struct raft_note *note)
               log_text("from", raft_role_name(note->role_change.from)),
               log_text("to", raft_role_name(note->role_change.to)), log_text("reason", reason),
               log_u64("term", note->term));
-    fields_begin(n, 3);
-    field_text(n, "from", raft_role_name(note->role_change.from));
-    field_text(n, "to", raft_role_name(note->role_change.to));
-    field_text(n, "reason", reason);
-    post_event(n, "role_change", note->term);
+    struct open_map fields = fields_begin(n);
+    write_text_field(fields.out, "from", raft_role_name(note->role_change.from));
+    write_text_field(fields.out, "to", raft_role_name(note->role_change.to));
+    write_text_field(fields.out, "reason", reason);
+    hook_events_emit(n, "role_change", note->term, fields_end(fields));
 }
 
 struct reachability {
@@ -190,10 +170,10 @@ static struct reachability count_reachable(struct node *n, raft_id leader)
 static void post_quorum(struct node *n, const char *name, struct reachability reachability,
                         raft_term term)
 {
-    fields_begin(n, 2);
-    field_u64(n, "reachable", reachability.reachable);
-    field_u64(n, "needed", reachability.needed);
-    post_event(n, name, term);
+    struct open_map fields = fields_begin(n);
+    write_u64_field(fields.out, "reachable", reachability.reachable);
+    write_u64_field(fields.out, "needed", reachability.needed);
+    hook_events_emit(n, name, term, fields_end(fields));
 }
 
 static void log_quorum_event(struct node *n, const char *name, struct reachability reachability)
@@ -237,11 +217,11 @@ static void on_leader_elected(struct node *n, const struct raft_note *note)
     emit_quorum_regained(n, leader, note->term);
     log_info(n->ports.log, leader == n->id ? "became leader" : "leader elected",
              log_text("leader", members_name(n, leader)), log_u64("term", note->term));
-    fields_begin(n, 3);
-    field_text(n, "leader_id", members_name(n, leader));
-    field_text(n, "addr", members_address(n, leader));
-    field_bool(n, "is_self", leader == n->id);
-    post_event(n, "leader_elected", note->term);
+    struct open_map fields = fields_begin(n);
+    write_text_field(fields.out, "leader_id", members_name(n, leader));
+    write_text_field(fields.out, "addr", members_address(n, leader));
+    write_bool_field(fields.out, "is_self", leader == n->id);
+    hook_events_emit(n, "leader_elected", note->term, fields_end(fields));
 }
 
 static void on_leader_lost(struct node *n, const struct raft_note *note)
@@ -250,10 +230,10 @@ static void on_leader_lost(struct node *n, const struct raft_note *note)
     log_info(n->ports.log, "leader lost",
              log_text("leader", members_name(n, note->leader_lost.leader)),
              log_text("reason", reason), log_u64("term", note->term));
-    fields_begin(n, 2);
-    field_text(n, "last_leader_id", members_name(n, note->leader_lost.leader));
-    field_text(n, "reason", reason);
-    post_event(n, "leader_lost", note->term);
+    struct open_map fields = fields_begin(n);
+    write_text_field(fields.out, "last_leader_id", members_name(n, note->leader_lost.leader));
+    write_text_field(fields.out, "reason", reason);
+    hook_events_emit(n, "leader_lost", note->term, fields_end(fields));
 }
 
 /* A leader runs this check at least once per heartbeat interval, so a longer gap means that the
@@ -303,14 +283,13 @@ static void on_step_down(struct node *n, const struct raft_note *note)
     const char *reason = raft_step_down_name(note->step_down.reason);
     n->hook_events.last_reason = note->step_down.reason;
     log_info(n->ports.log, "stepped down", log_text("reason", reason), log_u64("term", note->term));
-    bool successor = note->step_down.successor != 0;
-    fields_begin(n, successor ? 3 : 2);
-    field_text(n, "reason", reason);
-    field_text(n, "cause", diagnose_step_down(n, note->step_down.reason));
-    if (successor) {
-        field_text(n, "successor_id", members_name(n, note->step_down.successor));
+    struct open_map fields = fields_begin(n);
+    write_text_field(fields.out, "reason", reason);
+    write_text_field(fields.out, "cause", diagnose_step_down(n, note->step_down.reason));
+    if (note->step_down.successor != 0) {
+        write_text_field(fields.out, "successor_id", members_name(n, note->step_down.successor));
     }
-    post_event(n, "step_down", note->term);
+    hook_events_emit(n, "step_down", note->term, fields_end(fields));
 }
 
 /* Limits logging to attempts 1, 2, 4, 8 and so on, because a partitioned node campaigns several
@@ -328,11 +307,11 @@ static void on_election_started(struct node *n, const struct raft_note *note)
            note->election_started.prevote ? "pre-vote started" : "election started",
            log_u64("term", note->term), log_u64("attempt", note->election_started.attempt),
            log_u64("votes_needed", note->election_started.votes_needed));
-    fields_begin(n, 3);
-    field_u64(n, "attempt", note->election_started.attempt);
-    field_bool(n, "prevote", note->election_started.prevote);
-    field_u64(n, "votes_needed", note->election_started.votes_needed);
-    post_event(n, "election_started", note->term);
+    struct open_map fields = fields_begin(n);
+    write_u64_field(fields.out, "attempt", note->election_started.attempt);
+    write_bool_field(fields.out, "prevote", note->election_started.prevote);
+    write_u64_field(fields.out, "votes_needed", note->election_started.votes_needed);
+    hook_events_emit(n, "election_started", note->term, fields_end(fields));
     detect_quorum_loss(n, note);
 }
 
@@ -390,15 +369,15 @@ void hook_events_note(struct node *n, const struct raft_note *note)
 void hook_events_snapshot(struct node *n, const char *kind, const struct store_snapshot *s,
                           raft_id peer)
 {
-    fields_begin(n, peer != 0 ? 5 : 4);
-    field_text(n, "kind", kind);
-    field_u64(n, "index", s->last.index);
-    field_u64(n, "entry_term", s->last.term);
-    field_u64(n, "bytes", s->bytes);
+    struct open_map fields = fields_begin(n);
+    write_text_field(fields.out, "kind", kind);
+    write_u64_field(fields.out, "index", s->last.index);
+    write_u64_field(fields.out, "entry_term", s->last.term);
+    write_u64_field(fields.out, "bytes", s->bytes);
     if (peer != 0) {
-        field_text(n, "peer", members_name(n, peer));
+        write_text_field(fields.out, "peer", members_name(n, peer));
     }
-    post_event(n, "snapshot", raft_current_term(n->raft));
+    hook_events_emit(n, "snapshot", raft_current_term(n->raft), fields_end(fields));
 }
 
 void hook_events_member(struct node *n, const char *event, const struct membership_member *m,
@@ -406,12 +385,12 @@ void hook_events_member(struct node *n, const char *event, const struct membersh
 {
     log_info(n->ports.log, "membership changed", log_text("change", event),
              log_text("member", m->name), log_text("peer", m->address), log_u64("index", index));
-    fields_begin(n, 4);
-    field_text(n, "id", m->name);
-    field_text(n, "addr", m->address);
-    field_bool(n, "voter", m->voter);
-    field_u64(n, "index", index);
-    post_member_event(n, event, raft_current_term(n->raft), m->name);
+    struct open_map fields = fields_begin(n);
+    write_text_field(fields.out, "id", m->name);
+    write_text_field(fields.out, "addr", m->address);
+    write_bool_field(fields.out, "voter", m->voter);
+    write_u64_field(fields.out, "index", index);
+    emit_event(n, event, raft_current_term(n->raft), fields_end(fields), m->name);
 }
 
 void hook_events_presence(struct node *n, raft_id member, bool online, int64_t seen_ms, bool first)
@@ -421,12 +400,13 @@ void hook_events_presence(struct node *n, raft_id member, bool online, int64_t s
     LOG_AT(n->ports.log, first && online ? LOG_LEVEL_DEBUG : LOG_LEVEL_INFO,
            online ? "member is online" : "member is offline", log_text("member", name),
            log_u64("term", raft_current_term(n->raft)));
-    fields_begin(n, 3);
-    field_text(n, "id", name);
-    field_text(n, "addr", members_address(n, member));
-    write_text(&n->hook_events.fields, "last_seen_ms");
-    write_i64(&n->hook_events.fields, seen_ms);
-    post_member_event(n, online ? "node_online" : "node_offline", raft_current_term(n->raft), name);
+    struct open_map fields = fields_begin(n);
+    write_text_field(fields.out, "id", name);
+    write_text_field(fields.out, "addr", members_address(n, member));
+    write_text(fields.out, "last_seen_ms");
+    write_i64(fields.out, seen_ms);
+    emit_event(n, online ? "node_online" : "node_offline", raft_current_term(n->raft),
+               fields_end(fields), name);
 }
 
 void hook_events_leader_ready(struct node *n, raft_index index)
@@ -442,10 +422,10 @@ void hook_events_leader_ready(struct node *n, raft_index index)
     }
     n->view_stale = true;
     node_request_round(n);
-    fields_begin(n, 2);
-    field_u64(n, "index", index);
-    field_u64(n, "token", index);
-    post_event(n, "leader_ready", term);
+    struct open_map fields = fields_begin(n);
+    write_u64_field(fields.out, "index", index);
+    write_u64_field(fields.out, "token", index);
+    hook_events_emit(n, "leader_ready", term, fields_end(fields));
 }
 
 void hook_events_machine_changed(struct node *n, struct bytes machine)
