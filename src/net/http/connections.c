@@ -22,7 +22,6 @@
 
 enum {
     SWEEP_US = 1000000,
-    GRPC_TOKEN_TIMEOUT_US = 2 * AUTHENTICATION_TIMEOUT_US,
     READ_AHEAD_BYTES = 32 << 10,   /* request headers and one TLS record */
     GRPC_SESSION_BYTES = 48 << 10, /* estimate of nghttp2's state and the unprocessed input */
     ARRIVALS_MAX = 32,             /* accepts per loop round; evhttp has no limit of its own */
@@ -45,12 +44,12 @@ static struct connection *find(struct http_connections *set, struct bufferevent 
     return c;
 }
 
-static bool has_calls(const struct connection *c)
+bool http_connection_has_calls(const struct connection *c)
 {
     return c->call != NULL || c->usage.calls > 0;
 }
 
-static void update_charge(struct connection *c)
+void http_connection_update_charge(struct connection *c)
 {
     size_t output_bytes = c->grpc != NULL ? c->unsent_bytes : c->unsent_peak_bytes;
     budget_charge_set(&c->buffers, c->account, c->evicted ? 0 : c->received_bytes + output_bytes);
@@ -60,151 +59,6 @@ static void update_charge(struct connection *c)
                      c->call != NULL);
 }
 
-/* ---- users ---------------------------------------------------------------------------------- */
-
-static void set_user(struct connection *c, share_id user)
-{
-    const struct http_connections_options *o = &c->set->options;
-    size_t body_bytes_max = user == SHARE_UNAUTHENTICATED ? o->public_bytes_max : o->body_bytes_max;
-    share_release(&c->slot);
-    c->user = user;
-    c->account = budget_account(o->budget, user);
-    http_applicant_update(c);
-    update_charge(c);
-    evhttp_connection_set_max_body_size(c->http, (ev_ssize_t)body_bytes_max);
-}
-
-/* Returns false and leaves the connection unauthenticated if the user has too many connections. */
-static bool charge_connection(struct connection *c, share_id user)
-{
-    if (c->user == user && user != SHARE_UNAUTHENTICATED) {
-        return true;
-    }
-    set_user(c, user);
-    bool admitted = share_acquire(&c->set->slots, user, 1, &c->slot);
-    if (!admitted) {
-        set_user(c, SHARE_UNAUTHENTICATED);
-    }
-    return admitted;
-}
-
-static struct http_credentials credentials_of(const struct connection *c, const char *authorization)
-{
-    return (struct http_credentials){authorization, c->has_certificate ? &c->certificate : NULL};
-}
-
-static share_id identify(struct connection *c)
-{
-    const struct authenticator *a = c->set->options.authenticator;
-    return a->identify_http(a->ctx, credentials_of(c, buffer_text(&c->authorization)));
-}
-
-/* Responds with 503 in place of evhttp, which sees no further input. The connection stays open until
- * the client closes it or misses the authentication deadline, because a reset could destroy the
- * response while the client is still sending. */
-static void refuse_for_now(struct connection *c, const char *message)
-{
-    struct buffer body = {0};
-    buffer_add_format(&body, "{\"error\":{\"code\":\"busy\",\"message\":\"%s\"}}\n", message);
-    bufferevent_data_cb on_read;
-    bufferevent_event_cb on_event;
-    void *ctx;
-    c->is_refused = true;
-    /* evhttp would take the end of this write for the end of its own response. */
-    bufferevent_getcb(c->bev, &on_read, NULL, &on_event, &ctx);
-    bufferevent_setcb(c->bev, on_read, NULL, on_event, ctx);
-    evbuffer_add_printf(bufferevent_get_output(c->bev),
-                        "HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\n"
-                        "Content-Type: application/json\r\nContent-Length: %zu\r\n\r\n%s",
-                        body.size, buffer_text(&body));
-    bufferevent_enable(c->bev, EV_WRITE);
-    buffer_close(&body);
-}
-
-/* Raises the body size limit if the request has valid credentials. This runs before evhttp sees
- * the end of the headers, where it would reject a large body with 413. Clients do not retry after
- * that status, so it is reserved for those that a retry would not help. */
-static void authenticate_early(struct connection *c)
-{
-    const struct authenticator *a = c->set->options.authenticator;
-    if (c->user != SHARE_UNAUTHENTICATED || c->call != NULL || c->deferred != NULL || c->evicted ||
-        c->received_bytes + c->framing.left <= c->set->options.public_bytes_max) {
-        return;
-    }
-    share_id user = identify(c);
-    if (user != SHARE_UNAUTHENTICATED && charge_connection(c, user)) {
-        return;
-    }
-    if (c->rejected || c->framing.state == FRAMING_HEADER) {
-        return; /* The credentials may be incomplete. */
-    }
-    if (user != SHARE_UNAUTHENTICATED) {
-        refuse_for_now(c, SHARE_EXCEEDED("HTTP connections (limits.http_clients)"));
-    } else if (!a->can_verify_http(a->ctx, credentials_of(c, buffer_text(&c->authorization)))) {
-        refuse_for_now(c, "cannot verify the token yet; try again or use another node");
-    }
-}
-
-/* Treats the connections of removed users as unauthenticated. */
-static void revalidate_users(struct http_connections *set)
-{
-    const struct authenticator *a = set->options.authenticator;
-    if (a == NULL || a->version(a->ctx) == set->users_version) {
-        return;
-    }
-    set->users_version = a->version(a->ctx);
-    for (struct connection *c = set->by_bev; c != NULL; c = c->hh.next) {
-        if (c->attached && c->user != SHARE_UNAUTHENTICATED && identify(c) != c->user) {
-            set_user(c, SHARE_UNAUTHENTICATED);
-            c->revoked = has_calls(c);
-            c->since_us = now_us(set);
-            c->token_deadline_us = c->since_us + GRPC_TOKEN_TIMEOUT_US;
-        }
-    }
-}
-
-/* Unread input means that the node is slow, not the client. In that case the deadline is extended,
- * up to the normal request timeout. */
-static bool missed_authentication_deadline(struct connection *c, uint64_t now)
-{
-    char byte;
-    /* An HTTP/2 client can always have a call open, so no activity extends this deadline. */
-    if (c->user == SHARE_UNAUTHENTICATED && c->grpc != NULL && now > c->token_deadline_us) {
-        return true;
-    }
-    if (c->user != SHARE_UNAUTHENTICATED || (has_calls(c) && !c->revoked) || c->deferred != NULL) {
-        return false;
-    }
-    if (c->call == NULL && c->unsent_bytes == 0 &&
-        now - c->since_us < (uint64_t)c->set->options.request_ms * 1000 &&
-        recv(bufferevent_getfd(c->bev), &byte, 1, MSG_PEEK | MSG_DONTWAIT) > 0) {
-        c->progress_us = now;
-    }
-    uint64_t active_us = c->progress_us > c->since_us ? c->progress_us : c->since_us;
-    return now - active_us > AUTHENTICATION_TIMEOUT_US;
-}
-
-bool http_connections_admit(struct http_connections *set, struct bufferevent *bev, share_id user)
-{
-    struct connection *c = find(set, bev);
-    if (c == NULL || set->options.authenticator == NULL) {
-        return true;
-    }
-    return charge_connection(c, user);
-}
-
-share_id http_connections_user(struct http_connections *set, struct bufferevent *bev)
-{
-    const struct connection *c = find(set, bev);
-    return c != NULL ? c->user : SHARE_UNAUTHENTICATED;
-}
-
-bool http_connections_is_closing(struct http_connections *set, struct bufferevent *bev)
-{
-    const struct connection *c = find(set, bev);
-    return c == NULL || c->closing;
-}
-
 /* ---- eviction -------------------------------------------------------------------------------- */
 
 static void shut_down(struct connection *c)
@@ -212,7 +66,7 @@ static void shut_down(struct connection *c)
     c->received_bytes = c->unsent_bytes = 0;
     c->evicted = true;
     http_applicant_abort(c);
-    update_charge(c);
+    http_connection_update_charge(c);
     shutdown(bufferevent_getfd(c->bev), SHUT_RDWR);
 }
 
@@ -252,7 +106,7 @@ static struct connection *find_oldest(struct http_connections *set,
 static uint64_t unserved_since(const struct connection *c)
 {
     bool is_anonymous_grpc = c->grpc != NULL && c->user == SHARE_UNAUTHENTICATED;
-    return has_calls(c) && !is_anonymous_grpc ? 0 : c->since_us;
+    return http_connection_has_calls(c) && !is_anonymous_grpc ? 0 : c->since_us;
 }
 
 /* A gRPC stream may wait indefinitely for its first message. evhttp's idle timeout does not run
@@ -299,7 +153,7 @@ static void enforce_budget(struct http_connections *set)
 static void charge_and_enforce(struct connection *c)
 {
     size_t before = c->buffers.bytes;
-    update_charge(c);
+    http_connection_update_charge(c);
     if (c->buffers.bytes > before && c->buffers.bytes > BUDGET_SMALL_BYTES &&
         budget_is_exceeded(c->account)) {
         enforce_budget(c->set);
@@ -316,32 +170,6 @@ static void enforce_input_limits(struct connection *c)
 }
 
 /* ---- HTTP/2 ---------------------------------------------------------------------------------- */
-
-/* Authenticates the connection, and returns the message size limit for the new stream. */
-static struct grpc_message_limit on_grpc_headers(void *ctx, const struct grpc_stream *stream)
-{
-    struct connection *c = ctx;
-    const struct http_connections_options *o = &c->set->options;
-    const char *token = grpc_stream_header(stream, "authorization");
-    bool has_credentials = token != NULL || c->has_certificate, lacks_slot = false;
-    if (c->user == SHARE_UNAUTHENTICATED && has_credentials) {
-        buffer_clear(&c->authorization);
-        buffer_add_bytes(&c->authorization, bytes_of_string(token != NULL ? token : ""));
-        share_id user = identify(c);
-        if (user != SHARE_UNAUTHENTICATED && charge_connection(c, user)) {
-            c->revoked = false;
-        } else {
-            lacks_slot = user != SHARE_UNAUTHENTICATED;
-        }
-    }
-    const struct authenticator *a = o->authenticator;
-    bool is_public = a != NULL && (!has_credentials || c->user == SHARE_UNAUTHENTICATED);
-    return (struct grpc_message_limit){
-        .bytes_max = is_public ? o->public_bytes_max : o->body_bytes_max,
-        .is_provisional =
-            lacks_slot || (is_public && !a->can_verify_http(a->ctx, credentials_of(c, token))),
-    };
-}
 
 static void on_grpc_call(void *ctx, struct grpc_stream *stream, struct bytes message)
 {
@@ -411,7 +239,7 @@ static void detect_protocol(struct connection *c, struct evbuffer *in)
         .session = {.header_bytes_max = c->set->options.header_bytes_max,
                     .run = preface.run,
                     .ctx = c,
-                    .on_headers = on_grpc_headers,
+                    .on_headers = http_user_on_grpc_headers,
                     .on_call = on_grpc_call,
                     .on_output = on_grpc_output},
         .on_usage = on_grpc_usage,
@@ -544,7 +372,7 @@ static void on_input(struct evbuffer *in, const struct evbuffer_cb_info *info, v
         c->since_us = now_us(c->set);
     }
     c->received_bytes += info->n_added;
-    authenticate_early(c);
+    http_user_authenticate_early(c);
     if (c->is_refused) {
         c->received_bytes = 0;
         discard_input(c, in);
@@ -621,7 +449,8 @@ static void attach_connections(evutil_socket_t fd, short what, void *ctx)
                 http_applicant_start_handshake(c);
             }
             c->http = connection;
-            set_user(c, set->options.authenticator != NULL ? SHARE_UNAUTHENTICATED : SHARE_EXEMPT);
+            http_user_set(c, set->options.authenticator != NULL ? SHARE_UNAUTHENTICATED
+                                                                : SHARE_EXEMPT);
             c->attached = true;
         }
     }
@@ -647,7 +476,7 @@ static void check_connection(struct connection *c, uint64_t now)
     } else if (c->has_certificate && c->certificate.problem == NULL && !c->evicted &&
                clock_wall_ms(&c->set->clock) >= c->certificate.expires_ms) {
         evict(c, "the client certificate has expired"); /* The client may have a newer one. */
-    } else if (missed_authentication_deadline(c, now)) {
+    } else if (http_user_has_missed_deadline(c, now)) {
         shut_down(c); /* not logged: idle health check connections end this way */
     } else if (c->call != NULL && !c->closing && (bufferevent_get_enabled(c->bev) & EV_READ) == 0 &&
                socket_peer_closed(bufferevent_getfd(c->bev))) {
@@ -660,7 +489,7 @@ static void check_connection(struct connection *c, uint64_t now)
 static void sweep(void *ctx)
 {
     struct http_connections *set = ctx;
-    revalidate_users(set);
+    http_users_revalidate(set);
     uint64_t now = now_us(set);
     if (now >= set->sweep_us) {
         set->sweep_us = now + SWEEP_US;
@@ -706,7 +535,8 @@ void http_connections_on_request(struct evhttp_request *request, void *ctx)
     struct connection *c =
         find(set, evhttp_connection_get_bufferevent(evhttp_request_get_connection(request)));
     ASSERT(c != NULL);
-    if (c->user != SHARE_UNAUTHENTICATED || (!c->evicted && identify(c) != SHARE_UNAUTHENTICATED)) {
+    if (c->user != SHARE_UNAUTHENTICATED ||
+        (!c->evicted && http_user_identify(c) != SHARE_UNAUTHENTICATED)) {
         set->options.on_request(request, set->options.ctx);
     } else if (c->evicted) {
         evhttp_send_error(request, HTTP_SERVUNAVAIL, NULL);
@@ -721,8 +551,29 @@ void http_connections_begin_call(struct http_connections *set, struct buffereven
     struct connection *c = find(set, bev);
     if (c != NULL) {
         c->call = call;
-        update_charge(c);
+        http_connection_update_charge(c);
     }
+}
+
+bool http_connections_admit(struct http_connections *set, struct bufferevent *bev, share_id user)
+{
+    struct connection *c = find(set, bev);
+    if (c == NULL || set->options.authenticator == NULL) {
+        return true;
+    }
+    return http_user_admit(c, user);
+}
+
+share_id http_connections_user(struct http_connections *set, struct bufferevent *bev)
+{
+    const struct connection *c = find(set, bev);
+    return c != NULL ? c->user : SHARE_UNAUTHENTICATED;
+}
+
+bool http_connections_is_closing(struct http_connections *set, struct bufferevent *bev)
+{
+    const struct connection *c = find(set, bev);
+    return c == NULL || c->closing;
 }
 
 bool http_connections_is_from_owner(struct http_connections *set, struct bufferevent *bev)
@@ -758,7 +609,7 @@ void http_connections_release(struct http_connections *set, struct bufferevent *
     struct connection *c = find(set, bev);
     if (c != NULL) {
         c->received_bytes = 0;
-        update_charge(c);
+        http_connection_update_charge(c);
     }
 }
 
@@ -776,7 +627,7 @@ void http_connections_end_call(struct http_connections *set, struct bufferevent 
     c->since_us = now_us(set);
     if (!c->evicted) { /* Any buffered input belongs to the next request. */
         c->received_bytes = evbuffer_get_length(bufferevent_get_input(bev));
-        update_charge(c);
+        http_connection_update_charge(c);
     }
 }
 

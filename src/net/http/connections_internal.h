@@ -1,4 +1,4 @@
-/* Definitions shared by connections.c and applicants.c. */
+/* Definitions shared by connections.c, users.c and applicants.c. */
 #ifndef MK_NET_HTTP_CONNECTIONS_INTERNAL_H
 #define MK_NET_HTTP_CONNECTIONS_INTERNAL_H
 
@@ -11,6 +11,8 @@
 #include "net/tls/client_certificate.h"
 #include "wire/http2_preface.h"
 #include "wire/http_framing.h"
+
+enum { GRPC_TOKEN_TIMEOUT_US = 2 * AUTHENTICATION_TIMEOUT_US };
 
 struct connection {
     struct http_connections *set;
@@ -71,6 +73,31 @@ struct http_connections {
     struct lingering *lingering; /* rejected connections being drained */
     struct log_limit warnings;
 };
+
+/* ---- connections.c ---- */
+
+bool http_connection_has_calls(const struct connection *c);
+/* Charges the connection's buffers to its account. Evicts no connection. */
+void http_connection_update_charge(struct connection *c);
+
+/* ---- users.c ---- */
+
+/* Returns the user of the latest credentials, or SHARE_UNAUTHENTICATED. Requires an authenticator. */
+share_id http_user_identify(struct connection *c);
+/* Releases the connection's slot, and applies the user's budget and body size limit. */
+void http_user_set(struct connection *c, share_id user);
+/* Sets the user and takes one of its slots. Returns false and leaves the connection unauthenticated
+ * if the user has too many connections. */
+bool http_user_admit(struct connection *c, share_id user);
+/* Raises the body size limit if the request has valid credentials, and may set is_refused. Must be
+ * called before evhttp sees the end of the headers. */
+void http_user_authenticate_early(struct connection *c);
+/* Authenticates the connection ctx, and returns the message size limit for the new stream. */
+struct grpc_message_limit http_user_on_grpc_headers(void *ctx, const struct grpc_stream *stream);
+/* Returns true if the connection must be closed because it has not authenticated in time. */
+bool http_user_has_missed_deadline(struct connection *c, uint64_t now);
+/* Treats the connections of removed users as unauthenticated. */
+void http_users_revalidate(struct http_connections *set);
 
 /* ---- applicants.c ---- */
 
