@@ -7,8 +7,21 @@
 --   unpin    It deletes the pin, and returns the locks to its lease.
 --
 -- A part thus lacks a lifetime only while the pin exists, unless an operator uses --force. The file tells a
--- node that starts without a quorum that the parts are not leftovers. Unless noted, functions return a true
--- value, or nil and a message.
+-- node that starts without a quorum that the parts are not leftovers.
+--
+-- Each host derives the state of a group from the order, the pin and the file:
+--
+--   State       Condition                     Next state
+--   managed     no pin and no file            unmanaged or remote, when a holder pins the group
+--   remote      another host's pin, no file   managed, when the pin is deleted
+--   unmanaged   own pin, and the order        returning, when the order is withdrawn or refused
+--   returning   own pin, but no order         managed, when the holder has attached and unpinned the group,
+--                                             or when this host gives up because it cannot become the holder
+--   mismatched  own pin for other parts       unmanaged or returning, when the settings are restored
+--   orphaned    the file, but no own pin      managed or remote, when this host has stopped the parts
+--
+-- After `manage --force`, any host without the file deletes the pin, which leaves the pinned host orphaned.
+-- Unless noted, functions return a true value, or nil and a message.
 local mk = require "moonkeeper"
 local interface = require "service.interface"
 local orders = require "service.orders"
@@ -150,6 +163,18 @@ end
 
 -- ---- without a holder ----------------------------------------------------------------------------
 
+---@return "managed"|"remote"|"unmanaged"|"returning"|"mismatched"|"orphaned"
+local function find_state(group)
+  if orders.is_pinned_here(group) then
+    if orders.has_other_parts(group) then return "mismatched" end
+    if orders.is_unmanaged(group) then return "unmanaged" end
+    return "returning"
+  end
+  if group.is_detached then return "orphaned" end
+  if orders.get_pin(group) then return "remote" end
+  return "managed"
+end
+
 -- Stops the detached parts. A node that is catching up must not do that because of an obsolete order.
 local function evict(group)
   for _, known in ipairs(orders.compare(group)) do
@@ -173,23 +198,43 @@ local function is_claim_delayed(singleton, ordered_ms)
   return state.is_backing_off or state.holder
 end
 
+-- Returns true if this host has failed to take the singleton of a returning group in time. `claim` has
+-- ordered_ms, when the host entered that state, and possible_ms, since when nothing has delayed it.
+local function is_claim_late(group, claim)
+  if is_claim_delayed(group.singleton, claim.ordered_ms) then
+    claim.possible_ms = nil
+    return false
+  end
+  claim.possible_ms = claim.possible_ms or mk.time.now_ms()
+  return mk.time.now_ms() - claim.possible_ms >= claim_ms(group)
+end
+
+-- Takes one step toward "managed". The parts must stop first, because the pin keeps other hosts waiting.
+local function give_up(group)
+  if group.is_detached then evict(group) else commit(group, nil, nil) end
+end
+
 --- Runs forever. Ends the maintenance if the pinned host cannot take the singleton, or the end was forced.
 --- The group must have been inspected, and the orders loaded.
 function maintenance.watch(group)
-  local ordered_ms, since_ms -- when this host saw the order; since when it could have taken the singleton
+  local claim -- exists only in the state "returning"
   while true do
-    local is_own, now_ms = orders.is_pinned_here(group), mk.time.now_ms()
-    local is_due = is_own and not orders.is_unmanaged(group) and not orders.has_other_parts(group)
-    ordered_ms = is_due and (ordered_ms or now_ms)
-    since_ms = is_due and not is_claim_delayed(group.singleton, ordered_ms) and (since_ms or now_ms)
-    local is_late = since_ms and now_ms - since_ms >= claim_ms(group)
-    if group.is_detached then
-      if is_late or not is_own then evict(group) end
-    elseif is_late or orders.get_pin(group) and orders.get(group).is_forced then
+    local state = find_state(group)
+    if state ~= "returning" then
+      claim = nil
+    elseif not claim then
+      claim = { ordered_ms = mk.time.now_ms() }
+    end
+    if state == "orphaned" then
+      evict(group)
+    elseif state == "returning" and is_claim_late(group, claim) then
+      give_up(group)
+    elseif state ~= "managed" and orders.get(group).is_forced and not group.is_detached then
       commit(group, nil, nil)
     end
     orders.update_idle(group)
-    orders.wait(function() return ordered_ms or group.is_detached or orders.get_pin(group) end)
+    -- One more pass discards the claim, so that the next maintenance does not inherit its times.
+    orders.wait(function() return claim or find_state(group) ~= "managed" end)
     mk.task.sleep(RETRY_MS)
   end
 end
