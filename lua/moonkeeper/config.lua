@@ -187,16 +187,26 @@ local function list_valid_keys(schema)
   return keys
 end
 
+-- Returns the keys that an error may suggest. Only mark_missing() is meant to set `missing_secret`.
+local function list_public_keys(known)
+  local keys = {}
+  for _, key in ipairs(known) do
+    if key ~= "missing_secret" then keys[#keys + 1] = key end
+  end
+  return keys
+end
+
 function checks.fields(prefix, values, schema, errors)
   keys_of_schema[schema] = keys_of_schema[schema] or list_valid_keys(schema)
   if schema.missing_secret then may_lack_secret[values] = true end
   local known, suggested = keys_of_schema[schema], {}
   for _, key in ipairs(sorted_keys(values)) do
     if not schema[key] then
-      local hint = names.nearest(key, known)
+      local public = list_public_keys(known)
+      local hint = names.nearest(key, public)
       if hint then suggested[hint] = true end
       errors[#errors + 1] = ("config: unknown key '%s%s'; %s"):format(
-        prefix, key, names.suggest(hint, known))
+        prefix, key, names.suggest(hint, public))
     elseif schema[key].removed then
       errors[#errors + 1] = ("config: %s%s has been removed; %s"):format(prefix, key, schema[key].removed)
       table.insert(errors.removed, errors[#errors])

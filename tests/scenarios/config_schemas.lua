@@ -82,6 +82,9 @@ config: x must have string keys, got 1
 > { type = "table", fields = { url = { type = "string", required = true } } }, { urn = "a", other = 1 }
 config: unknown key 'x.other'; expected url
 config: unknown key 'x.urn'; did you mean 'url'?
+> { type = "table", fields = { url = { type = "string" }, missing_secret = { type = "string" } } },
+>> { missing_secrets = 1 }
+config: unknown key 'x.missing_secrets'; expected url
 > { type = "table", items = { type = "string" } }, { 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12 }
 config: x[1] must be a string, got integer
 config: x[2] must be a string, got integer
