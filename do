@@ -25,7 +25,8 @@ Usage: ./do COMMAND
       --stress          Load every CPU and delay every disk sync during the tests
   coverage [...]        Run the default suite, --slow and --real, or the given tests, and write a
                         line coverage report to build-coverage/report/
-  lint [CHECK...]       Check formatting and layering; run clang-tidy, luacheck and shellcheck
+  lint [CHECK...]       Check formatting and layering; run clang-tidy, luacheck, pyflakes and
+                        shellcheck
       --fast            Omit clang-tidy
   bench [--json]        Compare with etcd and Redis; installs both, Patroni and PostgreSQL
   bench NAME [...]      Run one benchmark from tests/bench/, such as elections or simulator
@@ -78,7 +79,7 @@ interop_packages="etcd-client etcd-server haproxy patroni postgresql python3-etc
     chromium nftables nginx promtool|prometheus python3-yaml golang-etcd-server-dev golang-go python3-etcd3
     curl knot redis-server lua-nginx-redis lua-redis lua-penlight lua-luassert mkdocs python3-pygments"
 clang_packages="clang libclang-rt-dev" # includes the sanitizer and libFuzzer runtimes
-lint_packages="$clang_packages clang-format clang-tidy lua-check shellcheck git"
+lint_packages="$clang_packages clang-format clang-tidy lua-check pyflakes3 shellcheck git"
 arm64_packages="gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user"
 package_packages="debhelper dpkg-dev fakeroot"
 bench_packages="python3 procps etcd-server nghttp2-client patroni postgresql python3-etcd redis-server"

@@ -10,7 +10,7 @@ import struct
 import threading
 import time
 
-from hosts import ip, wait_until
+from hosts import ip
 
 SECONDS = 60
 INTERVAL = 0.01

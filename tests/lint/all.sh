@@ -64,14 +64,9 @@ lua_in_nodes() {
     luacheck --quiet --config lua/moonkeeper.luacheckrc scripts tests/scenarios/scripts
 }
 
-# Checks Python syntax without writing bytecode files.
 python() {
-    { find tests -name '*.py' -print0 && git grep -lz '^#!.*python3' -- tests; } | xargs -0 python3 -c '
-import sys
-for path in sys.argv[1:]:
-    with open(path, "rb") as source:
-        compile(source.read(), path, "exec", dont_inherit=True)
-'
+    { find tests -name '*.py' -print0 && git grep -lz '^#!.*python3' -- tests; } | sort -zu |
+        xargs -0 pyflakes3
 }
 
 shell() {

@@ -72,13 +72,13 @@ class SingleNode(GrpcTest):
 
     def test_invalid_requests_fail_only_their_stream(self):
         put = METHODS["Put"][0]
-        for data, code, text in ((prefixed(b"\x0a\x05a"), 3, "not a valid PutRequest"),
+        for data, code, hint in ((prefixed(b"\x0a\x05a"), 3, "not a valid PutRequest"),
                                  (prefixed(b""), 3, "key is not provided"),
                                  (prefixed(b"\x18\0" * 20000), 3, "too large"),
                                  (prefixed(b"abc")[:-1], 13, "incomplete"),
                                  (b"\1\0\0\0\0", 12, "compression"),
                                  (b"\0\xff\xff\xff\xff", 8, "too large")):
-            with self.assert_status(code, text):
+            with self.assert_status(code, hint):
                 self.send_raw(put, data)
         with self.assert_status(13, "only gRPC"):
             self.send_raw("/status", b"", **{"content-type": "text/plain"})

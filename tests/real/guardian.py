@@ -5,7 +5,6 @@ The election timeouts are so long that only an exit proof or a leadership transf
 a new leader within TIMEOUT."""
 import os
 import shutil
-import signal
 import socket
 import sys
 import tempfile

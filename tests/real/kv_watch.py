@@ -7,8 +7,8 @@ import sys
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
-from command import BINARY, environment, failure, main, moonkeeper  # noqa: E402
+from cluster import SHORT_ELECTION_MS, Cluster  # noqa: E402
+from command import BINARY, environment, failure, main  # noqa: E402
 from msgpack_rpc import Client  # noqa: E402
 
 

@@ -85,8 +85,10 @@ def find_processes(host):
                 name, fields = pathlib.Path(f"/proc/{pid}/stat").read_text().split(" (")[1].split(") ")
                 if name in ("moonkeeper", "mk-supervisor"):
                     parents[pid] = int(fields.split()[1])
-        level = [host.init_pid]
-        return [level := [pid for pid, parent in parents.items() if parent in level] for _ in range(3)]
+        levels = [[host.init_pid]]
+        for _ in range(3):
+            levels.append([pid for pid, parent in parents.items() if parent in levels[-1]])
+        return levels[1:]
     return dict(zip(("guardian", "node", "proxy", "runner", "monitor", "supervisor"), chain(NODE) + chain(RUNNER)))
 
 
