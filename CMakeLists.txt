@@ -173,16 +173,9 @@ install(TARGETS supervisor DESTINATION libexec/moonkeeper)
 # Editor annotations of the public API.
 install(DIRECTORY lua/moonkeeper/meta/ DESTINATION ${CMAKE_INSTALL_DATADIR}/moonkeeper/meta PATTERN core.lua EXCLUDE)
 install(FILES lua/moonkeeper.luacheckrc DESTINATION ${CMAKE_INSTALL_DATADIR}/moonkeeper)
-install(FILES conf/node.lua DESTINATION ${CMAKE_INSTALL_DOCDIR}/conf)
-file(GLOB manual_pages CONFIGURE_DEPENDS RELATIVE ${CMAKE_SOURCE_DIR}
-     *.md lua/*.md lua/*.png lua/reference/*.md scripts/*.md conf/*.md conf/*.png conf/guide/*.md conf/patroni/*)
-foreach(page ${manual_pages} tests/README.md tests/bench/README.md conf/service.lua conf/vip.lua conf/systemd/vip.conf
-        conf/systemd/needrestart.conf)
-    get_filename_component(directory ${page} DIRECTORY) # Preserve relative links.
-    install(FILES ${page} DESTINATION ${CMAKE_INSTALL_DOCDIR}/${directory})
-endforeach()
-install(DIRECTORY lua/examples DESTINATION ${CMAKE_INSTALL_DOCDIR}/lua)
-install(DIRECTORY conf/ansible conf/container conf/prometheus conf/proxy DESTINATION ${CMAKE_INSTALL_DOCDIR}/conf)
+install(CODE "set(source_dir \"${CMAKE_SOURCE_DIR}\")
+              set(doc_dir \"${CMAKE_INSTALL_DOCDIR}\")")
+install(SCRIPT conf/install_manual.cmake)
 # The units contain the path of the binary, which `cmake --install --prefix` can still change.
 foreach(unit moonkeeper.service moonkeeper-runner@.service)
     install(CODE "get_filename_component(prefix \"\${CMAKE_INSTALL_PREFIX}/\" ABSOLUTE)

@@ -1,6 +1,8 @@
 #!/usr/bin/env python3
 """Checks the links of all Markdown files, and optionally builds the manual: manual.py [--build DIRECTORY]
 
+MK_MANUAL selects the directory of an installed manual instead of the source tree.
+
 MkDocs 1.4 checks neither anchors nor links to other kinds of files, so the check is done here. The
 navigation of the site is derived from MANUAL.md."""
 import json
@@ -12,13 +14,14 @@ import subprocess
 import sys
 import tempfile
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
+SOURCE = pathlib.Path(__file__).resolve().parents[2]
+ROOT = pathlib.Path(os.environ.get("MK_MANUAL", SOURCE))
 INDEX = "MANUAL.md"
 USER_PAGES = re.compile(r"conf/guide/|scripts/\w+\.md|lua/reference/")
 LINK = re.compile(r"\]\((?!\w+:)([^)\s]+)\)")
 FUNCTION = re.compile(r"(?m)^- \*\*`(?P<call>(?P<name>[\w.:]+)\(.*?)`\*\*(?P<results>.*)<br>\n(?P<description>(?:  .*\n)*)")
 # Debian 12 ships MkDocs' themes with missing files, and they load their highlighter from the network.
-THEME = ROOT / "tests/lint/manual_theme"
+THEME = SOURCE / "tests/lint/manual_theme"
 
 
 def read_prose(page):

@@ -5,7 +5,7 @@ import subprocess
 import sys
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from systemd_hosts import ENVIRONMENT, HostsTest, main, poll  # noqa: E402
+from systemd_hosts import ENVIRONMENT, SOURCE, HostsTest, main, poll  # noqa: E402
 
 DROP_INS = "/etc/systemd/system/moonkeeper.service.d"
 WHO = """
@@ -23,6 +23,9 @@ class Package(HostsTest):
     @classmethod
     def prepare(cls):
         cls.host = cls.hosts.nodes[0]
+
+    def test_packaging_preserves_the_links_of_the_manual(self):
+        subprocess.run([SOURCE / "tests/lint/installation.sh", os.environ["MK_PACKAGE"]], check=True)
 
     def test_life_cycle(self):
         self.install()
