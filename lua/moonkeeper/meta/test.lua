@@ -1,6 +1,7 @@
 ---@meta moonkeeper.test
 -- Type declarations of `require "moonkeeper.test"`, the API for cluster and script tests. Run tests
--- with `moonkeeper test FILE`; see lua/TESTING.md.
+-- with `moonkeeper test FILE`; see lua/TESTING.md. `./do reference` generates
+-- lua/reference/scenarios.md from this file.
 --
 -- Times are in milliseconds, and nodes are numbered from 1. Functions marked @async can yield. In
 -- simulation, waiting advances virtual time only.
@@ -8,10 +9,10 @@
 ---@class t
 local t = {}
 
----@alias t.Mode "sim"|"real"
----@alias t.Message "vote"|"append"|"snapshot"|"timeout_now"|"vote_reply"|"append_reply"|"snapshot_reply"|"other"|"requests"|"replies"|"all"
-
 -- Tests -------------------------------------------------------------------------------------------
+
+---The simulator, or real processes (`--real`).
+---@alias t.Mode "sim"|"real"
 
 ---@class t.CaseOptions
 ---@field modes t.Mode[]? Supported modes. Default: both.
@@ -23,6 +24,7 @@ local t = {}
 ---@param fn fun()
 function t.describe(name, fn) end
 
+---Defines a test.
 ---@param name string
 ---@param fn fun(mode: t.Mode)? Without a function, the test is pending.
 ---@param opts t.CaseOptions?
@@ -51,22 +53,27 @@ function t.requires(mode) end
 ---@param expected any
 ---@param message string?
 function t.eq(actual, expected, message) end
+---Asserts that two values are not deeply equal.
 ---@param actual any
 ---@param unexpected any
 ---@param message string?
 function t.ne(actual, unexpected, message) end
+---Asserts that `actual > bound`.
 ---@param actual number|string
 ---@param bound number|string
 ---@param message string?
 function t.gt(actual, bound, message) end
+---Asserts that `actual >= bound`.
 ---@param actual number|string
 ---@param bound number|string
 ---@param message string?
 function t.ge(actual, bound, message) end
+---Asserts that `actual < bound`.
 ---@param actual number|string
 ---@param bound number|string
 ---@param message string?
 function t.lt(actual, bound, message) end
+---Asserts that `actual <= bound`.
 ---@param actual number|string
 ---@param bound number|string
 ---@param message string?
@@ -81,10 +88,12 @@ function t.ok(value, err, ...) end
 ---@param value any
 ---@param err mk.Error?
 function t.err(code, value, err) end
+---Asserts that a string matches a Lua pattern.
 ---@param text string
 ---@param pattern string
 ---@param message string?
 function t.match(text, pattern, message) end
+---Fails the test.
 ---@param message string?
 function t.fail(message) end
 ---Asserts that fn raises an error, and returns the error.
@@ -111,45 +120,63 @@ function t.error_matches(fn, pattern, message) end
 ---@class t.ClusterOptions
 ---@field n integer? Number of nodes. Default: 3.
 ---@field spares integer? Number of extra hosts available to c:add(). Default: 0.
----@field mode t.Mode? Default: the test's mode.
----@field seed integer? Default: the test's seed.
----@field election_ms integer[]? Default: { 1000, 1200 }.
----@field heartbeat_ms integer? Default: 100.
----@field disk_timeout_ms integer? Default: 10000.
+---@field mode t.Mode? Mode of the cluster, which must be that of the test.
+---@field seed integer? Seed of the cluster's random choices. Default: the test's seed.
+---@field election_ms integer[]? Range of the election timeout. Default: { 1000, 1200 }.
+---@field heartbeat_ms integer? Heartbeat interval. Default: 100.
+---@field disk_timeout_ms integer? Length of a disk stall after which the leader hands over. Default: 10000.
 ---@field network "lan"|"cloud"|"wan"|nil Latency preset, with mean round trips of 0.3, 2 and 30 ms.
 ---@field latency_ms number[]? One-way latency range, which overrides `network`. Default: { 1, 3 }.
 ---@field loss number? Probability that a frame is lost. Default: 0.
 ---@field duplicate number? Probability that a frame is duplicated. Default: 0.
 ---@field reorder number? Probability that a frame is reordered. Default: 0.
 ---@field reorder_ms number[]? Extra delay of a reordered frame. Default: { 5, 50 }.
----@field prevote boolean? Default: true.
----@field check_quorum boolean? Default: true.
----@field fast_failover boolean? Default: true.
----@field event_history boolean? Default: false, unlike in a node's configuration.
----@field snapshot { entries: integer?, bytes: integer?, keep_entries: integer?, keep_bytes: integer?, hold_bytes: integer? }?
----@field limits table<string, integer>? Same as in the node configuration, except for `clients`.
+---@field prevote boolean? Run a pre-vote before each election. Default: true.
+---@field check_quorum boolean? Step down as the leader when a quorum is unreachable. Default: true.
+---@field fast_failover boolean? Start an election as soon as a guardian proves the leader's exit. Default: true.
+---@field event_history boolean? Keep the event history. Default: false, unlike in a node's configuration.
+---@field snapshot { entries: integer?, bytes: integer?, keep_entries: integer?, keep_bytes: integer?, hold_bytes: integer? }? Same as in a node's configuration.
+---@field limits t.Limits? Resource limits of each node.
 ---@field scripts (string|t.Script)[]? Scripts to run on every node.
----@field config table? Default application settings.
+---@field config table? Settings of the scripts that have none of their own.
 ---@field logs table<integer, integer[]>? Initial log of each node, as a list of entry terms.
+
+---The defaults are those of a node's configuration.
+---@class t.Limits
+---@field proposal_bytes integer? Maximum command size.
+---@field pending integer? Maximum number of pending commands and reads.
+---@field cache_bytes integer? Size of the log cache.
+---@field history_bytes integer? Size of the history of key changes.
+---@field range_bytes integer? Memory budget for range reads in progress.
+---@field segment_bytes integer? Size of a log segment.
+---@field script_memory_bytes integer? Memory limit per app.
+---@field script_budget_ms integer? CPU time that a task may use without yielding.
 
 ---@class t.Cluster
 ---@field n integer Initial number of members.
 ---@field hosts integer Number of initial members plus spares.
----@field mode t.Mode
+---@field mode t.Mode Mode in which the cluster runs.
 local Cluster = {}
 
----Creates a cluster without starting it. If the variable is declared with <close>, the cluster is stopped and
+---Creates a cluster without starting it. If the variable is declared with `<close>`, the cluster is stopped and
 ---its invariants are checked at the end of the block.
 ---@async
 ---@param options t.ClusterOptions?
 ---@return t.Cluster
 function t.cluster(options) end
 
+---Returns the node with this number, whether or not it is running.
 ---@param id integer
 ---@return t.Node
 function Cluster:node(id) end
+---Returns all nodes, including the spares.
 ---@return t.Node[]
 function Cluster:nodes() end
+---Stops the cluster permanently and checks its invariants.
+---@async
+function Cluster:close() end
+
+-- Starting and stopping nodes ---------------------------------------------------------------------
 
 ---Starts all stopped nodes and raises an error on failure. With an ID, starts only that node and
 ---returns any error.
@@ -157,6 +184,8 @@ function Cluster:nodes() end
 ---@param id integer?
 ---@return true?, mk.Error?
 function Cluster:start(id) end
+---Starts a node that has stopped or crashed, like `c:start(id)`. Returns an error if the node is
+---running.
 ---@async
 ---@param id integer
 ---@return true?, mk.Error?
@@ -166,13 +195,17 @@ function Cluster:restart(id) end
 ---@param id integer
 ---@param opts { wait: boolean? }? With `wait = false`, returns when the shutdown begins.
 function Cluster:stop(id, opts) end
+---Kills a node's process. Its guardian proves the exit to the peers, which fail over at once. The node
+---stays down until `c:restart`.
 ---@async
 ---@param id integer
----@param how { host: boolean?, auto_restart: boolean? }? `host` crashes the host and loses unsynced data.
+---@param how { host: boolean?, auto_restart: boolean? }? With `host = true`, the host loses power: unsynced data is lost, and the peers notice only after a timeout. With `auto_restart = true`, the guardian restarts the process.
 function Cluster:crash(id, how) end
+---Suspends a node's process, like SIGSTOP. Its programs keep running.
 ---@async
 ---@param id integer
 function Cluster:pause(id) end
+---Lets a paused node continue.
 ---@async
 ---@param id integer
 function Cluster:resume(id) end
@@ -180,11 +213,14 @@ function Cluster:resume(id) end
 ---@async
 ---@param id integer
 function Cluster:wipe(id) end
+
+-- Apps --------------------------------------------------------------------------------------------
+
 ---Reloads a node's scripts, like SIGHUP. Changes made through `opts` persist across node restarts. With
 ---`force`, unchanged scripts are restarted too.
 ---@async
 ---@param id integer
----@param opts { scripts: (string|table)[]?, config: table?, force: boolean? }?
+---@param opts { scripts: (string|table)[]?, config: table?, force: boolean? }? `scripts` and `config` are as in `t.cluster`.
 ---@return { app: string, generation: integer, outcome: "reloaded"|"reconfigured"|"unchanged"|"started"|"stopped"|"failed", error: string? }[]?, mk.Error?
 function Cluster:reload(id, opts) end
 ---Allows uncaught script errors, which otherwise fail the test. Each call adds to the allowed errors and also
@@ -198,7 +234,7 @@ function Cluster:allow_errors(pattern) end
 ---@async
 ---@param name string
 ---@param source string A script, a directory or "bundled:NAME".
----@param opts { config: table?, trial_ms: integer?, wait: boolean? }? The default config is empty.
+---@param opts { config: table?, trial_ms: integer?, wait: boolean? }? `config` has the app's settings (default: none), and `trial_ms` is the length of the trial period.
 ---@return integer?, mk.Error?
 function Cluster:deploy(name, source, opts) end
 ---Waits for the latest rollout of an app to end, and returns the same results as c:deploy().
@@ -218,6 +254,9 @@ function Cluster:rollback(name, version) end
 ---@param name string
 ---@return { name: string }?, mk.Error?
 function Cluster:remove_app(name) end
+
+-- Draining and labels -----------------------------------------------------------------------------
+
 ---Drains a node and waits until it can be stopped, like `moonkeeper drain`. After a timeout, the node is still
 ---draining, and the error lists the reasons to wait.
 ---@async
@@ -236,25 +275,43 @@ function Cluster:undrain(id) end
 ---@param labels string[]
 ---@return table?, mk.Error?
 function Cluster:set_labels(id, labels) end
----Stops the cluster permanently and checks its invariants.
----@async
-function Cluster:close() end
 
+-- Network faults ----------------------------------------------------------------------------------
+
+---A type of message between nodes.
+---@alias t.Message
+---| "vote" # A request for a vote or pre-vote.
+---| "append" # Log entries or a heartbeat.
+---| "snapshot" # A part of a snapshot.
+---| "timeout_now" # The request to take over the leadership.
+---| "vote_reply" # The reply to "vote".
+---| "append_reply" # The reply to "append".
+---| "snapshot_reply" # The reply to "snapshot".
+---| "other" # Forwarded commands, reads, and calls between nodes.
+---| "requests" # The first four types.
+---| "replies" # The three types of replies.
+---| "all" # Every message.
+
+---Blocks the traffic from one node to another, in that direction only. As with TCP, data is held until
+---the link is restored or the connection breaks.
 ---@async
 ---@param from integer
 ---@param to integer
 function Cluster:cut(from, to) end
+---Reverses `c:cut`, or `c:partition` for one direction of one link. An isolated node remains isolated.
 ---@async
 ---@param from integer
 ---@param to integer
 function Cluster:mend(from, to) end
+---Blocks all traffic between a node and the other nodes.
 ---@async
 ---@param id integer
 function Cluster:isolate(id) end
----Reverses isolate().
+---Reverses `c:isolate`. Links that `c:cut` or `c:partition` has blocked remain blocked.
 ---@async
 ---@param id integer
 function Cluster:connect(id) end
+---Returns true if `c:isolate` is in effect for the node.
 ---@param id integer
 ---@return boolean
 function Cluster:is_isolated(id) end
@@ -265,7 +322,7 @@ function Cluster:is_isolated(id) end
 function Cluster:is_connected(a, b) end
 ---Blocks traffic between groups. A node listed in two groups can communicate with both.
 ---@async
----@param ... integer[] groups
+---@param ... integer[] At least two lists of nodes.
 function Cluster:partition(...) end
 ---Restores all links to their initial state.
 ---@async
@@ -277,14 +334,18 @@ function Cluster:heal() end
 ---@param to integer? Default: all nodes.
 ---@param min_ms number
 ---@param max_ms number?
----@param opts { type: t.Message?, probability: number? }?
+---@param opts { type: t.Message?, probability: number? }? `type` selects the messages (default: all), and `probability` defaults to 1.
 function Cluster:delay(from, to, min_ms, max_ms, opts) end
+---Discards frames on a link. For each message type, the latest rule applies.
 ---@async
 ---@param from integer? Default: all nodes.
 ---@param to integer? Default: all nodes.
 ---@param p number Probability per frame; 0 removes the rule.
----@param opts { type: t.Message?, count: integer? }?
+---@param opts { type: t.Message?, count: integer? }? `type` selects the messages (default: all), and `count` limits the number of discarded frames per link.
 function Cluster:drop(from, to, p, opts) end
+
+-- Clock and disk faults ---------------------------------------------------------------------------
+
 ---Skews a node's clock. Simulation only.
 ---@async
 ---@param id integer
@@ -300,33 +361,35 @@ function Cluster:set_wall(id, wall_ms) end
 ---@async
 ---@param id integer
 ---@param kind "ok"|"slow"|"stall"|"fsync_fail"|"write_fail"|"read_fail"|"torn"|"lost_names"|"full"|"flip"
----@param opts { ms: number?, bytes: integer?, file: string?, offset: integer?, of: "log"|"scripts"|nil }? `of` selects the log disk or the mk.fs disk; "ok" resets both.
+---@param opts { ms: number?, bytes: integer?, file: string?, offset: integer?, of: "log"|"scripts"|nil }? `of` selects the log disk (the default) or the disk of `mk.fs`. `ms` applies to "slow" and "stall", `bytes` to "full", and `file` and `offset` to "flip".
 function Cluster:disk(id, kind, opts) end
+
+-- Mock programs -----------------------------------------------------------------------------------
 
 ---@class t.ProgramOptions
 ---@field run_ms number|number[]|nil Run time or { min, max }. Default: math.huge, which runs until stopped.
 ---@field code integer? Exit code. Default: 0.
 ---@field stdout string? Output written at startup.
----@field stderr string?
+---@field stderr string? Error output written at startup.
 ---@field stop_ms number? Delay between the stop signal and a clean exit. By default, the signal is fatal.
 ---@field ignores_stop boolean? Ignore all signals except SIGKILL.
 ---@field node integer? Override the program on this node only.
 ---@field faults t.FaultName[]? The faults of dependencies that c:explore may apply to it. Default: all.
 
 ---@class t.Run
----@field node integer
----@field name string
+---@field node integer Node that started the program.
+---@field name string Program name.
 ---@field arguments string Space-separated arguments.
 ---@field user string? Account that the `user` option selected.
 ---@field env table<string, string> Variables that moonkeeper and the script added to the environment.
 ---@field stdin string Data that the script wrote to standard input while the program was running.
 ---@field stdin_closed boolean No more input can arrive.
----@field pid integer
+---@field pid integer Simulated process ID.
 ---@field token integer? Fencing token of the leader that started the process.
----@field started_ms number
+---@field started_ms number Start time.
 ---@field ended_ms number? Exit time, or nil while the process is running.
----@field code integer?
----@field signal string?
+---@field code integer? Exit code, after a normal exit.
+---@field signal string? Signal that terminated the process.
 
 ---@class t.Process
 ---@field env table<string, string> Variables that moonkeeper and the script added to the environment.
@@ -335,48 +398,73 @@ function Cluster:disk(id, kind, opts) end
 ---@class t.ProgramResult
 ---@field run_ms number|number[]|nil Remaining run time, or math.huge to run until stopped. Default: 0.
 ---@field code integer? Exit code. Default: 0.
----@field stdout string?
----@field stderr string?
-
----@alias t.HttpRequest {method: string, url: string, path: string, headers: table<string, string>, body: string}
----@alias t.HttpResponse {status: integer|integer[]|nil, headers: table<string, string>?, body: string?}
+---@field stdout string? Standard output.
+---@field stderr string? Error output.
 
 ---Defines a simulated program for mk.exec. If `behavior` is a function, it is called in a new task
 ---whenever the program starts; argv[1] is the program name.
 ---@async
 ---@param name string
----@param behavior t.ProgramOptions|nil|fun(node: t.Node, argv: string[], process: t.Process): t.ProgramResult?
----@param opts { node: integer?, stop_ms: number?, ignores_stop: boolean?, faults: t.FaultName[]? }? Requires a `behavior` function.
+---@param behavior (fun(node: t.Node, argv: string[], process: t.Process): t.ProgramResult?)|t.ProgramOptions|nil
+---@param opts { node: integer?, stop_ms: number?, ignores_stop: boolean?, faults: t.FaultName[]? }? Requires a `behavior` function. `node`, `stop_ms`, `ignores_stop` and `faults` are as in `t.ProgramOptions`.
 function Cluster:program(name, behavior, opts) end
 ---Allows an account for the `user` option of simulated programs, on all nodes or on one. No account is
 ---allowed initially. `allowed = false` withdraws the permission for programs that have not started.
 ---@async
 ---@param name string
----@param opts { node: integer?, allowed: boolean? }?
+---@param opts { node: integer?, allowed: boolean? }? `node` selects one node.
 function Cluster:allow_user(name, opts) end
 ---Returns the simulated program runs in the order in which they started.
 ---@async
 ---@param name string?
 ---@return t.Run[]
 function Cluster:programs(name) end
+
+-- Mock HTTP servers -------------------------------------------------------------------------------
+
+---@class t.HttpRequest
+---@field method string Request method.
+---@field url string Complete URL.
+---@field path string Path of the URL, without the query.
+---@field headers table<string, string> Request headers, with lowercase names.
+---@field body string Request body.
+
+---@class t.HttpResponse
+---@field status integer|integer[]|nil Response status. A list is used in order, and its last element repeats. Default: 200.
+---@field headers table<string, string>? Response headers.
+---@field body string? Response body.
+
+---@class t.HttpFailureOptions
+---@field latency_ms number|[number, number]|nil Response time, or { min, max }.
+---@field failure_rate number? Probability of a random failure: a refused connection, a reset before or after the request, a hang, or a 503.
+---@field down boolean? Refuse all connections.
+---@field blocked_nodes integer[]? Nodes that cannot reach the server.
+---@field faults t.FaultName[]? The faults of dependencies that c:explore may apply to it. Default: all.
+
 ---Defines a mock HTTP server for a URL prefix. The longest matching prefix wins. In real mode, all
 ---plain HTTP requests from scripts are routed to the test. Partitions do not affect mock servers.
 ---@param url string
----@param behavior (fun(node: t.Node, request: t.HttpRequest): t.HttpResponse?)|{status: integer|integer[]|nil, body: string?, headers: table<string, string>?, latency_ms: number|[number, number]|nil, failure_rate: number?, down: boolean?, blocked_nodes: integer[]?, faults: t.FaultName[]?}?
----A `status` list is used in order, and its last element repeats. `failure_rate` is the probability
----of a random failure: a refused connection, a reset before or after the request, a hang, or a 503.
----If `behavior` is a function, it is called in a new task for each request that the server processes.
----@param opts table? Requires a `behavior` function. Fields: latency_ms, failure_rate, down, blocked_nodes, faults.
+---@param behavior (fun(node: t.Node, request: t.HttpRequest): t.HttpResponse?)|{status: integer|integer[]|nil, body: string?, headers: table<string, string>?, latency_ms: number|[number, number]|nil, failure_rate: number?, down: boolean?, blocked_nodes: integer[]?, faults: t.FaultName[]?}? A table combines `t.HttpResponse` and `t.HttpFailureOptions`. A function is called in a new task for each request that the server processes.
+---@param opts t.HttpFailureOptions? Requires a `behavior` function.
 function Cluster:http_server(url, behavior, opts) end
 
----@alias t.ReceivedRequest {at_ms: number, node: integer, method: string, url: string, headers: table<string, string>, body: string, status: integer?, served: boolean, delivered: boolean}
+---@class t.ReceivedRequest
+---@field at_ms number Arrival time.
+---@field node integer Node that sent the request.
+---@field method string Request method.
+---@field url string Complete URL.
+---@field headers table<string, string> Request headers, with lowercase names.
+---@field body string Request body.
+---@field status integer? Response status.
+---@field served boolean False if `failure_rate` or a fault kept the server from processing the request.
+---@field delivered boolean True if the response reached a client that was still waiting.
 
----Returns the requests received by mock servers in arrival order. `status` is the response status,
----`served` is false if `failure_rate` or a fault kept the server from processing the request,
----and `delivered` is true if the response reached a client that was still waiting.
----@param url string?
+---Returns the requests received by mock servers in arrival order.
+---@param url string? Selects the requests with exactly this URL.
 ---@return t.ReceivedRequest[]
 function Cluster:http_requests(url) end
+
+-- Mock TCP and UDP servers ------------------------------------------------------------------------
 
 ---The server's end of a simulated TCP connection. Its calls have no timeouts.
 ---@class t.Connection
@@ -412,21 +500,26 @@ function Server:stop() end
 ---Restarts a stopped server.
 function Server:start() end
 
----@alias t.ServerOptions {latency_ms: number|[integer, integer]|nil, blocked_nodes: integer[]?, faults: t.FaultName[]?}
+---@class t.ServerOptions
+---@field latency_ms number|[integer, integer]|nil Delay of each reply, or { min, max }. Default: 1.
+---@field blocked_nodes integer[]? Nodes that cannot reach the server.
+---@field faults t.FaultName[]? The faults of dependencies that c:explore may apply to it. Default: all.
 
 ---Defines a mock server for `mk.net.tcp` and `mk.net.connect`. Simulation only. Partitions do not
 ---affect mock servers.
 ---@param address string "host:port" or "unix:/path", spelled as in the script.
 ---@param fn async fun(node: t.Node, connection: t.Connection) Runs in a new task for each connection, which closes when it returns.
----@param opts t.ServerOptions? The default latency is 1 ms. Blocked nodes are refused.
+---@param opts t.ServerOptions? Blocked nodes are refused.
 ---@return t.Server
 function Cluster:tcp_server(address, fn, opts) end
 ---Defines a mock server for `mk.net.udp`. Simulation only.
 ---@param address string "host:port" or "unix:/path", spelled as in the script.
 ---@param fn async fun(node: t.Node, datagram: string): string? Runs in a new task for each datagram. Each result is sent as a reply.
----@param opts t.ServerOptions? The default latency is 1 ms. Datagrams of blocked nodes are dropped.
+---@param opts t.ServerOptions? Datagrams of blocked nodes are dropped.
 ---@return t.Server
 function Cluster:udp_server(address, fn, opts) end
+
+-- Invariants --------------------------------------------------------------------------------------
 
 ---@alias t.Effect t.Run|t.ReceivedRequest
 
@@ -438,10 +531,10 @@ function Cluster:udp_server(address, fn, opts) end
 ---@field key (fun(effect: t.Effect): string|number)? Groups the effects, for example by job ID.
 
 ---@class t.ExpectedEffects: t.Effects
----@field keys (string|number)[]
+---@field keys (string|number)[] Keys that must occur.
 
 ---@class t.FencedEffects: t.Effects
----@field token (fun(effect: t.Effect): string|number|nil)? Default for programs: MOONKEEPER_FENCE.
+---@field token (fun(effect: t.Effect): string|number|nil)? Returns the fencing token of an effect. Default for programs: MOONKEEPER_FENCE.
 
 ---Fails the test if two runs with the same key overlapped, on any nodes. By default, all runs have the
 ---same key. Accepts only programs.
@@ -466,6 +559,8 @@ function Cluster:check_at_least_once(opts) end
 ---@param opts t.FencedEffects
 ---@return t.Effect[]
 function Cluster:check_token_order(opts) end
+
+-- Fault injection ---------------------------------------------------------------------------------
 
 ---@alias t.FaultName
 ---| "crash" # The node's process is killed, and restarts after for_ms.
@@ -497,6 +592,7 @@ function Cluster:check_token_order(opts) end
 ---| "host_pause" # Like pause, but the clocks stop too. This violates the assumptions of leases.
 
 ---@alias t.ActionKind "http"|"socket"|"program"|"file"|"read"|"write"|"message"|"acquire"|"release"
+
 ---@alias t.ActionPoint
 ---| "before" # The script has made the call, but the request has not left the node.
 ---| "effect" # The call has taken effect, or the program has started, but the script does not know it.
@@ -504,33 +600,33 @@ function Cluster:check_token_order(opts) end
 
 ---A call that a script made.
 ---@class t.Action
----@field node integer
----@field app string
+---@field node integer Node on which the script runs.
+---@field app string Name of the app.
 ---@field at string Source line, such as "pay.lua:8". Empty for leadership.
 ---@field from string? If the stack spans several files, the line in the outermost one.
 ---@field mock string? Name, URL prefix or address of the mock that is called, or "mk.fs".
----@field kind t.ActionKind
+---@field kind t.ActionKind Kind of the call.
 ---@field call string HTTP method, program, "fs.NAME", kv command or query, "MACHINE.NAME", "acquire" or "release".
 ---@field subject string URL, arguments, key, topic, "leadership", "the lock NAME" or "the singleton NAME".
----@field point t.ActionPoint
+---@field point t.ActionPoint Point that the call has reached.
 ---@field error string? At the point "after", the code of the call's error.
 ---@field status integer? At that point, the HTTP status, nonzero exit code or negated signal number.
----@field time_ms number
+---@field time_ms number Time of that point.
 
 ---Selects a point of the actions that match all given fields.
 ---@class t.ActionFilter
 ---@field at string? "FILE:LINE" or "FILE". Leading directories may be omitted.
 ---@field from string? Likewise, for the callers in other files.
----@field kind t.ActionKind?
----@field call string?
+---@field kind t.ActionKind? Kind of the call.
+---@field call string? Name of the call, as in `t.Action`.
 ---@field subject string? A Lua pattern.
----@field point t.ActionPoint? Default: "after".
+---@field point t.ActionPoint? Point of the call. Default: "after".
 ---@field nth integer? Number of the match, counted over all nodes from now on. Default: 1.
 
 ---A fault and the action that triggers it. Without a filter, the fault begins after delay_ms.
 ---@class t.Fault: t.ActionFilter
----@field fault t.FaultName
----@field target ("actor"|"leader"|"other"|integer)? Default: the acting node or, without one, the leader.
+---@field fault t.FaultName Fault to inject.
+---@field target ("actor"|"leader"|"other"|integer)? Node to hit. Default: the acting node or, without one, the leader.
 ---@field delay_ms number? Time from the action to the fault. Default: 0.
 ---@field for_ms number? Length of the fault. Default: 1000.
 ---@field heal_at t.ActionFilter? An action that ends the fault before for_ms has passed.
@@ -562,9 +658,11 @@ function Cluster:inject(fault) end
 ---@return t.Action
 function Cluster:wait_action(filter, timeout_ms) end
 
+-- Exploration and monitoring ----------------------------------------------------------------------
+
 ---@class t.ExploreOptions
 ---@field for_ms number Length of the interval in which faults begin.
----@field faults t.FaultName[]? Default: all except "host_pause".
+---@field faults t.FaultName[]? Faults to try. Default: all except "host_pause".
 ---@field exclude t.FaultName[]? Faults to leave out.
 ---@field settings table<string, table>? For the fault reconfigure, new top-level settings by app.
 ---@field max_faults integer? Maximum number of faults in one run. Default: 4.
@@ -601,8 +699,12 @@ function Monitor:stop() end
 ---@return t.Monitor
 function Cluster:monitor(opts) end
 
+-- Waiting -----------------------------------------------------------------------------------------
+
+---Returns the time on the test's monotonic clock.
 ---@return integer
 function Cluster:now_ms() end
+---Lets the cluster run for this long.
 ---@async
 ---@param ms number
 function Cluster:run_for(ms) end
@@ -621,33 +723,50 @@ function Cluster:run_until(pred, timeout_ms, message) end
 ---unless a fault precedes it.
 ---@async
 ---@param timeout_ms number? Default: 5000.
----@param opts { among: integer[]? }?
+---@param opts { among: integer[]? }? `among` lists the nodes to consider.
 ---@return t.Node
 function Cluster:wait_leader(timeout_ms, opts) end
 ---Returns the leader with the highest term.
 ---@async
----@param opts { among: integer[]? }?
+---@param opts { among: integer[]? }? `among` lists the nodes to consider.
 ---@return t.Node?
 function Cluster:leader(opts) end
 
+-- Commands and queries ----------------------------------------------------------------------------
+
+---@class t.ProposeOptions
+---@field timeout_ms number? Time limit for the request. Default: 5000.
+---@field forward boolean? Whether a follower forwards the command to the leader. Default: true.
+---@field fence integer? Fencing token of a leader. The command fails with `fenced` if it is obsolete.
+---@field batchable boolean? Allow a short delay, so that the command can share a disk write with others.
+---@field idempotency_key string? Makes a repeated command take effect once.
+
+---@class t.QueryOptions
+---@field timeout_ms number? Time limit for the request. Default: 5000.
+---@field read "linearizable"|"lease"|"local"|nil Consistency level. Default: "linearizable".
+---@field index integer? Wait until the node has applied this index.
+---@field changed_from integer? Wait until the result's version differs from this value.
+
+---Calls `node:propose` on the leader or, if there is none, on any running node.
 ---@async
 ---@param machine string
 ---@param cmd string
 ---@param args any
----@param opts table?
+---@param opts t.ProposeOptions?
 ---@return any, mk.Error?
 function Cluster:propose(machine, cmd, args, opts) end
+---Calls `node:query` on the leader or, if there is none, on any running node.
 ---@async
 ---@param machine string
 ---@param name string
 ---@param args any
----@param opts table?
+---@param opts t.QueryOptions?
 ---@return any, mk.Error?
 function Cluster:query(machine, name, args, opts) end
 ---Appends an opaque test entry to the leader's log.
 ---@async
 ---@param bytes string
----@param opts { node: integer?, timeout_ms: number? }?
+---@param opts { node: integer?, timeout_ms: number? }? `node` selects the node to ask. Without it, `timeout_ms` limits the wait for a leader (default: 5000).
 ---@return integer? index, mk.Error? err, integer? term
 function Cluster:submit(bytes, opts) end
 ---Returns the number of nodes that have applied an entry, and the entry's payload.
@@ -656,67 +775,87 @@ function Cluster:submit(bytes, opts) end
 ---@return integer count, nil err, string? bytes
 function Cluster:committed(index) end
 
+-- Membership and leadership -----------------------------------------------------------------------
+
 ---Starts a spare node, adds it as a learner, and promotes it once it has caught up.
 ---@async
 ---@param id integer
----@param opts { timeout_ms: number?, voter: boolean? }? Default timeout: 5000 per change. voter = false skips promotion.
+---@param opts { timeout_ms: number?, voter: boolean? }? `timeout_ms` limits each change (default: 5000). `voter = false` skips the promotion.
 ---@return table[]? members, mk.Error?
 function Cluster:add(id, opts) end
+---Removes a member, and returns the remaining ones.
 ---@async
 ---@param id integer
----@param opts { timeout_ms: number? }?
+---@param opts { timeout_ms: number? }? `timeout_ms` defaults to 5000.
 ---@return table[]? members, mk.Error?
 function Cluster:remove(id, opts) end
+---Transfers the leadership.
 ---@async
 ---@param id integer? Default: the most up-to-date voter.
----@param opts { timeout_ms: number? }?
+---@param opts { timeout_ms: number? }? `timeout_ms` defaults to 5000.
 ---@return any, mk.Error?
 function Cluster:transfer(id, opts) end
 
+-- Inspection --------------------------------------------------------------------------------------
+
+---Returns the hook events so far in time order. Each has `time_ms`, `node`, `name`, `term` and its own
+---fields.
 ---@async
----@param filter { name: string?, node: integer?, since_ms: number? }?
----@return table[] each with time_ms, node, name, term and the event's fields
+---@param filter { name: string?, node: integer?, since_ms: number? }? Selects events by `name`, by `node`, and from the time `since_ms`.
+---@return table[]
 function Cluster:events(filter) end
+---Returns the number and total size of the frames that nodes have sent to each other, including lost
+---ones.
 ---@async
----@param filter { node: integer?, type: t.Message? }?
+---@param filter { node: integer?, type: t.Message? }? Selects the sending `node` (default: all) and the `type` (default: "requests").
 ---@return integer count, nil err, integer bytes
 function Cluster:rpcs(filter) end
+---Fails the test if an invariant is violated. In real mode, checking a rule of Raft restarts the nodes.
 ---@async
----@param rule "election_safety"|"log_matching"|"leader_completeness"|"state_machine_safety"|"durability"|"linearizable"|nil
+---@param rule "election_safety"|"log_matching"|"leader_completeness"|"state_machine_safety"|"durability"|"linearizable"|nil Naming one rule of Raft checks all five.
 function Cluster:check(rule) end
 ---Writes a trace of all subsequent steps to a file.
 ---@async
 ---@param path string
 function Cluster:trace(path) end
 
+-- Nodes -------------------------------------------------------------------------------------------
+
 ---@class t.Node
 ---@field power_lost_ms number? Time of the last power loss, at which a mock must forget the host's state.
----@field id integer
----@field cluster t.Cluster
+---@field id integer Number of the node.
+---@field cluster t.Cluster Cluster of the node.
 local Node = {}
 
 ---Returns a consistent view of {role, term, commit_index, last_applied, last_index}.
 ---@async
 ---@return table?, mk.Error?
 function Node:state() end
+---Returns the node's Raft role.
 ---@async
 ---@return "follower"|"pre_candidate"|"candidate"|"leader"|"learner"|nil, mk.Error?
 function Node:role() end
+---Returns the node's current term.
 ---@async
 ---@return integer?, mk.Error?
 function Node:term() end
+---Returns the highest index that the node knows to be committed.
 ---@async
 ---@return integer?, mk.Error?
 function Node:commit_index() end
+---Returns the index of the last entry that the node has applied.
 ---@async
 ---@return integer?, mk.Error?
 function Node:last_applied() end
+---Returns the index of the last entry in the node's log.
 ---@async
 ---@return integer?, mk.Error?
 function Node:last_index() end
+---Returns the node that this node regards as the leader, or nil.
 ---@async
 ---@return t.Node?, mk.Error?
 function Node:leader() end
+---Returns true if the node's process exists, even if it is paused.
 ---@async
 ---@return boolean
 function Node:alive() end
@@ -732,32 +871,39 @@ function Node:is_broken(mock) end
 ---@async
 ---@return table?, mk.Error?
 function Node:status() end
+---Returns a log entry, or nil if it is missing or compacted. Only a cached entry has `kind` and, if it
+---is a test entry, `bytes`.
 ---@async
 ---@param index integer
 ---@return { term: integer, kind: string?, bytes: string? }?, mk.Error?
 function Node:log(index) end
+---Returns the node's term and vote, which may not be durable yet.
 ---@async
 ---@return { term: integer, voted_for: integer? }?, mk.Error?
 function Node:vote() end
 ---Triggers the node's election timeout immediately.
 ---@async
 function Node:campaign() end
+---Appends an opaque test entry without waiting for its commit. Fails with `not_leader` on other nodes
+---than the leader.
 ---@async
 ---@param bytes string
 ---@return integer? index, mk.Error? err, integer? term
 function Node:submit(bytes) end
+---Proposes a command to a state machine through this node, and returns its result.
 ---@async
 ---@param machine string
 ---@param cmd string
 ---@param args any
----@param opts table?
+---@param opts t.ProposeOptions?
 ---@return any, mk.Error?
 function Node:propose(machine, cmd, args, opts) end
+---Runs a query of a state machine on this node, and returns its result.
 ---@async
 ---@param machine string
 ---@param name string
 ---@param args any
----@param opts table?
+---@param opts t.QueryOptions?
 ---@return any, mk.Error?
 function Node:query(machine, name, args, opts) end
 ---Runs a command that an app has registered with mk.command, and returns its result.
@@ -767,13 +913,13 @@ function Node:query(machine, name, args, opts) end
 ---@param ... string
 ---@return any, mk.Error?
 function Node:call(app, command, ...) end
----Returns script metrics, such as { ['moonkeeper_script_jobs_total{app="app"}'] = 3 }.
+---Returns script metrics, such as `{ ['moonkeeper_script_jobs_total{app="app"}'] = 3 }`.
 ---@async
 ---@return table<string, number>?, mk.Error?
 function Node:metrics() end
 ---Calls c:reload() for this node.
 ---@async
----@param opts { scripts: (string|table)[]?, config: table?, force: boolean? }?
+---@param opts { scripts: (string|table)[]?, config: table?, force: boolean? }? `scripts`, `config` and `force` are as in `c:reload`.
 ---@return { app: string, generation: integer, outcome: string, error: string? }[]?, mk.Error?
 function Node:reload(opts) end
 ---Runs Lua source on the node with `mk` in scope and returns its results, including nils and
@@ -789,7 +935,7 @@ function Node:eval(source, ...) end
 ---@param method string
 ---@param path string URL-encoded path and query.
 ---@param body string?
----@param opts {headers: table<string, string>?, timeout_ms: number?}? Default timeout: 10000.
+---@param opts {headers: table<string, string>?, timeout_ms: number?}? `headers` has the request headers, and `timeout_ms` defaults to 10000.
 ---@return {status: integer, headers: table<string, string>, body: string}?, mk.Error?
 function Node:http(method, path, body, opts) end
 
