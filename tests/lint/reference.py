@@ -4,6 +4,7 @@
 Generated text is enclosed in "<!-- KIND: NAME -->" and "<!-- end -->". KIND selects the source:
 
     functions   a section of lua/moonkeeper/meta/moonkeeper.lua
+    scenarios   a section of lua/moonkeeper/meta/test.lua
     topic       the output of `moonkeeper help NAME`
     metrics     the metrics declared in a C file
     commands    the commands and queries of a built-in state machine
@@ -25,6 +26,7 @@ ROOT = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..")
 PAGES = [*sorted(glob.glob("lua/reference/*.md", root_dir=ROOT)), os.path.join("conf", "REFERENCE.md")]
 COMMANDS = os.path.join(ROOT, "conf", "COMMANDS.md")
 DECLARATIONS = os.path.join(ROOT, "lua", "moonkeeper", "meta", "moonkeeper.lua")
+TEST_DECLARATIONS = os.path.join(ROOT, "lua", "moonkeeper", "meta", "test.lua")
 EVENTS = os.path.join(ROOT, "lua", "moonkeeper", "meta", "events.lua")
 CORE = os.path.join(ROOT, "lua", "moonkeeper", "meta", "core.lua")
 SIGNATURES = os.path.join(ROOT, "lua", "moonkeeper", "lint", "signatures.lua")
@@ -40,6 +42,11 @@ def take_type(text):
         if c in " ," and not inside:
             return text[:i], text[i:].strip()
     return text, ""
+
+
+def is_optional(type_):
+    """A question mark at the end of a function type belongs to its result."""
+    return type_.endswith(("?", "|nil")) and not re.match(r"(async )?fun\(.*\): ", type_)
 
 
 def sentence(words):
@@ -72,7 +79,11 @@ class Declaration:
     def __init__(self, lines):
         self.words, self.params, self.returns, self.fields = [], {}, [], []
         self.name, self.is_async = None, False
+        self.alias, self.values = None, []  # The type of an alias, or its strings with their descriptions.
         for line in lines:
+            if value := re.match(r'---\| "(\w+)" # (.*)', line):
+                self.values.append(value.groups())
+                continue
             annotation = re.match(r"---@(\w+)\s*(.*)", line)
             if not annotation:
                 self.words.append(re.sub(r"^-+ ?", "", line))
@@ -80,7 +91,9 @@ class Declaration:
             kind, rest = annotation.groups()
             if kind == "async":
                 self.is_async = True
-            elif kind == "class" or kind == "alias":
+            elif kind == "alias":
+                self.name, _, self.alias = rest.partition(" ")
+            elif kind == "class":
                 self.name = rest.split(":")[0].split()[0]
                 parent = rest.partition(": ")[2]
                 self.parent = parent if parent != "mk.Options" else None  # mk.Options adds no fields.
@@ -93,20 +106,23 @@ class Declaration:
             elif kind == "return":
                 self.returns.append(rest)
 
-    def function(self, signature):
-        """Formats a function as a list item."""
+    def function(self, signature, with_types):
+        """Formats a function as a list item. with_types adds the parameters' types, except for primitive ones."""
         name, arguments = re.match(r"function ([\w.:]+)\((.*)\) end", signature).groups()
         if ":" in name:
             owner, method = name.split(":")
-            name = owner[0].lower() + owner[1:] + ":" + method
-        given = [a + "?" * self.params.get(a, ("", ""))[0].endswith("?") for a in arguments.split(", ") if a]
+            name = ("c" if owner == "Cluster" else owner[0].lower() + owner[1:]) + ":" + method
+        given = [a + "?" * is_optional(self.params.get(a, ("", ""))[0]) for a in arguments.split(", ") if a]
         returned = ", ".join(self.results())
         text = f"- **`{name}({', '.join(given)})`**" + (f" → {code(returned)}" if returned else "")
         text += " *async*" if self.is_async else ""
-        notes = [f"`{p}`: {words}" for p, (_, words) in self.params.items() if words]
-        meaning = [sentence(self.words)] if self.words else []
-        description = " ".join(meaning + [sentence([note]) for note in notes])
-        return f"{text}<br>\n{wrap('  ' + description, '  ')}" if description else text
+        notes = [sentence(self.words)] if self.words else []
+        for parameter, (type_, words) in self.params.items():
+            detail = f" ({code(type_)})" if with_types and re.search(r'[{"]|\bt\.', type_) else ""
+            if words or detail:
+                notes.append(sentence([code(parameter) + detail + (f": {words}" if words else "")]))
+        paragraphs = notes if with_types else [" ".join(notes)]
+        return "<br>\n".join([text, *(wrap("  " + paragraph, "  ") for paragraph in paragraphs if paragraph)])
 
     def results(self):
         return [name for annotation in self.returns for name in self.returned(annotation)]
@@ -130,11 +146,19 @@ class Declaration:
         description = ". " + sentence(self.words) if self.words else ""
         return "\n".join([wrap(f"**`{self.name}`**{parent}{description}"), "", *rows])
 
+    def value_list(self):
+        """Formats an alias."""
+        title = f"**`{self.name}`**" + (f" ({code(self.alias)})" if self.alias else "")
+        description = ". " + sentence(self.words) if self.words else ""
+        rows = [item(f'"{value}"', "", words) for value, words in self.values]
+        return "\n".join([wrap(title + description), "", *rows]).rstrip()
 
-def sections():
-    """Returns the formatted functions and classes of each section, keyed by title."""
+
+def sections(path, with_types=False):
+    """Returns the formatted functions and classes of each section, keyed by title. with_types adds the aliases
+    and the types of parameters."""
     found, comment, functions, classes = {}, [], [], []
-    with open(DECLARATIONS) as f:
+    with open(path) as f:
         for line in f.read().splitlines():
             title = re.match(r"-- (.+?) -{20,}$", line)
             if title:
@@ -145,9 +169,11 @@ def sections():
             else:
                 declaration = Declaration(comment)
                 if line.startswith("function "):
-                    functions.append(declaration.function(line))
+                    functions.append(declaration.function(line, with_types))
                 if declaration.fields:
                     classes.append(declaration.field_list())
+                elif with_types and declaration.alias is not None:
+                    classes.append(declaration.value_list())
                 comment = []
     return found
 
@@ -160,16 +186,25 @@ def topic(binary, name):
     return "\n".join(item(*row) for row in topic_rows(binary, name))
 
 
-def parse_api(source):
+def parse_api(source, method_prefix="mk."):
     """Returns the declarations of classes by name, and (parameter names, declaration) of functions by path."""
     classes, functions = {}, {}
     for comment, line in re.findall(r"((?:^--.*\n)+)(.*)", source, re.MULTILINE):
         declaration = Declaration(comment.splitlines())
         if function := re.match(r"function ([\w.:]+)\((.*)\) end", line):
-            functions["mk." * (":" in function[1]) + function[1]] = (function[2].split(", "), declaration)
+            functions[method_prefix * (":" in function[1]) + function[1]] = (function[2].split(", "), declaration)
         elif declaration.name:
             classes[declaration.name] = declaration
     return classes, functions
+
+
+def fields_of(type_, classes):
+    """Returns the types of the fields of a record or class by name, including inherited ones."""
+    if type_.startswith("{"):
+        return {field[1]: take_type(type_[field.end():])[0] for field in re.finditer(r"(\w+): ", type_)}
+    declared = classes[type_.rstrip("?")]
+    inherited = fields_of(declared.parent, classes) if declared.parent else {}
+    return inherited | {name: field_type for name, field_type, _ in declared.fields}
 
 
 def event_class(event):
@@ -238,13 +273,6 @@ def signatures(classes, functions):
     def value(type_):
         return table([f'class = "{type_.rstrip("?")}"'] * (type_.rstrip("?") in objects))
 
-    def fields_of(type_):
-        if type_.startswith("{"):
-            return {field[1]: take_type(type_[field.end():])[0] for field in re.finditer(r"(\w+): ", type_)}
-        declared = classes[type_.rstrip("?")]
-        inherited = fields_of(declared.parent) if declared.parent else {}
-        return inherited | {name: field_type for name, field_type, _ in declared.fields}
-
     def option(name, type_):
         is_enumeration = re.fullmatch(r'("\w+"\|?)+(nil)?\??', type_)
         return f"{name} = " + (table(re.findall(r'"\w+"', type_)) if is_enumeration else "true")
@@ -260,7 +288,7 @@ def signatures(classes, functions):
             if type_ == "mk.EventName":
                 facts.append(f"event = {position}")
             elif name in ("opts", "actions", "report"):
-                facts.append(f"options = {{ [{position}] = {table([option(*f) for f in fields_of(type_).items()])} }}")
+                facts.append(f"options = {{ [{position}] = {table([option(*f) for f in fields_of(type_, classes).items()])} }}")
             elif "fun(" in type_ and set(arguments) - {"{}"}:
                 facts.append(f"callbacks = {{ [{position}] = {table(arguments)} }}")
         if declaration.returns and (result := value(take_type(declaration.returns[0])[0])) != "{}":
@@ -307,7 +335,7 @@ def commands(name):
 
 def main():
     binary = os.path.abspath(sys.argv[1])
-    declared = sections()
+    declared = {"functions": sections(DECLARATIONS), "scenarios": sections(TEST_DECLARATIONS, with_types=True)}
     used = set()
 
     def fill(match):
@@ -319,8 +347,8 @@ def main():
         elif kind == "commands":
             text = commands(name)
         else:
-            functions, classes = declared[name]
-            used.add(name)
+            functions, classes = declared[kind][name]
+            used.add((kind, name))
             text = "\n\n".join(["\n".join(functions)] * bool(functions) + classes)
         return f"<!-- {kind}: {name} -->\n\n{text}\n\n<!-- end -->"
 
@@ -332,8 +360,8 @@ def main():
     outputs[COMMANDS] = subprocess.check_output([binary, "manual", "markdown"], text=True)
     for page in PAGES:
         path = os.path.join(ROOT, page)
-        outputs[path] = re.sub(r"<!-- (functions|topic|metrics|commands): (.+?) -->.*?<!-- end -->", fill, read(path),
-                               flags=re.DOTALL)
+        outputs[path] = re.sub(r"<!-- (functions|scenarios|topic|metrics|commands): (.+?) -->.*?<!-- end -->", fill,
+                               read(path), flags=re.DOTALL)
     stale = []
     for path, text in outputs.items():
         if text != read(path):
@@ -341,7 +369,7 @@ def main():
             if "--check" not in sys.argv:
                 with open(path, "w") as f:
                     f.write(text)
-    if missing := declared.keys() - used:
+    if missing := {name for kind in declared for name in declared[kind] if (kind, name) not in used}:
         sys.exit(f"no marker in the references for {', '.join(sorted(missing))}")
     if stale and "--check" in sys.argv:
         sys.exit(f"{', '.join(stale)}: out of date; run ./do reference")
