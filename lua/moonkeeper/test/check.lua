@@ -58,6 +58,8 @@ for _, method in ipairs { "program", "program with a function", "http_server", "
   OPTIONS[method].faults = "table"
 end
 
+check.OPTIONS = OPTIONS -- tests/lint/scenario_api.py compares them with meta/test.lua.
+
 -- Valid message types, fetched from the driver on first use.
 local message_types
 
