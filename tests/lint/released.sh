@@ -41,17 +41,6 @@ check_cluster_version() {
     fi
 }
 
-# Prints the name that starts each list item in the generated sections of a reference page, except
-# for the fields of a type that no longer exists.
-documented_names() {
-    # shellcheck disable=SC2016 # The backquotes are Markdown.
-    sed -n '/^<!-- [a-z]*: /,/^<!-- end -->/p' |
-        awk -F'`' -v types=" $(git grep -ho '^\*\*`[^`]*' -- lua/reference | cut -c4- | paste -sd ' ') " '
-            /^<!--/ { is_gone = 0 }
-            /^\*\*`/ { is_gone = !index(types, " " $2 " ") }
-            /^- \**`/ && !is_gone { sub(/[( ].*/, "", $2); print $2 }' | sort -u
-}
-
 declared_functions() {
     sed -nE 's/^function ([^(]*)\(.*/\1/p' | sed -E 's/^(Lead|Held|Lock):/Holder:/; s/^[A-Z]/mk.&/'
 }
@@ -64,30 +53,16 @@ check_replacements() {
     done
 }
 
-# Prints the names in backquotes in the notes of the releases that follow $release.
-noted_names() {
-    # shellcheck disable=SC2016
-    sed "/^## $release /,\$d" CHANGELOG.md | tr '\n' ' ' | grep -o '`[^`]*`' | sed 's/`//g; s/(.*//'
-}
-
-# check_names PATH...: the reference consists of those of the paths that a commit has.
-check_names() {
-    removed=$(git grep -h '' "$commit" -- "$@" | documented_names |
-        grep -vxF "$(git grep -h '' -- "$@" | documented_names; noted_names)" | paste -sd ' ')
-    [ -z "$removed" ] ||
-        fail "$1 no longer documents these names from $release: $removed." \
-            "Name each in backquotes in the notes of the coming release in CHANGELOG.md"
-}
-
 while read -r release commit; do
     if [ "$release" = "#" ]; then
         continue
     elif git cat-file -e "$commit" 2>/dev/null; then
         check_machines
         check_cluster_version
-        check_replacements
-        check_names lua/REFERENCE.md lua/reference
-        check_names conf/REFERENCE.md
+        case $release in
+        0.4.*) check_replacements ;; # Names are stable from 0.5.0 on.
+        *) tests/lint/released_names.py "$release" "$commit" || bad=1 ;;
+        esac
     else
         fail "cannot find commit $commit of release $release; run git fetch --unshallow"
     fi

@@ -1,0 +1,116 @@
+#!/usr/bin/env python3
+"""Checks that every name of a release still exists: released_names.py VERSION COMMIT
+
+The names come from the generated references and the declarations of the Lua API, which other tests
+compare with the binary. Each name includes its owner, so a flag of one subcommand does not stand in
+for that of another. tests/real/released_settings.py covers the settings of the bundled scripts."""
+import collections
+import re
+import subprocess
+import sys
+
+sys.dont_write_bytecode = True
+from reference import ROOT, take_type  # noqa: E402
+
+# The exceptions in COMPATIBILITY.md.
+UNSTABLE = r"mk\.unstable|/dashboard/"
+
+
+def read_files(commit, *paths):
+    """Returns the concatenated files of a commit or, if it is None, of the working tree."""
+    return subprocess.check_output(["git", "grep", "-hI", "-e", "", commit or "--untracked", "--", *paths],
+                                   cwd=ROOT, text=True)
+
+
+def list_commands(text):
+    """Yields the subcommands with their actions and flags."""
+    for level, title, body in re.findall(r"(?ms)^(##+) ([^\n]+)\n(.*?)(?=^##|\Z)", text):
+        command = "moonkeeper" if level == "##" else f"moonkeeper {title}"
+        yield command
+        for flags in re.findall(r"(?m)^- `(-[^`]*)`", body):
+            yield from (f"{command} {flag}" for flag in re.findall(r"(?<!\S)--?[\w-]+", flags))
+        # Some actions have no section of their own, and appear only in the synopsis.
+        for synopsis in re.findall(r"\A\n```text\n(.*)", body):
+            for actions in re.findall(rf"\b{title} \[?([a-z][a-z|-]*)", synopsis):
+                yield from (f"{command} {action}" for action in actions.split("|"))
+
+
+def list_items(text):
+    """Yields the settings, endpoints, methods, codes, events and metrics in generated sections."""
+    for kind, topic, body in re.findall(r"(?s)<!-- (topic|metrics|commands): (\S+) -->(.*?)<!-- end -->", text):
+        for name, rest in re.findall(r"(?m)^- `([^`]+?)(?: \*)?`(.*(?:\n  .*)*)", body):
+            item = f"{name} ({kind if kind == 'metrics' else topic})"
+            yield item
+            if kind == "commands":
+                arguments = re.findall(r"`(\w+)`", re.match(r"(?:\s+\([^)]*)?", rest)[0])
+                yield from (f"{argument} of {item}" for argument in arguments)
+
+
+def list_script_metrics(text):
+    """Yields the names in the first column of each table of metrics."""
+    for table in re.findall(r"(?m)^\| Metrics? \|.*\n((?:\|.*\n)+)", text):
+        for row in table.splitlines():
+            yield from (f"{name} (metrics)" for name in re.findall(r"`(\w+)`", row.split("|")[1]))
+
+
+def list_type_parts(annotation):
+    """Returns the string literals and the table fields in the type that starts an annotation."""
+    type_ = re.sub(r"fun\([^()]*\)", "", take_type(annotation)[0])  # Callers never see the names of parameters.
+    return re.findall(r'"[^"]*"|\b\w+(?=\??: )', type_)
+
+
+def list_declarations(text):
+    """Yields the functions, fields, options and enumerated values in annotations for the language server."""
+    members, parents, classes = collections.defaultdict(list), {}, {}
+    owner, signature = None, []  # the current class or alias; the parts of the next function's types
+    for line in text.splitlines():
+        if match := re.match(r"---@class (?:\(\w+\) )?([\w.]+)(?:: ([\w.]+))?", line):
+            owner, parents[match[1]] = match.groups()
+        elif match := re.match(r"---@alias (?:\(\w+\) )?([\w.]+) ?(.*)", line):
+            owner = match[1]
+            members[owner] += list_type_parts(match[2])
+        elif match := re.match(r"---\| (.*)", line):
+            members[owner] += list_type_parts(match[1])
+        elif match := re.match(r"---@field (\w+)\?? (.*)", line):
+            members[owner] += [match[1], *(f"{match[1]}.{part}" for part in list_type_parts(match[2]))]
+        elif match := re.match(r"---@(?:param \S+|return) (.*)", line):
+            signature += list_type_parts(match[1])
+        elif match := re.match(r"local ([A-Z]\w*) =", line):
+            classes[match[1]] = owner
+        elif match := re.match(r"(?:function )?(\w+)([\w.:]*)(?:\(| =)", line):
+            name = classes.get(match[1], match[1]) + match[2]
+            yield from (name, *(f"{part} of {name}" for part in signature))
+            signature = []
+    # A field may move to a parent class.
+    for name in {*members, *parents}:
+        ancestor = name
+        while ancestor:
+            yield from (f"{name}.{member}" for member in members[ancestor])
+            ancestor = parents.get(ancestor)
+
+
+SOURCES = {
+    list_commands: ["conf/COMMANDS.md"],
+    list_items: ["conf/REFERENCE.md", "lua/reference"],
+    list_script_metrics: ["scripts/*.md", "conf/*.md", "lua/*.md"],
+    list_declarations: ["lua/moonkeeper/meta", ":!lua/moonkeeper/meta/core.lua"],
+}
+
+
+def list_names(commit):
+    names = set()
+    for parse, paths in SOURCES.items():
+        found = set(parse(read_files(commit, *paths)))
+        assert found, f"{parse.__name__} no longer understands {paths[0]}"
+        names |= found
+    return {name for name in names if not re.search(UNSTABLE, name)}
+
+
+def main(version, commit):
+    if removed := list_names(commit) - list_names(None):
+        sys.exit("\n    ".join([f"these names of release {version} are gone; restore them (see COMPATIBILITY.md):",
+                                *sorted(removed)]))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
