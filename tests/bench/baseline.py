@@ -22,7 +22,7 @@ import tempfile
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from cluster import ProductionCluster  # noqa: E402
 from msgpack_rpc import Client, pack  # noqa: E402
-from releases import SOURCE, extract_source  # noqa: E402
+from releases import COMMITS, NEWEST, SOURCE, extract_source  # noqa: E402
 
 # ---- elapsed time ----------------------------------------------------------------------------------
 
@@ -237,7 +237,7 @@ def print_counts(columns):
 
 
 def check_writes(current, commit=None):
-    commit = commit or (SOURCE / "tests/releases.txt").read_text().split()[-1]
+    commit = commit or COMMITS[NEWEST]
     columns = count_builds(current, [commit], is_complete=False)
     print_counts(columns)
     rise = columns["current"]["Write, three nodes"] / columns[commit]["Write, three nodes"] - 1

@@ -283,11 +283,11 @@ class Release03(DataTest):
 
 @suite("long")
 class ReleasedBinary(DataTest):
-    """Repeats the tests with a cluster that the oldest release in tests/releases.txt has just run."""
+    """Repeats the tests with a cluster that release 0.4.0 has just run."""
 
     def setUp(self):
-        self.create_hosts(released_binary())
-        self.is_app_outdated = is_release_04(released_binary())
+        self.create_hosts(released_binary("0.4.0"))
+        self.is_app_outdated = True
         fill(self.hosts)
 
     def test_cluster_loses_nothing(self):
@@ -303,7 +303,7 @@ class ReleasedBinary(DataTest):
         self.assertEqual(new.stop(), 0)
         new.start(binary=BINARY)
         for host in new, old:
-            for binary in BINARY, released_binary():
+            for binary in BINARY, released_binary("0.4.0"):
                 wait_until(lambda host=host, binary=binary: "stop all nodes" in " ".join(host.run([binary, "status"]).stdout.split()),
                            TIMEOUT, f"the explanation on {host.name}")
             self.assertIn("stop all nodes", host.log_text())

@@ -10,7 +10,7 @@ import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from command import BINARY, environment, main  # noqa: E402
-from releases import extract_source, oldest_commit, released_binary  # noqa: E402
+from releases import extract_release, released_binary  # noqa: E402
 from scheduling import suite  # noqa: E402
 
 # Fails with the paths of a script's settings, in the notation of `help config`.
@@ -56,17 +56,17 @@ class Settings(unittest.TestCase):
                 self.assertRegex(self.lint(BINARY, node_config(table_with(path + "_typo"))), "unknown (key|setting)")
 
     def test_settings_of_the_node(self):
-        text = subprocess.check_output([released_binary(), "help", "config"], text=True, env=environment())
+        text = subprocess.check_output([released_binary("0.4.0"), "help", "config"], text=True, env=environment())
         self.assert_known(re.findall(r"(?m)^  (\w[\w.\[\]]*)", text), lambda table: table)
 
     def test_settings_of_the_bundled_scripts(self):
-        scripts = extract_source(oldest_commit(), self.directory / "release") / "scripts"
+        scripts = extract_release("0.4.0", self.directory / "release") / "scripts"
         names = [path.stem for path in scripts.glob("*.lua") if "config.declare" in path.read_text()]
         self.assertIn("worker", names)
         (scripts / "list.lua").write_text(LIST_SETTINGS)
         for name in names:
             app = f"{{ script = '{scripts}/list.lua', config = {{ script = '{name}' }} }}"
-            paths = re.search("<(.*)>", self.lint(released_binary(), f"{{ apps = {{ {app} }} }}"))[1].split()
+            paths = re.search("<(.*)>", self.lint(released_binary("0.4.0"), f"{{ apps = {{ {app} }} }}"))[1].split()
             with self.subTest(name):
                 self.assert_known(paths, lambda table, name=name: f"{{ apps = {{ {{ script = 'bundled:{name}', config = {table} }} }} }}")
 

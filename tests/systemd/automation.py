@@ -115,7 +115,7 @@ class Preparation(RoleTest):
 class Upgrade(RoleTest):
     def test_an_interrupted_upgrade_stops_and_can_be_continued(self):
         first, second, _ = self.hosts.nodes
-        shutil.copy(released_package(), self.directory / "moonkeeper.deb")
+        shutil.copy(released_package("0.4.0"), self.directory / "moonkeeper.deb")
         self.play()
         self.hosts.deploy("tasks", "bundled:tasks", 'return { kinds = { ok = { argv = { "true" } } } }')
         first.sh("moonkeeper kv put color blue")
@@ -157,7 +157,7 @@ if __name__ == "__main__":
     if not shutil.which("ansible-playbook"):
         skip("requires ansible-core")
     try:
-        released_package()  # The build may install packages, which requires the machine's network.
+        released_package("0.4.0")  # The build may install packages, which requires the machine's network.
     except unittest.SkipTest as reason:
         skip(reason)
-    main(downloads=["python3-apt"], older_packages=[released_package()])
+    main(downloads=["python3-apt"], older_packages=[released_package("0.4.0")])

@@ -152,7 +152,7 @@ class Upgrade(HostsTest):
         write_next_package(os.environ["MK_PACKAGE"], next_package)
 
         def install(host):
-            for name, package in ("released", released_package()), ("old", os.environ["MK_PACKAGE"]), ("new", next_package):
+            for name, package in ("released", released_package("0.4.0")), ("old", os.environ["MK_PACKAGE"]), ("new", next_package):
                 (host.root / "opt" / name).mkdir()
                 shutil.copy(package, host.root / "opt" / name / f"moonkeeper_{name}.deb")
             host.sh(f"""dpkg --install /opt/released/moonkeeper_*.deb
@@ -549,7 +549,7 @@ class Upgrade(HostsTest):
 
 if __name__ == "__main__":
     try:
-        released_package()  # The build may install packages, which requires the machine's network.
+        released_package("0.4.0")  # The build may install packages, which requires the machine's network.
     except unittest.SkipTest as reason:
         skip(reason)
-    main(older_packages=[released_package()])
+    main(older_packages=[released_package("0.4.0")])
