@@ -52,6 +52,8 @@ def main(binary, directory):
                 properties += ["COST", TIMEOUT]
             if marks.get("is_serial"):
                 properties += ["RUN_SERIAL", "TRUE"]
+            if marks.get("needs_release"):
+                properties += ["FIXTURES_REQUIRED", "release"]
             print_command("add_test", name, sys.executable, path, binary, *arguments)
             print_command("set_tests_properties", name, "PROPERTIES", *properties)
 

@@ -29,3 +29,9 @@ def serial(test):
     """Marks a test that measures latency or depends on a fixed short timeout, so that it runs alone."""
     test.is_serial = True
     return test
+
+
+def needs_release(test):
+    """Marks a test that runs the binary of the newest release, so that CTest builds it first."""
+    test.needs_release = True
+    return test

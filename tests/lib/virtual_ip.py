@@ -24,13 +24,16 @@ def checked(result):
     return result.stdout
 
 
-def create_cluster(hosts):
-    """Creates and starts a cluster with init and join."""
+def create_cluster(hosts, settings=""):
+    """Creates and starts a cluster with init and join. `settings` is added to each configuration table."""
     first, *others = hosts.nodes
     output = checked(first.moonkeeper("init", "--address", first.host, "--name", first.name))
     token = re.search(r"moonkeeper join (\S+)", output)[1]
     for host in others:
         checked(host.moonkeeper("join", token, "--name", host.name))
+    for host in hosts.nodes:
+        config = pathlib.Path(host.config)
+        config.write_text(config.read_text().replace("return {", "return {" + settings, 1))
     hosts.start()
     hosts.wait_settled(SECONDS, voters=len(hosts.nodes))
 

@@ -31,6 +31,11 @@ add_test(NAME real/kill9/100_kills
          COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/kill9.py $<TARGET_FILE:moonkeeper> --kills 100)
 set_tests_properties(real/kill9/100_kills PROPERTIES TIMEOUT 600 LABELS long)
 
+# Builds the newest release for the tests with the mark needs_release. It runs first and alone, because the
+# compilers would disturb the timing of other tests.
+add_test(NAME real/build_release COMMAND python3 ${CMAKE_SOURCE_DIR}/tests/lib/releases.py $<TARGET_FILE:moonkeeper>)
+set_tests_properties(real/build_release PROPERTIES FIXTURES_SETUP release RUN_SERIAL TRUE COST 1000 TIMEOUT 900 LABELS real)
+
 # The launcher that slows down the disk for run.py --stress.
 add_executable(delay_syncs ../lib/delay_syncs.c)
 
