@@ -1,8 +1,10 @@
 #!/usr/bin/env python3
-"""Tests that each setting of the oldest release still exists, or is rejected with its replacement."""
+"""Tests that the bundled scripts have each setting of the newest release, and that each setting of release 0.4.0
+still exists or is rejected with its replacement."""
 import os
 import pathlib
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -10,15 +12,15 @@ import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from command import BINARY, environment, main  # noqa: E402
-from releases import extract_release, released_binary  # noqa: E402
-from scheduling import suite  # noqa: E402
+from releases import NEWEST, SOURCE, extract_release, released_binary  # noqa: E402
+from scheduling import needs_release, suite  # noqa: E402
 
 # Fails with the paths of a script's settings, in the notation of `help config`.
 LIST_SETTINGS = """
 local mk = require "moonkeeper"
 local function add_paths(paths, rule, path)
   for name, field in pairs(rule.fields or {}) do
-    table.insert(paths, path .. "." .. name)
+    if not field.removed then table.insert(paths, path .. "." .. name) end
     add_paths(paths, field, path .. "." .. name)
   end
   if rule.items then add_paths(paths, rule.items, path .. "[]") end
@@ -38,7 +40,6 @@ def table_with(path):
     return value
 
 
-@suite("long")
 class Settings(unittest.TestCase):
     def setUp(self):
         self.directory = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
@@ -55,18 +56,35 @@ class Settings(unittest.TestCase):
                 self.assertNotRegex(self.lint(BINARY, node_config(table_with(path))), "unknown (key|setting)")
                 self.assertRegex(self.lint(BINARY, node_config(table_with(path + "_typo"))), "unknown (key|setting)")
 
-    def test_settings_of_the_node(self):
-        text = subprocess.check_output([released_binary("0.4.0"), "help", "config"], text=True, env=environment())
-        self.assert_known(re.findall(r"(?m)^  (\w[\w.\[\]]*)", text), lambda table: table)
-
-    def test_settings_of_the_bundled_scripts(self):
-        scripts = extract_release("0.4.0", self.directory / "release") / "scripts"
+    def list_settings(self, binary, scripts):
+        """Returns the paths of the settings by script. `scripts` is a writable copy of the directory scripts/."""
         names = [path.stem for path in scripts.glob("*.lua") if "config.declare" in path.read_text()]
         self.assertIn("worker", names)
         (scripts / "list.lua").write_text(LIST_SETTINGS)
+        settings = {}
         for name in names:
             app = f"{{ script = '{scripts}/list.lua', config = {{ script = '{name}' }} }}"
-            paths = re.search("<(.*)>", self.lint(released_binary("0.4.0"), f"{{ apps = {{ {app} }} }}"))[1].split()
+            settings[name] = re.search("<(.*)>", self.lint(binary, f"{{ apps = {{ {app} }} }}"))[1].split()
+        return settings
+
+    def list_released_settings(self, release):
+        source = extract_release(release, self.directory / "release", "scripts")
+        return self.list_settings(released_binary(release), source / "scripts")
+
+    @needs_release
+    def test_bundled_scripts_keep_their_settings(self):
+        current = self.list_settings(BINARY, shutil.copytree(SOURCE / "scripts", self.directory / "scripts"))
+        self.assertEqual([name + path for name, paths in self.list_released_settings(NEWEST).items()
+                          for path in paths if path not in current.get(name, [])], [])
+
+    @suite("long")
+    def test_node_settings_of_release_04(self):
+        text = subprocess.check_output([released_binary("0.4.0"), "help", "config"], text=True, env=environment())
+        self.assert_known(re.findall(r"(?m)^  (\w[\w.\[\]]*)", text), lambda table: table)
+
+    @suite("long")
+    def test_script_settings_of_release_04(self):
+        for name, paths in self.list_released_settings("0.4.0").items():
             with self.subTest(name):
                 self.assert_known(paths, lambda table, name=name: f"{{ apps = {{ {{ script = 'bundled:{name}', config = {table} }} }} }}")
 
