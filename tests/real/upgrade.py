@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Tests a rolling upgrade from this build to one with the next cluster version. Requires root."""
+"""Tests a rolling upgrade under load from the newest release to this build. Requires root."""
 import json
 import os
 import pathlib
@@ -11,9 +11,9 @@ import unittest
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
 from hosts import Hosts, in_namespaces, wait_until  # noqa: E402
-from releases import NEXT_BINARY, current_cluster_version  # noqa: E402
+from releases import NEWEST, NEXT_BINARY, current_cluster_version, released_binary  # noqa: E402
 from retrying_client import RetryingClient  # noqa: E402
-from scheduling import suite  # noqa: E402
+from scheduling import needs_release, suite  # noqa: E402
 from virtual_ip import checked, create_cluster  # noqa: E402
 
 TIMEOUT = 60
@@ -118,6 +118,7 @@ class Jobs:
 
 
 @suite("long")
+@needs_release
 class Upgrade(unittest.TestCase):
     orders = 0
 
@@ -140,7 +141,7 @@ class Upgrade(unittest.TestCase):
         wait_until(lambda: self.first.status()["cluster_version"] == version, TIMEOUT, f"cluster version {version}")
 
     def setUp(self):
-        self.hosts = Hosts(BINARY)
+        self.hosts = Hosts(released_binary(NEWEST))
         self.addCleanup(lambda: self.hosts.__exit__(*failure(self)))
         self.first = self.hosts.nodes[0]
         create_cluster(self.hosts)
@@ -170,13 +171,16 @@ class Upgrade(unittest.TestCase):
             config = pathlib.Path(host.config)
             config.write_text(config.read_text().replace("return {", "return { election_ms = { 4000, 5000 },", 1))
         writer = Writer(self.hosts)
-        old_version = current_cluster_version()
+        old_version = self.first.status()["cluster_version"]
         *others, last = self.hosts.nodes
-        self.restart(others, NEXT_BINARY, writer, old_version)
+        self.restart(others, BINARY, writer, old_version)
         # A downgrade is possible only until the last node has been upgraded.
+        self.restart([self.first], released_binary(NEWEST), writer, old_version)
         self.restart([self.first], BINARY, writer, old_version)
-        self.restart([self.first], NEXT_BINARY, writer, old_version)
-        self.restart([last, self.first], NEXT_BINARY, writer, old_version + 1)
+        self.restart([last, self.first], BINARY, writer, current_cluster_version())
+        # This build must in turn permit the upgrade to the next series.
+        self.restart(others, NEXT_BINARY, writer, current_cluster_version())
+        self.restart([last], NEXT_BINARY, writer, current_cluster_version() + 1)
         self.assertEqual(checked(moonkeeper("kv", "get", "in_log", "-o", "simple", env={"MOONKEEPER_TOKEN": self.token})), "2")
         writer.end()
         print(f"{writer.written} writes, maximum latency {writer.longest * 1000:.0f} ms")
@@ -184,13 +188,16 @@ class Upgrade(unittest.TestCase):
         self.assertLess(writer.longest, 4, "a write waited for an election timeout")
 
     def test_node_that_is_downgraded_too_late_is_stuck_until_it_is_upgraded(self):
+        binary, version = BINARY, current_cluster_version()
+        if version == self.first.status()["cluster_version"]:  # A downgrade from this build is never too late.
+            binary, version = NEXT_BINARY, version + 1
         for host in self.hosts.nodes:
-            self.install(host, NEXT_BINARY)
-        self.assert_cluster_version(current_cluster_version() + 1)
+            self.install(host, binary)
+        self.assert_cluster_version(version)
         self.assertEqual(self.first.stop(), 0)
-        self.first.start(binary=BINARY)
+        self.first.start(binary=released_binary(NEWEST))
         wait_until(lambda: "upgrade moonkeeper" in self.first.moonkeeper("status").stdout, TIMEOUT, "the explanation")
-        self.install(self.first, NEXT_BINARY)
+        self.install(self.first, binary)
         self.assert_data_is_intact_and_work_runs()
 
     def install(self, host, binary):
@@ -204,9 +211,9 @@ class Upgrade(unittest.TestCase):
             jobs.submit(12, 0.3)
             jobs.request_run()
             self.cli("drain", host.name, "--deadline", "50s")
-            self.install(host, NEXT_BINARY)
+            self.install(host, BINARY)
             self.cli("undrain", host.name)
-        self.assert_cluster_version(current_cluster_version() + 1)
+        self.assert_cluster_version(current_cluster_version())
         jobs.verify(self)
 
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Follows conf/guide/upgrading.md on three busy hosts. They start with the package of the oldest release in
-tests/releases.txt ("released"), stop for the upgrade to this build ("old"), and then make a rolling upgrade to a
-build with the next cluster version ("new"). Finally, they restore a backup that the release has written."""
+"""Follows conf/guide/upgrading.md on three busy hosts. They start with the package of the newest release in
+tests/releases.txt ("old"), and make a rolling upgrade to this build ("new"). Finally, they restore a backup that
+the release has written."""
 import contextlib
 import os
 import re
@@ -19,11 +19,10 @@ from apps import VIP  # noqa: E402
 from etcd_grpc import EtcdClient  # noqa: E402
 from hosts import CLIENT, HTTP, skip  # noqa: E402
 from recorded_work import DROP_IN, Work, argv, is_running  # noqa: E402
-from releases import current_cluster_version, released_package, write_next_package  # noqa: E402
-from systemd_hosts import SOURCE, HostsTest, main, poll  # noqa: E402
+from releases import NEWEST, current_cluster_version, released_package  # noqa: E402
+from systemd_hosts import HostsTest, main, poll  # noqa: E402
 
 SECONDS = 120
-GUIDE = (SOURCE / "conf/guide/upgrading.md").read_text()
 DROP_INS = "/etc/systemd/system/moonkeeper.service.d"
 # Small segments let the log be compacted early. The long timeout keeps a slow machine from changing the leader.
 SETTINGS = ("snapshot = { keep_entries = 0, hold_bytes = 0 }, limits = { segment_bytes = 65536 }, "
@@ -46,37 +45,25 @@ APPS = {
     "vip": 'addresses = { { address = "%s/24", interface = "eth0", prefer = { "n1", "n2", "n3" } } }' % VIP,
     "etcd": "",
 }
-# Counts the orders. With the results of release 0.5, `version` would be nil and the write would still succeed.
+# Counts the orders.
 SHOP = """local mk = require "moonkeeper"
 mk.kv.subscribe("orders", "orders/", function(changes)
   for _, change in ipairs(changes) do
-    local total, version = mk.kv.get "total"
-    if not total then return mk.kv.retry(version) end
+    local total, read_error, record = mk.kv.get "total"
+    if not total then return mk.kv.retry(read_error) end
     if change.value > total.last then
-      local ok, err = mk.kv.set("total", { count = total.count + 1, last = change.value }, { if_version = version })
+      local ok, err = mk.kv.set("total", { count = total.count + 1, last = change.value }, { if_version = record.version })
       if not ok then return mk.kv.retry(err) end
     end
   end
 end)
 """
-PREPARED_SHOP = (SHOP.replace("total, version =", "total, read_error, record =").replace("retry(version)", "retry(read_error)")
-                 .replace("= version", "= record.version"))
-LOCAL_APP = """local mk = require "moonkeeper"
-mk.command("halt", function() mk.shutdown() end, { help = "stop the node", permission = "admin" })
-"""
-# The source, and the settings for the release and for this build, of each app that must be deployed again.
-OUTDATED = {
-    "shop": ("/opt/shop.lua", "", ""),
-    "tasks": ("bundled:tasks", APPS["tasks"] + ", lock_ms = 10000", APPS["tasks"]),
-    "worker": ("bundled:worker", APPS["worker"].replace("lease_ms", "sticky = true, lease_ms"), APPS["worker"]),
-}
 
 
 def failures(host):
     """Returns the journal's lines about crashes, failed exits and script errors."""
     lines = host.journal("--unit=moonkeeper", "--output=short-precise").splitlines()
-    return [line for line in lines if re.search('internal error|; restarting"|Failed with result|script error', line)
-            and not re.search("(sticky|lock_ms) has been removed", line)]
+    return [line for line in lines if re.search('internal error|; restarting"|Failed with result|script error', line)]
 
 
 def runs_package(host, name):
@@ -148,33 +135,26 @@ class Upgrade(HostsTest):
 
     @classmethod
     def prepare(cls):
-        next_package = os.path.join(cls.hosts.directory, "next.deb")
-        write_next_package(os.environ["MK_PACKAGE"], next_package)
-
         def install(host):
-            for name, package in ("released", released_package("0.4.0")), ("old", os.environ["MK_PACKAGE"]), ("new", next_package):
+            for name, package in ("old", released_package(NEWEST)), ("new", os.environ["MK_PACKAGE"]):
                 (host.root / "opt" / name).mkdir()
                 shutil.copy(package, host.root / "opt" / name / f"moonkeeper_{name}.deb")
-            host.sh(f"""dpkg --install /opt/released/moonkeeper_*.deb
+            host.sh(f"""dpkg --install /opt/old/moonkeeper_*.deb
                 install -D -m 644 /usr/share/doc/moonkeeper/conf/systemd/vip.conf {DROP_INS}/vip.conf""")
             host.write(f"{DROP_INS}/override.conf", DROP_IN)
             web_service.install(host)
             host.sh("systemctl enable --now moonkeeper-runner@root.socket")
         cls.hosts.create_cluster(install)
-        cls.hosts.each(lambda host: host.write("/etc/moonkeeper/host.lua", LOCAL_APP))
         cls.hosts.each(f"""sed -i 's/^return {{/& {SETTINGS}/' /etc/moonkeeper/node.lua
-            sed -i 's|^  apps = {{|& {{ script = "host.lua" }},|' /etc/moonkeeper/node.lua
             systemctl restart moonkeeper""")
         cls.hosts.wait_settled()
 
     def test_upgrade(self):
         first, second, last = self.hosts.nodes
         self.activities, self.start_time = [], time.monotonic()
+        self.old_cluster_version = first.status()["cluster_version"]
         self.start_work()
         self.back_up()
-        self.refuse_running_upgrade(first)
-        self.prepare_apps()
-        self.upgrade_stopped()
         self.upgrade(first)
         self.install_snapshot(first, leader=last)
         self.install_snapshot(second, leader=first)
@@ -275,7 +255,7 @@ class Upgrade(HostsTest):
         first = self.hosts.nodes[0]
         self.enterContext(self.work.hold(*WORKERS))
         for name, config in APPS.items():
-            self.hosts.deploy(name, "bundled:" + name, f"return {{ {OUTDATED[name][1] if name in OUTDATED else config} }}")
+            self.hosts.deploy(name, "bundled:" + name, f"return {{ {config} }}")
         self.work.call("propose", "kv", "set", {"key": "total", "value": {"count": 0, "last": 0}})
         self.hosts.deploy("shop", SHOP, "return {}")
         self.customer = self.start(Customer(self.work))
@@ -299,92 +279,6 @@ class Upgrade(HostsTest):
         first.sh("""moonkeeper kv put written/before backup
             moonkeeper backup /opt/old.backup
             moonkeeper kv put written/after backup""")
-
-    def refuse_running_upgrade(self, host):
-        self.announce(f"try to upgrade {host.name} while it runs")
-        with self.work.interrupting(host):  # dpkg restarts the node when it rolls back.
-            result = host.run("cd /opt/old; apt install --yes ./moonkeeper_*.deb 2>&1", timeout=SECONDS)
-            self.wait_healthy(host)
-        self.assertNotEqual(result.returncode, 0)
-        self.assertIn("systemctl stop moonkeeper", result.stdout)
-        self.assertTrue(runs_package(host, "released"))
-
-    # ---- The upgrade that stops all nodes
-
-    def follow(self, host, command, code=0, **operands):
-        """Runs a command of the guide, and returns its output."""
-        self.assertRegex(GUIDE, rf"\$ +{re.escape(command)}\n")
-        for name, value in operands.items():
-            command = command.replace(name, value)
-        result = host.run(f"cd /opt/old; {command} 2>&1", timeout=SECONDS)
-        self.assertEqual(result.returncode, code, result.stdout)
-        return result.stdout
-
-    def prepare_apps(self):
-        self.announce("check and adapt the apps")
-        first = self.hosts.nodes[0]
-        lint_node = "env -C /etc/moonkeeper /opt/next/usr/bin/moonkeeper lint -c node.lua"
-        lint_app = "/opt/next/usr/bin/moonkeeper apps lint NAME SOURCE --config FILE"
-        for host in self.hosts.nodes:
-            self.follow(host, "dpkg-deb -x moonkeeper_*.deb /opt/next")
-            self.assertIn("mk.shutdown was removed", self.follow(host, lint_node, code=1))
-            host.write("/etc/moonkeeper/host.lua", LOCAL_APP.replace("mk.shutdown()", 'return "use systemctl"'))
-            self.follow(host, lint_node)
-        first.write("/opt/shop.lua", PREPARED_SHOP)
-        for name in *APPS, "service", "shop":
-            source, released, prepared = OUTDATED.get(name, ("bundled:" + name, "", ""))
-            operands = {"NAME": name, "SOURCE": source, "FILE": f"/opt/{name}-config.lua"}
-            if released != prepared:
-                self.assertIn("has been removed", self.follow(first, lint_app, code=1, **operands))
-                first.write(operands["FILE"], f"return {{ {prepared} }}")
-            self.follow(first, lint_app, **operands)
-
-    def upgrade_stopped(self):
-        """Interrupts no task, so none may run twice."""
-        self.announce("stop and upgrade all hosts")
-        first = self.hosts.nodes[0]
-        for kind in KINDS:
-            self.follow(first, "moonkeeper tasks pause KIND", KIND=kind)
-        self.wait(lambda: not re.search(r"(?m)^ *\d", self.follow(first, "moonkeeper tasks list --state running")),
-                  "the running tasks")
-        for command in ("moonkeeper snapshot save", "systemctl stop moonkeeper", "apt install ./moonkeeper_*.deb",
-                        "systemctl start moonkeeper"):
-            self.hosts.each(lambda host, command=command: self.follow(host, command))
-        self.assertTrue(all(runs_package(host, "old") for host in self.hosts.nodes))
-
-        self.announce("let the outdated apps wait")
-        self.wait_outdated()
-        status = " ".join(self.follow(first, "moonkeeper status", code=1).split())
-        for text in "apps deploy shop SOURCE", "sticky has been removed", "lock_ms has been removed":
-            self.assertIn(text, status)
-        total, orders, runs = self.total(), self.customer.count, len(self.work.attempts("end", "frequent"))
-        self.wait(lambda: self.customer.count > orders + 4 and len(self.work.attempts("end", "frequent")) > runs + 1 and
-                  web_service.find_holder(self.hosts), "the other apps to work")
-        self.assertEqual(self.total(), total)
-        self.assertFalse(any(self.worker(name) for name in WORKERS))
-        self.assertIn("queued", {task["state"] for task in self.work.task_records().values()})
-
-        self.announce("deploy the outdated apps")
-        self.deploy_outdated()
-        for kind in KINDS:
-            self.follow(first, "moonkeeper tasks resume KIND", KIND=kind)
-        for name in OUTDATED:
-            self.assertIn("deployed under release 0.4", first.run(f"moonkeeper apps rollback {name}").stderr)
-        self.wait_for_progress()
-        self.assertEqual(first.sh("moonkeeper apps call host halt -o simple"), "use systemctl")
-
-    def wait_outdated(self):
-        self.hosts.wait_settled(SECONDS)
-        for host in self.hosts.nodes:
-            self.wait(lambda host=host: set(OUTDATED) == {problem["subject"] for problem in host.status()["problems"]
-                                                          if problem["code"] == "app_outdated"}, "the outdated apps")
-
-    def deploy_outdated(self):
-        first = self.hosts.nodes[0]
-        for name, (source, _, _) in OUTDATED.items():
-            self.follow(first, "moonkeeper apps deploy NAME SOURCE --config FILE",
-                        NAME=name, SOURCE=source, FILE=f"/opt/{name}-config.lua")
-        self.wait_healthy(first)
 
     # ---- The rolling upgrade
 
@@ -467,7 +361,7 @@ class Upgrade(HostsTest):
         for host in self.hosts.nodes:
             self.lead(host)
             self.wait_for_progress()
-            self.assertEqual(host.status()["cluster_version"], current_cluster_version())
+            self.assertEqual(host.status()["cluster_version"], self.old_cluster_version)
 
     def control_work(self):
         self.announce("drain nodes, stop a worker and pause a job")
@@ -492,8 +386,8 @@ class Upgrade(HostsTest):
 
     def wait_for_cluster_version(self):
         for host in self.hosts.nodes:
-            self.wait(lambda host=host: host.status()["cluster_version"] == current_cluster_version() + 1,
-                      f"the next cluster version on {host.name}")
+            self.wait(lambda host=host: host.status()["cluster_version"] == current_cluster_version(),
+                      f"the cluster version of this build on {host.name}")
 
     def reboot(self):
         self.announce("reboot all hosts")
@@ -530,8 +424,7 @@ class Upgrade(HostsTest):
         for host in others:
             host.sh(f"{join} --name {host.name} && systemctl enable --now moonkeeper")
         self.hosts.wait_settled(SECONDS, voters=len(self.hosts.nodes))
-        self.wait_outdated()
-        self.deploy_outdated()
+        self.wait_healthy(first)
         self.wait_for_cluster_version()
         with contextlib.closing(EtcdClient(HTTP, self.token, host=others[0].host, tls=True)) as client:
             keys = client.call("Range", key=b"written/", range_end=b"written0")["kvs"]
@@ -549,7 +442,7 @@ class Upgrade(HostsTest):
 
 if __name__ == "__main__":
     try:
-        released_package("0.4.0")  # The build may install packages, which requires the machine's network.
+        released_package(NEWEST)  # The build may install packages, which requires the machine's network.
     except unittest.SkipTest as reason:
         skip(reason)
-    main(older_packages=[released_package("0.4.0")])
+    main(older_packages=[released_package(NEWEST)])
