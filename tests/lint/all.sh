@@ -56,7 +56,7 @@ headers() {
 lua() {
     # .luacheckrc defines the globals of state machines and built-in modules.
     find lua scripts conf tests -name '*.lua' -not -path '*/meta/*' -print0 |
-        xargs -0 -r luacheck --quiet
+        xargs -0 -r -P "$(nproc)" -n 150 luacheck --quiet
 }
 
 # Checks node scripts with the luacheck configuration that is shipped to users.
