@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Checks that every name of a release still exists: released_names.py VERSION COMMIT
 
-The names come from the generated references and the declarations of the Lua API, which other tests
+Most names come from the generated references and the declarations of the Lua API, which other tests
 compare with the binary. Each name includes its owner, so a flag of one subcommand does not stand in
 for that of another. tests/real/released_settings.py covers the settings of the bundled scripts."""
 import collections
@@ -33,6 +33,17 @@ def list_commands(text):
         for synopsis in re.findall(r"\A\n```text\n(.*)", body):
             for actions in re.findall(rf"\b{title} \[?([a-z][a-z|-]*)", synopsis):
                 yield from (f"{command} {action}" for action in actions.split("|"))
+
+
+def list_aliases(text):
+    """Yields the alternative names of actions, which appear only in the source."""
+    for action, alias in re.findall(r'name = "([\w-]+)",\s+alias = "([\w-]+)"', text):
+        yield f"{alias} (alias of the action {action})"
+
+
+def list_variables(text):
+    """Returns the environment variables that moonkeeper reads or passes to programs."""
+    return re.findall(r"\bMOONKEEPER_[A-Z_]+", text)
 
 
 def list_items(text):
@@ -91,6 +102,8 @@ def list_declarations(text):
 
 SOURCES = {
     list_commands: ["conf/COMMANDS.md"],
+    list_aliases: ["lua/moonkeeper/cli"],
+    list_variables: ["conf/COMMANDS.md", "conf/REFERENCE.md", "lua/reference", "scripts/*.md"],
     list_items: ["conf/REFERENCE.md", "lua/reference"],
     list_script_metrics: ["scripts/*.md", "conf/*.md", "lua/*.md"],
     list_declarations: ["lua/moonkeeper/meta", ":!lua/moonkeeper/meta/core.lua"],
