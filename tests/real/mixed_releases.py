@@ -61,6 +61,17 @@ end):allow(10000)
 mk.command("start", function() return mk.kv.set(UNIT, true, { lease = assert(mk.lease.grant(60000)) }) end,
   { help = "start the unit" })
 """
+# The inquiries of scripts/service/ as the release sends them: the topic, the message, and a condition for the
+# answer of the holder. bundled:vip answers all of them, but most are sent only for units, which require systemd.
+INQUIRIES = [
+    ("announce", '"10.0.0.100"', "answer == true"),
+    ("leftovers", '"10.0.0.100"', 'type(answer) == "table" and next(answer) == nil'),
+    ("leftovers", '"other"', 'answer == "unknown"'),
+    ("verdict", '{ name = "10.0.0.100", units = {} }', "answer == true"),
+    ("verdict", '{ name = "10.0.0.100", units = { "web.service" } }', "answer == false"),
+    ("validate", '{ { name = "web", units = {}, addresses = { { interface = "absent0" } } } }',
+     'answer:find "absent0" ~= nil'),
+]
 ARE_ALL_ONLINE = "for _, member in ipairs(mk.cluster.members()) do assert(member.online) end return true"
 ECHO = 'argv = { "sh", "-c", "echo output of $MOONKEEPER_NODE" }'
 # Each node has a cron job and a task kind with its name.
@@ -273,6 +284,15 @@ class MixedCluster:
         self.assertNotIn("suspending the unit", self.n2.log_text())
         self.assertEqual(self.n1.stop(TIMEOUT), 0)
         self.assertIn("suspending the unit", self.n2.log_text())
+
+    def test_holder_of_an_address_answers_inquiries(self):
+        self.deploy("vip", 'addresses = { { address = "10.0.0.100/24", interface = "eth0", nodes = { "n1" }, '
+                           'exclusive = false } }')
+        self.mix()
+        for topic, message, condition in INQUIRIES:
+            call = f'mk.cluster.call("n1", "service.{topic}/vip", {message}, {TIMEOUT * 1000})'
+            self.wait_for_output("^true$", "apps", "console", "vip",
+                                 f"local answer = {call} return answer ~= nil and {condition}", on=self.n2)
 
     def test_work_survives_a_crash_a_downgrade_and_the_end_of_the_upgrade(self):
         self.deploy_worker()
