@@ -284,10 +284,10 @@ class Release03(DataTest):
 @suite("long")
 class ReleasedBinary(DataTest):
     """Repeats the tests with a cluster that release 0.4.0 has just run."""
+    is_app_outdated = True
 
     def setUp(self):
         self.create_hosts(released_binary("0.4.0"))
-        self.is_app_outdated = True
         fill(self.hosts)
 
     def test_cluster_loses_nothing(self):
