@@ -21,6 +21,10 @@ foreach(source ${unit_tests})
     add_executable(${target} ${source})
     set_property(TARGET ${target} PROPERTY LINK_DEPENDS_NO_SHARED ON) # See src/lua/embed.cmake.
     target_link_libraries(${target} PRIVATE mk_${directory} PkgConfig::CMOCKA)
+    # Optimizing a test's own code takes more time than it saves, except in the randomized tests.
+    if(NOT name MATCHES "random|property|hostile|exact|pool|crash$")
+        target_compile_options(${target} PRIVATE -O0)
+    endif()
     if(directory STREQUAL "raft")
         list(APPEND core_tests ${target})
     endif()
