@@ -79,7 +79,8 @@ const size_t cli_subcommands_count = sizeof cli_subcommands / sizeof cli_subcomm
 static const struct {
     const char *name;
     cli_subcommand_fn *run;
-} internal_subcommands[] = {{"announce", cmd_announce}, {"runner", cmd_runner}};
+} internal_subcommands[] = {
+    {"announce", cmd_announce}, {"runner", cmd_runner}, {"sweep", cmd_sweep}};
 
 static const struct {
     const char *name, *remedy;

@@ -6,6 +6,7 @@
 #include <limits.h>
 #include <linux/magic.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/stat.h>
 #include <sys/vfs.h>
@@ -106,6 +107,25 @@ void cgroup_kill(int fd)
     if (fd >= 0) {
         write_digit(fd, "cgroup.kill", '1');
     }
+}
+
+void cgroup_each_other_process(int fd, process_visit_fn *visit, void *ctx)
+{
+    int list_fd = openat(fd, "cgroup.procs", O_RDONLY | O_CLOEXEC);
+    FILE *list = list_fd >= 0 ? fdopen(list_fd, "r") : NULL;
+    if (list == NULL) {
+        if (list_fd >= 0) {
+            close(list_fd);
+        }
+        return;
+    }
+    for (char line[32]; fgets(line, sizeof line, list) != NULL;) {
+        pid_t pid = (pid_t)strtol(line, NULL, 10); /* 0 if it is outside this PID namespace */
+        if (pid > 0 && pid != getpid()) {
+            visit(ctx, pid);
+        }
+    }
+    fclose(list);
 }
 
 int cgroup_open_witness(int fd)

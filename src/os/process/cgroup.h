@@ -5,6 +5,8 @@
 
 #include <stdbool.h>
 
+#include "os/process/proc.h"
+
 /* Opens the cgroup of the systemd unit that this process belongs to. Returns -1 on failure. */
 int cgroup_open_unit(void);
 /* Creates and opens a child. Returns -1 with errno set, which is ENOTSUP before Linux 5.14. */
@@ -13,6 +15,8 @@ int cgroup_create(int parent_fd, const char *name);
 bool cgroup_join(int fd);
 /* Sends SIGKILL to all processes in the cgroup and its descendants. Ignores an fd of -1. */
 void cgroup_kill(int fd);
+/* Calls visit for each process in the cgroup itself, except for the caller. */
+void cgroup_each_other_process(int fd, process_visit_fn *visit, void *ctx);
 /* Returns true unless the cgroup is known to have no processes. Returns false for an fd of -1. */
 bool cgroup_is_populated(int fd);
 /* Kills the processes of a child and tries to remove it. Returns true if none of them remain. */

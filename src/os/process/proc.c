@@ -94,19 +94,27 @@ static void add_thread_children(void *ctx, pid_t thread)
     buffer_close(&list);
 }
 
-static void add_if_child(void *ctx, pid_t pid)
+pid_t process_parent(pid_t pid)
 {
-    struct children *c = ctx;
     char path[64];
-    int parent = 0;
+    int parent = -1;
     snprintf(path, sizeof path, "/proc/%d/stat", (int)pid);
     struct buffer stat = {0};
     /* The parenthesized name may itself contain ')'. */
     const char *rest = strrchr(read_file(path, &stat), ')');
-    if (rest != NULL && sscanf(rest + 1, " %*c %d", &parent) == 1 && parent == c->parent) {
-        add_pid(c, pid);
+    if (rest != NULL) {
+        sscanf(rest + 1, " %*c %d", &parent);
     }
     buffer_close(&stat);
+    return parent;
+}
+
+static void add_if_child(void *ctx, pid_t pid)
+{
+    struct children *c = ctx;
+    if (process_parent(pid) == c->parent) {
+        add_pid(c, pid);
+    }
 }
 
 static void add_children(struct children *c, pid_t parent)

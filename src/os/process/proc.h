@@ -18,6 +18,8 @@ void process_each_descendant(pid_t root, process_visit_fn *visit, void *ctx);
  * them. */
 bool process_all_children_match(bool (*matches)(void *ctx, pid_t pid), void *ctx);
 
+/* Returns the parent of a process, 0 if it has none, or -1 if the process does not exist. */
+pid_t process_parent(pid_t pid);
 /* Returns true if pid is a child that has not been reaped. */
 bool process_is_child(pid_t pid);
 

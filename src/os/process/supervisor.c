@@ -1,6 +1,7 @@
 /* The owner's side of a supervisor. */
 #include <errno.h>
 #include <fcntl.h>
+#include <inttypes.h>
 #include <poll.h>
 #include <signal.h>
 #include <stdio.h>
@@ -141,7 +142,7 @@ static int create_shared(const struct supervisor_spec *spec, const sigset_t *mas
 
 struct spawn_args {
     const struct supervisor_spec *spec;
-    int fds[SUPERVISOR_ARGUMENTS]; /* indexed by argv position; -1: none */
+    int fds[SUPERVISOR_CLEANUP_LIMIT]; /* indexed by argv position; -1: none */
     char *argv[SUPERVISOR_ARGUMENTS + 1];
     int helper_fd; /* -1: none */
     struct supervisor_shared *shared;
@@ -165,7 +166,7 @@ static void exec_supervisor(struct spawn_args *b)
     for (int i = 0; b->spec->stdio != NULL && i < STDIO; i++) {
         dup2(b->spec->stdio[i], i);
     }
-    for (int i = SUPERVISOR_OWNER; i < SUPERVISOR_ARGUMENTS; i++) {
+    for (int i = SUPERVISOR_OWNER; i < SUPERVISOR_CLEANUP_LIMIT; i++) {
         fcntl(b->fds[i], F_SETFD, 0);
     }
     rlimits_restore();
@@ -199,10 +200,22 @@ static int move_above_stdio(int fd)
     return moved;
 }
 
+/* A lease is renewed just before a command is registered, so later renewals do not leave the command
+ * more time than it has now. */
+static uint64_t cleanup_limit_us(const struct supervisor_spec *spec)
+{
+    if (spec->deferral.timeout_us == 0) {
+        return 0;
+    }
+    struct clock_port clock = loop_clock();
+    uint64_t now_us = clock_now_us(&clock);
+    return process_cleanup_end_us(now_us, spec->deadline_us, spec->deferral.timeout_us) - now_us;
+}
+
 static pid_t spawn_supervisor(const struct supervisor_spec *spec, int socket_fd, int shared_fd,
                               struct supervisor_shared *shared)
 {
-    char numbers[SUPERVISOR_ARGUMENTS][16];
+    char numbers[SUPERVISOR_CLEANUP_LIMIT][16], limit[24];
     struct spawn_args b = {
         .spec = spec,
         .fds = {[SUPERVISOR_OWNER] = socket_fd,
@@ -212,10 +225,12 @@ static pid_t spawn_supervisor(const struct supervisor_spec *spec, int socket_fd,
                 [SUPERVISOR_CGROUP] = spec->cgroup_fd != NULL ? *spec->cgroup_fd : -1},
         .argv = {(char *)(uintptr_t)supervisor_name},
         .shared = shared};
-    for (int i = SUPERVISOR_OWNER; i < SUPERVISOR_ARGUMENTS; i++) {
+    for (int i = SUPERVISOR_OWNER; i < SUPERVISOR_CLEANUP_LIMIT; i++) {
         snprintf(numbers[i], sizeof numbers[i], "%d", b.fds[i]);
         b.argv[i] = numbers[i];
     }
+    snprintf(limit, sizeof limit, "%" PRIu64, cleanup_limit_us(spec));
+    b.argv[SUPERVISOR_CLEANUP_LIMIT] = limit;
     /* A supervisor runs cleanup_argv with its own binary, which must be the complete one. */
     b.helper_fd = spec->cleanup_argv == NULL ? move_above_stdio(helper_open()) : -1;
     pid_t pid = vfork_supervisor(&b);
@@ -362,6 +377,18 @@ bool supervisor_is_running_as(pid_t pid)
     char name[PROCESS_NAME_MAX];
     process_name(pid, name);
     return strcmp(name, supervisor_name) == 0;
+}
+
+uint64_t supervisor_cleanup_limit_us(pid_t pid)
+{
+    char path[64], arguments[256] = "";
+    snprintf(path, sizeof path, "/proc/%d/cmdline", (int)pid);
+    size_t size = read_prefix(path, arguments, sizeof arguments), at = 0;
+    for (int i = 0; i < SUPERVISOR_CLEANUP_LIMIT && at < size; i++) {
+        at += strlen(arguments + at) + 1;
+    }
+    bool has_limit = strcmp(arguments, supervisor_name) == 0 && at < size;
+    return has_limit ? strtoull(arguments + at, NULL, 10) : 0;
 }
 
 /* Identifies a supervisor by its command line, which matches ours until it calls exec. */

@@ -122,6 +122,9 @@ void supervisor_free(struct supervisor *s);
 
 /* Returns true if the process is a supervisor or a monitor. */
 bool supervisor_is_running_as(pid_t pid);
+/* Returns the time that the supervisor or proxy of a cleanup command needs once the command is due,
+ * or 0 for any other process. */
+uint64_t supervisor_cleanup_limit_us(pid_t pid);
 /* Kills orphans reparented to a stopped node. Used by the guardian. */
 void supervisor_kill_node_orphans(pid_t node);
 

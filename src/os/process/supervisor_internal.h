@@ -12,13 +12,14 @@
  * moonkeeper` and can clean up. */
 extern const char supervisor_name[];
 
-/* Positions of the descriptor numbers in argv. */
+/* Positions in argv. The arguments before SUPERVISOR_CLEANUP_LIMIT are descriptor numbers. */
 enum {
     SUPERVISOR_OWNER = 1,
     SUPERVISOR_SHARED,
     SUPERVISOR_LOCK,
     SUPERVISOR_SCOPES,
     SUPERVISOR_CGROUP,
+    SUPERVISOR_CLEANUP_LIMIT, /* see supervisor_cleanup_limit_us() */
     SUPERVISOR_ARGUMENTS
 };
 
