@@ -151,7 +151,8 @@ set_target_properties(moonkeeper PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${CMAKE_BIN
 
 # The small executable for supervisors; see src/os/process/helper.h.
 set(helper_hash "")
-foreach(header src/os/process/supervisor.h src/os/process/supervisor_internal.h src/port/process.h)
+foreach(header src/os/process/supervisor.h src/os/process/supervisor_internal.h src/port/process.h
+               src/os/process/cleanup_markers.h)
     file(READ ${header} text)
     string(SHA256 helper_hash "${helper_hash}${text}")
     set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS ${header})

@@ -56,6 +56,7 @@ const struct cli_subcommand cli_subcommands[] = {
     {NODES, "undrain", "undrain [NODE]", "let a drained node take work again", cmd_lua},
     {NODES, "witness", "witness add|remove NODE", "manage the voters that run no work", cmd_lua},
     {NODES, "transfer", "transfer [ID]", "transfer leadership to another node", cmd_lua},
+    {NODES, "cleanups", "cleanups clear [NODE]", "acknowledge failed cleanup commands", cmd_lua},
     {ACCESS, "users", "users add|list|refresh|remove|rotate", "manage users and permissions",
      cmd_lua},
     {ACCESS, "certificates", "certificates", "print node certificates for HTTPS clients",

@@ -37,7 +37,7 @@ static enum err open_local(const struct daemon_listeners_options *o, struct daem
 }
 
 /* Opens the job socket, the endpoint of programs that run under other accounts (moonkeeper.account).
- * systemd creates and removes its directory. */
+ * systemd creates its directory. */
 static enum err open_jobs(const struct daemon_listeners_options *o, struct daemon_listener *l,
                           struct errmsg *errmsg)
 {

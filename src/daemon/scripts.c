@@ -288,6 +288,7 @@ enum err daemon_scripts_start(struct daemon_scripts *s, struct node *node, struc
     s->node = node;
     const struct worker_job job = {.ctx = s, .run = run_host};
     struct worker *worker = NULL;
+    processes_track_cleanups(s->processes, node_id(node));
     /* The directory must be locked first, or this could affect another node's processes. */
     enum err e = processes_lock_dir(s->processes, s->data_dir, errmsg);
     e = e != ERR_OK ? e : worker_start(&job, s->clock, "scripts", &worker, errmsg);

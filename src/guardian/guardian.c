@@ -326,7 +326,6 @@ static void send_cleanup_proofs(struct guardian *g)
             log_error(
                 g->options->log,
                 "a cleanup command failed after the node exited; perform the cleanup manually");
-            g->page->cleanup_failed_us = now_us();
         } else if (!g->has_orphans) {
             reveal(g, &proof);
         }

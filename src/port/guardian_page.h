@@ -91,7 +91,6 @@ struct guardian_page {
      * so that the next node process can release leases even if it has no peers. */
     uint8_t revealed[GUARDIAN_SECRETS_MAX][16];
     _Atomic uint32_t revealed_count;
-    _Atomic uint64_t cleanup_failed_us; /* Last failure of an exited node's cleanup, or 0. */
     _Atomic int32_t orphan; /* A process of an exited node that is still running, or 0. */
 
     /* Written by the guardian before each start of the node. */

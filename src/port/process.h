@@ -29,7 +29,7 @@ enum { PROCESS_UNREAD_MAX = 65536 };
 /* Running processes of an app and of a node. A further start fails with ERR_BUSY. */
 enum { PROCESS_PER_APP_MAX = 256, PROCESS_RUNNING_MAX = 2 * PROCESS_PER_APP_MAX };
 
-enum { PROCESS_SCOPES_MAX = 16, PROCESS_CLEANUPS_MAX = 63 };
+enum { PROCESS_SCOPES_MAX = 16, PROCESS_CLEANUPS_MAX = 63, PROCESS_LABEL_BYTES = 256 };
 
 /* The leases that a process runs under, innermost first, as numbers unique to this node process. */
 struct process_scopes {
@@ -51,11 +51,14 @@ struct process_scopes {
  * A command with a user ends with SIGPIPE if its runner has exited. systemd then runs it, before a
  * new runner starts. After any other signal, the runner may still be running it. */
 struct process_cleanup {
-    uint64_t timeout_us; /* Limit for one attempt; 0 for an ordinary process. */
-    uint32_t position;   /* Less than PROCESS_CLEANUPS_MAX. */
-    uint8_t secret[16];  /* See struct guardian_cleanup. */
-    uint64_t group;      /* See has_cleanup(); less than 2^62, and 0 for none. */
+    uint64_t timeout_us;             /* Limit for one attempt; 0 for an ordinary process. */
+    uint32_t position;               /* Less than PROCESS_CLEANUPS_MAX. */
+    uint8_t secret[16];              /* See struct guardian_cleanup. */
+    uint64_t group;                  /* See has_cleanup(); less than 2^62, and 0 for none. */
+    char label[PROCESS_LABEL_BYTES]; /* "APP/COMMAND", without secrets. */
 };
+
+typedef void process_label_fn(void *ctx, const char *label);
 
 /* Returns the delay before a cleanup command's next attempt. */
 static inline uint64_t process_cleanup_retry_us(uint32_t failures)
@@ -149,6 +152,12 @@ struct process_port {
     /* Returns true if a cleanup command of the group has not finished, including one of an earlier
      * node process. Returns at once. */
     bool (*has_cleanup)(void *ctx, uint64_t group);
+    /* Calls visit for each cleanup command of an earlier node process that has failed or lost its
+     * supervisor since the host booted. Returns true if the outcome of others is not known yet. */
+    bool (*each_failed_cleanup)(void *ctx, process_label_fn *visit, void *visit_ctx);
+    /* Keeps the commands of this node process that have failed with this label from being reported
+     * to later processes. If label is NULL, forgets all failed commands of all processes. */
+    void (*forget_failed_cleanups)(void *ctx, const char *label);
 };
 
 #endif

@@ -96,6 +96,7 @@ struct script_host *script_host_new(const struct script_options *options)
     feed_init(&host->feed, host->options.limits.commits_max);
     watched_prefixes_init(&host->watched);
     lead_init(host);
+    cleanup_problems_init(host);
     host->shutdown_deadline.fire = on_shutdown_deadline;
     pthread_mutex_init(&host->publish_lock, NULL);
     return host;
@@ -131,7 +132,7 @@ void script_host_free(struct script_host *host)
     deadline_clear(&host->deadlines, &host->shutdown_deadline);
     feed_close(host);
     positions_close(&host->positions);
-    deadline_clear(&host->deadlines, &host->cleanup_problems.expiry);
+    cleanup_problems_close(host);
     deadlines_close(&host->deadlines);
     watched_prefixes_close(&host->watched);
     inbox_close(&host->inbox);

@@ -402,6 +402,16 @@ static enum process_user_state port_check_user(void *ctx, const char *user)
                : PROCESS_USER_NOT_ALLOWED;
 }
 
+static bool port_each_failed_cleanup(void *ctx, process_label_fn *visit, void *visit_ctx)
+{
+    return sim_cleanups_each_failed(((const struct sim_exec *)ctx)->process, visit, visit_ctx);
+}
+
+static void port_forget_failed_cleanups(void *ctx, const char *label)
+{
+    sim_cleanups_forget_failed(((struct sim_exec *)ctx)->process, label);
+}
+
 static bool port_has_cleanup(void *ctx, uint64_t group)
 {
     return sim_cleanups_has_group(((const struct sim_exec *)ctx)->process, group);
@@ -628,7 +638,9 @@ struct sim_exec *sim_exec_new(struct sim_process *p, uint64_t seed)
                                        .release = port_release,
                                        .lease = port_lease,
                                        .check_user = port_check_user,
-                                       .has_cleanup = port_has_cleanup};
+                                       .has_cleanup = port_has_cleanup,
+                                       .each_failed_cleanup = port_each_failed_cleanup,
+                                       .forget_failed_cleanups = port_forget_failed_cleanups};
     return exec;
 }
 

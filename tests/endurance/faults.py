@@ -101,6 +101,7 @@ class Faults:
     def crash_of_all_processes(self):
         host = self.choose_to_restart()
         kill_together(lambda: [pid for unit in UNITS if (main := host.main_pid(unit)) for pid in process_tree(main)])
+        host.eventually("moonkeeper cleanups clear")  # The outcome of the cleanup commands is unknown.
 
     def restart(self):
         host = self.choose_to_restart()

@@ -67,6 +67,7 @@ reads help kv
 reads lint app.lua m.sm.lua
 holds apps remove nothing
 holds users remove nobody
+holds cleanups clear
 holds workers stop --all
 """
 DATA = """

@@ -11,8 +11,8 @@ import sys
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, wait_until  # noqa: E402
-from command import BINARY, main  # noqa: E402
+from cluster import SHORT_ELECTION_MS, STABLE_ELECTION_MS, Cluster, wait_until  # noqa: E402
+from command import BINARY, main, moonkeeper  # noqa: E402
 from growing_file import complete_lines  # noqa: E402
 from msgpack_rpc import Client  # noqa: E402
 
@@ -39,7 +39,8 @@ mk.http.route("GET", "/wait", function() mk.task.sleep(2500) return { body = "" 
 
 class LeaderCleanup(unittest.TestCase):
     def start(self, n):
-        self.cluster, self.seen = Cluster(BINARY, n, auto_restart=True), 0
+        election_ms = STABLE_ELECTION_MS if n > 1 else SHORT_ELECTION_MS  # A new guardian waits for one timeout.
+        self.cluster, self.seen = Cluster(BINARY, n, auto_restart=True, election_ms=election_ms), 0
         self.dir = pathlib.Path(self.cluster.directory)
         (self.dir / "app.lua").write_text(SCRIPT)
         (self.dir / "journal").touch()
@@ -109,6 +110,38 @@ class LeaderCleanup(unittest.TestCase):
             node.http_request("GET", "/wait")
             self.finish_cleanup(node)
             self.assertEqual(self.read(1), ["work n1"])
+            self.assertEqual(self.failures(node), [])
+
+    def failures(self, node):
+        return sorted(x["cause"] for x in node.status()["problems"] if x["code"] == "cleanup_failed")
+
+    def restart(self, node):
+        node.process.terminate()
+        self.assertEqual(self.read(1), ["begin n1"])
+        self.finish_cleanup(node)
+        node.process.wait(SECONDS)
+        node.start()
+        self.assertEqual(self.read(1), ["work n1"])
+
+    def test_lost_commands_are_reported_until_they_are_cleared(self):
+        node = self.start(1)
+        pid = node.node_pid()
+        os.kill(pid, signal.SIGSTOP)  # The node would replace the supervisors.
+        threads = list(pathlib.Path(f"/proc/{pid}/task").iterdir())
+        wait_until(lambda: all(") T " in (x / "stat").read_text() for x in threads), SECONDS, "the node to stop")
+        for thread in threads:
+            for child in (thread / "children").read_text().split():
+                os.kill(int(child), signal.SIGKILL)
+        node.kill(guardian=True)
+        node.start()
+        self.assertEqual(self.read(1), ["work n1"])
+        self.restart(node)
+        wait_until(lambda: len(self.failures(node)) == 2, SECONDS, "the problems")
+        self.assertRegex(self.failures(node)[0], '"app": .* `sh -c echo outer')
+        result = moonkeeper("cleanups", "clear", "-e", f"{node.data}/client.sock")
+        self.assertEqual(result.stdout, "n1: 2 problems cleared\n", result.stderr)
+        self.restart(node)
+        self.assertEqual(self.failures(node), [])
 
 
 if __name__ == "__main__":

@@ -1,6 +1,8 @@
 -- Cleanup commands (mk.exec.defer) and deferred functions of leader-only work.
 local t = require "moonkeeper.test"
 local apps = require "lib.apps"
+local core = require "moonkeeper.core"
+local mk = require "moonkeeper"
 
 t.requires "sim"
 
@@ -51,6 +53,19 @@ local function wait_problem(c, id, code)
     c:run_for(200)
     return find_problem(c, id, code)
   end, 30000, code)
+end
+
+local function clear_failures(c)
+  return t.ok(core.request("node_call", c.number, 1, "cleanups_clear", mk.array { "n1" }))
+end
+
+-- Restarts node 1 with a command that succeeds. Returns its cleanup_failed problem, if any.
+local function find_failure_after_crash(c, how)
+  c:program("undo", { run_ms = 10 })
+  c:crash(1, how)
+  c:restart(1)
+  c:run_for(5000)
+  return find_problem(c, 1, "cleanup_failed")
 end
 
 t.describe("a cleanup command", function()
@@ -160,13 +175,28 @@ t.describe("a cleanup command that does not succeed [slow]", function()
     app.update(c, { cleanups = {} })
     t.match(wait_problem(c, 1, "cleanup_failed").cause, "`undo` failed: timed out")
     wait_run(c, "work", 2)
+    t.eq(clear_failures(c), 1)
+    t.eq(find_problem(c, 1, "cleanup_failed"), nil)
   end)
 
-  t.it("is reported by the next node process", function()
+  t.it("is reported by later node processes until it is cleared", function()
     local c <close> = start(deployed, 1, { undo = {} })
     c:crash(1, { auto_restart = true })
     wait_run(c, "work", 2)
+    t.match(wait_problem(c, 1, "cleanup_failed").cause, "an earlier node process: `undo`")
+    c:run_for(11 * 60000)
+    t.match(find_problem(c, 1, "cleanup_failed").remedy, "moonkeeper cleanups clear n1$")
+    t.ok(find_failure_after_crash(c))
+    t.eq({ clear_failures(c), clear_failures(c) }, { 1, 0 })
+    t.eq(find_failure_after_crash(c), nil)
+  end, { timeout_ms = 20 * 60000 })
+
+  t.it("is reported after a graceful restart, but not after a reboot", function()
+    local c <close> = start(deployed, 1, { undo = { run_ms = 10, code = 3 } })
+    c:stop(1)
+    c:restart(1)
     wait_problem(c, 1, "cleanup_failed")
+    t.eq(find_failure_after_crash(c, { host = true }), nil)
   end)
 
   t.it("makes a restarted node give up the leadership", function()

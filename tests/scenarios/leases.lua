@@ -81,6 +81,7 @@ t.describe("the supervisor of a cleanup command", function()
     function core.process_release(handle) table.insert(core.calls, "release " .. handle) end
     function core.process_read() end
     function core.keep_cleanup_failure() end
+    function core.forget_cleanup_failure(description) core.forgotten = description end
     function core.process_wait() return core.exits:recv() end
     function core.health.report(_, problem) core.problem = problem.cause end
     function core.health.clear() core.problem = nil end
@@ -116,6 +117,9 @@ t.describe("the supervisor of a cleanup command", function()
     t.eq({ core.calls, core.problem }, { { "start 1" },
       "cleanup command `undo` failed: its supervisor was killed" })
     t.eq(cleanup.run_all(lease), false)
+    t.eq(core.forgotten, nil)
+    cleanup.clear_problems(lease)
+    t.eq({ core.forgotten, core.problem }, { "undo" })
   end)
 
   t.it("does not delay the release of the lease if it could not be started", function()

@@ -7,6 +7,7 @@ import sys
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from systemd_hosts import HostsTest, main, parent, poll  # noqa: E402
+from virtual_ip import kill_together  # noqa: E402
 
 NODE, RUNNER = "moonkeeper.service", "moonkeeper-runner@www-data.service"
 DROP_INS = f"/etc/systemd/system/{NODE}.d"
@@ -69,7 +70,8 @@ class Cleanup(HostsTest):
         self.host = self.hosts.nodes[0]
         self.host.sh(f"""rm -rf /srv/runs {DROP_INS}; install -d -m 777 /srv/runs; echo sleep 0.2 >/srv/undo
             systemctl enable --now moonkeeper-runner@www-data.socket""")
-        self.addCleanup(self.host.eventually, ": >/srv/undo; systemctl start moonkeeper; moonkeeper apps remove test")
+        self.addCleanup(self.host.eventually, """: >/srv/undo; systemctl start moonkeeper
+            moonkeeper apps remove test; moonkeeper cleanups clear""")
 
     def restart_with(self, settings=""):
         self.host.write(f"{DROP_INS}/test.conf", "[Unit]\nStartLimitIntervalSec=0\n"
@@ -115,6 +117,22 @@ class Cleanup(HostsTest):
         os.kill(guardian, signal.SIGSTOP)
         poll(lambda: parent(guardian) is None, "the watchdog")
         self.expect_cleanup()
+
+    def test_lost_cleanup_is_reported_until_it_is_cleared_or_the_host_reboots(self):
+        self.restart_with()
+        for clear in lambda: self.host.sh("moonkeeper cleanups clear"), self.host.reboot:
+            self.start_work()
+            lost = {name for name in self.runs() if "own" in name}
+            kill_together(lambda: self.host.processes(NODE))
+            self.hosts.wait_settled()
+            self.host.eventually("moonkeeper apps remove test")
+            self.restart_with()
+            self.assertEqual(len(self.failures()), RUNS)  # The runner's results are unknown.
+            self.assertFalse(self.host.succeeds("moonkeeper status"))
+            clear()
+            self.assertEqual(self.failures(), [])
+            self.assertEqual(self.runs(), lost)
+            self.host.sh("rm /srv/runs/*")
 
     def kill_guardian_of_sudo_work(self, undo, timeout_ms):
         self.host.write("/srv/undo", undo)

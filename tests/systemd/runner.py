@@ -215,6 +215,8 @@ class Runner(HostsTest):
                 log = old.sh("cat /srv/app/log; : >/srv/app/log").split()
                 self.assertIn(log, [ONE_CLEANUP, 2 * ONE_CLEANUP] if role in ("runner", "proxy") else [ONE_CLEANUP])
                 self.hosts.wait_settled()
+        self.wait_for_problem(old, "moonkeeper cleanups clear")  # No proxy was left to receive the result.
+        old.sh("moonkeeper cleanups clear")
 
     def test_survivor_is_reported_after_everything_else_was_killed(self):
         host = self.start_worker()

@@ -29,13 +29,18 @@ local function report_failure(command, cause)
   })
 end
 
+local function clear_failure(command)
+  core.health.clear(problem_key(command))
+  core.forget_cleanup_failure(describe(command))
+end
+
 local function start_supervisor(lease, command)
   local handle, err = core.process_start(command.argv, {
     env = command.env, cwd = command.cwd, user = command.user,
     stdout = true, stop_signal = "KILL", stop_ms = 0,
     until_ms = lease:cleanup_deadline_ms(command), scopes = lease:scopes(),
     cleanup = { timeout_ms = command.timeout_ms, position = command.position, secret = lease.proof.secret,
-      token = lease.leader_token },
+      description = describe(command), token = lease.leader_token },
   })
   command.handle = handle or error(err, 0)
   lease:update_deadlines()
@@ -86,7 +91,7 @@ local function supervise(lease, command)
   end
   if status < 0 then report_failure(command, "its supervisor was killed") end
   if status == 0 then
-    core.health.clear(problem_key(command))
+    clear_failure(command)
   elseif command.failure then
     core.keep_cleanup_failure(problem_key(command), command.failure)
   end
@@ -171,7 +176,7 @@ end
 
 -- Clears the problems of a lease's failed commands, once their work is known to have been done otherwise.
 function cleanup.clear_problems(lease)
-  for _, command in ipairs(lease.cleanups) do core.health.clear(problem_key(command)) end
+  for _, command in ipairs(lease.cleanups) do clear_failure(command) end
 end
 
 return cleanup

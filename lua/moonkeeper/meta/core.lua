@@ -197,6 +197,11 @@ function core.failed(...) end
 ---@return any ...
 function core.failed_by_descendant(...) end
 
+-- forget_cleanup_failure(description): keeps the next node process from reporting that this command
+-- has failed (src/script/api/exec.c)
+---@return any ...
+function core.forget_cleanup_failure(...) end
+
 -- fs.append(path, data, {mode}?) -> true | nil, err (src/script/api/fs.c)
 ---@return any ...
 function core.fs.append(...) end

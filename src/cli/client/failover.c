@@ -33,17 +33,18 @@ static const struct {
     const char *method;
     struct policy policy;
 } policies[] = {
-    {"app_logs", {SCOPE_NODE, true}},    {"app_tasks", {SCOPE_NODE, true}},
-    {"barrier", {SCOPE_CLUSTER, true}},  {"changes", {SCOPE_CLUSTER, true}},
-    {"events", {SCOPE_REPLICA, true}},   {"hooks", {SCOPE_NODE, true}},
-    {"log_level", {SCOPE_NODE, true}},   {"machines", {SCOPE_REPLICA, true}},
-    {"members", {SCOPE_REPLICA, true}},  {"reload", {SCOPE_NODE, false}},
-    {"snapshot", {SCOPE_NODE, false}},   {"snapshot_resync", {SCOPE_NODE, false}},
-    {"status", {SCOPE_NODE, true}},      {"range_next", {SCOPE_NODE, false}},
-    {"app_call", {SCOPE_NODE, false}},   {"app_console", {SCOPE_NODE, false}},
-    {"app_read", {SCOPE_NODE, true}},    {"app_restart", {SCOPE_NODE, false}},
-    {"app_trace", {SCOPE_NODE, true}},   {"app_check", {SCOPE_NODE, true}},
-    {"app_reloads", {SCOPE_NODE, true}}, {"hook_skip", {SCOPE_NODE, false}},
+    {"app_logs", {SCOPE_NODE, true}},        {"app_tasks", {SCOPE_NODE, true}},
+    {"barrier", {SCOPE_CLUSTER, true}},      {"changes", {SCOPE_CLUSTER, true}},
+    {"events", {SCOPE_REPLICA, true}},       {"hooks", {SCOPE_NODE, true}},
+    {"log_level", {SCOPE_NODE, true}},       {"machines", {SCOPE_REPLICA, true}},
+    {"members", {SCOPE_REPLICA, true}},      {"reload", {SCOPE_NODE, false}},
+    {"snapshot", {SCOPE_NODE, false}},       {"snapshot_resync", {SCOPE_NODE, false}},
+    {"status", {SCOPE_NODE, true}},          {"range_next", {SCOPE_NODE, false}},
+    {"app_call", {SCOPE_NODE, false}},       {"app_console", {SCOPE_NODE, false}},
+    {"app_read", {SCOPE_NODE, true}},        {"app_restart", {SCOPE_NODE, false}},
+    {"app_trace", {SCOPE_NODE, true}},       {"app_check", {SCOPE_NODE, true}},
+    {"app_reloads", {SCOPE_NODE, true}},     {"hook_skip", {SCOPE_NODE, false}},
+    {"cleanups_clear", {SCOPE_NODE, false}},
 };
 
 static bool is_local_read(struct bytes options)

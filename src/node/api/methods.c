@@ -147,6 +147,8 @@ const struct node_method node_methods[] = {
      "data is empty at the end. Requires the permission to view the run; a submitter must name "
      "itself as the owner",
      method_job_output, 0},
+    {"cleanups_clear", "admin", "member id", "the number of problems",
+     "clear a member's `cleanup_failed` problems", method_inspect, METHOD_DIAGNOSTIC},
     {"log_level", "admin", "member id, [level]", "the level",
      "return a member's log level, or change it until the node restarts", method_inspect,
      METHOD_DIAGNOSTIC},

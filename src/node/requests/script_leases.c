@@ -13,7 +13,6 @@ enum {
     RETENTION_US = 30000000,
     TIMEOUT_US = 2000000,
     RETRY_US = 100000,
-    FAILURE_SHOWN_US = 600000000,
 };
 
 static const char *hash_secret(const uint8_t secret[16], char out[SHA256_DIGEST_STRING_LENGTH])
@@ -114,11 +113,6 @@ void script_leases_round(struct node *n)
 
 void script_leases_check_health(struct node *n, struct problems *out)
 {
-    uint64_t failed_us = n->ports.page->cleanup_failed_us;
-    if (failed_us != 0 && node_now(n) < failed_us + FAILURE_SHOWN_US) {
-        problems_add(out, PROBLEM_CLEANUP_FAILED, "",
-                     "a cleanup command failed after the previous node process exited");
-    }
     int32_t pid = n->ports.page->unkillable;
     pid = pid != 0 ? pid : n->ports.page->orphan;
     if (pid == GUARDIAN_PID_OF_RUNNER) {

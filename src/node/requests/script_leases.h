@@ -33,7 +33,7 @@ struct script_leases {
 void script_leases_on_proof(struct node *n, const uint8_t secret[16], bool is_verified);
 /* Proposes the revocation of leases that are bound to a recorded secret. */
 void script_leases_round(struct node *n);
-/* Reports the recent failure of a cleanup command that outlived the previous node process. */
+/* Reports a program of this or an earlier node process that cannot be killed. */
 void script_leases_check_health(struct node *n, struct problems *out);
 
 /* Encodes the hash of this incarnation's exit proof. */

@@ -11,6 +11,7 @@
 #include <unistd.h>
 
 #include "base/alloc.h"
+#include "base/log.h"
 #include "os/process/processes_internal.h"
 #include "os/process/runner_status.h"
 #include "os/process/scopes.h"
@@ -312,10 +313,34 @@ static void port_lease(void *ctx, uint64_t token, uint64_t until_us)
     pthread_mutex_unlock(&all->lock);
 }
 
+/* ---- cleanup commands ------------------------------------------------------------------------ */
+
 static bool port_has_cleanup(void *ctx, uint64_t group)
 {
     const struct processes *all = ctx;
     return scopes_has_group(all->lock_fd, group);
+}
+
+static bool port_each_failed_cleanup(void *ctx, process_label_fn *visit, void *visit_ctx)
+{
+    const struct processes *all = ctx;
+    return cleanup_markers_each_failed(&all->markers, visit, visit_ctx);
+}
+
+static void port_forget_failed_cleanups(void *ctx, const char *label)
+{
+    const struct processes *all = ctx;
+    cleanup_markers_forget(&all->markers, label);
+}
+
+void processes_track_cleanups(struct processes *all, uint64_t member)
+{
+    struct errmsg errmsg = {""};
+    if (cleanup_markers_init(&all->markers, member, &errmsg) != ERR_OK) {
+        log_warn(all->options.log,
+                 "incomplete cleanup commands will not be reported after a restart",
+                 log_text("err", errmsg.text));
+    }
 }
 
 /* ---- lifecycle ------------------------------------------------------------------------------- */
@@ -344,7 +369,9 @@ enum err processes_open(const struct processes_options *options, struct processe
                                       .release = port_release,
                                       .lease = port_lease,
                                       .check_user = port_check_user,
-                                      .has_cleanup = port_has_cleanup};
+                                      .has_cleanup = port_has_cleanup,
+                                      .each_failed_cleanup = port_each_failed_cleanup,
+                                      .forget_failed_cleanups = port_forget_failed_cleanups};
     all->loop = loop_new();
     all->lock_fd = all->scopes_fd = -1;
     LIST_INIT(&all->subprocesses);

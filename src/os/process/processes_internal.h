@@ -78,6 +78,7 @@ struct processes {
     struct supervisors supervisors; /* accessed only by the process thread */
     int lock_fd;                    /* data directory lock, or -1 */
     int scopes_fd;                  /* see scopes_join() */
+    struct cleanup_markers markers; /* constant once a child has started */
 
     pthread_mutex_t lock;
     struct commands commands;

@@ -69,7 +69,8 @@ static bool open_pipes(const struct process_spec *spec, struct ends *ends)
 /* ---- the program ---------------------------------------------------------------------------- */
 
 enum err spawn(struct supervisors *all, const struct process_spec *spec, const char *runner,
-               int lock_fd, int *scopes_file_fd, struct spawned *out, struct errmsg *errmsg)
+               int lock_fd, const struct cleanup_markers *markers, int *scopes_file_fd,
+               struct spawned *out, struct errmsg *errmsg)
 {
     int scopes_fd = spec->scopes.count > 0 ? scopes_join(scopes_file_fd, spec) : -1;
     if (spec->scopes.count > 0 && !move_above_stdio(&scopes_fd)) {
@@ -94,7 +95,7 @@ enum err spawn(struct supervisors *all, const struct process_spec *spec, const c
         return err_format(errmsg, ERR_IO, "cannot run %s: cannot create a pipe: %s", spec->argv[0],
                           strerror(saved_errno));
     }
-    const struct supervisor_spec supervised = {
+    struct supervisor_spec supervised = {
         .argv = spec->argv,
         .environment = spec->env,
         .cwd = spec->cwd,
@@ -112,8 +113,10 @@ enum err spawn(struct supervisors *all, const struct process_spec *spec, const c
         .deferral = {.timeout_us = spec->cleanup.timeout_us,
                      .scopes = spec->scopes,
                      .position = spec->cleanup.position,
-                     .outlasts_lease = spec->cleanup.group != 0},
+                     .outlasts_lease = spec->cleanup.group != 0,
+                     .markers = *markers},
     };
+    memcpy(supervised.deferral.label, spec->cleanup.label, sizeof spec->cleanup.label);
     enum err e = supervisor_start(all, &supervised, &out->supervisor, errmsg);
     close_one(&group_fd);
     close_one(&scopes_fd);

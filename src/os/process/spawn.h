@@ -15,6 +15,7 @@ struct spawned {
 /* Spawns a child without waiting for exec. See supervisor_spec for runner and lock_fd, and scopes_join() for
  * scopes_file_fd. Errors: IO. */
 enum err spawn(struct supervisors *all, const struct process_spec *spec, const char *runner,
-               int lock_fd, int *scopes_file_fd, struct spawned *out, struct errmsg *errmsg);
+               int lock_fd, const struct cleanup_markers *markers, int *scopes_file_fd,
+               struct spawned *out, struct errmsg *errmsg);
 
 #endif

@@ -590,7 +590,7 @@ static enum err start(struct processes *all, uint64_t call, uint64_t id,
     }
     struct spawned spawned = {.supervisor = NULL};
     enum err e = spawn(&all->supervisors, spec, spec->user != NULL ? runner : NULL, all->lock_fd,
-                       &all->scopes_fd, &spawned, errmsg);
+                       &all->markers, &all->scopes_fd, &spawned, errmsg);
     if (proxy != NULL) {
         *proxy = e == ERR_OK ? supervisor_pid(spawned.supervisor) : 0;
     }

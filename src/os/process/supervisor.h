@@ -27,6 +27,7 @@
 #include <sys/types.h>
 
 #include "base/err.h"
+#include "os/process/cleanup_markers.h"
 #include "port/process.h"
 
 struct supervisor;
@@ -39,6 +40,9 @@ struct supervisor_deferral {
     struct process_scopes scopes;
     uint32_t position;
     bool outlasts_lease;
+    /* Zeroed in a runner, because the proxy keeps the marker. */
+    struct cleanup_markers markers;
+    char label[PROCESS_LABEL_BYTES];
 };
 
 struct supervisor_spec {

@@ -22,7 +22,8 @@ static uint64_t now_us(void)
     return clock_now_us(&clock);
 }
 
-static enum err run_to_completion(const struct supervisor_spec *spec, int owner_fd,
+static enum err run_to_completion(const struct supervisor_spec *spec,
+                                  const struct cleanup_marker *marker, int owner_fd,
                                   struct errmsg *errmsg)
 {
     struct supervisors all = LIST_HEAD_INITIALIZER(all);
@@ -35,6 +36,7 @@ static enum err run_to_completion(const struct supervisor_spec *spec, int owner_
     while (event.kind != SUPERVISOR_EXITED && event.kind != SUPERVISOR_FAILED) {
         poll(&(struct pollfd){.fd = supervisor_fd(s), .events = POLLIN}, 1, -1);
         if (supervisor_read(s, &event) && event.kind == SUPERVISOR_STUCK) {
+            cleanup_marker_unlock(marker);
             send(owner_fd, &event, sizeof event, MSG_NOSIGNAL | MSG_DONTWAIT);
         }
     }
@@ -68,7 +70,8 @@ static void report_failure(const char *cause, int output_fd)
 }
 
 /* The output goes to a file, because a pipe to an exited node would raise SIGPIPE. */
-static bool attempt(const struct supervisor_spec *command, uint64_t deadline_us, int owner_fd)
+static bool attempt(const struct supervisor_spec *command, uint64_t deadline_us,
+                    const struct cleanup_marker *marker, int owner_fd)
 {
     int output_fd = memfd_create("output", MFD_CLOEXEC);
     const int stdio[] = {STDIN_FILENO, output_fd, output_fd};
@@ -83,7 +86,7 @@ static bool attempt(const struct supervisor_spec *command, uint64_t deadline_us,
                                          .scopes_fd = command->scopes_fd,
                                          .cgroup_fd = command->cgroup_fd};
     struct errmsg errmsg = {""};
-    enum err e = run_to_completion(&spec, owner_fd, &errmsg);
+    enum err e = run_to_completion(&spec, marker, owner_fd, &errmsg);
     if (e != ERR_OK) {
         report_failure(errmsg.text, output_fd);
     }
@@ -107,7 +110,8 @@ static void wait_for_scope(const struct supervisor_spec *command, uint64_t end_u
     }
 }
 
-bool supervisor_run_deferred(const struct supervisor_spec *command, int owner_fd)
+bool supervisor_run_deferred(const struct supervisor_spec *command,
+                             const struct cleanup_marker *marker, int owner_fd)
 {
     uint64_t timeout_us = command->deferral.timeout_us;
     fcntl(STDOUT_FILENO, F_SETFL, O_NONBLOCK); /* A stopped node does not read its pipe. */
@@ -115,7 +119,7 @@ bool supervisor_run_deferred(const struct supervisor_spec *command, int owner_fd
     uint64_t deadline_us = now_us() + timeout_us;
     uint64_t end_us =
         command->deferral.outlasts_lease ? deadline_us : command->deadline_us + timeout_us;
-    for (uint32_t failures = 1; !attempt(command, deadline_us, owner_fd); failures++) {
+    for (uint32_t failures = 1; !attempt(command, deadline_us, marker, owner_fd); failures++) {
         uint64_t delay_us = process_cleanup_retry_us(failures);
         if (now_us() + delay_us >= end_us) {
             return false;
@@ -123,5 +127,6 @@ bool supervisor_run_deferred(const struct supervisor_spec *command, int owner_fd
         poll(NULL, 0, (int)(delay_us / 1000));
         deadline_us = min_u64(now_us() + timeout_us, end_us);
     }
+    cleanup_marker_remove(marker);
     return true;
 }

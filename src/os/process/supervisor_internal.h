@@ -56,8 +56,10 @@ struct supervisor_shared {
 };
 
 /* Runs a deferred command until it succeeds or its deadline passes, and describes each failure on
- * standard output. Sends STUCK events to the owner. Returns true on success. Implemented in supervisor_deferred.c. */
-bool supervisor_run_deferred(const struct supervisor_spec *command, int owner_fd);
+ * standard output. Sends STUCK events to the owner. On success, removes the marker and returns
+ * true. Implemented in supervisor_deferred.c. */
+bool supervisor_run_deferred(const struct supervisor_spec *command,
+                             const struct cleanup_marker *marker, int owner_fd);
 /* Has spec->runner run the program, and sends its events to the owner. Returns the exit status of
  * the proxy: 0 if all processes are gone or, for a deferred command, if it succeeded. Implemented in
  * supervisor_proxy.c. */

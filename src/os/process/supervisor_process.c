@@ -479,6 +479,9 @@ static int run_deferred(struct supervisor_state *s, int scopes_fd)
         return EXIT_FAILURE;
     }
     setsid();
+    /* The marker must exist before the script makes the change that the command undoes. */
+    const struct cleanup_marker marker =
+        cleanup_marker_create(&s->shared->deferral.markers, s->shared->deferral.label);
     send_event(s, &(struct supervisor_event){.kind = SUPERVISOR_STARTED, .pid = getpid()});
     while (!s->canceled && now_us() < s->shared->deadline_us) {
         wait_until(s, s->shared->deadline_us);
@@ -491,7 +494,8 @@ static int run_deferred(struct supervisor_state *s, int scopes_fd)
                                             .scopes_fd = &scopes_fd,
                                             .cgroup_fd = &s->cgroup_fd,
                                             .deferral = s->shared->deferral};
-    int status = supervisor_run_deferred(&command, s->owner_fd) ? EXIT_SUCCESS : EXIT_FAILURE;
+    int status =
+        supervisor_run_deferred(&command, &marker, s->owner_fd) ? EXIT_SUCCESS : EXIT_FAILURE;
     s->last.status = W_EXITCODE(status, 0);
     send_event(s, &s->last);
     return status;

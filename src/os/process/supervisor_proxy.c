@@ -29,6 +29,7 @@ struct proxy {
     int runner_fd;  /* -1 after the connection is lost */
     int witness_fd; /* -1 if the runner has no cgroups */
     struct waker waker;
+    struct cleanup_marker marker;
     uint64_t sent_deadline_us;
     uint64_t canceled_us; /* time at which the program had to end; 0: not yet */
     bool has_started;
@@ -197,6 +198,9 @@ static void relay_runner(struct proxy *p, struct supervisor_event *last)
         disconnect(p);
     } else if (event.kind == SUPERVISOR_STARTED) {
         p->has_started = true;
+        if (is_deferred(p)) {
+            p->marker = cleanup_marker_create(&p->spec->deferral.markers, p->spec->deferral.label);
+        }
         send_event(p, &event);
     } else if (event.kind != SUPERVISOR_STUCK) {
         *last = event;
@@ -206,6 +210,7 @@ static void relay_runner(struct proxy *p, struct supervisor_event *last)
         disconnect(p);
     } else if (!p->stuck_reported) {
         p->stuck_reported = true;
+        cleanup_marker_unlock(&p->marker);
         send_event(p, &event);
     }
 }
@@ -267,14 +272,18 @@ int supervisor_run_proxy(const struct supervisor_spec *spec, const _Atomic uint6
                       .deadline_us = deadline_us,
                       .owner_fd = owner_fd,
                       .runner_fd = -1,
-                      .witness_fd = -1};
+                      .witness_fd = -1,
+                      .marker = {.fd = -1}};
     setsid();
     int errnum = start(&p);
     struct supervisor_event last = {.kind = SUPERVISOR_FAILED, .errnum = errnum, .runner = true};
     if (errnum == 0) {
         last = relay(&p);
     }
-    send_event(&p, &last);
     bool has_succeeded = last.kind == SUPERVISOR_EXITED && last.status == 0;
+    if (has_succeeded) {
+        cleanup_marker_remove(&p.marker);
+    }
+    send_event(&p, &last);
     return has_succeeded || !is_deferred(&p) ? EXIT_SUCCESS : EXIT_FAILURE;
 }

@@ -287,8 +287,19 @@ static void read_scopes(lua_State *L, const struct hook *lead, struct process_sc
     lua_pop(L, 1);
 }
 
-/* Reads the optional table `cleanup`: {timeout_ms, position, secret, token?}. The token marks a
- * command of leader-only work. Stack: [-0, +0]. */
+/* Formats the label of the cleanup command whose description is at index. Stack: [-0, +0]. */
+static void format_label(lua_State *L, int index, char out[PROCESS_LABEL_BYTES])
+{
+    snprintf(out, PROCESS_LABEL_BYTES, "%s/%s", thread_app(L)->name, luaL_checkstring(L, index));
+    for (char *c = out; *c != 0; c++) { /* Truncation may have split a character. */
+        if (*c < ' ' || *c > '~') {
+            *c = '?';
+        }
+    }
+}
+
+/* Reads the optional table `cleanup`: {timeout_ms, position, secret, description, token?}. The token
+ * marks a command of leader-only work. Stack: [-0, +0]. */
 static void read_cleanup(lua_State *L, struct process_spec *spec)
 {
     struct process_cleanup *out = &spec->cleanup;
@@ -308,7 +319,9 @@ static void read_cleanup(lua_State *L, struct process_spec *spec)
             spec->token = (uint64_t)luaL_checkinteger(L, -1);
             out->group = lead_cleanup_group(thread_app(L));
         }
-        lua_pop(L, 4);
+        lua_getfield(L, -5, "description");
+        format_label(L, -1, out->label);
+        lua_pop(L, 5);
     }
     lua_pop(L, 1);
 }
@@ -531,6 +544,19 @@ static int core_keep_cleanup_failure(lua_State *L)
     return 0;
 }
 
+/* forget_cleanup_failure(description): keeps the next node process from reporting that this command
+ * has failed */
+static int core_forget_cleanup_failure(lua_State *L)
+{
+    const struct process_port *port = get_process_port(L);
+    char label[PROCESS_LABEL_BYTES];
+    format_label(L, 1, label);
+    if (port != NULL) {
+        port->forget_failed_cleanups(port->ctx, label);
+    }
+    return 0;
+}
+
 /* signal_name(number) -> name, such as "TERM" */
 static int core_signal_name(lua_State *L)
 {
@@ -586,6 +612,7 @@ void api_exec_add(lua_State *L)
         {"process_release", core_process_release},
         {"process_set_deadline", core_process_set_deadline},
         {"keep_cleanup_failure", core_keep_cleanup_failure},
+        {"forget_cleanup_failure", core_forget_cleanup_failure},
         {"signal_name", core_signal_name},
         {"signal_number", core_signal_number},
         {NULL, NULL},

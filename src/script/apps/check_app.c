@@ -57,6 +57,12 @@ static void stub_process_release(void *ctx, uint64_t call, uint64_t process)
     (void)process;
 }
 
+static bool stub_each_failed_cleanup(void *ctx, process_label_fn *visit, void *visit_ctx)
+{
+    (void)ctx, (void)visit, (void)visit_ctx;
+    return false;
+}
+
 /* The check may run on a host that is not a member. */
 static enum process_user_state stub_check_user(void *ctx, const char *user)
 {
@@ -106,8 +112,10 @@ static void stub_files_submit(void *ctx, uint64_t call, const struct files_reque
 }
 
 /* Processes never start, so the read, write and wait operations are not needed. */
-static const struct process_port no_processes = {
-    .start = stub_process_start, .release = stub_process_release, .check_user = stub_check_user};
+static const struct process_port no_processes = {.start = stub_process_start,
+                                                 .release = stub_process_release,
+                                                 .check_user = stub_check_user,
+                                                 .each_failed_cleanup = stub_each_failed_cleanup};
 static const struct http_port no_http = {.request = stub_http_request, .cancel = stub_http_cancel};
 static const struct sockets_port no_sockets = {.per_app_max = SOCKETS_PER_APP_MAX,
                                                .connect = stub_connect,

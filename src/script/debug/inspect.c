@@ -153,6 +153,13 @@ enum err inspect_call(struct script_host *host, const struct script_call *call, 
         write_raw(out, slice_bytes(host->published_hooks));
         return ERR_OK;
     }
+    if (strcmp(method, "cleanups_clear") == 0) {
+        if (reader_end(&params) != ERR_OK) {
+            return err_format(errmsg, ERR_INVALID, "cleanups_clear takes member id");
+        }
+        write_u64(out, cleanup_problems_clear(host));
+        return ERR_OK;
+    }
     if (strcmp(method, "log_level") == 0 && host->options.log != NULL) {
         return change_log_level(host->options.log, &params, out, errmsg);
     }

@@ -8,7 +8,7 @@
 #include "script/debug/task_info.h"
 #include "script/tasks/task.h"
 
-enum { SHOWN_US = 600000000 };
+enum { SHOWN_US = 600000000, POLL_US = 250000 };
 
 static void remove_at(struct cleanup_problems *all, uint32_t i)
 {
@@ -21,7 +21,9 @@ static void on_expiry(struct deadline *d)
     struct script_host *host =
         (struct script_host *)((char *)d - offsetof(struct script_host, cleanup_problems.expiry));
     struct cleanup_problems *all = &host->cleanup_problems;
-    remove_at(all, 0);
+    while (all->count > 0 && all->at[0].until_us <= host_now_us(host)) {
+        remove_at(all, 0);
+    }
     if (all->count > 0) {
         deadline_set(&host->deadlines, d, all->at[0].until_us);
     }
@@ -60,6 +62,73 @@ void cleanup_problems_check_health(const struct script_host *host, struct proble
         const struct cleanup_problem *problem = &host->cleanup_problems.at[i];
         problems_add(out, problem->code, problem->subject, "%s", problem->cause);
     }
+    problems_add_all(out, &host->cleanup_problems.inherited);
+}
+
+/* ---- earlier node processes ------------------------------------------------------------------ */
+
+static void add_inherited(void *ctx, const char *label)
+{
+    struct script_host *host = ctx;
+    struct problems *list = &host->cleanup_problems.inherited;
+    if (list->count == CLEANUP_PROBLEMS_MAX ||
+        problems_find(list, PROBLEM_CLEANUP_FAILED, label) != NULL) {
+        return;
+    }
+    int app_bytes = (int)strcspn(label, "/");
+    const char *command = label + app_bytes + (label[app_bytes] == '/');
+    problem_set_remedy(
+        problems_add(list, PROBLEM_CLEANUP_FAILED, label,
+                     "application \"%.*s\": a cleanup command failed or was interrupted under "
+                     "an earlier node process: `%s`",
+                     app_bytes, label, command),
+        "Unless the work runs on %s again, perform the cleanup there manually. Then "
+        "run moonkeeper cleanups clear %s",
+        host->node_id, host->node_id);
+    host->unpublished = true;
+}
+
+/* The commands are never run late, because they could undo the work of a newer holder. */
+static void on_poll(struct deadline *d)
+{
+    struct script_host *host =
+        (struct script_host *)((char *)d - offsetof(struct script_host, cleanup_problems.poll));
+    const struct process_port *port = host->options.processes;
+    if (port != NULL && port->each_failed_cleanup(port->ctx, add_inherited, host)) {
+        deadline_set(&host->deadlines, d, host_now_us(host) + POLL_US);
+    }
+}
+
+void cleanup_problems_init(struct script_host *host)
+{
+    host->cleanup_problems.poll.fire = on_poll;
+    deadline_set(&host->deadlines, &host->cleanup_problems.poll, host_now_us(host));
+}
+
+void cleanup_problems_close(struct script_host *host)
+{
+    deadline_clear(&host->deadlines, &host->cleanup_problems.expiry);
+    deadline_clear(&host->deadlines, &host->cleanup_problems.poll);
+    problems_close(&host->cleanup_problems.inherited);
+}
+
+uint32_t cleanup_problems_clear(struct script_host *host)
+{
+    struct cleanup_problems *all = &host->cleanup_problems;
+    const struct process_port *port = host->options.processes;
+    if (port != NULL) {
+        port->forget_failed_cleanups(port->ctx, NULL);
+    }
+    uint32_t count = all->inherited.count;
+    problems_close(&all->inherited);
+    for (uint32_t i = all->count; i-- > 0;) {
+        if (all->at[i].code == PROBLEM_CLEANUP_FAILED) {
+            remove_at(all, i);
+            count++;
+        }
+    }
+    host_publish_lists(host);
+    return count;
 }
 
 /* ---- deferred functions ---------------------------------------------------------------------- */

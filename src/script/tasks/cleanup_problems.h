@@ -1,5 +1,6 @@
 /* Health problems about cleanup that has not been done. They belong to the script host, because the
- * generation of the app that caused them has often ended. Each is shown for 10 minutes. */
+ * generation of the app that caused them has often ended. Those of this node process are shown for 10
+ * minutes, and those of earlier processes until an operator clears them. */
 #ifndef MK_SCRIPT_TASKS_CLEANUP_PROBLEMS_H
 #define MK_SCRIPT_TASKS_CLEANUP_PROBLEMS_H
 
@@ -12,7 +13,7 @@ struct task;
 
 enum { CLEANUP_PROBLEMS_MAX = 16 };
 
-/* A zeroed structure is empty. The oldest problem is first, and gives way if the list is full. */
+/* The oldest problem is first, and gives way if the list is full. */
 struct cleanup_problems {
     uint32_t count;
     struct cleanup_problem {
@@ -22,7 +23,15 @@ struct cleanup_problems {
         char cause[512];
     } at[CLEANUP_PROBLEMS_MAX];
     struct deadline expiry;
+    struct problems inherited; /* Failed commands of earlier node processes. */
+    struct deadline poll;      /* Next check of those commands. */
 };
+
+/* Schedules the first check for the first run of the host. */
+void cleanup_problems_init(struct script_host *host);
+void cleanup_problems_close(struct script_host *host);
+/* Clears all cleanup_failed problems, also for later node processes, and returns their number. */
+uint32_t cleanup_problems_clear(struct script_host *host);
 
 /* Reports the failure of a cleanup command, which `key` identifies within the app. */
 void cleanup_problems_add_failure(struct app *app, const char *key, const char *cause);

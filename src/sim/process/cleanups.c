@@ -29,6 +29,12 @@ struct sim_cleanup {
     LIST_ENTRY(sim_cleanup) link;
 };
 
+struct sim_failed_cleanup {
+    uint64_t incarnation;
+    char label[PROCESS_LABEL_BYTES];
+    LIST_ENTRY(sim_failed_cleanup) link;
+};
+
 static void on_timer(void *ctx, uint64_t unused);
 
 static uint64_t now_us(const struct sim_cleanup *c)
@@ -94,6 +100,14 @@ static void begin_attempt(struct sim_cleanup *c)
                               (struct sim_run_waiter){.resume = schedule_exit, .ctx = c});
 }
 
+static void record_failure(const struct sim_cleanup *c)
+{
+    struct sim_failed_cleanup *f = NEW(struct sim_failed_cleanup);
+    f->incarnation = c->incarnation;
+    memcpy(f->label, c->spec.label, sizeof f->label);
+    LIST_INSERT_HEAD(&c->process->failed_cleanups, f, link);
+}
+
 static void end_attempt(struct sim_cleanup *c)
 {
     sim_process_end_run(c->process, c->run, c->status);
@@ -104,6 +118,9 @@ static void end_attempt(struct sim_cleanup *c)
     }
     uint64_t retry_us = now_us(c) + process_cleanup_retry_us(++c->failures);
     bool retries = c->status != 0 && retry_us < c->deadline_us + c->spec.timeout_us;
+    if (c->status != 0 && !retries) {
+        record_failure(c);
+    }
     c->state = retries ? DUE : FINISHED;
     schedule(c, retries ? retry_us : 0);
 }
@@ -177,6 +194,7 @@ struct sim_cleanup *sim_cleanup_new(struct sim_process *p, const struct process_
                               .scopes = spec->scopes,
                               .spec = spec->cleanup};
     sim_command_init(&c->command, spec);
+    sim_cleanups_forget_failed(p, c->spec.label); /* A real supervisor takes over the marker. */
     LIST_INSERT_HEAD(&p->cleanups, c, link);
     sim_cleanup_set_deadline(c, process_deadline_us(spec->lease_until_us, spec->hold_until_us));
     return c;
@@ -225,6 +243,35 @@ bool sim_cleanups_has_group(const struct sim_process *p, uint64_t group)
     return false;
 }
 
+bool sim_cleanups_each_failed(const struct sim_process *p, process_label_fn *visit, void *ctx)
+{
+    const struct sim_failed_cleanup *f;
+    LIST_FOREACH (f, &p->failed_cleanups, link) {
+        if (f->incarnation != p->incarnations) {
+            visit(ctx, f->label);
+        }
+    }
+    const struct sim_cleanup *c;
+    LIST_FOREACH (c, &p->cleanups, link) {
+        if (c->incarnation != p->incarnations && c->state != FINISHED) {
+            return true;
+        }
+    }
+    return false;
+}
+
+void sim_cleanups_forget_failed(struct sim_process *p, const char *label)
+{
+    for (struct sim_failed_cleanup *f = LIST_FIRST(&p->failed_cleanups), *next; f != NULL;
+         f = next) {
+        next = LIST_NEXT(f, link);
+        if (label == NULL || (f->incarnation == p->incarnations && strcmp(f->label, label) == 0)) {
+            LIST_REMOVE(f, link);
+            free(f);
+        }
+    }
+}
+
 void sim_cleanups_clock_changed(struct sim_process *p)
 {
     struct sim_cleanup *c;
@@ -235,6 +282,7 @@ void sim_cleanups_clock_changed(struct sim_process *p)
 
 void sim_cleanups_kill(struct sim_process *p)
 {
+    sim_cleanups_forget_failed(p, NULL);
     for (struct sim_cleanup *c = LIST_FIRST(&p->cleanups), *next; c != NULL; c = next) {
         next = LIST_NEXT(c, link);
         if (c->state == RUNNING) {

@@ -27,9 +27,12 @@ void sim_cleanup_orphan(struct sim_cleanup *c);
 
 /* See process_port.has_cleanup. */
 bool sim_cleanups_has_group(const struct sim_process *p, uint64_t group);
+/* See process_port.each_failed_cleanup and forget_failed_cleanups. */
+bool sim_cleanups_each_failed(const struct sim_process *p, process_label_fn *visit, void *ctx);
+void sim_cleanups_forget_failed(struct sim_process *p, const char *label);
 /* Reschedules all deadlines after a clock change. */
 void sim_cleanups_clock_changed(struct sim_process *p);
-/* Kills and frees all commands, which must be orphaned. */
+/* Kills and frees all commands, which must be orphaned, and forgets the failed ones. */
 void sim_cleanups_kill(struct sim_process *p);
 
 #endif

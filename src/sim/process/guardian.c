@@ -109,13 +109,8 @@ void sim_process_guardian_on_shutdown(struct sim_process *p)
 void sim_process_guardian_on_cleanup(struct sim_process *p, uint64_t incarnation,
                                      const uint8_t secret[16], bool succeeded)
 {
-    if (incarnation <= p->unguarded_incarnation) {
-        return;
-    }
-    if (succeeded) {
+    if (succeeded && incarnation > p->unguarded_incarnation) {
         reveal(p, secret);
-    } else {
-        p->page.cleanup_failed_us = sim_clock_now_us(&p->clock);
     }
 }
 

@@ -71,6 +71,7 @@ struct sim_process {
     bool has_exit_proof;
     uint64_t unguarded_incarnation;    /* last incarnation whose guardian was killed */
     LIST_HEAD(, sim_cleanup) cleanups; /* cleanup commands of all incarnations */
+    LIST_HEAD(, sim_failed_cleanup) failed_cleanups;
     /* No lease promises were made before this guardian started. */
     bool skip_promise_wait;
 

@@ -146,7 +146,9 @@ static struct spawned launch(const char *script, struct process_spec spec)
     spec.read[PROCESS_STDOUT] = true;
     spec.lease_until_us = UINT64_MAX;
     struct spawned p;
-    assert_int_equal(spawn(&f.all, &spec, f.address.sun_path, -1, &f.scopes_fd, &p, NULL), ERR_OK);
+    const struct cleanup_markers no_markers = {0};
+    assert_int_equal(
+        spawn(&f.all, &spec, f.address.sun_path, -1, &no_markers, &f.scopes_fd, &p, NULL), ERR_OK);
     return p;
 }
 

@@ -63,6 +63,15 @@ static inline bool fake_has_cleanup(void *ctx, uint64_t group)
     (void)ctx, (void)group;
     return false;
 }
+static inline bool fake_each_failed_cleanup(void *ctx, process_label_fn *visit, void *visit_ctx)
+{
+    (void)ctx, (void)visit, (void)visit_ctx;
+    return false;
+}
+static inline void fake_forget_failed_cleanups(void *ctx, const char *label)
+{
+    (void)ctx, (void)label;
+}
 
 static inline struct process_port fake_processes(struct fixture *f)
 {
@@ -77,7 +86,9 @@ static inline struct process_port fake_processes(struct fixture *f)
                                  .release = fake_release,
                                  .hold = fake_hold,
                                  .lease = fake_lease,
-                                 .has_cleanup = fake_has_cleanup};
+                                 .has_cleanup = fake_has_cleanup,
+                                 .each_failed_cleanup = fake_each_failed_cleanup,
+                                 .forget_failed_cleanups = fake_forget_failed_cleanups};
 }
 
 #endif

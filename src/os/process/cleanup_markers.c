@@ -1,0 +1,165 @@
+#include "os/process/cleanup_markers.h"
+
+#include <dirent.h>
+#include <errno.h>
+#include <fcntl.h>
+#include <inttypes.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/file.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+#define XXH_INLINE_ALL /* The helper executable links only the C library. */
+#include <xxhash.h>
+
+#include "os/loop.h"
+
+/* Lengths of the prefixes of a name, up to and including each field. */
+enum { MEMBER_BYTES = 17, PROCESS_BYTES = 2 * MEMBER_BYTES, HASH_BYTES = 3 * MEMBER_BYTES };
+
+static void format_name(const struct cleanup_markers *all, const char *label, unsigned number,
+                        char out[CLEANUP_MARKER_NAME_BYTES])
+{
+    uint64_t hash = XXH64(label, strlen(label), 0);
+    snprintf(out, CLEANUP_MARKER_NAME_BYTES, "%016" PRIx64 "-%016" PRIx64 "-%016" PRIx64 "-%u",
+             all->member, all->process, hash, number);
+}
+
+/* Returns -1 with errno set on failure. Any user could have created a directory in /dev/shm. */
+static int open_directory(const struct cleanup_markers *all)
+{
+    mkdir(all->directory, 0700);
+    int fd = open(all->directory, O_RDONLY | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC);
+    struct stat info;
+    if (fd >= 0 && (fstat(fd, &info) != 0 || info.st_uid != geteuid())) {
+        close(fd);
+        errno = EPERM;
+        return -1;
+    }
+    return fd;
+}
+
+/* Returns a descriptor that holds the lock, or -1. The previous holder may remove the file between
+ * open() and flock(). */
+static int open_locked(int directory_fd, const char *name, int flags)
+{
+    int fd = openat(directory_fd, name, flags | O_RDWR | O_CLOEXEC, 0600);
+    struct stat info;
+    if (fd >= 0 &&
+        (flock(fd, LOCK_EX | LOCK_NB) != 0 || fstat(fd, &info) != 0 || info.st_nlink == 0)) {
+        close(fd);
+        return -1;
+    }
+    return fd;
+}
+
+/* ---- the node -------------------------------------------------------------------------------- */
+
+enum err cleanup_markers_init(struct cleanup_markers *all, uint64_t member, struct errmsg *errmsg)
+{
+    struct clock_port clock = loop_clock();
+    *all = (struct cleanup_markers){.member = member, .process = clock_now_us(&clock)};
+    /* When moonkeeper.service stops, RemoveIPC= deletes its files in /dev/shm. */
+    if (getenv("RUNTIME_DIRECTORY") != NULL && access("/run/moonkeeper", W_OK) == 0) {
+        snprintf(all->directory, sizeof all->directory, "/run/moonkeeper/cleanups");
+    } else {
+        snprintf(all->directory, sizeof all->directory, "/dev/shm/moonkeeper-cleanups-%u",
+                 (unsigned)geteuid());
+    }
+    int fd = open_directory(all);
+    if (fd < 0) {
+        return err_format(errmsg, ERR_IO, "cannot create %s: %s", all->directory, strerror(errno));
+    }
+    close(fd);
+    return ERR_OK;
+}
+
+static DIR *open_listing(const struct cleanup_markers *all)
+{
+    int fd = open_directory(all);
+    DIR *listing = fd >= 0 ? fdopendir(fd) : NULL;
+    if (listing == NULL && fd >= 0) {
+        close(fd);
+    }
+    return listing;
+}
+
+bool cleanup_markers_each_failed(const struct cleanup_markers *all, process_label_fn *visit,
+                                 void *ctx)
+{
+    DIR *listing = open_listing(all);
+    if (listing == NULL) {
+        return errno == EMFILE || errno == ENFILE || errno == ENOMEM;
+    }
+    char own[CLEANUP_MARKER_NAME_BYTES];
+    format_name(all, "", 0, own);
+    bool is_pending = false;
+    for (const struct dirent *entry; (entry = readdir(listing)) != NULL;) {
+        if (strncmp(entry->d_name, own, MEMBER_BYTES) != 0 ||
+            strncmp(entry->d_name, own, PROCESS_BYTES) == 0) {
+            continue;
+        }
+        int fd = open_locked(dirfd(listing), entry->d_name, 0);
+        if (fd < 0) {
+            is_pending = true;
+            continue;
+        }
+        char label[PROCESS_LABEL_BYTES] = "";
+        visit(ctx, read(fd, label, sizeof label - 1) > 0 ? label : "unknown/unknown");
+        close(fd);
+    }
+    closedir(listing);
+    return is_pending;
+}
+
+void cleanup_markers_forget(const struct cleanup_markers *all, const char *label)
+{
+    DIR *listing = open_listing(all);
+    if (listing == NULL) {
+        return;
+    }
+    char own[CLEANUP_MARKER_NAME_BYTES];
+    format_name(all, label != NULL ? label : "", 0, own);
+    for (const struct dirent *entry; (entry = readdir(listing)) != NULL;) {
+        if (strncmp(entry->d_name, own, label != NULL ? HASH_BYTES : MEMBER_BYTES) != 0) {
+            continue;
+        }
+        int fd = open_locked(dirfd(listing), entry->d_name, 0);
+        if (fd >= 0) {
+            unlinkat(dirfd(listing), entry->d_name, 0);
+            close(fd);
+        }
+    }
+    closedir(listing);
+}
+
+/* ---- the supervisor -------------------------------------------------------------------------- */
+
+struct cleanup_marker cleanup_marker_create(const struct cleanup_markers *all, const char *label)
+{
+    struct cleanup_marker m = {.directory_fd = open_directory(all), .fd = -1};
+    for (unsigned i = 0; m.directory_fd >= 0 && m.fd < 0 && i < PROCESS_RUNNING_MAX; i++) {
+        format_name(all, label, i, m.name);
+        m.fd = open_locked(m.directory_fd, m.name, O_CREAT);
+    }
+    if (m.fd >= 0) {
+        dprintf(m.fd, "%s", label); /* An empty marker is reported too. */
+    }
+    return m;
+}
+
+void cleanup_marker_unlock(const struct cleanup_marker *marker)
+{
+    if (marker->fd >= 0) {
+        flock(marker->fd, LOCK_UN);
+    }
+}
+
+void cleanup_marker_remove(const struct cleanup_marker *marker)
+{
+    if (marker->fd >= 0) {
+        unlinkat(marker->directory_fd, marker->name, 0);
+    }
+}
