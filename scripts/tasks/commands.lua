@@ -180,7 +180,7 @@ return {
   synopsis = "tasks ACTION ...",
   about = "Manage the task queue of the bundled tasks script, or the queue of an app.",
   {
-    name = "submit", arguments = "KIND", min = 1, max = 4096, run = submit,
+    name = "submit", arguments = "KIND", min = 1, max = 4096, run = submit, accepts_empty = true,
     summary = "submit a task",
     synopsis = "tasks submit KIND | tasks submit -- COMMAND [ARG...]",
     about = "Submit a task of a configured KIND, or an arbitrary command, and print its ID.",

@@ -176,6 +176,13 @@ bool prefix_has_protected_keys(const struct user *u, struct bytes prefix)
            has_prefix(bytes_of_string(LOCKS), prefix);
 }
 
+bool prefix_overlaps_reserved_keys(struct bytes prefix)
+{
+    const struct user nobody = {0};
+    return prefix_has_protected_keys(&nobody, prefix) || key_is_protected(&nobody, prefix) ||
+           starts_with(prefix, LOCKS);
+}
+
 bool machine_requires_admin(struct bytes machine)
 {
     return bytes_is(machine, AUTH_USERS_MACHINE) || bytes_is(machine, AUTH_APPS_MACHINE) ||

@@ -75,4 +75,8 @@ struct machine_request {
 enum err user_authorize(const struct user *u, const struct machine_request *q,
                         struct errmsg *errmsg);
 
+/* Returns true if a key with this prefix can be a lock, a control record, or a record of a bundled
+ * script that uses its default prefix. */
+bool prefix_overlaps_reserved_keys(struct bytes prefix);
+
 #endif

@@ -182,13 +182,17 @@ static int set_flag(const struct parser *p, const struct flag *f, const char *va
     if (f->value_name != NULL && value == NULL) {
         return cli_usage_error(p->cli, "--%s requires a value: %s", f->name, f->value_name);
     }
+    bool is_own = f < p->flags + p->usage->flags_count;
+    if (is_own && p->usage->rejects_empty && value != NULL && *value == 0) {
+        return cli_usage_error(p->cli, "--%s must not be empty", f->name);
+    }
     if (f->present != NULL) {
         *f->present = true;
     }
     if (value != NULL) {
         *f->value = value;
     }
-    if (p->usage->on_flag != NULL && f < p->flags + p->usage->flags_count) {
+    if (p->usage->on_flag != NULL && is_own) {
         p->usage->on_flag(p->usage->on_flag_ctx, f->name, value);
     }
     return EXIT_OK;
@@ -397,6 +401,12 @@ int cli_parse(struct cli *cli, int argc, char **argv, const struct usage *usage,
     }
     if (*exit_code == EXIT_OK && (count < usage->arguments_min || count > usage->arguments_max)) {
         *exit_code = report_argument_count(&p, count);
+    }
+    for (int i = 0; usage->rejects_empty && i < count && *exit_code == EXIT_OK; i++) {
+        if (argv[i][0] == 0) {
+            *exit_code = cli_usage_error(cli, "an argument must not be empty; usage: moonkeeper %s",
+                                         usage->synopsis);
+        }
     }
     argv[count] = NULL; /* Dropping the subcommand name freed a slot. */
     return *exit_code == EXIT_OK ? count : -1;

@@ -93,6 +93,14 @@ static int number_field(lua_State *L, int index, const char *name, int fallback)
     return number;
 }
 
+static bool bool_field(lua_State *L, int index, const char *name)
+{
+    lua_getfield(L, index, name);
+    bool value = lua_toboolean(L, -1);
+    lua_pop(L, 1);
+    return value;
+}
+
 /* ---- flags ----------------------------------------------------------------------------------- */
 
 struct flag_set {
@@ -175,6 +183,7 @@ static int run_definition(lua_State *L, int argc, char **argv)
         .flags_count = set.count,
         .arguments_min = min,
         .arguments_max = number_field(L, definition, "max", min),
+        .rejects_empty = !bool_field(L, definition, "accepts_empty"),
         .on_flag = append_flag,
         .on_flag_ctx = L,
     };

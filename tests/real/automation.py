@@ -75,9 +75,9 @@ sets kv set a 1
 sets kv set a '{"b":[1],"a":null}' --json
 reads kv get a
 reads query kv get '{"key":"a"}'
-reads propose kv set '{"key":"b","value":1}'
+reads propose kv set '{"key":"z","value":1}'
 sets kv delete a
-sets kv delete b --prefix
+sets kv delete z --prefix
 sets machines load m.sm.lua
 reads machines dump m
 sets machines remove m

@@ -84,7 +84,8 @@ ok (the key did not exist)
     local more = { deleted = { "a", "b" }, more = true }
     local cli = fake_cli.new({ ["kv delete_range"] = sequence(more, { deleted = { "c" } }, { deleted = {} },
       more,
-      failure "timeout") }, { parse_fence = parse_fence })
+      failure "timeout"), ["kv mk.dump"] = failure "denied" },
+      { parse_fence = parse_fence, overlaps_reserved_keys = function() return false end })
     cli:run("kv delete a --prefix", "kv delete a --prefix --output=json", "kv delete a --prefix",
       "kv delete a --prefix", "kv delete a --prefix --fence=1")
     cli:expect [[

@@ -85,6 +85,7 @@ Lua files; the main script is init.lua, main.lua or NAME.lua. In the configurati
   (require "moonkeeper.cli.apps.reload"),
   {
     name = "call", arguments = "NAME [COMMAND [ARGUMENT...]]", min = 1, max = 1024, run = call,
+    accepts_empty = true,
     summary = "list or run the commands of an app",
     about = "Run a command that the app has registered with mk.command, and print its result. The command is "
       .. "canceled after --timeout. Without COMMAND, list the commands and their permissions. Put -- before "

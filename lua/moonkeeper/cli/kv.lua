@@ -63,6 +63,38 @@ local function set(args, flags)
   cli.confirm_quietly(result, "ok (version %d)", result.version)
 end
 
+-- Returns the prefixes of mk.kv.protect, which only an administrator can read.
+local function fetch_protected_prefixes()
+  local path = cli.binary "\4protected\0\1" -- st.protected, as encoded by src/machine/st_path.h
+  local page, err = cli.request_machine("query", "kv", "mk.dump", { from = path })
+  if err and err.code == "denied" then return {} end
+  local entry = cli.check(page, err).entries[1]
+  if not entry or entry[1][1] ~= "protected" then return {} end
+  return cli.decode(entry[2])
+end
+
+local function starts_with(text, prefix) return text:sub(1, #prefix) == prefix end
+
+-- Returns true if a key with the prefix can be one of moonkeeper's own records. The rejected events of
+-- bundled:notify do not count, because it is the operator who deletes them.
+local function covers_own_records(prefix, protected_prefixes)
+  for _, protected in ipairs(protected_prefixes) do
+    if starts_with(protected, prefix) then return true end
+    if starts_with(prefix, protected) and not starts_with(prefix, protected .. "dead/") then return true end
+  end
+  return cli.overlaps_reserved_keys(prefix) and not starts_with(prefix, "notify/dead/")
+end
+
+local function check_deletable(prefix)
+  if prefix == "" then
+    cli.usage_error("cannot delete an empty prefix: it covers all keys, including locks and operators' "
+      .. "orders. Name a prefix, or use --force")
+  elseif covers_own_records(prefix, fetch_protected_prefixes()) then
+    cli.usage_error(("cannot delete the prefix \"%s\": it covers moonkeeper's own records, so stopped work "
+      .. "could start or run twice. Name another prefix, or use --force"):format(prefix))
+  end
+end
+
 -- Deletes the keys in batches. If a batch fails, the number of keys deleted so far is still
 -- printed.
 local function delete_prefix(prefix)
@@ -88,6 +120,7 @@ local function delete(args, flags)
   if flags.fence then
     cli.usage_error "deleting a prefix is not atomic, so --prefix cannot be used with --fence"
   end
+  if not flags.force then check_deletable(args[1]) end
   delete_prefix(args[1])
 end
 
@@ -196,7 +229,7 @@ return {
     flags = { REVISION_FLAG, cli.READ_FLAG },
   },
   {
-    name = "set", alias = "put", arguments = "KEY VALUE", min = 2, run = set,
+    name = "set", alias = "put", arguments = "KEY VALUE", min = 2, run = set, accepts_empty = true,
     summary = "write a value, optionally checking its version",
     about = "Set KEY to VALUE. If VALUE is -, read it from stdin. Exits with status 6 if the --if-version or "
       .. "--fence check fails.",
@@ -207,13 +240,17 @@ return {
     },
   },
   {
-    name = "delete", alias = "del", arguments = "KEY", min = 1, run = delete,
+    name = "delete", alias = "del", arguments = "KEY", min = 1, run = delete, accepts_empty = true,
     summary = "delete a key",
     about = "Delete KEY. A missing key is not an error. Exits with status 6 if the --fence check fails.",
-    flags = { FENCE_FLAG, { "prefix", false, "delete all keys that start with KEY" } },
+    flags = {
+      FENCE_FLAG,
+      { "prefix", false, "delete all keys that start with KEY" },
+      { "force", false, "allow a prefix that covers all keys, locks or protected keys" },
+    },
   },
   {
-    name = "list", arguments = "[PREFIX]", max = 1, run = list,
+    name = "list", arguments = "[PREFIX]", max = 1, run = list, accepts_empty = true,
     summary = "list keys and values in order",
     about = "List keys that start with PREFIX, in order, with their values. The listing is a snapshot at "
       .. 'one revision. To continue a listing with --limit, pass the "next" and "index" fields of -o json '
@@ -227,7 +264,7 @@ return {
     },
   },
   {
-    name = "watch", arguments = "[PREFIX]", max = 1, run = watch,
+    name = "watch", arguments = "[PREFIX]", max = 1, run = watch, accepts_empty = true,
     summary = "stream changes",
     about = "Stream changes to keys that start with PREFIX. Each change is a JSON line with the old record, "
       .. "the new record and the log index. The changes of a transaction share an index, and "

@@ -171,7 +171,7 @@ return {
   about = "Manage remote users and their permissions. On a node's host, root and the node's own user need no "
     .. "token, which allows recovery when tokens are lost.",
   {
-    name = "add", arguments = "NAME [--write PREFIX] ...", min = 1, run = add,
+    name = "add", arguments = "NAME [--write PREFIX] ...", min = 1, run = add, accepts_empty = true,
     summary = "add a user and print their token",
     synopsis = "users add NAME [--write PREFIX] [--lock NAME] ...",
     about = [[

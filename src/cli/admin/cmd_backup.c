@@ -426,6 +426,7 @@ int cmd_backup(struct cli *cli, int argc, char **argv)
         .flags_count = sizeof flags / sizeof flags[0],
         .arguments_min = 1,
         .arguments_max = 1,
+        .rejects_empty = true,
     };
     int exit_code;
     uint64_t keep = 0;

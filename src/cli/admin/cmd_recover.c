@@ -127,6 +127,7 @@ int cmd_recover(struct cli *cli, int argc, char **argv)
         .flags = flags,
         .flags_count = sizeof flags / sizeof flags[0],
         .arguments_max = 1,
+        .rejects_empty = true,
     };
     int exit_code;
     int count = cli_parse(cli, argc, argv, &usage, &exit_code);

@@ -147,6 +147,7 @@ int cmd_restore(struct cli *cli, int argc, char **argv)
         .flags_count = sizeof flags / sizeof flags[0],
         .arguments_min = 1,
         .arguments_max = 1,
+        .rejects_empty = true,
     };
     int exit_code;
     if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {

@@ -90,6 +90,15 @@ static int core_permissions(lua_State *L)
     return 1;
 }
 
+/* overlaps_reserved_keys(prefix) -> boolean; see prefix_overlaps_reserved_keys() */
+static int core_overlaps_reserved_keys(lua_State *L)
+{
+    size_t size;
+    const char *prefix = luaL_checklstring(L, 1, &size);
+    lua_pushboolean(L, prefix_overlaps_reserved_keys(bytes_of(prefix, size)));
+    return 1;
+}
+
 /* embedded_file(path) -> contents | nil. The path is relative to lua/. */
 static int core_embedded_file(lua_State *L)
 {
@@ -131,6 +140,7 @@ const luaL_Reg bindings_admin_functions[] = {
     {"issue_certificate", core_issue_certificate},
     {"new_join_secret", core_new_join_secret},
     {"new_user_secret", core_new_user_secret},
+    {"overlaps_reserved_keys", core_overlaps_reserved_keys},
     {"own_secret", core_own_secret},
     {"permissions", core_permissions},
     {"read_machine", core_read_machine},
