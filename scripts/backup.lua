@@ -39,21 +39,51 @@ local function run(argv, label)
   return result.stdout
 end
 
--- Creates and uploads a backup. Returns the file path, or nil and an error message.
-local function create_backup()
-  local file, reason = run({ "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" backup -o simple --keep "$1" "$0"',
-    settings.directory, tostring(settings.keep) }, "moonkeeper backup")
+-- Runs `moonkeeper backup`. Returns the file path, or nil and an error message.
+local function run_backup(...)
+  local file, reason = run({ "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" backup -o simple "$@"', "sh", ... },
+    "moonkeeper backup")
   if not file then return nil, reason end
-  file = file:gsub("%s+$", "")
-  if settings.argv then
-    local argv = { "sh", "-c", 'exec "$@" < "$0"', file }
-    for _, arg in ipairs(settings.argv) do
-      argv[#argv + 1] = arg:gsub("%$?{name}", { ["{name}"] = file:match "[^/]*$" })
+  return (file:gsub("%s+$", ""))
+end
+
+local function save(lead, last) assert(mk.kv.set(KEY, last, { fence = lead, reserve = true })) end
+
+local function is_retry(pending, now_ms)
+  if not pending or pending.at_ms > now_ms + POLL_MS then return false end
+  return now_ms < (schedule:next(pending.at_ms) or math.huge)
+end
+
+-- Returns the path of the backup for the current scheduled time, or nil and an error message.
+--
+-- Only the first attempt applies `keep`, and a retry reuses the file if this host can read it. Retries would
+-- otherwise displace the older backups. last.pending has the time of the first attempt and the files by node.
+local function obtain_file(lead, last, now_ms)
+  local file, reason
+  if is_retry(last.pending, now_ms) then
+    for _, earlier in pairs(last.pending.files) do
+      if run_backup("--verify", earlier) then return earlier end
     end
-    local uploaded
-    uploaded, reason = run(argv, mk.unstable.config.conceal(settings.argv[1]))
-    if not uploaded then return nil, reason end
+    file, reason = run_backup(settings.directory)
+  else
+    last.pending = { at_ms = now_ms, files = {} }
+    save(lead, last) -- The next leader must know about an attempt that is interrupted.
+    file, reason = run_backup("--keep", tostring(settings.keep), settings.directory)
   end
+  if not file then return nil, reason end
+  last.pending.files[mk.info().id] = file
+  save(lead, last)
+  return file
+end
+
+-- Returns the file path, or nil and an error message.
+local function upload(file)
+  local argv = { "sh", "-c", 'exec "$@" < "$0"', file }
+  for _, arg in ipairs(settings.argv) do
+    argv[#argv + 1] = arg:gsub("%$?{name}", { ["{name}"] = file:match "[^/]*$" })
+  end
+  local uploaded, reason = run(argv, mk.unstable.config.conceal(settings.argv[1]))
+  if not uploaded then return nil, reason end
   return file
 end
 
@@ -65,23 +95,25 @@ local function load_last(lead, now_ms)
   last = last or {}
   if not last.at_ms or last.at_ms > now_ms + POLL_MS then
     last.at_ms = now_ms
-    assert(mk.kv.set(KEY, last, { fence = lead, reserve = true }))
+    save(lead, last)
   end
   return last
 end
 
--- Tries to take a backup and stores the outcome in the replicated record. Returns the results of
--- create_backup.
+-- Tries to take a backup and stores the outcome in the replicated record. Returns the file path, or nil and
+-- an error message.
 local function attempt(lead, last, now_ms)
   local started_ms = mk.time.now_ms()
-  local file, reason = create_backup()
+  local file, reason = obtain_file(lead, last, now_ms)
+  if file and settings.argv then file, reason = upload(file) end
   last.duration_ms, last.err = mk.time.now_ms() - started_ms, reason
   if file then
     last.at_ms, last.file, last.node, last.completed = now_ms, file, mk.info().id, (last.completed or 0) + 1
+    last.pending = nil
   else
     last.failed = (last.failed or 0) + 1
   end
-  assert(mk.kv.set(KEY, last, { fence = lead, reserve = true }))
+  save(lead, last)
   return file, reason
 end
 

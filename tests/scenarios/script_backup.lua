@@ -34,7 +34,7 @@ t.describe("the backup script", function()
     local runs = c:programs "sh"
     t.eq(#runs, 3)
     for _, run in ipairs(runs) do
-      t.match(run.arguments, '^%-c exec "%$MOONKEEPER_PROGRAM" backup .* /backups 3$')
+      t.match(run.arguments, '^%-c exec "%$MOONKEEPER_PROGRAM" backup .* %-%-keep 3 /backups$')
     end
     t.eq(last(c).file, FILE)
   end, { modes = SIM, timeout_ms = DAY })
@@ -78,6 +78,28 @@ t.describe("the backup script", function()
     c:run_for(20 * MINUTE)
     t.eq(last(c).file, FILE)
     t.eq(reported(c), nil)
+  end, { modes = SIM, timeout_ms = DAY })
+
+  t.it("deletes older backups once per scheduled time, however often it retries [slow]", function(mode)
+    local created, is_readable = {}, true
+    local c <close> = cluster(mode, { argv = { "upload" } }, function(_, argv)
+      if argv[5] == "upload" or (argv[5] == "--verify" and not is_readable) then
+        return { code = 1 }
+      end
+      if argv[5] ~= "--verify" then table.insert(created, argv[5]) end
+      is_readable = true
+      return { stdout = FILE }
+    end)
+    c:start()
+    c:run_for(20 * MINUTE)
+    t.ge(last(c).failed, 3)
+    t.eq(created, { "--keep" })
+    is_readable = false -- The next leader has its own directory.
+    t.ok(c:transfer())
+    c:run_for(20 * MINUTE)
+    t.eq(created, { "--keep", "/backups" })
+    c:run_for(HOUR)
+    t.eq(created, { "--keep", "/backups", "--keep" })
   end, { modes = SIM, timeout_ms = DAY })
 
   t.it("resumes its schedule after the leader's clock was ahead [slow]", function(mode)

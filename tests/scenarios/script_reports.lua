@@ -177,7 +177,7 @@ problem app/backup error: application "app": no backup since 2023-11-14T22:14:00
 >> wait(243)
 >> fields(get "own/last", "file node completed failed err")
 {completed=1 failed=3 file=d/file node=n1}
-238s run: sh -c exec "$MOONKEEPER_PROGRAM" backup -o simple --keep "$1" "$0" d 7
+238s run: sh -c exec "$MOONKEEPER_PROGRAM" backup -o simple "$@" sh --keep 7 d
 239s run: sh -c exec "$@" < "$0" d/file up file
 info: backup: completed {file=d/file}
 metric backup_completed_total 1
