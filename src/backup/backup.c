@@ -29,13 +29,18 @@ struct tally {
     uint64_t keys;
 };
 
+/* The prefix alone is the key of the table itself. */
+static bool is_kv_record(struct bytes key, const struct buffer *kv_prefix)
+{
+    return key.size > kv_prefix->size &&
+           bytes_equal(bytes_of(key.data, kv_prefix->size), buffer_bytes(kv_prefix));
+}
+
 static enum err count_pair(void *ctx, struct bytes key, struct bytes value)
 {
     (void)value;
     struct tally *t = ctx;
-    size_t size = t->kv_prefix.size; /* The prefix alone is the key of the table itself. */
-    t->keys +=
-        key.size > size && bytes_equal(bytes_of(key.data, size), buffer_bytes(&t->kv_prefix));
+    t->keys += is_kv_record(key, &t->kv_prefix);
     return ERR_OK;
 }
 
@@ -69,4 +74,43 @@ enum err backup_check(const struct fs_port *fs, const char *name, struct backup_
                       struct errmsg *errmsg)
 {
     return read_backup(fs, name, true, out, errmsg);
+}
+
+struct key_visitor {
+    struct buffer kv_prefix, scratch;
+    backup_key_fn *visit;
+    void *ctx;
+};
+
+static enum err visit_pair(void *ctx, struct bytes key, struct bytes value)
+{
+    struct key_visitor *v = ctx;
+    struct kv_record record;
+    if (!is_kv_record(key, &v->kv_prefix)) {
+        return ERR_OK;
+    }
+    if (!machine_kv_read_record(value, &record)) {
+        return ERR_CORRUPT;
+    }
+    if (!record.has_lease) {
+        v->visit(v->ctx, machine_kv_key(key, v->kv_prefix.size, &v->scratch), record.value);
+    }
+    return ERR_OK;
+}
+
+enum err backup_each_key(const struct fs_port *fs, const char *name, backup_key_fn *visit,
+                         void *ctx, struct errmsg *errmsg)
+{
+    struct snapshot_reader r;
+    enum err err = snapshot_reader_open(&r, fs, name, SNAPSHOT_ANY_CLUSTER, errmsg);
+    if (err != ERR_OK) {
+        return err;
+    }
+    struct key_visitor v = {.visit = visit, .ctx = ctx};
+    machine_kv_prefix(&v.kv_prefix);
+    err = snapshot_reader_check(&r, visit_pair, &v, errmsg);
+    buffer_close(&v.scratch);
+    buffer_close(&v.kv_prefix);
+    snapshot_reader_close(&r);
+    return err;
 }

@@ -34,7 +34,7 @@ const struct cli_subcommand cli_subcommands[] = {
     {INSPECT, "events", "events [--since TIME] [-f]", "show the cluster's event history", cmd_lua},
     {INSPECT, "ui", "ui [--port N]", "serve the dashboard on this host", cmd_ui},
     {INSPECT, "log", "log DIR | log skip INDEX", "inspect the log or skip an entry", cmd_log},
-    {DATA, "kv", "kv get|set|delete|list|watch ...", "read and write keys", cmd_lua},
+    {DATA, "kv", "kv get|set|delete|list|watch|...", "read and write keys", cmd_lua},
     {DATA, "propose", "propose MACHINE COMMAND [ARGS]", "send a command to a state machine",
      cmd_lua},
     {DATA, "query", "query MACHINE NAME [ARGS]", "query a state machine", cmd_lua},

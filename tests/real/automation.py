@@ -76,7 +76,9 @@ sets kv set a '{"b":[1],"a":null}' --json
 reads kv get a
 reads query kv get '{"key":"a"}'
 reads propose kv set '{"key":"z","value":1}'
+acts backup keys
 sets kv delete a
+sets kv restore a --backup keys
 sets kv delete z --prefix
 sets machines load m.sm.lua
 reads machines dump m

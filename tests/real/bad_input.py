@@ -478,7 +478,7 @@ class Offline(unittest.TestCase):
     def test_bash_completion(self):
         script = moonkeeper("completion", "bash").stdout
         for line, expected in (
-                ("sta", "start status"), ("--v", "--version"), ("kv ", "get set delete list watch"), ("kv get ", ""),
+                ("sta", "start status"), ("--v", "--version"), ("kv ", "get set delete list watch restore"), ("kv get ", ""),
                 ("dev --no", "--nodes"), ("machines l", "list load"), ("apps lo", "logs log-level"),
                 ("apps deploy web --con", "--config"), ("kv get --pre", ""), ("kv delete --pre", "--prefix"),
                 ("members re", "remove replace"), ("members remove ", ""), ("ru", "run"),

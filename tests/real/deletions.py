@@ -1,7 +1,9 @@
 #!/usr/bin/env python3
-"""Tests the protection against mistaken deletions."""
+"""Tests the protection against mistaken deletions, and the recovery from them."""
 import json
 import os
+import pathlib
+import re
 import shlex
 import sys
 import unittest
@@ -10,6 +12,7 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 from cluster import TIMEOUT, Cluster  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
 
+GUIDE = pathlib.Path(__file__).resolve().parents[2] / "conf/guide/recovery.md"
 USAGE = 2
 EMPTY_ARGUMENTS = """
 apps remove '' --purge; apps rollback a ''; apps restart a --node ''; apps hooks skip a 1 --hook ''
@@ -50,6 +53,42 @@ class Deletions(unittest.TestCase):
             self.assertIn("must not be empty", self.cli(command, USAGE), command)
         self.cli("kv set a ''")
         self.assertEqual(self.cli("kv list '' --after '' -o simple"), "a\n")
+
+    def test_commands_of_the_guide_restore_deleted_keys(self):
+        section = GUIDE.read_text().split("## Restoring deleted keys")[1].split("\n## ")[0]
+        backup = f"{self.cluster.directory}/backup"
+        section = section.replace("/backup/cluster.backup", backup)
+        section = section.replace("/var/lib/moonkeeper", self.cluster.nodes[0].data)
+        search, *commands = re.findall(r"host1\$ moonkeeper ([^#\n]*)", section)
+        for i, value in enumerate(("\udcff", "''", "null --json", "false --json", """'{"a":[1.5,{},[]]}' --json""")):
+            self.cli(f"kv set app/{i} {value}")
+        expected = {**self.values(), "app/changed": "new"}
+        self.cli("labels add n1 ssd")
+        lease = json.loads(self.cli("""propose kv lease_grant '{"ttl_ms": 600000}' -o json"""))["id"]
+        self.cli(f"propose kv set '{json.dumps({'key': 'app/leased', 'value': 1, 'lease': lease})}'")
+        for command in "kv set app/changed old", "kv set other 1", f"backup {backup}", "kv delete --prefix '' --force":
+            self.cli(command)
+
+        log, pattern = search.strip().split(" | grep ")
+        index = next(int(line.split()[0]) for line in self.cli(log).splitlines() if pattern in line)
+        preview, from_history, from_backup, orders = (x.replace("4710", str(index - 1)) for x in commands)
+        self.assertIn("app/changed", self.cli(preview))
+        self.cli(orders.replace("--force", ""), USAGE)
+        self.cli(orders)
+        self.assertIn("ssd", self.cli("labels list"))
+        for restore in from_history, from_backup:
+            self.cli("kv delete --prefix '' --force")
+            self.cli("kv set app/changed new")
+            self.assertEqual(self.cli(restore), "5 restored, 1 already existed\n")
+            self.assertEqual(self.values(), expected)
+
+    def test_damaged_backup_restores_nothing(self):
+        backup = pathlib.Path(self.cluster.directory, "backup")
+        for command in "kv set a 1", f"backup {backup}", "kv delete a":
+            self.cli(command)
+        backup.write_bytes(backup.read_bytes()[:-1])
+        self.cli(f"kv restore a --backup {backup}", 1)
+        self.assertEqual(self.values(), {})
 
 
 if __name__ == "__main__":

@@ -8,6 +8,7 @@ local DELETE_BATCH_KEYS = 1000
 local FENCE_FLAG = {
   "fence", "LOCK:TOKEN", "fail if LOCK has a newer holder; omit LOCK: for $MOONKEEPER_FENCE",
 }
+local FORCE_FLAG = { "force", false, "allow a prefix that covers all keys, locks or protected keys" }
 local REVISION_FLAG = { "revision", "N", "read the state as of this log index" }
 
 local function read_record(key, flags)
@@ -85,13 +86,13 @@ local function covers_own_records(prefix, protected_prefixes)
   return cli.overlaps_reserved_keys(prefix) and not starts_with(prefix, "notify/dead/")
 end
 
-local function check_deletable(prefix)
+local function check_prefix(action, prefix)
   if prefix == "" then
-    cli.usage_error("cannot delete an empty prefix: it covers all keys, including locks and operators' "
-      .. "orders. Name a prefix, or use --force")
+    cli.usage_error(("cannot %s an empty prefix: it covers all keys, including locks and operators' "
+      .. "orders. Name a prefix, or use --force"):format(action))
   elseif covers_own_records(prefix, fetch_protected_prefixes()) then
-    cli.usage_error(("cannot delete the prefix \"%s\": it covers moonkeeper's own records, so stopped work "
-      .. "could start or run twice. Name another prefix, or use --force"):format(prefix))
+    cli.usage_error(("cannot %s the prefix \"%s\": it covers moonkeeper's own records, so stopped work "
+      .. "could start or run twice. Name another prefix, or use --force"):format(action, prefix))
   end
 end
 
@@ -120,7 +121,7 @@ local function delete(args, flags)
   if flags.fence then
     cli.usage_error "deleting a prefix is not atomic, so --prefix cannot be used with --fence"
   end
-  if not flags.force then check_deletable(args[1]) end
+  if not flags.force then check_prefix("delete", args[1]) end
   delete_prefix(args[1])
 end
 
@@ -189,6 +190,43 @@ local function list(args, flags)
   end
 end
 
+-- ---- restore -------------------------------------------------------------------------------------
+
+-- Returns a list of { key, value }. A key with a lease is omitted, because it would outlive its owner.
+local function read_former_items(prefix, flags)
+  local revision, items = cli.integer_flag(flags, "revision", "a log index"), {}
+  if (revision == nil) == (flags.backup == nil) then
+    cli.usage_error "expected either --revision or --backup"
+  end
+  if flags.backup then return cli.read_backup(flags.backup, prefix) end
+  each_record({ prefix = prefix, revision = revision }, {}, function(item)
+    if (item.lease or 0) == 0 then items[#items + 1] = item end
+  end)
+  return items
+end
+
+-- Returns false if the key has been created in the meantime.
+local function create(item)
+  local change = { key = item.key, value = item.value, if_version = 0 }
+  if change.value == nil then change.value = mk.null end
+  local result, err = cli.request_machine("propose", "kv", "set", change)
+  if err and err.code == "conflict" then return false end
+  cli.check(result, err)
+  return true
+end
+
+local function restore(args, flags)
+  local prefix, exists, restored = args[1], {}, 0
+  if not flags.force then check_prefix("restore", prefix) end
+  local items = read_former_items(prefix, flags)
+  each_record({ prefix = prefix, keys_only = true }, {}, function(item) exists[item.key] = true end)
+  for _, item in ipairs(items) do
+    if not exists[item.key] and create(item) then restored = restored + 1 end
+  end
+  cli.confirm({ restored = restored, existing = #items - restored, changed = restored > 0 },
+    "%d restored, %d already existed", restored, #items - restored)
+end
+
 -- ---- watch ---------------------------------------------------------------------------------------
 
 -- Prints the changes contained in one watch reply. The changes made by a log entry are never split across
@@ -219,7 +257,7 @@ local function watch(args, flags)
 end
 
 return {
-  synopsis = "kv get|set|delete|list|watch ...",
+  synopsis = "kv get|set|delete|list|watch|restore ...",
   about = "Access the built-in key-value store.",
   {
     name = "get", arguments = "KEY", min = 1, run = get,
@@ -243,11 +281,7 @@ return {
     name = "delete", alias = "del", arguments = "KEY", min = 1, run = delete, accepts_empty = true,
     summary = "delete a key",
     about = "Delete KEY. A missing key is not an error. Exits with status 6 if the --fence check fails.",
-    flags = {
-      FENCE_FLAG,
-      { "prefix", false, "delete all keys that start with KEY" },
-      { "force", false, "allow a prefix that covers all keys, locks or protected keys" },
-    },
+    flags = { FENCE_FLAG, { "prefix", false, "delete all keys that start with KEY" }, FORCE_FLAG },
   },
   {
     name = "list", arguments = "[PREFIX]", max = 1, run = list, accepts_empty = true,
@@ -271,5 +305,13 @@ return {
       .. '"last" is true for the final one. To resume, pass the index of the latest line to --from-index, '
       .. 'plus 1 if its "last" is true.',
     flags = { { "from-index", "INDEX", "log index to start from" } },
+  },
+  {
+    name = "restore", arguments = "PREFIX", min = 1, run = restore, accepts_empty = true,
+    summary = "restore deleted keys from the history or a backup",
+    about = "Create the keys that start with PREFIX and existed at a revision or in a backup, but are "
+      .. "missing now. Existing keys are not changed, and keys that had a lease are not restored. If the "
+      .. "command is interrupted, run it again.",
+    flags = { REVISION_FLAG, { "backup", "FILE", "read the keys from this backup" }, FORCE_FLAG },
   },
 }

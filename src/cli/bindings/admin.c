@@ -1,8 +1,10 @@
 /* Token secrets, permissions and local files. */
 #include "auth/permissions.h"
 #include "auth/token.h"
+#include "backup/backup.h"
 #include "cli/admin/certificates.h"
 #include "cli/admin/members_offline.h"
+#include "cli/admin/paths.h"
 #include "cli/bindings/bindings.h"
 #include "cli/read_file.h"
 #include "daemon/invitation.h"
@@ -10,6 +12,7 @@
 #include "lua/value.h"
 #include "machine/machine.h"
 #include "net/rpc/login.h"
+#include "os/posix_fs.h"
 #include "os/system_entropy.h"
 
 /* Pushes a string, or nil if the data pointer is NULL. */
@@ -124,6 +127,44 @@ static int core_read_machine(lua_State *L)
     return 3;
 }
 
+/* Appends { key, value } to the array on top of the stack if the key has the prefix at index 2. */
+static void append_backup_item(void *ctx, struct bytes key, struct bytes value)
+{
+    lua_State *L = ctx;
+    size_t size;
+    const char *prefix = lua_tolstring(L, 2, &size);
+    if (key.size < size || !bytes_equal(bytes_of(key.data, size), bytes_of(prefix, size))) {
+        return;
+    }
+    lua_createtable(L, 0, 2);
+    push_bytes(L, key);
+    lua_setfield(L, -2, "key");
+    bindings_push(L, value);
+    lua_setfield(L, -2, "value");
+    lua_rawseti(L, -2, luaL_len(L, -2) + 1);
+}
+
+/* read_backup(path, prefix) -> array of { key, value }, without the keys that have a lease. Exits
+ * unless the file is an intact backup. */
+static int core_read_backup(lua_State *L)
+{
+    const char *path = luaL_checkstring(L, 1);
+    luaL_checkstring(L, 2);
+    struct paths_split place;
+    if (!paths_split(path, &place) || place.name[0] == 0) {
+        return bindings_exit(
+            L, cli_usage_error(bindings_cli(L), "\"%s\" does not name a backup file", path));
+    }
+    struct posix_fs *fs;
+    struct errmsg errmsg = {""};
+    bindings_check(L, posix_fs_open_existing(place.directory, &fs, &errmsg), &errmsg);
+    lua_newtable(L);
+    enum err e = backup_each_key(posix_fs_port(fs), place.name, append_backup_item, L, &errmsg);
+    posix_fs_close(fs);
+    bindings_check(L, e, &errmsg);
+    return 1;
+}
+
 /* update_member_offline(id, address, data_dir?, config_path?) -> exit code */
 static int core_update_member_offline(lua_State *L)
 {
@@ -143,6 +184,7 @@ const luaL_Reg bindings_admin_functions[] = {
     {"overlaps_reserved_keys", core_overlaps_reserved_keys},
     {"own_secret", core_own_secret},
     {"permissions", core_permissions},
+    {"read_backup", core_read_backup},
     {"read_machine", core_read_machine},
     {"update_member_offline", core_update_member_offline},
     {NULL, NULL},
