@@ -210,7 +210,7 @@ def test_of(rule):
 def target_of(test):
     if test.startswith(("swarm:", "swarm/")):
         return "swarm"
-    if test.startswith("scenario/"):
+    if test.startswith(("scenario/", "real/")):
         return "moonkeeper"
     kind, _, rest = test.partition("/")
     return "raft_traces" if kind == "traces" else test.replace("/", "_")

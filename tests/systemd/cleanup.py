@@ -153,6 +153,8 @@ class Cleanup(HostsTest):
     def test_cleanup_that_its_supervisor_cannot_kill_does_not_outlive_the_service(self):
         self.kill_guardian_of_sudo_work(": >/srv/runs/begun; sudo sleep infinity", 1000)
         self.assertEqual(self.runs(), {"begun"})
+        self.restart_with()
+        self.assertEqual(len(self.failures()), 1)
 
     def test_sweep_is_refused_in_a_shell(self):
         self.assertIn("only moonkeeper.service", self.host.run("moonkeeper sweep").stderr)
