@@ -168,6 +168,8 @@ static void start_core(struct node *n, const struct store_recovered *recovered,
         raft_restore(n->raft, recovery->entries[i], is_config ? &members : NULL);
     }
     raft_restore_committed(n->raft, recovered->snapshot.index);
+    raft_restore_protected(n->raft, (struct raft_pos){.index = recovered->committed.index,
+                                                      .term = recovered->committed.term});
 }
 
 static void copy_options(struct node *n, const struct node_options *options)

@@ -36,6 +36,7 @@ struct posix_fs {
 struct fs_file {
     struct posix_fs *fs;
     int descriptor;
+    bool is_uncached;
 };
 
 /* ---- descriptors ---------------------------------------------------------------------------- */
@@ -96,6 +97,7 @@ static enum err fs_open(void *ctx, const char *name, unsigned flags, struct fs_f
     struct fs_file *file = NEW(struct fs_file);
     file->fs = fs;
     file->descriptor = descriptor;
+    file->is_uncached = (flags & FS_UNCACHED) != 0;
     *out = file;
     return ERR_OK;
 }
@@ -109,10 +111,23 @@ static void fs_close(struct fs_file *file)
     free(file);
 }
 
+/* Drops the clean pages of a range from the page cache, and starts writing the dirty ones. */
+static void evict_pages(const struct fs_file *file, uint64_t offset, uint64_t size)
+{
+    /* The kernel keeps a page that the range covers only in part. */
+    const uint64_t page_bytes = (uint64_t)sysconf(_SC_PAGESIZE);
+    const uint64_t lo = offset / page_bytes * page_bytes;
+    const uint64_t hi = ((offset + size) / page_bytes + 1) * page_bytes;
+    (void)posix_fadvise(file->descriptor, (off_t)lo, (off_t)(hi - lo), POSIX_FADV_DONTNEED);
+}
+
 static enum err fs_read(struct fs_file *file, uint64_t offset, void *out, size_t size, size_t *got)
 {
     uint8_t *to = out;
     *got = 0;
+    if (file->is_uncached) {
+        evict_pages(file, offset, size);
+    }
     while (*got < size) {
         ssize_t n = pread(file->descriptor, to + *got, size - *got, (off_t)(offset + *got));
         if (n < 0 && errno == EINTR) {
@@ -178,6 +193,9 @@ static enum err fs_write(struct fs_file *file, uint64_t offset, const struct byt
         enum err err = write_vector(file->descriptor, offset, vector, count);
         if (err != ERR_OK) {
             return err;
+        }
+        if (file->is_uncached) {
+            evict_pages(file, offset, size);
         }
         offset += size;
     }

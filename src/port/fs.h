@@ -25,6 +25,9 @@ enum fs_open_flags {
     FS_WRITE = 1 << 0, /* read and write */
     FS_CREATE = 1 << 1,
     FS_EXCLUSIVE = 1 << 2, /* With FS_CREATE, fail with ERR_EXISTS if the file exists. */
+    /* Bypass the page cache where possible: reads come from the device, and writes start on their
+     * way to it at once. This is only a hint, and makes nothing durable. */
+    FS_UNCACHED = 1 << 3,
 };
 
 struct fs_vtable {

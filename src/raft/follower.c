@@ -74,10 +74,11 @@ bool follower_accept_leader(struct raft *r, const struct raft_event *event, uint
 
 static bool contradicts_committed(const struct raft *r, struct raft_pos pos)
 {
+    const raft_index committed = raft_protected_index(r);
     /* If the entries cannot be compared directly, use the fact that terms never decrease within a
      * log. */
-    if (pos.index > r->commit_index) {
-        return pos.term < trail_term(&r->trail, r->commit_index);
+    if (pos.index > committed) {
+        return pos.term < trail_term(&r->trail, committed);
     }
     if (pos.index < r->trail.base.index) {
         return pos.term > r->trail.base.term;
@@ -96,8 +97,9 @@ bool follower_detect_conflict(struct raft *r, struct raft_pos pos)
 
 static bool detect_append_conflict(struct raft *r, const struct raft_append *a)
 {
+    const raft_index committed = raft_protected_index(r);
     bool conflict = follower_detect_conflict(r, a->prev);
-    for (uint32_t i = 0; !conflict && i < a->count && a->prev.index + i < r->commit_index; i++) {
+    for (uint32_t i = 0; !conflict && i < a->count && a->prev.index + i < committed; i++) {
         struct raft_pos pos = {.index = a->prev.index + 1 + i, .term = a->entries[i].term};
         conflict = follower_detect_conflict(r, pos);
     }
@@ -106,7 +108,7 @@ static bool detect_append_conflict(struct raft *r, const struct raft_append *a)
 
 static void truncate_log(struct raft *r, raft_index from)
 {
-    ASSERT(from > r->commit_index);
+    ASSERT(from > raft_protected_index(r));
     trail_truncate(&r->trail, from);
     writes_truncate(&r->writes, from);
     membership_truncate(r, from);

@@ -109,10 +109,14 @@ static enum err recover(struct store *s, struct store_recovered *recovered, stru
             err_format(errmsg, err, "cannot sync the data directory %s", fs->v->path(fs->ctx));
         }
     }
+    if (err == ERR_OK) { /* Otherwise, the first vote or entry would wait for this sync. */
+        err = wal_mark_segment(&s->wal, errmsg);
+    }
     recovered->term = s->wal.term;
     recovered->vote = s->wal.vote;
     recovered->base = s->wal.base;
     recovered->last = s->wal.last;
+    recovered->committed = s->wal.committed;
     recovered->snapshot = store_snapshot(s)->last;
     recovered->incoming = s->snapshots.receiver.last;
     recovered->incoming_bytes = s->snapshots.receiver.bytes;

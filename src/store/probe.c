@@ -1,5 +1,6 @@
 /* Checks the data directory. Log writes alone are not enough: an idle node does not write to the
  * log, and writes to an open file keep succeeding after the file has been deleted. */
+#include "base/assert.h"
 #include "store/store_internal.h"
 
 static enum err check_paths(struct store *s, struct errmsg *errmsg)
@@ -24,17 +25,18 @@ void store_detect_lost_directory(struct store *s, struct outcome *outcome)
         outcome->err == ERR_NOT_FOUND && check_paths(s, &outcome->errmsg) == ERR_NOT_FOUND;
 }
 
-/* The content of the lock file is never read, so a failed sync loses nothing and is not fatal. */
-static enum err sync_lock_file(struct store *s, struct errmsg *errmsg)
+/* An outdated watermark is still true, so a failed write or sync loses nothing and is not fatal. */
+static void advance_watermark(struct executor_job *job)
 {
-    const struct fs_port *fs = s->options.fs;
-    const struct bytes content = bytes_of_string("\n");
-    enum err err = fs->v->write(s->lock, 0, &content, 1);
-    err = err != ERR_OK ? err : fs->v->sync(s->lock);
-    if (err != ERR_OK) {
-        err_format(errmsg, err, "cannot write to %s: %s", fs->v->path(fs->ctx), err_message(err));
+    struct probe_job *p = (struct probe_job *)job;
+    struct wal *w = &p->store->wal;
+    /* A leader of an earlier term may lack a committed entry (§5.4.2). Until the current term is
+     * durable, a restarted node could follow such a leader, and would report a false conflict. */
+    if (p->commit.current_term <= w->term && p->commit.entry.index > w->committed.index) {
+        w->committed = p->commit.entry;
     }
-    return err;
+    p->outcome.err =
+        wal_save_watermark(w, p->syncs ? WATERMARK_SYNCED : WATERMARK_UNSYNCED, &p->outcome.errmsg);
 }
 
 static void probe_run(struct executor_job *job)
@@ -43,8 +45,8 @@ static void probe_run(struct executor_job *job)
     const struct fs_port *fs = p->store->options.fs;
     p->free_bytes = fs->v->free_bytes(fs->ctx);
     p->outcome.err = check_paths(p->store, &p->outcome.errmsg);
-    if (p->outcome.err == ERR_OK && p->syncs) {
-        p->outcome.err = sync_lock_file(p->store, &p->outcome.errmsg);
+    if (p->outcome.err == ERR_OK) {
+        advance_watermark(job);
     }
 }
 
@@ -59,7 +61,7 @@ static void probe_done(struct executor_job *job)
     p->error = failed ? p->outcome.errmsg : (struct errmsg){""};
 }
 
-void store_probe(struct store *s)
+void store_probe(struct store *s, struct store_commit commit)
 {
     struct probe_job *p = &s->probe;
     if (s->status.probing || s->status.failed) {
@@ -68,9 +70,25 @@ void store_probe(struct store *s)
     s->status.probing = true;
     p->job = (struct executor_job){.run = probe_run, .done = probe_done};
     p->store = s;
+    p->commit = commit;
     p->syncs = p->batches == s->status.batches && s->status.queued_writes == 0;
     p->batches = s->status.batches;
     executor_submit(s->options.disk, &p->job);
+}
+
+static void ignore_result(struct executor_job *job)
+{
+    (void)job;
+}
+
+void store_record_stop(struct store *s, struct store_commit commit)
+{
+    ASSERT(s->stop.store == NULL);
+    s->stop = (struct probe_job){
+        .job = {.run = advance_watermark, .done = ignore_result}, .store = s, .commit = commit};
+    if (!s->status.failed && store_probe_error(s) == NULL) {
+        executor_submit(s->options.disk, &s->stop.job);
+    }
 }
 
 const char *store_probe_error(const struct store *s)

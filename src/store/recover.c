@@ -2,8 +2,8 @@
  *
  * Every segment but the last must be valid up to the end offset recorded by its successor. The last
  * segment is read up to the first invalid record. A torn final batch is safe to discard, because it
- * was never acknowledged. If a later batch exists, however, the invalid record had already been
- * synced, so recovery fails with a corruption error. */
+ * was never acknowledged. If a later batch exists or the watermark lies beyond it, however, the
+ * invalid record had already been synced, so recovery fails with a corruption error. */
 #include <inttypes.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -332,9 +332,39 @@ static enum err check_first(const struct wal *w, struct errmsg *errmsg)
                       w->fs->v->path(w->fs->ctx), first, w->base.index + 1);
 }
 
+/* Checks that nothing is missing from the end of the log. */
+static enum err check_watermark(struct wal *w, const struct watermark *mark, struct errmsg *errmsg)
+{
+    const struct wal_segment *s = wal_active(w);
+    const char *path = w->fs->v->path(w->fs->ctx);
+    char name[SEGMENT_NAME_BYTES];
+    segment_name(mark->sequence, name);
+    if (s->header.sequence > mark->sequence) {
+        return ERR_OK; /* The recorded segment was compacted, or checked against its successor. */
+    }
+    if (s->header.sequence < mark->sequence) {
+        return err_format(errmsg, ERR_CORRUPT, "%s/%s is missing: " STORE_REPLACE, path, name);
+    }
+    /* Writes after the last watermark may have been in the missing part, wherever it begins. */
+    if (s->size_bytes < mark->size_bytes) {
+        return err_format(errmsg, ERR_CORRUPT,
+                          "%s/%s is truncated from %" PRIu64 " to %" PRIu64
+                          " bytes: " STORE_REPLACE,
+                          path, name, mark->size_bytes, s->size_bytes);
+    }
+    if (s->end_bytes < mark->end_bytes) {
+        return err_format(errmsg, ERR_CORRUPT,
+                          "%s/%s is corrupt at byte %" PRIu64 ", but was synced up to byte %" PRIu64
+                          ": " STORE_REPLACE,
+                          path, name, s->end_bytes, mark->end_bytes);
+    }
+    return ERR_OK;
+}
+
 /* Recovers the last segment. If torn is non-NULL, reports a torn write without modifying the
  * file. */
-static enum err recover_last(struct wal *w, struct wal_torn *torn, struct errmsg *errmsg)
+static enum err recover_last(struct wal *w, const struct watermark *mark, struct wal_torn *torn,
+                             struct errmsg *errmsg)
 {
     struct wal_segment *s = wal_active(w);
     char name[SEGMENT_NAME_BYTES];
@@ -360,6 +390,9 @@ static enum err recover_last(struct wal *w, struct wal_torn *torn, struct errmsg
     }
     if (err == ERR_OK) {
         err = check_first(w, errmsg);
+    }
+    if (err == ERR_OK) {
+        err = check_watermark(w, mark, errmsg);
     }
     if (err == ERR_OK && torn != NULL) {
         torn->found = scan.in_batch || later > 0;
@@ -432,7 +465,8 @@ static enum err list_wal_dir(const struct wal *w, struct listing *l, struct errm
     return ERR_OK;
 }
 
-static enum err recover_segments(struct wal *w, const struct listing *l, struct wal_torn *torn,
+static enum err recover_segments(struct wal *w, const struct listing *l,
+                                 const struct watermark *mark, struct wal_torn *torn,
                                  struct errmsg *errmsg)
 {
     struct segment_header next;
@@ -449,7 +483,7 @@ static enum err recover_segments(struct wal *w, const struct listing *l, struct 
         }
         add_segment(w, &header, next_bytes);
         if (i + 1 == l->segments_count) {
-            return recover_last(w, torn, errmsg);
+            return recover_last(w, mark, torn, errmsg);
         }
         err = read_header(w, l->segments[i + 1], &next, &next_bytes, errmsg);
         if (err == ERR_OK && next.sequence == header.sequence + 1) {
@@ -474,9 +508,11 @@ enum err wal_examine(struct wal *w, struct wal_torn *torn, struct errmsg *errmsg
 {
     struct listing l;
     *torn = (struct wal_torn){0};
+    /* The watermark is read first, because a running node may advance it. */
+    const struct watermark mark = watermark_read(w->fs, w->uuid);
     enum err err = list_segments(w, &l, errmsg);
     if (err == ERR_OK) {
-        err = recover_segments(w, &l, torn, errmsg);
+        err = recover_segments(w, &l, &mark, torn, errmsg);
     }
     listing_close(&l);
     return err;
@@ -485,9 +521,11 @@ enum err wal_examine(struct wal *w, struct wal_torn *torn, struct errmsg *errmsg
 enum err wal_recover(struct wal *w, struct errmsg *errmsg)
 {
     struct listing l;
+    const struct watermark mark = watermark_read(w->fs, w->uuid);
+    w->committed = mark.committed;
     enum err err = list_segments(w, &l, errmsg);
     if (err == ERR_OK) {
-        err = recover_segments(w, &l, NULL, errmsg);
+        err = recover_segments(w, &l, &mark, NULL, errmsg);
     }
     for (size_t i = 0; err == ERR_OK && i < l.spares_count; i++) {
         err = wal_adopt_spare(w, l.spares[i], errmsg);

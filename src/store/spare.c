@@ -52,13 +52,31 @@ static enum err create_spare(struct wal *w, uint64_t number, uint64_t size, stru
     return err;
 }
 
+/* Opens a spare. Its contents do not matter, so one that was deleted or truncated is restored. */
+static enum err open_spare(struct wal *w, const char *name, struct fs_file **file)
+{
+    enum err err = w->fs->v->open(w->fs->ctx, name, FS_WRITE | FS_CREATE, file);
+    if (err != ERR_OK) {
+        return err;
+    }
+    uint64_t size_bytes;
+    err = w->fs->v->size(*file, &size_bytes);
+    if (err == ERR_OK && size_bytes < w->segment_bytes) {
+        err = w->fs->v->allocate(*file, w->segment_bytes);
+    }
+    if (err != ERR_OK) {
+        w->fs->v->close(*file);
+    }
+    return err;
+}
+
 static enum err zero_next_chunk(struct wal *w, struct wal_spare *spare, struct errmsg *errmsg)
 {
     static const uint8_t zeroes[ZERO_CHUNK_BYTES];
     char name[SEGMENT_NAME_BYTES];
     spare_name(spare->number, name);
     struct fs_file *file;
-    enum err err = w->fs->v->open(w->fs->ctx, name, FS_WRITE, &file);
+    enum err err = open_spare(w, name, &file);
     if (err != ERR_OK) {
         return spare_error(w, err, "opening", spare->number, errmsg);
     }
@@ -106,7 +124,7 @@ static enum err activate_spare(struct wal *w, const char *name, const struct seg
     char new_name[SEGMENT_NAME_BYTES];
     segment_header_encode(header, page);
     segment_name(header->sequence, new_name);
-    enum err err = w->fs->v->open(w->fs->ctx, name, FS_WRITE, file);
+    enum err err = open_spare(w, name, file);
     if (err != ERR_OK) {
         return err;
     }

@@ -99,6 +99,9 @@ struct store_recovered {
     uint64_t vote;         /* 0 if none. */
     struct store_pos base; /* Last compacted entry, or {0, 0}. */
     struct store_pos last; /* the last entry; base if there is none */
+    /* An entry that was committed shortly before the last process ended, or {0, 0}. The log may no
+     * longer contain it. */
+    struct store_pos committed;
     /* Snapshot position, or {0, 0}. It lies between base and last and matches the log's term at
      * that index. */
     struct store_pos snapshot;
@@ -168,9 +171,18 @@ uint64_t store_segment_bytes(const struct store *s);
 /* Retries deferred work and checks for free space. Call it about once per second. */
 void store_poll(struct store *s);
 
-/* Starts checking that the data directory exists and is writable, unless a probe is running. If the
- * log has been idle since the previous probe, the probe also writes and syncs one byte. */
-void store_probe(struct store *s);
+/* A committed entry, which the watermark preserves for store_recovered.committed. */
+struct store_commit {
+    struct store_pos entry; /* Must be durable. {0, 0} if none is known. */
+    uint64_t current_term;  /* Term in which the node knows that the entry is committed. */
+};
+
+/* Starts checking that the data directory exists and is writable, unless a probe is running. The
+ * probe also advances the watermark, and syncs it if the log has been idle since the previous probe.
+ * Recovery detects the loss of any write that precedes the watermark. */
+void store_probe(struct store *s, struct store_commit commit);
+/* Queues the last update of the watermark before a clean stop. Call it at most once. */
+void store_record_stop(struct store *s, struct store_commit commit);
 /* Returns the error that the last completed probe found, or NULL. A write that finds the data
  * directory missing also sets this error. */
 const char *store_probe_error(const struct store *s);

@@ -75,6 +75,7 @@ struct maintenance_job {
 struct probe_job {
     struct executor_job job;
     struct store *store;
+    struct store_commit commit;
     uint64_t batches;    /* status.batches when the probe started. */
     bool syncs;          /* The log has been idle since the previous probe. */
     uint64_t free_bytes; /* Result. */
@@ -166,6 +167,7 @@ struct store {
     struct batch_job batch;
     struct maintenance_job maintenance;
     struct probe_job probe;
+    struct probe_job stop; /* See store_record_stop(). */
     struct snapshots snapshots;
     uint64_t reads_running;
     uint64_t last_seq;           /* Last queued write. */

@@ -249,12 +249,42 @@ static enum err extend_segment(struct wal *w, struct errmsg *errmsg)
 {
     struct wal_segment *s = wal_active(w);
     enum err err = w->fs->v->allocate(w->file, s->size_bytes + SEGMENT_HEADER_BYTES);
+    /* The watermark may record the new size even if the write that follows fails. */
+    if (err == ERR_OK && w->fs->v->sync(w->file) != ERR_OK) {
+        err = ERR_IO;
+    }
     if (err != ERR_OK) {
         return err_format(errmsg, err, "cannot extend the log in %s: %s",
                           w->fs->v->path(w->fs->ctx), err_message(err));
     }
     s->size_bytes += SEGMENT_HEADER_BYTES;
     return ERR_OK;
+}
+
+enum err wal_save_watermark(struct wal *w, enum watermark_mode mode, struct errmsg *errmsg)
+{
+    const struct wal_segment *s = wal_active(w);
+    const struct watermark mark = {.sequence = s->header.sequence,
+                                   .salt = s->header.salt,
+                                   .size_bytes = s->size_bytes,
+                                   .end_bytes = s->end_bytes,
+                                   .last_index = w->last.index,
+                                   .committed = w->committed};
+    return watermark_write(w->fs, w->uuid, &mark, mode, errmsg);
+}
+
+enum err wal_mark_segment(struct wal *w, struct errmsg *errmsg)
+{
+    const uint64_t sequence = wal_active(w)->header.sequence;
+    if (w->marked_sequence == sequence) {
+        return ERR_OK;
+    }
+    enum err err = wal_save_watermark(w, WATERMARK_NEW_SEGMENT, errmsg);
+    if (err == ERR_OK) {
+        w->marked_sequence = sequence;
+    }
+    /* A full disk must not block the compaction that frees it. The next batch tries again. */
+    return err == ERR_NO_SPACE ? ERR_OK : err;
 }
 
 enum err wal_append(struct wal *w, const struct wal_write *writes, size_t writes_count,
@@ -275,10 +305,14 @@ enum err wal_append(struct wal *w, const struct wal_write *writes, size_t writes
         }
         s = wal_active(w);
     }
+    enum err err = wal_mark_segment(w, errmsg);
+    if (err != ERR_OK) {
+        return err;
+    }
     struct batch batch = {.w = w, .salt = s->header.salt};
     encode_batch(&batch, writes, count, *bytes);
     uint64_t offset = s->end_bytes;
-    enum err err = write_and_sync(w, offset, errmsg);
+    err = write_and_sync(w, offset, errmsg);
     if (err != ERR_OK) {
         return err;
     }

@@ -15,10 +15,11 @@
 
 #include "store/segment.h"
 #include "store/store.h"
+#include "store/watermark.h"
 
 struct wal_segment {
     struct segment_header header;
-    uint64_t size_bytes; /* File size. */
+    uint64_t size_bytes; /* File size, which is durable. */
     uint64_t end_bytes;  /* Offset for the next record. */
     /* Live entries: entry first_index + i is at offsets[i]. */
     uint64_t first_index;
@@ -65,6 +66,9 @@ struct wal {
     size_t runs_count;
     size_t runs_capacity;
 
+    struct store_pos committed; /* For the watermark. */
+    uint64_t marked_sequence;   /* Last segment that this process has recorded in the watermark. */
+
     struct wal_spare spares[WAL_SPARES_MAX];
     size_t spares_count;
     uint64_t spare_number; /* Next spare number. */
@@ -107,6 +111,14 @@ struct wal_write {
  * retried. Other errors are fatal. */
 enum err wal_append(struct wal *w, const struct wal_write *writes, size_t writes_count,
                     size_t *done, uint64_t *bytes, struct errmsg *errmsg);
+
+/* Records the current end of the log. Errors: same as watermark_write(). */
+enum err wal_save_watermark(struct wal *w, enum watermark_mode mode, struct errmsg *errmsg);
+
+/* Records the active segment in the watermark, unless that has been done. wal_append() calls this
+ * function first, so that the loss of a segment with acknowledged writes is always noticed. Errors:
+ * same as wal_append(). */
+enum err wal_mark_segment(struct wal *w, struct errmsg *errmsg);
 
 /* ---- index.c -------------------------------------------------------------------------------- */
 

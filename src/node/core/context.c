@@ -1,5 +1,6 @@
 #include "node/core/context.h"
 
+#include "base/min.h"
 #include "node/node_internal.h"
 
 enum {
@@ -66,6 +67,14 @@ void node_stamp_entry(const struct node *n, uint64_t now_us, struct entry *e)
 {
     e->cluster_time_ms = (int64_t)(raft_cluster_time_us(n->raft, now_us) / 1000);
     e->wall_ms = node_wall_ms(n);
+}
+
+struct store_commit node_durable_commit(struct node *n)
+{
+    raft_status(n->raft, &n->status);
+    const raft_index index = min_u64(n->commit_index, n->status.durable_index);
+    return (struct store_commit){.entry = {.index = index, .term = raft_term_at(n->raft, index)},
+                                 .current_term = raft_current_term(n->raft)};
 }
 
 bool node_is_leader(const struct node *n)

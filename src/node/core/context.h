@@ -15,6 +15,8 @@ int64_t node_cluster_time_ms(const struct node *n);
 int64_t node_wall_ms(const struct node *n);
 /* Sets the timestamps of an entry. */
 void node_stamp_entry(const struct node *n, uint64_t now_us, struct entry *e);
+/* Returns the last entry that is both committed and durable on this node. */
+struct store_commit node_durable_commit(struct node *n);
 bool node_is_leader(const struct node *n);
 /* While a snapshot is being installed, the node cannot apply entries or take snapshots. */
 bool node_is_installing_snapshot(const struct node *n);

@@ -33,7 +33,7 @@ static void sample_disk(struct node *n)
 {
     struct health *h = &n->health;
     if (h->samples % SAMPLES_PER_PROBE == 0) {
-        store_probe(n->store);
+        store_probe(n->store, node_durable_commit(n));
     }
     struct store_status disk;
     store_status(n->store, &disk);

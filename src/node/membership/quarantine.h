@@ -19,7 +19,7 @@ enum quarantine_reason {
      * quarantine. */
     QUARANTINE_ADDRESS_MISMATCH,
     /* A leader's log conflicts with a committed entry. This quarantine is permanent. It is recorded
-     * in the file "conflict", because a restarted node no longer knows its commit index and would
+     * in the file "conflict", because a restarted node knows only an earlier commit index and could
      * allow the leader to truncate the log. */
     QUARANTINE_LOG_CONFLICT,
     /* The state differs from that of a majority (divergence.h). A resync ends the quarantine. */

@@ -366,6 +366,7 @@ static void finish_shutdown(struct node *n)
                                    .step_down = {.reason = RAFT_STEP_DOWN_SHUTDOWN}};
         node_turn(n, &event);
     }
+    store_record_stop(n->store, node_durable_commit(n));
     n->shutdown.stage = SHUTDOWN_DONE;
     node_flush_replies(n);
     n->shutdown.done(n->shutdown.ctx);

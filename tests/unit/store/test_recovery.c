@@ -1,10 +1,5 @@
 /* Tests that recovery truncates a torn tail, rejects corruption and distinguishes the two. */
-#include "rig.h"
-#include "store/segment.h"
-
-#define FIRST  "wal/0000000000000001.log"
-#define SECOND "wal/0000000000000002.log"
-#define THIRD  "wal/0000000000000003.log"
+#include "damage.h"
 
 static uint64_t end_of_first;
 
@@ -30,6 +25,13 @@ static void write_file(struct rig *r, const char *name, struct bytes content)
     assert_int_equal(r->fs->v->write(file, 0, &content, 1), ERR_OK);
     assert_int_equal(r->fs->v->sync(file), ERR_OK);
     r->fs->v->close(file);
+}
+
+/* Replaces the first segment, as if nothing had been written since. */
+static void rewind_log(struct rig *r, struct bytes content)
+{
+    write_file(r, FIRST, content);
+    r->fs->v->remove(r->fs->ctx, "watermark");
 }
 
 static void patch(struct rig *r, const char *name, uint64_t at, struct bytes content)
@@ -84,7 +86,7 @@ static void every_prefix_of_the_last_batch_recovers(void **state)
         struct buffer cut = {0};
         buffer_add_bytes(&cut, buffer_bytes(&whole));
         memset(cut.data + end, 0, cut.size - (size_t)end);
-        write_file(&r, FIRST, buffer_bytes(&cut));
+        rewind_log(&r, buffer_bytes(&cut));
         buffer_close(&cut);
         rig_must_open(&r);
         /* A longer prefix never recovers less. */
@@ -116,7 +118,7 @@ static void torn_batch_remainder_never_reappears(void **state)
     struct buffer whole = read_file(&r, FIRST);
     for (uint64_t hole = last_batch; hole < end_of_first; hole += 8) {
         const uint8_t zeroes[8] = {0};
-        write_file(&r, FIRST, buffer_bytes(&whole));
+        rewind_log(&r, buffer_bytes(&whole));
         patch(&r, FIRST, hole, bytes_of(zeroes, sizeof zeroes));
         rig_must_open(&r);
         uint64_t last = r.recovered.last.index;
@@ -143,7 +145,7 @@ static void bit_flip_is_detected_outside_last_batch(void **state)
     write_small_log(&r, &last_batch);
     struct buffer whole = read_file(&r, FIRST);
     for (uint64_t at = 0; at < end_of_first; at++) {
-        write_file(&r, FIRST, buffer_bytes(&whole));
+        rewind_log(&r, buffer_bytes(&whole));
         assert_true(sim_fs_flip(r.sim, FIRST, at, (uint8_t)(1 << at % 8)));
         enum err err = rig_open(&r);
         if (err == ERR_OK) {
@@ -375,7 +377,7 @@ static void later_batch_is_found_after_empty_blocks(void **state)
                   (struct bytes){0}, later);
     for (uint64_t at = BOUNDARY - sizeof later; at <= BOUNDARY + sizeof later;
          at += RECORD_ALIGNMENT) {
-        write_file(&r, FIRST, buffer_bytes(&whole));
+        rewind_log(&r, buffer_bytes(&whole));
         patch(&r, FIRST, at, bytes_of(later, sizeof later));
         assert_int_equal(rig_open(&r), ERR_CORRUPT);
         rig_drop(&r);
