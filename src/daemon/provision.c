@@ -142,17 +142,18 @@ static enum err check_new(const char *path, struct errmsg *errmsg)
     posix_fs_close(fs);
     if (e == ERR_NOT_FOUND && has_log) {
         return err_format(errmsg, ERR_EXISTS,
-                          "%s contains a log but no identity file: restore that file, or empty the "
-                          "directory if the data is not needed",
+                          "%s contains a log but no identity file: restore that file, or move the "
+                          "directory aside",
                           path);
     }
-    return used ? err_format(errmsg, ERR_EXISTS,
-                             "%s already contains a node's data, which does not match the "
-                             "arguments. Run moonkeeper start to use it, "
-                             "and moonkeeper invite to create a join token. Otherwise remove the "
-                             "directory or specify --data-dir. To update an outdated member list, "
-                             "use moonkeeper join --refresh",
-                             path)
+    return used ? err_format(
+                      errmsg, ERR_EXISTS,
+                      "%s already contains a node's data, which does not match the "
+                      "arguments. Run moonkeeper start to use it, "
+                      "and moonkeeper invite to create a join token. Otherwise move the "
+                      "directory aside or specify --data-dir. To update an outdated member list, "
+                      "use moonkeeper join --refresh",
+                      path)
                 : ERR_OK;
 }
 

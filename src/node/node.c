@@ -344,7 +344,8 @@ enum err node_check_peer(struct node *n, const struct node_peer *peer, struct er
         return err_format(
             errmsg, ERR_WRONG_NODE,
             "node \"%s\" presented the wrong key: its key.pem changed or it is being impersonated; "
-            "restore key.pem, or empty its data directory and run: moonkeeper members replace %s",
+            "restore key.pem, or move its data directory aside and run: moonkeeper members replace "
+            "%s",
             peer->name, peer->name);
     }
     if (has_lost_entries(n, peer)) {

@@ -52,8 +52,7 @@ static enum err init_directory(struct store *s, struct store_recovered *recovere
     }
     if (err == ERR_OK && used) {
         err = err_format(errmsg, ERR_CORRUPT,
-                         "%s/identity is missing, but there is a log or a snapshot: restore the "
-                         "identity file, or " STORE_REPLACE,
+                         "%s/identity is missing, but there is a log or a snapshot",
                          fs->v->path(fs->ctx));
     }
     if (err == ERR_OK) {
@@ -151,6 +150,17 @@ static enum err reserve_space(struct store *s, struct errmsg *errmsg)
     return err;
 }
 
+/* The node cannot know whether another copy of its data exists, so the remedy destroys nothing. */
+static void add_remedy(const struct store *s, struct errmsg *errmsg)
+{
+    const struct errmsg cause = *errmsg;
+    err_format(errmsg, ERR_CORRUPT,
+               "%s. Keep this directory. If the other members can form a quorum, move it aside and "
+               "run moonkeeper members replace %s on one of them. Otherwise, moonkeeper recover "
+               "shows what it can salvage",
+               cause.text, s->options.node_name != NULL ? s->options.node_name : "NAME");
+}
+
 enum err store_open(const struct store_options *options, struct store **out,
                     struct store_recovered *recovered, struct errmsg *errmsg)
 {
@@ -165,6 +175,9 @@ enum err store_open(const struct store_options *options, struct store **out,
     }
     if (err == ERR_OK) {
         err = reserve_space(s, errmsg);
+    }
+    if (err == ERR_CORRUPT && errmsg != NULL) {
+        add_remedy(s, errmsg);
     }
     if (err != ERR_OK) {
         store_close(s);

@@ -7,7 +7,7 @@
 static enum err corruption_error(const struct wal *w, const char *name, uint64_t offset,
                                  struct errmsg *errmsg)
 {
-    return err_format(errmsg, ERR_CORRUPT, "%s/%s is corrupt at byte %llu: " STORE_REPLACE,
+    return err_format(errmsg, ERR_CORRUPT, "%s/%s is corrupt at byte %llu",
                       w->fs->v->path(w->fs->ctx), name, (unsigned long long)offset);
 }
 

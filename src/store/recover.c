@@ -105,8 +105,7 @@ static enum err scan_records(struct wal *w, struct window *v, uint64_t limit, st
         }
         if (!apply_record(w, &r, scan->at)) {
             return err_format(errmsg, ERR_CORRUPT,
-                              "%s/%s has an inconsistent record at byte %" PRIu64
-                              ": " STORE_REPLACE,
+                              "%s/%s has an inconsistent record at byte %" PRIu64,
                               w->fs->v->path(w->fs->ctx), name, scan->at);
         }
         if (!scan->in_batch || r.kind == RECORD_START) {
@@ -171,12 +170,12 @@ static enum err read_header(const struct wal *w, uint64_t sequence, struct segme
         read_error(w, err, name, errmsg);
     }
     if (err == ERR_OK && data == NULL) {
-        err = err_format(errmsg, ERR_CORRUPT, "%s/%s is truncated: " STORE_REPLACE, path, name);
+        err = err_format(errmsg, ERR_CORRUPT, "%s/%s is truncated", path, name);
     } else if (err == ERR_OK && (err = segment_header_decode(data, header)) != ERR_OK) {
         err_format(errmsg, err,
                    err == ERR_VERSION ? "%s/%s was written by another version of moonkeeper: start "
                                         "that version"
-                                      : "%s/%s has a corrupt header: " STORE_REPLACE,
+                                      : "%s/%s has a corrupt header",
                    path, name);
     }
     *file_bytes = v.file_bytes;
@@ -185,9 +184,8 @@ static enum err read_header(const struct wal *w, uint64_t sequence, struct segme
         return err;
     }
     if (header->sequence != sequence || *file_bytes > UINT32_MAX) {
-        return err_format(errmsg, ERR_CORRUPT,
-                          "the contents of %s/%s do not match its name; restore the correct file",
-                          path, name);
+        return err_format(errmsg, ERR_CORRUPT, "the contents of %s/%s do not match its name", path,
+                          name);
     }
     return ERR_OK;
 }
@@ -200,8 +198,7 @@ static enum err check_owner(const struct wal *w, const struct segment_header *he
     }
     char name[SEGMENT_NAME_BYTES];
     segment_name(header->sequence, name);
-    return err_format(errmsg, ERR_CORRUPT,
-                      "%s/%s belongs to another data directory; restore the correct file",
+    return err_format(errmsg, ERR_CORRUPT, "%s/%s belongs to another data directory",
                       w->fs->v->path(w->fs->ctx), name);
 }
 
@@ -214,8 +211,8 @@ static enum err check_chain(struct wal *w, const struct segment_header *header,
     const struct segment_header *previous = &w->segments[w->segments_count - 1].header;
     if (header->sequence != previous->sequence + 1) {
         segment_name(previous->sequence + 1, name);
-        return err_format(errmsg, ERR_CORRUPT, "%s/%s is missing: restore it, or " STORE_REPLACE,
-                          w->fs->v->path(w->fs->ctx), name);
+        return err_format(errmsg, ERR_CORRUPT, "%s/%s is missing", w->fs->v->path(w->fs->ctx),
+                          name);
     }
     if (w->last.index == header->last.index && w->last.term == 0) {
         /* The log was truncated into a removed segment, so only this header has the term. */
@@ -224,8 +221,7 @@ static enum err check_chain(struct wal *w, const struct segment_header *header,
     if (header->previous_salt != previous->salt || header->first_batch <= w->batch ||
         header->term != w->term || header->vote != w->vote || header->last.index != w->last.index ||
         header->last.term != w->last.term || header->base.index != w->base.index) {
-        return err_format(errmsg, ERR_CORRUPT,
-                          "%s/%s is not contiguous with the previous segment: " STORE_REPLACE,
+        return err_format(errmsg, ERR_CORRUPT, "%s/%s is not contiguous with the previous segment",
                           w->fs->v->path(w->fs->ctx), name);
     }
     return ERR_OK;
@@ -264,8 +260,7 @@ static enum err recover_sealed(struct wal *w, uint64_t end_bytes, struct errmsg 
     window_close(&v);
     if (err == ERR_OK && scan.at != end_bytes) {
         return err_format(errmsg, ERR_CORRUPT,
-                          "%s/%s is corrupt at byte %" PRIu64
-                          ", and later segments exist: " STORE_REPLACE,
+                          "%s/%s is corrupt at byte %" PRIu64 ", and later segments exist",
                           w->fs->v->path(w->fs->ctx), name, scan.at);
     }
     return err;
@@ -327,8 +322,7 @@ static enum err check_first(const struct wal *w, struct errmsg *errmsg)
         return ERR_OK;
     }
     return err_format(errmsg, ERR_CORRUPT,
-                      "%s/wal begins with entry %" PRIu64 " instead of %" PRIu64
-                      ": restore the older segments, or " STORE_REPLACE,
+                      "%s/wal begins with entry %" PRIu64 " instead of %" PRIu64,
                       w->fs->v->path(w->fs->ctx), first, w->base.index + 1);
 }
 
@@ -343,19 +337,18 @@ static enum err check_watermark(struct wal *w, const struct watermark *mark, str
         return ERR_OK; /* The recorded segment was compacted, or checked against its successor. */
     }
     if (s->header.sequence < mark->sequence) {
-        return err_format(errmsg, ERR_CORRUPT, "%s/%s is missing: " STORE_REPLACE, path, name);
+        return err_format(errmsg, ERR_CORRUPT, "%s/%s is missing", path, name);
     }
     /* Writes after the last watermark may have been in the missing part, wherever it begins. */
     if (s->size_bytes < mark->size_bytes) {
         return err_format(errmsg, ERR_CORRUPT,
-                          "%s/%s is truncated from %" PRIu64 " to %" PRIu64
-                          " bytes: " STORE_REPLACE,
-                          path, name, mark->size_bytes, s->size_bytes);
+                          "%s/%s is truncated from %" PRIu64 " to %" PRIu64 " bytes", path, name,
+                          mark->size_bytes, s->size_bytes);
     }
     if (s->end_bytes < mark->end_bytes) {
         return err_format(errmsg, ERR_CORRUPT,
-                          "%s/%s is corrupt at byte %" PRIu64 ", but was synced up to byte %" PRIu64
-                          ": " STORE_REPLACE,
+                          "%s/%s is corrupt at byte %" PRIu64
+                          ", but was synced up to byte %" PRIu64,
                           path, name, s->end_bytes, mark->end_bytes);
     }
     return ERR_OK;
@@ -385,7 +378,7 @@ static enum err recover_last(struct wal *w, const struct watermark *mark, struct
     if (err == ERR_OK && later > (scan.in_batch ? w->batch : w->batch + 1)) {
         err = err_format(errmsg, ERR_CORRUPT,
                          "%s/%s is corrupt at byte %" PRIu64 ": a later batch at byte %" PRIu64
-                         " rules out a torn write; " STORE_REPLACE,
+                         " rules out a torn write",
                          w->fs->v->path(w->fs->ctx), name, scan.at, where);
     }
     if (err == ERR_OK) {
@@ -453,12 +446,12 @@ static enum err list_wal_dir(const struct wal *w, struct listing *l, struct errm
     const char *path = w->fs->v->path(w->fs->ctx);
     enum err err = w->fs->v->list(w->fs->ctx, "wal", list_name, l);
     if (err != ERR_OK) {
-        return err_format(errmsg, err == ERR_NOT_FOUND ? ERR_CORRUPT : err,
-                          "cannot list %s/wal: restore it, or " STORE_REPLACE, path);
+        return err_format(errmsg, err == ERR_NOT_FOUND ? ERR_CORRUPT : err, "cannot list %s/wal",
+                          path);
     }
     if (l->unknown[0] != 0) {
         /* The file could be a renamed segment, so ignoring it could lose entries. */
-        return err_format(errmsg, ERR_CORRUPT,
+        return err_format(errmsg, ERR_INVALID,
                           "unexpected file %s/wal/%s; restore its original name or move it away",
                           path, l->unknown);
     }
@@ -497,8 +490,7 @@ static enum err list_segments(const struct wal *w, struct listing *l, struct err
 {
     enum err err = list_wal_dir(w, l, errmsg);
     if (err == ERR_OK && l->segments_count == 0) {
-        err = err_format(errmsg, ERR_CORRUPT,
-                         "%s/wal contains no segments: restore them, or " STORE_REPLACE,
+        err = err_format(errmsg, ERR_CORRUPT, "%s/wal contains no segments",
                          w->fs->v->path(w->fs->ctx));
     }
     return err;

@@ -6,7 +6,6 @@
 #include <xxhash.h>
 
 #include "base/assert.h"
-#include "store/store.h"
 
 enum { CHECK_LINE_BYTES = 6 + 16 + 1, NAME_BYTES_MAX = 32 }; /* "check 0123456789abcdef\n" */
 
@@ -108,7 +107,6 @@ enum err small_file_read(const struct fs_port *fs, const char *name, struct buff
             return ERR_OK;
         }
     }
-    return err_format(errmsg, ERR_CORRUPT,
-                      "%s/%s is corrupt or was edited: restore it from a copy, or " STORE_REPLACE,
-                      fs->v->path(fs->ctx), name);
+    return err_format(errmsg, ERR_CORRUPT, "%s/%s is corrupt or was edited", fs->v->path(fs->ctx),
+                      name);
 }

@@ -28,11 +28,6 @@
 #include "port/executor.h"
 #include "port/fs.h"
 
-/* Hint appended to errors about unrecoverable corruption. */
-#define STORE_REPLACE                                                      \
-    "empty this node's data directory and run moonkeeper members replace " \
-    "NAME on another node"
-
 struct store;
 struct store_snapshot; /* snapshot.h */
 
@@ -118,6 +113,7 @@ struct store_recovered {
  *   ERR_WRONG_CLUSTER  cluster name mismatch
  *   ERR_WRONG_NODE     node name mismatch
  *   ERR_CORRUPT        corruption other than a torn final write; no files are changed
+ *   ERR_INVALID        the log directory contains an unknown file
  *   ERR_VERSION        unsupported format
  *   ERR_IO, ERR_NO_SPACE */
 enum err store_open(const struct store_options *options, struct store **out,

@@ -90,8 +90,7 @@ static enum err select_snapshot(struct store *s, const struct listing *l, size_t
             return err_format(errmsg, err, "%s", reason.text);
         }
         if (before < s->wal.base.index) {
-            return err_format(errmsg, err, "%s, and the log cannot reconstruct it: " STORE_REPLACE,
-                              reason.text);
+            return err_format(errmsg, err, "%s, and the log cannot reconstruct it", reason.text);
         }
         log_warn(s->options.log, "snapshot is corrupt; recovering from the log",
                  log_text("reason", reason.text));
@@ -118,15 +117,13 @@ static enum err reconcile(struct store *s, struct errmsg *errmsg)
     if (last.index < w->base.index || (last.index == w->base.index && last.term != w->base.term)) {
         return err_format(errmsg, ERR_CORRUPT,
                           "the log in %s/wal begins after entry %" PRIu64
-                          ", but no snapshot in %s/snapshot covers that entry: restore the "
-                          "snapshot, or " STORE_REPLACE,
+                          ", but no snapshot in %s/snapshot covers that entry",
                           path, w->base.index, path);
     }
     if (last.term > w->term) {
         return err_format(errmsg, ERR_CORRUPT,
                           "the snapshot in %s/snapshot has term %" PRIu64
-                          ", later than the log's %" PRIu64
-                          ": restore the matching log, or " STORE_REPLACE,
+                          ", later than the log's %" PRIu64,
                           path, last.term, w->term);
     }
     if (last.index <= w->last.index && wal_index_term(w, last.index) == last.term) {

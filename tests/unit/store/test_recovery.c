@@ -190,6 +190,7 @@ static void assert_open_fails(struct rig *r, const char *file_name, const char *
     if (strstr(r->errmsg.text, file_name) == NULL || strstr(r->errmsg.text, reason) == NULL) {
         fail_msg("\"%s\" does not contain both %s and %s", r->errmsg.text, file_name, reason);
     }
+    assert_non_null(strstr(r->errmsg.text, "Keep this directory"));
     assert_int_equal(sim_fs_operations(r->sim), operations); /* The disk was not modified. */
     rig_close(r);
 }
@@ -280,7 +281,9 @@ static void files_that_are_not_segments_are_rejected(void **state)
 
     write_three_segments(&r);
     r.fs->v->rename(r.fs->ctx, THIRD, "wal/0000000000000003.log.bak");
-    assert_open_fails(&r, "0000000000000003.log.bak", "unexpected file");
+    assert_int_equal(rig_open(&r), ERR_INVALID);
+    assert_non_null(strstr(r.errmsg.text, "unexpected file sim/n1/" THIRD ".bak"));
+    rig_close(&r);
 
     write_three_segments(&r);
     r.fs->v->remove(r.fs->ctx, FIRST);
