@@ -7,8 +7,7 @@
 #include <arpa/inet.h>
 
 #include "store/small_file.h"
-
-static const char file_name[] = "key.pem";
+#include "store/vital_files.h"
 
 /* ---- certificate names ----------------------------------------------------------------------- */
 
@@ -76,9 +75,9 @@ static enum err generate_key(const struct fs_port *fs, struct buffer *pem, struc
     e = fs->v->lock(lock);
     if (e != ERR_OK) {
         err_format(errmsg, e, "the data directory %s is in use", fs->v->path(fs->ctx));
-    } else if ((e = small_file_read(fs, file_name, pem, errmsg)) == ERR_NOT_FOUND) {
+    } else if ((e = vital_file_read(fs, VITAL_KEY, pem, errmsg)) == ERR_NOT_FOUND) {
         e = tls_key_generate(pem, errmsg);
-        e = e != ERR_OK ? e : small_file_replace(fs, file_name, pem, errmsg);
+        e = e != ERR_OK ? e : small_file_replace(fs, vital_file_name(VITAL_KEY), pem, errmsg);
     }
     fs->v->close(lock);
     return e;
@@ -87,7 +86,7 @@ static enum err generate_key(const struct fs_port *fs, struct buffer *pem, struc
 static enum err load_or_generate_key(const struct fs_port *fs, struct buffer *pem,
                                      struct errmsg *errmsg)
 {
-    enum err e = small_file_read(fs, file_name, pem, errmsg);
+    enum err e = vital_file_read(fs, VITAL_KEY, pem, errmsg);
     return e == ERR_NOT_FOUND ? generate_key(fs, pem, errmsg) : e;
 }
 
@@ -101,8 +100,8 @@ static enum err open_key(const struct daemon_keys_options *o, struct tls_key **o
         collect_hosts(o, &hosts);
         e = tls_key_open(buffer_bytes(&pem), buffer_text(&hosts), out, &reason);
         e = e == ERR_OK ? e
-                        : err_format(errmsg, e, "%s/%s: %s", o->fs->v->path(o->fs->ctx), file_name,
-                                     reason.text);
+                        : err_format(errmsg, e, "%s/%s: %s", o->fs->v->path(o->fs->ctx),
+                                     vital_file_name(VITAL_KEY), reason.text);
     }
     if (pem.size > 0) {
         explicit_bzero(pem.data, pem.size);

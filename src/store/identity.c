@@ -7,6 +7,7 @@
 #include <string.h>
 
 #include "store/small_file.h"
+#include "store/vital_files.h"
 
 #define FIRST_LINE "moonkeeper data directory, format "
 
@@ -136,7 +137,7 @@ enum err identity_write(const struct fs_port *fs, const struct store_identity *i
 {
     struct buffer text = {0};
     format_identity(id, &text);
-    enum err err = small_file_replace(fs, "identity", &text, errmsg);
+    enum err err = small_file_replace(fs, vital_file_name(VITAL_IDENTITY), &text, errmsg);
     buffer_close(&text);
     return err;
 }
@@ -146,7 +147,7 @@ enum err identity_read(const struct fs_port *fs, struct store_identity *out, str
     const char *path = fs->v->path(fs->ctx);
     struct buffer text = {0};
     *out = (struct store_identity){0};
-    enum err err = small_file_read(fs, "identity", &text, errmsg);
+    enum err err = vital_file_read(fs, VITAL_IDENTITY, &text, errmsg);
     if (err == ERR_OK) {
         unsigned version;
         bool known = parse_identity(&text, out);

@@ -130,3 +130,15 @@ uint64_t wal_index_first(const struct wal *w)
     }
     return w->last.index + 1;
 }
+
+uint64_t wal_index_condemned(const struct wal *w)
+{
+    uint64_t last = 0;
+    for (size_t i = 0;
+         i + 1 < w->segments_count && w->segments[i].header.sequence <= w->condemned_sequence;
+         i++) {
+        const struct wal_segment *s = &w->segments[i];
+        last = s->count > 0 ? s->first_index + s->count - 1 : last;
+    }
+    return last;
+}

@@ -183,6 +183,9 @@ enum err store_open(const struct store_options *options, struct store **out,
         store_close(s);
         return err;
     }
+    if (s->identity.cluster_id != 0) {
+        store_load_vital_files(s);
+    }
     s->compacted = recovered->base.index;
     log_info(s->options.log, "store opened", log_bool("fresh", recovered->fresh),
              log_u64("term", recovered->term), log_u64("base", recovered->base.index),
@@ -199,6 +202,10 @@ void store_close(struct store *s)
     }
     wal_close(&s->wal);
     identity_close(&s->identity);
+    if (s->vital != NULL) {
+        vital_files_close(s->vital);
+        free(s->vital);
+    }
     store_close_jobs(s);
     if (s->lock != NULL) {
         s->options.fs->v->close(s->lock);

@@ -9,9 +9,7 @@ static enum err check_paths(struct store *s, struct errmsg *errmsg)
     if (fs->v->check_writable == NULL) {
         return ERR_OK;
     }
-    char segment[SEGMENT_NAME_BYTES];
-    segment_name(wal_active(&s->wal)->header.sequence, segment);
-    const char *const names[] = {"", "identity", "snapshot", "wal", segment};
+    const char *const names[] = {"", "snapshot", "wal"};
     enum err err = ERR_OK;
     for (size_t i = 0; i < sizeof names / sizeof names[0] && err == ERR_OK; i++) {
         err = fs->v->check_writable(fs->ctx, names[i], errmsg);
@@ -39,13 +37,29 @@ static void advance_watermark(struct executor_job *job)
         wal_save_watermark(w, p->syncs ? WATERMARK_SYNCED : WATERMARK_UNSYNCED, &p->outcome.errmsg);
 }
 
+/* Without the lock file, a second process could open the store. */
+static void restore_lock_file(struct store *s)
+{
+    const struct fs_port *fs = s->options.fs;
+    struct fs_file *file;
+    if (fs->v->open(fs->ctx, "lock", FS_WRITE | FS_CREATE | FS_EXCLUSIVE, &file) == ERR_OK) {
+        (void)fs->v->lock(file);
+        fs->v->close(s->lock);
+        s->lock = file;
+    }
+}
+
 static void probe_run(struct executor_job *job)
 {
     struct probe_job *p = (struct probe_job *)job;
     const struct fs_port *fs = p->store->options.fs;
     p->free_bytes = fs->v->free_bytes(fs->ctx);
     p->outcome.err = check_paths(p->store, &p->outcome.errmsg);
+    p->segment_err = ERR_OK;
     if (p->outcome.err == ERR_OK) {
+        restore_lock_file(p->store);
+        p->sequence = wal_active(&p->store->wal)->header.sequence;
+        p->segment_err = wal_check_active(&p->store->wal, &p->segment_errmsg);
         advance_watermark(job);
     }
 }
@@ -56,6 +70,7 @@ static void probe_done(struct executor_job *job)
     p->store->status.probing = false;
     p->store->status.probes++;
     p->store->free_bytes = p->free_bytes;
+    damage_on_segment_read(p->store, p->sequence, p->segment_err, &p->segment_errmsg);
     /* The log is preallocated, so a lack of space matters only once a log write reports it. */
     bool failed = p->outcome.err != ERR_OK && !err_is_transient(p->outcome.err);
     p->error = failed ? p->outcome.errmsg : (struct errmsg){""};

@@ -1,14 +1,30 @@
 #include <stdlib.h>
+#include <string.h>
 
 #include "base/alloc.h"
 #include "base/assert.h"
+#include "base/min.h"
 #include "store/wal.h"
+#include "store/window.h"
+
+/* A step of this size usually needs only one read of the window. */
+enum { VERIFY_STEP_BYTES = 896 << 10 };
 
 static enum err corruption_error(const struct wal *w, const char *name, uint64_t offset,
                                  struct errmsg *errmsg)
 {
     return err_format(errmsg, ERR_CORRUPT, "%s/%s is corrupt at byte %llu",
                       w->fs->v->path(w->fs->ctx), name, (unsigned long long)offset);
+}
+
+static enum err access_error(const struct wal *w, enum err err, const char *name,
+                             struct errmsg *errmsg)
+{
+    const char *path = w->fs->v->path(w->fs->ctx);
+    if (err == ERR_NOT_FOUND) { /* To callers, that code would mean "compacted". */
+        return err_format(errmsg, ERR_CORRUPT, "%s/%s is missing", path, name);
+    }
+    return err_format(errmsg, err, "cannot read %s/%s; check the disk", path, name);
 }
 
 /* Reads exactly size bytes. */
@@ -18,8 +34,7 @@ static enum err read_exact(const struct wal *w, struct fs_file *file, const char
     size_t got;
     enum err err = w->fs->v->read(file, offset, out, size, &got);
     if (err != ERR_OK) {
-        return err_format(errmsg, err, "cannot read %s/%s; check the disk",
-                          w->fs->v->path(w->fs->ctx), name);
+        return access_error(w, err, name, errmsg);
     }
     return got == size ? ERR_OK : corruption_error(w, name, offset + got, errmsg);
 }
@@ -124,8 +139,7 @@ enum err wal_read(const struct wal *w, uint64_t lo, uint64_t hi, size_t bytes_ma
     struct fs_file *file;
     enum err err = w->fs->v->open(w->fs->ctx, name, FS_READ, &file);
     if (err != ERR_OK) {
-        return err_format(errmsg, err, "cannot open %s/%s; check the disk",
-                          w->fs->v->path(w->fs->ctx), name);
+        return access_error(w, err, name, errmsg);
     }
     size_t at = (size_t)(lo - s->first_index);
     uint32_t found = count_entries_to_read(s, at, hi - lo, bytes_max);
@@ -141,5 +155,82 @@ enum err wal_read(const struct wal *w, uint64_t lo, uint64_t hi, size_t bytes_ma
         *entries = NULL;
         *count = 0;
     }
+    return err;
+}
+
+/* ---- Verification ---------------------------------------------------------------------------- */
+
+/* Opens a segment and checks its size. The caller must close v, even on failure. */
+static enum err open_segment(const struct wal *w, const struct wal_segment *s, const char *name,
+                             struct window *v, struct errmsg *errmsg)
+{
+    enum err err = window_open(v, w->fs, name, FS_READ | FS_UNCACHED);
+    if (err != ERR_OK) {
+        return access_error(w, err, name, errmsg);
+    }
+    if (v->file_bytes < s->size_bytes) {
+        return err_format(errmsg, ERR_CORRUPT, "%s/%s is truncated", w->fs->v->path(w->fs->ctx),
+                          name);
+    }
+    v->file_bytes = s->end_bytes; /* The pages that later writes will fill must stay cached. */
+    return ERR_OK;
+}
+
+/* Verifies the segment header or the record at *at, and advances *at if it is valid. */
+static enum err verify_next(const struct wal_segment *s, struct window *v, uint64_t *at,
+                            bool *valid)
+{
+    if (*at > 0) {
+        struct record r;
+        enum err err = window_record(v, s->header.salt, *at, &r, valid);
+        *at += *valid ? record_bytes(r.body_bytes) : 0;
+        return err;
+    }
+    uint8_t expected[SEGMENT_HEADER_BYTES];
+    const uint8_t *found;
+    segment_header_encode(&s->header, expected);
+    enum err err = window_peek(v, 0, sizeof expected, &found);
+    *valid = found != NULL && memcmp(found, expected, sizeof expected) == 0;
+    *at += *valid ? sizeof expected : 0;
+    return err;
+}
+
+enum err wal_verify(const struct wal *w, struct wal_cursor *cursor, uint64_t *bytes, bool *is_end,
+                    struct errmsg *errmsg)
+{
+    const uint64_t first = w->segments[0].header.sequence;
+    if (cursor->sequence < first) {
+        *cursor = (struct wal_cursor){.sequence = first};
+    }
+    ASSERT(cursor->sequence - first < w->segments_count);
+    const struct wal_segment *s = &w->segments[cursor->sequence - first];
+    const uint64_t start = cursor->offset_bytes;
+    const uint64_t limit = min_u64(s->end_bytes, start + VERIFY_STEP_BYTES);
+    char name[SEGMENT_NAME_BYTES];
+    struct window v;
+    segment_name(cursor->sequence, name);
+    enum err err = open_segment(w, s, name, &v, errmsg);
+    while (err == ERR_OK && cursor->offset_bytes < limit) {
+        bool valid;
+        err = verify_next(s, &v, &cursor->offset_bytes, &valid);
+        if (err != ERR_OK) {
+            err = access_error(w, err, name, errmsg);
+        } else if (!valid) {
+            err = corruption_error(w, name, cursor->offset_bytes, errmsg);
+        }
+    }
+    window_close(&v);
+    *bytes = cursor->offset_bytes - start;
+    *is_end = cursor->offset_bytes == s->end_bytes;
+    return err;
+}
+
+enum err wal_check_active(struct wal *w, struct errmsg *errmsg)
+{
+    char name[SEGMENT_NAME_BYTES];
+    struct window v;
+    segment_name(wal_active(w)->header.sequence, name);
+    enum err err = open_segment(w, wal_active(w), name, &v, errmsg);
+    window_close(&v);
     return err;
 }

@@ -68,7 +68,7 @@ enum err small_file_replace(const struct fs_port *fs, const char *name, struct b
 static enum err read_content(const struct fs_port *fs, const char *name, struct buffer *text)
 {
     struct fs_file *file;
-    enum err err = fs->v->open(fs->ctx, name, FS_READ, &file);
+    enum err err = fs->v->open(fs->ctx, name, FS_READ | FS_UNCACHED, &file);
     if (err != ERR_OK) {
         return err;
     }

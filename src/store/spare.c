@@ -207,13 +207,18 @@ static enum err retire_oldest(struct wal *w, struct errmsg *errmsg)
     struct wal_segment *oldest = &w->segments[0];
     char name[SEGMENT_NAME_BYTES], new_name[SEGMENT_NAME_BYTES];
     segment_name(oldest->header.sequence, name);
-    bool keep = oldest->size_bytes == w->segment_bytes && w->spares_count < WAL_SPARES_MAX;
+    bool keep = oldest->size_bytes == w->segment_bytes && w->spares_count < WAL_SPARES_MAX &&
+                oldest->header.sequence > w->condemned_sequence;
     enum err err;
     if (keep) {
         spare_name(w->spare_number, new_name);
         err = w->fs->v->rename(w->fs->ctx, name, new_name);
     } else {
         err = w->fs->v->remove(w->fs->ctx, name);
+    }
+    if (err == ERR_NOT_FOUND) { /* Someone else has deleted the file. */
+        keep = false;
+        err = ERR_OK;
     }
     if (err == ERR_OK && w->fs->v->sync_dir(w->fs->ctx, "wal") != ERR_OK) {
         err = ERR_IO;
@@ -247,6 +252,11 @@ static bool is_compaction_pending(const struct wal *w)
     return w->compaction.index > w->base.index;
 }
 
+static bool is_active_condemned(struct wal *w)
+{
+    return w->segments_count > 0 && wal_active(w)->header.sequence <= w->condemned_sequence;
+}
+
 static enum err record_compaction(struct wal *w, struct errmsg *errmsg)
 {
     size_t done;
@@ -271,7 +281,8 @@ static enum err add_spare(struct wal *w, struct errmsg *errmsg)
 
 enum wal_maintenance wal_maintenance_needed(struct wal *w)
 {
-    if (oldest_is_obsolete(w) || is_compaction_pending(w) || w->spares_count == 0) {
+    if (oldest_is_obsolete(w) || is_compaction_pending(w) || is_active_condemned(w) ||
+        w->spares_count == 0) {
         return WAL_MAINTENANCE_NOW;
     }
     return spare_to_zero(w) != NULL ? WAL_MAINTENANCE_LATER : WAL_MAINTENANCE_NONE;
@@ -287,6 +298,8 @@ enum err wal_maintenance(struct wal *w, bool *more, struct errmsg *errmsg)
         err = record_compaction(w, errmsg);
     } else if (w->spares_count == 0) {
         err = add_spare(w, errmsg);
+    } else if (is_active_condemned(w)) {
+        err = wal_rotate(w, 0, errmsg);
     } else if (spare_to_zero(w) != NULL) {
         struct wal_spare *spare = spare_to_zero(w);
         err = zero_next_chunk(w, spare, errmsg);

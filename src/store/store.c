@@ -112,6 +112,8 @@ void store_summarize(struct wal *w, struct wal_summary *out)
     *out = (struct wal_summary){.segments = w->segments_count,
                                 .spares = w->spares_count,
                                 .log_bytes = wal_index_bytes(w),
+                                .first_sequence = w->segments[0].header.sequence,
+                                .condemned_index = wal_index_condemned(w),
                                 .maintenance_needed = wal_maintenance_needed(w)};
 }
 
@@ -121,17 +123,21 @@ void store_apply_summary(struct store *s, const struct wal_summary *wal)
     s->status.spares = wal->spares;
     s->status.log_bytes = wal->log_bytes;
     s->maintenance_needed = wal->maintenance_needed;
+    s->damage.in_log = wal->first_sequence <= s->damaged_sequence;
+    s->damage.compact_index = wal->condemned_index;
 }
 
 void store_start_maintenance(struct store *s)
 {
     bool wanted = s->maintenance_needed == WAL_MAINTENANCE_NOW ||
                   s->compaction.index > s->maintenance.compaction.index ||
+                  s->condemned_sequence > s->maintenance.condemned_sequence ||
                   (s->maintenance_needed == WAL_MAINTENANCE_LATER && !s->batch.running && !s->busy);
     if (wanted && !s->maintenance.running && !s->status.failed) {
         s->maintenance.running = true;
         s->maintenance.compaction = s->compaction;
         s->maintenance.reserve_bytes = s->reserve_bytes;
+        s->maintenance.condemned_sequence = s->condemned_sequence;
         executor_submit(s->options.disk, &s->maintenance.job);
     }
 }
@@ -332,6 +338,7 @@ static void maintenance_run(struct executor_job *job)
     bool more;
     w->compaction = u->compaction;
     w->reserve_bytes = u->reserve_bytes;
+    w->condemned_sequence = u->condemned_sequence;
     u->outcome.err = wal_maintenance(w, &more, &u->outcome.errmsg);
     u->free_bytes = w->fs->v->free_bytes(w->fs->ctx);
     store_detect_lost_directory(u->store, &u->outcome);
@@ -363,6 +370,14 @@ const struct store_identity *store_identity(const struct store *s)
     return &s->identity;
 }
 
+void store_load_vital_files(struct store *s)
+{
+    struct errmsg errmsg = {""};
+    s->vital = NEW(struct vital_files);
+    vital_files_init(s->vital, s->options.fs);
+    damage_on_vital_read(s, vital_files_check(s->vital, s->options.fs, &errmsg), &errmsg);
+}
+
 enum err store_join(struct store *s, const struct store_identity *joined, struct errmsg *errmsg)
 {
     ASSERT(s->identity.cluster_id == 0);
@@ -386,6 +401,7 @@ enum err store_join(struct store *s, const struct store_identity *joined, struct
     }
     identity_close(&s->identity);
     s->identity = updated;
+    store_load_vital_files(s);
     return ERR_OK;
 }
 
@@ -401,12 +417,15 @@ static void read_run(struct executor_job *job)
     struct store_read *r = read_from_job(job);
     r->err =
         wal_read(&r->store->wal, r->lo, r->hi, r->bytes_max, &r->entries, &r->count, &r->errmsg);
+    const bool has_failed = r->err != ERR_OK && r->err != ERR_NOT_FOUND;
+    r->failed_sequence = has_failed ? wal_index_find(&r->store->wal, r->lo)->header.sequence : 0;
 }
 
 static void read_done(struct executor_job *job)
 {
     struct store_read *r = read_from_job(job);
     r->store->reads_running--;
+    damage_on_segment_read(r->store, r->failed_sequence, r->err, &r->errmsg);
     r->done(r);
 }
 
@@ -445,7 +464,7 @@ bool store_idle(const struct store *s)
 {
     return s->waiting.count == 0 && s->batch.next == s->batch.list.count && !s->batch.running &&
            !s->maintenance.running && !s->status.probing && s->reads_running == 0 &&
-           snapshots_idle(s);
+           !s->scrub.running && !s->rewrite.running && snapshots_idle(s);
 }
 
 void store_status(const struct store *s, struct store_status *out)
@@ -468,5 +487,6 @@ void store_close_jobs(struct store *s)
 {
     list_close(&s->waiting);
     list_close(&s->batch.list);
+    snapshot_reader_close(&s->scrub.reader);
     snapshots_close(s);
 }

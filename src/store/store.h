@@ -198,7 +198,7 @@ struct store_read {
 
     /* Result, valid until store_read_close(). The read returns count entries starting at lo. It
      * stops early at bytes_max, a segment boundary or the end of the written log, so count may be
-     * 0. Errors: ERR_NOT_FOUND (compacted), ERR_CORRUPT, ERR_IO.
+     * 0. Errors: ERR_NOT_FOUND (compacted), ERR_CORRUPT, ERR_IO; see also damage.h.
      *
      * A concurrent truncation may have replaced the entries. Use an entry only if its term still
      * matches the caller's log. */
@@ -209,6 +209,7 @@ struct store_read {
 
     struct executor_job job; /* Private. */
     struct store *store;
+    uint64_t failed_sequence;
 };
 
 /* Starts a read. done() is always called asynchronously. */

@@ -3,6 +3,8 @@
  *   store.c             write queues and group commit
  *   open.c              opening and closing
  *   probe.c             checks of the data directory
+ *   damage.c            damaged files and their replacement
+ *   scrub.c             verification of the files
  *   snapshot/files.c    snapshot pinning and removal
  *   snapshot/save.c     saving a snapshot
  *   snapshot/send.c     reading chunks
@@ -17,11 +19,13 @@
 
 #include <sys/queue.h>
 
+#include "store/damage.h"
 #include "store/snapshot/changes_file.h"
 #include "store/snapshot/reader.h"
 #include "store/snapshot/snapshot.h"
 #include "store/snapshot/writer.h"
 #include "store/store.h"
+#include "store/vital_files.h"
 #include "store/wal.h"
 
 /* Ordered list of writes that holds references to their entry bodies. */
@@ -39,6 +43,8 @@ struct wal_summary {
     uint64_t segments;
     uint64_t spares;
     uint64_t log_bytes;
+    uint64_t first_sequence;
+    uint64_t condemned_index; /* See wal_index_condemned(). */
     enum wal_maintenance maintenance_needed;
 };
 
@@ -68,6 +74,7 @@ struct maintenance_job {
     bool running;
     struct store_pos compaction; /* Inputs; see struct wal. */
     uint64_t reserve_bytes;
+    uint64_t condemned_sequence;
     uint64_t free_bytes; /* Result. */
     struct outcome outcome;
 };
@@ -80,7 +87,40 @@ struct probe_job {
     bool syncs;          /* The log has been idle since the previous probe. */
     uint64_t free_bytes; /* Result. */
     struct outcome outcome;
+    uint64_t sequence; /* Result: the active segment, and whether it is still complete. */
+    enum err segment_err;
+    struct errmsg segment_errmsg;
     struct errmsg error; /* Event loop only: see store_probe_error(). */
+};
+
+struct scrub_job {
+    struct executor_job job;
+    struct store *store;
+    bool running;
+    void (*done)(void *ctx, struct store_scrubbed step);
+    void *ctx;
+
+    enum { SCRUB_VITAL_FILES, SCRUB_SNAPSHOT, SCRUB_LOG } phase;
+    const struct vital_files *vital; /* store.vital when the step was submitted. */
+    struct store_pos snapshot;
+    uint64_t generation; /* snapshots.generation of that snapshot. */
+    struct snapshot_reader reader;
+    struct wal_cursor cursor;
+    uint64_t last_sequence; /* Last segment of this scrub. */
+
+    /* Result of a step. */
+    enum err err;
+    struct errmsg errmsg;
+    uint64_t bytes;
+    bool is_file_done;
+};
+
+/* Rewrites damaged vital files. */
+struct rewrite_job {
+    struct executor_job job;
+    struct store *store;
+    bool running;
+    enum err err;
 };
 
 /* ---- snapshots ------------------------------------------------------------------------------ */
@@ -89,7 +129,7 @@ struct probe_job {
 struct snapshot_file {
     struct store_snapshot info; /* Owns its copy of meta. */
     uint32_t pins;
-    bool named; /* False while the file is still SNAPSHOT_INCOMING. */
+    bool named; /* False while the file is still SNAPSHOT_INCOMING, or once it is overwritten. */
     bool is_current;
     LIST_ENTRY(snapshot_file) link;
 };
@@ -102,6 +142,7 @@ struct save_job {
     struct changes_writer changes;
     struct snapshot_writer writer;
     bool canceled;
+    bool overwrites;  /* The snapshot replaces a damaged one with the same index. */
     enum err verdict; /* Result to report after SAVE_DISCARD or SAVE_NOTHING. */
     bool complete;    /* Result of SAVE_CHANGES and SAVE_WRITE. */
     bool published;   /* Result of SAVE_PUBLISH; false while waiting for the log. */
@@ -150,6 +191,7 @@ struct snapshots {
     bool enabled;
     LIST_HEAD(, snapshot_file) files;
     struct snapshot_file *current; /* NULL: none */
+    uint64_t generation;           /* Number of times that current has changed. */
     struct save_job save;
     struct receiver receiver;
     struct store_install *install;  /* Installation in progress, or NULL. */
@@ -161,13 +203,19 @@ struct snapshots {
 struct store {
     struct store_options options;
     struct store_identity identity;
-    struct fs_file *lock;
-    struct wal wal; /* Owned by the disk thread after store_open(). */
+    struct vital_files *vital; /* NULL until the node has joined a cluster, and then constant. */
+    struct fs_file *lock;      /* Owned by the disk thread after store_open(). */
+    struct wal wal;            /* Owned by the disk thread after store_open(). */
     struct write_list waiting;
     struct batch_job batch;
     struct maintenance_job maintenance;
     struct probe_job probe;
     struct probe_job stop; /* See store_record_stop(). */
+    struct scrub_job scrub;
+    struct rewrite_job rewrite;
+    struct store_damage damage;
+    uint64_t damaged_sequence;   /* Newest segment that was found damaged, or 0. */
+    uint64_t condemned_sequence; /* damaged_sequence at the last store_repair(). */
     struct snapshots snapshots;
     uint64_t reads_running;
     uint64_t last_seq;           /* Last queued write. */
@@ -192,6 +240,20 @@ void store_set_full(struct store *s, bool full, const char *reason);
 void store_summarize(struct wal *w, struct wal_summary *out);
 void store_apply_summary(struct store *s, const struct wal_summary *wal);
 void store_start_maintenance(struct store *s);
+/* Loads the vital files of a directory that belongs to a cluster, and checks them. Blocks. */
+void store_load_vital_files(struct store *s);
+
+/* ---- damage.c ------------------------------------------------------------------------------- */
+
+/* These functions take the result of a read, and mark the file as damaged if it has failed for a
+ * reason that is not transient. They run on the event loop. */
+void damage_on_vital_read(struct store *s, enum err err, const struct errmsg *errmsg);
+/* Ignores a snapshot other than the current one. */
+void damage_on_snapshot_read(struct store *s, const struct store_snapshot *snapshot, enum err err,
+                             const struct errmsg *errmsg);
+/* Ignores the sequence number 0. */
+void damage_on_segment_read(struct store *s, uint64_t sequence, enum err err,
+                            const struct errmsg *errmsg);
 
 /* ---- probe.c -------------------------------------------------------------------------------- */
 

@@ -4,7 +4,7 @@
  *   wal.c      batch writes
  *   index.c    in-memory entry index
  *   spare.c    segment rotation and recycling
- *   read.c     entry reads
+ *   read.c     entry reads and verification
  *   recover.c  recovery */
 #ifndef MK_STORE_WAL_H
 #define MK_STORE_WAL_H
@@ -76,6 +76,8 @@ struct wal {
     /* Inputs of wal_maintenance(). */
     struct store_pos compaction; /* Requested base. No effect unless it is after base. */
     uint64_t reserve_bytes;      /* Free space that must remain after a spare is created. */
+    /* The segments up to this one may be damaged, so they are neither extended nor recycled. */
+    uint64_t condemned_sequence;
 
     struct buffer staging; /* Encoded records, excluding large bodies. */
     struct bytes *chunks;  /* I/O vector over staging and the large bodies. */
@@ -139,13 +141,16 @@ uint64_t wal_index_term(const struct wal *w, uint64_t index);
 const struct wal_segment *wal_index_find(const struct wal *w, uint64_t index);
 /* Returns the first index present in the segments. */
 uint64_t wal_index_first(const struct wal *w);
+/* Returns the last index in the condemned segments that have a successor, or 0. */
+uint64_t wal_index_condemned(const struct wal *w);
 
 /* ---- spare.c -------------------------------------------------------------------------------- */
 
 /* Starts a new segment with space for at least `bytes` of records. Errors: same as wal_append(). */
 enum err wal_rotate(struct wal *w, uint64_t bytes, struct errmsg *errmsg);
-/* Performs one short maintenance step: recycling an obsolete segment, recording a compaction or
- * preparing a spare. Sets *more if work remains. Errors: same as wal_append(). */
+/* Performs one short maintenance step: recycling an obsolete segment, recording a compaction,
+ * leaving a condemned segment or preparing a spare. Sets *more if work remains.
+ * Errors: same as wal_append(). */
 enum err wal_maintenance(struct wal *w, bool *more, struct errmsg *errmsg);
 enum wal_maintenance {
     WAL_MAINTENANCE_NONE,
@@ -162,6 +167,19 @@ enum err wal_adopt_spare(struct wal *w, uint64_t number, struct errmsg *errmsg);
  * *entries. */
 enum err wal_read(const struct wal *w, uint64_t lo, uint64_t hi, size_t bytes_max,
                   struct store_entry **entries, uint32_t *count, struct errmsg *errmsg);
+
+/* Position of a verification. A zeroed cursor is at the beginning of the log. */
+struct wal_cursor {
+    uint64_t sequence; /* Must not exceed that of the active segment. */
+    uint64_t offset_bytes;
+};
+/* Verifies the next part of one segment, bypassing the page cache, and advances the cursor by *bytes.
+ * Sets *is_end at the end of the segment. If that segment has been removed, the cursor first moves to
+ * the oldest one. Errors: ERR_CORRUPT, ERR_IO, ERR_BUSY. */
+enum err wal_verify(const struct wal *w, struct wal_cursor *cursor, uint64_t *bytes, bool *is_end,
+                    struct errmsg *errmsg);
+/* Checks that the active segment still has its name and size. Errors: same as wal_verify(). */
+enum err wal_check_active(struct wal *w, struct errmsg *errmsg);
 
 /* ---- recover.c ------------------------------------------------------------------------------ */
 

@@ -204,7 +204,8 @@ class Joining(unittest.TestCase):
     def test_missing_identity_file_is_detected(self):
         first, token = self.bootstrap()
         first.kill()
-        os.remove(os.path.join(first.data(), "identity"))
+        for name in ("identity", "identity.copy"):
+            os.remove(os.path.join(first.data(), name))
         for done in (first.set_up("init"), first.set_up("join", token)):
             self.assertEqual(done.returncode, ERROR, done.stdout)
             self.assertIn("contains a log but no identity file", done.stderr)

@@ -113,6 +113,8 @@ class Log(unittest.TestCase):
             rest = len(f.read())
         # Simulate a torn write: keep only the header of the last record.
         self.change(last["file"], last["offset"] + 48, bytes(rest - 48))
+        self.assertEqual(self.json()[1]["verdict"], "corrupt")  # The node has stopped cleanly.
+        os.remove(os.path.join(self.data, "watermark"))
         code, torn = self.json("--verify")
         self.assertEqual((code, torn["verdict"], torn["torn"]),
                          (0, "torn", {"file": last["file"], "offset": last["offset"]}))
@@ -144,6 +146,7 @@ class Log(unittest.TestCase):
         done = self.log()
         self.assertEqual(done.returncode, 1)
         self.assertIn(f"unexpected file {self.data}/wal/renamed", done.stderr)
+        os.remove(os.path.join(self.data, "identity.copy"))
         self.flip("identity", 60)
         self.assertEqual(self.log().returncode, 1)
         os.remove(os.path.join(self.data, "identity"))

@@ -112,7 +112,8 @@ class Tls(unittest.TestCase):
 
     def test_private_key_is_protected(self):
         path = os.path.join(self.node.data, "key.pem")
-        self.assertEqual(os.stat(path).st_mode & 0o777, 0o600)
+        for file in (path, path + ".copy"):
+            self.assertEqual(os.stat(file).st_mode & 0o777, 0o600)
         self.assertEqual(os.stat(self.node.data).st_mode & 0o777, 0o700)
         with open(path) as f:
             secret = f.read().splitlines()[1]
@@ -122,7 +123,8 @@ class Tls(unittest.TestCase):
         self.cluster.wait_settled()
         node = self.node
         node.stop()
-        os.remove(os.path.join(node.data, "key.pem"))
+        for name in ("key.pem", "key.pem.copy"):
+            os.remove(os.path.join(node.data, name))
         node.start()
         others = self.cluster.nodes[1:]
         wait_until(lambda: any("does not have the member's key" in log_of(x) for x in others), 20, "the log message")

@@ -46,11 +46,15 @@ static void drop_if_unneeded(struct store *s, struct snapshot_file *file)
 void snapshots_set_current(struct store *s, struct snapshot_file *file)
 {
     struct snapshot_file *previous = s->snapshots.current;
-    ASSERT(previous == NULL || previous->info.last.index < file->info.last.index);
+    ASSERT(previous == NULL || previous->info.last.index <= file->info.last.index);
     s->snapshots.current = file;
+    s->snapshots.generation++;
+    s->damage.in_snapshot = false;
     file->is_current = true;
     if (previous != NULL) {
         previous->is_current = false;
+        /* A snapshot with the same index has taken over the name, which must not be removed. */
+        previous->named = previous->info.last.index < file->info.last.index;
         drop_if_unneeded(s, previous);
     }
 }

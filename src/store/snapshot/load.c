@@ -44,6 +44,7 @@ static void load_done(struct executor_job *job)
 {
     struct store_load *l = load_from_job(job);
     l->store->snapshots.reads_running--;
+    damage_on_snapshot_read(l->store, &l->state->file->info, l->err, &l->errmsg);
     l->done(l);
 }
 

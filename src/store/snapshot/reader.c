@@ -63,15 +63,15 @@ static enum err read_header(struct snapshot_reader *r, struct errmsg *errmsg)
     return ERR_OK;
 }
 
-enum err snapshot_reader_open(struct snapshot_reader *r, const struct fs_port *fs, const char *name,
-                              uint64_t cluster_id, struct errmsg *errmsg)
+static enum err open_reader(struct snapshot_reader *r, const struct fs_port *fs, const char *name,
+                            unsigned flags, uint64_t cluster_id, struct errmsg *errmsg)
 {
     *r = (struct snapshot_reader){.path = fs->v->path(fs->ctx)};
     snprintf(r->name, sizeof r->name, "%s", name);
     r->check = XXH3_createState();
     ASSERT(r->check != NULL);
     XXH3_64bits_reset(r->check);
-    enum err err = window_open(&r->window, fs, name, FS_READ);
+    enum err err = window_open(&r->window, fs, name, flags);
     if (err != ERR_OK) {
         err_format(errmsg, err, "cannot open %s/%s: %s", r->path, name, err_message(err));
     } else {
@@ -88,6 +88,18 @@ enum err snapshot_reader_open(struct snapshot_reader *r, const struct fs_port *f
         snapshot_reader_close(r);
     }
     return err;
+}
+
+enum err snapshot_reader_open(struct snapshot_reader *r, const struct fs_port *fs, const char *name,
+                              uint64_t cluster_id, struct errmsg *errmsg)
+{
+    return open_reader(r, fs, name, FS_READ, cluster_id, errmsg);
+}
+
+enum err snapshot_reader_open_uncached(struct snapshot_reader *r, const struct fs_port *fs,
+                                       const char *name, uint64_t cluster_id, struct errmsg *errmsg)
+{
+    return open_reader(r, fs, name, FS_READ | FS_UNCACHED, cluster_id, errmsg);
 }
 
 void snapshot_reader_close(struct snapshot_reader *r)

@@ -29,6 +29,10 @@ struct snapshot_reader {
  * r on failure. Errors: ERR_NOT_FOUND, ERR_CORRUPT, ERR_VERSION, ERR_WRONG_CLUSTER, ERR_IO. */
 enum err snapshot_reader_open(struct snapshot_reader *r, const struct fs_port *fs, const char *name,
                               uint64_t cluster_id, struct errmsg *errmsg);
+/* Like snapshot_reader_open(), but with FS_UNCACHED. */
+enum err snapshot_reader_open_uncached(struct snapshot_reader *r, const struct fs_port *fs,
+                                       const char *name, uint64_t cluster_id,
+                                       struct errmsg *errmsg);
 /* Accepts a zeroed object. */
 void snapshot_reader_close(struct snapshot_reader *r);
 

@@ -2,6 +2,13 @@
 #include "base/assert.h"
 #include "store/store_internal.h"
 
+/* Returns true if a snapshot at this index makes the save unnecessary. */
+static bool is_superseded_by(const struct save_job *j, uint64_t index)
+{
+    const uint64_t own = j->request->last.index;
+    return j->request->root != NULL && (index > own || (index == own && !j->overwrites));
+}
+
 /* Publishes the snapshot once its last entry is durable in the log. A snapshot ahead of the log at
  * startup therefore always indicates an interrupted installation. */
 static void publish(struct save_job *j)
@@ -9,7 +16,7 @@ static void publish(struct save_job *j)
     const struct wal *w = &j->store->wal;
     struct store_pos last = j->writer.encoder.header.last;
     j->published = false;
-    if (w->base.index >= last.index) {
+    if (is_superseded_by(j, w->base.index)) {
         j->outcome.err = ERR_EXISTS; /* A newer snapshot was installed in the meantime. */
         return;
     }
@@ -75,7 +82,7 @@ static void make_current(struct save_job *j)
                                         .meta = slice_bytes(j->writer.encoder.meta)};
     struct snapshot_file *file = snapshots_add(s, &info);
     file->named = true;
-    if (store_snapshot(s)->last.index < h->last.index) {
+    if (!is_superseded_by(j, store_snapshot(s)->last.index)) {
         snapshots_set_current(s, file);
         finish_save(j, ERR_OK);
         return;
@@ -83,11 +90,6 @@ static void make_current(struct save_job *j)
     file->pins++;
     snapshots_release(s, file); /* Already superseded. */
     finish_save(j, ERR_EXISTS);
-}
-
-static bool is_superseded(const struct store *s, const struct store_save *save)
-{
-    return save->root != NULL && store_snapshot(s)->last.index >= save->last.index;
 }
 
 /* Moves on to the snapshot once the changes have been saved or have failed. */
@@ -112,7 +114,7 @@ static enum err abort_reason(const struct save_job *j)
     if (j->canceled) {
         return ERR_CANCELED;
     }
-    if (is_superseded(s, j->request)) {
+    if (is_superseded_by(j, store_snapshot(s)->last.index)) {
         return ERR_EXISTS;
     }
     bool waits = j->step == SAVE_PUBLISH && !j->published;
@@ -160,7 +162,8 @@ void store_save(struct store *s, struct store_save *save)
     j->request = save;
     j->canceled = false;
     j->outcome = (struct outcome){.err = ERR_OK};
-    j->verdict = is_superseded(s, save) ? ERR_EXISTS : ERR_OK;
+    j->overwrites = s->damage.in_snapshot && store_snapshot(s)->last.index == save->last.index;
+    j->verdict = is_superseded_by(j, store_snapshot(s)->last.index) ? ERR_EXISTS : ERR_OK;
     j->step = j->verdict == ERR_OK && save->root != NULL ? SAVE_WRITE : SAVE_NOTHING;
     if (j->step == SAVE_WRITE) {
         snapshot_writer_init(&j->writer, s->options.fs, s->identity.cluster_id, save->last,

@@ -53,6 +53,7 @@ static void chunk_done(struct executor_job *job)
 {
     struct store_read_chunk *p = request_from_job(job);
     p->store->snapshots.reads_running--;
+    damage_on_snapshot_read(p->store, p->held, p->err, &p->errmsg);
     p->done(p);
 }
 

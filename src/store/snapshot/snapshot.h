@@ -58,8 +58,8 @@ struct store_save {
     void *ctx;
 
     /* Result. On success, the snapshot is durable and the old one is removed once unpinned. Errors:
-     * ERR_EXISTS (the current snapshot is at least as new), ERR_NO_SPACE (retry later),
-     * ERR_NOT_FOUND (the directory is missing), ERR_CANCELED, ERR_IO. */
+     * ERR_EXISTS (the current snapshot is newer, or as new and undamaged), ERR_NO_SPACE (retry
+     * later), ERR_NOT_FOUND (the directory is missing), ERR_CANCELED, ERR_IO. */
     enum err err;
     struct errmsg errmsg;
 };

@@ -312,7 +312,8 @@ static void missing_identity_is_rejected(void **state)
     (void)state;
     struct rig r;
     write_three_segments(&r);
-    r.fs->v->remove(r.fs->ctx, "identity");
+    delete_file(&r, "identity");
+    delete_file(&r, "identity.copy");
     enum err err = rig_open(&r);
     assert_int_equal(err, ERR_CORRUPT);
     assert_non_null(strstr(r.errmsg.text, "sim/n1/identity"));
@@ -324,6 +325,7 @@ static void edited_identity_is_rejected(void **state)
     (void)state;
     struct rig r;
     write_three_segments(&r);
+    delete_file(&r, "identity.copy");
     struct buffer whole = read_file(&r, "identity");
     for (uint64_t at = 0; at < whole.size; at++) {
         write_file(&r, "identity", buffer_bytes(&whole));

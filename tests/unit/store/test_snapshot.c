@@ -478,6 +478,7 @@ static void snapshot_without_identity_is_rejected(void **unused)
     assert_int_equal(rig_save(&r, state, at_10), ERR_OK);
     rig_drop(&r);
     assert_int_equal(r.fs->v->remove(r.fs->ctx, "identity"), ERR_OK);
+    assert_int_equal(r.fs->v->remove(r.fs->ctx, "identity.copy"), ERR_OK);
     assert_int_equal(r.fs->v->remove(r.fs->ctx, "wal/0000000000000001.log"), ERR_OK);
     assert_int_equal(rig_open(&r), ERR_CORRUPT);
     assert_non_null(strstr(r.errmsg.text, "identity"));
