@@ -65,6 +65,7 @@ const struct cli_subcommand cli_subcommands[] = {
     {RECOVERY, "restore", "restore FILE", "create a cluster from a backup", cmd_restore},
     {RECOVERY, "snapshot", "snapshot save|status|resync", "manage snapshots or resync a node",
      cmd_lua},
+    {RECOVERY, "scrub", "scrub", "verify and repair a running node's files", cmd_lua},
     {RECOVERY, "recover", "recover [DIR]", "recover from permanent quorum loss", cmd_recover},
     {DEVELOP, "lint", "lint FILE.lua ...", "check scripts and state machines", cmd_lint},
     {DEVELOP, "test", "test FILE...", "run cluster and script tests", cmd_test},

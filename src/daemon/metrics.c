@@ -153,6 +153,10 @@ static void disk_metrics(struct metrics *m, struct bytes s, struct posix_fs *fs)
     counter(m, "disk_batches_total", "Batches written and synced.", number(disk, "batches"));
     counter(m, "disk_written_bytes_total", "Bytes of log written.", number(disk, "bytes"));
     gauge(m, "disk_full", "1 while the disk is full.", view_bool(disk, "full"));
+    counter(m, "disk_scrubs_total", "Complete verifications of the data directory.",
+            number(disk, "scrubs"));
+    counter(m, "disk_repairs_total", "Repairs of damaged files from memory.",
+            number(disk, "repairs"));
     gauge(m, "snapshot_index", "Index of the last entry in the snapshot, or 0.",
           number(snapshot, "index"));
     gauge(m, "snapshot_size_bytes", "Size of the snapshot.", number(snapshot, "bytes"));

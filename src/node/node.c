@@ -385,6 +385,7 @@ static const struct {
     {machine_timers_deadline, machine_timers_tick},
     {snapshot_take_deadline, snapshot_take_tick},
     {snapshot_send_deadline, snapshot_send_tick},
+    {repair_deadline, repair_tick},
     {stuck_deadline, stuck_tick},
     {resync_deadline, resync_tick},
     {state_export_deadline, state_export_tick},

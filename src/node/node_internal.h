@@ -13,6 +13,7 @@
 #include "node/apply/divergence.h"
 #include "node/apply/hash_check.h"
 #include "node/apply/machine_timers.h"
+#include "node/apply/repair.h"
 #include "node/apply/resync.h"
 #include "node/apply/skip.h"
 #include "node/apply/snapshots.h"
@@ -108,6 +109,7 @@ struct node {
     struct stuck stuck;
     struct hash_check hash_check;
     struct resync resync;
+    struct repair repair;
     struct snapshot_exports exports;
     struct state_exports state_exports;
     struct skips skips;

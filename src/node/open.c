@@ -289,6 +289,7 @@ enum err node_open(const struct node_options *options, const struct node_ports *
     snapshot_take_init(n);
     snapshot_install_init(n);
     stuck_init(n);
+    repair_init(n);
 
     struct store_recovered recovered;
     struct recovery recovery = {.version = options->initial_cluster_version};

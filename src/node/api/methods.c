@@ -98,6 +98,10 @@ const struct node_method node_methods[] = {
      method_state_read, 0},
     {"snapshot_resync", "admin", "", "nil", "resynchronize this node from another node's snapshot",
      method_snapshot_resync, METHOD_IGNORES_STATE},
+    {"scrub", "admin", "", "a count",
+     "start verifying this node's files; the scrub has ended when disk.scrubs in the status "
+     "reaches the count",
+     method_scrub, METHOD_DIAGNOSTIC},
     {"log_skip", "admin", "index, [force], [timeout_ms]", "{index, at}",
      "skip a log entry that no node can apply", method_log_skip, METHOD_LEADER_ONLY},
     {"hooks", "observe", "[member id]", "[{app, event, name, state, ...}, ...]",

@@ -195,6 +195,9 @@ static void put_disk(struct node *n, struct buffer *out)
     write_u64_field(out, "queued", disk.queued_writes);
     write_bool_field(out, "full", disk.full);
     write_bool_field(out, "failed", disk.failed);
+    write_u64_field(out, "scrubs", n->repair.scrub.completed);
+    write_u64_field(out, "repairs", n->repair.completed);
+    write_bool_field(out, "damaged", n->repair.stage != REPAIR_NONE || store_is_damaged(n->store));
     map_end(map);
 }
 

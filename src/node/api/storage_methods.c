@@ -58,6 +58,17 @@ void method_snapshot_resync(const struct call *c, struct params *p)
     call_reply_status(c, err, err != ERR_OK ? errmsg.text : NULL);
 }
 
+void method_scrub(const struct call *c, struct params *p)
+{
+    if (!params_end(p)) {
+        call_reject_params(c, NULL);
+        return;
+    }
+    struct buffer result = {0};
+    write_u64(&result, repair_request_scrub(c->n));
+    call_reply_buffer(c, &result);
+}
+
 void method_log_skip(const struct call *c, struct params *p)
 {
     struct node *n = c->n;

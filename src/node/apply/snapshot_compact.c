@@ -1,7 +1,8 @@
 /* Compacts the log after a snapshot. The last keep_entries entries are retained as far as they fit
  * in keep_bytes, plus up to hold_bytes that followers or commit hooks still need. Followers that lag
  * further receive a snapshot, and hooks receive a gap. Nothing is retained when disk space is
- * low, or if a new member would receive entries that this release cannot apply. */
+ * low, or if a new member would receive entries that this release cannot apply. A repair discards
+ * the entries up to the end of a damaged segment. */
 #include "base/assert.h"
 #include "base/min.h"
 #include "node/node_internal.h"
@@ -95,6 +96,7 @@ void snapshot_compact(struct node *n)
     bool retains_nothing =
         store_is_space_low(n->store) || n->compacted_index < n->cluster_version.obsolete_index;
     raft_index upto = retains_nothing ? covered : apply_retention(n, covered);
+    upto = max_u64(upto, min_u64(covered, repair_compact_index(n)));
     if (upto == n->compacted_index) {
         return;
     }

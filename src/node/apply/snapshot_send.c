@@ -187,16 +187,13 @@ static void advance_stream(struct node *n, struct snapshot_stream *s, uint64_t o
     s->due_us = s->moved_us + reply_timeout_us(n);
 }
 
-/* Handles a peer that discarded the transfer. Repeated rejection of the complete file suggests
- * corruption, so a new snapshot is requested. */
+/* Handles a peer that discarded the transfer. Chunks are sent without verification, so the
+ * rejection of the complete file may mean that it is damaged. */
 static void restart_transfer(struct node *n, struct snapshot_stream *s, uint64_t restart_us)
 {
     bool is_current = s->held == store_snapshot(n->store);
-    if (is_current && s->sent_last && s->backing_off && !n->snapshot_take.renew) {
-        log_warn(n->ports.log, "follower rejected the snapshot twice; taking a new one",
-                 log_text("peer", members_name(n, stream_link(s)->id)),
-                 log_u64("index", s->held->last.index));
-        snapshot_take_renew(n);
+    if (is_current && s->sent_last) {
+        repair_request_scrub(n);
     }
     if (!is_current || s->backing_off) {
         peers_release_snapshot(n, s, restart_us);

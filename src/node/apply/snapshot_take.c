@@ -80,10 +80,11 @@ static bool is_due(const struct node *n)
     /* The pause after a successful snapshot must not let the log grow without bound. */
     bool is_overdue =
         (o->bytes != 0 && t->log_bytes >= 2 * o->bytes) || (frees_space && disk_full_locally(n));
-    if (is_overdue && t->failures == 0) {
+    bool repairs = repair_needs_snapshot(n);
+    if ((is_overdue || repairs) && t->failures == 0) {
         return true;
     }
-    return (grown || frees_space) && node_now(n) >= t->not_before_us;
+    return (grown || frees_space || repairs) && node_now(n) >= t->not_before_us;
 }
 
 bool snapshot_is_state_complete(const struct node *n)
@@ -95,12 +96,15 @@ bool snapshot_is_state_complete(const struct node *n)
 static bool can_save(const struct node *n)
 {
     return !n->snapshot_take.saving && snapshot_is_state_complete(n) && !n->failed &&
-           n->shutdown.stage < SHUTDOWN_DRAIN && store_probe_error(n->store) == NULL;
+           (n->shutdown.stage < SHUTDOWN_DRAIN || node_is_repairing(n)) &&
+           store_probe_error(n->store) == NULL;
 }
 
 static bool can_take_snapshot(const struct node *n)
 {
-    return can_save(n) && n->apply.last_applied > store_snapshot(n->store)->last.index;
+    const bool overwrites = node_is_repairing(n) && store_damage(n->store)->in_snapshot;
+    return can_save(n) &&
+           (overwrites || n->apply.last_applied > store_snapshot(n->store)->last.index);
 }
 
 /* ---- Saving ---------------------------------------------------------------------------------- */

@@ -87,6 +87,11 @@ bool node_is_installing_snapshot(const struct node *n)
     return n->snapshot_install.stage != INSTALL_NONE;
 }
 
+bool node_is_repairing(const struct node *n)
+{
+    return n->repair.stage == REPAIR_REPLACING && n->quarantine.reason == QUARANTINE_NONE;
+}
+
 void node_request_round(struct node *n)
 {
     if (n->started && !n->round_wanted && n->ports.want_round_end != NULL) {

@@ -20,6 +20,8 @@ struct store_commit node_durable_commit(struct node *n);
 bool node_is_leader(const struct node *n);
 /* While a snapshot is being installed, the node cannot apply entries or take snapshots. */
 bool node_is_installing_snapshot(const struct node *n);
+/* Returns true while the node is replacing damaged files (apply/repair.h). */
+bool node_is_repairing(const struct node *n);
 void node_request_round(struct node *n);
 /* Reports a fatal error. */
 void node_fail(struct node *n, enum err err, const char *message);

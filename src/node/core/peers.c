@@ -299,9 +299,9 @@ static bool send_held(struct node *n, struct peer_link *link, struct held_append
     return rest > 0;
 }
 
-/* Corruption and I/O errors are fatal for a leader: it could never replicate the later entries, yet
- * its heartbeats would prevent an election. After a transient error, the core retransmits the
- * append. */
+/* The core retransmits the append. A repair replaces damaged entries that have been applied with a
+ * snapshot (apply/repair.h). Any other damage is fatal for a leader: it could never replicate the
+ * entries, yet its heartbeats would prevent an election. */
 static void on_read_failed(struct node *n, const struct peer_link *link,
                            const struct held_append *held)
 {
@@ -309,7 +309,7 @@ static void on_read_failed(struct node *n, const struct peer_link *link,
     log_warn(n->ports.log, "cannot read entries for follower",
              log_text("peer", members_name(n, link->id)), log_text("err", read->errmsg.text));
     bool permanent = read->err == ERR_CORRUPT || read->err == ERR_IO;
-    if (permanent && is_still_leader(n, held)) {
+    if (permanent && read->lo > n->apply.last_applied && is_still_leader(n, held)) {
         node_on_disk_failed(n, read->err, &read->errmsg);
     }
 }

@@ -52,6 +52,7 @@ static void (*const checks[])(struct node *n, struct problems *out) = {
     check_lifecycle,
     check_state,
     health_check_disk,
+    repair_check_health,
     health_check_links,
     health_check_foreign_peers,
     health_check_quorum,

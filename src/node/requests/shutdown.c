@@ -340,8 +340,10 @@ static void advance_hooks(struct node *n)
     if (n->scripts == NULL || script_host_shutdown_finished(n->scripts)) {
         s->stage = SHUTDOWN_DRAIN;
         set_deadline(n, min_u64(s->deadline_us, node_now(n) + s->timeout_us));
-        store_cancel(n->store); /* Abort any snapshot in progress. */
-        node_drained(n);        /* Do not wait for callers that are not reading. */
+        if (!node_is_repairing(n)) {
+            store_cancel(n->store); /* Abort any snapshot in progress. */
+        }
+        node_drained(n); /* Do not wait for callers that are not reading. */
         return;
     }
     set_deadline(n, max_u64(s->deadline_us, script_host_shutdown_deadline_us(n->scripts)));
@@ -388,7 +390,9 @@ void shutdown_advance(struct node *n)
         reads_fail_blocked(n);
     }
     bool drained = (n->proposals.count == 0 && n->reads.count == 0) || is_isolated(n);
-    bool finished = s->stage == SHUTDOWN_DRAIN && drained && !transfer_if_reelected(n);
+    /* A node that abandoned a repair could not start again. */
+    bool finished =
+        s->stage == SHUTDOWN_DRAIN && drained && !transfer_if_reelected(n) && !node_is_repairing(n);
     if (finished || node_now(n) >= s->deadline_us) {
         finish_shutdown(n);
     }

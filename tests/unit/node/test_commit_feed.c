@@ -68,7 +68,7 @@ static void failed_read_is_retried_without_loss(void **ctx)
     (void)ctx;
     struct cluster *c = start_ahead_of_the_hook();
     const struct node *n = node_of(c, 0);
-    sim_fs_fail(sim_process_disk(cluster_host(c, 0)), SIM_FS_READ, 1, ERR_IO);
+    sim_fs_fail(sim_process_disk(cluster_host(c, 0)), SIM_FS_READ, 1, ERR_BUSY);
     assert_true(cluster_run(c, 500 * MS));
     const uint64_t before = count_delivered(c);
     assert_true(cluster_run(c, 400 * MS)); /* The retry is delayed. */
@@ -83,11 +83,28 @@ static void failed_read_is_retried_without_loss(void **ctx)
     rig_end(c);
 }
 
+static void unreadable_log_is_repaired_and_reported_as_a_gap(void **ctx)
+{
+    (void)ctx;
+    struct cluster *c = start_ahead_of_the_hook();
+    sim_fs_fail(sim_process_disk(cluster_host(c, 0)), SIM_FS_READ, 1, ERR_IO);
+    assert_true(cluster_run(c, 2 * SECOND + COMMANDS * 8 * MS));
+    assert_int_equal(node_of(c, 0)->repair.completed, 1);
+    const struct events *e = cluster_events(c);
+    uint64_t gaps = 0;
+    for (uint64_t i = events_begin(e); i < events_end(e); i++) {
+        gaps += strcmp(events_at(e, i)->name, "my.gap") == 0;
+    }
+    assert_int_equal(gaps, 1);
+    rig_end(c);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(slow_hook_reads_the_disk_without_loss),
         cmocka_unit_test(failed_read_is_retried_without_loss),
+        cmocka_unit_test(unreadable_log_is_repaired_and_reported_as_a_gap),
     };
     return cmocka_run_group_tests_name("node/commit_feed", tests, NULL, NULL);
 }

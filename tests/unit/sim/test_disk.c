@@ -195,7 +195,7 @@ static void corrupt_next_entries(struct cluster *c, uint32_t leader)
 }
 
 /* Otherwise the lagging follower would never receive the unreadable entries. */
-static void leader_with_corrupt_log_exits(void **state)
+static void leader_with_corrupt_log_repairs_it_and_sends_a_snapshot(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -211,19 +211,15 @@ static void leader_with_corrupt_log_exits(void **state)
         sim_process_terminate(cluster_host(c, other), SIM_END_HOST);
         cluster_heal(c);
         assert_true(cluster_run(c, SECOND));
-        assert_true(sim_process_down(cluster_host(c, leader)));
-        cluster_boot_all(c);
-        assert_true(cluster_run(c, SECOND));
-        assert_true(sim_process_down(cluster_host(c, leader))); /* Startup fails. */
         assert_true(measure_write_rate(c) > 5);
-        sim_clients_stop(cluster_clients(c));
-        assert_true(cluster_await_convergence(c, 10 * SECOND));
-        assert_safe(c);
-        cluster_free(c);
+        sim_process_terminate(cluster_host(c, leader), SIM_END_HOST);
+        sim_process_boot(cluster_host(c, leader));
+        assert_true(cluster_await_progress(c, 10 * SECOND));
+        check_and_free(c);
     }
 }
 
-static void leader_with_read_errors_exits(void **state)
+static void leader_with_read_errors_does_not_block_the_cluster(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -238,8 +234,9 @@ static void leader_with_read_errors_exits(void **state)
         cluster_heal(c);
         inject_fault(c, leader, &(struct sim_disk_fault){.kind = SIM_DISK_READ_FAIL});
         assert_true(cluster_run(c, SECOND));
-        assert_true(sim_process_down(cluster_host(c, leader)));
         sim_process_boot(cluster_host(c, other));
+        assert_true(cluster_run(c, 10 * SECOND));
+        assert_int_not_equal(cluster_leader(c), leader);
         assert_true(measure_write_rate(c) > 5);
         check_and_free(c);
     }
@@ -292,8 +289,8 @@ int main(void)
         cmocka_unit_test(losing_unsynced_directory_entries_is_safe),
         cmocka_unit_test(full_disk_rejects_commands_and_recovers_by_itself),
         cmocka_unit_test(log_corruption_is_detected_at_startup),
-        cmocka_unit_test(leader_with_corrupt_log_exits),
-        cmocka_unit_test(leader_with_read_errors_exits),
+        cmocka_unit_test(leader_with_corrupt_log_repairs_it_and_sends_a_snapshot),
+        cmocka_unit_test(leader_with_read_errors_does_not_block_the_cluster),
         cmocka_unit_test(pending_log_reads_are_not_repeated),
         cmocka_unit_test(faults_are_found_by_name),
     };

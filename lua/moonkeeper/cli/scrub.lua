@@ -1,0 +1,51 @@
+-- moonkeeper scrub: verifies the files of a single node, and waits for their repair.
+local cli = require "moonkeeper.cli"
+
+local POLL_MS = 50
+
+local function fetch_status() return cli.decode(cli.call "status") end
+
+local function find_problem(status, code)
+  for _, problem in ipairs(status.problems) do
+    if problem.code == code then return problem end
+  end
+end
+
+-- Returns the status once the scrub and any repair have ended. The node reports a repair that does not
+-- succeed as an error, so this needs no timeout.
+local function await_result(scrubs, previous)
+  while true do
+    local status = fetch_status()
+    if status.uptime_ms < previous.uptime_ms then
+      cli.fail("canceled", status.id .. " restarted during the scrub", "running the command again")
+    end
+    local damage = find_problem(status, "storage_damaged")
+    if damage and damage.severity ~= "warning" then
+      cli.fail("corrupt", ("%s. %s"):format(damage.cause, damage.remedy))
+    end
+    local stall = find_problem(status, "disk_stalled")
+    if stall then cli.fail("io", ("%s. %s"):format(stall.cause, stall.remedy)) end
+    if status.disk.scrubs >= scrubs and not status.disk.damaged then return status end
+    previous = status
+    cli.sleep(POLL_MS)
+  end
+end
+
+local function run()
+  if cli.endpoints and cli.endpoints:find "," then
+    cli.usage_error "scrub requires a single node: use --endpoints HOST:PORT"
+  end
+  local before = fetch_status()
+  local after = await_result(cli.call "scrub", before)
+  local repair = after.disk.repairs > before.disk.repairs and find_problem(after, "storage_repaired")
+  local result = repair and repair.cause or "no damage found"
+  cli.confirm_quietly({ node = after.id, changed = not not repair }, "%s: %s", after.id, result)
+end
+
+return {
+  synopsis = "scrub", run = run,
+  about = [[
+Verify the files in the contacted node's data directory, and wait until the node has
+replaced any damaged file from memory. Nodes also do this in the background. Exits
+with status 1 if damage remains, in which case the node should be kept running.]],
+}
