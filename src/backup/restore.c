@@ -1,14 +1,17 @@
 #include "backup/restore.h"
 
+#include <inttypes.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
 #include "base/alloc.h"
+#include "base/min.h"
 #include "node/node_internal.h"
 #include "store/identity.h"
 #include "store/inline_disk.h"
 #include "store/inspect.h"
+#include "store/salvage.h"
 #include "store/small_file.h"
 #include "store/snapshot/reader.h"
 #include "store/snapshot/writer.h"
@@ -34,26 +37,38 @@ static enum err open_inspection(const struct restore_env *r, struct inspection *
                                                  : err_format(errmsg, err, "%s", reason.text);
 }
 
-/* Removes snapshots that belong to other clusters. Takes the directory lock, because a running node
- * may have just joined one of those clusters. */
-static enum err remove_stale_snapshots(const struct restore_env *r, struct errmsg *errmsg)
+/* On success, the caller must close *lock. */
+static enum err lock_directory(const struct fs_port *fs, struct fs_file **lock,
+                               struct errmsg *errmsg)
 {
-    const struct fs_port *fs = r->fs;
-    struct inspection *i;
-    struct fs_file *lock;
-    enum err err = fs->v->open(fs->ctx, "lock", FS_WRITE | FS_CREATE, &lock);
+    enum err err = fs->v->open(fs->ctx, "lock", FS_WRITE | FS_CREATE, lock);
     if (err != ERR_OK) {
         return err_format(errmsg, err, "cannot write to %s: %s", fs->v->path(fs->ctx),
                           err_message(err));
     }
-    err = fs->v->lock(lock);
+    err = fs->v->lock(*lock);
     if (err != ERR_OK) {
+        fs->v->close(*lock);
         err_format(errmsg, err, "a node is running in %s; stop it first", fs->v->path(fs->ctx));
-    } else if ((err = open_inspection(r, &i, errmsg)) == ERR_OK && i != NULL) {
+    }
+    return err;
+}
+
+/* Removes snapshots that belong to other clusters. Takes the directory lock, because a running node
+ * may have just joined one of those clusters. */
+static enum err remove_stale_snapshots(const struct restore_env *r, struct errmsg *errmsg)
+{
+    struct inspection *i;
+    struct fs_file *lock;
+    enum err err = lock_directory(r->fs, &lock, errmsg);
+    if (err != ERR_OK) {
+        return err;
+    }
+    if ((err = open_inspection(r, &i, errmsg)) == ERR_OK && i != NULL) {
         err = inspect_snapshots(i, false, remove_if_wrong_cluster, (void *)(uintptr_t)r, errmsg);
         inspect_close(i);
     }
-    fs->v->close(lock);
+    r->fs->v->close(lock);
     return err;
 }
 
@@ -202,23 +217,22 @@ static enum err create_cluster(const struct restore_env *r, struct restore_plan 
 
 /* ---- Marker file ----------------------------------------------------------------------------- */
 
-static enum err create_marker(const struct restore_env *r, struct errmsg *errmsg)
+static enum err create_marker(const struct restore_env *r, const char *name, struct errmsg *errmsg)
 {
     struct buffer text = {0};
-    enum err err = small_file_replace(r->fs, RESTORE_MARKER_FILE, &text, errmsg);
+    enum err err = small_file_replace(r->fs, name, &text, errmsg);
     buffer_close(&text);
     return err;
 }
 
-static enum err remove_marker(const struct restore_env *r, struct errmsg *errmsg)
+static enum err remove_marker(const struct restore_env *r, const char *name, struct errmsg *errmsg)
 {
-    enum err err = r->fs->v->remove(r->fs->ctx, RESTORE_MARKER_FILE);
+    enum err err = r->fs->v->remove(r->fs->ctx, name);
     err = err == ERR_NOT_FOUND ? ERR_OK : err;
     err = err == ERR_OK ? r->fs->v->sync_dir(r->fs->ctx, ".") : err;
-    return err == ERR_OK
-               ? ERR_OK
-               : err_format(errmsg, err, "cannot remove %s/%s: %s", r->fs->v->path(r->fs->ctx),
-                            RESTORE_MARKER_FILE, err_message(err));
+    return err == ERR_OK ? ERR_OK
+                         : err_format(errmsg, err, "cannot remove %s/%s: %s",
+                                      r->fs->v->path(r->fs->ctx), name, err_message(err));
 }
 
 /* ---- from a backup --------------------------------------------------------------------------- */
@@ -333,13 +347,13 @@ enum err restore_from_backup(const struct restore_env *r, const struct restore_m
     enum err err = machines_self_test(errmsg);
     err = err == ERR_OK ? remove_stale_snapshots(r, errmsg) : err;
     err = err == ERR_OK ? check_new(r, &backup->header, &is_done, errmsg) : err;
-    err = err == ERR_OK && !is_done ? create_marker(r, errmsg) : err;
+    err = err == ERR_OK && !is_done ? create_marker(r, RESTORE_MARKER_FILE, errmsg) : err;
     err = err == ERR_OK ? load_state(backup, state, errmsg) : err;
     err = err == ERR_OK ? restore_review_build(state, review, errmsg) : err;
     if (err == ERR_OK && !is_done) {
         err = install_state(r, self, backup, state, errmsg);
     }
-    err = err == ERR_OK ? remove_marker(r, errmsg) : err;
+    err = err == ERR_OK ? remove_marker(r, RESTORE_MARKER_FILE, errmsg) : err;
     if (err == ERR_OK) {
         review->was_restored = is_done;
     }
@@ -349,6 +363,11 @@ enum err restore_from_backup(const struct restore_env *r, const struct restore_m
 
 /* ---- from a survivor ------------------------------------------------------------------------- */
 
+static bool is_damage(enum err err)
+{
+    return err == ERR_CORRUPT || err == ERR_IO;
+}
+
 static void on_inspected_snapshot(void *ctx, const struct inspected_snapshot *s)
 {
     struct survivor *out = ctx;
@@ -356,8 +375,11 @@ static void on_inspected_snapshot(void *ctx, const struct inspected_snapshot *s)
     if (s->corruption == ERR_OK && snapshot_meta_decode(s->info.meta, &meta) == ERR_OK) {
         out->members = meta.members;
         out->wall_ms = meta.wall_ms;
-        out->snapshot_index = s->info.last.index;
+        out->snapshot = s->info.last;
         out->last = s->info.last.index > out->last.index ? s->info.last : out->last;
+    } else if (is_damage(s->corruption)) {
+        out->damage = s->errmsg;
+        out->reached_index = s->info.last.index;
     }
 }
 
@@ -372,6 +394,53 @@ static void on_inspected_entry(void *ctx, const struct inspected_entry *given)
     if (e.kind == ENTRY_CONFIG) {
         membership_decode(e.payload, &out->members);
     }
+}
+
+/* Describes what salvage_log() would keep. */
+static enum err inspect_salvage(const struct restore_env *r, struct survivor *out,
+                                struct errmsg *errmsg)
+{
+    struct salvage s;
+    enum err err = salvage_read(r->fs, out->uuid, out->snapshot, &s, errmsg);
+    for (size_t i = 0; i < s.count; i++) {
+        on_inspected_entry(out, &(struct inspected_entry){.body = slice_bytes(s.entries[i].body)});
+    }
+    out->last = salvage_last(&s);
+    out->reached_index = max_u64(out->reached_index, s.reached_index);
+    salvage_close(&s);
+    if (err == ERR_OK && out->last.index == 0) {
+        err = err_format(
+            errmsg, ERR_CORRUPT,
+            "%s. Nothing can be salvaged without an intact snapshot or the beginning of the log. "
+            "Keep this directory, and run moonkeeper recover on another member, or "
+            "moonkeeper restore with a backup",
+            out->damage.text);
+    }
+    return err;
+}
+
+static enum err inspect_data(const struct restore_env *r, const struct inspection *i,
+                             struct survivor *out, struct errmsg *errmsg)
+{
+    const struct inspected *found = inspect_summary(i);
+    if (found->corruption != ERR_OK && !is_damage(found->corruption)) {
+        return err_format(errmsg, found->corruption, "%s", found->errmsg.text);
+    }
+    enum err err = inspect_snapshots(i, true, on_inspected_snapshot, out, errmsg);
+    if (err != ERR_OK) {
+        return err;
+    }
+    if (found->corruption != ERR_OK) {
+        out->damage = found->errmsg;
+    } else if (!survivor_is_damaged(out) && out->snapshot.index < found->base.index) {
+        err_format(&out->damage, ERR_CORRUPT, "no snapshot in %s/snapshot covers entry %" PRIu64,
+                   r->fs->v->path(r->fs->ctx), found->base.index);
+    }
+    if (survivor_is_damaged(out)) {
+        return inspect_salvage(r, out, errmsg);
+    }
+    /* A restored directory keeps the old log until its first start. */
+    return inspect_entries(i, out->snapshot.index + 1, UINT64_MAX, on_inspected_entry, out, errmsg);
 }
 
 enum err restore_inspect(const struct restore_env *r, struct survivor *out, struct errmsg *errmsg)
@@ -389,22 +458,44 @@ enum err restore_inspect(const struct restore_env *r, struct survivor *out, stru
     out->node_id = id->node_id;
     snprintf(out->cluster, sizeof out->cluster, "%s", id->cluster_name);
     snprintf(out->name, sizeof out->name, "%s", id->node_name);
-    err = found->corruption != ERR_OK
-              ? err_format(errmsg, found->corruption, "%s", found->errmsg.text)
-              : ERR_OK;
-    if (err == ERR_OK && id->cluster_id != 0) {
+    memcpy(out->uuid, id->uuid, sizeof out->uuid);
+    if (id->cluster_id != 0) {
         err = membership_decode(buffer_bytes(&id->bootstrap), &out->members);
     }
-    err = err == ERR_OK ? inspect_snapshots(i, false, on_inspected_snapshot, out, errmsg) : err;
-    if (err == ERR_OK) { /* A restored directory keeps the old log until its first start. */
-        err = inspect_entries(i, out->snapshot_index + 1, UINT64_MAX, on_inspected_entry, out,
-                              errmsg);
-    }
+    err = err == ERR_OK ? inspect_data(r, i, out, errmsg) : err;
     struct address_book book;
     if (err == ERR_OK && (err = address_book_load(r->fs, &book, errmsg)) == ERR_OK) {
         address_book_apply(&book, &out->members);
     }
     inspect_close(i);
+    return err;
+}
+
+/* Replaces a damaged log with its intact part. */
+static enum err salvage_log(const struct restore_env *r, const struct survivor *source,
+                            struct errmsg *errmsg)
+{
+    struct fs_file *lock;
+    enum err err = lock_directory(r->fs, &lock, errmsg);
+    if (err != ERR_OK) {
+        return err;
+    }
+    /* The node may have run, and replaced its snapshot, while the operator was confirming. */
+    struct survivor now;
+    err = restore_inspect(r, &now, errmsg);
+    if (err == ERR_OK &&
+        (now.snapshot.index != source->snapshot.index || now.last.index != source->last.index)) {
+        err = err_format(errmsg, ERR_CONFLICT, "%s has changed; run moonkeeper recover again",
+                         r->fs->v->path(r->fs->ctx));
+    }
+    const struct store_options options = {
+        .fs = r->fs, .entropy = r->entropy, .segment_bytes = r->segment_bytes};
+    struct salvage s = {0};
+    err = err == ERR_OK ? salvage_read(r->fs, source->uuid, source->snapshot, &s, errmsg) : err;
+    err = err == ERR_OK ? create_marker(r, SALVAGE_MARKER_FILE, errmsg) : err;
+    err = err == ERR_OK ? salvage_write(&s, &options, source->uuid, errmsg) : err;
+    salvage_close(&s);
+    r->fs->v->close(lock);
     return err;
 }
 
@@ -468,6 +559,7 @@ enum err restore_from_survivor(const struct restore_env *r, const struct survivo
     struct term_update term_update = {0};
     enum err err = machines_self_test(errmsg);
     err = err == ERR_OK ? remove_stale_snapshots(r, errmsg) : err;
+    err = err == ERR_OK && survivor_is_damaged(source) ? salvage_log(r, source, errmsg) : err;
     if (err == ERR_OK) {
         err = raise_term(r, NULL, 0, &term_update, errmsg);
         store_close(term_update.store);
@@ -483,6 +575,7 @@ enum err restore_from_survivor(const struct restore_env *r, const struct survivo
     const struct node_options options = {.name = source->name,
                                          .cluster = source->cluster,
                                          .raft = offline_raft_options,
+                                         .is_offline = true,
                                          .segment_bytes = r->segment_bytes};
     inline_disk_init(&disk);
     err = node_open(&options, &ports, &n, errmsg);
@@ -492,5 +585,5 @@ enum err restore_from_survivor(const struct restore_env *r, const struct survivo
         node_free(n);
     }
     free(page);
-    return err;
+    return err == ERR_OK ? remove_marker(r, SALVAGE_MARKER_FILE, errmsg) : err;
 }

@@ -10,6 +10,7 @@
  *   3. Replace the directory's identity.
  *
  * When restoring a backup, a marker file named "restoring" prevents startup until after step 3.
+ * A damaged log is salvaged before step 1 (store/salvage.h), under a marker named "salvaging".
  *
  * After a crash before step 3, repeat the call; the snapshot's cluster ID prevents startup until
  * then. After step 3, the next start resets the log to follow the snapshot. */
@@ -56,11 +57,20 @@ struct survivor {
     char name[MEMBER_NAME_MAX + 1];
     uint64_t cluster_id;
     uint64_t node_id;
-    struct store_pos last;   /* Last log entry. */
-    uint64_t snapshot_index; /* Index of the latest snapshot, or 0. */
-    int64_t wall_ms;         /* Timestamp of the last entry. */
+    uint8_t uuid[STORE_UUID_BYTES];
+    struct store_pos last;     /* Last log entry that a recovery would keep. */
+    struct store_pos snapshot; /* Latest valid snapshot, or {0, 0}. */
+    int64_t wall_ms;           /* Timestamp of the last entry. */
     struct membership members;
+    struct errmsg damage;   /* Description of a damaged file, or empty. */
+    uint64_t reached_index; /* With damage: see struct salvage. */
 };
+
+static inline bool survivor_is_damaged(const struct survivor *s)
+{
+    return s->damage.text[0] != 0;
+}
+
 /* Inspects a data directory without modifying it. Errors: NOT_FOUND, CORRUPT, VERSION, IO. */
 enum err restore_inspect(const struct restore_env *r, struct survivor *out, struct errmsg *errmsg);
 /* Creates the cluster in place from the surviving node's entire log. Errors: LOCKED (node is

@@ -116,6 +116,7 @@ struct node_options {
     struct coverage *coverage; /* Simulation only: see lua/coverage.h. May be NULL. */
     /* Tests only: highest supported cluster version; 0 for the default. */
     uint32_t max_cluster_version;
+    bool is_offline;        /* The node will not be started, so it may open a salvaged log. */
     const char *tls_defect; /* Cause of the problem tls_degraded, or NULL. Borrowed. */
     const char *kv_source;  /* Source of the built-in kv state machine, or NULL. */
     size_t kv_source_size;

@@ -63,6 +63,8 @@
 
 /* This file exists in the data directory while a restore is incomplete. */
 #define RESTORE_MARKER_FILE "restoring"
+/* This file exists while a salvaged log still has the identity of the old cluster. */
+#define SALVAGE_MARKER_FILE "salvaging"
 
 struct node {
     struct node_options options; /* strings are copies */

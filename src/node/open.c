@@ -254,17 +254,29 @@ static enum err open_store(struct node *n, struct store_recovered *recovered,
     return e;
 }
 
-/* Checks for an interrupted restore. Errors: WRONG_CLUSTER (interrupted), IO. */
-static enum err check_restore_complete(const struct fs_port *fs, struct errmsg *errmsg)
+static bool has_file(const struct fs_port *fs, const char *name)
 {
     struct buffer text = {0};
-    enum err err = small_file_read(fs, RESTORE_MARKER_FILE, &text, errmsg);
+    enum err err = small_file_read(fs, name, &text, NULL);
     buffer_close(&text);
-    return err == ERR_NOT_FOUND
-               ? ERR_OK
-               : err_format(errmsg, ERR_WRONG_CLUSTER,
-                            "a restore into %s was interrupted; run moonkeeper restore again",
-                            fs->v->path(fs->ctx));
+    return err != ERR_NOT_FOUND;
+}
+
+/* Checks for an interrupted restore or salvage. Errors: WRONG_CLUSTER (interrupted). */
+static enum err check_restore_complete(const struct node *n, struct errmsg *errmsg)
+{
+    const struct fs_port *fs = n->ports.fs;
+    if (has_file(fs, RESTORE_MARKER_FILE)) {
+        return err_format(errmsg, ERR_WRONG_CLUSTER,
+                          "a restore into %s was interrupted; run moonkeeper restore again",
+                          fs->v->path(fs->ctx));
+    }
+    if (!n->options.is_offline && has_file(fs, SALVAGE_MARKER_FILE)) {
+        return err_format(errmsg, ERR_WRONG_CLUSTER,
+                          "the recovery of %s was interrupted; run moonkeeper recover again",
+                          fs->v->path(fs->ctx));
+    }
+    return ERR_OK;
 }
 
 enum err node_open(const struct node_options *options, const struct node_ports *ports,
@@ -293,7 +305,7 @@ enum err node_open(const struct node_options *options, const struct node_ports *
 
     struct store_recovered recovered;
     struct recovery recovery = {.version = options->initial_cluster_version};
-    enum err e = check_restore_complete(ports->fs, errmsg);
+    enum err e = check_restore_complete(n, errmsg);
     e = e == ERR_OK ? open_machines(n, errmsg) : e;
     if (e == ERR_OK) {
         e = open_store(n, &recovered, &recovery, errmsg);

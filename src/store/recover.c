@@ -428,6 +428,8 @@ static void list_name(void *arg, const char *name)
         l->spares = alloc_resize(l->spares, l->spares_count + 1, sizeof *l->spares);
         l->spares[l->spares_count++] = number;
         break;
+    case NAME_CORRUPT:
+        break;
     case NAME_UNKNOWN:
         snprintf(l->unknown, sizeof l->unknown, "%s", name);
         break;

@@ -139,6 +139,11 @@ void spare_name(uint64_t number, char out[SEGMENT_NAME_BYTES])
     snprintf(out, SEGMENT_NAME_BYTES, "wal/%016" PRIx64 ".spare", number);
 }
 
+void segment_corrupt_name(uint64_t sequence, char out[SEGMENT_NAME_BYTES])
+{
+    snprintf(out, SEGMENT_NAME_BYTES, "wal/%016" PRIx64 ".corrupt", sequence);
+}
+
 static bool parse_hex(const char *text, uint64_t *number)
 {
     *number = 0;
@@ -160,6 +165,9 @@ enum segment_name_kind segment_name_parse(const char *name, uint64_t *number)
     }
     if (strcmp(name + 16, ".log") == 0) {
         return NAME_SEGMENT;
+    }
+    if (strcmp(name + 16, ".corrupt") == 0) {
+        return NAME_CORRUPT;
     }
     return strcmp(name + 16, ".spare") == 0 ? NAME_SPARE : NAME_UNKNOWN;
 }

@@ -78,7 +78,9 @@ static inline uint64_t record_bytes(uint64_t body_bytes)
 /* These format segment and spare file paths, such as "wal/000000000000002a.log". */
 void segment_name(uint64_t sequence, char out[SEGMENT_NAME_BYTES]);
 void spare_name(uint64_t number, char out[SEGMENT_NAME_BYTES]);
-enum segment_name_kind { NAME_SEGMENT, NAME_SPARE, NAME_UNKNOWN };
+/* Formats the path of a segment that has been set aside (salvage.h). */
+void segment_corrupt_name(uint64_t sequence, char out[SEGMENT_NAME_BYTES]);
+enum segment_name_kind { NAME_SEGMENT, NAME_SPARE, NAME_CORRUPT, NAME_UNKNOWN };
 /* Parses a file name without its directory. */
 enum segment_name_kind segment_name_parse(const char *name, uint64_t *number);
 

@@ -98,7 +98,7 @@ static enum err zero_next_chunk(struct wal *w, struct wal_spare *spare, struct e
 
 static void fill_header(struct wal *w, struct segment_header *header)
 {
-    *header = (struct segment_header){.sequence = 1,
+    *header = (struct segment_header){.sequence = w->first_sequence,
                                       .first_batch = w->batch + 1,
                                       .term = w->term,
                                       .vote = w->vote,

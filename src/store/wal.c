@@ -26,6 +26,7 @@ void wal_init(struct wal *w, const struct store_options *options,
                       .entropy = options->entropy,
                       .log = options->log,
                       .segment_bytes = size,
+                      .first_sequence = 1,
                       .spare_number = 1};
     memcpy(w->uuid, uuid, STORE_UUID_BYTES);
 }

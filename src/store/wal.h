@@ -49,6 +49,7 @@ struct wal {
     uint64_t segment_bytes;
     uint8_t uuid[STORE_UUID_BYTES];
 
+    uint64_t first_sequence;      /* Number that the first segment of a new log receives. */
     struct wal_segment *segments; /* In order; the last is active. */
     size_t segments_count;
     /* Cached live size of the segments before sequence older_than. Setting older_than to 0

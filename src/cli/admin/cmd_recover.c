@@ -18,6 +18,23 @@
 #include "wire/map.h"
 #include "wire/writer.h"
 
+static uint64_t count_lost_entries(const struct survivor *s)
+{
+    return s->reached_index > s->last.index ? s->reached_index - s->last.index : 0;
+}
+
+static void print_damage(const struct survivor *s)
+{
+    printf("damage      %s\n", s->damage.text);
+    if (count_lost_entries(s) > 0) {
+        printf("lost        entries %" PRIu64 " to %" PRIu64 ", and any later ones\n",
+               s->last.index + 1, s->reached_index);
+    } else {
+        puts("lost        no known entry; writes just before a crash may be missing");
+    }
+    puts("kept        the old files, with the suffix .corrupt\n");
+}
+
 static void print_survivor(const struct survivor *s)
 {
     char time[UTC_TEXT_BYTES];
@@ -30,6 +47,9 @@ static void print_survivor(const struct survivor *s)
            "last term   %" PRIu64 "\n"
            "last entry  %" PRIu64 ", written %s\n\n",
            s->last.term, s->last.index, utc_text(s->wall_ms, time));
+    if (survivor_is_damaged(s)) {
+        print_damage(s);
+    }
     puts("Use this only if a majority of voters is permanently lost. If several nodes\n"
          "survive, choose the one with the highest last term, then the highest last entry.\n"
          "Writes stored only on the lost nodes will be missing, even if acknowledged.\n"
@@ -45,6 +65,10 @@ static void print_json(const struct cli *cli, const struct survivor *s, bool cha
     write_u64_field(&out, "last_term", s->last.term);
     write_u64_field(&out, "last_index", s->last.index);
     write_u64_field(&out, "time_ms", (uint64_t)s->wall_ms);
+    if (survivor_is_damaged(s)) {
+        write_text_field(&out, "damage", s->damage.text);
+        write_u64_field(&out, "lost_entries", count_lost_entries(s));
+    }
     write_bool_field(&out, "changed", changed);
     client_print_json_take(cli, map);
 }
@@ -97,11 +121,13 @@ static int recover(struct cli *cli, const char *directory, bool yes)
         return cli_fail(cli, ERR_CANCELED, "nothing was changed",
                         "--yes to proceed without confirmation");
     }
-    if (cli->output == OUTPUT_TABLE) {
+    if (cli->output == OUTPUT_TABLE && found.members.count <= 1) {
+        puts("\ndone; next, start this node");
+    } else if (cli->output == OUTPUT_TABLE) {
         printf("\n"
                "done; next, start this node and add the others with new data directories: "
                "moonkeeper invite --hosts %" PRIu32 "\n",
-               found.members.count > 1 ? found.members.count - 1 : 1);
+               found.members.count - 1);
     }
     return EXIT_OK;
 }
@@ -121,6 +147,8 @@ int cmd_recover(struct cli *cli, int argc, char **argv)
             "from its configuration) after permanently losing a majority of voters. The node\n"
             "must be stopped. Prints the last term and log index, for comparison with other\n"
             "survivors, and asks for confirmation. Exits with status 1 if not confirmed.\n\n"
+            "If files are damaged, the command salvages the snapshot and the intact part of\n"
+            "the log, says what is lost before it asks, and keeps the damaged files.\n\n"
             "Members of the old cluster are rejected. Fencing tokens and key versions issued\n"
             "by the old cluster are never reused.\n\n"
             "If the command is interrupted, run it again.",

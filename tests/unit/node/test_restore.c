@@ -307,6 +307,42 @@ static void survivor_reports_its_contents(void **unused)
     fixture_close(&b);
 }
 
+/* Damages the last entry, after a restart has established that it was durable. */
+static void create_damaged_survivor(struct fixture *b)
+{
+    static const char segment[] = "wal/0000000000000001.log";
+    create_survivor(b);
+    const uint64_t end = sim_fs_written_bytes(b->disk, segment);
+    assert_int_equal(start_node(b).err, ERR_OK);
+    assert_true(sim_fs_flip(b->disk, segment, end - 1, 1));
+    assert_int_equal(start_node(b).err, ERR_CORRUPT);
+}
+
+static void interrupted_salvage_never_rejoins_the_old_cluster(void **unused)
+{
+    (void)unused;
+    enum err err = ERR_IO;
+    for (uint64_t operations = 0; err != ERR_OK; operations++) {
+        struct fixture b;
+        struct errmsg errmsg;
+        fixture_init(&b, operations);
+        b.r.segment_bytes = SEGMENT_BYTES;
+        create_damaged_survivor(&b);
+        sim_fs_stop_after(b.disk, operations);
+        err = recover(&b, &errmsg);
+        crash(&b, true);
+        if (start_node(&b).err != ERR_OK) {
+            must_recover(&b);
+        }
+        const struct started s = start_node(&b);
+        assert_int_equal(s.err, ERR_OK);
+        assert_true(s.cluster_id != CLUSTER);
+        assert_int_equal(s.last.index % RESTORE_ENTRIES_PER_MS, COMMANDS - 1);
+        assert_true(sim_fs_written_bytes(b.disk, "wal/0000000000000001.corrupt") > 0);
+        fixture_close(&b);
+    }
+}
+
 static void recovery_keeps_entire_log(void **unused)
 {
     (void)unused;
@@ -578,6 +614,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(survivor_reports_its_contents),
+        cmocka_unit_test(interrupted_salvage_never_rejoins_the_old_cluster),
         cmocka_unit_test(recovery_keeps_entire_log),
         cmocka_unit_test(repeated_recovery_loses_nothing),
         cmocka_unit_test(interrupted_recovery_can_be_retried),

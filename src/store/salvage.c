@@ -1,0 +1,285 @@
+#include "store/salvage.h"
+
+#include <stdlib.h>
+#include <string.h>
+
+#include "base/alloc.h"
+#include "base/min.h"
+#include "store/snapshot/format.h"
+#include "store/wal.h"
+
+struct store_pos salvage_last(const struct salvage *s)
+{
+    if (s->count == 0) {
+        return s->snapshot;
+    }
+    return (struct store_pos){.index = s->snapshot.index + s->count,
+                              .term = s->entries[s->count - 1].term};
+}
+
+static void drop_entries(struct salvage *s, uint64_t from)
+{
+    while (s->count > 0 && s->snapshot.index + s->count >= from) {
+        slice_close(&s->entries[--s->count].body);
+    }
+}
+
+void salvage_close(struct salvage *s)
+{
+    drop_entries(s, 0);
+    free(s->entries);
+    *s = (struct salvage){0};
+}
+
+/* ---- Replaying records ----------------------------------------------------------------------- */
+
+struct scan {
+    const struct fs_port *fs;
+    const uint8_t *uuid;
+    struct watermark mark;
+    struct salvage *found;
+    /* End of the original log just before the next record, or {0, 0} if damage has hidden it. */
+    struct store_pos end;
+    enum err err;
+    struct errmsg *errmsg;
+};
+
+static bool is_in_step(const struct scan *scan)
+{
+    const struct store_pos last = salvage_last(scan->found);
+    return scan->end.index == last.index && scan->end.term == last.term;
+}
+
+/* Damage can hide that the previous entries were replaced, so a consecutive index proves nothing. */
+static bool continues_log(const struct scan *scan, const struct record *r)
+{
+    const struct store_pos last = salvage_last(scan->found);
+    if (r->index != last.index + 1 || r->term < last.term) {
+        return false;
+    }
+    /* A snapshot is committed, and a leader never replaces its own entries (§5.3). */
+    return scan->found->count == 0 || r->term == last.term || is_in_step(scan);
+}
+
+static void replay_entry(struct scan *scan, const struct record *r, struct bytes body)
+{
+    struct salvage *s = scan->found;
+    if (r->index > s->snapshot.index && r->index <= salvage_last(s).index &&
+        s->entries[r->index - s->snapshot.index - 1].term != r->term) {
+        drop_entries(s, r->index); /* The record of this truncation was lost. */
+    }
+    if (continues_log(scan, r)) {
+        ARRAY_MAKE_ROOM(s->entries, s->count, s->capacity, 1024);
+        s->entries[s->count++] = (struct store_entry){.term = r->term, .body = slice_copy(body)};
+    }
+    scan->end = (struct store_pos){.index = r->index, .term = r->term};
+    s->reached_index = r->index;
+}
+
+static void replay_record(struct scan *scan, const struct record *r, struct bytes body)
+{
+    struct salvage *s = scan->found;
+    s->term = max_u64(s->term, r->term);
+    if (r->kind == RECORD_ENTRY) {
+        replay_entry(scan, r, body);
+    } else if (r->kind == RECORD_TRUNCATE) {
+        const bool was_in_step = is_in_step(scan);
+        drop_entries(s, r->index);
+        scan->end = was_in_step ? salvage_last(s) : (struct store_pos){0};
+        s->reached_index = r->index - 1;
+    } else if (r->kind == RECORD_RESTART) {
+        drop_entries(s, r->index);
+        scan->end = (struct store_pos){.index = r->index, .term = r->term};
+        s->reached_index = r->index;
+    }
+}
+
+/* Replays every valid record, searching for the next one after damage. */
+static void replay_segment(struct scan *scan, struct bytes file, uint64_t salt)
+{
+    uint64_t batch = 0, at = SEGMENT_HEADER_BYTES, valid_end = at;
+    while (at + RECORD_HEADER_BYTES <= file.size) {
+        const uint8_t *body = file.data + at + RECORD_HEADER_BYTES;
+        struct record r;
+        /* A record of an earlier batch is the remnant of a torn write. */
+        if (!record_decode(salt, file.data + at, &r) || r.batch < batch ||
+            record_bytes(r.body_bytes) > file.size - at || !record_body_matches(salt, &r, body)) {
+            at += RECORD_ALIGNMENT;
+            continue;
+        }
+        if (at - valid_end >= 2 * record_bytes(0)) { /* Room for a truncation and an entry. */
+            scan->end = (struct store_pos){0};
+        }
+        replay_record(scan, &r, bytes_of(body, r.body_bytes));
+        batch = r.batch;
+        at += record_bytes(r.body_bytes);
+        valid_end = at;
+    }
+}
+
+/* ---- Reading segments ------------------------------------------------------------------------ */
+
+/* Reads up to bytes_max of a segment one page at a time, and leaves unreadable pages zero. */
+static enum err read_pages(const struct fs_port *fs, uint64_t sequence, size_t bytes_max,
+                           struct buffer *out)
+{
+    char name[SEGMENT_NAME_BYTES];
+    struct fs_file *file;
+    uint64_t size_bytes = 0;
+    segment_name(sequence, name);
+    enum err err = fs->v->open(fs->ctx, name, FS_READ, &file);
+    if (err != ERR_OK) {
+        return err;
+    }
+    err = fs->v->size(file, &size_bytes);
+    while (err == ERR_OK && out->size < min_u64(size_bytes, bytes_max)) {
+        uint8_t page[SEGMENT_HEADER_BYTES] = {0};
+        size_t got;
+        (void)fs->v->read(file, out->size, page, sizeof page, &got);
+        buffer_add(out, page, sizeof page);
+    }
+    fs->v->close(file);
+    return err;
+}
+
+static bool read_header(const struct scan *scan, uint64_t sequence, struct segment_header *out)
+{
+    struct buffer page = {0};
+    bool is_valid = read_pages(scan->fs, sequence, SEGMENT_HEADER_BYTES, &page) == ERR_OK &&
+                    page.size > 0 && segment_header_decode(page.data, out) == ERR_OK &&
+                    out->sequence == sequence &&
+                    memcmp(out->uuid, scan->uuid, STORE_UUID_BYTES) == 0;
+    buffer_close(&page);
+    return is_valid;
+}
+
+/* Returns the header of a segment. If it is damaged, returns only the salt, which is recorded twice. */
+static struct segment_header find_header(const struct scan *scan, uint64_t sequence)
+{
+    struct segment_header header;
+    if (read_header(scan, sequence, &header)) {
+        return header;
+    }
+    const bool has_successor = read_header(scan, sequence + 1, &header);
+    return (struct segment_header){.salt = has_successor ? header.previous_salt : scan->mark.salt};
+}
+
+static void scan_segment(void *arg, const char *name)
+{
+    struct scan *scan = arg;
+    struct salvage *s = scan->found;
+    uint64_t sequence;
+    if (scan->err != ERR_OK || segment_name_parse(name, &sequence) != NAME_SEGMENT) {
+        return;
+    }
+    const struct segment_header header = find_header(scan, sequence);
+    scan->end = header.last;
+    s->sequence = max_u64(s->sequence, sequence);
+    s->term = max_u64(s->term, header.term);
+    s->reached_index = max_u64(s->reached_index, header.last.index);
+    struct buffer file = {0};
+    scan->err = read_pages(scan->fs, sequence, UINT32_MAX, &file);
+    if (scan->err != ERR_OK) {
+        err_format(scan->errmsg, scan->err, "cannot open %s/wal/%s; check its permissions",
+                   scan->fs->v->path(scan->fs->ctx), name);
+    } else if (header.salt != 0) { /* A client could forge records with the salt 0. */
+        replay_segment(scan, buffer_bytes(&file), header.salt);
+    }
+    buffer_close(&file);
+}
+
+enum err salvage_read(const struct fs_port *fs, const uint8_t uuid[STORE_UUID_BYTES],
+                      struct store_pos snapshot, struct salvage *out, struct errmsg *errmsg)
+{
+    struct scan scan = {
+        .fs = fs, .uuid = uuid, .mark = watermark_read(fs, uuid), .found = out, .errmsg = errmsg};
+    *out = (struct salvage){
+        .snapshot = snapshot, .term = snapshot.term, .sequence = scan.mark.sequence};
+    enum err err = fs->v->list(fs->ctx, "wal", scan_segment, &scan);
+    if (err != ERR_OK && err != ERR_NOT_FOUND) {
+        return err_format(errmsg, err, "cannot list %s/wal; check the disk", fs->v->path(fs->ctx));
+    }
+    out->reached_index = max_u64(out->reached_index, scan.mark.last_index);
+    return scan.err;
+}
+
+/* ---- Writing the new log --------------------------------------------------------------------- */
+
+static enum err write_log(const struct salvage *s, struct wal *w, struct errmsg *errmsg)
+{
+    w->first_sequence = s->sequence + 1;
+    w->term = s->term;
+    w->base = w->last = s->snapshot;
+    struct wal_write *writes = alloc_zeroed(s->count + 1, sizeof *writes);
+    for (size_t i = 0; i < s->count; i++) {
+        writes[i].content = (struct store_write){
+            .lo = s->snapshot.index + 1 + i, .count = 1, .entries = &s->entries[i]};
+    }
+    enum err err = wal_rotate(w, 0, errmsg);
+    for (size_t at = 0, done = 0; err == ERR_OK && at < s->count; at += done) {
+        uint64_t bytes;
+        err = wal_append(w, writes + at, s->count - at, &done, &bytes, errmsg);
+    }
+    free(writes);
+    return err;
+}
+
+/* Pairs of an old and a new name. */
+struct renames {
+    const struct salvage *salvage;
+    char (*names)[2][SNAPSHOT_NAME_BYTES];
+    size_t count, capacity;
+};
+
+static void select_replaced_file(void *arg, const char *name)
+{
+    struct renames *r = arg;
+    uint64_t sequence;
+    struct store_pos last;
+    ARRAY_MAKE_ROOM(r->names, r->count, r->capacity, 16);
+    if (segment_name_parse(name, &sequence) == NAME_SEGMENT && sequence <= r->salvage->sequence) {
+        segment_name(sequence, r->names[r->count][0]);
+        segment_corrupt_name(sequence, r->names[r->count++][1]);
+    } else if (snapshot_name_parse(name, &last) == SNAPSHOT_NAME &&
+               last.index > r->salvage->snapshot.index) {
+        snapshot_name(last, r->names[r->count][0]);
+        snapshot_corrupt_name(last, r->names[r->count++][1]);
+    }
+}
+
+static enum err set_aside(const struct salvage *s, const struct fs_port *fs, const char *dir,
+                          struct errmsg *errmsg)
+{
+    struct renames r = {.salvage = s};
+    enum err err = fs->v->list(fs->ctx, dir, select_replaced_file, &r);
+    for (size_t i = 0; err == ERR_OK && i < r.count; i++) {
+        err = fs->v->rename(fs->ctx, r.names[i][0], r.names[i][1]);
+    }
+    free(r.names);
+    err = err == ERR_OK ? fs->v->sync_dir(fs->ctx, dir) : err;
+    if (err != ERR_OK) {
+        err_format(errmsg, err, "cannot rename the damaged files in %s/%s: %s",
+                   fs->v->path(fs->ctx), dir, err_message(err));
+    }
+    return err;
+}
+
+enum err salvage_write(const struct salvage *s, const struct store_options *options,
+                       const uint8_t uuid[STORE_UUID_BYTES], struct errmsg *errmsg)
+{
+    const struct fs_port *fs = options->fs;
+    enum err err = fs->v->make_dir(fs->ctx, "wal");
+    err = err == ERR_OK ? fs->v->make_dir(fs->ctx, "snapshot") : err;
+    if (err != ERR_OK) {
+        return err_format(errmsg, err, "cannot write to %s: %s", fs->v->path(fs->ctx),
+                          err_message(err));
+    }
+    struct wal w;
+    wal_init(&w, options, uuid);
+    /* The new log is complete before an old segment is renamed. It does not continue the old
+     * segments, so the directory remains corrupt until the last of them is gone. */
+    err = write_log(s, &w, errmsg);
+    wal_close(&w);
+    err = err == ERR_OK ? set_aside(s, fs, "snapshot", errmsg) : err;
+    return err == ERR_OK ? set_aside(s, fs, "wal", errmsg) : err;
+}
