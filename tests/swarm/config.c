@@ -127,12 +127,12 @@ struct swarm_config swarm_config(struct rng *rng, uint64_t seed)
         d.plan.enabled[i] = rng_chance(rng, density);
     }
     randomize_clocks(rng, &d);
-    /* A corrupt node never recovers, so combining bit flips with membership changes could cause a
+    /* A damaged node may never start again, so combining damage with membership changes could cause a
      * loss of quorum. */
     if (d.plan.enabled[FAULT_MEMBERS] && rng_chance(rng, 0.5)) {
         d.plan.enabled[FAULT_MEMBERS] = false;
     }
-    d.plan.enabled[FAULT_BIT_FLIP] &= !d.plan.enabled[FAULT_MEMBERS];
+    d.plan.enabled[FAULT_DAMAGE] &= !d.plan.enabled[FAULT_MEMBERS];
     d.plan.unit_us = unit_us;
     d.plan.interval = (struct sim_span){.min_us = 0, .max_us = unit_us * PICK(rng, 1, 2, 8)};
     d.plan.net = d.cluster.net;

@@ -27,7 +27,7 @@ static const fault_fn FAULTS[FAULT_COUNT] = {
     [FAULT_DISK_FULL] = fault_disk_full,
     [FAULT_TORN_WRITE] = fault_torn_write,
     [FAULT_LOST_NAMES] = fault_lost_names,
-    [FAULT_BIT_FLIP] = fault_bit_flip,
+    [FAULT_DAMAGE] = fault_damage,
     [FAULT_WALL_CLOCK] = fault_wall_clock,
     [FAULT_CLOCK_RATE] = fault_clock_rate,
     [FAULT_CLOCK_JUMP] = fault_clock_jump,
@@ -99,7 +99,7 @@ static void on_fault(void *ctx, uint64_t arg)
 void faults_init(struct faults *f, struct cluster *c, const struct fault_plan *plan, uint64_t seed)
 {
     *f = (struct faults){.cluster = c, .plan = *plan, .round = 1};
-    f->flip.host = CLUSTER_NO_HOST;
+    f->damaged_host = CLUSTER_NO_HOST;
     rng_seed(&f->rng, seed);
 }
 

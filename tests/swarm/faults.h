@@ -33,7 +33,7 @@
     X(DISK_FULL, "disk full (ENOSPC)")                                                             \
     X(TORN_WRITE, "power loss during a write")                                     \
     X(LOST_NAMES, "power loss drops unsynced directory changes")                          \
-    X(BIT_FLIP, "bit flip")                                                                        \
+    X(DAMAGE, "damaged file")                                                                      \
     X(WALL_CLOCK, "wall clock jumps")                                                              \
     X(CLOCK_RATE, "clock rate changes")                                                            \
     X(CLOCK_JUMP, "boot clock jumps beyond the drift bound")                                     \
@@ -61,16 +61,6 @@ struct fault_plan {
     uint64_t segment_bytes;
 };
 
-/* A pending bit flip within the first written_bytes of a log file. It is applied only after another
- * batch is written, because corruption in the last batch is indistinguishable from a torn write. */
-struct fault_flip {
-    uint32_t host; /* CLUSTER_NO_HOST if none */
-    char file[SIM_DISK_NAME_BYTES];
-    uint64_t written_bytes;
-    /* Until the file has grown, written_bytes may include stale records of a recycled segment. */
-    bool has_grown;
-};
-
 /* Fault injector state. Must stay valid while the simulation runs. */
 struct faults {
     struct cluster *cluster;
@@ -78,7 +68,8 @@ struct faults {
     struct rng rng;
     uint64_t round;              /* incremented to invalidate scheduled callbacks */
     uint64_t count[FAULT_COUNT]; /* faults injected, by type */
-    struct fault_flip flip;      /* at most one per run, so a majority can recover */
+    uint32_t damaged_host;       /* at most one per run, so a majority can recover */
+    uint64_t damage_during_repair;
     uint32_t crash_promised; /* bitmask of hosts to crash after their next vote or acknowledgment */
     uint32_t crash_transfer; /* bitmask of hosts to crash after their next snapshot step */
     uint32_t loops_left[SIM_NET_HOSTS_MAX];
@@ -91,6 +82,8 @@ void faults_init(struct faults *f, struct cluster *c, const struct fault_plan *p
 void faults_start(struct faults *f);
 /* Stops injecting faults. Active faults persist until cluster_heal(). */
 void faults_stop(struct faults *f);
+/* Requests a scrub if the node is running. */
+void faults_request_scrub(struct sim_process *p);
 /* Callback for cluster_options.promised. ctx is the struct faults. */
 void faults_on_promise(void *ctx, uint32_t host);
 /* Callback for cluster_options.in_transfer. ctx is the struct faults. */

@@ -45,7 +45,7 @@ bool fault_disk_error(struct faults *f, uint32_t host);
 bool fault_disk_full(struct faults *f, uint32_t host);
 bool fault_torn_write(struct faults *f, uint32_t host);
 bool fault_lost_names(struct faults *f, uint32_t host);
-bool fault_bit_flip(struct faults *f, uint32_t host);
+bool fault_damage(struct faults *f, uint32_t host);
 bool fault_wall_clock(struct faults *f, uint32_t host);
 bool fault_clock_rate(struct faults *f, uint32_t host);
 bool fault_clock_jump(struct faults *f, uint32_t host);

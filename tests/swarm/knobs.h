@@ -47,6 +47,8 @@
     X(EXITS_FAILED, "exits: fatal node error")                                                       \
     X(DISK_FAILED, "operations failed with EIO")                                                   \
     X(DISK_NO_SPACE, "writes failed with ENOSPC")                                                  \
+    X(DAMAGE_DURING_REPAIR, "damage during a repair")                                              \
+    X(REPAIRS, "repairs that were checked by a restart")                                           \
     X(REFUSED_CORRUPT, "failed starts: corruption")                                                  \
     X(REFUSED_OTHER, "failed starts: disk error or full disk")                                    \
     X(DUPLICATES, "duplicate commands detected")                                      \

@@ -99,7 +99,7 @@ static struct fault_plan make_fault_plan(struct run *r, const struct cluster_opt
     /* Exclusion needs bounded clock drift, and every node must recover. A step of the wall clock
      * can suspend a cron job until an operator intervenes. */
     plan.enabled[FAULT_CLOCK_JUMP] = plan.enabled[FAULT_WALL_CLOCK] = false;
-    plan.enabled[FAULT_BIT_FLIP] = plan.enabled[FAULT_MEMBERS] = false;
+    plan.enabled[FAULT_DAMAGE] = plan.enabled[FAULT_MEMBERS] = false;
     return plan;
 }
 

@@ -1,5 +1,6 @@
 #include "swarm/swarm.h"
 
+#include "node/node_internal.h"
 #include "sim/fs/disk.h"
 #include "swarm/config.h"
 #include "swarm/deployments.h"
@@ -191,6 +192,41 @@ static void check_event_history(struct cluster *c, struct swarm_event_history *h
     }
 }
 
+/* Checks that a damaged node that is still running repairs itself, and then survives a power cut. */
+static void check_repair(struct cluster *c, const struct faults *f, uint64_t *knobs)
+{
+    enum { TIMEOUT_US = 180000 * MS };
+    const uint32_t host = f->damaged_host;
+    knobs[SWARM_DAMAGE_DURING_REPAIR] = f->damage_during_repair;
+    if (host == CLUSTER_NO_HOST || !sim_process_running(cluster_host(c, host))) {
+        return;
+    }
+    struct sim_process *p = cluster_host(c, host);
+    const uint64_t until_us = world_now_us(cluster_world(c)) + TIMEOUT_US;
+    const struct node *n = sim_process_node(p);
+    const uint64_t scrubs = n->repair.scrub.completed + 2; /* One may be in progress. */
+    while (n->repair.scrub.completed < scrubs || n->repair.stage != REPAIR_NONE ||
+           store_is_damaged(n->store)) {
+        faults_request_scrub(p);
+        if (!cluster_run(c, 100 * MS)) {
+            return;
+        }
+        n = sim_process_node(p);
+        if (n == NULL || world_now_us(cluster_world(c)) >= until_us) {
+            safety_fail(cluster_safety(c), host, "damage is repaired", "the repair did not end");
+            return;
+        }
+    }
+    knobs[SWARM_REPAIRS] = n->repair.completed;
+    sim_process_terminate(p, SIM_END_HOST);
+    sim_process_boot(p);
+    while (!sim_process_running(p) && !sim_process_down(p) && cluster_run(c, 10 * MS)) {
+    }
+    if (sim_process_down(p)) {
+        safety_fail(cluster_safety(c), host, "damage is repaired", "the node cannot start again");
+    }
+}
+
 /* ---- coverage counters ----------------------------------------------------------------------- */
 
 static void count_options(const struct cluster_options *o, uint64_t *knobs)
@@ -363,6 +399,7 @@ void swarm_run(const struct swarm_options *options, struct swarm_result *result,
             check_local_hooks(c);
         }
         check_event_history(c, &history);
+        check_repair(c, &faults, result->knobs);
     }
     swarm_finish(options, c, &d.cluster, faults.count, result, out);
     swarm_script_close(&script);
