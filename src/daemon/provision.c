@@ -63,11 +63,11 @@ static void close_directory(struct directory *d)
 }
 
 /* Opens the store. identity initializes a new directory; its names may be "". */
-static enum err open_directory(const char *path, const struct store_identity *identity,
+static enum err open_directory(const struct config *c, const struct store_identity *identity,
                                struct directory *out, struct errmsg *errmsg)
 {
     *out = (struct directory){.fs = NULL};
-    enum err e = posix_fs_open(path, &out->fs, errmsg);
+    enum err e = posix_fs_open(c->data_dir, &out->fs, errmsg);
     e = e != ERR_OK ? e : disk_thread_start(ignore_wake, NULL, &out->disk);
     if (e == ERR_OK) {
         const struct store_options options = {
@@ -79,6 +79,7 @@ static enum err open_directory(const char *path, const struct store_identity *id
             .node_id = identity->node_id,
             .cluster_id = identity->cluster_id,
             .bootstrap = buffer_bytes(&identity->bootstrap),
+            .segment_bytes = c->limits.segment_bytes,
             .durable = ignore_durable,
             .failed = ignore_failed,
         };
@@ -317,7 +318,7 @@ enum err provision_cluster(const struct config *c, const struct membership_invit
     if (e == ERR_OK) {
         struct store_identity identity;
         build_initial_identity(c, invitation, &own, &identity);
-        e = open_directory(c->data_dir, &identity, &d, errmsg);
+        e = open_directory(c, &identity, &d, errmsg);
         identity_close(&identity);
     }
     if (e == ERR_OK) {
@@ -568,7 +569,7 @@ enum err provision_join(const struct config *c, const struct provision_token *to
     struct daemon_keys keys = {.key = NULL};
     const struct store_identity unnamed = {.node_id = entropy_u64(system_entropy()) | 1};
     enum err e = open_keys(c, log, &keys, errmsg);
-    e = e != ERR_OK ? e : open_directory(c->data_dir, &unnamed, &d, errmsg);
+    e = e != ERR_OK ? e : open_directory(c, &unnamed, &d, errmsg);
     if (e != ERR_OK) {
         daemon_keys_close(&keys);
         return e;
