@@ -105,7 +105,7 @@ class FirstStart(unittest.TestCase):
         wait_for("bootstrap_until has passed or is not set")
         self.assertEqual(node.stop(), 0)
         self.start(node, secret=SECRET, bootstrap_until=deadline(600))
-        wait_for("empty the directory")
+        wait_for("move the directory aside")
 
     def test_only_a_single_use_token_replaces_a_member(self):
         first, second, third = self.cluster.nodes

@@ -50,7 +50,7 @@ static enum err create_cluster(const struct cli *cli, const struct initial_confi
     if (provision_read_names(c->data_dir, &names, NULL) == ERR_OK && names.joining) {
         return err_format(
             errmsg, ERR_EXISTS,
-            "this host is about to join a cluster; to create a new one, remove %s first",
+            "this host is about to join a cluster; to create a new one, move %s aside",
             c->data_dir);
     }
     struct addresses addresses;

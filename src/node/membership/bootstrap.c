@@ -262,7 +262,7 @@ const char *node_wait_reason(struct node *n)
     } else if (f->is_coordinator && f->initial.count == 1) {
         buffer_add_format(&n->scratch,
                           "the data directory was created without a cluster; to bootstrap a "
-                          "single-node cluster, stop the node and empty the directory");
+                          "single-node cluster, stop the node and move the directory aside");
     } else if (f->is_coordinator) {
         buffer_add_format(&n->scratch,
                           "the data directory is new; bootstrap requires all initial members to be "
