@@ -464,7 +464,7 @@ enum err restore_inspect(const struct restore_env *r, struct survivor *out, stru
     }
     err = err == ERR_OK ? inspect_data(r, i, out, errmsg) : err;
     struct address_book book;
-    if (err == ERR_OK && (err = address_book_load(r->fs, &book, errmsg)) == ERR_OK) {
+    if (err == ERR_OK && (err = address_book_load(r->fs, NULL, &book, errmsg)) == ERR_OK) {
         address_book_apply(&book, &out->members);
     }
     inspect_close(i);

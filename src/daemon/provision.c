@@ -538,6 +538,12 @@ static enum err trust_token_keys(struct join_request *j, struct errmsg *errmsg)
     return e;
 }
 
+static enum err report_corrupt_join_file(const struct config *c, struct errmsg *errmsg)
+{
+    return err_format(errmsg, ERR_CORRUPT, "%s/%s is corrupt: run moonkeeper join again",
+                      c->data_dir, join_file);
+}
+
 /* key is this node's key, or NULL. */
 static enum err join(const struct config *c, struct directory *d, const struct tls_key *key,
                      const struct log *log, struct buffer *text, struct errmsg *errmsg)
@@ -548,8 +554,7 @@ static enum err join(const struct config *c, struct directory *d, const struct t
                              .node_id = store_identity(d->store)->node_id,
                              .key = key != NULL ? tls_key_hash(key) : NULL};
     if (name == NULL) {
-        return err_format(errmsg, ERR_CORRUPT, "%s/%s is corrupt: run moonkeeper join again",
-                          c->data_dir, join_file);
+        return report_corrupt_join_file(c, errmsg);
     }
     j.token = bytes_of(token, (size_t)(name - token));
     j.name = find_requested_name(text);
@@ -579,6 +584,9 @@ enum err provision_join(const struct config *c, const struct provision_token *to
         format_join_file(token->text, token->name, &text);
     } else {
         e = small_file_read(fs, join_file, &text, errmsg);
+        if (e == ERR_CORRUPT) {
+            e = report_corrupt_join_file(c, errmsg);
+        }
     }
     e = e != ERR_OK ? e : join(c, &d, keys.key, log, &text, errmsg);
     if (e == ERR_OK) { /* The token is no longer needed. */

@@ -5,6 +5,7 @@
 #include <stdio.h>
 #include <string.h>
 #include <unistd.h>
+#include <xxhash.h>
 
 #include "os/process/proc.h"
 
@@ -62,6 +63,12 @@ static void format_path(const char *data_dir, char out[PATH_MAX])
     snprintf(out, PATH_MAX, "%s/" CRASHES_FILE, data_dir);
 }
 
+/* Without a checksum, damage could make the node refuse to apply a harmless entry. */
+static uint64_t compute_checksum(const struct guardian_crashes *crashes)
+{
+    return XXH3_64bits_withSeed(&crashes->entry, sizeof crashes->entry, crashes->times);
+}
+
 /* Replaces the file atomically. It is not synced, because it only needs to survive process
  * crashes. */
 static bool write_file(const struct guardian_crashes *crashes, const char *data_dir)
@@ -76,7 +83,8 @@ static bool write_file(const struct guardian_crashes *crashes, const char *data_
     if (f == NULL) {
         return false;
     }
-    int wrote = fprintf(f, MK_VERSION " %" PRIu64 " %" PRIu32 "\n", crashes->entry, crashes->times);
+    int wrote = fprintf(f, MK_VERSION " %" PRIu64 " %" PRIu32 " %" PRIx64 "\n", crashes->entry,
+                        crashes->times, compute_checksum(crashes));
     return fclose(f) == 0 && wrote > 0 && rename(new_path, path) == 0;
 }
 
@@ -89,8 +97,11 @@ void crashes_load(struct guardian_page *page, const char *data_dir)
         return;
     }
     struct guardian_crashes read = {0};
-    if (fscanf(f, "%31s %" SCNu64 " %" SCNu32, version, &read.entry, &read.times) == 3 &&
-        strcmp(version, MK_VERSION) == 0 && guardian_work_is_entry(read.entry)) {
+    uint64_t checksum;
+    if (fscanf(f, "%31s %" SCNu64 " %" SCNu32 " %" SCNx64, version, &read.entry, &read.times,
+               &checksum) == 4 &&
+        checksum == compute_checksum(&read) && strcmp(version, MK_VERSION) == 0 &&
+        guardian_work_is_entry(read.entry)) {
         page->crashes = read;
     }
     fclose(f);

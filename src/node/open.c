@@ -334,7 +334,7 @@ enum err node_open(const struct node_options *options, const struct node_ports *
     members_compact(n, recovered.snapshot.index);
     roster_load(n);
     free(recovery.entries);
-    e = address_book_load(ports->fs, &n->address_book, errmsg);
+    e = address_book_load(ports->fs, ports->log, &n->address_book, errmsg);
     e = e != ERR_OK ? e : divergence_open(n, errmsg);
     e = e != ERR_OK ? e : quarantine_open(n, errmsg);
     if (e != ERR_OK) {

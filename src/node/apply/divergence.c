@@ -7,7 +7,7 @@ enum { STEP_US = 250000, REPORT_LIFETIME_US = 2000000, TRANSFER_TIMEOUT_US = 100
 
 enum err divergence_open(struct node *n, struct errmsg *errmsg)
 {
-    return marker_open(&n->divergence.stage, n, "diverged", errmsg);
+    return marker_open(&n->divergence.stage, n, "diverged", DIVERGENCE_DETECTED, errmsg);
 }
 
 bool divergence_affects_snapshot(const struct node *n)

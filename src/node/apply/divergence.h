@@ -27,7 +27,7 @@ struct divergence {
     raft_id successor; /* Target of the last transfer, or 0. */
 };
 
-/* Blocks. Errors: CORRUPT, IO. */
+/* Blocks. Errors: BUSY. */
 enum err divergence_open(struct node *n, struct errmsg *errmsg);
 /* Returns true if the state in memory is known to be wrong. */
 static inline bool divergence_is_active(const struct divergence *d)

@@ -48,7 +48,11 @@ static void on_scrubbed(void *ctx, struct store_scrubbed step)
 static void start_scrub_step(struct node *n)
 {
     struct scrub *s = &n->repair.scrub;
-    s->bytes = s->state == SCRUB_IDLE ? 0 : s->bytes;
+    if (s->state == SCRUB_IDLE) {
+        s->bytes = 0;
+        marker_refresh(&n->quarantine.conflict);
+        marker_refresh(&n->divergence.stage);
+    }
     s->state = SCRUB_READING;
     s->due_us = UINT64_MAX;
     store_scrub(n->store, on_scrubbed, n);

@@ -105,8 +105,8 @@ static const char *parse_record(const char *line, struct address_record *out)
     return rest + size + 1;
 }
 
-enum err address_book_load(const struct fs_port *fs, struct address_book *out,
-                           struct errmsg *errmsg)
+enum err address_book_load(const struct fs_port *fs, const struct log *log,
+                           struct address_book *out, struct errmsg *errmsg)
 {
     struct buffer text = {0};
     *out = (struct address_book){.count = 0};
@@ -115,11 +115,13 @@ enum err address_book_load(const struct fs_port *fs, struct address_book *out,
     while (line != NULL && *line != 0) {
         line = out->count < RAFT_MEMBERS_MAX ? parse_record(line, &out->at[out->count++]) : NULL;
     }
-    if (line == NULL || e == ERR_CORRUPT) {
-        e = err_format(errmsg, ERR_CORRUPT,
-                       "cannot read %s/%s: the file is corrupt. Delete it and rerun moonkeeper "
-                       "members update --offline",
-                       fs->v->path(fs->ctx), file_name);
+    if (line == NULL || e == ERR_CORRUPT || e == ERR_IO) {
+        log_warn(log,
+                 "ignoring a damaged file; if peers are unreachable, rerun moonkeeper members "
+                 "update --offline",
+                 log_text("file", file_name));
+        out->count = 0;
+        e = ERR_OK;
     }
     buffer_close(&text);
     return e == ERR_NOT_FOUND ? ERR_OK : e;

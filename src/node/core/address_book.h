@@ -7,6 +7,7 @@
 #ifndef MK_NODE_CORE_ADDRESS_BOOK_H
 #define MK_NODE_CORE_ADDRESS_BOOK_H
 
+#include "base/log.h"
 #include "port/fs.h"
 #include "wire/membership.h"
 
@@ -34,9 +35,10 @@ bool address_book_apply(const struct address_book *book, struct membership *memb
 bool address_book_merge(struct address_book *book, const struct membership *members,
                         const struct membership *source);
 
-/* Reads the file "addresses". A missing file is treated as empty. Blocks. Errors: CORRUPT, IO. */
-enum err address_book_load(const struct fs_port *fs, struct address_book *out,
-                           struct errmsg *errmsg);
+/* Reads the file "addresses". A missing or damaged file is treated as empty, because a wrong
+ * address is a health problem that has its own remedy. log may be NULL. Blocks. Errors: BUSY. */
+enum err address_book_load(const struct fs_port *fs, const struct log *log,
+                           struct address_book *out, struct errmsg *errmsg);
 /* Changes one address in the file. members comes from restore_inspect(). The caller must hold the
  * data directory lock. Blocks. Errors: NOT_FOUND, CONFLICT, INVALID, IO, NO_SPACE. */
 enum err address_book_update_file(const struct fs_port *fs, const struct membership *members,

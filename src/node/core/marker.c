@@ -13,7 +13,7 @@ static struct marker *marker_of_job(struct executor_job *job)
     return (struct marker *)((char *)job - offsetof(struct marker, job));
 }
 
-/* Runs on the disk thread. */
+/* Runs on the disk thread, except while the node is opened. */
 static void save(struct executor_job *job)
 {
     struct marker *m = marker_of_job(job);
@@ -62,7 +62,15 @@ void marker_tick(struct marker *m, uint64_t now_us)
     }
 }
 
-enum err marker_open(struct marker *m, struct node *n, const char *name, struct errmsg *errmsg)
+void marker_refresh(struct marker *m)
+{
+    if (m->value != 0) {
+        marker_set(m, m->value);
+    }
+}
+
+enum err marker_open(struct marker *m, struct node *n, const char *name, uint64_t fallback,
+                     struct errmsg *errmsg)
 {
     *m = (struct marker){.n = n, .name = name, .retry_us = UINT64_MAX};
     struct buffer text = {0};
@@ -70,7 +78,16 @@ enum err marker_open(struct marker *m, struct node *n, const char *name, struct 
     enum err e = small_file_read(n->ports.fs, name, &text, errmsg);
     if (e == ERR_OK && strtoull(buffer_text(&text), &rest, 16) == n->id) {
         m->value = strtoull(rest, NULL, 10);
+    } else if (e != ERR_NOT_FOUND && !err_is_transient(e)) {
+        /* A file with another ID is removed, because damage would make it count again. A damaged one
+         * gets the current ID now, so that `recover` invalidates it. */
+        if (e != ERR_OK) {
+            log_warn(n->ports.log, "quarantine marker is damaged", log_text("file", name));
+            m->value = m->job_value = fallback;
+        }
+        save(&m->job);
+        finish_save(&m->job);
     }
     buffer_close(&text);
-    return e == ERR_NOT_FOUND ? ERR_OK : e;
+    return err_is_transient(e) ? e : ERR_OK;
 }

@@ -18,8 +18,12 @@ struct marker {
     enum err job_result;
 };
 
-/* Reads the file. name must be static. Blocks. Errors: CORRUPT, IO. */
-enum err marker_open(struct marker *m, struct node *n, const char *name, struct errmsg *errmsg);
+/* Reads the file. A damaged file still proves the diagnosis, and is rewritten with the value
+ * `fallback`. name must be static. Blocks. Errors: BUSY. */
+enum err marker_open(struct marker *m, struct node *n, const char *name, uint64_t fallback,
+                     struct errmsg *errmsg);
+/* Writes the file again if it should exist, in case it has been damaged or deleted. */
+void marker_refresh(struct marker *m);
 /* Changes the value at once and the file in the background. 0 removes the file. */
 void marker_set(struct marker *m, uint64_t value);
 /* Must be called at retry_us. */

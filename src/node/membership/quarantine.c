@@ -146,7 +146,7 @@ static void set_vote_floor(struct node *n, struct raft_pos floor)
 enum err quarantine_open(struct node *n, struct errmsg *errmsg)
 {
     struct quarantine *q = &n->quarantine;
-    enum err e = marker_open(&q->conflict, n, "conflict", errmsg);
+    enum err e = marker_open(&q->conflict, n, "conflict", raft_last_index(n->raft), errmsg);
     q->reason = diagnose(n, false, &q->message);
     if (q->reason != QUARANTINE_NONE) {
         log_state(n);

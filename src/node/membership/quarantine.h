@@ -36,7 +36,7 @@ struct quarantine {
     uint64_t duplicate_until_us;
 };
 
-/* Determines the initial state, after log recovery. Blocks. Errors: CORRUPT, IO. */
+/* Determines the initial state, after log recovery. Blocks. Errors: BUSY. */
 enum err quarantine_open(struct node *n, struct errmsg *errmsg);
 /* Enters or leaves quarantine as required. Must not be called during a turn. */
 void quarantine_review(struct node *n);
