@@ -1,6 +1,7 @@
 -- mk.unstable: what only the bundled scripts need. Nothing here is covered by COMPATIBILITY.md, so a copy of
 -- a bundled script must be made again after an upgrade. A function that is taken from another module is
 -- described there.
+local checked_file = require "moonkeeper.checked_file"
 local config = require "moonkeeper.config"
 local controls = require "moonkeeper.job.controls"
 local core = require "moonkeeper.core"
@@ -12,6 +13,7 @@ local trial = require "moonkeeper.apps.trial"
 
 local unstable = {
   sorted_keys = names.sorted_keys,
+  checked_file = checked_file,
   cluster = {},
   config = { has_secrets = core.has_secrets, conceal = config.conceal, redact = core.public_error },
   health = { is_rejected = trial.is_rejected, publish = require("moonkeeper.health").publish },

@@ -86,11 +86,8 @@ local function refuse_if_inherited(group, held)
 end
 
 local function remove_file(group)
-  local _, err = mk.fs.remove(parts.file_name(group))
-  if err then -- A read-only file system refuses to remove even a file that does not exist.
-    local info, stat_error = mk.fs.stat(parts.file_name(group))
-    if info or stat_error.code ~= "not_found" then return nil, tostring(err) end
-  end
+  local _, err = mk.unstable.checked_file.remove(parts.file_name(group))
+  if err then return nil, tostring(err) end
   group.is_detached = false
   return true
 end
@@ -98,8 +95,14 @@ end
 --- Sets group.is_detached from the file.
 function maintenance.load(group)
   while group.is_detached == nil do
-    local info, err = mk.fs.stat(parts.file_name(group))
-    if info or err.code == "not_found" then group.is_detached = info ~= nil else mk.task.sleep(RETRY_MS) end
+    local _, err = mk.unstable.checked_file.read(parts.file_name(group))
+    if not err or err.code == "corrupt" then
+      group.is_detached = true
+    elseif err.code == "not_found" then
+      group.is_detached = false
+    else
+      mk.task.sleep(RETRY_MS)
+    end
   end
 end
 
@@ -122,7 +125,7 @@ end
 --- Keeps the cleanup, the lease unit and later node processes from stopping the parts of a pinned group.
 function maintenance.mark(group)
   group.is_detached = true -- A write that fails may still have created the file.
-  local ok, err = mk.fs.write(parts.file_name(group),
+  local ok, err = mk.unstable.checked_file.write(parts.file_name(group),
     table.concat(mk.unstable.sorted_keys(parts.list_locks(group)), "\n"))
   if not ok then return nil, ("cannot write %s: %s"):format(parts.file_name(group), err) end
   if not group.user then return true end

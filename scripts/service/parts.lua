@@ -49,16 +49,24 @@ end
 --- Returns the name of the local file that lists the locks of a detached group, one per line.
 function parts.file_name(group) return ("service-%s.unmanaged"):format(group.name) end
 
+-- Returns true if the file of a detached group lists a part of this group, or may have before it was damaged.
+local function may_list_part(file, group)
+  local text, err = mk.unstable.checked_file.read(file)
+  if err then return err.code == "corrupt" end
+  for key in text:gmatch "%S+" do
+    if parts.list_locks(group)[key] then return true end
+  end
+  return false
+end
+
 --- Returns a message if a part of the group belongs to another service that is unmanaged on this host. That
 --- service may no longer be deployed, so its file counts until a quorum confirms that it is obsolete.
 function parts.find_unmanaged_owner(group)
   for _, file in ipairs(mk.fs.list() or {}) do
     local name = file:match "^service%-(.*)%.unmanaged$"
-    for key in (name and name ~= group.name and mk.fs.read(file) or ""):gmatch "%S+" do
-      if parts.list_locks(group)[key] then
-        local pin, err = mk.kv.get(orders.pin_key { name = name })
-        if pin or err then return "one of its parts belongs to the unmanaged service " .. name end
-      end
+    if name and name ~= group.name and may_list_part(file, group) then
+      local pin, err = mk.kv.get(orders.pin_key { name = name })
+      if pin or err then return "one of its parts belongs to the unmanaged service " .. name end
     end
   end
 end

@@ -200,13 +200,19 @@ static void open_files(struct daemon_scripts *s)
     buffer_close(&dir);
 }
 
-bool daemon_scripts_has_saved_app(const char *data_dir, const char *name)
+static bool has_saved_file(const char *data_dir, const char *prefix, const char *name)
 {
     struct buffer path = {0};
-    buffer_add_format(&path, "%s/files/" SCRIPT_SAVED_APPS_DIR "%s", data_dir, name);
+    buffer_add_format(&path, "%s/files/" SCRIPT_SAVED_APPS_DIR "%s%s", data_dir, prefix, name);
     bool exists = access(buffer_text(&path), R_OK) == 0;
     buffer_close(&path);
     return exists;
+}
+
+bool daemon_scripts_has_saved_app(const char *data_dir, const char *name)
+{
+    return has_saved_file(data_dir, "", name) ||
+           has_saved_file(data_dir, SCRIPT_FILES_COPY_PREFIX, name);
 }
 
 /* ---- lifecycle ------------------------------------------------------------------------------- */

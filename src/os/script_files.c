@@ -26,6 +26,7 @@ enum { QUEUED_MAX = 1 << 16, FILE_MODE = 0644, DIR_MODE = 0755, SWEEP_DESCRIPTOR
 
 /* Temporary file prefix. A random suffix keeps names unique even on shared file systems. */
 static const char temp_prefix[] = ".mk-new-";
+static const char copy_prefix[] = SCRIPT_FILES_COPY_PREFIX;
 
 struct job {
     uint64_t call;
@@ -90,6 +91,11 @@ static enum err read_all(int descriptor, size_t size, struct buffer *out)
 }
 
 /* Reads regular files only, because a pipe or device could block forever. */
+static bool is_checked_copy(const char *full_path)
+{
+    return strncmp(strrchr(full_path, '/') + 1, copy_prefix, sizeof copy_prefix - 1) == 0;
+}
+
 static enum err read_file(const char *full_path, struct buffer *result, struct errmsg *errmsg)
 {
     struct stat info;
@@ -103,6 +109,9 @@ static enum err read_file(const char *full_path, struct buffer *result, struct e
         e = err_format(errmsg, ERR_IO, "not a regular file");
     } else if (e == ERR_OK && info.st_size > FILES_BYTES_MAX) {
         e = err_format(errmsg, ERR_TOO_LARGE, "file is larger than 4 MiB");
+    }
+    if (is_checked_copy(full_path)) { /* The page cache would hide damage from a scrub. */
+        (void)posix_fadvise(descriptor, 0, 0, POSIX_FADV_DONTNEED);
     }
     /* Files in /proc report a size of 0. */
     e = e != ERR_OK ? e : read_all(descriptor, FILES_BYTES_MAX + 1, &content);
@@ -357,7 +366,8 @@ static enum err remove_file(char full_path[PATH_MAX])
 static int remove_if_temp(const char *path, const struct stat *info, int type, struct FTW *at)
 {
     (void)info;
-    if (type == FTW_F && strncmp(path + at->base, temp_prefix, sizeof temp_prefix - 1) == 0) {
+    if (type == FTW_F && strncmp(path + at->base, temp_prefix, sizeof temp_prefix - 1) == 0 &&
+        !is_checked_copy(path)) {
         unlink(path);
     }
     return 0;

@@ -7,6 +7,10 @@
 #include "base/err.h"
 #include "port/files.h"
 
+/* Starts the name of a file's copy; see lua/moonkeeper/checked_file.lua. Such a copy is not a
+ * temporary file, although release 0.5 must take it for one. */
+#define SCRIPT_FILES_COPY_PREFIX ".mk-new-copy-"
+
 struct script_files;
 
 struct script_files_options {

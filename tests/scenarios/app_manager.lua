@@ -54,7 +54,9 @@ local function fake_core(node)
   function core.members() return node.members end
   function core.is_leader() return node.is_leader end
   function core.log(_, message) node.logged = message end
-  function core.fs.read(path) return node.files[path] end
+  function core.fs.read(path)
+    return node.files[path], not node.files[path] and { code = "not_found" } or nil
+  end
   function core.fs.list() return {} end
   function core.fs.write(path, data)
     if node.is_disk_full then return nil, "disk full" end
@@ -76,8 +78,9 @@ end
 local function load_module(name)
   local node = new_node()
   local replacements = { ["moonkeeper.core"] = fake_core(node), ["moonkeeper.apps.host"] = fake_host(node) }
+  fakes.require("moonkeeper.checked_file", replacements)
   local modules = {}
-  for _, dependency in ipairs { "loop", "instance", "participant", name } do
+  for _, dependency in ipairs { "kept_files", "loop", "instance", "participant", name } do
     modules[dependency] = fakes.require("moonkeeper.apps." .. dependency, replacements)
   end
   return node, modules[name], modules

@@ -59,6 +59,7 @@ end
 
 for name, units in pairs { ["a service"] = { UNIT }, ["a group of addresses"] = false } do
   it(name .. " outlasts a cluster shutdown and a start without a quorum [slow]", function(hosts, c, net)
+    t.ok(c:node(1):eval 'return mk.fs.remove "service-web.unmanaged"') -- Its copy must suffice.
     local began_ms = c:now_ms()
     for id = 3, 1, -1 do c:stop(id) end
     t.le(c:now_ms() - began_ms, 15000)
@@ -194,6 +195,7 @@ it("bundled:vip does not remove an unmanaged address, even without a quorum [slo
   local addresses = { { address = ADDRESS .. "/24", interface = "eth0" } }
   t.ok(c:deploy("vip", "bundled:vip", { config = { addresses = addresses }, trial_ms = 0 }))
   c:run_for(3000)
+  t.ok(c:node(1):eval 'return mk.fs.write("service-web.unmanaged", "damaged")')
   for id = 1, 3 do c:crash(id) end
   c:restart(1)
   c:run_for(15000)

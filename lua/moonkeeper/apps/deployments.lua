@@ -25,7 +25,7 @@ local was_witness -- according to the view, when the apps were last read
 -- Delays the start of deployed apps if the node has repeatedly exited soon after starting those apps.
 -- The delay keeps the cluster available long enough for a rollback to be committed.
 local function delay_after_crashes()
-  local crashes = tonumber(core.fs.read(CRASHES_FILE) or "") or 0
+  local crashes = tonumber(core.fs.read(CRASHES_FILE) or "", 10) or 0
   if crashes >= CRASHES_MAX then
     host.set_problem("app_crash_loop", "",
       ("deployed apps are delayed: the node exited soon after starting them %d times"):format(crashes))

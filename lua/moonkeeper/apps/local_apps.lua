@@ -2,6 +2,7 @@
 -- started, retries failed apps, and runs a failed app's saved copy between retries.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
+local kept_files = require "moonkeeper.apps.kept_files"
 local loop = require "moonkeeper.apps.loop"
 local outdated = require "moonkeeper.apps.outdated"
 local restarts = require "moonkeeper.apps.restarts"
@@ -15,14 +16,16 @@ local SETTLE_MS = 6000
 local records
 
 local function read_saved_copy(name)
-  local data = core.fs.read(host.SAVED_APPS_DIR .. name)
-  local ok, saved = pcall(core.msgpack.decode, data)
-  local is_valid = ok and type(saved) == "table" and type(saved.path) == "string"
+  local saved, err = kept_files.read(host.SAVED_APPS_DIR .. name, core.msgpack.decode)
+  if err and err.code ~= "not_found" then
+    core.log("warn", "cannot read the saved copy of the application", { name = name, err = tostring(err) })
+  end
+  local is_valid = type(saved) == "table" and type(saved.path) == "string"
   return is_valid and not outdated.has_source(saved) and saved or nil
 end
 
 local function write_saved_copy(name, copy)
-  assert(core.fs.write(host.SAVED_APPS_DIR .. name, core.msgpack.encode(copy), { mode = "0600" }))
+  assert(kept_files.write(host.SAVED_APPS_DIR .. name, core.msgpack.encode(copy)))
 end
 
 -- Adds and removes app records to match `specs`. Saved copies are read only at startup, so an app that is

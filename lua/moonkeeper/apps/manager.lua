@@ -6,6 +6,7 @@ if host.state().event_history then
   require "moonkeeper.history.recorder"
   require "moonkeeper.apps.saved_trace"
 end
+require("moonkeeper.apps.kept_files").start()
 require "moonkeeper.apps.operations"
 require "moonkeeper.apps.revocations"
 loop.spawn("hook positions", require "moonkeeper.apps.positions")

@@ -2,6 +2,7 @@
 -- that no hook will need again.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
+local kept_files = require "moonkeeper.apps.kept_files"
 
 local FILE = ".mk-hook-positions"
 local SAVE_MS = 1000
@@ -14,19 +15,24 @@ local settling = {} -- { serial, since_ms } by name, for each app that has idle 
 
 local function report(cause) host.set_problem("hook_positions_failed", "", cause) end
 
+local function import(contents)
+  local err = host.import_positions(contents)
+  if err then return nil, core.error("corrupt", err) end
+  saved = contents
+  return true
+end
+
 -- Until this succeeds, the hooks wait. Starting them at the present would lose entries silently.
 local function load()
-  local contents, err = core.fs.read(FILE)
-  if err and err.code == "not_found" then contents, err = "", nil end
-  err = err or host.import_positions(contents)
-  if not err then saved = contents end
+  local _, err = kept_files.read(FILE, import)
+  if err and err.code == "not_found" then _, err = import "" end
   report(err and ("commit hooks cannot start, because %s is unreadable: %s"):format(FILE, err))
 end
 
 local function save()
   local contents = host.export_positions()
   local _, err
-  if contents ~= saved then _, err = core.fs.write(FILE, contents) end
+  if contents ~= saved then _, err = kept_files.write(FILE, contents) end
   if not err then saved = contents end
   host.end_saving_positions(not err)
   report(err and ("cannot write %s, so a restart can repeat or miss entries: %s"):format(FILE, err))

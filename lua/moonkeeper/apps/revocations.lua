@@ -5,6 +5,7 @@
 -- can revoke their leases only after their next start. An app submits a lease only when nothing can depend on
 -- it anymore, so a revocation is safe at any later time, and a lost entry only makes the lease expire.
 local core = require "moonkeeper.core"
+local kept_files = require "moonkeeper.apps.kept_files"
 local loop = require "moonkeeper.apps.loop"
 local task = require "moonkeeper.task"
 
@@ -25,16 +26,16 @@ end
 -- ---- file ----------------------------------------------------------------------------------------
 
 local function load()
-  local data, err = core.fs.read(FILE)
-  if not data then return err.code ~= "not_found" and error(err, 0) end
-  for _, lease in ipairs(assert(core.msgpack.decode(data))) do
+  local leases, err = kept_files.read(FILE, core.msgpack.decode)
+  if not leases then return err.code ~= "not_found" and error(err, 0) end
+  for _, lease in ipairs(leases) do
     pending[assert(math.tointeger(lease.id), "invalid lease ID")] = tostring(lease.key)
   end
 end
 
 local function save()
   loaded:wait()
-  local _, err = core.fs.write(FILE, core.msgpack.encode(list_pending()), { mode = "0600" })
+  local _, err = kept_files.write(FILE, core.msgpack.encode(list_pending()))
   if err then core.log("warn", "cannot save the leases to revoke", { err = tostring(err) }) end
 end
 

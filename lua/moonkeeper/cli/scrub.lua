@@ -36,10 +36,19 @@ local function run()
     cli.usage_error "scrub requires a single node: use --endpoints HOST:PORT"
   end
   local before = fetch_status()
+  -- A node whose scripts do not answer must still verify its log.
+  local app_files, err = cli.request("app_scrub", cli.timeout_ms())
   local after = await_result(cli.call "scrub", before)
   local repair = after.disk.repairs > before.disk.repairs and find_problem(after, "storage_repaired")
-  local result = repair and repair.cause or "no damage found"
-  cli.confirm_quietly({ node = after.id, changed = not not repair }, "%s: %s", after.id, result)
+  if err then
+    cli.fail(err.code, "the log is intact, but the scrub of the apps' files failed: " .. err.message)
+  end
+  local repairs = { repair and repair.cause or nil }
+  for _, path in ipairs(cli.decode(app_files.repaired)) do
+    repairs[#repairs + 1] = "repaired a damaged file: files/" .. path
+  end
+  local result = repairs[1] and table.concat(repairs, "; ") or "no damage found"
+  cli.confirm_quietly({ node = after.id, changed = #repairs > 0 }, "%s: %s", after.id, result)
 end
 
 return {

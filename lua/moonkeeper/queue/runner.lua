@@ -1,5 +1,6 @@
 -- Runs the attempts of a queue on this node. Each step delivers results and claims runs in one command.
 local Attempt = require "moonkeeper.queue.attempt"
+local checked_file = require "moonkeeper.checked_file"
 local core = require "moonkeeper.core"
 local holder = require "moonkeeper.lease.holder"
 local nodes = require "moonkeeper.job.nodes"
@@ -124,12 +125,15 @@ local function save(self)
   for i, attempt in ipairs(self.results) do
     saved.results[i] = { run = attempt.run, result = attempt.result }
   end
-  local _, err = core.fs.write(self.path, core.msgpack.encode(saved), { mode = "0600" })
+  local _, err = checked_file.write(self.path, core.msgpack.encode(saved))
   if err then core.log("warn", "cannot save the results of attempts", { err = tostring(err) }) end
 end
 
 local function load(self)
-  local data = core.fs.read(self.path)
+  local data, err = checked_file.read(self.path)
+  if err and err.code ~= "not_found" then
+    core.log("warn", "cannot read the saved results of attempts", { err = tostring(err) })
+  end
   local saved = data and core.msgpack.decode(data)
   if type(saved) == "table" and type(saved.results) == "table" then
     self.results, self.void, self.has_file = saved.results, saved.void, true
@@ -291,7 +295,7 @@ local function step(self)
   end
   if self.has_file and not self.is_closed then
     self.has_file = false
-    task.spawn(core.fs.remove, self.path)
+    task.spawn(checked_file.remove, self.path)
   end
   if core.now_ms() < self.starved_ms + STARVED_MS then return DEFER_MS end
   if self.load > 0 then extend_shutdown(self, 0) end

@@ -44,7 +44,8 @@ static const struct {
     {"app_read", {SCOPE_NODE, true}},        {"app_restart", {SCOPE_NODE, false}},
     {"app_trace", {SCOPE_NODE, true}},       {"app_check", {SCOPE_NODE, true}},
     {"app_reloads", {SCOPE_NODE, true}},     {"hook_skip", {SCOPE_NODE, false}},
-    {"cleanups_clear", {SCOPE_NODE, false}}, {"scrub", {SCOPE_NODE, true}},
+    {"cleanups_clear", {SCOPE_NODE, false}}, {"app_scrub", {SCOPE_NODE, true}},
+    {"scrub", {SCOPE_NODE, true}},
 };
 
 static bool is_local_read(struct bytes options)

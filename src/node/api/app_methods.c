@@ -201,6 +201,13 @@ void method_app_reloads(const struct call *c, struct params *p)
     send_request(c, p, &q);
 }
 
+void method_app_scrub(const struct call *c, struct params *p)
+{
+    const struct app_request q = {.member = bytes_of_string(c->n->name),
+                                  .timeout_us = params_timeout_us(p)};
+    send_request(c, p, &q);
+}
+
 void method_app_restart(const struct call *c, struct params *p)
 {
     struct app_request q = read_target(c, p);

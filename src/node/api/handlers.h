@@ -59,6 +59,7 @@ void method_app_command(const struct call *c, struct params *p);
 void method_app_console(const struct call *c, struct params *p);
 void method_app_check(const struct call *c, struct params *p);
 void method_app_reloads(const struct call *c, struct params *p);
+void method_app_scrub(const struct call *c, struct params *p);
 void method_app_restart(const struct call *c, struct params *p);
 void method_hook_skip(const struct call *c, struct params *p);
 

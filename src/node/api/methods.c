@@ -145,6 +145,9 @@ const struct node_method node_methods[] = {
      "{reloads, apps: [{app, outcome, generation, error}, ...]}",
      "count this node's reloads, and await the effect of those since the count `after`",
      method_app_reloads, METHOD_POLLED},
+    {"app_scrub", "admin", "[timeout_ms]", "{repaired: [path, ...]}",
+     "verify and repair the files that this node keeps for its apps, such as hook positions",
+     method_app_scrub, METHOD_DIAGNOSTIC},
     {"job_output", "any", "member id, {queue, kind, id, token, offset, [owner]}",
      "{offset, data} or {error}",
      "return the next output of an attempt that the member has kept, at or after a byte offset. "

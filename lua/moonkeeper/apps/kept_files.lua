@@ -1,0 +1,110 @@
+-- The files of the app manager on which a guarantee depends. They are checked files whose data stays in
+-- memory, so that a scrub can repair them.
+local checked_file = require "moonkeeper.checked_file"
+local core = require "moonkeeper.core"
+local host = require "moonkeeper.apps.host"
+local names = require "moonkeeper.names"
+local task = require "moonkeeper.task"
+
+local SCRUB_MS, WARNING_MS = 3600000, 24 * 3600000
+
+local kept_files = {}
+
+-- Maps paths to records with these fields:
+--   data         the data that was last read or written successfully, or nil if there is no file
+--   is_uncertain a later write has failed or was canceled, so the disk may legitimately differ
+--   damaged      path of a damaged file that has yet to be replaced
+--   repaired_ms  time of the last repair
+--   unlocked     event that is set while no task uses the file
+local files = {}
+local File = { __close = function(file) file.unlocked:set() end }
+
+local function lock(path)
+  if not files[path] then
+    files[path] = setmetatable({ path = path, unlocked = task.event() }, File)
+  else
+    while not files[path].unlocked.is_set do files[path].unlocked:wait() end
+    files[path].unlocked:clear()
+  end
+  return files[path]
+end
+
+local function report_repair(file, err)
+  local name = "files/" .. file.damaged
+  host.set_problem("storage_damaged", file.path, err and ("cannot repair %s: %s"):format(name, err))
+  if err then return end
+  file.damaged, file.repaired_ms = nil, core.now_ms()
+  host.set_problem("storage_repaired", file.path, "repaired a damaged file: " .. name)
+end
+
+local function store(file, data)
+  file.is_uncertain = true
+  local ok, err
+  if data then
+    ok, err = checked_file.write(file.path, data, file.data)
+  else
+    ok, err = checked_file.remove(file.path)
+  end
+  if ok then file.data, file.is_uncertain = data, false end
+  if file.damaged then report_repair(file, err) end
+  return ok, err
+end
+
+--- Reads a file, and repairs it if necessary. Returns the results of decode(), or nil and an error of
+--- checked_file.read().
+---@param decode fun(data: string): any, any Returns nil and an error if the data is unusable.
+function kept_files.read(path, decode)
+  local file <close> = lock(path)
+  local data, err, stale, is_damage = checked_file.read(path)
+  if not data then return nil, err end
+  local value, decode_err = decode(data)
+  if not value then return nil, decode_err end -- Such data must not get a valid checksum.
+  file.data, file.damaged = data ~= "" and data or nil, is_damage and stale or nil
+  if stale then store(file, file.data) end
+  return value
+end
+
+--- Replaces a file durably, or removes it if the data is empty. Returns true, or nil and an error.
+function kept_files.write(path, data)
+  local file <close> = lock(path)
+  return store(file, data ~= "" and data or nil)
+end
+
+-- Returns true if the file has been repaired, or nil and an error.
+local function scrub_file(path)
+  local file <close> = lock(path)
+  if file.repaired_ms and core.now_ms() - file.repaired_ms >= WARNING_MS then
+    host.set_problem("storage_repaired", path, nil)
+  end
+  if file.data and not file.is_uncertain then
+    local data, err, stale = checked_file.read(path)
+    if err and err.code == "busy" then return nil, err end
+    if stale or data ~= file.data then file.damaged = stale or path end
+  end
+  if not file.damaged then return false end
+  return store(file, file.data)
+end
+
+local function scrub()
+  local repaired, failure = core.array {}, nil
+  for _, path in ipairs(names.sorted_keys(files)) do
+    local is_repaired, err = scrub_file(path)
+    if is_repaired then repaired[#repaired + 1] = path end
+    if err then failure = core.error("io", ("files/%s: %s"):format(path, err)) end
+  end
+  if failure then return nil, failure end
+  return { repaired = repaired }
+end
+
+--- Starts the periodic scrub, and serves the RPC method app_scrub.
+function kept_files.start()
+  core.handle(host.INSPECT_PREFIX .. "app_scrub", scrub)
+  core.spawn_work(function()
+    while true do
+      core.sleep(SCRUB_MS)
+      scrub()
+    end
+  end)
+end
+
+return kept_files
