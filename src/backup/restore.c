@@ -407,6 +407,7 @@ static enum err inspect_salvage(const struct restore_env *r, struct survivor *ou
     }
     out->last = salvage_last(&s);
     out->reached_index = max_u64(out->reached_index, s.reached_index);
+    out->reached_term = s.term;
     salvage_close(&s);
     if (err == ERR_OK && out->last.index == 0) {
         err = err_format(

@@ -64,6 +64,7 @@ struct survivor {
     struct membership members;
     struct errmsg damage;   /* Description of a damaged file, or empty. */
     uint64_t reached_index; /* With damage: see struct salvage. */
+    uint64_t reached_term;  /* With damage: the highest term found. */
 };
 
 static inline bool survivor_is_damaged(const struct survivor *s)

@@ -57,17 +57,25 @@ static bool continues_log(const struct scan *scan, const struct record *r)
     if (r->index != last.index + 1 || r->term < last.term) {
         return false;
     }
-    /* A snapshot is committed, and a leader never replaces its own entries (§5.3). */
-    return scan->found->count == 0 || r->term == last.term || is_in_step(scan);
+    /* A snapshot is committed, so it is presumed to match a predecessor that is hidden. */
+    const bool follows_snapshot = scan->found->count == 0 && scan->end.index != last.index;
+    /* A leader never replaces its own entries (§5.3). */
+    return follows_snapshot || r->term == last.term || is_in_step(scan);
+}
+
+/* Repeats a truncation whose record was lost, given an entry that was written after it. */
+static void drop_conflicting_entries(struct salvage *s, struct store_pos entry)
+{
+    if (entry.index > s->snapshot.index && entry.index <= salvage_last(s).index &&
+        s->entries[entry.index - s->snapshot.index - 1].term != entry.term) {
+        drop_entries(s, entry.index);
+    }
 }
 
 static void replay_entry(struct scan *scan, const struct record *r, struct bytes body)
 {
     struct salvage *s = scan->found;
-    if (r->index > s->snapshot.index && r->index <= salvage_last(s).index &&
-        s->entries[r->index - s->snapshot.index - 1].term != r->term) {
-        drop_entries(s, r->index); /* The record of this truncation was lost. */
-    }
+    drop_conflicting_entries(s, (struct store_pos){.index = r->index, .term = r->term});
     if (continues_log(scan, r)) {
         ARRAY_MAKE_ROOM(s->entries, s->count, s->capacity, 1024);
         s->entries[s->count++] = (struct store_entry){.term = r->term, .body = slice_copy(body)};
@@ -200,6 +208,9 @@ enum err salvage_read(const struct fs_port *fs, const uint8_t uuid[STORE_UUID_BY
         return err_format(errmsg, err, "cannot list %s/wal; check the disk", fs->v->path(fs->ctx));
     }
     out->reached_index = max_u64(out->reached_index, scan.mark.last_index);
+    out->committed = scan.mark.committed;
+    out->term = max_u64(out->term, out->committed.term);
+    drop_conflicting_entries(out, out->committed);
     return scan.err;
 }
 
@@ -209,6 +220,7 @@ static enum err write_log(const struct salvage *s, struct wal *w, struct errmsg 
 {
     w->first_sequence = s->sequence + 1;
     w->term = s->term;
+    w->committed = s->committed; /* A repeated salvage must drop the same entries. */
     w->base = w->last = s->snapshot;
     struct wal_write *writes = alloc_zeroed(s->count + 1, sizeof *writes);
     for (size_t i = 0; i < s->count; i++) {

@@ -12,9 +12,10 @@ struct salvage {
     struct store_pos snapshot;   /* {0, 0} if the entries begin at index 1. */
     struct store_entry *entries; /* The entries after the snapshot. */
     size_t count, capacity;
-    uint64_t reached_index; /* The log is known to have reached this index, or a later one. */
-    uint64_t term;          /* Highest term found. */
-    uint64_t sequence;      /* Highest segment number that has been used. */
+    struct store_pos committed; /* From the watermark, or {0, 0}. */
+    uint64_t reached_index;     /* The log is known to have reached this index, or a later one. */
+    uint64_t term;              /* Highest term found. */
+    uint64_t sequence;          /* Highest segment number that has been used. */
 };
 
 /* Reads the intact entries after a snapshot, which the caller has verified, and changes nothing. The

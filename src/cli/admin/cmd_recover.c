@@ -32,6 +32,9 @@ static void print_damage(const struct survivor *s)
     } else {
         puts("lost        no known entry; writes just before a crash may be missing");
     }
+    if (s->reached_term > s->last.term) {
+        puts("            also any writes with which a later leader replaced the last entries");
+    }
     puts("kept        the old files, with the suffix .corrupt\n");
 }
 

@@ -98,6 +98,34 @@ static void entries_of_different_histories_are_not_joined(void **state)
     assert_salvages(&r, (struct store_pos){30, 1}, 31);
 }
 
+static void entry_that_contradicts_a_commit_is_reported_as_lost(void **state)
+{
+    (void)state;
+    struct rig r;
+    open_filled_store(&r, 1);
+    const uint64_t at = replace_last_entry(&r);
+    store_probe(r.store, (struct store_commit){.entry = {30, 2}, .current_term = 2});
+    rig_run(&r);
+    truncate_file(&r, THIRD, at);
+    assert_salvages(&r, (struct store_pos){29, 1}, 31);
+}
+
+/* A leader of term 3 has committed entry 30 of term 1 (§5.4.2) and sent a snapshot. The record of
+ * its installation is lost. */
+static void entries_that_a_snapshot_has_replaced_are_not_kept(void **state)
+{
+    (void)state;
+    struct rig r;
+    struct salvage s;
+    open_filled_store(&r, 1);
+    replace_last_entry(&r);
+    const struct store_pos snapshot = {30, 1};
+    assert_int_equal(salvage_read(r.fs, store_identity(r.store)->uuid, snapshot, &s, NULL), ERR_OK);
+    assert_int_equal(s.count, 0);
+    salvage_close(&s);
+    rig_close(&r);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -106,6 +134,8 @@ int main(void)
         cmocka_unit_test(missing_end_is_reported),
         cmocka_unit_test(damaged_vote_loses_nothing),
         cmocka_unit_test(entries_of_different_histories_are_not_joined),
+        cmocka_unit_test(entry_that_contradicts_a_commit_is_reported_as_lost),
+        cmocka_unit_test(entries_that_a_snapshot_has_replaced_are_not_kept),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
