@@ -49,17 +49,37 @@ static void restore_lock_file(struct store *s)
     }
 }
 
+/* The next scrub may be hours away, and a restart before it would find nothing to salvage. */
+static enum err check_snapshot(struct probe_job *p)
+{
+    const struct fs_port *fs = p->store->options.fs;
+    char name[SNAPSHOT_NAME_BYTES];
+    struct window v;
+    snapshot_name(p->snapshot.last, name);
+    enum err err = window_open(&v, fs, name, FS_READ);
+    if (err != ERR_OK) {
+        err_format(&p->snapshot.errmsg, err, "cannot open %s/%s: %s", fs->v->path(fs->ctx), name,
+                   err_message(err));
+    } else if (v.file_bytes < p->snapshot.bytes) {
+        err = err_format(&p->snapshot.errmsg, ERR_CORRUPT, "%s/%s is truncated",
+                         fs->v->path(fs->ctx), name);
+    }
+    window_close(&v);
+    return err;
+}
+
 static void probe_run(struct executor_job *job)
 {
     struct probe_job *p = (struct probe_job *)job;
     const struct fs_port *fs = p->store->options.fs;
     p->free_bytes = fs->v->free_bytes(fs->ctx);
     p->outcome.err = check_paths(p->store, &p->outcome.errmsg);
-    p->segment_err = ERR_OK;
+    p->segment_err = p->snapshot.err = ERR_OK;
     if (p->outcome.err == ERR_OK) {
         restore_lock_file(p->store);
         p->sequence = wal_active(&p->store->wal)->header.sequence;
         p->segment_err = wal_check_active(&p->store->wal, &p->segment_errmsg);
+        p->snapshot.err = p->snapshot.last.index > 0 ? check_snapshot(p) : ERR_OK;
         advance_watermark(job);
     }
 }
@@ -71,6 +91,10 @@ static void probe_done(struct executor_job *job)
     p->store->status.probes++;
     p->store->free_bytes = p->free_bytes;
     damage_on_segment_read(p->store, p->sequence, p->segment_err, &p->segment_errmsg);
+    if (p->snapshot.generation == p->store->snapshots.generation) {
+        damage_on_snapshot_read(p->store, store_snapshot(p->store), p->snapshot.err,
+                                &p->snapshot.errmsg);
+    }
     /* The log is preallocated, so a lack of space matters only once a log write reports it. */
     bool failed = p->outcome.err != ERR_OK && !err_is_transient(p->outcome.err);
     p->error = failed ? p->outcome.errmsg : (struct errmsg){""};
@@ -86,6 +110,9 @@ void store_probe(struct store *s, struct store_commit commit)
     p->job = (struct executor_job){.run = probe_run, .done = probe_done};
     p->store = s;
     p->commit = commit;
+    p->snapshot.last = store_snapshot(s)->last;
+    p->snapshot.bytes = store_snapshot(s)->bytes;
+    p->snapshot.generation = s->snapshots.generation;
     p->syncs = p->batches == s->status.batches && s->status.queued_writes == 0;
     p->batches = s->status.batches;
     executor_submit(s->options.disk, &p->job);

@@ -90,6 +90,12 @@ struct probe_job {
     uint64_t sequence; /* Result: the active segment, and whether it is still complete. */
     enum err segment_err;
     struct errmsg segment_errmsg;
+    struct { /* The snapshot that was current when the probe started. */
+        struct store_pos last;
+        uint64_t bytes, generation;
+        enum err err; /* Result: whether it is still complete. */
+        struct errmsg errmsg;
+    } snapshot;
     struct errmsg error; /* Event loop only: see store_probe_error(). */
 };
 

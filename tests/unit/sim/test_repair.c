@@ -126,6 +126,16 @@ static void deleted_active_segment_is_found_without_a_scrub(void **state)
     check_and_free(c);
 }
 
+static void deleted_snapshot_is_found_without_a_scrub(void **state)
+{
+    (void)state;
+    struct cluster *c = start_idle(1);
+    delete_file(c, 0, "snapshot");
+    assert_true(cluster_run(c, 3 * SECOND));
+    assert_repaired(c, 0);
+    finish(c);
+}
+
 static bool is_repairing(struct cluster *c, void *host)
 {
     return node_is_repairing(node_of(c, *(uint32_t *)host));
@@ -229,6 +239,7 @@ int main(void)
         cmocka_unit_test(every_file_is_repaired_without_a_quorum),
         cmocka_unit_test(scrub_repeats_in_the_background),
         cmocka_unit_test(deleted_active_segment_is_found_without_a_scrub),
+        cmocka_unit_test(deleted_snapshot_is_found_without_a_scrub),
         cmocka_unit_test(clean_stop_completes_the_repair),
         cmocka_unit_test(repair_on_a_full_disk_is_an_error_until_it_succeeds),
         cmocka_unit_test(unreadable_disk_is_never_reported_as_repaired),
