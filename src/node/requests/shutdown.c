@@ -334,13 +334,21 @@ static void advance_transfer(struct node *n)
     }
 }
 
+/* A node that abandoned a repair could not start again. The verification is needed too, because
+ * the repair of the log may have relied on a snapshot that is also damaged. */
+static bool awaits_repair(const struct node *n)
+{
+    return (n->repair.stage != REPAIR_NONE || store_is_damaged(n->store)) &&
+           n->quarantine.reason == QUARANTINE_NONE;
+}
+
 static void advance_hooks(struct node *n)
 {
     struct node_shutdown_state *s = &n->shutdown;
     if (n->scripts == NULL || script_host_shutdown_finished(n->scripts)) {
         s->stage = SHUTDOWN_DRAIN;
         set_deadline(n, min_u64(s->deadline_us, node_now(n) + s->timeout_us));
-        if (!node_is_repairing(n)) {
+        if (!awaits_repair(n)) {
             store_cancel(n->store); /* Abort any snapshot in progress. */
         }
         node_drained(n); /* Do not wait for callers that are not reading. */
@@ -368,6 +376,11 @@ static void finish_shutdown(struct node *n)
                                    .step_down = {.reason = RAFT_STEP_DOWN_SHUTDOWN}};
         node_turn(n, &event);
     }
+    if (store_is_damaged(n->store)) {
+        log_error(n->ports.log,
+                  "stopping with a damaged file; the node may be unable to start again",
+                  log_text("reason", store_damage(n->store)->cause.text));
+    }
     store_record_stop(n->store, node_durable_commit(n));
     n->shutdown.stage = SHUTDOWN_DONE;
     node_flush_replies(n);
@@ -390,9 +403,8 @@ void shutdown_advance(struct node *n)
         reads_fail_blocked(n);
     }
     bool drained = (n->proposals.count == 0 && n->reads.count == 0) || is_isolated(n);
-    /* A node that abandoned a repair could not start again. */
     bool finished =
-        s->stage == SHUTDOWN_DRAIN && drained && !transfer_if_reelected(n) && !node_is_repairing(n);
+        s->stage == SHUTDOWN_DRAIN && drained && !transfer_if_reelected(n) && !awaits_repair(n);
     if (finished || node_now(n) >= s->deadline_us) {
         finish_shutdown(n);
     }

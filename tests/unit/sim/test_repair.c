@@ -156,6 +156,24 @@ static void clean_stop_completes_the_repair(void **state)
     finish(c);
 }
 
+/* The repair of the log relies on the snapshot, whose damage only the verification finds. */
+static void clean_stop_verifies_the_repair(void **state)
+{
+    (void)state;
+    uint32_t host = 0;
+    struct cluster *c = start_idle(1);
+    flip(c, host, "snapshot");
+    delete_file(c, host, "log");
+    assert_true(run_until(c, is_repairing, &host, 3 * SECOND));
+    sim_process_stop(cluster_host(c, host));
+    assert_true(cluster_run(c, SECOND));
+    assert_true(sim_process_down(cluster_host(c, host)));
+    sim_process_boot(cluster_host(c, host));
+    assert_true(cluster_run(c, SECOND));
+    assert_true(sim_process_running(cluster_host(c, host)));
+    finish(c);
+}
+
 static void repair_on_a_full_disk_is_an_error_until_it_succeeds(void **state)
 {
     (void)state;
@@ -241,6 +259,7 @@ int main(void)
         cmocka_unit_test(deleted_active_segment_is_found_without_a_scrub),
         cmocka_unit_test(deleted_snapshot_is_found_without_a_scrub),
         cmocka_unit_test(clean_stop_completes_the_repair),
+        cmocka_unit_test(clean_stop_verifies_the_repair),
         cmocka_unit_test(repair_on_a_full_disk_is_an_error_until_it_succeeds),
         cmocka_unit_test(unreadable_disk_is_never_reported_as_repaired),
         cmocka_unit_test(quarantined_node_only_reports_damage),
