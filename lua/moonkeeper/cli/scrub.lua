@@ -20,7 +20,7 @@ local function await_result(scrubs, previous)
       cli.fail("canceled", status.id .. " restarted during the scrub", "running the command again")
     end
     local damage = find_problem(status, "storage_damaged")
-    if damage and damage.severity ~= "warning" then
+    if damage and damage.severity ~= "warning" and not status.snapshot.saving then
       cli.fail("corrupt", ("%s. %s"):format(damage.cause, damage.remedy))
     end
     local stall = find_problem(status, "disk_stalled")
