@@ -291,7 +291,8 @@ return function(name, fn, opts)
   self.release_account, self.metrics = accounts.use(self), new_metrics(name)
   self.leave_roster = roster.add {
     id = "singleton/" .. name, title = "singleton " .. name, placement = self,
-    is_stopped = function() return self.is_idle end,
+    is_stopped = function() return self.is_idle or orders.get(name).is_stopped end,
+    has_orders = function() return orders.is_synced end,
     is_down = function(is_first) return trial.is_down(self, is_first) end,
     judge = function(current) return trial.judge(self, current) end,
   }

@@ -18,6 +18,7 @@ local ACCOUNTS_MS = 3000 -- time for the nodes to publish their accounts once al
 ---@field title string Name in messages.
 ---@field placement mk.Placement
 ---@field is_stopped fun(): boolean?
+---@field has_orders fun(): boolean? Whether the node has read the orders on which is_stopped() depends.
 ---@field is_down (fun(is_first: boolean): boolean)? Only singletons have this function and the next.
 ---@field judge (fun(trial: roster.Trial): string?, string?)? Returns the same as roster.judge().
 
@@ -94,6 +95,7 @@ local function judge_work(work, trial)
   if trial.previous[work.id] == "exempt" or work.is_stopped() then return nil end
   local can_start, failure, is_doubtful = review_placement(work)
   if is_doubtful and core.now_ms() < (trial.began_ms or math.huge) + ACCOUNTS_MS then return nil, failure end
+  if failure and not work.has_orders() then return nil, failure end
   if failure then return failure end
   if work.judge and (can_start or not trial.previous[work.id]) then return work.judge(trial) end
 end

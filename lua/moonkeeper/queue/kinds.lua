@@ -57,6 +57,7 @@ function Kinds:define(name, definition)
     definition.leave_roster = roster.add {
       id = ("queue/%s/%s"):format(self.queue.name, name), title = self.queue.hooks.describe { kind = name },
       placement = definition, is_stopped = function() return (self.records[name] or {}).pause ~= nil end,
+      has_orders = function() return self.is_synced end,
     }
   end
   if old then
