@@ -90,12 +90,12 @@ static enum err read_all(int descriptor, size_t size, struct buffer *out)
     return ERR_OK;
 }
 
-/* Reads regular files only, because a pipe or device could block forever. */
 static bool is_checked_copy(const char *full_path)
 {
     return strncmp(strrchr(full_path, '/') + 1, copy_prefix, sizeof copy_prefix - 1) == 0;
 }
 
+/* Reads regular files only, because a pipe or device could block forever. */
 static enum err read_file(const char *full_path, struct buffer *result, struct errmsg *errmsg)
 {
     struct stat info;
