@@ -68,6 +68,7 @@ reads lint app.lua m.sm.lua
 holds apps remove nothing
 holds users remove nobody
 holds cleanups clear
+holds scrub
 holds workers stop --all
 """
 DATA = """
