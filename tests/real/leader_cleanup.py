@@ -11,7 +11,7 @@ import sys
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import SHORT_ELECTION_MS, STABLE_ELECTION_MS, Cluster, wait_until  # noqa: E402
+from cluster import Cluster, wait_until  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
 from growing_file import complete_lines  # noqa: E402
 from msgpack_rpc import Client  # noqa: E402
@@ -39,8 +39,7 @@ mk.http.route("GET", "/wait", function() mk.task.sleep(2500) return { body = "" 
 
 class LeaderCleanup(unittest.TestCase):
     def start(self, n):
-        election_ms = STABLE_ELECTION_MS if n > 1 else SHORT_ELECTION_MS  # A new guardian waits for one timeout.
-        self.cluster, self.seen = Cluster(BINARY, n, auto_restart=True, election_ms=election_ms), 0
+        self.cluster, self.seen = Cluster(BINARY, n, auto_restart=True), 0
         self.dir = pathlib.Path(self.cluster.directory)
         (self.dir / "app.lua").write_text(SCRIPT)
         (self.dir / "journal").touch()
@@ -116,11 +115,10 @@ class LeaderCleanup(unittest.TestCase):
         return sorted(x["cause"] for x in node.status()["problems"] if x["code"] == "cleanup_failed")
 
     def restart(self, node):
-        node.process.terminate()
+        """Keeps the guardian, because a new one would wait for an election timeout."""
+        node.kill()
         self.assertEqual(self.read(1), ["begin n1"])
         self.finish_cleanup(node)
-        node.process.wait(SECONDS)
-        node.start()
         self.assertEqual(self.read(1), ["work n1"])
 
     def test_lost_commands_are_reported_until_they_are_cleared(self):
