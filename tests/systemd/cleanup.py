@@ -134,6 +134,11 @@ class Cleanup(HostsTest):
             self.assertEqual(self.runs(), lost)
             self.host.sh("rm /srv/runs/*")
 
+    def test_removal_waits_for_the_local_node(self):
+        self.restart_with()
+        self.host.sh("""systemctl stop moonkeeper
+            moonkeeper apps remove test 2>&1 | { read -r warning; systemctl start moonkeeper; grep 'not deployed'; }""")
+
     def kill_guardian_of_sudo_work(self, undo, timeout_ms):
         self.host.write("/srv/undo", undo)
         self.host.sh(f"""mkdir {DROP_INS}; ln -s /dev/null {DROP_INS}/hardening.conf

@@ -130,16 +130,22 @@ static bool is_listening(const struct address *a)
     return connected;
 }
 
+static bool has_searched_for_socket;
+
+void credentials_search_again(void)
+{
+    has_searched_for_socket = false;
+}
+
 /* Returns the socket path under MOONKEEPER_DATA_DIR or the system-wide data directory, or "" if it
  * is missing or inaccessible. */
 static const char *find_socket(void)
 {
     static char path[ADDRESS_TEXT_MAX];
-    static bool initialized;
-    if (initialized) {
+    if (has_searched_for_socket || path[0] != 0) {
         return path;
     }
-    initialized = true;
+    has_searched_for_socket = true;
     struct config config = {0};
     struct address address;
     const char *data_dir = cli_getenv("data-dir");

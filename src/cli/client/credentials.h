@@ -19,6 +19,8 @@ void credentials_reload_token(void);
 /* Returns the endpoints to use. In order of preference, these are --endpoints, the nodes listed in
  * the token, the local socket, or the default for `moonkeeper dev`. */
 const char *credentials_endpoints(const struct cli *cli);
+/* Makes the next credentials_endpoints() look for the local socket, unless it has been found. */
+void credentials_search_again(void);
 /* Returns the TLS keys for a connection. Trusts --keys or the token's keys if given. Otherwise, a
  * user of the local socket trusts the members' keys and presents the local node's key. */
 struct rpc_client_keys credentials_keys(const struct cli *cli, const struct address *to);

@@ -184,6 +184,10 @@ static enum err try_endpoints(struct request *r, struct errmsg *errmsg)
             *errmsg = message;
         }
     } while (rest != first && can_fail_over(r, e));
+    /* The local node may be restarting. A command that has been served must stay with its cluster. */
+    if (result == ERR_UNREACHABLE && r->lost == ERR_OK && preferred[0] == 0) {
+        credentials_search_again();
+    }
     return result;
 }
 
