@@ -20,6 +20,7 @@
 #include <stdint.h>
 
 #include "base/bytes.h"
+#include "base/err.h"
 
 enum process_stream { PROCESS_STDOUT, PROCESS_STDERR, PROCESS_STREAMS };
 
@@ -158,6 +159,9 @@ struct process_port {
     /* Keeps the commands of this node process that have failed with this label from being reported
      * to later processes. If label is NULL, forgets all failed commands of all processes. */
     void (*forget_failed_cleanups)(void *ctx, const char *label);
+    /* Checks that a failed command could be reported to later processes. NULL if it always can.
+     * Errors: IO. */
+    enum err (*check_cleanup_tracking)(void *ctx, struct errmsg *errmsg);
 };
 
 #endif

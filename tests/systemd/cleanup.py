@@ -134,6 +134,14 @@ class Cleanup(HostsTest):
             self.assertEqual(self.runs(), lost)
             self.host.sh("rm /srv/runs/*")
 
+    def test_unusable_marker_directory_is_reported(self):
+        self.host.sh("install -d -o moonkeeper -m 700 /run/moonkeeper/cleanups")
+        self.restart_with("ReadOnlyPaths=/run/moonkeeper/cleanups")
+        self.assertNotIn("cleanup_untracked", [x["code"] for x in self.host.status()["problems"]])
+        self.start_work()
+        self.host.eventually("moonkeeper status -o json | grep cleanup_untracked")
+        self.expect_cleanup()
+
     def test_removal_waits_for_the_local_node(self):
         self.restart_with()
         self.host.sh("""systemctl stop moonkeeper

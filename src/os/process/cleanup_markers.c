@@ -30,7 +30,9 @@ static void format_name(const struct cleanup_markers *all, const char *label, un
 /* Returns -1 with errno set on failure. Any user could have created a directory in /dev/shm. */
 static int open_directory(const struct cleanup_markers *all)
 {
-    mkdir(all->directory, 0700);
+    if (mkdir(all->directory, 0700) != 0 && errno != EEXIST) {
+        return -1;
+    }
     int fd = open(all->directory, O_RDONLY | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC);
     struct stat info;
     if (fd >= 0 && (fstat(fd, &info) != 0 || info.st_uid != geteuid())) {
@@ -57,7 +59,7 @@ static int open_locked(int directory_fd, const char *name, int flags)
 
 /* ---- the node -------------------------------------------------------------------------------- */
 
-enum err cleanup_markers_init(struct cleanup_markers *all, uint64_t member, struct errmsg *errmsg)
+void cleanup_markers_init(struct cleanup_markers *all, uint64_t member)
 {
     struct clock_port clock = loop_clock();
     *all = (struct cleanup_markers){.member = member, .process = clock_now_us(&clock)};
@@ -68,12 +70,19 @@ enum err cleanup_markers_init(struct cleanup_markers *all, uint64_t member, stru
         snprintf(all->directory, sizeof all->directory, "/dev/shm/moonkeeper-cleanups-%u",
                  (unsigned)geteuid());
     }
+}
+
+enum err cleanup_markers_check(const struct cleanup_markers *all, struct errmsg *errmsg)
+{
+    enum err e = ERR_OK;
     int fd = open_directory(all);
-    if (fd < 0) {
-        return err_format(errmsg, ERR_IO, "cannot create %s: %s", all->directory, strerror(errno));
+    if (fd < 0 || faccessat(fd, ".", W_OK, 0) != 0) {
+        e = err_format(errmsg, ERR_IO, "cannot write to %s: %s", all->directory, strerror(errno));
     }
-    close(fd);
-    return ERR_OK;
+    if (fd >= 0) {
+        close(fd);
+    }
+    return e;
 }
 
 static DIR *open_listing(const struct cleanup_markers *all)

@@ -23,8 +23,10 @@ struct cleanup_markers {
     uint64_t process; /* Unique within this boot. */
 };
 
-/* Selects and creates the directory. Errors: IO. */
-enum err cleanup_markers_init(struct cleanup_markers *all, uint64_t member, struct errmsg *errmsg);
+/* Selects the directory, which is created on demand. */
+void cleanup_markers_init(struct cleanup_markers *all, uint64_t member);
+/* Checks that the directory can receive markers. Errors: IO. */
+enum err cleanup_markers_check(const struct cleanup_markers *all, struct errmsg *errmsg);
 /* These functions implement process_port.each_failed_cleanup and forget_failed_cleanups. */
 bool cleanup_markers_each_failed(const struct cleanup_markers *all, process_label_fn *visit,
                                  void *ctx);

@@ -11,7 +11,6 @@
 #include <unistd.h>
 
 #include "base/alloc.h"
-#include "base/log.h"
 #include "os/process/processes_internal.h"
 #include "os/process/runner_status.h"
 #include "os/process/scopes.h"
@@ -333,14 +332,15 @@ static void port_forget_failed_cleanups(void *ctx, const char *label)
     cleanup_markers_forget(&all->markers, label);
 }
 
+static enum err port_check_cleanup_tracking(void *ctx, struct errmsg *errmsg)
+{
+    const struct processes *all = ctx;
+    return cleanup_markers_check(&all->markers, errmsg);
+}
+
 void processes_track_cleanups(struct processes *all, uint64_t member)
 {
-    struct errmsg errmsg = {""};
-    if (cleanup_markers_init(&all->markers, member, &errmsg) != ERR_OK) {
-        log_warn(all->options.log,
-                 "incomplete cleanup commands will not be reported after a restart",
-                 log_text("err", errmsg.text));
-    }
+    cleanup_markers_init(&all->markers, member);
 }
 
 /* ---- lifecycle ------------------------------------------------------------------------------- */
@@ -371,7 +371,8 @@ enum err processes_open(const struct processes_options *options, struct processe
                                       .check_user = port_check_user,
                                       .has_cleanup = port_has_cleanup,
                                       .each_failed_cleanup = port_each_failed_cleanup,
-                                      .forget_failed_cleanups = port_forget_failed_cleanups};
+                                      .forget_failed_cleanups = port_forget_failed_cleanups,
+                                      .check_cleanup_tracking = port_check_cleanup_tracking};
     all->loop = loop_new();
     all->lock_fd = all->scopes_fd = -1;
     LIST_INIT(&all->subprocesses);

@@ -34,8 +34,7 @@ enum err processes_open(const struct processes_options *options, struct processe
  * lock. Call before starting any child. Errors: IO; BUSY if the lock is still held after five
  * seconds. */
 enum err processes_lock_dir(struct processes *all, const char *data_dir, struct errmsg *errmsg);
-/* Enables the markers (cleanup_markers.h) of a member, or logs why they are unavailable. Call before
- * starting any child. */
+/* Enables the markers (cleanup_markers.h) of a member. Call before starting any child. */
 void processes_track_cleanups(struct processes *all, uint64_t member);
 /* Kills all children and joins the thread. Pending and later calls get no reply. Accepts NULL. */
 void processes_stop(struct processes *all);

@@ -322,6 +322,7 @@ static void read_cleanup(lua_State *L, struct process_spec *spec)
         lua_getfield(L, -5, "description");
         format_label(L, -1, out->label);
         lua_pop(L, 5);
+        cleanup_problems_check_tracking(thread_app(L)->host);
     }
     lua_pop(L, 1);
 }

@@ -63,6 +63,24 @@ void cleanup_problems_check_health(const struct script_host *host, struct proble
         problems_add(out, problem->code, problem->subject, "%s", problem->cause);
     }
     problems_add_all(out, &host->cleanup_problems.inherited);
+    if (host->cleanup_problems.untracked.text[0] != 0) {
+        problems_add(out, PROBLEM_CLEANUP_UNTRACKED, "",
+                     "incomplete cleanup commands will not be reported after a restart: %s",
+                     host->cleanup_problems.untracked.text);
+    }
+}
+
+void cleanup_problems_check_tracking(struct script_host *host)
+{
+    const struct process_port *port = host->options.processes;
+    struct errmsg errmsg = {""};
+    if (port != NULL && port->check_cleanup_tracking != NULL) {
+        (void)port->check_cleanup_tracking(port->ctx, &errmsg);
+    }
+    if (strcmp(errmsg.text, host->cleanup_problems.untracked.text) != 0) {
+        host->cleanup_problems.untracked = errmsg;
+        host->unpublished = true;
+    }
 }
 
 /* ---- earlier node processes ------------------------------------------------------------------ */

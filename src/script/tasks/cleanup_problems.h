@@ -4,6 +4,7 @@
 #ifndef MK_SCRIPT_TASKS_CLEANUP_PROBLEMS_H
 #define MK_SCRIPT_TASKS_CLEANUP_PROBLEMS_H
 
+#include "base/err.h"
 #include "script/tasks/deadlines.h"
 #include "wire/problem.h"
 
@@ -25,6 +26,7 @@ struct cleanup_problems {
     struct deadline expiry;
     struct problems inherited; /* Failed commands of earlier node processes. */
     struct deadline poll;      /* Next check of those commands. */
+    struct errmsg untracked;   /* Why the latest command could not be recorded, or empty. */
 };
 
 /* Schedules the first check for the first run of the host. */
@@ -33,6 +35,9 @@ void cleanup_problems_close(struct script_host *host);
 /* Clears all cleanup_failed problems, also for later node processes, and returns their number. */
 uint32_t cleanup_problems_clear(struct script_host *host);
 
+/* Updates the cleanup_untracked problem. Call it when a command is registered, so that nodes without
+ * such commands are not affected. */
+void cleanup_problems_check_tracking(struct script_host *host);
 /* Reports the failure of a cleanup command, which `key` identifies within the app. */
 void cleanup_problems_add_failure(struct app *app, const char *key, const char *cause);
 /* Reports the first deferred function of the script that a task under a lease has not completed, if
