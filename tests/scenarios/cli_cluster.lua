@@ -266,8 +266,8 @@ open
 n5
 $ members replace n5
 > members_replace n5 hash nil 5000
-! The old n5 has been permanently removed. To replace it, start a node with the same name and address and an
-    empty data directory.
+! The old n5 has been permanently removed. To replace it, start a node with the same address and a new data
+    directory, and set `id` and `cluster` in its configuration.
 ! User tokens still work with the other nodes. To add the new node to a token: moonkeeper users refresh
 $ members replace open
 > members_replace open hash nil 5000

@@ -119,7 +119,7 @@ function t.error_matches(fn, pattern, message) end
 
 ---@class t.ClusterOptions
 ---@field n integer? Number of nodes. Default: 3.
----@field spares integer? Number of extra hosts available to c:add(). Default: 0.
+---@field spares integer? Number of extra hosts available to c:add(), numbered from n + 1. Default: 0.
 ---@field mode t.Mode? Mode of the cluster, which must be that of the test.
 ---@field seed integer? Seed of the cluster's random choices. Default: the test's seed.
 ---@field election_ms integer[]? Range of the election timeout. Default: { 1000, 1200 }.
@@ -178,8 +178,8 @@ function Cluster:close() end
 
 -- Starting and stopping nodes ---------------------------------------------------------------------
 
----Starts all stopped nodes and raises an error on failure. With an ID, starts only that node and
----returns any error.
+---Starts all stopped nodes, except unused spares, and raises an error on failure. With an ID, starts
+---only that node and returns any error.
 ---@async
 ---@param id integer?
 ---@return true?, mk.Error?

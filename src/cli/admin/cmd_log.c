@@ -148,7 +148,8 @@ static void summarize_entry(const struct entry *e, struct entry_summary *out)
     struct bytes command = entry_command(e->payload, &origin), args = view_at(command, 1);
     view_as_text(view_at(command, 0), name, sizeof name);
     struct bytes first = view_at(view_get(args, "ops"), 0); /* first operation of a transaction */
-    if (*view_text(first.size > 0 ? first : args, "key", key, sizeof key) == 0) {
+    if (*view_text(first.size > 0 ? first : args, "key", key, sizeof key) == 0 &&
+        *view_text(args, "prefix", key, sizeof key) == 0) {
         view_text(args, "name", key, sizeof key);
     }
     snprintf(out->text, sizeof out->text, "%s%s%s", name, key[0] != 0 ? " " : "", key);

@@ -53,6 +53,10 @@ static void print_survivor(const struct survivor *s)
     if (survivor_is_damaged(s)) {
         print_damage(s);
     }
+    if (s->members.count <= 1) {
+        puts("This node is the only member. The new cluster keeps its data up to that entry.");
+        return;
+    }
     puts("Use this only if a majority of voters is permanently lost. If several nodes\n"
          "survive, choose the one with the highest last term, then the highest last entry.\n"
          "Writes stored only on the lost nodes will be missing, even if acknowledged.\n"
