@@ -44,12 +44,12 @@ end
 function collector.start(settings, keys)
   local queue, urgent = mk.task.channel(1000), mk.task.channel(10)
   for _, name in ipairs(settings.events) do
-    local replay = name == "leader_elected" or name == "term_change" or nil
     mk.on(name, function(ev)
+      if not events.is_reportable(ev) then return end
       -- Urgent events bypass the queue, which may be blocked waiting for a quorum.
       local channel = events.is_urgent(ev) and urgent or queue
       channel:send(events.describe(ev))
-    end, { name = "notify", replay = replay })
+    end, { name = "notify" })
   end
   mk.task.spawn(function()
     local next_ms = {} -- Each type of event is delivered directly at most once per window.

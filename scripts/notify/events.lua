@@ -36,6 +36,15 @@ local texts = {
 local FIELDS = { "leader_id", "old_term", "reachable", "needed", "id", "index", "code", "severity",
   "subject", "cause", "remedy", "resolved" }
 
+-- Returns false for an event that only restates the present because the app or the node has started. A
+-- replayed election is reported, since it may have preceded the start on every node, and its ID prevents a
+-- duplicate. The term that a node has read from its disk lacks the previous term.
+function events.is_reportable(ev)
+  if not ev.replayed then return true end
+  if ev.name == "term_change" then return ev.old_term > 0 or ev.term == 1 end
+  return ev.name == "leader_elected"
+end
+
 -- Returns true if the event reports a condition that may prevent this node from committing the event.
 -- Problems that indicate a missing leader are excluded, because the quorum_lost event already reports them.
 function events.is_urgent(ev)

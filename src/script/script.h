@@ -366,8 +366,8 @@ struct script_event {
     int64_t time_ms;
     uint64_t term;
     struct slice fields; /* MessagePack map with text keys; may be empty */
-    /* The event describes state that the node recovered from its disk instead of a change. Only the
-     * hooks that an app registers while it starts receive it, unless they use `replay`. */
+    /* The event describes the state in which the node has started instead of a change. Only the
+     * hooks that an app registers while it starts, and those with `replay`, receive it. */
     bool is_recovered;
 };
 /* Allocates an event. [any thread] */

@@ -192,7 +192,7 @@ class Failover(unittest.TestCase):
             role = None  # The first changes may precede the registration of the hooks.
             for ev in named(run, "role_change"):
                 self.assertIn(role, (None, ev["from"]), name)
-                self.assertIn(ev["to"], ROLES - {ev["from"]})
+                self.assertIn(ev["to"], {ev["from"]} if ev["reason"] == "start" else ROLES - {ev["from"]})
                 role = ev["to"]
 
     def test_leader_lost_reports_leader_and_reason(self):

@@ -1,4 +1,4 @@
--- Hooks receive the events of the current election exactly once, however and whenever their app starts.
+-- Hooks receive the events of the current election once for each start of their app, whenever that is.
 local t = require "moonkeeper.test"
 local apps = require "lib.apps"
 
@@ -54,8 +54,7 @@ t.describe("election hooks", function()
     c:crash(id)
     local mark_ms = c:now_ms()
     c:restart(id)
-    expect_once(c, { "named", "unnamed", "once" }, mark_ms, { id })
-    t.eq(seen(c, id, "replay", mark_ms), { "leader_elected" }, "the term has not changed")
+    expect_once(c, { "named", "unnamed", "once", "replay" }, mark_ms, { id })
   end, SIM)
 
   apps.it("run once on a node that joins", SCRIPT, function(app)
@@ -64,16 +63,18 @@ t.describe("election hooks", function()
     expect_once(c, { "named", "unnamed" }, 0, { 4 })
   end, SIM)
 
-  apps.it("are not repeated by a new version, except with replay", SCRIPT, function(app)
+  apps.it("run once more in a new version, which can tell that from an election", SCRIPT, function(app)
     local c <close> = app.start({ n = 3 }, { waits = true })
     expect_once(c, { "named", "unnamed", "once" })
     local mark_ms = c:now_ms()
     app.update(c, { adds_hook = true })
-    expect_once(c, { "added" }, mark_ms)
-    t.eq(#seen(c, 1, "replay", mark_ms), #expected(c, 1))
-    app.update(c, { revision = 1 })
-    app.update(c, { adds_hook = true })
-    expect_once(c, { "named", "unnamed", "once", "added" })
+    expect_once(c, { "named", "unnamed", "once", "replay", "added" }, mark_ms)
+    local term = c:leader():term()
+    t.ok(c:transfer(c:leader().id % 3 + 1))
+    expect_once(c, { "named" }, mark_ms)
+    for _, event in ipairs(c:events { name = "election.seen", since_ms = mark_ms }) do
+      t.eq(event.payload.replayed, event.payload.term == term or nil)
+    end
   end, SIM)
 
   apps.it("do not receive the events of a leadership that has ended", SCRIPT, function(app)
@@ -107,12 +108,13 @@ t.describe("election hooks", function()
     t.ge(checked, 10)
   end, SIM)
 
-  t.it("are not repeated when an app is removed and deployed again", function()
+  t.it("run once more when an app is removed and deployed again", function()
     local c <close> = t.cluster { n = 3 }
     c:start()
     for _ = 1, 2 do
+      local mark_ms = c:now_ms()
       t.ok(c:deploy("recorder", SCRIPT, { trial_ms = 0 }))
-      expect_once(c, { "named", "unnamed" })
+      expect_once(c, { "named", "unnamed" }, mark_ms)
       t.ok(c:remove_app "recorder")
       c:run_for(SETTLE_MS)
     end

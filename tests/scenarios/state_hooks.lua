@@ -5,6 +5,8 @@ local apps = require "lib.apps"
 local SCRIPT = "tests/scenarios/scripts/state_reporter.lua"
 local SIM = { modes = { "sim" }, seeds = 5, timeout_ms = 300000 }
 local LEADER_EVENTS, ROLE_EVENTS = { "leader_lost", "leader_elected" }, { "leader_ready", "step_down" }
+local ONCE = { modes = { "sim" }, timeout_ms = 300000 }
+local DEPLOYED = apps.deployed(SCRIPT)
 local RETRY_MAX_MS = 10000
 
 -- Starts a cluster and a proxy. proxy.reports has the accepted reports of each node. proxy.delay_ms has the
@@ -191,6 +193,62 @@ t.describe("the hooks for elections", function()
       t.eq(proxy.last(old), n == 1 and "step_down shutdown" or "step_down transfer")
     end, SIM)
   end
+end)
+
+t.describe("an app that starts", function()
+  t.it("promotes the leader again without demoting it", function()
+    local c <close>, proxy = start(DEPLOYED, { events = ROLE_EVENTS })
+    local old, new = transfer(c)
+    c:run_for(500)
+    proxy.forget()
+    DEPLOYED.update(c, { events = ROLE_EVENTS, revision = 1 })
+    c:run_for(500)
+    t.eq({ proxy.reports[old], proxy.reports[new] }, { { "step_down transfer" }, { "leader_ready " } })
+  end, ONCE)
+
+  t.it("fails its trial if a hook fails on the present state", function()
+    local c <close>, proxy = start(DEPLOYED, { events = ROLE_EVENTS })
+    proxy.rejects.leader_ready = true
+    local _, err = c:deploy("state_reporter", SCRIPT, { config = { events = ROLE_EVENTS, revision = 1 } })
+    t.match(t.ok(err).message, "the proxy is down")
+  end, ONCE)
+
+  t.it("receives the events in order, although its predecessor has failed on one", function()
+    local events = { "leader_elected", "leader_ready" }
+    local c <close>, proxy = start(DEPLOYED, { events = events })
+    proxy.rejects.leader_elected = true
+    local _, new = transfer(c)
+    c:run_for(14000) -- The next repetition is several seconds away.
+    proxy.rejects = {}
+    proxy.forget()
+    DEPLOYED.update(c, { events = events, revision = 1 })
+    c:run_for(500)
+    t.eq(proxy.reports[new], { "leader_elected n" .. new, "leader_ready " })
+  end, ONCE)
+
+  apps.it("learns the role and the quorum after a crash", SCRIPT, function(app)
+    local c <close>, proxy = start(app, { events = { "role_change", "quorum_lost", "quorum_regained" } })
+    local old = c:wait_leader().id
+    c:crash(old)
+    c:wait_leader()
+    proxy.forget()
+    c:restart(old)
+    c:run_for(3000)
+    t.eq(proxy.reports[old], { "role_change follower", "quorum_regained " })
+  end, ONCE)
+
+  t.it("learns that its node has restarted without a quorum", function()
+    local events = { "leader_lost", "quorum_lost", "quorum_regained" }
+    local c <close>, proxy = start(apps.configured(SCRIPT), { events = events })
+    for id = 1, 3 do c:crash(id) end
+    proxy.forget()
+    c:restart(1)
+    c:run_for(8000)
+    t.eq(proxy.reports[1], { "leader_lost start", "quorum_lost " })
+    c:restart(2)
+    c:run_for(5000)
+    t.eq(proxy.last(1), "quorum_regained ")
+  end, ONCE)
 end)
 
 t.describe("the hooks for presence", function()

@@ -38,7 +38,8 @@
 ---@field index integer
 ---@field token integer
 
--- The leader was lost; reason: timeout, exit_proof (its process exited), higher_term or stepped_down.
+-- The leader was lost; reason: timeout, exit_proof (its process exited), higher_term, stepped_down or
+-- start (this node started without a quorum; last_leader_id is empty).
 ---@class mk.LeaderLostEvent: mk.Event
 ---@field last_leader_id string
 ---@field reason string
@@ -47,7 +48,8 @@
 ---@class mk.TermChangeEvent: mk.Event
 ---@field old_term integer
 
--- This node changed role: follower, pre_candidate, candidate, leader or learner.
+-- This node changed role: follower, pre_candidate, candidate, leader or learner; for the role in which
+-- the node started, from equals to and the reason is start.
 ---@class mk.RoleChangeEvent: mk.Event
 ---@field from string
 ---@field to string
@@ -72,7 +74,7 @@
 ---@field reachable integer
 ---@field needed integer
 
--- This node can reach a quorum again or has found a leader.
+-- This node can reach a quorum again or has found a leader, including the first since it started.
 ---@class mk.QuorumRegainedEvent: mk.Event
 ---@field reachable integer
 ---@field needed integer

@@ -33,6 +33,7 @@ mk.unstable = {}
 ---@field seq integer Sequence number, strictly increasing on each node. For a commit, the log index.
 ---@field time_ms integer Unix time in milliseconds.
 ---@field term integer Current Raft term.
+---@field replayed boolean? True if a state event is delivered only because the hook or its node has started.
 
 ---@class mk.CommitEvent: mk.Event
 ---@field index integer Log index of the entry.
@@ -63,7 +64,7 @@ mk.unstable = {}
 ---@field fields string[]? Event fields to deliver to a commit hook. Default: all.
 ---@field priority integer? Hooks with a higher priority run first. Default: 0.
 ---@field once boolean? Remove the hook after its first successful call.
----@field replay boolean? For state events, deliver the current one at every registration.
+---@field replay boolean? For state events, deliver the current one also outside the main chunk.
 ---@field timeout_ms number? Time limit per call. Default: 30000.
 
 ---@class mk.Hook

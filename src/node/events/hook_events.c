@@ -98,6 +98,28 @@ void hook_events_stop(struct node *n)
     }
 }
 
+/* Posts a state in which the node has started. Hooks need it to correct what they have done in the
+ * previous process. It is not a change, so neither the log nor the observer is told. */
+static void post_recovered(struct node *n, const char *name, struct bytes fields)
+{
+    if (n->scripts != NULL) {
+        struct script_event *event = new_event(n, name, raft_current_term(n->raft), fields);
+        event->is_recovered = true;
+        hook_events_publish_view(n);
+        script_host_post(n->scripts, event);
+    }
+}
+
+static struct bytes encode_role_change(struct node *n, enum raft_role from, enum raft_role to,
+                                       const char *reason)
+{
+    struct open_map fields = fields_begin(n);
+    write_text_field(fields.out, "from", raft_role_name(from));
+    write_text_field(fields.out, "to", raft_role_name(to));
+    write_text_field(fields.out, "reason", reason);
+    return fields_end(fields);
+}
+
 void hook_events_start(struct node *n)
 {
     hook_events_publish_view(n); /* Commit hooks start after the view's last_applied. */
@@ -105,16 +127,22 @@ void hook_events_start(struct node *n)
         return;
     }
     post_demotion(n, "start"); /* The previous process may have crashed as the leader. */
-    const raft_term term = raft_current_term(n->raft);
-    if (term == 0) {
-        return;
+    const enum raft_role role = raft_role(n->raft);
+    post_recovered(n, "role_change", encode_role_change(n, role, role, "start"));
+    if (raft_current_term(n->raft) != 0) {
+        struct open_map fields = fields_begin(n);
+        write_u64_field(fields.out, "old_term", 0);
+        post_recovered(n, "term_change", fields_end(fields));
     }
-    /* A node that restarts into an unchanged term would otherwise never announce that term. */
-    struct open_map fields = fields_begin(n);
-    write_u64_field(fields.out, "old_term", 0);
-    struct script_event *event = new_event(n, "term_change", term, fields_end(fields));
-    event->is_recovered = true;
-    script_host_post(n->scripts, event);
+    /* The leader and the quorum are unknown until the node finds a leader or fails to. */
+}
+
+void hook_events_join(struct node *n)
+{
+    const enum raft_role role = raft_role(n->raft);
+    if (n->started && role != RAFT_LEARNER) {
+        post_recovered(n, "role_change", encode_role_change(n, RAFT_LEARNER, role, "membership"));
+    }
 }
 
 static const char *role_change_reason(const struct node *n, const struct raft_note *note)
@@ -141,11 +169,8 @@ static void on_role_change(struct node *n, const struct raft_note *note)
               log_text("from", raft_role_name(note->role_change.from)),
               log_text("to", raft_role_name(note->role_change.to)), log_text("reason", reason),
               log_u64("term", note->term));
-    struct open_map fields = fields_begin(n);
-    write_text_field(fields.out, "from", raft_role_name(note->role_change.from));
-    write_text_field(fields.out, "to", raft_role_name(note->role_change.to));
-    write_text_field(fields.out, "reason", reason);
-    hook_events_emit(n, "role_change", note->term, fields_end(fields));
+    hook_events_emit(n, "role_change", note->term,
+                     encode_role_change(n, note->role_change.from, note->role_change.to, reason));
 }
 
 struct reachability {
@@ -167,13 +192,18 @@ static struct reachability count_reachable(struct node *n, raft_id leader)
     return (struct reachability){.reachable = reachable, .needed = voters / 2 + 1};
 }
 
+/* Until this process has known a leader, it has had no quorum that it could lose or regain. */
 static void post_quorum(struct node *n, const char *name, struct reachability reachability,
                         raft_term term)
 {
     struct open_map fields = fields_begin(n);
     write_u64_field(fields.out, "reachable", reachability.reachable);
     write_u64_field(fields.out, "needed", reachability.needed);
-    hook_events_emit(n, name, term, fields_end(fields));
+    if (n->hook_events.leaders_found == 0) {
+        post_recovered(n, name, fields_end(fields));
+    } else {
+        hook_events_emit(n, name, term, fields_end(fields));
+    }
 }
 
 static void log_quorum_event(struct node *n, const char *name, struct reachability reachability)
@@ -185,25 +215,37 @@ static void log_quorum_event(struct node *n, const char *name, struct reachabili
 /* Emits quorum_regained if needed. A known leader implies a quorum. */
 static void emit_quorum_regained(struct node *n, raft_id leader, raft_term term)
 {
-    if (n->hook_events.quorum_lost) {
+    if (n->hook_events.quorum_lost || n->hook_events.leaders_found == 0) {
         n->hook_events.quorum_lost = false;
         post_quorum(n, "quorum_regained", count_reachable(n, leader), term);
     }
 }
 
-/* Detects quorum loss when no leader is left to report it. This requires a previously known leader,
- * at least two election attempts, and too few connected voters. */
+static struct bytes encode_leader_lost(struct node *n, raft_id leader, const char *reason)
+{
+    struct open_map fields = fields_begin(n);
+    write_text_field(fields.out, "last_leader_id", members_name(n, leader));
+    write_text_field(fields.out, "reason", reason);
+    return fields_end(fields);
+}
+
+/* Detects quorum loss when no leader is left to report it. This requires a cluster that is past its
+ * first start, at least two election attempts, and too few connected voters. */
 static void detect_quorum_loss(struct node *n, const struct raft_note *note)
 {
     enum { ATTEMPTS_MIN = 2 };
-    if (n->hook_events.quorum_lost || n->counters.leader_changes == 0 ||
+    if (n->hook_events.quorum_lost || raft_current_term(n->raft) == 0 ||
         note->election_started.attempt < ATTEMPTS_MIN) {
         return;
     }
     struct reachability reachability = count_reachable(n, 0);
     if (reachability.reachable < reachability.needed) {
         n->hook_events.quorum_lost = true;
-        log_quorum_event(n, "quorum_lost", reachability);
+        if (n->hook_events.leaders_found == 0) {
+            post_recovered(n, "leader_lost", encode_leader_lost(n, 0, "start"));
+        } else {
+            log_quorum_event(n, "quorum_lost", reachability);
+        }
         post_quorum(n, "quorum_lost", reachability, note->term);
     }
 }
@@ -213,8 +255,8 @@ static void on_leader_elected(struct node *n, const struct raft_note *note)
     raft_id leader = note->leader_elected.leader;
     n->counters.leader_changes += note->term != n->hook_events.leader_term;
     n->hook_events.leader_term = note->term;
+    emit_quorum_regained(n, leader, note->term); /* Must see whether this is the first leader. */
     n->hook_events.leaders_found++;
-    emit_quorum_regained(n, leader, note->term);
     log_info(n->ports.log, leader == n->id ? "became leader" : "leader elected",
              log_text("leader", members_name(n, leader)), log_u64("term", note->term));
     struct open_map fields = fields_begin(n);
@@ -230,10 +272,8 @@ static void on_leader_lost(struct node *n, const struct raft_note *note)
     log_info(n->ports.log, "leader lost",
              log_text("leader", members_name(n, note->leader_lost.leader)),
              log_text("reason", reason), log_u64("term", note->term));
-    struct open_map fields = fields_begin(n);
-    write_text_field(fields.out, "last_leader_id", members_name(n, note->leader_lost.leader));
-    write_text_field(fields.out, "reason", reason);
-    hook_events_emit(n, "leader_lost", note->term, fields_end(fields));
+    hook_events_emit(n, "leader_lost", note->term,
+                     encode_leader_lost(n, note->leader_lost.leader, reason));
 }
 
 /* A leader runs this check at least once per heartbeat interval, so a longer gap means that the

@@ -28,6 +28,8 @@ struct hook_events {
 
 /* Publishes the state that the node has recovered from its disk. */
 void hook_events_start(struct node *n);
+/* Publishes the role of the Raft core that has replaced that of a node without a cluster. */
+void hook_events_join(struct node *n);
 /* Must be called before the shutdown of the scripts begins. */
 void hook_events_stop(struct node *n);
 void hook_events_note(struct node *n, const struct raft_note *note);

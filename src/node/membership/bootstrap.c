@@ -106,6 +106,7 @@ static enum err join_cluster(struct node *n, const struct store_identity *joined
     members_replace(n, 0, &initial);
     raft_free(n->raft);
     node_start_raft(n, &(struct store_recovered){.fresh = true}, 0);
+    hook_events_join(n);
     peers_sync_members(n);
     node_request_round(n);
     return ERR_OK;

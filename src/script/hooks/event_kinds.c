@@ -9,12 +9,13 @@ const struct event_kind event_kinds[] = {
     {"leader_ready", STATE_LEADING, "index: integer, token: integer",
      "this node is the leader, has applied its first entry and may start leader-only work"},
     {"leader_lost", STATE_LEADER, "last_leader_id: string, reason: string",
-     "the leader was lost; reason: timeout, exit_proof (its process exited), higher_term or "
-     "stepped_down"},
+     "the leader was lost; reason: timeout, exit_proof (its process exited), higher_term, "
+     "stepped_down or start (this node started without a quorum; last_leader_id is empty)"},
     {"term_change", STATE_TERM, "old_term: integer",
      "this node persisted a new term; old_term is 0 for the term in which the node started"},
     {"role_change", STATE_ROLE, "from: string, to: string, reason: string",
-     "this node changed role: follower, pre_candidate, candidate, leader or learner"},
+     "this node changed role: follower, pre_candidate, candidate, leader or learner; for the "
+     "role in which the node started, from equals to and the reason is start"},
     {"step_down", STATE_LEADING, "reason: string, cause: string, successor_id: string?",
      "this node is no longer the leader, or has just started; reason: start, higher_term, "
      "quorum_lost, transfer, removed, requested, shutdown or disk; probable cause: start, "
@@ -24,7 +25,8 @@ const struct event_kind event_kinds[] = {
     {"quorum_lost", STATE_QUORUM, "reachable: integer, needed: integer",
      "the leader, or a leaderless node on its second election attempt, cannot reach a quorum"},
     {"quorum_regained", STATE_QUORUM, "reachable: integer, needed: integer",
-     "this node can reach a quorum again or has found a leader"},
+     "this node can reach a quorum again or has found a leader, including the first since it "
+     "started"},
     {"commit", STATE_NONE,
      "index, entry_term, kind, cluster_time_ms, wall_ms, machine?, cmd?, args?, user?, size, id, "
      "applied, err?",

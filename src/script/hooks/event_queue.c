@@ -23,7 +23,6 @@ void queued_event_release(struct queued_event *queued)
     ASSERT(queued->references > 0);
     if (--queued->references == 0) {
         script_event_free(queued->event);
-        buffer_close(&queued->handlers);
         free(queued);
     }
 }
@@ -73,6 +72,27 @@ void event_queue_push(struct event_queue *queue, struct queued_event *queued)
     }
     *slot_at(queue, queue->count++) = queued_event_ref(queued);
     queue->bytes += queued->event->fields.size;
+}
+
+void event_queue_insert(struct event_queue *queue, struct queued_event *queued)
+{
+    event_queue_push(queue, queued);
+    uint32_t i = queue->count - 1;
+    for (; i > 0 && event_queue_at(queue, i - 1)->event->seq > queued->event->seq; i--) {
+        *slot_at(queue, i) = *slot_at(queue, i - 1);
+    }
+    *slot_at(queue, i) = queued;
+}
+
+bool event_queue_remove(struct event_queue *queue, const struct queued_event *queued)
+{
+    for (uint32_t i = 0; i < queue->count; i++) {
+        if (*slot_at(queue, i) == queued) {
+            queued_event_release(event_queue_take(queue, i));
+            return true;
+        }
+    }
+    return false;
 }
 
 struct queued_event *event_queue_take(struct event_queue *queue, uint32_t position)

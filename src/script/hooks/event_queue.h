@@ -9,8 +9,7 @@ struct queued_event {
     uint32_t references;
     uint64_t at_us; /* arrival time on the host's clock */
     struct script_event *event;
-    bool is_current;        /* it is a state event that describes the present; see states.h */
-    struct buffer handlers; /* the hooks that have handled it, as "APP\0NAME\0..." */
+    bool is_current; /* it is a state event that describes the present; see states.h */
 };
 
 /* Returns an event with one reference. */
@@ -32,6 +31,10 @@ void event_queue_close(struct event_queue *queue);
 struct queued_event *event_queue_at(const struct event_queue *queue, uint32_t position);
 bool event_queue_contains(const struct event_queue *queue, const struct queued_event *queued);
 void event_queue_push(struct event_queue *queue, struct queued_event *queued);
+/* Adds an event to a queue that is sorted by sequence number, and keeps it sorted. */
+void event_queue_insert(struct event_queue *queue, struct queued_event *queued);
+/* Removes and releases an event. Returns false if it was not in the queue. */
+bool event_queue_remove(struct event_queue *queue, const struct queued_event *queued);
 /* Removes the event at a position, and transfers its reference to the caller. */
 struct queued_event *event_queue_take(struct event_queue *queue, uint32_t position);
 

@@ -65,6 +65,7 @@ struct hook {
     bool due; /* on host->due_hooks */
 
     struct event_queue queue;
+    struct event_queue replayed; /* the events that it receives only because it has started */
     uint64_t dropped;
     struct task *call; /* running call, or NULL */
     uint64_t call_start_us;

@@ -28,8 +28,9 @@ static void set_u64(lua_State *L, const char *key, uint64_t value)
     lua_setfield(L, -2, key);
 }
 
-static void push_event(lua_State *L, const struct script_event *event)
+static void push_event(lua_State *L, const struct hook *hook, const struct queued_event *queued)
 {
+    const struct script_event *event = queued->event;
     int top = lua_gettop(L);
     if (value_decode(L, slice_bytes(event->fields), NULL, NULL) != ERR_OK || !lua_istable(L, -1)) {
         lua_settop(L, top);
@@ -39,6 +40,10 @@ static void push_event(lua_State *L, const struct script_event *event)
     set_u64(L, "seq", event->seq);
     set_u64(L, "time_ms", (uint64_t)event->time_ms);
     set_u64(L, "term", event->term);
+    if (event->is_recovered || event_queue_contains(&hook->replayed, queued)) {
+        lua_pushboolean(L, true);
+        lua_setfield(L, -2, "replayed");
+    }
 }
 
 /* ---- start ----------------------------------------------------------------------------------- */
@@ -66,7 +71,7 @@ bool hook_is_repeated(const struct hook *hook)
 
 struct start {
     struct hook *hook;
-    const struct script_event *event;
+    const struct queued_event *queued;
     const struct feed_item *commit;
 };
 
@@ -88,8 +93,8 @@ static int start_call(lua_State *L)
     } else if (start->commit != NULL) {
         commit_event_push(L, start->commit, term, hook->fields);
     } else {
-        push_event(L, start->event);
-        term = start->event->term;
+        push_event(L, hook, start->queued);
+        term = start->queued->event->term;
         index = u64_field(L, "index");
     }
     struct task_spec spec = {.kind = TASK_HOOK,
@@ -212,13 +217,13 @@ static void dispatch_event(struct hook *hook)
 {
     hook_expire_failures(hook);
     if (hook->group != GROUP_NONE) {
-        const struct start start = {.hook = hook, .event = states_begin_call(hook)};
-        if (start.event != NULL) {
+        const struct start start = {.hook = hook, .queued = states_begin_call(hook)};
+        if (start.queued != NULL) {
             invoke_hook(hook, &start);
         }
     } else if (hook->queue.count > 0) {
         struct queued_event *queued = event_queue_take(&hook->queue, 0);
-        invoke_hook(hook, &(struct start){.hook = hook, .event = queued->event});
+        invoke_hook(hook, &(struct start){.hook = hook, .queued = queued});
         overuse_on_event(hook->app, queued->at_us);
         queued_event_release(queued);
     }

@@ -6,8 +6,8 @@
  * 2. A call that does not succeed is repeated for as long as its event is current. A repetition
  *    starts only while the group has no new event, so it never overtakes one, and is
  *    interrupted if it keeps one waiting.
- * 3. A hook that an app registers while it starts receives the current events that it has not yet
- *    handled. The events remember their handlers by name, so a reload repeats nothing.
+ * 3. A hook that an app registers while it starts receives all current events, whatever earlier
+ *    generations have handled. Its effects therefore do not depend on the history of the app.
  *
  * Each hook keeps its own queue, which its successor inherits in a reload. The order within a group
  * follows from the sequence numbers at the heads of these queues. */
@@ -27,7 +27,7 @@ void states_catch_up(struct hook *hook);
 
 /* Returns the event for the next call of a hook in a group, or NULL if it is not the hook's turn.
  * The event is valid until states_end_call(). */
-const struct script_event *states_begin_call(struct hook *hook);
+const struct queued_event *states_begin_call(struct hook *hook);
 void states_end_call(struct hook *hook, bool has_succeeded);
 /* Shortens the timeout of any repetition for which a new event of this hook has to wait. */
 void states_limit_repetition(const struct hook *hook);

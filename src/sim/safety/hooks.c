@@ -159,6 +159,12 @@ static void check_election_call(struct safety *s, uint32_t host, struct bytes ca
     if (app >= SAFETY_APPS || event >= ELECTION_EVENTS) {
         return;
     }
+    if (view_bool(call, "has_started")) {
+        for (int i = 0; i < ELECTION_EVENTS; i++) {
+            s->hosts[host].election[i].calls[app].count = 0;
+        }
+        return;
+    }
     struct election_model *e = &s->hosts[host].election[event];
     bool is_older = term < e->calls[app].term;
     e->calls[app].count = e->calls[app].term == term ? e->calls[app].count + 1 : 1;

@@ -47,7 +47,7 @@ struct election_model {
     struct {
         raft_term term;
         uint32_t count;
-    } calls[SAFETY_APPS]; /* hook calls for the latest term that each app has seen */
+    } calls[SAFETY_APPS]; /* calls of each app's generation for the latest term that it has seen */
 };
 
 /* The checker's model of one host. */

@@ -112,34 +112,34 @@ raft_index safety_command_index(const struct safety *s, struct bytes value);
 
 /* The apps whose election hooks are checked. They must include the Lua code below. Its arguments are
  * string literals: the number of the app, and a statement that each call runs, which may wait or
- * fail. `latest` has the newest event that a call has begun to handle, in all and by condition. After
- * a reload, the first call for a condition may repeat one that the previous generation had begun. */
+ * fail. `latest` has the newest event that a call has begun to handle, in all and by condition. Each
+ * generation reports its first call, from which on it must handle the current events anew. */
 enum safety_app { SAFETY_LOCAL_APP, SAFETY_DEPLOYED_APP, SAFETY_APPS };
 #define SAFETY_ELECTION_EVENT "safety.election"
-#define SAFETY_ELECTION_HOOKS(app, work)                                                         \
-    "local core = require 'moonkeeper.core'\n"                                                   \
-    "local function report(call) core.emit('" SAFETY_ELECTION_EVENT "', call) end\n"             \
-    "local function check(ok, text) if not ok then report { violation = text } end end\n"        \
-    "local begun, latest, is_busy = {}, { all = 0 }, false\n"                                    \
-    "local ending = setmetatable({}, { __close = function() is_busy = false end })\n"            \
-    "local conditions = { 'term', 'leader', 'leading', 'leading', 'leader' }\n"                  \
-    "for i, event in ipairs { 'term_change', 'leader_elected', 'leader_ready',\n"                \
-    "  'step_down', 'leader_lost' } do\n"                                                        \
-    "  core.on(event, function(ev)\n"                                                            \
-    "    check(not is_busy, event .. ' overlaps another call')\n"                                \
-    "    local condition = conditions[i]\n"                                                      \
-    "    if begun[ev.seq] then\n"                                                                \
-    "      check(latest[condition] == ev.seq, event .. ' is repeated too late')\n"               \
-    "    else\n"                                                                                 \
-    "      check(ev.seq > latest.all or not latest[condition] and core.info().generation > 1,\n" \
-    "        event .. ' is out of order')\n"                                                     \
-    "      latest.all, latest[condition] = math.max(latest.all, ev.seq), ev.seq\n"               \
-    "    end\n"                                                                                  \
-    "    begun[ev.seq], is_busy = true, true\n"                                                  \
-    "    local _ <close> = ending\n"                                                             \
-    "    " work "\n"                                                                             \
-    "    report { app = " app ", event = i - 1, term = ev.term }\n"                              \
-    "  end)\n"                                                                                   \
+#define SAFETY_ELECTION_HOOKS(app, work)                                                  \
+    "local core = require 'moonkeeper.core'\n"                                            \
+    "local function report(call) core.emit('" SAFETY_ELECTION_EVENT "', call) end\n"      \
+    "local function check(ok, text) if not ok then report { violation = text } end end\n" \
+    "local begun, latest, is_busy = {}, { all = 0 }, false\n"                             \
+    "local ending = setmetatable({}, { __close = function() is_busy = false end })\n"     \
+    "local conditions = { 'term', 'leader', 'leading', 'leading', 'leader' }\n"           \
+    "for i, event in ipairs { 'term_change', 'leader_elected', 'leader_ready',\n"         \
+    "  'step_down', 'leader_lost' } do\n"                                                 \
+    "  core.on(event, function(ev)\n"                                                     \
+    "    check(not is_busy, event .. ' overlaps another call')\n"                         \
+    "    local condition = conditions[i]\n"                                               \
+    "    if begun[ev.seq] then\n"                                                         \
+    "      check(latest[condition] == ev.seq, event .. ' is repeated too late')\n"        \
+    "    else\n"                                                                          \
+    "      check(ev.seq > latest.all, event .. ' is out of order')\n"                     \
+    "      if latest.all == 0 then report { app = " app ", has_started = true } end\n"    \
+    "      latest.all, latest[condition] = math.max(latest.all, ev.seq), ev.seq\n"        \
+    "    end\n"                                                                           \
+    "    begun[ev.seq], is_busy = true, true\n"                                           \
+    "    local _ <close> = ending\n"                                                      \
+    "    " work "\n"                                                                      \
+    "    report { app = " app ", event = i - 1, term = ev.term }\n"                       \
+    "  end)\n"                                                                            \
     "end\n"
 /* Returns true if the app's hooks on the host have received the election events that apply now. */
 bool safety_knows_election(const struct safety *s, uint32_t host, enum safety_app app);

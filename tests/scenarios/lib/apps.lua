@@ -59,4 +59,7 @@ end
 -- Returns the `app` of apps.it() for a test that applies only to deployed apps.
 function apps.deployed(script) return new_app(Deployed, script) end
 
+-- Likewise for local apps.
+function apps.configured(script) return new_app(Local, script) end
+
 return apps

@@ -5,6 +5,7 @@ local function record(hook)
   return function(ev)
     local status = mk.raft.status()
     mk.emit("election.seen", { hook = hook, event = ev.name, term = ev.term, is_self = ev.is_self,
+      replayed = ev.replayed,
       status = { role = status.role, leader_id = status.leader_id, leader_ready = status.leader_ready } })
   end
 end
