@@ -6,8 +6,8 @@ local SCRIPT = "tests/scenarios/scripts/state_reporter.lua"
 local SIM = { modes = { "sim" }, seeds = 5, timeout_ms = 300000 }
 local LEADER_EVENTS, ROLE_EVENTS = { "leader_lost", "leader_elected" }, { "leader_ready", "step_down" }
 local ONCE = { modes = { "sim" }, timeout_ms = 300000 }
-local DEPLOYED = apps.deployed(SCRIPT)
-local RETRY_MAX_MS = 10000
+local LOCAL, DEPLOYED = apps.configured(SCRIPT), apps.deployed(SCRIPT)
+local RETRY_MAX_MS, TIMEOUT_MS = 10000, 5000
 
 -- Starts a cluster and a proxy. proxy.reports has the accepted reports of each node. proxy.delay_ms has the
 -- processing time by event, and proxy.rejects the events that are refused.
@@ -239,7 +239,7 @@ t.describe("an app that starts", function()
 
   t.it("learns that its node has restarted without a quorum", function()
     local events = { "leader_lost", "quorum_lost", "quorum_regained" }
-    local c <close>, proxy = start(apps.configured(SCRIPT), { events = events })
+    local c <close>, proxy = start(LOCAL, { events = events })
     for id = 1, 3 do c:crash(id) end
     proxy.forget()
     c:restart(1)
@@ -248,6 +248,56 @@ t.describe("an app that starts", function()
     c:restart(2)
     c:run_for(5000)
     t.eq(proxy.last(1), "quorum_regained ")
+  end, ONCE)
+end)
+
+t.describe("superseded events", function()
+  -- Moves the leadership to another node and back, while each term_change takes delay_ms.
+  local function bounce(events, delay_ms)
+    local c, proxy = start(LOCAL, { events = { "term_change", table.unpack(events) } })
+    c:allow_errors "exceeded timeout_ms"
+    proxy.forget()
+    proxy.delay_ms.term_change = delay_ms
+    local leader, follower = transfer(c)
+    c:run_for(200)
+    t.ok(c:transfer(leader))
+    return c, proxy, leader, follower
+  end
+
+  local function join(reports) return (table.concat(reports, ","):gsub("term_change ,", "")) end
+
+  t.it("are delivered while the hooks keep up, but do not promote a follower", function()
+    local c <close>, proxy, leader, follower = bounce({ "leader_elected", "leader_ready", "role_change" }, 500)
+    c:run_for(2000)
+    t.match(join(proxy.reports[leader]), "leader_elected n" .. follower)
+    t.eq(join(proxy.reports[follower]), "role_change candidate,role_change follower,leader_elected n" .. leader)
+  end, ONCE)
+
+  t.it("are skipped once the hooks have fallen behind", function()
+    local c <close>, proxy, leader = bounce({ "leader_elected" }, 3000)
+    c:run_for(8000)
+    t.eq(join(proxy.reports[leader]), "leader_elected n" .. leader)
+  end, ONCE)
+
+  t.it("always demote a former leader", function()
+    local events = { "step_down", "role_change", "leader_lost" }
+    local c <close>, proxy, leader, follower = bounce(events, 4000)
+    t.ok(c:transfer(follower))
+    c:run_for(200)
+    t.ok(c:transfer(leader))
+    c:run_for(15000)
+    for _, report in ipairs { "step_down", "role_change follower", "leader_lost" } do
+      t.eq(select(2, join(proxy.reports[leader]):gsub(report, "")), 2, report)
+    end
+  end, ONCE)
+
+  t.it("delay the present by at most one timeout", function()
+    local c <close>, proxy, leader = bounce({ "leader_elected", "leader_ready" }, 1500)
+    proxy.delay_ms = { leader_elected = 60000 } -- The superseded one starts late, and hangs.
+    c:run_for(3000)
+    proxy.delay_ms = {}
+    c:run_for(TIMEOUT_MS - 3000 + 100)
+    t.eq(proxy.last(leader), "leader_ready ")
   end, ONCE)
 end)
 

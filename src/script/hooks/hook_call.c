@@ -170,7 +170,9 @@ static void invoke_hook(struct hook *hook, const struct start *start)
     }
     hook->call_start_us = hook->call->created_us;
     if (hook->timeout_us != 0) {
-        deadline_set(&host->deadlines, &hook->timeout, hook->call_start_us + hook->timeout_us);
+        const uint64_t from_us =
+            hook->group != GROUP_NONE ? states_timeout_start_us(hook) : hook->call_start_us;
+        deadline_set(&host->deadlines, &hook->timeout, from_us + hook->timeout_us);
     }
 }
 

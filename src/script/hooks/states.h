@@ -1,5 +1,5 @@
 /* State events, which describe a condition that lasts until a later event supersedes it. An event
- * that has not been superseded is current. Three rules make the hooks of an app converge on the
+ * that has not been superseded is current. Four rules make the hooks of an app converge on the
  * current events:
  *
  * 1. The hooks of one group (event_kinds.h) run one at a time, in the order of their events.
@@ -8,6 +8,9 @@
  *    interrupted if it keeps one waiting.
  * 3. A hook that an app registers while it starts receives all current events, whatever earlier
  *    generations have handled. Its effects therefore do not depend on the history of the app.
+ * 4. An event that is superseded before its call is skipped if it would promote the node or if the
+ *    hooks have fallen behind. Otherwise, its timeout counts from its arrival, so all such calls end
+ *    within one timeout of the current event. A demotion is exempt, because it undoes earlier calls.
  *
  * Each hook keeps its own queue, which its successor inherits in a reload. The order within a group
  * follows from the sequence numbers at the heads of these queues. */
@@ -29,6 +32,8 @@ void states_catch_up(struct hook *hook);
  * The event is valid until states_end_call(). */
 const struct queued_event *states_begin_call(struct hook *hook);
 void states_end_call(struct hook *hook, bool has_succeeded);
+/* Returns the time from which the timeout of the call that has just begun counts; see rule 4. */
+uint64_t states_timeout_start_us(const struct hook *hook);
 /* Shortens the timeout of any repetition for which a new event of this hook has to wait. */
 void states_limit_repetition(const struct hook *hook);
 /* Releases the events of the running calls of an app that is being freed. */

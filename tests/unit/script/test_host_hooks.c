@@ -61,9 +61,9 @@ static void once_hook_is_called_once(void **state)
     (void)state;
     struct fixture f;
     fixture_open(&f);
-    load(&f, MK "mk.on('leader_ready', function(ev) log('once ' .. ev.index) end, {once = true})");
-    post(&f, "leader_ready", "index", 1);
-    post(&f, "leader_ready", "index", 2);
+    load(&f, MK "mk.on('term_change', function(ev) log('once ' .. ev.index) end, {once = true})");
+    post(&f, "term_change", "index", 1);
+    post(&f, "term_change", "index", 2);
     settle(&f);
     assert_logged(&f, "once 1");
     assert_not_logged(&f, "once 2");

@@ -292,7 +292,7 @@ static void hook_log_lines_include_hook_term_and_index(void **state)
     lead(&f, 7, 12, 1000);
     settle(&f);
     post(&f, "leader_ready", "index", 12);
-    run_for(&f, 5);
+    run_for(&f, 15);
     post(&f, "leader_ready", "index", 13);
     post(&f, "member_added", "voter", 1);
     run_for(&f, 30);

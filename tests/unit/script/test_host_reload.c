@@ -390,14 +390,14 @@ static void queued_events_pass_to_hook_with_same_name(void **state)
     struct fixture f;
     struct replies a = {0};
     fixture_open(&f);
-    load(&f, MK "mk.on('leader_ready', function(ev) log('old ' .. ev.index) end, {name = 'h'})");
-    post(&f, "leader_ready", "index", 1);
+    load(&f, MK "mk.on('term_change', function(ev) log('old ' .. ev.index) end, {name = 'h'})");
+    post(&f, "term_change", "index", 1);
     settle(&f);
     reload_with(&f, &a,
-                MK "mk.on('leader_ready', function(ev) log('new ' .. ev.index) end,\n"
+                MK "mk.on('term_change', function(ev) log('new ' .. ev.index) end,\n"
                    "  {name = 'h'}) task.sleep(100)");
-    post(&f, "leader_ready", "index", 2);
-    post(&f, "leader_ready", "index", 3);
+    post(&f, "term_change", "index", 2);
+    post(&f, "term_change", "index", 3);
     run_for(&f, 50);
     assert_not_logged(&f, "new");
     assert_not_logged(&f, "old 2");
