@@ -140,15 +140,10 @@ static void flush(void *ctx)
 
 static void on_node_stopped(void *ctx, enum err err, const char *message)
 {
+    (void)err;
     (void)message; /* already logged by the node */
     struct daemon *d = ctx;
-    if (err == ERR_NOT_FOUND) { /* The cluster rejected this node, so a restart would not help. */
-        provision_record_removal(posix_fs_port(d->fs));
-        d->exit_status = EXIT_ERROR;
-        atomic_store(&d->host->page->next, GUARDIAN_EXIT);
-    } else {
-        d->exit_status = EXIT_STORAGE;
-    }
+    d->exit_status = EXIT_STORAGE;
     loop_stop(d->loop);
 }
 
@@ -156,6 +151,15 @@ static void on_shutdown_done(void *ctx)
 {
     struct daemon *d = ctx;
     loop_stop(d->loop);
+}
+
+static void on_node_removed(void *ctx)
+{
+    struct daemon *d = ctx;
+    provision_record_removal(posix_fs_port(d->fs));
+    d->exit_status = EXIT_ERROR;
+    atomic_store(&d->host->page->next, GUARDIAN_EXIT);
+    node_shutdown(d->node, d->config->stop_ms * 1000, on_shutdown_done, d);
 }
 
 /* Logs granted votes, which are rare and help in tracing elections. */
@@ -416,6 +420,7 @@ static enum err open_node(struct daemon *d, struct errmsg *errmsg)
         .want_round_end = request_round_end,
         .flush = flush,
         .stopped = on_node_stopped,
+        .removed = on_node_removed,
     };
     options.tls_defect = d->keys.defects.cause.text[0] != 0 ? d->keys.defects.cause.text : NULL;
     return node_open(&options, &ports, &d->node, errmsg);

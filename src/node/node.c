@@ -272,10 +272,14 @@ void node_on_rejected(struct node *n, enum err verdict)
         n->rollback.rejected = true;
         quarantine_review(n);
     }
-    if (verdict == ERR_NOT_FOUND) { /* The removal is committed, and IDs are never reused. */
-        node_fail(n, ERR_NOT_FOUND,
+    /* The removal is committed, and IDs are never reused. */
+    if (verdict == ERR_NOT_FOUND && !n->is_removed) {
+        n->is_removed = true;
+        log_error(n->ports.log,
                   "this node was removed from the cluster; to rejoin, use an empty data directory "
-                  "and a new invitation (moonkeeper invite)");
+                  "and a new invitation (moonkeeper invite)",
+                  log_text("err", err_name(verdict)));
+        n->ports.removed(n->ports.ctx);
     }
 }
 

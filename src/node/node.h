@@ -51,9 +51,11 @@ struct node_ports {
     void (*want_round_end)(void *ctx);
     /* Sends queued messages and replies before slow work in node_round_end(). Optional. */
     void (*flush)(void *ctx);
-    /* Reports a fatal error; the process must exit. ERR_NOT_FOUND means that the cluster has
-     * removed this node. Called at most once, and never during a turn. */
+    /* Reports a fatal error; the process must exit. Called at most once, and never during a turn. */
     void (*stopped)(void *ctx, enum err err, const char *message);
+    /* Reports that the cluster has removed this node. The driver must call node_shutdown(), so that
+     * scripts can demote the host, and must not restart the node. Called like `stopped`. */
+    void (*removed)(void *ctx);
 };
 
 /* Optional callbacks for tests and the simulator's invariant checks. */
@@ -190,8 +192,8 @@ enum err node_decode_join_data(struct bytes encoded, struct store_identity *out)
 /* Explains why this node has not joined a cluster, or returns NULL if it has. Valid until the next
  * call. */
 const char *node_wait_reason(struct node *n);
-/* Handles a rejected handshake. NOT_FOUND means that this node was permanently removed, and is
- * fatal. CORRUPT (a rolled-back log) and CONFLICT (a duplicate process) quarantine the node. */
+/* Handles a rejected handshake. NOT_FOUND means that this node was permanently removed.
+ * CORRUPT (a rolled-back log) and CONFLICT (a duplicate process) quarantine the node. */
 void node_on_rejected(struct node *n, enum err verdict);
 /* Handles an exit proof sent by a peer's guardian. */
 void node_on_exit_proof(struct node *n, raft_id peer, const uint8_t secret[16]);

@@ -137,6 +137,7 @@ struct node {
     enum err turn_result; /* effects.result of the last turn */
     bool started;
     bool failed;
+    bool is_removed;           /* A peer has reported that this node is no longer a member. */
     struct recovery *recovery; /* Set only during node_open(). */
     bool round_wanted;
     bool view_stale;

@@ -125,7 +125,7 @@ apps.it("an election hook is an error for as long as its event is current", REPO
   local new = c:node(old % 3 + 1)
   t.ok(c:transfer(new.id))
   c:run_for(11500)
-  t.match(find_failing(new).cause, "leader_ready hook at %S*state_reporter.lua:12 keeps failing")
+  t.match(find_failing(new).cause, "leader_ready hook at %S*state_reporter.lua:13 keeps failing")
   t.ok(c:transfer(old))
   c:run_for(1500)
   t.eq(find_failing(new), nil)

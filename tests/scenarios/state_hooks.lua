@@ -301,6 +301,30 @@ t.describe("superseded events", function()
   end, ONCE)
 end)
 
+t.describe("a removed member", function()
+  for _, n in ipairs { 2, 3 } do
+    t.it(("is demoted if it was the leader of %d"):format(n), function()
+      local c <close>, proxy = start(DEPLOYED, { events = ROLE_EVENTS }, n)
+      local id = c:wait_leader().id
+      proxy.delay_ms.step_down = 1000
+      t.ok(c:remove(id))
+      c:run_for(4000)
+      t.eq(#c:events { name = "reporter.finished", node = id, since_ms = c:now_ms() - 4000 }, 1)
+      t.eq(proxy.last(id), "step_down removed")
+      t.ok(not c:node(id):alive())
+    end, ONCE)
+  end
+
+  t.it("runs its shutdown hooks if it was a follower", function()
+    local c <close>, proxy = start(DEPLOYED, { events = { "shutdown" } })
+    local id = c:wait_leader().id % 3 + 1
+    t.ok(c:remove(id))
+    c:run_for(3000)
+    t.eq(proxy.reports[id], { "shutdown " })
+    t.ok(not c:node(id):alive())
+  end, ONCE)
+end)
+
 t.describe("the hooks for presence", function()
   apps.it("converge for each member, and do not delay those for elections", SCRIPT, function(app)
     local c <close>, proxy = start(app, { events = { "node_offline", "node_online", "step_down" } })

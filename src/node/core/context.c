@@ -118,7 +118,7 @@ void node_fail_storage(struct node *n, enum err err, const char *message)
                                .now_us = node_now(n),
                                .step_down = {.reason = RAFT_STEP_DOWN_DISK}};
     node_turn(n, &event);
-    node_fail(n, err == ERR_NOT_FOUND ? ERR_IO : err, message); /* A missing file is no removal. */
+    node_fail(n, err, message);
 }
 
 void node_on_disk_failed(void *ctx, enum err err, const struct errmsg *errmsg)

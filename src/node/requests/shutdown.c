@@ -233,10 +233,10 @@ void transfer_aborted(struct node *n)
 
 /* ---- Graceful shutdown ----------------------------------------------------------------------- */
 
-/* Returns true if the cluster has other members but no voter is connected. */
+/* Returns true if this node has been removed, or if the cluster has other members but no voter is connected. */
 static bool is_isolated(struct node *n)
 {
-    return members_current(n)->count > 1 && !has_successor(n, 0);
+    return n->is_removed || (members_current(n)->count > 1 && !has_successor(n, 0));
 }
 
 bool shutdown_rejects_requests(struct node *n)
@@ -288,7 +288,7 @@ raft_id transfer_next_voter(struct node *n, raft_id after, bool (*accepts)(struc
 
 static bool poll_transfer(struct node *n, raft_id target)
 {
-    if (!has_successor(n, 0)) {
+    if (n->is_removed || !has_successor(n, 0)) {
         return true;
     }
     if (!node_is_leader(n)) {

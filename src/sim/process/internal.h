@@ -128,6 +128,8 @@ void sim_process_handle(struct sim_process *p, struct loop_event *h);
 void sim_process_drop_backlog(struct sim_process *p);
 /* Resets the event loop to its initial state. */
 void sim_process_reset_loop(struct sim_process *p);
+/* Starts a graceful shutdown. Must be called while the loop handles an event. */
+void sim_process_begin_shutdown(struct sim_process *p);
 
 /* Runs the bootstrap exchange with a peer that reported ERR_NO_CLUSTER. */
 void sim_process_bootstrap_peer(struct sim_process *p, uint32_t peer);

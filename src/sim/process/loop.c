@@ -63,6 +63,11 @@ static void shutdown_done(void *ctx)
     world_after(p->world, 0, on_stopped, p, p->incarnations);
 }
 
+void sim_process_begin_shutdown(struct sim_process *p)
+{
+    node_shutdown(p->node, STOP_TIMEOUT_US, shutdown_done, p);
+}
+
 static void dispatch(struct sim_process *p, struct loop_event *h)
 {
     struct node *n = p->node;
@@ -106,7 +111,7 @@ static void dispatch(struct sim_process *p, struct loop_event *h)
         node_round_end(n);
         break;
     case LOOP_EVENT_STOP:
-        node_shutdown(n, STOP_TIMEOUT_US, shutdown_done, p);
+        sim_process_begin_shutdown(p);
         break;
     case LOOP_EVENT_SCRIPTS:
         sim_scripts_drain(p->scripts);

@@ -104,8 +104,14 @@ static void node_stopped(void *ctx, enum err err, const char *message)
     ASSERT(!p->failed);
     p->failed = true;
     p->fatal_err = err;
-    p->removed = p->removed || err == ERR_NOT_FOUND;
     world_after(p->world, 0, on_fatal_error, p, p->incarnations);
+}
+
+static void node_removed(void *ctx)
+{
+    struct sim_process *p = ctx;
+    p->removed = true;
+    sim_process_begin_shutdown(p);
 }
 
 static void observe_step(void *ctx, const struct raft_event *event,
@@ -279,6 +285,7 @@ struct node_ports sim_process_ports(struct sim_process *p)
         .ctx = p,
         .want_round_end = request_round_end,
         .stopped = node_stopped,
+        .removed = node_removed,
     };
 }
 

@@ -180,7 +180,7 @@ struct slice sim_process_metrics(const struct sim_process *p);
 struct node *sim_process_node(const struct sim_process *p);
 bool sim_process_running(const struct sim_process *p); /* true even while paused */
 bool sim_process_paused(const struct sim_process *p);
-/* Returns true if the node exited because it was removed from the cluster. The node can never
+/* Returns true if the node has learned that it was removed from the cluster. The node can never
  * rejoin with the same disk. */
 bool sim_process_removed(const struct sim_process *p);
 /* Returns true if no process is running or starting, so sim_process_boot() may be called. */

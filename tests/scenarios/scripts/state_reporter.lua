@@ -6,6 +6,7 @@ mk.config.get("revision", 0) -- A change restarts the app.
 local function report(ev)
   local body = ("%s %s"):format(ev.name, ev.leader_id or ev.id or ev.to or ev.reason or "")
   assert(assert(mk.http.post("http://proxy.example/", { body = body })).status == 200, "the proxy is down")
+  mk.emit "reporter.finished"
 end
 
 for _, event in ipairs(mk.config.get "events") do
