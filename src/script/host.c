@@ -85,6 +85,7 @@ struct script_host *script_host_new(const struct script_options *options)
     TAILQ_INIT(&host->tracing.spans);
     TAILQ_INIT(&host->tracing.waiters);
     TAILQ_INIT(&host->apps);
+    STAILQ_INIT(&host->reloads);
     TAILQ_INIT(&host->hooks);
     TAILQ_INIT(&host->due_hooks);
     TAILQ_INIT(&host->positions.list);

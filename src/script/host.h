@@ -208,12 +208,10 @@ struct script_host {
     uint64_t app_serials;
     struct metric_families metrics; /* metrics of all apps */
     struct metric_usages metric_usages;
-    bool metrics_changed;   /* changed since last published */
-    struct eval_list evals; /* running evaluations */
-    struct reload *reload;  /* reload in progress, or NULL */
-    /* Reload deferred until the app manager finishes its current load, or NULL. */
-    struct reload *next_reload;
-    struct manager *manager; /* NULL without script_host_start_manager() */
+    bool metrics_changed;        /* changed since last published */
+    struct eval_list evals;      /* running evaluations */
+    struct reload_items reloads; /* running and deferred reloads, oldest first */
+    struct manager *manager;     /* NULL without script_host_start_manager() */
     struct handler_list handlers;
     struct call_list calls; /* running inter-node calls */
     struct route_list routes;

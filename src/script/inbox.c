@@ -370,7 +370,7 @@ void script_host_reload(struct script_host *host, const struct script_reload *re
 {
     struct reload *copy = reload_new(reload);
     pthread_mutex_lock(&host->inbox.lock);
-    STAILQ_INSERT_TAIL(&host->inbox.reloads, copy, waiting);
+    STAILQ_INSERT_TAIL(&host->inbox.reloads, copy, link);
     unlock_and_wake(&host->inbox);
 }
 

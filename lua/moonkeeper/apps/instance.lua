@@ -75,7 +75,7 @@ function Instance:try_load(version, options)
   if host.app(self.name) and not self:app() then
     return false, "the node's configuration file defines an app with the same name"
   end
-  local state = host.state()
+  local state = host.state(self.name)
   local encoded = not state.is_busy
     and core.request("query", "mk.apps", "bundle", { id = version.id }, { read = "local" })
   if not encoded then return false end

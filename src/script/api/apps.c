@@ -5,8 +5,10 @@
  * fields correspond to struct script_app and struct script_reload;
  * files and config are MessagePack strings. */
 #include <lauxlib.h>
+#include <stdlib.h>
 #include <string.h>
 
+#include "base/alloc.h"
 #include "base/text.h"
 #include "lua/value.h"
 #include "script/api/api.h"
@@ -50,19 +52,20 @@ static void set_bool(lua_State *L, const char *key, bool value)
 
 /* ---- inspection ------------------------------------------------------------------------------ */
 
-static bool is_busy(const struct script_host *host)
+static bool is_busy(const struct script_host *host, const char *name)
 {
-    return host->reload != NULL || host->shutting_down || host->manager->suspended;
+    return reload_is_pending(host, name) || host->shutting_down || host->manager->suspended;
 }
 
-/* state() -> the counters and settings of struct manager, failed_apps, memory_bytes,
- * is_catching_up; is_busy, which is true
- * while load() cannot be used; and is_transferring, which is true while a transfer of this node's
+/* state(name?) -> the counters and settings of struct manager, failed_apps, memory_bytes,
+ * is_catching_up; is_busy, which is true while load() cannot be used for the named app or, without
+ * a name, for some app; and is_transferring, which is true while a transfer of this node's
  * leadership keeps leader-only work from running */
 static int host_state(lua_State *L)
 {
     const struct script_host *host = get_host(L);
     const struct manager *m = host->manager;
+    const char *name = luaL_optstring(L, 1, NULL);
     uint64_t failed_apps = 0;
     const struct app *app;
     TAILQ_FOREACH (app, &host->apps, link) {
@@ -79,7 +82,7 @@ static int host_state(lua_State *L)
     set_bool(L, "app_console", m->app_console);
     set_bool(L, "event_history", m->event_history);
     set_bool(L, "is_catching_up", manager_is_catching_up(host));
-    set_bool(L, "is_busy", is_busy(host));
+    set_bool(L, "is_busy", is_busy(host, name));
     uint64_t ended_token = host->leadership.ended_token;
     set_bool(L, "is_transferring", ended_token != 0 && ended_token == host->view.token);
     return 1;
@@ -246,14 +249,21 @@ static bool can_replace(const struct app *old, enum script_app_kind kind, bool i
            (is_requested || old->state == APP_FAILED || old->kind == SCRIPT_APP_FALLBACK);
 }
 
+/* A call of load() that waits for its reload. */
+struct load_call {
+    struct script_host *host;
+    uint64_t request;
+};
+
 /* Replies with the error of the app, or nil. A load that is interrupted by a shutdown is not
  * reported as a failure. */
 static void on_reload_done(void *ctx, enum err err, const char *message, struct bytes results)
 {
     (void)message;
-    struct script_host *host = ctx;
-    request_complete(host, host->manager->load_request, host->shutting_down ? ERR_SHUTDOWN : err,
+    struct load_call *call = ctx;
+    request_complete(call->host, call->request, call->host->shutting_down ? ERR_SHUTDOWN : err,
                      NULL, slice_copy(view_get(view_at(results, 0), "error")));
+    free(call);
 }
 
 static int on_loaded(lua_State *L, int status, lua_KContext ctx)
@@ -274,14 +284,13 @@ static int on_loaded(lua_State *L, int status, lua_KContext ctx)
 }
 
 /* load(name, spec) -> true | false, failure?, role?. Reloads one app, or stops a deployed app if
- * spec is nil. role names an enum app_reload_role. A result of false without a failure means that the host is busy; the manager is notified
+ * spec is nil. role names an enum app_reload_role. A result of false without a failure means that the app is busy; the manager is notified
  * when it can retry. */
 static int host_load(lua_State *L)
 {
     struct script_host *host = get_host(L);
     struct script_app spec = {.name = luaL_checkstring(L, 1), .kind = SCRIPT_APP_DEPLOYED};
-    struct script_reload reload = {
-        .apps = &spec, .only = spec.name, .done = on_reload_done, .ctx = host};
+    struct script_reload reload = {.apps = &spec, .only = spec.name, .done = on_reload_done};
     bool is_requested = false;
     if (!lua_isnoneornil(L, 2)) {
         read_spec(L, &spec, &reload.force);
@@ -293,7 +302,7 @@ static int host_load(lua_State *L)
     }
     task_require_waitable(L);
     struct app *old = app_find(host, spec.name);
-    if (is_busy(host) || !can_replace(old, spec.kind, is_requested)) {
+    if (is_busy(host, spec.name) || !can_replace(old, spec.kind, is_requested)) {
         lua_pushboolean(L, false);
         return 1;
     }
@@ -301,8 +310,11 @@ static int host_load(lua_State *L)
         app_set_uncaught(old, NULL, NULL);
         old->reload_role = RELOAD_ROLE_NONE;
     }
-    host->manager->load_request = request_begin(L, (struct request_cost){0});
-    host->reload = reload_new(&reload); /* reload_step() starts the reload outside this task. */
+    const uint64_t request = request_begin(L, (struct request_cost){0}); /* Can raise. */
+    struct load_call *call = NEW(struct load_call);
+    *call = (struct load_call){.host = host, .request = request};
+    reload.ctx = call;
+    reload_add(host, reload_new(&reload)); /* reload_step() starts the reload outside this task. */
     return request_await(L, UINT64_MAX, on_loaded);
 }
 

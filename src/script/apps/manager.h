@@ -26,7 +26,6 @@ struct manager {
     uint64_t restarts; /* forced reloads */
 
     struct task_list waiters; /* tasks waiting for the next revision */
-    uint64_t load_request;    /* request that is waiting for the current load to finish */
 };
 
 /* All of these functions accept a host without a manager. */

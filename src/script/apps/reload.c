@@ -41,6 +41,7 @@ enum phase {
 /* Reload state of one application. */
 struct handover {
     struct script_host *host;
+    const struct reload *reload;
     char *name;
     const struct script_app *spec; /* NULL if the app is being removed */
     struct app *old;               /* NULL if the app is being added */
@@ -205,7 +206,7 @@ static int start_save(lua_State *L)
 {
     struct handover *h = lua_touserdata(L, 1);
     luaL_checkstack(L, 8, NULL);
-    if (h->host->reload->fresh || !api_push_on_reload(L)) {
+    if (h->reload->fresh || !api_push_on_reload(L)) {
         return 0;
     }
     h->old_role = RELOAD_ROLE_CAUSE;
@@ -253,7 +254,7 @@ static int spawn_cleanup_task(lua_State *L)
         const struct task_spec spec = {.kind = TASK_SPAWNED, .where = "on_end"};
         lua_pushboolean(L, false);
         lua_pushboolean(L, h->staged != NULL);
-        lua_pushboolean(L, h->host->reload->suspend);
+        lua_pushboolean(L, h->reload->suspend);
         lua_pushboolean(L, h->staged != NULL && strcmp(h->staged->path, h->old->path) == 0);
         struct task *task = task_spawn(L, &spec, 4);
         task_set_kill_deadline(task, host_now_us(h->host) + STOP_US + h->old->grace_us,
@@ -599,7 +600,7 @@ static void begin_handover(struct handover *h, const struct script_app *spec)
             "a deployed app has the same name; rename this one, or run moonkeeper apps remove %s",
             h->name);
         h->phase = PHASE_FAILED;
-    } else if (h->host->reload->force || h->old == NULL || h->old->state != APP_RUNNING ||
+    } else if (h->reload->force || h->old == NULL || h->old->state != APP_RUNNING ||
                !sources_are_current(&h->old->sources, spec)) {
         compile(h);
     } else if (bytes_equal(slice_bytes(h->old->config), spec->config)) {
@@ -620,6 +621,7 @@ static struct handover *add_handover(struct reload *r, struct script_host *host,
 {
     struct handover *h = &r->handovers[r->handovers_count++];
     h->host = host;
+    h->reload = r;
     h->name = alloc_string(name);
     h->old = app_find(host, name);
     h->timeout.fire = on_phase_timeout;
@@ -633,7 +635,6 @@ static void start_reload(struct script_host *host, struct reload *r)
     TAILQ_FOREACH (app, &host->apps, link) {
         count++;
     }
-    host->reload = r;
     if (r->only == NULL) {
         manager_on_reload(host, r);
     }
@@ -649,93 +650,151 @@ static void start_reload(struct script_host *host, struct reload *r)
     }
 }
 
+/* ---- scheduling ------------------------------------------------------------------------------ */
+
+static bool can_affect(const struct script_host *host, const struct reload *r, const char *name)
+{
+    if (r->only != NULL) {
+        return strcmp(r->only, name) == 0;
+    }
+    /* A suspension also has to stop an app that is not listed yet, because it is being added. */
+    const struct app *app = app_find(host, name);
+    return r->suspend || app_specs_has_name(&r->apps, name) ||
+           (app != NULL && should_stop_app(r, app));
+}
+
+static bool can_start(const struct script_host *host, const struct reload *r)
+{
+    if (r->handovers != NULL) {
+        return false;
+    }
+    for (const struct reload *earlier = STAILQ_FIRST(&host->reloads); earlier != r;
+         earlier = STAILQ_NEXT(earlier, link)) {
+        /* At most one of the two is a configuration reload. */
+        if (r->only != NULL ? can_affect(host, earlier, r->only)
+                            : can_affect(host, r, earlier->only)) {
+            return false;
+        }
+    }
+    return true;
+}
+
+static bool has_configuration_reload(const struct script_host *host)
+{
+    const struct reload *r;
+    STAILQ_FOREACH (r, &host->reloads, link) {
+        if (r->only == NULL) {
+            return true;
+        }
+    }
+    return false;
+}
+
+void reload_add(struct script_host *host, struct reload *r_take)
+{
+    STAILQ_INSERT_TAIL(&host->reloads, r_take, link);
+}
+
+bool reload_is_pending(const struct script_host *host, const char *name)
+{
+    const struct reload *r;
+    STAILQ_FOREACH (r, &host->reloads, link) {
+        if (name == NULL || can_affect(host, r, name)) {
+            return true;
+        }
+    }
+    return false;
+}
+
 void reload_start_queued(struct script_host *host, struct reload_items *items)
 {
     struct reload *r;
     while ((r = STAILQ_FIRST(items)) != NULL) {
-        STAILQ_REMOVE_HEAD(items, waiting);
-        if (host->shutting_down || host->freeing) {
+        STAILQ_REMOVE_HEAD(items, link);
+        if (host->shutting_down) {
             complete_reload(r, ERR_SHUTDOWN);
-        } else if (host->reload == NULL) {
-            start_reload(host, r);
-        } else if (host->reload->only != NULL && host->next_reload == NULL) {
-            host->next_reload = r;
-        } else {
+        } else if (has_configuration_reload(host)) {
             complete_reload(r, ERR_BUSY);
+        } else {
+            reload_add(host, r);
+            if (can_start(host, r)) {
+                start_reload(host, r);
+            }
         }
     }
 }
 
 bool reload_is_due(const struct script_host *host)
 {
-    return host->reload != NULL && host->reload->handovers == NULL;
+    const struct reload *r;
+    STAILQ_FOREACH (r, &host->reloads, link) {
+        if (can_start(host, r)) {
+            return true;
+        }
+    }
+    return false;
+}
+
+static void remove_reload(struct script_host *host, struct reload *r, enum err err)
+{
+    STAILQ_REMOVE(&host->reloads, r, reload, link);
+    complete_reload(r, err);
 }
 
 void reload_step(struct script_host *host)
 {
-    struct reload *r = host->reload;
-    if (r == NULL) {
-        return;
-    }
-    if (reload_is_due(host)) {
-        start_reload(host, r);
-    }
-    bool done = true;
-    for (uint32_t i = 0; i < r->handovers_count; i++) {
-        step(&r->handovers[i]);
-        done &= r->handovers[i].phase == PHASE_DONE;
-    }
-    if (done) {
-        host->reload = host->next_reload;
-        host->next_reload = NULL;
-        host_publish_lists(host); /* the caller may query the status next */
-        complete_reload(r, ERR_OK);
-        manager_notify(host);
+    for (struct reload *r = STAILQ_FIRST(&host->reloads), *next; r != NULL; r = next) {
+        next = STAILQ_NEXT(r, link);
+        if (can_start(host, r)) {
+            start_reload(host, r);
+        }
+        bool done = r->handovers != NULL;
+        for (uint32_t i = 0; i < r->handovers_count; i++) {
+            step(&r->handovers[i]);
+            done &= r->handovers[i].phase == PHASE_DONE;
+        }
+        if (done) {
+            host_publish_lists(host); /* the caller may query the status next */
+            remove_reload(host, r, ERR_OK);
+            manager_notify(host);
+        }
     }
 }
 
 /* ---- cancellation ---------------------------------------------------------------------------- */
 
-static void cancel_next_reload(struct script_host *host)
-{
-    if (host->next_reload != NULL) {
-        complete_reload(host->next_reload, ERR_SHUTDOWN);
-        host->next_reload = NULL;
-    }
-}
-
 void reload_shutdown(struct script_host *host)
 {
-    cancel_next_reload(host);
-    struct reload *r = host->reload;
-    for (uint32_t i = 0; r != NULL && i < r->handovers_count; i++) {
-        struct handover *h = &r->handovers[i];
-        if (h->phase == PHASE_DRAIN || h->phase == PHASE_MAIN) {
-            err_format(&h->errmsg, ERR_SHUTDOWN, "the node is shutting down");
-            enter_phase(h, PHASE_FAILED);
+    for (struct reload *r = STAILQ_FIRST(&host->reloads), *next; r != NULL; r = next) {
+        next = STAILQ_NEXT(r, link);
+        if (r->handovers == NULL) {
+            remove_reload(host, r, ERR_SHUTDOWN);
+            continue;
+        }
+        for (uint32_t i = 0; i < r->handovers_count; i++) {
+            struct handover *h = &r->handovers[i];
+            if (h->phase == PHASE_DRAIN || h->phase == PHASE_MAIN) {
+                err_format(&h->errmsg, ERR_SHUTDOWN, "the node is shutting down");
+                enter_phase(h, PHASE_FAILED);
+            }
         }
     }
 }
 
 void reload_close(struct script_host *host)
 {
-    struct reload_items left = STAILQ_HEAD_INITIALIZER(left);
     pthread_mutex_lock(&host->inbox.lock);
-    STAILQ_CONCAT(&left, &host->inbox.reloads);
+    STAILQ_CONCAT(&host->reloads, &host->inbox.reloads);
     pthread_mutex_unlock(&host->inbox.lock);
-    reload_start_queued(host, &left);
-    cancel_next_reload(host);
-    struct reload *r = host->reload;
-    if (r == NULL) {
-        return;
-    }
-    for (uint32_t i = 0; i < r->handovers_count; i++) {
-        struct handover *h = &r->handovers[i];
-        deadline_clear(&host->deadlines, &h->timeout);
-        if (h->staged != NULL && h->phase != PHASE_DONE) {
-            app_free(h->staged);
+    struct reload *r;
+    while ((r = STAILQ_FIRST(&host->reloads)) != NULL) {
+        for (uint32_t i = 0; i < r->handovers_count; i++) {
+            struct handover *h = &r->handovers[i];
+            deadline_clear(&host->deadlines, &h->timeout);
+            if (h->staged != NULL && h->phase != PHASE_DONE) {
+                app_free(h->staged);
+            }
         }
+        remove_reload(host, r, ERR_SHUTDOWN);
     }
-    host->reload = NULL;
-    complete_reload(r, ERR_SHUTDOWN);
 }

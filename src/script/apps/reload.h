@@ -13,6 +13,8 @@
  * If any phase before stop fails, the old generation resumes and receives the queued events. A
  * newly added app that fails is listed as failed. See reload.c for the phase timeouts.
  *
+ * Reloads run concurrently unless they can affect the same app.
+ *
  * An app whose code is unchanged (sources.h) keeps running if its configuration is also unchanged
  * or if it can apply the new one in place (reconfigure.h). */
 #ifndef MK_SCRIPT_APPS_RELOAD_H
@@ -34,18 +36,22 @@ struct reload {
     uint32_t handovers_count;
     void (*done)(void *ctx, enum err err, const char *message, struct bytes results);
     void *ctx;
-    STAILQ_ENTRY(reload) waiting;
+    STAILQ_ENTRY(reload) link;
 };
 STAILQ_HEAD(reload_items, reload);
 
 /* Returns a deep copy of spec for the script thread. */
 struct reload *reload_new(const struct script_reload *spec);
-/* Starts a queued reload. If the app manager is loading an app, the reload is deferred. If another
- * configuration reload is in progress, it fails with ERR_BUSY. */
+/* Adds a reload, which reload_step() starts once no earlier one can affect the same app. */
+void reload_add(struct script_host *host, struct reload *r_take);
+/* Returns true if a running or deferred reload can affect the app or, if name is NULL, any app. */
+bool reload_is_pending(const struct script_host *host, const char *name);
+/* Starts a queued reload. If the app manager is loading one of its apps, the reload is deferred. If
+ * another configuration reload is in progress, it fails with ERR_BUSY. */
 void reload_start_queued(struct script_host *host, struct reload_items *items);
 /* Returns true if the next reload_step() will start a reload. */
 bool reload_is_due(const struct script_host *host);
-/* Advances the current reload as far as possible. Called before each scheduling round. */
+/* Advances the reloads as far as possible. Called before each scheduling round. */
 void reload_step(struct script_host *host);
 /* Aborts app reloads that have not reached the stop phase. Called at shutdown. */
 void reload_shutdown(struct script_host *host);

@@ -75,6 +75,18 @@ static struct handler *find_app_handler(struct app *app, const char *topic)
     return NULL;
 }
 
+/* Returns another app's handler for the topic, or NULL. That app may still be loading. */
+static struct handler *find_foreign_handler(struct app *app, const char *topic)
+{
+    struct handler *handler;
+    LIST_FOREACH (handler, &app->host->handlers, link) {
+        if (matches_topic(handler, topic) && strcmp(handler->app->name, app->name) != 0) {
+            return handler;
+        }
+    }
+    return NULL;
+}
+
 /* Pushes the anchor table. Stack: [-0, +1]. */
 static void push_anchors(lua_State *L)
 {
@@ -105,12 +117,11 @@ static bool can_handle(const struct app *app, const char *topic)
 struct handler *handler_add(lua_State *L, const char *topic)
 {
     struct app *app = thread_app(L);
-    struct handler *other = find_active_handler(app->host, topic),
-                   *old = find_app_handler(app, topic);
+    struct handler *other = find_foreign_handler(app, topic), *old = find_app_handler(app, topic);
     if (!can_handle(app, topic)) {
         luaL_error(L, "cannot handle topic '%s': the name is reserved", topic);
     }
-    if (other != NULL && strcmp(other->app->name, app->name) != 0) {
+    if (other != NULL) {
         luaL_error(L, "application '%s' already handles topic '%s' on this node", other->app->name,
                    topic);
     }
