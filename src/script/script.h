@@ -297,6 +297,7 @@ enum err script_check(const char *path, struct errmsg *errmsg);
 struct script_check {
     struct script_app app;
     struct script_node node;
+    const struct script_view *view; /* NULL: a cluster without members */
     struct script_limits limits;
     const struct clock_port *clock; /* used only for wall-clock time */
     const struct entropy_port *entropy;

@@ -184,6 +184,18 @@ class Apps(unittest.TestCase):
             self.assertIn("warning: no node may run", waiting.stderr)
             self.assertEqual(deploy("labels = { 'ssd' }, cwd = '/'", "--dry-run").returncode, 0)
 
+    def test_check_sees_the_cluster(self):
+        self.create(n=2)
+        self.start()
+        script = self.write("shards.lua", """local mk = require "moonkeeper"
+            local members = mk.cluster.members()
+            assert(#members == 2 and mk.raft.status().quorum == 2, #members .. " members")
+            for _, member in ipairs(members) do assert(member.is_self == (member.addr == mk.info().addr)) end""")
+        for flags in ["--dry-run"], ["--trial", "0"]:
+            done = moonkeeper("apps", "deploy", "shards", script, *flags, "-e", self.node.address())
+            self.assertEqual(done.returncode, 0, done.stderr)
+        self.assertIn("1 members", moonkeeper("lint", script).stderr)
+
     def test_app_close_to_the_size_limit_is_linted_and_deployed(self):
         self.create(n=1)
         self.start()

@@ -47,7 +47,7 @@ t.describe("apps deploy", function()
       read_config = function(path) return configs[path] end,
       lint_machine = function(text) return text == "invalid" and "invalid machine" or nil, "m", 1 end,
       lint_app = function(_, _, _, config) return config and config.broken and "invalid config" or nil end,
-      to_msgpack = function(app) return app.path end,
+      to_msgpack = function(app) return app.path or "" end,
       from_msgpack = function(text)
         return text:find "^[%w/.:]+$" and { path = text } or mk.msgpack.decode(text)
       end,
@@ -71,7 +71,7 @@ t.describe("apps deploy", function()
     for second, ending in pairs { [lacks] = "no runner", [{ obstacles = {} }] = "has begun",
       [failure "unreachable"] = "has begun" } do
       local first = #cli.out.parts + 1
-      cli.replies.app_check = sequence(lacks, second)
+      cli.replies.app_check = sequence({ environment = {} }, lacks, second)
       cli:run "apps deploy app app.lua"
       t.match(table.concat(cli.out.parts, "", first), ending)
     end

@@ -44,6 +44,13 @@ local function list_obstacles(app, declared)
   return obstacles
 end
 
+-- Returns what a main chunk can learn about this node and its cluster without waiting.
+local function describe_environment()
+  local info = core.info()
+  return { node = info.id, addr = info.addr, cluster = info.cluster, election_ms = info.election_ms,
+    memory_bytes = host.state().memory_bytes, status = core.status(), members = core.members() }
+end
+
 local function find_error(request, reply)
   local bundle = assert(core.msgpack.decode(request.bundle))
   local ok, err, secrets =
@@ -51,9 +58,8 @@ local function find_error(request, reply)
   if not ok then return tostring(err) end
   reply.changed_sources = references.find_changed(request.app, SECRETS_OWNER)
   if not bundle.files then return nil end
-  bundle.name, bundle.node, bundle.cluster = request.app, core.info().id, core.info().cluster
-  bundle.election_ms = core.info().election_ms
-  bundle.memory_bytes = host.state().memory_bytes
+  bundle.name = request.app
+  for key, value in pairs(reply.environment) do bundle[key] = value end
   local result, run_error = exec.run({ "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" lint --bundle' },
     { stdin = core.msgpack.encode(bundle), timeout_ms = request.timeout_ms, max_bytes = OUTPUT_BYTES_MAX })
   if not result then return "cannot run the check: " .. run_error.message end
@@ -67,12 +73,12 @@ local function find_error(request, reply)
   return secrets and withhold(request.app, text) or text
 end
 
---- Returns { error, policy, obstacles, changed_sources, is_disabled }. `policy` is set if the running version
---- can be reconfigured. If the app is not loaded, it describes the new version.
+--- Returns { error, policy, obstacles, changed_sources, environment, is_disabled }. `policy` is
+--- set if the running version can be reconfigured. If the app is not loaded, it describes the new version.
 ---@param request table If its bundle has no `files`, only the references are checked.
 return function(request)
   if not host.state().deployed_apps then return { is_disabled = true } end
-  local reply = {}
+  local reply = { environment = describe_environment() }
   reply.error = find_error(request, reply)
   local app = host.app(request.app)
   if app then

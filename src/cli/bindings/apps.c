@@ -30,10 +30,11 @@ static int core_read_config(lua_State *L)
     return 1;
 }
 
-/* lint_app(name, path, files, config?) -> error message | nil. Without a config, checks the files
- * but does not run the main chunk. */
+/* lint_app(name, path, files, config?, environment?) -> error message | nil. Without a config,
+ * checks the files but does not run the main chunk. */
 static int core_lint_app(lua_State *L)
 {
+    lua_settop(L, 5);
     bool runs = !lua_isnoneornil(L, 4);
     struct script_app app = {.name = luaL_checkstring(L, 1),
                              .kind = SCRIPT_APP_DEPLOYED,
@@ -44,7 +45,7 @@ static int core_lint_app(lua_State *L)
     app.files = buffer_bytes(bindings_encode(L, 3));
     app.config = runs ? buffer_bytes(bindings_encode(L, 4)) : (struct bytes){0};
     struct script_check_result checked;
-    enum err e = check_app(&app, &checked);
+    enum err e = check_app(&app, buffer_bytes(bindings_encode(L, 5)), &checked);
     lua_pushstring(L, e != ERR_OK ? buffer_text(&checked.error) : NULL);
     script_check_result_close(&checked);
     return 1;

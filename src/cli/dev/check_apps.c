@@ -5,6 +5,7 @@
 #include <string.h>
 
 #include "base/alloc.h"
+#include "base/text.h"
 #include "node/options.h"
 #include "os/loop.h"
 #include "os/system_entropy.h"
@@ -52,25 +53,81 @@ static void add_unchecked_note(const struct config_app *app,
     }
 }
 
-static const char *text_or(const char *text, const char *placeholder)
+/* Copies value, unless it is NULL, into a text that is still empty. */
+static void set_default(char *text, size_t capacity, const char *value)
 {
-    return text != NULL && text[0] != 0 ? text : placeholder;
+    if (text[0] == 0 && value != NULL) {
+        text_copy(text, capacity, value);
+    }
 }
 
-/* Runs the main chunk of an app. Placeholders replace the missing fields of node, because
- * mk.info() always has them on a real node. */
-static enum err dry_run(const struct script_app *app, const struct script_node *node,
-                        const struct script_limits *limits, struct script_check_result *out)
+/* The node and the cluster that a main chunk sees. A zeroed environment has only placeholders. */
+struct environment {
+    char id[SCRIPT_NAME_MAX], addr[SCRIPT_ADDRESS_MAX], cluster[SCRIPT_NAME_MAX];
+    uint64_t election_ms;
+    struct script_limits limits;
+    struct script_view view;
+};
+
+static void add_voter(struct script_view *view, const struct config_member *member)
 {
+    struct script_peer *peer = &view->peers[view->peers_count++];
+    *peer = (struct script_peer){.voter = true, .online = true, .reachable = true};
+    text_copy(peer->id, sizeof peer->id, member->id);
+    text_copy(peer->addr, sizeof peer->addr, member->peer);
+    view->quorum = view->peers_count / 2 + 1;
+}
+
+/* Omits the readiness and the lease of a leader, because a check must not act as one. */
+static void decode_view(struct bytes encoded, struct script_view *view)
+{
+    const struct bytes status = view_get(encoded, "status"), members = view_get(encoded, "members");
+    char role[SCRIPT_NAME_MAX];
+    view_text(status, "role", role, sizeof role);
+    for (enum script_role known = SCRIPT_FOLLOWER; known <= SCRIPT_LEARNER; known++) {
+        if (strcmp(role, script_role_name(known)) == 0) {
+            view->role = known;
+        }
+    }
+    view_text(status, "leader_id", view->leader_id, sizeof view->leader_id);
+    view_text(status, "leader_addr", view->leader_addr, sizeof view->leader_addr);
+    view->term = view_u64(status, "term");
+    view->commit_index = view_u64(status, "commit_index");
+    view->last_applied = view_u64(status, "last_applied");
+    view->last_index = view_u64(status, "last_index");
+    view->quorum = (uint32_t)view_u64(status, "quorum");
+    for (uint32_t i = 0; i < view_count(members) && i < SCRIPT_PEERS_MAX; i++) {
+        const struct bytes member = view_at(members, i);
+        struct script_peer *peer = &view->peers[view->peers_count++];
+        view_text(member, "id", peer->id, sizeof peer->id);
+        view_text(member, "addr", peer->addr, sizeof peer->addr);
+        view_text(member, "http", peer->http, sizeof peer->http);
+        peer->voter = view_bool(member, "voter");
+        peer->online = peer->reachable = view_bool(member, "online");
+    }
+}
+
+/* Runs the main chunk of an app. First fills the gaps in env with placeholders, because a real node
+ * always has a name and an address, and is a member of its cluster. */
+static enum err dry_run(const struct script_app *app, struct environment *env,
+                        struct script_check_result *out)
+{
+    set_default(env->id, sizeof env->id, "n1");
+    set_default(env->addr, sizeof env->addr, "127.0.0.1:7118");
+    set_default(env->cluster, sizeof env->cluster, "moonkeeper");
+    if (env->view.peers_count == 0) {
+        add_voter(&env->view, &(struct config_member){.id = env->id, .peer = env->addr});
+    }
     const struct clock_port clock = loop_clock();
     const struct script_check check = {
         .app = *app,
-        .node = {.id = text_or(node->id, "n1"),
-                 .addr = text_or(node->addr, "127.0.0.1:7118"),
+        .node = {.id = env->id,
+                 .addr = env->addr,
                  .version = MK_VERSION,
-                 .cluster = text_or(node->cluster, "moonkeeper"),
-                 .election_ms = node->election_ms},
-        .limits = *limits,
+                 .cluster = env->cluster,
+                 .election_ms = env->election_ms},
+        .view = &env->view,
+        .limits = env->limits,
         .clock = &clock,
         .entropy = system_entropy(),
         .zones = system_zones(),
@@ -78,9 +135,16 @@ static enum err dry_run(const struct script_app *app, const struct script_node *
     return script_check_app(&check, out);
 }
 
-enum err check_app(const struct script_app *app, struct script_check_result *out)
+enum err check_app(const struct script_app *app, struct bytes environment,
+                   struct script_check_result *out)
 {
-    return dry_run(app, &(struct script_node){0}, &(struct script_limits){0}, out);
+    struct environment env = {.election_ms = view_u64(environment, "election_ms"),
+                              .limits = {.memory_bytes = view_u64(environment, "memory_bytes")}};
+    view_text(environment, "node", env.id, sizeof env.id);
+    view_text(environment, "addr", env.addr, sizeof env.addr);
+    view_text(environment, "cluster", env.cluster, sizeof env.cluster);
+    decode_view(environment, &env.view);
+    return dry_run(app, &env, out);
 }
 
 static void print_findings(const struct script_check_result *checked)
@@ -105,19 +169,14 @@ int check_bundle(const struct cli *cli)
     int exit_code = cli_read_argument(cli, "-", &input);
     if (exit_code == EXIT_OK) {
         struct bytes bundle = buffer_bytes(&input);
-        char name[SCRIPT_NAME_MAX], id[SCRIPT_NAME_MAX], cluster[SCRIPT_NAME_MAX], path[PATH_MAX];
-        const struct script_node node = {.id = view_text(bundle, "node", id, sizeof id),
-                                         .cluster =
-                                             view_text(bundle, "cluster", cluster, sizeof cluster),
-                                         .election_ms = view_u64(bundle, "election_ms")};
+        char name[SCRIPT_NAME_MAX], path[PATH_MAX];
         const struct script_app app = {.name = view_text(bundle, "name", name, sizeof name),
                                        .kind = SCRIPT_APP_DEPLOYED,
                                        .path = view_text(bundle, "path", path, sizeof path),
                                        .files = view_get(bundle, "files"),
                                        .config = view_get(bundle, "config")};
         struct script_check_result checked;
-        const struct script_limits limits = {.memory_bytes = view_u64(bundle, "memory_bytes")};
-        exit_code = cli_exit_code(dry_run(&app, &node, &limits, &checked));
+        exit_code = cli_exit_code(check_app(&app, bundle, &checked));
         fputs(buffer_text(&checked.error), stderr);
         print_findings(&checked);
         script_check_result_close(&checked);
@@ -129,11 +188,14 @@ int check_bundle(const struct cli *cli)
 int check_apps(const struct cli *cli, const char *path, const struct config *config, bool is_strict,
                struct buffer *notes)
 {
-    const struct script_node node = {.id = config->id,
-                                     .addr = config->address,
-                                     .cluster = config->cluster,
-                                     .election_ms = config_election_ms(config)};
-    const struct script_limits limits = config_script_limits(config);
+    struct environment env = {.election_ms = config_election_ms(config),
+                              .limits = config_script_limits(config)};
+    set_default(env.id, sizeof env.id, config->id);
+    set_default(env.addr, sizeof env.addr, config->address);
+    set_default(env.cluster, sizeof env.cluster, config->cluster);
+    for (uint32_t i = 0; i < config->members_count && i < SCRIPT_PEERS_MAX; i++) {
+        add_voter(&env.view, &config->members[i]);
+    }
     int exit_code = EXIT_OK;
     for (uint32_t i = 0; i < config->apps_count; i++) {
         const struct config_app *app = &config->apps[i];
@@ -144,7 +206,7 @@ int check_apps(const struct cli *cli, const char *path, const struct config *con
                                         .lint = true,
                                         .lint_strictly = is_strict};
         struct script_check_result checked;
-        enum err e = dry_run(&spec, &node, &limits, &checked);
+        enum err e = dry_run(&spec, &env, &checked);
         if (e == ERR_OK) {
             add_unchecked_note(app, &checked, notes);
         } else {
@@ -204,7 +266,7 @@ enum err check_script(const char *path, struct buffer *notes, struct errmsg *err
     script_default_name(path, name);
     const struct script_app app = {.name = name, .path = path, .lint = true, .lint_strictly = true};
     struct script_check_result checked;
-    e = check_app(&app, &checked);
+    e = check_app(&app, (struct bytes){0}, &checked);
     if (e != ERR_OK && checked.config_incomplete) {
         buffer_add_format(notes, "%s", buffer_text(&checked.error));
         e = ERR_OK;

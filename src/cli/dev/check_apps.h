@@ -7,12 +7,14 @@
 #include "config/config.h"
 #include "script/script.h"
 
-/* Calls script_check_app() for a placeholder node with the default limits. */
-enum err check_app(const struct script_app *app, struct script_check_result *out);
+/* Calls script_check_app() for the node that moonkeeper.apps.dry_run has described in `environment`,
+ * a MessagePack map. If that is empty, uses a placeholder node that is the only member. */
+enum err check_app(const struct script_app *app, struct bytes environment,
+                   struct script_check_result *out);
 
-/* Checks a deployed app for moonkeeper.apps.dry_run. Reads {name, node, cluster, path, files,
- * config} as MessagePack from stdin, writes {policy, work} from script_check_result to stdout and
- * any error to stderr, and returns the exit code. */
+/* Checks a deployed app for moonkeeper.apps.dry_run. Reads {name, path, files, config} and the
+ * fields of an environment as one MessagePack map from stdin. Writes {policy, work} from
+ * script_check_result to stdout and any error to stderr, and returns the exit code. */
 int check_bundle(const struct cli *cli);
 
 /* Reports all errors in the applications configured in path. Appends a line to notes for each

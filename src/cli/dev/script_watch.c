@@ -13,7 +13,7 @@ enum { POLL_US = 150000 };
 static void add_app(struct script_watch *watch, const struct script_app *app)
 {
     struct script_check_result checked;
-    check_app(app, &checked);
+    check_app(app, (struct bytes){0}, &checked);
     buffer_add_bytes(&watch->paths, buffer_bytes(&checked.paths));
     script_check_result_close(&checked);
 }

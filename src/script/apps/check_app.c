@@ -214,6 +214,9 @@ enum err script_check_app(const struct script_check *check, struct script_check_
     };
     *out = (struct script_check_result){0};
     struct script_host *host = script_host_new(&options);
+    if (check->view != NULL) {
+        script_host_set_view(host, check->view);
+    }
     struct app *app;
     struct errmsg errmsg = {""};
     enum err e = app_new(host, &check->app, APP_STAGED, &app, &errmsg);

@@ -40,12 +40,12 @@ local function fetch_current_config(name)
 end
 
 -- Returns the first error in a bundle, or nil. Without a configuration, the main chunk does not run.
-local function find_error(name, app, config)
+local function find_error(name, app, config, environment)
   for path, text in pairs(app.files) do
     local message = path:find "%.sm%.lua$" and cli.lint_machine(text)
     if message then return path .. ": " .. message end
   end
-  return cli.lint_app(name, app.path, app.files, config)
+  return cli.lint_app(name, app.path, app.files, config, environment)
 end
 
 local function read_app(name, origin, flags)
@@ -89,7 +89,8 @@ local function prepare(name, origin, flags)
   local app = read_app(name, origin, flags)
   local args = bundle.deploy_args(name, origin, cli.to_msgpack(app), trial_ms)
   -- References name files and variables of the nodes, so the first node validates such a configuration.
-  local message = find_error(name, app, references.count(app.config) == 0 and app.config or nil)
+  local config = references.count(app.config) == 0 and app.config or nil
+  local message = find_error(name, app, config, config and preview.fetch_environment(name))
   if message then cli.fail("rejected", ('cannot deploy "%s": %s'):format(name, message)) end
   for _, call in ipairs(dependencies.list_missing(app.files, name .. "/")) do
     cli.note(("warning: %s:%d: cannot find module '%s'; add it to the app if this line can run")

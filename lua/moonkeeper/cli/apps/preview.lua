@@ -35,6 +35,15 @@ local function check_on_nodes(name, app)
   return nodes, policy, changed_sources, obstacles
 end
 
+--- Returns the environment for cli.lint_app() of the first reachable node that runs deployed apps. Returns
+--- nil if there is none, or if it runs a release that does not describe its environment.
+function preview.fetch_environment(name)
+  for _, id in ipairs(inspect.try_members {} or {}) do
+    local reply = inspect.request_app("app_check", id, name, cli.binary(cli.to_msgpack { config = {} }))
+    if reply and not reply.is_disabled then return reply.environment end
+  end
+end
+
 -- A node that has not answered may be able to run the work.
 local function is_unanimous(obstacle, obstacles)
   for _, node in ipairs(obstacle.nodes) do
