@@ -66,6 +66,49 @@ static enum err compare_source(struct machines *m, struct bytes source, struct c
     return e;
 }
 
+struct lookup {
+    const struct machine *machine;
+    struct bytes name;
+    bool is_found;
+};
+
+static enum err look_up_command(lua_State *L, void *ctx)
+{
+    struct lookup *l = ctx;
+    lua_rawgeti(L, LUA_REGISTRYINDEX, l->machine->apply_ref);
+    lua_pushlstring(L, (const char *)l->name.data, l->name.size);
+    l->is_found = lua_istable(L, -2) && lua_rawget(L, -2) == LUA_TFUNCTION;
+    return ERR_OK;
+}
+
+/* Includes the commands that the host executes on behalf of the state machine. */
+static bool has_command(struct machines *m, const struct machine *machine, struct bytes name)
+{
+    const struct subscriptions_request request = {.name = name};
+    if (bytes_is(name, "mk.remove") ||
+        (strcmp(machine->info.name, "kv") == 0 && subscriptions_can_handle(&request))) {
+        return true;
+    }
+    struct lookup l = {.machine = machine, .name = name};
+    struct errmsg errmsg;
+    const struct machine_call call = {.body = look_up_command, .ctx = &l, .errmsg = &errmsg};
+    return machine_call(m, &call) == ERR_OK && l.is_found;
+}
+
+bool machines_source_has_command(struct bytes source, const char *name)
+{
+    struct errmsg errmsg;
+    struct machines *m = machine_host_new(&(struct machines_options){.state = NULL}, &errmsg);
+    struct machine *machine;
+    bool is_found = false;
+    if (m != NULL && machine_load(m, source, &machine, &errmsg) == ERR_OK) {
+        is_found = has_command(m, machine, bytes_of_string(name));
+        machine_unload(m, machine);
+    }
+    machines_free(m);
+    return is_found;
+}
+
 /* Returns a string argument, or empty bytes if it is absent. */
 static struct bytes string_argument(const struct machine_query *query, const char *name)
 {
@@ -73,9 +116,12 @@ static struct bytes string_argument(const struct machine_query *query, const cha
     return read_str_or_bin(&r, SIZE_MAX);
 }
 
-static enum err write_status(struct machines *m, const struct machine *machine, struct bytes source,
-                             struct buffer *result, struct errmsg *errmsg)
+static enum err write_status(struct machines *m, const struct machine *machine,
+                             const struct machine_query *query, struct buffer *result,
+                             struct errmsg *errmsg)
 {
+    const struct bytes source = string_argument(query, "source");
+    const struct bytes command = string_argument(query, "command");
     struct comparison c = {.installed = machine};
     enum err e = source.size > 0 ? compare_source(m, source, &c, errmsg) : ERR_OK;
     if (e != ERR_OK) {
@@ -93,6 +139,9 @@ static enum err write_status(struct machines *m, const struct machine *machine, 
     maintenance_write_fields(m, machine, result);
     if (c.incompatibility.text[0] != '\0') {
         write_text_field(result, "incompatibility", c.incompatibility.text);
+    }
+    if (command.size > 0) {
+        write_bool_field(result, "has_command", has_command(m, machine, command));
     }
     map_end(map);
     return ERR_OK;
@@ -127,7 +176,7 @@ enum err inspect_query(struct machines *m, struct machine *machine,
                           "inspecting a state machine requires the admin permission");
     }
     if (bytes_is(query->name, "mk.status")) {
-        return write_status(m, machine, string_argument(query, "source"), result, errmsg);
+        return write_status(m, machine, query, result, errmsg);
     }
     return write_dump(machine, query, result, errmsg);
 }

@@ -97,6 +97,9 @@ enum err machines_check_proposal(const struct machines *m, struct bytes source,
  * code. */
 enum err machines_lint(struct bytes source, struct machine_info *out, struct errmsg *errmsg);
 
+/* Returns true if source is valid and defines the command. */
+bool machines_source_has_command(struct bytes source, const char *name);
+
 /* Log position and timestamps of a command. */
 struct machine_position {
     uint64_t index;

@@ -148,7 +148,7 @@ struct script_observer {
     bool (*accepts_reply)(void *ctx, uint64_t id, enum err err);
 };
 
-/* The arguments of core.declare_work(), as consecutive MessagePack values. */
+/* What a main chunk has declared, for example with core.declare_work(), as consecutive MessagePack values. */
 struct script_declarations {
     struct buffer values;
     uint32_t count;
@@ -314,6 +314,8 @@ struct script_check_result {
     struct buffer paths;  /* NUL-terminated paths of the files that the app tried to read */
     struct buffer policy; /* argument of core.on_reconfigure(), if the app has called it */
     struct script_declarations work;
+    struct script_declarations
+        filters; /* {machine, cmd, file, line} of each filtered commit hook */
 };
 /* Must be called after every script_check_app(). */
 void script_check_result_close(struct script_check_result *result);

@@ -196,6 +196,21 @@ class Apps(unittest.TestCase):
             self.assertEqual(done.returncode, 0, done.stderr)
         self.assertIn("1 members", moonkeeper("lint", script).stderr)
 
+    def test_commit_filter_that_names_no_command_causes_a_warning(self):
+        self.create(n=1)
+        self.start()
+        self.write("ids.sm.lua", "return { name = 'ids', version = 1, apply = { take = function() end } }")
+        wrong = ["machine = 'kv', cmd = 'put'", "machine = 'vk'", "cmd = 'get'", "machine = 'ids', cmd = 'set'"]
+        right = ["machine = 'kv', cmd = 'set'", "machine = 'ids'", "cmd = 'take'", "cmd = 'subscribe'",
+                 "machine = 'mk.jobs'", ""]
+        hooks = "".join("mk.on('commit', function() end, { %s })\n" % options for options in wrong + right)
+        script = self.write("audit.lua", f"local mk = require 'moonkeeper'\n{hooks}mk.machine.load 'ids.sm.lua'")
+        for flags in ["--dry-run"], ["--trial", "0"]:
+            done = moonkeeper("apps", "deploy", "audit", script, *flags, "-e", self.node.address())
+            self.assertEqual(done.returncode, 0, done.stderr)
+            self.assertEqual(re.findall(r"audit.lua:(\d+): the commit hook", done.stderr), ["2", "3", "4", "5"])
+            self.assertIn('state machine kv has no command "put"', done.stderr)
+
     def test_app_close_to_the_size_limit_is_linted_and_deployed(self):
         self.create(n=1)
         self.start()

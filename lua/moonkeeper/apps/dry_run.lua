@@ -10,7 +10,7 @@ local roster = require "moonkeeper.job.roster"
 
 local SECRETS_OWNER = "dry run" -- cannot be the name of an app
 local ERROR_BYTES_MAX = 8000
-local OUTPUT_BYTES_MAX, OBSTACLES_MAX = 16 << 20, 100
+local OUTPUT_BYTES_MAX, OBSTACLES_MAX, FILTERS_MAX = 16 << 20, 100, 100
 
 -- An error can quote a part of a secret, so only its location leaves the node. The names of settings are
 -- safe.
@@ -44,6 +44,18 @@ local function list_obstacles(app, declared)
   return obstacles
 end
 
+-- Returns the filters of commit hooks that may leave the node, which excludes those made from a secret.
+local function list_filters(declared)
+  local filters = core.array {}
+  for _, filter in ipairs(declared) do
+    local text = filter.machine .. " " .. filter.cmd
+    if #filters < FILTERS_MAX and references.conceal_within(SECRETS_OWNER, text) == text then
+      filters[#filters + 1] = filter
+    end
+  end
+  return filters
+end
+
 -- Returns what a main chunk can learn about this node and its cluster without waiting.
 local function describe_environment()
   local info = core.info()
@@ -67,13 +79,14 @@ local function find_error(request, reply)
   if result.code == 0 then
     local found = assert(core.msgpack.decode(result.stdout))
     reply.policy, reply.obstacles = found.policy, list_obstacles(request.app, found.work)
+    reply.filters = list_filters(found.filters)
     return nil
   end
   local text = result.stderr:sub(1, ERROR_BYTES_MAX)
   return secrets and withhold(request.app, text) or text
 end
 
---- Returns { error, policy, obstacles, changed_sources, environment, is_disabled }. `policy` is
+--- Returns { error, policy, obstacles, filters, changed_sources, environment, is_disabled }. `policy` is
 --- set if the running version can be reconfigured. If the app is not loaded, it describes the new version.
 ---@param request table If its bundle has no `files`, only the references are checked.
 return function(request)

@@ -72,6 +72,15 @@ static int core_lint_machine(lua_State *L)
     return 4;
 }
 
+/* machine_has_command(source, name) -> boolean */
+static int core_machine_has_command(lua_State *L)
+{
+    size_t size;
+    const char *source = luaL_checklstring(L, 1, &size);
+    lua_pushboolean(L, machines_source_has_command(bytes_of(source, size), luaL_checkstring(L, 2)));
+    return 1;
+}
+
 /* write_timeline(path, data): writes the page of `apps trace --report`. Exits on failure. */
 static int core_write_timeline(lua_State *L)
 {
@@ -86,6 +95,7 @@ const luaL_Reg bindings_app_functions[] = {
     {"lint_app", core_lint_app},
     {"lint_machine", core_lint_machine},
     {"list_lua_files", core_list_lua_files},
+    {"machine_has_command", core_machine_has_command},
     {"read_config", core_read_config},
     {"write_timeline", core_write_timeline},
     {NULL, NULL},

@@ -151,7 +151,7 @@ static void print_findings(const struct script_check_result *checked)
 {
     struct buffer out = {0};
     bool has_policy = checked->policy.size > 0;
-    write_map(&out, has_policy ? 2 : 1);
+    write_map(&out, has_policy ? 3 : 2);
     if (has_policy) {
         write_text(&out, "policy");
         buffer_add_bytes(&out, buffer_bytes(&checked->policy));
@@ -159,6 +159,9 @@ static void print_findings(const struct script_check_result *checked)
     write_text(&out, "work");
     write_array(&out, checked->work.count);
     buffer_add_bytes(&out, buffer_bytes(&checked->work.values));
+    write_text(&out, "filters");
+    write_array(&out, checked->filters.count);
+    buffer_add_bytes(&out, buffer_bytes(&checked->filters.values));
     fwrite(out.data, 1, out.size, stdout);
     buffer_close(&out);
 }

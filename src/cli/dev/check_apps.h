@@ -13,7 +13,7 @@ enum err check_app(const struct script_app *app, struct bytes environment,
                    struct script_check_result *out);
 
 /* Checks a deployed app for moonkeeper.apps.dry_run. Reads {name, path, files, config} and the
- * fields of an environment as one MessagePack map from stdin. Writes {policy, work} from
+ * fields of an environment as one MessagePack map from stdin. Writes {policy, work, filters} from
  * script_check_result to stdout and any error to stderr, and returns the exit code. */
 int check_bundle(const struct cli *cli);
 

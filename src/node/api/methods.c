@@ -139,7 +139,7 @@ const struct node_method node_methods[] = {
      "return the recent actions of an app for `apps trace`. To continue, pass epoch and next",
      method_inspect, METHOD_DIAGNOSTIC | METHOD_POLLED},
     {"app_check", "admin", "[member id], app, bundle, [timeout_ms]",
-     "{error, policy, obstacles, changed_sources, environment, is_disabled}",
+     "{error, policy, obstacles, filters, changed_sources, environment, is_disabled}",
      "validate a version of an app on one member without loading it", method_app_check, 0},
     {"app_reloads", "admin", "[after], [timeout_ms]",
      "{reloads, apps: [{app, outcome, generation, error}, ...]}",

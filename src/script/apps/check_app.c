@@ -4,7 +4,10 @@
 
 #include "base/alloc.h"
 #include "script/apps/app.h"
+#include "script/hooks/hook.h"
 #include "script/tasks/task.h"
+#include "wire/map.h"
+#include "wire/writer.h"
 
 /* A main chunk that runs this long without an error passes the check. */
 enum { MAIN_US = 5000000 };
@@ -174,11 +177,28 @@ static bool is_missing_module_error(const char *failure)
     return module != NULL && strstr(module, "' not found:") != NULL;
 }
 
+static void list_commit_filters(const struct app *app, struct script_declarations *out)
+{
+    const struct hook *hook;
+    TAILQ_FOREACH (hook, &app->staged_hooks, link) {
+        if (!commit_filter_accepts_all(&hook->filter)) {
+            struct open_map map = map_begin(&out->values);
+            write_text_field(map.out, "machine", hook->filter.machine);
+            write_text_field(map.out, "cmd", hook->filter.command);
+            write_text_field(map.out, "file", hook->origin.file);
+            write_u64_field(map.out, "line", (uint64_t)hook->origin.line);
+            map_end(map);
+            out->count++;
+        }
+    }
+}
+
 static enum err fill_check_result(struct app *app, struct script_check_result *out)
 {
     struct task *task = main_task(app);
     out->declared = app->declared;
     out->blocked = task != NULL;
+    list_commit_filters(app, &out->filters);
     buffer_add_bytes(&out->policy, slice_bytes(app->reconfigure_policy));
     if (task != NULL) {
         format_location(task, out->location, sizeof out->location);
@@ -240,4 +260,5 @@ void script_check_result_close(struct script_check_result *result)
     buffer_close(&result->paths);
     buffer_close(&result->policy);
     buffer_close(&result->work.values);
+    buffer_close(&result->filters.values);
 }

@@ -4,6 +4,7 @@ local mk = require "moonkeeper"
 local names = require "moonkeeper.names"
 
 local REMEDY = "to correct or undo the upgrade, deploy the state machine as version %d"
+local INSTALLED_ON_USE = { ["mk.apps"] = true, ["mk.jobs"] = true, ["mk.users"] = true }
 
 local machines = {}
 
@@ -40,6 +41,57 @@ function machines.note_installed(files)
       cli.note(("warning: state machine %s remains at version %d, because it cannot be rolled back")
         :format(name, version))
       cli.note(("  to correct it, deploy the state machine as version %d"):format(version + 1))
+    end
+  end
+end
+
+-- Returns { name, source? } for the state machines that are installed or among the app's files.
+local function list_known(files)
+  local known = {}
+  for i, machine in ipairs(cli.call "machines") do known[i] = { name = machine.name } end
+  for path, source in pairs(files) do
+    if path:find "%.sm%.lua$" then
+      table.insert(known, { name = select(2, cli.lint_machine(source)), source = source })
+    end
+  end
+  return known
+end
+
+-- A node that does not answer the question causes no warning.
+local function may_have_command(machine, command)
+  if machine.source then return cli.machine_has_command(machine.source, command) end
+  local status = cli.request_machine("query", machine.name, "mk.status", { command = command })
+  return not status or status.has_command ~= false
+end
+
+-- Returns the reason why a filter matches no command, or nil.
+local function find_mismatch(filter, known)
+  local has_machine = false
+  for _, machine in ipairs(known) do
+    if filter.machine == "" or filter.machine == machine.name then
+      if filter.cmd == "" or may_have_command(machine, filter.cmd) then return nil end
+      has_machine = true
+    end
+  end
+  if filter.machine == "" then return ('no state machine has the command "%s"'):format(filter.cmd) end
+  if has_machine then return ('state machine %s has no command "%s"'):format(filter.machine, filter.cmd) end
+  if INSTALLED_ON_USE[filter.machine] then return nil end
+  return ('there is no state machine "%s"'):format(filter.machine)
+end
+
+--- Warns about each commit hook whose filter names no existing command. That is not an error, because the
+--- state machine may be installed or upgraded later.
+---@param filters table[] { machine, cmd, file, line }, where "" matches anything. May contain duplicates.
+function machines.note_unmatched_filters(filters, files)
+  if not filters[1] then return end
+  local known, is_checked = list_known(files), {}
+  for _, filter in ipairs(filters) do
+    local key = table.concat({ filter.file, filter.line, filter.machine, filter.cmd }, "\0")
+    local reason = not is_checked[key] and find_mismatch(filter, known)
+    is_checked[key] = true
+    if reason then
+      cli.note(("warning: %s:%d: the commit hook matches nothing: %s; check its options machine and cmd")
+        :format(filter.file, filter.line, reason))
     end
   end
 end

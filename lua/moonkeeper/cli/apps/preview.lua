@@ -13,10 +13,11 @@ local TIMEOUT_MIN_MS = 30000
 local preview = {}
 
 -- Returns { node, outcome, error } for each member, the reconfiguration policy of the app, the set of
--- referenced files and variables that have changed on any node, and the obstacles of apps.dry_run by node.
+-- referenced files and variables that have changed on any node, the obstacles of apps.dry_run by node, and
+-- the filters of the commit hooks on all nodes.
 local function check_on_nodes(name, app)
   local nodes, encoded, success, policy = mk.array {}, cli.to_msgpack(app), "valid", nil
-  local changed_sources, obstacles = {}, {}
+  local changed_sources, obstacles, filters = {}, {}, {}
   if #encoded > BUNDLE_BYTES_MAX then
     encoded, success = cli.to_msgpack { config = app.config }, "references valid"
   end
@@ -25,6 +26,7 @@ local function check_on_nodes(name, app)
     if reply then
       nodes[i] = { node = id, outcome = reply.is_disabled and "disabled" or success }
       policy, obstacles[id] = policy or reply.policy, reply.obstacles
+      for _, filter in ipairs(reply.filters or {}) do filters[#filters + 1] = filter end
       for source in pairs(reply.changed_sources or {}) do changed_sources[source] = true end
     elseif err.code == "unreachable" then
       nodes[i] = { node = id, outcome = "unreachable" }
@@ -32,7 +34,7 @@ local function check_on_nodes(name, app)
       nodes[i] = { node = id, outcome = "failed", error = err.message }
     end
   end
-  return nodes, policy, changed_sources, obstacles
+  return nodes, policy, changed_sources, obstacles, filters
 end
 
 --- Returns the environment for cli.lint_app() of the first reachable node that runs deployed apps. Returns
@@ -76,7 +78,9 @@ end
 
 --- Exits if no node may run some work of the version. Other errors are left to the rollout.
 function preview.require_nodes(deployment)
-  local nodes, _, _, obstacles = check_on_nodes(deployment.name, cli.from_msgpack(deployment.bundle))
+  local app = cli.from_msgpack(deployment.bundle)
+  local nodes, _, _, obstacles, filters = check_on_nodes(deployment.name, app)
+  machines.note_unmatched_filters(filters, app.files)
   local exit_code = report_obstacles(deployment, nodes, obstacles)
   if exit_code then cli.exit(exit_code) end
 end
@@ -152,7 +156,8 @@ function preview.run(deployment)
   local old = stored and cli.from_msgpack(stored) or { files = {}, config = {} }
   local upgrades = machines.list_upgrades(new.files)
   cli.set_timeout_ms(math.max(cli.timeout_ms(), TIMEOUT_MIN_MS))
-  local nodes, policy, changed_sources, obstacles = check_on_nodes(name, new)
+  local nodes, policy, changed_sources, obstacles, filters = check_on_nodes(name, new)
+  machines.note_unmatched_filters(filters, new.files)
   local report = { app = name, dry_run = true, changed = stored ~= deployment.bundle, nodes = nodes,
     files = differences.of_files(old.files, new.files), machine_upgrades = upgrades,
     config = differences.of_config(old.config, new.config) }
