@@ -213,6 +213,15 @@ t.describe("an app that starts", function()
     t.match(t.ok(err).message, "the proxy is down")
   end, ONCE)
 
+  t.it("stays on trial until its hooks have handled the present state", function()
+    local events = { "leader_elected", "leader_ready" }
+    local c <close>, proxy = start(DEPLOYED, { events = events }, 1)
+    proxy.delay_ms, proxy.rejects.leader_ready = { leader_elected = 3000, leader_ready = 3000 }, true
+    local config = { events = events, revision = 1 }
+    local _, err = c:deploy("state_reporter", SCRIPT, { config = config, trial_ms = 500 })
+    t.match(t.ok(err).message, "the proxy is down")
+  end, ONCE)
+
   t.it("receives the events in order, although its predecessor has failed on one", function()
     local events = { "leader_elected", "leader_ready" }
     local c <close>, proxy = start(DEPLOYED, { events = events })

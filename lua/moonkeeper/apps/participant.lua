@@ -11,6 +11,7 @@ local roster = require "moonkeeper.job.roster"
 local SOAK_MS = 1000
 local SAVE_POLL_MS, SAVE_MAX_MS = 10, 10000 -- for the positions of new commit hooks
 local JUDGE_MS = 500 -- interval at which the app's work is judged
+local HOOKS_MAX_MS = 120000 -- limit for the first calls of state hooks, which may have no timeout
 local REPORTS_PER_TIMEOUT = 5
 
 local NODE = core.info().id
@@ -116,6 +117,13 @@ function Participant:reject(app)
   return loop.RETRY_MS
 end
 
+-- A hook that is slow, or that waits for a slow one, could otherwise fail only after the trial.
+function Participant:find_hook_delay(rollout, loaded_ms)
+  if rollout.trial_ms == 0 or core.now_ms() >= loaded_ms + HOOKS_MAX_MS then return nil end
+  local app = self.instance:app()
+  if app and app.has_untried_hooks then return "its hooks have not yet handled the present state" end
+end
+
 -- The time limit of the calls leaves room for the next heartbeat.
 function Participant:consult_app(rollout)
   local trial, work, timeout_ms = self.trial, self.trial.work, math.max(1, rollout.timeout_ms // 6)
@@ -128,7 +136,8 @@ function Participant:consult_app(rollout)
     trial.failure, delay = roster.judge(self.instance.name, work, timeout_ms)
   end
   if rollout.phase ~= "confirming" then return end
-  delay = delay or ask_for_delay(self.instance.name, timeout_ms)
+  delay = delay or self:find_hook_delay(rollout, trial.loaded_ms)
+    or ask_for_delay(self.instance.name, timeout_ms)
   if delay and delay ~= trial.delay then
     core.log("info", "extending the trial", { name = self.instance.name, reason = delay })
   end

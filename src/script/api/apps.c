@@ -16,6 +16,7 @@
 #include "script/debug/console.h"
 #include "script/debug/span.h"
 #include "script/hooks/hook.h"
+#include "script/hooks/states.h"
 #include "script/tasks/request.h"
 #include "script/tasks/task.h"
 #include "script/thread.h"
@@ -96,7 +97,8 @@ static void push_error(lua_State *L, const char *message, const char *traceback)
                     has_traceback ? traceback : "");
 }
 
-/* app(name) -> {kind, state, serial, generation, version, content, has_unsaved_hooks, main_ended, reload_failed, is_exhausted,
+/* app(name) -> {kind, state, serial, generation, version, content, has_unsaved_hooks,
+ * has_untried_hooks, main_ended, reload_failed, is_exhausted,
  * policy, failure, last_error} | nil. content identifies the source and configuration. policy is the
  * argument of core.on_reconfigure(), or "". last_error is the latest uncaught error since load() was
  * last called for the app. */
@@ -115,6 +117,7 @@ static int host_app(lua_State *L)
     set_u64(L, "version", app->version.number);
     set_u64(L, "content", app_content_hash(app));
     set_bool(L, "has_unsaved_hooks", positions_await_save(app));
+    set_bool(L, "has_untried_hooks", states_is_catching_up(app));
     set_bool(L, "main_ended", app->main_ended);
     set_bool(L, "reload_failed", app->reload_error != NULL);
     set_bool(L, "is_exhausted", app->is_exhausted);

@@ -27,6 +27,9 @@ void states_on_event(struct event_queue *current, struct queued_event *queued);
 
 /* Queues the current events that a newly activated hook needs, because of rule 3 or `replay`. */
 void states_catch_up(struct hook *hook);
+/* Returns true if a hook that is not already failing has yet to finish its first call for an event
+ * that preceded the app's start. */
+bool states_is_catching_up(const struct app *app);
 
 /* Returns the event for the next call of a hook in a group, or NULL if it is not the hook's turn.
  * The event is valid until states_end_call(). */
