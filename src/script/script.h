@@ -148,7 +148,7 @@ struct script_observer {
     bool (*accepts_reply)(void *ctx, uint64_t id, enum err err);
 };
 
-/* What a main chunk has declared, for example with core.declare_work(), as consecutive MessagePack values. */
+/* Work or filters that a main chunk has declared, as consecutive MessagePack values. */
 struct script_declarations {
     struct buffer values;
     uint32_t count;

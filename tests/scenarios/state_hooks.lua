@@ -276,10 +276,12 @@ t.describe("superseded events", function()
   local function join(reports) return (table.concat(reports, ","):gsub("term_change ,", "")) end
 
   t.it("are delivered while the hooks keep up, but do not promote a follower", function()
-    local c <close>, proxy, leader, follower = bounce({ "leader_elected", "leader_ready", "role_change" }, 500)
+    local c <close>, proxy, leader, follower =
+      bounce({ "leader_elected", "leader_ready", "role_change" }, 500)
     c:run_for(2000)
     t.match(join(proxy.reports[leader]), "leader_elected n" .. follower)
-    t.eq(join(proxy.reports[follower]), "role_change candidate,role_change follower,leader_elected n" .. leader)
+    t.eq(join(proxy.reports[follower]),
+      "role_change candidate,role_change follower,leader_elected n" .. leader)
   end, ONCE)
 
   t.it("are skipped once the hooks have fallen behind", function()

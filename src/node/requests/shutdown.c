@@ -233,7 +233,8 @@ void transfer_aborted(struct node *n)
 
 /* ---- Graceful shutdown ----------------------------------------------------------------------- */
 
-/* Returns true if this node has been removed, or if the cluster has other members but no voter is connected. */
+/* Returns true if this node has been removed, or if the cluster has other members but no voter is
+ * connected. */
 static bool is_isolated(struct node *n)
 {
     return n->is_removed || (members_current(n)->count > 1 && !has_successor(n, 0));

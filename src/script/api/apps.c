@@ -287,8 +287,8 @@ static int on_loaded(lua_State *L, int status, lua_KContext ctx)
 }
 
 /* load(name, spec) -> true | false, failure?, role?. Reloads one app, or stops a deployed app if
- * spec is nil. role names an enum app_reload_role. A result of false without a failure means that the app is busy; the manager is notified
- * when it can retry. */
+ * spec is nil. role names an enum app_reload_role. A result of false without a failure means that
+ * the app is busy; the manager is notified when it can retry. */
 static int host_load(lua_State *L)
 {
     struct script_host *host = get_host(L);
