@@ -75,6 +75,8 @@ function mk.queue(name) return require "moonkeeper.queue"(name) end
 
 function mk.command(name, fn, opts) return require "moonkeeper.command"(name, fn, opts) end
 
+core.wrap_declared_leader_work(function(...) return require("moonkeeper.succession").run_leader_work(...) end)
+
 for name, part in pairs(mk) do
   if type(part) == "table" and name ~= "saved" and not getmetatable(part) then
     names.strict(part, "mk." .. name)

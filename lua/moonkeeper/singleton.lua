@@ -29,6 +29,7 @@ local orders = require "moonkeeper.singleton.orders"
 local outages = require "moonkeeper.singleton.outage"
 local rivals = require "moonkeeper.singleton.rivals"
 local roster = require "moonkeeper.job.roster"
+local succession = require "moonkeeper.succession"
 local task = require "moonkeeper.task"
 local trial = require "moonkeeper.singleton.trial"
 
@@ -105,8 +106,18 @@ local function on_drain()
   return {}
 end
 
+-- Answers apps.declarations.
+local function list_declared()
+  local work = {}
+  for _, self in pairs(by_name) do
+    if not self.stopped then work[self.title] = self.is_declared end
+  end
+  return work
+end
+
 local function start_views()
   has_started = true
+  if core.info().app_version then core.handle(succession.LIST_TOPIC .. core.info().app, list_declared) end
   rivals.listen(function(name)
     local self = by_name[name]
     if self then return self, candidate.state(self), outages.get_progress(self) end
@@ -270,6 +281,7 @@ return function(name, fn, opts)
   local ttl_ms, is_exclusive = opts.ttl_ms or TTL_MS, opts.exclusive ~= false
   local self = setmetatable({
     name = name, fn = fn, user = opts.user, rank = opts.rank,
+    title = succession.SINGLETON .. name, is_declared = core.is_declaring(),
     ttl_ms = ttl_ms, grace_ms = opts.grace_ms or budget.default_grace_ms(ttl_ms), renew_ms = opts.renew_ms,
     has_default_grace = not opts.grace_ms, is_exclusive = is_exclusive, outlasts_election = is_exclusive,
     expiry_grace_ms = opts.expiry_grace_ms, start_ms = opts.start_ms or START_MS,
@@ -290,7 +302,7 @@ return function(name, fn, opts)
   if not has_started then start_views() end
   self.release_account, self.metrics = accounts.use(self), new_metrics(name)
   self.leave_roster = roster.add {
-    id = "singleton/" .. name, title = "singleton " .. name, placement = self,
+    id = "singleton/" .. name, title = self.title, placement = self,
     is_stopped = function() return self.is_idle or orders.get(name).is_stopped end,
     has_orders = function() return orders.is_synced end,
     is_down = function(is_first) return trial.is_down(self, is_first) end,

@@ -1,6 +1,7 @@
 -- Control loop that monitors the mk.apps state machine and runs a separate loop for each deployed app.
 local controls = require "moonkeeper.job.controls"
 local core = require "moonkeeper.core"
+local declarations = require "moonkeeper.apps.declarations"
 local host = require "moonkeeper.apps.host"
 local job_output = require "moonkeeper.apps.job_output"
 local loop = require "moonkeeper.apps.loop"
@@ -99,6 +100,16 @@ core.handle(host.INSPECT_PREFIX .. "app_reloads", function(params)
     outcomes[#outcomes + 1] = await_reload(name, after, reloads, deadline_ms)
   end
   return { reloads = reloads, apps = outcomes }
+end)
+
+loop.spawn("declared work", function()
+  if deployments_seen == 0 then return nil end
+  local present = {}
+  for name, instance in pairs(instances) do
+    local app = host.state().deployed_apps and desired[name] or {}
+    if app.current or app.candidate or instance:app() then present[name] = instance end
+  end
+  return declarations(present)
 end)
 
 local function list_witnessed_apps() return nodes.is_witness() and names.sorted_keys(desired) or {} end

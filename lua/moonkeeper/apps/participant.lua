@@ -6,6 +6,7 @@ local format_failure = require("moonkeeper.apps.trial").format_failure
 local host = require "moonkeeper.apps.host"
 local loop = require "moonkeeper.apps.loop"
 local roster = require "moonkeeper.job.roster"
+local succession = require "moonkeeper.succession"
 
 -- Minimum time that a new version must run on this node before the next node switches to that version.
 local SOAK_MS = 1000
@@ -17,9 +18,9 @@ local REPORTS_PER_TIMEOUT = 5
 local NODE = core.info().id
 local INCARNATION = ("%016x"):format(math.random(0))
 
--- The field `trial` is { id, loaded_ms, reported_ms, reported_state, failure, delay, work } for the latest
--- rollout. `delay` is the app's reason to postpone the confirmation, and `work` is a roster.Trial if this
--- node judges the app's work.
+-- The field `trial` is { id, loaded_ms, reported_ms, reported_state, failure, delay, work, waited_ms } for
+-- the latest rollout. `delay` is the app's reason to postpone the confirmation, `work` is a roster.Trial if
+-- this node judges the app's work, and `waited_ms` is when added work was last seen to wait for removed work.
 local Participant = {}
 Participant.__index = Participant
 
@@ -124,18 +125,40 @@ function Participant:find_hook_delay(rollout, loaded_ms)
   if app and app.has_untried_hooks then return "its hooks have not yet handled the present state" end
 end
 
+-- Returns true if a node is online but has not switched. After the trial period, it can switch only once the
+-- rollout has ended, so a wait for its work would never end.
+local function has_missed_rollout(rollout, id)
+  for _, node in ipairs(rollout.nodes) do
+    if node.id == id and node.incarnation then return false end
+  end
+  for _, member in ipairs(core.members()) do
+    if member.id == id then return member.online end
+  end
+  return false
+end
+
 -- The time limit of the calls leaves room for the next heartbeat.
 function Participant:consult_app(rollout)
   local trial, work, timeout_ms = self.trial, self.trial.work, math.max(1, rollout.timeout_ms // 6)
   if not trial.loaded_ms or trial.reported_state == "confirmed" or trial.failure then return end
+  -- The trial period counts from the time at which the added work may start.
+  local has_begun = rollout.phase == "trial" or rollout.phase == "confirming"
+  local conflict = has_begun and rollout.trial_ms > 0 and succession.find_any_conflict(self.instance.name)
+  if conflict then trial.waited_ms = core.now_ms() end
+  local is_extended = trial.waited_ms and core.now_ms() < trial.waited_ms + rollout.trial_ms
   local delay
   if work then
-    local is_confirming = rollout.phase == "confirming"
-    work.began_ms = (is_confirming or rollout.phase == "trial") and (work.began_ms or core.now_ms()) or nil
+    local is_confirming = rollout.phase == "confirming" and not is_extended
+    work.began_ms = has_begun and not conflict and (work.began_ms or core.now_ms()) or nil
     work.ended_ms = is_confirming and (work.ended_ms or core.now_ms()) or nil
     trial.failure, delay = roster.judge(self.instance.name, work, timeout_ms)
   end
   if rollout.phase ~= "confirming" then return end
+  if conflict then
+    delay = not has_missed_rollout(rollout, conflict.node) and conflict.reason or nil
+  elseif is_extended then
+    delay = "the added work has not run for the trial period yet"
+  end
   delay = delay or self:find_hook_delay(rollout, trial.loaded_ms)
     or ask_for_delay(self.instance.name, timeout_ms)
   if delay and delay ~= trial.delay then

@@ -310,6 +310,10 @@ function core.http_unroute(...) end
 ---@return any ...
 function core.info(...) end
 
+-- is_declaring() -> the result of app_is_declaring() (src/script/api/lead.c)
+---@return any ...
+function core.is_declaring(...) end
+
 -- is_leader() -> true if this node is a ready leader with a valid lease (src/script/api/node.c)
 ---@return any ...
 function core.is_leader(...) end
@@ -793,5 +797,10 @@ function core.watch_prefix(...) end
 -- while_leader(name, fn, opts?) -> Hook (src/script/api/hook.c)
 ---@return any ...
 function core.while_leader(...) end
+
+-- wrap_declared_leader_work(wrapper): each run of such work calls wrapper(name, fn, holder)
+-- (src/script/api/lead.c)
+---@return any ...
+function core.wrap_declared_leader_work(...) end
 
 return core

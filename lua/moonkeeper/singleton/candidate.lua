@@ -9,6 +9,7 @@
 --   unhealthy   the health check fails, or has not passed `rise` times yet
 --   backoff     waits after an error, after resigning, or after the loss of nodes; see singleton.starts
 --   draining    takes no new work, because the node is draining or shutting down
+--   waiting     a deployment is adding or removing the singleton; see moonkeeper.succession
 --   failing     fills a vacancy, but does not take the singleton from a holder; see singleton.failures
 --   standby     ready
 --
@@ -33,6 +34,7 @@ local reservation = require "moonkeeper.singleton.reservation"
 local rivals = require "moonkeeper.singleton.rivals"
 local stability = require "moonkeeper.job.stability"
 local starts = require "moonkeeper.singleton.starts"
+local succession = require "moonkeeper.succession"
 local supervise = require "moonkeeper.supervise"
 local task = require "moonkeeper.task"
 
@@ -65,6 +67,7 @@ local function find_obstacle(self)
   if nodes.is_draining() and not reservation.is_own(self.name) then
     return "draining", "the node is draining"
   end
+  if self.wait_reason then return "waiting", self.wait_reason end
 end
 
 local function is_preferred(self) return self.prefer[self.position] ~= nil end
@@ -319,6 +322,12 @@ local function record_failure(self, held)
   if predecessor then reservation.make(self.name, predecessor) end
 end
 
+-- Returns true if the app is being replaced or is applying settings. The other nodes learn only afterward
+-- whether the singleton has been removed, and must not take it in the meantime.
+local function may_return(self)
+  return self.will_restart or holder.is_app_restarting() or self.stopped and core.is_declaring()
+end
+
 -- Runs after the work and its cleanup, but before the lease is revoked. A reservation must be committed by
 -- then, and a node that is shutting down exits right after the revocation.
 local function before_release(self, held)
@@ -334,7 +343,7 @@ local function before_release(self, held)
   report.release(self, held.token, lease.stop_error.message)
   if held.successor then
     reservation.make(self.name, held.successor.node, held.successor.moved_by)
-  elseif (self.will_restart or holder.is_app_restarting()) and not held.pause_ms and self.healthy then
+  elseif may_return(self) and not held.pause_ms and self.healthy then
     reservation.make(self.name, me, self.moved_by)
   end
 end
@@ -445,8 +454,26 @@ local function wait_for_rivals(self)
   return is_open(self)
 end
 
+-- Waits until no other version of the app keeps the singleton from starting, or until it is stopped.
+local function wait_for_succession(self)
+  if not self.is_declared then return end
+  local function set_reason(reason)
+    if reason == self.wait_reason then return end
+    self.wait_reason = reason
+    candidate.update(self)
+  end
+  succession.wait(self.title, function(ms, reason)
+    set_reason(reason)
+    wait_until(self, is_stopped, ms)
+    return is_stopped(self)
+  end)
+  set_reason(nil)
+end
+
 -- Makes one attempt to acquire the singleton and, if successful, holds it for as long as possible.
 local function campaign(self)
+  wait_for_succession(self)
+  if not is_eligible(self) then return end
   if not preempts(self) then
     if not core.status().leader_id then return end -- The choice must be made when a claim can succeed.
     if not wait_for_rivals(self) then return end
@@ -472,6 +499,8 @@ local function campaign(self)
   self.moved_by = reserved and reserved.moved_by
   if self.moved_by then predecessor = reserved.from end
   if not orders.permits_start(self.name) then return end
+  -- Only a check that follows the claim is certain to see a conflicting start.
+  if self.is_declared and succession.find_obstacle(self.title) then return end
   -- If the app began to stop during the claim, the lease is already being revoked; see holder.stop_all().
   if not find_reason_to_release(self) then hold(self, lease, claim.index, predecessor) end
 end
@@ -508,6 +537,7 @@ function candidate.run(self)
   if self.check then core.spawn(health.monitor, self, candidate.update) end
   core.spawn(starts.sweep, self)
   candidate.update(self)
+  wait_for_succession(self) -- A node that never campaigns must not take the wait for an outage either.
   wait_until(self, function() return is_eligible(self) or is_reserved_or_stopped(self) end)
   -- When all nodes start together, the most preferred one becomes the first holder.
   if self.position > 1 and not self.last_holder then

@@ -17,6 +17,7 @@ local nodes = require "moonkeeper.job.nodes"
 local raft = require "moonkeeper.raft"
 local rivals = require "moonkeeper.singleton.rivals"
 local starts = require "moonkeeper.singleton.starts"
+local succession = require "moonkeeper.succession"
 local task = require "moonkeeper.task"
 
 local DOWN_MS = 10000 -- duration after which any outage is reported
@@ -96,6 +97,7 @@ local function find_missing_holder(self, find_obstacle)
     return { cause = ("singleton %s may not be running; this node has no leader"):format(self.name),
       remedy = NO_HOLDER_REMEDY }
   end
+  if self.is_declared and (succession.find_obstacle(self.title) or {}).is_removed then return nil end
   local state, reason = find_obstacle(self)
   local remedy = NO_HOLDER_REMEDY
   if self.user and not nodes.has_account(me, self.user) then
@@ -182,6 +184,8 @@ local function review(self, outage, find_obstacle)
     if node == me then failures.clear(self) end
   elseif self.is_idle then
     self.outage = nil
+  elseif self.wait_reason then -- The wait has its own report.
+    outage.since_ms, outage.held_ms = core.now_ms(), core.now_ms()
   else
     local failure = failures.describe_latest(self, keys.recovery_index(self))
     outage.cause = failure or outage.cause

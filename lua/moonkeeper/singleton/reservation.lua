@@ -1,8 +1,8 @@
 -- A holder that stops on purpose can name its successor: itself if its app is restarting, or the target of
 -- `moonkeeper singletons move`. The key `next` then holds { node, from, moved_by }, and the other nodes do
 -- not claim the singleton while the key exists. It has a lease of its own, which is renewed only while a
--- restart is waiting for other work of the app to stop. A successor that does not appear therefore delays the
--- other nodes by at most TTL_MS.
+-- restart or a deployment is waiting for other work of the app to stop. A successor that does not appear
+-- therefore delays the other nodes by at most TTL_MS.
 --
 -- Exclusivity does not depend on reservations.
 local core = require "moonkeeper.core"
@@ -32,7 +32,7 @@ end
 -- Runs as a daemon task, which the host cancels once the other work of an old generation has stopped.
 local function renew_during_restart(lease_id)
   core.sleep(RENEW_MS)
-  while holder.is_app_restarting() do
+  while holder.is_app_restarting() or core.is_declaring() do
     core.notify("propose", "kv", "lease_keep", { id = lease_id }, {})
     core.sleep(RENEW_MS)
   end

@@ -84,6 +84,7 @@ function rivals.listen(describe)
     local is_unhealthy = state == "unhealthy"
     if state == "starting" then state = "running" end -- In an answer, that state refers to the health check.
     if state == "unhealthy" and (self.has_passed or not self.was_healthy) then state = "starting" end
+    if state == "waiting" then state = "starting" end
     if state == "excluded" and is_publishing_account(self) then state = "starting" end
     if state == "draining" and self.is_fallback and not core.is_node_stopping() then state = "fallback" end
     if IS_READY[state] and self.has_passed == false then state = "unhealthy" end -- `fall` is not reached.

@@ -90,6 +90,8 @@ struct lead;
 struct task;
 /* Pushes the handle passed to a while_leader callback. Stack: [-0, +1]. Raises: out of memory. */
 void api_lead_push(lua_State *L, const struct lead *lead);
+/* Pushes the argument of core.wrap_declared_leader_work(), or returns false. Stack: [-0, +0|1]. */
+bool api_lead_push_wrapper(lua_State *L);
 /* Raises an error if the task is a leader task and leadership has been lost. Called before
  * starting a process or sending a request. Stack: [-0, +0]. */
 void api_lead_require(lua_State *L, const struct task *task);

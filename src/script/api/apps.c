@@ -130,10 +130,10 @@ static int host_app(lua_State *L)
     return 1;
 }
 
-/* leader_work() -> {app, path, name, steps_down, has_stopped, has_released, running_ms?, done_ms?,
- * failed_ms?, worked_ms?, stall_ms?} for each while_leader hook. running_ms and done_ms are the age
- * of a run that is in progress or has returned. The last three describe a run that has failed during
- * this leadership or has stopped the hook. */
+/* leader_work() -> {app, path, name, is_declared, steps_down, has_stopped, has_released,
+ * running_ms?, done_ms?, failed_ms?, worked_ms?, stall_ms?} for each while_leader hook. running_ms
+ * and done_ms are the age of a run that is in progress or has returned. The last three describe a
+ * run that has failed during this leadership or has stopped the hook. */
 static int host_leader_work(lua_State *L)
 {
     const struct script_host *host = get_host(L);
@@ -148,6 +148,7 @@ static int host_leader_work(lua_State *L)
         set_text(L, "app", hook->app->name);
         set_text(L, "path", hook->app->path);
         set_text(L, "name", hook->name);
+        set_bool(L, "is_declared", hook->lead.is_declared);
         set_bool(L, "steps_down", hook->lead.on_error == LEAD_STEP_DOWN || hook->lead.has_released);
         set_bool(L, "has_released", hook->lead.has_released);
         set_bool(L, "has_stopped", hook->lead.has_stopped);
@@ -165,6 +166,15 @@ static int host_leader_work(lua_State *L)
         }
         lua_rawseti(L, -2, (lua_Integer)lua_rawlen(L, -2) + 1);
     }
+    return 1;
+}
+
+/* has_leader_run(app, name) -> the result of lead_has_run(), or false if the app is not loaded */
+static int host_has_leader_run(lua_State *L)
+{
+    const struct app *app = app_find(get_host(L), luaL_checkstring(L, 1));
+    const char *name = luaL_checkstring(L, 2);
+    lua_pushboolean(L, app != NULL && lead_has_run(app, name));
     return 1;
 }
 
@@ -509,6 +519,7 @@ int api_apps_open(lua_State *L)
         {"end_saving_positions", host_end_saving_positions},
         {"export_positions", host_export_positions},
         {"forget_positions", host_forget_positions},
+        {"has_leader_run", host_has_leader_run},
         {"import_positions", host_import_positions},
         {"is_calling_commit_hooks", host_is_calling_commit_hooks},
         {"list_idle_positions", host_list_idle_positions},

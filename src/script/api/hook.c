@@ -8,6 +8,7 @@
 #include "base/text.h"
 #include "lua/value.h"
 #include "script/api/api.h"
+#include "script/apps/app.h"
 #include "script/hooks/event_kinds.h"
 #include "script/hooks/hook.h"
 #include "script/report.h"
@@ -302,6 +303,7 @@ static int core_while_leader(lua_State *L)
     hook->app->grace_us = max_u64(hook->app->grace_us, grace_us);
     hook->lead.settle_us = settle_us;
     hook->lead.on_error = (enum lead_on_error)on_error;
+    hook->lead.is_declared = app_is_declaring(hook->app);
     lead_schedule(hook);
     return 1;
 }

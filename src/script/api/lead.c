@@ -4,6 +4,7 @@
 
 #include "base/min.h"
 #include "script/api/api.h"
+#include "script/apps/app.h"
 #include "script/hooks/hook.h"
 #include "script/host.h"
 #include "script/report.h"
@@ -164,6 +165,33 @@ static int core_restart_run(lua_State *L)
     return 0;
 }
 
+/* is_declaring() -> the result of app_is_declaring() */
+static int core_is_declaring(lua_State *L)
+{
+    lua_pushboolean(L, app_is_declaring(thread_app(L)));
+    return 1;
+}
+
+static const char wrapper_key = 0;
+
+/* wrap_declared_leader_work(wrapper): each run of such work calls wrapper(name, fn, holder) */
+static int core_wrap_declared_leader_work(lua_State *L)
+{
+    luaL_checktype(L, 1, LUA_TFUNCTION);
+    lua_settop(L, 1);
+    lua_rawsetp(L, LUA_REGISTRYINDEX, &wrapper_key);
+    return 0;
+}
+
+bool api_lead_push_wrapper(lua_State *L)
+{
+    if (lua_rawgetp(L, LUA_REGISTRYINDEX, &wrapper_key) == LUA_TFUNCTION) {
+        return true;
+    }
+    lua_pop(L, 1);
+    return false;
+}
+
 void api_lead_prepare(lua_State *L)
 {
     static const luaL_Reg methods[] = {
@@ -186,9 +214,14 @@ void api_lead_prepare(lua_State *L)
 void api_lead_add(lua_State *L)
 {
     static const luaL_Reg functions[] = {
-        {"current_lead", core_current_lead},       {"set_cleaner", core_set_cleaner},
-        {"abandon_cleaner", core_abandon_cleaner}, {"has_run", core_has_run},
-        {"restart_run", core_restart_run},         {NULL, NULL},
+        {"current_lead", core_current_lead},
+        {"set_cleaner", core_set_cleaner},
+        {"abandon_cleaner", core_abandon_cleaner},
+        {"has_run", core_has_run},
+        {"restart_run", core_restart_run},
+        {"is_declaring", core_is_declaring},
+        {"wrap_declared_leader_work", core_wrap_declared_leader_work},
+        {NULL, NULL},
     };
     luaL_setfuncs(L, functions, 0);
 }

@@ -144,6 +144,13 @@ static enum err open_app(struct app *app, const struct script_app *spec, struct 
     return err;
 }
 
+bool app_is_declaring(const struct app *app)
+{
+    const struct task *task = app->host->current;
+    return app->kind == SCRIPT_APP_DEPLOYED &&
+           (app->pending_version != 0 || (task != NULL && task->is_startup));
+}
+
 struct app *app_find(const struct script_host *host, const char *name)
 {
     struct app *app;

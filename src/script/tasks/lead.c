@@ -292,6 +292,19 @@ struct hook *lead_find_run(const struct task *cleaner)
     return NULL;
 }
 
+bool lead_has_run(const struct app *app, const char *name)
+{
+    const uint64_t work = hash_name(name);
+    const struct task *task;
+    TAILQ_FOREACH (task, &app->tasks, app_link) {
+        if ((task->lead != NULL && strcmp(task->lead->name, name) == 0) ||
+            (task->cleaner.is_awaited && task->cleaner.work == work)) {
+            return true;
+        }
+    }
+    return false;
+}
+
 /* Returns the cleaner of an earlier run of this hook or of one with the same name, or NULL. */
 static const struct task *find_cleaner(const struct hook *hook)
 {
@@ -346,14 +359,19 @@ static int start_run(lua_State *L)
     snprintf(where, sizeof where, "while_leader %s", hook->name);
     luaL_checkstack(L, 8, NULL);
     hook_push(L, hook);
-    lua_getiuservalue(L, -1, HOOK_UV_FUNCTION);
+    const int hook_index = lua_gettop(L);
+    const bool is_wrapped = hook->lead.is_declared && api_lead_push_wrapper(L);
+    if (is_wrapped) {
+        lua_pushstring(L, hook->name);
+    }
+    lua_getiuservalue(L, hook_index, HOOK_UV_FUNCTION);
     api_lead_push(L, &hook->lead);
     struct task_spec spec = {.kind = TASK_LEAD,
                              .lead = hook,
                              .where = where,
                              .on_finish = hook_on_call_finished,
                              .owner = hook};
-    hook->call = task_spawn(L, &spec, 1);
+    hook->call = task_spawn(L, &spec, is_wrapped ? 3 : 1);
     hook_restrict_call(L, hook);
     span_begin_run(hook->call, &hook->origin);
     hook->call->is_scope = true;

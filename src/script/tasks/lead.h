@@ -51,6 +51,7 @@ struct lead {
     uint64_t grace_us;
     uint64_t settle_us;
     enum lead_on_error on_error;
+    bool is_declared;    /* see app_is_declaring() */
     uint64_t done_token; /* the hook must not run again with this fencing token */
     uint64_t token;      /* token of the current or last run */
     uint64_t run;        /* number of that run */
@@ -124,6 +125,8 @@ void lead_set_cleaner(struct task *task, const struct hook *hook, uint64_t limit
 void lead_abandon_cleaner(struct task *task);
 /* Returns the hook whose run the task cleans up after, or NULL if that run has ended. */
 struct hook *lead_find_run(const struct task *cleaner);
+/* Returns true if work of this name has tasks or an awaited cleaner, even if its hook is gone. */
+bool lead_has_run(const struct app *app, const char *name);
 /* Returns the group of the app's cleanup commands; see struct process_cleanup. */
 uint64_t lead_cleanup_group(const struct app *app);
 
