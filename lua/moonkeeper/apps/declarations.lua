@@ -10,6 +10,7 @@ local ASK_MS = 1000
 
 local me = core.info().id
 local settled -- result of describe_situation() for which nothing is left to do
+local refreshes = 0 -- number of requests to verify the records
 
 -- Returns a string that changes with each load, or nil unless the app is running.
 local function identify_load(instance)
@@ -84,7 +85,7 @@ end
 local function describe_situation(instances)
   local loads = {}
   for name, instance in pairs(instances) do loads[name] = identify_load(instance) or false end
-  return core.msgpack.encode { loads, list_members() }
+  return core.msgpack.encode { loads, list_members(), refreshes }
 end
 
 -- Returns false if the call must be repeated.
@@ -110,7 +111,7 @@ end
 
 -- A main chunk can declare work long after its load, and an operator can delete a key.
 core.handle(succession.REFRESH_TOPIC, function()
-  settled = nil
+  refreshes = refreshes + 1
   host.notify()
   return true
 end)
@@ -120,12 +121,12 @@ end)
 return function(instances)
   local situation = describe_situation(instances)
   if situation ~= settled then
-    settled = situation -- This comes first, so that a request during the update causes another one.
-    if not update_all(instances) then settled = nil end
+    settled = nil
+    if not update_all(instances) then return loop.RETRY_MS end
+    settled = situation
   end
   -- The host reports the end of a load before the instance learns of it.
   for _, instance in pairs(instances) do
     if instance.is_loading then return loop.RETRY_MS end
   end
-  return not settled and loop.RETRY_MS or nil
 end
