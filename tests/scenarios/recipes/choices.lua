@@ -124,6 +124,20 @@ t.it("primary.lua never has two hosts promoted, and ends with one", function()
   t.eq(t.ok(c:query("kv", "get", { key = "db/primary" })).value, "n" .. list_promoted()[1])
 end, OPTIONS)
 
+t.it("primary.lua returns to a draining host if no other can be promoted", function()
+  local c <close>, primary = t.cluster {}, nil
+  c:allow_errors "cannot promote"
+  c:program("promote", function(node)
+    primary = primary or node.id
+    return node.id == primary and { run_ms = 200 } or { run_ms = 8000, code = 1 }
+  end)
+  for _, name in ipairs { "demote", "is-ready", "is-primary" } do c:program(name, { run_ms = 10 }) end
+  deploy(c, "primary")
+  c:run_for(5000)
+  t.eq(c:drain(primary, 30000), nil)
+  wait_for(c, "the host is promoted again", function() return count_successes(c, "promote") == 2 end)
+end, OPTIONS)
+
 t.it("sweep.lua deletes the keys", function()
   local c <close> = t.cluster {}
   deploy(c, "sweep")
