@@ -338,6 +338,16 @@ class OneNewNode(MixedCluster, unittest.TestCase):
 class OneOldNode(MixedCluster, unittest.TestCase):
     UPGRADED = ("n2", "n3")
 
+    def test_added_work_does_not_wait_for_the_declaration_of_a_downgraded_leader(self):
+        self.deploy_leader_work()
+        self.mix()
+        self.wait_for_output("leader-only work", "kv", "get", "lock/singleton/mk.declared/leader/node=n3")
+        self.install(self.n3, self.released)
+        self.lead(self.n3)
+        self.deploy("leader", script='require("moonkeeper").singleton("web", function() '
+                    'require("moonkeeper").exec.spawn { "sh", "WORK", "web" } end, { nodes = { "n2" } })')
+        self.wait_for_work("web", self.n2)
+
 
 if __name__ == "__main__":
     in_namespaces()

@@ -143,7 +143,7 @@ t.describe("while the holder of removed work is cut off [slow]", function()
     t.ok(deploy { work("singleton", "old", { nodes = { "n" .. second } }), kept })
     c:isolate(second)
     c:run_for(3000)
-    t.ok(deploy({ added, kept }, { edition = 2, wait = false }))
+    t.ok(deploy({ added, kept }, { edition = 2, wait = false, trial_ms = 3000 }))
     c:run_for(8000)
   end
 
@@ -163,7 +163,7 @@ t.describe("while the holder of removed work is cut off [slow]", function()
 
   t.it("broken work is still rejected, and the removed work runs again", function()
     c:allow_errors "broken work"
-    begin(work("leader", "new", { is_broken = true }))
+    begin(work("leader", "new", { fails_after_ms = 1500 }))
     t.match(select(2, c:wait_rollout "app").message, "broken work")
     c:heal()
     wait_running "old"

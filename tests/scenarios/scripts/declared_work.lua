@@ -4,7 +4,10 @@ local mk = require "moonkeeper"
 
 local function start(work)
   local function run()
-    assert(not work.is_broken, "broken work")
+    if work.fails_after_ms then
+      mk.task.sleep(work.fails_after_ms)
+      error "broken work"
+    end
     if work.cleanup then mk.exec.defer { work.cleanup } end
     mk.exec.run({ work.program, work.name }, { stop_ms = 9000 })
   end
