@@ -9,17 +9,12 @@
 #include "script/eval.h"
 #include "script/hooks/event_kinds.h"
 #include "script/hooks/handler.h"
+#include "script/hooks/states.h"
 #include "script/host.h"
 #include "script/http/serve.h"
 
 /* Entries that no hook wants wake the host only this often, so that its cursors release the log. */
 enum { SKIPPED_PER_WAKE = 4096 };
-
-bool event_same_state(const struct script_event *a, const struct script_event *b)
-{
-    return event_state_of(a->name) == event_state_of(b->name) &&
-           strcmp(a->subject, b->subject) == 0;
-}
 
 void commit_item_free(struct commit_item *item)
 {
@@ -193,14 +188,15 @@ void script_request_free(struct script_request *request)
 
 /* Evicts the queued state event that this event supersedes. Returns false if the event cannot be
  * coalesced. */
-static bool evict_superseded(struct inbox *box, const struct script_event *event)
+static bool evict_superseded(struct script_host *host, const struct script_event *event)
 {
+    struct inbox *box = &host->inbox;
     if (event_state_of(event->name) == STATE_NONE) {
         return false;
     }
     struct event_item *item;
     STAILQ_FOREACH (item, &box->events, link) {
-        if (event_same_state(item->event, event)) {
+        if (states_can_evict(host, event, item->event)) {
             STAILQ_REMOVE(&box->events, item, event_item, link);
             box->events_count--;
             script_event_free(item->event);
@@ -241,7 +237,7 @@ void script_host_post(struct script_host *host, struct script_event *event_take)
 {
     struct inbox *box = &host->inbox;
     pthread_mutex_lock(&box->lock);
-    if (box->events_count >= box->events_max && !evict_superseded(box, event_take)) {
+    if (box->events_count >= box->events_max && !evict_superseded(host, event_take)) {
         box->events_dropped++;
         script_event_free(event_take);
     } else {

@@ -11,10 +11,6 @@
 #include "script/hooks/commit_filter.h"
 #include "script/script.h"
 
-/* Returns true if both events describe the same state, so the later event supersedes the
- * earlier. */
-bool event_same_state(const struct script_event *a, const struct script_event *b);
-
 /* Limit on the payloads of the calls in the inbox, and on the events in each hook's queue. */
 enum { MESSAGES_BYTES_MAX = 8 << 20 };
 /* Limit on the entries for commit hooks, applied separately to the inbox and to the feed. */

@@ -25,6 +25,11 @@ struct hook;
 /* Updates the current events, which are kept in the order of their occurrence. Accepts any event. */
 void states_on_event(struct event_queue *current, struct queued_event *queued);
 
+/* Returns true if a state event may take the place of an earlier one in a full queue. Demotions
+ * replace only each other, so one of them always remains. [any thread] */
+bool states_can_evict(const struct script_host *host, const struct script_event *event,
+                      const struct script_event *earlier);
+
 /* Queues the current events that a newly activated hook needs, because of rule 3 or `replay`. */
 void states_catch_up(struct hook *hook);
 /* Returns true if a hook that is not already failing has yet to finish its first call for an event

@@ -415,6 +415,49 @@ static void full_inbox_keeps_latest_state_and_counts_drops(void **state)
     fixture_close(&f);
 }
 
+static void post_role_change(struct fixture *f, const char *from)
+{
+    struct script_event *event = script_event_new("role_change");
+    struct buffer fields = {0};
+    write_map(&fields, 1);
+    write_text(&fields, "from");
+    write_text(&fields, from);
+    event->fields = slice_copy(buffer_bytes(&fields));
+    buffer_close(&fields);
+    script_host_post(f->host, event);
+}
+
+static void check_full_queue_keeps_one_demotion(bool drains_inbox)
+{
+    struct fixture f;
+    fixture_init(&f);
+    struct script_options options = fixture_options(&f);
+    options.limits.events_max = 4;
+    f.host = script_host_new(&options);
+    load(&f, MK "local count = 0\n"
+                "mk.on('role_change', function(ev)\n"
+                "  if ev.from == 'leader' then count = count + 1 log('demotion ' .. count) end\n"
+                "  mk.task.sleep(10)\n"
+                "end)");
+    for (int i = 1; i < 30; i++) {
+        post_role_change(&f, i % 10 == 0 ? "leader" : "follower");
+        if (drains_inbox) {
+            settle(&f);
+        }
+    }
+    run_for(&f, 200);
+    assert_logged(&f, "demotion 1");
+    assert_not_logged(&f, "demotion 2");
+    fixture_close(&f);
+}
+
+static void full_queues_keep_one_demotion(void **state)
+{
+    (void)state;
+    check_full_queue_keeps_one_demotion(false);
+    check_full_queue_keeps_one_demotion(true);
+}
+
 static void hook_can_be_removed(void **state)
 {
     (void)state;
@@ -710,6 +753,7 @@ int main(void)
         cmocka_unit_test(blocked_main_chunk_misses_no_event),
         cmocka_unit_test(full_queue_keeps_latest_state_and_counts_drops),
         cmocka_unit_test(full_inbox_keeps_latest_state_and_counts_drops),
+        cmocka_unit_test(full_queues_keep_one_demotion),
         cmocka_unit_test(hook_can_be_removed),
         cmocka_unit_test(unknown_event_or_option_is_rejected),
         cmocka_unit_test(script_that_does_not_compile_is_rejected),
