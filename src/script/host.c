@@ -14,6 +14,7 @@
 #include "script/debug/log_buffer.h"
 #include "script/eval.h"
 #include "script/hooks/hook.h"
+#include "script/hooks/states.h"
 #include "script/http/serve.h"
 #include "script/report.h"
 #include "script/sandbox/preempt.h"
@@ -355,6 +356,7 @@ static void run_rounds(struct script_host *host)
 
 static bool shutdown_hooks_done(const struct script_host *host)
 {
+    const uint64_t deadline_us = script_host_shutdown_deadline_us(host);
     const struct hook *hook;
     TAILQ_FOREACH (hook, &host->hooks, link) {
         /* A leader's hooks must be able to demote its host. The app manager saves the events and
@@ -362,7 +364,8 @@ static bool shutdown_hooks_done(const struct script_host *host)
         bool is_awaited = strcmp(hook->event, "shutdown") == 0 || hook->group == GROUP_ELECTION ||
                           (hook->app->kind == SCRIPT_APP_MANAGER &&
                            strncmp(hook->event, "moonkeeper.", strlen("moonkeeper.")) == 0);
-        if (is_awaited && (hook->call != NULL || hook->queue.count > 0)) {
+        if (is_awaited && (hook->call != NULL || hook->queue.count > 0 ||
+                           states_will_repeat_demotion(hook, deadline_us))) {
             return false;
         }
     }

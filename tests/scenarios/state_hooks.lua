@@ -326,6 +326,39 @@ t.describe("a removed member", function()
     end, ONCE)
   end
 
+  t.it("repeats a demotion that has failed", function()
+    local c <close>, proxy = start(DEPLOYED, { events = ROLE_EVENTS })
+    local id = c:wait_leader().id
+    proxy.rejects.step_down = true
+    t.ok(c:remove(id))
+    c:run_for(2500)
+    proxy.rejects = {}
+    c:run_for(2000)
+    t.eq(proxy.last(id), "step_down removed")
+    t.ok(not c:node(id):alive())
+  end, ONCE)
+
+  t.it("exits once no repetition fits into its time limit", function()
+    local c <close>, proxy = start(DEPLOYED, { events = ROLE_EVENTS })
+    local id = c:wait_leader().id
+    proxy.rejects.step_down = true
+    t.ok(c:remove(id))
+    c:run_for(4500) -- The limit is 5 s.
+    t.ok(not c:node(id):alive())
+  end, ONCE)
+
+  t.it("is demoted by a local app if it was down, and starts again", function()
+    local c <close>, proxy = start(LOCAL, { events = ROLE_EVENTS })
+    local id = c:wait_leader().id
+    c:crash(id)
+    c:wait_leader()
+    t.ok(c:remove(id))
+    c:restart(id)
+    c:run_for(4000)
+    t.eq(proxy.last(id), "step_down start")
+    t.ok(not c:node(id):alive())
+  end, ONCE)
+
   t.it("runs its shutdown hooks if it was a follower", function()
     local c <close>, proxy = start(DEPLOYED, { events = { "shutdown" } })
     local id = c:wait_leader().id % 3 + 1

@@ -51,5 +51,7 @@ void states_wake_group(const struct hook *hook);
 
 /* Returns the first event for which a call of the hook is to be repeated, or NULL. */
 const struct queued_event *states_find_retry(const struct hook *hook);
+/* Returns true if a failed call for a demotion is due to be repeated before until_us. */
+bool states_will_repeat_demotion(const struct hook *hook, uint64_t until_us);
 
 #endif
