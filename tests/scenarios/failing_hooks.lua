@@ -131,6 +131,27 @@ apps.it("an election hook is an error for as long as its event is current", REPO
   t.eq(find_failing(new), nil)
 end, SIM)
 
+t.it("a failing election hook fails a trial only if it has been edited", function()
+  local c <close> = t.cluster { n = 1 }
+  c:allow_errors "the proxy is down"
+  c:allow_errors "a typo"
+  local status = 200
+  c:http_server("http://proxy.example/", function() return { status = status } end)
+  c:start()
+  local function deploy(script, revision)
+    local config = { events = { "leader_ready" }, revision = revision }
+    return c:deploy("app", script, { config = config, trial_ms = 1000 })
+  end
+  t.ok(deploy(REPORTER, 1))
+  status = 503
+  c:crash(1)
+  c:restart(1)
+  c:run_for(5000)
+  t.ok(deploy(REPORTER, 2))
+  local _, err = deploy("scripts/broken_promotion.lua", 2)
+  t.match(t.ok(err).message, "a typo")
+end, SIM)
+
 t.it("an election hook that failed long ago fails a trial again", function()
   local is_down = false
   local c <close> = apps.deployed(REPORTER).start({ n = 3 }, { events = { "leader_ready" } }, function(c)

@@ -12,7 +12,7 @@ struct problems;
 struct script_host;
 struct task;
 
-/* A hook passes this on to its successor in a reload. */
+/* A hook passes this on to its successor in a reload, unless that is an edited state hook. */
 struct hook_failures {
     uint32_t count;    /* calls that have failed since the last success */
     uint64_t since_us; /* start of the first of them */
