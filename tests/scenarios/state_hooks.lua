@@ -260,6 +260,17 @@ t.describe("an app that starts", function()
   end, ONCE)
 end)
 
+t.it("hooks that new settings add or replace receive the present state", function()
+  local app = apps.deployed "tests/scenarios/scripts/configured_hooks.lua"
+  local kept = { name = "a", host = "kept" }
+  local c <close> = app.start({ n = 1 }, { proxies = { kept, { name = "b", host = "old" } } })
+  app.update(c, { proxies = { kept, { name = "b", host = "edited" }, { name = "c", host = "added" } } })
+  c:run_for(500)
+  for _, host in ipairs { "kept", "old", "edited", "added" } do
+    t.eq(#c:events { name = "told." .. host }, 1, host)
+  end
+end, ONCE)
+
 t.describe("superseded events", function()
   -- Moves the leadership to another node and back, while each term_change takes delay_ms.
   local function bounce(events, delay_ms)

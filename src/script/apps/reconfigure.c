@@ -46,6 +46,7 @@ static int spawn_handler(lua_State *L)
                                    .on_finish = on_handler_finished,
                                    .owner = r};
     struct task *task = task_spawn(L, &spec, 1);
+    task->applies_settings = true;
     /* The handler may have to wait for work that it stops. */
     uint64_t limit_us = HANDLER_TIMEOUT_US + r->app->grace_us;
     task_set_kill_deadline(task, host_now_us(r->app->host) + limit_us, "timed out");

@@ -6,8 +6,8 @@
  * 2. A call that does not succeed is repeated for as long as its event is current. A repetition
  *    starts only while the group has no new event, so it never overtakes one, and is
  *    interrupted if it keeps one waiting.
- * 3. A hook that an app registers while it starts receives all current events, whatever earlier
- *    generations have handled. Its effects therefore do not depend on the history of the app.
+ * 3. A hook that an app registers while it starts or applies settings receives all current events,
+ *    whatever earlier hooks have handled. Its effects therefore do not depend on the app's history.
  * 4. An event that is superseded before its call is skipped if it would promote the node or if the
  *    hooks have fallen behind. Otherwise, its timeout counts from its arrival, so all such calls end
  *    within one timeout of the current event. A demotion is exempt, because it undoes earlier calls.
