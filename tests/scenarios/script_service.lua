@@ -596,6 +596,25 @@ local function deploy(c, ...)
   return c:deploy("service", "bundled:service", { config = { services = { ... } } })
 end
 
+for holder = 1, 3 do
+  t.it(("a service on n%d is renamed and removed without a failover [slow]"):format(holder), function()
+    local hosts <close> = Hosts.new {}
+    local c, prefer, db = hosts.c, { "n" .. holder }, { name = "db", units = { "db.service" } }
+    hosts.stop_ms[UNIT] = 8000
+    c:start()
+    t.ok(deploy(c, web { prefer = prefer }, db))
+    local expected = hosts.net:count_periods(UNIT) + 1
+    t.ok(deploy(c, web { name = "www", prefer = prefer }, db))
+    hosts:wait_running(holder, PARTS, 1000)
+    t.ok(deploy(c, db))
+    t.ok(c:remove_app "service")
+    c:run_for(10000)
+    for part, starts in pairs { [ADDRESS] = expected, [UNIT] = expected, ["db.service"] = 1 } do
+      t.eq({ hosts.net:count_periods(part), hosts.net:list_holders(part) }, { starts, {} }, part)
+    end
+  end, LONG)
+end
+
 for witness = 2, 3 do
   t.it(("a service survives a restart of its standby and the witness n%d [slow]"):format(witness), function()
     local hosts <close> = Hosts.new {}

@@ -189,3 +189,18 @@ t.it("a singleton that is not exclusive refuses cleanup commands", function()
     done:wait()
     return message ]]), "exclusive = false")
 end)
+
+for leader = 1, 2 do
+  t.it(("does not fail over when it is replaced or removed; n%d leads [slow]"):format(leader), function()
+    local net <close>, c = start()
+    t.ok(c:transfer(leader))
+    local other = "10.0.0.101"
+    local addresses = { { address = other .. "/24", interface = "eth0", exclusive = false } }
+    t.ok(c:deploy("vip", "bundled:vip", { config = { addresses = addresses } }))
+    t.ok(c:remove_app "vip")
+    c:run_for(2 * LIFETIME_MS)
+    for _, address in ipairs { A, other } do
+      t.eq({ net:count_periods(address), net:list_holders(address) }, { 1, {} }, address)
+    end
+  end)
+end

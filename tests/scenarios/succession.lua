@@ -201,3 +201,27 @@ t.it("work starts although its declaration has been overwritten [slow]", functio
   t.ok(c:transfer(first))
   t.eq(wait_running("a", 1000).node, first)
 end)
+
+t.it("work is declared and starts although the quota is used up [slow]", function()
+  t.ok(c:propose("mk.quota", "set", { bytes = 1 << 20 }))
+  c:stop(first)
+  local pinned = work("singleton", "b", { nodes = { "n" .. first }, program = "other" })
+  t.ok(deploy({ work("leader", "a"), pinned }, { trial_ms = 0 }))
+  local count = 0
+  for _, size in ipairs { 100000, 3000, 1 } do
+    repeat count = count + 1 until not c:propose("kv", "set", { key = "k" .. count, value = ("x"):rep(size) })
+  end
+  c:restart(first)
+  wait_running "b"
+  t.ok(c:transfer(first))
+  t.eq(wait_running("a").node, first)
+end)
+
+t.it("a node that has missed the purge of an app deletes its declaration [slow]", function()
+  t.ok(deploy { work("leader", "a") })
+  c:stop(first)
+  t.ok(c:propose("mk.apps", "remove", { name = "app" }))
+  poll(function() return count_records() == 1 end, 5000, "the deletions by the other nodes")
+  c:restart(first)
+  poll(function() return count_records() == 0 end, 5000, "the last deletion")
+end)
