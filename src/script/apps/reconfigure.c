@@ -33,6 +33,11 @@ static void on_handler_finished(struct task *task)
     app_protect(r->app, read_outcome, task);
 }
 
+bool reconfigure_is_handler(const struct task *task)
+{
+    return task->on_finish == on_handler_finished;
+}
+
 /* Runs under app_protect(). */
 static int spawn_handler(lua_State *L)
 {
@@ -46,7 +51,6 @@ static int spawn_handler(lua_State *L)
                                    .on_finish = on_handler_finished,
                                    .owner = r};
     struct task *task = task_spawn(L, &spec, 1);
-    task->applies_settings = true;
     /* The handler may have to wait for work that it stops. */
     uint64_t limit_us = HANDLER_TIMEOUT_US + r->app->grace_us;
     task_set_kill_deadline(task, host_now_us(r->app->host) + limit_us, "timed out");

@@ -78,10 +78,9 @@ struct task {
     struct task *parent;
     struct task_list children;
     bool is_startup; /* the main chunk, or a task that it spawned and that has not yet waited */
-    bool applies_settings;  /* it runs the handlers of mk.config.on_change */
-    bool is_scope;          /* owns timers created by descendants */
-    bool is_call;           /* serves a request; drained before the app stops */
-    bool is_daemon;         /* background service; canceled after regular tasks */
+    bool is_scope;   /* owns timers created by descendants */
+    bool is_call;    /* serves a request; drained before the app stops */
+    bool is_daemon;  /* background service; canceled after regular tasks */
     bool starts_with_node;  /* descends from a local app's first main chunk without any wait */
     bool fails_with_child;  /* canceled when a child fails */
     bool is_block;          /* its caller joins it and raises its error again (failure.h) */
