@@ -326,8 +326,29 @@ class Formats(Runner):
 class Readme(Runner):
     """Runs the examples in lua/TESTING.md and lua/reference/queues.md."""
 
+    INVOICES = """local mk = require "moonkeeper"
+      mk.while_leader("%s", function(lead)
+        while true do
+          local counters = {}
+          for _, item in ipairs(assert(mk.kv.list "count")) do counters[item.key] = item.value end
+          local number = (counters.KEY or counters.count or 0) + 1
+          assert(mk.kv.set("KEY", number, { fence = lead }))
+          mk.http.post("http://mail.example/" .. number, { timeout_ms = 1000 })
+          mk.task.sleep(500)
+        end
+      end)"""
+
     def test_every_example_passes(self):
-        self.check(os.path.join("lua", "TESTING.md"), 4)
+        tests = self.save_examples(counter="count")
+        self.assertGreaterEqual(len(tests), 5)
+        self.assertIn(f"{len(tests)} passed, 0 failed", self.run_examples(*tests, code=0))
+
+    def test_the_rollout_example_finds_data_that_the_previous_version_cannot_read(self):
+        self.save_examples(counter="count_of_invoices")
+        output = self.run_examples("rollout_test.lua", code=1)
+        # The search begins only if the run without faults passes.
+        self.assertRegex(output, r"explored \d+ schedules with \d+ faults: \d+ failed")
+        self.assertIn("was received 2 times", output)
 
     def test_the_queue_example_finishes_its_task(self):
         with open(os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../lua/reference/queues.md")) as f:
@@ -341,18 +362,22 @@ class Readme(Runner):
             t.eq(task.result, { width = 400, attempt = 1 })
           end)""".replace("APP", app))
 
-    def check(self, page, least):
-        with open(os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", page)) as f:
+    def save_examples(self, counter):
+        """Returns the names of the tests. `counter` is the key that the next version of the invoice app uses."""
+        self.file(self.INVOICES.replace("KEY", "count") % "invoices", "invoices_previous.lua")
+        self.file(self.INVOICES.replace("KEY", counter) % "sender", "invoices.lua")
+        with open(os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../lua/TESTING.md")) as f:
             examples = re.findall(r"```lua\n(-- (\w+\.lua)\n.*?)```", f.read(), re.DOTALL)
-        self.assertGreaterEqual(len(examples), least)
         for text, name in examples:
             self.file(text, name)
-        tests = [name for _, name in examples if name.endswith("_test.lua")]
+        return [name for _, name in examples if name.endswith("_test.lua")]
+
+    def run_examples(self, *tests, code):
         result = subprocess.run([BINARY, "test", *tests], cwd=self.directory, stdout=subprocess.PIPE,
                                 stderr=subprocess.STDOUT, text=True, timeout=300,
                                 env=environment())
-        self.assertEqual(result.returncode, 0, result.stdout)
-        self.assertIn(f"{len(tests)} passed, 0 failed", result.stdout)
+        self.assertEqual(result.returncode, code, result.stdout)
+        return result.stdout
 
 
 if __name__ == "__main__":
