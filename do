@@ -33,6 +33,7 @@ Usage: ./do COMMAND
   swarm [--seeds N]     Run randomized fault-injection simulations
       --liveness        Check instead that delays and pauses do not interrupt work
       --operations      Check instead cron, worker, tasks and their commands under faults
+      --changes         Check instead deployments, rollbacks and membership changes
   endurance [--for 10m] Run workloads on three systemd hosts under random faults; requires root
       --seed N          Repeat a sequence of faults
   fuzz [NAME...]        Run each fuzzer, or the named ones, for two minutes
@@ -281,11 +282,23 @@ do_bench() {
 }
 
 do_swarm() {
-    build_benches swarm
+    program=swarm
+    for argument; do
+        shift
+        if [ "$argument" = --changes ]; then
+            program=moonkeeper # This mode is a scenario.
+        else
+            set -- "$@" "$argument"
+        fi
+    done
     if [ $# -eq 0 ]; then
         set -- --seeds 1000
     fi
-    exec build-bench/swarm "$@"
+    if [ $program = moonkeeper ]; then
+        set -- test tests/scenarios/changes/swarm.lua "$@"
+    fi
+    build_benches $program
+    exec build-bench/$program "$@"
 }
 
 do_endurance() {

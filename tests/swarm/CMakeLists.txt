@@ -24,6 +24,13 @@ set_tests_properties(swarm/liveness swarm/liveness_40_seeds swarm/operations swa
                      PROPERTIES TIMEOUT ${swarm_timeout})
 set_tests_properties(swarm/same_seed_same_trace swarm/liveness swarm/operations PROPERTIES LABELS slow)
 set_tests_properties(swarm/liveness_40_seeds swarm/operations_30_seeds PROPERTIES LABELS long)
+set(changes moonkeeper test tests/scenarios/changes/swarm.lua --jobs 1)
+add_test(NAME swarm/changes COMMAND ${changes} --seeds 6)
+add_test(NAME swarm/changes_100_seeds COMMAND ${changes} --seed 7 --seeds 100)
+set_tests_properties(swarm/changes swarm/changes_100_seeds
+                     PROPERTIES TIMEOUT ${swarm_timeout} WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})
+set_tests_properties(swarm/changes PROPERTIES LABELS slow)
+set_tests_properties(swarm/changes_100_seeds PROPERTIES LABELS long)
 # Seeds that have exposed bugs.
 foreach(seed 694 6240 10431 13038 15487 17335 17759)
     add_test(NAME swarm/seed_${seed} COMMAND swarm --seed ${seed})

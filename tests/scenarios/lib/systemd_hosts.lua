@@ -179,8 +179,9 @@ end
 function Hosts.new(settings)
   local c = t.cluster(settings)
   local self = setmetatable({ c = c, net = Network.attach(c), leases = {}, last_pid = 0, log = {},
-    guards = { {}, {}, {} }, detached = {},
-    properties = { {}, {}, {} }, is_broken = {}, stop_ms = {}, start_ms = 5, show_ms = 5 }, Hosts)
+    guards = {}, detached = {},
+    properties = {}, is_broken = {}, stop_ms = {}, start_ms = 5, show_ms = 5 }, Hosts)
+  for id = 1, c.hosts do self.guards[id], self.properties[id] = {}, {} end
   c:allow_user "root"
   c:program("systemctl", function(node, argv) return self:run_systemctl(node.id, argv) end)
   c:program("systemd-run", function(node, argv) return self:run_systemd_run(node.id, argv) end)
