@@ -5,6 +5,8 @@
 -- the errors continue.
 local mk = require "moonkeeper"
 
+local KILL_MS = 1000 -- time for a killed process to exit
+
 mk.config.declare({
   programs = { type = "table", required = true, min = 1, unique = "name", items = {
     type = "table",
@@ -30,7 +32,8 @@ end
 -- A deployment starts and stops only the programs whose settings have changed.
 mk.config.reconcile("programs", {
   start = function(program)
-    return mk.while_leader(program.name, function() run(program) end, { grace_ms = program.stop_ms })
+    local grace_ms = program.stop_ms + KILL_MS
+    return mk.while_leader(program.name, function() run(program) end, { grace_ms = grace_ms })
   end,
   stop = function(hook) hook:remove() end,
 })

@@ -305,8 +305,10 @@ void report_error(struct app *app, const struct task *task, const char *where, c
         }
         return;
     }
-    /* Otherwise, no version could pass its trial while the destination of a hook is down. */
-    if (!hook_note_error(task, public.message)) {
+    /* Otherwise, no version could pass its trial while the destination of a hook is down, or
+     * replace leader-only work that hangs. */
+    const bool is_removed_work = task != NULL && task->lead != NULL && task->lead->removed;
+    if (!hook_note_error(task, public.message) && !is_removed_work) {
         if (app->uncaught.message == NULL) {
             manager_notify(app->host);
         }

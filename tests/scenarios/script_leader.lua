@@ -72,3 +72,12 @@ t.it("rejects a placement, which the leader might not satisfy [slow]", function(
   t.match(tostring(select(2, deploy { name = "web", argv = { "web" }, nodes = { "n1" } })), "nodes")
   t.eq(#c:programs "web", 1)
 end)
+
+t.it("kills a program after its stop_ms without a script error [slow]", function()
+  c:program("hangs", { ignores_stop = true })
+  t.ok(deploy(program "hangs"))
+  local old = c:leader()
+  t.ok(c:transfer())
+  wait_start("hangs", 2, 1000)
+  t.eq(t.ok(old:status()).problems, {})
+end)

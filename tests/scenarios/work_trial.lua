@@ -167,3 +167,17 @@ t.it("the check of a worker has the worker's environment", function()
   c:program("check", function(_, _, process) return { run_ms = 1, code = process.env.PORT and 0 or 1 } end)
   t.ok(deploy(c, { worker("a", { env = { PORT = "80" }, check = { argv = { "check" } } }) }))
 end, LONG)
+
+for _, kind in ipairs { "leader", "singleton" } do
+  t.it(("%s work that must be killed does not fail the next version [slow]"):format(kind), function()
+    local c <close> = start(1)
+    c:program("hangs", { ignores_stop = true })
+    c:allow_errors "in time"
+    for _, program in ipairs { "hangs", "a" } do
+      local work = { name = "work", kind = kind, argv = { program } }
+      t.ok(c:deploy("app", "tests/scenarios/scripts/changing.lua",
+        { config = { hooks = {}, fixed = {}, reconciled = { work } }, trial_ms = 4000 }))
+    end
+    t.eq(#c:check_no_overlap { program = { "hangs", "a" } }, 2)
+  end, LONG)
+end
