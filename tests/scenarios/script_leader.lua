@@ -81,3 +81,9 @@ t.it("kills a program after its stop_ms without a script error [slow]", function
   wait_start("hangs", 2, 1000)
   t.eq(t.ok(old:status()).problems, {})
 end)
+
+t.it("rolls back a broken program that starts only after a slow stop [slow]", function()
+  c:allow_errors "exited with code 0"
+  t.ok(deploy(program("web", "slow")))
+  t.match(tostring(select(2, deploy(program("web", "brief")))), "exited with code 0")
+end)

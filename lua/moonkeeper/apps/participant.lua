@@ -137,13 +137,23 @@ local function has_missed_rollout(rollout, id)
   return false
 end
 
+-- Returns a succession.Obstacle if added or edited work waits for the work of the previous version.
+local function find_conflict(app)
+  for _, work in ipairs(host.leader_work()) do
+    if work.app == app and work.is_declared and work.awaits_predecessor then
+      return { node = NODE, reason = ("the previous run of %s has not ended"):format(work.name) }
+    end
+  end
+  return succession.find_any_conflict(app)
+end
+
 -- The time limit of the calls leaves room for the next heartbeat.
 function Participant:consult_app(rollout)
   local trial, work, timeout_ms = self.trial, self.trial.work, math.max(1, rollout.timeout_ms // 6)
   if not trial.loaded_ms or trial.reported_state == "confirmed" or trial.failure then return end
   -- The trial period counts from the time at which the added work may start.
   local has_begun = rollout.phase == "trial" or rollout.phase == "confirming"
-  local conflict = has_begun and rollout.trial_ms > 0 and succession.find_any_conflict(self.instance.name)
+  local conflict = has_begun and rollout.trial_ms > 0 and find_conflict(self.instance.name)
   if conflict then trial.waited_ms = core.now_ms() end
   local is_extended = trial.waited_ms and core.now_ms() < trial.waited_ms + rollout.trial_ms
   local delay

@@ -131,7 +131,8 @@ static int host_app(lua_State *L)
 }
 
 /* leader_work() -> {app, path, name, is_declared, steps_down, has_stopped, has_released,
- * running_ms?, done_ms?, failed_ms?, worked_ms?, stall_ms?} for each while_leader hook. running_ms
+ * awaits_predecessor, running_ms?, done_ms?, failed_ms?, worked_ms?, stall_ms?} for each
+ * while_leader hook. A predecessor is a run of a removed hook with the same name. running_ms
  * and done_ms are the age of a run that is in progress or has returned. The last three describe a
  * run that has failed during this leadership or has stopped the hook. */
 static int host_leader_work(lua_State *L)
@@ -152,6 +153,7 @@ static int host_leader_work(lua_State *L)
         set_bool(L, "steps_down", hook->lead.on_error == LEAD_STEP_DOWN || hook->lead.has_released);
         set_bool(L, "has_released", hook->lead.has_released);
         set_bool(L, "has_stopped", hook->lead.has_stopped);
+        set_bool(L, "awaits_predecessor", hook->calls == 0 && lead_has_run(hook->app, hook->name));
         const uint64_t age_ms = (host_now_us(host) - hook->call_start_us) / 1000;
         if (hook->call != NULL) {
             set_u64(L, "running_ms", age_ms);
