@@ -225,3 +225,13 @@ t.it("a node that has missed the purge of an app deletes its declaration [slow]"
   c:restart(first)
   poll(function() return count_records() == 0 end, 5000, "the last deletion")
 end)
+
+t.it("added work waits for the singleton of a leader that is being removed [slow]", function()
+  t.ok(deploy { singleton_on(leader, "old", "slow") })
+  poll(function() return wait_running("old").node == leader end, 30000, "the leader holds the singleton")
+  c:delay(nil, nil, 100) -- The leader can still write between the start of its removal and the commit.
+  t.ok(deploy({ work("leader", "new", { program = "slow" }) }, { wait = false }))
+  t.ok(c:remove(leader))
+  wait_running("new", 60000)
+  c:check_no_overlap { program = "slow" }
+end, LONG)

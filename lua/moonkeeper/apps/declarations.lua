@@ -68,6 +68,10 @@ local function update(record, instance)
         declarations[#declarations + 1] = { version = old.version, work = old.work, has_ended = is_over }
       end
       is_final = is_final and is_over
+    elseif not has_ended(record, old, work) then
+      -- Work that still runs must stay declared. A member that is being removed cannot call itself, and
+      -- therefore finds no singletons.
+      return false
     end
   end
   if core.msgpack.encode(declarations) == core.msgpack.encode(record.declarations) then return is_final end
