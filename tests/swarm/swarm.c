@@ -204,6 +204,9 @@ static void check_repair(struct cluster *c, const struct faults *f, uint64_t *kn
     struct sim_process *p = cluster_host(c, host);
     const uint64_t until_us = world_now_us(cluster_world(c)) + TIMEOUT_US;
     const struct node *n = sim_process_node(p);
+    if (n->shutdown.stage != SHUTDOWN_NONE) {
+        return; /* An injected shutdown has outlasted the recovery, and does not wait for a scrub. */
+    }
     const uint64_t scrubs = n->repair.scrub.completed + 2; /* One may be in progress. */
     while (n->repair.scrub.completed < scrubs || n->repair.stage != REPAIR_NONE ||
            store_is_damaged(n->store)) {
