@@ -118,8 +118,8 @@ end
 local function replace(id)
   local secret, hash = cli.new_join_secret()
   local members = cli.call("members_replace", id, cli.binary(hash), nil, cli.timeout_ms())
-  local next_step = "To replace it, start a node with the same address and a new data directory, and set `id` "
-    .. "and `cluster` in its configuration."
+  local next_step = "To replace it, start a node with the same address and a new data directory, "
+    .. "and set `id` and `cluster` in its configuration."
   local invited = find_member(members, id).invited
   if invited and invited.hosts > 0 then
     -- The token lists the members after the change, so the new node does not trust the replaced one.
