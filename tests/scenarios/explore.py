@@ -126,7 +126,7 @@ class Search(ScriptTest):
         body = 'c:inject { fault = "lose_reply", at = "pay.lua:6" } c:explore { for_ms = 7000, runs = 1 }'
         self.run_test(body, code=0)
         body = """c:explore { for_ms = 1, runs = 1 }
-          c:wait_leader():eval 'mk.while_leader("x", function() error("timeout: no fault", 0) end)'
+          c:wait_leader():eval 'do mk.while_leader("x", function() error("timeout: no fault", 0) end) end'
           c:run_for(100)"""
         self.assertIn("timeout: no fault", self.run_test(body, code=1))
 
