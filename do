@@ -11,6 +11,7 @@ Usage: ./do COMMAND
   demo [--for 1m]       Build, then demonstrate a deployment, a failover and a rollback
   test [OPTION...]      Build and run the default suite, whose tests do not depend on timing
       REGEX             Run only the tests whose names match, including --slow and --real
+      --default         Run the default suite in addition to the other selected suites
       --slow            Run the tests that are too slow for the default suite's two minutes
       --real            Run the tests that use processes or real timers
       --quick           Run only the unit tests, Raft traces and fuzz corpora
@@ -204,7 +205,9 @@ do_test() {
         --stress) stress=--stress ;;
         --quick) implied_pattern='^(unit|traces|fuzz)/' ;;
         --arm64) preset=arm64 implied_pattern='^(unit|traces|fuzz|arm64)/' ;;
-        --slow | --real | --long | --explorations | --interop | --systemd) suites="$suites --suite=${1#--}" ;;
+        --default | --slow | --real | --long | --explorations | --interop | --systemd)
+            suites="$suites --suite=${1#--}"
+            ;;
         -*) usage_error "unknown option \"$1\"; see ./do help" ;;
         *) pattern=${pattern:+$pattern|}$1 ;;
         esac

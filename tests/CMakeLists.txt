@@ -84,12 +84,13 @@ if(CMAKE_CROSSCOMPILING)
 endif()
 
 # Sanitizer builds run only a sample of the exhaustive fault-injection points.
+set(snapshot_tests unit/sim/test_snapshot_faults unit/sim/test_snapshot_transfer unit/store/test_snapshot_crash)
 if(MK_SANITIZE)
     set_property(TEST unit/sim/test_snapshot_faults PROPERTY ENVIRONMENT MK_STRIDE=4)
     set_property(TEST unit/store/test_snapshot_crash PROPERTY ENVIRONMENT SEEDS=50)
+    set_tests_properties(${snapshot_tests} PROPERTIES LABELS slow)
 else()
-    set_tests_properties(unit/sim/test_snapshot_faults unit/sim/test_snapshot_transfer
-                         unit/store/test_snapshot_crash PROPERTIES LABELS long)
+    set_tests_properties(${snapshot_tests} PROPERTIES LABELS long)
 endif()
 
 set_property(TEST ${unsupported_tests} PROPERTY LABELS unsupported)

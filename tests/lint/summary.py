@@ -27,7 +27,7 @@ endforeach()
 DO = """#!/bin/sh
 case $* in
 lint*) exit 1 ;;
-*--real) echo "2 passed, 3 failed, 0 skipped" && exit 1 ;;
+"test --real") echo "2 passed, 3 failed, 0 skipped" && exit 1 ;;
 *) echo "10 passed, 0 failed, 1 skipped" ;;
 esac
 """
