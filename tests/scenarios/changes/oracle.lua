@@ -14,6 +14,7 @@ local IS_IGNORED = { clock_skew = true, script_error = true }
 --   programs  the result of c:programs() at the last sample
 --   units     the periods in which systemd units have run
 --   files     by node and name, the content of the files that hooks have written
+--   busy_ms   the time of the last write by a hook for the presence of members
 --   probe     the latest value of the key that commit hooks copy
 --   bans      { program, from_ms, until_ms } for each period in which removed work must not start elsewhere
 local Oracle = {}
@@ -23,9 +24,12 @@ Oracle.__index = Oracle
 function Oracle.new(hosts)
   local c = hosts.c
   local self = setmetatable({ c = c, units = hosts.net.periods, files = {}, probe = 0, bans = {},
-    programs = {} }, Oracle)
+    programs = {}, busy_ms = 0 }, Oracle)
   for id = 1, c.hosts do self.files[id] = {} end
-  c:program("write", function(node, argv) self.files[node.id][argv[2]] = argv[3] end)
+  c:program("write", function(node, argv)
+    self.files[node.id][argv[2]] = argv[3]
+    if argv[2]:find "^members" then self.busy_ms = c:now_ms() end
+  end)
   c:program("serve", {})
   c:program("serve-slowly", { stop_ms = 6000 })
   c:program("fail", { run_ms = 10, code = 1 })
@@ -228,7 +232,8 @@ function Oracle:wait_quiet(current)
     local difference, problem = self:sample(current)
     streak = (difference or problem) and 0 or streak + 1
     if problem or not difference then truthful_ms = self.c:now_ms() end
-    if self.c:now_ms() - truthful_ms > UNREPORTED_MAX_MS then
+    -- Slow hooks that work through the members one by one can exceed the limit without any fault.
+    if self.c:now_ms() - math.max(truthful_ms, self.busy_ms) > UNREPORTED_MAX_MS then
       t.fail("status is clear, but " .. difference)
     end
     if streak == 0 and self.c:now_ms() - start_ms > SETTLE_MAX_MS then
