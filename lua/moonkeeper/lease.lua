@@ -9,6 +9,7 @@ local cleanup = require "moonkeeper.lease.cleanup"
 local core = require "moonkeeper.core"
 local holder = require "moonkeeper.lease.holder"
 local names = require "moonkeeper.names"
+local new_renewer = require "moonkeeper.lease.renewer"
 local options = require "moonkeeper.options"
 local raft = require "moonkeeper.raft"
 local task = require "moonkeeper.task"
@@ -56,11 +57,11 @@ function Lease:finish(is_revoked)
   if self.is_nonexclusive then self.until_ms = math.min(self.until_ms, core.now_ms() + self.ttl_ms) end
   if self.span then core.end_span(self.span, (is_revoked or self:is_lost()) and "lost" or "ok") end
   if self.holder and not self.expired then core.observe_lease(self.description, false) end
+  self.renewer:remove(self)
   self.expired = true
   self.ended:set()
   self.changed:set()
   self.renewal:set()
-  self.renewal_wanted:set()
 end
 
 -- Waits until the lease becomes invalid. Returns false on timeout.
@@ -145,49 +146,17 @@ local function extend(self, until_ms)
   self.renewal = task.event()
 end
 
-local function request_renewal(self, method)
-  local requested_ms, ttl_ms, proof = core.now_ms(), self.ttl_ms, self.proof
-  local reply = core.request(method, "kv", "lease_keep",
-    { id = self.id, ttl_ms = ttl_ms, proof = self.is_bound and proof and proof.hash or nil },
-    { timeout_ms = math.min(ttl_ms // 3, self:remaining_ms()), batchable = self.relaxed })
-  if not reply then return end
-  if reply.ended then return self:finish(true) end
-  self.has_cleanup_proof = self.has_cleanup_proof or proof ~= nil
-  self.method = method
-  core.call_atomic(extend, self, requested_ms + budget.local_ttl_ms(math.min(ttl_ms, self.ttl_ms)))
-end
+-- Moves the local deadline after a successful renewal.
+function Lease:extend(until_ms) core.call_atomic(extend, self, until_ms) end
 
--- Renews the lease and returns true, or returns false if it can no longer be renewed. An ordinary proposal
--- completes only when this node applies it. A full or stalled disk can prevent that, so retries are also sent
--- as remote proposals to the leader. A standby does not use remote proposals, because a node that cannot
--- apply entries would not detect that it can take over.
+-- Starts a renewal without waiting for it.
+function Lease:renew_soon() self.renewer:hasten(self) end
+
+-- Renews the lease and returns true, or returns false if it can no longer be renewed.
 function Lease:renew()
-  local renewal, pending = self.renewal, nil
-  while self:is_valid() and not self.owner:is_done() do
-    if pending and self.is_bound and not self.is_standby then
-      core.spawn(request_renewal, self, "propose_remotely")
-    end
-    if not pending or pending:is_done() then pending = core.spawn(request_renewal, self, "propose") end
-    if renewal:wait(math.min(math.max(10, self.ttl_ms // 30), self:remaining_ms())) then
-      return self:is_valid()
-    end
-  end
-  return false
-end
-
--- Runs as a daemon task so that renewal continues while the owner unwinds and stops its work. After
--- the owner finishes, the loop waits for the lease to expire and wakes any waiters.
-local function renew_loop(self)
-  local last_ms = self.granted_ms
-  while self:is_valid() do
-    local interval_ms = budget.interval_ms(self, self.cleanup_ms)
-    local jitter_ms = self.relaxed and self.id * 7919 % interval_ms or 0
-    local due_ms = math.min(last_ms + interval_ms + jitter_ms, self.until_ms)
-    self.renewal_wanted:wait(math.max(1, due_ms - core.now_ms()))
-    self.renewal_wanted:clear()
-    last_ms = core.now_ms()
-    self:renew()
-  end
+  self:renew_soon()
+  return not self.owner:is_done() and self:is_valid() and self.renewal:wait(self:remaining_ms())
+    and self:is_valid()
 end
 
 -- Changes the TTL. If `relaxed` is set, renewals are less frequent. A shorter TTL takes effect
@@ -196,7 +165,7 @@ function Lease:set_ttl(ttl_ms, relaxed)
   if ttl_ms == self.ttl_ms then return end
   self.ttl_ms, self.relaxed = ttl_ms, relaxed
   self.until_ms = math.min(self.until_ms, core.now_ms() + budget.local_ttl_ms(ttl_ms))
-  self.renewal_wanted:set()
+  self:renew_soon()
 end
 
 -- ---- granting and revoking -----------------------------------------------------------------------
@@ -244,6 +213,7 @@ local grant_options = { grace_ms = "number", expiry_grace_ms = "number", renew_m
 for name, kind in pairs(options.propose) do grant_options[name] = kind end
 
 local exit_hash -- identifies this incarnation
+local app_renewer = new_renewer(core.start_shared)
 
 local function new_lease(ttl_ms, opts)
   return setmetatable({
@@ -257,7 +227,6 @@ local function new_lease(ttl_ms, opts)
     inner = {}, -- leases whose work is nested in this lease's work, by ID
     ended = task.event(), changed = task.event(), released = task.event(),
     renewal = task.event(), -- replaced with a new event after each renewal
-    renewal_wanted = task.event(),
   }, Lease)
 end
 
@@ -276,7 +245,9 @@ function lease.grant(ttl_ms, opts)
     { ttl_ms = ttl_ms, proof = self.is_bound and exit_hash or nil }, proposal)
   if not granted then return nil, err end
   self.id, self.until_ms = granted.id, self.granted_ms + budget.local_ttl_ms(ttl_ms)
-  core.set_urgent(core.start_daemon(renew_loop, self), true)
+  -- The lease of a client is renewed with that client's permissions, and therefore alone.
+  self.renewer = self.is_bound and app_renewer or new_renewer(core.start_daemon)
+  self.renewer:add(self)
   return self
 end
 

@@ -1,6 +1,7 @@
 #include "machine/kv.h"
 
 #include <inttypes.h>
+#include <sha2.h>
 #include <stdio.h>
 #include <string.h>
 #include <xxhash.h>
@@ -32,7 +33,12 @@ enum {
 
 bool machine_kv_is_builtin(struct bytes source)
 {
-    return bytes_equal(source, embed_find("moonkeeper/machines/kv.sm.lua"));
+    /* SHA-256 of version 2, which releases 0.4 and 0.5 install. */
+    static const char released[] =
+        "5e333ece3868c9d7faa3e451a45c3edad00a20d31905bfec66405dd53b94d32e";
+    char hash[SHA256_DIGEST_STRING_LENGTH];
+    return bytes_equal(source, embed_find("moonkeeper/machines/kv.sm.lua")) ||
+           strcmp(SHA256Data(source.data, source.size, hash), released) == 0;
 }
 
 /* ---- arguments ------------------------------------------------------------------------------ */

@@ -156,7 +156,7 @@ rejected: n1: lease ID must be a nonzero integer
 > lease_keep { id = 8 }
 {deleted={} ended=true}
 > lease_keep { typo = 1 }
-rejected: n1: unknown argument 'typo'; expected: id ttl_ms proof
+rejected: n1: unknown argument 'typo'; expected: id ttl_ms proof ids ttls_ms
 > query lease { id = 7, keys = true }
 {count=1 id=7 keys={a} owner="" remaining_ms=20 ttl_ms=20500}
 > query lease { id = 0 }

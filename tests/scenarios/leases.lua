@@ -86,7 +86,7 @@ t.describe("the supervisor of a cleanup command", function()
     function core.health.report(_, problem) core.problem = problem.cause end
     function core.health.clear() core.problem = nil end
     local lease = { ttl_ms = 10000, cleanup_ms = 0, cleanups = {}, proof = {}, has_cleanup_proof = true,
-      released = mk.task.event(), renewal_wanted = mk.task.event() }
+      released = mk.task.event(), renew_soon = function() end }
     for _, method in ipairs { "renew", "scopes", "update_deadlines", "finish", "cancel_work" } do
       lease[method] = function() return true end
     end

@@ -158,7 +158,7 @@ function cleanup.register(lease, command, level)
   local err = core.call_atomic(reserve_time, lease, command)
   if err then error("cannot defer the command: " .. err, level + 1) end
   cleanup.wait_until_armed(command)
-  lease.renewal_wanted:set() -- The renewal interval may have become shorter.
+  lease:renew_soon() -- The renewal interval may have become shorter.
 end
 
 -- Runs a lease's cleanup commands and returns true if all of them succeeded.

@@ -38,6 +38,7 @@ local TXN_MAX = 128     -- operations, including those in nested transactions
 local TTL_MIN_MS, TTL_MAX_MS = 100, 9000000000000 -- 285 years
 local LEASE_KEYS_MAX = 1024
 local LEASE_BATCH_MAX = 128 -- leases deleted per command
+local KEEP_MAX = 256 -- leases renewed per command
 local NAME_BYTES_MAX = 256
 local USER_LEASES_DEFAULT = 4096 -- per user; administrators and scripts have no limit
 local RESERVE_LEASES_MAX = 1024 -- leases that an administrator can obtain from the quota reserve
@@ -343,11 +344,48 @@ local function lease_grant(st, args, meta)
   return { id = id, ttl_ms = ttl_ms, index = meta.index, deleted = deleted }
 end
 
+local function extend_lease(deadlines, id, lease, ttl_ms, meta)
+  local deadline = meta.cluster_time_ms + ttl_ms
+  deadlines[deadline_key(lease.deadline, id)] = nil
+  deadlines[deadline_key(deadline, id)] = id
+  lease.deadline = deadline
+  if lease.ttl_ms ~= ttl_ms then
+    lease.ttl_ms = ttl_ms
+  end
+end
+
+-- Expired leases are left to `wake`, so that the reply lists no keys and stays small.
+local function keep_leases(st, args, meta)
+  local ids, ttls_ms = args.ids, args.ttls_ms
+  if args.id ~= nil or args.ttl_ms ~= nil or args.proof ~= nil then
+    reject("ids cannot be combined with id, ttl_ms or proof")
+  elseif type(ids) ~= "table" or type(ttls_ms) ~= "table" or #ids ~= #ttls_ms or #ids > KEEP_MAX then
+    reject(format("ids and ttls_ms must be lists of the same length, which is at most %d", KEEP_MAX))
+  end
+  local leases, deadlines, missing = st.leases, st.deadlines, mk.array({})
+  for i = 1, #ids do
+    check_lease_id(ids[i])
+    check_ttl(ttls_ms[i])
+    local lease = leases[ids[i]]
+    check_owner(st, lease, meta)
+    if lease and lease.deadline > meta.cluster_time_ms then
+      extend_lease(deadlines, ids[i], lease, ttls_ms[i], meta)
+    else
+      missing[#missing + 1] = i
+    end
+  end
+  return { missing = missing, index = meta.index }
+end
+
 -- { id =, ttl_ms =, proof = }: renews a lease, optionally with a new TTL or proof hash. The reply has
--- ended = true if the lease no longer exists.
+-- ended = true if the lease no longer exists. Administrators and scripts can instead give up to 256 `ids`
+-- with their `ttls_ms`; the reply then lists the positions of the leases that have ended in `missing`.
 local function lease_keep(st, args, meta)
-  only(args, "id ttl_ms proof")
+  only(args, "id ttl_ms proof ids ttls_ms")
   meta.quota("exempt") -- The new deadline can take a few more bytes to encode.
+  if args.ids ~= nil or args.ttls_ms ~= nil then
+    return keep_leases(st, args, meta)
+  end
   local id, ttl_ms = args.id, args.ttl_ms
   check_lease_id(id)
   if ttl_ms ~= nil then
@@ -358,10 +396,7 @@ local function lease_keep(st, args, meta)
   local lease = st.leases[id]
   check_owner(st, lease, meta)
   if lease then
-    st.deadlines[deadline_key(lease.deadline, id)] = nil
-    lease.ttl_ms = ttl_ms or lease.ttl_ms
-    lease.deadline = meta.cluster_time_ms + lease.ttl_ms
-    st.deadlines[deadline_key(lease.deadline, id)] = id
+    extend_lease(st.deadlines, id, lease, ttl_ms or lease.ttl_ms, meta)
   end
   if lease and lease.member and args.proof ~= nil then
     st.groups[lease.member] = nil
@@ -1117,7 +1152,7 @@ end
 
 return {
   name = "kv",
-  version = 2,
+  version = 3,
   init = init,
   apply = {
     set = set,

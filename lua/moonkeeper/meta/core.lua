@@ -718,6 +718,11 @@ function core.stall_ms(...) end
 ---@return any ...
 function core.start_daemon(...) end
 
+-- start_shared(fn, ...) -> Task. Like spawn_shared, but the task starts even during a reload.
+-- (src/script/api/task.c)
+---@return any ...
+function core.start_shared(...) end
+
 -- starts_with_node() -> true if a local app started the task with its node and it has not waited
 -- (src/script/api/hook.c)
 ---@return any ...

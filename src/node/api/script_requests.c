@@ -82,6 +82,11 @@ static void report_cleanup_proof(struct node *n, const struct script_request *re
     reply_with(n, request, script_leases_write_cleanup_proof);
 }
 
+static void report_kv_version(struct node *n, const struct script_request *request)
+{
+    reply_with(n, request, script_leases_write_kv_version);
+}
+
 static void record_leader_idle(struct node *n, const struct script_request *request)
 {
     transfer_leader_idle(n);
@@ -113,6 +118,7 @@ static const struct immediate_method immediate_methods[] = {
     {.name = "quota", .handle = report_quota},
     {.name = "exit_hash", .handle = report_exit_hash},
     {.name = "cleanup_proof", .handle = report_cleanup_proof},
+    {.name = "kv_version", .handle = report_kv_version},
 };
 
 static const struct immediate_method *find_immediate_method(const char *name)

@@ -17,6 +17,7 @@ enum {
     PENDING_INSTRUCTIONS_MAX = 20000000, /* Typically 0.4 s of work, and at most 2 s. */
     LONG_INSTRUCTIONS = 150000,
     RENEWAL_BYTES_MAX = 512,
+    COMBINED_RENEWAL_BYTES_MAX = 8192, /* Scripts renew up to 256 leases with one command. */
     FORWARDED_MAX = 65536,
     FORWARDED_BYTES_MAX = 32 << 20,
     RESEND_DOUBLINGS_MAX = 4,
@@ -121,8 +122,9 @@ static size_t get_payload_size(const struct proposal *q)
 /* A larger command cannot be a valid renewal, and must not get around the limits on bytes. */
 static bool is_renewal(const struct proposal *q)
 {
+    const size_t bytes_max = q->user == NULL ? COMBINED_RENEWAL_BYTES_MAX : RENEWAL_BYTES_MAX;
     return q->request != NULL && bytes_is(q->request->machine, "kv") &&
-           bytes_is(q->request->name, "lease_keep") && get_payload_size(q) <= RENEWAL_BYTES_MAX;
+           bytes_is(q->request->name, "lease_keep") && get_payload_size(q) <= bytes_max;
 }
 
 /* An app counts as a user, except that the renewals of all scripts share their capacity. */

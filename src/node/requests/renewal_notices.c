@@ -9,7 +9,8 @@
 
 /* Notices share a queue with heartbeats, which they must not delay on a link that is already slow.
  * These limits allow about 100 KiB per second. */
-enum { RESULT_BYTES_MAX = 128, PERIOD_US = 250000, PERIOD_NOTICES_MAX = 256 };
+enum { PERIOD_US = 250000, PERIOD_BYTES_MAX = 26 << 10, NOTICE_OVERHEAD_BYTES = 60 };
+enum { RESULT_BYTES_MAX = 512 }; /* Enough for a combined renewal whose leases are all missing. */
 
 void renewal_notices_on_forwarded(struct node *n, raft_id from, const struct entry *e)
 {
@@ -30,23 +31,25 @@ static struct peer_link *find_proposer(const struct node *n, const struct entry 
     return NULL;
 }
 
-/* The end of a lease is not reported early, because its holder would still see the lease's keys. */
+/* The end of a lease is not reported early, because its holder would still see the lease's keys.
+ * The sender of a combined renewal asks again about each missing lease. */
 static bool has_extended_lease(const struct entry *e, struct bytes result)
 {
     struct entry_origin origin;
     struct reader r = reader_of(entry_command(e->payload, &origin));
     read_array(&r);
     return bytes_is(e->machine, "kv") && bytes_is(read_str_or_bin(&r, SIZE_MAX), "lease_keep") &&
-           view_u64(result, "ttl_ms") > 0;
+           (view_u64(result, "ttl_ms") > 0 || view_get(result, "missing").size > 0);
 }
 
-static bool take_allowance(struct renewal_notices *notices, uint64_t now_us)
+static bool take_allowance(struct renewal_notices *notices, struct bytes result, uint64_t now_us)
 {
     if (now_us >= notices->period_end_us) {
         notices->period_end_us = now_us + PERIOD_US;
-        notices->count = 0;
+        notices->size_bytes = 0;
     }
-    return notices->count++ < PERIOD_NOTICES_MAX;
+    notices->size_bytes += NOTICE_OVERHEAD_BYTES + result.size;
+    return notices->size_bytes <= PERIOD_BYTES_MAX;
 }
 
 void renewal_notices_on_applied(struct node *n, const struct entry *e, struct bytes result)
@@ -57,7 +60,8 @@ void renewal_notices_on_applied(struct node *n, const struct entry *e, struct by
     }
     struct peer_link *peer = find_proposer(n, e);
     if (peer == NULL || !transport_is_congested(n->ports.transport, peer->id) ||
-        !has_extended_lease(e, result) || !take_allowance(&peer->renewal_notices, node_now(n))) {
+        !has_extended_lease(e, result) ||
+        !take_allowance(&peer->renewal_notices, result, node_now(n))) {
         return;
     }
     struct buffer params = {0};

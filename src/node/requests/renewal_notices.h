@@ -17,7 +17,7 @@ struct node;
 struct renewal_notices {
     uint8_t session[ENTRY_SESSION_BYTES]; /* of the latest command that the follower forwarded */
     uint64_t period_end_us;
-    uint32_t count; /* notices sent in that period */
+    uint64_t size_bytes; /* of the notices of that period */
 };
 
 /* Records the session of a command that a peer has forwarded. */

@@ -158,6 +158,13 @@ static int core_spawn_shared(lua_State *L)
     return 1;
 }
 
+/* start_shared(fn, ...) -> Task. Like spawn_shared, but the task starts even during a reload. */
+static int core_start_shared(lua_State *L)
+{
+    task_unhold(spawn_lasting(L, NULL));
+    return 1;
+}
+
 /* spawn_block(fn, ...) -> Task. Spawns a helper whose error the caller will raise again. */
 static int core_spawn_block(lua_State *L)
 {
@@ -724,6 +731,7 @@ void api_task_add(lua_State *L)
         {"spawn_daemon_work", core_spawn_daemon_work},
         {"start_daemon", core_start_daemon},
         {"spawn_shared", core_spawn_shared},
+        {"start_shared", core_start_shared},
         {"spawn_block", core_spawn_block},
         {"spawn_scope", core_spawn_scope},
         {"try", task_try},

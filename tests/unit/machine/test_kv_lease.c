@@ -60,6 +60,21 @@ static void lease_expiry_deletes_attached_keys(void **ctx)
     assert_rejected(h, "kv", "set", "{key='a', value=1, lease=2}", ERR_NOT_FOUND, "expired");
 }
 
+static void combined_renewal_passes_over_ended_leases(void **ctx)
+{
+    struct host *h = *ctx;
+    assert_int_equal(apply(h, "kv", "lease_grant", "{ttl_ms=500}"), ERR_OK);
+    assert_int_equal(apply(h, "kv", "lease_grant", "{ttl_ms=1000}"), ERR_OK);
+    advance_time(h, 600);
+    assert_applies(h, "kv", "lease_keep", "{ids={2,9,3}, ttls_ms={500,500,2000}}",
+                   "{index=4,missing=[1,2]}");
+    assert_applies(h, "kv", "wake", "nil", "{deleted=[],index=5}");
+    assert_int_equal(wake_in_ms(h), 1999);
+    assert_rejected(h, "kv", "lease_keep", "{ids={3}}", ERR_REJECTED, "the same length");
+    assert_rejected(h, "kv", "lease_keep", "{ids={3}, ttls_ms={1}}", ERR_REJECTED, "ttl_ms must");
+    assert_rejected(h, "kv", "lease_keep", "{id=3, ttls_ms={}}", ERR_REJECTED, "combined");
+}
+
 static void leases_ignore_leader_and_wall_clock_changes(void **ctx)
 {
     struct host *h = *ctx;
@@ -304,6 +319,7 @@ int main(void)
 #define TEST(name) cmocka_unit_test_setup_teardown(name, set_up, tear_down)
     const struct CMUnitTest tests[] = {
         TEST(lease_expiry_deletes_attached_keys),
+        TEST(combined_renewal_passes_over_ended_leases),
         TEST(leases_ignore_leader_and_wall_clock_changes),
         TEST(overwrite_without_lease_detaches_key),
         TEST(deleted_keys_do_not_count_toward_lease_limit),

@@ -369,12 +369,16 @@ static void follower_behind_a_congested_link_learns_only_of_its_renewals(void **
     const struct sim_net_drop appends = {1 << RAFT_MESSAGE_APPEND, 1, UINT64_MAX};
     sim_net_drop(cluster_net(c), leader, follower, &appends);
 
-    struct reply write, ended, renewal;
+    struct reply write, ended, renewal, combined;
     rig_send(c, follower, "propose", "[\"kv\", \"set\", {\"key\": \"k\", \"value\": 1}]", &write);
     rig_send(c, follower, "propose", "[\"kv\", \"lease_keep\", {\"id\": 8}]", &ended);
     rig_send(c, follower, "propose", RENEWAL, &renewal);
     rig_await(c, &renewal, 100 * MS);
     assert_non_null(strstr(renewal.result, "\"ttl_ms\":60000"));
+    rig_send(c, follower, "propose",
+             "[\"kv\", \"lease_keep\", {\"ids\": [7, 8], \"ttls_ms\": [60000, 60000]}]", &combined);
+    rig_await(c, &combined, 100 * MS);
+    assert_non_null(strstr(combined.result, "\"missing\":[2]"));
     assert_int_equal(write.count + ended.count, 0);
 
     sim_net_drop(cluster_net(c), leader, follower, &(struct sim_net_drop){.types = appends.types});

@@ -48,6 +48,8 @@ static void reply_ok(struct fixture *f, struct script_request *request)
         write_u64(&result, 3);
         write_text(&result, "items");
         write_array(&result, 0);
+    } else if (strcmp(request->method, "kv_version") == 0) {
+        write_u64(&result, 3);
     } else if (strcmp(request->method, "cleanup_proof") == 0) {
         write_map(&result, 1);
         write_text_field(&result, "secret", "0123456789abcdef");
