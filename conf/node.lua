@@ -126,8 +126,8 @@ return {
 
   -- The node saves a snapshot when the log has grown by `entries` or `bytes` (0 disables a
   -- trigger), and on `moonkeeper snapshot save`. Compaction retains keep_entries entries, as far as
-  -- they fit in keep_bytes, so that a follower can catch up after a short outage, plus up to
-  -- hold_bytes that a follower or commit hook is still reading.
+  -- they fit in keep_bytes, plus hold_bytes, so that a member and its commit hooks can catch up after
+  -- an outage.
   snapshot = {
     entries = 200000,
     bytes = 64 * 1024 * 1024,

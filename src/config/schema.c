@@ -72,7 +72,8 @@ static const struct setting snapshot_settings[] = {
             "maximum total size in bytes of the entries that keep_entries retains",
             .def = "67108864", .max = LARGE, .simulated = true),
     SETTING("hold_bytes", INTEGER, snapshot.hold_bytes,
-            "maximum additional log bytes retained while a follower or commit hook needs them",
+            "additional log bytes that every node retains, so that a member and its commit hooks "
+            "miss nothing after an outage",
             .def = "67108864", .max = LARGE, .simulated = true),
     END,
 };

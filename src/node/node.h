@@ -85,7 +85,7 @@ struct node_snapshot_options {
     /* Log retention after a snapshot. */
     uint64_t keep_entries; /* Retained for lagging followers. */
     uint64_t keep_bytes;   /* Limit on the total size of those entries. */
-    uint64_t hold_bytes;   /* Also retained while a follower or commit hook needs them. */
+    uint64_t hold_bytes;   /* Retained before those entries. */
 
     uint32_t chunk_bytes; /* Transfer chunk size. Default: 256 KiB. */
 };

@@ -15,7 +15,7 @@ from msgpack_rpc import Client, RpcError
 # These tests restart all guardians many times, and do not depend on which node leads.
 ELECTION_MS = 500, 700
 SETTINGS = """tls = { loopback = true }, tokens = true, limits = { segment_bytes = 65536 },
-  snapshot = { keep_entries = 5 },"""
+  snapshot = { keep_entries = 5, hold_bytes = 0 },"""
 
 
 def find_token(output):

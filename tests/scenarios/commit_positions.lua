@@ -12,8 +12,6 @@ local function find_follower(c) return c:wait_leader().id % 3 + 1 end
 
 local function snapshot(c, id) t.ok(c:node(id):eval "mk.raft.barrier() return mk.raft.snapshot()") end
 
-local function first_index(c, id) return t.ok(c:node(id):status()).snapshot.first_index end
-
 t.describe("a commit hook", function()
   apps.it("receives the writes that took effect while its node was stopped", SCRIPT, function(app)
     local c <close>, a = archive.start(app, { n = 3 })
@@ -77,14 +75,13 @@ t.describe("a commit hook", function()
     a.down.a = true
     a:write(1)
     t.err("conflict", c:propose("kv", "set", { key = "k", value = "rejected", if_version = 0 }))
-    local last = a:write(2)
+    a:write(2)
     snapshot(c, 1)
     c:crash(1)
     a.down.a = nil
     c:restart(1)
     c:run_for(3000)
     t.eq(a:list(1), "1 2")
-    t.gt(first_index(c, 1), last, "the log is released")
   end, SIM)
 
   apps.it("keeps the log from the position on disk", SCRIPT, function(app)

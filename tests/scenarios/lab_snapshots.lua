@@ -5,7 +5,7 @@ local lab = require "lib.lab"
 local SEEDS = 10
 local EVERY = 10
 local LOG_BYTES_MAX = 2000
-local snapshots = { snapshot = { entries = EVERY, keep_entries = 0 } }
+local snapshots = { snapshot = { entries = EVERY, keep_entries = 0, hold_bytes = 0 } }
 
 local serial = 0
 local function next_command()

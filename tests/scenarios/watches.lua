@@ -215,7 +215,7 @@ t.describe("watches", function()
 
   t.it("a watch misses no change across snapshots and restarts", function(mode)
     local c <close> = t.cluster { mode = mode, scripts = { "tests/scenarios/scripts/mirror.lua" },
-      snapshot = { entries = 20, keep_entries = 5 } }
+      snapshot = { entries = 20, keep_entries = 5, hold_bytes = 0 } }
     c:start()
     local n = 0
     local function change(count)
