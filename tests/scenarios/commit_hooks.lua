@@ -136,3 +136,18 @@ t.it("a node stops during the last call of a removed hook", function()
   ]])
   c:stop(1)
 end, SIM)
+
+t.it("only a hook that names lease renewals receives them [slow]", function()
+  local c <close> = t.cluster { n = 1 }
+  c:start()
+  t.eq(c:wait_leader():eval [[
+    local counts = { 0, 0, 0 }
+    for i, filter in ipairs { {}, { machine = "kv" }, { cmd = "lease_keep" } } do
+      mk.on("commit", function(ev) counts[i] = counts[i] + (ev.cmd == "lease_keep" and 1 or 0) end, filter)
+    end
+    local lease = assert(mk.raft.propose("kv", "lease_grant", { ttl_ms = 5000 }))
+    assert(mk.raft.propose("kv", "lease_keep", { id = lease.id }))
+    mk.task.sleep(100)
+    return counts
+  ]], { 0, 0, 1 })
+end, { modes = { "sim" } })

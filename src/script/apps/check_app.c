@@ -181,7 +181,7 @@ static void list_commit_filters(const struct app *app, struct script_declaration
 {
     const struct hook *hook;
     TAILQ_FOREACH (hook, &app->staged_hooks, link) {
-        if (!commit_filter_accepts_all(&hook->filter)) {
+        if (!commit_filter_is_empty(&hook->filter)) {
             struct open_map map = map_begin(&out->values);
             write_text_field(map.out, "machine", hook->filter.machine);
             write_text_field(map.out, "cmd", hook->filter.command);

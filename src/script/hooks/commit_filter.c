@@ -4,7 +4,7 @@
 
 #include "wire/reader.h"
 
-bool commit_filter_accepts_all(const struct commit_filter *filter)
+bool commit_filter_is_empty(const struct commit_filter *filter)
 {
     return filter->machine[0] == 0 && filter->command[0] == 0;
 }
@@ -19,20 +19,32 @@ static bool matches_name(const char *wanted, struct bytes name)
     return wanted[0] == 0 || bytes_is(name, wanted);
 }
 
-/* Returns true if the entry is a command that matches one of the filters. */
-static bool matches_any(const struct commit_filter *filters, uint32_t count, struct bytes encoded)
+/* Both names are empty for an entry that is not a command. */
+struct command_names {
+    struct bytes machine, command;
+};
+
+static struct command_names read_names(struct bytes encoded)
 {
     struct entry entry;
     if (entry_decode(encoded, &entry) != ERR_OK || entry.kind != ENTRY_COMMAND) {
-        return false;
+        return (struct command_names){0};
     }
     struct entry_origin origin;
     struct reader r = reader_of(entry_command(entry.payload, &origin));
     read_array(&r);
-    struct bytes command = read_str_or_bin(&r, SIZE_MAX);
+    return (struct command_names){.machine = entry.machine,
+                                  .command = read_str_or_bin(&r, SIZE_MAX)};
+}
+
+static bool matches_any(const struct commit_filter *filters, uint32_t count, struct bytes encoded)
+{
+    const struct command_names names = read_names(encoded);
+    const bool is_renewal = bytes_is(names.command, "lease_keep") && bytes_is(names.machine, "kv");
     for (uint32_t i = 0; i < count; i++) {
-        if (matches_name(filters[i].machine, entry.machine) &&
-            matches_name(filters[i].command, command)) {
+        if (matches_name(filters[i].machine, names.machine) &&
+            matches_name(filters[i].command, names.command) &&
+            (!is_renewal || filters[i].command[0] != 0)) {
             return true;
         }
     }
@@ -42,8 +54,7 @@ static bool matches_any(const struct commit_filter *filters, uint32_t count, str
 bool commit_filter_accepts(const struct commit_filter *filter, struct bytes entry,
                            commit_outcome outcome)
 {
-    return (outcome == 0 || filter->includes_rejected) &&
-           (commit_filter_accepts_all(filter) || matches_any(filter, 1, entry));
+    return (outcome == 0 || filter->includes_rejected) && matches_any(filter, 1, entry);
 }
 
 void commit_filters_add(struct commit_filters *set, const struct commit_filter *filter)
@@ -53,7 +64,7 @@ void commit_filters_add(struct commit_filters *set, const struct commit_filter *
             return;
         }
     }
-    if (commit_filter_accepts_all(filter) || set->count == COMMIT_FILTERS_MAX) {
+    if (commit_filter_is_empty(filter) || set->count == COMMIT_FILTERS_MAX) {
         set->accepts_all = true;
     } else {
         set->filters[set->count++] = *filter;

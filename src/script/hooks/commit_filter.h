@@ -12,7 +12,7 @@
 
 enum { COMMIT_FILTER_COMMAND_MAX = 256, COMMIT_FILTERS_MAX = 16 };
 
-/* An empty name matches anything, so a zeroed filter accepts every entry that took effect. */
+/* An empty name matches anything, except that a lease renewal matches only its own command name. */
 struct commit_filter {
     char machine[ENTRY_MACHINE_NAME_MAX + 1];
     char command[COMMIT_FILTER_COMMAND_MAX + 1];
@@ -20,14 +20,14 @@ struct commit_filter {
 };
 
 /* The next two functions, and unions of filters, ignore includes_rejected. */
-bool commit_filter_accepts_all(const struct commit_filter *filter);
+bool commit_filter_is_empty(const struct commit_filter *filter);
 bool commit_filter_equal(const struct commit_filter *a, const struct commit_filter *b);
 /* Tests an encoded log entry. A filter that has a name accepts only commands. */
 bool commit_filter_accepts(const struct commit_filter *filter, struct bytes entry,
                            commit_outcome outcome);
 
-/* A union of filters. A zeroed union accepts nothing. To bound the cost of a test, a union of more
- * than COMMIT_FILTERS_MAX distinct filters accepts everything. */
+/* A union of filters. A zeroed union accepts nothing. To bound the cost of a test, a union with an
+ * empty filter or more than COMMIT_FILTERS_MAX distinct filters accepts everything. */
 struct commit_filters {
     bool accepts_all;
     uint32_t count;

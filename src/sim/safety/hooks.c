@@ -74,6 +74,10 @@ static bool matches(const struct host_model *h, raft_index index,
                     const struct commit_filter *filter)
 {
     const struct applied_entry *applied = &h->applied[index];
+    if (filter->command[0] == 0 && applied->machine_hash == hash_name(bytes_of_string("kv")) &&
+        applied->command_hash == hash_name(bytes_of_string("lease_keep"))) {
+        return false;
+    }
     return (applied->took_effect || filter->includes_rejected) &&
            (filter->machine[0] == 0 ||
             hash_name(bytes_of_string(filter->machine)) == applied->machine_hash) &&
