@@ -4,8 +4,9 @@
 return {
   ["mk.Hook:remove"] = {},
   ["mk.on"] = { event = 1, options = { [3] = { name = true, from_index = true, machine = true,
-    cmd = true, include_rejected = true, on_gap = true, fields = true, priority = true, once = true,
-    replay = true, timeout_ms = true } }, result = { class = "mk.Hook" } },
+    cmd = true, include_rejected = true, on_gap = true, fields = true, batch = true,
+    priority = true, once = true, replay = true, timeout_ms = true } }, result = { class = "mk.Hook"
+    } },
   ["mk.emit"] = {},
   ["mk.Holder:is_valid"] = {},
   ["mk.Holder:remaining_ms"] = {},

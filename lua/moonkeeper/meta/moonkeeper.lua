@@ -62,6 +62,7 @@ mk.unstable = {}
 ---@field include_rejected boolean? Call a commit hook also for rejected and duplicate commands.
 ---@field on_gap (async fun(gap: mk.Gap))? Called in place of a commit hook for entries that are no longer in the log.
 ---@field fields string[]? Event fields to deliver to a commit hook. Default: all.
+---@field batch integer? Call a commit hook with a list of at most this many events, up to 1000.
 ---@field priority integer? Hooks with a higher priority run first. Default: 0.
 ---@field once boolean? Remove the hook after its first successful call.
 ---@field replay boolean? For state events, deliver the current one also outside the main chunk.

@@ -177,6 +177,23 @@ static commit_fields get_fields_option(lua_State *L, const char *event)
     return fields;
 }
 
+/* Returns the option `batch` from the options at index 3, or 0. Stack: [-0, +0]. */
+static uint32_t get_batch_option(lua_State *L, const char *event)
+{
+    enum { BATCH_MAX = 1000 };
+    const int top = lua_gettop(L);
+    lua_Integer count = 0;
+    if (lua_istable(L, 3) && lua_getfield(L, 3, "batch") != LUA_TNIL) {
+        count = lua_tointeger(L, -1);
+        if (count < 1 || count > BATCH_MAX || strcmp(event, "commit") != 0) {
+            luaL_error(L, "option batch must be an integer from 1 to %d and requires a commit hook",
+                       BATCH_MAX);
+        }
+    }
+    lua_settop(L, top);
+    return (uint32_t)count;
+}
+
 /* Each event visits all hooks of the node, outside the turn of any app. */
 static void check_room_for_hook(lua_State *L)
 {
@@ -192,7 +209,8 @@ static int register_hook(lua_State *L, struct task *owner, bool is_ordered)
 {
     static const char *const options[] = {"name",       "priority",         "once",    "replay",
                                           "timeout_ms", "from_index",       "machine", "cmd",
-                                          "fields",     "include_rejected", "on_gap",  NULL};
+                                          "fields",     "include_rejected", "on_gap",  "batch",
+                                          NULL};
     const char *event = check_event(L, 1);
     luaL_checktype(L, 2, LUA_TFUNCTION);
     if (lua_istable(L, 3) && lua_getfield(L, 3, "sm") != LUA_TNIL) {
@@ -206,6 +224,7 @@ static int register_hook(lua_State *L, struct task *owner, bool is_ordered)
         .replay = get_bool_option(L, 3, "replay"),
         .timeout_us = get_duration_option(L, 3, "timeout_ms", 30000),
         .fields = get_fields_option(L, event),
+        .batch_max = get_batch_option(L, event),
         .group = is_ordered ? event_group_of(event) : GROUP_NONE,
         .owner = owner,
     };

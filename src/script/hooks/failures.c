@@ -37,6 +37,7 @@ void hook_count_failure(struct hook *hook)
     f->since_us = f->count++ == 0 ? hook->call_start_us : f->since_us;
     f->last_us = host_now_us(hook->app->host);
     f->index = hook->called.first;
+    f->is_batch = !hook->is_gap_called && hook->called.last != hook->called.first;
 }
 
 void hook_expire_failures(struct hook *hook)
@@ -90,7 +91,7 @@ static void report_failing(const struct hook *hook, struct problems *out)
     const struct hook_failures *f = &hook->failures;
     /* A single failure of a call that is not repeated is only a script_error. */
     const uint64_t until_us = hook_is_repeated(hook) ? host_now_us(hook->app->host) : f->last_us;
-    if (until_us - f->since_us < ERROR_AFTER_US) {
+    if (until_us - f->since_us < ERROR_AFTER_US || f->is_batch) {
         return;
     }
     const struct hook_label label = label_hook(hook);
@@ -102,9 +103,10 @@ static void report_failing(const struct hook *hook, struct problems *out)
     problem_set_remedy(
         problems_add(out, PROBLEM_HOOK_FAILING, label.subject,
                      "%s keeps failing on entry %" PRIu64 ": %s", label.text, f->index, f->message),
-        "Fix the cause or deploy a corrected version; the call is repeated. To give up on "
-        "the entry, run moonkeeper apps hooks skip %s %" PRIu64,
-        hook->app->name, f->index);
+        "Fix the cause or deploy a corrected version; the call is repeated. To see the entry, "
+        "run moonkeeper log DATA_DIR --from %" PRIu64 " --to %" PRIu64 ". To give up on "
+        "it, run moonkeeper apps hooks skip %s %" PRIu64,
+        f->index, f->index, hook->app->name, f->index);
 }
 
 static void report_unreadable(const struct hook *hook, struct problems *out)
@@ -168,8 +170,9 @@ bool hooks_check_health(const struct script_host *host, struct problems *out)
 
 static bool skip_call(struct hook *hook, uint64_t index)
 {
-    /* The same order goes to all nodes. A hook that has not tried the entry must ignore it. */
-    if (!hook_is_failing(hook) || hook->called.first != index || hook->cursor.next_index != index) {
+    /* The same order goes to all nodes. A hook that has not tried the entry by itself must ignore it. */
+    if (!hook_is_failing(hook) || hook->failures.is_batch || hook->called.first != index ||
+        hook->cursor.next_index != index) {
         return false;
     }
     log_warn(hook->app->host->options.log, "an operator has made a commit hook skip an entry",

@@ -17,6 +17,11 @@ static bool is_subscribed(const struct hook *hook)
     return hook->kind == HOOK_COMMIT && hook->state == HOOK_ON;
 }
 
+static void advance(struct feed_cursor *cursor, uint64_t index)
+{
+    cursor->next_index = max_u64(cursor->next_index, index + 1);
+}
+
 /* ---- window ---------------------------------------------------------------------------------- */
 
 static struct commit_item **ring_slot(struct feed *feed, uint64_t position)
@@ -87,14 +92,14 @@ void feed_release(struct script_host *host)
     }
 }
 
-static bool peek_window(struct feed *feed, struct hook *hook, struct feed_item *out)
+static bool peek_window(struct feed *feed, const struct commit_filter *filter,
+                        struct feed_cursor *cursor, struct feed_item *out)
 {
-    struct feed_cursor *cursor = &hook->cursor;
     for (cursor->position = max_u64(cursor->position, feed->lo); cursor->position < feed->hi;
          cursor->position++) {
         const struct commit_item *item = *ring_slot(feed, cursor->position);
         if (item->index >= cursor->next_index &&
-            commit_filter_accepts(&hook->filter, slice_bytes(item->entry), item->outcome)) {
+            commit_filter_accepts(filter, slice_bytes(item->entry), item->outcome)) {
             *out = (struct feed_item){.first = item->index,
                                       .last = item->index,
                                       .term = item->term,
@@ -104,7 +109,7 @@ static bool peek_window(struct feed *feed, struct hook *hook, struct feed_item *
             return true;
         }
     }
-    feed_advance(hook, feed->last_index);
+    advance(cursor, feed->last_index);
     return false;
 }
 
@@ -200,9 +205,9 @@ void feed_on_reply(struct script_host *host, uint64_t id, enum err err, const ch
     send_next_read(host);
 }
 
-static bool peek_batch(struct hook *hook, struct feed_item *out)
+static bool peek_batch(const struct commit_filter *filter, struct feed_cursor *cursor,
+                       struct feed_item *out)
 {
-    struct feed_cursor *cursor = &hook->cursor;
     struct feed_batch *batch = &cursor->batch;
     if (cursor->next_index < batch->index) {
         *out = (struct feed_item){
@@ -216,13 +221,12 @@ static bool peek_batch(struct hook *hook, struct feed_item *out)
         out->outcome = (commit_outcome)read_u64(&r);
         out->entry = read_bin(&r, SIZE_MAX);
         if (batch->index >= cursor->next_index &&
-            commit_filter_accepts(&hook->filter, out->entry, out->outcome)) {
+            commit_filter_accepts(filter, out->entry, out->outcome)) {
             return true;
         }
         batch->rest = r;
-        feed_advance(hook, batch->index);
+        advance(cursor, batch->index);
     }
-    close_batch(batch);
     return false;
 }
 
@@ -246,20 +250,30 @@ bool feed_peek(struct hook *hook, struct feed_item *out)
     if (cursor->ticket != 0 || !feed_find_start(hook)) {
         return false;
     }
-    if (cursor->batch.end != 0 && peek_batch(hook, out)) {
-        return true;
+    if (cursor->batch.end != 0) {
+        if (peek_batch(&hook->filter, cursor, out)) {
+            return true;
+        }
+        close_batch(&cursor->batch);
     }
     if (cursor->next_index > max_u64(feed->floor, cursor->floor)) {
-        return peek_window(feed, hook, out);
+        return peek_window(feed, &hook->filter, cursor, out);
     }
     cursor->ticket = ++feed->tickets;
     send_next_read(host);
     return false;
 }
 
+bool feed_peek_further(const struct hook *hook, struct feed_cursor *ahead, struct feed_item *item)
+{
+    advance(ahead, item->last);
+    return ahead->batch.end != 0 ? peek_batch(&hook->filter, ahead, item)
+                                 : peek_window(&hook->app->host->feed, &hook->filter, ahead, item);
+}
+
 void feed_advance(struct hook *hook, uint64_t index)
 {
-    hook->cursor.next_index = max_u64(hook->cursor.next_index, index + 1);
+    advance(&hook->cursor, index);
 }
 
 /* Either the view or the feed may be ahead, so use the maximum. */

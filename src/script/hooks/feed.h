@@ -90,6 +90,9 @@ void feed_on_reply(struct script_host *host, uint64_t id, enum err err, const ch
 /* Finds the hook's next item, without moving past it. If there is none, returns false, and the hook
  * is woken when there may be one. */
 bool feed_peek(struct hook *hook, struct feed_item *out);
+/* Replaces an entry with the hook's next one, or returns false if that is not in memory. `ahead`
+ * starts as a copy of the hook's cursor after feed_peek(), and owns nothing. */
+bool feed_peek_further(const struct hook *hook, struct feed_cursor *ahead, struct feed_item *item);
 /* Moves the cursor past the entries up to this index. */
 void feed_advance(struct hook *hook, uint64_t index);
 /* Frees the commits that all hooks have passed. */

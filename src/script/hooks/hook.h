@@ -37,6 +37,7 @@ struct hook_spec {
     uint64_t from_index; /* first commit to deliver; 0 for the next commit */
     struct commit_filter filter;
     commit_fields fields;
+    uint32_t batch_max; /* entries per call; 0 to pass one entry instead of a list */
     uint64_t timeout_us;
     struct task *owner; /* task that bounds the hook's lifetime; NULL if app-owned */
 };
@@ -75,7 +76,7 @@ struct hook {
     enum event_group group;     /* HOOK_EVENT */
     struct event_queue failed;  /* HOOK_EVENT in a group: events whose calls did not succeed */
     bool is_repeating;          /* HOOK_EVENT in a group: the running call is a repetition */
-    struct commit_range called; /* HOOK_COMMIT: the entry or gap of the latest call */
+    struct commit_range called; /* HOOK_COMMIT: the entries or gap of the latest call */
     bool is_gap_called;         /* HOOK_COMMIT */
     bool handles_gaps;          /* HOOK_COMMIT: has an on_gap function */
     struct commit_range lost;   /* HOOK_COMMIT: spans the gaps that nobody has handled */
@@ -88,6 +89,8 @@ struct hook {
     struct feed_cursor cursor;   /* HOOK_COMMIT */
     struct commit_filter filter; /* HOOK_COMMIT */
     commit_fields fields;        /* HOOK_COMMIT */
+    uint32_t batch_max;          /* HOOK_COMMIT: see struct hook_spec */
+    uint32_t batch_limit;        /* HOOK_COMMIT: at most batch_max; lower after a failure */
     struct lead lead;            /* HOOK_LEAD */
 
     uint64_t calls;
@@ -126,7 +129,7 @@ struct hook_list *app_hook_list(struct app *app);
 void hook_dispatch(struct hook *hook);
 /* Returns true if the hook's calls are repeated until they succeed. */
 bool hook_is_repeated(const struct hook *hook);
-/* Moves a commit hook past the entry or gap in hook->called. */
+/* Moves a commit hook past the entries or gap in hook->called. */
 void hook_pass_commits(struct hook *hook);
 /* Completion callback for hook tasks. Updates statistics, and schedules the next call. */
 void hook_on_call_finished(struct task *task);

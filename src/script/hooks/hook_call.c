@@ -46,6 +46,29 @@ static void push_event(lua_State *L, const struct hook *hook, const struct queue
     }
 }
 
+/* Pushes a list of this entry and those at hand after it, and extends hook->called over them.
+ * Stack: [-0, +1]. Raises: out of memory. */
+static void push_batch(lua_State *L, struct hook *hook, struct feed_item item)
+{
+    enum { BATCH_BYTES_MAX = 256 << 10 }; /* A larger entry forms its own batch. */
+    /* Batches start again at one entry after a failure, so a hook that cannot handle some entry
+     * ends up failing on that entry alone. */
+    hook->batch_limit = hook->failures.count > 0
+                            ? 1
+                            : (uint32_t)min_u64(2 * (uint64_t)hook->batch_limit, hook->batch_max);
+    struct feed_cursor ahead = hook->cursor;
+    uint32_t count = 0;
+    size_t bytes = 0;
+    lua_newtable(L);
+    do {
+        hook->called.last = item.last;
+        bytes += item.entry.size;
+        commit_event_push(L, &item, hook->app->host->view.term, hook->fields);
+        lua_rawseti(L, -2, ++count);
+    } while (count < hook->batch_limit && feed_peek_further(hook, &ahead, &item) &&
+             bytes + item.entry.size <= BATCH_BYTES_MAX);
+}
+
 /* ---- start ----------------------------------------------------------------------------------- */
 
 const struct task *hook_enclosing_call(const struct task *task)
@@ -90,6 +113,8 @@ static int start_call(lua_State *L)
         lua_createtable(L, 0, 2);
         set_u64(L, "from", start->commit->first);
         set_u64(L, "to", start->commit->last);
+    } else if (start->commit != NULL && hook->batch_max != 0) {
+        push_batch(L, hook, *start->commit);
     } else if (start->commit != NULL) {
         commit_event_push(L, start->commit, term, hook->fields);
     } else {
