@@ -467,6 +467,9 @@ struct script_view {
     uint64_t last_index;
     /* Once the node has caught up, the last entry that precedes its process. */
     uint64_t start_index;
+    /* The last entry that is compacted or more than half of snapshot.hold_bytes behind last_applied.
+     * Zero while no commit hook is registered. */
+    uint64_t aging_index;
     uint32_t quorum;
     bool is_catching_up; /* the node has not yet applied all entries committed before startup */
     bool is_stopping;    /* a graceful shutdown has begun, perhaps not yet for the scripts */

@@ -98,6 +98,7 @@ apps.it("a gap that the script does not handle is reported until it is skipped",
     c:restart(1)
     c:run_for(3000)
     t.match(a:problem(1, "hook_gap").cause, "archiver.lua:14 has missed entries between %d+ and " .. last)
+    t.eq(a:problem(1, "hook_gap").severity, "error")
     c:stop(1)
   end
   c:restart(1)
@@ -106,6 +107,48 @@ apps.it("a gap that the script does not handle is reported until it is skipped",
   c:run_for(1500)
   t.eq(a:problem(1, "hook_gap"), nil)
 end, SIM)
+
+t.it("a gap is one event, however often on_gap is repeated [slow]", function()
+  local c <close>, a = archive.start(apps.deployed(SCRIPT),
+    { n = 3, event_history = true, snapshot = { keep_entries = 0, hold_bytes = 0 } },
+    { hooks = { { label = "a", handles_gaps = true } } })
+  c:stop(1)
+  local last = a:write(1, 2)
+  c:run_for(1500)
+  t.ok(c:wait_leader():eval "return mk.raft.snapshot()")
+  a.down.a = true
+  c:restart(1)
+  c:run_for(5000)
+  local gaps = {}
+  for _, event in ipairs(call(c, "events", "n1").events) do
+    if event.kind == "hook_gap" then gaps[#gaps + 1] = event end
+  end
+  t.eq({ #gaps, gaps[1].app, a:problem(1, "hook_gap") }, { 1, "archiver" })
+  t.match(gaps[1].message, "has missed the entries %d+ to " .. last)
+end, SIM)
+
+t.describe("a commit hook is a warning while it lags [slow]", function()
+  t.it("by a minute", function()
+    local c <close>, a = archive.start(apps.deployed(SCRIPT), { n = 2 })
+    a.delay_ms = 4000
+    for value = 1, 17 do a:write(value) end
+    for _, step in ipairs { { 57000, false }, { 6000, true }, { 8000, false } } do
+      c:run_for(step[1])
+      for id = 1, 2 do t.eq(a:problem(id, "hook_lag") ~= nil, step[2]) end
+    end
+  end, SIM)
+
+  t.it("by half of the retained log", function()
+    local c <close>, a = archive.start(apps.deployed(SCRIPT), { n = 1, snapshot = { hold_bytes = 100000 } })
+    a.delay_ms = 4000
+    a:write(1, 2, ("x"):rep(45000))
+    c:run_for(3000)
+    t.eq(a:problem(1, "hook_lag"), nil)
+    a:write(("x"):rep(10000))
+    c:run_for(3000)
+    t.match(a:problem(1, "hook_lag").cause, "archiver.lua:14 is .* half of the retained log")
+  end, SIM)
+end)
 
 local function find_failing(node)
   for _, problem in ipairs(t.ok(node:status()).problems) do

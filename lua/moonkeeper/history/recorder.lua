@@ -14,6 +14,7 @@ local APP_PROBLEMS = {
   script_error = true, task_died = true, app_report = true, app_memory_low = true, leader_work_failed = true,
   cleanup_interrupted = true, app_limit = true, app_busy = true, machine_error = true,
   hook_failing = true, hook_gap = true, hook_unmatched = true, app_outdated = true, cleanup_failed = true,
+  hook_lag = true,
 }
 local MEMBER_CHANGES = {
   member_added = "%s was added to the cluster", member_promoted = "%s was promoted to voter",

@@ -43,6 +43,25 @@ void commit_feed_pump(struct node *n)
     }
 }
 
+raft_index commit_feed_find_aging_index(const struct node *n)
+{
+    if (n->scripts == NULL || !script_host_wants_commits(n->scripts)) {
+        return 0;
+    }
+    /* The core compacts or replaces its log before the node's own indexes follow. */
+    const raft_index last = min_u64(n->apply.last_applied, n->status.last.index);
+    raft_index lo = n->status.snapshot.index, hi = last;
+    while (lo < hi) {
+        const raft_index middle = lo + (hi - lo) / 2;
+        if (raft_log_bytes(n->raft, middle, last) <= n->options.snapshot.hold_bytes / 2) {
+            hi = middle;
+        } else {
+            lo = middle + 1;
+        }
+    }
+    return lo;
+}
+
 /* ---- reading --------------------------------------------------------------------------------- */
 
 static void reply_take(struct node *n, uint64_t request_id, struct buffer *reply)

@@ -547,6 +547,7 @@ void hook_events_publish_view(struct node *n)
     view->last_applied = n->apply.last_applied;
     view->last_index = status->last.index;
     view->start_index = n->catch_up.start_index;
+    view->aging_index = commit_feed_find_aging_index(n);
     view->is_catching_up = !node_has_caught_up(n);
     view->is_stopping = n->shutdown.stage != SHUTDOWN_NONE;
     view->leader_ready =

@@ -8,12 +8,16 @@
 #include "base/text.h"
 #include "script/hooks/hook.h"
 #include "script/hooks/states.h"
+#include "wire/map.h"
+#include "wire/writer.h"
 
 enum {
     /* The delay before a call is repeated doubles from the first value to the second. */
     RETRY_MIN_US = 100000,
     RETRY_MAX_US = 10000000,
     ERROR_AFTER_US = 10000000,
+    LAG_MAX_US = 60000000,
+    LAG_MIN_US = 1000000, /* A shorter lag is normal, however little log is retained. */
     SHOWN_US = 120000000, /* for a problem that no later call can resolve */
 };
 
@@ -86,6 +90,75 @@ static struct hook_label label_hook(const struct hook *hook)
     return label;
 }
 
+static uint64_t estimate_cluster_time_us(const struct script_host *host)
+{
+    return host->view.cluster_time_us + host_now_us(host) - host->view.cluster_time_at_us;
+}
+
+/* Writes to the log and to the event history (lua/moonkeeper/history/README.md). */
+static void announce_gap(const struct hook *hook, const struct feed_item *gap)
+{
+    log_warn(hook->app->host->options.log,
+             "commit hook has missed entries that are no longer in the log",
+             log_text("app", hook->app->name), log_text("hook", hook->name),
+             log_u64("from", gap->first), log_u64("to", gap->last));
+    const struct hook_label label = label_hook(hook);
+    char message[sizeof label.text + 80];
+    snprintf(message, sizeof message, "%s has missed the entries %" PRIu64 " to %" PRIu64,
+             label.text, gap->first, gap->last);
+    struct buffer fields = {0};
+    write_map(&fields, 1);
+    write_text(&fields, "payload");
+    const struct open_map record = map_begin(&fields);
+    write_text_field(&fields, "source", "node");
+    write_text_field(&fields, "kind", "hook_gap");
+    write_text_field(&fields, "severity", "warning");
+    write_text_field(&fields, "app", hook->app->name);
+    write_text_field(&fields, "subject", label.subject);
+    write_text_field(&fields, "message", message);
+    map_end(record);
+    hooks_emit(hook->app->host, "moonkeeper.history", buffer_bytes(&fields));
+    buffer_close(&fields);
+}
+
+void hook_note_item(struct hook *hook, const struct feed_item *item)
+{
+    struct entry entry;
+    if (!item->is_gap && entry_decode(item->entry, &entry) == ERR_OK) {
+        hook->behind_since_us = (uint64_t)entry.cluster_time_ms * 1000;
+    } else if (!hook->is_behind) {
+        hook->behind_since_us = estimate_cluster_time_us(hook->app->host);
+    }
+    hook->is_behind = true;
+    if (!item->is_gap || (hook->is_gap_called && hook->called.last == item->last)) {
+        return;
+    }
+    announce_gap(hook, item);
+    if (!hook->handles_gaps) {
+        hook->lost.first =
+            hook->lost.last != 0 ? min_u64(hook->lost.first, item->first) : item->first;
+        hook->lost.last = max_u64(hook->lost.last, item->last);
+        hook->app->host->unpublished = true;
+    }
+}
+
+static void report_lag(const struct hook *hook, struct problems *out)
+{
+    const struct script_host *host = hook->app->host;
+    const uint64_t now_us = estimate_cluster_time_us(host);
+    const bool is_aging = hook->cursor.next_index <= host->view.aging_index;
+    if (now_us < hook->behind_since_us + (is_aging ? LAG_MIN_US : LAG_MAX_US)) {
+        return;
+    }
+    const struct hook_label label = label_hook(hook);
+    if (problems_find(out, PROBLEM_HOOK_FAILING, label.subject) == NULL) {
+        problems_add(out, PROBLEM_HOOK_LAG, label.subject,
+                     "%s is %" PRIu64 " s and %" PRIu64 " entries behind%s", label.text,
+                     (now_us - hook->behind_since_us) / 1000000, hook_lag(hook),
+                     is_aging ? ", which is more than half of the retained log" : "");
+    }
+}
+
 static void report_failing(const struct hook *hook, struct problems *out)
 {
     const struct hook_failures *f = &hook->failures;
@@ -154,6 +227,10 @@ bool hooks_check_health(const struct script_host *host, struct problems *out)
         } else if (hook->cursor.ticket != 0 && host->feed.failing_since_us != 0) {
             can_change = true;
             report_unreadable(hook, out);
+        }
+        if (hook->is_behind) {
+            can_change = true;
+            report_lag(hook, out);
         }
         if (hook->lost.last != 0) {
             report_gap(hook, out);

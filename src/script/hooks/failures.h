@@ -1,4 +1,4 @@
-/* Failing hooks: their backoff, their health problems, and an operator's order to skip an entry. The
+/* Failing and lagging hooks: their backoff, their health problems, and an operator's order to skip an entry. The
  * failures of leader-only work are handled in tasks/lead.h instead. */
 #ifndef MK_SCRIPT_HOOKS_FAILURES_H
 #define MK_SCRIPT_HOOKS_FAILURES_H
@@ -7,6 +7,7 @@
 #include <stdint.h>
 
 struct app;
+struct feed_item;
 struct hook;
 struct problems;
 struct script_host;
@@ -33,6 +34,10 @@ void hook_expire_failures(struct hook *hook);
 void hook_back_off(struct hook *hook);
 /* Returns true if the hook's work is undone because of a failure. */
 bool hook_is_failing(const struct hook *hook);
+
+/* Records how far a commit hook is behind, and reports a new gap. Must be called before the item
+ * becomes hook->called. */
+void hook_note_item(struct hook *hook, const struct feed_item *item);
 
 /* Adds the problems of all hooks. Returns true if time alone can change them. */
 bool hooks_check_health(const struct script_host *host, struct problems *out);

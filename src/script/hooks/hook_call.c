@@ -201,18 +201,6 @@ static void invoke_hook(struct hook *hook, const struct start *start)
     }
 }
 
-static void record_loss(struct hook *hook)
-{
-    log_warn(hook->app->host->options.log,
-             "commit hook has missed entries that are no longer in the log",
-             log_text("app", hook->app->name), log_text("hook", hook->name),
-             log_u64("from", hook->called.first), log_u64("to", hook->called.last));
-    hook->lost.first =
-        hook->lost.last != 0 ? min_u64(hook->lost.first, hook->called.first) : hook->called.first;
-    hook->lost.last = max_u64(hook->lost.last, hook->called.last);
-    hook->app->host->unpublished = true;
-}
-
 static void dispatch_commit(struct hook *hook)
 {
     struct feed_item item;
@@ -226,12 +214,13 @@ static void dispatch_commit(struct hook *hook)
         hook->failures.count = 0; /* The entry is gone, or no longer matches the filter. */
     }
     if (!has_item) {
+        hook->is_behind &= hook->cursor.ticket != 0;
         return;
     }
+    hook_note_item(hook, &item);
     hook->called = (struct commit_range){.first = item.first, .last = item.last};
     hook->is_gap_called = item.is_gap;
     if (item.is_gap && !hook->handles_gaps) {
-        record_loss(hook);
         hook_pass_commits(hook);
         hook_wake(hook);
         return;
