@@ -169,8 +169,8 @@ struct app {
     uint64_t serial;                                 /* unique in this host */
     uint64_t load_seq;                               /* last event sequence number at load time */
     struct queued_event *group_events[GROUPS_COUNT]; /* of the running hook calls, or NULL */
-    bool has_matched_hooks;                          /* see hooks/positions.c */
-    bool metrics_full;                               /* metric limit warning was logged */
+    uint64_t resume_index; /* see plan_resumption() in hooks/positions.c; 0 until that has run */
+    bool metrics_full;     /* metric limit warning was logged */
     TAILQ_ENTRY(app) link;
 };
 TAILQ_HEAD(app_list, app);

@@ -140,7 +140,7 @@ t.describe("a commit hook", function()
     end, SIM)
   end
 
-  t.it("starts at the present if a rollback brings it back", function()
+  t.it("resumes if a rollback brings it back", function()
     local app = apps.deployed(SCRIPT)
     local c <close>, a = archive.start(app, { n = 1 })
     app.update(c, { hooks = {} })
@@ -150,7 +150,7 @@ t.describe("a commit hook", function()
     c:run_for(3000)
     a:write(2)
     c:run_for(500)
-    t.eq(a:list(1), "2")
+    t.eq(a:list(1), "1 2")
   end, SIM)
 
   t.it("starts at the first entry on a founding member that is late", function()
@@ -188,9 +188,10 @@ t.describe("after a new version", function()
 
   it_resumes("named hooks resume, and a new one starts at the present", { NAMED_A, NAMED_B },
     { { label = "x", name = "x" }, NAMED_B, NAMED_A }, { a = "1 2", b = "1 2", x = "2" })
-  it_resumes("unnamed hooks resume in their order", { A, B }, { A, B }, { a = "1 2", b = "1 2", x = "" })
+  it_resumes("unnamed hooks resume at the oldest position", { A, B }, { A, B },
+    { a = "1 1 2", b = "1 2", x = "" })
   it_resumes("unnamed hooks are not confused by one with another filter", { A, B },
-    { { label = "x", cmd = "delete" }, A, B }, { a = "1 2", b = "1 2", x = "" })
+    { { label = "x", cmd = "delete" }, A, B }, { a = "1 1 2", b = "1 2", x = "" })
   it_resumes("ambiguous hooks resume at the oldest position", { A, B }, { X, B, A },
     { a = "1 1 2", b = "1 2", x = "1 2" })
   it_resumes("the remaining hook of two loses nothing", { A, B }, { B }, { a = "1", b = "1 2", x = "" })
@@ -216,7 +217,7 @@ t.describe("after a new version", function()
     t.ok(a:problem(1, "hook_unmatched"))
   end, SIM)
 
-  apps.it("a removed hook is forgotten", SCRIPT, function(app)
+  apps.it("only a local app forgets a removed hook", SCRIPT, function(app)
     local c <close>, a = archive.start(app, { n = 1 }, { hooks = { NAMED_A, NAMED_B } })
     app.update(c, { hooks = { NAMED_A } })
     a:write(1)
@@ -224,7 +225,7 @@ t.describe("after a new version", function()
     app.update(c, { hooks = { NAMED_A, NAMED_B } })
     a:write(2)
     c:run_for(500)
-    t.eq({ a:list(1, "a"), a:list(1, "b") }, { "1 2", "2" })
+    t.eq({ a:list(1, "a"), a:list(1, "b") }, { "1 2", app.kind == "local" and "2" or "1 2" })
   end, SIM)
 
   t.it("a hook that only a rejected version lacked misses nothing", function()
@@ -252,12 +253,12 @@ t.describe("after a new version", function()
   end, SIM)
 end)
 
-t.it("an app that was removed while its node was down is forgotten", function()
+t.it("an app that was purged while its node was down is forgotten", function()
   local app = apps.deployed(SCRIPT)
   local c <close>, a = archive.start(app, { n = 3 })
   local id = find_follower(c)
   c:stop(id)
-  t.ok(c:remove_app "archiver")
+  t.ok(c:propose("mk.apps", "remove", { name = "archiver" }))
   a:write(1)
   c:restart(id)
   c:run_for(5000)
@@ -266,6 +267,120 @@ t.it("an app that was removed while its node was down is forgotten", function()
   c:run_for(500)
   t.eq(a:list(id), "2")
 end, SIM)
+
+t.describe("a deployed hook [slow]", function()
+  local app = apps.deployed(SCRIPT)
+  local A, B = { label = "a", name = "a", handles_gaps = true }, { label = "b", name = "b" }
+  local revision = 0
+
+  local function deploy(c, ...)
+    revision = revision + 1
+    app.update(c, { hooks = { ... }, revision = revision })
+    c:run_for(SAVED_MS)
+  end
+
+  local function restart(c, id)
+    if c:node(id):alive() then c:stop(id) end
+    c:restart(id)
+    c:run_for(5000)
+  end
+
+  for _, change in ipairs {
+    { "another filter", function(c) deploy(c, { label = "x", name = "a", cmd = "delete" }) end },
+    { "a removal", function(c) t.ok(c:remove_app "archiver") end },
+  } do
+    t.it("misses nothing after the rollback of " .. change[1], function()
+      local c <close>, a = archive.start(app, { n = 1 }, { hooks = { A } })
+      a:write(1)
+      change[2](c)
+      c:run_for(SAVED_MS)
+      a:write(2)
+      restart(c, 1)
+      t.ok(c:rollback "archiver")
+      c:run_for(3000)
+      t.eq(a:list(1), "1 2")
+    end, SIM)
+  end
+
+  for _, count in ipairs { 2, 12 } do -- Ten versions are stored.
+    t.it(("misses nothing if its node misses %d deployments"):format(count), function()
+      local c <close>, a = archive.start(app, { n = 3 }, { hooks = {} })
+      c:stop(3)
+      deploy(c, A)
+      a:write(1)
+      for _ = 2, count do deploy(c, A) end
+      restart(c, 3)
+      t.eq(a:list(3), "1")
+    end, SIM)
+  end
+
+  t.it("misses nothing if its node misses a rollback and a new name", function()
+    local c <close>, a = archive.start(app, { n = 3 }, { hooks = { A } })
+    deploy(c)
+    c:stop(3)
+    a:write(1)
+    t.ok(c:propose("mk.apps", "rollback", { name = "archiver" }))
+    deploy(c, B)
+    restart(c, 3)
+    t.eq(a:list(3, "b"), "1")
+  end, SIM)
+
+  t.it("has a gap if a snapshot replaces its deployment", function()
+    local c <close>, a = archive.start(app, { n = 3, snapshot = { keep_entries = 0, hold_bytes = 0 } },
+      { hooks = {} })
+    c:stop(3)
+    deploy(c, A)
+    local last = a:write(1)
+    snapshot(c, c:wait_leader().id)
+    restart(c, 3)
+    t.eq(a:list(3), ("%d-%d"):format(t.ok(c:query("mk.apps", "list")).archiver.current.id + 1, last))
+  end, SIM)
+
+  t.it("starts anew if its node misses a purge and a deployment", function()
+    local c <close>, a = archive.start(app, { n = 3 }, { hooks = { A } })
+    c:stop(3)
+    t.ok(c:propose("mk.apps", "remove", { name = "archiver" }))
+    a:write(1)
+    deploy(c, A)
+    a:write(2)
+    restart(c, 3)
+    t.eq(a:list(3), "2")
+  end, SIM)
+
+  t.it("does not return to the position of a hook that was removed earlier", function()
+    local c <close>, a = archive.start(app, { n = 1 }, { hooks = { { label = "a" }, { label = "x" } } })
+    deploy(c, { label = "a" })
+    a:write(1)
+    restart(c, 1)
+    deploy(c, { label = "a" }, B)
+    t.eq({ a:list(1, "a"), a:list(1, "b") }, { "1", "" })
+  end, SIM)
+
+  t.it("is forgotten with the last version that has it", function()
+    local c <close>, a = archive.start(app, { n = 1 }, { hooks = { A } })
+    for _ = 1, 10 do deploy(c) end
+    a:write(1)
+    deploy(c, A)
+    t.eq(a:list(1), "")
+  end, SIM)
+
+  t.it("resumes at a position that release 0.5 has saved", function()
+    local c <close>, a = archive.start(app, { n = 1 }, { hooks = { A, B } })
+    local first, second = a:write(1), a:write(2)
+    c:run_for(SAVED_MS)
+    t.ok(c:node(1):eval([[
+      local contents = mk.msgpack.encode(1)
+      for _, p in ipairs { ... } do
+        contents = contents .. mk.msgpack.encode { "archiver", p[1], 0, "", "", p[2], 0, 0, false, 0 }
+      end
+      assert(mk.fs.remove ".mk-new-copy-.mk-hook-positions")
+      return mk.fs.write(".mk-hook-positions", contents)
+    ]], { "a", first }, { "b", second }))
+    c:crash(1)
+    restart(c, 1)
+    t.eq({ a:list(1, "a"), a:list(1, "b") }, { "1 2 1 2", "1 2 2" })
+  end, SIM)
+end)
 
 apps.it("hooks wait while their positions are unreadable", SCRIPT, function(app)
   local c <close>, a = archive.start(app, { n = 1 })

@@ -1,6 +1,7 @@
 -- Loads and unloads the versions of one deployed app on this node.
 local control_keys = require "moonkeeper.job.control_keys"
 local core = require "moonkeeper.core"
+local hook_starts = require "moonkeeper.apps.hook_starts"
 local host = require "moonkeeper.apps.host"
 local load_problem = require "moonkeeper.apps.load_problem"
 local loop = require "moonkeeper.apps.loop"
@@ -9,7 +10,6 @@ local references = require "moonkeeper.apps.references"
 
 -- Fields:
 --   loaded_id  ID of the version that was last loaded successfully
---   newest     log index of the latest deployment that has been loaded
 --   retry      retry backoff; reset when wanted_id (a version ID) or retry_reloads (a reload count) changes
 --   reloads    the node's reload count when references were last resolved
 --   change     { reloads, outcome } for the latest reload that has had an effect
@@ -21,7 +21,7 @@ local references = require "moonkeeper.apps.references"
 local Instance = {}
 Instance.__index = Instance
 
-function Instance.new(name) return setmetatable({ name = name, newest = 0 }, Instance) end
+function Instance.new(name) return setmetatable({ name = name }, Instance) end
 
 --- Returns the result of host.app() if a version of the app is loaded, or nil.
 function Instance:app()
@@ -75,8 +75,9 @@ function Instance:try_load(version, options)
   if host.app(self.name) and not self:app() then
     return false, "the node's configuration file defines an app with the same name"
   end
+  local index = hook_starts.find(self.name, version)
   local state = host.state(self.name)
-  local encoded = not state.is_busy
+  local encoded = index and not state.is_busy
     and core.request("query", "mk.apps", "bundle", { id = version.id }, { read = "local" })
   if not encoded then return false end
   local bundle = core.msgpack.decode(encoded)
@@ -86,17 +87,13 @@ function Instance:try_load(version, options)
   local ok, spec = pcall(build_spec, self.name, version, bundle, is_running)
   if not ok then return false, tostring(spec) end
   spec.restart, spec.fresh = options.restart or self.restarts ~= state.restarts, options.fresh
-  -- New commit hooks start at the deployment, however late this node learns of it. A rollback, a restart
-  -- or the upgrade from release 0.4 would take them far into the past.
-  local index = version.restored or version.id
-  spec.index = bundle.api and index > self.newest and index or nil
+  spec.index = index
   local old = self:app()
   local loaded, failure, role = self:replace(spec)
   local outcome = loaded and self.reloads ~= state.reloads and describe_change(old, self:app())
   if outcome then self.change = { reloads = state.reloads, outcome = outcome } end
   if loaded then
     self.loaded_id, self.reloads, self.restarts = version.id, state.reloads, state.restarts
-    self.newest = math.max(self.newest, index)
   end
   if failure and outdated.has_settings(bundle, failure) then role = "outdated" end
   return loaded, failure, role

@@ -482,11 +482,21 @@ static int host_list_idle_positions(lua_State *L)
     return 1;
 }
 
-/* forget_positions(app): deletes the idle positions of an app */
-static int host_forget_positions(lua_State *L)
+/* retire_positions(app, oldest_version?) -> the result of positions_retire(). Without a version, all
+ * idle positions of the app are deleted. */
+static int host_retire_positions(lua_State *L)
 {
-    positions_forget(get_host(L), luaL_checkstring(L, 1));
-    return 0;
+    const uint64_t oldest_version = (uint64_t)luaL_optinteger(L, 2, LUA_MAXINTEGER);
+    lua_pushboolean(L, positions_retire(get_host(L), luaL_checkstring(L, 1), oldest_version));
+    return 1;
+}
+
+/* start_index() -> the last entry that precedes this process, or nothing until the node has caught up */
+static int host_start_index(lua_State *L)
+{
+    const struct script_view *view = &get_host(L)->view;
+    lua_pushinteger(L, (lua_Integer)view->start_index);
+    return view->is_catching_up ? 0 : 1;
 }
 
 /* is_calling_commit_hooks() -> true if a running call may yet move a position */
@@ -520,7 +530,6 @@ int api_apps_open(lua_State *L)
         {"copy", host_copy},
         {"end_saving_positions", host_end_saving_positions},
         {"export_positions", host_export_positions},
-        {"forget_positions", host_forget_positions},
         {"has_leader_run", host_has_leader_run},
         {"import_positions", host_import_positions},
         {"is_calling_commit_hooks", host_is_calling_commit_hooks},
@@ -533,7 +542,9 @@ int api_apps_open(lua_State *L)
         {"restore_trace", host_restore_trace},
         {"set_problem", host_set_problem},
         {"set_witness", host_set_witness},
+        {"retire_positions", host_retire_positions},
         {"skip_commit", host_skip_commit},
+        {"start_index", host_start_index},
         {"state", host_state},
         {"wait", host_wait},
         {"wait_trace", host_wait_trace},

@@ -5,6 +5,7 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "base/min.h"
+#include "script/apps/manager.h"
 #include "script/hooks/hook.h"
 #include "script/tasks/request.h"
 #include "script/tasks/task.h"
@@ -63,6 +64,9 @@ void feed_receive(struct script_host *host, struct inbox_batch *batch)
     }
     feed->floor = max_u64(feed->floor, batch->commits_floor);
     feed->last_index = batch->commits_last;
+    if (has_started != feed->has_started) {
+        manager_notify(host); /* A new member has to save its start_index. */
+    }
     feed->has_started = has_started;
     feed_wake_hooks(host);
 }
@@ -307,6 +311,7 @@ void feed_subscribe(struct hook *hook, uint64_t from_index)
         .next_index = from_index, .awaits_start = from_index == 0, .floor = floor};
     if (from_index == 0 && hook->is_durable && hook->app->version.index != 0) {
         hook->cursor.next_index = hook->app->version.index + 1;
+        hook->cursor.awaits_start = false;
     } else if (from_index == 0) {
         /* The node applies entries while its local apps are loading. */
         const bool starts_with_node = host->current != NULL && host->current->starts_with_node;

@@ -85,7 +85,7 @@ struct hook {
     uint64_t cursor_id;         /* HOOK_COMMIT: see struct script_delivery */
     bool is_durable;    /* HOOK_COMMIT: resumes where its predecessor stopped (positions.h) */
     uint32_t ordinal;   /* HOOK_COMMIT: see struct position */
-    uint64_t text_hash; /* likewise; also set for the state hooks of the startup */
+    uint64_t text_hash; /* of a state hook of the startup: detects an edit */
     struct position *position; /* HOOK_COMMIT: NULL unless it is attached */
     uint64_t unmatched_us; /* HOOK_COMMIT: when its predecessor was found to be uncertain, or 0 */
     struct feed_cursor cursor;   /* HOOK_COMMIT */

@@ -2,11 +2,11 @@
 
 #include <stdlib.h>
 #include <string.h>
-#include <xxhash.h>
 
 #include "base/alloc.h"
 #include "base/min.h"
 #include "base/text.h"
+#include "script/apps/app.h"
 #include "script/apps/manager.h"
 #include "script/hooks/hook.h"
 #include "wire/reader.h"
@@ -28,17 +28,41 @@ void positions_close(struct positions *positions)
     }
 }
 
+static bool is_of_app(const struct position *p, const struct app *app)
+{
+    return strcmp(p->app, app->name) == 0;
+}
+
+static bool has_name_of(const struct position *p, const struct hook *hook)
+{
+    return is_of_app(p, hook->app) && p->ordinal == hook->ordinal &&
+           (hook->unnamed || strcmp(p->name, hook->name) == 0);
+}
+
+static bool has_filter_of(const struct position *p, const struct hook *hook)
+{
+    const bool is_equal = commit_filter_equal(&p->filter, &hook->filter);
+    if (p->is_legacy) {
+        return is_equal || !hook->unnamed;
+    }
+    return is_equal && p->filter.includes_rejected == hook->filter.includes_rejected;
+}
+
 static struct position *find_position(const struct hook *hook)
 {
-    struct position *p;
+    struct position *p, *found = NULL;
     TAILQ_FOREACH (p, &hook->app->host->positions.list, link) {
-        if (strcmp(p->app, hook->app->name) == 0 && p->ordinal == hook->ordinal &&
-            (hook->unnamed ? commit_filter_equal(&p->filter, &hook->filter)
-                           : strcmp(p->name, hook->name) == 0)) {
-            return p;
+        if (!has_name_of(p, hook)) {
+            continue;
+        }
+        if (!hook->unnamed && p->app_serial == hook->app->serial) {
+            return p; /* The running script has replaced the hook, perhaps with another filter. */
+        }
+        if (found == NULL && has_filter_of(p, hook)) {
+            found = p;
         }
     }
-    return NULL;
+    return found;
 }
 
 static bool needs_position(const struct hook *hook)
@@ -46,166 +70,83 @@ static bool needs_position(const struct hook *hook)
     return hook->is_durable && hook->state == HOOK_ON && hook->position == NULL;
 }
 
-/* ---- unnamed hooks of a new version ---------------------------------------------------------- */
-
-/* Returns the hash of the lines [first, last] of a source file, or the seed if it is unknown. */
-static uint64_t hash_lines(const struct app *app, const char *path, int first, int last,
-                           uint64_t seed)
+static void update_from_hook(struct position *p)
 {
-    struct bytes text;
-    bool is_from_spec;
-    if (!sources_find(&app->sources, path, &text, &is_from_spec)) {
-        return seed;
-    }
-    size_t lo = 0, hi = 0;
-    for (int line = 1; line <= last && hi < text.size; line++) {
-        lo = line <= first ? hi : lo;
-        const uint8_t *end = memchr(text.data + hi, '\n', text.size - hi);
-        hi = end != NULL ? (size_t)(end - text.data) + 1 : text.size;
-    }
-    return hi > lo ? XXH3_64bits_withSeed(text.data + lo, hi - lo, seed) : seed;
-}
-
-uint64_t positions_hash_text(lua_State *L, const struct hook *hook)
-{
-    lua_Debug function;
-    lua_getiuservalue(L, -1, HOOK_UV_FUNCTION);
-    lua_getinfo(L, ">S", &function);
-    const struct task_location *origin = &hook->origin;
-    return hash_lines(hook->app, function.source + (function.source[0] == '@'),
-                      function.linedefined, function.lastlinedefined,
-                      hash_lines(hook->app, origin->file, origin->line, origin->line, 0));
-}
-
-static bool is_unnamed_of(const struct position *p, const struct app *app)
-{
-    return p->ordinal != 0 && strcmp(p->app, app->name) == 0;
-}
-
-/* The unnamed hooks and positions of an app that have the same filter. */
-struct peers {
-    uint32_t hooks, positions;
-    uint64_t oldest_index; /* lowest next_index of the positions */
-    bool is_uncertain;     /* any of the positions is */
-};
-
-static struct peers count_peers(const struct app *app, const struct commit_filter *filter)
-{
-    struct peers peers = {.oldest_index = UINT64_MAX};
-    const struct hook *hook;
-    TAILQ_FOREACH (hook, &app->host->hooks, link) {
-        peers.hooks +=
-            hook->app == app && hook->ordinal != 0 && commit_filter_equal(&hook->filter, filter);
-    }
-    const struct position *p;
-    TAILQ_FOREACH (p, &app->host->positions.list, link) {
-        if (is_unnamed_of(p, app) && commit_filter_equal(&p->filter, filter)) {
-            peers.positions++;
-            peers.is_uncertain |= p->is_uncertain;
-            peers.oldest_index = min_u64(peers.oldest_index, p->next_index);
-        }
-    }
-    return peers;
-}
-
-/* Makes a position uncertain if the text of its hook has moved to another place in the order. */
-static void detect_move(const struct hook *hook)
-{
-    const struct position *own = find_position(hook);
-    if (own == NULL || own->text_hash == hook->text_hash) {
-        return;
-    }
-    struct position *p;
-    TAILQ_FOREACH (p, &hook->app->host->positions.list, link) {
-        p->is_uncertain |= is_unnamed_of(p, hook->app) && p->text_hash == hook->text_hash &&
-                           commit_filter_equal(&p->filter, &hook->filter);
+    if (p->hook != NULL) {
+        p->next_index = p->hook->cursor.next_index;
+        p->lost = p->hook->lost;
+        p->version = max_u64(p->version, p->hook->app->version.number);
     }
 }
 
-static bool has_named_hook(const struct app *app, const char *name)
-{
-    const struct hook *hook;
-    TAILQ_FOREACH (hook, &app->host->hooks, link) {
-        if (hook->app == app && hook->kind == HOOK_COMMIT && strcmp(hook->name, name) == 0) {
-            return true;
-        }
-    }
-    return false;
-}
+/* ---- the start of an app --------------------------------------------------------------------- */
 
-/* Returns the oldest position that the new version has no hook for, or UINT64_MAX. Its hook may now
- * have another name or another filter. */
-static uint64_t find_oldest_orphan(const struct app *app)
+/* Returns the oldest position that is not retired and that no hook of the app takes by name, or
+ * UINT64_MAX. Marks the positions that are so taken, and ends the retirement of all that have a hook. */
+static uint64_t find_oldest_unclaimed(const struct app *app)
 {
     uint64_t index = UINT64_MAX;
     struct position *p;
+    const struct hook *hook;
+    TAILQ_FOREACH (hook, &app->host->hooks, link) {
+        if (hook->app != app || !needs_position(hook)) {
+            continue;
+        }
+        p = find_position(hook);
+        if (p != NULL) {
+            p->is_retired = false;
+            p->app_serial = !hook->unnamed || hook->from_index != 0 ? app->serial : 0;
+        } else if (hook->unnamed && app->version.index != 0) {
+            /* Any of the unnamed hooks may be the new one. */
+            index = app->version.index + 1;
+        }
+    }
     TAILQ_FOREACH (p, &app->host->positions.list, link) {
-        if (is_unnamed_of(p, app)) {
-            const struct peers peers = count_peers(app, &p->filter);
-            if (peers.hooks < peers.positions) {
-                index = min_u64(index, p->next_index);
-                /* The remaining hooks move positions that may not have been theirs. A rollback then
-                 * needs the oldest index from a position that has stayed idle. */
-                if (peers.hooks > 0) {
-                    p->is_uncertain = true;
-                    p->next_index = peers.oldest_index;
-                }
-            }
-        } else if (strcmp(p->app, app->name) == 0 && !has_named_hook(app, p->name)) {
+        if (is_of_app(p, app) && !p->is_retired && p->app_serial != app->serial) {
             index = min_u64(index, p->next_index);
         }
     }
     return index;
 }
 
-/* Returns the index at which a hook must start because its predecessor is uncertain, or UINT64_MAX. */
-static uint64_t guess_start(const struct hook *hook, uint64_t orphan_index)
+static void warn_of_repetitions(const struct app *app)
 {
-    if (!hook->unnamed) {
-        return find_position(hook) == NULL ? orphan_index : UINT64_MAX;
-    }
-    const struct peers peers = count_peers(hook->app, &hook->filter);
-    if (peers.hooks > peers.positions) {
-        return min_u64(peers.oldest_index, orphan_index);
-    }
-    return peers.is_uncertain ? peers.oldest_index : UINT64_MAX;
-}
-
-/* Must run before any hook of this generation is attached, while all positions are still those of
- * the previous one. */
-static void match_unnamed(struct app *app)
-{
-    /* A reload has waited for the main chunk. */
-    const bool is_complete = app->main_ended || app->generation > 1;
-    const uint64_t orphan_index = is_complete ? find_oldest_orphan(app) : UINT64_MAX;
+    bool has_warned = false;
     struct hook *hook;
     TAILQ_FOREACH (hook, &app->host->hooks, link) {
-        if (hook->app == app && hook->ordinal != 0) {
-            detect_move(hook);
-        }
-    }
-    bool has_warned = false;
-    TAILQ_FOREACH (hook, &app->host->hooks, link) {
-        if (hook->app != app || !needs_position(hook) || hook->from_index != 0) {
+        if (hook->app != app || hook->ordinal == 0 || hook->from_index != 0) {
             continue;
         }
-        const uint64_t index = guess_start(hook, orphan_index);
-        if (index == UINT64_MAX) {
-            continue;
-        }
-        hook->from_index = index;
-        feed_seek(hook, index);
-        if (hook->unnamed) {
+        const struct position *p = find_position(hook);
+        if (app->resume_index < (p != NULL ? p->next_index : hook->cursor.next_index)) {
             has_warned = true;
             hook->unmatched_us = host_now_us(app->host);
             log_warn(app->host->options.log,
                      "cannot match an unnamed commit hook with its predecessor",
                      log_text("app", app->name), log_text("hook", hook->name),
-                     log_u64("resumes_at", index));
+                     log_u64("resumes_at", app->resume_index));
         }
     }
     if (has_warned) {
         host_publish_lists(app->host); /* `apps deploy` asks for the problems next. */
+    }
+}
+
+/* Decides where the hooks resume that do not take a position by name. Must run before any hook of
+ * this generation has moved a position. */
+static void plan_resumption(struct app *app)
+{
+    app->resume_index = find_oldest_unclaimed(app);
+    if (app->generation > 1) {
+        warn_of_repetitions(app);
+    }
+    /* This includes the positions that stay idle. After a rollback, any of them may be the only
+     * record of where a removed hook has stopped. */
+    struct position *p;
+    TAILQ_FOREACH (p, &app->host->positions.list, link) {
+        if (is_of_app(p, app) && p->ordinal != 0 && !p->is_retired) {
+            p->next_index = min_u64(p->next_index, app->resume_index);
+        }
     }
 }
 
@@ -214,13 +155,17 @@ static void match_unnamed(struct app *app)
 static struct position *add_position(struct hook *hook)
 {
     struct script_host *host = hook->app->host;
-    struct position *p = NEW(struct position);
+    struct position *p = NEW(struct position), *other;
     text_copy(p->app, sizeof p->app, hook->app->name);
-    if (hook->unnamed) {
-        p->ordinal = hook->ordinal;
-        p->filter = hook->filter;
-    } else {
-        text_copy(p->name, sizeof p->name, hook->name);
+    text_copy(p->name, sizeof p->name, hook->unnamed ? "" : hook->name);
+    p->ordinal = hook->ordinal;
+    p->filter = hook->filter;
+    p->next_index = min_u64(hook->cursor.next_index, hook->app->resume_index);
+    /* An edit of the filter does not repair a gap. */
+    TAILQ_FOREACH (other, &host->positions.list, link) {
+        if (!hook->unnamed && has_name_of(other, hook) && !other->is_retired) {
+            p->lost = other->lost;
+        }
     }
     /* If the hook handled an entry before its position is on disk, a crash would make it a new hook
      * again, which would continue at the present and leave a hole. */
@@ -232,9 +177,8 @@ static struct position *add_position(struct hook *hook)
 
 static void attach(struct hook *hook)
 {
-    if (!hook->app->has_matched_hooks) {
-        hook->app->has_matched_hooks = true;
-        match_unnamed(hook->app);
+    if (hook->app->resume_index == 0) {
+        plan_resumption(hook->app);
     }
     struct position *p = find_position(hook);
     if (p == NULL) {
@@ -244,14 +188,18 @@ static void attach(struct hook *hook)
         p = add_position(hook);
     } else if (p->hook != NULL) {
         return; /* The last call of this hook's predecessor is still running. */
-    } else if (hook->from_index == 0) {
+    } else if (p->is_legacy) {
+        p->is_legacy = false;
+        p->filter = hook->filter;
+    }
+    if (hook->from_index == 0) {
         feed_seek(hook, p->next_index);
     }
     hook->lost = p->lost;
     hook->position = p;
     p->hook = hook;
-    p->text_hash = hook->text_hash;
-    p->is_uncertain = false;
+    p->app_serial = hook->app->serial;
+    p->is_retired = false;
 }
 
 bool positions_attach(struct hook *hook)
@@ -260,14 +208,6 @@ bool positions_attach(struct hook *hook)
         attach(hook);
     }
     return !hook->is_durable || (hook->position != NULL && !hook->position->awaits_save);
-}
-
-static void update_from_hook(struct position *p)
-{
-    if (p->hook != NULL) {
-        p->next_index = p->hook->cursor.next_index;
-        p->lost = p->hook->lost;
-    }
 }
 
 void positions_detach(struct hook *hook)
@@ -294,27 +234,33 @@ bool positions_await_save(const struct app *app)
 {
     const struct position *p;
     TAILQ_FOREACH (p, &app->host->positions.list, link) {
-        if (p->awaits_save && strcmp(p->app, app->name) == 0) {
+        if (p->awaits_save && is_of_app(p, app)) {
             return true;
         }
     }
     return false;
 }
 
-void positions_forget(struct script_host *host, const char *app)
+bool positions_retire(struct script_host *host, const char *name, uint64_t oldest_version)
 {
+    const struct app *app = app_find(host, name);
     const struct hook *hook;
     TAILQ_FOREACH (hook, &host->hooks, link) {
-        if (needs_position(hook) && strcmp(hook->app->name, app) == 0) {
-            return;
+        if (needs_position(hook) && hook->app == app) {
+            return false;
         }
     }
     for (struct position *p = TAILQ_FIRST(&host->positions.list), *next; p != NULL; p = next) {
         next = TAILQ_NEXT(p, link);
-        if (p->hook == NULL && strcmp(p->app, app) == 0) {
+        if (p->hook != NULL || strcmp(p->app, name) != 0) {
+            continue;
+        }
+        p->is_retired = true;
+        if (p->version < oldest_version || (app != NULL && p->app_serial == app->serial)) {
             delete_position(&host->positions, p);
         }
     }
+    return true;
 }
 
 uint64_t positions_first_needed(const struct script_host *host)
@@ -330,8 +276,30 @@ uint64_t positions_first_needed(const struct script_host *host)
 
 /* ---- the file -------------------------------------------------------------------------------- */
 
+/* A node can be downgraded, so the file has the layout of release 0.5. That release stores 0 or a
+ * 64-bit hash in place of the tag. */
+enum { TAG_PRESENT = 1, TAG_INCLUDES_REJECTED = 2, TAG_VERSION_SHIFT = 2 };
+
+static uint64_t encode_tag(const struct position *p)
+{
+    if (p->is_legacy) {
+        return 0;
+    }
+    const uint64_t tag = p->version << TAG_VERSION_SHIFT | TAG_PRESENT;
+    return p->filter.includes_rejected ? tag | TAG_INCLUDES_REJECTED : tag;
+}
+
+static void decode_tag(uint64_t tag, struct position *p)
+{
+    p->is_legacy = tag == 0 || tag > UINT32_MAX;
+    if (!p->is_legacy) {
+        p->version = tag >> TAG_VERSION_SHIFT;
+        p->filter.includes_rejected = (tag & TAG_INCLUDES_REJECTED) != 0;
+    }
+}
+
 /* The format is the version, followed by [app, name, ordinal, machine, command, next_index,
- * lost.first, lost.last, is_uncertain, text_hash] for each position. */
+ * lost.first, lost.last, is_retired, tag] for each position. */
 void positions_export(struct script_host *host, struct buffer *out)
 {
     if (!TAILQ_EMPTY(&host->positions.list)) {
@@ -350,8 +318,8 @@ void positions_export(struct script_host *host, struct buffer *out)
         write_u64(out, p->next_index);
         write_u64(out, p->lost.first);
         write_u64(out, p->lost.last);
-        write_bool(out, p->is_uncertain);
-        write_u64(out, p->text_hash);
+        write_bool(out, p->is_retired);
+        write_u64(out, encode_tag(p));
     }
 }
 
@@ -382,8 +350,8 @@ static struct position *read_position(struct reader *r)
     p->next_index = p->saved_index = p->exported_index = read_u64(r);
     p->lost.first = read_u64(r);
     p->lost.last = read_u64(r);
-    p->is_uncertain = read_bool(r);
-    p->text_hash = read_u64(r);
+    p->is_retired = read_bool(r);
+    decode_tag(read_u64(r), p);
     if (p->next_index == 0) {
         reader_fail(r, ERR_INVALID);
     }

@@ -1,17 +1,17 @@
 /* Positions of the commit hooks that an app registers while it starts. A position outlives its hook,
  * so that the same hook resumes there in the next generation of the app or the next node process.
  *
- * A named hook is identified by its name. An unnamed one is identified by its filter and by its
- * order among the unnamed hooks with that filter. If a new version changes their number or moves the
- * text of one to another place in that order, they resume at the oldest position that may be theirs,
- * which can repeat entries but loses none.
+ * A hook resumes at the position with its name and filter. All other hooks, which include the unnamed
+ * ones, resume at the oldest of the remaining positions. That can repeat entries but skips none.
  *
- * The app manager saves the positions and decides when to forget them; see
+ * A position that the running version does not use is retired: it is ignored until a hook with the
+ * same name or ordinal and the same filter returns, as it does in a rollback.
+ *
+ * The app manager saves the positions and decides when to retire them; see
  * lua/moonkeeper/apps/positions.lua. Without a manager, they last as long as the host. */
 #ifndef MK_SCRIPT_HOOKS_POSITIONS_H
 #define MK_SCRIPT_HOOKS_POSITIONS_H
 
-#include <lua.h>
 #include <sys/queue.h>
 
 #include "script/hooks/commit_filter.h"
@@ -26,14 +26,16 @@ struct commit_range {
 
 struct position {
     char app[SCRIPT_NAME_MAX];
-    char name[SCRIPT_NAME_MAX];  /* empty for an unnamed hook */
-    uint32_t ordinal;            /* of an unnamed hook, from 1; otherwise 0 */
-    struct commit_filter filter; /* of an unnamed hook */
-    uint64_t text_hash;          /* of an unnamed hook; see positions_hash_text() */
-    struct hook *hook;           /* NULL while the position is idle */
-    uint64_t next_index;         /* this field and the next are valid while it is idle */
+    char name[SCRIPT_NAME_MAX]; /* empty for an unnamed hook */
+    uint32_t ordinal;           /* among the unnamed hooks with this filter, from 1; otherwise 0 */
+    struct commit_filter filter;
+    bool is_legacy;      /* release 0.5 has saved it, without the version and the complete filter */
+    uint64_t version;    /* highest version of a deployed app that has used it */
+    uint64_t app_serial; /* generation that has taken it, or 0 */
+    struct hook *hook;   /* NULL while the position is idle */
+    uint64_t next_index; /* this field and the next are valid while it is idle */
     struct commit_range lost;
-    bool is_uncertain;       /* the order of the unnamed hooks with this filter cannot be trusted */
+    bool is_retired;
     uint64_t exported_index; /* next_index in the last export, or 0 */
     uint64_t saved_index;    /* next_index on disk, or 0 */
     bool awaits_save;        /* no attempt has been made to save it */
@@ -47,10 +49,6 @@ struct positions {
 
 void positions_close(struct positions *positions);
 
-/* Returns a hash of the source lines that register the hook and that define its function. The hook is
- * on top of the stack. Stack: [-0, +0]. */
-uint64_t positions_hash_text(lua_State *L, const struct hook *hook);
-
 /* Connects a subscribed hook with its position, and moves its cursor there, unless that has been
  * done. Returns false if the hook may not be called yet, in which case it will be woken. */
 bool positions_attach(struct hook *hook);
@@ -60,8 +58,10 @@ void positions_detach(struct hook *hook);
 void positions_detach_app(const struct app *app);
 /* Returns true if a crash would make the node forget a new hook of the app. */
 bool positions_await_save(const struct app *app);
-/* Deletes the idle positions of an app, unless one of its hooks has yet to be attached. */
-void positions_forget(struct script_host *host, const char *app);
+/* Retires the idle positions of an app. Deletes those that only versions before oldest_version have
+ * used, and those whose hook the running script has removed. Returns false, and does nothing, if one
+ * of the app's hooks has yet to be attached. */
+bool positions_retire(struct script_host *host, const char *name, uint64_t oldest_version);
 /* Returns the first log index at which a hook could have to resume, or UINT64_MAX. */
 uint64_t positions_first_needed(const struct script_host *host);
 
