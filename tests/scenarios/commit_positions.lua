@@ -364,6 +364,19 @@ t.describe("a deployed hook [slow]", function()
     t.eq(a:list(1), "")
   end, SIM)
 
+  t.it("causes no save for other entries, until they fill half of the retained log", function()
+    local c <close> = archive.start(app, { n = 1, snapshot = { hold_bytes = 100000 } },
+      { hooks = { { label = "a", cmd = "delete" } } })
+    local function read_after_write(bytes)
+      t.ok(c:propose("kv", "set", { key = "k", value = ("x"):rep(bytes) }))
+      c:run_for(3000)
+      return t.ok(c:node(1):eval 'return mk.fs.read ".mk-hook-positions"')
+    end
+    local contents = read_after_write(1)
+    t.eq(read_after_write(40000), contents)
+    t.ok(read_after_write(20000) ~= contents)
+  end, SIM)
+
   t.it("resumes at a position that release 0.5 has saved", function()
     local c <close>, a = archive.start(app, { n = 1 }, { hooks = { A, B } })
     local first, second = a:write(1), a:write(2)

@@ -8,11 +8,13 @@ local names = require "moonkeeper.names"
 
 local FILE = ".mk-hook-positions"
 local SAVE_MS = 1000
+local EXACT_MS = 600000 -- between saves that only record progress past entries that no hook receives
 local STOP_MS, STOP_POLL_MS = 2000, 10 -- A call that takes longer is interrupted, and will be repeated.
 -- A main chunk that is still running after this time is assumed to have registered all of its hooks.
 local SETTLE_MS = 600000
 
 local saved -- the contents of the file, once it has been read
+local exact_due_ms = core.now_ms() + EXACT_MS
 local reviews = {} -- { serial, since_ms, inputs } for each app that is deployed or has idle positions
 
 local function report(cause) host.set_problem("hook_positions_failed", "", cause) end
@@ -36,8 +38,9 @@ local function describe_write_error(path, err)
 end
 
 -- Returns the cause of a failure, or nil.
-local function save()
-  local contents = host.export_positions()
+local function save(is_exact)
+  if is_exact then exact_due_ms = core.now_ms() + EXACT_MS end
+  local contents = host.export_positions(is_exact)
   local _, err
   if contents ~= saved then _, err = kept_files.write(FILE, contents) end
   if not err then saved = contents end
@@ -94,13 +97,13 @@ end
 core.on("shutdown", function()
   local deadline_ms = core.now_ms() + STOP_MS
   while host.is_calling_commit_hooks() and core.now_ms() < deadline_ms do core.sleep(STOP_POLL_MS) end
-  if saved then report(save()) end
+  if saved then report(save(true)) end
 end, { name = "positions" })
 
 return function()
   if not saved then load() end
   if not saved then return SAVE_MS end
-  local failure, delay_ms = save(), nil
+  local failure, delay_ms = save(core.now_ms() >= exact_due_ms), nil
   -- A version counts as run only if its positions are on disk.
   if not failure then
     delay_ms = review_all()

@@ -451,11 +451,12 @@ static int host_import_positions(lua_State *L)
     return 1;
 }
 
-/* export_positions() -> contents, which are empty if there are no positions */
+/* export_positions(is_exact) -> contents, which are empty if there are no positions */
 static int host_export_positions(lua_State *L)
 {
+    const bool is_exact = lua_toboolean(L, 1);
     struct buffer *contents = value_buffer_push(L);
-    positions_export(get_host(L), contents);
+    positions_export(get_host(L), is_exact, contents);
     lua_pushlstring(L, (const char *)contents->data, contents->size);
     buffer_close(contents);
     return 1;

@@ -147,6 +147,7 @@ void hook_pass_commits(struct hook *hook)
         return; /* The hook was disabled, or an operator skipped the entry, during the call. */
     }
     feed_advance(hook, hook->called.last);
+    hook->app->host->positions.has_deliveries |= hook->is_durable;
     const struct script_observer *observer = &hook->app->host->options.observer;
     if (observer->commit != NULL) {
         const struct script_delivery delivery = {.name = hook->name,

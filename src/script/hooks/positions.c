@@ -298,24 +298,40 @@ static void decode_tag(uint64_t tag, struct position *p)
     }
 }
 
+/* Updates all positions from their hooks. Returns true if one is new, or if resuming at the exported
+ * indexes would repeat or skip entries, or would soon cause a gap. */
+static bool update_all(struct script_host *host)
+{
+    bool is_outdated = host->positions.has_deliveries;
+    struct position *p;
+    TAILQ_FOREACH (p, &host->positions.list, link) {
+        update_from_hook(p);
+        is_outdated |=
+            p->next_index < p->exported_index ||
+            (p->next_index > p->exported_index && p->exported_index <= host->view.aging_index);
+    }
+    return is_outdated;
+}
+
 /* The format is the version, followed by [app, name, ordinal, machine, command, next_index,
  * lost.first, lost.last, is_retired, tag] for each position. */
-void positions_export(struct script_host *host, struct buffer *out)
+void positions_export(struct script_host *host, bool is_exact, struct buffer *out)
 {
+    is_exact |= update_all(host);
+    host->positions.has_deliveries = false;
     if (!TAILQ_EMPTY(&host->positions.list)) {
         write_u64(out, FORMAT_VERSION);
     }
     struct position *p;
     TAILQ_FOREACH (p, &host->positions.list, link) {
-        update_from_hook(p);
-        p->exported_index = p->next_index;
+        p->exported_index = is_exact ? p->next_index : p->exported_index;
         write_array(out, POSITION_FIELDS);
         write_text(out, p->app);
         write_text(out, p->name);
         write_u64(out, p->ordinal);
         write_text(out, p->filter.machine);
         write_text(out, p->filter.command);
-        write_u64(out, p->next_index);
+        write_u64(out, p->exported_index);
         write_u64(out, p->lost.first);
         write_u64(out, p->lost.last);
         write_bool(out, p->is_retired);

@@ -44,7 +44,8 @@ struct position {
 
 struct positions {
     TAILQ_HEAD(, position) list;
-    bool awaits_import; /* the app manager has yet to read the saved positions */
+    bool has_deliveries; /* a hook has handled an entry or a gap since the last export */
+    bool awaits_import;  /* the app manager has yet to read the saved positions */
 };
 
 void positions_close(struct positions *positions);
@@ -65,8 +66,9 @@ bool positions_retire(struct script_host *host, const char *name, uint64_t oldes
 /* Returns the first log index at which a hook could have to resume, or UINT64_MAX. */
 uint64_t positions_first_needed(const struct script_host *host);
 
-/* Appends the contents of the file. */
-void positions_export(struct script_host *host, struct buffer *out);
+/* Appends the contents of the file. Unless is_exact is set, the indexes may remain those of the last
+ * export if the hooks have only passed entries that they do not receive. */
+void positions_export(struct script_host *host, bool is_exact, struct buffer *out);
 /* Reports the end of an attempt to save the last export. */
 void positions_on_saved(struct script_host *host, bool has_succeeded);
 /* Loads the contents of the file, which are empty if there is none. Errors: INVALID, TRUNCATED,
