@@ -7,8 +7,8 @@ local UNREPORTED_MAX_MS = 25000 -- A lease of 10 s expires, and the work is then
 local SETTLE_MAX_MS = 90000
 local IS_WORK = { serve = true, ["serve-slowly"] = true, fail = true }
 local IS_CLEANUP = { ["clean-singleton"] = true, ["clean-leader"] = true }
--- Simulated wall clocks differ, and a script error is displayed for a fixed time.
-local IS_IGNORED = { clock_skew = true, script_error = true }
+-- Simulated wall clocks differ, and the other problems are displayed for a fixed time.
+local IS_IGNORED = { clock_skew = true, script_error = true, hook_unmatched = true }
 
 -- Fields:
 --   programs  the result of c:programs() at the last sample
@@ -16,15 +16,16 @@ local IS_IGNORED = { clock_skew = true, script_error = true }
 --   files     by node and name, the content of the files that hooks have written
 --   busy_ms   the time of the last write by a hook for the presence of members
 --   probe     the latest value of the key that commit hooks copy
+--   written   the number of writes in the ledger when the last sample began
 --   bans      { program, from_ms, until_ms } for each period in which removed work must not start elsewhere
 local Oracle = {}
 Oracle.__index = Oracle
 
 --- Defines the mock programs on hosts from lib.systemd_hosts.
-function Oracle.new(hosts)
+function Oracle.new(hosts, ledger)
   local c = hosts.c
   local self = setmetatable({ c = c, units = hosts.net.periods, files = {}, probe = 0, bans = {},
-    programs = {}, busy_ms = 0 }, Oracle)
+    programs = {}, busy_ms = 0, ledger = ledger }, Oracle)
   for id = 1, c.hosts do self.files[id] = {} end
   c:program("write", function(node, argv)
     self.files[node.id][argv[2]] = argv[3]
@@ -151,7 +152,7 @@ function Oracle:list_wanted_files(hook, node, leader)
     for _, member in ipairs(self:list_members()) do
       if member ~= node then files[#files + 1] = { ("%s/%s"):format(hook.file, member), "online" } end
     end
-  elseif hook.topic ~= "notices" then
+  elseif hook.topic ~= "notices" and hook.cmd ~= "delete" then
     local state = t.ok(node:state())
     local contents = { leader = leader, promotion = node == leader and "promoted" or "demoted",
       role = state.role, term = state.term, quorum = "reachable", commit = self.probe }
@@ -160,8 +161,10 @@ function Oracle:list_wanted_files(hook, node, leader)
   return files
 end
 
-function Oracle:find_wrong_file(hook, leader)
+function Oracle:find_wrong_file(version, hook, leader)
   for _, node in ipairs(self:list_members()) do
+    local hole = hook.topic == "commit" and self.ledger:find_hole(version, hook, node, self.written)
+    if hole then return hole end
     for _, file in ipairs(self:list_wanted_files(hook, node, leader)) do
       local actual, wanted = self.files[node.id][file[1]], ("%s %s"):format(file[2], hook.edition)
       if actual ~= wanted then
@@ -192,7 +195,8 @@ function Oracle:find_difference(current, runs)
       if self:is_wanted(run, version, work, leader) then running[work.program] = nil end
     end
     for _, hook in ipairs(version.hooks) do
-      local wrong = hook.is_broken and hook.file .. " is not maintained" or self:find_wrong_file(hook, leader)
+      if hook.is_broken then return hook.file .. " is not maintained" end
+      local wrong = self:find_wrong_file(version, hook, leader)
       if wrong then return wrong end
     end
   end
@@ -216,7 +220,7 @@ end
 
 -- Checks the runs so far, and returns the results of find_difference() and find_problem().
 function Oracle:sample(current)
-  self.probe = self.probe + 1
+  self.probe, self.written = self.probe + 1, #self.ledger.writes
   self.c:propose("kv", "set", { key = "probe", value = self.probe })
   self.c:run_for(POLL_MS)
   local runs = self:list_runs()

@@ -1,6 +1,7 @@
 -- ./do swarm --changes: an operator changes apps and members, between and during faults. See
 -- tests/swarm/README.md.
 local Hosts = require "lib.systemd_hosts"
+local Ledger = require "ledger"
 local Oracle = require "oracle"
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
@@ -11,10 +12,10 @@ local FAULTS = { "crash", "crash", "power_loss", "restart", "pause", "partition"
   "clock_step" }
 
 local pick = versions.pick
-local c, oracle
+local c, ledger, oracle
 
--- Each app is { name, current, working, stored }: its current version unless it is removed, its latest
--- version without a defect, and its versions by number.
+-- Each app is { name, current, last, working, stored }: its current version unless it is removed, the same
+-- unless it is purged, its latest version without a defect, and its versions by number.
 local apps = {}
 -- True if the cluster was quiet before the present change, and nothing else has happened since.
 local is_undisturbed = false
@@ -47,7 +48,7 @@ end
 local function adopt(app, version, start_ms)
   -- A fault can move work before its removal is certain, and such a start may still be under way.
   oracle:ban_removed(app.current, version, is_undisturbed and start_ms or c:now_ms() + 1000)
-  app.current, is_undisturbed = version, false
+  app.current, app.last, is_undisturbed = version, version or app.last, false
   if version and not version.defect then app.working = version end
 end
 
@@ -65,6 +66,10 @@ local function begin_rollout(app, version, trial_ms)
   local source, config = versions.render(version)
   local number = t.ok(c:deploy(app.name, source, { config = config, trial_ms = trial_ms, wait = false }))
   app.stored[number] = version
+  local history = retry("the history is read", function()
+    return c:query("mk.apps", "history", { name = app.name })
+  end)
+  ledger:add_version(version, history.versions[#history.versions].id, app.last)
   return number
 end
 
@@ -120,6 +125,7 @@ local function reinstall(app)
   note("%s %s", keep and "remove" or "purge", app.name)
   command("remove", { name = app.name, keep = keep })
   adopt(app, nil, start_ms)
+  if not keep then app.last = nil end
   c:run_for(pick { 0, 300, 4000 })
   if keep and math.random(2) == 1 then return roll_back(app) end
   deploy(app, math.random(2) == 1 and app.working or next_version(app), TRIAL_MS)
@@ -137,6 +143,7 @@ end
 local function add_member(node)
   note("add %s", node)
   retry("the member is added", function() return c:add(node.id) end)
+  ledger:add_member(node)
 end
 
 local function remove_member(node)
@@ -256,8 +263,10 @@ local KINDS_OF_STEP = { change_app, change_app, change_app, change_app, remove_w
 
 t.it("the result of changes does not depend on their history", function()
   local hosts <close> = Hosts.new { n = 3, spares = 1, network = pick { "lan", "cloud", "wan" },
-    snapshot = pick { {}, { entries = 50, keep_entries = 10 } } }
-  c, oracle = hosts.c, Oracle.new(hosts)
+    snapshot = pick { {}, { entries = 50, keep_entries = 10, hold_bytes = pick { 2000, 1 << 20 } } } }
+  c, ledger = hosts.c, Ledger.new(hosts.c)
+  local _ <close> = ledger
+  oracle = Oracle.new(hosts, ledger)
   for _, pattern in ipairs { "planted defect", "exited", "cannot_load" } do c:allow_errors(pattern) end
   for id = 1, c.n do t.ok(c:start(id)) end
   for i = 1, pick { 1, 1, 1, 2 } do

@@ -23,10 +23,13 @@ local mk = require "moonkeeper"
 ---@field name string?
 ---@field edition string Changes with each edit, and is part of the file's content.
 ---@field delay_ms integer
+---@field cmd "set"|"delete"|nil Filter of a commit hook.
+---@field batch integer?
+---@field account string? Name under which a commit hook reports to the ledger.
 ---@field is_broken boolean?
 
 local STATE_TOPICS = { "promotion", "promotion", "leader", "role", "term", "quorum", "members" }
-local TOPICS = { "commit", "notices", table.unpack(STATE_TOPICS) }
+local TOPICS = { "commit", "commit", "commit", "commit", "notices", table.unpack(STATE_TOPICS) }
 local SCRIPTS = { "custom", "custom", "custom", "custom", "custom", "worker", "worker", "leader", "service" }
 local KIND_OF_SCRIPT = { worker = "singleton", service = "singleton", leader = "leader" }
 
@@ -57,7 +60,11 @@ local function add_hook(version, topic)
   local hook = { topic = topic, file = new_name(topic), edition = new_name "e", delay_ms = pick { 0, 200 } }
   -- A state hook may outlast a trial. The others would never catch up with their events.
   if topic ~= "commit" and topic ~= "notices" and math.random(8) == 1 then hook.delay_ms = 4000 end
-  if topic == "commit" or toss() then hook.name = new_name "h" end
+  if toss() then hook.name = new_name "h" end
+  if topic == "commit" then
+    -- Replacing one unnamed hook with another cannot be told from an edit, so they share an account.
+    hook.cmd, hook.batch, hook.account = "set", toss() and 5 or nil, hook.name or "unnamed"
+  end
   insert_anywhere(version.hooks, hook)
   return hook
 end
@@ -83,6 +90,13 @@ local function rename(_, list)
   if not item then return nil end
   item.name = new_name(item.program and "w" or "h")
   return "rename " .. label(item)
+end
+
+local function refilter(version)
+  local hook = pick(version.hooks)
+  if not hook or not hook.cmd then return nil end
+  hook.cmd = hook.cmd == "set" and "delete" or "set"
+  return "change the filter of " .. hook.file
 end
 
 local function reorder(_, list)
@@ -111,7 +125,8 @@ local function convert_app(version, list)
   return "convert the app"
 end
 
-local EDITS = { add, add, edit, edit, rename, rename, reorder, remove, remove, convert_work, convert_app }
+local EDITS = { add, add, edit, edit, rename, rename, refilter, reorder, remove, remove, convert_work,
+  convert_app }
 
 --- Returns the first version of an app.
 function versions.first()

@@ -23,16 +23,29 @@ for i, event in ipairs { "election_started", "snapshot", "member_added", "member
   TOPICS.notices[i] = { event, constant(event) }
 end
 
+local function register_commit_hook(hook, write)
+  local function account(from, to)
+    assert(mk.exec.run { "account", hook.account, tostring(from), tostring(to) })
+  end
+  mk.on("commit", function(received)
+    for _, ev in ipairs(hook.batch and received or { received }) do
+      if ev.args.key == "ledger" then account(ev.index, ev.index) end
+      write(ev)
+    end
+  end, { name = hook.name, machine = "kv", cmd = hook.cmd, batch = hook.batch,
+    on_gap = function(gap) account(gap.from, gap.to) end })
+end
+
 local function register_hook(hook, event, describe)
-  local opts = { name = hook.name }
-  if event == "commit" then opts.machine, opts.cmd, opts.on_gap = "kv", "set", function() end end
-  mk.on(event, function(ev)
+  local function write(ev)
     local content, suffix = describe(ev)
     if not content then return end
     mk.task.sleep(hook.delay_ms)
     assert(not hook.is_broken, "planted defect")
     assert(mk.exec.run { "write", hook.file .. (suffix or ""), ("%s %s"):format(content, hook.edition) })
-  end, opts)
+  end
+  if event == "commit" then return register_commit_hook(hook, write) end
+  mk.on(event, write, { name = hook.name })
 end
 
 -- Returns a function that removes the work.
