@@ -189,6 +189,32 @@ t.it("audit.lua records every command on every host", function()
   end
 end, OPTIONS)
 
+t.it("mirror.lua fills itself at its deployment, on a new member and after a gap", function()
+  local c <close> = t.cluster { spares = 1, snapshot = { keep_entries = 0, hold_bytes = 0 } }
+  local mirrors = {}
+  c:program("mirror", function(node, argv)
+    if argv[2] == "clear" then
+      mirrors[node.id] = {}
+    else
+      mirrors[node.id][argv[3]] = argv[2] == "set" and argv[4] or nil
+    end
+  end)
+  local function set(name) t.ok(c:propose("kv", "set", { key = "users/" .. name, value = name })) end
+  c:start()
+  set "a"
+  set "b"
+  t.ok(c:deploy("mirror", "mirror.lua"))
+  c:stop(3)
+  t.ok(c:propose("kv", "delete", { key = "users/a" }))
+  c:run_for(1500)
+  t.ok(c:wait_leader():eval "return mk.raft.snapshot()")
+  c:restart(3)
+  t.ok(c:add(4))
+  set "c"
+  c:run_for(5000)
+  for id = 1, 4 do t.eq(mirrors[id], { ["users/b"] = "b", ["users/c"] = "c" }) end
+end, OPTIONS)
+
 t.it("changes.lua records every changed key on every host", function()
   local c <close> = t.cluster {}
   deploy(c, "changes")
