@@ -10,9 +10,12 @@ import argparse
 import contextlib
 import http.client
 import os
+import pathlib
+import re
 import select
 import shutil
 import statistics
+import subprocess
 import sys
 import tempfile
 import time
@@ -48,15 +51,19 @@ mk.http.route("GET", "/commits", function()
   end }
 end)"""
 LATENCY_WRITES = 200
+AUDIT_CLIENTS, AUDIT_SYNC_US = 32, 5000
+SOURCE = pathlib.Path(__file__).resolve().parents[2]
 
 
 @contextlib.contextmanager
-def cluster_with(binary, source):
+def cluster_with(binary, source, wrapper=()):
     directory = tempfile.mkdtemp(prefix="moonkeeper-")
     path = os.path.join(directory, "bench.lua")
     with open(path, "w", encoding="utf-8") as f:
         f.write(PROLOGUE + source + EPILOGUE)
-    with ProductionCluster(binary, directory=directory, apps=f'{{ script = "{path}" }}') as cluster:
+    cluster = ProductionCluster(binary, directory=directory, apps=f'{{ script = "{path}" }}')
+    cluster.wrapper = wrapper
+    with cluster:
         wait_until(lambda: all(x.http_request("GET", "/count")[0] == 200 for x in cluster.nodes), 60, "the script")
         yield cluster
 
@@ -102,6 +109,33 @@ def report_throughput(options, case):
     print(f"{description:34}throughput {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f}) "
           f"of {statistics.median(b[0] for _, b in results):.0f}/s; "
           f"CPU per write {cpu:.1f} µs, without scripts {plain_cpu:.1f} µs", flush=True)
+
+
+def measure_audit(cluster, seconds, has_hook):
+    """Returns the writes per second, including the time until each is in the audit file of every node."""
+    paths = [pathlib.Path(x.data, "files", "audit.log") for x in cluster.nodes if has_hook]
+    load = run_load(os.path.dirname(cluster.binary), f"127.0.0.1:{cluster.wait_settled().client}", AUDIT_CLIENTS, 1,
+                    seconds)
+    load_end = time.time()
+    wait_until(lambda: all(x.read_bytes().count(b"\n") >= load["ops"] for x in paths), 600, "the audit files")
+    end = max([load_end, *(x.stat().st_mtime for x in paths)])
+    for path in paths:
+        path.rename(path.with_suffix(".old"))
+    return load["ops"] / (load["ops"] / load["ops_per_s"] + end - load_end)
+
+
+def report_audit(options):
+    source = re.search(r"(?s)-- audit\.lua\n(.*?)```", (SOURCE / "lua/REACTING.md").read_text())[1]
+    with tempfile.TemporaryDirectory() as directory:
+        wrapper = [os.path.join(directory, "delay_syncs"), str(AUDIT_SYNC_US)]
+        subprocess.run(["cc", "-D_GNU_SOURCE", "-o", wrapper[0], SOURCE / "tests/lib/delay_syncs.c"], check=True)
+        with (cluster_with(options.binary, source, wrapper) as audited,
+              cluster_with(options.binary, "", wrapper) as plain):
+            results = alternate(options.pairs, lambda: measure_audit(audited, options.seconds, True),
+                                lambda: measure_audit(plain, options.seconds, False))
+    ratios = [a / b for a, b in results]
+    print(f"{'Audit hook, slow syncs':34}throughput {statistics.median(ratios):.2f} "
+          f"({min(ratios):.2f} to {max(ratios):.2f}) of {statistics.median(b for _, b in results):.0f}/s", flush=True)
 
 
 def time_notifications(start_write, stream_socket, finish):
@@ -157,7 +191,7 @@ def report_latency(options):
 
 
 def main():
-    names = [*CASES, "latency"]
+    names = [*CASES, "audit", "latency"]
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("binary")
     parser.add_argument("--pairs", type=int, default=9)
@@ -167,6 +201,8 @@ def main():
     for name in options.only:
         if name in CASES:
             report_throughput(options, name)
+        elif name == "audit":
+            report_audit(options)
         else:
             report_latency(options)
 
