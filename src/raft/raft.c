@@ -609,7 +609,19 @@ raft_term raft_term_at(const struct raft *r, raft_index index)
     return trail_term(&r->trail, index);
 }
 
-uint64_t raft_log_bytes(const struct raft *r, raft_index lo, raft_index hi)
+raft_index raft_log_fit(const struct raft *r, raft_index lo, raft_index hi, uint64_t bytes_max)
 {
-    return lo == hi ? 0 : trail_bytes(&r->trail, lo + 1, hi + 1);
+    if (lo == hi || bytes_max == 0) {
+        return hi; /* Not even a no-op fits, although it has no size on the leader. */
+    }
+    raft_index top = trail_bytes(&r->trail, lo + 1, hi + 1) <= bytes_max ? lo : hi;
+    while (lo < top) {
+        const raft_index middle = lo + (top - lo) / 2;
+        if (trail_bytes(&r->trail, middle + 1, hi + 1) <= bytes_max) {
+            top = middle;
+        } else {
+            lo = middle + 1;
+        }
+    }
+    return lo;
 }

@@ -531,8 +531,9 @@ raft_index raft_commit_index(const struct raft *r);
 /* Returns the term at index, or 0 if index precedes the snapshot's last entry or is past the end of
  * the log. */
 raft_term raft_term_at(const struct raft *r, raft_index index);
-/* Returns the size of the entries (lo, hi], which must be in the log. */
-uint64_t raft_log_bytes(const struct raft *r, raft_index lo, raft_index hi);
+/* Returns the lowest index from lo on such that the entries (index, hi] fit in bytes_max. The entries
+ * (lo, hi] must be in the log. Takes constant time if all of them fit. */
+raft_index raft_log_fit(const struct raft *r, raft_index lo, raft_index hi, uint64_t bytes_max);
 /* Returns the highest known cluster time (see cluster_time.c). A leader extrapolates it to now_us,
  * which must not precede the last step. */
 uint64_t raft_cluster_time_us(const struct raft *r, uint64_t now_us);

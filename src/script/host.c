@@ -615,8 +615,6 @@ static void publish(struct script_host *host)
         has_pressure |= app->pressure.is_high;
     }
     atomic_store(&host->grace_us, grace_us);
-    atomic_store(&host->feed.needed_index,
-                 min_u64(feed_first_needed(host), positions_first_needed(host)));
     stats.requests_pending = host->requests.pending;
     stats.events_dropped += host->inbox_dropped;
     pthread_mutex_lock(&host->publish_lock);

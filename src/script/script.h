@@ -425,8 +425,6 @@ void script_host_commit(struct script_host *host, const struct script_commit *co
 void script_host_skip_commits(struct script_host *host, uint64_t index);
 /* Returns false if no commit hook is registered, so that skipping costs nothing. [any thread] */
 bool script_host_wants_commits(const struct script_host *host);
-/* Returns the first log index that a commit hook may still read, or UINT64_MAX. [any thread] */
-uint64_t script_host_needed_index(const struct script_host *host);
 
 /* Returns false if no script is watching the key, in which case the node may omit the change from
  * its reply to a "changes" request without a prefix. index identifies the entry that changed the

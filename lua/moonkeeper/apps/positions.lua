@@ -44,7 +44,7 @@ local function save(is_exact)
   local _, err
   if contents ~= saved then _, err = kept_files.write(FILE, contents) end
   if not err then saved = contents end
-  host.end_saving_positions(not err)
+  host.end_saving_positions()
   return describe_write_error(FILE, err)
 end
 

@@ -50,16 +50,8 @@ raft_index commit_feed_find_aging_index(const struct node *n)
     }
     /* The core compacts or replaces its log before the node's own indexes follow. */
     const raft_index last = min_u64(n->apply.last_applied, n->status.last.index);
-    raft_index lo = n->status.snapshot.index, hi = last;
-    while (lo < hi) {
-        const raft_index middle = lo + (hi - lo) / 2;
-        if (raft_log_bytes(n->raft, middle, last) <= n->options.snapshot.hold_bytes / 2) {
-            hi = middle;
-        } else {
-            lo = middle + 1;
-        }
-    }
-    return lo;
+    return raft_log_fit(n->raft, n->status.snapshot.index, max_u64(last, n->status.snapshot.index),
+                        n->options.snapshot.hold_bytes / 2);
 }
 
 /* ---- reading --------------------------------------------------------------------------------- */

@@ -8,36 +8,16 @@
 #include "base/min.h"
 #include "node/node_internal.h"
 
-/* Returns the lowest index from lo on such that the entries (index, hi] fit in bytes_max. */
-static raft_index min_retained_index(const struct node *n, raft_index lo, raft_index hi,
-                                     uint64_t bytes_max)
-{
-    if (bytes_max == 0) {
-        return hi; /* Even a no-op, which has no size on the leader, is discarded. */
-    }
-    /* This runs in every round, and needs to search only after a snapshot. */
-    raft_index top = raft_log_bytes(n->raft, lo, hi) <= bytes_max ? lo : hi;
-    while (lo < top) {
-        raft_index middle = lo + (top - lo) / 2;
-        if (raft_log_bytes(n->raft, middle, hi) <= bytes_max) {
-            top = middle;
-        } else {
-            lo = middle + 1;
-        }
-    }
-    return lo;
-}
-
 /* Returns the index up to which the retention settings allow the log to be compacted. */
 static raft_index apply_retention(const struct node *n, raft_index covered)
 {
     const struct node_snapshot_options *o = &n->options.snapshot;
     const raft_index base = n->compacted_index;
-    const raft_index kept_after = min_retained_index(
-        n, covered - min_u64(o->keep_entries, covered - base), covered, o->keep_bytes);
+    const raft_index kept_after = raft_log_fit(
+        n->raft, covered - min_u64(o->keep_entries, covered - base), covered, o->keep_bytes);
     /* hold_bytes never retains the first entry, so a new member starts from the snapshot instead of
      * replaying the cluster's whole history. */
-    return max_u64(min_retained_index(n, base, kept_after, o->hold_bytes), min_u64(kept_after, 1));
+    return max_u64(raft_log_fit(n->raft, base, kept_after, o->hold_bytes), min_u64(kept_after, 1));
 }
 
 void snapshot_compact(struct node *n)

@@ -462,10 +462,10 @@ static int host_export_positions(lua_State *L)
     return 1;
 }
 
-/* end_saving_positions(has_succeeded) */
+/* end_saving_positions() */
 static int host_end_saving_positions(lua_State *L)
 {
-    positions_on_saved(get_host(L), lua_toboolean(L, 1));
+    positions_on_saved(get_host(L));
     return 0;
 }
 

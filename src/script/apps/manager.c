@@ -26,9 +26,7 @@ void script_host_start_manager(struct script_host *host, const struct script_man
     enum err e = app_new(host, &spec, APP_LIVE, &m->app, &errmsg);
     ASSERT(e == ERR_OK);
     host->manager = m;
-    /* The node may compact its log before the host first runs. */
     host->positions.awaits_import = true;
-    atomic_store(&host->feed.needed_index, positions_first_needed(host));
 }
 
 bool script_host_runs_deployed_apps(const struct script_host *host)

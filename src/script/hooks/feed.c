@@ -84,13 +84,29 @@ void feed_wake_hooks(struct script_host *host)
     }
 }
 
+/* Returns the first log index that any cursor needs, or UINT64_MAX. */
+static uint64_t find_first_needed(const struct script_host *host)
+{
+    uint64_t index = UINT64_MAX;
+    if (!script_host_wants_commits(host)) {
+        return index;
+    }
+    const struct hook *hook;
+    TAILQ_FOREACH (hook, &host->hooks, link) {
+        if (is_subscribed(hook)) {
+            index = min_u64(index, hook->cursor.next_index);
+        }
+    }
+    return index;
+}
+
 void feed_release(struct script_host *host)
 {
     struct feed *feed = &host->feed;
     if (feed->lo == feed->hi) {
         return;
     }
-    const uint64_t needed = feed_first_needed(host);
+    const uint64_t needed = find_first_needed(host);
     while (feed->lo < feed->hi && (*ring_slot(feed, feed->lo))->index < needed) {
         evict_oldest(feed);
     }
@@ -332,26 +348,11 @@ void feed_unsubscribe(struct hook *hook)
     update_filters(hook->app->host);
 }
 
-uint64_t feed_first_needed(const struct script_host *host)
-{
-    uint64_t index = UINT64_MAX;
-    if (!script_host_wants_commits(host)) {
-        return index;
-    }
-    const struct hook *hook;
-    TAILQ_FOREACH (hook, &host->hooks, link) {
-        if (is_subscribed(hook)) {
-            index = min_u64(index, hook->cursor.next_index);
-        }
-    }
-    return index;
-}
-
 /* ---- host ------------------------------------------------------------------------------------ */
 
 void feed_init(struct feed *feed, uint32_t commits_max)
 {
-    *feed = (struct feed){.capacity = 1, .retry.fire = on_retry, .needed_index = UINT64_MAX};
+    *feed = (struct feed){.capacity = 1, .retry.fire = on_retry};
     while (feed->capacity < commits_max) {
         feed->capacity *= 2;
     }
@@ -370,11 +371,6 @@ void feed_close(struct script_host *host)
 bool script_host_wants_commits(const struct script_host *host)
 {
     return atomic_load_explicit(&host->feed.wanted, memory_order_relaxed);
-}
-
-uint64_t script_host_needed_index(const struct script_host *host)
-{
-    return atomic_load_explicit(&host->feed.needed_index, memory_order_relaxed);
 }
 
 void script_host_set_replay_index(struct script_host *host, uint64_t index)

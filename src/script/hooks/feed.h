@@ -61,7 +61,6 @@ struct feed {
     struct errmsg failure;
 
     atomic_bool wanted;
-    _Atomic uint64_t needed_index; /* see script_host_needed_index() */
     _Atomic uint64_t replay_index; /* see script_host_set_replay_index() */
 };
 
@@ -97,7 +96,5 @@ bool feed_peek_further(const struct hook *hook, struct feed_cursor *ahead, struc
 void feed_advance(struct hook *hook, uint64_t index);
 /* Frees the commits that all hooks have passed. */
 void feed_release(struct script_host *host);
-/* Returns the first log index that any cursor needs, or UINT64_MAX. */
-uint64_t feed_first_needed(const struct script_host *host);
 
 #endif

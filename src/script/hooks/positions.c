@@ -263,17 +263,6 @@ bool positions_retire(struct script_host *host, const char *name, uint64_t oldes
     return true;
 }
 
-uint64_t positions_first_needed(const struct script_host *host)
-{
-    uint64_t index = host->positions.awaits_import ? 1 : UINT64_MAX;
-    const struct position *p;
-    TAILQ_FOREACH (p, &host->positions.list, link) {
-        index = p->hook == NULL ? min_u64(index, p->next_index) : index;
-        index = p->saved_index != 0 ? min_u64(index, p->saved_index) : index;
-    }
-    return index;
-}
-
 /* ---- the file -------------------------------------------------------------------------------- */
 
 /* A node can be downgraded, so the file has the layout of release 0.5. That release stores 0 or a
@@ -339,11 +328,10 @@ void positions_export(struct script_host *host, bool is_exact, struct buffer *ou
     }
 }
 
-void positions_on_saved(struct script_host *host, bool has_succeeded)
+void positions_on_saved(struct script_host *host)
 {
     struct position *p;
     TAILQ_FOREACH (p, &host->positions.list, link) {
-        p->saved_index = has_succeeded ? p->exported_index : p->saved_index;
         /* A full disk is reported, but must not stop the hooks. */
         if (p->awaits_save && p->exported_index != 0) {
             p->awaits_save = false;
@@ -363,7 +351,7 @@ static struct position *read_position(struct reader *r)
     p->ordinal = read_u32_max(r, UINT32_MAX);
     read_text(r, p->filter.machine, sizeof p->filter.machine);
     read_text(r, p->filter.command, sizeof p->filter.command);
-    p->next_index = p->saved_index = p->exported_index = read_u64(r);
+    p->next_index = p->exported_index = read_u64(r);
     p->lost.first = read_u64(r);
     p->lost.last = read_u64(r);
     p->is_retired = read_bool(r);

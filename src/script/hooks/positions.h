@@ -37,7 +37,6 @@ struct position {
     struct commit_range lost;
     bool is_retired;
     uint64_t exported_index; /* next_index in the last export, or 0 */
-    uint64_t saved_index;    /* next_index on disk, or 0 */
     bool awaits_save;        /* no attempt has been made to save it */
     TAILQ_ENTRY(position) link;
 };
@@ -63,14 +62,12 @@ bool positions_await_save(const struct app *app);
  * used, and those whose hook the running script has removed. Returns false, and does nothing, if one
  * of the app's hooks has yet to be attached. */
 bool positions_retire(struct script_host *host, const char *name, uint64_t oldest_version);
-/* Returns the first log index at which a hook could have to resume, or UINT64_MAX. */
-uint64_t positions_first_needed(const struct script_host *host);
 
 /* Appends the contents of the file. Unless is_exact is set, the indexes may remain those of the last
  * export if the hooks have only passed entries that they do not receive. */
 void positions_export(struct script_host *host, bool is_exact, struct buffer *out);
 /* Reports the end of an attempt to save the last export. */
-void positions_on_saved(struct script_host *host, bool has_succeeded);
+void positions_on_saved(struct script_host *host);
 /* Loads the contents of the file, which are empty if there is none. Errors: INVALID, TRUNCATED,
  * TOO_LARGE, VERSION. */
 enum err positions_import(struct script_host *host, struct bytes saved);

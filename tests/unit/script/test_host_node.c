@@ -707,13 +707,11 @@ static void stuck_hook_delays_no_other_hook(void **state)
     }
     assert_logged(&f, "good has all");
     assert_not_logged(&f, "bad has all");
-    assert_int_equal(script_host_needed_index(f.host), 100);
     for (int i = 0; i < 1000; i++) {
         run_for(&f, 10); /* The fixture does not wake the host for a reply. */
     }
     assert_logged(&f, "bad has all");
     assert_not_logged(&f, "NO");
-    assert_int_equal(script_host_needed_index(f.host), 3001);
     fixture_close(&f);
 }
 
@@ -747,9 +745,12 @@ static void hooks_at_one_index_share_their_reads(void **state)
     struct fixture f;
     struct feeder node = {.count = 50};
     open_with_applied(&f, &node, 50);
-    load(&f, MK "for _ = 1, 100 do mk.on('commit', function() end, {from_index = 1}) end");
+    load(&f,
+         MK "local calls = 0\n"
+            "local function count() calls = calls + 1 if calls == 5000 then print 'done' end end\n"
+            "for _ = 1, 100 do mk.on('commit', count, {from_index = 1}) end");
     run_for(&f, 1000);
-    assert_int_equal(script_host_needed_index(f.host), 51);
+    assert_logged(&f, "done");
     assert_int_equal(node.reads, 1);
     fixture_close(&f);
 }
