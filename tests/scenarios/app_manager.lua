@@ -19,7 +19,7 @@ local function new_node()
       deployed_apps = true },
     status = { leader_ready = true, term = 1, leader_id = "n1", peers = {} },
     apps = {}, configured = {}, members = {}, problems = {}, files = {}, calls = {}, specs = {},
-    load_results = {}, is_leader = true,
+    load_results = {}, is_leader = true, accepts = true,
     replies = { get = {}, bundle = encode_bundle {} },
   }
 end
@@ -52,6 +52,13 @@ local function fake_core(node)
   function core.info() return { id = "n1" } end
   function core.status() return node.status end
   function core.members() return node.members end
+  function core.cluster_time_ms() return core.now_ms() end
+  local cluster_call = core.cluster_call
+  function core.cluster_call(id, topic, ...)
+    if topic == "moonkeeper.failing_work" then return node.accepts end
+    return cluster_call(id, topic, ...)
+  end
+  function core.handle() end
   function core.is_leader() return node.is_leader end
   function core.log(_, message) node.logged = message end
   function core.fs.read(path)
@@ -81,7 +88,7 @@ local function load_module(name)
   replacements["moonkeeper.apps.hook_starts"] = { find = function() return 0 end }
   fakes.require("moonkeeper.checked_file", replacements)
   local modules = {}
-  for _, dependency in ipairs { "kept_files", "loop", "instance", "participant", name } do
+  for _, dependency in ipairs { "kept_files", "loop", "instance", "participant", "failing_work", name } do
     modules[dependency] = fakes.require("moonkeeper.apps." .. dependency, replacements)
   end
   return node, modules[name], modules
@@ -430,8 +437,8 @@ t.describe("leadership", function()
     return node, step
   end
 
-  local function check_twice(step)
-    mk.task.sleep(step() or 1000)
+  local function run_for_3_s(step)
+    for _ = 1, 3 do mk.task.sleep(step() or 1000) end
     step()
   end
 
@@ -439,11 +446,33 @@ t.describe("leadership", function()
     local node, step = new_leader()
     node.replies.n3 = status("a", "b", "c")
     node.replies.n3.problems = { { severity = "warning" } }
-    check_twice(step)
+    run_for_3_s(step)
     expect_calls(node, "transfer n3")
-    t.eq(node.logged, "transferring leadership to a node that runs more applications")
-    t.eq(step(), 2000)
+    t.eq(node.logged, "transferring leadership")
+  end)
+
+  t.it("tries each voter once if the transfers fail", function()
+    local node, step = new_leader()
+    node.replies.n3 = status("a", "b")
+    for _ = 1, 5 do run_for_3_s(step) end
+    expect_calls(node, "transfer n2", "transfer n3")
+  end)
+
+  t.it("is not delayed by a voter that has refused it", function()
+    local node, step = new_leader()
+    node.accepts = false
+    run_for_3_s(step)
     expect_calls(node)
+    node.accepts = true
+    run_for_3_s(step)
+    expect_calls(node, "transfer n2")
+  end)
+
+  t.it("is reviewed with backoff", function()
+    local node, step = new_leader()
+    node.replies.n2 = status "a"
+    mk.task.sleep(step())
+    t.eq(step(), 2000)
     node.status.term = 2
     t.eq(step(), 1000, "a new term resets the backoff")
     mk.task.sleep(500)
@@ -475,7 +504,7 @@ t.describe("leadership", function()
     t.it("stays if " .. obstacle, function()
       local node, step = new_leader()
       arrange(node)
-      check_twice(step)
+      run_for_3_s(step)
       expect_calls(node)
     end)
   end

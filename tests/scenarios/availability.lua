@@ -102,7 +102,7 @@ it("singleton service worker leader", "a failed drain returns the work, and succ
     _, err = c:drain(holder, 30000)
     t.match(tostring(err), "remains on this node")
     c:run_for(20000)
-    t.eq({ work:find_working(), work:count_starts() }, { holder, starts + 6 })
+    t.eq({ work:find_working(), work:count_starts() }, { holder, starts + tries + 3 })
     work:set_broken((others(holder)))
     t.ok(c:drain(holder, 30000))
     work:set_broken(others(holder))

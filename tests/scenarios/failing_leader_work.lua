@@ -90,13 +90,13 @@ t.it("moves to the only node on which it works, and stays there", function()
   t.eq(c:leader().id, healthy)
 end, { seeds = 4 })
 
-t.it("causes few elections if it fails everywhere, stays an error, and recovers quickly [slow]", function()
+t.it("moves every 30 s if it fails everywhere, stays an error, and recovers quickly [slow]", function()
   local term = start():term()
   is_broken = { true, true, true }
   local monitor = c:monitor { working = count_posts, max_unreported_ms = 12000, clear_ms = 16000 }
   c:run_for(600000)
   t.match(find_error(), "poster/post keeps failing: .*rejected")
-  t.eq(c:leader():term() - term, 10, "elections")
+  t.eq(c:leader():term() - term, 21, "elections")
   local before = posts
   is_broken = {}
   c:run_until(function() return posts > before end, 10100)
@@ -130,21 +130,76 @@ t.describe("beside healthy work", function()
     is_broken = {}
     t.ok(c:deploy("poster", "scripts/poster.lua", { config = { has_neighbor = true, x = 1 }, trial_ms = 0 }))
     is_broken = { true, true, true }
-    t.eq(count_elections(5000), 2)
+    t.eq(count_elections(20000), 2)
     t.ok(c:remove_app "poster")
     c:run_for(2000)
     t.eq(find_error(), nil)
   end, LONG)
 
-  t.it("moves again after it has stayed up [slow]", function()
+  t.it("stays during a failure of less than 10 s [slow]", function()
     start { has_neighbor = true }
-    for _ = 1, 4 do
-      is_broken = { [c:leader().id] = true }
-      t.eq({ count_elections(15000), find_error() }, { 1 })
+    for _, for_ms in ipairs { 3000, 9900 } do
+      is_broken = { true, true, true }
+      t.eq(count_elections(for_ms), 0)
+      is_broken = {}
+      t.eq(count_elections(20000), 0)
     end
   end, LONG)
 
-  t.it("comes to rest if that work needs another node [slow]", function()
+  t.it("goes to the node that was tried longest ago, every 5 minutes [slow]", function()
+    local first = start { has_neighbor = true }.id
+    is_broken = { true, true, true }
+    t.eq(count_elections(310000), 2)
+    local second = 6 - first - c:leader().id
+    is_broken[second] = false
+    t.eq({ count_elections(300000), c:leader().id }, { 1, first })
+    t.eq({ count_elections(30000), c:leader().id, find_error() }, { 1, second })
+  end, LONG)
+
+  -- Returns when the work has failed on all nodes and has recovered.
+  local function use_all_turns()
+    is_broken = { true, true, true }
+    t.eq(count_elections(20000), 2)
+    is_broken = {}
+    c:run_for(20000)
+  end
+
+  t.it("keeps its pace through a recovery and a restart, but not for ten minutes [slow]", function()
+    local first = start { has_neighbor = true }.id
+    use_all_turns()
+    c:crash(first)
+    c:restart(first)
+    c:run_for(3000)
+    is_broken = { true, true, true }
+    c:run_for(2000)
+    t.ok(c:transfer(first))
+    t.eq(count_elections(30000), 0)
+    is_broken = {}
+    c:run_for(625000)
+    use_all_turns()
+  end, LONG)
+
+  t.it("tries all nodes for a drain, although they have had their turns [slow]", function()
+    start { has_neighbor = true }
+    use_all_turns()
+    local id, term = c:leader().id, c:leader():term()
+    for other = 1, 3 do is_broken[other] = other ~= id end
+    t.err("rejected", c:drain(id, 25000))
+    t.eq({ c:leader().id, c:leader():term() }, { id, term + 3 })
+  end, LONG)
+
+  t.it("has the same pace as an app that fails on every leader [slow]", function()
+    start()
+    t.ok(c:deploy("faulty", "scripts/fails_on_leader.lua", { trial_ms = 0 }))
+    t.ok(c:propose("kv", "set", { key = "fails", value = true }))
+    t.eq(count_elections(10000), 0)
+    t.eq(count_elections(290000), 2)
+    t.eq(count_elections(100000), 1)
+    t.ok(c:remove_app "poster")
+    t.eq(count_elections(80000), 3)
+  end, LONG)
+
+  t.it("moves rarely if that work needs another node [slow]", function()
     local first = start().id
     c:allow_errors "exited"
     c:program("picky", function(node)
@@ -153,8 +208,8 @@ t.describe("beside healthy work", function()
     t.ok(c:deploy("leader", "bundled:leader",
       { config = { programs = { { name = "picky", argv = { "picky" } } } }, trial_ms = 0 }))
     for id = 1, 3 do is_broken[id] = id ~= first % 3 + 1 end
-    t.le(count_elections(120000), 8)
-    t.eq(count_elections(300000), 0)
+    t.le(count_elections(120000), 3)
+    t.le(count_elections(300000), 2)
   end, { seeds = 4, timeout_ms = LONG.timeout_ms })
 end)
 
@@ -203,7 +258,7 @@ t.it("steps down at the first failure, but pauses after all nodes have failed", 
   t.eq(c:leader():term() - term, 2, "elections")
   c:run_for(10000)
   expect_error(true, 60)
-  t.eq(c:leader():term() - term, 4, "elections")
+  t.eq(c:leader():term() - term, 2, "elections")
 end, LONG)
 
 t.it("is an error whenever a node leads on which it has stopped", function()
@@ -227,6 +282,20 @@ t.it("remains an error after a crash of the leader", function()
   c:wait_leader()
   c:run_for(300)
   expect_error(true, 15)
+end)
+
+t.it("remains an error on the former leader for a moment [slow]", function()
+  start()
+  is_broken = { true, true, true }
+  c:run_for(15000)
+  local former = c:leader()
+  t.ok(c:transfer())
+  for _, is_reported in ipairs { true, false } do
+    c:run_for(is_reported and 500 or 2500)
+    local codes = {}
+    for _, problem in ipairs(former:status().problems) do codes[problem.code] = true end
+    t.eq(codes.leader_work_failed or false, is_reported)
+  end
 end)
 
 t.it("returns to a node whose drain is not complete", function()

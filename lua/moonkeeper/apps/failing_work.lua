@@ -1,9 +1,11 @@
--- Follows the leader-only work that keeps failing, reports it, and decides when another node should try it.
+-- Follows the leader-only work that is failing, and reports it. The work is in one of these states:
 --
--- A streak begins with a failure, and ends when a run has returned or has stayed up. Each further failure
--- moves the work to a node on which it has not failed in this round. When none is left, a pause precedes the
--- next round. Beside healthy work, which each transfer restarts, all rounds count as one. The leader sends
--- its streaks to the other nodes, so that the error and the rounds outlast it.
+--   healthy   has no streak; a failure begins one
+--   waiting   has failed on this leader and awaits its retry; only then does leadership.lua move it
+--   retrying  runs again, here or on the next leader; it is healthy once it has returned or has stayed up
+--   stopped   `on_error` has disabled it on this node
+--
+-- The leader sends its streaks and turns to the other nodes, so that the error and the pace outlast it.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local names = require "moonkeeper.names"
@@ -11,32 +13,26 @@ local stability = require "moonkeeper.job.stability"
 
 local TOPIC, CALL_MS, SHARE_MS = "moonkeeper.failing_work", 1000, 1000
 local ERROR_MS = 10000
--- The pause after all candidates have failed, which then doubles.
-local PAUSE_MIN_MS, PAUSE_MAX_MS = 30000, 300000
 -- Streaks outlast a leadership by this much, and arrive at most this long before the next one.
 local HANDOVER_MS = 15000
 
-local failing_work = {}
+-- `turns` is nil unless a leader has failed recently. leadership.lua maintains it, in cluster time:
+--   tried             by voter, the end of its last turn as a failing leader
+--   failed_ms         time of the last failure
+--   moved_ms, index   time and commit index of the last transfer for a failure, if there was one
+local failing_work = { turns = nil }
 
--- By "APP/NAME":
+-- By "APP/NAME". The fields are part of the peer protocol.
 --   since_ms, error   time of the first failure, and message of the last
 --   worked_ms         length of the last failed run
 --   was_released      true if that run has released the leadership
 --   stable_ms         time after which a run has stayed up
---   is_repeated       true from the second failure on
---   is_relapse        true if the work had stayed up, but has failed on this node shortly before
---   has_failed_here   true if the work has failed since this node received the streak
 --   is_down           true once the streak is an error
---   tried             by node, the last round in which the work has failed there
---   version           deployed version of the app to which `tried` applies
+--   version, tried    the app's version and the voters that have had a turn, for release 0.5
 local streaks = {}
-local counted = {} -- the last failed run of each work that has been counted
-local offered_ms = -math.huge -- when this node last offered its streaks to a candidate
-local shared_ms -- when the streaks were last sent to all nodes, unless there were none
--- During a pause, `due_ms` is the start of the next round. `last_offered` is the last round with a candidate.
-local round = { number = 1, pause_ms = 0 }
+local counted = {} -- the last failed run of each work on this node, with its `streak` and `is_relapse`
+local share_due_ms, reported_ms = 0, 0
 local active_ms = 0 -- the last time at which this node was the leader or received streaks
-local obstacle -- a healthy work that a transfer would restart, or nil
 
 local function index_work()
   local by_key = {}
@@ -52,176 +48,150 @@ local function index_work()
 end
 
 local function end_streak(key)
-  streaks[key] = nil
+  streaks[key], share_due_ms = nil, 0 -- A drain may be waiting for this.
   host.set_problem("leader_work_failed", key, nil)
   host.set_problem("leader_work_stopped", key, nil)
-  if not next(streaks) then round = { number = 1, pause_ms = 0 } end
 end
 
 local function count_failure(key, work)
   local required_ms = stability.required_ms(work, (streaks[key] or counted[key] or {}).worked_ms)
   if not required_ms then end_streak(key) end
   local app = host.app(work.app)
-  local streak = streaks[key] or { since_ms = work.failed_ms, tried = {}, version = app.version }
-  if streaks[key] then
-    streak.is_repeated = true
-  elseif required_ms and work.worked_ms >= stability.LONG_MS then
-    -- The run was mistaken for a recovery from the failure before it.
-    streak.since_ms, streak.is_repeated = work.failed_ms - work.worked_ms, true
+  local streak = streaks[key] or { since_ms = work.failed_ms }
+  if not streaks[key] and required_ms and work.worked_ms >= stability.LONG_MS then
+    streak.since_ms = work.failed_ms - work.worked_ms -- The run was mistaken for a recovery.
   end
-  -- Work that keeps relapsing on all nodes must not cause an election each time.
-  streak.is_relapse = counted[key] and work.failed_ms - counted[key].failed_ms < stability.RELAPSE_MS
-    and work.failed_ms - offered_ms >= stability.RELAPSE_MS
-  streaks[key], counted[key] = streak, work
-  streak.has_failed_here, streak.worked_ms, streak.was_released = true, work.worked_ms, work.has_released
+  work.is_relapse = counted[key] and work.failed_ms - counted[key].failed_ms < stability.RELAPSE_MS
+  streaks[key], counted[key], work.streak, share_due_ms = streak, work, streak, 0
+  streak.worked_ms, streak.was_released, streak.version = work.worked_ms, work.has_released, app.version
   streak.stable_ms = math.max(required_ms or 0, stability.LONG_MS)
   streak.error = work.has_released and "it has released the leadership"
     or (app.last_error or "it was killed"):match "^[^\n]*"
 end
 
--- Subscriptions and the other bundled scripts resume on the next leader without an interruption.
-local function belongs_to_user(work)
-  if work.name:find "^subscription:" then return false end
-  return work.path == "bundled:leader" or not work.path:find "^bundled:"
+local function has_failed_here(key) return counted[key] and counted[key].streak == streaks[key] end
+
+local function state_of(key, work)
+  if work.has_stopped then return "stopped" end
+  if not streaks[key] then return "healthy" end
+  return has_failed_here(key) and not work.running_ms and "waiting" or "retrying"
+end
+
+function failing_work.is_failing(key) return streaks[key] ~= nil end
+
+--- Returns the sorted keys of the healthy work that a transfer would restart. Subscriptions and the other
+--- bundled scripts do not count, because they resume on the next leader without an interruption.
+function failing_work.list_healthy()
+  local healthy = {}
+  for key, work in pairs(index_work()) do
+    local resumes = work.name:find "^subscription:"
+      or work.path:find "^bundled:" and work.path ~= "bundled:leader"
+    if work.running_ms and not streaks[key] and not resumes then healthy[key] = true end
+  end
+  return names.sorted_keys(healthy)
+end
+
+--- Returns the work that has failed on this leader and has not recovered. `lasted_ms` is the time between the
+--- first and the last failure of its streak, and `is_relapse` is true if it has recently failed here before.
+function failing_work.list_failures()
+  local all, failures = index_work(), {}
+  for _, key in ipairs(names.sorted_keys(streaks)) do
+    local streak, work, run = streaks[key], all[key], counted[key]
+    if work and has_failed_here(key) then
+      failures[#failures + 1] = { app = work.app, is_waiting = state_of(key, work) == "waiting",
+        steps_down = work.steps_down,
+        lasted_ms = run.failed_ms - streak.since_ms, is_relapse = run.is_relapse,
+        reason = ("leader-only work %s has failed on %s: %s"):format(key, core.info().id, streak.error) }
+    end
+  end
+  return failures
 end
 
 local function report(key, streak, has_stopped)
-  local cause = ("leader-only work %s keeps failing"):format(key)
-  if obstacle then
-    cause = ("%s, and stays on this node so as not to restart %s; make it a singleton"):format(cause,
-      obstacle)
+  if not streak.is_down then return end
+  reported_ms = core.now_ms()
+  local cause, neighbor = ("leader-only work %s keeps failing"):format(key), failing_work.list_healthy()[1]
+  if neighbor then
+    cause = ("%s, and moves rarely so as not to restart %s; make it a singleton"):format(cause, neighbor)
   end
-  host.set_problem("leader_work_failed", key,
-    streak.is_down and not has_stopped and cause .. ": " .. streak.error or nil)
-  host.set_problem("leader_work_stopped", key, streak.is_down and has_stopped
-    and ("leader-only work %s has stopped: %s"):format(key, streak.error) or nil)
-end
-
--- The leader knows whether the work has failed here, and so corrects the assumption of offer().
-local function update_tried(streak, version)
-  if version > streak.version then
-    streak.version, streak.tried, streak.has_failed_here = version, {}, false
-  end
-  streak.tried[core.info().id] = streak.has_failed_here and round.number or nil
+  host.set_problem("leader_work_failed", key, not has_stopped and cause .. ": " .. streak.error or nil)
+  host.set_problem("leader_work_stopped", key,
+    has_stopped and ("leader-only work %s has stopped: %s"):format(key, streak.error) or nil)
 end
 
 local function update_on_leader()
-  local all, now_ms = index_work(), core.now_ms()
-  active_ms, obstacle = now_ms, nil
-  if round.due_ms and now_ms >= round.due_ms then round.number, round.due_ms = round.number + 1, nil end
+  local all = index_work()
+  active_ms = core.now_ms()
   for key in pairs(counted) do counted[key] = all[key] and counted[key] end
-  for _, key in ipairs(names.sorted_keys(all)) do
-    local work = all[key]
+  for key, work in pairs(all) do
     local is_new = work.failed_ms and work.failed_ms ~= (counted[key] or {}).failed_ms
     if is_new or work.has_stopped and not streaks[key] then count_failure(key, work) end
-    if work.running_ms and not streaks[key] and belongs_to_user(work) then obstacle = obstacle or key end
   end
   for key, streak in pairs(streaks) do
     local work = all[key]
     if not work or work.done_ms or (work.running_ms or 0) >= streak.stable_ms then
       end_streak(key)
     else
-      update_tried(streak, host.app(work.app).version)
       -- A run in progress may well succeed, so only a failure turns the streak into an error.
-      local is_waiting = work.has_stopped or streak.has_failed_here and not work.running_ms
-      streak.is_down = streak.is_down or is_waiting and now_ms - streak.since_ms >= ERROR_MS
+      local is_overdue = core.now_ms() - streak.since_ms >= ERROR_MS
+      if is_overdue and state_of(key, work) ~= "retrying" then streak.is_down = true end
       report(key, streak, work.has_stopped)
-    end
-  end
-end
-
-local function to_message() return { streaks = streaks, round = round, now_ms = core.now_ms() } end
-
-local function share_streaks()
-  local is_due = shared_ms ~= nil -- The end of the last streak is sent at once.
-  if next(streaks) then is_due = not shared_ms or core.now_ms() - shared_ms >= SHARE_MS end
-  if not is_due then return end
-  shared_ms = next(streaks) and core.now_ms()
-  for _, member in ipairs(core.members()) do
-    if member.online and not member.is_self then
-      core.spawn(core.cluster_call, member.id, TOPIC, to_message(), CALL_MS)
     end
   end
 end
 
 --- Updates the streaks and problems, given core.status(). Returns true while there are any.
 function failing_work.update(status)
-  if status.leader_ready then
-    update_on_leader()
-    share_streaks()
-    return next(streaks) ~= nil
-  end
-  for key, streak in pairs(streaks) do
+  if status.leader_ready then update_on_leader() end
+  for key, streak in pairs(status.leader_ready and {} or streaks) do
     if (status.leader_id or core.info().id) == core.info().id then report(key, streak) end
     if core.now_ms() - active_ms > HANDOVER_MS then end_streak(key) end
   end
   return next(streaks) ~= nil
 end
 
---- Returns the work that should move, as a list of { reason, steps_down, is_untried(id) }.
-function failing_work.list_due()
-  local all, due = index_work(), {}
-  for _, key in ipairs(names.sorted_keys(streaks)) do
-    local streak, work = streaks[key], all[key]
-    local is_waiting = work and streak.has_failed_here and not work.running_ms and not work.has_stopped
-    if is_waiting and (streak.is_repeated or work.steps_down or streak.is_relapse and not obstacle) then
-      local first_round = round.number
-      if obstacle and not work.steps_down then first_round = 1 end
-      due[#due + 1] = {
-        reason = ("leader-only work %s has failed on %s: %s"):format(key, core.info().id, streak.error),
-        steps_down = work.steps_down,
-        is_untried = function(id) return (streak.tried[id] or 0) < first_round end,
-      }
+--- Sends the streaks and turns to a node. Returns true if it has all of the failing work.
+function failing_work.send(id)
+  -- Release 0.5 may try each voter only once, so it must not learn of turns that precede the streak.
+  for _, streak in pairs(streaks) do
+    local since_ms = core.cluster_time_ms() - (core.now_ms() - streak.since_ms) - CALL_MS -- for clock error
+    streak.tried = {}
+    for voter, at_ms in pairs(failing_work.turns.tried) do
+      if at_ms >= since_ms then streak.tried[voter] = 1 end
     end
   end
-  return due
+  return core.cluster_call(id, TOPIC, { streaks = streaks, turns = failing_work.turns, now_ms = core.now_ms(),
+    round = { number = 1, pause_ms = 0 } }, CALL_MS) == true
 end
 
---- Returns the set of the user's leader-only work that runs here and is not failing.
-function failing_work.list_healthy()
-  local healthy = {}
-  for key, work in pairs(index_work()) do
-    healthy[key] = work.running_ms and not streaks[key] and belongs_to_user(work) or nil
+--- Keeps the followers up to date, including those that restart.
+function failing_work.share()
+  if not failing_work.turns or core.now_ms() < share_due_ms then return end
+  share_due_ms = core.now_ms() + SHARE_MS
+  for _, member in ipairs(core.members()) do
+    if member.online and not member.is_self then core.spawn(failing_work.send, member.id) end
   end
-  return healthy
 end
 
-function failing_work.is_failing(key) return streaks[key] ~= nil end
-
---- Begins the pause, unless it has begun. Work that asks this node to step down does not need a candidate.
-function failing_work.end_round(steps_down)
-  if round.due_ms then return end
-  round.pause_ms = math.min(math.max(2 * round.pause_ms, PAUSE_MIN_MS), PAUSE_MAX_MS)
-  round.due_ms = core.now_ms() + round.pause_ms
-  if steps_down and round.last_offered ~= round.number then core.request "step_down" end
-end
-
---- Sends the streaks to a candidate. Returns true if it has that work.
-function failing_work.offer(id)
-  -- The candidate counts as tried until it leads, or one that cannot take over would be chosen forever. This
-  -- node counts for all streaks, or two works that need different nodes would take turns without a pause.
-  for _, streak in pairs(streaks) do
-    streak.tried[id], streak.tried[core.info().id] = round.number, round.number
-  end
-  round.last_offered, offered_ms = round.number, core.now_ms()
-  return core.cluster_call(id, TOPIC, to_message(), CALL_MS) == true
-end
-
--- Replaces this node's streaks with the leader's. Returns true if this node could run all of that work.
-local function receive(message)
+core.handle(TOPIC, function(message)
   if core.is_leader() then return false end
-  for key in pairs(streaks) do end_streak(key) end
+  -- The errors of two leaders overlap, or `status`, which asks one node after another, could miss both.
+  for key in pairs(streaks) do
+    if not message.streaks[key] or core.now_ms() - reported_ms >= SHARE_MS then end_streak(key) end
+  end
   local all, offset_ms, can_run = index_work(), core.now_ms() - message.now_ms, true
-  active_ms, obstacle, streaks, round = core.now_ms(), nil, message.streaks, message.round
-  round.due_ms = round.due_ms and round.due_ms + offset_ms
+  local turns, now_ms = message.turns or failing_work.turns or { tried = {} }, core.cluster_time_ms()
+  active_ms, streaks, failing_work.turns = core.now_ms(), message.streaks, turns
+  -- Release 0.5 sends no times, so this node keeps its own until that leader reports a recovery.
+  if not message.turns then turns.failed_ms, turns.moved_ms = now_ms, now_ms end
+  if not message.turns and not next(streaks) then failing_work.turns = nil end
   for key, streak in pairs(streaks) do
-    streak.since_ms, streak.has_failed_here = streak.since_ms + offset_ms, false
+    streak.since_ms = streak.since_ms + offset_ms
     can_run = can_run and all[key] ~= nil
+    for id in pairs(streak.tried) do turns.tried[id] = turns.tried[id] or now_ms end
   end
   host.notify()
   return can_run
-end
-
-core.handle(TOPIC, receive)
+end)
 
 return failing_work

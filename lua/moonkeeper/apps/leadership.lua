@@ -1,25 +1,30 @@
--- Control loop that transfers leadership away from a node that is draining, or on which an app is missing or
--- has failed. The successor is never draining, and in the second case it must run a strict superset of this
--- node's apps, so transfers cannot form a cycle. It also moves leader-only work that keeps failing, at the
--- pace that failing_work.lua sets. A witness hands over to any other kind of voter, and is never a successor.
--- Only work that fails on all other nodes brings the leadership back to a node whose drain is not complete.
+-- Control loop that transfers the leadership. The leader is in the first of these states that applies:
+--
+--   witness    hands over to any other kind of voter at once, and is never a successor
+--   draining   hands over at once, unless it has taken back work that fails on the other nodes
+--   failing    its leader-only work fails, or it lacks an app that another voter runs
+--   settled    compares its apps with those of the other voters now and then
+--
+-- A failing leader hands over to the eligible voter that was tried longest ago; once each has had a turn, at
+-- most once per interval. An eligible voter is healthy, and runs every app that works on the leader.
 local core = require "moonkeeper.core"
 local failing_work = require "moonkeeper.apps.failing_work"
 local host = require "moonkeeper.apps.host"
 local loop = require "moonkeeper.apps.loop"
 local nodes = require "moonkeeper.job.nodes"
 
--- A difference between the nodes' apps must persist for this long before leadership is transferred, because
--- nodes do not start or reload simultaneously.
-local CONFIRM_MS = 2000
-local CHECK_MAX_MS = 30000
-local DRAIN_RETRY_MS = 1000
+local SHORT_INTERVAL_MS, LONG_INTERVAL_MS, FORGET_MS, NEVER = 30000, 300000, 600000, -math.huge
+local PATIENCE_MS = 10000 -- A shorter failure is no reason to restart healthy work.
+local CONFIRM_MS = 2000 -- Nodes do not start or reload their apps simultaneously.
+local RETRY_MS, CHECK_MAX_MS = 1000, 30000
 local RETURN_MS = 30000 -- least interval at which the leadership returns during one drain
 local PROOF_MS = 2000 -- time for which leader-only work must run elsewhere before a drain completes
 local POLL_MS = 250
 local WITNESS_ERROR_MS = 10000
 
-local situation, backoff
+local situation, backoff -- for the comparisons of a settled leader
+local retry_due_ms = 0 -- for those of a failing leader
+local missing -- like an element of failing_work.list_failures(), while this leader lacks an app
 local drain_failure -- { version, reason, at_ms } if this node has agreed to lead despite its drain
 local witness_leads_ms -- since when this node has been both a witness and the leader
 
@@ -31,26 +36,15 @@ local function is_healthy(status, may_lack_apps)
   return status.role == "follower" and not status.disk.full
 end
 
--- Returns the set of apps that a status reply lists as running. Removed apps that are still stopping are
--- ignored.
+-- Returns the set of apps that a status reply lists as running, and their number. Removed apps that are
+-- still stopping are ignored.
 local function running_apps(status, deployed)
-  local names = {}
+  local apps, count = {}, 0
   for _, app in ipairs(status.apps) do
     local is_wanted = app.kind ~= "eval" and (app.kind ~= "deployed" or deployed[app.app])
-    if is_wanted and app.state ~= "failed" then names[app.app] = true end
+    if is_wanted and app.state ~= "failed" then apps[app.app], count = true, count + 1 end
   end
-  return names
-end
-
--- Returns the number of names that are in `theirs` but not in `ours`. Returns 0 if `theirs` is not a superset
--- of `ours`.
-local function count_additional(ours, theirs)
-  local count = 0
-  for name in pairs(ours) do
-    if not theirs[name] then return 0 end
-  end
-  for name in pairs(theirs) do count = count + (ours[name] and 0 or 1) end
-  return count
+  return apps, count
 end
 
 -- Returns the deployed apps, indexed by name, or nil if a rollout may be in progress.
@@ -63,38 +57,28 @@ local function fetch_settled_deployments()
   return apps
 end
 
--- Returns the ID of the healthy voter with the highest positive score(apps, id), where `apps` is the set of
--- apps that the voter runs, or nil if there is no such voter. A last resort may be draining or have a failed
--- app.
-local function find_best_voter(deployed, score, is_last_resort)
-  local best, best_score = nil, 0
+-- Returns the other healthy voters that run the set of `required` apps, as { id, apps, count }, starting
+-- with the one that runs the most. A last resort may be draining or have a failed app.
+local function list_voters(deployed, required, is_last_resort)
+  local voters = {}
   for _, member in ipairs(core.members()) do
     local is_candidate = member.voter and member.online and not member.is_self
       and not nodes.is_witness(member.id) and (is_last_resort or not nodes.is_draining(member.id))
     local status = is_candidate and core.request("status", member.id)
     if status and status.leader == core.info().id and is_healthy(status, is_last_resort) then
-      local value = score(running_apps(status, deployed), member.id)
-      if value > best_score then best, best_score = member.id, value end
+      local apps, count = running_apps(status, deployed)
+      for name in pairs(required) do is_candidate = is_candidate and apps[name] end
+      if is_candidate then table.insert(voters, { id = member.id, apps = apps, count = count }) end
     end
   end
-  return best
+  table.sort(voters, function(a, b) return a.count > b.count end)
+  return voters
 end
 
--- Returns the ID of the healthy voter that runs all of this node's apps and the most additional apps, or nil
--- if there is no such voter.
-local function find_successor()
-  local deployed, own = fetch_settled_deployments(), core.request "status"
-  if not deployed or not own then return nil end
-  local ours = running_apps(own, deployed)
-  -- A leak would follow the leadership, so such an app moves only at the pace of failing work.
-  for _, app in ipairs(own.apps) do
-    if (host.app(app.app) or {}).is_exhausted then ours[app.app] = true end
-  end
-  return find_best_voter(deployed, function(theirs) return count_additional(ours, theirs) end)
-end
-
-local function transfer(successor, is_urgent)
-  local _, err = core.request("transfer", successor, nil, is_urgent)
+local function transfer(successor, level, reason, is_urgent)
+  if not core.is_leader() then return end
+  core.log(level, "transferring leadership", { to = successor, reason = reason })
+  local _, err = core.request("transfer", successor, nil, is_urgent or false)
   if err then core.log("warn", "cannot transfer leadership", { to = successor, err = err }) end
 end
 
@@ -105,7 +89,7 @@ local function report_handover(is_leader)
   if not handover then return end
   if is_leader then handover.since_ms = core.now_ms() end
   local unproven
-  for key in pairs(nodes.is_draining() and handover.work or {}) do
+  for _, key in ipairs(nodes.is_draining() and handover.work or {}) do
     if failing_work.is_failing(key) or core.now_ms() - handover.since_ms < PROOF_MS then unproven = key end
   end
   host.set_problem("drain_pending", "",
@@ -118,19 +102,20 @@ end
 local function transfer_for_drain()
   local deployed, hooks, own = fetch_settled_deployments(), core.request "hooks", core.request "status"
   if not deployed or not hooks or not own then return end
-  local ours = running_apps(own, deployed)
-  local successor = find_best_voter(deployed, function(theirs)
-    for _, hook in ipairs(hooks) do
-      local is_leader_work = hook.event == "while_leader" and hook.state == "on"
-      if is_leader_work and ours[hook.app] and not theirs[hook.app] then return 0 end
-    end
-    return 1 + count_additional({}, theirs)
-  end)
+  local ours, required = running_apps(own, deployed), {}
+  for _, hook in ipairs(hooks) do
+    if hook.event == "while_leader" and hook.state == "on" then required[hook.app] = ours[hook.app] end
+  end
+  local successor = list_voters(deployed, required)[1]
   if not successor or not nodes.is_draining() then return end
-  core.log("info", "transferring leadership because the node is draining", { to = successor })
   handover = handover or { work = failing_work.list_healthy() }
   report_handover(true)
-  transfer(successor, false)
+  -- Unless the work fails here too, past turns must not delay its trial of the others, nor its return.
+  if failing_work.turns and not failing_work.turns.tried[core.info().id] then
+    failing_work.turns.tried = {}
+    failing_work.send(successor.id)
+  end
+  transfer(successor.id, "info", "the node is draining")
 end
 
 local function accept_drain_failure(reason)
@@ -152,12 +137,10 @@ end
 -- No leader-only work runs in the meantime, so even a rollout or a drain of the successor is no reason to
 -- wait.
 local function transfer_from_witness()
+  local voters = list_voters({}, {})
+  if not voters[1] then voters = list_voters({}, {}, true) end
   -- The choice is random, because a voter that looks healthy may still fail to take over.
-  local function score() return 1 + math.random() end
-  local successor = find_best_voter({}, score) or find_best_voter({}, score, true)
-  if not successor or not core.is_leader() then return end
-  core.log("info", "transferring leadership because the node is a witness", { to = successor })
-  transfer(successor, false)
+  if voters[1] then transfer(voters[math.random(#voters)].id, "info", "the node is a witness") end
 end
 
 -- A transfer that times out causes an election, which the witness may win again.
@@ -172,64 +155,93 @@ local function report_witness(leader_id)
     is_overdue and "no other voter takes the leadership from this witness" or nil)
 end
 
--- Returns true if an app has failed on this node. A local app that is merely absent is probably being added
--- host by host, which is no reason to cut the grace periods of other work short.
-local function has_failed_app(deployed)
-  for name in pairs(deployed) do
-    if not host.app(name) then return true end
+-- Notes an app that only another voter runs. One that fails again soon after its restart has not recovered.
+local function update_missing(ours, theirs)
+  local now_ms, app = core.now_ms(), nil
+  for name in pairs(theirs) do app = not ours[name] and name or app end
+  if missing and now_ms - missing.since_ms - missing.lasted_ms >= PATIENCE_MS then missing = nil end
+  local since_ms = missing and missing.since_ms or now_ms
+  if app then
+    missing = { app = app, since_ms = since_ms, lasted_ms = now_ms - since_ms,
+      reason = ("the app %s is not running"):format(app) }
   end
-  return host.state().failed_apps > 0
+  if missing then missing.is_waiting = app and missing.lasted_ms >= CONFIRM_MS end
 end
 
-local function transfer_if_needed()
-  if not find_successor() then return end
-  core.sleep(CONFIRM_MS)
-  local successor = find_successor()
-  local deployed = successor and fetch_settled_deployments()
-  if not deployed or not core.is_leader() then return end
-  core.log("warn", "transferring leadership to a node that runs more applications", { to = successor })
-  transfer(successor, has_failed_app(deployed))
+local function list_failures()
+  local failures = failing_work.list_failures()
+  failures[#failures + 1] = missing
+  return failures
 end
 
--- Returns a voter on which the work, an element of failing_work.list_due(), has yet to be tried, or nil.
-local function find_untried_voter(work, deployed, ours)
-  local successor = find_best_voter(deployed, function(theirs, id)
-    for name in pairs(ours) do
-      if not theirs[name] then return 0 end
-    end
-    return work.is_untried(id) and 1 or 0
-  end)
+-- A leader has not had its turn unless something fails on it.
+local function update_turns(is_failing)
+  local turns, now_ms = failing_work.turns or { failed_ms = NEVER }, core.cluster_time_ms()
+  if now_ms - turns.failed_ms >= FORGET_MS then turns = is_failing and { tried = {} } or nil end
+  if is_failing then turns.failed_ms = now_ms end
+  if turns then turns.tried[core.info().id] = is_failing and now_ms or nil end
+  failing_work.turns = turns
+  failing_work.share()
+end
+
+-- Returns the interval that applies to a failure, or nil if it is no reason to move.
+local function find_interval_ms(failure)
+  if not failure.is_waiting then return nil end
+  if failing_work.list_healthy()[1] then
+    if failure.steps_down or failure.lasted_ms >= PATIENCE_MS then return LONG_INTERVAL_MS end
+  elseif failure.steps_down or failure.lasted_ms > 0 then
+    return SHORT_INTERVAL_MS
+  elseif failure.is_relapse then -- The work itself is healthy between its failures.
+    return LONG_INTERVAL_MS
+  end
+end
+
+-- Returns the ID of the eligible voter that was tried longest ago, or nil. After the others, a node whose
+-- drain is not complete takes back work that fails.
+local function find_next_voter(failure, voters, tried)
+  local oldest
+  local function consider(id)
+    if not oldest or (tried[id] or NEVER) < (tried[oldest] or NEVER) then oldest = id end
+  end
+  for _, voter in ipairs(voters) do
+    if voter.apps[failure.app] then consider(voter.id) end
+  end
   for _, member in ipairs(core.members()) do
-    local is_wanted = member.voter and not member.is_self and work.is_untried(member.id)
-    if not successor and is_wanted and nodes.fail_drain(member.id, work.reason) then successor = member.id end
+    local is_available = member.voter and member.online and not member.is_self
+    if is_available and failure ~= missing and nodes.is_fallback(member.id) then consider(member.id) end
   end
-  return successor
+  return oldest
 end
 
-local function has_untried_voter(work)
-  for _, member in ipairs(core.members()) do
-    local is_candidate = member.voter and member.online and not nodes.is_witness(member.id)
-    if is_candidate and work.is_untried(member.id) then return true end
+-- Gives the next voter its turn if the pace permits that. `version` is the app's, if it is deployed.
+local function pass_turn(failure, interval_ms, voters, version)
+  local turns, now_ms = failing_work.turns, core.cluster_time_ms()
+  if version and (version.restored or version.id) > (turns.index or math.huge) then turns.tried = {} end
+  local id, moved_ms = find_next_voter(failure, voters, turns.tried), turns.moved_ms
+  local is_due = id and not turns.tried[id] or now_ms - (moved_ms or NEVER) >= interval_ms
+  if not is_due or not (id or failure.steps_down) then return end
+  turns.tried[core.info().id], turns.moved_ms, turns.index = now_ms, now_ms, core.status().commit_index
+  if not id then return core.request "step_down" end
+  turns.tried[id] = now_ms -- Otherwise, a voter that cannot take over would be chosen forever.
+  if failing_work.send(id) and (not nodes.is_draining(id) or nodes.fail_drain(id, failure.reason)) then
+    -- A local app that is merely absent is probably being added host by host, which is no reason to cut the
+    -- grace periods of other work short.
+    transfer(id, "warn", failure.reason, failure == missing and (version or host.app(failure.app)) ~= nil)
+  else
+    turns.moved_ms = moved_ms
   end
-  return false
 end
 
-local function transfer_failing_work(due)
+local function transfer_if_failing()
   local deployed, own = fetch_settled_deployments(), core.request "status"
-  if not deployed or not own then return end
-  local successor, steps_down
-  for _, work in ipairs(due) do
-    -- This runs throughout a pause, when there is usually no reason to ask the voters.
-    if not successor and has_untried_voter(work) then
-      successor = find_untried_voter(work, deployed, running_apps(own, deployed))
-    end
-    steps_down = steps_down or work.steps_down
+  if not deployed or not own then return nil end
+  local ours = running_apps(own, deployed)
+  local voters = list_voters(deployed, ours)
+  update_missing(ours, voters[1] and voters[1].apps or {})
+  for _, failure in ipairs(list_failures()) do -- A retry may have begun while the voters were asked.
+    local interval_ms = core.is_leader() and find_interval_ms(failure)
+    if interval_ms then pass_turn(failure, interval_ms, voters, (deployed[failure.app] or {}).current) end
   end
-  if not successor then return failing_work.end_round(steps_down) end
-  -- A retry may have begun while the voters were asked.
-  if not (failing_work.list_due()[1] and failing_work.offer(successor) and core.is_leader()) then return end
-  core.log("warn", "transferring leadership because leader-only work keeps failing", { to = successor })
-  transfer(successor, false)
 end
 
 -- Returns a summary of the term, the app state and the online voters. A leadership transfer is most likely to
@@ -248,24 +260,29 @@ nodes.watch(host.notify)
 core.handle(nodes.DRAIN_TOPIC, accept_drain_failure)
 
 local function step_as_leader(status)
+  local failures, is_failing = list_failures(), missing
+  update_turns(failures[1] ~= nil)
   if nodes.is_witness() then
     transfer_from_witness()
     return POLL_MS
   elseif nodes.is_draining() and not drain_failure then
     transfer_for_drain()
-    return DRAIN_RETRY_MS
+    return RETRY_MS
   end
-  local due = failing_work.list_due()
-  if due[1] then transfer_failing_work(due) end
+  for _, failure in ipairs(failures) do is_failing = is_failing or find_interval_ms(failure) end
   local current = describe_situation(status.term)
   if current ~= situation then
     situation, backoff = current, loop.backoff(CHECK_MAX_MS)
-  elseif backoff:remaining_ms() > 0 then
-    return backoff:remaining_ms()
-  else
-    transfer_if_needed()
+    backoff:postpone()
   end
-  return backoff:postpone()
+  if is_failing and core.now_ms() >= retry_due_ms then
+    retry_due_ms = core.now_ms() + RETRY_MS
+    transfer_if_failing()
+  elseif backoff:remaining_ms() == 0 then
+    transfer_if_failing()
+    backoff:postpone()
+  end
+  return (missing or failing_work.turns) and RETRY_MS or backoff:remaining_ms()
 end
 
 return function()
@@ -274,7 +291,8 @@ return function()
   report_drain_failure(status.leader_ready)
   local has_failing_work = failing_work.update(status)
   report_handover(status.role == "leader" or not status.leader_id)
-  local delay_ms = status.leader_ready and step_as_leader(status) or nil
+  local delay_ms
+  if status.leader_ready then delay_ms = step_as_leader(status) else missing, retry_due_ms = nil, 0 end
   if has_failing_work or witness_leads_ms or handover then return POLL_MS end
   return delay_ms
 end

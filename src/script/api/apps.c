@@ -98,7 +98,7 @@ static void push_error(lua_State *L, const char *message, const char *traceback)
 }
 
 /* app(name) -> {kind, state, serial, generation, version, content, has_unsaved_hooks,
- * has_untried_hooks, main_ended, reload_failed, is_exhausted,
+ * has_untried_hooks, main_ended, reload_failed,
  * policy, failure, last_error} | nil. content identifies the source and configuration. policy is the
  * argument of core.on_reconfigure(), or "". last_error is the latest uncaught error since load() was
  * last called for the app. */
@@ -120,7 +120,6 @@ static int host_app(lua_State *L)
     set_bool(L, "has_untried_hooks", states_is_catching_up(app));
     set_bool(L, "main_ended", app->main_ended);
     set_bool(L, "reload_failed", app->reload_error != NULL);
-    set_bool(L, "is_exhausted", app->is_exhausted);
     set_bytes(L, "policy", slice_bytes(app->reconfigure_policy));
     set_text(L, "failure", app->failure);
     if (app->uncaught.message != NULL) {

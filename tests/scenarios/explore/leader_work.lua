@@ -14,3 +14,17 @@ end
 t.it("mk.while_leader makes progress", function() explore({ max_outage_ms = 25000 }, 2) end)
 
 t.it("mk.while_leader has a truthful status", function() explore { max_unreported_ms = 20000 } end)
+
+t.it("work that fails everywhere beside healthy work keeps its pace across leaders", function()
+  local c <close> = t.cluster { scripts = { "tests/scenarios/scripts/poster.lua" },
+    config = { has_neighbor = true } }
+  c:allow_errors()
+  c:http_server("http://feed.example/", { status = 502 })
+  c:start()
+  c:run_for(14000) -- The faults hit the first round of transfers.
+  c:explore { for_ms = 5000, runs = 40, max_faults = 2 }
+  c:run_for(40000)
+  local term = c:wait_leader():term()
+  c:run_for(60000)
+  t.eq(c:leader():term(), term)
+end, { timeout_ms = 300000 })

@@ -3,7 +3,7 @@ local Hosts = require "lib.systemd_hosts"
 local t = require "moonkeeper.test"
 
 local ADDRESS, UNIT, URL = "10.0.0.100", "nginx.service", "http://127.0.0.1/"
-local ROUND_MS = 320000 -- longest pause between rounds of leadership transfers, and one round
+local ROUND_MS = 65000 -- time in which the leadership visits both other nodes
 local BAD_CHECK = { check = { http = "http://127.0.0.1:8/" } }
 
 -- `name` is that of the singleton. The work runs the program "web", or else has a `part` on its host. `list`
