@@ -46,7 +46,7 @@ local function watch(worker, singleton)
       ready_ms, failures = nil, 0
     elseif not ready_ms then
       failures = failures + 1
-      if failures >= worker.fall then return singleton:fail(failure) end
+      if failures >= worker.fall then return mk.unstable.singleton.fail_over(singleton, failure) end
     elseif mk.time.now_ms() >= ready_ms then
       return singleton:fail(failure .. " (raise start_ms if the worker needs longer to warm up)")
     else

@@ -177,6 +177,11 @@ function Singleton:fail(reason)
   if self.current then candidate.fail(self.current, reason) end
 end
 
+-- Like fail(), but `restart_in_place` does not apply.
+function Singleton:fail_over(reason)
+  if self.current then candidate.fail(self.current, reason, true) end
+end
+
 function Singleton:set_starting(is_starting, detail)
   if detail ~= nil and type(detail) ~= "string" then
     error("set_starting(is_starting, detail): detail must be a string", 2)

@@ -83,7 +83,7 @@ t.describe("a worker with a check", function()
     return c, server, singleton.wait_for(c, "a").node
   end
 
-  t.it("is starting until it passes, and restarts after `fall` failures", function()
+  t.it("is starting until it passes, and moves after `fall` failures", function()
     local c <close>, server, node = start_checked(worker("a", { fall = 3, check = { http = URL } }))
     c:run_for(5000)
     t.eq(entry_of(c, node).state, "starting")
@@ -92,13 +92,13 @@ t.describe("a worker with a check", function()
     t.eq(entry_of(c, node).has_stayed_up, true)
     for _, failing_ms in ipairs { 2000, 2000, 3100 } do
       t.eq(#c:programs "a", 1)
+      t.eq(server[node % 3 + 1], nil, "a standby runs no check")
       server.status = 503
       c:run_for(failing_ms)
       server.status = 200
       c:run_for(2000)
     end
-    t.eq(list_nodes(c, "a"), { node, node })
-    t.eq(server[node % 3 + 1], nil, "a standby runs no check")
+    t.ne(t.ok(list_nodes(c, "a")[2]), node)
   end)
 
   t.it("moves if it does not pass within start_ms", function()

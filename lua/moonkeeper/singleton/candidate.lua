@@ -233,9 +233,9 @@ function candidate.resign(held, pause_ms, node)
 end
 
 -- Releases the singleton as an error would, for a cause that is not a defect of the script.
-function candidate.fail(held, reason)
+function candidate.fail(held, reason, must_move)
   if held.lease.stop_error then return end
-  held.failure, held.failure_reason = reason, reason
+  held.failure, held.failure_reason, held.must_move = reason, reason, must_move
   holder.stop(held.lease, core.error("canceled", reason))
 end
 
@@ -316,7 +316,8 @@ local function record_failure(self, held)
   self.metrics.failures_total:add(1)
   local has_stayed_up = self.stable_token == held.token
   if not failures.add(self, held, reason).stable_ms then self.failures = 0 end -- The attempt was not futile.
-  held.is_retried = self.restart_in_place and has_stayed_up and not is_relapse and self.healthy
+  held.is_retried = self.restart_in_place and has_stayed_up and self.healthy
+    and not is_relapse and not held.must_move
   if held.is_retried then return reservation.make(self.name, me, self.moved_by) end
   local predecessor = find_predecessor(self, held)
   if predecessor then reservation.make(self.name, predecessor) end
