@@ -173,7 +173,8 @@ end
 -- Has the app manager revoke the lease of a lock or singleton as soon as that is possible, even after a
 -- restart of the node; see apps.revocations. Nothing may depend on the lease anymore.
 function Lease:ensure_revocation()
-  if self.key and self.is_bound then core.emit("moonkeeper.revocation", { id = self.id, key = self.key }) end
+  if not (self.key and self.is_bound) then return end
+  core.emit("moonkeeper.revocation", { id = self.id, key = self.key, start_key = self.start_key })
 end
 
 -- Proposes the revocation through `send`, which is core.request or core.notify.

@@ -202,6 +202,22 @@ t.it("a node that is partitioned after each start does not count as lost [slow]"
   end
 end, { timeout_ms = 200000 })
 
+for _, delay_ms in ipairs { 0, 12000 } do
+  t.it(("a clean stop %d ms after the end of the quorum is not a loss [slow]"):format(delay_ms), function()
+    local c <close> = start({ worker("a", { nodes = { "n1" } }) }, { a = {} })
+    for number = 1, 6 do
+      c:run_until(function() return c:programs("a")[number] end, 5000, "the start")
+      c:run_for(500)
+      t.eq(#t.ok(c:query("kv", "list", { prefix = "lock/singleton/worker/a/start=" })).items, 1)
+      c:stop(3)
+      c:stop(2)
+      c:run_for(delay_ms)
+      c:stop(1)
+      c:start()
+    end
+  end, { timeout_ms = 300000 })
+end
+
 t.it("a node deletes only its own records of past starts", function()
   local c <close> = start({ worker "a" }, { a = {} }, 1)
   singleton.wait_for(c, "a")

@@ -13,12 +13,12 @@ local FILE, EVENT = ".mk-revocations", "moonkeeper.revocation"
 local SAVE_MS = 1000 -- A hung disk must not delay a shutdown for longer.
 local CONCURRENCY = 16
 
-local pending = {} -- key of the lock or singleton by lease ID
+local pending = {} -- { id, key, start_key } by lease ID; see singleton.starts for the optional `start_key`
 local loaded, added = task.event(), task.event()
 
 local function list_pending()
   local list = core.array {}
-  for id, key in pairs(pending) do list[#list + 1] = { id = id, key = key } end
+  for _, lease in pairs(pending) do list[#list + 1] = lease end
   table.sort(list, function(a, b) return a.id < b.id end)
   return list
 end
@@ -29,7 +29,8 @@ local function load()
   local leases, err = kept_files.read(FILE, core.msgpack.decode)
   if not leases then return err.code ~= "not_found" and error(err, 0) end
   for _, lease in ipairs(leases) do
-    pending[assert(math.tointeger(lease.id), "invalid lease ID")] = tostring(lease.key)
+    lease.key = tostring(lease.key)
+    pending[assert(math.tointeger(lease.id), "invalid lease ID")] = lease
   end
 end
 
@@ -54,7 +55,7 @@ local function on_submitted(ev)
     is_dirty = false
     return task.with_timeout(SAVE_MS, save)
   end
-  pending[ev.payload.id] = ev.payload.key
+  pending[ev.payload.id] = ev.payload
   added:set()
   queue_save()
 end
@@ -64,6 +65,9 @@ end
 -- A client can choose the ID of a lease that has ended, so the key must still belong to the lease. This
 -- assumes that the lease does not end and get granted again between the two requests.
 local function revoke(lease)
+  if lease.start_key and not core.request("propose", "kv", "delete", { key = lease.start_key }, {}) then
+    return
+  end
   local item = core.request("query", "kv", "get", { key = lease.key }, {})
   if not item then return end
   if item.lease == lease.id and not core.request("propose", "kv", "lease_revoke", { id = lease.id }, {}) then

@@ -59,10 +59,12 @@ function starts.record(self, held)
 end
 
 --- Withdraws the record of an attempt that has ended, without waiting. The node may be about to exit.
+--- Without a quorum, apps.revocations deletes the key later, together with the lease.
 function starts.withdraw(self, held)
-  if self.lasting_token == held.token then return end
+  if self.lasting_token == held.token and not keys.get(self.name, suffix_of(held.token)) then return end
   if self.stable_token == held.token then self.lasting_token = held.token end
-  core.notify("propose", "kv", "delete", { key = keys.path(self.name, suffix_of(held.token)) }, {})
+  held.lease.start_key = keys.path(self.name, suffix_of(held.token))
+  core.notify("propose", "kv", "delete", { key = held.lease.start_key }, {})
 end
 
 local function find_obsolete(self)
