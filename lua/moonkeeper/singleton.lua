@@ -195,6 +195,9 @@ function Singleton:set_pid(pid)
   on_state()
 end
 
+-- Sets the name and the remedy in the warning about a node that fails the health check.
+function Singleton:describe(description, remedy) self.description, self.remedy = description, remedy end
+
 -- Returns true if the singleton has just been moved here from a node that can take it back.
 Singleton.has_fallback = candidate.has_fallback
 

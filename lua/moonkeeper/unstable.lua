@@ -72,6 +72,7 @@ function unstable.singleton.set_idle(singleton, is_idle) return singleton:set_id
 function unstable.singleton.place(singleton, placement) return singleton:place(placement) end
 function unstable.singleton.set_pid(singleton, pid) return singleton:set_pid(pid) end
 function unstable.singleton.fail_over(singleton, reason) return singleton:fail_over(reason) end
+function unstable.singleton.describe(singleton, name, remedy) return singleton:describe(name, remedy) end
 function unstable.singleton.has_fallback(singleton) return singleton:has_fallback() end
 
 function unstable.watch.wait(watch) return watch:wait() end

@@ -225,6 +225,9 @@ function groups.start(kind, title, group)
     grace_ms = grace_ms, expiry_grace_ms = EXPIRY_GRACE_MS,
     start_ms = group.user and group.stop_ms + group.start_ms, -- A start first waits for leftovers to stop.
   })
+  mk.unstable.singleton.describe(group.singleton, title,
+    group.user and "Repair the unit or the interface, or exclude this node with the nodes setting"
+    or "Repair the service or the interface; under systemd, install conf/systemd/vip.conf")
   group.watcher = mk.task.spawn_daemon(function()
     mk.task.spawn(watch_host, group)
     if not kind.has_units then return end

@@ -1,5 +1,5 @@
--- Reports health problems for the groups on this node. Outages, slow starts, errors on the holder and
--- failed cleanup commands are reported by mk.singleton.
+-- Reports health problems for the groups on this node. Outages, slow starts, errors on the holder,
+-- unhealthy nodes and failed cleanup commands are reported by mk.singleton.
 local mk = require "moonkeeper"
 local guards = require "service.guards"
 local orders = require "service.orders"
@@ -47,14 +47,8 @@ local function find_problem(group, members)
   end
   local problem = group.singleton:held() and find_holder_problem(group)
   if problem then return problem end
-  local is_healthy, err = group.singleton:is_healthy()
   local unknown = find_unknown_node(group, members)
-  if not is_healthy and mk.unstable.job.allows(group) then
-    return { severity = "warning", after_ms = (group.rise + 1) * group.interval_ms,
-      cause = ("this node cannot hold %s: %s"):format(group.title, err.message),
-      remedy = group.user and "Repair the unit or the interface, or exclude this node with the nodes setting"
-        or "Repair the service or the interface; under systemd, install conf/systemd/vip.conf" }
-  elseif unknown then
+  if unknown then
     return { severity = "warning", remedy = "Use the IDs from moonkeeper members in the prefer setting",
       cause = ("%s prefers %s, which is not a member"):format(group.title, unknown) }
   end

@@ -153,6 +153,8 @@ history: singleton_released info n1 released the singleton a: too slow
 problem app/singleton/a error: application "app": singleton a is not running on any node; on this node, the
     health check raised an error: check failed. Make sure that the cluster has a quorum and that one node
     passes the health check
+problem app/singleton_health/a warning: application "app": this node cannot hold singleton a: the health check
+    raised an error: check failed. Repair the host, or exclude it with `nodes`
 > c:allow_errors "work failed" set("work", "fail") delete "check" state(3.2)
 {holder=n1 state=running}
 info: singleton health changed {healthy=true singleton=a}
@@ -169,6 +171,7 @@ problem app warning: application "app": singleton a: work failed (at
 problem app/singleton_error/a warning: application "app": singleton a has failed on this node: work failed.
     Repair the host, and then run moonkeeper singletons reset a
 problem app/singleton/a is gone
+problem app/singleton_health/a is gone
 > state(3.8)
 {state=backoff}
 error: script error {err=work failed (at tests/scenarios/scripts/singleton_states.lua:7) where=singleton a}

@@ -371,17 +371,19 @@ observe("bundled:vip", "vip reports why a node cannot hold or announce an addres
 >>   check = { http = "http://app/" } }
 >> start { addresses = { entry } }
 >> wait(5)
-problem app/10.9.0.1 warning: application "app": this node cannot hold 10.9.0.1: `ip link set dev eth0` failed
-    with exit status 2: not permitted. Repair the service or the interface; under systemd, install
-    conf/systemd/vip.conf
+problem app/10.9.0.1 warning: application "app": 10.9.0.1 prefers n9, which is not a member. Use the IDs from
+    moonkeeper members in the prefer setting
+problem app/singleton_health/vip/10.9.0.1 warning: application "app": this node cannot hold 10.9.0.1: `ip link
+    set dev eth0` failed with exit status 2: not permitted. Repair the service or the interface; under
+    systemd, install conf/systemd/vip.conf
 > failing = "link show" wait(4)
 warn: vip: removing a stale address {address=10.9.0.1 interface=eth0}
-problem app/10.9.0.1 warning: application "app": this node cannot hold 10.9.0.1: `ip -oneline link show dev
-    eth0` failed with exit status 2: not permitted. Repair the service or the interface; under systemd,
-    install conf/systemd/vip.conf
 problem app/singleton/vip/10.9.0.1 error: application "app": singleton vip/10.9.0.1 is not running on any
     node; on this node, `ip -oneline link show dev eth0` failed with exit status 2: not permitted. Make sure
     that the cluster has a quorum and that one node passes the health check
+problem app/singleton_health/vip/10.9.0.1 warning: application "app": this node cannot hold 10.9.0.1: `ip
+    -oneline link show dev eth0` failed with exit status 2: not permitted. Repair the service or the
+    interface; under systemd, install conf/systemd/vip.conf
 > failing, entry.check = "none", { argv = { "probe" } }
 >> is_quiet.probe = true
 >> c:program("probe", { run_ms = 1, code = 1 })
@@ -389,8 +391,9 @@ problem app/singleton/vip/10.9.0.1 error: application "app": singleton vip/10.9.
 >> start { addresses = { entry } }
 >> wait(5)
 warn: vip: removing a stale address {address=10.9.0.1 interface=eth0}
-problem app/10.9.0.1 warning: application "app": this node cannot hold 10.9.0.1: `probe` failed with exit
-    status 1. Repair the service or the interface; under systemd, install conf/systemd/vip.conf
+problem app/singleton_health/vip/10.9.0.1 warning: application "app": this node cannot hold 10.9.0.1: `probe`
+    failed with exit status 1. Repair the service or the interface; under systemd, install
+    conf/systemd/vip.conf
 problem app/singleton/vip/10.9.0.1 is gone
 > c:program("probe", { run_ms = 1 }) wait(4)
 info: singleton health changed {healthy=true singleton=vip/10.9.0.1}
@@ -399,6 +402,7 @@ info: vip: address assigned {address=10.9.0.1/24 interface=eth0}
 history: singleton_acquired info n1 acquired the singleton vip/10.9.0.1
 problem app/10.9.0.1 error: application "app": cannot announce 10.9.0.1: `moonkeeper announce` failed with
     exit status 1. Grant CAP_NET_RAW and AF_PACKET to the node, as in conf/systemd/vip.conf
+problem app/singleton_health/vip/10.9.0.1 is gone
 > c:program("sh", { run_ms = 1 }) is_quiet.sh = false wait(9)
 1s run: sh -c exec "$MOONKEEPER_PROGRAM" announce "$0" "$1" 10.9.0.1 eth0
 3s run: sh -c exec "$MOONKEEPER_PROGRAM" announce "$0" "$1" 10.9.0.1 eth0

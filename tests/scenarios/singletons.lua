@@ -153,7 +153,7 @@ t.describe("singleton", function()
     set(c, "sick/n3", "no")
     t.eq(expect_takeover(c, 5, 2500), 3)
     c:run_for(1000)
-    t.eq(has_problem(c, 1, "singleton"), false)
+    t.eq({ has_problem(c, 1, "any node"), has_problem(c, 1, "cannot hold singleton web") }, { false, true })
     local token = tonumber(c:programs("work")[5].arguments)
     t.eq(c:node(1):status().apps[1].singletons,
       { { name = "web", state = "unhealthy", holder = "n3", token = token } })
@@ -322,3 +322,26 @@ t.it("a holder that resigns hands over without an error, and competes again late
   c:run_for(3000)
   t.eq(holders(), { 1, 2, 1 })
 end, { modes = { "sim" }, seeds = 3 })
+
+for _, callback in ipairs { "check", "prepare" } do
+  t.it(("an error in %s on a standby is a warning until it ends [slow]"):format(callback), function()
+    local c <close> = new_cluster {}
+    for id = 1, 3 do
+      t.ok(c:node(id):eval(([[
+        is_broken = mk.info().id ~= "n1"
+        local opts = { nodes = { "n1", "n2" }, check = function() return true end }
+        function opts.%s() return assert(not is_broken, "no database") end
+        return mk.singleton("db", function() end, opts) and true
+      ]]):format(callback)))
+    end
+    c:run_for(2500)
+    t.eq(c:node(2):status().problems, {})
+    c:run_for(12000)
+    local problems = c:node(2):status().problems
+    t.eq({ #problems, problems[1].severity }, { 1, "warning" })
+    t.match(problems[1].cause, "cannot hold singleton db: .*no database")
+    t.eq(c:node(3):status().problems, {}, "an excluded node")
+    c:node(2):eval "is_broken = false"
+    c:run_until(function() return not has_problem(c, 2, "db") end, 12000)
+  end)
+end

@@ -5,9 +5,11 @@
 --   has_passed      the result of the latest check; nil before the first result
 --   check_failure   why a check last failed
 --   failed_check_ms when that check began
---   is_preparing    true until the option `prepare` has returned
+--   is_preparing    true during the first call of the option `prepare`
 local core = require "moonkeeper.core"
 local task = require "moonkeeper.task"
+
+local RETRY_MAX_MS = 10000
 
 local health = {}
 
@@ -40,13 +42,21 @@ function health.set(self, healthy)
     { singleton = self.name, healthy = healthy, reason = not healthy and self.check_failure or nil })
 end
 
+-- Calls `prepare` until it returns. An error only keeps this node unhealthy, like a failed check.
+local function prepare(self)
+  self.is_preparing, self.check_failure = true, "it is still being prepared"
+  for attempt = 1, math.huge do
+    local returned, err = task.try(self.prepare)
+    self.is_preparing = nil
+    if returned then return end
+    self.check_failure = "prepare raised an error: " .. core.public_error("prepare", err)
+    task.sleep(math.min(attempt * self.interval_ms, RETRY_MAX_MS))
+  end
+end
+
 --- Runs forever. Calls on_change(self) when `healthy` or `has_passed` has changed, or a check has failed.
 function health.monitor(self, on_change)
-  if self.prepare then
-    self.is_preparing, self.check_failure = true, "it is still being prepared"
-    self.prepare()
-    self.is_preparing = nil
-  end
+  if self.prepare then prepare(self) end
   local streak = 0 -- number of consecutive checks with the same result
   while true do
     local next_ms = core.now_ms() + self.interval_ms

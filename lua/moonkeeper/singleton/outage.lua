@@ -208,26 +208,40 @@ local function describe_failure(self)
     remedy = "Repair the host, and then run moonkeeper singletons reset " .. self.name } or nil
 end
 
+local function is_unfit(self)
+  return not self.healthy and not self.is_declared_idle and nodes.is_synced() and nodes.allows(self)
+end
+
+-- The delay lets a node that has just started pass its first checks.
+local function describe_health(self)
+  self.unfit_due_ms = is_unfit(self)
+    and (self.unfit_due_ms or core.now_ms() + (self.rise + 1) * self.interval_ms)
+  if not self.unfit_due_ms or core.now_ms() < self.unfit_due_ms then return nil end
+  return { severity = "warning", remedy = self.remedy or "Repair the host, or exclude it with `nodes`",
+    cause = ("this node cannot hold %s: %s"):format(self.description or self.title, self.check_failure) }
+end
+
 local function set_problem(key, problem)
   if problem then core.health.report(key, problem) else core.health.clear(key) end
 end
 
 --- Returns true if monitor() has something to follow, in which case `self.unsettled` must be set.
 function outages.is_unsettled(self)
-  return self.outage ~= nil or self.unsaved_failure ~= nil or failures.penalty(self, me) > 0
+  return self.outage ~= nil or self.unsaved_failure ~= nil or failures.penalty(self, me) > 0 or is_unfit(self)
 end
 
 --- Runs forever. Calls on_change(self) when an outage, a delay or the penalty for a failure has ended.
 function outages.monitor(self, find_obstacle, on_change)
   local outage_key, failure_key = "singleton/" .. self.name, "singleton_error/" .. self.name
+  local health_key = "singleton_health/" .. self.name
   local _ <close> = setmetatable({}, { __close = function()
-    core.health.clear(outage_key)
-    core.health.clear(failure_key)
+    for _, key in ipairs { outage_key, failure_key, health_key } do core.health.clear(key) end
   end })
   while self.unsettled:wait() do
     local outage, unsaved = self.outage, self.unsaved_failure
     set_problem(outage_key, outage and review(self, outage, find_obstacle))
     set_problem(failure_key, describe_failure(self))
+    set_problem(health_key, describe_health(self))
     if not outages.is_unsettled(self) then self.unsettled:clear() end
     local has_delay_ended = outage and outage.is_delayed and not starts.find_delay(self)
     if self.outage ~= outage or has_delay_ended or not self.unsettled.is_set then on_change(self) end
