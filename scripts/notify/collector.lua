@@ -13,7 +13,7 @@ local function record(settings, keys, event)
     local trimmed, err = mk.kv.get(keys.trimmed)
     local number = event.details.index or event.term
     local is_trimmed = trimmed and number <= (event.details.index and trimmed.index or trimmed.term)
-    if is_trimmed and event.event ~= "health_change" then return end -- Health changes are never replayed.
+    if is_trimmed and not events.is_unique[event.event] then return end
     if not err then
       local _, reason = mk.kv.set(keys.events .. event.id, event, { if_version = 0, reserve = true })
       if not reason or reason.code == "conflict" then return end
@@ -44,7 +44,7 @@ end
 function collector.start(settings, keys)
   local queue, urgent = mk.task.channel(1000), mk.task.channel(10)
   for _, name in ipairs(settings.events) do
-    mk.on(name, function(ev)
+    mk.on(name == "singleton_failover" and "moonkeeper." .. name or name, function(ev)
       if not events.is_reportable(ev) then return end
       -- Urgent events bypass the queue, which may be blocked waiting for a quorum.
       local channel = events.is_urgent(ev) and urgent or queue

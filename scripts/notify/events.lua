@@ -6,17 +6,20 @@ local me = mk.info().id
 local events = {}
 
 events.kinds = { "leader_elected", "term_change", "quorum_lost", "quorum_regained", "member_added",
-  "member_promoted", "member_removed", "health_change" }
+  "member_promoted", "member_removed", "health_change", "singleton_failover" }
+
+-- Only one node observes these, and only once, so their IDs never recur.
+events.is_unique = { health_change = true, singleton_failover = true, summary = true }
 
 local function term_id(ev) return ev.term end
 local function index_id(ev) return ev.index end
 local function local_id(ev) return ("%d-%s-%d"):format(ev.term, me, ev.time_ms) end
-local function health_id(ev) return local_id(ev) .. "-" .. ev.seq end
+local function unique_id(ev) return local_id(ev) .. "-" .. ev.seq end
 
 -- Every node that observes an event derives the same ID.
 local ids = { leader_elected = term_id, term_change = term_id, quorum_lost = local_id,
   quorum_regained = local_id, member_added = index_id, member_promoted = index_id,
-  member_removed = index_id, health_change = health_id }
+  member_removed = index_id, health_change = unique_id, singleton_failover = unique_id }
 
 local texts = {
   leader_elected = function(ev) return ("%s elected leader in term %d"):format(ev.leader_id, ev.term) end,
@@ -28,6 +31,9 @@ local texts = {
   member_added = function(ev) return ("%s was added"):format(ev.id) end,
   member_promoted = function(ev) return ("%s was promoted to voter"):format(ev.id) end,
   member_removed = function(ev) return ("%s was removed"):format(ev.id) end,
+  singleton_failover = function(ev)
+    return ("singleton %s failed over from %s to %s"):format(ev.payload.singleton, ev.payload.from, me)
+  end,
   health_change = function(ev)
     return ("%s: %s: %s"):format(me, ev.resolved and "resolved" or ev.severity, ev.cause)
   end,
@@ -64,9 +70,9 @@ end
 
 -- Converts a hook event into an outbox record.
 function events.describe(ev)
-  local details = {}
+  local kind, details = ev.name:match "[^.]*$", ev.payload or {}
   for _, name in ipairs(FIELDS) do details[name] = ev[name] end
-  return { id = ev.name .. "-" .. ids[ev.name](ev), event = ev.name, text = texts[ev.name](ev),
+  return { id = kind .. "-" .. ids[kind](ev), event = kind, text = texts[kind](ev),
     term = ev.term, details = details, observed_by = me, observed_ms = mk.time.wall_ms(), state = "pending" }
 end
 

@@ -1,5 +1,6 @@
 -- The replicated event queue: a local cache and the leader's operations on it.
 local mk = require "moonkeeper"
+local is_unique = require("notify.events").is_unique
 
 local BATCH = 100 -- events modified per command
 
@@ -155,8 +156,7 @@ function Outbox:trim(finished)
     local value = finished[i].value
     if value.details.index then
       trimmed.index = math.max(trimmed.index, value.details.index)
-    -- Summaries and health changes never reuse an ID.
-    elseif value.event ~= "summary" and value.event ~= "health_change" then
+    elseif not is_unique[value.event] then
       trimmed.term = math.max(trimmed.term, value.term)
     end
     ops[#ops + 1] = { op = "delete", key = finished[i].key }

@@ -57,6 +57,22 @@ local TABLE = {
     t.eq(#c:programs "other", 1)
   end },
 
+  { "the holder crashes", "notify reports that, but no planned move", function(work, c, holder)
+    local url, texts = "http://chat.example/", {}
+    c:http_server(url, function(_, request) table.insert(texts, mk.json.decode(request.body).text) end)
+    t.ok(c:deploy("notify", "bundled:notify",
+      { config = { url = url, events = { "singleton_failover" } }, trial_ms = 0 }))
+    c:crash(holder)
+    c:run_for(6000)
+    local second = work:wait_working(100)
+    work:move(6 - holder - second)
+    c:run_for(6000)
+    c:drain(6 - holder - second, 0)
+    c:run_for(6000)
+    t.eq(work:find_working(), second)
+    t.eq(texts, { ("singleton %s failed over from n%d to n%d"):format(work.kind.name, holder, second) })
+  end, needs_singleton = true },
+
   { "two hosts break", "the work reaches the third", function(work, _, holder)
     local broken, spared = others(holder)
     work:set_broken(holder, broken)

@@ -15,6 +15,7 @@ local failures = require "moonkeeper.singleton.failures"
 local keys = require "moonkeeper.singleton.keys"
 local nodes = require "moonkeeper.job.nodes"
 local raft = require "moonkeeper.raft"
+local report = require "moonkeeper.singleton.report"
 local rivals = require "moonkeeper.singleton.rivals"
 local starts = require "moonkeeper.singleton.starts"
 local succession = require "moonkeeper.succession"
@@ -78,6 +79,7 @@ function outages.update(self)
   if node and token == self.stable_token and (not held or outages.get_progress(self).working_ms) then
     return
   end
+  if self.is_idle then self.stable_node = nil end -- The next start is not a failover.
   if self.is_idle and not node then return end
   self.outage = self.outage or { since_ms = core.now_ms(), held_ms = core.now_ms() }
   self.outage.is_delayed = starts.find_delay(self) ~= nil
@@ -180,7 +182,8 @@ local function review(self, outage, find_obstacle)
   if node then outage.held_ms = core.now_ms() end
   if node and not progress then return nil end -- The node itself reports an unreachable member.
   if progress and progress.is_stable then
-    self.outage, self.stable_token = nil, token
+    if node == me and (self.stable_node or me) ~= me then report.failover(self, self.stable_node) end
+    self.outage, self.stable_token, self.stable_node = nil, token, node
     if node == me then failures.clear(self) end
   elseif self.is_idle then
     self.outage = nil

@@ -1,5 +1,6 @@
 -- Records the changes of a singleton's holder in the event history.
 local core = require "moonkeeper.core"
+local nodes = require "moonkeeper.job.nodes"
 local submit_event = require "moonkeeper.history.submit"
 local task = require "moonkeeper.task"
 
@@ -32,6 +33,12 @@ function report.vacancy(self, previous)
     task.sleep(INFER_MS)
     record_event(self, "singleton_released", previous.token, event)
   end)
+end
+
+--- Tells bundled:notify that the work has stayed up on this node, unless an operator has caused the move.
+function report.failover(self, previous)
+  if self.moved_by or not nodes.is_eligible(self, previous) then return end
+  core.emit("moonkeeper.singleton_failover", { singleton = self.name, from = previous, to = me })
 end
 
 --- Records that this node has released the singleton.
