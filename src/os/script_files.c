@@ -12,6 +12,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/queue.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
@@ -29,6 +30,8 @@ static const char temp_prefix[] = ".mk-new-";
 static const char copy_prefix[] = SCRIPT_FILES_COPY_PREFIX;
 
 struct job {
+    TAILQ_ENTRY(job) link;
+    char *app;
     uint64_t call;
     enum files_operation operation;
     char path[FILES_PATH_MAX + 1];
@@ -36,6 +39,7 @@ struct job {
     bool starts_line;
     int mode;
 };
+TAILQ_HEAD(job_list, job);
 
 struct script_files {
     struct files_port port;
@@ -398,6 +402,7 @@ static void send_reply(const struct script_files *f, const struct job *job, enum
 static void job_free(struct job *job)
 {
     slice_close(&job->data);
+    free(job->app);
     free(job);
 }
 
@@ -429,7 +434,7 @@ static enum err run_operation(const struct script_files *f, const struct job *jo
     return ERR_INVALID;
 }
 
-static void execute_job(const struct script_files *f, struct job *job)
+static void execute_job(const struct script_files *f, const struct job *job)
 {
     struct errmsg errmsg = {""};
     struct buffer result = {0};
@@ -443,16 +448,41 @@ static void execute_job(const struct script_files *f, struct job *job)
     }
     send_reply(f, job, e, &errmsg, buffer_bytes(&result));
     buffer_close(&result);
-    job_free(job);
+}
+
+/* Ends the turn of an app: moves its jobs behind all others, including those that have just arrived.
+ * Removes and returns the first job, or NULL. */
+static struct job *take_next(struct script_files *f, struct job_list *waiting, const char *app)
+{
+    struct job_list moved = TAILQ_HEAD_INITIALIZER(moved);
+    struct job *job, *next;
+    while ((job = queue_pop(&f->jobs)) != NULL) {
+        TAILQ_INSERT_TAIL(waiting, job, link);
+    }
+    for (job = TAILQ_FIRST(waiting); job != NULL; job = next) {
+        next = TAILQ_NEXT(job, link);
+        if (strcmp(job->app, app) == 0) {
+            TAILQ_REMOVE(waiting, job, link);
+            TAILQ_INSERT_TAIL(&moved, job, link);
+        }
+    }
+    TAILQ_CONCAT(waiting, &moved, link);
+    if ((job = TAILQ_FIRST(waiting)) != NULL) {
+        TAILQ_REMOVE(waiting, job, link);
+    }
+    return job;
 }
 
 static void *thread_main(void *ctx)
 {
     struct script_files *f = ctx;
-    struct job *job;
+    struct job_list waiting = TAILQ_HEAD_INITIALIZER(waiting);
+    struct job *job, *next = NULL;
     remove_temp_files(f);
-    while ((job = queue_wait(&f->jobs)) != NULL) {
+    while ((job = next != NULL ? next : queue_wait(&f->jobs)) != NULL) {
         execute_job(f, job);
+        next = take_next(f, &waiting, job->app);
+        job_free(job);
     }
     return NULL;
 }
@@ -477,6 +507,7 @@ static void submit(void *ctx, uint64_t call, const struct files_request *request
     struct script_files *f = ctx;
     struct job *job = NEW(struct job);
     job->call = call;
+    job->app = alloc_string(request->app != NULL ? request->app : "");
     job->operation = request->operation;
     job->mode = request->mode;
     job->starts_line = request->starts_line;

@@ -1,5 +1,5 @@
 /* Implements port/files.h on a lazily started thread, so that a slow file system blocks neither the
- * consensus loop nor scripts. */
+ * consensus loop nor scripts. Apps take turns, one operation at a time. */
 #ifndef MK_OS_SCRIPT_FILES_H
 #define MK_OS_SCRIPT_FILES_H
 

@@ -4,9 +4,9 @@
  * demand. Absolute paths refer to the host file system. The caller must reject empty, "." and ".."
  * components, but may list "/" and "", the per-node directory.
  *
- * The caller assigns call IDs. Calls run in order, and each completes exactly once, on any thread,
- * through the implementation's completion callback. The port neither blocks nor invokes the
- * callback directly. */
+ * The caller assigns call IDs. The calls of one app run in order. Each completes exactly once, on
+ * any thread, through the implementation's completion callback. The port neither blocks nor invokes
+ * the callback directly. */
 #ifndef MK_PORT_FILES_H
 #define MK_PORT_FILES_H
 
@@ -46,6 +46,7 @@ enum files_operation {
 /* All pointers are borrowed for the duration of the call. */
 struct files_request {
     enum files_operation operation;
+    const char *app; /* name of the caller; may be NULL */
     const char *path;
     struct bytes data; /* for writing and appending */
     bool starts_line;  /* FILES_APPEND: first end the file's last line if it has no newline. */

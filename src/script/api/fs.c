@@ -70,7 +70,7 @@ static int on_result(lua_State *L, int status, lua_KContext ctx)
 }
 
 /* Starts an operation and waits for its reply. */
-static int submit(lua_State *L, const struct files_request *request, lua_KFunction on_reply)
+static int submit(lua_State *L, struct files_request *request, lua_KFunction on_reply)
 {
     const struct files_port *port = get_files_port(L);
     struct task *task = task_require_waitable(L);
@@ -83,6 +83,7 @@ static int submit(lua_State *L, const struct files_request *request, lua_KFuncti
     }
     task->request =
         span_begin(task->app, ACTION_FILE, action_file_call(request->operation), request->path);
+    request->app = task->app->name;
     port->submit(port->ctx, call, request);
     return request_await(L, UINT64_MAX, on_reply);
 }
@@ -116,7 +117,7 @@ static struct files_request check_write(lua_State *L, enum files_operation opera
 /* fs.write(path, data, {mode}?) -> true | nil, err */
 static int fs_write(lua_State *L)
 {
-    const struct files_request request = check_write(L, FILES_WRITE);
+    struct files_request request = check_write(L, FILES_WRITE);
     return submit(L, &request, request_on_done);
 }
 
