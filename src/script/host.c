@@ -682,6 +682,14 @@ uint64_t script_host_current_run(const struct script_host *host)
     return atomic_load_explicit(&host->current_run, memory_order_relaxed);
 }
 
+void script_host_running_app(struct script_host *host, char out[SCRIPT_NAME_MAX])
+{
+    pthread_mutex_lock(&host->publish_lock);
+    const char *name = atomic_load(&host->running_app);
+    snprintf(out, SCRIPT_NAME_MAX, "%s", name != NULL ? name : "");
+    pthread_mutex_unlock(&host->publish_lock);
+}
+
 bool script_host_shutdown_finished(const struct script_host *host)
 {
     return atomic_load(&host->shutdown_finished);

@@ -231,6 +231,9 @@ struct script_host {
     uint64_t task_ids;
     uint64_t runs;
     _Atomic uint64_t current_run; /* see script_host_current_run() */
+    /* Name of the app that is running or loading, or NULL. Other threads hold publish_lock while
+     * they use it. */
+    const char *_Atomic running_app;
     struct log_buffer *log_buffer;
     struct tracing tracing;
 

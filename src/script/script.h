@@ -332,6 +332,8 @@ void script_default_name(const char *path, char out[SCRIPT_NAME_MAX]);
 uint64_t script_host_run(struct script_host *host);
 /* Returns the sequence number of the run in progress, or 0 between runs. [any thread] */
 uint64_t script_host_current_run(const struct script_host *host);
+/* Copies the name of the app that is running or loading, or "" if there is none. [any thread] */
+void script_host_running_app(struct script_host *host, char out[SCRIPT_NAME_MAX]);
 
 /* The source location of a call. Lines have the form "pay.lua:8". */
 struct script_call_site {

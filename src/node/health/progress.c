@@ -136,8 +136,11 @@ void health_check_log(struct node *n, struct problems *out)
 void health_check_scripts(struct node *n, struct problems *out)
 {
     uint64_t blocked_us = n->health.scripts.duration_us;
-    if (blocked_us >= STALL_US_MAX) {
+    if (n->scripts != NULL && blocked_us >= STALL_US_MAX) {
+        char app[SCRIPT_NAME_MAX];
+        script_host_running_app(n->scripts, app);
         problems_add(out, PROBLEM_SCRIPTS_BLOCKED, "",
-                     "script thread has been blocked for %" PRIu64 " s", blocked_us / 1000000);
+                     "script thread has been blocked for %" PRIu64 " s%s%s", blocked_us / 1000000,
+                     app[0] != 0 ? " by application " : "", app);
     }
 }

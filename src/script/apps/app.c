@@ -188,13 +188,23 @@ enum err app_new(struct script_host *host, const struct script_app *spec, enum a
     TAILQ_INIT(&app->spare_tasks);
     TAILQ_INIT(&app->exited_tasks);
     TAILQ_INIT(&app->staged_hooks);
+    atomic_store(&host->running_app, app->name);
     enum err err = open_app(app, spec, errmsg);
+    atomic_store(&host->running_app, NULL);
     if (err != ERR_OK) {
         app_free(app);
         return err;
     }
     *out = app;
     return ERR_OK;
+}
+
+bool app_has_current_sources(const struct app *app, const struct script_app *spec)
+{
+    atomic_store(&app->host->running_app, app->name);
+    const bool is_current = sources_are_current(&app->sources, spec);
+    atomic_store(&app->host->running_app, NULL);
+    return is_current;
 }
 
 static uint64_t hash_code(const struct app *app)
@@ -354,7 +364,9 @@ void app_free(struct app *app)
         lua_close(app->main);
     }
     memory_close(&app->memory);
+    pthread_mutex_lock(&app->host->publish_lock); /* See running_app. */
     free(app->name);
+    pthread_mutex_unlock(&app->host->publish_lock);
     free(app->path);
     slice_close(&app->config);
     slice_close(&app->secret_values);

@@ -8,6 +8,8 @@
  * is held until task_unhold(). Errors: see script_host_load(). */
 enum err app_new(struct script_host *host, const struct script_app *spec, enum app_phase phase,
                  struct app **out, struct errmsg *errmsg);
+/* Calls sources_are_current(), which can block on a file, in the name of the app. */
+bool app_has_current_sources(const struct app *app, const struct script_app *spec);
 /* Marks the app as running once its main chunk has blocked or returned. */
 void app_mark_started(struct app *app);
 /* Records a failure of the main chunk. traceback may be NULL. */

@@ -601,7 +601,7 @@ static void begin_handover(struct handover *h, const struct script_app *spec)
             h->name);
         h->phase = PHASE_FAILED;
     } else if (h->reload->force || h->old == NULL || h->old->state != APP_RUNNING ||
-               !sources_are_current(&h->old->sources, spec)) {
+               !app_has_current_sources(h->old, spec)) {
         compile(h);
     } else if (bytes_equal(slice_bytes(h->old->config), spec->config)) {
         app_add_secrets(h->old, spec->secrets, spec->secret_values);

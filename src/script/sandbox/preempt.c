@@ -219,6 +219,7 @@ void preempt_begin(struct task *task)
     struct script_host *host = task->app->host;
     ASSERT(host->current == NULL);
     host->current = task;
+    atomic_store_explicit(&host->running_app, task->app->name, memory_order_release);
     host->yield = YIELD_USER;
     if (counts_instructions(host)) {
         host->slice_instructions = 0;
@@ -267,6 +268,7 @@ void preempt_end(struct task *task)
     task->has_overrun |= slice_us >= OVERRUN_SLICES * host->options.limits.slice_us;
     set_running(host, NULL);
     host->current = NULL;
+    atomic_store_explicit(&host->running_app, NULL, memory_order_release);
 }
 
 void preempt_check_budget(lua_State *L, uint64_t instructions)

@@ -25,10 +25,13 @@ static void blocked_script_thread_ends_readiness(void **state)
                                                           .entropy = n->ports.entropy,
                                                           .node = {"n1", "", "", ""}});
     n->scripts->current_run = 1;
+    n->scripts->running_app = "billing";
     assert_true(cluster_run(c, 5 * SECOND));
     assert_null(problems_find_critical(&n->health.problems));
     assert_true(cluster_run(c, 3 * SECOND));
     assert_int_equal(problems_find_critical(&n->health.problems)->code, PROBLEM_SCRIPTS_BLOCKED);
+    assert_non_null(
+        strstr(problems_find_critical(&n->health.problems)->cause, "by application billing"));
     script_host_run(n->scripts);
     assert_true(cluster_run(c, SECOND));
     assert_null(problems_find_critical(&n->health.problems));

@@ -1,6 +1,7 @@
 /* Tests the script host on its own thread with the real preemption timer. A misbehaving script must
  * not affect the node's thread. */
 #include <stdatomic.h>
+#include <unistd.h>
 
 #include "thread_rig.h"
 
@@ -47,6 +48,24 @@ static void busy_loop_is_killed(void **state)
     expect_killed("local x <close> = setmetatable({}, {__close = spin}) spin()");
     expect_killed("while true do coroutine.wrap(function() end)() end");
     expect_killed("local function f() pcall(f) f() end f()");
+}
+
+static void other_threads_can_name_the_running_app(void **state)
+{
+    (void)state;
+    struct rig rig = {0};
+    rig_open(&rig, "local mk = require 'moonkeeper'\n"
+                   "mk.log.info('running ' .. mk.info().app .. '!')\n"
+                   "while true do for _ = 1, 1e4 do end mk.task.checkpoint() end\n");
+    wait_logged(&rig, "running ");
+    char name[SCRIPT_NAME_MAX] = "", line[2 * SCRIPT_NAME_MAX];
+    for (int i = 0; i < 30000 && name[0] == 0; i++) {
+        usleep(1000);
+        script_host_running_app(rig.host, name);
+    }
+    snprintf(line, sizeof line, "running %s!", name);
+    wait_logged(&rig, line);
+    rig_close(&rig);
 }
 
 static void preempted_code_is_atomic_within_its_app(void **state)
@@ -179,6 +198,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(busy_loop_is_killed),
+        cmocka_unit_test(other_threads_can_name_the_running_app),
         cmocka_unit_test(preempted_code_is_atomic_within_its_app),
         cmocka_unit_test(code_that_cannot_yield_is_killed_when_its_lease_expires),
         cmocka_unit_test(long_c_call_does_not_block_node),
