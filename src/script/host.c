@@ -668,6 +668,7 @@ uint64_t script_host_run(struct script_host *host)
     }
     atomic_store_explicit(&host->current_run, ++host->runs, memory_order_relaxed);
     drain_inbox(host);
+    host->charged_until_us = host_now_us(host) + host->spent_us;
     run_rounds(host);
     if (host->shutting_down && shutdown_hooks_done(host)) {
         atomic_store(&host->shutdown_finished, true);

@@ -230,6 +230,7 @@ struct script_host {
     struct event_queue recent;         /* for hooks that a main chunk registers late */
     uint64_t task_ids;
     uint64_t runs;
+    uint64_t charged_until_us;    /* start of the run, or end of its last slice; see overuse.h */
     _Atomic uint64_t current_run; /* see script_host_current_run() */
     /* Name of the app that is running or loading, or NULL. Other threads hold publish_lock while
      * they use it. */

@@ -64,15 +64,16 @@ add("many_computations", BUSY,
     "times(5000, function() while true do for _ = 1, 1e5 do end task.sleep(1) end end)")
 add("large_sorts", BUSY, """local list = {} for i = 1, 2e5 do list[i] = math.random() end
     while true do table.sort(list) task.sleep(1) end""")
-add("polling_a_variable", BUSY, "while not _G.is_ready do task.checkpoint() end")
-add("polling_a_key", BUSY, 'while not mk.kv.get "never" do end')
+add("polling_a_variable", BUSY, "while not _G.is_ready do task.checkpoint() end", is_sample=True)
+add("polling_a_key", BUSY, 'while not mk.kv.get("never", { read = "local" }) do end')
 add("full_collections", BUSY, "while true do collectgarbage() task.checkpoint() end")
 
 # ---- feedback
-add("hook_triggers_itself", BUSY, """mk.on("commit", function(ev) mk.kv.set("faulty", ev.index) end)
+# The disk paces the next two, so they may stay below the rate at which an app is busy.
+add("hook_triggers_itself", None, """mk.on("commit", function(ev) mk.kv.set("faulty", ev.index) end)
     mk.kv.set("faulty", 0)""", is_sample=True)
-add("watch_triggers_itself", BUSY,
-    'mk.kv.follow("faulty", function() mk.kv.set("faulty", math.random()) end)')
+add("watch_triggers_itself", None,
+    'task.spawn(mk.kv.follow, "faulty", function() mk.kv.set("faulty", math.random()) end)')
 add("event_triggers_itself", BUSY, """mk.on("my.again", function() mk.emit "my.again" end)
     mk.emit "my.again" """)
 add("hook_registers_itself", "limit of 1000 hooks", """local function again() mk.on("commit", again) end

@@ -119,7 +119,7 @@ t.it("a withheld error still has its line [slow]", function()
   for id = 1, 3 do write_secret(c, id) end
   local config = { way = "spinning", every_ms = { from_file = "/secret" } }
   local _, err = c:deploy("spinner", "scripts/spinner.lua", { config = config })
-  t.match(err.message, "withheld.*spinner.lua:13")
+  t.match(err.message, "withheld.*spinner.lua:11")
 end)
 
 t.it("references add no internal key to the event config_change", function()

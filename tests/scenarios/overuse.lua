@@ -45,77 +45,32 @@ t.it("the console cannot fail an app", function()
   t.eq(generation(c), 1)
 end)
 
-t.it("a commit hook that triggers itself makes its app busy [slow]", function()
-  local c <close> = start { way = "echoing" }
-  c:run_for(11000)
-  t.match(find_cause(c, "app_busy"), '"spinner".*spinner.lua:15')
-end)
-
-t.it("a writer is busy although other tasks run while it waits [slow]", function()
-  local c <close> = start({ way = "looping ticking" }, 3)
-  for id = 1, 3 do c:disk(id, "slow", { ms = 20 }) end
-  c:run_for(11000)
-  t.match(find_cause(c, "app_busy"), '"spinner".*spinner.lua:20')
-end)
-
-t.it("the computations and the writes of a loop add up [slow]", function()
-  local c <close> = start { way = "computing" }
-  c:disk(1, "slow", { ms = 5 })
-  c:run_for(6500)
-  t.match(find_cause(c, "app_busy"), '"spinner"')
-end)
-
-for _, case in ipairs {
-  { way = "delegating", cause = "a loop that writes in a new task each time" },
-  { way = "alternating", cause = "a pair of commit hooks that trigger each other" },
-  { way = "mirroring", cause = "a pair of watches that trigger each other" },
-} do
-  t.it(case.cause .. " makes its app busy [slow]", function()
-    local c <close> = start { way = case.way }
-    c:disk(1, "slow", { ms = 20 })
-    c:run_for(11000)
-    t.match(find_cause(c, "app_busy"), '"spinner"')
-  end)
-end
-
-t.it("the warning ends soon after the work does [slow]", function()
-  local c <close> = start { way = "batching writing copying" }
-  c:disk(1, "slow", { ms = 20 })
-  c:run_for(18000)
-  t.match(find_cause(c, "app_busy"), '"spinner"')
-  c:run_for(14000)
+t.it("an app is busy for some time after a flood of reads [slow]", function()
+  local c <close> = start { way = "polling" }
+  c:run_for(10000)
+  t.match(find_cause(c, "app_busy"), '"spinner" has made 25,000 reads and writes.*spinner.lua:7')
+  c:run_for(12000)
   t.eq(find_cause(c, "app_busy"), nil)
 end)
 
 t.it("the console cannot make an app busy [slow]", function()
-  local c <close> = start { way = "ticking" }
-  c:disk(1, "slow", { ms = 20 })
+  local c <close> = start { way = "writing" }
   local reply = t.ok(c:node(1):eval [[
-    local loop = 'for _ = 1, 400 do require("moonkeeper").kv.set("loop", 1) end'
-    return require("moonkeeper.core").request("app_console", "n1", "spinner", loop, 20000)]])
+    return require("moonkeeper.core").request("app_console", "n1", "spinner", "poll(26000)", 20000)]])
   t.eq(reply.error, nil)
+  c:run_for(1000)
   t.eq(find_cause(c, "app_busy"), nil)
 end)
 
-t.it("tasks that each pause do not make an app busy, although their writes overlap [slow]", function()
-  local c <close> = start({ way = "sampling" }, 3)
-  for id = 1, 3 do c:disk(id, "slow", { ms = 20 }) end
-  c:run_for(16000)
+t.it("the reads of different periods do not add up [slow]", function()
+  local c <close> = start { way = "batching" }
+  c:run_for(20000)
   t.eq(find_cause(c, "app_busy"), nil)
 end)
 
-t.it("the renewals of its leases do not make an app busy [slow]", function()
-  local c <close> = start({ way = "holding" }, 1)
+t.it("100 hooks that each write once per second do not make an app busy [slow]", function()
+  local c <close> = start { way = "sampling" }
   c:disk(1, "slow", { ms = 20 })
-  c:run_for(26000)
-  t.eq(find_cause(c, "app_busy"), nil)
-end)
-
-t.it("an app that waits for changes or for a quorum is not busy [slow]", function()
-  local c <close> = start({ way = "writing following" }, 3)
-  c:run_for(11000)
-  t.eq(find_cause(c, "app_busy"), nil)
-  c:isolate(1)
-  c:run_for(21000)
+  c:run_for(16000)
   t.eq(find_cause(c, "app_busy"), nil)
 end)

@@ -132,7 +132,6 @@ static int start_call(lua_State *L)
     /* An error in any task of the call makes the call fail, so that it is repeated. The calls of a
      * scoped hook pass their errors on to the work that registered the hook. */
     hook->call->is_owner = hook_is_repeated(hook) && hook->owner == NULL;
-    hook->call->overuse.wait = OVERUSE_TRIGGER;
     hook->call->event_term = term;
     hook->call->event_index = index;
     if (hook->kind != HOOK_COMMIT) {
@@ -241,7 +240,6 @@ static void dispatch_event(struct hook *hook)
     } else if (hook->queue.count > 0) {
         struct queued_event *queued = event_queue_take(&hook->queue, 0);
         invoke_hook(hook, &(struct start){.hook = hook, .queued = queued});
-        overuse_on_event(hook->app, queued->at_us);
         queued_event_release(queued);
     }
 }

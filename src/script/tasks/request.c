@@ -194,13 +194,6 @@ static bool can_block(const char *method)
     return false;
 }
 
-/* Returns true for a read that waits for a future write, which is a pause for its task. */
-static bool awaits_change(const char *method, struct bytes params)
-{
-    return strcmp(method, "changes") == 0 ||
-           (strcmp(method, "query") == 0 && view_get(view_at(params, 3), "changed_from").size > 0);
-}
-
 /* An abandoned read would count against the node's limit until its timeout, and could crowd out
  * the reads of clients and followers. */
 static void cancel_read(struct script_host *host, uint64_t id)
@@ -224,11 +217,7 @@ int request_wait_then(lua_State *L, const char *method, struct buffer *params, l
     if (can_block(method)) {
         host->current->cancel_request = cancel_read;
     }
-    /* Urgent tasks maintain leases, and renew them continuously if the disk is slow enough. */
-    if (!host->current->is_urgent) {
-        host->current->overuse.wait =
-            awaits_change(method, buffer_bytes(params)) ? OVERUSE_TRIGGER : OVERUSE_WORK;
-    }
+    overuse_on_request(host->current, method);
     submit_request(host, id, method, params);
     return request_await(L, UINT64_MAX, k);
 }

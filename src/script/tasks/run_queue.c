@@ -114,10 +114,8 @@ static void run_or_postpone(struct turn *turn, struct task *task)
         TAILQ_INSERT_TAIL(task->queue, task, run_link);
         return;
     }
-    overuse_begin_slice(task, turn->now_us);
     task_run(task, turn->now_us - host->spent_us);
     turn->now_us = host_now_us(host) + host->spent_us;
-    overuse_end_slice(turn->app, turn->now_us, has_ready_tasks(s));
 }
 
 /* Tasks that become ready meanwhile wait for the next turn, so that hooks and timers can start. */

@@ -256,7 +256,6 @@ static void on_kill_deadline(struct deadline *d)
 void task_make_ready(struct task *task)
 {
     task->state = TASK_READY;
-    task->overuse.inherited_us = task->app->overuse.running_busy_us;
     if (!task->held) {
         run_queue_add(task);
     }
@@ -499,9 +498,6 @@ int task_wait(lua_State *L, uint64_t until_us, lua_KFunction k, lua_KContext ctx
     task->is_startup = task->kind == TASK_MAIN;
     task->starts_with_node = false;
     task->waiting_since_us = host_now_us(host);
-    if (until_us <= task->waiting_since_us) {
-        task->overuse.wait = OVERUSE_WORK;
-    }
     task->wake = WAKE_NONE;
     if (until_us != UINT64_MAX) {
         deadline_set(&host->deadlines, &task->alarm, until_us);

@@ -15,7 +15,6 @@
 #define MK_SCRIPT_TASKS_TASK_H
 
 #include "auth/share.h"
-#include "script/apps/overuse.h"
 #include "script/host.h"
 #include "script/tasks/location.h"
 
@@ -109,7 +108,6 @@ struct task {
 
     /* Waiting. */
     uint64_t waiting_since_us;
-    struct overuse_task overuse;
     uint64_t active_us; /* when it or a descendant last ran */
     uint64_t stall_us;  /* of an owner: the longest pause in which they had no process */
     enum task_wake wake;

@@ -330,11 +330,9 @@ static void handle_yield(struct task *task)
         }
         break;
     case YIELD_TURN:
-        task->overuse.wait = OVERUSE_WORK;
         task_make_ready(task);
         break;
     case YIELD_PREEMPT:
-        task->overuse.wait = OVERUSE_WORK;
         run_queue_preempt(task);
         break;
     case YIELD_USER: /* a C module yielded outside any coroutine */
@@ -430,6 +428,7 @@ void task_run(struct task *task, uint64_t now_us)
     }
     heap_claim_charge(task, app->memory.allocated_bytes - allocated_bytes);
     memory_pressure_on_slice(task);
+    overuse_on_slice(task);
     warn_if_slow(task);
     if (status != LUA_YIELD || app->host->yield != YIELD_PREEMPT) {
         run_queue_end_burst(task);
