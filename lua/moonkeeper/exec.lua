@@ -101,7 +101,11 @@ local function read(p, stream, ms)
   local data, err = core.process_read(p.handle, stream, p.offset[stream], ms)
   if data then p.offset[stream] = p.offset[stream] + #data end
   if data and p.tail_bytes then p.recent = ((p.recent or "") .. data):sub(-p.tail_bytes) end
-  if data and p.on_output then p.on_output(data) end
+  if data and p.on_output then
+    -- If the reader ended, the program would block on a full pipe, and mk.exec.run would never return.
+    local ok, failure = task.try(p.on_output, data)
+    if not ok then core.report_error("on_output", failure) end
+  end
   return data, err
 end
 

@@ -1,4 +1,5 @@
 -- mk.health: problems that an application reports, directly or through a periodic check.
+local callback = require "moonkeeper.callback"
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.names"
 local task = require "moonkeeper.task"
@@ -6,6 +7,7 @@ local trial = require "moonkeeper.apps.trial"
 local watch = require "moonkeeper.watch"
 
 local INTERVAL_MS = 5000
+local HANG_MS = 30000 -- Without a quorum, a correct check can wait for several timeouts.
 local RECHECK_MS = 1000 -- check interval while a problem has after_ms set or the check result is unknown
 local COALESCE_MS = 200 -- delay for coalescing a burst of changes into one check
 local REPORTED_MAX = 255 -- An app can have 256 problems, and the last is needed for the summary.
@@ -111,15 +113,16 @@ local function publish(self, problems)
   return has_delay
 end
 
--- Each check runs in its own task, so that an error is logged and does not stop the monitor.
 local function check_loop(self, check, interval_ms)
+  local wait_ms
+  local call = callback.periodic("health monitor", check, HANG_MS, function()
+    local problems = check()
+    if not problems or publish(self, problems) then wait_ms = math.min(wait_ms, RECHECK_MS) end
+  end)
   while true do
-    local wait_ms = interval_ms
+    wait_ms = interval_ms
     self.changed:clear()
-    core.wait_task(core.spawn_named("health monitor", function()
-      local problems = check()
-      if not problems or publish(self, problems) then wait_ms = math.min(wait_ms, RECHECK_MS) end
-    end))
+    call()
     if self.changed:wait(wait_ms) then task.sleep(COALESCE_MS) end
   end
 end

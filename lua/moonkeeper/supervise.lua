@@ -24,11 +24,12 @@ end
 ---@param where string Label for error reports.
 ---@return boolean ok
 ---@return any result The first result of fn, or the error.
+---@return string? text The public text of the error, with its line.
 return function(where, fn, ...)
   local owner = core.spawn_named(where, run, fn, ...)
   core.set_owner(owner, true)
   core.wait_task(owner) -- Unlike join, this leaves the error to be reported.
   local result, err = owner:join()
-  if core.failed(owner) then return false, err end
+  if core.failed(owner) then return false, err, core.health.describe_error(err, owner) end
   return true, result
 end

@@ -1,5 +1,6 @@
 -- mk.timer: a timer is a task owned by the enclosing scope (the application, while_leader or
 -- task.scope). It outlives the function that created it and stops with the scope.
+local callback = require "moonkeeper.callback"
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.names"
 
@@ -11,11 +12,6 @@ Timer.__name = "timer"
 
 function Timer:cancel() self.task:cancel("timer canceled") end
 
--- Each call runs in its own task, so that a failure does not stop the timer.
-local function call(label, fn)
-  core.wait_task(core.spawn_named(label, fn))
-end
-
 -- Calls fn periodically. Calls never overlap, and ticks missed during a slow call are skipped.
 function timer.every(ms, fn)
   if type(ms) ~= "number" or ms <= 0 then
@@ -24,13 +20,13 @@ function timer.every(ms, fn)
   if type(fn) ~= "function" then error("every(ms, fn): fn must be a function", 2) end
   return setmetatable({
     task = core.spawn_timer(function()
-      local at = core.now_ms()
+      local at, call = core.now_ms(), callback.periodic("timer", fn)
       while true do
         local now = core.now_ms()
         at = at + ms
         if at <= now then at = at + ((now - at) // ms + 1) * ms end
         core.sleep_until(at)
-        call("timer", fn)
+        call()
       end
     end),
   }, Timer)
@@ -45,7 +41,7 @@ function timer.after(ms, fn)
   return setmetatable({
     task = core.spawn_timer(function()
       core.sleep(ms)
-      call("one-shot timer", fn)
+      core.wait_task(core.spawn_named("one-shot timer", fn))
     end),
   }, Timer)
 end

@@ -228,6 +228,7 @@ struct script_host {
     uint64_t event_seq;                /* sequence number of the last delivered event */
     struct event_queue current_events; /* see hooks/states.h */
     struct event_queue recent;         /* for hooks that a main chunk registers late */
+    LIST_HEAD(, callback_problem) callback_problems;
     uint64_t task_ids;
     uint64_t runs;
     uint64_t charged_until_us;    /* start of the run, or end of its last slice; see overuse.h */

@@ -1,22 +1,28 @@
 -- mk.kv.follow: mirrors the keys under a prefix, hiding gaps and failures of the underlying watch.
+local callback = require "moonkeeper.callback"
 local core = require "moonkeeper.core"
-local task = require "moonkeeper.task"
 local watch = require "moonkeeper.watch"
 
 local RETRY_MS = 500
+local LISTING = false -- key of the call that ends a listing
 
 -- Delivers events until the watch fails. `versions` has the last delivered version of each name.
-local function deliver(prefix, fn, versions)
+local function deliver(prefix, calls, versions)
   local changes <close>, err = watch(prefix, { initial = true })
   if not changes then error(err, 0) end
   local listed = {} -- names in the current listing; nil after the listing has ended
   local function update(name, value, version)
     if versions[name] == version then return end
     versions[name] = version
-    fn(name, value, version)
+    calls:call(name, name, value, version)
   end
-  for ev in function() return changes:next() end do
-    if ev.type == "gap" then
+  while true do
+    if listed then calls:forget(LISTING) end -- Its repetition would end this listing too early.
+    -- Repetitions and changes alternate, so that neither can hold up the other.
+    local ev, failure = changes:next(calls:retry())
+    if not ev then
+      if not failure or failure.code ~= "timeout" then return end
+    elseif ev.type == "gap" then
       listed = {}
     elseif ev.type == "synced" then
       local deleted = {}
@@ -25,7 +31,7 @@ local function deliver(prefix, fn, versions)
       end
       for _, name in ipairs(deleted) do update(name, nil, nil) end
       listed = nil
-      fn(nil)
+      calls:call(LISTING, nil)
     else
       local name = ev.key:sub(#prefix + 1)
       if listed then listed[name] = true end
@@ -41,13 +47,9 @@ return function(prefix, fn)
     error("follow(prefix, fn): a string and a function are required", 2)
   end
   local versions = {}
-  -- An error in fn is reported, but must not leave the caller with a view that is never updated again.
-  local function call(...)
-    local ok, err = task.try(fn, ...)
-    if not ok then core.report_error("watch of " .. prefix, err) end
-  end
+  local calls <close> = callback.retrier("watch of " .. prefix, fn)
   while true do
-    deliver(prefix, call, versions)
+    deliver(prefix, calls, versions)
     core.sleep(RETRY_MS)
   end
 end

@@ -3,6 +3,7 @@
 -- Delivery is leader-only work. The leader stores the subscription settings and then repeatedly reads the
 -- oldest batch, calls the handler and acknowledges the batch. Local reads are sufficient, because each read
 -- follows a command that this node has applied.
+local callback = require "moonkeeper.callback"
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.names"
 local raft = require "moonkeeper.raft"
@@ -109,12 +110,15 @@ end
 -- error. Each attempt reads the batch again to detect whether the subscription has been deleted.
 function Consumer:deliver_batch()
   local limit, pause_ms = self.settings.batch, self.settings.retry_ms
+  local failing_since_ms
   while true do
     local batch, err = self:read_batch(limit)
     if not batch then return nil, err end
-    local ok, result = supervise("subscription " .. self.name, self.call_handler, self, batch.items)
+    local ok, result, text = supervise("subscription " .. self.name, self.call_handler, self, batch.items)
     if ok and getmetatable(result) ~= Retry then return batch end
     local failure = tostring(result)
+    failing_since_ms = failing_since_ms or core.now_ms()
+    if not ok then callback.report(self.handler, text, failing_since_ms) end
     core.log("warn", "subscription handler failed",
       { subscription = self.name, err = failure, retry_in_ms = pause_ms })
     self:report(ok and failure or core.public_error("subscription " .. self.name, failure),
@@ -135,6 +139,7 @@ function Consumer:consume()
     self:clear_report()
     local batch
     batch, err = self:deliver_batch()
+    callback.clear()
     if not batch then return err end
     done, err = self:propose("acknowledge", { sequence = batch.sequence })
     self.acknowledged = batch.sequence

@@ -245,9 +245,26 @@ function core.has_secrets(...) end
 ---@return any ...
 function core.health.clear(...) end
 
+-- health.describe_error(err, task?) -> the public text of an error, with the line at which the task
+-- has failed. Without a task, it has the current line, which suits a message handler.
+-- (src/script/api/health.c)
+---@return any ...
+function core.health.describe_error(...) end
+
 -- health.report(key, {severity?, cause, remedy?}) -> true | nil, err. (src/script/api/health.c)
 ---@return any ...
 function core.health.report(...) end
+
+-- health.retry_times(failures) -> delay in ms before a hook is called again, and the time in ms after
+-- which its failures are an error (src/script/api/health.c)
+---@return any ...
+function core.health.retry_times(...) end
+
+-- health.set_failing(fn?, cause?, after_ms?, for_ms?): reports a callback from after_ms until for_ms
+-- from now, unless the current task ends or calls this again. Without fn, reports nothing.
+-- (src/script/api/health.c)
+---@return any ...
+function core.health.set_failing(...) end
 
 -- heap_limit() -> the app's memory limit in bytes (src/script/api/task.c)
 ---@return any ...

@@ -570,7 +570,8 @@ function mk.kv.protect(prefix, opts) end
 function mk.kv.watch(prefix, opts) end
 -- Calls fn for each key with a prefix and for each change, until the task is canceled. `name` omits the
 -- prefix, a deletion has no version, and a nil name ends a listing. After a gap, fn receives the
--- differences. Its errors are reported but do not end the call.
+-- differences. Calls never overlap. A [failed call](scripts.md#errors-in-callbacks) is repeated with the
+-- latest value of its key; other keys and the end of a listing do not wait for that.
 ---@async
 ---@param prefix string
 ---@param fn async fun(name: string?, value: any, version: integer?)
@@ -746,7 +747,7 @@ function mk.singleton(name, fn, opts) end
 ---@field stop_ms number? Grace period between the stop signal and SIGKILL. Default: 5000.
 ---@field stop_scope "group"|"main"|nil Recipient of signals: the process group (default) or the main process.
 ---@field tail_bytes integer? Amount of recent output to retain for `process:tail` or the result's `tail`.
----@field on_output fun(data: string)? Called with each chunk that is logged or read from stdout or stderr. The stream is not read while it waits. It must not raise an error.
+---@field on_output fun(data: string)? Called with each chunk that is logged or read from stdout or stderr. The stream is not read while it waits.
 ---@field quiet boolean? Passes the output that would be logged only to `on_output` and the tail.
 
 ---@class mk.RunOptions: mk.ExecOptions

@@ -21,7 +21,7 @@ local STOP_TIMEOUTS = { "^killed: did not exit in time", "^killed: deferred func
 -- The places of errors after which moonkeeper runs the same code again.
 local REPEATED_PLACES = { "^while_leader ", "^singleton ", "^subscription ", "^timer$", "^route ",
   "^handler ", "^health monitor", "^main chunk", "^hook commit/", "^hook leader_", "^hook step_down/",
-  "^hook term_change/", "^hook role_change/", "^hook quorum_", "^hook node_o" }
+  "^hook term_change/", "^hook role_change/", "^hook quorum_", "^hook node_o", "^watch of " }
 
 -- The errors that a fault can cause in a correct call to moonkeeper.
 local TRANSIENT_ERRORS = { "fenced: ", "not_leader: ", "outcome_unknown: ", "shutdown: ", "timeout: ",
@@ -110,7 +110,7 @@ end
 
 -- The library blames its caller's line for an invalid argument. Modules that call back also pass errors on.
 local function is_programming_error(event)
-  local raiser = event.traceback:match "^stack traceback:%s+%[C%]: in function 'error'%s+moonkeeper/(%a+)"
+  local raiser = event.traceback:match "stack traceback:%s+%[C%]: in function 'error'%s+moonkeeper/(%a+)"
   return matches_any(event.message, PROGRAMMING_ERRORS) or raiser and event.message:find "^%S+:%d+: "
     and not matches_any(raiser, { "task", "lease", "lock", "singleton" })
 end

@@ -1,10 +1,15 @@
-/* mk.health. */
+/* mk.health, and the bindings of lua/moonkeeper/callback.lua. */
 #include <lauxlib.h>
 #include <string.h>
 
+#include "base/text.h"
 #include "script/api/api.h"
+#include "script/apps/app.h"
+#include "script/debug/task_info.h"
+#include "script/hooks/failures.h"
 #include "script/host.h"
 #include "script/report.h"
+#include "script/tasks/failure.h"
 #include "script/thread.h"
 #include "wire/problem.h"
 
@@ -69,10 +74,51 @@ static int health_clear(lua_State *L)
     return 0;
 }
 
+/* health.set_failing(fn?, cause?, after_ms?, for_ms?): reports a callback from after_ms until for_ms
+ * from now, unless the current task ends or calls this again. Without fn, reports nothing. */
+static int health_set_failing(lua_State *L)
+{
+    struct callback_problem problem = {.app = thread_app(L)};
+    const bool is_failing = lua_isfunction(L, 1);
+    if (is_failing) {
+        task_info_locate_function(L, 1, &problem.origin);
+        text_copy(problem.cause, sizeof problem.cause, luaL_checkstring(L, 2));
+        problem.from_us = api_opt_deadline_us(L, 3);
+        problem.until_us = api_opt_deadline_us(L, 4);
+    }
+    hook_set_callback_problem(problem.app->host->current, is_failing ? &problem : NULL);
+    return 0;
+}
+
+/* health.describe_error(err, task?) -> the public text of an error, with the line at which the task
+ * has failed. Without a task, it has the current line, which suits a message handler. */
+static int health_describe_error(lua_State *L)
+{
+    struct task *task = luaL_testudata(L, 2, TASK_TYPE);
+    if (task == NULL) {
+        task = thread_app(L)->host->current;
+        task_info_locate_task(task, &task->failed_at);
+    }
+    char text[FAILURE_TEXT_BYTES];
+    lua_pushstring(L, failure_describe(task, app_public_error(task->app, report_text(L, 1)), text));
+    return 1;
+}
+
+/* health.retry_times(failures) -> delay in ms before a hook is called again, and the time in ms after
+ * which its failures are an error */
+static int health_retry_times(lua_State *L)
+{
+    lua_pushinteger(L, (lua_Integer)hook_retry_delay_us((uint64_t)luaL_checkinteger(L, 1)) / 1000);
+    lua_pushinteger(L, HOOK_ERROR_AFTER_US / 1000);
+    return 2;
+}
+
 int api_health_open(lua_State *L)
 {
     static const luaL_Reg functions[] = {
-        {"report", health_report}, {"clear", health_clear}, {NULL, NULL}};
+        {"report", health_report},           {"clear", health_clear},
+        {"set_failing", health_set_failing}, {"describe_error", health_describe_error},
+        {"retry_times", health_retry_times}, {NULL, NULL}};
     luaL_newlib(L, functions);
     return 1;
 }

@@ -10,6 +10,7 @@
 #include "script/api/api.h"
 #include "script/debug/display.h"
 #include "script/report.h"
+#include "script/tasks/failure.h"
 #include "script/tasks/request.h"
 #include "script/tasks/task.h"
 #include "script/thread.h"
@@ -564,7 +565,9 @@ static int core_report_error(lua_State *L)
     struct app *app = thread_app(L);
     const char *where = luaL_checkstring(L, 1), *traceback = luaL_optstring(L, 3, NULL);
     luaL_checkany(L, 2);
-    report_error(app, app->host->current, where, report_text(L, 2), traceback, app->errors + 1);
+    char text[FAILURE_TEXT_BYTES];
+    const char *message = failure_describe(app->host->current, report_text(L, 2), text);
+    report_error(app, app->host->current, where, message, traceback, app->errors + 1);
     return 0;
 }
 

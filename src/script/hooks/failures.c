@@ -2,8 +2,10 @@
 
 #include <inttypes.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 
+#include "base/alloc.h"
 #include "base/min.h"
 #include "base/text.h"
 #include "script/hooks/hook.h"
@@ -15,7 +17,6 @@ enum {
     /* The delay before a call is repeated doubles from the first value to the second. */
     RETRY_MIN_US = 100000,
     RETRY_MAX_US = 10000000,
-    ERROR_AFTER_US = 10000000,
     LAG_MAX_US = 60000000,
     LAG_MIN_US = 1000000, /* A shorter lag is normal, however little log is retained. */
     SHOWN_US = 120000000, /* for a problem that no later call can resolve */
@@ -52,12 +53,17 @@ void hook_expire_failures(struct hook *hook)
     }
 }
 
+uint64_t hook_retry_delay_us(uint64_t failures)
+{
+    const uint64_t doublings = min_u64(max_u64(failures, 1) - 1, 16);
+    return min_u64((uint64_t)RETRY_MIN_US << doublings, RETRY_MAX_US);
+}
+
 void hook_back_off(struct hook *hook)
 {
     struct script_host *host = hook->app->host;
-    const uint64_t doublings = min_u64(max_u64(hook->failures.count, 1) - 1, 16);
-    const uint64_t delay_us = min_u64((uint64_t)RETRY_MIN_US << doublings, RETRY_MAX_US);
-    deadline_set(&host->deadlines, &hook->retry, host_now_us(host) + delay_us);
+    deadline_set(&host->deadlines, &hook->retry,
+                 host_now_us(host) + hook_retry_delay_us(hook->failures.count));
 }
 
 bool hook_is_failing(const struct hook *hook)
@@ -164,7 +170,7 @@ static void report_failing(const struct hook *hook, struct problems *out)
     const struct hook_failures *f = &hook->failures;
     /* A single failure of a call that is not repeated is only a script_error. */
     const uint64_t until_us = hook_is_repeated(hook) ? host_now_us(hook->app->host) : f->last_us;
-    if (until_us - f->since_us < ERROR_AFTER_US || f->is_batch) {
+    if (until_us - f->since_us < HOOK_ERROR_AFTER_US || f->is_batch) {
         return;
     }
     const struct hook_label label = label_hook(hook);
@@ -185,7 +191,7 @@ static void report_failing(const struct hook *hook, struct problems *out)
 static void report_unreadable(const struct hook *hook, struct problems *out)
 {
     const struct feed *feed = &hook->app->host->feed;
-    if (host_now_us(hook->app->host) - feed->failing_since_us >= ERROR_AFTER_US) {
+    if (host_now_us(hook->app->host) - feed->failing_since_us >= HOOK_ERROR_AFTER_US) {
         const struct hook_label label = label_hook(hook);
         problem_set_remedy(problems_add(out, PROBLEM_HOOK_FAILING, label.subject,
                                         "%s cannot read the log: %s", label.text,
@@ -216,9 +222,41 @@ static void report_unmatched(const struct hook *hook, struct problems *out)
         label.text);
 }
 
+void hook_set_callback_problem(struct task *task, const struct callback_problem *problem)
+{
+    if (task->callback_problem != NULL) {
+        LIST_REMOVE(task->callback_problem, link);
+        free(task->callback_problem);
+        task->callback_problem = NULL;
+    }
+    /* As in report_error(), these tasks must not affect the node's health. */
+    if (problem != NULL && !task->is_anonymous && !task->is_console) {
+        task->callback_problem = NEW(struct callback_problem);
+        *task->callback_problem = *problem;
+        LIST_INSERT_HEAD(&task->app->host->callback_problems, task->callback_problem, link);
+    }
+}
+
+static void report_callbacks(const struct script_host *host, struct problems *out)
+{
+    const uint64_t now_us = host_now_us(host);
+    const struct callback_problem *p;
+    LIST_FOREACH (p, &host->callback_problems, link) {
+        char subject[SCRIPT_NAME_MAX + LOCATION_SUFFIX_BYTES];
+        snprintf(subject, sizeof subject, "%s/%s:%d", p->app->name, p->origin.file, p->origin.line);
+        if (now_us >= p->from_us && now_us < p->until_us &&
+            problems_find(out, PROBLEM_HOOK_FAILING, subject) == NULL) {
+            problems_add(out, PROBLEM_HOOK_FAILING, subject,
+                         "application \"%s\": the function at %s:%d %s", p->app->name,
+                         p->origin.file, p->origin.line, p->cause);
+        }
+    }
+}
+
 bool hooks_check_health(const struct script_host *host, struct problems *out)
 {
-    bool can_change = false;
+    report_callbacks(host, out);
+    bool can_change = !LIST_EMPTY(&host->callback_problems);
     const struct hook *hook;
     TAILQ_FOREACH (hook, &host->hooks, link) {
         if (hook_is_failing(hook)) {

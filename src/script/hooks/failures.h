@@ -1,10 +1,14 @@
-/* Failing and lagging hooks: their backoff, their health problems, and an operator's order to skip an entry. The
- * failures of leader-only work are handled in tasks/lead.h instead. */
+/* Failing and lagging hooks: their backoff, their health problems, and an operator's order to skip
+ * an entry. The failures of leader-only work are handled in tasks/lead.h instead. Callbacks that Lua
+ * modules repeat share the backoff and the problem; see lua/moonkeeper/callback.lua. */
 #ifndef MK_SCRIPT_HOOKS_FAILURES_H
 #define MK_SCRIPT_HOOKS_FAILURES_H
 
 #include <stdbool.h>
 #include <stdint.h>
+#include <sys/queue.h>
+
+#include "script/tasks/location.h"
 
 struct app;
 struct feed_item;
@@ -23,6 +27,23 @@ struct hook_failures {
     char message[256]; /* the hook's latest error, which a success does not clear */
 };
 
+/* The problem of a callback, owned by the task that calls it. */
+struct callback_problem {
+    LIST_ENTRY(callback_problem) link;
+    const struct app *app;
+    struct task_location origin; /* definition of the function */
+    char cause[400];
+    uint64_t from_us, until_us; /* period in which it is reported */
+};
+
+/* A function that keeps failing for this long is an error. */
+enum { HOOK_ERROR_AFTER_US = 10000000 };
+
+/* Returns the delay before the next call after this many consecutive failures. */
+uint64_t hook_retry_delay_us(uint64_t failures);
+/* Replaces the problem of the task's callback with a copy of `problem`, or removes it for NULL. */
+void hook_set_callback_problem(struct task *task, const struct callback_problem *problem);
+
 /* Records an uncaught error with the hook that the task works for, if any. Returns true if that hook
  * was already failing. */
 bool hook_note_error(const struct task *task, const char *message);
@@ -39,7 +60,7 @@ bool hook_is_failing(const struct hook *hook);
  * becomes hook->called. */
 void hook_note_item(struct hook *hook, const struct feed_item *item);
 
-/* Adds the problems of all hooks. Returns true if time alone can change them. */
+/* Adds the problems of all hooks and callbacks. Returns true if time alone can change them. */
 bool hooks_check_health(const struct script_host *host, struct problems *out);
 
 /* Gives up on a log index for the commit hooks of an app, or for the one with this name unless that is

@@ -62,7 +62,8 @@ struct task {
     char where[TASK_WHERE_MAX];  /* label for messages, e.g. "hook leader_elected/webhook" */
     struct task_location origin; /* TASK_SPAWNED: the script line that created the task */
     uint64_t created_us;
-    bool is_timer; /* this task starts the callbacks of an mk.timer */
+    bool is_timer;                             /* this task starts the callbacks of an mk.timer */
+    struct callback_problem *callback_problem; /* may be NULL; see hooks/failures.h */
 
     struct hook *lead; /* owning while_leader hook, or NULL */
     struct lead_cleaner cleaner;

@@ -159,6 +159,7 @@ static void drop_resources(struct task *task)
     task_clear_wait(task);
     deadline_clear(&host->deadlines, &task->kill_deadline);
     heap_claim_release(task);
+    hook_set_callback_problem(task, NULL);
     run_queue_remove(task);
     run_queue_set_urgent(task, false);
     slice_close(&task->reply);

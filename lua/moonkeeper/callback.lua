@@ -1,0 +1,135 @@
+-- The rule for callbacks: a function that keeps something up to date is called again after an error. If it
+-- keeps failing for 10 s, that is an error in `status`, with its line, until it succeeds.
+--
+-- The problem belongs to the task that makes the calls and ends with it, so a task serves one callback.
+local core = require "moonkeeper.core"
+
+local set_failing, describe_error = core.health.set_failing, core.health.describe_error
+local traceback = debug.traceback
+
+local RETRY_MIN_MS, ERROR_AFTER_MS = core.health.retry_times(1)
+
+local callback = { clear = set_failing }
+
+--- Reports, until clear(), that fn has been failing since a time. `text` is from describe_error().
+function callback.report(fn, text, since_ms, for_ms)
+  set_failing(fn, "keeps failing: " .. text, math.max(0, since_ms + ERROR_AFTER_MS - core.now_ms()), for_ms)
+end
+
+-- ---- periodic calls ------------------------------------------------------------------------------
+
+--- Returns a function that calls run() in a new task and waits for it. The caller decides when to repeat
+--- that, so only a further failure shows that an error has lasted.
+---@param where string Label for error reports.
+---@param fn function The function whose line is reported, and the default for `run`.
+---@param hang_ms integer? Time after which a call is reported. By default, calls may run forever, and one
+--- that has run 10 s longer than the last failed one counts as a success.
+function callback.periodic(where, fn, hang_ms, run)
+  local since_ms, recovery_ms, text -- `text` is set while the error is reported.
+  return function()
+    if text then
+      callback.report(fn, text, since_ms, recovery_ms)
+    elseif hang_ms then
+      set_failing(fn, "has not returned", hang_ms)
+    end
+    local start_ms, call = core.now_ms(), core.spawn_named(where, run or fn)
+    core.wait_task(call)
+    local now_ms, has_failed = core.now_ms(), core.failed(call)
+    callback.clear()
+    if not has_failed or recovery_ms and now_ms - start_ms >= recovery_ms then since_ms, text = nil, nil end
+    if not has_failed then return end
+    local _, err = call:join() -- Otherwise, the call would be reported as a task that has died.
+    since_ms = since_ms or now_ms
+    if not hang_ms then recovery_ms = now_ms - start_ms + ERROR_AFTER_MS end
+    if now_ms - since_ms >= ERROR_AFTER_MS then
+      text = describe_error(err, call)
+      callback.report(fn, text, since_ms)
+    end
+  end
+end
+
+-- ---- calls with backoff --------------------------------------------------------------------------
+
+-- `failed` has { key, args, count, text, since_ms, due_ms } for each key whose last call has failed. `list`
+-- has the same records from the position `oldest` on, in the order of their first failures, mixed with
+-- resolved ones, which have no `args`. Any number of keys can fail, so retry() does not search the list each
+-- time. It makes passes, which start at `due_ms` and run from `cursor` to `last`.
+local Retrier = {}
+Retrier.__index = Retrier
+
+function Retrier.__close() callback.clear() end
+
+-- Reports the oldest failure. Returns false if there is none.
+local function report_oldest(self)
+  local list = self.list
+  while list[self.oldest] and not list[self.oldest].args do self.oldest = self.oldest + 1 end
+  local failure = list[self.oldest]
+  if failure then callback.report(self.fn, failure.text, failure.since_ms) else callback.clear() end
+  return failure ~= nil
+end
+
+--- Gives up on the failed call for a key, if there is one.
+function Retrier:forget(key)
+  if self.failed[key] then self.failed[key].args, self.failed[key] = nil, nil end
+  report_oldest(self)
+end
+
+--- Calls fn(...) in the current task, in place of any failed call for the same key.
+function Retrier:call(key, ...)
+  local start_ms, text, trace = core.now_ms(), nil, nil
+  if not report_oldest(self) then set_failing(self.fn, "has not returned", ERROR_AFTER_MS) end
+  local ok, err = xpcall(self.fn, function(raised)
+    text, trace = describe_error(raised), traceback(key and ("in the call for %q"):format(key) or nil, 3)
+    return raised
+  end, ...)
+  if ok then return self:forget(key) end
+  core.check() -- A cancellation is not a failure.
+  core.report_error(self.where, err, trace)
+  local failure = self.failed[key]
+  if not failure then
+    failure = { key = key, count = 0, since_ms = start_ms }
+    self.failed[key], self.list[#self.list + 1] = failure, failure
+  end
+  failure.args, failure.count = table.pack(...), failure.count + 1
+  failure.text = text or describe_error(err) -- Lua calls no handler for a lack of memory.
+  failure.due_ms = core.now_ms() + core.health.retry_times(failure.count)
+  self.due_ms = math.min(self.due_ms or math.huge, failure.due_ms)
+  report_oldest(self)
+end
+
+-- Drops the resolved records, and schedules the next pass.
+local function end_pass(self)
+  local list, due_ms = {}, nil
+  for _, failure in ipairs(self.list) do
+    if failure.args then list[#list + 1], due_ms = failure, math.min(due_ms or math.huge, failure.due_ms) end
+  end
+  self.list, self.oldest, self.cursor, self.last = list, 1, 1, nil
+  self.due_ms = due_ms and math.max(due_ms, core.now_ms() + RETRY_MIN_MS)
+end
+
+--- Repeats at most one failed call. Returns the time in ms until retry() is due again, or nil for never.
+function Retrier:retry()
+  local now_ms = core.now_ms()
+  if self.due_ms and now_ms >= self.due_ms then
+    self.last = self.last or #self.list -- New failures must not prolong the pass.
+    for i = self.cursor, self.last do
+      local failure = self.list[i]
+      if failure.args and now_ms >= failure.due_ms then
+        self.cursor = i + 1
+        self:call(failure.key, table.unpack(failure.args, 1, failure.args.n))
+        return 0
+      end
+    end
+    end_pass(self)
+  end
+  return self.due_ms and self.due_ms - now_ms
+end
+
+--- Returns a closable object that calls fn, and repeats the last call for each key with the backoff of hooks
+--- until it succeeds. A key is a string or false. A call that takes 10 s is reported, but not canceled.
+---@param where string Label for error reports.
+function callback.retrier(where, fn)
+  return setmetatable({ where = where, fn = fn, failed = {}, list = {}, oldest = 1, cursor = 1 }, Retrier)
+end
+
+return callback
