@@ -43,17 +43,6 @@ void commit_feed_pump(struct node *n)
     }
 }
 
-raft_index commit_feed_find_aging_index(const struct node *n)
-{
-    if (n->scripts == NULL || !script_host_wants_commits(n->scripts)) {
-        return 0;
-    }
-    /* The core compacts or replaces its log before the node's own indexes follow. */
-    const raft_index last = min_u64(n->apply.last_applied, n->status.last.index);
-    return raft_log_fit(n->raft, n->status.snapshot.index, max_u64(last, n->status.snapshot.index),
-                        n->options.snapshot.hold_bytes / 2);
-}
-
 /* ---- reading --------------------------------------------------------------------------------- */
 
 static void reply_take(struct node *n, uint64_t request_id, struct buffer *reply)

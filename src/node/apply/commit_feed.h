@@ -19,8 +19,6 @@ struct commit_feed {
 
 /* Reports the entries that have been applied since the previous call. */
 void commit_feed_pump(struct node *n);
-/* Returns the value of script_view.aging_index. n->status must be current. */
-raft_index commit_feed_find_aging_index(const struct node *n);
 /* Serves the request "read_commits"; see struct script_request. */
 void commit_feed_read(struct node *n, const struct script_request *request);
 void commit_feed_close(struct node *n);

@@ -2,6 +2,7 @@
  * and field names are part of the Lua API. */
 #include <string.h>
 
+#include "base/min.h"
 #include "base/text.h"
 #include "node/node_internal.h"
 #include "wire/map.h"
@@ -530,6 +531,18 @@ static void fill_view_peers(struct node *n, struct script_view *view,
     view->quorum = view->quorum / 2 + 1;
 }
 
+/* Returns the value of script_view.aging_index. n->status must be current. */
+static raft_index find_aging_index(const struct node *n)
+{
+    if (n->scripts == NULL || !script_host_wants_commits(n->scripts)) {
+        return 0;
+    }
+    /* The core compacts or replaces its log before the node's own indexes follow. */
+    const raft_index base = n->status.snapshot.index;
+    const raft_index last = max_u64(base, min_u64(n->apply.last_applied, n->status.last.index));
+    return raft_log_fit(n->raft, base, last, n->options.snapshot.hold_bytes / 2);
+}
+
 void hook_events_publish_view(struct node *n)
 {
     if (n->scripts == NULL) {
@@ -547,7 +560,7 @@ void hook_events_publish_view(struct node *n)
     view->last_applied = n->apply.last_applied;
     view->last_index = status->last.index;
     view->start_index = n->catch_up.start_index;
-    view->aging_index = commit_feed_find_aging_index(n);
+    view->aging_index = find_aging_index(n);
     view->is_catching_up = !node_has_caught_up(n);
     view->is_stopping = n->shutdown.stage != SHUTDOWN_NONE;
     view->leader_ready =
