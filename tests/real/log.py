@@ -93,6 +93,11 @@ class Log(unittest.TestCase):
             self.assertIn(text, table)
         self.assertEqual(self.log("-o", "simple").stdout, "valid\n")
 
+    def test_arguments_are_listed_only_on_request(self):
+        self.assertFalse([x for x in self.json()[1]["entries"] if "args" in x])
+        self.assertIn({"key": "k1", "value": "v" * 100}, [x.get("args") for x in self.json("--args")[1]["entries"]])
+        self.assertIn("requires -o json", self.log("--args").stderr)
+
     def test_a_range_of_entries(self):
         last = self.json()[1]["last"]["index"]
         found = self.json("--from", str(last - 4), "--to", str(last - 2))[1]

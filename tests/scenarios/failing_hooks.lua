@@ -108,7 +108,7 @@ apps.it("a gap that the script does not handle is reported until it is skipped",
   t.eq(a:problem(1, "hook_gap"), nil)
 end, SIM)
 
-t.it("a gap is one event, however often on_gap is repeated [slow]", function()
+t.it("a gap is one event while on_gap fails, and an error once that is skipped [slow]", function()
   local c <close>, a = archive.start(apps.deployed(SCRIPT),
     { n = 3, event_history = true, snapshot = { keep_entries = 0, hold_bytes = 0 } },
     { hooks = { { label = "a", handles_gaps = true } } })
@@ -125,6 +125,11 @@ t.it("a gap is one event, however often on_gap is repeated [slow]", function()
   end
   t.eq({ #gaps, gaps[1].app, a:problem(1, "hook_gap") }, { 1, "archiver" })
   t.match(gaps[1].message, "has missed the entries %d+ to " .. last)
+  c:run_for(10000)
+  local first = a:problem(1, "hook_failing").cause:match("in on_gap, for the entries (%d+) to " .. last)
+  t.eq(skip(c, tonumber(first)), 1)
+  c:run_for(1500)
+  t.eq(a:problem(1, "hook_gap").severity, "error")
 end, SIM)
 
 t.describe("a commit hook is a warning while it lags [slow]", function()

@@ -568,10 +568,10 @@ function mk.kv.protect(prefix, opts) end
 ---@param opts mk.WatchOptions?
 ---@return mk.Watch watch, mk.Error? err, nil, mk.Watch? closer
 function mk.kv.watch(prefix, opts) end
--- Calls fn for each key with a prefix and for each change, until the task is canceled. `name` omits the
--- prefix, a deletion has no version, and a nil name ends a listing. After a gap, fn receives the
--- differences. Calls never overlap. A [failed call](scripts.md#errors-in-callbacks) is repeated with the
--- latest value of its key; other keys and the end of a listing do not wait for that.
+-- Calls fn(name, value, version) for each key with a prefix and each change, until the task is canceled.
+-- `name` omits the prefix, a deletion has no version, and a nil name ends a listing. After a gap, fn
+-- receives the differences. Calls never overlap. A [failed call](scripts.md#errors-in-callbacks) is repeated
+-- with the latest value of its key; other keys and the end of a listing do not wait for that.
 ---@async
 ---@param prefix string
 ---@param fn async fun(name: string?, value: any, version: integer?)

@@ -22,6 +22,7 @@
 
 struct range {
     uint64_t from, to;
+    bool has_args; /* Arguments may be confidential, so they are listed only on request. */
 };
 
 struct log_report {
@@ -135,17 +136,19 @@ static void on_snapshot(void *ctx, const struct inspected_snapshot *snapshot)
 /* A command summary such as "set color" and its user. Empty for other entry kinds. */
 struct entry_summary {
     char text[160], user[80];
+    struct bytes args; /* MessagePack; points into the entry */
 };
 
 static void summarize_entry(const struct entry *e, struct entry_summary *out)
 {
     struct entry_origin origin = {0};
     char name[40], key[100];
-    *out = (struct entry_summary){"", ""};
+    *out = (struct entry_summary){0};
     if (e->kind != ENTRY_COMMAND) {
         return;
     }
     struct bytes command = entry_command(e->payload, &origin), args = view_at(command, 1);
+    out->args = args;
     view_as_text(view_at(command, 0), name, sizeof name);
     struct bytes first = view_at(view_get(args, "ops"), 0); /* first operation of a transaction */
     if (*view_text(first.size > 0 ? first : args, "key", key, sizeof key) == 0 &&
@@ -178,6 +181,10 @@ static void on_entry(void *ctx, const struct inspected_entry *given)
         put_text_or_nil(out, "machine", machine[0] != 0 ? machine : NULL);
         put_text_or_nil(out, "command", summary.text[0] != 0 ? summary.text : NULL);
         put_text_or_nil(out, "user", summary.user[0] != 0 ? summary.user : NULL);
+        if (s->range.has_args && summary.args.size > 0) {
+            write_text(out, "args");
+            write_raw(out, summary.args);
+        }
         write_u64_field(out, "bytes", given->body.size);
         write_u64_field(out, "cluster_time_ms", (uint64_t)e.cluster_time_ms);
         write_u64_field(out, "wall_ms", (uint64_t)e.wall_ms);
@@ -457,10 +464,11 @@ static int skip_entry(struct cli *cli, const char *text, bool force)
 int cmd_log(struct cli *cli, int argc, char **argv)
 {
     const char *from = NULL, *to = NULL;
-    bool verify = false, force = false;
+    bool verify = false, force = false, has_args = false;
     const struct flag flags[] = {
         {"from", 0, "INDEX", "first entry to list", &from, NULL},
         {"to", 0, "INDEX", "last entry to list", &to, NULL},
+        {"args", 0, NULL, "with -o json, list the arguments of commands", NULL, &has_args},
         {"verify", 0, NULL, "also verify snapshots; do not list entries", NULL, &verify},
         {"force", 0, NULL, "skip even if a member's progress cannot be checked", NULL, &force},
     };
@@ -495,7 +503,10 @@ int cmd_log(struct cli *cli, int argc, char **argv)
         return cli_usage_error(cli, "usage: log DIR, or log skip INDEX [--force]%s",
                                skips ? "; for a directory with that name, use ./skip" : "");
     }
-    struct range range = {.from = 0, .to = UINT64_MAX - 1};
+    if (has_args && cli->output != OUTPUT_JSON) {
+        return cli_usage_error(cli, "--args requires -o json");
+    }
+    struct range range = {.from = 0, .to = UINT64_MAX - 1, .has_args = has_args};
     if (from != NULL && !parse_index(from, &range.from)) {
         return cli_usage_error(cli, "invalid --from \"%s\": must be a log index", from);
     }

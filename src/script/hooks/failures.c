@@ -127,6 +127,13 @@ static void announce_gap(const struct hook *hook, const struct feed_item *gap)
     buffer_close(&fields);
 }
 
+static void record_loss(struct hook *hook, struct commit_range gap)
+{
+    hook->lost.first = hook->lost.last != 0 ? min_u64(hook->lost.first, gap.first) : gap.first;
+    hook->lost.last = max_u64(hook->lost.last, gap.last);
+    hook->app->host->unpublished = true;
+}
+
 void hook_note_item(struct hook *hook, const struct feed_item *item)
 {
     struct entry entry;
@@ -141,10 +148,7 @@ void hook_note_item(struct hook *hook, const struct feed_item *item)
     }
     announce_gap(hook, item);
     if (!hook->handles_gaps) {
-        hook->lost.first =
-            hook->lost.last != 0 ? min_u64(hook->lost.first, item->first) : item->first;
-        hook->lost.last = max_u64(hook->lost.last, item->last);
-        hook->app->host->unpublished = true;
+        record_loss(hook, (struct commit_range){.first = item->first, .last = item->last});
     }
 }
 
@@ -179,11 +183,23 @@ static void report_failing(const struct hook *hook, struct problems *out)
                      f->message);
         return;
     }
+    if (hook->is_gap_called) {
+        problem_set_remedy(
+            problems_add(out, PROBLEM_HOOK_FAILING, label.subject,
+                         "%s keeps failing in on_gap, for the entries %" PRIu64 " to %" PRIu64
+                         ": %s",
+                         label.text, hook->called.first, hook->called.last, f->message),
+            "Fix the cause or deploy a corrected version; the call is repeated. To leave the whole "
+            "gap unhandled, run moonkeeper apps hooks skip %s %" PRIu64,
+            hook->app->name, f->index);
+        return;
+    }
     problem_set_remedy(
         problems_add(out, PROBLEM_HOOK_FAILING, label.subject,
                      "%s keeps failing on entry %" PRIu64 ": %s", label.text, f->index, f->message),
         "Fix the cause or deploy a corrected version; the call is repeated. To see the entry, "
-        "run moonkeeper log DATA_DIR --from %" PRIu64 " --to %" PRIu64 ". To give up on "
+        "run moonkeeper log DATA_DIR -o json --args --from %" PRIu64 " --to %" PRIu64
+        ". To give up on "
         "it, run moonkeeper apps hooks skip %s %" PRIu64,
         f->index, f->index, hook->app->name, f->index);
 }
@@ -296,6 +312,9 @@ static bool skip_call(struct hook *hook, uint64_t index)
     if (hook->call != NULL) {
         task_cancel(hook->call, ERR_CANCELED, "an operator has skipped the entry",
                     task_unwind_deadline(hook->call));
+    }
+    if (hook->is_gap_called) {
+        record_loss(hook, hook->called);
     }
     hook_pass_commits(hook);
     hook->failures.count = 0;
