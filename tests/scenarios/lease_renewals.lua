@@ -1,5 +1,6 @@
 -- The leases of an app on one node are renewed together, but each keeps its own deadline and fate.
 local t = require "moonkeeper.test"
+local core = require "moonkeeper.core"
 
 local SIM = { modes = { "sim" }, seeds = 2, timeout_ms = 1000000 }
 local ONCE = { modes = { "sim" }, seeds = 1, timeout_ms = 1000000 }
@@ -119,6 +120,16 @@ t.describe("the leases of an app", function()
     t.le(measure_entries_per_second(c), 10)
     t.eq(list_invalid(node), "")
     t.eq(count_leases(c), 300)
+  end, ONCE)
+
+  t.it("are renewed singly by a modified kv state machine that rejects lists [slow]", function()
+    local c <close>, node = start()
+    grant(node, 2, 3000)
+    local source = t.ok(core.request("read_source", "lua/moonkeeper/machines/kv.sm.lua"))
+      :gsub("\n  version = %d+,", "\n  version = 100,"):gsub(' ids ttls_ms"', '"')
+    t.ok(core.request("node_call", c.number, node.id, "load", { source }))
+    c:run_for(PERIOD_MS)
+    t.eq(list_invalid(node), "")
   end, ONCE)
 
   t.it("count their local deadlines from the request", function()

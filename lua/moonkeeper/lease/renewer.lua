@@ -22,7 +22,7 @@ local can_combine = false
 ---@field early_ms integer Time from which it joins the renewal of another lease.
 ---@field due_ms integer Time of its next renewal or retry.
 ---@field proposal mk.Task? The last ordinary proposal, until any request has succeeded.
----@field is_missing boolean? Whether a combined renewal did not find the lease.
+---@field goes_alone boolean? Whether a combined renewal was rejected or did not find the lease.
 
 local Renewer = {}
 Renewer.__index = Renewer
@@ -47,7 +47,7 @@ local function has_unsent_proof(lease) return lease.proof ~= nil and not lease.h
 
 local function record_success(self, renewal, method, sent_ms, ttl_ms)
   local lease = renewal.lease
-  renewal.proposal, renewal.is_missing, lease.method = nil, nil, method
+  renewal.proposal, renewal.goes_alone, lease.method = nil, nil, method
   lease:extend(sent_ms + budget.local_ttl_ms(math.min(ttl_ms, lease.ttl_ms)))
   -- The terms of the lease may have changed while the request was in flight.
   if ttl_ms ~= lease.ttl_ms or has_unsent_proof(lease) then return schedule(self, renewal, sent_ms, 0) end
@@ -78,13 +78,15 @@ end
 local function request_combined(self, method, batch)
   local sent_ms, ids, ttls_ms = core.now_ms(), {}, {}
   for i, renewal in ipairs(batch) do ids[i], ttls_ms[i] = renewal.lease.id, renewal.lease.ttl_ms end
-  local reply = propose(method, batch, { ids = ids, ttls_ms = ttls_ms })
-  if not reply then return end
+  local reply, err = propose(method, batch, { ids = ids, ttls_ms = ttls_ms })
+  -- An operator may have installed a modified kv state machine, which has a high version but takes no lists.
+  if not reply and err.code ~= "rejected" then return end
   -- This reply can overtake the log (src/node/requests/renewal_notices.h), so the node may still see the keys
   -- of a missing lease. A renewal of that lease alone reports its end in order.
-  for _, position in ipairs(reply.missing) do batch[position].is_missing = true end
+  for _, position in ipairs(reply and reply.missing or {}) do batch[position].goes_alone = true end
   for i, renewal in ipairs(batch) do
-    if renewal.is_missing then
+    if not reply or renewal.goes_alone then
+      renewal.goes_alone = true
       schedule(self, renewal, sent_ms, 0)
     else
       record_success(self, renewal, method, sent_ms, ttls_ms[i])
@@ -95,7 +97,7 @@ end
 local function divide_into_batches(renewals)
   local batches, combined = {}, nil
   for _, renewal in ipairs(renewals) do
-    if not can_combine or renewal.is_missing or has_unsent_proof(renewal.lease) then
+    if not can_combine or renewal.goes_alone or has_unsent_proof(renewal.lease) then
       batches[#batches + 1] = { renewal }
     elseif combined and #combined < COMBINED_MAX then
       combined[#combined + 1] = renewal
