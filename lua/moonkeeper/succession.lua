@@ -88,10 +88,11 @@ end
 
 -- ---- the rule ------------------------------------------------------------------------------------
 
--- Returns false if the node does not maintain its declarations.
+-- Returns false if the node is known not to maintain its declarations.
 local function request_refresh(node)
   local _, err = core.cluster_call(node, succession.REFRESH_TOPIC, nil, ASK_MS)
-  return not err or err.code ~= "not_found"
+  -- A leader cannot be called while it is being removed, but its work is still running.
+  return not err or err.code ~= "not_found" or err.reason == "unknown_member"
 end
 
 -- Returns the title of work in the declaration that may be running on the node and is not in `kept`, or nil.

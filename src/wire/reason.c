@@ -22,6 +22,7 @@ const struct reason reasons[] = {
      "no app has defined the queue"},
     {"unknown_machine", ERR_NOT_FOUND, "unknown state machine *",
      "the state machine is not installed"},
+    {"unknown_member", ERR_NOT_FOUND, "* is not a member*", "the node is not a member"},
     {"duplicate_key", ERR_REJECTED, "cannot modify key * twice in one transaction",
      "a transaction modifies a key twice"},
     {"too_many_operations", ERR_REJECTED, "a transaction can have at most * operations",

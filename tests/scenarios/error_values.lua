@@ -37,11 +37,13 @@ t.describe("an error", function()
     for i = 1, 200 do ops[i] = { op = "get", key = "k" } end
     add(mk.kv.txn(ops))
     add(mk.kv.set("k", 1, { if_version = 5 }))
+    add(mk.cluster.call("n9", "topic"))
     return found
   ]], {
     "expired/compacted", "expired/compacted", "invalid/future_revision", "invalid/future_revision",
     "expired/cursor_closed", "not_found/lease_not_found", "not_found/key_not_found",
     "not_found/unknown_machine", "rejected/duplicate_key", "rejected/too_many_operations", "conflict/nil",
+    "not_found/unknown_member",
   })
 
   it_returns("carries the code of a state machine unless it is reserved or malformed", [[

@@ -235,3 +235,14 @@ t.it("added work waits for the singleton of a leader that is being removed [slow
   wait_running("new", 60000)
   c:check_no_overlap { program = "slow" }
 end, LONG)
+
+t.it("renamed leader-only work waits on a leader that is being removed [slow]", function()
+  t.ok(deploy { work("leader", "old", { program = "slow" }) })
+  t.ok(deploy({ work("leader", "new", { program = "slow" }) }, { wait = false }))
+  wait_switch(leader)
+  c:run_for(300)
+  c:delay(nil, nil, 200) -- The node leads, without being a member, until its removal is committed.
+  t.ok(c:remove(leader))
+  wait_running("new", 60000)
+  c:check_no_overlap { program = "slow" }
+end, LONG)
