@@ -70,7 +70,7 @@ t.describe("a commit hook", function()
     for id = 1, 3 do t.eq(a:list(id), "1 2 3") end
   end, SIM)
 
-  apps.it("keeps the log through snapshots and a crash while it fails", SCRIPT, function(app)
+  apps.it("misses nothing through snapshots and a crash while it fails", SCRIPT, function(app)
     local c <close>, a = archive.start(app, { n = 1, snapshot = { keep_entries = 0 } })
     a.down.a = true
     a:write(1)
@@ -84,7 +84,7 @@ t.describe("a commit hook", function()
     t.eq(a:list(1), "1 2")
   end, SIM)
 
-  apps.it("keeps the log from the position on disk", SCRIPT, function(app)
+  apps.it("resumes at a saved position that precedes the snapshot", SCRIPT, function(app)
     local c <close>, a = archive.start(app, { n = 1, snapshot = { keep_entries = 0 } })
     c:run_for(SAVED_MS)
     a:write(1, 2)

@@ -229,6 +229,11 @@ static bool peek_batch(const struct commit_filter *filter, struct feed_cursor *c
                        struct feed_item *out)
 {
     struct feed_batch *batch = &cursor->batch;
+    /* The first snapshot discards entry 1 regardless of hold_bytes. That entry is never a command,
+     * so its loss alone is not a gap. */
+    if (batch->index == 2) {
+        advance(cursor, 1);
+    }
     if (cursor->next_index < batch->index) {
         *out = (struct feed_item){
             .first = cursor->next_index, .last = batch->index - 1, .is_gap = true};
