@@ -76,8 +76,8 @@ class Audit(unittest.TestCase):
     def start(self, commands):
         self.round_size, self.sent, self.booked, self.revision = commands // ROUNDS, 0, [], 0
         self.archive = self.enterContext(Archive())
-        # The log suffices for a node that misses one round. A hook that lags further has to hold it.
-        snapshot = f"snapshot = {{ entries = {self.round_size // 2}, keep_entries = {self.round_size + 2 * PIPELINE} }},"
+        # Only hold_bytes retains the entries that a node or a hook has missed.
+        snapshot = f"snapshot = {{ entries = {self.round_size // 2}, keep_entries = 0 }},"
         self.cluster = self.enterContext(Cluster(BINARY, extra=snapshot, election_ms=SHORT_ELECTION_MS))
         self.nodes = self.cluster.nodes
         self.cli("machines", "load", self.write("ledger.sm.lua", LEDGER))
@@ -190,8 +190,7 @@ class Audit(unittest.TestCase):
         self.assert_lists_are_complete()
         self.assertTrue(commands / 2 < len(self.booked) < commands, "some commands must be rejected")
         for node in self.nodes:
-            wait_until(lambda: node.status()["snapshot"]["first_index"] > commands / 2, TIMEOUT,
-                       f"{node.name} to release its log")
+            wait_until(lambda: node.status()["snapshot"]["index"] > commands / 2, TIMEOUT, f"a snapshot on {node.name}")
 
     @suite("long")
     @cpu_bound

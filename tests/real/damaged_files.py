@@ -137,6 +137,8 @@ class Trials(unittest.TestCase):
         for node in self.cluster.nodes:
             copy_directory(node.data, node.data + ".image")
         self.check_files_are_known()
+        # The hook's entries must outlast the snapshot that a repair takes.
+        self.cluster.extra = self.cluster.extra.replace("hold_bytes = 0", "hold_bytes = 1 << 20")
 
     def compact_log(self):
         """Makes n2 depend on its snapshot."""
