@@ -88,7 +88,8 @@ t.describe("a deployment", function()
   end)
 
   t.it("is installed on offline and new nodes, which skip superseded versions", function()
-    local c <close> = start { n = 3, spares = 1, snapshot = { entries = 10, keep_entries = 0, hold_bytes = 0 } }
+    local c <close> = start { n = 3, spares = 1,
+      snapshot = { entries = 10, keep_entries = 0, hold_bytes = 0 } }
     local offline = follower(c)
     c:stop(offline.id)
     t.eq(deploy(c, { label = "one" }), 1)
