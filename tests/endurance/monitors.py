@@ -19,7 +19,7 @@ MEMORY_LIMIT_KIB = 256 << 10
 # The growth is meaningful only if the first half of the run fills the history and includes snapshots.
 GROWTH_RUN_S = 1800
 GROWTH_FACTOR, GROWTH_KIB, GROWTH_DESCRIPTORS = 1.1, 8 << 10, 32
-GROWTH_DISK_KIB = 64 << 10  # The log is compacted in whole segments.
+GROWTH_DISK_KIB = 160 << 10  # The log grows until it has snapshot.hold_bytes, and is compacted in whole segments.
 
 
 class OutageMonitor(Activity):
