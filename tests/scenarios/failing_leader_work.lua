@@ -199,6 +199,18 @@ t.describe("beside healthy work", function()
     t.eq(count_elections(80000), 3)
   end, LONG)
 
+  t.it("stays while an app awaits its restart after a failure of less than 10 s [slow]", function()
+    start()
+    t.ok(c:deploy("faulty", "scripts/fails_on_leader.lua", { trial_ms = 0 }))
+    for _, pause_ms in ipairs { 40000, 5000 } do -- The second failure meets the longest backoff.
+      c:run_for(pause_ms)
+      t.ok(c:propose("kv", "set", { key = "fails", value = true }))
+      t.eq(count_elections(9900), 0)
+      t.ok(c:propose("kv", "delete", { key = "fails" }))
+      t.eq(count_elections(20000), 0)
+    end
+  end, LONG)
+
   t.it("moves rarely if that work needs another node [slow]", function()
     local first = start().id
     c:allow_errors "exited"

@@ -86,7 +86,8 @@ function failing_work.list_healthy()
   for key, work in pairs(index_work()) do
     local resumes = work.name:find "^subscription:"
       or work.path:find "^bundled:" and work.path ~= "bundled:leader"
-    if work.running_ms and not streaks[key] and not resumes then healthy[key] = true end
+    local has_failed = streaks[key] or host.app(work.app).state == "failed"
+    if work.running_ms and not has_failed and not resumes then healthy[key] = true end
   end
   return names.sorted_keys(healthy)
 end
@@ -99,8 +100,8 @@ function failing_work.list_failures()
     local streak, work, run = streaks[key], all[key], counted[key]
     if work and has_failed_here(key) then
       failures[#failures + 1] = { app = work.app, is_waiting = state_of(key, work) == "waiting",
-        steps_down = work.steps_down,
-        lasted_ms = run.failed_ms - streak.since_ms, is_relapse = run.is_relapse,
+        steps_down = work.steps_down, lasted_ms = run.failed_ms - streak.since_ms,
+        is_relapse = run.is_relapse,
         reason = ("leader-only work %s has failed on %s: %s"):format(key, core.info().id, streak.error) }
     end
   end

@@ -188,7 +188,9 @@ end
 local function find_interval_ms(failure)
   if not failure.is_waiting then return nil end
   if failing_work.list_healthy()[1] then
-    if failure.steps_down or failure.lasted_ms >= PATIENCE_MS then return LONG_INTERVAL_MS end
+    -- After the cause has ended, an app remains missing until its next restart.
+    local patience_ms = PATIENCE_MS + (failure == missing and loop.BACKOFF_MAX_MS or 0)
+    if failure.steps_down or failure.lasted_ms >= patience_ms then return LONG_INTERVAL_MS end
   elseif failure.steps_down or failure.lasted_ms > 0 then
     return SHORT_INTERVAL_MS
   elseif failure.is_relapse then -- The work itself is healthy between its failures.

@@ -6,6 +6,7 @@ local BACKOFF_MIN_MS, BACKOFF_MAX_MS, BACKOFF_RESET_MS = 1000, 10000, 30000
 
 local loop = {
   RETRY_MS = 250, -- Delay after a failed request.
+  BACKOFF_MAX_MS = BACKOFF_MAX_MS,
   STOP = {},
 }
 
