@@ -16,6 +16,19 @@ function callback.report(fn, text, since_ms, for_ms)
   set_failing(fn, "keeps failing: " .. text, math.max(0, since_ms + ERROR_AFTER_MS - core.now_ms()), for_ms)
 end
 
+--- Calls fn(...) like mk.task.try. Returns true and the first two results, or else false, the error, its
+--- public text with the line, and a traceback.
+function callback.try(fn, ...)
+  local text, trace = nil, ""
+  local ok, result, second = xpcall(fn, function(err)
+    text, trace = describe_error(err), traceback(nil, 3)
+    return err
+  end, ...)
+  if ok then return true, result, second end
+  core.check() -- A cancellation is not a failure.
+  return false, result, text or describe_error(result), trace -- Lua calls no handler for a lack of memory.
+end
+
 -- ---- periodic calls ------------------------------------------------------------------------------
 
 --- Returns a function that calls run() in a new task and waits for it. The caller decides when to repeat
@@ -76,22 +89,17 @@ end
 
 --- Calls fn(...) in the current task, in place of any failed call for the same key.
 function Retrier:call(key, ...)
-  local start_ms, text, trace = core.now_ms(), nil, nil
+  local start_ms = core.now_ms()
   if not report_oldest(self) then set_failing(self.fn, "has not returned", ERROR_AFTER_MS) end
-  local ok, err = xpcall(self.fn, function(raised)
-    text, trace = describe_error(raised), traceback(key and ("in the call for %q"):format(key) or nil, 3)
-    return raised
-  end, ...)
+  local ok, err, text, trace = callback.try(self.fn, ...)
   if ok then return self:forget(key) end
-  core.check() -- A cancellation is not a failure.
-  core.report_error(self.where, err, trace)
+  core.report_error(self.where, err, key and ("in the call for %q\n%s"):format(key, trace) or trace)
   local failure = self.failed[key]
   if not failure then
     failure = { key = key, count = 0, since_ms = start_ms }
     self.failed[key], self.list[#self.list + 1] = failure, failure
   end
-  failure.args, failure.count = table.pack(...), failure.count + 1
-  failure.text = text or describe_error(err) -- Lua calls no handler for a lack of memory.
+  failure.args, failure.count, failure.text = table.pack(...), failure.count + 1, text
   failure.due_ms = core.now_ms() + core.health.retry_times(failure.count)
   self.due_ms = math.min(self.due_ms or math.huge, failure.due_ms)
   report_oldest(self)

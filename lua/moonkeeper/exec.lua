@@ -2,6 +2,7 @@
 -- finishes, the process is stopped, gracefully if time permits.
 local account = require "moonkeeper.account"
 local cleanup = require "moonkeeper.lease.cleanup"
+local callback = require "moonkeeper.callback"
 local core = require "moonkeeper.core"
 local holder = require "moonkeeper.lease.holder"
 local leader_run = require "moonkeeper.lease.leader_run"
@@ -103,8 +104,8 @@ local function read(p, stream, ms)
   if data and p.tail_bytes then p.recent = ((p.recent or "") .. data):sub(-p.tail_bytes) end
   if data and p.on_output then
     -- If the reader ended, the program would block on a full pipe, and mk.exec.run would never return.
-    local ok, failure = task.try(p.on_output, data)
-    if not ok then core.report_error("on_output", failure) end
+    local ok, failure, _, trace = callback.try(p.on_output, data)
+    if not ok then core.report_error("on_output", failure, trace) end
   end
   return data, err
 end

@@ -61,6 +61,8 @@ local TABLE = {
   { "mk.singleton fn", "mk.singleton('s', function() fn() idle() end)", "again app_report", "once" },
   { "mk.SingletonOptions check", "mk.singleton('s', idle, { check = function() return fn() or true end })",
     "again app_report", "again app_report" },
+  { "mk.SingletonOptions prepare", "mk.singleton('s', idle, { prepare = fn, check = mk.info })",
+    "again app_report", "once app_report" },
 
   -- The caller receives the error. Here, it is a task that does not catch it.
   { "mk.task.scope fn", "spawn(mk.task.scope, fn)", "once task_died", "once" },
@@ -98,8 +100,6 @@ local TABLE = {
   { "mk.ReconcileActions place", "reconcile 'place'", "once rejected", "once", trigger = change },
 
   -- These run once.
-  { "mk.SingletonOptions prepare", "mk.singleton('s', idle, { prepare = fn, check = mk.info })",
-    "once app_report", "once app_report" },
   { "mk.SingletonOptions rank", "mk.singleton('s', idle, { rank = fn })", "once", "once" },
   { "mk.task.spawn fn", "spawn(fn)", "once task_died", "once" },
   { "mk.task.spawn_daemon fn", "mk.task.spawn_daemon(fn)", "once task_died", "once" },
@@ -158,12 +158,9 @@ local function check_row(row, hangs, expected)
     outcome[#outcome + 1] = "rejected"
   end
   t.eq(table.concat(outcome, " "), expected)
-  if codes == "" or codes == "task_died" or calls == 1 and not hangs then return end
-  -- A singleton without any usable node is reported sooner, and with only the text of its error.
-  if codes ~= "app_report" then
-    t.eq(early, "")
-    if not hangs then t.match(causes, "broken.*callback.lua:9") end
-  end
+  if codes == "" or codes == "task_died" then return end
+  if codes ~= "app_report" then t.eq(early, "") end -- A singleton without a usable node is reported sooner.
+  if not hangs then t.match(causes, "broken.*callback.lua:9") end
   c:node(1):call("app", "repair")
   c:run_until(function() return errors(c) == "" end, 40000, "the end of the error")
 end
@@ -176,6 +173,49 @@ end
 -- ---- details -------------------------------------------------------------------------------------
 
 local function eval(c, source) return (c:node(1):eval(source)) end
+
+local function deploy(c, use, trial_ms)
+  return c:deploy("app", SCRIPT, { config = { use = use }, trial_ms = trial_ms or 0 })
+end
+
+t.it("a singleton's error has the line of the task that has failed [slow]", function()
+  local c <close> = start()
+  t.ok(deploy(c, "mk.singleton('s', function() spawn(fn) idle() end)"))
+  c:run_for(14000)
+  t.match(select(2, errors(c)), "broken.*callback.lua:9")
+end)
+
+t.it("a singleton's error has the message of a task of its check [slow]", function()
+  local c <close> = start()
+  t.ok(deploy(c, "mk.singleton('s', idle, { check = function() spawn(fn) idle() end })"))
+  c:run_for(7000)
+  t.match(select(2, errors(c)), "raised an error: broken")
+end)
+
+t.it("prepare has the backoff of hooks [slow]", function()
+  local c <close> = start()
+  t.ok(deploy(c, "mk.singleton('s', idle, { prepare = fn, check = mk.info })"))
+  c:run_for(5000)
+  t.eq(#c:events { name = "my.call" }, 6)
+end)
+
+for name, use in pairs {
+  ["a timer"] = "mk.timer.every(100, once)",
+  ["a monitor"] = "mk.health.monitor(once)",
+  ["mk.kv.follow"] = "mk.kv.follow('k', once)",
+  on_output = "mk.exec.run({ 'echo' }, { on_output = once })",
+} do
+  t.it(("a single failure of %s fails a trial, and is otherwise a warning [slow]"):format(name), function()
+    local c <close> = start()
+    local source = "local function once() if not is_done then is_done = true fn() end end " .. use
+    t.match(tostring(select(2, deploy(c, source, 2000))), "broken.*callback.lua:9")
+    t.ok(deploy(c, source))
+    c:run_for(12000)
+    local problems = t.ok(c:node(1):status()).problems
+    t.eq({ #problems, problems[1].severity, #c:events { name = "error" } }, { 1, "warning", 2 })
+    t.match(problems[1].cause, "broken.*callback.lua:9")
+  end)
+end
 
 t.describe("mk.kv.follow [slow]", function()
   -- The calls for the names in `broken` fail. `applied` lists the others.
@@ -232,6 +272,13 @@ t.describe("mk.kv.follow [slow]", function()
     eval(c, "follower:cancel()")
     c:run_for(1000)
     t.eq(errors(c), "")
+  end)
+
+  t.it("is an error once the CPU limit has killed its task", function()
+    local c <close> = start()
+    t.ok(deploy(c, "spawn(mk.kv.follow, 'k', function() while true do end end)"))
+    c:run_for(15000)
+    t.match(select(2, errors(c)), "has died: .*CPU time limit")
   end)
 
   t.it("catches up on many failed keys", function()

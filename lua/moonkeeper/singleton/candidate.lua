@@ -302,7 +302,8 @@ end
 -- holder may be one that always passes on a standby.
 local function find_failure(self, held)
   if held.failure ~= nil then
-    return held.failure_reason or core.public_error("singleton " .. self.name, held.failure)
+    return held.failure_reason or held.error_text
+      or core.public_error("singleton " .. self.name, held.failure)
   end
   if not self.healthy and (held.worked_ms or 0) <= detection_ms(self) then return self.check_failure end
 end
@@ -372,14 +373,14 @@ local function run_function(self, held, where)
       held.worked_ms = held.working_since_ms and core.now_ms() - held.working_since_ms
       candidate.update(self)
     end })
-    local _, failure = supervise(where, function()
+    local _, failure, text = supervise(where, function()
       held.task = core.current()
       starts.record(self, held)
       held.working_since_ms = core.now_ms()
       self.fn(held, self)
       task.event():wait() -- Keeps the singleton function's processes and timers running.
     end)
-    held.failure = failure or "the function was canceled"
+    held.failure, held.error_text = failure or "the function was canceled", text
   end)
   if returned then return stop_error end
   core.check()
@@ -408,10 +409,7 @@ local function hold(self, lease, token, predecessor)
   mover:cancel "the singleton was released"
   self.current, self.moved_by, self.is_claiming, self.active_ms = nil, nil, false, core.now_ms()
   record_failure(self, held) -- The error of a child task is known only now.
-  local reason = held.failure_reason
-  if not reason then
-    reason = held.failure ~= nil and core.public_error(where, held.failure) or stop_error.message
-  end
+  local reason = held.failure ~= nil and find_failure(self, held) or stop_error.message
   if not held.is_recorded then report.release(self, token, reason, held.failure ~= nil) end
   if held.failure ~= nil then
     back_off(self, held, reason)

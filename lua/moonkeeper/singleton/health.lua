@@ -6,33 +6,46 @@
 --   check_failure   why a check last failed
 --   failed_check_ms when that check began
 --   is_preparing    true during the first call of the option `prepare`
+local callback = require "moonkeeper.callback"
 local core = require "moonkeeper.core"
 local task = require "moonkeeper.task"
-
-local RETRY_MAX_MS = 10000
 
 local health = {}
 
 -- Returns the time on a clock that stops while a long computation keeps the callback from running.
 local function unblocked_time_ms() return core.now_ms() - core.blocked_ms() end
 
---- Calls a callback of the script like pcall, but returns nil if it has not finished within limit_ms.
+--- Calls a callback of the script like callback.try, but returns nil if it has not finished within limit_ms.
+--- An error of one of its tasks has no text.
 function health.call(fn, limit_ms)
-  local call = core.spawn(pcall, task.scope, fn)
+  local text
+  local call = core.spawn(pcall, task.scope, function()
+    local ok, result, detail = callback.try(fn)
+    if ok then return result, detail end
+    text = detail
+    error(result, 0)
+  end)
   local returned, result, reason
   local until_ms = unblocked_time_ms() + limit_ms
   repeat
     returned, result, reason = call:join(math.max(0, until_ms - unblocked_time_ms()))
   until call:is_done() or unblocked_time_ms() >= until_ms
-  if call:is_done() then return returned or false, result, reason end
+  if call:is_done() then return returned or false, result, text or reason end
   core.set_expiry(call, 0)
+end
+
+local function describe_error(where, err, text)
+  local public = core.public_error(where, err) -- This also logs an error that is withheld.
+  return text or public
 end
 
 -- Runs the health check once. Returns a description of the failure, or nil if the check passed.
 local function run_check(self)
   local returned, result, reason = health.call(self.check, self.interval_ms)
   if returned == nil then return "the health check timed out" end
-  if not returned then return "the health check raised an error: " .. core.public_error("check", result) end
+  if not returned then
+    return "the health check raised an error: " .. describe_error("check", result, reason)
+  end
   if not result then return tostring(reason or "the health check failed") end
 end
 
@@ -43,20 +56,21 @@ function health.set(self, healthy)
 end
 
 -- Calls `prepare` until it returns. An error only keeps this node unhealthy, like a failed check.
-local function prepare(self)
+local function prepare(self, on_change)
   self.is_preparing, self.check_failure = true, "it is still being prepared"
   for attempt = 1, math.huge do
-    local returned, err = task.try(self.prepare)
+    local returned, err, text = callback.try(self.prepare)
     self.is_preparing = nil
     if returned then return end
-    self.check_failure = "prepare raised an error: " .. core.public_error("prepare", err)
-    task.sleep(math.min(attempt * self.interval_ms, RETRY_MAX_MS))
+    self.check_failure = "prepare raised an error: " .. describe_error("prepare", err, text)
+    on_change(self)
+    task.sleep((core.health.retry_times(attempt)))
   end
 end
 
 --- Runs forever. Calls on_change(self) when `healthy` or `has_passed` has changed, or a check has failed.
 function health.monitor(self, on_change)
-  if self.prepare then prepare(self) end
+  if self.prepare then prepare(self, on_change) end
   local streak = 0 -- number of consecutive checks with the same result
   while true do
     local next_ms = core.now_ms() + self.interval_ms

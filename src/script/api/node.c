@@ -554,7 +554,7 @@ static int core_public_error(lua_State *L)
 {
     const char *where = luaL_checkstring(L, 1);
     luaL_checkany(L, 2);
-    lua_pushstring(L, report_withhold(thread_app(L), where, luaL_tolstring(L, 2, NULL), NULL));
+    lua_pushstring(L, report_withhold(thread_app(L), where, report_text(L, 2), NULL));
     return 1;
 }
 

@@ -221,6 +221,7 @@ static void fail_owner(lua_State *L, const struct task *task, int index)
     }
     if (owner != NULL && !owner->failed && owner->canceled == ERR_OK) {
         owner->failed_by_descendant = true;
+        owner->failed_at = task->failed_at;
         cancel_ancestor(L, owner, index, "another task of the same work failed");
     }
 }

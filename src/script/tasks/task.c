@@ -68,7 +68,9 @@ static int on_error(lua_State *L)
     }
     if (!task->failed) {
         lua_setiuservalue(L, -2, TASK_UV_TRACEBACK);
-        task_info_locate_task(task, &task->failed_at);
+        if (!task->failed_by_descendant) {
+            task_info_locate_task(task, &task->failed_at);
+        }
         failure_before_unwind(L, task, 1);
     } else if (!is_cancellation) {
         /* A deferred function failed. The task keeps its first error, so report this error now
