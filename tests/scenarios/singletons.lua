@@ -345,3 +345,18 @@ for _, callback in ipairs { "check", "prepare" } do
     c:run_until(function() return not has_problem(c, 2, "db") end, 12000)
   end)
 end
+
+t.it("the warning about a standby follows its reason, without polling [slow]", function()
+  local c <close> = new_cluster {}
+  for id = 1, 2 do
+    t.ok(c:node(id):eval [[
+      reason = "no database"
+      local function check() return mk.info().id == "n1", reason end
+      db = mk.singleton("db", function() end, { check = check })
+      return true]])
+  end
+  c:run_for(15000)
+  t.eq(c:node(2):eval "db.unsettled.is_set", false)
+  c:node(2):eval "reason = 'no disk'"
+  c:run_until(function() return has_problem(c, 2, "no disk") end, 2000)
+end)

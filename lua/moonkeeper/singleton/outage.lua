@@ -211,17 +211,20 @@ local function describe_failure(self)
     remedy = "Repair the host, and then run moonkeeper singletons reset " .. self.name } or nil
 end
 
-local function is_unfit(self)
-  return not self.healthy and not self.is_declared_idle and nodes.is_synced() and nodes.allows(self)
+-- Returns why this node fails the health check, or nil if it passes or is not needed.
+local function find_unfit_reason(self)
+  if self.healthy or self.is_declared_idle or not nodes.is_synced() then return nil end
+  return nodes.allows(self) and self.check_failure or nil
 end
 
 -- The delay lets a node that has just started pass its first checks.
 local function describe_health(self)
-  self.unfit_due_ms = is_unfit(self)
-    and (self.unfit_due_ms or core.now_ms() + (self.rise + 1) * self.interval_ms)
-  if not self.unfit_due_ms or core.now_ms() < self.unfit_due_ms then return nil end
+  local reason = find_unfit_reason(self)
+  self.unfit_due_ms = reason and (self.unfit_due_ms or core.now_ms() + (self.rise + 1) * self.interval_ms)
+  self.reported_reason = reason and core.now_ms() >= self.unfit_due_ms and reason or nil
+  if not self.reported_reason then return nil end
   return { severity = "warning", remedy = self.remedy or "Repair the host, or exclude it with `nodes`",
-    cause = ("this node cannot hold %s: %s"):format(self.description or self.title, self.check_failure) }
+    cause = ("this node cannot hold %s: %s"):format(self.description or self.title, reason) }
 end
 
 local function set_problem(key, problem)
@@ -230,7 +233,8 @@ end
 
 --- Returns true if monitor() has something to follow, in which case `self.unsettled` must be set.
 function outages.is_unsettled(self)
-  return self.outage ~= nil or self.unsaved_failure ~= nil or failures.penalty(self, me) > 0 or is_unfit(self)
+  return self.outage ~= nil or self.unsaved_failure ~= nil or failures.penalty(self, me) > 0
+    or find_unfit_reason(self) ~= self.reported_reason
 end
 
 --- Runs forever. Calls on_change(self) when an outage, a delay or the penalty for a failure has ended.
