@@ -3,6 +3,8 @@
 #include <string.h>
 
 #include "base/assert.h"
+#include "base/min.h"
+#include "machine/machine.h"
 #include "machine/st_inline.h"
 #include "machine/st_path.h"
 #include "wire/extent.h"
@@ -11,6 +13,7 @@
 /* Marker of an expanded table: a byte unused by MessagePack, then a flag that selects array or map
  * encoding when the table is empty. */
 enum { MARKER = 0xc1, MARKER_BYTES = 2, MARKER_MAP = 0, MARKER_EMPTY_ARRAY = 1 };
+enum { BISECTING_CLUSTER_VERSION = 5 };
 enum { BEYOND_SUBTREE = 0xff, BEFORE_SUBTREE = 0x01 };
 enum {
     COST_PER_ENTRY = 16,
@@ -486,6 +489,27 @@ static bool next_element(struct st_tree *t, struct state_cursor *c)
     return state_seek(c, t->state, current_path(t));
 }
 
+/* Finds a border of an expanded table by doubling and bisection. *length must be 0. */
+static enum err bisect_length(struct st_tree *t, struct st_table_ref *table, uint64_t *length)
+{
+    /* The element *length exists unless it is 0, and the element `absent` does not. Without such an
+     * element, the search ends at the largest integer. */
+    uint64_t absent = (uint64_t)INT64_MAX + 1;
+    while (absent - *length > 1) {
+        if (!meter_spend(t->meter, COST_PER_STEP)) {
+            return ERR_TIMEOUT;
+        }
+        const uint64_t probe = *length + min_u64(max_u64(*length, 1), (absent - *length) / 2);
+        const struct value_key key = {.kind = VALUE_KEY_INTEGER, .integer = (int64_t)probe};
+        if (st_tree_get(t, table, &key).kind == ST_ABSENT) {
+            absent = probe;
+        } else {
+            *length = probe;
+        }
+    }
+    return ERR_OK;
+}
+
 enum err st_tree_length(struct st_tree *t, struct st_table_ref *table, uint64_t *length)
 {
     *length = 0;
@@ -507,6 +531,10 @@ enum err st_tree_length(struct st_tree *t, struct st_table_ref *table, uint64_t 
     if (node.kind != ST_EXPANDED) {
         return ERR_NOT_FOUND;
     }
+    if (machines_cluster_version(t->state) >= BISECTING_CLUSTER_VERSION) {
+        return bisect_length(t, table, length);
+    }
+    /* Entries of earlier versions must keep their costs, and their results for tables with holes. */
     struct value_key key = {.kind = VALUE_KEY_INTEGER, .integer = 1};
     struct st_lower_bound first = {.key = &key, .inclusive = true};
     struct state_cursor c;

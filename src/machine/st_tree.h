@@ -93,7 +93,8 @@ struct st_lower_bound {
 bool st_tree_next(struct st_tree *t, struct st_table_ref *table, struct st_lower_bound from,
                   struct value_key *key, struct st_node *node);
 
-/* Computes the largest n such that keys 1..n exist. Errors: NOT_FOUND, TIMEOUT. */
+/* Computes a border, like the operator # (Lua manual §3.4.7). For an expanded table, this takes
+ * logarithmic time from cluster version 5 on. Errors: NOT_FOUND, TIMEOUT. */
 enum err st_tree_length(struct st_tree *t, struct st_table_ref *table, uint64_t *length);
 
 /* Appends the value at path as canonical MessagePack of at most bytes_max bytes. Errors: NOT_FOUND,
