@@ -20,7 +20,8 @@ end }
 
 -- The message omits the URL, which can contain credentials.
 local function check_http(url)
-  local response, err = mk.http.get(url)
+  -- An old connection would not show whether the service still accepts new ones.
+  local response, err = mk.http.get(url, { headers = { connection = "close" } })
   if not response then return nil, "the HTTP check failed: " .. err.code end
   if response.status < 200 or response.status >= 400 then
     return nil, "the HTTP check returned status " .. response.status

@@ -14,17 +14,19 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "net/http/libcurl.h"
+#include "net/http/pool.h"
 #include "wire/http_reply.h"
 
-enum { HEADER_BYTES_MAX = 64 << 10 };
+enum { HEADER_BYTES_MAX = 64 << 10, CA_CACHE_SECONDS = 270 };
 
 enum lookup { LOOKUP_NOT_STARTED, LOOKUP_RUNNING, LOOKUP_FINISHED };
 
 struct http_exchange {
     struct http_client *client;
-    uint64_t owner; /* See struct http_spec. */
-    char *host;     /* Host and port, or socket path, for error messages. */
-    CURL *easy;     /* NULL if the transfer could not start. */
+    uint64_t owner;         /* See struct http_spec. */
+    char *host;             /* Host and port, or socket path, for error messages. */
+    CURL *easy;             /* NULL if the transfer could not start. */
+    struct http_pool *pool; /* NULL if the request has a connection of its own. */
     struct curl_slist *headers, *connect_to;
     /* Fires at the timeout, or immediately after completion. The callback always runs from this
      * timer, so that it can safely start or cancel other requests. */
@@ -53,6 +55,7 @@ struct http_client {
     struct http_proxy_settings proxies;
     CURLM *multi;             /* NULL before the first request. */
     struct loop_timer *timer; /* Drives libcurl's internal timeouts. */
+    struct http_pools pools;
     LIST_HEAD(, http_exchange) exchanges;
 };
 
@@ -180,6 +183,7 @@ static void free_exchange(struct http_exchange *x)
     if (x->easy != NULL) {
         libcurl.multi_remove_handle(x->client->multi, x->easy);
         libcurl.easy_cleanup(x->easy);
+        http_pool_leave(x->pool);
         libcurl.slist_free_all(x->headers);
         libcurl.slist_free_all(x->connect_to);
     }
@@ -278,6 +282,7 @@ static enum err open_multi(struct http_client *c, struct errmsg *errmsg)
     libcurl.multi_setopt(c->multi, CURLMOPT_SOCKETDATA, c);
     libcurl.multi_setopt(c->multi, CURLMOPT_TIMERFUNCTION, set_multi_timer);
     libcurl.multi_setopt(c->multi, CURLMOPT_TIMERDATA, c);
+    libcurl.multi_setopt(c->multi, CURLMOPT_MAXCONNECTS, (long)HTTP_POOL_IDLE_MAX);
     return ERR_OK;
 }
 
@@ -310,7 +315,9 @@ static void set_headers(struct http_exchange *x, const struct http_spec *spec)
         }
     }
     buffer_close(&line);
-    append_line(&x->headers, "Connection: close");
+    if (x->pool == NULL) {
+        append_line(&x->headers, "Connection: close");
+    }
     append_line(&x->headers, "Content-Type:");
     append_line(&x->headers, "Expect:");
     libcurl.easy_setopt(x->easy, CURLOPT_HTTPHEADER, x->headers);
@@ -378,12 +385,14 @@ static curl_socket_t open_socket(void *ctx, curlsocktype purpose, struct curl_so
 static void set_connection_options(CURL *easy)
 {
     libcurl.easy_setopt(easy, CURLOPT_HTTP_VERSION, (long)CURL_HTTP_VERSION_1_1);
-    libcurl.easy_setopt(easy, CURLOPT_FORBID_REUSE, 1L);
     libcurl.easy_setopt(easy, CURLOPT_DNS_CACHE_TIMEOUT, 0L);
     libcurl.easy_setopt(easy, CURLOPT_NOSIGNAL, 1L);
     /* Without this option, freeing the client blocks until its DNS lookups finish. */
     libcurl.easy_setopt(easy, CURLOPT_QUICK_EXIT, 1L);
     libcurl.easy_setopt(easy, CURLOPT_SSLVERSION, (long)CURL_SSLVERSION_TLSv1_2);
+    /* A resumed session would skip the certificate files, whose contents may have changed. */
+    libcurl.easy_setopt(easy, CURLOPT_SSL_SESSIONID_CACHE, 0L);
+    libcurl.easy_setopt(easy, CURLOPT_CA_CACHE_TIMEOUT, (long)CA_CACHE_SECONDS);
     const char *ca_file = getenv("SSL_CERT_FILE"), *ca_dir = getenv("SSL_CERT_DIR");
     if (ca_file != NULL) {
         libcurl.easy_setopt(easy, CURLOPT_CAINFO, ca_file);
@@ -427,10 +436,6 @@ static void set_tls_files(CURL *easy, const char *const paths[HTTP_PATHS])
         /* Without a password, OpenSSL would prompt for that of an encrypted key. */
         libcurl.easy_setopt(easy, CURLOPT_KEYPASSWD, "");
     }
-    /* A resumed session would skip the files, whose contents may have changed. */
-    if (paths[HTTP_CA_FILE] != NULL || paths[HTTP_CERT_FILE] != NULL) {
-        libcurl.easy_setopt(easy, CURLOPT_SSL_SESSIONID_CACHE, 0L);
-    }
 }
 
 static void start_transfer(struct http_exchange *x, const struct http_spec *spec)
@@ -447,6 +452,7 @@ static void start_transfer(struct http_exchange *x, const struct http_spec *spec
     libcurl.easy_setopt(x->easy, CURLOPT_RESOLVER_START_DATA, x);
     libcurl.easy_setopt(x->easy, CURLOPT_OPENSOCKETFUNCTION, open_socket);
     libcurl.easy_setopt(x->easy, CURLOPT_OPENSOCKETDATA, x);
+    x->pool = http_pool_join(&x->client->pools, spec, x->easy);
     set_connection_options(x->easy);
     set_tls_files(x->easy, spec->paths);
     set_destination(x, spec);
@@ -526,6 +532,7 @@ struct http_client *http_client_new(const struct http_client_options *options)
         char text[ADDRESS_TEXT_MAX];
         buffer_add_format(&c->connect_to, "::%s", address_text(options->connect_to, text));
     }
+    http_pools_init(&c->pools, c->loop);
     LIST_INIT(&c->exchanges);
     return c;
 }
@@ -539,6 +546,7 @@ void http_client_free(struct http_client *c)
         next = LIST_NEXT(x, link);
         free_exchange(x);
     }
+    http_pools_close(&c->pools);
     if (c->multi != NULL) {
         libcurl.multi_cleanup(c->multi);
     }

@@ -1,8 +1,8 @@
 /* Asynchronous HTTP/1.1 client: runs libcurl's multi interface on an event loop.
  *
- * Each request uses a new connection, because libcurl may resend a POST when a reused connection
- * fails. Redirects are returned to the caller. HTTPS certificates are verified against the host
- * name and the system trust store, which SSL_CERT_FILE, SSL_CERT_DIR and a request's CA file override. */
+ * Only requests that are safe to repeat reuse connections; see pool.h. Redirects are returned to the
+ * caller. HTTPS certificates are verified against the host name and the system trust store, which
+ * SSL_CERT_FILE, SSL_CERT_DIR and a request's CA file override. */
 #ifndef MK_NET_HTTP_CLIENT_H
 #define MK_NET_HTTP_CLIENT_H
 

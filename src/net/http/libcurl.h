@@ -28,6 +28,9 @@
     X(multi_remove_handle)   \
     X(multi_setopt)          \
     X(multi_socket_action)   \
+    X(share_cleanup)         \
+    X(share_init)            \
+    X(share_setopt)          \
     X(slist_append)          \
     X(slist_free_all)
 
