@@ -23,6 +23,7 @@ local settings = mk.config.declare({
       name = { type = "string", required = true, max = 56, format = "name" },
       check = probe.RULE, interval_ms = probe.INTERVAL_RULE, fall = probe.FALL_RULE,
       start_ms = { type = "integer", min = 100, default = 10000 },
+      prefer = { type = "table", unique = true, items = { type = "string", min = 1 } },
       lease_ms = LEASE_RULE,
       stop_ms = mk.unstable.job.setting "stop_ms",
       missing_secret = mk.unstable.job.setting "missing_secret",
@@ -74,8 +75,8 @@ local function start(worker)
   local ttl_ms, renew_ms = mk.unstable.job.lease_timing(worker.lease_ms, expiry_grace_ms)
   local function work(_, singleton) run(worker, singleton) end
   return mk.singleton(settings.prefix .. "/" .. worker.name, work, {
-    nodes = worker.nodes, labels = worker.labels, user = worker.user, restart_in_place = true,
-    ttl_ms = ttl_ms, renew_ms = renew_ms, expiry_grace_ms = expiry_grace_ms,
+    nodes = worker.nodes, labels = worker.labels, prefer = worker.prefer, user = worker.user,
+    restart_in_place = true, ttl_ms = ttl_ms, renew_ms = renew_ms, expiry_grace_ms = expiry_grace_ms,
     grace_ms = worker.stop_ms + KILL_MS, start_ms = worker.start_ms,
   })
 end

@@ -65,6 +65,7 @@ local function publish()
     self.metrics.idle:set(self.is_idle and 1 or 0)
     list[i] = { name = self.name, state = state, holder = node, token = token,
       moved_by = self.moved_by, is_idle = self.is_idle, pid = self.current and self.current.pid,
+      has_preference = (self.rank or self.prefer[1]) and true,
       has_stayed_up = outages.has_stayed_up(self) or nil, is_futile = failures.is_futile_here(self) or nil,
       is_fallback = self.is_fallback and self.outage ~= nil or nil, -- until a successor is stable
       failure = failure and { reason = failure.reason, token = failure.token },

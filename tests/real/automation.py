@@ -141,6 +141,7 @@ sets workers start w
 acts workers restart w
 reads singletons move worker/w n1
 sets singletons move worker/w n2
+reads singletons rebalance
 sets singletons stop worker/w
 sets singletons start worker/w
 acts singletons restart worker/w

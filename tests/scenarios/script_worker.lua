@@ -339,3 +339,25 @@ t.describe("the API documentation example", function()
     t.eq(c:check_no_overlap({ program = "web" })[1].code, 0)
   end, { seeds = 5 })
 end)
+
+t.it("workers are spread while their preferred node is down, and then return [slow]", function()
+  local workers = {}
+  for i = 1, 12 do workers[i] = worker("w" .. i, { argv = { "serve" }, prefer = { "n" .. i % 3 + 1 } }) end
+  local c <close> = start(workers, { serve = {} }, 3)
+  local function count_after(ms)
+    c:run_for(ms)
+    local counts = { 0, 0, 0 }
+    for _, run in ipairs(c:programs "serve") do
+      if not run.ended_ms then counts[run.node] = counts[run.node] + 1 end
+    end
+    return counts
+  end
+  t.eq(count_after(15000), { 4, 4, 4 })
+  c:crash(1, { host = true })
+  t.eq(count_after(15000), { 0, 6, 6 })
+  c:restart(1)
+  t.eq(count_after(15000), { 4, 4, 4 })
+  for _, settings in ipairs(workers) do settings.prefer = { "n1" } end
+  for id = 1, 3 do t.ok(c:reload(id, { scripts = { "bundled:worker" }, config = { workers = workers } })) end
+  t.eq(count_after(5000), { 12, 0, 0 })
+end, { seeds = 10, timeout_ms = 200000 })

@@ -156,7 +156,7 @@ t.describe("singleton", function()
     t.eq({ has_problem(c, 1, "any node"), has_problem(c, 1, "cannot hold singleton web") }, { false, true })
     local token = tonumber(c:programs("work")[5].arguments)
     t.eq(c:node(1):status().apps[1].singletons,
-      { { name = "web", state = "unhealthy", holder = "n3", token = token } })
+      { { name = "web", state = "unhealthy", holder = "n3", token = token, has_preference = true } })
   end, SEEDS)
 
   t.it("is not reported as unassigned by a former holder with a hung disk [slow]", function()

@@ -16,8 +16,8 @@ local View = {}
 View.__index = View
 
 --- Returns the singletons in the status replies, sorted by name. An entry is { name, holder, token, moved_by,
---- pid, has_stayed_up, is_stopped, states, failure }, with the latest known holder, the state of each
---- candidate, and the latest failure as { node, token, reason }.
+--- pid, has_stayed_up, has_preference, is_stopped, states, failure }, with the latest known holder, the state
+--- of each candidate, and the latest failure as { node, token, reason }.
 function View.merge(statuses)
   local by_name, entries = {}, mk.array {}
   for _, status in ipairs(statuses) do
@@ -35,6 +35,7 @@ function View.merge(statuses)
           entry.failure = { node = status.id, token = failure.token, reason = failure.reason }
         end
         if entry.states[status.id] ~= "running" then entry.states[status.id] = singleton.state end
+        entry.has_preference = entry.has_preference or singleton.has_preference
         entry.is_stopped = entry.is_stopped or singleton.state == "stopped" or nil
       end
     end

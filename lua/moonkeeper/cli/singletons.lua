@@ -14,7 +14,7 @@ local CAN_TAKE = { standby = true, failing = true }
 local IS_CHANGING = { starting = true, stopping = true }
 
 local singletons = {
-  synopsis = "singletons list|stop|start|restart|move|reset ...",
+  synopsis = "singletons list|stop|start|restart|move|rebalance|reset ...",
   about = "Manage the singletons of all apps, including workers, services and virtual IP addresses.",
 }
 
@@ -131,22 +131,68 @@ local function require_entry(verb, name)
     "moonkeeper singletons list")
 end
 
+local function check_holder(entry, target)
+  if target and entry.holder ~= target then refuse(entry.name, "%s has taken it instead", entry.holder) end
+  return entry
+end
+
+-- Returns the entry of the next holder, or fails the command.
+local function request_move(entry, target)
+  check_movable(entry, target)
+  control.set("singleton", entry.name, { token = entry.token, node = target,
+    action = ("requested a move of the singleton %s to %s"):format(entry.name, target or "another node") })
+  return check_holder(wait_for_move(entry), target)
+end
+
 local function move(args)
   local name, target = args[1], args[2]
   control.require_member("move the singleton to", target)
   local entry = wait_for_undrain(require_entry("move", name), target)
   local changed = not target or target ~= entry.holder
   if changed then
-    check_movable(entry, target)
-    control.set("singleton", name, { token = entry.token, node = target,
-      action = ("requested a move of the singleton %s to %s"):format(name, target or "another node") })
-    entry = wait_for_move(entry)
-  elseif not entry.has_stayed_up then
-    entry = wait_for_move { name = name, holder = target, token = entry.token - 1 } -- It may be starting.
+    entry = request_move(entry, target)
+  elseif not entry.has_stayed_up then -- It may be starting.
+    entry = check_holder(wait_for_move { name = name, holder = target, token = entry.token - 1 }, target)
   end
-  if target and entry.holder ~= target then refuse(name, "%s has taken it instead", entry.holder) end
   entry.changed = changed
   cli.confirm(entry, "%s is running on %s", name, entry.holder)
+end
+
+-- ---- rebalancing ---------------------------------------------------------------------------------
+
+-- Returns the entry and the standby whose nodes differ most in their numbers of singletons, or nil if no move
+-- would reduce a difference. No singleton is moved twice, so the command ends even if work keeps changing.
+local function find_best_move(entries, is_moved)
+  local loads = setmetatable({}, { __index = function() return 0 end })
+  for _, entry in ipairs(entries) do
+    if entry.holder then loads[entry.holder] = loads[entry.holder] + 1 end
+  end
+  local largest, best, target = 1, nil, nil
+  for _, entry in ipairs(entries) do
+    if entry.states[entry.holder] == "running" and not entry.has_preference and not is_moved[entry.name] then
+      for _, id in ipairs(names.sorted_keys(entry.states)) do
+        local difference = loads[entry.holder] - loads[id]
+        if entry.states[id] == "standby" and difference > largest then
+          largest, best, target = difference, entry, id
+        end
+      end
+    end
+  end
+  return best, target
+end
+
+local function rebalance()
+  local moves, is_moved = mk.array {}, {}
+  local first = View.merge(survey.collect().statuses)[1]
+  if first then wait_for_undrain(first) end
+  while true do
+    local entry, target = find_best_move(View.merge(survey.collect().statuses), is_moved)
+    if not entry then break end
+    cli.note(("moving %s from %s to %s"):format(entry.name, entry.holder, target))
+    request_move(entry, target)
+    moves[#moves + 1], is_moved[entry.name] = { name = entry.name, from = entry.holder, to = target }, true
+  end
+  cli.confirm({ moves = moves, changed = #moves > 0 }, "singletons moved: %d", #moves)
 end
 
 -- ---- resetting -----------------------------------------------------------------------------------
@@ -173,7 +219,10 @@ singletons[5] = { name = "move", arguments = "NAME [NODE]", summary = "move a si
   min = 1, max = 2, run = move,
   about = "Stop the singleton gracefully, start it on NODE (default: the best other candidate), and wait for "
     .. "it. The singleton stays there, even if it prefers another node, until it has to move again." }
-singletons[6] = { name = "reset", arguments = "NAME|--all", summary = "forget the failures of a singleton",
+singletons[6] = { name = "rebalance", summary = "spread the singletons evenly again", run = rebalance,
+  about = "Move singletons, one at a time, to standby nodes that hold at least two fewer. The command stops "
+    .. "at the first move that fails. Singletons with `prefer` or `rank` count, but are not moved." }
+singletons[7] = { name = "reset", arguments = "NAME|--all", summary = "forget the failures of a singleton",
   max = 1, run = reset, flags = { { "all", false, "apply the command to every singleton", "a" } },
   about = "Declare all hosts repaired. This ends the singleton's backoff, clears its warnings and cleanup "
     .. "errors, and lets a preferred node take it back." }

@@ -281,7 +281,7 @@ end
 function rivals.should_defer(self, deferral)
   if get_turn(self, me) > 0 then return defers_by_turn(self, deferral) end
   if self.rank then return defers_by_rank(self, deferral) end
-  return #self.prefer == 0 and defers_by_load(self, deferral)
+  return defers_by_load(self, deferral)
 end
 
 return rivals
