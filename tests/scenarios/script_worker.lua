@@ -361,3 +361,15 @@ t.it("workers are spread while their preferred node is down, and then return [sl
   for id = 1, 3 do t.ok(c:reload(id, { scripts = { "bundled:worker" }, config = { workers = workers } })) end
   t.eq(count_after(5000), { 12, 0, 0 })
 end, { seeds = 10, timeout_ms = 200000 })
+
+t.it("a move succeeds although its target misses the first inquiry [slow]", function()
+  local c <close> = start({ worker("w", { prefer = { "n1" } }) }, { w = {} }, 3)
+  c:run_for(3000)
+  local target = c:wait_leader().id == 2 and 3 or 2
+  c:pause(target)
+  set(c, "mk.control/singleton/worker/w", { token = entry_of(c, 1).token, node = "n" .. target })
+  c:run_for(600)
+  c:resume(target)
+  c:run_for(2000)
+  t.eq(entry_of(c, 1).holder, "n" .. target)
+end)

@@ -41,6 +41,7 @@ local task = require "moonkeeper.task"
 local BACKOFF_MIN_MS, BACKOFF_MAX_MS = 1000, 10000
 local RETRY_MS, RESIGN_MS = 100, 1000
 local SEARCH_MAX_MS = 2000 -- longest pause of a draining holder in its search for a successor
+local MOVE_MS = 3000 -- time for the target of a move to confirm that it is ready
 local STAGGER_MAX_MS = 500 -- delay of the least preferred node at startup
 
 local candidate = {}
@@ -257,14 +258,20 @@ function candidate.has_fallback(self)
   return self.current ~= nil and find_predecessor(self, self.current) ~= nil or rivals.has_fallback(self)
 end
 
--- Carries out `moonkeeper singletons move`. A request is tried only once, because the operator is waiting for
--- the outcome and must not be surprised by a move at some later time.
+local function find_target(self, request)
+  if not request.node then return rivals.find_successor(self, math.maxinteger) end
+  return rivals.can_take(self, request.node) and request.node or nil
+end
+
+-- Carries out `moonkeeper singletons move`. The target may be slow to answer, or this node may not have seen
+-- the end of its drain yet. A request is tried only briefly, because the operator is waiting for the outcome
+-- and must not be surprised by a move at some later time.
 local function move(self, held, request)
-  local node = request.node
-  if not node then
-    node = rivals.find_successor(self, math.maxinteger)
-  elseif not rivals.can_take(self, node) then
-    node = nil
+  local until_ms, node = core.now_ms() + MOVE_MS, find_target(self, request)
+  while not node and core.now_ms() < until_ms do
+    task.sleep(rivals.RECHECK_MS)
+    if self.move_request ~= request or held.lease.stop_error then return end
+    node = find_target(self, request)
   end
   if not node then
     return core.log("warn", "cannot move the singleton: no node is ready", { singleton = self.name })
