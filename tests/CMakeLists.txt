@@ -71,7 +71,7 @@ set(real_unit_tests guardian/test_crashes guardian/test_guardian net/test_addres
     net/test_grpc_socket net/test_http_client net/test_http_server net/test_links net/test_rpc_channel
     net/test_rpc_server net/test_rpc_tls os/test_exec_program os/test_log_writer os/test_loop
     os/test_processes os/test_runner os/test_script_files os/test_supervisor scenario/test_proxy
-    script/test_host_exec script/test_host_kill script/test_host_thread)
+    os/test_backtrace script/test_host_exec script/test_host_kill script/test_host_thread)
 list(TRANSFORM real_unit_tests PREPEND unit/)
 set_tests_properties(${real_unit_tests} PROPERTIES LABELS real)
 

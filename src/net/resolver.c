@@ -1,11 +1,11 @@
 #include "net/resolver.h"
 
 #include <pthread.h>
-#include <signal.h>
 #include <stdlib.h>
 #include <string.h>
 
 #include "base/alloc.h"
+#include "os/thread.h"
 
 /* Shared by the loop and the thread, and freed by whichever finishes last. */
 struct resolver {
@@ -85,18 +85,12 @@ struct resolver *resolver_start(struct loop *l, const struct address *address, r
     r->ctx = ctx;
     loop_on_wake(l, on_wake, r);
 
-    pthread_attr_t detached;
-    pthread_attr_init(&detached);
-    pthread_attr_setdetachstate(&detached, PTHREAD_CREATE_DETACHED);
-    sigset_t all, before;
-    sigfillset(&all);
-    pthread_sigmask(SIG_SETMASK, &all, &before);
     pthread_t thread;
-    int failed = pthread_create(&thread, &detached, thread_main, r);
-    pthread_sigmask(SIG_SETMASK, &before, NULL);
-    pthread_attr_destroy(&detached);
+    int failed = thread_start(thread_main, r, &thread);
     if (failed != 0) {
         fail_to_start(r, failed);
+    } else {
+        pthread_detach(thread);
     }
     return r;
 }

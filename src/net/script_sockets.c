@@ -5,7 +5,6 @@
 #include <netinet/in.h>
 #include <netinet/tcp.h>
 #include <pthread.h>
-#include <signal.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/ioctl.h>
@@ -20,6 +19,7 @@
 #include "net/resolver.h"
 #include "net/socket.h"
 #include "net/stream.h"
+#include "os/thread.h"
 
 enum {
     /* Each lookup occupies a thread, which cannot be interrupted. The limit for one name keeps a script
@@ -383,11 +383,7 @@ static void *thread_main(void *ctx)
 static bool start_thread(struct script_sockets *all)
 {
     if (!all->is_started && !all->is_stopped) {
-        sigset_t every, before;
-        sigfillset(&every);
-        pthread_sigmask(SIG_SETMASK, &every, &before);
-        all->is_started = pthread_create(&all->thread, NULL, thread_main, all) == 0;
-        pthread_sigmask(SIG_SETMASK, &before, NULL);
+        all->is_started = thread_start(thread_main, all, &all->thread) == 0;
         if (all->is_started) {
             pthread_setname_np(all->thread, "sockets");
         }

@@ -1,7 +1,6 @@
 #include "os/disk_thread.h"
 
 #include <pthread.h>
-#include <signal.h>
 #include <stddef.h>
 #include <stdint.h>
 #include <stdlib.h>
@@ -9,6 +8,7 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "base/queue.h"
+#include "os/thread.h"
 
 struct disk_thread {
     struct executor_port port;
@@ -40,17 +40,6 @@ static void submit(void *ctx, struct executor_job *job)
     ASSERT(pushed);
 }
 
-/* Blocks all signals in the new thread so that they cannot interrupt writes. */
-static int start_without_signals(struct disk_thread *disk)
-{
-    sigset_t all, before;
-    sigfillset(&all);
-    pthread_sigmask(SIG_SETMASK, &all, &before);
-    int result = pthread_create(&disk->thread, NULL, thread_main, disk);
-    pthread_sigmask(SIG_SETMASK, &before, NULL);
-    return result;
-}
-
 static void disk_thread_free(struct disk_thread *disk)
 {
     queue_close(&disk->todo);
@@ -65,7 +54,7 @@ enum err disk_thread_start(void (*wake)(void *ctx), void *wake_ctx, struct disk_
     /* The queues need no limit because each submitter owns only a few jobs. */
     queue_init(&disk->todo, SIZE_MAX, NULL, NULL);
     queue_init(&disk->done, SIZE_MAX, wake, wake_ctx);
-    int result = start_without_signals(disk);
+    int result = thread_start(thread_main, disk, &disk->thread);
     if (result != 0) {
         disk_thread_free(disk);
         return err_from_errno(result);

@@ -4,7 +4,6 @@
 #include <fcntl.h>
 #include <poll.h>
 #include <pthread.h>
-#include <signal.h>
 #include <stdatomic.h>
 #include <stdio.h>
 #include <string.h>
@@ -15,6 +14,7 @@
 
 #include "base/alloc.h"
 #include "base/bytes.h"
+#include "os/thread.h"
 
 enum { QUEUE_BYTES_MAX = 1 << 20, FINISH_MS = 500 };
 
@@ -116,12 +116,8 @@ static void *thread_main(void *arg)
 /* Starts the thread with signals blocked. On failure, the next log line retries. */
 static void start_thread(struct log_writer *w)
 {
-    sigset_t all, before;
     pthread_t thread;
-    sigfillset(&all);
-    pthread_sigmask(SIG_SETMASK, &all, &before);
-    w->has_thread = pthread_create(&thread, NULL, thread_main, w) == 0;
-    pthread_sigmask(SIG_SETMASK, &before, NULL);
+    w->has_thread = thread_start(thread_main, w, &thread) == 0;
     if (w->has_thread) {
         pthread_detach(thread);
     }

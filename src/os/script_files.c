@@ -7,7 +7,6 @@
 #include <inttypes.h>
 #include <limits.h>
 #include <pthread.h>
-#include <signal.h>
 #include <stdatomic.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -20,6 +19,7 @@
 #include "base/queue.h"
 #include "os/loop.h"
 #include "os/system_entropy.h"
+#include "os/thread.h"
 #include "wire/file_reply.h"
 #include "wire/writer.h"
 
@@ -493,11 +493,7 @@ static void *thread_main(void *ctx)
 static bool start(struct script_files *f)
 {
     if (!f->started) {
-        sigset_t all, before;
-        sigfillset(&all);
-        pthread_sigmask(SIG_BLOCK, &all, &before);
-        f->started = pthread_create(&f->thread, NULL, thread_main, f) == 0;
-        pthread_sigmask(SIG_SETMASK, &before, NULL);
+        f->started = thread_start(thread_main, f, &f->thread) == 0;
     }
     return f->started;
 }

@@ -2,7 +2,6 @@
 
 #include <poll.h>
 #include <pthread.h>
-#include <signal.h>
 #include <stdatomic.h>
 #include <stdbool.h>
 #include <stdlib.h>
@@ -13,6 +12,7 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "os/alarm.h"
+#include "os/thread.h"
 
 struct worker {
     pthread_t thread;
@@ -67,11 +67,7 @@ enum err worker_start(const struct worker_job *job, const struct clock_port *clo
     ASSERT(w->wake_fd >= 0);
     alarm_init(&w->alarm);
 
-    sigset_t all, before; /* The thread inherits this mask, leaving signals to the main thread. */
-    sigfillset(&all);
-    pthread_sigmask(SIG_SETMASK, &all, &before);
-    int failed = pthread_create(&w->thread, NULL, thread_main, w);
-    pthread_sigmask(SIG_SETMASK, &before, NULL);
+    int failed = thread_start(thread_main, w, &w->thread);
     if (failed != 0) {
         close(w->wake_fd);
         alarm_close(&w->alarm);

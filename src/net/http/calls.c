@@ -1,7 +1,6 @@
 #include "net/http/calls.h"
 
 #include <pthread.h>
-#include <signal.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/queue.h>
@@ -9,6 +8,7 @@
 #include "base/alloc.h"
 #include "base/queue.h"
 #include "net/http/client.h"
+#include "os/thread.h"
 
 /* Limits on concurrent requests, their total memory, and queued commands. */
 enum {
@@ -172,11 +172,7 @@ static void wake_loop(void *ctx)
 
 static bool start(struct http_calls *all)
 {
-    sigset_t every, before;
-    sigfillset(&every);
-    pthread_sigmask(SIG_SETMASK, &every, &before);
-    all->started = pthread_create(&all->thread, NULL, thread_main, all) == 0;
-    pthread_sigmask(SIG_SETMASK, &before, NULL);
+    all->started = thread_start(thread_main, all, &all->thread) == 0;
     if (all->started) {
         pthread_setname_np(all->thread, "http");
     }

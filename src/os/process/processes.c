@@ -14,6 +14,7 @@
 #include "os/process/processes_internal.h"
 #include "os/process/runner_status.h"
 #include "os/process/scopes.h"
+#include "os/thread.h"
 
 /* ---- commands ------------------------------------------------------------------------------- */
 
@@ -380,12 +381,7 @@ enum err processes_open(const struct processes_options *options, struct processe
     STAILQ_INIT(&all->commands);
     pthread_mutex_init(&all->lock, NULL);
     loop_on_wake(all->loop, on_wake, all);
-    /* Block all signals in the new thread. */
-    sigset_t every, before;
-    sigfillset(&every);
-    pthread_sigmask(SIG_SETMASK, &every, &before);
-    int failed = pthread_create(&all->thread, NULL, thread_main, all);
-    pthread_sigmask(SIG_SETMASK, &before, NULL);
+    int failed = thread_start(thread_main, all, &all->thread);
     if (failed != 0) {
         loop_free(all->loop);
         pthread_mutex_destroy(&all->lock);
