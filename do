@@ -370,7 +370,7 @@ do_package() {
     if [ "${1:-}" = --from ]; then
         MK_BUILD_DIR=$(realpath "${2:?--from requires a build directory}")
         cmake --build "$MK_BUILD_DIR" --parallel "$(jobs)" --target manual >&2
-        export MK_BUILD_DIR DEB_BUILD_OPTIONS=nostrip DPKG_DEB_COMPRESSOR_TYPE=none
+        export MK_BUILD_DIR DPKG_DEB_COMPRESSOR_TYPE=none
         dir=$MK_BUILD_DIR/quick-package
     elif [ $# -gt 0 ]; then
         usage_error "unknown option \"$1\"; see ./do help"

@@ -4,9 +4,12 @@
 #include <limits.h>
 #include <stdio.h>
 #include <string.h>
+#include <sys/wait.h>
+#include <time.h>
 #include <unistd.h>
 #include <xxhash.h>
 
+#include "os/backtrace.h"
 #include "os/process/proc.h"
 
 uint64_t crashes_work_cpu_us(const struct guardian_page *page, pid_t node)
@@ -53,6 +56,43 @@ bool crashes_caused_by_work(const struct guardian_page *page, const siginfo_t *i
         return crashes_work_cpu_us(page, info->si_pid) >= CRASHES_OOM_CPU_US;
     default:
         return false;
+    }
+}
+
+static void describe_status(int status, bool was_hung, char *out, size_t size)
+{
+    if (WIFEXITED(status)) {
+        snprintf(out, size, "exited with status %d", WEXITSTATUS(status));
+    } else if (was_hung) {
+        snprintf(out, size, "hung and was killed by its guardian");
+    } else if (WTERMSIG(status) == SIGKILL) {
+        snprintf(out, size, "was killed by SIGKILL, from a user or the out-of-memory killer");
+    } else {
+        const char *name = sigabbrev_np(WTERMSIG(status));
+        snprintf(out, size, "was killed by SIG%s", name != NULL ? name : "RT");
+    }
+}
+
+void crashes_report_exit(struct guardian_page *page, int status, bool was_hung,
+                         const struct log *log)
+{
+    struct timespec now;
+    clock_gettime(CLOCK_REALTIME, &now);
+    struct guardian_exit *last = &page->last_exit;
+    last->time_ms = (uint64_t)now.tv_sec * 1000 + (uint64_t)now.tv_nsec / 1000000;
+    describe_status(status, was_hung, last->reason, sizeof last->reason);
+
+    struct buffer frames = {0}, build_id = {0};
+    backtrace_format(page->frames, GUARDIAN_FRAMES_MAX, &frames);
+    backtrace_format_build_id(&build_id);
+    snprintf(last->backtrace, sizeof last->backtrace, "%s", buffer_text(&frames));
+    snprintf(last->build_id, sizeof last->build_id, "%s", buffer_text(&build_id));
+    buffer_close(&frames);
+    buffer_close(&build_id);
+    if (last->backtrace[0] != 0) {
+        log_error(log, "node crashed", log_text("reason", last->reason),
+                  log_text("version", MK_VERSION), log_text("build_id", last->build_id),
+                  log_text("backtrace", last->backtrace));
     }
 }
 

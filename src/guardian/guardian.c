@@ -27,6 +27,7 @@
 #include "guardian/watchdog.h"
 #include "net/peer/exit_notices.h"
 #include "os/alarm.h"
+#include "os/backtrace.h"
 #include "os/process/proc.h"
 #include "os/process/runner_status.h"
 #include "os/process/supervisor.h"
@@ -70,6 +71,7 @@ struct guardian {
     unsigned stop_requests;
     uint64_t stop_until_us; /* Shutdown deadline that was last passed to systemd. */
     bool killed_for_hang;   /* See kill_if_hung(). */
+    bool killed_by_watchdog;
 
     bool done;
     int exit_status;
@@ -107,6 +109,7 @@ static _Noreturn void become_node(struct guardian *g, pid_t guardian)
     /* Ctrl-C signals both processes, but only the guardian handles it. */
     signal(SIGINT, SIG_IGN);
     memory_holder_start(guardian, &g->page->memory_holder);
+    backtrace_install(g->page->frames, GUARDIAN_FRAMES_MAX);
     sigprocmask(SIG_SETMASK, &g->saved_sigmask, NULL);
     exit(g->options->node(g->options->ctx, &host));
 }
@@ -120,6 +123,7 @@ static void start_node(struct guardian *g)
     g->peers_seen = 0;
     g->ready_notified = false;
     g->killed_for_hang = false;
+    g->killed_by_watchdog = false;
     pid_t self = getpid();
     fflush(NULL);
     pid_t child = fork();
@@ -190,6 +194,7 @@ static void service_watchdog(struct guardian *g, uint64_t now)
 {
     if (watchdog_step(&g->watchdog, now, g->node != 0 ? atomic_load(&g->page->rounds) : 0)) {
         log_error(g->options->log, "node has not run within the watchdog timeout; killing it");
+        g->killed_by_watchdog = true;
         kill(g->node, SIGKILL);
     }
 }
@@ -360,7 +365,9 @@ static void on_node_exit(struct guardian *g, int status)
     if (g->page->memory_holder != 0) {
         kill(g->page->memory_holder, SIGKILL);
     }
-    send_exit_proof(g);
+    send_exit_proof(g); /* The failover does not wait for the report. */
+    crashes_report_exit(g->page, status, g->killed_for_hang || g->killed_by_watchdog,
+                        g->options->log);
     bool exited = WIFEXITED(status);
     int exit_status = exited ? WEXITSTATUS(status) : EXIT_FAILURE;
     uint32_t next = atomic_load(&g->page->next);

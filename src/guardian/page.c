@@ -1,8 +1,21 @@
 #include "guardian/page.h"
 
 #include <errno.h>
+#include <stdio.h>
 #include <string.h>
 #include <sys/mman.h>
+
+static void read_boot_id(struct guardian_page *page)
+{
+    FILE *f = fopen("/proc/sys/kernel/random/boot_id", "re");
+    if (f == NULL) {
+        return;
+    }
+    if (fscanf(f, "%36s", page->boot_id) != 1) {
+        page->boot_id[0] = 0;
+    }
+    fclose(f);
+}
 
 enum err page_map(struct guardian_page **out, struct errmsg *errmsg)
 {
@@ -12,6 +25,7 @@ enum err page_map(struct guardian_page **out, struct errmsg *errmsg)
         return err_format(errmsg, ERR_IO, "cannot map the guardian's page: %s", strerror(errno));
     }
     *out = memory;
+    read_boot_id(*out);
     return ERR_OK;
 }
 

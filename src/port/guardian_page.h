@@ -86,6 +86,16 @@ struct guardian_cleanup {
     uint64_t timeout_us;    /* Time limit of one attempt. */
 };
 
+enum { GUARDIAN_FRAMES_MAX = 32 };
+
+/* An unplanned exit of a node process. */
+struct guardian_exit {
+    char reason[96];      /* Such as "was killed by SIGSEGV". Empty if there was no such exit. */
+    char backtrace[1024]; /* See os/backtrace.h. May be empty. */
+    char build_id[48];    /* The executable to which the backtrace refers. */
+    uint64_t time_ms;     /* Unix time, or 0 if unknown. */
+};
+
 struct guardian_page {
     /* Written by the guardian at any time. The ring holds the secrets most recently sent to peers,
      * so that the next node process can release leases even if it has no peers. */
@@ -98,8 +108,11 @@ struct guardian_page {
     bool guardian_is_new;    /* First start under this guardian; earlier promises may be lost. */
     uint32_t starts;
     struct guardian_crashes crashes;
+    struct guardian_exit last_exit; /* Exit of the previous node process of this guardian. */
+    char boot_id[40];               /* Changes when the host boots. Empty if unknown. */
 
     /* Written by the node. */
+    void *frames[GUARDIAN_FRAMES_MAX]; /* Stack of the thread that has crashed. */
     _Atomic uint32_t promise_seq;
     struct guardian_promise promise;
     /* The node grants no votes before this time, because promises made under a previous guardian

@@ -233,7 +233,9 @@ static void on_line(void *ctx, const char *text)
     struct host *h = ctx;
     real_timeline_log(h->target->timeline, target_real_now_us(h->target), h->node, text);
     node_marks_add_log(h->target->options->marks, mark_position(h), text);
-    if (strstr(text, "level=error") != NULL || strstr(text, "assertion") != NULL) {
+    /* The backtrace follows the message of a failed assertion, which says more. */
+    bool is_error = strstr(text, "level=error") != NULL && strstr(text, "backtrace=") == NULL;
+    if (is_error || strstr(text, "assertion") != NULL) {
         snprintf(h->last_error, sizeof h->last_error, "%s", text);
     }
 }

@@ -1,5 +1,6 @@
 /* Simulated guardian. Owns the shared page, restarts the process with backoff, and sends exit
  * proofs to peers. */
+#include <stdio.h>
 #include <string.h>
 
 #include "base/assert.h"
@@ -44,6 +45,7 @@ void sim_process_boot(struct sim_process *p)
     ASSERT(p->node == NULL);
     ASSERT(!p->restarting);
     memset(&p->page, 0, sizeof p->page);
+    snprintf(p->page.boot_id, sizeof p->page.boot_id, "%u", (unsigned)p->host_crashes);
     p->guardian = true;
     p->guardian_generation++;
     p->restart_us = p->options.restart_min_us;
@@ -117,6 +119,7 @@ void sim_process_guardian_on_cleanup(struct sim_process *p, uint64_t incarnation
 void sim_process_guardian_reap(struct sim_process *p, bool restart)
 {
     prepare_exit_proof(p);
+    p->page.last_exit = (struct guardian_exit){.reason = "exited unexpectedly"};
     uint64_t reaped_us = sim_span_sample(p->options.reap_time, &p->rng);
     world_after(p->world, reaped_us, on_reaped, p, p->guardian_generation);
     if (!restart) {
