@@ -31,9 +31,10 @@ static void log_change(const struct node *n, const struct problem *p, bool resol
         log_info(n->ports.log, "health problem resolved", log_text("code", code),
                  log_text("subject", p->subject));
     } else {
-        log_warn(n->ports.log, "health problem", log_text("code", code),
-                 log_text("severity", severity_name(p->severity)), log_text("cause", p->cause),
-                 log_text("remedy", p->remedy));
+        enum log_level level = p->severity == SEVERITY_WARNING ? LOG_LEVEL_WARN : LOG_LEVEL_ERROR;
+        LOG_AT(n->ports.log, level, "health problem", log_text("code", code),
+               log_text("severity", severity_name(p->severity)), log_text("cause", p->cause),
+               log_text("remedy", p->remedy));
     }
 }
 
