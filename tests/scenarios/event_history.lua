@@ -155,6 +155,40 @@ t.describe("event history", function()
     wait_for(c, absent, { message = "last words" })
   end)
 
+  t.it("spreads the events of an outage with a quadratic number of calls [slow]", function()
+    t.requires "sim"
+    for _, n in ipairs { 3, 6, 12 } do
+      local c <close> = t.cluster { n = n }
+      for id = 1, n do -- Real nodes check their health at different moments.
+        c:start(id)
+        c:run_for(170)
+      end
+      local victim = c:wait_leader().id % n + 1
+      for _, node in ipairs(c:nodes()) do -- The recorder runs in the test's app, which can count its calls.
+        t.ok(node:eval [[
+          local core = require "moonkeeper.core"
+          local call = core.cluster_call
+          function core.cluster_call(...)
+            calls = (calls or 0) + 1
+            return call(...)
+          end
+          package.loaded["moonkeeper.apps.host"] = { INSPECT_PREFIX = "", set_problem = function() end }
+          return require "moonkeeper.history.recorder"]])
+      end
+      c:run_for(12000)
+      for _, node in ipairs(c:nodes()) do node:eval "calls = 0" end
+      c:crash(victim, { host = true })
+      c:run_for(20000)
+      local calls = 0
+      for id = 1, n do
+        if id ~= victim then calls = calls + c:node(id):eval "return calls" end
+      end
+      print(("%d members: %d calls"):format(n, calls))
+      t.lt(n, calls)
+      t.lt(calls, 3 * n * n)
+    end
+  end, { timeout_ms = 200000 })
+
   t.it("survives a power loss of all hosts", function()
     local c <close>, leader = start()
     leader:eval 'mk.history.record("custom", "before")'

@@ -213,7 +213,7 @@ t.describe("the store", function()
     for _, message in ipairs { { "one", { record("a", 1) } }, { "one", { record("a", 1) } },
       { "one", { record("b", 1), record("a", 1) } }, { "two", {} } } do
       t.ok(core.receive({ incarnation = message[1], records = message[2] }, "n2"))
-      mk.task.sleep(2000)
+      mk.task.sleep(6000)
     end
     add(store, "c")
     store.flush()

@@ -14,6 +14,9 @@ local REPEAT_MS = 15 * 60 * 1000 -- An event that recurs within this interval co
 local SEPARATE_OCCURRENCES = 3
 -- These delays allow changes to be batched and prevent sending and saving from slowing down an election.
 local SEND_DELAY_MS, SAVE_DELAY_MS = 50, 1000
+-- A record normally reaches all members from its author. If each member relayed it at once, an outage that
+-- all n members report would take n^3 calls. After this delay, one call per link relays all those reports.
+local RELAY_DELAY_MS = 5000
 local CALL_MS, RETRY_MS, SHUTDOWN_MS = 2000, 5000, 500
 
 local NODE = core.info().id
@@ -22,7 +25,7 @@ local INCARNATION = ("%08x"):format(math.random(0) & 0xffffffff)
 local store = { journal = Journal.new(), INCARNATION = INCARNATION }
 
 local journal, serial = store.journal, 0
-local loaded, unsaved, unshared = task.event(), task.event(), task.event()
+local loaded, unsaved, unshared, unrelayed = task.event(), task.event(), task.event(), task.event()
 -- Maps member IDs to { sent, incarnation, unsent }. `sent` is the last revision that the member's process has
 -- acknowledged, and the event `unsent` wakes the task that sends records to that member.
 local peers = {}
@@ -118,6 +121,14 @@ end
 --- Starts or retries the transfer of records to all members.
 function store.share() unshared:set() end
 
+local function relay_loop()
+  while unrelayed:wait() do
+    core.sleep(RELAY_DELAY_MS)
+    unrelayed:clear()
+    store.share()
+  end
+end
+
 -- A member that has restarted may have lost unsaved records, so all records are sent to that member again.
 local function receive(message, from)
   if not peers[from] or peers[from].incarnation ~= message.incarnation then
@@ -128,7 +139,7 @@ local function receive(message, from)
   for _, record in ipairs(message.records) do has_changed = journal:add(record) or has_changed end
   if has_changed then
     unsaved:set()
-    store.share()
+    unrelayed:set()
   end
   return true
 end
@@ -188,6 +199,7 @@ function store.start()
   core.handle(TOPIC, receive)
   core.spawn_work(save_loop)
   core.spawn_work(share_loop)
+  core.spawn_work(relay_loop)
 end
 
 return store
