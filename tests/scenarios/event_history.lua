@@ -430,6 +430,20 @@ t.describe("event history", function()
     t.eq({ event.app, event.subject, event.severity }, { "worker", "worker/daemon", "error" })
   end)
 
+  t.it("merges the repeated failures of a worker [slow]", function()
+    local workers = { { name = "daemon", argv = { "job" } } }
+    local c <close>, node = start { scripts = { "bundled:worker" }, config = { workers = workers } }
+    c:program("job", { run_ms = 10, code = 3 })
+    c:run_for(200000)
+    local failures = 0
+    for _, event in ipairs(find(node, { kind = "singleton_released" })) do
+      failures = failures + event.count
+    end
+    t.lt(15, failures)
+    t.eq(#find(node, { kind = "singleton_released" }), 3 * 4)
+    t.eq(#find(node, { kind = "singleton_acquired" }), 3 * 5)
+  end, { timeout_ms = 300000 })
+
   t.it("lists the reconfiguration and the reload of a local app", function()
     local function options(schedule)
       local jobs = { { name = "job", schedule = schedule, argv = { "job" } } }

@@ -35,6 +35,15 @@ t.describe("a journal", function()
     t.eq(journal:find_latest(record("c", 1), function() return true end).id, "a")
   end)
 
+  t.it("evicts the records of a noisy subject first, but keeps the leader's terms consecutive", function()
+    for source, is_kept in pairs { script = true, leader = false } do
+      local journal, message = Journal.new(), ("m"):rep(4000)
+      journal:add(record("quiet", 0, { source = source, subject = "quiet" }))
+      for i = 1, 60 do journal:add(record("r" .. i, i, { source = source, message = message })) end
+      t.eq({ journal:get "quiet" ~= nil, journal:get "r60" ~= nil, journal:get "r1" }, { is_kept, true })
+    end
+  end)
+
   t.it("evicts the oldest record of the largest stream", function()
     local journal = Journal.new()
     for i, app in ipairs { "quiet", "x", "y", "y", "x", "z" } do

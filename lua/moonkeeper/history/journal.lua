@@ -3,6 +3,7 @@
 local core = require "moonkeeper.core"
 
 local BYTES_MAX = 192 * 1024 -- All records must fit in one message between nodes.
+local SUBJECT_RECORDS = 32 -- In a full journal, a subject with more records displaces only its own.
 
 -- Fields:
 --   entries   { record, bytes, revision } by record ID
@@ -44,15 +45,32 @@ end
 
 local function is_larger(a, b) return a.bytes > b.bytes or a.bytes == b.bytes and a.name < b.name end
 
--- Discards the oldest record in the largest stream, so that an app or a user cannot displace the events of
--- others.
+-- Returns the subject that exceeds SUBJECT_RECORDS the most, or nil. Leader records are exempt, because the
+-- timeline needs consecutive terms.
+local function find_noisy_subject(stream)
+  local counts, noisy, most = {}, nil, SUBJECT_RECORDS
+  for _, entry in pairs(stream.entries) do
+    if entry.record.source == "leader" then return nil end
+    local subject = entry.record.subject or ""
+    counts[subject] = (counts[subject] or 0) + 1
+  end
+  for subject, count in pairs(counts) do
+    if count > most or count == most and noisy and subject < noisy then noisy, most = subject, count end
+  end
+  return noisy
+end
+
+-- Discards the oldest record of the largest stream, or of its noisy subject, so that an app, a user or a job
+-- cannot displace the events of others.
 local function evict(self)
   local largest, oldest
   for _, stream in pairs(self.streams) do
     if not largest or is_larger(stream, largest) then largest = stream end
   end
+  local noisy = find_noisy_subject(largest)
   for _, entry in pairs(largest.entries) do
-    if not oldest or Journal.is_before(entry.record, oldest.record) then oldest = entry end
+    local is_candidate = not noisy or (entry.record.subject or "") == noisy
+    if is_candidate and (not oldest or Journal.is_before(entry.record, oldest.record)) then oldest = entry end
   end
   remove(self, oldest)
 end

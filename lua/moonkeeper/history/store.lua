@@ -148,18 +148,28 @@ end
 
 local function is_repetition(new, old)
   return old.subject == new.subject and old.kind == new.kind and old.node == new.node and old.code == new.code
-    and old.severity == new.severity and math.abs(new.time_ms - old.time_ms) <= REPEAT_MS
+    and old.severity == new.severity and old.backtrace == new.backtrace and old.ordinal ~= nil
+    and math.abs(new.time_ms - old.time_ms) <= REPEAT_MS
+end
+
+-- A merged record has the ID of its first occurrence, so it cannot supersede the inferences of later ones.
+local function covers_inference(inferred, old)
+  return old.subject == inferred.subject and old.kind == inferred.kind and old.node == inferred.holder
+    and old.count > 1 and old.token >= inferred.token
 end
 
 local function complete_and_add(record)
-  local old = not record.id and journal:find_latest(record, is_repetition)
+  if record.is_inferred and journal:find_latest(record, covers_inference) then return false end
+  local can_merge = record.can_merge or not record.id
+  record.can_merge = nil
+  local old = can_merge and journal:find_latest(record, is_repetition)
   local ordinal = old and old.ordinal or 0
   if ordinal > SEPARATE_OCCURRENCES then
     record.id, record.ordinal = old.id, ordinal
     record.count, record.first_ms = old.count + 1, old.first_ms or old.time_ms
-  elseif not record.id then
+  elseif can_merge then
     serial = serial + 1
-    record.id, record.ordinal = ("%s/%06d"):format(INCARNATION, serial), ordinal + 1
+    record.id, record.ordinal = record.id or ("%s/%06d"):format(INCARNATION, serial), ordinal + 1
   end
   return journal:add(record)
 end

@@ -22,6 +22,7 @@ local function to_event(record)
   local event = { nodes = core.array { record.node } }
   for name, value in pairs(record) do event[name] = value end
   event.node, event.ordinal, event.reason = nil, nil, nil
+  event.token, event.holder = nil, nil
   return event
 end
 

@@ -10,8 +10,12 @@ local report = {}
 
 local me = core.info().id
 
+-- The singletons whose latest run on this node has failed. Only failures and the attempts that follow them
+-- are merged, so that every other move stays visible.
+local failing = setmetatable({}, { __mode = "k" })
+
 local function record_event(self, kind, token, event)
-  event.id, event.kind = ("%s/%d"):format(kind, token), kind
+  event.id, event.kind, event.token = ("%s/%d"):format(kind, token), kind, token
   event.source, event.subject = "singleton", self.name
   submit_event(event)
 end
@@ -20,7 +24,8 @@ end
 function report.acquisition(self, token)
   core.log("info", "singleton acquired", { singleton = self.name, token = token })
   record_event(self, "singleton_acquired", token,
-    { message = ("%s acquired the singleton %s"):format(me, self.name) })
+    { can_merge = failing[self], message = ("%s acquired the singleton %s"):format(me, self.name) })
+  failing[self] = nil
 end
 
 --- Records that the key of another holder is gone. A holder that crashes cannot record its release, so the
@@ -28,6 +33,7 @@ end
 ---@param previous { node: string, token: integer }
 function report.vacancy(self, previous)
   local event = { is_inferred = true, time_ms = core.wall_ms() - 1, -- before this node's own acquisition
+    holder = previous.node,
     message = ("%s no longer holds the singleton %s: its lease has ended"):format(previous.node, self.name) }
   core.spawn_shared(function()
     task.sleep(INFER_MS)
@@ -43,8 +49,9 @@ end
 
 --- Records that this node has released the singleton.
 function report.release(self, token, reason, has_failed)
+  failing[self] = has_failed
   record_event(self, "singleton_released", token, { severity = has_failed and "error" or nil,
-    message = ("%s released the singleton %s: %s"):format(me, self.name, reason) })
+    can_merge = has_failed, message = ("%s released the singleton %s: %s"):format(me, self.name, reason) })
 end
 
 --- Records the loss of the lease. The work has ended by the lease deadline, even if this node was paused and
