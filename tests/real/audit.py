@@ -115,6 +115,15 @@ class Audit(unittest.TestCase):
         wait_until(lambda: any((line["method"], line["by"]) == ("orders mk.remove", "boss")
                                for line in node_log.lines(self.node, "administrative request")), TIMEOUT, "the log")
 
+    def test_the_pages_of_a_purge_are_one_event(self):
+        wait_until(lambda: moonkeeper("tasks", "list", env={"MOONKEEPER_TOKEN": self.boss}).returncode == 0, TIMEOUT,
+                   "the queue")
+        boss = self.enterContext(contextlib.closing(rpc(self.node, self.boss)))
+        for page in {"state": "done"}, {"state": "done", "after": "1"}, {"state": "failed"}:
+            boss.call("propose", "mk.jobs", "purge", {"queue": "tasks", **page})
+        wait_until(lambda: "purged the failed runs" in str(self.messages()), TIMEOUT, "the last event")
+        self.assertEqual(str(self.messages()).count("purged the done runs"), 1)
+
     def test_an_operator_controls_work_but_cannot_add_any(self):
         for queue in "cron", "tasks":
             wait_until(lambda: moonkeeper("query", "mk.jobs", "kinds", f'{{"queue": "{queue}"}}',

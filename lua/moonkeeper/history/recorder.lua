@@ -151,7 +151,17 @@ local function on_control(name, value, version)
   if event.id then store.record(event) end
 end
 
-local requests = 0
+local PAGED_METHODS = { ["mk.jobs purge"] = true, ["mk.jobs retry"] = true, ["mk.jobs cancel"] = true }
+local PAGE_MS = 2000
+
+local requests, last_request = 0, {}
+
+-- A command for many tasks sends the same request for each page. The server log lists all of them.
+local function is_next_page(ev, message)
+  local previous = last_request
+  last_request = { message = message, at_ms = core.now_ms() }
+  return PAGED_METHODS[ev.method] and message == previous.message and core.now_ms() - previous.at_ms < PAGE_MS
+end
 
 -- Each request has its own ID, because merging repetitions would lose their users and times.
 local function on_audit(ev)
@@ -164,6 +174,7 @@ local function on_audit(ev)
     message = ev.user .. " " .. ev.action
   end
   if not ev.is_certain then message = message .. " (outcome unknown)" end
+  if is_next_page(ev, message) then return end
   store.record {
     id = ("request/%s/%06d"):format(store.INCARNATION, requests), source = "audit", kind = kind,
     time_ms = ev.time_ms, user = ev.user, subject = ev.subject, message = message,
