@@ -6,6 +6,7 @@ local mk = require "moonkeeper"
 local probe = require "service.probe"
 
 local KILL_MS = 1000 -- time for a killed process to exit
+local TAIL_BYTES = 2048 -- output of a failure that survives a restart of the node
 local MOVES_AT_ONCE = { removed = "a worker that fails now moves at once, so delete the setting" }
 
 -- mk.singleton would refuse a shorter lease too, but in terms of its own options.
@@ -37,7 +38,7 @@ local settings = mk.config.declare({
   "workers.*.check.http", "workers.*.check.argv" } })
 
 -- The worker is starting until its check passes, which must happen within start_ms.
-local function watch(worker, singleton)
+local function watch(worker, singleton, process)
   local ready_ms, failures = mk.time.now_ms() + worker.start_ms, 0
   while true do
     local next_ms = mk.time.now_ms() + worker.interval_ms
@@ -47,8 +48,12 @@ local function watch(worker, singleton)
       ready_ms, failures = nil, 0
     elseif not ready_ms then
       failures = failures + 1
-      if failures >= worker.fall then return mk.unstable.singleton.fail_over(singleton, failure) end
+      if failures >= worker.fall then
+        mk.unstable.job.save_output(process)
+        return mk.unstable.singleton.fail_over(singleton, failure)
+      end
     elseif mk.time.now_ms() >= ready_ms then
+      mk.unstable.job.save_output(process)
       return singleton:fail(failure .. " (raise start_ms if the worker needs longer to warm up)")
     else
       singleton:set_starting(true, failure)
@@ -59,14 +64,16 @@ end
 
 local function run(worker, singleton)
   singleton:set_starting(true, "it is waiting for a process slot")
-  local process, err = mk.unstable.job.spawn(worker)
+  local process, err = mk.unstable.job.spawn(worker, { tail_bytes = TAIL_BYTES })
   if not process then
     return singleton:fail(worker.missing_secret or mk.unstable.config.redact("worker " .. worker.name, err))
   end
   mk.unstable.singleton.set_pid(singleton, process.pid)
   singleton:set_starting(worker.check ~= nil)
-  if worker.check then mk.task.spawn(watch, worker, singleton) end
-  singleton:fail(mk.unstable.job.describe_exit(process:wait()))
+  if worker.check then mk.task.spawn(watch, worker, singleton, process) end
+  local status = process:wait()
+  mk.unstable.job.save_output(process)
+  singleton:fail(mk.unstable.job.describe_exit(status))
 end
 
 local function start(worker)

@@ -102,6 +102,9 @@ local function read(p, stream, ms)
   local data, err = core.process_read(p.handle, stream, p.offset[stream], ms)
   if data then p.offset[stream] = p.offset[stream] + #data end
   if data and p.tail_bytes then p.recent = ((p.recent or "") .. data):sub(-p.tail_bytes) end
+  if data and p.tail_bytes and stream == "stderr" then
+    p.recent_errors = ((p.recent_errors or "") .. data):sub(-p.tail_bytes)
+  end
   if data and p.on_output then
     -- If the reader ended, the program would block on a full pipe, and mk.exec.run would never return.
     local ok, failure, _, trace = callback.try(p.on_output, data)

@@ -21,7 +21,7 @@ local unstable = {
   job = {
     fields = job.fields, setting = job.setting, load_handler = job.load_handler,
     lease_timing = job.lease_timing, backoff_ms = job.backoff_ms, process_id = job.process_id,
-    spawn = program.spawn, describe_exit = program.describe_exit,
+    spawn = program.spawn, describe_exit = program.describe_exit, save_output = program.save_output,
     watch_nodes = nodes.watch, allows = nodes.allows, is_eligible = nodes.is_eligible,
     is_witness = nodes.is_witness, control_key = controls.key, read_control = controls.read,
   },

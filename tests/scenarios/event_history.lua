@@ -477,6 +477,33 @@ t.describe("event history", function()
   end)
 end)
 
+t.it("the last error output of each worker survives a power cut, but only in the logs [slow]", function()
+  t.requires "sim"
+  local workers = { { name = "a", argv = { "a" } }, { name = "b", argv = { "b" } } }
+  local c <close> = t.cluster { n = 1, event_history = true, scripts = { "bundled:worker" },
+    config = { workers = workers } }
+  for name, failures in pairs { a = 1, b = 3 } do
+    local starts = 0
+    c:program(name, function()
+      starts = starts + 1
+      if starts > failures then return { run_ms = math.huge } end
+      return { run_ms = 10, code = 1, stderr = ("fatal %d\n"):format(starts), stdout = ("x"):rep(3000) }
+    end)
+  end
+  c:start()
+  c:run_for(30000)
+  c:crash(1, { host = true })
+  c:restart(1)
+  c:run_for(1000)
+  local page = t.ok(c:node(1):eval 'return require("moonkeeper.core").request("app_logs", "n1", "worker")')
+  local restored = {}
+  for _, line in ipairs(page.lines) do
+    if line.fields.restored then table.insert(restored, line.fields.job .. ": " .. line.message) end
+  end
+  t.eq(restored, { "a: fatal 1", "b: fatal 3" })
+  for _, event in ipairs(find(c:node(1), {})) do t.eq(event.message:find "fatal", nil) end
+end)
+
 t.describe("following the event history", function()
   t.it("reports each occurrence and each known cause once", function()
     local is_new = require "moonkeeper.history.changes" ()

@@ -5,6 +5,7 @@ local loop = require "moonkeeper.apps.loop"
 if host.state().event_history then
   require "moonkeeper.history.recorder"
   require "moonkeeper.apps.saved_trace"
+  require "moonkeeper.apps.failure_output"
 end
 require("moonkeeper.apps.kept_files").start()
 require "moonkeeper.apps.operations"

@@ -53,6 +53,15 @@ function program.spawn(spec, opts)
   return slots.start(function() return exec.spawn(argv, exec_options) end, opts.should_wait)
 end
 
+-- Keeps the end of a failed program's stderr, or else of its stdout, for `apps logs` after a restart of the
+-- node. The process must have been spawned with tail_bytes.
+function program.save_output(process)
+  local tail = process:tail() -- waits for the last output of a process that has exited
+  if not tail then return end
+  core.emit("moonkeeper.failure_output", { app = core.info().app, job = process.job,
+    time_ms = core.wall_ms(), output = process.recent_errors or tail })
+end
+
 -- Describes an mk.ExitStatus, or the same fields of a record. Returns nil if neither field is valid.
 function program.describe_exit(status)
   if type(status.signal) == "string" then return "killed by SIG" .. status.signal end

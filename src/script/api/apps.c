@@ -14,6 +14,7 @@
 #include "script/api/api.h"
 #include "script/apps/manager.h"
 #include "script/debug/console.h"
+#include "script/debug/log_buffer.h"
 #include "script/debug/span.h"
 #include "script/hooks/hook.h"
 #include "script/hooks/states.h"
@@ -438,6 +439,23 @@ static int host_restore_trace(lua_State *L)
     return 1;
 }
 
+/* restore_output(app, job, time_ms, line): adds a line to `apps logs`, but not to the server log. */
+static int host_restore_output(lua_State *L)
+{
+    size_t size;
+    const char *line = luaL_checklstring(L, 4, &size);
+    const struct log_field fields[] = {log_text("job", luaL_checkstring(L, 2)),
+                                       log_bool("restored", true)};
+    const struct log_record record = {.app = luaL_checkstring(L, 1),
+                                      .time_ms = luaL_checkinteger(L, 3),
+                                      .level = LOG_LEVEL_INFO,
+                                      .message = bytes_of(line, size),
+                                      .fields = fields,
+                                      .fields_count = sizeof fields / sizeof *fields};
+    log_buffer_add(get_host(L)->log_buffer, &record);
+    return 0;
+}
+
 /* ---- positions of commit hooks --------------------------------------------------------------- */
 
 /* import_positions(contents) -> nothing, or the reason why the contents are unusable */
@@ -539,6 +557,7 @@ int api_apps_open(lua_State *L)
         {"mark_caught_up", host_mark_caught_up},
         {"notify", host_notify},
         {"read_trace", host_read_trace},
+        {"restore_output", host_restore_output},
         {"restore_trace", host_restore_trace},
         {"set_problem", host_set_problem},
         {"set_witness", host_set_witness},
