@@ -32,6 +32,7 @@ const struct cli_subcommand cli_subcommands[] = {
     {SETUP, "demo", "demo [--for TIME]", "demonstrate deployment and failover", cmd_demo},
     {INSPECT, "status", "status", "show the status of all nodes", cmd_lua},
     {INSPECT, "events", "events [--since TIME] [-f]", "show the cluster's event history", cmd_lua},
+    {INSPECT, "diagnostics", "diagnostics [FILE]", "write a file for a bug report", cmd_lua},
     {INSPECT, "ui", "ui [--port N]", "serve the dashboard on this host", cmd_ui},
     {INSPECT, "log", "log DIR | log skip INDEX", "inspect the log or skip an entry", cmd_log},
     {DATA, "kv", "kv get|set|delete|list|watch|...", "read and write keys", cmd_lua},

@@ -169,9 +169,11 @@ const struct setting config_schema[] = {
         "Host header of HTTP requests",
         .max = 64),
     SETTING("http_proxy", TEXT, http_proxy,
-            "proxy for HTTP requests from scripts; defaults to the environment variable"),
+            "proxy for HTTP requests from scripts; defaults to the environment variable",
+            .is_secret = true),
     SETTING("https_proxy", TEXT, https_proxy,
-            "proxy for HTTPS requests from scripts; defaults to the environment variable"),
+            "proxy for HTTPS requests from scripts; defaults to the environment variable",
+            .is_secret = true),
     SETTING("no_proxy", TEXT, no_proxy, "hosts that bypass the proxy, or \"*\" for all hosts"),
     SETTING("data_dir", TEXT, data_dir,
             "directory for the log, snapshots and node identity; required here or as a flag",
@@ -209,7 +211,8 @@ const struct setting config_schema[] = {
             .def = "false"),
     SETTING("secret", TEXT, secret,
             "long random secret that authenticates the initial members on non-loopback addresses; "
-            "used only during bootstrap"),
+            "used only during bootstrap",
+            .is_secret = true),
     SETTING("secret_file", TEXT, secret_file,
             "file that contains the bootstrap secret, which can also be passed in "
             "MOONKEEPER_SECRET; both require bootstrap_until",

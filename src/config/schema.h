@@ -32,6 +32,7 @@ struct setting {
     const char *help;
     int64_t min, max; /* Bounds on the value or, for lists, the length. */
     bool required;
+    bool is_secret; /* TEXT: can contain a credential, so diagnostics omit the value. */
     bool is_flag; /* Also settable by flag or environment variable (TEXT, ADDRESS and BOOL only). */
     bool simulated; /* Supported by simulated nodes and t.cluster. */
 

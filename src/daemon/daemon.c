@@ -13,6 +13,7 @@
 #include "base/min.h"
 #include "daemon/addresses.h"
 #include "daemon/control.h"
+#include "daemon/diagnostics.h"
 #include "daemon/http.h"
 #include "daemon/keys.h"
 #include "daemon/listeners.h"
@@ -70,6 +71,20 @@ struct daemon {
 };
 
 /* ---- the node's ports ----------------------------------------------------------------------- */
+
+static void write_diagnostics(void *ctx, struct buffer *out)
+{
+    struct daemon *d = ctx;
+    const struct daemon_metrics_sources sources = {
+        .node = d->node,
+        .scripts = d->scripts != NULL ? daemon_scripts_host(d->scripts) : NULL,
+        .fs = d->fs,
+        .log = d->log,
+        .clients = d->listeners.port.server,
+        .budget = d->budget,
+    };
+    daemon_diagnostics_write(d->config, &sources, out);
+}
 
 static void transport_send(void *ctx, uint64_t peer, struct slice frame)
 {
@@ -421,6 +436,7 @@ static enum err open_node(struct daemon *d, struct errmsg *errmsg)
         .flush = flush,
         .stopped = on_node_stopped,
         .removed = on_node_removed,
+        .write_diagnostics = write_diagnostics,
     };
     options.tls_defect = d->keys.defects.cause.text[0] != 0 ? d->keys.defects.cause.text : NULL;
     return node_open(&options, &ports, &d->node, errmsg);

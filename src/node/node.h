@@ -56,6 +56,8 @@ struct node_ports {
     /* Reports that the cluster has removed this node. The driver must call node_shutdown(), so that
      * scripts can demote the host, and must not restart the node. Called like `stopped`. */
     void (*removed)(void *ctx);
+    /* Appends the driver's fields to the result of the method `diagnostics`. Optional. */
+    void (*write_diagnostics)(void *ctx, struct buffer *out);
 };
 
 /* Optional callbacks for tests and the simulator's invariant checks. */

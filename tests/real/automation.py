@@ -78,6 +78,7 @@ reads kv get a
 reads query kv get '{"key":"a"}'
 reads propose kv set '{"key":"z","value":1}'
 acts backup keys
+acts diagnostics report
 sets kv delete a
 sets kv restore a --backup keys
 sets kv delete z --prefix

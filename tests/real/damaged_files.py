@@ -38,6 +38,7 @@ KINDS = {
     "scripts' files": Kind("files/queues/[!.]*.results files/service-*.unmanaged", HARMLESS, HARMLESS),
     "scripts' copies": Kind(f"files/queues/{COPY}* files/{COPY}service-*", HARMLESS, HARMLESS),
     "conveniences": Kind("""lock watermark addresses crashes removed wal/*.spare snapshot/changes files/.mk-history
+        files/.mk-running files/.mk-failure-output
         files/.mk-witness files/.mk-app-crashes files/.mk-trace/* files/.mk-output/*.app files/.mk-output/*/*""",
                          HARMLESS, HARMLESS),
     # The image does not contain the remaining files; see create_file(). The existence of a marker is its
@@ -131,6 +132,8 @@ class Trials(unittest.TestCase):
         local.write_text("a syntax error")
         n2.cli("members", "update", "n1", f"127.0.0.1:{n1.peer}", "--offline", "-c", n2.config)
         (n2.path / "files/.mk-witness").write_text("false")
+        (n2.path / "files/.mk-running").write_text("an earlier boot")
+        (n2.path / "files/.mk-failure-output").write_bytes(b"\x90")
         # If it had a valid checksum, this record would keep the node from applying an order.
         (n2.path / "crashes").write_text(f"{n2.cli('--version').split()[1]} {min(self.indexes)} 2 {0:032}\n")
         write_small_file(n2.path / "removed", f"{1:016x}\n")

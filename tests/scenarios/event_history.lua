@@ -115,6 +115,22 @@ t.describe("event history", function()
     t.eq(wait_for(c, leader, { kind = "leader_elected", previous = name_of(other) }).cause, "crash")
   end)
 
+  t.it("tells a crash from a power cut and from a shutdown [slow]", function()
+    local c <close>, node = start { n = 1 }
+    local function restart()
+      c:restart(1)
+      c:run_for(3000)
+      return { #find(node, { kind = "node_crashed" }), #find(node, { kind = "node_interrupted" }) }
+    end
+    c:crash(1)
+    t.eq(restart(), { 1, 0 })
+    c:crash(1, { host = true })
+    t.eq(restart(), { 1, 1 })
+    t.match(find(node, { kind = "node_interrupted" })[1].message, "lost power")
+    c:stop(1)
+    t.eq(restart(), { 1, 1 })
+  end)
+
   t.it("is available without a quorum and includes the nodes that are down", function()
     local c <close>, leader, other = start()
     other:eval 'mk.history.record("custom", "last words")'

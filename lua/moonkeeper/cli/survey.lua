@@ -5,8 +5,8 @@ local MEMBER_TIMEOUT_MS = 1000
 
 local survey = {}
 
--- Returns a member's reply to "status" or "hooks", or nil if the member is unreachable. A local client sends
--- the request through the local node, because no other node can authenticate that client.
+-- Returns a member's reply to a method such as "status", or nil if the member is unreachable. A local client
+-- sends the request through the local node, because no other node can authenticate that client.
 function survey.ask(member, method)
   if member.client == "" then return nil end
   local timeout_ms, socket = math.min(cli.timeout_ms(), MEMBER_TIMEOUT_MS), cli.local_socket()

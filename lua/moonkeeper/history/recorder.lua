@@ -1,6 +1,7 @@
 -- Translates this node's hook events into history records, and implements the RPC method "events".
 local controls = require "moonkeeper.job.controls"
 local core = require "moonkeeper.core"
+local exits = require "moonkeeper.history.exits"
 local follow = require "moonkeeper.kv.follow"
 local host = require "moonkeeper.apps.host"
 local store = require "moonkeeper.history.store"
@@ -203,6 +204,7 @@ end
 
 local function on_shutdown()
   is_stopping = true
+  core.spawn_shared(exits.mark_shutdown) -- A stalled disk must not keep the records from being sent.
   if first_term then record_process() end
   record_node_event("node_stopped", NODE .. " was shut down")
   store.flush()
@@ -241,4 +243,5 @@ core.spawn_work(function()
   local started_ms = core.wall_ms() - core.info().uptime_ms
   store.wait_loaded() -- Earlier records are needed to detect repeated restarts.
   record_node_event("node_started", ("%s started (version %s)"):format(NODE, core.info().version), started_ms)
+  exits.record_previous(started_ms)
 end)

@@ -1,11 +1,14 @@
 /* Methods that report on a node and its scripts. */
 #include "node/api/handlers.h"
 #include "node/node_internal.h"
+#include "wire/map.h"
 #include "wire/writer.h"
 
 enum { STATUS_TIMEOUT_US = 1000000 };
 
-void method_status(const struct call *c, struct params *p)
+/* Replies with the output of describe() on the member that the optional parameter names. */
+static void describe_member(const struct call *c, struct params *p,
+                            void (*describe)(struct node *n, struct buffer *out))
 {
     struct node *n = c->n;
     struct bytes name =
@@ -20,7 +23,7 @@ void method_status(const struct call *c, struct params *p)
     }
     if (member == 0 || member == n->id) {
         struct buffer out = {0};
-        node_status(n, &out);
+        describe(n, &out);
         call_reply_buffer(c, &out);
         return;
     }
@@ -34,8 +37,47 @@ void method_status(const struct call *c, struct params *p)
         call_reply_status(c, ERR_BUSY, NULL);
         return;
     }
-    peer_rpc_request(n, member, "status", (struct bytes){0}, STATUS_TIMEOUT_US, c->caller->reply,
-                     c->caller->ctx);
+    peer_rpc_request(n, member, c->method->name, (struct bytes){0}, STATUS_TIMEOUT_US,
+                     c->caller->reply, c->caller->ctx);
+}
+
+void method_status(const struct call *c, struct params *p)
+{
+    describe_member(c, p, node_status);
+}
+
+static void write_last_exit(const struct guardian_exit *last, struct buffer *out)
+{
+    struct open_map map = map_begin(out);
+    write_text_field(out, "reason", last->reason);
+    if (last->time_ms != 0) {
+        write_u64_field(out, "time_ms", last->time_ms);
+    }
+    if (last->backtrace[0] != 0) {
+        write_text_field(out, "backtrace", last->backtrace);
+        write_text_field(out, "build_id", last->build_id);
+    }
+    map_end(map);
+}
+
+static void write_diagnostics(struct node *n, struct buffer *out)
+{
+    const struct guardian_page *page = n->ports.page;
+    struct open_map map = map_begin(out);
+    write_text_field(out, "boot_id", page->boot_id);
+    if (page->last_exit.reason[0] != 0) {
+        write_text(out, "last_exit");
+        write_last_exit(&page->last_exit, out);
+    }
+    if (n->ports.write_diagnostics != NULL) {
+        n->ports.write_diagnostics(n->ports.ctx, out);
+    }
+    map_end(map);
+}
+
+void method_diagnostics(const struct call *c, struct params *p)
+{
+    describe_member(c, p, write_diagnostics);
 }
 
 void method_health(const struct call *c, struct params *p)

@@ -46,6 +46,7 @@ void method_snapshot_resync(const struct call *c, struct params *p);
 void method_log_skip(const struct call *c, struct params *p);
 
 /* diagnostic_methods.c */
+void method_diagnostics(const struct call *c, struct params *p);
 void method_status(const struct call *c, struct params *p);
 void method_health(const struct call *c, struct params *p);
 void method_whoami(const struct call *c, struct params *p);

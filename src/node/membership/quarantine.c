@@ -112,8 +112,8 @@ static enum quarantine_reason diagnose(const struct node *n, bool rolled_back,
     if (divergence_is_active(&n->divergence)) {
         err_format(
             message, ERR_STUCK,
-            "the state of %s has diverged from that of the majority. Copy its data directory for a "
-            "bug report, then run: moonkeeper snapshot resync --endpoints %s",
+            "the state of %s has diverged from that of the majority. Run moonkeeper diagnostics "
+            "for a bug report, then run: moonkeeper snapshot resync --endpoints %s",
             n->name, n->client_address[0] != 0 ? n->client_address : "CLIENT-ADDRESS");
         return QUARANTINE_DIVERGED;
     }
