@@ -80,16 +80,22 @@ local function describe_exit(run)
   return run.error or program.describe_exit(run) or "no reason was recorded"
 end
 
+-- Returns true if a kind's outage says more about one task than about the kind, because no other task has
+-- failed since the last success. With overdue_ms, that success must have followed the task's submission.
+local function is_one_bad_task(kind)
+  local outage = kind.record.outage
+  if kind.overdue_ms then return outage.is_isolated end
+  return outage.id and (kind.record.succeeded_ms or kind.name == NO_KIND)
+end
+
 -- Time counts only up to the last failure while an attempt may still succeed; after many failures, that is
--- for twice the duration of the last success. The same applies after a single bad task, by default.
+-- for twice the duration of the last success. By default, a bad task is not overdue once it has ended.
 local function is_failing(kind)
   local outage, failure = kind.record.outage, kind.record.failure or {}
   if not outage then return false end
+  if is_one_bad_task(kind) and not failure.is_retrying and not kind.overdue_ms then return false end
   local limit_ms = kind.overdue_ms or FAILING_MS
   if outage.last_ms - outage.first_ms >= limit_ms then return kind.is_overdue(0) end
-  local has_worked = kind.record.succeeded_ms or kind.name == NO_KIND
-  local is_bad_task = outage.id and not failure.is_retrying and has_worked and not kind.overdue_ms
-  if is_bad_task then return false end
   if kind.record.running > 0 then
     if (outage.count or 0) < kind.record.policy.failing_after then return false end
     limit_ms = math.max(limit_ms, 2 * (kind.record.success_ms or 0))
@@ -121,7 +127,7 @@ function reporting.examine(kind)
   if record.is_removed then return problems end
   local is_down = is_failing(kind)
   if is_down or kind.is_late then
-    add("overdue", { severity = not kind.is_late and record.outage.is_isolated and "warning" or "error",
+    add("overdue", { severity = not kind.is_late and is_one_bad_task(kind) and "warning" or "error",
       cause = ("tasks %s are overdue: %s"):format(which, is_down and "no attempt succeeds, most recently: "
         .. describe_exit(record.failure or {}) or "they have waited or run for longer than overdue_ms"),
       remedy = ("See %s. Remove the cause, or use %s"):format(command "list --kind", command "pause") })
