@@ -125,7 +125,7 @@ mk.while_leader("backup", function(lead)
   while true do
     local now_ms = mk.time.wall_ms()
     local last = load_last(lead, now_ms)
-    local due_ms = schedule:next(last.at_ms) or math.huge
+    local due_ms = monitor.due_ms(last, schedule)
     if now_ms < due_ms then
       mk.task.sleep(math.min(due_ms - now_ms, POLL_MS))
     else

@@ -20,6 +20,12 @@ local function export(last)
   last_duration:set((last.duration_ms or 0) / 1000)
 end
 
+-- Returns the Unix time of the next backup. The first is due at once, which also tests the settings.
+local function due_ms(last, schedule)
+  if not last.file then return 0 end
+  return schedule:next(last.at_ms or 0) or math.huge
+end
+
 local function find_problem(last, schedule, topic)
   if last.err then
     local since = os.date("!%Y-%m-%dT%H:%M:%SZ", last.at_ms // 1000)
@@ -27,7 +33,7 @@ local function find_problem(last, schedule, topic)
       remedy = "Check the upload command and the leader's backup directory (permissions, free space)" }
   end
   local leader = mk.raft.status().leader_id
-  local is_due = mk.time.wall_ms() >= (schedule:next(last.at_ms or 0) or math.huge)
+  local is_due = mk.time.wall_ms() >= due_ms(last, schedule)
   if is_due and leader and not mk.cluster.call(leader, topic, nil, PROBE_MS) then
     return { after_ms = OVERDUE_MS, cause = ("the leader %s is not taking backups"):format(leader),
       remedy = "Check that the leader runs this application, and see its log" }
@@ -45,4 +51,4 @@ local function start(key, schedule)
   end, { interval_ms = INTERVAL_MS, prefix = key })
 end
 
-return { start = start }
+return { start = start, due_ms = due_ms }

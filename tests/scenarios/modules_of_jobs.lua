@@ -80,7 +80,7 @@ check("backup.monitor", "reports a leader that takes no backups", [=[
     application, and see its log}}
 > node.answers = { n2 = true } return node.check()
 {}
-> node.answers, node.keys.last = {}, { at_ms = NOW } return node.check()
+> node.answers, node.keys.last = {}, { at_ms = NOW, file = "f" } return node.check()
 {}
 > node.keys.last, node.leader_id = nil, false return node.check()
 {}

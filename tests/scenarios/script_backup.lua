@@ -27,12 +27,12 @@ local function reported(c)
 end
 
 t.describe("the backup script", function()
-  t.it("takes a backup on the leader at each scheduled time [slow]", function(mode)
+  t.it("takes a backup on the leader at once and at each scheduled time [slow]", function(mode)
     local c <close> = cluster(mode, { keep = 3 })
     c:start()
     c:run_for(3 * HOUR)
     local runs = c:programs "sh"
-    t.eq(#runs, 3)
+    t.eq(#runs, 4)
     for _, run in ipairs(runs) do
       t.match(run.arguments, '^%-c exec "%$MOONKEEPER_PROGRAM" backup .* %-%-keep 3 /backups$')
     end
@@ -42,7 +42,7 @@ t.describe("the backup script", function()
   t.it("passes the backup file to the configured command", function(mode)
     local c <close> = cluster(mode, { argv = { "upload", "{name}", "${name}" } })
     c:start()
-    c:run_for(HOUR)
+    c:run_for(5 * MINUTE)
     local runs = c:programs "sh"
     t.eq(#runs, 2)
     t.eq(runs[2].arguments, ('-c exec "$@" < "$0" %s upload test-20240101T120000Z-7.backup ${name}')
@@ -55,14 +55,14 @@ t.describe("the backup script", function()
     c:run_for(5 * MINUTE)
     for id = 1, 3 do c:crash(id) end
     c:run_for(2 * HOUR)
-    t.eq(#c:programs "sh", 0)
+    t.eq(#c:programs "sh", 1)
     for id = 1, 3 do c:restart(id) end
     c:run_for(10 * MINUTE)
-    t.eq(#c:programs "sh", 1)
-    c:run_for(20 * HOUR)
-    t.eq(#c:programs "sh", 1)
-    c:run_for(4 * HOUR)
     t.eq(#c:programs "sh", 2)
+    c:run_for(20 * HOUR)
+    t.eq(#c:programs "sh", 2)
+    c:run_for(4 * HOUR)
+    t.eq(#c:programs "sh", 3)
   end, { modes = SIM, timeout_ms = 2 * DAY })
 
   t.it("retries after a failure and raises a status alert", function(mode)
@@ -82,7 +82,7 @@ t.describe("the backup script", function()
 
   t.it("deletes older backups once per scheduled time, however often it retries [slow]", function(mode)
     local created, is_readable = {}, true
-    local c <close> = cluster(mode, { argv = { "upload" } }, function(_, argv)
+    local c <close> = cluster(mode, { argv = { "upload" }, schedule = "45 * * * *" }, function(_, argv)
       if argv[5] == "upload" or (argv[5] == "--verify" and not is_readable) then
         return { code = 1 }
       end

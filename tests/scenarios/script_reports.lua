@@ -153,7 +153,7 @@ failed: config: schedule: cron expression 'x': found 1 field, expected 5: minute
 config: tz: invalid time zone name '../x'; expected a name such as Europe/Berlin or UTC
 > start { directory = "d", schedule = "* * * * *", argv = { "up", "{name}" }, timeout_ms = 2000,
 >>   prefix = "own" }
->> wait(61)
+>> wait(1)
 error: backup: failed {reason=moonkeeper backup: not_found: cannot run sh: the scenario has no such program
     (c:program("sh", { ... })) retry_in_ms=60000}
 metric backup_failed_total 1
@@ -181,7 +181,7 @@ problem app/backup error: application "app": no backup since 2023-11-14T22:14:00
 239s run: sh -c exec "$@" < "$0" d/file up file
 info: backup: completed {file=d/file}
 metric backup_completed_total 1
-metric backup_last_success_timestamp_seconds 483
+metric backup_last_success_timestamp_seconds 423
 problem app/backup is gone
 > c:program("sh", function(_, argv) return { code = argv[5] == "up" and 2 or 0 } end)
 >> is_quiet.sh = true
@@ -189,7 +189,7 @@ problem app/backup is gone
 error: backup: failed {reason=up failed (2) retry_in_ms=60000}
 metric backup_failed_total 4
 metric backup_last_duration_seconds 0
-problem app/backup error: application "app": no backup since 2023-11-14T22:22:03Z: up failed (2). Check the
+problem app/backup error: application "app": no backup since 2023-11-14T22:21:03Z: up failed (2). Check the
     upload command and the leader's backup directory (permissions, free space)
 ]=])
 

@@ -11,12 +11,12 @@ t.it("bundled:backup takes a scheduled backup", function()
   c:program("sh", { run_ms = 2000, stdout = FILE .. "\n" })
   c:set_wall(nil, cron.time "2024-01-01 12:00" - 10000)
   c:start()
-  c:run_for(5000) -- The script begins with the first scheduled time after its installation.
+  c:run_for(5000) -- The initial backup completes.
   c:explore { for_ms = 20000 }
   c:run_until(function()
     c:run_for(1000)
     local last = c:query("kv", "get", { key = "backup/last" })
-    return last and last.value and last.value.file == FILE
+    return last and last.value and (last.value.completed or 0) >= 2
   end, 10 * cron.MINUTE, "the backup is recorded")
   c:check_no_overlap { program = "sh" }
   wait_healthy(c, 2 * cron.MINUTE)
