@@ -25,6 +25,8 @@ local dead_letters = require "notify.dead_letters"
 local forward = require "notify.forward"
 local receiver = require "notify.receiver"
 
+local WARNING_MS, ERROR_MS = 30000, 600000 -- delays of an event that are reported with these severities
+
 local settings = mk.config.declare({
   prefix = { type = "string", min = 1, default = "notify" },
   url = { type = "string", check = receiver.check_url },
@@ -50,7 +52,7 @@ if (settings.url == nil) == (settings.argv == nil) then
   error("config: exactly one of url (a webhook) and argv (a program) is required", 0)
 end
 if settings.keep < settings.rate_limit then error("config: keep must be at least rate_limit", 0) end
-settings.events = settings.events or settings.forward[1] and {} or events.kinds
+settings.events = settings.events or settings.forward[1] and {} or events.default_kinds
 
 local keys = { events = settings.prefix .. "/events/", trimmed = settings.prefix .. "/trimmed",
   attempt = settings.prefix .. "/attempt" }
@@ -77,6 +79,14 @@ end, { name = "notify" })
 
 local given_up = mk.metrics.counter("notify_given_up_total", nil, { help = "Number of undelivered events." })
 
+-- The problem lasts until the receiver responds again, even if the event is abandoned.
+local function report_delay(delay_ms, reason)
+  if delay_ms < WARNING_MS then return end
+  mk.health.report(events.DELIVERY_PROBLEM, { severity = delay_ms < ERROR_MS and "warning" or "error",
+    cause = "notifications cannot be delivered: " .. reason,
+    remedy = "Repair the receiver, or correct its url, headers or argv" })
+end
+
 local Sender = {}
 Sender.__index = Sender
 
@@ -95,6 +105,7 @@ end
 
 function Sender:give_up(item, reason)
   given_up:add()
+  report_delay(math.huge, reason)
   mk.log.error("notify: giving up on event", { id = item.value.id, reason = reason })
   self.outbox:close(item, "given_up")
   self.backoff:reset()
@@ -111,6 +122,7 @@ function Sender:deliver(item)
   accepted_here[event.id] = accepted or nil
   if accepted and is_saved then mk.emit("notify.accepted", { prefix = settings.prefix, id = event.id }) end
   mk.unstable.lead.check(self.lead)
+  if accepted or is_permanent then mk.health.clear(events.DELIVERY_PROBLEM) end
   if accepted then
     self:mark_accepted(item)
     return 0
@@ -122,15 +134,18 @@ function Sender:deliver(item)
     return 0
   end
   local wait_ms = self.backoff:failed(after_ms)
+  report_delay(mk.time.now_ms() - item.since_ms + wait_ms, reason)
   mk.log.warn("notify: delivery failed", { id = event.id, reason = reason, retry_in_ms = wait_ms })
   return wait_ms
 end
 
--- Returns true if the event is a duplicate of the last delivered event with the same subject.
+-- Returns true if the event is a duplicate of the last delivered event about the same problem.
 local function is_repeated(event, finished)
   for i = #finished, 1, -1 do
     local earlier = finished[i].value
-    if earlier.state == "accepted" and earlier.details.subject == event.details.subject then
+    local is_same = earlier.details.code == event.details.code
+      and earlier.details.subject == event.details.subject
+    if earlier.state == "accepted" and is_same then
       return events.is_duplicate(event, earlier, settings.window_ms)
     end
   end
@@ -168,6 +183,7 @@ mk.while_leader("notify", function(lead)
   if settings.prefix ~= "notify" then assert(mk.kv.protect(settings.prefix .. "/")) end
   mk.task.spawn(rejected.monitor, rejected)
   if not settings.events[1] then return end
+  mk.task.defer(function() mk.health.clear(events.DELIVERY_PROBLEM) end)
   local changed = mk.task.event()
   local sender = setmetatable({ lead = lead, outbox = outbox.new(lead, settings, keys),
     throttled = false, -- If the rate limit was reached, pending events are summarized.

@@ -8,6 +8,19 @@ local events = {}
 events.kinds = { "leader_elected", "term_change", "quorum_lost", "quorum_regained", "member_added",
   "member_promoted", "member_removed", "health_change", "singleton_failover" }
 
+-- term_change would report each election a second time.
+events.default_kinds = {}
+for _, kind in ipairs(events.kinds) do
+  if kind ~= "term_change" then table.insert(events.default_kinds, kind) end
+end
+
+events.DELIVERY_PROBLEM = "delivery" -- key of the health report about an unavailable receiver
+local OWN_SUBJECT = mk.info().app .. "/" .. events.DELIVERY_PROBLEM
+
+-- Problems that do not concern the node that reports them.
+local IS_SHARED = { peer_unreachable = true, peer_outdated = true, quota_low = true, migrating = true,
+  migration_failed = true, subscription_lag = true, subscription_full = true }
+
 -- Only one node observes these, and only once, so their IDs never recur.
 events.is_unique = { health_change = true, singleton_failover = true, summary = true }
 
@@ -46,6 +59,8 @@ local FIELDS = { "leader_id", "old_term", "reachable", "needed", "id", "index", 
 -- replayed election is reported, since it may have preceded the start on every node, and its ID prevents a
 -- duplicate. The term that a node has read from its disk lacks the previous term.
 function events.is_reportable(ev)
+  -- The first is a step of every drain. The second could arrive only when it is no longer true.
+  if ev.code == "drain_pending" or ev.subject == OWN_SUBJECT then return false end
   if not ev.replayed then return true end
   if ev.name == "term_change" then return ev.old_term > 0 or ev.term == 1 end
   return ev.name == "leader_elected"
@@ -58,13 +73,15 @@ function events.is_urgent(ev)
   return ev.severity == "critical" and not ev.resolved and ev.code ~= "no_quorum" and ev.code ~= "no_leader"
 end
 
--- Returns true if two nodes reported the same change to an application's problem at about the same time. For
--- example, every node reports a failing job.
+-- Returns true if two nodes reported the same change to a problem at about the same time. For example, every
+-- node reports a failing job or an unreachable member.
 function events.is_duplicate(event, earlier, window_ms)
-  for _, name in ipairs { "code", "subject", "severity", "cause", "resolved" } do
-    if event.details[name] ~= earlier.details[name] then return false end
+  local new, old = event.details, earlier.details
+  for _, name in ipairs { "code", "subject", "severity", "resolved" } do
+    if new[name] ~= old[name] then return false end
   end
-  return event.details.code == "app_report" and event.observed_by ~= earlier.observed_by
+  local is_shared = IS_SHARED[new.code] or new.code == "app_report" and new.cause == old.cause
+  return is_shared and event.observed_by ~= earlier.observed_by
     and math.abs(event.observed_ms - earlier.observed_ms) <= window_ms
 end
 

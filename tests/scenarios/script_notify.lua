@@ -459,3 +459,53 @@ t.it("a transfer is not an error if an interrupted attempt cannot be recorded in
   t.ok(c:transfer())
   t.eq(c:events { name = "error" }, {})
 end, { modes = { "sim" } })
+
+t.describe("unattended operation [slow]", function()
+  local LONG = { modes = { "sim" }, seeds = 1, timeout_ms = 3600000 }
+
+  t.it("reports a dead receiver as a warning and then as an error, until it responds", function(mode)
+    local c <close> = notices.cluster(mode, {}, { n = 1 })
+    c:http_server(notices.URL, { down = true })
+    c:start()
+    local function problem_after(ms)
+      c:run_for(ms)
+      return c:node(1):status().problems[1] or {}
+    end
+    t.eq(problem_after(10000), {})
+    t.eq(problem_after(20000).severity, "warning")
+    t.match(problem_after(0).cause, "notifications cannot be delivered: .")
+    t.eq(problem_after(600000).severity, "error")
+    c:http_server(notices.URL, {})
+    t.eq(problem_after(61000), {})
+    for _, event in pairs(notices.logged(c)) do t.ne(event.event, "health_change") end
+  end, LONG)
+
+  t.it("sends one notification per fact, and has no work down, while each host is patched", function(mode)
+    local c <close> = notices.cluster(mode, {})
+    c:http_server(notices.URL, {})
+    c:program "work"
+    c:program("sh", { run_ms = 100, stdout = "file" })
+    c:start()
+    local function deploy(name, settings) t.ok(c:deploy(name, "bundled:" .. name, { config = settings })) end
+    deploy("backup", { directory = "/backups" })
+    deploy("cron", { jobs = { { name = "j", schedule = "* * * * *", argv = { "sh" } } } })
+    deploy("worker", { workers = { { name = "w", argv = { "work" } } } })
+    for id = 1, 3 do
+      t.ok(c:drain(id))
+      c:stop(id)
+      c:run_for(180000)
+      for _, problem in ipairs(c:wait_leader():status().problems) do t.ne(problem.impact, "work") end
+      c:restart(id)
+      c:run_for(5000)
+      c:undrain(id)
+      c:run_for(60000)
+    end
+    local counts = {}
+    for _, notice in ipairs(notices.received(c)) do
+      local name = notice.details.code or notice.event
+      counts[name] = (counts[name] or 0) + 1
+    end
+    t.le(counts.leader_elected, 4)
+    t.eq(counts, { leader_elected = counts.leader_elected, peer_unreachable = 6 })
+  end, LONG)
+end)

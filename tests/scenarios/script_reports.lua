@@ -317,6 +317,8 @@ warn: notify: delivery failed {id=b reason=status 400 retry_in_ms=6000}
 warn: notify: delivery failed {id=b reason=status 400 retry_in_ms=6000}
 error: notify: giving up on event {id=b reason=status 400}
 metric notify_given_up_total 1
+problem app/delivery error: application "app": notifications cannot be delivered: status 400. Repair the
+    receiver, or correct its url, headers or argv
 > reply(400) add "c" add "d" wait(1) show(get "own/events/d".state, get "own/dead/c", get "own/dead/d".reason)
 rejected nil status 400
 0s POST http://hook/ c
@@ -325,6 +327,7 @@ error: notify: event rejected permanently {id=c key=own/dead/c reason=status 400
 metric notify_dead_letters_total 2
 problem app/dead_letters warning: application "app": the receiver has rejected events permanently. Inspect and
     then delete the keys under own/dead/.
+problem app/delivery is gone
 > delete "own/dead/d" set("own/events/x", { id = "y" }) wait(1)
 warn: notify: ignoring invalid event record {key=own/events/x}
 problem app/dead_letters is gone
