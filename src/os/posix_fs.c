@@ -406,6 +406,13 @@ static enum err fs_check_writable(void *ctx, const char *name, struct errmsg *er
     return err_from_errno(number);
 }
 
+static uint64_t fs_capacity_bytes(void *ctx)
+{
+    const struct posix_fs *fs = ctx;
+    struct statvfs s;
+    return fstatvfs(fs->directory, &s) == 0 ? (uint64_t)s.f_blocks * s.f_frsize : 0;
+}
+
 static uint64_t fs_free_bytes(void *ctx)
 {
     const struct posix_fs *fs = ctx;
@@ -439,6 +446,7 @@ static const struct fs_vtable vtable = {
     .list = fs_list,
     .check_writable = fs_check_writable,
     .free_bytes = fs_free_bytes,
+    .capacity_bytes = fs_capacity_bytes,
     .path = fs_path,
 };
 

@@ -60,6 +60,8 @@ struct fs_vtable {
     enum err (*check_writable)(void *ctx, const char *name, struct errmsg *errmsg);
     /* Returns the space that is available to this process, or UINT64_MAX if it is unknown. */
     uint64_t (*free_bytes)(void *ctx);
+    /* Returns the size of the file system, or 0 if it is unknown. */
+    uint64_t (*capacity_bytes)(void *ctx);
     /* Returns the data directory path, for use in messages. */
     const char *(*path)(void *ctx);
 };

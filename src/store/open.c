@@ -143,7 +143,7 @@ static enum err reserve_space(struct store *s, struct errmsg *errmsg)
             err_format(errmsg, err, "%s", reason.text);
         }
     }
-    s->free_bytes = s->options.fs->v->free_bytes(s->options.fs->ctx);
+    s->status.free_bytes = s->options.fs->v->free_bytes(s->options.fs->ctx);
     struct wal_summary wal;
     store_summarize(&s->wal, &wal);
     store_apply_summary(s, &wal);

@@ -295,7 +295,7 @@ void store_reserve(struct store *s, uint64_t snapshot_bytes)
 bool store_is_space_low(const struct store *s)
 {
     uint64_t wanted_bytes = 2 * s->reserve_bytes + LOW_SPACE_SEGMENTS * store_segment_bytes(s);
-    return s->status.full || s->free_bytes < wanted_bytes;
+    return s->status.full || s->status.free_bytes < wanted_bytes;
 }
 
 uint64_t store_segment_bytes(const struct store *s)
@@ -351,7 +351,7 @@ static void maintenance_done(struct executor_job *job)
     struct store *s = u->store;
     u->running = false;
     store_apply_summary(s, &u->outcome.wal);
-    s->free_bytes = u->free_bytes;
+    s->status.free_bytes = u->free_bytes;
     if (u->outcome.err != ERR_OK) {
         handle_error(s, &u->outcome);
         return;

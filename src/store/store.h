@@ -235,14 +235,16 @@ enum err store_join(struct store *s, const struct store_identity *joined, struct
 /* ---- Status ---------------------------------------------------------------------------------- */
 
 struct store_status {
-    uint64_t batches;       /* Batches synced since startup. */
-    uint64_t writes;        /* Writes in those batches. */
-    uint64_t bytes;         /* On-disk size of those batches. */
-    uint64_t queued_writes; /* not yet durable */
-    uint64_t segments;      /* Excludes spares. */
-    uint64_t spares;        /* ready for use */
-    uint64_t log_bytes;     /* Size of the uncompacted log. */
-    uint64_t probes;        /* Probes completed since startup. */
+    uint64_t batches;        /* Batches synced since startup. */
+    uint64_t writes;         /* Writes in those batches. */
+    uint64_t bytes;          /* On-disk size of those batches. */
+    uint64_t queued_writes;  /* not yet durable */
+    uint64_t segments;       /* Excludes spares. */
+    uint64_t spares;         /* ready for use */
+    uint64_t log_bytes;      /* Size of the uncompacted log. */
+    uint64_t probes;         /* Probes completed since startup. */
+    uint64_t free_bytes;     /* At the last probe or maintenance step; UINT64_MAX if unknown. */
+    uint64_t capacity_bytes; /* Size of the file system at the last probe; 0 if unknown. */
     bool probing;
     bool full;
     bool failed;

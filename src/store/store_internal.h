@@ -83,9 +83,9 @@ struct probe_job {
     struct executor_job job;
     struct store *store;
     struct store_commit commit;
-    uint64_t batches;    /* status.batches when the probe started. */
-    bool syncs;          /* The log has been idle since the previous probe. */
-    uint64_t free_bytes; /* Result. */
+    uint64_t batches;                    /* status.batches when the probe started. */
+    bool syncs;                          /* The log has been idle since the previous probe. */
+    uint64_t free_bytes, capacity_bytes; /* Results. */
     struct outcome outcome;
     uint64_t sequence; /* Result: the active segment, and whether it is still complete. */
     enum err segment_err;
@@ -228,7 +228,6 @@ struct store {
     uint64_t compacted;          /* base.index, including queued compactions. */
     struct store_pos compaction; /* Last position passed to store_compact(). */
     uint64_t reserve_bytes;      /* See store_reserve(). */
-    uint64_t free_bytes;         /* Free disk space at the last probe or maintenance step. */
     enum wal_maintenance maintenance_needed;
     bool busy;              /* see BUSY_BYTES */
     bool corked;            /* See store_cork(). */

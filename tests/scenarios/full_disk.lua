@@ -114,3 +114,23 @@ for name, size in pairs(sizes) do
     end, { modes = { "sim" }, seeds = 3, timeout_ms = 120000 })
   end)
 end
+
+t.it("a disk that is nearly full is a warning until space is freed [slow]", function()
+  local c <close> = t.cluster { n = 1, limits = { segment_bytes = 65536 } }
+  c:start()
+  local node = c:wait_leader()
+  local function find_problem(free_bytes)
+    c:disk(1, "full", { bytes = free_bytes })
+    c:run_for(3000)
+    return node:status().problems[1] or {}
+  end
+  local problem = find_problem(100000)
+  t.eq({ problem.code, problem.severity }, { "disk_low", "warning" })
+  t.ok(write(node, 1))
+  t.eq(find_problem(500 << 20), {}, "a small disk that is mostly empty")
+  for _ = 1, 300 do t.ok(write(node, 60000)) end -- The log takes about 20 MB.
+  t.eq(find_problem(2500000), {})
+  t.eq(find_problem(1500000).code, "disk_low")
+  t.eq(find_problem(2500000).code, "disk_low", "slightly above the threshold")
+  t.eq(find_problem(4000000), {})
+end, { modes = { "sim" }, seeds = 1 })

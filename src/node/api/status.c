@@ -193,6 +193,10 @@ static void put_disk(struct node *n, struct buffer *out)
     write_u64_field(out, "writes", disk.writes);
     write_u64_field(out, "bytes", disk.bytes);
     write_u64_field(out, "queued", disk.queued_writes);
+    if (disk.capacity_bytes > 0) {
+        write_u64_field(out, "capacity_bytes", disk.capacity_bytes);
+        write_u64_field(out, "free_bytes", disk.free_bytes);
+    }
     write_bool_field(out, "full", disk.full);
     write_bool_field(out, "failed", disk.failed);
     write_u64_field(out, "scrubs", n->repair.scrub.completed);

@@ -7,6 +7,7 @@ enum {
     STALL_US_MAX = 7000000, /* Tolerates the stalls of up to 5 s that occur on network storage. */
     LEADERLESS_US_MIN = 2000000,
     SAMPLES_PER_PROBE = 4,
+    LOW_SPACE_BYTES_MAX = 1 << 30, /* A tenth of a large disk is far more than a node needs. */
 };
 
 static void update_stall(const struct node *n, struct stall *s, bool waiting, uint64_t position)
@@ -97,6 +98,16 @@ const char *health_stale_reason(struct node *n)
                : NULL;
 }
 
+static bool is_disk_low(const struct node *n, const struct store_status *disk)
+{
+    uint64_t wanted_bytes = min_u64(disk->capacity_bytes / 10, LOW_SPACE_BYTES_MAX);
+    /* Without a margin, each compaction near the threshold would resolve the problem briefly. */
+    if (problems_find(&n->health.problems, PROBLEM_DISK_LOW, "") != NULL) {
+        wanted_bytes += wanted_bytes / 4;
+    }
+    return disk->free_bytes < wanted_bytes || store_is_space_low(n->store);
+}
+
 void health_check_disk(struct node *n, struct problems *out)
 {
     if (store_probe_error(n->store) != NULL) {
@@ -107,6 +118,9 @@ void health_check_disk(struct node *n, struct problems *out)
     if (disk.full) {
         problems_add(out, PROBLEM_DISK_FULL, "",
                      "disk is full; the node rejects commands and avoids leadership");
+    } else if (is_disk_low(n, &disk)) {
+        problems_add(out, PROBLEM_DISK_LOW, "", "disk is nearly full: %" PRIu64 " MiB are free",
+                     disk.free_bytes >> 20);
     }
     if (health_disk_stall_us(n) >= STALL_US_MAX) {
         problems_add(out, PROBLEM_DISK_STALLED, "",

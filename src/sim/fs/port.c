@@ -316,6 +316,12 @@ static enum err fs_list(void *ctx, const char *dir, void (*each)(void *arg, cons
     return ERR_OK;
 }
 
+static uint64_t fs_capacity_bytes(void *ctx)
+{
+    const struct sim_fs *fs = ctx;
+    return fs->capacity == NEVER ? 0 : fs->capacity;
+}
+
 static uint64_t fs_free_bytes(void *ctx)
 {
     const struct sim_fs *fs = ctx;
@@ -348,5 +354,6 @@ const struct fs_vtable sim_fs_vtable = {
     .sync_dir = fs_sync_dir,
     .list = fs_list,
     .free_bytes = fs_free_bytes,
+    .capacity_bytes = fs_capacity_bytes,
     .path = fs_path,
 };
