@@ -161,6 +161,10 @@ static enum err find_certified_user(struct daemon_access *a, const struct client
             errmsg, e,
             "cannot verify the certificate yet: the node has no leader or is catching up");
     }
+    struct clock_port clock = loop_clock();
+    if (e == ERR_OK && clock_wall_ms(&clock) >= c->renew_ms) {
+        node_record_expiring_certificate(a->node, out->name, c->expires_ms);
+    }
     return e;
 }
 

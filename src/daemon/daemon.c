@@ -34,6 +34,7 @@
 #include "os/pause_detector.h"
 #include "os/posix_fs.h"
 #include "os/system_entropy.h"
+#include "wire/problem.h"
 
 struct daemon {
     const struct config *config;
@@ -384,6 +385,37 @@ static bool should_advertise_http(const struct addresses *a)
     return a->has_http && (!address_is_loopback(&a->http) || address_is_loopback(&a->peer));
 }
 
+static void check_connections(size_t count, const char *setting, size_t limit, struct problems *out)
+{
+    enum { WARNING_PERCENT = 80 };
+    if (count * 100 >= limit * WARNING_PERCENT) {
+        problems_add(out, PROBLEM_CONNECTIONS_LOW, setting,
+                     "%zu of %zu connections are in use (%s)", count, limit, setting);
+    }
+}
+
+/* The listeners are opened after the node. */
+static void check_health(void *ctx, struct problems *out)
+{
+    const struct daemon *d = ctx;
+    if (d->keys.defects.cause.text[0] != 0) {
+        problems_add(out, PROBLEM_TLS_DEGRADED, "", "%s", d->keys.defects.cause.text);
+    }
+    if (d->keys.http != NULL && tls_server_is_expiring(d->keys.http)) {
+        problems_add(out, PROBLEM_CREDENTIAL_EXPIRING, "",
+                     "the HTTPS certificate %s expires soon or has expired",
+                     d->config->tls_certificate);
+    }
+    if (d->listeners.port.server != NULL) {
+        check_connections(rpc_server_connections(d->listeners.port.server), "limits.clients",
+                          d->descriptors.clients, out);
+    }
+    if (d->http != NULL) {
+        check_connections(daemon_http_connections(d->http), "limits.http_clients",
+                          d->descriptors.http, out);
+    }
+}
+
 static enum err open_node(struct daemon *d, struct errmsg *errmsg)
 {
     const struct config *c = d->config;
@@ -438,7 +470,8 @@ static enum err open_node(struct daemon *d, struct errmsg *errmsg)
         .removed = on_node_removed,
         .write_diagnostics = write_diagnostics,
     };
-    options.tls_defect = d->keys.defects.cause.text[0] != 0 ? d->keys.defects.cause.text : NULL;
+    options.check_host = check_health;
+    options.check_host_ctx = d;
     return node_open(&options, &ports, &d->node, errmsg);
 }
 

@@ -651,3 +651,8 @@ const struct address *daemon_http_address(const struct daemon_http *h)
 {
     return http_server_address(h->server);
 }
+
+uint32_t daemon_http_connections(const struct daemon_http *h)
+{
+    return http_server_connections(h->server);
+}

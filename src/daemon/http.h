@@ -44,6 +44,8 @@ void daemon_http_close(struct daemon_http *h);
 /* Enables script routes and metrics. scripts is borrowed until close. h may be NULL. */
 void daemon_http_set_scripts(struct daemon_http *h, struct script_host *scripts);
 const struct address *daemon_http_address(const struct daemon_http *h);
+/* Returns the number of open connections. */
+uint32_t daemon_http_connections(const struct daemon_http *h);
 
 /* Returns the HTTP status that corresponds to an error. */
 int daemon_http_status_for(enum err e);

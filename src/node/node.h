@@ -120,9 +120,11 @@ struct node_options {
     struct coverage *coverage; /* Simulation only: see lua/coverage.h. May be NULL. */
     /* Tests only: highest supported cluster version; 0 for the default. */
     uint32_t max_cluster_version;
-    bool is_offline;        /* The node will not be started, so it may open a salvaged log. */
-    const char *tls_defect; /* Cause of the problem tls_degraded, or NULL. Borrowed. */
-    const char *kv_source;  /* Source of the built-in kv state machine, or NULL. */
+    bool is_offline; /* The node will not be started, so it may open a salvaged log. */
+    /* Adds the problems of the process that hosts the node. Optional. */
+    void (*check_host)(void *ctx, struct problems *out);
+    void *check_host_ctx;
+    const char *kv_source; /* Source of the built-in kv state machine, or NULL. */
     size_t kv_source_size;
     /* Validates a new member's address. Optional. Errors: INVALID. */
     enum err (*check_address)(const char *peer_address, struct errmsg *errmsg);
@@ -267,6 +269,9 @@ uint64_t node_users_generation(const struct node *n);
 /* Logs and counts a connection that was closed to enforce the budget, and raises a problem. client
  * is the connection's address. */
 void node_record_eviction(struct node *n, share_id user, const char *client);
+/* Raises a problem because the user with this name has just presented a certificate that is due
+ * for renewal. expires_ms is a Unix time. */
+void node_record_expiring_certificate(struct node *n, struct bytes name, int64_t expires_ms);
 /* Adds a method that the daemon implements to the audit trail (api/audit.h). */
 void node_record_admin_request(struct node *n, const char *method, const struct user *user);
 /* Returns true if the key hash belongs to a member. */

@@ -256,6 +256,18 @@ class ClientCertificates(unittest.TestCase):
         with self.assertRaises((http.client.IncompleteRead, ssl.SSLError, ConnectionError)):
             response.read()
 
+    def test_use_of_an_expiring_credential_is_a_warning(self):
+        def warnings_after(context):
+            self.assertEqual(self.who(context), "late")
+            return [p["subject"] for p in self.node.status()["problems"] if p["subject"].startswith("late/")]
+
+        old = self.issued("late", users(self.node, "add", "late", "--observe"))
+        self.assertEqual(warnings_after(self.from_ca("late", valid=(-DAY, DAY))), [])
+        self.assertEqual(warnings_after(self.from_ca("late", valid=(-900 * DAY, 15 * DAY))), [])
+        users(self.node, "rotate", "late", "--grace", "1h")
+        self.assertEqual(warnings_after(self.from_ca("late", valid=(-90 * DAY, DAY))), ["late/certificate"])
+        self.assertEqual(warnings_after(old), ["late/certificate", "late/token"])
+
     def test_ca_file_is_reloaded(self):
         new_ca = Key(self.directory, "new ca")
         context = self.presenting(new_ca.issue(self.key, subject("app")))

@@ -59,8 +59,13 @@ class OpenFiles(unittest.TestCase):
         wait_until(lambda: before.call("query", "kv", "get", {"key": "limit"}, {}).get("value"), 20, "a program to run")
         self.assertEqual(before.call("query", "kv", "get", {"key": "limit"}, {})["value"].strip(), str(SOFT))
         self.assertEqual(self.node.node_pid(), pid)
+
+        def find_exhausted():
+            return {p["subject"] for p in before.call("status")["problems"] if p["code"] == "connections_low"}
+        self.assertIn("limits.clients", find_exhausted())
         for s in connections:
             s.close()
+        wait_until(lambda: not find_exhausted(), 20, "the warning to end")
         wait_until(self.node.status, 10, "a free connection slot")
 
 

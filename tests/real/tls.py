@@ -21,6 +21,7 @@ import urllib.error
 import urllib.request
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
+from certificates import DAY, Key, write  # noqa: E402
 from cluster import SHORT_ELECTION_MS, Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
 from msgpack_rpc import Client, RpcError  # noqa: E402
@@ -315,6 +316,17 @@ class Renewal(unittest.TestCase):
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         with context.wrap_socket(socket.create_connection(("127.0.0.1", node.http))) as s:
             return s.getpeercert(binary_form=True)
+
+    def test_a_certificate_that_expires_soon_is_a_warning_until_it_is_renewed(self):
+        key = Key(self.directory)
+        path = write(self.directory, key.issue(key, key.name, valid=(-90 * DAY, DAY)))
+        extra = TLS.replace("}", f', certificate = "{path}", key = "{key.path}" }}')
+        with Cluster(BINARY, n=1, extra=extra, election_ms=SHORT_ELECTION_MS) as cluster:
+            def is_reported():
+                return any(p["code"] == "credential_expiring" for p in cluster.nodes[0].status()["problems"])
+            self.assertTrue(is_reported())
+            os.replace(write(self.directory, key.issue(key, key.name)), path)
+            wait_until(lambda: not is_reported(), 20, "the warning to end")
 
     def test_a_new_certificate_is_used_and_a_broken_one_is_not(self):
         self.make("old")

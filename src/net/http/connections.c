@@ -32,7 +32,7 @@ static uint64_t now_us(const struct http_connections *set)
     return clock_now_us(&set->clock);
 }
 
-static uint32_t connection_count(const struct http_connections *set)
+uint32_t http_connections_count(const struct http_connections *set)
 {
     return HASH_COUNT(set->by_bev);
 }
@@ -76,7 +76,7 @@ static void evict(struct connection *c, const char *reason)
     if (log_limit_allows(&set->warnings, now_us(set))) {
         log_warn(set->log, "closed an HTTP connection", log_text("reason", reason),
                  log_text("client", http_connections_remote(set, c->bev)),
-                 log_u64("connections", connection_count(set)),
+                 log_u64("connections", http_connections_count(set)),
                  log_u64("suppressed", set->warnings.last_suppressed));
     }
     shut_down(c);
@@ -461,9 +461,9 @@ static void attach_connections(evutil_socket_t fd, short what, void *ctx)
 /* Keeps accepting at the limit if another connection can be evicted. */
 void http_connections_update_accepting(struct http_connections *set)
 {
-    bool can_accept =
-        set->arrivals < ARRIVALS_MAX && (connection_count(set) < set->options.connections_max ||
-                                         find_oldest(set, unserved_since) != NULL);
+    bool can_accept = set->arrivals < ARRIVALS_MAX &&
+                      (http_connections_count(set) < set->options.connections_max ||
+                       find_oldest(set, unserved_since) != NULL);
     set->options.accept(set->options.ctx, can_accept);
 }
 
@@ -499,14 +499,14 @@ static void sweep(void *ctx)
         enforce_budget(set);
     }
     http_connections_update_accepting(set);
-    if (connection_count(set) > 0) {
+    if (http_connections_count(set) > 0) {
         loop_timer_set(set->timer, set->sweep_us - now);
     }
 }
 
 void http_connections_add(struct http_connections *set, struct bufferevent *bev)
 {
-    if (connection_count(set) == 0) {
+    if (http_connections_count(set) == 0) {
         loop_timer_set(set->timer, SWEEP_US);
     }
     struct connection *c = NEW(struct connection);
@@ -516,7 +516,7 @@ void http_connections_add(struct http_connections *set, struct bufferevent *bev)
     c->since_us = now_us(set);
     evbuffer_add_cb(bufferevent_get_input(bev), on_input, c);
     evbuffer_add_cb(bufferevent_get_output(bev), on_output, c);
-    if (connection_count(set) >= set->options.connections_max &&
+    if (http_connections_count(set) >= set->options.connections_max &&
         !admission_queue_evict(set->applicants)) {
         struct connection *old = find_oldest(set, unserved_since);
         if (old != NULL) {

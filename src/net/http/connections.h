@@ -91,5 +91,7 @@ const struct client_certificate *http_connections_certificate(struct http_connec
 void http_connections_release(struct http_connections *set, struct bufferevent *bev);
 /* Records that the response is complete. */
 void http_connections_end_call(struct http_connections *set, struct bufferevent *bev);
+/* Returns the number of open connections. */
+uint32_t http_connections_count(const struct http_connections *set);
 
 #endif

@@ -774,3 +774,8 @@ const struct address *http_server_address(const struct http_server *s)
 {
     return &s->address;
 }
+
+uint32_t http_server_connections(const struct http_server *s)
+{
+    return http_connections_count(s->connections);
+}

@@ -80,6 +80,8 @@ enum err http_server_open(struct loop *loop, const struct http_server_options *o
 /* Closes the server. Completing an open call afterward sends nothing. Accepts NULL. */
 void http_server_close(struct http_server *s);
 const struct address *http_server_address(const struct http_server *s);
+/* Returns the number of open connections. */
+uint32_t http_server_connections(const struct http_server *s);
 
 /* Returns the raw path and query, or "/" after disconnect. */
 const char *http_target(const struct http_call *call);

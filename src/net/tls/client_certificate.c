@@ -58,13 +58,30 @@ static const char *read_name(const X509 *certificate, char out[TLS_USER_NAME_MAX
 }
 
 /* Returns 0 if the time is malformed. */
-static int64_t expiration_ms(const X509 *certificate)
+static int64_t to_unix_ms(const ASN1_TIME *time)
 {
     struct tm fields;
-    if (ASN1_TIME_to_tm(X509_get0_notAfter(certificate), &fields) != 1) {
+    if (ASN1_TIME_to_tm(time, &fields) != 1) {
         return 0;
     }
     return (int64_t)timegm(&fields) * MS_PER_S;
+}
+
+int64_t tls_renewal_ms(const X509 *certificate)
+{
+    enum { NOTICE_MS_MAX = 14 * 24 * 3600 * MS_PER_S };
+    int64_t expires_ms = to_unix_ms(X509_get0_notAfter(certificate));
+    int64_t notice_ms = (expires_ms - to_unix_ms(X509_get0_notBefore(certificate))) / 10;
+    return expires_ms - (notice_ms < NOTICE_MS_MAX ? notice_ms : NOTICE_MS_MAX);
+}
+
+/* Lowers the deadlines in `out` to those of one certificate. */
+static void limit_validity(const X509 *certificate, struct client_certificate *out)
+{
+    int64_t expires_ms = to_unix_ms(X509_get0_notAfter(certificate));
+    int64_t renew_ms = tls_renewal_ms(certificate);
+    out->expires_ms = expires_ms < out->expires_ms ? expires_ms : out->expires_ms;
+    out->renew_ms = renew_ms < out->renew_ms ? renew_ms : out->renew_ms;
 }
 
 static bool is_from_token(const X509 *certificate)
@@ -93,7 +110,8 @@ static int verify_token_signature(X509 *certificate, struct client_certificate *
     if (X509_cmp_current_time(X509_get0_notBefore(certificate)) >= 0) {
         return X509_V_ERR_CERT_NOT_YET_VALID;
     }
-    out->expires_ms = expiration_ms(certificate);
+    out->expires_ms = out->renew_ms = INT64_MAX;
+    limit_validity(certificate, out);
     return X509_cmp_current_time(X509_get0_notAfter(certificate)) > 0 ? X509_V_OK
                                                                       : X509_V_ERR_CERT_HAS_EXPIRED;
 }
@@ -118,10 +136,9 @@ static int verify_chain(const SSL *ssl, X509_STORE *authorities, struct client_c
         code = code != X509_V_OK ? code : X509_V_ERR_UNSPECIFIED;
     }
     const STACK_OF(X509) *chain = X509_STORE_CTX_get0_chain(check);
-    out->expires_ms = INT64_MAX;
+    out->expires_ms = out->renew_ms = INT64_MAX;
     for (int i = 0; code == X509_V_OK && i < sk_X509_num(chain); i++) {
-        int64_t expires_ms = expiration_ms(sk_X509_value(chain, i));
-        out->expires_ms = expires_ms < out->expires_ms ? expires_ms : out->expires_ms;
+        limit_validity(sk_X509_value(chain, i), out);
     }
     X509_STORE_CTX_free(check);
     return code;

@@ -26,6 +26,7 @@ struct client_certificate {
     bool is_from_token;
     uint8_t issuer_key[TLS_ISSUER_KEY_BYTES];
     int64_t expires_ms; /* Unix time of the earliest expiration in the chain */
+    int64_t renew_ms;   /* Unix time from which an expiration in the chain is imminent */
 };
 
 /* A certificate to issue. */

@@ -56,6 +56,9 @@ void tls_defer_verification(SSL_CTX *context);
 void tls_screen_message(int is_written, int version, int type, const void *data, size_t size,
                         SSL *ssl, void *ctx);
 
+/* Returns the Unix time from which a certificate's expiration is imminent. The notice depends on its
+ * lifetime, so that short-lived certificates that are renewed in time cause no warning. */
+int64_t tls_renewal_ms(const X509 *certificate);
 /* Returns the issuer name of certificates from tokens, which the caller frees, or NULL on failure. */
 X509_NAME *client_certificate_token_issuer(void);
 /* Verifies the peer's certificate. authorities may be NULL. Returns false if there is no certificate. */

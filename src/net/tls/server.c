@@ -187,6 +187,20 @@ static void maybe_reload(struct tls_server *s)
     log_info(s->options.log, "HTTPS certificate reloaded", log_text("file", changed));
 }
 
+static bool is_expiring(const struct tls_server *s)
+{
+    return s->options.certificate_file != NULL &&
+           clock_wall_ms(&s->clock) >= tls_renewal_ms(SSL_CTX_get0_certificate(s->context));
+}
+
+bool tls_server_is_expiring(struct tls_server *s)
+{
+    if (is_expiring(s)) {
+        maybe_reload(s); /* No client may have connected since the renewal. */
+    }
+    return is_expiring(s);
+}
+
 /* ---- streams -------------------------------------------------------------------------------- */
 
 /* Inspects the first record header to detect plaintext clients. */

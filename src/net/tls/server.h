@@ -31,6 +31,9 @@ enum err tls_server_new(const struct tls_server_options *options, struct tls_ser
 /* Accepts NULL. */
 void tls_server_free(struct tls_server *s);
 
+/* Returns true if the certificate from the files expires soon or has expired. May reload them. */
+bool tls_server_is_expiring(struct tls_server *s);
+
 /* Callback that receives the first bytes from a client that does not use TLS. */
 struct tls_plaintext_handler {
     void *ctx;

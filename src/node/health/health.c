@@ -32,10 +32,10 @@ static void check_state(struct node *n, struct problems *out)
     }
 }
 
-static void check_tls(struct node *n, struct problems *out)
+static void check_host(struct node *n, struct problems *out)
 {
-    if (n->options.tls_defect != NULL) {
-        problems_add(out, PROBLEM_TLS_DEGRADED, "", "%s", n->options.tls_defect);
+    if (n->options.check_host != NULL) {
+        n->options.check_host(n->options.check_host_ctx, out);
     }
 }
 
@@ -61,7 +61,8 @@ static void (*const checks[])(struct node *n, struct problems *out) = {
     health_check_clock,
     margins_check_health,
     quota_check_health,
-    check_tls,
+    check_host,
+    users_check_health,
     evictions_check_health,
     check_apps,
     backlogs_check_health,

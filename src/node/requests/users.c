@@ -1,5 +1,7 @@
 #include "node/requests/users.h"
 
+#include <inttypes.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -11,13 +13,16 @@
 #include "wire/view.h"
 #include "wire/writer.h"
 
-enum { PAGES_MAX = 64 };
+enum { PAGES_MAX = 64, HOUR_MS = 3600000, WARNINGS_MAX = 10 };
 
 /* One valid token. A user has two valid tokens during the grace period after a token rotation. */
 struct known_user {
     uint8_t hash[TOKEN_HASH_BYTES];
     struct bytes login_key; /* Public key (net/rpc/login.h); empty for a bearer-only token. */
     struct user user;
+    bool is_rotated;
+    uint64_t warn_until_us; /* End of the warning about the last use of an expiring credential. */
+    int64_t certificate_expires_ms; /* Unix time; set with warn_until_us unless is_rotated. */
 };
 
 void users_close(struct node *n)
@@ -97,13 +102,14 @@ void users_log_change(struct node *n, const struct machine_command *command, str
     }
 }
 
-static void add_token(struct users *u, struct user user, struct bytes token)
+static void add_token(struct users *u, struct user user, struct bytes token, bool is_rotated)
 {
     struct bytes hash = decode_string(view_get(token, "hash"));
     if (hash.size == TOKEN_HASH_BYTES) {
         struct known_user *known = &u->all[u->count++];
         *known = (struct known_user){.login_key = decode_string(view_get(token, "login_key")),
-                                     .user = user};
+                                     .user = user,
+                                     .is_rotated = is_rotated};
         memcpy(known->hash, hash.data, hash.size);
     }
 }
@@ -118,8 +124,8 @@ static void index_page(struct users *u, struct bytes page)
         const struct user user = {.name = decode_string(view_get(row, "name")),
                                   .added_ms = view_u64(row, "added_ms"),
                                   .permissions = view_get(row, "permissions")};
-        add_token(u, user, view_get(row, "token"));
-        add_token(u, user, view_get(row, "old_token"));
+        add_token(u, user, view_get(row, "token"), false);
+        add_token(u, user, view_get(row, "old_token"), true);
     }
 }
 
@@ -172,7 +178,12 @@ static bool has_login_key(const struct known_user *known, struct bytes key)
 
 static bool has_name(const struct known_user *known, struct bytes name)
 {
-    return bytes_equal(known->user.name, name);
+    return !known->is_rotated && bytes_equal(known->user.name, name);
+}
+
+static void extend_warning(const struct node *n, struct known_user *known)
+{
+    known->warn_until_us = node_now(n) + (uint64_t)HOUR_MS * 1000;
 }
 
 static enum err find_user(struct node *n, user_match_fn *matches, struct bytes wanted,
@@ -184,7 +195,7 @@ static enum err find_user(struct node *n, user_match_fn *matches, struct bytes w
         e = reload_users(n, errmsg);
         guardian_page_set_work(n, GUARDIAN_WORK_NONE);
     }
-    const struct known_user *found = NULL;
+    struct known_user *found = NULL;
     for (uint32_t i = 0; i < n->users.count; i++) { /* No early exit, to avoid a timing leak. */
         if (matches(&n->users.all[i], wanted)) {
             found = &n->users.all[i];
@@ -193,6 +204,9 @@ static enum err find_user(struct node *n, user_match_fn *matches, struct bytes w
     if (found != NULL) {
         *out = found->user;
         out->token = bytes_of(found->hash, sizeof found->hash);
+        if (found->is_rotated) {
+            extend_warning(n, found);
+        }
     } else if (e == ERR_OK && is_up_to_date(n)) {
         e = err_format(errmsg, ERR_DENIED, "unknown or revoked token");
     } else if (e == ERR_OK) {
@@ -200,6 +214,43 @@ static enum err find_user(struct node *n, user_match_fn *matches, struct bytes w
                        "cannot verify the token yet: the node has no leader or is catching up");
     }
     return e;
+}
+
+void node_record_expiring_certificate(struct node *n, struct bytes name, int64_t expires_ms)
+{
+    for (uint32_t i = 0; i < n->users.count; i++) {
+        if (has_name(&n->users.all[i], name)) {
+            n->users.all[i].certificate_expires_ms = expires_ms;
+            extend_warning(n, &n->users.all[i]);
+        }
+    }
+}
+
+void users_check_health(struct node *n, struct problems *out)
+{
+    uint64_t now_us = node_now(n);
+    uint32_t count_max = out->count + WARNINGS_MAX;
+    /* An outdated cache can have tokens that have been revoked. */
+    for (uint32_t i = 0; n->users.is_current && i < n->users.count && out->count < count_max; i++) {
+        const struct known_user *known = &n->users.all[i];
+        if (now_us >= known->warn_until_us) {
+            continue;
+        }
+        int size = (int)known->user.name.size;
+        const char *name = (const char *)known->user.name.data;
+        char subject[128];
+        snprintf(subject, sizeof subject, "%.*s/%s", size, name,
+                 known->is_rotated ? "token" : "certificate");
+        if (known->is_rotated) {
+            problems_add(out, PROBLEM_CREDENTIAL_EXPIRING, subject,
+                         "user %.*s has used a rotated token, which expires with its grace period",
+                         size, name);
+        } else {
+            problems_add(out, PROBLEM_CREDENTIAL_EXPIRING, subject,
+                         "user %.*s has used a certificate that expires within %" PRId64 " h", size,
+                         name, (known->certificate_expires_ms - node_wall_ms(n)) / HOUR_MS + 1);
+        }
+    }
 }
 
 struct bytes users_describe(const struct node *n, share_id id)

@@ -8,6 +8,7 @@
 #include "base/bytes.h"
 
 struct node;
+struct problems;
 struct known_user;
 struct log_field;
 struct machine_command;
@@ -21,6 +22,8 @@ struct users {
 };
 
 void users_close(struct node *n);
+/* Reports the expiring credentials that clients have used since the users last changed. */
+void users_check_health(struct node *n, struct problems *out);
 /* Like user_authorize(), but also enforces the prefixes that scripts have protected. */
 enum err users_authorize(struct node *n, const struct user *user, const struct machine_request *q,
                          struct errmsg *errmsg);
