@@ -32,6 +32,7 @@ static const struct operation {
     {"summary", BY_OBSERVER, NULL},
     {"kinds", BY_OPERATOR | BY_READER, NULL},
     {"kind", BY_OPERATOR | BY_READER, NULL},
+    {"ids", BY_OPERATOR | BY_READER, NULL},
     {"run", BY_OPERATOR | BY_READER | BY_OWNER, NULL},
     {"runs", BY_OPERATOR | BY_READER | BY_OWNER, NULL},
 };

@@ -69,6 +69,8 @@ static const struct permitted_read {
     {"query", AUTH_JOBS_MACHINE, "summary"},
     {"query", AUTH_JOBS_MACHINE, "kinds"},
     {"query", AUTH_JOBS_MACHINE, "kind"},
+    {"query", AUTH_JOBS_MACHINE, "ids"},
+    {"query", AUTH_JOBS_MACHINE, "run"},
     {"query", AUTH_JOBS_MACHINE, "runs"},
     {"query", AUTH_APPS_MACHINE, "list"},
     {"query", AUTH_APPS_MACHINE, "history"},

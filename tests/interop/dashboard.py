@@ -241,6 +241,40 @@ class Dashboard(unittest.TestCase):
         self.visit("overview")
         self.expect("Set by operators", "tasks/mail paused operator")
 
+    def test_many_tasks(self):
+        self.start(1)
+        config = os.path.join(self.cluster.directory, "media.lua")
+        with open(config, "w") as f:
+            f.write('return { prefix = "tasks-media", kinds = { resize = { argv = { "false" } }, scan = { argv = { "true" } } } }')
+        self.cli("apps", "deploy", "media", "bundled:tasks", "--config", config, "--trial", "0")
+        self.visit("work")
+        self.activate("main a", "tasks-media")
+        self.expect("Tasks", "resize .* scan")
+        self.cli("tasks", "pause", "scan", "--prefix", "tasks-media")
+        client = rpc(self.node, self.token)
+        self.addCleanup(client.close)
+        ids = []
+        for kinds in [["resize"] + ["scan"] * 99] + [["scan"] * 100] * 99:
+            calls = [client.send("propose", "mk.jobs", "submit", {"queue": "tasks-media", "kind": kind}) for kind in kinds]
+            ids += [client.wait(call, TIMEOUT)["id"] for call in calls]
+
+        def choose(name, value):
+            self.browser.evaluate(f"{{ const field = document.querySelector('[name={name}]'); field.value = '{value}';"
+                                  "field.focus(); field.dispatchEvent(new Event('change', { bubbles: true })) }")
+
+        self.activate("main a", "List tasks")
+        self.expect("Tasks", f"1–25 of 10,000 .* Attempt {ids[-1]} scan queued")
+        self.activate("main a", "Next page")
+        self.expect("Tasks", f"26–50 of 10,000 .* Attempt {ids[-26]} ")
+        choose("state", "failed")
+        self.expect("Tasks", f"1–1 of 1 .* {ids[0]} resize failed .* retry --prefix tasks-media")
+        choose("kind", "scan")
+        self.expect("Tasks", "No task matches")
+        choose("id", ids[5000])
+        self.activate("main button", "Find")
+        self.expect("Tasks", f"1–1 of 1 .* {ids[5000]} scan")
+        self.assert_fits_a_phone()
+
     def test_many_cron_jobs(self):
         self.start(1)
         secret, config = (os.path.join(self.cluster.directory, name) for name in ("secret", "jobs.lua"))

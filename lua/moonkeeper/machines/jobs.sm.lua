@@ -1112,6 +1112,12 @@ local function list_runs(q, args)
   return { runs = runs, next = after }
 end
 
+-- { kind, state, after } -> { ids, next }: like list_runs, but cheap enough to cover a whole queue.
+local function list_ids(q, args)
+  local ids = mk.array {}
+  return { ids = ids, next = scan(q, args, function(id) ids[#ids + 1] = id end) }
+end
+
 -- { after } -> { ids, version, next }: the runs that can have output files.
 local function list_started(q, args)
   local ids = mk.array {}
@@ -1229,7 +1235,7 @@ end
 
 return {
   name = "mk.jobs",
-  version = 2,
+  version = 3,
   init = function(st) st.queues, st.timers = {}, {} end,
   migrate = function(st)
     for _, q in pairs(st.queues) do
@@ -1259,6 +1265,7 @@ return {
     kind = query("kind", get_kind),
     run = query("id key kind finished owner", get_run),
     runs = query("kind state after owner", list_runs),
+    ids = query("kind state after", list_ids),
 
     version = function(st, args) return { version = (st.queues[args.queue] or {}).version or 1 } end,
     poll = query("node limit after all", poll),

@@ -73,14 +73,14 @@ export async function readApp(...params) {
 export const queryJobs = (name, args) =>
   query("mk.jobs", name, args).catch((error) => (error.code === "not_found" ? {} : Promise.reject(error)));
 
-/** Returns the kinds or runs of all pages of a query to the job engine. */
+/** Returns the kinds, runs or IDs of all pages of a query to the job engine. */
 export async function listJobs(name, args = {}) {
   const rows = [];
   let page = { next: args.after };
   for (let pages = 0; pages === 0 || page.next; pages++) {
     if (pages === PAGES_MAX) throw new ApiError("too_large", "there are too many records; use the CLI");
     page = await queryJobs(name, { ...args, after: page.next });
-    rows.push(...(page.kinds ?? page.runs ?? []));
+    rows.push(...(page.kinds ?? page.runs ?? page.ids ?? []));
   }
   return rows;
 }

@@ -48,6 +48,7 @@ function patchAttributes(old, fresh) {
     if (old.getAttribute(name) === value) continue;
     old.setAttribute(name, value);
     if (name === "value") old.value = value;
+    if (name === "selected") old.selected = true;
   }
 }
 

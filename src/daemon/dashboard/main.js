@@ -116,6 +116,7 @@ document.addEventListener("submit", (event) => {
   event.preventDefault();
   location.hash = hrefOf(event.target.dataset.view, Object.fromEntries(new FormData(event.target)));
 });
+document.addEventListener("change", ({ target }) => target.matches("select") && target.form.requestSubmit());
 document.addEventListener("click", async ({ target }) => {
   if (!target.matches("[data-copy]")) return;
   await navigator.clipboard.writeText(target.previousSibling.textContent);

@@ -1,13 +1,14 @@
-// Tasks: the panel of their kinds in the Work tab, and the view of one kind.
-import { attempt, queryJobs } from "./api.js";
+// Tasks: the panel of their kinds in the Work tab, and the list of a queue's tasks.
+import { attempt, failed, listJobs, listKinds, queryJobs } from "./api.js";
+import { h } from "./dom.js";
 import { commandLine, confirmState, describeResult, prefixFlag, prefixOf } from "./records.js";
 import {
-  badge, command, formatDuration, heading, keyed, link, mono, muted, nowrap, operands, panel, table, time,
-  unlessFailed,
+  badge, command, form, formatDuration, heading, keyed, link, mono, muted, nowrap, operands, panel, table,
+  time, unlessFailed,
 } from "./widgets.js";
 
 const TASKS_SHOWN = 25;
-const PAGES_SEARCHED = 5; // Limits the cost of a refresh if few tasks of a long queue match.
+const STATES = ["queued", "running", "done", "failed", "canceled"];
 const NO_KIND = "(none)";
 
 function kindRow({ name, kind, oldest_ms: oldestMs }, params) {
@@ -22,25 +23,68 @@ function kindRow({ name, kind, oldest_ms: oldestMs }, params) {
   ]);
 }
 
-export function kindPanel(result, params) {
+/** Resolves to the argument of kindPanel(). */
+export async function loadKinds(requested) {
+  const queues = await listQueues(requested);
+  const params = withQueue(requested, queues);
+  return { queues, params, kinds: await attempt(listKinds(prefixOf(params, "tasks"))) };
+}
+
+export function kindPanel({ queues, params, kinds }) {
   const isUsed = ({ name, kind }) =>
     name !== NO_KIND || kind.queued + kind.running > 0 || Object.keys(kind.counts).length > 0;
   const columns = "Kind|Last failure|>Queued|>Delayed|>Oldest|>Running|>Succeeded|>Failed|>Evicted";
-  return panel("Tasks", unlessFailed(result, (rows) =>
-    table(columns, rows.filter(isUsed).map((row) => kindRow(row, params)), "There are no tasks.")));
+  return panel("Tasks", unlessFailed(kinds, (rows) =>
+    table(columns, rows.filter(isUsed).map((row) => kindRow(row, params)), "There are no tasks.")), {
+    aside: h("div", { class: "links" },
+      queues.length > 1 && [muted("Queue"), queueLinks(queues, "work", params), muted("|")],
+      queues.length > 0 && link("List tasks", "tasks", { tasks: params.tasks })),
+  });
 }
 
-// Resolves to { runs, next }, in order of ID.
-async function loadTasks(params) {
-  const args = { queue: prefixOf(params, "tasks"), kind: params.kind, state: params.state };
-  const runs = [];
-  let page = { next: params.after };
-  for (let pages = 0; pages === 0 || (page.next && pages < PAGES_SEARCHED); pages++) {
-    page = await queryJobs("runs", { ...args, after: page.next });
-    runs.push(...(page.runs ?? []));
-    if (runs.length > TASKS_SHOWN) return { runs: runs.slice(0, TASKS_SHOWN), next: runs[TASKS_SHOWN - 1].id };
-  }
-  return { runs, next: page.next };
+/** Resolves to the names of the task queues. A user who may not list them can still open one. */
+async function listQueues(params) {
+  const rows = await attempt(listJobs("summary", { all: true }));
+  const names = failed(rows) ? [] : rows.filter((row) => !row.is_serial).map((row) => row.queue);
+  return [...new Set([...names, params.tasks].filter(Boolean))].sort();
+}
+
+/** Returns the parameters with a queue that exists, if the user has not chosen one. */
+const withQueue = (params, queues) =>
+  (params.tasks || queues.includes("tasks") ? params : { ...params, tasks: queues[0] });
+
+// An ID is a log index in hexadecimal without padding, so the order of the state is not that of age.
+const newestFirst = (a, b) => b.length - a.length || (a < b) - (a > b);
+
+// Resolves to { runs, first, total, next }. `first` is the number of matches on earlier pages.
+async function loadTasks(queue, { kind, state, id, after }) {
+  const all = id ? [id.trim()] : (await listJobs("ids", { queue, kind, state })).sort(newestFirst);
+  const rest = after ? all.filter((other) => newestFirst(after, other) < 0) : all;
+  const shown = rest.slice(0, TASKS_SHOWN);
+  const runs = await Promise.all(shown.map((other) => queryJobs("run", { queue, id: other })));
+  return {
+    runs: runs.filter((run) => run.id), // A task may have been evicted since the listing.
+    first: all.length - rest.length, total: all.length, next: rest.length > TASKS_SHOWN && shown.at(-1),
+  };
+}
+
+const queueLinks = (queues, view, params) => queues.map((queue) => (queue === prefixOf(params, "tasks")
+  ? h("strong", {}, queue) : link(queue, view, { cron: params.cron, tasks: queue })));
+
+function filters({ queues, kinds }, params) {
+  const kindNames = failed(kinds) ? [] : kinds.map(({ name }) => name);
+  return h("div", { class: "filters" },
+    h("div", { class: "links" }, muted("Queue"), queueLinks(queues, "tasks", params)),
+    form("tasks", "Find", ["tasks", null, params.tasks], ["kind", "Kind", params.kind, kindNames],
+      ["state", "State", params.state, STATES], ["id", "ID", params.id ?? ""]));
+}
+
+function pager({ runs, first, total, next }, params) {
+  return h("div", { class: "links" },
+    runs?.length > 0 && muted(`${first + 1}–${first + runs.length} of ${total.toLocaleString("en-US")}`),
+    // This element is always present, so that the next one keeps the focus.
+    h("span", {}, params.after && link("Newest", "tasks", { ...params, after: null })),
+    next && link("Next page", "tasks", { ...params, after: next }));
 }
 
 function taskPanel(result, cluster, params) {
@@ -53,19 +97,22 @@ function taskPanel(result, cluster, params) {
     const task = result.runs?.find(({ state }) => states.includes(state));
     return task && command(label, "tasks", action, ...prefixFlag(params, "tasks"), ...operands(task.id));
   };
-  return panel("Tasks", unlessFailed(result, ({ runs, next }) =>
-    table("ID|Task|State|Node|Submitted|Ended|Result|>Attempt", runs.map(toRow),
-      next ? "No task in this part of the queue matches." : "No task matches.")), {
-    aside: result.next && link("Next page", "tasks", { ...params, after: result.next }),
+  return panel("Tasks", unlessFailed(result, ({ runs }) =>
+    table("ID|Task|State|Node|Submitted|Ended|Result|>Attempt", runs.map(toRow), "No task matches.")), {
+    aside: pager(result, params),
     commands: [suggest("Cancel a task", "cancel", "queued", "running"), suggest("Retry a task", "retry", "failed")],
   });
 }
 
 export const tasks = {
   tab: "Work",
-  load: (params) => attempt(loadTasks(params)),
-  render: (result, cluster, params) => [
-    heading(link("Work", "work", { tasks: params.tasks }), ...[params.kind, params.state].filter(Boolean)),
+  async load(requested) {
+    const { params, ...choices } = await loadKinds(requested);
+    return { params, ...choices, result: await attempt(loadTasks(prefixOf(params, "tasks"), params)) };
+  },
+  render: ({ result, params, ...choices }, cluster) => [
+    heading(link("Work", "work", { tasks: params.tasks }), "Tasks"),
+    filters(choices, params),
     taskPanel(result, cluster, params),
   ],
 };

@@ -120,10 +120,17 @@ export function tiles(...entries) {
       h("dd", { class: "muted" }, detail))));
 }
 
-/** Creates a form that opens a view with its fields as parameters. Fields are [name, label, value]. */
-export function form(view, action, ...fields) {
-  return h("form", { "data-view": view },
-    fields.map(([name, label, value]) =>
-      h("label", {}, muted(label), h("input", { name, value, autocomplete: "off", spellcheck: "false" }))),
-    h("button", {}, action));
+function field([name, label, value = "", choices]) {
+  if (!label) return h("input", { type: "hidden", name, value });
+  const toOption = (choice) => h("option", { value: choice, selected: choice === value }, choice || "all");
+  return h("label", {}, muted(label), choices
+    ? h("select", { name }, ["", ...choices].map(toOption))
+    : h("input", { name, value, autocomplete: "off", spellcheck: "false" }));
 }
+
+/**
+ * Creates a form that opens a view with its fields as parameters. Fields are [name, label, value,
+ * choices]. A field without a label is hidden, and one without choices accepts any text.
+ */
+export const form = (view, action, ...fields) =>
+  h("form", { "data-view": view }, fields.map(field), h("button", {}, action));

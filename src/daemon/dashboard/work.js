@@ -1,9 +1,8 @@
 // The Work tab: cron jobs, tasks, leader-only work, singletons, locks and subscriptions.
-import { attempt, call, list, listKinds } from "./api.js";
+import { attempt, call, list } from "./api.js";
 import { jobPanels, loadJobs } from "./cron.js";
 import { h, toText } from "./dom.js";
-import { prefixOf } from "./records.js";
-import { kindPanel } from "./tasks.js";
+import { kindPanel, loadKinds } from "./tasks.js";
 import {
   badge, form, formatBytes, formatDuration, heading, link, mono, note, panel, table, unlessFailed,
 } from "./widgets.js";
@@ -77,14 +76,14 @@ export const work = {
   tab: "Work",
   load: (params, cluster) => Promise.all([
     loadJobs(params, cluster),
-    listKinds(prefixOf(params, "tasks")),
+    loadKinds(params),
     list("lock/"),
     cluster.leader ? call("hooks", cluster.leader.id) : Promise.resolve([]),
   ].map(attempt)),
   render: ([jobs, kinds, locks, hooks], cluster, params) => [
     heading("Work"),
     jobPanels(jobs, cluster, params),
-    kindPanel(kinds, params),
+    kindPanel(kinds),
     leaderWorkPanel(hooks, cluster),
     singletonPanel(cluster),
     panel("Locks", recordTable(locks, "Lock|Holder|>Token|>Waiters", lockRows, "No locks are held.")),
