@@ -17,6 +17,7 @@ local HELP = {
   cron_last_success_timestamp_seconds = "Unix time at which the last successful run ended, or 0.",
   cron_last_duration_seconds = "Duration of the last attempt.",
   cron_running = "Whether the job is running.",
+  cron_paused = "1 while the job is paused.",
 }
 
 local monitor = {}
@@ -54,12 +55,13 @@ local function export(name, record, is_obsolete)
   local function set(metric, value, outcome)
     local open = metric:find "_total$" and mk.metrics.counter or mk.metrics.gauge
     local series = open(metric, { name = name, outcome = outcome }, { help = HELP[metric] })
-    if is_obsolete then series:remove() else series:set(value) end
+    if is_obsolete or not value then series:remove() else series:set(value) end
   end
   set("cron_last_success_timestamp_seconds", (record.succeeded_ms or 0) // 1000)
   set("cron_last_duration_seconds", (record.duration_ms or 0) / 1000)
   set("cron_failed_attempts_total", record.failed_attempts or 0)
   set("cron_running", record.running)
+  set("cron_paused", record.pause and 1)
   for _, outcome in ipairs(OUTCOMES) do
     local count = record.counts[outcome] or 0
     if outcome == "interrupted" then count = count + (record.retracted or 0) end

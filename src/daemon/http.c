@@ -247,7 +247,8 @@ static void get_metrics(struct daemon_http *h, struct http_call *call,
                                                           .fs = h->fs,
                                                           .log = h->log,
                                                           .clients = h->clients,
-                                                          .budget = h->budget},
+                                                          .budget = h->budget,
+                                                          .started_ms = h->started_ms},
                          &page);
     http_reply(call, 200, "text/plain; version=0.0.4; charset=utf-8", buffer_bytes(&page.out));
     buffer_close(&page.out);
@@ -592,6 +593,8 @@ enum err daemon_http_open(const struct daemon_http_options *o, struct daemon_htt
     h->budget = o->budget;
     h->access = o->access;
     h->names = collect_host_names(o);
+    struct clock_port clock = loop_clock();
+    h->started_ms = clock_wall_ms(&clock);
     const struct http_server_options options = {.listen = *o->listen,
                                                 .tls = o->tls,
                                                 .authenticator =

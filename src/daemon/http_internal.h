@@ -24,7 +24,8 @@ struct daemon_http {
     const char *scheme; /* URL scheme, the same for all nodes */
     char *names;        /* accepted Host names */
     struct daemon_access *access;
-    struct user user; /* user of the current request */
+    struct user user;   /* user of the current request */
+    int64_t started_ms; /* Unix time */
 };
 
 /* ---- responses (http.c) ---------------------------------------------------------------------- */

@@ -2,6 +2,7 @@
 
 #include <string.h>
 
+#include "os/memory_limit.h"
 #include "wire/problem.h"
 #include "wire/view.h"
 
@@ -152,6 +153,12 @@ static void disk_metrics(struct metrics *m, struct bytes s, struct posix_fs *fs)
     metrics_histogram(m, NULL, 0, &syncs);
     counter(m, "disk_batches_total", "Batches written and synced.", number(disk, "batches"));
     counter(m, "disk_written_bytes_total", "Bytes of log written.", number(disk, "bytes"));
+    if (view_u64(disk, "capacity_bytes") > 0) {
+        gauge(m, "disk_capacity_bytes", "Size of the file system of the data directory.",
+              number(disk, "capacity_bytes"));
+        gauge(m, "disk_free_bytes", "Space on that file system that is available to the node.",
+              number(disk, "free_bytes"));
+    }
     gauge(m, "disk_full", "1 while the disk is full.", view_bool(disk, "full"));
     counter(m, "disk_scrubs_total", "Complete verifications of the data directory.",
             number(disk, "scrubs"));
@@ -301,6 +308,8 @@ static void script_metrics(struct metrics *m, const struct script_host *scripts)
 
 static void process_metrics(struct metrics *m, const struct daemon_metrics_sources *sources)
 {
+    metrics_family(m, "build_info", METRICS_GAUGE, "1, with the release as the label version.");
+    metrics_sample(m, &(struct metrics_label){"version", MK_VERSION}, 1, 1);
     gauge(m, "clients", "Open RPC connections.", (double)rpc_server_connections(sources->clients));
     gauge(m, "client_memory_bytes", "Memory held for clients; see limits.client_bytes.",
           (double)budget_used_bytes(sources->budget));
@@ -314,6 +323,19 @@ static void process_metrics(struct metrics *m, const struct daemon_metrics_sourc
             (double)log_dropped_count(sources->log));
 }
 
+/* These have no prefix, because generic dashboards and alert rules expect the standard names. */
+static void standard_metrics(struct metrics *m, const struct daemon_metrics_sources *sources)
+{
+    int64_t started_s = sources->started_ms / 1000; /* Only integers are written exactly. */
+    const char *prefix = m->prefix;
+    m->prefix = "";
+    gauge(m, "process_start_time_seconds", "Unix time at which the node started.",
+          (double)started_s);
+    gauge(m, "process_resident_memory_bytes", "Resident memory of the node process.",
+          (double)memory_resident_bytes());
+    m->prefix = prefix;
+}
+
 void daemon_metrics_write(const struct daemon_metrics_sources *sources, struct metrics *page)
 {
     struct buffer status = {0};
@@ -324,6 +346,7 @@ void daemon_metrics_write(const struct daemon_metrics_sources *sources, struct m
     disk_metrics(page, buffer_bytes(&status), sources->fs);
     subscription_metrics(page, view_get(buffer_bytes(&status), "subscriptions"));
     process_metrics(page, sources);
+    standard_metrics(page, sources);
     if (sources->scripts != NULL) {
         script_metrics(page, sources->scripts);
     }

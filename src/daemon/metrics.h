@@ -16,6 +16,7 @@ struct daemon_metrics_sources {
     const struct log *log;
     const struct rpc_server *clients;
     const struct budget *budget;
+    int64_t started_ms; /* Unix time */
 };
 
 void daemon_metrics_write(const struct daemon_metrics_sources *sources, struct metrics *page);

@@ -79,3 +79,15 @@ uint64_t memory_limit_bytes(void)
     return smaller(smaller(physical, memory_limit_cgroup_bytes("")),
                    smaller(resource_limit(RLIMIT_DATA), resource_limit(RLIMIT_AS)));
 }
+
+uint64_t memory_resident_bytes(void)
+{
+    FILE *file = fopen("/proc/self/statm", "re");
+    if (file == NULL) {
+        return 0;
+    }
+    char line[128];
+    const char *pages = fgets(line, sizeof line, file) != NULL ? strchr(line, ' ') : NULL;
+    fclose(file);
+    return pages != NULL ? strtoull(pages, NULL, 10) * (uint64_t)sysconf(_SC_PAGESIZE) : 0;
+}

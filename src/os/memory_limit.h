@@ -1,4 +1,4 @@
-/* The amount of memory that this process may use. */
+/* The amount of memory that this process uses and may use. */
 #ifndef MK_OS_MEMORY_LIMIT_H
 #define MK_OS_MEMORY_LIMIT_H
 
@@ -10,5 +10,7 @@ uint64_t memory_limit_bytes(void);
 /* Returns only the cgroup limit, or UINT64_MAX if there is none. Reads /proc and /sys below the
  * directory root, which is "" except in tests. Blocking. */
 uint64_t memory_limit_cgroup_bytes(const char *root);
+/* Returns the resident set size of this process, or 0 if it is unknown. */
+uint64_t memory_resident_bytes(void);
 
 #endif

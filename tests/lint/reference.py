@@ -309,7 +309,7 @@ def metrics(path):
         source = re.sub(r'"\s+"', "", f.read())
     lines = []
     for name, words in re.findall(r'\(m, (?:hooks, |apps, )?"(\w+)",[^"(]*"([^"]+)"', source):
-        lines.append(item("moonkeeper_" + name, "", words))
+        lines.append(item(name if name.startswith("process_") else "moonkeeper_" + name, "", words))
     return "\n".join(lines)
 
 

@@ -4,6 +4,7 @@ import http.client
 import os
 import re
 import sys
+import time
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
@@ -126,6 +127,16 @@ class Metrics(unittest.TestCase):
             self.wait_for_value(node, "disk_fsync_seconds_count", lambda v: v > fsyncs)
             self.assertGreater(self.value(node, "disk_fsync_seconds_sum"), 0)
             self.assertEqual(self.value(node, "raft_proposals_pending"), 0)
+
+    def test_process_and_disk_metrics(self):
+        node = self.follower
+        status, disk = node.status(), os.statvfs(node.data)
+        self.assertEqual(self.value(node, "build_info", version=status["version"]), 1)
+        self.wait_for_value(node, "disk_capacity_bytes", lambda v: abs(v / (disk.f_blocks * disk.f_frsize) - 1) < 0.1)
+        self.assertTrue(0 < self.value(node, "disk_free_bytes") < self.value(node, "disk_capacity_bytes"))
+        samples = parse(get(node, "/metrics")[1])
+        self.assertTrue(os.path.getmtime(node.config) - 1 < samples["process_start_time_seconds", ()] < time.time())
+        self.assertTrue(1 < samples["process_resident_memory_bytes", ()] / 2 ** 20 < 2 * node.peak_mib())
 
     def test_rejected_proposals_are_counted_by_code(self):
         def rejected():

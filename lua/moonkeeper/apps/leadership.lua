@@ -259,6 +259,10 @@ local function describe_situation(term)
 end
 
 nodes.watch(host.notify)
+nodes.watch(function()
+  local gauge = core.metrics.gauge("node_drained", nil, { help = "1 while the node is draining or drained." })
+  if nodes.is_draining() then gauge:set(1) else gauge:remove() end
+end)
 core.handle(nodes.DRAIN_TOPIC, accept_drain_failure)
 
 local function step_as_leader(status)

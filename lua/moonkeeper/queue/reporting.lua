@@ -15,6 +15,7 @@ local HELP = {
   tasks_last_success_timestamp_seconds = "Unix time at which the last successful task ended.",
   tasks_queued = "Number of queued tasks in the cluster, including delayed ones.",
   tasks_running = "Number of running tasks in the cluster.",
+  tasks_paused = "Whether the kind is paused.",
   tasks_retained_failures = "Number of failed tasks that have not been retried, purged or evicted.",
   tasks_oldest_queued_seconds = "Time for which the oldest task has waited for a slot; 0 during a pause.",
   tasks_evicted_total = "Number of failed tasks in the cluster that a retention limit has deleted.",
@@ -69,6 +70,7 @@ local function export(kind)
   metric("tasks_oldest_queued_seconds", labels):set(math.max(0, age_ms or 0) / 1000)
   metric("tasks_queued", labels):set(record.queued)
   metric("tasks_running", labels):set(record.running)
+  metric("tasks_paused", labels):set(record.pause and 1 or 0)
   metric("tasks_retained_failures", labels):set(record.failed)
   metric("tasks_failed_attempts_total", labels):set(record.failed_attempts or 0)
   metric("tasks_evicted_total", labels):set(record.evicted or 0)
