@@ -23,7 +23,8 @@ groups:
           runbook: conf/prometheus/README.md#moonkeepermultipleleaders
 
       - alert: MoonkeeperFrequentLeaderChanges
-        expr: max by (job) (increase(moonkeeper_raft_leader_changes_total[15m])) > 4
+        # The term counts each election once. A node's own counter also rises when the node restarts.
+        expr: max by (job) (moonkeeper_raft_term) - max by (job) (moonkeeper_raft_term offset 15m) > 4
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -69,6 +70,14 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} is quarantined."
           runbook: conf/prometheus/README.md#moonkeepernodequarantined
+
+      - alert: MoonkeeperDiskNearlyFull
+        expr: max by (job, instance) (moonkeeper_health_problem{code="disk_low"})
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is nearly full."
+          runbook: conf/prometheus/README.md#moonkeeperdisknearlyfull
 
       - alert: MoonkeeperDiskFull
         expr: moonkeeper_disk_full == 1
@@ -166,7 +175,7 @@ groups:
       - alert: MoonkeeperHealthWarning
         expr: |
           max by (job, code, subject) (
-            moonkeeper_health_problem{severity="warning", code!~"peer_unreachable|quota_low"}
+            moonkeeper_health_problem{severity="warning", code!~"disk_low|peer_unreachable|quota_low"}
           )
         for: 15m
         labels: { severity: info }

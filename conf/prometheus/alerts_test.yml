@@ -43,7 +43,7 @@ tests:
 
   - interval: 1m
     input_series:
-      - series: moonkeeper_raft_leader_changes_total{job="moonkeeper", instance="n1"}
+      - series: moonkeeper_raft_term{job="moonkeeper", instance="n1"}
         values: 0 1 2 3x20 4+1x20
     alert_rule_test:
       - { alertname: MoonkeeperFrequentLeaderChanges, eval_time: 20m, exp_alerts: [] }
@@ -132,6 +132,20 @@ tests:
             exp_annotations:
               summary: Node n1 is quarantined.
               runbook: conf/prometheus/README.md#moonkeepernodequarantined
+
+  - interval: 1m
+    input_series:
+      - series: moonkeeper_health_problem{job="moonkeeper", instance="n1", code="disk_low", severity="warning"}
+        values: _x5 1x20
+    alert_rule_test:
+      - { alertname: MoonkeeperDiskNearlyFull, eval_time: 6m, exp_alerts: [] }
+      - alertname: MoonkeeperDiskNearlyFull
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: { job: moonkeeper, instance: n1, severity: warning }
+            exp_annotations:
+              summary: The disk of n1 is nearly full.
+              runbook: conf/prometheus/README.md#moonkeeperdisknearlyfull
 
   - interval: 1m
     input_series:
