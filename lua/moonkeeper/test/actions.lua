@@ -83,6 +83,8 @@ local function is_from(action, wanted)
 end
 
 local function matches(filter, action)
+  -- A fault that is meant for a script's file must not be spent on the node's bookkeeping.
+  if action.kind == "file" and action.app == "(manager)" and not filter.subject then return false end
   return action.point == (filter.point or "after")
     and (not filter.call or action.call == filter.call)
     and (not filter.kind or action.kind == filter.kind)
