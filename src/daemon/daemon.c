@@ -38,6 +38,7 @@
 
 struct daemon {
     const struct config *config;
+    int64_t started_ms; /* Unix time */
     const struct daemon_source *source;
     const struct daemon_bootstrap *bootstrap;
     const struct daemon_test *test;
@@ -83,6 +84,7 @@ static void write_diagnostics(void *ctx, struct buffer *out)
         .log = d->log,
         .clients = d->listeners.port.server,
         .budget = d->budget,
+        .started_ms = d->started_ms,
     };
     daemon_diagnostics_write(d->config, &sources, out);
 }
@@ -611,6 +613,7 @@ static enum err open_http(struct daemon *d, struct errmsg *errmsg)
         .clients = d->listeners.port.server,
         .budget = d->budget,
         .admission = d->admission,
+        .started_ms = d->started_ms,
         .names = d->config->http_names,
         .access = &d->access,
         .node = d->node,
@@ -778,7 +781,9 @@ int daemon_run(const struct config *config, const struct daemon_source *source,
     /* Only one thread allocates heavily, so per-thread arenas would waste memory. */
     mallopt(M_ARENA_MAX, 1);
     signal(SIGPIPE, SIG_IGN);
+    const struct clock_port clock = loop_clock();
     struct daemon d = {.config = config,
+                       .started_ms = clock_wall_ms(&clock),
                        .source = source,
                        .bootstrap = bootstrap,
                        .test = test,

@@ -593,8 +593,7 @@ enum err daemon_http_open(const struct daemon_http_options *o, struct daemon_htt
     h->budget = o->budget;
     h->access = o->access;
     h->names = collect_host_names(o);
-    struct clock_port clock = loop_clock();
-    h->started_ms = clock_wall_ms(&clock);
+    h->started_ms = o->started_ms;
     const struct http_server_options options = {.listen = *o->listen,
                                                 .tls = o->tls,
                                                 .authenticator =

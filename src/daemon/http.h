@@ -24,6 +24,7 @@ struct daemon_http_options {
     uint32_t public_bytes_max; /* Maximum body size of an unauthenticated request. */
     uint32_t connections_max;
     struct budget *budget;
+    int64_t started_ms; /* Unix time at which the node started */
     struct admission *admission;
     const struct rpc_server *clients; /* for /metrics */
     const char *names;                /* additional host names, space-separated; may be NULL */
