@@ -23,15 +23,24 @@ import sys
 import time
 
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
-from compare import VALUE, ProductionCluster, Etcd, wait_until  # noqa: E402
+from compare import VALUE, ProductionCluster, Etcd  # noqa: E402
 from etcd_gateway import APP  # noqa: E402
 from etcd_grpc import METHODS, TO_JSON, EtcdClient, convert, encode  # noqa: E402
 from grpc_client import DATA, prefixed  # noqa: E402
 
 KEYS = [b"bench/%06d" % i for i in range(100)]
+WATCHED = {"key": b"watched/", "range_end": b"watched0"}
 REQUESTS = {"put": ("Put", {"key": b"written", "value": VALUE}),
             "get": ("Range", {"key": KEYS[0]}),
+            "txn": ("Txn", {"compare": [{"key": KEYS[0], "version": 1}],
+                            "success": [{"request_put": {"key": b"written", "value": VALUE}}]}),
             "range": ("Range", {"key": b"bench/", "range_end": b"bench0"})}
+
+
+def cpu_seconds(pids):
+    """Returns the CPU time of the processes' current threads."""
+    return sum(int(stat.read_text().split()[0]) for pid in pids
+               for stat in pathlib.Path(f"/proc/{pid}/task").glob("*/schedstat")) / 1e9
 
 
 class Target:
@@ -40,10 +49,6 @@ class Target:
         self.port, self.pids = port, pids
         with contextlib.closing(EtcdClient(port)) as client:
             client.call("Txn", success=[{"request_put": {"key": key, "value": VALUE}} for key in KEYS])
-
-    def cpu_seconds(self):
-        stats = [pathlib.Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in self.pids]
-        return sum(int(stat[11]) + int(stat[12]) for stat in stats) / os.sysconf("SC_CLK_TCK")
 
     def load(self, name, o):
         """Returns requests per second and CPU microseconds per request. Fails if requests fail."""
@@ -57,11 +62,11 @@ class Target:
             o.body.write_text(json.dumps(convert(request_type, request, TO_JSON)))
         command = ["h2load", *flags, "-d", o.body, f"http://127.0.0.1:{self.port}{path}"]
         _, response_bytes = run_h2load([*command, "-n", "1"])
-        before = self.cpu_seconds()
+        before = cpu_seconds(self.pids)
         count, total_bytes = run_h2load([*command, "-D", str(o.seconds), "-c", str(o.clients)])
         # A failed gRPC call has status 200 but no data.
         assert total_bytes >= (count - o.clients) * response_bytes > 0, "some requests failed"
-        return count / o.seconds, (self.cpu_seconds() - before) / count * 1e6
+        return count / o.seconds, (cpu_seconds(self.pids) - before) / count * 1e6
 
 
 def run_h2load(command):
@@ -90,7 +95,7 @@ def split_frames(data):
 
 
 class Watchers(contextlib.ExitStack):
-    """Watches of one key, spread evenly over connections and their streams."""
+    """Watches of one prefix, spread evenly over connections and their streams."""
     def __init__(self, target, count, connections, streams):
         super().__init__()
         self.count, self.sockets, self.poller = count, {}, self.enter_context(select.epoll())
@@ -99,17 +104,18 @@ class Watchers(contextlib.ExitStack):
             client = self.enter_context(contextlib.closing(EtcdClient(target.port)))
             calls = [client.open("Watch") for _ in range(streams)] * (count // connections // streams)
             for call in calls:
-                assert not call.send(create_request={"key": b"watched"}).receive().get("canceled")
+                assert not call.send(create_request=WATCHED).receive().get("canceled")
             self.sockets[client.channel.socket.fileno()] = client.channel.socket
             self.poller.register(client.channel.socket, select.EPOLLIN)
         self.inputs = dict.fromkeys(self.sockets, (b"", b""))  # the end of the payloads, and an incomplete frame
 
-    def measure(self):
+    def measure(self, keys=1, value_bytes=len(VALUE)):
         """Returns the sorted delays in milliseconds. To use little CPU time, it only searches the input."""
         mark, delays = os.urandom(16), []
+        puts = [{"request_put": {"key": b"watched/%d" % i, "value": mark.rjust(value_bytes)}} for i in range(keys)]
         start = time.perf_counter()
-        put = self.writer.open("Put").send(end=True, key=b"watched", value=mark + VALUE[16:])
-        while len(delays) < self.count:
+        put = self.writer.open("Txn").send(end=True, success=puts)
+        while len(delays) < self.count * keys:
             ready = self.poller.poll(10)
             assert ready, "some watchers received no event"
             for number, _ in ready:
@@ -158,6 +164,17 @@ def report_leases(targets, o):
           f"ratio {statistics.median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})", flush=True)
 
 
+@contextlib.contextmanager
+def start_targets(o):
+    """Yields etcd's name and version, and the targets: etcd's first. Sets o.body to a path for requests."""
+    with Etcd() as etcd, ProductionCluster(o.binary, apps=APP) as ours:
+        o.body = pathlib.Path(ours.directory, "body")
+        leader = etcd.wait_leader()
+        yield (f"etcd {etcd.post(leader, '/v3/maintenance/status', {})['version']}",
+               [Target(etcd.clients[leader], [process.pid for process in etcd.processes]),
+                Target(ours.wait_settled().http, [node.node_pid() for node in ours.nodes])])
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     parser.add_argument("binary")
@@ -168,12 +185,8 @@ def main():
     parser.add_argument("--turns", type=int, default=5)
     parser.add_argument("--watchers", type=int, default=2000, help="a multiple of 20")
     o = parser.parse_args()
-    with Etcd() as etcd, ProductionCluster(o.binary, apps=APP) as ours:
-        o.body = pathlib.Path(ours.directory, "body")
-        leader = wait_until(lambda: (etcd.leader(),) if etcd.leader() is not None else None, 20, "etcd's leader")[0]
-        targets = [Target(etcd.clients[leader], [process.pid for process in etcd.processes]),
-                   Target(ours.wait_settled().http, [node.node_pid() for node in ours.nodes])]
-        print(f"etcd {etcd.post(leader, '/v3/maintenance/status', {})['version']}, {o.protocol}, {o.clients} clients")
+    with start_targets(o) as (peer, targets):
+        print(f"{peer}, {o.protocol}, {o.clients} clients")
         names = [name for name in REQUESTS if o.only in (None, name)]
         if names:
             print("request   etcd/s   ours/s   etcd µs   ours µs   throughput ratio")

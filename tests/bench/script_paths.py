@@ -1,7 +1,9 @@
 #!/usr/bin/env python3
-# Packages: curl
+# Packages: curl etcd-server nghttp2-client tarantool
 """Measures the CPU time of the paths that scripts take, each against a peer or a small case in the same run."""
 import argparse
+import contextlib
+import functools
 import http.server
 import os
 import pathlib
@@ -12,9 +14,12 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 import unittest.mock
 
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
+import etcd_api  # noqa: E402
+from compare import free_ports, wait_until  # noqa: E402
 from hooks import alternate, cluster_with  # noqa: E402
 from self_signed import make_certificate  # noqa: E402
 
@@ -43,25 +48,93 @@ TABLE_OPERATIONS = {
 }
 HTTPS_REQUESTS = 3000
 SYSTEM_CERTIFICATES = pathlib.Path("/etc/ssl/certs/ca-certificates.crt")
+TRANSFERS = 500  # by each of 32 callers
+BANK_MACHINE = """return { name = "bank", version = 1, apply = {
+  open = function(st, count)
+    st.accounts = {}
+    for id = 1, count do st.accounts[id] = 1000000 end
+    return true
+  end,
+  transfer = function(st, a)
+    local accounts = st.accounts
+    local balance = accounts[a.from]
+    if balance < a.amount then return false end
+    accounts[a.from] = balance - a.amount
+    accounts[a.to] = accounts[a.to] + a.amount
+    return true
+  end } }"""
+TARANTOOL_BANK = """
+box.cfg { listen = arg[1], replication = arg[2], wal_mode = "fsync", log = "log" }
+box.once("bank", function()
+  box.schema.user.grant("guest", "super")
+  box.schema.space.create("accounts"):create_index("id")
+  box.atomic(function() for id = 1, 1000 do box.space.accounts:insert { id, 1000000 } end end)
+end)
+function transfer(a)
+  local accounts = box.space.accounts
+  if accounts:get(a.from)[2] < a.amount then return false end
+  box.begin()
+  accounts:update(a.from, { { "-", 2, a.amount } })
+  accounts:update(a.to, { { "+", 2, a.amount } })
+  box.commit()
+  return true
+end
+print "ready"
+io.flush()"""
+TARANTOOL_CLIENT = """
+local fiber, bank = require "fiber", require("net.box").connect "127.0.0.1:%d"
+local callers = {}
+for i = 1, 32 do
+  callers[i] = fiber.new(function()
+    for _ = 1, %d do
+      assert(bank:call("transfer", { { from = math.random(1000), to = math.random(1000), amount = 1 } }))
+    end
+  end)
+  callers[i]:set_joinable(true)
+end
+for _, caller in ipairs(callers) do assert(caller:join()) end
+-- The work of the replicas counts too.
+for id = 2, 3 do
+  while bank:eval("return box.info.replication[...].downstream.vclock[1] < box.info.lsn", { id }) do
+    fiber.sleep(0.01)
+  end
+end
+os.exit()"""
+SINGLETONS = 'for i = 1, 1000 do mk.singleton("s" .. i, function() events = events + 1 end) end'
+SETTLE_SECONDS = 20  # New holders write a record when they have become stable.
 
 
-def cpu_seconds(cluster):
-    """Returns the CPU time of all threads of the nodes."""
-    return sum(int(stat.read_text().split()[0]) for node in cluster.nodes
-               for stat in pathlib.Path(f"/proc/{node.node_pid()}/task").glob("*/schedstat")) / 1e9
+def measure_cpu(pids, action, count):
+    """Returns the microseconds of CPU time that processes use for each of the `count` operations of action()."""
+    before = etcd_api.cpu_seconds(pids)
+    action()
+    return (etcd_api.cpu_seconds(pids) - before) * 1e6 / count
+
+
+def list_pids(cluster):
+    return [node.node_pid() for node in cluster.nodes]
+
+
+def measure_idle(cluster, seconds):
+    return measure_cpu(list_pids(cluster), lambda: time.sleep(seconds), seconds)
 
 
 def run_cli(cluster, *arguments):
     subprocess.run([cluster.binary, *arguments, "--timeout", "600s"], check=True, capture_output=True, text=True,
-                   env={"MOONKEEPER_DATA_DIR": cluster.nodes[0].data})
+                   env={"MOONKEEPER_DATA_DIR": cluster.wait_leader().data})
 
 
 def measure_lua(cluster, statement, count, tasks=1):
     """Runs a statement `count` times in each of several tasks. Returns its CPU time in microseconds."""
-    before = cpu_seconds(cluster)
-    run_cli(cluster, "apps", "console", "bench", f"mk.task.scope(function() for _ = 1, {tasks} do "
-            f"mk.task.spawn(function() for i = 1, {count} do {statement} end end) end end)")
-    return (cpu_seconds(cluster) - before) * 1e6 / count / tasks
+    source = (f"mk.task.scope(function() for _ = 1, {tasks} do "
+              f"mk.task.spawn(function() for i = 1, {count} do {statement} end end) end end)")
+    return measure_cpu(list_pids(cluster), lambda: run_cli(cluster, "apps", "console", "bench", source), count * tasks)
+
+
+def load_machine(cluster, source):
+    path = pathlib.Path(cluster.directory, "bench.sm.lua")
+    path.write_text(source)
+    run_cli(cluster, "machines", "load", str(path))
 
 
 def compare(options, description, ours, theirs):
@@ -80,10 +153,8 @@ def compare(options, description, ours, theirs):
 def compare_lists(options, operations, sizes, count):
     """Compares each operation on lists of the later sizes with the first."""
     with cluster_with(options.binary, "") as cluster:
-        path = pathlib.Path(cluster.directory, "list.sm.lua")
-        path.write_text(LIST_MACHINE % ",\n".join(f"op{i} = function(st, n) local t = st[n] {source} end"
-                                                  for i, source in enumerate(operations.values())))
-        run_cli(cluster, "machines", "load", str(path))
+        load_machine(cluster, LIST_MACHINE % ",\n".join(f"op{i} = function(st, n) local t = st[n] {source} end"
+                                                        for i, source in enumerate(operations.values())))
         cluster.wait_leader().set_quota(1 << 30)
         for size in sizes:
             step = min(size, 5000)
@@ -138,10 +209,71 @@ def report_https(options):
                 statement = f'assert(mk.http.get("{url}" .. i, {{ {fields} }}))'
                 compare(options, f"HTTPS GET with {name}, against {curl}",
                         lambda: measure_lua(cluster, statement, HTTPS_REQUESTS), lambda: measure_curl(url, ca_file))
+            print(f"  Both include the idle nodes: {measure_idle(cluster, 2):.0f} µs per second")
         server.shutdown()
 
 
-ROWS = {"append": report_append, "tables": report_tables, "https": report_https}
+def measure_fan_out(target, watchers, *revision):
+    return measure_cpu(target.pids, lambda: [watchers.measure(*revision) for _ in range(3)], 3)
+
+
+def report_fan_out(options):
+    with etcd_api.start_targets(options) as (peer, (etcd, ours)):
+        for connections, streams in (1, 1), (10, 200), (500, 1):
+            print(f"2,000 watchers; connections: {connections}; streams on each: {streams}")
+            with (etcd_api.Watchers(etcd, 2000, connections, streams) as their_watchers,
+                  etcd_api.Watchers(ours, 2000, connections, streams) as our_watchers):
+                for name, *revision in ("Two keys", 2, 256), ("10 kB value", 1, 10000):
+                    compare(options, f"  {name}, against {peer}",
+                            functools.partial(measure_fan_out, ours, our_watchers, *revision),
+                            functools.partial(measure_fan_out, etcd, their_watchers, *revision))
+
+
+def report_etcd(options):
+    load = argparse.Namespace(binary=options.binary, protocol="grpc", clients=32, seconds=2)
+    with etcd_api.start_targets(load) as (peer, (etcd, ours)):
+        for name in "get", "txn":
+            compare(options, f"etcd API {name}, 32 clients, against {peer}",
+                    lambda: ours.load(name, load)[1], lambda: etcd.load(name, load)[1])
+
+
+def start_tarantool(stack, *ports):
+    """Starts an instance that listens on the first port and replicates from the second. The stack stops it."""
+    script = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()), "bank.lua")
+    script.write_text(TARANTOOL_BANK)
+    process = stack.enter_context(subprocess.Popen(["tarantool", script, *(f"127.0.0.1:{port}" for port in ports)],
+                                                   cwd=script.parent, stdout=subprocess.PIPE))
+    stack.callback(process.kill)
+    assert process.stdout.readline(), "Tarantool did not start"
+    return process.pid
+
+
+def report_transfer(options):
+    peer = subprocess.check_output(["tarantool", "--version"], text=True).split("-")[0]
+    ports = free_ports(3)
+    with contextlib.ExitStack() as stack, cluster_with(options.binary, "") as cluster:
+        pids = [start_tarantool(stack, ports[0]), *(start_tarantool(stack, port, ports[0]) for port in ports[1:])]
+        client = ["tarantool", "-e", TARANTOOL_CLIENT % (ports[0], TRANSFERS)]
+        load_machine(cluster, BANK_MACHINE)
+        measure_lua(cluster, 'assert(mk.raft.propose("bank", "open", 1000))', 1)
+        statement = ('assert(mk.raft.propose("bank", "transfer", '
+                     '{ from = math.random(1000), to = math.random(1000), amount = 1 }))')
+        compare(options, f"Transfer, 32 at a time, against {peer}",
+                lambda: measure_lua(cluster, statement, TRANSFERS, 32),
+                lambda: measure_cpu(pids, lambda: subprocess.run(client, check=True), TRANSFERS * 32))
+
+
+def report_singletons(options):
+    with cluster_with(options.binary, SINGLETONS) as cluster, cluster_with(options.binary, "") as empty:
+        wait_until(lambda: sum(int(node.http_request("GET", "/count")[1]) for node in cluster.nodes) >= 1000,
+                   120, "the singletons")
+        time.sleep(SETTLE_SECONDS)
+        compare(options, "A second of 1,000 idle singletons, against none",
+                lambda: measure_idle(cluster, 4), lambda: measure_idle(empty, 2))
+
+
+ROWS = {"append": report_append, "tables": report_tables, "https": report_https, "fan-out": report_fan_out,
+        "etcd": report_etcd, "transfer": report_transfer, "singletons": report_singletons}
 
 
 def main():
