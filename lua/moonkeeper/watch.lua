@@ -22,6 +22,7 @@ local task = require "moonkeeper.task"
 local QUEUE_MAX = 4096
 local QUEUES_BYTES_MAX = 16 << 20 -- encoded changes in all queues
 local BATCHES_BYTES = 4 << 20 -- divided among the watches that read from the history
+local PART_CHANGES_MAX, PART_BYTES = 16, 64 << 10 -- A larger log entry is dispatched in several parts.
 local WAIT_MS = 60000
 local RETRY_MS = 100
 local REAUTHORIZE_MS = 1000 -- how often an idle watch checks for permission changes
@@ -39,7 +40,8 @@ local follower -- nil while there is no watch
 
 local queued_bytes = 0 -- bytes in all queues
 
--- `taken` counts the changes of the entry `taken_index` that the reader has removed.
+-- `taken` counts the changes of the entry `taken_index` that the reader has removed. `held` is the list of
+-- all queued changes while they are held; see offer().
 local function new_queue() return { first = 1, last = 0, bytes = 0, taken_index = 0, taken = 0 } end
 
 local function drop_queue(watch)
@@ -184,9 +186,8 @@ local function reserve_bytes(watch, bytes, index)
   end
 end
 
--- change: { index, encoded, is_alone }, shared between watches.
+-- change: { index, encoded }, shared between watches.
 local function enqueue(watch, change)
-  watch.idle_from = false
   if watch.closed or watch.failure or change.index < first_wanted_index(watch) then return end
   local queue, bytes = watch.queue, #change.encoded
   if needs_history(watch) or queue.last - queue.first >= watch.capacity then
@@ -199,9 +200,16 @@ local function enqueue(watch, change)
   queue.bytes, queued_bytes = queue.bytes + bytes, queued_bytes + bytes
 end
 
+local function enqueue_all(watch, changes, is_held)
+  watch.idle_from = false
+  for i = 1, #changes do enqueue(watch, changes[i]) end
+  local queue = watch.queue
+  queue.held = is_held and queue.first <= queue.last and changes or nil -- It may have been discarded.
+end
+
 local function dequeue(queue)
   local change = queue[queue.first]
-  queue[queue.first] = nil
+  queue[queue.first], queue.held = nil, nil
   queue.bytes, queued_bytes = queue.bytes - #change.encoded, queued_bytes - #change.encoded
   queue.first = queue.first + 1
   queue.taken = queue.taken_index == change.index and queue.taken + 1 or 1
@@ -211,30 +219,64 @@ end
 
 -- ---- the follower --------------------------------------------------------------------------------
 
-local dispatch_index -- index of the entry whose changes are being queued
+local dispatch_index -- index of the entry that is being queued in several parts
 
 -- Returns true if all changes of the entry have been queued.
-local function is_readable(change) return change.is_alone or change.index ~= dispatch_index end
+local function is_readable(change) return change.index ~= dispatch_index end
 
--- bundled:etcd can send a change without switching to the reader's task. While the reader has nothing to
--- read, `idle_from` is set, and an entry with a single change is first offered to `deliver(watch, change)`.
--- That function must not yield. It returns "sent", nil to decline, or "held" to have the change queued
+-- bundled:etcd can send changes without switching to the reader's task. While the reader has nothing to
+-- read, `idle_from` is set, and an entry with only one part is first offered to `deliver(watch, changes)`.
+-- That function must not yield. It returns "sent", nil to decline, or "held" to have the changes queued
 -- without waking the reader, in which case the script must later call skip_held() or wake().
-local function offer(watch, change, generation)
+local function offer(watch, changes, generation)
   local from, checked = watch.idle_from, watch.generation
-  if not from or change.index < from or checked and checked ~= generation then return nil end
-  return watch.deliver(watch, change)
+  if not from or changes[1].index < from or checked and checked ~= generation then return nil end
+  return watch.deliver(watch, changes)
 end
 
--- Adds each watch to `pending` once per entry, however many of its keys the entry changed.
-local function dispatch(change, watches, pending)
-  local generation = core.users_generation()
-  for _, watch in ipairs(watches) do
+-- A part is an array of watches that also maps each of them to the list of its changes. Watches with the same
+-- changes get the same list, by which `deliver` recognizes that they can share a response.
+local function add_to_part(part, change, watches)
+  local extended = { [false] = { change } } -- the new lists, by the old ones
+  for i = 1, #watches do
     core.reset_budget()
-    local outcome = change.is_alone and offer(watch, change, generation)
-    if outcome ~= "sent" then core.call_atomic(enqueue, watch, change) end
-    if not outcome and watch.pending_index ~= change.index then
-      watch.pending_index = change.index
+    local watch = watches[i]
+    local old = part[watch] or false
+    if not old then
+      part[#part + 1] = watch
+    elseif not extended[old] then
+      extended[old] = table.move(old, 1, #old, 1, {})
+      table.insert(extended[old], change)
+    end
+    part[watch] = extended[old]
+  end
+end
+
+-- Returns the next part of the entry at `index`, and the index of the change that follows it in the batch.
+local function read_part(batch, index)
+  local part, count, bytes, next_index = {}, 0, 0, index
+  while next_index == index and count < PART_CHANGES_MAX and bytes < PART_BYTES do
+    core.reset_budget()
+    local watches = batch:match(by_prefix, lengths)
+    if watches then
+      local change = { index = index, encoded = batch:encoded() }
+      add_to_part(part, change, watches)
+      count, bytes = count + 1, bytes + #change.encoded
+    end
+    next_index = batch:next()
+  end
+  return part, next_index
+end
+
+-- Adds each watch to `pending` once per entry, however many parts the entry has.
+local function dispatch(part, index, pending)
+  local generation = core.users_generation()
+  for _, watch in ipairs(part) do
+    core.reset_budget()
+    local outcome = index ~= dispatch_index and offer(watch, part[watch], generation)
+    if outcome ~= "sent" then core.call_atomic(enqueue_all, watch, part[watch], outcome == "held") end
+    if not outcome and watch.pending_index ~= index then
+      watch.pending_index = index
       pending[#pending + 1] = watch
     end
   end
@@ -251,20 +293,15 @@ end
 local function dispatch_batch(batch)
   local pending, index = {}, batch:next()
   while index do
-    core.reset_budget()
-    local is_first = index ~= dispatch_index
-    dispatch_index = index
-    if is_first then wake_pending(pending) end
-    local watches = batch:match(by_prefix, lengths)
-    local change = watches and { index = index, encoded = batch:encoded() }
-    index = batch:next()
-    if change then
-      change.is_alone = is_first and index ~= change.index
-      dispatch(change, watches, pending)
+    local part, next_index = read_part(batch, index)
+    if next_index == index then dispatch_index = index end
+    dispatch(part, index, pending)
+    if next_index ~= index then
+      dispatch_index = nil
+      wake_pending(pending)
     end
+    index = next_index
   end
-  dispatch_index = nil
-  wake_pending(pending)
 end
 
 local FOLLOWER_FAILED = core.error("canceled", "cannot watch for changes: the script's watch task failed")
@@ -595,16 +632,12 @@ function Watch:wait()
   while core.call_atomic(is_idle, self) do wait_ready(self) end
 end
 
--- Returns a held change if nothing else has happened to the watch since; see offer().
-function Watch:peek_held()
-  local queue = self.queue
-  local change = queue[queue.first]
-  if change and change.is_alone and queue.first == queue.last and is_following(self) then return change end
-end
+-- Returns the held changes if nothing else has happened to the watch since; see offer().
+function Watch:peek_held() return is_following(self) and self.queue.held or nil end
 
--- Removes the change that peek_held() has returned.
+-- Removes the changes that peek_held() has returned.
 function Watch:skip_held()
-  core.call_atomic(dequeue, self.queue)
+  for _ = 1, #self.queue.held do core.call_atomic(dequeue, self.queue) end
   self.idle_from = self.from
 end
 

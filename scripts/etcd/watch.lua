@@ -15,7 +15,7 @@ local watch = {}
 local REVISIONS_PER_TURN = 64 -- revisions that a watch sends before yielding to other watches on its stream
 local BATCH_BYTES = 32 << 10 -- size at which a batch of historical events is sent
 local FRAGMENT_BYTES = 1 << 20
-local SHARED_BYTES_MAX = 8 << 10 -- largest change whose response is shared between watches
+local SHARED_BYTES_MAX = 48 << 10 -- limit on the changes in a shared response, including previous values
 local RELAY_WATCHES_MIN = 16 -- number of watches at which a stream gets a relay task
 local PROGRESS_RETRY_MS = 20
 local PROGRESS_REQUESTS_MAX = 64 -- maximum number of pending progress requests per stream
@@ -168,16 +168,14 @@ end
 
 -- ---- fan-out -------------------------------------------------------------------------------------
 -- When a key has thousands of watchers, waking each task and encoding each response would dominate the delay.
--- If a watch has exactly one small change to send, the task that dispatches changes therefore writes a shared
--- response to its stream. In all other cases, the watch's own task is woken.
+-- If a watch has exactly one small revision to send, the task that dispatches changes therefore writes a
+-- shared response to its stream. In all other cases, the watch's own task is woken.
 
-local shared = {} -- for the latest change: `source`, `change` and the responses by variant
+local shared = {} -- for the latest list of queued changes: `source`, `changes` and the responses by variant
 
 -- Returns a queued change in the form of mk.Watch.next, or nil if its conversion could be slow.
-local function decode_shared(source)
-  if shared.source == source then return shared.change end
-  shared = { source = source }
-  local decoded = #source.encoded <= SHARED_BYTES_MAX and core.decode_change(source.encoded, true)
+local function decode_change(queued)
+  local decoded = core.decode_change(queued.encoded, true)
   if not decoded then return nil end
   for _, side in ipairs { "after", "before" } do
     if decoded[side] and type(decoded[side].value) ~= "string" then return nil end
@@ -185,14 +183,31 @@ local function decode_shared(source)
   local change = decoded.after or {}
   change.type = decoded.after and "set" or "delete"
   change.key, change.index, change.previous = decoded.key, decoded.index, decoded.before
-  shared.change = change
   return change
 end
 
+local function decode_shared(source)
+  if shared.source == source then return shared.changes end
+  shared = { source = source }
+  local changes, bytes = {}, 0
+  for i, queued in ipairs(source) do
+    bytes = bytes + #queued.encoded
+    changes[i] = bytes <= SHARED_BYTES_MAX and decode_change(queued)
+    if not changes[i] then return nil end
+  end
+  shared.changes = changes
+  return changes
+end
+
+-- Returns false if the response does not fit in one chunk.
 local function encode_shared(session, watcher)
-  local change = shared.change
-  shared[watcher.variant] = protobuf.encode(session.stream.req.format, "WatchResponse",
-    { header = messages.header(change.index), events = { event_of(change, watcher.request.prev_kv) } })
+  if shared[watcher.variant] ~= nil then return shared[watcher.variant] end
+  local events = {}
+  for i, change in ipairs(shared.changes) do events[i] = event_of(change, watcher.request.prev_kv) end
+  local encoded = protobuf.encode(session.stream.req.format, "WatchResponse",
+    { header = messages.header(shared.changes[1].index), events = events })
+  if type(encoded) == "userdata" then encoded:clear() end
+  shared[watcher.variant] = type(encoded) == "string" and encoded
   return shared[watcher.variant]
 end
 
@@ -204,14 +219,19 @@ end
 
 -- Never yields. Returns "sent", "blocked" if the client must read first, or nil to wake the watch's task.
 local function send_shared(session, watcher, source)
-  local change = source and decode_shared(source)
-  if not change then return nil end
-  if matches(watcher, change) then
-    local response = shared[watcher.variant] or encode_shared(session, watcher)
-    if not session.stream:offer(response, watcher.id_field) then return "blocked" end
-    session.revision, watcher.is_quiet = math.max(session.revision, change.index), false
+  local changes = source and decode_shared(source)
+  if not changes then return nil end
+  local revision, is_wanted = changes[1].index, matches(watcher, changes[1])
+  for i = 2, #changes do
+    if matches(watcher, changes[i]) ~= is_wanted then return nil end
   end
-  watcher.next_revision = change.index + 1
+  if is_wanted then
+    local response = encode_shared(session, watcher)
+    if not response then return nil end
+    if not session.stream:offer(response, watcher.id_field) then return "blocked" end
+    session.revision, watcher.is_quiet = math.max(session.revision, revision), false
+  end
+  watcher.next_revision = revision + 1
   return "sent"
 end
 

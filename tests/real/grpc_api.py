@@ -191,8 +191,8 @@ class SingleNode(GrpcTest):
         call = self.connect(self.node.http).open("Watch")
         for number in range(100):
             call.send(create_request={"key": b"many/", "range_end": b"many0", "prev_kv": number % 2 == 1}).receive()
-        pair = [{"request_put": {"key": key}} for key in (b"many/b", b"many/c")]
-        for sizes in [10], [3000], [3000, 10, 3000], [20000, 10], [10, None, 10, 10]:
+        pair = [{"request_put": {"key": key, "value": b"x" * 500}} for key in (b"many/b", b"many/c")]
+        for sizes in [10], [3000], [3000, 10, 3000], [20000, 10], [70000], [None], [10, None, 10, 10]:
             written = [revision_of(self.client.call("Txn", success=pair)) if size is None else self.put(b"many/a", b"x" * size)
                        for size in sizes]
             seen = {number: [] for number in range(100)}
@@ -200,6 +200,7 @@ class SingleNode(GrpcTest):
                 response = call.receive()
                 number, event = response.get("watch_id", 0), response["events"][0]
                 seen[number].append(event["kv"]["mod_revision"])
+                self.assertEqual(len(response["events"]), 1 if event["kv"]["key"] == b"many/a" else 2)
                 self.assertEqual("prev_kv" in event, number % 2 == 1 and event["kv"]["version"] > 1)
             self.assertEqual(seen, dict.fromkeys(seen, written))
         call.send(end=True, cancel_request={})

@@ -72,11 +72,11 @@ check("a watch selects keys by range and filter", [=[
 > send { create_request = { key = "b", range_end = "\0", filters = { 0 } } }
 3@0 created
 > set("a", "a/1", "a/2", "a0", "b") return send()
-0@1 +a, 2@1 +a/2 +a0, 1@1 +a/1 +a/2
+1@1 +a/1 +a/2, 0@1 +a, 2@1 +a/2 +a0
 > set "a/1" return send()
 1@2 +a/1<v
 > mk.kv.delete_range "" return send()
-0@3 -a, 3@3 -b, 1@3 -a/1<v -a/2<v
+1@3 -a/1<v -a/2<v, 0@3 -a, 3@3 -b
 > send { cancel_request = { watch_id = 1 } }
 1@3 canceled
 > set "a/1" return send()
@@ -87,6 +87,22 @@ check("a watch selects keys by range and filter", [=[
 5@4 created
 > set "z" set "z" set "z" return send()
 5@7 +z
+]=])
+
+-- `count` is the number of times that a watch's own task has built a response.
+check("watches share the response to a small revision if they want all of it", [=[
+> send, protobuf, count = open(), require "moonkeeper.protobuf", 0
+> for _ = 1, 3 do send { create_request = { key = "a", range_end = "b" } } end
+> list = protobuf.list function protobuf.list(...) count = count + 1 return list(...) end
+> set("a1", "b", "a2") return send() .. " " .. count
+0@1 +a1 +a2, 1@1 +a1 +a2, 2@1 +a1 +a2 0
+> mk.kv.set("a1", ("x"):rep(20000)) return send() .. " " .. count
+0@2 +a1, 1@2 +a1, 2@2 +a1 0
+> mk.kv.set("a1", ("x"):rep(40000)) return send() .. " " .. count
+0@3 +a1, 1@3 +a1, 2@3 +a1 3
+> keys = {} for i = 1, 17 do keys[i] = "a/" .. i end
+> set(table.unpack(keys)) text, count = send():gsub(" %+a/%d+", "") return text .. " " .. count
+0@4, 1@4, 2@4 51
 ]=])
 
 check("a watch reports its progress only while it is quiet", [=[

@@ -9,6 +9,7 @@
 #include "script/debug/task_info.h"
 #include "script/hooks/hook.h"
 #include "script/http/serve.h"
+#include "script/protobuf/spool.h"
 #include "script/report.h"
 #include "script/tasks/request.h"
 #include "script/tasks/task.h"
@@ -289,7 +290,7 @@ static int core_http_send(lua_State *L)
     return send_chunk(L, LUA_OK, 0);
 }
 
-enum { OFFER_BYTES_MAX = 16 << 10 };
+enum { OFFER_BYTES_MAX = SPOOL_SMALL_BYTES + 256 }; /* a small response and its framing */
 
 /* http_offer(id, part, ...) -> true, or false if the send window is full or the stream is closed.
  * Sends the parts as one chunk. Never yields, so any task may call it. */
