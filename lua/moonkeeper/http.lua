@@ -15,6 +15,7 @@ local methods = { ["*"] = true, GET = true, HEAD = true, POST = true, PUT = true
 local options = { method = "string", url = "string", headers = "table", body = "string",
   json = true, query = "table", timeout_ms = "number", max_bytes = "number", aws = "table",
   ca_file = "string", cert_file = "string", key_file = "string", unix_socket = "string" }
+local PATH_OPTIONS = { "ca_file", "cert_file", "key_file", "unix_socket" }
 
 local function check_options(opts, level)
   if type(opts) ~= "table" then error("options must be a table, got " .. type(opts), level + 1) end
@@ -22,7 +23,7 @@ local function check_options(opts, level)
   if not opts.url then error("url is missing", level + 1) end
   if opts.body and opts.json ~= nil then error("body and json are mutually exclusive", level + 1) end
   if opts.key_file and not opts.cert_file then error("key_file requires cert_file", level + 1) end
-  for _, name in ipairs { "ca_file", "cert_file", "key_file", "unix_socket" } do
+  for _, name in ipairs(PATH_OPTIONS) do
     if opts[name] and not opts[name]:find "^/[^\0]*$" then
       error(name .. " must be an absolute path", level + 1)
     end

@@ -153,6 +153,7 @@ static void process_commands(void *ctx)
         }
         command_free(o);
     }
+    http_client_flush(all->client);
 }
 
 static void *thread_main(void *ctx)

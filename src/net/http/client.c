@@ -28,11 +28,9 @@ struct http_exchange {
     CURL *easy;             /* NULL if the transfer could not start. */
     struct http_pool *pool; /* NULL if the request has a connection of its own. */
     struct curl_slist *headers, *connect_to;
-    /* Fires at the timeout, or immediately after completion. The callback always runs from this
-     * timer, so that it can safely start or cancel other requests. */
-    struct loop_timer *timer;
-    enum lookup lookup; /* The DNS lookup that precedes the connection. */
-    bool canceled;      /* The exchange only waits for the end of that lookup. */
+    struct loop_timer *timer; /* Fires at the timeout, or at once if the transfer cannot start. */
+    enum lookup lookup;       /* The DNS lookup that precedes the connection. */
+    bool canceled;            /* The exchange only waits for the end of that lookup. */
 
     size_t header_bytes;
     struct buffer header_lines; /* Of the latest response, unfolded and separated by LF. */
@@ -170,13 +168,6 @@ static enum err translate_result(struct http_exchange *x, CURLcode code)
     }
 }
 
-static void complete_exchange(struct http_exchange *x, enum err err)
-{
-    x->err = err;
-    x->lookup = LOOKUP_FINISHED;
-    loop_timer_set(x->timer, 0);
-}
-
 static void free_exchange(struct http_exchange *x)
 {
     LIST_REMOVE(x, link);
@@ -194,7 +185,9 @@ static void free_exchange(struct http_exchange *x)
     free(x);
 }
 
-static void on_exchange_timer(void *ctx)
+/* Reports the result. The callback may start or cancel other requests, so this function must not be
+ * called from inside libcurl. */
+static void finish_exchange(void *ctx)
 {
     struct http_exchange *x = ctx;
     if (x->canceled) {
@@ -219,9 +212,12 @@ static void run_transfers(struct http_client *c, curl_socket_t fd, int ready)
     int remaining;
     libcurl.multi_socket_action(c->multi, fd, ready, &remaining);
     for (CURLMsg *m; (m = libcurl.multi_info_read(c->multi, &remaining)) != NULL;) {
-        void *x = NULL;
-        libcurl.easy_getinfo(m->easy_handle, CURLINFO_PRIVATE, &x);
-        complete_exchange(x, translate_result(x, m->data.result));
+        void *exchange = NULL;
+        libcurl.easy_getinfo(m->easy_handle, CURLINFO_PRIVATE, &exchange);
+        struct http_exchange *x = exchange;
+        x->err = translate_result(x, m->data.result);
+        x->lookup = LOOKUP_FINISHED;
+        finish_exchange(x);
     }
 }
 
@@ -403,20 +399,21 @@ static void set_connection_options(CURL *easy)
     }
 }
 
-/* libcurl opens the files on the event loop, where a pipe or device could block all requests. */
-static enum err check_tls_files(const char *const paths[HTTP_PATHS], struct errmsg *errmsg)
+/* Reads the status of the request's files, and checks those for TLS. libcurl opens them on the event
+ * loop, where a pipe or device could block all requests. */
+static enum err inspect_files(const char *const paths[HTTP_PATHS], struct stat files[HTTP_PATHS],
+                              struct errmsg *errmsg)
 {
-    static const enum http_path files[] = {HTTP_CA_FILE, HTTP_CERT_FILE, HTTP_KEY_FILE};
-    for (size_t i = 0; i < sizeof files / sizeof *files; i++) {
-        const char *path = paths[files[i]];
-        struct stat info;
-        if (path == NULL) {
+    for (int i = 0; i < HTTP_PATHS; i++) {
+        const char *path = paths[i];
+        const bool exists = path != NULL && stat(path, &files[i]) == 0;
+        if (path == NULL || i == HTTP_UNIX_SOCKET) {
             continue;
         }
-        if (stat(path, &info) != 0 || access(path, R_OK) != 0) {
+        if (!exists || access(path, R_OK) != 0) {
             return err_format(errmsg, ERR_INVALID, "cannot read %s: %s", path, strerror(errno));
         }
-        if (!S_ISREG(info.st_mode)) {
+        if (!S_ISREG(files[i].st_mode)) {
             return err_format(errmsg, ERR_INVALID, "cannot read %s: not a regular file", path);
         }
     }
@@ -438,7 +435,8 @@ static void set_tls_files(CURL *easy, const char *const paths[HTTP_PATHS])
     }
 }
 
-static void start_transfer(struct http_exchange *x, const struct http_spec *spec)
+static void start_transfer(struct http_exchange *x, const struct http_spec *spec,
+                           const struct stat files[HTTP_PATHS])
 {
     x->easy = libcurl.easy_init();
     ASSERT(x->easy != NULL);
@@ -452,7 +450,7 @@ static void start_transfer(struct http_exchange *x, const struct http_spec *spec
     libcurl.easy_setopt(x->easy, CURLOPT_RESOLVER_START_DATA, x);
     libcurl.easy_setopt(x->easy, CURLOPT_OPENSOCKETFUNCTION, open_socket);
     libcurl.easy_setopt(x->easy, CURLOPT_OPENSOCKETDATA, x);
-    x->pool = http_pool_join(&x->client->pools, spec, x->easy);
+    x->pool = http_pool_join(&x->client->pools, spec, files, x->easy);
     set_connection_options(x->easy);
     set_tls_files(x->easy, spec->paths);
     set_destination(x, spec);
@@ -494,18 +492,27 @@ struct http_exchange *http_client_send(struct http_client *c, const struct http_
     x->err = ERR_TIMEOUT;
     x->done = done;
     x->ctx = ctx;
-    x->timer = loop_timer_new(c->loop, on_exchange_timer, x);
+    x->timer = loop_timer_new(c->loop, finish_exchange, x);
     LIST_INSERT_HEAD(&c->exchanges, x, link);
+    struct stat files[HTTP_PATHS] = {0};
     enum err e = c->multi != NULL ? ERR_OK : open_multi(c, &x->errmsg);
     e = e != ERR_OK ? e : check_lookups(x);
-    e = e != ERR_OK ? e : check_tls_files(spec->paths, &x->errmsg);
+    e = e != ERR_OK ? e : inspect_files(spec->paths, files, &x->errmsg);
     if (e == ERR_OK) {
         loop_timer_set(x->timer, spec->timeout_us);
-        start_transfer(x, spec);
+        start_transfer(x, spec, files);
     } else {
-        complete_exchange(x, e);
+        x->err = e;
+        loop_timer_set(x->timer, 0);
     }
     return x;
+}
+
+void http_client_flush(struct http_client *c)
+{
+    if (c->multi != NULL) {
+        run_transfers(c, CURL_SOCKET_TIMEOUT, 0);
+    }
 }
 
 void http_client_cancel(struct http_exchange *x)

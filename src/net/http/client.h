@@ -34,6 +34,9 @@ typedef void http_client_done(void *ctx, enum err err, const char *message, stru
 /* Starts a request. spec is borrowed for the call. The exchange is valid until done is called. */
 struct http_exchange *http_client_send(struct http_client *c, const struct http_spec *spec,
                                        http_client_done *done, void *ctx);
+/* Starts new requests without waiting for the next round of the loop. Can run completion callbacks,
+ * and must not be called from one. */
+void http_client_flush(struct http_client *c);
 /* Closes the connection and frees the exchange without calling its callback. */
 void http_client_cancel(struct http_exchange *x);
 
