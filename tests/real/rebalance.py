@@ -10,11 +10,19 @@ import unittest
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from cluster import TIMEOUT, Cluster, wait_until  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
+from scheduling import slow  # noqa: E402
 
 # A singleton fails on n3 while the key "broken" exists. The first in the order of names has a preference.
 APP = """local mk = require "moonkeeper"
 local function work() assert(mk.info().id ~= "n3" or not mk.kv.get "broken", "the host is broken") end
 for i = 1, 6 do mk.singleton("s" .. i, work, { prefer = i == 1 and { "n1" } or nil, ttl_ms = 60000 }) end"""
+
+# Like a node that has just restarted, n3 declares its singletons late.
+LATE_APP = """local mk = require "moonkeeper"
+function declare()
+  for i = 1, 6 do mk.singleton("s" .. i, function() end, { prefer = i == 1 and { "n1" } or nil, ttl_ms = 60000 }) end
+end
+if mk.info().id ~= "n3" then declare() end"""
 
 
 class Rebalance(unittest.TestCase):
@@ -58,6 +66,18 @@ class Rebalance(unittest.TestCase):
         self.assertEqual(collections.Counter(node for node, _ in last.values()), {"n1": 2, "n2": 2, "n3": 2})
         self.assertEqual(last["s1"], first["s1"])
         self.assertEqual(self.cli("singletons", "rebalance"), {"moves": [], "changed": False})
+
+    @slow
+    def test_waits_for_a_node_that_is_not_ready_and_otherwise_names_it(self):
+        self.cluster = self.enterContext(Cluster(BINARY))
+        script = pathlib.Path(self.cluster.directory, "app.lua")
+        script.write_text(LATE_APP)
+        self.cli("apps", "deploy", "app", str(script), "--trial", "0")
+        self.wait_for_holders()
+        self.assertIn("n3 cannot take", self.run_cli("singletons", "rebalance").stderr)
+        self.run_cli("apps", "console", "app", "--node", "n3",
+                     "mk.task.spawn_daemon(function() mk.task.sleep(500) declare() end)").check_returncode()
+        self.assertEqual([move["to"] for move in self.cli("singletons", "rebalance")["moves"]], ["n3", "n3"])
 
 
 if __name__ == "__main__":

@@ -9,6 +9,7 @@ local View = require "moonkeeper.cli.singleton_view"
 local POLL_MS = 100
 local ACCEPT_MS = 10000 -- time for the holder to start the handover, and for the next holder to appear
 local UNDRAIN_MS = 2000 -- time for the state of a candidate to reflect `moonkeeper undrain`
+local READY_MS = 5000 -- time for a restarted node to start its apps and pass their checks
 local CAN_TAKE = { standby = true, failing = true }
 
 local IS_CHANGING = { starting = true, stopping = true }
@@ -160,34 +161,51 @@ end
 
 -- ---- rebalancing ---------------------------------------------------------------------------------
 
--- Returns the entry and the standby whose nodes differ most in their numbers of singletons, or nil if no move
--- would reduce a difference. No singleton is moved twice, so the command ends even if work keeps changing.
-local function find_best_move(entries, is_moved)
-  local loads = setmetatable({}, { __index = function() return 0 end })
+-- Returns the move { entry, target, difference } between the nodes that differ most in their numbers of
+-- singletons, or nil if none would reduce a difference. accepts(state) selects the targets. No singleton is
+-- moved twice, so the command ends even if work keeps changing.
+local function find_best_move(statuses, is_moved, accepts)
+  local entries, loads = View.merge(statuses), setmetatable({}, { __index = function() return 0 end })
   for _, entry in ipairs(entries) do
     if entry.holder then loads[entry.holder] = loads[entry.holder] + 1 end
   end
-  local largest, best, target = 1, nil, nil
+  local best
   for _, entry in ipairs(entries) do
     if entry.states[entry.holder] == "running" and not entry.has_preference and not is_moved[entry.name] then
-      for _, id in ipairs(names.sorted_keys(entry.states)) do
-        local difference = loads[entry.holder] - loads[id]
-        if entry.states[id] == "standby" and difference > largest then
-          largest, best, target = difference, entry, id
+      for _, status in ipairs(statuses) do
+        local difference = loads[entry.holder] - loads[status.id]
+        if accepts(entry.states[status.id]) and difference > (best and best.difference or 1) then
+          best = { entry = entry, target = status.id, difference = difference }
         end
       end
     end
   end
-  return best, target
+  return best
+end
+
+-- Returns the best move to a standby, and any better one whose target has not become a standby in time.
+local function choose_move(is_moved, wait_ms)
+  local possible, ideal
+  local is_ready = control.wait(wait_ms, POLL_MS, function()
+    local statuses = survey.collect().statuses
+    possible = find_best_move(statuses, is_moved, function(state) return state == "standby" end)
+    ideal = find_best_move(statuses, is_moved, function(state) return state ~= "excluded" end)
+    if not ideal or possible and possible.difference == ideal.difference then return true end
+  end)
+  return possible, not is_ready and ideal or nil
 end
 
 local function rebalance()
-  local moves, is_moved = mk.array {}, {}
-  local first = View.merge(survey.collect().statuses)[1]
-  if first then wait_for_undrain(first) end
+  local moves, is_moved, wait_ms = mk.array {}, {}, READY_MS
   while true do
-    local entry, target = find_best_move(View.merge(survey.collect().statuses), is_moved)
-    if not entry then break end
+    local chosen, blocked = choose_move(is_moved, wait_ms)
+    if blocked and wait_ms > 0 then
+      cli.note(("%s cannot take %s: its state there is %s")
+        :format(blocked.target, blocked.entry.name, blocked.entry.states[blocked.target] or "unknown"))
+      wait_ms = 0
+    end
+    if not chosen then break end
+    local entry, target = chosen.entry, chosen.target
     cli.note(("moving %s from %s to %s"):format(entry.name, entry.holder, target))
     request_move(entry, target)
     moves[#moves + 1], is_moved[entry.name] = { name = entry.name, from = entry.holder, to = target }, true
