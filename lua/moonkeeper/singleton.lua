@@ -21,6 +21,7 @@ local budget = require "moonkeeper.lease.budget"
 local candidate = require "moonkeeper.singleton.candidate"
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
+local health = require "moonkeeper.health"
 local keys = require "moonkeeper.singleton.keys"
 local names = require "moonkeeper.names"
 local new_metrics = require "moonkeeper.singleton.metrics"
@@ -36,6 +37,7 @@ local trial = require "moonkeeper.singleton.trial"
 local TTL_MS, INTERVAL_MS, RISE, FALL = budget.scale(10000), 1000, 2, 2
 local START_MS = 90000
 local NAME_BYTES_MAX = 200
+local MEMBERS_MS = 10000 -- interval at which `prefer` is compared with the members
 local PUBLISH_MS = 50 -- minimum interval between updates of the node status
 
 -- ---- the app's singletons ------------------------------------------------------------------------
@@ -45,6 +47,7 @@ local stable_tokens = {} -- of stopped singletons, for their replacements
 local resets = {} -- version of the last reset by name, also for singletons that do not exist yet
 local unpublished = task.event()
 local has_started = false
+local prefer_monitor -- exists once a singleton has a preference
 
 local function list_singletons()
   local list = {}
@@ -114,6 +117,24 @@ local function list_declared()
     if not self.stopped then work[self.title] = self.is_declared end
   end
   return work
+end
+
+-- Returns a warning for each preferred node that is not a member. It names the first singleton concerned.
+local function check_preferences()
+  local is_known, problems = {}, {}
+  for _, member in ipairs(core.members()) do is_known[member.id] = true end
+  if not is_known[core.info().id] then return problems end -- This node is still joining.
+  for _, self in ipairs(list_singletons()) do
+    for _, id in ipairs(self.prefer) do
+      if not is_known[id] then
+        is_known[id] = true
+        problems["singleton_prefer/" .. id] = { severity = "warning",
+          cause = ("singleton %s prefers %s, which is not a member"):format(self.name, id),
+          remedy = "Use the IDs from moonkeeper members in the prefer setting" }
+      end
+    end
+  end
+  return problems
 end
 
 local function start_views()
@@ -254,6 +275,11 @@ local function set_placement(self, opts)
   -- An unlisted node comes after the last listed one.
   while prefer[position] and prefer[position] ~= me do position = position + 1 end
   self.nodes, self.labels, self.prefer, self.position = opts.nodes, opts.labels, prefer, position
+  if prefer_monitor then
+    prefer_monitor:wake()
+  elseif prefer[1] then
+    prefer_monitor = health.monitor(check_preferences, { interval_ms = MEMBERS_MS })
+  end
 end
 
 -- Replaces the placement options if this node is the holder and they permit it. Returns whether it did so.

@@ -14,12 +14,6 @@ local monitor = {}
 
 local watched = {} -- set of groups
 
-local function find_unknown_node(group, members)
-  for _, id in ipairs(group.prefer) do
-    if not members[id] then return id end
-  end
-end
-
 local function find_holder_problem(group)
   if group.phase == "waiting" then
     return { after_ms = WAITING_MS,
@@ -34,7 +28,7 @@ local function find_holder_problem(group)
   end
 end
 
-local function find_problem(group, members)
+local function find_problem(group)
   local pin = orders.get_pin(group)
   if orders.has_other_parts(group) then
     return { cause = ("the parts of %s have changed while it is unmanaged"):format(group.title),
@@ -45,13 +39,7 @@ local function find_problem(group, members)
         :format(group.title, pin.node),
       remedy = ("Run moonkeeper services manage %s; add --force if that host is off"):format(group.name) }
   end
-  local problem = group.singleton:held() and find_holder_problem(group)
-  if problem then return problem end
-  local unknown = find_unknown_node(group, members)
-  if unknown then
-    return { severity = "warning", remedy = "Use the IDs from moonkeeper members in the prefer setting",
-      cause = ("%s prefers %s, which is not a member"):format(group.title, unknown) }
-  end
+  return group.singleton:held() and find_holder_problem(group)
 end
 
 local function add_unit_problems(group, problems)
@@ -85,11 +73,9 @@ local function review_cleanup(group)
 end
 
 local function check()
-  local list, members, problems = mk.cluster.members(), {}, {}
-  if not list then return nil end
-  for _, member in ipairs(list) do members[member.id] = true end
+  local problems = {}
   for group in pairs(watched) do
-    problems[group.name] = find_problem(group, members)
+    problems[group.name] = find_problem(group)
     add_unit_problems(group, problems)
     review_cleanup(group)
   end

@@ -370,12 +370,9 @@ observe("bundled:vip", "vip reports why a node cannot hold or announce an addres
 >>   if table.concat(argv, " "):find(failing) then return { code = 2, stderr = "not\npermitted\n" } end
 >>   return { stdout = "<UP,LOWER_UP>" }
 >> end)
->> entry = { address = "10.9.0.1/24", interface = "eth0", prefer = { "n1", "n9" },
->>   check = { http = "http://app/" } }
+>> entry = { address = "10.9.0.1/24", interface = "eth0", check = { http = "http://app/" } }
 >> start { addresses = { entry } }
 >> wait(5)
-problem app/10.9.0.1 warning: application "app": 10.9.0.1 prefers n9, which is not a member. Use the IDs from
-    moonkeeper members in the prefer setting
 problem app/singleton_health/vip/10.9.0.1 warning: application "app": this node cannot hold 10.9.0.1: `ip link
     set dev eth0` failed with exit status 2: not permitted. Repair the service or the interface; under
     systemd, install conf/systemd/vip.conf
@@ -410,8 +407,7 @@ problem app/singleton_health/vip/10.9.0.1 is gone
 1s run: sh -c exec "$MOONKEEPER_PROGRAM" announce "$0" "$1" 10.9.0.1 eth0
 3s run: sh -c exec "$MOONKEEPER_PROGRAM" announce "$0" "$1" 10.9.0.1 eth0
 7s run: sh -c exec "$MOONKEEPER_PROGRAM" announce "$0" "$1" 10.9.0.1 eth0
-problem app/10.9.0.1 warning: application "app": 10.9.0.1 prefers n9, which is not a member. Use the IDs from
-    moonkeeper members in the prefer setting
+problem app/10.9.0.1 is gone
 > is_quiet.sh = true start { addresses = { { address = "2001:DB8:0::1/64", interface = "eth0" } } } wait(3)
 info: singleton released {reason=the singleton was stopped singleton=vip/10.9.0.1}
 warn: vip: removing a stale address {address=2001:db8::1 interface=eth0}
@@ -420,7 +416,6 @@ info: singleton acquired {singleton=vip/2001:db8::1}
 info: vip: address assigned {address=2001:db8::1/64 interface=eth0}
 history: singleton_released info n1 released the singleton vip/10.9.0.1: the singleton was stopped
 history: singleton_acquired info n1 acquired the singleton vip/2001:db8::1
-problem app/10.9.0.1 is gone
 ]=])
 
 observe("bundled:demo", "demo logs commits and runs a step every two seconds", [=[

@@ -373,3 +373,15 @@ t.it("a move succeeds although its target misses the first inquiry [slow]", func
   c:run_for(2000)
   t.eq(entry_of(c, 1).holder, "n" .. target)
 end)
+
+t.it("a preferred node that is not a member is one warning until it is corrected [slow]", function()
+  local prefer = { "n1", "m2" }
+  local workers = { worker("a", { prefer = prefer }), worker("b", { prefer = prefer }) }
+  local c <close> = start(workers, { a = {}, b = {} }, 1)
+  c:run_for(2000)
+  t.eq(problems(c, 1), 'application "worker": singleton worker/a prefers m2, which is not a member')
+  prefer[2] = nil
+  t.ok(c:reload(1, { scripts = { "bundled:worker" }, config = { workers = workers } }))
+  c:run_for(2000)
+  t.eq(problems(c, 1), "")
+end)
