@@ -109,7 +109,8 @@ local function on_health_change(ev)
   store.record {
     source = "health", kind = ev.resolved and "problem_resolved" or "problem", time_ms = ev.time_ms,
     code = ev.code, subject = ev.subject, app = APP_PROBLEMS[ev.code] and ev.subject:match "^[^/]*" or nil,
-    severity = ev.resolved and "info" or ev.severity, message = ev.cause,
+    severity = ev.resolved and "info" or ev.severity,
+    message = ev.resolved and "resolved: " .. ev.cause or ev.cause,
   }
 end
 
