@@ -36,9 +36,11 @@ class Diagnostics(unittest.TestCase):
         config.write_text(TASKS)
         cli(first, "apps", "deploy", "tasks", "bundled:tasks", "--config", str(config), "--trial", "0")
         cli(first, "kv", "set", "MARKER-key", "MARKER-value")
+        urls = "s3://u:MARKER@a/b https://c/MARKER http://d?MARKER pg://u:MARKER/x@e"
+        cli(first, "apps", "console", "worker", f'mk.health.report("u", {{ cause = "no {urls}", remedy = "None" }})')
         submit = "tasks", "submit", "k", "--args", '"MARKER-args"'
         wait_until(lambda: moonkeeper(*submit, env={"MOONKEEPER_TOKEN": admin}).returncode == 0, TIMEOUT, "the queue")
-        for event in "exited with code 3", "of kind k failed":
+        for event in "exited with code 3", "of kind k failed", urls:
             wait_until(lambda event=event: event in cli(first, "events"), TIMEOUT, event)
         secrets = ["MARKER", *(re.search(r"mk_([\w-]{20})", token)[1] for token in (admin, viewer))]
         secrets += [Path(node.data, "key.pem").read_text().splitlines()[1] for node in cluster.nodes]
@@ -56,6 +58,7 @@ class Diagnostics(unittest.TestCase):
                 self.assertEqual((node["settings"]["id"], node["status"]["id"]), (name, name))
                 self.assertEqual(node["settings"]["secret"], "(omitted)")
                 self.assertRegex(node["metrics"][0], "^moonkeeper_")
+            self.assertIn("no s3://a/(omitted) https://c/(omitted)", str(report["events"]))
             self.assertEqual(sum(event["message"].startswith("n1 started") for event in report["events"]), 1)
 
         local = {"MOONKEEPER_DATA_DIR": first.data}

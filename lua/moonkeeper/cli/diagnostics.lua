@@ -12,7 +12,9 @@ local function ask(report, node, method)
   local reply, err = survey.ask(node, method)
   if reply then return cli.decode(reply) end
   if err and err.code == "denied" then cli.check(nil, err) end
-  table.insert(report.missing, ("%s of %s: %s"):format(method, node.id, err and err.message or "no address"))
+  local reason = err and err.message or "no address"
+  if reason:find "^unknown method" then reason = "that node or the contacted one runs an older release" end
+  table.insert(report.missing, ("%s of %s: %s"):format(method, node.id, reason))
 end
 
 local function describe_node(report, node)
@@ -45,6 +47,23 @@ local function add_events(report, nodes)
   end
 end
 
+-- Reduces each URL to its scheme and host. Messages quote the errors of scripts and programs, and any other
+-- part of a URL can be a credential.
+local function shorten_urls(fields)
+  for key, value in pairs(fields) do
+    if type(value) == "table" then
+      shorten_urls(value)
+    elseif type(value) == "string" then
+      fields[key] = value:gsub('://([^%s"]+)', function(rest)
+        local host = rest:gsub("^[^/]*@", ""):match "^[^/?#]*"
+        -- With a later @, what looks like the host may be the start of a password that contains a slash.
+        if rest:find "/.*@" then host = "" end
+        return host ~= rest and ("://%s/(omitted)"):format(host)
+      end)
+    end
+  end
+end
+
 local function collect()
   local report = { client_version = cli.version(), collected_at = format_time(cli.now_ms()),
     crashes = mk.array {}, events = mk.array {}, missing = mk.array {}, nodes = {} }
@@ -57,6 +76,7 @@ local function collect()
     end
   end
   add_events(report, nodes)
+  shorten_urls(report)
   return report
 end
 
