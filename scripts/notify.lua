@@ -79,11 +79,12 @@ end, { name = "notify" })
 
 local given_up = mk.metrics.counter("notify_given_up_total", nil, { help = "Number of undelivered events." })
 
--- The problem lasts until the receiver responds again, even if the event is abandoned.
+-- The problem lasts until the receiver responds again, even if the event is abandoned. It omits the
+-- output of a program, which can quote a credential.
 local function report_delay(delay_ms, reason)
   if delay_ms < WARNING_MS then return end
   mk.health.report(events.DELIVERY_PROBLEM, { severity = delay_ms < ERROR_MS and "warning" or "error",
-    cause = "notifications cannot be delivered: " .. reason,
+    cause = "notifications cannot be delivered: " .. (reason:match "^exit code %S+" or reason),
     remedy = "Repair the receiver, or correct its url, headers or argv" })
 end
 
@@ -168,7 +169,12 @@ function Sender:step()
     return 0
   end
   local pause_ms = self.backoff.until_ms - mk.time.cluster_time_ms() -- set by the previous leader
-  if pause_ms > 0 then return pause_ms end
+  if pause_ms > 0 then
+    if self.backoff.lost == 0 then -- Otherwise, that leader has failed, and not the receiver.
+      report_delay(mk.time.now_ms() - pending[1].since_ms + pause_ms, "the last attempt has failed")
+    end
+    return pause_ms
+  end
   local wait_ms, throttled = self.outbox:rate_delay_ms(finished), self.throttled
   self.throttled = wait_ms > 0
   if self.throttled then return wait_ms end

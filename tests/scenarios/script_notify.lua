@@ -480,6 +480,18 @@ t.describe("unattended operation [slow]", function()
     for _, event in pairs(notices.logged(c)) do t.ne(event.event, "health_change") end
   end, LONG)
 
+  t.it("keeps reporting a dead receiver under a new leader, without its output", function()
+    local c <close> = t.cluster { scripts = { "bundled:notify" }, config = { argv = { "mail" } } }
+    c:program("mail", { run_ms = 10, code = 1, stderr = "password" })
+    c:start()
+    c:run_for(70000)
+    local old = c:wait_leader()
+    t.match(old:status().problems[1].cause, "cannot be delivered: exit code 1$")
+    t.ok(c:transfer())
+    c:run_for(3000)
+    t.eq({ #old:status().problems, #c:wait_leader():status().problems }, { 0, 1 })
+  end, LONG)
+
   t.it("sends one notification per fact, and has no work down, while each host is patched", function(mode)
     local c <close> = notices.cluster(mode, {})
     c:http_server(notices.URL, {})
