@@ -423,6 +423,14 @@ static uint64_t fs_free_bytes(void *ctx)
     return (uint64_t)(geteuid() == 0 ? s.f_bfree : s.f_bavail) * s.f_frsize;
 }
 
+static uint64_t fs_free_inodes(void *ctx)
+{
+    const struct posix_fs *fs = ctx;
+    struct statvfs s;
+    /* A file system that allocates inodes on demand, such as Btrfs, reports none at all. */
+    return fstatvfs(fs->directory, &s) == 0 && s.f_files > 0 ? s.f_favail : UINT64_MAX;
+}
+
 static const char *fs_path(void *ctx)
 {
     const struct posix_fs *fs = ctx;
@@ -447,6 +455,7 @@ static const struct fs_vtable vtable = {
     .check_writable = fs_check_writable,
     .free_bytes = fs_free_bytes,
     .capacity_bytes = fs_capacity_bytes,
+    .free_inodes = fs_free_inodes,
     .path = fs_path,
 };
 

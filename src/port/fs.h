@@ -62,6 +62,8 @@ struct fs_vtable {
     uint64_t (*free_bytes)(void *ctx);
     /* Returns the size of the file system, or 0 if it is unknown. */
     uint64_t (*capacity_bytes)(void *ctx);
+    /* Returns how many more files can be created, or UINT64_MAX if that is unknown. Optional. */
+    uint64_t (*free_inodes)(void *ctx);
     /* Returns the data directory path, for use in messages. */
     const char *(*path)(void *ctx);
 };

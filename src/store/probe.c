@@ -74,6 +74,7 @@ static void probe_run(struct executor_job *job)
     const struct fs_port *fs = p->store->options.fs;
     p->free_bytes = fs->v->free_bytes(fs->ctx);
     p->capacity_bytes = fs->v->capacity_bytes(fs->ctx);
+    p->free_inodes = fs->v->free_inodes != NULL ? fs->v->free_inodes(fs->ctx) : UINT64_MAX;
     p->outcome.err = check_paths(p->store, &p->outcome.errmsg);
     p->segment_err = p->snapshot.err = ERR_OK;
     if (p->outcome.err == ERR_OK) {
@@ -92,6 +93,7 @@ static void probe_done(struct executor_job *job)
     p->store->status.probes++;
     p->store->status.free_bytes = p->free_bytes;
     p->store->status.capacity_bytes = p->capacity_bytes;
+    p->store->status.free_inodes = p->free_inodes;
     damage_on_segment_read(p->store, p->sequence, p->segment_err, &p->segment_errmsg);
     if (p->snapshot.generation == p->store->snapshots.generation) {
         damage_on_snapshot_read(p->store, store_snapshot(p->store), p->snapshot.err,

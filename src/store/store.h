@@ -245,6 +245,7 @@ struct store_status {
     uint64_t probes;         /* Probes completed since startup. */
     uint64_t free_bytes;     /* At the last probe or maintenance step; UINT64_MAX if unknown. */
     uint64_t capacity_bytes; /* Size of the file system at the last probe; 0 if unknown. */
+    uint64_t free_inodes;    /* At the last probe, if any; UINT64_MAX if unknown. */
     bool probing;
     bool full;
     bool failed;

@@ -86,6 +86,7 @@ struct probe_job {
     uint64_t batches;                    /* status.batches when the probe started. */
     bool syncs;                          /* The log has been idle since the previous probe. */
     uint64_t free_bytes, capacity_bytes; /* Results. */
+    uint64_t free_inodes;
     struct outcome outcome;
     uint64_t sequence; /* Result: the active segment, and whether it is still complete. */
     enum err segment_err;

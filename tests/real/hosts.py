@@ -143,6 +143,15 @@ class SmallDisks(unittest.TestCase):
             subprocess.run(["umount", "--lazy", os.path.dirname(host.data)], check=False)
         self.hosts.__exit__(*failure(self))
 
+    def test_status_warns_before_the_inodes_run_out(self):
+        self.hosts.configure("limits = { segment_bytes = 1048576 },")
+        host = self.hosts.start()
+        for count, is_low in (500, True), (5000, False):
+            subprocess.run(["mount", "--options-mode", "ignore", "-o", f"remount,nr_inodes={count}",
+                            os.path.dirname(host.data)], check=True)
+            wait_until(lambda is_low=is_low: ("out of inodes" in str(host.status()["problems"])) == is_low, 30,
+                       f"the status with {count} inodes")
+
     def test_status_reports_full_disks_on_a_majority(self):
         self.hosts.configure("limits = { segment_bytes = 1048576 },")
         leader = self.hosts.start()

@@ -382,11 +382,22 @@ t.describe("a local app", function()
     t.eq({ node.files, node.logged }, { {} })
   end)
 
-  t.it("causes a warning if it cannot be saved", function()
+  t.it("causes a warning until it can be saved", function()
+    local node, step = new_local_app { state = "running", content = 1, serial = 1, main_ended = true }
+    node.is_disk_full = true
+    t.eq({ step(), step() }, { 1000, 1000 })
+    t.match(node.problems.history_not_saved, "cannot save the fallback copy .*disk full")
+    node.is_disk_full = false
+    mk.task.sleep(1000)
+    t.eq({ step(), node.problems, node.files["saved/app"] ~= nil }, { nil, {}, true })
+  end)
+
+  t.it("causes no warning after its removal", function()
     local node, step = new_local_app { state = "running", content = 1, serial = 1, main_ended = true }
     node.is_disk_full = true
     step()
-    t.eq(node.logged, "cannot save a copy of the application")
+    node.configured.app = nil
+    t.eq({ step(), node.problems }, { nil, {} })
   end)
 
   for name, app in pairs {

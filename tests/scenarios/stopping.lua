@@ -125,6 +125,22 @@ t.describe("a singleton that was released without a quorum", function()
     t.lt(measure_restart(c), 4000)
   end, OPTIONS)
 
+  t.it("is a warning while its lease can be neither revoked nor saved [slow]", function()
+    local c <close>, node = start("singleton", 100)
+    local function is_reported_after(ms)
+      c:run_for(ms)
+      for _, problem in ipairs(c:node(node):status().problems) do
+        if problem.subject == "revocations" then return true end
+      end
+      return false
+    end
+    c:disk(node, "full", { of = "scripts" })
+    stop_others(c, node)
+    t.eq(is_reported_after(30000), true)
+    c:start()
+    t.eq(is_reported_after(10000), false)
+  end, OPTIONS)
+
   t.it("must expire if its cleanup has failed", function()
     local c <close>, node = start("singleton", 100)
     c:program("undo", { run_ms = 10, code = 1 })

@@ -10,9 +10,9 @@ local restarts = require "moonkeeper.apps.restarts"
 -- An app whose main chunk is still running after this time is considered to have started successfully.
 local SETTLE_MS = 6000
 
--- Maps app names to { saved, retry, serial, since_ms, is_failing, failure }. `saved` is the app's last known
--- good copy, as returned by host.copy(). `since_ms` is the start time of the generation that `serial`
--- identifies.
+-- Maps app names to { saved, rewrite, retry, serial, since_ms, is_failing, failure }. `saved` is the app's
+-- last known good copy, as returned by host.copy(), and the backoff `rewrite` exists until that is on disk.
+-- `since_ms` is the start time of the generation that `serial` identifies.
 local records
 
 local function read_saved_copy(name)
@@ -24,8 +24,14 @@ local function read_saved_copy(name)
   return is_valid and not outdated.has_source(saved) and saved or nil
 end
 
-local function write_saved_copy(name, copy)
-  assert(kept_files.write(host.SAVED_APPS_DIR .. name, core.msgpack.encode(copy)))
+-- Returns the delay in ms until the next attempt, or nil after success.
+local function write_saved_copy(name, record)
+  if record.rewrite:remaining_ms() > 0 then return record.rewrite:remaining_ms() end
+  local _, err = kept_files.write(host.SAVED_APPS_DIR .. name, core.msgpack.encode(record.saved))
+  host.set_problem("history_not_saved", "app/" .. name,
+    err and ('cannot save the fallback copy of application "%s": %s'):format(name, err))
+  if err then return record.rewrite:postpone() end
+  record.rewrite = nil
 end
 
 -- Adds and removes app records to match `specs`. Saved copies are read only at startup, so an app that is
@@ -36,6 +42,9 @@ local function update_records(specs)
     updated[name] = records and records[name]
       or { retry = loop.backoff(), saved = not records and read_saved_copy(name) or nil }
   end
+  for name in pairs(records or {}) do
+    if not updated[name] then host.set_problem("history_not_saved", "app/" .. name, nil) end
+  end
   records = updated
 end
 
@@ -43,14 +52,15 @@ end
 -- attempt, or nil.
 local function save(name, app, record)
   if record.serial ~= app.serial then record.serial, record.since_ms = app.serial, core.now_ms() end
-  if record.saved and record.saved.content == app.content then return nil end
+  if record.saved and record.saved.content == app.content then
+    return record.rewrite and write_saved_copy(name, record)
+  end
   local delay_ms = app.main_ended and 0 or record.since_ms + SETTLE_MS - core.now_ms()
   if delay_ms > 0 then return delay_ms end
   local copy = host.copy(name)
   if not copy or copy.content ~= app.content then return 0 end
-  copy.api, record.saved = outdated.API, copy
-  local ok, err = pcall(write_saved_copy, name, copy)
-  if not ok then core.log("warn", "cannot save a copy of the application", { name = name, err = err }) end
+  copy.api, record.saved, record.rewrite = outdated.API, copy, loop.backoff()
+  return write_saved_copy(name, record)
 end
 
 local function fall_back(name, spec, record)

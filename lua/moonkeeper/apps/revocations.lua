@@ -5,6 +5,7 @@
 -- can revoke their leases only after their next start. An app submits a lease only when nothing can depend on
 -- it anymore, so a revocation is safe at any later time, and a lost entry only makes the lease expire.
 local core = require "moonkeeper.core"
+local host = require "moonkeeper.apps.host"
 local kept_files = require "moonkeeper.apps.kept_files"
 local loop = require "moonkeeper.apps.loop"
 local task = require "moonkeeper.task"
@@ -38,6 +39,9 @@ local function save()
   loaded:wait()
   local _, err = kept_files.write(FILE, core.msgpack.encode(list_pending()))
   if err then core.log("warn", "cannot save the leases to revoke", { err = tostring(err) }) end
+  -- Once all leases are revoked, an outdated file does no harm.
+  host.set_problem("history_not_saved", "revocations",
+    err and next(pending) and "cannot save the leases to revoke: " .. tostring(err))
 end
 
 local is_dirty = false

@@ -8,6 +8,7 @@ enum {
     LEADERLESS_US_MIN = 2000000,
     SAMPLES_PER_PROBE = 4,
     LOW_SPACE_BYTES_MAX = 1 << 30, /* A tenth of a large disk is far more than a node needs. */
+    LOW_INODES = 1000,
 };
 
 static void update_stall(const struct node *n, struct stall *s, bool waiting, uint64_t position)
@@ -121,6 +122,11 @@ void health_check_disk(struct node *n, struct problems *out)
     } else if (is_disk_low(n, &disk)) {
         problems_add(out, PROBLEM_DISK_LOW, "", "disk is nearly full: %" PRIu64 " MiB are free",
                      disk.free_bytes >> 20);
+    } else if (disk.probes > 0 && disk.free_inodes < LOW_INODES) {
+        problem_set_remedy(
+            problems_add(out, PROBLEM_DISK_LOW, "inodes",
+                         "disk is nearly out of inodes: %" PRIu64 " are free", disk.free_inodes),
+            "Delete files on the file system of the data directory; see du --inodes");
     }
     if (health_disk_stall_us(n) >= STALL_US_MAX) {
         problems_add(out, PROBLEM_DISK_STALLED, "",
