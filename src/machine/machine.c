@@ -20,6 +20,7 @@ enum {
     WAKE_INSTRUCTIONS_MAX = 100000,
     UNTRUSTED_TXN_INSTRUCTIONS_MAX = 400000, /* about 20 ms */
     MACHINE_ERROR_CLUSTER_VERSION = 4,
+    QUOTA_BYTES_CLUSTER_VERSION = 5, /* adds meta.quota_bytes */
 };
 
 /* Execution state of a command or query. */
@@ -256,6 +257,9 @@ static enum err run_command(struct invocation *in, const struct machine_command 
     uint64_t before_bytes = state_charged_bytes(m->state);
     if (command->quota != NULL && command->quota->limit_bytes > 0) {
         m->run.quota_percent = before_bytes * 100 / command->quota->limit_bytes;
+        if (machines_cluster_version(m->state) >= QUOTA_BYTES_CLUSTER_VERSION) {
+            m->run.quota_bytes = command->quota->limit_bytes;
+        }
     }
     machine_begin_changes(m, in->machine);
     enum err e = run(in);
@@ -266,6 +270,7 @@ static enum err run_command(struct invocation *in, const struct machine_command 
     }
     m->run.admin = (struct bytes){0};
     m->run.quota_percent = 0;
+    m->run.quota_bytes = 0;
     machine_end_changes(m, in->machine, e);
     if (e == ERR_IO) {
         in->result->size = start;

@@ -46,6 +46,7 @@ struct machine_run {
     struct machine_position at;
     enum quota_class quota_class;
     uint64_t quota_percent; /* usage of the state quota before a command; otherwise 0 */
+    uint64_t quota_bytes;   /* the state quota during a command; 0: not available */
     uint64_t fence;
     struct bytes user;     /* borrowed for the run; empty: none */
     struct bytes admin;    /* likewise */

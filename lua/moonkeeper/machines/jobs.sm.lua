@@ -41,6 +41,9 @@
 -- st.timers[key] has the IDs of the delayed runs of all queues; see timer_key(). A queued run is in exactly
 -- one of `ready`, `lanes` and st.timers.
 --
+-- st.history is { bytes, limit }: the size of the finished runs of all queues, and their budget as of the
+-- last command. st.retained[name] is the part of each queue that has any.
+--
 -- src/auth decides who may send a request. After a release, any edit to this file, even to a comment,
 -- requires a new state machine version.
 
@@ -59,6 +62,14 @@ local BATCH_MAX, SKIPS_MAX, SCAN_MAX, PAGE_BYTES = 100, 25, 2000, 256 * 1024
 -- left to other writes and other kinds.
 local FULL_PERCENT, FULL_QUEUED_MAX, SMALL_BYTES = 75, 10, 1024
 local ENTRY_BYTES = 128 -- approximate cost of a state entry without its value
+
+-- The finished runs of all queues share a budget, in percent of the quota. It shrinks from the maximum to the
+-- minimum as far as is needed to keep the whole state within ROOMY_PERCENT.
+local HISTORY_MIN_PERCENT, HISTORY_MAX_PERCENT, ROOMY_PERCENT = 5, 25, 70
+local HISTORY_MIN_BYTES = 32 * 1024 -- Even the smallest quota must retain the latest results.
+local EVICTION_ORDER = { "common", "own/", "kept/", "failed/" } -- prefixes of the keys of shelves
+local AWAITED_MS = 10000 -- time after the end of a run in which its submitter may be about to read it
+local YOUNG_KEY_MS = 3600000 -- time after a submission in which its client may repeat it
 
 local STATE_OF = { ok = "done", failed = "failed", timeout = "failed", interrupted = "failed",
   canceled = "canceled", killed = "canceled", skipped = "skipped", missed = "skipped" }
@@ -84,12 +95,25 @@ local function require_queue(st, name)
     message = format('no app has defined the queue "%s"', tostring(name)) })
 end
 
+-- Returns the budget for finished runs in bytes, or nil while a member still runs release 0.5.
+local function history_limit(st, meta)
+  if not meta.quota_bytes then return nil end
+  local percent_bytes = meta.quota_bytes // 100
+  local room = st.history.bytes + (ROOMY_PERCENT - meta.quota_percent) * percent_bytes
+  return math.max(HISTORY_MIN_BYTES, HISTORY_MIN_PERCENT * percent_bytes,
+    math.min(HISTORY_MAX_PERCENT * percent_bytes, room))
+end
+
 -- A command changes many runs of few kinds, so it keeps the shared records in a context, which commit()
 -- writes once.
 local function open(st, name, meta)
-  local q = require_queue(st, name)
+  local q, limit = require_queue(st, name), history_limit(st, meta)
+  -- Finished runs beyond their budget are about to be deleted, so they do not count as usage.
+  local excess_percent = limit and math.max(0, st.history.bytes - limit) * 100 // meta.quota_bytes or 0
+  local used_percent = meta.quota_percent - excess_percent
   return { st = st, q = q, name = name, runs = q.runs, info = copy(q.info), meta = meta,
-    now_ms = meta.cluster_time_ms, wall_ms = meta.wall_ms, is_full = meta.quota_percent >= FULL_PERCENT,
+    now_ms = meta.cluster_time_ms, wall_ms = meta.wall_ms, is_full = used_percent >= FULL_PERCENT,
+    used_percent = used_percent, history_limit = limit, deletions_left = 2 * BATCH_MAX,
     kinds = {}, classes = {}, workers = {}, shelves = {}, ready = {}, lanes = {}, attempts = {}, shelved = {},
     notices = mk.array {}, skips = 0 }
 end
@@ -182,7 +206,8 @@ local function shelve(c, id, run)
   if not cached(c, "shelves", key) then c.shelves[key] = { pool = pool, count = 0, bytes = 0 } end
   c.shelves[key].limit = limit
   run.shelf, run.position = key, next_sequence(c)
-  run.bytes = 4 * ENTRY_BYTES + #(run.error or "") + (run.input_bytes or 0) + (run.output_bytes or 0)
+  run.bytes = 2 * ENTRY_BYTES + mk.size(run) + (run.input_bytes or 0) + (run.output_bytes or 0)
+  if run.key then run.bytes = run.bytes + ENTRY_BYTES + #run.kind + #run.key end
   group(c, "shelved", key)[run.position], c.runs[id] = id, run
   account(c, run, 1)
 end
@@ -202,6 +227,18 @@ local function delete(c, id, run)
   if run.key then c.q.keys[run.kind .. "\n" .. run.key] = nil end
 end
 
+-- Deletes a finished run because of a limit, and records a loss that operators must know of.
+local function evict(c, id, run)
+  local kind = kind_of(c, run)
+  if cached(c, "shelves", run.shelf).pool == "failed_history" then
+    kind.evicted, kind.evicted_ms = (kind.evicted or 0) + 1, c.now_ms
+  end
+  local age_ms = math.max(0, c.wall_ms - run.submitted_ms)
+  if run.key and age_ms < YOUNG_KEY_MS then kind.evicted_key = { at_ms = c.now_ms, age_ms = age_ms } end
+  delete(c, id, run)
+  c.deletions_left = c.deletions_left - 1
+end
+
 local function is_pool_full(c, name) return c.info.pools[name].bytes > c.info.limits[name .. "_bytes"] end
 
 -- While a pool is full, the shelves with more than an equal share of it lose all but their latest run.
@@ -211,31 +248,54 @@ local function has_excess(c, shelf)
   return shelf.bytes * c.info.pools[shelf.pool].shelves > c.info.limits[shelf.pool .. "_bytes"]
 end
 
--- Deletes up to `budget` runs from a shelf, and returns the rest of the budget.
-local function trim_shelf(c, key, budget)
+local function trim_shelf(c, key)
   local shelf = cached(c, "shelves", key)
   for _, id in pairs(group(c, "shelved", key)) do
-    if budget == 0 or not has_excess(c, shelf) then break end
-    local run = load_run(c, id)
-    delete(c, id, run)
-    if shelf.pool == "failed_history" then
-      local kind = kind_of(c, run)
-      kind.evicted, kind.evicted_ms = (kind.evicted or 0) + 1, c.now_ms
-    end
-    budget = budget - 1
+    if c.deletions_left == 0 or not has_excess(c, shelf) then break end
+    evict(c, id, load_run(c, id))
   end
-  return budget
 end
 
 -- A command can delete more runs than it finishes, so any excess shrinks. An idle shelf can also have more
 -- than its share, so a hand passes over all shelves in turn.
 local function trim(c)
-  local budget = 2 * BATCH_MAX
-  for key in pairs(c.shelves) do budget = trim_shelf(c, key, budget) end
+  for key in pairs(c.shelves) do trim_shelf(c, key) end
   for _ = 1, 8 do
     if not is_pool_full(c, "history") and not is_pool_full(c, "failed_history") then return end
     c.info.hand = first(c.q.shelves, (c.info.hand or "") .. "\0")
-    if c.info.hand then budget = trim_shelf(c, c.info.hand, budget) end
+    if c.info.hand then trim_shelf(c, c.info.hand) end
+  end
+end
+
+local function record_size(st, name, pools)
+  local old, new = st.retained[name] or 0, pools.history.bytes + pools.failed_history.bytes
+  if new == old then return end
+  st.history.bytes, st.retained[name] = st.history.bytes + new - old, new > 0 and new or nil
+end
+
+local function is_over_budget(st) return st.history.bytes > (st.history.limit or math.maxinteger) end
+
+-- Evicts c.excess_bytes from the shelves with a prefix, but leaves each an equal share of what remains. About
+-- `spared_bytes` of runs that have just ended stay, or a full budget would hide every result from its waiter.
+local function shrink_shelves(c, prefix, spared_bytes)
+  local function is_done() return c.excess_bytes <= 0 or c.deletions_left == 0 end
+  if is_done() then return end
+  local sizes, count, bytes = {}, 0, 0
+  for key, shelf in range(c.q.shelves, prefix) do
+    if count == SCAN_MAX // 4 or key:sub(1, #prefix) ~= prefix then break end
+    sizes[key] = (c.shelves[key] or shelf).bytes
+    count, bytes = count + 1, bytes + sizes[key]
+  end
+  local share = (bytes - c.excess_bytes) // math.max(count, 1)
+  for key, size in pairs(sizes) do
+    for _, id in pairs(size > share and group(c, "shelved", key) or {}) do
+      if is_done() then return end
+      if size <= share then break end
+      local run = load_run(c, id)
+      if bytes - run.bytes < spared_bytes and c.wall_ms - run.ended_ms < AWAITED_MS then break end
+      size, bytes, c.excess_bytes = size - run.bytes, bytes - run.bytes, c.excess_bytes - run.bytes
+      evict(c, id, run)
+    end
   end
 end
 
@@ -366,9 +426,9 @@ local function spare_running(kind)
   kind.skip.except = kind.current and kind.current.node and kind.current.id
 end
 
-local function commit(c)
+-- Writes the shared records of a context.
+local function save(c)
   local q = c.q
-  trim(c)
   for key, class in pairs(c.classes) do
     if class.rank and q.ranks[class.rank] == key then q.ranks[class.rank] = nil end
     if class.count > 0 then
@@ -392,6 +452,30 @@ local function commit(c)
     end
   end
   q.info, q.version = c.info, c.meta.index
+  record_size(c.st, c.name, c.info.pools)
+end
+
+-- Evicts runs from the queue that retains the most. The command `wake` continues if that is not enough.
+local function enforce_budget(st, meta, deletions_left)
+  if not is_over_budget(st) then return end
+  local name, most = nil, 0
+  for queue, bytes in pairs(st.retained) do
+    if bytes > most then name, most = queue, bytes end
+  end
+  local c, slack = open(st, name, meta), st.history.limit // 100
+  -- The slack saves the next commands this search. After losing an eighth, the queue may not be the largest.
+  c.excess_bytes = math.min(st.history.bytes - st.history.limit + slack, most // 8)
+  c.deletions_left = deletions_left
+  for _, prefix in ipairs(EVICTION_ORDER) do shrink_shelves(c, prefix, slack) end
+  for _, prefix in ipairs(EVICTION_ORDER) do shrink_shelves(c, prefix, 0) end
+  save(c)
+end
+
+local function commit(c)
+  trim(c)
+  save(c)
+  if c.st.history.limit ~= c.history_limit then c.st.history.limit = c.history_limit end
+  enforce_budget(c.st, c.meta, c.deletions_left)
 end
 
 -- ---- attempts ------------------------------------------------------------------------------------
@@ -448,7 +532,7 @@ local function store_output(c, id, run, source)
   local output = { result = source.result, output = source.output, is_output_cut = source.is_output_cut }
   if run.output_bytes then c.q.outputs[id], run.output_bytes = nil, nil end
   if output.result == nil and output.output == nil then return end
-  if c.meta.quota_percent >= 99 and mk.size(output) > SMALL_BYTES then
+  if c.used_percent >= 99 and mk.size(output) > SMALL_BYTES then
     output = { output = "(output not stored: quota_exceeded)" }
     run.error = run.error or "cannot store the result and output: the state quota is exhausted"
   end
@@ -748,6 +832,8 @@ local function submit(st, args, meta)
     id = name .. "/" .. args.slot
   else
     check_room(c, kind, args)
+    -- Only finished runs that are being evicted can fill the quota while the queue is not full.
+    if meta.quota_percent >= FULL_PERCENT and not c.is_full then meta.quota "exempt" end
     id = format("%x", meta.index)
   end
   while c.runs[id] do id = id .. "+" end -- A run that version 1 has imported can have any ID.
@@ -938,6 +1024,7 @@ local function first_timer(st, clock, now_ms)
 end
 
 local function wake(st, meta)
+  if is_over_budget(st) then return 0 end
   if not first(st.timers) then return nil end
   local _, _, cluster_ms = first_timer(st, "c", meta.cluster_time_ms)
   local _, _, wall_ms = first_timer(st, "w", meta.wall_ms)
@@ -945,9 +1032,9 @@ local function wake(st, meta)
   return math.min(cluster_ms or wall_ms, wall_ms, WALL_CHECK_MS)
 end
 
--- Releases due runs of one queue for each clock.
-local function release(st, _, meta)
-  meta.quota "exempt"
+-- Releases due runs of one queue for each clock. Returns true if there were any.
+local function release(st, meta)
+  local has_released = false
   for clock, now_ms in pairs { c = meta.cluster_time_ms, w = meta.wall_ms } do
     local c
     for _ = 1, BATCH_MAX do
@@ -958,8 +1045,20 @@ local function release(st, _, meta)
       if c.name ~= queue then break end
       requeue(c, id)
     end
-    if c then commit(c) end
+    if c then
+      commit(c)
+      has_released = true
+    end
   end
+  return has_released
+end
+
+-- Performs only one of its duties, because each can use much of the instruction limit.
+local function on_wake(st, _, meta)
+  meta.quota "exempt"
+  if release(st, meta) then return end
+  st.history.limit = history_limit(st, meta)
+  enforce_budget(st, meta, 2 * BATCH_MAX)
 end
 
 -- ---- commands of operators -----------------------------------------------------------------------
@@ -1236,9 +1335,11 @@ end
 return {
   name = "mk.jobs",
   version = 3,
-  init = function(st) st.queues, st.timers = {}, {} end,
+  init = function(st) st.queues, st.timers, st.history, st.retained = {}, {}, { bytes = 0 }, {} end,
   migrate = function(st)
-    for _, q in pairs(st.queues) do
+    st.history, st.retained = { bytes = 0 }, {}
+    for name, q in pairs(st.queues) do
+      record_size(st, name, q.info.pools)
       q.imported = nil
       for _, worker in pairs(q.workers) do worker.labels = nil end
     end
@@ -1257,7 +1358,7 @@ return {
     report = command("results", report),
     adopt = command("lease attempts", adopt),
     advance = command("kind version cursor slots omitted forget_after expire", advance),
-    wake = release,
+    wake = on_wake,
   },
   query = {
     summary = summarize,

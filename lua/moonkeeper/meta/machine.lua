@@ -24,6 +24,7 @@
 ---@field admin string? Authenticated administrator (commands only).
 ---@field random fun(m: integer?, n: integer?): number Like `math.random`, with the same results on every node.
 ---@field quota_percent integer Usage of the state quota before this command; 0 outside commands.
+---@field quota_bytes integer? The state quota; nil outside commands, and before cluster version 5.
 ---@field quota fun(class: "reserve"|"exempt") Lets this command use the reserve or skip the quota check.
 
 -- A command or query. Returning `nil, err` rejects it, as `error(err)` does.

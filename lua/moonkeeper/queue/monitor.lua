@@ -148,6 +148,13 @@ local function examine(self, name, members, quota)
     is_late = overdue_ms and is_overdue(time_left_ms(record, overdue_ms)) }
 end
 
+-- The state machine sees the quota only in commands, so an idle queue must send one to give up its history.
+local function offer_history(queue, quota)
+  local full = queue.kinds.full
+  if not full or quota.used_bytes * 100 < quota.limit_bytes * full.percent then return end
+  task.spawn(function() queue.store:propose("report", { results = {} }) end)
+end
+
 local function examine_changed(self, quota)
   local queue, changed, members = self.queue, self.changed, cluster.members()
   self.changed = {}
@@ -155,6 +162,7 @@ local function examine_changed(self, quota)
     self.examine_all_ms = core.now_ms() + INTERVAL_MS
     for name in pairs(queue.kinds.records) do changed[name] = true end
     self.old_keys = check_old_keys(queue)
+    offer_history(queue, quota)
   end
   for name in pairs(changed) do
     local problems = examine(self, name, members, quota) or { [name] = check_published(queue, name) }

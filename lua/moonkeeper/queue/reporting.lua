@@ -143,7 +143,13 @@ function reporting.examine(kind)
   if is_recent(record.evicted_ms) and record.failed > 0 then
     add("evicted", { severity = "warning",
       cause = ("the retention limit has deleted %s that had failed"):format(count_tasks(record.evicted)),
-      remedy = "Retry or purge the failed tasks, or raise failed_history and failed_history_bytes" })
+      remedy = "Retry or purge the tasks, or raise failed_history, failed_history_bytes or the quota" })
+  end
+  if record.evicted_key and is_recent(record.evicted_key.at_ms) then
+    add("keys", { severity = "warning",
+      cause = ("the retention limit has deleted the idempotency key of a task %s after only %d s, so the "
+        .. "task could run again"):format(which, record.evicted_key.age_ms // 1000),
+      remedy = "Use fewer keys or smaller arguments and results, or raise history_bytes and the quota" })
   end
   if kind.is_full then
     add("full", { severity = "warning",

@@ -170,6 +170,8 @@ static int meta_index(lua_State *L)
         lua_pushlstring(L, (const char *)run->admin.data, run->admin.size);
     } else if (strcmp(name, "quota_percent") == 0) {
         lua_pushinteger(L, (lua_Integer)run->quota_percent);
+    } else if (strcmp(name, "quota_bytes") == 0 && run->quota_bytes != 0) {
+        lua_pushinteger(L, (lua_Integer)run->quota_bytes);
     } else if (strcmp(name, "random") == 0) {
         lua_pushcfunction(L, meta_random);
     } else if (strcmp(name, "quota") == 0) {

@@ -25,6 +25,7 @@ static void declared_meta_fields_exist(void **ctx)
     (void)ctx;
     struct host *h = host_new();
     h->fence = 1;
+    h->quota = &(struct machine_quota){.limit_bytes = 1 << 20};
     h->user = bytes_of_string("ann");
     install_m(h, "apply = { absent = function(st, declared, meta) local names = {}"
                  "  for _, name in ipairs(declared) do"
