@@ -1,5 +1,5 @@
 -- Implements the RPC method job_output by asking the app that runs the queue. The node that received the
--- request has authorized its queue and owner.
+-- request has authorized its queue and owner. Also cleans up after the queues of purged apps.
 local cluster = require "moonkeeper.cluster"
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
@@ -56,11 +56,41 @@ local function discard_if_purged(dir, marker)
   end
 end
 
+-- Removes a page of the kinds of a purged app's queue, and marks the queue as abandoned with the last one.
+-- Returns true if the call must be repeated. After an error, the next deployment tries again.
+local function abandon_step(owner)
+  local function peek(name, after)
+    return core.request("query", "mk.jobs", name, { queue = owner.queue, after = after }, { read = "local" })
+  end
+  -- The version is read first, so that the command fails if an app has taken over since the checks.
+  local queue, kinds, page = peek "version", {}, {}
+  repeat
+    page = queue and peek("kinds", page.next)
+    if not page or page.app ~= owner.app then return false end
+    for _, row in ipairs(page.kinds) do
+      if not row.kind.is_removed then kinds[row.name] = {} end
+    end
+  until next(kinds) or not page.next
+  if not is_purged(owner.app) then return false end
+  local app = page.next ~= nil and owner.app
+  local args = { queue = owner.queue, version = queue.version, limits = page.limits, kinds = kinds,
+    app = app }
+  return core.request("propose", "mk.jobs", "define", args, {}) and app
+end
+
+local function abandon_queues()
+  for _, owner in ipairs(core.request("query", "mk.jobs", "owners", {}, { read = "local" }) or {}) do
+    if not host.app(owner.app) and is_purged(owner.app) then
+      repeat until not abandon_step(owner)
+    end
+  end
+end
+
 local job_output = {}
 local is_requested, is_running = false, false
 
---- Deletes the output files of the apps that mk.apps no longer knows, in the background. This node's copy of
---- that state machine must be up to date.
+--- Deletes the output files and removes the kinds of the apps that mk.apps no longer knows, in the
+--- background. This node's copy of that state machine must be up to date.
 function job_output.discard_purged()
   is_requested = true
   if is_running then return end
@@ -72,6 +102,7 @@ function job_output.discard_purged()
         local queue = file:match "^(%x+)%.app$"
         if queue then discard_if_purged(DIR .. "/" .. queue, DIR .. "/" .. file) end
       end
+      if core.is_leader() then abandon_queues() end
     end
     is_running = false
   end)

@@ -23,7 +23,7 @@
 -- Each st.queues[name] has these members:
 --
 --   version                 log index of the last change, for blocking queries
---   info                    { sequence, limits, pools, hand }
+--   info                    { sequence, limits, pools, hand, app, epoch }: see define() and list_kinds()
 --   kinds[name]             policy, counters and failures
 --   changes[number]         names of the kinds, in order of their last change
 --   runs[id]                the small part of a run, which each transition rewrites
@@ -44,6 +44,9 @@
 -- st.history is { bytes, limit }: the size of the finished runs of all queues, and their budget as of the
 -- last command. st.retained[name] is the part of each queue that has any.
 --
+-- st.removals counts the commands that have removed kinds. st.removed[key] is { number, queue, kind, from }
+-- for each removed kind that needs no attention, in order of that count; see forget_kind().
+--
 -- src/auth decides who may send a request. After a release, any edit to this file, even to a comment,
 -- requires a new state machine version.
 
@@ -53,6 +56,7 @@ local NO_KIND = "(none)"
 local NAME_BYTES_MAX, NAMES_MAX, NAMES_BYTES_MAX = 255, 64, 1400
 local TIME_MS_MAX, PRIORITY_MAX = 1 << 47, 1000
 local EARLIER_MAX, AVOID_MAX, KEPT_MAX = 10, 3, 10000
+local REMOVALS_MAX = 50 -- number of later removals after which a removed kind is forgotten
 local WALL_CHECK_MS = 60000 -- The wall clock can be stepped while a timer is pending.
 
 -- These keep a request within its instruction limit and a reply within its size limit.
@@ -426,6 +430,19 @@ local function spare_running(kind)
   kind.skip.except = kind.current and kind.current.node and kind.current.id
 end
 
+-- Keeps a kind in st.removed while it is removed, and has neither unfinished runs nor failed tasks.
+local function track_removal(c, name, kind)
+  local st = c.st
+  local is_over = kind.is_removed and kind.queued + kind.running == 0
+    and (kind.failed == 0 or kind.policy.overlap)
+  if kind.removal and not is_over then
+    st.removed[kind.removal], kind.removal = nil, nil
+  elseif is_over and not kind.removal then
+    kind.removal = format("%012x%s\n%s", st.removals, c.name, name)
+    st.removed[kind.removal] = { number = st.removals, queue = c.name, kind = name }
+  end
+end
+
 -- Writes the shared records of a context.
 local function save(c)
   local q = c.q
@@ -440,6 +457,7 @@ local function save(c)
   end
   for name, kind in pairs(c.kinds) do
     if kind.outage and kind.queued + kind.running + kind.failed == 0 then kind.outage = nil end
+    track_removal(c, name, kind)
     if kind.change then q.changes[kind.change] = nil end
     kind.change = next_sequence(c)
     q.changes[kind.change], q.kinds[name] = name, kind
@@ -877,32 +895,74 @@ local function redefine(c, name, kind, change)
   end
 end
 
--- { limits, kinds = { [name] = { policy } } }: a kind without a policy is removed.
-local define_kinds = command("limits kinds", function(c, args)
-  c.info.limits = copy(args.limits)
+local define_kinds = command("limits kinds app version", function(c, args)
+  c.info.limits, c.info.app = copy(args.limits), args.app
+  local removals = c.st.removals
   for name, change in pairs(args.kinds) do
     local kind = cached(c, "kinds", name)
-    if not change.policy then
-      kind.is_removed = true
+    if kind and not change.policy then
+      kind.is_removed, c.st.removals = true, removals + 1
       skip_submitted(c, kind, "the job was removed")
     elseif kind then
       redefine(c, name, kind, change)
-    else
+    elseif change.policy then
       add_kind(c, name, change.policy)
     end
   end
 end)
 
+local function drop_if_abandoned(st, name)
+  local q = st.queues[name]
+  if q.info.app == false and not first(q.kinds) then st.queues[name] = nil end
+end
+
+-- { limits, kinds = { [name] = { policy } }, app, version }: a kind without a policy is removed. `app` names
+-- the deployed app that runs the queue. It is false once that app is gone, and the queue then ends with its
+-- last kind. With a `version`, the command fails if the queue has changed.
 local function define(st, args, meta)
+  if args.version and args.version ~= require_queue(st, args.queue).version then
+    raise("conflict", "the queue %s has changed", args.queue)
+  end
   if not st.queues[args.queue] then
     -- Tables that are created empty are stored as one entry per element.
     st.queues[args.queue] = {}
     local q = st.queues[args.queue]
     for _, name in ipairs(TABLES) do q[name] = {} end
-    q.info = { sequence = 0,
+    q.info = { sequence = 0, epoch = meta.index,
       pools = { history = { bytes = 0, shelves = 0 }, failed_history = { bytes = 0, shelves = 0 } } }
   end
-  return define_kinds(st, args, meta)
+  local reply = define_kinds(st, args, meta)
+  drop_if_abandoned(st, args.queue)
+  return reply
+end
+
+-- Returns the element of st.removed whose kind is to be forgotten, or nil.
+local function find_expired(st)
+  local _, removed = first(st.removed)
+  return removed and removed.number + REMOVALS_MAX <= st.removals and removed or nil
+end
+
+-- Deletes a batch of a removed kind's runs and, after the last of them, its record.
+local function forget_kind(st, removed, meta)
+  local c, name, left = open(st, removed.queue, meta), removed.kind, 2 * BATCH_MAX
+  local kind = cached(c, "kinds", name)
+  for _, prefix in ipairs(EVICTION_ORDER) do
+    -- The common shelf also has the runs of other kinds, so the next batch resumes at `from`.
+    local is_common = prefix == "common"
+    local ids = group(c, "shelved", is_common and prefix or prefix .. name)
+    for position, id in range(ids, is_common and removed.from or 0) do
+      if left == 0 or kind.finished == 0 then break end
+      left = left - 1
+      if is_common then removed.from = position + 1 end
+      if c.runs[id].kind == name then delete(c, id, load_run(c, id)) end
+    end
+  end
+  if kind.finished == 0 then
+    st.removed[kind.removal], c.q.changes[kind.change], c.q.kinds[name], c.kinds[name] = nil, nil, nil, nil
+    c.info.epoch = meta.index
+  end
+  save(c)
+  drop_if_abandoned(st, c.name)
 end
 
 local function report(c, args)
@@ -1024,7 +1084,7 @@ local function first_timer(st, clock, now_ms)
 end
 
 local function wake(st, meta)
-  if is_over_budget(st) then return 0 end
+  if is_over_budget(st) or find_expired(st) then return 0 end
   if not first(st.timers) then return nil end
   local _, _, cluster_ms = first_timer(st, "c", meta.cluster_time_ms)
   local _, _, wall_ms = first_timer(st, "w", meta.wall_ms)
@@ -1057,6 +1117,8 @@ end
 local function on_wake(st, _, meta)
   meta.quota "exempt"
   if release(st, meta) then return end
+  local removed = find_expired(st)
+  if removed then return forget_kind(st, removed, meta) end
   st.history.limit = history_limit(st, meta)
   enforce_budget(st, meta, 2 * BATCH_MAX)
 end
@@ -1241,11 +1303,11 @@ local function get_kind(q, args, meta)
   return { kind = kind, oldest_ms = oldest_ms(q, args.kind), wall_ms = meta.wall_ms }
 end
 
--- { after } -> { kinds = { { name, kind, oldest_ms }, ... }, limits, full, last, next }: the kinds that
--- have changed since the reply whose `last` was `after`.
+-- { after } -> { kinds = { { name, kind, oldest_ms }, ... }, limits, full, app, epoch, last, next }: the
+-- kinds that have changed since the reply whose `last` was `after`. `epoch` changes when a kind is forgotten.
 local function list_kinds(q, args)
   local reply = { kinds = mk.array {}, limits = q.info.limits, last = args.after or 0,
-    full = { percent = FULL_PERCENT, queued = FULL_QUEUED_MAX } }
+    full = { percent = FULL_PERCENT, queued = FULL_QUEUED_MAX }, app = q.info.app, epoch = q.info.epoch }
   for number, name in range(q.changes, reply.last + 1) do
     if #reply.kinds == BATCH_MAX then
       reply.next = reply.last
@@ -1255,6 +1317,15 @@ local function list_kinds(q, args)
     reply.kinds[#reply.kinds + 1] = { name = name, kind = q.kinds[name], oldest_ms = oldest_ms(q, name) }
   end
   return reply
+end
+
+-- -> { { queue, app }, ... }: the queues of deployed apps.
+local function list_owners(st)
+  local owners = mk.array {}
+  for name, q in pairs(st.queues) do
+    if q.info.app then owners[#owners + 1] = { queue = name, app = q.info.app } end
+  end
+  return owners
 end
 
 local function list_offering_nodes(q)
@@ -1332,14 +1403,22 @@ local function list_attempts(q, args)
   return { attempts = attempts }
 end
 
+local function init_retention(st)
+  st.history, st.retained, st.removals, st.removed = { bytes = 0 }, {}, 0, {}
+end
+
 return {
   name = "mk.jobs",
   version = 3,
-  init = function(st) st.queues, st.timers, st.history, st.retained = {}, {}, { bytes = 0 }, {} end,
+  init = function(st)
+    st.queues, st.timers = {}, {}
+    init_retention(st)
+  end,
   migrate = function(st)
-    st.history, st.retained = { bytes = 0 }, {}
+    init_retention(st)
     for name, q in pairs(st.queues) do
       record_size(st, name, q.info.pools)
+      for kind_name, kind in pairs(q.kinds) do track_removal({ st = st, name = name }, kind_name, kind) end
       q.imported = nil
       for _, worker in pairs(q.workers) do worker.labels = nil end
     end
@@ -1369,6 +1448,7 @@ return {
     ids = query("kind state after", list_ids),
 
     version = function(st, args) return { version = (st.queues[args.queue] or {}).version or 1 } end,
+    owners = list_owners,
     poll = query("node limit after all", poll),
     input = query("id", function(q, args) return q.inputs[args.id] or {} end),
     started = query("after", list_started),

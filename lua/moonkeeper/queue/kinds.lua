@@ -5,6 +5,7 @@
 local accounts = require "moonkeeper.job.accounts"
 local cluster = require "moonkeeper.cluster"
 local core = require "moonkeeper.core"
+local names = require "moonkeeper.names"
 local roster = require "moonkeeper.job.roster"
 local task = require "moonkeeper.task"
 
@@ -78,16 +79,34 @@ function Kinds:update(name, record)
   notify(self, name)
 end
 
+-- Discards the records that the state machine has forgotten.
+local function retain_only(self, listed)
+  for _, name in ipairs(names.sorted_keys(self.records)) do
+    if not listed[name] then
+      self.records[name] = nil
+      notify(self, name)
+    end
+  end
+end
+
 local function refresh(self)
+  local after, listed = self.last, {}
   repeat
-    local page, err = self.store:peek("kinds", { after = self.last })
-    if err and err.code == "not_found" then return end -- No node has published the queue yet.
-    for _, row in ipairs(assert(page, err).kinds) do
-      row.kind.oldest_ms = row.oldest_ms
+    local page, err = self.store:peek("kinds", { after = after })
+    if err and err.code == "not_found" then page = { kinds = {} } end -- No node has published the queue yet.
+    if assert(page, err).epoch ~= self.epoch and after then
+      self.last = nil -- Only a complete listing shows which kinds are gone.
+      return refresh(self)
+    end
+    for _, row in ipairs(page.kinds) do
+      row.kind.oldest_ms, listed[row.name] = row.oldest_ms, true
       self:update(row.name, row.kind)
     end
-    self.last, self.limits, self.full = page.last, page.limits, page.full
+    after, self.epoch = page.last, page.epoch
+    self.limits, self.full, self.app = page.limits, page.full, page.app
   until not page.next
+  if not self.last then retain_only(self, listed) end
+  self.last = after
 end
 
 -- Returns the argument of the command `define` for one kind, or nil if its record is up to date.
@@ -126,11 +145,15 @@ local function step(self)
   refresh(self)
   self.is_synced = true
   local changes, limits = collect_changes(self), select_fields(self.queue.options, LIMITS)
-  if not next(changes) and encode(limits) == encode(self.limits or {}) then
-    self.published:set()
+  local info = core.info()
+  local app = info.app_version and info.app or nil
+  -- A deployment does not wait for `app`, which a leader of release 0.5 never publishes.
+  local is_published = not next(changes) and encode(limits) == encode(self.limits or {})
+  if is_published then self.published:set() end
+  if is_published and app == self.app then
     task.sleep(COALESCE_MS)
   elseif is_publisher(self) then
-    assert(self.store:propose("define", { limits = limits, kinds = changes }))
+    assert(self.store:propose("define", { limits = limits, kinds = changes, app = app }))
     return 0
   else
     task.sleep(COALESCE_MS)

@@ -58,22 +58,31 @@ function reporting.on_result(run)
     { id = run.id, attempt = run.attempt, err = run.error, code = run.code, signal = run.signal })
 end
 
+-- Series outlive a restart of the app, so they must be opened before they can be removed.
 local function export(kind)
   local record, labels = kind.record, { kind = kind.name }
+  local is_obsolete = record.is_removed and record.queued + record.running + record.failed == 0
+  local function set(name, value)
+    if is_obsolete then metric(name, labels):remove() else metric(name, labels):set(value) end
+  end
+  for state, by_kind in pairs(is_obsolete and counters or {}) do
+    metric("tasks_runs_total", { kind = kind.name, outcome = state }):remove()
+    by_kind[kind.name] = nil
+  end
   metric "tasks_failed_total"
-  if record.duration_ms then metric("tasks_last_duration_seconds", labels):set(record.duration_ms / 1000) end
+  if record.duration_ms then set("tasks_last_duration_seconds", record.duration_ms / 1000) end
   if record.succeeded_ms then
-    metric("tasks_last_success_timestamp_seconds", labels):set(record.succeeded_ms // 1000)
+    set("tasks_last_success_timestamp_seconds", record.succeeded_ms // 1000)
   end
   labels.queue = kind.queue
   local age_ms = not record.pause and record.oldest_ms and core.wall_ms() - record.oldest_ms
-  metric("tasks_oldest_queued_seconds", labels):set(math.max(0, age_ms or 0) / 1000)
-  metric("tasks_queued", labels):set(record.queued)
-  metric("tasks_running", labels):set(record.running)
-  metric("tasks_paused", labels):set(record.pause and 1 or 0)
-  metric("tasks_retained_failures", labels):set(record.failed)
-  metric("tasks_failed_attempts_total", labels):set(record.failed_attempts or 0)
-  metric("tasks_evicted_total", labels):set(record.evicted or 0)
+  set("tasks_oldest_queued_seconds", math.max(0, age_ms or 0) / 1000)
+  set("tasks_queued", record.queued)
+  set("tasks_running", record.running)
+  set("tasks_paused", record.pause and 1 or 0)
+  set("tasks_retained_failures", record.failed)
+  set("tasks_failed_attempts_total", record.failed_attempts or 0)
+  set("tasks_evicted_total", record.evicted or 0)
 end
 
 local function is_recent(at_ms) return at_ms and core.cluster_time_ms() - at_ms < RECENT_MS end
