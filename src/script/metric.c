@@ -391,14 +391,14 @@ bool metrics_write(struct script_host *host, struct metrics *page)
 
 /* ---- cleanup --------------------------------------------------------------------------------- */
 
-void metrics_drop_app(struct script_host *host, const char *app)
+void metrics_drop_app(struct script_host *host, const char *app, uint64_t serial)
 {
     for (struct metric_family *family = TAILQ_FIRST(&host->metrics), *after; family != NULL;
          family = after) {
         after = TAILQ_NEXT(family, link);
         for (struct metric *m = family->series, *next; m != NULL; m = next) {
             next = m->hh.next;
-            if (strcmp(m->usage->app, app) == 0 && unregister_series(m)) {
+            if (m->app_serial < serial && strcmp(m->usage->app, app) == 0 && unregister_series(m)) {
                 break;
             }
         }

@@ -2,8 +2,8 @@
  * ...}.
  *
  * Metrics are stored in the host rather than the Lua state, so they survive reloads: a new
- * generation that opens the same name and labels continues the series. They are deleted when the
- * app is removed. */
+ * generation that opens the same name and labels continues the series. A series is deleted when the
+ * app is removed, or at the end of a generation that has never opened it. */
 #ifndef MK_SCRIPT_METRIC_H
 #define MK_SCRIPT_METRIC_H
 
@@ -53,8 +53,8 @@ void metric_set(struct metric *m, double value);
 /* Records a histogram sample. */
 void metric_observe(struct metric *m, double value);
 
-/* Deletes the metrics of a removed app. */
-void metrics_drop_app(struct script_host *host, const char *app);
+/* Deletes the series of an app that no generation has opened since the one with this serial was created. */
+void metrics_drop_app(struct script_host *host, const char *app, uint64_t serial);
 void metrics_close(struct script_host *host);
 /* Appends all metrics to page. Returns false without writing if nothing has changed since the last
  * call. */

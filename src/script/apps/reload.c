@@ -324,10 +324,10 @@ static void replace_app(struct handover *h)
         TAILQ_INSERT_BEFORE(h->old, h->staged, link);
     }
     TAILQ_REMOVE(apps, h->old, link);
+    /* The new generation may open a series later, so those of its predecessor stay. */
+    uint64_t oldest_serial = h->staged != NULL ? h->old->serial : UINT64_MAX;
     app_free(h->old);
-    if (h->staged == NULL) {
-        metrics_drop_app(h->host, h->name);
-    }
+    metrics_drop_app(h->host, h->name, oldest_serial);
 }
 
 static void emit_reload_event(const struct handover *h)

@@ -83,6 +83,21 @@ static void name_and_labels_identify_series(void **state)
     fixture_close(&f);
 }
 
+static void series_ends_with_a_generation_that_never_opened_it(void **state)
+{
+    (void)state;
+    struct fixture f;
+    fixture_open(&f);
+    load(&f, MK "metrics.gauge('first'):set(1)");
+    reload(&f, "app", MK "metrics.gauge('second'):set(2)");
+    reload(&f, "app", MK);
+    char *page = scrape(&f);
+    assert_null(strstr(page, "first"));
+    assert_non_null(strstr(page, "second"));
+    free(page);
+    fixture_close(&f);
+}
+
 static void metrics_survive_reload_until_app_is_removed(void **state)
 {
     (void)state;
@@ -190,6 +205,7 @@ int main(void)
         cmocka_unit_test(page_is_formatted_only_after_a_change),
         cmocka_unit_test(name_and_labels_identify_series),
         cmocka_unit_test(metrics_survive_reload_until_app_is_removed),
+        cmocka_unit_test(series_ends_with_a_generation_that_never_opened_it),
         cmocka_unit_test(invalid_metrics_are_rejected),
         cmocka_unit_test(series_count_is_bounded_per_app),
     };
