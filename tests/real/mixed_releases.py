@@ -332,6 +332,29 @@ class MixedCluster:
 class OneNewNode(MixedCluster, unittest.TestCase):
     UPGRADED = ("n1",)
 
+    def test_the_budget_for_finished_runs_applies_once_all_nodes_are_upgraded(self):
+        def submit():
+            self.cli("tasks", "submit", "work", "--args", json.dumps("x" * 100000), "--wait")
+
+        def count_finished(host):
+            reply = self.cli("query", "mk.jobs", "kind", '{"queue": "tasks", "kind": "work"}', "-o", "json", on=host)
+            return json.loads(reply)["kind"]["finished"]
+
+        self.cli("quota", "set", "4MiB")
+        self.deploy("tasks", 'kinds = { removed = { argv = { "true" } } }')
+        self.deploy("tasks", 'kinds = { work = { argv = { "true" } } }')
+        for _ in range(14):
+            submit()
+        self.mix()
+        self.wait_for_output(r"mk\.jobs 3 ", "machines", "list")
+        submit()
+        self.assertEqual([count_finished(host) for host in self.pair], [15, 15])
+        for host in self.n2, self.n3:
+            self.install(host, BINARY)
+        wait_until(lambda: self.n1.status()["cluster_version"] == current_cluster_version(), TIMEOUT, "the cluster version")
+        submit()
+        wait_until(lambda: count_finished(self.n1) == 10, TIMEOUT, "the eviction")
+
 
 @slow
 @needs_release

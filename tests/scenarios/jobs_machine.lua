@@ -162,7 +162,8 @@ t.it("mk.jobs stays consistent under any order of commands, and leaks nothing", 
   local permanent = { kinds = true, changes = true, workers = true }
   for _, entry in ipairs(t.ok(c:query("mk.jobs", "mk.dump", {})).entries) do
     local path = entry[1]
-    t.ok(not path[path[1] == "timers" and 2 or 4] or permanent[path[3]], table.concat(path, "/"))
+    local is_index = path[1] == "timers" or path[1] == "retained"
+    t.ok(not path[is_index and 2 or 4] or permanent[path[3]], table.concat(path, "/"))
     if path[3] == "info" then t.eq(entry[2].pools.history, { bytes = 0, shelves = 0 }) end
   end
 end, { seeds = 4 })
