@@ -6,6 +6,7 @@
 --   st.deadlines[text]    lease IDs ordered by deadline
 --   st.attached[text]     one row per leased key: true if the lease owner attached it, else false
 --   st.accounts[user]     { id, leases = count } while the user has leases; false after removal
+--   st.removed_ms[user]   cluster time of a recent removal; the table is nil until a user is removed
 --   st.lease_limits[user] replaces USER_LEASES_DEFAULT; the table is nil until a limit is set
 --   st.owned[text]        lease IDs ordered by account
 --   st.revoked[account]   true while a removed user still has leases; the table is nil when empty
@@ -42,6 +43,7 @@ local KEEP_MAX = 256 -- leases renewed per command
 local NAME_BYTES_MAX = 256
 local USER_LEASES_DEFAULT = 4096 -- per user; administrators and scripts have no limit
 local RESERVE_LEASES_MAX = 1024 -- leases that an administrator can obtain from the quota reserve
+local REMOVED_USER_MS = 24 * 3600 * 1000 -- far longer than a request of a removed user can be in flight
 local PROTECTED_MAX = 64 -- prefixes
 local TICKET_SCAN_MAX = 32 -- keys examined to find the holder of a lock
 -- Clients cannot choose lease IDs in this range, so SPARE_IDS + index is always free. JSON numbers
@@ -438,6 +440,27 @@ local function lease_revoke(st, args, meta)
   return { ended = true, revoked = lease ~= nil, index = meta.index, deleted = deleted }
 end
 
+-- Records the time of a user's removal, and forgets the users that were removed long ago.
+local function note_removal(st, name, now_ms)
+  if not st.removed_ms then
+    st.removed_ms = {}
+  end
+  local times, scanned = st.removed_ms, 0
+  times[name] = now_ms
+  for user, at_ms in pairs(times) do
+    if now_ms - at_ms >= REMOVED_USER_MS then
+      times[user] = nil
+      if st.accounts[user] == false then
+        st.accounts[user] = nil
+      end
+    end
+    scanned = scanned + 1
+    if scanned == LEASE_BATCH_MAX then
+      break
+    end
+  end
+end
+
 -- { name = }: revokes the leases of a user, in batches. Nodes apply this command when the user is
 -- removed.
 local function user_removed(st, args, meta)
@@ -445,6 +468,7 @@ local function user_removed(st, args, meta)
   local account = st.accounts[args.name]
   local account_id = account and account.id
   st.accounts[args.name] = false
+  note_removal(st, args.name, meta.cluster_time_ms)
   if st.lease_limits then
     st.lease_limits[args.name] = nil
   end

@@ -122,6 +122,25 @@ static void removed_user_loses_all_leases(void **ctx)
     assert_replies(h, "kv", "leases", "{}", "{ids=[999],index=308}");
 }
 
+static void removed_user_is_forgotten_after_a_day(void **ctx)
+{
+    struct host *h = *ctx;
+    run(h, "user_removed", "{name='old'}");
+    run(h, "user_removed", "{name='back'}");
+    run(h, "user_added", "{name='back'}");
+    set_user(h, "back");
+    run(h, "lease_grant", "{ttl_ms=1000000000, id=1}");
+    set_user(h, "");
+    h->passed_ms += 86400000;
+    run(h, "user_removed", "{name='recent'}");
+    set_user(h, "recent");
+    assert_rejected(h, "kv", "lease_grant", "{ttl_ms=1000}", ERR_DENIED, "was removed");
+    set_user(h, "old");
+    run(h, "lease_grant", "{ttl_ms=1000}");
+    set_user(h, "back");
+    run(h, "lease_keep", "{id=1}");
+}
+
 static void largest_leases_can_expire(void **ctx)
 {
     struct host *h = *ctx;
@@ -260,6 +279,7 @@ int main(void)
         TEST(one_user_cannot_block_the_leases_of_others),
         TEST(lease_limit_applies_to_one_user_until_it_is_removed),
         TEST(removed_user_loses_all_leases),
+        TEST(removed_user_is_forgotten_after_a_day),
         TEST(largest_leases_can_expire),
         TEST(lease_responses_hide_the_keys_of_others),
         TEST(user_revokes_only_its_own_leases_of_a_group),
