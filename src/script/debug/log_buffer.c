@@ -24,6 +24,7 @@ struct source {
     STAILQ_HEAD(, line) lines;
     char *app;
     size_t size_bytes;
+    uint64_t last_seq;      /* newest line */
     uint64_t discarded_seq; /* newest discarded line, or 0 */
 };
 
@@ -118,13 +119,40 @@ static void write_record(struct buffer *line, const struct log_record *record)
 
 /* ---- storage --------------------------------------------------------------------------------- */
 
+static void discard_oldest_line(struct log_buffer *lb, struct source *s)
+{
+    struct line *line = STAILQ_FIRST(&s->lines);
+    STAILQ_REMOVE_HEAD(&s->lines, source_link);
+    TAILQ_REMOVE(&lb->lines, line, link);
+    s->discarded_seq = line->seq;
+    s->size_bytes -= sizeof *line + line->size;
+    lb->size_bytes -= sizeof *line + line->size;
+    free(line);
+}
+
+static void discard_source(struct log_buffer *lb, struct source *s)
+{
+    while (!STAILQ_EMPTY(&s->lines)) {
+        discard_oldest_line(lb, s);
+    }
+    SLIST_REMOVE(&lb->sources, s, source, link);
+    free(s->app);
+    free(s);
+}
+
 static struct source *ensure_source(struct log_buffer *lb, const char *app)
 {
-    struct source *s;
+    struct source *s, *quietest = SLIST_FIRST(&lb->sources);
+    size_t count = 0;
     SLIST_FOREACH (s, &lb->sources, link) {
         if (strcmp(s->app, app) == 0) {
             return s;
         }
+        quietest = s->last_seq < quietest->last_seq ? s : quietest;
+        count++;
+    }
+    if (count == LOG_BUFFER_APPS_MAX) {
+        discard_source(lb, quietest);
     }
     s = NEW(struct source);
     s->app = alloc_string(app);
@@ -133,19 +161,13 @@ static struct source *ensure_source(struct log_buffer *lb, const char *app)
     return s;
 }
 
-static void discard_line(struct log_buffer *lb)
+static struct source *find_largest_source(const struct log_buffer *lb)
 {
     struct source *largest = SLIST_FIRST(&lb->sources), *s;
     SLIST_FOREACH (s, &lb->sources, link) {
         largest = s->size_bytes > largest->size_bytes ? s : largest;
     }
-    struct line *line = STAILQ_FIRST(&largest->lines);
-    STAILQ_REMOVE_HEAD(&largest->lines, source_link);
-    TAILQ_REMOVE(&lb->lines, line, link);
-    largest->discarded_seq = line->seq;
-    largest->size_bytes -= sizeof *line + line->size;
-    lb->size_bytes -= sizeof *line + line->size;
-    free(line);
+    return largest;
 }
 
 void log_buffer_add(struct log_buffer *lb, const struct log_record *record)
@@ -159,10 +181,11 @@ void log_buffer_add(struct log_buffer *lb, const struct log_record *record)
     buffer_close(&encoded);
     TAILQ_INSERT_TAIL(&lb->lines, line, link);
     STAILQ_INSERT_TAIL(&source->lines, line, source_link);
+    source->last_seq = line->seq;
     source->size_bytes += sizeof *line + line->size;
     lb->size_bytes += sizeof *line + line->size;
     while (lb->size_bytes > LOG_BUFFER_BYTES_MAX) {
-        discard_line(lb);
+        discard_oldest_line(lb, find_largest_source(lb));
     }
 }
 

@@ -1,13 +1,15 @@
 /* Recent log lines of apps, for `moonkeeper apps logs`. Used only on the script thread.
  *
  * Lines are kept by app name, so they survive reloads. When the buffer is full, the app that uses
- * the most memory loses its oldest line; a verbose app therefore cannot displace a quiet one. */
+ * the most memory loses its oldest line; a verbose app therefore cannot displace a quiet one.
+ * Beyond LOG_BUFFER_APPS_MAX names, the app that has been silent for longest loses all lines, so
+ * that removed apps do not reduce the share of the others forever. */
 #ifndef MK_SCRIPT_DEBUG_LOG_BUFFER_H
 #define MK_SCRIPT_DEBUG_LOG_BUFFER_H
 
 #include "base/log.h"
 
-enum { LOG_BUFFER_BYTES_MAX = 2 << 20 };
+enum { LOG_BUFFER_BYTES_MAX = 2 << 20, LOG_BUFFER_APPS_MAX = 128 };
 
 struct log_record {
     const char *app;

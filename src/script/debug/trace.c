@@ -17,6 +17,7 @@ enum {
     SEPARATE_PER_WINDOW = 10,
     SUBJECT_CLASSES = 251,
     TEXT_BYTES_MAX = 1024,
+    EMPTY_APPS_MAX = 128,
     IDLE_DIVISOR = 8
 };
 
@@ -43,6 +44,7 @@ struct group {
 struct traced_app {
     UT_hash_handle hh;
     uint64_t discarded_seq, discarded_us; /* maximum among the discarded records, or 0 */
+    size_t groups_count;
     char name[];
 };
 
@@ -146,6 +148,7 @@ static void trim_groups(struct trace *t, bool only_idle, size_t level_bytes, siz
             t->size_bytes -= sizeof *g + g->hh.keylen;
             ASSERT((g == t->groups) == (g->hh.prev == NULL)); /* for the static analyzer */
             HASH_DEL(t->groups, g);
+            g->app->groups_count--;
             free(g);
         }
     }
@@ -185,11 +188,28 @@ void trace_free(struct trace *t)
 
 /* ---- adding ---------------------------------------------------------------------------------- */
 
+/* An app without records remains only to report their loss, so the number of such apps is limited. */
+static void limit_empty_apps(struct trace *t)
+{
+    struct traced_app *oldest = NULL;
+    size_t count = 0;
+    for (struct traced_app *app = t->apps; app != NULL; app = app->hh.next) {
+        if (app->groups_count == 0 && count++ == 0) {
+            oldest = app;
+        }
+    }
+    if (count >= EMPTY_APPS_MAX) {
+        HASH_DEL(t->apps, oldest);
+        free(oldest);
+    }
+}
+
 static struct traced_app *ensure_app(struct trace *t, struct bytes name)
 {
     struct traced_app *app;
     HASH_FIND(hh, t->apps, name.data, (unsigned)name.size, app);
     if (app == NULL) {
+        limit_empty_apps(t);
         app = alloc_zeroed(1, sizeof *app + name.size + 1);
         memcpy(app->name, name.data, name.size);
         HASH_ADD_KEYPTR(hh, t->apps, app->name, (unsigned)name.size, app);
@@ -223,6 +243,7 @@ static struct group *ensure_group(struct trace *t, const struct trace_entry *ent
         g = alloc_zeroed(1, sizeof *g + t->key.size);
         memcpy(g->key, t->key.data, t->key.size);
         g->app = ensure_app(t, entry->app);
+        g->app->groups_count++;
         TAILQ_INIT(&g->latest);
         TAILQ_INIT(&g->superseded);
         HASH_ADD_KEYPTR(hh, t->groups, g->key, (unsigned)t->key.size, g);

@@ -124,6 +124,27 @@ static void repetitions_share_a_record_until_it_is_read_or_freed(void **state)
     trace_free(t);
 }
 
+static void apps_without_records_are_forgotten(void **state)
+{
+    (void)state;
+    struct trace *t = trace_new(BYTES_MAX);
+    add(t, "order/1", "ok", 0);
+    for (unsigned i = 0; i < FLOOD; i++) {
+        char name[32];
+        snprintf(name, sizeof name, "app%u", i);
+        const struct bytes text = bytes_of_string("ok");
+        trace_add(t,
+                  &(struct trace_entry){.app = bytes_of_string(name),
+                                        .site = bytes_of_string("\x90"),
+                                        .outcome = text,
+                                        .subject = text},
+                  0);
+    }
+    assert_int_equal(count_actions(t, "order/1"), 0);
+    assert_int_equal(view_count(view_get(read_page(t), "discarded")), 0);
+    trace_free(t);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -131,6 +152,7 @@ int main(void)
         cmocka_unit_test(repeated_keys_do_not_displace_a_similar_key),
         cmocka_unit_test(idle_groups_leave_room_for_an_active_one),
         cmocka_unit_test(repetitions_share_a_record_until_it_is_read_or_freed),
+        cmocka_unit_test(apps_without_records_are_forgotten),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
