@@ -36,6 +36,7 @@ Usage: ./do COMMAND
       --operations      Check instead cron, worker, tasks and their commands under faults
       --changes         Check instead deployments, rollbacks and membership changes
   endurance [--for 10m] Run workloads on three systemd hosts under random faults; requires root
+  endurance --aging     Compress a busy year, and check that the use of resources levels off
       --seed N          Repeat a sequence of faults
   fuzz [NAME...]        Run each fuzzer, or the named ones, for two minutes
       --seconds N       Set the duration per fuzzer
@@ -308,6 +309,10 @@ do_endurance() {
     # shellcheck disable=SC2086
     install_packages $test_packages
     build_binary
+    if [ "${1:-}" = --aging ]; then
+        shift
+        exec tests/endurance/aging/run.py build/moonkeeper "$@"
+    fi
     exec tests/endurance/run.py build/moonkeeper "$@"
 }
 

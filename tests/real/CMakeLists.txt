@@ -31,6 +31,11 @@ add_test(NAME real/kill9/100_kills
          COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/kill9.py $<TARGET_FILE:moonkeeper> --kills 100)
 set_tests_properties(real/kill9/100_kills PROPERTIES TIMEOUT 600 LABELS long)
 
+# About the smallest counts that pass every limit three times.
+add_test(NAME real/aging COMMAND python3 ${CMAKE_SOURCE_DIR}/tests/endurance/aging/run.py $<TARGET_FILE:moonkeeper>
+                                 --rounds 75 --operations 36000 --writes 300000)
+set_tests_properties(real/aging PROPERTIES TIMEOUT 1800 RUN_SERIAL TRUE LABELS long)
+
 # Builds the newest release for the tests with the mark needs_release. It runs first and alone, because the
 # compilers would disturb the timing of other tests.
 add_test(NAME real/build_release COMMAND python3 ${CMAKE_SOURCE_DIR}/tests/lib/releases.py $<TARGET_FILE:moonkeeper>)
