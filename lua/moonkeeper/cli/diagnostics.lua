@@ -118,5 +118,6 @@ return {
   synopsis = "diagnostics [FILE]", max = 1, run = run,
   about = "Write the versions, settings, status, events, metrics and latest crashes of all reachable nodes "
     .. "to a JSON file, or to standard output if FILE is -. The default is moonkeeper-diagnostics-TIME.json. "
-    .. "Requires the admin permission, but no quorum.",
+    .. "Requires the admin permission, but no quorum. The file has no logs of apps, but its messages can "
+    .. "quote a failed check or upload, so review it before you share it.",
 }
