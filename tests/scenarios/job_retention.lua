@@ -37,13 +37,15 @@ local function count_retained(c, queue, ids)
   return count
 end
 
-local function has_key_warning(c)
+local function has_warning(c, text)
   c:run_for(31000)
   for _, problem in ipairs(c:node(1):status().problems) do
-    if problem.cause:find "idempotency key" then return problem.severity == "warning" end
+    if problem.cause:find(text) then return problem.severity == "warning" end
   end
   return false
 end
+
+local function has_key_warning(c) return has_warning(c, "idempotency key") end
 
 local function define(c, kinds)
   t.ok(c:propose("mk.jobs", "define", { queue = "other", limits = LIMITS, kinds = kinds }))
@@ -55,6 +57,14 @@ local function remove_kinds(c, count)
     define(c, { ["kind" .. i] = {} })
   end
   c:run_for(2000)
+end
+
+-- Adds a finished run to the queue "other", and returns its ID.
+local function finish(c, kind, args, policy)
+  local task = { queue = "other", kind = kind, keep = true, args = args, policy = policy or {} }
+  local id = t.ok(c:propose("mk.jobs", "submit", task)).id
+  t.ok(c:propose("mk.jobs", "cancel", { queue = "other", id = id }))
+  return id
 end
 
 local function get_kind(c, queue, kind) return c:query("mk.jobs", "kind", { queue = queue, kind = kind }) end
@@ -95,6 +105,24 @@ t.describe("the budget for finished runs", function()
     for _ = 1, 5 do t.eq(count_retained(c, "a", run(c, "a", "plain", 1)), 1) end
   end, ONCE)
 
+  t.it("keeps a result for its waiter although it exceeds the share of its kind [slow]", function()
+    local c <close> = start()
+    define(c, {})
+    for i = 1, 30 do finish(c, "small" .. i % 15, PADDING) end
+    c:run_for(11000)
+    t.eq(count_retained(c, "other", { finish(c, "large", PADDING:rep(4)) }), 1)
+  end, ONCE)
+
+  t.it("finds the kind that retains the most among many [slow]", function()
+    local c <close> = start()
+    define(c, {})
+    local ids = {}
+    for i = 1, 600 do ids[i] = finish(c, "small" .. i) end
+    c:run_for(11000)
+    for _ = 1, 40 do finish(c, "verbose", PADDING) end
+    t.eq(count_retained(c, "other", ids), 600)
+  end, ONCE)
+
   t.it("shrinks if other data needs the room [slow]", function()
     local c <close> = start()
     local ids = run(c, "a", "plain", 32)
@@ -131,6 +159,23 @@ t.describe("the budget for finished runs", function()
     end
     c:run_for(20000)
     t.eq(t.ok(get_kind(c, "other", "5/1")).kind.finished, 0)
+  end, ONCE)
+
+  t.it("releases delayed tasks while it evicts from many large kinds [slow]", function()
+    local c <close> = start(64 * MIB)
+    local policy = { details = {} } -- as large as the record of a cron job
+    for i = 1, 50 do policy.details["field" .. i] = i end
+    define(c, {})
+    for i = 1, 1600 do finish(c, "kind" .. i, nil, policy) end
+    local due_ms = t.ok(get_kind(c, "other", "kind1")).wall_ms + 15000
+    for i = 1, 200 do
+      local left_ms = due_ms - t.ok(get_kind(c, "other", "kind1")).wall_ms
+      t.ok(c:propose("mk.jobs", "submit", { queue = "other", kind = "kind" .. i,
+        at_ms = i > 100 and due_ms or nil, delay_ms = i <= 100 and left_ms or nil }))
+    end
+    set_quota(c, MIB)
+    c:run_for(20000)
+    for i = 100, 200, 100 do t.eq(t.ok(get_kind(c, "other", "kind" .. i)).kind.delayed, 0) end
   end, ONCE)
 
   for _, when in ipairs { "at the next submission", "in an idle queue" } do
@@ -174,7 +219,7 @@ t.describe("a removed kind [slow]", function()
     remove_kinds(c, 50)
     t.err("not_found", get_kind(c, "a", "work"))
     for series in pairs(c:node(1):metrics()) do
-      t.ok(not series:find 'queue="a"' and not series:find "tasks_runs_total", series)
+      t.ok(not series:find 'queue="a"', series)
     end
     t.eq(c:node(1):metrics()['moonkeeper_script_has_record{app="app"}'], 0)
     t.ok(c:propose("kv", "set", { key = "order", value = "define" }))

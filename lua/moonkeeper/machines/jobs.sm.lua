@@ -35,7 +35,9 @@
 --   lanes[kind][sequence]   IDs of the runs that wait for the current run of a serial kind
 --   attempts[lease][id]     tokens of the attempts that are lost if that lease ends
 --   workers[node]           { version, slots, load, stops, claims }
---   shelves[key]            { pool, count, bytes, limit }: finished runs with a common retention limit
+--   shelves[key]            { pool, count, bytes, limit, rank, last_bytes, last_ms }: finished runs with a
+--                           common retention limit, and the size and cluster time of the latest
+--   shelf_ranks[rank]       keys of the shelves; see rank_shelf()
 --   shelved[key][sequence]  their IDs, in order of completion
 --
 -- st.timers[key] has the IDs of the delayed runs of all queues; see timer_key(). A queued run is in exactly
@@ -61,6 +63,7 @@ local WALL_CHECK_MS = 60000 -- The wall clock can be stepped while a timer is pe
 
 -- These keep a request within its instruction limit and a reply within its size limit.
 local BATCH_MAX, SKIPS_MAX, SCAN_MAX, PAGE_BYTES = 100, 25, 2000, 256 * 1024
+local KIND_COST = 4 -- Updating the records of a kind takes about as long as this number of deletions.
 
 -- From this usage of the state quota, a kind may have only a few small runs queued. The rest of the quota is
 -- left to other writes and other kinds.
@@ -79,7 +82,7 @@ local STATE_OF = { ok = "done", failed = "failed", timeout = "failed", interrupt
   canceled = "canceled", killed = "canceled", skipped = "skipped", missed = "skipped" }
 local STATES = { queued = true, running = true, done = true, failed = true, canceled = true, skipped = true }
 local TABLES = { "kinds", "changes", "runs", "inputs", "outputs", "keys", "classes", "ranks", "ready",
-  "lanes", "attempts", "workers", "shelves", "shelved" }
+  "lanes", "attempts", "workers", "shelves", "shelf_ranks", "shelved" }
 local GROUPED = { "ready", "lanes", "attempts", "shelved" }
 
 -- A variable number of arguments anywhere in this file would make metering examine every instruction
@@ -208,10 +211,11 @@ end
 local function shelve(c, id, run)
   local key, pool, limit = choose_shelf(c, run)
   if not cached(c, "shelves", key) then c.shelves[key] = { pool = pool, count = 0, bytes = 0 } end
-  c.shelves[key].limit = limit
   run.shelf, run.position = key, next_sequence(c)
   run.bytes = 2 * ENTRY_BYTES + mk.size(run) + (run.input_bytes or 0) + (run.output_bytes or 0)
   if run.key then run.bytes = run.bytes + ENTRY_BYTES + #run.kind + #run.key end
+  local shelf = c.shelves[key]
+  shelf.limit, shelf.last_bytes, shelf.last_ms = limit, run.bytes, c.now_ms
   group(c, "shelved", key)[run.position], c.runs[id] = id, run
   account(c, run, 1)
 end
@@ -255,7 +259,7 @@ end
 local function trim_shelf(c, key)
   local shelf = cached(c, "shelves", key)
   for _, id in pairs(group(c, "shelved", key)) do
-    if c.deletions_left == 0 or not has_excess(c, shelf) then break end
+    if c.deletions_left <= 0 or not has_excess(c, shelf) then break end
     evict(c, id, load_run(c, id))
   end
 end
@@ -279,25 +283,41 @@ end
 
 local function is_over_budget(st) return st.history.bytes > (st.history.limit or math.maxinteger) end
 
--- Evicts c.excess_bytes from the shelves with a prefix, but leaves each an equal share of what remains. About
--- `spared_bytes` of runs that have just ended stay, or a full budget would hide every result from its waiter.
+-- Orders the shelves by prefix and then by decreasing size. The size is rounded to one octal digit, so that
+-- few commands change the rank.
+local function rank_shelf(q, key, shelf)
+  local digits = format("%o", shelf.bytes)
+  local magnitude = 8 * #digits + tonumber(digits:sub(1, 1))
+  local rank = shelf.count > 0 and format("%s%02x%s", key:match "^%l+/?", 255 - magnitude, key)
+  if rank == shelf.rank then return end
+  if shelf.rank then q.shelf_ranks[shelf.rank] = nil end
+  if rank then q.shelf_ranks[rank], shelf.rank = key, rank end
+end
+
+-- Evicts c.excess_bytes from the largest shelves with a prefix, but leaves each an equal share of what
+-- remains. With `spared_bytes`, about that many bytes of the runs that have just ended stay, and at least one
+-- on each shelf. Otherwise, a full budget would hide results from their waiters.
 local function shrink_shelves(c, prefix, spared_bytes)
-  local function is_done() return c.excess_bytes <= 0 or c.deletions_left == 0 end
+  local function is_done() return c.excess_bytes <= 0 or c.deletions_left <= 0 end
   if is_done() then return end
-  local sizes, count, bytes = {}, 0, 0
-  for key, shelf in range(c.q.shelves, prefix) do
-    if count == SCAN_MAX // 4 or key:sub(1, #prefix) ~= prefix then break end
-    sizes[key] = (c.shelves[key] or shelf).bytes
-    count, bytes = count + 1, bytes + sizes[key]
+  local keys, sizes, bytes, evictable_bytes = {}, {}, 0, 0
+  for _, key in range(c.q.shelf_ranks, prefix, prefix .. "g") do
+    local shelf = c.shelves[key] or c.q.shelves[key]
+    local is_awaited = spared_bytes and shelf.last_ms and c.now_ms - shelf.last_ms < AWAITED_MS
+    keys[#keys + 1], sizes[key] = key, math.max(0, shelf.bytes - (is_awaited and shelf.last_bytes or 0))
+    bytes, evictable_bytes = bytes + shelf.bytes, evictable_bytes + sizes[key]
+    if #keys == 3 * BATCH_MAX then break end -- One command cannot empty that many.
   end
-  local share = (bytes - c.excess_bytes) // math.max(count, 1)
-  for key, size in pairs(sizes) do
+  local share = math.max(0, evictable_bytes - c.excess_bytes) // math.max(#keys, 1)
+  for _, key in ipairs(keys) do
+    local size = sizes[key]
     for _, id in pairs(size > share and group(c, "shelved", key) or {}) do
       if is_done() then return end
       if size <= share then break end
       local run = load_run(c, id)
-      if bytes - run.bytes < spared_bytes and c.wall_ms - run.ended_ms < AWAITED_MS then break end
+      if bytes - run.bytes < (spared_bytes or 0) and c.wall_ms - run.ended_ms < AWAITED_MS then break end
       size, bytes, c.excess_bytes = size - run.bytes, bytes - run.bytes, c.excess_bytes - run.bytes
+      if not c.kinds[run.kind] then c.deletions_left = c.deletions_left - KIND_COST end
       evict(c, id, run)
     end
   end
@@ -458,11 +478,15 @@ local function save(c)
   for name, kind in pairs(c.kinds) do
     if kind.outage and kind.queued + kind.running + kind.failed == 0 then kind.outage = nil end
     track_removal(c, name, kind)
+    c.deletions_left = c.deletions_left - KIND_COST
     if kind.change then q.changes[kind.change] = nil end
     kind.change = next_sequence(c)
     q.changes[kind.change], q.kinds[name] = name, kind
   end
-  for key, shelf in pairs(c.shelves) do q.shelves[key] = shelf.count > 0 and shelf or nil end
+  for key, shelf in pairs(c.shelves) do
+    rank_shelf(q, key, shelf)
+    q.shelves[key] = shelf.count > 0 and shelf or nil
+  end
   for node, worker in pairs(c.workers) do q.workers[node] = worker end
   for _, name in ipairs(GROUPED) do
     for key, members in pairs(c[name]) do
@@ -475,7 +499,7 @@ end
 
 -- Evicts runs from the queue that retains the most. The command `wake` continues if that is not enough.
 local function enforce_budget(st, meta, deletions_left)
-  if not is_over_budget(st) then return end
+  if deletions_left <= 0 or not is_over_budget(st) then return end
   local name, most = nil, 0
   for queue, bytes in pairs(st.retained) do
     if bytes > most then name, most = queue, bytes end
@@ -485,7 +509,7 @@ local function enforce_budget(st, meta, deletions_left)
   c.excess_bytes = math.min(st.history.bytes - st.history.limit + slack, most // 8)
   c.deletions_left = deletions_left
   for _, prefix in ipairs(EVICTION_ORDER) do shrink_shelves(c, prefix, slack) end
-  for _, prefix in ipairs(EVICTION_ORDER) do shrink_shelves(c, prefix, 0) end
+  for _, prefix in ipairs(EVICTION_ORDER) do shrink_shelves(c, prefix) end
   save(c)
 end
 
@@ -1419,7 +1443,8 @@ return {
     for name, q in pairs(st.queues) do
       record_size(st, name, q.info.pools)
       for kind_name, kind in pairs(q.kinds) do track_removal({ st = st, name = name }, kind_name, kind) end
-      q.imported = nil
+      q.imported, q.shelf_ranks = nil, {}
+      for key, shelf in pairs(q.shelves) do rank_shelf(q, key, shelf) end
       for _, worker in pairs(q.workers) do worker.labels = nil end
     end
   end,
