@@ -105,6 +105,15 @@ t.describe("the budget for finished runs", function()
     for _ = 1, 5 do t.eq(count_retained(c, "a", run(c, "a", "plain", 1)), 1) end
   end, ONCE)
 
+  t.it("warns if a kind loses its only failed task [slow]", function()
+    local c <close> = start()
+    local args = { queue = "a", kind = "work", args = { "failing", PADDING:rep(9) } }
+    local id = t.ok(c:propose("mk.jobs", "submit", args)).id
+    set_quota(c, MIB)
+    run(c, "b", "plain", 1)
+    t.eq({ count_retained(c, "a", { id }), has_warning(c, "that had failed") }, { 0, true })
+  end, ONCE)
+
   t.it("keeps a result for its waiter although it exceeds the share of its kind [slow]", function()
     local c <close> = start()
     define(c, {})

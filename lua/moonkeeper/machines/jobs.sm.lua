@@ -240,6 +240,7 @@ local function evict(c, id, run)
   local kind = kind_of(c, run)
   if cached(c, "shelves", run.shelf).pool == "failed_history" then
     kind.evicted, kind.evicted_ms = (kind.evicted or 0) + 1, c.now_ms
+    kind.has_lost_all = kind.failed == 1 or nil
   end
   local age_ms = math.max(0, c.wall_ms - run.submitted_ms)
   if run.key and age_ms < YOUNG_KEY_MS then kind.evicted_key = { at_ms = c.now_ms, age_ms = age_ms } end

@@ -149,7 +149,8 @@ function reporting.examine(kind)
       cause = ("%s failed, most recently: %s"):format(count_tasks(record.failed), describe_exit(last)),
       remedy = ("See %s, and retry or purge the tasks"):format(command "list --state failed --kind") })
   end
-  if is_recent(record.evicted_ms) and record.failed > 0 then
+  -- An operator dismisses this warning by disposing of the remaining failures, if the limit has left any.
+  if is_recent(record.evicted_ms) and (record.failed > 0 or record.has_lost_all) then
     add("evicted", { severity = "warning",
       cause = ("the retention limit has deleted %s that had failed"):format(count_tasks(record.evicted)),
       remedy = "Retry or purge the tasks, or raise failed_history, failed_history_bytes or the quota" })
