@@ -236,6 +236,17 @@ t.describe("a removed kind [slow]", function()
     t.eq(t.ok(c:query("mk.jobs", "run", { queue = "a", id = run(c, "a", "plain", 1)[1] })).state, "done")
   end, ONCE)
 
+  t.it("leaves the series that it shares with a kind of another queue", function()
+    local c <close> = start()
+    t.ok(c:propose("kv", "set", { key = "order", value = "remove" }))
+    run(c, "b", "plain", 2)
+    c:run_for(31000)
+    t.eq(c:node(1):metrics()['moonkeeper_script_tasks_runs_total{app="app",kind="work",outcome="done"}'], 2)
+    t.ok(c:propose("kv", "set", { key = "order", value = "remove both" }))
+    c:run_for(3000)
+    for series in pairs(c:node(1):metrics()) do t.ok(not series:find 'kind="work"', series) end
+  end, ONCE)
+
   t.it("takes the queue of a purged app with it, but never a failed task", function()
     local c <close> = start()
     local done, failed = run(c, "a", "plain", 1), run(c, "b", "failing", 1)

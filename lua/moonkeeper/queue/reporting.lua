@@ -58,14 +58,23 @@ function reporting.on_result(run)
     { id = run.id, attempt = run.attempt, err = run.error, code = run.code, signal = run.signal })
 end
 
+local exporters = {} -- by kind: set of the queues that share its series without the label `queue`
+
 -- Series outlive a restart of the app, so they must be opened before they can be removed.
 local function export(kind)
   local record, labels = kind.record, { kind = kind.name }
   local is_obsolete = record.is_removed and record.queued + record.running + record.failed == 0
+  local queues = exporters[kind.name] or {}
+  queues[kind.queue] = not is_obsolete or nil
+  exporters[kind.name] = next(queues) and queues
   local function set(name, value)
-    if is_obsolete then metric(name, labels):remove() else metric(name, labels):set(value) end
+    if not is_obsolete then
+      metric(name, labels):set(value)
+    elseif labels.queue or not next(queues) then
+      metric(name, labels):remove()
+    end
   end
-  for state, by_kind in pairs(is_obsolete and counters or {}) do
+  for state, by_kind in pairs(next(queues) and {} or counters) do
     metric("tasks_runs_total", { kind = kind.name, outcome = state }):remove()
     by_kind[kind.name] = nil
   end

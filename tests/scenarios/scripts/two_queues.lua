@@ -1,4 +1,4 @@
--- Runs the kind "work" in the queues "a" and "b". The key "order" removes it from "a", or defines it again.
+-- Runs the kind "work" in the queues "a" and "b". The key "order" removes it from "a" or from both.
 local mk = require "moonkeeper"
 
 local a, b = mk.queue "a", mk.queue "b"
@@ -9,6 +9,8 @@ a:define("work", work)
 b:define("work", work)
 
 mk.timer.every(1000, function()
-  a:define("work", mk.kv.get("order", { read = "local" }) ~= "remove" and work or nil)
+  local order = mk.kv.get("order", { read = "local" }) or ""
+  a:define("work", not order:find "^remove" and work or nil)
+  if order == "remove both" then b:define("work", nil) end
   mk.metrics.gauge("has_record"):set(a.kinds.records.work and 1 or 0)
 end)
