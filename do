@@ -36,8 +36,8 @@ Usage: ./do COMMAND
       --operations      Check instead cron, worker, tasks and their commands under faults
       --changes         Check instead deployments, rollbacks and membership changes
   endurance [--for 10m] Run workloads on three systemd hosts under random faults; requires root
-  endurance --aging     Compress a busy year, and check that the use of resources levels off
       --seed N          Repeat a sequence of faults
+  endurance --aging     Compress a busy year, and check that the use of resources levels off
   fuzz [NAME...]        Run each fuzzer, or the named ones, for two minutes
       --seconds N       Set the duration per fuzzer
   reference             Regenerate the reference documentation

@@ -174,7 +174,9 @@ class Aging:
             third = len(values) // 3
             before, after = statistics.median(values[third:-third]), statistics.median(values[-third:])
             print(f"{title}: {before:,.0f} in the second third, {after:,.0f} in the last")
-            if after > before * TOLERANCES[title]:
+            if not after:
+                yield f"{title} was not measured"
+            elif after > before * TOLERANCES[title]:
                 yield f"{title} does not level off"
 
     def check_status(self):
