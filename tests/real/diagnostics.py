@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Tests `moonkeeper diagnostics`, and the backtrace that a crash leaves."""
+import ctypes
 import json
 import os
 import re
@@ -73,7 +74,10 @@ class Diagnostics(unittest.TestCase):
 
     def test_a_crash_leaves_a_backtrace_that_addr2line_resolves(self):
         node = self.enterContext(Cluster(BINARY, n=1, auto_restart=True)).nodes[0]
-        os.kill(node.node_pid(), signal.SIGABRT)
+        # The backtrace has only the innermost frames, so the signal must reach an idle consensus thread.
+        wait_until(lambda: moonkeeper("kv", "set", "k", "1", env={"MOONKEEPER_DATA_DIR": node.data}).returncode == 0,
+                   TIMEOUT, "the start")
+        self.assertEqual(ctypes.CDLL(None).tgkill(node.node_pid(), node.node_pid(), signal.SIGABRT), 0)
 
         def list_crashes():
             done = moonkeeper("diagnostics", "-", env={"MOONKEEPER_DATA_DIR": node.data})
@@ -84,7 +88,7 @@ class Diagnostics(unittest.TestCase):
         self.assertIn(f"ID: {crash['build_id']}\n", subprocess.check_output(["readelf", "-n", BINARY], text=True))
         offsets = re.findall(r"moonkeeper\+(\w+)", crash["backtrace"])
         self.assertRegex(subprocess.check_output(["addr2line", "-fipe", BINARY, *offsets], text=True),
-                         r"(become_node|thread_main) at \S+\.c:\d+")
+                         r"become_node at \S+\.c:\d+")
 
 
 if __name__ == "__main__":
