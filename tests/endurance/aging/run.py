@@ -30,7 +30,7 @@ TOLERANCES = {
     "Memory (MiB)": 1.1, "Lua heaps (KiB)": 1.25, "File descriptors": 1.1,
     "State (KiB)": 1.03, "Keys and kinds": 1.03, "Metric series": 1.03,
     "Disk (MiB)": 1.25, "Files of apps (KiB)": 1.25, "Files": 1.15,
-    **{f"CPU time of {name} (µs each)": 1.5 for name in ("tasks", "leases", "locks", "writes", "deployments", "elections")},
+    **{f"CPU time of {name} (µs each)": 1.3 for name in ("tasks", "leases", "locks", "writes", "deployments", "elections")},
 }
 
 
