@@ -47,6 +47,7 @@ local RELEASE_POLL_MS = 100
 ---@field is_adopted boolean? Whether the holder has taken over such parts, and their check has yet to pass.
 ---@field version integer? The deployed version that has created the group.
 ---@field is_valid boolean? Whether this host has no objection to that version.
+---@field is_unreadable boolean? Whether is_detached is unknown, because its file keeps failing to be read.
 ---@field inspected mk.Event Set when this node has tried to stop its leftovers, or is excluded.
 ---@field states service.UnitState[]? The latest observation of the units.
 ---@field observe_error string? Why the latest attempt to observe the units has failed.

@@ -29,6 +29,7 @@ local parts = require "service.parts"
 local systemd = require "service.systemd"
 
 local RETRY_MS = 200
+local UNREADABLE_MS = 3000 -- time for which other hosts wait for one that cannot read its file
 local CLAIM_MS = 5000 -- time for the pinned host to take the singleton, in addition to its health checks
 
 local maintenance = {}
@@ -101,9 +102,11 @@ function maintenance.load(group)
     elseif err.code == "not_found" then
       group.is_detached = false
     else
+      group.is_unreadable = mk.time.now_ms() - group.created_ms >= UNREADABLE_MS
       mk.task.sleep(RETRY_MS)
     end
   end
+  group.is_unreadable = nil
 end
 
 -- ---- the holder ----------------------------------------------------------------------------------

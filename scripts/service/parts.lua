@@ -177,7 +177,8 @@ function parts.listen(find_group)
   mk.cluster.handle(TOPIC, function(name)
     local group = find_group(name)
     if not group or group.is_stopped then return "unknown" end
-    return group.inspected.is_set and group.units or "stopping"
+    -- A node that cannot read its files stops nothing, so the holder would wait in vain.
+    return (group.inspected.is_set or group.is_unreadable) and group.units or "stopping"
   end)
 end
 

@@ -795,3 +795,12 @@ t.it("the largest groups fit into the shortest lease, and services are spread [s
   t.le(9, math.min(table.unpack(loads)))
   c:run_until(function() return net:find "a32.service" end, 1000, "the start of the last unit")
 end)
+
+t.it("a host that cannot read its files does not hold up the start elsewhere [slow]", function()
+  local hosts <close>, c = start()
+  c:crash(1, { host = true })
+  c:inject { fault = "host_error", at = "bundled:service/maintenance", kind = "file", point = "before",
+    for_ms = 90000 }
+  c:restart(1)
+  hosts:wait_running(2, PARTS, 20000)
+end, LONG)
