@@ -749,7 +749,7 @@ void reload_step(struct script_host *host)
             start_reload(host, r);
         }
         bool done = r->handovers != NULL;
-        for (uint32_t i = 0; i < r->handovers_count; i++) {
+        for (uint32_t i = 0; r->handovers != NULL && i < r->handovers_count; i++) {
             step(&r->handovers[i]);
             done &= r->handovers[i].phase == PHASE_DONE;
         }
