@@ -67,6 +67,7 @@ class Sockets(unittest.TestCase):
 
     def setUp(self):
         wait_until(lambda: self.node.status() and self.node.http_request("POST", "/app", "")[0] == 200, TIMEOUT, "the app")
+        wait_until(lambda: self.node.status() and self.node.http_request("POST", "/other", "")[0] == 200, TIMEOUT, "the app")
         self.pid = self.node.node_pid()
 
     def tearDown(self):
