@@ -56,12 +56,12 @@ struct script_files {
 
 /* Builds the full path. For a durable write, follows symlinks, because it is the target's directory
  * that changes. Returns false if the path is too long. */
-static bool resolve_path(const struct script_files *f, const struct job *job, char out[PATH_MAX])
+static bool resolve_path(const char *dir, const struct job *job, char out[PATH_MAX])
 {
     const char *path = job->path;
     char named[PATH_MAX];
     int size = path[0] == '/' ? snprintf(named, sizeof named, "%s", path)
-                              : snprintf(named, sizeof named, "%s/%s", f->dir, path);
+                              : snprintf(named, sizeof named, "%s/%s", dir, path);
     if (size < 0 || (size_t)size >= sizeof named) {
         return false;
     }
@@ -159,14 +159,14 @@ static enum err sync_dir(char *full_path, char *slash)
 }
 
 /* Creates the missing directories of a relative path, including the base directory. */
-static enum err make_dirs(const struct script_files *f, const struct job *job, char *full_path)
+static enum err make_dirs(const char *dir, const struct job *job, char *full_path)
 {
-    if (job->path[0] == '/' || strncmp(full_path, f->dir, strlen(f->dir)) != 0) {
+    if (job->path[0] == '/' || strncmp(full_path, dir, strlen(dir)) != 0) {
         return ERR_OK;
     }
     enum err e = ERR_OK;
-    for (char *slash = full_path + strlen(f->dir);
-         e == ERR_OK && (slash = strchr(slash, '/')) != NULL; slash++) {
+    for (char *slash = full_path + strlen(dir); e == ERR_OK && (slash = strchr(slash, '/')) != NULL;
+         slash++) {
         *slash = 0;
         mkdir(full_path, DIR_MODE); /* A failure shows when the file is opened. */
         /* An existing directory may stem from a call that failed or did not sync. */
@@ -196,13 +196,12 @@ static enum err set_permissions(int descriptor, const struct stat *old, int mode
     return ERR_OK;
 }
 
-static enum err write_file(const struct script_files *f, const struct job *job,
-                           char full_path[PATH_MAX])
+static enum err write_file(const char *dir, const struct job *job, char full_path[PATH_MAX])
 {
     const int mode = job->mode;
     struct stat old;
     bool exists = stat(full_path, &old) == 0;
-    enum err e = exists ? ERR_OK : make_dirs(f, job, full_path);
+    enum err e = exists ? ERR_OK : make_dirs(dir, job, full_path);
     if (e != ERR_OK) {
         return e;
     }
@@ -263,15 +262,15 @@ static enum err append_record(int descriptor, off_t size_bytes, const struct job
 }
 
 /* Opens the file for each call, so that another program can rotate it. */
-static enum err append_file(const struct script_files *f, const struct job *job,
-                            char full_path[PATH_MAX], struct errmsg *errmsg)
+static enum err append_file(const char *dir, const struct job *job, char full_path[PATH_MAX],
+                            struct errmsg *errmsg)
 {
     struct stat info;
     const bool exists = stat(full_path, &info) == 0;
     if (exists && !S_ISREG(info.st_mode)) {
         return err_format(errmsg, ERR_IO, "not a regular file");
     }
-    enum err e = exists ? ERR_OK : make_dirs(f, job, full_path);
+    enum err e = exists ? ERR_OK : make_dirs(dir, job, full_path);
     if (e != ERR_OK) {
         return e;
     }
@@ -293,11 +292,10 @@ static enum err append_file(const struct script_files *f, const struct job *job,
     return e;
 }
 
-static enum err append_unsynced(const struct script_files *f, const struct job *job,
-                                char full_path[PATH_MAX])
+static enum err append_unsynced(const char *dir, const struct job *job, char full_path[PATH_MAX])
 {
     const int flags = O_WRONLY | O_APPEND | O_CREAT | O_CLOEXEC | O_NOFOLLOW | O_NONBLOCK;
-    (void)make_dirs(f, job, full_path); /* Only a sync can fail. */
+    (void)make_dirs(dir, job, full_path); /* Only a sync can fail. */
     int descriptor = open(full_path, flags, (mode_t)job->mode);
     if (descriptor < 0) {
         return err_from_errno(errno);
@@ -389,8 +387,7 @@ static void send_reply(const struct script_files *f, const struct job *job, enum
 {
     struct buffer text = {0};
     if (e != ERR_OK) {
-        buffer_add_format(&text, "%s: %s", job->path[0] != 0 ? job->path : f->dir,
-                          errmsg->text[0] != 0 ? errmsg->text : err_message(e));
+        buffer_add_format(&text, "%s: %s", job->path[0] != 0 ? job->path : f->dir, errmsg->text);
     }
     if (!atomic_load(&f->silent)) {
         f->options.reply(f->options.ctx, job->call, e, e != ERR_OK ? buffer_text(&text) : NULL,
@@ -406,18 +403,18 @@ static void job_free(struct job *job)
     free(job);
 }
 
-static enum err run_operation(const struct script_files *f, const struct job *job,
-                              struct buffer *result, struct errmsg *errmsg)
+static enum err run_operation(const char *dir, const struct job *job, struct buffer *result,
+                              struct errmsg *errmsg)
 {
     char full_path[PATH_MAX];
-    if (!resolve_path(f, job, full_path)) {
+    if (!resolve_path(dir, job, full_path)) {
         return err_format(errmsg, ERR_TOO_LARGE, "the path is too long");
     }
     switch (job->operation) {
     case FILES_READ:
         return read_file(full_path, result, errmsg);
     case FILES_WRITE:
-        return write_file(f, job, full_path);
+        return write_file(dir, job, full_path);
     case FILES_STAT:
         return stat_file(full_path, result);
     case FILES_LIST:
@@ -425,27 +422,35 @@ static enum err run_operation(const struct script_files *f, const struct job *jo
     case FILES_REMOVE:
         return remove_file(full_path);
     case FILES_APPEND:
-        return append_file(f, job, full_path, errmsg);
+        return append_file(dir, job, full_path, errmsg);
     case FILES_APPEND_UNSYNCED:
-        return append_unsynced(f, job, full_path);
+        return append_unsynced(dir, job, full_path);
     case FILES_DISCARD:
         return remove(full_path) == 0 ? ERR_OK : err_from_errno(errno);
     }
     return ERR_INVALID;
 }
 
+/* Like run_operation(), but describes the errors of system calls in errmsg, which must be empty. */
+static enum err run_job(const char *dir, const struct job *job, struct buffer *result,
+                        struct errmsg *errmsg)
+{
+    enum err e = run_operation(dir, job, result, errmsg);
+    if (e == ERR_NOT_FOUND) {
+        bool needs_dir = job->operation == FILES_WRITE || job->operation == FILES_APPEND ||
+                         job->operation == FILES_LIST;
+        err_format(errmsg, e, needs_dir ? "no such directory" : "no such file");
+    } else if (e != ERR_OK && errmsg->text[0] == 0) {
+        err_format(errmsg, e, "%s", e == ERR_IO ? strerror(errno) : err_message(e));
+    }
+    return e;
+}
+
 static void execute_job(const struct script_files *f, const struct job *job)
 {
     struct errmsg errmsg = {""};
     struct buffer result = {0};
-    enum err e = run_operation(f, job, &result, &errmsg);
-    if (e == ERR_NOT_FOUND) {
-        bool needs_dir = job->operation == FILES_WRITE || job->operation == FILES_APPEND ||
-                         job->operation == FILES_LIST;
-        err_format(&errmsg, e, needs_dir ? "no such directory" : "no such file");
-    } else if (e == ERR_IO && errmsg.text[0] == 0) {
-        err_format(&errmsg, e, "%s", strerror(errno));
-    }
+    enum err e = run_job(f->dir, job, &result, &errmsg);
     send_reply(f, job, e, &errmsg, buffer_bytes(&result));
     buffer_close(&result);
 }
@@ -498,17 +503,33 @@ static bool start(struct script_files *f)
     return f->started;
 }
 
-static void submit(void *ctx, uint64_t call, const struct files_request *request)
+static struct job *job_new(const struct files_request *request)
 {
-    struct script_files *f = ctx;
     struct job *job = NEW(struct job);
-    job->call = call;
     job->app = alloc_string(request->app != NULL ? request->app : "");
     job->operation = request->operation;
     job->mode = request->mode;
     job->starts_line = request->starts_line;
     snprintf(job->path, sizeof job->path, "%s", request->path);
     job->data = slice_copy(request->data);
+    return job;
+}
+
+enum err script_files_run(const char *dir, const struct files_request *request,
+                          struct buffer *result, struct errmsg *errmsg)
+{
+    struct job *job = job_new(request);
+    errmsg->text[0] = 0;
+    enum err e = run_job(dir, job, result, errmsg);
+    job_free(job);
+    return e;
+}
+
+static void submit(void *ctx, uint64_t call, const struct files_request *request)
+{
+    struct script_files *f = ctx;
+    struct job *job = job_new(request);
+    job->call = call;
     pthread_mutex_lock(&f->lock);
     bool is_stopped = f->stopped;
     bool is_queued = !is_stopped && start(f) && queue_push(&f->jobs, job);

@@ -57,6 +57,7 @@ static const struct {
     {"cluster_trace", action_trace, CLUSTER},
     {"node_process", action_process, NODE},
     {"node_fail_runs", action_fail_runs, NODE},
+    {"node_file", action_file, NODE},
     {"node_http", action_http, NODE},
     {"node_serve_sockets", action_serve_sockets, NODE},
     {"node_socket_input", action_socket_input, NODE},

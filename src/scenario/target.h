@@ -21,6 +21,7 @@
 #include "base/bytes.h"
 #include "base/err.h"
 #include "node/node.h"
+#include "port/files.h"
 #include "script/script.h"
 #include "sim/http_servers.h"
 #include "sim/node_marks.h"
@@ -249,6 +250,10 @@ struct target_vtable {
      * only script routes. Errors: UNREACHABLE, TIMEOUT. */
     void (*http)(struct target *t, uint32_t node, const struct target_http *request,
                  node_reply_fn reply, void *ctx);
+
+    /* Performs an operation of port/files.h on a node's files, even if the node is down. */
+    enum err (*file)(struct target *t, uint32_t node, const struct files_request *request,
+                     struct buffer *result, struct errmsg *errmsg);
 
     /* Simulation only; NULL elsewhere. Errors: INVALID, NOT_FOUND. */
     enum err (*skew)(struct target *t, uint32_t node, int64_t offset_ms, int32_t ppm,

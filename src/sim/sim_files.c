@@ -426,24 +426,52 @@ struct sim_executor *sim_files_executor(struct sim_files *f)
     return &f->executor;
 }
 
-static void port_submit(void *ctx, uint64_t call, const struct files_request *request)
+static struct job *job_new(struct sim_files *f, const struct files_request *request)
 {
-    struct sim_files *f = ctx;
     ensure_disk(f);
     struct job *job = NEW(struct job);
     job->files = f;
-    job->job.run = run;
-    job->call = call;
-    job->action = script_actions_begin_file(
-        f->process->options.actions,
-        (struct script_action_origin){f->host, f->process->options.host}, request);
     job->operation = request->operation;
     job->path = alloc_string(request->path);
     job->data = slice_copy(request->data);
     job->mode = request->mode;
     job->starts_line = request->starts_line;
     LIST_INSERT_HEAD(&f->jobs, job, link);
+    return job;
+}
+
+static void port_submit(void *ctx, uint64_t call, const struct files_request *request)
+{
+    struct sim_files *f = ctx;
+    struct job *job = job_new(f, request);
+    job->job.run = run;
+    job->call = call;
+    job->action = script_actions_begin_file(
+        f->process->options.actions,
+        (struct script_action_origin){f->host, f->process->options.host}, request);
     executor_submit(&f->executor.port, &job->job);
+}
+
+enum err sim_files_run(struct sim_process *p, const struct files_request *request,
+                       struct buffer *result, struct errmsg *errmsg)
+{
+    struct sim_files *f = p->files;
+    struct job *job = job_new(f, request);
+    sim_fs_suspend_faults(f->fs, true);
+    const enum err e = job->err = run_operation(job);
+    sim_fs_suspend_faults(f->fs, false);
+    /* A crash rolls back a part of the running job. That must not undo what the test has done or seen. */
+    const struct job *running = (const struct job *)f->executor.running;
+    if (running != NULL &&
+        (job->operation != FILES_READ || strcmp(running->path, job->path) == 0)) {
+        sim_fs_job_keep(f->fs);
+    }
+    if (e != ERR_OK) {
+        err_format(errmsg, e, "%s", describe_error(job));
+    }
+    buffer_add_bytes(result, buffer_bytes(&job->result));
+    job_free(job);
+    return e;
 }
 
 /* ---- lifecycle ------------------------------------------------------------------------------- */

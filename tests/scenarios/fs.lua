@@ -179,3 +179,57 @@ t.describe("mk.fs", function()
     t.eq(code, "too_large")
   end, { modes = { "sim", "real" } })
 end)
+
+t.describe("a test", function()
+  t.it("shares the files of a node with its scripts, even while the node is down", function(mode)
+    local c <close> = t.cluster { n = 1, spares = 1, mode = mode }
+    local node = c:node(1)
+    t.ok(node:write_file("dir/in", "a\0\255"))
+    c:start()
+    t.ok(node:eval "return mk.fs.write('out', mk.fs.read 'dir/in' .. 'b')")
+    c:crash(1, { host = true })
+    t.eq(node:read_file "out", "a\0\255b")
+    t.err("not_found", c:node(2):read_file "out")
+    t.ok(node:write_file("out", ""))
+    t.eq(node:read_file "out", "")
+    t.ok(node:write_file("out", false))
+    t.err("not_found", node:write_file("out", false))
+    t.match(select(2, node:read_file "out").message, "^n1: out: no such file$")
+    for _, path in ipairs { "", "/", "../a", "a//b", "a/.", ("a"):rep(1025) } do
+      t.match(tostring(select(2, pcall(node.read_file, node, path))), "path")
+    end
+  end, { modes = { "sim", "real" } })
+
+  t.it("moves a file in a mock, regardless of disk faults", function()
+    local c <close> = t.cluster { n = 1 }
+    c:program("mv", function(node, argv)
+      t.ok(node:write_file(argv[3], t.ok(node:read_file(argv[2]))))
+      t.ok(node:write_file(argv[2], false))
+    end)
+    c:start()
+    local node = c:node(1)
+    for _, fault in ipairs { "read_fail", "full", "write_fail" } do
+      c:disk(1, "ok")
+      t.ok(node:eval("return mk.fs.write('/etc/new', ...)", fault))
+      c:disk(1, fault, { of = "scripts" })
+      t.ok(node:eval "return mk.exec.run { 'mv', '/etc/new', '/etc/conf' }")
+      t.eq({ node:read_file "/etc/conf", (node:read_file "/etc/new") }, { fault })
+    end
+  end, { modes = { "sim" } })
+
+  t.it("keeps what it has seen or written when a crash interrupts a write [slow]", function()
+    local c <close> = t.cluster { n = 1 }
+    local node = c:node(1)
+    for round = 1, 8 do
+      c:start()
+      c:run_for(2000)
+      c:disk(1, "slow", { of = "scripts", ms = 50 })
+      local text, path = "round " .. round, round % 2 == 0 and "script" or "test"
+      node:eval("mk.task.spawn(mk.fs.write, 'script', ...) mk.task.sleep(10)", text)
+      if path == "test" then t.ok(node:write_file(path, text)) end
+      t.eq(node:read_file(path), text)
+      c:crash(1, { host = true })
+      t.eq(node:read_file(path), text)
+    end
+  end, { modes = { "sim" } })
+end)

@@ -929,6 +929,18 @@ function Node:reload(opts) end
 ---@param ... any
 ---@return any ...
 function Node:eval(source, ...) end
+---Reads a file as `mk.fs.read` would on the node, but at once, regardless of faults, and even if the
+---node is down. With `--real`, an absolute path names a file of your host.
+---@async
+---@param path string
+---@return string? data, mk.Error? err
+function Node:read_file(path) end
+---Likewise replaces a file, or removes it if `data` is false. The change survives a crash.
+---@async
+---@param path string
+---@param data string|false
+---@return true? done, mk.Error? err
+function Node:write_file(path, data) end
 ---Sends an HTTP request to the node and returns the response. Simulated nodes serve only script
 ---routes.
 ---@async

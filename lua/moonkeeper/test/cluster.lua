@@ -695,6 +695,25 @@ function Node:eval(source, ...)
   return table.unpack(results, 1, count)
 end
 
+-- The simulator compares paths as text, so it accepts only the one spelling that mk.fs does.
+local function access_file(node, method, path, data)
+  if type(path) ~= "string" or (path:gsub("^/?", "/") .. "/"):find "/%.?%.?/" then
+    usage_error(method .. ": path must be a string without empty, '.' or '..' components, got " .. tostring(path))
+  end
+  return try("node_file", node.cluster.number, node.id, path, data)
+end
+
+function Node:read_file(path) return access_file(self, "read_file", path) end
+
+function Node:write_file(path, data)
+  if type(data) ~= "string" and data ~= false then
+    usage_error("write_file: data must be a string, or false to remove the file, got " .. type(data))
+  end
+  local _, err = access_file(self, "write_file", path, data)
+  if err then return nil, err end
+  return true
+end
+
 function Node:status() return try("node_call", self.cluster.number, self.id, "status", core.array {}) end
 
 function Node:call(app, command, ...)

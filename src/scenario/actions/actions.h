@@ -77,6 +77,7 @@ void action_socket_input(struct test_request *a);
 void action_leader(struct test_request *a);
 void action_control(struct test_request *a);
 void action_call(struct test_request *a);
+void action_file(struct test_request *a);
 void action_events(struct test_request *a);
 void action_check(struct test_request *a);
 void action_trace(struct test_request *a);

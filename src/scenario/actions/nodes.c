@@ -245,3 +245,34 @@ void action_trace(struct test_request *a)
     c->trace = file;
     test_request_reply_nil(a);
 }
+
+/* node_file [cluster, node, path, data?] -> contents or nil. Without data, reads the file. If data is
+ * false, removes it. */
+void action_file(struct test_request *a)
+{
+    struct target *t = a->cluster->target;
+    char path[FILES_PATH_MAX + 1];
+    struct files_request request = {.path = path, .mode = FILES_MODE_DEFAULT};
+    test_request_next_text(a, path, sizeof path);
+    if (test_request_next_is_nil(a)) {
+        request.operation = FILES_READ;
+    } else if (reader_peek(&a->params) == WIRE_BOOL) {
+        request.operation = FILES_REMOVE;
+    } else {
+        request.operation = FILES_WRITE;
+        request.data = read_str_or_bin(&a->params, FILES_BYTES_MAX);
+    }
+    if (a->params.err != ERR_OK) {
+        test_request_fail(a, ERR_INVALID, "a path is limited to 1024 bytes, and a file to 4 MiB");
+        return;
+    }
+    struct errmsg errmsg;
+    struct buffer result = {0};
+    enum err e = t->vtable->file(t, a->node, &request, &result, &errmsg);
+    if (e != ERR_OK) {
+        test_request_fail(a, e, "n%u: %s: %s", a->node, path, errmsg.text);
+    } else {
+        test_request_reply(a, ERR_OK, NULL, buffer_bytes(&result));
+    }
+    buffer_close(&result);
+}

@@ -12,6 +12,7 @@
 #include "base/assert.h"
 #include "net/http/client.h"
 #include "os/posix_fs.h"
+#include "os/script_files.h"
 #include "os/system_entropy.h"
 #include "scenario/real/internal.h"
 #include "scenario/write_log.h"
@@ -92,6 +93,14 @@ static enum err real_wipe(struct target *target, uint32_t node, struct errmsg *e
     h->wiped = true;
     target_real_note(target_real_of(target), node, "disk wiped");
     return ERR_OK;
+}
+
+static enum err real_file(struct target *target, uint32_t node, const struct files_request *request,
+                          struct buffer *result, struct errmsg *errmsg)
+{
+    char dir[PATH_MAX + sizeof "/files"];
+    snprintf(dir, sizeof dir, "%s/files", get_host(target, node)->directory);
+    return script_files_run(dir, request, result, errmsg);
 }
 
 static void real_reload(struct target *target, uint32_t node, const struct target_options *scripts,
@@ -293,6 +302,7 @@ static const struct target_vtable real_vtable = {
     .rpcs = real_rpcs,
     .http_servers = target_real_http_servers,
     .http = target_real_http,
+    .file = real_file,
     .check = target_real_check,
     .failure = real_failure,
     .timeline = real_timeline,

@@ -10,6 +10,7 @@
 #include "os/system_zones.h"
 #include "scenario/sim/internal.h"
 #include "scenario/write_log.h"
+#include "sim/sim_files.h"
 
 enum { MS = 1000 };
 
@@ -220,6 +221,12 @@ static void sim_close(struct target *target)
     free(t);
 }
 
+static enum err sim_file(struct target *target, uint32_t node, const struct files_request *request,
+                         struct buffer *result, struct errmsg *errmsg)
+{
+    return sim_files_run(target_sim_process(target_sim_of(target), node), request, result, errmsg);
+}
+
 static const struct target_vtable sim_vtable = {
     .close = sim_close,
     .start = sim_start,
@@ -249,6 +256,7 @@ static const struct target_vtable sim_vtable = {
     .skew = target_sim_skew,
     .wall_ms = target_sim_wall_ms,
     .step_wall = target_sim_step_wall,
+    .file = sim_file,
     .disk = target_sim_disk,
     .program = target_sim_program,
     .allow_user = target_sim_allow_user,

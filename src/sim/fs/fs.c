@@ -76,6 +76,11 @@ void sim_fs_heal(struct sim_fs *fs)
     fs->lose_names = false;
 }
 
+void sim_fs_suspend_faults(struct sim_fs *fs, bool is_suspended)
+{
+    fs->faults_suspended = is_suspended;
+}
+
 void sim_fs_drop_unsynced_names(struct sim_fs *fs)
 {
     fs->lose_names = true;
@@ -85,6 +90,9 @@ bool sim_fs_begin_operation(struct sim_fs *fs, enum sim_fs_kind kind, enum err *
 {
     *err = ERR_OK;
     *partly = false;
+    if (fs->faults_suspended) {
+        return true;
+    }
     if (fs->operations >= fs->stop_at) {
         *err = ERR_IO;
         *partly = fs->operations == fs->stop_at;

@@ -36,6 +36,8 @@ const struct fs_port *sim_fs_port(struct sim_fs *fs);
 /* Bracket a disk job. Call begin before run(), and end when done() is due. */
 void sim_fs_job_begin(struct sim_fs *fs);
 void sim_fs_job_end(struct sim_fs *fs);
+/* Keeps a crash from rolling back what the running job, if any, has done so far. */
+void sim_fs_job_keep(struct sim_fs *fs);
 
 /* Simulate a process or host crash. Open files return ERR_IO afterward but should still be closed.
  * A running job is aborted; do not call sim_fs_job_end(). */
@@ -69,6 +71,8 @@ void sim_fs_set_capacity(struct sim_fs *fs, uint64_t capacity_bytes);
 void sim_fs_drop_unsynced_names(struct sim_fs *fs);
 /* Clears all of the faults above. */
 void sim_fs_heal(struct sim_fs *fs);
+/* While suspended, the faults above do not affect operations, and remain pending. */
+void sim_fs_suspend_faults(struct sim_fs *fs, bool is_suspended);
 /* Makes the upcoming crash tear the running job's last write. Returns false if the job has not
  * written anything. */
 bool sim_fs_tear(struct sim_fs *fs);

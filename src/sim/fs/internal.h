@@ -76,6 +76,7 @@ struct sim_fs {
     struct sim_fs_fault_stats fault_stats;
     bool in_job;
     uint64_t job_start; /* operation count at job start */
+    bool faults_suspended;
     unsigned fail_kinds;
     uint64_t fail_nth; /* 0: none */
     bool unreadable;

@@ -31,6 +31,15 @@ void sim_fs_job_end(struct sim_fs *fs)
     commit_synced(fs, fs->operations);
 }
 
+void sim_fs_job_keep(struct sim_fs *fs)
+{
+    if (fs->in_job) {
+        sim_fs_job_end(fs);
+        sim_fs_job_begin(fs);
+        fs->tear = false;
+    }
+}
+
 void sim_fs_job_synced(struct sim_fs *fs, struct change *c)
 {
     if (c->synced_by != NEVER) {

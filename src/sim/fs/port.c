@@ -81,7 +81,7 @@ static enum err fs_read(struct fs_file *file, uint64_t offset, void *out, size_t
 static bool has_capacity(const struct fs_file *file, uint64_t new_size)
 {
     const struct sim_fs *fs = file->fs;
-    if (new_size <= file->inode->size || fs->capacity == NEVER) {
+    if (new_size <= file->inode->size || fs->capacity == NEVER || fs->faults_suspended) {
         return true;
     }
     uint64_t used = sim_fs_used_bytes(fs);
