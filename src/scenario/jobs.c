@@ -57,6 +57,46 @@ bool jobs_write(int pipe_end, struct bytes data)
     return true;
 }
 
+/* ---- interrupts ------------------------------------------------------------------------------ */
+
+static volatile sig_atomic_t caught_signal;
+
+static void on_interrupt(int number)
+{
+    caught_signal = number;
+}
+
+static void replace_handlers(void (*from)(int), void (*to)(int))
+{
+    static const int signals[] = {SIGINT, SIGTERM};
+    for (size_t i = 0; i < sizeof signals / sizeof signals[0]; i++) {
+        struct sigaction old;
+        if (sigaction(signals[i], NULL, &old) == 0 && old.sa_handler == from) {
+            sigaction(signals[i], &(struct sigaction){.sa_handler = to, .sa_flags = SA_RESTART},
+                      NULL);
+        }
+    }
+}
+
+void jobs_catch_interrupts(void)
+{
+    replace_handlers(SIG_DFL, on_interrupt);
+}
+
+bool jobs_are_interrupted(void)
+{
+    return caught_signal != 0;
+}
+
+void jobs_release_interrupts(void)
+{
+    replace_handlers(on_interrupt, SIG_DFL);
+    if (caught_signal != 0) {
+        fflush(NULL);
+        raise(caught_signal);
+    }
+}
+
 /* ---- child processes ------------------------------------------------------------------------- */
 
 static void run_child(const struct jobs *j, uint64_t number, pid_t parent, int result, int errors)
@@ -65,6 +105,7 @@ static void run_child(const struct jobs *j, uint64_t number, pid_t parent, int r
     if (getppid() != parent) {
         _exit(1); /* the parent exited before prctl() */
     }
+    jobs_release_interrupts();
     dup2(errors, STDERR_FILENO);
     close(errors);
     int code = j->options->work(j->options->ctx, number, result);
@@ -116,6 +157,7 @@ static void reap_job(struct jobs *j, struct job *slot)
         .exit_code = WIFEXITED(status) ? WEXITSTATUS(status) : 0,
         .signal = WIFSIGNALED(status) ? WTERMSIG(status) : 0,
         .timed_out = slot->timed_out,
+        .is_interrupted = jobs_are_interrupted() && WIFSIGNALED(status) && !slot->timed_out,
         .duration_us = clock_now_us(&j->clock) - slot->start_us,
     };
     j->stopping |= !j->options->on_finish(j->options->ctx, &end);
@@ -143,13 +185,15 @@ static void read_pipe(struct job *slot, int which)
     }
 }
 
-static void kill_overdue(struct jobs *j)
+static void kill_unwanted(struct jobs *j)
 {
     uint64_t now_us = clock_now_us(&j->clock);
     for (uint32_t i = 0; i < j->options->jobs; i++) {
         struct job *slot = &j->slots[i];
-        if (j->options->limit_ms > 0 && slot->pid != 0 && !slot->timed_out &&
-            now_us - slot->start_us > j->options->limit_ms * 1000) {
+        if (slot->pid != 0 && jobs_are_interrupted()) {
+            kill(slot->pid, SIGKILL);
+        } else if (j->options->limit_ms > 0 && slot->pid != 0 && !slot->timed_out &&
+                   now_us - slot->start_us > j->options->limit_ms * 1000) {
             slot->timed_out = true;
             kill(slot->pid, SIGKILL);
         }
@@ -177,7 +221,7 @@ static void poll_jobs(struct jobs *j)
             read_pipe(owners[i], polls[i].fd == owners[i]->pipes[0] ? 0 : 1);
         }
     }
-    kill_overdue(j);
+    kill_unwanted(j);
     for (uint32_t i = 0; i < j->options->jobs; i++) {
         struct job *slot = &j->slots[i];
         if (slot->pid == 0 || slot->pipes[0] >= 0) {
@@ -215,6 +259,7 @@ enum err jobs_run(const struct jobs_options *options, struct errmsg *errmsg)
     j.slots = alloc_zeroed(options->jobs, sizeof *j.slots);
     enum err err = ERR_OK;
     do {
+        j.stopping |= jobs_are_interrupted();
         if (err == ERR_OK) {
             err = fill_slots(&j, errmsg);
         }

@@ -22,6 +22,7 @@ struct jobs_result {
     int exit_code;       /* valid if signal is 0 */
     int signal;          /* terminating signal, or 0 */
     bool timed_out;      /* killed for taking longer than limit_ms */
+    bool is_interrupted; /* killed by an interrupt, so the outcome says nothing about the job */
     uint64_t duration_us;
 };
 
@@ -39,6 +40,13 @@ struct jobs_options {
 /* Starts jobs 0 to count - 1 in order and waits for all started jobs. Errors: IO (pipe or fork
  * failed). */
 enum err jobs_run(const struct jobs_options *options, struct errmsg *errmsg);
+
+/* Catches SIGINT and SIGTERM, unless they are ignored. After either, jobs_run() kills the running
+ * jobs, and never starts another. */
+void jobs_catch_interrupts(void);
+bool jobs_are_interrupted(void);
+/* Stops catching the signals. If one was caught, it now terminates the process. */
+void jobs_release_interrupts(void);
 
 /* Returns the number of CPUs available to this process. */
 uint32_t jobs_cpu_count(void);

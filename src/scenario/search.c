@@ -23,6 +23,7 @@ struct batch {
     uint64_t count;
     struct scenario_run *runs;
     struct scenario_result *results;
+    bool *has_result; /* false for the runs that an interrupt has ended or prevented */
     struct trunk *trunks;
     uint64_t trunks_count;
     uint64_t *singles; /* the indexes of the runs that have a process from the start */
@@ -39,8 +40,12 @@ static int run_single(void *ctx, uint64_t number, int pipe_end)
 
 static bool on_single_finished(void *ctx, const struct jobs_result *end)
 {
+    if (end->is_interrupted) {
+        return false;
+    }
     struct batch *b = ctx;
     const uint64_t i = b->singles[end->number];
+    b->has_result[i] = true;
     scenario_result_of_job(&b->runs[i], end, b->options->limit_ms, &b->results[i]);
     b->options->on_run(b->options->ctx, &b->results[i], end->duration_us);
     return true;
@@ -84,7 +89,8 @@ static bool on_trunk_finished(void *ctx, const struct jobs_result *end)
         buffer_clear(&encoded);
         branches_read_result(&t->branches, branch++, &encoded);
         const struct jobs_result child = {.result = buffer_bytes(&encoded)};
-        if (scenario_result_of_job(&b->runs[i], &child, 0, &b->results[i])) {
+        b->has_result[i] = scenario_result_of_job(&b->runs[i], &child, 0, &b->results[i]);
+        if (b->has_result[i]) {
             b->options->on_run(b->options->ctx, &b->results[i], duration_us);
         } else {
             scenario_result_close(&b->results[i]);
@@ -125,6 +131,7 @@ static void batch_close(struct batch *b)
     }
     free(b->singles);
     free(b->trunks);
+    free(b->has_result);
     free(b->results);
     free(b->runs);
 }
@@ -137,6 +144,7 @@ static bool execute_batch(lua_State *L, int list, bool shares_prefix,
     *out = (struct batch){.options = o, .count = lua_rawlen(L, list)};
     out->runs = alloc_zeroed(out->count + 1, sizeof *out->runs);
     out->results = alloc_zeroed(out->count + 1, sizeof *out->results);
+    out->has_result = alloc_zeroed(out->count + 1, sizeof *out->has_result);
     out->trunks = alloc_zeroed(out->count + 1, sizeof *out->trunks);
     out->singles = alloc_zeroed(out->count + 1, sizeof *out->singles);
     for (uint64_t i = 0; i < out->count; i++) {
@@ -184,6 +192,8 @@ static void push_result(lua_State *L, struct scenario_result *result)
     lua_setfield(L, -2, "where");
     lua_pushstring(L, buffer_text(&result->message));
     lua_setfield(L, -2, "message");
+    lua_pushstring(L, buffer_text(&result->faults));
+    lua_setfield(L, -2, "faults");
     set_report(L, buffer_bytes(&result->exploration));
 }
 
@@ -196,8 +206,10 @@ static int runner_execute(lua_State *L)
     }
     lua_newtable(L);
     for (uint64_t i = 0; i < batch.count; i++) {
-        push_result(L, &batch.results[i]);
-        lua_rawseti(L, -2, (lua_Integer)i + 1);
+        if (batch.has_result[i]) {
+            push_result(L, &batch.results[i]);
+            lua_rawseti(L, -2, (lua_Integer)i + 1);
+        }
     }
     batch_close(&batch);
     return 1;
@@ -244,6 +256,28 @@ static int require_embedded(lua_State *L)
     return 1;
 }
 
+/* Appends a string field of the table on top. [-0, +0, m] */
+static void copy_field(lua_State *L, const char *name, struct buffer *out)
+{
+    lua_getfield(L, -1, name);
+    buffer_add_format(out, "%s", lua_tostring(L, -1));
+    lua_pop(L, 1);
+}
+
+/* Fills in result i from what the search has kept in the list of failures on top. [-0, +0, m] */
+static void recall_failure(lua_State *L, struct batch *b, uint64_t i)
+{
+    struct scenario_result *result = &b->results[i];
+    *result = (struct scenario_result){.outcome = SCENARIO_FAILED, .seed = b->runs[i].seed};
+    lua_rawgeti(L, -1, (lua_Integer)i + 1);
+    copy_field(L, "schedule", &result->schedule);
+    lua_getfield(L, -1, "failure");
+    copy_field(L, "where", &result->where);
+    copy_field(L, "message", &result->message);
+    copy_field(L, "faults", &result->faults);
+    lua_pop(L, 2);
+}
+
 /* search(options) -> summary */
 static int search(lua_State *L)
 {
@@ -257,7 +291,7 @@ static int search(lua_State *L)
     push_runner(L, 1);
     lua_call(L, 1, 2);
 
-    /* The search keeps only the schedules of its failures, so run those again for the report.
+    /* The search keeps only a summary of its failures, so run those again for the report.
      * They run alone, as they do for a user who replays them. */
     struct batch batch;
     if (!execute_batch(L, lua_gettop(L), false, o, &batch)) {
@@ -265,7 +299,9 @@ static int search(lua_State *L)
     }
     for (uint64_t i = 0; i < batch.count; i++) {
         struct scenario_result *result = &batch.results[i];
-        if (result->outcome != SCENARIO_FAILED) {
+        if (!batch.has_result[i]) {
+            recall_failure(L, &batch, i);
+        } else if (result->outcome != SCENARIO_FAILED) {
             result->outcome = SCENARIO_FAILED;
             buffer_add_format(&result->message,
                               "this schedule failed once and then passed; a script or module may "

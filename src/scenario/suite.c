@@ -262,6 +262,9 @@ static bool needs_search(const struct runner *r, const struct suite_case *c)
 
 static bool on_job_finished(void *ctx, const struct jobs_result *end)
 {
+    if (end->is_interrupted) {
+        return false;
+    }
     struct runner *r = ctx;
     uint64_t number;
     struct suite_case *c = find_job_case(r->suite, end->number, &number);
@@ -351,6 +354,20 @@ static enum err search(struct runner *r, struct suite_case *c, struct errmsg *er
     return search_run(&options, &c->notes, errmsg);
 }
 
+/* An unfinished test must not count as passed. */
+static void mark_interrupted(struct suite_case *c)
+{
+    if (c->done > 0 && c->done < c->runs) {
+        buffer_add_format(&c->notes, "interrupted after %" PRIu64 " of %" PRIu64 " seeds\n",
+                          c->done, c->runs);
+    }
+    c->runs = c->done;
+    if (c->failed == 0 && c->skipped == 0) {
+        c->skipped = 1;
+        buffer_add_format(&c->skip_reason, "interrupted");
+    }
+}
+
 enum err suite_run(struct suite *s, const struct suite_options *options,
                    const struct suite_observer *observer, struct errmsg *errmsg)
 {
@@ -371,7 +388,13 @@ enum err suite_run(struct suite *s, const struct suite_options *options,
     /* Each search uses all jobs, so the searches follow the ordinary runs, one at a time. */
     for (; err == ERR_OK && r.reported < s->cases_count; r.reported++) {
         struct suite_case *c = &s->cases[r.reported];
-        err = needs_search(&r, c) ? search(&r, c, errmsg) : ERR_OK;
+        const bool is_searched = needs_search(&r, c);
+        if (is_searched && !jobs_are_interrupted()) {
+            err = search(&r, c, errmsg);
+        }
+        if (jobs_are_interrupted() && (is_searched || c->done < c->runs)) {
+            mark_interrupted(c);
+        }
         if (err == ERR_OK) {
             observer->done(observer->ctx, s, c);
         }

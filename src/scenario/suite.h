@@ -75,7 +75,8 @@ struct suite_observer {
     void (*progress)(void *ctx, const struct suite_case *c, const char *text);
     void *ctx;
 };
-/* Runs the selected tests. Errors: IO. */
+/* Runs the selected tests. After an interrupt (see jobs.h), an unfinished test is reported with the
+ * failures so far, or else as skipped. Errors: IO. */
 enum err suite_run(struct suite *s, const struct suite_options *options,
                    const struct suite_observer *observer, struct errmsg *errmsg);
 /* Accepts a zeroed object. */

@@ -24,7 +24,7 @@ set_tests_properties(scenarios/line_coverage scenarios/report_page PROPERTIES TI
 set_tests_properties(scenarios/report_page PROPERTIES LABELS slow)
 add_test(NAME scenarios/explore
          COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/explore.py $<TARGET_FILE:moonkeeper>
-                 Search ScriptErrors Monitors EachFault)
+                 Search Interrupts ScriptErrors Monitors EachFault)
 set_tests_properties(scenarios/explore PROPERTIES TIMEOUT ${scenarios_timeout} LABELS slow COST 20)
 
 # Full explorations of the scripts with known bugs, and of our own Lua code.

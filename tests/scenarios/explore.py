@@ -3,9 +3,11 @@
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
+import time
 import unittest
 import xml.etree.ElementTree
 
@@ -201,6 +203,61 @@ class Search(ScriptTest):
         self.assertIn("expected faults such as", self.run_test(body, "--schedule", 'fault="crash"', code=1))
         self.assertIn("did you mean 'crash'", self.run_test(body, "--schedule", '{fault="crush"}', code=1))
         self.assertIn("no selected test calls c:explore", self.run_test("", "--schedule", "", code=2))
+
+
+class Interrupts(ScriptTest):
+    OPTIONS = "seeds = 1"
+    EXPLORE = 'c:explore { for_ms = 1000, runs = 1000000, faults = { "crash" } }'
+
+    def start(self, body, *flags, **streams):
+        self.write("pay.lua", SCRIPT)
+        self.write("test.lua", TEST % (body, self.OPTIONS) + 't.it("later", function() end)')
+        process = subprocess.Popen(["env", "--default-signal", BINARY, "test", "test.lua", "--jobs", "2", *flags],
+                                   cwd=self.directory, stdout=subprocess.PIPE, text=True, env=environment(),
+                                   start_new_session=True, **streams)
+        self.addCleanup(process.kill)
+        return process
+
+    def interrupt(self, process, kill, number):
+        kill(process.pid, number)
+        output = process.communicate(timeout=60)[0]
+        self.assertEqual(process.returncode, -number, output)
+        self.assertNotIn("terminated by signal", output)
+        return output
+
+    def search_until(self, progress, body, *flags):
+        """Only a terminal gets a progress line for each batch."""
+        terminal, stderr = os.openpty()
+        self.addCleanup(os.close, terminal)
+        process, shown = self.start(body, *flags, stderr=stderr), ""
+        os.close(stderr)
+        while not re.search(progress, shown):
+            shown += os.read(terminal, 4096).decode()
+        return process
+
+    def test_search_reports_the_failures_so_far(self):
+        process = self.search_until(r", [1-9]\d* failed", self.EXPLORE + PAID_ONCE, "--report", "report.html")
+        output = self.interrupt(process, os.killpg, signal.SIGINT)
+        self.assertRegex(output, r"(?s)was received 2 times.*interrupted after \d+ schedules.*1 passed, 1 failed")
+        command = re.search(r"to reproduce: (.*)", output)[1]
+        replay = subprocess.run(command, shell=True, cwd=self.directory, capture_output=True, text=True)
+        self.assertIn("was received 2 times", replay.stdout)
+        self.assertEqual(list_schedules(replay.stdout)[0], list_schedules(output)[0])
+
+    def test_unfinished_search_does_not_pass(self):
+        output = self.interrupt(self.search_until("schedules", self.EXPLORE), os.kill, signal.SIGTERM)
+        self.assertRegex(output, r"skip  pays +interrupted")
+
+    def test_failed_seeds_are_reported(self):
+        self.write("trace", "")
+        process = self.start('t.fail "always"', "--seeds", "1000000", "--trace", "trace")
+        # The third run starts when the runner has the result of another.
+        while subprocess.call(["grep", "-q", "pays, seed 3$", "trace"], cwd=self.directory):
+            self.assertIsNone(process.poll())
+            time.sleep(0.02)
+        output = self.interrupt(process, os.kill, signal.SIGTERM)
+        self.assertRegex(output, r"(?s)always.*to reproduce: .*interrupted after \d+ of 1000000 seeds")
+        self.assertIn("0 passed, 1 failed, 1 skipped", output)
 
 
 class ScriptErrors(ScriptTest):

@@ -291,7 +291,7 @@ static int run(struct test *t, struct suite *s)
     if (any_failed(s)) {
         return EXIT_ERROR;
     }
-    if (t->options.schedule != NULL && !any_explored(s)) {
+    if (t->options.schedule != NULL && !any_explored(s) && !jobs_are_interrupted()) {
         return cli_usage_error(t->cli,
                                "--schedule had no effect: no selected test calls c:explore");
     }
@@ -324,7 +324,9 @@ static int load_and_run(struct test *t, int count, char **paths)
         } else if (t->list) {
             list(&s);
         } else {
+            jobs_catch_interrupts();
             exit_code = run(t, &s);
+            jobs_release_interrupts();
         }
     }
     suite_close(&s);

@@ -16,16 +16,27 @@ local LINES_SHOWN = 8
 local Search = {}
 Search.__index = Search
 
--- Adds `intervals`, `findings`, and `failure` if the test failed, to each run.
+-- Adds `intervals`, `findings`, and `failure` if the test failed, to each run. Returns the runs that have
+-- finished. After an interrupt no run does, so minimization returns the simplest failure that it has.
 function Search:execute(runs)
   local requests = {}
   for i, run in ipairs(runs) do requests[i] = { seed = run.seed, schedule = schedule.format(run.faults) } end
   local shares_prefix = #runs > 1 and #runs[1].faults > 0
-  for i, result in ipairs(self.runner.execute(requests, shares_prefix)) do
-    local report = result.report or { intervals = {} }
-    runs[i].intervals, runs[i].findings = report.intervals, report.findings
-    runs[i].failure = result.has_failed and { where = result.where, message = result.message } or nil
+  local results, finished = self.runner.execute(requests, shares_prefix), {}
+  for i, run in ipairs(runs) do
+    local result = results[i]
+    if result then
+      local report = result.report or { intervals = {} }
+      run.intervals, run.findings = report.intervals, report.findings
+      if result.has_failed then
+        run.failure = { where = result.where, message = result.message, faults = result.faults }
+      end
+      table.insert(finished, run)
+    else
+      self.is_interrupted = true
+    end
   end
+  return finished
 end
 
 -- ---- failures ------------------------------------------------------------------------------------
@@ -180,6 +191,10 @@ local function describe_run(seed, faults)
 end
 
 function Search:summarize(failures)
+  if self.is_interrupted then
+    return ("interrupted after %s: %d failed%s\n"):format(count_of(self.runs_count, "schedule"),
+      self.failed_runs, #failures > 0 and "; the faults shown may not be minimal" or "")
+  end
   local lines = {}
   for number, failure in ipairs(failures) do
     for _, run in ipairs(failure.others) do
@@ -206,8 +221,9 @@ end
 
 -- ---- the search ----------------------------------------------------------------------------------
 
+-- Returns the number of runs that have finished.
 function Search:run_batch(runs)
-  self:execute(runs)
+  runs = self:execute(runs)
   for _, run in ipairs(runs) do
     self:count_coverage(run)
     if run.findings then
@@ -215,14 +231,15 @@ function Search:run_batch(runs)
     end
     if run.failure then self:add_failure(run) else self.planner:learn(run) end
   end
+  return #runs
 end
 
 --- Explores a test whose runs without faults have passed.
 ---@param runner table `first_seed`, `seeds` and `scale`, which multiplies the number of runs; `report`
---- from one run; `execute(requests, shares_prefix)`, which returns { has_failed, where, message, report }
---- for each { seed, schedule }; and `progress(text)`.
+--- from one run; `execute(requests, shares_prefix)`, which returns { has_failed, where, message, faults,
+--- report } for each { seed, schedule }, or nil for one that was interrupted; and `progress(text)`.
 ---@return string summary
----@return table[] failures { seed, schedule }
+---@return table[] failures { seed, schedule, failure }
 return function(runner)
   local self = setmetatable({ runner = runner, planner = new_planner(), runs_count = 0, faults_count = 0,
     failed_runs = 0, groups = {}, group_list = {}, lines = {}, is_line_seen = {}, is_line_hit = {},
@@ -240,13 +257,12 @@ return function(runner)
   end
   self:run_batch(roots)
 
-  while self.runs_count < budget do
+  while self.runs_count < budget and not self.is_interrupted do
     runner.progress(("%d of %d schedules, %d failed"):format(self.runs_count, budget, self.failed_runs))
     local batch = {}
     for _ = 1, math.min(BATCH_RUNS, budget - self.runs_count) do batch[#batch + 1] = self.planner:next() end
     if #batch == 0 then break end
-    self:run_batch(batch)
-    self.runs_count = self.runs_count + #batch
+    self.runs_count = self.runs_count + self:run_batch(batch)
   end
   local failures = self:minimize_failures()
   return self:summarize(failures), failures
