@@ -16,6 +16,13 @@ local function value(c, key)
 end
 
 t.describe("reload", function()
+  t.it("keeps the scripts if only the configuration is given", function()
+    local c <close> = t.cluster { n = 1, scripts = RECORDER.scripts }
+    c:start()
+    c:wait_leader()
+    t.eq(t.ok(c:reload(1, { config = { size = 1 } }))[1].outcome, "reloaded")
+  end, { modes = { "sim" } })
+
   t.it("each commit is delivered to exactly one generation, even across failed reloads", function(mode)
     local c <close> = t.cluster { n = 3, mode = mode, scripts = RECORDER.scripts }
     c:start()

@@ -220,7 +220,7 @@ function Cluster:wipe(id) end
 ---`force`, unchanged scripts are restarted too.
 ---@async
 ---@param id integer
----@param opts { scripts: (string|table)[]?, config: table?, force: boolean? }? `scripts` and `config` are as in `t.cluster`.
+---@param opts { scripts: (string|table)[]?, config: table?, force: boolean? }? `scripts` and `config` are as in `t.cluster`. `config` alone keeps the scripts.
 ---@return { app: string, generation: integer, outcome: "reloaded"|"reconfigured"|"unchanged"|"started"|"stopped"|"failed", error: string? }[]?, mk.Error?
 function Cluster:reload(id, opts) end
 ---Allows uncaught script errors, which otherwise fail the test. Each call adds to the allowed errors and also

@@ -126,7 +126,8 @@ function Cluster:wipe(id) disturb(self, "cluster_wipe", self:node(id).id) end
 -- application, or nil and an error.
 function Cluster:reload(id, opts)
   opts = deployment.locate_scripts(check.options("reload", opts) or {})
-  local apps = (opts.scripts or opts.config) and { scripts = opts.scripts, config = opts.config }
+  local apps = (opts.scripts or opts.config)
+    and { scripts = opts.scripts or self:node(id).apps.scripts, config = opts.config }
   local reply, err = try("cluster_reload", self.number, self:node(id).id, opts.force == true, apps)
   if apps then self:node(id).apps = apps end
   return reply and reply.apps, err
