@@ -7,13 +7,22 @@ local core = require "moonkeeper.core"
 local set_failing, describe_error = core.health.set_failing, core.health.describe_error
 local traceback = debug.traceback
 
+local KEY_BYTES_MAX = 80
 local RETRY_MIN_MS, ERROR_AFTER_MS = core.health.retry_times(1)
 
 local callback = { clear = set_failing }
 
+-- A long key must leave room for the error. The cut does not split a UTF-8 character.
+local function abbreviate(key)
+  if #key <= KEY_BYTES_MAX then return key end
+  return key:sub(1, KEY_BYTES_MAX):gsub("[\xC0-\xFF][\x80-\xBF]*$", "") .. "..."
+end
+
 --- Reports, until clear(), that fn has been failing since a time. `text` is from describe_error().
-function callback.report(fn, text, since_ms, for_ms)
-  set_failing(fn, "keeps failing: " .. text, math.max(0, since_ms + ERROR_AFTER_MS - core.now_ms()), for_ms)
+function callback.report(fn, text, since_ms, for_ms, key)
+  local subject = key and (" for %q"):format(abbreviate(key)) or ""
+  set_failing(fn, ("keeps failing%s: %s"):format(subject, text),
+    math.max(0, since_ms + ERROR_AFTER_MS - core.now_ms()), for_ms)
 end
 
 --- Calls fn(...) like mk.task.try. Returns true and the first two results, or else false, the error, its
@@ -77,7 +86,11 @@ local function report_oldest(self)
   local list = self.list
   while list[self.oldest] and not list[self.oldest].args do self.oldest = self.oldest + 1 end
   local failure = list[self.oldest]
-  if failure then callback.report(self.fn, failure.text, failure.since_ms) else callback.clear() end
+  if failure then
+    callback.report(self.fn, failure.text, failure.since_ms, nil, failure.key)
+  else
+    callback.clear()
+  end
   return failure ~= nil
 end
 

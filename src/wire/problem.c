@@ -28,6 +28,23 @@ const char *impact_name(enum impact impact)
     return names[impact];
 }
 
+/* A problem is shown on one line, but may quote the output of a program. Replaces each line break and the white space after it with a space, or with nothing at the end. */
+static void join_lines(char *text)
+{
+    char *to = text;
+    for (const char *from = text; *from != 0;) {
+        if (*from != '\n' && *from != '\r') {
+            *to++ = *from++;
+            continue;
+        }
+        from += strspn(from, "\r\n\t ");
+        if (*from != 0) {
+            *to++ = ' ';
+        }
+    }
+    *to = 0;
+}
+
 __attribute__((format(printf, 1, 0))) static char *format_text(const char *format, va_list args)
 {
     static const char ellipsis[] = "...";
@@ -39,6 +56,7 @@ __attribute__((format(printf, 1, 0))) static char *format_text(const char *forma
         }
         memcpy(text + end, ellipsis, sizeof ellipsis);
     }
+    join_lines(text);
     return alloc_string(text);
 }
 
