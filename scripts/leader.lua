@@ -26,7 +26,7 @@ local function run(program)
     error(program.missing_secret or mk.unstable.config.redact(program.name, err), 0)
   end
   local status = process:wait()
-  error(("%s %s"):format(program.name, mk.unstable.job.describe_exit(status)), 0)
+  error(("%s %s"):format(program.name, mk.unstable.job.describe_exit(status, process)), 0)
 end
 
 -- A deployment starts and stops only the programs whose settings have changed.

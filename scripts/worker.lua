@@ -73,7 +73,7 @@ local function run(worker, singleton)
   if worker.check then mk.task.spawn(watch, worker, singleton, process) end
   local status = process:wait()
   mk.unstable.job.save_output(process)
-  singleton:fail(mk.unstable.job.describe_exit(status))
+  singleton:fail(mk.unstable.job.describe_exit(status, process))
 end
 
 local function start(worker)

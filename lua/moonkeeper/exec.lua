@@ -16,6 +16,7 @@ local exec = {}
 local STOP_MS = 5000
 local OUTPUT_MAX = 1 << 20
 local LINE_MAX = 8192
+local LAST_ERRORS_BYTES = 1024 -- of stderr, which are searched for the cause of a failure
 local WARN_INTERVAL_MS = 10000
 
 -- Options -----------------------------------------------------------------------------------------
@@ -105,12 +106,21 @@ local function read(p, stream, ms)
   if data and p.tail_bytes and stream == "stderr" then
     p.recent_errors = ((p.recent_errors or "") .. data):sub(-p.tail_bytes)
   end
+  if data and stream == "stderr" then p.last_errors = (p.last_errors .. data):sub(-LAST_ERRORS_BYTES) end
   if data and p.on_output then
     -- If the reader ended, the program would block on a full pipe, and mk.exec.run would never return.
     local ok, failure, _, trace = callback.try(p.on_output, data)
     if not ok then core.report_error("on_output", failure, trace) end
   end
   return data, err
+end
+
+-- Returns an explanation if the program has failed in a way that the systemd sandbox can cause. A program
+-- with a user runs outside the sandbox. Captured stderr must have been read.
+function exec.find_sandbox_hint(p)
+  if p.user or not p.status or (p.status.code or 0) == 0 then return nil end
+  if p.logged.stderr then p.logged.stderr:wait() end
+  return core.process_sandbox_hint(p.last_errors)
 end
 
 -- Returns the most recent output, or nil. If the process has exited, first waits until all output has been
@@ -204,6 +214,8 @@ local function monitor(p, owner)
   end
   p.exited:set()
   for _, logged in pairs(p.logged) do logged:wait() end
+  local hint = p.logged.stderr and not p.is_quiet and exec.find_sandbox_hint(p)
+  if hint then core.log("warn", "program failed", { job = p.job, program = p.program, hint = hint }) end
   running[owner][p.number] = nil
   if owner ~= APP and next(running[owner]) == nil then running[owner] = nil end
 end
@@ -280,7 +292,7 @@ local function start(argv, opts, output)
     stop_signal = stop_signal, stop_ms = stop_ms,
     exited = task.event(), logged = {}, offset = { stdout = 0, stderr = 0 },
     unread = "", from = 1, at_eof = false, tail_bytes = opts.tail_bytes, on_output = opts.on_output,
-    is_quiet = opts.quiet,
+    is_quiet = opts.quiet, user = opts.user, last_errors = "",
   }, Process)
   for _, stream in ipairs { "stdout", "stderr" } do
     if output[stream] == "log" then
@@ -346,6 +358,11 @@ local function finish_run(p, opts)
   result.tail = opts.tail_bytes and p:tail()
   result.code, result.signal = status and status.code, status and status.signal
   result.leftovers = status and status.leftovers
+  -- Scripts quote these fields in their errors, and would overlook a separate one.
+  local hint = exec.find_sandbox_hint(p)
+  for _, name in ipairs(hint and { "stderr", "tail" } or {}) do
+    result[name] = result[name] and ("%s\nmoonkeeper: %s\n"):format(result[name]:gsub("\n$", ""), hint)
+  end
   return result
 end
 

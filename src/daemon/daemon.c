@@ -34,6 +34,7 @@
 #include "os/pause_detector.h"
 #include "os/posix_fs.h"
 #include "os/system_entropy.h"
+#include "os/systemd_sandbox.h"
 #include "wire/problem.h"
 
 struct daemon {
@@ -796,6 +797,7 @@ int daemon_run(const struct config *config, const struct daemon_source *source,
         e = daemon_scripts_start(d.scripts, d.node, &errmsg);
     }
     if (e != ERR_OK) {
+        systemd_sandbox_add_hint(&errmsg);
         log_error(log, "cannot start",
                   log_text("err", errmsg.text[0] != 0 ? errmsg.text : err_message(e)));
         d.exit_status = EXIT_ERROR;

@@ -19,6 +19,7 @@
 #include "net/resolver.h"
 #include "net/socket.h"
 #include "net/stream.h"
+#include "os/systemd_sandbox.h"
 #include "os/thread.h"
 
 enum {
@@ -99,8 +100,12 @@ static enum err describe_error(const struct connection *c, const char *operation
         e = ERR_TOO_LARGE;
     }
     bool is_tls_error = errnum == EPROTO && c->stream.tls != NULL;
-    return err_format(errmsg, e, "cannot %s %s: %s", operation, address_text(&c->address, text),
-                      is_tls_error ? tls_stream_error(c->stream.tls) : strerror(errnum));
+    err_format(errmsg, e, "cannot %s %s: %s", operation, address_text(&c->address, text),
+               is_tls_error ? tls_stream_error(c->stream.tls) : strerror(errnum));
+    if (errnum != EPERM) { /* which comes from a firewall */
+        systemd_sandbox_add_hint(errmsg);
+    }
+    return e;
 }
 
 /* ---- on the socket thread -------------------------------------------------------------------- */

@@ -19,6 +19,7 @@
 #include "base/queue.h"
 #include "os/loop.h"
 #include "os/system_entropy.h"
+#include "os/systemd_sandbox.h"
 #include "os/thread.h"
 #include "wire/file_reply.h"
 #include "wire/writer.h"
@@ -388,6 +389,11 @@ static void send_reply(const struct script_files *f, const struct job *job, enum
     struct buffer text = {0};
     if (e != ERR_OK) {
         buffer_add_format(&text, "%s: %s", job->path[0] != 0 ? job->path : f->dir, errmsg->text);
+        /* The sandbox does not restrict the node's own directory. */
+        const char *hint = job->path[0] == '/' ? systemd_sandbox_hint(buffer_text(&text)) : NULL;
+        if (hint != NULL) {
+            buffer_add_format(&text, "; %s", hint);
+        }
     }
     if (!atomic_load(&f->silent)) {
         f->options.reply(f->options.ctx, job->call, e, e != ERR_OK ? buffer_text(&text) : NULL,

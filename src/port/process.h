@@ -162,6 +162,9 @@ struct process_port {
     /* Checks that a failed command could be reported to later processes. NULL if it always can.
      * Errors: IO. */
     enum err (*check_cleanup_tracking)(void *ctx, struct errmsg *errmsg);
+    /* Returns a static explanation if the node's sandbox may have caused an error with this text, or
+     * else NULL. The member is NULL if there is never a sandbox. */
+    const char *(*sandbox_hint)(const char *text);
 };
 
 #endif

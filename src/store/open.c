@@ -21,6 +21,9 @@ static enum err take_lock(struct store *s, struct errmsg *errmsg)
     if (err != ERR_OK) {
         err_format(errmsg, err, "cannot lock the data directory %s (check write permission): %s",
                    fs->v->path(fs->ctx), err_message(err));
+        if (fs->v->check_writable != NULL) { /* If it fails too, its message has the cause. */
+            (void)fs->v->check_writable(fs->ctx, "", errmsg);
+        }
     }
     return err;
 }

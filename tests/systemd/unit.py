@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Tests moonkeeper.service and its drop-ins on one host."""
+import json
 import os
 import re
 import socket
@@ -25,6 +26,31 @@ POLKIT_RULE = """
 polkit.addRule(function(action, subject) {
   if (action.lookup("unit") == "nginx.service") return polkit.Result.YES;
 });
+"""
+# Stores the error of each call under its name.
+FORBIDDEN_CALLS = """
+local mk = require "moonkeeper"
+local function run(command, user) return nil, mk.exec.run({ "sh", "-c", command }, { user = user }).stderr end
+mk.while_leader("calls", function()
+  local errors = {}
+  local function add(name, _, err) errors[name] = tostring(err) end
+  add("write", mk.fs.write("/etc/a", ""))
+  add("home", mk.fs.read "/root/a")
+  add("tmp", mk.fs.read "/tmp/a")
+  add("socket", mk.net.connect "unix:/tmp/a")
+  add("start", mk.exec.run { "/root/a" })
+  add("touch", run "touch /etc/a")
+  add("sudo", run "sudo -n true")
+  add("namespace", run "unshare --user true")
+  add("device", run "cat /dev/sda")
+  add("backup", run "moonkeeper backup /srv/owned")
+  add("success", run "touch /etc/a; true")
+  add("polkit", run "systemctl start nginx")
+  add("permission", mk.fs.read "/etc/shadow")
+  add("runner", run("cat /tmp/a", "www-data"))
+  add("runner start", mk.exec.run({ "/tmp/a" }, { user = "www-data" }))
+  mk.kv.set("errors", mk.json.encode(errors))
+end)
 """
 
 
@@ -168,6 +194,47 @@ class Unit(HostsTest):
             argv = { "sh", "-c", "echo $(grep -E 'Cap(Inh|Prm|Amb)' /proc/self/status); exec sleep infinity" } } } }""")
         poll(lambda: "job=capabilities" in self.host.journal(), "the output")
         self.assertRegex(self.host.journal(), 'msg="CapInh: 0+ CapPrm: 0+ CapAmb: 0+"')
+
+    def test_errors_name_the_sandbox_only_if_it_can_be_the_cause(self):
+        def check(**remedies):
+            self.host.eventually("moonkeeper kv get errors")
+            for name, error in json.loads(self.host.sh("moonkeeper kv get -o simple errors")).items():
+                with self.subTest(name):
+                    if name in remedies:
+                        self.assertRegex(error, "systemd sandbox .*" + remedies[name])
+                    else:
+                        self.assertNotIn("sandbox", error)
+            self.host.sh("moonkeeper kv del errors")
+
+        self.host.sh("systemctl enable --now moonkeeper-runner@www-data.socket moonkeeper-runner@www-data.service")
+        self.addCleanup(self.host.sh, "systemctl disable --now moonkeeper-runner@www-data.socket")
+        self.host.sh("install -d -o moonkeeper /srv/owned")
+        self.deploy("calls", FORBIDDEN_CALLS)
+        check(write="ReadWritePaths", touch="ReadWritePaths", backup="ReadWritePaths", home="home", start="home",
+              tmp="private", socket="private", sudo="option user", namespace="option user", device="option user")
+        self.host.sh(f"mkdir {DROP_INS}; ln -s /dev/null {DROP_INS}/hardening.conf")
+        self.restart_with("")
+        check()
+
+    def test_status_of_failing_jobs_names_the_sandbox(self):
+        argv = 'argv = { "sh", "-c", "until [ -e /srv/go ]; do sleep 0.1; done; touch /etc/a" }'
+        self.deploy("worker", "bundled:worker", 'return { workers = { { name = "my-worker", %s } } }' % argv)
+        self.deploy("cron", "bundled:cron", 'return { jobs = { { name = "my-job", schedule = "@yearly", %s } } }' % argv)
+        self.host.sh("touch /srv/go; moonkeeper cron run my-job || true")
+        for name in "my-worker", "my-job":
+            self.host.eventually(f"(moonkeeper status || true) | grep '{name}.*sandbox.*ReadWritePaths'")
+
+    def test_failed_start_names_the_sandbox(self):
+        self.addCleanup(self.host.sh, f"rm -r {DROP_INS}; systemctl daemon-reload; systemctl restart moonkeeper")
+        self.host.sh("systemctl stop moonkeeper; cp -a /var/lib/moonkeeper /srv/moved")
+        for flag, error in (("--data-dir /root/data", "/root/data.*sandbox.*home"),
+                            ("--data-dir /srv/moved", "/srv/moved.*sandbox.*ReadWritePaths"),
+                            ("--http 127.0.0.1:80", ":80.*sandbox.*CapabilityBoundingSet")):
+            self.host.write(f"{DROP_INS}/test.conf", f"[Service]\nRestart=no\nExecStart=\nExecStart=moonkeeper start {flag}\n")
+            self.host.sh("systemctl daemon-reload; systemctl restart moonkeeper || systemctl reset-failed moonkeeper")
+            with self.subTest(flag):
+                self.host.sh("journalctl --sync")
+                self.assertRegex(self.host.journal(), error)
 
     def test_backup_to_the_private_tmp_is_rejected(self):
         self.deploy("save", """local mk = require "moonkeeper"

@@ -63,10 +63,12 @@ function program.save_output(process)
 end
 
 -- Describes an mk.ExitStatus, or the same fields of a record. Returns nil if neither field is valid.
-function program.describe_exit(status)
+-- With the process, also says if the systemd sandbox may be the cause.
+function program.describe_exit(status, process)
   if type(status.signal) == "string" then return "killed by SIG" .. status.signal end
-  if math.type(status.code) then return "exited with code " .. status.code end
-  return nil
+  if not math.type(status.code) then return nil end
+  local hint = process and exec.find_sandbox_hint(process)
+  return "exited with code " .. status.code .. (hint and "; " .. hint or "")
 end
 
 return program

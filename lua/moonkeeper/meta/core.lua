@@ -509,6 +509,11 @@ function core.process_read(...) end
 ---@return any ...
 function core.process_release(...) end
 
+-- process_sandbox_hint(text) -> an explanation if the systemd sandbox may have caused this error, or
+-- nil (src/script/api/exec.c)
+---@return any ...
+function core.process_sandbox_hint(...) end
+
 -- process_scope() -> a new ID for the `scopes` option of process_start() (src/script/api/exec.c)
 ---@return any ...
 function core.process_scope(...) end

@@ -762,7 +762,7 @@ function mk.singleton(name, fn, opts) end
 ---@field code integer? Exit code.
 ---@field signal string? Terminating signal, such as "KILL".
 ---@field stdout string? Captured standard output.
----@field stderr string? Captured standard error.
+---@field stderr string? Captured standard error. If the systemd sandbox may have made the program fail, a line with the remedy is added here and to `tail`.
 ---@field tail string? Last part of the combined stdout and stderr output, if `tail_bytes` is set.
 ---@field leftovers string? A message if descendants were stopped because they outlived the program.
 ---@field timed_out boolean Whether the process exceeded `timeout_ms`.

@@ -4,6 +4,7 @@
 -- result. The result exists only after everything that the work started has ended.
 local config = require "moonkeeper.config"
 local core = require "moonkeeper.core"
+local exec = require "moonkeeper.exec"
 local program = require "moonkeeper.job.program"
 
 local SLOT_MS = 3000 -- time to wait for a process slot before returning the run to the queue
@@ -149,6 +150,9 @@ function Attempt:conclude()
   if self.process then
     local status = self.process:stop() or {}
     result.code, result.signal, result.output = status.code, status.signal, self.process:tail()
+    if not result.error and exec.find_sandbox_hint(self.process) then
+      result.error = program.describe_exit(status, self.process)
+    end
     result.is_output_cut = result.output ~= self.process.recent or nil
     result.output = config.conceal(result.output) -- The result is replicated.
     self.log:close(result.outcome == "ok")

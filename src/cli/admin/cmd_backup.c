@@ -46,7 +46,12 @@ static enum err create_temp_file(const struct fs_port *fs, const char *name, str
                                  struct errmsg *errmsg)
 {
     struct fs_file *old;
-    enum err err = fs->v->open(fs->ctx, name, FS_WRITE, &old);
+    /* Unlike open(), this describes the cause. */
+    enum err err = fs->v->check_writable(fs->ctx, "", errmsg);
+    if (err != ERR_OK) {
+        return err;
+    }
+    err = fs->v->open(fs->ctx, name, FS_WRITE, &old);
     if (err == ERR_OK) {
         err = fs->v->lock(old);
         err = err == ERR_OK ? fs->v->remove(fs->ctx, name) : err;

@@ -26,6 +26,7 @@
 #include "os/log_writer.h"
 #include "os/loop.h"
 #include "os/posix_fs.h"
+#include "os/systemd_sandbox.h"
 #include "script/script.h"
 #include "wire/writer.h"
 
@@ -315,6 +316,7 @@ static int start(struct start *s)
     struct errmsg errmsg = {""};
     enum err e = read_config_and_credentials(s, &errmsg);
     if (e != ERR_OK) {
+        systemd_sandbox_add_hint(&errmsg);
         cli_fail(s->cli, e, errmsg.text,
                  e == ERR_CORRUPT ? NULL
                                   : "moonkeeper start --check after fixing it; see conf/node.lua "
@@ -325,6 +327,7 @@ static int start(struct start *s)
         return run_check(s);
     }
     if (node_config_prepare_data_dir(&s->config, &errmsg) != ERR_OK) {
+        systemd_sandbox_add_hint(&errmsg);
         return cli_fail(s->cli, ERR_IO, errmsg.text, "a different --data-dir");
     }
     open_log(s);
@@ -337,6 +340,7 @@ static int start(struct start *s)
     if (check_data(s, &errmsg) != ERR_OK ||
         (s->first.is_joining && join_cluster(s, &errmsg) != ERR_OK) ||
         check_scripts(s, &errmsg) != ERR_OK) {
+        systemd_sandbox_add_hint(&errmsg);
         log_error(&s->log, "cannot start", log_text("err", errmsg.text));
         log_writer_finish(&s->log);
         return EXIT_ERROR;

@@ -1,5 +1,6 @@
 #include "cli/admin/node_config.h"
 
+#include <errno.h>
 #include <string.h>
 #include <unistd.h>
 
@@ -31,6 +32,12 @@ static void set_default_name(char **name, const char *text)
 
 enum err node_config_load_names(struct config *c, bool has_join_token, struct errmsg *errmsg)
 {
+    /* Without this check, the node would report that it has lost its data. */
+    if (c->data_dir != NULL && (c->cluster == NULL || c->id == NULL) &&
+        access(c->data_dir, F_OK) != 0 && errno == EACCES) {
+        return err_format(errmsg, ERR_INVALID, "cannot access the data directory %s: %s",
+                          c->data_dir, strerror(errno));
+    }
     struct provision_names names = {.joining = false};
     enum err e = c->data_dir == NULL ? ERR_OK : provision_read_names(c->data_dir, &names, errmsg);
     bool is_joining = names.joining || (has_join_token && names.cluster[0] == 0);

@@ -14,6 +14,7 @@
 #include "os/process/processes_internal.h"
 #include "os/process/runner_status.h"
 #include "os/process/scopes.h"
+#include "os/systemd_sandbox.h"
 #include "os/thread.h"
 
 /* ---- commands ------------------------------------------------------------------------------- */
@@ -370,6 +371,7 @@ enum err processes_open(const struct processes_options *options, struct processe
                                       .release = port_release,
                                       .lease = port_lease,
                                       .check_user = port_check_user,
+                                      .sandbox_hint = systemd_sandbox_hint,
                                       .has_cleanup = port_has_cleanup,
                                       .each_failed_cleanup = port_each_failed_cleanup,
                                       .forget_failed_cleanups = port_forget_failed_cleanups,

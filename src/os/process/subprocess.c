@@ -12,6 +12,7 @@
 #include "base/assert.h"
 #include "base/log.h"
 #include "os/process/processes_internal.h"
+#include "os/systemd_sandbox.h"
 #include "wire/writer.h"
 
 enum { SURVIVORS_INTERVAL_US = 20000, SURVIVORS_POLLS_MAX = 100 };
@@ -414,6 +415,9 @@ static void fail_start(struct subprocess *r, const struct supervisor_event *even
                 : err_format(&errmsg, ERR_FENCED, "cannot run %s: the lock was lost", r->program);
     } else {
         e = supervisor_failure(event, r->program, r->cwd, &errmsg);
+        if (r->user == NULL) {
+            systemd_sandbox_add_hint(&errmsg);
+        }
     }
     reply_error(r, r->start_call, e, errmsg.text);
     r->start_call = 0;

@@ -355,6 +355,16 @@ static int core_process_check_user(lua_State *L)
     return 1;
 }
 
+/* process_sandbox_hint(text) -> an explanation if the systemd sandbox may have caused this error, or nil */
+static int core_process_sandbox_hint(lua_State *L)
+{
+    const char *text = luaL_checkstring(L, 1);
+    luaL_argcheck(L, lua_rawlen(L, 1) <= PROCESS_UNREAD_MAX, 1, "text is too long");
+    const struct process_port *port = get_process_port(L);
+    lua_pushstring(L, port != NULL && port->sandbox_hint != NULL ? port->sandbox_hint(text) : NULL);
+    return 1;
+}
+
 /* process_scope() -> a new ID for the `scopes` option of process_start() */
 static int core_process_scope(lua_State *L)
 {
@@ -602,6 +612,7 @@ void api_exec_add(lua_State *L)
     static const luaL_Reg functions[] = {
         {"process_start", core_process_start},
         {"process_check_user", core_process_check_user},
+        {"process_sandbox_hint", core_process_sandbox_hint},
         {"process_scope", core_process_scope},
         {"process_is_dying_in", core_process_is_dying_in},
         {"process_read", core_process_read},
