@@ -35,10 +35,10 @@ mk.while_leader("calls", function()
   local errors = {}
   local function add(name, _, err) errors[name] = tostring(err) end
   add("write", mk.fs.write("/etc/a", ""))
-  add("home", mk.fs.read "/root/a")
+  add("home", mk.fs.read "/run/user/a")
   add("tmp", mk.fs.read "/tmp/a")
   add("socket", mk.net.connect "unix:/tmp/a")
-  add("start", mk.exec.run { "/root/a" })
+  add("start", mk.exec.run { "/run/user/a" })
   add("touch", run "touch /etc/a")
   add("sudo", run "sudo -n true")
   add("namespace", run "unshare --user true")
@@ -227,7 +227,7 @@ class Unit(HostsTest):
     def test_failed_start_names_the_sandbox(self):
         self.addCleanup(self.host.sh, f"rm -r {DROP_INS}; systemctl daemon-reload; systemctl restart moonkeeper")
         self.host.sh("systemctl stop moonkeeper; cp -a /var/lib/moonkeeper /srv/moved")
-        for flag, error in (("--data-dir /root/data", "/root/data.*sandbox.*home"),
+        for flag, error in (("--data-dir /run/user/data", "/run/user/data.*sandbox.*home"),
                             ("--data-dir /srv/moved", "/srv/moved.*sandbox.*ReadWritePaths"),
                             ("--http 127.0.0.1:80", ":80.*sandbox.*CapabilityBoundingSet")):
             self.host.write(f"{DROP_INS}/test.conf", f"[Service]\nRestart=no\nExecStart=\nExecStart=moonkeeper start {flag}\n")

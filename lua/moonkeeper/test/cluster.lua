@@ -699,7 +699,8 @@ end
 -- The simulator compares paths as text, so it accepts only the one spelling that mk.fs does.
 local function access_file(node, method, path, data)
   if type(path) ~= "string" or (path:gsub("^/?", "/") .. "/"):find "/%.?%.?/" then
-    usage_error(method .. ": path must be a string without empty, '.' or '..' components, got " .. tostring(path))
+    usage_error(method .. ": path must be a string without empty, '.' or '..' components, got "
+      .. tostring(path))
   end
   return try("node_file", node.cluster.number, node.id, path, data)
 end
