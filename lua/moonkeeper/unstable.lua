@@ -51,6 +51,22 @@ end
 --- Calls `suspend` on the remaining nodes when a shutdown is about to end the quorum; see job/shutdown.lua.
 function unstable.job.quorum_guard(suspend) return require("moonkeeper.job.shutdown").new_guard(suspend) end
 
+--- Calls a function of mk.fs under another account; see job/files.lua.
+function unstable.job.access_file(...) return require "moonkeeper.job.files"(...) end
+
+--- Subjects work that no operator can stop to the rules for accounts and trials. Returns a function that
+--- withdraws it.
+---@param work roster.Work Without is_stopped and has_orders.
+function unstable.job.declare(work)
+  work.is_stopped, work.has_orders = function() return false end, function() return true end
+  local release_account = require("moonkeeper.job.accounts").use(work.placement)
+  local leave_roster = require("moonkeeper.job.roster").add(work)
+  return function()
+    release_account()
+    leave_roster()
+  end
+end
+
 --- Lets the current task and its future children run between long computations, as lease renewals do.
 function unstable.task.set_urgent() core.set_urgent(core.current(), true) end
 

@@ -126,7 +126,7 @@ int cli_unknown_subcommand(struct cli *cli, const char *word);
 typedef int cli_subcommand_fn(struct cli *cli, int argc, char **argv);
 
 cli_subcommand_fn cmd_start, cmd_init, cmd_join, cmd_backup, cmd_restore, cmd_recover, cmd_log,
-    cmd_certificates, cmd_announce, cmd_runner, cmd_sweep;
+    cmd_certificates, cmd_announce, cmd_file, cmd_runner, cmd_sweep;
 cli_subcommand_fn cmd_lock, cmd_run;
 cli_subcommand_fn cmd_dev, cmd_demo, cmd_bench, cmd_lint, cmd_test;
 cli_subcommand_fn cmd_ui, cmd_version, cmd_help;

@@ -83,7 +83,7 @@ static const struct {
     const char *name;
     cli_subcommand_fn *run;
 } internal_subcommands[] = {
-    {"announce", cmd_announce}, {"runner", cmd_runner}, {"sweep", cmd_sweep}};
+    {"announce", cmd_announce}, {"file", cmd_file}, {"runner", cmd_runner}, {"sweep", cmd_sweep}};
 
 static const struct {
     const char *name, *remedy;

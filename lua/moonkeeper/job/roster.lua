@@ -1,4 +1,4 @@
--- The singletons, jobs and kinds that an app defines, and the rule by which they decide its trial:
+-- The singletons, jobs, kinds and templates that an app defines, and the rule by which they decide its trial:
 --
 --   A version fails if no node may run a piece of its work, or if a singleton does not run and stay up.
 --   Exempt is work that an operator has stopped, that was down under the previous version, or that is not
@@ -19,7 +19,7 @@ local ACCOUNTS_MS = 3000 -- time for the nodes to publish their accounts once al
 ---@field placement mk.Placement
 ---@field is_stopped fun(): boolean?
 ---@field has_orders fun(): boolean? Whether the node has read the orders on which is_stopped() depends.
----@field is_down (fun(is_first: boolean): boolean)? Only singletons have this function and the next.
+---@field is_down (fun(is_first: boolean): boolean)? Jobs and kinds lack this function and the next.
 ---@field judge (fun(trial: roster.Trial): string?, string?)? Returns the same as roster.judge().
 
 ---@class roster.Trial

@@ -1,0 +1,76 @@
+/* moonkeeper file: one operation of mk.fs under another account. See lua/moonkeeper/job/files.lua. */
+#include <signal.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "cli/cli.h"
+#include "cli/read_file.h"
+#include "os/script_files.h"
+
+static const char *const operations[] = {[FILES_READ] = "read",
+                                         [FILES_WRITE] = "write",
+                                         [FILES_STAT] = "stat",
+                                         [FILES_REMOVE] = "remove"};
+
+static bool parse_operation(const char *name, enum files_operation *out)
+{
+    for (size_t i = 0; i < sizeof operations / sizeof *operations; i++) {
+        if (operations[i] != NULL && strcmp(name, operations[i]) == 0) {
+            *out = (enum files_operation)i;
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Performs the request with the data on standard input. */
+static enum err run_with_input(struct files_request request, size_t size_bytes,
+                               struct buffer *result, struct errmsg *errmsg)
+{
+    struct buffer data = {0};
+    enum err e = read_file("-", FILES_BYTES_MAX, &data, errmsg);
+    /* The input also ends if the node crashes, and a part of the data must not replace the file. */
+    if (e == ERR_OK && data.size != size_bytes) {
+        e = err_format(errmsg, ERR_TRUNCATED, "received %zu of %zu bytes", data.size, size_bytes);
+    }
+    if (e == ERR_OK) {
+        signal(SIGTERM, SIG_IGN); /* An interrupted write would leave its temporary file behind. */
+        request.data = buffer_bytes(&data);
+        e = script_files_run("/", &request, result, errmsg);
+    }
+    buffer_close(&data);
+    return e;
+}
+
+int cmd_file(struct cli *cli, int argc, char **argv)
+{
+    const struct usage usage = {
+        .synopsis = "file read|write|stat|remove ABSOLUTE_PATH INPUT_BYTES [MODE]",
+        .description =
+            "Accesses a file for a script. Prints the result in MessagePack, or else an error "
+            "code and a message. Only a node starts this command.",
+        .arguments_min = 3,
+        .arguments_max = 4};
+    int exit_code;
+    const int count = cli_parse(cli, argc, argv, &usage, &exit_code);
+    if (count < 0) {
+        return exit_code;
+    }
+    struct files_request request = {
+        .path = argv[1], .mode = count == 4 ? (int)strtol(argv[3], NULL, 8) : FILES_MODE_DEFAULT};
+    if (!parse_operation(argv[0], &request.operation) || request.path[0] != '/' ||
+        strlen(request.path) > FILES_PATH_MAX) {
+        return cli_usage_error(cli, "invalid operation or path");
+    }
+    struct buffer result = {0};
+    struct errmsg errmsg = {""};
+    enum err e = run_with_input(request, strtoul(argv[2], NULL, 10), &result, &errmsg);
+    if (e != ERR_OK) {
+        printf("%s %s", err_name(e), errmsg.text);
+    } else if (result.size > 0) {
+        fwrite(result.data, 1, result.size, stdout);
+    }
+    buffer_close(&result);
+    return e == ERR_OK ? EXIT_OK : EXIT_ERROR;
+}
