@@ -48,6 +48,7 @@ const struct cli_subcommand cli_subcommands[] = {
     {WORK, "workers", "workers list|stop|start|restart ...", "manage supervised programs", cmd_lua},
     {WORK, "services", "services list|stop|unmanage|...", "manage systemd services", cmd_lua},
     {WORK, "singletons", "singletons list|stop|move|...", "manage singletons", cmd_lua},
+    {WORK, "template", "template render FILE", "print what a template would render", cmd_lua},
     {PROGRAMS, "lock", "lock NAME [-- COMMAND]", "run a command under a distributed lock",
      cmd_lock},
     {PROGRAMS, "run", "run -- COMMAND", "run a service; revoke its leases on exit", cmd_run},

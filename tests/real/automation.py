@@ -25,6 +25,7 @@ FILES = {
     "app.lua": 'local mk = require "moonkeeper"\nmk.kv.subscribe("feed", "feed/", function() end)\n',
     "workers.lua": """return { workers = { { name = "a", argv = { "sleep", "600" } },
       { name = "b", argv = { "sleep", "601" }, env = { KEY = { from_file = "DIRECTORY/secret" } } } } }""",
+    "template.lua": 'return { templates = { { destination = "/none", template = "text" } } }',
     "secret": "first",
     "config.lua": "return { a = 1 }",
     "m.sm.lua": 'return { name = "m", version = 1, apply = { a = function() end }, query = {} }\n',
@@ -55,6 +56,7 @@ reads tasks list
 reads workers list
 reads services list
 reads singletons list
+reads template render template.lua
 reads members list
 reads labels list
 reads users list

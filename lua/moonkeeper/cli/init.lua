@@ -186,10 +186,10 @@ function cli.propose(machine, name, args)
 end
 
 -- Returns all kv records whose keys start with the prefix. The `level` argument is the read consistency level
--- given with the --read option, or nil.
-function cli.list(prefix, level)
+-- given with the --read option, or nil. `revision` defaults to the latest.
+function cli.list(prefix, level, revision)
   local items = mk.array {}
-  for _, page in ipairs(cli.read_range({ prefix = prefix }, level)) do
+  for _, page in ipairs(cli.read_range({ prefix = prefix, revision = revision }, level)) do
     table.move(cli.decode(page.items), 1, #page.items, #items + 1, items)
   end
   return items

@@ -60,6 +60,16 @@ end
 
 local function read_reference(path) return fs.read(path), { code = "not_found" } end
 
+--- Returns the settings of a bundled script from a file, with this host's values for their references and
+--- without defaults. Exits if they are invalid.
+function commands.read_settings(script, path)
+  local app = read_app(script, "bundled:" .. script, { config = path })
+  local is_resolved, config = pcall(references.resolve, app.config, read_reference, nil, script)
+  local message = not is_resolved and config or find_error(script, app, config)
+  if message then cli.fail("invalid", ("%s: %s"):format(path, message)) end
+  return config
+end
+
 function commands.lint(args, flags)
   local name, app = args[1], read_app(args[1], args[2], flags)
   references.count(app.config) -- A malformed reference is an error, but a missing value is not.
