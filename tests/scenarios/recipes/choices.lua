@@ -21,11 +21,14 @@ local function wait_for(c, what, condition)
   end, 120000, what)
 end
 
--- Explores while a client sends each of the kv commands once.
-local function explore_commands(c, commands)
+-- Explores while a client sends each of the commands once, by default to kv.
+local function explore_commands(c, commands, machine)
   local client = mk.task.spawn(function()
     for i, command in ipairs(commands) do
-      repeat c:run_for(500) until c:propose("kv", command[1], command[2], { idempotency_key = "write " .. i })
+      repeat
+        c:run_for(500)
+        local _, err = c:propose(machine or "kv", command[1], command[2], { idempotency_key = "write " .. i })
+      until not err
     end
   end)
   c:explore { for_ms = 3000, runs = RUNS }
@@ -189,30 +192,57 @@ t.it("audit.lua records every command on every host", function()
   end
 end, OPTIONS)
 
-t.it("mirror.lua fills itself at its deployment, on a new member and after a gap", function()
-  local c <close> = t.cluster { spares = 1, snapshot = { keep_entries = 0, hold_bytes = 0 } }
-  local mirrors = {}
-  c:program("mirror", function(node, argv)
-    if argv[2] == "clear" then
-      mirrors[node.id] = {}
-    else
-      mirrors[node.id][argv[3]] = argv[2] == "set" and argv[4] or nil
+-- Returns a function that waits until the databases of the first `count` nodes have these balances.
+local function mock_sqlite(c)
+  local tables = {}
+  c:program("sqlite3", function(node, _, process)
+    local sql = process.read_stdin()
+    if not sql:find "COMMIT;$" then return end
+    if sql:find "DELETE FROM accounts;" then tables[node.id] = {} end
+    for name in sql:gmatch "WHERE name = CAST%(x'(%x*)'" do tables[node.id][mk.hex.decode(name)] = nil end
+    for name, balance in sql:gmatch "x'(%x*)' AS TEXT%), (%-?%d+)" do
+      tables[node.id][mk.hex.decode(name)] = tonumber(balance)
     end
   end)
-  local function set(name) t.ok(c:propose("kv", "set", { key = "users/" .. name, value = name })) end
-  c:start()
-  set "a"
-  set "b"
-  t.ok(c:deploy("mirror", "mirror.lua"))
-  c:stop(3)
-  t.ok(c:propose("kv", "delete", { key = "users/a" }))
-  c:run_for(1500)
-  t.ok(c:wait_leader():eval "return mk.raft.snapshot()")
-  c:restart(3)
-  t.ok(c:add(4))
-  set "c"
+  return function(count, balances)
+    for id = 1, count do
+      wait_for(c, "the mirror is current", function()
+        return mk.json.encode(tables[id] or {}) == mk.json.encode(balances)
+      end)
+    end
+  end
+end
+
+t.it("mirror.lua fills itself on a new member, after a gap and for an unknown command", function()
+  local c <close> = t.cluster { spares = 1, snapshot = { keep_entries = 0, hold_bytes = 0 } }
+  local expect = mock_sqlite(c)
+  local function pay(name) c:propose("bank", "transfer", { from = "a", to = name, amount = 1 }) end
+  deploy(c, "mirror")
+  expect(3, {})
+  c:isolate(3)
+  local leader = c:wait_leader(10000, { among = { 1, 2 } })
+  pay "b"
   c:run_for(5000)
-  for id = 1, 4 do t.eq(mirrors[id], { ["users/b"] = "b", ["users/c"] = "c" }) end
+  t.ok(leader:eval "return mk.raft.snapshot()")
+  c:heal()
+  t.ok(c:add(4))
+  pay "c"
+  expect(4, { a = -2, b = 1, c = 1 })
+  t.ok(leader:eval("return require('moonkeeper.core').request('load', ..., {})", [[return {
+    name = "bank", version = 2,
+    apply = { close = function(st) st.accounts.b = nil return true end },
+    query = { balances = function(st) return st.accounts end } }]]))
+  t.ok(c:propose("bank", "close", {}))
+  expect(4, { a = -2, c = 1 })
+end, OPTIONS)
+
+t.it("mirror.lua counts each transfer once", function()
+  local c <close> = t.cluster {}
+  local expect = mock_sqlite(c)
+  deploy(c, "mirror")
+  explore_commands(c, { { "transfer", { from = "a", to = "b", amount = 5 } },
+    { "transfer", { from = "b", to = "c", amount = 5 } } }, "bank")
+  expect(3, { a = -5, c = 5 })
 end, OPTIONS)
 
 t.it("changes.lua records every changed key on every host", function()

@@ -15,21 +15,15 @@ local function explore_until(c, values, expected)
   end, 40000, "every node is up to date")
 end
 
-t.it("services.lua writes its file on every node", function()
-  local c <close>, files = t.cluster { scripts = { "services.lua" } }, {}
-  c:program("sh", function(node, _, process) files[node.id] = process.read_stdin() end)
-  c:start()
-  t.ok(c:propose("kv", "set", { key = "services/a", value = "a:1" }))
-  explore_until(c, files, "server a:1;\n")
-end)
-
 t.it("haproxy.lua loads the services that register.lua finds healthy", function()
-  local c <close> = t.cluster { scripts = { "register.lua", "haproxy.lua" }, config = { address = "web:80" } }
+  local c <close> = t.cluster { config = { address = "web:80" },
+    scripts = { "register.lua", { script = "bundled:template", config = require "haproxy" } } }
   local counts = {}
+  c:allow_user "root"
   c:http_server("http://web/", {})
   c:program("haproxy", { run_ms = 50 })
-  c:program("systemctl", function(node)
-    local text = node:eval 'return mk.fs.read "/etc/haproxy/haproxy.cfg"'
+  c:program("sh", function(node)
+    local text = node:read_file "/etc/haproxy/haproxy.cfg"
     if not text then return { code = 1 } end
     counts[node.id] = select(2, text:gsub("\n  server ", ""))
   end)
