@@ -45,6 +45,11 @@ def extract_release(release, directory, *paths):
     return extract_source(commit, directory, *paths)
 
 
+def read_examples(page):
+    """Returns the Lua examples in a Markdown file, by the file name in their first line."""
+    return {name: text for text, name in re.findall(r"(?s)```lua\n(-- (\S+\.lua)\n.*?)```", page.read_text())}
+
+
 @contextlib.contextmanager
 def lock_cache(release):
     """Yields the directory for the results of a release. Tests that run in parallel thus share a build."""

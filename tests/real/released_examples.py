@@ -2,7 +2,6 @@
 """Runs the examples of the newest release and their scenarios, unchanged, on this build."""
 import os
 import pathlib
-import re
 import shutil
 import subprocess
 import sys
@@ -12,7 +11,7 @@ from xml.etree import ElementTree
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from command import BINARY, environment, main  # noqa: E402
-from releases import NEWEST, SOURCE, extract_release  # noqa: E402
+from releases import NEWEST, SOURCE, extract_release, read_examples  # noqa: E402
 from scheduling import cpu_bound  # noqa: E402
 
 # The intended differences from the release; see "Corrected behavior" in COMPATIBILITY.md. Each maps the name
@@ -40,7 +39,7 @@ class Examples(unittest.TestCase):
         scenarios, directory = self.source / "tests/scenarios", self.source / pathlib.Path(file).stem
         shutil.copytree(scenarios / "lib", directory / "lib")
         for page in PAGES[file]:
-            for text, name in re.findall(r"(?s)```lua\n(-- (\S+\.lua)\n.*?)```", (self.source / "lua" / page).read_text()):
+            for name, text in read_examples(self.source / "lua" / page).items():
                 (directory / name).write_text(text)
                 if name == "audit.lua":  # The page describes this variant in prose.
                     (directory / "audit_from_index.lua").write_text(text.replace("{ name =", "{ from_index = 1, name ="))

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Follows conf/guide/upgrading.md on three busy hosts. They start with the package of the newest release in
-tests/releases.txt ("old"), and make a rolling upgrade to this build ("new"). Finally, they restore a backup that
-the release has written."""
+tests/releases.txt ("old") and the apps of its manual, and make a rolling upgrade to this build ("new"). Finally, they
+restore a backup that the release has written."""
 import contextlib
 import os
 import re
@@ -13,9 +13,11 @@ import unittest
 
 sys.path[:0] = (os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", name) for name in ("lib", "endurance"))
 import journal  # noqa: E402
+import manual_apps  # noqa: E402
 import web_service  # noqa: E402
 import workloads  # noqa: E402
 from apps import VIP  # noqa: E402
+from command import failure  # noqa: E402
 from etcd_grpc import EtcdClient  # noqa: E402
 from hosts import CLIENT, HTTP, skip  # noqa: E402
 from recorded_work import DROP_IN, Work, argv, is_running  # noqa: E402
@@ -24,8 +26,9 @@ from systemd_hosts import HostsTest, main, poll  # noqa: E402
 
 SECONDS = 120
 DROP_INS = "/etc/systemd/system/moonkeeper.service.d"
-# Small segments let the log be compacted early. The long timeout keeps a slow machine from changing the leader.
-SETTINGS = ("snapshot = { keep_entries = 0, hold_bytes = 0 }, limits = { segment_bytes = 65536 }, "
+# `snapshot save` discards the log at once. No other snapshot may do so, or the commit hooks of a restarting node would
+# have a gap. The long timeout keeps a slow machine from changing the leader.
+SETTINGS = ("snapshot = { keep_entries = 0, hold_bytes = 0, apply_ms = 0 }, limits = { segment_bytes = 65536 }, "
             "election_ms = { 3000, 4000 },")
 JOBS = {"minutely": 'schedule = "* * * * *", overlap = "queue", missed = "run_all"',
         "frequent": 'schedule = "0 0 29 2 *"', "once": 'schedule = "0 0 29 2 *"',
@@ -47,7 +50,7 @@ APPS = {
 }
 # Counts the orders.
 SHOP = """local mk = require "moonkeeper"
-mk.kv.subscribe("orders", "orders/", function(changes)
+mk.kv.subscribe("totals", "orders/", function(changes)
   for _, change in ipairs(changes) do
     local total, read_error, record = mk.kv.get "total"
     if not total then return mk.kv.retry(read_error) end
@@ -90,10 +93,12 @@ class Customer(workloads.Activity):
     def __init__(self, work):
         super().__init__("customer")
         self.work = work
+        self.orders = {}  # log index by number
 
     def step(self):
         number = self.count + 1
-        self.work.call("propose", "kv", "set", {"key": f"orders/{number}", "value": number}, {"id": f"order{number}"})
+        writes = [{"op": "set", "key": key, "value": number} for key in manual_apps.order_keys(number)]
+        self.orders[number] = self.work.call("propose", "kv", "txn", {"ops": writes}, {"id": f"order{number}"})["index"]
         self.record_progress()
 
 
@@ -143,11 +148,17 @@ class Upgrade(HostsTest):
                 install -D -m 644 /usr/share/doc/moonkeeper/conf/systemd/vip.conf {DROP_INS}/vip.conf""")
             host.write(f"{DROP_INS}/override.conf", DROP_IN)
             web_service.install(host)
+            manual_apps.install(host)
             host.sh("systemctl enable --now moonkeeper-runner@root.socket")
         cls.hosts.create_cluster(install)
         cls.hosts.each(f"""sed -i 's/^return {{/& {SETTINGS}/' /etc/moonkeeper/node.lua
             systemctl restart moonkeeper""")
         cls.hosts.wait_settled()
+
+    def tearDown(self):
+        super().tearDown()
+        if failure(self)[0] and self.hosts.nodes[0].is_up():
+            print(self.hosts.nodes[0].run("moonkeeper status").stdout, file=sys.stderr)
 
     def test_upgrade(self):
         first, second, last = self.hosts.nodes
@@ -214,6 +225,15 @@ class Upgrade(HostsTest):
             self.wait(lambda name=name, count=count: measure().get(name, 0) > count, f"progress of {name}")
         for name in WORKERS:
             self.wait(lambda name=name: self.worker(name), f"the worker {name}")
+        self.wait_for_manual_apps()
+
+    def wait_for_manual_apps(self):
+        number = self.customer.count
+        try:
+            self.wait(lambda: not self.manual.find_lagging(number), "the apps of the manual")
+        except AssertionError as error:
+            error.add_note(f"lagging at order {number}: {self.manual.find_lagging(number)}")
+            raise
 
     def total(self):
         """Returns the number of orders that the user's app has counted."""
@@ -258,6 +278,7 @@ class Upgrade(HostsTest):
             self.hosts.deploy(name, "bundled:" + name, f"return {{ {config} }}")
         self.work.call("propose", "kv", "set", {"key": "total", "value": {"count": 0, "last": 0}})
         self.hosts.deploy("shop", SHOP, "return {}")
+        self.manual = manual_apps.ManualApps(self.work)
         self.customer = self.start(Customer(self.work))
         web_service.deploy(self.hosts)
         self.start(workloads.ServiceObserver(self.hosts))
@@ -333,6 +354,8 @@ class Upgrade(HostsTest):
         self.wait(lambda: leader.succeeds("moonkeeper snapshot save") and
                   leader.status()["snapshot"]["first_index"] > index + 1, "the compaction of the log")
         host.sh("systemctl start moonkeeper")
+        # The commit hook of the README has no on_gap, so an operator must acknowledge the missed entries.
+        host.sh(self.wait(lambda: re.search(r"moonkeeper apps hooks skip hooks \d+", str(host.status())), "the gap")[0])
         self.wait_healthy(host)
         self.assertGreater(host.journal("--unit=moonkeeper").count("snapshot installed"), installed)
         self.assertIs(self.hosts.wait_settled(SECONDS), leader)
@@ -404,13 +427,16 @@ class Upgrade(HostsTest):
         self.stop(*(activity for activity in self.activities if activity is not self.address))
         self.wait(lambda: self.work.is_idle(JOBS), "the remaining work")
         self.wait(lambda: self.total() == self.customer.count, "each order to be counted once")
+        self.wait_for_manual_apps()
+        repeats = self.manual.check(self.customer.orders)
         journal.check(self.hosts, [self.journal.writer])
         self.work.check_tasks(KINDS)
         runs = {job: self.work.check_runs(job, has_retries="retries" in fields) for job, fields in JOBS.items()}
         slots = sorted(record["slot_ms"] for record in runs["minutely"].values())
         self.assertEqual(slots, list(range(slots[0], slots[-1] + 1, 60000)))
         print(f"\n{self.writer.count + self.journal.count} writes, {len(self.work.tasks)} tasks, "
-              f"{sum(map(len, runs.values()))} cron runs, {self.address.moves} moves of the address", file=sys.stderr)
+              f"{sum(map(len, runs.values()))} cron runs, {self.address.moves} moves of the address, "
+              f"{self.customer.count} orders, repeated deliveries: {repeats}", file=sys.stderr)
 
     def restore(self):
         """Follows conf/guide/recovery.md."""
@@ -436,7 +462,7 @@ class Upgrade(HostsTest):
         self.start(Submitter(self.work))
         customer = Customer(self.work)
         customer.count = self.customer.count
-        self.start(customer)
+        self.customer = self.start(customer)
         self.wait_for_progress()
 
 
