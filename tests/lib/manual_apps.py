@@ -130,7 +130,7 @@ class ManualApps:
 
     def check(self, orders):
         """Checks that no app has lost an order. `orders` maps each number to its log index. Returns the number of
-        repeated deliveries by receiver. The manual permits them after an interruption, with the same key or index."""
+        repeated deliveries by receiver. The manual permits them after an interruption, with the same idempotency key."""
         repeats = collections.Counter()
         for path in "/pay", "/ship", "/hook":
             for number in orders:
@@ -141,13 +141,12 @@ class ManualApps:
             for name in "changes.log", "orders.jsonl":
                 lost = set(orders) - set(map(int, re.findall(r"/(\d+)", read_file(host, name))))
                 assert not lost, f"{name} on {host.name} lacks the orders {lost}"
-            repeats["audit"] += check_audit(host, orders.values())
+            check_audit(host, orders.values())
         return dict(repeats)
 
 
 def check_audit(host, indexes):
-    """Checks that the commit hook has recorded each entry, unless the node has received it in a snapshot. Each stop
-    may interrupt one call, which is then repeated. Returns the number of repetitions."""
+    """Checks that the commit hook has recorded each entry once, unless the node has received it in a snapshot."""
     journal = host.journal("--unit=moonkeeper")
     lines = [line.split(" ", 2) for line in read_file(host, "audit.log").splitlines()]
     gaps = [json.loads(text) for _, command, text in lines if command == "gap"]
@@ -155,6 +154,5 @@ def check_audit(host, indexes):
     counts = collections.Counter(int(index) for index, command, _ in lines if command != "gap")
     for index in indexes:
         assert counts[index] or any(gap["from"] <= index <= gap["to"] for gap in gaps), f"{host.name} lacks entry {index}"
-    repeated = sorted((counts - collections.Counter(set(counts))).elements())
-    assert len(repeated) <= journal.count('msg="stopping"'), f"audit.log on {host.name} repeats the entries {repeated}"
-    return len(repeated)
+    repeated = [index for index, count in counts.items() if count > 1]
+    assert not repeated, f"audit.log on {host.name} repeats the entries {repeated}"

@@ -70,7 +70,8 @@ class Host(Node):
         self.root = disk / "root"
         for name in "root", "upper", "work":
             (disk / name).mkdir(parents=True)
-        layers = f"lowerdir={os.environ['MK_IMAGE']},upperdir={disk}/upper,workdir={disk}/work"
+        # Without xino, a file has another device number than its directory, and nftw(FTW_MOUNT) skips it.
+        layers = f"xino=on,lowerdir={os.environ['MK_IMAGE']},upperdir={disk}/upper,workdir={disk}/work"
         subprocess.run(["mount", "-t", "overlay", "-o", layers, "overlay", self.root], check=True)
         for path, text in (("hostname", self.link), ("hosts", f"127.0.0.1 localhost {self.link}"), ("resolv.conf", ""),
                            ("machine-id", os.urandom(16).hex()),
