@@ -1,6 +1,8 @@
 -- Tests the budget that the finished runs of all queues share, and the end of removed kinds and queues.
 local t = require "moonkeeper.test"
 
+t.requires "sim"
+
 local MIB, ONCE = 1 << 20, { seeds = 1, timeout_ms = 4000000 }
 local QUOTA_BYTES, PADDING = 4 * MIB, ("x"):rep(32000) -- The budget holds about 32 tasks.
 local LIMITS = { history = 1000, history_bytes = 16 * MIB, failed_history = 1000,
