@@ -20,7 +20,7 @@ import sys
 import tempfile
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import ProductionCluster  # noqa: E402
+from cluster import TIMEOUT, ProductionCluster, wait_until  # noqa: E402
 from msgpack_rpc import Client, pack  # noqa: E402
 from releases import COMMITS, NEWEST, SOURCE, extract_source  # noqa: E402
 
@@ -155,6 +155,13 @@ def write_bursts(client, count):
             client.wait(i)
 
 
+def finish_scrub(node):
+    """Scrubs a node's files now, which postpones its next scrub by 30 seconds per megabyte of log."""
+    if "scrubs" in node.status().get("disk", {}):  # Release 0.5.0 does not scrub.
+        count = Client(node.address()).call("scrub")
+        wait_until(lambda: node.status()["disk"]["scrubs"] >= count, TIMEOUT, f"a scrub on {node.name}")
+
+
 def count_writes(build, profiles, round_clock):
     """Counts the instructions of all threads of three real nodes."""
     cluster = ProductionCluster(build / "moonkeeper", extra=SETTINGS)
@@ -170,6 +177,9 @@ def count_writes(build, profiles, round_clock):
         client = Client(leader.address())
         write_bursts(client, WARM_UP_WRITES)
         cluster.wait_applied(leader)
+        # A node first scrubs a minute after its start, which on a slow host is during the measurement.
+        for node in cluster.nodes:
+            finish_scrub(node)
         control("--instr=on")
         write_bursts(client, WRITES)
         cluster.wait_applied(leader)
