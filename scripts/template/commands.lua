@@ -47,7 +47,7 @@ local function render(args, flags)
   local text, message = language.compile(spec.template)(view.read(spec, read_cluster(flags.node)))
   if not text then cli.fail("rejected", ("cannot render %s: %s"):format(spec.destination, message)) end
   if cli.output == "json" then return cli.print { destination = spec.destination, text = text } end
-  io.stdout:write(text)
+  io.write(text) -- luacheck: ignore 143 (the client has all of io)
 end
 
 return {
