@@ -1,4 +1,4 @@
--- What a template sees of the cluster. The nodes and `moonkeeper template render` both use this module.
+-- The global variables of a template. The nodes and `moonkeeper template render` both use this module.
 local view = {}
 
 local SINGLETONS = "lock/singleton/"
@@ -53,7 +53,7 @@ function view.read(spec, cluster)
   for _, prefix in ipairs(view.list_prefixes(spec)) do ranges[prefix] = cluster.list(prefix) end
   local members, by_id = describe_members(cluster)
 
-  -- A key that is not watched must not look like one that does not exist.
+  -- A key that is not watched must not look like a missing key.
   local function find(key)
     if type(key) ~= "string" then error("a key must be a string, got " .. type(key), 0) end
     for prefix, items in pairs(ranges) do

@@ -92,7 +92,7 @@ t.describe("rendering [slow]", function()
     t.eq(hosts.c:node(1):eval("return mk.fs.stat(...).mode", PATH), "0600")
   end)
 
-  it("does not change with what a restarted node has yet to learn about the members", function()
+  it("waits until a restarted node knows which members are online", function()
     local hosts <close> = Hosts.new(nil, { n = 5 })
     local c = hosts.c
     c:transfer(2)
@@ -365,7 +365,7 @@ t.describe("a deployment [slow]", function()
 end)
 
 t.describe("a serial host that fails [slow]", function()
-  -- Returns the hosts, and the ID of the one that keeps the turn.
+  -- Returns the hosts, and the ID of the node that keeps the turn.
   local function fail_one()
     local hosts = Hosts.new { serial = true }
     hosts:set "fatal"
