@@ -213,10 +213,19 @@ local function mock_sqlite(c)
   end
 end
 
+-- Installs version 2 of the state machine, as a deployment does even if it fails.
+local function upgrade_bank(c, fields)
+  local source = [[return { name = "bank", version = 2, %s,
+    query = { balances = function(st) return st.accounts end } }]]
+  local code = "return require('moonkeeper.core').request('load', ..., {})"
+  t.ok(c:wait_leader():eval(code, source:format(fields)))
+end
+
 t.it("mirror.lua fills itself on a new member, after a gap and for an unknown command", function()
   local c <close> = t.cluster { spares = 1, snapshot = { keep_entries = 0, hold_bytes = 0 } }
   local expect = mock_sqlite(c)
   local function pay(name) c:propose("bank", "transfer", { from = "a", to = name, amount = 1 }) end
+  local started_ms = c:now_ms()
   deploy(c, "mirror")
   expect(3, {})
   c:isolate(3)
@@ -228,12 +237,35 @@ t.it("mirror.lua fills itself on a new member, after a gap and for an unknown co
   t.ok(c:add(4))
   pay "c"
   expect(4, { a = -2, b = 1, c = 1 })
-  t.ok(leader:eval("return require('moonkeeper.core').request('load', ..., {})", [[return {
-    name = "bank", version = 2,
-    apply = { close = function(st) st.accounts.b = nil return true end },
-    query = { balances = function(st) return st.accounts end } }]]))
+  upgrade_bank(c, "apply = { close = function(st) st.accounts.b = nil return true end }")
   t.ok(c:propose("bank", "close", {}))
   expect(4, { a = -2, c = 1 })
+  t.ok(c:now_ms() - started_ms < 60000, "the periodic copy has hidden a fault of the hook")
+end, OPTIONS)
+
+t.it("mirror.lua follows a migration although its app is not restarted", function()
+  local c <close> = t.cluster {}
+  local expect = mock_sqlite(c)
+  deploy(c, "mirror")
+  wait_for(c, "the first copy", function() return #c:programs "sqlite3" > 0 end)
+  c:propose("bank", "transfer", { from = "a", to = "b", amount = 1 })
+  expect(3, { a = -1, b = 1 })
+  upgrade_bank(c, "migrate = function(st) st.accounts = { a = -100, b = 100 } end, apply = {}")
+  expect(3, { a = -100, b = 100 })
+end, OPTIONS)
+
+t.it("mirror.lua runs one copy at a time", function()
+  local c <close> = t.cluster { n = 1 }
+  c:program("sqlite3", { run_ms = 5000 })
+  deploy(c, "mirror")
+  wait_for(c, "the first copy", function() return #c:programs "sqlite3" > 0 end)
+  for _ = 1, 40 do
+    c:propose("bank", "transfer", { from = "a", to = "b", amount = 1 })
+    c:run_for(2000)
+  end
+  local runs = c:programs "sqlite3"
+  t.ok(#runs > 10)
+  for i = 2, #runs do t.ok(runs[i - 1].ended_ms and runs[i - 1].ended_ms <= runs[i].started_ms) end
 end, OPTIONS)
 
 t.it("mirror.lua counts each transfer once", function()
