@@ -31,7 +31,7 @@ static bool parse_operation(const char *name, enum files_operation *out)
 
 /* Switches from root to the first other account that owns a directory through which the kernel will
  * resolve the path. That account could otherwise plant a symbolic link, and thereby have root read
- * or replace any file. Until the switch, all links are in root's directories and can be trusted. */
+ * or replace any file. A directory of root is trusted, even if others may write to it. */
 static enum err become_owner_of_path(const char *path, int links_left, struct errmsg *errmsg)
 {
     enum err e = ERR_OK;
