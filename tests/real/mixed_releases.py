@@ -17,7 +17,7 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 from command import BINARY, failure, main  # noqa: E402
 from hosts import Hosts, in_namespaces, wait_until  # noqa: E402
 from releases import NEWEST, current_cluster_version, released_binary  # noqa: E402
-from scheduling import needs_release, slow  # noqa: E402
+from scheduling import needs_release, slow, suite  # noqa: E402
 from virtual_ip import checked, create_cluster  # noqa: E402
 
 TIMEOUT = 45
@@ -80,10 +80,11 @@ KINDS = ", ".join(f'n{i} = {{ nodes = {{ "n{i}" }}, {ECHO} }}' for i in (1, 2))
 
 
 class MixedCluster:
-    """The tests. A subclass names the nodes to upgrade in UPGRADED."""
+    """Three nodes that start with RELEASE."""
+    RELEASE = NEWEST
 
     def setUp(self):
-        self.released = released_binary(NEWEST)
+        self.released = released_binary(self.RELEASE)
         self.hosts = Hosts(self.released)
         self.addCleanup(lambda: self.hosts.__exit__(*failure(self)))
         create_cluster(self.hosts, SETTINGS)
@@ -140,10 +141,9 @@ class MixedCluster:
         self.hosts.wait_settled(TIMEOUT)
         wait_until(lambda: self.run_cli("status", cli=host, on=host).returncode == 0, TIMEOUT, "a healthy cluster")
 
-    def mix(self):
-        for host in self.hosts.nodes:
-            if host.name in self.UPGRADED:
-                self.install(host, BINARY)
+    def upgrade(self, *hosts):
+        for host in hosts:
+            self.install(host, BINARY)
 
     def lead(self, host):
         self.cli("transfer", host.name)
@@ -178,6 +178,13 @@ class MixedCluster:
     def break_work(self, name, *hosts):
         for host in hosts:
             self.write(f"{name}.broken.{host.name}", "")
+
+
+class MixedClusterTests(MixedCluster):
+    """A subclass names the nodes to upgrade in UPGRADED."""
+
+    def mix(self):
+        self.upgrade(*(host for host in self.hosts.nodes if host.name in self.UPGRADED))
 
     def test_drain_moves_the_work(self):
         self.deploy_worker()
@@ -314,9 +321,7 @@ class MixedCluster:
         self.install(new, self.released)
         self.check_takeover(new, released_version)
 
-        for host in self.hosts.nodes:
-            if self.binaries[host] != BINARY:
-                self.install(host, BINARY)
+        self.upgrade(*(host for host in self.hosts.nodes if self.binaries[host] != BINARY))
         self.check_takeover(new, current_cluster_version())
 
     def check_takeover(self, host, cluster_version):
@@ -329,8 +334,20 @@ class MixedCluster:
 
 @slow
 @needs_release
-class OneNewNode(MixedCluster, unittest.TestCase):
+class OneNewNode(MixedClusterTests, unittest.TestCase):
     UPGRADED = ("n1",)
+
+
+@slow
+@needs_release
+class OneOldNode(MixedClusterTests, unittest.TestCase):
+    UPGRADED = ("n2", "n3")
+
+
+@suite("long")
+class Release05(MixedCluster, unittest.TestCase):
+    """The guarantees of release 0.6 that must wait for the nodes of release 0.5."""
+    RELEASE = "0.5.0"
 
     def test_the_budget_for_finished_runs_applies_once_all_nodes_are_upgraded(self):
         def submit():
@@ -345,25 +362,18 @@ class OneNewNode(MixedCluster, unittest.TestCase):
         self.deploy("tasks", 'kinds = { work = { argv = { "true" } } }')
         for _ in range(14):
             submit()
-        self.mix()
+        self.upgrade(self.n1)
         self.wait_for_output(r"mk\.jobs 3 ", "machines", "list")
         submit()
         self.assertEqual([count_finished(host) for host in self.pair], [15, 15])
-        for host in self.n2, self.n3:
-            self.install(host, BINARY)
+        self.upgrade(self.n2, self.n3)
         wait_until(lambda: self.n1.status()["cluster_version"] == current_cluster_version(), TIMEOUT, "the cluster version")
         submit()
         wait_until(lambda: count_finished(self.n1) == 10, TIMEOUT, "the eviction")
 
-
-@slow
-@needs_release
-class OneOldNode(MixedCluster, unittest.TestCase):
-    UPGRADED = ("n2", "n3")
-
     def test_added_work_does_not_wait_for_the_declaration_of_a_downgraded_leader(self):
         self.deploy_leader_work()
-        self.mix()
+        self.upgrade(self.n2, self.n3)
         self.wait_for_output("leader-only work", "kv", "get", "lock/singleton/mk.declared/leader/node=n3")
         self.install(self.n3, self.released)
         self.lead(self.n3)
