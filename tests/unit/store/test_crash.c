@@ -1,6 +1,7 @@
 /* Tests crashes and disk errors. Recovery must find every acknowledged write, followed by a prefix
  * of the unacknowledged writes. */
 #include "model.h"
+#include "store/small_file.h"
 
 /* Runs a random workload. Stops early if the store fails. */
 static void run_workload(struct rig *r, struct model *m, struct rng *rng, unsigned steps)
@@ -320,6 +321,25 @@ static void log_leaves_room_for_a_snapshot(void **state)
     rig_close(&r);
 }
 
+/* The workloads cannot show this, because the store syncs the directory again for other files. */
+static void replaced_small_file_survives_a_power_loss(void **state)
+{
+    (void)state;
+    for (uint64_t seed = 1; seed <= 20; seed++) {
+        struct rig r;
+        struct buffer written = {0}, found = {0};
+        rig_init(&r, seed, false);
+        buffer_add_format(&written, "text\n");
+        assert_int_equal(small_file_replace(r.fs, "file", &written, &r.errmsg), ERR_OK);
+        sim_fs_crash_host(r.sim);
+        assert_int_equal(small_file_read(r.fs, "file", &found, &r.errmsg), ERR_OK);
+        assert_string_equal(buffer_text(&found), "text\n");
+        buffer_close(&written);
+        buffer_close(&found);
+        rig_close(&r);
+    }
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
@@ -330,6 +350,7 @@ int main(void)
         cmocka_unit_test(log_leaves_room_for_a_snapshot),
         cmocka_unit_test(full_disk_persists_vote_and_recovers_automatically),
         cmocka_unit_test(random_crashes_lose_nothing_durable),
+        cmocka_unit_test(replaced_small_file_survives_a_power_loss),
         cmocka_unit_test(runs_are_deterministic),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
