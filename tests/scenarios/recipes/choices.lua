@@ -192,25 +192,30 @@ t.it("audit.lua records every command on every host", function()
   end
 end, OPTIONS)
 
--- Returns a function that waits until the databases of the first `count` nodes have these balances.
+-- Returns a function that waits until the databases of the first `count` nodes have these balances,
+-- and the output of `.schema` by node ID, which a test may change.
 local function mock_sqlite(c)
-  local tables = {}
+  local tables, schemas = {}, {}
   c:program("sqlite3", function(node, _, process)
     local sql = process.read_stdin()
+    if sql == ".schema accounts" then return { stdout = schemas[node.id] } end
     if not sql:find "COMMIT;$" then return end
-    if sql:find "DROP TABLE IF EXISTS accounts;" then tables[node.id] = {} end
+    local schema = sql:match "DROP TABLE IF EXISTS accounts;%s*(CREATE TABLE.-;)"
+    if schema then schemas[node.id] = schema .. "\n" end
+    if schema or sql:find "DELETE FROM accounts;" then tables[node.id] = {} end
     for name in sql:gmatch "WHERE name = CAST%(x'(%x*)'" do tables[node.id][mk.hex.decode(name)] = nil end
     for name, balance in sql:gmatch "x'(%x*)' AS TEXT%), (%-?%d+)" do
       tables[node.id][mk.hex.decode(name)] = tonumber(balance)
     end
   end)
-  return function(count, balances)
+  local function expect(count, balances)
     for id = 1, count do
       wait_for(c, "the mirror is current", function()
         return mk.json.encode(tables[id] or {}) == mk.json.encode(balances)
       end)
     end
   end
+  return expect, schemas
 end
 
 -- Installs version 2 of the state machine, as a deployment does even if it fails.
@@ -252,6 +257,21 @@ t.it("mirror.lua follows a migration although its app is not restarted", functio
   expect(3, { a = -1, b = 1 })
   upgrade_bank(c, "migrate = function(st) st.accounts = { a = -100, b = 100 } end, apply = {}")
   expect(3, { a = -100, b = 100 })
+end, OPTIONS)
+
+t.it("mirror.lua recreates its table only if the columns differ", function()
+  local c <close> = t.cluster {}
+  local expect, schemas = mock_sqlite(c)
+  deploy(c, "mirror")
+  wait_for(c, "the tables", function() return schemas[1] and schemas[2] end)
+  c:propose("bank", "transfer", { from = "a", to = "b", amount = 1 })
+  local original, index = schemas[1], "CREATE INDEX by_balance ON accounts (balance);\n"
+  schemas[1] = original .. index
+  schemas[2] = original:gsub("balance", "balance, currency")
+  c:run_for(65000)
+  expect(3, { a = -1, b = 1 })
+  t.eq(schemas[1], original .. index)
+  t.eq(schemas[2], original)
 end, OPTIONS)
 
 t.it("mirror.lua runs one copy at a time", function()
