@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Tests clusters that mix this build with the newest release in tests/releases.txt. Requires root.
+"""Tests clusters that mix this build with a release in tests/releases.txt. Requires root.
 
 Each test deploys its apps under the release, and then upgrades either n1 or the other two nodes. Whatever n1
 exchanges with another node therefore passes between the releases. The messages and shared records of Lua modules
