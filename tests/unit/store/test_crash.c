@@ -329,6 +329,9 @@ static void replaced_small_file_survives_a_power_loss(void **state)
         struct rig r;
         struct buffer written = {0}, found = {0};
         rig_init(&r, seed, false);
+        assert_int_equal(
+            small_file_replace_plain(r.fs, "file", bytes_of_string("old\n"), &r.errmsg), ERR_OK);
+        assert_int_equal(r.fs->v->sync_dir(r.fs->ctx, "."), ERR_OK);
         buffer_add_format(&written, "text\n");
         assert_int_equal(small_file_replace(r.fs, "file", &written, &r.errmsg), ERR_OK);
         sim_fs_crash_host(r.sim);
