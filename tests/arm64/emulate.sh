@@ -19,5 +19,7 @@ printf '%s' ":arm64:M:16:\\x02\\x00\\xb7\\x00:\\xfe\\xff\\xff\\xff:$(command -v 
     >/proc/sys/fs/binfmt_misc/register
 # A common server CPU. The default one has SVE and pointer authentication, which are slow to emulate.
 export QEMU_CPU=neoverse-n1
+# qemu-user would write a core file into the working directory for each test that aborts on purpose.
+prlimit --pid $$ --core=0
 # The namespace has only one user, so tests must not believe that they can switch to another.
 exec unshare --map-user=1000 --map-group=1000 "$@"
