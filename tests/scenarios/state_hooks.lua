@@ -337,6 +337,15 @@ t.describe("a removed member", function()
     end, ONCE)
   end
 
+  t.it("waits for a slow demotion if a shutdown hook asks for the time [slow]", function()
+    local c <close>, proxy = start(DEPLOYED, { events = { "role_change", "step_down", "shutdown" } })
+    local id = c:wait_leader().id
+    proxy.delay_ms = { role_change = 3000, step_down = 3000 } -- Together, they exceed the limit of 5 s.
+    t.ok(c:remove(id))
+    c:run_until(function() return not c:node(id):alive() end, 20000)
+    t.eq(proxy.last(id), "role_change learner")
+  end, ONCE)
+
   t.it("repeats a demotion that has failed", function()
     local c <close>, proxy = start(DEPLOYED, { events = ROLE_EVENTS })
     local id = c:wait_leader().id
