@@ -397,7 +397,10 @@ void shutdown_advance(struct node *n)
     if (s->stage == SHUTDOWN_TRANSFER) {
         advance_transfer(n);
     }
-    if (s->stage == SHUTDOWN_HOOKS) {
+    /* The script host also finishes at the deadline, so the stage after this call would not show
+     * whether the scripts have been interrupted. */
+    const bool awaits_scripts = s->stage == SHUTDOWN_HOOKS;
+    if (awaits_scripts) {
         advance_hooks(n);
     }
     if (s->stage == SHUTDOWN_DRAIN) {
@@ -406,7 +409,12 @@ void shutdown_advance(struct node *n)
     bool drained = (n->proposals.count == 0 && n->reads.count == 0) || is_isolated(n);
     bool finished =
         s->stage == SHUTDOWN_DRAIN && drained && !transfer_if_reelected(n) && !awaits_repair(n);
-    if (finished || node_now(n) >= s->deadline_us) {
+    const bool is_overdue = node_now(n) >= s->deadline_us;
+    if (is_overdue && awaits_scripts) {
+        log_warn(n->ports.log, "stopping before the scripts have finished; raise stop_ms, or the "
+                               "timeout_ms of a shutdown hook");
+    }
+    if (finished || is_overdue) {
         finish_shutdown(n);
     }
 }
