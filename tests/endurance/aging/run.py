@@ -160,7 +160,7 @@ class Aging:
         passes = {
             "idempotency keys": counts["writes"] / 100000,
             "key history": counts["writes"] * PADDING_BYTES / (16 * MIB),
-            "log": metrics["disk_written_bytes_total"][0] / (MIB * max(self.series["Disk (MiB)"])),
+            "log": metrics["disk_written_bytes_total"][0] / (MIB * statistics.median(self.series["Disk (MiB)"])),
             "finished runs": counts["tasks"] * PADDING_BYTES / (metrics["quota_limit_bytes"][0] / 4),
             "removed kinds and apps": counts["deployments"] / (REMOVALS_MAX + DEPLOYMENTS_PER_ROUND * REMOVED_APPS_MAX),
         }
