@@ -1,5 +1,6 @@
 -- mk.command: the operator commands of an app. apps/operations.lua passes requests to the handler below.
 local core = require "moonkeeper.core"
+local error_text = require "moonkeeper.error_text"
 local names = require "moonkeeper.names"
 
 -- These limits keep each reply within the size of a message between nodes.
@@ -41,12 +42,7 @@ local function authorize(request)
   return command
 end
 
-local function describe_error(err)
-  if type(err) == "table" and not getmetatable(err) then
-    err = select(2, pcall(core.json.encode, err, 0, true))
-  end
-  return tostring(err):sub(1, ERROR_BYTES_MAX)
-end
+local function describe_error(err) return error_text(err):sub(1, ERROR_BYTES_MAX) end
 
 local function call_function(fn, request)
   local result, err = fn(request.args, { user = request.user })

@@ -1,5 +1,6 @@
 -- mk.config: access to application settings and schema validation.
 local core = require "moonkeeper.core"
+local error_text = require "moonkeeper.error_text"
 local names = require "moonkeeper.names"
 local reconciler = require "moonkeeper.reconciler"
 
@@ -153,7 +154,7 @@ local formats = {
 }
 
 local function report(path, problem)
-  if problem then error(("config: %s: %s"):format(path, tostring(problem)), 0) end
+  if problem then error(("config: %s: %s"):format(path, error_text(problem)), 0) end
 end
 
 local function check(path, value, rule, errors)
@@ -174,7 +175,7 @@ end
 -- Records a failure instead of raising it, so that sibling values are also validated.
 local function collect_errors(path, value, rule, errors)
   local ok, problem = pcall(check, path, value, rule, errors)
-  if not ok then errors[#errors + 1] = tostring(problem) end
+  if not ok then errors[#errors + 1] = error_text(problem) end
 end
 
 local keys_of_schema = setmetatable({}, { __mode = "k" }) -- The items of a list share one schema.

@@ -3,6 +3,7 @@
 --   A function that keeps something up to date is called again after an error. If it keeps failing for 10 s,
 --   that is an error in `status`, with its line, until it succeeds.
 local core = require "moonkeeper.core"
+local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 
 t.requires "sim"
@@ -151,6 +152,8 @@ local function check_row(row, hangs, expected)
   c:run_for(hangs and 90000 or 6000)
   local calls, codes, causes = #c:events { name = "my.call" }, errors(c)
   t.gt(calls, 0)
+  local reports = mk.json.encode { t.ok(c:node(1):status()).problems, c:events { name = "error" } }
+  t.eq(reports:match "table: 0x%x+", nil)
   local outcome = { calls > 1 and "again" or "once", codes ~= "" and codes or nil }
   if (t.ok(c:query("mk.apps", "list")).app or {}).rollout then
     outcome[#outcome + 1] = "pending"

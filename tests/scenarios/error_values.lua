@@ -10,6 +10,12 @@ local function it_returns(name, source, expected)
 end
 
 t.describe("an error", function()
+  it_returns("is never formatted as the address of a table", [[
+    local text = require "moonkeeper.error_text"
+    return { text(setmetatable({ a = 1 }, {})), text { message = "broken", fn = print }, text { fn = print },
+      text(setmetatable({}, { __tostring = function() return "custom" end })) }
+  ]], { '{"a":1}', "broken", "eval:2: cannot encode a function (at .fn)", "custom" })
+
   it_returns("can be concatenated on either side", [[
     local _, err = mk.task.channel():recv(0)
     return { "a " .. err, err .. " b", 1 .. err, err .. err, (pcall(function() return err .. {} end)) }

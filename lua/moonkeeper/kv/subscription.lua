@@ -5,6 +5,7 @@
 -- follows a command that this node has applied.
 local callback = require "moonkeeper.callback"
 local core = require "moonkeeper.core"
+local error_text = require "moonkeeper.error_text"
 local names = require "moonkeeper.names"
 local raft = require "moonkeeper.raft"
 local supervise = require "moonkeeper.supervise"
@@ -116,7 +117,7 @@ function Consumer:deliver_batch()
     if not batch then return nil, err end
     local ok, result, text = supervise("subscription " .. self.name, self.call_handler, self, batch.items)
     if ok and getmetatable(result) ~= Retry then return batch end
-    local failure = tostring(result)
+    local failure = error_text(result)
     failing_since_ms = failing_since_ms or core.now_ms()
     if not ok then callback.report(self.handler, text, failing_since_ms) end
     core.log("warn", "subscription handler failed",

@@ -1,0 +1,14 @@
+-- Formats a value that a script has raised or returned as an error.
+local core = require "moonkeeper.core"
+
+--- Like tostring, but shows a table as JSON instead of its address. If that fails, returns the table's
+--- `message`, or else the reason. The text may contain secrets.
+---@param err any
+---@return string
+return function(err)
+  local text = tostring(err)
+  if type(err) ~= "table" or not text:find "^%a+: 0x%x+$" then return text end
+  local ok, json = pcall(core.json.encode, err, 0, true)
+  if ok then return json end
+  return tostring(rawget(err, "message") or json)
+end
