@@ -24,6 +24,13 @@ t.describe("an error", function()
     "1timeout: timed out waiting for a value", ("timeout: timed out waiting for a value"):rep(2), false,
   })
 
+  it_returns("has a traceback that does not depend on the order of the modules", [[
+    local function fail() error "broken" end
+    package.loaded.first, package.loaded.second = { a = fail }, { b = fail }
+    local _, traceback = xpcall(function() require("second").b() end, debug.traceback)
+    return traceback:match "in %a+ '[%a.]*[ab]'"
+  ]], "in field 'b'")
+
   it_returns("has a reason if its code is ambiguous", [[
     local core, found = require "moonkeeper.core", {}
     local function add(_, err) found[#found + 1] = err.code .. "/" .. tostring(err.reason) end

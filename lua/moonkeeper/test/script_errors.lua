@@ -110,7 +110,7 @@ end
 
 -- The library blames its caller's line for an invalid argument. Modules that call back also pass errors on.
 local function is_programming_error(event)
-  local raiser = event.traceback:match "stack traceback:%s+%[C%]: in function 'error'%s+moonkeeper/(%a+)"
+  local raiser = event.traceback:match "stack traceback:%s+%[C%]: in %a+ 'error'%s+moonkeeper/(%a+)"
   return matches_any(event.message, PROGRAMMING_ERRORS) or raiser and event.message:find "^%S+:%d+: "
     and not matches_any(raiser, { "task", "lease", "lock", "singleton" })
 end

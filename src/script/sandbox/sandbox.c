@@ -348,6 +348,21 @@ void sandbox_wrap(lua_State *L, const luaL_Reg *functions)
     }
 }
 
+/* Lua names a function in a traceback by searching the loaded modules in table order, which differs
+ * between processes, and a function can be in several modules. An empty proxy in the registry hides
+ * them from that search, but not from require, so Lua uses the name at the call. Stack: [-0, +0]. */
+static void hide_loaded_modules(lua_State *L)
+{
+    lua_newtable(L);
+    lua_createtable(L, 0, 2);
+    lua_getfield(L, LUA_REGISTRYINDEX, LUA_LOADED_TABLE);
+    lua_pushvalue(L, -1);
+    lua_setfield(L, -3, "__index");
+    lua_setfield(L, -2, "__newindex");
+    lua_setmetatable(L, -2);
+    lua_setfield(L, LUA_REGISTRYINDEX, LUA_LOADED_TABLE);
+}
+
 void sandbox_open(lua_State *L, const struct script_app *app)
 {
     bool simulated = thread_app(L)->host->options.simulated;
@@ -371,5 +386,6 @@ void sandbox_open(lua_State *L, const struct script_app *app)
     shell_open(L);
     if (simulated) {
         ordered_open(L);
+        hide_loaded_modules(L);
     }
 }

@@ -269,7 +269,7 @@ static void with_timeout_waits_for_cleanup(void **state)
            "limited(function() pcall(task.sleep, 99) error('instead', 0) end)",
            3000, "itself at 1150", "child at 1350", "timed out after 50 ms at 1350", "left at 1559",
            "done at 1559", "other at 1768", "no at 1768",
-           "err=\"instead (at test.lua:13)\" traceback=\"stack traceback:\\n\\t[C]: in function "
+           "err=\"instead (at test.lua:13)\" traceback=\"stack traceback:\\n\\t[C]: in global "
            "'error'\\n\\ttest.lua:",
            "timed out after 50 ms at 1818");
 }
