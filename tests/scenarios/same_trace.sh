@@ -6,7 +6,8 @@ here=$(dirname "$0")
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 # Skip the slow cron scenarios. explore/cron.lua covers the same script. A search writes no trace.
-set -- "$here/explore/cron.lua" --filter-out "despite any one fault" \
+# The console, which is not in the scenario API, walks the Lua heap in an order that depends on addresses.
+set -- "$here/explore/cron.lua" --filter-out "despite any one fault" --filter-out "the console cannot" \
     --schedule '{fault="power_loss", kind="program", point="effect"},
     {fault="pause", kind="write", nth=5, for_ms=20000}, {fault="partition", kind="write", nth=10}'
 for file in "$here"/*.lua; do
@@ -18,7 +19,12 @@ if ! "$moonkeeper" test "$@" --seed 3 --trace "$work/2" >"$work/output.2" || ! w
     grep -v '^  ok ' "$work/output.2"
     exit 1
 fi
+# The hashes also cover steps that a trace does not show.
+for run in 1 2; do
+    sed 's/ simulated in [^,]*//' "$work/output.$run" | grep 'trace hash' >>"$work/$run"
+done
 if ! cmp "$work/1" "$work/2"; then
+    diff "$work/1" "$work/2" | head -n 40
     echo "the same seed produced different traces"
     exit 1
 fi
