@@ -91,7 +91,7 @@ spec:
         app.kubernetes.io/name: moonkeeper
     spec:
       automountServiceAccountToken: false
-      terminationGracePeriodSeconds: 30 # must exceed stop_ms plus the grace periods of jobs
+      terminationGracePeriodSeconds: 45 # must exceed stop_ms plus grace periods and hook timeouts
       securityContext:
         runAsNonRoot: true
         runAsUser: 7117

@@ -188,7 +188,7 @@ const struct setting config_schema[] = {
             "duration of a stalled disk write after which the leader transfers leadership",
             .def = "10000", .min = 1, .max = 3600000, .simulated = true),
     SETTING("stop_ms", INTEGER, stop_ms,
-            "graceful shutdown timeout, extended by the grace periods that scripts request",
+            "graceful shutdown timeout, extended by grace periods and pending demotions",
             .def = "10000", .max = 3600000),
     SETTING("prevote", BOOL, prevote,
             "run a pre-vote before each election; if disabled, the maximum election timeout is "

@@ -232,6 +232,27 @@ static uint64_t requested_shutdown_us(const struct script_host *host)
     return longest_us > 0 ? longest_us + RELEASE_US : 0;
 }
 
+/* Keeps the deadline of a shutdown from interrupting a demotion, which a removed node could never
+ * finish. Only the demotions before the planned end count, because nodes that stop together can
+ * keep electing each other. */
+static void update_shutdown_deadline(struct script_host *host)
+{
+    /* An extension that is no longer needed ends after RELEASE_US. */
+    uint64_t until_us =
+        min_u64(script_host_shutdown_deadline_us(host), host_now_us(host) + RELEASE_US);
+    until_us = max_u64(until_us, host->planned_end_us);
+    const struct app *app;
+    TAILQ_FOREACH (app, &host->apps, link) {
+        const uint64_t demotion_us = states_demotion_deadline_us(app, host->planned_end_us);
+        if (demotion_us != 0) {
+            until_us = max_u64(until_us, demotion_us + RELEASE_US);
+        }
+    }
+    if (atomic_exchange(&host->shutdown_until_us, until_us) != until_us) {
+        deadline_set(&host->deadlines, &host->shutdown_deadline, until_us);
+    }
+}
+
 static void begin_shutdown(struct script_host *host, uint64_t deadline_us)
 {
     if (host->shutting_down) {
@@ -240,14 +261,13 @@ static void begin_shutdown(struct script_host *host, uint64_t deadline_us)
     host->shutting_down = true;
     reload_shutdown(host);
     uint64_t now_us = host_now_us(host);
-    deadline_us = max_u64(deadline_us, now_us + requested_shutdown_us(host));
-    atomic_store(&host->shutdown_until_us, deadline_us);
-    deadline_set(&host->deadlines, &host->shutdown_deadline, deadline_us);
+    host->planned_end_us = max_u64(deadline_us, now_us + requested_shutdown_us(host));
+    update_shutdown_deadline(host);
     lead_end_work(host, "the node is shutting down");
     struct buffer fields = {0};
     write_map(&fields, 1);
     write_text(&fields, "deadline_ms");
-    write_u64(&fields, (deadline_us - now_us) / 1000);
+    write_u64(&fields, (host->planned_end_us - now_us) / 1000);
     hooks_emit(host, "shutdown", buffer_bytes(&fields));
     buffer_close(&fields);
     struct app *app;
@@ -356,7 +376,6 @@ static void run_rounds(struct script_host *host)
 
 static bool shutdown_hooks_done(const struct script_host *host)
 {
-    const uint64_t deadline_us = script_host_shutdown_deadline_us(host);
     const struct hook *hook;
     TAILQ_FOREACH (hook, &host->hooks, link) {
         /* A leader's hooks must be able to demote its host. The app manager saves the events and
@@ -365,7 +384,7 @@ static bool shutdown_hooks_done(const struct script_host *host)
                           (hook->app->kind == SCRIPT_APP_MANAGER &&
                            strncmp(hook->event, "moonkeeper.", strlen("moonkeeper.")) == 0);
         if (is_awaited && (hook->call != NULL || hook->queue.count > 0 ||
-                           states_will_repeat_demotion(hook, deadline_us))) {
+                           states_will_repeat_demotion(hook, host->planned_end_us))) {
             return false;
         }
     }
@@ -672,6 +691,8 @@ uint64_t script_host_run(struct script_host *host)
     run_rounds(host);
     if (host->shutting_down && shutdown_hooks_done(host)) {
         atomic_store(&host->shutdown_finished, true);
+    } else if (host->shutting_down) {
+        update_shutdown_deadline(host);
     }
     publish(host);
     atomic_store_explicit(&host->current_run, 0, memory_order_relaxed);

@@ -257,7 +257,8 @@ struct script_host {
     atomic_bool leader_work;
     struct cleanup_problems cleanup_problems;
     bool shutting_down;
-    uint32_t ending_apps; /* on_end callbacks that the shutdown is waiting for */
+    uint32_t ending_apps;    /* on_end callbacks that the shutdown is waiting for */
+    uint64_t planned_end_us; /* deadline of the shutdown unless a demotion extends it */
     struct deadline shutdown_deadline;
     atomic_bool shutdown_finished;
     _Atomic uint64_t shutdown_until_us; /* see script_host_shutdown_deadline_us() */

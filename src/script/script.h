@@ -509,10 +509,11 @@ bool script_host_has_leader_work(const struct script_host *host);
 uint64_t script_host_grace_us(const struct script_host *host);
 
 /* Runs the shutdown hooks and stops the work under leases. They must finish by deadline_us, unless
- * an app has requested more time through grace_ms or the timeout_ms of a hook. [any thread] */
+ * an app has requested more time through grace_ms or the timeout_ms of a hook, or has yet to
+ * finish demoting its host. [any thread] */
 void script_host_shutdown_begin(struct script_host *host, uint64_t deadline_us);
-/* Returns the deadline including those requests, or 0 until the script thread has begun to shut
- * down. [any thread] */
+/* Returns the deadline including those extensions, or 0 until the script thread has begun to shut
+ * down. It moves as a demotion proceeds, but never precedes deadline_us. [any thread] */
 uint64_t script_host_shutdown_deadline_us(const struct script_host *host);
 /* Returns true once the shutdown hooks have finished or timed out. [any thread] */
 bool script_host_shutdown_finished(const struct script_host *host);

@@ -133,16 +133,16 @@ class ForcedShutdown(unittest.TestCase):
                 node.process.wait(10)
                 self.assertTrue(has_logged("second stop signal received; stopping immediately"))
 
-    def test_only_an_interrupted_hook_is_logged(self):
+    def test_only_a_demotion_outlasts_stop_ms(self):
         path = os.path.join(self.enterContext(tempfile.TemporaryDirectory()), "app.lua")
-        for sleep_ms, stop_ms in (60000, 500), (10, 30000):
+        for event, sleep_ms, is_interrupted in ("shutdown", 60000, True), ("step_down", 2000, False):
             with open(path, "w") as f:
                 f.write(f"""local mk = require "moonkeeper"
-                    mk.on("step_down", function() mk.task.sleep({sleep_ms}) end)""")
-            with Cluster(BINARY, n=1, extra=f"stop_ms = {stop_ms},", apps=f'{{ script = "{path}" }}') as cluster:
+                    mk.on("{event}", function() mk.task.sleep({sleep_ms}) end)""")
+            with Cluster(BINARY, n=1, extra="stop_ms = 500,", apps=f'{{ script = "{path}" }}') as cluster:
                 cluster.nodes[0].stop()
                 with open(cluster.nodes[0].log) as f:
-                    self.assertEqual("stopping before the scripts have finished" in f.read(), sleep_ms > stop_ms)
+                    self.assertEqual("stopping before the scripts have finished" in f.read(), is_interrupted)
 
 
 class Systemd(unittest.TestCase):

@@ -337,10 +337,10 @@ t.describe("a removed member", function()
     end, ONCE)
   end
 
-  t.it("waits for a slow demotion if a shutdown hook asks for the time [slow]", function()
-    local c <close>, proxy = start(DEPLOYED, { events = { "role_change", "step_down", "shutdown" } })
+  t.it("waits for all calls of a slow demotion [slow]", function()
+    local c <close>, proxy = start(DEPLOYED, { events = { "role_change", "step_down" } })
     local id = c:wait_leader().id
-    proxy.delay_ms = { role_change = 3000, step_down = 3000 } -- Together, they exceed the limit of 5 s.
+    proxy.delay_ms = { role_change = 4500, step_down = 4500 } -- Together, they exceed the limit of 5 s.
     t.ok(c:remove(id))
     c:run_until(function() return not c:node(id):alive() end, 20000)
     t.eq(proxy.last(id), "role_change learner")
@@ -386,6 +386,58 @@ t.describe("a removed member", function()
     c:run_for(3000)
     t.eq(proxy.reports[id], { "shutdown " })
     t.ok(not c:node(id):alive())
+  end, ONCE)
+end)
+
+t.describe("a shutdown", function()
+  -- Stops a leader whose hooks have a timeout of 60 s. Returns the time that it takes, and the last report.
+  local function stop(events, prepare, n)
+    local c <close>, proxy = start(LOCAL, { events = events, timeout_ms = 60000 }, n)
+    proxy.forget()
+    prepare(proxy, c)
+    local id, start_ms = c:wait_leader().id, c:now_ms()
+    c:stop(id)
+    return c:now_ms() - start_ms, proxy.last(id)
+  end
+
+  for _, n in ipairs { 1, 3 } do
+    t.it(("waits for the slow demotion of the leader of %d [slow]"):format(n), function()
+      local elapsed_ms, report = stop({ "step_down" }, function(proxy) proxy.delay_ms.step_down = 9000 end, n)
+      t.eq(report, n == 1 and "step_down shutdown" or "step_down transfer")
+      t.ok(elapsed_ms >= 9000 and elapsed_ms < 10000, elapsed_ms)
+    end, ONCE)
+  end
+
+  t.it("is not extended for the repetitions of a demotion [slow]", function()
+    local elapsed_ms = stop({ "step_down" }, function(proxy)
+      proxy.delay_ms.step_down, proxy.rejects.step_down = 3500, true
+    end)
+    t.ok(elapsed_ms < 6000, elapsed_ms)
+  end, ONCE)
+
+  t.it("is not extended for the events after a demotion [slow]", function()
+    local elapsed_ms = stop({ "step_down", "leader_elected" }, function(proxy)
+      proxy.delay_ms = { step_down = 200, leader_elected = 9000 }
+    end)
+    t.ok(elapsed_ms < 6000, elapsed_ms)
+  end, ONCE)
+
+  t.it("waits for a call that precedes a demotion [slow]", function()
+    local _, report = stop({ "leader_ready", "step_down" }, function(proxy, c)
+      proxy.delay_ms.leader_ready = 9000
+      transfer(c)
+      c:run_for(100)
+    end)
+    t.eq(report, "step_down transfer")
+  end, ONCE)
+
+  t.it("ends although the nodes keep electing each other [slow]", function()
+    local c <close>, proxy = start(LOCAL, { events = { "step_down", "role_change" }, timeout_ms = 60000 })
+    proxy.delay_ms = { step_down = 9000, role_change = 9000 }
+    for _ = 1, 3 do transfer(c) end
+    for id = 1, 3 do c:stop(id, { wait = false }) end
+    c:run_for(100000)
+    for id = 1, 3 do t.ok(not c:node(id):alive()) end
   end, ONCE)
 end)
 

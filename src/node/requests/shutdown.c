@@ -1,7 +1,7 @@
 /* Leadership transfer and graceful shutdown.
  *
  * Shutdown runs these stages under a single deadline, which is extended by the grace periods that
- * scripts have requested:
+ * scripts have requested and by the timeouts of pending demotions:
  *
  *   transfer  stop leader-only work and transfer leadership (thesis §3.10)
  *   hooks     run shutdown hooks, which can still commit writes
@@ -16,7 +16,7 @@
 enum { POLL_US = 5000 };
 /* Nodes that stop at the same time would otherwise pass the leadership around without a pause. */
 enum { RETRANSFER_US = 5000000 };
-/* Time for the script host to extend a deadline that the transfer has used up. */
+/* Minimum length of the hooks stage, so that the script host has time to extend the deadline. */
 enum { HOOKS_MIN_US = 1000000 };
 enum { LONG_GRACE_US = 10000000 };
 
@@ -322,13 +322,11 @@ static void advance_transfer(struct node *n)
     }
     /* Work that does not depend on the leadership must be stopped even if the transfer fails. */
     bool has_failed = n->scripts != NULL && node_now(n) >= s->deadline_us;
-    if (has_failed) {
-        set_deadline(n, node_now(n) + HOOKS_MIN_US);
-    }
     if (has_failed || poll_transfer(n, 0)) {
         s->stage = SHUTDOWN_HOOKS;
         s->next_transfer_us = node_now(n) + RETRANSFER_US;
         if (n->scripts != NULL) {
+            set_deadline(n, max_u64(s->deadline_us, node_now(n) + HOOKS_MIN_US));
             hook_events_stop(n);
             script_host_shutdown_begin(n->scripts, s->deadline_us);
         }
@@ -355,7 +353,10 @@ static void advance_hooks(struct node *n)
         node_drained(n); /* Do not wait for callers that are not reading. */
         return;
     }
-    set_deadline(n, max_u64(s->deadline_us, script_host_shutdown_deadline_us(n->scripts)));
+    const uint64_t deadline_us = script_host_shutdown_deadline_us(n->scripts);
+    if (deadline_us != 0) {
+        set_deadline(n, deadline_us);
+    }
     if (is_isolated(n)) { /* The hooks' requests cannot complete. */
         proposals_fail_all(n);
         reads_fail_all(n);

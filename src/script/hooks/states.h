@@ -51,6 +51,10 @@ void states_wake_group(const struct hook *hook);
 
 /* Returns the first event for which a call of the hook is to be repeated, or NULL. */
 const struct queued_event *states_find_retry(const struct hook *hook);
+
+/* Returns the deadline of the app's running call if it is, or precedes, the first call of a hook
+ * for a demotion that occurred before before_us. Otherwise, or if it has no deadline, returns 0. */
+uint64_t states_demotion_deadline_us(const struct app *app, uint64_t before_us);
 /* Returns true if a failed call for a demotion is due to be repeated before until_us. */
 bool states_will_repeat_demotion(const struct hook *hook, uint64_t until_us);
 

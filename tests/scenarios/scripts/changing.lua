@@ -2,8 +2,6 @@
 -- `reconciled` is applied in place, and any other change restarts the app.
 local mk = require "moonkeeper"
 
-local STOP_MS = 5000 -- The shutdown timeout of a simulated node.
-
 local function constant(text)
   return function() return text end
 end
@@ -66,13 +64,9 @@ local function register_work(work)
   return function(is_removed) singleton:stop { will_restart = not is_removed } end
 end
 
-local backlog_ms = 0
 for _, hook in ipairs(mk.config.get "hooks") do
   for _, handler in ipairs(TOPICS[hook.topic]) do register_hook(hook, table.unpack(handler)) end
-  backlog_ms = backlog_ms + 2 * hook.delay_ms -- a call that precedes a demotion, and one for the demotion
 end
--- A shutdown waits for slow hooks only if the app asks for the time.
-if backlog_ms > STOP_MS then mk.on("shutdown", function() end, { timeout_ms = backlog_ms }) end
 for _, work in ipairs(mk.config.get "fixed") do register_work(work) end
 mk.config.reconcile("reconciled", {
   start = register_work,
