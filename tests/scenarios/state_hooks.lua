@@ -431,6 +431,43 @@ t.describe("a shutdown", function()
     t.eq(report, "step_down transfer")
   end, ONCE)
 
+  t.it("of all nodes leaves no host promoted [slow]", function()
+    local c <close>, proxy = start(LOCAL, { events = { "leader_ready", "step_down", "shutdown" } })
+    proxy.delay_ms = { step_down = 300, shutdown = 1000 }
+    proxy.forget()
+    for id = 1, 3 do c:stop(id, { wait = false }) end
+    c:run_for(10000)
+    for id = 1, 3 do
+      local reports = table.concat(proxy.reports[id], ",")
+      t.ok(not reports:gsub(".*step_down", ""):find "leader_ready", reports)
+    end
+  end, SIM)
+
+  t.it("does not repeat a promotion that has failed [slow]", function()
+    local c <close>, proxy = start(LOCAL, { events = { "role_change", "shutdown" } }, 1)
+    proxy.rejects.role_change = true
+    c:crash(1)
+    c:restart(1)
+    c:wait_leader()
+    c:run_for(1000)
+    proxy.rejects, proxy.delay_ms.shutdown = {}, 4000
+    proxy.forget()
+    c:stop(1)
+    t.eq(proxy.reports[1], { "shutdown " })
+  end, ONCE)
+
+  t.it("repeats a failed demotion although the node is elected again [slow]", function()
+    local c <close>, proxy = start(LOCAL, { events = { "leader_ready", "step_down", "shutdown" } }, 2)
+    local id = c:wait_leader().id
+    proxy.rejects.step_down, proxy.delay_ms.shutdown = true, 500
+    c:stop(3 - id, { wait = false })
+    c:stop(id, { wait = false })
+    c:run_for(1000)
+    proxy.rejects = {}
+    c:run_for(9000)
+    t.ok(proxy.last(id):find "^step_down", proxy.last(id))
+  end, ONCE)
+
   t.it("ends although the nodes keep electing each other [slow]", function()
     local c <close>, proxy = start(LOCAL, { events = { "step_down", "role_change" }, timeout_ms = 60000 })
     proxy.delay_ms = { step_down = 9000, role_change = 9000 }

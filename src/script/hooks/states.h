@@ -11,6 +11,7 @@
  * 4. An event that is superseded before its call is skipped if it would promote the node or if the
  *    hooks have fallen behind. Otherwise, its timeout counts from its arrival, so all such calls end
  *    within one timeout of the current event. A demotion is exempt, because it undoes earlier calls.
+ *    A shutdown supersedes all promotions, including later ones.
  *
  * Each hook keeps its own queue, which its successor inherits in a reload. The order within a group
  * follows from the sequence numbers at the heads of these queues. */
@@ -23,7 +24,7 @@ struct app;
 struct hook;
 
 /* Updates the current events, which are kept in the order of their occurrence. Accepts any event. */
-void states_on_event(struct event_queue *current, struct queued_event *queued);
+void states_on_event(struct script_host *host, struct queued_event *queued);
 
 /* Returns true if a state event may take the place of an earlier one in a full queue. Demotions
  * replace only each other, so one of them always remains. [any thread] */
