@@ -52,8 +52,8 @@ enum err segment_header_decode(const uint8_t in[SEGMENT_HEADER_BYTES], struct se
     get_u64(in + HEADER_CHECK_AT, &check);
     bool valid = check == XXH3_64bits(in + HEADER_FIELDS_AT, HEADER_END - HEADER_FIELDS_AT);
     if (in[HEADER_VERSION_AT] != FORMAT_VERSION) {
-        return valid ? ERR_CORRUPT
-                     : ERR_VERSION; /* A valid checksum implies a corrupt version byte. */
+        /* A valid checksum implies a corrupt version byte, and no format has the version 0. */
+        return valid || in[HEADER_VERSION_AT] == 0 ? ERR_CORRUPT : ERR_VERSION;
     }
     if (!valid) {
         return ERR_CORRUPT;

@@ -57,8 +57,8 @@ enum err snapshot_header_decode(const uint8_t in[SNAPSHOT_HEADER_BYTES],
     get_u64(in + CHECK_AT, &check);
     bool valid = check == header_checksum(in);
     if (in[VERSION_AT] != FORMAT_VERSION) {
-        return valid ? ERR_CORRUPT
-                     : ERR_VERSION; /* A valid checksum implies a corrupt version byte. */
+        /* A valid checksum implies a corrupt version byte, and no format has the version 0. */
+        return valid || in[VERSION_AT] == 0 ? ERR_CORRUPT : ERR_VERSION;
     }
     if (!valid) {
         return ERR_CORRUPT;

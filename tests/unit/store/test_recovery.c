@@ -304,6 +304,9 @@ static void version_mismatch_is_distinguished_from_corruption(void **state)
     sim_fs_flip(r.sim, FIRST, 30, 1);
     assert_int_equal(rig_open(&r), ERR_VERSION);
     assert_non_null(strstr(r.errmsg.text, "another version of moonkeeper"));
+    sim_fs_flip(r.sim, FIRST, 7, 2);
+    sim_fs_flip(r.sim, FIRST, 7, 1); /* The version is now 0, as in a zeroed header. */
+    assert_int_equal(rig_open(&r), ERR_CORRUPT);
     rig_close(&r);
 }
 
