@@ -23,14 +23,16 @@ PAGES = {
     "lua/reference/kv.md": ["journal"],
     "scripts/request.md": ["inbox"],
 }
-BUNDLED = {"programs": "bundled:leader", "alerts": "bundled:notify", "inbox": "bundled:request"}
-CONFIGS = {"register": 'return { address = "127.0.0.1:8080" }',
-           "haproxy": 'return { path = "haproxy.cfg", reload = { "true" } }'}
+BUNDLED = {"programs": "bundled:leader", "alerts": "bundled:notify", "inbox": "bundled:request",
+           "haproxy": "bundled:template"}
+CONFIGS = {"register": 'return { address = "127.0.0.1:8080" }'}
+# The Debian packages that install() needs in the image of the hosts.
+DOWNLOADS = ["haproxy"]
 
 # `primary` and `role` call the same programs. Only the former holds a lock.
 RECORD_ROLE = """case $MOONKEEPER_FENCE_KEY in lock/*) app=primary ;; *) app=role ;; esac
 echo "${0##*/} $MOONKEEPER_NODE" >>$app.roles"""
-PROGRAMS = {"promote": RECORD_ROLE, "demote": RECORD_ROLE, "is-primary": "", "is-ready": "", "haproxy": "",
+PROGRAMS = {"promote": RECORD_ROLE, "demote": RECORD_ROLE, "is-primary": "", "is-ready": "",
             "follow": 'printf %s "$1" >"$MOONKEEPER_NODE.follows"', "compact": "exec sh work.sh compact"}
 # The server on each host that `register` checks and `proxy` updates.
 BACKEND = "daemon off; pid /run/backend.pid; events {} http { access_log off; server { listen 8080; return 200; } }"
@@ -48,6 +50,9 @@ def install(host):
         host.write(f"/usr/local/bin/{name}", f"#!/bin/sh\ncd {DIRECTORY}\n{script}\n", mode="755")
     host.write("/etc/backend.conf", BACKEND)
     host.write("/etc/systemd/system/backend.service", BACKEND_UNIT)
+    # The recipe listens on port 80, as does web_service.py.
+    host.write("/etc/systemd/system/haproxy.service.d/network.conf", "[Service]\nPrivateNetwork=yes\n")
+    host.sh("apt-get install -qy --no-install-recommends " + " ".join(DOWNLOADS))
     host.sh("echo 10.0.0.254 bank.example chat.example shop.example >>/etc/hosts; systemctl enable --now backend")
 
 
@@ -84,8 +89,11 @@ class ManualApps:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         source = extract_release(NEWEST, pathlib.Path(self.hosts.directory, "manual"), *PAGES)
         examples = {name: read_examples(source / page)[name + ".lua"] for page, names in PAGES.items() for name in names}
+        template = examples.pop("haproxy")  # It would fail its trial until a service has registered.
         with concurrent.futures.ThreadPoolExecutor(4) as pool:
             list(pool.map(self.deploy, examples, examples.values()))
+        self.hosts.nodes[0].eventually("moonkeeper kv list services/web/ | grep :8080")
+        self.deploy("haproxy", template)
 
     def deploy(self, name, text):
         if name in BUNDLED:
@@ -122,7 +130,7 @@ class ManualApps:
                 "follow": (self.work.directory / f"{host.name}.follows").read_text() == leader,
                 "leader_name": read_file(host, "leader") == leader,
                 "banner": int(read_file(host, "banner") or 0) >= number,
-                "haproxy": read_file(host, "haproxy.cfg").count(":8080") == len(self.hosts.nodes),
+                "haproxy": (host.root / "etc/haproxy/haproxy.cfg").read_text().count(":8080") == len(self.hosts.nodes),
                 "audit": f'"orders/{number}"' in read_file(host, "audit.log"),
                 "changes": f" config/{number}\n" in read_file(host, "changes.log"),
                 "journal": f'"orders/{number}"' in read_file(host, "orders.jsonl")}.items()}

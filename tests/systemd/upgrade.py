@@ -471,4 +471,4 @@ if __name__ == "__main__":
         released_package(NEWEST)  # The build may install packages, which requires the machine's network.
     except unittest.SkipTest as reason:
         skip(reason)
-    main(older_packages=[released_package(NEWEST)])
+    main(downloads=manual_apps.DOWNLOADS, older_packages=[released_package(NEWEST)])
