@@ -242,8 +242,8 @@ class DataTest(unittest.TestCase):
         self.assert_nothing_is_lost(host)
 
 
-class Release05(DataTest):
-    archive = "0.5.0.tar.xz"
+class Release06(DataTest):
+    archive = "0.6.0.tar.xz"
 
     def setUp(self):
         self.create_hosts(BINARY, self.archive)
@@ -259,7 +259,11 @@ class Release05(DataTest):
                          json.loads((self.directory / "hashes").read_text()))
 
 
-class Release04(Release05):
+class Release05(Release06):
+    archive = "0.5.0.tar.xz"
+
+
+class Release04(Release06):
     archive = "0.4.0.tar.xz"
     is_app_outdated = True
 
