@@ -452,6 +452,8 @@ class Upgrade(HostsTest):
         self.hosts.wait_settled(SECONDS, voters=len(self.hosts.nodes))
         self.wait_healthy(first)
         self.wait_for_cluster_version()
+        self.wait(lambda: first.succeeds(f"moonkeeper apps list | grep -E '^etcd +{others[0].name} .* running'"),
+                  "the etcd API on a new member")
         with contextlib.closing(EtcdClient(HTTP, self.token, host=others[0].host, tls=True)) as client:
             keys = client.call("Range", key=b"written/", range_end=b"written0")["kvs"]
         self.assertEqual([(kv["key"], kv["value"]) for kv in keys], [(b"written/before", b"backup")])
