@@ -26,6 +26,7 @@ Usage: ./do COMMAND
       --stress          Load every CPU and delay every disk sync during the tests
   coverage [...]        Run the default suite, --slow and --real, or the given tests, and write a
                         line coverage report to build-coverage/report/
+  format [FILE...]      Format the C, Lua and Python files, or only the named ones
   lint [CHECK...]       Check formatting and layering; run clang-tidy, luacheck, pyflakes and
                         shellcheck
       --fast            Omit clang-tidy
@@ -82,7 +83,9 @@ interop_packages="etcd-client etcd-server haproxy patroni postgresql python3-etc
     chromium nftables nginx promtool|prometheus python3-yaml golang-etcd-server-dev golang-go python3-etcd3
     curl knot redis-server lua-nginx-redis lua-redis lua-penlight lua-luassert mkdocs python3-pygments"
 clang_packages="clang libclang-rt-dev" # includes the sanitizer and libFuzzer runtimes
-lint_packages="$clang_packages clang-format clang-tidy lua-check pyflakes3 shellcheck git"
+format_packages="black clang-format git"
+stylua_version=2.6.0 # from npm, because Debian has no package
+lint_packages="$clang_packages clang-tidy lua-check pyflakes3 shellcheck"
 arm64_packages="gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user"
 package_packages="debhelper dpkg-dev fakeroot"
 bench_packages="python3 procps etcd-server nghttp2-client patroni postgresql python3-etcd redis-server"
@@ -127,6 +130,18 @@ install_servers() {
     log "    $*"
     log "Debian starts the servers in these packages and enables them at boot."
     install_packages "$@"
+}
+
+install_formatters() {
+    # shellcheck disable=SC2086
+    install_packages $format_packages
+    stylua=@johnnymorganz/stylua
+    if grep -qsF "\"version\": \"$stylua_version\"" build/npm/node_modules/$stylua/package.json; then
+        return
+    fi
+    command -v npm >/dev/null || install_packages npm
+    log "installing StyLua $stylua_version in build/npm/"
+    npm install --prefix build/npm --ignore-scripts --no-audit --no-fund "$stylua@$stylua_version" >&2
 }
 
 # ---- building -----------------------------------------------------------------------------------
@@ -238,7 +253,13 @@ do_coverage() {
     return "$status"
 }
 
+do_format() {
+    install_formatters
+    exec tests/lint/format.sh "$@"
+}
+
 do_lint() {
+    install_formatters
     # shellcheck disable=SC2086
     install_packages $build_packages $test_packages $lint_packages
     build_preset release -DMK_TESTS=ON
@@ -404,6 +425,7 @@ build) do_build ;;
 demo) do_demo "$@" ;;
 test) do_test "$@" ;;
 coverage) do_coverage "$@" ;;
+format) do_format "$@" ;;
 lint) do_lint "$@" ;;
 bench) do_bench "$@" ;;
 swarm) do_swarm "$@" ;;

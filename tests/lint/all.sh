@@ -31,10 +31,6 @@ check() {
     fi
 }
 
-format() {
-    find src tests -name '*.[ch]' -print0 | xargs -0 clang-format --dry-run -Werror
-}
-
 # Limiting the analyzer to 50,000 states per function (default: 225,000) gave the same findings in a
 # third of the time.
 tidy() {
@@ -73,7 +69,7 @@ shell() {
     git grep -lzE '^#!/bin/(ba)?sh' -- ./do .ci tests | xargs -0 shellcheck --external-sources
 }
 
-check format format
+check format tests/lint/format.sh --check
 check headers headers
 check layers tests/lint/layers.sh
 check forbidden tests/lint/forbidden.sh
