@@ -23,8 +23,15 @@ SYNC_DELAY_US = 10000
 # The suites, with the number of tests that run at the same time. Tests on real processes are mostly idle.
 # A test's suite is its CTest label, and a test without a label is in the default suite. The label
 # "unsupported" marks a test that does not apply to the build's sanitizer or emulator.
-SLOTS = {"default": CPUS + 1, "slow": CPUS + 1, "real": 5 * CPUS, "long": CPUS + 2, "explorations": CPUS,
-         "interop": CPUS + 2, "systemd": CPUS + 2}
+SLOTS = {
+    "default": CPUS + 1,
+    "slow": CPUS + 1,
+    "real": 5 * CPUS,
+    "long": CPUS + 2,
+    "explorations": CPUS,
+    "interop": CPUS + 2,
+    "systemd": CPUS + 2,
+}
 # The budget of the scenarios that are not marked as slow, in the steps that types/steps.c counts. It keeps
 # the default suite below two minutes on two cores, so mark scenarios instead of raising it.
 SCENARIO_STEPS_MAX = 50_000
@@ -45,9 +52,14 @@ def check_total(scenarios):
     if scenarios:
         print(f"default scenarios: {total:,} of {TOTAL_STEPS_MAX:,} steps")
     if total > TOTAL_STEPS_MAX:
-        print(f'the default suite exceeds its budget; add "{SLOW_MARK}" to the names of some scenarios. The largest are:',
-              *(f"{steps:,} {name}" for steps, name in sorted(scenarios, reverse=True)[:LARGEST_SCENARIOS]),
-              sep="\n    ")
+        print(
+            f'the default suite exceeds its budget; add "{SLOW_MARK}" to the names of some scenarios. The largest are:',
+            *(
+                f"{steps:,} {name}"
+                for steps, name in sorted(scenarios, reverse=True)[:LARGEST_SCENARIOS]
+            ),
+            sep="\n    ",
+        )
     return total <= TOTAL_STEPS_MAX
 
 
@@ -59,10 +71,15 @@ def classify(case):
     message = not_run.get("message") if not_run is not None else ""
     if case.get("status") != "run" and not message.startswith("SKIP_"):
         return "failed", output.splitlines()[-FAILURE_LINES:] or [message]
-    excesses = [f"{name}: {steps:,} steps" for steps, name in list_steps(case) if steps > SCENARIO_STEPS_MAX]
+    excesses = [
+        f"{name}: {steps:,} steps" for steps, name in list_steps(case) if steps > SCENARIO_STEPS_MAX
+    ]
     if excesses:
-        return "failed", [*excesses, f"a scenario of the default suite may take {SCENARIO_STEPS_MAX:,} steps; "
-                                     f'shorten it, or add "{SLOW_MARK}" to its name']
+        return "failed", [
+            *excesses,
+            f"a scenario of the default suite may take {SCENARIO_STEPS_MAX:,} steps; "
+            f'shorten it, or add "{SLOW_MARK}" to its name',
+        ]
     reasons = sorted(set(re.findall(r"^skipped: (.*)", output, re.MULTILINE)))
     if not reasons and not_run is None:
         return "passed", []
@@ -80,13 +97,28 @@ def positive_integer(text):
 def parse_arguments():
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("build_dir")
-    parser.add_argument("--suite", action="append", choices=SLOTS,
-                        help="suite to select tests from; can be repeated (default: default, slow and real)")
-    parser.add_argument("--repeat", type=positive_integer, default=1, metavar="N",
-                        help="run each test N times; it fails if any run fails")
-    parser.add_argument("--stress", action="store_true", help="load every CPU and delay every disk sync")
-    parser.add_argument("-R", dest="pattern", default=".", metavar="REGEX", help="run only the matching tests")
-    parser.add_argument("--parallel", type=positive_integer, metavar="N", help="number of tests at the same time")
+    parser.add_argument(
+        "--suite",
+        action="append",
+        choices=SLOTS,
+        help="suite to select tests from; can be repeated (default: default, slow and real)",
+    )
+    parser.add_argument(
+        "--repeat",
+        type=positive_integer,
+        default=1,
+        metavar="N",
+        help="run each test N times; it fails if any run fails",
+    )
+    parser.add_argument(
+        "--stress", action="store_true", help="load every CPU and delay every disk sync"
+    )
+    parser.add_argument(
+        "-R", dest="pattern", default=".", metavar="REGEX", help="run only the matching tests"
+    )
+    parser.add_argument(
+        "--parallel", type=positive_integer, metavar="N", help="number of tests at the same time"
+    )
     return parser.parse_args()
 
 
@@ -103,10 +135,14 @@ def start_stress(build_dir, cleanup):
     """Runs one busy loop per CPU until the cleanup. Returns a command prefix that delays syncs."""
     launcher = os.path.join(build_dir, "tests", "real", "delay_syncs")
     if not os.path.exists(launcher):
-        sys.exit(f"cannot find {launcher}; build it with: cmake --build {build_dir} --target delay_syncs")
+        sys.exit(
+            f"cannot find {launcher}; build it with: cmake --build {build_dir} --target delay_syncs"
+        )
     for _ in range(CPUS):
         # The loop also ends if this process is killed.
-        loop = cleanup.enter_context(subprocess.Popen(["sh", "-c", "while kill -0 $PPID; do :; done"]))
+        loop = cleanup.enter_context(
+            subprocess.Popen(["sh", "-c", "while kill -0 $PPID; do :; done"])
+        )
         cleanup.callback(loop.kill)
     return [launcher, str(SYNC_DELAY_US)]
 
@@ -119,10 +155,29 @@ def main():
         report = cleanup.enter_context(tempfile.NamedTemporaryFile(suffix=".xml"))
         launcher = start_stress(arguments.build_dir, cleanup) if arguments.stress else []
         ctest = subprocess.run(
-            [*launcher, "ctest", "--test-dir", arguments.build_dir, "--output-on-failure", "--no-tests=error",
-             "--output-junit", report.name, "--test-output-size-passed", OUTPUT_BYTES,
-             "--test-output-size-failed", OUTPUT_BYTES, "--repeat", f"until-fail:{arguments.repeat}",
-             "--parallel", str(slots), "-R", arguments.pattern, *select_suites(suites)], check=False)
+            [
+                *launcher,
+                "ctest",
+                "--test-dir",
+                arguments.build_dir,
+                "--output-on-failure",
+                "--no-tests=error",
+                "--output-junit",
+                report.name,
+                "--test-output-size-passed",
+                OUTPUT_BYTES,
+                "--test-output-size-failed",
+                OUTPUT_BYTES,
+                "--repeat",
+                f"until-fail:{arguments.repeat}",
+                "--parallel",
+                str(slots),
+                "-R",
+                arguments.pattern,
+                *select_suites(suites),
+            ],
+            check=False,
+        )
         if os.path.getsize(report.name) == 0:
             return "ctest did not run any tests"
         cases = list(ElementTree.parse(report.name).iter("testcase"))

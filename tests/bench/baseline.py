@@ -31,7 +31,9 @@ def measure(server, client):
     """Returns the writes per second and the single-client latency (ms) of a new three-node cluster."""
     with ProductionCluster(server) as cluster:
         endpoint = f"127.0.0.1:{cluster.wait_settled().client}"
-        result = json.loads(subprocess.check_output([client, "bench", "--for", "1s", "-o", "json", "-e", endpoint]))
+        result = json.loads(
+            subprocess.check_output([client, "bench", "--for", "1s", "-o", "json", "-e", endpoint])
+        )
     return result["many_clients"]["writes_per_s"], result["one_client"]["p50_ms"]
 
 
@@ -43,8 +45,10 @@ def compare_times(current, baseline, rounds=15):
     for i, name in enumerate(("writes/s", "latency (ms)")):
         new, old = (statistics.median(pair[side][i] for pair in pairs) for side in (0, 1))
         ratios = [a[i] / b[i] for a, b in pairs]
-        print(f"{name:14}{new:.2f}, baseline {old:.2f}; median ratio {statistics.median(ratios):.3f} "
-              f"(range {min(ratios):.2f} to {max(ratios):.2f})")
+        print(
+            f"{name:14}{new:.2f}, baseline {old:.2f}; median ratio {statistics.median(ratios):.3f} "
+            f"(range {min(ratios):.2f} to {max(ratios):.2f})"
+        )
 
 
 # ---- simulated day ---------------------------------------------------------------------------------
@@ -73,7 +77,9 @@ def measure_cpu_s(*command):
     before = os.times()
     subprocess.run(command, check=True, stdout=sys.stderr)
     after = os.times()
-    return after.children_user + after.children_system - before.children_user - before.children_system
+    return (
+        after.children_user + after.children_system - before.children_user - before.children_system
+    )
 
 
 def compare_days(current, baseline, hours=24):
@@ -108,23 +114,47 @@ end
 
 def configure_commit(commit, directory):
     """Configures a commit with the settings of the preset `bench`, and returns the build directory."""
-    commit = subprocess.check_output(["git", "-C", SOURCE, "rev-parse", "--verify", commit + "^{commit}"], text=True)
+    commit = subprocess.check_output(
+        ["git", "-C", SOURCE, "rev-parse", "--verify", commit + "^{commit}"], text=True
+    )
     directory /= commit.strip()
     if (directory / "build/build.ninja").exists():
         return directory / "build"
     source = extract_source(directory.name, directory)
     presets = json.loads((SOURCE / "CMakePresets.json").read_text())["configurePresets"]
     variables = next(preset["cacheVariables"] for preset in presets if preset["name"] == "bench")
-    subprocess.run(["cmake", "-S", source, "-B", directory / "build", "-G", "Ninja",
-                    *(f"-D{name}={value}" for name, value in variables.items())], check=True, stdout=subprocess.DEVNULL)
+    subprocess.run(
+        [
+            "cmake",
+            "-S",
+            source,
+            "-B",
+            directory / "build",
+            "-G",
+            "Ninja",
+            *(f"-D{name}={value}" for name, value in variables.items()),
+        ],
+        check=True,
+        stdout=subprocess.DEVNULL,
+    )
     return directory / "build"
 
 
 def callgrind(profile, *options):
     # memcpy() and memset() must avoid `rep`, for which valgrind counts one instruction per byte.
-    tunables = ":".join(f"glibc.cpu.x86_rep_{name}_threshold={1 << 40}" for name in ("movsb", "stosb"))
-    return ["env", f"GLIBC_TUNABLES={tunables}", "valgrind", "-q", "--tool=callgrind", "--compress-strings=no",
-            f"--callgrind-out-file={profile}", *options]
+    tunables = ":".join(
+        f"glibc.cpu.x86_rep_{name}_threshold={1 << 40}" for name in ("movsb", "stosb")
+    )
+    return [
+        "env",
+        f"GLIBC_TUNABLES={tunables}",
+        "valgrind",
+        "-q",
+        "--tool=callgrind",
+        "--compress-strings=no",
+        f"--callgrind-out-file={profile}",
+        *options,
+    ]
 
 
 def read_instructions(profile):
@@ -132,7 +162,9 @@ def read_instructions(profile):
 
 
 def read_calls(profile, function):
-    return sum(map(int, re.findall(rf"^cfn={function}\ncalls=(\d+)", profile.read_text(), re.MULTILINE)))
+    return sum(
+        map(int, re.findall(rf"^cfn={function}\ncalls=(\d+)", profile.read_text(), re.MULTILINE))
+    )
 
 
 def count_command(directory, *command):
@@ -140,7 +172,11 @@ def count_command(directory, *command):
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir()
     # A child inherits the counts that its parent has not written yet.
-    subprocess.run([*callgrind(directory / "%p", "--dump-before=fork"), *command], check=True, stdout=subprocess.DEVNULL)
+    subprocess.run(
+        [*callgrind(directory / "%p", "--dump-before=fork"), *command],
+        check=True,
+        stdout=subprocess.DEVNULL,
+    )
     return sum(map(read_instructions, directory.iterdir()))
 
 
@@ -149,8 +185,12 @@ def write_bursts(client, count):
     for first in range(0, count, BURST):
         ids = range(first, first + BURST)
         keys = (f"bench/{i * 7919 % KEYS:06}" for i in ids)
-        client.sock.sendall(b"".join(pack([0, i, "propose", ["kv", "set", {"key": key, "value": bytes(256)}]])
-                                     for i, key in zip(ids, keys)))
+        client.sock.sendall(
+            b"".join(
+                pack([0, i, "propose", ["kv", "set", {"key": key, "value": bytes(256)}]])
+                for i, key in zip(ids, keys)
+            )
+        )
         for i in ids:
             client.wait(i)
 
@@ -159,21 +199,32 @@ def finish_scrub(node):
     """Scrubs a node's files now, which postpones its next scrub by 30 seconds per megabyte of log."""
     if "scrubs" in node.status().get("disk", {}):  # Release 0.5.0 does not scrub.
         count = Client(node.address()).call("scrub")
-        wait_until(lambda: node.status()["disk"]["scrubs"] >= count, TIMEOUT, f"a scrub on {node.name}")
+        wait_until(
+            lambda: node.status()["disk"]["scrubs"] >= count, TIMEOUT, f"a scrub on {node.name}"
+        )
 
 
 def count_writes(build, profiles, round_clock):
     """Counts the instructions of all threads of three real nodes."""
     cluster = ProductionCluster(build / "moonkeeper", extra=SETTINGS)
-    cluster.wrapper = ["env", f"LD_PRELOAD={round_clock}", *callgrind(f"{cluster.directory}/%p", "--instr-atstart=no")]
+    cluster.wrapper = [
+        "env",
+        f"LD_PRELOAD={round_clock}",
+        *callgrind(f"{cluster.directory}/%p", "--instr-atstart=no"),
+    ]
     cluster.flags = ["--no-guardian"]  # valgrind cannot run the memory holder.
 
     def control(option):
-        subprocess.run(["callgrind_control", option, *(str(node.process.pid) for node in cluster.nodes)],
-                       check=True, capture_output=True)
+        subprocess.run(
+            ["callgrind_control", option, *(str(node.process.pid) for node in cluster.nodes)],
+            check=True,
+            capture_output=True,
+        )
 
     with cluster:
-        leader = cluster.wait_leader()  # The status of an old commit lacks what wait_settled() reads.
+        leader = (
+            cluster.wait_leader()
+        )  # The status of an old commit lacks what wait_settled() reads.
         client = Client(leader.address())
         write_bursts(client, WARM_UP_WRITES)
         cluster.wait_applied(leader)
@@ -189,33 +240,53 @@ def count_writes(build, profiles, round_clock):
         for name, node in zip(names, sorted(cluster.nodes, key=lambda node: node is not leader)):
             shutil.move(f"{cluster.directory}/{node.process.pid}.1", profiles / name)
     on_leader, *on_followers = (read_instructions(profiles / name) / WRITES for name in names)
-    return {"Write, leader": on_leader,
-            "Write, follower": statistics.mean(on_followers),
-            "Write, three nodes": on_leader + sum(on_followers),
-            "Writes per sync of the leader": WRITES / read_calls(profiles / "leader", "fdatasync")}
+    return {
+        "Write, leader": on_leader,
+        "Write, follower": statistics.mean(on_followers),
+        "Write, three nodes": on_leader + sum(on_followers),
+        "Writes per sync of the leader": WRITES / read_calls(profiles / "leader", "fdatasync"),
+    }
 
 
 def count_simulator(build, profiles):
     """Subtracts a short run from a longer one, which removes the cost of starting."""
     counts = {}
     for workload, seconds in ("idle", 20), ("busy", 1), ("hooked", 1):
-        short, long = (count_command(profiles / workload, build / "tests/bench/bench_simulator", "--only", workload,
-                                     "--runs", "1", "--seconds", str(n)) for n in (1, 1 + seconds))
-        counts[f"Simulated second, {workload}"] = (long - short) / (11 * seconds)  # It runs for S and for 10 * S.
+        short, long = (
+            count_command(
+                profiles / workload,
+                build / "tests/bench/bench_simulator",
+                "--only",
+                workload,
+                "--runs",
+                "1",
+                "--seconds",
+                str(n),
+            )
+            for n in (1, 1 + seconds)
+        )
+        counts[f"Simulated second, {workload}"] = (long - short) / (
+            11 * seconds
+        )  # It runs for S and for 10 * S.
     return counts
 
 
 def count_scenarios(build, profiles):
     """Unlike the nodes of bench_simulator, the nodes of a scenario run the built-in apps."""
+
     def count(name, tests, seconds):
         file = profiles / "scenario.lua"
         file.write_text(SCENARIO % (tests, 1000 * seconds))
-        return count_command(profiles / name, build / "moonkeeper", "test", file, "--seed", "1", "--jobs", "1")
+        return count_command(
+            profiles / name, build / "moonkeeper", "test", file, "--seed", "1", "--jobs", "1"
+        )
 
     # The runner prepares more for a suite than for a single test, so both runs have several tests.
     six = count("scenario-start", 6, 1)
-    return {"Scenario, test that starts three nodes": (count("scenario-start", 8, 1) - six) / 2,
-            "Scenario, idle second": (count("scenario-idle", 6, 11) - six) / 60}
+    return {
+        "Scenario, test that starts three nodes": (count("scenario-start", 8, 1) - six) / 2,
+        "Scenario, idle second": (count("scenario-idle", 6, 11) - six) / 60,
+    }
 
 
 def count_builds(current, commits, is_complete):
@@ -225,13 +296,17 @@ def count_builds(current, commits, is_complete):
     this_build = pathlib.Path(current).resolve().parent
     builds = {commit: configure_commit(commit, this_build / "baseline") for commit in commits}
     builds["current"] = this_build
-    subprocess.run(["cmake", "--build", this_build, "--target", "round_clock"], check=True, stdout=sys.stderr)
+    subprocess.run(
+        ["cmake", "--build", this_build, "--target", "round_clock"], check=True, stdout=sys.stderr
+    )
     round_clock = this_build / "tests/bench/libround_clock.so"
     columns = {}
     for name, build in builds.items():
         print(f"building and measuring {name}", file=sys.stderr)
         targets = ["moonkeeper", "bench_simulator"] if is_complete else ["moonkeeper"]
-        subprocess.run(["cmake", "--build", build, "--target", *targets], check=True, stdout=sys.stderr)
+        subprocess.run(
+            ["cmake", "--build", build, "--target", *targets], check=True, stdout=sys.stderr
+        )
         profiles = this_build / "baseline" / "profiles" / name
         profiles.mkdir(parents=True, exist_ok=True)
         columns[name] = count_writes(build, profiles, round_clock)
@@ -252,7 +327,11 @@ def check_writes(current, commit=None):
     print_counts(columns)
     rise = columns["current"]["Write, three nodes"] / columns[commit]["Write, three nodes"] - 1
     print(f"change in the cost of a write: {rise:+.1%}")
-    return f"the limit is {RISE_MAX:+.0%}; compare the profiles in build-bench/baseline/" if rise > RISE_MAX else 0
+    return (
+        f"the limit is {RISE_MAX:+.0%}; compare the profiles in build-bench/baseline/"
+        if rise > RISE_MAX
+        else 0
+    )
 
 
 def main(current, *arguments):

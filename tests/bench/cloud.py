@@ -37,17 +37,39 @@ class Moonkeeper:
             host.moonkeeper(*re.search(r"moonkeeper (join \S+)", output)[1].split(), check=True)
             host.start()
             wait_until(host.status, 20, f"{host.name} to join")
-        wait_until(lambda: sum(member["voter"] for member in json.loads(first.moonkeeper("members", "-o", "json").stdout)) == 3,
-                   30, "three voters")
+        wait_until(
+            lambda: sum(
+                member["voter"]
+                for member in json.loads(first.moonkeeper("members", "-o", "json").stdout)
+            )
+            == 3,
+            30,
+            "three voters",
+        )
         self.token = first.moonkeeper("users", "add", "bench", "--admin", check=True).stdout.strip()
 
     def load(self, connections, depth, seconds):
         """Returns writes per second. Half of the run measures a single client and is ignored."""
         leader = self.hosts.wait_settled()
         done = subprocess.run(
-            [self.hosts.binary, "bench", "-e", f"{leader.host}:{CLIENT}", "--for", f"{2 * seconds}s",
-             "--clients", str(connections), "--depth", str(depth), "-o", "json"],
-            env={**os.environ, "MOONKEEPER_TOKEN": self.token}, stdout=subprocess.PIPE, check=True)
+            [
+                self.hosts.binary,
+                "bench",
+                "-e",
+                f"{leader.host}:{CLIENT}",
+                "--for",
+                f"{2 * seconds}s",
+                "--clients",
+                str(connections),
+                "--depth",
+                str(depth),
+                "-o",
+                "json",
+            ],
+            env={**os.environ, "MOONKEEPER_TOKEN": self.token},
+            stdout=subprocess.PIPE,
+            check=True,
+        )
         return json.loads(done.stdout)["many_clients"]["writes_per_s"]
 
     def connect(self, host):
@@ -58,7 +80,11 @@ class Moonkeeper:
     def fail_over(self, whole_host):
         """Crashes the leader and returns the milliseconds until a follower accepts a write."""
         leader = self.hosts.wait_settled()
-        wait_until(lambda: not any(host.status()["problems"] for host in self.hosts.nodes), 30, "a healthy cluster")
+        wait_until(
+            lambda: not any(host.status()["problems"] for host in self.hosts.nodes),
+            30,
+            "a healthy cluster",
+        )
         clients = [self.connect(host) for host in self.hosts.others(leader)]
         first_write(clients, time.monotonic())
         start_time = crash(leader, whole_host, leader.kill)
@@ -77,7 +103,9 @@ class CloudEtcd(Etcd):
     def __init__(self, hosts):
         super().__init__(addresses=[host.host for host in hosts], tls=True)
         self.hosts = hosts
-        self.commands = [host.command(host.launcher + command) for host, command in zip(hosts, self.commands)]
+        self.commands = [
+            host.command(host.launcher + command) for host, command in zip(hosts, self.commands)
+        ]
 
     def start(self, i):
         super().start(i)
@@ -86,11 +114,15 @@ class CloudEtcd(Etcd):
     def await_write(self, members):
         """Returns the time of the first successful write. etcd can drop a write during an election,
         so this method starts new writes without waiting for the earlier ones."""
+
         def put(i):
             return self.put(i) and time.monotonic()
+
         with concurrent.futures.ThreadPoolExecutor(128) as pool:
             writes = []
-            while not (times := [write.result() for write in writes if write.done() and write.result()]):
+            while not (
+                times := [write.result() for write in writes if write.done() and write.result()]
+            ):
                 assert len(writes) * PROBE_INTERVAL_S < 30, "etcd accepts no writes"
                 writes.append(pool.submit(put, members[len(writes) % len(members)]))
                 time.sleep(PROBE_INTERVAL_S)
@@ -126,12 +158,23 @@ def compare(ours, etcd, options):
     shape = best_shape(SHAPES, lambda shape: ours.load(*shape, seconds))
     etcd_shape = best_shape(SHAPES, lambda shape: etcd.load(*shape, seconds)[0])
     report(f"  connections x pipeline depth: {shape} vs. {etcd_shape}")
-    rows = [("writes per second", *pairs(options.rounds, lambda: ours.load(*shape, seconds),
-                                         lambda: etcd.load(*etcd_shape, seconds)[0]))]
+    rows = [
+        (
+            "writes per second",
+            *pairs(
+                options.rounds,
+                lambda: ours.load(*shape, seconds),
+                lambda: etcd.load(*etcd_shape, seconds)[0],
+            ),
+        )
+    ]
     for name, whole_host in (("process crash (ms)", False), ("host failure (ms)", True)):
         report(f"  {name}")
-        our_ms, etcd_ms, _ = pairs(options.trials, lambda host=whole_host: ours.fail_over(host),
-                                   lambda host=whole_host: etcd.fail_over(host))
+        our_ms, etcd_ms, _ = pairs(
+            options.trials,
+            lambda host=whole_host: ours.fail_over(host),
+            lambda host=whole_host: etcd.fail_over(host),
+        )
         rows.append((name, our_ms, etcd_ms, etcd_ms / our_ms))
     return rows
 
@@ -139,7 +182,9 @@ def compare(ours, etcd, options):
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("binary")
-    parser.add_argument("--seconds", type=int, default=2, help="duration of each throughput measurement")
+    parser.add_argument(
+        "--seconds", type=int, default=2, help="duration of each throughput measurement"
+    )
     parser.add_argument("--rounds", type=int, default=3, help="number of throughput measurements")
     parser.add_argument("--trials", type=int, default=9, help="number of failovers of each kind")
     parser.add_argument("--round-trips", default="2,30", help="round-trip times in milliseconds")
@@ -148,7 +193,10 @@ def main():
     # Keep the data in memory, so that the delay is the entire duration of a sync.
     tempfile.tempdir = "/dev/shm"
     subprocess.run(["mount", "-t", "tmpfs", "tmpfs", tempfile.tempdir], check=True)
-    print(f"{'round trip':12}{'measurement':20}{'moonkeeper':>12}{'etcd':>10}{'advantage':>11}", flush=True)
+    print(
+        f"{'round trip':12}{'measurement':20}{'moonkeeper':>12}{'etcd':>10}{'advantage':>11}",
+        flush=True,
+    )
     with Hosts(options.binary) as hosts:
         etcd_hosts = [Host(hosts, i) for i in (4, 5, 6)]
         everyone = hosts.nodes + etcd_hosts
@@ -161,8 +209,10 @@ def main():
             for round_trip_ms in map(int, options.round_trips.split(",")):
                 with hosts.round_trip(round_trip_ms):
                     for name, our_value, etcd_value, ratio in compare(ours, etcd, options):
-                        print(f"{f'{round_trip_ms} ms':12}{name:20}{our_value:12,.0f}{etcd_value:10,.0f}{ratio:10.2f}x",
-                              flush=True)
+                        print(
+                            f"{f'{round_trip_ms} ms':12}{name:20}{our_value:12,.0f}{etcd_value:10,.0f}{ratio:10.2f}x",
+                            flush=True,
+                        )
 
 
 if __name__ == "__main__":

@@ -58,37 +58,90 @@ class Etcd:
         self.directory = tempfile.mkdtemp(prefix="etcd-")
         ports = free_ports(6)
         self.addresses, self.clients, self.tls = addresses, ports[:3], tls
-        urls = [f"{'https' if tls else 'http'}://{addresses[i % 3]}:{port}" for i, port in enumerate(ports)]
+        urls = [
+            f"{'https' if tls else 'http'}://{addresses[i % 3]}:{port}"
+            for i, port in enumerate(ports)
+        ]
         self.urls, peers = urls[:3], urls[3:]
         joined = ",".join(f"e{i}={url}" for i, url in enumerate(peers))
         tls_flags = self.create_certificate() if tls else []
         self.commands = []
         for i in range(3):
             command = [
-                "etcd", "--name", f"e{i}", "--data-dir", f"{self.directory}/e{i}",
-                "--listen-client-urls", self.urls[i], "--advertise-client-urls", self.urls[i],
-                "--listen-peer-urls", peers[i], "--initial-advertise-peer-urls", peers[i],
-                "--initial-cluster", joined, "--initial-cluster-state", "new",
-                "--log-level", "error"]
+                "etcd",
+                "--name",
+                f"e{i}",
+                "--data-dir",
+                f"{self.directory}/e{i}",
+                "--listen-client-urls",
+                self.urls[i],
+                "--advertise-client-urls",
+                self.urls[i],
+                "--listen-peer-urls",
+                peers[i],
+                "--initial-advertise-peer-urls",
+                peers[i],
+                "--initial-cluster",
+                joined,
+                "--initial-cluster-state",
+                "new",
+                "--log-level",
+                "error",
+            ]
             command += tls_flags
             if election:
-                command += ["--heartbeat-interval", str(election[0]),
-                            "--election-timeout", str(election[1])]
+                command += [
+                    "--heartbeat-interval",
+                    str(election[0]),
+                    "--election-timeout",
+                    str(election[1]),
+                ]
             self.commands.append(command)
         self.processes = [None] * 3
 
     def create_certificate(self):
         """Returns the flags for TLS. --auto-tls would use P-521, whose handshakes are very slow."""
         certificate, key = f"{self.directory}/certificate.pem", f"{self.directory}/key.pem"
-        subprocess.run(["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes",
-                        "-subj", "/CN=etcd", "-addext", "subjectAltName=" + ",".join(f"IP:{a}" for a in self.addresses),
-                        "-out", certificate, "-keyout", key], capture_output=True, check=True)
-        return ["--cert-file", certificate, "--key-file", key, "--peer-cert-file", certificate, "--peer-key-file", key,
-                "--peer-trusted-ca-file", certificate, "--peer-client-cert-auth"]
+        subprocess.run(
+            [
+                "openssl",
+                "req",
+                "-x509",
+                "-newkey",
+                "ec",
+                "-pkeyopt",
+                "ec_paramgen_curve:P-256",
+                "-nodes",
+                "-subj",
+                "/CN=etcd",
+                "-addext",
+                "subjectAltName=" + ",".join(f"IP:{a}" for a in self.addresses),
+                "-out",
+                certificate,
+                "-keyout",
+                key,
+            ],
+            capture_output=True,
+            check=True,
+        )
+        return [
+            "--cert-file",
+            certificate,
+            "--key-file",
+            key,
+            "--peer-cert-file",
+            certificate,
+            "--peer-key-file",
+            key,
+            "--peer-trusted-ca-file",
+            certificate,
+            "--peer-client-cert-auth",
+        ]
 
     def start(self, i):
-        self.processes[i] = subprocess.Popen(self.commands[i], stdout=subprocess.DEVNULL,
-                                             stderr=subprocess.DEVNULL)
+        self.processes[i] = subprocess.Popen(
+            self.commands[i], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+        )
 
     def __enter__(self):
         for i in range(3):
@@ -104,7 +157,9 @@ class Etcd:
     def post(self, i, path, body, timeout=2.0):
         """Sends a request to the JSON gateway. Returns the response, or None on failure."""
         if self.tls:
-            c = http.client.HTTPSConnection(self.addresses[i], self.clients[i], timeout=timeout, context=UNVERIFIED_TLS)
+            c = http.client.HTTPSConnection(
+                self.addresses[i], self.clients[i], timeout=timeout, context=UNVERIFIED_TLS
+            )
         else:
             c = http.client.HTTPConnection(self.addresses[i], self.clients[i], timeout=timeout)
         try:
@@ -118,8 +173,12 @@ class Etcd:
             c.close()
 
     def put(self, i, timeout=2.0):
-        return self.post(i, "/v3/kv/put", {"key": base64.b64encode(b"probe").decode(),
-                                          "value": base64.b64encode(VALUE).decode()}, timeout)
+        return self.post(
+            i,
+            "/v3/kv/put",
+            {"key": base64.b64encode(b"probe").decode(), "value": base64.b64encode(VALUE).decode()},
+            timeout,
+        )
 
     def leader(self):
         for i in range(3):
@@ -131,22 +190,43 @@ class Etcd:
         return None
 
     def wait_leader(self):
-        return wait_until(lambda: (i,) if (i := self.leader()) is not None else None, 20, "etcd's leader")[0]
+        return wait_until(
+            lambda: (i,) if (i := self.leader()) is not None else None, 20, "etcd's leader"
+        )[0]
 
     def load(self, clients, streams, seconds):
         """Returns committed writes per second and the mean latency in microseconds."""
         i = self.wait_leader()
         key = b"bench/000001"
-        message = (b"\x0a" + bytes([len(key)]) + key + b"\x12" + b"\x80\x02" + VALUE)
+        message = b"\x0a" + bytes([len(key)]) + key + b"\x12" + b"\x80\x02" + VALUE
         path = os.path.join(self.directory, "put.bin")
         with open(path, "wb") as f:
             f.write(b"\0" + struct.pack(">I", len(message)) + message)
         before = self.revision(i)
         out = subprocess.run(
-            ["h2load", "-D", str(seconds), "-c", str(clients), "-m", str(streams), "-t", "1", "-d", path,
-             "-H", "content-type: application/grpc", "-H", "te: trailers",
-             f"{self.urls[i]}/etcdserverpb.KV/Put"],
-            capture_output=True, text=True, check=True, timeout=seconds + 30).stdout
+            [
+                "h2load",
+                "-D",
+                str(seconds),
+                "-c",
+                str(clients),
+                "-m",
+                str(streams),
+                "-t",
+                "1",
+                "-d",
+                path,
+                "-H",
+                "content-type: application/grpc",
+                "-H",
+                "te: trailers",
+                f"{self.urls[i]}/etcdserverpb.KV/Put",
+            ],
+            capture_output=True,
+            text=True,
+            check=True,
+            timeout=seconds + 30,
+        ).stdout
         written = self.revision(i) - before
         ops = written / seconds
         mean = re.search(r"time for request:\s+(\S+)\s+(\S+)\s+(\S+)", out).group(3)
@@ -170,11 +250,28 @@ class Redis:
         for i, port in enumerate(self.ports):
             data = os.path.join(self.directory, str(i))
             os.mkdir(data)
-            command = ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--dir", data, "--save", "",
-                       "--appendonly", "yes", "--appendfsync", "always", "--repl-diskless-sync-delay", "0"]
+            command = [
+                "redis-server",
+                "--port",
+                str(port),
+                "--bind",
+                "127.0.0.1",
+                "--dir",
+                data,
+                "--save",
+                "",
+                "--appendonly",
+                "yes",
+                "--appendfsync",
+                "always",
+                "--repl-diskless-sync-delay",
+                "0",
+            ]
             if i > 0:
                 command += ["--replicaof", "127.0.0.1", str(self.ports[0])]
-            self.processes.append(subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
+            self.processes.append(
+                subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+            )
         wait_until(lambda: self.replicas() == 2, 20, "Redis' replicas")
         return self
 
@@ -194,8 +291,14 @@ class Redis:
             return 0
 
     def load(self, build, connections, depth, seconds):
-        return bench(build, "redis_load", port=self.ports[0], connections=connections, depth=depth,
-                     seconds=seconds)["ops_per_s"]
+        return bench(
+            build,
+            "redis_load",
+            port=self.ports[0],
+            connections=connections,
+            depth=depth,
+            seconds=seconds,
+        )["ops_per_s"]
 
 
 def micros(text):
@@ -212,8 +315,15 @@ def bench(build, name, **options):
 
 
 def run_load(build, endpoint, connections, depth, seconds):
-    result = bench(build, "load", endpoint=endpoint, connections=connections, depth=depth, seconds=seconds,
-                   value_bytes=256)
+    result = bench(
+        build,
+        "load",
+        endpoint=endpoint,
+        connections=connections,
+        depth=depth,
+        seconds=seconds,
+        value_bytes=256,
+    )
     if result["errors"]:
         report(f"  {result['errors']} errors: {result['first_error']}")
     return result
@@ -221,6 +331,7 @@ def run_load(build, endpoint, connections, depth, seconds):
 
 def wait_for_write(node, seconds=20):
     """Waits until a write through the node succeeds and returns the completion time."""
+
     def attempt():
         try:
             client = Client(f"127.0.0.1:{node.client}", 1.0)
@@ -229,6 +340,7 @@ def wait_for_write(node, seconds=20):
             return time.monotonic()
         except (OSError, RpcError):
             return None
+
     return wait_until(attempt, seconds, "a write")
 
 
@@ -244,8 +356,11 @@ def pairs(rounds, ours, theirs):
         measured.append((a, b))
         report(f"  pair {i + 1}: {a:.0f} vs. {b:.0f}, ratio {a / b:.2f}")
     median = statistics.median
-    return (median(a for a, _ in measured), median(b for _, b in measured),
-            median(a / b for a, b in measured))
+    return (
+        median(a for a, _ in measured),
+        median(b for _, b in measured),
+        median(a / b for a, b in measured),
+    )
 
 
 def best_shape(shapes, load):
@@ -261,7 +376,8 @@ def throughput(build, rounds, seconds):
         endpoint = f"127.0.0.1:{leader.client}"
         our_shape = best_shape(
             [(16, 64), (16, 256), (32, 256)],
-            lambda shape: run_load(build, endpoint, *shape, seconds)["ops_per_s"])
+            lambda shape: run_load(build, endpoint, *shape, seconds)["ops_per_s"],
+        )
 
         def our_ops():
             return run_load(build, endpoint, *our_shape, seconds)["ops_per_s"]
@@ -270,20 +386,32 @@ def throughput(build, rounds, seconds):
             return run_load(build, endpoint, 1, 1, seconds)["mean_us"]
 
         with Etcd() as e:
-            etcd_shape = best_shape([(100, 10), (100, 40), (200, 40)],
-                                    lambda shape: e.load(*shape, seconds)[0])
+            etcd_shape = best_shape(
+                [(100, 10), (100, 40), (200, 40)], lambda shape: e.load(*shape, seconds)[0]
+            )
             report(f"  connections x pipeline depth: {our_shape} vs. {etcd_shape}")
             ops, etcd_ops, ratio = pairs(rounds, our_ops, lambda: e.load(*etcd_shape, seconds)[0])
-            r.update(throughput_ratio=round(ratio, 2), ops_per_s=round(ops), etcd_ops_per_s=round(etcd_ops))
+            r.update(
+                throughput_ratio=round(ratio, 2),
+                ops_per_s=round(ops),
+                etcd_ops_per_s=round(etcd_ops),
+            )
             us, etcd_us, ratio = pairs(rounds, our_us, lambda: e.load(1, 1, seconds)[1])
-            r.update(latency_ratio=round(ratio, 3), latency_us=round(us), etcd_latency_us=round(etcd_us))
+            r.update(
+                latency_ratio=round(ratio, 3), latency_us=round(us), etcd_latency_us=round(etcd_us)
+            )
         report("  latency vs. a baseline that only sends, writes, syncs and acknowledges")
-        _, floor_us, ratio = pairs(rounds, our_us, lambda: bench(build, "floor", seconds=seconds,
-                                                                 dir=c.directory)["mean_us"])
+        _, floor_us, ratio = pairs(
+            rounds,
+            our_us,
+            lambda: bench(build, "floor", seconds=seconds, dir=c.directory)["mean_us"],
+        )
         r.update(latency_floor_ratio=round(ratio, 3), floor_latency_us=round(floor_us))
         report("  throughput vs. Redis")
         with Redis() as redis:
-            _, redis_ops, ratio = pairs(rounds, our_ops, lambda: redis.load(build, 32, 256, seconds))
+            _, redis_ops, ratio = pairs(
+                rounds, our_ops, lambda: redis.load(build, 32, 256, seconds)
+            )
             r.update(redis_ratio=round(ratio, 2), redis_ops_per_s=round(redis_ops))
     return r
 
@@ -292,8 +420,9 @@ def first_write(clients, start_time):
     """Sends one write per connection. Returns the milliseconds until the first succeeds."""
     pending = {}
     for c in clients:
-        pending[c] = c.send("propose", "kv", "set", {"key": "probe", "value": VALUE},
-                            {"timeout_ms": 10000})
+        pending[c] = c.send(
+            "propose", "kv", "set", {"key": "probe", "value": VALUE}, {"timeout_ms": 10000}
+        )
     while True:
         for c, msgid in pending.items():
             try:
@@ -312,7 +441,9 @@ def fill(node, megabytes):
     client = Client(f"127.0.0.1:{node.client}", 60.0)
     waiting = []
     for i in range(megabytes * 64):
-        waiting.append(client.send("propose", "kv", "set", {"key": f"fill/{i}", "value": b"v" * 16384}))
+        waiting.append(
+            client.send("propose", "kv", "set", {"key": f"fill/{i}", "value": b"v" * 16384})
+        )
         if len(waiting) == 64:
             client.wait(waiting.pop(0), 60.0)
     for msgid in waiting:
@@ -338,7 +469,9 @@ def our_failover(build, trials, host=False, megabytes=0):
                 client.close()
             if host:
                 leader.start()
-            wait_until(lambda: (leader.status() or {}).get("leader"), 20, "the killed node to rejoin")
+            wait_until(
+                lambda: (leader.status() or {}).get("leader"), 20, "the killed node to rejoin"
+            )
     return statistics.median(times), times
 
 

@@ -30,25 +30,41 @@ from grpc_client import DATA, prefixed  # noqa: E402
 
 KEYS = [b"bench/%06d" % i for i in range(100)]
 WATCHED = {"key": b"watched/", "range_end": b"watched0"}
-REQUESTS = {"put": ("Put", {"key": b"written", "value": VALUE}),
-            "get": ("Range", {"key": KEYS[0]}),
-            "txn": ("Txn", {"compare": [{"key": KEYS[0], "version": 1}],
-                            "success": [{"request_put": {"key": b"written", "value": VALUE}}]}),
-            "range": ("Range", {"key": b"bench/", "range_end": b"bench0"})}
+REQUESTS = {
+    "put": ("Put", {"key": b"written", "value": VALUE}),
+    "get": ("Range", {"key": KEYS[0]}),
+    "txn": (
+        "Txn",
+        {
+            "compare": [{"key": KEYS[0], "version": 1}],
+            "success": [{"request_put": {"key": b"written", "value": VALUE}}],
+        },
+    ),
+    "range": ("Range", {"key": b"bench/", "range_end": b"bench0"}),
+}
 
 
 def cpu_seconds(pids):
     """Returns the CPU time of the processes' current threads."""
-    return sum(int(stat.read_text().split()[0]) for pid in pids
-               for stat in pathlib.Path(f"/proc/{pid}/task").glob("*/schedstat")) / 1e9
+    return (
+        sum(
+            int(stat.read_text().split()[0])
+            for pid in pids
+            for stat in pathlib.Path(f"/proc/{pid}/task").glob("*/schedstat")
+        )
+        / 1e9
+    )
 
 
 class Target:
     """The leader of a cluster with the given processes."""
+
     def __init__(self, port, pids):
         self.port, self.pids = port, pids
         with contextlib.closing(EtcdClient(port)) as client:
-            client.call("Txn", success=[{"request_put": {"key": key, "value": VALUE}} for key in KEYS])
+            client.call(
+                "Txn", success=[{"request_put": {"key": key, "value": VALUE}} for key in KEYS]
+            )
 
     def load(self, name, o):
         """Returns requests per second and CPU microseconds per request. Fails if requests fail."""
@@ -72,47 +88,62 @@ class Target:
 def run_h2load(command):
     """Returns the number of responses and the total size of their bodies."""
     output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-    return (int(re.search(r"status codes: (\d+) 2xx, 0 3xx, 0 4xx, 0 5xx", output).group(1)),
-            int(re.search(r"\((\d+)\) data", output).group(1)))
+    return (
+        int(re.search(r"status codes: (\d+) 2xx, 0 3xx, 0 4xx, 0 5xx", output).group(1)),
+        int(re.search(r"\((\d+)\) data", output).group(1)),
+    )
 
 
 def report(name, targets, o):
     turns = [[target.load(name, o) for target in targets] for _ in range(o.turns)]
-    (rate, cpu), (our_rate, our_cpu) = (map(statistics.median, zip(*results)) for results in zip(*turns))
+    (rate, cpu), (our_rate, our_cpu) = (
+        map(statistics.median, zip(*results)) for results in zip(*turns)
+    )
     ratios = sorted(ours[0] / theirs[0] for theirs, ours in turns)
-    print(f"{name:7} {rate:8.0f} {our_rate:8.0f} {cpu:9.0f} {our_cpu:9.0f}   "
-          f"{statistics.median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})", flush=True)
+    print(
+        f"{name:7} {rate:8.0f} {our_rate:8.0f} {cpu:9.0f} {our_cpu:9.0f}   "
+        f"{statistics.median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})",
+        flush=True,
+    )
 
 
 def split_frames(data):
     """Returns the joined payloads of the complete DATA frames, and the remaining input."""
     payloads, at = [], 0
-    while (end := at + 9 + int.from_bytes(data[at:at + 3], "big")) <= len(data):
+    while (end := at + 9 + int.from_bytes(data[at : at + 3], "big")) <= len(data):
         if data[at + 3] == DATA:
-            payloads.append(data[at + 9:end])
+            payloads.append(data[at + 9 : end])
         at = end
     return b"".join(payloads), data[at:]
 
 
 class Watchers(contextlib.ExitStack):
     """Watches of one prefix, spread evenly over connections and their streams."""
+
     def __init__(self, target, count, connections, streams):
         super().__init__()
         self.count, self.sockets, self.poller = count, {}, self.enter_context(select.epoll())
         self.writer = self.enter_context(contextlib.closing(EtcdClient(target.port)))
         for _ in range(connections):
             client = self.enter_context(contextlib.closing(EtcdClient(target.port)))
-            calls = [client.open("Watch") for _ in range(streams)] * (count // connections // streams)
+            calls = [client.open("Watch") for _ in range(streams)] * (
+                count // connections // streams
+            )
             for call in calls:
                 assert not call.send(create_request=WATCHED).receive().get("canceled")
             self.sockets[client.channel.socket.fileno()] = client.channel.socket
             self.poller.register(client.channel.socket, select.EPOLLIN)
-        self.inputs = dict.fromkeys(self.sockets, (b"", b""))  # the end of the payloads, and an incomplete frame
+        self.inputs = dict.fromkeys(
+            self.sockets, (b"", b"")
+        )  # the end of the payloads, and an incomplete frame
 
     def measure(self, keys=1, value_bytes=len(VALUE)):
         """Returns the sorted delays in milliseconds. To use little CPU time, it only searches the input."""
         mark, delays = os.urandom(16), []
-        puts = [{"request_put": {"key": b"watched/%d" % i, "value": mark.rjust(value_bytes)}} for i in range(keys)]
+        puts = [
+            {"request_put": {"key": b"watched/%d" % i, "value": mark.rjust(value_bytes)}}
+            for i in range(keys)
+        ]
         start = time.perf_counter()
         put = self.writer.open("Txn").send(end=True, success=puts)
         while len(delays) < self.count * keys:
@@ -130,23 +161,37 @@ class Watchers(contextlib.ExitStack):
 
 
 def report_fan_out(targets, o):
-    print(f"{o.watchers} watchers: median and last delivery in ms\n"
-          "connections  streams each     etcd           ours       ratio of the medians")
+    print(
+        f"{o.watchers} watchers: median and last delivery in ms\n"
+        "connections  streams each     etcd           ours       ratio of the medians"
+    )
     for connections, streams in (1, 1), (10, o.watchers // 10), (o.watchers // 4, 1):
         with contextlib.ExitStack() as stack:
-            groups = [stack.enter_context(Watchers(target, o.watchers, connections, streams)) for target in targets]
+            groups = [
+                stack.enter_context(Watchers(target, o.watchers, connections, streams))
+                for target in targets
+            ]
             turns = [[group.measure() for group in groups] for _ in range(10 * o.turns)]
-        medians, lasts = ([statistics.median(map(pick, results)) for results in zip(*turns)]
-                          for pick in (statistics.median, max))
-        print(f"{connections:11} {streams:13} {medians[0]:6.1f} {lasts[0]:6.1f}  {medians[1]:6.1f} {lasts[1]:6.1f}   "
-              f"{medians[1] / medians[0]:.2f}", flush=True)
+        medians, lasts = (
+            [statistics.median(map(pick, results)) for results in zip(*turns)]
+            for pick in (statistics.median, max)
+        )
+        print(
+            f"{connections:11} {streams:13} {medians[0]:6.1f} {lasts[0]:6.1f}  {medians[1]:6.1f} {lasts[1]:6.1f}   "
+            f"{medians[1] / medians[0]:.2f}",
+            flush=True,
+        )
 
 
 def measure_renewals(target, count):
     """Returns the renewals per second of one keepalive stream that has `count` requests to answer."""
     with contextlib.closing(EtcdClient(target.port)) as client:
-        call, ids = client.open("LeaseKeepAlive"), [client.call("LeaseGrant", TTL=600)["ID"] for _ in range(100)]
-        requests = b"".join(prefixed(encode(call.input, {"ID": each})) for each in ids) * (count // 100)
+        call, ids = client.open("LeaseKeepAlive"), [
+            client.call("LeaseGrant", TTL=600)["ID"] for _ in range(100)
+        ]
+        requests = b"".join(prefixed(encode(call.input, {"ID": each})) for each in ids) * (
+            count // 100
+        )
         start = time.perf_counter()
         call.stream.write(requests)
         for _ in range(count - 1):
@@ -160,8 +205,11 @@ def report_leases(targets, o):
     turns = [[measure_renewals(target, 10000) for target in targets] for _ in range(o.turns)]
     rate, our_rate = map(statistics.median, zip(*turns))
     ratios = sorted(ours / theirs for theirs, ours in turns)
-    print(f"leases with a 10 s TTL per stream: etcd {rate * 10 / 3:.0f}, ours {our_rate * 10 / 3:.0f}, "
-          f"ratio {statistics.median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})", flush=True)
+    print(
+        f"leases with a 10 s TTL per stream: etcd {rate * 10 / 3:.0f}, ours {our_rate * 10 / 3:.0f}, "
+        f"ratio {statistics.median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})",
+        flush=True,
+    )
 
 
 @contextlib.contextmanager
@@ -170,9 +218,13 @@ def start_targets(o):
     with Etcd() as etcd, ProductionCluster(o.binary, apps=APP) as ours:
         o.body = pathlib.Path(ours.directory, "body")
         leader = etcd.wait_leader()
-        yield (f"etcd {etcd.post(leader, '/v3/maintenance/status', {})['version']}",
-               [Target(etcd.clients[leader], [process.pid for process in etcd.processes]),
-                Target(ours.wait_settled().http, [node.node_pid() for node in ours.nodes])])
+        yield (
+            f"etcd {etcd.post(leader, '/v3/maintenance/status', {})['version']}",
+            [
+                Target(etcd.clients[leader], [process.pid for process in etcd.processes]),
+                Target(ours.wait_settled().http, [node.node_pid() for node in ours.nodes]),
+            ],
+        )
 
 
 def main():

@@ -24,7 +24,18 @@ from etcd_grpc import EtcdClient  # noqa: E402
 @contextlib.contextmanager
 def start_lock(wrapper, endpoint):
     """Yields the process ID of etcdctl and its output, which has a line once it holds the lock."""
-    command = [*wrapper, "sh", "-c", 'echo $$; exec "$@"', "sh", "etcdctl", "--endpoints", endpoint, "lock", "bench"]
+    command = [
+        *wrapper,
+        "sh",
+        "-c",
+        'echo $$; exec "$@"',
+        "sh",
+        "etcdctl",
+        "--endpoints",
+        endpoint,
+        "lock",
+        "bench",
+    ]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as process:
         try:
             yield int(process.stdout.readline()), process.stdout
@@ -34,10 +45,16 @@ def start_lock(wrapper, endpoint):
 
 def measure_ms(port, wrapper=()):
     endpoint = f"127.0.0.1:{port}"
-    with contextlib.closing(EtcdClient(port)) as client, start_lock(wrapper, "{http}" if wrapper else endpoint) as (pid, holder):
+    with contextlib.closing(EtcdClient(port)) as client, start_lock(
+        wrapper, "{http}" if wrapper else endpoint
+    ) as (pid, holder):
         assert holder.readline(), "the first client did not acquire the lock"
         with start_lock((), endpoint) as (_, waiter):
-            wait_until(lambda: client.call("Range", key=b"bench/", range_end=b"bench0")["count"] == 2, 20, "the waiter")
+            wait_until(
+                lambda: client.call("Range", key=b"bench/", range_end=b"bench0")["count"] == 2,
+                20,
+                "the waiter",
+            )
             killed = time.monotonic()
             os.kill(pid, signal.SIGKILL)
             assert waiter.readline(), "the second client did not acquire the lock"
@@ -45,7 +62,10 @@ def measure_ms(port, wrapper=()):
 
 
 def report(name, times_ms):
-    print(f"{name:<11} {statistics.median(times_ms):7.1f} ms ({min(times_ms):.1f} to {max(times_ms):.1f})", flush=True)
+    print(
+        f"{name:<11} {statistics.median(times_ms):7.1f} ms ({min(times_ms):.1f} to {max(times_ms):.1f})",
+        flush=True,
+    )
 
 
 def main():
@@ -55,8 +75,18 @@ def main():
     o = parser.parse_args()
     with ProductionCluster(o.binary, apps=APP) as ours:
         node = ours.wait_settled()
-        wait_until(lambda: all(member["http"] for member in node.status()["members"]), 20, "the HTTP addresses")
-        report("moonkeeper", [measure_ms(node.http, [ours.binary, "-e", node.address(), "run", "--"]) for _ in range(o.rounds)])
+        wait_until(
+            lambda: all(member["http"] for member in node.status()["members"]),
+            20,
+            "the HTTP addresses",
+        )
+        report(
+            "moonkeeper",
+            [
+                measure_ms(node.http, [ours.binary, "-e", node.address(), "run", "--"])
+                for _ in range(o.rounds)
+            ],
+        )
     with Etcd() as etcd:
         wait_until(lambda: etcd.put(0), 20, "etcd to accept writes")
         report("etcd", [measure_ms(etcd.clients[0]) for _ in range(o.rounds)])

@@ -38,8 +38,19 @@ def slow_node_type(directory, sync_ms):
     class SlowNode(Node):
         def start(self):
             with open(self.log, "ab") as log:
-                self.process = subprocess.Popen([launcher, str(sync_ms * 1000), self.cluster.binary, "start", "-c",
-                                                 self.config], stdout=log, stderr=log)
+                self.process = subprocess.Popen(
+                    [
+                        launcher,
+                        str(sync_ms * 1000),
+                        self.cluster.binary,
+                        "start",
+                        "-c",
+                        self.config,
+                    ],
+                    stdout=log,
+                    stderr=log,
+                )
+
     return SlowNode
 
 
@@ -56,32 +67,58 @@ def renew(stream, ids):
         stream.send(ID=each)
     for each in ids:
         response = stream.receive()
-        assert (response["ID"], response.get("TTL")) == (each, TTL_S), f"lease {each} has expired: {response}"
+        assert (response["ID"], response.get("TTL")) == (
+            each,
+            TTL_S,
+        ), f"lease {each} has expired: {response}"
     return time.monotonic() - start
 
 
 def check_leases(o, node_type):
-    with ProductionCluster(o.binary, apps=APP, node_type=node_type) as cluster, contextlib.ExitStack() as stack:
+    with ProductionCluster(
+        o.binary, apps=APP, node_type=node_type
+    ) as cluster, contextlib.ExitStack() as stack:
         leader = cluster.wait_settled()
-        wait_until(lambda: all(node.http_request("GET", "/readyz")[0] == 200 for node in cluster.nodes), 60, "scripts")
-        clients = [stack.enter_context(contextlib.closing(EtcdClient(leader.http)))
-                   for _ in range(0, o.leases, CALLS_MAX)]
-        grants = [clients[i % len(clients)].open("LeaseGrant").send(end=True, TTL=TTL_S) for i in range(o.leases)]
-        ids, stream, durations = [grant.receive()["ID"] for grant in grants], clients[0].open("LeaseKeepAlive"), []
+        wait_until(
+            lambda: all(node.http_request("GET", "/readyz")[0] == 200 for node in cluster.nodes),
+            60,
+            "scripts",
+        )
+        clients = [
+            stack.enter_context(contextlib.closing(EtcdClient(leader.http)))
+            for _ in range(0, o.leases, CALLS_MAX)
+        ]
+        grants = [
+            clients[i % len(clients)].open("LeaseGrant").send(end=True, TTL=TTL_S)
+            for i in range(o.leases)
+        ]
+        ids, stream, durations = (
+            [grant.receive()["ID"] for grant in grants],
+            clients[0].open("LeaseKeepAlive"),
+            [],
+        )
         for number in range(ROUNDS):
             if number == ROUNDS // 3:
-                for each in ids[:o.leases // 2]:  # The crash interrupts a round.
+                for each in ids[: o.leases // 2]:  # The crash interrupts a round.
                     stream.send(ID=each)
-                client = stack.enter_context(contextlib.closing(EtcdClient(crash(cluster, leader).http)))
+                client = stack.enter_context(
+                    contextlib.closing(EtcdClient(crash(cluster, leader).http))
+                )
                 stream = client.open("LeaseKeepAlive")
             durations.append(renew(stream, ids))
             time.sleep(max(0, TTL_S / 3 - durations[-1]))
-        print(f"{o.leases} leases survived; seconds per round:", *(f"{each:.2f}" for each in durations), flush=True)
+        print(
+            f"{o.leases} leases survived; seconds per round:",
+            *(f"{each:.2f}" for each in durations),
+            flush=True,
+        )
 
 
 def call_all(clients, method, requests):
     """Starts one call on each client before it reads any response."""
-    calls = [client.open(method).send(end=True, **request) for client, request in zip(clients, requests)]
+    calls = [
+        client.open(method).send(end=True, **request) for client, request in zip(clients, requests)
+    ]
     return [call.receive() for call in calls]
 
 
@@ -89,8 +126,10 @@ def run_fleet(clients, ids):
     """Opens the streams of all clients, and then lets each renew its lease, write, and receive the event."""
     keys = [b"fleet/%d" % each for each in ids]
     keepalives = [client.open("LeaseKeepAlive").send(ID=each) for client, each in zip(clients, ids)]
-    watches = [client.open("Watch").send(create_request={"key": key, "progress_notify": True})
-               for client, key in zip(clients, keys)]
+    watches = [
+        client.open("Watch").send(create_request={"key": key, "progress_notify": True})
+        for client, key in zip(clients, keys)
+    ]
     assert all(stream.receive().get("TTL") for stream in keepalives), "a lease has expired"
     assert not any(stream.receive().get("canceled") for stream in watches), "a watch was refused"
     for stream, each in zip(keepalives, ids):
@@ -105,7 +144,9 @@ def run_fleet(clients, ids):
 
 def check_fleet(o, node_type):
     raise_file_limit()
-    with secured_cluster(node_type=node_type, election_ms=None) as cluster, contextlib.ExitStack() as stack:
+    with secured_cluster(
+        node_type=node_type, election_ms=None
+    ) as cluster, contextlib.ExitStack() as stack:
         leader = cluster.wait_leader()
         token = users(leader, "add", "fleet", "--write", "fleet/")
         clients = {node: [] for node in cluster.nodes}
@@ -114,12 +155,21 @@ def check_fleet(o, node_type):
             client.metadata["hasleader"] = "true"
             client.call("Status")
             clients[node].append(client)
-        ids = [grant["ID"] for grant in call_all(clients[leader], "LeaseGrant", [{"TTL": 60}] * o.clients)]
+        ids = [
+            grant["ID"]
+            for grant in call_all(clients[leader], "LeaseGrant", [{"TTL": 60}] * o.clients)
+        ]
         run_fleet(clients[leader], ids)
-        print(f"{o.clients} clients were served; MiB per node:", *(node.peak_mib() for node in cluster.nodes), flush=True)
+        print(
+            f"{o.clients} clients were served; MiB per node:",
+            *(node.peak_mib() for node in cluster.nodes),
+            flush=True,
+        )
         other = crash(cluster, leader)
         cluster.wait_leader(among=[node for node in cluster.nodes if node is not leader])
-        wait_until(lambda: other.status()["leader"] not in (None, "", leader.name), 60, "the new leader")
+        wait_until(
+            lambda: other.status()["leader"] not in (None, "", leader.name), 60, "the new leader"
+        )
         run_fleet(clients[other], ids)
         print(f"{o.clients} clients moved to another node", flush=True)
 

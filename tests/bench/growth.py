@@ -25,11 +25,20 @@ PARTS = ("voters", "values", "keys", "clients", "restart")
 
 
 def load(args, node, connections, depth, **options):
-    command = [os.path.join(os.path.dirname(args.binary), "tests/bench/bench_load"),
-               "--endpoint", f"127.0.0.1:{node.client}", "--connections", str(connections), "--depth", str(depth)]
+    command = [
+        os.path.join(os.path.dirname(args.binary), "tests/bench/bench_load"),
+        "--endpoint",
+        f"127.0.0.1:{node.client}",
+        "--connections",
+        str(connections),
+        "--depth",
+        str(depth),
+    ]
     for key, value in {"seconds": args.seconds, **options}.items():
         command += ["--" + key.replace("_", "-"), str(value)]
-    result = json.loads(subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout)
+    result = json.loads(
+        subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
+    )
     if result["errors"]:
         print(f"  {result['errors']} errors: {result['first_error']}", file=sys.stderr)
     return result
@@ -37,6 +46,7 @@ def load(args, node, connections, depth, **options):
 
 def first_write(node, seconds=120):
     """Wait until a write through this node is accepted."""
+
     def attempt():
         try:
             client = Client(f"127.0.0.1:{node.client}", 5.0)
@@ -45,6 +55,7 @@ def first_write(node, seconds=120):
             return True
         except (OSError, RpcError):
             return False
+
     wait_until(attempt, seconds, "a write")
 
 
@@ -74,8 +85,13 @@ def sized_row(args, name, voters=3, value_bytes=256, keys=10000):
         load(args, leader, CONNECTIONS, depth, **{**shape, "requests": keys, "seconds": 3600})
         many = load(args, leader, CONNECTIONS, depth, **shape)
         one = load(args, leader, 1, 1, **shape)
-        row(name, f"{many['ops_per_s']:,}", f"{many['ops_per_s'] * value_bytes / 1e6:.1f}", one["p50_us"],
-            round(leader.private_kib() / 1024))
+        row(
+            name,
+            f"{many['ops_per_s']:,}",
+            f"{many['ops_per_s'] * value_bytes / 1e6:.1f}",
+            one["p50_us"],
+            round(leader.private_kib() / 1024),
+        )
 
 
 def voters(args):
@@ -99,7 +115,12 @@ def clients(args):
         leader = leader_of(c)
         for count in (1, 100, 1000):
             r = load(args, leader, count, 1)
-            row(f"{count:,} client{'s' if count > 1 else ''}", f"{r['ops_per_s']:,}", r["p50_us"], r["p99_us"])
+            row(
+                f"{count:,} client{'s' if count > 1 else ''}",
+                f"{r['ops_per_s']:,}",
+                r["p50_us"],
+                r["p99_us"],
+            )
 
 
 def restart(args):

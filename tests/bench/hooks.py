@@ -27,20 +27,32 @@ from etcd_grpc import EtcdClient  # noqa: E402
 # Each script counts the events that it receives. The route appears after all hooks and watches.
 PROLOGUE = 'local mk, events = require "moonkeeper", 0\n'
 EPILOGUE = '\nmk.http.route("GET", "/count", function() return { body = tostring(events) } end)'
-COUNT_SETS = 'function(ev) if ev.machine == "kv" and ev.cmd == "set" then events = events + 1 end end'
+COUNT_SETS = (
+    'function(ev) if ev.machine == "kv" and ev.cmd == "set" then events = events + 1 end end'
+)
 # {case: (description, whether the script receives the writes, source)}
 CASES = {
     "none": ("No hook (control)", False, ""),
-    "watches": ("1,000 unrelated watches", False, """
+    "watches": (
+        "1,000 unrelated watches",
+        False,
+        """
         for i = 1, 1000 do
           local watch = mk.kv.watch("other/" .. i)
           mk.task.spawn(function() for _ in watch do events = events + 1 end end)
-        end"""),
-    "filtered": ("Hook whose filter does not match", False,
-                 f'mk.on("commit", {COUNT_SETS}, {{ machine = "kv", cmd = "delete" }})'),
+        end""",
+    ),
+    "filtered": (
+        "Hook whose filter does not match",
+        False,
+        f'mk.on("commit", {COUNT_SETS}, {{ machine = "kv", cmd = "delete" }})',
+    ),
     "every": ("Hook for every commit", True, f'mk.on("commit", {COUNT_SETS})'),
-    "fields": ("Hook for every commit, two fields", True,
-               f'mk.on("commit", {COUNT_SETS}, {{ fields = {{ "machine", "cmd" }} }})'),
+    "fields": (
+        "Hook for every commit, two fields",
+        True,
+        f'mk.on("commit", {COUNT_SETS}, {{ fields = {{ "machine", "cmd" }} }})',
+    ),
 }
 LATENCY_SCRIPT = """
 mk.http.route("GET", "/commits", function()
@@ -64,7 +76,11 @@ def cluster_with(binary, source, wrapper=()):
     cluster = ProductionCluster(binary, directory=directory, apps=f'{{ script = "{path}" }}')
     cluster.wrapper = wrapper
     with cluster:
-        wait_until(lambda: all(x.http_request("GET", "/count")[0] == 200 for x in cluster.nodes), 60, "the script")
+        wait_until(
+            lambda: all(x.http_request("GET", "/count")[0] == 200 for x in cluster.nodes),
+            60,
+            "the script",
+        )
         yield cluster
 
 
@@ -89,35 +105,58 @@ def measure_load(cluster, seconds, receives_writes=False):
     load = run_load(os.path.dirname(cluster.binary), endpoint, 16, 64, seconds)
     load_end = time.monotonic()
     if receives_writes:
-        wait_until(lambda: count_events(cluster) >= events + load["ops"], 60, "the hooks to see every write")
+        wait_until(
+            lambda: count_events(cluster) >= events + load["ops"],
+            60,
+            "the hooks to see every write",
+        )
     elapsed = load["ops"] / load["ops_per_s"] + time.monotonic() - load_end
     return load["ops"] / elapsed, (cpu_seconds(cluster) - cpu_before) / load["ops"] * 1e6
 
 
 def alternate(pairs, first, second):
     """Returns a list of (first(), second()). The order alternates to cancel any advantage."""
-    return [[run() for run in (first, second)[::order]][::order] for order in ([1, -1] * pairs)[:pairs]]
+    return [
+        [run() for run in (first, second)[::order]][::order] for order in ([1, -1] * pairs)[:pairs]
+    ]
 
 
 def report_throughput(options, case):
     description, receives_writes, source = CASES[case]
-    with cluster_with(options.binary, source) as scripted, ProductionCluster(options.binary) as plain:
-        results = alternate(options.pairs, lambda: measure_load(scripted, options.seconds, receives_writes),
-                            lambda: measure_load(plain, options.seconds))
+    with cluster_with(options.binary, source) as scripted, ProductionCluster(
+        options.binary
+    ) as plain:
+        results = alternate(
+            options.pairs,
+            lambda: measure_load(scripted, options.seconds, receives_writes),
+            lambda: measure_load(plain, options.seconds),
+        )
     ratios = [a[0] / b[0] for a, b in results]
     cpu, plain_cpu = (statistics.median(pair[side][1] for pair in results) for side in (0, 1))
-    print(f"{description:34}throughput {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f}) "
-          f"of {statistics.median(b[0] for _, b in results):.0f}/s; "
-          f"CPU per write {cpu:.1f} µs, without scripts {plain_cpu:.1f} µs", flush=True)
+    print(
+        f"{description:34}throughput {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f}) "
+        f"of {statistics.median(b[0] for _, b in results):.0f}/s; "
+        f"CPU per write {cpu:.1f} µs, without scripts {plain_cpu:.1f} µs",
+        flush=True,
+    )
 
 
 def measure_audit(cluster, seconds, has_hook):
     """Returns the writes per second, including the time until each is in the audit file of every node."""
     paths = [pathlib.Path(x.data, "files", "audit.log") for x in cluster.nodes if has_hook]
-    load = run_load(os.path.dirname(cluster.binary), f"127.0.0.1:{cluster.wait_settled().client}", AUDIT_CLIENTS, 1,
-                    seconds)
+    load = run_load(
+        os.path.dirname(cluster.binary),
+        f"127.0.0.1:{cluster.wait_settled().client}",
+        AUDIT_CLIENTS,
+        1,
+        seconds,
+    )
     load_end = time.time()
-    wait_until(lambda: all(x.read_bytes().count(b"\n") >= load["ops"] for x in paths), 600, "the audit files")
+    wait_until(
+        lambda: all(x.read_bytes().count(b"\n") >= load["ops"] for x in paths),
+        600,
+        "the audit files",
+    )
     end = max([load_end, *(x.stat().st_mtime for x in paths)])
     for path in paths:
         path.rename(path.with_suffix(".old"))
@@ -128,14 +167,25 @@ def report_audit(options):
     source = re.search(r"(?s)-- audit\.lua\n(.*?)```", (SOURCE / "lua/REACTING.md").read_text())[1]
     with tempfile.TemporaryDirectory() as directory:
         wrapper = [os.path.join(directory, "delay_syncs"), str(AUDIT_SYNC_US)]
-        subprocess.run(["cc", "-D_GNU_SOURCE", "-o", wrapper[0], SOURCE / "tests/lib/delay_syncs.c"], check=True)
-        with (cluster_with(options.binary, source, wrapper) as audited,
-              cluster_with(options.binary, "", wrapper) as plain):
-            results = alternate(options.pairs, lambda: measure_audit(audited, options.seconds, True),
-                                lambda: measure_audit(plain, options.seconds, False))
+        subprocess.run(
+            ["cc", "-D_GNU_SOURCE", "-o", wrapper[0], SOURCE / "tests/lib/delay_syncs.c"],
+            check=True,
+        )
+        with (
+            cluster_with(options.binary, source, wrapper) as audited,
+            cluster_with(options.binary, "", wrapper) as plain,
+        ):
+            results = alternate(
+                options.pairs,
+                lambda: measure_audit(audited, options.seconds, True),
+                lambda: measure_audit(plain, options.seconds, False),
+            )
     ratios = [a / b for a, b in results]
-    print(f"{'Audit hook, slow syncs':34}throughput {statistics.median(ratios):.2f} "
-          f"({min(ratios):.2f} to {max(ratios):.2f}) of {statistics.median(b for _, b in results):.0f}/s", flush=True)
+    print(
+        f"{'Audit hook, slow syncs':34}throughput {statistics.median(ratios):.2f} "
+        f"({min(ratios):.2f} to {max(ratios):.2f}) of {statistics.median(b for _, b in results):.0f}/s",
+        flush=True,
+    )
 
 
 def time_notifications(start_write, stream_socket, finish):
@@ -153,8 +203,12 @@ def time_notifications(start_write, stream_socket, finish):
 
 def measure_hook_latency(cluster):
     leader = cluster.wait_settled()
-    with (contextlib.closing(Client(f"127.0.0.1:{leader.client}")) as writer,
-          contextlib.closing(http.client.HTTPConnection("127.0.0.1", leader.http, timeout=10)) as connection):
+    with (
+        contextlib.closing(Client(f"127.0.0.1:{leader.client}")) as writer,
+        contextlib.closing(
+            http.client.HTTPConnection("127.0.0.1", leader.http, timeout=10)
+        ) as connection,
+    ):
         connection.request("GET", "/commits")
         stream_socket, stream = connection.sock, connection.getresponse()
         assert stream.readline() == b"ready\n"
@@ -162,21 +216,31 @@ def measure_hook_latency(cluster):
         def finish(request):
             assert stream.readline() == b"probe\n"
             writer.wait(request)
-        return time_notifications(lambda: writer.send("propose", "kv", "set", {"key": "probe", "value": VALUE}),
-                                  stream_socket, finish)
+
+        return time_notifications(
+            lambda: writer.send("propose", "kv", "set", {"key": "probe", "value": VALUE}),
+            stream_socket,
+            finish,
+        )
 
 
 def measure_etcd_latency(etcd):
     port = etcd.clients[wait_until(lambda: {etcd.leader()} - {None}, 20, "etcd's leader").pop()]
-    with contextlib.closing(EtcdClient(port)) as writer, contextlib.closing(EtcdClient(port)) as watcher:
+    with contextlib.closing(EtcdClient(port)) as writer, contextlib.closing(
+        EtcdClient(port)
+    ) as watcher:
         watch = watcher.open("Watch").send(create_request={"key": b"probe"})
         assert watch.receive()["created"]
 
         def finish(put):
             assert watch.receive()["events"]
             put.receive()
-        return time_notifications(lambda: writer.open("Put").send(end=True, key=b"probe", value=VALUE),
-                                  watcher.channel.socket, finish)
+
+        return time_notifications(
+            lambda: writer.open("Put").send(end=True, key=b"probe", value=VALUE),
+            watcher.channel.socket,
+            finish,
+        )
 
 
 def report_latency(options):
@@ -184,10 +248,14 @@ def report_latency(options):
         print("Latency from write to hook: skipped; install etcd-server")
         return
     with cluster_with(options.binary, LATENCY_SCRIPT) as cluster, Etcd() as etcd:
-        results = alternate(options.pairs, lambda: measure_hook_latency(cluster), lambda: measure_etcd_latency(etcd))
+        results = alternate(
+            options.pairs, lambda: measure_hook_latency(cluster), lambda: measure_etcd_latency(etcd)
+        )
     ours, theirs = (statistics.median(column) for column in zip(*results))
-    print(f"{'Latency from write to hook':34}{ours:.0f} µs, etcd watch {theirs:.0f} µs; "
-          f"ratio {statistics.median(a / b for a, b in results):.2f}")
+    print(
+        f"{'Latency from write to hook':34}{ours:.0f} µs, etcd watch {theirs:.0f} µs; "
+        f"ratio {statistics.median(a / b for a, b in results):.2f}"
+    )
 
 
 def main():

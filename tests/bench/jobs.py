@@ -37,7 +37,13 @@ HANDLERS = 'return { empty = function() end, clock = function() return require("
 def wait_for_workers(client, queue):
     def have_joined():
         with contextlib.suppress(RpcError):  # The queue does not exist yet.
-            return len(client.call("query", "mk.jobs", "poll", {"queue": queue, "limit": 0})["workers"]) == NODES
+            return (
+                len(
+                    client.call("query", "mk.jobs", "poll", {"queue": queue, "limit": 0})["workers"]
+                )
+                == NODES
+            )
+
     wait_until(have_joined, TIMEOUT, "every node to offer its slots")
 
 
@@ -47,9 +53,14 @@ class TaskQueue:
     def __init__(self, binary):
         directory = tempfile.mkdtemp(prefix="moonkeeper-")
         pathlib.Path(directory, "handlers.lua").write_text(HANDLERS, encoding="ascii")
-        self.cluster = ProductionCluster(binary, NODES, directory, apps=f"""{{ script = "bundled:tasks", config = {{
+        self.cluster = ProductionCluster(
+            binary,
+            NODES,
+            directory,
+            apps=f"""{{ script = "bundled:tasks", config = {{
             slots = {SLOTS}, handlers_dir = "{directory}", kinds = {{ empty = {{ handler = "handlers.empty" }},
-              clock = {{ handler = "handlers.clock" }}, program = {{ argv = {{ "true" }} }} }} }} }}""")
+              clock = {{ handler = "handlers.clock" }}, program = {{ argv = {{ "true" }} }} }} }} }}""",
+        )
         self.client = self.cleanup = None
 
     def __enter__(self):
@@ -67,12 +78,17 @@ class TaskQueue:
         return self.client.call("propose", "mk.jobs", name, {"queue": "tasks", "kind": kind})
 
     def record(self, kind):
-        return self.client.call("query", "mk.jobs", "kind", {"queue": "tasks", "kind": kind}, {"read": "local"})["kind"]
+        return self.client.call(
+            "query", "mk.jobs", "kind", {"queue": "tasks", "kind": kind}, {"read": "local"}
+        )["kind"]
 
     def submit(self, kind, count, **options):
         for first in range(0, count, 500):
             task = {"queue": "tasks", "kind": kind, **options}
-            for request in [self.client.send("propose", "mk.jobs", "submit", task) for _ in range(min(500, count - first))]:
+            for request in [
+                self.client.send("propose", "mk.jobs", "submit", task)
+                for _ in range(min(500, count - first))
+            ]:
                 self.client.wait(request)
 
     def fill(self, kind, count):
@@ -100,15 +116,23 @@ class TaskQueue:
 
     def cpu_seconds(self):
         """Returns the CPU time of all threads of the nodes."""
-        return sum(int(stat.read_text().split()[0]) for node in self.cluster.nodes
-                   for stat in pathlib.Path(f"/proc/{node.node_pid()}/task").glob("*/schedstat")) / 1e9
+        return (
+            sum(
+                int(stat.read_text().split()[0])
+                for node in self.cluster.nodes
+                for stat in pathlib.Path(f"/proc/{node.node_pid()}/task").glob("*/schedstat")
+            )
+            / 1e9
+        )
 
     def wait_idle(self):
         """Waits until the nodes have caught up with the log and trimmed the history."""
+
         def is_idle():
             before = self.cpu_seconds()
             time.sleep(0.3)
             return self.cpu_seconds() - before < 0.02
+
         wait_until(is_idle, TIMEOUT, "the nodes to become idle")
 
     def run(self, kind, count):
@@ -146,37 +170,68 @@ def is_listening(port):
 def bullmq(binary):
     """Starts one Redis server and the workers. Yields a function that runs a mode of the script."""
     prefix = os.path.join(os.path.dirname(os.path.abspath(binary)), "bullmq")
-    subprocess.run(["npm", "install", "--silent", "--ignore-scripts", "--prefix", prefix, *NPM_PACKAGES], check=True)
+    subprocess.run(
+        ["npm", "install", "--silent", "--ignore-scripts", "--prefix", prefix, *NPM_PACKAGES],
+        check=True,
+    )
     port, env = free_ports(1)[0], {**os.environ, "NODE_PATH": os.path.join(prefix, "node_modules")}
     script = ["node", BULLMQ_SCRIPT, str(port)]
     with contextlib.ExitStack() as stack:
         directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="redis-"))
-        stack.enter_context(background(["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--dir", directory,
-                                        "--save", "", "--appendonly", "yes", "--appendfsync", "always"]))
+        stack.enter_context(
+            background(
+                [
+                    "redis-server",
+                    "--port",
+                    str(port),
+                    "--bind",
+                    "127.0.0.1",
+                    "--dir",
+                    directory,
+                    "--save",
+                    "",
+                    "--appendonly",
+                    "yes",
+                    "--appendfsync",
+                    "always",
+                ]
+            )
+        )
         wait_until(lambda: is_listening(port), TIMEOUT, "Redis")
         for _ in range(NODES):
             stack.enter_context(background([*script, "work", str(SLOTS)], env=env))
-        yield lambda *args: float(subprocess.check_output([*script, *map(str, args)], env=env, timeout=TIMEOUT))
+        yield lambda *args: float(
+            subprocess.check_output([*script, *map(str, args)], env=env, timeout=TIMEOUT)
+        )
 
 
 def summarize(pairs, unit):
     """Returns the cells for both medians and for the median and range of the ratios."""
     ratios = [ours / theirs for ours, theirs in pairs]
-    return [*(f"{statistics.median(column):,.0f}{unit}" for column in zip(*pairs)),
-            f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"]
+    return [
+        *(f"{statistics.median(column):,.0f}{unit}" for column in zip(*pairs)),
+        f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})",
+    ]
 
 
 def measure_throughput(options):
     with TaskQueue(options.binary) as queue, bullmq(options.binary) as peer:
         # The first pair lets Node.js compile the workers' code.
-        pairs = alternate(options.pairs + 1, lambda: queue.drain_rate("empty", EMPTY_TASKS),
-                          lambda: EMPTY_TASKS / peer("drain", EMPTY_TASKS))
+        pairs = alternate(
+            options.pairs + 1,
+            lambda: queue.drain_rate("empty", EMPTY_TASKS),
+            lambda: EMPTY_TASKS / peer("drain", EMPTY_TASKS),
+        )
     return ["Empty Lua tasks, against BullMQ", *summarize(pairs[1:], "/s"), "at least 1.2"]
 
 
 def measure_latency(options):
     with TaskQueue(options.binary) as queue, bullmq(options.binary) as peer:
-        pairs = alternate(options.pairs + 1, queue.start_delay_us, lambda: peer("latency", LATENCY_TASKS, IDLE_SECONDS))
+        pairs = alternate(
+            options.pairs + 1,
+            queue.start_delay_us,
+            lambda: peer("latency", LATENCY_TASKS, IDLE_SECONDS),
+        )
     return ["From submission to start, against BullMQ", *summarize(pairs[1:], " µs"), "at most 2"]
 
 
@@ -189,20 +244,34 @@ def measure_backlog(options, state="queued"):
             queue.fill("empty", length)
             samples.append(queue.run("empty", SHORT_QUEUE)[1] * 1e6)
         return statistics.mean(samples)
+
     with TaskQueue(options.binary) as long, TaskQueue(options.binary) as short:
         ready = LONG_QUEUE if state == "queued" else SHORT_QUEUE
         long.submit("empty", LONG_QUEUE - ready, delay_ms=3600000)
-        pairs = alternate(options.pairs, lambda: cpu_us(long, ready), lambda: cpu_us(short, SHORT_QUEUE))
-    return [f"CPU per task with {LONG_QUEUE:,} {state}, against {SHORT_QUEUE:,}", *summarize(pairs, " µs"), "at most 1.11"]
+        pairs = alternate(
+            options.pairs, lambda: cpu_us(long, ready), lambda: cpu_us(short, SHORT_QUEUE)
+        )
+    return [
+        f"CPU per task with {LONG_QUEUE:,} {state}, against {SHORT_QUEUE:,}",
+        *summarize(pairs, " µs"),
+        "at most 1.11",
+    ]
 
 
 def measure_programs(options):
     def xargs_rate():
         start = time.monotonic()
-        subprocess.run(["xargs", "-P", str(NODES * SLOTS), "-n", "1", "true"], input=b"x\n" * PROGRAM_TASKS, check=True)
+        subprocess.run(
+            ["xargs", "-P", str(NODES * SLOTS), "-n", "1", "true"],
+            input=b"x\n" * PROGRAM_TASKS,
+            check=True,
+        )
         return PROGRAM_TASKS / (time.monotonic() - start)
+
     with TaskQueue(options.binary) as queue:
-        pairs = alternate(options.pairs, lambda: queue.drain_rate("program", PROGRAM_TASKS), xargs_rate)
+        pairs = alternate(
+            options.pairs, lambda: queue.drain_rate("program", PROGRAM_TASKS), xargs_rate
+        )
     return ["Tasks that run `true`, against `xargs -P`", *summarize(pairs, "/s"), "at least 0.4"]
 
 
@@ -211,41 +280,82 @@ def measure_cron(options):
     due = (int(time.time()) + 10) // 60 * 60 + 60
     schedules = [time.strftime("%M %H * * *", time.gmtime(at)) for at in (due, due + 3600)]
     with tempfile.TemporaryDirectory(prefix="moonkeeper-") as starts:
-        jobs = ", ".join(f'{{ name = "job{i}", schedule = "{schedules[i >= CRON_DUE]}", tz = "UTC", '
-                         f'argv = {{ "mktemp", "{starts}/{i}.XXXXXX" }} }}' for i in range(CRON_JOBS))
-        with ProductionCluster(options.binary, NODES, apps=f'{{ script = "bundled:cron", config = {{ jobs = {{ {jobs} }} }} }}'):
+        jobs = ", ".join(
+            f'{{ name = "job{i}", schedule = "{schedules[i >= CRON_DUE]}", tz = "UTC", '
+            f'argv = {{ "mktemp", "{starts}/{i}.XXXXXX" }} }}'
+            for i in range(CRON_JOBS)
+        )
+        with ProductionCluster(
+            options.binary,
+            NODES,
+            apps=f'{{ script = "bundled:cron", config = {{ jobs = {{ {jobs} }} }} }}',
+        ):
             while len(os.listdir(starts)) < CRON_DUE and time.time() < due + 60:
                 time.sleep(0.5)
             time.sleep(5)  # A duplicate would have to start in this time to be noticed.
         files = list(os.scandir(starts))
         runs = collections.Counter(int(file.name.split(".")[0]) for file in files)
-        last = f"last start after {max(file.stat().st_mtime for file in files) - due:.1f} s" if files else "no start"
+        last = (
+            f"last start after {max(file.stat().st_mtime for file in files) - due:.1f} s"
+            if files
+            else "no start"
+        )
     wrong = sum(runs[i] != (i < CRON_DUE) for i in range(CRON_JOBS))
     result = f"{wrong} with a wrong number of runs" if wrong else "each ran once"
-    return [f"{CRON_DUE:,} of {CRON_JOBS:,} cron jobs due in one minute", f"{result}; {last}", "", "", "once, within 30 s"]
+    return [
+        f"{CRON_DUE:,} of {CRON_JOBS:,} cron jobs due in one minute",
+        f"{result}; {last}",
+        "",
+        "",
+        "once, within 30 s",
+    ]
 
 
 def measure_entries(options):
-    jobs = ", ".join(f'{{ name = "job{i}", schedule = "@yearly", argv = {{ "sleep", "{LONG_RUN_SECONDS}" }} }}'
-                     for i in range(LONG_RUNS))
+    jobs = ", ".join(
+        f'{{ name = "job{i}", schedule = "@yearly", argv = {{ "sleep", "{LONG_RUN_SECONDS}" }} }}'
+        for i in range(LONG_RUNS)
+    )
     apps = f'{{ script = "bundled:cron", config = {{ jobs = {{ {jobs} }} }} }}'
     with ProductionCluster(options.binary, NODES, apps=apps) as cluster:
         with contextlib.closing(Client(cluster.wait_settled().address())) as client:
+
             def count_jobs(field):
-                return sum(field in row["kind"] for row in client.call("query", "mk.jobs", "kinds", {"queue": "cron"})["kinds"])
+                return sum(
+                    field in row["kind"]
+                    for row in client.call("query", "mk.jobs", "kinds", {"queue": "cron"})["kinds"]
+                )
+
             wait_for_workers(client, "cron")
             wait_until(lambda: count_jobs("cursor") == LONG_RUNS, TIMEOUT, "the scheduler")
             before = client.call("status")["commit_index"]
             for i in range(LONG_RUNS):
-                client.call("propose", "mk.jobs", "submit", {"queue": "cron", "kind": f"job{i}", "slot": "now"})
+                client.call(
+                    "propose",
+                    "mk.jobs",
+                    "submit",
+                    {"queue": "cron", "kind": f"job{i}", "slot": "now"},
+                )
             wait_until(lambda: count_jobs("succeeded_ms") == LONG_RUNS, TIMEOUT, "the runs")
             entries = client.call("status")["commit_index"] - before
-    return [f"Log entries for {LONG_RUNS} concurrent cron runs of {LONG_RUN_SECONDS} s", str(entries), "", "", "at most 600"]
+    return [
+        f"Log entries for {LONG_RUNS} concurrent cron runs of {LONG_RUN_SECONDS} s",
+        str(entries),
+        "",
+        "",
+        "at most 600",
+    ]
 
 
-CASES = {"throughput": measure_throughput, "latency": measure_latency, "backlog": measure_backlog,
-         "delayed": lambda options: measure_backlog(options, "delayed"), "programs": measure_programs,
-         "cron": measure_cron, "entries": measure_entries}
+CASES = {
+    "throughput": measure_throughput,
+    "latency": measure_latency,
+    "backlog": measure_backlog,
+    "delayed": lambda options: measure_backlog(options, "delayed"),
+    "programs": measure_programs,
+    "cron": measure_cron,
+    "entries": measure_entries,
+}
 
 
 def main():

@@ -70,8 +70,10 @@ def run():
     rounds = parser.parse_args(sys.argv[2:]).rounds
     for name, side in ("moonkeeper", on_moonkeeper), ("etcd", on_etcd):
         gaps = side(rounds)
-        print(f"{name:<11} no write for {statistics.median(gaps):6.2f} s   ({', '.join(f'{gap:.2f}' for gap in gaps)})",
-              flush=True)
+        print(
+            f"{name:<11} no write for {statistics.median(gaps):6.2f} s   ({', '.join(f'{gap:.2f}' for gap in gaps)})",
+            flush=True,
+        )
 
 
 if __name__ == "__main__":

@@ -46,7 +46,9 @@ class Bench:
         """Buffers the reply first, because the client parses it again after every TLS record."""
         client, timeout = self.client, 60
         sent = client.send(method, "kv", name, args)
-        while select.select([client.sock], [], [], timeout)[0] and (data := client.sock.recv(65536)):
+        while select.select([client.sock], [], [], timeout)[0] and (
+            data := client.sock.recv(65536)
+        ):
             client.buffer += data
             timeout = 0.05 if len(client.buffer) > 8192 else 0
         client.wait(sent, 60)
@@ -71,6 +73,7 @@ def find_colliding_keys(count):
     def bucket(key):
         path = b"\1kv\0\4keys\0\1\4" + key.encode() + b"\0\1"
         return xxh3(path, len(path)) % 1024
+
     keys, wanted = (f"app/idle/{i}" for i in itertools.count()), bucket(SMALL_KEY)
     return list(itertools.islice((key for key in keys if bucket(key) == wanted), count))
 
@@ -90,12 +93,16 @@ def register_watchers(node, count):
         client = rpc(node, tokens[number % len(tokens)])
         calls = range(first, min(first + CALLS_PER_CONNECTION, count))
         client.sock.sendall(b"".join(pack([0, 1 << 30, *kinds[i % len(kinds)](i)]) for i in calls))
-        client.call("query", "kv", "get", {"key": SMALL_KEY}, {"timeout_ms": 60000}, timeout=60)  # Runs after them.
+        client.call(
+            "query", "kv", "get", {"key": SMALL_KEY}, {"timeout_ms": 60000}, timeout=60
+        )  # Runs after them.
         assert not client.replies, f"a watcher was rejected: {client.replies}"
         connections.append(client)
     for i in range(STREAMS):
         connections.append(https(node))
-        connections[-1].request("GET", "/changes?prefix=" + "app/idle/".ljust(10 + i, "x"), headers=bearer(tokens[0]))
+        connections[-1].request(
+            "GET", "/changes?prefix=" + "app/idle/".ljust(10 + i, "x"), headers=bearer(tokens[0])
+        )
         connections.append(connections[-1].getresponse())
     return connections
 
@@ -144,7 +151,9 @@ def measure_ranges(bench):
     padding = {"op": "set", "key": "app/padding", "value": MEGABYTE}
     bench.measure("100 lists in a query", "query", "txn", ops=lists)
     bench.measure("100 lists and a large write", "propose", "txn", ops=[*lists, padding])
-    bench.measure("2,000 comparisons", "propose", "txn", compare=[{"key": "app/k/0", "lease": 0}] * 2000)
+    bench.measure(
+        "2,000 comparisons", "propose", "txn", compare=[{"key": "app/k/0", "lease": 0}] * 2000
+    )
 
 
 def measure_deletion(bench):
@@ -165,19 +174,28 @@ def main():
     parser.add_argument("binary")
     parser.add_argument("--repeat", type=int, default=3)
     parser.add_argument("--gateway", action="store_true", help="also run the etcd gateway script")
-    parser.add_argument("--watchers", type=int, default=0, help="number of blocked reads to register")
+    parser.add_argument(
+        "--watchers", type=int, default=0, help="number of blocked reads to register"
+    )
     args = parser.parse_args()
     raise_file_limit()
     apps = '{ script = "bundled:etcd" }' if args.gateway else ""
-    with ProductionCluster(os.path.abspath(args.binary), n=1, extra=SETTINGS + "limits = { pending = 131072 },", apps=apps) as cluster:
+    with ProductionCluster(
+        os.path.abspath(args.binary),
+        n=1,
+        extra=SETTINGS + "limits = { pending = 131072 },",
+        apps=apps,
+    ) as cluster:
         node = cluster.wait_leader()
         bench = Bench(node, args.repeat)
         if args.watchers:
             alone_ms = measure_small_writes(bench)
             bench.watchers = register_watchers(node, args.watchers)
             watched_ms = measure_small_writes(bench)
-            print(f"small write: {alone_ms:.3f} ms alone, {watched_ms:.3f} ms with watchers "
-                  f"({watched_ms / alone_ms:.2f} times)")
+            print(
+                f"small write: {alone_ms:.3f} ms alone, {watched_ms:.3f} ms with watchers "
+                f"({watched_ms / alone_ms:.2f} times)"
+            )
         for label, value in large_values().items():
             measure_value(bench, label, value)
         measure_ranges(bench)

@@ -120,15 +120,26 @@ def measure_idle(cluster, seconds):
 
 
 def run_cli(cluster, *arguments):
-    subprocess.run([cluster.binary, *arguments, "--timeout", "600s"], check=True, capture_output=True, text=True,
-                   env={"MOONKEEPER_DATA_DIR": cluster.wait_leader().data})
+    subprocess.run(
+        [cluster.binary, *arguments, "--timeout", "600s"],
+        check=True,
+        capture_output=True,
+        text=True,
+        env={"MOONKEEPER_DATA_DIR": cluster.wait_leader().data},
+    )
 
 
 def measure_lua(cluster, statement, count, tasks=1):
     """Runs a statement `count` times in each of several tasks. Returns its CPU time in microseconds."""
-    source = (f"mk.task.scope(function() for _ = 1, {tasks} do "
-              f"mk.task.spawn(function() for i = 1, {count} do {statement} end end) end end)")
-    return measure_cpu(list_pids(cluster), lambda: run_cli(cluster, "apps", "console", "bench", source), count * tasks)
+    source = (
+        f"mk.task.scope(function() for _ = 1, {tasks} do "
+        f"mk.task.spawn(function() for i = 1, {count} do {statement} end end) end end)"
+    )
+    return measure_cpu(
+        list_pids(cluster),
+        lambda: run_cli(cluster, "apps", "console", "bench", source),
+        count * tasks,
+    )
 
 
 def load_machine(cluster, source):
@@ -146,28 +157,48 @@ def compare(options, description, ours, theirs):
         return
     ratios = [a / b for a, b in results]
     our_us, their_us = map(statistics.median, zip(*results))
-    print(f"{description:58}{statistics.median(ratios):6.2f} ({min(ratios):.2f} to {max(ratios):.2f}); "
-          f"{our_us:.0f} µs against {their_us:.0f} µs", flush=True)
+    print(
+        f"{description:58}{statistics.median(ratios):6.2f} ({min(ratios):.2f} to {max(ratios):.2f}); "
+        f"{our_us:.0f} µs against {their_us:.0f} µs",
+        flush=True,
+    )
 
 
 def compare_lists(options, operations, sizes, count):
     """Compares each operation on lists of the later sizes with the first."""
     with cluster_with(options.binary, "") as cluster:
-        load_machine(cluster, LIST_MACHINE % ",\n".join(f"op{i} = function(st, n) local t = st[n] {source} end"
-                                                        for i, source in enumerate(operations.values())))
+        load_machine(
+            cluster,
+            LIST_MACHINE
+            % ",\n".join(
+                f"op{i} = function(st, n) local t = st[n] {source} end"
+                for i, source in enumerate(operations.values())
+            ),
+        )
         cluster.wait_leader().set_quota(1 << 30)
         for size in sizes:
             step = min(size, 5000)
-            measure_lua(cluster, f'assert(mk.raft.propose("list", "fill", {{ name = {size}, '
-                                 f'from = (i - 1) * {step} + 1, to = i * {step} }}))', size // step)
+            measure_lua(
+                cluster,
+                f'assert(mk.raft.propose("list", "fill", {{ name = {size}, '
+                f"from = (i - 1) * {step} + 1, to = i * {step} }}))",
+                size // step,
+            )
 
         def measure(i, size):
-            statement = f'local _, err = mk.raft.propose("list", "op{i}", {size}) assert(not err, err)'
+            statement = (
+                f'local _, err = mk.raft.propose("list", "op{i}", {size}) assert(not err, err)'
+            )
             return lambda: measure_lua(cluster, statement, count, 32)
+
         for i, name in enumerate(operations):
             for size in sizes[1:]:
-                compare(options, f"{name}, {size:,} against {sizes[0]:,} elements", measure(i, size),
-                        measure(i, sizes[0]))
+                compare(
+                    options,
+                    f"{name}, {size:,} against {sizes[0]:,} elements",
+                    measure(i, size),
+                    measure(i, sizes[0]),
+                )
 
 
 def report_append(options):
@@ -187,14 +218,21 @@ class Empty(http.server.BaseHTTPRequestHandler):
 
 def measure_curl(url, ca_file):
     before = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
-    subprocess.run(["curl", "-sS", "--cacert", ca_file, f"{url}[1-{HTTPS_REQUESTS}]"], check=True, text=True,
-                   capture_output=True, env={})
+    subprocess.run(
+        ["curl", "-sS", "--cacert", ca_file, f"{url}[1-{HTTPS_REQUESTS}]"],
+        check=True,
+        text=True,
+        capture_output=True,
+        env={},
+    )
     return (sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before) * 1e6 / HTTPS_REQUESTS
 
 
 def report_https(options):
     curl = " ".join(subprocess.check_output(["curl", "--version"], text=True).split()[:2])
-    with tempfile.TemporaryDirectory() as directory, http.server.ThreadingHTTPServer(("127.0.0.1", 0), Empty) as server:
+    with tempfile.TemporaryDirectory() as directory, http.server.ThreadingHTTPServer(
+        ("127.0.0.1", 0), Empty
+    ) as server:
         cert, key = make_certificate(directory, "localhost")
         bundle = pathlib.Path(directory, "bundle.pem")
         bundle.write_text(SYSTEM_CERTIFICATES.read_text() + pathlib.Path(cert).read_text())
@@ -203,12 +241,22 @@ def report_https(options):
         server.socket = context.wrap_socket(server.socket, server_side=True)
         threading.Thread(target=server.serve_forever, daemon=True).start()
         url = f"https://localhost:{server.server_port}/"
-        with (unittest.mock.patch.dict(os.environ, SSL_CERT_FILE=str(bundle)),
-              cluster_with(options.binary, "") as cluster):
-            for name, ca_file, fields in ("ca_file", cert, f'ca_file = "{cert}"'), ("SSL_CERT_FILE", bundle, ""):
+        with (
+            unittest.mock.patch.dict(os.environ, SSL_CERT_FILE=str(bundle)),
+            cluster_with(options.binary, "") as cluster,
+        ):
+            for name, ca_file, fields in ("ca_file", cert, f'ca_file = "{cert}"'), (
+                "SSL_CERT_FILE",
+                bundle,
+                "",
+            ):
                 statement = f'assert(mk.http.get("{url}" .. i, {{ {fields} }}))'
-                compare(options, f"HTTPS GET with {name}, against {curl}",
-                        lambda: measure_lua(cluster, statement, HTTPS_REQUESTS), lambda: measure_curl(url, ca_file))
+                compare(
+                    options,
+                    f"HTTPS GET with {name}, against {curl}",
+                    lambda: measure_lua(cluster, statement, HTTPS_REQUESTS),
+                    lambda: measure_curl(url, ca_file),
+                )
             print(f"  Both include the idle nodes: {measure_idle(cluster, 2):.0f} µs per second")
         server.shutdown()
 
@@ -221,28 +269,42 @@ def report_fan_out(options):
     with etcd_api.start_targets(options) as (peer, (etcd, ours)):
         for connections, streams in (1, 1), (10, 200), (500, 1):
             print(f"2,000 watchers; connections: {connections}; streams on each: {streams}")
-            with (etcd_api.Watchers(etcd, 2000, connections, streams) as their_watchers,
-                  etcd_api.Watchers(ours, 2000, connections, streams) as our_watchers):
+            with (
+                etcd_api.Watchers(etcd, 2000, connections, streams) as their_watchers,
+                etcd_api.Watchers(ours, 2000, connections, streams) as our_watchers,
+            ):
                 for name, *revision in ("Two keys", 2, 256), ("10 kB value", 1, 10000):
-                    compare(options, f"  {name}, against {peer}",
-                            functools.partial(measure_fan_out, ours, our_watchers, *revision),
-                            functools.partial(measure_fan_out, etcd, their_watchers, *revision))
+                    compare(
+                        options,
+                        f"  {name}, against {peer}",
+                        functools.partial(measure_fan_out, ours, our_watchers, *revision),
+                        functools.partial(measure_fan_out, etcd, their_watchers, *revision),
+                    )
 
 
 def report_etcd(options):
     load = argparse.Namespace(binary=options.binary, protocol="grpc", clients=32, seconds=2)
     with etcd_api.start_targets(load) as (peer, (etcd, ours)):
         for name in "get", "txn":
-            compare(options, f"etcd API {name}, 32 clients, against {peer}",
-                    lambda: ours.load(name, load)[1], lambda: etcd.load(name, load)[1])
+            compare(
+                options,
+                f"etcd API {name}, 32 clients, against {peer}",
+                lambda: ours.load(name, load)[1],
+                lambda: etcd.load(name, load)[1],
+            )
 
 
 def start_tarantool(stack, *ports):
     """Starts an instance that listens on the first port and replicates from the second. The stack stops it."""
     script = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()), "bank.lua")
     script.write_text(TARANTOOL_BANK)
-    process = stack.enter_context(subprocess.Popen(["tarantool", script, *(f"127.0.0.1:{port}" for port in ports)],
-                                                   cwd=script.parent, stdout=subprocess.PIPE))
+    process = stack.enter_context(
+        subprocess.Popen(
+            ["tarantool", script, *(f"127.0.0.1:{port}" for port in ports)],
+            cwd=script.parent,
+            stdout=subprocess.PIPE,
+        )
+    )
     stack.callback(process.kill)
     assert process.stdout.readline(), "Tarantool did not start"
     return process.pid
@@ -252,28 +314,53 @@ def report_transfer(options):
     peer = subprocess.check_output(["tarantool", "--version"], text=True).split("-")[0]
     ports = free_ports(3)
     with contextlib.ExitStack() as stack, cluster_with(options.binary, "") as cluster:
-        pids = [start_tarantool(stack, ports[0]), *(start_tarantool(stack, port, ports[0]) for port in ports[1:])]
+        pids = [
+            start_tarantool(stack, ports[0]),
+            *(start_tarantool(stack, port, ports[0]) for port in ports[1:]),
+        ]
         client = ["tarantool", "-e", TARANTOOL_CLIENT % (ports[0], TRANSFERS)]
         load_machine(cluster, BANK_MACHINE)
         measure_lua(cluster, 'assert(mk.raft.propose("bank", "open", 1000))', 1)
-        statement = ('assert(mk.raft.propose("bank", "transfer", '
-                     '{ from = math.random(1000), to = math.random(1000), amount = 1 }))')
-        compare(options, f"Transfer, 32 at a time, against {peer}",
-                lambda: measure_lua(cluster, statement, TRANSFERS, 32),
-                lambda: measure_cpu(pids, lambda: subprocess.run(client, check=True), TRANSFERS * 32))
+        statement = (
+            'assert(mk.raft.propose("bank", "transfer", '
+            "{ from = math.random(1000), to = math.random(1000), amount = 1 }))"
+        )
+        compare(
+            options,
+            f"Transfer, 32 at a time, against {peer}",
+            lambda: measure_lua(cluster, statement, TRANSFERS, 32),
+            lambda: measure_cpu(pids, lambda: subprocess.run(client, check=True), TRANSFERS * 32),
+        )
 
 
 def report_singletons(options):
-    with cluster_with(options.binary, SINGLETONS) as cluster, cluster_with(options.binary, "") as empty:
-        wait_until(lambda: sum(int(node.http_request("GET", "/count")[1]) for node in cluster.nodes) >= 1000,
-                   120, "the singletons")
+    with cluster_with(options.binary, SINGLETONS) as cluster, cluster_with(
+        options.binary, ""
+    ) as empty:
+        wait_until(
+            lambda: sum(int(node.http_request("GET", "/count")[1]) for node in cluster.nodes)
+            >= 1000,
+            120,
+            "the singletons",
+        )
         time.sleep(SETTLE_SECONDS)
-        compare(options, "A second of 1,000 idle singletons, against none",
-                lambda: measure_idle(cluster, 4), lambda: measure_idle(empty, 2))
+        compare(
+            options,
+            "A second of 1,000 idle singletons, against none",
+            lambda: measure_idle(cluster, 4),
+            lambda: measure_idle(empty, 2),
+        )
 
 
-ROWS = {"append": report_append, "tables": report_tables, "https": report_https, "fan-out": report_fan_out,
-        "etcd": report_etcd, "transfer": report_transfer, "singletons": report_singletons}
+ROWS = {
+    "append": report_append,
+    "tables": report_tables,
+    "https": report_https,
+    "fan-out": report_fan_out,
+    "etcd": report_etcd,
+    "transfer": report_transfer,
+    "singletons": report_singletons,
+}
 
 
 def main():

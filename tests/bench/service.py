@@ -24,9 +24,24 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 import web_service  # noqa: E402
 from systemd_hosts import Hosts, enter_namespaces, poll  # noqa: E402
 from virtual_ip import INTERVAL, ArpProber, kill_together, send_signal  # noqa: E402
-from web_service import ADDRESS, MOUNT_POINT, MOUNT_UNIT, RUNNER, PortProber, find_holder  # noqa: E402
+from web_service import (
+    ADDRESS,
+    MOUNT_POINT,
+    MOUNT_UNIT,
+    RUNNER,
+    PortProber,
+    find_holder,
+)  # noqa: E402
 
-PACEMAKER_PACKAGES = ["pacemaker", "pacemaker-cli-utils", "corosync", "resource-agents", "iputils-arping", "kmod", "psmisc"]
+PACEMAKER_PACKAGES = [
+    "pacemaker",
+    "pacemaker-cli-utils",
+    "corosync",
+    "resource-agents",
+    "iputils-arping",
+    "kmod",
+    "psmisc",
+]
 SECONDS = 180
 # Allowed outage in addition to the time that the units need to stop and start.
 TARGETS = {"SIGKILL to node": 1, "Drain": 1, "Reboot": 1, "Power cut": 10}
@@ -44,7 +59,9 @@ system {{
 nodelist {{
 {nodes}}}
 """
-COROSYNC_NODE = "  node {{\n    name: {name}\n    nodeid: {number}\n    ring0_addr: {address}\n  }}\n"
+COROSYNC_NODE = (
+    "  node {{\n    name: {name}\n    nodeid: {number}\n    ring0_addr: {address}\n  }}\n"
+)
 
 KEEPALIVED = """global_defs {{
   script_user root
@@ -71,7 +88,10 @@ BROKEN_HOST_RATIO = 1.5  # Allowed outage, relative to keepalived's.
 
 
 def describe_resource(name, agent, **parameters):
-    pairs = "".join(f'<nvpair id="{name}-{key}" name="{key}" value="{value}"/>' for key, value in parameters.items())
+    pairs = "".join(
+        f'<nvpair id="{name}-{key}" name="{key}" value="{value}"/>'
+        for key, value in parameters.items()
+    )
     return f"""<primitive id="{name}" {agent}><instance_attributes id="{name}-parameters">{pairs}</instance_attributes>
       <operations><op id="{name}-monitor" name="monitor" interval="1s"/></operations></primitive>"""
 
@@ -79,9 +99,15 @@ def describe_resource(name, agent, **parameters):
 # With a mount unit instead of the Filesystem agent, Pacemaker and systemd wait for each other during a reboot.
 GROUP = '<group id="web">{}{}{}</group>'.format(
     describe_resource("address", 'class="ocf" provider="heartbeat" type="IPaddr2"', ip=ADDRESS),
-    describe_resource("mount", 'class="ocf" provider="heartbeat" type="Filesystem"',
-                      device="tmpfs", directory=MOUNT_POINT, fstype="tmpfs"),
-    describe_resource("nginx", 'class="systemd" type="nginx"'))
+    describe_resource(
+        "mount",
+        'class="ocf" provider="heartbeat" type="Filesystem"',
+        device="tmpfs",
+        directory=MOUNT_POINT,
+        fstype="tmpfs",
+    ),
+    describe_resource("nginx", 'class="systemd" type="nginx"'),
+)
 
 
 def install_packages(host, packages):
@@ -101,8 +127,11 @@ class Moonkeeper:
     def wait_ready(self):
         """Returns the holder, which is made the Raft leader, because that is the worst case."""
         holder = web_service.wait_ready(self.hosts, after_fault=True)
-        poll(lambda: self.hosts.wait_settled() is holder or holder.succeeds(f"moonkeeper transfer {holder.name}"),
-             "the leadership transfer")
+        poll(
+            lambda: self.hosts.wait_settled() is holder
+            or holder.succeeds(f"moonkeeper transfer {holder.name}"),
+            "the leadership transfer",
+        )
         return holder
 
     def node_pids(self, host):
@@ -118,11 +147,15 @@ class Pacemaker:
 
     def __init__(self, hosts):
         self.hosts = hosts
-        nodes = "".join(COROSYNC_NODE.format(name=x.link, number=i + 1, address=x.host) for i, x in enumerate(hosts.nodes))
+        nodes = "".join(
+            COROSYNC_NODE.format(name=x.link, number=i + 1, address=x.host)
+            for i, x in enumerate(hosts.nodes)
+        )
 
         def install(host):
             install_packages(host, PACEMAKER_PACKAGES)
             host.write("/etc/corosync/corosync.conf", COROSYNC.format(nodes=nodes))
+
         hosts.each(install)
         hosts.each("systemctl enable --now corosync pacemaker")
         self.wait_online()
@@ -134,11 +167,16 @@ class Pacemaker:
 
     def wait_online(self):
         for x in self.hosts.nodes:
-            x.eventually("systemctl start pacemaker; timeout 5 crm_mon -1 | grep 'Online: . host1 host2 host3'", SECONDS)
+            x.eventually(
+                "systemctl start pacemaker; timeout 5 crm_mon -1 | grep 'Online: . host1 host2 host3'",
+                SECONDS,
+            )
 
     def wait_ready(self):
         self.wait_online()
-        self.hosts.nodes[0].eventually("timeout 20 crm_resource --cleanup && timeout 20 crm_resource --wait", SECONDS)
+        self.hosts.nodes[0].eventually(
+            "timeout 20 crm_resource --cleanup && timeout 20 crm_resource --wait", SECONDS
+        )
         return poll(lambda: find_holder(self.hosts), "nginx to serve requests", SECONDS)
 
     def node_pids(self, host):
@@ -150,6 +188,7 @@ class Pacemaker:
 
 
 # Each fault takes the system and the holder, and returns a function that undoes it, or None.
+
 
 def all_pids(system, host):
     return [pid for unit in system.units for pid in sorted(host.processes(unit))]
@@ -176,7 +215,9 @@ FAULTS = {
     "Drain": lambda system, host: system.drain(host),
     "Reboot": lambda _, host: host.reboot(SECONDS),
     "Power cut": cut_power,
-    "SIGKILL to nginx": lambda _, host: send_signal(host.processes("nginx.service"), signal.SIGKILL),
+    "SIGKILL to nginx": lambda _, host: send_signal(
+        host.processes("nginx.service"), signal.SIGKILL
+    ),
     "Partition from peers only": partition,
     "SIGKILL to all processes": lambda system, host: kill_together(lambda: all_pids(system, host)),
     "SIGSTOP to all processes": stop_all,
@@ -205,7 +246,9 @@ def run_trial(system, fault):
 def time_units(host):
     """Returns the time that starting and stopping the units takes without a cluster manager."""
     start = time.monotonic()
-    host.sh(f"systemctl start '{MOUNT_UNIT}'; systemctl start nginx; systemctl stop nginx; systemctl stop '{MOUNT_UNIT}'")
+    host.sh(
+        f"systemctl start '{MOUNT_UNIT}'; systemctl start nginx; systemctl stop nginx; systemctl stop '{MOUNT_UNIT}'"
+    )
     return time.monotonic() - start
 
 
@@ -218,7 +261,10 @@ def measure(kind, names, rounds):
         results = {}
         for name in names:
             results[name] = [run_trial(system, FAULTS[name]) for _ in range(rounds)]
-            print(f"{kind.name}: {name}: {[(round(a, 2), round(b, 2)) for a, b in results[name]]}", file=sys.stderr)
+            print(
+                f"{kind.name}: {name}: {[(round(a, 2), round(b, 2)) for a, b in results[name]]}",
+                file=sys.stderr,
+            )
         return own_seconds, results
 
 
@@ -230,13 +276,17 @@ def start_preferring_first(hosts):
 def start_keepalived(hosts):
     hosts.each(lambda host: install_packages(host, ["keepalived"]))
     for i, host in enumerate(hosts.nodes):
-        host.write("/etc/keepalived/keepalived.conf", KEEPALIVED.format(priority=200 - 50 * i, address=ADDRESS))
+        host.write(
+            "/etc/keepalived/keepalived.conf",
+            KEEPALIVED.format(priority=200 - 50 * i, address=ADDRESS),
+        )
         host.sh(f"systemctl start '{MOUNT_UNIT}' && systemctl start nginx keepalived")
 
 
 def is_serving():
-    with contextlib.suppress(OSError, http.client.HTTPException), \
-            contextlib.closing(http.client.HTTPConnection(ADDRESS, timeout=0.1)) as client:
+    with contextlib.suppress(OSError, http.client.HTTPException), contextlib.closing(
+        http.client.HTTPConnection(ADDRESS, timeout=0.1)
+    ) as client:
         client.request("GET", "/")
         return client.getresponse().status == 200
     return False
@@ -247,8 +297,13 @@ def measure_broken_host(start, seconds):
     with Hosts() as hosts:
         hosts.each(web_service.install)
         start(hosts)
-        poll(lambda: find_holder(hosts) is hosts.nodes[0] and is_serving(), "the preferred host to serve requests")
-        hosts.nodes[0].sh("sed -i 's/return 200/return 502/' /etc/nginx/nginx.conf && systemctl reload nginx")
+        poll(
+            lambda: find_holder(hosts) is hosts.nodes[0] and is_serving(),
+            "the preferred host to serve requests",
+        )
+        hosts.nodes[0].sh(
+            "sed -i 's/return 200/return 502/' /etc/nginx/nginx.conf && systemctl reload nginx"
+        )
         outage, end = 0, time.monotonic() + seconds
         while (sent := time.monotonic()) < end:
             has_failed = not is_serving()
@@ -260,15 +315,23 @@ def measure_broken_host(start, seconds):
 
 def compare_broken_host(seconds):
     enter_namespaces(["keepalived"])
-    ours, theirs = (measure_broken_host(start, seconds) for start in (start_preferring_first, start_keepalived))
+    ours, theirs = (
+        measure_broken_host(start, seconds) for start in (start_preferring_first, start_keepalived)
+    )
     print(f"Total outage in {seconds} s: moonkeeper {ours:.2f} s, keepalived {theirs:.2f} s")
-    sys.exit(f"the outage exceeds {BROKEN_HOST_RATIO} times keepalived's" if ours > BROKEN_HOST_RATIO * theirs else 0)
+    sys.exit(
+        f"the outage exceeds {BROKEN_HOST_RATIO} times keepalived's"
+        if ours > BROKEN_HOST_RATIO * theirs
+        else 0
+    )
 
 
 def measure_cpu(hosts, seconds):
     """Returns the percentage of a core that all processes of each host use, including systemd."""
+
     def read():
         return [int((x.cgroup / "cpu.stat").read_text().split()[1]) for x in hosts.nodes]
+
     time.sleep(SETTLE_SECONDS)
     before = read()
     time.sleep(seconds)
@@ -286,7 +349,9 @@ def compare_cpu(seconds):
         holder, leader = web_service.wait_ready(hosts), hosts.wait_settled()
         for x, before, after in zip(hosts.nodes, idle, measure_cpu(hosts, seconds)):
             role = ("holder" if x is holder else "standby") + (", leader" if x is leader else "")
-            print(f"{x.name} ({role}): {after - before:.2f}% of a core for the service, plus {before:.2f}% without it")
+            print(
+                f"{x.name} ({role}): {after - before:.2f}% of a core for the service, plus {before:.2f}% without it"
+            )
 
 
 def print_row(*cells):
@@ -296,11 +361,19 @@ def print_row(*cells):
 def run():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=3, help="trials per fault (default: 3)")
-    parser.add_argument("--only", default="", metavar="REGEX", help="run only the faults whose names match")
+    parser.add_argument(
+        "--only", default="", metavar="REGEX", help="run only the faults whose names match"
+    )
     parser.add_argument("--no-pacemaker", action="store_true", help="measure only moonkeeper")
-    parser.add_argument("--broken-host", type=int, metavar="SECONDS",
-                        help="instead, break the preferred host for this long, and compare with keepalived")
-    parser.add_argument("--cpu", type=int, metavar="SECONDS", help="instead, measure the CPU usage for this long")
+    parser.add_argument(
+        "--broken-host",
+        type=int,
+        metavar="SECONDS",
+        help="instead, break the preferred host for this long, and compare with keepalived",
+    )
+    parser.add_argument(
+        "--cpu", type=int, metavar="SECONDS", help="instead, measure the CPU usage for this long"
+    )
     options = parser.parse_args(sys.argv[2:])
     if options.cpu:
         compare_cpu(options.cpu)
@@ -314,17 +387,23 @@ def run():
     enter_namespaces([] if options.no_pacemaker else PACEMAKER_PACKAGES)
     measured = [measure(kind, names, options.rounds) for kind in kinds]
     own_seconds, ours = measured[0]
-    print(f"The units stop and start in {own_seconds:.2f} s. Median seconds of outage / median seconds on two hosts:\n")
+    print(
+        f"The units stop and start in {own_seconds:.2f} s. Median seconds of outage / median seconds on two hosts:\n"
+    )
     print_row("Fault", *(kind.name for kind in kinds))
     print_row("---", *["---:"] * len(kinds))
     missed = []
     for name in names:
-        medians = [[statistics.median(values) for values in zip(*results[name])] for _, results in measured]
+        medians = [
+            [statistics.median(values) for values in zip(*results[name])] for _, results in measured
+        ]
         print_row(name, *("{:.2f} / {:.2f}".format(*pair) for pair in medians))
         if any(overlap for _, overlap in ours[name]):
             missed.append(f"{name}: the service ran on two hosts")
         if name in TARGETS and medians[0][0] >= TARGETS[name] + own_seconds:
-            missed.append(f"{name}: the outage was not below {TARGETS[name]} s plus the units' own time")
+            missed.append(
+                f"{name}: the outage was not below {TARGETS[name]} s plus the units' own time"
+            )
     sys.exit("\n".join(missed) or 0)
 
 

@@ -21,8 +21,10 @@ from msgpack_rpc import Client  # noqa: E402
 from retrying_client import RetryingClient  # noqa: E402
 
 HEARTBEAT_MS = 50
-CONFIG = (f"heartbeat_ms = {HEARTBEAT_MS}, election_ms = {{ 1000, 2000 }},\n"
-          "  snapshot = { entries = 0, bytes = 0, keep_entries = 0, hold_bytes = 0 },")
+CONFIG = (
+    f"heartbeat_ms = {HEARTBEAT_MS}, election_ms = {{ 1000, 2000 }},\n"
+    "  snapshot = { entries = 0, bytes = 0, keep_entries = 0, hold_bytes = 0 },"
+)
 VALUE = "v" * 4000
 
 
@@ -34,7 +36,9 @@ class Load(threading.Thread):
     def run(self):
         client = RetryingClient(self.nodes, 0)
         while not self.stopping.is_set():
-            client.call("propose", "kv", "set", {"key": f"load/{self.count % 1000}", "value": VALUE}, {})
+            client.call(
+                "propose", "kv", "set", {"key": f"load/{self.count % 1000}", "value": VALUE}, {}
+            )
             self.count += 1
         client.close()
 
@@ -49,6 +53,7 @@ def fill(leader, megabytes):
         for i in range(first, count, 8):
             client.call("propose", "kv", "set", {"key": f"fill/{i}", "value": VALUE}, timeout=20.0)
         client.close()
+
     for first in range(8):
         threads.append(threading.Thread(target=part, args=(first,)))
         threads[-1].start()
@@ -62,8 +67,14 @@ def new_term(c):
     client = Client(f"127.0.0.1:{before.client}", 20.0)
     client.call("transfer", None, 10000, timeout=20.0)
     client.close()
-    leader = wait_until(lambda: (lambda x: x if x and x is not before else None)(c.leader()), 20, "a new leader")
-    wait_until(lambda: all(n.status() and n.status()["leader"] == leader.name for n in c.nodes), 20, "agreement")
+    leader = wait_until(
+        lambda: (lambda x: x if x and x is not before else None)(c.leader()), 20, "a new leader"
+    )
+    wait_until(
+        lambda: all(n.status() and n.status()["leader"] == leader.name for n in c.nodes),
+        20,
+        "agreement",
+    )
     return leader
 
 
@@ -99,8 +110,17 @@ def main():
         leader = new_term(c)
         followers = [n for n in c.nodes if n is not leader]
         start_time = time.monotonic()
-        subprocess.run([c.binary, "backup", os.path.join(c.directory, "backup"), "-e", f"127.0.0.1:{leader.client}"],
-                       stdout=subprocess.DEVNULL, check=True)
+        subprocess.run(
+            [
+                c.binary,
+                "backup",
+                os.path.join(c.directory, "backup"),
+                "-e",
+                f"127.0.0.1:{leader.client}",
+            ],
+            stdout=subprocess.DEVNULL,
+            check=True,
+        )
         out["backup_s"] = round(time.monotonic() - start_time, 2)
         out["backup_ms"] = silence_ms(followers)
 
@@ -116,15 +136,20 @@ def main():
         wait_until(lambda: leader.status(5.0)["snapshot"]["first_index"] > at + 1, 30, "compaction")
         start_time = time.monotonic()
         victim.start()
-        wait_until(lambda: "snapshot installed" in open(victim.log, errors="replace").read(), 300,
-                   "the victim to install the snapshot")
+        wait_until(
+            lambda: "snapshot installed" in open(victim.log, errors="replace").read(),
+            300,
+            "the victim to install the snapshot",
+        )
         out["transfer_s"] = round(time.monotonic() - start_time, 2)
         out["sending_ms"] = silence_ms([victim, other])
         out["other_follower_ms"] = silence_ms([other])
         load.stopping.set()
         load.join(30)
         client.close()
-        out["times_interval"] = round(max(out["saving_ms"], out["backup_ms"], out["sending_ms"]) / HEARTBEAT_MS, 2)
+        out["times_interval"] = round(
+            max(out["saving_ms"], out["backup_ms"], out["sending_ms"]) / HEARTBEAT_MS, 2
+        )
     print(json.dumps(out))
 
 

@@ -45,26 +45,49 @@ def observe(path, count, until):
 def measure(options, keys):
     """Returns the lag of each change on each node in seconds, and the rate that the writer achieved."""
     directory, count = tempfile.mkdtemp(prefix="moonkeeper-"), options.rate * options.seconds
-    with (ProductionCluster(options.binary, directory=directory, apps=APP.replace("DIRECTORY", directory)) as cluster,
-          contextlib.closing(Client(cluster.wait_settled().address())) as client,
-          concurrent.futures.ThreadPoolExecutor() as pool):
+    with (
+        ProductionCluster(
+            options.binary, directory=directory, apps=APP.replace("DIRECTORY", directory)
+        ) as cluster,
+        contextlib.closing(Client(cluster.wait_settled().address())) as client,
+        concurrent.futures.ThreadPoolExecutor() as pool,
+    ):
         for first in range(0, keys, BATCH):
-            client.call("propose", "kv", "txn", {"ops": [{"op": "set", "key": f"web/{i}", "value": 0}
-                                                         for i in range(first, min(keys, first + BATCH))]})
+            client.call(
+                "propose",
+                "kv",
+                "txn",
+                {
+                    "ops": [
+                        {"op": "set", "key": f"web/{i}", "value": 0}
+                        for i in range(first, min(keys, first + BATCH))
+                    ]
+                },
+            )
         paths = [pathlib.Path(directory, x.name + ".conf") for x in cluster.nodes]
-        wait_until(lambda: all(x.exists() and x.read_text().count("server") == keys for x in paths), 60, "the files")
+        wait_until(
+            lambda: all(x.exists() and x.read_text().count("server") == keys for x in paths),
+            60,
+            "the files",
+        )
         start, sent = time.monotonic(), []
-        observers = [pool.submit(observe, x, count, start + 2 * options.seconds + 60) for x in paths]
+        observers = [
+            pool.submit(observe, x, count, start + 2 * options.seconds + 60) for x in paths
+        ]
         for i in range(count):
             time.sleep(max(0, start + i / options.rate - time.monotonic()))
             sent.append(time.monotonic())
             client.call("propose", "kv", "set", {"key": f"web/{i % keys}", "value": i + 1})
         rate = count / (time.monotonic() - start)
-        return [seen - at for observer in observers for at, seen in zip(sent, observer.result())], rate
+        return [
+            seen - at for observer in observers for at, seen in zip(sent, observer.result())
+        ], rate
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("binary", type=os.path.abspath)
     parser.add_argument("--keys", type=int, default=10000)
     parser.add_argument("--rate", type=int, default=100, help="changes per second")
@@ -73,7 +96,9 @@ def main():
     for keys in BASELINE_KEYS, options.keys:
         lags, rate = measure(options, keys)
         longest.append(max(lags))
-        print(f"{keys} keys, {rate:.0f} changes/s: median lag {statistics.median(lags):.2f} s, longest {max(lags):.2f} s")
+        print(
+            f"{keys} keys, {rate:.0f} changes/s: median lag {statistics.median(lags):.2f} s, longest {max(lags):.2f} s"
+        )
     print(f"ratio of the longest lags: {longest[1] / longest[0]:.2f}")
 
 

@@ -23,7 +23,9 @@ def key_of(node):
 
 
 def bench(*args):
-    done = subprocess.run([BINARY, "bench", "--for", "1s", "-o", "json", *args], stdout=subprocess.PIPE, check=True)
+    done = subprocess.run(
+        [BINARY, "bench", "--for", "1s", "-o", "json", *args], stdout=subprocess.PIPE, check=True
+    )
     return json.loads(done.stdout)
 
 
@@ -34,18 +36,25 @@ def measure(cluster):
     keys = ["--keys", key_of(leader)] if cluster.tls else []
     by_port = bench("-e", f"127.0.0.1:{leader.client}", *keys)
     by_socket = bench("-e", os.path.join(leader.data, "client.sock"))
-    return by_port["many_clients"]["writes_per_s"], by_port["one_client"]["p50_ms"], by_socket["one_client"]["p50_ms"]
+    return (
+        by_port["many_clients"]["writes_per_s"],
+        by_port["one_client"]["p50_ms"],
+        by_socket["one_client"]["p50_ms"],
+    )
 
 
 def main():
     with ProductionCluster(BINARY, extra=TLS) as tls, ProductionCluster(BINARY) as plain:
         memory = [max(x.private_kib() for x in c.nodes) for c in (tls, plain) if c.wait_settled()]
         pairs = [(measure(tls), measure(plain)) for _ in range(ROUNDS)]
-    for i, (what, unit) in enumerate((("many clients", "writes/s"), ("one client", "ms/write"),
-                                      ("Unix socket", "ms/write"))):
+    for i, (what, unit) in enumerate(
+        (("many clients", "writes/s"), ("one client", "ms/write"), ("Unix socket", "ms/write"))
+    ):
         with_tls, without = (statistics.median(pair[side][i] for pair in pairs) for side in (0, 1))
         ratio = statistics.median(a[i] / b[i] for a, b in pairs)
-        print(f"{what:16}{with_tls:12.2f} {unit} with TLS, {without:.2f} without: {ratio:.2f} times, median of pairs")
+        print(
+            f"{what:16}{with_tls:12.2f} {unit} with TLS, {without:.2f} without: {ratio:.2f} times, median of pairs"
+        )
     print(f"{'idle memory':16}{memory[0] / 1024:12.2f} MB with TLS, {memory[1] / 1024:.2f} without")
 
 

@@ -24,8 +24,18 @@ import time
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from command import BINARY  # noqa: E402
 from hosts import Hosts, in_namespaces, wait_until  # noqa: E402
-from virtual_ip import (SECONDS, ArpProber, Prober, checked, create_cluster, deploy, kill_together,  # noqa: E402
-                        process_tree, receive_all, send_signal)
+from virtual_ip import (
+    SECONDS,
+    ArpProber,
+    Prober,
+    checked,
+    create_cluster,
+    deploy,
+    kill_together,  # noqa: E402
+    process_tree,
+    receive_all,
+    send_signal,
+)
 
 OURS, NONEXCLUSIVE = "10.0.0.100", "10.0.0.103"
 KEEPALIVED = {"10.0.0.101": 1, "10.0.0.102": 0.1}  # advertisement interval in seconds, by address
@@ -34,7 +44,9 @@ ADDRESSES = [OURS, NONEXCLUSIVE, *KEEPALIVED]
 PORT = 8080
 LATE_SECONDS = 0.1  # A later reply was queued during an outage, so it does not count.
 TARGET_SECONDS = 0.2
-HOST_FAILURE_RATIO = 1.2  # limit of the outage with `exclusive = false`, relative to keepalived's defaults
+HOST_FAILURE_RATIO = (
+    1.2  # limit of the outage with `exclusive = false`, relative to keepalived's defaults
+)
 
 # Echoes datagrams and answers the health check.
 SERVICE = f"""
@@ -92,8 +104,11 @@ class ServiceProber(Prober):
 
     def send(self, address, number):
         with contextlib.suppress(OSError):
-            self.socket.sendto(struct.pack("BI", ADDRESSES.index(address), number), socket.MSG_DONTWAIT,
-                               (address, PORT))
+            self.socket.sendto(
+                struct.pack("BI", ADDRESSES.index(address), number),
+                socket.MSG_DONTWAIT,
+                (address, PORT),
+            )
 
     def receive(self):
         for packet in receive_all(self.socket):
@@ -109,10 +124,17 @@ class Server:
     def __init__(self, hosts, host):
         self.host, self.peers, self.service, self.keepalived = host, hosts.others(host), None, None
         self.files = os.path.join(hosts.directory, host.name, "keepalived")
-        instances = (KEEPALIVED_INSTANCE.format(
-            id=i + 1, priority=200 - 50 * hosts.nodes.index(host), interval=interval, source=host.host,
-            peers="\n".join(peer.host for peer in self.peers), address=address)
-            for i, (address, interval) in enumerate(KEEPALIVED.items()))
+        instances = (
+            KEEPALIVED_INSTANCE.format(
+                id=i + 1,
+                priority=200 - 50 * hosts.nodes.index(host),
+                interval=interval,
+                source=host.host,
+                peers="\n".join(peer.host for peer in self.peers),
+                address=address,
+            )
+            for i, (address, interval) in enumerate(KEEPALIVED.items())
+        )
         pathlib.Path(self.files + ".conf").write_text(KEEPALIVED_CHECK + "".join(instances))
 
     def spawn(self, *argv):
@@ -125,9 +147,19 @@ class Server:
         if self.keepalived is None or self.keepalived.poll() is not None:
             for suffix in ".pid", ".vrrp.pid":
                 pathlib.Path(self.files + suffix).unlink(missing_ok=True)
-            self.keepalived = self.spawn("keepalived", "--dont-fork", "--log-console", "--no-syslog", "--vrrp",
-                                         "--use-file", self.files + ".conf", "--pid", self.files + ".pid",
-                                         "--vrrp_pid", self.files + ".vrrp.pid")
+            self.keepalived = self.spawn(
+                "keepalived",
+                "--dont-fork",
+                "--log-console",
+                "--no-syslog",
+                "--vrrp",
+                "--use-file",
+                self.files + ".conf",
+                "--pid",
+                self.files + ".pid",
+                "--vrrp_pid",
+                self.files + ".vrrp.pid",
+            )
         if self.host.process.poll() is not None:
             self.host.start()
 
@@ -149,11 +181,13 @@ class Server:
 # Each fault takes the list of servers, starting with the holder, and returns a function that undoes it, if
 # that takes more than starting the missing processes and connecting the hosts.
 
+
 def signal_fault(number, select):
     def fault(servers):
         pids = select(servers[0])
         send_signal(pids, number)
         return lambda: send_signal(pids, signal.SIGCONT)
+
     return fault
 
 
@@ -177,6 +211,7 @@ def partition(servers):
     def change_neighbors(action, *options):
         for source, target in pairs:
             checked(source.run(["ip", "neighbor", action, target.host, "dev", "eth0", *options]))
+
     change_neighbors("replace", "lladdr", "02:00:00:00:00:01")
     return lambda: change_neighbors("delete")
 
@@ -213,16 +248,23 @@ class Experiment:
     def is_steady(self):
         """Returns true if only the first host has had the addresses and has served them for a while."""
         since, expected = time.monotonic() - 1.5, {self.hosts.nodes[0].name}
-        return not any(self.arp.periods(address, lambda responders: responders != expected, since) or
-                       not self.client.responders(address) for address in ADDRESSES)
+        return not any(
+            self.arp.periods(address, lambda responders: responders != expected, since)
+            or not self.client.responders(address)
+            for address in ADDRESSES
+        )
 
     def recover(self):
         for server in self.servers:
             server.host.heal()
             server.start_missing()
         first = self.hosts.nodes[0]
-        wait_until(lambda: self.hosts.wait_settled(SECONDS) is first or
-                   first.moonkeeper("transfer", first.name).returncode == 0, SECONDS, "the leadership transfer")
+        wait_until(
+            lambda: self.hosts.wait_settled(SECONDS) is first
+            or first.moonkeeper("transfer", first.name).returncode == 0,
+            SECONDS,
+            "the leadership transfer",
+        )
         time.sleep(1.5)  # Restarted nodes need two checks to become candidates.
         wait_until(lambda: time.sleep(0.1) or self.is_steady(), SECONDS, "the addresses to return")
 
@@ -236,8 +278,15 @@ class Experiment:
         if undo:
             undo()
         self.recover()
-        return {address: (max(self.client.periods(address, lambda replies: not replies, start, end), default=0),
-                          self.arp.duplicated_seconds(address, start)) for address in ADDRESSES}
+        return {
+            address: (
+                max(
+                    self.client.periods(address, lambda replies: not replies, start, end), default=0
+                ),
+                self.arp.duplicated_seconds(address, start),
+            )
+            for address in ADDRESSES
+        }
 
 
 def print_row(*cells):
@@ -247,38 +296,60 @@ def print_row(*cells):
 def measure(experiment, faults, rounds, is_verbose):
     """Prints the results as a table and returns the list of missed targets."""
     print("Median seconds of outage / median seconds with two holders\n")
-    print_row("Fault", "moonkeeper", "`exclusive = false`",
-              *(f"keepalived, {interval} s" for interval in KEEPALIVED.values()))
+    print_row(
+        "Fault",
+        "moonkeeper",
+        "`exclusive = false`",
+        *(f"keepalived, {interval} s" for interval in KEEPALIVED.values()),
+    )
     print_row("---", *["---:"] * len(ADDRESSES))
     missed, all_trials = [], []
     for name, seconds, fault in faults:
         trials = [experiment.run_trial(seconds, fault) for _ in range(rounds)]
-        medians = {address: [statistics.median(trial[address][i] for trial in trials) for i in (0, 1)]
-                   for address in ADDRESSES}
+        medians = {
+            address: [statistics.median(trial[address][i] for trial in trials) for i in (0, 1)]
+            for address in ADDRESSES
+        }
         print_row(name, *("{:.2f} / {:.2f}".format(*medians[address]) for address in ADDRESSES))
         if is_verbose:
-            print_row("  each outage", *(" ".join(f"{trial[address][0]:.2f}" for trial in trials)
-                                         for address in ADDRESSES))
+            print_row(
+                "  each outage",
+                *(
+                    " ".join(f"{trial[address][0]:.2f}" for trial in trials)
+                    for address in ADDRESSES
+                ),
+            )
         if any(trial[OURS][1] for trial in trials):
             missed.append(f"{name}: two hosts had the address")
         if name in FAST_FAULTS and medians[OURS][0] >= TARGET_SECONDS:
             missed.append(f"{name}: the outage was not below {TARGET_SECONDS} s")
         outage, reference = medians[NONEXCLUSIVE][0], medians[KEEPALIVED_DEFAULT][0]
         if name == "Host failure" and outage > HOST_FAILURE_RATIO * reference:
-            missed.append(f"{name}: with exclusive = false, the outage exceeded {HOST_FAILURE_RATIO} times keepalived's")
+            missed.append(
+                f"{name}: with exclusive = false, the outage exceeded {HOST_FAILURE_RATIO} times keepalived's"
+            )
         if name == "Both other hosts down" and outage > 0:
             missed.append(f"{name}: with exclusive = false, there was an outage")
         all_trials += trials
-    print_row("Trials with two holders", *(f"{sum(trial[address][1] > 0 for trial in all_trials)} of {len(all_trials)}"
-                                           for address in ADDRESSES))
+    print_row(
+        "Trials with two holders",
+        *(
+            f"{sum(trial[address][1] > 0 for trial in all_trials)} of {len(all_trials)}"
+            for address in ADDRESSES
+        ),
+    )
     return missed
 
 
 def run():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=3, help="trials per fault (default: 3)")
-    parser.add_argument("--only", default="", metavar="REGEX", help="run only the faults whose names match")
-    parser.add_argument("--verbose", action="store_true", help="also print the outage of each trial")
+    parser.add_argument(
+        "--only", default="", metavar="REGEX", help="run only the faults whose names match"
+    )
+    parser.add_argument(
+        "--verbose", action="store_true", help="also print the outage of each trial"
+    )
     options = parser.parse_args(sys.argv[2:])
     faults = [fault for fault in FAULTS if re.search(options.only, fault[0])]
     if not faults or options.rounds < 1:
@@ -291,10 +362,14 @@ def run():
         experiment = Experiment(hosts, arp, client)
         for server in experiment.servers:  # The trial of the deployment requires the check to pass.
             server.start_missing()
-        deploy(hosts, ", ".join(
-            f'{{ address = "{address}/24", interface = "eth0", prefer = {{ "n1" }}, exclusive = {exclusive}, '
-            f'check = {{ http = "http://127.0.0.1:{PORT}/" }} }}'
-            for address, exclusive in ((OURS, "true"), (NONEXCLUSIVE, "false"))))
+        deploy(
+            hosts,
+            ", ".join(
+                f'{{ address = "{address}/24", interface = "eth0", prefer = {{ "n1" }}, exclusive = {exclusive}, '
+                f'check = {{ http = "http://127.0.0.1:{PORT}/" }} }}'
+                for address, exclusive in ((OURS, "true"), (NONEXCLUSIVE, "false"))
+            ),
+        )
         experiment.recover()
         missed = measure(experiment, faults, options.rounds, options.verbose)
     sys.exit("\n".join(missed) or 0)

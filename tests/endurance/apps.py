@@ -20,11 +20,19 @@ UNITS = ["moonkeeper.service", *RUNNERS]
 
 Job = collections.namedtuple("Job", "seconds account settings")
 # A long job outlasts its lease, so it overlaps unless an isolated node stops it.
-JOBS = {"short": Job(1, "moonkeeper", ""), "long": Job(50, "moonkeeper", ""),
-        "batch-short": Job(1, ACCOUNT, f'user = "{ACCOUNT}", spread = true'),
-        "batch-long": Job(50, ACCOUNT, f'user = "{ACCOUNT}", spread = true')}
-SOURCES = {"etcd": "bundled:etcd", "cron": "bundled:cron", "vip": "bundled:vip", "service": "bundled:service",
-           "subscriber": str(HERE / "subscriber.lua")}
+JOBS = {
+    "short": Job(1, "moonkeeper", ""),
+    "long": Job(50, "moonkeeper", ""),
+    "batch-short": Job(1, ACCOUNT, f'user = "{ACCOUNT}", spread = true'),
+    "batch-long": Job(50, ACCOUNT, f'user = "{ACCOUNT}", spread = true'),
+}
+SOURCES = {
+    "etcd": "bundled:etcd",
+    "cron": "bundled:cron",
+    "vip": "bundled:vip",
+    "service": "bundled:service",
+    "subscriber": str(HERE / "subscriber.lua"),
+}
 DEFECTS = ["task_error", "leader_error", "endless_loop"]  # implemented in subscriber.lua
 
 
@@ -40,14 +48,23 @@ def mount_directories(hosts, directory):
 def prepare_host(host):
     """Installs what the apps need on a host that has the package."""
     host.write("/opt/record", (HERE / "record.sh").read_text(), mode="755")
-    host.write("/etc/systemd/system/moonkeeper.service.d/records.conf", f"[Service]\nReadWritePaths={RECORDS}\n")
-    host.write("/etc/systemd/system/nginx.service.d/record.conf",
-               f"[Service]\nExecStart=\nExecStart=/opt/record {RECORDS}/nginx /usr/sbin/nginx\n")
-    host.sh("cp /usr/share/doc/moonkeeper/conf/systemd/vip.conf /etc/systemd/system/moonkeeper.service.d")
+    host.write(
+        "/etc/systemd/system/moonkeeper.service.d/records.conf",
+        f"[Service]\nReadWritePaths={RECORDS}\n",
+    )
+    host.write(
+        "/etc/systemd/system/nginx.service.d/record.conf",
+        f"[Service]\nExecStart=\nExecStart=/opt/record {RECORDS}/nginx /usr/sbin/nginx\n",
+    )
+    host.sh(
+        "cp /usr/share/doc/moonkeeper/conf/systemd/vip.conf /etc/systemd/system/moonkeeper.service.d"
+    )
     web_service.install(host)
-    host.sh(f"""useradd --create-home {ACCOUNT}
+    host.sh(
+        f"""useradd --create-home {ACCOUNT}
         systemctl enable --now moonkeeper-runner@root.socket moonkeeper-runner@{ACCOUNT}.socket
-        systemctl restart moonkeeper""")
+        systemctl restart moonkeeper"""
+    )
 
 
 class Administrator:
@@ -60,9 +77,15 @@ class Administrator:
 
     def run(self, *arguments):
         endpoints = ",".join(f"{host.host}:{CLIENT}" for host in self.hosts.nodes)
-        return subprocess.run([self.binary, *arguments, "-e", endpoints], stdin=subprocess.DEVNULL,
-                              capture_output=True, text=True, timeout=300, check=False,
-                              env={**os.environ, "MOONKEEPER_TOKEN": self.token})
+        return subprocess.run(
+            [self.binary, *arguments, "-e", endpoints],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=300,
+            check=False,
+            env={**os.environ, "MOONKEEPER_TOKEN": self.token},
+        )
 
     def next_config(self, name, defect):
         """Returns a configuration file that differs from the app's previous one."""
@@ -71,15 +94,20 @@ class Administrator:
         prefer = f'prefer = {{ "n{generation % 3 + 1}" }}'
         if name == "service":
             return web_service.CONFIG.format(settings=prefer)
-        jobs = ", ".join(f'{{ name = "{job}", schedule = "* * * * *", env = {{ GENERATION = "{generation}" }}, '
-                         f'argv = {{ "/opt/record", "{RECORDS}/{job}", "sleep", "{seconds}" }}, {settings} }}'
-                         for job, (seconds, _, settings) in JOBS.items())
-        return "return { %s }" % {
-            "etcd": f"progress_interval_ms = {5000 + generation}",
-            "cron": f"jobs = {{ {jobs} }}",
-            "vip": f'addresses = {{ {{ address = "{VIP}/24", interface = "eth0", {prefer} }} }}',
-            "subscriber": f'url = "http://{RECEIVER[0]}:{RECEIVER[1]}/", generation = {generation}, defect = "{defect}"',
-        }[name]
+        jobs = ", ".join(
+            f'{{ name = "{job}", schedule = "* * * * *", env = {{ GENERATION = "{generation}" }}, '
+            f'argv = {{ "/opt/record", "{RECORDS}/{job}", "sleep", "{seconds}" }}, {settings} }}'
+            for job, (seconds, _, settings) in JOBS.items()
+        )
+        return (
+            "return { %s }"
+            % {
+                "etcd": f"progress_interval_ms = {5000 + generation}",
+                "cron": f"jobs = {{ {jobs} }}",
+                "vip": f'addresses = {{ {{ address = "{VIP}/24", interface = "eth0", {prefer} }} }}',
+                "subscriber": f'url = "http://{RECEIVER[0]}:{RECEIVER[1]}/", generation = {generation}, defect = "{defect}"',
+            }[name]
+        )
 
     def deploy(self, name, *flags, defect="none"):
         """Deploys a new version and returns the CompletedProcess."""

@@ -10,10 +10,29 @@ from leases import QuorumClock
 from monitors import DrainMonitor
 from virtual_ip import checked, kill_together, process_tree, send_signal
 
-NAMES = ["process_crash", "runner_crash", "crash_of_all_processes", "restart", "reboot", "host_failure", "quorum_loss",
-         "pause", "partition", "one_way_partition", "link_failure", "drain", "drain_and_upgrade", "drain_and_reboot",
-         "deployment", "broken_deployment", "deployment_during_fault", "repeated_deployments", "broken_host",
-         "all_hosts_broken", "reinstallation"]
+NAMES = [
+    "process_crash",
+    "runner_crash",
+    "crash_of_all_processes",
+    "restart",
+    "reboot",
+    "host_failure",
+    "quorum_loss",
+    "pause",
+    "partition",
+    "one_way_partition",
+    "link_failure",
+    "drain",
+    "drain_and_upgrade",
+    "drain_and_reboot",
+    "deployment",
+    "broken_deployment",
+    "deployment_during_fault",
+    "repeated_deployments",
+    "broken_host",
+    "all_hosts_broken",
+    "reinstallation",
+]
 STOP_S = 120  # A shutdown waits for the cron runs.
 STEP_DOWN_S = 3  # time for a leader to notice that it has lost its quorum
 DURATIONS_S = [0.5, 2, 4, 7, 12, 20]  # on both sides of the election timeout and of the leases
@@ -25,13 +44,22 @@ class Faults:
     def __init__(self, administrator, rng, survivor, test):
         """No fault ends the node on the host `survivor`. The waits of `test` raise the failures of checks."""
         self.administrator, self.hosts, self.rng = administrator, administrator.hosts, rng
-        self.mortal, self.test, self.log, self.wait = self.hosts.others(survivor), test, test.log, test.wait
+        self.mortal, self.test, self.log, self.wait = (
+            self.hosts.others(survivor),
+            test,
+            test.log,
+            test.wait,
+        )
         self.restarted = set()  # (host, unit) of the processes that were ended on purpose
         self.drain_monitor, self.quorum_clock = DrainMonitor(), QuorumClock()
 
     def choose(self, candidates):
         """Returns a random host, and prefers the leader."""
-        host, prefers_leader, leader = self.rng.choice(candidates), self.rng.random() < 0.5, self.hosts.leader()
+        host, prefers_leader, leader = (
+            self.rng.choice(candidates),
+            self.rng.random() < 0.5,
+            self.hosts.leader(),
+        )
         host = leader if prefers_leader and leader in candidates else host
         self.log(f"  target: {host.name}{', the leader' if host is leader else ''}")
         return host
@@ -56,8 +84,11 @@ class Faults:
     def await_report(self, pattern, must_fail):
         def find_missing():
             status = self.administrator.run("status")
-            is_reported = re.search(pattern, status.stdout) and (status.returncode != 0 or not must_fail)
+            is_reported = re.search(pattern, status.stdout) and (
+                status.returncode != 0 or not must_fail
+            )
             return [] if is_reported else [status.stdout + status.stderr]
+
         self.test.await_none(find_missing, f"status with {pattern!r}", AVAILABLE_S)
 
     @contextlib.contextmanager
@@ -100,12 +131,20 @@ class Faults:
 
     def crash_of_all_processes(self):
         host = self.choose_to_restart()
-        kill_together(lambda: [pid for unit in UNITS if (main := host.main_pid(unit)) for pid in process_tree(main)])
-        host.eventually("moonkeeper cleanups clear")  # The outcome of the cleanup commands is unknown.
+        kill_together(
+            lambda: [
+                pid for unit in UNITS if (main := host.main_pid(unit)) for pid in process_tree(main)
+            ]
+        )
+        host.eventually(
+            "moonkeeper cleanups clear"
+        )  # The outcome of the cleanup commands is unknown.
 
     def restart(self):
         host = self.choose_to_restart()
-        result = host.sh("systemctl stop moonkeeper; systemctl show -P Result moonkeeper", timeout=STOP_S)
+        result = host.sh(
+            "systemctl stop moonkeeper; systemctl show -P Result moonkeeper", timeout=STOP_S
+        )
         assert result == "success", f"{host.name} stopped with the result {result}"
         host.sh("systemctl start moonkeeper")
 
@@ -132,7 +171,7 @@ class Faults:
     def pause(self):
         """Stops a node, with or without its guardian. A frozen host has no guarantees."""
         host = self.choose(self.hosts.nodes)
-        pids = [host.node_pid(), host.guardian_pid()][:self.rng.choice([1, 2])]
+        pids = [host.node_pid(), host.guardian_pid()][: self.rng.choice([1, 2])]
         send_signal(pids, signal.SIGSTOP)
         self.hold()
         send_signal(pids, signal.SIGCONT)
@@ -145,7 +184,9 @@ class Faults:
 
     def one_way_partition(self):
         host, is_outgoing = self.choose(self.hosts.nodes), self.rng.random() < 0.5
-        self.drop_packets([(host, peer) if is_outgoing else (peer, host) for peer in self.hosts.others(host)])
+        self.drop_packets(
+            [(host, peer) if is_outgoing else (peer, host) for peer in self.hosts.others(host)]
+        )
 
     def link_failure(self):
         host = self.choose(self.hosts.nodes)
@@ -203,15 +244,18 @@ class Faults:
         self.log(f"  defect: {defect}")
         # The first error ends the trial, so its length only protects against a slow host.
         result = self.administrator.deploy("subscriber", "--trial", "1m", defect=defect)
-        assert result.returncode != 0 and "rolled back to version" in result.stderr, \
-            f"the broken version was not rolled back: {result.stdout}{result.stderr}"
+        assert (
+            result.returncode != 0 and "rolled back to version" in result.stderr
+        ), f"the broken version was not rolled back: {result.stdout}{result.stderr}"
 
     def deployment_during_fault(self):
         """The rollout can succeed or be rolled back, but it must end."""
         with concurrent.futures.ThreadPoolExecutor() as pool:
             deployment = pool.submit(self.administrator.deploy, self.choose_app())
             self.wait(self.rng.uniform(0, 2))
-            fault = self.rng.choice([self.process_crash, self.host_failure, self.pause, self.partition])
+            fault = self.rng.choice(
+                [self.process_crash, self.host_failure, self.pause, self.partition]
+            )
             self.log(f"  fault: {fault.__name__}")
             fault()
             self.log(f"  apps deploy exited with {deployment.result().returncode}")

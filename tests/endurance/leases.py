@@ -38,6 +38,7 @@ class LeaseKeeper(GrpcActivity):
 
     A lease must last for TTL_S after its last acknowledged renewal was sent. Its end is noticed only later, so a slow
     host cannot make it appear early."""
+
     interval_s = 0.5
 
     def __init__(self, administrator, clock):
@@ -61,23 +62,33 @@ class LeaseKeeper(GrpcActivity):
 
     def check_end(self, name, send_time):
         age_s = self.clock.now() - send_time
-        assert age_s > TTL_S - ROUNDING_S, f"{name} ended at most {age_s:.3f} s after a renewal for {TTL_S} s"
+        assert (
+            age_s > TTL_S - ROUNDING_S
+        ), f"{name} ended at most {age_s:.3f} s after a renewal for {TTL_S} s"
 
     def grant(self, count):
         """Sends the requests together, so that slow commits do not hold up the renewals."""
         send_time = self.clock.now()
-        for call in [self.client.open("LeaseGrant").send(end=True, TTL=TTL_S) for _ in range(count)]:
+        for call in [
+            self.client.open("LeaseGrant").send(end=True, TTL=TTL_S) for _ in range(count)
+        ]:
             self.held[call.receive()["ID"]] = send_time
 
     def renew(self):
         self.stream = self.stream or self.client.open("LeaseKeepAlive")
         send_time = self.clock.now()
-        ids = [lease for lease, previous_time in self.held.items() if send_time - previous_time > RENEWAL_S]
+        ids = [
+            lease
+            for lease, previous_time in self.held.items()
+            if send_time - previous_time > RENEWAL_S
+        ]
         for lease in ids:
             self.stream.send(ID=lease)
         for lease in ids:
             response = self.stream.receive()
-            assert response and response["ID"] == lease, f"the renewal of lease {lease} returned {response}"
+            assert (
+                response and response["ID"] == lease
+            ), f"the renewal of lease {lease} returned {response}"
             previous_time = self.held.pop(lease)
             if "TTL" in response:
                 assert response["TTL"] == TTL_S, f"the renewal of lease {lease} returned {response}"
@@ -103,7 +114,9 @@ class LeaseKeeper(GrpcActivity):
         stored = {kv["key"] for kv in self.client.call("Range", **ALL_ABANDONED).get("kvs", [])}
         for key, (send_time, count) in list(self.abandoned.items()):
             if key in stored:
-                assert (self.count - count) * self.interval_s < EXPIRATION_S, f"{key} has not expired"
+                assert (
+                    self.count - count
+                ) * self.interval_s < EXPIRATION_S, f"{key} has not expired"
             else:
                 self.check_end(f"the lease of {key}", send_time)
                 del self.abandoned[key]

@@ -39,23 +39,51 @@ class Endurance:
         self.fault_counts, self.pids = collections.Counter(), self.find_pids()
 
         revisions = workloads.Revisions()
-        self.writers = [workloads.CounterWriter(administrator, i, revisions) for i in range(len(hosts.nodes))]
-        self.reader, self.journal = workloads.Reader(administrator, self.writers), workloads.JournalWriter(hosts)
-        self.watcher, self.subscriber = workloads.Watcher(administrator, revisions), workloads.Subscriber(revisions)
+        self.writers = [
+            workloads.CounterWriter(administrator, i, revisions) for i in range(len(hosts.nodes))
+        ]
+        self.reader, self.journal = workloads.Reader(
+            administrator, self.writers
+        ), workloads.JournalWriter(hosts)
+        self.watcher, self.subscriber = workloads.Watcher(
+            administrator, revisions
+        ), workloads.Subscriber(revisions)
         self.leases = leases.LeaseKeeper(administrator, self.faults.quorum_clock)
         self.jobs = {job: workloads.CronObserver(directory, job) for job in apps.JOBS}
-        self.address, self.group = workloads.AddressObserver(hosts), workloads.ServiceObserver(hosts, directory)
-        self.services = [*self.writers, self.reader, self.journal, self.watcher, self.subscriber, self.leases,
-                         *(self.jobs[job] for job in TRIGGERED_JOBS), self.address, self.group]
+        self.address, self.group = workloads.AddressObserver(hosts), workloads.ServiceObserver(
+            hosts, directory
+        )
+        self.services = [
+            *self.writers,
+            self.reader,
+            self.journal,
+            self.watcher,
+            self.subscriber,
+            self.leases,
+            *(self.jobs[job] for job in TRIGGERED_JOBS),
+            self.address,
+            self.group,
+        ]
         self.outages = monitors.OutageMonitor(administrator, self.services, self.log)
-        self.resources = monitors.ResourceMonitor(hosts, survivor, directory / survivor.name, self.log)
-        self.activities = {*self.services, *self.jobs.values(), self.outages, self.resources, self.faults.drain_monitor,
-                           *(workloads.CronTrigger(administrator, job) for job in TRIGGERED_JOBS)}
+        self.resources = monitors.ResourceMonitor(
+            hosts, survivor, directory / survivor.name, self.log
+        )
+        self.activities = {
+            *self.services,
+            *self.jobs.values(),
+            self.outages,
+            self.resources,
+            self.faults.drain_monitor,
+            *(workloads.CronTrigger(administrator, job) for job in TRIGGERED_JOBS),
+        }
 
     def find_pids(self):
         """Returns the PIDs of the nodes and the runners, by host and unit."""
-        return {(host, unit): host.main_pid(unit) if unit in apps.RUNNERS else host.node_pid()
-                for host in self.hosts.nodes for unit in apps.UNITS}
+        return {
+            (host, unit): host.main_pid(unit) if unit in apps.RUNNERS else host.node_pid()
+            for host in self.hosts.nodes
+            for unit in apps.UNITS
+        }
 
     def log(self, text, echo=True):
         line = f"{time.strftime('%H:%M:%S', time.gmtime())} {text}\n"
@@ -70,7 +98,9 @@ class Endurance:
             time.sleep(min(remaining, 0.25))
             for activity in self.activities:
                 if activity.failure:
-                    raise AssertionError(f"{activity.name}: {activity.failure}") from activity.failure
+                    raise AssertionError(
+                        f"{activity.name}: {activity.failure}"
+                    ) from activity.failure
 
     def await_none(self, find_pending, what, seconds=RECOVERY_S):
         """Waits until find_pending() returns an empty list."""
@@ -81,18 +111,24 @@ class Endurance:
 
     def await_progress(self, seconds):
         since = time.monotonic()
-        self.await_none(lambda: [s.name for s in self.services if s.progress_time < since], "progress", seconds)
+        self.await_none(
+            lambda: [s.name for s in self.services if s.progress_time < since], "progress", seconds
+        )
 
     def await_recovery(self):
         """Waits until the cluster is healthy and every service has made progress."""
+
         def find_problems():
             status = self.administrator.run("status")
             return [status.stdout + status.stderr] if status.returncode != 0 else []
+
         self.await_none(find_problems, "healthy status")
         self.await_progress(RECOVERY_S)
         old_pids, self.pids = self.pids, self.find_pids()
         for (host, unit), pid in self.pids.items():
-            assert (host, unit) in self.faults.restarted or pid == old_pids[host, unit], f"{unit} crashed on {host.name}"
+            assert (host, unit) in self.faults.restarted or pid == old_pids[
+                host, unit
+            ], f"{unit} crashed on {host.name}"
         self.faults.restarted.clear()
 
     def inject_faults(self, seconds, names):
@@ -113,18 +149,34 @@ class Endurance:
         for activity in self.outages, *writers:
             activity.stopping.set()
         self.await_none(lambda: [writer.name for writer in writers if writer.is_alive()], "reply")
-        self.await_none(lambda: [consumer.name for consumer in (self.watcher, self.subscriber) if any(
-            consumer.changes.latest.get(writer.key, 0) < writer.count for writer in self.writers)], "delivery")
+        self.await_none(
+            lambda: [
+                consumer.name
+                for consumer in (self.watcher, self.subscriber)
+                if any(
+                    consumer.changes.latest.get(writer.key, 0) < writer.count
+                    for writer in self.writers
+                )
+            ],
+            "delivery",
+        )
         journal.check(self.hosts, [self.journal.writer], RECOVERY_S)
         self.wait(2 * self.resources.interval_s if len(self.resources.samples) < 2 else 1)
-        self.await_none(lambda: [job.name for job in self.jobs.values() if not job.count], "scheduled run")
+        self.await_none(
+            lambda: [job.name for job in self.jobs.values() if not job.count], "scheduled run"
+        )
         self.await_none(lambda: [] if self.leases.expired else [self.leases.name], "expiration")
 
     def print_summary(self, resources):
-        counts = ", ".join(f"{count} {name.replace('_', ' ')}" for name, count in sorted(self.fault_counts.items()))
+        counts = ", ".join(
+            f"{count} {name.replace('_', ' ')}" for name, count in sorted(self.fault_counts.items())
+        )
         runs = ", ".join(f"{job.count} {name}" for name, job in self.jobs.items())
-        longest = ", ".join(f"{name} {seconds:.0f} s" for name, seconds in self.outages.longest.items())
-        print(f"""
+        longest = ", ".join(
+            f"{name} {seconds:.0f} s" for name, seconds in self.outages.longest.items()
+        )
+        print(
+            f"""
 passed after {time.monotonic() - self.start_time:.0f} s
 faults: {self.fault_counts.total()} ({counts})
 writes: {sum(writer.count for writer in self.writers)} over gRPC and {self.journal.count} to the journal; none lost
@@ -139,7 +191,8 @@ drains: {self.faults.drain_monitor.count} inspections of drained hosts; no work 
 virtual IP: {self.address.moves} moves and {self.address.count} answered probes; never two holders
 outages: {len(self.outages.reported)} longer than {monitors.OUTAGE_S} s, counted per service; all reported by status
 longest outages: {longest or f"all below {monitors.SUSPECT_S} s"}
-resources: {resources}""")
+resources: {resources}"""
+        )
 
     def run(self, seconds, names):
         try:
@@ -147,7 +200,9 @@ resources: {resources}""")
                 checked(self.administrator.deploy(name, "--trial", "0"))
             for activity in self.activities:
                 activity.start()
-            self.await_none(lambda: [self.leases.name] * (len(self.leases.held) < leases.COUNT), "full set")
+            self.await_none(
+                lambda: [self.leases.name] * (len(self.leases.held) < leases.COUNT), "full set"
+            )
             self.await_recovery()
             self.inject_faults(seconds, names)
             self.check_delivery()
@@ -178,12 +233,28 @@ def duration(text):
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("binary")
-    parser.add_argument("--for", dest="seconds", type=duration, default="10m", metavar="TIME",
-                        help="time during which faults are started (default: 10m)")
-    parser.add_argument("--seed", type=int, default=random.randrange(1 << 32),
-                        help="seed of the sequence of faults (default: random)")
-    parser.add_argument("--faults", nargs="+", choices=faults.NAMES, default=faults.NAMES, metavar="NAME",
-                        help=f"faults to inject (default: {', '.join(faults.NAMES)})")
+    parser.add_argument(
+        "--for",
+        dest="seconds",
+        type=duration,
+        default="10m",
+        metavar="TIME",
+        help="time during which faults are started (default: 10m)",
+    )
+    parser.add_argument(
+        "--seed",
+        type=int,
+        default=random.randrange(1 << 32),
+        help="seed of the sequence of faults (default: random)",
+    )
+    parser.add_argument(
+        "--faults",
+        nargs="+",
+        choices=faults.NAMES,
+        default=faults.NAMES,
+        metavar="NAME",
+        help=f"faults to inject (default: {', '.join(faults.NAMES)})",
+    )
     options = parser.parse_args()
     enter_namespaces(downloads=("nginx",))
     directory, hosts = pathlib.Path(tempfile.mkdtemp(prefix="moonkeeper-endurance-")), Hosts()

@@ -26,8 +26,11 @@ UNAVAILABLE = 14
 
 class Activity(threading.Thread):
     """Calls step() until it is stopped. An exception is kept in `failure` and fails the test."""
+
     interval_s = REQUEST_INTERVAL_S
-    outage_warning = None  # text by which `status` reports an outage of this service without failing
+    outage_warning = (
+        None  # text by which `status` reports an outage of this service without failing
+    )
 
     def __init__(self, name):
         super().__init__(name=name, daemon=True)
@@ -54,7 +57,9 @@ class Revisions:
 
     def check(self, key, number, revision):
         known = self.known.setdefault((key, number), revision)
-        assert known == revision, f"write {number} of {key} has the revisions {known} and {revision}"
+        assert (
+            known == revision
+        ), f"write {number} of {key} has the revisions {known} and {revision}"
 
 
 class ChangeSequence:
@@ -66,7 +71,9 @@ class ChangeSequence:
     def append(self, key, number, revision):
         expected = self.latest.get(key, 0) + 1
         assert number == expected, f"received write {number} of {key} instead of write {expected}"
-        assert revision > self.revision, f"received revision {revision} after revision {self.revision}"
+        assert (
+            revision > self.revision
+        ), f"received revision {revision} after revision {self.revision}"
         self.revisions.check(key, number, revision)
         self.latest[key], self.revision = number, revision
 
@@ -90,8 +97,9 @@ class GrpcActivity(Activity):
 
     def step(self):
         try:
-            self.client = self.client or EtcdClient(HTTP, self.token, host=next(self.hosts).host, tls=True,
-                                                    timeout=REQUEST_TIMEOUT_S)
+            self.client = self.client or EtcdClient(
+                HTTP, self.token, host=next(self.hosts).host, tls=True, timeout=REQUEST_TIMEOUT_S
+            )
             self.client.metadata["hasleader"] = "true"
             self.request()
         except (OSError, GrpcError) as error:
@@ -112,14 +120,19 @@ class CounterWriter(GrpcActivity):
         number = self.count + 1
         self.attempts += 1
         response = self.client.call(
-            "Txn", compare=[{"key": self.key, "target": "VERSION", "result": "EQUAL", "version": self.count}],
+            "Txn",
+            compare=[
+                {"key": self.key, "target": "VERSION", "result": "EQUAL", "version": self.count}
+            ],
             success=[{"request_put": {"key": self.key, "value": encode_number(number)}}],
-            failure=[{"request_range": {"key": self.key}}])
+            failure=[{"request_range": {"key": self.key}}],
+        )
         revision = response["header"]["revision"]
         if not response.get("succeeded"):  # Only an earlier attempt of this write can be the cause.
-            stored, = response["responses"][0]["response_range"].get("kvs", [{"version": 0}])
-            assert self.attempts > 1 and stored["version"] == number, \
-                f"{self.key} has version {stored['version']} after {self.count} acknowledged writes"
+            (stored,) = response["responses"][0]["response_range"].get("kvs", [{"version": 0}])
+            assert (
+                self.attempts > 1 and stored["version"] == number
+            ), f"{self.key} has version {stored['version']} after {self.count} acknowledged writes"
             revision = stored["mod_revision"]
         self.revisions.check(self.key, number, revision)
         self.attempts = 0
@@ -128,6 +141,7 @@ class CounterWriter(GrpcActivity):
 
 class Reader(GrpcActivity):
     """Checks that a read returns every write that was acknowledged before it started."""
+
     READS_PER_CONNECTION = 20
 
     def __init__(self, administrator, writers):
@@ -138,10 +152,14 @@ class Reader(GrpcActivity):
         acknowledged = {writer.key: writer.count for writer in self.writers}
         stored = {kv["key"]: kv for kv in self.client.call("Range", **ALL_COUNTERS).get("kvs", [])}
         for key, kv in stored.items():
-            assert kv["value"] == encode_number(kv["version"]), f"version {kv['version']} of {key} has a wrong value"
+            assert kv["value"] == encode_number(
+                kv["version"]
+            ), f"version {kv['version']} of {key} has a wrong value"
         for key, number in acknowledged.items():
             version = stored[key]["version"] if key in stored else 0
-            assert version >= number, f"read version {version} of {key} after write {number} was acknowledged"
+            assert (
+                version >= number
+            ), f"read version {version} of {key} after write {number} was acknowledged"
         self.record_progress()
         if self.count % self.READS_PER_CONNECTION == 0:
             self.disconnect()
@@ -156,9 +174,14 @@ class Watcher(GrpcActivity):
 
     def request(self):
         watch = self.client.open("Watch").send(
-            create_request={**ALL_COUNTERS, "start_revision": self.changes.revision + 1})
+            create_request={**ALL_COUNTERS, "start_revision": self.changes.revision + 1}
+        )
         # A node that has restarted can lack the revision, but the host that never restarts has it.
-        while not self.stopping.is_set() and (response := watch.receive()) and not response.get("canceled"):
+        while (
+            not self.stopping.is_set()
+            and (response := watch.receive())
+            and not response.get("canceled")
+        ):
             for kv in (event["kv"] for event in response.get("events", [])):
                 self.changes.append(kv["key"], int(kv["value"]), kv["mod_revision"])
                 self.record_progress()
@@ -167,6 +190,7 @@ class Watcher(GrpcActivity):
 
 class Subscriber(Activity):
     """Receives the batches of subscriber.lua. A change can be repeated, but not skipped."""
+
     interval_s = 0
 
     def __init__(self, revisions):
@@ -215,6 +239,7 @@ class JournalWriter(Activity):
 
 class CronTrigger(Activity):
     """Requests manual runs of a job, because a schedule starts at most one run per minute."""
+
     interval_s = 2
 
     def __init__(self, administrator, job):
@@ -236,16 +261,21 @@ class Records:
 
     def read(self):
         """Checks the new starts, and yields the host and the remaining fields of each."""
-        lines = complete_lines(self.path)[self.seen:]
+        lines = complete_lines(self.path)[self.seen :]
         self.seen += len(lines)
         for lock, account, host, *fields in map(str.split, lines):
-            assert lock == "exclusive", f"started on {host} while another instance was running: {fields}"
-            assert account == self.account, f"ran as {account} instead of {self.account} on {host}: {fields}"
+            assert (
+                lock == "exclusive"
+            ), f"started on {host} while another instance was running: {fields}"
+            assert (
+                account == self.account
+            ), f"ran as {account} instead of {self.account} on {host}: {fields}"
             yield host, *fields
 
 
 class CronObserver(Activity):
     """Checks the runs of a job."""
+
     interval_s = 0.5
 
     def __init__(self, directory, job):
@@ -256,7 +286,9 @@ class CronObserver(Activity):
     def step(self):
         for host, slot, fence in self.records.read():
             assert slot not in self.slots, f"{slot} ran again on {host}"
-            assert int(fence) > self.fence, f"the run of {slot} has fencing token {fence} after {self.fence}"
+            assert (
+                int(fence) > self.fence
+            ), f"the run of {slot} has fencing token {fence} after {self.fence}"
             self.slots.add(slot)
             self.fence = int(fence)
             self.record_progress()
@@ -268,15 +300,22 @@ class ServiceObserver(Activity):
     def __init__(self, hosts, directory=None):
         """With a directory, the records of nginx are checked too."""
         super().__init__("service group")
-        self.hosts, self.records, self.starts = hosts, directory and Records(directory, "nginx", "root"), 0
+        self.hosts, self.records, self.starts = (
+            hosts,
+            directory and Records(directory, "nginx", "root"),
+            0,
+        )
 
     def step(self):
         self.starts += len(list(self.records.read())) if self.records else 0
         # The group can move between two looks, so the first host must still have the mount afterward.
         mounted = [host for host in self.hosts.nodes if web_service.is_mounted(host)]
-        assert len(mounted) < 2 or not web_service.is_mounted(mounted[0]), \
-            f"{' and '.join(host.name for host in mounted)} had the mount at the same time"
-        with contextlib.suppress(OSError), socket.create_connection((web_service.ADDRESS, 80), 1) as connection:
+        assert len(mounted) < 2 or not web_service.is_mounted(
+            mounted[0]
+        ), f"{' and '.join(host.name for host in mounted)} had the mount at the same time"
+        with contextlib.suppress(OSError), socket.create_connection(
+            (web_service.ADDRESS, 80), 1
+        ) as connection:
             connection.sendall(b"HEAD / HTTP/1.0\r\n\r\n")
             if connection.recv(1024).startswith(b"HTTP/1.1 200"):
                 self.record_progress()
@@ -284,6 +323,7 @@ class ServiceObserver(Activity):
 
 class AddressObserver(Activity):
     """Checks that no ARP request for a virtual address is answered by two hosts. Progress refers to bundled:vip."""
+
     interval_s = 0.02
 
     def __init__(self, hosts):
@@ -295,15 +335,17 @@ class AddressObserver(Activity):
         self.prober.receive()
         for address, requests in self.prober.requests.items():
             if len(requests) == 2 * len(SENDERS):
-                for _, responders in requests[:len(SENDERS)]:
+                for _, responders in requests[: len(SENDERS)]:
                     self.check(address, responders)
-                del requests[:len(SENDERS)]
+                del requests[: len(SENDERS)]
         self.prober.send_requests()
 
     def check(self, address, responders):
-        assert len(responders) <= 1, f"{' and '.join(sorted(responders))} held {address} at the same time"
+        assert (
+            len(responders) <= 1
+        ), f"{' and '.join(sorted(responders))} held {address} at the same time"
         if address == VIP and responders:
-            holder, = responders
+            (holder,) = responders
             self.moves += self.holder not in (None, holder)
             self.holder = holder
             self.record_progress()

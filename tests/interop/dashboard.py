@@ -44,9 +44,19 @@ for i = 1, %d do
 end
 return { prefix = "many", jobs = jobs }
 """
-HOSTILE_NAMES = ['<img src=x onerror="document.title=1">', "<script>alert(1)<!--", "'; touch x; '$(id)",
-                 "a&b=c#d?%00+", "__proto__", "line\nbreak\x1b", "\u202egpj.exe", "x" * 900,
-                 "\t'; touch x #", "\\'; touch x #", "\udcff\udcfe"]  # The last name is not UTF-8.
+HOSTILE_NAMES = [
+    '<img src=x onerror="document.title=1">',
+    "<script>alert(1)<!--",
+    "'; touch x; '$(id)",
+    "a&b=c#d?%00+",
+    "__proto__",
+    "line\nbreak\x1b",
+    "\u202egpj.exe",
+    "x" * 900,
+    "\t'; touch x #",
+    "\\'; touch x #",
+    "\udcff\udcfe",
+]  # The last name is not UTF-8.
 
 
 @unittest.skipUnless(shutil.which("chromium"), "chromium is not installed")
@@ -61,16 +71,25 @@ class Dashboard(unittest.TestCase):
 
     def tearDown(self):
         self.assertEqual(self.browser.errors, [])
-        self.assertEqual([url for url in self.browser.urls if not url.startswith("http://127.0.0.1:")], [])
+        self.assertEqual(
+            [url for url in self.browser.urls if not url.startswith("http://127.0.0.1:")], []
+        )
 
     def start(self, n):
         """Starts a cluster with some work, and opens the dashboard as an administrator."""
         self.cluster = self.enterContext(ProductionCluster(BINARY, n=n, extra=SETTINGS, apps=APPS))
         self.node = self.cluster.wait_settled(TIMEOUT)
         self.token = users(self.node, "add", "operator", "--admin")
-        index = self.node.status(TIMEOUT)["commit_index"]  # Until a follower applies it, the token is unknown.
-        wait_until(lambda: all(node.status(TIMEOUT)["last_applied"] >= index for node in self.cluster.nodes),
-                   TIMEOUT, "all nodes to know the user")
+        index = self.node.status(TIMEOUT)[
+            "commit_index"
+        ]  # Until a follower applies it, the token is unknown.
+        wait_until(
+            lambda: all(
+                node.status(TIMEOUT)["last_applied"] >= index for node in self.cluster.nodes
+            ),
+            TIMEOUT,
+            "all nodes to know the user",
+        )
         path = os.path.join(self.cluster.directory, "shop.lua")
         with open(path, "w") as f:
             f.write(SHOP)
@@ -78,7 +97,9 @@ class Dashboard(unittest.TestCase):
         self.log_in(self.token)
 
     def cli(self, *args):
-        done = moonkeeper("--timeout", "30s", *args, env={"MOONKEEPER_TOKEN": self.token}, timeout=120)
+        done = moonkeeper(
+            "--timeout", "30s", *args, env={"MOONKEEPER_TOKEN": self.token}, timeout=120
+        )
         self.assertEqual(done.returncode, 0, done.stderr)
 
     def log_in(self, token):
@@ -100,31 +121,44 @@ class Dashboard(unittest.TestCase):
         selector = f'[aria-label="{where}"]' if where[0].isupper() else where
         deadline = time.monotonic() + TIMEOUT
         while not re.search(pattern, self.browser.text(selector)):
-            self.assertLess(time.monotonic(), deadline, f"no {pattern!r} in {where}: {self.browser.text()}")
+            self.assertLess(
+                time.monotonic(), deadline, f"no {pattern!r} in {where}: {self.browser.text()}"
+            )
             time.sleep(0.1)
 
     def activate(self, selector, text):
         """Activates the element with this text by keyboard."""
-        self.wait_for(f"[...document.querySelectorAll({json.dumps(selector)})]"
-                      f".some((element) => element.textContent === {json.dumps(text)} && !element.focus())")
+        self.wait_for(
+            f"[...document.querySelectorAll({json.dumps(selector)})]"
+            f".some((element) => element.textContent === {json.dumps(text)} && !element.focus())"
+        )
         self.browser.press_enter()
 
     def run_in_shell(self, shell, command):
         """Returns the arguments that a suggested command passes to moonkeeper."""
-        return subprocess.run([shell, "-c", 'moonkeeper() { printf "%s|" "$@"; }; ' + command], capture_output=True,
-                              cwd=self.cluster.directory, env={"PATH": os.defpath}).stdout
+        return subprocess.run(
+            [shell, "-c", 'moonkeeper() { printf "%s|" "$@"; }; ' + command],
+            capture_output=True,
+            cwd=self.cluster.directory,
+            env={"PATH": os.defpath},
+        ).stdout
 
     def assert_fits_a_phone(self):
         self.browser.emulate(360, 740)
         self.wait_for("innerWidth === 360")
         self.assertLessEqual(self.browser.evaluate("document.documentElement.scrollWidth"), 360)
-        self.assertTrue(self.browser.evaluate(
-            "[...document.querySelectorAll('.prose')].every((text) => text.getBoundingClientRect().right <= 360)"))
+        self.assertTrue(
+            self.browser.evaluate(
+                "[...document.querySelectorAll('.prose')].every((text) => text.getBoundingClientRect().right <= 360)"
+            )
+        )
         self.browser.emulate(1280, 900)
 
     def test_leader_crash_lost_quorum_and_total_outage(self):
         self.start(3)
-        self.expect(".tiles", r"(Healthy|Warning) .* Leader n\d .* 3 of 3")  # A loaded host causes warnings.
+        self.expect(
+            ".tiles", r"(Healthy|Warning) .* Leader n\d .* 3 of 3"
+        )  # A loaded host causes warnings.
         self.expect("Nodes", r"moonkeeper transfer n\d")
         self.expect("#banner", "^$")
         self.cli("drain", "n1")
@@ -155,7 +189,9 @@ class Dashboard(unittest.TestCase):
         self.expect(".tiles", "1 of 3")
 
         survivor.kill(guardian=True)
-        self.expect("#banner", r"Cannot reach the cluster.* The data below is from .*\d\d:\d\d:\d\d")
+        self.expect(
+            "#banner", r"Cannot reach the cluster.* The data below is from .*\d\d:\d\d:\d\d"
+        )
         self.expect(".tiles", "Health Unknown .* Leader Unknown .* 0 of 3")
         self.expect("#connection", "stale")
 
@@ -167,11 +203,14 @@ class Dashboard(unittest.TestCase):
     def test_work_and_apps(self):
         self.start(1)
         self.activate("#tabs a", "Work")
-        for panel, pattern in (("Cron jobs", r"report sh -c .* waiting – (\w+ \d+ )?\d\d:\d\d:00 @yearly"),
-                               ("Singletons", "worker/indexer worker running n1"),
-                               ("Leader-only work", "cron cron running n1 1 0"),
-                               ("Singletons", "vip shop running n1"), ("Locks", "migration n1"),
-                               ("Subscriptions", "orders orders/ shop")):
+        for panel, pattern in (
+            ("Cron jobs", r"report sh -c .* waiting – (\w+ \d+ )?\d\d:\d\d:00 @yearly"),
+            ("Singletons", "worker/indexer worker running n1"),
+            ("Leader-only work", "cron cron running n1 1 0"),
+            ("Singletons", "vip shop running n1"),
+            ("Locks", "migration n1"),
+            ("Subscriptions", "orders orders/ shop"),
+        ):
             self.expect(panel, pattern)
         self.assert_fits_a_phone()
 
@@ -181,7 +220,9 @@ class Dashboard(unittest.TestCase):
         self.activate("summary", "exit code 3")
         self.cli("cron", "run", "report")
         self.expect(".tiles", "2 failed")
-        self.expect("tbody tr:last-child", "<b>no database</b>")  # The output is still open, and has the focus.
+        self.expect(
+            "tbody tr:last-child", "<b>no database</b>"
+        )  # The output is still open, and has the focus.
         self.assertEqual(self.browser.evaluate("document.activeElement.tagName"), "SUMMARY")
 
         self.cli("kv", "put", "fail", "now")
@@ -196,7 +237,10 @@ class Dashboard(unittest.TestCase):
         self.expect("Versions by node", "shop running v1")
         self.activate("main a", "shop")
         self.expect("Errors", "out of stock .* stack traceback: .*shop.lua:5")
-        self.expect("Hooks", r"n1 shop.fail checkout \S*shop.lua:5 failing 1 1 0 .* \S*shop.lua:5: out of stock")
+        self.expect(
+            "Hooks",
+            r"n1 shop.fail checkout \S*shop.lua:5 failing 1 1 0 .* \S*shop.lua:5: out of stock",
+        )
         self.expect("Versions", "v1 current .* operator")
         self.expect("Log", "singleton acquired")
         self.assert_fits_a_phone()
@@ -211,7 +255,9 @@ class Dashboard(unittest.TestCase):
     def test_tables_of_an_app(self):
         self.start(3)
         self.visit("app", name="shop")
-        self.expect('[aria-label="stock"]', "n1, n2 <b>bolt</b> 120 .* nut 7 .* from n3: no database")
+        self.expect(
+            '[aria-label="stock"]', "n1, n2 <b>bolt</b> 120 .* nut 7 .* from n3: no database"
+        )
         self.expect("Commands", "clear admin Clear the stock")
         self.assertEqual(self.browser.text('[aria-label="clear"]'), "")
         self.assert_fits_a_phone()
@@ -230,7 +276,9 @@ class Dashboard(unittest.TestCase):
         client = rpc(self.node, self.token)
         self.addCleanup(client.close)
         for _ in range(27):
-            client.call("propose", "mk.jobs", "submit", {"queue": "tasks", "kind": "mail"}, timeout=TIMEOUT)
+            client.call(
+                "propose", "mk.jobs", "submit", {"queue": "tasks", "kind": "mail"}, timeout=TIMEOUT
+            )
         self.expect("Tasks", r"mail paused by operator exit code 7 27 0 [\d.]+ m?s 0 1 1 0")
         self.assert_fits_a_phone()
         self.activate("main a", "27")
@@ -245,7 +293,9 @@ class Dashboard(unittest.TestCase):
         self.start(1)
         config = os.path.join(self.cluster.directory, "media.lua")
         with open(config, "w") as f:
-            f.write('return { prefix = "tasks-media", kinds = { resize = { argv = { "false" } }, scan = { argv = { "true" } } } }')
+            f.write(
+                'return { prefix = "tasks-media", kinds = { resize = { argv = { "false" } }, scan = { argv = { "true" } } } }'
+            )
         self.cli("apps", "deploy", "media", "bundled:tasks", "--config", config, "--trial", "0")
         self.visit("work")
         self.activate("main a", "tasks-media")
@@ -255,12 +305,17 @@ class Dashboard(unittest.TestCase):
         self.addCleanup(client.close)
         ids = []
         for kinds in [["resize"] + ["scan"] * 99] + [["scan"] * 100] * 99:
-            calls = [client.send("propose", "mk.jobs", "submit", {"queue": "tasks-media", "kind": kind}) for kind in kinds]
+            calls = [
+                client.send("propose", "mk.jobs", "submit", {"queue": "tasks-media", "kind": kind})
+                for kind in kinds
+            ]
             ids += [client.wait(call, TIMEOUT)["id"] for call in calls]
 
         def choose(name, value):
-            self.browser.evaluate(f"{{ const field = document.querySelector('[name={name}]'); field.value = '{value}';"
-                                  "field.focus(); field.dispatchEvent(new Event('change', { bubbles: true })) }")
+            self.browser.evaluate(
+                f"{{ const field = document.querySelector('[name={name}]'); field.value = '{value}';"
+                "field.focus(); field.dispatchEvent(new Event('change', { bubbles: true })) }"
+            )
 
         self.activate("main a", "List tasks")
         self.expect("Tasks", f"1–25 of 10,000 .* Attempt {ids[-1]} scan queued")
@@ -277,12 +332,15 @@ class Dashboard(unittest.TestCase):
 
     def test_many_cron_jobs(self):
         self.start(1)
-        secret, config = (os.path.join(self.cluster.directory, name) for name in ("secret", "jobs.lua"))
+        secret, config = (
+            os.path.join(self.cluster.directory, name) for name in ("secret", "jobs.lua")
+        )
 
         def deploy(count):
             with open(config, "w") as f:
                 f.write(MANY_JOBS % (count, secret))
             self.cli("apps", "deploy", "many", "bundled:cron", "--config", config, "--trial", "0")
+
         with open(secret, "w") as f:
             f.write("hunter2")
         deploy(1102)
@@ -291,11 +349,15 @@ class Dashboard(unittest.TestCase):
         self.cli("cron", "run", "j1102", "--prefix", "many")
         self.cli("cron", "pause", "j1100", "--prefix", "many")
         self.expect("Cron jobs", r"1 running 1 paused")
-        self.cli("cron", "run", "j1101", "--prefix", "many")  # A removed job is listed only if it has runs.
+        self.cli(
+            "cron", "run", "j1101", "--prefix", "many"
+        )  # A removed job is listed only if it has runs.
         self.cli("cron", "cancel", "j1101", "--prefix", "many")
         deploy(1100)
         self.expect("Removed cron jobs", "j1102 running n1 .* j1101 removed")
-        self.expect("Cron jobs", r"1100 in total.* j0001 sh -c 'sleep 600' '<file /.* spread; nodes n1")
+        self.expect(
+            "Cron jobs", r"1100 in total.* j0001 sh -c 'sleep 600' '<file /.* spread; nodes n1"
+        )
         self.assert_fits_a_phone()
         self.activate("main a", "Next")
         self.expect("Cron jobs", r"Failed j0026 .* 26 to 50 of 1100")
@@ -319,15 +381,33 @@ class Dashboard(unittest.TestCase):
         self.start(1)
         client = rpc(self.node, self.token)
         self.addCleanup(client.close)
-        odd = {"toString": 1, "state": {"toString": 1}, "last": 7, "counts": "x", "argv": [{}], "output": ["<i>"],
-               "succeeded_ms": 1e300, "schedule": {"toString": 1}}
+        odd = {
+            "toString": 1,
+            "state": {"toString": 1},
+            "last": 7,
+            "counts": "x",
+            "argv": [{}],
+            "output": ["<i>"],
+            "succeeded_ms": 1e300,
+            "schedule": {"toString": 1},
+        }
         records = {f"x/{name}": f"<svg onload=alert({i})>" for i, name in enumerate(HOSTILE_NAMES)}
         records.update({f"many/{i:03}": i for i in range(250)})
-        records.update({"large": 2**63 - 1, "zero\0byte": "hidden", "lock/\udcff/" + "0" * 16: "holder"})
+        records.update(
+            {"large": 2**63 - 1, "zero\0byte": "hidden", "lock/\udcff/" + "0" * 16: "holder"}
+        )
         for key, value in records.items():
-            client.call("propose", "kv", "set", {"key": os.fsencode(key), "value": value}, timeout=TIMEOUT)
-        wait_until(lambda: client.call("query", "mk.jobs", "version", {"queue": "tasks"})["version"] > 1, TIMEOUT, "the queue")
-        task = client.call("propose", "mk.jobs", "submit", {"queue": "tasks", "argv": ["<i>"], "args": odd})["id"]
+            client.call(
+                "propose", "kv", "set", {"key": os.fsencode(key), "value": value}, timeout=TIMEOUT
+            )
+        wait_until(
+            lambda: client.call("query", "mk.jobs", "version", {"queue": "tasks"})["version"] > 1,
+            TIMEOUT,
+            "the queue",
+        )
+        task = client.call(
+            "propose", "mk.jobs", "submit", {"queue": "tasks", "argv": ["<i>"], "args": odd}
+        )["id"]
 
         self.visit("work")
         self.expect("Locks", re.escape(r"\xff holder"))
@@ -347,9 +427,13 @@ class Dashboard(unittest.TestCase):
         self.expect("Contents", "Lease 200 key .* 249 key")
 
         self.visit("keys", prefix="x/")
-        self.expect("Contents", re.escape(r"line\u000abreak\u001b") + ".*" + re.escape(r"\u202egpj.exe"))
+        self.expect(
+            "Contents", re.escape(r"line\u000abreak\u001b") + ".*" + re.escape(r"\u202egpj.exe")
+        )
         self.assert_fits_a_phone()
-        self.assertEqual(self.browser.evaluate("document.querySelectorAll('main :is(img, script)').length"), 0)
+        self.assertEqual(
+            self.browser.evaluate("document.querySelectorAll('main :is(img, script)').length"), 0
+        )
         links = self.browser.evaluate("[...document.querySelectorAll('td a')].map((a) => a.href)")
         self.assertEqual(len(links), len(HOSTILE_NAMES))
         for link, name in zip(links, sorted(HOSTILE_NAMES, key=os.fsencode)):
@@ -358,15 +442,19 @@ class Dashboard(unittest.TestCase):
             self.assert_fits_a_phone()
             command = self.browser.evaluate("document.querySelector('.command code').textContent")
             self.assertEqual(self.run_in_shell("bash", command), os.fsencode(f"kv|get|x/{name}|"))
-            self.run_in_shell("sh", command)  # It may not understand the quoting, but must not run the name.
+            self.run_in_shell(
+                "sh", command
+            )  # It may not understand the quoting, but must not run the name.
             self.assertFalse(os.path.exists(os.path.join(self.cluster.directory, "x")), command)
 
     def test_a_node_serves_the_dashboard(self):
         node = self.enterContext(ProductionCluster(BINARY, n=1)).wait_settled(TIMEOUT)
         self.browser.open(f"http://127.0.0.1:{node.http}/")
         self.expect(".tiles", "Leader n1 .* 1 of 1")
-        self.browser.evaluate("""window.send = fetch;  // Only one request of each refresh fails.
-            fetch = (url, options) => (url.includes("events") ? Promise.reject() : send(url, options))""")
+        self.browser.evaluate(
+            """window.send = fetch;  // Only one request of each refresh fails.
+            fetch = (url, options) => (url.includes("events") ? Promise.reject() : send(url, options))"""
+        )
         self.expect("#connection", "stale")
         self.browser.evaluate("fetch = send")
         self.expect("#connection", "live")
@@ -378,10 +466,12 @@ class Dashboard(unittest.TestCase):
         node = self.enterContext(ProductionCluster(BINARY, n=1)).wait_settled(TIMEOUT)
         self.browser.open(f"http://127.0.0.1:{node.http}/")
         self.expect("#connection", "live")
-        self.browser.evaluate("""fetch = () => new Promise(() => {  // Hangs, and stops the clock 2 s later.
+        self.browser.evaluate(
+            """fetch = () => new Promise(() => {  // Hangs, and stops the clock 2 s later.
             const stoppedMs = Date.now() + 2000;
             Date.now = () => stoppedMs;
-        })""")
+        })"""
+        )
         self.expect("#connection", r"\d s old|stale")
 
 

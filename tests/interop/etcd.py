@@ -26,11 +26,14 @@ SECONDS = float(os.environ.get("MK_ETCD_SECONDS") or 20)
 KEYS = [b"a", b"a/", b"a/1", b"a/2", b"a/\xff", b"a0", b"b", b"\x00", b"\xff\xff"]
 VALUES = [b"", b"x", b"y", b"\x00\xff", b"10", b"9", b"long " * 100]
 LEASES = [1, 2, 3, -7]
-FUTURE = str(10 ** 9)
+FUTURE = str(10**9)
 # A request can have several of these errors, and the servers check them in different orders.
-STATE_ERRORS = {"etcdserver: requested lease not found", "etcdserver: key not found",
-                "etcdserver: mvcc: required revision has been compacted",
-                "etcdserver: mvcc: required revision is a future revision"}
+STATE_ERRORS = {
+    "etcdserver: requested lease not found",
+    "etcdserver: key not found",
+    "etcdserver: mvcc: required revision has been compacted",
+    "etcdserver: mvcc: required revision is a future revision",
+}
 
 
 class Etcd(Gateway):
@@ -39,10 +42,25 @@ class Etcd(Gateway):
         self.directory = tempfile.mkdtemp(prefix="moonkeeper-etcd-", dir=memory)
         client, peer = free_ports(2)
         url = f"http://127.0.0.1:{peer}"
-        self.command = ["etcd", "--data-dir", self.directory + "/data", "--listen-peer-urls", url, "--initial-cluster",
-                        f"default={url}", "--initial-advertise-peer-urls", url, "--listen-client-urls",
-                        f"http://127.0.0.1:{client}", "--advertise-client-urls", f"http://127.0.0.1:{client}",
-                        "--heartbeat-interval", "20", "--election-timeout", "200"]
+        self.command = [
+            "etcd",
+            "--data-dir",
+            self.directory + "/data",
+            "--listen-peer-urls",
+            url,
+            "--initial-cluster",
+            f"default={url}",
+            "--initial-advertise-peer-urls",
+            url,
+            "--listen-client-urls",
+            f"http://127.0.0.1:{client}",
+            "--advertise-client-urls",
+            f"http://127.0.0.1:{client}",
+            "--heartbeat-interval",
+            "20",
+            "--election-timeout",
+            "200",
+        ]
         super().__init__(client)
         self.start()
 
@@ -77,11 +95,16 @@ def translate_revisions(request, indexes):
         return str(indexes.get(int(request), int(request)))
     if isinstance(request, dict):
         return {name: translate_revisions(value, indexes) for name, value in request.items()}
-    return [translate_revisions(value, indexes) for value in request] if isinstance(request, list) else request
+    return (
+        [translate_revisions(value, indexes) for value in request]
+        if isinstance(request, list)
+        else request
+    )
 
 
 class Requests:
     """Generates random requests over a small key set, so that they conflict."""
+
     LIMITS = [0, 1, 2, "3", 100]
 
     def __init__(self, seed):
@@ -111,31 +134,52 @@ class Requests:
         return Revision(self.random.choice(self.revisions[-20:]))
 
     def read_revision(self):
-        return self.random.choices([self.revision(), Revision(self.random.choice(self.revisions)), FUTURE], [20, 5, 1])[0]
+        return self.random.choices(
+            [self.revision(), Revision(self.random.choice(self.revisions)), FUTURE], [20, 5, 1]
+        )[0]
 
     def keys(self):
         """A key or a range."""
-        end = self.random.choice([None, None, b"", b"\0", self.random.choice(KEYS), self.random.choice(KEYS)])
+        end = self.random.choice(
+            [None, None, b"", b"\0", self.random.choice(KEYS), self.random.choice(KEYS)]
+        )
         return {"key": self.key(), **({} if end is None else {"range_end": text(end)})}
 
     def compared_keys(self, target):
         return self.keys()
 
     def range(self):
-        request = {**self.keys(), **self.optional(
-            revision=self.read_revision,
-            serializable=self.flag, keys_only=self.flag, count_only=self.flag, min_mod_revision=self.revision,
-            max_mod_revision=self.revision, min_create_revision=self.revision, max_create_revision=self.revision)}
+        request = {
+            **self.keys(),
+            **self.optional(
+                revision=self.read_revision,
+                serializable=self.flag,
+                keys_only=self.flag,
+                count_only=self.flag,
+                min_mod_revision=self.revision,
+                max_mod_revision=self.revision,
+                min_create_revision=self.revision,
+                max_create_revision=self.revision,
+            ),
+        }
         # The order of ties is unspecified, so a sort target is never combined with a limit.
         if self.random.random() < 0.5:
-            request.update(sort_target=self.random.choice(["KEY", "VERSION", "CREATE", "MOD", "VALUE", 2]),
-                           sort_order=self.random.choice(["NONE", "ASCEND", "DESCEND", 1]))
+            request.update(
+                sort_target=self.random.choice(["KEY", "VERSION", "CREATE", "MOD", "VALUE", 2]),
+                sort_order=self.random.choice(["NONE", "ASCEND", "DESCEND", 1]),
+            )
         else:
-            request.update(self.optional(limit=self.of(self.LIMITS), sort_order=self.of(["ASCEND", "DESCEND"])))
+            request.update(
+                self.optional(limit=self.of(self.LIMITS), sort_order=self.of(["ASCEND", "DESCEND"]))
+            )
         return request
 
     def put(self):
-        request = {"key": self.key(), "value": self.value(), **self.optional(lease=self.lease, prev_kv=self.flag)}
+        request = {
+            "key": self.key(),
+            "value": self.value(),
+            **self.optional(lease=self.lease, prev_kv=self.flag),
+        }
         if self.random.random() < 0.1:
             request.update(self.random.choice([{"ignore_lease": True}, {"ignore_value": True}]))
             if self.random.random() < 0.8:
@@ -150,11 +194,21 @@ class Requests:
         return request if request.get("range_end") != text(b"\0") else {"key": request["key"]}
 
     def compare(self):
-        target, field, make = self.random.choice([
-            ("VERSION", "version", lambda: str(self.random.randrange(4))), ("CREATE", "create_revision", self.revision),
-            ("MOD", "mod_revision", self.revision), ("VALUE", "value", self.value), ("LEASE", "lease", self.lease)])
-        return {**self.compared_keys(target), "target": target, field: make(),
-                **self.optional(result=self.of(["EQUAL", "GREATER", "LESS", "NOT_EQUAL", 1]))}
+        target, field, make = self.random.choice(
+            [
+                ("VERSION", "version", lambda: str(self.random.randrange(4))),
+                ("CREATE", "create_revision", self.revision),
+                ("MOD", "mod_revision", self.revision),
+                ("VALUE", "value", self.value),
+                ("LEASE", "lease", self.lease),
+            ]
+        )
+        return {
+            **self.compared_keys(target),
+            "target": target,
+            field: make(),
+            **self.optional(result=self.of(["EQUAL", "GREATER", "LESS", "NOT_EQUAL", 1])),
+        }
 
     def operations(self, depth):
         """Generates at most one nested transaction and no unbounded delete. In those cases etcd
@@ -162,24 +216,42 @@ class Requests:
         kinds = self.random.choices(["range", "put", "delete_range"], k=self.random.randrange(4))
         kinds += ["txn"] if depth > 0 and self.random.random() < 0.3 else []
         self.random.shuffle(kinds)
-        make = {"range": self.range, "put": self.put, "delete_range": self.bounded_delete, "txn": lambda: self.txn(depth - 1)}
+        make = {
+            "range": self.range,
+            "put": self.put,
+            "delete_range": self.bounded_delete,
+            "txn": lambda: self.txn(depth - 1),
+        }
         return [{"request_" + kind: make[kind]()} for kind in kinds]
 
     def txn(self, depth=2):
-        return {"compare": [self.compare() for _ in range(self.random.randrange(3))],
-                "success": self.operations(depth), "failure": self.operations(depth)}
+        return {
+            "compare": [self.compare() for _ in range(self.random.randrange(3))],
+            "success": self.operations(depth),
+            "failure": self.operations(depth),
+        }
 
     def next(self):
         lease = {"ID": str(self.random.choice(LEASES))}
-        return self.random.choices([
-            ("kv/range", self.range()), ("kv/put", self.put()), ("kv/deleterange", self.delete()), ("kv/txn", self.txn()),
-            ("lease/grant", {**lease, "TTL": self.random.choice([1000, "2000", 9000000001])}),
-            ("lease/revoke", lease), ("lease/keepalive", lease), ("lease/timetolive", {**lease, "keys": True}),
-            ("lease/leases", {})], [5, 8, 2, 8, 2, 1, 1, 1, 1])[0]
+        return self.random.choices(
+            [
+                ("kv/range", self.range()),
+                ("kv/put", self.put()),
+                ("kv/deleterange", self.delete()),
+                ("kv/txn", self.txn()),
+                ("lease/grant", {**lease, "TTL": self.random.choice([1000, "2000", 9000000001])}),
+                ("lease/revoke", lease),
+                ("lease/keepalive", lease),
+                ("lease/timetolive", {**lease, "keys": True}),
+                ("lease/leases", {}),
+            ],
+            [5, 8, 2, 8, 2, 1, 1, 1, 1],
+        )[0]
 
 
 class LargeRequests(Requests):
     """Generates requests over thousands of keys, some of which have large values."""
+
     KEY_COUNT = 6000
     LIMITS = [0, 1, 100, 101, 999, 1000, 1001, 4500]
 
@@ -191,12 +263,17 @@ class LargeRequests(Requests):
         return self.key_at(self.random.randrange(self.KEY_COUNT))
 
     def value(self):
-        return text(self.random.randbytes(self.random.choices([0, 8, 200, 16000], [5, 50, 40, 3])[0]))
+        return text(
+            self.random.randbytes(self.random.choices([0, 8, 200, 16000], [5, 50, 40, 3])[0])
+        )
 
     def span(self, sizes):
         size = self.random.choice(sizes)
         first = self.random.randrange(self.KEY_COUNT - size + 1)
-        return {"key": self.key_at(first), **({"range_end": self.key_at(first + size)} if size else {})}
+        return {
+            "key": self.key_at(first),
+            **({"range_end": self.key_at(first + size)} if size else {}),
+        }
 
     def keys(self):
         return self.span([0, 150, 1500, self.KEY_COUNT])
@@ -212,15 +289,29 @@ class LargeRequests(Requests):
         return {"key": self.key(), "value": self.value(), **self.optional(prev_kv=self.flag)}
 
     def put_many(self, numbers):
-        return {"success": [{"request_put": {"key": self.key_at(i), "value": self.value()}} for i in numbers]}
+        return {
+            "success": [
+                {"request_put": {"key": self.key_at(i), "value": self.value()}} for i in numbers
+            ]
+        }
 
     def put_large(self):
-        return {**self.put(), "value": text(self.random.randbytes(self.random.choice([300000, 1500000])))}
+        return {
+            **self.put(),
+            "value": text(self.random.randbytes(self.random.choice([300000, 1500000]))),
+        }
 
     def next(self):
-        call, make = self.random.choices([
-            ("kv/range", self.range), ("kv/txn", self.txn), ("kv/deleterange", self.delete), ("kv/put", self.put_large),
-            ("kv/txn", lambda: self.put_many(self.random.sample(range(self.KEY_COUNT), 100)))], [16, 16, 2, 1, 6])[0]
+        call, make = self.random.choices(
+            [
+                ("kv/range", self.range),
+                ("kv/txn", self.txn),
+                ("kv/deleterange", self.delete),
+                ("kv/put", self.put_large),
+                ("kv/txn", lambda: self.put_many(self.random.sample(range(self.KEY_COUNT), 100))),
+            ],
+            [16, 16, 2, 1, 6],
+        )[0]
         return call, make()
 
 
@@ -231,7 +322,11 @@ def normalize(response, request, revisions=None):
         return [normalize(item, request, revisions) for item in response]
     if not isinstance(response, dict):
         return response
-    form = {name: normalize(value, request, revisions) for name, value in response.items() if name != "header"}
+    form = {
+        name: normalize(value, request, revisions)
+        for name, value in response.items()
+        if name != "header"
+    }
     for name in ("create_revision", "mod_revision"):
         if revisions is not None and name in form:
             form[name] = str(revisions[int(form[name])])
@@ -243,8 +338,13 @@ def normalize(response, request, revisions=None):
     return form
 
 
-FIELDS = {"VERSION": "version", "CREATE": "create_revision", "MOD": "mod_revision", 2: "create_revision",
-          "VALUE": "value"}
+FIELDS = {
+    "VERSION": "version",
+    "CREATE": "create_revision",
+    "MOD": "mod_revision",
+    2: "create_revision",
+    "VALUE": "value",
+}
 
 
 def ranges(request, response):
@@ -266,8 +366,11 @@ def sort_ties(request, response):
         kvs, result, at = got.get("kvs", []), [], 0
         while field and at < len(kvs):
             end = at
-            while end < len(kvs) and (asked.get("keys_only") and field == "value" or
-                                      kvs[end].get(field) == kvs[at].get(field)):
+            while end < len(kvs) and (
+                asked.get("keys_only")
+                and field == "value"
+                or kvs[end].get(field) == kvs[at].get(field)
+            ):
                 end += 1
             result += sorted(kvs[at:end], key=lambda kv: kv["key"])
             at = end
@@ -301,11 +404,15 @@ class Differential(unittest.TestCase):
 
     def wait_script(self):
         self.ours = self.connect()
-        wait_until(lambda: self.ours.post("kv/range", {"key": text(b"x")})[0] == 200, 10, "the script")
+        wait_until(
+            lambda: self.ours.post("kv/range", {"key": text(b"x")})[0] == 200, 10, "the script"
+        )
 
     def restart(self):
         """Restarts both servers. moonkeeper starts from a snapshot."""
-        self.assertEqual(moonkeeper("snapshot", "save", "-e", f"127.0.0.1:{self.node.client}").returncode, 0)
+        self.assertEqual(
+            moonkeeper("snapshot", "save", "-e", f"127.0.0.1:{self.node.client}").returncode, 0
+        )
         self.node.stop()
         self.etcd.stop()
         self.node.start()
@@ -320,8 +427,15 @@ class Differential(unittest.TestCase):
         if "error" not in response:  # etcd 3.5 omits this field and returns 400 instead of 412.
             our_response.pop("error", None)
             our_status = 400 if our_status == 412 else our_status
-        if status == our_status == 200 and call in ("kv/put", "kv/txn", "kv/deleterange", "lease/revoke"):
-            revision, index = int(response["header"]["revision"]), int(our_response["header"]["revision"])
+        if status == our_status == 200 and call in (
+            "kv/put",
+            "kv/txn",
+            "kv/deleterange",
+            "lease/revoke",
+        ):
+            revision, index = int(response["header"]["revision"]), int(
+                our_response["header"]["revision"]
+            )
             self.revisions[index] = revision
             if revision not in self.indexes:
                 self.indexes[revision] = index
@@ -331,15 +445,25 @@ class Differential(unittest.TestCase):
     def compare(self, call, request):
         """Checks that both servers give the same response. Returns its status."""
         status, response, our_status, our_response = self.post(call, request)
-        form, our_form = normalize(response, request), normalize(our_response, request, self.revisions)
+        form, our_form = normalize(response, request), normalize(
+            our_response, request, self.revisions
+        )
         if status == our_status == 200 and call in ("kv/range", "kv/txn"):
             sort_ties(request, form)
             sort_ties(request, our_form)
-        is_ambiguous = call in ("kv/put", "kv/txn") and {response.get("message"), our_response.get("message")} <= STATE_ERRORS
+        is_ambiguous = (
+            call in ("kv/put", "kv/txn")
+            and {response.get("message"), our_response.get("message")} <= STATE_ERRORS
+        )
         if not is_ambiguous and (status, form) != (our_status, our_form):
-            theirs, ours = (json.dumps(reply, sort_keys=True) for reply in ((status, form), (our_status, our_form)))
+            theirs, ours = (
+                json.dumps(reply, sort_keys=True)
+                for reply in ((status, form), (our_status, our_form))
+            )
             at = max(0, len(os.path.commonprefix([theirs, ours])) - 300)
-            self.fail(f"MK_SEED={SEED}\n{call} {json.dumps(request):.5000}\netcd: {theirs[at:]:.900}\nours: {ours[at:]:.900}")
+            self.fail(
+                f"MK_SEED={SEED}\n{call} {json.dumps(request):.5000}\netcd: {theirs[at:]:.900}\nours: {ours[at:]:.900}"
+            )
         return status
 
     def compare_random_requests(self):
@@ -360,32 +484,47 @@ class Differential(unittest.TestCase):
     def test_large_responses_match_etcd(self):
         self.requests = LargeRequests(SEED)
         for first in range(0, LargeRequests.KEY_COUNT, 100):
-            self.assertEqual(self.compare("kv/txn", self.requests.put_many(range(first, first + 100))), 200)
+            self.assertEqual(
+                self.compare("kv/txn", self.requests.put_many(range(first, first + 100))), 200
+            )
         for _ in range(3):
             self.assertEqual(self.compare("kv/put", self.requests.put_large()), 200)
         self.compare_random_requests()
-        self.compare("kv/deleterange", {"key": text(b"k/"), "range_end": text(b"k0"), "prev_kv": True})
+        self.compare(
+            "kv/deleterange", {"key": text(b"k/"), "range_end": text(b"k0"), "prev_kv": True}
+        )
 
     def test_watch_events_match_etcd(self):
         """moonkeeper never splits a revision, and batches revisions only over gRPC."""
-        watched = [{"key": text(b"a/"), "range_end": text(b"a0"), "prev_kv": True},
-                   {"key": text(b"\0"), "range_end": text(b"\0"), "watch_id": "7"},
-                   {"key": text(b"a"), "filters": ["NOPUT"], "prev_kv": True},
-                   {"key": text(b"a/1"), "range_end": text(b"b"), "filters": ["NODELETE"]}]
+        watched = [
+            {"key": text(b"a/"), "range_end": text(b"a0"), "prev_kv": True},
+            {"key": text(b"\0"), "range_end": text(b"\0"), "watch_id": "7"},
+            {"key": text(b"a"), "filters": ["NOPUT"], "prev_kv": True},
+            {"key": text(b"a/1"), "range_end": text(b"b"), "filters": ["NODELETE"]},
+        ]
         for _ in range(100):
             self.post(*self.requests.next())
         before_restart = Revision(self.requests.revisions[1])
         self.restart()
         watched += [{**request, "start_revision": before_restart} for request in watched]
-        both = [(Watch(self, self.etcd, **request), self.watch(**translate_revisions(request, self.indexes)))
-                for request in watched]
+        both = [
+            (
+                Watch(self, self.etcd, **request),
+                self.watch(**translate_revisions(request, self.indexes)),
+            )
+            for request in watched
+        ]
         for _ in range(500):
             self.post(*self.requests.next())
         middle = Revision(self.requests.revisions[len(self.requests.revisions) // 2])
         for request in watched[:4]:
             watched.append({**request, "start_revision": middle})
-            both.append((Watch(self, self.etcd, **watched[-1]),
-                         self.watch(**translate_revisions(watched[-1], self.indexes))))
+            both.append(
+                (
+                    Watch(self, self.etcd, **watched[-1]),
+                    self.watch(**translate_revisions(watched[-1], self.indexes)),
+                )
+            )
         for key in b"a", b"a/1":
             self.post("kv/put", {"key": text(key)})
             self.post("kv/deleterange", {"key": text(key)})
@@ -393,13 +532,19 @@ class Differential(unittest.TestCase):
         last = {text(b"a"): self.requests.revisions[-5]}  # revision of the deletion
         for request, (theirs, ours) in zip(watched, both):
             context = f"MK_SEED={SEED}, {request}"
-            self.assertEqual(normalize(theirs.created, request), normalize(ours.created, request), context)
+            self.assertEqual(
+                normalize(theirs.created, request), normalize(ours.created, request), context
+            )
             end = last.get(request["key"], self.requests.revisions[-1])
             expected = [event for events in theirs.events_until(end) for event in events]
             documents = normalize(ours.events_until(self.indexes[end]), request, self.revisions)
             self.assertEqual(expected, [event for events in documents for event in events], context)
             of = [{event["kv"]["mod_revision"] for event in events} for events in documents]
-            self.assertEqual(len(set().union(*of)), sum(map(len, of)) if isinstance(ours, GrpcWatch) else len(of), context)
+            self.assertEqual(
+                len(set().union(*of)),
+                sum(map(len, of)) if isinstance(ours, GrpcWatch) else len(of),
+                context,
+            )
 
     def begin(self, gateway, call, request):
         """Starts a call that waits. Returns functions that read its next message and that cancel it."""
@@ -412,6 +557,7 @@ class Differential(unittest.TestCase):
             responses[:] = responses or [connection.getresponse()]
             message = json.loads(responses[0].readline())
             return message.get("result", message)
+
         return receive, connection.close
 
     def test_locks_and_elections_match_etcd(self):
@@ -426,10 +572,18 @@ def run_locks(gateway, begin):
     def reduce(value, name=None):
         """Replaces revisions with their order of appearance."""
         if isinstance(value, dict):
-            return {key: reduce(value[key], key) for key in sorted(value) if key not in ("header", "error")}
+            return {
+                key: reduce(value[key], key)
+                for key in sorted(value)
+                if key not in ("header", "error")
+            }
         if isinstance(value, list):
             return [reduce(item) for item in value]
-        return ranks.setdefault(value, len(ranks)) if name in ("rev", "create_revision", "mod_revision") else value
+        return (
+            ranks.setdefault(value, len(ranks))
+            if name in ("rev", "create_revision", "mod_revision")
+            else value
+        )
 
     def note(response):
         transcript.append(reduce(response))
@@ -440,7 +594,11 @@ def run_locks(gateway, begin):
 
     def wait_count(name, count):
         keys = {"key": text(name + b"/"), "range_end": text(name + b"0")}
-        wait_until(lambda: int(gateway.post("kv/range", keys)[1].get("count", 0)) == count, 20, f"{count} keys")
+        wait_until(
+            lambda: int(gateway.post("kv/range", keys)[1].get("count", 0)) == count,
+            20,
+            f"{count} keys",
+        )
         call("kv/range", **keys)
 
     def enqueue(path, name, position, lease, **fields):
@@ -453,7 +611,9 @@ def run_locks(gateway, begin):
     call("lock/lock", name=text(b"m"), lease="9")
     call("lock/unlock", key=text(b"m/9"))
     held = call("lock/lock", name=text(b"m"), lease="255")
-    (_, cancel), (second, _), (third, _) = [enqueue("lock/lock", b"m", 2 + i, lease) for i, lease in enumerate((3, -26, 4))]
+    (_, cancel), (second, _), (third, _) = [
+        enqueue("lock/lock", b"m", 2 + i, lease) for i, lease in enumerate((3, -26, 4))
+    ]
     cancel()
     wait_count(b"m", 3)
     call("lock/unlock", key=held["key"])
@@ -470,8 +630,10 @@ def run_locks(gateway, begin):
     leader = call("election/campaign", name=name, lease="255", value=text(b"1"))["leader"]
     observe, _ = begin(gateway, "election/observe", {"name": name})
     note(observe())
-    (_, cancel), (successor, _) = [enqueue("election/campaign", b"e", 2 + i, lease, value=text(b"next"))
-                                   for i, lease in enumerate((3, 4))]
+    (_, cancel), (successor, _) = [
+        enqueue("election/campaign", b"e", 2 + i, lease, value=text(b"next"))
+        for i, lease in enumerate((3, 4))
+    ]
     cancel()
     wait_count(b"e", 2)
     call("election/proclaim", leader=leader, value=text(b"2"))
@@ -506,8 +668,15 @@ class DifferentialOverGrpc(Differential):
     def test_health_matches_etcd(self):
         with contextlib.closing(GrpcGateway(self.etcd.connection.port)) as etcd:
             for service in "", "other":
-                self.assertEqual(*(server.post("health/check", {"service": service}) for server in (etcd, self.ours)))
-                self.assertEqual(*(server.call("HealthWatch", service=service) for server in (etcd, self.ours)))
+                self.assertEqual(
+                    *(
+                        server.post("health/check", {"service": service})
+                        for server in (etcd, self.ours)
+                    )
+                )
+                self.assertEqual(
+                    *(server.call("HealthWatch", service=service) for server in (etcd, self.ours))
+                )
 
     def test_deepest_transaction_matches_etcd(self):
         request = {"success": [{"request_put": {"key": text(b"a"), "prev_kv": True}}]}
@@ -533,21 +702,44 @@ class ThirdPartyClients(unittest.TestCase):
         """Runs a third-party client and returns its output. Debian packages need the system
         Python."""
         client = os.path.join(os.path.dirname(os.path.abspath(__file__)), "clients", program)
-        if subprocess.run(["/usr/bin/python3", "-c", "import " + module], stderr=subprocess.DEVNULL, check=False).returncode:
+        if subprocess.run(
+            ["/usr/bin/python3", "-c", "import " + module], stderr=subprocess.DEVNULL, check=False
+        ).returncode:
             self.skipTest(f"requires {module}: apt-get install {package}")
-        done = subprocess.run(["/usr/bin/python3", client, *(str(node.http) for node in nodes)], capture_output=True,
-                              timeout=60, text=True, check=False)
+        done = subprocess.run(
+            ["/usr/bin/python3", client, *(str(node.http) for node in nodes)],
+            capture_output=True,
+            timeout=60,
+            text=True,
+            check=False,
+        )
         self.assertEqual(done.returncode, 0, done.stderr)
         return json.loads(done.stdout)
 
     def test_patroni_elects_its_leader(self):
-        self.assertEqual(self.run_client("patroni.dcs.etcd3", "patroni", "patroni_client.py", *self.cluster.nodes),
-                         [True, False, True])
+        self.assertEqual(
+            self.run_client(
+                "patroni.dcs.etcd3", "patroni", "patroni_client.py", *self.cluster.nodes
+            ),
+            [True, False, True],
+        )
 
     def test_etcd3gw(self):
-        self.assertEqual(self.run_client("etcd3gw", "python3-etcd3gw", "etcd3gw_client.py", self.cluster.nodes[1]), {
-            "members": ["n1", "n2", "n3"], "get": "one", "create": [True, False], "replace": [True, False],
-            "prefix": ["one", "three"], "lease": [60, 1, True, []], "lock": True, "delete": [True, False]})
+        self.assertEqual(
+            self.run_client(
+                "etcd3gw", "python3-etcd3gw", "etcd3gw_client.py", self.cluster.nodes[1]
+            ),
+            {
+                "members": ["n1", "n2", "n3"],
+                "get": "one",
+                "create": [True, False],
+                "replace": [True, False],
+                "prefix": ["one", "three"],
+                "lease": [60, 1, True, []],
+                "lock": True,
+                "delete": [True, False],
+            },
+        )
 
 
 if __name__ == "__main__":

@@ -24,11 +24,20 @@ TIMEOUT = 60
 
 class Background:
     """A command that runs until the end of the test."""
+
     def __init__(self, test, command):
         output = test.enterContext(tempfile.NamedTemporaryFile())
         self.path = pathlib.Path(output.name)
-        self.process = test.enterContext(subprocess.Popen(
-            command, env=environment(), stdin=subprocess.PIPE, stdout=output, stderr=output, bufsize=0))
+        self.process = test.enterContext(
+            subprocess.Popen(
+                command,
+                env=environment(),
+                stdin=subprocess.PIPE,
+                stdout=output,
+                stderr=output,
+                bufsize=0,
+            )
+        )
         test.addCleanup(self.process.kill)
 
     def send(self, line):
@@ -51,13 +60,26 @@ class Plaintext(unittest.TestCase):
         cls.endpoint = f"127.0.0.1:{cls.node.http}"
 
     def setUp(self):
-        self.command = [ETCDCTL, "--endpoints", self.endpoint, "--dial-timeout=30s", "--command-timeout=30s",
-                        *self.tls_flags, *self.user_flags]
+        self.command = [
+            ETCDCTL,
+            "--endpoints",
+            self.endpoint,
+            "--dial-timeout=30s",
+            "--command-timeout=30s",
+            *self.tls_flags,
+            *self.user_flags,
+        ]
         self.ctl("del --prefix k")
 
     def ctl(self, arguments, stdin="", fails=False):
         """Returns the output with normalized white space."""
-        done = subprocess.run(self.command + arguments.split(), input=stdin, capture_output=True, text=True, timeout=TIMEOUT)
+        done = subprocess.run(
+            self.command + arguments.split(),
+            input=stdin,
+            capture_output=True,
+            text=True,
+            timeout=TIMEOUT,
+        )
         self.assertEqual(done.returncode != 0, fails, done.stderr)
         return " ".join((done.stderr if fails else done.stdout).split())
 
@@ -71,12 +93,16 @@ class Plaintext(unittest.TestCase):
         return self.json("put " + arguments)["header"]["revision"]
 
     def wait_count(self, count):
-        wait_until(lambda: self.json("get --prefix k").get("count", 0) == count, TIMEOUT, f"{count} keys")
+        wait_until(
+            lambda: self.json("get --prefix k").get("count", 0) == count, TIMEOUT, f"{count} keys"
+        )
 
     def test_keys(self):
         created, modified = self.put("k 1"), self.put("k 2")
         kv = self.json("get k --consistency s")["kvs"][0]
-        self.assertEqual((kv["create_revision"], kv["mod_revision"], kv["version"]), (created, modified, 2))
+        self.assertEqual(
+            (kv["create_revision"], kv["mod_revision"], kv["version"]), (created, modified, 2)
+        )
         self.assertEqual(self.ctl("put k --prev-kv", "a\0b"), "OK k 2")
         self.assertEqual(self.ctl("del k --prev-kv"), "1 k a\0b")
 
@@ -84,7 +110,9 @@ class Plaintext(unittest.TestCase):
         for pair in "kb 1", "kc 2", "ka 3":
             self.put(pair)
         self.assertEqual(self.ctl("get ka kc"), "ka 3 kb 1")
-        self.assertEqual(self.ctl("get --prefix k --keys-only --sort-by CREATE --order DESCEND"), "ka kc kb")
+        self.assertEqual(
+            self.ctl("get --prefix k --keys-only --sort-by CREATE --order DESCEND"), "ka kc kb"
+        )
         page = self.json("get --prefix k --limit 2")
         self.assertEqual((len(page["kvs"]), page["more"], page["count"]), (2, True, 3))
 
@@ -103,7 +131,9 @@ class Plaintext(unittest.TestCase):
 
     def test_transactions(self):
         for expected in "SUCCESS OK", "FAILURE k new":
-            self.assertEqual(self.ctl("txn", 'create("k") = "0"\n\nput k new\n\nget k\n\n'), expected)
+            self.assertEqual(
+                self.ctl("txn", 'create("k") = "0"\n\nput k new\n\nget k\n\n'), expected
+            )
         self.assertIn("duplicate key", self.ctl("txn", "\nput k 1\nput k 2\n\n\n", fails=True))
 
     def test_history_and_compaction(self):
@@ -147,8 +177,28 @@ class Plaintext(unittest.TestCase):
             command.expect("second")
 
     def test_lock_under_run_is_released_when_its_holder_is_killed(self):
-        holder = Background(self, [BINARY, "-e", self.node.address(), "run", "--", "sh", "-c", 'echo $$; exec "$@"', "sh",
-                                   ETCDCTL, "--endpoints", "{http}", *self.user_flags, "lock", "--ttl", "3600", "k"])
+        holder = Background(
+            self,
+            [
+                BINARY,
+                "-e",
+                self.node.address(),
+                "run",
+                "--",
+                "sh",
+                "-c",
+                'echo $$; exec "$@"',
+                "sh",
+                ETCDCTL,
+                "--endpoints",
+                "{http}",
+                *self.user_flags,
+                "lock",
+                "--ttl",
+                "3600",
+                "k",
+            ],
+        )
         holder.expect("k/")
         waiter = self.start("lock k")
         self.wait_count(2)
@@ -158,12 +208,16 @@ class Plaintext(unittest.TestCase):
 
     def test_password_is_ignored_unless_tokens_are_required(self):
         is_required = bool(self.user_flags)
-        self.assertIn("authentication failed" if is_required else "OK",
-                      self.ctl("--user root:wrong put k1 v", fails=is_required))
+        self.assertIn(
+            "authentication failed" if is_required else "OK",
+            self.ctl("--user root:wrong put k1 v", fails=is_required),
+        )
 
     def test_maintenance(self):
         status = self.json("endpoint status")[0]["Status"]
-        self.assertIn(status["leader"], [member["ID"] for member in self.json("member list")["members"]])
+        self.assertIn(
+            status["leader"], [member["ID"] for member in self.json("member list")["members"]]
+        )
         self.assertGreater(status["dbSize"], 0)
         self.ctl("endpoint health --cluster")
         self.ctl("defrag")
@@ -177,7 +231,9 @@ class Secured(Plaintext):
         cluster = cls.enterClassContext(secured_cluster())
         cls.node = cluster.wait_leader()
         authorities = pathlib.Path(cluster.directory, "ca.pem")
-        authorities.write_text(moonkeeper("certificates", env={"MOONKEEPER_DATA_DIR": cls.node.data}).stdout)
+        authorities.write_text(
+            moonkeeper("certificates", env={"MOONKEEPER_DATA_DIR": cls.node.data}).stdout
+        )
         cls.endpoint = f"https://127.0.0.1:{cls.node.http}"
         cls.tls_flags = ["--cacert", str(authorities)]
         cls.user_flags = ["--user", "root:" + users(cls.node, "add", "root", "--admin")]
@@ -185,9 +241,20 @@ class Secured(Plaintext):
     def test_client_certificate(self):
         tls = pathlib.Path(self.node.cluster.directory, "tls")
         token = users(self.node, "add", "app", "--write", "k")
-        self.assertEqual(moonkeeper("users", "certificate", "app", str(tls), env={"MOONKEEPER_TOKEN": token}).returncode, 0)
-        self.command = [word for word in self.command if word not in self.tls_flags + self.user_flags]
-        self.command += [f"--cacert={tls}/ca.pem", f"--cert={tls}/client.pem", f"--key={tls}/client.key"]
+        self.assertEqual(
+            moonkeeper(
+                "users", "certificate", "app", str(tls), env={"MOONKEEPER_TOKEN": token}
+            ).returncode,
+            0,
+        )
+        self.command = [
+            word for word in self.command if word not in self.tls_flags + self.user_flags
+        ]
+        self.command += [
+            f"--cacert={tls}/ca.pem",
+            f"--cert={tls}/client.pem",
+            f"--key={tls}/client.key",
+        ]
         self.assertEqual(self.ctl("put k1 v"), "OK")
         self.assertEqual(self.ctl("get k1"), "k1 v")
         self.assertIn("permission denied", self.ctl("put other v", fails=True))

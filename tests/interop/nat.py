@@ -27,9 +27,18 @@ class Nat(unittest.TestCase):
 
     def translate(self, host, offset):
         """Forwards the public ports, which are higher by `offset`, to the private address."""
-        rules = "; ".join(f"iifname eth0 tcp dport {port + offset} dnat to {PRIVATE}:{port}" for port in PORTS.values())
+        rules = "; ".join(
+            f"iifname eth0 tcp dport {port + offset} dnat to {PRIVATE}:{port}"
+            for port in PORTS.values()
+        )
         host.run(["ip", "address", "add", PRIVATE, "dev", "lo"], check=True)
-        host.run(["nft", f"table ip nat {{ chain in {{ type nat hook prerouting priority -100; {rules}; }}; }}"], check=True)
+        host.run(
+            [
+                "nft",
+                f"table ip nat {{ chain in {{ type nat hook prerouting priority -100; {rules}; }}; }}",
+            ],
+            check=True,
+        )
 
     def run_on(self, host, *arguments):
         done = host.moonkeeper(*arguments)
@@ -41,26 +50,50 @@ class Nat(unittest.TestCase):
         offsets = {first: 0, second: 0, third: 10000}
         for host, offset in offsets.items():
             self.translate(host, offset)
-        invitation = re.search(r"mk_\S+", self.run_on(first, "init", "--address", first.host, "--listen", PRIVATE))[0]
-        self.run_on(second, "join", invitation, "--name", "n2", "--address", second.host, "--listen", PRIVATE)
+        invitation = re.search(
+            r"mk_\S+", self.run_on(first, "init", "--address", first.host, "--listen", PRIVATE)
+        )[0]
+        self.run_on(
+            second,
+            "join",
+            invitation,
+            "--name",
+            "n2",
+            "--address",
+            second.host,
+            "--listen",
+            PRIVATE,
+        )
         listen = "".join(f'{name} = "{PRIVATE}:{port}", ' for name, port in PORTS.items())
-        advertise = "".join(f'{name} = "{third.host}:{port + offsets[third]}", ' for name, port in PORTS.items())
+        advertise = "".join(
+            f'{name} = "{third.host}:{port + offsets[third]}", ' for name, port in PORTS.items()
+        )
         pathlib.Path(third.etc, "token").write_text(invitation)
         pathlib.Path(third.config).write_text(
-            f'return {{ id = "n3", join_token_file = "token", {listen} advertise = {{ {advertise} }} }}')
+            f'return {{ id = "n3", join_token_file = "token", {listen} advertise = {{ {advertise} }} }}'
+        )
         self.hosts.start()
-        wait_until(lambda: sum(m["voter"] for m in first.status()["members"]) == 3, TIMEOUT, "three voters")
+        wait_until(
+            lambda: sum(m["voter"] for m in first.status()["members"]) == 3, TIMEOUT, "three voters"
+        )
 
         token = self.run_on(first, "users", "add", "outside", "--write", "", "--observe").strip()
         self.assertIn(f"{third.host}:{CLIENT + offsets[third]}", token)
         outside = {"MOONKEEPER_TOKEN": token}
         context = ssl.create_default_context(cadata=moonkeeper("certificates", env=outside).stdout)
         for host, offset in offsets.items():
-            wait_until(lambda host=host: host.moonkeeper("status").returncode == 0, TIMEOUT,
-                       f"{host.name} to reach all members")
-            done = moonkeeper("kv", "put", "key", "1", "-e", f"{host.host}:{CLIENT + offset}", env=outside)
+            wait_until(
+                lambda host=host: host.moonkeeper("status").returncode == 0,
+                TIMEOUT,
+                f"{host.name} to reach all members",
+            )
+            done = moonkeeper(
+                "kv", "put", "key", "1", "-e", f"{host.host}:{CLIENT + offset}", env=outside
+            )
             self.assertEqual(done.returncode, 0, done.stderr)
-            connection = http.client.HTTPSConnection(host.host, HTTP + offset, context=context, timeout=TIMEOUT)
+            connection = http.client.HTTPSConnection(
+                host.host, HTTP + offset, context=context, timeout=TIMEOUT
+            )
             self.addCleanup(connection.close)
             connection.request("GET", "/kv/key", headers={"Authorization": f"Bearer {token}"})
             self.assertEqual(connection.getresponse().status, 200)

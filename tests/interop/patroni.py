@@ -17,11 +17,18 @@ from postgres import BIN, Etcd, Server, Writer, wait_streaming, wait_successor  
 
 ROUNDS = int(os.environ.get("MK_PATRONI_ROUNDS", 1))
 ALL, LEADER = (), None
-FAILURES = (("all primary processes", ALL), ("PostgreSQL", ("postgres",)), ("Patroni", ("patroni",)),
-          ("moonkeeper leader", LEADER))
+FAILURES = (
+    ("all primary processes", ALL),
+    ("PostgreSQL", ("postgres",)),
+    ("Patroni", ("patroni",)),
+    ("moonkeeper leader", LEADER),
+)
 
 
-@unittest.skipUnless(BIN and shutil.which("patroni"), "requires Patroni: apt-get install patroni postgresql python3-etcd")
+@unittest.skipUnless(
+    BIN and shutil.which("patroni"),
+    "requires Patroni: apt-get install patroni postgresql python3-etcd",
+)
 @unittest.skipUnless(os.geteuid() == 0, "requires root to run PostgreSQL as the postgres user")
 class PatroniTest(unittest.TestCase):
     def setUp(self):
@@ -66,8 +73,11 @@ class PatroniTest(unittest.TestCase):
         self.writer.begin()
         for what, names in FAILURES:
             gaps = sorted(self.kill(names) for _ in range(ROUNDS))
-            print(f"\n    {what} killed: no write for {', '.join(f'{gap:.2f}' for gap in gaps)} s", end="",
-                  file=sys.stderr)
+            print(
+                f"\n    {what} killed: no write for {', '.join(f'{gap:.2f}' for gap in gaps)} s",
+                end="",
+                file=sys.stderr,
+            )
         wait_streaming(self.servers)
         self.assertEqual(self.writer.end(), [], "acknowledged writes were lost")
         print(f"\n    {len(self.writer.acknowledged)} writes", file=sys.stderr)
@@ -84,13 +94,17 @@ class PatroniTest(unittest.TestCase):
         for node in self.cluster.nodes:
             node.kill(guardian=True)
         time.sleep(25)  # longer than the ttl
-        self.assertNotIn(primary.state().get("role"), ("master", "primary"), "the primary must be demoted")
+        self.assertNotIn(
+            primary.state().get("role"), ("master", "primary"), "the primary must be demoted"
+        )
         for server, postmaster in replicas.items():
             self.assertEqual(server.postmaster(), postmaster, f"{server.name} must keep running")
             os.kill(postmaster[0], 0)
         for node in self.cluster.nodes:
             node.start()
-        if primary.process.poll() is not None:  # The watchdog killed it; systemd would restart the unit.
+        if (
+            primary.process.poll() is not None
+        ):  # The watchdog killed it; systemd would restart the unit.
             self.assertEqual(primary.process.returncode, 7)
             primary.start()
         wait_streaming(self.servers)
@@ -114,7 +128,11 @@ class PatroniTest(unittest.TestCase):
             server.etcd, server.endpoints = None, self.endpoints
             server.configure()
             server.start()
-            wait_until(lambda: primary.state().get("role") in ("master", "primary"), 60, "the primary to resume its role")
+            wait_until(
+                lambda: primary.state().get("role") in ("master", "primary"),
+                60,
+                "the primary to resume its role",
+            )
         wait_streaming(self.servers)
         self.writer.wait(5)
         self.assertEqual(self.writer.end(), [], "acknowledged writes were lost")

@@ -35,8 +35,14 @@ mk.metrics.histogram("wait_seconds"):observe(1)
 
 
 def promtool(*arguments, text=None):
-    done = subprocess.run(["promtool", *arguments], input=text, text=True, check=False,
-                          stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+    done = subprocess.run(
+        ["promtool", *arguments],
+        input=text,
+        text=True,
+        check=False,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+    )
     assert done.returncode == 0, done.stdout
 
 
@@ -48,9 +54,13 @@ class Prometheus(unittest.TestCase):
 
     def test_every_alert_has_a_unit_test_and_a_runbook_entry(self):
         alerts = re.findall(r"- alert: (\w+)", RULES)
-        self.assertEqual(re.findall(r"- alertname: (\w+)", (CONF / "alerts_test.yml").read_text()), alerts)
+        self.assertEqual(
+            re.findall(r"- alertname: (\w+)", (CONF / "alerts_test.yml").read_text()), alerts
+        )
         self.assertEqual(re.findall(r"(?m)^## (\w+)$", (CONF / "README.md").read_text()), alerts)
-        self.assertEqual(re.findall(r"runbook: \S+#(\w+)", RULES), [alert.lower() for alert in alerts])
+        self.assertEqual(
+            re.findall(r"runbook: \S+#(\w+)", RULES), [alert.lower() for alert in alerts]
+        )
 
     def test_rules_use_declared_problem_codes(self):
         declared = (ROOT / "conf" / "REFERENCE.md").read_text()
@@ -62,8 +72,12 @@ class Prometheus(unittest.TestCase):
         script = pathlib.Path(cluster.directory, "hooks.lua")
         script.write_text(SCRIPT)
         cluster.set_apps(APPS % (cluster.directory, script))
-        wanted = {*re.findall(r"moonkeeper_\w+", RULES), "moonkeeper_script_cron_runs_total",
-                  "moonkeeper_script_singleton_failures_total", "moonkeeper_subscription_lag_changes"}
+        wanted = {
+            *re.findall(r"moonkeeper_\w+", RULES),
+            "moonkeeper_script_cron_runs_total",
+            "moonkeeper_script_singleton_failures_total",
+            "moonkeeper_subscription_lag_changes",
+        }
         with cluster:
             leader = cluster.wait_settled()
 
@@ -73,7 +87,9 @@ class Prometheus(unittest.TestCase):
 
             page = wait_until(scrape, 60, f"samples of {sorted(wanted)}")
         promtool("check", "metrics", text=page)
-        series = collections.Counter(line.rsplit(" ", 1)[0] for line in page.splitlines() if line[0] != "#")
+        series = collections.Counter(
+            line.rsplit(" ", 1)[0] for line in page.splitlines() if line[0] != "#"
+        )
         self.assertEqual([name for name, count in series.items() if count > 1], [])
 
 
@@ -92,29 +108,50 @@ class Recording:
             page = node.http_request("GET", "/metrics")[1] if node.is_running() else ""
             samples[f"up{{{target}}}"] = int(bool(page))
             for name, labels, value in re.findall(r"(?m)^(\w+)(?:{(.*)})? (\S+)$", page):
-                offset = self.started if "timestamp" in name else 0  # The clock of promtool starts at 0.
+                offset = (
+                    self.started if "timestamp" in name else 0
+                )  # The clock of promtool starts at 0.
                 if name in RULES:
                     samples[f"{name}{{{target},{labels}}}"] = float(value) - offset
         return samples
 
     def hold(self, minutes, problems=(), alerts=()):
         """Waits for exactly these problems. If they last that long, exactly these alerts must have fired."""
+
         def settle():
             samples = self.scrape()
             return set(re.findall(r'code="(\w+)"', " ".join(samples))) == set(problems) and samples
 
         self.minutes += [wait_until(settle, 60, f"the problems {problems}")] * minutes
-        self.checks.append({
-            "expr": f'group by (alertname) (max_over_time(ALERTS{{alertstate="firing"}}[{minutes * 60 - 1}s]))',
-            "eval_time": f"{len(self.minutes) - 1}m",
-            "exp_samples": [{"labels": f'{{alertname="Moonkeeper{name}"}}', "value": 1} for name in alerts]})
+        self.checks.append(
+            {
+                "expr": f'group by (alertname) (max_over_time(ALERTS{{alertstate="firing"}}[{minutes * 60 - 1}s]))',
+                "eval_time": f"{len(self.minutes) - 1}m",
+                "exp_samples": [
+                    {"labels": f'{{alertname="Moonkeeper{name}"}}', "value": 1} for name in alerts
+                ],
+            }
+        )
 
     def verify(self):
-        series = [{"series": name, "values": " ".join(str(minute.get(name, "stale")) for minute in self.minutes)}
-                  for name in set().union(*self.minutes)]
+        series = [
+            {
+                "series": name,
+                "values": " ".join(str(minute.get(name, "stale")) for minute in self.minutes),
+            }
+            for name in set().union(*self.minutes)
+        ]
         path = pathlib.Path(self.cluster.directory, "recording.yml")
-        path.write_text(json.dumps({"rule_files": [str(CONF / "alerts.yml")], "tests": [
-            {"interval": "1m", "input_series": series, "promql_expr_test": self.checks}]}))
+        path.write_text(
+            json.dumps(
+                {
+                    "rule_files": [str(CONF / "alerts.yml")],
+                    "tests": [
+                        {"interval": "1m", "input_series": series, "promql_expr_test": self.checks}
+                    ],
+                }
+            )
+        )
         promtool("test", "rules", path)
 
 
@@ -124,31 +161,42 @@ class Alerts(unittest.TestCase):
 
     def setUp(self):
         self.cluster = Cluster(BINARY)
-        self.cluster.set_apps("""
+        self.cluster.set_apps(
+            """
           { script = "bundled:backup", config = { directory = "%s" } },
           { script = "bundled:cron", config = { jobs = { { name = "broken", schedule = "@yearly", argv = { "false" } } } } },
           { script = "bundled:tasks", config = { kinds = { mail = { argv = { "sh", "-c", "exit $TASK_ARGS" } } } } },
           { script = "bundled:worker", config = { workers = { { name = "indexer", argv = { "sleep", "600" } } } } },
-        """ % self.cluster.directory)
+        """
+            % self.cluster.directory
+        )
         self.enterContext(self.cluster).wait_settled()
         self.recording = Recording(self.cluster)
         self.wait_for_metric(self.cluster.nodes[0], "backup_completed_total")
         self.recording.hold(30)
 
     def cli(self, *arguments):
-        done = moonkeeper(*arguments, env={"MOONKEEPER_DATA_DIR": self.cluster.wait_leader().data}, timeout=120)
+        done = moonkeeper(
+            *arguments, env={"MOONKEEPER_DATA_DIR": self.cluster.wait_leader().data}, timeout=120
+        )
         self.assertEqual(done.returncode, 0, done.stderr)
 
     def wait_for_metric(self, node, name, is_present=True):
         pattern = rf"(?m)^moonkeeper_script_{name}{{.*}} 1$"
-        wait_until(lambda: bool(re.search(pattern, node.http_request("GET", "/metrics")[1])) == is_present, 60, name)
+        wait_until(
+            lambda: bool(re.search(pattern, node.http_request("GET", "/metrics")[1])) == is_present,
+            60,
+            name,
+        )
 
     def test_routine_raises_no_critical_alert(self):
         for node, minutes in zip(self.cluster.nodes, (5, 1, 1)):
             self.cli("drain", node.name)
             self.wait_for_metric(node, "node_drained")
             node.stop()
-            self.recording.hold(minutes, ["peer_unreachable"], self.HOST_DOWN if minutes > 2 else [])
+            self.recording.hold(
+                minutes, ["peer_unreachable"], self.HOST_DOWN if minutes > 2 else []
+            )
             node.start()
             self.cluster.wait_settled()
             self.cli("undrain", node.name)
@@ -170,7 +218,9 @@ class Alerts(unittest.TestCase):
     def test_quorum_loss_is_critical(self):
         for node in self.cluster.nodes[1:]:
             node.kill(guardian=True)
-        self.recording.hold(3, ["no_quorum", "peer_unreachable"], ["NoLeader", "NodeNotReady", *self.HOST_DOWN])
+        self.recording.hold(
+            3, ["no_quorum", "peer_unreachable"], ["NoLeader", "NodeNotReady", *self.HOST_DOWN]
+        )
         self.cluster.nodes[0].kill(guardian=True)
         self.recording.hold(3, [], ["NoLeader", "NodeDown"])
         self.recording.verify()

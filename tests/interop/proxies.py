@@ -22,7 +22,8 @@ TIMEOUT = 30
 STREAM_TIMEOUT = 10  # shorter than the keepalive interval of /changes
 NGINX, HAPROXY_LEADER, HAPROXY_READY, NGINX_DEFAULTS = 8080, 8081, 7119, 8082
 # The second server uses nginx's defaults: HTTP/1.0, buffering, and the upstream's name as the Host.
-NGINX_MAIN = """
+NGINX_MAIN = (
+    """
 daemon off; master_process off; pid nginx.pid; events {}
 http {
     access_log off;
@@ -31,10 +32,14 @@ http {
     include site.conf;
     server { listen 127.0.0.1:%d; location / { proxy_pass https://moonkeeper; } }
 }
-""" % NGINX_DEFAULTS
+"""
+    % NGINX_DEFAULTS
+)
 
 
-@unittest.skipUnless(shutil.which("nginx") and shutil.which("haproxy"), "nginx or haproxy is not installed")
+@unittest.skipUnless(
+    shutil.which("nginx") and shutil.which("haproxy"), "nginx or haproxy is not installed"
+)
 class Proxies(unittest.TestCase):
     def setUp(self):
         self.hosts = Hosts(BINARY)
@@ -46,8 +51,12 @@ class Proxies(unittest.TestCase):
             self.run_on(host, "join", token, "--name", host.name)
         self.hosts.start()
         self.hosts.wait_settled(voters=3)
-        self.tokens = {name: self.run_on(first, "users", "add", name, "--write", f"{name}/", "--observe").strip()
-                       for name in ("a", "b")}
+        self.tokens = {
+            name: self.run_on(
+                first, "users", "add", name, "--write", f"{name}/", "--observe"
+            ).strip()
+            for name in ("a", "b")
+        }
         self.hosts.wait_applied(first)
         self.certificates = self.directory / "members.pem"
         self.certificates.write_text(self.run_on(first, "certificates"))
@@ -65,7 +74,9 @@ class Proxies(unittest.TestCase):
 
     def install(self, source, name):
         text = (ROOT / "conf" / "proxy" / source).read_text()
-        (self.directory / name).write_text(text.replace("/etc/moonkeeper/members.pem", str(self.certificates)))
+        (self.directory / name).write_text(
+            text.replace("/etc/moonkeeper/members.pem", str(self.certificates))
+        )
         return self.directory / name
 
     def spawn(self, *argv):
@@ -74,28 +85,44 @@ class Proxies(unittest.TestCase):
     def connect(self, port, timeout=TIMEOUT):
         if port == HAPROXY_READY:
             context = ssl.create_default_context(cafile=self.certificates)
-            return contextlib.closing(http.client.HTTPSConnection("localhost", port, timeout=timeout, context=context))
+            return contextlib.closing(
+                http.client.HTTPSConnection("localhost", port, timeout=timeout, context=context)
+            )
         return contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=timeout))
 
     def headers(self, user):
-        return {"Host": "keeper.example", **({"Authorization": f"Bearer {self.tokens[user]}"} if user else {})}
+        return {
+            "Host": "keeper.example",
+            **({"Authorization": f"Bearer {self.tokens[user]}"} if user else {}),
+        }
 
     def request(self, port, method, path, body=None, user=None):
         """Returns the HTTP status, or None if the connection fails."""
-        with self.connect(port) as connection, contextlib.suppress(OSError, http.client.HTTPException):
+        with self.connect(port) as connection, contextlib.suppress(
+            OSError, http.client.HTTPException
+        ):
             connection.request(method, path, body, self.headers(user))
             return connection.getresponse().status
         return None
 
     def wait_for_routes(self):
         """Requires consecutive successes, because the proxies rotate through the nodes."""
-        for port, path in ((NGINX, "/readyz"), (NGINX_DEFAULTS, "/readyz"), (HAPROXY_READY, "/readyz"),
-                           (HAPROXY_LEADER, "/leader")):
-            wait_until(lambda: all(self.request(port, "GET", path) == 200 for _ in range(4)), TIMEOUT,
-                       f"{path} on port {port}")
+        for port, path in (
+            (NGINX, "/readyz"),
+            (NGINX_DEFAULTS, "/readyz"),
+            (HAPROXY_READY, "/readyz"),
+            (HAPROXY_LEADER, "/leader"),
+        ):
+            wait_until(
+                lambda: all(self.request(port, "GET", path) == 200 for _ in range(4)),
+                TIMEOUT,
+                f"{path} on port {port}",
+            )
 
     def check_users_are_kept_apart(self, port):
-        self.assertEqual(self.request(port, "PUT", "/kv/a/large", '"%s"' % ("x" * 500000), "a"), 200)
+        self.assertEqual(
+            self.request(port, "PUT", "/kv/a/large", '"%s"' % ("x" * 500000), "a"), 200
+        )
         for user, status in (("a", 200), ("b", 403), (None, 401)) * 2:
             self.assertEqual(self.request(port, "GET", "/kv/a/large", user=user), status)
 
@@ -109,6 +136,7 @@ class Proxies(unittest.TestCase):
 
     def check_nginx_avoids_a_suspended_node(self):
         """The kernel still accepts connections and data for a suspended process."""
+
         def visit_each_node():
             for _ in range(2 * len(self.hosts.nodes)):
                 self.assertEqual(self.request(NGINX, "GET", "/status", user="a"), 200)

@@ -33,7 +33,9 @@ class Failover(unittest.TestCase):
             primary = self.servers.find_primary(among)
             if not primary or self.arp.responders(ADDRESS) != {primary.name}:
                 return None
-            with contextlib.suppress(OSError, RedisError), Connection(ADDRESS, PORT, PASSWORD, 10) as redis:
+            with contextlib.suppress(OSError, RedisError), Connection(
+                ADDRESS, PORT, PASSWORD, 10
+            ) as redis:
                 redis.call("SADD", "values", self.written[-1])
                 self.assertEqual(sorted(redis.call("SMEMBERS", "values")), self.written)
                 redis.call("WAIT", len(among or self.hosts.nodes) - 1, 0)
@@ -51,8 +53,12 @@ class Failover(unittest.TestCase):
 
         epoch = ask(ADDRESS, PORT, "GET", "moonkeeper:epoch", password=PASSWORD)
         second.kill()
-        wait_until(lambda: ask(ADDRESS, PORT, "GET", "moonkeeper:epoch", password=PASSWORD) not in (None, epoch),
-                   SECONDS, "the next primary")
+        wait_until(
+            lambda: ask(ADDRESS, PORT, "GET", "moonkeeper:epoch", password=PASSWORD)
+            not in (None, epoch),
+            SECONDS,
+            "the next primary",
+        )
         third = self.write()
 
         third.cut()

@@ -25,8 +25,12 @@ class Page(ReportCase):
         self.report(*flags, code=code)
         self.browser.emulate(1400, 1200)
         self.browser.open("file://" + self.path)
-        wait_until(lambda: self.browser.evaluate("location.pathname") == self.path
-                   and self.browser.text("#events-title"), 30, "the page is drawn")
+        wait_until(
+            lambda: self.browser.evaluate("location.pathname") == self.path
+            and self.browser.text("#events-title"),
+            30,
+            "the page is drawn",
+        )
 
     def tearDown(self):
         self.assertEqual(self.browser.errors, [])
@@ -36,13 +40,28 @@ class Page(ReportCase):
         self.browser.evaluate(f"document.querySelector('{selector}').click()")
 
     def mouse(self, kind, selector, x_fraction, y, **params):
-        box = self.browser.evaluate(f"document.querySelector('{selector}').getBoundingClientRect().toJSON()")
-        self.browser.call("Input.dispatchMouseEvent", type=kind, x=box["left"] + x_fraction * box["width"],
-                          y=box["top"] + y, **params)
+        box = self.browser.evaluate(
+            f"document.querySelector('{selector}').getBoundingClientRect().toJSON()"
+        )
+        self.browser.call(
+            "Input.dispatchMouseEvent",
+            type=kind,
+            x=box["left"] + x_fraction * box["width"],
+            y=box["top"] + y,
+            **params,
+        )
 
     def drag(self, selector, start, end):
         for kind, x in ("mousePressed", start), ("mouseMoved", end), ("mouseReleased", end):
-            self.mouse(kind, selector, x, 10, button="left", buttons=int(kind != "mouseReleased"), clickCount=1)
+            self.mouse(
+                kind,
+                selector,
+                x,
+                10,
+                button="left",
+                buttons=int(kind != "mouseReleased"),
+                clickCount=1,
+            )
 
     def event_count(self):
         return int(re.search(r"\d+", self.browser.text("#events-title"))[0])
@@ -52,12 +71,18 @@ class Page(ReportCase):
 
     def test_a_failure_opens_at_its_cause(self):
         self.show(code=1)
-        self.assertEqual(self.browser.text("#totals"), "Tests: 1 failed, 2 passed. Only failures are shown.")
+        self.assertEqual(
+            self.browser.text("#totals"), "Tests: 1 failed, 2 passed. Only failures are shown."
+        )
         self.assertEqual(self.browser.text("#name"), "pays once " + HOSTILE)
         self.assertEqual(self.browser.evaluate("document.images.length"), 0)
-        self.assertEqual(self.browser.evaluate("document.querySelectorAll('#events .blamed').length"), 2)
-        self.assertRegex(self.browser.text("#events"),
-                         r"POST http://bank.example/pay .*pay.lua:6.* crash .* singleton payments .* POST ")
+        self.assertEqual(
+            self.browser.evaluate("document.querySelectorAll('#events .blamed').length"), 2
+        )
+        self.assertRegex(
+            self.browser.text("#events"),
+            r"POST http://bank.example/pay .*pay.lua:6.* crash .* singleton payments .* POST ",
+        )
         self.assertIn(HOSTILE, self.browser.text("#details"))
         self.click("#faults button")
         self.assertRegex(self.browser.text("#details"), "^crash Node n")
@@ -74,9 +99,13 @@ class Page(ReportCase):
             self.browser.open("about:blank")
             wait_until(lambda: not self.browser.text("#events-title"), 30, "the page is closed")
             self.show("--filter", "survives", *flags)
-            self.assertRegex(self.browser.text("#events"),
-                             r"n4 down: not started .* leader .* test: kv set color .* crash .* down: .* paused .* isolated")
-            self.assertIn("real processes" if flags else "first of 2 runs", self.browser.text("#notes"))
+            self.assertRegex(
+                self.browser.text("#events"),
+                r"n4 down: not started .* leader .* test: kv set color .* crash .* down: .* paused .* isolated",
+            )
+            self.assertIn(
+                "real processes" if flags else "first of 2 runs", self.browser.text("#notes")
+            )
 
     def test_a_long_run_can_be_zoomed_to_single_events(self):
         self.show("--filter", "logs")

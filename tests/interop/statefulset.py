@@ -25,14 +25,20 @@ except ImportError:
 
 TIMEOUT = 30
 USAGE = 2
-OBJECTS = {(item["kind"], item["metadata"]["name"]): item
-           for item in yaml.safe_load_all((ROOT / "conf" / "container" / "kubernetes.yaml").read_text())}
+OBJECTS = {
+    (item["kind"], item["metadata"]["name"]): item
+    for item in yaml.safe_load_all((ROOT / "conf" / "container" / "kubernetes.yaml").read_text())
+}
 SET = OBJECTS["StatefulSet", "moonkeeper"]
 POD = SET["spec"]["template"]["spec"]
 CONTAINER = POD["containers"][0]
 USER, GROUP = POD["securityContext"]["runAsUser"], POD["securityContext"]["fsGroup"]
-SERVICE_LINKS = {"MOONKEEPER_SERVICE_HOST": "10.96.0.7", "MOONKEEPER_SERVICE_PORT": "7117",
-                 "MOONKEEPER_PORT": "tcp://10.96.0.7:7117", "MOONKEEPER_PORT_7117_TCP": "tcp://10.96.0.7:7117"}
+SERVICE_LINKS = {
+    "MOONKEEPER_SERVICE_HOST": "10.96.0.7",
+    "MOONKEEPER_SERVICE_PORT": "7117",
+    "MOONKEEPER_PORT": "tcp://10.96.0.7:7117",
+    "MOONKEEPER_PORT_7117_TCP": "tcp://10.96.0.7:7117",
+}
 
 
 def deadline(minutes):
@@ -45,7 +51,9 @@ class Pod:
     def __init__(self, host, ordinal, secrets):
         self.host, self.secrets = host, secrets
         self.name = host.name = f"{SET['metadata']['name']}-{ordinal}"
-        self.dns_name = f"{self.name}.{SET['spec']['serviceName']}.{SET['metadata']['namespace']}.svc"
+        self.dns_name = (
+            f"{self.name}.{SET['spec']['serviceName']}.{SET['metadata']['namespace']}.svc"
+        )
         self.directory = pathlib.Path(host.data).parent
         self.provision_volume()
 
@@ -62,7 +70,9 @@ class Pod:
             if "fieldRef" in source:
                 value = {"metadata.name": self.name}[source["fieldRef"]["fieldPath"]]
             elif "secretKeyRef" in source:
-                value = self.secrets.get(source["secretKeyRef"]["name"], {}).get(source["secretKeyRef"]["key"])
+                value = self.secrets.get(source["secretKeyRef"]["name"], {}).get(
+                    source["secretKeyRef"]["key"]
+                )
             else:
                 value = re.sub(r"\$\((\w+)\)", lambda match: variables[match[1]], item["value"])
             if value is not None:
@@ -81,7 +91,10 @@ class Pod:
         if "configMap" in volume:
             files = OBJECTS["ConfigMap", volume["configMap"]["name"]]["data"]
         elif "secret" in volume:
-            files, mode = self.secrets.get(volume["secret"]["secretName"], {}), volume["secret"]["defaultMode"]
+            files, mode = (
+                self.secrets.get(volume["secret"]["secretName"], {}),
+                volume["secret"]["defaultMode"],
+            )
             for stale in directory.iterdir():
                 stale.unlink()
         for key, text in files.items():
@@ -93,26 +106,62 @@ class Pod:
     def command(self, arguments):
         """Returns a command that runs moonkeeper as PID 1 of a container."""
         cluster = self.host.cluster
-        steps = [["hostname", self.name], ["mount", "--bind", f"{cluster.directory}/hosts", "/etc/hosts"],
-                 ["mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", "/run"], ["mkdir", "/run/bin"],
-                 ["mount", "--bind", f"{cluster.directory}/bin", "/run/bin"]]
+        steps = [
+            ["hostname", self.name],
+            ["mount", "--bind", f"{cluster.directory}/hosts", "/etc/hosts"],
+            ["mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", "/run"],
+            ["mkdir", "/run/bin"],
+            ["mount", "--bind", f"{cluster.directory}/bin", "/run/bin"],
+        ]
         for mount in CONTAINER["volumeMounts"]:
-            steps += [["mkdir", "-p", mount["mountPath"]],
-                      ["mount", "--bind", "-o", "ro" if mount.get("readOnly") else "rw",
-                       str(self.populate(mount["name"])), mount["mountPath"]]]
-        steps += [["mount", "-o", "remount,bind,ro", "/"],
-                  ["exec", "setpriv", f"--reuid={USER}", f"--regid={GROUP}", "--clear-groups", "--no-new-privs",
-                   "--bounding-set=-all", "env", "-i", *self.environment(), "moonkeeper", *arguments]]
-        return ["unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc",
-                "sh", "-ec", "\n".join(map(shlex.join, steps))]
+            steps += [
+                ["mkdir", "-p", mount["mountPath"]],
+                [
+                    "mount",
+                    "--bind",
+                    "-o",
+                    "ro" if mount.get("readOnly") else "rw",
+                    str(self.populate(mount["name"])),
+                    mount["mountPath"],
+                ],
+            ]
+        steps += [
+            ["mount", "-o", "remount,bind,ro", "/"],
+            [
+                "exec",
+                "setpriv",
+                f"--reuid={USER}",
+                f"--regid={GROUP}",
+                "--clear-groups",
+                "--no-new-privs",
+                "--bounding-set=-all",
+                "env",
+                "-i",
+                *self.environment(),
+                "moonkeeper",
+                *arguments,
+            ],
+        ]
+        return [
+            "unshare",
+            "--mount",
+            "--pid",
+            "--fork",
+            "--kill-child",
+            "--mount-proc",
+            "sh",
+            "-ec",
+            "\n".join(map(shlex.join, steps)),
+        ]
 
     def run(self, *arguments):
         return self.host.run(self.command(arguments))
 
     def start(self):
         with open(self.host.log, "wb") as log:
-            self.host.process = subprocess.Popen(self.host.command(self.command(CONTAINER["args"])),
-                                                 stdout=log, stderr=log)
+            self.host.process = subprocess.Popen(
+                self.host.command(self.command(CONTAINER["args"])), stdout=log, stderr=log
+            )
 
     def stop(self, number=signal.SIGTERM):
         """Sends a signal to PID 1 and returns its exit status."""
@@ -125,8 +174,14 @@ class Pod:
         get = CONTAINER[kind]["httpGet"]
         port = next(p["containerPort"] for p in CONTAINER["ports"] if p["name"] == get["port"])
         url = f"{get['scheme'].lower()}://{self.host.host}:{port}{get['path']}"
-        return subprocess.run(["curl", "-fsk", "--http2", "--noproxy", "*", "-m", "5", url],
-                              stdout=subprocess.DEVNULL, check=False).returncode == 0
+        return (
+            subprocess.run(
+                ["curl", "-fsk", "--http2", "--noproxy", "*", "-m", "5", url],
+                stdout=subprocess.DEVNULL,
+                check=False,
+            ).returncode
+            == 0
+        )
 
 
 class StatefulSet(unittest.TestCase):
@@ -141,7 +196,8 @@ class StatefulSet(unittest.TestCase):
 
     def publish_names(self):
         pathlib.Path(self.hosts.directory, "hosts").write_text(
-            "".join(f"{pod.host.host} {pod.dns_name} {pod.name}\n" for pod in self.pods))
+            "".join(f"{pod.host.host} {pod.dns_name} {pod.name}\n" for pod in self.pods)
+        )
 
     def run_in(self, pod, *arguments):
         done = pod.run(*arguments)
@@ -152,7 +208,11 @@ class StatefulSet(unittest.TestCase):
         for pod in pods:
             pod.start()
         for pod in pods:
-            wait_until(lambda: (pod.host.status() or {}).get("leader"), TIMEOUT, f"{pod.name} to know a leader")
+            wait_until(
+                lambda: (pod.host.status() or {}).get("leader"),
+                TIMEOUT,
+                f"{pod.name} to know a leader",
+            )
             for kind in ("startupProbe", "livenessProbe", "readinessProbe"):
                 wait_until(lambda: pod.probe(kind), TIMEOUT, f"the {kind} of {pod.name}")
         self.hosts.wait_settled(among=self.hosts.nodes[:voters], voters=voters)
@@ -209,7 +269,11 @@ class StatefulSet(unittest.TestCase):
             self.assert_refused(pod, USAGE, "bootstrap_until has passed")
         for number in (signal.SIGTERM, signal.SIGINT):
             third.start()
-            wait_until(lambda: "cannot join the cluster yet" in third.host.log_text(), TIMEOUT, "a join attempt")
+            wait_until(
+                lambda: "cannot join the cluster yet" in third.host.log_text(),
+                TIMEOUT,
+                "a join attempt",
+            )
             self.assertEqual(third.stop(number), 0)
 
     def lose_two_volumes(self):

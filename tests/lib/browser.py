@@ -8,9 +8,19 @@ import subprocess
 import tempfile
 
 TIMEOUT = 60
-FLAGS = ["--headless", "--remote-debugging-pipe", "--disable-gpu", "--disable-dev-shm-usage", "--no-first-run",
-         "--disable-background-networking", "--disable-component-update", "--disable-extensions",
-         "--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1", "--hide-scrollbars"]
+FLAGS = [
+    "--headless",
+    "--remote-debugging-pipe",
+    "--disable-gpu",
+    "--disable-dev-shm-usage",
+    "--no-first-run",
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-extensions",
+    "--no-proxy-server",
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+    "--hide-scrollbars",
+]
 
 
 class Browser:
@@ -22,13 +32,27 @@ class Browser:
         self.errors, self.urls, self.received, self.last_id, self.session = [], [], b"", 0, None
         # Chromium reads commands from descriptor 3 and replies on 4. Its sandbox refuses to run as root.
         self.process = subprocess.Popen(
-            ["sh", "-c", 'exec chromium "$@" 3<&0 4>&1 </dev/null >/dev/null', "sh", *FLAGS,
-             f"--user-data-dir={self.profile}", *(["--no-sandbox"] if os.getuid() == 0 else [])],
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, bufsize=0,
-            env={**os.environ, "HOME": self.profile, "TMPDIR": self.profile}, start_new_session=True)
+            [
+                "sh",
+                "-c",
+                'exec chromium "$@" 3<&0 4>&1 </dev/null >/dev/null',
+                "sh",
+                *FLAGS,
+                f"--user-data-dir={self.profile}",
+                *(["--no-sandbox"] if os.getuid() == 0 else []),
+            ],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+            bufsize=0,
+            env={**os.environ, "HOME": self.profile, "TMPDIR": self.profile},
+            start_new_session=True,
+        )
         try:
             target = self.call("Target.createTarget", url="about:blank")["targetId"]
-            self.session = self.call("Target.attachToTarget", targetId=target, flatten=True)["sessionId"]
+            self.session = self.call("Target.attachToTarget", targetId=target, flatten=True)[
+                "sessionId"
+            ]
             for domain in "Runtime", "Log", "Network":
                 self.call(domain + ".enable")
             self.call("Emulation.setFocusEmulationEnabled", enabled=True)
@@ -44,7 +68,9 @@ class Browser:
 
     def receive(self):
         while b"\0" not in self.received:
-            assert select.select([self.process.stdout], [], [], TIMEOUT)[0], "Chromium does not respond"
+            assert select.select([self.process.stdout], [], [], TIMEOUT)[
+                0
+            ], "Chromium does not respond"
             chunk = self.process.stdout.read(1 << 20)
             assert chunk, "Chromium has exited"
             self.received += chunk
@@ -54,16 +80,22 @@ class Browser:
     def record(self, event, params):
         if event == "Network.requestWillBeSent":
             self.urls.append(params["request"]["url"])
-        elif (event == "Runtime.exceptionThrown"
-              or event == "Runtime.consoleAPICalled" and params["type"] == "error"
-              or event == "Log.entryAdded" and params["entry"]["source"] == "security"):
+        elif (
+            event == "Runtime.exceptionThrown"
+            or event == "Runtime.consoleAPICalled"
+            and params["type"] == "error"
+            or event == "Log.entryAdded"
+            and params["entry"]["source"] == "security"
+        ):
             self.errors.append(params)
 
     def call(self, method, **params):
         self.last_id += 1
         session = {"sessionId": self.session} if self.session else {}
-        self.process.stdin.write(json.dumps({"id": self.last_id, "method": method, "params": params, **session})
-                                 .encode() + b"\0")
+        self.process.stdin.write(
+            json.dumps({"id": self.last_id, "method": method, "params": params, **session}).encode()
+            + b"\0"
+        )
         while (message := self.receive()).get("id") != self.last_id:
             self.record(message.get("method"), message.get("params"))
         assert "error" not in message, (method, message)
@@ -79,12 +111,31 @@ class Browser:
 
     def text(self, selector="body"):
         """Returns the visible text of the first matching element with normalized spaces, or ""."""
-        return " ".join(self.evaluate(f"document.querySelector({json.dumps(selector)})?.innerText ?? ''").split())
+        return " ".join(
+            self.evaluate(
+                f"document.querySelector({json.dumps(selector)})?.innerText ?? ''"
+            ).split()
+        )
 
     def press_enter(self):
         for kind in "keyDown", "keyUp":
-            self.call("Input.dispatchKeyEvent", type=kind, key="Enter", text="\r", windowsVirtualKeyCode=13)
+            self.call(
+                "Input.dispatchKeyEvent",
+                type=kind,
+                key="Enter",
+                text="\r",
+                windowsVirtualKeyCode=13,
+            )
 
     def emulate(self, width, height, scheme="light"):
-        self.call("Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=False)
-        self.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}])
+        self.call(
+            "Emulation.setDeviceMetricsOverride",
+            width=width,
+            height=height,
+            deviceScaleFactor=1,
+            mobile=False,
+        )
+        self.call(
+            "Emulation.setEmulatedMedia",
+            features=[{"name": "prefers-color-scheme", "value": scheme}],
+        )

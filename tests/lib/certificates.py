@@ -26,7 +26,9 @@ def sequence(*parts):
 
 def subject(*common_names):
     fields = [(COMMON_NAME, name) for name in common_names] or [(ORGANIZATION, "example")]
-    return sequence(*(der(0x31, sequence(der(6, kind), der(12, text.encode()))) for kind, text in fields))
+    return sequence(
+        *(der(0x31, sequence(der(6, kind), der(12, text.encode()))) for kind, text in fields)
+    )
 
 
 def extension(kind, value):
@@ -53,21 +55,43 @@ def write(directory, data):
 
 class Key:
     """A P-256 key that issues certificates under a name."""
+
     algorithm, sign_flags, extensions = ECDSA_SHA256, ["-digest", "sha256"], []
 
     def __init__(self, directory, name="key", pem=None):
         self.directory, self.name = directory, subject(name)
-        self.path = write(directory, pem or openssl("genpkey", "-algorithm", "EC", "-pkeyopt", "group:P-256"))
+        self.path = write(
+            directory, pem or openssl("genpkey", "-algorithm", "EC", "-pkeyopt", "group:P-256")
+        )
         self.public = openssl("pkey", "-in", self.path, "-pubout", "-outform", "DER")
 
     def issue(self, key, name, extensions=(), valid=(-DAY, DAY)):
         """Returns a PEM certificate. `valid` is its period in seconds from now."""
         algorithm, extensions = sequence(der(6, self.algorithm)), [*self.extensions, *extensions]
-        times = (der(0x17, time.strftime("%y%m%d%H%M%SZ", time.gmtime(time.time() + s)).encode()) for s in valid)
-        body = sequence(der(0xa0, der(2, b"\2")), der(2, b"\1" + os.urandom(8)), algorithm, self.name,
-                        sequence(*times), name, key.public, der(0xa3, sequence(*extensions)) if extensions else b"")
-        signature = openssl("pkeyutl", "-sign", "-rawin", *self.sign_flags, "-inkey", self.path,
-                            "-in", write(self.directory, body))
+        times = (
+            der(0x17, time.strftime("%y%m%d%H%M%SZ", time.gmtime(time.time() + s)).encode())
+            for s in valid
+        )
+        body = sequence(
+            der(0xA0, der(2, b"\2")),
+            der(2, b"\1" + os.urandom(8)),
+            algorithm,
+            self.name,
+            sequence(*times),
+            name,
+            key.public,
+            der(0xA3, sequence(*extensions)) if extensions else b"",
+        )
+        signature = openssl(
+            "pkeyutl",
+            "-sign",
+            "-rawin",
+            *self.sign_flags,
+            "-inkey",
+            self.path,
+            "-in",
+            write(self.directory, body)
+        )
         return ssl.DER_cert_to_PEM_cert(sequence(body, algorithm, der(3, b"\0" + signature)))
 
     def self_signed(self):
@@ -76,6 +100,7 @@ class Key:
 
 class TokenKey(Key):
     """The login key of a token; see src/net/rpc/login.h and src/net/tls/client_certificate.h."""
+
     algorithm, sign_flags = ED25519, []
 
     def __init__(self, directory, token):

@@ -39,7 +39,9 @@ def reserve_port(port=0):
     except OSError:
         s.close()
         raise
-    s.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # Set after bind() so that a second reservation fails.
+    s.setsockopt(
+        socket.SOL_SOCKET, socket.SO_REUSEADDR, 1
+    )  # Set after bind() so that a second reservation fails.
     _reserved.append(s)
     return s.getsockname()[1]
 
@@ -101,8 +103,18 @@ class Node:
         restart = [] if self.cluster.auto_restart else ["--test-manual-restart"]
         with open(self.log, "ab") as log:
             self.process = subprocess.Popen(
-                [*self.cluster.wrapper, self.cluster.binary, "start", "-c", self.config, *restart, *self.cluster.flags],
-                stdout=log, stderr=log)
+                [
+                    *self.cluster.wrapper,
+                    self.cluster.binary,
+                    "start",
+                    "-c",
+                    self.config,
+                    *restart,
+                    *self.cluster.flags,
+                ],
+                stdout=log,
+                stderr=log,
+            )
 
     def is_running(self):
         return self.process is not None and self.process.poll() is None and not self.is_killed
@@ -149,7 +161,11 @@ class Node:
 
     def address(self):
         """Returns the client address, or the Unix socket path if TCP clients need a token."""
-        return f"{self.data}/client.sock" if "tokens = true" in self.cluster.extra else f"127.0.0.1:{self.client}"
+        return (
+            f"{self.data}/client.sock"
+            if "tokens = true" in self.cluster.extra
+            else f"127.0.0.1:{self.client}"
+        )
 
     def status(self, timeout=10.0):
         """Returns the status map, or None if the node does not respond."""
@@ -207,8 +223,20 @@ class Cluster:
     auto_restart  Whether the guardian restarts a node that has crashed.
     settle        Whether entering the context calls wait_settled()."""
 
-    def __init__(self, binary, n=3, directory=None, extra="", apps=None, first=None, node_type=Node, *,
-                 election_ms=STABLE_ELECTION_MS, auto_restart=False, settle=True):
+    def __init__(
+        self,
+        binary,
+        n=3,
+        directory=None,
+        extra="",
+        apps=None,
+        first=None,
+        node_type=Node,
+        *,
+        election_ms=STABLE_ELECTION_MS,
+        auto_restart=False,
+        settle=True,
+    ):
         self.auto_restart, self.settle = auto_restart, settle
         self.first = first or n
         self.binary = os.path.abspath(binary)
@@ -216,7 +244,8 @@ class Cluster:
         ports = free_ports(3 * n)
         self.nodes = [
             node_type(self, f"n{i + 1}", ports[3 * i], ports[3 * i + 1], ports[3 * i + 2])
-            for i in range(n)]
+            for i in range(n)
+        ]
         self.extra = ("election_ms = { %d, %d }, " % election_ms if election_ms else "") + extra
         self.flags = []  # extra flags for `moonkeeper start`
         self.wrapper = []  # command that runs the binary, such as a profiler
@@ -227,24 +256,27 @@ class Cluster:
         """Rewrites the configuration files. apps is the contents of the Lua `apps` list."""
         members = ", ".join(
             f'{{ id = "{x.name}", peer = "127.0.0.1:{x.peer}", client = "127.0.0.1:{x.client}" }}'
-            for x in self.nodes[:self.first])
+            for x in self.nodes[: self.first]
+        )
         for x in self.nodes:
             with open(x.config, "w") as f:
-                f.write(f'return {{ cluster = "test", id = "{x.name}", members = {{ {members} }},\n'
-                        f'  peer = "127.0.0.1:{x.peer}", client = "127.0.0.1:{x.client}", http = "127.0.0.1:{x.http}",\n'
-                        f'  data_dir = "{x.data}", {self.extra}\n'
-                        f'  apps = {{ {apps} }} }}\n')
+                f.write(
+                    f'return {{ cluster = "test", id = "{x.name}", members = {{ {members} }},\n'
+                    f'  peer = "127.0.0.1:{x.peer}", client = "127.0.0.1:{x.client}", http = "127.0.0.1:{x.http}",\n'
+                    f'  data_dir = "{x.data}", {self.extra}\n'
+                    f"  apps = {{ {apps} }} }}\n"
+                )
 
     def __enter__(self):
         """Starts the initial members and waits until they respond, at which point all ports are
         open, and by default until they have settled."""
         try:
-            for x in self.nodes[:self.first]:
+            for x in self.nodes[: self.first]:
                 x.start()
-            for x in self.nodes[:self.first]:
+            for x in self.nodes[: self.first]:
                 wait_until(x.status, TIMEOUT, f"{x.name} to respond")
             if self.settle:
-                self.wait_settled(among=self.nodes[:self.first])
+                self.wait_settled(among=self.nodes[: self.first])
         except BaseException:
             self.__exit__(*sys.exc_info())
             raise
@@ -269,7 +301,11 @@ class Cluster:
             if os.path.exists(x.log):
                 with open(x.log, encoding="utf-8", errors="replace") as f:
                     last = f.readlines()[-LOG_LINES:]
-                print(f"\n--- the last lines of {x.name}'s log:\n{''.join(last)}", file=sys.stderr, flush=True)
+                print(
+                    f"\n--- the last lines of {x.name}'s log:\n{''.join(last)}",
+                    file=sys.stderr,
+                    flush=True,
+                )
 
     def leader(self, among=None):
         """Returns the leader with the highest term, or None."""
@@ -283,7 +319,9 @@ class Cluster:
     def wait_leader(self, seconds=TIMEOUT, among=None):
         """Waits until a node is the leader and no connected peer is campaigning or has a higher
         term, because the loser of a close election can replace the winner. Returns the leader.
-        The other nodes may not have joined yet, and scripts may not be running; see wait_settled()."""
+        The other nodes may not have joined yet, and scripts may not be running; see wait_settled().
+        """
+
         def uncontested_leader():
             leader = self.leader(among)
             status = leader and leader.status(1.0)
@@ -292,18 +330,28 @@ class Cluster:
             linked = {peer["id"] for peer in status["peers"] if peer["online"]}
             statuses = (x.status(1.0) for x in among or self.nodes if x.name in linked)
             return None if any(is_contesting(peer, status) for peer in statuses) else leader
+
         return wait_until(uncontested_leader, seconds, "an uncontested leader")
 
     def wait_settled(self, seconds=TIMEOUT, among=None, voters=None):
         """Waits until all nodes follow one leader, have stored and applied its log, have links to
         all peers, know the same members and addresses, and have started their scripts. If `voters`
         is set, also waits for that number of voters. Returns the leader."""
+
         def settled():
             leader = self.leader(among)
             status = leader and leader.status()
-            return (status and voters in (None, sum(member["voter"] for member in status["members"])) and
-                    all(peer["match"] and peer["match"] >= status["commit_index"] for peer in status["peers"]) and
-                    all(is_settled(x.status(), status) for x in among or self.nodes) and leader)
+            return (
+                status
+                and voters in (None, sum(member["voter"] for member in status["members"]))
+                and all(
+                    peer["match"] and peer["match"] >= status["commit_index"]
+                    for peer in status["peers"]
+                )
+                and all(is_settled(x.status(), status) for x in among or self.nodes)
+                and leader
+            )
+
         return wait_until(settled, seconds, "all nodes to settle under one leader")
 
     def wait_applied(self, source):
@@ -311,15 +359,26 @@ class Cluster:
         index = source.status()["last_applied"]
         for x in self.nodes:
             if x is not source and x.is_running():
-                wait_until(lambda: (status := x.status()) and status["last_applied"] >= index, TIMEOUT,
-                           f"{x.name} to apply entry {index}")
+                wait_until(
+                    lambda: (status := x.status()) and status["last_applied"] >= index,
+                    TIMEOUT,
+                    f"{x.name} to apply entry {index}",
+                )
 
     def wait_offline(self, stopped):
         """Waits until the other nodes have a leader and have lost their links to the stopped node."""
         others = [x for x in self.nodes if x is not stopped]
         self.wait_leader(among=others)
-        wait_until(lambda: not any(peer["online"] for x in others for peer in x.status()["peers"]
-                                   if peer["id"] == stopped.name), TIMEOUT, f"{stopped.name} to be offline")
+        wait_until(
+            lambda: not any(
+                peer["online"]
+                for x in others
+                for peer in x.status()["peers"]
+                if peer["id"] == stopped.name
+            ),
+            TIMEOUT,
+            f"{stopped.name} to be offline",
+        )
 
 
 class ProductionCluster(Cluster):
@@ -331,14 +390,25 @@ class ProductionCluster(Cluster):
 
 def is_contesting(status, leader):
     """Returns true if a node's status, which may be None, shows that it can replace the leader."""
-    return status and (status["role"] in ("pre_candidate", "candidate") or status["term"] > leader["term"])
+    return status and (
+        status["role"] in ("pre_candidate", "candidate") or status["term"] > leader["term"]
+    )
 
 
 def is_settled(status, leader):
     """Compares a node's status, which may be None, with an earlier status of the leader."""
+
     def members(of):
-        return [(member["id"], member["voter"], member["client"], member["http"]) for member in of["members"]]
-    return (status and (status["leader"], status["term"]) == (leader["id"], leader["term"]) and
-            status["last_applied"] >= leader["last_index"] and members(status) == members(leader) and
-            all(peer["online"] for peer in status["peers"]) and
-            not any(problem["code"] in STARTUP_PROBLEMS for problem in status["problems"]))
+        return [
+            (member["id"], member["voter"], member["client"], member["http"])
+            for member in of["members"]
+        ]
+
+    return (
+        status
+        and (status["leader"], status["term"]) == (leader["id"], leader["term"])
+        and status["last_applied"] >= leader["last_index"]
+        and members(status) == members(leader)
+        and all(peer["online"] for peer in status["peers"])
+        and not any(problem["code"] in STARTUP_PROBLEMS for problem in status["problems"])
+    )

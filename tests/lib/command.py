@@ -11,16 +11,26 @@ BINARY = os.path.abspath(sys.argv[1])
 
 def environment(extra=None):
     """Returns the environment without the variables that affect the binary."""
-    kept = {k: v for k, v in os.environ.items()
-            if not k.startswith("MOONKEEPER_") and not k.lower().endswith("_proxy")}
+    kept = {
+        k: v
+        for k, v in os.environ.items()
+        if not k.startswith("MOONKEEPER_") and not k.lower().endswith("_proxy")
+    }
     kept.update(extra or {})
     return kept
 
 
 def moonkeeper(*args, timeout=30, env=None):
     """Runs the binary and returns a CompletedProcess with text output."""
-    return subprocess.run([BINARY, *args], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-                          stderr=subprocess.PIPE, text=True, timeout=timeout, env=environment(env))
+    return subprocess.run(
+        [BINARY, *args],
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        timeout=timeout,
+        env=environment(env),
+    )
 
 
 def failure(test):

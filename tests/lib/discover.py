@@ -44,7 +44,14 @@ def main(binary, directory):
     for path in sorted(pathlib.Path(directory).glob("*.py")):
         for arguments, marks in find_tests(load(path)).items():
             name = "/".join(("real", path.stem, *arguments))
-            properties = ["LABELS", marks.get("suite", "real"), "TIMEOUT", TIMEOUT, "SKIP_RETURN_CODE", 77]
+            properties = [
+                "LABELS",
+                marks.get("suite", "real"),
+                "TIMEOUT",
+                TIMEOUT,
+                "SKIP_RETURN_CODE",
+                77,
+            ]
             if marks.get("is_cpu_bound"):
                 properties += ["PROCESSORS", CPU_BOUND_SLOTS]
             # CTest fills each free slot at once, so a test that needs several must start early.

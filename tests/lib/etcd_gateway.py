@@ -20,10 +20,13 @@ class Gateway:
 
 class Watch:
     """Reads the messages of a watch stream."""
+
     def __init__(self, test, gateway, **request):
         connection = http.client.HTTPConnection("127.0.0.1", gateway.connection.port, timeout=20)
         test.addCleanup(connection.close)
-        connection.request("POST", "/v3/watch", json.dumps({"create_request": request}), gateway.headers)
+        connection.request(
+            "POST", "/v3/watch", json.dumps({"create_request": request}), gateway.headers
+        )
         self.response = connection.getresponse()
         test.addCleanup(self.response.close)
         self.created = self.next()

@@ -10,21 +10,35 @@ from etcd_gateway import Watch
 from grpc_client import Channel, GrpcError, prefixed, varint
 
 Field = collections.namedtuple("Field", "repeated type name number")
-SCHEMA = (pathlib.Path(__file__).resolve().parents[2] / "src/script/protobuf/etcd.proto").read_text()
+SCHEMA = (
+    pathlib.Path(__file__).resolve().parents[2] / "src/script/protobuf/etcd.proto"
+).read_text()
 
 
 def blocks(keyword):
     return re.findall(rf"^{keyword} (\w+) {{(}}|.*?^}})", SCHEMA, re.M | re.S)
 
 
-ENUMS = {name: re.findall(r"(\w+) =", body) for name, body in re.findall(r"enum (\w+) {([^}]*)", SCHEMA)}
-MESSAGES = {name: [Field(*parts, int(number)) for *parts, number in re.findall(r"(repeated )?(\w+) (\w+) = (\d+)", body)]
-            for name, body in blocks("message")}
+ENUMS = {
+    name: re.findall(r"(\w+) =", body) for name, body in re.findall(r"enum (\w+) {([^}]*)", SCHEMA)
+}
+MESSAGES = {
+    name: [
+        Field(*parts, int(number))
+        for *parts, number in re.findall(r"(repeated )?(\w+) (\w+) = (\d+)", body)
+    ]
+    for name, body in blocks("message")
+}
 PACKAGES = {"Lock": "v3lockpb", "Election": "v3electionpb", "Health": "grpc.health.v1"}
 # {name: (path, request type, response type)}. The methods of the health service are HealthCheck and HealthWatch.
-METHODS = {(service if service == "Health" else "") + name:
-           (f"/{PACKAGES.get(service, 'etcdserverpb')}.{service}/{name}", *types) for service, body in blocks("service")
-           for name, *types in re.findall(r"rpc (\w+)\((?:stream )?(\w+)\) returns \((?:stream )?(\w+)", body)}
+METHODS = {
+    (service if service == "Health" else "")
+    + name: (f"/{PACKAGES.get(service, 'etcdserverpb')}.{service}/{name}", *types)
+    for service, body in blocks("service")
+    for name, *types in re.findall(
+        r"rpc (\w+)\((?:stream )?(\w+)\) returns \((?:stream )?(\w+)", body
+    )
+}
 
 
 def delimited(number, payload):
@@ -42,14 +56,17 @@ def encode_value(field, value):
 
 def encode(type_name, message):
     fields = {field.name: field for field in MESSAGES[type_name]}
-    return b"".join(encode_value(fields[name], item) for name, value in message.items()
-                    for item in (value if fields[name].repeated else [value]))
+    return b"".join(
+        encode_value(fields[name], item)
+        for name, value in message.items()
+        for item in (value if fields[name].repeated else [value])
+    )
 
 
 def read_varint(data, at):
     number = shift = 0
     while data[at] & 0x80:
-        number, shift, at = number | (data[at] & 0x7f) << shift, shift + 7, at + 1
+        number, shift, at = number | (data[at] & 0x7F) << shift, shift + 7, at + 1
     return number | data[at] << shift, at + 1
 
 
@@ -69,7 +86,7 @@ def decode(type_name, data):
         tag, at = read_varint(data, at)
         value, at = read_varint(data, at)
         if tag & 7 == 2:
-            value, at = data[at:at + value], at + value
+            value, at = data[at : at + value], at + value
         field = fields.get(tag >> 3)
         if field and field.repeated:
             message.setdefault(field.name, []).append(decode_value(field.type, value))
@@ -95,6 +112,7 @@ class Call:
 
 class EtcdClient:
     """Options are passed to Channel."""
+
     def __init__(self, port, token=None, **options):
         self.channel = Channel(port, **options)
         self.metadata = {"token": token} if token else {}
@@ -114,8 +132,14 @@ class EtcdClient:
 
 FROM_JSON = {"bytes": base64.b64decode, "int64": int, "uint64": int}
 TO_JSON = {"bytes": lambda data: base64.b64encode(data).decode(), "int64": str, "uint64": str}
-JSON_PATHS = {"kv/compaction": "Compact", "cluster/member/list": "MemberList",
-              **{path.split(".")[-1].replace("/Lease", "/").lower(): name for name, (path, _, _) in METHODS.items()}}
+JSON_PATHS = {
+    "kv/compaction": "Compact",
+    "cluster/member/list": "MemberList",
+    **{
+        path.split(".")[-1].replace("/Lease", "/").lower(): name
+        for name, (path, _, _) in METHODS.items()
+    },
+}
 HTTP_STATUS = {3: 400, 5: 404, 7: 403, 8: 429, 9: 412, 11: 400, 12: 501, 14: 503, 16: 401}
 
 
@@ -123,13 +147,19 @@ def convert(kind, value, conversions):
     if isinstance(value, list):
         return [convert(kind, item, conversions) for item in value]
     if kind in MESSAGES:
-        return {f.name: convert(f.type, value[f.name], conversions) for f in MESSAGES[kind] if f.name in value}
+        return {
+            f.name: convert(f.type, value[f.name], conversions)
+            for f in MESSAGES[kind]
+            if f.name in value
+        }
     return conversions[kind](value) if kind in conversions else value
 
 
 class GrpcWatch(Watch):
     def __init__(self, client, request):
-        self.call = client.open("Watch").send(create_request=convert("WatchCreateRequest", request, FROM_JSON))
+        self.call = client.open("Watch").send(
+            create_request=convert("WatchCreateRequest", request, FROM_JSON)
+        )
         self.created = self.next()
 
     def next(self):
@@ -144,7 +174,11 @@ class GrpcGateway(EtcdClient):
         try:
             response = self.call(method, **convert(request_type, request, FROM_JSON))
         except GrpcError as error:
-            return HTTP_STATUS.get(error.code, 500), {"error": error.message, "message": error.message, "code": error.code}
+            return HTTP_STATUS.get(error.code, 500), {
+                "error": error.message,
+                "message": error.message,
+                "code": error.code,
+            }
         response = convert(response_type, response, TO_JSON)
         return 200, {"result": response} if method == "LeaseKeepAlive" else response
 

@@ -8,7 +8,9 @@ import urllib.parse
 
 from certificates import client_context
 
-DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS, _, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = range(10)
+DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS, _, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = range(
+    10
+)
 END_STREAM, ACK, END_HEADERS = 1, 1, 4
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 INITIAL_WINDOW_SIZE = 4
@@ -24,7 +26,7 @@ class GrpcError(Exception):
 def varint(number):
     out = bytearray()
     while number >= 0x80:
-        out.append(number & 0x7f | 0x80)
+        out.append(number & 0x7F | 0x80)
         number >>= 7
     return bytes(out + bytes([number]))
 
@@ -39,21 +41,37 @@ def prefixed(message):
 
 def header_block(path, metadata):
     """Encodes request headers as HPACK literals."""
+
     def literal(text):
-        return (bytes([len(text)]) if len(text) < 127 else b"\x7f" + varint(len(text) - 127)) + text.encode()
-    fields = {":method": "POST", ":scheme": "http", ":path": path, ":authority": "127.0.0.1",
-              "content-type": "application/grpc", "te": "trailers", **metadata}
+        return (
+            bytes([len(text)]) if len(text) < 127 else b"\x7f" + varint(len(text) - 127)
+        ) + text.encode()
+
+    fields = {
+        ":method": "POST",
+        ":scheme": "http",
+        ":path": path,
+        ":authority": "127.0.0.1",
+        "content-type": "application/grpc",
+        "te": "trailers",
+        **metadata,
+    }
     return b"".join(b"\0" + literal(name) + literal(value) for name, value in fields.items())
 
 
 class HeaderDecoder:
     """The HPACK decoder of libnghttp2."""
+
     library = ctypes.CDLL("libnghttp2.so.14")
     FINAL, EMIT = 1, 2
 
     class Field(ctypes.Structure):
-        _fields_ = [("name", ctypes.c_char_p), ("value", ctypes.c_char_p), ("sizes", ctypes.c_size_t * 2),
-                    ("flags", ctypes.c_uint8)]
+        _fields_ = [
+            ("name", ctypes.c_char_p),
+            ("value", ctypes.c_char_p),
+            ("sizes", ctypes.c_size_t * 2),
+            ("flags", ctypes.c_uint8),
+        ]
 
     def __init__(self):
         self.state = ctypes.c_void_p()
@@ -65,8 +83,14 @@ class HeaderDecoder:
     def decode(self, block):
         fields, field, flags = {}, self.Field(), ctypes.c_int()
         while not flags.value & self.FINAL:
-            used = self.library.nghttp2_hd_inflate_hd2(self.state, ctypes.byref(field), ctypes.byref(flags), block,
-                                                       ctypes.c_size_t(len(block)), 1)
+            used = self.library.nghttp2_hd_inflate_hd2(
+                self.state,
+                ctypes.byref(field),
+                ctypes.byref(flags),
+                block,
+                ctypes.c_size_t(len(block)),
+                1,
+            )
             assert used >= 0, "invalid header block"
             if flags.value & self.EMIT:
                 fields[field.name.decode()] = field.value.decode()
@@ -84,11 +108,15 @@ class Stream:
         """Sends raw bytes within the flow-control windows."""
         channel, data = self.channel, memoryview(data)
         while not self.ended:
-            size = max(0, min(len(data), FRAME_MAX, channel.windows[0], channel.windows[self.number]))
+            size = max(
+                0, min(len(data), FRAME_MAX, channel.windows[0], channel.windows[self.number])
+            )
             if data and size == 0:
                 channel.read_frame()
                 continue
-            channel.socket.sendall(frame(DATA, end and size == len(data), self.number, bytes(data[:size])))
+            channel.socket.sendall(
+                frame(DATA, end and size == len(data), self.number, bytes(data[:size]))
+            )
             for number in 0, self.number:
                 channel.windows[number] -= size
             data = data[size:]
@@ -103,8 +131,10 @@ class Stream:
             elif self.headers.get("grpc-status") == "0":
                 return None
             else:
-                raise GrpcError(int(self.headers.get("grpc-status", 13)),
-                                urllib.parse.unquote(self.headers.get("grpc-message", "stream reset")))
+                raise GrpcError(
+                    int(self.headers.get("grpc-status", 13)),
+                    urllib.parse.unquote(self.headers.get("grpc-message", "stream reset")),
+                )
         message = bytes(self.data[5:end])
         del self.data[:end]
         return message
@@ -116,6 +146,7 @@ class Stream:
 class Channel:
     """One connection, which can receive 2 GiB. `window` is the receive window of each stream.
     `tls` is a boolean or a TLS context."""
+
     def __init__(self, port, tls=False, window=WINDOW_MAX, timeout=60, host="127.0.0.1"):
         self.socket = socket.create_connection((host, port), timeout)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -146,7 +177,9 @@ class Channel:
     def open(self, path, metadata):
         stream = self.streams[self.next_number] = Stream(self, self.next_number)
         self.next_number += 2
-        self.socket.sendall(frame(HEADERS, END_HEADERS, stream.number, header_block(path, metadata)))
+        self.socket.sendall(
+            frame(HEADERS, END_HEADERS, stream.number, header_block(path, metadata))
+        )
         return stream
 
     def read(self, size):
@@ -156,14 +189,16 @@ class Channel:
         return data
 
     def apply_settings(self, payload):
-        initial = dict(struct.iter_unpack(">HI", payload)).get(INITIAL_WINDOW_SIZE, self.initial_window)
+        initial = dict(struct.iter_unpack(">HI", payload)).get(
+            INITIAL_WINDOW_SIZE, self.initial_window
+        )
         for number in self.windows.keys() - {0}:
             self.windows[number] += initial - self.initial_window
         self.initial_window = initial
 
     def read_frame(self):
         head, flags, number = struct.unpack(">IBI", self.read(9))
-        kind, payload = head & 0xff, self.read(head >> 8)
+        kind, payload = head & 0xFF, self.read(head >> 8)
         stream = self.streams.get(number)
         if kind == SETTINGS:
             self.apply_settings(payload)

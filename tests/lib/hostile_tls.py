@@ -16,16 +16,29 @@ def hello_extension(kind, body):
 
 
 def records(message, size=16384):
-    return b"".join(HANDSHAKE + b"\3\1" + vector(2, message[i:i + size]) for i in range(0, len(message), size))
+    return b"".join(
+        HANDSHAKE + b"\3\1" + vector(2, message[i : i + size]) for i in range(0, len(message), size)
+    )
 
 
 def client_hello(extra=b"", group=X25519, record_bytes=16384):
     """Returns the records of a TLS 1.3 ClientHello (RFC 8446, section 4.1.2) with extra extensions."""
     name = group.to_bytes(2, "big")
     share = os.urandom(32) if group == X25519 else (4).to_bytes(1024, "big")
-    extensions = (hello_extension(43, vector(1, b"\3\4")) + hello_extension(10, vector(2, name))
-                  + hello_extension(13, vector(2, b"\4\3")) + hello_extension(51, vector(2, name + vector(2, share))))
-    body = b"\3\3" + os.urandom(32) + b"\0" + vector(2, b"\x13\1") + b"\1\0" + vector(2, extensions + extra)
+    extensions = (
+        hello_extension(43, vector(1, b"\3\4"))
+        + hello_extension(10, vector(2, name))
+        + hello_extension(13, vector(2, b"\4\3"))
+        + hello_extension(51, vector(2, name + vector(2, share)))
+    )
+    body = (
+        b"\3\3"
+        + os.urandom(32)
+        + b"\0"
+        + vector(2, b"\x13\1")
+        + b"\1\0"
+        + vector(2, extensions + extra)
+    )
     return records(b"\1" + vector(3, body), record_bytes)
 
 
@@ -34,7 +47,9 @@ def authorities(count):
 
 
 def responders(count):
-    return hello_extension(5, b"\1" + vector(2, vector(2, der(0xa1, sequence())) * count) + vector(2, b""))
+    return hello_extension(
+        5, b"\1" + vector(2, vector(2, der(0xA1, sequence())) * count) + vector(2, b"")
+    )
 
 
 def padding(size):

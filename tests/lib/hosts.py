@@ -69,22 +69,63 @@ class Host(Node):
         os.makedirs(self.etc)
         os.makedirs(self.data)
         self.holder = subprocess.Popen(
-            ["unshare", "--net", "--mount", "--uts", "sh", "-ec",
-             'mount --bind "$1" /etc/moonkeeper; mount --bind "$2" /var/lib/moonkeeper; hostname "$3"; ip link set lo up; '
-             'echo; exec sleep infinity', "sh", self.etc, self.data, f"host{i}"], stdout=subprocess.PIPE)
+            [
+                "unshare",
+                "--net",
+                "--mount",
+                "--uts",
+                "sh",
+                "-ec",
+                'mount --bind "$1" /etc/moonkeeper; mount --bind "$2" /var/lib/moonkeeper; hostname "$3"; ip link set lo up; '
+                "echo; exec sleep infinity",
+                "sh",
+                self.etc,
+                self.data,
+                f"host{i}",
+            ],
+            stdout=subprocess.PIPE,
+        )
         assert self.holder.stdout.read(1), "cannot create the host's namespaces"
-        ip("link", "add", self.link, "type", "veth", "peer", "name", "eth0", "netns", str(self.holder.pid))
+        ip(
+            "link",
+            "add",
+            self.link,
+            "type",
+            "veth",
+            "peer",
+            "name",
+            "eth0",
+            "netns",
+            str(self.holder.pid),
+        )
         ip("link", "set", self.link, "master", "bridge", "up")
         self.run(["ip", "address", "add", f"{self.host}/24", "dev", "eth0"], check=True)
         self.run(["ip", "link", "set", "eth0", "up"], check=True)
 
     def command(self, argv):
-        return ["nsenter", "--target", str(self.holder.pid), "--net", "--mount", "--uts", "--wd=/", "--", *argv]
+        return [
+            "nsenter",
+            "--target",
+            str(self.holder.pid),
+            "--net",
+            "--mount",
+            "--uts",
+            "--wd=/",
+            "--",
+            *argv,
+        ]
 
     def run(self, argv, timeout=60, **options):
         """Runs a command on the host and returns a CompletedProcess with text output."""
-        return subprocess.run(self.command(argv), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-                              stderr=subprocess.PIPE, text=True, timeout=timeout, **options)
+        return subprocess.run(
+            self.command(argv),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+            timeout=timeout,
+            **options,
+        )
 
     def moonkeeper(self, *arguments, **options):
         """Runs a moonkeeper command on the host."""
@@ -96,9 +137,12 @@ class Host(Node):
     def start(self, binary=None, years_ahead=0):
         """Starts the node, optionally with another binary or a skewed wall clock."""
         with open(self.log, "ab") as log:
-            self.process = subprocess.Popen(self.command([*self.launcher, binary or self.cluster.binary, "start"]),
-                                            stdout=log, stderr=log,
-                                            env={**os.environ, **(self.cluster.wall_clock(years_ahead) if years_ahead else {})})
+            self.process = subprocess.Popen(
+                self.command([*self.launcher, binary or self.cluster.binary, "start"]),
+                stdout=log,
+                stderr=log,
+                env={**os.environ, **(self.cluster.wall_clock(years_ahead) if years_ahead else {})},
+            )
 
     def delay_syncs(self, microseconds):
         """Delays every fsync and fdatasync of the servers that are started later."""
@@ -122,15 +166,17 @@ class Host(Node):
         """Crashes the host without notifying its peers. Recover with heal() and start()."""
         self.cut()
         here = os.readlink(f"/proc/{self.holder.pid}/ns/net")
-        while pids := [pid for pid in map(int, filter(str.isdigit, os.listdir("/proc")))
-                       if pid != self.holder.pid and network_of(pid) == here]:
+        while pids := [
+            pid
+            for pid in map(int, filter(str.isdigit, os.listdir("/proc")))
+            if pid != self.holder.pid and network_of(pid) == here
+        ]:
             for pid in pids:
                 try:
                     os.kill(pid, 9)
                 except ProcessLookupError:
                     pass
         self.process.wait()
-
 
     def wipe_disk(self):
         """Erases /var/lib/moonkeeper."""
@@ -169,8 +215,12 @@ class Network(Cluster):
         ip("link", "set", "delay", "txqueuelen", "10000", "up")
         ip("rule", "add", "iif", "bridge", "table", "1", "priority", "2")
         ip("route", "add", "default", "dev", "delay", "table", "1")
-        for setting, value in (("ip_forward", 1), ("conf/all/rp_filter", 0), ("conf/delay/rp_filter", 0),
-                               ("conf/bridge/rp_filter", 0)):
+        for setting, value in (
+            ("ip_forward", 1),
+            ("conf/all/rp_filter", 0),
+            ("conf/delay/rp_filter", 0),
+            ("conf/bridge/rp_filter", 0),
+        ):
             with open(f"/proc/sys/net/ipv4/{setting}", "w", encoding="ascii") as f:
                 f.write(str(value))
         for host, peer in itertools.permutations(hosts, 2):
@@ -179,8 +229,10 @@ class Network(Cluster):
     @contextlib.contextmanager
     def round_trip(self, milliseconds):
         """Delays each packet by half of the round trip. Requires route_through_delay()."""
-        with subprocess.Popen([self.compile("delay_packets"), "delay", str(milliseconds * 500)],
-                              stdout=subprocess.PIPE) as process:
+        with subprocess.Popen(
+            [self.compile("delay_packets"), "delay", str(milliseconds * 500)],
+            stdout=subprocess.PIPE,
+        ) as process:
             try:
                 assert process.stdout.read(1), "cannot delay packets"
                 yield
@@ -203,7 +255,9 @@ class Hosts(Network):
     nodes."""
 
     def __init__(self, binary, n=3):
-        self.binary, self.directory = os.path.abspath(binary), tempfile.mkdtemp(prefix="moonkeeper-hosts-")
+        self.binary, self.directory = os.path.abspath(binary), tempfile.mkdtemp(
+            prefix="moonkeeper-hosts-"
+        )
         self.nodes, self.tls = [], False
         create_bridge()
         for directory in ("/etc", "/var/lib"):  # Create the mount points.
@@ -221,8 +275,18 @@ class Hosts(Network):
         upper, work = os.path.join(layers, "upper"), os.path.join(layers, "work")
         os.makedirs(os.path.join(upper, name))
         os.mkdir(work)
-        subprocess.run(["mount", "-t", "overlay", "overlay", "-o", f"lowerdir={where},upperdir={upper},workdir={work}", where],
-                       check=True)
+        subprocess.run(
+            [
+                "mount",
+                "-t",
+                "overlay",
+                "overlay",
+                "-o",
+                f"lowerdir={where},upperdir={upper},workdir={work}",
+                where,
+            ],
+            check=True,
+        )
 
     def add(self):
         """Adds a host and returns it."""
@@ -231,15 +295,23 @@ class Hosts(Network):
 
     def configure(self, extra=""):
         """Writes each host's configuration file. Only the node ID and HTTP address differ."""
-        members = ", ".join(f'{{ id = "{x.name}", peer = "{x.host}:{PEER}", client = "{x.host}:{CLIENT}" }}' for x in self.nodes)
+        members = ", ".join(
+            f'{{ id = "{x.name}", peer = "{x.host}:{PEER}", client = "{x.host}:{CLIENT}" }}'
+            for x in self.nodes
+        )
         for x in self.nodes:
             with open(x.config, "w", encoding="utf-8") as f:
-                f.write(f'return {{ cluster = "hosts", id = "{x.name}", members = {{ {members} }}, http = "{x.host}:{HTTP}",\n'
-                        f'  secret = "{SECRET}", {extra} }}\n')
+                f.write(
+                    f'return {{ cluster = "hosts", id = "{x.name}", members = {{ {members} }}, http = "{x.host}:{HTTP}",\n'
+                    f'  secret = "{SECRET}", {extra} }}\n'
+                )
 
     def wall_clock(self, years_ahead):
         """Returns environment variables that shift the wall clock of a process."""
-        return {"LD_PRELOAD": self.compile("wall_clock", "-shared", "-fPIC"), "WALL_CLOCK_S": str(years_ahead * 31557600)}
+        return {
+            "LD_PRELOAD": self.compile("wall_clock", "-shared", "-fPIC"),
+            "WALL_CLOCK_S": str(years_ahead * 31557600),
+        }
 
     def __enter__(self):
         return self

@@ -29,13 +29,18 @@ class Host(Node):
         self.path = pathlib.Path(self.data)
 
     def configure(self, apps=""):
-        pathlib.Path(self.config).write_text(f"""return {{ data_dir = "{self.data}", apps = {{ {apps} }},
+        pathlib.Path(self.config).write_text(
+            f"""return {{ data_dir = "{self.data}", apps = {{ {apps} }},
   client = "127.0.0.1:{self.client}", peer = "127.0.0.1:{self.peer}", http = "127.0.0.1:{self.http}",
-  {self.cluster.extra} }}""")
+  {self.cluster.extra} }}"""
+        )
 
     def run(self, *arguments):
-        return moonkeeper(*arguments, timeout=2 * TIMEOUT,
-                          env={"MOONKEEPER_DATA_DIR": self.data, "MOONKEEPER_TIMEOUT": f"{TIMEOUT}s"})
+        return moonkeeper(
+            *arguments,
+            timeout=2 * TIMEOUT,
+            env={"MOONKEEPER_DATA_DIR": self.data, "MOONKEEPER_TIMEOUT": f"{TIMEOUT}s"},
+        )
 
     def cli(self, *arguments):
         done = self.run(*arguments)
@@ -50,28 +55,46 @@ class Host(Node):
             done = self.run(*arguments)
             errors.add(done.stderr)
             return done.returncode == 0 and done
+
         return wait_until(attempt, TIMEOUT, (arguments, errors)).stdout
 
     def set_up(self, *command):
         """Runs `init` or `join`."""
         self.configure()
-        return self.cli(*command, "--name", self.name, "--address", "127.0.0.1", "--port", str(self.client),
-                        "-c", self.config, "--data-dir", self.data)
+        return self.cli(
+            *command,
+            "--name",
+            self.name,
+            "--address",
+            "127.0.0.1",
+            "--port",
+            str(self.client),
+            "-c",
+            self.config,
+            "--data-dir",
+            self.data,
+        )
 
     def try_start(self):
         """Starts the node. Returns None once it responds, or its output if it exits."""
         log = pathlib.Path(self.log)
         offset = log.stat().st_size if log.exists() else 0
         self.start()
-        wait_until(lambda: not self.is_running() or self.status(), TIMEOUT, f"{self.name} to start or exit")
+        wait_until(
+            lambda: not self.is_running() or self.status(), TIMEOUT, f"{self.name} to start or exit"
+        )
         return None if self.is_running() else log.read_bytes()[offset:].decode()
 
     def call(self, *request):
         """Repeats an idempotent request until it succeeds."""
+
         def attempt():
             assert self.is_running(), f"{self.name} has exited"
-            with contextlib.suppress(OSError, RpcError), contextlib.closing(Client(self.address())) as client:
+            with contextlib.suppress(OSError, RpcError), contextlib.closing(
+                Client(self.address())
+            ) as client:
                 return [client.call(*request)]
+
         return wait_until(attempt, TIMEOUT, f"{self.name} to answer {request[:3]}")[0]
 
     def put(self, key, value="x"):
@@ -79,7 +102,10 @@ class Host(Node):
         return self.call("propose", "kv", "set", {"key": key, "value": value})["index"]
 
     def values(self, prefix):
-        return {x["key"]: x["value"] for x in self.call("query", "kv", "list", {"prefix": prefix})["items"]}
+        return {
+            x["key"]: x["value"]
+            for x in self.call("query", "kv", "list", {"prefix": prefix})["items"]
+        }
 
     def problems(self):
         return {problem["code"]: problem for problem in self.call("status")["problems"]}
@@ -88,8 +114,14 @@ class Host(Node):
     def suspended(self):
         pid = self.node_pid()
         os.kill(pid, signal.SIGSTOP)
-        wait_until(lambda: all(") T " in stat.read_text() for stat in pathlib.Path(f"/proc/{pid}/task").glob("*/stat")),
-                   TIMEOUT, f"{self.name} to be suspended")
+        wait_until(
+            lambda: all(
+                ") T " in stat.read_text()
+                for stat in pathlib.Path(f"/proc/{pid}/task").glob("*/stat")
+            ),
+            TIMEOUT,
+            f"{self.name} to be suspended",
+        )
         yield
         os.kill(pid, signal.SIGCONT)
 

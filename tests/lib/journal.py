@@ -51,8 +51,13 @@ class Writer(threading.Thread):
     def write(self, item):
         """Appends an item, retrying until a node acknowledges it."""
         client = RetryingClient(self.cluster.nodes, random.randrange(len(self.cluster.nodes)))
-        reply = client.call("propose", "journal", "add", {"client": self.client_name, "item": item},
-                             {"id": f"{self.client_name}-{item}", "timeout_ms": 2000})
+        reply = client.call(
+            "propose",
+            "journal",
+            "add",
+            {"client": self.client_name, "item": item},
+            {"id": f"{self.client_name}-{item}", "timeout_ms": 2000},
+        )
         self.retries += client.retries
         client.close()
         return reply
@@ -73,9 +78,14 @@ def order_on(node):
     client = Client(node.address(), 5.0)
     out, step = [], 2000
     while True:
-        part = client.call("query", "journal", "slice",
-                           {"from": len(out) + 1, "to": len(out) + step}, {"read": "local"},
-                           timeout=10.0)
+        part = client.call(
+            "query",
+            "journal",
+            "slice",
+            {"from": len(out) + 1, "to": len(out) + step},
+            {"read": "local"},
+            timeout=10.0,
+        )
         out += part or []
         if not part or len(part) < step:
             client.close()
@@ -93,6 +103,6 @@ def check(cluster, writers, seconds=30):
     for w in writers:
         items = [x for x in orders[0] if x.startswith(w.client_name + ":")]
         want = [f"{w.client_name}:{i + 1}" for i in range(w.acknowledged)]
-        assert items[:len(want)] == want, f"{w.client_name}: acknowledged writes are missing"
+        assert items[: len(want)] == want, f"{w.client_name}: acknowledged writes are missing"
         assert len(items) == len(set(items)), f"{w.client_name}: a write was applied twice"
     return total

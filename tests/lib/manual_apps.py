@@ -23,8 +23,12 @@ PAGES = {
     "lua/reference/kv.md": ["journal"],
     "scripts/request.md": ["inbox"],
 }
-BUNDLED = {"programs": "bundled:leader", "alerts": "bundled:notify", "inbox": "bundled:request",
-           "haproxy": "bundled:template"}
+BUNDLED = {
+    "programs": "bundled:leader",
+    "alerts": "bundled:notify",
+    "inbox": "bundled:request",
+    "haproxy": "bundled:template",
+}
 CONFIGS = {"register": 'return { address = "127.0.0.1:8080" }'}
 # The Debian packages that install() needs in the image of the hosts.
 DOWNLOADS = ["haproxy"]
@@ -32,8 +36,14 @@ DOWNLOADS = ["haproxy"]
 # `primary` and `role` call the same programs. Only the former holds a lock.
 RECORD_ROLE = """case $MOONKEEPER_FENCE_KEY in lock/*) app=primary ;; *) app=role ;; esac
 echo "${0##*/} $MOONKEEPER_NODE" >>$app.roles"""
-PROGRAMS = {"promote": RECORD_ROLE, "demote": RECORD_ROLE, "is-primary": "", "is-ready": "",
-            "follow": 'printf %s "$1" >"$MOONKEEPER_NODE.follows"', "compact": "exec sh work.sh compact"}
+PROGRAMS = {
+    "promote": RECORD_ROLE,
+    "demote": RECORD_ROLE,
+    "is-primary": "",
+    "is-ready": "",
+    "follow": 'printf %s "$1" >"$MOONKEEPER_NODE.follows"',
+    "compact": "exec sh work.sh compact",
+}
 # The server on each host that `register` checks and `proxy` updates.
 BACKEND = "daemon off; pid /run/backend.pid; events {} http { access_log off; server { listen 8080; return 200; } }"
 BACKEND_UNIT = """[Unit]
@@ -51,9 +61,13 @@ def install(host):
     host.write("/etc/backend.conf", BACKEND)
     host.write("/etc/systemd/system/backend.service", BACKEND_UNIT)
     # The recipe listens on port 80, as does web_service.py.
-    host.write("/etc/systemd/system/haproxy.service.d/network.conf", "[Service]\nPrivateNetwork=yes\n")
+    host.write(
+        "/etc/systemd/system/haproxy.service.d/network.conf", "[Service]\nPrivateNetwork=yes\n"
+    )
     host.sh("apt-get install -qy --no-install-recommends " + " ".join(DOWNLOADS))
-    host.sh("echo 10.0.0.254 bank.example chat.example shop.example >>/etc/hosts; systemctl enable --now backend")
+    host.sh(
+        "echo 10.0.0.254 bank.example chat.example shop.example >>/etc/hosts; systemctl enable --now backend"
+    )
 
 
 def order_keys(number):
@@ -88,8 +102,14 @@ class ManualApps:
         self.deliveries = server.deliveries = collections.defaultdict(list)
         threading.Thread(target=server.serve_forever, daemon=True).start()
         source = extract_release(NEWEST, pathlib.Path(self.hosts.directory, "manual"), *PAGES)
-        examples = {name: read_examples(source / page)[name + ".lua"] for page, names in PAGES.items() for name in names}
-        template = examples.pop("haproxy")  # It would fail its trial until a service has registered.
+        examples = {
+            name: read_examples(source / page)[name + ".lua"]
+            for page, names in PAGES.items()
+            for name in names
+        }
+        template = examples.pop(
+            "haproxy"
+        )  # It would fail its trial until a service has registered.
         with concurrent.futures.ThreadPoolExecutor(4) as pool:
             list(pool.map(self.deploy, examples, examples.values()))
         self.hosts.nodes[0].eventually("moonkeeper kv list services/web/ | grep :8080")
@@ -110,40 +130,58 @@ class ManualApps:
                 nodes.discard(node)
                 continue
             # Only a singleton waits for the demotion of another host.
-            assert not (nodes if app == "primary" else node in nodes), f"{app} promoted {node} before demoting {nodes}"
+            assert not (
+                nodes if app == "primary" else node in nodes
+            ), f"{app} promoted {node} before demoting {nodes}"
             nodes.add(node)
         return nodes
 
     def find_lagging(self, number):
         """Returns the apps that have not yet handled this order, or do not reflect the present roles."""
+
         def value(key):
             return self.work.call("query", "kv", "get", {"key": key}).get("value")
+
         leader = self.hosts.wait_leader().name
         is_current = {
-            "pay": not value(f"order/{number}"), "sweep": not value(f"trash/{number}"),
-            "ship": ("/ship", number) in self.deliveries, "alerts": ("/hook", number) in self.deliveries,
+            "pay": not value(f"order/{number}"),
+            "sweep": not value(f"trash/{number}"),
+            "ship": ("/ship", number) in self.deliveries,
+            "alerts": ("/hook", number) in self.deliveries,
             "primary": self.promoted_nodes("primary") == {value("db/primary")},
             "role": self.promoted_nodes("role") == {leader},
-            "programs": [host.name for host in self.hosts.nodes if host.succeeds("pgrep -fx 'sleep 3600'")] == [leader]}
+            "programs": [
+                host.name for host in self.hosts.nodes if host.succeeds("pgrep -fx 'sleep 3600'")
+            ]
+            == [leader],
+        }
         for host in self.hosts.nodes:
-            is_current |= {f"{app} on {host.name}": result for app, result in {
-                "follow": (self.work.directory / f"{host.name}.follows").read_text() == leader,
-                "leader_name": read_file(host, "leader") == leader,
-                "banner": int(read_file(host, "banner") or 0) >= number,
-                "haproxy": (host.root / "etc/haproxy/haproxy.cfg").read_text().count(":8080") == len(self.hosts.nodes),
-                "audit": f'"orders/{number}"' in read_file(host, "audit.log"),
-                "changes": f" config/{number}\n" in read_file(host, "changes.log"),
-                "journal": f'"orders/{number}"' in read_file(host, "orders.jsonl")}.items()}
+            is_current |= {
+                f"{app} on {host.name}": result
+                for app, result in {
+                    "follow": (self.work.directory / f"{host.name}.follows").read_text() == leader,
+                    "leader_name": read_file(host, "leader") == leader,
+                    "banner": int(read_file(host, "banner") or 0) >= number,
+                    "haproxy": (host.root / "etc/haproxy/haproxy.cfg").read_text().count(":8080")
+                    == len(self.hosts.nodes),
+                    "audit": f'"orders/{number}"' in read_file(host, "audit.log"),
+                    "changes": f" config/{number}\n" in read_file(host, "changes.log"),
+                    "journal": f'"orders/{number}"' in read_file(host, "orders.jsonl"),
+                }.items()
+            }
         return [app for app, result in is_current.items() if not result]
 
     def check(self, orders):
         """Checks that no app has lost an order. `orders` maps each number to its log index. Returns the number of
-        repeated deliveries by receiver. The manual permits them after an interruption, with the same idempotency key."""
+        repeated deliveries by receiver. The manual permits them after an interruption, with the same idempotency key.
+        """
         repeats = collections.Counter()
         for path in "/pay", "/ship", "/hook":
             for number in orders:
                 keys = self.deliveries[path, number]
-                assert len(set(keys)) == 1, f"order {number} has reached {path} with the keys {keys}"
+                assert (
+                    len(set(keys)) == 1
+                ), f"order {number} has reached {path} with the keys {keys}"
                 repeats[path] += len(keys) - 1
         for host in self.hosts.nodes:
             for name in "changes.log", "orders.jsonl":
@@ -161,6 +199,8 @@ def check_audit(host, indexes):
     assert len(gaps) <= journal.count("snapshot installed"), f"{host.name}: {gaps}"
     counts = collections.Counter(int(index) for index, command, _ in lines if command != "gap")
     for index in indexes:
-        assert counts[index] or any(gap["from"] <= index <= gap["to"] for gap in gaps), f"{host.name} lacks entry {index}"
+        assert counts[index] or any(
+            gap["from"] <= index <= gap["to"] for gap in gaps
+        ), f"{host.name} lacks entry {index}"
     repeated = [index for index, count in counts.items() if count > 1]
     assert not repeated, f"audit.log on {host.name} repeats the entries {repeated}"

@@ -49,7 +49,7 @@ class _Reader:
         if self.at + n > len(self.data):
             raise Incomplete(self.at + n)
         self.at += n
-        return self.data[self.at - n:self.at]
+        return self.data[self.at - n : self.at]
 
     def number(self, fmt):
         return struct.unpack(">" + fmt, self.take(struct.calcsize(fmt)))[0]
@@ -75,12 +75,32 @@ class _Reader:
         fixed = {0xC0: None, 0xC2: False, 0xC3: True}
         if t in fixed:
             return fixed[t]
-        numbers = {0xCA: "f", 0xCB: "d", 0xCC: "B", 0xCD: "H", 0xCE: "I", 0xCF: "Q",
-                   0xD0: "b", 0xD1: "h", 0xD2: "i", 0xD3: "q"}
+        numbers = {
+            0xCA: "f",
+            0xCB: "d",
+            0xCC: "B",
+            0xCD: "H",
+            0xCE: "I",
+            0xCF: "Q",
+            0xD0: "b",
+            0xD1: "h",
+            0xD2: "i",
+            0xD3: "q",
+        }
         if t in numbers:
             return self.number(numbers[t])
-        sized = {0xC4: "B", 0xC5: "H", 0xC6: "I", 0xD9: "B", 0xDA: "H", 0xDB: "I",
-                 0xDC: "H", 0xDD: "I", 0xDE: "H", 0xDF: "I"}
+        sized = {
+            0xC4: "B",
+            0xC5: "H",
+            0xC6: "I",
+            0xD9: "B",
+            0xDA: "H",
+            0xDB: "I",
+            0xDC: "H",
+            0xDD: "I",
+            0xDE: "H",
+            0xDF: "I",
+        }
         if t not in sized:
             raise ValueError(f"unexpected type {t:#x}")
         n = self.number(sized[t])

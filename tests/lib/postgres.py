@@ -15,8 +15,17 @@ from cluster import free_ports, wait_until
 from command import BINARY, environment
 
 VERSIONS = "/usr/lib/postgresql"
-BIN = next((os.path.join(VERSIONS, version, "bin") for version in sorted(os.listdir(VERSIONS), reverse=True)), None) \
-    if os.path.isdir(VERSIONS) else None
+BIN = (
+    next(
+        (
+            os.path.join(VERSIONS, version, "bin")
+            for version in sorted(os.listdir(VERSIONS), reverse=True)
+        ),
+        None,
+    )
+    if os.path.isdir(VERSIONS)
+    else None
+)
 
 CONFIG = """
 scope: demo
@@ -43,7 +52,9 @@ postgresql:
     superuser: {{ username: postgres, password: secret }}
     replication: {{ username: replicator, password: secret }}
 """
-WATCHDOG = 'watchdog: {{ mode: required, driver: testing, device: "{watchdog}", safety_margin: -1 }}\n'
+WATCHDOG = (
+    'watchdog: {{ mode: required, driver: testing, device: "{watchdog}", safety_margin: -1 }}\n'
+)
 OURS = ("moonkeeper", "mk-supervisor")
 AS_POSTGRES = ["setpriv", "--reuid", "postgres", "--regid", "postgres", "--init-groups"]
 
@@ -60,7 +71,9 @@ class Server:
     """PostgreSQL with Patroni. Runs under `moonkeeper run` if endpoints is set, otherwise uses
     etcd."""
 
-    def __init__(self, directory, name, endpoints=None, etcd=None, ttl=30, host="127.0.0.1", ports=None):
+    def __init__(
+        self, directory, name, endpoints=None, etcd=None, ttl=30, host="127.0.0.1", ports=None
+    ):
         self.name, self.endpoints, self.etcd, self.process = name, endpoints, etcd, None
         self.host, (self.port, self.rest) = host, ports or free_ports(2)
         self.directory = os.path.join(directory, name)
@@ -74,23 +87,56 @@ class Server:
 
     def configure(self):
         with open(self.config, "w") as file:
-            file.write((CONFIG + (WATCHDOG if self.endpoints else "")).format(
-                name=self.name, port=self.port, rest=self.rest, data=os.path.join(self.directory, "data"), bin=BIN,
-                watchdog=self.watchdog, ttl=self.ttl))
+            file.write(
+                (CONFIG + (WATCHDOG if self.endpoints else "")).format(
+                    name=self.name,
+                    port=self.port,
+                    rest=self.rest,
+                    data=os.path.join(self.directory, "data"),
+                    bin=BIN,
+                    watchdog=self.watchdog,
+                    ttl=self.ttl,
+                )
+            )
 
     def stop(self):
         self.process.terminate()
         self.process.wait(60)
 
     def command(self):
-        run = [BINARY, "-e", self.endpoints, "run", "--watchdog", self.watchdog, "--stop", "20s", "--"] \
-            if self.endpoints else []
-        return [*AS_POSTGRES, *run, "env", f"PATRONI_ETCD3_HOST={self.etcd or '{http}'}", "/usr/bin/patroni", self.config]
+        run = (
+            [
+                BINARY,
+                "-e",
+                self.endpoints,
+                "run",
+                "--watchdog",
+                self.watchdog,
+                "--stop",
+                "20s",
+                "--",
+            ]
+            if self.endpoints
+            else []
+        )
+        return [
+            *AS_POSTGRES,
+            *run,
+            "env",
+            f"PATRONI_ETCD3_HOST={self.etcd or '{http}'}",
+            "/usr/bin/patroni",
+            self.config,
+        ]
 
     def start(self):
         with open(os.path.join(self.directory, "log"), "ab") as log:
-            self.process = subprocess.Popen(self.command(), stdout=log, stderr=log, cwd=self.directory,
-                                            env=environment({"HOME": self.directory}))
+            self.process = subprocess.Popen(
+                self.command(),
+                stdout=log,
+                stderr=log,
+                cwd=self.directory,
+                env=environment({"HOME": self.directory}),
+            )
 
     def postmaster(self):
         """Returns the postmaster PID as a list of zero or one items. Without `run`, the
@@ -137,7 +183,9 @@ class Server:
     def state(self):
         """Returns the state reported by Patroni, or {} if it is unreachable."""
         try:
-            with urllib.request.urlopen(f"http://{self.host}:{self.rest}/patroni", timeout=2) as response:
+            with urllib.request.urlopen(
+                f"http://{self.host}:{self.rest}/patroni", timeout=2
+            ) as response:
                 return json.loads(response.read())
         except urllib.error.HTTPError as response:
             return json.loads(response.read())
@@ -163,10 +211,17 @@ class Writer(threading.Thread):
 
     def query(self, sql):
         """Runs SQL on a writable server. Returns the output, or None on failure."""
-        target = (f"host={self.hosts} port={self.ports} user=postgres dbname=postgres connect_timeout=2 "
-                  "target_session_attrs=read-write")
-        done = subprocess.run(["psql", "-XAtq", "-v", "ON_ERROR_STOP=1", target, "-c", sql], capture_output=True,
-                              text=True, timeout=60, env=environment())
+        target = (
+            f"host={self.hosts} port={self.ports} user=postgres dbname=postgres connect_timeout=2 "
+            "target_session_attrs=read-write"
+        )
+        done = subprocess.run(
+            ["psql", "-XAtq", "-v", "ON_ERROR_STOP=1", target, "-c", sql],
+            capture_output=True,
+            text=True,
+            timeout=60,
+            env=environment(),
+        )
         return done.stdout.strip() if done.returncode == 0 else None
 
     def run(self):
@@ -214,10 +269,24 @@ class Etcd:
         self.directory = tempfile.mkdtemp(prefix="moonkeeper-etcd-")
         with open(os.path.join(self.directory, "log"), "wb") as log:
             self.process = subprocess.Popen(
-                ["etcd", "--data-dir", os.path.join(self.directory, "etcd"), "--listen-client-urls", f"http://{self.address}",
-                 "--advertise-client-urls", f"http://{self.address}", "--listen-peer-urls", f"http://127.0.0.1:{peer}",
-                 "--initial-advertise-peer-urls", f"http://127.0.0.1:{peer}",
-                 "--initial-cluster", f"default=http://127.0.0.1:{peer}"], stdout=log, stderr=log)
+                [
+                    "etcd",
+                    "--data-dir",
+                    os.path.join(self.directory, "etcd"),
+                    "--listen-client-urls",
+                    f"http://{self.address}",
+                    "--advertise-client-urls",
+                    f"http://{self.address}",
+                    "--listen-peer-urls",
+                    f"http://127.0.0.1:{peer}",
+                    "--initial-advertise-peer-urls",
+                    f"http://127.0.0.1:{peer}",
+                    "--initial-cluster",
+                    f"default=http://127.0.0.1:{peer}",
+                ],
+                stdout=log,
+                stderr=log,
+            )
         wait_until(self.is_healthy, 20, "etcd to respond")
 
     def is_healthy(self):
@@ -234,8 +303,12 @@ def streaming(servers):
     Patroni does not fail over without a synchronous replica."""
     leader = primary(servers)
     replicas = leader.state().get("replication", []) if leader else []
-    return leader if len([r for r in replicas if r["state"] == "streaming"]) == len(servers) - 1 \
-        and any(s.is_synchronous() for s in servers) else None
+    return (
+        leader
+        if len([r for r in replicas if r["state"] == "streaming"]) == len(servers) - 1
+        and any(s.is_synchronous() for s in servers)
+        else None
+    )
 
 
 def wait_streaming(servers):
@@ -246,4 +319,5 @@ def wait_successor(servers, dead):
     def successor():
         now = primary(servers)
         return now if now is not dead else None
+
     return wait_until(successor, 120, "another primary")

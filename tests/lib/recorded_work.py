@@ -58,7 +58,9 @@ class Work:
             return client.call(method, *params)
 
     def submit(self, **args):
-        return self.call("propose", "mk.jobs", "submit", args, {"id": f"submit{time.monotonic_ns()}"})["id"]
+        return self.call(
+            "propose", "mk.jobs", "submit", args, {"id": f"submit{time.monotonic_ns()}"}
+        )["id"]
 
     def list_all(self, machine, query, field, **args):
         """Yields the elements of all pages, or none if the job engine or the queue does not exist yet."""
@@ -75,7 +77,9 @@ class Work:
             args["after"] = page["next"]
 
     def task_records(self):
-        return {task["id"]: task for task in self.list_all("mk.jobs", "runs", "runs", queue="tasks")}
+        return {
+            task["id"]: task for task in self.list_all("mk.jobs", "runs", "runs", queue="tasks")
+        }
 
     def run_records(self, job):
         records = {}
@@ -98,7 +102,9 @@ class Work:
         """Keeps the programs with these names from finishing."""
         with contextlib.ExitStack() as gates:
             for name in names:
-                fcntl.flock(gates.enter_context((self.directory / f"{name}.gate").open("a")), fcntl.LOCK_EX)
+                fcntl.flock(
+                    gates.enter_context((self.directory / f"{name}.gate").open("a")), fcntl.LOCK_EX
+                )
             yield
 
     @contextlib.contextmanager
@@ -106,13 +112,18 @@ class Work:
         """Permits the repetition of the tasks that a host runs during the block."""
         finished = {task for task, record in self.task_records().items() if "ended_ms" in record}
         yield
-        self.interruptible.update((task, host.name) for task in self.task_records() if task not in finished)
+        self.interruptible.update(
+            (task, host.name) for task in self.task_records() if task not in finished
+        )
 
     def attempts(self, event, name=None):
         """Returns the attempts that have recorded "start", "overlap" or "end", in that event's order."""
         lines = (line.split() for line in self.log.read_text().split("\n")[:-1])
-        return [Attempt(program, identifier, int(number), host.replace("host", "n"))
-                for kind, program, identifier, number, host in lines if kind == event and name in (None, program)]
+        return [
+            Attempt(program, identifier, int(number), host.replace("host", "n"))
+            for kind, program, identifier, number, host in lines
+            if kind == event and name in (None, program)
+        ]
 
     def is_idle(self, jobs):
         """Returns true if all tasks and all requested runs have finished."""
@@ -131,25 +142,41 @@ class Work:
     def check_tasks(self, kinds):
         """Checks that every task has succeeded, and that only an interruption has repeated one."""
         records, ends = self.task_records(), set(self.attempts("end"))
-        assert sorted(records) == sorted(self.tasks), f"lost or unknown tasks: {set(records) ^ set(self.tasks)}"
+        assert sorted(records) == sorted(
+            self.tasks
+        ), f"lost or unknown tasks: {set(records) ^ set(self.tasks)}"
         for task, record in records.items():
-            assert record["state"] == "done" and not record.get("failures"), f"task {task}: {record}"
-            assert Attempt(record["kind"], task, record["attempt"], record["node"]) in ends, f"task {task} did not end"
+            assert record["state"] == "done" and not record.get(
+                "failures"
+            ), f"task {task}: {record}"
+            assert (
+                Attempt(record["kind"], task, record["attempt"], record["node"]) in ends
+            ), f"task {task} did not end"
         for attempt in self.attempts("start"):
             if attempt.name in kinds and attempt.number != records[attempt.id]["attempt"]:
-                assert (attempt.id, attempt.node) in self.interruptible, f"repeated without an interruption: {attempt}"
+                assert (
+                    attempt.id,
+                    attempt.node,
+                ) in self.interruptible, f"repeated without an interruption: {attempt}"
 
     def check_runs(self, job, has_retries):
         """Checks that every run of a job is recorded with its true result. Returns the records by slot."""
         starts, records = self.attempts("start", job), self.run_records(job)
         ends = self.attempts("end", job)
-        assert sum("+" in slot for slot in records) == self.requests[job], f"a request for {job} was lost or repeated"
+        assert (
+            sum("+" in slot for slot in records) == self.requests[job]
+        ), f"a request for {job} was lost or repeated"
         for attempt in starts:
             assert attempt.id in records, f"not recorded: {attempt}"
             assert has_retries or attempt.number == 1, f"repeated: {attempt}"
         for slot, record in records.items():
             last = Attempt(job, slot, record["attempt"], record.get("node"))
-            is_true = {"ok": last in ends, "interrupted": not has_retries, "running": True, "queued": True,
-                       "skipped": all(attempt.id != slot for attempt in starts)}
+            is_true = {
+                "ok": last in ends,
+                "interrupted": not has_retries,
+                "running": True,
+                "queued": True,
+                "skipped": all(attempt.id != slot for attempt in starts),
+            }
             assert is_true.get(record["state"]), f"{job}: {record}"
         return records

@@ -7,7 +7,15 @@ import subprocess
 from hosts import wait_until
 from virtual_ip import SECONDS, checked
 
-EXAMPLE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "lua", "examples", "redis", "failover.lua")
+EXAMPLE = os.path.join(
+    os.path.dirname(os.path.abspath(__file__)),
+    "..",
+    "..",
+    "lua",
+    "examples",
+    "redis",
+    "failover.lua",
+)
 ADDRESS, PORT = "10.0.0.100", 6379
 
 
@@ -38,7 +46,11 @@ class Connection:
         size = int(line[1:])
         if size < 0:
             return None
-        return self.input.read(size + 2)[:-2].decode() if line[0] == "$" else [self.read() for _ in range(size)]
+        return (
+            self.input.read(size + 2)[:-2].decode()
+            if line[0] == "$"
+            else [self.read() for _ in range(size)]
+        )
 
     def call(self, *words):
         self.socket.sendall((" ".join(map(str, words)) + "\r\n").encode())
@@ -58,12 +70,19 @@ class Servers:
     """One process of redis-server on each host. config(host) returns its further settings."""
 
     def __init__(self, hosts, port, config, password=None, flags=()):
-        self.hosts, self.port, self.password, self.flags, self.processes = hosts, port, password, flags, {}
+        self.hosts, self.port, self.password, self.flags, self.processes = (
+            hosts,
+            port,
+            password,
+            flags,
+            {},
+        )
         for host in hosts.nodes:
             self.directory(host).mkdir()
             (self.directory(host) / "redis.conf").write_text(
-                f"port {port}\nprotected-mode no\ndir {self.directory(host)}\nlogfile log\n{config(host)}\n" +
-                (f"requirepass {password}\nmasterauth {password}\n" if password else ""))
+                f"port {port}\nprotected-mode no\ndir {self.directory(host)}\nlogfile log\n{config(host)}\n"
+                + (f"requirepass {password}\nmasterauth {password}\n" if password else "")
+            )
         self.start_missing()
 
     def directory(self, host):
@@ -73,7 +92,8 @@ class Servers:
         for host in self.hosts.nodes:
             if host not in self.processes or self.processes[host].poll() is not None:
                 self.processes[host] = subprocess.Popen(
-                    host.command(["redis-server", self.directory(host) / "redis.conf", *self.flags]))
+                    host.command(["redis-server", self.directory(host) / "redis.conf", *self.flags])
+                )
 
     def kill(self, host):
         self.processes[host].kill()
@@ -94,12 +114,16 @@ class Servers:
         roles = {host: self.role(host) for host in among or self.hosts.nodes}
         for primary, role in roles.items():
             others = [other[:4] for host, other in roles.items() if host is not primary]
-            if role[0] == "master" and all(other == ["slave", primary.host, str(self.port), "connected"] for other in others):
+            if role[0] == "master" and all(
+                other == ["slave", primary.host, str(self.port), "connected"] for other in others
+            ):
                 return primary
         return None
 
     def wait_primary(self, among=None):
-        return wait_until(lambda: self.find_primary(among), SECONDS, f"one primary on port {self.port}")
+        return wait_until(
+            lambda: self.find_primary(among), SECONDS, f"one primary on port {self.port}"
+        )
 
 
 COMMON = 'save ""\nrepl-diskless-sync-delay 0\n'
@@ -109,7 +133,13 @@ def start_example(hosts, password=None):
     """Starts the servers and deploys the example as its guide describes. Returns the servers."""
     servers = Servers(hosts, PORT, lambda host: COMMON + "replicaof 127.0.0.1 0", password)
     config = pathlib.Path(hosts.directory, "redis.lua")
-    config.write_text(f'return {{ address = "{ADDRESS}/24", interface = "eth0", ' +
-                      (f'password = "{password}" }}' if password else "}"))
-    checked(hosts.nodes[0].moonkeeper("apps", "deploy", "redis", EXAMPLE, "--config", str(config), "--trial", "1s"))
+    config.write_text(
+        f'return {{ address = "{ADDRESS}/24", interface = "eth0", '
+        + (f'password = "{password}" }}' if password else "}")
+    )
+    checked(
+        hosts.nodes[0].moonkeeper(
+            "apps", "deploy", "redis", EXAMPLE, "--config", str(config), "--trial", "1s"
+        )
+    )
     return servers

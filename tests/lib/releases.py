@@ -32,7 +32,9 @@ def extract_source(commit, directory, *paths):
     shutil.rmtree(directory, ignore_errors=True)
     source = directory / "source"
     source.mkdir(parents=True)
-    archive = subprocess.run(["git", "-C", SOURCE, "archive", commit, *paths], stdout=subprocess.PIPE, check=True)
+    archive = subprocess.run(
+        ["git", "-C", SOURCE, "archive", commit, *paths], stdout=subprocess.PIPE, check=True
+    )
     subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
     return source
 
@@ -40,14 +42,21 @@ def extract_source(commit, directory, *paths):
 def extract_release(release, directory, *paths):
     """Like extract_source, for a version such as "0.5.0". Raises SkipTest if the checkout lacks its commit."""
     commit = COMMITS[release]
-    if subprocess.run(["git", "-C", SOURCE, "cat-file", "-e", commit], stderr=subprocess.DEVNULL, check=False).returncode:
-        raise unittest.SkipTest(f"this checkout does not contain commit {commit} of release {release}")
+    if subprocess.run(
+        ["git", "-C", SOURCE, "cat-file", "-e", commit], stderr=subprocess.DEVNULL, check=False
+    ).returncode:
+        raise unittest.SkipTest(
+            f"this checkout does not contain commit {commit} of release {release}"
+        )
     return extract_source(commit, directory, *paths)
 
 
 def read_examples(page):
     """Returns the Lua examples in a Markdown file, by the file name in their first line."""
-    return {name: text for text, name in re.findall(r"(?s)```lua\n(-- (\S+\.lua)\n.*?)```", page.read_text())}
+    return {
+        name: text
+        for text, name in re.findall(r"(?s)```lua\n(-- (\S+\.lua)\n.*?)```", page.read_text())
+    }
 
 
 @contextlib.contextmanager
@@ -69,11 +78,29 @@ def released_binary(release):
             source = extract_release(release, cache / "work")
             build = source / "build"
             # CI makes this build in every run, so it has neither optimization nor debug information.
-            for step in (["-S", source, "-B", build, "-G", "Ninja", "-DCMAKE_BUILD_TYPE=Debug", "-DCMAKE_C_FLAGS_DEBUG=-O0"],
-                         ["--build", build, "--target", "moonkeeper"]):
-                result = subprocess.run(["cmake", *step], capture_output=True, text=True, check=False)
-                assert result.returncode == 0, f"cannot build release {release}:\n{result.stdout}{result.stderr}"
-            for program in *build.glob("mk-supervisor-*"), build / "moonkeeper":  # The last one marks completion.
+            for step in (
+                [
+                    "-S",
+                    source,
+                    "-B",
+                    build,
+                    "-G",
+                    "Ninja",
+                    "-DCMAKE_BUILD_TYPE=Debug",
+                    "-DCMAKE_C_FLAGS_DEBUG=-O0",
+                ],
+                ["--build", build, "--target", "moonkeeper"],
+            ):
+                result = subprocess.run(
+                    ["cmake", *step], capture_output=True, text=True, check=False
+                )
+                assert (
+                    result.returncode == 0
+                ), f"cannot build release {release}:\n{result.stdout}{result.stderr}"
+            for program in (
+                *build.glob("mk-supervisor-*"),
+                build / "moonkeeper",
+            ):  # The last one marks completion.
                 program.rename(cache / program.name)
             shutil.rmtree(source.parent)
         return str(cache / "moonkeeper")
@@ -90,8 +117,13 @@ def released_package(release):
         source = extract_release(release, cache / "work")
         print(f"building the package of release {release}, which takes several minutes", flush=True)
         # The script would otherwise derive the package's revision from the enclosing checkout.
-        result = subprocess.run([source / "do", "package"], capture_output=True, text=True, check=False,
-                                env={**os.environ, "GIT_CEILING_DIRECTORIES": str(source.parent)})
+        result = subprocess.run(
+            [source / "do", "package"],
+            capture_output=True,
+            text=True,
+            check=False,
+            env={**os.environ, "GIT_CEILING_DIRECTORIES": str(source.parent)},
+        )
         assert result.returncode == 0, f"cannot build the package:\n{result.stderr}"
         (source / result.stdout.strip()).rename(package)
         shutil.rmtree(source.parent)
@@ -106,7 +138,9 @@ def write_next_package(package, output):
         control = pathlib.Path(tree, "DEBIAN/control")
         control.write_text(re.sub("(?m)^Version: .*", "Version: 99", control.read_text()))
         os.chmod(tree, 0o755)
-        subprocess.run(["dpkg-deb", "-Znone", "--build", tree, output], check=True, stdout=subprocess.DEVNULL)
+        subprocess.run(
+            ["dpkg-deb", "-Znone", "--build", tree, output], check=True, stdout=subprocess.DEVNULL
+        )
 
 
 if __name__ == "__main__":

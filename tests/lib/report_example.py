@@ -23,8 +23,11 @@ mk.singleton("payments", function()
 end)
 """
 
-TESTS = """local t = require "moonkeeper.test"
-local HOSTILE = [[""" + HOSTILE + """]]
+TESTS = (
+    """local t = require "moonkeeper.test"
+local HOSTILE = [["""
+    + HOSTILE
+    + """]]
 
 t.it("pays once " .. HOSTILE, function()
   local c <close> = t.cluster { n = 3, scripts = { "pay.lua" } }
@@ -60,6 +63,7 @@ t.it("logs a lot", function()
   c:node(1):eval 'for i = 1, 20007 do mk.log.info("line " .. i) mk.task.sleep(3) end'
 end, { timeout_ms = 120000 })
 """
+)
 
 
 class ReportCase(unittest.TestCase):
@@ -73,8 +77,14 @@ class ReportCase(unittest.TestCase):
                 f.write(text)
 
     def run_tests(self, *flags, code=0):
-        result = subprocess.run([BINARY, "test", "test.lua", *flags], cwd=self.directory, capture_output=True,
-                                errors="replace", timeout=120, env=environment())
+        result = subprocess.run(
+            [BINARY, "test", "test.lua", *flags],
+            cwd=self.directory,
+            capture_output=True,
+            errors="replace",
+            timeout=120,
+            env=environment(),
+        )
         self.assertEqual(result.returncode, code, result.stdout + result.stderr)
         return result.stdout
 

@@ -10,6 +10,7 @@ def suite(name):
     def mark(test):
         test.suite = name
         return test
+
     return mark
 
 

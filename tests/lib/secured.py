@@ -11,7 +11,12 @@ TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 TLS.check_hostname, TLS.verify_mode = False, ssl.CERT_NONE
 TIMEOUT = 20
 # A query that waits for a log index that is never reached.
-ENDLESS_QUERY = ["kv", "get", {"key": "app/x"}, {"read": "local", "index": 1 << 50, "timeout_ms": 600000}]
+ENDLESS_QUERY = [
+    "kv",
+    "get",
+    {"key": "app/x"},
+    {"read": "local", "index": 1 << 50, "timeout_ms": 600000},
+]
 
 
 def settings(tls=""):
@@ -24,10 +29,14 @@ SETTINGS = settings()
 
 @contextlib.contextmanager
 def secured_cluster(extra="", apps="", tls="", **options):
-    with Cluster(BINARY, extra=settings(tls) + extra, apps='{ script = "bundled:etcd" }, ' + apps,
-                 **options) as cluster:
-        wait_until(lambda: all(request(node, "GET", "/readyz")[0] == 200 for node in cluster.nodes),
-                   TIMEOUT, "all nodes to be ready")
+    with Cluster(
+        BINARY, extra=settings(tls) + extra, apps='{ script = "bundled:etcd" }, ' + apps, **options
+    ) as cluster:
+        wait_until(
+            lambda: all(request(node, "GET", "/readyz")[0] == 200 for node in cluster.nodes),
+            TIMEOUT,
+            "all nodes to be ready",
+        )
         yield cluster
 
 

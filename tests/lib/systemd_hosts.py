@@ -24,7 +24,12 @@ from hosts import CLIENT, HTTP, INSIDE, PEER, Network, create_bridge, ip, namesp
 SOURCE = pathlib.Path(__file__).resolve().parents[2]
 BUILD = pathlib.Path(command.BINARY).parent
 PACKAGES = "systemd-sysv, dbus, curl, iproute2, man-db, nginx-light, polkitd, procps, sudo"
-ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin", "HOME": "/root", "LANG": "C.UTF-8", "DEBIAN_FRONTEND": "noninteractive"}
+ENVIRONMENT = {
+    "PATH": "/usr/sbin:/usr/bin",
+    "HOME": "/root",
+    "LANG": "C.UTF-8",
+    "DEBIAN_FRONTEND": "noninteractive",
+}
 CGROUP_PREFIX = "moonkeeper-test-"
 JOURNAL_LINES = 60  # Lines printed per host when a test fails.
 UNUSED_MAC = "02:00:00:00:ff:ff"
@@ -71,16 +76,29 @@ class Host(Node):
         for name in "root", "upper", "work":
             (disk / name).mkdir(parents=True)
         # Without xino, a file has another device number than its directory, and nftw(FTW_MOUNT) skips it.
-        layers = f"xino=on,lowerdir={os.environ['MK_IMAGE']},upperdir={disk}/upper,workdir={disk}/work"
+        layers = (
+            f"xino=on,lowerdir={os.environ['MK_IMAGE']},upperdir={disk}/upper,workdir={disk}/work"
+        )
         subprocess.run(["mount", "-t", "overlay", "-o", layers, "overlay", self.root], check=True)
-        for path, text in (("hostname", self.link), ("hosts", f"127.0.0.1 localhost {self.link}"), ("resolv.conf", ""),
-                           ("machine-id", os.urandom(16).hex()),
-                           ("systemd/system/network.service", NETWORK_UNIT.format(address=self.host))):
+        for path, text in (
+            ("hostname", self.link),
+            ("hosts", f"127.0.0.1 localhost {self.link}"),
+            ("resolv.conf", ""),
+            ("machine-id", os.urandom(16).hex()),
+            ("systemd/system/network.service", NETWORK_UNIT.format(address=self.host)),
+        ):
             (self.root / "etc" / path).write_text(text + "\n")
-        (self.root / "opt/moonkeeper.deb").write_bytes(pathlib.Path(os.environ["MK_PACKAGE"]).read_bytes())
+        (self.root / "opt/moonkeeper.deb").write_bytes(
+            pathlib.Path(os.environ["MK_PACKAGE"]).read_bytes()
+        )
         # Nothing but the network starts at boot.
-        subprocess.run("rm -r *.wants; mkdir multi-user.target.wants; ln -s ../network.service multi-user.target.wants; "
-                       "ln -s /dev/null getty.target", shell=True, cwd=self.root / "etc/systemd/system", check=True)
+        subprocess.run(
+            "rm -r *.wants; mkdir multi-user.target.wants; ln -s ../network.service multi-user.target.wants; "
+            "ln -s /dev/null getty.target",
+            shell=True,
+            cwd=self.root / "etc/systemd/system",
+            check=True,
+        )
 
     # ---- Commands and files
 
@@ -91,13 +109,22 @@ class Host(Node):
         """Runs a list of arguments or a shell script as root. Returns a CompletedProcess with text output."""
         if isinstance(argv, str):
             argv = ["sh", "-ec", argv]
-        return subprocess.run(self.command(argv), input=stdin, capture_output=True, text=True, timeout=timeout,
-                              env=ENVIRONMENT, check=False)
+        return subprocess.run(
+            self.command(argv),
+            input=stdin,
+            capture_output=True,
+            text=True,
+            timeout=timeout,
+            env=ENVIRONMENT,
+            check=False,
+        )
 
     def sh(self, script, **options):
         """Like run, but fails unless the exit status is 0. Returns the stripped standard output."""
         result = self.run(script, **options)
-        assert result.returncode == 0, f"{self.name}: {script}: status {result.returncode}\n{result.stdout}{result.stderr}"
+        assert (
+            result.returncode == 0
+        ), f"{self.name}: {script}: status {result.returncode}\n{result.stdout}{result.stderr}"
         return result.stdout.strip()
 
     def succeeds(self, script):
@@ -124,8 +151,20 @@ class Host(Node):
 
     def print_journal(self, file, *options):
         """Writes the journal with timestamps to a file. The host need not be running."""
-        subprocess.run(["chroot", self.root, "journalctl", "--directory=/var/log/journal", "--quiet", "--no-pager",
-                        "--output=short-precise", *options], stdout=file, check=False)
+        subprocess.run(
+            [
+                "chroot",
+                self.root,
+                "journalctl",
+                "--directory=/var/log/journal",
+                "--quiet",
+                "--no-pager",
+                "--output=short-precise",
+                *options,
+            ],
+            stdout=file,
+            check=False,
+        )
 
     def address(self):
         return f"{self.root}/var/lib/moonkeeper/client.sock"
@@ -155,25 +194,65 @@ class Host(Node):
         """Powers on the host and waits until its units have started."""
         self.cgroup.mkdir()
         ip("netns", "add", self.name)
-        ip("link", "add", self.link, "master", "bridge", "up", "type", "veth",
-           "peer", "name", "eth0", "address", self.mac, "netns", self.name)
+        ip(
+            "link",
+            "add",
+            self.link,
+            "master",
+            "bridge",
+            "up",
+            "type",
+            "veth",
+            "peer",
+            "name",
+            "eth0",
+            "address",
+            self.mac,
+            "netns",
+            self.name,
+        )
         with open(self.log, "wb") as console:
             self.process = subprocess.Popen(
-                ["nsenter", f"--net=/run/netns/{self.name}", "unshare", "--mount", "--uts", "--ipc", "--pid", "--fork",
-                 SOURCE / "tests/systemd/boot.sh", self.root, self.cgroup],
-                stdin=subprocess.DEVNULL, stdout=console, stderr=console, start_new_session=True)
+                [
+                    "nsenter",
+                    f"--net=/run/netns/{self.name}",
+                    "unshare",
+                    "--mount",
+                    "--uts",
+                    "--ipc",
+                    "--pid",
+                    "--fork",
+                    SOURCE / "tests/systemd/boot.sh",
+                    self.root,
+                    self.cgroup,
+                ],
+                stdin=subprocess.DEVNULL,
+                stdout=console,
+                stderr=console,
+                start_new_session=True,
+            )
 
         def find_systemd():
-            assert self.process.poll() is None, f"{self.name} failed to boot: {pathlib.Path(self.log).read_text()}"
+            assert (
+                self.process.poll() is None
+            ), f"{self.name} failed to boot: {pathlib.Path(self.log).read_text()}"
             return self.cgroup.joinpath("init.scope").exists() and self.find_init()
+
         self.init_pid = wait_until(find_systemd, TIMEOUT, f"systemd to start on {self.name}")
-        poll(lambda: self.run("systemctl is-system-running --wait").stdout.strip() in ("running", "degraded"),
-             f"{self.name} to boot")
+        poll(
+            lambda: self.run("systemctl is-system-running --wait").stdout.strip()
+            in ("running", "degraded"),
+            f"{self.name} to boot",
+        )
 
     def find_init(self):
         """Returns the host's PID 1, or None."""
         with contextlib.suppress(OSError, ValueError):
-            return int(pathlib.Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children").read_text())
+            return int(
+                pathlib.Path(
+                    f"/proc/{self.process.pid}/task/{self.process.pid}/children"
+                ).read_text()
+            )
         return None
 
     def is_up(self):
@@ -208,7 +287,9 @@ class Host(Node):
     def add_route(self, target, gateway):
         """Adds a route that survives reboots. partition() has no effect on routed packets."""
         add = f"ip route add {target} via {gateway}"
-        self.write(f"/etc/systemd/system/network.service.d/{target}.conf", f"[Service]\nExecStart={add}\n")
+        self.write(
+            f"/etc/systemd/system/network.service.d/{target}.conf", f"[Service]\nExecStart={add}\n"
+        )
         self.sh(add)
 
     def cut(self):
@@ -218,7 +299,17 @@ class Host(Node):
     def partition(self):
         """Silently drops the packets between this host and the other hosts. The test still reaches all of them."""
         for source, target in self.routes():
-            ip("-netns", source.name, "neighbor", "replace", target.host, "dev", "eth0", "lladdr", UNUSED_MAC)
+            ip(
+                "-netns",
+                source.name,
+                "neighbor",
+                "replace",
+                target.host,
+                "dev",
+                "eth0",
+                "lladdr",
+                UNUSED_MAC,
+            )
 
     def heal(self):
         """Reverts cut() and partition()."""
@@ -227,7 +318,12 @@ class Host(Node):
             ip("-netns", source.name, "neighbor", "flush", "to", target.host, "nud", "all")
 
     def routes(self):
-        return [pair for other in self.cluster.others(self) if other.is_up() for pair in ((self, other), (other, self))]
+        return [
+            pair
+            for other in self.cluster.others(self)
+            if other.is_up()
+            for pair in ((self, other), (other, self))
+        ]
 
     # ---- The package
 
@@ -236,8 +332,10 @@ class Host(Node):
         the same maintainer scripts as an upgrade."""
         package = "/opt/moonkeeper.deb"
         if version:
-            self.sh(f"cd /opt; dpkg-deb -R {package} tree; sed -i 's/^Version: .*/Version: {version}/' tree/DEBIAN/control; "
-                    "dpkg-deb -Znone -b tree relabeled.deb; rm -r tree")
+            self.sh(
+                f"cd /opt; dpkg-deb -R {package} tree; sed -i 's/^Version: .*/Version: {version}/' tree/DEBIAN/control; "
+                "dpkg-deb -Znone -b tree relabeled.deb; rm -r tree"
+            )
             package = "/opt/relabeled.deb"
         self.sh(["dpkg", "--install", package])
 
@@ -269,13 +367,17 @@ class Hosts(Network):
     def each(self, action):
         """Calls action(host), or runs a shell script, on all hosts in parallel. Returns the results."""
         with concurrent.futures.ThreadPoolExecutor() as pool:
-            return list(pool.map(action if callable(action) else lambda x: x.sh(action), self.nodes))
+            return list(
+                pool.map(action if callable(action) else lambda x: x.sh(action), self.nodes)
+            )
 
     def create_cluster(self, install=Host.install):
         """Calls install(host) for each host, and follows the instructions in README.md."""
         self.each(install)
         first, *others = self.nodes
-        join = re.search(r"moonkeeper join \S+", first.sh(f"moonkeeper init --address {first.host} --name n1"))[0]
+        join = re.search(
+            r"moonkeeper join \S+", first.sh(f"moonkeeper init --address {first.host} --name n1")
+        )[0]
         for x in others:
             x.sh(f"{join} --name {x.name}")
         self.each("systemctl enable --now moonkeeper")
@@ -302,6 +404,7 @@ class Hosts(Network):
 
 class HostsTest(unittest.TestCase):
     """Boots `hosts` once for all tests of a class, and prints the journals after each failure."""
+
     host_count = 3
 
     @classmethod
@@ -331,13 +434,16 @@ class HostsTest(unittest.TestCase):
 
 # ---- Outside the namespaces
 
+
 def build_package():
     """Returns a package of the build directory, and creates it if it is missing or outdated."""
     inputs = [pathlib.Path(command.BINARY), SOURCE / "CMakeLists.txt", *SOURCE.glob("conf/**/*")]
     for package in BUILD.glob("quick-package/moonkeeper_*.deb"):
         if all(path.stat().st_mtime < package.stat().st_mtime for path in inputs):
             return package
-    result = subprocess.run([SOURCE / "do", "package", "--from", BUILD], capture_output=True, text=True, check=False)
+    result = subprocess.run(
+        [SOURCE / "do", "package", "--from", BUILD], capture_output=True, text=True, check=False
+    )
     if result.returncode != 0:
         sys.exit(f"cannot build the package:\n{result.stderr}")
     return result.stdout.strip()
@@ -346,9 +452,14 @@ def build_package():
 def build_image(packages, downloads):
     """Returns an image with the dependencies of the packages, and creates it on first use."""
     release = os.environ.get("MK_RELEASE") or platform.freedesktop_os_release()["VERSION_CODENAME"]
-    depends = [subprocess.check_output(["dpkg-deb", "--field", x, "Depends"], text=True).strip() for x in packages]
+    depends = [
+        subprocess.check_output(["dpkg-deb", "--field", x, "Depends"], text=True).strip()
+        for x in packages
+    ]
     contents = [", ".join([PACKAGES, *depends]), *downloads]
-    image = BUILD / "images" / f"{release}-{hashlib.sha256(repr(contents).encode()).hexdigest()[:8]}"
+    image = (
+        BUILD / "images" / f"{release}-{hashlib.sha256(repr(contents).encode()).hexdigest()[:8]}"
+    )
     if not image.exists():
         image.parent.mkdir(mode=0o700, exist_ok=True)  # An image contains setuid programs.
         subprocess.run([SOURCE / "tests/systemd/image.sh", release, image, *contents], check=True)
@@ -357,22 +468,33 @@ def build_image(packages, downloads):
 
 def remove_cgroup(path):
     """Removes a cgroup tree. Killed processes take a moment to leave it."""
+
     def remove():
         for directory, _, _ in os.walk(path, topdown=False):
             with contextlib.suppress(OSError):
                 os.rmdir(directory)
         return not path.exists()
+
     poll(remove, f"the removal of {path}")
 
 
 def create_cgroup():
     """Returns a new child of the current cgroup, or skips the test."""
-    mounts = subprocess.run(["findmnt", "-n", "-t", "cgroup2", "-o", "TARGET"], capture_output=True, text=True, check=False)
+    mounts = subprocess.run(
+        ["findmnt", "-n", "-t", "cgroup2", "-o", "TARGET"],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     if not mounts.stdout:
         skip("requires a mounted cgroup2 file system")
-    current = re.search(r"^0::/(.*)", pathlib.Path("/proc/self/cgroup").read_text(), re.MULTILINE)[1]
+    current = re.search(r"^0::/(.*)", pathlib.Path("/proc/self/cgroup").read_text(), re.MULTILINE)[
+        1
+    ]
     parent = pathlib.Path(mounts.stdout.splitlines()[0], current)
-    for path in parent.glob(CGROUP_PREFIX + "*"):  # A test that received SIGKILL could not remove its own.
+    for path in parent.glob(
+        CGROUP_PREFIX + "*"
+    ):  # A test that received SIGKILL could not remove its own.
         if not os.path.exists("/proc/" + path.name.removeprefix(CGROUP_PREFIX)):
             remove_cgroup(path)
     cgroup = parent / f"{CGROUP_PREFIX}{os.getpid()}"
@@ -398,8 +520,14 @@ def run_in_namespaces(downloads, older_packages):
             fcntl.flock(lock, fcntl.LOCK_EX)
             package = os.environ.get("MK_PACKAGE") or build_package()
             image = os.environ.get("MK_IMAGE") or build_image([package, *older_packages], downloads)
-        settings = {"MK_PACKAGE": os.path.abspath(package), "MK_IMAGE": os.path.abspath(image), "MK_CGROUP": str(cgroup)}
-        return subprocess.call(["setpriv", "--pdeathsig", "KILL", *argv], env={**os.environ, **settings, INSIDE: "1"})
+        settings = {
+            "MK_PACKAGE": os.path.abspath(package),
+            "MK_IMAGE": os.path.abspath(image),
+            "MK_CGROUP": str(cgroup),
+        }
+        return subprocess.call(
+            ["setpriv", "--pdeathsig", "KILL", *argv], env={**os.environ, **settings, INSIDE: "1"}
+        )
     finally:
         remove_cgroup(cgroup)
 

@@ -42,8 +42,11 @@ def deploy(hosts, addresses, trial="1s"):
     """Deploys bundled:vip. addresses is the contents of the Lua list."""
     path = pathlib.Path(hosts.directory, "vip.lua")
     path.write_text(f"return {{ addresses = {{ {addresses} }} }}")
-    checked(hosts.nodes[0].moonkeeper("apps", "deploy", "vip", "bundled:vip", "--config", str(path),
-                                      "--trial", trial))
+    checked(
+        hosts.nodes[0].moonkeeper(
+            "apps", "deploy", "vip", "bundled:vip", "--config", str(path), "--trial", trial
+        )
+    )
 
 
 def process_tree(pid):
@@ -110,7 +113,7 @@ class Prober(threading.Thread):
     def periods(self, address, matches, since=0.0, until=float("inf")):
         """Returns the length in seconds of each period in which matches(responders) was true."""
         requests = self.requests[address]
-        requests = requests[bisect.bisect_left(requests, since, key=lambda request: request[0]):]
+        requests = requests[bisect.bisect_left(requests, since, key=lambda request: request[0]) :]
         lengths, matched = [], False
         for (sent, responders), (next_sent, _) in zip(requests, requests[1:]):
             continues, matched = matched, sent < until and matches(responders)
@@ -130,15 +133,26 @@ class ArpProber(Prober):
         self.socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM)
         self.socket.bind(("probe", ETH_P_ARP))
         self.mac = self.socket.getsockname()[4]
-        self.names = {bytes.fromhex(mac_of(host).replace(":", "")): host.name for host in hosts.nodes}
+        self.names = {
+            bytes.fromhex(mac_of(host).replace(":", "")): host.name for host in hosts.nodes
+        }
 
     def __exit__(self, *error):
         super().__exit__(*error)
         ip("link", "delete", "probe")
 
     def send(self, address, number):
-        request = struct.pack("!HHBBH6s4s6x4s", 1, 0x0800, 6, 4, 1, self.mac, SENDERS[number % len(SENDERS)],
-                              socket.inet_aton(address))
+        request = struct.pack(
+            "!HHBBH6s4s6x4s",
+            1,
+            0x0800,
+            6,
+            4,
+            1,
+            self.mac,
+            SENDERS[number % len(SENDERS)],
+            socket.inet_aton(address),
+        )
         self.socket.sendto(request, ("probe", ETH_P_ARP, 0, 0, b"\xff" * 6))
 
     def receive(self):

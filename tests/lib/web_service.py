@@ -9,21 +9,30 @@ from systemd_hosts import parent, poll
 from virtual_ip import Prober
 
 ADDRESS = "10.0.0.100"
-MOUNT_POINT, MOUNT_UNIT = "/srv/web-data", r"srv-web\x2ddata.mount"  # The name must survive each level of quoting.
+MOUNT_POINT, MOUNT_UNIT = (
+    "/srv/web-data",
+    r"srv-web\x2ddata.mount",
+)  # The name must survive each level of quoting.
 RUNNER = "moonkeeper-runner@root.service"
 
 CONFIG = """return {{ services = {{
   {{ name = "web", addresses = {{ {{ address = "%s/24", interface = "eth0" }} }},
     units = {{ [[%s]], "nginx.service" }}, check = {{ http = "http://127.0.0.1/" }}, {settings} }},
-}} }}""" % (ADDRESS, MOUNT_UNIT)
+}} }}""" % (
+    ADDRESS,
+    MOUNT_UNIT,
+)
 MOUNT = f"[Mount]\nWhat=tmpfs\nWhere={MOUNT_POINT}\nType=tmpfs\n"
 # The open log keeps the mount busy, so unmounting fails unless nginx has stopped first.
-NGINX = """worker_processes 1;
+NGINX = (
+    """worker_processes 1;
 pid /run/nginx.pid;
 error_log %s/error.log;
 events {}
 http { access_log off; server { listen 80; return 200; } }
-""" % MOUNT_POINT
+"""
+    % MOUNT_POINT
+)
 
 
 def install(host):
@@ -42,8 +51,13 @@ def find_processes(host, kinds):
     guardian = [pid for pid in ours if parent(pid) == host.init_pid]
     node = [pid for pid in ours if parent(pid) in guardian]
     runner = [pid for pid in runners if parent(pid) == host.init_pid]
-    by_kind = {"guardian": guardian, "node": node, "proxies": sorted(set(ours) - {*guardian, *node}),
-               "runner": runner, "supervisors": sorted(set(runners) - set(runner))}
+    by_kind = {
+        "guardian": guardian,
+        "node": node,
+        "proxies": sorted(set(ours) - {*guardian, *node}),
+        "runner": runner,
+        "supervisors": sorted(set(runners) - set(runner)),
+    }
     return [pid for kind in kinds for pid in by_kind[kind]]
 
 
@@ -56,8 +70,13 @@ def is_mounted(host):
 def find_holder(hosts):
     """Returns the host that serves requests on the address, or None."""
     for x in hosts.nodes:
-        if x.is_up() and x.processes("nginx.service") and x.succeeds(
-                f"ip -o address show to {ADDRESS} | grep . && curl -sf -m 1 http://{ADDRESS}/"):
+        if (
+            x.is_up()
+            and x.processes("nginx.service")
+            and x.succeeds(
+                f"ip -o address show to {ADDRESS} | grep . && curl -sf -m 1 http://{ADDRESS}/"
+            )
+        ):
             return x
     return None
 
@@ -65,16 +84,24 @@ def find_holder(hosts):
 def wait_ready(hosts, after_fault=False):
     """Waits until one node runs the service and the others could take over. Returns the first.
     Only after a fault may the service have failed on the others."""
+
     def states():
-        return [singleton["state"].replace("failing", "standby") if after_fault else singleton["state"]
-                for x in hosts.nodes for app in (x.status() or {}).get("apps", [])
-                for singleton in app.get("singletons", [])]
+        return [
+            singleton["state"].replace("failing", "standby") if after_fault else singleton["state"]
+            for x in hosts.nodes
+            for app in (x.status() or {}).get("apps", [])
+            for singleton in app.get("singletons", [])
+        ]
+
     poll(lambda: sorted(states()) == ["running", "standby", "standby"], "a holder and two standbys")
     return poll(lambda: find_holder(hosts), "nginx to serve requests")
 
 
 def wait_moved(hosts, previous):
-    return poll(lambda: (holder := find_holder(hosts)) is not previous and holder, f"nginx to leave {previous.name}")
+    return poll(
+        lambda: (holder := find_holder(hosts)) is not previous and holder,
+        f"nginx to leave {previous.name}",
+    )
 
 
 class PortProber(Prober):
@@ -91,7 +118,9 @@ class PortProber(Prober):
 
     def send(self, address, number):
         client = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
-        client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # Avoids TIME_WAIT.
+        client.setsockopt(
+            socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0)
+        )  # Avoids TIME_WAIT.
         client.connect_ex((address, 80))
         self.pending.append((client, address, number))
 
@@ -105,4 +134,6 @@ class PortProber(Prober):
     def count_overlaps(self, addresses):
         """Returns the number of intervals in which several of the addresses accepted a connection."""
         rounds = zip(*(self.requests[address] for address in addresses))
-        return sum(1 for requests in rounds if sum(len(responders) for _, responders in requests) > 1)
+        return sum(
+            1 for requests in rounds if sum(len(responders) for _, responders in requests) > 1
+        )

@@ -19,7 +19,9 @@ ROOT = pathlib.Path(os.environ.get("MK_MANUAL", SOURCE))
 INDEX = "MANUAL.md"
 USER_PAGES = re.compile(r"conf/guide/|scripts/\w+\.md|lua/reference/")
 LINK = re.compile(r"\]\((?!\w+:)([^)\s]+)\)")
-FUNCTION = re.compile(r"(?m)^- \*\*`(?P<call>(?P<name>[\w.:]+)\(.*?)`\*\*(?P<results>.*)<br>\n(?P<description>(?:  .*\n)*)")
+FUNCTION = re.compile(
+    r"(?m)^- \*\*`(?P<call>(?P<name>[\w.:]+)\(.*?)`\*\*(?P<results>.*)<br>\n(?P<description>(?:  .*\n)*)"
+)
 # Debian 12 ships MkDocs' themes with missing files, and they load their highlighter from the network.
 THEME = SOURCE / "tests/lint/manual_theme"
 
@@ -35,9 +37,13 @@ def list_anchors(page):
 
 def list_links(page):
     """Returns the target, relative to the root, and the anchor of each local link."""
-    links = [link.partition("#") for link in LINK.findall(re.sub(r"`[^`\n]*`", "", read_prose(page)))]
-    return [(os.path.normpath(os.path.join(os.path.dirname(page), path)) if path else page, anchor)
-            for path, _, anchor in links]
+    links = [
+        link.partition("#") for link in LINK.findall(re.sub(r"`[^`\n]*`", "", read_prose(page)))
+    ]
+    return [
+        (os.path.normpath(os.path.join(os.path.dirname(page), path)) if path else page, anchor)
+        for path, _, anchor in links
+    ]
 
 
 def find_errors(pages):
@@ -60,7 +66,13 @@ def list_entries(page, text):
     for title, path in re.findall(r"(?m)^- \[(.*?)\]\((.*?)\)", text):
         target = os.path.join(os.path.dirname(page), path)
         is_index = target == "lua/REFERENCE.md"
-        entries.append({title: [{"Overview": target}, *list_entries(target, read_prose(target))] if is_index else target})
+        entries.append(
+            {
+                title: [{"Overview": target}, *list_entries(target, read_prose(target))]
+                if is_index
+                else target
+            }
+        )
     return entries
 
 
@@ -68,8 +80,12 @@ def make_navigation():
     navigation = [{"Contents": INDEX}]
     for section in read_prose(INDEX).split("\n## ")[1:]:
         own, *groups = section.split("\n### ")
-        navigation.append({section.split("\n")[0]: list_entries(INDEX, own) + [
-            {group.split("\n")[0]: list_entries(INDEX, group)} for group in groups]})
+        navigation.append(
+            {
+                section.split("\n")[0]: list_entries(INDEX, own)
+                + [{group.split("\n")[0]: list_entries(INDEX, group)} for group in groups]
+            }
+        )
     return navigation
 
 
@@ -87,16 +103,19 @@ def indent_list_contents(text):
 
 def make_function_headings(text):
     """Turns each function of the reference into a heading, which gives it an anchor and a search result."""
+
     def convert(entry):
         description = re.sub(r"(?m)^  ", "", entry["description"])
         attributes = f"#{entry['name']} .function data-toc-label={entry['name']}"
         return f"\n#### `{entry['call']}`{entry['results']} {{{attributes}}}\n\n{description}\n"
+
     return FUNCTION.sub(convert, text)
 
 
 def convert_page(page):
     def unlink_directory(link):  # The site has no listings of directories.
         return link[1] if (ROOT / page).parent.joinpath(link[2]).is_dir() else link[0]
+
     text = re.sub(r"\[([^][]+)\]\(([\w./-]+)\)", unlink_directory, (ROOT / page).read_text())
     return indent_list_contents(make_function_headings(text))
 
@@ -111,19 +130,45 @@ def build(pages, site):
             elif (ROOT / path).is_file():
                 shutil.copy(ROOT / path, source / path)
         config = pathlib.Path(directory, "mkdocs.yml")  # JSON is a subset of YAML.
-        config.write_text(json.dumps({
-            "site_name": "moonkeeper", "docs_dir": str(source), "site_dir": os.path.abspath(site), "nav": make_navigation(),
-            "use_directory_urls": False,
-            "theme": {"name": None, "custom_dir": str(THEME), "static_templates": ["search.html"], "search_index_only": True},
-            "markdown_extensions": ["attr_list", {"toc": {"permalink": "#"}}, {"codehilite": {"guess_lang": False}}]}))
-        return subprocess.run(["mkdocs", "build", "--quiet", "--strict", "--config-file", config]).returncode
+        config.write_text(
+            json.dumps(
+                {
+                    "site_name": "moonkeeper",
+                    "docs_dir": str(source),
+                    "site_dir": os.path.abspath(site),
+                    "nav": make_navigation(),
+                    "use_directory_urls": False,
+                    "theme": {
+                        "name": None,
+                        "custom_dir": str(THEME),
+                        "static_templates": ["search.html"],
+                        "search_index_only": True,
+                    },
+                    "markdown_extensions": [
+                        "attr_list",
+                        {"toc": {"permalink": "#"}},
+                        {"codehilite": {"guess_lang": False}},
+                    ],
+                }
+            )
+        )
+        return subprocess.run(
+            ["mkdocs", "build", "--quiet", "--strict", "--config-file", config]
+        ).returncode
 
 
 def main():
     if len(sys.argv) != 1 and (len(sys.argv) != 3 or sys.argv[1] != "--build"):
         sys.exit(__doc__.splitlines()[0])
-    pages = sorted(str(path.relative_to(ROOT)) for pattern in ("*.md", *(name + "/**/*.md" for name in (
-        "conf", "lua", "scripts", "src", "tests"))) for path in ROOT.glob(pattern) if "node_modules" not in path.parts)
+    pages = sorted(
+        str(path.relative_to(ROOT))
+        for pattern in (
+            "*.md",
+            *(name + "/**/*.md" for name in ("conf", "lua", "scripts", "src", "tests")),
+        )
+        for path in ROOT.glob(pattern)
+        if "node_modules" not in path.parts
+    )
     errors = list(find_errors(pages))
     sys.exit("\n".join(errors) or (build(pages, sys.argv[2]) if sys.argv[1:] else 0))
 

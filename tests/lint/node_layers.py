@@ -8,15 +8,26 @@ import re
 import subprocess
 import sys
 
-LAYERS = ["node/core", "node/events", "node/kv", "node/requests", "node/membership", "node/apply",
-          "node/health", "node/api", "node"]
+LAYERS = [
+    "node/core",
+    "node/events",
+    "node/kv",
+    "node/requests",
+    "node/membership",
+    "node/apply",
+    "node/health",
+    "node/api",
+    "node",
+]
 # Every layer submits events to the Raft core through this function.
 ALLOWED = {"node_turn"}
 
 
 def list_symbols(objects, option):
     """Returns a list of (path, symbol)."""
-    output = subprocess.check_output(["nm", "--extern-only", "--portability", "--print-file-name", option, *objects], text=True)
+    output = subprocess.check_output(
+        ["nm", "--extern-only", "--portability", "--print-file-name", option, *objects], text=True
+    )
     return re.findall(r"^(.*): (\S+)", output, re.MULTILINE)
 
 
@@ -31,10 +42,14 @@ def main(objects):
     owners = {name: layer_of(path) for path, name in list_symbols(objects, "--defined-only")}
     if not ALLOWED <= owners.keys():
         return "cannot find the symbols of src/node in the object files"
-    return "\n".join(
-        f"{path.rpartition('/src/')[2]}: {name} belongs to the higher layer {LAYERS[owners[name]]}"
-        for path, name in list_symbols(objects, "--undefined-only")
-        if name not in ALLOWED and owners.get(name, 0) > layer_of(path)) or 0
+    return (
+        "\n".join(
+            f"{path.rpartition('/src/')[2]}: {name} belongs to the higher layer {LAYERS[owners[name]]}"
+            for path, name in list_symbols(objects, "--undefined-only")
+            if name not in ALLOWED and owners.get(name, 0) > layer_of(path)
+        )
+        or 0
+    )
 
 
 if __name__ == "__main__":

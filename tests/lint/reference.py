@@ -23,7 +23,10 @@ import textwrap
 
 WIDTH = 100
 ROOT = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..")
-PAGES = [*sorted(glob.glob("lua/reference/*.md", root_dir=ROOT)), os.path.join("conf", "REFERENCE.md")]
+PAGES = [
+    *sorted(glob.glob("lua/reference/*.md", root_dir=ROOT)),
+    os.path.join("conf", "REFERENCE.md"),
+]
 COMMANDS = os.path.join(ROOT, "conf", "COMMANDS.md")
 DECLARATIONS = os.path.join(ROOT, "lua", "moonkeeper", "meta", "moonkeeper.lua")
 TEST_DECLARATIONS = os.path.join(ROOT, "lua", "moonkeeper", "meta", "test.lua")
@@ -53,7 +56,9 @@ def sentence(words):
     """Joins comment lines into a capitalized sentence."""
     text = " ".join(words).strip()
     is_name = re.match(r"\w+:", text)
-    return (text if is_name else text[:1].upper() + text[1:]) + ("" if not text or text[-1] in ".:?" else ".")
+    return (text if is_name else text[:1].upper() + text[1:]) + (
+        "" if not text or text[-1] in ".:?" else "."
+    )
 
 
 def code(text):
@@ -63,8 +68,9 @@ def code(text):
 def wrap(text, indent=""):
     """Wraps text without splitting code spans or starting a line with Markdown block syntax."""
     text = re.sub(r"`[^`]*`| (?=[-+*>#] |\d+[.)] )", lambda m: m[0].replace(" ", "\0"), text)
-    return textwrap.fill(text, WIDTH, subsequent_indent=indent, break_long_words=False,
-                         break_on_hyphens=False).replace("\0", " ")
+    return textwrap.fill(
+        text, WIDTH, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
+    ).replace("\0", " ")
 
 
 def item(name, detail, description):
@@ -79,7 +85,10 @@ class Declaration:
     def __init__(self, lines):
         self.words, self.params, self.returns, self.fields = [], {}, [], []
         self.name, self.is_async = None, False
-        self.alias, self.values = None, []  # The type of an alias, or its strings with their descriptions.
+        self.alias, self.values = (
+            None,
+            [],
+        )  # The type of an alias, or its strings with their descriptions.
         for line in lines:
             if value := re.match(r'---\| "(\w+)" # (.*)', line):
                 self.values.append(value.groups())
@@ -96,7 +105,9 @@ class Declaration:
             elif kind == "class":
                 self.name = rest.split(":")[0].split()[0]
                 parent = rest.partition(": ")[2]
-                self.parent = parent if parent != "mk.Options" else None  # mk.Options adds no fields.
+                self.parent = (
+                    parent if parent != "mk.Options" else None
+                )  # mk.Options adds no fields.
             elif kind == "field":
                 name, rest = rest.split(" ", 1)
                 self.fields.append((name, *take_type(rest)))
@@ -112,7 +123,11 @@ class Declaration:
         if ":" in name:
             owner, method = name.split(":")
             name = ("c" if owner == "Cluster" else owner[0].lower() + owner[1:]) + ":" + method
-        given = [a + "?" * is_optional(self.params.get(a, ("", ""))[0]) for a in arguments.split(", ") if a]
+        given = [
+            a + "?" * is_optional(self.params.get(a, ("", ""))[0])
+            for a in arguments.split(", ")
+            if a
+        ]
         returned = ", ".join(self.results())
         text = f"- **`{name}({', '.join(given)})`**" + (f" → {code(returned)}" if returned else "")
         text += " *async*" if self.is_async else ""
@@ -122,7 +137,9 @@ class Declaration:
             if words or detail:
                 notes.append(sentence([code(parameter) + detail + (f": {words}" if words else "")]))
         paragraphs = notes if with_types else [" ".join(notes)]
-        return "<br>\n".join([text, *(wrap("  " + paragraph, "  ") for paragraph in paragraphs if paragraph)])
+        return "<br>\n".join(
+            [text, *(wrap("  " + paragraph, "  ") for paragraph in paragraphs if paragraph)]
+        )
 
     def results(self):
         return [name for annotation in self.returns for name in self.returned(annotation)]
@@ -179,7 +196,11 @@ def sections(path, with_types=False):
 
 
 def topic_rows(binary, name):
-    return json.loads(subprocess.run([binary, "help", name, "-o", "json"], check=True, stdout=subprocess.PIPE).stdout)
+    return json.loads(
+        subprocess.run(
+            [binary, "help", name, "-o", "json"], check=True, stdout=subprocess.PIPE
+        ).stdout
+    )
 
 
 def topic(binary, name):
@@ -192,7 +213,10 @@ def parse_api(source, method_prefix="mk."):
     for comment, line in re.findall(r"((?:^--.*\n)+)(.*)", source, re.MULTILINE):
         declaration = Declaration(comment.splitlines())
         if function := re.match(r"function ([\w.:]+)\((.*)\) end", line):
-            functions[method_prefix * (":" in function[1]) + function[1]] = (function[2].split(", "), declaration)
+            functions[method_prefix * (":" in function[1]) + function[1]] = (
+                function[2].split(", "),
+                declaration,
+            )
         elif declaration.name:
             classes[declaration.name] = declaration
     return classes, functions
@@ -201,7 +225,9 @@ def parse_api(source, method_prefix="mk."):
 def fields_of(type_, classes):
     """Returns the types of the fields of a record or class by name, including inherited ones."""
     if type_.startswith("{"):
-        return {field[1]: take_type(type_[field.end():])[0] for field in re.finditer(r"(\w+): ", type_)}
+        return {
+            field[1]: take_type(type_[field.end() :])[0] for field in re.finditer(r"(\w+): ", type_)
+        }
     declared = classes[type_.rstrip("?")]
     inherited = fields_of(declared.parent, classes) if declared.parent else {}
     return inherited | {name: field_type for name, field_type, _ in declared.fields}
@@ -213,53 +239,99 @@ def event_class(event):
 
 def event_declarations(events, classes):
     """Returns meta/events.lua. A class that is declared by hand is only compared with the event's fields."""
-    lines = ["---@meta", "-- Generated by `./do reference` from src/script/hooks/event_kinds.c. Do not edit.", "",
-             "---@alias mk.EventName", *(f'---| "{name}"' for name in events), "---| mk.CustomEventName", "",
-             '---@alias (partial) mk.CustomEventName "app.event"']
+    lines = [
+        "---@meta",
+        "-- Generated by `./do reference` from src/script/hooks/event_kinds.c. Do not edit.",
+        "",
+        "---@alias mk.EventName",
+        *(f'---| "{name}"' for name in events),
+        "---| mk.CustomEventName",
+        "",
+        '---@alias (partial) mk.CustomEventName "app.event"',
+    ]
     for name, (fields, description) in events.items():
         if declared := classes.get(event_class(name)):
             if {field[0] for field in declared.fields} != set(re.findall(r"\w+", fields)):
                 sys.exit(f"{event_class(name)} does not have the fields in event_kinds.c: {fields}")
             continue
-        lines += ["", *("-- " + line for line in wrap(sentence([description])).splitlines()),
-                  f"---@class {event_class(name)}: mk.Event",
-                  *("---@field " + field.replace(":", "") for field in fields.split(", "))]
+        lines += [
+            "",
+            *("-- " + line for line in wrap(sentence([description])).splitlines()),
+            f"---@class {event_class(name)}: mk.Event",
+            *("---@field " + field.replace(":", "") for field in fields.split(", ")),
+        ]
     return "\n".join(lines) + "\n"
 
 
 def core_bindings():
     """Yields (name, file, comment) of each Lua C function whose comment starts with its Lua signature."""
-    paths = {*glob.glob("src/script/api/*.[ch]", root_dir=ROOT), "src/script/sandbox/modules.c",
-             "src/script/tasks/task.h"}
-    for path in paths - {"src/script/api/apps.c", "src/script/api/protobuf.c"}:  # These are separate modules.
+    paths = {
+        *glob.glob("src/script/api/*.[ch]", root_dir=ROOT),
+        "src/script/sandbox/modules.c",
+        "src/script/tasks/task.h",
+    }
+    for path in paths - {
+        "src/script/api/apps.c",
+        "src/script/api/protobuf.c",
+    }:  # These are separate modules.
         pattern = r"^/\* (([a-z][\w.]*)\((?:(?!\*/).)*) \*/\n(?:static )?int \w+\(lua_State \*L\)"
-        for comment, name in re.findall(pattern, read(os.path.join(ROOT, path)), re.DOTALL | re.MULTILINE):
-            yield name, path, re.sub(r" ?Stack: \[.*?\]\.", "", " ".join(re.sub(r"\n \*", "", comment).split()))
+        for comment, name in re.findall(
+            pattern, read(os.path.join(ROOT, path)), re.DOTALL | re.MULTILINE
+        ):
+            yield name, path, re.sub(
+                r" ?Stack: \[.*?\]\.", "", " ".join(re.sub(r"\n \*", "", comment).split())
+            )
 
 
 def core_declarations():
     """Returns meta/core.lua."""
     bindings = sorted(core_bindings())
-    lines = ["---@meta moonkeeper.core",
-             "-- Generated by `./do reference` from the comments of the bindings. Do not edit.",
-             "-- This module is private to moonkeeper's own Lua code, and may change in any release.", "",
-             "local core = {}", "", "---@type lightuserdata", "core.null = nil", 'core.COMMANDS_PREFIX = ""',
-             *(f"core.{table} = {{}}" for table in sorted({n.split(".")[0] for n, _, _ in bindings if "." in n}))]
+    lines = [
+        "---@meta moonkeeper.core",
+        "-- Generated by `./do reference` from the comments of the bindings. Do not edit.",
+        "-- This module is private to moonkeeper's own Lua code, and may change in any release.",
+        "",
+        "local core = {}",
+        "",
+        "---@type lightuserdata",
+        "core.null = nil",
+        'core.COMMANDS_PREFIX = ""',
+        *(
+            f"core.{table} = {{}}"
+            for table in sorted({n.split(".")[0] for n, _, _ in bindings if "." in n})
+        ),
+    ]
     for name, path, comment in bindings:
-        lines += ["", *("-- " + line for line in wrap(f"{comment} ({path})").splitlines()),
-                  "---@return any ...", f"function core.{name}(...) end"]
+        lines += [
+            "",
+            *("-- " + line for line in wrap(f"{comment} ({path})").splitlines()),
+            "---@return any ...",
+            f"function core.{name}(...) end",
+        ]
     return "\n".join([*lines, "", "return core"]) + "\n"
 
 
 def with_event_overloads(source, events):
     """Gives mk.on one @overload per event."""
-    overloads = "".join(f'---@overload fun(event: "{name}", fn: (async fun(ev: {event_class(name)})), '
-                        "opts: mk.HookOptions?): mk.Hook\n" for name in events)
-    return re.sub(r"(?:^---@overload .*\n)*(?=^function mk\.on\()", overloads, source, count=1, flags=re.MULTILINE)
+    overloads = "".join(
+        f'---@overload fun(event: "{name}", fn: (async fun(ev: {event_class(name)})), '
+        "opts: mk.HookOptions?): mk.Hook\n"
+        for name in events
+    )
+    return re.sub(
+        r"(?:^---@overload .*\n)*(?=^function mk\.on\()",
+        overloads,
+        source,
+        count=1,
+        flags=re.MULTILINE,
+    )
 
 
 def with_error_codes(source, rows):
-    codes = "|".join(f'"{row[0]}"' for row in rows) + "|string A state machine can have codes of its own."
+    codes = (
+        "|".join(f'"{row[0]}"' for row in rows)
+        + "|string A state machine can have codes of its own."
+    )
     return re.sub(r"(@class mk.Error\n---@field code ).*", lambda match: match[1] + codes, source)
 
 
@@ -277,9 +349,12 @@ def signatures(classes, functions):
         is_enumeration = re.fullmatch(r'("\w+"\|?)+(nil)?\??', type_)
         return f"{name} = " + (table(re.findall(r'"\w+"', type_)) if is_enumeration else "true")
 
-    lines = ["-- Generated by `./do reference` from meta/moonkeeper.lua. Do not edit.",
-             "-- For each function: the position of its event name, its options and the parameters of its callbacks",
-             "-- by position, and its first result.", "return {"]
+    lines = [
+        "-- Generated by `./do reference` from meta/moonkeeper.lua. Do not edit.",
+        "-- For each function: the position of its event name, its options and the parameters of its callbacks",
+        "-- by position, and its first result.",
+        "return {",
+    ]
     for path, (parameters, declaration) in functions.items():
         facts = []
         for position, name in enumerate(parameters, 1):
@@ -288,13 +363,20 @@ def signatures(classes, functions):
             if type_ == "mk.EventName":
                 facts.append(f"event = {position}")
             elif name in ("opts", "actions", "report"):
-                facts.append(f"options = {{ [{position}] = {table([option(*f) for f in fields_of(type_, classes).items()])} }}")
+                facts.append(
+                    f"options = {{ [{position}] = {table([option(*f) for f in fields_of(type_, classes).items()])} }}"
+                )
             elif "fun(" in type_ and set(arguments) - {"{}"}:
                 facts.append(f"callbacks = {{ [{position}] = {table(arguments)} }}")
         if declaration.returns and (result := value(take_type(declaration.returns[0])[0])) != "{}":
             facts.append(f"result = {result}")
-        lines.append(textwrap.fill(f'  ["{path}"] = {table(facts)},'.replace(" = ", "\0=\0"), WIDTH,
-                                   subsequent_indent="    ").replace("\0", " "))
+        lines.append(
+            textwrap.fill(
+                f'  ["{path}"] = {table(facts)},'.replace(" = ", "\0=\0"),
+                WIDTH,
+                subsequent_indent="    ",
+            ).replace("\0", " ")
+        )
     return "\n".join(lines) + "\n}\n"
 
 
@@ -318,9 +400,15 @@ def commands(name):
     with open(os.path.join(ROOT, "lua", "moonkeeper", "machines", name + ".sm.lua")) as f:
         source = f.read()
     lines = []
-    for kind, names in re.findall(r"^  (apply|query) = \{(.*?)\},$", source, re.DOTALL | re.MULTILINE):
+    for kind, names in re.findall(
+        r"^  (apply|query) = \{(.*?)\},$", source, re.DOTALL | re.MULTILINE
+    ):
         for command, function in re.findall(r"(\w+) = (\w+)", names):
-            about = re.search(rf"((?:^--[^\n]*\n)*)^local function {function}\(.*?^end", source, re.DOTALL | re.MULTILINE)
+            about = re.search(
+                rf"((?:^--[^\n]*\n)*)^local function {function}\(.*?^end",
+                source,
+                re.DOTALL | re.MULTILINE,
+            )
             words = " ".join(re.sub("^-- ?", "", line) for line in about[1].splitlines())
             if command == "wake":
                 continue  # Only the leader proposes this command.
@@ -329,13 +417,16 @@ def commands(name):
             detail = ", ".join(map(code, arguments[1].split())) if arguments else ""
             if kind == "query":
                 detail = f"query; {detail}" if detail else "query"
-            lines.append(item(command, detail, words[given.end() if given else 0:]))
+            lines.append(item(command, detail, words[given.end() if given else 0 :]))
     return "\n".join(lines)
 
 
 def main():
     binary = os.path.abspath(sys.argv[1])
-    declared = {"functions": sections(DECLARATIONS), "scenarios": sections(TEST_DECLARATIONS, with_types=True)}
+    declared = {
+        "functions": sections(DECLARATIONS),
+        "scenarios": sections(TEST_DECLARATIONS, with_types=True),
+    }
     used = set()
 
     def fill(match):
@@ -355,13 +446,21 @@ def main():
     source = with_error_codes(read(DECLARATIONS), topic_rows(binary, "errors"))
     classes, functions = parse_api(source)
     events = {name.rstrip(" *"): rest for name, *rest in topic_rows(binary, "hook-events")}
-    outputs = {DECLARATIONS: with_event_overloads(source, events), EVENTS: event_declarations(events, classes),
-               CORE: core_declarations(), SIGNATURES: signatures(classes, functions)}
+    outputs = {
+        DECLARATIONS: with_event_overloads(source, events),
+        EVENTS: event_declarations(events, classes),
+        CORE: core_declarations(),
+        SIGNATURES: signatures(classes, functions),
+    }
     outputs[COMMANDS] = subprocess.check_output([binary, "manual", "markdown"], text=True)
     for page in PAGES:
         path = os.path.join(ROOT, page)
-        outputs[path] = re.sub(r"<!-- (functions|scenarios|topic|metrics|commands): (.+?) -->.*?<!-- end -->", fill,
-                               read(path), flags=re.DOTALL)
+        outputs[path] = re.sub(
+            r"<!-- (functions|scenarios|topic|metrics|commands): (.+?) -->.*?<!-- end -->",
+            fill,
+            read(path),
+            flags=re.DOTALL,
+        )
     stale = []
     for path, text in outputs.items():
         if text != read(path):
@@ -369,7 +468,9 @@ def main():
             if "--check" not in sys.argv:
                 with open(path, "w") as f:
                     f.write(text)
-    if missing := {name for kind in declared for name in declared[kind] if (kind, name) not in used}:
+    if missing := {
+        name for kind in declared for name in declared[kind] if (kind, name) not in used
+    }:
         sys.exit(f"no marker in the references for {', '.join(sorted(missing))}")
     if stale and "--check" in sys.argv:
         sys.exit(f"{', '.join(stale)}: out of date; run ./do reference")

@@ -18,8 +18,9 @@ UNSTABLE = r"mk\.unstable|/dashboard/"
 
 def read_files(commit, *paths):
     """Returns the concatenated files of a commit or, if it is None, of the working tree."""
-    return subprocess.check_output(["git", "grep", "-hI", "-e", "", commit or "--untracked", "--", *paths],
-                                   cwd=ROOT, text=True)
+    return subprocess.check_output(
+        ["git", "grep", "-hI", "-e", "", commit or "--untracked", "--", *paths], cwd=ROOT, text=True
+    )
 
 
 def list_commands(text):
@@ -48,7 +49,9 @@ def list_variables(text):
 
 def list_items(text):
     """Yields the settings, endpoints, methods, codes, events and metrics in generated sections."""
-    for kind, topic, body in re.findall(r"(?s)<!-- (topic|metrics|commands): (\S+) -->(.*?)<!-- end -->", text):
+    for kind, topic, body in re.findall(
+        r"(?s)<!-- (topic|metrics|commands): (\S+) -->(.*?)<!-- end -->", text
+    ):
         for name, rest in re.findall(r"(?m)^- `([^`]+?)(?: \*)?`(.*(?:\n  .*)*)", body):
             item = f"{name} ({kind if kind == 'metrics' else topic})"
             yield item
@@ -66,14 +69,19 @@ def list_script_metrics(text):
 
 def list_type_parts(annotation):
     """Returns the string literals and the table fields in the type that starts an annotation."""
-    type_ = re.sub(r"fun\([^()]*\)", "", take_type(annotation)[0])  # Callers never see the names of parameters.
+    type_ = re.sub(
+        r"fun\([^()]*\)", "", take_type(annotation)[0]
+    )  # Callers never see the names of parameters.
     return re.findall(r'"[^"]*"|\b\w+(?=\??: )', type_)
 
 
 def list_declarations(text):
     """Yields the functions, fields, options and enumerated values in annotations for the language server."""
     members, parents, classes = collections.defaultdict(list), {}, {}
-    owner, signature = None, []  # the current class or alias; the parts of the next function's types
+    owner, signature = (
+        None,
+        [],
+    )  # the current class or alias; the parts of the next function's types
     for line in text.splitlines():
         if match := re.match(r"---@class (?:\(\w+\) )?([\w.]+)(?:: ([\w.]+))?", line):
             owner, parents[match[1]] = match.groups()
@@ -83,7 +91,10 @@ def list_declarations(text):
         elif match := re.match(r"---\| (.*)", line):
             members[owner] += list_type_parts(match[1])
         elif match := re.match(r"---@field (\w+)\?? (.*)", line):
-            members[owner] += [match[1], *(f"{match[1]}.{part}" for part in list_type_parts(match[2]))]
+            members[owner] += [
+                match[1],
+                *(f"{match[1]}.{part}" for part in list_type_parts(match[2])),
+            ]
         elif match := re.match(r"---@(?:param \S+|return) (.*)", line):
             signature += list_type_parts(match[1])
         elif match := re.match(r"local ([A-Z]\w*) =", line):
@@ -121,8 +132,14 @@ def list_names(commit):
 
 def main(version, commit):
     if removed := list_names(commit) - list_names(None):
-        sys.exit("\n    ".join([f"these names of release {version} are gone; restore them (see COMPATIBILITY.md):",
-                                *sorted(removed)]))
+        sys.exit(
+            "\n    ".join(
+                [
+                    f"these names of release {version} are gone; restore them (see COMPATIBILITY.md):",
+                    *sorted(removed),
+                ]
+            )
+        )
 
 
 if __name__ == "__main__":

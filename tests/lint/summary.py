@@ -37,9 +37,13 @@ class Summary(unittest.TestCase):
     def check(self, pattern, allowed_skips, status, summary, *options):
         with tempfile.TemporaryDirectory() as directory:
             pathlib.Path(directory, "CTestTestfile.cmake").write_text(TESTS)
-            result = subprocess.run([sys.executable, RUNNER, directory, "-R", pattern, *options],
-                                    env={**os.environ, "MK_ALLOWED_SKIPS": allowed_skips},
-                                    capture_output=True, text=True, check=False)
+            result = subprocess.run(
+                [sys.executable, RUNNER, directory, "-R", pattern, *options],
+                env={**os.environ, "MK_ALLOWED_SKIPS": allowed_skips},
+                capture_output=True,
+                text=True,
+                check=False,
+            )
         self.assertEqual((result.returncode, result.stdout.splitlines()[-1]), (status, summary))
         return result.stdout
 
@@ -60,8 +64,13 @@ class Summary(unittest.TestCase):
 
     def test_suites_are_selected_by_label(self):
         self.check("good|in_", "", 0, "1 passed, 0 failed, 0 skipped", "--suite", "default")
-        self.assertIn("in_real failed", self.check("good|in_", "", 1, "1 passed, 1 failed, 0 skipped"))
-        self.assertIn("in_long failed", self.check("good|in_", "", 1, "0 passed, 1 failed, 0 skipped", "--suite", "long"))
+        self.assertIn(
+            "in_real failed", self.check("good|in_", "", 1, "1 passed, 1 failed, 0 skipped")
+        )
+        self.assertIn(
+            "in_long failed",
+            self.check("good|in_", "", 1, "0 passed, 1 failed, 0 skipped", "--suite", "long"),
+        )
 
 
 class Steps(unittest.TestCase):
@@ -72,7 +81,9 @@ class Steps(unittest.TestCase):
             shutil.copytree(SOURCE / ".ci", root / ".ci")
             (root / "do").write_text(DO)
             (root / "do").chmod(0o755)
-            result = subprocess.run(["bash", root / ".ci" / "run", *steps], capture_output=True, text=True, check=False)
+            result = subprocess.run(
+                ["bash", root / ".ci" / "run", *steps], capture_output=True, text=True, check=False
+            )
         return result.returncode, result.stdout.rstrip().rpartition("\n")[2]
 
     def test_failed_step_does_not_hide_later_steps(self):

@@ -2,15 +2,20 @@
 import collections
 import re
 
-TOKEN = re.compile(r"""
+TOKEN = re.compile(
+    r"""
     (?P<skip> \s+ | --\[(?P<comment_level>=*)\[ .*? \](?P=comment_level)\] | --[^\n]* )
   | (?P<string> \[(?P<level>=*)\[ .*? \](?P=level)\] | "(?:\\.|[^"\\])*" | '(?:\\.|[^'\\])*' )
   | (?P<number> 0[xX](?:[pP][+-]|[\w.])+ | \.?\d(?:[eE][+-]|[\w.])* )
   | (?P<name> \w+ )
   | \.\.\.? | [=~<>]= | << | >> | // | :: | \S
-""", re.VERBOSE | re.DOTALL)
-KEYWORDS = set("""and break do else elseif end false for function goto if in local nil not or repeat return
-    then true until while""".split())
+""",
+    re.VERBOSE | re.DOTALL,
+)
+KEYWORDS = set(
+    """and break do else elseif end false for function goto if in local nil not or repeat return
+    then true until while""".split()
+)
 BLOCK_ENDS = {"end", "else", "elseif", "until", "eof"}
 COMPARISONS = {"==": "~=", "~=": "==", "<": ">=", ">=": "<", ">": "<=", "<=": ">"}
 SWAPS = {"and": "or", "or": "and", "+": "-", "-": "+", **COMPARISONS}
@@ -30,7 +35,7 @@ class Mutant:
         self.name = f"{source.path}:{source.line_at(start)}:{column}:{operator}"
 
     def text(self):
-        return self.source.text[:self.start] + self.replacement + self.source.text[self.end:]
+        return self.source.text[: self.start] + self.replacement + self.source.text[self.end :]
 
 
 class Source:
@@ -83,12 +88,20 @@ class Parser:
             raise SyntaxError(f"{self.source.path}:{line}: expected {' or '.join(kinds)}")
 
     def text_since(self, start):
-        return self.source.text[start:self.peek(-1).end]
+        return self.source.text[start : self.peek(-1).end]
 
     def mutate(self, operator, start, replacement, statements=None):
         """Adds a mutant that replaces the text from start to the end of the previous token."""
-        self.source.mutants.append(Mutant(self.source, operator, start, self.peek(-1).end, replacement,
-                                          [self.current] if statements is None else statements))
+        self.source.mutants.append(
+            Mutant(
+                self.source,
+                operator,
+                start,
+                self.peek(-1).end,
+                replacement,
+                [self.current] if statements is None else statements,
+            )
+        )
 
     def delete(self, operator, start, statements=None):
         """Preserves line numbers. The semicolon keeps the adjacent statements from merging."""

@@ -77,7 +77,7 @@ def parse(text, file, rules):
             edit = rules[-1].edits[-1]
             setattr(edit, side, getattr(edit, side) + "\n" + line.strip())
         else:
-            sys.exit(f"{file}:{number}: unknown keyword \"{word}\"")
+            sys.exit(f'{file}:{number}: unknown keyword "{word}"')
 
 
 def names_existing_case(rule):
@@ -108,7 +108,9 @@ def check(rules):
         if not names_existing_case(rule):
             print(f"{rule.name}: {rule.test} has no case {rule.case}")
             error_count += 1
-        if rule.test.startswith("unit/") and not os.path.exists(os.path.join(ROOT, "tests", rule.test + ".c")):
+        if rule.test.startswith("unit/") and not os.path.exists(
+            os.path.join(ROOT, "tests", rule.test + ".c")
+        ):
             print(f"{rule.name}: test {rule.test} does not exist")
             error_count += 1
     print(f"{len(rules)} rules, {error_count} errors")
@@ -127,8 +129,21 @@ class Tree:
         """Copies only changed files, to keep the build incremental."""
         for name in COPIED:
             self._copy(os.path.join(ROOT, name), os.path.join(self.source, name))
-        self._run(["cmake", "-S", self.source, "-B", self.build_dir, "-G", "Ninja",
-                   "-DCMAKE_BUILD_TYPE=Release", "-DCMAKE_C_FLAGS=-w", "-DMK_TESTS=ON", "-DMK_MUTATE=ON"])
+        self._run(
+            [
+                "cmake",
+                "-S",
+                self.source,
+                "-B",
+                self.build_dir,
+                "-G",
+                "Ninja",
+                "-DCMAKE_BUILD_TYPE=Release",
+                "-DCMAKE_C_FLAGS=-w",
+                "-DMK_TESTS=ON",
+                "-DMK_MUTATE=ON",
+            ]
+        )
 
     def _copy(self, source, target):
         if os.path.isdir(source):
@@ -183,16 +198,39 @@ class Tree:
         first, _, last = test.removeprefix("swarm:").partition("-")
         if test.startswith("swarm:"):
             seeds = int(last) - int(first) + 1
-            command = [os.path.join(self.build_dir, "swarm"), "--seed", first, "--seeds", str(seeds)]
+            command = [
+                os.path.join(self.build_dir, "swarm"),
+                "--seed",
+                first,
+                "--seeds",
+                str(seeds),
+            ]
         elif test.startswith("scenario/"):
-            command = [os.path.join(self.build_dir, "moonkeeper"), "test",
-                       f"tests/scenarios/{test.removeprefix('scenario/')}.lua", "--filter", case]
+            command = [
+                os.path.join(self.build_dir, "moonkeeper"),
+                "test",
+                f"tests/scenarios/{test.removeprefix('scenario/')}.lua",
+                "--filter",
+                case,
+            ]
         else:
-            command = ["ctest", "--test-dir", self.build_dir, "-R", f"^{re.escape(test)}$",
-                       "--output-on-failure", "--no-tests=error"]
+            command = [
+                "ctest",
+                "--test-dir",
+                self.build_dir,
+                "-R",
+                f"^{re.escape(test)}$",
+                "--output-on-failure",
+                "--no-tests=error",
+            ]
         try:
-            done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-                                  timeout=TIMEOUT_S, cwd=self.source)
+            done = subprocess.run(
+                command,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                timeout=TIMEOUT_S,
+                cwd=self.source,
+            )
         except subprocess.TimeoutExpired:
             return False, TIMEOUT_MESSAGE
         return done.returncode == 0, done.stdout.decode(errors="replace")
@@ -226,12 +264,22 @@ def expected_case_failed(rule, output):
     if re.search(r"\[  FAILED  \] " + re.escape(rule.case), output):
         return True
     begun = re.findall(r"\[ RUN      \] (\w+)", output)
-    return bool(begun) and begun[-1] == rule.case and "[==========] " not in output.split(begun[-1])[-1]
+    return (
+        bool(begun)
+        and begun[-1] == rule.case
+        and "[==========] " not in output.split(begun[-1])[-1]
+    )
 
 
 def failure_summary(output):
-    for pattern in (r"violated: ([^\n]*)", r"ASSERT[^\n]*", r"assertion failed: [^\n]*",
-                    r"\[  ERROR   \] --- ([^\n]*)", r"first difference[^\n]*", r"still running[^\n]*"):
+    for pattern in (
+        r"violated: ([^\n]*)",
+        r"ASSERT[^\n]*",
+        r"assertion failed: [^\n]*",
+        r"\[  ERROR   \] --- ([^\n]*)",
+        r"first difference[^\n]*",
+        r"still running[^\n]*",
+    ):
         found = re.search(pattern, output)
         if found:
             return found.group(found.lastindex or 0)[:60]
@@ -269,30 +317,53 @@ def find_detecting_tests(tree, rule, tests):
             passed, output = tree.run(test, "")
             if not passed:
                 cases = re.findall(r"\[  FAILED  \] (\w+)", output)
-                print(f"{rule.name}: {test} {' '.join(dict.fromkeys(cases))} {failure_summary(output)}", flush=True)
+                print(
+                    f"{rule.name}: {test} {' '.join(dict.fromkeys(cases))} {failure_summary(output)}",
+                    flush=True,
+                )
     print(f"{rule.name}: done", flush=True)
 
 
 def candidates():
-    names = [f"traces/{n.removesuffix('.trace')}"
-             for n in sorted(os.listdir(f"{ROOT}/tests/traces")) if n.endswith(".trace")]
+    names = [
+        f"traces/{n.removesuffix('.trace')}"
+        for n in sorted(os.listdir(f"{ROOT}/tests/traces"))
+        if n.endswith(".trace")
+    ]
     for directory in ("raft", "store", "node", "sim"):
-        names += [f"unit/{directory}/{n.removesuffix('.c')}"
-                  for n in sorted(os.listdir(f"{ROOT}/tests/unit/{directory}"))
-                  if n.startswith("test_") and n.endswith(".c") and "linear" not in n]
+        names += [
+            f"unit/{directory}/{n.removesuffix('.c')}"
+            for n in sorted(os.listdir(f"{ROOT}/tests/unit/{directory}"))
+            if n.startswith("test_") and n.endswith(".c") and "linear" not in n
+        ]
     return [*names, "swarm:1-400"]
 
 
 def parse_arguments():
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("names", nargs="*", metavar="NAME", help="rules, paths or mutants, depending on the mode")
+    parser.add_argument(
+        "names", nargs="*", metavar="NAME", help="rules, paths or mutants, depending on the mode"
+    )
     mode = parser.add_mutually_exclusive_group()
-    mode.add_argument("--check", action="store_true", help="only check that the rules match the source")
+    mode.add_argument(
+        "--check", action="store_true", help="only check that the rules match the source"
+    )
     mode.add_argument("--who", action="store_true", help="find the tests that detect each mutation")
-    mode.add_argument("--sample", type=int, metavar="N", help="test N random mutants of the Lua files in the paths")
-    mode.add_argument("--mutant", action="store_true", help="repeat the named mutants from a sample")
-    mode.add_argument("--unreached", action="store_true", help="list the Lua lines in the paths that no test runs")
-    parser.add_argument("--seed", type=int, metavar="S", help="seed that selects the sample (default: random)")
+    mode.add_argument(
+        "--sample",
+        type=int,
+        metavar="N",
+        help="test N random mutants of the Lua files in the paths",
+    )
+    mode.add_argument(
+        "--mutant", action="store_true", help="repeat the named mutants from a sample"
+    )
+    mode.add_argument(
+        "--unreached", action="store_true", help="list the Lua lines in the paths that no test runs"
+    )
+    parser.add_argument(
+        "--seed", type=int, metavar="S", help="seed that selects the sample (default: random)"
+    )
     arguments = parser.parse_args()
     if arguments.sample is not None and arguments.sample < 1:
         parser.error("--sample must be positive")
@@ -333,10 +404,15 @@ def main():
         caught, word = try_rule(tree, rule)
         if not caught:
             survivors.append(rule.name)
-        print(f"{'caught' if caught else 'FAILED':7}{rule.name:38}{rule.test} {rule.case}\n"
-              f"       {rule.says}\n       {word}", flush=True)
-    print(f"{len(chosen) - len(survivors)} of {len(chosen)} mutations caught; "
-          f"{time.monotonic() - start_time:.0f} s")
+        print(
+            f"{'caught' if caught else 'FAILED':7}{rule.name:38}{rule.test} {rule.case}\n"
+            f"       {rule.says}\n       {word}",
+            flush=True,
+        )
+    print(
+        f"{len(chosen) - len(survivors)} of {len(chosen)} mutations caught; "
+        f"{time.monotonic() - start_time:.0f} s"
+    )
     if survivors:
         print(f"surviving mutations: {', '.join(survivors)}")
     return 1 if survivors else 0

@@ -19,8 +19,11 @@ BUDGET_S = 45
 
 def read_sources(tree):
     tree.update()
-    paths = sorted(path for top in ("lua", "scripts")
-                   for path in glob.glob(f"{top}/**/*.lua", root_dir=tree.source, recursive=True))
+    paths = sorted(
+        path
+        for top in ("lua", "scripts")
+        for path in glob.glob(f"{top}/**/*.lua", root_dir=tree.source, recursive=True)
+    )
     return [Source(path, tree.read(path)) for path in paths if "/meta/" not in path]
 
 
@@ -36,7 +39,12 @@ def select_sources(sources, paths):
 
 
 def compiles(mutant):
-    return subprocess.run(["luac5.4", "-p", "-"], input=mutant.text().encode(), capture_output=True).returncode == 0
+    return (
+        subprocess.run(
+            ["luac5.4", "-p", "-"], input=mutant.text().encode(), capture_output=True
+        ).returncode
+        == 0
+    )
 
 
 def related_tests(mutant, tests):
@@ -50,7 +58,9 @@ def related_tests(mutant, tests):
         is_namesake = any(word in test.file for word in words)
         return test.seconds / share / (4 if is_namesake else 1)
 
-    return sorted((test for test in tests if mutant.statements & test.reached.get(path, set())), key=rank)
+    return sorted(
+        (test for test in tests if mutant.statements & test.reached.get(path, set())), key=rank
+    )
 
 
 def detects(tree, test, mutant):
@@ -64,7 +74,9 @@ def detects(tree, test, mutant):
         return False
     # The control changes only a comment. It fails if the test is broken, if it compares the bytes of the
     # source, or if the host is overloaded. A failure that load may have caused must also occur again.
-    return passes(mutant.source.text + "-- control\n") and (test.is_simulated or not passes(mutant.text()))
+    return passes(mutant.source.text + "-- control\n") and (
+        test.is_simulated or not passes(mutant.text())
+    )
 
 
 def try_mutant(tree, mutant, tests, budget_s):
@@ -75,12 +87,21 @@ def try_mutant(tree, mutant, tests, budget_s):
             if detects(tree, test, mutant):
                 return True, test.name
             count, budget_s = count + 1, budget_s - test.seconds
-    return False, f"ran {count} of the {len(related)} tests that reach it" if related else "no test reaches it"
+    return (
+        False,
+        f"ran {count} of the {len(related)} tests that reach it"
+        if related
+        else "no test reaches it",
+    )
 
 
 def print_survivor(mutant):
-    lines = difflib.unified_diff(mutant.source.text.splitlines(), mutant.text().splitlines(), n=1, lineterm="")
-    shown = [line for line in list(lines)[2:] if not re.fullmatch(r"\+\s*;?", line)]  # Omits the padding.
+    lines = difflib.unified_diff(
+        mutant.source.text.splitlines(), mutant.text().splitlines(), n=1, lineterm=""
+    )
+    shown = [
+        line for line in list(lines)[2:] if not re.fullmatch(r"\+\s*;?", line)
+    ]  # Omits the padding.
     print(f"\n./do mutate --mutant {mutant.name}", *shown, sep="\n")
 
 
@@ -91,10 +112,15 @@ def test_mutants(tree, sources, mutants, budget_s):
         caught, explanation = try_mutant(tree, mutant, tests, budget_s)
         if not caught:
             survivors.append(mutant)
-        print(f"{'caught' if caught else 'SURVIVES':9}{mutant.name}\n         {explanation}", flush=True)
+        print(
+            f"{'caught' if caught else 'SURVIVES':9}{mutant.name}\n         {explanation}",
+            flush=True,
+        )
     for mutant in survivors:
         print_survivor(mutant)
-    print(f"\n{len(mutants) - len(survivors)} of {len(mutants)} mutants caught; {time.monotonic() - start:.0f} s")
+    print(
+        f"\n{len(mutants) - len(survivors)} of {len(mutants)} mutants caught; {time.monotonic() - start:.0f} s"
+    )
     return 1 if survivors else 0
 
 
@@ -124,7 +150,9 @@ def list_unreached(tree, paths):
     total = missed = 0
     for source in chosen:
         reached = set().union(*(test.reached.get(source.path, ()) for test in tests))
-        offsets = [offset for number, offset in enumerate(source.statements) if number not in reached]
+        offsets = [
+            offset for number, offset in enumerate(source.statements) if number not in reached
+        ]
         total, missed = total + len(source.statements), missed + len(offsets)
         lines = source.text.split("\n")
         for line in sorted({source.line_at(offset) for offset in offsets}):

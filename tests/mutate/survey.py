@@ -18,10 +18,12 @@ UNIT_TESTS = "tests/unit/script/test_*.c", "tests/unit/machine/test_*.c"
 SCENARIOS = "tests/scenarios/*.lua", "tests/scenarios/chaos/*.lua"
 PYTHON_TESTS = "tests/real/*.py", "tests/scenarios/*.py"
 # Tests that target the C code and are slow or load the host heavily.
-EXCLUDED = set("""addresses.py attack.py client_memory.py clients.py clones.py garbage.py graceful_shutdown.py
+EXCLUDED = set(
+    """addresses.py attack.py client_memory.py clients.py clones.py garbage.py graceful_shutdown.py
     grpc_floods.py grpc_history.py guardian.py host_names.py hostile_input.py hosts.py http_clients.py kill9.py
     log.py open_files.py peer_auth.py poison.py released_data.py snapshot.py soak.py upgrade.py user_isolation.py
-    test_host_memory.c test_machine_random.c test_pattern.c test_st.c test_st_tracked.c""".split())
+    test_host_memory.c test_machine_random.c test_pattern.c test_st.c test_st_tracked.c""".split()
+)
 EXCLUDED_CLASSES = {"KnownBugs"}  # Full explorations, which take minutes.
 SURVEY_TIMEOUT_S = 120
 
@@ -43,14 +45,22 @@ class Test:
             os.chmod(scratch, 0o1777)
             start = time.monotonic()
             process = subprocess.Popen(
-                command, cwd=tree.source, env={**os.environ, "TMPDIR": scratch, **dict(environment)},
-                stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-                start_new_session=True)
+                command,
+                cwd=tree.source,
+                env={**os.environ, "TMPDIR": scratch, **dict(environment)},
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                start_new_session=True,
+            )
             try:
                 if self.is_simulated:
                     _, status, usage = os.wait4(process.pid, 0)
                     return status == 0, usage.ru_utime + usage.ru_stime
-                return process.wait(limit_s) in (0, 77), time.monotonic() - start  # 77 means skipped.
+                return (
+                    process.wait(limit_s) in (0, 77),
+                    time.monotonic() - start,
+                )  # 77 means skipped.
             except subprocess.TimeoutExpired:
                 return False, limit_s
             finally:
@@ -60,29 +70,51 @@ class Test:
 
 
 def find_files(tree, patterns):
-    paths = sorted(path for pattern in patterns for path in glob.glob(pattern, root_dir=tree.source))
+    paths = sorted(
+        path for pattern in patterns for path in glob.glob(pattern, root_dir=tree.source)
+    )
     return [path for path in paths if os.path.basename(path) not in EXCLUDED]
 
 
 def python_cases(text):
     """Returns the unittest cases of a file, or [""] if it can only run as a whole."""
-    groups = [node for node in ast.parse(text).body
-              if isinstance(node, ast.ClassDef) and node.name not in EXCLUDED_CLASSES]
-    return [f"{group.name}.{case.name}" for group in groups for case in group.body
-            if isinstance(case, ast.FunctionDef) and case.name.startswith("test")] or [""]
+    groups = [
+        node
+        for node in ast.parse(text).body
+        if isinstance(node, ast.ClassDef) and node.name not in EXCLUDED_CLASSES
+    ]
+    return [
+        f"{group.name}.{case.name}"
+        for group in groups
+        for case in group.body
+        if isinstance(case, ast.FunctionDef) and case.name.startswith("test")
+    ] or [""]
 
 
 def build_tests(tree):
     """Builds the programs and returns the tests."""
     binary = os.path.join(tree.build_dir, "moonkeeper")
-    targets = {file: file.removeprefix("tests/").removesuffix(".c").replace("/", "_")
-               for file in find_files(tree, UNIT_TESTS)}
+    targets = {
+        file: file.removeprefix("tests/").removesuffix(".c").replace("/", "_")
+        for file in find_files(tree, UNIT_TESTS)
+    }
     tree.build(["moonkeeper", *targets.values()])
-    tests = [Test(file, "", [os.path.join(tree.build_dir, "tests", target)]) for file, target in targets.items()]
-    listing = subprocess.check_output([binary, "test", "--list", *find_files(tree, SCENARIOS)],
-                                      cwd=tree.source, text=True)
+    tests = [
+        Test(file, "", [os.path.join(tree.build_dir, "tests", target)])
+        for file, target in targets.items()
+    ]
+    listing = subprocess.check_output(
+        [binary, "test", "--list", *find_files(tree, SCENARIOS)], cwd=tree.source, text=True
+    )
     for file, case in re.findall(r"^(\S+?):\d+: (.*) \(sim\b[^()]*\)$", listing, re.MULTILINE):
-        tests.append(Test(file, case, [binary, "test", file, "--filter", case, "--seed", "1", "--jobs", "1"], True))
+        tests.append(
+            Test(
+                file,
+                case,
+                [binary, "test", file, "--filter", case, "--seed", "1", "--jobs", "1"],
+                True,
+            )
+        )
     for file in find_files(tree, PYTHON_TESTS):
         for case in python_cases(tree.read(file)):
             tests.append(Test(file, case, [sys.executable, file, binary, *case.split()]))
@@ -130,7 +162,10 @@ class Survey:
             missing = [test for test in tests if self.key(test) not in records]
             if missing:
                 print(f"recording which Lua statements {len(missing)} tests reach", flush=True)
-            probed = {path: self.sources[path].with_probes(first) for path, first in self.first_probe.items()}
+            probed = {
+                path: self.sources[path].with_probes(first)
+                for path, first in self.first_probe.items()
+            }
             with self.tree.changed(probed):
                 for record in self.measure_all(missing):
                     records[record["key"]] = record
@@ -139,9 +174,14 @@ class Survey:
 
     def measure_all(self, tests):
         """Yields records. Tests on real processes are mostly idle, so several run next to one simulation."""
-        with (concurrent.futures.ThreadPoolExecutor(1) as simulated,
-              concurrent.futures.ThreadPoolExecutor(3) as real):
-            futures = [(simulated if test.is_simulated else real).submit(self.measure, test) for test in tests]
+        with (
+            concurrent.futures.ThreadPoolExecutor(1) as simulated,
+            concurrent.futures.ThreadPoolExecutor(3) as real,
+        ):
+            futures = [
+                (simulated if test.is_simulated else real).submit(self.measure, test)
+                for test in tests
+            ]
             try:
                 for future in concurrent.futures.as_completed(futures):
                     yield future.result()

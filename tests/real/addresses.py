@@ -35,7 +35,7 @@ class Addresses(unittest.TestCase):
         wait_until(lambda: self.lines(observer, "cannot reach peer"), 20, "the log message")
         stopped.start()
         self.cluster.wait_settled()
-        line, = self.lines(observer, "cannot reach peer")
+        (line,) = self.lines(observer, "cannot reach peer")
         self.assertIn("peer=" + stopped.name, line)
         self.assertIn("refused", line)
 
@@ -48,7 +48,9 @@ class Addresses(unittest.TestCase):
         self.cluster.set_apps("")
         node.start()
         wait_until(lambda: "foreign_peer" in str(node.status()), 30, "the warning")
-        self.assertIn("keep connecting from 127.0.0.1;", moonkeeper("status", "-e", node.address()).stdout)
+        self.assertIn(
+            "keep connecting from 127.0.0.1;", moonkeeper("status", "-e", node.address()).stdout
+        )
 
     def test_removal_that_loses_quorum_is_rejected(self):
         """Without a quorum, the cluster could not even undo the removal."""
@@ -56,8 +58,11 @@ class Addresses(unittest.TestCase):
         dead, other = [x for x in self.cluster.nodes if x is not leader]
         dead.kill(guardian=True)
         endpoints = ",".join(f"127.0.0.1:{x.client}" for x in self.cluster.nodes if x is not dead)
-        wait_until(lambda: any(p["id"] == dead.name and not p["online"] for p in leader.status()["peers"]), 20,
-                   "the peer to be offline")
+        wait_until(
+            lambda: any(p["id"] == dead.name and not p["online"] for p in leader.status()["peers"]),
+            20,
+            "the peer to be offline",
+        )
         done = moonkeeper("-e", endpoints, "members", "remove", other.name)
         self.assertEqual(done.returncode, 6, done.stderr)
         self.assertIn(f"{dead.name} is unreachable", done.stderr)
@@ -71,30 +76,44 @@ class LongNames(unittest.TestCase):
         with Cluster(BINARY, n=1, extra=f'host = "{host}",') as cluster:
             node = cluster.nodes[0]
             with open(os.path.join(cluster.directory, "see.lua"), "w") as f:
-                f.write("""local mk = require "moonkeeper"
-                           mk.timer.every(100, function() mk.log.info("seen", { at = mk.raft.status().leader_addr }) end)""")
+                f.write(
+                    """local mk = require "moonkeeper"
+                           mk.timer.every(100, function() mk.log.info("seen", { at = mk.raft.status().leader_addr }) end)"""
+                )
             node.stop()
             cluster.set_apps(f'{{ script = "{cluster.directory}/see.lua" }}')
             node.start()
-            wait_until(lambda: f"at={host}:{node.peer}" in Addresses.log(self, node), 20, "the whole address")
+            wait_until(
+                lambda: f"at={host}:{node.peer}" in Addresses.log(self, node),
+                20,
+                "the whole address",
+            )
 
     def test_wildcard_listener_keeps_its_advertised_address(self):
         """Peers cannot connect to 0.0.0.0."""
-        with Cluster(BINARY, n=1, extra="insecure = true,", election_ms=SHORT_ELECTION_MS) as cluster:
+        with Cluster(
+            BINARY, n=1, extra="insecure = true,", election_ms=SHORT_ELECTION_MS
+        ) as cluster:
             node = cluster.nodes[0]
             node.stop()
             with open(node.config) as f:
                 text = f.read()
             for port in (node.peer, node.client):
-                text = re.sub(f'^(  .*)"127.0.0.1:{port}"', rf'\1"0.0.0.0:{port}"', text, flags=re.M)
+                text = re.sub(
+                    f'^(  .*)"127.0.0.1:{port}"', rf'\1"0.0.0.0:{port}"', text, flags=re.M
+                )
             with open(node.config, "w") as f:
                 f.write(text)
             node.start()
             cluster.wait_leader()
-            time.sleep(1)  # There is no event to wait for; a wrong address would commit within 500 ms.
-            member, = node.status()["members"]
-            self.assertEqual((member["peer"], member["client"]),
-                             (f"127.0.0.1:{node.peer}", f"127.0.0.1:{node.client}"))
+            time.sleep(
+                1
+            )  # There is no event to wait for; a wrong address would commit within 500 ms.
+            (member,) = node.status()["members"]
+            self.assertEqual(
+                (member["peer"], member["client"]),
+                (f"127.0.0.1:{node.peer}", f"127.0.0.1:{node.client}"),
+            )
 
 
 if __name__ == "__main__":

@@ -38,6 +38,7 @@ class AppDebugging(unittest.TestCase):
         def attempt():
             done = moonkeeper("apps", *args, "--timeout", "30s", env=self.env, timeout=180)
             return not any(f"cannot inspect {name}" in done.stderr for name in running) and done
+
         done = wait_until(attempt, TIMEOUT, "a response from every running node")
         self.assertEqual(done.returncode, code, done.stdout + done.stderr)
         return done
@@ -67,15 +68,23 @@ class AppDebugging(unittest.TestCase):
         self.assertIn("app.lua:2: in 'hang'", tasks)
 
         actions = self.apps("trace", "app", "--subject", "echo", "-o", "json").stdout.splitlines()
-        self.assertEqual(sorted((action["node"], action["source"][-9:]) for action in map(json.loads, actions)),
-                         [("n1", "app.lua:5"), ("n2", "app.lua:5")])
+        self.assertEqual(
+            sorted((action["node"], action["source"][-9:]) for action in map(json.loads, actions)),
+            [("n1", "app.lua:5"), ("n2", "app.lua:5")],
+        )
         report = os.path.join(self.cluster.directory, "trace.html")
         self.apps("trace", "app", "--report", report)
         with open(report, encoding="utf-8") as f:
             self.assertIn('"run echo"', f.read())
 
-        follower = self.enterContext(subprocess.Popen([BINARY, "apps", "logs", "app", "-f", "-n", "1"], text=True,
-                                                      env=environment(self.env), stdout=subprocess.PIPE))
+        follower = self.enterContext(
+            subprocess.Popen(
+                [BINARY, "apps", "logs", "app", "-f", "-n", "1"],
+                text=True,
+                env=environment(self.env),
+                stdout=subprocess.PIPE,
+            )
+        )
         self.addCleanup(follower.kill)
         self.assertIn("from a child", follower.stdout.readline())
         self.apps("log-level", "debug", "--node", "n2")
@@ -94,14 +103,20 @@ class AppDebugging(unittest.TestCase):
         self.assertEqual(len({task["id"] for task in tasks}), 1500)
         lines = self.logs("noisy", "-n", "1000")
         self.assertIn(len(lines), range(100, 150))
-        self.assertEqual([line["fields"]["i"] for line in lines], list(range(151 - len(lines), 151)))
+        self.assertEqual(
+            [line["fields"]["i"] for line in lines], list(range(151 - len(lines), 151))
+        )
         self.assertTrue(lines[0]["message"].endswith("bytes omitted]"))
         self.assertEqual(self.logs("app")[0]["fields"]["answer"], 42)
 
     def test_invalid_arguments_are_rejected(self):
         self.start(1)
-        for args, message in ((("tasks", "other"), "no node runs"), (("logs", "other"), "no node runs"),
-                              (("log-level", "loud"), "must be debug"), (("logs", "--node", "n9"), "invalid --node")):
+        for args, message in (
+            (("tasks", "other"), "no node runs"),
+            (("logs", "other"), "no node runs"),
+            (("log-level", "loud"), "must be debug"),
+            (("logs", "--node", "n9"), "invalid --node"),
+        ):
             done = moonkeeper("apps", *args, env=self.env, timeout=TIMEOUT)
             self.assertNotEqual(done.returncode, 0)
             self.assertIn(message, done.stderr)

@@ -46,37 +46,60 @@ class Audit(unittest.TestCase):
         key = "mk.control/worker/forged/"
         self.propose("set", key=key + "set", value=FORGED)
         self.propose("create", prefix=key, value=FORGED)
-        self.client.call("propose", "kv", "set", {b"value": {b"user": "other"}, b"key": key.encode() + b"binary"})
-        self.propose("txn", compare=[{"key": key, "version": 1}], ops=[],
-                     otherwise=[{"op": "txn", "ops": [{"op": "set", "key": key + "txn", "value": FORGED}]}])
-        records = [item["value"] for item in self.client.call("query", "kv", "list", {"prefix": key})["items"]]
-        self.assertEqual([(record["user"], record["at_ms"] > 1) for record in records], [("oncall", True)] * 4)
+        self.client.call(
+            "propose", "kv", "set", {b"value": {b"user": "other"}, b"key": key.encode() + b"binary"}
+        )
+        self.propose(
+            "txn",
+            compare=[{"key": key, "version": 1}],
+            ops=[],
+            otherwise=[{"op": "txn", "ops": [{"op": "set", "key": key + "txn", "value": FORGED}]}],
+        )
+        records = [
+            item["value"]
+            for item in self.client.call("query", "kv", "list", {"prefix": key})["items"]
+        ]
+        self.assertEqual(
+            [(record["user"], record["at_ms"] > 1) for record in records], [("oncall", True)] * 4
+        )
         self.expect_event("oncall paused it")
         for args in ({"keep_value": True}, {"value": FORGED, "lease": 1}, {"value": "x" * 20000}):
-            self.assertRaisesRegex(RpcError, "control record", self.propose, "set", key=key + "set", **args)
+            self.assertRaisesRegex(
+                RpcError, "control record", self.propose, "set", key=key + "set", **args
+            )
 
     def test_only_an_administrator_can_force_the_end_of_a_maintenance(self):
         forced = {"key": "mk.control/service/web", "value": {"is_forced": True}}
         self.assertRaisesRegex(RpcError, "denied.*admin", self.propose, "set", **forced)
-        self.assertRaisesRegex(RpcError, "denied.*admin", self.propose, "txn", ops=[{"op": "set", **forced}])
+        self.assertRaisesRegex(
+            RpcError, "denied.*admin", self.propose, "txn", ops=[{"op": "set", **forced}]
+        )
         self.cli(self.boss, "propose", "kv", "set", json.dumps(forced))
 
     def test_every_way_of_lifting_a_state_is_recorded(self):
         key = "mk.control/node/n9/drain"
         for lift, message in (
-                (lambda: self.propose("set", key=key, value={"note": ""}), "changed"),
-                (lambda: self.propose("set", key=key, value=0), "requested kv set"),
-                (lambda: request(self.node, "DELETE", "/kv/" + key, token=self.oncall), "requested kv delete"),
-                (lambda: self.propose("delete_range", prefix=key), "requested kv delete_range"),
-                (lambda: self.propose("txn", ops=[{"op": "delete", "key": key}]), "requested kv txn")):
+            (lambda: self.propose("set", key=key, value={"note": ""}), "changed"),
+            (lambda: self.propose("set", key=key, value=0), "requested kv set"),
+            (
+                lambda: request(self.node, "DELETE", "/kv/" + key, token=self.oncall),
+                "requested kv delete",
+            ),
+            (lambda: self.propose("delete_range", prefix=key), "requested kv delete_range"),
+            (lambda: self.propose("txn", ops=[{"op": "delete", "key": key}]), "requested kv txn"),
+        ):
             self.propose("set", key=key, value={"state": "draining", "action": "drained n9"})
             lift()
             self.expect_event(f"oncall {message} {key}")
 
     def test_the_log_distinguishes_setting_a_state_from_lifting_it(self):
         def logged():
-            return [(line["state"], line["action"]) for line in node_log.lines(self.node, "administrative request")
-                    if line.get("subject") == key]
+            return [
+                (line["state"], line["action"])
+                for line in node_log.lines(self.node, "administrative request")
+                if line.get("subject") == key
+            ]
+
         key = "mk.control/worker/logged"
         self.propose("set", key=key, value={"state": "paused", "action": "paused\nit"})
         self.propose("set", key=key, value={"action": "resumed it"})
@@ -95,7 +118,10 @@ class Audit(unittest.TestCase):
         self.assertIn("boss requested kv set mk.control/worker/kept", self.messages())
 
     def test_a_long_key_cannot_hide_another_from_the_record(self):
-        ops = [{"op": "delete", "key": "mk.control/" + name} for name in ("worker/" + "a" * 300, "node/n9/drain")]
+        ops = [
+            {"op": "delete", "key": "mk.control/" + name}
+            for name in ("worker/" + "a" * 300, "node/n9/drain")
+        ]
         self.assertRaisesRegex(RpcError, "cannot audit", self.propose, "txn", ops=ops)
         self.propose("txn", ops=ops[:1])
 
@@ -112,50 +138,104 @@ class Audit(unittest.TestCase):
             self.expect_event("boss requested " + action)
         self.expect_event("a local administrator requested mk.users add boss")
         self.assertNotIn("unrecorded", str(self.messages()))
-        wait_until(lambda: any((line["method"], line["by"]) == ("orders mk.remove", "boss")
-                               for line in node_log.lines(self.node, "administrative request")), TIMEOUT, "the log")
+        wait_until(
+            lambda: any(
+                (line["method"], line["by"]) == ("orders mk.remove", "boss")
+                for line in node_log.lines(self.node, "administrative request")
+            ),
+            TIMEOUT,
+            "the log",
+        )
 
     def test_the_pages_of_a_purge_are_one_event(self):
-        wait_until(lambda: moonkeeper("tasks", "list", env={"MOONKEEPER_TOKEN": self.boss}).returncode == 0, TIMEOUT,
-                   "the queue")
+        wait_until(
+            lambda: moonkeeper("tasks", "list", env={"MOONKEEPER_TOKEN": self.boss}).returncode
+            == 0,
+            TIMEOUT,
+            "the queue",
+        )
         boss = self.enterContext(contextlib.closing(rpc(self.node, self.boss)))
         for page in {"state": "done"}, {"state": "done", "after": "1"}, {"state": "failed"}:
             boss.call("propose", "mk.jobs", "purge", {"queue": "tasks", **page})
-        wait_until(lambda: "purged the failed runs" in str(self.messages()), TIMEOUT, "the last event")
+        wait_until(
+            lambda: "purged the failed runs" in str(self.messages()), TIMEOUT, "the last event"
+        )
         self.assertEqual(str(self.messages()).count("purged the done runs"), 1)
 
     def test_an_operator_controls_work_but_cannot_add_any(self):
         for queue in "cron", "tasks":
-            wait_until(lambda: moonkeeper("query", "mk.jobs", "kinds", f'{{"queue": "{queue}"}}',
-                                          env={"MOONKEEPER_TOKEN": self.oncall}).returncode == 0, TIMEOUT, queue)
-        wait_until(lambda: re.search("web +running", self.cli(self.oncall, "workers", "list")), TIMEOUT, "the worker")
+            wait_until(
+                lambda: moonkeeper(
+                    "query",
+                    "mk.jobs",
+                    "kinds",
+                    f'{{"queue": "{queue}"}}',
+                    env={"MOONKEEPER_TOKEN": self.oncall},
+                ).returncode
+                == 0,
+                TIMEOUT,
+                queue,
+            )
+        wait_until(
+            lambda: re.search("web +running", self.cli(self.oncall, "workers", "list")),
+            TIMEOUT,
+            "the worker",
+        )
         task = self.cli(self.boss, "tasks", "submit", "--", "sleep", "600").strip()
-        for command in ("cron pause yearly", "cron resume yearly", "workers restart web", "singletons list",
-                        "workers stop web", f"tasks cancel {task}"):
+        for command in (
+            "cron pause yearly",
+            "cron resume yearly",
+            "workers restart web",
+            "singletons list",
+            "workers stop web",
+            f"tasks cancel {task}",
+        ):
             self.cli(self.oncall, *command.split())
-        wait_until(lambda: "canceled" in self.cli(self.oncall, "tasks", "list"), TIMEOUT, "the task to end")
+        wait_until(
+            lambda: "canceled" in self.cli(self.oncall, "tasks", "list"), TIMEOUT, "the task to end"
+        )
         self.expect_event(f"oncall canceled the run {task} in the queue tasks")
         self.expect_event("oncall paused yearly in the queue cron")
-        moonkeeper("cron", "run", "yearly", env={"MOONKEEPER_DATA_DIR": self.node.data, "SUDO_USER": "ann"})
+        moonkeeper(
+            "cron", "run", "yearly", env={"MOONKEEPER_DATA_DIR": self.node.data, "SUDO_USER": "ann"}
+        )
         self.expect_event("ann (local) requested a run of yearly in the queue cron")
-        kinds = {event["kind"] for event in self.client.call("events")["events"]
-                 if event.get("subject") == "cron/yearly"}
+        kinds = {
+            event["kind"]
+            for event in self.client.call("events")["events"]
+            if event.get("subject") == "cron/yearly"
+        }
         self.assertEqual(kinds, {"operator_command", "run_requested"})
         self.assertNotRegex(str(self.messages()), "requested mk.jobs|boss requested a run")
-        self.assertIn("too few voters", self.cli(self.oncall, "drain", "n1", "--deadline", "0", code=1))
+        self.assertIn(
+            "too few voters", self.cli(self.oncall, "drain", "n1", "--deadline", "0", code=1)
+        )
         self.cli(self.oncall, "undrain", "n1")
-        for command in ("tasks submit -- id", f"tasks retry {task}", "labels add n1 ssd", "cron run yearly"):
-            self.assertIn('the permission "programs"', self.cli(self.oncall, *command.split(), code=1))
+        for command in (
+            "tasks submit -- id",
+            f"tasks retry {task}",
+            "labels add n1 ssd",
+            "cron run yearly",
+        ):
+            self.assertIn(
+                'the permission "programs"', self.cli(self.oncall, *command.split(), code=1)
+            )
 
     def test_only_an_administrator_changes_a_lease_limit(self):
         self.cli(self.boss, "users", "limit", "oncall", "--leases", "5000")
         self.expect_event("boss requested kv lease_limit oncall")
-        self.assertRaisesRegex(RpcError, "admin", self.propose, "lease_limit", name="oncall", limit=6000)
+        self.assertRaisesRegex(
+            RpcError, "admin", self.propose, "lease_limit", name="oncall", limit=6000
+        )
         self.assertRegex(self.cli(self.boss, "users", "limit", "oncall"), "oncall +0 +5000")
 
     def test_status_suggests_no_command_that_an_operator_has_planted(self):
-        for i, undo in enumerate(("tasks submit planted", "undrain n1;planted", "workers start a --prefix b")):
-            self.propose("set", key=f"mk.control/worker/undo/{i}", value={"state": "paused", "undo": undo})
+        for i, undo in enumerate(
+            ("tasks submit planted", "undrain n1;planted", "workers start a --prefix b")
+        ):
+            self.propose(
+                "set", key=f"mk.control/worker/undo/{i}", value={"state": "paused", "undo": undo}
+            )
         output = self.cli(self.boss, "status")
         self.assertIn("moonkeeper workers start a --prefix b", output)
         self.assertNotIn("planted", output)

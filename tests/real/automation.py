@@ -225,10 +225,16 @@ def list_steps(script):
 class Declarations(unittest.TestCase):
     def test_every_subcommand_has_a_rule(self):
         names = re.findall(r"^####? (.*)", moonkeeper("manual", "markdown").stdout, re.M)
-        leaves = [name for name in names if not any(other.startswith(name + " ") for other in names)]
+        leaves = [
+            name for name in names if not any(other.startswith(name + " ") for other in names)
+        ]
         scripts = EMPTY, DATA, WORK, NODES, SETUP, JOIN, JOINED, STOPPED
         commands = [command + " " for script in scripts for _, command in list_steps(script)]
-        untested = [name for name in leaves if not any(command.startswith(name + " ") for command in commands)]
+        untested = [
+            name
+            for name in leaves
+            if not any(command.startswith(name + " ") for command in commands)
+        ]
         self.assertCountEqual(untested, ", ".join(EXEMPT.values()).split(", "))
 
 
@@ -245,16 +251,26 @@ class Rules(unittest.TestCase):
 
     @contextlib.contextmanager
     def run_node(self, config, *flags):
-        with subprocess.Popen([BINARY, "start", "-c", config, *flags], stderr=subprocess.DEVNULL) as node:
+        with subprocess.Popen(
+            [BINARY, "start", "-c", config, *flags], stderr=subprocess.DEVNULL
+        ) as node:
             try:
                 yield node
             finally:
                 node.terminate()
 
     def cli(self, command, output="json", node=None):
-        local = {"MOONKEEPER_DATA_DIR": node.data if node else self.data, "MOONKEEPER_ENDPOINTS": ""}
-        words = [{"ID": self.last_id, "TOKEN": self.token}.get(word, word) for word in shlex.split(command)]
-        return moonkeeper("--timeout", f"{TIMEOUT}s", "-o", output, *words, env=local, timeout=3 * TIMEOUT)
+        local = {
+            "MOONKEEPER_DATA_DIR": node.data if node else self.data,
+            "MOONKEEPER_ENDPOINTS": "",
+        }
+        words = [
+            {"ID": self.last_id, "TOKEN": self.token}.get(word, word)
+            for word in shlex.split(command)
+        ]
+        return moonkeeper(
+            "--timeout", f"{TIMEOUT}s", "-o", output, *words, env=local, timeout=3 * TIMEOUT
+        )
 
     def succeed(self, command, **options):
         done = self.cli(command, **options)
@@ -298,7 +314,11 @@ class Rules(unittest.TestCase):
 
     def test_work(self):
         self.start(apps=APPS)
-        for command, text in ("cron list", "job"), ("workers list", '"pid"'), ("tasks resume ok", "changed"):
+        for command, text in (
+            ("cron list", "job"),
+            ("workers list", '"pid"'),
+            ("tasks resume ok", "changed"),
+        ):
             wait_until(lambda: text in self.cli(command).stdout, TIMEOUT, command)
         self.check(WORK)
         for verb, state in ("retry", "queued"), ("cancel", "canceled"):
@@ -321,7 +341,10 @@ class Rules(unittest.TestCase):
         for command in deploy, "apps remove app", deploy:
             self.succeed(command)
         self.assertEqual(json.loads(self.succeed("apps rollback app"))["version"], 1)
-        self.check("sets " + self.succeed("apps remove app", output="table").split("moonkeeper ")[1].strip())
+        self.check(
+            "sets "
+            + self.succeed("apps remove app", output="table").split("moonkeeper ")[1].strip()
+        )
 
     def test_a_dry_run_validates_on_the_hosts_and_predicts_restarts(self):
         self.start()
@@ -333,19 +356,29 @@ class Rules(unittest.TestCase):
             report = json.loads(self.succeed(deploy + " --dry-run"))
             self.assertEqual([node["outcome"] for node in report["nodes"]], ["valid"] * 3)
             self.assertEqual(report["changed"], report["effect"] != "keep")
-            return ", ".join([report["effect"], *(f"{x['action']} {x['name']}" for x in report["work"])])
+            return ", ".join(
+                [report["effect"], *(f"{x['action']} {x['name']}" for x in report["work"])]
+            )
+
         self.assertEqual(predict("", ""), "start, start a, start b")
         self.succeed(deploy)
         self.assertEqual(predict("", ""), "keep")
         self.assertEqual(predict('"a"', '"c"'), "reconfigure, stop a, start c")
         self.assertEqual(predict('"a"', '"a", nodes = { "n1" }'), "reconfigure, move a")
-        self.assertEqual(predict("workers", 'prefix = "p", workers'), "restart, restart a, restart b")
+        self.assertEqual(
+            predict("workers", 'prefix = "p", workers'), "restart, restart a, restart b"
+        )
         self.assertEqual(predict("601", "602"), "reconfigure, restart b")
-        self.assertIn('config.workers.b.argv.2: "601" -> "602"', self.succeed(deploy + " --dry-run", output="table"))
+        self.assertIn(
+            'config.workers.b.argv.2: "601" -> "602"',
+            self.succeed(deploy + " --dry-run", output="table"),
+        )
         pathlib.Path("secret").write_text("second")
         self.assertEqual(predict("", ""), "keep")
         self.assertEqual(predict("600", "602"), "reconfigure, restart a, restart b")
-        self.assertRaisesRegex(AssertionError, "n3: .*missing does not exist", predict, "/secret", "/missing")
+        self.assertRaisesRegex(
+            AssertionError, "n3: .*missing does not exist", predict, "/secret", "/missing"
+        )
         self.assertRaisesRegex(AssertionError, "n3: config: .*agrv", predict, "argv", "agrv")
         self.assertEqual(len(json.loads(self.succeed("apps history w"))), 1)
 
@@ -354,19 +387,27 @@ class Rules(unittest.TestCase):
         self.succeed("apps deploy app app.lua --trial 0")
         script, preview = pathlib.Path("app.lua"), "apps deploy app app.lua --dry-run"
         script.write_text(FILES["app.lua"].replace("\n", '\nmk.kv.set("a", 1)\n', 1))
-        self.assertEqual(self.succeed(preview, output="table"), 'app/app.lua: changed\n  +2: mk.kv.set("a", 1)\n'
-                         "n1: valid\nA deployment would restart app and all of its work.\n")
+        self.assertEqual(
+            self.succeed(preview, output="table"),
+            'app/app.lua: changed\n  +2: mk.kv.set("a", 1)\n'
+            "n1: valid\nA deployment would restart app and all of its work.\n",
+        )
         self.check("fails kv get a")
         for size, outcome in (200000, "n1: valid"), (300000, "n1: references valid"):
             script.write_text("-" * size)
             self.assertIn(outcome, self.succeed(preview, output="table"))
         script.write_text('error(require("moonkeeper").config.get "workers.2.env.KEY":upper())')
-        self.assertIn("app.lua:1: the error is in the node's log", self.cli(preview + " --config workers.lua").stderr)
+        self.assertIn(
+            "app.lua:1: the error is in the node's log",
+            self.cli(preview + " --config workers.lua").stderr,
+        )
 
     def test_a_dry_run_rejects_an_edited_state_machine_with_the_same_version(self):
         self.start(n=1)
         deploy, machine = "apps deploy app app.lua --trial 0", pathlib.Path("m.sm.lua")
-        pathlib.Path("app.lua").write_text('local mk = require "moonkeeper"\nassert(mk.machine.load("m.sm.lua"))')
+        pathlib.Path("app.lua").write_text(
+            'local mk = require "moonkeeper"\nassert(mk.machine.load("m.sm.lua"))'
+        )
         self.succeed("machines load m.sm.lua")
         self.succeed(deploy + " --dry-run")
         machine.write_text(FILES["m.sm.lua"] + "-- edited")
@@ -377,23 +418,35 @@ class Rules(unittest.TestCase):
     def test_setup_and_recovery(self):
         self.enterContext(contextlib.chdir(self.enterContext(tempfile.TemporaryDirectory())))
         self.data = os.path.abspath("a")
-        hosts = {x: f"-a 127.0.0.1 --listen 0.0.0.0 --port {free_port_base(1)} -c {x}.lua --data-dir {x}" for x in "ab"}
+        hosts = {
+            x: f"-a 127.0.0.1 --listen 0.0.0.0 --port {free_port_base(1)} -c {x}.lua --data-dir {x}"
+            for x in "ab"
+        }
         with contextlib.ExitStack() as nodes:
             for script, config in (SETUP, "a.lua"), (JOIN, "b.lua"):
                 self.check(script.format(**hosts))
                 node = nodes.enter_context(self.run_node(config))
-            wait_until(lambda: self.cli("certificates").stdout.count("BEGIN") == 2, TIMEOUT, "two members")
+            wait_until(
+                lambda: self.cli("certificates").stdout.count("BEGIN") == 2, TIMEOUT, "two members"
+            )
             used_token = self.token
             self.check(JOINED.format(**hosts))
             node.wait(TIMEOUT)
             for command in f"join {used_token}", "init":
-                self.assertIn("was removed from the cluster", self.cli(f"{command} {hosts['b']}").stderr)
+                self.assertIn(
+                    "was removed from the cluster", self.cli(f"{command} {hosts['b']}").stderr
+                )
                 self.assertNotEqual(moonkeeper("start", "-c", "b.lua").returncode, 0)
         self.check(STOPPED)
         self.data = os.path.abspath("restored")
         with self.run_node("a.lua", "--data-dir", self.data):
-            wait_until(lambda: self.cli("kv set b 1").returncode == 0, TIMEOUT, "a write after the restore")
-        self.assertIn("already contains cluster data", self.cli("restore saved -c a.lua --data-dir restored").stderr)
+            wait_until(
+                lambda: self.cli("kv set b 1").returncode == 0, TIMEOUT, "a write after the restore"
+            )
+        self.assertIn(
+            "already contains cluster data",
+            self.cli("restore saved -c a.lua --data-dir restored").stderr,
+        )
 
     def test_a_name_that_the_cluster_has_rejected_can_be_corrected(self):
         self.start(n=1)
@@ -418,10 +471,20 @@ class Rules(unittest.TestCase):
     def test_all_hosts_run_the_same_command_at_once(self):
         self.start()
         with concurrent.futures.ThreadPoolExecutor(3) as pool:
-            for command in ("users add ann --observe", "labels add n1 ssd", "users remove ann",
-                            "apps deploy app app.lua --trial 100ms", "apps remove app", "apps rollback app 1"):
-                replies = pool.map(lambda node: json.loads(self.succeed(command, node=node)), self.cluster.nodes)
-                self.assertCountEqual([reply["changed"] for reply in replies], [True, False, False], command)
+            for command in (
+                "users add ann --observe",
+                "labels add n1 ssd",
+                "users remove ann",
+                "apps deploy app app.lua --trial 100ms",
+                "apps remove app",
+                "apps rollback app 1",
+            ):
+                replies = pool.map(
+                    lambda node: json.loads(self.succeed(command, node=node)), self.cluster.nodes
+                )
+                self.assertCountEqual(
+                    [reply["changed"] for reply in replies], [True, False, False], command
+                )
 
 
 if __name__ == "__main__":

@@ -52,7 +52,9 @@ class FailingProxy:
 
 class Backup(unittest.TestCase):
     def setUp(self):
-        self.cluster = Cluster(BINARY, extra="snapshot = { entries = 0, bytes = 0 },", election_ms=SHORT_ELECTION_MS).__enter__()
+        self.cluster = Cluster(
+            BINARY, extra="snapshot = { entries = 0, bytes = 0 },", election_ms=SHORT_ELECTION_MS
+        ).__enter__()
         self.leader = self.cluster.wait_settled()
         self.file = os.path.join(self.cluster.directory, "state.backup")
         client = Client(f"127.0.0.1:{self.leader.client}", 10.0)
@@ -65,7 +67,9 @@ class Backup(unittest.TestCase):
 
     def backup(self, *args, ports=None):
         ports = ports or [self.leader.client]
-        return moonkeeper("backup", self.file, "--endpoints", ",".join(f"127.0.0.1:{p}" for p in ports), *args)
+        return moonkeeper(
+            "backup", self.file, "--endpoints", ",".join(f"127.0.0.1:{p}" for p in ports), *args
+        )
 
     def saved_index(self, node):
         client = Client(f"127.0.0.1:{node.client}", 10.0)
@@ -88,8 +92,13 @@ class Backup(unittest.TestCase):
         staging = os.path.join(self.cluster.directory, "staging")
         os.mkdir(staging)
         with open(self.file, "wb") as f:
-            f.write(subprocess.check_output([BINARY, "backup", "-", "-e", self.leader.address()],
-                                            env=environment({"TMPDIR": staging}), cwd=staging))
+            f.write(
+                subprocess.check_output(
+                    [BINARY, "backup", "-", "-e", self.leader.address()],
+                    env=environment({"TMPDIR": staging}),
+                    cwd=staging,
+                )
+            )
         result = self.backup("--verify")
         self.assertEqual(result.returncode, 0, result.stderr)
         self.assertEqual(os.listdir(staging), [])
@@ -122,13 +131,19 @@ class Backup(unittest.TestCase):
 
     def test_download_resumes_on_node_with_same_snapshot(self):
         other = next(n for n in self.cluster.nodes if n is not self.leader)
-        wait_until(lambda: self.saved_index(self.leader) == self.saved_index(other), 20, "the same snapshot on two nodes")
+        wait_until(
+            lambda: self.saved_index(self.leader) == self.saved_index(other),
+            20,
+            "the same snapshot on two nodes",
+        )
         result = self.backup(ports=[FailingProxy(self.leader, 2000000).port, other.client])
         self.assertEqual((result.returncode, result.stderr), (0, ""))
 
     def test_download_restarts_on_node_with_different_snapshot(self):
         other = next(n for n in self.cluster.nodes if n is not self.leader)
-        proxy = FailingProxy(self.leader, 2000000, lambda: moonkeeper("kv", "put", "k", "v", "-e", other.address()))
+        proxy = FailingProxy(
+            self.leader, 2000000, lambda: moonkeeper("kv", "put", "k", "v", "-e", other.address())
+        )
         result = self.backup(ports=[proxy.port, other.client])
         self.assertEqual(result.returncode, 0, result.stderr)
         self.assertIn("restarting the download", result.stderr)
@@ -155,10 +170,14 @@ class Backup(unittest.TestCase):
 
     def test_state_is_rescued_after_the_data_directories_are_deleted(self):
         def put():
-            return moonkeeper("kv", "put", "k/0", "v", "-e", self.leader.address(), "--timeout", "300ms")
+            return moonkeeper(
+                "kv", "put", "k/0", "v", "-e", self.leader.address(), "--timeout", "300ms"
+            )
 
         def delete(directory):
-            shutil.rmtree(directory, ignore_errors=True)  # The node may create or rename a file meanwhile.
+            shutil.rmtree(
+                directory, ignore_errors=True
+            )  # The node may create or rename a file meanwhile.
             return not os.path.exists(directory)
 
         for node in self.cluster.nodes:
@@ -179,32 +198,55 @@ class Backup(unittest.TestCase):
         self.assertEqual(moonkeeper("backup", named, "-e", self.leader.address()).returncode, 0)
         files = []
         for _ in range(4):
-            result = moonkeeper("backup", directory, "--keep", "2", "-o", "simple", "-e", f"127.0.0.1:{self.leader.client}")
+            result = moonkeeper(
+                "backup",
+                directory,
+                "--keep",
+                "2",
+                "-o",
+                "simple",
+                "-e",
+                f"127.0.0.1:{self.leader.client}",
+            )
             self.assertEqual(result.returncode, 0, result.stderr)
             files.append(result.stdout.strip())
             self.assertRegex(files[-1], r"/backups/test-\d{8}T\d{6}Z-\d+\.backup$")
             client = Client(f"127.0.0.1:{self.leader.client}", 10.0)
             client.call("propose", "kv", "set", {"key": "more", "value": 1}, timeout=10.0)
             client.close()
-        self.assertEqual(sorted(os.path.join(directory, f) for f in os.listdir(directory)), sorted(files[2:] + [other, named]))
+        self.assertEqual(
+            sorted(os.path.join(directory, f) for f in os.listdir(directory)),
+            sorted(files[2:] + [other, named]),
+        )
 
     def test_bundled_script_creates_and_uploads_backups(self):
         client = Client(f"127.0.0.1:{self.leader.client}", 10.0)
-        client.call("propose", "kv", "set", {"key": "backup/last", "value": {"at_ms": 0}}, timeout=10.0)
+        client.call(
+            "propose", "kv", "set", {"key": "backup/last", "value": {"at_ms": 0}}, timeout=10.0
+        )
         client.close()
-        directory, taken = (os.path.join(self.cluster.directory, name) for name in ("backups", "taken"))
+        directory, taken = (
+            os.path.join(self.cluster.directory, name) for name in ("backups", "taken")
+        )
         os.mkdir(directory)
         os.mkdir(taken)
-        self.cluster.set_apps(f'''{{ script = "bundled:backup", config = {{ directory = "{directory}", keep = 1,
-            argv = {{ "sh", "-c", "cat > '{taken}/{{name}}'" }} }} }}''')
+        self.cluster.set_apps(
+            f"""{{ script = "bundled:backup", config = {{ directory = "{directory}", keep = 1,
+            argv = {{ "sh", "-c", "cat > '{taken}/{{name}}'" }} }} }}"""
+        )
         for node in self.cluster.nodes:
             self.assertEqual(node.stop(), 0)
         for node in self.cluster.nodes:
             node.start()
         self.cluster.wait_settled()
         client = Client(f"127.0.0.1:{self.leader.client}", 10.0)
-        last = wait_until(lambda: (lambda v: v if "file" in v else None)(
-            client.call("query", "kv", "get", {"key": "backup/last"})["value"]), 20, "a backup")
+        last = wait_until(
+            lambda: (lambda v: v if "file" in v else None)(
+                client.call("query", "kv", "get", {"key": "backup/last"})["value"]
+            ),
+            20,
+            "a backup",
+        )
         client.close()
         name = os.path.basename(last["file"])
         self.assertEqual((os.listdir(directory), os.listdir(taken)), ([name], [name]))
@@ -213,8 +255,19 @@ class Backup(unittest.TestCase):
 
     def test_concurrent_backups(self):
         results = []
-        threads = [threading.Thread(target=lambda i=i: results.append(moonkeeper(
-            "backup", f"{self.file}-{i}", "--endpoints", f"127.0.0.1:{self.leader.client}"))) for i in range(8)]
+        threads = [
+            threading.Thread(
+                target=lambda i=i: results.append(
+                    moonkeeper(
+                        "backup",
+                        f"{self.file}-{i}",
+                        "--endpoints",
+                        f"127.0.0.1:{self.leader.client}",
+                    )
+                )
+            )
+            for i in range(8)
+        ]
         for t in threads:
             t.start()
         for t in threads:
@@ -269,14 +322,20 @@ class Restore(unittest.TestCase):
             self.run_ok("members", "promote", node.name, "--timeout", "20s", "-e", at)
         self.cluster.wait_settled()
         for node in self.cluster.nodes:
-            self.assertEqual(self.run_ok("kv", "get", "before", "-o", "simple", "-e", self.at(node)), "1")
-        self.assertGreater(self.put("after", "2")["version"], self.version + 2 ** 40 - 1)
+            self.assertEqual(
+                self.run_ok("kv", "get", "before", "-o", "simple", "-e", self.at(node)), "1"
+            )
+        self.assertGreater(self.put("after", "2")["version"], self.version + 2**40 - 1)
         returned = others[0]
         returned.kill(guardian=True)
         os.rename(returned.data, returned.data + "-new")
         os.rename(returned.data + "-old", returned.data)
         returned.start()
-        wait_until(lambda: "wrong_cluster" in open(returned.log, errors="replace").read(), 20, "the old disk to be refused")
+        wait_until(
+            lambda: "wrong_cluster" in open(returned.log, errors="replace").read(),
+            20,
+            "the old disk to be refused",
+        )
 
     def bootstrap_from(self, node):
         """Configures the node as the only initial member."""
@@ -294,9 +353,16 @@ class Restore(unittest.TestCase):
             client = Client(self.at(self.leader), 10.0)
             while not done.is_set():
                 for key in ("x", "y"):
-                    client.call("propose", "kv", "set", {"key": key, "value": len(acknowledged) + 1}, timeout=10.0)
+                    client.call(
+                        "propose",
+                        "kv",
+                        "set",
+                        {"key": key, "value": len(acknowledged) + 1},
+                        timeout=10.0,
+                    )
                 acknowledged.append(True)
             client.close()
+
         writer = threading.Thread(target=count)
         writer.start()
         wait_until(lambda: len(acknowledged) > 100, 20, "some writes")
@@ -308,33 +374,60 @@ class Restore(unittest.TestCase):
         self.bootstrap_from(self.cluster.nodes[0])
         self.run_ok("restore", self.file, "-c", self.leader.config)
         self.join_others()
-        x, y = (int(self.run_ok("kv", "get", key, "-o", "simple", "-e", self.at(self.leader))) for key in "xy")
+        x, y = (
+            int(self.run_ok("kv", "get", key, "-o", "simple", "-e", self.at(self.leader)))
+            for key in "xy"
+        )
         self.assertIn(x - y, (0, 1))
         self.assertGreaterEqual(y, before)
 
     def test_restore_lists_the_work_that_may_run_again(self):
         def cron(prefix, *names):
-            jobs = ", ".join(f'{{ name = "{name}", schedule = "@yearly", argv = {{ "true" }} }}' for name in names)
+            jobs = ", ".join(
+                f'{{ name = "{name}", schedule = "@yearly", argv = {{ "true" }} }}'
+                for name in names
+            )
             return f'{{ name = "{prefix}", script = "bundled:cron", config = {{ prefix = "{prefix}", jobs = {{ {jobs} }} }} }},'
 
         def deploy(apps, prefix, text):
             self.cluster.set_apps(apps)
             self.run_ok("apps", "reload", "--all", "-e", self.at(self.leader))
-            wait_until(lambda: text in moonkeeper("cron", "list", "--prefix", prefix, "-e", self.at(self.leader)).stdout, 20, text)
+            wait_until(
+                lambda: text
+                in moonkeeper(
+                    "cron", "list", "--prefix", prefix, "-e", self.at(self.leader)
+                ).stdout,
+                20,
+                text,
+            )
 
         deploy(cron("cron", "invoices", "retired"), "cron", "retired")
         self.run_ok("cron", "run", "retired", "--wait", "-e", self.at(self.leader))
-        kinds = ", ".join(f'k{i} = {{ argv = {{ "true" }} }}' for i in range(100))  # more than one page
-        apps = cron("cron", "invoices") + f'{{ script = "bundled:tasks", config = {{ kinds = {{ {kinds} }} }} }},'
+        kinds = ", ".join(
+            f'k{i} = {{ argv = {{ "true" }} }}' for i in range(100)
+        )  # more than one page
+        apps = (
+            cron("cron", "invoices")
+            + f'{{ script = "bundled:tasks", config = {{ kinds = {{ {kinds} }} }} }},'
+        )
         deploy(apps, "cron", "removed")
         deploy(apps + cron("dunning", "reminders"), "dunning", "reminders")
-        wait_until(lambda: moonkeeper("tasks", "submit", "k99", "--wait", "-e", self.at(self.leader)).returncode == 0, 20, "a task")
+        wait_until(
+            lambda: moonkeeper(
+                "tasks", "submit", "k99", "--wait", "-e", self.at(self.leader)
+            ).returncode
+            == 0,
+            20,
+            "a task",
+        )
         self.run_ok("tasks", "submit", "k99", "--delay", "1h", "-e", self.at(self.leader))
         self.run_ok("backup", self.file, "-e", self.at(self.leader))
         self.lose(self.cluster.nodes)
         self.bootstrap_from(self.cluster.nodes[0])
         output = self.run_ok("restore", self.file, "-c", self.leader.config)
-        self.assertIn("cron jobs that may repeat runs made after the backup: invoices, reminders\n", output)
+        self.assertIn(
+            "cron jobs that may repeat runs made after the backup: invoices, reminders\n", output
+        )
         self.assertIn("unfinished tasks that may run again: 1\n", output)
         self.assertIn("moonkeeper certificates", output)
 
@@ -346,7 +439,11 @@ class Restore(unittest.TestCase):
         self.assertIn("a node is running in", rejected.stderr)
         survivor.kill(guardian=True)
         self.lose([n for n in self.cluster.nodes if n is not survivor])
-        wait_until(lambda: "a node is running in" not in moonkeeper("recover", survivor.data).stderr, 20, "the node to exit")
+        wait_until(
+            lambda: "a node is running in" not in moonkeeper("recover", survivor.data).stderr,
+            20,
+            "the node to exit",
+        )
         rejected = moonkeeper("recover", survivor.data)
         self.assertEqual(rejected.returncode, 1)
         self.assertIn("nothing was changed", rejected.stderr)

@@ -42,17 +42,21 @@ class Start(unittest.TestCase):
         """Write a configuration and return its path. Values in changes are Lua."""
         client, peer, http = self.ports
         values = {
-            "cluster": '"test"', "id": '"n1"',
+            "cluster": '"test"',
+            "id": '"n1"',
             "members": f'{{ {{ id = "n1", peer = "127.0.0.1:{peer}" }},'
-                       f' {{ id = "n2", peer = "127.0.0.1:1" }} }}',
-            "client": f'"127.0.0.1:{client}"', "http": f'"127.0.0.1:{http}"',
+            f' {{ id = "n2", peer = "127.0.0.1:1" }} }}',
+            "client": f'"127.0.0.1:{client}"',
+            "http": f'"127.0.0.1:{http}"',
             "data_dir": f'"{self.directory}/data"',
             "stop_ms": "100",  # Without a quorum, a shutdown takes all of this time.
         }
         values.update(changes)
         path = os.path.join(self.directory, "node.lua")
         with open(path, "w") as f:
-            f.write(text or "return {\n" + "".join(f"  {k} = {v},\n" for k, v in values.items()) + "}\n")
+            f.write(
+                text or "return {\n" + "".join(f"  {k} = {v},\n" for k, v in values.items()) + "}\n"
+            )
         return path
 
     def assert_fails(self, code, *parts, config=None, flags=()):
@@ -67,25 +71,31 @@ class Start(unittest.TestCase):
         """Starts a node in the background and waits until it is ready."""
         log = os.path.join(self.directory, "log")
         with open(log, "wb") as f:
-            process = subprocess.Popen([BINARY, "start", "-c", config], stdout=f, stderr=f,
-                                       env=environment())
+            process = subprocess.Popen(
+                [BINARY, "start", "-c", config], stdout=f, stderr=f, env=environment()
+            )
         self.running.append(process)
 
         def ready():
             with open(log) as f:
-                return "msg=\"ready\"" in f.read()
+                return 'msg="ready"' in f.read()
+
         wait_until(ready, 10, "ready")
         return process
 
     def test_mapped_peer_port_is_reported_with_its_remedy(self):
         listen = f'"127.0.0.1:{self.ports[1]}"'
-        settings = dict(peer=listen, host='"127.0.0.2"',
-                        members='{ { id = "n1", peer = "127.0.0.2:2" }, { id = "n2", peer = "127.0.0.1:1" } }')
+        settings = dict(
+            peer=listen,
+            host='"127.0.0.2"',
+            members='{ { id = "n1", peer = "127.0.0.2:2" }, { id = "n2", peer = "127.0.0.1:1" } }',
+        )
 
         def check(**changes):
             done = moonkeeper("start", "--check", "-c", self.config(**settings, **changes))
             self.assertEqual(done.returncode, OK, done.stderr)
             return done.stdout
+
         self.assertRegex(check(), r"but members\[1\].peer is 127.0.0.2:2,.* Set advertise.peer")
         self.assertNotIn("warning", check(advertise='{ peer = "127.0.0.2:2" }'))
         # The node starts, because the entry may be outdated and an existing cluster may admit the node.
@@ -97,21 +107,31 @@ class Start(unittest.TestCase):
         script = os.path.join(self.directory, "a.lua")
         with open(script, "w") as f:
             f.write('local mk = require "moonkeeper"\nlocal function unused() mk.kv.lst() end')
-        self.assert_fails(ERROR, "a.lua:2: unknown field mk.kv.lst", flags=["--check"],
-                          config=self.config(apps=f'{{ {{ script = "{script}" }} }}'))
+        self.assert_fails(
+            ERROR,
+            "a.lua:2: unknown field mk.kv.lst",
+            flags=["--check"],
+            config=self.config(apps=f'{{ {{ script = "{script}" }} }}'),
+        )
 
     def test_node_tolerates_misspellings_that_release_0_2_tolerated(self):
         script = os.path.join(self.directory, "a.lua")
         with open(script, "w") as f:
-            f.write("""local mk = require "moonkeeper"
+            f.write(
+                """local mk = require "moonkeeper"
                 local kv = mk.kv
                 local function unused() kv.lst() mk.on("comit", print, { onse = true }) end
-                mk.log.info "main chunk ran" """)
+                mk.log.info "main chunk ran" """
+            )
         config = self.config(apps=f'{{ {{ script = "{script}" }} }}')
         self.assertEqual(moonkeeper("lint", "-c", config).returncode, ERROR)
         self.start_node(config)
         log = os.path.join(self.directory, "log")
-        wait_until(lambda: any("main chunk ran" in line for line in complete_lines(log)), 10, "the main chunk")
+        wait_until(
+            lambda: any("main chunk ran" in line for line in complete_lines(log)),
+            10,
+            "the main chunk",
+        )
 
     def stop_node(self, process):
         process.terminate()
@@ -120,8 +140,12 @@ class Start(unittest.TestCase):
     # Configuration
 
     def test_unknown_key_suggests_a_correction(self):
-        self.assert_fails(USAGE, "node.lua: unknown key hartbeat_ms", 'did you mean "heartbeat_ms"?',
-                     config=self.config(hartbeat_ms="5"))
+        self.assert_fails(
+            USAGE,
+            "node.lua: unknown key hartbeat_ms",
+            'did you mean "heartbeat_ms"?',
+            config=self.config(hartbeat_ms="5"),
+        )
 
     def test_syntax_error_names_file_and_line(self):
         self.assert_fails(USAGE, "node.lua:2:", config=self.config("return {\n  id = = 1 }"))
@@ -137,8 +161,12 @@ class Start(unittest.TestCase):
 
     def test_bootstrap_over_a_network_requires_a_secret(self):
         members = '{ { id = "n1", peer = "0.0.0.0:7118" }, { id = "n2", peer = "10.0.0.2:7118" } }'
-        self.assert_fails(USAGE, "the same secret", "openssl rand", config=self.config(members=members))
-        self.assert_fails(USAGE, "secret is too short", config=self.config(members=members, secret='"short"'))
+        self.assert_fails(
+            USAGE, "the same secret", "openssl rand", config=self.config(members=members)
+        )
+        self.assert_fails(
+            USAGE, "secret is too short", config=self.config(members=members, secret='"short"')
+        )
 
     def test_check_starts_nothing(self):
         done = moonkeeper("start", "-c", self.config(), "--check")
@@ -171,28 +199,39 @@ class Start(unittest.TestCase):
         os.mkdir(os.path.join(self.directory, "tree"))
         with open(os.path.join(self.directory, "tree", "part.lua"), "w") as f:
             f.write("return 1")
-        config = self.config(apps=f'{{ {{ script = "{self.directory}/broken.lua", lua_path = "{self.directory}/tree/?.lua" }} }}')
+        config = self.config(
+            apps=f'{{ {{ script = "{self.directory}/broken.lua", lua_path = "{self.directory}/tree/?.lua" }} }}'
+        )
         done = moonkeeper("start", "-c", config, "--check")
         self.assertEqual((done.returncode, done.stderr), (OK, ""))
 
     def test_check_validates_script_settings(self):
         jobs = '{ jobs = { { name = "a", scedule = "@daily", argv = {} } } }'
         config = self.config(apps='{ { script = "bundled:cron", config = %s } }' % jobs)
-        self.assert_fails(USAGE, "application cron: config: unknown key 'jobs[1].scedule';"
-                     " did you mean 'schedule'?\n", "jobs[1].argv must have at least 1 element",
-                     config=config, flags=["--check"])
+        self.assert_fails(
+            USAGE,
+            "application cron: config: unknown key 'jobs[1].scedule';"
+            " did you mean 'schedule'?\n",
+            "jobs[1].argv must have at least 1 element",
+            config=config,
+            flags=["--check"],
+        )
 
     def test_bundled_scripts_reject_an_empty_prefix(self):
-        apps = ",".join('{ script = "bundled:%s", config = { prefix = "" } }' % name
-                        for name in ("cron", "tasks", "worker", "notify", "request"))
+        apps = ",".join(
+            '{ script = "bundled:%s", config = { prefix = "" } }' % name
+            for name in ("cron", "tasks", "worker", "notify", "request")
+        )
         done = self.assert_fails(USAGE, config=self.config(apps="{ %s }" % apps), flags=["--check"])
         self.assertEqual(done.stderr.count("config: prefix must not be empty"), 5, done.stderr)
 
     def test_check_has_no_side_effects(self):
         touched = os.path.join(self.directory, "touched")
-        config = self.script("local mk = require 'moonkeeper'\n"
-                             f"mk.exec.run {{ 'touch', '{touched}' }}\n"
-                             "mk.config.declare { }\n")
+        config = self.script(
+            "local mk = require 'moonkeeper'\n"
+            f"mk.exec.run {{ 'touch', '{touched}' }}\n"
+            "mk.config.declare { }\n"
+        )
         done = moonkeeper("start", "-c", config, "--check")
         self.assertEqual((done.returncode, done.stderr), (OK, ""))
         self.assertIn("broken: checked up to its first wait (at ", done.stdout)
@@ -218,11 +257,17 @@ class Start(unittest.TestCase):
             self.start_node(self.config())
 
     def test_closed_standard_descriptors_are_not_reused(self):
-        process = subprocess.Popen(["sh", "-c", 'exec "$0" start -c "$1" >&- 2>&-', BINARY, self.config()],
-                                   env=environment())
+        process = subprocess.Popen(
+            ["sh", "-c", 'exec "$0" start -c "$1" >&- 2>&-', BINARY, self.config()],
+            env=environment(),
+        )
         self.running.append(process)
-        wait_until(lambda: moonkeeper("status", "-e", f"127.0.0.1:{self.ports[0]}").returncode in (OK, NO_LEADER),
-                   20, "the node to respond")
+        wait_until(
+            lambda: moonkeeper("status", "-e", f"127.0.0.1:{self.ports[0]}").returncode
+            in (OK, NO_LEADER),
+            20,
+            "the node to respond",
+        )
         for path in os.listdir(f"/proc/{process.pid}/fd"):
             if int(path) <= 2:
                 self.assertIn("/dev/", os.readlink(f"/proc/{process.pid}/fd/{path}"))
@@ -232,27 +277,41 @@ class Start(unittest.TestCase):
 
     def test_directory_of_another_node(self):
         self.stop_node(self.start_node(self.config()))
-        config = self.config(id='"n2"', members=f'{{ {{ id = "n1", peer = "127.0.0.1:1" }},'
-                                               f' {{ id = "n2", peer = "127.0.0.1:{self.ports[1]}" }} }}')
+        config = self.config(
+            id='"n2"',
+            members=f'{{ {{ id = "n1", peer = "127.0.0.1:1" }},'
+            f' {{ id = "n2", peer = "127.0.0.1:{self.ports[1]}" }} }}',
+        )
         self.assert_fails(ERROR, f"{self.directory}/data", "n1", config=config)
 
     def test_directory_of_another_cluster(self):
         self.stop_node(self.start_node(self.config()))
-        self.assert_fails(ERROR, f"{self.directory}/data", "cluster",
-                     config=self.config(cluster='"other"'))
+        self.assert_fails(
+            ERROR, f"{self.directory}/data", "cluster", config=self.config(cluster='"other"')
+        )
 
     def test_directory_in_use(self):
         self.start_node(self.config())
         self.ports = free_ports(3)
-        self.assert_fails(ERROR, f"{self.directory}/data", "in use", config=self.config(
-            members='{ { id = "n1", peer = "127.0.0.1:%d" }, { id = "n2", peer = "127.0.0.1:1" } }'
-            % self.ports[1]))
+        self.assert_fails(
+            ERROR,
+            f"{self.directory}/data",
+            "in use",
+            config=self.config(
+                members='{ { id = "n1", peer = "127.0.0.1:%d" }, { id = "n2", peer = "127.0.0.1:1" } }'
+                % self.ports[1]
+            ),
+        )
 
     def test_directory_cannot_be_created(self):
         with open(os.path.join(self.directory, "file"), "w"):
             pass
-        self.assert_fails(ERROR, "file/data", "--data-dir",
-                     flags=["--data-dir", os.path.join(self.directory, "file", "data")])
+        self.assert_fails(
+            ERROR,
+            "file/data",
+            "--data-dir",
+            flags=["--data-dir", os.path.join(self.directory, "file", "data")],
+        )
 
 
 class Offline(unittest.TestCase):
@@ -274,7 +333,9 @@ class Offline(unittest.TestCase):
         self.assert_fails(USAGE, "-o", "json", "help", "stauts", messages=["did you mean status?"])
 
     def test_dev_rejects_unreadable_script_before_starting(self):
-        done = self.assert_fails(ERROR, "dev", "no/such.lua", messages=["no/such.lua", "No such file"])
+        done = self.assert_fails(
+            ERROR, "dev", "no/such.lua", messages=["no/such.lua", "No such file"]
+        )
         self.assertEqual(done.stdout, "")
 
     def test_unknown_flag_suggests_a_correction(self):
@@ -284,38 +345,62 @@ class Offline(unittest.TestCase):
         self.assert_fails(USAGE, "kv", "put", "a", messages=["kv set KEY VALUE"])
         self.assert_fails(USAGE, "kv", "del", messages=["kv delete KEY"])
         self.assert_fails(USAGE, "status", "all", messages=["too many"])
-        self.assert_fails(USAGE, "lead", "--", "true", messages=["bundled:leader", "moonkeeper lock"])
+        self.assert_fails(
+            USAGE, "lead", "--", "true", messages=["bundled:leader", "moonkeeper lock"]
+        )
         self.assert_fails(USAGE, "hooks", "skip", "a", "1", messages=["moonkeeper apps hooks"])
         self.assert_fails(USAGE, "reload", "--all", messages=["moonkeeper apps reload"])
         self.assert_fails(USAGE, "kv", "watch", "--from", "1", messages=["--from-index"])
-        self.assert_fails(USAGE, "propose", "kv", "set", "--id", "a", messages=["--idempotency-key"])
-        self.assert_fails(USAGE, "tasks", "submit", "a", "--key", "a", messages=["--idempotency-key"])
+        self.assert_fails(
+            USAGE, "propose", "kv", "set", "--id", "a", messages=["--idempotency-key"]
+        )
+        self.assert_fails(
+            USAGE, "tasks", "submit", "a", "--key", "a", messages=["--idempotency-key"]
+        )
         self.assert_fails(USAGE, "status", "--timeout", messages=["requires a value"])
         self.assert_fails(USAGE, "status", "--timeout", "soon", messages=["500ms"])
         self.assert_fails(USAGE, "status", "-o", "xml", messages=["table, json or simple"])
-        self.assert_fails(USAGE, "propose", "kv", "set", "{", messages=["ARGS: JSON, line 1, column 2"])
+        self.assert_fails(
+            USAGE, "propose", "kv", "set", "{", messages=["ARGS: JSON, line 1, column 2"]
+        )
         self.assert_fails(USAGE)
 
-    @unittest.skipIf(os.path.exists("/etc/moonkeeper/node.lua"), "would start the node installed on this host")
+    @unittest.skipIf(
+        os.path.exists("/etc/moonkeeper/node.lua"), "would start the node installed on this host"
+    )
     def test_start_requires_a_configuration(self):
         self.assert_fails(USAGE, "start", messages=["-c FILE"])
 
     def test_unreachable_node(self):
         port = free_ports(1)[0]
-        done = self.assert_fails(UNREACHABLE, "status", "-e", f"127.0.0.1:{port}",
-                            messages=[f"127.0.0.1:{port}", "try:", "moonkeeper init or moonkeeper join"])
+        done = self.assert_fails(
+            UNREACHABLE,
+            "status",
+            "-e",
+            f"127.0.0.1:{port}",
+            messages=[f"127.0.0.1:{port}", "try:", "moonkeeper init or moonkeeper join"],
+        )
         self.assertEqual(done.stdout, "")
-        done = self.assert_fails(UNREACHABLE, "kv", "get", "a", "-o", "json",
-                            env={"MOONKEEPER_ENDPOINTS": f"127.0.0.1:{port}"})
+        done = self.assert_fails(
+            UNREACHABLE,
+            "kv",
+            "get",
+            "a",
+            "-o",
+            "json",
+            env={"MOONKEEPER_ENDPOINTS": f"127.0.0.1:{port}"},
+        )
         self.assertEqual(json.loads(done.stderr)["error"]["code"], "unreachable")
 
     def test_lint_names_file_and_line(self):
         with tempfile.TemporaryDirectory() as directory:
+
             def wrong(name, text, *messages):
                 path = os.path.join(directory, name)
                 with open(path, "w") as f:
                     f.write(text)
                 self.assert_fails(ERROR, "lint", path, messages=messages)
+
             wrong("a.lua", "local x\nlocal = 1\n", "a.lua:2:")
             wrong("b.sm.lua", "return {}\n", "b.sm.lua:")
             kv = os.path.join(os.path.dirname(__file__), "../../lua/moonkeeper/machines/kv.sm.lua")
@@ -324,6 +409,7 @@ class Offline(unittest.TestCase):
 
     def test_lint_runs_main_chunk_until_first_yield(self):
         with tempfile.TemporaryDirectory() as directory:
+
             def lint(code, text, *messages, flags=()):
                 path = os.path.join(directory, "a.lua")
                 with open(path, "w") as f:
@@ -332,6 +418,7 @@ class Offline(unittest.TestCase):
                 self.assertEqual(done.returncode, code, done.stdout + done.stderr)
                 for part in messages:
                     self.assertIn(part, done.stderr if code else done.stdout)
+
             lint(ERROR, "mk.on('leader_redy', print)", "a.lua:2:", "did you mean 'leader_ready'?")
             lint(ERROR, "mk.config.get('n', 1).x = 2", "a.lua:2:")
             lint(ERROR, "error({}, 0)", "a.lua: (error object is a table value)")
@@ -339,12 +426,21 @@ class Offline(unittest.TestCase):
             self.assertFalse(os.path.exists(os.path.join(directory, "done")))
             # Scripts that need settings from a configuration file.
             short = "a.lua: ok, partially checked without settings (use -c NODE_CONFIG)\n  "
-            needs_settings = "mk.config.declare { url = { type = 'string', required = true } } mk.no_such()"
-            lint(OK, needs_settings.replace("mk.no_such()", "error 'not so far'"), short + "config: url is missing\n")
+            needs_settings = (
+                "mk.config.declare { url = { type = 'string', required = true } } mk.no_such()"
+            )
+            lint(
+                OK,
+                needs_settings.replace("mk.no_such()", "error 'not so far'"),
+                short + "config: url is missing\n",
+            )
             lint(ERROR, needs_settings, "a.lua:2: unknown field mk.no_such")
             # Code that the main chunk does not execute.
-            lint(ERROR, "-- mk.a\nprint 'mk.b' --[[ mk.c\n]]\nmk.on('commit', function() mk.kv.lst() end)",
-                 "a.lua:5: unknown field mk.kv.lst; did you mean 'mk.kv.list'?")
+            lint(
+                ERROR,
+                "-- mk.a\nprint 'mk.b' --[[ mk.c\n]]\nmk.on('commit', function() mk.kv.lst() end)",
+                "a.lua:5: unknown field mk.kv.lst; did you mean 'mk.kv.list'?",
+            )
             lint(OK, "x = { mk = {} } print(x.mk.d, mk.saved and mk.saved.e)", "a.lua: ok\n")
             lint(OK, "assert(mk.config.get 'url')", short)
             lint(OK, "error('config: one of url and argv is needed', 0)", short)
@@ -354,20 +450,42 @@ class Offline(unittest.TestCase):
 
             def configure(settings):
                 with open(config, "w") as f:
-                    f.write('return { cluster = "c", id = "n1", members = { { id = "n1", peer = "127.0.0.1:1" } },'
-                            f' apps = {{ {{ script = "{directory}/a.lua", config = {settings} }} }} }}')
+                    f.write(
+                        'return { cluster = "c", id = "n1", members = { { id = "n1", peer = "127.0.0.1:1" } },'
+                        f' apps = {{ {{ script = "{directory}/a.lua", config = {settings} }} }} }}'
+                    )
+
             configure("{ url = 'x' }")
-            lint(ERROR, needs_settings, "application a: ", "a.lua:2: unknown field mk.no_such", flags=["-c", config])
-            lint(OK, needs_settings.replace("mk.no_such()", ""), "node.lua: ok\n", flags=["-c", config])
+            lint(
+                ERROR,
+                needs_settings,
+                "application a: ",
+                "a.lua:2: unknown field mk.no_such",
+                flags=["-c", config],
+            )
+            lint(
+                OK,
+                needs_settings.replace("mk.no_such()", ""),
+                "node.lua: ok\n",
+                flags=["-c", config],
+            )
             configure("{ ulr = 'x' }")
-            lint(USAGE, needs_settings.replace("mk.no_such()", ""), "config: unknown key 'ulr'",
-                 "config: url is missing", flags=["-c", config])
+            lint(
+                USAGE,
+                needs_settings.replace("mk.no_such()", ""),
+                "config: unknown key 'ulr'",
+                "config: url is missing",
+                flags=["-c", config],
+            )
         self.assert_fails(USAGE, "lint", messages=["lint -c FILE"])
 
     def lint_function(self, body, module=""):
         """Lints a script whose third line is in a function that is never called."""
         with tempfile.TemporaryDirectory() as directory:
-            for name, text in (("a.lua", f"require 'm' local function unused(x)\n{body}\nend"), ("m.lua", module)):
+            for name, text in (
+                ("a.lua", f"require 'm' local function unused(x)\n{body}\nend"),
+                ("m.lua", module),
+            ):
                 with open(os.path.join(directory, name), "w") as f:
                     f.write('local mk = require "moonkeeper"\n' + text)
             return moonkeeper("lint", os.path.join(directory, "a.lua"))
@@ -377,15 +495,24 @@ class Offline(unittest.TestCase):
             ("mk.on('leader_redy', print)", "leader_ready"),
             ("mk.on('commit', print, { onse = true })", "once"),
             ("local kv = mk.kv; kv.lst 'a'", "mk.kv.list"),
-            ("local set = require('moonkeeper').kv.set; set('a', f(1, 2), { ['if_verson'] = 1 })", "if_version"),
+            (
+                "local set = require('moonkeeper').kv.set; set('a', f(1, 2), { ['if_verson'] = 1 })",
+                "if_version",
+            ),
             ("local opts = { timeout = 1 }; mk.exec.run({ 'a' }, opts)", "timeout_ms"),
             ("mk.http.request { url = 'a', header = {} }", "headers"),
             ("mk.kv.get('a', { read = 'locl' })", "local"),
             ("mk.while_leader('a', function(lead) mk.on('comit', print) end)", "commit"),
             ("mk.singleton('a', function(held) while held:is_vaid() do end end)", "is_valid"),
-            ("local m <const> = assert(mk.machine.load 'a'); m:query('a', {}, { reed = x })", "read"),
+            (
+                "local m <const> = assert(mk.machine.load 'a'); m:query('a', {}, { reed = x })",
+                "read",
+            ),
             ("pcall(function() mk.kv.delete('a', { fense = x }) end)", "fence"),
-            ("for mk in x do end repeat local mk until mk.a; x = 0x1p-1 .. '\\'' .. [=[]]]=] .. mk.inf()", "mk.info"),
+            (
+                "for mk in x do end repeat local mk until mk.a; x = 0x1p-1 .. '\\'' .. [=[]]]=] .. mk.inf()",
+                "mk.info",
+            ),
         ]:
             with self.subTest(body):
                 done = self.lint_function(body)
@@ -408,7 +535,9 @@ class Offline(unittest.TestCase):
             with self.subTest(body):
                 done = self.lint_function(body)
                 self.assertEqual(done.returncode, ERROR)
-                self.assertRegex(done.stderr, rf"a\.lua:3: .* was removed in release 0\.5; .*{remedy}")
+                self.assertRegex(
+                    done.stderr, rf"a\.lua:3: .* was removed in release 0\.5; .*{remedy}"
+                )
 
     def test_lint_accepts_code_that_resembles_a_misspelling(self):
         for body in [
@@ -440,16 +569,34 @@ class Offline(unittest.TestCase):
 
     def test_lint_checks_state_machine_globals(self):
         def machine(body):
-            return ("-- next, os.time and math.random are not there\nlocal floor, rep = math.floor, string.rep\n"
-                    "return { name = 'm', version = 1, apply = { a = function(st, args, meta)\n"
-                    + body + "\nend } }\n")
+            return (
+                "-- next, os.time and math.random are not there\nlocal floor, rep = math.floor, string.rep\n"
+                "return { name = 'm', version = 1, apply = { a = function(st, args, meta)\n"
+                + body
+                + "\nend } }\n"
+            )
+
         with tempfile.TemporaryDirectory() as directory:
             path = os.path.join(directory, "m.sm.lua")
-            for body, messages in (("return next(st)", "line 4: next is not available in state machines; available: assert, error, "),
-                               ("return math.random(3)", "line 4: math.random is not available in state machines; available: abs, "),
-                               ("st.a = 1\nreturn os.time()", "line 5: os is not available in state machines; available:"),
-                               ("local next = args.next return next, args.next, 'math.random', meta.random(3)", None),
-                               ("return floor(2.5), rep('a', 3), mk.array {}, #st, table.concat(args)", None)):
+            for body, messages in (
+                (
+                    "return next(st)",
+                    "line 4: next is not available in state machines; available: assert, error, ",
+                ),
+                (
+                    "return math.random(3)",
+                    "line 4: math.random is not available in state machines; available: abs, ",
+                ),
+                (
+                    "st.a = 1\nreturn os.time()",
+                    "line 5: os is not available in state machines; available:",
+                ),
+                (
+                    "local next = args.next return next, args.next, 'math.random', meta.random(3)",
+                    None,
+                ),
+                ("return floor(2.5), rep('a', 3), mk.array {}, #st, table.concat(args)", None),
+            ):
                 with open(path, "w") as f:
                     f.write(machine(body))
                 done = moonkeeper("lint", path)
@@ -478,16 +625,42 @@ class Offline(unittest.TestCase):
     def test_bash_completion(self):
         script = moonkeeper("completion", "bash").stdout
         for line, expected in (
-                ("sta", "start status"), ("--v", "--version"), ("kv ", "get set delete list watch restore"), ("kv get ", ""),
-                ("dev --no", "--nodes"), ("machines l", "list load"), ("apps lo", "logs log-level"),
-                ("apps deploy web --con", "--config"), ("kv get --pre", ""), ("kv delete --pre", "--prefix"),
-                ("members re", "remove replace"), ("members remove ", ""), ("ru", "run"),
-                ("backup ", ""), ("help pro", "propose problems"), ("start --test", ""), ("status --ti", "--timeout"),
-                ("-e ", ""), ("-e host : 7117 --timeout = 1s kv s", "set"), ("lock a -- ls --", "")):
+            ("sta", "start status"),
+            ("--v", "--version"),
+            ("kv ", "get set delete list watch restore"),
+            ("kv get ", ""),
+            ("dev --no", "--nodes"),
+            ("machines l", "list load"),
+            ("apps lo", "logs log-level"),
+            ("apps deploy web --con", "--config"),
+            ("kv get --pre", ""),
+            ("kv delete --pre", "--prefix"),
+            ("members re", "remove replace"),
+            ("members remove ", ""),
+            ("ru", "run"),
+            ("backup ", ""),
+            ("help pro", "propose problems"),
+            ("start --test", ""),
+            ("status --ti", "--timeout"),
+            ("-e ", ""),
+            ("-e host : 7117 --timeout = 1s kv s", "set"),
+            ("lock a -- ls --", ""),
+        ):
             words = line.split(" ")
-            done = subprocess.run(["bash", "-c", f'{script}\nCOMP_WORDS=("$0" "$@"); COMP_CWORD=$#; '
-                                   '_moonkeeper; echo "${COMPREPLY[*]}"', "moonkeeper", *words],
-                                  stdout=subprocess.PIPE, text=True, timeout=30, env=environment())
+            done = subprocess.run(
+                [
+                    "bash",
+                    "-c",
+                    f'{script}\nCOMP_WORDS=("$0" "$@"); COMP_CWORD=$#; '
+                    '_moonkeeper; echo "${COMPREPLY[*]}"',
+                    "moonkeeper",
+                    *words,
+                ],
+                stdout=subprocess.PIPE,
+                text=True,
+                timeout=30,
+                env=environment(),
+            )
             self.assertEqual(done.stdout, expected + "\n", line)
         self.assertIn("#compdef moonkeeper", moonkeeper("completion", "zsh").stdout)
         self.assert_fails(USAGE, "completion", "fish", messages=["bash or zsh"])
@@ -498,7 +671,9 @@ class Offline(unittest.TestCase):
 
     def test_global_flags_may_precede_the_subcommand(self):
         port = free_ports(1)[0]
-        done = self.assert_fails(UNREACHABLE, "-o", "json", "-e", f"127.0.0.1:{port}", "kv", "get", "a")
+        done = self.assert_fails(
+            UNREACHABLE, "-o", "json", "-e", f"127.0.0.1:{port}", "kv", "get", "a"
+        )
         self.assertEqual(json.loads(done.stderr)["error"]["code"], "unreachable")
         self.assert_fails(UNREACHABLE, "kv", "-e", f"127.0.0.1:{port}", "get", "a")
         self.assert_fails(USAGE, "-o", "json", messages=["missing command"])
@@ -528,12 +703,21 @@ class Offline(unittest.TestCase):
         pages = {"help": moonkeeper("help").stdout}
         for subcommand in re.findall(r"^  ([a-z-]+)", pages["help"], re.MULTILINE):
             pages[subcommand] = moonkeeper(subcommand, "--help").stdout
-            for action in re.findall(rf"^  {subcommand} ([a-z-]+)", pages[subcommand], re.MULTILINE):
+            for action in re.findall(
+                rf"^  {subcommand} ([a-z-]+)", pages[subcommand], re.MULTILINE
+            ):
                 pages[f"{subcommand} {action}"] = moonkeeper(subcommand, action, "--help").stdout
-                self.assertIn(f"Usage: moonkeeper {subcommand} {action}", pages[f"{subcommand} {action}"])
+                self.assertIn(
+                    f"Usage: moonkeeper {subcommand} {action}", pages[f"{subcommand} {action}"]
+                )
         for page in ("kv set", "tasks submit", "cron simulate", "machines load"):
             self.assertIn(page, pages)
-        wide = [(page, line) for page, text in pages.items() for line in text.splitlines() if len(line) > 80]
+        wide = [
+            (page, line)
+            for page, text in pages.items()
+            for line in text.splitlines()
+            if len(line) > 80
+        ]
         self.assertEqual(wide, [])
 
 
@@ -580,22 +764,35 @@ class Online(unittest.TestCase):
         leader = self.cluster.nodes.index(self.cluster.wait_leader())
 
         def token(subcommand):
-            return int(self.call(OK, *subcommand, "--", "sh", "-c", 'printf %s "$MOONKEEPER_FENCE"', node=leader).stdout)
+            return int(
+                self.call(
+                    OK, *subcommand, "--", "sh", "-c", 'printf %s "$MOONKEEPER_FENCE"', node=leader
+                ).stdout
+            )
+
         older, newer = token(("lock", "a:b")), token(("lock", "a:b"))
         for change in (("put", "fenced", "x"), ("del", "fenced")):
             self.call(OK, "kv", *change, "--fence", f"a:b:{newer}")
             done = self.call(CONFLICT, "kv", *change, "--fence", f"a:b:{older}")
             self.assertIn("stale token", done.stderr)
             self.call(OK, "kv", *change, "--fence", f"another:{older}")
-        self.call(OK, "lock", "a:b", "--", BINARY, "kv", "put", "from-within", "x")  # Inherits the endpoints.
+        self.call(
+            OK, "lock", "a:b", "--", BINARY, "kv", "put", "from-within", "x"
+        )  # Inherits the endpoints.
         for wrong in ("", ":1", "a:", "a:x", "0", "a:0", "-1"):
-            self.assertIn("LOCK:TOKEN", self.call(USAGE, "kv", "put", "fenced", "x", "--fence", wrong).stderr)
-        self.assertIn("--prefix", self.call(USAGE, "kv", "del", "fenced", "--prefix", "--fence", "a:1").stderr)
+            self.assertIn(
+                "LOCK:TOKEN", self.call(USAGE, "kv", "put", "fenced", "x", "--fence", wrong).stderr
+            )
+        self.assertIn(
+            "--prefix", self.call(USAGE, "kv", "del", "fenced", "--prefix", "--fence", "a:1").stderr
+        )
 
     def test_list_is_complete_and_escapes_control_characters(self):
         for part in range(0, 250, 125):  # a transaction has at most 128 operations
-            ops = [{"op": "set", "key": f"long/{i:03}", "value": "\x1b[31m\nx"}
-                   for i in range(part, part + 125)]
+            ops = [
+                {"op": "set", "key": f"long/{i:03}", "value": "\x1b[31m\nx"}
+                for i in range(part, part + 125)
+            ]
             self.call(OK, "propose", "kv", "txn", json.dumps({"ops": ops}))
         done = self.call(OK, "kv", "list", "long/", "-o", "simple")
         self.assertEqual(len(done.stdout.split()), 250)
@@ -603,7 +800,9 @@ class Online(unittest.TestCase):
         self.assertEqual(len(done.stdout.splitlines()), 251)
         self.assertIn("\\x1b[31m\\x0ax", done.stdout)
         self.assertNotIn("\x1b", done.stdout)
-        done = self.call(OK, "kv", "list", "long/", "--limit", "2", "--after", "long/100", "-o", "simple")
+        done = self.call(
+            OK, "kv", "list", "long/", "--limit", "2", "--after", "long/100", "-o", "simple"
+        )
         self.assertEqual(done.stdout.split(), ["long/101", "long/102"])
 
     def test_integers_and_structure_survive_json(self):
@@ -627,20 +826,24 @@ class Online(unittest.TestCase):
     def test_no_forward_fails_on_a_follower(self):
         leader = self.cluster.wait_leader().name
         other = next(i for i, x in enumerate(self.cluster.nodes) if x.name != leader)
-        done = self.call(NO_LEADER, "propose", "kv", "set", '{"key":"a","value":1}', "--no-forward",
-                         node=other)
+        done = self.call(
+            NO_LEADER, "propose", "kv", "set", '{"key":"a","value":1}', "--no-forward", node=other
+        )
         self.assertIn(f"{leader} is", done.stderr)
 
     def test_transfer_to_the_leader_is_a_noop(self):
         leader = self.cluster.wait_leader().name
-        self.assertEqual(self.call(OK, "transfer", leader).stdout, f"{leader} is already the leader\n")
+        self.assertEqual(
+            self.call(OK, "transfer", leader).stdout, f"{leader} is already the leader\n"
+        )
 
     def test_transfer_names_the_new_leader(self):
         leader = self.cluster.wait_leader().name
         target = next(x.name for x in self.cluster.nodes if x.name != leader)
         self.assertEqual(self.call(OK, "transfer", target).stdout, f"{target} is now the leader\n")
-        wait_until(lambda: (now := self.cluster.leader()) and now.name == target, 20, f"{target} to lead")
-
+        wait_until(
+            lambda: (now := self.cluster.leader()) and now.name == target, 20, f"{target} to lead"
+        )
 
     def test_a_state_machine_is_loaded_and_listed(self):
         with tempfile.TemporaryDirectory() as directory:
@@ -648,11 +851,15 @@ class Online(unittest.TestCase):
 
             def write(version, body):
                 with open(path, "w") as f:
-                    f.write('return { name = "counter", version = %d,\n'
-                            "  apply = { add = function(st, args) %s end } }\n" % (version, body))
+                    f.write(
+                        'return { name = "counter", version = %d,\n'
+                        "  apply = { add = function(st, args) %s end } }\n" % (version, body)
+                    )
+
             write(1, "st.n = (st.n or 0) + args.by; return st.n")
-            self.assertEqual(self.call(OK, "machines", "load", path).stdout,
-                             "counter: version 1 is installed\n")
+            self.assertEqual(
+                self.call(OK, "machines", "load", path).stdout, "counter: version 1 is installed\n"
+            )
             self.call(OK, "machines", "load", path, node=1)  # Loading is idempotent.
             self.assertEqual(self.call(OK, "propose", "counter", "add", '{"by":5}').stdout, "5\n")
             self.cluster.wait_applied(self.cluster.nodes[0])
@@ -662,15 +869,35 @@ class Online(unittest.TestCase):
             self.call(CONFLICT, "machines", "load", path)
             write(2, "st.n = 0; return 0")
             self.call(OK, "machines", "load", path)
-            self.assertRegex(self.call(OK, "machines", "list").stdout, r"(?m)^counter +2  [0-9a-f]{16}  ready$")
+            self.assertRegex(
+                self.call(OK, "machines", "list").stdout, r"(?m)^counter +2  [0-9a-f]{16}  ready$"
+            )
             write(1, "st.n = 1")
-            self.assertIn("version 2 is installed", self.call(CONFLICT, "machines", "load", path).stderr)
+            self.assertIn(
+                "version 2 is installed", self.call(CONFLICT, "machines", "load", path).stderr
+            )
 
     def test_a_value_may_come_from_stdin(self):
-        for args, text, expected in ((["-"], "from\nstdin\n", "from\nstdin\n"), (["--json", "-"], "[1]", [1])):
-            done = subprocess.run([BINARY, "kv", "put", "stdin", *args, "-e",
-                                   f"127.0.0.1:{self.cluster.nodes[0].client}"], input=text, text=True,
-                                  stdout=subprocess.PIPE, timeout=30, env=environment())
+        for args, text, expected in (
+            (["-"], "from\nstdin\n", "from\nstdin\n"),
+            (["--json", "-"], "[1]", [1]),
+        ):
+            done = subprocess.run(
+                [
+                    BINARY,
+                    "kv",
+                    "put",
+                    "stdin",
+                    *args,
+                    "-e",
+                    f"127.0.0.1:{self.cluster.nodes[0].client}",
+                ],
+                input=text,
+                text=True,
+                stdout=subprocess.PIPE,
+                timeout=30,
+                env=environment(),
+            )
             self.assertEqual(done.returncode, OK)
             got = json.loads(self.call(OK, "-o", "json", "kv", "get", "stdin").stdout)
             self.assertEqual(got["value"], expected)
@@ -678,13 +905,23 @@ class Online(unittest.TestCase):
     def test_stored_text_cannot_control_a_terminal(self):
         hostile = "tty/\x1b]0;x\x07\r\x9b2J"
         self.call(OK, "kv", "put", hostile, hostile)
-        for args in (["get", hostile], ["get", hostile, "-o", "json"], ["get", hostile + "missing"],
-                     ["list", "tty/"], ["list", "tty/", "-o", "simple"], ["list", "tty/", "-o", "json"]):
+        for args in (
+            ["get", hostile],
+            ["get", hostile, "-o", "json"],
+            ["get", hostile + "missing"],
+            ["list", "tty/"],
+            ["list", "tty/", "-o", "simple"],
+            ["list", "tty/", "-o", "json"],
+        ):
             reader, terminal = os.openpty()
             self.addCleanup(os.close, reader)
             self.addCleanup(os.close, terminal)
-            subprocess.run([BINARY, "kv", *args, "-e", self.cluster.nodes[0].address()], stdout=terminal,
-                           stderr=terminal, env=environment({"NO_COLOR": "1"}))
+            subprocess.run(
+                [BINARY, "kv", *args, "-e", self.cluster.nodes[0].address()],
+                stdout=terminal,
+                stderr=terminal,
+                env=environment({"NO_COLOR": "1"}),
+            )
             shown = b""
             while b"2J" not in shown:
                 shown += os.read(reader, 4096)
@@ -694,20 +931,35 @@ class Online(unittest.TestCase):
         for value in bytes(range(256)), b"text\n", b"":
             for flags in [], ["-o", "simple"]:
                 endpoint = ["-e", f"127.0.0.1:{self.cluster.nodes[0].client}", *flags]
-                subprocess.run([BINARY, "kv", "put", "bytes", "-", *endpoint], input=value, check=True, env=environment(),
-                               stdout=subprocess.DEVNULL)
-                got = subprocess.run([BINARY, "kv", "get", "bytes", *endpoint], stdout=subprocess.PIPE, env=environment())
+                subprocess.run(
+                    [BINARY, "kv", "put", "bytes", "-", *endpoint],
+                    input=value,
+                    check=True,
+                    env=environment(),
+                    stdout=subprocess.DEVNULL,
+                )
+                got = subprocess.run(
+                    [BINARY, "kv", "get", "bytes", *endpoint],
+                    stdout=subprocess.PIPE,
+                    env=environment(),
+                )
                 self.assertEqual(got.stdout, value)
         self.assertIn('""', self.call(OK, "kv", "list", "bytes").stdout)
 
     def test_wrong_port_is_diagnosed(self):
         node = self.cluster.nodes[0]
-        for port, messages in ((node.http, "this is the HTTP port"), (node.peer, "this is the peer port")):
+        for port, messages in (
+            (node.http, "this is the HTTP port"),
+            (node.peer, "this is the peer port"),
+        ):
             done = moonkeeper("kv", "put", "a", "b", "-e", f"127.0.0.1:{port}", timeout=3)
             self.assertEqual(done.returncode, UNREACHABLE, done.stderr)
             self.assertIn("rejected the request", done.stderr)
             self.assertIn(messages, done.stderr)
-        for port, messages in ((node.client, "this is the client port"), (node.peer, "this is the peer port")):
+        for port, messages in (
+            (node.client, "this is the client port"),
+            (node.peer, "this is the peer port"),
+        ):
             with self.assertRaises(urllib.error.HTTPError) as rejection:
                 urllib.request.urlopen(f"http://127.0.0.1:{port}/status", timeout=3)
             with rejection.exception as reply:
@@ -748,7 +1000,11 @@ class Wiped(unittest.TestCase):
         self.assertEqual(wiped.stop(), OK)
         shutil.rmtree(wiped.data)
         wiped.start()
-        wait_until(lambda: "members replace" in ((wiped.status() or {}).get("wait_reason") or ""), 10, "the recovery hint")
+        wait_until(
+            lambda: "members replace" in ((wiped.status() or {}).get("wait_reason") or ""),
+            10,
+            "the recovery hint",
+        )
         done = moonkeeper("status", *endpoint)
         self.assertEqual(done.returncode, DEGRADED)
         self.assertIn(f"{wiped.name} is unreachable: ", done.stdout)
@@ -765,8 +1021,14 @@ class OlderCopy(unittest.TestCase):
 
             def put():
                 for _ in range(5):
-                    self.assertEqual(moonkeeper("kv", "put", "a", "b", "-e", f"127.0.0.1:{leader.client}").returncode, OK)
+                    self.assertEqual(
+                        moonkeeper(
+                            "kv", "put", "a", "b", "-e", f"127.0.0.1:{leader.client}"
+                        ).returncode,
+                        OK,
+                    )
                 cluster.wait_settled()
+
             put()
             self.assertEqual(node.stop(), OK)
             shutil.copytree(node.data, node.data + ".old", ignore=shutil.ignore_patterns("*.sock"))
@@ -781,6 +1043,7 @@ class OlderCopy(unittest.TestCase):
             def rejection():
                 with open(node.log) as f:
                     return "an older copy" in f.read()
+
             wait_until(rejection, 10, "the rejection message")
 
 
@@ -814,12 +1077,20 @@ class NoQuorum(unittest.TestCase):
             done = moonkeeper("status", *endpoint)
             self.assertEqual(done.returncode, NO_LEADER)
             self.assertIn("1 of 3 nodes reachable", done.stdout)
-            wait_until(lambda: "moonkeeper recover" in moonkeeper("status", *endpoint).stdout, 30, "the recovery hint")
+            wait_until(
+                lambda: "moonkeeper recover" in moonkeeper("status", *endpoint).stdout,
+                30,
+                "the recovery hint",
+            )
             hung = [node.guardian_pid(), node.node_pid()]
             for pid in hung:
                 os.kill(pid, signal.SIGSTOP)
-            wait_until(lambda: "This node is hung" in moonkeeper("status", "--timeout", "300ms", *endpoint).stderr, 10,
-                       "the unresponsive node to be reported")
+            wait_until(
+                lambda: "This node is hung"
+                in moonkeeper("status", "--timeout", "300ms", *endpoint).stderr,
+                10,
+                "the unresponsive node to be reported",
+            )
             for pid in reversed(hung):
                 os.kill(pid, signal.SIGCONT)
         finally:

@@ -99,7 +99,9 @@ mk.while_leader("spinner", function()
 end)
 """
 
-WORKER = f"CROWD = {CROWD}" + """
+WORKER = (
+    f"CROWD = {CROWD}"
+    + """
 import os, signal, sys, time
 if "daemon" in sys.argv:
     name, token, begins = sys.argv[-3:]
@@ -138,6 +140,7 @@ while not stopping:
     time.sleep(0.1 if "crowd" in sys.argv else 0.01)
 os.write(fd, b"%s %s stopped 0\\n" % (name.encode(), token.encode()))
 """
+)
 
 
 class Lines:
@@ -150,8 +153,11 @@ class Lines:
         return [line.split() for line in complete_lines(self.path)]
 
     def working(self):
-        return [(node, int(token), int(pid), float(at))
-                for node, token, pid, at in self.all() if pid != "stopped"]
+        return [
+            (node, int(token), int(pid), float(at))
+            for node, token, pid, at in self.all()
+            if pid != "stopped"
+        ]
 
     def pids(self, token):
         return {pid for _, t, pid, _ in self.working() if t == token}
@@ -180,7 +186,15 @@ def is_alive(pid):
 
 
 class ChildProcesses(unittest.TestCase):
-    def start(self, bundled=False, spinner=False, source=SCRIPT, n=3, flags=(), election_ms=LEASE_ELECTION_MS):
+    def start(
+        self,
+        bundled=False,
+        spinner=False,
+        source=SCRIPT,
+        n=3,
+        flags=(),
+        election_ms=LEASE_ELECTION_MS,
+    ):
         self.cluster = cluster = Cluster(BINARY, n=n, election_ms=election_ms, auto_restart=True)
         cluster.flags = flags
         worker = os.path.join(cluster.directory, "worker.py")
@@ -190,8 +204,11 @@ class ChildProcesses(unittest.TestCase):
             file.write(WORKER)
         with open(script, "w") as file:
             file.write(source % (sys.executable, worker, lines.path))
-        apps = (BUNDLED % (sys.executable, worker, lines.path) if bundled else
-                f'{{ name = "worker", script = "{script}" }}')
+        apps = (
+            BUNDLED % (sys.executable, worker, lines.path)
+            if bundled
+            else f'{{ name = "worker", script = "{script}" }}'
+        )
         if spinner:
             path = os.path.join(cluster.directory, "spinner.lua")
             with open(path, "w") as file:
@@ -216,16 +233,22 @@ class ChildProcesses(unittest.TestCase):
     def wait_for_new_worker(self, lines, tokens):
         """Waits for a record with a newer token and returns it."""
         return wait_until(
-            lambda: next((w for w in reversed(lines.working()) if w[1] > max(tokens, default=0)), None),
-            30, "another worker")
+            lambda: next(
+                (w for w in reversed(lines.working()) if w[1] > max(tokens, default=0)), None
+            ),
+            30,
+            "another worker",
+        )
 
     def next_group(self, lines, tokens):
         """Waits for all processes of a newer worker. Adds its token to `tokens` and returns
         (node, token, PIDs)."""
+
         def poll():
             name, token, _, _ = self.wait_for_new_worker(lines, tokens)
             group = lines.group(token)
             return group and (name, token, group)
+
         name, token, group = wait_until(poll, 30, "all processes of a worker")
         tokens.add(token)
         return next(n for n in self.cluster.nodes if n.name == name), token, group
@@ -233,7 +256,11 @@ class ChildProcesses(unittest.TestCase):
     def assert_no_overlap(self, lines):
         spans = sorted(lines.spans().items())
         for (_, (_, _, last)), (token, (_, first, _)) in zip(spans, spans[1:]):
-            print(f"\n    {first - last:.1f} ms without a worker before {token}", end="", file=sys.stderr)
+            print(
+                f"\n    {first - last:.1f} ms without a worker before {token}",
+                end="",
+                file=sys.stderr,
+            )
             self.assertLess(last, first, f"the worker of {token} began too early: {spans}")
 
     def test_bundled_script_follows_leadership(self):
@@ -263,16 +290,30 @@ class ChildProcesses(unittest.TestCase):
         client.close()
 
         def logged(text):
-            return next((line for line in node_log.lines(node) if text in line["msg"] + line.get("err", "")), None)
+            return next(
+                (
+                    line
+                    for line in node_log.lines(node)
+                    if text in line["msg"] + line.get("err", "")
+                ),
+                None,
+            )
+
         wait_until(lambda: logged("spinning"), 10, "the spinning script")
         others = [n.node_pid() for n in cluster.nodes if n is not node]
         for pid in others:
             os.kill(pid, signal.SIGSTOP)
         frozen_ms = time.clock_gettime(time.CLOCK_BOOTTIME) * 1000
         wait_until(lambda: not any(map(is_alive, lines.pids(token))), 30, "the worker to be killed")
-        self.assertIsNone(logged("sorted") or logged("script error"), "the scripts are no longer blocked")
+        self.assertIsNone(
+            logged("sorted") or logged("script error"), "the scripts are no longer blocked"
+        )
         last_ms = lines.spans()[token][2]
-        print(f"\n    {last_ms - frozen_ms:.1f} ms of work after the followers were frozen", end="", file=sys.stderr)
+        print(
+            f"\n    {last_ms - frozen_ms:.1f} ms of work after the followers were frozen",
+            end="",
+            file=sys.stderr,
+        )
         self.assertLess(last_ms, frozen_ms + SHORT_ELECTION_MS[0])
 
     def test_children_die_with_their_node(self):
@@ -281,15 +322,24 @@ class ChildProcesses(unittest.TestCase):
         for _ in range(3):
             node, _, group = self.next_group(lines, tokens)
             os.kill(node.node_pid(), signal.SIGKILL)
-            wait_until(lambda: not any(is_alive(p) for p in group), 10, "the child processes to exit")
+            wait_until(
+                lambda: not any(is_alive(p) for p in group), 10, "the child processes to exit"
+            )
         self.wait_for_new_worker(lines, tokens)
         self.assert_no_overlap(lines)
 
     def check_sequential_runs(self, cluster, lines):
-        wait_until(lambda: any(line["msg"] == "all workers finished" for line in node_log.lines(cluster.nodes[0])), 120,
-                   "the last worker to exit")
+        wait_until(
+            lambda: any(
+                line["msg"] == "all workers finished" for line in node_log.lines(cluster.nodes[0])
+            ),
+            120,
+            "the last worker to exit",
+        )
         for token in sorted(lines.spans())[-6:]:
-            self.assertGreaterEqual(len({pid for _, t, pid, _ in lines.working() if t == token}), 2, token)
+            self.assertGreaterEqual(
+                len({pid for _, t, pid, _ in lines.working() if t == token}), 2, token
+            )
         self.assert_no_overlap(lines)
         self.assertFalse(any(is_alive(pid) for _, _, pid, _ in lines.working()))
 
@@ -315,8 +365,14 @@ class ChildProcesses(unittest.TestCase):
         """The workers and all their descendants must exit before another node becomes leader."""
         cluster, lines = self.start(source=UNRESPONSIVE)
         node = cluster.wait_leader()
-        token = wait_until(lambda: next((token for token in lines.spans() if len(lines.pids(token)) >= UNRESPONSIVE_PIDS), None),
-                           60, "all processes")
+        token = wait_until(
+            lambda: next(
+                (token for token in lines.spans() if len(lines.pids(token)) >= UNRESPONSIVE_PIDS),
+                None,
+            ),
+            60,
+            "all processes",
+        )
         with contextlib.closing(Client(node.address(), 30)) as client:
             client.call("transfer", None, 20000, timeout=25.0)
         self.assertEqual([pid for pid in lines.pids(token) if is_alive(pid)], [])
@@ -344,18 +400,44 @@ class ChildProcesses(unittest.TestCase):
             group = lines.group(token)
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):
                 if group:
-                    return (next(n for n in cluster.nodes if n.name == name), group,
-                            next(p for p in map(parent, group) if p not in group))
+                    return (
+                        next(n for n in cluster.nodes if n.name == name),
+                        group,
+                        next(p for p in map(parent, group) if p not in group),
+                    )
             return None
-        for victims in ("supervisor", "node", "guardian", "supervisor node", "node supervisor", "stopped guardian",
-                        "stopped node", "paused", "stopped paused", "supervisor paused", "paused supervisor",
-                        "supervisor guardian", "guardian supervisor", "second", "second guardian", "second paused",
-                        "second supervisor", "supervisor") * int(os.environ.get("MK_ROUNDS", "1")):
+
+        for victims in (
+            "supervisor",
+            "node",
+            "guardian",
+            "supervisor node",
+            "node supervisor",
+            "stopped guardian",
+            "stopped node",
+            "paused",
+            "stopped paused",
+            "supervisor paused",
+            "paused supervisor",
+            "supervisor guardian",
+            "guardian supervisor",
+            "second",
+            "second guardian",
+            "second paused",
+            "second supervisor",
+            "supervisor",
+        ) * int(os.environ.get("MK_ROUNDS", "1")):
             node, group, supervisor = wait_until(current_worker, 30, f"a program, before {victims}")
-            pids = {"node": node.node_pid(), "guardian": node.guardian_pid(), "supervisor": supervisor,
-                    "second": parent(supervisor)}
+            pids = {
+                "node": node.node_pid(),
+                "guardian": node.guardian_pid(),
+                "supervisor": supervisor,
+                "second": parent(supervisor),
+            }
             for victim in victims.split():
-                with contextlib.suppress(ProcessLookupError):  # It may have exited with the previous victim.
+                with contextlib.suppress(
+                    ProcessLookupError
+                ):  # It may have exited with the previous victim.
                     if victim == "stopped":
                         os.kill(supervisor, signal.SIGSTOP)
                     elif victim == "paused":  # Suspend the node until its worker has exited.
@@ -365,7 +447,9 @@ class ChildProcesses(unittest.TestCase):
             if "guardian" in victims:
                 node.process.wait()
                 node.start()
-            wait_until(lambda: not any(is_alive(p) for p in group), 10, f"the worker to exit: {victims}")
+            wait_until(
+                lambda: not any(is_alive(p) for p in group), 10, f"the worker to exit: {victims}"
+            )
             if "paused" in victims:
                 os.kill(pids["node"], signal.SIGCONT)
         self.assert_no_overlap(lines)

@@ -60,7 +60,10 @@ class Example(unittest.TestCase):
         self.addCleanup(lambda: self.hosts.__exit__(*failure(self)))
         self.directory = pathlib.Path(self.hosts.directory)
         first, *others = self.hosts.nodes
-        join = re.search(r"moonkeeper join \S+", self.sh(first, f"moonkeeper init --address {first.host} --name n1"))[0]
+        join = re.search(
+            r"moonkeeper join \S+",
+            self.sh(first, f"moonkeeper init --address {first.host} --name n1"),
+        )[0]
         for host in others:
             self.sh(host, f"{join} --name {host.name}")
         for host in self.hosts.nodes:
@@ -70,13 +73,27 @@ class Example(unittest.TestCase):
         (self.directory / PROGRAM).write_text(re.search(r"(?s)```python\n(.*?)```", PAGE)[1])
 
     def sh(self, host, script):
-        result = host.run(["sh", "-ec", f'cd "$1"; moonkeeper() {{ "$0" "$@"; }}; {script}', BINARY, self.directory])
+        result = host.run(
+            [
+                "sh",
+                "-ec",
+                f'cd "$1"; moonkeeper() {{ "$0" "$@"; }}; {script}',
+                BINARY,
+                self.directory,
+            ]
+        )
         self.assertEqual(result.returncode, 0, result.stderr)
         return result.stdout
 
     def start(self, *arguments):
-        process = self.enterContext(subprocess.Popen([sys.executable, *arguments, *ADDRESSES], cwd=self.directory,
-                                                     stdout=subprocess.PIPE, stderr=subprocess.STDOUT))
+        process = self.enterContext(
+            subprocess.Popen(
+                [sys.executable, *arguments, *ADDRESSES],
+                cwd=self.directory,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+            )
+        )
         self.addCleanup(process.kill)
         os.set_blocking(process.stdout.fileno(), False)
         return process
@@ -88,6 +105,7 @@ class Example(unittest.TestCase):
         def match():
             output.extend(process.stdout.read() or b"")
             return re.search(pattern, output.decode())
+
         try:
             return [*map(int, wait_until(match, TIMEOUT, pattern).groups())]
         finally:
@@ -103,8 +121,16 @@ class Example(unittest.TestCase):
 
     def assert_each_report_has_one_task(self, count):
         runs = self.query("mk.jobs", "runs", {"queue": "tasks"})["runs"]
-        tasks = (json.loads(self.sh(self.hosts.wait_leader(), f"moonkeeper tasks show {run['id']} -o json")) for run in runs)
-        self.assertEqual(sorted(task["args"]["number"] for task in tasks), list(range(1, max(count, len(runs)) + 1)))
+        tasks = (
+            json.loads(
+                self.sh(self.hosts.wait_leader(), f"moonkeeper tasks show {run['id']} -o json")
+            )
+            for run in runs
+        )
+        self.assertEqual(
+            sorted(task["args"]["number"] for task in tasks),
+            list(range(1, max(count, len(runs)) + 1)),
+        )
 
     def test_leader_outlasts_a_hung_node_and_a_killed_one(self):
         first, second, _ = self.hosts.nodes
@@ -115,6 +141,7 @@ class Example(unittest.TestCase):
         def assert_still_leading():
             for _ in range(3):  # The first two may have begun before the fault.
                 self.assertEqual(self.next_report(leader)[1], token)
+
         os.kill(first.node_pid(), signal.SIGSTOP)
         assert_still_leading()
         os.kill(first.node_pid(), signal.SIGCONT)
@@ -134,7 +161,9 @@ class Example(unittest.TestCase):
         self.assert_each_report_has_one_task(1)
 
     def test_late_replies_extend_no_lease_and_lost_ones_repeat_no_write(self):
-        self.assertEqual(self.expect(self.start("-c", LATE_FIRST_RENEWAL), r"working after (\d+) renewals"), [2])
+        self.assertEqual(
+            self.expect(self.start("-c", LATE_FIRST_RENEWAL), r"working after (\d+) renewals"), [2]
+        )
         self.assertEqual(self.query("kv", "list", {"prefix": "lock/shop/"})["items"], [])
         self.next_report(self.start("-c", LOST_REPLIES))
         record = self.query("kv", "get", {"key": "shop/reports"})

@@ -79,8 +79,10 @@ class Clients(unittest.TestCase):
 
     def test_many_concurrent_connections(self):
         clients = [Client(f"127.0.0.1:{self.node.client}", 10) for _ in range(CONNECTIONS)]
-        waiting = [(c, c.send("propose", "kv", "set", {"key": f"many/{i}", "value": i}, {}))
-                   for i, c in enumerate(clients)]
+        waiting = [
+            (c, c.send("propose", "kv", "set", {"key": f"many/{i}", "value": i}, {}))
+            for i, c in enumerate(clients)
+        ]
         for c, msgid in waiting:
             self.assertIn("version", c.wait(msgid, 20))
         self.assert_healthy()
@@ -114,8 +116,12 @@ class Clients(unittest.TestCase):
     def test_disconnect_with_requests_in_flight(self):
         for i in range(CONNECTIONS):
             s = self.connect()
-            s.sendall(b"".join(pack([0, j, "propose", ["kv", "set", {"key": f"v/{i}/{j}", "value": 1}, {}]])
-                               for j in range(20)))
+            s.sendall(
+                b"".join(
+                    pack([0, j, "propose", ["kv", "set", {"key": f"v/{i}/{j}", "value": 1}, {}]])
+                    for j in range(20)
+                )
+            )
             if i % 2:  # Reset half of the connections.
                 s.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             s.close()
@@ -125,8 +131,12 @@ class Clients(unittest.TestCase):
         """A half-close is indistinguishable from a disconnect, so pending replies may be
         dropped."""
         with self.connect() as s:
-            s.sendall(b"".join(pack([0, j, "propose", ["kv", "set", {"key": f"half/{j}", "value": j}, {}]])
-                               for j in range(50)))
+            s.sendall(
+                b"".join(
+                    pack([0, j, "propose", ["kv", "set", {"key": f"half/{j}", "value": j}, {}]])
+                    for j in range(50)
+                )
+            )
             s.shutdown(socket.SHUT_WR)
             while s.recv(65536):
                 pass
@@ -135,7 +145,9 @@ class Clients(unittest.TestCase):
     def test_stalled_reader_gets_backpressure(self):
         """Reply buffering is bounded, and no reply is missing when the client resumes reading."""
         self.bystander.call("propose", "kv", "set", {"key": "big", "value": "x" * BIG}, {})
-        self.assert_healthy(256)  # Advance the log index so that all later replies have the same size.
+        self.assert_healthy(
+            256
+        )  # Advance the log index so that all later replies have the same size.
         before = self.memory_kib()
         request = pack([0, 1, "query", ["kv", "get", {"key": "big"}, {"read": "local"}]])
         with self.connect() as s:
@@ -158,8 +170,12 @@ class Clients(unittest.TestCase):
         self.bystander.call("propose", "kv", "set", {"key": "large", "value": "x" * LARGE}, {})
         before = self.memory_kib()
         with self.connect() as s:
-            s.sendall(b"".join(pack([0, i, "query", ["kv", "get", {"key": "large"}, {"timeout_ms": 1000}]])
-                               for i in range(4000)))
+            s.sendall(
+                b"".join(
+                    pack([0, i, "query", ["kv", "get", {"key": "large"}, {"timeout_ms": 1000}]])
+                    for i in range(4000)
+                )
+            )
             for _ in range(20):
                 self.assert_healthy(5)
                 self.assertLess((self.memory_kib() - before) * 1024, LARGE_HELD_MAX)
@@ -175,7 +191,7 @@ class Clients(unittest.TestCase):
         sent, last = 0, time.monotonic()
         while time.monotonic() - last < 0.3:
             try:
-                sent += s.send(requests[sent % len(requests):])
+                sent += s.send(requests[sent % len(requests) :])
                 last = time.monotonic()
             except BlockingIOError:
                 self.assert_healthy(1)
@@ -189,7 +205,7 @@ class Clients(unittest.TestCase):
             while True:
                 data += s.recv(1 << 20)
                 try:
-                    return data[:unpack_first(data)[1]]
+                    return data[: unpack_first(data)[1]]
                 except Incomplete:
                     pass
 

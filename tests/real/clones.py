@@ -37,6 +37,7 @@ def copy_directory(source, target):
 @contextlib.contextmanager
 def forward(source, target):
     """Forwards TCP connections, like a DNS name that now resolves to the target."""
+
     def copy(reader, writer):
         with writer, contextlib.suppress(OSError):
             while data := reader.recv(65536):
@@ -91,7 +92,7 @@ class ClusterTest(unittest.TestCase):
 class Addresses(ClusterTest):
     def move(self, node):
         """Configures a new peer address for the next start, and returns it."""
-        node.peer, = free_ports(1)
+        (node.peer,) = free_ports(1)
         self.cluster.set_apps(self.apps)
         return f"127.0.0.1:{node.peer}"
 
@@ -103,7 +104,9 @@ class Addresses(ClusterTest):
         node.start()
         self.await_quarantine(node, "address_mismatch", f"members update {node.name} {address}")
         self.await_quarantine(node, "address_mismatch", "set advertise.peer")
-        self.assertNotIn("recover", moonkeeper("status", env={"MOONKEEPER_DATA_DIR": node.data}).stdout)
+        self.assertNotIn(
+            "recover", moonkeeper("status", env={"MOONKEEPER_DATA_DIR": node.data}).stdout
+        )
         self.assertNotIn("script started", pathlib.Path(node.log).read_text())
         self.assertNotIn(address, self.run_ok(self.leader, "members"))
         self.run_ok(self.leader, "members", "update", node.name, address)
@@ -148,11 +151,14 @@ class Addresses(ClusterTest):
         self.run_ok(self.leader, "kv", "put", "key", "newer than the clone")
         self.cluster.wait_settled()
         pathlib.Path(clone.config).write_text(
-            f'return {{ peer = "{address}", client = "{clone.address()}", data_dir = "{clone.data}" }}')
+            f'return {{ peer = "{address}", client = "{clone.address()}", data_dir = "{clone.data}" }}'
+        )
         self.run_ok(clone, "members", "update", "--offline", "-c", clone.config, node.name, address)
         self.cluster.nodes.append(clone)
         clone.start()
-        wait_until(lambda: any(p["duplicate"] for p in self.leader.status()["peers"]), 20, "a report")
+        wait_until(
+            lambda: any(p["duplicate"] for p in self.leader.status()["peers"]), 20, "a report"
+        )
         done = moonkeeper("-e", self.leader.address(), "status")
         self.assertIn(f"a second process claims to be {node.name}", done.stdout)
         self.assertEqual(done.returncode, DEGRADED)
@@ -169,7 +175,8 @@ class Addresses(ClusterTest):
         self.cluster.wait_settled()
         pathlib.Path(clone.config).write_text(
             f'return {{ host = "127.0.0.1", peer = "127.0.0.2:{node.peer}", client = "{clone.address()}",'
-            f' http = "127.0.0.1:{clone.http}", data_dir = "{clone.data}", apps = {{ {self.apps} }} }}')
+            f' http = "127.0.0.1:{clone.http}", data_dir = "{clone.data}", apps = {{ {self.apps} }} }}'
+        )
         self.cluster.nodes.append(clone)
         clone.start()
         self.await_quarantine(clone, "duplicate", "another process")
@@ -198,7 +205,11 @@ class Rollback(ClusterTest):
 
     def test_former_leader_still_detects_the_rollback(self):
         self.victim.start()
-        wait_until(lambda: "reason=rolled_back" in pathlib.Path(self.victim.log).read_text(), 20, "detection")
+        wait_until(
+            lambda: "reason=rolled_back" in pathlib.Path(self.victim.log).read_text(),
+            20,
+            "detection",
+        )
         self.absent.start()
         self.await_service()
         self.assertEqual(self.run_ok(self.victim, "kv", "get", "key"), "precious")

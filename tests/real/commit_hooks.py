@@ -56,7 +56,10 @@ class Archive(socketserver.TCPServer):
             is_refused = self.server.is_down or int(number) == self.server.refused_number
             if not is_refused:
                 self.server.lists[node].append((int(index), int(number)))
-            self.wfile.write(b"HTTP/1.1 %d -\r\nContent-Length: 0\r\nConnection: close\r\n\r\n" % (503 if is_refused else 200))
+            self.wfile.write(
+                b"HTTP/1.1 %d -\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
+                % (503 if is_refused else 200)
+            )
 
     def __init__(self):
         super().__init__(("127.0.0.1", 0), self.Handler)
@@ -78,7 +81,9 @@ class Audit(unittest.TestCase):
         self.archive = self.enterContext(Archive())
         # Only hold_bytes retains the entries that a node or a hook has missed.
         snapshot = f"snapshot = {{ entries = {self.round_size // 2}, keep_entries = 0 }},"
-        self.cluster = self.enterContext(Cluster(BINARY, extra=snapshot, election_ms=SHORT_ELECTION_MS))
+        self.cluster = self.enterContext(
+            Cluster(BINARY, extra=snapshot, election_ms=SHORT_ELECTION_MS)
+        )
         self.nodes = self.cluster.nodes
         self.cli("machines", "load", self.write("ledger.sm.lua", LEDGER))
         self.assertNotIn("cannot be matched", self.deploy())
@@ -89,8 +94,13 @@ class Audit(unittest.TestCase):
         return str(path)
 
     def cli(self, *arguments):
-        done = moonkeeper(*arguments, "--timeout", f"{TIMEOUT}s", timeout=3 * TIMEOUT,
-                          env={"MOONKEEPER_DATA_DIR": self.nodes[0].data})
+        done = moonkeeper(
+            *arguments,
+            "--timeout",
+            f"{TIMEOUT}s",
+            timeout=3 * TIMEOUT,
+            env={"MOONKEEPER_DATA_DIR": self.nodes[0].data},
+        )
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
         return done.stdout + done.stderr
 
@@ -105,9 +115,19 @@ class Audit(unittest.TestCase):
         while pending:
             client = Client(self.cluster.wait_leader().address())
             try:
-                requests = [(number, client.send("propose", "ledger", "book",
-                                                 {"number": number, "amount": AMOUNTS[number % len(AMOUNTS)]},
-                                                 {"idempotency_key": f"command {number}"})) for number in pending[:PIPELINE]]
+                requests = [
+                    (
+                        number,
+                        client.send(
+                            "propose",
+                            "ledger",
+                            "book",
+                            {"number": number, "amount": AMOUNTS[number % len(AMOUNTS)]},
+                            {"idempotency_key": f"command {number}"},
+                        ),
+                    )
+                    for number in pending[:PIPELINE]
+                ]
                 if fault:
                     fault, _ = None, fault()
                 for number, request in requests:
@@ -139,8 +159,14 @@ class Audit(unittest.TestCase):
         pid = follower.node_pid()
         os.kill(pid, signal.SIGSTOP)
         try:
-            wait_until(lambda: any(peer["id"] == follower.name and not peer["online"] for peer in leader.status()["peers"]),
-                       TIMEOUT, "the leader to miss its follower")
+            wait_until(
+                lambda: any(
+                    peer["id"] == follower.name and not peer["online"]
+                    for peer in leader.status()["peers"]
+                ),
+                TIMEOUT,
+                "the leader to miss its follower",
+            )
         finally:
             os.kill(pid, signal.SIGCONT)
 
@@ -159,16 +185,24 @@ class Audit(unittest.TestCase):
 
     def wait_until_failing(self):
         for node in self.nodes:
-            wait_until(lambda: any(hook["is_failing"] for hook in self.hooks(node)), TIMEOUT, "the hook to fail")
+            wait_until(
+                lambda: any(hook["is_failing"] for hook in self.hooks(node)),
+                TIMEOUT,
+                "the hook to fail",
+            )
 
     def assert_lists_are_complete(self):
         expected = sorted(self.booked)
         for node in self.nodes:
             received = self.archive.lists[node.name]
             while (count := len(received)) == 0 or received[count - 1] != expected[-1]:
-                wait_until(lambda: len(received) > count, TIMEOUT, f"the next entry from {node.name}")
+                wait_until(
+                    lambda: len(received) > count, TIMEOUT, f"the next entry from {node.name}"
+                )
             distinct = list(dict.fromkeys(received))
-            self.assertEqual(set(distinct) ^ set(expected), set(), f"missing or surplus on {node.name}")
+            self.assertEqual(
+                set(distinct) ^ set(expected), set(), f"missing or surplus on {node.name}"
+            )
             self.assertTrue(distinct == expected, f"the entries of {node.name} are out of order")
             self.assertEqual([p for p in node.status()["problems"] if p["code"] == "hook_gap"], [])
 
@@ -188,9 +222,15 @@ class Audit(unittest.TestCase):
         self.run_round(lambda: self.cli("apps", "restart", "audit"))
         self.run_round(self.cluster.wait_leader().kill)
         self.assert_lists_are_complete()
-        self.assertTrue(commands / 2 < len(self.booked) < commands, "some commands must be rejected")
+        self.assertTrue(
+            commands / 2 < len(self.booked) < commands, "some commands must be rejected"
+        )
         for node in self.nodes:
-            wait_until(lambda: node.status()["snapshot"]["index"] > commands / 2, TIMEOUT, f"a snapshot on {node.name}")
+            wait_until(
+                lambda: node.status()["snapshot"]["index"] > commands / 2,
+                TIMEOUT,
+                f"a snapshot on {node.name}",
+            )
 
     @suite("long")
     @cpu_bound
@@ -206,13 +246,22 @@ class Audit(unittest.TestCase):
         self.archive.refused_number = 0
         self.book(20)
         self.wait_until_failing()
-        self.assertRegex(self.deploy(SECOND_HOOK), r"audit.lua:\d+ has no name, and cannot be matched")
+        self.assertRegex(
+            self.deploy(SECOND_HOOK), r"audit.lua:\d+ has no name, and cannot be matched"
+        )
         self.wait_until_failing()
         index, _ = self.booked.pop(0)
-        self.assertIn("no hook of audit is failing", self.cli("apps", "hooks", "skip", "audit", str(index + 1)))
-        self.assertIn(f"has given up on entry {index}", self.cli("apps", "hooks", "skip", "audit", str(index)))
+        self.assertIn(
+            "no hook of audit is failing",
+            self.cli("apps", "hooks", "skip", "audit", str(index + 1)),
+        )
+        self.assertIn(
+            f"has given up on entry {index}", self.cli("apps", "hooks", "skip", "audit", str(index))
+        )
         self.assert_lists_are_complete()
-        wait_until(lambda: f"audit {index} on n" in self.cli("events"), TIMEOUT, "the record of the skip")
+        wait_until(
+            lambda: f"audit {index} on n" in self.cli("events"), TIMEOUT, "the record of the skip"
+        )
 
 
 if __name__ == "__main__":

@@ -25,22 +25,34 @@ COPY = ".mk-new-copy-"
 
 # `patterns` are globs, and `part` selects among the matches of each. `stopped` and `running` are the expected
 # outcomes; None means that a running node has no such file. `if_deleted` overrides `stopped` for a deletion.
-Kind = collections.namedtuple("Kind", "patterns stopped running if_deleted part", defaults=(None, slice(None)))
+Kind = collections.namedtuple(
+    "Kind", "patterns stopped running if_deleted part", defaults=(None, slice(None))
+)
 KINDS = {
     "identity and key": Kind("identity key.pem", REPAIRED, REPAIRED),
     "copies of identity and key": Kind("identity.copy key.pem.copy", HARMLESS, REPAIRED),
     "oldest segment": Kind("wal/*.log", REFUSED, REPAIRED, part=slice(1)),
     "newest segment": Kind("wal/*.log", REFUSED, REPAIRED, part=slice(-1, None)),
     "snapshot": Kind("snapshot/*.snap", REFUSED, REPAIRED),
-    "manager's files": Kind("files/.mk-hook-positions files/.mk-hook-starts files/.mk-revocations files/.mk-apps/local",
-                            REPAIRED, REPAIRED),
-    "manager's copies": Kind(f"files/{COPY}.mk-* files/.mk-apps/{COPY}*", REPAIRED, REPAIRED, HARMLESS),
-    "scripts' files": Kind("files/queues/[!.]*.results files/service-*.unmanaged", HARMLESS, HARMLESS),
+    "manager's files": Kind(
+        "files/.mk-hook-positions files/.mk-hook-starts files/.mk-revocations files/.mk-apps/local",
+        REPAIRED,
+        REPAIRED,
+    ),
+    "manager's copies": Kind(
+        f"files/{COPY}.mk-* files/.mk-apps/{COPY}*", REPAIRED, REPAIRED, HARMLESS
+    ),
+    "scripts' files": Kind(
+        "files/queues/[!.]*.results files/service-*.unmanaged", HARMLESS, HARMLESS
+    ),
     "scripts' copies": Kind(f"files/queues/{COPY}* files/{COPY}service-*", HARMLESS, HARMLESS),
-    "conveniences": Kind("""lock watermark addresses crashes removed wal/*.spare snapshot/changes files/.mk-history
+    "conveniences": Kind(
+        """lock watermark addresses crashes removed wal/*.spare snapshot/changes files/.mk-history
         files/.mk-running files/.mk-failure-output
         files/.mk-witness files/.mk-app-crashes files/.mk-trace/* files/.mk-output/*.app files/.mk-output/*/*""",
-                         HARMLESS, HARMLESS),
+        HARMLESS,
+        HARMLESS,
+    ),
     # The image does not contain the remaining files; see create_file(). The existence of a marker is its
     # meaning, so its deletion from a stopped node cannot be detected.
     "conflict": Kind("conflict", REFUSED, REFUSED, HARMLESS),
@@ -85,7 +97,7 @@ def damage_file(path, damage):
         if damage == "truncate":
             file.truncate(block)
         elif damage == "zero":
-            os.pwrite(file.fileno(), bytes(len(data[block:block + BLOCK])), block)
+            os.pwrite(file.fileno(), bytes(len(data[block : block + BLOCK])), block)
         elif data:
             os.pwrite(file.fileno(), bytes([data[offset] ^ 1]), offset)
 
@@ -106,13 +118,17 @@ class Trials(unittest.TestCase):
     def create_image(self, is_lagging):
         self.is_lagging, self.cluster = is_lagging, JoinedCluster()
         n1, n2, n3 = self.n1, self.n2, self.n3 = self.cluster.nodes
-        deployed, local = (pathlib.Path(self.cluster.directory, name) for name in ("audit.lua", "local.lua"))
+        deployed, local = (
+            pathlib.Path(self.cluster.directory, name) for name in ("audit.lua", "local.lua")
+        )
         deployed.write_text(DEPLOYED_APP)
         local.write_text(LOCAL_APP)
         self.local_apps, self.own = f'{{ script = "{local}" }}', n2.path / "files/own"
         n2.configure(self.local_apps)
         self.own.mkdir(parents=True)
-        (n2.path / "files/.mk-revocations").write_bytes(b"\x90")  # an empty list, as release 0.5 leaves it
+        (n2.path / "files/.mk-revocations").write_bytes(
+            b"\x90"
+        )  # an empty list, as release 0.5 leaves it
         self.cluster.__enter__()
         self.addCleanup(lambda: self.cluster.__exit__(*failure(self)))
         for name, source in ("audit", deployed), ("tasks", "bundled:tasks"):
@@ -135,7 +151,9 @@ class Trials(unittest.TestCase):
         (n2.path / "files/.mk-running").write_text("an earlier boot")
         (n2.path / "files/.mk-failure-output").write_bytes(b"\x90")
         # If it had a valid checksum, this record would keep the node from applying an order.
-        (n2.path / "crashes").write_text(f"{n2.cli('--version').split()[1]} {min(self.indexes)} 2 {0:032}\n")
+        (n2.path / "crashes").write_text(
+            f"{n2.cli('--version').split()[1]} {min(self.indexes)} 2 {0:032}\n"
+        )
         write_small_file(n2.path / "removed", f"{1:016x}\n")
         for node in self.cluster.nodes:
             copy_directory(node.data, node.data + ".image")
@@ -152,13 +170,18 @@ class Trials(unittest.TestCase):
             self.n2.put("padding")
             self.n2.cli("snapshot", "save")
             return not first.exists() and len(list(self.n2.path.glob("wal/*.log"))) == 1
+
         wait_until(take_snapshot, TIMEOUT, "a compaction")
 
     def check_files_are_known(self):
         patterns = " ".join([EXEMPT, *(kind.patterns for kind in KINDS.values())]).split()
         for node in self.cluster.nodes:
             known = {path for pattern in patterns for path in node.path.glob(pattern)}
-            self.assertEqual({x for x in node.path.rglob("*") if x.is_file()} - known, set(), "add these to KINDS")
+            self.assertEqual(
+                {x for x in node.path.rglob("*") if x.is_file()} - known,
+                set(),
+                "add these to KINDS",
+            )
 
     def create_file(self, name):
         if name in ("conflict", "diverged"):
@@ -203,20 +226,31 @@ class Trials(unittest.TestCase):
         def has_all_entries():
             audit = self.own / "audit"
             lines = re.findall(r"(\w+) (\d+) (\d+)\n", audit.read_text() if audit.exists() else "")
-            return self.indexes <= {index for kind, first, last in lines if kind == "entry" or allows_gap
-                                    for index in range(int(first), int(last) + 1)}
+            return self.indexes <= {
+                index
+                for kind, first, last in lines
+                if kind == "entry" or allows_gap
+                for index in range(int(first), int(last) + 1)
+            }
+
         wait_until(has_all_entries, TIMEOUT, "the hook to receive every order")
 
     def find_quarantine(self):
         problems = self.n2.problems()
-        return " ".join(f"{problems[code]['cause']} {problems[code]['remedy']}"
-                        for code in ("quarantined", "diverged") if code in problems)
+        return " ".join(
+            f"{problems[code]['cause']} {problems[code]['remedy']}"
+            for code in ("quarantined", "diverged")
+            if code in problems
+        )
 
     def scrub(self, is_repaired):
         """Checks whether the node has repaired anything since it started."""
         self.n2.cli("scrub")
-        wait_until(lambda: ("storage_repaired" in self.n2.problems()) == is_repaired, TIMEOUT,
-                   f"storage_repaired to be {is_repaired}")
+        wait_until(
+            lambda: ("storage_repaired" in self.n2.problems()) == is_repaired,
+            TIMEOUT,
+            f"storage_repaired to be {is_repaired}",
+        )
 
     def damage(self, kind, damage):
         for pattern in kind.patterns.split():
@@ -226,7 +260,7 @@ class Trials(unittest.TestCase):
                 damage_file(path, damage)
 
     def damage_while_running(self, kind, damage):
-        self.start(*self.cluster.nodes[:2 if self.is_lagging else 3])
+        self.start(*self.cluster.nodes[: 2 if self.is_lagging else 3])
         if not self.find_quarantine():
             self.wait_for_local_app()
             self.assertEqual(self.n2.values("order/"), ORDERS)
@@ -283,7 +317,7 @@ class Sample(Trials):
 
     def test_marker_of_an_interrupted_restore(self):
         """This file exists only before a cluster does, so it is not in the table."""
-        node, = self.enterContext(JoinedCluster(1)).nodes
+        (node,) = self.enterContext(JoinedCluster(1)).nodes
         node.put("order/1")
         node.cli("backup", node.data + ".backup")
         for damage in "flip", "zero", "truncate":
@@ -311,6 +345,7 @@ def add_table_test(damage, is_lagging):
             self.run_trial(name, damage, is_running=False)
             if kind.running:
                 self.run_trial(name, damage, is_running=True)
+
     setattr(Table, f"test_{damage}{'_with_lagging_node' if is_lagging else ''}", test)
 
 

@@ -18,8 +18,11 @@ ORDERS = {f"order/{i:02}": "x" for i in range(20)}
 
 def find_in_log(node, text):
     """Returns the segment that contains the text, and the offset in it."""
-    return next((path, offset) for path in sorted(node.path.glob("wal/*.log"))
-                if (offset := path.read_bytes().find(text)) >= 0)
+    return next(
+        (path, offset)
+        for path in sorted(node.path.glob("wal/*.log"))
+        if (offset := path.read_bytes().find(text)) >= 0
+    )
 
 
 def flip_bit(node, text):
@@ -67,7 +70,10 @@ class Guide(unittest.TestCase):
 
             for node in n2, n1:
                 node.start()
-            subprocess.run([word.replace("/var/lib/moonkeeper", n3.data) for word in self.move_aside], check=True)
+            subprocess.run(
+                [word.replace("/var/lib/moonkeeper", n3.data) for word in self.move_aside],
+                check=True,
+            )
             n3.set_up("join", find_token(n1.cli_until_accepted(*self.replace)))
             n3.start()
             self.assertEqual(n3.values("order/"), ORDERS)
@@ -80,7 +86,7 @@ class Guide(unittest.TestCase):
 
     def test_only_node_survives_damage_that_its_snapshot_covers(self):
         with JoinedCluster(1) as cluster:
-            node, = cluster.nodes
+            (node,) = cluster.nodes
             write_orders(node)
             node.cli("snapshot", "save")
             node.put("order/later")
@@ -94,7 +100,7 @@ class Guide(unittest.TestCase):
 
     def test_recover_ends_the_quarantine_of_a_damaged_marker(self):
         with JoinedCluster(1) as cluster:
-            node, = cluster.nodes
+            (node,) = cluster.nodes
             write_orders(node)
             node.stop(TIMEOUT)
             for name in "conflict", "diverged", "addresses":

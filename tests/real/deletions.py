@@ -26,7 +26,10 @@ cleanups clear ''; backup --keep 1 ''; restore a --data-dir ''; recover '' --yes
 class Deletions(unittest.TestCase):
     def setUp(self):
         self.cluster = self.enterContext(Cluster(BINARY, 1))
-        self.env = {"MOONKEEPER_ENDPOINTS": self.cluster.nodes[0].address(), "MOONKEEPER_TIMEOUT": f"{TIMEOUT}s"}
+        self.env = {
+            "MOONKEEPER_ENDPOINTS": self.cluster.nodes[0].address(),
+            "MOONKEEPER_TIMEOUT": f"{TIMEOUT}s",
+        }
 
     def cli(self, command, code=0):
         """Returns the output, or the error message if a failure is expected."""
@@ -35,13 +38,27 @@ class Deletions(unittest.TestCase):
         return done.stderr if code else done.stdout
 
     def values(self):
-        return {item["key"]: item.get("value") for item in json.loads(self.cli("kv list -o json"))["items"]}
+        return {
+            item["key"]: item.get("value")
+            for item in json.loads(self.cli("kv list -o json"))["items"]
+        }
 
     def test_prefix_that_covers_own_records_needs_force(self):
         self.cli("""propose kv protect '{"prefix": "own/"}'""")
         for key in "lock/a/1", "own/a", "own/dead/a", "notify/dead/a", "locker/a", "owner/a":
             self.cli(f"kv set {key} 1")
-        for prefix in "''", "l", "lock/", "lock/a/", "mk.", "mk.control/node/", "cron/", "o", "own/", "own/a":
+        for prefix in (
+            "''",
+            "l",
+            "lock/",
+            "lock/a/",
+            "mk.",
+            "mk.control/node/",
+            "cron/",
+            "o",
+            "own/",
+            "own/a",
+        ):
             self.assertIn("--force", self.cli(f"kv delete --prefix {prefix}", USAGE))
         for prefix in "own/dead/", "notify/dead/", "locker", "owner/":
             self.assertEqual(self.cli(f"kv delete --prefix {prefix}"), "1 deleted\n")
@@ -60,18 +77,31 @@ class Deletions(unittest.TestCase):
         section = section.replace("/backup/cluster.backup", backup)
         section = section.replace("/var/lib/moonkeeper", self.cluster.nodes[0].data)
         search, *commands = re.findall(r"host1\$ moonkeeper ([^#\n]*)", section)
-        for i, value in enumerate(("\udcff", "''", "null --json", "false --json", """'{"a":[1.5,{},[]]}' --json""")):
+        for i, value in enumerate(
+            ("\udcff", "''", "null --json", "false --json", """'{"a":[1.5,{},[]]}' --json""")
+        ):
             self.cli(f"kv set app/{i} {value}")
         expected = {**self.values(), "app/changed": "new"}
         self.cli("labels add n1 ssd")
-        lease = json.loads(self.cli("""propose kv lease_grant '{"ttl_ms": 600000}' -o json"""))["id"]
-        self.cli(f"propose kv set '{json.dumps({'key': 'app/leased', 'value': 1, 'lease': lease})}'")
-        for command in "kv set app/changed old", "kv set other 1", f"backup {backup}", "kv delete --prefix '' --force":
+        lease = json.loads(self.cli("""propose kv lease_grant '{"ttl_ms": 600000}' -o json"""))[
+            "id"
+        ]
+        self.cli(
+            f"propose kv set '{json.dumps({'key': 'app/leased', 'value': 1, 'lease': lease})}'"
+        )
+        for command in (
+            "kv set app/changed old",
+            "kv set other 1",
+            f"backup {backup}",
+            "kv delete --prefix '' --force",
+        ):
             self.cli(command)
 
         log, pattern = search.strip().split(" | grep ")
         index = next(int(line.split()[0]) for line in self.cli(log).splitlines() if pattern in line)
-        preview, from_history, from_backup, orders = (x.replace("4710", str(index - 1)) for x in commands)
+        preview, from_history, from_backup, orders = (
+            x.replace("4710", str(index - 1)) for x in commands
+        )
         self.assertIn("app/changed", self.cli(preview))
         self.cli(orders.replace("--force", ""), USAGE)
         self.cli(orders)

@@ -36,8 +36,13 @@ class Dev(unittest.TestCase):
 
     def start(self, *args, stdin=None):
         with open(self.out, "wb") as f:
-            self.process = subprocess.Popen([BINARY, "dev", "--port", str(self.port), *args],
-                                            stdin=stdin, stdout=f, stderr=f, env=environment())
+            self.process = subprocess.Popen(
+                [BINARY, "dev", "--port", str(self.port), *args],
+                stdin=stdin,
+                stdout=f,
+                stderr=f,
+                env=environment(),
+            )
 
     def output(self):
         with open(self.out) as f:
@@ -47,13 +52,18 @@ class Dev(unittest.TestCase):
         return moonkeeper("status", "-e", f"127.0.0.1:{self.port}", "-o", "simple")
 
     def data(self):
-        return wait_until(lambda: re.search(r"data in (\S+)", self.output()), 10, "the data directory path")[1]
+        return wait_until(
+            lambda: re.search(r"data in (\S+)", self.output()), 10, "the data directory path"
+        )[1]
 
     def test_cluster_starts_and_ctrl_c_cleans_up(self):
         self.start("--nodes", "3")
         directory = self.data()
-        wait_until(lambda: self.status().stdout.count("follower") == 2 and
-                   self.status().returncode == 0, 20, "a leader and two followers")
+        wait_until(
+            lambda: self.status().stdout.count("follower") == 2 and self.status().returncode == 0,
+            20,
+            "a leader and two followers",
+        )
         children = self.children()
         self.assertEqual(len(children), 3)
         self.output_offset = len(self.output())
@@ -67,7 +77,7 @@ class Dev(unittest.TestCase):
     def assert_clean_shutdown(self, nodes):
         """Checks that the shutdown logged no warnings. Earlier warnings and reports of a pause can
         result from host load."""
-        lines = self.output()[self.output_offset:].splitlines(keepends=True)
+        lines = self.output()[self.output_offset :].splitlines(keepends=True)
         output = "".join(line for line in lines if "process was paused" not in line)
         self.assertEqual(output.count(" stopped\n"), nodes, output)
         self.assertNotIn(" warn ", output)
@@ -77,12 +87,14 @@ class Dev(unittest.TestCase):
     def test_leader_task_stops_without_warnings(self):
         script = os.path.join(self.directory, "work.lua")
         with open(script, "w") as f:
-            f.write("""local mk = require "moonkeeper"
+            f.write(
+                """local mk = require "moonkeeper"
                 mk.while_leader("count", function(lead)
                   while true do
                     mk.kv.set("count", (mk.kv.get("count") or 0) + 1, { fence = lead })
                   end
-                end, { grace_ms = 60000 })""")
+                end, { grace_ms = 60000 })"""
+            )
         self.start(script)
         self.data()
         endpoints = ["-e", f"127.0.0.1:{self.port}"]
@@ -97,6 +109,7 @@ class Dev(unittest.TestCase):
         def write(name, text):
             with open(os.path.join(self.directory, name), "w") as f:
                 f.write(text)
+
         write("part.lua", "return 'two'")
         write("app.lua", "print 'version one'")
         self.start("--nodes", "1", os.path.join(self.directory, "app.lua"))
@@ -118,19 +131,22 @@ class Dev(unittest.TestCase):
             nonlocal seen
             while not (found := re.search(pattern, seen)):
                 seen += os.read(terminal, 10000)
-            seen = seen[found.end():]
+            seen = seen[found.end() :]
             return found[1]
 
         def followed_leader():
             status = self.status()
             is_settled = status.returncode == 0 and status.stdout.count("follower") == 2
             return is_settled and re.search(r"(n\d) leader", status.stdout)
+
         # The first node that logs "became leader" can be replaced by the loser of the same election.
         leader = wait_until(followed_leader, 60, "a leader and two followers")[1].encode()
         read_until(rb"(%s).* became leader" % leader)
         os.write(terminal, b"kill\n")
         self.assertEqual(read_until(rb"SIGKILL to (n\d)"), leader)
-        read_until(rb"(n\d).* became leader")  # The killed node may restart fast enough to win again.
+        read_until(
+            rb"(n\d).* became leader"
+        )  # The killed node may restart fast enough to win again.
         os.write(terminal, b"kill n9\n")
         read_until(rb"(no such node) is running")
         os.write(terminal, b"\x03")
@@ -159,8 +175,10 @@ class Dev(unittest.TestCase):
             f.write("local mk = require 'moonkeeper' mk.log.info('extra')")
         config = os.path.join(self.directory, "node.lua")
         with open(config, "w") as f:
-            f.write("""return { data_dir = "/nowhere", http = false, heartbeat_ms = 17, election_ms = { 150, 300 },
-                apps = { { script = "bundled:demo" } } }""")
+            f.write(
+                """return { data_dir = "/nowhere", http = false, heartbeat_ms = 17, election_ms = { 150, 300 },
+                apps = { { script = "bundled:demo" } } }"""
+            )
         self.start("-c", config, script)
         self.data()
         wait_until(lambda: self.status().stdout.count("follower") == 2, 20, "three nodes")
@@ -168,6 +186,7 @@ class Dev(unittest.TestCase):
         def apps():
             status = moonkeeper("status", "-e", f"127.0.0.1:{self.port}", "-o", "json").stdout
             return [app["app"] for app in json.loads(status)["nodes"][0]["apps"]]
+
         wait_until(lambda: apps() == ["demo", "extra"], 20, "both applications")
         self.process.send_signal(signal.SIGINT)
         self.assertEqual(self.process.wait(20), 0)
@@ -175,12 +194,16 @@ class Dev(unittest.TestCase):
     def test_invalid_configuration_fails_immediately(self):
         config = os.path.join(self.directory, "node.lua")
         with open(config, "w") as f:
-            f.write("""return { cluster = "x", id = "a", members = { { id = "a", peer = "10.0.0.1:1" } },
-                apps = { { script = "bundled:dmeo" } } }""")
+            f.write(
+                """return { cluster = "x", id = "a", members = { { id = "a", peer = "10.0.0.1:1" } },
+                apps = { { script = "bundled:dmeo" } } }"""
+            )
         done = moonkeeper("dev", "-c", config)
         self.assertEqual(done.returncode, 2)
-        self.assertIn("""apps[1].script: unknown bundled script "dmeo"; did you mean "bundled:demo"?""",
-                      done.stderr)
+        self.assertIn(
+            """apps[1].script: unknown bundled script "dmeo"; did you mean "bundled:demo"?""",
+            done.stderr,
+        )
 
     def assert_cleans_up(self, *signals):
         self.start()
@@ -201,8 +224,12 @@ class Dev(unittest.TestCase):
         self.assert_cleans_up(signal.SIGTERM)
 
     def test_closed_stdout_stops_a_silent_cluster(self):
-        self.process = subprocess.Popen([BINARY, "dev", "--port", str(self.port), "--log-level", "error"],
-                                        stdout=subprocess.PIPE, env=environment(), text=True)
+        self.process = subprocess.Popen(
+            [BINARY, "dev", "--port", str(self.port), "--log-level", "error"],
+            stdout=subprocess.PIPE,
+            env=environment(),
+            text=True,
+        )
         directory = re.search(r"data in (\S+)", self.process.stdout.readline())[1]
         wait_until(lambda: self.status().returncode == 0, 20, "a leader")
         self.process.stdout.close()
@@ -219,6 +246,7 @@ class Dev(unittest.TestCase):
 
         def has_two_followers():
             return moonkeeper("status", *endpoints, "-o", "simple").stdout.count("follower") == 2
+
         wait_until(has_two_followers, 20, "three nodes")
         self.assertEqual(moonkeeper("kv", "put", "k", "v", *endpoints).returncode, 0)
         guardian = self.children()[0]
@@ -229,7 +257,9 @@ class Dev(unittest.TestCase):
             os.kill(int(node), signal.SIGKILL)
         except ProcessLookupError:
             pass  # The node exited with its guardian.
-        wait_until(lambda: "killed along with its guardian" in self.output(), 20, "the crash report")
+        wait_until(
+            lambda: "killed along with its guardian" in self.output(), 20, "the crash report"
+        )
         got = moonkeeper("kv", "get", "k", *endpoints)
         self.assertEqual(got.stdout, "v", got.stderr + self.output())
         wait_until(has_two_followers, 20, "three nodes again")
@@ -278,8 +308,17 @@ class Bench(unittest.TestCase):
 
     @serial
     def test_throughput_latency_and_failover_are_measured(self):
-        done = moonkeeper("bench", "--for", "1s", "--port", str(free_port_base()), "-o", "json",
-                          timeout=120, env={"TMPDIR": self.directory})
+        done = moonkeeper(
+            "bench",
+            "--for",
+            "1s",
+            "--port",
+            str(free_port_base()),
+            "-o",
+            "json",
+            timeout=120,
+            env={"TMPDIR": self.directory},
+        )
         self.assertEqual(done.returncode, 0, done.stderr)
         result = json.loads(done.stdout)
         for load in ("many_clients", "one_client"):
@@ -290,8 +329,12 @@ class Bench(unittest.TestCase):
         self.assertEqual(os.listdir(self.directory), [])
 
     def test_ctrl_c_cleans_up(self):
-        process = subprocess.Popen([BINARY, "bench", "--for", "1h", "--port", str(free_port_base())],
-                                   stderr=subprocess.PIPE, text=True, env=environment({"TMPDIR": self.directory}))
+        process = subprocess.Popen(
+            [BINARY, "bench", "--for", "1h", "--port", str(free_port_base())],
+            stderr=subprocess.PIPE,
+            text=True,
+            env=environment({"TMPDIR": self.directory}),
+        )
         self.assertTrue(any("measuring throughput" in line for line in process.stderr))
         process.send_signal(signal.SIGINT)
         self.assertIn("interrupted", process.stderr.read())
@@ -307,11 +350,21 @@ class Demo(unittest.TestCase):
     def test_demo_runs_all_steps(self):
         done = moonkeeper("demo", "--port", str(free_port_base()), timeout=120)
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
-        for part in ("is the leader; the first write committed", "granted its vote",
-                     "demo: version 1 is deployed", "hook leader_elected", "hook leader_lost", "hook commit",
-                     "$ moonkeeper status", "kill -9", "the job continued", "the cluster rolled back",
-                     "the next write committed", "rejoined as a follower",
-                     "Demo completed successfully"):
+        for part in (
+            "is the leader; the first write committed",
+            "granted its vote",
+            "demo: version 1 is deployed",
+            "hook leader_elected",
+            "hook leader_lost",
+            "hook commit",
+            "$ moonkeeper status",
+            "kill -9",
+            "the job continued",
+            "the cluster rolled back",
+            "the next write committed",
+            "rejoined as a follower",
+            "Demo completed successfully",
+        ):
             self.assertIn(part, done.stdout)
         self.assertIn("rolled back to version 1", done.stderr)
         self.assertNotIn("lock/singleton/", done.stdout)
@@ -323,8 +376,13 @@ class Demo(unittest.TestCase):
                 other.listen()
             except OSError:
                 pass  # The port is already in use, which serves the same purpose.
-            process = subprocess.Popen([BINARY, "demo"], env=environment(), stdout=subprocess.PIPE,
-                                       stderr=subprocess.STDOUT, text=True)
+            process = subprocess.Popen(
+                [BINARY, "demo"],
+                env=environment(),
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                text=True,
+            )
             shown = process.stdout.readline()
             while "first write committed" not in shown:
                 line = process.stdout.readline()
@@ -334,8 +392,13 @@ class Demo(unittest.TestCase):
             process.communicate(timeout=20)
 
     def test_interrupted_demo_does_not_report_success(self):
-        process = subprocess.Popen([BINARY, "demo", "--port", str(free_port_base())], env=environment(),
-                                   stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+        process = subprocess.Popen(
+            [BINARY, "demo", "--port", str(free_port_base())],
+            env=environment(),
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
         shown = ""
         while "is the leader; the first write committed" not in shown:
             line = process.stdout.readline()

@@ -55,7 +55,9 @@ class Disaster(unittest.TestCase):
     def assert_recovered(self):
         self.hosts.wait_settled(voters=3)
         for host in self.hosts.nodes:
-            self.assertEqual(self.run_on(host, "kv", "get", "color", "-o", "simple").strip(), "blue")
+            self.assertEqual(
+                self.run_on(host, "kv", "get", "color", "-o", "simple").strip(), "blue"
+            )
 
     def test_restore_after_losing_all_hosts(self):
         first, *others = self.hosts.nodes
@@ -74,8 +76,11 @@ class Disaster(unittest.TestCase):
         self.lose([first])
         self.init(first)
         first.start()
-        wait_until(lambda: all(host.host in first.moonkeeper("status").stdout for host in others), 30,
-                   "a warning that names both hosts")
+        wait_until(
+            lambda: all(host.host in first.moonkeeper("status").stdout for host in others),
+            30,
+            "a warning that names both hosts",
+        )
         self.assertIn("another cluster", self.run_on(first, "status"))
 
     def test_new_data_directory_is_owned_by_the_service_user(self):
@@ -83,7 +88,9 @@ class Disaster(unittest.TestCase):
         first, second, third = self.hosts.nodes
         os.chmod(self.hosts.directory, 0o711)
         users = os.path.join(self.hosts.directory, "passwd")
-        with open("/etc/passwd", encoding="utf-8") as known, open(users, "w", encoding="utf-8") as file:
+        with open("/etc/passwd", encoding="utf-8") as known, open(
+            users, "w", encoding="utf-8"
+        ) as file:
             file.writelines(line for line in known if not line.startswith("moonkeeper:"))
             file.write(f"moonkeeper:x:{USER}:{USER}::/:/bin/false\n")
         backup = os.path.join(self.hosts.directory, "cluster.backup")
@@ -100,7 +107,9 @@ class Disaster(unittest.TestCase):
         for host in (second, third):
             for directory in (host.data, os.path.dirname(host.data)):
                 found = os.stat(directory)
-                self.assertEqual((found.st_uid, found.st_gid, stat.S_IMODE(found.st_mode)), (USER, USER, 0o700))
+                self.assertEqual(
+                    (found.st_uid, found.st_gid, stat.S_IMODE(found.st_mode)), (USER, USER, 0o700)
+                )
         third.start()
         self.hosts.wait_leader(among=[third])
         self.assertEqual(os.stat(f"/proc/{third.node_pid()}").st_uid, USER)

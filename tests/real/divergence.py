@@ -26,8 +26,10 @@ end)
 mk.task.spawn(function()
   mk.exec.spawn({ "sh", "-c", 'echo $$ >"$0"; exec sleep 600', directory .. mk.info().id .. ".pid" }):wait()
 end)"""
-READS = [("GET", "/kv/key?read=local", None),
-         ("POST", "/v3/kv/range", json.dumps({"key": "a2V5", "serializable": True}))]
+READS = [
+    ("GET", "/kv/key?read=local", None),
+    ("POST", "/v3/kv/range", json.dumps({"key": "a2V5", "serializable": True})),
+]
 
 
 def call(node, *request):
@@ -70,7 +72,9 @@ class Divergence(unittest.TestCase):
     def assert_serves(self, node):
         wait_until(lambda: runs_program(node), TIMEOUT, "the deployed app")
         for request in READS:
-            wait_until(lambda request=request: node.http_request(*request)[0] == 200, TIMEOUT, request[1])
+            wait_until(
+                lambda request=request: node.http_request(*request)[0] == 200, TIMEOUT, request[1]
+            )
 
     def assert_withdrawn(self, node):
         wait_until(lambda: (node.status() or {}).get("quarantine"), TIMEOUT, "the quarantine")
@@ -86,14 +90,18 @@ class Divergence(unittest.TestCase):
             victim = next(node for node in cluster.nodes if node is not leader)
             app = pathlib.Path(cluster.directory, "app.lua")
             app.write_text(APP % cluster.directory)
-            self.run_command("apps", "deploy", "app", str(app), "--trial", "0", "--endpoints", leader.address())
+            self.run_command(
+                "apps", "deploy", "app", str(app), "--trial", "0", "--endpoints", leader.address()
+            )
             call(victim, "load", MACHINE)
             call(victim, "propose", "kv", "set", {"key": "key", "value": "value"})
             self.assert_serves(victim)
             opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
             url = f"http://127.0.0.1:{victim.http}"
-            watches = [opener.open(url + "/changes", timeout=TIMEOUT),
-                       opener.open(url + "/v3/watch", b'{"create_request":{"key":"a2V5"}}', TIMEOUT)]
+            watches = [
+                opener.open(url + "/changes", timeout=TIMEOUT),
+                opener.open(url + "/v3/watch", b'{"create_request":{"key":"a2V5"}}', TIMEOUT),
+            ]
 
             try:
                 corrupt_memory(victim)
@@ -109,13 +117,19 @@ class Divergence(unittest.TestCase):
                 with watch:
                     while watch.fp is not None and watch.fp.readline() not in (b"", b"0\r\n"):
                         pass
-            wait_until(pathlib.Path(cluster.directory, victim.name + ".offline").exists, TIMEOUT, "node_offline")
+            wait_until(
+                pathlib.Path(cluster.directory, victim.name + ".offline").exists,
+                TIMEOUT,
+                "node_offline",
+            )
             victim.stop()
             victim.start()
             self.assert_withdrawn(victim)
 
             status = moonkeeper("status", "--endpoints", victim.address())
-            repair = re.search(r"moonkeeper\s+(snapshot\s+resync\s+--endpoints\s+[\d.]+:\d+)", status.stdout)
+            repair = re.search(
+                r"moonkeeper\s+(snapshot\s+resync\s+--endpoints\s+[\d.]+:\d+)", status.stdout
+            )
             self.assertIsNotNone(repair, status)
             self.run_command(*repair[1].split())
             self.assert_serves(victim)

@@ -21,7 +21,9 @@ class EventHistory(unittest.TestCase):
         return moonkeeper("events", *args, env=self.env)
 
     def events(self, *args):
-        return [json.loads(line) for line in self.run_events("-o", "json", *args).stdout.splitlines()]
+        return [
+            json.loads(line) for line in self.run_events("-o", "json", *args).stdout.splitlines()
+        ]
 
     def test_history_follows_a_crash_and_survives_without_a_quorum(self):
         cluster = Cluster(BINARY, extra=SETTINGS)
@@ -34,7 +36,11 @@ class EventHistory(unittest.TestCase):
         other = next(node for node in cluster.nodes if node is not leader)
         self.env = {"MOONKEEPER_TOKEN": users(other, "add", "viewer", "--observe")}
 
-        wait_until(lambda: len(self.events("--app", "app", "--since", "1d")) >= 3, TIMEOUT, "events of all nodes")
+        wait_until(
+            lambda: len(self.events("--app", "app", "--since", "1d")) >= 3,
+            TIMEOUT,
+            "events of all nodes",
+        )
         self.assertEqual({event["app"] for event in self.events("--app", "app")}, {"app"})
         self.assertRegex(self.run_events().stdout, r"Z  n2 +greeting +hello\\x1b\[2J\\xc2\\x9b\n")
         self.assertIn(r'"hello\u001b[2J\u009b"', self.run_events("-o", "json").stdout)
@@ -42,22 +48,30 @@ class EventHistory(unittest.TestCase):
         for since in "yesterday", "10", "2026-13-01":
             self.assertEqual(self.run_events("--since", since).returncode, 2, since)
 
-        saved = wait_until(lambda: glob.glob(other.data + "/files/.mk-history"), TIMEOUT, "the file")
+        saved = wait_until(
+            lambda: glob.glob(other.data + "/files/.mk-history"), TIMEOUT, "the file"
+        )
         self.assertEqual(os.stat(saved[0]).st_mode & 0o777, 0o600)
 
         path = os.path.join(cluster.directory, "followed")
         with open(path, "w") as out:
-            follower = self.enterContext(subprocess.Popen([BINARY, "events", "-f"], stdout=out,
-                                                          env=environment(self.env)))
+            follower = self.enterContext(
+                subprocess.Popen([BINARY, "events", "-f"], stdout=out, env=environment(self.env))
+            )
         self.addCleanup(follower.kill)
 
         def followed():
             with open(path) as f:
                 return f.read()
+
         wait_until(followed, TIMEOUT, "the past events")
         leader = cluster.wait_settled(TIMEOUT)
         leader.kill()
-        wait_until(lambda: f"{leader.name} crashed (cause: crash)" in followed(), TIMEOUT, "the leader change")
+        wait_until(
+            lambda: f"{leader.name} crashed (cause: crash)" in followed(),
+            TIMEOUT,
+            "the leader change",
+        )
         leader.start()
         cluster.wait_settled()
         lines = followed().splitlines()
@@ -66,7 +80,11 @@ class EventHistory(unittest.TestCase):
                 self.assertEqual(sum(f" {node.name} started" in line for line in lines), 1, lines)
 
         self.env = {"MOONKEEPER_DATA_DIR": other.data}
-        wait_until(lambda: "cause: crash" in self.run_events().stdout, TIMEOUT, "the event to reach the node")
+        wait_until(
+            lambda: "cause: crash" in self.run_events().stdout,
+            TIMEOUT,
+            "the event to reach the node",
+        )
         for node in cluster.nodes:
             node.stop(TIMEOUT)
         other.start()

@@ -17,8 +17,17 @@ META = pathlib.Path(__file__).resolve().parents[2] / "lua" / "moonkeeper" / "met
 DECLARATIONS = (META / "moonkeeper.lua").read_text() + (META / "events.lua").read_text()
 CLASSES = dict(re.findall(r'@overload fun\(event: "(\w+)".*?ev: ([\w.]+)', DECLARATIONS))
 TYPES = {"string": str, "integer": int, "boolean": bool, "string[]": list}
-EXPECTED = {"leader_elected", "leader_ready", "leader_lost", "term_change", "role_change", "step_down",
-            "election_started", "commit", "shutdown"}
+EXPECTED = {
+    "leader_elected",
+    "leader_ready",
+    "leader_lost",
+    "term_change",
+    "role_change",
+    "step_down",
+    "election_started",
+    "commit",
+    "shutdown",
+}
 
 # The log file spans restarts, so each process logs "run" after it registers its hooks.
 SCRIPT = """
@@ -29,7 +38,9 @@ for name in ("%s"):gmatch "%%S+" do
     { replay = name == "leader_elected", from_index = name == "commit" and 1 or nil })
 end
 mk.log.info("run")
-""" % " ".join(CLASSES)
+""" % " ".join(
+    CLASSES
+)
 ROLES = {"follower", "pre_candidate", "candidate", "leader"}
 WRITES = 30
 
@@ -94,8 +105,11 @@ class Failover(unittest.TestCase):
         cls.wait_leader_after_term(term)
         index = c.wait_leader().status()["last_applied"]
         for x in c.nodes:
-            wait_until(lambda: any(ev["index"] >= index for ev in named(runs(x)[-1], "commit")), 10,
-                       f"the last commit on {x.name}")
+            wait_until(
+                lambda: any(ev["index"] >= index for ev in named(runs(x)[-1], "commit")),
+                10,
+                f"the last commit on {x.name}",
+            )
         cls.runs = {x.name: runs(x) for x in c.nodes}
         cls.killed, cls.stopped = first.name, second.name
 
@@ -110,7 +124,13 @@ class Failover(unittest.TestCase):
     def write(cls, prefix):
         client = RetryingClient(cls.cluster.nodes)
         for i in range(WRITES):
-            client.call("propose", "kv", "set", {"key": f"{prefix}{i}", "value": i}, {"idempotency_key": f"{prefix}{i}"})
+            client.call(
+                "propose",
+                "kv",
+                "set",
+                {"key": f"{prefix}{i}", "value": i},
+                {"idempotency_key": f"{prefix}{i}"},
+            )
         client.close()
 
     @classmethod
@@ -120,6 +140,7 @@ class Failover(unittest.TestCase):
             views = {(s["leader"], s["term"]) for s in seen if s}
             leader, now = next(iter(views), ("", 0))
             return None not in seen and len(views) == 1 and leader and now > term
+
         return wait_until(same, 10, f"all to agree on a leader after term {term}")
 
     def all_runs(self):
@@ -150,8 +171,12 @@ class Failover(unittest.TestCase):
             terms = [ev["term"] for ev in named(run, "leader_elected")]
             lost = [ev["term"] for ev in named(run, "leader_lost")]
             self.assertEqual(terms, sorted(terms), name)
-            for term in terms:  # On a loaded host, a leader can be lost and found again in one term.
-                self.assertLessEqual(terms.count(term), 1 + lost.count(term), f"{name}: once in term {term}")
+            for (
+                term
+            ) in terms:  # On a loaded host, a leader can be lost and found again in one term.
+                self.assertLessEqual(
+                    terms.count(term), 1 + lost.count(term), f"{name}: once in term {term}"
+                )
             for ev in named(run, "leader_elected"):
                 leaders.setdefault(ev["term"], set()).add(ev["leader_id"])
                 self.assertEqual(ev["is_self"], ev["leader_id"] == name)
@@ -168,7 +193,9 @@ class Failover(unittest.TestCase):
     def test_leader_ready_fires_once_with_the_noop_index(self):
         tokens = []
         for name, run in self.all_runs():
-            own = [ev["term"] for ev in named(run, "leader_elected", self.first_term) if ev["is_self"]]
+            own = [
+                ev["term"] for ev in named(run, "leader_elected", self.first_term) if ev["is_self"]
+            ]
             ready = named(run, "leader_ready", self.first_term)
             self.assertEqual([ev["term"] for ev in ready], own, name)
             for ev in ready:
@@ -192,20 +219,28 @@ class Failover(unittest.TestCase):
             role = None  # The first changes may precede the registration of the hooks.
             for ev in named(run, "role_change"):
                 self.assertIn(role, (None, ev["from"]), name)
-                self.assertIn(ev["to"], {ev["from"]} if ev["reason"] == "start" else ROLES - {ev["from"]})
+                self.assertIn(
+                    ev["to"], {ev["from"]} if ev["reason"] == "start" else ROLES - {ev["from"]}
+                )
                 role = ev["to"]
 
     def test_leader_lost_reports_leader_and_reason(self):
         def lost(name):
-            return [ev for node, run in self.all_runs() for ev in named(run, "leader_lost", self.first_term)
-                    if ev["last_leader_id"] == name and node != name]
+            return [
+                ev
+                for node, run in self.all_runs()
+                for ev in named(run, "leader_lost", self.first_term)
+                if ev["last_leader_id"] == name and node != name
+            ]
+
         # After the kill, a vote request that carries the exit proof may overtake the guardian's
         # notice. The graceful shutdown is announced by the leader itself.
         reasons = {ev["reason"] for ev in lost(self.killed) if ev["term"] == self.first_term}
         self.assertIn("exit_proof", reasons)
         self.assertLessEqual(reasons, {"exit_proof", "higher_term"})
-        self.assertLessEqual({ev["reason"] for ev in lost(self.stopped)},
-                             {"stepped_down", "higher_term"})
+        self.assertLessEqual(
+            {ev["reason"] for ev in lost(self.stopped)}, {"stepped_down", "higher_term"}
+        )
         run = next(run for run in self.runs[self.stopped] if named(run, "shutdown"))
         step_downs = named(run, "step_down", self.first_term)
         self.assertEqual([ev["reason"] for ev in step_downs], ["transfer"])
@@ -219,8 +254,15 @@ class Failover(unittest.TestCase):
             if indexes:
                 self.assertEqual(indexes, list(range(indexes[0], indexes[0] + len(indexes))), name)
             for ev in commits:
-                what = (ev["entry_term"], ev["kind"], ev["id"], ev["size"], ev.get("machine"), ev.get("cmd"),
-                        json.dumps(ev.get("args"), sort_keys=True))
+                what = (
+                    ev["entry_term"],
+                    ev["kind"],
+                    ev["id"],
+                    ev["size"],
+                    ev.get("machine"),
+                    ev.get("cmd"),
+                    json.dumps(ev.get("args"), sort_keys=True),
+                )
                 self.assertEqual(entries.setdefault(ev["index"], what), what)
         keys = [json.loads(e[6])["key"] for e in entries.values() if e[5] == "set"]
         for prefix in "abc":

@@ -20,14 +20,23 @@ class EvictionReports(unittest.TestCase):
     def test_no_user_is_blamed(self):
         def flood():
             for _ in range(10):
-                connection = self.enterContext(socket.create_connection(("127.0.0.1", node.http), TIMEOUT))
+                connection = self.enterContext(
+                    socket.create_connection(("127.0.0.1", node.http), TIMEOUT)
+                )
                 with contextlib.suppress(ConnectionError):
                     connection.sendall(hostile_tls.UNFINISHED_HELLO)
             return REASON in str(client.call("health")["problems"])
-        node = self.enterContext(secured_cluster("limits = { client_bytes = 40 << 20 },", n=1)).nodes[0]
-        client = self.enterContext(contextlib.closing(rpc(node, users(node, "add", "a", "--observe"))))
+
+        node = self.enterContext(
+            secured_cluster("limits = { client_bytes = 40 << 20 },", n=1)
+        ).nodes[0]
+        client = self.enterContext(
+            contextlib.closing(rpc(node, users(node, "add", "a", "--observe")))
+        )
         wait_until(flood, TIMEOUT, "the problem")
-        wait_until(lambda: node_log.lines(node, "client connection closed: " + REASON), TIMEOUT, "the log")
+        wait_until(
+            lambda: node_log.lines(node, "client connection closed: " + REASON), TIMEOUT, "the log"
+        )
 
 
 if __name__ == "__main__":

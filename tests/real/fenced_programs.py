@@ -43,7 +43,9 @@ class FencedPrograms(unittest.TestCase):
         """Starts or replaces the program of bundled:leader, and returns its token and fence key."""
         fence, config = (pathlib.Path(self.cluster.directory, x) for x in (name, "programs.lua"))
         config.write_text(PROGRAMS % fence)
-        result = self.cli("apps", "deploy", "leader", "bundled:leader", "--config", str(config), "--trial", "0")
+        result = self.cli(
+            "apps", "deploy", "leader", "bundled:leader", "--config", str(config), "--trial", "0"
+        )
         self.assertEqual(result.returncode, 0, result.stderr)
         return wait_until(lambda: fence.exists() and fence.read_text().split(), 30, "the program")
 
@@ -51,7 +53,9 @@ class FencedPrograms(unittest.TestCase):
         replaced, (token, _) = self.deploy_program("first"), self.deploy_program("second")
         self.assert_fenced_on_every_interface(*replaced)
         self.assertEqual(self.cli("kv", "put", "k", "v", "--fence", token).returncode, 0)
-        self.assertEqual(self.cli("kv", "put", "k", "v", "--fence", str(int(token) + 1)).returncode, CONFLICT)
+        self.assertEqual(
+            self.cli("kv", "put", "k", "v", "--fence", str(int(token) + 1)).returncode, CONFLICT
+        )
 
 
 if __name__ == "__main__":

@@ -29,8 +29,12 @@ def variables(**settings):
 
 class FirstStart(unittest.TestCase):
     def setUp(self):
-        self.cluster = Cluster(BINARY, extra="tls = { loopback = true }, tokens = true,", election_ms=SHORT_ELECTION_MS,
-                               auto_restart=True)
+        self.cluster = Cluster(
+            BINARY,
+            extra="tls = { loopback = true }, tokens = true,",
+            election_ms=SHORT_ELECTION_MS,
+            auto_restart=True,
+        )
         self.secret_file = pathlib.Path(self.cluster.directory, "secret")
         self.secret_file.write_text(SECRET + "\n")
 
@@ -39,8 +43,12 @@ class FirstStart(unittest.TestCase):
 
     def start(self, node, **settings):
         with open(node.log, "ab") as log:
-            node.process = subprocess.Popen([BINARY, "start", "-c", node.config], stdout=log, stderr=log,
-                                            env=environment(variables(**settings)))
+            node.process = subprocess.Popen(
+                [BINARY, "start", "-c", node.config],
+                stdout=log,
+                stderr=log,
+                env=environment(variables(**settings)),
+            )
 
     def assert_refused(self, node, status, message, **settings):
         done = moonkeeper("start", "-c", node.config, env=variables(**settings))
@@ -53,27 +61,37 @@ class FirstStart(unittest.TestCase):
         node.kill(guardian=True)
         shutil.rmtree(node.data)
         others = {x.name: x for x in self.cluster.nodes if x is not node}
-        wait_until(lambda: all((x.status() or {}).get("leader") in others for x in others.values()), TIMEOUT,
-                   "a surviving leader")
+        wait_until(
+            lambda: all((x.status() or {}).get("leader") in others for x in others.values()),
+            TIMEOUT,
+            "a surviving leader",
+        )
 
     def test_empty_directory_requires_valid_credentials(self):
         node, missing = self.cluster.nodes[0], self.secret_file.with_name("missing")
         for message, settings in (
-                ("bootstrap_until is not set", dict(secret=SECRET)),
-                ("bootstrap_until is not set", dict(secret_file=self.secret_file)),
-                ("there is no join token", dict(join_token_file=missing)),
-                ("bootstrap_until has passed", dict(secret=SECRET, bootstrap_until=deadline(-1))),
-                ("bootstrap_until is too far ahead", dict(secret=SECRET, bootstrap_until=deadline(25 * 3600))),
-                ("must be a UTC time", dict(secret=SECRET, bootstrap_until="2027-02-30T12:00:00Z")),
-                ("requires the same secret", dict(bootstrap_until=deadline(600))),
-                ("does not exist", dict(secret_file=missing, bootstrap_until=deadline(600))),
-                ("too short", dict(secret="short", bootstrap_until=deadline(600))),
-                ("both set", dict(secret=SECRET, secret_file=self.secret_file, bootstrap_until=deadline(600))),
-                ("invalid join token", dict(join_token=SECRET)),
-                ("single line", dict(join_token="mk_a@host:7117\nn2")),
-                ("cannot open the directory", dict(secret=SECRET, data_dir=self.secret_file)),
-                ("set host", dict(join_token="mk_a@host:7117", id="n4", peer="0.0.0.0:7118")),
-                ("advertise.client", dict(advertise_client="0.0.0.0:7117"))):
+            ("bootstrap_until is not set", dict(secret=SECRET)),
+            ("bootstrap_until is not set", dict(secret_file=self.secret_file)),
+            ("there is no join token", dict(join_token_file=missing)),
+            ("bootstrap_until has passed", dict(secret=SECRET, bootstrap_until=deadline(-1))),
+            (
+                "bootstrap_until is too far ahead",
+                dict(secret=SECRET, bootstrap_until=deadline(25 * 3600)),
+            ),
+            ("must be a UTC time", dict(secret=SECRET, bootstrap_until="2027-02-30T12:00:00Z")),
+            ("requires the same secret", dict(bootstrap_until=deadline(600))),
+            ("does not exist", dict(secret_file=missing, bootstrap_until=deadline(600))),
+            ("too short", dict(secret="short", bootstrap_until=deadline(600))),
+            (
+                "both set",
+                dict(secret=SECRET, secret_file=self.secret_file, bootstrap_until=deadline(600)),
+            ),
+            ("invalid join token", dict(join_token=SECRET)),
+            ("single line", dict(join_token="mk_a@host:7117\nn2")),
+            ("cannot open the directory", dict(secret=SECRET, data_dir=self.secret_file)),
+            ("set host", dict(join_token="mk_a@host:7117", id="n4", peer="0.0.0.0:7118")),
+            ("advertise.client", dict(advertise_client="0.0.0.0:7117")),
+        ):
             with self.subTest(settings=settings):
                 self.assert_refused(node, USAGE, message, **settings)
                 self.assertFalse(os.path.exists(node.data))
@@ -81,10 +99,16 @@ class FirstStart(unittest.TestCase):
     def test_waiting_node_does_not_bootstrap_after_its_deadline(self):
         late, *others = reversed(self.cluster.nodes)
         self.start(late, secret=SECRET, bootstrap_until=deadline(5))
-        wait_until(lambda: "bootstrap_until has passed" in str(late.status()), TIMEOUT, "the deadline")
+        wait_until(
+            lambda: "bootstrap_until has passed" in str(late.status()), TIMEOUT, "the deadline"
+        )
         for node in others:
             self.start(node, secret=SECRET, bootstrap_until=deadline(600))
-        wait_until(lambda: "cannot authenticate peer" in pathlib.Path(late.log).read_text(), TIMEOUT, "a rejection")
+        wait_until(
+            lambda: "cannot authenticate peer" in pathlib.Path(late.log).read_text(),
+            TIMEOUT,
+            "a rejection",
+        )
         self.assertIsNone(self.cluster.leader())
 
     def test_restart_by_the_guardian_does_not_bootstrap_without_a_deadline(self):
@@ -117,11 +141,17 @@ class FirstStart(unittest.TestCase):
 
         self.lose(third)
         self.cluster.wait_offline(third)
-        replaced = moonkeeper("members", "replace", third.name, "-e", first.address(), "--timeout", "20s")
+        replaced = moonkeeper(
+            "members", "replace", third.name, "-e", first.address(), "--timeout", "20s"
+        )
         token = re.search(r"mk_\S+", replaced.stdout)[0]
         os.remove(third.log)
         self.start(third, secret=SECRET, bootstrap_until=until)
-        wait_until(lambda: "not_joined" in pathlib.Path(third.log).read_text(), TIMEOUT, "the node to report its state")
+        wait_until(
+            lambda: "not_joined" in pathlib.Path(third.log).read_text(),
+            TIMEOUT,
+            "the node to report its state",
+        )
         self.assertEqual(third.stop(), 0)
 
         self.start(third, secret=SECRET, bootstrap_until=until, join_token=token)
@@ -131,8 +161,10 @@ class FirstStart(unittest.TestCase):
 
         # The failed attempt has initialized the directory, which must not prevent a restore.
         backup = os.path.join(self.cluster.directory, "cluster.backup")
-        for command in (("backup", backup, "-e", first.address(), "--timeout", "20s"),
-                        ("restore", backup, "-c", third.config)):
+        for command in (
+            ("backup", backup, "-e", first.address(), "--timeout", "20s"),
+            ("restore", backup, "-c", third.config),
+        ):
             done = moonkeeper(*command)
             self.assertEqual(done.returncode, 0, done.stderr)
 

@@ -95,8 +95,12 @@ class Garbage(unittest.TestCase):
             # A peer frame of 2 GiB; a request whose params declare 4 GiB; one of 2^32 elements.
             self.assertTrue(closes(self.node.peer, struct.pack(">I", 0x7FFFFFFF) + b"x" * 1000))
             head = b"\x94\x00\x01\xa7propose"
-            self.assertTrue(closes(self.node.client, head + b"\x91\xc6\xff\xff\xff\xff" + b"x" * 1000))
-            self.assertTrue(closes(self.node.client, head + b"\xdd\xff\xff\xff\xff" + b"\x01" * 1000))
+            self.assertTrue(
+                closes(self.node.client, head + b"\x91\xc6\xff\xff\xff\xff" + b"x" * 1000)
+            )
+            self.assertTrue(
+                closes(self.node.client, head + b"\xdd\xff\xff\xff\xff" + b"\x01" * 1000)
+            )
         self.assertLess(self.memory_kib() - before, 4096)
         self.assert_healthy()
 

@@ -32,7 +32,9 @@ class Writer(threading.Thread):
         try:
             while not self.stopping.is_set():
                 name = f"{self.number}-{len(self.acknowledged_ms)}"
-                self.client.call("propose", "kv", "set", {"key": name, "value": name}, {"idempotency_key": name})
+                self.client.call(
+                    "propose", "kv", "set", {"key": name, "value": name}, {"idempotency_key": name}
+                )
                 self.acknowledged_ms.append(time.monotonic() * 1000)
         except Exception as e:  # reported by the main thread
             self.failure = e
@@ -49,8 +51,12 @@ class GracefulShutdown(unittest.TestCase):
 
     def caught_up(self, node, leader):
         status = node.status()
-        return (status and status["leader"] == leader.name and
-                status["last_applied"] + 100 > (leader.status() or {"last_applied": 1e9})["last_applied"])
+        return (
+            status
+            and status["leader"] == leader.name
+            and status["last_applied"] + 100
+            > (leader.status() or {"last_applied": 1e9})["last_applied"]
+        )
 
     def test_client_fails_over_from_a_node_without_a_leader(self):
         leader = self.cluster.wait_settled()
@@ -58,20 +64,40 @@ class GracefulShutdown(unittest.TestCase):
             isolated = other.nodes[0]
             for x in other.nodes[1:]:
                 x.kill(guardian=True)
-            wait_until(lambda: not (isolated.status() or {"leader": 1})["leader"], 10, "a node without a leader")
-            for endpoints, code in ((isolated, leader), 0), ((isolated,), 3), ((isolated, other.nodes[1]), 3):
+            wait_until(
+                lambda: not (isolated.status() or {"leader": 1})["leader"],
+                10,
+                "a node without a leader",
+            )
+            for endpoints, code in (
+                ((isolated, leader), 0),
+                ((isolated,), 3),
+                ((isolated, other.nodes[1]), 3),
+            ):
                 addresses = ",".join(f"127.0.0.1:{x.client}" for x in endpoints)
                 done = moonkeeper("transfer", "--timeout", "10s", "-e", addresses)
                 self.assertEqual(done.returncode, code, (addresses, done.stderr))
 
     def test_cli_commands_succeed_during_restarts_and_crashes(self):
         """The CLI retries with an idempotency key, so each command is applied exactly once."""
+
         def write(number):
             order = self.cluster.nodes[number:] + self.cluster.nodes[:number]
             addresses = ",".join(f"127.0.0.1:{x.client}" for x in order)
             while not stop.is_set():
-                done.append(moonkeeper("propose", "kv", "create", '{"prefix":"once/","value":1}', "-e", addresses,
-                                       "--timeout", "25s"))
+                done.append(
+                    moonkeeper(
+                        "propose",
+                        "kv",
+                        "create",
+                        '{"prefix":"once/","value":1}',
+                        "-e",
+                        addresses,
+                        "--timeout",
+                        "25s",
+                    )
+                )
+
         self.cluster.wait_settled()
         stop, done = threading.Event(), []
         threads = [threading.Thread(target=write, args=(i,)) for i in range(3)]
@@ -87,7 +113,9 @@ class GracefulShutdown(unittest.TestCase):
         for thread in threads:
             thread.join()
         self.assertEqual([x.stderr for x in done if x.returncode], [])
-        listing = moonkeeper("kv", "list", "once/", "-o", "simple", "-e", f"127.0.0.1:{self.cluster.nodes[0].client}")
+        listing = moonkeeper(
+            "kv", "list", "once/", "-o", "simple", "-e", f"127.0.0.1:{self.cluster.nodes[0].client}"
+        )
         self.assertEqual(len(listing.stdout.split()), len(done))
 
     def test_leader_shutdown_causes_no_timeout_or_error(self):
@@ -111,8 +139,11 @@ class GracefulShutdown(unittest.TestCase):
         for w in writers:
             w.join(10)
             self.assertIsNone(w.failure)
-        print(f"  longest time without a write at each stop: {', '.join(f'{g:.1f}' for g in gaps)} ms;"
-              f" {sum(w.client.retries for w in writers)} retries", file=sys.stderr)
+        print(
+            f"  longest time without a write at each stop: {', '.join(f'{g:.1f}' for g in gaps)} ms;"
+            f" {sum(w.client.retries for w in writers)} retries",
+            file=sys.stderr,
+        )
         # Use the median, because a busy disk can stall single writes. assert_transfers_logged()
         # verifies that no election timeout occurred.
         self.assertLess(sorted(gaps)[STOPS // 2], SHORT_ELECTION_MS[0])
@@ -127,7 +158,12 @@ class GracefulShutdown(unittest.TestCase):
     def assert_transfers_logged(self, first_term):
         """Checks that, from this term on, every step-down was a transfer and no node detected a
         leader failure."""
-        log = [line for x in self.cluster.nodes for line in node_log.lines(x) if int(line.get("term", 0)) >= first_term]
+        log = [
+            line
+            for x in self.cluster.nodes
+            for line in node_log.lines(x)
+            if int(line.get("term", 0)) >= first_term
+        ]
         downs = [line for line in log if line["msg"] == "stepped down"]
         self.assertEqual([line["reason"] for line in downs], ["transfer"] * STOPS)
         lost = {line["reason"] for line in log if line["msg"] == "leader lost"}
@@ -150,7 +186,8 @@ class ClosingScripts(unittest.TestCase):
         """A preferred standby of a singleton has a handler that revokes its lease."""
         cluster = Cluster(BINARY, n=1)
         script = pathlib.Path(cluster.directory, "lease.lua")
-        script.write_text("""
+        script.write_text(
+            """
             local mk = require "moonkeeper"
             mk.task.spawn(function()
               local endless <close> = setmetatable({}, { __close = function() while true do collectgarbage() end end })
@@ -162,11 +199,16 @@ class ClosingScripts(unittest.TestCase):
                 mk.kv.set("granted", lease.id)
                 mk.task.event():wait()
               end)
-            end)""")
+            end)"""
+        )
         cluster.set_apps(f'{{ script = "{script}" }}')
         with cluster:
             node = cluster.wait_leader()
-            wait_until(lambda: moonkeeper("kv", "get", "granted", "-e", node.address()).returncode == 0, 60, "the lease")
+            wait_until(
+                lambda: moonkeeper("kv", "get", "granted", "-e", node.address()).returncode == 0,
+                60,
+                "the lease",
+            )
             self.assertEqual(node.stop(), 0)
 
 

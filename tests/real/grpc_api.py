@@ -22,8 +22,11 @@ APP = '{ script = "bundled:etcd", config = { progress_interval_ms = 100 } }'
 
 
 def wait_ready(cluster):
-    wait_until(lambda: all(node.http_request("GET", "/readyz")[0] == 200 for node in cluster.nodes),
-               60, "all nodes to be ready")
+    wait_until(
+        lambda: all(node.http_request("GET", "/readyz")[0] == 200 for node in cluster.nodes),
+        60,
+        "all nodes to be ready",
+    )
 
 
 def revision_of(response):
@@ -57,7 +60,10 @@ class SingleNode(GrpcTest):
         return stream.receive()
 
     def test_concurrent_calls_share_a_connection(self):
-        calls = [self.client.open("Put").send(end=True, key=b"many/%d" % i, value=b"\0\xff") for i in range(200)]
+        calls = [
+            self.client.open("Put").send(end=True, key=b"many/%d" % i, value=b"\0\xff")
+            for i in range(200)
+        ]
         self.assertEqual(len({revision_of(call.receive()) for call in calls}), 200)
         self.assertIsNone(calls[0].receive())
         found = self.client.call("Range", key=b"many/", range_end=b"many0")
@@ -65,19 +71,24 @@ class SingleNode(GrpcTest):
 
     def test_messages_span_flow_control_windows(self):
         values = [os.urandom(900000) for _ in range(7)]
-        for call in [self.client.open("Put").send(end=True, key=b"big/%d" % i, value=v) for i, v in enumerate(values)]:
+        for call in [
+            self.client.open("Put").send(end=True, key=b"big/%d" % i, value=v)
+            for i, v in enumerate(values)
+        ]:
             call.receive()
         found = self.client.call("Range", key=b"big/", range_end=b"big0")
         self.assertTrue([kv["value"] for kv in found["kvs"]] == values)
 
     def test_invalid_requests_fail_only_their_stream(self):
         put = METHODS["Put"][0]
-        for data, code, hint in ((prefixed(b"\x0a\x05a"), 3, "not a valid PutRequest"),
-                                 (prefixed(b""), 3, "key is not provided"),
-                                 (prefixed(b"\x18\0" * 20000), 3, "too large"),
-                                 (prefixed(b"abc")[:-1], 13, "incomplete"),
-                                 (b"\1\0\0\0\0", 12, "compression"),
-                                 (b"\0\xff\xff\xff\xff", 8, "too large")):
+        for data, code, hint in (
+            (prefixed(b"\x0a\x05a"), 3, "not a valid PutRequest"),
+            (prefixed(b""), 3, "key is not provided"),
+            (prefixed(b"\x18\0" * 20000), 3, "too large"),
+            (prefixed(b"abc")[:-1], 13, "incomplete"),
+            (b"\1\0\0\0\0", 12, "compression"),
+            (b"\0\xff\xff\xff\xff", 8, "too large"),
+        ):
             with self.assert_status(code, hint):
                 self.send_raw(put, data)
         with self.assert_status(13, "only gRPC"):
@@ -98,7 +109,11 @@ class SingleNode(GrpcTest):
         self.assertLess(accepted[-1], 15)
 
     def test_unimplemented_methods_name_a_command(self):
-        for method, command in ("Auth/UserAdd", "users"), ("Maintenance/Snapshot", "backup"), ("Cluster/MemberRemove", "members"):
+        for method, command in (
+            ("Auth/UserAdd", "users"),
+            ("Maintenance/Snapshot", "backup"),
+            ("Cluster/MemberRemove", "members"),
+        ):
             with self.assert_status(12, f"moonkeeper {command}"):
                 self.send_raw("/etcdserverpb." + method, prefixed(b""))
         for path in "/status", "/kv/a", "/v3/kv/range":
@@ -108,22 +123,34 @@ class SingleNode(GrpcTest):
     def test_maintenance(self):
         status = self.client.call("Status")
         self.assertGreater(status["dbSize"], 0)
-        self.assertEqual([member["ID"] for member in self.client.call("MemberList")["members"]], [status["leader"]])
+        self.assertEqual(
+            [member["ID"] for member in self.client.call("MemberList")["members"]],
+            [status["leader"]],
+        )
         for method in "Alarm", "Defragment":
             self.assertEqual(list(self.client.call(method)), ["header"])
 
     def test_keepalive_stream_ends_with_its_requests(self):
-        lease, call = self.client.call("LeaseGrant", TTL=600)["ID"], self.client.open("LeaseKeepAlive")
+        lease, call = self.client.call("LeaseGrant", TTL=600)["ID"], self.client.open(
+            "LeaseKeepAlive"
+        )
         self.assertEqual(call.send(ID=lease).receive()["TTL"], 600)
         self.client.call("LeaseRevoke", ID=lease)
         self.assertNotIn("TTL", call.send(end=True, ID=lease).receive())
         self.assertIsNone(call.receive())
 
     def test_keepalives_are_answered_in_order_up_to_an_invalid_message(self):
-        lease, call = self.client.call("LeaseGrant", TTL=600)["ID"], self.client.open("LeaseKeepAlive")
-        ids = [lease if i % 3 else -i for i in range(5000)]  # several batches and flow-control windows
+        lease, call = self.client.call("LeaseGrant", TTL=600)["ID"], self.client.open(
+            "LeaseKeepAlive"
+        )
+        ids = [
+            lease if i % 3 else -i for i in range(5000)
+        ]  # several batches and flow-control windows
         call.stream.write(b"".join(prefixed(encode(call.input, {"ID": each})) for each in ids))
-        answers = [(response.get("ID", 0), response.get("TTL")) for response in (call.receive() for _ in ids)]
+        answers = [
+            (response.get("ID", 0), response.get("TTL"))
+            for response in (call.receive() for _ in ids)
+        ]
         self.assertEqual(answers, [(each, 600 if each == lease else None) for each in ids])
         call.stream.write(prefixed(b"") + b"\1\0\0\0\0")
         with self.assert_status(12, "compression"):
@@ -132,8 +159,13 @@ class SingleNode(GrpcTest):
 
     def test_watches_share_a_stream(self):
         call = self.client.open("Watch")
-        for request in ({"key": b"w/a", "watch_id": 1}, {"key": b"w/b", "filters": ["NOPUT"]}, {"key": b"w/c"},
-                        {"key": b"w/d", "watch_id": 1}, {"key": b"b", "range_end": b"a"}):
+        for request in (
+            {"key": b"w/a", "watch_id": 1},
+            {"key": b"w/b", "filters": ["NOPUT"]},
+            {"key": b"w/c"},
+            {"key": b"w/d", "watch_id": 1},
+            {"key": b"b", "range_end": b"a"},
+        ):
             call.send(create_request=request)
         self.assertEqual([call.receive().get("watch_id", 0) for _ in range(5)], [1, 0, 2, -1, -1])
         self.assertTrue(call.send(end=True, cancel_request={"watch_id": 1}).receive()["canceled"])
@@ -145,7 +177,12 @@ class SingleNode(GrpcTest):
 
     def test_past_revisions_share_a_message(self):
         written = [self.put(b"past") for _ in range(100)]
-        call, batches = self.client.open("Watch").send(create_request={"key": b"past", "start_revision": written[0]}), []
+        call, batches = (
+            self.client.open("Watch").send(
+                create_request={"key": b"past", "start_revision": written[0]}
+            ),
+            [],
+        )
         call.receive()
         while sum(map(len, batches)) < len(written):
             response = call.receive()
@@ -158,7 +195,9 @@ class SingleNode(GrpcTest):
         data = prefixed(encode("PutRequest", {"key": b"early", "value": bytes(30000)}))
         stream = self.client.channel.open(METHODS["Put"][0], {})
         stream.write(data[:20000])
-        self.put(b"other")  # This reads the settings, which make the window of the first stream negative.
+        self.put(
+            b"other"
+        )  # This reads the settings, which make the window of the first stream negative.
         stream.write(data[20000:], end=True)
         self.assertIsNotNone(stream.receive())
 
@@ -177,11 +216,15 @@ class SingleNode(GrpcTest):
             seen += [event["kv"]["mod_revision"] for event in response.get("events", [])]
             if response.get("watch_id") == -1:
                 reports.append(revision_of(response))
-                self.assertEqual(sorted(seen), [revision for revision in written if revision <= reports[-1]])
+                self.assertEqual(
+                    sorted(seen), [revision for revision in written if revision <= reports[-1]]
+                )
         self.assertGreaterEqual(reports[-1], latest)
 
     def test_idle_watch_reports_progress(self):
-        call = self.client.open("Watch").send(create_request={"key": b"idle", "progress_notify": True})
+        call = self.client.open("Watch").send(
+            create_request={"key": b"idle", "progress_notify": True}
+        )
         call.receive()
         latest = self.put(b"other")
         wait_until(lambda: revision_of(call.receive()) >= latest, 60, "a progress notification")
@@ -190,17 +233,35 @@ class SingleNode(GrpcTest):
         """Small changes are sent without the watches' tasks, unless the window is full or other events precede them."""
         call = self.connect(self.node.http).open("Watch")
         for number in range(100):
-            call.send(create_request={"key": b"many/", "range_end": b"many0", "prev_kv": number % 2 == 1}).receive()
-        pair = [{"request_put": {"key": key, "value": b"x" * 500}} for key in (b"many/b", b"many/c")]
-        for sizes in [10], [3000], [3000, 10, 3000], [20000, 10], [70000], [None], [10, None, 10, 10]:
-            written = [revision_of(self.client.call("Txn", success=pair)) if size is None else self.put(b"many/a", b"x" * size)
-                       for size in sizes]
+            call.send(
+                create_request={"key": b"many/", "range_end": b"many0", "prev_kv": number % 2 == 1}
+            ).receive()
+        pair = [
+            {"request_put": {"key": key, "value": b"x" * 500}} for key in (b"many/b", b"many/c")
+        ]
+        for sizes in (
+            [10],
+            [3000],
+            [3000, 10, 3000],
+            [20000, 10],
+            [70000],
+            [None],
+            [10, None, 10, 10],
+        ):
+            written = [
+                revision_of(self.client.call("Txn", success=pair))
+                if size is None
+                else self.put(b"many/a", b"x" * size)
+                for size in sizes
+            ]
             seen = {number: [] for number in range(100)}
             for _ in range(100 * len(written)):
                 response = call.receive()
                 number, event = response.get("watch_id", 0), response["events"][0]
                 seen[number].append(event["kv"]["mod_revision"])
-                self.assertEqual(len(response["events"]), 1 if event["kv"]["key"] == b"many/a" else 2)
+                self.assertEqual(
+                    len(response["events"]), 1 if event["kv"]["key"] == b"many/a" else 2
+                )
                 self.assertEqual("prev_kv" in event, number % 2 == 1 and event["kv"]["version"] > 1)
             self.assertEqual(seen, dict.fromkeys(seen, written))
         call.send(end=True, cancel_request={})
@@ -212,10 +273,15 @@ class SingleNode(GrpcTest):
         call = slow.open("Watch").send(create_request={"key": b"slow/", "range_end": b"slow0"})
         call.receive()
         puts = [{"request_put": {"key": b"slow/%d" % i, "value": b"x" * 50}} for i in range(128)]
-        written = [revision_of(self.client.call("Txn", success=puts)) for _ in range(45)]  # overflows its queue
+        written = [
+            revision_of(self.client.call("Txn", success=puts)) for _ in range(45)
+        ]  # overflows its queue
         slow.channel.extend_window(call.stream.number, WINDOW_MAX - 100)
         for revision in written:
-            self.assertEqual([event["kv"]["mod_revision"] for event in call.receive()["events"]], [revision] * 128)
+            self.assertEqual(
+                [event["kv"]["mod_revision"] for event in call.receive()["events"]],
+                [revision] * 128,
+            )
 
     def test_blocked_watches_share_a_large_change(self):
         call = self.client.open("Watch")
@@ -230,17 +296,33 @@ class SingleNode(GrpcTest):
         keys = {"key": b"f/", "range_end": b"f0"}
         for i in range(3):
             self.put(b"f/%d" % i, b"x" * 600000)
-        call = self.client.open("Watch").send(create_request={**keys, "prev_kv": True, "fragment": True})
+        call = self.client.open("Watch").send(
+            create_request={**keys, "prev_kv": True, "fragment": True}
+        )
         call.receive()
         self.client.call("DeleteRange", **keys)
-        self.assertEqual([(len(r["events"]), "fragment" in r) for r in (call.receive(), call.receive())],
-                         [(2, True), (1, False)])
+        self.assertEqual(
+            [(len(r["events"]), "fragment" in r) for r in (call.receive(), call.receive())],
+            [(2, True), (1, False)],
+        )
 
     def test_run_revokes_leases(self):
-        wait_until(lambda: self.node.status()["members"][0]["http"], 60, "the HTTP address to be known")
-        command = [BINARY, "-e", f"127.0.0.1:{self.node.client}", "run", "--",
-                   "sh", "-c", 'echo $$ "${MOONKEEPER_HTTP##*:}"; exec sleep 600']
-        run = self.enterContext(subprocess.Popen(command, env=environment(), stdout=subprocess.PIPE))
+        wait_until(
+            lambda: self.node.status()["members"][0]["http"], 60, "the HTTP address to be known"
+        )
+        command = [
+            BINARY,
+            "-e",
+            f"127.0.0.1:{self.node.client}",
+            "run",
+            "--",
+            "sh",
+            "-c",
+            'echo $$ "${MOONKEEPER_HTTP##*:}"; exec sleep 600',
+        ]
+        run = self.enterContext(
+            subprocess.Popen(command, env=environment(), stdout=subprocess.PIPE)
+        )
         self.addCleanup(run.kill)
         pid, port = map(int, run.stdout.readline().split())
         proxied = self.connect(port)
@@ -253,6 +335,7 @@ class SingleNode(GrpcTest):
 
 class Locks(GrpcTest):
     """tests/interop/etcd.py compares the responses with those of etcd."""
+
     @classmethod
     def setUpClass(cls):
         cluster = cls.enterClassContext(Cluster(BINARY, n=1, apps=APP))
@@ -271,8 +354,14 @@ class Locks(GrpcTest):
 
     def wait_version(self, lease, version):
         """A key that does not exist has the version 0."""
-        wait_until(lambda: self.client.call("Range", key=self.key(lease)).get("kvs", [{}])[0].get("version", 0) == version,
-                   60, f"version {version} of the key")
+        wait_until(
+            lambda: self.client.call("Range", key=self.key(lease))
+            .get("kvs", [{}])[0]
+            .get("version", 0)
+            == version,
+            60,
+            f"version {version} of the key",
+        )
 
     def enqueue(self, lease, method="Lock", version=1, **fields):
         call = self.client.open(method).send(end=True, name=self.name, lease=lease, **fields)
@@ -282,7 +371,9 @@ class Locks(GrpcTest):
     def test_waiters_follow_a_client_side_holder_in_order(self):
         holder, *others = leases = [self.lease() for _ in range(4)][::-1]
         self.client.call("Put", key=self.key(holder), lease=holder)
-        for lease, successor, call in zip(leases, others, [self.enqueue(lease) for lease in others]):
+        for lease, successor, call in zip(
+            leases, others, [self.enqueue(lease) for lease in others]
+        ):
             released = revision_of(self.client.call("Unlock", key=self.key(lease)))
             response = call.receive()
             self.assertEqual(response["key"], self.key(successor))
@@ -306,7 +397,11 @@ class Locks(GrpcTest):
     def test_late_cancellation_does_not_release_the_lock_of_a_repeated_call(self):
         holder, waiter, marker = (self.lease() for _ in range(3))
         self.enqueue(holder)
-        abandoned, repeated, later = self.enqueue(waiter), self.enqueue(waiter, version=2), self.enqueue(marker)
+        abandoned, repeated, later = (
+            self.enqueue(waiter),
+            self.enqueue(waiter, version=2),
+            self.enqueue(marker),
+        )
         abandoned.stream.cancel()
         later.stream.cancel()
         self.wait_version(marker, 0)
@@ -329,7 +424,9 @@ class Locks(GrpcTest):
         self.enqueue(holder)
         calls = self.enqueue(locker), self.enqueue(candidate, "Campaign")
         connection = self.enterContext(contextlib.closing(Gateway(self.node.http).connection))
-        connection.request("POST", "/v3/lock/lock", json.dumps({"name": text(self.name), "lease": browser}))
+        connection.request(
+            "POST", "/v3/lock/lock", json.dumps({"name": text(self.name), "lease": browser})
+        )
         self.wait_version(browser, 1)
         for lease in locker, candidate, browser, holder:
             self.client.call("LeaseRevoke", ID=lease)
@@ -354,8 +451,14 @@ class Locks(GrpcTest):
             self.client.call("Proclaim", leader=leader, value=b"4")
 
     def test_health_service_knows_only_the_whole_server(self):
-        wait_until(lambda: self.client.call("HealthCheck") == {"status": "SERVING"}, 60, "the status SERVING")
-        self.assertEqual(self.client.call("HealthWatch", service="other"), {"status": "SERVICE_UNKNOWN"})
+        wait_until(
+            lambda: self.client.call("HealthCheck") == {"status": "SERVING"},
+            60,
+            "the status SERVING",
+        )
+        self.assertEqual(
+            self.client.call("HealthWatch", service="other"), {"status": "SERVICE_UNKNOWN"}
+        )
         with self.assert_status(5, "unknown service"):
             self.client.call("HealthCheck", service="other")
 
@@ -367,9 +470,13 @@ class Locks(GrpcTest):
 
 class ShortHistory(GrpcTest):
     def setUp(self):
-        cluster = self.enterContext(Cluster(BINARY, n=1, apps=APP, extra="limits = { history_bytes = 4 << 20 },"))
+        cluster = self.enterContext(
+            Cluster(BINARY, n=1, apps=APP, extra="limits = { history_bytes = 4 << 20 },")
+        )
         wait_ready(cluster)
-        self.writer, self.reader = (self.connect(cluster.nodes[0].http, window=window) for window in (WINDOW_MAX, 10000))
+        self.writer, self.reader = (
+            self.connect(cluster.nodes[0].http, window=window) for window in (WINDOW_MAX, 10000)
+        )
 
     def put(self, key, size):
         return revision_of(self.writer.call("Put", key=key, value=bytes(size)))
@@ -381,13 +488,19 @@ class ShortHistory(GrpcTest):
     def test_watches_survive_overflows_of_their_queues(self):
         """One change exceeds the memory of the queues, because it is charged to each watch."""
         count, size, call = 80, 500000, self.reader.open("Watch")
-        received = {call.send(create_request={"key": b"shared"}).receive().get("watch_id", 0): [] for _ in range(count)}
+        received = {
+            call.send(create_request={"key": b"shared"}).receive().get("watch_id", 0): []
+            for _ in range(count)
+        }
 
         def receive_events(total):
             while sum(map(len, received.values())) < total:
                 response = call.receive()
                 self.assertNotIn("canceled", response)
-                received[response.get("watch_id", 0)] += [event["kv"]["mod_revision"] for event in response["events"]]
+                received[response.get("watch_id", 0)] += [
+                    event["kv"]["mod_revision"] for event in response["events"]
+                ]
+
         self.fill_history()  # The history no longer has the revision at which the watches started.
         revisions = [self.put(b"shared", size)]
         self.reader.channel.extend_window(call.stream.number, 37 * size)
@@ -400,7 +513,9 @@ class ShortHistory(GrpcTest):
     def test_watch_of_a_discarded_revision_is_canceled(self):
         old = self.put(b"shared", 1)
         self.fill_history()
-        call = self.reader.open("Watch").send(create_request={"key": b"shared", "start_revision": old})
+        call = self.reader.open("Watch").send(
+            create_request={"key": b"shared", "start_revision": old}
+        )
         call.receive()
         self.assertGreater(call.receive()["compact_revision"], old)
 
@@ -411,7 +526,10 @@ class LeaderLoss(GrpcTest):
             wait_ready(cluster)
             strict, patient = (self.connect(cluster.nodes[0].http) for _ in range(2))
             strict.metadata["hasleader"] = "true"
-            calls = [client.open("Watch").send(create_request={"key": b"a"}) for client in (strict, patient)]
+            calls = [
+                client.open("Watch").send(create_request={"key": b"a"})
+                for client in (strict, patient)
+            ]
             for call in calls:
                 call.receive()
             health = patient.open("HealthWatch").send(end=True)
@@ -435,13 +553,22 @@ class LeaderLoss(GrpcTest):
             for each in cluster.nodes:
                 each.kill(guardian=True)
             node.start()
-            wait_until(lambda: node.status() and https_request(node, "GET", "/version")[0] == 200, 60, "the script")
+            wait_until(
+                lambda: node.status() and https_request(node, "GET", "/version")[0] == 200,
+                60,
+                "the script",
+            )
             client = self.connect(node.http, token=token, tls=True)
-            for method, fields in (("Range", {"key": b"a"}), ("Authenticate", {"name": "app", "password": token}),
-                                   ("Put", {"key": b"a", "value": bytes(10000)})):  # above public_body_bytes
+            for method, fields in (
+                ("Range", {"key": b"a"}),
+                ("Authenticate", {"name": "app", "password": token}),
+                ("Put", {"key": b"a", "value": bytes(10000)}),
+            ):  # above public_body_bytes
                 with self.assert_status(14, "cannot verify the token yet"):
                     client.call(method, **fields)
-            self.assertEqual(https_request(node, "POST", "/v3/kv/range", '{"key": "YQ=="}', token)[0], 503)
+            self.assertEqual(
+                https_request(node, "POST", "/v3/kv/range", '{"key": "YQ=="}', token)[0], 503
+            )
 
     def test_restarted_node_lets_a_watch_that_requires_a_leader_retry(self):
         with Cluster(BINARY, n=2, apps=APP) as cluster:
@@ -449,7 +576,11 @@ class LeaderLoss(GrpcTest):
             for node in cluster.nodes:
                 node.kill(guardian=True)
             node.start()
-            wait_until(lambda: node.status() and node.http_request("GET", "/version")[0] == 200, 60, "the script")
+            wait_until(
+                lambda: node.status() and node.http_request("GET", "/version")[0] == 200,
+                60,
+                "the script",
+            )
             client = self.connect(node.http)
             client.metadata["hasleader"] = "true"
             with self.assert_status(14, "electing a leader"):
@@ -459,7 +590,9 @@ class LeaderLoss(GrpcTest):
 
 class Startup(GrpcTest):
     def test_calls_are_retryable_until_the_scripts_have_started(self):
-        cluster = Cluster(BINARY, n=1, extra="tokens = true, limits = { script_budget_ms = 60000 },", settle=False)
+        cluster = Cluster(
+            BINARY, n=1, extra="tokens = true, limits = { script_budget_ms = 60000 },", settle=False
+        )
         script = pathlib.Path(cluster.directory, "slow.lua")
         script.write_text("while true do end")
         cluster.set_apps(f'{{ script = "{script}" }}')
@@ -469,13 +602,25 @@ class Startup(GrpcTest):
     def test_calls_are_retryable_until_the_deployed_apps_are_known(self):
         with Cluster(BINARY, n=2, election_ms=SHORT_ELECTION_MS) as cluster:
             node = cluster.wait_leader(60)
-            deployment = moonkeeper("apps", "deploy", "etcd", "bundled:etcd", "--trial", "0", timeout=120,
-                                    env={"MOONKEEPER_DATA_DIR": node.data})
+            deployment = moonkeeper(
+                "apps",
+                "deploy",
+                "etcd",
+                "bundled:etcd",
+                "--trial",
+                "0",
+                timeout=120,
+                env={"MOONKEEPER_DATA_DIR": node.data},
+            )
             self.assertEqual(deployment.returncode, 0, deployment.stderr)
             for each in cluster.nodes:
                 each.kill(guardian=True)
             node.start()
-            wait_until(lambda: (status := node.status()) and "no_quorum" in str(status["problems"]), 60, "the problem")
+            wait_until(
+                lambda: (status := node.status()) and "no_quorum" in str(status["problems"]),
+                60,
+                "the problem",
+            )
             with self.assert_status(14, "still starting"):
                 self.connect(node.http).call("Range", key=b"a")
 

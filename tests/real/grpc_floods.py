@@ -40,7 +40,9 @@ class Floods(unittest.TestCase):
         script.write(ENDLESS_CALL)
         script.flush()
         app = f'{{ name = "endless", script = "{script.name}" }}'
-        cls.node = cls.enterClassContext(secured_cluster(LIMITS, app, election_ms=ELECTION_MS)).wait_leader()
+        cls.node = cls.enterClassContext(
+            secured_cluster(LIMITS, app, election_ms=ELECTION_MS)
+        ).wait_leader()
         cls.token = users(cls.node, "add", "reader", "--read", "a")
         cls.admin = EtcdClient(cls.node.http, users(cls.node, "add", "admin", "--admin"), tls=True)
         cls.addClassCleanup(cls.admin.close)
@@ -53,12 +55,16 @@ class Floods(unittest.TestCase):
         self.assertEqual(self.admin.call("Put", key=b"b")["header"]["raft_term"], self.term)
 
     def connect(self, token, **options):
-        client = self.enterContext(contextlib.closing(EtcdClient(self.node.http, token, tls=True, **options)))
+        client = self.enterContext(
+            contextlib.closing(EtcdClient(self.node.http, token, tls=True, **options))
+        )
         client.call("MemberList")
         return client
 
     def headers(self, number, flags=h2.END_HEADERS):
-        return h2.frame(h2.HEADERS, flags, number, h2.header_block(METHODS["Range"][0], {"token": self.token}))
+        return h2.frame(
+            h2.HEADERS, flags, number, h2.header_block(METHODS["Range"][0], {"token": self.token})
+        )
 
     def flood(self, client, chunks):
         """Sends without reading. Returns whether the node closed the connection."""
@@ -72,26 +78,41 @@ class Floods(unittest.TestCase):
 
     def assert_disconnected(self, client, chunks):
         self.flood(client, chunks)
-        wait_until(lambda: self.flood(client, [h2.frame(h2.PING, h2.ACK, 0, bytes(8))]), 25, "a disconnect")
+        wait_until(
+            lambda: self.flood(client, [h2.frame(h2.PING, h2.ACK, 0, bytes(8))]), 25, "a disconnect"
+        )
 
     def test_resets(self):
         request = h2.prefixed(encode("RangeRequest", {"key": b"absent"}))
-        self.flood(self.connect(self.token),
-                   (self.headers(n) + h2.frame(h2.DATA, 0, n, request) + h2.frame(h2.RST_STREAM, 0, n, struct.pack(">I", 8))
-                    for n in range(3, 6000, 2)))
+        self.flood(
+            self.connect(self.token),
+            (
+                self.headers(n)
+                + h2.frame(h2.DATA, 0, n, request)
+                + h2.frame(h2.RST_STREAM, 0, n, struct.pack(">I", 8))
+                for n in range(3, 6000, 2)
+            ),
+        )
 
     def test_continuation_frames(self):
         client = self.connect(self.token)
         self.flood(client, [self.headers(3, flags=0)])
-        self.assertTrue(self.flood(client, itertools.repeat(h2.frame(h2.CONTINUATION, 0, 3) * 1000, 10000)))
+        self.assertTrue(
+            self.flood(client, itertools.repeat(h2.frame(h2.CONTINUATION, 0, 3) * 1000, 10000))
+        )
 
     def test_priority_frames(self):
-        self.assert_disconnected(self.connect(self.token),
-                                 (h2.frame(h2.PRIORITY, 0, n + 2, struct.pack(">IB", n, 1)) for n in range(3, 999, 2)))
+        self.assert_disconnected(
+            self.connect(self.token),
+            (h2.frame(h2.PRIORITY, 0, n + 2, struct.pack(">IB", n, 1)) for n in range(3, 999, 2)),
+        )
 
     def test_compressed_headers(self):
         indexed = b"\x40\x01x\x7f" + h2.varint(3000 - 127) + b"y" * 3000
-        self.assert_disconnected(self.connect(self.token), [h2.frame(h2.HEADERS, h2.END_HEADERS, 3, indexed + b"\xbe" * 9000)])
+        self.assert_disconnected(
+            self.connect(self.token),
+            [h2.frame(h2.HEADERS, h2.END_HEADERS, 3, indexed + b"\xbe" * 9000)],
+        )
 
     def test_unread_ping_replies(self):
         self.assertTrue(self.flood(self.connect(self.token), itertools.repeat(PING * 1000, 10000)))
@@ -112,6 +133,7 @@ class Floods(unittest.TestCase):
                 stream = client.open("Range").send(end=True, key=b"a", serializable=True).stream
                 while not stream.headers:
                     client.channel.read_frame()
+
         self.assert_some_are_disconnected(7, attack, window=1000)
 
     def test_incomplete_messages(self):
@@ -119,18 +141,22 @@ class Floods(unittest.TestCase):
             for _ in range(1000):  # 16 MB
                 client.open("Put").stream.write(h2.prefixed(bytes(16000))[:-1])
             client.call("MemberList")
+
         self.assert_some_are_disconnected(3, attack)
 
     def test_long_lived_calls_are_limited_and_leave_room_for_others(self):
         token = users(self.node, "add", "caller", "--read", "a")
 
         def start(client, count, method="first"):
-            streams = [client.channel.open("/test/" + method, {"token": token}) for _ in range(count)]
+            streams = [
+                client.channel.open("/test/" + method, {"token": token}) for _ in range(count)
+            ]
             for stream in streams:
                 stream.write(h2.prefixed(b""), end=True)
             for stream in streams:
                 self.assertEqual(stream.receive(), b"")
             return streams
+
         clients = [self.connect(token) for _ in range(2)]
         streams = start(clients[0], 1024)
         with self.assertRaisesRegex(h2.GrpcError, "status 8: .*too many long-lived calls"):
@@ -184,10 +210,17 @@ class Floods(unittest.TestCase):
         def is_caller_disconnected():
             number = next(numbers)
             block = h2.header_block(METHODS["MemberList"][0], {})
-            return self.flood(calling, [h2.frame(h2.HEADERS, h2.END_HEADERS, number, block),
-                                        h2.frame(h2.DATA, 1, number, h2.prefixed(b""))])
+            return self.flood(
+                calling,
+                [
+                    h2.frame(h2.HEADERS, h2.END_HEADERS, number, block),
+                    h2.frame(h2.DATA, 1, number, h2.prefixed(b"")),
+                ],
+            )
 
-        wait_until(lambda: self.flood(pinging, [PING]) & is_caller_disconnected(), 60, "both disconnects")
+        wait_until(
+            lambda: self.flood(pinging, [PING]) & is_caller_disconnected(), 60, "both disconnects"
+        )
 
 
 if __name__ == "__main__":

@@ -65,8 +65,13 @@ class Workload:
             return None
 
     def call(self, method, **request):
-        return wait_until(lambda: self.try_on(self.cluster.nodes[0], lambda client: client.call(method, **request)),
-                          TIMEOUT, method)
+        return wait_until(
+            lambda: self.try_on(
+                self.cluster.nodes[0], lambda client: client.call(method, **request)
+            ),
+            TIMEOUT,
+            method,
+        )
 
     def repeat(self, function, seed):
         """Runs function(client, random) on random nodes until the workload stops."""
@@ -79,27 +84,41 @@ class Workload:
         for sequence in range(50):
             key, value = rng.choice(REGISTERS), b"%d.%d" % (process, sequence)
             function = rng.choice(["get", "get", "put", "cas"] if seen[key] else ["get", "put"])
-            argument = {"get": "nil", "put": f'"{value.decode()}"', "cas": f'["{seen[key].decode()}" "{value.decode()}"]'}[function]
+            argument = {
+                "get": "nil",
+                "put": f'"{value.decode()}"',
+                "cas": f'["{seen[key].decode()}" "{value.decode()}"]',
+            }[function]
             self.record(process, "invoke", function, key, argument)
             outcome = "info"
             try:
                 if function == "get":
-                    seen[key] = client.call("Range", key=key).get("kvs", [{"value": b""}])[0]["value"]
+                    seen[key] = client.call("Range", key=key).get("kvs", [{"value": b""}])[0][
+                        "value"
+                    ]
                     outcome, argument = "ok", f'"{seen[key].decode()}"'
                 else:
-                    outcome = self.write(client, key, value, seen[key] if function == "cas" else None)
+                    outcome = self.write(
+                        client, key, value, seen[key] if function == "cas" else None
+                    )
                     seen[key] = value
             finally:
                 self.record(process, outcome, function, key, argument)
 
     def record(self, process, kind, function, key, value):
-        self.history.append(f'{{:process {process}, :type :{kind}, :f :{function}, :key "{key.decode()}", :value {value}}}\n')
+        self.history.append(
+            f'{{:process {process}, :type :{kind}, :f :{function}, :key "{key.decode()}", :value {value}}}\n'
+        )
 
     def write(self, client, key, value, expected):
         if expected is None:
             response = client.call("Put", key=key, value=value)
         else:
-            response = client.call("Txn", compare=[{"key": key, "target": "VALUE", "value": expected}], success=[put(key, value)])
+            response = client.call(
+                "Txn",
+                compare=[{"key": key, "target": "VALUE", "value": expected}],
+                success=[put(key, value)],
+            )
             if not response.get("succeeded"):
                 self.rejected.add(value)
                 return "fail"
@@ -119,11 +138,21 @@ class Workload:
         else:
             response = client.call("Txn", success=[put(b"s/0001", b""), {"request_range": request}])
             found = response["responses"][1]["response_range"]
-        assert [kv["key"] for kv in found["kvs"]] == RANGE_KEYS and found["count"] == len(RANGE_KEYS)
-        marks = {(kv.get("value"), kv["mod_revision"] if "value" in kv else 0) for kv in found["kvs"][::1000]}
-        assert len(marks) == 1 and max(kv["mod_revision"] for kv in found["kvs"]) <= response["header"]["revision"], marks
+        assert [kv["key"] for kv in found["kvs"]] == RANGE_KEYS and found["count"] == len(
+            RANGE_KEYS
+        )
+        marks = {
+            (kv.get("value"), kv["mod_revision"] if "value" in kv else 0)
+            for kv in found["kvs"][::1000]
+        }
+        assert (
+            len(marks) == 1
+            and max(kv["mod_revision"] for kv in found["kvs"]) <= response["header"]["revision"]
+        ), marks
         self.range_values |= marks
-        self.stopping.wait(0.1)  # Decoding a range holds the interpreter lock, which the other clients need.
+        self.stopping.wait(
+            0.1
+        )  # Decoding a range holds the interpreter lock, which the other clients need.
 
     def watch(self, first_node, revision):
         """Returns all records written up to END. Resumes on the next node after a disconnect."""
@@ -131,12 +160,15 @@ class Workload:
 
         def follow(client):
             start = records[-1]["mod_revision"] + 1 if records else revision
-            call = client.open("Watch").send(create_request={"key": b"r/", "range_end": b"r0", "start_revision": start})
+            call = client.open("Watch").send(
+                create_request={"key": b"r/", "range_end": b"r0", "start_revision": start}
+            )
             while not records or records[-1]["key"] != END:
                 response = call.receive()
                 assert not response.get("canceled"), response
                 records.extend(event["kv"] for event in response.get("events", []))
             return records
+
         nodes = itertools.islice(itertools.cycle(self.cluster.nodes), first_node, None)
         while not self.stopping.is_set():
             if self.try_on(next(nodes), follow):
@@ -147,9 +179,17 @@ class Workload:
 @cpu_bound
 class LeaderCrashes(unittest.TestCase):
     def wait_progress(self, workload, tasks):
-        writes, ranges = len(workload.acknowledged) + OPERATIONS_PER_TERM, len(workload.range_values) + 1
-        wait_until(lambda: any(task.done() for task in tasks) or
-                   len(workload.acknowledged) >= writes and len(workload.range_values) >= ranges, TIMEOUT, "progress")
+        writes, ranges = (
+            len(workload.acknowledged) + OPERATIONS_PER_TERM,
+            len(workload.range_values) + 1,
+        )
+        wait_until(
+            lambda: any(task.done() for task in tasks)
+            or len(workload.acknowledged) >= writes
+            and len(workload.range_values) >= ranges,
+            TIMEOUT,
+            "progress",
+        )
         for task in tasks:
             if task.done():
                 task.result()
@@ -157,11 +197,19 @@ class LeaderCrashes(unittest.TestCase):
     def run_workload(self, cluster, workload):
         """Returns the records that each watcher received."""
         for first in range(0, len(RANGE_KEYS), 100):
-            response = workload.call("Txn", success=[put(key, b"") for key in RANGE_KEYS[first:first + 100]])
+            response = workload.call(
+                "Txn", success=[put(key, b"") for key in RANGE_KEYS[first : first + 100]]
+            )
         functions = [workload.use_registers] * CLIENTS + [workload.mark_range, workload.read_range]
         with concurrent.futures.ThreadPoolExecutor(len(functions) + len(cluster.nodes)) as pool:
-            watchers = [pool.submit(workload.watch, i, response["header"]["revision"]) for i in range(len(cluster.nodes))]
-            clients = [pool.submit(workload.repeat, function, SEED + i) for i, function in enumerate(functions)]
+            watchers = [
+                pool.submit(workload.watch, i, response["header"]["revision"])
+                for i in range(len(cluster.nodes))
+            ]
+            clients = [
+                pool.submit(workload.repeat, function, SEED + i)
+                for i, function in enumerate(functions)
+            ]
             try:
                 for kill in range(KILLS):
                     self.wait_progress(workload, clients + watchers)
@@ -180,11 +228,18 @@ class LeaderCrashes(unittest.TestCase):
     def check_events(self, workload, records):
         revisions = [kv["mod_revision"] for kv in records]
         self.assertEqual(revisions, sorted(set(revisions)))
-        written = [(kv["mod_revision"], kv["key"], kv["value"]) for kv in records if kv["key"] != END]
+        written = [
+            (kv["mod_revision"], kv["key"], kv["value"]) for kv in records if kv["key"] != END
+        ]
         self.assertEqual(set(workload.acknowledged) - set(written), set(), "lost events")
         counts = collections.Counter(value for _, _, value in written)
-        self.assertEqual([value for value, count in counts.items() if count > 1 or value in workload.rejected], [])
-        for key in REGISTERS:  # Consecutive versions also account for the writes with an unknown outcome.
+        self.assertEqual(
+            [value for value, count in counts.items() if count > 1 or value in workload.rejected],
+            [],
+        )
+        for (
+            key
+        ) in REGISTERS:  # Consecutive versions also account for the writes with an unknown outcome.
             changes = [kv for kv in records if kv["key"] == key]
             self.assertEqual([kv["version"] for kv in changes], list(range(1, len(changes) + 1)))
             self.assertEqual(workload.call("Range", key=key)["kvs"], changes[-1:])
@@ -197,11 +252,19 @@ class LeaderCrashes(unittest.TestCase):
                 self.check_events(workload, records)
             path = pathlib.Path(cluster.directory, "history.edn")
             path.write_text("".join(workload.history))
-            checked = subprocess.run([pathlib.Path(BINARY).with_name("check_history"), path],
-                                     capture_output=True, text=True, timeout=TIMEOUT, check=False)
+            checked = subprocess.run(
+                [pathlib.Path(BINARY).with_name("check_history"), path],
+                capture_output=True,
+                text=True,
+                timeout=TIMEOUT,
+                check=False,
+            )
             self.assertEqual(checked.returncode, 0, checked.stdout + checked.stderr)
             unknown = sum(":type :info" in line for line in workload.history)
-            print(f"{len(workload.history) // 2} operations, {unknown} with an unknown outcome", file=sys.stderr)
+            print(
+                f"{len(workload.history) // 2} operations, {unknown} with an unknown outcome",
+                file=sys.stderr,
+            )
 
 
 if __name__ == "__main__":

@@ -43,14 +43,14 @@ class Crashes(unittest.TestCase):
 
     def test_killed_node_is_restarted(self):
         with Cluster(BINARY, n=1, auto_restart=True) as cluster:
-            node, = cluster.nodes
+            (node,) = cluster.nodes
             old = node.kill()
             wait_until(lambda: node.node_pid() not in (None, old), TIMEOUT, "the node to restart")
             cluster.wait_settled()
 
     def test_a_node_dies_with_its_guardian(self):
         with Cluster(BINARY, n=1) as cluster:
-            node, = cluster.nodes
+            (node,) = cluster.nodes
             pid = node.node_pid()
             node.process.kill()
             wait_until(lambda: not is_alive(pid), TIMEOUT, "the node to exit")
@@ -69,8 +69,14 @@ class Writer(threading.Thread):
         try:
             while not self.stopping.is_set():
                 begin = time.monotonic()
-                client.call("propose", "kv", "set", {"key": "k", "value": self.written},
-                            {"timeout_ms": 20000}, timeout=25)
+                client.call(
+                    "propose",
+                    "kv",
+                    "set",
+                    {"key": "k", "value": self.written},
+                    {"timeout_ms": 20000},
+                    timeout=25,
+                )
                 self.written += 1
                 self.slowest = max(self.slowest, time.monotonic() - begin)
         except (OSError, RpcError) as e:
@@ -116,16 +122,20 @@ class ForcedShutdown(unittest.TestCase):
         with tempfile.TemporaryDirectory() as directory:
             path = os.path.join(directory, "app.lua")
             with open(path, "w") as f:
-                f.write("""local mk = require "moonkeeper"
+                f.write(
+                    """local mk = require "moonkeeper"
                     mk.on("shutdown", function() mk.log.info("held up") mk.task.sleep(60000) end)
-                    mk.log.info("listening")""")
-            with Cluster(BINARY, n=1, extra="stop_ms = 30000,",
-                         apps=f'{{ name = "app", script = "{path}" }}') as cluster:
+                    mk.log.info("listening")"""
+                )
+            with Cluster(
+                BINARY, n=1, extra="stop_ms = 30000,", apps=f'{{ name = "app", script = "{path}" }}'
+            ) as cluster:
                 node = cluster.nodes[0]
 
                 def has_logged(text):
                     with open(node.log) as f:
                         return text in f.read()
+
                 wait_until(lambda: has_logged("listening"), 10, "the script")
                 node.process.terminate()
                 wait_until(lambda: has_logged("held up"), 10, "the hook")
@@ -135,14 +145,24 @@ class ForcedShutdown(unittest.TestCase):
 
     def test_only_a_demotion_outlasts_stop_ms(self):
         path = os.path.join(self.enterContext(tempfile.TemporaryDirectory()), "app.lua")
-        for event, sleep_ms, is_interrupted in ("shutdown", 60000, True), ("step_down", 2000, False):
+        for event, sleep_ms, is_interrupted in ("shutdown", 60000, True), (
+            "step_down",
+            2000,
+            False,
+        ):
             with open(path, "w") as f:
-                f.write(f"""local mk = require "moonkeeper"
-                    mk.on("{event}", function() mk.task.sleep({sleep_ms}) end)""")
-            with Cluster(BINARY, n=1, extra="stop_ms = 500,", apps=f'{{ script = "{path}" }}') as cluster:
+                f.write(
+                    f"""local mk = require "moonkeeper"
+                    mk.on("{event}", function() mk.task.sleep({sleep_ms}) end)"""
+                )
+            with Cluster(
+                BINARY, n=1, extra="stop_ms = 500,", apps=f'{{ script = "{path}" }}'
+            ) as cluster:
                 cluster.nodes[0].stop()
                 with open(cluster.nodes[0].log) as f:
-                    self.assertEqual("stopping before the scripts have finished" in f.read(), is_interrupted)
+                    self.assertEqual(
+                        "stopping before the scripts have finished" in f.read(), is_interrupted
+                    )
 
 
 class Systemd(unittest.TestCase):
@@ -156,9 +176,11 @@ class Systemd(unittest.TestCase):
             f.write("for i = 1, 3000000 do end\nerror('no such luck')\n")
         os.environ["NOTIFY_SOCKET"] = os.path.join(directory, "notify")
         try:
-            with Cluster(BINARY, n=1, apps=f'{{ name = "late", script = "{path}" }}', settle=False) as cluster:
+            with Cluster(
+                BINARY, n=1, apps=f'{{ name = "late", script = "{path}" }}', settle=False
+            ) as cluster:
                 self.assertEqual(notify.recv(100), b"READY=1")
-                app, = cluster.nodes[0].status()["apps"]
+                (app,) = cluster.nodes[0].status()["apps"]
                 self.assertEqual((app["app"], app["state"]), ("late", "failed"))
                 self.assertIn("late.lua:2: no such luck", app["error"])
         finally:
@@ -170,16 +192,20 @@ class Systemd(unittest.TestCase):
         directory = tempfile.mkdtemp(prefix="moonkeeper-")
         path = os.path.join(directory, "slow.lua")
         with open(path, "w") as f:
-            f.write('local mk = require "moonkeeper"\n'
-                    'mk.on("shutdown", function()\n'
-                    f'  while not mk.fs.read("{path}.done") do mk.task.sleep(10) end\n'
-                    'end, { timeout_ms = 600000 })\n')
+            f.write(
+                'local mk = require "moonkeeper"\n'
+                'mk.on("shutdown", function()\n'
+                f'  while not mk.fs.read("{path}.done") do mk.task.sleep(10) end\n'
+                "end, { timeout_ms = 600000 })\n"
+            )
         notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         notify.bind(os.path.join(directory, "notify"))
         notify.settimeout(10)
         os.environ["NOTIFY_SOCKET"] = os.path.join(directory, "notify")
         try:
-            with Cluster(BINARY, n=1, apps=f'{{ name = "slow", script = "{path}" }}', settle=False) as cluster:
+            with Cluster(
+                BINARY, n=1, apps=f'{{ name = "slow", script = "{path}" }}', settle=False
+            ) as cluster:
                 self.assertEqual(notify.recv(100), b"READY=1")
                 self.assertEqual(cluster.nodes[0].status()["id"], "n1")
                 cluster.nodes[0].process.terminate()

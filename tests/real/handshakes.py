@@ -27,11 +27,15 @@ class Handshakes(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
         # A quarter of this holds 55 to 350 unfinished hellos, depending on the release of OpenSSL.
-        cls.cluster = cls.enterClassContext(secured_cluster("limits = { client_bytes = 40 << 20 },", n=1))
+        cls.cluster = cls.enterClassContext(
+            secured_cluster("limits = { client_bytes = 40 << 20 },", n=1)
+        )
         cls.node = cls.cluster.nodes[0]
 
     def send(self, port, data, source="127.0.0.1"):
-        connection = self.enterContext(socket.create_connection(("127.0.0.1", port), TIMEOUT, (source, 0)))
+        connection = self.enterContext(
+            socket.create_connection(("127.0.0.1", port), TIMEOUT, (source, 0))
+        )
         with contextlib.suppress(ConnectionError):
             connection.sendall(data)
         return connection
@@ -42,7 +46,9 @@ class Handshakes(unittest.TestCase):
 
     def test_expensive_hellos_are_rejected(self):
         for port in (self.node.peer, self.node.client, self.node.http):
-            ordinary = hostile_tls.client_hello(hostile_tls.authorities(10) + hostile_tls.padding(4000))
+            ordinary = hostile_tls.client_hello(
+                hostile_tls.authorities(10) + hostile_tls.padding(4000)
+            )
             self.assertTrue(self.accepts(port, ordinary))
             for name, hello in hostile_tls.REJECTED_HELLOS.items():
                 with self.subTest(port=port, hello=name):
@@ -54,9 +60,12 @@ class Handshakes(unittest.TestCase):
             with contextlib.closing(https(self.node, context)) as connection:
                 connection.request("GET", "/livez")
                 return connection.getresponse().status
+
         self.assertEqual(get(500), 200)
         self.assertRaises(OSError, get, 4000)
-        self.assertRaises(OSError, get, 4000, 0x10)  # OpenSSL accepts a list that is marked as primitive.
+        self.assertRaises(
+            OSError, get, 4000, 0x10
+        )  # OpenSSL accepts a list that is marked as primitive.
 
     def count_evictions(self, token):
         metrics = request(self.node, "GET", "/metrics", token=token)[1]
@@ -74,6 +83,7 @@ class Handshakes(unittest.TestCase):
             # The connections of one address start in order, so this one waits for the others.
             self.assertTrue(self.accepts(port, hostile_tls.client_hello()))
             return self.count_evictions(token) > before
+
         self.assertFalse(batch_evicts(self.node.http))
         self.assertTrue(any(batch_evicts(self.node.http) for _ in range(25)))
         # One batch would fit if these ports had budgets of their own.
@@ -81,7 +91,10 @@ class Handshakes(unittest.TestCase):
         self.assertTrue(batch_evicts(self.node.peer))
         other.sendall(b"GET /livez HTTP/1.0\r\n\r\n")
         self.assertIn(b" 200 ", other.recv(100))
-        self.assertIn("clients_evicted", [problem["code"] for problem in established.call("health")["problems"]])
+        self.assertIn(
+            "clients_evicted",
+            [problem["code"] for problem in established.call("health")["problems"]],
+        )
 
 
 if __name__ == "__main__":

@@ -42,8 +42,10 @@ class Health(unittest.TestCase):
     def assert_unready(self, node, code, exit_code=1):
         wait_until(lambda: code in problems(node), TIMEOUT, code)
         self.assertEqual(node.http_request("GET", "/readyz")[0], 503)
-        self.assertIn(f'moonkeeper_health_problem{{code="{code}",severity="critical"',
-                      str(node.http_request("GET", "/metrics")[1]))
+        self.assertIn(
+            f'moonkeeper_health_problem{{code="{code}",severity="critical"',
+            str(node.http_request("GET", "/metrics")[1]),
+        )
         done = moonkeeper("status", "-e", node.address())
         self.assertEqual((done.returncode, code in done.stdout), (exit_code, True), done)
 
@@ -59,7 +61,7 @@ class Health(unittest.TestCase):
         self.assertEqual(leader.http_request("GET", "/readyz")[0], 200)
 
     def test_missing_data_directory_ends_readiness(self):
-        node, = self.start(1)
+        (node,) = self.start(1)
         os.rename(node.data, node.data + ".moved")
         self.assert_unready(node, "disk_unwritable")
         done = moonkeeper("kv", "put", "k", "v", "-e", node.address(), "--timeout", "300ms")
@@ -75,12 +77,26 @@ class Health(unittest.TestCase):
         options = ["-e", ",".join(node.address() for node in nodes), "--timeout", "6s"]
 
         def put_and_observe(key):
-            wait_until(lambda: moonkeeper("propose", "kv", "set", json.dumps({"key": key, "value": 1}),
-                                          "--idempotency-key", key, *options).returncode == 0, TIMEOUT, "the write")
+            wait_until(
+                lambda: moonkeeper(
+                    "propose",
+                    "kv",
+                    "set",
+                    json.dumps({"key": key, "value": 1}),
+                    "--idempotency-key",
+                    key,
+                    *options,
+                ).returncode
+                == 0,
+                TIMEOUT,
+                "the write",
+            )
             wait_until(lambda: f'"{key}"' in read(self.path("changes")), TIMEOUT, "the change")
 
         with open(self.path("changes"), "w") as out:
-            watch = subprocess.Popen([BINARY, "kv", "watch", "--from-index", "1", *options], stdout=out)
+            watch = subprocess.Popen(
+                [BINARY, "kv", "watch", "--from-index", "1", *options], stdout=out
+            )
         self.addCleanup(watch.wait)
         self.addCleanup(watch.kill)
         put_and_observe("first")
@@ -94,8 +110,11 @@ class Health(unittest.TestCase):
                 os.kill(pid, signal.SIGCONT)
         keys = [json.loads(line)["key"] for line in read(self.path("changes")).splitlines()]
         self.assertEqual(keys, ["first", "second"])
-        wait_until(lambda: re.search(r"process was paused.* duration_ms=\d{4}", read(nodes[0].log)), TIMEOUT,
-                   "the pause to be logged")
+        wait_until(
+            lambda: re.search(r"process was paused.* duration_ms=\d{4}", read(nodes[0].log)),
+            TIMEOUT,
+            "the pause to be logged",
+        )
 
     def test_commands_leave_a_node_without_a_leader(self):
         leaderless, other = self.start(2)
@@ -116,10 +135,16 @@ class Health(unittest.TestCase):
         other.kill(guardian=True)
         self.assertRegex(stream.read().decode(), r'event: error\ndata: .*"not_leader"')
         self.assertEqual(node.http_request("GET", "/changes")[0], 503)
-        self.assertEqual(moonkeeper("kv", "watch", "--from-index", "1", "-e", node.address()).returncode, 3)
+        self.assertEqual(
+            moonkeeper("kv", "watch", "--from-index", "1", "-e", node.address()).returncode, 3
+        )
         # The command is never sent, so its outcome is known.
         options = "--timeout", "500ms", "-e", f"{other.address()},{node.address()}"
-        wait_until(lambda: moonkeeper("kv", "put", "k", "v", *options).returncode == 3, TIMEOUT, "the rejection")
+        wait_until(
+            lambda: moonkeeper("kv", "put", "k", "v", *options).returncode == 3,
+            TIMEOUT,
+            "the rejection",
+        )
 
 
 if __name__ == "__main__":

@@ -17,16 +17,24 @@ class HostNames(unittest.TestCase):
             for node in hosts.nodes:
                 # The resolver prefers the loopback address, where no node listens.
                 table = pathlib.Path(node.etc, "hosts")
-                table.write_text("".join([f"127.0.0.1 {x.name}.test\n" for x in hosts.others(node)] +
-                                         [f"{x.host} {x.name}.test\n" for x in hosts.nodes]))
+                table.write_text(
+                    "".join(
+                        [f"127.0.0.1 {x.name}.test\n" for x in hosts.others(node)]
+                        + [f"{x.host} {x.name}.test\n" for x in hosts.nodes]
+                    )
+                )
                 node.run(["mount", "--bind", table, "/etc/hosts"], check=True)
                 config = pathlib.Path(node.config)
                 for x in hosts.nodes:
-                    config.write_text(config.read_text().replace(f"{x.host}:{PEER}", f"{x.name}.test:{PEER}"))
+                    config.write_text(
+                        config.read_text().replace(f"{x.host}:{PEER}", f"{x.name}.test:{PEER}")
+                    )
             hosts.start()
 
             client = hosts.nodes[0]
-            pathlib.Path(client.etc, "hosts").write_text(f"127.0.0.2 any.test\n{hosts.nodes[1].host} any.test\n")
+            pathlib.Path(client.etc, "hosts").write_text(
+                f"127.0.0.2 any.test\n{hosts.nodes[1].host} any.test\n"
+            )
             result = client.moonkeeper("kv", "put", "key", "value", "-e", f"any.test:{CLIENT}")
             self.assertEqual(result.returncode, 0, result.stderr)
 
@@ -46,9 +54,11 @@ class HostNames(unittest.TestCase):
         with Hosts(BINARY, n=1) as hosts:
             host = hosts.nodes[0]
             behind_proxy = "--address", "203.0.113.1", "--listen", "127.0.0.1"
-            for flags, message in ((("--address", "0.0.0.0"), "pass the wildcard address to --listen"),
-                                   (("--address", "::"), "pass the wildcard address to --listen"),
-                                   (behind_proxy, "neither TLS nor authentication")):
+            for flags, message in (
+                (("--address", "0.0.0.0"), "pass the wildcard address to --listen"),
+                (("--address", "::"), "pass the wildcard address to --listen"),
+                (behind_proxy, "neither TLS nor authentication"),
+            ):
                 with self.subTest(flags=flags):
                     self.assertIn(message, host.moonkeeper("init", *flags).stderr)
                     self.assertEqual(os.listdir(host.etc) + os.listdir(host.data), [])

@@ -45,32 +45,46 @@ class HostileInput(unittest.TestCase):
             self.assertNotIn("script error", log.read())
 
     def tasks(self):
-        done = moonkeeper("apps", "tasks", "etcd", "-o", "json", env={"MOONKEEPER_DATA_DIR": self.node.data})
+        done = moonkeeper(
+            "apps", "tasks", "etcd", "-o", "json", env={"MOONKEEPER_DATA_DIR": self.node.data}
+        )
         self.assertEqual(done.returncode, 0, done.stderr)
         return done.stdout
 
     def status(self, method, path, body=None):
-        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.node.http, timeout=60)) as c:
+        with contextlib.closing(
+            http.client.HTTPConnection("127.0.0.1", self.node.http, timeout=60)
+        ) as c:
             c.request(method, path, body)
             return c.getresponse().status
 
     def test_invalid_etcd_requests_are_client_errors(self):
         nested = {"compare": [{"key": "YQ=="}] * 60}
         malformed = [b'"\\\xc3\xa9"', b'{"key":"\xff"}', b"[" * 100, b"7"]
-        expensive = ["{" + ",".join(f'"{i}":0' for i in range(100000)) + "}", "[" + "0.1," * 500000 + "0]"]
-        cases = [(call, body) for call in ("kv/range", "auth/authenticate", "watch", "lease/keepalive")
-                 for body in malformed + expensive]
+        expensive = [
+            "{" + ",".join(f'"{i}":0' for i in range(100000)) + "}",
+            "[" + "0.1," * 500000 + "0]",
+        ]
+        cases = [
+            (call, body)
+            for call in ("kv/range", "auth/authenticate", "watch", "lease/keepalive")
+            for body in malformed + expensive
+        ]
         cases += [("lease/keepalive", "{}" * 30000)]
-        cases += [(call, json.dumps(request)) for call, request in (
-            ("kv/txn", {"compare": [{}] * 50000}),
-            ("kv/txn", {"success": [{"request_txn": nested}] * 60}),
-            ("kv/txn", {"success": [{"request_put": {"key": "YQ=="}, "request_txn": nested}]}),
-            ("kv/range?" + "&".join(map(str, range(257))), {"key": "YQ=="}),
-            ("kv/range", {"key": "YQ==", "sort_order": "é" * 100000}),
-            ("kv/range", {"key": "YQ==", "limit": "1" * 1000000 + "x"}),
-            ("kv/put", {"key": BINARY_KEY, "ignore_value": True}),
-            ("kv/put", {"key": text(b"\xff" * 2000)}),
-            ("auth/authenticate", {"password": "x" * 100000}))]
+        cases += [
+            (call, json.dumps(request))
+            for call, request in (
+                ("kv/txn", {"compare": [{}] * 50000}),
+                ("kv/txn", {"success": [{"request_txn": nested}] * 60}),
+                ("kv/txn", {"success": [{"request_put": {"key": "YQ=="}, "request_txn": nested}]}),
+                ("kv/range?" + "&".join(map(str, range(257))), {"key": "YQ=="}),
+                ("kv/range", {"key": "YQ==", "sort_order": "é" * 100000}),
+                ("kv/range", {"key": "YQ==", "limit": "1" * 1000000 + "x"}),
+                ("kv/put", {"key": BINARY_KEY, "ignore_value": True}),
+                ("kv/put", {"key": text(b"\xff" * 2000)}),
+                ("auth/authenticate", {"password": "x" * 100000}),
+            )
+        ]
         for call, body in cases:
             with self.subTest(call=call, body=body[:40]):
                 body = body if isinstance(body, bytes) else body.encode()
@@ -89,9 +103,15 @@ class HostileInput(unittest.TestCase):
                 client.call("propose", "kv", "set", {"key": key, "value": value}, timeout=60)
                 self.assertEqual(watch.next()["events"][0]["kv"]["value"], text(expected))
                 self.assertEqual(grpc.call("Range", key=key)["kvs"][0]["value"], expected)
-                self.assertEqual(grpc.call("Range", key=key, range_end=key + b"\0")["kvs"][0]["value"], expected)
-                found = gateway.post("kv/txn", {"success": [{"request_range": {"key": text(key)}}]})[1]
-                self.assertEqual(found["responses"][0]["response_range"]["kvs"][0]["value"], text(expected))
+                self.assertEqual(
+                    grpc.call("Range", key=key, range_end=key + b"\0")["kvs"][0]["value"], expected
+                )
+                found = gateway.post(
+                    "kv/txn", {"success": [{"request_range": {"key": text(key)}}]}
+                )[1]
+                self.assertEqual(
+                    found["responses"][0]["response_range"]["kvs"][0]["value"], text(expected)
+                )
                 self.assertEqual(self.status("GET", "/kv/" + key.decode()), 200)
         for output in "table", "json":
             done = moonkeeper("kv", "list", "v/", "-o", output, "-e", self.node.address())
@@ -101,8 +121,10 @@ class HostileInput(unittest.TestCase):
         writer = self.enterContext(contextlib.closing(EtcdClient(self.node.http)))
         reader = self.enterContext(contextlib.closing(EtcdClient(self.node.http, window=1000)))
         revision = writer.call("Put", key=b"large", value=b"x" * 1000000)["header"]["revision"]
-        calls = [reader.open("Range").send(end=True, key=b"large"),
-                 reader.open("Watch").send(create_request={"key": b"large", "start_revision": revision})]
+        calls = [
+            reader.open("Range").send(end=True, key=b"large"),
+            reader.open("Watch").send(create_request={"key": b"large", "start_revision": revision}),
+        ]
         while min(len(call.stream.data) for call in calls) < 1000:
             reader.channel.read_frame()
         wait_until(lambda: "etcd/transport" not in self.tasks(), 60, "the calls to be aborted")
@@ -114,7 +136,9 @@ class HostileInput(unittest.TestCase):
 
     def test_validating_long_keys_does_not_exceed_the_cpu_time_limit(self):
         cluster = Cluster(BINARY, n=1, apps=APPS, extra="limits = { script_budget_ms = 100 },")
-        grpc = self.enterContext(contextlib.closing(EtcdClient(self.enterContext(cluster).wait_settled().http)))
+        grpc = self.enterContext(
+            contextlib.closing(EtcdClient(self.enterContext(cluster).wait_settled().http))
+        )
         stem = bytes(4000)
         deletes = [{"request_delete_range": {"key": stem + b"a", "range_end": stem + b"b"}}] * 64
         puts = [{"request_put": {"key": stem + b"c%d" % i}} for i in range(64)]
@@ -123,14 +147,25 @@ class HostileInput(unittest.TestCase):
 
     def test_notify_forwards_a_value_that_is_expensive_to_encode(self):
         path = os.path.join(self.enterContext(tempfile.TemporaryDirectory()), "received")
-        app = """{ script = "bundled:notify", config = { argv = { "sh", "-c", "cat >> %s" },
-            forward = { { name = "f", prefix = "v/" } } } }""" % path
+        app = (
+            """{ script = "bundled:notify", config = { argv = { "sh", "-c", "cat >> %s" },
+            forward = { { name = "f", prefix = "v/" } } } }"""
+            % path
+        )
         cluster = Cluster(BINARY, n=1, apps=app, extra="limits = { script_budget_ms = 200 },")
         node = self.enterContext(cluster).wait_settled()
         client = self.enterContext(contextlib.closing(Client(node.address(), 60)))
-        wait_until(lambda: "v/" in str(client.call("query", "kv", "subscriptions", {})), 60, "the subscription")
-        client.call("propose", "kv", "set", {"key": "v/floats", "value": [1e-300 / 3] * 140000}, timeout=60)
-        wait_until(lambda: os.path.exists(path) and os.path.getsize(path) > 3000000, 60, "the notification")
+        wait_until(
+            lambda: "v/" in str(client.call("query", "kv", "subscriptions", {})),
+            60,
+            "the subscription",
+        )
+        client.call(
+            "propose", "kv", "set", {"key": "v/floats", "value": [1e-300 / 3] * 140000}, timeout=60
+        )
+        wait_until(
+            lambda: os.path.exists(path) and os.path.getsize(path) > 3000000, 60, "the notification"
+        )
 
     def test_log_messages_are_rate_limited(self):
         client = self.enterContext(contextlib.closing(Client(self.node.address(), 60)))

@@ -34,8 +34,12 @@ class ThreeHosts(unittest.TestCase):
 
     def assert_all_have(self, key, value):
         for host in self.hosts.nodes:
-            wait_until(lambda h=host: h.moonkeeper("kv", "get", key, "-o", "simple").stdout.strip() == value, 20,
-                       f"{value} on {host.name}")
+            wait_until(
+                lambda h=host: h.moonkeeper("kv", "get", key, "-o", "simple").stdout.strip()
+                == value,
+                20,
+                f"{value} on {host.name}",
+            )
 
     def test_partitioned_leader_is_replaced_and_rejoins(self):
         leader = self.start()
@@ -56,11 +60,34 @@ class ThreeHosts(unittest.TestCase):
         follower = self.hosts.others(leader)[0]
         self.write(follower, "color", "blue")
         for host, rate in (follower, "2mbit"), (leader, "4mbit"):
-            done = host.run(["tc", "qdisc", "add", "dev", "eth0", "root", "tbf", "rate", rate, "burst", "16kb", "latency", "50ms"])
+            done = host.run(
+                [
+                    "tc",
+                    "qdisc",
+                    "add",
+                    "dev",
+                    "eth0",
+                    "root",
+                    "tbf",
+                    "rate",
+                    rate,
+                    "burst",
+                    "16kb",
+                    "latency",
+                    "50ms",
+                ]
+            )
             if done.returncode != 0:
                 self.skipTest(f"cannot limit the bandwidth: {done.stderr}")
         offsets = [len(host.log_text()) for host in self.hosts.nodes]
-        done = follower.run(["sh", "-c", 'yes | head -c 900000 | "$0" kv put large - --timeout 50s', self.hosts.binary])
+        done = follower.run(
+            [
+                "sh",
+                "-c",
+                'yes | head -c 900000 | "$0" kv put large - --timeout 50s',
+                self.hosts.binary,
+            ]
+        )
         self.assertEqual(done.returncode, 0, done.stderr)
         for host, offset in zip(self.hosts.nodes, offsets):
             self.assertNotIn("leader lost", host.log_text()[offset:])
@@ -93,9 +120,13 @@ class ThreeHosts(unittest.TestCase):
         skewed.start(years_ahead=1)
         self.hosts.wait_settled()
         for host in self.hosts.nodes:
+
             def only_n2_is_reported():
                 lines = re.findall(r"(?m)^.*clock is.*$", host.moonkeeper("status").stdout)
-                return len(lines) == 1 and re.match(r"n2: clock is 3155\d+ s ahead of the other nodes", lines[0])
+                return len(lines) == 1 and re.match(
+                    r"n2: clock is 3155\d+ s ahead of the other nodes", lines[0]
+                )
+
             wait_until(only_n2_is_reported, 30, "the clock warning")
 
     def test_node_started_by_root_runs_as_the_data_owner(self):
@@ -106,7 +137,9 @@ class ThreeHosts(unittest.TestCase):
             owners = set()
             for directory, _, names in os.walk(host.data):
                 for name in names:
-                    with contextlib.suppress(FileNotFoundError):  # The node renames its temporary files.
+                    with contextlib.suppress(
+                        FileNotFoundError
+                    ):  # The node renames its temporary files.
                         owners.add(os.stat(os.path.join(directory, name)).st_uid)
             self.assertEqual(owners, {NOBODY})
             self.assertEqual(os.stat(f"/proc/{host.node_pid()}").st_uid, NOBODY)
@@ -114,16 +147,33 @@ class ThreeHosts(unittest.TestCase):
     def test_loopback_http_address_is_not_advertised(self):
         leader = self.start('http = "127.0.0.1:7119",')
         self.assertEqual({member["http"] for member in leader.status()["members"]}, {""})
-        self.assertIn("no node has an HTTP address that other hosts can reach", leader.moonkeeper("run", "--", "true").stderr)
+        self.assertIn(
+            "no node has an HTTP address that other hosts can reach",
+            leader.moonkeeper("run", "--", "true").stderr,
+        )
 
     def test_proxied_watch_closes_when_its_host_is_unreachable(self):
         self.start('apps = { { script = "bundled:etcd" } },')
         first, second, _ = self.hosts.nodes
         token = first.moonkeeper("users", "add", "a", "--write", "a").stdout.split("@")[0]
         self.hosts.wait_applied(first)
-        watch = subprocess.Popen(second.command(
-            [BINARY, "run", "--", "curl", "-sN", "-H", f"Authorization: {token}", "-d", '{"create_request": {"key": "YQ=="}}',
-             "http://{http}/v3/watch"]), stdout=subprocess.PIPE)
+        watch = subprocess.Popen(
+            second.command(
+                [
+                    BINARY,
+                    "run",
+                    "--",
+                    "curl",
+                    "-sN",
+                    "-H",
+                    f"Authorization: {token}",
+                    "-d",
+                    '{"create_request": {"key": "YQ=="}}',
+                    "http://{http}/v3/watch",
+                ]
+            ),
+            stdout=subprocess.PIPE,
+        )
         self.assertIn(b"created", watch.stdout.readline())
         first.cut()  # The proxy tries this node first.
         watch.communicate(timeout=20)
@@ -135,7 +185,9 @@ class SmallDisks(unittest.TestCase):
         for i in range(1, 4):
             directory = os.path.join(self.hosts.directory, f"n{i}")
             os.mkdir(directory)
-            subprocess.run(["mount", "-t", "tmpfs", "-o", "size=16m", "tmpfs", directory], check=True)
+            subprocess.run(
+                ["mount", "-t", "tmpfs", "-o", "size=16m", "tmpfs", directory], check=True
+            )
             self.hosts.add()
 
     def tearDown(self):
@@ -147,10 +199,22 @@ class SmallDisks(unittest.TestCase):
         self.hosts.configure("limits = { segment_bytes = 1048576 },")
         host = self.hosts.start()
         for count, is_low in (500, True), (5000, False):
-            subprocess.run(["mount", "--options-mode", "ignore", "-o", f"remount,nr_inodes={count}",
-                            os.path.dirname(host.data)], check=True)
-            wait_until(lambda is_low=is_low: ("out of inodes" in str(host.status()["problems"])) == is_low, 30,
-                       f"the status with {count} inodes")
+            subprocess.run(
+                [
+                    "mount",
+                    "--options-mode",
+                    "ignore",
+                    "-o",
+                    f"remount,nr_inodes={count}",
+                    os.path.dirname(host.data),
+                ],
+                check=True,
+            )
+            wait_until(
+                lambda is_low=is_low: ("out of inodes" in str(host.status()["problems"])) == is_low,
+                30,
+                f"the status with {count} inodes",
+            )
 
     def test_status_reports_full_disks_on_a_majority(self):
         self.hosts.configure("limits = { segment_bytes = 1048576 },")
@@ -166,16 +230,20 @@ class SmallDisks(unittest.TestCase):
         def are_full():
             leader.moonkeeper("kv", "put", "k", "x" * 100000, "--timeout", "1s")
             return all(host.status()["disk"]["full"] for host in full)
+
         wait_until(are_full, 30, "two disks to be full")
 
         def report():
             done = leader.moonkeeper("status")
             return "writes are blocked: the disks of 2 of 3 voters are full" in done.stdout and done
+
         done = wait_until(report, 30, "the status to report the full disks")
         self.assertEqual(done.returncode, 1)
         for host in full:
             os.remove(os.path.join(host.data, "ballast"))
-        wait_until(lambda: leader.moonkeeper("kv", "put", "k", "v").returncode == 0, 20, "writes to resume")
+        wait_until(
+            lambda: leader.moonkeeper("kv", "put", "k", "v").returncode == 0, 20, "writes to resume"
+        )
         wait_until(lambda: leader.moonkeeper("status").returncode == 0, 20, "a healthy status")
 
 
@@ -200,8 +268,13 @@ class InitAndJoin(unittest.TestCase):
 
     def wait_members(self, **voters):
         def members():
-            done = self.hosts.nodes[1].moonkeeper("members", "-o", "json")  # Fails until the host has joined.
-            return done.returncode == 0 and {m["id"]: m["voter"] for m in json.loads(done.stdout) if not m["invited"]}
+            done = self.hosts.nodes[1].moonkeeper(
+                "members", "-o", "json"
+            )  # Fails until the host has joined.
+            return done.returncode == 0 and {
+                m["id"]: m["voter"] for m in json.loads(done.stdout) if not m["invited"]
+            }
+
         wait_until(lambda: members() == voters, 30, f"the members to be {voters}")
 
     def test_grow_cluster_and_replace_a_disk(self):
@@ -220,7 +293,11 @@ class InitAndJoin(unittest.TestCase):
         self.wait_members(n1=True, n2=True, n3=True, n4=False)
         self.hosts.wait_settled()
         first.crash()
-        token = wait_until(lambda: second.run([BINARY, "members", "replace", "n1"]).stdout, 20, "an invitation to replace n1")
+        token = wait_until(
+            lambda: second.run([BINARY, "members", "replace", "n1"]).stdout,
+            20,
+            "an invitation to replace n1",
+        )
         self.wait_members(n2=True, n3=True, n4=True)
 
         first.wipe_disk()
@@ -243,7 +320,9 @@ class InitAndJoin(unittest.TestCase):
         self.hosts.wait_settled(among=[first])
         watcher = self.run_on(first, "users", "add", "prometheus", "--observe").strip()
         tls = os.path.join(self.hosts.directory, "tls")  # The certificate predates the other nodes.
-        done = moonkeeper("users", "certificate", "prometheus", tls, env={"MOONKEEPER_TOKEN": watcher})
+        done = moonkeeper(
+            "users", "certificate", "prometheus", tls, env={"MOONKEEPER_TOKEN": watcher}
+        )
         self.assertEqual(done.returncode, 0, done.stderr)
         self.join(second, output)
         self.join(third, output)
@@ -251,26 +330,58 @@ class InitAndJoin(unittest.TestCase):
         self.wait_members(n1=True, n2=True, n3=True)
         self.hosts.wait_settled()
         token = self.run_on(first, "users", "add", "deploy", "--write", "deploy/").strip()
-        for subcommand in (["apps", "reload", "--all"], ["apps", "hooks"], ["certificates"]):  # Root on a member host needs no token.
+        for subcommand in (
+            ["apps", "reload", "--all"],
+            ["apps", "hooks"],
+            ["certificates"],
+        ):  # Root on a member host needs no token.
             self.run_on(first, *subcommand)
-        self.run_on(first, "backup", "/var/lib/moonkeeper/file", "--endpoints", f"{second.host}:7117,{third.host}:7117")
+        self.run_on(
+            first,
+            "backup",
+            "/var/lib/moonkeeper/file",
+            "--endpoints",
+            f"{second.host}:7117,{third.host}:7117",
+        )
         with open(os.path.join(self.hosts.directory, "ca.pem"), "w", encoding="utf-8") as pem:
             pem.write(self.run_on(first, "certificates"))
         self.hosts.wait_applied(first)
         for x in self.hosts.nodes:
-            for login in (["-H", f"Authorization: Bearer {watcher}"],
-                          ["--cert", f"{tls}/client.pem", "--key", f"{tls}/client.key"]):
-                done = subprocess.run(["curl", "-sSf", "--noproxy", "*", "--cacert", pem.name, *login,
-                                       f"https://{x.host}:7119/metrics"], capture_output=True, text=True, check=False)
+            for login in (
+                ["-H", f"Authorization: Bearer {watcher}"],
+                ["--cert", f"{tls}/client.pem", "--key", f"{tls}/client.key"],
+            ):
+                done = subprocess.run(
+                    [
+                        "curl",
+                        "-sSf",
+                        "--noproxy",
+                        "*",
+                        "--cacert",
+                        pem.name,
+                        *login,
+                        f"https://{x.host}:7119/metrics",
+                    ],
+                    capture_output=True,
+                    text=True,
+                    check=False,
+                )
                 self.assertEqual((done.returncode, done.stderr), (0, ""))
         first.crash()
-        wait_until(lambda: "the local node is not running" in first.run([BINARY, "status"]).stderr, 10,
-                   "the node's sockets to close")
-        done = moonkeeper("kv", "put", "deploy/version", "12", "--timeout", "20s", env={"MOONKEEPER_TOKEN": token})
+        wait_until(
+            lambda: "the local node is not running" in first.run([BINARY, "status"]).stderr,
+            10,
+            "the node's sockets to close",
+        )
+        done = moonkeeper(
+            "kv", "put", "deploy/version", "12", "--timeout", "20s", env={"MOONKEEPER_TOKEN": token}
+        )
         self.assertEqual(done.returncode, 0, done.stderr)
         self.assertEqual(self.run_on(second, "kv", "get", "deploy/version", "-o", "simple"), "12")
         for subcommand in (["status"], ["kv", "get", "deploy/version"], ["users", "list"]):
-            done = moonkeeper(*subcommand, "--endpoints", f"{second.host}:7117", "--keys", token.split("#")[1])
+            done = moonkeeper(
+                *subcommand, "--endpoints", f"{second.host}:7117", "--keys", token.split("#")[1]
+            )
             self.assertIn("authentication required", done.stderr)
 
 

@@ -22,9 +22,14 @@ class EventSource:
     def __init__(self, test, node, query="", last_id=None):
         self.connection = http.client.HTTPConnection("127.0.0.1", node.http, timeout=20)
         test.addCleanup(self.connection.close)
-        self.connection.request("GET", "/changes" + query, headers={"Last-Event-ID": last_id} if last_id else {})
+        self.connection.request(
+            "GET", "/changes" + query, headers={"Last-Event-ID": last_id} if last_id else {}
+        )
         self.response = self.connection.getresponse()
-        test.assertEqual((self.response.status, self.response.headers["Content-Type"]), (200, "text/event-stream"))
+        test.assertEqual(
+            (self.response.status, self.response.headers["Content-Type"]),
+            (200, "text/event-stream"),
+        )
         self.last_id = last_id
 
     def block(self):
@@ -80,25 +85,36 @@ class Changes(unittest.TestCase):
             wait_until(self.node.status, 30, "the node to respond")
             connection = http.client.HTTPConnection("127.0.0.1", self.node.http, timeout=60)
             self.addCleanup(connection.close)
-            connection.request("GET", "/changes")  # The node cannot replay its log without a quorum.
+            connection.request(
+                "GET", "/changes"
+            )  # The node cannot replay its log without a quorum.
             next(node for node in cluster.nodes if node is not self.node).start()
             while (response := connection.getresponse()).status >= 500:
                 connection.close()
                 connection.request("GET", "/changes")
             self.put("new")
-            self.assertIn(b'"key":"new"', next(line for line in response if line.startswith(b"data:")))
+            self.assertIn(
+                b'"key":"new"', next(line for line in response if line.startswith(b"data:"))
+            )
 
     def test_changes_are_filtered_by_prefix(self):
         first = self.put("ä/1")
         self.put("b")
-        old, new = EventSource(self, self.node, f"?prefix={quote('ä/')}&from_index={first}"), EventSource(self, self.node)
+        old, new = EventSource(
+            self, self.node, f"?prefix={quote('ä/')}&from_index={first}"
+        ), EventSource(self, self.node)
         name, change = old.next()
-        self.assertEqual((name, change["index"], change["key"], change["after"]["value"]), ("message", first, "ä/1", "x"))
+        self.assertEqual(
+            (name, change["index"], change["key"], change["after"]["value"]),
+            ("message", first, "ä/1", "x"),
+        )
         self.assertIsNone(new.block())  # The first block only sets the position.
         gone = self.request("DELETE", "/kv/" + quote("ä/1"))["index"]
         for source in old, new:
             _, change = source.next()
-            self.assertEqual((change["index"], change["before"]["value"], "after" in change), (gone, "x", False))
+            self.assertEqual(
+                (change["index"], change["before"]["value"], "after" in change), (gone, "x", False)
+            )
             self.assertEqual(source.last_id, str(gone))
 
     def test_resume_after_restart_misses_nothing(self):
@@ -110,7 +126,11 @@ class Changes(unittest.TestCase):
         self.node.start()
         self.cluster.wait_settled()
         ops = [{"op": "set", "key": f"a/{i}", "value": i} for i in range(3)]
-        self.request("POST", "/propose", json.dumps({"machine": "kv", "command": "txn", "args": {"ops": ops}}))
+        self.request(
+            "POST",
+            "/propose",
+            json.dumps({"machine": "kv", "command": "txn", "args": {"ops": ops}}),
+        )
         last = self.put("a/9")
         source = EventSource(self, self.node, "?prefix=a/", known)
         keys = []
@@ -138,7 +158,9 @@ class Changes(unittest.TestCase):
         self.assertEqual((name, source.last_id), ("compacted", str(event["compacted"] - 1)))
         self.assertTrue(first < event["compacted"] <= last)
         self.assertEqual(source.next()[1]["index"], event["compacted"])
-        wanted = self.put("none/1")  # Writes to other keys must not make an idle stream fall behind.
+        wanted = self.put(
+            "none/1"
+        )  # Writes to other keys must not make an idle stream fall behind.
         name, event = idle.next()
         self.assertEqual((name, event["index"]), ("message", wanted))
 
@@ -148,7 +170,9 @@ class Changes(unittest.TestCase):
         for query in "prefix=" + "x" * 1025, "from_index=now", "from_index=" + "1" * 40, "perfix=a":
             connection.request("GET", "/changes?" + query)
             response = connection.getresponse()
-            self.assertEqual((response.status, json.load(response)["error"]["code"]), (400, "invalid"))
+            self.assertEqual(
+                (response.status, json.load(response)["error"]["code"]), (400, "invalid")
+            )
 
     def test_head_response_terminates(self):
         connection = http.client.HTTPConnection("127.0.0.1", self.node.http, timeout=10)

@@ -111,7 +111,7 @@ class HttpClients(unittest.TestCase):
             for s, left in waiting:
                 s.setblocking(False)
                 try:
-                    left = left[s.send(left):]
+                    left = left[s.send(left) :]
                     if left:
                         still.append((s, left))
                 except BlockingIOError:
@@ -127,7 +127,11 @@ class HttpClients(unittest.TestCase):
             self.push(self.connect(), b"GET /livez HTT")
             if i % 50 == 0:  # Complete requests must succeed throughout.
                 self.assertEqual(self.request("GET", "/livez"), 200)
-        wait_until(lambda: self.open_connections() <= CONNECTIONS_MAX, TIMEOUT, "excess connections to close")
+        wait_until(
+            lambda: self.open_connections() <= CONNECTIONS_MAX,
+            TIMEOUT,
+            "excess connections to close",
+        )
         self.assertGreater(self.open_connections(), CONNECTIONS_MAX // 2)
         self.assert_healthy()
 

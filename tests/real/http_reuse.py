@@ -28,6 +28,7 @@ end"""
 
 class Handler(http.server.BaseHTTPRequestHandler):
     """Serves one connection. It closes it after reading the first request for each path below /drop."""
+
     protocol_version = "HTTP/1.1"
 
     def handle(self):
@@ -60,7 +61,9 @@ class Server(http.server.ThreadingHTTPServer):
         self.open, self.connections, self.barrier = set(), {}, threading.Barrier(BURST)
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(cert, key)
-        self.socket = context.wrap_socket(self.socket, server_side=True, do_handshake_on_connect=False)
+        self.socket = context.wrap_socket(
+            self.socket, server_side=True, do_handshake_on_connect=False
+        )
 
 
 class Reuse(unittest.TestCase):
@@ -74,8 +77,13 @@ class Reuse(unittest.TestCase):
         self.deploy("app")
 
     def cli(self, *arguments):
-        done = moonkeeper(*arguments, "--timeout", f"{TIMEOUT}s", timeout=2 * TIMEOUT,
-                          env={"MOONKEEPER_DATA_DIR": self.cluster.nodes[0].data})
+        done = moonkeeper(
+            *arguments,
+            "--timeout",
+            f"{TIMEOUT}s",
+            timeout=2 * TIMEOUT,
+            env={"MOONKEEPER_DATA_DIR": self.cluster.nodes[0].data},
+        )
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
         return done.stdout
 
@@ -91,14 +99,21 @@ class Reuse(unittest.TestCase):
         return len(set(self.server.connections[path]))
 
     def test_only_safe_requests_share_a_connection_and_are_repeated(self):
-        self.run_lua('send "a" send("a", { method = "HEAD" }) '
-                     'send("a", { method = "POST", headers = { ["Idempotency-Key"] = "1" } })')
+        self.run_lua(
+            'send "a" send("a", { method = "HEAD" }) '
+            'send("a", { method = "POST", headers = { ["Idempotency-Key"] = "1" } })'
+        )
         self.assertEqual((len(self.server.connections["a"]), self.count_connections("a")), (3, 1))
         self.assertIn("200", self.run_lua('send "a" return send "drop"'))
         unsafe = [f'method = "{method}"' for method in ("POST", "PUT", "PATCH", "DELETE")]
-        unsafe += ['method = "POST", headers = { ["idempotency-key"] = "" }', 'headers = { connection = "close" }']
+        unsafe += [
+            'method = "POST", headers = { ["idempotency-key"] = "" }',
+            'headers = { connection = "close" }',
+        ]
         for i, options in enumerate(unsafe):
-            result = self.run_lua(f'send "a" send("a", {{ {options} }}) return send("drop{i}", {{ {options} }})')
+            result = self.run_lua(
+                f'send "a" send("a", {{ {options} }}) return send("drop{i}", {{ {options} }})'
+            )
             self.assertIn("unreachable", result, options)
             self.assertEqual(len(self.server.connections[f"drop{i}"]), 1, options)
 
@@ -106,22 +121,46 @@ class Reuse(unittest.TestCase):
         self.deploy("other")
         cert, key = make_certificate(self.cluster.directory, "client")
         for app in "app", "other":
-            self.run_lua('for _ = 1, 2 do send "a" send("a", { headers = { authorization = "x" } }) '
-                         f'send("a", {{ cert_file = "{cert}", key_file = "{key}" }}) end', app)
+            self.run_lua(
+                'for _ = 1, 2 do send "a" send("a", { headers = { authorization = "x" } }) '
+                f'send("a", {{ cert_file = "{cert}", key_file = "{key}" }}) end',
+                app,
+            )
         self.assertEqual(self.count_connections("a"), 6)
         shutil.copy(cert, self.cert)
-        self.assertIn("unreachable", self.run_lua('return send "a"'), "the replaced CA file must apply at once")
+        self.assertIn(
+            "unreachable",
+            self.run_lua('return send "a"'),
+            "the replaced CA file must apply at once",
+        )
 
     @slow
     def test_connections_are_bounded_in_number_and_age(self):
-        self.run_lua(f'mk.task.scope(function() for _ = 1, {BURST} do mk.task.spawn(send, "burst") end end)')
-        wait_until(lambda: len(self.server.open) <= IDLE_MAX, LIFETIME_SECONDS / 2, "the surplus to be closed")
-        self.run_lua(f'for i = 1, {2 * POOLS_MAX} do send("a", {{ headers = {{ authorization = i }} }}) end')
-        wait_until(lambda: len(self.server.open) <= POOLS_MAX, LIFETIME_SECONDS / 2, "old pools to be closed")
-        self.run_lua('mk.task.spawn_daemon(function() while send "busy" do mk.task.sleep(200) end end) send "busy"')
+        self.run_lua(
+            f'mk.task.scope(function() for _ = 1, {BURST} do mk.task.spawn(send, "burst") end end)'
+        )
+        wait_until(
+            lambda: len(self.server.open) <= IDLE_MAX,
+            LIFETIME_SECONDS / 2,
+            "the surplus to be closed",
+        )
+        self.run_lua(
+            f'for i = 1, {2 * POOLS_MAX} do send("a", {{ headers = {{ authorization = i }} }}) end'
+        )
+        wait_until(
+            lambda: len(self.server.open) <= POOLS_MAX,
+            LIFETIME_SECONDS / 2,
+            "old pools to be closed",
+        )
+        self.run_lua(
+            'mk.task.spawn_daemon(function() while send "busy" do mk.task.sleep(200) end end) send "busy"'
+        )
         old = set(self.server.open)
-        wait_until(lambda: not old & self.server.open and self.count_connections("busy") > 1,
-                   LIFETIME_SECONDS + TIMEOUT, "all connections to be replaced")
+        wait_until(
+            lambda: not old & self.server.open and self.count_connections("busy") > 1,
+            LIFETIME_SECONDS + TIMEOUT,
+            "all connections to be replaced",
+        )
 
 
 if __name__ == "__main__":

@@ -98,6 +98,7 @@ class Streams(unittest.TestCase):
         def is_stalled():
             sent = self.counters()[1]
             return sent > 0 and sent == self.counters()[1] == self.counters()[1] and sent
+
         sent = wait_until(is_stalled, 20, "the script to block")
         self.assertLess(sent, 16 << 20)  # socket buffers plus a margin
         for _ in range(sent // 1000):

@@ -71,6 +71,7 @@ class Proxy(http.server.BaseHTTPRequestHandler):
             while data := source.recv(65536):
                 sink.sendall(data)
             sink.shutdown(socket.SHUT_WR)
+
         back = threading.Thread(target=forward, args=(upstream, self.connection), daemon=True)
         back.start()
         forward(self.connection, upstream)
@@ -99,30 +100,41 @@ class Https(unittest.TestCase):
         `options` has further request options by host."""
         port = self.server.server_address[1]
         urls = {host if "/" in host else f"https://{host}:{port}/": host for host in hosts}
-        requests = ["{ %s }" % ", ".join(f'{name} = "{value}"'
-                                         for name, value in {"url": url, **(options or {}).get(host, {})}.items())
-                    for url, host in urls.items()]
+        requests = [
+            "{ %s }"
+            % ", ".join(
+                f'{name} = "{value}"'
+                for name, value in {"url": url, **(options or {}).get(host, {})}.items()
+            )
+            for url, host in urls.items()
+        ]
         config = os.path.join(self.directory, "node.lua")
         with open(os.path.join(self.directory, "ask.lua"), "w") as f:
             f.write(SCRIPT)
         with open(config, "w") as f:
             # A node that reuses its data directory with a new peer port would be quarantined.
             data_dir = tempfile.mkdtemp(dir=self.directory)
-            f.write(CONFIG % (reserve_port(), reserve_port(), data_dir, self.directory, ", ".join(requests)))
+            f.write(
+                CONFIG
+                % (reserve_port(), reserve_port(), data_dir, self.directory, ", ".join(requests))
+            )
         log = os.path.join(self.directory, "log")
         with open(log, "wb") as f:
-            node = subprocess.Popen([BINARY, "start", "-c", config], stderr=f,
-                                    env=environment(env))
+            node = subprocess.Popen([BINARY, "start", "-c", config], stderr=f, env=environment(env))
         try:
+
             def log_text():
                 with open(log) as f:
                     return f.read()
+
             wait_until(lambda: "all asked" in log_text(), 30, "all requests to end")
         finally:
             node.terminate()
             node.wait()
-        return {host: next(line for line in log_text().splitlines() if url in line and "asked" in line)
-                for url, host in urls.items()}
+        return {
+            host: next(line for line in log_text().splitlines() if url in line and "asked" in line)
+            for url, host in urls.items()
+        }
 
     def test_untrusted_certificate_is_rejected(self):
         got = self.fetch("localhost")
@@ -136,23 +148,32 @@ class Https(unittest.TestCase):
 
     def test_request_can_name_its_ca_and_client_certificate(self):
         cert, key = make_certificate(self.directory, "client")
-        locked_cert, locked_key = make_certificate(self.directory, "locked", ("-passout", "pass:secret"))
+        locked_cert, locked_key = make_certificate(
+            self.directory, "locked", ("-passout", "pass:secret")
+        )
         self.context.verify_mode = ssl.CERT_REQUIRED
         self.context.load_verify_locations(cert)
         pipe = os.path.join(self.directory, "pipe")
         os.mkfifo(pipe)
         good = {"ca_file": self.cert, "cert_file": cert, "key_file": key}
-        cases = {"good": (good, "200 hello"),
-                 "anonymous": ({"ca_file": self.cert}, "unreachable"),
-                 "default_ca": ({"cert_file": cert, "key_file": key}, "cannot verify"),
-                 "other_ca": ({**good, "ca_file": cert}, "cannot verify"),
-                 "not_a_ca": ({**good, "ca_file": key}, "invalid: cannot set up TLS"),
-                 "missing": ({**good, "key_file": key + "x"}, "invalid: cannot read .*No such file"),
-                 "pipe": ({**good, "ca_file": pipe}, "invalid: cannot read .*not a regular file"),
-                 "locked": ({**good, "cert_file": locked_cert, "key_file": locked_key}, "invalid: cannot set up TLS")}
+        cases = {
+            "good": (good, "200 hello"),
+            "anonymous": ({"ca_file": self.cert}, "unreachable"),
+            "default_ca": ({"cert_file": cert, "key_file": key}, "cannot verify"),
+            "other_ca": ({**good, "ca_file": cert}, "cannot verify"),
+            "not_a_ca": ({**good, "ca_file": key}, "invalid: cannot set up TLS"),
+            "missing": ({**good, "key_file": key + "x"}, "invalid: cannot read .*No such file"),
+            "pipe": ({**good, "ca_file": pipe}, "invalid: cannot read .*not a regular file"),
+            "locked": (
+                {**good, "cert_file": locked_cert, "key_file": locked_key},
+                "invalid: cannot set up TLS",
+            ),
+        }
         base = f"https://localhost:{self.server.server_address[1]}/"
         options = {base + name: case[0] for name, case in cases.items()}
-        got = self.fetch(*options, "http://localhost/", options={**options, "http://localhost/": good})
+        got = self.fetch(
+            *options, "http://localhost/", options={**options, "http://localhost/": good}
+        )
         for name, (_, expected) in cases.items():
             self.assertRegex(got[base + name], expected)
         self.assertIn("require an https:// URL", got["http://localhost/"])
@@ -163,7 +184,10 @@ class Https(unittest.TestCase):
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         self.addCleanup(server.server_close)
         self.addCleanup(server.shutdown)
-        options = {"http://a.example/": {"unix_socket": path}, "http://b.example/": {"unix_socket": path + "x"}}
+        options = {
+            "http://a.example/": {"unix_socket": path},
+            "http://b.example/": {"unix_socket": path + "x"},
+        }
         got = self.fetch(*options, options=options, http_proxy="http://127.0.0.1:9")
         self.assertIn("200 hello", got["http://a.example/"])
         self.assertIn(f"cannot connect to {path}x", got["http://b.example/"])
@@ -176,17 +200,28 @@ class Https(unittest.TestCase):
         proxy.target, proxy.requests = self.server.server_address, []
         port = self.server.server_address[1]
         url = f"http://me:p%40ss@127.0.0.1:{proxy.server_address[1]}"
-        got = self.fetch("http://hooks.example/x?y=1", "localhost", "http://in.side.example/",
-                       SSL_CERT_FILE=self.cert, http_proxy=url, HTTPS_PROXY=url, no_proxy="side.example")
+        got = self.fetch(
+            "http://hooks.example/x?y=1",
+            "localhost",
+            "http://in.side.example/",
+            SSL_CERT_FILE=self.cert,
+            http_proxy=url,
+            HTTPS_PROXY=url,
+            no_proxy="side.example",
+        )
         login = "Basic bWU6cEBzcw=="
-        self.assertEqual(proxy.requests, [("GET", "http://hooks.example/x?y=1", login),
-                                       ("CONNECT", f"localhost:{port}", login)])
+        self.assertEqual(
+            proxy.requests,
+            [("GET", "http://hooks.example/x?y=1", login), ("CONNECT", f"localhost:{port}", login)],
+        )
         self.assertIn("200 proxy", got["http://hooks.example/x?y=1"])
         self.assertIn("200 hello", got["localhost"])
         self.assertIn("in.side.example", got["http://in.side.example/"])
         self.assertIn("unreachable", got["http://in.side.example/"])
         proxy.target = None
-        self.assertRegex(self.fetch("localhost", https_proxy=url)["localhost"], "(response|code) 403")
+        self.assertRegex(
+            self.fetch("localhost", https_proxy=url)["localhost"], "(response|code) 403"
+        )
 
 
 if __name__ == "__main__":

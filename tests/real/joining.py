@@ -33,14 +33,18 @@ class Host:
 
     def set_up(self, subcommand, *arguments):
         """Runs init or join with this host's paths and ports."""
-        return run(subcommand, *arguments, "--address", "127.0.0.1", "--port", self.port, *self.files)
+        return run(
+            subcommand, *arguments, "--address", "127.0.0.1", "--port", self.port, *self.files
+        )
 
     def cli(self, *arguments):
         return run(*arguments, "-e", f"127.0.0.1:{self.port}")
 
     def start(self):
         with open(os.path.join(self.directory, "log"), "ab") as log:
-            self.process = subprocess.Popen([BINARY, "start", *self.files[:2]], stdout=log, stderr=log)
+            self.process = subprocess.Popen(
+                [BINARY, "start", *self.files[:2]], stdout=log, stderr=log
+            )
 
     def log(self):
         with open(os.path.join(self.directory, "log")) as log:
@@ -57,7 +61,9 @@ class Host:
 
 
 def run(*arguments):
-    return subprocess.run([BINARY, *map(str, arguments)], capture_output=True, text=True, timeout=60)
+    return subprocess.run(
+        [BINARY, *map(str, arguments)], capture_output=True, text=True, timeout=60
+    )
 
 
 class Joining(unittest.TestCase):
@@ -92,7 +98,11 @@ class Joining(unittest.TestCase):
 
     def members(self, host):
         done = host.cli("members", "-o", "json")
-        return {m["id"]: m["voter"] for m in json.loads(done.stdout) if not m["invited"]} if done.stdout else {}
+        return (
+            {m["id"]: m["voter"] for m in json.loads(done.stdout) if not m["invited"]}
+            if done.stdout
+            else {}
+        )
 
     def wait_members(self, host, expected):
         wait_until(lambda: self.members(host) == expected, 20, f"{expected}")
@@ -139,8 +149,14 @@ class Joining(unittest.TestCase):
     def test_init_with_an_invalid_address_creates_no_files(self):
         host = self.host()
         before = sorted(os.listdir(host.directory))
-        done = host.cli("init", "--address=--help", "-c", os.path.join(host.directory, "new.lua"),
-                        "--data-dir", os.path.join(host.directory, "new"))
+        done = host.cli(
+            "init",
+            "--address=--help",
+            "-c",
+            os.path.join(host.directory, "new.lua"),
+            "--data-dir",
+            os.path.join(host.directory, "new"),
+        )
         self.assertIn("invalid --address", done.stderr)
         self.assertEqual(sorted(os.listdir(host.directory)), before)
 
@@ -152,7 +168,9 @@ class Joining(unittest.TestCase):
             systemd.bind(os.path.join(self.directory, "notify"))
             with unittest.mock.patch.dict(os.environ, NOTIFY_SOCKET=systemd.getsockname()):
                 second = self.join(token)
-            self.assertEqual(systemd.recv(100), b"READY=1")  # A pending join must not block the boot.
+            self.assertEqual(
+                systemd.recv(100), b"READY=1"
+            )  # A pending join must not block the boot.
         wait_until(lambda: "cannot join the cluster yet" in second.log(), 20, "the log message")
         first.start()
         self.wait_members(first, {"n1": True, "n2": False})
@@ -166,7 +184,9 @@ class Joining(unittest.TestCase):
         done = first.cli("invite")
         self.assertEqual(done.returncode, OK, done.stderr)
         token = done.stdout.split()[2]
-        self.assertEqual(late.set_up("join", token).returncode, OK)  # Overwrites the failed attempt.
+        self.assertEqual(
+            late.set_up("join", token).returncode, OK
+        )  # Overwrites the failed attempt.
         late.start()
         self.wait_members(first, {"n1": True, "n2": False})
         other = self.join(token)
@@ -183,9 +203,15 @@ class Joining(unittest.TestCase):
         name = "n2" if "as=n2" in second.log() else "n3"
         second.kill()
         shutil.rmtree(second.data())
-        wait_until(lambda: first.cli("members", "replace", name).returncode == OK, 20, "the replacement to be accepted")
+        wait_until(
+            lambda: first.cli("members", "replace", name).returncode == OK,
+            20,
+            "the replacement to be accepted",
+        )
         with open(second.files[1]) as f:
-            config = f.read().replace("return {", f'return {{ id = "{name}", cluster = "moonkeeper",')
+            config = f.read().replace(
+                "return {", f'return {{ id = "{name}", cluster = "moonkeeper",'
+            )
         with open(second.files[1], "w") as f:
             f.write(config)
         second.start()
@@ -197,7 +223,11 @@ class Joining(unittest.TestCase):
         before = len(first.log())
         first.start()
         for peer in ("n2", "n3"):
-            wait_until(lambda p=peer: f'"link to peer up" node=n1 peer={p}' in first.log()[before:], 20, f"a link to {peer}")
+            wait_until(
+                lambda p=peer: f'"link to peer up" node=n1 peer={p}' in first.log()[before:],
+                20,
+                f"a link to {peer}",
+            )
         wait_until(lambda: first.status().get("leader"), 20, "the node to rejoin")
         self.assertNotIn("data directory does not match", first.log()[before:])
 
@@ -217,7 +247,10 @@ class Joining(unittest.TestCase):
 
     def test_existing_data_is_not_overwritten(self):
         first, token = self.bootstrap()
-        for done in (first.set_up("init", "--name", "other"), first.set_up("join", token, "--name", "other")):
+        for done in (
+            first.set_up("init", "--name", "other"),
+            first.set_up("join", token, "--name", "other"),
+        ):
             self.assertEqual(done.returncode, ERROR, done.stdout)
             self.assertIn("already contains a node", done.stderr)
             self.assertIn("moonkeeper invite", done.stderr)  # Explains how to get a new token.

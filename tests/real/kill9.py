@@ -27,7 +27,9 @@ def main():
     rng = random.Random(args.seed)
     print(f"kill9: {args.kills} kills, seed {args.seed}", flush=True)
 
-    with Cluster(args.binary, extra="heartbeat_ms = 50,", election_ms=(150, 300), auto_restart=True) as c:
+    with Cluster(
+        args.binary, extra="heartbeat_ms = 50,", election_ms=(150, 300), auto_restart=True
+    ) as c:
         leader = c.wait_leader()
         journal.load(leader)
         stop = threading.Event()
@@ -44,10 +46,17 @@ def main():
             if both:
                 victim.start()
             # Wait for progress and for the victim to respond, but not for it to catch up.
-            wait_until(lambda: sum(w.acknowledged for w in writers) > before or
-                       any(w.failure for w in writers), 30, f"progress after kill {kill + 1}")
-            wait_until(lambda: victim.node_pid() and victim.status(), 30,
-                       f"{victim.name} to restart after kill {kill + 1}")
+            wait_until(
+                lambda: sum(w.acknowledged for w in writers) > before
+                or any(w.failure for w in writers),
+                30,
+                f"progress after kill {kill + 1}",
+            )
+            wait_until(
+                lambda: victim.node_pid() and victim.status(),
+                30,
+                f"{victim.name} to restart after kill {kill + 1}",
+            )
             failed = [w.failure for w in writers if w.failure]
             if failed:
                 raise failed[0]
@@ -59,8 +68,10 @@ def main():
             if w.failure:
                 raise w.failure
         total = journal.check(c, writers)
-        print(f"kill9: {total} acknowledged writes, {sum(w.retries for w in writers)} retries, "
-              f"{args.kills} kills: none lost, duplicated or reordered")
+        print(
+            f"kill9: {total} acknowledged writes, {sum(w.retries for w in writers)} retries, "
+            f"{args.kills} kills: none lost, duplicated or reordered"
+        )
 
 
 if __name__ == "__main__":

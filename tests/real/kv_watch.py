@@ -31,8 +31,13 @@ class KvWatch(unittest.TestCase):
 
     def watch(self, *args):
         endpoints = ",".join(f"127.0.0.1:{x.client}" for x in self.cluster.nodes)
-        process = subprocess.Popen([BINARY, "kv", "watch", "-e", endpoints, *args], stdout=subprocess.PIPE,
-                                   stderr=subprocess.PIPE, text=True, env=environment())
+        process = subprocess.Popen(
+            [BINARY, "kv", "watch", "-e", endpoints, *args],
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+            env=environment(),
+        )
         self.addCleanup(process.communicate)
         self.addCleanup(process.kill)
         return process
@@ -42,15 +47,27 @@ class KvWatch(unittest.TestCase):
         self.propose("set", key="b", value=1)
         second = self.propose("delete", key="a/x")
         watch = self.watch("a/", "--from-index", str(first))
-        self.assertEqual(json.loads(watch.stdout.readline()), {
-            "index": first, "key": "a/x", "last": True,
-            "after": {"changes": 1, "created": first, "value": 1, "version": first}})
+        self.assertEqual(
+            json.loads(watch.stdout.readline()),
+            {
+                "index": first,
+                "key": "a/x",
+                "last": True,
+                "after": {"changes": 1, "created": first, "value": 1, "version": first},
+            },
+        )
         gone = json.loads(watch.stdout.readline())
-        self.assertEqual((gone["index"], gone["before"]["value"], "after" in gone), (second, 1, False))
+        self.assertEqual(
+            (gone["index"], gone["before"]["value"], "after" in gone), (second, 1, False)
+        )
         third = self.propose("set", key="a/y", value="ä")
         self.assertEqual(json.loads(watch.stdout.readline())["index"], third)
-        self.propose("txn", ops=[{"op": "set", "key": key, "value": 1} for key in ("a/1", "a/2", "b")])
-        self.assertEqual([json.loads(watch.stdout.readline())["last"] for _ in range(2)], [False, True])
+        self.propose(
+            "txn", ops=[{"op": "set", "key": key, "value": 1} for key in ("a/1", "a/2", "b")]
+        )
+        self.assertEqual(
+            [json.loads(watch.stdout.readline())["last"] for _ in range(2)], [False, True]
+        )
 
     def test_watch_resumes_after_restart(self):
         read = self.propose("set", key="a", value=1)
@@ -60,7 +77,9 @@ class KvWatch(unittest.TestCase):
         for node in self.cluster.nodes:
             node.start()
         self.cluster.wait_settled()
-        self.assertEqual(json.loads(self.watch("--from-index", str(read + 1)).stdout.readline())["index"], last)
+        self.assertEqual(
+            json.loads(self.watch("--from-index", str(read + 1)).stdout.readline())["index"], last
+        )
 
     def test_compaction_is_reported(self):
         first = self.propose("set", key="a", value="x")

@@ -43,7 +43,9 @@ class LeaderCleanup(unittest.TestCase):
         self.dir = pathlib.Path(self.cluster.directory)
         (self.dir / "app.lua").write_text(SCRIPT)
         (self.dir / "journal").touch()
-        self.cluster.set_apps(f'{{ script = "{self.dir}/app.lua", config = {{ dir = "{self.dir}" }} }}')
+        self.cluster.set_apps(
+            f'{{ script = "{self.dir}/app.lua", config = {{ dir = "{self.dir}" }} }}'
+        )
         self.enterContext(self.cluster)
         self.addCleanup(self.stop_all)
         return self.node_of(self.read(1)[0], "work")
@@ -58,8 +60,10 @@ class LeaderCleanup(unittest.TestCase):
 
     def read(self, count):
         first, self.seen = self.seen, self.seen + count
-        wait_until(lambda: len(complete_lines(self.dir / "journal")) >= self.seen, SECONDS, "the journal")
-        return complete_lines(self.dir / "journal")[first:self.seen]
+        wait_until(
+            lambda: len(complete_lines(self.dir / "journal")) >= self.seen, SECONDS, "the journal"
+        )
+        return complete_lines(self.dir / "journal")[first : self.seen]
 
     def node_of(self, line, step):
         self.assertRegex(line, f"^{step} ")
@@ -90,8 +94,9 @@ class LeaderCleanup(unittest.TestCase):
     def test_transfer_waits(self):
         leader = self.start(3)
         self.cluster.wait_settled(SECONDS)
-        with contextlib.closing(Client(f"{leader.data}/client.sock", SECONDS)) as client, \
-                concurrent.futures.ThreadPoolExecutor() as pool:
+        with contextlib.closing(
+            Client(f"{leader.data}/client.sock", SECONDS)
+        ) as client, concurrent.futures.ThreadPoolExecutor() as pool:
             transfer = pool.submit(client.call, "transfer")
             self.assertEqual(self.read(1), [f"begin {leader.name}"])
             leader.http_request("GET", "/wait")
@@ -105,14 +110,18 @@ class LeaderCleanup(unittest.TestCase):
             if guardian:
                 node.start()
             self.assertEqual(self.read(1), ["begin n1"])
-            wait_until(lambda: node.node_pid() != pid and self.cluster.leader(), SECONDS, "the restart")
+            wait_until(
+                lambda: node.node_pid() != pid and self.cluster.leader(), SECONDS, "the restart"
+            )
             node.http_request("GET", "/wait")
             self.finish_cleanup(node)
             self.assertEqual(self.read(1), ["work n1"])
             self.assertEqual(self.failures(node), [])
 
     def failures(self, node):
-        return sorted(x["cause"] for x in node.status()["problems"] if x["code"] == "cleanup_failed")
+        return sorted(
+            x["cause"] for x in node.status()["problems"] if x["code"] == "cleanup_failed"
+        )
 
     def restart(self, node):
         """Keeps the guardian, because a new one would wait for an election timeout."""
@@ -126,7 +135,11 @@ class LeaderCleanup(unittest.TestCase):
         pid = node.node_pid()
         os.kill(pid, signal.SIGSTOP)  # The node would replace the supervisors.
         threads = list(pathlib.Path(f"/proc/{pid}/task").iterdir())
-        wait_until(lambda: all(") T " in (x / "stat").read_text() for x in threads), SECONDS, "the node to stop")
+        wait_until(
+            lambda: all(") T " in (x / "stat").read_text() for x in threads),
+            SECONDS,
+            "the node to stop",
+        )
         for thread in threads:
             for child in (thread / "children").read_text().split():
                 os.kill(int(child), signal.SIGKILL)

@@ -12,7 +12,16 @@ from cluster import wait_until  # noqa: E402
 from command import main  # noqa: E402
 from msgpack_rpc import RpcError, pack  # noqa: E402
 from scheduling import cpu_bound  # noqa: E402
-from secured import ENDLESS_QUERY, TIMEOUT, bearer, https, request, rpc, secured_cluster, users  # noqa: E402
+from secured import (
+    ENDLESS_QUERY,
+    TIMEOUT,
+    bearer,
+    https,
+    request,
+    rpc,
+    secured_cluster,
+    users,
+)  # noqa: E402
 
 CONNECTIONS, PENDING = 16, 16384
 WAITING_QUERY = ["kv", "get", {"key": "app/x"}, {"changed_from": 0, "timeout_ms": 600000}]
@@ -49,6 +58,7 @@ class Limits(unittest.TestCase):
         def current():
             page = request(self.node, "GET", "/metrics", token=self.admin)[1].decode()
             return int(re.search(rf"^moonkeeper_\w*{suffix} (\d+)$", page, re.M)[1])
+
         wait_until(lambda: current() == value, TIMEOUT, f"{suffix} to be {value}")
 
     def assert_fails(self, code, function, *arguments):
@@ -114,15 +124,21 @@ class Limits(unittest.TestCase):
         self.assert_fails("denied", self.connect().call, "members_join", *[None] * 9000)
         for token in None, "unknown":
             connection = self.closing(https(self.node))
-            connection.request("POST", "/v3/kv/put", headers={"Content-Length": "9000", **bearer(token)})
+            connection.request(
+                "POST", "/v3/kv/put", headers={"Content-Length": "9000", **bearer(token)}
+            )
             self.assertEqual(connection.getresponse().status, 413)  # No body was sent.
         self.assertEqual(request(self.node, "PUT", "/kv/large", "x" * 200000, self.admin)[0], 200)
 
     def test_the_gateway_neither_parses_nor_reveals_anything_without_a_token(self):
         for call in "kv/range", "lease/keepalive", "maintenance/status", "watch":
-            self.assertIn(b"user name is empty", request(self.node, "POST", f"/v3/{call}", "{" * 100)[1])
+            self.assertIn(
+                b"user name is empty", request(self.node, "POST", f"/v3/{call}", "{" * 100)[1]
+            )
         members = json.loads(request(self.node, "POST", "/v3/cluster/member/list", "{")[1])
-        self.assertEqual(members, {"members": [{"clientURLs": [f"https://127.0.0.1:{self.node.http}"]}]})
+        self.assertEqual(
+            members, {"members": [{"clientURLs": [f"https://127.0.0.1:{self.node.http}"]}]}
+        )
 
     def test_the_number_of_values_in_a_request_is_limited(self):
         args = {"key": "app/x", "value": [0] * 150000}
@@ -144,9 +160,12 @@ class Limits(unittest.TestCase):
 
         def transact(ops):
             return client.call("propose", "kv", "txn", {"ops": ops})
+
         transact([{"op": "set", "key": "w/large", "value": "x" * 1000000}])
         for batch in range(8):
-            transact([{"op": "set", "key": f"w/k/{batch}/{i}", "value": "x" * 50} for i in range(125)])
+            transact(
+                [{"op": "set", "key": f"w/k/{batch}/{i}", "value": "x" * 50} for i in range(125)]
+            )
         page = {"op": "list", "prefix": "w/k/", "limit": 1000}
         transact([page])
         self.assert_fails("rejected", transact, [page] * 2)
@@ -156,11 +175,15 @@ class Limits(unittest.TestCase):
     def test_a_read_only_user_adds_nothing_to_the_log(self):
         client, transaction = self.connect(self.token), {"ops": [{"op": "get", "key": "app/x"}]}
         committed = self.connect(self.admin).call("propose", "kv", "txn", transaction)
-        self.assertEqual(client.call("propose", "kv", "txn", transaction), committed)  # Includes the index.
+        self.assertEqual(
+            client.call("propose", "kv", "txn", transaction), committed
+        )  # Includes the index.
 
     def test_the_work_of_a_transaction_is_limited(self):
         client, get = self.connect(self.token), {"op": "get", "key": "app/zeros"}
-        self.connect(self.admin).call("propose", "kv", "set", {"key": "app/zeros", "value": [0] * 50000})
+        self.connect(self.admin).call(
+            "propose", "kv", "set", {"key": "app/zeros", "value": [0] * 50000}
+        )
         client.call("query", "kv", "txn", {"ops": [get]})
         self.assert_fails("rejected", client.call, "query", "kv", "txn", {"ops": [get] * 10})
         admin = self.connect(self.admin)
@@ -170,8 +193,12 @@ class Limits(unittest.TestCase):
 
     def test_large_json_is_converted_with_the_permissions_of_its_sender(self):
         value = [i / 7 for i in range(20000)]
-        body = json.dumps({"machine": "kv", "command": "set", "args": {"key": "app/list", "value": value}})
-        writes = [self.send_http("POST", "/propose", body, token) for token in (self.token, self.admin)]
+        body = json.dumps(
+            {"machine": "kv", "command": "set", "args": {"key": "app/list", "value": value}}
+        )
+        writes = [
+            self.send_http("POST", "/propose", body, token) for token in (self.token, self.admin)
+        ]
         self.assertEqual([write.getresponse().status for write in writes], [403, 200])
         reads = [self.send_http("GET", "/kv/app/list", None, self.token) for _ in range(10)]
         for read in reads:

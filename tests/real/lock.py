@@ -56,6 +56,7 @@ def is_alive(pid):
 
 class FullNode:
     """A fake node that rejects every request with no_space."""
+
     ERROR = {"code": "no_space", "message": "this node's disk is full; try another node"}
 
     def __enter__(self):
@@ -108,35 +109,61 @@ class WorkerTest(unittest.TestCase):
             process.kill()
             code = process.wait()
             if error != (None, None, None) and not process.stderr.closed:
-                print(f"\n{' '.join(process.args[3:])}: {code}, {process.stderr.read()}", file=sys.stderr)
+                print(
+                    f"\n{' '.join(process.args[3:])}: {code}, {process.stderr.read()}",
+                    file=sys.stderr,
+                )
             process.stderr.close()
         self.cluster.__exit__(*error)
 
     def spawn(self, *args, endpoints=None, **kwargs):
         """Starts a moonkeeper command in the background."""
-        process = subprocess.Popen([BINARY, "-e", endpoints or self.all, *args], env=environment(),
-                                   stderr=subprocess.PIPE, text=True, **kwargs)
+        process = subprocess.Popen(
+            [BINARY, "-e", endpoints or self.all, *args],
+            env=environment(),
+            stderr=subprocess.PIPE,
+            text=True,
+            **kwargs,
+        )
         self.started.append(process)
         return process
 
     def start_worker(self, subcommand, *stop_delay, endpoints=None):
-        return self.spawn(*subcommand, "--", sys.executable, self.worker, self.path, *stop_delay, endpoints=endpoints)
+        return self.spawn(
+            *subcommand,
+            "--",
+            sys.executable,
+            self.worker,
+            self.path,
+            *stop_delay,
+            endpoints=endpoints,
+        )
 
     def run_command(self, *args, **kwargs):
-        done = subprocess.run([BINARY, "-e", self.all, *args], env=environment(), text=True, timeout=60,
-                              capture_output=True, **kwargs)
+        done = subprocess.run(
+            [BINARY, "-e", self.all, *args],
+            env=environment(),
+            text=True,
+            timeout=60,
+            capture_output=True,
+            **kwargs,
+        )
         return done.returncode, done.stdout, done.stderr
 
     def lines(self):
         return [line.split() for line in complete_lines(self.path)]
 
     def working(self):
-        return [(int(token), int(pid), float(at)) for token, pid, at in self.lines() if pid != "stopped"]
+        return [
+            (int(token), int(pid), float(at)) for token, pid, at in self.lines() if pid != "stopped"
+        ]
 
     def find_worker(self, other_than):
         """Returns (token, PIDs) of a live worker and child that have both written, or None."""
         seen = {}
-        for token, pid in {(token, pid) for token, pid, _ in self.working() if token not in other_than}:
+        for token, pid in {
+            (token, pid) for token, pid, _ in self.working() if token not in other_than
+        }:
             if is_alive(pid):
                 seen.setdefault(token, set()).add(pid)
         return next(((token, pids) for token, pids in seen.items() if len(pids) == 2), None)
@@ -152,7 +179,11 @@ class WorkerTest(unittest.TestCase):
         spans = sorted(spans.items())
         self.assertEqual(len(spans), count, spans)
         for (_, (_, last)), (token, (first, _)) in zip(spans, spans[1:]):
-            print(f"\n    {first - last:.1f} ms without a worker before {token}", end="", file=sys.stderr)
+            print(
+                f"\n    {first - last:.1f} ms without a worker before {token}",
+                end="",
+                file=sys.stderr,
+            )
             self.assertLess(last, first, f"the worker of {token} began too early: {spans}")
 
 
@@ -166,11 +197,17 @@ class LockTest(WorkerTest):
         first, rest = out.split("\n", 1)
         self.assertRegex(first, "^job [0-9]+$")
         self.assertEqual(rest, "from stdin")
-        self.assertEqual(self.run_command("lock", "job", "--", "sh", "-c", "kill -KILL $$")[0], 128 + 9)
+        self.assertEqual(
+            self.run_command("lock", "job", "--", "sh", "-c", "kill -KILL $$")[0], 128 + 9
+        )
         code, _, err = self.run_command("lock", "job", "--", "no-such-program")
         self.assertEqual(code, 127)
         self.assertIn("cannot run no-such-program", err)
-        self.assertEqual(self.run_command("kv", "list", "lock/", "-o", "simple")[1], "", "all locks must be released")
+        self.assertEqual(
+            self.run_command("kv", "list", "lock/", "-o", "simple")[1],
+            "",
+            "all locks must be released",
+        )
 
     def test_wait_timeout_reports_the_holder(self):
         holder = self.start_worker(self.LOCK)
@@ -183,7 +220,9 @@ class LockTest(WorkerTest):
 
     def test_wait_timeout_also_bounds_connection_attempts(self):
         dead = ",".join(f"127.0.0.1:{port}" for port in free_ports(3))
-        process = self.spawn("lock", "job", "--wait", "300ms", "--timeout", "1h", "--", "true", endpoints=dead)
+        process = self.spawn(
+            "lock", "job", "--wait", "300ms", "--timeout", "1h", "--", "true", endpoints=dead
+        )
         self.assertEqual(process.wait(60), UNREACHABLE)
 
     def test_lock_requires_a_leader(self):
@@ -192,8 +231,14 @@ class LockTest(WorkerTest):
         self.cluster.nodes[0].start()
         wait_until(self.cluster.nodes[0].status, TIMEOUT, "the node to respond")
         for flags in (("--wait", "0"), ("--wait", "700ms"), ("--timeout", "900ms")):
-            process = self.spawn("lock", "job", *flags, "--", "true",
-                                 endpoints=f"127.0.0.1:{self.cluster.nodes[0].client}")
+            process = self.spawn(
+                "lock",
+                "job",
+                *flags,
+                "--",
+                "true",
+                endpoints=f"127.0.0.1:{self.cluster.nodes[0].client}",
+            )
             self.assertEqual(process.wait(30), NO_LEADER, f"{flags}: {process.stderr.read()}")
 
     def test_lock_passes_to_the_next_waiter(self):
@@ -204,9 +249,17 @@ class LockTest(WorkerTest):
                 holder = self.spawn("lock", "job", stdin=subprocess.PIPE, stdout=subprocess.PIPE)
                 token = int(holder.stdout.readline())
                 for _ in range(5):
-                    before, waiter = holder, self.spawn("lock", "job", stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-                    wait_until(lambda: len(self.run_command("kv", "list", "lock/", "-o", "simple")[1].split()) == 2,
-                               20, "the waiter's ticket")
+                    before, waiter = holder, self.spawn(
+                        "lock", "job", stdin=subprocess.PIPE, stdout=subprocess.PIPE
+                    )
+                    wait_until(
+                        lambda: len(
+                            self.run_command("kv", "list", "lock/", "-o", "simple")[1].split()
+                        )
+                        == 2,
+                        20,
+                        "the waiter's ticket",
+                    )
                     released = time.monotonic()
                     before.stdin.close()
                     given = int(waiter.stdout.readline())
@@ -218,8 +271,15 @@ class LockTest(WorkerTest):
                 holder.stdin.close()
                 self.assertEqual(holder.wait(20), 0)
                 holder.stdout.close()
-        print("\n    handoff after", ", ".join(f"{ms:.1f}" for ms in took[:5]), "ms; in a busy cluster",
-              ", ".join(f"{ms:.1f}" for ms in took[5:]), "ms", end="", file=sys.stderr)
+        print(
+            "\n    handoff after",
+            ", ".join(f"{ms:.1f}" for ms in took[:5]),
+            "ms; in a busy cluster",
+            ", ".join(f"{ms:.1f}" for ms in took[5:]),
+            "ms",
+            end="",
+            file=sys.stderr,
+        )
 
     @contextlib.contextmanager
     def writers(self, busy):
@@ -230,6 +290,7 @@ class LockTest(WorkerTest):
             while not stopping.is_set():
                 client.call("propose", "kv", "set", {"key": "busy", "value": 1})
             client.close()
+
         threads = [threading.Thread(target=write) for _ in range(2 if busy else 0)]
         for thread in threads:
             thread.start()
@@ -256,12 +317,20 @@ class LockTest(WorkerTest):
         command = shlex.join([BINARY, "-e", f"127.0.0.1:{self.leader.client}", "lock", "job"])
         for stdin in "</dev/null", "<&-", "< <(:)":
             # The first read waits for EOF on the pipe. The second lets the test end the shell.
-            script = f"exec 9<&0; {{ read 2>/dev/null; exec {command}; }} {stdin} & read line <&9; {{}}"
+            script = (
+                f"exec 9<&0; {{ read 2>/dev/null; exec {command}; }} {stdin} & read line <&9; {{}}"
+            )
             for end in "kill $!; wait $!; exit 0", "exit 0":
-                shell = subprocess.Popen(["bash", "-c", script.replace("{}", end)], stdin=subprocess.PIPE,
-                                         stdout=subprocess.PIPE, env=environment())
+                shell = subprocess.Popen(
+                    ["bash", "-c", script.replace("{}", end)],
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.PIPE,
+                    env=environment(),
+                )
                 self.assertGreater(int(shell.stdout.readline()), 0)
-                self.assertEqual(self.run_command("lock", "job", "--wait", "0", "--", "true")[0], CONFLICT)
+                self.assertEqual(
+                    self.run_command("lock", "job", "--wait", "0", "--", "true")[0], CONFLICT
+                )
                 self.assertTrue(any(is_alive(pid) for pid in self.children_of(shell.pid)), stdin)
                 shell.stdin.close()
                 self.assertEqual(shell.wait(10), 0)
@@ -273,18 +342,26 @@ class LockTest(WorkerTest):
         alive = f"127.0.0.1:{self.leader.client}"
         for place in range(4):
             endpoints = ",".join(dead[:place] + [alive] + dead[place:])
-            process = self.spawn("lock", "job", "--timeout", "10s", "--", "true", endpoints=endpoints)
+            process = self.spawn(
+                "lock", "job", "--timeout", "10s", "--", "true", endpoints=endpoints
+            )
             self.assertEqual(process.wait(20), 0, endpoints)
 
     def test_client_fails_over_when_disk_is_full(self):
         with FullNode() as full:
             endpoints = f"{full.address},127.0.0.1:{self.leader.client}"
-            for args in ("kv", "put", "k", "v"), ("kv", "get", "k"), ("lock", "job", "--timeout", "10s", "--", "true"):
+            for args in (
+                ("kv", "put", "k", "v"),
+                ("kv", "get", "k"),
+                ("lock", "job", "--timeout", "10s", "--", "true"),
+            ):
                 asked = full.asked
                 process = self.spawn(*args, endpoints=endpoints, stdout=subprocess.DEVNULL)
                 self.assertEqual(process.wait(20), 0, args)
                 self.assertGreater(full.asked, asked, args)
-            process = self.spawn("snapshot", "save", endpoints=endpoints)  # Node-specific, so no failover.
+            process = self.spawn(
+                "snapshot", "save", endpoints=endpoints
+            )  # Node-specific, so no failover.
             self.assertEqual(process.wait(20), 1)
             self.assertIn("this node's disk is full", process.stderr.read())
             process = self.spawn("kv", "put", "k", "v", endpoints=full.address)
@@ -294,6 +371,7 @@ class LockTest(WorkerTest):
     def test_client_fails_over_when_connection_closes(self):
         self.assertEqual(self.spawn("kv", "put", "k", "v", stdout=subprocess.DEVNULL).wait(20), 0)
         with socket.create_server(("127.0.0.1", 0)) as dying:
+
             def accept_and_close():
                 while True:
                     try:
@@ -302,6 +380,7 @@ class LockTest(WorkerTest):
                         return
                     client.recv(1)
                     client.close()
+
             threading.Thread(target=accept_and_close, daemon=True).start()
             endpoints = f"127.0.0.1:{dying.getsockname()[1]},127.0.0.1:{self.leader.client}"
             for args in ("put", "k", "v"), ("get", "k"), ("list",):
@@ -379,17 +458,24 @@ class LockTest(WorkerTest):
 
     def test_terminal_is_passed_through(self):
         """The command can read from the terminal and receives Ctrl-C exactly once."""
-        script = "trap 'n=$((n+1))' INT; echo ready; read line; read line; echo $line interrupted $n"
+        script = (
+            "trap 'n=$((n+1))' INT; echo ready; read line; read line; echo $line interrupted $n"
+        )
         pid, terminal = pty.fork()
         if pid == 0:
             signal.signal(signal.SIGINT, signal.SIG_DFL)  # Background jobs inherit SIG_IGN.
-            os.execve(BINARY, [BINARY, "-e", self.all, "lock", "job", "--", "bash", "-c", script], environment())
+            os.execve(
+                BINARY,
+                [BINARY, "-e", self.all, "lock", "job", "--", "bash", "-c", script],
+                environment(),
+            )
         seen = b""
 
         def read_until(what):
             nonlocal seen
             while what not in seen:
                 seen += os.read(terminal, 1000)
+
         read_until(b"ready")
         os.write(terminal, b"\x03")
         read_until(b"^C")

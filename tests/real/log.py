@@ -74,28 +74,46 @@ class Log(unittest.TestCase):
     def test_lists_entries_segments_and_snapshots(self):
         code, found = self.json()
         self.assertEqual(code, 0)
-        self.assertEqual((found["verdict"], found["node"], found["process"], found["torn"],
-                          found["corruption"]), ("valid", "n1", None, None, None))
+        self.assertEqual(
+            (found["verdict"], found["node"], found["process"], found["torn"], found["corruption"]),
+            ("valid", "n1", None, None, None),
+        )
         entries = found["entries"]
-        self.assertEqual([x["index"] for x in entries],
-                         list(range(entries[0]["index"], found["last"]["index"] + 1)))
+        self.assertEqual(
+            [x["index"] for x in entries],
+            list(range(entries[0]["index"], found["last"]["index"] + 1)),
+        )
         commands = [x for x in entries if x["kind"] == "command"]
-        self.assertTrue(commands and all(x["machine"] == "kv" and x["bytes"] > 100 for x in commands))
+        self.assertTrue(
+            commands and all(x["machine"] == "kv" and x["bytes"] > 100 for x in commands)
+        )
         self.assertEqual(commands[-1]["command"], f"set k{WRITES - 1}")
         segments = found["segments"]
         self.assertEqual(sum(x["entries"] for x in segments), len(entries))
         for x in entries:
-            self.assertLess(x["offset"], next(s["used_bytes"] for s in segments if s["file"] == x["file"]))
-        snapshot, = found["snapshots"]
+            self.assertLess(
+                x["offset"], next(s["used_bytes"] for s in segments if s["file"] == x["file"])
+            )
+        (snapshot,) = found["snapshots"]
         self.assertGreater(snapshot["pairs"], WRITES // 2)
         table = self.log().stdout
-        for text in ("n1 of cluster", "wal/0000000000000001.log", "snapshot/", "command", "set k", "valid"):
+        for text in (
+            "n1 of cluster",
+            "wal/0000000000000001.log",
+            "snapshot/",
+            "command",
+            "set k",
+            "valid",
+        ):
             self.assertIn(text, table)
         self.assertEqual(self.log("-o", "simple").stdout, "valid\n")
 
     def test_arguments_are_listed_only_on_request(self):
         self.assertFalse([x for x in self.json()[1]["entries"] if "args" in x])
-        self.assertIn({"key": "k1", "value": "v" * 100}, [x.get("args") for x in self.json("--args")[1]["entries"]])
+        self.assertIn(
+            {"key": "k1", "value": "v" * 100},
+            [x.get("args") for x in self.json("--args")[1]["entries"]],
+        )
         self.assertIn("requires -o json", self.log("--args").stderr)
 
     def test_a_range_of_entries(self):
@@ -121,8 +139,10 @@ class Log(unittest.TestCase):
         self.assertEqual(self.json()[1]["verdict"], "corrupt")  # The node has stopped cleanly.
         os.remove(os.path.join(self.data, "watermark"))
         code, torn = self.json("--verify")
-        self.assertEqual((code, torn["verdict"], torn["torn"]),
-                         (0, "torn", {"file": last["file"], "offset": last["offset"]}))
+        self.assertEqual(
+            (code, torn["verdict"], torn["torn"]),
+            (0, "torn", {"file": last["file"], "offset": last["offset"]}),
+        )
         self.assertEqual(torn["last"]["index"], last["index"] - 1)
         self.assertIn("will be truncated at the next start", self.log().stdout)
 
@@ -135,10 +155,12 @@ class Log(unittest.TestCase):
             self.assertIn(f"{entry['file']} is corrupt at byte {entry['offset']}", done.stderr)
         code, found = self.json()
         self.assertEqual((code, found["verdict"]), (1, "corrupt"))
-        self.assertEqual(found["entries"][-1]["index"], entry["index"] - 1)  # Earlier entries are listed.
+        self.assertEqual(
+            found["entries"][-1]["index"], entry["index"] - 1
+        )  # Earlier entries are listed.
 
     def test_verify_detects_a_corrupt_snapshot(self):
-        snapshot, = self.json()[1]["snapshots"]
+        (snapshot,) = self.json()[1]["snapshots"]
         self.flip(snapshot["file"], snapshot["bytes"] // 2)
         self.assertEqual(self.log().returncode, 0)
         done = self.log("--verify")
@@ -146,8 +168,10 @@ class Log(unittest.TestCase):
         self.assertRegex(done.stderr, f"{snapshot['file']} is corrupt at byte [0-9]+")
 
     def test_missing_and_unexpected_files_are_reported(self):
-        os.rename(os.path.join(self.data, "wal/0000000000000001.log"),
-                  os.path.join(self.data, "wal/renamed"))
+        os.rename(
+            os.path.join(self.data, "wal/0000000000000001.log"),
+            os.path.join(self.data, "wal/renamed"),
+        )
         done = self.log()
         self.assertEqual(done.returncode, 1)
         self.assertIn(f"unexpected file {self.data}/wal/renamed", done.stderr)
@@ -171,6 +195,7 @@ class Log(unittest.TestCase):
             def write():
                 while not end.is_set():
                     moonkeeper("bench", "-e", f"127.0.0.1:{node.client}", "--for", "300ms")
+
             writer = threading.Thread(target=write)
             writer.start()
             try:
@@ -183,9 +208,12 @@ class Log(unittest.TestCase):
                     self.assertEqual(found["process"], node.node_pid())
                     lasts.append(found["last"]["index"])
                     return len(lasts) >= 10 and lasts[0] < lasts[-1]
+
                 wait_until(read, 120, "ten reads of a growing log")
                 self.assertEqual(lasts, sorted(lasts))
-                self.assertIn("in use    by process", moonkeeper("log", node.data, "--verify").stdout)
+                self.assertIn(
+                    "in use    by process", moonkeeper("log", node.data, "--verify").stdout
+                )
             finally:
                 end.set()
                 writer.join()

@@ -33,15 +33,21 @@ class LogReader(unittest.TestCase):
             f.write(NOISY_SCRIPT)
         self.cluster.set_apps(f'{{ script = "{script}" }}')
         self.node = self.cluster.nodes[0]
-        self.node.process = subprocess.Popen([BINARY, "start", "-c", self.node.config], stdout=subprocess.DEVNULL,
-                                             stderr=subprocess.PIPE, env=environment())
+        self.node.process = subprocess.Popen(
+            [BINARY, "start", "-c", self.node.config],
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.PIPE,
+            env=environment(),
+        )
 
     def tearDown(self):
         self.node.process.stderr.close()
         self.cluster.__exit__(*failure(self))
 
     def get(self, path):
-        with urllib.request.urlopen(f"http://127.0.0.1:{self.node.http}{path}", timeout=10) as response:
+        with urllib.request.urlopen(
+            f"http://127.0.0.1:{self.node.http}{path}", timeout=10
+        ) as response:
             return response.read().decode()
 
     def count(self):
@@ -50,7 +56,11 @@ class LogReader(unittest.TestCase):
     def dropped(self):
         """Returns the number of dropped lines, or None if the node does not respond."""
         try:
-            return int(re.search(r"^moonkeeper_log_lines_dropped_total (\d+)$", self.get("/metrics"), re.M)[1])
+            return int(
+                re.search(
+                    r"^moonkeeper_log_lines_dropped_total (\d+)$", self.get("/metrics"), re.M
+                )[1]
+            )
         except OSError:
             return None
 
@@ -60,8 +70,11 @@ class LogReader(unittest.TestCase):
         wait_until(lambda: self.count() > before + 10, 20, "the script to make progress")
 
         killed_pid = self.node.kill()
-        wait_until(lambda: self.node.node_pid() not in (None, killed_pid) and self.dropped(), 20,
-                   "the guardian to restart the node")
+        wait_until(
+            lambda: self.node.node_pid() not in (None, killed_pid) and self.dropped(),
+            20,
+            "the guardian to restart the node",
+        )
         self.node.process.terminate()
         self.assertEqual(self.node.process.wait(20), 0)
 

@@ -67,8 +67,13 @@ class DeploymentTest(unittest.TestCase):
         self.followers = [node for node in self.cluster.nodes if node is not self.leader]
 
     def cli(self, *arguments):
-        done = moonkeeper("--timeout", f"{TIMEOUT}s", *arguments, timeout=2 * TIMEOUT,
-                          env={"MOONKEEPER_DATA_DIR": self.followers[0].data})
+        done = moonkeeper(
+            "--timeout",
+            f"{TIMEOUT}s",
+            *arguments,
+            timeout=2 * TIMEOUT,
+            env={"MOONKEEPER_DATA_DIR": self.followers[0].data},
+        )
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
         return done.stdout
 
@@ -84,8 +89,11 @@ class Hooks(DeploymentTest):
 
     def wait_logged(self, nodes, message, value):
         for node in nodes:
-            wait_until(lambda: any(line["value"] == str(value) for line in node_log.lines(node, message)), TIMEOUT,
-                       f'{node.name} to log "{message}" with the value {value}')
+            wait_until(
+                lambda: any(line["value"] == str(value) for line in node_log.lines(node, message)),
+                TIMEOUT,
+                f'{node.name} to log "{message}" with the value {value}',
+            )
 
     def test_commit_hook_runs_on_every_node(self):
         self.deploy(HOOKS)
@@ -112,24 +120,35 @@ class BundledScripts(DeploymentTest):
     def deploy(self, name, settings, then):
         """Replaces ARGV in the settings with a program that records its node and then runs a shell command.
         The program holds a file lock, and records an overlap if another instance has it."""
-        program = self.write("program.sh", f"""
+        program = self.write(
+            "program.sh",
+            f"""
             cd "$(dirname "$0")" && exec 9>lock >>starts
             flock -n 9 || echo overlap
             echo "$MOONKEEPER_NODE"
-            {then}""")
-        config = self.write("config.lua", "return " + settings.replace("ARGV", f'argv = {{ "sh", "{program}" }}'))
+            {then}""",
+        )
+        config = self.write(
+            "config.lua", "return " + settings.replace("ARGV", f'argv = {{ "sh", "{program}" }}')
+        )
         self.cli("apps", "deploy", name, f"bundled:{name}", "--config", config, "--trial", "0")
 
     def wait_starts(self, count):
         """Returns the nodes on which the program has started."""
-        wait_until(lambda: len(complete_lines(self.directory / "starts")) >= count, TIMEOUT, f"start {count}")
+        wait_until(
+            lambda: len(complete_lines(self.directory / "starts")) >= count,
+            TIMEOUT,
+            f"start {count}",
+        )
         starts = complete_lines(self.directory / "starts")
         self.assertNotIn("overlap", starts)
         return starts
 
     def check_worker_moves(self, fault):
         self.deploy("worker", "{ workers = { { name = 'a', ARGV } } }", then="exec sleep 600")
-        holder = next(node for node in [self.leader, *self.followers] if [node.name] == self.wait_starts(1))
+        holder = next(
+            node for node in [self.leader, *self.followers] if [node.name] == self.wait_starts(1)
+        )
         fault(holder)
         self.assertNotEqual(self.wait_starts(2)[1], holder.name)
 
@@ -140,10 +159,15 @@ class BundledScripts(DeploymentTest):
         self.check_worker_moves(lambda holder: self.assertEqual(holder.stop(TIMEOUT), 0))
 
     def test_cron_run_is_retried_on_another_node_after_a_crash(self):
-        self.deploy("cron", "{ jobs = { { name = 'a', schedule = '@yearly', retries = 1, retry_ms = 0, ARGV } } }",
-                    then="exec sleep 600")
+        self.deploy(
+            "cron",
+            "{ jobs = { { name = 'a', schedule = '@yearly', retries = 1, retry_ms = 0, ARGV } } }",
+            then="exec sleep 600",
+        )
         self.cli("cron", "run", "a")
-        [first] = [node for node in (self.leader, *self.followers) if [node.name] == self.wait_starts(1)]
+        [first] = [
+            node for node in (self.leader, *self.followers) if [node.name] == self.wait_starts(1)
+        ]
         first.kill()
         self.assertNotEqual(self.wait_starts(2)[1], first.name)
 
@@ -153,6 +177,7 @@ class BundledScripts(DeploymentTest):
 
         def show():
             return json.loads(self.cli("tasks", "show", task, "-o", "json"))
+
         wait_until(lambda: show()["state"] == "done", TIMEOUT, "the task to finish")
         self.assertEqual(self.wait_starts(1), [show()["node"]])
 
@@ -161,10 +186,14 @@ class BundledScripts(DeploymentTest):
 class Scenarios(unittest.TestCase):
     def run_scenario(self, last_statement, *flags):
         with tempfile.TemporaryDirectory(prefix="moonkeeper-") as directory:
-            script, scenario = pathlib.Path(directory, "counter.lua"), pathlib.Path(directory, "counter_test.lua")
+            script, scenario = pathlib.Path(directory, "counter.lua"), pathlib.Path(
+                directory, "counter_test.lua"
+            )
             script.write_text(LEADER_ONLY)
             scenario.write_text(SCENARIO % (script, last_statement))
-            return moonkeeper("test", scenario, *flags, timeout=4 * TIMEOUT, env={"TMPDIR": directory})
+            return moonkeeper(
+                "test", scenario, *flags, timeout=4 * TIMEOUT, env={"TMPDIR": directory}
+            )
 
     def test_scenario_passes_in_simulation_and_on_real_processes(self):
         for flags in [], ["--real"]:

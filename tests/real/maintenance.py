@@ -52,9 +52,14 @@ class Maintenance(unittest.TestCase):
             self.moonkeeper("labels", "add", name, "app")
         for name, settings in APPS.items():
             path = self.directory / f"{name}.lua"
-            path.write_text(f"return {{ {settings} }}".replace("ADDRESS", ADDRESS)
-                            .replace("DIRECTORY", str(self.directory)))
-            self.moonkeeper("apps", "deploy", name, f"bundled:{name}", "--config", str(path), "--trial", "100ms")
+            path.write_text(
+                f"return {{ {settings} }}".replace("ADDRESS", ADDRESS).replace(
+                    "DIRECTORY", str(self.directory)
+                )
+            )
+            self.moonkeeper(
+                "apps", "deploy", name, f"bundled:{name}", "--config", str(path), "--trial", "100ms"
+            )
 
     def moonkeeper(self, *arguments):
         return checked(self.hosts.nodes[0].moonkeeper(*arguments))
@@ -64,8 +69,12 @@ class Maintenance(unittest.TestCase):
 
     def drain(self, host):
         """Drains a host, and ends the cron run if the command reports that it is waiting for it."""
-        with subprocess.Popen(host.command([BINARY, "drain", host.name, "--deadline", "60s"]), text=True,
-                              stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as drain:
+        with subprocess.Popen(
+            host.command([BINARY, "drain", host.name, "--deadline", "60s"]),
+            text=True,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+        ) as drain:
             output = ""
             for line in drain.stdout:
                 output += line
@@ -75,7 +84,10 @@ class Maintenance(unittest.TestCase):
 
     def test_the_upgrade_procedure_interrupts_nothing(self):
         self.moonkeeper("cron", "run", "long")
-        poll(lambda: self.count()["cron start"] and self.count()["worker start"], "the programs to start")
+        poll(
+            lambda: self.count()["cron start"] and self.count()["worker start"],
+            "the programs to start",
+        )
         job = json.loads(self.moonkeeper("cron", "list", "-o", "json"))[0]
         order = sorted(self.hosts.nodes, key=lambda host: host.name != job["running"]["node"])
         with ArpProber(self.hosts, [ADDRESS]) as arp:
@@ -88,10 +100,15 @@ class Maintenance(unittest.TestCase):
                 self.assertRegex(host.moonkeeper("status").stdout, rf"node {host.name} +draining")
                 host.stop(SECONDS)
                 host.start()
-                poll(lambda host=host: host.moonkeeper("undrain", host.name).returncode == 0, "the restart")
+                poll(
+                    lambda host=host: host.moonkeeper("undrain", host.name).returncode == 0,
+                    "the restart",
+                )
             # The move is refused until n3 has started its apps and passed the health checks.
             move = "singletons", "move", f"vip/{ADDRESS}", "n3"
-            poll(lambda: "running on n3" in self.hosts.nodes[0].moonkeeper(*move).stdout, "the move")
+            poll(
+                lambda: "running on n3" in self.hosts.nodes[0].moonkeeper(*move).stdout, "the move"
+            )
             wait_until(lambda: arp.responders(ADDRESS) == {"n3"}, SECONDS, "n3 to answer")
         gaps = arp.periods(ADDRESS, lambda responders: not responders, since)
         print(f"the address was unassigned for at most {1000 * max(gaps, default=0):.0f} ms")

@@ -48,8 +48,12 @@ def parse(page):
         sample = SAMPLE.match(line)
         if not sample:
             raise ValueError(f"{line}: not a sample")
-        name, labels = sample[1], tuple(sorted((x[0], x[1]) for x in re.findall(LABEL, sample[2] or "")))
-        base = re.sub("_(bucket|sum|count)$", "", name) if kinds.get(family) == "histogram" else name
+        name, labels = sample[1], tuple(
+            sorted((x[0], x[1]) for x in re.findall(LABEL, sample[2] or ""))
+        )
+        base = (
+            re.sub("_(bucket|sum|count)$", "", name) if kinds.get(family) == "histogram" else name
+        )
         if base != family:
             raise ValueError(f"{line}: not in family {family}")
         if (name, labels) in samples:
@@ -65,12 +69,18 @@ def parse(page):
 def check_histogram(samples, family):
     series = {labels for name, labels in samples if name == family + "_count"}
     for labels in series:
-        buckets = sorted((float(dict(x)["le"]), v) for (name, x), v in samples.items()
-                         if name == family + "_bucket" and set(labels) < set(x))
+        buckets = sorted(
+            (float(dict(x)["le"]), v)
+            for (name, x), v in samples.items()
+            if name == family + "_bucket" and set(labels) < set(x)
+        )
         counts = [v for _, v in buckets]
         if counts != sorted(counts) or buckets[-1][0] != float("inf"):
             raise ValueError(f"{family}: the buckets are not cumulative up to +Inf")
-        if counts[-1] != samples[family + "_count", labels] or (family + "_sum", labels) not in samples:
+        if (
+            counts[-1] != samples[family + "_count", labels]
+            or (family + "_sum", labels) not in samples
+        ):
             raise ValueError(f"{family}: +Inf is not the count, or there is no sum")
 
 
@@ -109,6 +119,7 @@ class Metrics(unittest.TestCase):
         def is_satisfied():
             value = self.value(node, name, **labels)
             return value is not None and condition(value)
+
         wait_until(is_satisfied, 20, f"{name} {labels}")
 
     def put(self, node, *more):
@@ -132,15 +143,28 @@ class Metrics(unittest.TestCase):
         node = self.follower
         status, disk = node.status(), os.statvfs(node.data)
         self.assertEqual(self.value(node, "build_info", version=status["version"]), 1)
-        self.wait_for_value(node, "disk_capacity_bytes", lambda v: abs(v / (disk.f_blocks * disk.f_frsize) - 1) < 0.1)
-        self.assertTrue(0 < self.value(node, "disk_free_bytes") < self.value(node, "disk_capacity_bytes"))
+        self.wait_for_value(
+            node,
+            "disk_capacity_bytes",
+            lambda v: abs(v / (disk.f_blocks * disk.f_frsize) - 1) < 0.1,
+        )
+        self.assertTrue(
+            0 < self.value(node, "disk_free_bytes") < self.value(node, "disk_capacity_bytes")
+        )
         samples = parse(get(node, "/metrics")[1])
-        self.assertTrue(os.path.getmtime(node.config) - 1 < samples["process_start_time_seconds", ()] < time.time())
-        self.assertTrue(1 < samples["process_resident_memory_bytes", ()] / 2 ** 20 < 2 * node.peak_mib())
+        self.assertTrue(
+            os.path.getmtime(node.config) - 1
+            < samples["process_start_time_seconds", ()]
+            < time.time()
+        )
+        self.assertTrue(
+            1 < samples["process_resident_memory_bytes", ()] / 2**20 < 2 * node.peak_mib()
+        )
 
     def test_rejected_proposals_are_counted_by_code(self):
         def rejected():
             return self.value(self.leader, "raft_proposals_rejected_total", code="conflict") or 0
+
         before = rejected()
         self.assertEqual(self.put(self.leader, "--if-version", "1000000"), 6)
         self.assertEqual(rejected(), before + 1)
@@ -154,11 +178,15 @@ class Metrics(unittest.TestCase):
         for node in (self.leader, self.follower):  # Followers measure RTT with pings.
             for peer in self.cluster.nodes:
                 if peer is not node:
-                    self.wait_for_value(node, "peer_rtt_seconds", lambda v: 0 < v < 1, peer=peer.name)
+                    self.wait_for_value(
+                        node, "peer_rtt_seconds", lambda v: 0 < v < 1, peer=peer.name
+                    )
             self.assertIsNone(self.value(node, "peer_rtt_seconds", peer=node.name))
 
     def test_only_the_leader_reports_replication_progress(self):
-        self.wait_for_value(self.follower, "peer_rtt_seconds", lambda v: v > 0, peer=self.leader.name)
+        self.wait_for_value(
+            self.follower, "peer_rtt_seconds", lambda v: v > 0, peer=self.leader.name
+        )
         for peer in self.follower.status()["peers"]:
             self.assertEqual([peer[x] for x in ("match", "next", "lag", "mode")], [None] * 4)
             self.assertNotEqual(peer["rtt_us"], 0)
@@ -180,8 +208,9 @@ class Metrics(unittest.TestCase):
         self.wait_for_value(node, "script_errors_total", lambda v: v >= 2, app="app")
         self.wait_for_value(node, "lua_memory_bytes", lambda v: v > 10000, app="app")
         self.wait_for_value(node, "task_running", lambda v: v >= 1, app="app")
-        self.wait_for_value(node, "hook_lag_entries", lambda v: v == 0,
-                     app="app", event="commit", hook="commits")
+        self.wait_for_value(
+            node, "hook_lag_entries", lambda v: v == 0, app="app", event="commit", hook="commits"
+        )
         self.assertEqual(self.value(node, "app_failed", app="app"), 0)
         # The hook ran for its whole CPU budget of 1 s.
         self.assertEqual(self.value(node, "hook_duration_seconds_bucket", le="0.05", **spins), 0)
@@ -197,6 +226,7 @@ class Failover(unittest.TestCase):
 
             def changes():
                 return parse(get(node, "/metrics")[1])[name]
+
             wait_until(lambda: changes() >= 1, 10, "a leader")
             before = changes()
             leader.kill()
@@ -223,7 +253,9 @@ class FailedScripts(unittest.TestCase):
         wait_until(lambda: "failed" in get(node, "/readyz")[1], 10, "the failure")
         status, text = get(node, "/readyz")
         self.assertEqual(status, 503)
-        self.assertRegex(text, r'(?m)^application "app" failed: \S*app.lua:2: attempt to perform arithmetic')
+        self.assertRegex(
+            text, r'(?m)^application "app" failed: \S*app.lua:2: attempt to perform arithmetic'
+        )
         self.assertEqual(get(node, "/livez")[0], 200)
         self.assertIn("app.lua:2:", get(node, "/status")[1])
         self.assertIn('moonkeeper_app_failed{app="app"} 1\n', get(node, "/metrics")[1])
@@ -235,26 +267,41 @@ class FailedScripts(unittest.TestCase):
     def test_identical_failures_are_merged(self):
         node = self.start("error('no such thing')\n", n=3)
         summary = r'(?m)^n1, n2, n3: application "app" failed: \S*app.lua:1: no such thing$'
-        wait_until(lambda: re.search(summary, self.cli(node, "status").stdout), 10, "one line for all nodes")
+        wait_until(
+            lambda: re.search(summary, self.cli(node, "status").stdout),
+            10,
+            "one line for all nodes",
+        )
         for subcommand in ("status", "apps hooks"):
             self.assertEqual(self.cli(node, *subcommand.split()).stdout.count("no such thing"), 1)
 
     def test_repeated_errors_appear_in_status(self):
-        node = self.start("local mk = require 'moonkeeper'\nmk.while_leader('w', function() error 'every time' end)\n")
+        node = self.start(
+            "local mk = require 'moonkeeper'\nmk.while_leader('w', function() error 'every time' end)\n"
+        )
         wait_until(lambda: "every time" in self.cli(node, "status").stdout, 10, "the error")
-        self.assertRegex(self.cli(node, "status").stdout,
-                         r'n1: application "app": while_leader w: \S*app.lua:2: every time \(total errors: \d+\)')
-        self.assertRegex(self.cli(node, "apps", "hooks").stdout, r"(?m)^n1 +app +while_leader +w +on +\d+ +\d+ +\d+ +- +0$")
+        self.assertRegex(
+            self.cli(node, "status").stdout,
+            r'n1: application "app": while_leader w: \S*app.lua:2: every time \(total errors: \d+\)',
+        )
+        self.assertRegex(
+            self.cli(node, "apps", "hooks").stdout,
+            r"(?m)^n1 +app +while_leader +w +on +\d+ +\d+ +\d+ +- +0$",
+        )
 
     def test_failure_after_a_yield_is_reported(self):
-        node = self.start("local mk = require 'moonkeeper'\nmk.kv.watch('go', { from_index = 1 }):next()\nerror('later')\n")
+        node = self.start(
+            "local mk = require 'moonkeeper'\nmk.kv.watch('go', { from_index = 1 }):next()\nerror('later')\n"
+        )
         wait_until(lambda: get(node, "/readyz")[0] == 200, 10, "readiness after the first yield")
         self.cli(node, "kv", "put", "go", "1")
         wait_until(lambda: "app.lua:3: later" in get(node, "/readyz")[1], 10, "the failure")
 
     def test_killed_script_is_reported(self):
         node = self.start("while true do end\n")
-        wait_until(lambda: "killed: exceeded the CPU time limit" in get(node, "/readyz")[1], 20, "the kill")
+        wait_until(
+            lambda: "killed: exceeded the CPU time limit" in get(node, "/readyz")[1], 20, "the kill"
+        )
 
     def test_hooks_prints_a_hint_when_empty(self):
         node = self.start("local mk = require 'moonkeeper'\n")
@@ -262,10 +309,16 @@ class FailedScripts(unittest.TestCase):
         self.assertIn('mk.on("leader_elected"', self.cli(node, "apps", "hooks").stdout)
         with Cluster(BINARY, n=3) as bare:
             bare.wait_settled()
-            self.assertEqual(self.cli(bare.nodes[0], "apps", "hooks").stdout.count("n1, n2, n3 run no scripts."), 1)
+            self.assertEqual(
+                self.cli(bare.nodes[0], "apps", "hooks").stdout.count("n1, n2, n3 run no scripts."),
+                1,
+            )
             bare.nodes[2].stop()
             for subcommand in ["apps", "hooks"], ["apps", "reload", "--all"]:
-                self.assertIn(f"moonkeeper apps {subcommand[1]}: n3: cannot reach", self.cli(bare.nodes[0], *subcommand).stderr)
+                self.assertIn(
+                    f"moonkeeper apps {subcommand[1]}: n3: cannot reach",
+                    self.cli(bare.nodes[0], *subcommand).stderr,
+                )
 
 
 if __name__ == "__main__":

@@ -42,7 +42,7 @@ function _G.mistake()
 %s
 end
 """
-FIRST_LINE = FAULTY[:FAULTY.index("%s")].count("\n") + 1
+FIRST_LINE = FAULTY[: FAULTY.index("%s")].count("\n") + 1
 
 
 class Mistakes(unittest.TestCase):
@@ -55,27 +55,44 @@ class Mistakes(unittest.TestCase):
         (self.directory / "faulty.sm.lua").write_text(MACHINE)
         self.deploy("healthy", HEALTHY)
         self.starts = self.directory / "starts"
-        self.service = wait_until(lambda: self.starts.exists() and self.starts.read_text(), TIMEOUT, "the service")
+        self.service = wait_until(
+            lambda: self.starts.exists() and self.starts.read_text(), TIMEOUT, "the service"
+        )
 
     def cli(self, *arguments):
-        done = moonkeeper(*arguments, "--timeout", f"{TIMEOUT}s", timeout=2 * TIMEOUT,
-                          env={"MOONKEEPER_DATA_DIR": self.cluster.nodes[0].data})
+        done = moonkeeper(
+            *arguments,
+            "--timeout",
+            f"{TIMEOUT}s",
+            timeout=2 * TIMEOUT,
+            env={"MOONKEEPER_DATA_DIR": self.cluster.nodes[0].data},
+        )
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
 
     def deploy(self, name, source):
         path = self.directory / f"{name}.lua"
-        path.write_text(source.replace("DIRECTORY", str(self.directory)).replace("SILENT_URL", self.silent_url))
+        path.write_text(
+            source.replace("DIRECTORY", str(self.directory)).replace("SILENT_URL", self.silent_url)
+        )
         self.cli("apps", "deploy", name, path, "--trial", "0")
 
     def problems(self):
-        return [f"{p['code']}: {p['cause']}" for node in self.cluster.nodes for p in node.status()["problems"]]
+        return [
+            f"{p['code']}: {p['cause']}"
+            for node in self.cluster.nodes
+            for p in node.status()["problems"]
+        ]
 
     def wait_reported(self, mistake):
         lines = "|".join(str(FIRST_LINE + i) for i in range(mistake.source.count("\n") + 1))
         location = rf"faulty\.lua:({lines})\b|faulty:\d"
 
         def is_reported():
-            return any(re.search(mistake.report, text) and re.search(location, text) for text in self.problems())
+            return any(
+                re.search(mistake.report, text) and re.search(location, text)
+                for text in self.problems()
+            )
+
         try:
             wait_until(is_reported, TIMEOUT, "the report")
         except (AssertionError, TimeoutError):
@@ -88,14 +105,24 @@ class Mistakes(unittest.TestCase):
             if mistake.report:
                 self.wait_reported(mistake)
             else:
-                wait_until(lambda: (self.directory / mistake.name).exists(), TIMEOUT, "the end of the script")
+                wait_until(
+                    lambda: (self.directory / mistake.name).exists(),
+                    TIMEOUT,
+                    "the end of the script",
+                )
             self.cli("apps", "call", "healthy", "probe", "--all")
         finally:
             started = time.monotonic()
             self.cli("apps", "remove", "faulty", "--purge")
-        wait_until(lambda: not any(node_has_app(node, "faulty") for node in self.cluster.nodes), TIMEOUT, "the removal")
+        wait_until(
+            lambda: not any(node_has_app(node, "faulty") for node in self.cluster.nodes),
+            TIMEOUT,
+            "the removal",
+        )
         self.assertLess(time.monotonic() - started, RECOVERY_SECONDS)
-        self.assertEqual([text for text in self.problems() if "healthy" in text or "faulty.lua" in text], [])
+        self.assertEqual(
+            [text for text in self.problems() if "healthy" in text or "faulty.lua" in text], []
+        )
         self.assertEqual([node.node_pid() for node in self.cluster.nodes], self.pids)
         self.assertEqual(self.starts.read_text(), self.service)
         os.kill(int(self.service), 0)

@@ -69,18 +69,26 @@ INQUIRIES = [
     ("leftovers", '"other"', 'answer == "unknown"'),
     ("verdict", '{ name = "10.0.0.100", units = {} }', "answer == true"),
     ("verdict", '{ name = "10.0.0.100", units = { "web.service" } }', "answer == false"),
-    ("validate", '{ { name = "web", units = {}, addresses = { { interface = "absent0" } } } }',
-     'answer:find "absent0" ~= nil'),
+    (
+        "validate",
+        '{ { name = "web", units = {}, addresses = { { interface = "absent0" } } } }',
+        'answer:find "absent0" ~= nil',
+    ),
 ]
-ARE_ALL_ONLINE = "for _, member in ipairs(mk.cluster.members()) do assert(member.online) end return true"
+ARE_ALL_ONLINE = (
+    "for _, member in ipairs(mk.cluster.members()) do assert(member.online) end return true"
+)
 ECHO = 'argv = { "sh", "-c", "echo output of $MOONKEEPER_NODE" }'
 # Each node has a cron job and a task kind with its name.
-JOBS = ", ".join(f'{{ name = "n{i}", schedule = "0 0 29 2 *", nodes = {{ "n{i}" }}, {ECHO} }}' for i in (1, 2))
+JOBS = ", ".join(
+    f'{{ name = "n{i}", schedule = "0 0 29 2 *", nodes = {{ "n{i}" }}, {ECHO} }}' for i in (1, 2)
+)
 KINDS = ", ".join(f'n{i} = {{ nodes = {{ "n{i}" }}, {ECHO} }}' for i in (1, 2))
 
 
 class MixedCluster:
     """Three nodes that start with RELEASE."""
+
     RELEASE = NEWEST
 
     def setUp(self):
@@ -98,7 +106,12 @@ class MixedCluster:
         self.assertFalse((self.directory / "overlaps").exists())
         # Most callers tolerate a handler that fails on their message, so only the log shows it.
         for host in self.hosts.nodes:
-            self.assertEqual(re.findall(r".*(?:attempt to|bad argument|index is nil|internal error).*", host.log_text()), [])
+            self.assertEqual(
+                re.findall(
+                    r".*(?:attempt to|bad argument|index is nil|internal error).*", host.log_text()
+                ),
+                [],
+            )
 
     def write(self, name, text):
         (self.directory / name).write_text(text.replace("WORK", str(self.directory / "work.sh")))
@@ -106,19 +119,33 @@ class MixedCluster:
 
     def run_cli(self, *arguments, cli=None, on=None):
         """Runs a command against the node `on`, with the binary of the node `cli`. Both default to n1."""
-        return (on or self.n1).run([self.binaries[cli or self.n1], "--timeout", f"{TIMEOUT}s", *arguments])
+        return (on or self.n1).run(
+            [self.binaries[cli or self.n1], "--timeout", f"{TIMEOUT}s", *arguments]
+        )
 
     def cli(self, *arguments, **where):
         return checked(self.run_cli(*arguments, **where))
 
     def wait_for_output(self, pattern, *arguments, **where):
-        wait_until(lambda: re.search(pattern, " ".join(self.run_cli(*arguments, **where).stdout.split())), TIMEOUT,
-                   f'"{pattern}" in the output of {" ".join(arguments)}')
+        wait_until(
+            lambda: re.search(pattern, " ".join(self.run_cli(*arguments, **where).stdout.split())),
+            TIMEOUT,
+            f'"{pattern}" in the output of {" ".join(arguments)}',
+        )
 
     def deployment(self, name, config="", script=None):
         """Returns the arguments that deploy a script, by default the bundled one with this name."""
         source = self.write(f"{name}.lua", script) if script else f"bundled:{name}"
-        return "apps", "deploy", name, source, "--trial", "0", "--config", self.write("config.lua", f"return {{ {config} }}")
+        return (
+            "apps",
+            "deploy",
+            name,
+            source,
+            "--trial",
+            "0",
+            "--config",
+            self.write("config.lua", f"return {{ {config} }}"),
+        )
 
     def deploy(self, name, config="", script=None):
         """Deploys an app, and waits until it sees all members online, which takes a while after they have joined."""
@@ -126,10 +153,15 @@ class MixedCluster:
         self.wait_for_output("true", "apps", "console", name, ARE_ALL_ONLINE)
 
     def deploy_leader_work(self):
-        self.deploy("leader", 'programs = { { name = "leader", argv = { "sh", "WORK", "leader" } } }')
+        self.deploy(
+            "leader", 'programs = { { name = "leader", argv = { "sh", "WORK", "leader" } } }'
+        )
 
     def deploy_worker(self):
-        self.deploy("worker", 'workers = { { name = "web", argv = { "sh", "WORK", "web" }, nodes = { "n1", "n2" } } }')
+        self.deploy(
+            "worker",
+            'workers = { { name = "web", argv = { "sh", "WORK", "web" }, nodes = { "n1", "n2" } } }',
+        )
 
     def install(self, host, binary):
         self.assertEqual(host.stop(TIMEOUT), 0)
@@ -139,7 +171,11 @@ class MixedCluster:
 
     def wait_healthy(self, host):
         self.hosts.wait_settled(TIMEOUT)
-        wait_until(lambda: self.run_cli("status", cli=host, on=host).returncode == 0, TIMEOUT, "a healthy cluster")
+        wait_until(
+            lambda: self.run_cli("status", cli=host, on=host).returncode == 0,
+            TIMEOUT,
+            "a healthy cluster",
+        )
 
     def upgrade(self, *hosts):
         for host in hosts:
@@ -151,18 +187,36 @@ class MixedCluster:
 
     def wait_for_work(self, name, *hosts):
         """Waits until the program runs on one of the hosts. Returns that host and the PID."""
+
         def find():
             path = self.directory / f"{name}.run"
             node, _, pid = (path.read_text() if path.exists() else "").strip().partition(" ")
-            return next(((host, int(pid)) for host in hosts if host.name == node and os.path.exists(f"/proc/{pid}")), None)
-        return wait_until(find, TIMEOUT, f"{name} to run on {' or '.join(host.name for host in hosts)}")
+            return next(
+                (
+                    (host, int(pid))
+                    for host in hosts
+                    if host.name == node and os.path.exists(f"/proc/{pid}")
+                ),
+                None,
+            )
+
+        return wait_until(
+            find, TIMEOUT, f"{name} to run on {' or '.join(host.name for host in hosts)}"
+        )
 
     def wait_for_standby(self, singleton, count):
         """Waits until a singleton has a holder and this number of nodes that are ready to take it."""
+
         def is_ready():
             entries = json.loads(self.cli("singletons", "list", "-o", "json"))
-            states = [state for entry in entries if entry["name"] == singleton for state in entry["states"].values()]
+            states = [
+                state
+                for entry in entries
+                if entry["name"] == singleton
+                for state in entry["states"].values()
+            ]
             return "running" in states and states.count("standby") == count
+
         wait_until(is_ready, TIMEOUT, f"the candidates for {singleton}")
 
     def drain(self, host, **where):
@@ -189,10 +243,15 @@ class MixedClusterTests(MixedCluster):
     def test_drain_moves_the_work(self):
         self.deploy_worker()
         # A drain completes only if the other node confirms that it accepts the job.
-        self.deploy("cron", f'jobs = {{ {{ name = "job", schedule = "0 0 29 2 *", nodes = {{ "n1", "n2" }}, {ECHO} }} }}')
+        self.deploy(
+            "cron",
+            f'jobs = {{ {{ name = "job", schedule = "0 0 29 2 *", nodes = {{ "n1", "n2" }}, {ECHO} }} }}',
+        )
         self.mix()
         self.move_worker(self.n1)
-        for cli, (holder, successor) in itertools.product(self.pair, itertools.permutations(self.pair)):
+        for cli, (holder, successor) in itertools.product(
+            self.pair, itertools.permutations(self.pair)
+        ):
             self.lead(self.n1)
             checked(self.drain(holder, cli=cli))
             self.wait_for_work("web", successor)
@@ -259,7 +318,15 @@ class MixedClusterTests(MixedCluster):
             self.check_jobs(follower, cli=self.n1, on=leader)
         rejected = self.deployment("shop", 'greeting = "rejected"', SHOP)
         self.assertIn("n3 rejects the greeting", self.run_cli(*rejected).stderr)
-        for command in ("members", "apps list", "apps hooks", "apps tasks", "apps reload --all", "cron list", "tasks list"):
+        for command in (
+            "members",
+            "apps list",
+            "apps hooks",
+            "apps tasks",
+            "apps reload --all",
+            "cron list",
+            "tasks list",
+        ):
             self.cli(*command.split(), on=self.n2)
 
     def check_deployment(self, host, **where):
@@ -269,10 +336,17 @@ class MixedClusterTests(MixedCluster):
         self.cli(*deployment, "--dry-run", **where)
         self.cli(*deployment, **where)
         for command in ("call", "shop", "greet"), ("logs", "shop"):
-            self.assertIn(f"{greeting} from {host.name}", self.cli("apps", *command, "--node", host.name, **where))
+            self.assertIn(
+                f"{greeting} from {host.name}",
+                self.cli("apps", *command, "--node", host.name, **where),
+            )
         self.wait_for_output(f"{greeting} from {host.name}", "events", "--app", "shop", **where)
-        self.assertIn(greeting, self.cli("apps", "console", "shop", 'mk.config.get "greeting"', "--node", host.name,
-                                         **where))
+        self.assertIn(
+            greeting,
+            self.cli(
+                "apps", "console", "shop", 'mk.config.get "greeting"', "--node", host.name, **where
+            ),
+        )
 
     def check_jobs(self, host, **where):
         """Runs a cron job and a task on a host, and reads their output through another node."""
@@ -293,13 +367,22 @@ class MixedClusterTests(MixedCluster):
         self.assertIn("suspending the unit", self.n2.log_text())
 
     def test_holder_of_an_address_answers_inquiries(self):
-        self.deploy("vip", 'addresses = { { address = "10.0.0.100/24", interface = "eth0", nodes = { "n1" }, '
-                           'exclusive = false } }')
+        self.deploy(
+            "vip",
+            'addresses = { { address = "10.0.0.100/24", interface = "eth0", nodes = { "n1" }, '
+            "exclusive = false } }",
+        )
         self.mix()
         for topic, message, condition in INQUIRIES:
             call = f'mk.cluster.call("n1", "service.{topic}/vip", {message}, {TIMEOUT * 1000})'
-            self.wait_for_output("^true$", "apps", "console", "vip",
-                                 f"local answer = {call} return answer ~= nil and {condition}", on=self.n2)
+            self.wait_for_output(
+                "^true$",
+                "apps",
+                "console",
+                "vip",
+                f"local answer = {call} return answer ~= nil and {condition}",
+                on=self.n2,
+            )
 
     def test_work_survives_a_crash_a_downgrade_and_the_end_of_the_upgrade(self):
         self.deploy_worker()
@@ -329,7 +412,11 @@ class MixedClusterTests(MixedCluster):
         self.move_worker(host)
         for key, value in ("in_snapshot", "1"), ("in_log", "2"):
             self.assertEqual(self.cli("kv", "get", key, "-o", "simple", on=host), value)
-        wait_until(lambda: host.status()["cluster_version"] == cluster_version, TIMEOUT, "the cluster version")
+        wait_until(
+            lambda: host.status()["cluster_version"] == cluster_version,
+            TIMEOUT,
+            "the cluster version",
+        )
 
 
 @slow
@@ -347,6 +434,7 @@ class OneOldNode(MixedClusterTests, unittest.TestCase):
 @suite("long")
 class Release05(MixedCluster, unittest.TestCase):
     """The guarantees of release 0.6 that must wait for the nodes of release 0.5."""
+
     RELEASE = "0.5.0"
 
     def test_the_budget_for_finished_runs_applies_once_all_nodes_are_upgraded(self):
@@ -354,7 +442,15 @@ class Release05(MixedCluster, unittest.TestCase):
             self.cli("tasks", "submit", "work", "--args", json.dumps("x" * 100000), "--wait")
 
         def count_finished(host):
-            reply = self.cli("query", "mk.jobs", "kind", '{"queue": "tasks", "kind": "work"}', "-o", "json", on=host)
+            reply = self.cli(
+                "query",
+                "mk.jobs",
+                "kind",
+                '{"queue": "tasks", "kind": "work"}',
+                "-o",
+                "json",
+                on=host,
+            )
             return json.loads(reply)["kind"]["finished"]
 
         self.cli("quota", "set", "4MiB")
@@ -367,18 +463,27 @@ class Release05(MixedCluster, unittest.TestCase):
         submit()
         self.assertEqual([count_finished(host) for host in self.pair], [15, 15])
         self.upgrade(self.n2, self.n3)
-        wait_until(lambda: self.n1.status()["cluster_version"] == current_cluster_version(), TIMEOUT, "the cluster version")
+        wait_until(
+            lambda: self.n1.status()["cluster_version"] == current_cluster_version(),
+            TIMEOUT,
+            "the cluster version",
+        )
         submit()
         wait_until(lambda: count_finished(self.n1) == 10, TIMEOUT, "the eviction")
 
     def test_added_work_does_not_wait_for_the_declaration_of_a_downgraded_leader(self):
         self.deploy_leader_work()
         self.upgrade(self.n2, self.n3)
-        self.wait_for_output("leader-only work", "kv", "get", "lock/singleton/mk.declared/leader/node=n3")
+        self.wait_for_output(
+            "leader-only work", "kv", "get", "lock/singleton/mk.declared/leader/node=n3"
+        )
         self.install(self.n3, self.released)
         self.lead(self.n3)
-        self.deploy("leader", script='require("moonkeeper").singleton("web", function() '
-                    'require("moonkeeper").exec.spawn { "sh", "WORK", "web" } end, { nodes = { "n2" } })')
+        self.deploy(
+            "leader",
+            script='require("moonkeeper").singleton("web", function() '
+            'require("moonkeeper").exec.spawn { "sh", "WORK", "web" } end, { nodes = { "n2" } })',
+        )
         self.wait_for_work("web", self.n2)
 
 

@@ -39,8 +39,13 @@ class OpenFiles(unittest.TestCase):
         self.cluster.set_apps(f'{{ script = "{script}" }}')
         self.node = self.cluster.nodes[0]
         with open(self.node.log, "ab") as log:
-            self.node.process = subprocess.Popen([BINARY, "start", "-c", self.node.config], stdout=log, stderr=log,
-                                                 env=environment(), preexec_fn=limit_files)
+            self.node.process = subprocess.Popen(
+                [BINARY, "start", "-c", self.node.config],
+                stdout=log,
+                stderr=log,
+                env=environment(),
+                preexec_fn=limit_files,
+            )
 
     def tearDown(self):
         self.cluster.__exit__(*failure(self))
@@ -49,19 +54,33 @@ class OpenFiles(unittest.TestCase):
         self.cluster.wait_leader()
         pid = self.node.node_pid()
         before = Client(f"127.0.0.1:{self.node.client}", 10)
-        connections = [socket.create_connection(("127.0.0.1", port), 10)
-                 for port in (self.node.client, self.node.http, self.node.peer) for _ in range(CONNECTIONS)]
+        connections = [
+            socket.create_connection(("127.0.0.1", port), 10)
+            for port in (self.node.client, self.node.http, self.node.peer)
+            for _ in range(CONNECTIONS)
+        ]
         for s in connections:
             self.addCleanup(s.close)
         before.call("propose", "kv", "delete", {"key": "limit"}, {})
         for i in range(40):  # Every second write starts a new log segment.
             before.call("propose", "kv", "set", {"key": "x", "value": "x" * 40000}, {})
-        wait_until(lambda: before.call("query", "kv", "get", {"key": "limit"}, {}).get("value"), 20, "a program to run")
-        self.assertEqual(before.call("query", "kv", "get", {"key": "limit"}, {})["value"].strip(), str(SOFT))
+        wait_until(
+            lambda: before.call("query", "kv", "get", {"key": "limit"}, {}).get("value"),
+            20,
+            "a program to run",
+        )
+        self.assertEqual(
+            before.call("query", "kv", "get", {"key": "limit"}, {})["value"].strip(), str(SOFT)
+        )
         self.assertEqual(self.node.node_pid(), pid)
 
         def find_exhausted():
-            return {p["subject"] for p in before.call("status")["problems"] if p["code"] == "connections_low"}
+            return {
+                p["subject"]
+                for p in before.call("status")["problems"]
+                if p["code"] == "connections_low"
+            }
+
         self.assertIn("limits.clients", find_exhausted())
         for s in connections:
             s.close()

@@ -27,7 +27,9 @@ class Defects(unittest.TestCase):
 
     def causes(self, code):
         status = self.node.status() or {"problems": []}  # This connection can be evicted too.
-        return "".join(problem["cause"] for problem in status["problems"] if problem["code"] == code)
+        return "".join(
+            problem["cause"] for problem in status["problems"] if problem["code"] == code
+        )
 
     def test_without_screening_the_http_port_ignores_certificates(self):
         self.start("NO_SCREENING")
@@ -46,7 +48,9 @@ class Defects(unittest.TestCase):
         self.start("NO_ACCOUNTING")
         self.assertIn("cannot be measured", self.causes("tls_degraded"))
         for _ in range(30):
-            self.enterContext(socket.create_connection(("127.0.0.1", self.node.http))).sendall(b"\x16\x03")
+            self.enterContext(socket.create_connection(("127.0.0.1", self.node.http))).sendall(
+                b"\x16\x03"
+            )
         wait_until(lambda: self.causes("clients_evicted"), TIMEOUT, "an eviction")
 
 

@@ -57,11 +57,34 @@ class Attacker:
     """Knows every ID, but has no member key, token or secret."""
 
     def __init__(self, directory, key=None):
-        self.files = os.path.join(directory, "attacker.pem"), key or os.path.join(directory, "attacker.key")
-        source = ["-key"] if key else ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout"]
-        subprocess.run(["openssl", "req", "-x509", "-new", "-subj", "/CN=x", "-out", self.files[0], *source, self.files[1]],
-                       check=True, capture_output=True)
-        self.contexts = {False: ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), True: ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)}
+        self.files = os.path.join(directory, "attacker.pem"), key or os.path.join(
+            directory, "attacker.key"
+        )
+        source = (
+            ["-key"]
+            if key
+            else ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout"]
+        )
+        subprocess.run(
+            [
+                "openssl",
+                "req",
+                "-x509",
+                "-new",
+                "-subj",
+                "/CN=x",
+                "-out",
+                self.files[0],
+                *source,
+                self.files[1],
+            ],
+            check=True,
+            capture_output=True,
+        )
+        self.contexts = {
+            False: ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),
+            True: ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER),
+        }
         for context in self.contexts.values():
             context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
             context.load_cert_chain(*self.files)
@@ -89,7 +112,9 @@ def forgeries(victim, sender):
     raft = [sender, target, FORGED_TERM, 0]
     members = [3, [[sender, "intruder", "127.0.0.1:1", 0, 2, b"", b""]], [], []]
     roster = [FORGED_TERM, 1000, members]
-    notifications = "about acknowledged append refused disk_full disk_room online state_differs message".split()
+    notifications = (
+        "about acknowledged append refused disk_full disk_room online state_differs message".split()
+    )
     return {
         "hello": PREAMBLE + claim,
         "join data": [cluster, members, roster],
@@ -105,7 +130,10 @@ def forgeries(victim, sender):
         "snapshot reply": [22, *raft, 1000, FORGED_TERM, 0, True, 1, 1],
         "roster": [2, "members", roster],
         **{name: [2, name, []] for name in notifications},
-        **{verdict: PREAMBLE + [verdict, "forged"] + claim for verdict in ("ok", "not_found", "no_cluster")},
+        **{
+            verdict: PREAMBLE + [verdict, "forged"] + claim
+            for verdict in ("ok", "not_found", "no_cluster")
+        },
         "proof": PREAMBLE + ["proof", bytes(32)],
         "exit notice": b"MK-DEAD1" + struct.pack("<Q", sender) + bytes(16),
         "ping": b"",
@@ -114,7 +142,9 @@ def forgeries(victim, sender):
 
 class PeerAuthentication(unittest.TestCase):
     def create(self, count, first):
-        self.cluster = Cluster(BINARY, n=count, first=first, extra=TLS + SECRET, election_ms=SHORT_ELECTION_MS)
+        self.cluster = Cluster(
+            BINARY, n=count, first=first, extra=TLS + SECRET, election_ms=SHORT_ELECTION_MS
+        )
         self.attacker = Attacker(self.cluster.directory)
         return self.cluster.nodes
 
@@ -138,15 +168,27 @@ class PeerAuthentication(unittest.TestCase):
 
     def join(self, node, member, reachable=True):
         """Joins by token. An unreachable node does not listen at the address that it advertises."""
-        self.cli(node, "join", self.invite(member), "--name", node.name, "--address", "127.0.0.1",
-                 "-c", node.config + ".unused", "--data-dir", node.data)
+        self.cli(
+            node,
+            "join",
+            self.invite(member),
+            "--name",
+            node.name,
+            "--address",
+            "127.0.0.1",
+            "-c",
+            node.config + ".unused",
+            "--data-dir",
+            node.data,
+        )
         self.configure(node, "127.0.0.1" if reachable else "127.0.0.2")
         self.start(node)
 
     def configure(self, node, listen):
         Path(node.config).write_text(
             f'return {{ host = "127.0.0.1", peer = "{listen}:{node.peer}", client = "127.0.0.1:{node.client}",'
-            f' http = "127.0.0.1:{node.http}", data_dir = "{node.data}", {TLS} }}')
+            f' http = "127.0.0.1:{node.http}", data_dir = "{node.data}", {TLS} }}'
+        )
 
     def hand_over(self, old, new):
         """Replaces the only voter."""
@@ -158,7 +200,9 @@ class PeerAuthentication(unittest.TestCase):
         self.cli(new, "kv", "put", "k", "original")
 
     def assert_has_data(self, node):
-        wait_until(lambda: (node.status() or {}).get("leader"), TIMEOUT, f"{node.name} to find the leader")
+        wait_until(
+            lambda: (node.status() or {}).get("leader"), TIMEOUT, f"{node.name} to find the leader"
+        )
         self.assertEqual(self.cli(node, "kv", "get", "k"), "original")
 
     @contextlib.contextmanager
@@ -166,7 +210,14 @@ class PeerAuthentication(unittest.TestCase):
         def state():
             status = node.status(TIMEOUT)
             members = [(m["id"], m["peer"], m["key"]) for m in status["members"]]
-            return node.node_pid(), identity(node), status["term"], status.get("wait_reason"), members
+            return (
+                node.node_pid(),
+                identity(node),
+                status["term"],
+                status.get("wait_reason"),
+                members,
+            )
+
         before = state()
         yield
         self.assertEqual(state(), before)
@@ -183,7 +234,9 @@ class PeerAuthentication(unittest.TestCase):
                             self.assertEqual(reply[2], "denied" if tls else "invalid")
                             self.assertEqual(reply[4:], NO_IDENTITY)
                             self.assertNotRegex(reply[3], r"\d|test")
-            with contextlib.closing(Client(f"127.0.0.1:{victim.client}", TIMEOUT, tls=True)) as client:
+            with contextlib.closing(
+                Client(f"127.0.0.1:{victim.client}", TIMEOUT, tls=True)
+            ) as client:
                 with self.assertRaisesRegex(RpcError, "denied|busy"):
                     client.call("members_join", "guess", ids(victim)[1], "127.0.0.1:1")
 
@@ -202,8 +255,12 @@ class PeerAuthentication(unittest.TestCase):
     def test_bootstrapping_nodes_and_members_reject_an_attacker(self):
         n1, n2, n3 = self.create(3, first=3)
         self.start(n1, n2)
-        wait_until(lambda: "n2 (" not in n1.status(TIMEOUT)["wait_reason"], TIMEOUT, "n1 to contact n2")
-        wait_until(lambda: "n1 (" not in n2.status(TIMEOUT)["wait_reason"], TIMEOUT, "n2 to contact n1")
+        wait_until(
+            lambda: "n2 (" not in n1.status(TIMEOUT)["wait_reason"], TIMEOUT, "n1 to contact n2"
+        )
+        wait_until(
+            lambda: "n1 (" not in n2.status(TIMEOUT)["wait_reason"], TIMEOUT, "n2 to contact n1"
+        )
         self.attack_by_dialing(n1, ids(n2)[1])
         self.attack_by_dialing(n2, ids(n1)[1])
         self.attack_by_listening(n1, n3, 99, expects_new_node=True)
@@ -250,7 +307,9 @@ class PeerAuthentication(unittest.TestCase):
         removed = Attacker(self.cluster.directory, key=os.path.join(n1.data, "key.pem"))
         hello = forgeries(n3, ids(n1)[1])["hello"]
         self.assertEqual([reply[2] for reply in removed.dial(n3, [hello])], ["not_found"])
-        with contextlib.closing(Client(f"127.0.0.1:{n3.client}", TIMEOUT, tls=removed.files)) as client:
+        with contextlib.closing(
+            Client(f"127.0.0.1:{n3.client}", TIMEOUT, tls=removed.files)
+        ) as client:
             self.assertRaisesRegex(RpcError, "denied", client.call, "members")
         self.start(n2)
         self.assert_has_data(n3)
@@ -282,10 +341,16 @@ class PeerAuthentication(unittest.TestCase):
         self.start(n2, n3)
         before = n2.status(TIMEOUT)["wait_reason"]
         self.cli(n1, "members", "add", "n2", f"127.0.0.1:{n2.peer}")
-        wait_until(lambda: n2.status(TIMEOUT)["wait_reason"] != before, TIMEOUT, "n1 to contact the impostor")
+        wait_until(
+            lambda: n2.status(TIMEOUT)["wait_reason"] != before,
+            TIMEOUT,
+            "n1 to contact the impostor",
+        )
         self.cli(n1, "members", "add", "n3", f"127.0.0.1:{n3.peer}")
         wait_until(lambda: n3.status(TIMEOUT)["leader"], TIMEOUT, "n3 to be admitted")
-        self.assertEqual([m["id"] for m in n1.status(TIMEOUT)["members"] if m.get("key")], ["n1", "n3"])
+        self.assertEqual(
+            [m["id"] for m in n1.status(TIMEOUT)["members"] if m.get("key")], ["n1", "n3"]
+        )
 
     def test_a_replacement_token_does_not_trust_the_replaced_member(self):
         n1, n2 = self.create(2, first=1)
@@ -293,7 +358,9 @@ class PeerAuthentication(unittest.TestCase):
         self.join(n2, n1)
         keys = {m["id"]: m["key"] for m in n1.status(TIMEOUT)["members"]}
         n2.stop()
-        wait_until(lambda: not n1.status(TIMEOUT)["peers"][0]["online"], TIMEOUT, "the link to close")
+        wait_until(
+            lambda: not n1.status(TIMEOUT)["peers"][0]["online"], TIMEOUT, "the link to close"
+        )
         self.assertEqual(self.cli(n1, "members", "replace", "n2").split("#")[1], keys["n1"])
 
     def test_a_member_with_the_protocol_of_release_0_4_is_rejected_and_reported(self):
@@ -301,7 +368,10 @@ class PeerAuthentication(unittest.TestCase):
         self.start(n1)
         self.join(n2, n1)
         n2.stop()
-        old, preamble = Attacker(self.cluster.directory, os.path.join(n2.data, "key.pem")), ["moonkeeper", 3]
+        old, preamble = Attacker(self.cluster.directory, os.path.join(n2.data, "key.pem")), [
+            "moonkeeper",
+            3,
+        ]
         (reply,) = old.dial(n1, [preamble + NO_IDENTITY])
         self.assertEqual(reply[:3], preamble + ["version"])  # It can decode only its own version.
         self.assertIn("stop all nodes", reply[3])
@@ -311,8 +381,15 @@ class PeerAuthentication(unittest.TestCase):
 
             def reported_cause():
                 exchange(old.accept(listener), [preamble + ["version", "mismatch"] + NO_IDENTITY])
-                return [x["cause"] for x in n1.status(TIMEOUT)["problems"] if x["code"] == "peer_outdated"]
-            self.assertRegex(wait_until(reported_cause, TIMEOUT, "the problem")[0], "^n2 .*stop all nodes")
+                return [
+                    x["cause"]
+                    for x in n1.status(TIMEOUT)["problems"]
+                    if x["code"] == "peer_outdated"
+                ]
+
+            self.assertRegex(
+                wait_until(reported_cause, TIMEOUT, "the problem")[0], "^n2 .*stop all nodes"
+            )
 
 
 if __name__ == "__main__":

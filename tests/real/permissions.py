@@ -19,9 +19,22 @@ from grpc_client import GrpcError  # noqa: E402
 from msgpack_rpc import Client, RpcError  # noqa: E402
 
 NOBODY = 65534
-USERS = os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../lua/moonkeeper/machines/users.sm.lua")
-PERMISSIONS = ["admin", "observe", "lead", "programs", "read a/", "write a/", "lock a", "command jobs", "query jobs", "route /r",
-          "backup"]
+USERS = os.path.join(
+    os.path.dirname(os.path.abspath(__file__)), "../../lua/moonkeeper/machines/users.sm.lua"
+)
+PERMISSIONS = [
+    "admin",
+    "observe",
+    "lead",
+    "programs",
+    "read a/",
+    "write a/",
+    "lock a",
+    "command jobs",
+    "query jobs",
+    "route /r",
+    "backup",
+]
 ROUTES = """
 local mk = require "moonkeeper"
 local function who(req)
@@ -106,8 +119,16 @@ def as_nobody(function):
 
 def add_user(client, name, *permissions):
     """Creates a user and returns its token."""
-    client.call("propose", "mk.users", "add", {
-        "name": name, "hash": hashlib.sha256(f"secret of {name}".encode()).digest(), "permissions": permissions})
+    client.call(
+        "propose",
+        "mk.users",
+        "add",
+        {
+            "name": name,
+            "hash": hashlib.sha256(f"secret of {name}".encode()).digest(),
+            "permissions": permissions,
+        },
+    )
     return f"secret of {name}"
 
 
@@ -122,6 +143,7 @@ def add_first_user(node):
 
 class Tokens(unittest.TestCase):
     """A node that requires tokens."""
+
     @classmethod
     def setUpClass(cls):
         cls.cluster = Cluster(BINARY, n=1, extra="tokens = true,", election_ms=SHORT_ELECTION_MS)
@@ -135,7 +157,10 @@ class Tokens(unittest.TestCase):
         with open(USERS) as f:
             cls.owner.call("load", f.read())
         cls.owner.call("load", JOBS)
-        cls.tokens = {permission: add_user(cls.owner, f"u{i}", permission) for i, permission in enumerate(PERMISSIONS)}
+        cls.tokens = {
+            permission: add_user(cls.owner, f"u{i}", permission)
+            for i, permission in enumerate(PERMISSIONS)
+        }
 
     @classmethod
     def tearDownClass(cls):
@@ -159,7 +184,9 @@ class Tokens(unittest.TestCase):
         connection = http.client.HTTPConnection("127.0.0.1", self.node.http, timeout=10)
         self.addCleanup(connection.close)
         header = header or permission and f"Bearer {self.tokens[permission]}"
-        connection.request("GET", path, headers={**({"Authorization": header} if header else {}), **more})
+        connection.request(
+            "GET", path, headers={**({"Authorization": header} if header else {}), **more}
+        )
         return connection.getresponse()
 
     def test_each_method_requires_its_permission(self):
@@ -172,7 +199,9 @@ class Tokens(unittest.TestCase):
                 for permission in PERMISSIONS:
                     allowed = permission == "admin" or needed in ("any", permission)
                     # test_machines covers the checks that depend on parameters.
-                    self.assertEqual(not self.is_denied(self.connect(permission), method), allowed, permission)
+                    self.assertEqual(
+                        not self.is_denied(self.connect(permission), method), allowed, permission
+                    )
         wait_until(lambda: self.node.status()["role"] == "leader", 10, "the node to be leader")
 
     def test_each_path_requires_its_permission(self):
@@ -183,28 +212,47 @@ class Tokens(unittest.TestCase):
                 for permission in PERMISSIONS:
                     allowed = permission == "admin" or needed in ("any", "none", permission)
                     status = self.get(path, permission).status
-                    self.assertTrue(status != 401 and (allowed or status == 403), (permission, status))
+                    self.assertTrue(
+                        status != 401 and (allowed or status == 403), (permission, status)
+                    )
 
     def test_dashboard_reads_require_their_own_permissions(self):
         needed = required_permissions("methods")
-        tokens = {permission: add_user(self.owner, f"viewer{i}", *{"observe", permission})
-                  for i, permission in enumerate(PERMISSIONS)}
+        tokens = {
+            permission: add_user(self.owner, f"viewer{i}", *{"observe", permission})
+            for i, permission in enumerate(PERMISSIONS)
+        }
 
         def find_allowed(method, *params):
             query = urllib.parse.urlencode({"method": method, "params": json.dumps(params)})
-            return {permission for permission, token in tokens.items()
-                    if self.get("/dashboard/api?" + query, header=f"Bearer {token}").status != 403}
+            return {
+                permission
+                for permission, token in tokens.items()
+                if self.get("/dashboard/api?" + query, header=f"Bearer {token}").status != 403
+            }
 
         reads = "status", "events", "hooks", "app_logs", "app_read"
-        for method, permission in needed.items():  # Not even an administrator can call the other methods.
+        for (
+            method,
+            permission,
+        ) in needed.items():  # Not even an administrator can call the other methods.
             with self.subTest(method=method):
                 expected = set(PERMISSIONS) if permission in ("observe", "any") else {"admin"}
                 self.assertEqual(find_allowed(method, "n1"), expected if method in reads else set())
-        self.assertEqual(find_allowed("query", "kv", "get", {"key": "a/1"}), {"admin", "read a/", "write a/"})
+        self.assertEqual(
+            find_allowed("query", "kv", "get", {"key": "a/1"}), {"admin", "read a/", "write a/"}
+        )
         self.assertEqual(find_allowed("query", "kv", "list", {"prefix": ""}), {"admin"})
-        self.assertEqual(find_allowed("query", "kv", "list", {"prefix": "cron/jobs/"}), {"admin", "programs"})
+        self.assertEqual(
+            find_allowed("query", "kv", "list", {"prefix": "cron/jobs/"}), {"admin", "programs"}
+        )
         self.assertEqual(find_allowed("query", "mk.apps", "list"), {"admin"})
-        for query in ("mk.users", "list"), ("mk.apps", "bundle"), ("jobs", "count"), ("kv\0", "get"):
+        for query in (
+            ("mk.users", "list"),
+            ("mk.apps", "bundle"),
+            ("jobs", "count"),
+            ("kv\0", "get"),
+        ):
             self.assertEqual(find_allowed("query", *query), set(), query)
 
     def is_grpc_denied(self, token, method, request):
@@ -223,23 +271,40 @@ class Tokens(unittest.TestCase):
         key, readers, writers = {"key": b"a/grpc"}, ["read a/", "write a/"], ["write a/"]
         everyone = [None, "invalid", *PERMISSIONS]
         cases = {  # the request, and who may send it besides administrators
-            "Range": (key, readers), "Put": (key, writers), "DeleteRange": (key, writers),
-            "Txn": ({"success": [{"request_put": key}]}, writers), "Compact": ({"revision": 1}, []),
+            "Range": (key, readers),
+            "Put": (key, writers),
+            "DeleteRange": (key, writers),
+            "Txn": ({"success": [{"request_put": key}]}, writers),
+            "Compact": ({"revision": 1}, []),
             "Watch": ({"create_request": key}, readers),
-            "LeaseGrant": ({"TTL": 600}, ["programs", "write a/", "lock a"]), "LeaseKeepAlive": (lease, []),
-            "LeaseTimeToLive": ({**lease, "keys": True}, []), "LeaseLeases": ({}, []), "LeaseRevoke": (lease, []),
-            "Alarm": ({}, PERMISSIONS), "Status": ({}, PERMISSIONS), "Defragment": ({}, PERMISSIONS),
-            "MemberList": ({}, everyone), "Authenticate": ({}, everyone),
-            "Lock": ({"name": b"a/lock", "lease": 12345}, writers), "Unlock": (key, writers),
-            "Campaign": ({"name": b"a/election", "lease": 12345}, writers), "Resign": ({"leader": key}, writers),
-            "Proclaim": ({"leader": {**key, "rev": 1}}, writers), "Leader": ({"name": b"a"}, readers),
-            "Observe": ({"name": b"a"}, readers), "HealthCheck": ({}, everyone), "HealthWatch": ({}, everyone),
+            "LeaseGrant": ({"TTL": 600}, ["programs", "write a/", "lock a"]),
+            "LeaseKeepAlive": (lease, []),
+            "LeaseTimeToLive": ({**lease, "keys": True}, []),
+            "LeaseLeases": ({}, []),
+            "LeaseRevoke": (lease, []),
+            "Alarm": ({}, PERMISSIONS),
+            "Status": ({}, PERMISSIONS),
+            "Defragment": ({}, PERMISSIONS),
+            "MemberList": ({}, everyone),
+            "Authenticate": ({}, everyone),
+            "Lock": ({"name": b"a/lock", "lease": 12345}, writers),
+            "Unlock": (key, writers),
+            "Campaign": ({"name": b"a/election", "lease": 12345}, writers),
+            "Resign": ({"leader": key}, writers),
+            "Proclaim": ({"leader": {**key, "rev": 1}}, writers),
+            "Leader": ({"name": b"a"}, readers),
+            "Observe": ({"name": b"a"}, readers),
+            "HealthCheck": ({}, everyone),
+            "HealthWatch": ({}, everyone),
         }
         self.assertEqual(set(cases), set(METHODS))
         for method, (request, expected) in cases.items():
             with self.subTest(method=method):
-                allowed = {who for who in reversed(everyone)  # The administrator revokes the lease last.
-                           if not self.is_grpc_denied(self.tokens.get(who, who), method, request)}
+                allowed = {
+                    who
+                    for who in reversed(everyone)  # The administrator revokes the lease last.
+                    if not self.is_grpc_denied(self.tokens.get(who, who), method, request)
+                }
                 self.assertEqual(allowed, {"admin", *expected})
 
     def test_user_removal_closes_grpc_streams(self):
@@ -265,7 +330,9 @@ class Tokens(unittest.TestCase):
             for header, has_details in ({}, False), ({"Authorization": f"Bearer {token}"}, True):
                 connection.request("GET", "/readyz", headers=header)
                 response = connection.getresponse()
-                self.assertEqual((response.status, b"because of this" in response.read()), (503, has_details))
+                self.assertEqual(
+                    (response.status, b"because of this" in response.read()), (503, has_details)
+                )
             connection.close()
 
     def test_unauthenticated_clients_cannot_probe_paths(self):
@@ -273,7 +340,9 @@ class Tokens(unittest.TestCase):
             response = self.get(path)
             self.assertEqual(response.status, 401)
             self.assertIn("Basic", response.getheader("WWW-Authenticate"))
-            self.assertEqual(response.read(), self.get("/status").read(), "the body must not depend on the path")
+            self.assertEqual(
+                response.read(), self.get("/status").read(), "the body must not depend on the path"
+            )
         self.assertTrue(self.is_denied(self.connect(), "nothing"))
         self.assertTrue(self.is_denied(self.connect(), "login", "wrong token"))
         self.assertEqual(self.get("/status", header="Bearer wrong token").status, 401)
@@ -281,9 +350,18 @@ class Tokens(unittest.TestCase):
     def test_machines(self):
         for method, name in ("propose", "add"), ("query", "count"):
             for permission in PERMISSIONS:
-                allowed = permission in ("admin", "command jobs") or (method == "query" and permission == "query jobs")
-                self.assertEqual(not self.is_denied(self.connect(permission), method, "jobs", name), allowed, permission)
-                self.assertEqual(not self.is_denied(self.connect(permission), method, "mk.users", "list"), permission == "admin")
+                allowed = permission in ("admin", "command jobs") or (
+                    method == "query" and permission == "query jobs"
+                )
+                self.assertEqual(
+                    not self.is_denied(self.connect(permission), method, "jobs", name),
+                    allowed,
+                    permission,
+                )
+                self.assertEqual(
+                    not self.is_denied(self.connect(permission), method, "mk.users", "list"),
+                    permission == "admin",
+                )
         self.assertEqual(self.connect("command jobs").call("propose", "jobs", "add"), "u7")
 
     def test_keys(self):
@@ -291,23 +369,30 @@ class Tokens(unittest.TestCase):
         writer.call("propose", "kv", "set", {"key": "a/1", "value": 1})
         self.assertEqual(reader.call("query", "kv", "get", {"key": "a/1"})["value"], 1)
         self.assertTrue(self.is_denied(reader, "propose", "kv", "set", {"key": "a/1", "value": 1}))
-        for args in ({"ops": [{"op": "set", "key": "a/2", "value": 1}, {"op": "get", "key": "b"}]},
-                     {"ops": [{"op": "txn", "ops": [{"op": "delete", "key": "b"}]}]},
-                     {"compare": [{"key": "b", "version": 0}], "ops": []},
-                     {"ops": [], "otherwise": [{"op": "delete_range", "prefix": ""}]}):
+        for args in (
+            {"ops": [{"op": "set", "key": "a/2", "value": 1}, {"op": "get", "key": "b"}]},
+            {"ops": [{"op": "txn", "ops": [{"op": "delete", "key": "b"}]}]},
+            {"compare": [{"key": "b", "version": 0}], "ops": []},
+            {"ops": [], "otherwise": [{"op": "delete_range", "prefix": ""}]},
+        ):
             self.assertTrue(self.is_denied(writer, "propose", "kv", "txn", args), args)
         with self.assertRaisesRegex(RpcError, 'the permission "write b/c"'):
             writer.call("propose", "kv", "set", {"key": "b/c", "value": 1})
         with self.assertRaisesRegex(RpcError, 'the permission "programs"'):
             writer.call("propose", "kv", "create", {"prefix": "tasks/task/", "value": 1})
-        self.connect("programs").call("propose", "kv", "create", {"prefix": "tasks/task/", "value": 1})
+        self.connect("programs").call(
+            "propose", "kv", "create", {"prefix": "tasks/task/", "value": 1}
+        )
 
     def test_keys_over_http(self):
         def send(method, path, body, permission="write a/"):
             connection = http.client.HTTPConnection("127.0.0.1", self.node.http, timeout=10)
             self.addCleanup(connection.close)
-            connection.request(method, path, body, {"Authorization": f"Bearer {self.tokens[permission]}"})
+            connection.request(
+                method, path, body, {"Authorization": f"Bearer {self.tokens[permission]}"}
+            )
             return connection.getresponse().status
+
         for key, status in ("a/http", 200), ("b/http", 403), ("tasks/http", 403):
             proposal = {"machine": "kv", "command": "set", "args": {"key": key, "value": 1}}
             self.assertEqual(send("PUT", f"/kv/{key}", "x"), status)
@@ -322,7 +407,13 @@ class Tokens(unittest.TestCase):
 
     def test_ranges_and_compaction(self):
         reader, writer = self.connect("read a/"), self.connect("write a/")
-        for args in {"prefix": "b/"}, {"key": "b"}, {"from": "a/"}, {"from": "a/", "to": "b"}, {"after": "a/"}:
+        for args in (
+            {"prefix": "b/"},
+            {"key": "b"},
+            {"from": "a/"},
+            {"from": "a/", "to": "b"},
+            {"after": "a/"},
+        ):
             self.assertTrue(self.is_denied(reader, "range", args), args)
         self.assertTrue(self.is_denied(reader, "query", "kv", "list", {"key": "b", "revision": 1}))
         self.assertTrue(self.is_denied(writer, "propose", "kv", "compact", {"revision": 1}))
@@ -344,28 +435,53 @@ class Tokens(unittest.TestCase):
                 if line.startswith(b"data: "):
                     return json.loads(line[6:])["key"]
             return None
+
         self.assertTrue(response.readline().startswith(b"id: "))
         return read
 
     def test_reduced_permissions_close_streams(self):
         """No stream or blocking query may deliver a change that is made after the revocation."""
+
         def replace(name, secret, permissions):
             self.owner.call("propose", "mk.users", "remove", {"name": name})
             if permissions:
                 token = hashlib.sha256(secret.encode()).digest()
-                self.owner.call("propose", "mk.users", "add", {"name": name, "hash": token, "permissions": permissions})
-        cases = ((["read a/", "observe"], ["read b/"], None), (["read a/"], [], None), (["admin"], ["read b/"], None),
-                 (["admin"], [], None), (["read a/"], ["read a/"], "another"))
+                self.owner.call(
+                    "propose",
+                    "mk.users",
+                    "add",
+                    {"name": name, "hash": token, "permissions": permissions},
+                )
+
+        cases = (
+            (["read a/", "observe"], ["read b/"], None),
+            (["read a/"], [], None),
+            (["admin"], ["read b/"], None),
+            (["admin"], [], None),
+            (["read a/"], ["read a/"], "another"),
+        )
         for i, (had, has, secret) in enumerate(cases):
             with self.subTest(had=had, has=has):
                 name = f"fewer{i}"
                 token, client = add_user(self.owner, name, *had), self.connect()
                 client.call("login", token)
-                index = self.owner.call("propose", "kv", "set", {"key": "a/next", "value": 0})["index"]
-                stream, route = self.changes(token, "a/"), self.get("/r/watch", header=f"Bearer {token}")
+                index = self.owner.call("propose", "kv", "set", {"key": "a/next", "value": 0})[
+                    "index"
+                ]
+                stream, route = self.changes(token, "a/"), self.get(
+                    "/r/watch", header=f"Bearer {token}"
+                )
                 self.assertEqual(route.readline(), b"begun\n")
-                waiting = [client.send("changes", "a/", index + 1, 20000),
-                           client.send("query", "kv", "get", {"key": "a/next"}, {"changed_from": index, "timeout_ms": 20000})]
+                waiting = [
+                    client.send("changes", "a/", index + 1, 20000),
+                    client.send(
+                        "query",
+                        "kv",
+                        "get",
+                        {"key": "a/next"},
+                        {"changed_from": index, "timeout_ms": 20000},
+                    ),
+                ]
                 replace(name, secret or token, has)
                 self.owner.call("propose", "kv", "set", {"key": "a/next", "value": 1})
                 self.assertIsNone(stream())
@@ -391,32 +507,61 @@ class Tokens(unittest.TestCase):
         for command in "lease_keep", "lease_revoke":
             self.assertTrue(self.is_denied(holder, "propose", "kv", command, {"id": lease}))
         ticket = {"prefix": "lock/a/", "value": 1}
-        self.assertTrue(self.is_denied(holder, "propose", "kv", "create", {**ticket, "lease": lease}))
+        self.assertTrue(
+            self.is_denied(holder, "propose", "kv", "create", {**ticket, "lease": lease})
+        )
         holder.call("propose", "kv", "create", ticket)
         oldest = holder.call("query", "kv", "list", {"prefix": "lock/a/"})["items"][0]
         holder.call("propose", "kv", "fence", {"name": "a", "token": oldest["version"]})
         self.assertTrue(self.is_denied(writer, "propose", "kv", "create", ticket))
-        self.assertTrue(self.is_denied(writer, "propose", "kv", "set", {
-            "key": "a/3", "value": 1, "fence": {"name": "a", "token": 1 << 40}}))
-        self.assertTrue(self.is_denied(writer, "propose", "kv", "set", {"key": "a/3", "value": 1},
-                                       {"fence": 1, "fence_key": "lock/a/1"}))
+        self.assertTrue(
+            self.is_denied(
+                writer,
+                "propose",
+                "kv",
+                "set",
+                {"key": "a/3", "value": 1, "fence": {"name": "a", "token": 1 << 40}},
+            )
+        )
+        self.assertTrue(
+            self.is_denied(
+                writer,
+                "propose",
+                "kv",
+                "set",
+                {"key": "a/3", "value": 1},
+                {"fence": 1, "fence_key": "lock/a/1"},
+            )
+        )
         writer.call("propose", "kv", "lease_revoke", {"id": lease})
 
     def test_idempotency_keys_are_per_user(self):
-        first = self.connect("write a/").call("propose", "kv", "create", {"prefix": "a/", "value": 1}, {"id": "x"})
-        again = self.connect("write a/").call("propose", "kv", "create", {"prefix": "a/", "value": 1},
-                                              {"idempotency_key": "x"})  # The same option as "id".
-        other = self.connect("programs").call("propose", "kv", "create", {"prefix": "tasks/", "value": 1}, {"id": "x"})
+        first = self.connect("write a/").call(
+            "propose", "kv", "create", {"prefix": "a/", "value": 1}, {"id": "x"}
+        )
+        again = self.connect("write a/").call(
+            "propose", "kv", "create", {"prefix": "a/", "value": 1}, {"idempotency_key": "x"}
+        )  # The same option as "id".
+        other = self.connect("programs").call(
+            "propose", "kv", "create", {"prefix": "tasks/", "value": 1}, {"id": "x"}
+        )
         self.assertEqual(first, again)
         self.assertTrue(other["key"].startswith("tasks/"))
 
     def test_script_routes(self):
-        for path, permissions in ("/r/closed", ["admin", "route /r"]), ("/r/observe", ["admin", "observe"]):
+        for path, permissions in ("/r/closed", ["admin", "route /r"]), (
+            "/r/observe",
+            ["admin", "observe"],
+        ):
             for permission in PERMISSIONS:
-                self.assertEqual(self.get(path, permission).status, 200 if permission in permissions else 403)
+                self.assertEqual(
+                    self.get(path, permission).status, 200 if permission in permissions else 403
+                )
         self.assertEqual(self.get("/r/public").read(), b"nobody hidden")
         self.assertEqual(self.get("/r/public", "observe").read(), b"u1 hidden")
-        self.assertEqual(self.get("/r/public", header="Bearer of the script").read(), b"nobody visible")
+        self.assertEqual(
+            self.get("/r/public", header="Bearer of the script").read(), b"nobody visible"
+        )
         self.assertEqual(self.get("/r/closed", header="Bearer of the script").status, 401)
 
     def test_public_stream_with_a_script_token_completes(self):
@@ -428,7 +573,11 @@ class Tokens(unittest.TestCase):
     def test_as_user_route_has_caller_permissions(self):
         for permission in [None] + PERMISSIONS:
             allowed = permission in ("admin", "read a/", "write a/")
-            self.assertEqual(self.get("/r/as_user", permission).read(), b"read read" if allowed else b"denied denied", permission)
+            self.assertEqual(
+                self.get("/r/as_user", permission).read(),
+                b"read read" if allowed else b"denied denied",
+                permission,
+            )
 
     def test_timers_and_hooks_keep_the_permissions_of_the_user(self):
         for permission, expected in ("read a/", b"denied"), ("write a/", b"written"):
@@ -465,7 +614,9 @@ class Tokens(unittest.TestCase):
         client.call("status")
         stream = self.get("/r/long", header=f"Bearer {token}")
         self.owner.call("propose", "kv", "delete", {"key": "a/watched"})
-        watch = client.send("query", "kv", "get", {"key": "a/watched"}, {"changed_from": 0, "timeout_ms": 20000})
+        watch = client.send(
+            "query", "kv", "get", {"key": "a/watched"}, {"changed_from": 0, "timeout_ms": 20000}
+        )
         self.owner.call("propose", "mk.users", "remove", {"name": "gone"})
         self.assertTrue(self.is_denied(client, "status"))
         with self.assertRaises(http.client.IncompleteRead):
@@ -478,7 +629,9 @@ class Tokens(unittest.TestCase):
         """The user list spans several pages."""
         names = [f"many{i:03}" for i in range(250)]
         tokens = [add_user(self.owner, name, "observe") for name in names]
-        listed = moonkeeper("users", "list", "-o", "simple", env={"MOONKEEPER_DATA_DIR": self.node.data}).stdout.split()
+        listed = moonkeeper(
+            "users", "list", "-o", "simple", env={"MOONKEEPER_DATA_DIR": self.node.data}
+        ).stdout.split()
         self.assertEqual([name for name in listed if name in names], names)
         for i in 0, 99, 100, 249:
             self.assertEqual(self.connect().call("login", tokens[i])["user"], names[i])
@@ -515,13 +668,27 @@ class CommandLine(unittest.TestCase):
             cluster.wait_settled()
             local = {"MOONKEEPER_DATA_DIR": cluster.nodes[0].data}
             operator, writer = (
-                {"MOONKEEPER_TOKEN": self.run_as(local, 0, "users", "add", name, "--observe", flag).stdout.strip()}
-                for name, flag in (("operator", "--programs"), ("writer", "--write=mk.")))
-            wait_until(lambda: cluster.nodes[0].status()["cluster_version"] > 1, 60, "the cluster version")
-            self.assertIn('the permission "programs"', self.run_as(writer, 1, "labels", "add", "n1", "ssd").stderr)
+                {
+                    "MOONKEEPER_TOKEN": self.run_as(
+                        local, 0, "users", "add", name, "--observe", flag
+                    ).stdout.strip()
+                }
+                for name, flag in (("operator", "--programs"), ("writer", "--write=mk."))
+            )
+            wait_until(
+                lambda: cluster.nodes[0].status()["cluster_version"] > 1, 60, "the cluster version"
+            )
+            self.assertIn(
+                'the permission "programs"',
+                self.run_as(writer, 1, "labels", "add", "n1", "ssd").stderr,
+            )
             self.run_as(operator, 0, "labels", "add", "n1", "ssd")
-            self.assertIn("too few voters", self.run_as(operator, 1, "drain", "n1", "--deadline", "0").stderr)
-            self.assertRegex(self.run_as(operator, 0, "status").stdout, "node n1 +draining +operator")
+            self.assertIn(
+                "too few voters", self.run_as(operator, 1, "drain", "n1", "--deadline", "0").stderr
+            )
+            self.assertRegex(
+                self.run_as(operator, 0, "status").stdout, "node n1 +draining +operator"
+            )
 
     def test_token_suffices_for_remote_access(self):
         with Cluster(BINARY, n=2, extra="tokens = true,") as cluster:
@@ -529,7 +696,18 @@ class CommandLine(unittest.TestCase):
             local = {"MOONKEEPER_DATA_DIR": cluster.nodes[0].data}  # as the node's owner
             self.assertIn("2 of 2 nodes reachable", self.run_as(local, 0, "status").stdout)
             self.assertEqual(self.run_as(local, 0, "users", "list", "-o", "json").stdout, "[]\n")
-            added = self.run_as(local, 0, "users", "add", "deploy", "--write", "a/", "--write=b/", "--lock", "deploy")
+            added = self.run_as(
+                local,
+                0,
+                "users",
+                "add",
+                "deploy",
+                "--write",
+                "a/",
+                "--write=b/",
+                "--lock",
+                "deploy",
+            )
             token = added.stdout.strip()
             for node in cluster.nodes:
                 self.assertIn(f"127.0.0.1:{node.client}", token)
@@ -540,28 +718,50 @@ class CommandLine(unittest.TestCase):
             for key in "a/1", "b/1":
                 self.run_as(remote, 0, "kv", "put", key, "x")
             self.run_as(remote, 0, "lock", "deploy", "--", "true")
-            self.assertIn('user "deploy" needs the permission "write c"', self.run_as(remote, 1, "kv", "put", "c", "x").stderr)
-            self.assertIn('the permission "lock other"', self.run_as(remote, 1, "lock", "other", "--", "true").stderr)
+            self.assertIn(
+                'user "deploy" needs the permission "write c"',
+                self.run_as(remote, 1, "kv", "put", "c", "x").stderr,
+            )
+            self.assertIn(
+                'the permission "lock other"',
+                self.run_as(remote, 1, "lock", "other", "--", "true").stderr,
+            )
             self.assertIn('the permission "admin"', self.run_as(remote, 1, "users", "list").stderr)
             path = os.path.join(cluster.directory, "token")
             with open(path, "w") as f:
                 f.write(added.stdout)
-            self.assertEqual(self.run_as({}, 0, "kv", "get", "a/1", "--token-file", path, "-o", "simple").stdout, "x")
-            self.assertIn("is empty", self.run_as(remote, 2, "kv", "get", "a/1", "--token-file", os.devnull).stderr)
-            nightly = self.run_as(local, 0, "users", "add", "nightly", "--backup", "--observe").stdout.strip()
+            self.assertEqual(
+                self.run_as({}, 0, "kv", "get", "a/1", "--token-file", path, "-o", "simple").stdout,
+                "x",
+            )
+            self.assertIn(
+                "is empty",
+                self.run_as(remote, 2, "kv", "get", "a/1", "--token-file", os.devnull).stderr,
+            )
+            nightly = self.run_as(
+                local, 0, "users", "add", "nightly", "--backup", "--observe"
+            ).stdout.strip()
             cluster.wait_applied(cluster.nodes[0])
             self.run_as({"MOONKEEPER_TOKEN": nightly}, 0, "backup", cluster.directory)
-            self.assertIn('the permission "backup"', self.run_as(remote, 1, "backup", os.path.join(cluster.directory, "b")).stderr)
-            self.assertIn("users remove", self.run_as(local, 1, "users", "add", "deploy", "--admin").stderr)
+            self.assertIn(
+                'the permission "backup"',
+                self.run_as(remote, 1, "backup", os.path.join(cluster.directory, "b")).stderr,
+            )
+            self.assertIn(
+                "users remove", self.run_as(local, 1, "users", "add", "deploy", "--admin").stderr
+            )
             self.run_as(local, 0, "users", "remove", "deploy")
             cluster.wait_applied(cluster.nodes[0])
-            self.assertIn("unknown or revoked token", self.run_as(remote, 1, "kv", "get", "a/1").stderr)
+            self.assertIn(
+                "unknown or revoked token", self.run_as(remote, 1, "kv", "get", "a/1").stderr
+            )
 
 
 @unittest.skipUnless(os.geteuid() == 0, "requires root to switch users")
 class LocalUsers(unittest.TestCase):
     """A loopback-only node requires no tokens, but only root and the node's owner may run
     programs or administer the cluster."""
+
     def rpc_result(self, method, *params):
         """Returns 0 on success, 1 if denied, and 2 on any other error."""
         client = Client(f"127.0.0.1:{self.node.client}")
@@ -579,8 +779,10 @@ class LocalUsers(unittest.TestCase):
     def test_other_local_users_cannot_submit_tasks(self):
         app = '{ script = "bundled:tasks", config = { kinds = { a = { argv = { "true" } } } } }'
         with Cluster(BINARY, n=1, apps=app) as cluster:
+
             def post(body):
                 return cluster.nodes[0].http_request("POST", "/queues/tasks", body)[0]
+
             for body in '{"kind": "a"}', '{"argv": ["true"]}':
                 wait_until(lambda body=body: post(body) == 201, 20, "a submission by root")
                 self.assertEqual(as_nobody(lambda body=body: int(post(body) == 403)), 1)
@@ -589,10 +791,20 @@ class LocalUsers(unittest.TestCase):
         with Cluster(BINARY, n=1) as cluster:
             self.node = cluster.wait_leader()
             for run, rejected in (lambda function: function(), 0), (as_nobody, 1):
-                self.assertEqual(run(lambda: self.rpc_result("propose", "kv", "set", {"key": "t", "value": 1})), 0)
+                self.assertEqual(
+                    run(lambda: self.rpc_result("propose", "kv", "set", {"key": "t", "value": 1})),
+                    0,
+                )
                 self.assertEqual(run(lambda: self.put_result("t")), 0)
                 self.assertEqual(run(lambda: self.rpc_result("status")), 0)
-                self.assertEqual(run(lambda: self.rpc_result("propose", "kv", "set", {"key": "tasks/x", "value": 1})), rejected)
+                self.assertEqual(
+                    run(
+                        lambda: self.rpc_result(
+                            "propose", "kv", "set", {"key": "tasks/x", "value": 1}
+                        )
+                    ),
+                    rejected,
+                )
                 self.assertEqual(run(lambda: self.put_result("tasks/x")), rejected)
                 self.assertEqual(run(lambda: self.rpc_result("snapshot")), rejected)
                 self.assertEqual(run(lambda: self.rpc_result("load", JOBS)), rejected)

@@ -33,7 +33,9 @@ def get(node, key, **options):
 
 def command(c, *arguments, node=None):
     endpoints = ",".join(f"127.0.0.1:{x.client}" for x in ([node] if node else c.nodes))
-    return subprocess.run([c.binary, *arguments, "--endpoints", endpoints], capture_output=True, text=True)
+    return subprocess.run(
+        [c.binary, *arguments, "--endpoints", endpoints], capture_output=True, text=True
+    )
 
 
 def stuck(node):
@@ -51,7 +53,9 @@ def propose_poison(c, text):
 
 
 def all_stuck(c):
-    return wait_until(lambda: all(stuck(x) for x in c.nodes) and stuck(c.nodes[0]), 90, "all nodes to be stuck")
+    return wait_until(
+        lambda: all(stuck(x) for x in c.nodes) and stuck(c.nodes[0]), 90, "all nodes to be stuck"
+    )
 
 
 def test_skip_when_all_nodes_are_stuck(binary):
@@ -84,7 +88,9 @@ def test_skip_when_all_nodes_are_stuck(binary):
         except urllib.error.HTTPError as e:
             assert e.code == 503 and str(entry["index"]) in e.read().decode()
         report = command(c, "status", "-o", "table")
-        assert report.returncode != 0 and re.search(f"{leader.name}[, n0-9]*: node is stuck", report.stdout), report
+        assert report.returncode != 0 and re.search(
+            f"{leader.name}[, n0-9]*: node is stuck", report.stdout
+        ), report
 
         invalid = command(c, "log", "skip", str(entry["index"] - 1))
         assert invalid.returncode != 0 and "is already applied" in invalid.stderr, invalid
@@ -101,7 +107,9 @@ def test_skip_when_all_nodes_are_stuck(binary):
         offline.start()
         wait_until(lambda: stuck(offline), 20, "the stopped node to restart")
 
-        wait_until(lambda: command(c, "log", "skip", str(entry["index"])).returncode == 0, 20, "the skip")
+        wait_until(
+            lambda: command(c, "log", "skip", str(entry["index"])).returncode == 0, 20, "the skip"
+        )
         for x in c.nodes:
             wait_until(lambda: x.status() and not stuck(x), 20, f"{x.name} to resume")
             assert put(x, x.name, "after", 10)
@@ -112,7 +120,9 @@ def test_skip_when_all_nodes_are_stuck(binary):
             x.stop()
             x.start()
         for x in c.nodes:
-            wait_until(lambda: x.status() and x.status()["last_applied"] > entry["index"], 20, x.name)
+            wait_until(
+                lambda: x.status() and x.status()["last_applied"] > entry["index"], 20, x.name
+            )
             assert not stuck(x) and get(x, "poison") is None and get(x, "n1") == "after"
 
 
@@ -127,17 +137,25 @@ def test_resync_when_one_node_is_stuck(binary):
         leader = c.wait_leader(among=c.nodes[:2])
         put(leader, "large", "x" * 500000, 10)  # Makes the snapshot span several chunks.
         put(leader, "poison", "deadly", 10)
-        wait_until(lambda: "state resynchronized" in open(victim.log, encoding="utf-8").read(), 60, "the resync")
-        wait_until(lambda: victim.status() and not stuck(victim) and get(victim, "poison", read="local") == "deadly", 20,
-                   "the entry's effect")
+        wait_until(
+            lambda: "state resynchronized" in open(victim.log, encoding="utf-8").read(),
+            60,
+            "the resync",
+        )
+        wait_until(
+            lambda: victim.status()
+            and not stuck(victim)
+            and get(victim, "poison", read="local") == "deadly",
+            20,
+            "the entry's effect",
+        )
         hashes = lambda: {x.status()["state"]["hash"] for x in c.nodes}  # noqa: E731
         wait_until(lambda: len(hashes()) == 1, 20, "equal states")
 
 
 def main():
     binary = sys.argv[1]
-    for test in (test_skip_when_all_nodes_are_stuck,
-                 test_resync_when_one_node_is_stuck):
+    for test in (test_skip_when_all_nodes_are_stuck, test_resync_when_one_node_is_stuck):
         print(test.__name__, flush=True)
         test(binary)
 

@@ -30,7 +30,9 @@ class Quota(unittest.TestCase):
         self.cluster.set_apps(CRON)
         self.cluster.__enter__()
         self.node = self.cluster.wait_settled()
-        wait_until(lambda: node_log.lines(self.node, "cron: scheduler started"), 20, "cron to start")
+        wait_until(
+            lambda: node_log.lines(self.node, "cron: scheduler started"), 20, "cron to start"
+        )
 
     def tearDown(self):
         self.cluster.__exit__(*failure(self))

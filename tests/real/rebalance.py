@@ -27,8 +27,15 @@ if mk.info().id ~= "n3" then declare() end"""
 
 class Rebalance(unittest.TestCase):
     def run_cli(self, *arguments):
-        return moonkeeper(*arguments, "-o", "json", "--timeout", f"{TIMEOUT}s", timeout=3 * TIMEOUT,
-                          env={"MOONKEEPER_DATA_DIR": self.cluster.nodes[0].data})
+        return moonkeeper(
+            *arguments,
+            "-o",
+            "json",
+            "--timeout",
+            f"{TIMEOUT}s",
+            timeout=3 * TIMEOUT,
+            env={"MOONKEEPER_DATA_DIR": self.cluster.nodes[0].data},
+        )
 
     def cli(self, *arguments):
         done = self.run_cli(*arguments)
@@ -37,10 +44,15 @@ class Rebalance(unittest.TestCase):
 
     def wait_for_holders(self):
         """Returns {singleton: (node, token)} once all work has stayed up."""
+
         def poll():
             entries = self.cli("singletons", "list")
-            is_settled = sum(x.get("has_stayed_up", False) for x in entries) == 6 and entries[0]["holder"] == "n1"
+            is_settled = (
+                sum(x.get("has_stayed_up", False) for x in entries) == 6
+                and entries[0]["holder"] == "n1"
+            )
             return is_settled and {x["name"]: (x["holder"], x["token"]) for x in entries}
+
         return wait_until(poll, TIMEOUT, "all singletons")
 
     def test_stops_at_a_failure_and_otherwise_makes_the_fewest_moves(self):
@@ -61,9 +73,14 @@ class Rebalance(unittest.TestCase):
 
         self.cli("kv", "delete", "broken")
         loads = collections.Counter(node for node, _ in second.values())
-        self.assertEqual(len(self.cli("singletons", "rebalance")["moves"]), sum(max(0, x - 2) for x in loads.values()))
+        self.assertEqual(
+            len(self.cli("singletons", "rebalance")["moves"]),
+            sum(max(0, x - 2) for x in loads.values()),
+        )
         last = self.wait_for_holders()
-        self.assertEqual(collections.Counter(node for node, _ in last.values()), {"n1": 2, "n2": 2, "n3": 2})
+        self.assertEqual(
+            collections.Counter(node for node, _ in last.values()), {"n1": 2, "n2": 2, "n3": 2}
+        )
         self.assertEqual(last["s1"], first["s1"])
         self.assertEqual(self.cli("singletons", "rebalance"), {"moves": [], "changed": False})
 
@@ -75,9 +92,17 @@ class Rebalance(unittest.TestCase):
         self.cli("apps", "deploy", "app", str(script), "--trial", "0")
         self.wait_for_holders()
         self.assertIn("n3 cannot take", self.run_cli("singletons", "rebalance").stderr)
-        self.run_cli("apps", "console", "app", "--node", "n3",
-                     "mk.task.spawn_daemon(function() mk.task.sleep(500) declare() end)").check_returncode()
-        self.assertEqual([move["to"] for move in self.cli("singletons", "rebalance")["moves"]], ["n3", "n3"])
+        self.run_cli(
+            "apps",
+            "console",
+            "app",
+            "--node",
+            "n3",
+            "mk.task.spawn_daemon(function() mk.task.sleep(500) declare() end)",
+        ).check_returncode()
+        self.assertEqual(
+            [move["to"] for move in self.cli("singletons", "rebalance")["moves"]], ["n3", "n3"]
+        )
 
 
 if __name__ == "__main__":

@@ -40,8 +40,12 @@ class Recipe:
         self.directory = tempfile.mkdtemp(prefix="moonkeeper-")
         self.cluster = None
         self.port = free_port_base()
-        self.environment = environment({"MOONKEEPER_ENDPOINTS": f"127.0.0.1:{self.port}",
-                                        "PATH": self.directory + ":" + os.environ["PATH"]})
+        self.environment = environment(
+            {
+                "MOONKEEPER_ENDPOINTS": f"127.0.0.1:{self.port}",
+                "PATH": self.directory + ":" + os.environ["PATH"],
+            }
+        )
         os.symlink(BINARY, os.path.join(self.directory, "moonkeeper"))
 
     def stop(self):
@@ -68,20 +72,38 @@ class Recipe:
         if self.deploys:
             command = "moonkeeper dev"
         with open(os.path.join(self.directory, "output"), "wb") as output:
-            self.cluster = subprocess.Popen(f"exec {command} --port {self.port}", shell=True, cwd=self.directory,
-                                            env=self.environment, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+            self.cluster = subprocess.Popen(
+                f"exec {command} --port {self.port}",
+                shell=True,
+                cwd=self.directory,
+                env=self.environment,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+            )
         wait_until(lambda: self.call("moonkeeper status").returncode == 0, 30, "three nodes")
         if self.deploys and arguments:
             self.deploy(arguments[-1])
-        wait_until(lambda: pattern(expected).match(self.read("output")), 30, f"the output {expected}")
+        wait_until(
+            lambda: pattern(expected).match(self.read("output")), 30, f"the output {expected}"
+        )
 
     def deploy(self, file):
         name = file.removesuffix(".lua")
         self.expect(f"moonkeeper apps deploy {name} {file} --trial 0", "...version 1 is deployed")
 
     def call(self, command):
-        return subprocess.run(command, shell=True, cwd=self.directory, env=self.environment, stdin=subprocess.DEVNULL,
-                              stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=120)
+        return subprocess.run(
+            command,
+            shell=True,
+            cwd=self.directory,
+            env=self.environment,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=120,
+        )
 
     def expect(self, command, expected):
         last = None
@@ -94,6 +116,7 @@ class Recipe:
 
         def matches():
             return pattern(expected).fullmatch(PROGRESS.sub("", last.stdout).strip())
+
         try:
             wait_until(is_final, 30, "the expected output")
         except AssertionError:
@@ -105,7 +128,9 @@ class Recipe:
         for text, name in re.findall(r"```lua\n(-- (\S+\.lua)\n.*?)```", self.text, re.DOTALL):
             self.write(name, text)
         for session in re.findall(r"```console\n(.*?)```", self.text, re.DOTALL):
-            for command, expected in re.findall(r"^\$ ([^\n]*)\n((?:(?!\$ ).*\n)*)", session, re.MULTILINE):
+            for command, expected in re.findall(
+                r"^\$ ([^\n]*)\n((?:(?!\$ ).*\n)*)", session, re.MULTILINE
+            ):
                 if command.startswith("moonkeeper dev"):
                     self.start(command, expected.strip())
                 else:
@@ -115,7 +140,9 @@ class Recipe:
 @slow
 class Recipes(unittest.TestCase):
     def check(self, text, deploys):
-        with self.subTest(text.split("\n")[0], deploys=deploys), contextlib.closing(Recipe(text, deploys)) as recipe:
+        with self.subTest(text.split("\n")[0], deploys=deploys), contextlib.closing(
+            Recipe(text, deploys)
+        ) as recipe:
             recipe.run()
 
     def check_recipes(self, deploys):

@@ -53,7 +53,12 @@ return { workers = { { name = "running", argv = argv "running" }, { name = "stop
 
 
 def is_release_04(binary):
-    return " 0.4." in subprocess.run([binary, "--version"], stdout=subprocess.PIPE, text=True, check=True).stdout
+    return (
+        " 0.4."
+        in subprocess.run(
+            [binary, "--version"], stdout=subprocess.PIPE, text=True, check=True
+        ).stdout
+    )
 
 
 def read(host, *command):
@@ -65,9 +70,14 @@ def started_workers(hosts):
 
 
 def add_data(host, number):
-    for command in (("kv", "put", f"keys/{number}", str(number)), ("kv", "put", f"orders/{number}", "1"),
-                    ("propose", "ledger", "add", str(number)), ("cron", "run", "active", "--wait"),
-                    ("tasks", "submit", "work", "--wait"), ("tasks", "submit", "held")):
+    for command in (
+        ("kv", "put", f"keys/{number}", str(number)),
+        ("kv", "put", f"orders/{number}", "1"),
+        ("propose", "ledger", "add", str(number)),
+        ("cron", "run", "active", "--wait"),
+        ("tasks", "submit", "work", "--wait"),
+        ("tasks", "submit", "held"),
+    ):
         checked(host.moonkeeper(*command))
 
 
@@ -88,25 +98,56 @@ def fill(hosts):
 
     def cli(*arguments):
         return checked(first.moonkeeper(*map(str, arguments)))
+
     create_cluster(hosts)
     for name, text in FILES.items():
-        (directory / name).write_text(text.replace("mk.machine.", "mk.sm.") if is_release_04(hosts.binary) else text)
+        (directory / name).write_text(
+            text.replace("mk.machine.", "mk.sm.") if is_release_04(hosts.binary) else text
+        )
     cli("apps", "deploy", "shop", directory / "shop.lua", "--trial", "0")
     for script in "cron", "tasks", "worker":
-        cli("apps", "deploy", script, "bundled:" + script, "--config", directory / f"{script}.lua", "--trial", "0")
-    wait_until(lambda: len(started_workers(hosts)) == 2 and "orders" in cli("subscriptions", "list") and
-               "paused" in cli("cron", "list") and first.moonkeeper("tasks", "pause", "held").returncode == 0,
-               TIMEOUT, "the apps")
+        cli(
+            "apps",
+            "deploy",
+            script,
+            "bundled:" + script,
+            "--config",
+            directory / f"{script}.lua",
+            "--trial",
+            "0",
+        )
+    wait_until(
+        lambda: len(started_workers(hosts)) == 2
+        and "orders" in cli("subscriptions", "list")
+        and "paused" in cli("cron", "list")
+        and first.moonkeeper("tasks", "pause", "held").returncode == 0,
+        TIMEOUT,
+        "the apps",
+    )
     token = cli("users", "add", "ann", "--read", "keys/", "--write", "keys/").strip()
     (directory / "token").write_text(token)
     add_data(first, 1)
     cli("snapshot", "save")
     add_data(first, 2)
     # A replay rejects this transaction only if it recognizes the released kv as the built-in one.
-    cli("propose", "kv", "txn", json.dumps({"ops": [{"op": "set", "key": f"keys/many/{i}", "value": 1} for i in range(100)]}))
-    costly = [{"op": "set", "key": "keys/1", "value": 0}] + [{"op": "list", "prefix": "keys/"}] * 100
-    result = subprocess.run([hosts.binary, "propose", "kv", "txn", json.dumps({"ops": costly})], capture_output=True,
-                            text=True, env=environment({"MOONKEEPER_TOKEN": token}), check=False)
+    cli(
+        "propose",
+        "kv",
+        "txn",
+        json.dumps(
+            {"ops": [{"op": "set", "key": f"keys/many/{i}", "value": 1} for i in range(100)]}
+        ),
+    )
+    costly = [{"op": "set", "key": "keys/1", "value": 0}] + [
+        {"op": "list", "prefix": "keys/"}
+    ] * 100
+    result = subprocess.run(
+        [hosts.binary, "propose", "kv", "txn", json.dumps({"ops": costly})],
+        capture_output=True,
+        text=True,
+        env=environment({"MOONKEEPER_TOKEN": token}),
+        check=False,
+    )
     assert "instruction limit" in result.stderr, result
     cli("cron", "pause", "paused")
     cli("workers", "stop", "stopped")
@@ -131,7 +172,9 @@ def record(archive):
     with Hosts(BINARY) as hosts:
         fill(hosts)
         stop(hosts)
-        pathlib.Path(hosts.directory, "hashes").write_text(json.dumps([replay(BINARY, host) for host in hosts.nodes]))
+        pathlib.Path(hosts.directory, "hashes").write_text(
+            json.dumps([replay(BINARY, host) for host in hosts.nodes])
+        )
         pack(hosts, archive, "n1", "n2", "n3", "token", "hashes", "cluster.backup")
 
 
@@ -161,43 +204,76 @@ class DataTest(unittest.TestCase):
         def has_result():
             result = host.moonkeeper(*command.split(), "-o", "json")
             return result.returncode == 0 and select(json.loads(result.stdout)) == expected
+
         wait_until(has_result, TIMEOUT, f"`{command}` to show {expected}")
 
     def assert_nothing_is_lost(self, host):
         """Checks the data and the orders of fill(), and then that the waiting work runs."""
+
         def cli(*arguments):
             return checked(host.moonkeeper(*arguments)).strip()
 
         def tasks(records):
             return sorted((task["kind"], task["state"]) for task in records)
+
         self.wait_for(host, "query ledger list", list, [1, 2])
-        wait_until(lambda: host.status()["cluster_version"] == current_cluster_version(), TIMEOUT, "the cluster version")
-        as_user = {"MOONKEEPER_TOKEN": (self.directory / "token").read_text(), "MOONKEEPER_ENDPOINTS": host.address()}
-        self.assertEqual([cli("kv", "get", f"keys/{i}", "-o", "simple") for i in (1, 2)], ["1", "2"])
+        wait_until(
+            lambda: host.status()["cluster_version"] == current_cluster_version(),
+            TIMEOUT,
+            "the cluster version",
+        )
+        as_user = {
+            "MOONKEEPER_TOKEN": (self.directory / "token").read_text(),
+            "MOONKEEPER_ENDPOINTS": host.address(),
+        }
+        self.assertEqual(
+            [cli("kv", "get", f"keys/{i}", "-o", "simple") for i in (1, 2)], ["1", "2"]
+        )
         self.assertEqual([user["name"] for user in read(host, "users", "list")], ["ann"])
         if host.name == "n1":  # The token lists the keys of the original hosts.
             del as_user["MOONKEEPER_ENDPOINTS"]
-            self.assertEqual(checked(moonkeeper("kv", "get", "keys/2", "-o", "simple", env=as_user)), "2")
-        wait_until(lambda: "undrain n3" in host.moonkeeper("status", "-o", "json").stdout, TIMEOUT, "the drain")
+            self.assertEqual(
+                checked(moonkeeper("kv", "get", "keys/2", "-o", "simple", env=as_user)), "2"
+            )
+        wait_until(
+            lambda: "undrain n3" in host.moonkeeper("status", "-o", "json").stdout,
+            TIMEOUT,
+            "the drain",
+        )
         cli("undrain", "n3")
 
-        self.wait_for(host, "cron list", lambda jobs: [(job["name"], "paused_by" in job) for job in jobs],
-                      [("active", False), ("paused", True)])
+        self.wait_for(
+            host,
+            "cron list",
+            lambda jobs: [(job["name"], "paused_by" in job) for job in jobs],
+            [("active", False), ("paused", True)],
+        )
         cli("cron", "run", "active", "--wait")
-        self.assertEqual([run["state"] for run in read(host, "cron", "history", "active") if "+" in run["slot"]], ["ok"] * 3)
+        self.assertEqual(
+            [run["state"] for run in read(host, "cron", "history", "active") if "+" in run["slot"]],
+            ["ok"] * 3,
+        )
 
         cli("tasks", "submit", "work", "--wait")
-        self.assertEqual(tasks(read(host, "tasks", "list")), [("held", "queued")] * 2 + [("work", "done")] * 3)
+        self.assertEqual(
+            tasks(read(host, "tasks", "list")), [("held", "queued")] * 2 + [("work", "done")] * 3
+        )
         cli("tasks", "resume", "held")
         self.wait_for(host, "tasks list", tasks, [("held", "done")] * 2 + [("work", "done")] * 3)
 
         cli("kv", "put", "open", "1")
         if self.is_app_outdated:
             self.deploy_waiting_app(host)
-        self.wait_for(host, "kv list shipped/", lambda page: [item["key"] for item in page["items"]],
-                      ["shipped/orders/1", "shipped/orders/2"])
+        self.wait_for(
+            host,
+            "kv list shipped/",
+            lambda page: [item["key"] for item in page["items"]],
+            ["shipped/orders/1", "shipped/orders/2"],
+        )
 
-        self.assertEqual(wait_until(lambda: started_workers(self.hosts), TIMEOUT, "a worker"), {"running"})
+        self.assertEqual(
+            wait_until(lambda: started_workers(self.hosts), TIMEOUT, "a worker"), {"running"}
+        )
         cli("workers", "start", "stopped")
         wait_until(lambda: len(started_workers(self.hosts)) == 2, TIMEOUT, "the stopped worker")
         wait_until(lambda: host.moonkeeper("status").returncode == 0, TIMEOUT, "a healthy cluster")
@@ -207,12 +283,20 @@ class DataTest(unittest.TestCase):
         status = host.moonkeeper("status")
         self.assertEqual(status.returncode, 1)
         self.assertIn("moonkeeper apps deploy shop SOURCE", " ".join(status.stdout.split()))
-        self.assertEqual({app["state"] for app in read(host, "apps", "list") if app["app"] == "shop"}, {"outdated"})
+        self.assertEqual(
+            {app["state"] for app in read(host, "apps", "list") if app["app"] == "shop"},
+            {"outdated"},
+        )
         self.assertNotEqual(host.moonkeeper("apps", "restart", "shop").returncode, 0)
         checked(host.moonkeeper("apps", "reload"))
         broken = self.directory / "broken.lua"
-        broken.write_text('require "moonkeeper".while_leader("work", function() error "broken" end)')
-        self.assertIn("waits for a new deployment", host.moonkeeper("apps", "deploy", "shop", str(broken)).stderr)
+        broken.write_text(
+            'require "moonkeeper".while_leader("work", function() error "broken" end)'
+        )
+        self.assertIn(
+            "waits for a new deployment",
+            host.moonkeeper("apps", "deploy", "shop", str(broken)).stderr,
+        )
         self.assertEqual(read(host, "kv", "list", "shipped/")["items"], [])
 
         (self.directory / "shop").mkdir()
@@ -255,8 +339,10 @@ class Release06(DataTest):
         self.assert_backup_restores()
 
     def test_replay_yields_the_released_state_hash(self):
-        self.assertEqual([replay(BINARY, host) for host in self.hosts.nodes],
-                         json.loads((self.directory / "hashes").read_text()))
+        self.assertEqual(
+            [replay(BINARY, host) for host in self.hosts.nodes],
+            json.loads((self.directory / "hashes").read_text()),
+        )
 
 
 class Release05(Release06):
@@ -270,15 +356,21 @@ class Release04(Release06):
 
 class Release03(DataTest):
     def contents(self):
-        return {path: path.read_bytes() for path in self.directory.glob("n*/**/*") if path.is_file()}
+        return {
+            path: path.read_bytes() for path in self.directory.glob("n*/**/*") if path.is_file()
+        }
 
     def test_data_is_refused_without_a_change(self):
         self.create_hosts(BINARY, "0.3.0.tar.xz")
         old, new, _ = self.hosts.nodes
         checked(new.moonkeeper("init", "--address", new.host))
         before, backup = self.contents(), str(self.directory / "cluster.backup")
-        for host, command, step in ((old, ["start"], "snapshot save"), (old, ["recover", old.data, "--yes"], "snapshot save"),
-                                    (new, ["restore", backup], "new backup"), (new, ["backup", "--verify", backup], "new backup")):
+        for host, command, step in (
+            (old, ["start"], "snapshot save"),
+            (old, ["recover", old.data, "--yes"], "snapshot save"),
+            (new, ["restore", backup], "new backup"),
+            (new, ["backup", "--verify", backup], "new backup"),
+        ):
             result = host.moonkeeper(*command)
             self.assertEqual(result.returncode, 1, result)
             self.assertRegex(result.stderr, f"(?s)With release 0.4.0.*{step}")
@@ -288,6 +380,7 @@ class Release03(DataTest):
 @suite("long")
 class ReleasedBinary(DataTest):
     """Repeats the tests with a cluster that release 0.4.0 has just run."""
+
     is_app_outdated = True
 
     def setUp(self):
@@ -308,8 +401,12 @@ class ReleasedBinary(DataTest):
         new.start(binary=BINARY)
         for host in new, old:
             for binary in BINARY, released_binary("0.4.0"):
-                wait_until(lambda host=host, binary=binary: "stop all nodes" in " ".join(host.run([binary, "status"]).stdout.split()),
-                           TIMEOUT, f"the explanation on {host.name}")
+                wait_until(
+                    lambda host=host, binary=binary: "stop all nodes"
+                    in " ".join(host.run([binary, "status"]).stdout.split()),
+                    TIMEOUT,
+                    f"the explanation on {host.name}",
+                )
             self.assertIn("stop all nodes", host.log_text())
         stop(self.hosts)
         self.assert_cluster_starts()

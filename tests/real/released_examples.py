@@ -36,22 +36,35 @@ class Examples(unittest.TestCase):
 
     def prepare_recipes(self, file):
         """Copies a scenario file and its examples to a new directory, and returns the path of the copy."""
-        scenarios, directory = self.source / "tests/scenarios", self.source / pathlib.Path(file).stem
+        scenarios, directory = (
+            self.source / "tests/scenarios",
+            self.source / pathlib.Path(file).stem,
+        )
         shutil.copytree(scenarios / "lib", directory / "lib")
         for page in PAGES[file]:
             for name, text in read_examples(self.source / "lua" / page).items():
                 (directory / name).write_text(text)
                 if name == "audit.lua":  # The page describes this variant in prose.
-                    (directory / "audit_from_index.lua").write_text(text.replace("{ name =", "{ from_index = 1, name ="))
+                    (directory / "audit_from_index.lua").write_text(
+                        text.replace("{ name =", "{ from_index = 1, name =")
+                    )
         return shutil.copy(scenarios / "recipes" / file, directory / "test.lua")
 
     def find_failures(self, path):
         """Runs a scenario file, and returns the message of each failed scenario by name."""
-        result = subprocess.run([BINARY, "test", path.name, "--format", "junit", *ONE_RUN], cwd=path.parent,
-                                env=environment(), capture_output=True, text=True, check=False)
+        result = subprocess.run(
+            [BINARY, "test", path.name, "--format", "junit", *ONE_RUN],
+            cwd=path.parent,
+            env=environment(),
+            capture_output=True,
+            text=True,
+            check=False,
+        )
         self.assertIn("<testcase", result.stdout, result.stderr)
-        failures = {case.get("name"): case.find("failure").get("message")
-                    for case in ElementTree.fromstring(result.stdout).iterfind(".//testcase[failure]")}
+        failures = {
+            case.get("name"): case.find("failure").get("message")
+            for case in ElementTree.fromstring(result.stdout).iterfind(".//testcase[failure]")
+        }
         self.assertEqual(result.returncode, 1 if failures else 0, result.stderr)
         return failures
 

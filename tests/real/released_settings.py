@@ -47,24 +47,39 @@ class Settings(unittest.TestCase):
     def lint(self, binary, config):
         path = self.directory / "node.lua"
         path.write_text("return " + config)
-        return subprocess.run([binary, "lint", "-c", path], capture_output=True, text=True, env=environment(), check=False).stderr
+        return subprocess.run(
+            [binary, "lint", "-c", path],
+            capture_output=True,
+            text=True,
+            env=environment(),
+            check=False,
+        ).stderr
 
     def assert_known(self, paths, node_config):
         self.assertTrue(paths)
         for path in paths:
             with self.subTest(path):
-                self.assertNotRegex(self.lint(BINARY, node_config(table_with(path))), "unknown (key|setting)")
-                self.assertRegex(self.lint(BINARY, node_config(table_with(path + "_typo"))), "unknown (key|setting)")
+                self.assertNotRegex(
+                    self.lint(BINARY, node_config(table_with(path))), "unknown (key|setting)"
+                )
+                self.assertRegex(
+                    self.lint(BINARY, node_config(table_with(path + "_typo"))),
+                    "unknown (key|setting)",
+                )
 
     def list_settings(self, binary, scripts):
         """Returns the paths of the settings by script. `scripts` is a writable copy of the directory scripts/."""
-        names = [path.stem for path in scripts.glob("*.lua") if "config.declare" in path.read_text()]
+        names = [
+            path.stem for path in scripts.glob("*.lua") if "config.declare" in path.read_text()
+        ]
         self.assertIn("worker", names)
         (scripts / "list.lua").write_text(LIST_SETTINGS)
         settings = {}
         for name in names:
             app = f"{{ script = '{scripts}/list.lua', config = {{ script = '{name}' }} }}"
-            settings[name] = re.search("<(.*)>", self.lint(binary, f"{{ apps = {{ {app} }} }}"))[1].split()
+            settings[name] = re.search("<(.*)>", self.lint(binary, f"{{ apps = {{ {app} }} }}"))[
+                1
+            ].split()
         return settings
 
     def list_released_settings(self, release):
@@ -73,20 +88,34 @@ class Settings(unittest.TestCase):
 
     @needs_release
     def test_bundled_scripts_keep_their_settings(self):
-        current = self.list_settings(BINARY, shutil.copytree(SOURCE / "scripts", self.directory / "scripts"))
-        self.assertEqual([name + path for name, paths in self.list_released_settings(NEWEST).items()
-                          for path in paths if path not in current.get(name, [])], [])
+        current = self.list_settings(
+            BINARY, shutil.copytree(SOURCE / "scripts", self.directory / "scripts")
+        )
+        self.assertEqual(
+            [
+                name + path
+                for name, paths in self.list_released_settings(NEWEST).items()
+                for path in paths
+                if path not in current.get(name, [])
+            ],
+            [],
+        )
 
     @suite("long")
     def test_node_settings_of_release_04(self):
-        text = subprocess.check_output([released_binary("0.4.0"), "help", "config"], text=True, env=environment())
+        text = subprocess.check_output(
+            [released_binary("0.4.0"), "help", "config"], text=True, env=environment()
+        )
         self.assert_known(re.findall(r"(?m)^  (\w[\w.\[\]]*)", text), lambda table: table)
 
     @suite("long")
     def test_script_settings_of_release_04(self):
         for name, paths in self.list_released_settings("0.4.0").items():
             with self.subTest(name):
-                self.assert_known(paths, lambda table, name=name: f"{{ apps = {{ {{ script = 'bundled:{name}', config = {table} }} }} }}")
+                self.assert_known(
+                    paths,
+                    lambda table, name=name: f"{{ apps = {{ {{ script = 'bundled:{name}', config = {table} }} }} }}",
+                )
 
 
 if __name__ == "__main__":

@@ -66,7 +66,9 @@ class Reload(unittest.TestCase):
         if text is not None:
             self.write(text)
             tree = os.path.join(self.cluster.directory, "tree")
-            self.cluster.set_apps(f'{{ name = "app", script = "{self.script}", lua_path = "{tree}/?.lua" }}')
+            self.cluster.set_apps(
+                f'{{ name = "app", script = "{self.script}", lua_path = "{tree}/?.lua" }}'
+            )
         self.cluster.__enter__()
         return self.cluster.wait_settled()
 
@@ -109,11 +111,13 @@ class Reload(unittest.TestCase):
         self.wait_log(node, "application loaded")
         self.write(SCRIPT.replace("GEN", "three"))
         os.kill(pid, signal.SIGHUP)
-        self.wait_log(node, "generation=3 saved=\"from two\"")
+        self.wait_log(node, 'generation=3 saved="from two"')
         self.assertEqual(node.node_pid(), pid)
 
     def test_modules_are_found_on_the_lua_path_of_the_configuration(self):
-        node = self.start('local _, why = pcall(require, "part") require("moonkeeper").log.info(why)\n')
+        node = self.start(
+            'local _, why = pcall(require, "part") require("moonkeeper").log.info(why)\n'
+        )
         # The script's directory is searched first.
         self.wait_log(node, "no file '" + self.cluster.directory + "/part/init.lua'")
         self.assertIn(f"no file '{self.cluster.directory}/tree/part.lua'", self.log(node))
@@ -121,7 +125,11 @@ class Reload(unittest.TestCase):
         self.write('require("moonkeeper").log.info("found: " .. require "part")\n')
         for generation in (2, 3):
             self.assertIn("reloaded", self.cli(node, "apps", "reload", "--force").stdout)
-            wait_until(lambda: self.log(node).count("found: a tree of modules") == generation - 1, TIMEOUT, "the module")
+            wait_until(
+                lambda: self.log(node).count("found: a tree of modules") == generation - 1,
+                TIMEOUT,
+                "the module",
+            )
 
     def test_reload_reports_each_outcome(self):
         node = self.start(SCRIPT.replace("GEN", "one"))
@@ -135,8 +143,10 @@ class Reload(unittest.TestCase):
         done = self.cli(node, "apps", "reload", "-o", "json")
         self.assertEqual(done.returncode, 0, done.stderr)
         reply = json.loads(done.stdout)
-        self.assertEqual([(x["app"], x["outcome"], x["generation"]) for x in reply["apps"]],
-                         [("other", "started", 1), ("app", "stopped", 0)])
+        self.assertEqual(
+            [(x["app"], x["outcome"], x["generation"]) for x in reply["apps"]],
+            [("other", "started", 1), ("app", "stopped", 0)],
+        )
         self.assertEqual(reply["restart"], ["heartbeat_ms"])
         self.assertIn("setting changed; restart required", self.log(node))
 
@@ -154,7 +164,9 @@ class Reload(unittest.TestCase):
         self.wait_log(node, "key=k1")
         with urllib.request.urlopen(f"http://127.0.0.1:{node.http}/hello") as r:
             self.assertEqual(r.read(), b"hello")
-        self.assertRegex(self.cli(node, "apps", "reload", "--force").stdout, r"(?m)^n1 +app +reloaded +2$")
+        self.assertRegex(
+            self.cli(node, "apps", "reload", "--force").stdout, r"(?m)^n1 +app +reloaded +2$"
+        )
         self.assertEqual(node.stop(), 0)
 
     def test_modules_are_reloaded_and_named_in_errors(self):
@@ -170,7 +182,10 @@ class Reload(unittest.TestCase):
         self.write_part("local x = 1\nreturn x.y.z\n")
         done = self.cli(node, "apps", "reload")
         self.assertEqual(done.returncode, 1)
-        self.assertRegex(done.stderr, r'"app": \S*app/part.lua:2: attempt to index .*; generation 3 is still running')
+        self.assertRegex(
+            done.stderr,
+            r'"app": \S*app/part.lua:2: attempt to index .*; generation 3 is still running',
+        )
 
     def test_failed_reload_keeps_the_old_generation(self):
         node = self.start(SCRIPT.replace("GEN", "one"))
@@ -179,11 +194,19 @@ class Reload(unittest.TestCase):
         done = self.cli(node, "apps", "reload")
         self.assertEqual(done.returncode, 1)
         self.assertRegex(done.stdout, r"(?m)^n1 +app +failed +1$")
-        self.assertRegex(done.stderr, r'application "app": \S*app.lua:2: attempt to perform .*; generation 1 is still running')
-        self.assertRegex(self.log(node), r"where=reload err=.*app.lua:2: attempt .*generation 1 is still running")
+        self.assertRegex(
+            done.stderr,
+            r'application "app": \S*app.lua:2: attempt to perform .*; generation 1 is still running',
+        )
+        self.assertRegex(
+            self.log(node), r"where=reload err=.*app.lua:2: attempt .*generation 1 is still running"
+        )
         self.assertEqual(self.ready(node), 200)
         status = self.cli(node, "status").stdout
-        self.assertRegex(status, r'n1: cannot reload application "app", generation 1 is still running: \S*app.lua:2:')
+        self.assertRegex(
+            status,
+            r'n1: cannot reload application "app", generation 1 is still running: \S*app.lua:2:',
+        )
         self.assertEqual(self.cli(node, "kv", "put", "k1", "v").returncode, 0)
         self.wait_log(node, "key=k1")
         with open(node.config, "a") as f:
@@ -192,17 +215,23 @@ class Reload(unittest.TestCase):
         self.assertEqual(done.returncode, 1)
         self.assertIn("n1.lua", done.stderr)
         done = self.cli(node, "apps", "reload", "--all")
-        self.assertRegex(done.stderr, r"(?s)reload: n1: .*n1\.lua:.*cannot restart until the file is valid")
+        self.assertRegex(
+            done.stderr, r"(?s)reload: n1: .*n1\.lua:.*cannot restart until the file is valid"
+        )
 
     def test_failed_new_application_is_reported_until_fixed(self):
         node = self.start(None)
         wait_until(lambda: self.ready(node) == 200, TIMEOUT, "the node to be ready")
-        self.write("local mk = require 'moonkeeper'\nmk.config.declare { url = { type = 'string' } }\n")
+        self.write(
+            "local mk = require 'moonkeeper'\nmk.config.declare { url = { type = 'string' } }\n"
+        )
         app = f'{{ name = "app", script = "{self.script}", config = {{ ulr = "x" }} }}'
         self.cluster.set_apps(app)
         self.assertEqual(self.cli(node, "apps", "reload").returncode, 1)
         self.assertEqual(self.ready(node), 503)
-        self.assertRegex(self.cli(node, "status").stdout, r'application "app" failed: config: .*ulr')
+        self.assertRegex(
+            self.cli(node, "status").stdout, r'application "app" failed: config: .*ulr'
+        )
         self.assertEqual(self.failed_gauge(node), "1")
         self.cluster.set_apps(app.replace("ulr", "url"))
         self.assertEqual(self.cli(node, "apps", "reload").returncode, 0)
@@ -210,7 +239,9 @@ class Reload(unittest.TestCase):
 
     def failed_gauge(self, node):
         with urllib.request.urlopen(f"http://127.0.0.1:{node.http}/metrics", timeout=5) as reply:
-            return re.search(r'(?m)^moonkeeper_app_failed{app="app"} (\d)$', reply.read().decode()).group(1)
+            return re.search(
+                r'(?m)^moonkeeper_app_failed{app="app"} (\d)$', reply.read().decode()
+            ).group(1)
 
     def test_restarted_node_runs_the_last_good_script(self):
         node = self.start(SCRIPT.replace("GEN", "one"))
@@ -243,7 +274,12 @@ class Reload(unittest.TestCase):
         self.addCleanup(client.close)
 
         def wait_reloads(count):
-            wait_until(lambda: self.log(node).count("application loaded") == count, TIMEOUT, f"{count} reloads")
+            wait_until(
+                lambda: self.log(node).count("application loaded") == count,
+                TIMEOUT,
+                f"{count} reloads",
+            )
+
         for i in range(600):
             client.call("propose", "kv", "set", {"key": f"k{i}", "value": i})
             if i % 60 == 0:
@@ -251,7 +287,11 @@ class Reload(unittest.TestCase):
                 self.write(SCRIPT.replace("GEN", str(i)))
                 os.kill(node.guardian_pid(), signal.SIGHUP)
         self.wait_log(node, "key=k599")
-        delivered = [line.split("key=")[1].split()[0] for line in self.log(node).splitlines() if "observed" in line]
+        delivered = [
+            line.split("key=")[1].split()[0]
+            for line in self.log(node).splitlines()
+            if "observed" in line
+        ]
         self.assertEqual(delivered, [f"k{i}" for i in range(600)])
         wait_reloads(10)
 
@@ -266,7 +306,11 @@ class Reload(unittest.TestCase):
         self.assertEqual(self.cli(node, "apps", "reload").returncode, 0)
 
     def wait_lines(self, expected):
-        wait_until(lambda: len(complete_lines(self.output)) >= len(expected), TIMEOUT, f"the output {expected}")
+        wait_until(
+            lambda: len(complete_lines(self.output)) >= len(expected),
+            TIMEOUT,
+            f"the output {expected}",
+        )
         self.assertEqual(complete_lines(self.output), expected)
 
     def test_leader_tasks_never_overlap(self):

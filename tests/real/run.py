@@ -23,7 +23,8 @@ TLS = 'secret = "0123456789abcdef", tls = { loopback = true }, tokens = true,'
 TTL = 60  # Seconds; long enough that no lease expires during a test.
 
 # Writes the key argv[1] with a new lease, then executes the code in argv[2].
-SERVICE = r"""
+SERVICE = (
+    r"""
 import base64, json, os, signal, sys, time, urllib.request
 
 def ask(path, **request):
@@ -40,7 +41,9 @@ put(name, lease=lease)
 urls = [url for member in ask("cluster/member/list")["members"] for url in member["clientURLs"]]
 print(os.getpid(), " ".join(urls), flush=True)
 exec(then)
-""" % TTL
+"""
+    % TTL
+)
 
 
 AUTHENTICATE = r"""
@@ -89,8 +92,25 @@ class RunTest(unittest.TestCase):
         """Starts SERVICE under `run`, prefixed by the command `by`. Returns the `run` process,
         the service PID and the member URLs."""
         process = subprocess.Popen(
-            [*by, BINARY, "-e", self.all, "run", *flags, "--", sys.executable, "-c", SERVICE, name, then],
-            env=environment(), stdout=subprocess.PIPE, text=True, **more)
+            [
+                *by,
+                BINARY,
+                "-e",
+                self.all,
+                "run",
+                *flags,
+                "--",
+                sys.executable,
+                "-c",
+                SERVICE,
+                name,
+                then,
+            ],
+            env=environment(),
+            stdout=subprocess.PIPE,
+            text=True,
+            **more,
+        )
         self.started.append(process)
         pid, *urls = process.stdout.readline().split()
         return process, int(pid), urls
@@ -100,11 +120,14 @@ class RunTest(unittest.TestCase):
 
     def test_leases_end_with_the_last_process(self):
         # While a detached child survives, the service is restarted and keeps its lease.
-        process, pid, _ = self.run_service("a", """
+        process, pid, _ = self.run_service(
+            "a",
+            """
 if os.fork() == 0:
     os.setsid()
     print(os.getpid(), flush=True)
-time.sleep(1000)""")
+time.sleep(1000)""",
+        )
         child = int(process.stdout.readline())
         os.kill(pid, signal.SIGKILL)
         again = int(process.stdout.readline().split()[0])
@@ -116,7 +139,11 @@ time.sleep(1000)""")
         for left in again, child, next_child:
             os.kill(left, signal.SIGKILL)
         wait_until(lambda: not self.has("a"), TTL / 3, "the lease to be revoked")
-        print(f"\n    the key was gone after {(time.monotonic() - at) * 1000:.0f} ms", end="", file=sys.stderr)
+        print(
+            f"\n    the key was gone after {(time.monotonic() - at) * 1000:.0f} ms",
+            end="",
+            file=sys.stderr,
+        )
         self.assertEqual(process.wait(20), 128 + signal.SIGKILL)
 
     def test_leases_end_when_run_itself_is_killed(self):
@@ -138,7 +165,9 @@ time.sleep(1000)""")
             with unkillable(process.pid):
                 os.kill(process.pid, signal.SIGKILL)
                 os.kill(pid, signal.SIGKILL)
-                wait_until(lambda: not os.path.exists(f"/proc/{pid}"), 20, "the service to be reaped")
+                wait_until(
+                    lambda: not os.path.exists(f"/proc/{pid}"), 20, "the service to be reaped"
+                )
             wait_until(lambda: not self.has("a"), TTL / 3, "the lease to be revoked")
 
     @unittest.skipIf(os.geteuid() != 0, "requires root to switch users")
@@ -146,13 +175,18 @@ time.sleep(1000)""")
         """`run` lacks CAP_KILL, and the service starts a process as another user."""
         errors = os.path.join(self.cluster.directory, "errors")
         with open(errors, "w") as file:
-            process, pid, _ = self.run_service("a", """
+            process, pid, _ = self.run_service(
+                "a",
+                """
 import subprocess
 child = subprocess.Popen(["setpriv", "--reuid", "65534", "--clear-groups", "sleep", "1000"])
 while open(f"/proc/{child.pid}/comm").read() != "sleep\\n":
     time.sleep(0.01)
 print(child.pid, flush=True)
-time.sleep(1000)""", by=("setpriv", "--bounding-set", "-kill", "--inh-caps", "-kill"), stderr=file)
+time.sleep(1000)""",
+                by=("setpriv", "--bounding-set", "-kill", "--inh-caps", "-kill"),
+                stderr=file,
+            )
         child = int(process.stdout.readline())
         self.addCleanup(lambda: is_running(child) and os.kill(child, signal.SIGKILL))
         os.kill(child_of(child_of(process.pid)), signal.SIGKILL)
@@ -160,8 +194,11 @@ time.sleep(1000)""", by=("setpriv", "--bounding-set", "-kill", "--inh-caps", "-k
         def error_text():
             with open(errors) as file:
                 return file.read()
+
         wait_until(error_text, 20, "a message")
-        self.assertIn(f"descendant process {child} (sleep) cannot be killed by this user", error_text())
+        self.assertIn(
+            f"descendant process {child} (sleep) cannot be killed by this user", error_text()
+        )
         self.assertFalse(is_running(pid))
         self.assertTrue(self.has("a"))
         self.assertIsNone(process.poll())
@@ -178,10 +215,16 @@ time.sleep(1000)""", by=("setpriv", "--bounding-set", "-kill", "--inh-caps", "-k
                 os.write(writer, b"x" * 4096)
         except BlockingIOError:
             os.set_blocking(writer, True)
-        process, _, _ = self.run_service("a", """
+        process, _, _ = self.run_service(
+            "a",
+            """
 with open(os.environ["MOONKEEPER_WATCHDOG"], "w") as pipe:
     pipe.write("nonsense\\nCnonsense\\nCtimeout=1\\n1")
-time.sleep(1000)""", "--watchdog", os.path.join(self.cluster.directory, "watchdog"), stderr=writer)
+time.sleep(1000)""",
+            "--watchdog",
+            os.path.join(self.cluster.directory, "watchdog"),
+            stderr=writer,
+        )
         os.close(writer)
         self.assertEqual(process.wait(20), LOST)
         self.assertFalse(self.has("a"))
@@ -189,8 +232,14 @@ time.sleep(1000)""", "--watchdog", os.path.join(self.cluster.directory, "watchdo
     def test_unrelated_leases_survive(self):
         """Ownership is not stored in a writable key and does not depend on the API that granted
         the lease."""
-        other = json.loads(moonkeeper("-e", self.all, "propose", "kv", "lease_grant", '{"ttl_ms": 60000}', "-o", "json").stdout)
-        process, _, _ = self.run_service("a", """
+        other = json.loads(
+            moonkeeper(
+                "-e", self.all, "propose", "kv", "lease_grant", '{"ttl_ms": 60000}', "-o", "json"
+            ).stdout
+        )
+        process, _, _ = self.run_service(
+            "a",
+            """
 def post(path, body=b""):
     try:
         with urllib.request.urlopen(f"http://{os.environ['MOONKEEPER_HTTP']}{path}", body, 20) as answer:
@@ -199,26 +248,33 @@ def post(path, body=b""):
         return error.code
 command = {"machine": "kv", "command": "lease_grant", "args": {"ttl_ms": 60000}}
 print(post("/lease?ttl_ms=60000")["id"], post("/propose", json.dumps(command).encode()), flush=True)
-sys.stdin.read()""", stdin=subprocess.PIPE)
+sys.stdin.read()""",
+            stdin=subprocess.PIPE,
+        )
         _, status = process.stdout.readline().split()
         self.assertEqual(status, "400", "a lease that cannot be tracked must be rejected")
         keys = moonkeeper("-e", self.all, "kv", "list", "-o", "json")
         self.assertEqual([item["key"] for item in json.loads(keys.stdout)["items"]], ["a"])
         process.stdin.close()
         self.assertEqual(process.wait(20), 0)
-        left = json.loads(moonkeeper("-e", self.all, "query", "kv", "leases", "{}", "-o", "json").stdout)
+        left = json.loads(
+            moonkeeper("-e", self.all, "query", "kv", "leases", "{}", "-o", "json").stdout
+        )
         self.assertEqual(left["ids"], [other["id"]])
 
     def test_sigterm_stops_all_processes(self):
         # If a signal arrives just before a blocking call, Python defers the handler until the call
         # returns. sigwait() has no such race.
-        process, _, _ = self.run_service("a", """
+        process, _, _ = self.run_service(
+            "a",
+            """
 signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
 if os.fork() == 0:
     os.setsid()
 print("ready", flush=True)
 signal.sigwait({signal.SIGTERM})
-sys.exit(3)""")
+sys.exit(3)""",
+        )
         for _ in range(2):
             process.stdout.readline()
         process.send_signal(signal.SIGTERM)
@@ -227,16 +283,21 @@ sys.exit(3)""")
 
     def test_idle_connections_do_not_block_the_proxy(self):
         raise_file_limit()
-        self.run_service("crowded", """
+        self.run_service(
+            "crowded",
+            """
 import socket
 host, port = os.environ["MOONKEEPER_HTTP"].split(":")
 idle = [socket.create_connection((host, int(port))) for _ in range(2000)]
 put("served")
-time.sleep(600)""")
+time.sleep(600)""",
+        )
         wait_until(lambda: self.has("served"), 30, "a request behind the idle connections")
 
     def test_proxy_fails_over_when_a_node_crashes(self):
-        process, _, urls = self.run_service("a", """
+        process, _, urls = self.run_service(
+            "a",
+            """
 for number in range(1000000):
     while True: # Retry, like a real client.
         try:
@@ -244,9 +305,12 @@ for number in range(1000000):
             break
         except OSError:
             time.sleep(0.05)
-    print(number, os.environ["MOONKEEPER_HTTP"], flush=True)""")
+    print(number, os.environ["MOONKEEPER_HTTP"], flush=True)""",
+        )
         address = process.stdout.readline().split()[1]
-        self.assertEqual(set(urls), {"http://" + address}, "all member URLs must point to the proxy")
+        self.assertEqual(
+            set(urls), {"http://" + address}, "all member URLs must point to the proxy"
+        )
         for node in self.cluster.nodes:
             node.kill()
             self.cluster.wait_leader()
@@ -259,7 +323,9 @@ for number in range(1000000):
     def test_proxy_fails_over_when_a_node_hangs(self):
         """A suspended node keeps its connections open. Requests must fail over and watches must
         close."""
-        process, _, _ = self.run_service("a", """
+        process, _, _ = self.run_service(
+            "a",
+            """
 import threading
 body = json.dumps({"create_request": {"key": "YQ=="}}).encode()
 watch = urllib.request.urlopen(f"http://{os.environ['MOONKEEPER_HTTP']}/v3/watch", body, 60)
@@ -275,7 +341,8 @@ while True:
     begin = time.monotonic()
     ask("lease/keepalive", ID=lease)
     os.write(1, b"%f %f\\n" % (begin, time.monotonic()))
-    time.sleep(0.02)""")
+    time.sleep(0.02)""",
+        )
         words = []
         for node in self.cluster.nodes:
             pid, at = node.node_pid(), time.monotonic()
@@ -301,13 +368,17 @@ while True:
         node, *others = self.cluster.nodes
 
         def read(headers):
-            request = urllib.request.Request(f"http://127.0.0.1:{node.http}/v3/kv/range", b'{"key": "YQ==", "serializable": true}',
-                                             headers)
+            request = urllib.request.Request(
+                f"http://127.0.0.1:{node.http}/v3/kv/range",
+                b'{"key": "YQ==", "serializable": true}',
+                headers,
+            )
             try:
                 with urllib.request.urlopen(request, timeout=20) as response:
                     return response.status
             except urllib.error.HTTPError as response:
                 return response.code
+
         wait_until(lambda: read({}) == 200, 10, "the node to catch up")
         for other in others:
             other.kill(guardian=True)
@@ -316,15 +387,22 @@ while True:
 
     def test_watchdog_timeout_kills_the_service(self):
         pipe = os.path.join(self.cluster.directory, "watchdog")
-        process, pid, _ = self.run_service("a", """
+        process, pid, _ = self.run_service(
+            "a",
+            """
 pipe = os.open(os.environ["MOONKEEPER_WATCHDOG"], os.O_WRONLY)
 os.write(pipe, b"Ctimeout=3\\n")
 for _ in range(10):
     os.write(pipe, b"1")
     time.sleep(0.5)
 print("silent", flush=True)
-time.sleep(1000)""", "--watchdog", pipe)
-        self.assertEqual(process.stdout.readline(), "silent\n", "keepalives must extend the timeout")
+time.sleep(1000)""",
+            "--watchdog",
+            pipe,
+        )
+        self.assertEqual(
+            process.stdout.readline(), "silent\n", "keepalives must extend the timeout"
+        )
         self.assertEqual(process.wait(20), LOST)
         self.assertFalse(self.has("a"))
         self.assertFalse(os.path.exists(f"/proc/{pid}"))
@@ -332,17 +410,27 @@ time.sleep(1000)""", "--watchdog", pipe)
 
     def test_magic_close_disarms_the_watchdog(self):
         pipe = os.path.join(self.cluster.directory, "watchdog")
-        process, _, _ = self.run_service("a", """
+        process, _, _ = self.run_service(
+            "a",
+            """
 with open(os.environ["MOONKEEPER_WATCHDOG"], "w") as pipe:
     pipe.write("Ctimeout=3\\n1V")
-time.sleep(4)""", "--watchdog", pipe)
+time.sleep(4)""",
+            "--watchdog",
+            pipe,
+        )
         self.assertEqual(process.wait(20), 0)
 
     def test_magic_character_without_close_does_not_disarm(self):
-        process, _, _ = self.run_service("a", """
+        process, _, _ = self.run_service(
+            "a",
+            """
 pipe = os.open(os.environ["MOONKEEPER_WATCHDOG"], os.O_WRONLY)
 os.write(pipe, b"Ctimeout=1\\n1V")
-time.sleep(1000)""", "--watchdog", os.path.join(self.cluster.directory, "watchdog"))
+time.sleep(1000)""",
+            "--watchdog",
+            os.path.join(self.cluster.directory, "watchdog"),
+        )
         self.assertEqual(process.wait(20), LOST)
 
     def test_tls_with_a_token(self):
@@ -353,9 +441,21 @@ time.sleep(1000)""", "--watchdog", os.path.join(self.cluster.directory, "watchdo
             token = moonkeeper("users", "add", "service", "--write", "a", env=here).stdout.strip()
             own.wait_applied(own.nodes[0])
             process = subprocess.Popen(
-                [BINARY, "run", "--", sys.executable, "-c", AUTHENTICATE + SERVICE, "a", "sys.stdin.read()"],
-                env=environment({"MOONKEEPER_TOKEN": token, "PASSWORD": token.split("@")[0]}), stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE, text=True)
+                [
+                    BINARY,
+                    "run",
+                    "--",
+                    sys.executable,
+                    "-c",
+                    AUTHENTICATE + SERVICE,
+                    "a",
+                    "sys.stdin.read()",
+                ],
+                env=environment({"MOONKEEPER_TOKEN": token, "PASSWORD": token.split("@")[0]}),
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                text=True,
+            )
             self.started.append(process)
             self.assertTrue(process.stdout.readline())
             self.assertEqual(moonkeeper("kv", "get", "a", env=here).returncode, 0)
@@ -367,13 +467,17 @@ time.sleep(1000)""", "--watchdog", os.path.join(self.cluster.directory, "watchdo
         file = os.path.join(self.cluster.directory, "no-pipe")
         with open(file, "w") as text:
             text.write("precious")
-        lease = os.open(file, os.O_RDWR)  # A file lease detects any open(), which would arm a real watchdog device.
+        lease = os.open(
+            file, os.O_RDWR
+        )  # A file lease detects any open(), which would arm a real watchdog device.
         self.addCleanup(os.close, lease)
         signal.signal(signal.SIGIO, signal.SIG_IGN)
         fcntl.fcntl(lease, fcntl.F_SETLEASE, fcntl.F_WRLCK)
-        for args, words in ((("--http", "0.0.0.0:0"), "must be a loopback address"),
-                            (("--watchdog", file), "is not a FIFO"),
-                            (("--watchdog", "/nowhere/pipe"), "cannot create FIFO")):
+        for args, words in (
+            (("--http", "0.0.0.0:0"), "must be a loopback address"),
+            (("--watchdog", file), "is not a FIFO"),
+            (("--watchdog", "/nowhere/pipe"), "cannot create FIFO"),
+        ):
             done = moonkeeper("run", *args, "--", "true")
             self.assertNotEqual(done.returncode, 0)
             self.assertIn(words, done.stderr)

@@ -33,10 +33,14 @@ class ScenarioErrors(unittest.TestCase):
 
     def test_uncaught_error_fails_the_test(self):
         for body in "", "pcall(c.close, c)", "c:allow_errors 'other'", "t.fail 'consequence'":
-            self.assertRegex(self.run_case(body), r'uncaught error in app "app" on n1 .*boom\s+stack traceback')
+            self.assertRegex(
+                self.run_case(body), r'uncaught error in app "app" on n1 .*boom\s+stack traceback'
+            )
 
     def test_error_during_the_startup_of_a_real_node_fails_the_test(self):
-        self.assertIn('uncaught error in app "app"', self.run_case("", "--real", "--timeout-scale", "6"))
+        self.assertIn(
+            'uncaught error in app "app"', self.run_case("", "--real", "--timeout-scale", "6")
+        )
 
     def test_allowed_error_passes(self):
         for body in "c:allow_errors()", "c:allow_errors 'bo+m'":

@@ -16,7 +16,9 @@ from cluster import wait_until  # noqa: E402
 from command import BINARY, environment, main  # noqa: E402
 
 HEAD = 'local t = require "moonkeeper.test"\n'
-TEST = HEAD + """
+TEST = (
+    HEAD
+    + """
 t.it("a test", function(mode)
   local c <close> = t.cluster {{ n = 3, mode = mode }}
   c:start()
@@ -24,6 +26,7 @@ t.it("a test", function(mode)
   {body}
 end, {{ modes = {{ "real" }} }})
 """
+)
 
 
 def processes(directory):
@@ -62,9 +65,13 @@ class Runs(unittest.TestCase):
         path = os.path.join(self.directory, "test.lua")
         with open(path, "w") as f:
             f.write(TEST.format(body=body))
-        return subprocess.Popen([BINARY, "test", path, "--real", *flags], stdout=subprocess.PIPE,
-                                stderr=subprocess.STDOUT, text=True,
-                                env=environment({"TMPDIR": self.tmp}))
+        return subprocess.Popen(
+            [BINARY, "test", path, "--real", *flags],
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            env=environment({"TMPDIR": self.tmp}),
+        )
 
     def run_test(self, body, code, *flags):
         process = self.start(body, *flags)
@@ -99,19 +106,23 @@ class Runs(unittest.TestCase):
         wait_until(lambda: not processes(self.tmp), 5, "all processes to exit")
 
     def test_timeout_scale_multiplies_timeouts(self):
-        output = self.run_test("c:run_until(function() return false end, 150)", 1, "--timeout-scale", "3")
+        output = self.run_test(
+            "c:run_until(function() return false end, 150)", 1, "--timeout-scale", "3"
+        )
         self.assertIn("timed out after 450 ms", output)
         self.assertRegex(output, "to reproduce: .* --real --timeout-scale 3\n")
 
     def test_control_socket_is_private(self):
         process = self.start("c:run_for(20000)")
         try:
+
             def socket():
                 for cluster in os.listdir(self.tmp):
                     path = os.path.join(self.tmp, cluster, "n1", "control")
                     if os.path.exists(path):
                         return path
                 return None
+
             mode = os.stat(wait_until(socket, 20, "a control socket")).st_mode
             self.assertTrue(stat.S_ISSOCK(mode))
             self.assertEqual(stat.S_IMODE(mode), 0o600)
@@ -128,7 +139,9 @@ class Runs(unittest.TestCase):
         wait_until(lambda: processes(self.tmp) == [], 5, "all processes to exit")
 
 
-FAILING = HEAD + """
+FAILING = (
+    HEAD
+    + """
 t.it("a test", function(mode)
   local c <close> = t.cluster {{ n = 3, mode = mode, scripts = {{ "{directory}/script.lua" }} }}
   c:http_server("http://example.com/", {{}})
@@ -139,6 +152,7 @@ t.it("a test", function(mode)
   t.fail("enough")
 end)
 """
+)
 SCRIPT = """
 local mk = require "moonkeeper"
 mk.on("leader_elected", function(ev) mk.log.info("I saw it") end)
@@ -149,13 +163,27 @@ mk.while_leader("w", function() mk.http.post("http://example.com/hook", {}) end)
 class Failures(unittest.TestCase):
     def test_failure_output_shows_script_events_without_replication(self):
         with tempfile.TemporaryDirectory() as directory:
-            for name, text in ("test.lua", FAILING.format(directory=directory)), ("script.lua", SCRIPT):
+            for name, text in ("test.lua", FAILING.format(directory=directory)), (
+                "script.lua",
+                SCRIPT,
+            ):
                 with open(os.path.join(directory, name), "w") as f:
                     f.write(text)
-            done = subprocess.run([BINARY, "test", os.path.join(directory, "test.lua")], stdout=subprocess.PIPE,
-                                  stderr=subprocess.STDOUT, text=True, env=environment(), timeout=60)
+            done = subprocess.run(
+                [BINARY, "test", os.path.join(directory, "test.lua")],
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                text=True,
+                env=environment(),
+                timeout=60,
+            )
         self.assertEqual(done.returncode, 1, done.stdout)
-        for words in "became leader in term 1", "script: info  I saw it", "script: http POST http://example.com/hook", "crash":
+        for words in (
+            "became leader in term 1",
+            "script: info  I saw it",
+            "script: http POST http://example.com/hook",
+            "crash",
+        ):
             self.assertIn(words, done.stdout)
         self.assertNotIn("persisted", done.stdout)
 

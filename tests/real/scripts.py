@@ -61,12 +61,17 @@ def lease_expiry_ms(node):
 
 
 def was_killed(node):
-    return any("exceeded the CPU time limit" in line["err"] for line in node_log.lines(node, "script error"))
+    return any(
+        "exceeded the CPU time limit" in line["err"]
+        for line in node_log.lines(node, "script error")
+    )
 
 
 class Spinning(unittest.TestCase):
     def start(self, body, **options):
-        cluster = Cluster(BINARY, extra="limits = { script_budget_ms = 100 },", settle=False, **options)
+        cluster = Cluster(
+            BINARY, extra="limits = { script_budget_ms = 100 },", settle=False, **options
+        )
         apps = []
         for name, text in (("bystander", BYSTANDER), ("hostile", SCRIPT % body)):
             path = pathlib.Path(cluster.directory, name + ".lua")
@@ -78,7 +83,7 @@ class Spinning(unittest.TestCase):
         return cluster
 
     def check_killed(self, body):
-        node, = self.start(body, n=1).nodes
+        (node,) = self.start(body, n=1).nodes
         wait_until(lambda: was_killed(node), TIMEOUT, "the task to be killed")
         for name in "bystander", "neighbor":
             before = count_calls(node, name)
@@ -98,24 +103,37 @@ class Spinning(unittest.TestCase):
         self.check_killed("table.sort({ 3, 1, 2 }, function() while true do end end)")
 
     def test_task_is_killed_when_a_long_c_call_returns(self):
-        node, = self.start(LONG_CALL % 1500, n=1).nodes
+        (node,) = self.start(LONG_CALL % 1500, n=1).nodes
         wait_until(lambda: was_killed(node), TIMEOUT, "the task to be killed")
         self.assertTrue(node_log.lines(node, "long call begins"))
         self.assertEqual(node_log.lines(node, "spin returned"), [])
 
     def test_heartbeats_and_writes_continue_while_the_scripts_of_all_nodes_are_blocked(self):
         cluster = self.start(LONG_CALL % 400000, n=2)  # The call takes minutes.
-        wait_until(lambda: all(node_log.lines(node, "long call begins") for node in cluster.nodes), TIMEOUT, "the calls")
+        wait_until(
+            lambda: all(node_log.lines(node, "long call begins") for node in cluster.nodes),
+            TIMEOUT,
+            "the calls",
+        )
         leader = cluster.wait_leader()
-        follower, = (node for node in cluster.nodes if node is not leader)
-        call(follower, "propose", "kv", "set", {"key": "k", "value": 1}, {"timeout_ms": TIMEOUT * 1000})
+        (follower,) = (node for node in cluster.nodes if node is not leader)
+        call(
+            follower,
+            "propose",
+            "kv",
+            "set",
+            {"key": "k", "value": 1},
+            {"timeout_ms": TIMEOUT * 1000},
+        )
         self.assertEqual(call(leader, "query", "kv", "get", {"key": "k"})["value"], 1)
         for _ in range(3):  # The cluster is idle, so only heartbeats extend the lease.
             target_ms = lease_expiry_ms(leader) + 300
             wait_until(lambda: lease_expiry_ms(leader) > target_ms, 5, "the lease to be extended")
         self.assertGreater(follower.status()["leader_silence_max_us"], 0)
         for node in cluster.nodes:
-            self.assertFalse(was_killed(node) or node_log.lines(node, "spin returned"), "the call has returned")
+            self.assertFalse(
+                was_killed(node) or node_log.lines(node, "spin returned"), "the call has returned"
+            )
 
 
 if __name__ == "__main__":

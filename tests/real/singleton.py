@@ -40,8 +40,11 @@ mk.http.route("GET", "/barrier", function() return { body = tostring(mk.exec.run
 
 
 def children(pid):
-    return [int(child) for path in pathlib.Path(f"/proc/{pid}/task").glob("*/children")
-            for child in path.read_text().split()]
+    return [
+        int(child)
+        for path in pathlib.Path(f"/proc/{pid}/task").glob("*/children")
+        for child in path.read_text().split()
+    ]
 
 
 class Singleton(unittest.TestCase):
@@ -50,8 +53,10 @@ class Singleton(unittest.TestCase):
         self.dir = pathlib.Path(self.cluster.directory)
         (self.dir / "app.lua").write_text(SCRIPT)
         (self.dir / "journal").touch()
-        self.cluster.set_apps(f'{{ script = "{self.dir}/app.lua", config = {{ dir = "{self.dir}", '
-                              f'ttl_ms = {ttl_ms}, cleanups = {{ {", ".join(map(repr, cleanups))} }} }} }}')
+        self.cluster.set_apps(
+            f'{{ script = "{self.dir}/app.lua", config = {{ dir = "{self.dir}", '
+            f'ttl_ms = {ttl_ms}, cleanups = {{ {", ".join(map(repr, cleanups))} }} }} }}'
+        )
         self.enterContext(self.cluster)
         self.addCleanup(self.stop_all)
         self.seen = 0
@@ -66,7 +71,7 @@ class Singleton(unittest.TestCase):
             node.process.wait(SECONDS)
 
     def unread(self):
-        return complete_lines(self.dir / "journal")[self.seen:]
+        return complete_lines(self.dir / "journal")[self.seen :]
 
     def next_line(self):
         line = wait_until(self.unread, SECONDS, "a journal entry")[0]
@@ -83,23 +88,36 @@ class Singleton(unittest.TestCase):
             self.assertEqual(self.next_line(), f"{name} {holder.name}")
 
     def status_text(self, node):
-        return subprocess.run([BINARY, "--endpoints", node.address(), "status"], capture_output=True,
-                              text=True, check=False).stdout
+        return subprocess.run(
+            [BINARY, "--endpoints", node.address(), "status"],
+            capture_output=True,
+            text=True,
+            check=False,
+        ).stdout
 
     def replace_supervisor(self, node):
         """Kills the supervisor of the cleanup command and waits for the node to replace it."""
         pid = node.node_pid()
         os.kill(next(child for child in children(pid) if not children(child)), signal.SIGKILL)
-        wait_until(lambda: "cleanup supervisor replaced" in pathlib.Path(node.log).read_text(), SECONDS,
-                   "a new supervisor")
-        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", node.http, timeout=SECONDS)) as connection:
+        wait_until(
+            lambda: "cleanup supervisor replaced" in pathlib.Path(node.log).read_text(),
+            SECONDS,
+            "a new supervisor",
+        )
+        with contextlib.closing(
+            http.client.HTTPConnection("127.0.0.1", node.http, timeout=SECONDS)
+        ) as connection:
             connection.request("GET", "/barrier")
             self.assertEqual(connection.getresponse().read(), b"0")
 
     def test_cleanup_precedes_takeover_after_crash_and_shutdown(self):
         holder = self.start()
-        wait_until(lambda: ["web", holder.name] in [x.split()[:2] for x in self.status_text(holder).splitlines()],
-                   SECONDS, "status to show the holder")
+        wait_until(
+            lambda: ["web", holder.name]
+            in [x.split()[:2] for x in self.status_text(holder).splitlines()],
+            SECONDS,
+            "status to show the holder",
+        )
         for fault in ("kill", "stop"):
             self.cluster.wait_settled(SECONDS)
             getattr(holder, fault)()
@@ -113,9 +131,14 @@ class Singleton(unittest.TestCase):
         (self.dir / "fail").touch()
         old_pid = node.kill()
         wait_until((self.dir / "failed").exists, SECONDS, "a failed attempt")
-        wait_until(lambda: node.node_pid() != old_pid and self.cluster.leader(), SECONDS, "the restart")
-        wait_until(lambda: re.search(r"\nweb +n1 \(not running\) +\d+ *\n", self.status_text(node)), SECONDS,
-                   "status to show that the holder has stopped")
+        wait_until(
+            lambda: node.node_pid() != old_pid and self.cluster.leader(), SECONDS, "the restart"
+        )
+        wait_until(
+            lambda: re.search(r"\nweb +n1 \(not running\) +\d+ *\n", self.status_text(node)),
+            SECONDS,
+            "status to show that the holder has stopped",
+        )
         self.assertEqual(self.unread(), [])
         (self.dir / "fail").unlink()
         self.expect_cleanup(node)
@@ -127,7 +150,11 @@ class Singleton(unittest.TestCase):
         (self.dir / "fail").touch()
         with contextlib.closing(Client(f"{node.data}/client.sock", SECONDS)) as client:
             client.call("propose", "kv", "delete", {"key": "lock/singleton/web/holder"})
-        wait_until(lambda: "exit status 3: output cannot undo" in str(node.status()), SECONDS, "the problem")
+        wait_until(
+            lambda: "exit status 3: output cannot undo" in str(node.status()),
+            SECONDS,
+            "the problem",
+        )
         (self.dir / "fail").unlink()
         self.expect_cleanup(node)
 
@@ -179,11 +206,15 @@ class Fence(unittest.TestCase):
         (directory / "app.lua").write_text(FENCE_SCRIPT)
         journal = directory / "journal"
         journal.touch()
-        cluster.set_apps(f'{{ script = "{directory}/app.lua", config = {{ dir = "{directory}" }} }}')
+        cluster.set_apps(
+            f'{{ script = "{directory}/app.lua", config = {{ dir = "{directory}" }} }}'
+        )
         with cluster:
             wait_until(lambda: "singleton" in journal.read_text(), SECONDS, "the last program")
-            self.assertEqual(journal.read_text().splitlines()[:7],
-                             ["leader 0"] * 3 + ["lock 0", "lease 0", "lock 0", "singleton 0"])
+            self.assertEqual(
+                journal.read_text().splitlines()[:7],
+                ["leader 0"] * 3 + ["lock 0", "lease 0", "lock 0", "singleton 0"],
+            )
 
 
 if __name__ == "__main__":

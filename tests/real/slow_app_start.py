@@ -51,9 +51,11 @@ LATE = ("late_hook", "late_watch")
 
 def received(node, name):
     """Waits for the last value, and returns all values that a receiver has logged."""
+
     def complete():
         values = [line["value"] for line in node_log.lines(node, name)]
         return "last" in values and values
+
     return wait_until(complete, 30, f"the last value in {name}")
 
 
@@ -70,7 +72,9 @@ class SlowAppStart(unittest.TestCase):
             self.addCleanup(client.close)
 
             def write(value):
-                return client.call("propose", "kv", "set", {"key": "k", "value": value}, {"idempotency_key": value})["index"]
+                return client.call(
+                    "propose", "kv", "set", {"key": "k", "value": value}, {"idempotency_key": value}
+                )["index"]
 
             write("replayed")
             cluster.wait_applied(cluster.wait_leader())

@@ -21,8 +21,10 @@ from retrying_client import RetryingClient  # noqa: E402
 from scheduling import cpu_bound  # noqa: E402
 
 SEGMENT_BYTES = 256 << 10
-POLICY = ("snapshot = { entries = 500, bytes = 0, keep_entries = 20, hold_bytes = 100000 },\n"
-          f"  limits = {{ segment_bytes = {SEGMENT_BYTES} }},")
+POLICY = (
+    "snapshot = { entries = 500, bytes = 0, keep_entries = 20, hold_bytes = 100000 },\n"
+    f"  limits = {{ segment_bytes = {SEGMENT_BYTES} }},"
+)
 
 
 class Writer(threading.Thread):
@@ -42,8 +44,13 @@ class Writer(threading.Thread):
             while not self.stopping.is_set():
                 key = f"{self.client_name}/{self.count % 500}"
                 value = f"{self.count}:" + "x" * 200
-                client.call("propose", "kv", "set", {"key": key, "value": value},
-                            {"idempotency_key": f"{self.client_name}-{self.count}", "timeout_ms": 3000})
+                client.call(
+                    "propose",
+                    "kv",
+                    "set",
+                    {"key": key, "value": value},
+                    {"idempotency_key": f"{self.client_name}-{self.count}", "timeout_ms": 3000},
+                )
                 self.written[key] = value
                 self.count += 1
         except Exception as e:  # reported by the main thread
@@ -64,9 +71,11 @@ def state(node):
 
 def wait_for_equal_states(nodes):
     """Waits until all nodes have the same applied index and state hash."""
+
     def same():
         states = [state(n) for n in nodes]
         return None not in states and len(set(states)) == 1
+
     wait_until(same, 30, "all nodes to hold the same state")
 
 
@@ -76,7 +85,9 @@ def log_bytes(node):
     for directory, _, files in os.walk(node.data):
         if os.path.basename(directory) != "snapshot":
             for name in files:
-                with contextlib.suppress(FileNotFoundError):  # The node may still be compacting its log.
+                with contextlib.suppress(
+                    FileNotFoundError
+                ):  # The node may still be compacting its log.
                     total += os.path.getsize(os.path.join(directory, name))
     return total
 
@@ -88,8 +99,11 @@ def installs(node):
 
 def write_more(writers, count):
     before = sum(w.count for w in writers)
-    wait_until(lambda: check(writers) or sum(w.count for w in writers) >= before + count, 120,
-               f"{count} writes")
+    wait_until(
+        lambda: check(writers) or sum(w.count for w in writers) >= before + count,
+        120,
+        f"{count} writes",
+    )
 
 
 EMPTY_LOOP = 'return { name = "slow", version = 1, init = function() end, apply = { go = function() while true do end end } }'
@@ -137,8 +151,11 @@ def main():
         victim.process.wait()
         write_more(writers, args.writes // 2)
         leader = c.wait_leader(among=[n for n in c.nodes if n is not victim])
-        wait_until(lambda: leader.status()["snapshot"]["first_index"] > at + 1, 30,
-                   "the leader to compact its log")
+        wait_until(
+            lambda: leader.status()["snapshot"]["first_index"] > at + 1,
+            30,
+            "the leader to compact its log",
+        )
         victim.start()
         wait_until(lambda: installs(victim) > 0, 60, "the victim to install a snapshot")
 
@@ -177,8 +194,10 @@ def main():
         total = sum(w.count for w in writers)
         bound = 10 * SEGMENT_BYTES
         assert largest <= bound, f"the log takes {largest} bytes, more than {bound}"
-        print(f"snapshot: {total} writes, {installs(victim)} snapshots installed by {victim.name}; at most "
-              f"{largest >> 10} KiB of log per node; states match before and after a restart")
+        print(
+            f"snapshot: {total} writes, {installs(victim)} snapshots installed by {victim.name}; at most "
+            f"{largest >> 10} KiB of log per node; states match before and after a restart"
+        )
 
 
 if __name__ == "__main__":

@@ -63,13 +63,28 @@ return {
   query = { spin = function() while true do end end, n = function(st) return st.n or 0 end },
 }
 """
-FAULTY_COMMANDS = ["spin", "caught", "deep", "hoard", "double", "compare", "fill", "raise", "strange", "find"]
+FAULTY_COMMANDS = [
+    "spin",
+    "caught",
+    "deep",
+    "hoard",
+    "double",
+    "compare",
+    "fill",
+    "raise",
+    "strange",
+    "find",
+]
 
 
 def sorted_pack(value):
     """Returns a canonical encoding that ignores map order and treats strings as bytes."""
     if isinstance(value, dict):
-        return b"{" + b"".join(sorted(sorted_pack(k) + sorted_pack(v) for k, v in value.items())) + b"}"
+        return (
+            b"{"
+            + b"".join(sorted(sorted_pack(k) + sorted_pack(v) for k, v in value.items()))
+            + b"}"
+        )
     if isinstance(value, list):
         return b"[" + b"".join(map(sorted_pack, value)) + b"]"
     return pack(value.encode() if isinstance(value, str) else value)
@@ -79,8 +94,11 @@ class PipedLogNode(Node):
     """A node whose log reader blocks at random."""
 
     def start(self):
-        self.process = subprocess.Popen([self.cluster.binary, "start", "-c", self.config, *self.cluster.flags],
-                                        stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+        self.process = subprocess.Popen(
+            [self.cluster.binary, "start", "-c", self.config, *self.cluster.flags],
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+        )
         threading.Thread(target=self.copy_log, args=(self.process.stdout,), daemon=True).start()
 
     def copy_log(self, pipe):
@@ -139,7 +157,9 @@ class KvClient(Actor):
         rng = self.rng
         kind = rng.randrange(9)
         if kind == 0:
-            return rng.choice([0, -1, 2**53, -2**63, 2**63 - 1, 1.5, -0.25, 1e300, True, False])
+            return rng.choice(
+                [0, -1, 2**53, -(2**63), 2**63 - 1, 1.5, -0.25, 1e300, True, False]
+            )
         if kind == 1:
             return "x" * int(10 ** (rng.random() * 5.9))
         if kind == 2:
@@ -188,6 +208,7 @@ class KvClient(Actor):
 
 class FaultyCaller(Actor):
     """Checks that faulty commands are rejected and do not affect a counter."""
+
     counted = 0
 
     def act(self):
@@ -195,7 +216,13 @@ class FaultyCaller(Actor):
         reply = self.request("propose", "odd", command, {}, {"timeout_ms": 10000})
         if not isinstance(reply, RpcError) and command != "find":
             raise AssertionError(f"odd.{command} was accepted: {str(reply)[:100]}")
-        reply = self.request("propose", "odd", "count", {}, {"idempotency_key": f"count {self.done}", "timeout_ms": 10000})
+        reply = self.request(
+            "propose",
+            "odd",
+            "count",
+            {},
+            {"idempotency_key": f"count {self.done}", "timeout_ms": 10000},
+        )
         self.counted += 1
         if reply != self.counted:
             raise AssertionError(f"odd.count is {reply}, not {self.counted}")
@@ -205,16 +232,30 @@ class FaultyCaller(Actor):
 
 class StallingClient(Actor):
     """Connects to a random port and sends an incomplete request or garbage."""
+
     held = ()
 
     def act(self):
         node = self.rng.choice(self.cluster.nodes)
-        half = pack([0, 1, "propose", ["kv", "set", {"key": "rude", "value": "x" * 300000}]])[:-1000]
-        port, data = self.rng.choice([
-            (node.client, b""), (node.client, half), (node.client, os.urandom(100)),
-            (node.http, b"GET /healthz HTTP/1.1\r\nHost: a\r\nX: "), (node.http, b"GET /changes HTTP/1.1\r\nHost: localhost\r\n\r\n"),
-            (node.http, b"PUT /kv/rude HTTP/1.1\r\nHost: localhost\r\nContent-Length: 900000\r\n\r\n" + b"x" * 100000),
-            (node.peer, b""), (node.peer, struct.pack(">I", 1 << 20) + b"x" * 1000)])
+        half = pack([0, 1, "propose", ["kv", "set", {"key": "rude", "value": "x" * 300000}]])[
+            :-1000
+        ]
+        port, data = self.rng.choice(
+            [
+                (node.client, b""),
+                (node.client, half),
+                (node.client, os.urandom(100)),
+                (node.http, b"GET /healthz HTTP/1.1\r\nHost: a\r\nX: "),
+                (node.http, b"GET /changes HTTP/1.1\r\nHost: localhost\r\n\r\n"),
+                (
+                    node.http,
+                    b"PUT /kv/rude HTTP/1.1\r\nHost: localhost\r\nContent-Length: 900000\r\n\r\n"
+                    + b"x" * 100000,
+                ),
+                (node.peer, b""),
+                (node.peer, struct.pack(">I", 1 << 20) + b"x" * 1000),
+            ]
+        )
         try:
             s = socket.create_connection(("127.0.0.1", port), 1)
             s.settimeout(0.2)
@@ -254,7 +295,9 @@ def same_state(cluster):
     if not all(seen) or len({s["last_applied"] for s in seen}) > 1:
         return None
     hashes = {s["state"]["hash"] for s in seen}
-    assert len(hashes) == 1, f"the nodes have different states at index {seen[0]['last_applied']}: {hashes}"
+    assert (
+        len(hashes) == 1
+    ), f"the nodes have different states at index {seen[0]['last_applied']}: {hashes}"
     return hashes.pop()
 
 
@@ -290,7 +333,11 @@ def main():
         end = time.monotonic() + args.seconds
         while time.monotonic() < end:
             faults.append(inject_fault(c, rng))
-            wait_until(lambda: all(x.status() for x in c.nodes), 60, f"all nodes to respond after \"{faults[-1]}\"")
+            wait_until(
+                lambda: all(x.status() for x in c.nodes),
+                60,
+                f'all nodes to respond after "{faults[-1]}"',
+            )
             failed = [a.failure for a in actors if a.failure]
             if failed:
                 raise failed[0]
@@ -301,7 +348,8 @@ def main():
             actor.join(LATENCY_MAX + 30)
             if actor.failure or actor.is_alive():
                 raise actor.failure or AssertionError(
-                    f"{actor.name} has no reply after {actor.connection.retries} attempts: {actor.connection.last_error!r}")
+                    f"{actor.name} has no reply after {actor.connection.retries} attempts: {actor.connection.last_error!r}"
+                )
         c.stopping.clear()  # All actors have stopped; only the final checks remain.
         total = journal.check(c, writers, 60)
         for kv_client in kv_clients:
@@ -310,8 +358,10 @@ def main():
         state = wait_until(lambda: same_state(c), 60, "equal applied indexes")
         slowest = max(a.slowest for a in actors if isinstance(a, Actor))
         print(f"soak: the slowest request took {slowest[0]:.1f} s: {slowest[1]}")
-        print(f"soak: {len(faults)} faults, {total} items in order, {sum(k.done for k in kv_clients)} writes of all kinds "
-              f"({sum(k.rejected for k in kv_clients)} rejected), {odd.counted} faulty commands: nothing lost, state hash {state}")
+        print(
+            f"soak: {len(faults)} faults, {total} items in order, {sum(k.done for k in kv_clients)} writes of all kinds "
+            f"({sum(k.rejected for k in kv_clients)} rejected), {odd.counted} faulty commands: nothing lost, state hash {state}"
+        )
 
 
 if __name__ == "__main__":

@@ -60,14 +60,26 @@ class Sockets(unittest.TestCase):
         script = os.path.join(cls.directory, "run.lua")
         with open(script, "w") as f:
             f.write(SCRIPT)
-        cls.cluster.set_apps(", ".join(f'{{ name = "{name}", script = "{script}", config = {{ path = "/{name}" }} }}'
-                                       for name in ("app", "other")))
+        cls.cluster.set_apps(
+            ", ".join(
+                f'{{ name = "{name}", script = "{script}", config = {{ path = "/{name}" }} }}'
+                for name in ("app", "other")
+            )
+        )
         cls.cert, cls.key = make_certificate(cls.directory, "localhost")
         cls.enterClassContext(cls.cluster).wait_settled(TIMEOUT)
 
     def setUp(self):
-        wait_until(lambda: self.node.status() and self.node.http_request("POST", "/app", "")[0] == 200, TIMEOUT, "the app")
-        wait_until(lambda: self.node.status() and self.node.http_request("POST", "/other", "")[0] == 200, TIMEOUT, "the app")
+        wait_until(
+            lambda: self.node.status() and self.node.http_request("POST", "/app", "")[0] == 200,
+            TIMEOUT,
+            "the app",
+        )
+        wait_until(
+            lambda: self.node.status() and self.node.http_request("POST", "/other", "")[0] == 200,
+            TIMEOUT,
+            "the app",
+        )
         self.pid = self.node.node_pid()
 
     def tearDown(self):
@@ -83,7 +95,9 @@ class Sockets(unittest.TestCase):
 
     def listen(self, path=None, kind=socket.SOCK_STREAM, backlog=512):
         """Returns a socket and its address as a Lua string."""
-        listener = self.enterContext(socket.socket(socket.AF_UNIX if path else socket.AF_INET, kind))
+        listener = self.enterContext(
+            socket.socket(socket.AF_UNIX if path else socket.AF_INET, kind)
+        )
         listener.settimeout(TIMEOUT)
         listener.bind(path or ("127.0.0.1", 0))
         if kind == socket.SOCK_STREAM:
@@ -125,23 +139,38 @@ class Sockets(unittest.TestCase):
         def wrap(connection):
             with context.wrap_socket(connection, server_side=True) as secure:
                 handle(secure)
+
         return self.serve(wrap)
 
     def test_large_transfers_in_both_directions_at_once(self):
         tls = f'{{ tls = {{ ca_file = "{self.cert}" }}, max_bytes = 8 << 20 }}'
-        for address, options in ((self.serve(echo), "{ max_bytes = 8 << 20 }"),
-                                 (self.serve(echo, os.path.join(self.directory, "echo")), "{ max_bytes = 8 << 20 }"),
-                                 (self.serve_tls(self.tls_context()), tls)):
-            self.assertEqual(self.lua(f"""
+        for address, options in (
+            (self.serve(echo), "{ max_bytes = 8 << 20 }"),
+            (self.serve(echo, os.path.join(self.directory, "echo")), "{ max_bytes = 8 << 20 }"),
+            (self.serve_tls(self.tls_context()), tls),
+        ):
+            self.assertEqual(
+                self.lua(
+                    f"""
                 local s, data = assert(mk.net.connect({address}, {options})), ("0123456"):rep(1 << 20)
                 local sender = mk.task.spawn(s.send, s, data)
-                return s:receive(#data) == data, sender:join()"""), [True, 7 << 20])
+                return s:receive(#data) == data, sender:join()"""
+                ),
+                [True, 7 << 20],
+            )
 
     def test_refused_connections(self):
-        self.assertRegex(self.lua(f'return mk.net.connect("127.0.0.1", {reserve_port()})')[1],
-                         r"^unreachable: cannot connect to 127.0.0.1:\d+: Connection refused")
-        self.assertIn("No such file", self.lua('return mk.net.connect "unix:/nonexistent/socket"')[1])
-        self.assertRegex(self.lua('return mk.net.connect("unix:/" .. ("x"):rep(300))')[1], "^invalid: .* too long")
+        self.assertRegex(
+            self.lua(f'return mk.net.connect("127.0.0.1", {reserve_port()})')[1],
+            r"^unreachable: cannot connect to 127.0.0.1:\d+: Connection refused",
+        )
+        self.assertIn(
+            "No such file", self.lua('return mk.net.connect "unix:/nonexistent/socket"')[1]
+        )
+        self.assertRegex(
+            self.lua('return mk.net.connect("unix:/" .. ("x"):rep(300))')[1],
+            "^invalid: .* too long",
+        )
 
     def test_half_closed_connections(self):
         received = queue.Queue()
@@ -151,43 +180,61 @@ class Sockets(unittest.TestCase):
             connection.shutdown(socket.SHUT_WR)
             received.put(read_all(connection))
 
-        self.assertEqual(self.lua(f'local s = mk.net.connect {self.serve(greet)} return s:receive "*a", s:send "still"'),
-                         ["bye", 5])
+        self.assertEqual(
+            self.lua(
+                f'local s = mk.net.connect {self.serve(greet)} return s:receive "*a", s:send "still"'
+            ),
+            ["bye", 5],
+        )
         self.assertEqual(received.get(timeout=TIMEOUT), (b"still", False))
         address = self.serve(lambda connection: connection.sendall(read_all(connection)[0].upper()))
-        self.assertEqual(self.lua(f'local s = mk.net.connect {address} s:send "a" s:shutdown "send" return s:receive "*a"'),
-                         ["A"])
+        self.assertEqual(
+            self.lua(
+                f'local s = mk.net.connect {address} s:send "a" s:shutdown "send" return s:receive "*a"'
+            ),
+            ["A"],
+        )
 
     def test_reset_is_not_taken_for_the_end_of_the_stream(self):
         def reset(connection):
             connection.recv(1)
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
-        result = self.lua(f'local s = mk.net.connect {self.serve(reset)} s:send "a" return s:receive "*a"')
+        result = self.lua(
+            f'local s = mk.net.connect {self.serve(reset)} s:send "a" return s:receive "*a"'
+        )
         self.assertRegex(result[1], "^unreachable: cannot receive from .* reset")
 
     def blocked_calls(self):
         """Returns Lua code, by name, that blocks forever on the socket `s`."""
         _, silent = self.listen()
         full, unanswered = self.listen(backlog=0)
-        self.enterContext(socket.create_connection(full.getsockname()))  # The kernel now drops further SYNs.
+        self.enterContext(
+            socket.create_connection(full.getsockname())
+        )  # The kernel now drops further SYNs.
         prepare = f"assert(s:connect {silent})"
-        return {"connect": ("", f"s:connect {unanswered}"),
-                "start TLS": (prepare, "s:starttls { verify = false }"),
-                "send": (prepare, 's:send(("x"):rep(16 << 20))'),
-                "receive": (prepare, "s:receive()")}
+        return {
+            "connect": ("", f"s:connect {unanswered}"),
+            "start TLS": (prepare, "s:starttls { verify = false }"),
+            "send": (prepare, 's:send(("x"):rep(16 << 20))'),
+            "receive": (prepare, "s:receive()"),
+        }
 
     def test_every_call_times_out(self):
         for name, (prepare, call) in self.blocked_calls().items():
-            result = self.lua(f"local s = mk.net.tcp() {prepare} s:settimeout(50) "
-                              f"return select(2, {call}), s:is_connected()")
+            result = self.lua(
+                f"local s = mk.net.tcp() {prepare} s:settimeout(50) "
+                f"return select(2, {call}), s:is_connected()"
+            )
             self.assertRegex(result[0], f"^timeout: cannot {name} ")
             self.assertEqual(result[1], name == "receive")
 
     def test_every_call_can_be_canceled(self):
         for name, (prepare, call) in self.blocked_calls().items():
-            result = self.lua(f"local s = mk.net.tcp() {prepare} local _, err = mk.task.with_timeout(50, function() "
-                              f"{call} end) return err, s:is_connected()")
+            result = self.lua(
+                f"local s = mk.net.tcp() {prepare} local _, err = mk.task.with_timeout(50, function() "
+                f"{call} end) return err, s:is_connected()"
+            )
             self.assertEqual(result, ["timeout: timed out after 50 ms", name == "receive"], name)
 
     def test_server_that_never_stops_sending(self):
@@ -196,19 +243,29 @@ class Sockets(unittest.TestCase):
                 connection.sendall((b"x" * 99 + b"\n") * 1000)
 
         # A task that never yielded would not let the timer run, and would be killed.
-        self.assertEqual(self.lua(f"""
+        self.assertEqual(
+            self.lua(
+                f"""
             local s, ticks = mk.net.connect {self.serve(flood)}, 0
             local timer = mk.timer.every(1, function() ticks = ticks + 1 end)
             while ticks < 50 do assert(s:receive()) end
             timer:cancel()
-            return select(2, s:receive "*a").code"""), ["too_large"])
+            return select(2, s:receive "*a").code"""
+            ),
+            ["too_large"],
+        )
 
     def test_datagrams(self):
         server, address = self.listen(kind=socket.SOCK_DGRAM)
         answer = threading.Thread(target=lambda: server.sendto(*server.recvfrom(1 << 16)))
         answer.start()
-        self.assertEqual(self.lua(f'local s = mk.net.udp() s:connect {address} s:send(("x"):rep(60000)) '
-                                  'return #s:receive(), select(2, s:send(("x"):rep(70000))).code'), [60000, "too_large"])
+        self.assertEqual(
+            self.lua(
+                f'local s = mk.net.udp() s:connect {address} s:send(("x"):rep(60000)) '
+                'return #s:receive(), select(2, s:send(("x"):rep(70000))).code'
+            ),
+            [60000, "too_large"],
+        )
         answer.join()
         log, address = self.listen(os.path.join(self.directory, "log"), socket.SOCK_DGRAM)
         self.lua(f'local s = mk.net.udp() s:connect {address} s:send "" s:send "line"')
@@ -223,28 +280,45 @@ class Sockets(unittest.TestCase):
         os.mkfifo(pipe)
 
         def ask(tls, to=address):
-            return self.lua(f"""local s, err = mk.net.connect({to}, {{ tls = {tls} }})
+            return self.lua(
+                f"""local s, err = mk.net.connect({to}, {{ tls = {tls} }})
                 if s then s:send "hello\\n" end
                 if s then return s:receive() end
-                return nil, err""")[:2][-1]
+                return nil, err"""
+            )[:2][-1]
 
         trusted = f'ca_file = "{self.cert}"'
         self.assertEqual((ask(f"{{ {trusted} }}"), names), ("hello", ["localhost"]))
         self.assertEqual(ask("{ verify = false }"), "hello")
-        self.assertRegex(ask("true"), "^unreachable: cannot verify the certificate of .* self-signed")
+        self.assertRegex(
+            ask("true"), "^unreachable: cannot verify the certificate of .* self-signed"
+        )
         self.assertRegex(ask(f'{{ ca_file = "{other_cert}" }}'), "cannot verify")
-        self.assertRegex(ask(f'{{ {trusted}, server_name = "other" }}'), "cannot verify .* hostname mismatch")
-        self.assertRegex(ask(f"{{ {trusted} }}", address.replace("localhost", "127.0.0.1")), "IP address mismatch")
-        self.assertRegex(ask(f'{{ ca_file = "{pipe}" }}'), "^invalid: ca_file .* not a regular file")
-        self.assertRegex(ask(f'{{ {trusted}, cert_file = "{other_cert}", key_file = "{self.key}" }}'),
-                         "^invalid: cannot load key_file")
-        plain = self.serve(lambda connection: (connection.sendall(b"220 ready\r\n"), read_all(connection)))
+        self.assertRegex(
+            ask(f'{{ {trusted}, server_name = "other" }}'), "cannot verify .* hostname mismatch"
+        )
+        self.assertRegex(
+            ask(f"{{ {trusted} }}", address.replace("localhost", "127.0.0.1")),
+            "IP address mismatch",
+        )
+        self.assertRegex(
+            ask(f'{{ ca_file = "{pipe}" }}'), "^invalid: ca_file .* not a regular file"
+        )
+        self.assertRegex(
+            ask(f'{{ {trusted}, cert_file = "{other_cert}", key_file = "{self.key}" }}'),
+            "^invalid: cannot load key_file",
+        )
+        plain = self.serve(
+            lambda connection: (connection.sendall(b"220 ready\r\n"), read_all(connection))
+        )
         self.assertRegex(ask("true", plain), "does not use TLS")
 
         context.verify_mode = ssl.CERT_REQUIRED
         context.load_verify_locations(other_cert)
         self.assertRegex(ask(f"{{ {trusted} }}"), "^unreachable")
-        self.assertEqual(ask(f'{{ {trusted}, cert_file = "{other_cert}", key_file = "{other_key}" }}'), "hello")
+        self.assertEqual(
+            ask(f'{{ {trusted}, cert_file = "{other_cert}", key_file = "{other_key}" }}'), "hello"
+        )
 
     def test_tls_stream_without_close_notify_is_incomplete(self):
         def send(secure, is_complete):
@@ -253,16 +327,24 @@ class Sockets(unittest.TestCase):
                 secure.unwrap()
 
         for is_complete in True, False:
-            address = self.serve_tls(self.tls_context(), lambda secure, c=is_complete: send(secure, c))
-            result = self.lua(f'return mk.net.connect({address}, {{ tls = {{ verify = false }} }}):receive "*a"')
+            address = self.serve_tls(
+                self.tls_context(), lambda secure, c=is_complete: send(secure, c)
+            )
+            result = self.lua(
+                f'return mk.net.connect({address}, {{ tls = {{ verify = false }} }}):receive "*a"'
+            )
             self.assertEqual((result[0], result[-1]), ("all" if is_complete else None, "all"))
 
     def test_flood_of_session_tickets_ends_the_connection(self):
         context = self.tls_context()
         context.num_tickets = 200
         address = self.serve_tls(context, lambda secure: secure.sendall(b"line\n"))
-        self.assertRegex(self.lua(f"return mk.net.connect({address}, {{ tls = {{ verify = false }} }}):receive()")[1],
-                         "^unreachable: cannot receive")
+        self.assertRegex(
+            self.lua(
+                f"return mk.net.connect({address}, {{ tls = {{ verify = false }} }}):receive()"
+            )[1],
+            "^unreachable: cannot receive",
+        )
 
     def test_starttls(self):
         def upgrade(connection):
@@ -270,21 +352,30 @@ class Sockets(unittest.TestCase):
             with self.tls_context().wrap_socket(connection, server_side=True) as secure:
                 secure.sendall(b"secret")
 
-        self.assertEqual(self.lua(f"""local s = mk.net.connect {self.serve(upgrade)}
-            return s:receive(), s:starttls {{ ca_file = "{self.cert}" }}, s:receive(6)"""), ["ready", True, "secret"])
+        self.assertEqual(
+            self.lua(
+                f"""local s = mk.net.connect {self.serve(upgrade)}
+            return s:receive(), s:starttls {{ ca_file = "{self.cert}" }}, s:receive(6)"""
+            ),
+            ["ready", True, "secret"],
+        )
 
     def test_app_at_its_limit_does_not_affect_another(self):
         _, address = self.listen()
-        self.lua(f"""done = mk.task.event()
+        self.lua(
+            f"""done = mk.task.event()
             local opened = mk.task.event()
             mk.timer.after(0, function()
               repeat _, refusal = mk.net.connect {address} until refusal
               opened:set()
               done:wait()
             end)
-            opened:wait()""")
+            opened:wait()"""
+        )
         self.assertRegex(self.lua("return refusal")[0], "^busy: this app already has")
-        self.assertEqual(self.lua(f"return mk.net.connect {address}:is_connected()", app="other"), [True])
+        self.assertEqual(
+            self.lua(f"return mk.net.connect {address}:is_connected()", app="other"), [True]
+        )
         self.lua("done:set()")
 
     def test_descriptor_exhaustion(self):
@@ -302,13 +393,15 @@ class Sockets(unittest.TestCase):
 
         thread = threading.Thread(target=exhaust)
         thread.start()
-        result = self.lua(f"""local control = mk.net.connect {address}
+        result = self.lua(
+            f"""local control = mk.net.connect {address}
             control:receive()
             local _, socket_error = mk.net.connect {address}
             local _, http_error = mk.http.get "http://127.0.0.1:{reserve_port()}/"
             control:send "x"
             control:receive()
-            return socket_error, http_error ~= nil, mk.net.connect {address}:is_connected()""")
+            return socket_error, http_error ~= nil, mk.net.connect {address}:is_connected()"""
+        )
         thread.join()
         self.assertRegex(result[0], "^busy: cannot connect to .* Too many open files")
         self.assertEqual(result[1:], [True, True])
@@ -317,7 +410,8 @@ class Sockets(unittest.TestCase):
         """Starts a task that sends until its server's window is full. Returns the server's connection."""
         listener, address = self.listen()
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1024)
-        self.lua(f"""local sent = mk.task.event()
+        self.lua(
+            f"""local sent = mk.task.event()
             mk.timer.after(0, function()
               holder = mk.task.spawn({wrapper}, function()
                 assert(mk.net.connect {address}:send(("x"):rep(20000)))
@@ -326,7 +420,8 @@ class Sockets(unittest.TestCase):
               end)
               holder:join()
             end)
-            sent:wait()""")
+            sent:wait()"""
+        )
         return self.accept(listener)
 
     def test_unacknowledged_data_is_discarded_only_under_a_lease(self):
@@ -342,16 +437,23 @@ class Sockets(unittest.TestCase):
     def test_lock_is_released_only_when_its_data_is_delivered_or_discarded(self):
         listener, address = self.listen()
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1024)
-        self.lua(f'mk.lock.with("slow", {{ ttl_ms = 1000 }}, function() mk.net.connect {address}:send(("x"):rep(20000)) end)')
+        self.lua(
+            f'mk.lock.with("slow", {{ ttl_ms = 1000 }}, function() mk.net.connect {address}:send(("x"):rep(20000)) end)'
+        )
         data, was_reset = read_all(self.accept(listener))
         self.assertTrue(was_reset and len(data) < 20000, len(data))
 
     def test_sockets_that_the_peer_has_reset_do_not_count_toward_the_limit(self):
-        self.assertEqual(self.lua(f"""for _ = 1, 300 do
+        self.assertEqual(
+            self.lua(
+                f"""for _ = 1, 300 do
               local s <close> = assert(mk.net.connect {self.serve(lambda connection: None)})
               s:receive "*a"
               s:send "QUIT"
-            end"""), [])
+            end"""
+            ),
+            [],
+        )
 
     def test_close_delivers_the_data_despite_unread_input(self):
         listener, address = self.listen()
@@ -372,7 +474,9 @@ class Sockets(unittest.TestCase):
 
     def test_send_that_a_shutdown_interrupts_is_not_taken_for_complete(self):
         listener, address = self.listen()
-        self.lua(f'mk.timer.after(0, function() mk.net.connect({address}, {{ timeout_ms = 600000 }}):send(("x"):rep(16 << 20)) end)')
+        self.lua(
+            f'mk.timer.after(0, function() mk.net.connect({address}, {{ timeout_ms = 600000 }}):send(("x"):rep(16 << 20)) end)'
+        )
         connection = self.accept(listener)
         self.assertEqual(connection.recv(1), b"x")
         self.assertEqual(self.node.stop(), 0)
@@ -384,10 +488,18 @@ class Sockets(unittest.TestCase):
         listener, address = self.listen()
         self.lua(f"assert(kept:connect {address}) mk.timer.after(0, function() kept:receive() end)")
         idle = self.accept(listener)
-        done = moonkeeper("apps", "reload", "--force", env={"MOONKEEPER_DATA_DIR": self.node.data}, timeout=TIMEOUT)
+        done = moonkeeper(
+            "apps",
+            "reload",
+            "--force",
+            env={"MOONKEEPER_DATA_DIR": self.node.data},
+            timeout=TIMEOUT,
+        )
         self.assertEqual(done.returncode, 0, done.stderr)
         self.assertEqual(read_all(idle), (b"", False))
-        self.assertEqual(self.lua(f"return kept:is_connected(), kept:connect {address}"), [False, True])
+        self.assertEqual(
+            self.lua(f"return kept:is_connected(), kept:connect {address}"), [False, True]
+        )
 
 
 if __name__ == "__main__":

@@ -25,8 +25,10 @@ class Subscriptions(unittest.TestCase):
                 run("kv", "put", key, "x")
             self.assertRegex(run("subscriptions", "list"), r'orders +"o/" +2 ')
             self.assertRegex(run("status"), r'orders +"o/" +2 ')
-            self.assertIn('moonkeeper_subscription_lag_changes{subscription="orders"} 2\n',
-                          node.http_request("GET", "/metrics")[1])
+            self.assertIn(
+                'moonkeeper_subscription_lag_changes{subscription="orders"} 2\n',
+                node.http_request("GET", "/metrics")[1],
+            )
             run("subscriptions", "delete", "orders")
             self.assertEqual(json.loads(run("subscriptions", "list", "-o", "json")), [])
 

@@ -18,7 +18,9 @@ class Helper(unittest.TestCase):
         helpers = list(pathlib.Path(BINARY).parent.glob("mk-supervisor-*"))
         if not pathlib.Path(BINARY).with_name("CMakeCache.txt").exists():
             self.skipTest("the binary is not in a build directory")
-        prefix = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory(prefix="moonkeeper-"))).resolve()
+        prefix = pathlib.Path(
+            self.enterContext(tempfile.TemporaryDirectory(prefix="moonkeeper-"))
+        ).resolve()
         bin_dir, libexec = prefix / "bin", prefix / "libexec/moonkeeper"
         for directory in bin_dir, libexec:
             directory.mkdir(0o755, parents=True)
@@ -26,8 +28,20 @@ class Helper(unittest.TestCase):
         node = self.enterContext(Cluster(BINARY, 1)).nodes[0]
 
         def supervisor_dir():
-            argv = [binary, "lock", "--endpoints", node.address(), "a", "--", "sh", "-c", "readlink /proc/$PPID/exe"]
-            return pathlib.Path(subprocess.check_output(argv, env=environment(), text=True, timeout=TIMEOUT)).parent
+            argv = [
+                binary,
+                "lock",
+                "--endpoints",
+                node.address(),
+                "a",
+                "--",
+                "sh",
+                "-c",
+                "readlink /proc/$PPID/exe",
+            ]
+            return pathlib.Path(
+                subprocess.check_output(argv, env=environment(), text=True, timeout=TIMEOUT)
+            ).parent
 
         self.assertEqual(supervisor_dir(), bin_dir)
         copies = [shutil.copy(helper, libexec) for helper in helpers]

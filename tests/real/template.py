@@ -23,17 +23,22 @@ class Template(unittest.TestCase):
         self.path = pathlib.Path("out").absolute()
 
     def write_settings(self, template):
-        pathlib.Path("settings.lua").write_text(f"""return {{ templates = {{ {{ destination = "{self.path}",
+        pathlib.Path("settings.lua").write_text(
+            f"""return {{ templates = {{ {{ destination = "{self.path}",
             prefixes = {{ "k/" }}, vars = {{ secret = {{ from_file = "{os.getcwd()}/secret" }} }},
-            template = [=[{template}]=] }} }} }}""")
+            template = [=[{template}]=] }} }} }}"""
+        )
 
     def test_render_prints_what_a_node_installs(self):
         node = self.enterContext(Cluster(BINARY, n=1)).wait_settled()
 
         def cli(*args, fails=False):
-            done = moonkeeper("--timeout", f"{TIMEOUT}s", *args, env={"MOONKEEPER_DATA_DIR": node.data})
+            done = moonkeeper(
+                "--timeout", f"{TIMEOUT}s", *args, env={"MOONKEEPER_DATA_DIR": node.data}
+            )
             self.assertEqual(done.returncode != 0, fails, done.stderr)
             return done.stderr if fails else done.stdout
+
         pathlib.Path("secret").write_text("hidden\n")
         cli("kv", "set", "k/table", '{"z": 0.1, "a": [], "m": {}, "n": null}', "--json")
         cli("kv", "set", "k/text", '{"b": [7]}')
@@ -43,18 +48,37 @@ class Template(unittest.TestCase):
             self.assertIn("line 2:", cli("template", "render", "settings.lua", fails=True))
 
         self.write_settings(EVERYTHING)
-        self.assertIn("n9 is not a member", cli("template", "render", "settings.lua", "--node", "n9", fails=True))
-        self.assertIn(f"one of {self.path}", cli("template", "render", "settings.lua", "/other", fails=True))
+        self.assertIn(
+            "n9 is not a member",
+            cli("template", "render", "settings.lua", "--node", "n9", fails=True),
+        )
+        self.assertIn(
+            f"one of {self.path}", cli("template", "render", "settings.lua", "/other", fails=True)
+        )
         text = cli("template", "render", "settings.lua")
         self.assertRegex(text, r'(?s)"web":true.*"secret":"hidden".* default.7 true$')
         self.assertFalse(self.path.exists())
-        cli("apps", "deploy", "template", "bundled:template", "--config", "settings.lua", "--trial", "0")
+        cli(
+            "apps",
+            "deploy",
+            "template",
+            "bundled:template",
+            "--config",
+            "settings.lua",
+            "--trial",
+            "0",
+        )
         wait_until(self.path.exists, TIMEOUT, "the file")
         self.assertEqual(self.path.read_text(), text)
 
     def test_incomplete_input_does_not_replace_a_file(self):
         for data, code in (b"first", 0), (b"sec", 1):
-            done = subprocess.run([BINARY, "file", "write", self.path, "5"], input=data, capture_output=True, check=False)
+            done = subprocess.run(
+                [BINARY, "file", "write", self.path, "5"],
+                input=data,
+                capture_output=True,
+                check=False,
+            )
             self.assertEqual((done.returncode, self.path.read_text()), (code, "first"))
 
 
@@ -71,7 +95,12 @@ class OtherAccounts(unittest.TestCase):
             os.chown(path, self.NOBODY, self.NOBODY)
 
     def access(self, operation, path, data=b""):
-        return subprocess.run([BINARY, "file", operation, path, str(len(data))], input=data, capture_output=True, check=False)
+        return subprocess.run(
+            [BINARY, "file", operation, path, str(len(data))],
+            input=data,
+            capture_output=True,
+            check=False,
+        )
 
     def test_root_does_not_lend_its_access_to_the_owner_of_a_directory(self):
         secret = self.top / "secret"
@@ -94,11 +123,18 @@ class OtherAccounts(unittest.TestCase):
         self.assertIn(b"too many levels", self.access("write", self.top / "loop").stdout)
 
     def test_the_owner_of_a_directory_cannot_inspect_the_process(self):
-        with subprocess.Popen([BINARY, "file", "write", self.directory / "new", "0"], stdin=subprocess.PIPE) as process:
+        with subprocess.Popen(
+            [BINARY, "file", "write", self.directory / "new", "0"], stdin=subprocess.PIPE
+        ) as process:
             # The process reads its input after the switch, and this write exceeds the capacity of the pipe.
             process.stdin.write(bytes(1 << 20))
-            done = subprocess.run(["cat", f"/proc/{process.pid}/environ"], user=self.NOBODY, group=self.NOBODY,
-                                  capture_output=True, check=False)
+            done = subprocess.run(
+                ["cat", f"/proc/{process.pid}/environ"],
+                user=self.NOBODY,
+                group=self.NOBODY,
+                capture_output=True,
+                check=False,
+            )
             self.assertIn(b"Permission denied", done.stderr)
             process.kill()
 
@@ -107,8 +143,15 @@ class OtherAccounts(unittest.TestCase):
         path.touch()
         os.chown(path, 0, self.GROUP)
         with open(BINARY, "rb") as binary:  # The account may have no access to the build directory.
-            subprocess.run([f"/proc/self/fd/{binary.fileno()}", "file", "write", path, "0"], input=b"", check=True,
-                           pass_fds=[binary.fileno()], user=self.NOBODY, group=self.NOBODY, extra_groups=[self.GROUP])
+            subprocess.run(
+                [f"/proc/self/fd/{binary.fileno()}", "file", "write", path, "0"],
+                input=b"",
+                check=True,
+                pass_fds=[binary.fileno()],
+                user=self.NOBODY,
+                group=self.NOBODY,
+                extra_groups=[self.GROUP],
+            )
         self.assertEqual((path.stat().st_uid, path.stat().st_gid), (self.NOBODY, self.GROUP))
 
 

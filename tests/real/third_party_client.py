@@ -16,8 +16,12 @@ CLIENT = os.path.join(os.path.dirname(os.path.abspath(__file__)), "third_party",
 def python_with_pynvim():
     """Returns an interpreter that has pynvim, or None. Debian installs it for the system Python."""
     for python in (sys.executable, "/usr/bin/python3"):
-        if subprocess.run([python, "-c", "import pynvim.msgpack_rpc"], stderr=subprocess.DEVNULL,
-                          check=False).returncode == 0:
+        if (
+            subprocess.run(
+                [python, "-c", "import pynvim.msgpack_rpc"], stderr=subprocess.DEVNULL, check=False
+            ).returncode
+            == 0
+        ):
             return python
     return None
 
@@ -40,8 +44,14 @@ class ThirdPartyClient(unittest.TestCase):
                 self.check_node(node)
 
     def check_node(self, node):
-        done = subprocess.run([self.python, CLIENT, str(node.client)], stdout=subprocess.PIPE,
-                              stderr=subprocess.PIPE, timeout=20, text=True, check=False)
+        done = subprocess.run(
+            [self.python, CLIENT, str(node.client)],
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            timeout=20,
+            text=True,
+            check=False,
+        )
         self.assertEqual(done.returncode, 0, done.stderr)
         got = json.loads(done.stdout)
         self.assertEqual(got["status"]["id"], node.name)

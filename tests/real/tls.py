@@ -53,8 +53,13 @@ class Tls(unittest.TestCase):
         self.cluster.__exit__(*failure(self))
 
     def cli(self, *args, keys=None, expected=0):
-        done = moonkeeper(*args, env={"MOONKEEPER_ENDPOINTS": f"127.0.0.1:{self.node.client}",
-                                      "MOONKEEPER_KEYS": keys or self.keys})
+        done = moonkeeper(
+            *args,
+            env={
+                "MOONKEEPER_ENDPOINTS": f"127.0.0.1:{self.node.client}",
+                "MOONKEEPER_KEYS": keys or self.keys,
+            },
+        )
         self.assertEqual(done.returncode, expected, done.stderr)
         return done.stdout if expected == 0 else done.stderr
 
@@ -64,10 +69,14 @@ class Tls(unittest.TestCase):
         for x in self.cluster.nodes:
             self.assertRegex(self.cli("status"), rf"{x.name} +(leader|follower)")
         self.assertEqual(self.cli("lock", "x", "--", "echo", "held").strip(), "held")
-        rows = self.cli("status", keys=key_of(self.node)).splitlines()  # One node supplies the other keys.
+        rows = self.cli(
+            "status", keys=key_of(self.node)
+        ).splitlines()  # One node supplies the other keys.
         self.assertEqual(len([row for row in rows if re.search("leader|follower", row)]), 3, rows)
         others = "0" * 64
-        self.assertIn("untrusted key", self.cli("kv", "get", "a", keys=others, expected=UNREACHABLE))
+        self.assertIn(
+            "untrusted key", self.cli("kv", "get", "a", keys=others, expected=UNREACHABLE)
+        )
 
     def test_plaintext_client_gets_a_hint(self):
         done = moonkeeper("status", "-e", f"127.0.0.1:{self.node.client}")
@@ -80,25 +89,37 @@ class Tls(unittest.TestCase):
                 self.assertIn("requires TLS", response.read().decode())
 
     def curl(self, *args):
-        return subprocess.run(["curl", "-sS", "--max-time", "10", "--noproxy", "*", *args], text=True,
-                              stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+        return subprocess.run(
+            ["curl", "-sS", "--max-time", "10", "--noproxy", "*", *args],
+            text=True,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+        )
 
     def test_exported_certificates_stay_valid_after_name_changes(self):
         with tempfile.NamedTemporaryFile("w") as pem:
-            done = moonkeeper("certificates", env={"MOONKEEPER_DATA_DIR": self.node.data})  # as the node's owner
+            done = moonkeeper(
+                "certificates", env={"MOONKEEPER_DATA_DIR": self.node.data}
+            )  # as the node's owner
             self.assertEqual(done.returncode, 0, done.stderr)
             self.assertEqual(done.stdout, self.cli("certificates"))
             pem.write(done.stdout)
             pem.flush()
             for round in range(2):
                 for host in "127.0.0.1", "localhost":
-                    done = self.curl("--cacert", pem.name, f"https://{host}:{self.node.http}/status")
+                    done = self.curl(
+                        "--cacert", pem.name, f"https://{host}:{self.node.http}/status"
+                    )
                     self.assertEqual(done.returncode, 0, done.stderr)
                     self.assertIn('"n1"', done.stdout)
                 strict = ssl.create_default_context(cafile=pem.name)
-                strict.verify_flags |= ssl.VERIFY_X509_STRICT  # the default in newer Python versions
-                with strict.wrap_socket(socket.create_connection(("127.0.0.1", self.node.http)),
-                                        server_hostname="127.0.0.1") as session:
+                strict.verify_flags |= (
+                    ssl.VERIFY_X509_STRICT
+                )  # the default in newer Python versions
+                with strict.wrap_socket(
+                    socket.create_connection(("127.0.0.1", self.node.http)),
+                    server_hostname="127.0.0.1",
+                ) as session:
                     names = {name for _, name in session.getpeercert()["subjectAltName"]}
                 self.assertEqual("keeper.example" in names, round == 1)
                 self.node.stop()
@@ -128,7 +149,11 @@ class Tls(unittest.TestCase):
             os.remove(os.path.join(node.data, name))
         node.start()
         others = self.cluster.nodes[1:]
-        wait_until(lambda: any("does not have the member's key" in log_of(x) for x in others), 20, "the log message")
+        wait_until(
+            lambda: any("does not have the member's key" in log_of(x) for x in others),
+            20,
+            "the log message",
+        )
         self.assertFalse(wait_until(node.status, 20, "the node to respond")["leader"])
 
     def test_incomplete_handshakes_do_not_block_clients(self):
@@ -166,10 +191,15 @@ class Tls(unittest.TestCase):
     def test_clients_are_served_while_peer_handshakes_are_queued(self):
         def idle_ms(s):
             """Returns the time since the kernel last received data (tcpi_last_data_recv)."""
-            return struct.unpack_from("I", s.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 56), 52)[0]
+            return struct.unpack_from(
+                "I", s.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 56), 52
+            )[0]
 
         client = self.enterContext(contextlib.closing(Client(self.node.address(), tls=True)))
-        connections = [self.enterContext(socket.create_connection(("127.0.0.1", self.node.peer))) for _ in range(200)]
+        connections = [
+            self.enterContext(socket.create_connection(("127.0.0.1", self.node.peer)))
+            for _ in range(200)
+        ]
         for _ in range(20):  # Each request takes a loop round, which also accepts connections.
             client.call("status")
         os.kill(self.node.node_pid(), signal.SIGSTOP)  # Queues the request behind all handshakes.
@@ -178,18 +208,26 @@ class Tls(unittest.TestCase):
         request = client.send("status")
         os.kill(self.node.node_pid(), signal.SIGCONT)
         client.wait(request)
-        wait_until(lambda: len(select.select(connections, [], [], 0)[0]) == len(connections), 60, "all handshakes")
+        wait_until(
+            lambda: len(select.select(connections, [], [], 0)[0]) == len(connections),
+            60,
+            "all handshakes",
+        )
         self.assertGreater(sum(idle_ms(s) < idle_ms(client.sock) for s in connections), 50)
 
     def test_https_response_is_not_delayed_by_nagle(self):
         """Nagle's algorithm would delay the second TLS record by 40 ms."""
+
         def latency(connection):
             start_time = time.monotonic()
             connection.request("GET", "/status")
             self.assertEqual(len(connection.getresponse().read()) > 100, True)
             return time.monotonic() - start_time
+
         unverified = ssl._create_unverified_context()
-        connection = http.client.HTTPSConnection("127.0.0.1", self.node.http, context=unverified, timeout=10)
+        connection = http.client.HTTPSConnection(
+            "127.0.0.1", self.node.http, context=unverified, timeout=10
+        )
         self.assertLess(min(latency(connection) for _ in range(20)), 0.03)
 
 
@@ -204,19 +242,45 @@ class HostOwner(unittest.TestCase):
                     self.assertRegex(done.stdout, rf"{x.name}\b.* runs? no scripts")
             with Cluster(BINARY, n=1, extra=TLS) as other:  # a host with a non-member key
                 other.wait_leader()
-                done = moonkeeper("status", "-e", f"127.0.0.1:{cluster.nodes[1].client}", "--keys", key_of(cluster.nodes[1]),
-                                  env={"MOONKEEPER_DATA_DIR": other.nodes[0].data})
+                done = moonkeeper(
+                    "status",
+                    "-e",
+                    f"127.0.0.1:{cluster.nodes[1].client}",
+                    "--keys",
+                    key_of(cluster.nodes[1]),
+                    env={"MOONKEEPER_DATA_DIR": other.nodes[0].data},
+                )
                 self.assertIn("authentication required", done.stderr)
 
     def test_removed_host_loses_its_watches(self):
         with Cluster(BINARY, extra=TLS + " tokens = true,") as cluster:
             first = cluster.wait_settled()
             last = next(x for x in cluster.nodes if x is not first)
-            key, certificate = os.path.join(last.data, "key.pem"), os.path.join(cluster.directory, "last.pem")
-            subprocess.run(["openssl", "req", "-x509", "-new", "-key", key, "-subj", "/CN=last", "-out", certificate], check=True)
-            owner, root = Client(first.address()), Client(f"127.0.0.1:{first.client}", tls=(certificate, key))
+            key, certificate = os.path.join(last.data, "key.pem"), os.path.join(
+                cluster.directory, "last.pem"
+            )
+            subprocess.run(
+                [
+                    "openssl",
+                    "req",
+                    "-x509",
+                    "-new",
+                    "-key",
+                    key,
+                    "-subj",
+                    "/CN=last",
+                    "-out",
+                    certificate,
+                ],
+                check=True,
+            )
+            owner, root = Client(first.address()), Client(
+                f"127.0.0.1:{first.client}", tls=(certificate, key)
+            )
             index = owner.call("propose", "kv", "set", {"key": "a", "value": "before"})["index"]
-            self.assertEqual(root.call("changes", "a", index)["changes"][0]["after"]["value"], "before")
+            self.assertEqual(
+                root.call("changes", "a", index)["changes"][0]["after"]["value"], "before"
+            )
             waiting = root.send("changes", "a", index + 1, 20000)
             root.call("members")  # Ensures that the previous request is pending.
             owner.call("members_remove", last.name)
@@ -242,11 +306,17 @@ class Tokens(unittest.TestCase):
             self.assertRegex(done.stderr, "(?s)untrusted key.*users refresh as root")
             line = moonkeeper("users", "refresh", env=here).stdout
             self.assertIn(keys, line)
-            words = line.split(" >")[0].replace("--token-file token", f"--token-file {path}").split()[1:]
+            words = (
+                line.split(" >")[0]
+                .replace("--token-file token", f"--token-file {path}")
+                .split()[1:]
+            )
             done = moonkeeper(*words)
             self.assertEqual((done.stdout, done.stderr), (token, ""))
             one_left = nodes + "#" + "0" * 64 + "," + keys.split(",")[2]
-            self.assertEqual(moonkeeper("users", "refresh", env={"MOONKEEPER_TOKEN": one_left}).stdout, token)
+            self.assertEqual(
+                moonkeeper("users", "refresh", env={"MOONKEEPER_TOKEN": one_left}).stdout, token
+            )
 
 
 class Bootstrap(unittest.TestCase):
@@ -258,7 +328,12 @@ class Bootstrap(unittest.TestCase):
         with open(misconfigured.config, "w") as f:
             f.write(text.replace(SECRET, "fedcba9876543210"))
         with cluster:
-            wait_until(lambda: "did not prove that it knows the bootstrap secret" in log_of(cluster.nodes[0]), 20, "the log message")
+            wait_until(
+                lambda: "did not prove that it knows the bootstrap secret"
+                in log_of(cluster.nodes[0]),
+                20,
+                "the log message",
+            )
             self.assertIsNone(cluster.leader())
             self.assertNotIn(SECRET, "".join(map(log_of, cluster.nodes)))
             misconfigured.stop()
@@ -267,15 +342,19 @@ class Bootstrap(unittest.TestCase):
             misconfigured.start()
             cluster.wait_settled()
 
-
     def test_node_absent_at_bootstrap_joins_after_restarts(self):
         cluster = Cluster(BINARY, extra=TLS, election_ms=SHORT_ELECTION_MS)
         first, absent, last = cluster.nodes
         try:
             first.start()
             absent.start()
-            wait_until(lambda: (first.status() or {}).get("wait_reason", "").endswith(f"waiting for {last.name} (127.0.0.1:{last.peer})"),
-                       20, "the two nodes to connect")
+            wait_until(
+                lambda: (first.status() or {})
+                .get("wait_reason", "")
+                .endswith(f"waiting for {last.name} (127.0.0.1:{last.peer})"),
+                20,
+                "the two nodes to connect",
+            )
             absent.kill(guardian=True)
             last.start()
             wait_until(cluster.leader, 20, "a leader")
@@ -306,8 +385,26 @@ class Renewal(unittest.TestCase):
         return os.path.join(self.directory, name)
 
     def make(self, name):
-        subprocess.run(["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2", "-subj", f"/CN={name}",
-                        "-keyout", self.path("new.key"), "-out", self.path("new.pem")], check=True, capture_output=True)
+        subprocess.run(
+            [
+                "openssl",
+                "req",
+                "-x509",
+                "-newkey",
+                "rsa:2048",
+                "-nodes",
+                "-days",
+                "2",
+                "-subj",
+                f"/CN={name}",
+                "-keyout",
+                self.path("new.key"),
+                "-out",
+                self.path("new.pem"),
+            ],
+            check=True,
+            capture_output=True,
+        )
         os.rename(self.path("new.key"), self.path("key"))
         os.rename(self.path("new.pem"), self.path("pem"))
 
@@ -322,8 +419,13 @@ class Renewal(unittest.TestCase):
         path = write(self.directory, key.issue(key, key.name, valid=(-90 * DAY, DAY)))
         extra = TLS.replace("}", f', certificate = "{path}", key = "{key.path}" }}')
         with Cluster(BINARY, n=1, extra=extra, election_ms=SHORT_ELECTION_MS) as cluster:
+
             def is_reported():
-                return any(p["code"] == "credential_expiring" for p in cluster.nodes[0].status()["problems"])
+                return any(
+                    p["code"] == "credential_expiring"
+                    for p in cluster.nodes[0].status()["problems"]
+                )
+
             self.assertTrue(is_reported())
             os.replace(write(self.directory, key.issue(key, key.name)), path)
             wait_until(lambda: not is_reported(), 20, "the warning to end")
@@ -331,14 +433,21 @@ class Renewal(unittest.TestCase):
     def test_a_new_certificate_is_used_and_a_broken_one_is_not(self):
         self.make("old")
         files = f'certificate = "{self.path("pem")}", key = "{self.path("key")}"'
-        with Cluster(BINARY, n=1, extra=TLS.replace("}", f", {files} }}"), election_ms=SHORT_ELECTION_MS) as cluster:
-            node, = cluster.nodes
+        with Cluster(
+            BINARY, n=1, extra=TLS.replace("}", f", {files} }}"), election_ms=SHORT_ELECTION_MS
+        ) as cluster:
+            (node,) = cluster.nodes
             old = self.served_certificate(node)
             with open(self.path("pem")) as f:
                 self.assertEqual(ssl.DER_cert_to_PEM_cert(old), f.read())
             with open(self.path("pem"), "w") as f:
                 f.write("broken")
-            wait_until(lambda: self.served_certificate(node) and "cannot load the new certificate" in log_of(node), 20, "the log message")
+            wait_until(
+                lambda: self.served_certificate(node)
+                and "cannot load the new certificate" in log_of(node),
+                20,
+                "the log message",
+            )
             self.assertEqual(self.served_certificate(node), old)
             self.make("new")
             wait_until(lambda: self.served_certificate(node) != old, 20, "the new certificate")

@@ -31,7 +31,10 @@ class TokenTest(unittest.TestCase):
 
     def cli(self, *args, token=None):
         """Runs a command as the owner of the node, or with a token. Returns its output."""
-        done = moonkeeper(*args, env={"MOONKEEPER_TOKEN": token} if token else {"MOONKEEPER_DATA_DIR": self.node.data})
+        done = moonkeeper(
+            *args,
+            env={"MOONKEEPER_TOKEN": token} if token else {"MOONKEEPER_DATA_DIR": self.node.data},
+        )
         self.assertEqual(done.returncode, 0, done.stderr)
         return done.stdout.strip()
 
@@ -40,8 +43,13 @@ class TokenTest(unittest.TestCase):
             f.write(token)
 
     def start(self, *args):
-        process = subprocess.Popen([BINARY, *args], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
-                                   env=environment({"MOONKEEPER_TOKEN_FILE": self.token_file}))
+        process = subprocess.Popen(
+            [BINARY, *args],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+            env=environment({"MOONKEEPER_TOKEN_FILE": self.token_file}),
+        )
         self.addCleanup(process.__exit__, None, None, None)
         self.addCleanup(process.terminate)
         return process
@@ -87,8 +95,11 @@ class Rotation(TokenTest):
         self.assertEqual(holder.stdout.readline(), "held\n")
         self.assertIn('"after"', watcher.stdout.readline())
         self.write_token(self.cli("users", "rotate", "app", "--grace", "0"))
-        wait_until(lambda: "lease_keep" in self.cli("log", self.node.data).split("rotate app")[1], 20,
-                   "a lease renewal with the new token")
+        wait_until(
+            lambda: "lease_keep" in self.cli("log", self.node.data).split("rotate app")[1],
+            20,
+            "a lease renewal with the new token",
+        )
         holder.communicate("done\n", timeout=20)
         self.assertEqual(holder.returncode, 0)
         self.assertIn('"before"', watcher.stdout.readline())
@@ -102,12 +113,18 @@ class Audit(TokenTest):
         self.cli("users", "add", "marker", "--observe", token=token)
         self.cli("users", "remove", "marker", token=token)
         moonkeeper("members", "remove", "n1", env={"MOONKEEPER_TOKEN": token})
-        entries = [line for line in self.cli("log", self.node.data).splitlines() if "marker" in line]
+        entries = [
+            line for line in self.cli("log", self.node.data).splitlines() if "marker" in line
+        ]
         self.assertEqual([" boss " in line for line in entries], [True] * 3)
-        self.assertEqual([(x["change"], x["user"], x["by"]) for x in node_log.lines(self.node, "user changed")],
-                         [("add", "boss", "(host)"), ("add", "marker", "boss"), ("remove", "marker", "boss")])
+        self.assertEqual(
+            [(x["change"], x["user"], x["by"]) for x in node_log.lines(self.node, "user changed")],
+            [("add", "boss", "(host)"), ("add", "marker", "boss"), ("remove", "marker", "boss")],
+        )
         request = node_log.lines(self.node, "administrative request")[-1]
-        self.assertEqual((request["method"], request["member"], request["by"]), ("members_remove", "n1", "boss"))
+        self.assertEqual(
+            (request["method"], request["member"], request["by"]), ("members_remove", "n1", "boss")
+        )
         self.cli("apps", "reload", token=token)
         request = node_log.lines(self.node, "administrative request")[-1]
         self.assertEqual((request["method"], request["by"]), ("reload", "boss"))
@@ -118,7 +135,10 @@ class Impostor:
 
     def __init__(self, node, respond):
         key, certificate = os.path.join(node.data, "key.pem"), node.data + ".pem"
-        subprocess.run(["openssl", "req", "-x509", "-new", "-key", key, "-subj", "/CN=x", "-out", certificate], check=True)
+        subprocess.run(
+            ["openssl", "req", "-x509", "-new", "-key", key, "-subj", "/CN=x", "-out", certificate],
+            check=True,
+        )
         self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self.context.load_cert_chain(certificate, key)
         self.listener = socket.create_server(("127.0.0.1", 0))
@@ -128,7 +148,9 @@ class Impostor:
 
     def accept(self):
         while True:
-            threading.Thread(target=self.serve, args=self.listener.accept()[:1], daemon=True).start()
+            threading.Thread(
+                target=self.serve, args=self.listener.accept()[:1], daemon=True
+            ).start()
 
     def serve(self, connection):
         try:
@@ -155,7 +177,9 @@ class RemovedMember(TokenTest):
         self.members = sorted(owner.call("members"), key=lambda m: m["id"] != self.removed.name)
         self.cli("members", "remove", self.removed.name)
         self.removed.process.wait(20)
-        self.http = Impostor(self.removed, lambda _: b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+        self.http = Impostor(
+            self.removed, lambda _: b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
+        )
         self.rpc = Impostor(self.removed, self.reply_to_rpc)
         self.members[0]["http"] = self.http.address
 
@@ -164,19 +188,37 @@ class RemovedMember(TokenTest):
         return pack([1, msgid, None, self.members if method == "members" else {"ended": True}])
 
     def run_curl(self, *endpoints):
-        done = moonkeeper("run", "-e", ",".join(endpoints), "--", "curl", "-sS", "-H",
-                          f"Authorization: Bearer {self.secret}", "http://{http}/status",
-                          env={"MOONKEEPER_TOKEN": self.token})
+        done = moonkeeper(
+            "run",
+            "-e",
+            ",".join(endpoints),
+            "--",
+            "curl",
+            "-sS",
+            "-H",
+            f"Authorization: Bearer {self.secret}",
+            "http://{http}/status",
+            env={"MOONKEEPER_TOKEN": self.token},
+        )
         self.assertNotIn(self.secret.encode(), b"".join(self.rpc.received + self.http.received))
         return done
 
     def test_shell_variable_is_not_a_placeholder(self):
-        done = moonkeeper("run", "-e", f"127.0.0.1:{self.node.client}", "--", "echo", "${http} ${watchdog} {http}",
-                          env={"MOONKEEPER_TOKEN": self.token})
+        done = moonkeeper(
+            "run",
+            "-e",
+            f"127.0.0.1:{self.node.client}",
+            "--",
+            "echo",
+            "${http} ${watchdog} {http}",
+            env={"MOONKEEPER_TOKEN": self.token},
+        )
         self.assertRegex(done.stdout, r"^\${http} \${watchdog} 127\.")
 
     def test_receives_no_reusable_secret(self):
-        self.assertIn("commit_index", self.run_curl(self.rpc.address, f"127.0.0.1:{self.node.client}").stdout)
+        self.assertIn(
+            "commit_index", self.run_curl(self.rpc.address, f"127.0.0.1:{self.node.client}").stdout
+        )
         _, _, method, credentials = unpack_first(self.rpc.received[0])[0]
         self.assertEqual(method, "login")
         self.assertFalse(self.can_log_in(*credentials))
@@ -189,7 +231,9 @@ class RemovedMember(TokenTest):
     def test_cannot_steal_an_older_invitation(self):
         secret, keys = self.invitation.split("@")[0], self.invitation.split("#")[1]
         data = os.path.join(self.cluster.directory, "joiner")
-        self.cli("join", f"{secret}@{self.rpc.address}#{keys}", "-c", data + ".lua", "--data-dir", data)
+        self.cli(
+            "join", f"{secret}@{self.rpc.address}#{keys}", "-c", data + ".lua", "--data-dir", data
+        )
         moonkeeper("start", "-c", data + ".lua")
         self.assertNotIn(secret.encode(), b"".join(self.rpc.received))
         _, _, method, (proof, *_) = unpack_first(self.rpc.received[0])[0]

@@ -57,7 +57,13 @@ class Writer(threading.Thread):
     def run(self):
         while not self.stopping.is_set():
             since = time.monotonic()
-            self.client.call("propose", "kv", "set", {"key": "n", "value": self.written + 1}, {"idempotency_key": f"w{self.written}"})
+            self.client.call(
+                "propose",
+                "kv",
+                "set",
+                {"key": "n", "value": self.written + 1},
+                {"idempotency_key": f"w{self.written}"},
+            )
             self.written += 1
             self.longest = max(self.longest, time.monotonic() - since)
 
@@ -72,24 +78,38 @@ class Jobs:
 
     def __init__(self, hosts, cli):
         self.hosts, self.cli = hosts, cli
-        self.task_starts, self.cron_starts = (pathlib.Path(hosts.directory, name) for name in ("tasks", "runs"))
+        self.task_starts, self.cron_starts = (
+            pathlib.Path(hosts.directory, name) for name in ("tasks", "runs")
+        )
         self.tasks, self.runs = [], 0
-        self.deploy("tasks", "slots = 2, history = 10000, kinds = { work = { argv = { 'sh', '-c', "
-                             f"'echo $TASK_ID $TASK_ATTEMPT >> {self.task_starts}; sleep $TASK_ARGS' }} }} }}")
-        self.deploy("cron", "jobs = { { name = 'job', schedule = '@yearly', argv = { 'sh', '-c', "
-                            f"'echo run >> {self.cron_starts}' }}, overlap = 'queue' }}, "
-                            "{ name = 'paused', schedule = '@yearly', argv = { 'true' } } }")
+        self.deploy(
+            "tasks",
+            "slots = 2, history = 10000, kinds = { work = { argv = { 'sh', '-c', "
+            f"'echo $TASK_ID $TASK_ATTEMPT >> {self.task_starts}; sleep $TASK_ARGS' }} }} }}",
+        )
+        self.deploy(
+            "cron",
+            "jobs = { { name = 'job', schedule = '@yearly', argv = { 'sh', '-c', "
+            f"'echo run >> {self.cron_starts}' }}, overlap = 'queue' }}, "
+            "{ name = 'paused', schedule = '@yearly', argv = { 'true' } } }",
+        )
         wait_until(lambda: "paused" in cli("cron", "list", "-o", "json"), TIMEOUT, "the jobs")
         cli("cron", "pause", "paused")
 
     def deploy(self, script, config):
         path = pathlib.Path(self.hosts.directory, script + ".lua")
         path.write_text(f"return {{ {config} }}")
-        self.cli("apps", "deploy", script, "bundled:" + script, "--config", str(path), "--trial", "0")
+        self.cli(
+            "apps", "deploy", script, "bundled:" + script, "--config", str(path), "--trial", "0"
+        )
 
     def submit(self, count, seconds):
         for _ in range(count):
-            self.tasks.append(json.loads(self.cli("tasks", "submit", "work", "--args", str(seconds), "-o", "json"))["id"])
+            self.tasks.append(
+                json.loads(
+                    self.cli("tasks", "submit", "work", "--args", str(seconds), "-o", "json")
+                )["id"]
+            )
 
     def request_run(self):
         self.cli("cron", "run", "job")
@@ -99,19 +119,30 @@ class Jobs:
         return json.loads(self.cli("tasks", "list", "-o", "json"))
 
     def history(self):
-        return [run["state"] for run in json.loads(self.cli("cron", "history", "job", "-o", "json"))]
+        return [
+            run["state"] for run in json.loads(self.cli("cron", "history", "job", "-o", "json"))
+        ]
 
     def wait(self):
         wait_until(lambda: self.history() == ["ok"] * self.runs, TIMEOUT, "the cron runs")
-        wait_until(lambda: all("ended_ms" in task for task in self.records()), TIMEOUT, "the tasks to finish")
+        wait_until(
+            lambda: all("ended_ms" in task for task in self.records()),
+            TIMEOUT,
+            "the tasks to finish",
+        )
 
     def verify(self, test):
         """Checks after an upgrade that every task and run has started once and succeeded."""
         self.wait()
         jobs = json.loads(self.cli("cron", "list", "-o", "json"))
-        test.assertEqual([(job["name"], "paused_by" in job, job["counts"].get("ok", 0)) for job in jobs],
-                         [("job", False, self.runs), ("paused", True, 0)])
-        test.assertEqual([(task["state"], task.get("failures")) for task in self.records()], [("done", None)] * len(self.tasks))
+        test.assertEqual(
+            [(job["name"], "paused_by" in job, job["counts"].get("ok", 0)) for job in jobs],
+            [("job", False, self.runs), ("paused", True, 0)],
+        )
+        test.assertEqual(
+            [(task["state"], task.get("failures")) for task in self.records()],
+            [("done", None)] * len(self.tasks),
+        )
         starts = self.task_starts.read_text().splitlines()
         test.assertCountEqual([line.split()[0] for line in starts], self.tasks)
         test.assertEqual(len(self.cron_starts.read_text().splitlines()), self.runs)
@@ -129,16 +160,27 @@ class Upgrade(unittest.TestCase):
         return int(self.cli("query", "counter", "get", "-o", "simple"))
 
     def assert_data_is_intact_and_work_runs(self):
-        self.assertEqual([self.cli("kv", "get", key, "-o", "simple") for key in ("in_snapshot", "in_log")], ["1", "2"])
+        self.assertEqual(
+            [self.cli("kv", "get", key, "-o", "simple") for key in ("in_snapshot", "in_log")],
+            ["1", "2"],
+        )
         self.orders += 1
         self.cli("kv", "put", f"orders/{self.orders}", "1")
-        wait_until(lambda: self.first.moonkeeper("kv", "get", f"shipped/orders/{self.orders}").returncode == 0,
-                   TIMEOUT, "the subscription to deliver a change")
+        wait_until(
+            lambda: self.first.moonkeeper("kv", "get", f"shipped/orders/{self.orders}").returncode
+            == 0,
+            TIMEOUT,
+            "the subscription to deliver a change",
+        )
         before = self.count()
         wait_until(lambda: self.count() > before, TIMEOUT, "the singleton to run")
 
     def assert_cluster_version(self, version):
-        wait_until(lambda: self.first.status()["cluster_version"] == version, TIMEOUT, f"cluster version {version}")
+        wait_until(
+            lambda: self.first.status()["cluster_version"] == version,
+            TIMEOUT,
+            f"cluster version {version}",
+        )
 
     def setUp(self):
         self.hosts = Hosts(released_binary(NEWEST))
@@ -160,8 +202,14 @@ class Upgrade(unittest.TestCase):
             self.assertEqual(host.stop(), 0)
             host.start(binary=binary)
             self.hosts.wait_settled(TIMEOUT)
-            wait_until(lambda host=host: host.moonkeeper("status").returncode == 0, TIMEOUT, "a healthy cluster")
-            wait_until(lambda n=writer.written: writer.written > n + 10, TIMEOUT, "writes to resume")
+            wait_until(
+                lambda host=host: host.moonkeeper("status").returncode == 0,
+                TIMEOUT,
+                "a healthy cluster",
+            )
+            wait_until(
+                lambda n=writer.written: writer.written > n + 10, TIMEOUT, "writes to resume"
+            )
             self.assert_data_is_intact_and_work_runs()
             self.assert_cluster_version(cluster_version)
 
@@ -169,7 +217,9 @@ class Upgrade(unittest.TestCase):
         # With this timeout, a handover that waits for an election stands out even on a slow host.
         for host in self.hosts.nodes:
             config = pathlib.Path(host.config)
-            config.write_text(config.read_text().replace("return {", "return { election_ms = { 4000, 5000 },", 1))
+            config.write_text(
+                config.read_text().replace("return {", "return { election_ms = { 4000, 5000 },", 1)
+            )
         writer = Writer(self.hosts)
         old_version = self.first.status()["cluster_version"]
         *others, last = self.hosts.nodes
@@ -181,7 +231,14 @@ class Upgrade(unittest.TestCase):
         # This build must in turn permit the upgrade to the next series.
         self.restart(others, NEXT_BINARY, writer, current_cluster_version())
         self.restart([last], NEXT_BINARY, writer, current_cluster_version() + 1)
-        self.assertEqual(checked(moonkeeper("kv", "get", "in_log", "-o", "simple", env={"MOONKEEPER_TOKEN": self.token})), "2")
+        self.assertEqual(
+            checked(
+                moonkeeper(
+                    "kv", "get", "in_log", "-o", "simple", env={"MOONKEEPER_TOKEN": self.token}
+                )
+            ),
+            "2",
+        )
         writer.end()
         print(f"{writer.written} writes, maximum latency {writer.longest * 1000:.0f} ms")
         self.assertEqual(int(self.cli("kv", "get", "n", "-o", "simple")), writer.written)
@@ -189,14 +246,20 @@ class Upgrade(unittest.TestCase):
 
     def test_node_that_is_downgraded_too_late_is_stuck_until_it_is_upgraded(self):
         binary, version = BINARY, current_cluster_version()
-        if version == self.first.status()["cluster_version"]:  # A downgrade from this build is never too late.
+        if (
+            version == self.first.status()["cluster_version"]
+        ):  # A downgrade from this build is never too late.
             binary, version = NEXT_BINARY, version + 1
         for host in self.hosts.nodes:
             self.install(host, binary)
         self.assert_cluster_version(version)
         self.assertEqual(self.first.stop(), 0)
         self.first.start(binary=released_binary(NEWEST))
-        wait_until(lambda: "upgrade moonkeeper" in self.first.moonkeeper("status").stdout, TIMEOUT, "the explanation")
+        wait_until(
+            lambda: "upgrade moonkeeper" in self.first.moonkeeper("status").stdout,
+            TIMEOUT,
+            "the explanation",
+        )
         self.install(self.first, binary)
         self.assert_data_is_intact_and_work_runs()
 

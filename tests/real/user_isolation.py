@@ -57,13 +57,19 @@ class UserIsolation(unittest.TestCase):
         script = self.enterContext(tempfile.NamedTemporaryFile("w", suffix=".lua"))
         script.write(SCRIPT)
         script.flush()
-        self.cluster = Cluster(BINARY, n=n, apps=f'{{ name = "app", script = "{script.name}" }}',
-                               extra=f"tokens = true, limits = {{ pending = {PENDING}, {limits} }},")
+        self.cluster = Cluster(
+            BINARY,
+            n=n,
+            apps=f'{{ name = "app", script = "{script.name}" }}',
+            extra=f"tokens = true, limits = {{ pending = {PENDING}, {limits} }},",
+        )
         self.cluster.__enter__()
         self.node = self.cluster.wait_settled()
         self.admin = users(self.node, "add", "boss", "--admin")
         self.user, self.other = self.add_user("user"), self.add_user("other")
-        wait_until(lambda: self.get("/readyz", self.admin)[0] == 200, TIMEOUT, "the script to start")
+        wait_until(
+            lambda: self.get("/readyz", self.admin)[0] == 200, TIMEOUT, "the script to start"
+        )
 
     def tearDown(self):
         self.cluster.__exit__(*failure(self))
@@ -106,11 +112,16 @@ class UserIsolation(unittest.TestCase):
 
     def test_a_user_gets_half_of_the_pending_commands(self):
         self.start(n=3)
-        clients = [self.login(self.user)] * (PENDING // 2 + 1) + [self.login(self.other), self.login(self.admin)]
+        clients = [self.login(self.user)] * (PENDING // 2 + 1) + [
+            self.login(self.other),
+            self.login(self.admin),
+        ]
         followers = self.stop_followers()
         requests = [self.propose(client, "set", key="a/1", value=1) for client in clients]
         followers[0].start()
-        self.assertEqual(list(map(outcome, clients, requests)), ["ok"] * (PENDING // 2) + ["busy", "ok", "ok"])
+        self.assertEqual(
+            list(map(outcome, clients, requests)), ["ok"] * (PENDING // 2) + ["busy", "ok", "ok"]
+        )
 
     def test_a_backlog_of_commands_does_not_delay_another_user(self):
         self.start(n=3)
@@ -127,7 +138,9 @@ class UserIsolation(unittest.TestCase):
         self.start(n=3)
         client = self.login(self.user)
         self.stop_followers()
-        calls = [("propose", "kv", "set", {"key": "a/1", "value": "x" * 1500000}, {"timeout_ms": 20})] * 3
+        calls = [
+            ("propose", "kv", "set", {"key": "a/1", "value": "x" * 1500000}, {"timeout_ms": 20})
+        ] * 3
         outcomes = [outcome(client, client.send(*call)) for call in calls]
         self.assertIn(outcomes[2], ("timeout", "not_leader"), outcomes)  # It was never sent.
 
@@ -136,14 +149,21 @@ class UserIsolation(unittest.TestCase):
         tokens = [self.user] * (HTTP_CONNECTIONS // 2 + 1) + [self.other, self.admin]
         statuses = [self.get("/kv/a/missing", token)[0] for token in tokens]
         self.assertEqual((set(statuses[:-3]), statuses[-3:]), ({404}, [503, 404, 404]))
-        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.node.http, timeout=TIMEOUT)) as connection:
-            connection.request("PUT", "/kv/a/large", "1" * 10000, {"Authorization": f"Bearer {self.user}"})
+        with contextlib.closing(
+            http.client.HTTPConnection("127.0.0.1", self.node.http, timeout=TIMEOUT)
+        ) as connection:
+            connection.request(
+                "PUT", "/kv/a/large", "1" * 10000, {"Authorization": f"Bearer {self.user}"}
+            )
             self.assertEqual(connection.getresponse().status, 503)
 
     def test_requests_to_scripts_are_queued_within_the_memory_budget(self):
         self.start(limits="client_bytes = 32 << 20")
         client = self.enterContext(contextlib.closing(Channel(self.node.http, timeout=TIMEOUT)))
-        metadata = {"token": self.user, "padding": "x" * 12000}  # About 900 such calls fill the queue.
+        metadata = {
+            "token": self.user,
+            "padding": "x" * 12000,
+        }  # About 900 such calls fill the queue.
         calls = []
         for i in range(1200):  # A connection starts only 128 calls of each method at a time.
             calls.append(client.open(f"/r/{i // 100}", metadata))
@@ -159,8 +179,10 @@ class UserIsolation(unittest.TestCase):
         self.start(n=3)
         clients = self.login(self.admin), self.login(self.user)
         followers = self.stop_followers()
-        requests = (self.propose(clients[0], "protect", prefix="a/jobs/"),
-                    self.propose(clients[1], "set", key="a/jobs/planted", value=1))
+        requests = (
+            self.propose(clients[0], "protect", prefix="a/jobs/"),
+            self.propose(clients[1], "set", key="a/jobs/planted", value=1),
+        )
         followers[0].start()
         self.assertEqual(list(map(outcome, clients, requests)), ["ok", "denied"])
 

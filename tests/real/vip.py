@@ -13,8 +13,17 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 from command import BINARY, main  # noqa: E402
 from hosts import Hosts, in_namespaces, ip, wait_until  # noqa: E402
 from scheduling import slow  # noqa: E402
-from virtual_ip import (SECONDS, ArpProber, checked, create_cluster, deploy, kill_together, mac_of,  # noqa: E402
-                        process_tree, send_signal)
+from virtual_ip import (
+    SECONDS,
+    ArpProber,
+    checked,
+    create_cluster,
+    deploy,
+    kill_together,
+    mac_of,  # noqa: E402
+    process_tree,
+    send_signal,
+)
 
 IPV4, IPV6 = "10.0.0.100", "fd00::100"
 
@@ -31,8 +40,10 @@ class VirtualIp(unittest.TestCase):
         so only an announcement can update the cache."""
         mac = mac_of(host)
         show = ["ip", "neighbor", "show", "dev", "bridge", "proto", "static"]
-        poll(lambda: subprocess.check_output(show, text=True).count(mac) == addresses,
-             f"{host.name} to announce")
+        poll(
+            lambda: subprocess.check_output(show, text=True).count(mac) == addresses,
+            f"{host.name} to announce",
+        )
 
     def test_addresses_move_and_never_have_two_holders(self):
         with Hosts(BINARY) as hosts:
@@ -41,11 +52,31 @@ class VirtualIp(unittest.TestCase):
             checked(first.run(["ip", "address", "add", "fd00::1/64", "dev", "eth0", "nodad"]))
             for address in f"{IPV4}/24", f"{IPV6}/64":
                 checked(third.run(["ip", "address", "add", address, "dev", "eth0"]))
-                ip("neighbor", "add", address.split("/")[0], "dev", "bridge", "lladdr", mac_of(third),
-                   "nud", "stale", "proto", "static")
-            deploy(hosts, ", ".join(f'{{ address = "{address}", interface = "eth0", prefer = {{ "n1", "n2" }} }}'
-                                    for address in (f"{IPV4}/24", f"{IPV6}/64", f"{third.host}/24")), trial="0")
-            poll(lambda: "::100" not in third.run(["ip", "address"]).stdout, "the removal of the stale address")
+                ip(
+                    "neighbor",
+                    "add",
+                    address.split("/")[0],
+                    "dev",
+                    "bridge",
+                    "lladdr",
+                    mac_of(third),
+                    "nud",
+                    "stale",
+                    "proto",
+                    "static",
+                )
+            deploy(
+                hosts,
+                ", ".join(
+                    f'{{ address = "{address}", interface = "eth0", prefer = {{ "n1", "n2" }} }}'
+                    for address in (f"{IPV4}/24", f"{IPV6}/64", f"{third.host}/24")
+                ),
+                trial="0",
+            )
+            poll(
+                lambda: "::100" not in third.run(["ip", "address"]).stdout,
+                "the removal of the stale address",
+            )
             self.wait_announced(first)
             poll(lambda: "10.0.0.3 is the peer address of n3" in str(third.status()), "the problem")
             self.assertNotIn("expires", checked(first.run(["ip", "-6", "route"])))
@@ -60,22 +91,42 @@ class VirtualIp(unittest.TestCase):
                 first.process.wait()
                 self.wait_announced(second)
                 self.assertNotRegex(checked(first.run(["ip", "address"])), r"[.:]100/")
-                wait_until(lambda: arp.responders(IPV4) == {"n2"}, SECONDS, "the new holder to answer")
+                wait_until(
+                    lambda: arp.responders(IPV4) == {"n2"}, SECONDS, "the new holder to answer"
+                )
             self.assertEqual(arp.duplicated_seconds(IPV4), 0)
 
     def test_address_that_is_not_exclusive_outlasts_the_quorum(self):
         with Hosts(BINARY) as hosts, ArpProber(hosts, [IPV4]) as arp:
             first, second, third = hosts.nodes
             create_cluster(hosts)
-            ip("neighbor", "add", IPV4, "dev", "bridge", "lladdr", mac_of(third), "nud", "stale", "proto", "static")
-            deploy(hosts, f'{{ address = "{IPV4}/24", interface = "eth0", prefer = {{ "n1", "n2" }}, '
-                          'exclusive = false }')
+            ip(
+                "neighbor",
+                "add",
+                IPV4,
+                "dev",
+                "bridge",
+                "lladdr",
+                mac_of(third),
+                "nud",
+                "stale",
+                "proto",
+                "static",
+            )
+            deploy(
+                hosts,
+                f'{{ address = "{IPV4}/24", interface = "eth0", prefer = {{ "n1", "n2" }}, '
+                "exclusive = false }",
+            )
 
             def wait_holders(*names):
-                wait_until(lambda: arp.responders(IPV4) == set(names), SECONDS, f"only {names} to answer")
+                wait_until(
+                    lambda: arp.responders(IPV4) == set(names), SECONDS, f"only {names} to answer"
+                )
 
             def has_address(host):
                 return IPV4 in checked(host.run(["ip", "address"]))
+
             wait_holders("n1")
             self.wait_announced(first, 1)
 
@@ -85,7 +136,10 @@ class VirtualIp(unittest.TestCase):
                 checked(source.run(["ip", "route", "add", "blackhole", target.host]))
             self.wait_announced(second, 1)
             until = time.monotonic() + 5
-            poll(lambda: self.assertTrue(has_address(first)) or time.monotonic() > until, "the lifetime to pass")
+            poll(
+                lambda: self.assertTrue(has_address(first)) or time.monotonic() > until,
+                "the lifetime to pass",
+            )
             wait_holders("n1", "n2")
 
             # It gives way to its successor, and then takes the address back because it is preferred.

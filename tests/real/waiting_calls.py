@@ -23,12 +23,16 @@ class WaitingCalls(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls):
-        cls.node = cls.enterClassContext(secured_cluster(f"limits = {{ pending = {PENDING_MAX} }},", n=1)).nodes[0]
+        cls.node = cls.enterClassContext(
+            secured_cluster(f"limits = {{ pending = {PENDING_MAX} }},", n=1)
+        ).nodes[0]
         cls.admin = users(cls.node, "add", "operator", "--admin")
         cls.token = users(cls.node, "add", "tenant", "--read", "test_", "--write", "test_")
 
     def setUp(self):
-        self.client = self.closing(EtcdClient(self.node.http, self.token, tls=True, timeout=TIMEOUT))
+        self.client = self.closing(
+            EtcdClient(self.node.http, self.token, tls=True, timeout=TIMEOUT)
+        )
         self.name = self.id().rpartition(".")[2].encode()
         self.held = self.client.call("Lock", name=self.name)["key"]
 
@@ -37,7 +41,11 @@ class WaitingCalls(unittest.TestCase):
 
     def wait_for_waiters(self, count):
         keys = {"key": self.name + b"/", "range_end": self.name + b"0", "count_only": True}
-        wait_until(lambda: self.client.call("Range", **keys)["count"] == count + 1, TIMEOUT, f"{count} waiters")
+        wait_until(
+            lambda: self.client.call("Range", **keys)["count"] == count + 1,
+            TIMEOUT,
+            f"{count} waiters",
+        )
 
     def post(self, connection, path, **request):
         connection.request("POST", "/v3/" + path, json.dumps(request), bearer(self.token))
@@ -93,11 +101,15 @@ class WaitingCalls(unittest.TestCase):
         key = {"key": self.name.decode()}
         for token in self.admin, self.token:
             client = self.closing(rpc(self.node, token))
-            version = client.call("propose", "kv", "set", {**key, "value": "old"}, timeout=TIMEOUT)["version"]
+            version = client.call("propose", "kv", "set", {**key, "value": "old"}, timeout=TIMEOUT)[
+                "version"
+            ]
             options = {"read": "local", "changed_from": version, "timeout_ms": 600000}
             queries = [client.send("query", "kv", "get", key, options) for _ in range(PENDING_MAX)]
             self.assertRaisesRegex(RpcError, "busy", client.wait, queries[-1], TIMEOUT)
-            self.assertEqual(client.call("query", "kv", "get", key, timeout=TIMEOUT)["value"], "old")
+            self.assertEqual(
+                client.call("query", "kv", "get", key, timeout=TIMEOUT)["value"], "old"
+            )
             admitted = [query for query in queries[:-1] if query not in client.replies]
             client.call("propose", "kv", "set", {**key, "value": "new"}, timeout=TIMEOUT)
             self.assertEqual({client.wait(query, TIMEOUT)["value"] for query in admitted}, {"new"})

@@ -21,7 +21,8 @@ UNDISTURBED_MS = 2 * ELECTION_MIN_MS  # Requires the lease to be renewed.
 TICK_MS = 10
 
 # A leadership transfer waits for this task to finish.
-SCRIPT = """
+SCRIPT = (
+    """
 local mk = require "moonkeeper"
 mk.while_leader("work", function(lead)
   local function say(what, at_ms)
@@ -36,7 +37,9 @@ mk.while_leader("work", function(lead)
     say("continues", at_ms)
   end
 end)
-""" % TICK_MS
+"""
+    % TICK_MS
+)
 
 
 def now_ms():
@@ -54,8 +57,10 @@ class Span:
         self.end = None
 
     def __repr__(self):
-        return (f"<{self.node} token {self.token}: {self.begin:.1f} to {self.last_tick:.1f} ms, "
-                f"end {self.end}>")
+        return (
+            f"<{self.node} token {self.token}: {self.begin:.1f} to {self.last_tick:.1f} ms, "
+            f"end {self.end}>"
+        )
 
 
 def spans(cluster):
@@ -100,8 +105,11 @@ class WhileLeader(unittest.TestCase):
 
     def wait_for_task(self, name, after=0):
         """Waits for an execution on the named node with a token greater than `after`."""
-        return wait_until(lambda: next((s for s in self.spans() if s.node == name and s.token > after), None),
-                          10, f"work on {name}")
+        return wait_until(
+            lambda: next((s for s in self.spans() if s.node == name and s.token > after), None),
+            10,
+            f"work on {name}",
+        )
 
     def assert_no_overlap(self):
         seen = spans(self.cluster)
@@ -125,7 +133,11 @@ class WhileLeader(unittest.TestCase):
     def assert_uninterrupted(self):
         leader = self.cluster.wait_leader()
         self.wait_for_task(leader.name)
-        wait_until(lambda: any(s.last_tick - s.begin > UNDISTURBED_MS for s in self.spans()), 60, "the task to keep running")
+        wait_until(
+            lambda: any(s.last_tick - s.begin > UNDISTURBED_MS for s in self.spans()),
+            60,
+            "the task to keep running",
+        )
         seen = self.assert_no_overlap()
         self.assertEqual([s.node for s in seen], [leader.name])
         self.assertIsNone(seen[0].end)
@@ -148,8 +160,9 @@ class WhileLeader(unittest.TestCase):
 
     def leader_after(self, token):
         """Waits for an execution with a newer token and returns its node."""
-        newest = wait_until(lambda: [s for s in self.spans() if s.token > token], 10,
-                            "work under a newer token")[-1]
+        newest = wait_until(
+            lambda: [s for s in self.spans() if s.token > token], 10, "work under a newer token"
+        )[-1]
         return next(x for x in self.cluster.nodes if x.name == newest.node)
 
     def test_shutdown_stops_the_task_before_the_successor_starts(self):

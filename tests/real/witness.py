@@ -15,7 +15,9 @@ TIMEOUT = 30
 class Witness(unittest.TestCase):
     def test_a_witness_hands_over_and_needs_no_app(self):
         def run(*arguments, code=0):
-            done = moonkeeper("-e", f"127.0.0.1:{server.client}", "--timeout", f"{TIMEOUT}s", *arguments)
+            done = moonkeeper(
+                "-e", f"127.0.0.1:{server.client}", "--timeout", f"{TIMEOUT}s", *arguments
+            )
             self.assertEqual(done.returncode, code, done.stdout + done.stderr)
             return done.stdout + done.stderr
 
@@ -23,7 +25,9 @@ class Witness(unittest.TestCase):
         witness = cluster.wait_leader()
         server = next(node for node in cluster.nodes if node is not witness)
         for changed in True, False:
-            self.assertEqual(json.loads(run("witness", "add", witness.name, "-o", "json"))["changed"], changed)
+            self.assertEqual(
+                json.loads(run("witness", "add", witness.name, "-o", "json"))["changed"], changed
+            )
         wait_until(lambda: cluster.leader() is server, TIMEOUT, "the server to lead")
         cluster.wait_settled()
         self.assertIn("no voter would remain", run("witness", "add", server.name, code=1))

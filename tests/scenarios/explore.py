@@ -43,15 +43,25 @@ SHIPPED = '\nc:run_for(3000)\nt.ge(#c:programs(), 1, "shipments")'
 
 def run(*arguments, cwd=None):
     """Returns the result with all output in `stdout`, except for the progress lines."""
-    result = subprocess.run([BINARY, "test", *arguments], cwd=cwd, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-                            text=True, timeout=3000, env=environment())
+    result = subprocess.run(
+        [BINARY, "test", *arguments],
+        cwd=cwd,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=3000,
+        env=environment(),
+    )
     result.stdout = re.sub(r"(?m)^  exploring .*\n", "", result.stdout)
     return result
 
 
 def list_schedules(output):
     """Returns the descriptions of the faults of each reported failure."""
-    return [[line.split(None, 1)[1] for line in block.splitlines()] for block in FAULT_LINES.findall(output)]
+    return [
+        [line.split(None, 1)[1] for line in block.splitlines()]
+        for block in FAULT_LINES.findall(output)
+    ]
 
 
 class ScriptTest(unittest.TestCase):
@@ -79,7 +89,9 @@ class Search(ScriptTest):
     def test_distinct_failures_are_minimal_reproducible_and_independent_of_jobs(self):
         body = 'c:explore { for_ms = 1000, runs = 40, faults = { "crash" } }' + PAID_ONCE + SHIPPED
         output = self.run_test(body, "--jobs", "1", code=1)
-        self.assertEqual(TIMING.sub("", output), TIMING.sub("", self.run_test(body, "--jobs", "3", code=1)))
+        self.assertEqual(
+            TIMING.sub("", output), TIMING.sub("", self.run_test(body, "--jobs", "3", code=1))
+        )
         self.assertIn("was received 2 times", output)
         self.assertIn("shipments: 0 is not at least 1", output)
         self.assertIn("explored 40 schedules", output)
@@ -87,8 +99,12 @@ class Search(ScriptTest):
         self.assertEqual([len(faults) for faults in schedules], [1, 1], output)
         for command, faults in zip(re.findall(r"to reproduce: (.*)", output), schedules):
             self.assertRegex(faults[0], r"^n\d crashed .* \(pay.lua:[5-8]\), for 1 s$")
-            replay = subprocess.run(command, shell=True, cwd=self.directory, capture_output=True, text=True)
-            self.assertEqual((replay.returncode, list_schedules(replay.stdout)), (1, [faults]), replay.stdout)
+            replay = subprocess.run(
+                command, shell=True, cwd=self.directory, capture_output=True, text=True
+            )
+            self.assertEqual(
+                (replay.returncode, list_schedules(replay.stdout)), (1, [faults]), replay.stdout
+            )
 
     def test_passing_search_states_its_extent(self):
         """A lost reply raises an error in the script, and lasts longer than the test's timeout."""
@@ -109,19 +125,27 @@ class Search(ScriptTest):
     def test_faults_of_a_later_interval_are_found_and_reported_in_junit(self):
         options = 'runs = 12, faults = { "crash" }, max_faults = 1'
         body = f"c:explore {{ for_ms = 1, {options} }} c:explore {{ for_ms = 1000, {options} }} c:run_for(2000)"
-        root = xml.etree.ElementTree.fromstring(self.run_test(body + PAID_ONCE, "--format", "junit", code=1))
-        self.assertRegex(root.find(".//failure").text, r"(?s)n\d crashed .* --schedule .*interval=2")
+        root = xml.etree.ElementTree.fromstring(
+            self.run_test(body + PAID_ONCE, "--format", "junit", code=1)
+        )
+        self.assertRegex(
+            root.find(".//failure").text, r"(?s)n\d crashed .* --schedule .*interval=2"
+        )
 
     def test_cluster_is_healed_when_explore_returns(self):
         body = """c:explore { for_ms = 1000 }
           t.ge(c:now_ms(), 20000)
           for _, node in ipairs(c:nodes()) do t.eq(node:last_applied(), c:leader():commit_index()) end"""
-        schedule = ", ".join(f'{{fault="{fault}", target={node}, delay_ms=900, for_ms=20000}}'
-                             for node, fault in enumerate(["power_loss", "pause", "partition"], 1))
+        schedule = ", ".join(
+            f'{{fault="{fault}", target={node}, delay_ms=900, for_ms=20000}}'
+            for node, fault in enumerate(["power_loss", "pause", "partition"], 1)
+        )
         self.run_test(body, "--schedule", schedule, code=0)
 
     def test_replay_fails_if_a_fault_does_not_occur(self):
-        output = self.run_test("c:explore { for_ms = 1000 }", "--schedule", '{fault="crash", at="pay.lua:99"}', code=1)
+        output = self.run_test(
+            "c:explore { for_ms = 1000 }", "--schedule", '{fault="crash", at="pay.lua:99"}', code=1
+        )
         self.assertIn('the fault {fault="crash", at="pay.lua:99"} did not occur', output)
 
     def test_transient_error_is_allowed_only_after_a_fault(self):
@@ -143,7 +167,9 @@ class Search(ScriptTest):
           c:explore { for_ms = 2000, runs = 48, max_faults = 1 }
           c:run_for(1500)"""
         output = self.run_test(body, "--seed", "1", code=1, script=script)
-        self.assertRegex(list_schedules(output)[0][0], "^all nodes got only errors from http://bank.example/")
+        self.assertRegex(
+            list_schedules(output)[0][0], "^all nodes got only errors from http://bank.example/"
+        )
 
     def test_report_omits_internal_calls_and_ends_with_the_last_actions(self):
         script = """local mk = require "moonkeeper"
@@ -168,41 +194,65 @@ class Search(ScriptTest):
           c:program("ship", { run_ms = 10, faults = {} })
           c:explore { for_ms = 1000, runs = 4, faults = { "refuse", "host_error", "crash" }, exclude = { "crash" } }
           t.eq(#c:http_requests(), 1)"""
-        self.assertIn("none of the faults was possible", self.run_test(body % '"http_error"', code=0))
+        self.assertIn(
+            "none of the faults was possible", self.run_test(body % '"http_error"', code=0)
+        )
         self.assertIn("was refused a connection", self.run_test(body % '"refuse"', code=1))
 
     def test_call_of_a_library_names_the_line_of_a_deployed_app(self):
-        self.write("client.lua", """local function post(depth)
+        self.write(
+            "client.lua",
+            """local function post(depth)
             if depth == 0 then require("moonkeeper").http.post "http://bank.example/" else post(depth - 1) end
           end
-          return post""")
-        self.write("app.lua", """local mk, post = require "moonkeeper", require "client"
+          return post""",
+        )
+        self.write(
+            "app.lua",
+            """local mk, post = require "moonkeeper", require "client"
           mk.while_leader("x", function() mk.task.sleep(500) post(30)
-            post(30) end)""")
+            post(30) end)""",
+        )
         body = """t.ok(c:deploy("app", "app.lua", { trial_ms = 0 }))
           c:explore { for_ms = 1000, runs = 8, faults = { "http_error" } }
           t.eq(c:http_requests()[2].status, 200)"""
-        self.assertIn("(app/client.lua:2 from app/app.lua:3)", list_schedules(self.run_test(body, code=1, script=""))[0][0])
+        self.assertIn(
+            "(app/client.lua:2 from app/app.lua:3)",
+            list_schedules(self.run_test(body, code=1, script=""))[0][0],
+        )
 
     def test_deployment_succeeds_during_faults(self):
-        self.write("app.lua", """local mk = require "moonkeeper"
-          mk.while_leader("x", function() assert(mk.http.post("http://bank.example/", { body = mk.config.get "v" })) end)""")
+        self.write(
+            "app.lua",
+            """local mk = require "moonkeeper"
+          mk.while_leader("x", function() assert(mk.http.post("http://bank.example/", { body = mk.config.get "v" })) end)""",
+        )
         body = """local function deploy(v) t.ok(c:deploy("app", "app.lua", { config = { v = v }, trial_ms = 1000 })) end
           deploy "1"
           local operator = require("moonkeeper").task.spawn(function() c:run_for(100) deploy "2" end)
           c:explore { for_ms = 4000 }
           operator:join()
           t.eq(table.remove(c:http_requests()).body, "2")"""
-        for schedule in ('{fault="redeploy"}', '{fault="redeploy", delay_ms=500}', '{fault="refuse", kind="http"}',
-                         '{fault="pause", for_ms=9000}, {fault="power_loss", target="other", for_ms=20000}'):
+        for schedule in (
+            '{fault="redeploy"}',
+            '{fault="redeploy", delay_ms=500}',
+            '{fault="refuse", kind="http"}',
+            '{fault="pause", for_ms=9000}, {fault="power_loss", target="other", for_ms=20000}',
+        ):
             self.run_test(body, "--schedule", schedule, code=0, script="")
 
     def test_invalid_schedules_are_rejected(self):
         body = "c:explore { for_ms = 1 }"
         self.assertIn("--schedule:1: ", self.run_test(body, "--schedule", "{", code=1))
-        self.assertIn("expected faults such as", self.run_test(body, "--schedule", 'fault="crash"', code=1))
-        self.assertIn("did you mean 'crash'", self.run_test(body, "--schedule", '{fault="crush"}', code=1))
-        self.assertIn("no selected test calls c:explore", self.run_test("", "--schedule", "", code=2))
+        self.assertIn(
+            "expected faults such as", self.run_test(body, "--schedule", 'fault="crash"', code=1)
+        )
+        self.assertIn(
+            "did you mean 'crash'", self.run_test(body, "--schedule", '{fault="crush"}', code=1)
+        )
+        self.assertIn(
+            "no selected test calls c:explore", self.run_test("", "--schedule", "", code=2)
+        )
 
 
 class Interrupts(ScriptTest):
@@ -212,9 +262,15 @@ class Interrupts(ScriptTest):
     def start(self, body, *flags, **streams):
         self.write("pay.lua", SCRIPT)
         self.write("test.lua", TEST % (body, self.OPTIONS) + 't.it("later", function() end)')
-        process = subprocess.Popen(["env", "--default-signal", BINARY, "test", "test.lua", "--jobs", "2", *flags],
-                                   cwd=self.directory, stdout=subprocess.PIPE, text=True, env=environment(),
-                                   start_new_session=True, **streams)
+        process = subprocess.Popen(
+            ["env", "--default-signal", BINARY, "test", "test.lua", "--jobs", "2", *flags],
+            cwd=self.directory,
+            stdout=subprocess.PIPE,
+            text=True,
+            env=environment(),
+            start_new_session=True,
+            **streams,
+        )
         self.addCleanup(process.kill)
         return process
 
@@ -236,16 +292,24 @@ class Interrupts(ScriptTest):
         return process
 
     def test_search_reports_the_failures_so_far(self):
-        process = self.search_until(r", [1-9]\d* failed", self.EXPLORE + PAID_ONCE, "--report", "report.html")
+        process = self.search_until(
+            r", [1-9]\d* failed", self.EXPLORE + PAID_ONCE, "--report", "report.html"
+        )
         output = self.interrupt(process, os.killpg, signal.SIGINT)
-        self.assertRegex(output, r"(?s)was received 2 times.*interrupted after \d+ schedules.*1 passed, 1 failed")
+        self.assertRegex(
+            output, r"(?s)was received 2 times.*interrupted after \d+ schedules.*1 passed, 1 failed"
+        )
         command = re.search(r"to reproduce: (.*)", output)[1]
-        replay = subprocess.run(command, shell=True, cwd=self.directory, capture_output=True, text=True)
+        replay = subprocess.run(
+            command, shell=True, cwd=self.directory, capture_output=True, text=True
+        )
         self.assertIn("was received 2 times", replay.stdout)
         self.assertEqual(list_schedules(replay.stdout)[0], list_schedules(output)[0])
 
     def test_unfinished_search_does_not_pass(self):
-        output = self.interrupt(self.search_until("schedules", self.EXPLORE), os.kill, signal.SIGTERM)
+        output = self.interrupt(
+            self.search_until("schedules", self.EXPLORE), os.kill, signal.SIGTERM
+        )
         self.assertRegex(output, r"skip  pays +interrupted")
 
     def test_failed_seeds_are_reported(self):
@@ -256,7 +320,9 @@ class Interrupts(ScriptTest):
             self.assertIsNone(process.poll())
             time.sleep(0.02)
         output = self.interrupt(process, os.kill, signal.SIGTERM)
-        self.assertRegex(output, r"(?s)always.*to reproduce: .*interrupted after \d+ of 1000000 seeds")
+        self.assertRegex(
+            output, r"(?s)always.*to reproduce: .*interrupted after \d+ of 1000000 seeds"
+        )
         self.assertIn("0 passed, 1 failed, 1 skipped", output)
 
 
@@ -270,55 +336,105 @@ class ScriptErrors(ScriptTest):
       %s"""
 
     def run_work(self, reaction, start='mk.while_leader("w", loop)', fault="http_error", code=1):
-        return self.run_test("c:explore { for_ms = 1000 }", "--schedule", f'{{fault="{fault}", kind="http"}}',
-                             script=self.WORK % (reaction, start), code=code)
+        return self.run_test(
+            "c:explore { for_ms = 1000 }",
+            "--schedule",
+            f'{{fault="{fault}", kind="http"}}',
+            script=self.WORK % (reaction, start),
+            code=code,
+        )
 
     def test_any_wording_is_tolerated_and_listed(self):
-        self.assertIn("tolerated: pay.lua:4: no luck (while_leader w)\n", self.run_work('error "no luck"', code=0))
+        self.assertIn(
+            "tolerated: pay.lua:4: no luck (while_leader w)\n",
+            self.run_work('error "no luck"', code=0),
+        )
         self.run_work("error {}", 'mk.singleton("s", loop)', code=0)
         self.run_work("assert(false)", "mk.timer.every(500, poll)", code=0)
-        self.run_work("assert(false)", "function tick() mk.timer.after(500, tick) poll() end mk.timer.after(1, tick)", code=0)
-        self.run_work('error "no"', 'mk.while_leader("w", function() mk.lock.with("l", loop) end)', code=0)
+        self.run_work(
+            "assert(false)",
+            "function tick() mk.timer.after(500, tick) poll() end mk.timer.after(1, tick)",
+            code=0,
+        )
+        self.run_work(
+            'error "no"', 'mk.while_leader("w", function() mk.lock.with("l", loop) end)', code=0
+        )
 
     def test_programming_errors_fail(self):
-        for mistake in ("print(response.json.id)", 'error("failed: " .. response.reason)', "string.rep()", "mk.http.get()",
-                        "mk.kv.get('a', { timout_ms = 1 })", "error('wrapped: ' .. select(2, pcall(nil)))"):
+        for mistake in (
+            "print(response.json.id)",
+            'error("failed: " .. response.reason)',
+            "string.rep()",
+            "mk.http.get()",
+            "mk.kv.get('a', { timout_ms = 1 })",
+            "error('wrapped: ' .. select(2, pcall(nil)))",
+        ):
             self.assertIn("This is a programming error", self.run_work(mistake))
 
     def test_work_must_recover(self):
-        self.assertIn("still failing", self.run_work('is_stuck = (is_stuck or "timeout: ") .. "x" error(is_stuck)',
-                                                     "mk.timer.every(500, poll)"))
-        self.assertIn("still failing", self.run_work('mk.fs.write("f", "") error "timeout: no"',
-                                                     'is_stuck = mk.fs.read "f" mk.task.sleep(500) poll()'))
+        self.assertIn(
+            "still failing",
+            self.run_work(
+                'is_stuck = (is_stuck or "timeout: ") .. "x" error(is_stuck)',
+                "mk.timer.every(500, poll)",
+            ),
+        )
+        self.assertIn(
+            "still failing",
+            self.run_work(
+                'mk.fs.write("f", "") error "timeout: no"',
+                'is_stuck = mk.fs.read "f" mk.task.sleep(500) poll()',
+            ),
+        )
         for start in "mk.task.spawn(loop)", "mk.timer.after(500, poll)":
             self.assertIn("Nothing runs this code again", self.run_work('error "no"', start))
 
     def test_rejected_settings_fail(self):
         body = 'c:inject { fault = "reconfigure", target = 1, delay_ms = 100, settings = { pay = { unknown = 1 } } }:wait()'
-        self.assertIn("rejected the option", self.run_test(body, script='require("moonkeeper").config.declare {}', code=1))
+        self.assertIn(
+            "rejected the option",
+            self.run_test(body, script='require("moonkeeper").config.declare {}', code=1),
+        )
 
     def test_assertion_after_successful_calls_fails(self):
-        start = 'mk.while_leader("w", function(lead) assert(lead.term == 1, "invariant") loop() end)'
+        start = (
+            'mk.while_leader("w", function(lead) assert(lead.term == 1, "invariant") loop() end)'
+        )
         self.assertIn("No call of the app had failed", self.run_work("", start, "crash"))
 
 
 class Monitors(ScriptTest):
     def monitor(self, options, steps, code):
-        return self.run_test(f"""local is_up = false
+        return self.run_test(
+            f"""local is_up = false
           local function on_n1(code) t.ok(c:node(1):eval(code .. " return true")) end
           c:wait_leader()
           local monitor = c:monitor {{ working = function() return is_up end, {options} }}
-          {steps}""", code=code, script="")
+          {steps}""",
+            code=code,
+            script="",
+        )
 
     def test_outage_is_measured_and_limited(self):
-        output = self.monitor("max_outage_ms = 3000", "c:run_for(2050) is_up = true monitor:stop()", 0)
+        output = self.monitor(
+            "max_outage_ms = 3000", "c:run_for(2050) is_up = true monitor:stop()", 0
+        )
         self.assertIn("longest outage of the work: 2.0 s", output)
-        self.assertIn("test.lua:10: the work was down for more than 3.0 s",
-                      self.monitor("max_outage_ms = 3000", "monitor:stop()", 1))
+        self.assertIn(
+            "test.lua:10: the work was down for more than 3.0 s",
+            self.monitor("max_outage_ms = 3000", "monitor:stop()", 1),
+        )
 
     def test_monitor_does_not_pass_vacuously(self):
-        self.monitor("", "c:monitor { max_outage_ms = 2000, working = function() c:run_for(30000) end } c:run_for(5000)", 1)
-        self.assertIn("no node is eligible", self.monitor("max_outage_ms = 1, nodes = function() end", "monitor:stop()", 1))
+        self.monitor(
+            "",
+            "c:monitor { max_outage_ms = 2000, working = function() c:run_for(30000) end } c:run_for(5000)",
+            1,
+        )
+        self.assertIn(
+            "no node is eligible",
+            self.monitor("max_outage_ms = 1, nodes = function() end", "monitor:stop()", 1),
+        )
         self.assertIn("a boolean or a number", self.monitor("", 'is_up = "17" monitor:stop()', 1))
 
     def test_brief_recoveries_do_not_end_an_outage(self):
@@ -327,24 +443,40 @@ class Monitors(ScriptTest):
         self.monitor("max_outage_ms = 3000, stable_ms = 200", steps, 0)
 
     def test_outage_needs_a_quorum_and_a_healthy_eligible_node(self):
-        for code, steps in ((0, "c:crash(2) c:pause(3)"), (0, "c:isolate(1)"), (0, "c:drain(1, 0)"),
-                            (0, "c:run_for(1000) t.ok(c:remove(1))"),
-                            (0, 'c:inject { fault = "host_hang", mock = "ship", target = 1, for_ms = 9000 }'),
-                            (0, 'c:inject { fault = "crash", target = 2, delay_ms = 2500 }'), (1, "c:crash(2)")):
+        for code, steps in (
+            (0, "c:crash(2) c:pause(3)"),
+            (0, "c:isolate(1)"),
+            (0, "c:drain(1, 0)"),
+            (0, "c:run_for(1000) t.ok(c:remove(1))"),
+            (0, 'c:inject { fault = "host_hang", mock = "ship", target = 1, for_ms = 9000 }'),
+            (0, 'c:inject { fault = "crash", target = 2, delay_ms = 2500 }'),
+            (1, "c:crash(2)"),
+        ):
             with self.subTest(steps):
-                self.monitor("max_outage_ms = 3000, nodes = { 1 }", steps + " c:run_for(5000)", code)
+                self.monitor(
+                    "max_outage_ms = 3000, nodes = { 1 }", steps + " c:run_for(5000)", code
+                )
 
     def test_status_must_report_an_outage_throughout_and_then_clear(self):
         options = "max_unreported_ms = 2000, clear_ms = 2000"
-        report, clear = """on_n1 "mk.health.report('x', { cause = 'down' })" c:run_for(5000) """, """on_n1 "mk.health.clear 'x'" """
+        report, clear = (
+            """on_n1 "mk.health.report('x', { cause = 'down' })" c:run_for(5000) """,
+            """on_n1 "mk.health.clear 'x'" """,
+        )
         self.monitor(options, report + clear + "is_up = true monitor:stop()", 0)
         self.monitor(options, "c:crash(2) c:run_for(5000)", 0)
-        self.assertIn("status reported no error", self.monitor(options, report + clear + "c:run_for(3000)", 1))
-        self.assertIn("status reported an error", self.monitor(options, report + "is_up = true monitor:stop()", 1))
+        self.assertIn(
+            "status reported no error", self.monitor(options, report + clear + "c:run_for(3000)", 1)
+        )
+        self.assertIn(
+            "status reported an error",
+            self.monitor(options, report + "is_up = true monitor:stop()", 1),
+        )
 
 
 class EachFault(unittest.TestCase):
     """Each fault of a dependency or an operator exposes a script in bugs/, but not its corrected version."""
+
     SCHEDULES = {
         "ignored_status": '{fault="http_error", kind="http", status=429}',
         "dropped_refusal": '{fault="refuse", kind="http"}',
@@ -367,13 +499,17 @@ class EachFault(unittest.TestCase):
         for name, schedule in self.SCHEDULES.items():
             with self.subTest(name):
                 output = run(KnownBugs.FILE, "--filter", name, "--schedule", schedule).stdout
-                self.assertEqual(re.findall(r"(?m)^  (ok|FAIL) +(\w+)", output),
-                                 [("FAIL", "buggy"), ("ok", "corrected")], output)
+                self.assertEqual(
+                    re.findall(r"(?m)^  (ok|FAIL) +(\w+)", output),
+                    [("FAIL", "buggy"), ("ok", "corrected")],
+                    output,
+                )
                 self.assertNotIn("did not occur", output)
 
 
 class KnownBugs(unittest.TestCase):
     """Explores the scripts in bugs/ with the default options."""
+
     FILE = os.path.join(HERE, "bugs", "all.lua")
     FAULTS_NEEDED = {"faulty_recovery": 2, "stale_cache": 2, "stale_problem": 2, "watch_gap": 2}
 
@@ -387,7 +523,9 @@ class KnownBugs(unittest.TestCase):
             with self.subTest(name):
                 output = run(self.FILE, "--filter", f"buggy {name}").stdout
                 self.assertRegex(output, r"explored \d+ schedules with \d+ faults: \d+ failed")
-                self.assertLessEqual(len(list_schedules(output)[0]), self.FAULTS_NEEDED.get(name, 1), output)
+                self.assertLessEqual(
+                    len(list_schedules(output)[0]), self.FAULTS_NEEDED.get(name, 1), output
+                )
 
     def test_every_corrected_script_passes(self):
         result = run(self.FILE, "--filter", "corrected")
@@ -402,11 +540,16 @@ class Recipes(ScriptTest):
                 for text, name in re.findall(r"(?s)```lua\n(-- (\S+\.lua)\n.*?)```", page.read()):
                     self.write(name, text)
                     if name == "audit.lua":
-                        self.write("audit_from_index.lua", text.replace('{ name =', '{ from_index = 1, name ='))
+                        self.write(
+                            "audit_from_index.lua",
+                            text.replace("{ name =", "{ from_index = 1, name ="),
+                        )
 
     def explore(self, name):
         """Runs a copy of recipes/NAME, which can then require the examples that are settings."""
-        shutil.copytree(os.path.join(HERE, "lib"), os.path.join(self.directory, "lib"), dirs_exist_ok=True)
+        shutil.copytree(
+            os.path.join(HERE, "lib"), os.path.join(self.directory, "lib"), dirs_exist_ok=True
+        )
         shutil.copy(os.path.join(HERE, "recipes", name), os.path.join(self.directory, "test.lua"))
         result = run("test.lua", cwd=self.directory)
         self.assertEqual(result.returncode, 0, result.stdout)

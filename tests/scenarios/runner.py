@@ -23,7 +23,9 @@ COUNTS = 't.it("counts", function() end, { seeds = 3 })\n'
 
 class Runner(unittest.TestCase):
     def setUp(self):
-        self.directory = tempfile.mkdtemp(prefix="moonkeeper test ")  # Printed commands must quote spaces.
+        self.directory = tempfile.mkdtemp(
+            prefix="moonkeeper test "
+        )  # Printed commands must quote spaces.
 
     def tearDown(self):
         shutil.rmtree(self.directory, ignore_errors=True)
@@ -75,25 +77,34 @@ class Files(Runner):
 
     def test_unknown_test_option(self):
         path = self.file(HEAD + 't.it("a", function() end, { seed = 3 })\n')
-        self.assert_usage_error(f"{path}:2: t.it: unknown option seed; expected modes, seeds or timeout_ms",
-                     path)
+        self.assert_usage_error(
+            f"{path}:2: t.it: unknown option seed; expected modes, seeds or timeout_ms", path
+        )
 
     def test_directory_expands_to_sorted_files(self):
         for name in ("b.lua", "a.lua", "notes.txt", ".hidden.lua"):
             self.file(HEAD + PASSES, name)
         result = moonkeeper("test", self.directory, "--list")
         self.assertEqual(result.returncode, 0)
-        self.assertEqual(result.stdout.splitlines(),
-                         [f"{self.directory}/{name}.lua:2: passes (sim, real)" for name in "ab"])
+        self.assertEqual(
+            result.stdout.splitlines(),
+            [f"{self.directory}/{name}.lua:2: passes (sim, real)" for name in "ab"],
+        )
 
 
 class Flags(Runner):
     def test_invalid_values(self):
         path = self.file(HEAD + PASSES)
-        self.assert_usage_error('invalid --seed "x": must be a non-negative integer', path, "--seed", "x")
-        self.assert_usage_error('invalid --seeds "0": must be a positive integer', path, "--seeds", "0")
+        self.assert_usage_error(
+            'invalid --seed "x": must be a non-negative integer', path, "--seed", "x"
+        )
+        self.assert_usage_error(
+            'invalid --seeds "0": must be a positive integer', path, "--seeds", "0"
+        )
         self.assert_usage_error('invalid --jobs "0": must be between 1 and', path, "--jobs", "0")
-        self.assert_usage_error('invalid --format "xml": must be tap or junit', path, "--format", "xml")
+        self.assert_usage_error(
+            'invalid --format "xml": must be tap or junit', path, "--format", "xml"
+        )
         self.assert_usage_error("did you mean --format?", path, "--fromat", "tap")
         self.assert_usage_error('no test has "nothing" in its name', path, "--filter", "nothing")
 
@@ -104,9 +115,15 @@ class Flags(Runner):
 
     def test_skipping_every_test_is_an_error(self):
         for flags in (), ("--format", "tap"):
-            self.assertIn("all tests were skipped: they require a run with --real\n", self.run_text(HEAD + SKIPS, *flags, code=2).stderr)
+            self.assertIn(
+                "all tests were skipped: they require a run with --real\n",
+                self.run_text(HEAD + SKIPS, *flags, code=2).stderr,
+            )
         sim = HEAD + 't.requires "sim"\n' + PASSES
-        self.assertIn("all tests were skipped: they require a run without --real\n", self.run_text(sim, "--real", code=2).stderr)
+        self.assertIn(
+            "all tests were skipped: they require a run without --real\n",
+            self.run_text(sim, "--real", code=2).stderr,
+        )
         self.assertIn("1 passed, 0 failed, 1 skipped", self.run_text(HEAD + PASSES + SKIPS).stdout)
 
     def test_filter_matches_the_qualified_name(self):
@@ -116,21 +133,29 @@ class Flags(Runner):
 
     def test_filters_can_be_repeated(self):
         text = HEAD + "".join(f't.it("{name}", print)\n' for name in ("ab", "ac", "ad", "e", "f"))
-        output = self.run_text(text, "--list", "-f", "a", "--filter", "e", "--filter-out", "c", "--filter-out=d").stdout
+        output = self.run_text(
+            text, "--list", "-f", "a", "--filter", "e", "--filter-out", "c", "--filter-out=d"
+        ).stdout
         self.assertEqual(re.findall(r": (\w+) \(", output), ["ab", "e"])
-        self.assert_usage_error("no test passes the filters", self.file(text), "-f", "e", "--filter-out", "e")
+        self.assert_usage_error(
+            "no test passes the filters", self.file(text), "-f", "e", "--filter-out", "e"
+        )
 
     def test_parallel_results_are_printed_in_order(self):
         spin = 't.it("%s", function() local n = 0 for i = 1, %d do n = n + i end end)\n'
         text = HEAD + spin % ("long", 2000000) + spin % ("short", 1) + spin % ("third", 1)
         lines = self.run_text(text, "--jobs", "2").stdout.splitlines()
-        self.assertEqual([line.split()[1] for line in lines if line.startswith("  ok")],
-                         ["long", "short", "third"])
+        self.assertEqual(
+            [line.split()[1] for line in lines if line.startswith("  ok")],
+            ["long", "short", "third"],
+        )
 
 
 class Conventions(Runner):
     def test_hooks_surround_a_test_even_if_it_fails(self):
-        output = self.run_text(HEAD + """
+        output = self.run_text(
+            HEAD
+            + """
             local function say(text) return function() print("<" .. text .. ">") end end
             t.before_each(say "a")
             t.after_each(function() say "e"() t.fail "later failure" end)
@@ -139,39 +164,66 @@ class Conventions(Runner):
               t.before_each(say "b")
               t.after_each(say "d")
               t.it("fails", function() say "c"() t.fail "first failure" end)
-            end)""", code=1).stdout
+            end)""",
+            code=1,
+        ).stdout
         self.assertEqual("".join(re.findall(r"<(\w)>", output)), "abcde")
         self.assertIn("first failure", output)
 
     def test_failed_hook_fails_the_test(self):
         test = 't.it("a", function() print "has run" end)'
-        self.assertNotIn("has run", self.run_text(HEAD + "t.before_each(t.fail) " + test, code=1).stdout)
-        self.assertIn("has run", self.run_text(HEAD + "t.after_each(t.fail) " + test, code=1).stdout)
+        self.assertNotIn(
+            "has run", self.run_text(HEAD + "t.before_each(t.fail) " + test, code=1).stdout
+        )
+        self.assertIn(
+            "has run", self.run_text(HEAD + "t.after_each(t.fail) " + test, code=1).stdout
+        )
 
     def test_pending_tests_are_skipped(self):
-        text = HEAD + 't.pending("a", t.fail) t.it "b" t.it("c", function() t.pending "no model" t.fail() end)'
-        self.assertRegex(self.run_text(text).stdout, "(?s)pending: no model.*0 passed, 0 failed, 3 skipped")
+        text = (
+            HEAD
+            + 't.pending("a", t.fail) t.it "b" t.it("c", function() t.pending "no model" t.fail() end)'
+        )
+        self.assertRegex(
+            self.run_text(text).stdout, "(?s)pending: no model.*0 passed, 0 failed, 3 skipped"
+        )
 
     def test_assertions_on_raised_errors(self):
-        for code, call in ((0, "has_error(raise)"), (0, 'has_error(raise, "boom")'), (0, 'error_matches(raise, "o+m")'),
-                           (1, "has_error(print)"), (1, 'has_error(raise, "boo")'), (1, 'error_matches(raise, "bam")'),
-                           (1, "has_error(nil)"), (1, "has_error(function() error { 1 } end, { 2 })")):
-            self.run_text(HEAD + f'local function raise() error "boom" end t.it("a", function() t.{call} end)', code=code)
+        for code, call in (
+            (0, "has_error(raise)"),
+            (0, 'has_error(raise, "boom")'),
+            (0, 'error_matches(raise, "o+m")'),
+            (1, "has_error(print)"),
+            (1, 'has_error(raise, "boo")'),
+            (1, 'error_matches(raise, "bam")'),
+            (1, "has_error(nil)"),
+            (1, "has_error(function() error { 1 } end, { 2 })"),
+        ):
+            self.run_text(
+                HEAD
+                + f'local function raise() error "boom" end t.it("a", function() t.{call} end)',
+                code=code,
+            )
 
     def test_scripts_are_found_next_to_the_test(self):
         os.mkdir(os.path.join(self.directory, "lib"))
         self.file("", "lib/module.lua")
         self.file('require "module"', "user.lua")
         self.file("", "app.lua")
-        self.run_text(HEAD + """t.it("a", function()
+        self.run_text(
+            HEAD
+            + """t.it("a", function()
               local c <close> = t.cluster { n = 1, scripts = { { script = "user.lua", lua_path = "lib/?.lua" } } }
               c:start()
               t.ok(c:deploy("deployed", "app.lua", { trial_ms = 0 }))
               for _, app in ipairs(t.ok(c:reload(1, { scripts = { "app.lua" } }))) do t.ne(app.outcome, "failed") end
-            end)""")
+            end)"""
+        )
 
     def test_both_forms_of_a_mock_accept_the_same_values(self):
-        self.run_text(HEAD + """t.it("a", function()
+        self.run_text(
+            HEAD
+            + """t.it("a", function()
               local c <close> = t.cluster { n = 1 }
               c:program("daemon", { run_ms = math.huge })
               c:http_server("http://a.example/", function() return { status = { 503, 200 } } end)
@@ -179,7 +231,8 @@ class Conventions(Runner):
               for _, status in ipairs { 503, 200, 200 } do
                 t.eq(c:node(1):eval 'return mk.http.get("http://a.example/").status', status)
               end
-            end)""")
+            end)"""
+        )
 
 
 class Failures(Runner):
@@ -194,14 +247,16 @@ class Failures(Runner):
         self.assertIn(".a: got 1, expected 2", output)
         rerun = re.search(r"to reproduce: (.*)", output).group(1)
         self.assertIn("--filter it --seed 1", rerun)
-        again = subprocess.run(rerun, shell=True, stdout=subprocess.PIPE, text=True, timeout=60,
-                               env=environment())
+        again = subprocess.run(
+            rerun, shell=True, stdout=subprocess.PIPE, text=True, timeout=60, env=environment()
+        )
         self.assertEqual(again.returncode, 1)
         self.assertIn("0 passed, 1 failed; 1 runs", again.stdout)
 
     def test_only_the_seeds_that_failed_are_named(self):
-        output = self.assert_fails("t.ne(math.random(4), 1)", "failed with",
-                             options="{ seeds = 40 }")
+        output = self.assert_fails(
+            "t.ne(math.random(4), 1)", "failed with", options="{ seeds = 40 }"
+        )
         first = re.search(r"failed with (\d+) of 40 seeds: .*; showing seed (\d+)", output)
         self.assertGreater(int(first.group(1)), 0)
         self.assertLess(int(first.group(1)), 40)
@@ -210,23 +265,32 @@ class Failures(Runner):
         self.assertEqual(again.returncode, 1)
 
     def test_failure_prints_recent_cluster_events(self):
-        output = self.assert_fails("local c <close> = t.cluster { n = 3, mode = mode } c:start()\n"
-                             "  t.eq(c:wait_leader(), nil)", "test.lua:4: ")
+        output = self.assert_fails(
+            "local c <close> = t.cluster { n = 3, mode = mode } c:start()\n"
+            "  t.eq(c:wait_leader(), nil)",
+            "test.lua:4: ",
+        )
         self.assertRegex(output, r"recent events \(seconds, node, event\)\n(.*\n)* +0\.\d+  n\d ")
 
     def test_misspelled_option_suggests_a_correction(self):
-        self.assert_fails("t.cluster { latancy_ms = 3 }", "test.lua:3: t.cluster: unknown option "
-                    '"latancy_ms"; did you mean "latency_ms"?')
+        self.assert_fails(
+            "t.cluster { latancy_ms = 3 }",
+            "test.lua:3: t.cluster: unknown option " '"latancy_ms"; did you mean "latency_ms"?',
+        )
 
     def test_unknown_node(self):
-        self.assert_fails("t.cluster { n = 3 }:node(4)",
-                    "test.lua:3: unknown node 4; expected 1 to 3")
+        self.assert_fails(
+            "t.cluster { n = 3 }:node(4)", "test.lua:3: unknown node 4; expected 1 to 3"
+        )
 
     def test_invalid_action_arguments_report_line_and_hint(self):
         invalid_calls = [
             ('c:delay(1, 2, 10, 20, { typ = "vote" })', "'typ'; did you mean 'type'?"),
             ('c:delay(1, 2, 10, 20, { type = "vot" })', "message type 'vot'; did you mean 'vote'?"),
-            ('c:rpcs { type = "zzzzzzz" }', "expected one of vote, append, snapshot, install_snapshot, timeout_now, "),
+            (
+                'c:rpcs { type = "zzzzzzz" }',
+                "expected one of vote, append, snapshot, install_snapshot, timeout_now, ",
+            ),
             ("c:delay(1, 2)", "min_ms must be a non-negative duration in ms, got nil"),
             ("c:drop(1, 2)", "p must be a probability between 0 and 1, got nil"),
             ("c:drop(1, 2, 1, { cuont = 1 })", "unknown option 'cuont'"),
@@ -247,8 +311,14 @@ class Failures(Runner):
             ('t.cluster { mode = "reel" }', "'reel'; did you mean 'real'?"),
             ('t.cluster { mode = "real" }', "mode is 'real', but the test runs in 'sim'"),
         ]
-        text = HEAD + "local c\n" + "".join(
-            f't.it("it", function() c = t.cluster {{}}\n  {call}\nend)\n' for call, _ in invalid_calls)
+        text = (
+            HEAD
+            + "local c\n"
+            + "".join(
+                f't.it("it", function() c = t.cluster {{}}\n  {call}\nend)\n'
+                for call, _ in invalid_calls
+            )
+        )
         output = self.run_text(text, code=1).stdout
         self.assertIn(f"0 passed, {len(invalid_calls)} failed", output)
         for number, (call, words) in enumerate(invalid_calls):
@@ -257,8 +327,9 @@ class Failures(Runner):
             self.assertIn(words, reported.group(1), call)
 
     def test_custom_event_names_are_accepted(self):
-        self.run_text(HEAD + 't.it("it", function() t.eq(t.cluster {}:events { name = "a.b" }, {}) '
-                      "end)\n")
+        self.run_text(
+            HEAD + 't.it("it", function() t.eq(t.cluster {}:events { name = "a.b" }, {}) ' "end)\n"
+        )
 
     def test_endless_loop_fails_only_its_test(self):
         text = HEAD + 't.it("spins", function() while true do end end)\n' + PASSES
@@ -267,13 +338,18 @@ class Failures(Runner):
         self.assertIn("1 passed, 1 failed", output)
 
     def test_timeout_uses_simulated_time(self):
-        self.assert_fails("local mk = require 'moonkeeper' while true do mk.task.sleep(1000) end",
-                    "test.lua:2: test timed out after 5000 ms (timeout_ms)",
-                    options="{ timeout_ms = 5000 }")
+        self.assert_fails(
+            "local mk = require 'moonkeeper' while true do mk.task.sleep(1000) end",
+            "test.lua:2: test timed out after 5000 ms (timeout_ms)",
+            options="{ timeout_ms = 5000 }",
+        )
 
     def test_background_task_error_fails_the_test(self):
-        self.assert_fails("require 'moonkeeper'.task.spawn(function() error('in a task') end)\n"
-                    "  require 'moonkeeper'.task.sleep(10)", "test.lua:3: in a task")
+        self.assert_fails(
+            "require 'moonkeeper'.task.spawn(function() error('in a task') end)\n"
+            "  require 'moonkeeper'.task.sleep(10)",
+            "test.lua:3: in a task",
+        )
 
     def test_memory_exhaustion_fails_only_its_test(self):
         text = HEAD + 't.it("eats", function() local s = "x" while true do s = s .. s end end)\n'
@@ -283,8 +359,12 @@ class Failures(Runner):
 
     def test_a_process_that_dies_is_reported_with_its_test(self):
         text = HEAD + 't.it("dies", function() while true do end end)\n' + PASSES
-        with subprocess.Popen([BINARY, "test", self.file(text), "--jobs", "1"],
-                              stdout=subprocess.PIPE, text=True, env=environment()) as runner:
+        with subprocess.Popen(
+            [BINARY, "test", self.file(text), "--jobs", "1"],
+            stdout=subprocess.PIPE,
+            text=True,
+            env=environment(),
+        ) as runner:
             os.kill(self.wait_for_child(runner), signal.SIGKILL)
             output = runner.communicate(timeout=60)[0]
         self.assertEqual(runner.returncode, 1, output)
@@ -307,16 +387,22 @@ class Formats(Runner):
         output = self.run_text(TWO + SKIPS, "--format", "tap", code=1).stdout
         lines = [line for line in output.splitlines() if not line.startswith("  ")]
         path = os.path.join(self.directory, "test.lua")
-        self.assertEqual(lines, ["TAP version 14", "1..3", f"ok 1 - {path}: passes",
-                                 f"not ok 2 - {path}: fails",
-                                 f'ok 3 - {path}: needs processes # SKIP needs mode "real"'])
+        self.assertEqual(
+            lines,
+            [
+                "TAP version 14",
+                "1..3",
+                f"ok 1 - {path}: passes",
+                f"not ok 2 - {path}: fails",
+                f'ok 3 - {path}: needs processes # SKIP needs mode "real"',
+            ],
+        )
         self.assertIn(f"  message: |2\n    {path}:3: got 1, expected 2\n", output)
 
     def test_junit_output(self):
         output = self.run_text(TWO + SKIPS, "--format", "junit", code=1).stdout
         suites = xml.etree.ElementTree.fromstring(output)
-        self.assertEqual([suites.get(k) for k in ("tests", "failures", "skipped")],
-                         ["3", "1", "1"])
+        self.assertEqual([suites.get(k) for k in ("tests", "failures", "skipped")], ["3", "1", "1"])
         cases = suites.findall("./testsuite/testcase")
         self.assertEqual([c.get("name") for c in cases], ["passes", "fails", "needs processes"])
         self.assertIn("got 1, expected 2", cases[1].find("failure").get("message"))
@@ -351,31 +437,47 @@ class Readme(Runner):
         self.assertIn("was received 2 times", output)
 
     def test_the_queue_example_finishes_its_task(self):
-        with open(os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../lua/reference/queues.md")) as f:
+        with open(
+            os.path.join(
+                os.path.dirname(os.path.abspath(__file__)), "../../lua/reference/queues.md"
+            )
+        ) as f:
             app = self.file(re.search(r"(?s)```lua\n(.*?)```", f.read())[1], "images.lua")
-        self.run_text("""local t = require "moonkeeper.test"
+        self.run_text(
+            """local t = require "moonkeeper.test"
           t.it("resizes", function()
             local c <close> = t.cluster { scripts = { "APP" } }
             c:start()
             c:run_for(2000)
             local task = t.ok(c:query("mk.jobs", "run", { queue = "images", kind = "resize", key = "photo-17" }))
             t.eq(task.result, { width = 400, attempt = 1 })
-          end)""".replace("APP", app))
+          end)""".replace(
+                "APP", app
+            )
+        )
 
     def save_examples(self, counter):
         """Returns the names of the tests. `counter` is the key that the next version of the invoice app uses."""
         self.file(self.INVOICES.replace("KEY", "count") % "invoices", "invoices_previous.lua")
         self.file(self.INVOICES.replace("KEY", counter) % "sender", "invoices.lua")
-        with open(os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../lua/TESTING.md")) as f:
+        with open(
+            os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../lua/TESTING.md")
+        ) as f:
             examples = re.findall(r"```lua\n(-- (\w+\.lua)\n.*?)```", f.read(), re.DOTALL)
         for text, name in examples:
             self.file(text, name)
         return [name for _, name in examples if name.endswith("_test.lua")]
 
     def run_examples(self, *tests, code):
-        result = subprocess.run([BINARY, "test", *tests], cwd=self.directory, stdout=subprocess.PIPE,
-                                stderr=subprocess.STDOUT, text=True, timeout=300,
-                                env=environment())
+        result = subprocess.run(
+            [BINARY, "test", *tests],
+            cwd=self.directory,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=300,
+            env=environment(),
+        )
         self.assertEqual(result.returncode, code, result.stdout)
         return result.stdout
 

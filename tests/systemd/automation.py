@@ -15,7 +15,9 @@ from hosts import skip  # noqa: E402
 from releases import released_package, write_next_package  # noqa: E402
 from systemd_hosts import ENVIRONMENT, SOURCE, HostsTest, main  # noqa: E402
 
-PLAYBOOK = re.search(r"```yaml\n(.*?)```", (SOURCE / "conf/guide/automation.md").read_text(), re.S)[1]
+PLAYBOOK = re.search(r"```yaml\n(.*?)```", (SOURCE / "conf/guide/automation.md").read_text(), re.S)[
+    1
+]
 JOBS = 'return { jobs = { { name = "job", schedule = "@yearly", argv = { "echo", { from_file = "/etc/hostname" } } } } }'
 # Replaces ssh, whose last argument is the command.
 SSH = '#!/bin/sh\nfor last; do :; done\nexec {} "$last"\n'
@@ -24,7 +26,9 @@ SSH = '#!/bin/sh\nfor last; do :; done\nexec {} "$last"\n'
 class RoleTest(HostsTest):
     @classmethod
     def prepare(cls):
-        cls.hosts.each(lambda x: x.sh("apt-get install -y --no-install-recommends python3-apt", timeout=300))
+        cls.hosts.each(
+            lambda x: x.sh("apt-get install -y --no-install-recommends python3-apt", timeout=300)
+        )
         cls.directory = pathlib.Path(cls.hosts.directory, "controller")
         (cls.directory / "apps").mkdir(parents=True)
         (cls.directory / "apps/jobs.lua").write_text(JOBS)
@@ -35,18 +39,38 @@ class RoleTest(HostsTest):
         inventory = "[moonkeeper]\n"
         for x in self.hosts.nodes:
             ssh = self.directory / f"ssh-{x.name}"
-            ssh.write_text(SSH.format("sh -c 'exit 255'" if x in unreachable else shlex.join(x.command(["sh", "-c"]))))
+            ssh.write_text(
+                SSH.format(
+                    "sh -c 'exit 255'" if x in unreachable else shlex.join(x.command(["sh", "-c"]))
+                )
+            )
             ssh.chmod(0o755)
             inventory += f"{x.name} moonkeeper_address={x.host} ansible_ssh_executable={ssh}\n"
         (self.directory / "inventory").write_text(inventory)
-        settings = {"ROLES_PATH": SOURCE / "conf/ansible", "PIPELINING": 1, "SSH_TRANSFER_METHOD": "piped", "SSH_ARGS": "",
-                    "GATHERING": "explicit", "PYTHON_INTERPRETER": "/usr/bin/python3", "HOME": self.directory}
-        done = subprocess.run(["ansible-playbook", "-vvv", "-i", "inventory", "site.yml", *options], cwd=self.directory,
-                              env=ENVIRONMENT | {f"ANSIBLE_{key}": str(value) for key, value in settings.items()},
-                              input="", capture_output=True, text=True, timeout=600, check=False)
+        settings = {
+            "ROLES_PATH": SOURCE / "conf/ansible",
+            "PIPELINING": 1,
+            "SSH_TRANSFER_METHOD": "piped",
+            "SSH_ARGS": "",
+            "GATHERING": "explicit",
+            "PYTHON_INTERPRETER": "/usr/bin/python3",
+            "HOME": self.directory,
+        }
+        done = subprocess.run(
+            ["ansible-playbook", "-vvv", "-i", "inventory", "site.yml", *options],
+            cwd=self.directory,
+            env=ENVIRONMENT | {f"ANSIBLE_{key}": str(value) for key, value in settings.items()},
+            input="",
+            capture_output=True,
+            text=True,
+            timeout=600,
+            check=False,
+        )
         self.output = done.stdout + done.stderr
         self.assertEqual(done.returncode == 0, succeeds, self.output[-5000:])
-        self.assertNotRegex(self.output + "".join(x.journal() for x in self.hosts.nodes), r"mk_\S+@")
+        self.assertNotRegex(
+            self.output + "".join(x.journal() for x in self.hosts.nodes), r"mk_\S+@"
+        )
         return sum(map(int, re.findall(r" changed=(\d+) ", done.stdout)))
 
 
@@ -59,12 +83,16 @@ class Installation(RoleTest):
             self.assertIn("No member has answered", self.output)
         self.play()
         self.hosts.wait_settled(voters=3)
-        self.assertEqual(first.sh("moonkeeper members -o simple | sort").split(), ["n1", "n2", "n3"])
+        self.assertEqual(
+            first.sh("moonkeeper members -o simple | sort").split(), ["n1", "n2", "n3"]
+        )
         self.assertEqual(self.play(), 0)
         (self.directory / "apps/jobs.lua").write_text(JOBS.replace("yearly", "monthly"))
         self.assertEqual(self.play("--check"), 1)
         self.assertIn("@yearly", third.sh("moonkeeper cron list"))
-        self.assertTrue(json.loads(first.sh(f"moonkeeper announce {first.host} eth0 -o json"))["changed"])
+        self.assertTrue(
+            json.loads(first.sh(f"moonkeeper announce {first.host} eth0 -o json"))["changed"]
+        )
 
         # The host that created the cluster is reinstalled.
         first.sh("systemctl stop moonkeeper; rm -r /etc/moonkeeper/node.lua /var/lib/moonkeeper/*")
@@ -87,15 +115,23 @@ class Preparation(RoleTest):
         first, second, third = self.hosts.nodes
         shutil.copy(os.environ["MK_PACKAGE"], self.directory / "moonkeeper.deb")
         (self.directory / "apps/vip.lua").write_text(
-            'return { addresses = { { address = "10.0.0.100/24", interface = "eth0", labels = { "front" } } } }')
+            'return { addresses = { { address = "10.0.0.100/24", interface = "eth0", labels = { "front" } } } }'
+        )
         (self.directory / "apps/web.lua").write_text(
-            'return { workers = { { name = "web", argv = { "sleep", "infinity" }, user = "www-data" } } }')
+            'return { workers = { { name = "web", argv = { "sleep", "infinity" }, user = "www-data" } } }'
+        )
         (self.directory / "apps/bad.lua").write_text('error "a typo"')
-        apps = [{"name": "vip", "source": "bundled:vip", "config": "vip.lua", "trial": "3s"},
-                {"name": "web", "source": "bundled:worker", "config": "web.lua", "trial": "3s"}]
+        apps = [
+            {"name": "vip", "source": "bundled:vip", "config": "vip.lua", "trial": "3s"},
+            {"name": "web", "source": "bundled:worker", "config": "web.lua", "trial": "3s"},
+        ]
         self.set_variables("n1", moonkeeper_vip=True, moonkeeper_runners=["www-data"])
         self.set_variables("n3", moonkeeper_witness=True)
-        self.play("-e", json.dumps({"moonkeeper_apps": [{"name": "bad", "source": "bad.lua"}, *apps]}), succeeds=False)
+        self.play(
+            "-e",
+            json.dumps({"moonkeeper_apps": [{"name": "bad", "source": "bad.lua"}, *apps]}),
+            succeeds=False,
+        )
         self.assertIn("a typo", self.output)
         self.assertEqual(first.sh("moonkeeper apps list -o simple").split(), [])
         self.assertIn("witness remove n3", third.sh("moonkeeper status"))
@@ -117,7 +153,9 @@ class Upgrade(RoleTest):
         first, second, _ = self.hosts.nodes
         shutil.copy(released_package("0.4.0"), self.directory / "moonkeeper.deb")
         self.play()
-        self.hosts.deploy("tasks", "bundled:tasks", 'return { kinds = { ok = { argv = { "true" } } } }')
+        self.hosts.deploy(
+            "tasks", "bundled:tasks", 'return { kinds = { ok = { argv = { "true" } } } }'
+        )
         first.sh("moonkeeper kv put color blue")
 
         # All nodes of the release stop before one is upgraded.
@@ -136,7 +174,9 @@ class Upgrade(RoleTest):
         self.play()
         self.hosts.wait_settled(voters=3)
         self.assertIn("blue", second.sh("moonkeeper kv get color"))
-        self.assertEqual(first.sh("moonkeeper apps show cron -o json | grep -o '\"version\": *[0-9]*'")[-1], "2")
+        self.assertEqual(
+            first.sh("moonkeeper apps show cron -o json | grep -o '\"version\": *[0-9]*'")[-1], "2"
+        )
 
         # Later upgrades are rolling.
         write_next_package(os.environ["MK_PACKAGE"], self.directory / "moonkeeper.deb")
@@ -157,7 +197,9 @@ if __name__ == "__main__":
     if not shutil.which("ansible-playbook"):
         skip("requires ansible-core")
     try:
-        released_package("0.4.0")  # The build may install packages, which requires the machine's network.
+        released_package(
+            "0.4.0"
+        )  # The build may install packages, which requires the machine's network.
     except unittest.SkipTest as reason:
         skip(reason)
     main(downloads=["python3-apt"], older_packages=[released_package("0.4.0")])

@@ -46,12 +46,18 @@ end)
 
 def find_processes(host):
     """Returns the PIDs of moonkeeper's processes by role."""
+
     def children(unit, parents, name="mk-supervisor"):
-        return [pid for pid in host.processes(unit)
-                if parent(pid) in parents and pathlib.Path(f"/proc/{pid}/comm").read_text() == name + "\n"]
+        return [
+            pid
+            for pid in host.processes(unit)
+            if parent(pid) in parents
+            and pathlib.Path(f"/proc/{pid}/comm").read_text() == name + "\n"
+        ]
 
     def is_cleanup(pid):
         return not pathlib.Path(f"/proc/{pid}/cmdline").read_text().endswith("\0" "0\0")
+
     found = {"guardian": [host.guardian_pid()], "runner": [host.main_pid(RUNNER)]}
     found["node"] = children(NODE, found["guardian"], "moonkeeper")
     found["memory holder"] = children(NODE, found["guardian"], "mk-memory")
@@ -68,14 +74,22 @@ class Cleanup(HostsTest):
 
     def setUp(self):
         self.host = self.hosts.nodes[0]
-        self.host.sh(f"""rm -rf /srv/runs {DROP_INS}; install -d -m 777 /srv/runs; echo sleep 0.2 >/srv/undo
-            systemctl enable --now moonkeeper-runner@www-data.socket""")
-        self.addCleanup(self.host.eventually, """: >/srv/undo; systemctl start moonkeeper
-            moonkeeper apps remove test; moonkeeper cleanups clear""")
+        self.host.sh(
+            f"""rm -rf /srv/runs {DROP_INS}; install -d -m 777 /srv/runs; echo sleep 0.2 >/srv/undo
+            systemctl enable --now moonkeeper-runner@www-data.socket"""
+        )
+        self.addCleanup(
+            self.host.eventually,
+            """: >/srv/undo; systemctl start moonkeeper
+            moonkeeper apps remove test; moonkeeper cleanups clear""",
+        )
 
     def restart_with(self, settings=""):
-        self.host.write(f"{DROP_INS}/test.conf", "[Unit]\nStartLimitIntervalSec=0\n"
-                        f"[Service]\nRestartSec=100ms\nReadWritePaths=/srv/runs\n{settings}\n")
+        self.host.write(
+            f"{DROP_INS}/test.conf",
+            "[Unit]\nStartLimitIntervalSec=0\n"
+            f"[Service]\nRestartSec=100ms\nReadWritePaths=/srv/runs\n{settings}\n",
+        )
         self.host.sh("systemctl daemon-reload; systemctl restart moonkeeper")
         self.hosts.wait_settled()
 
@@ -144,13 +158,17 @@ class Cleanup(HostsTest):
 
     def test_removal_waits_for_the_local_node(self):
         self.restart_with()
-        self.host.sh("""systemctl stop moonkeeper
-            moonkeeper apps remove test 2>&1 | { read -r warning; systemctl start moonkeeper; grep 'not deployed'; }""")
+        self.host.sh(
+            """systemctl stop moonkeeper
+            moonkeeper apps remove test 2>&1 | { read -r warning; systemctl start moonkeeper; grep 'not deployed'; }"""
+        )
 
     def kill_guardian_of_sudo_work(self, undo, timeout_ms):
         self.host.write("/srv/undo", undo)
-        self.host.sh(f"""mkdir {DROP_INS}; ln -s /dev/null {DROP_INS}/hardening.conf
-            echo 'ALL ALL=NOPASSWD: ALL' >/etc/sudoers.d/all""")
+        self.host.sh(
+            f"""mkdir {DROP_INS}; ln -s /dev/null {DROP_INS}/hardening.conf
+            echo 'ALL ALL=NOPASSWD: ALL' >/etc/sudoers.d/all"""
+        )
         self.restart_with("Restart=no\nTimeoutStopSec=1s")
         self.hosts.deploy("test", SUDO_SCRIPT % timeout_ms)
         self.host.eventually("pgrep -fx 'sleep 701'")
@@ -160,7 +178,9 @@ class Cleanup(HostsTest):
         self.assertEqual(self.host.processes(NODE), [])
 
     def test_cleanup_follows_the_work_and_extends_the_stop_timeout(self):
-        self.kill_guardian_of_sudo_work("pgrep -fx 'sleep 701' || { sudo sleep 2 && : >/srv/runs/done; }", 10000)
+        self.kill_guardian_of_sudo_work(
+            "pgrep -fx 'sleep 701' || { sudo sleep 2 && : >/srv/runs/done; }", 10000
+        )
         self.assertEqual(self.runs(), {"done"})
 
     def test_cleanup_that_its_supervisor_cannot_kill_does_not_outlive_the_service(self):

@@ -25,7 +25,9 @@ class Package(HostsTest):
         cls.host = cls.hosts.nodes[0]
 
     def test_packaging_preserves_the_links_of_the_manual(self):
-        subprocess.run([SOURCE / "tests/lint/installation.sh", os.environ["MK_PACKAGE"]], check=True)
+        subprocess.run(
+            [SOURCE / "tests/lint/installation.sh", os.environ["MK_PACKAGE"]], check=True
+        )
 
     def test_life_cycle(self):
         self.install()
@@ -40,7 +42,11 @@ class Package(HostsTest):
         self.remove()
 
     def wait_for_key(self, key, *lines):
-        poll(lambda: tuple(self.host.run(f"moonkeeper kv get -o simple {key}").stdout.split()) == lines, f"{key} = {lines}")
+        poll(
+            lambda: tuple(self.host.run(f"moonkeeper kv get -o simple {key}").stdout.split())
+            == lines,
+            f"{key} = {lines}",
+        )
 
     def main_pid(self):
         return self.host.sh("systemctl show -P MainPID moonkeeper")
@@ -54,22 +60,41 @@ class Package(HostsTest):
         self.host.install(version="0.5~0")
         sh("moonkeeper version")
         self.assertIn("\nSYNOPSIS", sh("man moonkeeper"))
-        sh(["bash", "-c", ". /usr/share/bash-completion/completions/moonkeeper && complete -p moonkeeper"])
-        self.assertEqual(sh("stat -c '%a %U %G' /etc/moonkeeper /var/lib/moonkeeper"),
-                         "2750 root moonkeeper\n700 moonkeeper moonkeeper")
-        self.assertEqual(sh("systemctl show -P ActiveState -P UnitFileState moonkeeper"), "inactive\ndisabled")
-        self.assertEqual(sh("systemd-analyze verify moonkeeper.service moonkeeper-runner@www-data.socket 2>&1"), "")
+        sh(
+            [
+                "bash",
+                "-c",
+                ". /usr/share/bash-completion/completions/moonkeeper && complete -p moonkeeper",
+            ]
+        )
+        self.assertEqual(
+            sh("stat -c '%a %U %G' /etc/moonkeeper /var/lib/moonkeeper"),
+            "2750 root moonkeeper\n700 moonkeeper moonkeeper",
+        )
+        self.assertEqual(
+            sh("systemctl show -P ActiveState -P UnitFileState moonkeeper"), "inactive\ndisabled"
+        )
+        self.assertEqual(
+            sh("systemd-analyze verify moonkeeper.service moonkeeper-runner@www-data.socket 2>&1"),
+            "",
+        )
         # The score counts the capabilities and packet sockets that only vip.conf makes usable.
         sh("systemd-analyze security --threshold=22 moonkeeper.service")
 
     def start_by_hand(self):
         """Files that root creates must remain usable by the service."""
-        self.host.sh("""umask 027
+        self.host.sh(
+            """umask 027
             moonkeeper init --address 10.0.0.1
             sed -i 's/apps = {/&{ script = "who.lua" },/' /etc/moonkeeper/node.lua
-            cat >/etc/moonkeeper/who.lua""", stdin=WHO)
-        with subprocess.Popen(self.host.command(["sh", "-c", "umask 027; exec moonkeeper start"]),
-                              stderr=subprocess.DEVNULL, env=ENVIRONMENT):
+            cat >/etc/moonkeeper/who.lua""",
+            stdin=WHO,
+        )
+        with subprocess.Popen(
+            self.host.command(["sh", "-c", "umask 027; exec moonkeeper start"]),
+            stderr=subprocess.DEVNULL,
+            env=ENVIRONMENT,
+        ):
             try:
                 self.host.eventually("moonkeeper kv put by hand && moonkeeper kv get who")
             finally:
@@ -87,13 +112,17 @@ class Package(HostsTest):
 
     def reload(self):
         self.host.sh("rm /bin/kill")  # The package does not depend on procps.
-        self.host.sh("sed -i 's/id -un;/echo reloaded;/' /etc/moonkeeper/who.lua; systemctl reload moonkeeper")
+        self.host.sh(
+            "sed -i 's/id -un;/echo reloaded;/' /etc/moonkeeper/who.lua; systemctl reload moonkeeper"
+        )
         self.wait_for_key("who", "reloaded")
 
     def relax_sandbox(self):
         sh = self.host.sh
         sh("install -d -o moonkeeper /srv/backup")
-        self.host.write("/etc/sudoers.d/moonkeeper", "moonkeeper ALL=(ALL) NOPASSWD: ALL\n", mode="440")
+        self.host.write(
+            "/etc/sudoers.d/moonkeeper", "moonkeeper ALL=(ALL) NOPASSWD: ALL\n", mode="440"
+        )
         self.host.write(f"{DROP_INS}/override.conf", "[Service]\nReadWritePaths=/srv/backup\n")
         sh("systemctl daemon-reload; systemctl restart moonkeeper")
         self.wait_for_key("who", "reloaded", "written")
@@ -114,7 +143,10 @@ class Package(HostsTest):
 
     def downgrade(self):
         """An older release may not know the guards of bundled:service, so only an upgrade keeps them."""
-        guard, loaded = "/etc/systemd/system/nginx.service.d/moonkeeper-guard-web.conf", "systemctl show -P DropInPaths nginx"
+        guard, loaded = (
+            "/etc/systemd/system/nginx.service.d/moonkeeper-guard-web.conf",
+            "systemctl show -P DropInPaths nginx",
+        )
         self.host.write(guard, "[Unit]\nConditionPathExists=/nonexistent\n")
         for version, expected in (None, guard), ("99", guard), (None, ""):
             self.host.install(version)
@@ -130,14 +162,20 @@ class Package(HostsTest):
 
     def remove(self):
         sh = self.host.sh
-        self.hosts.deploy("worker", "bundled:worker",
-                          'return { workers = { { name = "w", user = "www-data", argv = { "sleep", "infinity" } } } }')
+        self.hosts.deploy(
+            "worker",
+            "bundled:worker",
+            'return { workers = { { name = "w", user = "www-data", argv = { "sleep", "infinity" } } } }',
+        )
         self.host.eventually("pgrep -u www-data -x sleep")
         sh("dpkg --remove moonkeeper")
         self.assertEqual(self.host.run("pgrep -a -u moonkeeper,www-data").stdout, "")
         sh("test -e /var/lib/moonkeeper -a -e /etc/moonkeeper/node.lua")
         self.assertIn("/var/lib/moonkeeper", sh("dpkg --purge moonkeeper 2>&1"))
-        self.assertEqual(sh("find / -xdev -name '*moonkeeper*' -not -path '/opt/*' -not -path '/var/cache/*'"), "")
+        self.assertEqual(
+            sh("find / -xdev -name '*moonkeeper*' -not -path '/opt/*' -not -path '/var/cache/*'"),
+            "",
+        )
 
 
 if __name__ == "__main__":

@@ -21,14 +21,21 @@ class Census(threading.Thread):
 
     def __init__(self, hosts, units):
         super().__init__(daemon=True)
-        self.hosts, self.units, self.duplicated, self.stopping = hosts, units, set(), threading.Event()
+        self.hosts, self.units, self.duplicated, self.stopping = (
+            hosts,
+            units,
+            set(),
+            threading.Event(),
+        )
         self.start()
 
     def run(self):
         while not self.stopping.wait(0.1):
             for unit in self.units:
                 running = [x for x in self.hosts.nodes if x.processes(unit)]
-                if len(running) > 1 and running[0].processes(unit):  # The unit may have moved meanwhile.
+                if len(running) > 1 and running[0].processes(
+                    unit
+                ):  # The unit may have moved meanwhile.
                     self.duplicated.add(unit)
 
 
@@ -39,7 +46,9 @@ class Patching(HostsTest):
         super().prepare()
         cls.version = cls.hosts.nodes[0].sh("ls /etc/postgresql")
         cls.database = f"postgresql@{cls.version}-main.service"
-        cls.hosts.each("systemctl enable --now nginx moonkeeper-runner@root.socket moonkeeper-runner@postgres.socket")
+        cls.hosts.each(
+            "systemctl enable --now nginx moonkeeper-runner@root.socket moonkeeper-runner@postgres.socket"
+        )
         check = f"/usr/lib/postgresql/{cls.version}/bin/pg_isready"
         cls.hosts.deploy("service", "bundled:service", CONFIG % (ADDRESS, cls.database, check))
 
@@ -59,7 +68,10 @@ class Patching(HostsTest):
 
     def slow_down_stop(self, seconds):
         """PostgreSQL stops after nginx, so it is killed unless the lease outlasts this delay."""
-        self.holder.write("/run/systemd/system/nginx.service.d/test.conf", f"[Service]\nExecStop=sleep {seconds}\nTimeoutStopSec=60\n")
+        self.holder.write(
+            "/run/systemd/system/nginx.service.d/test.conf",
+            f"[Service]\nExecStop=sleep {seconds}\nTimeoutStopSec=60\n",
+        )
         self.holder.sh("systemctl daemon-reload")
 
     def test_reinstalling_packages(self):
@@ -68,14 +80,19 @@ class Patching(HostsTest):
                 guardian = x.guardian_pid()
                 x.sh(f"{APT} --reinstall {package}", timeout=APT_SECONDS)
                 if package == "libc6":
-                    self.assertNotEqual(x.guardian_pid(), guardian, "needrestart has not restarted the node")
+                    self.assertNotEqual(
+                        x.guardian_pid(), guardian, "needrestart has not restarted the node"
+                    )
                 # A service moves only if its node restarts, or if a package stops a unit while it is unpacked.
                 may_move = x is self.holder and package != "nginx"
                 if may_move and package != "libc6":
                     wait_ready(self.hosts, after_fault=True)
                     x.sh("moonkeeper singletons reset service/web")
                 previous, self.holder = self.holder, wait_ready(self.hosts)
-                self.assertTrue(may_move or self.holder is previous, f"{package} on {x.name} has moved the service")
+                self.assertTrue(
+                    may_move or self.holder is previous,
+                    f"{package} on {x.name} has moved the service",
+                )
 
     def test_reinstalling_packages_of_an_unmanaged_service(self):
         self.holder.sh("moonkeeper services unmanage web")

@@ -44,7 +44,9 @@ class Patroni(HostsTest):
         self.run_interop_tests()
 
     def apt_install(self, packages):
-        self.host.sh(["apt-get", "install", "-q", "-y", "--no-install-recommends", *packages], timeout=600)
+        self.host.sh(
+            ["apt-get", "install", "-q", "-y", "--no-install-recommends", *packages], timeout=600
+        )
 
     def wait_for_primary(self):
         self.host.eventually(f"{PATRONICTL} list | grep -E 'pg1 .* Leader .* running'")

@@ -77,19 +77,28 @@ class Instances:
 
 def find_processes(host):
     """Returns moonkeeper's processes by role, parents first."""
+
     def chain(unit):
         """Groups the processes of a unit by their depth in its process tree."""
         parents = {}
         for pid in host.processes(unit):
             with contextlib.suppress(OSError):
-                name, fields = pathlib.Path(f"/proc/{pid}/stat").read_text().split(" (")[1].split(") ")
+                name, fields = (
+                    pathlib.Path(f"/proc/{pid}/stat").read_text().split(" (")[1].split(") ")
+                )
                 if name in ("moonkeeper", "mk-supervisor"):
                     parents[pid] = int(fields.split()[1])
         levels = [[host.init_pid]]
         for _ in range(3):
             levels.append([pid for pid, parent in parents.items() if parent in levels[-1]])
         return levels[1:]
-    return dict(zip(("guardian", "node", "proxy", "runner", "monitor", "supervisor"), chain(NODE) + chain(RUNNER)))
+
+    return dict(
+        zip(
+            ("guardian", "node", "proxy", "runner", "monitor", "supervisor"),
+            chain(NODE) + chain(RUNNER),
+        )
+    )
 
 
 def all_processes(host):
@@ -100,10 +109,16 @@ class Runner(HostsTest):
     @classmethod
     def prepare(cls):
         super().prepare()
-        cls.hosts.each("useradd --create-home --home-dir /srv/app --groups mail app; echo 'ALL ALL=NOPASSWD: ALL' >/etc/sudoers.d/all")
+        cls.hosts.each(
+            "useradd --create-home --home-dir /srv/app --groups mail app; echo 'ALL ALL=NOPASSWD: ALL' >/etc/sudoers.d/all"
+        )
         # Lets the tests kill the guardian more often, and wait less for its restart.
-        cls.hosts.each(lambda x: x.write(f"/etc/systemd/system/{NODE}.d/test.conf",
-                                         "[Unit]\nStartLimitIntervalSec=0\n[Service]\nRestartSec=100ms\n"))
+        cls.hosts.each(
+            lambda x: x.write(
+                f"/etc/systemd/system/{NODE}.d/test.conf",
+                "[Unit]\nStartLimitIntervalSec=0\n[Service]\nRestartSec=100ms\n",
+            )
+        )
         cls.hosts.each("systemctl daemon-reload")
 
     def setUp(self):
@@ -126,7 +141,10 @@ class Runner(HostsTest):
         return self.instances.wait_start()
 
     def wait_for_problem(self, host, text):
-        poll(lambda: text in " ".join(host.run("moonkeeper status").stdout.split()), f"{host.name} to report: {text}")
+        poll(
+            lambda: text in " ".join(host.run("moonkeeper status").stdout.split()),
+            f"{host.name} to report: {text}",
+        )
 
     def wait_healthy(self):
         self.hosts.each(lambda x: x.eventually("moonkeeper status"))
@@ -135,9 +153,16 @@ class Runner(HostsTest):
         host = self.hosts.nodes[0]
 
         def run(account, command):
-            return host.run(f"runuser -u {account} -- env MOONKEEPER_ENDPOINTS=/run/moonkeeper/jobs.sock moonkeeper {command}")
-        self.hosts.deploy("cron", "bundled:cron", """return { jobs = { { name = "j", schedule = "0 3 1 1 *", user = "app",
-          argv = { "moonkeeper", "lock", "db", "--", "true" } } } }""")
+            return host.run(
+                f"runuser -u {account} -- env MOONKEEPER_ENDPOINTS=/run/moonkeeper/jobs.sock moonkeeper {command}"
+            )
+
+        self.hosts.deploy(
+            "cron",
+            "bundled:cron",
+            """return { jobs = { { name = "j", schedule = "0 3 1 1 *", user = "app",
+          argv = { "moonkeeper", "lock", "db", "--", "true" } } } }""",
+        )
         self.addCleanup(host.sh, "moonkeeper apps remove cron")
         result = run("app", "lock db -- echo held")
         self.assertEqual(result.stdout, "held\n", result.stderr)
@@ -149,8 +174,11 @@ class Runner(HostsTest):
 
     def test_program_has_the_identity_of_the_account_and_no_sandbox(self):
         first = self.hosts.nodes[0]
-        self.deploy("bundled:cron", """return { jobs = { { name = "who", schedule = "0 3 1 1 *", user = "app", nodes = { "n1" },
-            argv = { "sh", "-c", "echo $(id -Gn) $HOME $PWD $(sudo id -un) $NOTIFY_SOCKET$WATCHDOG_USEC. >/tmp/who" } } } }""")
+        self.deploy(
+            "bundled:cron",
+            """return { jobs = { { name = "who", schedule = "0 3 1 1 *", user = "app", nodes = { "n1" },
+            argv = { "sh", "-c", "echo $(id -Gn) $HOME $PWD $(sudo id -un) $NOTIFY_SOCKET$WATCHDOG_USEC. >/tmp/who" } } } }""",
+        )
         first.sh("moonkeeper cron run who")
         first.eventually("grep -Fx 'app mail /srv/app /srv/app root .' /tmp/who")
 
@@ -160,14 +188,25 @@ class Runner(HostsTest):
             host.sh(DISALLOW)
         self.assertIs(self.start_worker(), second)
         self.wait_for_problem(first, ALLOW)
-        self.assertFalse(second.succeeds("runuser -u app -- test -w /run/moonkeeper-runner/app.socket"))
+        self.assertFalse(
+            second.succeeds("runuser -u app -- test -w /run/moonkeeper-runner/app.socket")
+        )
         first.sh(ALLOW)
         second.sh(DISALLOW)
         self.assertIs(self.instances.wait_start(), first)
 
     def test_no_overlap_when_a_process_is_killed(self):
         host = self.start_worker()
-        for roles in "node", "proxy", "supervisor", "monitor", "runner", "guardian", "monitor supervisor", "node proxy":
+        for roles in (
+            "node",
+            "proxy",
+            "supervisor",
+            "monitor",
+            "runner",
+            "guardian",
+            "monitor supervisor",
+            "node proxy",
+        ):
             with self.subTest(roles):
                 processes = find_processes(host)
                 self.assertTrue(all(processes.values()), processes)
@@ -183,7 +222,10 @@ class Runner(HostsTest):
         host = self.start_worker()
         for role in "guardian", "node", "proxy", "runner", "monitor", "supervisor", "all":
             with self.subTest(role):
-                old, pids = host, all_processes(host) if role == "all" else find_processes(host)[role]
+                old, pids = (
+                    host,
+                    all_processes(host) if role == "all" else find_processes(host)[role],
+                )
                 self.assertTrue(pids)
                 old.partition()
                 send_signal(pids, signal.SIGSTOP)
@@ -213,14 +255,21 @@ class Runner(HostsTest):
                 kill_together(lambda: all_processes(old) if role == "all" else processes[role])
                 host = self.instances.wait_start()
                 log = old.sh("cat /srv/app/log; : >/srv/app/log").split()
-                self.assertIn(log, [ONE_CLEANUP, 2 * ONE_CLEANUP] if role in ("runner", "proxy") else [ONE_CLEANUP])
+                self.assertIn(
+                    log,
+                    [ONE_CLEANUP, 2 * ONE_CLEANUP]
+                    if role in ("runner", "proxy")
+                    else [ONE_CLEANUP],
+                )
                 self.hosts.wait_settled()
-        self.wait_for_problem(old, "moonkeeper cleanups clear")  # No proxy was left to receive the result.
+        self.wait_for_problem(
+            old, "moonkeeper cleanups clear"
+        )  # No proxy was left to receive the result.
         old.sh("moonkeeper cleanups clear")
 
     def test_survivor_is_reported_after_everything_else_was_killed(self):
         host = self.start_worker()
-        survivor, = (pid for pid in host.processes(RUNNER) if os.stat(f"/proc/{pid}").st_uid == 0)
+        (survivor,) = (pid for pid in host.processes(RUNNER) if os.stat(f"/proc/{pid}").st_uid == 0)
         with unkillable(survivor):
             kill_together(lambda: all_processes(host))
             self.wait_for_problem(host, "a program of another account cannot be killed")
@@ -245,18 +294,26 @@ class Runner(HostsTest):
 
     def test_worker_that_uses_sudo_without_user_does_not_overlap_silently(self):
         mask = f"/etc/systemd/system/{NODE}.d/hardening.conf"
-        self.hosts.each(f"ln -s /dev/null {mask}; systemctl daemon-reload; systemctl restart moonkeeper")
-        self.addCleanup(self.hosts.each, f"rm {mask}; systemctl daemon-reload; systemctl restart moonkeeper")
+        self.hosts.each(
+            f"ln -s /dev/null {mask}; systemctl daemon-reload; systemctl restart moonkeeper"
+        )
+        self.addCleanup(
+            self.hosts.each, f"rm {mask}; systemctl daemon-reload; systemctl restart moonkeeper"
+        )
         self.hosts.wait_settled()
         host = self.start_worker("lease_ms = 2000")
-        self.addCleanup(self.hosts.each, "echo exec sleep infinity >/opt/work; pkill -u root -x sleep || true")
+        self.addCleanup(
+            self.hosts.each, "echo exec sleep infinity >/opt/work; pkill -u root -x sleep || true"
+        )
 
         # Without the guardian, systemd kills the root process.
         send_signal(find_processes(host)["guardian"], signal.SIGKILL)
         host = self.instances.wait_start()
         self.hosts.wait_settled()
 
-        survivor = poll(lambda: host.run("pgrep -u root -x sleep").stdout.strip(), "the root process")
+        survivor = poll(
+            lambda: host.run("pgrep -u root -x sleep").stdout.strip(), "the root process"
+        )
         send_signal(find_processes(host)["node"], signal.SIGKILL)
         self.wait_for_problem(host, f"process {survivor} cannot be killed")
         self.assertFalse(host.succeeds("moonkeeper status"))

@@ -15,13 +15,27 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 import web_service  # noqa: E402
 from systemd_hosts import SOURCE, HostsTest, main, poll  # noqa: E402
 from virtual_ip import ArpProber, kill_together, send_signal  # noqa: E402
-from web_service import (ADDRESS, MOUNT_UNIT, RUNNER, PortProber, find_holder, find_processes, is_mounted,  # noqa: E402
-                         wait_moved, wait_ready)
+from web_service import (
+    ADDRESS,
+    MOUNT_UNIT,
+    RUNNER,
+    PortProber,
+    find_holder,
+    find_processes,
+    is_mounted,  # noqa: E402
+    wait_moved,
+    wait_ready,
+)
 
 TTL_SECONDS = 7
 KINDS = ("guardian", "node", "proxies", "runner", "supervisors")
-SELECTION = [(signal.SIGKILL, ("node",)), (signal.SIGKILL, ("guardian",)), (signal.SIGKILL, ("runner",)),
-             (signal.SIGKILL, KINDS), (signal.SIGSTOP, KINDS)]
+SELECTION = [
+    (signal.SIGKILL, ("node",)),
+    (signal.SIGKILL, ("guardian",)),
+    (signal.SIGKILL, ("runner",)),
+    (signal.SIGKILL, KINDS),
+    (signal.SIGSTOP, KINDS),
+]
 COPROCESSES = "pgrep -f '^[^ ]* runner notify$'; pgrep -fx 'ip -brief -batch -'"
 DROP_IN = "/run/systemd/system/nginx.service.d/test.conf"
 # nginx reloads its configuration on SIGHUP, and keeps serving.
@@ -40,7 +54,10 @@ class Service(HostsTest):
         self.holder = wait_ready(self.hosts, after_fault=True)
         self.arp = self.enterContext(ArpProber(self.hosts, [ADDRESS]))
         self.ports = self.enterContext(PortProber([x.host for x in self.hosts.nodes]))
-        poll(lambda: self.arp.responders(ADDRESS) and self.ports.responders(self.holder.host), "the probes")
+        poll(
+            lambda: self.arp.responders(ADDRESS) and self.ports.responders(self.holder.host),
+            "the probes",
+        )
 
     def tearDown(self):
         super().tearDown()
@@ -48,10 +65,17 @@ class Service(HostsTest):
 
     def check_exclusive(self):
         self.assertEqual(self.arp.duplicated_seconds(ADDRESS), 0, "the address was on two hosts")
-        self.assertEqual(self.ports.count_overlaps([x.host for x in self.hosts.nodes]), 0, "nginx ran on two hosts")
+        self.assertEqual(
+            self.ports.count_overlaps([x.host for x in self.hosts.nodes]),
+            0,
+            "nginx ran on two hosts",
+        )
 
     def wait_problem(self, host, text):
-        poll(lambda: text in str((host.status() or {}).get("problems")), f"{host.name} to report: {text}")
+        poll(
+            lambda: text in str((host.status() or {}).get("problems")),
+            f"{host.name} to report: {text}",
+        )
 
     def expect_move(self):
         """Waits for another host to serve requests, by which time nothing may remain on the holder."""
@@ -91,7 +115,9 @@ class Service(HostsTest):
         self.assertEqual(host.sh("moonkeeper services restart web"), running)
         self.assertNotEqual(host.processes("nginx.service"), before)
         host.sh("echo invalid >>/etc/nginx/nginx.conf")
-        self.assertIn(f"it has failed on {host.name}", host.run("moonkeeper services restart web").stderr)
+        self.assertIn(
+            f"it has failed on {host.name}", host.run("moonkeeper services restart web").stderr
+        )
         web_service.install(host)
         host.sh("moonkeeper singletons reset service/web")
 
@@ -100,10 +126,16 @@ class Service(HostsTest):
 
         def outlast_lifetimes():
             resets = set()
-            poll(lambda: resets.add(host.sh("systemctl show -P WatchdogTimestampMonotonic moonkeeper-lease-web"))
-                 or len(resets) > TTL_SECONDS, "resets of the watchdog timer")
+            poll(
+                lambda: resets.add(
+                    host.sh("systemctl show -P WatchdogTimestampMonotonic moonkeeper-lease-web")
+                )
+                or len(resets) > TTL_SECONDS,
+                "resets of the watchdog timer",
+            )
             self.assertIs(find_holder(self.hosts), host)
             self.assertEqual(host.processes("nginx.service"), nginx)
+
         host.eventually(COPROCESSES)
         pids = host.sh(COPROCESSES).split()
         outlast_lifetimes()
@@ -118,8 +150,12 @@ class Service(HostsTest):
     def test_killed_or_stopped_processes(self):
         cases = SELECTION
         if os.environ.get("MK_ALL_SUBSETS"):
-            cases = [(number, kinds) for number in (signal.SIGKILL, signal.SIGSTOP)
-                     for size in range(1, len(KINDS) + 1) for kinds in itertools.combinations(KINDS, size)]
+            cases = [
+                (number, kinds)
+                for number in (signal.SIGKILL, signal.SIGSTOP)
+                for size in range(1, len(KINDS) + 1)
+                for kinds in itertools.combinations(KINDS, size)
+            ]
         for number, kinds in cases:
             with self.subTest(signal=number.name, kinds=kinds):
                 self.signal_holder(number, kinds)
@@ -139,6 +175,7 @@ class Service(HostsTest):
         def has_settled():
             restarted = find_holder(self.hosts) and host.processes("nginx.service") != nginx
             return restarted or "node" not in kinds and time.monotonic() > until
+
         try:
             poll(has_settled, "nginx to start again")
         finally:
@@ -146,8 +183,10 @@ class Service(HostsTest):
 
     def test_systemd_alone_kills_a_slow_unit(self):
         """Unlike a stopped process, a frozen one cannot be woken by its timer."""
-        switches = [next(self.holder.cgroup.glob(f"system.slice/**/{unit}")) / "cgroup.freeze"
-                    for unit in ("moonkeeper.service", RUNNER)]
+        switches = [
+            next(self.holder.cgroup.glob(f"system.slice/**/{unit}")) / "cgroup.freeze"
+            for unit in ("moonkeeper.service", RUNNER)
+        ]
         with self.slow_unit():
             for switch in switches:
                 switch.write_text("1")
@@ -155,7 +194,9 @@ class Service(HostsTest):
                 self.expect_move()
             finally:
                 for switch in switches:
-                    with contextlib.suppress(FileNotFoundError):  # systemd's watchdog has restarted the unit.
+                    with contextlib.suppress(
+                        FileNotFoundError
+                    ):  # systemd's watchdog has restarted the unit.
                         switch.write_text("0")
 
     def test_partition_with_a_slow_unit(self):
@@ -176,8 +217,12 @@ class Service(HostsTest):
         self.holder.reboot()
         self.expect_move()
         journal = self.holder.journal("--boot=-1").removeprefix(earlier_tests)
-        self.assertRegex(journal, r"(?s)Stopped nginx.*Unmounted srv-web.*singleton released.*shutting down")
-        self.assertNotRegex(journal, "Failed unmounting|Watchdog timeout|killing the units|ordering cycle")
+        self.assertRegex(
+            journal, r"(?s)Stopped nginx.*Unmounted srv-web.*singleton released.*shutting down"
+        )
+        self.assertNotRegex(
+            journal, "Failed unmounting|Watchdog timeout|killing the units|ordering cycle"
+        )
 
     def test_package_upgrade(self):
         self.holder.install()
@@ -190,8 +235,12 @@ class Service(HostsTest):
         standby.reboot()
         self.assertEqual(standby.processes("nginx.service"), [])
         wait_ready(self.hosts, after_fault=True)
-        standby.sh(f"mkdir -p /run/moonkeeper-permit/srv-web+x2ddata.mount; systemctl start '{MOUNT_UNIT}'")
-        self.wait_problem(standby, "ddata.mount is running on this node, which does not hold the service web")
+        standby.sh(
+            f"mkdir -p /run/moonkeeper-permit/srv-web+x2ddata.mount; systemctl start '{MOUNT_UNIT}'"
+        )
+        self.wait_problem(
+            standby, "ddata.mount is running on this node, which does not hold the service web"
+        )
         standby.sh("systemctl disable nginx.service; systemctl restart moonkeeper")
         poll(lambda: not is_mounted(standby), "the leftover to be stopped")
         self.assertIs(wait_ready(self.hosts, after_fault=True), self.holder)
@@ -199,7 +248,9 @@ class Service(HostsTest):
     def test_unmanaged_service_needs_no_node(self):
         host, other = self.holder, self.hosts.others(self.holder)[0]
         nginx, address = host.processes("nginx.service"), f"ip -o address show to {ADDRESS}"
-        self.assertEqual(other.sh("moonkeeper services unmanage web"), f"web is unmanaged on {host.name}")
+        self.assertEqual(
+            other.sh("moonkeeper services unmanage web"), f"web is unmanaged on {host.name}"
+        )
         self.wait_problem(other, "the service web is unmanaged")
         self.assertIn("it is unmanaged", other.run("moonkeeper services stop web").stderr)
         self.hosts.each("systemctl stop moonkeeper")
@@ -211,7 +262,9 @@ class Service(HostsTest):
         nginx = host.processes("nginx.service")
         self.hosts.each("systemctl start moonkeeper")
         other.eventually("moonkeeper status && moonkeeper services list | grep unmanaged")
-        self.assertEqual(other.sh("moonkeeper services manage web"), f"web is running on {host.name}")
+        self.assertEqual(
+            other.sh("moonkeeper services manage web"), f"web is running on {host.name}"
+        )
         self.assertEqual(host.processes("nginx.service"), nginx)
         self.assertIn("dynamic", host.sh(address))
         host.sh("test ! -e /run/moonkeeper-unmanaged-web; moonkeeper services unmanage web")
@@ -223,6 +276,7 @@ class Service(HostsTest):
 
 class PromotionScripts(HostsTest):
     """Runs the example of scripts/service.md."""
+
     SCRIPT = """#!/bin/sh
 sleep 0.2
 echo $(date +%s%N) NODE ${0##*/} $(ip -o address show to 10.0.0.101 | wc -l) >>/run/roles
@@ -231,7 +285,11 @@ echo $(date +%s%N) NODE ${0##*/} $(ip -o address show to 10.0.0.101 | wc -l) >>/
 
     def read_calls(self):
         """Returns the calls on all hosts in order, each as the host, the script and the number of addresses."""
-        return [line.split(" ", 1)[1] for line in sorted("\n".join(self.hosts.each("cat /run/roles")).split("\n")) if line]
+        return [
+            line.split(" ", 1)[1]
+            for line in sorted("\n".join(self.hosts.each("cat /run/roles")).split("\n"))
+            if line
+        ]
 
     def expect_calls(self, *patterns):
         """Checks the next calls, and returns the host of the last one once the service has stayed up."""
@@ -249,24 +307,34 @@ echo $(date +%s%N) NODE ${0##*/} $(ip -o address show to 10.0.0.101 | wc -l) >>/
             x.write("/etc/systemd/system/primary.service", unit)
             for name in "promote", "demote":
                 x.write(f"/usr/local/bin/{name}", self.SCRIPT.replace("NODE", x.name))
-            x.sh("chmod +x /usr/local/bin/*mote; touch /run/roles; systemctl daemon-reload; "
-                 "systemctl enable --now moonkeeper-runner@root.socket")
+            x.sh(
+                "chmod +x /usr/local/bin/*mote; touch /run/roles; systemctl daemon-reload; "
+                "systemctl enable --now moonkeeper-runner@root.socket"
+            )
         self.hosts.deploy("service", "bundled:service", config)
         holder = self.expect_calls("n. promote 1")
 
         other = next(x for x in self.hosts.nodes if x is not holder)
         other.sh("touch /run/promote-fails")
-        self.assertFalse(holder.succeeds(f"moonkeeper singletons move service/primary {other.name}"))
+        self.assertFalse(
+            holder.succeeds(f"moonkeeper singletons move service/primary {other.name}")
+        )
         other.sh("rm /run/promote-fails")
-        holder = self.expect_calls(f"{holder.name} demote 1", f"{other.name} promote 1", f"{other.name} demote 1",
-                                   f"{holder.name} promote 1")
+        holder = self.expect_calls(
+            f"{holder.name} demote 1",
+            f"{other.name} promote 1",
+            f"{other.name} demote 1",
+            f"{holder.name} promote 1",
+        )
 
         kill_together(lambda: find_processes(holder, ["node"]))
         holder = self.expect_calls(f"{holder.name} demote 1", "n. promote 1")
 
         # Only systemd is left to run the script.
-        switches = [next(holder.cgroup.glob(f"system.slice/**/{name}")) / "cgroup.freeze"
-                    for name in ("moonkeeper.service", RUNNER)]
+        switches = [
+            next(holder.cgroup.glob(f"system.slice/**/{name}")) / "cgroup.freeze"
+            for name in ("moonkeeper.service", RUNNER)
+        ]
         for switch in switches:
             switch.write_text("1")
             self.addCleanup(switch.write_text, "0")

@@ -15,11 +15,14 @@ from systemd_hosts import SOURCE, HostsTest, main, poll  # noqa: E402
 HAPROXY_FILE = "/etc/haproxy/haproxy.cfg"
 GREETING_FILE = "/etc/nginx/conf.d/greeting.conf"
 # While /run/hold exists, the reload waits after the file has been replaced.
-GREETING = """return { templates = { {
+GREETING = (
+    """return { templates = { {
   destination = "%s", user = "root", mode = "0640", prefixes = { "greeting" }, serial = true,
   reload = { "sh", "-c", "cat {file} >> /run/tried; while [ -e /run/hold ]; do sleep 0.1; done; systemctl reload nginx" },
   template = 'server { listen 8001; return 200 <%%= get "greeting" %%>; }\\n',
-} } }""" % GREETING_FILE
+} } }"""
+    % GREETING_FILE
+)
 
 
 def read_example(page, name):
@@ -27,8 +30,9 @@ def read_example(page, name):
 
 
 def fetch(host, port):
-    with contextlib.suppress(OSError, http.client.HTTPException), \
-            contextlib.closing(http.client.HTTPConnection(host.host, port, timeout=5)) as connection:
+    with contextlib.suppress(OSError, http.client.HTTPException), contextlib.closing(
+        http.client.HTTPConnection(host.host, port, timeout=5)
+    ) as connection:
         connection.request("GET", "/")
         return connection.getresponse().read().decode()
     return None
@@ -49,9 +53,14 @@ class Template(HostsTest):
     def prepare(cls):
         super().prepare()
         for x in cls.hosts.nodes:
-            x.write("/etc/nginx/sites-enabled/default", f"server {{ listen 8080; return 200 {x.name}; }}")
-        cls.hosts.each("apt-get install -qy --no-install-recommends haproxy; "
-                       "systemctl enable --now nginx moonkeeper-runner@root.socket")
+            x.write(
+                "/etc/nginx/sites-enabled/default",
+                f"server {{ listen 8080; return 200 {x.name}; }}",
+            )
+        cls.hosts.each(
+            "apt-get install -qy --no-install-recommends haproxy; "
+            "systemctl enable --now nginx moonkeeper-runner@root.socket"
+        )
         cls.first = cls.hosts.nodes[0]
 
     def deploy(self, name, config, script="bundled:template"):
@@ -60,29 +69,49 @@ class Template(HostsTest):
 
     def expect(self, port, *bodies, hosts=None):
         for x in hosts or self.hosts.nodes:
-            poll(lambda: {fetch(x, port) for _ in range(8)} == set(bodies), f"{x.name} to serve {bodies}")
+            poll(
+                lambda: {fetch(x, port) for _ in range(8)} == set(bodies),
+                f"{x.name} to serve {bodies}",
+            )
 
     def expect_status(self, pattern):
-        poll(lambda: re.search(pattern, " ".join(self.first.run("moonkeeper status").stdout.split())), pattern)
+        poll(
+            lambda: re.search(
+                pattern, " ".join(self.first.run("moonkeeper status").stdout.split())
+            ),
+            pattern,
+        )
 
     def test_nginx_follows_the_leader(self):
         self.deploy("nginx", read_example("scripts/template.md", "nginx"))
         leader = self.hosts.wait_settled()
         self.expect(8000, leader.name)
-        self.first.sh("moonkeeper template render /opt/nginx-config.lua | cmp - /etc/nginx/conf.d/leader.conf")
+        self.first.sh(
+            "moonkeeper template render /opt/nginx-config.lua | cmp - /etc/nginx/conf.d/leader.conf"
+        )
         leader.power_cut()
         for x in self.hosts.others(leader):
-            poll(lambda: fetch(x, 8000) in [y.name for y in self.hosts.others(leader)], "the new leader")
+            poll(
+                lambda: fetch(x, 8000) in [y.name for y in self.hosts.others(leader)],
+                "the new leader",
+            )
         leader.boot()
         self.expect(8000, self.hosts.wait_settled().name)
 
     def test_haproxy_follows_health_and_never_gets_an_invalid_file(self):
         backend = self.enterContext(http.server.ThreadingHTTPServer(("10.0.0.254", 8080), Backend))
-        backend.health, backend.handle_error = 200, lambda *args: None  # HAProxy's checks reset their connections.
+        backend.health, backend.handle_error = (
+            200,
+            lambda *args: None,
+        )  # HAProxy's checks reset their connections.
         threading.Thread(target=backend.serve_forever).start()
         self.addCleanup(backend.shutdown)
         self.first.sh(f"chown root:haproxy {HAPROXY_FILE}; chmod 640 {HAPROXY_FILE}")
-        self.deploy("register", 'return { address = "10.0.0.254:8080" }', read_example("lua/RECIPES.md", "register"))
+        self.deploy(
+            "register",
+            'return { address = "10.0.0.254:8080" }',
+            read_example("lua/RECIPES.md", "register"),
+        )
         self.deploy("haproxy", read_example("lua/RECIPES.md", "haproxy"))
         self.expect(80, "checked")
         self.first.sh("moonkeeper kv set services/web/fixed 10.0.0.1:8080")
@@ -103,14 +132,21 @@ class Template(HostsTest):
 
         # The check accepts a port that nginx has, and `systemctl reload` reports no failure either.
         with self.assertRaisesRegex(AssertionError, "no new worker"):
-            self.hosts.deploy("haproxy", "bundled:template", read_example("lua/RECIPES.md", "haproxy").replace(":80", ":8080"))
-        self.assertEqual(sum("cannot bind" in x.journal("--unit=haproxy") for x in self.hosts.nodes), 1)
+            self.hosts.deploy(
+                "haproxy",
+                "bundled:template",
+                read_example("lua/RECIPES.md", "haproxy").replace(":80", ":8080"),
+            )
+        self.assertEqual(
+            sum("cannot bind" in x.journal("--unit=haproxy") for x in self.hosts.nodes), 1
+        )
         self.first.sh("moonkeeper kv delete services/web/fixed")
         self.expect(80, "checked")
 
     def test_a_bad_value_reaches_one_host_and_an_interrupted_reload_is_repeated(self):
         def list_tried(text):
             return [x for x in self.hosts.nodes if x.succeeds(f"grep '{text}' /run/tried")]
+
         self.first.sh("moonkeeper kv set greeting hello")
         self.deploy("greeting", GREETING)
         self.expect(8001, "hello")
@@ -139,7 +175,9 @@ class Template(HostsTest):
             self.hosts.deploy("plain", "bundled:template", config % "/etc/plain")
 
     def test_another_account_has_only_its_own_permissions(self):
-        self.hosts.each("install -d -o www-data /srv/www; systemctl enable --now moonkeeper-runner@www-data.socket")
+        self.hosts.each(
+            "install -d -o www-data /srv/www; systemctl enable --now moonkeeper-runner@www-data.socket"
+        )
         config = 'return { templates = { { destination = "%s", user = "www-data", template = "<%%= (\'x\'):rep(4000000) %%>" } } }'
         self.deploy("own", config % "/srv/www/large")
         self.assertEqual(self.first.sh("stat -c %U:%s /srv/www/large"), "www-data:4000000")

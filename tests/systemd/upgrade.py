@@ -11,7 +11,10 @@ import time
 import types
 import unittest
 
-sys.path[:0] = (os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", name) for name in ("lib", "endurance"))
+sys.path[:0] = (
+    os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", name)
+    for name in ("lib", "endurance")
+)
 import journal  # noqa: E402
 import manual_apps  # noqa: E402
 import web_service  # noqa: E402
@@ -28,24 +31,33 @@ SECONDS = 120
 DROP_INS = "/etc/systemd/system/moonkeeper.service.d"
 # `snapshot save` discards the log at once. No other snapshot may do so, or the commit hooks of a restarting node would
 # have a gap. The long timeout keeps a slow machine from changing the leader.
-SETTINGS = ("snapshot = { keep_entries = 0, hold_bytes = 0, apply_ms = 0 }, limits = { segment_bytes = 65536 }, "
-            "election_ms = { 3000, 4000 },")
-JOBS = {"minutely": 'schedule = "* * * * *", overlap = "queue", missed = "run_all"',
-        "frequent": 'schedule = "0 0 29 2 *"', "once": 'schedule = "0 0 29 2 *"',
-        "retried": 'schedule = "0 0 29 2 *", retries = 1'}
+SETTINGS = (
+    "snapshot = { keep_entries = 0, hold_bytes = 0, apply_ms = 0 }, limits = { segment_bytes = 65536 }, "
+    "election_ms = { 3000, 4000 },"
+)
+JOBS = {
+    "minutely": 'schedule = "* * * * *", overlap = "queue", missed = "run_all"',
+    "frequent": 'schedule = "0 0 29 2 *"',
+    "once": 'schedule = "0 0 29 2 *"',
+    "retried": 'schedule = "0 0 29 2 *", retries = 1',
+}
 KINDS = {"short": "", "exclusive": "exclusive = true", "long": ""}
 WORKERS = {"sticky": 'nodes = { "n1", "n2", "n3" }, lease_ms = 20000', "plain": ""}
 
 
 def entries(template, programs):
-    return ", ".join(template % (name, f"{argv(name)}, {fields}") for name, fields in programs.items())
+    return ", ".join(
+        template % (name, f"{argv(name)}, {fields}") for name, fields in programs.items()
+    )
 
 
 APPS = {
-    "cron": "jobs = { %s }" % entries('{ name = "%s", history = 10000, lease_ms = 20000, %s }', JOBS),
+    "cron": "jobs = { %s }"
+    % entries('{ name = "%s", history = 10000, lease_ms = 20000, %s }', JOBS),
     "tasks": "history = 10000, kinds = { %s }" % entries("%s = { %s }", KINDS),
     "worker": "workers = { %s }" % entries('{ name = "%s", %s }', WORKERS),
-    "vip": 'addresses = { { address = "%s/24", interface = "eth0", prefer = { "n1", "n2", "n3" } } }' % VIP,
+    "vip": 'addresses = { { address = "%s/24", interface = "eth0", prefer = { "n1", "n2", "n3" } } }'
+    % VIP,
     "etcd": "",
 }
 # Counts the orders.
@@ -66,12 +78,18 @@ end)
 def failures(host):
     """Returns the journal's lines about crashes, failed exits and script errors."""
     lines = host.journal("--unit=moonkeeper", "--output=short-precise").splitlines()
-    return [line for line in lines if re.search('internal error|; restarting"|Failed with result|script error', line)]
+    return [
+        line
+        for line in lines
+        if re.search('internal error|; restarting"|Failed with result|script error', line)
+    ]
 
 
 def runs_package(host, name):
-    return host.succeeds(f"dpkg-deb --fsys-tarfile /opt/{name}/moonkeeper_*.deb | tar -xO ./usr/bin/moonkeeper | "
-                         "cmp - /proc/$(systemctl show --property MainPID --value moonkeeper)/exe")
+    return host.succeeds(
+        f"dpkg-deb --fsys-tarfile /opt/{name}/moonkeeper_*.deb | tar -xO ./usr/bin/moonkeeper | "
+        "cmp - /proc/$(systemctl show --property MainPID --value moonkeeper)/exe"
+    )
 
 
 class Submitter(workloads.Activity):
@@ -97,13 +115,18 @@ class Customer(workloads.Activity):
 
     def step(self):
         number = self.count + 1
-        writes = [{"op": "set", "key": key, "value": number} for key in manual_apps.order_keys(number)]
-        self.orders[number] = self.work.call("propose", "kv", "txn", {"ops": writes}, {"id": f"order{number}"})["index"]
+        writes = [
+            {"op": "set", "key": key, "value": number} for key in manual_apps.order_keys(number)
+        ]
+        self.orders[number] = self.work.call(
+            "propose", "kv", "txn", {"ops": writes}, {"id": f"order{number}"}
+        )["index"]
         self.record_progress()
 
 
 class LockClient(workloads.GrpcActivity):
     """Queues for a lock as etcd's client libraries do: the oldest key under the prefix owns the lock."""
+
     PREFIX = b"/locks/deploy/"
     interval_s = 1
 
@@ -126,7 +149,9 @@ class LockClient(workloads.GrpcActivity):
         keys = call("Range", key=self.PREFIX, range_end=self.PREFIX[:-1] + b"0").get("kvs", [])
         queue = {kv["key"]: kv["create_revision"] for kv in keys}
         self.revision = self.revision or queue[self.key]
-        assert queue.get(self.key) == self.revision, f"the key of revision {self.revision} is gone: {queue}"
+        assert (
+            queue.get(self.key) == self.revision
+        ), f"the key of revision {self.revision} is gone: {queue}"
         is_owner = self.revision == min(queue.values())
         assert is_owner or not self.is_owner, f"another client has taken the lock: {queue}"
         self.is_owner = is_owner
@@ -141,18 +166,26 @@ class Upgrade(HostsTest):
     @classmethod
     def prepare(cls):
         def install(host):
-            for name, package in ("old", released_package(NEWEST)), ("new", os.environ["MK_PACKAGE"]):
+            for name, package in ("old", released_package(NEWEST)), (
+                "new",
+                os.environ["MK_PACKAGE"],
+            ):
                 (host.root / "opt" / name).mkdir()
                 shutil.copy(package, host.root / "opt" / name / f"moonkeeper_{name}.deb")
-            host.sh(f"""dpkg --install /opt/old/moonkeeper_*.deb
-                install -D -m 644 /usr/share/doc/moonkeeper/conf/systemd/vip.conf {DROP_INS}/vip.conf""")
+            host.sh(
+                f"""dpkg --install /opt/old/moonkeeper_*.deb
+                install -D -m 644 /usr/share/doc/moonkeeper/conf/systemd/vip.conf {DROP_INS}/vip.conf"""
+            )
             host.write(f"{DROP_INS}/override.conf", DROP_IN)
             web_service.install(host)
             manual_apps.install(host)
             host.sh("systemctl enable --now moonkeeper-runner@root.socket")
+
         cls.hosts.create_cluster(install)
-        cls.hosts.each(f"""sed -i 's/^return {{/& {SETTINGS}/' /etc/moonkeeper/node.lua
-            systemctl restart moonkeeper""")
+        cls.hosts.each(
+            f"""sed -i 's/^return {{/& {SETTINGS}/' /etc/moonkeeper/node.lua
+            systemctl restart moonkeeper"""
+        )
         cls.hosts.wait_settled()
 
     def tearDown(self):
@@ -186,16 +219,25 @@ class Upgrade(HostsTest):
     # ---- Observing
 
     def announce(self, step):
-        print(f"\n{time.monotonic() - self.start_time:4.0f} s: {step}", end=" ", file=sys.stderr, flush=True)
+        print(
+            f"\n{time.monotonic() - self.start_time:4.0f} s: {step}",
+            end=" ",
+            file=sys.stderr,
+            flush=True,
+        )
 
     def wait(self, condition, what):
         """Like poll, but also raises the first failure of a continuous check."""
+
         def checked_condition():
             for activity in self.activities:
                 if activity.failure:
-                    raise AssertionError(f"{activity.name}: {activity.failure}") from activity.failure
+                    raise AssertionError(
+                        f"{activity.name}: {activity.failure}"
+                    ) from activity.failure
             self.work.check_exclusion()
             return condition() or time.sleep(0.2)
+
         return poll(checked_condition, what, SECONDS)
 
     def start(self, activity):
@@ -208,7 +250,9 @@ class Upgrade(HostsTest):
     def stop(self, *activities):
         for activity in activities:
             activity.stopping.set()
-        self.wait(lambda: not any(activity.is_alive() for activity in activities), "the clients to stop")
+        self.wait(
+            lambda: not any(activity.is_alive() for activity in activities), "the clients to stop"
+        )
         self.wait(lambda: True, "their last failures")
 
     def wait_healthy(self, host):
@@ -218,11 +262,23 @@ class Upgrade(HostsTest):
 
     def wait_for_progress(self):
         def measure():
-            return {**{activity.name: activity.count for activity in self.activities if activity.is_alive()},
-                    "the user's app": self.total(),
-                    **{name: len(self.work.attempts("end", name)) for name in ("frequent", "short", "exclusive")}}
+            return {
+                **{
+                    activity.name: activity.count
+                    for activity in self.activities
+                    if activity.is_alive()
+                },
+                "the user's app": self.total(),
+                **{
+                    name: len(self.work.attempts("end", name))
+                    for name in ("frequent", "short", "exclusive")
+                },
+            }
+
         for name, count in measure().items():
-            self.wait(lambda name=name, count=count: measure().get(name, 0) > count, f"progress of {name}")
+            self.wait(
+                lambda name=name, count=count: measure().get(name, 0) > count, f"progress of {name}"
+            )
         for name in WORKERS:
             self.wait(lambda name=name: self.worker(name), f"the worker {name}")
         self.wait_for_manual_apps()
@@ -255,8 +311,13 @@ class Upgrade(HostsTest):
 
     def finished_record(self, attempt):
         def read():
-            record = (self.work.run_records(attempt.name) if attempt.name in JOBS else self.work.task_records())[attempt.id]
+            record = (
+                self.work.run_records(attempt.name)
+                if attempt.name in JOBS
+                else self.work.task_records()
+            )[attempt.id]
             return "ended_ms" in record and record
+
         return self.wait(read, f"the record of {attempt}")
 
     def assert_repeated(self, attempt, state):
@@ -297,9 +358,11 @@ class Upgrade(HostsTest):
     def back_up(self):
         first = self.hosts.nodes[0]
         self.backed_up_items = self.journal.count
-        first.sh("""moonkeeper kv put written/before backup
+        first.sh(
+            """moonkeeper kv put written/before backup
             moonkeeper backup /opt/old.backup
-            moonkeeper kv put written/after backup""")
+            moonkeeper kv put written/after backup"""
+        )
 
     # ---- The rolling upgrade
 
@@ -309,7 +372,10 @@ class Upgrade(HostsTest):
         work, config = self.work, host.sh("cat /etc/moonkeeper/node.lua")
         with work.hold("once", "retried", "long"):
             self.lead(host)  # A run starts on the leader.
-            once, retried = (self.begin(job, lambda job=job: work.request_run(job)) for job in ("once", "retried"))
+            once, retried = (
+                self.begin(job, lambda job=job: work.request_run(job))
+                for job in ("once", "retried")
+            )
             task = self.begin("long", lambda: work.submit_task("long", nodes=[host.name]))
             self.assertEqual({once.node, retried.node, task.node}, {host.name})
             self.lead(self.hosts.nodes[-1])
@@ -320,7 +386,9 @@ class Upgrade(HostsTest):
         self.assertTrue(runs_package(host, "new"))
         self.assertEqual(host.sh("cat /etc/moonkeeper/node.lua"), config)
         record = self.finished_record(once)
-        self.assertEqual((record["state"], record["reason"]), ("interrupted", f"{host.name} was shut down"))
+        self.assertEqual(
+            (record["state"], record["reason"]), ("interrupted", f"{host.name} was shut down")
+        )
         self.assert_repeated(retried, "ok")
         self.assert_repeated(task, "done")
         self.wait_for_progress()
@@ -330,7 +398,9 @@ class Upgrade(HostsTest):
     def downgrade(self, host):
         self.announce(f"downgrade {host.name}")
         self.lead(host)
-        host.sh("cd /opt/old; apt install --yes --allow-downgrades ./moonkeeper_*.deb", timeout=SECONDS)
+        host.sh(
+            "cd /opt/old; apt install --yes --allow-downgrades ./moonkeeper_*.deb", timeout=SECONDS
+        )
         self.wait_healthy(host)
         self.assertTrue(runs_package(host, "old"))
         self.lead(host)
@@ -351,11 +421,19 @@ class Upgrade(HostsTest):
         installed = host.journal("--unit=moonkeeper").count("snapshot installed")
         host.sh("systemctl stop moonkeeper")
         index = leader.status()["last_index"]
-        self.wait(lambda: leader.succeeds("moonkeeper snapshot save") and
-                  leader.status()["snapshot"]["first_index"] > index + 1, "the compaction of the log")
+        self.wait(
+            lambda: leader.succeeds("moonkeeper snapshot save")
+            and leader.status()["snapshot"]["first_index"] > index + 1,
+            "the compaction of the log",
+        )
         host.sh("systemctl start moonkeeper")
         # The commit hook of the README has no on_gap, so an operator must acknowledge the missed entries.
-        host.sh(self.wait(lambda: re.search(r"moonkeeper apps hooks skip hooks \d+", str(host.status())), "the gap")[0])
+        host.sh(
+            self.wait(
+                lambda: re.search(r"moonkeeper apps hooks skip hooks \d+", str(host.status())),
+                "the gap",
+            )[0]
+        )
         self.wait_healthy(host)
         self.assertGreater(host.journal("--unit=moonkeeper").count("snapshot installed"), installed)
         self.assertIs(self.hosts.wait_settled(SECONDS), leader)
@@ -368,15 +446,27 @@ class Upgrade(HostsTest):
             self.announce(f"run the commands of {client.name} against {server.name}")
             self.lead(server)
             moonkeeper = f"MOONKEEPER_TOKEN={self.token} MOONKEEPER_ENDPOINTS={server.host}:{CLIENT} moonkeeper"
-            client.write("/opt/etcd.lua", f"return {{ progress_interval_ms = {5000 + self.journal.count} }}")
+            client.write(
+                "/opt/etcd.lua", f"return {{ progress_interval_ms = {5000 + self.journal.count} }}"
+            )
             self.assertIn(f"vip/{VIP}", client.run(f"{moonkeeper} status").stdout)
             for command, expected in (
-                    ("members", server.name), ("events", "leader"), ("users list", "operator"),
-                    ("kv get written/before", "backup"), ("machines list", "journal"), ("apps list", "worker"),
-                    ("apps logs cron", "cron: ok"), ("cron list", "minutely"), ("cron history once", "interrupted"),
-                    ("tasks list", "done"), ("lock mixed -- echo held", "held"), ("backup /opt/mixed.backup", ""),
-                    ("workers list", "sticky"), ("singletons list", "sticky"),
-                    ("apps deploy etcd bundled:etcd --config /opt/etcd.lua --trial 1s", "")):
+                ("members", server.name),
+                ("events", "leader"),
+                ("users list", "operator"),
+                ("kv get written/before", "backup"),
+                ("machines list", "journal"),
+                ("apps list", "worker"),
+                ("apps logs cron", "cron: ok"),
+                ("cron list", "minutely"),
+                ("cron history once", "interrupted"),
+                ("tasks list", "done"),
+                ("lock mixed -- echo held", "held"),
+                ("backup /opt/mixed.backup", ""),
+                ("workers list", "sticky"),
+                ("singletons list", "sticky"),
+                ("apps deploy etcd bundled:etcd --config /opt/etcd.lua --trial 1s", ""),
+            ):
                 self.assertIn(expected, client.sh(f"{moonkeeper} {command}"))
 
     def work_under_each_leader(self):
@@ -389,7 +479,10 @@ class Upgrade(HostsTest):
     def control_work(self):
         self.announce("drain nodes, stop a worker and pause a job")
         sh, sticky = self.hosts.nodes[0].sh, self.worker("sticky")
-        for host in {self.node(sticky.node), self.hosts.nodes[0]}:  # The first host has the address.
+        for host in {
+            self.node(sticky.node),
+            self.hosts.nodes[0],
+        }:  # The first host has the address.
             sh(f"moonkeeper drain {host.name}", timeout=SECONDS)
             self.wait_for_progress()
             self.assertFalse(is_running(host))
@@ -401,16 +494,23 @@ class Upgrade(HostsTest):
         old = self.hosts.nodes[-1]
         self.lead(old)
         old.sh("moonkeeper cron pause minutely")
-        self.wait(lambda: any("paused" in record.get("reason", "") for record in
-                              self.work.run_records("minutely").values()), "a slot of the paused job")
+        self.wait(
+            lambda: any(
+                "paused" in record.get("reason", "")
+                for record in self.work.run_records("minutely").values()
+            ),
+            "a slot of the paused job",
+        )
         old.sh("moonkeeper cron resume minutely")
 
     # ---- The new release
 
     def wait_for_cluster_version(self):
         for host in self.hosts.nodes:
-            self.wait(lambda host=host: host.status()["cluster_version"] == current_cluster_version(),
-                      f"the cluster version of this build on {host.name}")
+            self.wait(
+                lambda host=host: host.status()["cluster_version"] == current_cluster_version(),
+                f"the cluster version of this build on {host.name}",
+            )
 
     def reboot(self):
         self.announce("reboot all hosts")
@@ -431,34 +531,52 @@ class Upgrade(HostsTest):
         repeats = self.manual.check(self.customer.orders)
         journal.check(self.hosts, [self.journal.writer])
         self.work.check_tasks(KINDS)
-        runs = {job: self.work.check_runs(job, has_retries="retries" in fields) for job, fields in JOBS.items()}
+        runs = {
+            job: self.work.check_runs(job, has_retries="retries" in fields)
+            for job, fields in JOBS.items()
+        }
         slots = sorted(record["slot_ms"] for record in runs["minutely"].values())
         self.assertEqual(slots, list(range(slots[0], slots[-1] + 1, 60000)))
-        print(f"\n{self.writer.count + self.journal.count} writes, {len(self.work.tasks)} tasks, "
-              f"{sum(map(len, runs.values()))} cron runs, {self.address.moves} moves of the address, "
-              f"{self.customer.count} orders, repeated deliveries: {repeats}", file=sys.stderr)
+        print(
+            f"\n{self.writer.count + self.journal.count} writes, {len(self.work.tasks)} tasks, "
+            f"{sum(map(len, runs.values()))} cron runs, {self.address.moves} moves of the address, "
+            f"{self.customer.count} orders, repeated deliveries: {repeats}",
+            file=sys.stderr,
+        )
 
     def restore(self):
         """Follows conf/guide/recovery.md."""
         self.announce("restore the backup")
         first, *others = self.hosts.nodes
         order = journal.order_on(first)
-        self.hosts.each("systemctl stop moonkeeper; mv /var/lib/moonkeeper /etc/moonkeeper/node.lua /opt")
+        self.hosts.each(
+            "systemctl stop moonkeeper; mv /var/lib/moonkeeper /etc/moonkeeper/node.lua /opt"
+        )
         self.work.log.write_text("")  # Work that ran after the backup may run again.
-        join = re.search(r"moonkeeper join \S+", first.sh(f"moonkeeper init --address {first.host}"))[0]
+        join = re.search(
+            r"moonkeeper join \S+", first.sh(f"moonkeeper init --address {first.host}")
+        )[0]
         first.sh("moonkeeper restore /opt/old.backup && systemctl enable --now moonkeeper")
         for host in others:
             host.sh(f"{join} --name {host.name} && systemctl enable --now moonkeeper")
         self.hosts.wait_settled(SECONDS, voters=len(self.hosts.nodes))
         self.wait_healthy(first)
         self.wait_for_cluster_version()
-        self.wait(lambda: first.succeeds(f"moonkeeper apps list | grep -E '^etcd +{others[0].name} .* running'"),
-                  "the etcd API on a new member")
-        with contextlib.closing(EtcdClient(HTTP, self.token, host=others[0].host, tls=True)) as client:
+        self.wait(
+            lambda: first.succeeds(
+                f"moonkeeper apps list | grep -E '^etcd +{others[0].name} .* running'"
+            ),
+            "the etcd API on a new member",
+        )
+        with contextlib.closing(
+            EtcdClient(HTTP, self.token, host=others[0].host, tls=True)
+        ) as client:
             keys = client.call("Range", key=b"written/", range_end=b"written0")["kvs"]
-        self.assertEqual([(kv["key"], kv["value"]) for kv in keys], [(b"written/before", b"backup")])
+        self.assertEqual(
+            [(kv["key"], kv["value"]) for kv in keys], [(b"written/before", b"backup")]
+        )
         restored = journal.order_on(first)
-        self.assertEqual(restored, order[:max(len(restored), self.backed_up_items)])
+        self.assertEqual(restored, order[: max(len(restored), self.backed_up_items)])
         item = {"client": self.journal.writer.client_name, "item": len(restored) + 1}
         self.assertEqual(self.work.call("propose", "journal", "add", item), item["item"])
         self.start(Submitter(self.work))
@@ -470,7 +588,9 @@ class Upgrade(HostsTest):
 
 if __name__ == "__main__":
     try:
-        released_package(NEWEST)  # The build may install packages, which requires the machine's network.
+        released_package(
+            NEWEST
+        )  # The build may install packages, which requires the machine's network.
     except unittest.SkipTest as reason:
         skip(reason)
     main(downloads=manual_apps.DOWNLOADS, older_packages=[released_package(NEWEST)])

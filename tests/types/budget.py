@@ -34,22 +34,35 @@ class Budget(unittest.TestCase):
             pathlib.Path(directory, "a.lua").write_text(HEAD + "".join(scenarios))
             pathlib.Path(directory, "CTestTestfile.cmake").write_text(
                 f"set(binary [[{BINARY}]])\nset(root [[{directory}]])\nset(directory [[{directory}]])\n"
-                f"set(timeout 600)\ninclude([[{TESTS}/scenarios/one_seed.cmake]])\n{other_tests}")
-            result = subprocess.run([sys.executable, TESTS / "run.py", directory, "--suite", suite],
-                                    capture_output=True, text=True, check=False)
+                f"set(timeout 600)\ninclude([[{TESTS}/scenarios/one_seed.cmake]])\n{other_tests}"
+            )
+            result = subprocess.run(
+                [sys.executable, TESTS / "run.py", directory, "--suite", suite],
+                capture_output=True,
+                text=True,
+                check=False,
+            )
         return result.returncode, result.stdout
 
     def test_long_runs_and_many_starts_exceed_the_limit(self):
-        status, output = self.run_suite("default", scenario("short", "run(1, 1000)"),
-                                        scenario("long", "run(1, 1000000)"), scenario("many", "run(20, 1)"))
+        status, output = self.run_suite(
+            "default",
+            scenario("short", "run(1, 1000)"),
+            scenario("long", "run(1, 1000000)"),
+            scenario("many", "run(20, 1)"),
+        )
         self.assertEqual(status, 1, output)
         self.assertRegex(output, r'long: [\d,]+ steps\n.*many: [\d,]+ steps\n.*add "\[slow\]"')
         self.assertNotIn("short:", output)
 
     def test_steps_do_not_depend_on_the_other_scenarios(self):
         # The runner fills the bytecode cache in advance if it has many scenarios.
-        outputs = [self.run_suite("default", scenario("many", "run(20, 1)"), *count * [scenario("empty", "")])[1]
-                   for count in (0, 10)]
+        outputs = [
+            self.run_suite(
+                "default", scenario("many", "run(20, 1)"), *count * [scenario("empty", "")]
+            )[1]
+            for count in (0, 10)
+        ]
         alone, among_others = (re.search(r"many: [\d,]+ steps", output)[0] for output in outputs)
         self.assertEqual(alone, among_others)
 
@@ -58,17 +71,25 @@ class Budget(unittest.TestCase):
         self.assertEqual(status, 0, output)
 
     def test_each_scenario_runs_in_one_suite(self):
-        for fails, passes, mark, other_mark in ("slow", "default", "[slow]", ""), ("default", "slow", "", "[slow]"):
+        for fails, passes, mark, other_mark in ("slow", "default", "[slow]", ""), (
+            "default",
+            "slow",
+            "",
+            "[slow]",
+        ):
             scenarios = scenario(f"bad {mark}", "error()"), scenario(f"good {other_mark}", "")
             self.assertEqual(self.run_suite(fails, *scenarios)[0], 1)
             self.assertEqual(self.run_suite(passes, *scenarios)[0], 0)
 
     def test_total_of_all_tests_is_limited(self):
         half = 'sh -c "yes steps: 40000 b.lua | head -n 400"'
-        status, output = self.run_suite("default", scenario("empty", ""), other_tests=f"add_test(b {half})")
+        status, output = self.run_suite(
+            "default", scenario("empty", ""), other_tests=f"add_test(b {half})"
+        )
         self.assertEqual(status, 0, output)
-        status, output = self.run_suite("default", scenario("empty", ""),
-                                        other_tests=f"add_test(b {half})\nadd_test(c {half})")
+        status, output = self.run_suite(
+            "default", scenario("empty", ""), other_tests=f"add_test(b {half})\nadd_test(c {half})"
+        )
         self.assertEqual((status, output.splitlines()[-1]), (1, "3 passed, 1 failed, 0 skipped"))
 
 

@@ -27,22 +27,41 @@ PASSES = 3  # Every limit is then reached in the first third of the run.
 
 # The factor by which the median of the last third of the run may exceed that of the second third.
 TOLERANCES = {
-    "Memory (MiB)": 1.1, "Lua heaps (KiB)": 1.25, "File descriptors": 1.1,
-    "State (KiB)": 1.03, "Keys and kinds": 1.03, "Metric series": 1.03,
-    "Disk (MiB)": 1.25, "Files of apps (KiB)": 1.25, "Files": 1.15,
-    **{f"CPU time of {name} (µs each)": 1.3 for name in ("tasks", "leases", "locks", "writes", "deployments", "elections")},
+    "Memory (MiB)": 1.1,
+    "Lua heaps (KiB)": 1.25,
+    "File descriptors": 1.1,
+    "State (KiB)": 1.03,
+    "Keys and kinds": 1.03,
+    "Metric series": 1.03,
+    "Disk (MiB)": 1.25,
+    "Files of apps (KiB)": 1.25,
+    "Files": 1.15,
+    **{
+        f"CPU time of {name} (µs each)": 1.3
+        for name in ("tasks", "leases", "locks", "writes", "deployments", "elections")
+    },
 }
 
 
 class Aging:
     def __init__(self, cluster):
-        self.cluster, self.node = cluster, cluster.nodes[0]  # This node is measured, and never restarted.
+        self.cluster, self.node = (
+            cluster,
+            cluster.nodes[0],
+        )  # This node is measured, and never restarted.
         self.pid, self.client = self.node.node_pid(), Client(self.node.address())
         self.counts = collections.Counter()
         self.series = {title: [] for title in TOLERANCES}
 
     def command(self, *args):
-        done = moonkeeper(*map(str, args), "-e", self.node.address(), "--timeout", f"{TIMEOUT}s", timeout=2 * TIMEOUT)
+        done = moonkeeper(
+            *map(str, args),
+            "-e",
+            self.node.address(),
+            "--timeout",
+            f"{TIMEOUT}s",
+            timeout=2 * TIMEOUT,
+        )
         assert done.returncode == 0, f"{args} failed: {done.stdout}{done.stderr}"
         return done.stdout
 
@@ -61,17 +80,29 @@ class Aging:
     def change_apps(self, number):
         """Replaces the code of one app and the settings of another, and adds and removes a third."""
         for app in "service", f"app{number}":
-            source = (HERE / "changing.lua").read_text().replace("{app}", app).replace("{name}", f"{app}-{number}")
+            source = (
+                (HERE / "changing.lua")
+                .read_text()
+                .replace("{app}", app)
+                .replace("{name}", f"{app}-{number}")
+            )
             self.deploy(app, self.write("changing.lua", source))
             self.command("apps", "call", app, "work")
         self.command("apps", "remove", f"app{number}")
         job = f'{{ name = "job{number}", schedule = "0 0 1 1 *", argv = {{ "echo", "output" }} }}'
-        self.deploy("cron", "bundled:cron", "--config", self.write("cron.lua", f"return {{ jobs = {{ {job} }} }}"))
+        self.deploy(
+            "cron",
+            "bundled:cron",
+            "--config",
+            self.write("cron.lua", f"return {{ jobs = {{ {job} }} }}"),
+        )
         self.command("cron", "run", f"job{number}", "--wait")
 
     def change_users(self, number):
         token = self.command("users", "add", f"user{number}", "--write", "users/").strip()
-        status, body = self.node.http_request("PUT", "/kv/users/last", "1", {"Authorization": f"Bearer {token}"})
+        status, body = self.node.http_request(
+            "PUT", "/kv/users/last", "1", {"Authorization": f"Bearer {token}"}
+        )
         assert status == 200, body
         self.command("users", "remove", f"user{number}")
 
@@ -117,7 +148,9 @@ class Aging:
         metrics = collections.defaultdict(list)
         for line in self.node.http_request("GET", "/metrics")[1].splitlines():
             if line.startswith("moonkeeper_"):
-                metrics[line.split()[0].split("{")[0].removeprefix("moonkeeper_")].append(float(line.split()[-1]))
+                metrics[line.split()[0].split("{")[0].removeprefix("moonkeeper_")].append(
+                    float(line.split()[-1])
+                )
         return metrics
 
     def list_files(self):
@@ -131,15 +164,23 @@ class Aging:
 
     def count_names(self):
         """Counts keys and kinds, whose growth the size of the finished runs would hide."""
-        count, page = self.client.call("range", {"prefix": "", "count_only": True})["count"], {"next": ["", ""]}
+        count, page = self.client.call("range", {"prefix": "", "count_only": True})["count"], {
+            "next": ["", ""]
+        }
         while "next" in page:
-            page = self.client.call("query", "mk.jobs", "summary", {"all": True, "after": page["next"]})
+            page = self.client.call(
+                "query", "mk.jobs", "summary", {"all": True, "after": page["next"]}
+            )
             count += len(page["kinds"])
         return count
 
     def measure(self):
         metrics, files = self.read_metrics(), self.list_files()
-        others = [size for path, size in files.items() if path.startswith("files/") and ".mk-trace" not in path]
+        others = [
+            size
+            for path, size in files.items()
+            if path.startswith("files/") and ".mk-trace" not in path
+        ]
         resident_pages = int(pathlib.Path(f"/proc/{self.pid}/statm").read_text().split()[1])
         return {
             "Memory (MiB)": resident_pages * os.sysconf("SC_PAGE_SIZE") / MIB,
@@ -160,9 +201,13 @@ class Aging:
         passes = {
             "idempotency keys": counts["writes"] / 100000,
             "key history": counts["writes"] * PADDING_BYTES / (16 * MIB),
-            "log": metrics["disk_written_bytes_total"][0] / (MIB * statistics.median(self.series["Disk (MiB)"])),
-            "finished runs": counts["tasks"] * PADDING_BYTES / (metrics["quota_limit_bytes"][0] / 4),
-            "removed kinds and apps": counts["deployments"] / (REMOVALS_MAX + DEPLOYMENTS_PER_ROUND * REMOVED_APPS_MAX),
+            "log": metrics["disk_written_bytes_total"][0]
+            / (MIB * statistics.median(self.series["Disk (MiB)"])),
+            "finished runs": counts["tasks"]
+            * PADDING_BYTES
+            / (metrics["quota_limit_bytes"][0] / 4),
+            "removed kinds and apps": counts["deployments"]
+            / (REMOVALS_MAX + DEPLOYMENTS_PER_ROUND * REMOVED_APPS_MAX),
         }
         for name, count in passes.items():
             print(f"limit on {name}: passed {count:.1f} times")
@@ -172,7 +217,9 @@ class Aging:
     def check_plateaus(self):
         for title, values in self.series.items():
             third = len(values) // 3
-            before, after = statistics.median(values[third:-third]), statistics.median(values[-third:])
+            before, after = statistics.median(values[third:-third]), statistics.median(
+                values[-third:]
+            )
             print(f"{title}: {before:,.0f} in the second third, {after:,.0f} in the last")
             if not after:
                 yield f"{title} was not measured"
@@ -181,8 +228,12 @@ class Aging:
 
     def check_status(self):
         def list_problems():
-            return [f"{node.name} reports: {problem['cause']}" for node in self.cluster.nodes
-                    for problem in node.status()["problems"]]
+            return [
+                f"{node.name} reports: {problem['cause']}"
+                for node in self.cluster.nodes
+                for problem in node.status()["problems"]
+            ]
+
         for queue in QUEUES:  # This is the remedy that `status` gives.
             self.command("tasks", "purge", "--prefix", queue, "--state", "failed")
         try:
@@ -194,22 +245,44 @@ class Aging:
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("binary")
-    parser.add_argument("--rounds", type=int, default=334, help="rounds of three deployments and elections (default: 334)")
-    parser.add_argument("--operations", type=int, default=1000000,
-                        help="number each of tasks, leases and locks (default: 1000000)")
-    parser.add_argument("--writes", type=int, default=1000000, help="number of idempotent writes (default: 1000000)")
-    parser.add_argument("--plot", type=pathlib.Path, metavar="FILE", help="SVG file for the measurements")
+    parser.add_argument(
+        "--rounds",
+        type=int,
+        default=334,
+        help="rounds of three deployments and elections (default: 334)",
+    )
+    parser.add_argument(
+        "--operations",
+        type=int,
+        default=1000000,
+        help="number each of tasks, leases and locks (default: 1000000)",
+    )
+    parser.add_argument(
+        "--writes", type=int, default=1000000, help="number of idempotent writes (default: 1000000)"
+    )
+    parser.add_argument(
+        "--plot", type=pathlib.Path, metavar="FILE", help="SVG file for the measurements"
+    )
     options = parser.parse_args()
     if not PASSES <= options.rounds <= min(options.operations, options.writes):
-        parser.error(f"--rounds must be at least {PASSES}, and must not exceed --operations or --writes")
-    totals = dict.fromkeys(("tasks", "leases", "locks"), options.operations) | {"writes": options.writes}
+        parser.error(
+            f"--rounds must be at least {PASSES}, and must not exceed --operations or --writes"
+        )
+    totals = dict.fromkeys(("tasks", "leases", "locks"), options.operations) | {
+        "writes": options.writes
+    }
     with Cluster(options.binary) as cluster:
         aging, start = Aging(cluster), time.monotonic()
         aging.deploy("load", HERE / "load.lua")
         for number in range(1, options.rounds + 1):
-            aging.run_round(number, {name: total * number // options.rounds for name, total in totals.items()})
-            print(f"round {number} after {time.monotonic() - start:.0f} s:",
-                  *(round(values[-1]) for values in aging.series.values()), flush=True)
+            aging.run_round(
+                number, {name: total * number // options.rounds for name, total in totals.items()}
+            )
+            print(
+                f"round {number} after {time.monotonic() - start:.0f} s:",
+                *(round(values[-1]) for values in aging.series.values()),
+                flush=True,
+            )
         caption = ", ".join(f"{count:,} {name}" for name, count in aging.counts.items())
         print(caption)
         if options.plot:

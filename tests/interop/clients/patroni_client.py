@@ -11,8 +11,16 @@ from patroni.dcs import get_dcs
 
 
 def member(name):
-    return get_dcs({"scope": "batman", "name": name, "ttl": 30, "loop_wait": 10, "retry_timeout": 10,
-                    "etcd3": {"hosts": [f"127.0.0.1:{port}" for port in sys.argv[1:]]}})
+    return get_dcs(
+        {
+            "scope": "batman",
+            "name": name,
+            "ttl": 30,
+            "loop_wait": 10,
+            "retry_timeout": 10,
+            "etcd3": {"hosts": [f"127.0.0.1:{port}" for port in sys.argv[1:]]},
+        }
+    )
 
 
 def wait_for_leader(seen_by, name):
