@@ -19,7 +19,13 @@ return {
       config = {
         -- url = "https://chat.example/hooks/cluster",
         argv = { "sh", "-c", "cat >> notify.jsonl; echo >> notify.jsonl" },
-        events = { "leader_elected", "quorum_lost", "quorum_regained", "member_added", "member_removed" },
+        events = {
+          "leader_elected",
+          "quorum_lost",
+          "quorum_regained",
+          "member_added",
+          "member_removed",
+        },
         rate_limit = 10,
         window_ms = 60 * 1000,
       },

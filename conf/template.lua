@@ -15,17 +15,21 @@ return {
   apps = {
     {
       script = "bundled:template",
-      config = { templates = { {
-        destination = "/tmp/moonkeeper-{node}.conf",
-        prefixes = { "web/" },
-        reload = { "wc", "-l", "{file}" },
-        template = [=[
+      config = {
+        templates = {
+          {
+            destination = "/tmp/moonkeeper-{node}.conf",
+            prefixes = { "web/" },
+            reload = { "wc", "-l", "{file}" },
+            template = [=[
 # The leader is <%= leader.id %>.
 <% for _, server in ipairs(list "web/") do %>
 server <%= server.name %> <%= server.value %>
 <% end %>
 ]=],
-      } } },
+          },
+        },
+      },
     },
   },
 }

@@ -21,10 +21,16 @@ return {
       script = "bundled:vip",
       config = {
         addresses = {
-          { address = "192.0.2.100/24", interface = "demo0",
-            check = { http = "http://127.0.0.1:7119/readyz" } },
-          { address = "2001:db8::100/64", interface = "demo0",
-            check = { argv = { "test", "!", "-e", "maintenance" } } },
+          {
+            address = "192.0.2.100/24",
+            interface = "demo0",
+            check = { http = "http://127.0.0.1:7119/readyz" },
+          },
+          {
+            address = "2001:db8::100/64",
+            interface = "demo0",
+            check = { argv = { "test", "!", "-e", "maintenance" } },
+          },
         },
       },
     },

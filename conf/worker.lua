@@ -19,7 +19,11 @@ return {
         workers = {
           {
             name = "clock",
-            argv = { "sh", "-c", "while sleep 2; do date +%T; echo my token is $MOONKEEPER_FENCE; done" },
+            argv = {
+              "sh",
+              "-c",
+              "while sleep 2; do date +%T; echo my token is $MOONKEEPER_FENCE; done",
+            },
           },
           { name = "flaky", argv = { "sh", "-c", "sleep 3; exit 1" }, stop_ms = 1000 },
         },

@@ -26,14 +26,22 @@ local schedule = mk.cron.parse(settings.schedule, { tz = settings.tz })
 
 -- Runs a command and returns its stdout, or nil and an error message.
 local function run(argv, label)
-  local result, err = mk.exec.run(argv,
-    { timeout_ms = settings.timeout_ms, tail_bytes = OUTPUT_BYTES, net_admin = false })
-  if not result then return nil, ("%s: %s"):format(label, mk.unstable.config.redact(label, err)) end
-  if result.timed_out then return nil, label .. " timed out" end
+  local result, err = mk.exec.run(
+    argv,
+    { timeout_ms = settings.timeout_ms, tail_bytes = OUTPUT_BYTES, net_admin = false }
+  )
+  if not result then
+    return nil, ("%s: %s"):format(label, mk.unstable.config.redact(label, err))
+  end
+  if result.timed_out then
+    return nil, label .. " timed out"
+  end
   if result.code ~= 0 then
     local output = (result.tail or ""):gsub("%s+$", "")
     local message = ("%s failed (%s)"):format(label, result.code or result.signal)
-    if output ~= "" then message = message .. ": " .. mk.unstable.config.redact(label, output) end
+    if output ~= "" then
+      message = message .. ": " .. mk.unstable.config.redact(label, output)
+    end
     return nil, message
   end
   return result.stdout
@@ -41,16 +49,24 @@ end
 
 -- Runs `moonkeeper backup`. Returns the file path, or nil and an error message.
 local function run_backup(...)
-  local file, reason = run({ "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" backup -o simple "$@"', "sh", ... },
-    "moonkeeper backup")
-  if not file then return nil, reason end
+  local file, reason = run(
+    { "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" backup -o simple "$@"', "sh", ... },
+    "moonkeeper backup"
+  )
+  if not file then
+    return nil, reason
+  end
   return (file:gsub("%s+$", ""))
 end
 
-local function save(lead, last) assert(mk.kv.set(KEY, last, { fence = lead, reserve = true })) end
+local function save(lead, last)
+  assert(mk.kv.set(KEY, last, { fence = lead, reserve = true }))
+end
 
 local function is_retry(pending, now_ms)
-  if not pending or pending.at_ms > now_ms + POLL_MS then return false end
+  if not pending or pending.at_ms > now_ms + POLL_MS then
+    return false
+  end
   return now_ms < (schedule:next(pending.at_ms) or math.huge)
 end
 
@@ -62,7 +78,9 @@ local function obtain_file(lead, last, now_ms)
   local file, reason
   if is_retry(last.pending, now_ms) then
     for _, earlier in pairs(last.pending.files) do
-      if run_backup("--verify", earlier) then return earlier end
+      if run_backup("--verify", earlier) then
+        return earlier
+      end
     end
     file, reason = run_backup(settings.directory)
   else
@@ -70,7 +88,9 @@ local function obtain_file(lead, last, now_ms)
     save(lead, last) -- The next leader must know about an attempt that is interrupted.
     file, reason = run_backup("--keep", tostring(settings.keep), settings.directory)
   end
-  if not file then return nil, reason end
+  if not file then
+    return nil, reason
+  end
   last.pending.files[mk.info().id] = file
   save(lead, last)
   return file
@@ -83,7 +103,9 @@ local function upload(file)
     argv[#argv + 1] = arg:gsub("%$?{name}", { ["{name}"] = file:match "[^/]*$" })
   end
   local uploaded, reason = run(argv, mk.unstable.config.conceal(settings.argv[1]))
-  if not uploaded then return nil, reason end
+  if not uploaded then
+    return nil, reason
+  end
   return file
 end
 
@@ -91,7 +113,9 @@ end
 -- timestamp is in the future.
 local function load_last(lead, now_ms)
   local last, err = mk.kv.get(KEY)
-  if err then error(err) end
+  if err then
+    error(err)
+  end
   last = last or {}
   if not last.at_ms or last.at_ms > now_ms + POLL_MS then
     last.at_ms = now_ms
@@ -105,10 +129,13 @@ end
 local function attempt(lead, last, now_ms)
   local started_ms = mk.time.now_ms()
   local file, reason = obtain_file(lead, last, now_ms)
-  if file and settings.argv then file, reason = upload(file) end
+  if file and settings.argv then
+    file, reason = upload(file)
+  end
   last.duration_ms, last.err = mk.time.now_ms() - started_ms, reason
   if file then
-    last.at_ms, last.file, last.node, last.completed = now_ms, file, mk.info().id, (last.completed or 0) + 1
+    last.at_ms, last.file, last.node, last.completed =
+      now_ms, file, mk.info().id, (last.completed or 0) + 1
     last.pending = nil
   else
     last.failed = (last.failed or 0) + 1
@@ -120,7 +147,9 @@ end
 monitor.start(KEY, schedule)
 
 mk.while_leader("backup", function(lead)
-  if settings.prefix ~= "backup" then assert(mk.kv.protect(settings.prefix .. "/")) end
+  if settings.prefix ~= "backup" then
+    assert(mk.kv.protect(settings.prefix .. "/"))
+  end
   local retry_ms = RETRY_MS
   while true do
     local now_ms = mk.time.wall_ms()

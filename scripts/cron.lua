@@ -49,19 +49,30 @@ local job_fields = {
   missed = { type = "string", one_of = { "run_once", "run_all", "skip" }, default = "run_once" },
   window_ms = { type = "integer", min = 1000, default = 60000 },
   handler = { type = "string" },
-  task = { type = "table", fields = {
-    queue = { type = "string", min = 1, max = 100, default = "tasks" },
-    kind = { type = "string", required = true },
-    args = { type = "table" },
-  } },
+  task = {
+    type = "table",
+    fields = {
+      queue = { type = "string", min = 1, max = 100, default = "tasks" },
+      kind = { type = "string", required = true },
+      args = { type = "table" },
+    },
+  },
 }
-for name, rule in pairs(queue_fields) do job_fields[name] = rule end
+for name, rule in pairs(queue_fields) do
+  job_fields[name] = rule
+end
 
 local function check_job(job)
   local count = 0
-  for _ in pairs { job.argv, job.handler, job.task } do count = count + 1 end
-  if count ~= 1 then return "a job must have exactly one of argv, handler and task" end
-  if job.user and not job.argv then return "user requires argv" end
+  for _ in pairs { job.argv, job.handler, job.task } do
+    count = count + 1
+  end
+  if count ~= 1 then
+    return "a job must have exactly one of argv, handler and task"
+  end
+  if job.user and not job.argv then
+    return "user requires argv"
+  end
 end
 
 local settings = mk.config.declare({
@@ -73,10 +84,26 @@ local settings = mk.config.declare({
   -- A node can run 256 processes. The default leaves some to other apps.
   concurrency = { type = "integer", min = 1, max = 256, default = 224 },
   handlers_dir = { type = "string" },
-  jobs = { type = "table", required = true, unique = "name",
-    items = { type = "table", fields = job_fields, check = check_job } },
-}, { local_settings = { "jobs.*.argv", "jobs.*.env", "jobs.*.cwd", "jobs.*.timeout_ms", "jobs.*.stop_ms",
-  "concurrency", "stop_ms", "finish_ms", "output_bytes", "handlers_dir" } })
+  jobs = {
+    type = "table",
+    required = true,
+    unique = "name",
+    items = { type = "table", fields = job_fields, check = check_job },
+  },
+}, {
+  local_settings = {
+    "jobs.*.argv",
+    "jobs.*.env",
+    "jobs.*.cwd",
+    "jobs.*.timeout_ms",
+    "jobs.*.stop_ms",
+    "concurrency",
+    "stop_ms",
+    "finish_ms",
+    "output_bytes",
+    "handlers_dir",
+  },
+})
 
 local queue = mk.queue(settings.prefix)
 local configured = {} -- the settings of each job, by name
@@ -84,11 +111,25 @@ local scheduler = Scheduler.new(queue, configured)
 
 -- The command is not among the details, which are replicated, because its arguments can contain secrets.
 local function translate(job)
-  local definition = { leader = job.spread and "equal" or "prefer", max_queued = job.history,
-    details = { schedule = job.schedule, tz = job.tz, missed = job.missed, window_ms = job.window_ms,
-      nodes = job.nodes, labels = job.labels, spread = job.spread } }
-  for name in pairs(queue_fields) do definition[name] = job[name] end
-  if job.task then definition.run = delegate(queue, job.task) end
+  local definition = {
+    leader = job.spread and "equal" or "prefer",
+    max_queued = job.history,
+    details = {
+      schedule = job.schedule,
+      tz = job.tz,
+      missed = job.missed,
+      window_ms = job.window_ms,
+      nodes = job.nodes,
+      labels = job.labels,
+      spread = job.spread,
+    },
+  }
+  for name in pairs(queue_fields) do
+    definition[name] = job[name]
+  end
+  if job.task then
+    definition.run = delegate(queue, job.task)
+  end
   if job.handler then
     local fn, err = mk.unstable.job.load_handler(job.handler, settings.handlers_dir)
     definition.run = fn or error(("config: job %s: %s"):format(job.name, err), 0)
@@ -98,15 +139,20 @@ end
 
 local function prepare(run)
   local attempt = tostring(run.attempt)
-  return { job = run.kind, slot = run.slot, attempt = attempt },
-    { CRON_JOB = run.kind, CRON_SLOT = run.slot, CRON_ATTEMPT = attempt }
+  return { job = run.kind, slot = run.slot, attempt = attempt }, {
+    CRON_JOB = run.kind,
+    CRON_SLOT = run.slot,
+    CRON_ATTEMPT = attempt,
+  }
 end
 
 -- After a shutdown of all nodes, a retry waits for the node that may have saved a success. The limit falls as
 -- the wait grows, so the wait ends halfway to the next slot, which the retry must not displace.
 local function patience_ms(name)
   local job, now_ms = configured[name], mk.time.wall_ms()
-  if not job or job.retries == 0 then return 0 end
+  if not job or job.retries == 0 then
+    return 0
+  end
   local next_ms = mk.cron.parse(job.schedule, { tz = job.tz }):next(now_ms)
   return math.min(RETURN_MS, (next_ms or math.huge) - now_ms)
 end
@@ -117,26 +163,46 @@ local function apply(new)
   for i, job in ipairs(new.jobs) do
     local is_same = mk.msgpack.encode(configured[job.name] or false) == mk.msgpack.encode(job)
     wanted[job.name], definitions[job.name] = job, not is_same and translate(job) or nil
-    if i % 100 == 0 then mk.task.checkpoint() end
+    if i % 100 == 0 then
+      mk.task.checkpoint()
+    end
   end
-  queue:configure { slots = new.concurrency, stop_ms = new.stop_ms, finish_ms = new.finish_ms,
-    history_bytes = new.history_bytes, tail_bytes = OUTPUT_BYTES, output_bytes = new.output_bytes }
+  queue:configure {
+    slots = new.concurrency,
+    stop_ms = new.stop_ms,
+    finish_ms = new.finish_ms,
+    history_bytes = new.history_bytes,
+    tail_bytes = OUTPUT_BYTES,
+    output_bytes = new.output_bytes,
+  }
   for name in pairs(configured) do
-    if not wanted[name] then configured[name], definitions[name] = nil, false end
+    if not wanted[name] then
+      configured[name], definitions[name] = nil, false
+    end
   end
-  for name in pairs(definitions) do configured[name] = wanted[name] end
+  for name in pairs(definitions) do
+    configured[name] = wanted[name]
+  end
   queue:define(definitions)
 end
 
 mk.unstable.queue.set_hooks(queue, {
-  prepare = prepare, patience_ms = patience_ms, on_result = monitor.on_result,
-  describe = function(run) return "cron job " .. run.kind end,
-  examine = function(kind) return monitor.examine(kind, configured[kind.name]) end,
+  prepare = prepare,
+  patience_ms = patience_ms,
+  on_result = monitor.on_result,
+  describe = function(run)
+    return "cron job " .. run.kind
+  end,
+  examine = function(kind)
+    return monitor.examine(kind, configured[kind.name])
+  end,
   old_keys = { "jobs", "runs", "requests" },
 })
 apply(settings)
 mk.config.on_change(function(new)
-  if new.prefix ~= settings.prefix or new.handlers_dir ~= settings.handlers_dir then return false end
+  if new.prefix ~= settings.prefix or new.handlers_dir ~= settings.handlers_dir then
+    return false
+  end
   apply(new)
 end)
 
@@ -145,16 +211,26 @@ end)
 mk.unstable.health.publish("cron", { prefix = settings.prefix })
 mk.command("argv", function(names)
   local rows = mk.array {}
-  for i, name in ipairs(names) do rows[i] = { job = name, argv = (configured[name] or {}).argv } end
+  for i, name in ipairs(names) do
+    rows[i] = { job = name, argv = (configured[name] or {}).argv }
+  end
   return rows
-end, { help = "Show the programs of jobs", arguments = "JOB...", read_only = true,
-  columns = { "job", "argv" } })
+end, {
+  help = "Show the programs of jobs",
+  arguments = "JOB...",
+  read_only = true,
+  columns = { "job", "argv" },
+})
 
-mk.unstable.queue.watch(queue, function(name) scheduler:notify(name) end)
+mk.unstable.queue.watch(queue, function(name)
+  scheduler:notify(name)
+end)
 clock.start()
 
 mk.while_leader("cron", function(lead)
-  if settings.prefix ~= "cron" then assert(mk.kv.protect(settings.prefix .. "/")) end
+  if settings.prefix ~= "cron" then
+    assert(mk.kv.protect(settings.prefix .. "/"))
+  end
   mk.log.info("cron: scheduler started", { token = lead.token })
   scheduler:run(lead)
 end)

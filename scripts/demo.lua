@@ -5,8 +5,10 @@ local mk = require "moonkeeper"
 local PROGRESS = "demo/progress"
 
 mk.on("leader_elected", function(ev)
-  mk.log.info(ev.is_self and "hook leader_elected: leading" or "hook leader_elected: following",
-    { leader = ev.leader_id, term = ev.term })
+  mk.log.info(
+    ev.is_self and "hook leader_elected: leading" or "hook leader_elected: following",
+    { leader = ev.leader_id, term = ev.term }
+  )
 end)
 
 mk.on("leader_lost", function(ev)
@@ -26,11 +28,15 @@ end, { machine = "kv", cmd = "set" })
 -- cannot store a checkpoint. Returns nil and an error on failure.
 local function run_step(lead)
   local progress, err = mk.kv.get(PROGRESS)
-  if err then return nil, err end
+  if err then
+    return nil, err
+  end
   local step = (progress and progress.step or 0) + 1
   mk.log.info("job: running step " .. step)
   local result, exec_err = mk.exec.run { "sleep", "2" }
-  if not result then return nil, exec_err end
+  if not result then
+    return nil, exec_err
+  end
   return mk.kv.set(PROGRESS, { step = step, node = mk.info().id }, { fence = lead })
 end
 

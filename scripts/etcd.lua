@@ -42,7 +42,9 @@ local range = require "etcd.range"
 local txn = require "etcd.txn"
 local watch = require "etcd.watch"
 
-local function serve_watches(stream) watch.serve(stream, config.progress_interval_ms) end
+local function serve_watches(stream)
+  watch.serve(stream, config.progress_interval_ms)
+end
 
 --- Each method defines exactly one handler. Requests and responses are tables whose fields are defined in
 --- etcd.proto.
@@ -67,9 +69,17 @@ local methods = {
   ["Watch/Watch"] = { "watch", stream = serve_watches, check = watch.check },
   ["Lease/LeaseGrant"] = { "lease/grant", unary = lease.grant },
   ["Lease/LeaseRevoke"] = { "lease/revoke", "kv/lease/revoke", unary = lease.revoke },
-  ["Lease/LeaseKeepAlive"] = { "lease/keepalive", stream = keepalive.serve, open = keepalive.open,
-    is_renewal = true },
-  ["Lease/LeaseTimeToLive"] = { "lease/timetolive", "kv/lease/timetolive", unary = lease.time_to_live },
+  ["Lease/LeaseKeepAlive"] = {
+    "lease/keepalive",
+    stream = keepalive.serve,
+    open = keepalive.open,
+    is_renewal = true,
+  },
+  ["Lease/LeaseTimeToLive"] = {
+    "lease/timetolive",
+    "kv/lease/timetolive",
+    unary = lease.time_to_live,
+  },
   ["Lease/LeaseLeases"] = { "lease/leases", "kv/lease/leases", unary = lease.list },
   ["Cluster/MemberList"] = { "cluster/member/list", unary = cluster.list_members, is_public = true },
   ["Maintenance/Status"] = { "maintenance/status", unary = cluster.status },
@@ -93,7 +103,9 @@ for name, method in pairs(methods) do
   local schema = protobuf.methods["etcdserverpb." .. name]
   method.input, method.output = schema.input, schema.output
   by_grpc_path[("/%s.%s"):format(PACKAGES[name:match "%a+"] or "etcdserverpb", name)] = method
-  for _, path in ipairs(method) do by_json_path[path] = method end
+  for _, path in ipairs(method) do
+    by_json_path[path] = method
+  end
 end
 
 leader_monitor.observe()

@@ -8,15 +8,23 @@ local mk = require "moonkeeper"
 local KILL_MS = 1000 -- time for a killed process to exit
 
 mk.config.declare({
-  programs = { type = "table", required = true, min = 1, unique = "name", items = {
+  programs = {
     type = "table",
-    fields = mk.unstable.job.fields({
-      name = { type = "string", required = true, max = 56, format = "name" },
-      stop_ms = mk.unstable.job.setting "stop_ms",
-      missing_secret = mk.unstable.job.setting "missing_secret",
-    }, { "argv", "env", "cwd", "stop_signal", "stop_scope" }),
-  } },
-}, { local_settings = { "programs.*.argv", "programs.*.env", "programs.*.cwd", "programs.*.stop_ms" } })
+    required = true,
+    min = 1,
+    unique = "name",
+    items = {
+      type = "table",
+      fields = mk.unstable.job.fields({
+        name = { type = "string", required = true, max = 56, format = "name" },
+        stop_ms = mk.unstable.job.setting "stop_ms",
+        missing_secret = mk.unstable.job.setting "missing_secret",
+      }, { "argv", "env", "cwd", "stop_signal", "stop_scope" }),
+    },
+  },
+}, {
+  local_settings = { "programs.*.argv", "programs.*.env", "programs.*.cwd", "programs.*.stop_ms" },
+})
 
 -- Raises an error when the program ends, because a function that returned would count as complete.
 local function run(program)
@@ -33,7 +41,11 @@ end
 mk.config.reconcile("programs", {
   start = function(program)
     local grace_ms = program.stop_ms + KILL_MS
-    return mk.while_leader(program.name, function() run(program) end, { grace_ms = grace_ms })
+    return mk.while_leader(program.name, function()
+      run(program)
+    end, { grace_ms = grace_ms })
   end,
-  stop = function(hook) hook:remove() end,
+  stop = function(hook)
+    hook:remove()
+  end,
 })

@@ -33,12 +33,20 @@ local settings = mk.config.declare({
   headers = { type = "table", values = { type = "string" }, check = receiver.check_headers },
   argv = { type = "table", min = 1, items = { type = "string" } },
   events = { type = "table", min = 1, items = { type = "string", one_of = events.kinds } },
-  forward = { type = "table", default = {}, unique = "name", items = { type = "table", fields = {
-    name = { type = "string", required = true, format = "name", max = 48 },
-    prefix = { type = "string", required = true, max = 1024 },
-    max_bytes = { type = "integer", min = 1 },
-    on_full = { type = "string", one_of = { "reject", "drop" } },
-  } } },
+  forward = {
+    type = "table",
+    default = {},
+    unique = "name",
+    items = {
+      type = "table",
+      fields = {
+        name = { type = "string", required = true, format = "name", max = 48 },
+        prefix = { type = "string", required = true, max = 1024 },
+        max_bytes = { type = "integer", min = 1 },
+        on_full = { type = "string", one_of = { "reject", "drop" } },
+      },
+    },
+  },
   dead_letters = { type = "integer", min = 1, max = 1000, default = 100 },
   timeout_ms = { type = "integer", min = 1, default = 10000 },
   retry_ms = { type = "integer", min = 1, default = 1000 },
@@ -51,11 +59,16 @@ local settings = mk.config.declare({
 if (settings.url == nil) == (settings.argv == nil) then
   error("config: exactly one of url (a webhook) and argv (a program) is required", 0)
 end
-if settings.keep < settings.rate_limit then error("config: keep must be at least rate_limit", 0) end
+if settings.keep < settings.rate_limit then
+  error("config: keep must be at least rate_limit", 0)
+end
 settings.events = settings.events or settings.forward[1] and {} or events.default_kinds
 
-local keys = { events = settings.prefix .. "/events/", trimmed = settings.prefix .. "/trimmed",
-  attempt = settings.prefix .. "/attempt" }
+local keys = {
+  events = settings.prefix .. "/events/",
+  trimmed = settings.prefix .. "/trimmed",
+  attempt = settings.prefix .. "/attempt",
+}
 local rejected = dead_letters.new(settings)
 forward.start(settings, rejected)
 collector.start(settings, keys)
@@ -74,25 +87,34 @@ end)
 
 -- Events emitted during a reload are queued for the next generation's hook.
 mk.on("notify.accepted", function(ev)
-  if ev.payload.prefix == settings.prefix then accepted_here[ev.payload.id] = true end
+  if ev.payload.prefix == settings.prefix then
+    accepted_here[ev.payload.id] = true
+  end
 end, { name = "notify" })
 
-local given_up = mk.metrics.counter("notify_given_up_total", nil, { help = "Number of undelivered events." })
+local given_up =
+  mk.metrics.counter("notify_given_up_total", nil, { help = "Number of undelivered events." })
 
 -- The problem lasts until the receiver responds again, even if the event is abandoned. It omits the
 -- output of a program, which can quote a credential.
 local function report_delay(delay_ms, reason)
-  if delay_ms < WARNING_MS then return end
-  mk.health.report(events.DELIVERY_PROBLEM, { severity = delay_ms < ERROR_MS and "warning" or "error",
+  if delay_ms < WARNING_MS then
+    return
+  end
+  mk.health.report(events.DELIVERY_PROBLEM, {
+    severity = delay_ms < ERROR_MS and "warning" or "error",
     cause = "notifications cannot be delivered: " .. (reason:match "^exit code %S+" or reason),
-    remedy = "Repair the receiver, or correct its url, headers or argv" })
+    remedy = "Repair the receiver, or correct its url, headers or argv",
+  })
 end
 
 local Sender = {}
 Sender.__index = Sender
 
 function Sender:mark_accepted(item)
-  if not self.outbox:close(item, "accepted") then return end
+  if not self.outbox:close(item, "accepted") then
+    return
+  end
   self.backoff:reset()
   accepted_here[item.value.id] = nil
   mk.log.info("notify: event delivered", { id = item.value.id, text = item.value.text })
@@ -121,9 +143,13 @@ function Sender:deliver(item)
   end
   local accepted, reason, after_ms, is_permanent = receiver.send(settings, event, self.lead.token)
   accepted_here[event.id] = accepted or nil
-  if accepted and is_saved then mk.emit("notify.accepted", { prefix = settings.prefix, id = event.id }) end
+  if accepted and is_saved then
+    mk.emit("notify.accepted", { prefix = settings.prefix, id = event.id })
+  end
   mk.unstable.lead.check(self.lead)
-  if accepted or is_permanent then mk.health.clear(events.DELIVERY_PROBLEM) end
+  if accepted or is_permanent then
+    mk.health.clear(events.DELIVERY_PROBLEM)
+  end
   if accepted then
     self:mark_accepted(item)
     return 0
@@ -163,7 +189,9 @@ function Sender:step()
     end
   end
   self.outbox:trim(finished)
-  if #pending == 0 then return nil end
+  if #pending == 0 then
+    return nil
+  end
   if is_repeated(pending[1].value, finished) then
     self.outbox:close(pending[1], "summarized")
     return 0
@@ -177,7 +205,9 @@ function Sender:step()
   end
   local wait_ms, throttled = self.outbox:rate_delay_ms(finished), self.throttled
   self.throttled = wait_ms > 0
-  if self.throttled then return wait_ms end
+  if self.throttled then
+    return wait_ms
+  end
   if throttled and #pending > 1 then
     self.outbox:summarize(pending)
     return 0
@@ -186,22 +216,34 @@ function Sender:step()
 end
 
 mk.while_leader("notify", function(lead)
-  if settings.prefix ~= "notify" then assert(mk.kv.protect(settings.prefix .. "/")) end
+  if settings.prefix ~= "notify" then
+    assert(mk.kv.protect(settings.prefix .. "/"))
+  end
   mk.task.spawn(rejected.monitor, rejected)
-  if not settings.events[1] then return end
-  mk.task.defer(function() mk.health.clear(events.DELIVERY_PROBLEM) end)
+  if not settings.events[1] then
+    return
+  end
+  mk.task.defer(function()
+    mk.health.clear(events.DELIVERY_PROBLEM)
+  end)
   local changed = mk.task.event()
-  local sender = setmetatable({ lead = lead, outbox = outbox.new(lead, settings, keys),
+  local sender = setmetatable({
+    lead = lead,
+    outbox = outbox.new(lead, settings, keys),
     throttled = false, -- If the rate limit was reached, pending events are summarized.
   }, Sender)
   -- Wait for proposals that this node made before its lease lapsed.
   sender.outbox:barrier()
   sender.backoff = backoff.new(lead, settings, keys.attempt, saved.process)
-  mk.task.defer(function() sender.backoff:close() end)
+  mk.task.defer(function()
+    sender.backoff:close()
+  end)
   mk.task.spawn(function()
     sender.outbox:follow(changed, function()
       for id in pairs(accepted_here) do
-        if not sender.outbox:is_pending(id) then accepted_here[id] = nil end
+        if not sender.outbox:is_pending(id) then
+          accepted_here[id] = nil
+        end
       end
     end)
   end)
@@ -210,7 +252,9 @@ mk.while_leader("notify", function(lead)
     changed:clear()
     while sender.outbox.synced do
       local wait_ms = sender:step()
-      if not wait_ms then break end
+      if not wait_ms then
+        break
+      end
       mk.task.sleep(wait_ms)
     end
   end

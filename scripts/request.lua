@@ -5,11 +5,21 @@ local mk = require "moonkeeper"
 
 local settings = mk.config.declare({
   prefix = { type = "string", min = 1, default = "request" },
-  path = { type = "string", default = "/req", check = function(path)
-    if path:sub(1, 1) ~= "/" then return "must begin with a slash" end
-  end },
-  methods = { type = "table", min = 1, default = { "GET", "POST" },
-    items = { type = "string", one_of = { "GET", "POST", "PUT", "PATCH" } } },
+  path = {
+    type = "string",
+    default = "/req",
+    check = function(path)
+      if path:sub(1, 1) ~= "/" then
+        return "must begin with a slash"
+      end
+    end,
+  },
+  methods = {
+    type = "table",
+    min = 1,
+    default = { "GET", "POST" },
+    items = { type = "string", one_of = { "GET", "POST", "PUT", "PATCH" } },
+  },
   timeout_ms = { type = "integer", min = 1, default = 2000 },
   keep = { type = "integer", min = 1 },
   permission = { type = "string" },
@@ -20,8 +30,11 @@ local NAMED = settings.prefix .. "/named/"
 local BATCH = 100 -- keys deleted per command
 
 local function json_response(status, value)
-  return { status = status, headers = { ["content-type"] = "application/json" },
-    body = mk.json.encode(value) .. "\n" }
+  return {
+    status = status,
+    headers = { ["content-type"] = "application/json" },
+    body = mk.json.encode(value) .. "\n",
+  }
 end
 
 local function error_response(status, code, message)
@@ -30,12 +43,18 @@ end
 
 -- `a` is a stored value, which another user may have replaced with anything.
 local function is_same(a, b)
-  if type(a.query) ~= "table" then return false end
+  if type(a.query) ~= "table" then
+    return false
+  end
   for name, text in pairs(a.query) do
-    if b.query[name] ~= text then return false end
+    if b.query[name] ~= text then
+      return false
+    end
   end
   for name in pairs(b.query) do
-    if a.query[name] == nil then return false end
+    if a.query[name] == nil then
+      return false
+    end
   end
   return a.method == b.method and a.body == b.body
 end
@@ -44,39 +63,62 @@ end
 local function store_named(key, value)
   local until_ms = mk.time.now_ms() + settings.timeout_ms
   local done, err = mk.kv.set(key, value, { if_version = 0, timeout_ms = settings.timeout_ms })
-  if done then return { key = key } end
-  if err.code ~= "conflict" then return nil, err end
-  local existing, get_err = mk.kv.get(key, { timeout_ms = math.max(1, until_ms - mk.time.now_ms()) })
-  if type(existing) == "table" and is_same(existing, value) then return { key = key } end
+  if done then
+    return { key = key }
+  end
+  if err.code ~= "conflict" then
+    return nil, err
+  end
+  local existing, get_err =
+    mk.kv.get(key, { timeout_ms = math.max(1, until_ms - mk.time.now_ms()) })
+  if type(existing) == "table" and is_same(existing, value) then
+    return { key = key }
+  end
   return nil, get_err or err
 end
 
 -- Stores a request with one command. Followers forward it to the leader automatically.
 local function store(req, name)
   local value = { method = req.method, query = req.query, body = req.body, node = mk.info().id }
-  if name then return store_named(NAMED .. name, value) end
+  if name then
+    return store_named(NAMED .. name, value)
+  end
   return mk.kv.create(STORED, value, { timeout_ms = settings.timeout_ms })
 end
 
 -- A GET route also receives HEAD requests, which must not be stored.
 local function reject_head()
-  local response = error_response(405, "invalid",
-    "HEAD is not supported; use " .. table.concat(settings.methods, " or "))
+  local response = error_response(
+    405,
+    "invalid",
+    "HEAD is not supported; use " .. table.concat(settings.methods, " or ")
+  )
   response.headers.allow = table.concat(settings.methods, ", ")
   return response
 end
 
 local function handle_request(req)
-  if req.method == "HEAD" then return reject_head() end
+  if req.method == "HEAD" then
+    return reject_head()
+  end
   local name = req.headers["idempotency-key"]
   if name and (#name > 255 or not name:find "^[!-~]+$") then
-    return error_response(400, "invalid", "idempotency-key must be 1 to 255 ASCII characters without spaces")
+    return error_response(
+      400,
+      "invalid",
+      "idempotency-key must be 1 to 255 ASCII characters without spaces"
+    )
   end
   local stored, err = store(req, name)
-  if stored then return json_response(200, { ok = true, key = stored.key }) end
+  if stored then
+    return json_response(200, { ok = true, key = stored.key })
+  end
   if err.code == "outcome_unknown" or err.code == "timeout" then
-    return error_response(504, "outcome_unknown",
-      "timed out; the request may have been stored. Retry with the same idempotency-key")
+    return error_response(
+      504,
+      "outcome_unknown",
+      "timed out; the request may have been stored. Retry with the same idempotency-key"
+    )
   elseif err.code == "not_leader" then
     return error_response(503, err.code, "no leader: a majority of the nodes is unreachable")
   elseif err.code == "conflict" then
@@ -104,10 +146,17 @@ end
 local function plan_trim()
   local ops, after = {}, nil
   repeat
-    local page = mk.raft.query("kv", "list",
-      { prefix = STORED, after = after, limit = 1000, keys_only = true })
-    if not page then return ops, 0 end
-    for _, item in ipairs(page.items) do ops[#ops + 1] = { op = "delete", key = item.key } end
+    local page = mk.raft.query(
+      "kv",
+      "list",
+      { prefix = STORED, after = after, limit = 1000, keys_only = true }
+    )
+    if not page then
+      return ops, 0
+    end
+    for _, item in ipairs(page.items) do
+      ops[#ops + 1] = { op = "delete", key = item.key }
+    end
     after = page.next ~= mk.null and page.next or nil
   until not after
   return ops, #ops - settings.keep

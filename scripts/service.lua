@@ -27,27 +27,59 @@ local KIND = { name = "service", has_units = true }
 local check_account = mk.unstable.job.fields({}, { "user" }).user.check
 
 local function check_parts(entry)
-  if not entry.addresses and not entry.units then return "must have addresses, units or both" end
+  if not entry.addresses and not entry.units then
+    return "must have addresses, units or both"
+  end
   return groups.find_ttl_error(entry)
 end
 
 mk.config.declare({
-  services = { type = "table", required = true, min = 1, max = 32, unique = "name",
+  services = {
+    type = "table",
+    required = true,
+    min = 1,
+    max = 32,
+    unique = "name",
     check = groups.find_duplicate,
-    items = { type = "table", check = check_parts, fields = groups.fields {
-      name = { type = "string", required = true, min = 1, max = 64, format = "name" },
-      addresses = { type = "table", min = 1, max = 8,
-        items = { type = "table", fields = groups.ADDRESS_FIELDS } },
-      units = { type = "table", min = 1, max = 32, items = { type = "string", check = systemd.find_error },
-        check = function() return check_account(systemd.USER) end },
-      start_ms = { type = "integer", min = 100 },
-      stop_ms = { type = "integer", min = 100, max = 86400000, default = 120000 },
-    } } },
-}, { local_settings = { "services.*.addresses.*.interface", "services.*.check.http",
-  "services.*.check.argv" } })
+    items = {
+      type = "table",
+      check = check_parts,
+      fields = groups.fields {
+        name = { type = "string", required = true, min = 1, max = 64, format = "name" },
+        addresses = {
+          type = "table",
+          min = 1,
+          max = 8,
+          items = { type = "table", fields = groups.ADDRESS_FIELDS },
+        },
+        units = {
+          type = "table",
+          min = 1,
+          max = 32,
+          items = { type = "string", check = systemd.find_error },
+          check = function()
+            return check_account(systemd.USER)
+          end,
+        },
+        start_ms = { type = "integer", min = 100 },
+        stop_ms = { type = "integer", min = 100, max = 86400000, default = 120000 },
+      },
+    },
+  },
+}, {
+  local_settings = {
+    "services.*.addresses.*.interface",
+    "services.*.check.http",
+    "services.*.check.argv",
+  },
+})
 
-local function start(entry) return groups.start(KIND, "the service " .. entry.name, entry) end
+local function start(entry)
+  return groups.start(KIND, "the service " .. entry.name, entry)
+end
 
 groups.open(KIND)
-mk.config.reconcile("services",
-  { check = rollout.validate, start = start, stop = groups.stop, place = groups.place })
+mk.config.reconcile(
+  "services",
+  { check = rollout.validate, start = start, stop = groups.stop, place = groups.place }
+)

@@ -7,9 +7,18 @@ local mk = require "moonkeeper"
 local setting = mk.unstable.job.setting
 
 local NO_KIND = "(none)"
-local SHARED_WITH_QUEUE = { "stop_ms", "finish_ms", "move_after_ms", "history", "history_bytes",
-  "failed_history", "failed_history_bytes", "output_bytes" }
-local NOT_MOVED = { removed = "delete it, because running tasks are no longer moved to balance load" }
+local SHARED_WITH_QUEUE = {
+  "stop_ms",
+  "finish_ms",
+  "move_after_ms",
+  "history",
+  "history_bytes",
+  "failed_history",
+  "failed_history_bytes",
+  "output_bytes",
+}
+local NOT_MOVED =
+  { removed = "delete it, because running tasks are no longer moved to balance load" }
 
 local kind_fields = mk.unstable.job.fields {
   argv = { type = "table", min = 1, items = { type = "string" } },
@@ -20,21 +29,47 @@ local kind_fields = mk.unstable.job.fields {
   label = { removed = 'use labels = { "LABEL" }, and moonkeeper labels add NODE LABEL' },
   movable = NOT_MOVED,
 }
-for _, name in ipairs { "exclusive", "retries", "retry_max_ms", "backoff", "requeue", "timeout_ms",
-  "priority", "concurrency", "max_queued", "overdue_ms", "missing_secret" } do
+for _, name in ipairs {
+  "exclusive",
+  "retries",
+  "retry_max_ms",
+  "backoff",
+  "requeue",
+  "timeout_ms",
+  "priority",
+  "concurrency",
+  "max_queued",
+  "overdue_ms",
+  "missing_secret",
+} do
   kind_fields[name] = setting(name)
 end
 
 local schema = {
-  prefix = { type = "string", min = 1, max = 100, default = "tasks", check = function(prefix)
-    -- Nodes protect the keys with this prefix, so no other application uses them.
-    if prefix:sub(1, 5) ~= "tasks" then return 'must begin with "tasks"' end
-  end },
+  prefix = {
+    type = "string",
+    min = 1,
+    max = 100,
+    default = "tasks",
+    check = function(prefix)
+      -- Nodes protect the keys with this prefix, so no other application uses them.
+      if prefix:sub(1, 5) ~= "tasks" then
+        return 'must begin with "tasks"'
+      end
+    end,
+  },
   slots = { type = "integer", min = 1, default = 4 },
-  nodes = { type = "table", default = {}, values = { type = "table", fields = {
-    slots = { type = "integer", min = 0 },
-    labels = { removed = "use moonkeeper labels add NODE LABEL" },
-  } } },
+  nodes = {
+    type = "table",
+    default = {},
+    values = {
+      type = "table",
+      fields = {
+        slots = { type = "integer", min = 0 },
+        labels = { removed = "use moonkeeper labels add NODE LABEL" },
+      },
+    },
+  },
   kinds = { type = "table", default = {}, values = { type = "table", fields = kind_fields } },
   handlers_dir = { type = "string" },
   retry_ms = setting "retry_ms",
@@ -44,24 +79,46 @@ local schema = {
   lock_ms = { removed = "set lease_ms to 70% of its value" },
   rebalance_ms = NOT_MOVED,
 }
-for _, name in ipairs(SHARED_WITH_QUEUE) do schema[name] = schema[name] or setting(name) end
+for _, name in ipairs(SHARED_WITH_QUEUE) do
+  schema[name] = schema[name] or setting(name)
+end
 
-local settings = mk.config.declare(schema, { local_settings = { "kinds.*.argv", "kinds.*.env", "kinds.*.cwd",
-  "kinds.*.timeout_ms", "kinds.*.stop_ms", "slots", "nodes.*.slots", "stop_ms", "finish_ms", "output_bytes",
-  "handlers_dir" } })
+local settings = mk.config.declare(schema, {
+  local_settings = {
+    "kinds.*.argv",
+    "kinds.*.env",
+    "kinds.*.cwd",
+    "kinds.*.timeout_ms",
+    "kinds.*.stop_ms",
+    "slots",
+    "nodes.*.slots",
+    "stop_ms",
+    "finish_ms",
+    "output_bytes",
+    "handlers_dir",
+  },
+})
 local queue = mk.queue(settings.prefix)
 local definitions = {} -- by kind; false for a removed one
 
 -- Returns the definition for the settings of a kind. Raises an error if they are invalid.
 local function translate(new, name, kind)
-  local function reject(text) error(("config: kinds.%s%s"):format(name, text), 0) end
+  local function reject(text)
+    error(("config: kinds.%s%s"):format(name, text), 0)
+  end
   if #name > 128 or not name:find "^%C+$" then
     reject ": a name must have 1 to 128 bytes and no control characters"
   end
-  if (kind.argv == nil) == (kind.handler == nil) then reject " must have either argv or handler" end
-  if kind.handler and kind.user then reject ".user requires argv instead of handler" end
+  if (kind.argv == nil) == (kind.handler == nil) then
+    reject " must have either argv or handler"
+  end
+  if kind.handler and kind.user then
+    reject ".user requires argv instead of handler"
+  end
   local definition = {}
-  for field, value in pairs(kind) do definition[field] = value end
+  for field, value in pairs(kind) do
+    definition[field] = value
+  end
   if kind.handler then
     local fn, err = mk.unstable.job.load_handler(kind.handler, new.handlers_dir)
     definition.handler, definition.run = nil, fn or reject(".handler: " .. err)
@@ -72,17 +129,23 @@ end
 -- All kinds are checked before any is changed. Running tasks are not affected.
 local function apply(new)
   local wanted = { [NO_KIND] = {} }
-  for name, kind in pairs(new.kinds) do wanted[name] = translate(new, name, kind) end
+  for name, kind in pairs(new.kinds) do
+    wanted[name] = translate(new, name, kind)
+  end
   local node = new.nodes[mk.info().id] or {}
   local options = { slots = node.slots or new.slots }
-  for _, name in ipairs(SHARED_WITH_QUEUE) do options[name] = new[name] end
+  for _, name in ipairs(SHARED_WITH_QUEUE) do
+    options[name] = new[name]
+  end
   queue:configure(options)
   for _, definition in pairs(wanted) do
     definition.retry_ms = definition.retry_ms or new.retry_ms
     definition.leader = definition.leader or new.leader
     definition.lease_ms = definition.lease_ms or new.lease_ms
   end
-  for name in pairs(definitions) do wanted[name] = wanted[name] or false end
+  for name in pairs(definitions) do
+    wanted[name] = wanted[name] or false
+  end
   queue:define(wanted)
   definitions = wanted
 end
@@ -90,6 +153,8 @@ end
 mk.unstable.queue.set_hooks(queue, { old_keys = { "task" } })
 apply(settings)
 mk.config.on_change(function(new)
-  if new.prefix ~= settings.prefix or new.handlers_dir ~= settings.handlers_dir then return false end
+  if new.prefix ~= settings.prefix or new.handlers_dir ~= settings.handlers_dir then
+    return false
+  end
   apply(new)
 end)

@@ -25,7 +25,9 @@ local function check_mode(mode)
   return not mode:find "^0?[0-7][0-7][0-7]$" and 'must be a string of octal digits, such as "0640"'
 end
 
-local function check_syntax(source) return (select(2, language.compile(source))) end
+local function check_syntax(source)
+  return (select(2, language.compile(source)))
+end
 
 local function check_names_file(argv)
   return not table.concat(argv, " "):find "{file}"
@@ -33,22 +35,35 @@ local function check_names_file(argv)
 end
 
 mk.config.declare({
-  templates = { type = "table", required = true, min = 1, unique = "destination", items = {
-    type = "table", fields = job.fields({
-      destination = { type = "string", required = true, max = 240, check = check_path },
-      template = { type = "string", required = true, check = check_syntax },
-      prefixes = { type = "table", unique = true, items = { type = "string" } },
-      vars = { type = "table" },
-      mode = { type = "string", check = check_mode },
-      check = { type = "table", min = 1, items = { type = "string" }, check = check_names_file },
-      reload = { type = "table", min = 1, items = { type = "string" } },
-      serial = { type = "boolean", default = false },
-      delay_ms = { type = "integer", min = 0, default = 1000 },
-      timeout_ms = job.setting("timeout_ms", 30000),
-    }, { "user", "nodes", "labels" }),
-  } },
-}, { local_settings = { "templates.*.template", "templates.*.vars", "templates.*.check",
-  "templates.*.reload" } })
+  templates = {
+    type = "table",
+    required = true,
+    min = 1,
+    unique = "destination",
+    items = {
+      type = "table",
+      fields = job.fields({
+        destination = { type = "string", required = true, max = 240, check = check_path },
+        template = { type = "string", required = true, check = check_syntax },
+        prefixes = { type = "table", unique = true, items = { type = "string" } },
+        vars = { type = "table" },
+        mode = { type = "string", check = check_mode },
+        check = { type = "table", min = 1, items = { type = "string" }, check = check_names_file },
+        reload = { type = "table", min = 1, items = { type = "string" } },
+        serial = { type = "boolean", default = false },
+        delay_ms = { type = "integer", min = 0, default = 1000 },
+        timeout_ms = job.setting("timeout_ms", 30000),
+      }, { "user", "nodes", "labels" }),
+    },
+  },
+}, {
+  local_settings = {
+    "templates.*.template",
+    "templates.*.vars",
+    "templates.*.check",
+    "templates.*.reload",
+  },
+})
 
 ---@class template.Instance
 ---@field spec table The template's settings.
@@ -64,22 +79,35 @@ local instances = {} ---@type table<string, template.Instance> by destination
 
 -- Two apps would keep overwriting each other's file. A topic has only one handler on each node.
 local function claim(spec)
-  local topic = "template." .. mk.hex.encode(mk.crypto.hash("sha256", destination.path(spec))):sub(1, 32)
-  local ok, handler = pcall(mk.cluster.handle, topic, function() return mk.info().app end)
-  if ok then return handler end
-  error(("the app %s manages the same file; remove it there first")
-    :format(mk.cluster.call(mk.info().id, topic) or "(unknown)"), 0)
+  local topic = "template."
+    .. mk.hex.encode(mk.crypto.hash("sha256", destination.path(spec))):sub(1, 32)
+  local ok, handler = pcall(mk.cluster.handle, topic, function()
+    return mk.info().app
+  end)
+  if ok then
+    return handler
+  end
+  error(
+    ("the app %s manages the same file; remove it there first"):format(
+      mk.cluster.call(mk.info().id, topic) or "(unknown)"
+    ),
+    0
+  )
 end
 
 local function release_claim(self)
-  if self.claim then self.claim:remove() end
+  if self.claim then
+    self.claim:remove()
+  end
   self.claim = nil
 end
 
 local function update_if_placed(self, attempt)
   assert(mk.cluster.labels()) -- waits until the labels are known
   -- The file belongs on this host even if the account is missing, which is therefore a failure.
-  if not job.allows { nodes = self.spec.nodes, labels = self.spec.labels } then return release_claim(self) end
+  if not job.allows { nodes = self.spec.nodes, labels = self.spec.labels } then
+    return release_claim(self)
+  end
   self.claim = self.claim or claim(self.spec)
   return update.run(self.spec, attempt)
 end
@@ -91,17 +119,23 @@ local function wait_to_retry(self, attempt, failures)
   while true do
     self.changed:wait(math.max(0, due_ms - mk.time.now_ms()))
     mk.task.sleep(math.min(self.spec.delay_ms, RETRY_MAX_MS)) -- The service may be down meanwhile.
-    if self.state == "waiting" or mk.time.now_ms() >= due_ms then return end
+    if self.state == "waiting" or mk.time.now_ms() >= due_ms then
+      return
+    end
     self.changed:clear()
     local ok, text = mk.task.try(mk.task.scope, update.render, self.spec) -- The CPU limit may kill it.
-    if ok and text ~= attempt.text then return end
+    if ok and text ~= attempt.text then
+      return
+    end
   end
 end
 
 local function run(self)
   mk.task.defer(mk.unstable.task.wait_children) -- The next instance must not overlap with a revert.
   for _, prefix in ipairs { turn.key(self.spec), table.unpack(view.list_prefixes(self.spec)) } do
-    mk.task.spawn(mk.kv.follow, prefix, function() self.changed:set() end)
+    mk.task.spawn(mk.kv.follow, prefix, function()
+      self.changed:set()
+    end)
   end
   local failures = 0
   while true do
@@ -111,12 +145,19 @@ local function run(self)
     if ok and not result then
       self.state, self.reason, self.since_ms, failures = "current", nil, nil, 0
       -- Further changes do not prolong the delay.
-      if self.changed:wait(VERIFY_MS) then mk.task.sleep(self.spec.delay_ms) end
+      if self.changed:wait(VERIFY_MS) then
+        mk.task.sleep(self.spec.delay_ms)
+      end
     else
       local state, reason = "failing", tostring(result)
-      if ok then state, reason = "waiting", result .. " keeps the turn until its reload succeeds" end
+      if ok then
+        state, reason = "waiting", result .. " keeps the turn until its reload succeeds"
+      end
       if reason ~= self.reason then
-        mk.log.warn("template: not updated", { destination = self.spec.destination, reason = reason })
+        mk.log.warn(
+          "template: not updated",
+          { destination = self.spec.destination, reason = reason }
+        )
       end
       self.state, self.reason, self.since_ms = state, reason, self.since_ms or started_ms
       failures = failures + 1
@@ -126,25 +167,40 @@ local function run(self)
 end
 
 local function wake_all()
-  for _, self in pairs(instances) do self.changed:set() end
+  for _, self in pairs(instances) do
+    self.changed:set()
+  end
 end
 
 job.watch_nodes(wake_all)
-for _, event in ipairs { "leader_elected", "quorum_regained", "member_added", "member_promoted",
-  "member_removed", "node_online", "node_offline" } do
+for _, event in ipairs {
+  "leader_elected",
+  "quorum_regained",
+  "member_added",
+  "member_promoted",
+  "member_removed",
+  "node_online",
+  "node_offline",
+} do
   mk.on(event, wake_all)
 end
 
 -- ---- reporting -----------------------------------------------------------------------------------
 
 local PROBLEMS = {
-  failing = { severity = "error",
-    remedy = "Correct the keys, the template or the service; moonkeeper template render shows the file" },
-  waiting = { severity = "warning",
-    remedy = "Resolve the failure on that node; if only that host is at fault, drain it" },
+  failing = {
+    severity = "error",
+    remedy = "Correct the keys, the template or the service; moonkeeper template render shows the file",
+  },
+  waiting = {
+    severity = "warning",
+    remedy = "Resolve the failure on that node; if only that host is at fault, drain it",
+  },
 }
 
-local function describe(self) return ("cannot update %s: %s"):format(self.spec.destination, self.reason) end
+local function describe(self)
+  return ("cannot update %s: %s"):format(self.spec.destination, self.reason)
+end
 
 mk.health.monitor(function()
   local problems = {}
@@ -159,8 +215,12 @@ end, { interval_ms = 1000 })
 
 -- A version is accepted once its files are current, and rejected if one is failing at the end of the trial.
 local function judge(self, trial)
-  if self.state == "failing" and trial.ended_ms then return describe(self) end
-  if self.state ~= "current" then return nil, self.spec.destination .. " is not up to date yet" end
+  if self.state == "failing" and trial.ended_ms then
+    return describe(self)
+  end
+  if self.state ~= "current" then
+    return nil, self.spec.destination .. " is not up to date yet"
+  end
 end
 
 -- ---- settings ------------------------------------------------------------------------------------
@@ -169,9 +229,15 @@ local function start(spec)
   local self = { spec = spec, changed = mk.task.event(), state = "starting" }
   instances[spec.destination] = self
   self.withdraw = job.declare {
-    id = "template" .. spec.destination, title = "the template for " .. spec.destination, placement = spec,
-    is_down = function() return PROBLEMS[self.state] ~= nil end,
-    judge = function(trial) return judge(self, trial) end,
+    id = "template" .. spec.destination,
+    title = "the template for " .. spec.destination,
+    placement = spec,
+    is_down = function()
+      return PROBLEMS[self.state] ~= nil
+    end,
+    judge = function(trial)
+      return judge(self, trial)
+    end,
   }
   self.task = mk.task.spawn_daemon(run, self)
   return self

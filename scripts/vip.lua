@@ -9,7 +9,9 @@ local KIND = { name = "vip" }
 
 local function find_duplicate(entries)
   local as_groups = {}
-  for i, entry in ipairs(entries) do as_groups[i] = { addresses = { entry } } end
+  for i, entry in ipairs(entries) do
+    as_groups[i] = { addresses = { entry } }
+  end
   return groups.find_duplicate(as_groups)
 end
 
@@ -17,9 +19,17 @@ local fields = groups.fields(groups.ADDRESS_FIELDS)
 fields.exclusive = { type = "boolean", default = true }
 
 mk.config.declare({
-  addresses = { type = "table", required = true, min = 1, max = 32, check = find_duplicate,
-    items = { type = "table", check = groups.find_ttl_error, fields = fields } },
-}, { local_settings = { "addresses.*.interface", "addresses.*.check.http", "addresses.*.check.argv" } })
+  addresses = {
+    type = "table",
+    required = true,
+    min = 1,
+    max = 32,
+    check = find_duplicate,
+    items = { type = "table", check = groups.find_ttl_error, fields = fields },
+  },
+}, {
+  local_settings = { "addresses.*.interface", "addresses.*.check.http", "addresses.*.check.argv" },
+})
 
 local function start(entry)
   entry.name = address.parse(entry.address).ip
@@ -28,4 +38,7 @@ local function start(entry)
 end
 
 groups.open(KIND)
-mk.config.reconcile("addresses", { key = "address", start = start, stop = groups.stop, place = groups.place })
+mk.config.reconcile(
+  "addresses",
+  { key = "address", start = start, stop = groups.stop, place = groups.place }
+)

@@ -13,29 +13,53 @@ local MOVES_AT_ONCE = { removed = "a worker that fails now moves at once, so del
 local LEASE_RULE = mk.unstable.job.setting("lease_ms", mk.lease.scale(4000))
 function LEASE_RULE.check(lease_ms)
   local min_ms = mk.info().election_ms * 4 // 3
-  return lease_ms < min_ms and ("must be at least %d, or an election could stop the worker"):format(min_ms)
+  return lease_ms < min_ms
+    and ("must be at least %d, or an election could stop the worker"):format(min_ms)
 end
 
 local settings = mk.config.declare({
   prefix = { type = "string", min = 1, default = "worker" },
   avoid_ms = { removed = "a node on which a worker has failed comes last for ten minutes" },
-  workers = { type = "table", required = true, min = 1, unique = "name", items = {
-    type = "table", fields = mk.unstable.job.fields {
-      name = { type = "string", required = true, max = 56, format = "name" },
-      check = probe.RULE, interval_ms = probe.INTERVAL_RULE, fall = probe.FALL_RULE,
-      start_ms = { type = "integer", min = 100, default = 10000 },
-      prefer = { type = "table", unique = true, items = { type = "string", min = 1 } },
-      lease_ms = LEASE_RULE,
-      stop_ms = mk.unstable.job.setting "stop_ms",
-      missing_secret = mk.unstable.job.setting "missing_secret",
-      sticky = { removed = "every worker is now sticky; to follow the leader, use bundled:leader" },
-      fails_trial = { removed = "to deploy a failing worker, use moonkeeper apps deploy --trial 0" },
-      give_up_after = MOVES_AT_ONCE, restart_ms = MOVES_AT_ONCE, restart_max_ms = MOVES_AT_ONCE,
-      well_after_ms = MOVES_AT_ONCE,
+  workers = {
+    type = "table",
+    required = true,
+    min = 1,
+    unique = "name",
+    items = {
+      type = "table",
+      fields = mk.unstable.job.fields {
+        name = { type = "string", required = true, max = 56, format = "name" },
+        check = probe.RULE,
+        interval_ms = probe.INTERVAL_RULE,
+        fall = probe.FALL_RULE,
+        start_ms = { type = "integer", min = 100, default = 10000 },
+        prefer = { type = "table", unique = true, items = { type = "string", min = 1 } },
+        lease_ms = LEASE_RULE,
+        stop_ms = mk.unstable.job.setting "stop_ms",
+        missing_secret = mk.unstable.job.setting "missing_secret",
+        sticky = {
+          removed = "every worker is now sticky; to follow the leader, use bundled:leader",
+        },
+        fails_trial = {
+          removed = "to deploy a failing worker, use moonkeeper apps deploy --trial 0",
+        },
+        give_up_after = MOVES_AT_ONCE,
+        restart_ms = MOVES_AT_ONCE,
+        restart_max_ms = MOVES_AT_ONCE,
+        well_after_ms = MOVES_AT_ONCE,
+      },
     },
-  } },
-}, { local_settings = { "workers.*.argv", "workers.*.env", "workers.*.cwd", "workers.*.stop_ms",
-  "workers.*.check.http", "workers.*.check.argv" } })
+  },
+}, {
+  local_settings = {
+    "workers.*.argv",
+    "workers.*.env",
+    "workers.*.cwd",
+    "workers.*.stop_ms",
+    "workers.*.check.http",
+    "workers.*.check.argv",
+  },
+})
 
 -- The worker is starting until its check passes, which must happen within start_ms.
 local function watch(worker, singleton, process)
@@ -44,7 +68,9 @@ local function watch(worker, singleton, process)
     local next_ms = mk.time.now_ms() + worker.interval_ms
     local failure = probe.find_failure(worker)
     if not failure then
-      if ready_ms then singleton:set_starting(false) end
+      if ready_ms then
+        singleton:set_starting(false)
+      end
       ready_ms, failures = nil, 0
     elseif not ready_ms then
       failures = failures + 1
@@ -66,11 +92,15 @@ local function run(worker, singleton)
   singleton:set_starting(true, "it is waiting for a process slot")
   local process, err = mk.unstable.job.spawn(worker, { tail_bytes = TAIL_BYTES })
   if not process then
-    return singleton:fail(worker.missing_secret or mk.unstable.config.redact("worker " .. worker.name, err))
+    return singleton:fail(
+      worker.missing_secret or mk.unstable.config.redact("worker " .. worker.name, err)
+    )
   end
   mk.unstable.singleton.set_pid(singleton, process.pid)
   singleton:set_starting(worker.check ~= nil)
-  if worker.check then mk.task.spawn(watch, worker, singleton, process) end
+  if worker.check then
+    mk.task.spawn(watch, worker, singleton, process)
+  end
   local status = process:wait()
   mk.unstable.job.save_output(process)
   singleton:fail(mk.unstable.job.describe_exit(status, process))
@@ -80,16 +110,27 @@ local function start(worker)
   -- The stop after a failed renewal is part of the lease, and thus of each failover after a host failure.
   local expiry_grace_ms = worker.lease_ms // 4
   local ttl_ms, renew_ms = mk.unstable.job.lease_timing(worker.lease_ms, expiry_grace_ms)
-  local function work(_, singleton) run(worker, singleton) end
+  local function work(_, singleton)
+    run(worker, singleton)
+  end
   return mk.singleton(settings.prefix .. "/" .. worker.name, work, {
-    nodes = worker.nodes, labels = worker.labels, prefer = worker.prefer, user = worker.user,
-    restart_in_place = true, ttl_ms = ttl_ms, renew_ms = renew_ms, expiry_grace_ms = expiry_grace_ms,
-    grace_ms = worker.stop_ms + KILL_MS, start_ms = worker.start_ms,
+    nodes = worker.nodes,
+    labels = worker.labels,
+    prefer = worker.prefer,
+    user = worker.user,
+    restart_in_place = true,
+    ttl_ms = ttl_ms,
+    renew_ms = renew_ms,
+    expiry_grace_ms = expiry_grace_ms,
+    grace_ms = worker.stop_ms + KILL_MS,
+    start_ms = worker.start_ms,
   })
 end
 
 mk.config.reconcile("workers", {
   start = start,
   place = mk.unstable.singleton.place,
-  stop = function(singleton, is_removed) singleton:stop { will_restart = not is_removed } end,
+  stop = function(singleton, is_removed)
+    singleton:stop { will_restart = not is_removed }
+  end,
 })

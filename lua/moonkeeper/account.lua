@@ -20,7 +20,9 @@ local function describe(user, state)
 end
 
 -- Returns nil if programs can run as the user on this host, and otherwise a cause and a remedy.
-function account.find_problem(user) return describe(user, core.process_check_user(user)) end
+function account.find_problem(user)
+  return describe(user, core.process_check_user(user))
+end
 
 -- Returns an error message if the name is invalid or this host cannot support it, as a schema check does.
 function account.check(user)
@@ -34,19 +36,29 @@ end
 -- Adds the variables that differ for another account, which cannot access the node's entry in /proc or
 -- its data directory.
 function account.environment(user, env)
-  if not user or user == "root" then return env end
-  local merged = { MOONKEEPER_PROGRAM = "moonkeeper", MOONKEEPER_ENDPOINTS = "/run/moonkeeper/jobs.sock" }
-  for name, value in pairs(env or {}) do merged[name] = value end
+  if not user or user == "root" then
+    return env
+  end
+  local merged =
+    { MOONKEEPER_PROGRAM = "moonkeeper", MOONKEEPER_ENDPOINTS = "/run/moonkeeper/jobs.sock" }
+  for name, value in pairs(env or {}) do
+    merged[name] = value
+  end
   return merged
 end
 
 -- Returns an error if the program cannot run as the user, who may be nil.
 function account.find_error(user, program)
-  if not user then return nil end
+  if not user then
+    return nil
+  end
   local state = core.process_check_user(user)
-  if state == "not_running" then return nil end -- A connection starts the runner, or waits for its restart.
+  if state == "not_running" then
+    return nil
+  end -- A connection starts the runner, or waits for its restart.
   local cause, remedy = describe(user, state)
-  return cause and core.error("denied", ("cannot run %s as %s: %s. %s"):format(program, user, cause, remedy))
+  return cause
+    and core.error("denied", ("cannot run %s as %s: %s. %s"):format(program, user, cause, remedy))
 end
 
 return account

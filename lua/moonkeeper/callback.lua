@@ -14,15 +14,21 @@ local callback = { clear = set_failing }
 
 -- A long key must leave room for the error. The cut does not split a UTF-8 character.
 local function abbreviate(key)
-  if #key <= KEY_BYTES_MAX then return key end
+  if #key <= KEY_BYTES_MAX then
+    return key
+  end
   return key:sub(1, KEY_BYTES_MAX):gsub("[\xC0-\xFF][\x80-\xBF]*$", "") .. "..."
 end
 
 --- Reports, until clear(), that fn has been failing since a time. `text` is from describe_error().
 function callback.report(fn, text, since_ms, for_ms, key)
   local subject = key and (" for %q"):format(abbreviate(key)) or ""
-  set_failing(fn, ("keeps failing%s: %s"):format(subject, text),
-    math.max(0, since_ms + ERROR_AFTER_MS - core.now_ms()), for_ms)
+  set_failing(
+    fn,
+    ("keeps failing%s: %s"):format(subject, text),
+    math.max(0, since_ms + ERROR_AFTER_MS - core.now_ms()),
+    for_ms
+  )
 end
 
 --- Calls fn(...) like mk.task.try. Returns true and the first two results, or else false, the error, its
@@ -33,7 +39,9 @@ function callback.try(fn, ...)
     text, trace = describe_error(err), traceback(nil, 3)
     return err
   end, ...)
-  if ok then return true, result, second end
+  if ok then
+    return true, result, second
+  end
   core.check() -- A cancellation is not a failure.
   return false, result, text or describe_error(result), trace -- Lua calls no handler for a lack of memory.
 end
@@ -58,11 +66,17 @@ function callback.periodic(where, fn, hang_ms, run)
     core.wait_task(call)
     local now_ms, has_failed = core.now_ms(), core.failed(call)
     callback.clear()
-    if not has_failed or recovery_ms and now_ms - start_ms >= recovery_ms then since_ms, text = nil, nil end
-    if not has_failed then return end
+    if not has_failed or recovery_ms and now_ms - start_ms >= recovery_ms then
+      since_ms, text = nil, nil
+    end
+    if not has_failed then
+      return
+    end
     local _, err = call:join() -- Otherwise, the call would be reported as a task that has died.
     since_ms = since_ms or now_ms
-    if not hang_ms then recovery_ms = now_ms - start_ms + ERROR_AFTER_MS end
+    if not hang_ms then
+      recovery_ms = now_ms - start_ms + ERROR_AFTER_MS
+    end
     if now_ms - since_ms >= ERROR_AFTER_MS then
       text = describe_error(err, call)
       callback.report(fn, text, since_ms)
@@ -79,12 +93,16 @@ end
 local Retrier = {}
 Retrier.__index = Retrier
 
-function Retrier.__close() callback.clear() end
+function Retrier.__close()
+  callback.clear()
+end
 
 -- Reports the oldest failure. Returns false if there is none.
 local function report_oldest(self)
   local list = self.list
-  while list[self.oldest] and not list[self.oldest].args do self.oldest = self.oldest + 1 end
+  while list[self.oldest] and not list[self.oldest].args do
+    self.oldest = self.oldest + 1
+  end
   local failure = list[self.oldest]
   if failure then
     callback.report(self.fn, failure.text, failure.since_ms, nil, failure.key)
@@ -96,16 +114,22 @@ end
 
 --- Gives up on the failed call for a key, if there is one.
 function Retrier:forget(key)
-  if self.failed[key] then self.failed[key].args, self.failed[key] = nil, nil end
+  if self.failed[key] then
+    self.failed[key].args, self.failed[key] = nil, nil
+  end
   report_oldest(self)
 end
 
 --- Calls fn(...) in the current task, in place of any failed call for the same key.
 function Retrier:call(key, ...)
   local start_ms = core.now_ms()
-  if not report_oldest(self) then set_failing(self.fn, "has not returned", ERROR_AFTER_MS) end
+  if not report_oldest(self) then
+    set_failing(self.fn, "has not returned", ERROR_AFTER_MS)
+  end
   local ok, err, text, trace = callback.try(self.fn, ...)
-  if ok then return self:forget(key) end
+  if ok then
+    return self:forget(key)
+  end
   core.report_error(self.where, err, key and ("in the call for %q\n%s"):format(key, trace) or trace)
   local failure = self.failed[key]
   if not failure then
@@ -122,7 +146,9 @@ end
 local function end_pass(self)
   local list, due_ms = {}, nil
   for _, failure in ipairs(self.list) do
-    if failure.args then list[#list + 1], due_ms = failure, math.min(due_ms or math.huge, failure.due_ms) end
+    if failure.args then
+      list[#list + 1], due_ms = failure, math.min(due_ms or math.huge, failure.due_ms)
+    end
   end
   self.list, self.oldest, self.cursor, self.last = list, 1, 1, nil
   self.due_ms = due_ms and math.max(due_ms, core.now_ms() + RETRY_MIN_MS)
@@ -150,7 +176,10 @@ end
 --- until it succeeds. A key is a string or false. A call that takes 10 s is reported, but not canceled.
 ---@param where string Label for error reports.
 function callback.retrier(where, fn)
-  return setmetatable({ where = where, fn = fn, failed = {}, list = {}, oldest = 1, cursor = 1 }, Retrier)
+  return setmetatable(
+    { where = where, fn = fn, failed = {}, list = {}, oldest = 1, cursor = 1 },
+    Retrier
+  )
 end
 
 return callback

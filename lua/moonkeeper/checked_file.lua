@@ -15,17 +15,23 @@ local PRIVATE = { mode = "0600" }
 
 local checked_file = {}
 
-local function path_of_copy(path) return (path:gsub("[^/]+$", ".mk-new-copy-%0")) end
+local function path_of_copy(path)
+  return (path:gsub("[^/]+$", ".mk-new-copy-%0"))
+end
 
 local function digest(data)
-  if not data then return ("-"):rep(DIGEST_BYTES) end
+  if not data then
+    return ("-"):rep(DIGEST_BYTES)
+  end
   return crypto.hash("sha256", data):sub(1, DIGEST_BYTES)
 end
 
 -- Returns the two digests and the unverified data, or nothing if the header is damaged.
 local function parse_copy(copy)
   local ok, current, previous, check, start = pcall(string.unpack, HEADER, copy)
-  if ok and check == digest(current .. previous) then return current, previous, copy:sub(start) end
+  if ok and check == digest(current .. previous) then
+    return current, previous, copy:sub(start)
+  end
 end
 
 --- Reads a file, and changes nothing. Fails with `not_found`, with `corrupt` if the file and its copy are
@@ -37,21 +43,30 @@ end
 function checked_file.read(path)
   local copy_path = path_of_copy(path)
   local copy, copy_err = core.fs.read(copy_path)
-  if copy_err and copy_err.code == "busy" then return nil, copy_err end
+  if copy_err and copy_err.code == "busy" then
+    return nil, copy_err
+  end
   local plain, err = core.fs.read(path)
-  if err and err.code == "busy" then return nil, err end
-  if copy_err and copy_err.code == "not_found" then return plain, err, plain and copy_path, false end
+  if err and err.code == "busy" then
+    return nil, err
+  end
+  if copy_err and copy_err.code == "not_found" then
+    return plain, err, plain and copy_path, false
+  end
 
   local current, previous, data = parse_copy(copy)
   if data and digest(data) == current then
-    if plain == data then return data end
+    if plain == data then
+      return data
+    end
     return data, nil, path, digest(plain) ~= previous
   end
   -- Without a header, the file cannot be verified. It is assumed to be intact unless it is empty.
   if digest(plain) == current or not current and plain and plain ~= "" then
     return plain, nil, copy_path, true
   end
-  return nil, copy_err or core.error("corrupt", ("both %s and %s are damaged"):format(path, copy_path))
+  return nil,
+    copy_err or core.error("corrupt", ("both %s and %s are damaged"):format(path, copy_path))
 end
 
 --- Replaces a file durably. After a failure, a read returns the old or the new data.
@@ -60,7 +75,9 @@ end
 function checked_file.write(path, data, previous)
   local digests = digest(data) .. digest(previous)
   local _, err = core.fs.write(path_of_copy(path), digests .. digest(digests) .. data, PRIVATE)
-  if err then return nil, err end
+  if err then
+    return nil, err
+  end
   return core.fs.write(path, data, PRIVATE)
 end
 
@@ -71,7 +88,9 @@ function checked_file.remove(path)
     if err and err.code ~= "not_found" then
       -- A read-only file system refuses to remove even a file that does not exist.
       local info, stat_err = core.fs.stat(name)
-      if info or stat_err.code ~= "not_found" then return nil, err end
+      if info or stat_err.code ~= "not_found" then
+        return nil, err
+      end
     end
   end
   return true

@@ -17,12 +17,16 @@ local C_MODULES = { "ffi[\"']", "_openssl", "ssl%.core", "md5%.core" }
 
 local file_by_module = {}
 for file, modules in pairs(FILES) do
-  for module in modules:gmatch "%S+" do file_by_module[module] = "moonkeeper.compat." .. file end
+  for module in modules:gmatch "%S+" do
+    file_by_module[module] = "moonkeeper.compat." .. file
+  end
 end
 
 local function is_c_wrapper(source)
   for _, pattern in ipairs(C_MODULES) do
-    if source:find("require[%s(]*[\"']" .. pattern) then return true end
+    if source:find("require[%s(]*[\"']" .. pattern) then
+      return true
+    end
   end
   return false
 end
@@ -31,8 +35,12 @@ end
 --- version takes precedence unless it wraps a C library, as LuaRocks may have installed it as a dependency.
 function compat.find(module, source)
   local file = file_by_module[module]
-  if not file or source and not is_c_wrapper(source) then return nil end
-  return function() return require(file)[module] end
+  if not file or source and not is_c_wrapper(source) then
+    return nil
+  end
+  return function()
+    return require(file)[module]
+  end
 end
 
 --- Adds functions that raise an error to a table, and returns the table. Other missing fields stay nil,
@@ -41,7 +49,9 @@ function compat.unsupported(prefix, functions, module)
   module = module or {}
   for name in functions:gmatch "%S+" do
     local message = prefix .. name .. " is not supported by moonkeeper"
-    module[name] = function() require("moonkeeper.core").usage_error(message) end
+    module[name] = function()
+      require("moonkeeper.core").usage_error(message)
+    end
   end
   return module
 end

@@ -13,7 +13,9 @@ local may_lack_secret = setmetatable({}, { __mode = "k" }) -- tables whose schem
 local sources = {} -- of each string that has come from a reference, also in an earlier configuration
 
 local function descend(value, keys)
-  for _, key in ipairs(keys) do value = value[key] end
+  for _, key in ipairs(keys) do
+    value = value[key]
+  end
   return value
 end
 
@@ -21,11 +23,17 @@ local referenced = setmetatable({}, { __mode = "k" }) -- by configuration, { key
 
 -- Removes the hidden settings. Returns the jobs that lack a referenced value, as a list of { job, message }.
 local function strip_hidden(values)
-  local missing, resolved = values[names.MISSING_SETTING] or {}, values[names.RESOLVED_SETTING] or {}
-  values[names.HIDDEN_SETTING], values[names.MISSING_SETTING], values[names.RESOLVED_SETTING] = nil, nil, nil
-  for _, entry in ipairs(missing) do entry.job = descend(values, entry.keys) end
+  local missing, resolved =
+    values[names.MISSING_SETTING] or {}, values[names.RESOLVED_SETTING] or {}
+  values[names.HIDDEN_SETTING], values[names.MISSING_SETTING], values[names.RESOLVED_SETTING] =
+    nil, nil, nil
+  for _, entry in ipairs(missing) do
+    entry.job = descend(values, entry.keys)
+  end
   for _, path in ipairs(names.sorted_keys(resolved)) do -- Two sources can have the same text.
-    if resolved[path].source then sources[descend(values, resolved[path].keys)] = resolved[path].source end
+    if resolved[path].source then
+      sources[descend(values, resolved[path].keys)] = resolved[path].source
+    end
   end
   referenced[values] = resolved
   return missing
@@ -34,7 +42,9 @@ end
 -- Replaces the occurrences that are not part of a longer word.
 local function conceal_within(text)
   local secrets = names.sorted_keys(sources)
-  table.sort(secrets, function(a, b) return #a > #b end) -- One secret can contain another.
+  table.sort(secrets, function(a, b)
+    return #a > #b
+  end) -- One secret can contain another.
   for _, secret in ipairs(secrets) do
     text = text:gsub("()" .. secret:gsub("%p", "%%%0") .. "()", function(first, after)
       local neighbors = text:sub(first - 1, first - 1) .. text:sub(after, after)
@@ -45,18 +55,28 @@ local function conceal_within(text)
 end
 
 function config.conceal(value)
-  if sources[value] then return "<" .. sources[value] .. ">" end
-  if type(value) == "string" then return conceal_within(value) end
-  if type(value) ~= "table" then return value end
+  if sources[value] then
+    return "<" .. sources[value] .. ">"
+  end
+  if type(value) == "string" then
+    return conceal_within(value)
+  end
+  if type(value) ~= "table" then
+    return value
+  end
   local copy = {}
-  for key, item in pairs(value) do copy[key] = config.conceal(item) end
+  for key, item in pairs(value) do
+    copy[key] = config.conceal(item)
+  end
   return copy
 end
 
 -- Marks those jobs after validation, or raises an error if the schema of one has not provided for that.
 local function mark_missing(missing)
   for _, entry in ipairs(missing) do
-    if not may_lack_secret[entry.job] then error(entry.message, 0) end
+    if not may_lack_secret[entry.job] then
+      error(entry.message, 0)
+    end
     entry.job.missing_secret = entry.message
   end
 end
@@ -68,9 +88,13 @@ local declared_schema, local_settings, has_handler
 local function lookup(path)
   local value = current
   for key in path:gmatch "[^.]+" do
-    if type(value) ~= "table" then return nil end
+    if type(value) ~= "table" then
+      return nil
+    end
     local found = value[key]
-    if found == nil then found = value[math.tointeger(key)] end
+    if found == nil then
+      found = value[math.tointeger(key)]
+    end
     value = found
   end
   return value
@@ -78,17 +102,25 @@ end
 
 -- Returns the setting at a dotted path such as "webhook.url", or the default.
 function config.get(path, default)
-  if type(path) ~= "string" then error("get(path, default): path must be a string", 2) end
+  if type(path) ~= "string" then
+    error("get(path, default): path must be a string", 2)
+  end
   mark_missing(initially_missing)
   local value = lookup(path)
-  if value ~= nil and value ~= core.null then return value end
-  if default == nil then core.mark_setting_missing() end
+  if value ~= nil and value ~= core.null then
+    return value
+  end
+  if default == nil then
+    core.mark_setting_missing()
+  end
   return default
 end
 
 local function sorted_keys(t)
   local keys = {}
-  for key in pairs(t) do keys[#keys + 1] = tostring(key) end
+  for key in pairs(t) do
+    keys[#keys + 1] = tostring(key)
+  end
   table.sort(keys)
   return keys
 end
@@ -119,17 +151,35 @@ function checks.bounds(path, value, rule)
   local unit = length_units[type(value)]
   local size = unit and #value or value
   local function report(relation, bound)
-    if value == "" then fail(path, "must not be empty") end
-    if not unit then fail(path, "must be %s %s, got %s", relation, bound, size) end
-    fail(path, "must have %s %s %s%s, got %s", relation, bound, unit, bound ~= 1 and "s" or "", size)
+    if value == "" then
+      fail(path, "must not be empty")
+    end
+    if not unit then
+      fail(path, "must be %s %s, got %s", relation, bound, size)
+    end
+    fail(
+      path,
+      "must have %s %s %s%s, got %s",
+      relation,
+      bound,
+      unit,
+      bound ~= 1 and "s" or "",
+      size
+    )
   end
-  if rule.min and size < rule.min then report("at least", rule.min) end
-  if rule.max and size > rule.max then report("at most", rule.max) end
+  if rule.min and size < rule.min then
+    report("at least", rule.min)
+  end
+  if rule.max and size > rule.max then
+    report("at most", rule.max)
+  end
 end
 
 function checks.one_of(path, value, rule)
   for _, allowed in ipairs(rule.one_of) do
-    if allowed == value then return end
+    if allowed == value then
+      return
+    end
   end
   fail(path, "must be one of %s, got %s", table.concat(rule.one_of, ", "), tostring(value))
 end
@@ -141,41 +191,84 @@ end
 
 -- Predefined formats: the required type and a validator that returns an error message.
 local formats = {
-  name = { "string", function(value)
-    return not value:find "^[%w_.-]+$" and "name must contain only letters, digits, '_', '-' and '.'"
-  end },
-  environment = { "table", function(variables)
-    for _, name in ipairs(sorted_keys(variables)) do
-      if name == "" or name:find "[=\0]" then return ("invalid variable name '%s'"):format(name) end
-    end
-  end },
-  schedule = { "string", function(spec) return check_schedule(spec, "UTC") end },
-  time_zone = { "string", function(tz) return check_schedule("@daily", tz) end },
+  name = {
+    "string",
+    function(value)
+      return not value:find "^[%w_.-]+$"
+        and "name must contain only letters, digits, '_', '-' and '.'"
+    end,
+  },
+  environment = {
+    "table",
+    function(variables)
+      for _, name in ipairs(sorted_keys(variables)) do
+        if name == "" or name:find "[=\0]" then
+          return ("invalid variable name '%s'"):format(name)
+        end
+      end
+    end,
+  },
+  schedule = {
+    "string",
+    function(spec)
+      return check_schedule(spec, "UTC")
+    end,
+  },
+  time_zone = {
+    "string",
+    function(tz)
+      return check_schedule("@daily", tz)
+    end,
+  },
 }
 
 local function report(path, problem)
-  if problem then error(("config: %s: %s"):format(path, error_text(problem)), 0) end
+  if problem then
+    error(("config: %s: %s"):format(path, error_text(problem)), 0)
+  end
 end
 
 local function check(path, value, rule, errors)
   local before = #errors
   checks.type(path, value, rule)
-  if rule.items then checks.list(path, value) end
-  if rule.min or rule.max then checks.bounds(path, value, rule) end
-  if rule.one_of then checks.one_of(path, value, rule) end
-  if rule.fields then checks.fields(path .. ".", value, rule.fields, errors) end
-  if rule.items then checks.items(path, value, rule.items, errors) end
-  if rule.values then checks.values(path, value, rule.values, errors) end
-  if #errors > before then return end -- The remaining checks assume a valid structure.
-  if rule.unique then checks.unique(path, value, rule.unique) end
-  if rule.format then report(path, formats[rule.format][2](value)) end
-  if rule.check then report(path, rule.check(value, path)) end
+  if rule.items then
+    checks.list(path, value)
+  end
+  if rule.min or rule.max then
+    checks.bounds(path, value, rule)
+  end
+  if rule.one_of then
+    checks.one_of(path, value, rule)
+  end
+  if rule.fields then
+    checks.fields(path .. ".", value, rule.fields, errors)
+  end
+  if rule.items then
+    checks.items(path, value, rule.items, errors)
+  end
+  if rule.values then
+    checks.values(path, value, rule.values, errors)
+  end
+  if #errors > before then
+    return
+  end -- The remaining checks assume a valid structure.
+  if rule.unique then
+    checks.unique(path, value, rule.unique)
+  end
+  if rule.format then
+    report(path, formats[rule.format][2](value))
+  end
+  if rule.check then
+    report(path, rule.check(value, path))
+  end
 end
 
 -- Records a failure instead of raising it, so that sibling values are also validated.
 local function collect_errors(path, value, rule, errors)
   local ok, problem = pcall(check, path, value, rule, errors)
-  if not ok then errors[#errors + 1] = error_text(problem) end
+  if not ok then
+    errors[#errors + 1] = error_text(problem)
+  end
 end
 
 local keys_of_schema = setmetatable({}, { __mode = "k" }) -- The items of a list share one schema.
@@ -183,7 +276,9 @@ local keys_of_schema = setmetatable({}, { __mode = "k" }) -- The items of a list
 local function list_valid_keys(schema)
   local keys = {}
   for _, key in ipairs(sorted_keys(schema)) do
-    if not schema[key].removed then keys[#keys + 1] = key end
+    if not schema[key].removed then
+      keys[#keys + 1] = key
+    end
   end
   return keys
 end
@@ -192,24 +287,37 @@ end
 local function list_public_keys(known)
   local keys = {}
   for _, key in ipairs(known) do
-    if key ~= "missing_secret" then keys[#keys + 1] = key end
+    if key ~= "missing_secret" then
+      keys[#keys + 1] = key
+    end
   end
   return keys
 end
 
 function checks.fields(prefix, values, schema, errors)
   keys_of_schema[schema] = keys_of_schema[schema] or list_valid_keys(schema)
-  if schema.missing_secret then may_lack_secret[values] = true end
+  if schema.missing_secret then
+    may_lack_secret[values] = true
+  end
   local known, suggested = keys_of_schema[schema], {}
   for _, key in ipairs(sorted_keys(values)) do
     if not schema[key] then
       local public = list_public_keys(known)
       local hint = names.nearest(key, public)
-      if hint then suggested[hint] = true end
+      if hint then
+        suggested[hint] = true
+      end
       errors[#errors + 1] = ("config: unknown key '%s%s'; %s"):format(
-        prefix, key, names.suggest(hint, public))
+        prefix,
+        key,
+        names.suggest(hint, public)
+      )
     elseif schema[key].removed then
-      errors[#errors + 1] = ("config: %s%s has been removed; %s"):format(prefix, key, schema[key].removed)
+      errors[#errors + 1] = ("config: %s%s has been removed; %s"):format(
+        prefix,
+        key,
+        schema[key].removed
+      )
       table.insert(errors.removed, errors[#errors])
     end
   end
@@ -237,28 +345,38 @@ end
 function checks.items(path, list, rule, errors)
   for i, value in ipairs(list) do
     collect_errors(("%s[%d]"):format(path, i), value, rule, errors)
-    if i % ITEMS_PER_YIELD == 0 then core.reset_budget() end
+    if i % ITEMS_PER_YIELD == 0 then
+      core.reset_budget()
+    end
   end
 end
 
 -- Checks that the elements, or their values for the given key, are distinct.
 function checks.unique(path, list, key)
   local first = {}
-  local function at(i) return ("%s[%d]%s"):format(path, i, key ~= true and "." .. key or "") end
+  local function at(i)
+    return ("%s[%d]%s"):format(path, i, key ~= true and "." .. key or "")
+  end
   for i, element in ipairs(list) do
     local value = element
-    if key ~= true then value = element[key] end
+    if key ~= true then
+      value = element[key]
+    end
     if first[value] then
       fail(at(i), "must be unique, but %s is also '%s'", at(first[value]), tostring(value))
     end
-    if value ~= nil then first[value] = i end
+    if value ~= nil then
+      first[value] = i
+    end
   end
 end
 
 -- Checks every value of a map with arbitrary string keys.
 function checks.values(path, map, rule, errors)
   for _, key in ipairs(sorted_keys(map)) do
-    if map[key] == nil then fail(path, "must have string keys, got %s", key) end
+    if map[key] == nil then
+      fail(path, "must have string keys, got %s", key)
+    end
     collect_errors(path .. "." .. key, map[key], rule, errors)
   end
 end
@@ -266,8 +384,21 @@ end
 -- Schemas -----------------------------------------------------------------------------------------
 
 local types = { string = true, number = true, integer = true, boolean = true, table = true }
-local attributes = { "check", "default", "fields", "format", "items", "max", "min", "one_of", "removed",
-  "required", "type", "unique", "values" }
+local attributes = {
+  "check",
+  "default",
+  "fields",
+  "format",
+  "items",
+  "max",
+  "min",
+  "one_of",
+  "removed",
+  "required",
+  "type",
+  "unique",
+  "values",
+}
 local has_bounds = { number = true, integer = true, string = true }
 local check_schema
 
@@ -276,8 +407,14 @@ local function check_attributes(path, rule)
   for _, attribute in ipairs(sorted_keys(rule)) do
     if not names.is_one_of(attribute, attributes) then
       local hint = names.nearest(attribute, attributes)
-      error(("declare: %s has unknown attribute '%s'; %s"):format(path, attribute,
-        names.suggest(hint, attributes)), 0)
+      error(
+        ("declare: %s has unknown attribute '%s'; %s"):format(
+          path,
+          attribute,
+          names.suggest(hint, attributes)
+        ),
+        0
+      )
     end
   end
   if (rule.min or rule.max) and not (has_bounds[rule.type] or rule.items) then
@@ -285,8 +422,15 @@ local function check_attributes(path, rule)
   end
   local format = formats[rule.format]
   if rule.format and (not format or format[1] ~= rule.type) then
-    error(("declare: %s: format '%s' is %s"):format(path, tostring(rule.format), format
-      and "only valid for a " .. format[1] or "not one of " .. table.concat(sorted_keys(formats), ", ")), 0)
+    error(
+      ("declare: %s: format '%s' is %s"):format(
+        path,
+        tostring(rule.format),
+        format and "only valid for a " .. format[1]
+          or "not one of " .. table.concat(sorted_keys(formats), ", ")
+      ),
+      0
+    )
   end
   local key, fields = rule.unique, rule.items and rule.items.fields
   if key and not (rule.items and key == true) and not (fields and fields[key]) then
@@ -299,27 +443,39 @@ local function check_rule(path, rule)
     error(("declare: %s needs a type (string, number, integer, boolean, table)"):format(path), 0)
   end
   check_attributes(path, rule)
-  if rule.fields then check_schema(path .. ".", rule.fields) end
-  if rule.items then check_rule(path .. "[]", rule.items) end
-  if rule.values then check_rule(path .. ".*", rule.values) end
+  if rule.fields then
+    check_schema(path .. ".", rule.fields)
+  end
+  if rule.items then
+    check_rule(path .. "[]", rule.items)
+  end
+  if rule.values then
+    check_rule(path .. ".*", rule.values)
+  end
 end
 
 function check_schema(prefix, schema)
-  for _, key in ipairs(sorted_keys(schema)) do check_rule(prefix .. key, schema[key]) end
+  for _, key in ipairs(sorted_keys(schema)) do
+    check_rule(prefix .. key, schema[key])
+  end
 end
 
 local function is_within(keys, setting)
   local depth = 0
   for name in setting:gmatch "[^.]+" do
     depth = depth + 1
-    if name ~= "*" and name ~= keys[depth] then return false end
+    if name ~= "*" and name ~= keys[depth] then
+      return false
+    end
   end
   return keys[depth] ~= nil
 end
 
 local function is_local(keys)
   for _, setting in ipairs(local_settings) do
-    if is_within(keys, setting) then return true end
+    if is_within(keys, setting) then
+      return true
+    end
   end
   return false
 end
@@ -329,8 +485,10 @@ local function check_references(values)
   local resolved = local_settings and referenced[values] or {}
   for _, path in ipairs(names.sorted_keys(resolved)) do
     if not is_local(resolved[path].keys) then
-      local message = ("config: %s cannot be a reference, because its value would be stored in the cluster; "
-        .. "write the value itself"):format(path:sub(#"config." + 1))
+      local message = (
+        "config: %s cannot be a reference, because its value would be stored in the cluster; "
+        .. "write the value itself"
+      ):format(path:sub(#"config." + 1))
       core.mark_error_harmless(message)
       return message
     end
@@ -344,11 +502,17 @@ local function validate(values, schema)
   checks.fields("", values, schema, errors)
   -- The other errors can quote a secret, and would have the whole message withheld.
   local is_harmless = errors.removed[1] and core.has_secrets()
-  if is_harmless then errors = errors.removed end
+  if is_harmless then
+    errors = errors.removed
+  end
   local omitted = #errors - ERRORS_MAX
-  if omitted > 0 then errors[ERRORS_MAX + 1] = ("config: and %d more"):format(omitted) end
+  if omitted > 0 then
+    errors[ERRORS_MAX + 1] = ("config: and %d more"):format(omitted)
+  end
   local message = errors[1] and table.concat(errors, "\n", 1, math.min(#errors, ERRORS_MAX + 1))
-  if is_harmless then core.mark_error_harmless(message) end
+  if is_harmless then
+    core.mark_error_harmless(message)
+  end
   return message
 end
 
@@ -360,10 +524,14 @@ function config.declare(schema, opts)
   names.check_options(opts, { local_settings = "table" }, 2)
   local_settings = opts and opts.local_settings
   local ok, problem = pcall(check_schema, "", schema)
-  if not ok then error(problem, 2) end
+  if not ok then
+    error(problem, 2)
+  end
   problem = check_references(current) or validate(current, schema)
   core.mark_config_validated(not problem)
-  if problem then error(problem, 0) end
+  if problem then
+    error(problem, 0)
+  end
   mark_missing(initially_missing)
   declared_schema = schema
   return current
@@ -373,14 +541,21 @@ end
 
 -- `policy` lets `apps deploy --dry-run` predict the effect of fn. See moonkeeper.cli.apps.preview.
 local function register(fn, policy)
-  if has_handler then error("an application can call mk.config.on_change or reconcile only once", 3) end
+  if has_handler then
+    error("an application can call mk.config.on_change or reconcile only once", 3)
+  end
   has_handler = true
   core.on_reconfigure(function(values)
     local missing = strip_hidden(values)
-    local problem = check_references(values) or declared_schema and validate(values, declared_schema)
-    if problem then error(problem, 0) end
+    local problem = check_references(values)
+      or declared_schema and validate(values, declared_schema)
+    if problem then
+      error(problem, 0)
+    end
     mark_missing(missing)
-    if fn(values, current) == false then return false end
+    if fn(values, current) == false then
+      return false
+    end
     current = values
     return true
   end, core.msgpack.encode(policy))
@@ -388,38 +563,62 @@ end
 
 -- Registers fn(new, old) to apply a changed configuration without a restart.
 function config.on_change(fn)
-  if type(fn) ~= "function" then error("on_change(fn): fn must be a function, got " .. type(fn), 2) end
+  if type(fn) ~= "function" then
+    error("on_change(fn): fn must be a function, got " .. type(fn), 2)
+  end
   register(fn, {})
 end
 
 local function encode_without_list_setting(values, excluded)
   local rest = {}
-  for name, value in pairs(values) do rest[name] = value end
+  for name, value in pairs(values) do
+    rest[name] = value
+  end
   rest[excluded] = nil
   return core.msgpack.encode(rest)
 end
 
-local action_types = { key = "string", start = "function", stop = "function", update = "function",
-  place = "function", check = "function" }
+local action_types = {
+  key = "string",
+  start = "function",
+  stop = "function",
+  update = "function",
+  place = "function",
+  check = "function",
+}
 
 -- Starts an instance for each element of a list setting and updates the instances when the list changes.
 function config.reconcile(setting, actions)
   names.check_options(actions, action_types, 2)
   if type(setting) ~= "string" or not (actions and actions.start and actions.stop) then
-    error("reconcile(setting, actions): a setting name and the actions start and stop are required", 2)
+    error(
+      "reconcile(setting, actions): a setting name and the actions start and stop are required",
+      2
+    )
   end
   mark_missing(initially_missing)
-  local instances, other_settings = reconciler.new(actions), encode_without_list_setting(current, setting)
+  local instances, other_settings =
+    reconciler.new(actions), encode_without_list_setting(current, setting)
   instances:apply(current[setting] or {})
   register(function(new, old)
-    if encode_without_list_setting(new, setting) ~= other_settings then return false end
-    if actions.check then actions.check(new[setting] or {}) end
+    if encode_without_list_setting(new, setting) ~= other_settings then
+      return false
+    end
+    if actions.check then
+      actions.check(new[setting] or {})
+    end
     local ok, err = pcall(instances.apply, instances, new[setting] or {})
-    if ok then return true end
+    if ok then
+      return true
+    end
     instances:apply(old[setting] or {})
     error(err, 0)
-  end, { setting = setting, key = instances.key, updates = actions.update ~= nil,
-    placement = actions.place and reconciler.PLACEMENT })
+  end, {
+    setting = setting,
+    key = instances.key,
+    updates = actions.update ~= nil,
+    placement = actions.place and reconciler.PLACEMENT,
+  })
 end
 
 return config

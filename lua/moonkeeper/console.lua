@@ -13,8 +13,12 @@ local lines, room_bytes, is_finished = {}, OUTPUT_BYTES_MAX, false
 local created = {} -- names of the global variables that the input has created
 
 local function add_line(text)
-  if room_bytes < 0 then return end
-  if #text >= room_bytes then text = text:sub(1, room_bytes) .. "\n(further output was omitted)" end
+  if room_bytes < 0 then
+    return
+  end
+  if #text >= room_bytes then
+    text = text:sub(1, room_bytes) .. "\n(further output was omitted)"
+  end
   lines[#lines + 1], room_bytes = text .. "\n", room_bytes - #text - 1
 end
 
@@ -23,17 +27,23 @@ end
 local helpers = { mk = mk }
 
 function helpers.print(...)
-  if is_finished then return print(...) end -- A task or function has outlived the input.
+  if is_finished then
+    return print(...)
+  end -- A task or function has outlived the input.
   local words = table.pack(...)
   for i = 1, words.n do
-    if type(words[i]) ~= "string" then words[i] = format.value(words[i], inspector) end
+    if type(words[i]) ~= "string" then
+      words[i] = format.value(words[i], inspector)
+    end
   end
   add_line(table.concat(words, "\t"))
 end
 
 local function add_table(rows)
   add_line(format.columns(rows))
-  if heap.is_partial then add_line "(the search skipped some elements of large tables)" end
+  if heap.is_partial then
+    add_line "(the search skipped some elements of large tables)"
+  end
 end
 
 function helpers.largest(count)
@@ -52,32 +62,49 @@ function helpers.locals(place)
   add_table(rows)
 end
 
-function helpers.getlocal(name, place) return heap:read(heap:select_variable(name, place)) end
+function helpers.getlocal(name, place)
+  return heap:read(heap:select_variable(name, place))
+end
 
-function helpers.setlocal(name, value, place) heap:write(heap:select_variable(name, place, true), value) end
+function helpers.setlocal(name, value, place)
+  heap:write(heap:select_variable(name, place, true), value)
+end
 
 local Environment = {}
 
 function Environment.__index(_, name)
-  if helpers[name] then return helpers[name] end
-  if rawget(_G, name) == nil and heap.variables[name] then return helpers.getlocal(name) end
+  if helpers[name] then
+    return helpers[name]
+  end
+  if rawget(_G, name) == nil and heap.variables[name] then
+    return helpers.getlocal(name)
+  end
   return rawget(_G, name)
 end
 
 local STANDARD = {}
-for name in ([[_G assert collectgarbage coroutine debug error getmetatable io ipairs load math next os package
+for name in
+  ([[_G assert collectgarbage coroutine debug error getmetatable io ipairs load math next os package
   pairs pcall print rawequal rawget rawlen rawset require select setmetatable string table tonumber tostring
-  type utf8 xpcall]]):gmatch "%S+" do
+  type utf8 xpcall]]):gmatch "%S+"
+do
   STANDARD[name] = true
 end
 
 -- An operator's scratch variable must not overwrite a local variable that happens to have its name.
 function Environment.__newindex(_, name, value)
-  if STANDARD[name] then error(("%s is a part of Lua that the app needs"):format(name), 2) end
+  if STANDARD[name] then
+    error(("%s is a part of Lua that the app needs"):format(name), 2)
+  end
   if rawget(_G, name) == nil then
     if heap.variables[name] then
-      error(('%s is a local variable of the app; use another name, or setlocal("%s", VALUE)')
-        :format(name, name), 2)
+      error(
+        ('%s is a local variable of the app; use another name, or setlocal("%s", VALUE)'):format(
+          name,
+          name
+        ),
+        2
+      )
     end
     created[name] = true
   end
@@ -88,21 +115,37 @@ end
 
 local function evaluate()
   -- A runaway loop may have filled the app's memory through a new variable. This also runs after a kill.
-  local _ <close> = setmetatable({}, { __close = function()
-    for name in inspector.next, created do rawset(_G, name, nil) end
-  end })
+  local _ <close> = setmetatable({}, {
+    __close = function()
+      for name in inspector.next, created do
+        rawset(_G, name, nil)
+      end
+    end,
+  })
   local environment = setmetatable({}, Environment)
   local chunk, message = load("return " .. source, "=console", "t", environment)
-  if not chunk then chunk, message = load(source, "=console", "t", environment) end
-  if not chunk then error(message, 0) end
+  if not chunk then
+    chunk, message = load(source, "=console", "t", environment)
+  end
+  if not chunk then
+    error(message, 0)
+  end
   local results, values = table.pack(chunk()), mk.array {}
   created = {}
   for i = 1, results.n do
     local text, is_data = format.value(results[i], inspector)
     add_line(text)
-    if room_bytes < 0 then break end
-    if is_data then values[i] = results[i] else values[i] = text end
-    if values[i] == nil then values[i] = mk.null end
+    if room_bytes < 0 then
+      break
+    end
+    if is_data then
+      values[i] = results[i]
+    else
+      values[i] = text
+    end
+    if values[i] == nil then
+      values[i] = mk.null
+    end
   end
   return values
 end
@@ -110,6 +153,10 @@ end
 local ok, result = pcall(evaluate)
 is_finished = true
 mk.task.checkpoint() -- Raises a cancellation again.
-if ok then return { output = table.concat(lines), values = result } end
-if type(result) ~= "string" then result = format.value(result, inspector) end
+if ok then
+  return { output = table.concat(lines), values = result }
+end
+if type(result) ~= "string" then
+  result = format.value(result, inspector)
+end
 return { output = table.concat(lines), error = result:sub(1, ERROR_BYTES_MAX) }

@@ -14,20 +14,25 @@ Cursor.__index = Cursor
 --- Starts a range read. Returns a cursor positioned at the first page, or nil and an error.
 function cursor.open(args, opts)
   local page, err = core.request_records("range", args, opts)
-  if not page then return nil, err end
+  if not page then
+    return nil, err
+  end
   return setmetatable({ page = page }, Cursor)
 end
 
 --- Moves to the next page and returns it, or nil and an error. The arguments specify the read position and
 --- are passed only in the first call on a cursor that was opened with the `prepare` option.
 function Cursor:advance(revision, changes)
-  local page, err = core.request_records("range_next", self.page.cursor, self.page.offset, revision, changes)
+  local page, err =
+    core.request_records("range_next", self.page.cursor, self.page.offset, revision, changes)
   self.page = page or self.page
   return page, err
 end
 
 function Cursor:close()
-  if self.page.cursor then core.notify("range_close", self.page.cursor) end
+  if self.page.cursor then
+    core.notify("range_close", self.page.cursor)
+  end
   self.page.cursor = nil
 end
 

@@ -7,8 +7,12 @@ local core = require "moonkeeper.core"
 ---@return string
 return function(err)
   local text = tostring(err)
-  if type(err) ~= "table" or not text:find "^%a+: 0x%x+$" then return text end
+  if type(err) ~= "table" or not text:find "^%a+: 0x%x+$" then
+    return text
+  end
   local ok, json = pcall(core.json.encode, err, 0, true)
-  if ok then return json end
+  if ok then
+    return json
+  end
   return tostring(rawget(err, "message") or json)
 end

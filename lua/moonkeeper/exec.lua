@@ -22,21 +22,41 @@ local WARN_INTERVAL_MS = 10000
 -- Options -----------------------------------------------------------------------------------------
 
 local outputs = { "capture", "log", "drop" }
-local option_types = { env = "table", cwd = "string", stdin = true, stdout = outputs, stderr = outputs,
-  stop_signal = "string", stop_ms = "number", timeout_ms = "number", max_bytes = "number",
-  stop_scope = { "group", "main" }, tail_bytes = "number", user = "string", net_admin = "boolean",
-  job = "string", on_output = "function", quiet = "boolean" }
+local option_types = {
+  env = "table",
+  cwd = "string",
+  stdin = true,
+  stdout = outputs,
+  stderr = outputs,
+  stop_signal = "string",
+  stop_ms = "number",
+  timeout_ms = "number",
+  max_bytes = "number",
+  stop_scope = { "group", "main" },
+  tail_bytes = "number",
+  user = "string",
+  net_admin = "boolean",
+  job = "string",
+  on_output = "function",
+  quiet = "boolean",
+}
 
 local function check_args(argv, opts, level)
   if type(argv) ~= "table" then
-    error(("argv must be a list such as { \"date\", \"+%%F\" } or { \"sh\", \"-c\", ... }, got %s")
-      :format(type(argv)), level + 1)
+    error(
+      ('argv must be a list such as { "date", "+%%F" } or { "sh", "-c", ... }, got %s'):format(
+        type(argv)
+      ),
+      level + 1
+    )
   end
   names.check_options(opts, option_types, level + 1)
   if opts.tail_bytes and (math.type(opts.tail_bytes) ~= "integer" or opts.tail_bytes < 1) then
     error("tail_bytes must be a positive integer", level + 1)
   end
-  if opts.stop_signal then core.signal_number(opts.stop_signal) end
+  if opts.stop_signal then
+    core.signal_number(opts.stop_signal)
+  end
 end
 
 -- Processes ---------------------------------------------------------------------------------------
@@ -54,7 +74,9 @@ function Process:__tostring()
   return ("process %d (%s)"):format(self.pid, self.program)
 end
 
-local function label_wait(p) return core.begin_span("wait", ("%s (pid %d)"):format(p.program, p.pid)) end
+local function label_wait(p)
+  return core.begin_span("wait", ("%s (pid %d)"):format(p.program, p.pid))
+end
 
 -- Waits up to ms for the process to exit. Returns {code} or {signal}, or nil and an error on
 -- timeout.
@@ -63,16 +85,22 @@ function Process:wait(ms)
   if not self.exited:wait(ms) then
     return nil, core.error("timeout", "timed out waiting for the process to exit")
   end
-  if not self.status then return nil, core.error("canceled", "the process was abandoned") end
+  if not self.status then
+    return nil, core.error("canceled", "the process was abandoned")
+  end
   return self.status
 end
 
 -- Sends a signal to the processes that stop_scope selects. KILL is sent to all descendants.
-function Process:kill(signal) core.process_signal(self.handle, signal or "KILL") end
+function Process:kill(signal)
+  core.process_signal(self.handle, signal or "KILL")
+end
 
 -- Sends the stop signal at most once, because many programs exit immediately if they receive a second signal.
 local function request_stop(p)
-  if p.is_stopping then return end
+  if p.is_stopping then
+    return
+  end
   p.is_stopping = true
   p:kill(p.stop_signal)
 end
@@ -82,7 +110,9 @@ function Process:stop()
   local _ <close> = label_wait(self)
   if not self.exited.is_set then
     request_stop(self)
-    if not self.exited:wait(self.stop_ms) then self:kill() end
+    if not self.exited:wait(self.stop_ms) then
+      self:kill()
+    end
   end
   self.exited:wait()
   return self:wait(0)
@@ -92,25 +122,37 @@ end
 function Process:write(data)
   local _ <close> = label_wait(self)
   local _, err = core.process_write(self.handle, data)
-  if err then return nil, err end
+  if err then
+    return nil, err
+  end
   return true
 end
 
-function Process:close_stdin() core.process_close_input(self.handle) end
+function Process:close_stdin()
+  core.process_close_input(self.handle)
+end
 
 -- Returns the next chunk of a stream, or nil at EOF.
 local function read(p, stream, ms)
   local data, err = core.process_read(p.handle, stream, p.offset[stream], ms)
-  if data then p.offset[stream] = p.offset[stream] + #data end
-  if data and p.tail_bytes then p.recent = ((p.recent or "") .. data):sub(-p.tail_bytes) end
+  if data then
+    p.offset[stream] = p.offset[stream] + #data
+  end
+  if data and p.tail_bytes then
+    p.recent = ((p.recent or "") .. data):sub(-p.tail_bytes)
+  end
   if data and p.tail_bytes and stream == "stderr" then
     p.recent_errors = ((p.recent_errors or "") .. data):sub(-p.tail_bytes)
   end
-  if data and stream == "stderr" then p.last_errors = (p.last_errors .. data):sub(-LAST_ERRORS_BYTES) end
+  if data and stream == "stderr" then
+    p.last_errors = (p.last_errors .. data):sub(-LAST_ERRORS_BYTES)
+  end
   if data and p.on_output then
     -- If the reader ended, the program would block on a full pipe, and mk.exec.run would never return.
     local ok, failure, _, trace = callback.try(p.on_output, data)
-    if not ok then core.report_error("on_output", failure, trace) end
+    if not ok then
+      core.report_error("on_output", failure, trace)
+    end
   end
   return data, err
 end
@@ -118,16 +160,24 @@ end
 -- Returns an explanation if the program has failed in a way that the systemd sandbox can cause. A program
 -- with a user runs outside the sandbox. Captured stderr must have been read.
 function exec.find_sandbox_hint(p)
-  if p.user or not p.status or (p.status.code or 0) == 0 then return nil end
-  if p.logged.stderr then p.logged.stderr:wait() end
+  if p.user or not p.status or (p.status.code or 0) == 0 then
+    return nil
+  end
+  if p.logged.stderr then
+    p.logged.stderr:wait()
+  end
   return core.process_sandbox_hint(p.last_errors)
 end
 
 -- Returns the most recent output, or nil. If the process has exited, first waits until all output has been
 -- logged.
 function Process:tail()
-  for _, logged in pairs(self.exited.is_set and self.logged or {}) do logged:wait() end
-  if not self.recent or #self.recent == self.offset.stdout + self.offset.stderr then return self.recent end
+  for _, logged in pairs(self.exited.is_set and self.logged or {}) do
+    logged:wait()
+  end
+  if not self.recent or #self.recent == self.offset.stdout + self.offset.stderr then
+    return self.recent
+  end
   return "..." .. self.recent:gsub("^[\x80-\xBF]+", "") -- Drops a partial UTF-8 character.
 end
 
@@ -145,10 +195,14 @@ function Process:read_line(ms)
       self.from = (stop or #self.unread) + 1
       return line
     end
-    if self.at_eof then return nil end
+    if self.at_eof then
+      return nil
+    end
     local _ <close> = label_wait(self)
     local data, err = read(self, "stdout", until_ms and math.max(0, until_ms - core.now_ms()))
-    if err then return nil, err end
+    if err then
+      return nil, err
+    end
     self.unread, self.from = self.unread:sub(self.from) .. (data or ""), 1
     self.at_eof = not data
   end
@@ -158,14 +212,22 @@ end
 local function utf8_boundary(text, last)
   for at = last + 1, last - 2, -1 do
     local byte = text:byte(at)
-    if byte < 0x80 or byte >= 0xC0 then return at - 1 end
+    if byte < 0x80 or byte >= 0xC0 then
+      return at - 1
+    end
   end
   return last
 end
 
 -- When an app stops, the daemon tasks of a process are canceled together with any daemon task that owns it,
 -- such as a health monitor. The owner must not wait for them in vain.
-local function set_on_exit(event) return setmetatable({}, { __close = function() event:set() end }) end
+local function set_on_exit(event)
+  return setmetatable({}, {
+    __close = function()
+      event:set()
+    end,
+  })
+end
 
 -- Logs each line of a stream until EOF. Runs as a daemon task.
 local function log_lines(p, stream)
@@ -173,13 +235,19 @@ local function log_lines(p, stream)
   local unread = ""
   repeat
     local data = retry_while_busy(read, p, stream)
-    if data and not p.is_quiet then unread = unread .. data end
+    if data and not p.is_quiet then
+      unread = unread .. data
+    end
     local from = 1
     while from <= #unread do
       local stop = unread:find("\n", from, true)
-      if not stop and data and #unread - from < LINE_MAX then break end
+      if not stop and data and #unread - from < LINE_MAX then
+        break
+      end
       local last = stop and stop - 1 or #unread
-      if last - from >= LINE_MAX then last = utf8_boundary(unread, from + LINE_MAX - 1) end
+      if last - from >= LINE_MAX then
+        last = utf8_boundary(unread, from + LINE_MAX - 1)
+      end
       local line = unread:sub(from, last)
       core.log("info", line, { job = p.job, program = p.program, pid = p.pid, stream = stream })
       from = from + #line + (stop == from + #line and 1 or 0)
@@ -192,14 +260,22 @@ local warned_ms = {} -- when leftover processes were last logged, by their name
 
 -- Returns the text for the field `leftovers` of an exit status. A periodic check must not flood the log.
 local function report_leftovers(p, name)
-  local text = ("%s was stopped because it outlived the program; run a daemon in the foreground with "
-    .. "mk.exec.spawn, or start it with a service manager such as systemd"):format(name)
+  local text = (
+    "%s was stopped because it outlived the program; run a daemon in the foreground with "
+    .. "mk.exec.spawn, or start it with a service manager such as systemd"
+  ):format(name)
   for other, at_ms in pairs(warned_ms) do
-    if core.now_ms() - at_ms >= WARN_INTERVAL_MS then warned_ms[other] = nil end
+    if core.now_ms() - at_ms >= WARN_INTERVAL_MS then
+      warned_ms[other] = nil
+    end
   end
   if not warned_ms[name] then
     warned_ms[name] = core.now_ms()
-    core.log("warn", "stopped leftover processes", { job = p.job, program = p.program, reason = text })
+    core.log(
+      "warn",
+      "stopped leftover processes",
+      { job = p.job, program = p.program, reason = text }
+    )
   end
   return text
 end
@@ -210,48 +286,74 @@ local function monitor(p, owner)
   local status, leftover = retry_while_busy(core.process_wait, p.handle)
   if status then
     p.status = status >= 0 and { code = status } or { signal = core.signal_name(-status) }
-    if leftover and not p.is_stopping then p.status.leftovers = report_leftovers(p, leftover) end
+    if leftover and not p.is_stopping then
+      p.status.leftovers = report_leftovers(p, leftover)
+    end
   end
   p.exited:set()
-  for _, logged in pairs(p.logged) do logged:wait() end
+  for _, logged in pairs(p.logged) do
+    logged:wait()
+  end
   local hint = p.logged.stderr and not p.is_quiet and exec.find_sandbox_hint(p)
-  if hint then core.log("warn", "program failed", { job = p.job, program = p.program, hint = hint }) end
+  if hint then
+    core.log("warn", "program failed", { job = p.job, program = p.program, hint = hint })
+  end
   running[owner][p.number] = nil
-  if owner ~= APP and next(running[owner]) == nil then running[owner] = nil end
+  if owner ~= APP and next(running[owner]) == nil then
+    running[owner] = nil
+  end
 end
 
 -- Stops all processes of an owner concurrently.
 local function stop_all(owner)
   local stopping, numbered = {}, names.sorted_keys(running[owner] or {})
-  for i, number in ipairs(numbered) do stopping[i] = running[owner][number] end
+  for i, number in ipairs(numbered) do
+    stopping[i] = running[owner][number]
+  end
   for _, p in ipairs(stopping) do
     if not p.exited.is_set then
-      core.log("info", "stopping process because its owner finished", { program = p.program, pid = p.pid })
+      core.log(
+        "info",
+        "stopping process because its owner finished",
+        { program = p.program, pid = p.pid }
+      )
       request_stop(p)
     end
   end
-  for _, p in ipairs(stopping) do p:stop() end
   for _, p in ipairs(stopping) do
-    for _, logged in pairs(p.logged) do logged:wait() end
+    p:stop()
+  end
+  for _, p in ipairs(stopping) do
+    for _, logged in pairs(p.logged) do
+      logged:wait()
+    end
   end
 end
 
 local after_removal
 
 function exec.on_remove(fn)
-  if type(fn) ~= "function" then error("on_remove(fn): fn must be a function", 2) end
-  if core.runs_as_user() then error(core.error("denied", "cannot call on_remove in an as_user route"), 0) end
+  if type(fn) ~= "function" then
+    error("on_remove(fn): fn must be a function", 2)
+  end
+  if core.runs_as_user() then
+    error(core.error("denied", "cannot call on_remove in an as_user route"), 0)
+  end
   after_removal = fn
 end
 
 -- At shutdown, processes owned by the application keep running until the node exits, so that shutdown hooks
 -- can use them.
 core.on_end(function(is_shutdown, has_successor, is_suspended, is_same_script)
-  if is_shutdown then return holder.stop_all(core.error("shutdown", "the node is shutting down")) end
+  if is_shutdown then
+    return holder.stop_all(core.error("shutdown", "the node is shutting down"))
+  end
   local stopping = core.spawn(stop_all, APP)
   holder.stop_all(core.error("canceled", "the script is being reloaded"), has_successor)
   core.wait_task(stopping)
-  if not is_same_script and not is_suspended and after_removal then after_removal() end
+  if not is_same_script and not is_suspended and after_removal then
+    after_removal()
+  end
 end)
 
 local deferred = setmetatable({}, { __mode = "k" }) -- owners with a registered cleanup function
@@ -264,14 +366,18 @@ local function register(p, is_owned)
   running[owner][p.number] = p
   if is_owned and not deferred[owner] then
     deferred[owner] = true
-    task.defer(function() stop_all(owner) end)
+    task.defer(function()
+      stop_all(owner)
+    end)
   end
   core.start_daemon(monitor, p, owner)
 end
 
 local function start(argv, opts, output)
   local err = account.find_error(opts.user, argv[1])
-  if err then return nil, err end
+  if err then
+    return nil, err
+  end
   local lease = core.lookup_inherited(leases_by_task)
   local stop_signal, stop_ms = opts.stop_signal or "TERM", opts.stop_ms or STOP_MS
   local handle, pid, is_owned = core.process_start(argv, {
@@ -284,15 +390,32 @@ local function start(argv, opts, output)
     stderr = output.stderr ~= "drop",
     until_ms = lease and lease:deadline_ms(),
     scopes = lease and lease:scopes(),
-    stop_signal = stop_signal, stop_ms = stop_ms, signals_main_only = opts.stop_scope == "main",
+    stop_signal = stop_signal,
+    stop_ms = stop_ms,
+    signals_main_only = opts.stop_scope == "main",
   })
-  if not handle then return nil, pid end
+  if not handle then
+    return nil, pid
+  end
   local p = setmetatable({
-    handle = handle, pid = pid, program = tostring(argv[1]), job = opts.job, output = output,
-    stop_signal = stop_signal, stop_ms = stop_ms,
-    exited = task.event(), logged = {}, offset = { stdout = 0, stderr = 0 },
-    unread = "", from = 1, at_eof = false, tail_bytes = opts.tail_bytes, on_output = opts.on_output,
-    is_quiet = opts.quiet, user = opts.user, last_errors = "",
+    handle = handle,
+    pid = pid,
+    program = tostring(argv[1]),
+    job = opts.job,
+    output = output,
+    stop_signal = stop_signal,
+    stop_ms = stop_ms,
+    exited = task.event(),
+    logged = {},
+    offset = { stdout = 0, stderr = 0 },
+    unread = "",
+    from = 1,
+    at_eof = false,
+    tail_bytes = opts.tail_bytes,
+    on_output = opts.on_output,
+    is_quiet = opts.quiet,
+    user = opts.user,
+    last_errors = "",
   }, Process)
   for _, stream in ipairs { "stdout", "stderr" } do
     if output[stream] == "log" then
@@ -301,7 +424,9 @@ local function start(argv, opts, output)
     end
   end
   register(p, is_owned)
-  if lease then lease:bind_process(p) end
+  if lease then
+    lease:bind_process(p)
+  end
   return p
 end
 
@@ -309,10 +434,17 @@ end
 function exec.spawn(argv, opts)
   opts = opts or {}
   check_args(argv, opts, 2)
-  if opts.timeout_ms or opts.max_bytes then error("timeout_ms and max_bytes require mk.exec.run", 2) end
-  if opts.stderr == "capture" then error("stderr of a spawned process must be 'log' or 'drop'", 2) end
+  if opts.timeout_ms or opts.max_bytes then
+    error("timeout_ms and max_bytes require mk.exec.run", 2)
+  end
+  if opts.stderr == "capture" then
+    error("stderr of a spawned process must be 'log' or 'drop'", 2)
+  end
   if opts.stdin ~= nil and type(opts.stdin) ~= "boolean" then
-    error("stdin of mk.exec.spawn must be a boolean; use process:write or mk.exec.run to pass input", 2)
+    error(
+      "stdin of mk.exec.spawn must be a boolean; use process:write or mk.exec.run to pass input",
+      2
+    )
   end
   return start(argv, opts, { stdout = opts.stdout or "log", stderr = opts.stderr or "log" })
 end
@@ -322,7 +454,9 @@ local function collect(p, stream, max, result, done)
   local chunks, size = {}, 0
   local data = retry_while_busy(read, p, stream)
   while data do
-    if size < max then chunks[#chunks + 1] = data:sub(1, max - size) end
+    if size < max then
+      chunks[#chunks + 1] = data:sub(1, max - size)
+    end
     size = size + #data
     result.truncated = result.truncated or size > max
     data = retry_while_busy(read, p, stream)
@@ -348,20 +482,25 @@ local function finish_run(p, opts)
       core.start_daemon(collect, p, stream, opts.max_bytes or OUTPUT_MAX, result, done)
     end
   end
-  if opts.stdin then core.start_daemon(write_input, p, opts.stdin) end
+  if opts.stdin then
+    core.start_daemon(write_input, p, opts.stdin)
+  end
   local status = p:wait(opts.timeout_ms)
   if not status then
     result.timed_out = true
     status = p:stop()
   end
-  for _, done in ipairs(collected) do done:wait() end
+  for _, done in ipairs(collected) do
+    done:wait()
+  end
   result.tail = opts.tail_bytes and p:tail()
   result.code, result.signal = status and status.code, status and status.signal
   result.leftovers = status and status.leftovers
   -- Scripts quote these fields in their errors, and would overlook a separate one.
   local hint = exec.find_sandbox_hint(p)
   for _, name in ipairs(hint and { "stderr", "tail" } or {}) do
-    result[name] = result[name] and ("%s\nmoonkeeper: %s\n"):format(result[name]:gsub("\n$", ""), hint)
+    result[name] = result[name]
+      and ("%s\nmoonkeeper: %s\n"):format(result[name]:gsub("\n$", ""), hint)
   end
   return result
 end
@@ -374,8 +513,11 @@ function exec.run(argv, opts)
   if opts.stdin ~= nil and type(opts.stdin) ~= "string" then
     error("stdin of mk.exec.run must be a string", 2)
   end
-  local p, err = start(argv, opts, { stdout = opts.stdout or "capture", stderr = opts.stderr or "capture" })
-  if not p then return nil, err end
+  local p, err =
+    start(argv, opts, { stdout = opts.stdout or "capture", stderr = opts.stderr or "capture" })
+  if not p then
+    return nil, err
+  end
   return finish_run(p, opts)
 end
 
@@ -383,21 +525,38 @@ end
 -- that the caller does not go on to make a change that would never be cleaned up.
 function exec.defer(argv, opts)
   opts = opts or {}
-  names.check_options(opts, { env = "table", cwd = "string", user = "string", timeout_ms = "number" }, 2)
+  names.check_options(
+    opts,
+    { env = "table", cwd = "string", user = "string", timeout_ms = "number" },
+    2
+  )
   names.check_integers(opts, { timeout_ms = 1 }, 2)
   check_args(argv, opts, 2)
   local lease, lead = core.lookup_inherited(leases_by_task), core.current_lead()
   if not lease and not lead then
-    error("cannot defer the command: no lease is held. Call it inside mk.while_leader, mk.singleton or "
-      .. "mk.lock.with", 2)
+    error(
+      "cannot defer the command: no lease is held. Call it inside mk.while_leader, mk.singleton or "
+        .. "mk.lock.with",
+      2
+    )
   end
   local err = account.find_error(opts.user, argv[1])
-  if err then error(err) end
+  if err then
+    error(err)
+  end
   local env = lease and lease:environment(opts.env) or opts.env
-  local command = { argv = table.move(argv, 1, #argv, 1, {}), cwd = opts.cwd, user = opts.user,
+  local command = {
+    argv = table.move(argv, 1, #argv, 1, {}),
+    cwd = opts.cwd,
+    user = opts.user,
     env = account.environment(opts.user, lead and leader_run.environment(lead, env) or env),
-    timeout_ms = opts.timeout_ms }
-  if lease then cleanup.register(lease, command, 2) else leader_run.register(lead, command) end
+    timeout_ms = opts.timeout_ms,
+  }
+  if lease then
+    cleanup.register(lease, command, 2)
+  else
+    leader_run.register(lead, command)
+  end
   return true
 end
 

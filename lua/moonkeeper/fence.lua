@@ -11,13 +11,19 @@ local fence = {}
 -- the fence is invalid.
 function fence.resolve(opts)
   local holder = opts.fence
-  if holder == nil then return opts end
+  if holder == nil then
+    return opts
+  end
   local has_fields = type(holder) == "table" or getmetatable(holder) == "holder"
   if not has_fields or math.type(holder.token) ~= "integer" or type(holder.key) ~= "string" then
-    core.usage_error("fence must be a holder or a copy of its token and key, as in { fence = lead }")
+    core.usage_error(
+      "fence must be a holder or a copy of its token and key, as in { fence = lead }"
+    )
   end
   local resolved = {}
-  for name, option in pairs(opts) do resolved[name] = option end
+  for name, option in pairs(opts) do
+    resolved[name] = option
+  end
   resolved.fence, resolved.fence_key = holder.token, holder.key
   return resolved
 end

@@ -14,29 +14,57 @@ local REPORTED_MAX = 255 -- An app can have 256 problems, and the last is needed
 local SUMMARY_KEY, SUMMARY_EXAMPLES = "(more)", 3
 
 local health = {
-  report = core.health.report, clear = core.health.clear, trial = trial.find, on_trial_end = trial.on_end,
+  report = core.health.report,
+  clear = core.health.clear,
+  trial = trial.find,
+  on_trial_end = trial.on_end,
 }
 
 -- These fields of an app's status belong to the runtime.
-local RESERVED_FIELDS = { "anonymous_errors", "app", "drain", "error", "errors", "generation", "hash",
-  "is_stopping", "kind", "memory_bytes", "path", "reload_error", "singletons", "state", "tasks",
-  "tasks_killed", "version" }
+local RESERVED_FIELDS = {
+  "anonymous_errors",
+  "app",
+  "drain",
+  "error",
+  "errors",
+  "generation",
+  "hash",
+  "is_stopping",
+  "kind",
+  "memory_bytes",
+  "path",
+  "reload_error",
+  "singletons",
+  "state",
+  "tasks",
+  "tasks_killed",
+  "version",
+}
 
 local FIELDS_MAX, FIELD_BYTES_MAX = 8, 256 << 10
 local published = {} -- names of the fields
 
 -- Sets a field of the app's entry in the node status, until the app has stopped.
 function health.publish(field, value)
-  if type(field) ~= "string" or #field > 31 or not field:find "^%l[%l%d_]*$" or type(value) ~= "table" then
+  if
+    type(field) ~= "string"
+    or #field > 31
+    or not field:find "^%l[%l%d_]*$"
+    or type(value) ~= "table"
+  then
     error("publish(field, value) takes a snake_case name of at most 31 bytes and a table", 2)
   end
-  if names.is_one_of(field, RESERVED_FIELDS) then error(("the field %s is reserved"):format(field), 2) end
+  if names.is_one_of(field, RESERVED_FIELDS) then
+    error(("the field %s is reserved"):format(field), 2)
+  end
   -- The status encloses the value in further tables, and must remain readable.
   if #core.msgpack.encode { { { { value } } } } > FIELD_BYTES_MAX then
     error("the value exceeds 256 KiB", 2)
   end
   if not names.is_one_of(field, published) then
-    if #published == FIELDS_MAX then error(("an app can publish at most %d fields"):format(FIELDS_MAX), 2) end
+    if #published == FIELDS_MAX then
+      error(("an app can publish at most %d fields"):format(FIELDS_MAX), 2)
+    end
     published[#published + 1] = field
   end
   core.publish_status(field, value)
@@ -46,7 +74,9 @@ local Monitor = {}
 Monitor.__index = Monitor
 Monitor.__name = "monitor"
 
-function Monitor:wake() self.changed:set() end
+function Monitor:wake()
+  self.changed:set()
+end
 
 -- Returns the keys of the problems that have persisted long enough, and whether any problem has after_ms set.
 local function find_due(self, problems)
@@ -55,7 +85,9 @@ local function find_due(self, problems)
     since_ms[key] = self.since_ms[key] or now_ms
     has_delay = has_delay or problem.after_ms ~= nil
     local is_due = now_ms - since_ms[key] >= (problem.after_ms or 0)
-    if is_due or self.reported[key] then due[#due + 1] = key end
+    if is_due or self.reported[key] then
+      due[#due + 1] = key
+    end
   end
   self.since_ms = since_ms
   return due, has_delay
@@ -84,13 +116,20 @@ local function summarize_rest(keys, problems)
   local examples, severity = {}, "warning"
   for i = REPORTED_MAX + 1, #keys do
     local problem = problems[keys[i]]
-    if problem.severity ~= "warning" then severity = "error" end
-    if #examples < SUMMARY_EXAMPLES then examples[#examples + 1] = problem.cause end
+    if problem.severity ~= "warning" then
+      severity = "error"
+    end
+    if #examples < SUMMARY_EXAMPLES then
+      examples[#examples + 1] = problem.cause
+    end
   end
   return {
-    severity = severity, remedy = problems[keys[REPORTED_MAX + 1]].remedy,
-    cause = ("%d more problems are not listed, such as: %s")
-      :format(#keys - REPORTED_MAX, table.concat(examples, "; ")),
+    severity = severity,
+    remedy = problems[keys[REPORTED_MAX + 1]].remedy,
+    cause = ("%d more problems are not listed, such as: %s"):format(
+      #keys - REPORTED_MAX,
+      table.concat(examples, "; ")
+    ),
   }
 end
 
@@ -102,13 +141,20 @@ local function publish(self, problems)
     keys = prioritize(self, keys, problems)
     selected[SUMMARY_KEY] = summarize_rest(keys, problems)
   end
-  for i = 1, math.min(#keys, REPORTED_MAX) do selected[keys[i]] = problems[keys[i]] end
+  for i = 1, math.min(#keys, REPORTED_MAX) do
+    selected[keys[i]] = problems[keys[i]]
+  end
   for key in pairs(self.reported) do
-    if not selected[key] then health.clear(key) end
+    if not selected[key] then
+      health.clear(key)
+    end
   end
   self.reported = selected
   for key, problem in pairs(selected) do
-    health.report(key, { severity = problem.severity, cause = problem.cause, remedy = problem.remedy })
+    health.report(
+      key,
+      { severity = problem.severity, cause = problem.cause, remedy = problem.remedy }
+    )
   end
   return has_delay
 end
@@ -117,20 +163,26 @@ local function check_loop(self, check, interval_ms)
   local wait_ms
   local call = callback.periodic("health monitor", check, HANG_MS, function()
     local problems = check()
-    if not problems or publish(self, problems) then wait_ms = math.min(wait_ms, RECHECK_MS) end
+    if not problems or publish(self, problems) then
+      wait_ms = math.min(wait_ms, RECHECK_MS)
+    end
   end)
   while true do
     wait_ms = interval_ms
     self.changed:clear()
     call()
-    if self.changed:wait(wait_ms) then task.sleep(COALESCE_MS) end
+    if self.changed:wait(wait_ms) then
+      task.sleep(COALESCE_MS)
+    end
   end
 end
 
 local function watch_loop(self, prefix)
   while true do
     pcall(function() -- The periodic check covers any changes that a failed watch misses.
-      for _ in watch(prefix) do self:wake() end
+      for _ in watch(prefix) do
+        self:wake()
+      end
     end)
     task.sleep(RECHECK_MS)
   end
@@ -139,17 +191,25 @@ end
 -- Calls the check function periodically and replaces the reported problems with the problems that the
 -- function returns.
 function health.monitor(check, opts)
-  if type(check) ~= "function" then error("monitor(check, opts): check must be a function", 2) end
+  if type(check) ~= "function" then
+    error("monitor(check, opts): check must be a function", 2)
+  end
   opts = opts or {}
   names.check_options(opts, { interval_ms = "number", prefix = "string" }, 2)
-  if opts.interval_ms and opts.interval_ms <= 0 then error("interval_ms must be positive", 2) end
+  if opts.interval_ms and opts.interval_ms <= 0 then
+    error("interval_ms must be positive", 2)
+  end
   local self = setmetatable({ changed = task.event(), since_ms = {}, reported = {} }, Monitor)
   core.spawn_shared(check_loop, self, check, opts.interval_ms or INTERVAL_MS)
-  if opts.prefix then core.spawn_shared(watch_loop, self, opts.prefix) end
+  if opts.prefix then
+    core.spawn_shared(watch_loop, self, opts.prefix)
+  end
   return self
 end
 
 -- Returns { ready, has_leader, is_stale, problems }, or nil and an error.
-function health.status() return core.request("health") end
+function health.status()
+  return core.request("health")
+end
 
 return health

@@ -9,20 +9,49 @@ local http = {}
 local TIMEOUT_MS = 10000
 local BODY_MAX = 1 << 20
 local ROUTE_TIMEOUT_MS = 30000
-local methods = { ["*"] = true, GET = true, HEAD = true, POST = true, PUT = true, DELETE = true,
-  OPTIONS = true, PATCH = true, GRPC = true }
+local methods = {
+  ["*"] = true,
+  GET = true,
+  HEAD = true,
+  POST = true,
+  PUT = true,
+  DELETE = true,
+  OPTIONS = true,
+  PATCH = true,
+  GRPC = true,
+}
 
-local options = { method = "string", url = "string", headers = "table", body = "string",
-  json = true, query = "table", timeout_ms = "number", max_bytes = "number", aws = "table",
-  ca_file = "string", cert_file = "string", key_file = "string", unix_socket = "string" }
+local options = {
+  method = "string",
+  url = "string",
+  headers = "table",
+  body = "string",
+  json = true,
+  query = "table",
+  timeout_ms = "number",
+  max_bytes = "number",
+  aws = "table",
+  ca_file = "string",
+  cert_file = "string",
+  key_file = "string",
+  unix_socket = "string",
+}
 local PATH_OPTIONS = { "ca_file", "cert_file", "key_file", "unix_socket" }
 
 local function check_options(opts, level)
-  if type(opts) ~= "table" then error("options must be a table, got " .. type(opts), level + 1) end
+  if type(opts) ~= "table" then
+    error("options must be a table, got " .. type(opts), level + 1)
+  end
   names.check_options(opts, options, level + 1)
-  if not opts.url then error("url is missing", level + 1) end
-  if opts.body and opts.json ~= nil then error("body and json are mutually exclusive", level + 1) end
-  if opts.key_file and not opts.cert_file then error("key_file requires cert_file", level + 1) end
+  if not opts.url then
+    error("url is missing", level + 1)
+  end
+  if opts.body and opts.json ~= nil then
+    error("body and json are mutually exclusive", level + 1)
+  end
+  if opts.key_file and not opts.cert_file then
+    error("key_file requires cert_file", level + 1)
+  end
   for _, name in ipairs(PATH_OPTIONS) do
     if opts[name] and not opts[name]:find "^/[^\0]*$" then
       error(name .. " must be an absolute path", level + 1)
@@ -32,7 +61,9 @@ end
 
 local function add_query(url, query)
   local parameters = encode_query(query)
-  if parameters == "" then return url end
+  if parameters == "" then
+    return url
+  end
   local base, fragment = url:match "^([^#]*)(.*)$"
   return base .. (base:find("?", 1, true) and "&" or "?") .. parameters .. fragment
 end
@@ -40,22 +71,32 @@ end
 -- Flattens a header table into a list of alternating names and values. A list value produces one
 -- header per element.
 local function flatten_headers(headers, level)
-  if not headers then return {} end
+  if not headers then
+    return {}
+  end
   local given, list = {}, {}
   for name in pairs(headers) do
-    if type(name) ~= "string" then error("headers: names must be strings", level + 1) end
+    if type(name) ~= "string" then
+      error("headers: names must be strings", level + 1)
+    end
     given[#given + 1] = name
   end
   table.sort(given)
   for _, name in ipairs(given) do
     local values = headers[name]
-    if type(values) ~= "table" then values = { values } end
+    if type(values) ~= "table" then
+      values = { values }
+    end
     for _, value in ipairs(values) do
       if type(value) ~= "string" and type(value) ~= "number" then
-        error(("headers: the value of %s must be a string, got %s"):format(name, type(value)), level + 1)
+        error(
+          ("headers: the value of %s must be a string, got %s"):format(name, type(value)),
+          level + 1
+        )
       end
       if tostring(value):find "[\0-\8\10-\31\127]" then
-        local message = "headers: the value of %s contains a line break or another control character"
+        local message =
+          "headers: the value of %s contains a line break or another control character"
         error(message:format(name), level + 1)
       end
       list[#list + 1] = name
@@ -76,26 +117,56 @@ local function index_headers(list)
 end
 
 -- Parses the three HTTP date formats (RFC 9110, 5.6.7) into Unix milliseconds, or returns nil.
-local months = { Jan = 1, Feb = 2, Mar = 3, Apr = 4, May = 5, Jun = 6, Jul = 7, Aug = 8, Sep = 9, Oct = 10,
-  Nov = 11, Dec = 12 }
+local months = {
+  Jan = 1,
+  Feb = 2,
+  Mar = 3,
+  Apr = 4,
+  May = 5,
+  Jun = 6,
+  Jul = 7,
+  Aug = 8,
+  Sep = 9,
+  Oct = 10,
+  Nov = 11,
+  Dec = 12,
+}
 
 local function parse_date(text)
   local d, month, y, h, m, s = text:match "^%a+, (%d+)[ -](%a+)[ -](%d+) (%d+):(%d+):(%d+) GMT$"
-  if not d then month, d, h, m, s, y = text:match "^%a+ (%a+) +(%d+) (%d+):(%d+):(%d+) (%d+)$" end
+  if not d then
+    month, d, h, m, s, y = text:match "^%a+ (%a+) +(%d+) (%d+):(%d+):(%d+) (%d+)$"
+  end
   month = months[month]
-  if not month or #y > 4 or #d > 2 then return nil end
+  if not month or #y > 4 or #d > 2 then
+    return nil
+  end
   y = math.tointeger(y)
-  if y < 100 then y = y + (y < 70 and 2000 or 1900) end
-  if month <= 2 then y = y - 1 end -- Starting the year in March puts the leap day last.
-  local days = y * 365 + y // 4 - y // 100 + y // 400 + (153 * ((month + 9) % 12) + 2) // 5 + d - 719469
+  if y < 100 then
+    y = y + (y < 70 and 2000 or 1900)
+  end
+  if month <= 2 then
+    y = y - 1
+  end -- Starting the year in March puts the leap day last.
+  local days = y * 365
+    + y // 4
+    - y // 100
+    + y // 400
+    + (153 * ((month + 9) % 12) + 2) // 5
+    + d
+    - 719469
   return math.tointeger((((days * 24 + h) * 60 + m) * 60 + s) * 1000)
 end
 
 -- Returns the Retry-After delay in ms. An absolute time is measured against the server's clock.
 local function retry_after(headers)
   local value = headers["retry-after"]
-  if not value then return nil end
-  if value:find "^%d+$" then return math.tointeger(math.min(tonumber(value), 1 << 31)) * 1000 end
+  if not value then
+    return nil
+  end
+  if value:find "^%d+$" then
+    return math.tointeger(math.min(tonumber(value), 1 << 31)) * 1000
+  end
   local at_ms = parse_date(value)
   return at_ms and math.max(0, at_ms - (parse_date(headers.date or "") or core.wall_ms()))
 end
@@ -116,9 +187,21 @@ local function request(opts, method)
     require("moonkeeper.http.aws").sign(signed, opts.aws, core.wall_ms())
     url = signed.url
   end
-  local res, err = core.http_request(method, url, fields, body, math.ceil(opts.timeout_ms or TIMEOUT_MS),
-    opts.max_bytes or BODY_MAX, opts.unix_socket, opts.ca_file, opts.cert_file, opts.key_file)
-  if not res then return nil, err end
+  local res, err = core.http_request(
+    method,
+    url,
+    fields,
+    body,
+    math.ceil(opts.timeout_ms or TIMEOUT_MS),
+    opts.max_bytes or BODY_MAX,
+    opts.unix_socket,
+    opts.ca_file,
+    opts.cert_file,
+    opts.key_file
+  )
+  if not res then
+    return nil, err
+  end
   local headers = index_headers(res[2])
   return { status = res[1], headers = headers, body = res[3], retry_after_ms = retry_after(headers) }
 end
@@ -131,9 +214,15 @@ end
 local function with_method(method)
   return function(url, opts)
     local given = {}
-    if opts ~= nil and type(opts) ~= "table" then error("options must be a table, got " .. type(opts), 2) end
-    for name, value in pairs(opts or {}) do given[name] = value end
-    if given.method then error("the method option requires mk.http.request", 2) end
+    if opts ~= nil and type(opts) ~= "table" then
+      error("options must be a table, got " .. type(opts), 2)
+    end
+    for name, value in pairs(opts or {}) do
+      given[name] = value
+    end
+    if given.method then
+      error("the method option requires mk.http.request", 2)
+    end
     given.url = url
     return request(given, method)
   end
@@ -142,22 +231,34 @@ end
 -- Routes ------------------------------------------------------------------------------------------
 
 local QUERY_PARAMETERS_MAX = 256
-local TOO_MANY_PARAMETERS = { status = 400,
-  body = ("a request may have at most %d query parameters\n"):format(QUERY_PARAMETERS_MAX) }
+local TOO_MANY_PARAMETERS = {
+  status = 400,
+  body = ("a request may have at most %d query parameters\n"):format(QUERY_PARAMETERS_MAX),
+}
 
 local function url_decode(text)
-  return (text:gsub("+", " "):gsub("%%(%x%x)", function(digits) return string.char(tonumber(digits, 16)) end))
+  return (
+    text:gsub("+", " "):gsub("%%(%x%x)", function(digits)
+      return string.char(tonumber(digits, 16))
+    end)
+  )
 end
 
 -- Parses "a=1&b" into { a = "1", b = "" }. The first occurrence of a parameter wins. Returns nil if
 -- there are too many, because the table would be many times as large as the text.
 local function parse_query(text)
   local query, count = {}, 0
-  if text == "" then return query end
+  if text == "" then
+    return query
+  end
   for name, value in text:gmatch "([^&=]+)=?([^&]*)" do
     name, count = url_decode(name), count + 1
-    if count > QUERY_PARAMETERS_MAX then return nil end
-    if query[name] == nil then query[name] = url_decode(value) end
+    if count > QUERY_PARAMETERS_MAX then
+      return nil
+    end
+    if query[name] == nil then
+      query[name] = url_decode(value)
+    end
   end
   return query
 end
@@ -166,11 +267,17 @@ end
 -- and an empty body.
 local function send_body(res, headers)
   local stream, err = core.http_stream(res.status or 200, headers)
-  if not stream then error(err, 0) end
+  if not stream then
+    error(err, 0)
+  end
   res.body(function(chunk)
-    if type(chunk) ~= "string" then error("send(chunk): chunk must be a string, got " .. type(chunk), 2) end
+    if type(chunk) ~= "string" then
+      error("send(chunk): chunk must be a string, got " .. type(chunk), 2)
+    end
     return core.http_send(stream, chunk)
-  end, function() return core.http_receive(stream) end)
+  end, function()
+    return core.http_receive(stream)
+  end)
   return 200, flatten_headers(res.trailers, 1), ""
 end
 
@@ -181,11 +288,17 @@ local function respond(res, method)
   end
   local headers, body = flatten_headers(res.headers, 1), res.body or ""
   if type(body) == "function" then
-    if method ~= "HEAD" then return send_body(res, headers) end
+    if method ~= "HEAD" then
+      return send_body(res, headers)
+    end
     body = ""
   elseif type(body) ~= "string" then
-    error(("response body must be a string or a function, got %s; use mk.json.encode for tables")
-      :format(type(body)), 0)
+    error(
+      ("response body must be a string or a function, got %s; use mk.json.encode for tables"):format(
+        type(body)
+      ),
+      0
+    )
   end
   return res.status or 200, headers, body
 end
@@ -194,25 +307,45 @@ local Route = {}
 Route.__index = Route
 Route.__name = "route"
 
-function Route:remove() core.http_unroute(self.id) end
+function Route:remove()
+  core.http_unroute(self.id)
+end
 
 -- Registers a handler, which runs in a new task for each request. See mk.http.route and
 -- mk.RouteOptions in meta/moonkeeper.lua for the path syntax and options.
 function http.route(method, path, fn, opts)
-  names.check_options(opts, { timeout_ms = "number", cross_origin = true, permission = "string",
-    as_user = "boolean" }, 2)
+  names.check_options(
+    opts,
+    { timeout_ms = "number", cross_origin = true, permission = "string", as_user = "boolean" },
+    2
+  )
   if not methods[method] then
-    error(("method must be \"GET\", \"POST\", ... or \"*\", got %s"):format(tostring(method)), 2)
+    error(('method must be "GET", "POST", ... or "*", got %s'):format(tostring(method)), 2)
   end
-  if type(path) ~= "string" then error("path must be a string, got " .. type(path), 2) end
-  if type(fn) ~= "function" then error("route handler must be a function, got " .. type(fn), 2) end
-  local id, err = core.http_route(method, path, function(req)
-    req.query, req.headers = parse_query(req.query), index_headers(req.headers)
-    if not req.query then return respond(TOO_MANY_PARAMETERS, req.method) end
-    return respond(fn(req), req.method)
-  end, math.ceil(opts and opts.timeout_ms or ROUTE_TIMEOUT_MS), opts and opts.cross_origin,
-    opts and opts.permission, opts and opts.as_user)
-  if not id then error(err, 2) end
+  if type(path) ~= "string" then
+    error("path must be a string, got " .. type(path), 2)
+  end
+  if type(fn) ~= "function" then
+    error("route handler must be a function, got " .. type(fn), 2)
+  end
+  local id, err = core.http_route(
+    method,
+    path,
+    function(req)
+      req.query, req.headers = parse_query(req.query), index_headers(req.headers)
+      if not req.query then
+        return respond(TOO_MANY_PARAMETERS, req.method)
+      end
+      return respond(fn(req), req.method)
+    end,
+    math.ceil(opts and opts.timeout_ms or ROUTE_TIMEOUT_MS),
+    opts and opts.cross_origin,
+    opts and opts.permission,
+    opts and opts.as_user
+  )
+  if not id then
+    error(err, 2)
+  end
   return setmetatable({ id = id }, Route)
 end
 

@@ -28,8 +28,14 @@ local mk = {
   emit = core.emit,
   while_leader = core.while_leader,
   info = core.info,
-  health = { report = health.report, clear = health.clear, monitor = health.monitor, status = health.status,
-    trial = health.trial, on_trial_end = health.on_trial_end },
+  health = {
+    report = health.report,
+    clear = health.clear,
+    monitor = health.monitor,
+    status = health.status,
+    trial = health.trial,
+    on_trial_end = health.on_trial_end,
+  },
   history = history,
   on_drain = nodes.on_drain,
   on_reload = core.on_reload,
@@ -45,8 +51,12 @@ local mk = {
   null = core.null,
   array = core.array,
   cluster = cluster,
-  config = { get = config.get, declare = config.declare, on_change = config.on_change,
-    reconcile = config.reconcile },
+  config = {
+    get = config.get,
+    declare = config.declare,
+    on_change = config.on_change,
+    reconcile = config.reconcile,
+  },
   cron = cron,
   exec = { spawn = exec.spawn, run = exec.run, defer = exec.defer },
   fs = core.fs,
@@ -65,17 +75,27 @@ local mk = {
 }
 
 for _, level in ipairs { "debug", "info", "warn", "error" } do
-  mk.log[level] = function(message, fields) core.log(level, message, fields) end
+  mk.log[level] = function(message, fields)
+    core.log(level, message, fields)
+  end
 end
 
 -- These modules are loaded on first use, because most applications do not need them.
-function mk.singleton(name, fn, opts) return require "moonkeeper.singleton"(name, fn, opts) end
+function mk.singleton(name, fn, opts)
+  return require "moonkeeper.singleton"(name, fn, opts)
+end
 
-function mk.queue(name) return require "moonkeeper.queue"(name) end
+function mk.queue(name)
+  return require "moonkeeper.queue"(name)
+end
 
-function mk.command(name, fn, opts) return require "moonkeeper.command"(name, fn, opts) end
+function mk.command(name, fn, opts)
+  return require "moonkeeper.command"(name, fn, opts)
+end
 
-core.wrap_declared_leader_work(function(...) return require("moonkeeper.succession").run_leader_work(...) end)
+core.wrap_declared_leader_work(function(...)
+  return require("moonkeeper.succession").run_leader_work(...)
+end)
 
 for name, part in pairs(mk) do
   if type(part) == "table" and name ~= "saved" and not getmetatable(part) then
@@ -86,9 +106,13 @@ end
 return setmetatable(mk, {
   __index = function(_, name)
     -- mk.saved is nil until the first reload.
-    if name == "saved" then return nil end
+    if name == "saved" then
+      return nil
+    end
     -- The replacement of a removed module depends on the function that the script wants.
-    if require("moonkeeper.removed").is_module(name) then return names.strict({}, "mk." .. name) end
+    if require("moonkeeper.removed").is_module(name) then
+      return names.strict({}, "mk." .. name)
+    end
     names.raise_unknown(mk, "mk", name, 2)
   end,
 })

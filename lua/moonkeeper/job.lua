@@ -29,7 +29,9 @@ local job = {}
 
 local shared_fields = {}
 for _, fields in ipairs { program.FIELDS, nodes.FIELDS } do
-  for name, rule in pairs(fields) do shared_fields[name] = rule end
+  for name, rule in pairs(fields) do
+    shared_fields[name] = rule
+  end
 end
 
 -- The settings that apply to only some kinds of jobs, or to a whole app.
@@ -50,7 +52,11 @@ local OPTIONAL_FIELDS = {
   backoff = { type = "string", one_of = { "constant", "exponential" }, default = "exponential" },
   requeue = { type = "boolean", default = true },
   exclusive = { type = "boolean", default = false },
-  leader = { type = "string", one_of = { "prefer", "equal", "overflow", "avoid" }, default = "overflow" },
+  leader = {
+    type = "string",
+    one_of = { "prefer", "equal", "overflow", "avoid" },
+    default = "overflow",
+  },
   priority = { type = "integer", min = -1000, max = 1000, default = 0 },
   concurrency = { type = "integer", min = 1 },
   max_queued = { type = "integer", min = 1 },
@@ -59,36 +65,53 @@ local OPTIONAL_FIELDS = {
   missing_secret = { type = "string" },
 }
 
-local function reject_setting(name) error(("'%s' is not a shared job setting"):format(name), 3) end
+local function reject_setting(name)
+  error(("'%s' is not a shared job setting"):format(name), 3)
+end
 
 -- Returns the rule of an optional setting. A second argument, even nil, replaces its default.
 function job.setting(name, ...)
   local rule = {}
-  for attribute, value in pairs(OPTIONAL_FIELDS[name] or reject_setting(name)) do rule[attribute] = value end
-  if select("#", ...) > 0 then rule.default = ... end
+  for attribute, value in pairs(OPTIONAL_FIELDS[name] or reject_setting(name)) do
+    rule[attribute] = value
+  end
+  if select("#", ...) > 0 then
+    rule.default = ...
+  end
   return rule
 end
 
 -- Resolves a name such as "thumbnails.make" to a function. Returns nil and a message on failure.
 function job.load_handler(handler, directory)
   local pattern = directory and directory .. "/?.lua;"
-  if pattern and not package.path:find(pattern, 1, true) then package.path = pattern .. package.path end
+  if pattern and not package.path:find(pattern, 1, true) then
+    package.path = pattern .. package.path
+  end
   local module, name = handler:match "^(.+)%.([%a_][%w_]*)$"
   local ok, loaded = pcall(require, module or handler)
   local fn = ok and type(loaded) == "table" and loaded[name]
-  if type(fn) == "function" then return fn end
-  return nil, ("cannot load handler %s: %s"):format(handler, ok and "no such function" or tostring(loaded))
+  if type(fn) == "function" then
+    return fn
+  end
+  return nil,
+    ("cannot load handler %s: %s"):format(handler, ok and "no such function" or tostring(loaded))
 end
 
 -- Returns a schema with the selected shared settings and the script's own, which take precedence.
 function job.fields(own, selected)
   local fields = {}
   if selected then
-    for _, name in ipairs(selected) do fields[name] = shared_fields[name] or reject_setting(name) end
+    for _, name in ipairs(selected) do
+      fields[name] = shared_fields[name] or reject_setting(name)
+    end
   else
-    for name, rule in pairs(shared_fields) do fields[name] = rule end
+    for name, rule in pairs(shared_fields) do
+      fields[name] = rule
+    end
   end
-  for name, rule in pairs(own) do fields[name] = rule end
+  for name, rule in pairs(own) do
+    fields[name] = rule
+  end
   return fields
 end
 
@@ -101,7 +124,9 @@ end
 -- Returns the delay after the given number of consecutive failures.
 function job.backoff_ms(first_ms, max_ms, failures)
   local doublings = math.max(0, failures - 1)
-  if first_ms > max_ms >> doublings then return max_ms end -- The comparison cannot overflow.
+  if first_ms > max_ms >> doublings then
+    return max_ms
+  end -- The comparison cannot overflow.
   return first_ms << doublings
 end
 
@@ -109,7 +134,8 @@ local process_id
 
 -- Returns a string that identifies this node process in all apps and across reloads.
 function job.process_id()
-  process_id = process_id or assert(retry_while_busy(core.request, "exit_hash")):sub(1, PROCESS_ID_DIGITS)
+  process_id = process_id
+    or assert(retry_while_busy(core.request, "exit_hash")):sub(1, PROCESS_ID_DIGITS)
   return process_id
 end
 

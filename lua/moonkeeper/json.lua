@@ -6,7 +6,9 @@ local json = { decode = core.json.decode }
 local INDENT_MAX = 8
 
 function json.encode(value, opts)
-  if opts ~= nil and type(opts) ~= "table" then error("options must be a table, got " .. type(opts), 2) end
+  if opts ~= nil and type(opts) ~= "table" then
+    error("options must be a table, got " .. type(opts), 2)
+  end
   local indent = math.tointeger(opts and opts.indent or 0)
   if not indent or indent < 0 or indent > INDENT_MAX then
     error("indent must be between 0 and " .. INDENT_MAX, 2)

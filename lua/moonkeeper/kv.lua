@@ -6,32 +6,53 @@ local options = require "moonkeeper.options"
 local raft = require "moonkeeper.raft"
 local subscription = require "moonkeeper.kv.subscription"
 
-local kv = { watch = require "moonkeeper.watch", follow = require "moonkeeper.kv.follow",
-  subscribe = subscription.subscribe, retry = subscription.retry }
+local kv = {
+  watch = require "moonkeeper.watch",
+  follow = require "moonkeeper.kv.follow",
+  subscribe = subscription.subscribe,
+  retry = subscription.retry,
+}
 
 -- Adds the base options to `extra` and returns it.
 local function extend(base, extra)
-  for name, kind in pairs(base) do extra[name] = extra[name] or kind end
+  for name, kind in pairs(base) do
+    extra[name] = extra[name] or kind
+  end
   return extra
 end
 
 -- These options are passed to the state machine as arguments. All other options apply to the proposal or read
 -- request itself.
-local arguments = { if_version = "number", lease = true, previous = "boolean", keep_lease = "boolean",
-  limit = "number", compare = "table", otherwise = "table", reserve = "boolean",
-  revision = "number", after = "string", keys_only = "boolean" }
+local arguments = {
+  if_version = "number",
+  lease = true,
+  previous = "boolean",
+  keep_lease = "boolean",
+  limit = "number",
+  compare = "table",
+  otherwise = "table",
+  reserve = "boolean",
+  revision = "number",
+  after = "string",
+  keys_only = "boolean",
+}
 local write_options = extend(options.propose, { if_version = "number", previous = "boolean" })
-local set_options = extend(write_options, { lease = true, keep_lease = "boolean", reserve = "boolean" })
+local set_options =
+  extend(write_options, { lease = true, keep_lease = "boolean", reserve = "boolean" })
 local create_options = extend(options.propose, { lease = true, reserve = "boolean" })
 local delete_range_options = extend(options.propose, { previous = "boolean", limit = "number" })
-local txn_options = extend(options.propose, { compare = "table", otherwise = "table", reserve = "boolean" })
+local txn_options =
+  extend(options.propose, { compare = "table", otherwise = "table", reserve = "boolean" })
 local get_options = extend(options.query, { revision = "number" })
-local count_options = { timeout_ms = "number", index = "number", read = options.query.read,
-  revision = "number" }
-local list_options = extend(count_options, { keys_only = "boolean", limit = "number", after = "string" })
+local count_options =
+  { timeout_ms = "number", index = "number", read = options.query.read, revision = "number" }
+local list_options =
+  extend(count_options, { keys_only = "boolean", limit = "number", after = "string" })
 
 local function check_key(key)
-  if type(key) ~= "string" then error("key must be a string, got " .. type(key), 3) end
+  if type(key) ~= "string" then
+    error("key must be a string, got " .. type(key), 3)
+  end
 end
 
 -- Splits options into command arguments and proposal options.
@@ -72,9 +93,13 @@ end
 -- Equivalent to the "get" query, but reads at the revision given in opts.
 local function get_at_revision(key, opts)
   local page, err = core.request("range", split_options(opts, { key = key }))
-  if not page then return nil, err end
+  if not page then
+    return nil, err
+  end
   local record = page.items[1]
-  if not record then return nil end
+  if not record then
+    return nil
+  end
   record.key, record.index = nil, page.revision
   return record.value, nil, record
 end
@@ -83,16 +108,24 @@ end
 function kv.get(key, opts)
   check_key(key)
   names.check_options(opts, get_options, 2)
-  if opts and opts.revision then return get_at_revision(key, opts) end
+  if opts and opts.revision then
+    return get_at_revision(key, opts)
+  end
   local found, err = raft.query("kv", "get", { key = key }, opts)
-  if not found then return nil, err end
-  if not found.version then return nil end
+  if not found then
+    return nil, err
+  end
+  if not found.version then
+    return nil
+  end
   return found.value, nil, found
 end
 
 -- The state machine reports a missing record as null, which is true in a condition.
 local function drop_null_previous(result, ...)
-  if result and result.previous == core.null then result.previous = nil end
+  if result and result.previous == core.null then
+    result.previous = nil
+  end
   return result, ...
 end
 
@@ -111,7 +144,9 @@ end
 
 -- Creates a sequential key: the prefix followed by the log index as 16 hexadecimal digits.
 function kv.create(prefix, value, opts)
-  if type(prefix) ~= "string" then error("prefix must be a string, got " .. type(prefix), 2) end
+  if type(prefix) ~= "string" then
+    error("prefix must be a string, got " .. type(prefix), 2)
+  end
   names.check_options(opts, create_options, 2)
   local args = allow_reserved_space { prefix = prefix, value = value }
   return raft.propose("kv", "create", split_options(opts, args))
@@ -122,7 +157,9 @@ function kv.protect(prefix, opts)
   check_key(prefix)
   names.check_options(opts, options.propose, 2)
   local result, err = raft.propose("kv", "protect", { prefix = prefix }, opts)
-  if not result then return nil, err end
+  if not result then
+    return nil, err
+  end
   return true
 end
 
@@ -144,7 +181,9 @@ local function normalize_ops(ops)
     end
     if type(op.lease) == "table" or op.op == "txn" then
       local copy = {}
-      for name, value in pairs(op) do copy[name] = value end
+      for name, value in pairs(op) do
+        copy[name] = value
+      end
       copy.lease = type(op.lease) == "table" and op.lease.id or op.lease
       copy.ops = op.ops and normalize_ops(op.ops)
       copy.otherwise = op.otherwise and normalize_ops(op.otherwise)
@@ -166,17 +205,23 @@ local function reject_list_access()
 end
 local TxnResult = { __len = reject_list_access }
 function TxnResult.__index(_, key)
-  if math.type(key) then return reject_list_access() end
+  if math.type(key) then
+    return reject_list_access()
+  end
 end
 
 -- Runs operations atomically. Returns { succeeded, results }.
 function kv.txn(ops, opts)
-  if type(ops) ~= "table" then error("txn(ops): ops must be a list of operations", 2) end
+  if type(ops) ~= "table" then
+    error("txn(ops): ops must be a list of operations", 2)
+  end
   names.check_options(opts, txn_options, 2)
   local args, proposal = split_options(opts, allow_reserved_space { ops = normalize_ops(ops) })
   args.otherwise = args.otherwise and normalize_ops(args.otherwise)
   local result, err = raft.propose("kv", "txn", args, proposal)
-  if not result then return nil, err end
+  if not result then
+    return nil, err
+  end
   return setmetatable(result, TxnResult)
 end
 
@@ -186,7 +231,9 @@ local function add_page(items, page)
   for _, item in ipairs(page.items) do
     if type(item.value) == "table" then
       local value, err = core.decode_stored(item.value[1])
-      if not value then return err end
+      if not value then
+        return err
+      end
       item.value = value
     end
     items[#items + 1] = item
@@ -203,24 +250,37 @@ function kv.list(keys, opts)
       or error("limit must be a positive integer", 2)
   end
   local range <close>, err = cursor.open(args, read_opts)
-  if not range then return nil, err end
+  if not range then
+    return nil, err
+  end
   local items, page = core.array {}, range.page
   while true do
     err = add_page(items, page)
-    if err then return nil, err end
-    if not page.cursor then break end
+    if err then
+      return nil, err
+    end
+    if not page.cursor then
+      break
+    end
     page, err = range:advance()
-    if not page then return nil, err end
+    if not page then
+      return nil, err
+    end
   end
-  if not args.limit then return items end
+  if not args.limit then
+    return items
+  end
   return items, nil, { revision = page.revision, more = page.more }
 end
 
 -- Returns the number of keys in a range.
 function kv.count(keys, opts)
   names.check_options(opts, count_options, 2)
-  local page, err = core.request("range", split_options(opts, add_range(keys, { count_only = true })))
-  if not page then return nil, err end
+  local page, err =
+    core.request("range", split_options(opts, add_range(keys, { count_only = true })))
+  if not page then
+    return nil, err
+  end
   return page.count
 end
 

@@ -30,33 +30,47 @@ end
 
 -- Returns true if the lease is guaranteed to be valid. An invalid lease never becomes valid again.
 function Lease:is_valid()
-  if not self.expired and core.now_ms() >= self.until_ms then self:finish() end
+  if not self.expired and core.now_ms() >= self.until_ms then
+    self:finish()
+  end
   return not self.expired
 end
 
 -- Returns true if the work under the lease was stopped because the lease could not be renewed.
 function Lease:is_lost()
-  if self.stop_error then return self.stop_error.code == "fenced" end
+  if self.stop_error then
+    return self.stop_error.code == "fenced"
+  end
   return core.now_ms() >= self:deadline_ms()
 end
 
 -- Makes the lease the basis of a lock or singleton that has just been acquired.
 function Lease:set_holder(held)
   self.holder, self.key = held, held.key
-  if self.expired then return end
+  if self.expired then
+    return
+  end
   self.span = core.begin_span("hold", self.description)
   core.observe_lease(self.description, true, held.key, held.token)
 end
 
 -- Keeps the lease valid until it is released or the cluster reports that it has ended. Work under it can
 -- therefore overlap with that of the next holder.
-function Lease:waive_exclusivity() self.is_nonexclusive, self.until_ms = true, core.now_ms() + FOREVER_MS end
+function Lease:waive_exclusivity()
+  self.is_nonexclusive, self.until_ms = true, core.now_ms() + FOREVER_MS
+end
 
 function Lease:finish(is_revoked)
   -- The wait for an unkillable process ends with the lease.
-  if self.is_nonexclusive then self.until_ms = math.min(self.until_ms, core.now_ms() + self.ttl_ms) end
-  if self.span then core.end_span(self.span, (is_revoked or self:is_lost()) and "lost" or "ok") end
-  if self.holder and not self.expired then core.observe_lease(self.description, false) end
+  if self.is_nonexclusive then
+    self.until_ms = math.min(self.until_ms, core.now_ms() + self.ttl_ms)
+  end
+  if self.span then
+    core.end_span(self.span, (is_revoked or self:is_lost()) and "lost" or "ok")
+  end
+  if self.holder and not self.expired then
+    core.observe_lease(self.description, false)
+  end
   self.renewer:remove(self)
   self.expired = true
   self.ended:set()
@@ -65,10 +79,14 @@ function Lease:finish(is_revoked)
 end
 
 -- Waits until the lease becomes invalid. Returns false on timeout.
-function Lease:wait_end(ms) return self.ended:wait(ms) end
+function Lease:wait_end(ms)
+  return self.ended:wait(ms)
+end
 
 function Lease:phase()
-  if self.released.is_set then return "released" end
+  if self.released.is_set then
+    return "released"
+  end
   return self.stop_error and "stopping" or "active"
 end
 
@@ -88,58 +106,85 @@ function Lease:expiry_ms()
 end
 
 -- Returns the time at which the lease's processes are killed.
-function Lease:deadline_ms() return self:expiry_ms() - budget.reserve_ms(self.ttl_ms, self.cleanup_ms) end
+function Lease:deadline_ms()
+  return self:expiry_ms() - budget.reserve_ms(self.ttl_ms, self.cleanup_ms)
+end
 
 -- Returns the time at which the supervisor of a cleanup command starts it unasked.
-function Lease:cleanup_deadline_ms(command) return self:expiry_ms() - command.lead_ms end
+function Lease:cleanup_deadline_ms(command)
+  return self:expiry_ms() - command.lead_ms
+end
 
 -- Returns the process scopes of this lease and its enclosing leases, innermost first.
-function Lease:scopes() return { self.scope, table.unpack(self.outer and self.outer:scopes() or {}) } end
+function Lease:scopes()
+  return { self.scope, table.unpack(self.outer and self.outer:scopes() or {}) }
+end
 
 -- Returns the environment of a program under this lease, with the token of the innermost lock or singleton.
 function Lease:environment(env)
-  if not self.holder then return self.outer and self.outer:environment(env) or env end
-  if env and env.MOONKEEPER_FENCE then return env end
-  local merged = { MOONKEEPER_FENCE = tostring(self.holder.token), MOONKEEPER_FENCE_KEY = self.holder.key }
-  for name, value in pairs(env or {}) do merged[name] = value end
+  if not self.holder then
+    return self.outer and self.outer:environment(env) or env
+  end
+  if env and env.MOONKEEPER_FENCE then
+    return env
+  end
+  local merged =
+    { MOONKEEPER_FENCE = tostring(self.holder.token), MOONKEEPER_FENCE_KEY = self.holder.key }
+  for name, value in pairs(env or {}) do
+    merged[name] = value
+  end
   return merged
 end
 
 local function update_deadlines(self)
   local deadline_ms = self:deadline_ms()
-  for _, process in ipairs(self.processes) do core.process_set_deadline(process.handle, deadline_ms) end
+  for _, process in ipairs(self.processes) do
+    core.process_set_deadline(process.handle, deadline_ms)
+  end
   for _, command in ipairs(self.cleanups) do
-    if command.handle then core.process_set_deadline(command.handle, self:cleanup_deadline_ms(command)) end
+    if command.handle then
+      core.process_set_deadline(command.handle, self:cleanup_deadline_ms(command))
+    end
   end
   -- The host enforces this deadline itself, because no other task can run while the work is computing.
   if self.work and not self.expired then
     core.set_expiry(self.work, deadline_ms, self.grace_ms, not self.grace_ms)
   end
-  for _, inner in pairs(self.inner) do update_deadlines(inner) end
+  for _, inner in pairs(self.inner) do
+    update_deadlines(inner)
+  end
   self.changed:set()
 end
 
 -- Passes the current deadlines to the process supervisors, which enforce the deadlines even if the node hangs
 -- or crashes.
-function Lease:update_deadlines() core.call_atomic(update_deadlines, self) end
+function Lease:update_deadlines()
+  core.call_atomic(update_deadlines, self)
+end
 
 local function bind_process(self, process)
   local running = { process }
   for _, other in ipairs(self.processes) do
-    if not other.exited.is_set then running[#running + 1] = other end
+    if not other.exited.is_set then
+      running[#running + 1] = other
+    end
   end
   self.processes = running
   core.process_set_deadline(process.handle, self:deadline_ms())
 end
 
 -- Arranges for a process to be killed before this lease or an enclosing lease expires.
-function Lease:bind_process(process) core.call_atomic(bind_process, self, process) end
+function Lease:bind_process(process)
+  core.call_atomic(bind_process, self, process)
+end
 
 -- ---- renewal -------------------------------------------------------------------------------------
 
 local function extend(self, until_ms)
   -- A deadline that has passed cannot be extended, because the supervisors may already have enforced it.
-  if not self:is_valid() or core.now_ms() >= self:deadline_ms() then return self:finish() end
+  if not self:is_valid() or core.now_ms() >= self:deadline_ms() then
+    return self:finish()
+  end
   self.until_ms = math.max(self.until_ms, until_ms)
   update_deadlines(self)
   self.renewal:set()
@@ -147,22 +192,30 @@ local function extend(self, until_ms)
 end
 
 -- Moves the local deadline after a successful renewal.
-function Lease:extend(until_ms) core.call_atomic(extend, self, until_ms) end
+function Lease:extend(until_ms)
+  core.call_atomic(extend, self, until_ms)
+end
 
 -- Starts a renewal without waiting for it.
-function Lease:renew_soon() self.renewer:hasten(self) end
+function Lease:renew_soon()
+  self.renewer:hasten(self)
+end
 
 -- Renews the lease and returns true, or returns false if it can no longer be renewed.
 function Lease:renew()
   self:renew_soon()
-  return not self.owner:is_done() and self:is_valid() and self.renewal:wait(self:remaining_ms())
+  return not self.owner:is_done()
+    and self:is_valid()
+    and self.renewal:wait(self:remaining_ms())
     and self:is_valid()
 end
 
 -- Changes the TTL. If `relaxed` is set, renewals are less frequent. A shorter TTL takes effect
 -- locally right away, because the cluster may apply it before the reply arrives.
 function Lease:set_ttl(ttl_ms, relaxed)
-  if ttl_ms == self.ttl_ms then return end
+  if ttl_ms == self.ttl_ms then
+    return
+  end
   self.ttl_ms, self.relaxed = ttl_ms, relaxed
   self.until_ms = math.min(self.until_ms, core.now_ms() + budget.local_ttl_ms(ttl_ms))
   self:renew_soon()
@@ -173,7 +226,9 @@ end
 -- Has the app manager revoke the lease of a lock or singleton as soon as that is possible, even after a
 -- restart of the node; see apps.revocations. Nothing may depend on the lease anymore.
 function Lease:ensure_revocation()
-  if not (self.key and self.is_bound) then return end
+  if not (self.key and self.is_bound) then
+    return
+  end
   core.emit("moonkeeper.revocation", { id = self.id, key = self.key, start_key = self.start_key })
 end
 
@@ -182,12 +237,16 @@ function Lease:send_revocation(send)
   self:finish()
   -- A node that is stopping may exit before it learns that the proposal has failed.
   local is_doubtful = self:is_lost() or core.is_node_stopping()
-  if is_doubtful then self:ensure_revocation() end
+  if is_doubtful then
+    self:ensure_revocation()
+  end
   if self.method == "propose_remotely" then
     core.notify(self.method, "kv", "lease_revoke", { id = self.id }, {})
   end
   local revoked, err = send("propose", "kv", "lease_revoke", { id = self.id }, {})
-  if err and not is_doubtful then self:ensure_revocation() end
+  if err and not is_doubtful then
+    self:ensure_revocation()
+  end
   return revoked, err
 end
 
@@ -199,52 +258,82 @@ function Lease:revoke()
     return true
   end
   local revoked, err = self:send_revocation(core.request)
-  if not revoked then return nil, err end
+  if not revoked then
+    return nil, err
+  end
   return true
 end
 
 -- Revokes the lease asynchronously, because a canceled task cannot wait. After run(), the lease is
 -- revoked only when the work has finished.
 function Lease:__close()
-  if not self.expired and not self.work then self:send_revocation(core.notify) end
+  if not self.expired and not self.work then
+    self:send_revocation(core.notify)
+  end
 end
 
-local grant_options = { grace_ms = "number", expiry_grace_ms = "number", renew_ms = "number",
-  stop_on_shutdown = "boolean" }
-for name, kind in pairs(options.propose) do grant_options[name] = kind end
+local grant_options = {
+  grace_ms = "number",
+  expiry_grace_ms = "number",
+  renew_ms = "number",
+  stop_on_shutdown = "boolean",
+}
+for name, kind in pairs(options.propose) do
+  grant_options[name] = kind
+end
 
 local exit_hash -- identifies this incarnation
 local app_renewer = new_renewer(core.start_shared)
 
 local function new_lease(ttl_ms, opts)
   return setmetatable({
-    ttl_ms = ttl_ms, grace_ms = opts.grace_ms, expiry_grace_ms = opts.expiry_grace_ms,
+    ttl_ms = ttl_ms,
+    grace_ms = opts.grace_ms,
+    expiry_grace_ms = opts.expiry_grace_ms,
     renew_ms = opts.renew_ms,
     outlasts_shutdown = opts.stop_on_shutdown == false,
-    description = "the lease", owner = core.current(), granted_ms = core.now_ms(),
+    description = "the lease",
+    owner = core.current(),
+    granted_ms = core.now_ms(),
     -- A lease granted on behalf of a client is not released early when the node exits.
     is_bound = not core.runs_as_user(),
-    processes = {}, cleanups = {}, cleanup_ms = 0,
+    processes = {},
+    cleanups = {},
+    cleanup_ms = 0,
     inner = {}, -- leases whose work is nested in this lease's work, by ID
-    ended = task.event(), changed = task.event(), released = task.event(),
+    ended = task.event(),
+    changed = task.event(),
+    released = task.event(),
     renewal = task.event(), -- replaced with a new event after each renewal
   }, Lease)
 end
 
 -- Creates a lease that is renewed for as long as the calling task runs.
 function lease.grant(ttl_ms, opts)
-  if math.type(ttl_ms) ~= "integer" then error("grant(ttl_ms): ttl_ms must be an integer", 2) end
+  if math.type(ttl_ms) ~= "integer" then
+    error("grant(ttl_ms): ttl_ms must be an integer", 2)
+  end
   names.check_options(opts, grant_options, 2)
   opts = opts or {}
   names.check_integers(opts, { grace_ms = 0, expiry_grace_ms = 0, renew_ms = 1 }, 2)
   local self, proposal = new_lease(ttl_ms, opts), {}
   local budget_error = (opts.grace_ms or opts.renew_ms) and budget.find_error(self, 0)
-  if budget_error then error("cannot grant the lease: " .. budget_error, 2) end
-  for name in pairs(options.propose) do proposal[name] = opts[name] end
+  if budget_error then
+    error("cannot grant the lease: " .. budget_error, 2)
+  end
+  for name in pairs(options.propose) do
+    proposal[name] = opts[name]
+  end
   exit_hash = exit_hash or core.request "exit_hash"
-  local granted, err = raft.propose("kv", "lease_grant",
-    { ttl_ms = ttl_ms, proof = self.is_bound and exit_hash or nil }, proposal)
-  if not granted then return nil, err end
+  local granted, err = raft.propose(
+    "kv",
+    "lease_grant",
+    { ttl_ms = ttl_ms, proof = self.is_bound and exit_hash or nil },
+    proposal
+  )
+  if not granted then
+    return nil, err
+  end
   self.id, self.until_ms = granted.id, self.granted_ms + budget.local_ttl_ms(ttl_ms)
   -- The lease of a client is renewed with that client's permissions, and therefore alone.
   self.renewer = self.is_bound and app_renewer or new_renewer(core.start_daemon)
@@ -256,7 +345,9 @@ end
 function lease.get(id, opts)
   names.check_options(opts, options.query, 2)
   local found, err = raft.query("kv", "lease", { id = id, keys = true }, opts)
-  if not found then return nil, err end
+  if not found then
+    return nil, err
+  end
   return found.id and found
 end
 

@@ -15,8 +15,12 @@ local signatures = is_strict and require "moonkeeper.lint.signatures"
 -- Options that are accepted at run time although they are not part of the documented API.
 local READ_OPTIONS = { index = true, changed_from = true }
 local UNDOCUMENTED = {
-  ["mk.raft.query"] = READ_OPTIONS, ["mk.Machine:query"] = READ_OPTIONS, ["mk.lease.get"] = READ_OPTIONS,
-  ["mk.kv.get"] = READ_OPTIONS, ["mk.kv.list"] = { index = true }, ["mk.kv.count"] = { index = true },
+  ["mk.raft.query"] = READ_OPTIONS,
+  ["mk.Machine:query"] = READ_OPTIONS,
+  ["mk.lease.get"] = READ_OPTIONS,
+  ["mk.kv.get"] = READ_OPTIONS,
+  ["mk.kv.list"] = { index = true },
+  ["mk.kv.count"] = { index = true },
   ["mk.exec.spawn"] = { timeout_ms = true, max_bytes = true },
 }
 
@@ -26,12 +30,17 @@ local GET_FORM = "mk.kv.get returns value, err, record; use record.version"
 local TXN_FORM = "mk.kv.txn returns result, err; use result.results and result.succeeded"
 local CHANGED_RESULTS = {
   ["mk.kv.get"] = { second = { was = { "version", "^ver$", "^rev$" }, form = GET_FORM } },
-  ["mk.kv.txn"] = { second = { was = { "succe", "^ok$", "^won$" }, form = TXN_FORM }, was_list = true,
-    form = TXN_FORM },
-  ["mk.task.map"] = { second = { was = { "errors", "errs" },
-    form = "mk.task.map returns results, err, errors" } },
-  ["mk.Socket:peer_certificate"] = { second = { was = { "" },
-    form = "socket:peer_certificate returns { der, algorithm }" } },
+  ["mk.kv.txn"] = {
+    second = { was = { "succe", "^ok$", "^won$" }, form = TXN_FORM },
+    was_list = true,
+    form = TXN_FORM,
+  },
+  ["mk.task.map"] = {
+    second = { was = { "errors", "errs" }, form = "mk.task.map returns results, err, errors" },
+  },
+  ["mk.Socket:peer_certificate"] = {
+    second = { was = { "" }, form = "socket:peer_certificate returns { der, algorithm }" },
+  },
 }
 
 -- In addition to the walker's literals, a value is one of:
@@ -50,36 +59,59 @@ local protected_calls = 0 -- number of enclosing calls of pcall
 -- Under pcall, a script may be probing for a feature of another release. Such a name is reported only if it
 -- resembles a known name or, in the strict check, has been removed.
 local function report(at, message)
-  if protected_calls == 0 or message:find "did you mean" or is_strict and message:find "was removed" then
+  if
+    protected_calls == 0
+    or message:find "did you mean"
+    or is_strict and message:find "was removed"
+  then
     mistakes[#mistakes + 1] = { at = at, message = message }
   end
 end
 
-local function report_change(value, at) mistakes[#mistakes + 1] = { at = at, message = value.form } end
+local function report_change(value, at)
+  mistakes[#mistakes + 1] = { at = at, message = value.form }
+end
 
 local function index_module(value, name, at)
-  local ok, found = pcall(function() return value.part[name] end)
-  if not ok then return report(at, (tostring(found):gsub("^[^ ]*:%d+: ", ""))) end
+  local ok, found = pcall(function()
+    return value.part[name]
+  end)
+  if not ok then
+    return report(at, (tostring(found):gsub("^[^ ]*:%d+: ", "")))
+  end
   local path = value.path .. "." .. name
-  if path == "mk.saved" or path == "mk.null" then return nil end
+  if path == "mk.saved" or path == "mk.null" then
+    return nil
+  end
   return { path = path, part = type(found) == "table" and found or nil }
 end
 
 local function index_object(class, name, at)
   local path = class .. ":" .. name
-  if signatures[path] then return { path = path } end
-  if removed.explain(path) then return report(at, removed.explain(path)) end
+  if signatures[path] then
+    return { path = path }
+  end
+  if removed.explain(path) then
+    return report(at, removed.explain(path))
+  end
   local methods = {}
   for other in pairs(signatures) do
-    if other:sub(1, #class + 1) == class .. ":" then methods[#methods + 1] = other:sub(#class + 2) end
+    if other:sub(1, #class + 1) == class .. ":" then
+      methods[#methods + 1] = other:sub(#class + 2)
+    end
   end
   table.sort(methods)
-  report(at, ("unknown method %s; %s"):format(path, names.suggest(names.nearest(name, methods), methods)))
+  report(
+    at,
+    ("unknown method %s; %s"):format(path, names.suggest(names.nearest(name, methods), methods))
+  )
 end
 
 local function is_former_fence(value)
   local has = {}
-  for _, key in ipairs(value.keys or {}) do has[key.name] = true end
+  for _, key in ipairs(value.keys or {}) do
+    has[key.name] = true
+  end
   return value.is_token or has.name and not has.key
 end
 
@@ -88,10 +120,17 @@ local function check_options(path, keys, known, assigned)
   for _, key in ipairs(keys) do
     local words, word = known[key.name], key.value.string
     local is_misspelled_word = type(words) == "table" and word and names.nearest(word, words)
-    if (not words or is_misspelled_word) and not undocumented[key.name] and not assigned[key.name] then
+    if
+      (not words or is_misspelled_word)
+      and not undocumented[key.name]
+      and not assigned[key.name]
+    then
       local message = names.option_error({ [key.name] = word or true }, known)
-      message = removed.explain(path .. " option " .. key.name) or message and path .. ": " .. message
-      if message then report(key.at, message) end
+      message = removed.explain(path .. " option " .. key.name)
+        or message and path .. ": " .. message
+      if message then
+        report(key.at, message)
+      end
     elseif key.name == "fence" and is_former_fence(key.value) then
       report(key.at, removed.explain "a token or a name as a fence")
     end
@@ -101,69 +140,107 @@ end
 local function check_commit_hook(hook)
   for name, at in pairs(hook and hook.parameters and hook.parameters[1].reads or {}) do
     local message = removed.explain("mk.CommitEvent." .. name)
-    if message then report(at, message) end
+    if message then
+      report(at, message)
+    end
   end
 end
 
-local function is_protected_call(callee) return callee.builtin == "pcall" or callee.builtin == "xpcall" end
+local function is_protected_call(callee)
+  return callee.builtin == "pcall" or callee.builtin == "xpcall"
+end
 
-local function find_signature(callee) return signatures and signatures[callee.path] or {} end
+local function find_signature(callee)
+  return signatures and signatures[callee.path] or {}
+end
 
 ---@type lint.Rules
 local rules = {}
 local assigned -- result of the previous walk of the file, or nil
 
 function rules.global(name)
-  if BUILTINS[name] and not (assigned and assigned.variables[name]) then return { builtin = name } end
+  if BUILTINS[name] and not (assigned and assigned.variables[name]) then
+    return { builtin = name }
+  end
 end
 
 function rules.bind(value)
-  if is_strict or is_protected_call(value) then return value end
+  if is_strict or is_protected_call(value) then
+    return value
+  end
   return value.is_require and { path = value.path, part = value.part } or {}
 end
 
 function rules.index(value, name, at, is_method)
-  if value.reads then value.reads[name] = value.reads[name] or at end
-  if value.class and is_method then return index_object(value.class, name, at) end
+  if value.reads then
+    value.reads[name] = value.reads[name] or at
+  end
+  if value.class and is_method then
+    return index_object(value.class, name, at)
+  end
   if value.part and not is_method and (is_strict or not value.is_require) then
     return index_module(value, name, at)
   end
-  if name == "token" then return { is_token = true } end
+  if name == "token" then
+    return { is_token = true }
+  end
 end
 
 function rules.name(value, name, at)
-  if name == "_" or name:find "err$" then return end
+  if name == "_" or name:find "err$" then
+    return
+  end
   for _, pattern in ipairs(value.was or {}) do
-    if name:find(pattern) then return report_change(value, at) end
+    if name:find(pattern) then
+      return report_change(value, at)
+    end
   end
 end
 
 function rules.use_as_list(value, at)
-  if value.was_list then report_change(value, at) end
+  if value.was_list then
+    report_change(value, at)
+  end
 end
 
 function rules.open_call(callee)
-  if is_protected_call(callee) then protected_calls = protected_calls + 1 end
+  if is_protected_call(callee) then
+    protected_calls = protected_calls + 1
+  end
   local signature = find_signature(callee)
-  if signature.event then return { [signature.event + 1] = { { reads = {} } } } end
+  if signature.event then
+    return { [signature.event + 1] = { { reads = {} } } }
+  end
   return signature.callbacks
 end
 
 function rules.close_call(callee, arguments, at)
-  if is_protected_call(callee) then protected_calls = protected_calls - 1 end
-  if callee.builtin == "assert" then return is_strict and arguments[1] or nil end
-  if callee.builtin == "ipairs" and arguments[1] then rules.use_as_list(arguments[1], at) end
+  if is_protected_call(callee) then
+    protected_calls = protected_calls - 1
+  end
+  if callee.builtin == "assert" then
+    return is_strict and arguments[1] or nil
+  end
+  if callee.builtin == "ipairs" and arguments[1] then
+    rules.use_as_list(arguments[1], at)
+  end
   if callee.builtin == "require" and arguments[1] and arguments[1].string == "moonkeeper" then
     return { path = "mk", part = require "moonkeeper", is_require = true }
   end
   local signature = find_signature(callee)
   local event = arguments[signature.event]
   local message = event and event.string and core.event_name_error(event.string)
-  if message then report(event.at, removed.explain("event " .. event.string) or message) end
-  if event and event.string == "commit" then check_commit_hook(arguments[signature.event + 1]) end
+  if message then
+    report(event.at, removed.explain("event " .. event.string) or message)
+  end
+  if event and event.string == "commit" then
+    check_commit_hook(arguments[signature.event + 1])
+  end
   for position, known in pairs(signature.options or {}) do
     local keys = arguments[position] and arguments[position].keys
-    if keys then check_options(callee.path, keys, known, assigned and assigned.fields or {}) end
+    if keys then
+      check_options(callee.path, keys, known, assigned and assigned.fields or {})
+    end
   end
   return is_strict and CHANGED_RESULTS[callee.path] or signature.result
 end
@@ -172,12 +249,18 @@ end
 local function check_file(path, text)
   mistakes, assigned = {}, nil
   assigned = walk(text, rules)
-  if #mistakes == 0 then return end
+  if #mistakes == 0 then
+    return
+  end
   -- The first walk could not know about later assignments, which can make a suspect name valid.
   mistakes = {}
   walk(text, rules, assigned)
-  table.sort(mistakes, function(a, b) return a.at < b.at end)
-  if #mistakes == 0 then return end
+  table.sort(mistakes, function(a, b)
+    return a.at < b.at
+  end)
+  if #mistakes == 0 then
+    return
+  end
   local line = select(2, text:sub(1, mistakes[1].at):gsub("\n", "")) + 1
   error(("%s:%d: %s"):format(path, line, mistakes[1].message), 0)
 end
@@ -193,7 +276,9 @@ local function check_new_files()
     is_checked[path] = true
   end
   table.sort(paths)
-  for _, path in ipairs(paths) do check_file(path, files[path]) end
+  for _, path in ipairs(paths) do
+    check_file(path, files[path])
+  end
 end
 
 check_new_files()
@@ -204,7 +289,9 @@ if is_strict then
   for i, search in ipairs(package.searchers) do
     package.searchers[i] = function(name)
       local loader, data = search(name)
-      if type(loader) == "function" then check_new_files() end
+      if type(loader) == "function" then
+        check_new_files()
+      end
       return loader, data
     end
   end

@@ -21,19 +21,29 @@ Lock.__index = Lock
 Lock.__name = "holder"
 
 -- Returns true if the lock is guaranteed to be held. A lost lock never becomes valid again.
-function Lock:is_valid() return self.lease:is_valid() end
+function Lock:is_valid()
+  return self.lease:is_valid()
+end
 
-function Lock:remaining_ms() return self.lease:remaining_ms() end
+function Lock:remaining_ms()
+  return self.lease:remaining_ms()
+end
 
-function Lock:release() return self.lease:revoke() end
+function Lock:release()
+  return self.lease:revoke()
+end
 
-function Lock:__close() self.lease:__close() end
+function Lock:__close()
+  self.lease:__close()
+end
 
 local acquire_options = { ttl_ms = "number", timeout_ms = "number" }
 local with_options = { ttl_ms = "number", timeout_ms = "number", stop_on_shutdown = "boolean" }
 
 local function check_args(name, opts, option_types, level)
-  if type(name) ~= "string" or name == "" then error("lock name must be a non-empty string", level + 1) end
+  if type(name) ~= "string" or name == "" then
+    error("lock name must be a non-empty string", level + 1)
+  end
   names.check_options(opts, option_types, level + 1)
   if opts.ttl_ms and math.type(opts.ttl_ms) ~= "integer" then
     error("ttl_ms must be an integer", level + 1)
@@ -41,18 +51,30 @@ local function check_args(name, opts, option_types, level)
 end
 
 -- Tickets of the lock "a/b" share the prefix of the lock "a", but have a different length.
-local function is_ticket(key, prefix) return #key == #prefix + 16 end
+local function is_ticket(key, prefix)
+  return #key == #prefix + 16
+end
 
 -- Scans one page. Returns the last ticket before ours (or false) and the cursor for the next page,
 -- which is nil once our ticket is reached. Returns nil and an error if the query fails.
 local function scan_page(held, prefix, limit, after)
-  local page, err = raft.query("kv", "list", { prefix = prefix, after = after, limit = limit },
-    { read = "local", index = held.token })
-  if not page then return nil, err end
+  local page, err = raft.query(
+    "kv",
+    "list",
+    { prefix = prefix, after = after, limit = limit },
+    { read = "local", index = held.token }
+  )
+  if not page then
+    return nil, err
+  end
   local last = false
   for _, item in ipairs(page.items) do
-    if item.key >= held.key then return last end
-    if is_ticket(item.key, prefix) then last = item end
+    if item.key >= held.key then
+      return last
+    end
+    if is_ticket(item.key, prefix) then
+      last = item
+    end
   end
   return last, page.next ~= core.null and page.next or nil
 end
@@ -65,13 +87,22 @@ local function find_predecessor(held, prefix, old)
   local before, after
   repeat
     before, after = scan_page(held, prefix, FRONT_SIZE, after)
-    if before == nil then return nil, after end
+    if before == nil then
+      return nil, after
+    end
   until before or not after
-  if not after then return before, false end
-  if old then return old, true end
+  if not after then
+    return before, false
+  end
+  if old then
+    return old, true
+  end
   for _, step in ipairs { 64, 512 } do
-    local closer = scan_page(held, prefix, step, ("%s%016x"):format(prefix, math.max(0, held.token - step)))
-    if closer then return closer, true end
+    local closer =
+      scan_page(held, prefix, step, ("%s%016x"):format(prefix, math.max(0, held.token - step)))
+    if closer then
+      return closer, true
+    end
   end
   return before, true
 end
@@ -89,19 +120,25 @@ local function wait_turn(held, prefix, ttl_ms, until_ms)
     end
     local left = until_ms and math.max(0, until_ms - core.now_ms())
     if left == 0 then
-      if before == nil then return nil, is_far end -- The second result is the query error.
+      if before == nil then
+        return nil, is_far
+      end -- The second result is the query error.
       return nil, core.error("timeout", "timed out waiting for lock " .. held.name)
     end
     local _, err
     if before then
       held.lease:set_ttl(is_far and math.max(ttl_ms, QUEUE_TTL_MS) or ttl_ms, is_far)
       _, err = raft.query("kv", "get", { key = before.key }, {
-        read = "local", index = held.token, changed_from = before.version,
+        read = "local",
+        index = held.token,
+        changed_from = before.version,
         timeout_ms = math.max(1, math.min(left or RECHECK_MS, held:remaining_ms(), RECHECK_MS)),
       })
     end
     old = err and err.code == "timeout" and before or nil
-    if not before or err and not old then task.sleep(100) end -- The node may still be starting.
+    if not before or err and not old then
+      task.sleep(100)
+    end -- The node may still be starting.
   end
   return nil, core.error("fenced", "lease expired while waiting for the lock")
 end
@@ -110,22 +147,30 @@ end
 -- ticket, which would otherwise block the queue.
 local Attempt = {
   __close = function(attempt)
-    if not attempt.transferred then attempt.lock:__close() end
+    if not attempt.transferred then
+      attempt.lock:__close()
+    end
   end,
 }
 
 local function acquire(name, opts)
   local until_ms = opts.timeout_ms and core.now_ms() + opts.timeout_ms
   local prefix = "lock/" .. name .. "/"
-  local function limits() return { timeout_ms = until_ms and math.max(0, until_ms - core.now_ms()) } end
+  local function limits()
+    return { timeout_ms = until_ms and math.max(0, until_ms - core.now_ms()) }
+  end
   local ticket_lease, err = lease.grant(opts.ttl_ms or TTL_MS, limits())
-  if not ticket_lease then return nil, err end
+  if not ticket_lease then
+    return nil, err
+  end
   ticket_lease.description, ticket_lease.is_standby = "the lock " .. name, true
   local held = setmetatable({ name = name, lease = ticket_lease }, Lock)
   local attempt <close> = setmetatable({ lock = held }, Attempt)
   local ticket
   ticket, err = raft.propose("kv", "create", {
-    prefix = prefix, value = core.info().id, lease = ticket_lease.id,
+    prefix = prefix,
+    value = core.info().id,
+    lease = ticket_lease.id,
   }, limits())
   if ticket then
     held.key, held.token = ticket.key, ticket.index
@@ -148,7 +193,9 @@ function lock.acquire(name, opts)
   local span <close> = core.begin_span("acquire", "the lock " .. name)
   local held, err = acquire(name, opts)
   core.end_span(span, err and err.code or "ok")
-  if not held then return nil, err end
+  if not held then
+    return nil, err
+  end
   return held
 end
 
@@ -156,12 +203,18 @@ end
 -- be acquired or is lost; losing the lock cancels fn. The lock is released only after all tasks and
 -- processes started by fn have finished and the lock's cleanup commands have succeeded.
 function lock.with(name, opts, fn)
-  if fn == nil then opts, fn = {}, opts end
+  if fn == nil then
+    opts, fn = {}, opts
+  end
   opts = opts or {}
   check_args(name, opts, with_options, 2)
-  if type(fn) ~= "function" then error("with(name, opts, fn): fn must be a function, got " .. type(fn), 2) end
+  if type(fn) ~= "function" then
+    error("with(name, opts, fn): fn must be a function, got " .. type(fn), 2)
+  end
   local held, err = lock.acquire(name, { ttl_ms = opts.ttl_ms, timeout_ms = opts.timeout_ms })
-  if not held then return nil, err end
+  if not held then
+    return nil, err
+  end
   held.lease.outlasts_shutdown = opts.stop_on_shutdown == false
   local _ <close> = core.begin_span("wait", "holding the lock " .. name)
   return held.lease:run(fn, held)

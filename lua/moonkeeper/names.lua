@@ -11,7 +11,9 @@ names.RESOLVED_SETTING = "mk.resolved"
 -- Returns the Levenshtein distance between two strings.
 local function distance(a, b)
   local row = {}
-  for j = 0, #b do row[j] = j end
+  for j = 0, #b do
+    row[j] = j
+  end
   for i = 1, #a do
     local diagonal = row[0]
     row[0] = i
@@ -30,28 +32,38 @@ function names.nearest(name, known)
   local best, best_distance
   for _, candidate in ipairs(known) do
     local d = candidate:sub(1, #name + 1) == name .. "_" and 1 or distance(name, candidate)
-    if not best_distance or d < best_distance then best, best_distance = candidate, d end
+    if not best_distance or d < best_distance then
+      best, best_distance = candidate, d
+    end
   end
-  if best and best_distance <= math.max(1, #name // 3) then return best end
+  if best and best_distance <= math.max(1, #name // 3) then
+    return best
+  end
 end
 
 -- Formats a suggestion, or lists the valid names if there is no close match.
 function names.suggest(hint, known)
-  if hint then return ("did you mean '%s'?"):format(hint) end
+  if hint then
+    return ("did you mean '%s'?"):format(hint)
+  end
   return (#known == 1 and "expected " or "expected one of ") .. table.concat(known, ", ")
 end
 
 -- Returns the keys of a table, which must be all strings or all numbers, in order.
 function names.sorted_keys(map)
   local keys = {}
-  for key in pairs(map) do keys[#keys + 1] = key end
+  for key in pairs(map) do
+    keys[#keys + 1] = key
+  end
   table.sort(keys)
   return keys
 end
 
 function names.is_one_of(word, words)
   for _, other in ipairs(words) do
-    if word == other then return true end
+    if word == other then
+      return true
+    end
   end
   return false
 end
@@ -59,12 +71,18 @@ end
 -- Returns an error message if the options are invalid, or nil. `known` maps each option to a type
 -- name, a list of allowed strings, or true to accept any value.
 function names.option_error(opts, known)
-  if opts == nil then return nil end
-  if type(opts) ~= "table" then return "options must be a table, got " .. type(opts) end
+  if opts == nil then
+    return nil
+  end
+  if type(opts) ~= "table" then
+    return "options must be a table, got " .. type(opts)
+  end
   for name, value in pairs(opts) do
     local expected = known[name]
     local words = type(expected) == "table" and expected
-    if words then expected = "string" end
+    if words then
+      expected = "string"
+    end
     if not expected then
       local all = names.sorted_keys(known)
       local hint = names.suggest(names.nearest(tostring(name), all), all)
@@ -82,7 +100,9 @@ end
 -- Raises an error if the options are invalid. `level` has the same meaning as in error().
 function names.check_options(opts, known, level)
   local err = names.option_error(opts, known)
-  if err then error(err, level + 1) end
+  if err then
+    error(err, level + 1)
+  end
 end
 
 -- Raises an error unless each option in `minimums` is either absent or an integer no less than its minimum.
@@ -98,7 +118,9 @@ end
 -- Raises an error with a suggestion for the unknown field t[name]. `where` is the name of t.
 function names.raise_unknown(t, where, name, level)
   local removal = require("moonkeeper.removed").explain(where .. "." .. tostring(name))
-  if removal then error(removal, level + 1) end
+  if removal then
+    error(removal, level + 1)
+  end
   local all = names.sorted_keys(t)
   local hint = names.nearest(tostring(name), all)
   hint = names.suggest(hint and where .. "." .. hint, all)
@@ -107,12 +129,18 @@ end
 
 -- Makes reading an unknown field of t an error.
 function names.strict(t, where)
-  return setmetatable(t, { __index = function(_, name) names.raise_unknown(t, where, name, 2) end })
+  return setmetatable(t, {
+    __index = function(_, name)
+      names.raise_unknown(t, where, name, 2)
+    end,
+  })
 end
 
 -- Describes a rejected numeric argument. Returns the type of a non-number, because "1" would look valid.
 function names.describe_number(value)
-  if type(value) == "number" then return tostring(value) end
+  if type(value) == "number" then
+    return tostring(value)
+  end
   return type(value)
 end
 

@@ -20,48 +20,80 @@ local usage_error = core.usage_error
 
 local function check_options(opts, known)
   local err = names.option_error(opts, known)
-  if err then usage_error(err) end
+  if err then
+    usage_error(err)
+  end
   return opts or {}
 end
 
 local function check_timeout(ms)
   if type(ms) ~= "number" or not (ms >= 0 and ms <= TIMEOUT_MAX_MS) then
-    usage_error(("timeout must be between 0 and %d ms, got %s")
-      :format(TIMEOUT_MAX_MS, names.describe_number(ms)))
+    usage_error(
+      ("timeout must be between 0 and %d ms, got %s"):format(
+        TIMEOUT_MAX_MS,
+        names.describe_number(ms)
+      )
+    )
   end
   return math.ceil(ms)
 end
 
-local function is_host(text) return #text >= 1 and #text <= HOST_MAX and not text:find "[%c%s/]" end
+local function is_host(text)
+  return #text >= 1 and #text <= HOST_MAX and not text:find "[%c%s/]"
+end
 
 -- Accepts (host, port), ("host:port") and ("unix:/path"). Returns the host or path and the port, which is 0
 -- for a path. A bad address often comes from data, so it is returned as an error instead of being raised.
 local function parse_address(host, port)
-  if type(host) ~= "string" then usage_error("address must be a string, got " .. type(host)) end
+  if type(host) ~= "string" then
+    usage_error("address must be a string, got " .. type(host))
+  end
   local given = port and ("%s:%s"):format(host, port) or host
   local path = not port and host:match "^unix:(/[^\0]*)$"
-  if path then return path, 0 end
-  if not port then host, port = host:match "^(%b[]):(%d+)$" end
-  if not port then host, port = given:match "^([^:]+):(%d+)$" end
+  if path then
+    return path, 0
+  end
+  if not port then
+    host, port = host:match "^(%b[]):(%d+)$"
+  end
+  if not port then
+    host, port = given:match "^([^:]+):(%d+)$"
+  end
   host, port = host and (host:match "^%[(.*)%]$" or host), math.tointeger(port)
-  if host and is_host(host) and port and port >= 1 and port <= 65535 then return host, port end
-  return nil, core.error("invalid",
-    ('invalid address %q; expected a host and a port, "host:port" or "unix:/path"'):format(given))
+  if host and is_host(host) and port and port >= 1 and port <= 65535 then
+    return host, port
+  end
+  return nil,
+    core.error(
+      "invalid",
+      ('invalid address %q; expected a host and a port, "host:port" or "unix:/path"'):format(given)
+    )
 end
 
-local TLS_OPTIONS = { server_name = "string", ca_file = "string", cert_file = "string", key_file = "string",
-  verify = "boolean" }
+local TLS_OPTIONS = {
+  server_name = "string",
+  ca_file = "string",
+  cert_file = "string",
+  key_file = "string",
+  verify = "boolean",
+}
 
 local function check_tls(opts)
-  if opts == true then return {} end
+  if opts == true then
+    return {}
+  end
   opts = check_options(opts, TLS_OPTIONS)
   for _, name in ipairs { "ca_file", "cert_file", "key_file" } do
     if opts[name] and not opts[name]:find "^/[^\0]+$" then
       usage_error(name .. " must be an absolute path")
     end
   end
-  if opts.key_file and not opts.cert_file then usage_error "key_file requires cert_file" end
-  if opts.ca_file and opts.verify == false then usage_error "ca_file has no effect with verify = false" end
+  if opts.key_file and not opts.cert_file then
+    usage_error "key_file requires cert_file"
+  end
+  if opts.ca_file and opts.verify == false then
+    usage_error "ca_file has no effect with verify = false"
+  end
   if opts.server_name and not is_host(opts.server_name) then
     usage_error "server_name must be a host name or an IP address"
   end
@@ -74,7 +106,9 @@ end
 local function get_deadline_ms(lease)
   local enclosing = lease
   while enclosing do
-    if enclosing.expired then return 0 end
+    if enclosing.expired then
+      return 0
+    end
     enclosing = enclosing.outer
   end
   return lease and lease:deadline_ms()
@@ -84,7 +118,9 @@ end
 local function get_lease_ms(connection)
   local owner_ms = get_deadline_ms(connection.lease)
   local caller_ms = get_deadline_ms(core.lookup_inherited(leases_by_task))
-  if owner_ms and caller_ms then return math.min(owner_ms, caller_ms) end
+  if owner_ms and caller_ms then
+    return math.min(owner_ms, caller_ms)
+  end
   return owner_ms or caller_ms
 end
 
@@ -109,7 +145,9 @@ end
 -- is_shut_down }.
 
 -- The text gives the error the reason "closed" (src/wire/reason.c).
-local function closed_error(detail) return core.error("unreachable", "the socket is closed" .. detail) end
+local function closed_error(detail)
+  return core.error("unreachable", "the socket is closed" .. detail)
+end
 
 local function explain(connection, operation, err)
   if err.code == "timeout" then
@@ -126,12 +164,16 @@ end
 local Turn = {}
 
 function Turn:__close()
-  if self.is_unfinished and self.connection.id then core.socket_close(self.connection.id, true) end
+  if self.is_unfinished and self.connection.id then
+    core.socket_close(self.connection.id, true)
+  end
   self.is_taken, self.is_unfinished = false, false
 end
 
 local function take_turn(turn, is_unfinished)
-  if turn.is_taken then usage_error(("another task is already %s on this socket"):format(turn.verb)) end
+  if turn.is_taken then
+    usage_error(("another task is already %s on this socket"):format(turn.verb))
+  end
   turn.is_taken, turn.is_unfinished = true, is_unfinished
   return turn
 end
@@ -140,14 +182,20 @@ end
 local function receive(connection, until_ms)
   while true do
     local data, err = core.socket_receive(connection.id, until_ms, get_lease_ms(connection))
-    if data then return data end
-    if err then return nil, explain(connection, "receive from", err) end
+    if data then
+      return data
+    end
+    if err then
+      return nil, explain(connection, "receive from", err)
+    end
   end
 end
 
 local function fetch_chunk(connection, until_ms)
   local data, err = receive(connection, until_ms)
-  if data == "" then return nil, closed_error(" by " .. connection.label), true end
+  if data == "" then
+    return nil, closed_error(" by " .. connection.label), true
+  end
   return data, err
 end
 
@@ -155,8 +203,11 @@ local function send(connection, data, until_ms)
   local turn <close> = take_turn(connection.sending, not connection.is_datagram)
   local offset = 0
   repeat
-    local sent, err = core.socket_send(connection.id, until_ms, get_lease_ms(connection), data, offset)
-    if err then return nil, explain(connection, "send to", err) end
+    local sent, err =
+      core.socket_send(connection.id, until_ms, get_lease_ms(connection), data, offset)
+    if err then
+      return nil, explain(connection, "send to", err)
+    end
     offset = offset + (sent or 0)
   until sent and offset == #data
   turn.is_unfinished = false
@@ -166,9 +217,18 @@ end
 -- The caller has both turns.
 local function start_tls(connection, opts, until_ms)
   connection.uses_tls = true
-  local started, err = core.socket_start_tls(connection.id, opts.server_name or connection.host, opts.ca_file,
-    opts.cert_file, opts.key_file or opts.cert_file, opts.verify ~= false, until_ms)
-  if not started then return nil, explain(connection, "start TLS with", err) end
+  local started, err = core.socket_start_tls(
+    connection.id,
+    opts.server_name or connection.host,
+    opts.ca_file,
+    opts.cert_file,
+    opts.key_file or opts.cert_file,
+    opts.verify ~= false,
+    until_ms
+  )
+  if not started then
+    return nil, explain(connection, "start TLS with", err)
+  end
   return true
 end
 
@@ -179,8 +239,11 @@ local function check_server_name(host, tls)
 end
 
 local function new_connection(socket, host, port)
-  local connection = { host = host, lease = socket.lease, label = host, is_datagram = socket.is_datagram }
-  if port ~= 0 then connection.label = (host:find ":" and "[%s]:%d" or "%s:%d"):format(host, port) end
+  local connection =
+    { host = host, lease = socket.lease, label = host, is_datagram = socket.is_datagram }
+  if port ~= 0 then
+    connection.label = (host:find ":" and "[%s]:%d" or "%s:%d"):format(host, port)
+  end
   connection.reader = new_reader(fetch_chunk, socket.max_bytes)
   connection.receiving = setmetatable({ connection = connection, verb = "receiving" }, Turn)
   connection.sending = setmetatable({ connection = connection, verb = "sending" }, Turn)
@@ -190,8 +253,12 @@ end
 -- Replaces the socket's connection.
 local function connect(socket, host, port, tls)
   host, port = parse_address(host, port)
-  if not host then return nil, port end
-  if tls then check_server_name(host, tls) end
+  if not host then
+    return nil, port
+  end
+  if tls then
+    check_server_name(host, tls)
+  end
   socket:close()
   local connection, until_ms = new_connection(socket, host, port), core.now_ms() + socket.timeout_ms
   socket.connection = connection
@@ -199,12 +266,23 @@ local function connect(socket, host, port, tls)
   local _ <close> = take_turn(connection.receiving)
   connection.sending.verb, connection.receiving.verb = "connecting", "connecting"
   watch_leases(socket.lease)
-  local connected, err = core.socket_connect(connection, socket.owner, host, port, socket.is_datagram,
-    until_ms, get_lease_ms(connection))
-  if not connected then return nil, explain(connection, "connect to", err) end
+  local connected, err = core.socket_connect(
+    connection,
+    socket.owner,
+    host,
+    port,
+    socket.is_datagram,
+    until_ms,
+    get_lease_ms(connection)
+  )
+  if not connected then
+    return nil, explain(connection, "connect to", err)
+  end
   if tls then
     connected, err = start_tls(connection, tls, until_ms)
-    if not connected then return nil, err end
+    if not connected then
+      return nil, err
+    end
   end
   connection.sending.verb, connection.receiving.verb = "sending", "receiving"
   turn.is_unfinished = false
@@ -220,14 +298,18 @@ Tcp.__index, Udp.__index = Tcp, Udp
 -- look like a failure that is worth a retry.
 local function get_connection(socket)
   local connection = socket.connection
-  if connection and connection.id then return connection end
+  if connection and connection.id then
+    return connection
+  end
   core.check()
   return nil, closed_error ""
 end
 
 local function add_strings(list, data)
   if type(data) == "table" then
-    for _, item in ipairs(data) do add_strings(list, item) end
+    for _, item in ipairs(data) do
+      add_strings(list, item)
+    end
   elseif type(data) == "string" or type(data) == "number" then
     table.insert(list, data)
   else
@@ -243,11 +325,19 @@ for _, Socket in ipairs { Tcp, Udp } do
   end
 
   function Socket:send(data)
-    if type(data) ~= "string" then data = table.concat(add_strings({}, data)) end
+    if type(data) ~= "string" then
+      data = table.concat(add_strings({}, data))
+    end
     local connection, err = get_connection(self)
-    if not connection then return nil, err end
-    if data == "" and not self.is_datagram then return 0 end
-    if connection.is_shut_down then return nil, closed_error " for sending" end
+    if not connection then
+      return nil, err
+    end
+    if data == "" and not self.is_datagram then
+      return 0
+    end
+    if connection.is_shut_down then
+      return nil, closed_error " for sending"
+    end
     return send(connection, data, core.now_ms() + self.timeout_ms)
   end
 
@@ -260,7 +350,9 @@ for _, Socket in ipairs { Tcp, Udp } do
     local connection = self.connection
     self.connection = nil
     -- If another task is sending, the peer could otherwise take a part of its data for the whole.
-    if connection and connection.id then core.socket_close(connection.id, connection.sending.is_taken) end
+    if connection and connection.id then
+      core.socket_close(connection.id, connection.sending.is_taken)
+    end
     return true
   end
 
@@ -270,7 +362,9 @@ end
 -- ---- stream sockets ------------------------------------------------------------------------------
 
 function Tcp:connect(host, port, opts)
-  if type(port) == "table" and opts == nil then port, opts = nil, port end
+  if type(port) == "table" and opts == nil then
+    port, opts = nil, port
+  end
   local tls = check_options(opts, { tls = true }).tls
   return connect(self, host, port, tls and check_tls(tls))
 end
@@ -278,14 +372,19 @@ end
 function Tcp:starttls(opts)
   opts = check_tls(opts)
   local connection, err = get_connection(self)
-  if not connection then return nil, err end
-  if connection.uses_tls then usage_error "the socket already uses TLS" end
+  if not connection then
+    return nil, err
+  end
+  if connection.uses_tls then
+    usage_error "the socket already uses TLS"
+  end
   check_server_name(connection.host, opts)
   local _ <close> = take_turn(connection.receiving)
   local turn <close> = take_turn(connection.sending, true)
   -- An attacker could have appended such data, which would later pass for a part of the secure stream.
   if not connection.reader:is_empty() then
-    return nil, core.error("io", connection.label .. " sent unexpected data before the TLS handshake")
+    return nil,
+      core.error("io", connection.label .. " sent unexpected data before the TLS handshake")
   end
   local started
   started, err = start_tls(connection, opts, core.now_ms() + self.timeout_ms)
@@ -295,7 +394,9 @@ end
 
 function Tcp:peer_certificate()
   local connection = get_connection(self)
-  if not connection or not connection.uses_tls then return nil end
+  if not connection or not connection.uses_tls then
+    return nil
+  end
   local der, algorithm = core.socket_peer_certificate(connection.id)
   return der and { der = der, algorithm = algorithm }
 end
@@ -303,18 +404,28 @@ end
 local function read(socket, method, argument)
   core.reset_budget() -- One chunk can serve thousands of calls.
   local connection, err = get_connection(socket)
-  if not connection then return nil, err, "" end
+  if not connection then
+    return nil, err, ""
+  end
   local turn <close> = take_turn(connection.receiving)
   local data, partial
-  data, err, partial = connection.reader[method](connection.reader, argument, connection,
-    core.now_ms() + socket.timeout_ms)
-  if data then return data end
+  data, err, partial = connection.reader[method](
+    connection.reader,
+    argument,
+    connection,
+    core.now_ms() + socket.timeout_ms
+  )
+  if data then
+    return data
+  end
   turn.is_unfinished = err.code == "too_large" -- The rest of the stream cannot be interpreted.
   return nil, err, partial
 end
 
 function Tcp:receive(pattern, prefix)
-  if prefix ~= nil then usage_error "receive(pattern): the prefix argument of LuaSocket is not supported" end
+  if prefix ~= nil then
+    usage_error "receive(pattern): the prefix argument of LuaSocket is not supported"
+  end
   return read(self, "read", pattern)
 end
 
@@ -331,17 +442,25 @@ function Tcp:receiveuntil(delimiter, opts)
   end
   local suffix = check_options(opts, { inclusive = "boolean" }).inclusive and delimiter or ""
   return function(size)
-    if size ~= nil then usage_error "the function that receiveuntil returns takes no argument" end
+    if size ~= nil then
+      usage_error "the function that receiveuntil returns takes no argument"
+    end
     local data, err, partial = read(self, "read_until", delimiter)
-    if not data then return nil, err, partial end
+    if not data then
+      return nil, err, partial
+    end
     return data .. suffix
   end
 end
 
 function Tcp:shutdown(direction)
-  if direction ~= "send" then usage_error 'shutdown(direction): direction must be "send"' end
+  if direction ~= "send" then
+    usage_error 'shutdown(direction): direction must be "send"'
+  end
   local connection, err = get_connection(self)
-  if not connection then return nil, err end
+  if not connection then
+    return nil, err
+  end
   local _ <close> = take_turn(connection.sending)
   connection.is_shut_down = true
   return core.socket_shutdown(connection.id)
@@ -349,21 +468,27 @@ end
 
 -- ---- datagram sockets ----------------------------------------------------------------------------
 
-function Udp:connect(host, port) return connect(self, host, port) end
-
+function Udp:connect(host, port)
+  return connect(self, host, port)
+end
 
 function Udp:receive(max_bytes)
   if max_bytes ~= nil and math.type(max_bytes) ~= "integer" then
     usage_error "receive(max_bytes): max_bytes must be an integer"
   end
   local connection, err = get_connection(self)
-  if not connection then return nil, err end
+  if not connection then
+    return nil, err
+  end
   local _ <close> = take_turn(connection.receiving)
   local data
   data, err = receive(connection, core.now_ms() + self.timeout_ms)
   if data and #data > (max_bytes or #data) then
-    return nil, core.error("too_large", ("the datagram has %d bytes instead of at most %d")
-      :format(#data, max_bytes))
+    return nil,
+      core.error(
+        "too_large",
+        ("the datagram has %d bytes instead of at most %d"):format(#data, max_bytes)
+      )
   end
   return data, err
 end
@@ -375,23 +500,33 @@ local function new_socket(class, opts)
   if math.type(max_bytes) ~= "integer" or max_bytes < 1 or max_bytes > MAX_BYTES_LIMIT then
     usage_error "max_bytes must be an integer between 1 and 16 MiB"
   end
-  return setmetatable({ owner = core.current(), lease = core.lookup_inherited(leases_by_task),
-    timeout_ms = check_timeout(opts.timeout_ms or TIMEOUT_MS), max_bytes = max_bytes,
-    is_datagram = class == Udp }, class)
+  return setmetatable({
+    owner = core.current(),
+    lease = core.lookup_inherited(leases_by_task),
+    timeout_ms = check_timeout(opts.timeout_ms or TIMEOUT_MS),
+    max_bytes = max_bytes,
+    is_datagram = class == Udp,
+  }, class)
 end
 
 function net.tcp(opts)
   return new_socket(Tcp, check_options(opts, { timeout_ms = "number", max_bytes = "number" }))
 end
 
-function net.udp(opts) return new_socket(Udp, check_options(opts, { timeout_ms = "number" })) end
+function net.udp(opts)
+  return new_socket(Udp, check_options(opts, { timeout_ms = "number" }))
+end
 
 function net.connect(host, port, opts)
-  if type(port) == "table" and opts == nil then port, opts = nil, port end
+  if type(port) == "table" and opts == nil then
+    port, opts = nil, port
+  end
   opts = check_options(opts, { timeout_ms = "number", max_bytes = "number", tls = true })
   local socket = new_socket(Tcp, opts)
   local connected, err = socket:connect(host, port, { tls = opts.tls })
-  if not connected then return nil, err end
+  if not connected then
+    return nil, err
+  end
   return socket
 end
 

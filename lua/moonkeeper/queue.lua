@@ -22,7 +22,9 @@ local START_MS = 10000 -- time for which a submission or a deployment waits for 
 local WAIT_MS = 5000 -- duration of one blocking query
 
 local function with_settings(schema, shared)
-  for name in shared:gmatch "%S+" do schema[name] = job.setting(name) end
+  for name in shared:gmatch "%S+" do
+    schema[name] = job.setting(name)
+  end
   return schema
 end
 
@@ -39,23 +41,40 @@ local HOOKS = {
   -- Returns how long a run of a kind waits, after a shutdown of all nodes, for a node that may have a result.
   patience_ms = { type = "function" },
 }
-for name, fn in pairs(reporting) do HOOKS[name] = { type = "function", default = fn } end
+for name, fn in pairs(reporting) do
+  HOOKS[name] = { type = "function", default = fn }
+end
 
-local DEFINITION = job.fields(with_settings({
-  argv = { type = "table", min = 1, items = { type = "string" } },
-  run = { type = "function" },
-  overlap = { type = "string", one_of = { "skip", "queue", "kill" } },
-  history = { type = "integer", min = 1 },
-  details = { type = "table" },
-  label = { removed = "use labels" },
-  lock_ms = { removed = "set lease_ms to 70% of its value" },
-  movable = { removed = "a running task stays on its node" },
-}, "timeout_ms retries retry_ms retry_max_ms backoff requeue exclusive lease_ms leader priority "
-  .. "concurrency max_queued overdue_ms missing_secret"))
+local DEFINITION = job.fields(
+  with_settings(
+    {
+      argv = { type = "table", min = 1, items = { type = "string" } },
+      run = { type = "function" },
+      overlap = { type = "string", one_of = { "skip", "queue", "kill" } },
+      history = { type = "integer", min = 1 },
+      details = { type = "table" },
+      label = { removed = "use labels" },
+      lock_ms = { removed = "set lease_ms to 70% of its value" },
+      movable = { removed = "a running task stays on its node" },
+    },
+    "timeout_ms retries retry_ms retry_max_ms backoff requeue exclusive lease_ms leader priority "
+      .. "concurrency max_queued overdue_ms missing_secret"
+  )
+)
 
-local SUBMIT_OPTIONS = { delay_ms = "number", at_ms = "number", idempotency_key = "string",
-  keep = "boolean", argv = "table", nodes = "table", labels = "table", exclusive = "boolean",
-  retries = "number", timeout_ms = "number", fence = true }
+local SUBMIT_OPTIONS = {
+  delay_ms = "number",
+  at_ms = "number",
+  idempotency_key = "string",
+  keep = "boolean",
+  argv = "table",
+  nodes = "table",
+  labels = "table",
+  exclusive = "boolean",
+  retries = "number",
+  timeout_ms = "number",
+  fence = true,
+}
 
 local Queue = {}
 Queue.__index = Queue
@@ -63,7 +82,9 @@ Queue.__name = "queue"
 
 local function copy(t)
   local new = {}
-  for name, value in pairs(t or {}) do new[name] = value end
+  for name, value in pairs(t or {}) do
+    new[name] = value
+  end
   return new
 end
 
@@ -71,27 +92,38 @@ end
 local function validate(what, values, schema)
   values = copy(values)
   local err = config.validate(values, schema)
-  if err then core.usage_error(("%s: %s"):format(what, (err:gsub("config: ", "")))) end
+  if err then
+    core.usage_error(("%s: %s"):format(what, (err:gsub("config: ", ""))))
+  end
   return values
 end
 
 local function check_name(what, name, bytes_max)
-  if type(name) == "string" and #name <= bytes_max and name:find "^%C+$" then return end
-  core.usage_error(("the name of a %s must have 1 to %d bytes and no control characters")
-    :format(what, bytes_max))
+  if type(name) == "string" and #name <= bytes_max and name:find "^%C+$" then
+    return
+  end
+  core.usage_error(
+    ("the name of a %s must have 1 to %d bytes and no control characters"):format(what, bytes_max)
+  )
 end
 
 -- ---- running ---------------------------------------------------------------------------------------
 
 -- A submission must work as soon as the deployment has succeeded.
 local function delay_acceptance(self)
-  if self.kinds.published.is_set and self.runner.version then return nil end
+  if self.kinds.published.is_set and self.runner.version then
+    return nil
+  end
   self.accept_ms = self.accept_ms or core.now_ms() + START_MS
-  if core.now_ms() < self.accept_ms then return ("the queue %s is starting"):format(self.name) end
+  if core.now_ms() < self.accept_ms then
+    return ("the queue %s is starting"):format(self.name)
+  end
 end
 
 local function start(self)
-  if self.runner then return end
+  if self.runner then
+    return
+  end
   add_routes(self, SUBMIT_OPTIONS)
   self.output = output.start(self)
   self.runner = Runner.new(self)
@@ -101,7 +133,9 @@ local function start(self)
     self.monitor:notify()
     self.kinds.wake:set()
   end
-  health.on_trial_end(function() return delay_acceptance(self) end)
+  health.on_trial_end(function()
+    return delay_acceptance(self)
+  end)
   nodes.watch(on_nodes_changed)
   for _, event in ipairs { "leader_elected", "member_added", "member_removed" } do
     core.observe(event, on_nodes_changed, { name = self.topic })
@@ -112,7 +146,9 @@ local function start(self)
       on_nodes_changed()
     end, { name = self.topic, replay = true })
   end
-  self:watch(function(name) self.monitor:notify(name) end)
+  self:watch(function(name)
+    self.monitor:notify(name)
+  end)
   for _, part in ipairs { self.store, self.kinds, self.runner, self.monitor, Recovery.new(self) } do
     task.spawn(part.run, part)
   end
@@ -120,13 +156,17 @@ end
 
 function Queue:configure(opts)
   self.options = validate("queue " .. self.name, opts, OPTIONS)
-  if not self.runner then return end
+  if not self.runner then
+    return
+  end
   self.kinds.wake:set()
   self.runner:notify()
 end
 
 local function read_definition(kind, definition)
-  if type(definition) == "function" then definition = { run = definition } end
+  if type(definition) == "function" then
+    definition = { run = definition }
+  end
   definition = validate("kind " .. kind, definition, DEFINITION)
   if kind ~= NO_KIND and (definition.run == nil) == (definition.argv == nil) then
     core.usage_error(("kind %s must have either run or argv"):format(kind))
@@ -139,7 +179,9 @@ end
 
 -- The kinds take effect together, because a kind that is missing for a moment would count as removed.
 function Queue:define(kinds, definition)
-  if type(kinds) ~= "table" then kinds = { [kinds or ""] = definition or false } end
+  if type(kinds) ~= "table" then
+    kinds = { [kinds or ""] = definition or false }
+  end
   local definitions = {}
   for kind, given in pairs(kinds) do
     check_name("kind", kind, KIND_BYTES_MAX)
@@ -148,7 +190,9 @@ function Queue:define(kinds, definition)
   end
   start(self)
   self.accept_ms = nil
-  for kind, validated in pairs(definitions) do self.kinds:define(kind, validated or nil) end
+  for kind, validated in pairs(definitions) do
+    self.kinds:define(kind, validated or nil)
+  end
   self.runner:notify()
 end
 
@@ -165,51 +209,77 @@ function Queue:submit(kind, args, opts)
   -- The kinds of an app that has just started, or that has yet to reach the leader, may not be replicated.
   local definition = not core.runs_as_user() and self.kinds.definitions[kind]
   while err and err.code == "not_found" do
-    if not definition or core.now_ms() >= until_ms then break end
-    if request.policy then task.sleep(Store.RETRY_MS) end
+    if not definition or core.now_ms() >= until_ms then
+      break
+    end
+    if request.policy then
+      task.sleep(Store.RETRY_MS)
+    end
     request.policy = definition.policy
     reply, err = self.store:propose("submit", request, proposal)
   end
-  if not reply then return nil, err end
+  if not reply then
+    return nil, err
+  end
   return reply.id, nil, reply.is_duplicate
 end
 
 -- The permission `submit` suffices for a request that is limited to the user's own runs.
 local function request_run(self, send, name, args, opts)
   local reply, err = send(self.store, name, args, opts)
-  if not err or err.code ~= "denied" or args.owner then return reply, err end
+  if not err or err.code ~= "denied" or args.owner then
+    return reply, err
+  end
   args.owner = core.request "whoami"
   return send(self.store, name, args, opts)
 end
 
-local function query_run(self, args, opts) return request_run(self, Store.query, "run", args, opts) end
+local function query_run(self, args, opts)
+  return request_run(self, Store.query, "run", args, opts)
+end
 
 local function identify(id)
-  if type(id) ~= "string" then core.usage_error("the ID of a run must be a string, got " .. type(id)) end
+  if type(id) ~= "string" then
+    core.usage_error("the ID of a run must be a string, got " .. type(id))
+  end
   return { id = id }
 end
 
 local function find_run(self, args)
   local run, err = query_run(self, args)
-  if err and err.code ~= "not_found" then return nil, err end
+  if err and err.code ~= "not_found" then
+    return nil, err
+  end
   return run
 end
 
-function Queue:get(id) return find_run(self, identify(id)) end
+function Queue:get(id)
+  return find_run(self, identify(id))
+end
 
-function Queue:find(kind, key) return find_run(self, { kind = kind, key = key }) end
+function Queue:find(kind, key)
+  return find_run(self, { kind = kind, key = key })
+end
 
 function Queue:wait(id, ms)
   local until_ms, args = core.until_ms(ms) or math.huge, identify(id)
   args.finished = true
   local run, err = query_run(self, args)
   while not run or not run.id do
-    if err and (err.code == "not_found" or err.code == "denied") then return nil, err end
-    if err and Store.is_permanent(err) then return nil, err end
+    if err and (err.code == "not_found" or err.code == "denied") then
+      return nil, err
+    end
+    if err and Store.is_permanent(err) then
+      return nil, err
+    end
     local has_failed = err and err.code ~= "timeout"
-    if has_failed or core.is_node_stopping() then task.sleep(Store.RETRY_MS) end -- The query did not block.
+    if has_failed or core.is_node_stopping() then
+      task.sleep(Store.RETRY_MS)
+    end -- The query did not block.
     local left_ms = math.min(until_ms - core.now_ms(), WAIT_MS)
-    if left_ms <= 0 then return nil, core.error("timeout", "timed out waiting for the run to finish") end
+    if left_ms <= 0 then
+      return nil, core.error("timeout", "timed out waiting for the run to finish")
+    end
     run, err = query_run(self, args, { changed_from = 1, timeout_ms = left_ms })
   end
   return run
@@ -227,15 +297,21 @@ end
 
 -- ---- schedulers; see mk.unstable.queue -----------------------------------------------------------
 
-function Queue:set_hooks(hooks) self.hooks = validate("queue " .. self.name, hooks, HOOKS) end
+function Queue:set_hooks(hooks)
+  self.hooks = validate("queue " .. self.name, hooks, HOOKS)
+end
 
 -- Calls fn(name), which must not yield, when the definition or the record of a kind has changed.
-function Queue:watch(fn) table.insert(self.kinds.listeners, fn) end
+function Queue:watch(fn)
+  table.insert(self.kinds.listeners, fn)
+end
 
 -- Returns this node's copy of a kind's record (see jobs.sm.lua), and the number of its ready runs that no
 -- node accepts.
 function Queue:kind(name)
-  if not self.runner then return nil end
+  if not self.runner then
+    return nil
+  end
   return self.kinds.records[name], self.monitor.stranded[name]
 end
 
@@ -255,7 +331,9 @@ function Queue:advance(kind, change)
   local args = copy(change)
   args.kind, args.fence = kind, nil
   local reply, err = self.store:propose("advance", args, fence.resolve { fence = change.fence })
-  if not reply then return nil, err end
+  if not reply then
+    return nil, err
+  end
   self.kinds:update(kind, reply.kind)
   return reply.kind
 end
@@ -265,9 +343,15 @@ local queues = {} -- by name
 return function(name)
   check_name("queue", name, QUEUE_BYTES_MAX)
   if not queues[name] then
-    local self = setmetatable({ name = name, topic = name .. ".queue",
-      options = validate(name, {}, OPTIONS), hooks = validate(name, {}, HOOKS) }, Queue)
-    self.store = Store.new(name, function(notice) self.hooks.on_result(notice) end)
+    local self = setmetatable({
+      name = name,
+      topic = name .. ".queue",
+      options = validate(name, {}, OPTIONS),
+      hooks = validate(name, {}, HOOKS),
+    }, Queue)
+    self.store = Store.new(name, function(notice)
+      self.hooks.on_result(notice)
+    end)
     self.kinds = Kinds.new(self)
     queues[name] = self
   end

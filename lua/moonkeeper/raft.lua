@@ -34,11 +34,17 @@ function raft.query(machine, name, args, opts)
   return core.request("query", machine, name, args, opts or {})
 end
 
-function raft.barrier(ms) return core.request("barrier", check_ms(ms)) end
+function raft.barrier(ms)
+  return core.request("barrier", check_ms(ms))
+end
 
-function raft.transfer_leadership(id, ms) return core.request("transfer", id, check_ms(ms)) end
+function raft.transfer_leadership(id, ms)
+  return core.request("transfer", id, check_ms(ms))
+end
 
-function raft.snapshot(ms) return core.request("snapshot", check_ms(ms)) end
+function raft.snapshot(ms)
+  return core.request("snapshot", check_ms(ms))
+end
 
 local waits_count = 0
 
@@ -47,17 +53,22 @@ function raft.wait_leader(ms)
   check_ms(ms)
   core.check()
   local leader = core.status().leader_id
-  if leader then return leader end
+  if leader then
+    return leader
+  end
   local elected = task.event()
   -- The hook has a name, because the script's unnamed hooks are identified by their position.
   waits_count = waits_count + 1
-  local _ <close> = core.observe("leader_elected", function() elected:set() end,
-    { name = "mk.raft.wait_leader " .. waits_count })
+  local _ <close> = core.observe("leader_elected", function()
+    elected:set()
+  end, { name = "mk.raft.wait_leader " .. waits_count })
   elected:wait_until(function()
     leader = core.status().leader_id
     return leader
   end, ms)
-  if leader then return leader end
+  if leader then
+    return leader
+  end
   return nil, core.error("timeout", "no leader was elected in time")
 end
 

@@ -11,16 +11,25 @@ Reconciler.__index = Reconciler
 -- The actions receive copies of the entries, so that modifications made by an action are not mistaken for
 -- configuration changes.
 function Reconciler:start(name, encoded)
-  self.running[name] = { encoded = encoded, instance = self.actions.start(core.msgpack.decode(encoded)) }
+  self.running[name] =
+    { encoded = encoded, instance = self.actions.start(core.msgpack.decode(encoded)) }
 end
 
 -- Returns true if only the placement has changed, and the instance has adopted the new one.
 function Reconciler:try_place(running, encoded)
-  if not self.actions.place then return false end
+  if not self.actions.place then
+    return false
+  end
   local old, new, placement = core.msgpack.decode(running.encoded), core.msgpack.decode(encoded), {}
-  for _, field in ipairs(PLACEMENT) do placement[field], old[field], new[field] = new[field], nil, nil end
-  if core.msgpack.encode(old) ~= core.msgpack.encode(new) then return false end
-  if not self.actions.place(running.instance, placement) then return false end
+  for _, field in ipairs(PLACEMENT) do
+    placement[field], old[field], new[field] = new[field], nil, nil
+  end
+  if core.msgpack.encode(old) ~= core.msgpack.encode(new) then
+    return false
+  end
+  if not self.actions.place(running.instance, placement) then
+    return false
+  end
   running.encoded = encoded
   return true
 end
@@ -46,11 +55,17 @@ function Reconciler:stop_obsolete(wanted)
   for _, name in ipairs(self:list_obsolete(wanted)) do
     local instance, is_removed = self.running[name].instance, not wanted[name]
     self.running[name], stops.pending[name] = nil, true
-    if is_removed then stops.removals = stops.removals + 1 end
+    if is_removed then
+      stops.removals = stops.removals + 1
+    end
     core.spawn(function()
       local ok, err = pcall(self.actions.stop, instance, is_removed)
-      if not ok then stops.err = stops.err or err end
-      if is_removed then stops.removals = stops.removals - 1 end
+      if not ok then
+        stops.err = stops.err or err
+      end
+      if is_removed then
+        stops.removals = stops.removals - 1
+      end
       stops.pending[name] = nil
       stops.changed:set()
     end)
@@ -62,12 +77,16 @@ end
 -- others wait for all removals, because a new entry may be a removed one under another name.
 function Reconciler:start_wanted(waiting, wanted, stops)
   local restarts = {}
-  for name in pairs(stops.pending) do restarts[name] = true end
+  for name in pairs(stops.pending) do
+    restarts[name] = true
+  end
   while #waiting > 0 and not stops.err do
     stops.changed:clear()
     local remaining = {}
     for i, name in ipairs(waiting) do
-      if i % ENTRIES_PER_YIELD == 0 then core.reset_budget() end
+      if i % ENTRIES_PER_YIELD == 0 then
+        core.reset_budget()
+      end
       local running, encoded = self.running[name], wanted[name]
       if stops.pending[name] or not restarts[name] and stops.removals > 0 then
         remaining[#remaining + 1] = name
@@ -79,7 +98,9 @@ function Reconciler:start_wanted(waiting, wanted, stops)
       end
     end
     waiting = remaining
-    if #waiting > 0 then stops.changed:wait() end
+    if #waiting > 0 then
+      stops.changed:wait()
+    end
   end
 end
 
@@ -97,8 +118,14 @@ function Reconciler:apply(entries)
   local stops = self:stop_obsolete(wanted)
   local ok, err = pcall(self.start_wanted, self, order, wanted, stops)
   -- Even after an error, the previous entries must not start while their instances are stopping.
-  if next(stops.pending) then stops.changed:wait_until(function() return not next(stops.pending) end) end
-  if not ok or stops.err then error(err or stops.err, 0) end
+  if next(stops.pending) then
+    stops.changed:wait_until(function()
+      return not next(stops.pending)
+    end)
+  end
+  if not ok or stops.err then
+    error(err or stops.err, 0)
+  end
 end
 
 -- Creates a reconciler from mk.ReconcileActions. `running` maps names to { encoded, instance }.

@@ -2,7 +2,8 @@
 -- to explain an unknown name. tests/lint/released.sh checks that it covers the functions of release 0.4.
 local removed = {}
 
-local UNSTABLE = "only the bundled scripts need it; a new copy of such a script finds it in mk.unstable"
+local UNSTABLE =
+  "only the bundled scripts need it; a new copy of such a script finds it in mk.unstable"
 
 -- Functions by path, methods as CLASS:NAME, fields as CLASS.NAME, events as "event NAME", and options that
 -- have no successor as "FUNCTION option NAME".
@@ -118,18 +119,26 @@ local OPTIONS = {
   sm = { "machine" },
 }
 
-local function describe(name, remedy) return ("%s was removed in release 0.5; %s"):format(name, remedy) end
+local function describe(name, remedy)
+  return ("%s was removed in release 0.5; %s"):format(name, remedy)
+end
 
 --- Returns the error message for a removed name, or nil for any other name.
-function removed.explain(name) return REMEDIES[name] and describe(name, REMEDIES[name]) end
+function removed.explain(name)
+  return REMEDIES[name] and describe(name, REMEDIES[name])
+end
 
 --- Returns true if mk[name] was a table of functions.
-function removed.is_module(name) return name == "job" or name == "sm" end
+function removed.is_module(name)
+  return name == "job" or name == "sm"
+end
 
 --- Returns the error message for a former option of a function that accepts the options `known`, or nil.
 function removed.explain_option(name, known)
   for _, successor in ipairs(OPTIONS[name] or {}) do
-    if known[successor] then return describe("the option " .. name, "use " .. successor) end
+    if known[successor] then
+      return describe("the option " .. name, "use " .. successor)
+    end
   end
 end
 

@@ -7,7 +7,9 @@ local BUSY_MS = 50
 return function(call, ...)
   while true do
     local value, err = call(...)
-    if not err or err.code ~= "busy" then return value, err end
+    if not err or err.code ~= "busy" then
+      return value, err
+    end
     core.sleep(BUSY_MS)
   end
 end

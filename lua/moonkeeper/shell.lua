@@ -9,21 +9,33 @@ local NUMERAL_MAX = 200
 
 local shell = {}
 
-local function start(command, options) return exec.spawn({ "sh", "-c", command }, options) end
+local function start(command, options)
+  return exec.spawn({ "sh", "-c", command }, options)
+end
 
 -- Waits until the process has exited and its output is logged. Returns the same values as os.execute.
 local function wait_for_exit(process)
   local status, err = process:wait()
-  if not status then return nil, err end
-  for _, logged in pairs(process.logged) do logged:wait() end
-  if status.code then return status.code == 0 or nil, "exit", status.code end
+  if not status then
+    return nil, err
+  end
+  for _, logged in pairs(process.logged) do
+    logged:wait()
+  end
+  if status.code then
+    return status.code == 0 or nil, "exit", status.code
+  end
   return nil, "signal", tonumber(status.signal) or core.signal_number(status.signal)
 end
 
 function shell.execute(command)
-  if not command then return true end -- A shell is available.
+  if not command then
+    return true
+  end -- A shell is available.
   local process, err = start(command)
-  if not process then return nil, err end
+  if not process then
+    return nil, err
+  end
   return wait_for_exit(process)
 end
 
@@ -38,10 +50,17 @@ function File:__tostring()
 end
 
 local function check(f, mode)
-  if not f.process then error("attempt to use a closed file", 3) end
+  if not f.process then
+    error("attempt to use a closed file", 3)
+  end
   if mode and f.mode ~= mode then
-    error(("cannot %s: the pipe was opened in mode '%s'"):format(mode == "r" and "read" or "write", f.mode),
-      3)
+    error(
+      ("cannot %s: the pipe was opened in mode '%s'"):format(
+        mode == "r" and "read" or "write",
+        f.mode
+      ),
+      3
+    )
   end
 end
 
@@ -49,7 +68,9 @@ end
 local function has_more(f)
   while f.position > #f.buffer and not f.at_eof do
     local data, err = retry_while_busy(core.process_read, f.process.handle, "stdout", f.offset)
-    if err then error(err, 0) end
+    if err then
+      error(err, 0)
+    end
     f.at_eof = not data
     f.buffer, f.position, f.offset = data or "", 1, f.offset + #(data or "")
   end
@@ -65,12 +86,16 @@ end
 
 local function read_all(f)
   local chunks = {}
-  while has_more(f) do chunks[#chunks + 1] = consume(f) end
+  while has_more(f) do
+    chunks[#chunks + 1] = consume(f)
+  end
   return table.concat(chunks)
 end
 
 local function read_count(f, count)
-  if not has_more(f) then return nil end
+  if not has_more(f) then
+    return nil
+  end
   local chunks = {}
   while count > 0 and has_more(f) do
     local chunk = consume(f, f.position + count - 1)
@@ -80,7 +105,9 @@ local function read_count(f, count)
 end
 
 local function read_line(f, keep_newline)
-  if not has_more(f) then return nil end
+  if not has_more(f) then
+    return nil
+  end
   local chunks = {}
   local stop
   repeat
@@ -103,16 +130,22 @@ local function read_number(f)
   end
   local function digits(set)
     local count = 0
-    while accept(set) do count = count + 1 end
+    while accept(set) do
+      count = count + 1
+    end
     return count
   end
-  while has_more(f) and f.buffer:find("^%s", f.position) do f.position = f.position + 1 end
+  while has_more(f) and f.buffer:find("^%s", f.position) do
+    f.position = f.position + 1
+  end
   accept "[-+]"
   local zero = accept "0"
   local hex = zero and accept "[xX]"
   local digit = hex and "%x" or "%d"
   local count = (zero and not hex and 1 or 0) + digits(digit)
-  if accept "%." then count = count + digits(digit) end
+  if accept "%." then
+    count = count + digits(digit)
+  end
   if count > 0 and accept(hex and "[pP]" or "[eE]") then
     accept "[-+]"
     digits "%d"
@@ -123,13 +156,17 @@ end
 local readers = {
   a = read_all,
   l = read_line,
-  L = function(f) return read_line(f, true) end,
+  L = function(f)
+    return read_line(f, true)
+  end,
   n = read_number,
 }
 
 -- Returns { read, count } for each format. An invalid format raises an error at the given stack level.
 local function parse_formats(formats, level)
-  if formats.n == 0 then formats = { "l", n = 1 } end
+  if formats.n == 0 then
+    formats = { "l", n = 1 }
+  end
   local list = {}
   for i = 1, formats.n do
     local count = type(formats[i]) == "number" and math.tointeger(formats[i])
@@ -147,7 +184,9 @@ local function read(f, list)
   local results = {}
   for i, reader in ipairs(list) do
     results[i] = reader.read(f, reader.count)
-    if results[i] == nil then return table.unpack(results, 1, i) end
+    if results[i] == nil then
+      return table.unpack(results, 1, i)
+    end
   end
   return table.unpack(results, 1, #list)
 end
@@ -178,7 +217,9 @@ function File:write(...)
   for from = 1, #text, WRITE_MAX do
     local part = text:sub(from, from + WRITE_MAX - 1)
     local _, err = retry_while_busy(core.process_write, self.process.handle, part)
-    if err then return nil, err end
+    if err then
+      return nil, err
+    end
   end
   return self
 end
@@ -206,21 +247,33 @@ function File:close()
 end
 
 function File:__close()
-  if self.process then close(self):wait() end
+  if self.process then
+    close(self):wait()
+  end
 end
 
 -- Behaves like io.type for the results of io.popen.
 function shell.type(value)
-  if getmetatable(value) ~= File then return nil end
+  if getmetatable(value) ~= File then
+    return nil
+  end
   return value.process and "file" or "closed file"
 end
 
 function shell.popen(command, mode)
-  local process, err = start(command, { stdout = mode == "r" and "capture" or "log", stdin = mode == "w" })
-  if not process then return nil, err end
+  local process, err =
+    start(command, { stdout = mode == "r" and "capture" or "log", stdin = mode == "w" })
+  if not process then
+    return nil, err
+  end
   return setmetatable({
-    process = process, command = command, mode = mode,
-    buffer = "", position = 1, offset = 0, at_eof = false,
+    process = process,
+    command = command,
+    mode = mode,
+    buffer = "",
+    position = 1,
+    offset = 0,
+    at_eof = false,
   }, File)
 end
 

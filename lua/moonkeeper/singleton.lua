@@ -51,8 +51,12 @@ local prefer_monitor -- exists once a singleton has a preference
 
 local function list_singletons()
   local list = {}
-  for _, self in pairs(by_name) do list[#list + 1] = self end
-  table.sort(list, function(a, b) return a.name < b.name end)
+  for _, self in pairs(by_name) do
+    list[#list + 1] = self
+  end
+  table.sort(list, function(a, b)
+    return a.name < b.name
+  end)
   return list
 end
 
@@ -66,13 +70,21 @@ local function publish()
     self.metrics.running:set(state == "running" and 1 or 0)
     self.metrics.healthy:set(self.healthy and 1 or 0)
     self.metrics.idle:set(self.is_idle and 1 or 0)
-    list[i] = { name = self.name, state = state, holder = node, token = token,
-      moved_by = self.moved_by, is_idle = self.is_idle, pid = self.current and self.current.pid,
+    list[i] = {
+      name = self.name,
+      state = state,
+      holder = node,
+      token = token,
+      moved_by = self.moved_by,
+      is_idle = self.is_idle,
+      pid = self.current and self.current.pid,
       has_preference = (self.rank or self.prefer[1]) and true,
-      has_stayed_up = outages.has_stayed_up(self) or nil, is_futile = failures.is_futile_here(self) or nil,
+      has_stayed_up = outages.has_stayed_up(self) or nil,
+      is_futile = failures.is_futile_here(self) or nil,
       is_fallback = self.is_fallback and self.outage ~= nil or nil, -- until a successor is stable
       failure = failure and { reason = failure.reason, token = failure.token },
-      drain_failure = self.current and self.current.drain_failure }
+      drain_failure = self.current and self.current.drain_failure,
+    }
   end
   core.publish_status("singletons", list)
 end
@@ -84,21 +96,29 @@ local function publish_loop()
   end
 end
 
-local function on_state() unpublished:set() end
+local function on_state()
+  unpublished:set()
+end
 
 -- Updates one singleton, or all of them if the name is nil.
 local function update(name)
-  for _, self in ipairs(name and { by_name[name] } or list_singletons()) do candidate.update(self) end
+  for _, self in ipairs(name and { by_name[name] } or list_singletons()) do
+    candidate.update(self)
+  end
 end
 
 -- The control record NAME requests a move, and NAME/reset a reset.
 local function on_control(name, record, version)
   if record and record.reset then
     resets[record.reset] = version
-    if by_name[record.reset] then candidate.reset(by_name[record.reset], version) end
+    if by_name[record.reset] then
+      candidate.reset(by_name[record.reset], version)
+    end
     return
   end
-  if not by_name[name] then return end
+  if not by_name[name] then
+    return
+  end
   by_name[name].move_request = record
   update(name)
 end
@@ -106,7 +126,9 @@ end
 -- `moonkeeper drain` finds its reasons to wait in the published states. The app's drain report confirms that
 -- those states are more recent than the start of the drain.
 local function on_drain()
-  if unpublished.is_set then publish() end
+  if unpublished.is_set then
+    publish()
+  end
   return {}
 end
 
@@ -114,7 +136,9 @@ end
 local function list_declared()
   local work = {}
   for _, self in pairs(by_name) do
-    if not self.stopped then work[self.title] = self.is_declared end
+    if not self.stopped then
+      work[self.title] = self.is_declared
+    end
   end
   return work
 end
@@ -122,15 +146,21 @@ end
 -- Returns a warning for each preferred node that is not a member. It names the first singleton concerned.
 local function check_preferences()
   local is_known, problems = {}, {}
-  for _, member in ipairs(core.members()) do is_known[member.id] = true end
-  if not is_known[core.info().id] then return problems end -- This node is still joining.
+  for _, member in ipairs(core.members()) do
+    is_known[member.id] = true
+  end
+  if not is_known[core.info().id] then
+    return problems
+  end -- This node is still joining.
   for _, self in ipairs(list_singletons()) do
     for _, id in ipairs(self.prefer) do
       if not is_known[id] then
         is_known[id] = true
-        problems["singleton_prefer/" .. id] = { severity = "warning",
+        problems["singleton_prefer/" .. id] = {
+          severity = "warning",
           cause = ("singleton %s prefers %s, which is not a member"):format(self.name, id),
-          remedy = "Use the IDs from moonkeeper members in the prefer setting" }
+          remedy = "Use the IDs from moonkeeper members in the prefer setting",
+        }
       end
     end
   end
@@ -139,10 +169,14 @@ end
 
 local function start_views()
   has_started = true
-  if core.info().app_version then core.handle(succession.LIST_TOPIC .. core.info().app, list_declared) end
+  if core.info().app_version then
+    core.handle(succession.LIST_TOPIC .. core.info().app, list_declared)
+  end
   rivals.listen(function(name)
     local self = by_name[name]
-    if self then return self, candidate.state(self), outages.get_progress(self) end
+    if self then
+      return self, candidate.state(self), outages.get_progress(self)
+    end
   end)
   nodes.watch(update)
   nodes.on_drain(on_drain)
@@ -155,7 +189,9 @@ local function unregister(self)
   by_name[self.name], stable_tokens[self.name] = nil, self.stable_token or self.former_stable_token
   self.release_account()
   self.leave_roster()
-  for _, metric in pairs(self.metrics) do metric:remove() end
+  for _, metric in pairs(self.metrics) do
+    metric:remove()
+  end
   rivals.count(self, nil)
   on_state()
 end
@@ -177,12 +213,16 @@ Singleton.__index = Singleton
 Singleton.__name = "singleton"
 
 -- Returns the mk.Holder object if this node is the holder, or nil otherwise.
-function Singleton:held() return self.current and self.current:is_valid() and self.current or nil end
+function Singleton:held()
+  return self.current and self.current:is_valid() and self.current or nil
+end
 
 -- Returns true if this node is healthy. Otherwise, returns false and the reason why the last health check
 -- failed.
 function Singleton:is_healthy()
-  if self.healthy then return true end
+  if self.healthy then
+    return true
+  end
   return false, core.error("rejected", self.check_failure)
 end
 
@@ -190,35 +230,51 @@ function Singleton:resign(pause_ms, node)
   if pause_ms ~= nil and (math.type(pause_ms) ~= "integer" or pause_ms < 0) then
     error("resign(pause_ms): pause_ms must be a non-negative integer", 2)
   end
-  if node ~= nil and type(node) ~= "string" then error("resign(pause_ms, node): node must be an ID", 2) end
-  if self.current then candidate.resign(self.current, pause_ms, node) end
+  if node ~= nil and type(node) ~= "string" then
+    error("resign(pause_ms, node): node must be an ID", 2)
+  end
+  if self.current then
+    candidate.resign(self.current, pause_ms, node)
+  end
 end
 
 function Singleton:fail(reason)
-  if type(reason) ~= "string" then error("fail(reason): reason must be a string", 2) end
-  if self.current then candidate.fail(self.current, reason) end
+  if type(reason) ~= "string" then
+    error("fail(reason): reason must be a string", 2)
+  end
+  if self.current then
+    candidate.fail(self.current, reason)
+  end
 end
 
 -- Like fail(), but `restart_in_place` does not apply.
 function Singleton:fail_over(reason)
-  if self.current then candidate.fail(self.current, reason, true) end
+  if self.current then
+    candidate.fail(self.current, reason, true)
+  end
 end
 
 function Singleton:set_starting(is_starting, detail)
   if detail ~= nil and type(detail) ~= "string" then
     error("set_starting(is_starting, detail): detail must be a string", 2)
   end
-  if self.current then candidate.set_starting(self.current, is_starting, detail) end
+  if self.current then
+    candidate.set_starting(self.current, is_starting, detail)
+  end
 end
 
 -- Names the main process of the work, for `moonkeeper singletons list`.
 function Singleton:set_pid(pid)
-  if self.current then self.current.pid = pid end
+  if self.current then
+    self.current.pid = pid
+  end
   on_state()
 end
 
 -- Sets the name and the remedy in the warning about a node that fails the health check.
-function Singleton:describe(description, remedy) self.description, self.remedy = description, remedy end
+function Singleton:describe(description, remedy)
+  self.description, self.remedy = description, remedy
+end
 
 -- Returns true if the singleton has just been moved here from a node that can take it back.
 Singleton.has_fallback = candidate.has_fallback
@@ -226,14 +282,21 @@ Singleton.has_fallback = candidate.has_fallback
 -- Returns this node's view: the holder and its key, the monotonic time of the last failure here, and whether
 -- the node is pausing, comes last because of a failure, and may fill a vacancy.
 function Singleton:state()
-  return { key = keys.path(self.name, "holder"), holder = keys.get(self.name, "holder"),
-    failed_ms = self.failed_ms, is_backing_off = self.backoff_reason ~= nil,
-    is_avoided = failures.penalty(self, core.info().id) > 0, is_eligible = candidate.is_eligible(self) }
+  return {
+    key = keys.path(self.name, "holder"),
+    holder = keys.get(self.name, "holder"),
+    failed_ms = self.failed_ms,
+    is_backing_off = self.backoff_reason ~= nil,
+    is_avoided = failures.penalty(self, core.info().id) > 0,
+    is_eligible = candidate.is_eligible(self),
+  }
 end
 
 -- Declares whether the singleton currently has nothing to do, so that it does not need a holder.
 function Singleton:set_idle(is_idle)
-  if self.is_declared_idle == (is_idle and true or nil) then return end
+  if self.is_declared_idle == (is_idle and true or nil) then
+    return
+  end
   self.is_declared_idle = is_idle and true or nil
   candidate.update(self)
 end
@@ -247,33 +310,66 @@ function Singleton:stop(opts)
   core.wait_task(self.task)
 end
 
-local option_types = { check = "function", interval_ms = "number", rise = "number", fall = "number",
-  prefer = "table", rank = "function", nodes = "table", labels = "table", user = "string",
-  ttl_ms = "number", grace_ms = "number", expiry_grace_ms = "number", renew_ms = "number",
-  start_ms = "number", restart_in_place = "boolean", prepare = "function", exclusive = "boolean" }
-local minimums = { interval_ms = 1, rise = 1, fall = 1, ttl_ms = 100, grace_ms = 0, expiry_grace_ms = 0,
-  renew_ms = 1, start_ms = 0 }
+local option_types = {
+  check = "function",
+  interval_ms = "number",
+  rise = "number",
+  fall = "number",
+  prefer = "table",
+  rank = "function",
+  nodes = "table",
+  labels = "table",
+  user = "string",
+  ttl_ms = "number",
+  grace_ms = "number",
+  expiry_grace_ms = "number",
+  renew_ms = "number",
+  start_ms = "number",
+  restart_in_place = "boolean",
+  prepare = "function",
+  exclusive = "boolean",
+}
+local minimums = {
+  interval_ms = 1,
+  rise = 1,
+  fall = 1,
+  ttl_ms = 100,
+  grace_ms = 0,
+  expiry_grace_ms = 0,
+  renew_ms = 1,
+  start_ms = 0,
+}
 
 local function is_list_of_strings(list)
   for key, value in pairs(list or {}) do
-    if math.type(key) ~= "integer" or key < 1 or key > #list or type(value) ~= "string" then return false end
+    if math.type(key) ~= "integer" or key < 1 or key > #list or type(value) ~= "string" then
+      return false
+    end
   end
   return true
 end
 
 local function check_placement(opts, rank, level)
-  if not is_list_of_strings(opts.prefer) then error("prefer must be a list of node IDs", level) end
+  if not is_list_of_strings(opts.prefer) then
+    error("prefer must be a list of node IDs", level)
+  end
   if not is_list_of_strings(opts.nodes) or opts.nodes and #opts.nodes == 0 then
     error("nodes must be a non-empty list of node IDs", level)
   end
-  if not is_list_of_strings(opts.labels) then error("labels must be a list of strings", level) end
-  if opts.prefer and rank then error("prefer and rank cannot be combined; choose one of them", level) end
+  if not is_list_of_strings(opts.labels) then
+    error("labels must be a list of strings", level)
+  end
+  if opts.prefer and rank then
+    error("prefer and rank cannot be combined; choose one of them", level)
+  end
 end
 
 local function set_placement(self, opts)
   local me, prefer, position = core.info().id, opts.prefer or {}, 1
   -- An unlisted node comes after the last listed one.
-  while prefer[position] and prefer[position] ~= me do position = position + 1 end
+  while prefer[position] and prefer[position] ~= me do
+    position = position + 1
+  end
   self.nodes, self.labels, self.prefer, self.position = opts.nodes, opts.labels, prefer, position
   if prefer_monitor then
     prefer_monitor:wake()
@@ -287,7 +383,9 @@ function Singleton:place(opts)
   names.check_options(opts, { nodes = "table", labels = "table", prefer = "table" }, 2)
   opts = opts or {}
   check_placement(opts, self.rank, 3)
-  if not self:held() or not nodes.allows(opts) then return false end
+  if not self:held() or not nodes.allows(opts) then
+    return false
+  end
   set_placement(self, opts)
   candidate.update(self)
   return true
@@ -297,14 +395,22 @@ local function check_args(name, fn, opts)
   if type(name) ~= "string" or name == "" or #name > NAME_BYTES_MAX then
     error(("singleton name must be a string of 1 to %d bytes"):format(NAME_BYTES_MAX), 3)
   end
-  if type(fn) ~= "function" then error("singleton(name, fn, opts): fn must be a function", 3) end
+  if type(fn) ~= "function" then
+    error("singleton(name, fn, opts): fn must be a function", 3)
+  end
   names.check_options(opts, option_types, 3)
   names.check_integers(opts, minimums, 3)
   check_placement(opts, opts.rank, 4)
-  if opts.prepare and not opts.check then error("prepare requires check", 3) end
+  if opts.prepare and not opts.check then
+    error("prepare requires check", 3)
+  end
   local user_error = opts.user and account.check(opts.user)
-  if user_error then error("user " .. user_error, 3) end
-  if by_name[name] then error(("singleton %s already exists; stop it first"):format(name), 3) end
+  if user_error then
+    error("user " .. user_error, 3)
+  end
+  if by_name[name] then
+    error(("singleton %s already exists; stop it first"):format(name), 3)
+  end
   if core.runs_as_user() then
     error("cannot create a singleton with a user's permissions; create it in the main chunk", 3)
   end
@@ -315,33 +421,64 @@ return function(name, fn, opts)
   check_args(name, fn, opts)
   local ttl_ms, is_exclusive = opts.ttl_ms or TTL_MS, opts.exclusive ~= false
   local self = setmetatable({
-    name = name, fn = fn, user = opts.user, rank = opts.rank,
-    title = succession.SINGLETON .. name, is_declared = core.is_declaring(),
-    ttl_ms = ttl_ms, grace_ms = opts.grace_ms or budget.default_grace_ms(ttl_ms), renew_ms = opts.renew_ms,
-    has_default_grace = not opts.grace_ms, is_exclusive = is_exclusive, outlasts_election = is_exclusive,
-    expiry_grace_ms = opts.expiry_grace_ms, start_ms = opts.start_ms or START_MS,
-    prepare = opts.prepare, check = opts.check, interval_ms = opts.interval_ms or INTERVAL_MS,
-    rise = opts.rise or RISE, fall = opts.fall or FALL,
-    healthy = not opts.check, check_failure = "the health check has not passed yet",
+    name = name,
+    fn = fn,
+    user = opts.user,
+    rank = opts.rank,
+    title = succession.SINGLETON .. name,
+    is_declared = core.is_declaring(),
+    ttl_ms = ttl_ms,
+    grace_ms = opts.grace_ms or budget.default_grace_ms(ttl_ms),
+    renew_ms = opts.renew_ms,
+    has_default_grace = not opts.grace_ms,
+    is_exclusive = is_exclusive,
+    outlasts_election = is_exclusive,
+    expiry_grace_ms = opts.expiry_grace_ms,
+    start_ms = opts.start_ms or START_MS,
+    prepare = opts.prepare,
+    check = opts.check,
+    interval_ms = opts.interval_ms or INTERVAL_MS,
+    rise = opts.rise or RISE,
+    fall = opts.fall or FALL,
+    healthy = not opts.check,
+    check_failure = "the health check has not passed yet",
     failures = 0, -- consecutive errors of fn on this node
-    reset_version = resets[name] or 0, order_version = 0,
+    reset_version = resets[name] or 0,
+    order_version = 0,
     former_stable_token = stable_tokens[name],
-    restart_in_place = opts.restart_in_place, app_version = core.info().app_version,
+    restart_in_place = opts.restart_in_place,
+    app_version = core.info().app_version,
     active_ms = 0, -- when this node last held the singleton or left it to another node
     outage = { since_ms = core.now_ms(), held_ms = core.now_ms() }, -- until a holder is known to work
-    changed = task.event(), unsettled = task.event(), on_state = on_state,
+    changed = task.event(),
+    unsettled = task.event(),
+    on_state = on_state,
   }, Singleton)
   set_placement(self, opts)
   local err = budget.find_error(self, 0)
-  if err then error(("cannot create singleton %s: %s"):format(name, err), 2) end
-  if not has_started then start_views() end
+  if err then
+    error(("cannot create singleton %s: %s"):format(name, err), 2)
+  end
+  if not has_started then
+    start_views()
+  end
   self.release_account, self.metrics = accounts.use(self), new_metrics(name)
   self.leave_roster = roster.add {
-    id = "singleton/" .. name, title = self.title, placement = self,
-    is_stopped = function() return self.is_idle or orders.get(name).is_stopped end,
-    has_orders = function() return orders.is_synced end,
-    is_down = function(is_first) return trial.is_down(self, is_first) end,
-    judge = function(current) return trial.judge(self, current) end,
+    id = "singleton/" .. name,
+    title = self.title,
+    placement = self,
+    is_stopped = function()
+      return self.is_idle or orders.get(name).is_stopped
+    end,
+    has_orders = function()
+      return orders.is_synced
+    end,
+    is_down = function(is_first)
+      return trial.is_down(self, is_first)
+    end,
+    judge = function(current)
+      return trial.judge(self, current)
+    end,
   }
   self.task = core.spawn_daemon(run, self)
   core.set_urgent(self.task, true)

@@ -31,7 +31,8 @@ local WARNING_MS, ERROR_MS = 2000, 90000 -- durations after which a wait is repo
 ---@field is_removed boolean? True if the wanted version lacks the work.
 
 local succession = {
-  SINGLETON = "singleton ", LEADER_WORK = "leader-only work ", -- A title is one of these and a name.
+  SINGLETON = "singleton ",
+  LEADER_WORK = "leader-only work ", -- A title is one of these and a name.
   REFRESH_TOPIC = "moonkeeper.declarations", -- makes an app manager verify what it has stored
   LIST_TOPIC = "moonkeeper.singletons.", -- followed by the name of the app that answers
 }
@@ -40,17 +41,23 @@ local me = core.info().id
 
 -- ---- replicated state ----------------------------------------------------------------------------
 
-function succession.key(app, node) return ("%s%s/node=%s"):format(PREFIX, app, node) end
+function succession.key(app, node)
+  return ("%s%s/node=%s"):format(PREFIX, app, node)
+end
 
 --- Returns the name in a title of the given kind, or nil.
 function succession.parse_title(title, kind)
   return title:sub(1, #kind) == kind and title:sub(#kind + 1) or nil
 end
 
-local function is_singleton(title) return succession.parse_title(title, succession.SINGLETON) ~= nil end
+local function is_singleton(title)
+  return succession.parse_title(title, succession.SINGLETON) ~= nil
+end
 
 local function is_title(value)
-  if type(value) ~= "string" then return false end
+  if type(value) ~= "string" then
+    return false
+  end
   return is_singleton(value) or succession.parse_title(value, succession.LEADER_WORK) ~= nil
 end
 
@@ -59,8 +66,11 @@ local function parse_declarations(value)
   local declarations = {}
   for i, element in ipairs(stored.table(value)) do
     local fields, work = stored.table(element), {}
-    for title in pairs(stored.table(fields.work)) do work[title] = is_title(title) or nil end
-    declarations[i] = { version = stored.count(fields.version), work = work, has_ended = fields.has_ended }
+    for title in pairs(stored.table(fields.work)) do
+      work[title] = is_title(title) or nil
+    end
+    declarations[i] =
+      { version = stored.count(fields.version), work = work, has_ended = fields.has_ended }
   end
   return declarations
 end
@@ -69,11 +79,18 @@ end
 --- read fails. The declarations of a node begin with that of its latest version.
 function succession.list_records(app)
   local items, records = kv.list(app and succession.key(app, "") or PREFIX, { read = "local" }), {}
-  if not items then return nil end
+  if not items then
+    return nil
+  end
   for _, item in ipairs(items) do
     local name, node = item.key:match("^([^/]+)/node=(.+)$", #PREFIX + 1)
-    records[#records + 1] = name and
-      { app = name, node = node, declarations = parse_declarations(item.value), key_version = item.version }
+    records[#records + 1] = name
+      and {
+        app = name,
+        node = node,
+        declarations = parse_declarations(item.value),
+        key_version = item.version,
+      }
   end
   return records
 end
@@ -81,7 +98,9 @@ end
 --- Returns false if the node is known not to have the lease that the work needs.
 function succession.may_hold(node, title)
   local name = succession.parse_title(title, succession.SINGLETON)
-  if not name then return (core.status().leader_id or node) == node end
+  if not name then
+    return (core.status().leader_id or node) == node
+  end
   local holder, err = kv.get(keys.path(name, "holder"), { read = "local" })
   return err ~= nil or holder == node
 end
@@ -97,11 +116,15 @@ end
 
 -- Returns the title of work in the declaration that may be running on the node and is not in `kept`, or nil.
 local function find_leftover(node, declaration, kept)
-  if declaration.has_ended then return nil end
+  if declaration.has_ended then
+    return nil
+  end
   for _, title in ipairs(names.sorted_keys(declaration.work)) do
     if not kept[title] and succession.may_hold(node, title) then
       -- The declaration that a downgraded leader has left behind would never end.
-      if is_singleton(title) or request_refresh(node) then return title end
+      if is_singleton(title) or request_refresh(node) then
+        return title
+      end
     end
   end
 end
@@ -114,25 +137,33 @@ end
 local function read_view(app)
   local records = succession.list_records(app)
   local apps = records and core.request("query", "mk.apps", "list", nil, { read = "local" })
-  if not apps then return nil end
+  if not apps then
+    return nil
+  end
   -- A script can declare different work on each node, so a version has the work of all of them.
   local by_version, own = {}, nil
   for _, record in ipairs(records) do
-    if record.node == me then own = record.declarations[1] end
+    if record.node == me then
+      own = record.declarations[1]
+    end
     for _, declaration in ipairs(record.declarations) do
       local work = by_version[declaration.version] or {}
-      for title in pairs(declaration.work) do work[title] = true end
+      for title in pairs(declaration.work) do
+        work[title] = true
+      end
       by_version[declaration.version] = work
     end
   end
   local view = { own = own and own.work or {}, wanted = {}, leftovers = {} }
   local wanted = apps[app] and (apps[app].candidate or apps[app].current)
-  if wanted then view.wanted = by_version[wanted.id] end
+  if wanted then
+    view.wanted = by_version[wanted.id]
+  end
   for _, record in ipairs(own and records or {}) do
     for _, declaration in ipairs(record.declarations) do
       local title = find_leftover(record.node, declaration, by_version[own.version])
-      view.leftovers[#view.leftovers + 1] =
-        title and { title = title, node = record.node, companions = by_version[declaration.version] }
+      view.leftovers[#view.leftovers + 1] = title
+        and { title = title, node = record.node, companions = by_version[declaration.version] }
     end
   end
   return view
@@ -142,8 +173,10 @@ end
 local function find_conflict(view, title)
   for _, leftover in ipairs(view.leftovers) do
     if not leftover.companions[title] then
-      return { node = leftover.node,
-        reason = ("%s waits until %s has ended on %s"):format(title, leftover.title, leftover.node) }
+      return {
+        node = leftover.node,
+        reason = ("%s waits until %s has ended on %s"):format(title, leftover.title, leftover.node),
+      }
     end
   end
 end
@@ -154,7 +187,9 @@ function succession.find_any_conflict(app)
   local view = read_view(app)
   for _, title in ipairs(names.sorted_keys(view and view.own or {})) do
     local conflict = find_conflict(view, title)
-    if conflict then return conflict end
+    if conflict then
+      return conflict
+    end
   end
 end
 
@@ -177,7 +212,9 @@ end
 ---@return succession.Obstacle?
 function succession.find_obstacle(title)
   local view = read_shared_view()
-  if not view then return { reason = title .. " waits until this node can read the app's declarations" } end
+  if not view then
+    return { reason = title .. " waits until this node can read the app's declarations" }
+  end
   if not view.own[title] then
     if not view.is_refreshing then -- One request serves all callers that share the view.
       view.is_refreshing = true
@@ -194,12 +231,16 @@ end
 local reporter -- title of the work whose wait is reported; one problem stands for all waits of the app
 
 local function report_wait(title, obstacle, waited_ms)
-  if (reporter or title) ~= title then return end
+  if (reporter or title) ~= title then
+    return
+  end
   if obstacle and not obstacle.is_removed and waited_ms >= WARNING_MS then
     reporter = title
-    core.health.report("succession", { cause = obstacle.reason,
+    core.health.report("succession", {
+      cause = obstacle.reason,
       severity = waited_ms < ERROR_MS and "warning" or nil,
-      remedy = "Wait, or see the problems and the log of that node" })
+      remedy = "Wait, or see the problems and the log of that node",
+    })
   elseif reporter then
     reporter = nil
     core.health.clear "succession"
@@ -210,20 +251,30 @@ end
 ---@param pause fun(ms: integer, reason: string): boolean? Sleeps. Returns true to abandon the wait.
 function succession.wait(title, pause)
   local since_ms, poll_ms = core.now_ms(), POLL_MIN_MS
-  local _ <close> = setmetatable({}, { __close = function() report_wait(title, nil) end })
+  local _ <close> = setmetatable({}, {
+    __close = function()
+      report_wait(title, nil)
+    end,
+  })
   while true do
     local obstacle = succession.find_obstacle(title)
-    if not obstacle then return end
+    if not obstacle then
+      return
+    end
     report_wait(title, obstacle, core.now_ms() - since_ms)
     -- All waits end at multiples of the interval, so that they share their next read.
-    if pause(poll_ms - core.now_ms() % poll_ms, obstacle.reason) then return end
+    if pause(poll_ms - core.now_ms() % poll_ms, obstacle.reason) then
+      return
+    end
     poll_ms = math.min(2 * poll_ms, POLL_MAX_MS)
   end
 end
 
 --- Performs one run of declared leader-only work.
 function succession.run_leader_work(name, fn, holder)
-  succession.wait(succession.LEADER_WORK .. name, function(ms) core.sleep(ms) end)
+  succession.wait(succession.LEADER_WORK .. name, function(ms)
+    core.sleep(ms)
+  end)
   return fn(holder)
 end
 

@@ -9,7 +9,9 @@ end
 -- If the callback fails, its tasks end before its deferred functions release what those tasks use.
 local UNWIND = setmetatable({}, {
   __close = function(_, err)
-    if err ~= nil then core.defer(stop_children) end
+    if err ~= nil then
+      core.defer(stop_children)
+    end
   end,
 })
 
@@ -30,6 +32,8 @@ return function(where, fn, ...)
   core.set_owner(owner, true)
   core.wait_task(owner) -- Unlike join, this leaves the error to be reported.
   local result, err = owner:join()
-  if core.failed(owner) then return false, err, core.health.describe_error(err, owner) end
+  if core.failed(owner) then
+    return false, err, core.health.describe_error(err, owner)
+  end
   return true, result
 end

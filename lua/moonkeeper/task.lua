@@ -12,21 +12,29 @@ local task = {
 
 -- Sleeps until the given wall-clock time.
 function task.sleep_until(wall_ms)
-  if type(wall_ms) ~= "number" then error("duration in ms must be a number, got " .. type(wall_ms), 2) end
+  if type(wall_ms) ~= "number" then
+    error("duration in ms must be a number, got " .. type(wall_ms), 2)
+  end
   core.sleep(math.max(0, wall_ms - core.wall_ms()))
 end
 
 local function raise_if_canceled(ok, ...)
-  if not ok then core.check() end
+  if not ok then
+    core.check()
+  end
   return ok, ...
 end
 
 -- Like pcall, but propagates the cancellation of the current task.
-function task.try(fn, ...) return raise_if_canceled(pcall(fn, ...)) end
+function task.try(fn, ...)
+  return raise_if_canceled(pcall(fn, ...))
+end
 
 -- Returns the results of a joined task, or propagates its error.
 local function unwrap_results(child, ...)
-  if core.failed(child) then error((select(2, ...)), 0) end
+  if core.failed(child) then
+    error((select(2, ...)), 0)
+  end
   return ...
 end
 
@@ -37,25 +45,39 @@ function task.scope(fn, ...)
     core.defer(function() -- Other deferred functions may have spawned tasks.
       core.cancel_children("scope finished")
       local child_error = core.join_children()
-      if child_error ~= nil then error(child_error, 0) end
+      if child_error ~= nil then
+        error(child_error, 0)
+      end
     end)
     local results = table.pack(core.try(fn, ...))
-    if not results[1] then core.cancel_children("scope failed") end
+    if not results[1] then
+      core.cancel_children("scope failed")
+    end
     local child_error = core.join_children()
-    if child_error ~= nil then error(child_error, 0) end
-    if not results[1] then error(results[2], 0) end
+    if child_error ~= nil then
+      error(child_error, 0)
+    end
+    if not results[1] then
+      error(results[2], 0)
+    end
     return table.unpack(results, 2, results.n)
   end, ...)
   return unwrap_results(child, child:join())
 end
 
-local Run = { __close = function(run) run.finished = true end }
+local Run = {
+  __close = function(run)
+    run.finished = true
+  end,
+}
 
 -- Runs fn for at most ms. Returns its results, or nil and a timeout error, and propagates its
 -- errors. Child tasks are canceled and get a limited time to unwind before this function returns.
 -- The results of fn are returned even if leftover processes had to be killed.
 function task.with_timeout(ms, fn, ...)
-  if type(ms) ~= "number" then error("duration in ms must be a number, got " .. type(ms), 2) end
+  if type(ms) ~= "number" then
+    error("duration in ms must be a number, got " .. type(ms), 2)
+  end
   core.until_ms(ms) -- Validates ms before fn starts.
   local run = setmetatable({}, Run)
   local child = core.spawn_block(function(...)
@@ -85,7 +107,9 @@ end
 -- If calls return nil and an error, a second table holds those errors. The first raised error cancels the
 -- remaining calls and is propagated.
 function task.map(list, limit, fn)
-  if type(limit) ~= "number" or limit < 1 then error("map(list, limit, fn): limit must be at least 1", 2) end
+  if type(limit) ~= "number" or limit < 1 then
+    error("map(list, limit, fn): limit must be at least 1", 2)
+  end
   local results, errors, next_index, count = {}, {}, 1, #list
   local function worker()
     while next_index <= count do
@@ -93,14 +117,20 @@ function task.map(list, limit, fn)
       next_index = index + 1
       local result, err = fn(list[index], index)
       results[index] = result
-      if result == nil then errors[index] = err end
+      if result == nil then
+        errors[index] = err
+      end
     end
   end
   task.scope(function()
-    for _ = 1, math.min(limit, count) do core.spawn(worker) end
+    for _ = 1, math.min(limit, count) do
+      core.spawn(worker)
+    end
   end)
   for index = 1, count do
-    if errors[index] ~= nil then return results, errors[index], errors end
+    if errors[index] ~= nil then
+      return results, errors[index], errors
+    end
   end
   return results
 end
@@ -117,14 +147,18 @@ local function new_ring()
 end
 
 local function unlink(waiter)
-  if not waiter.next then return end
+  if not waiter.next then
+    return
+  end
   waiter.prev.next = waiter.next
   waiter.next.prev = waiter.prev
   waiter.next = nil
 end
 
 local function link(ring, waiter, must_wait, subject)
-  if not must_wait(subject) then return false end
+  if not must_wait(subject) then
+    return false
+  end
   waiter.prev, waiter.next = ring.prev, ring
   ring.prev.next = waiter
   ring.prev = waiter
@@ -135,7 +169,9 @@ end
 local function wait_in(ring, ms, must_wait, subject)
   core.until_ms(ms) -- Validates ms.
   local waiter = { task = core.current(), ticket = core.ticket() }
-  if not core.call_atomic(link, ring, waiter, must_wait, subject) then return true end
+  if not core.call_atomic(link, ring, waiter, must_wait, subject) then
+    return true
+  end
   local reason = core.park(ms)
   if reason ~= "woken" then
     core.call_atomic(unlink, waiter)
@@ -148,12 +184,16 @@ local function wake_first(ring)
   while ring.next ~= ring do
     local waiter = ring.next
     unlink(waiter)
-    if core.wake(waiter.task, waiter.ticket) then return true end
+    if core.wake(waiter.task, waiter.ticket) then
+      return true
+    end
   end
   return false
 end
 
-local function wake_one(ring) return core.call_atomic(wake_first, ring) end
+local function wake_one(ring)
+  return core.call_atomic(wake_first, ring)
+end
 
 local Event = {}
 Event.__index = Event
@@ -161,12 +201,17 @@ Event.__name = "event"
 
 function Event:set()
   self.is_set = true
-  while wake_one(self.waiters) do end
+  while wake_one(self.waiters) do
+  end
 end
 
-function Event:clear() self.is_set = false end
+function Event:clear()
+  self.is_set = false
+end
 
-local function is_unset(event) return not event.is_set end
+local function is_unset(event)
+  return not event.is_set
+end
 
 -- Returns true once the event is set, or false on timeout.
 function Event:wait(ms)
@@ -181,24 +226,34 @@ function Event:wait_until(condition, ms)
   core.check()
   repeat
     self:clear()
-    if condition() then return true end
+    if condition() then
+      return true
+    end
     -- wait() ignores the time limit if the event was set while the condition yielded.
     local left_ms = until_ms and math.max(0, until_ms - core.now_ms())
   until not self:wait(left_ms) or left_ms == 0
   return false
 end
 
-function task.event() return setmetatable({ is_set = false, waiters = new_ring() }, Event) end
+function task.event()
+  return setmetatable({ is_set = false, waiters = new_ring() }, Event)
+end
 
 local Channel = {}
 Channel.__index = Channel
 Channel.__name = "channel"
 
-local function is_full(channel) return channel.count >= channel.capacity end
-local function is_empty(channel) return channel.count == 0 end
+local function is_full(channel)
+  return channel.count >= channel.capacity
+end
+local function is_empty(channel)
+  return channel.count == 0
+end
 
 local function try_push(channel, value)
-  if is_full(channel) then return false end
+  if is_full(channel) then
+    return false
+  end
   channel.last = channel.last + 1
   channel.items[channel.last] = value
   channel.count = channel.count + 1
@@ -206,7 +261,9 @@ local function try_push(channel, value)
 end
 
 local function try_pop(channel)
-  if is_empty(channel) then return nil end
+  if is_empty(channel) then
+    return nil
+  end
   local value = channel.items[channel.first]
   channel.items[channel.first] = nil
   channel.first = channel.first + 1
@@ -216,9 +273,13 @@ end
 
 -- Waits while the channel is full.
 function Channel:send(value)
-  if value == nil then error("cannot send nil", 2) end
+  if value == nil then
+    error("cannot send nil", 2)
+  end
   core.reset_budget()
-  while not core.call_atomic(try_push, self, value) do wait_in(self.senders, nil, is_full, self) end
+  while not core.call_atomic(try_push, self, value) do
+    wait_in(self.senders, nil, is_full, self)
+  end
   wake_one(self.receivers)
 end
 
@@ -231,7 +292,9 @@ function Channel:recv(ms)
     local left = until_ms and math.max(0, until_ms - core.now_ms())
     local woken = wait_in(self.receivers, left, is_empty, self)
     value = core.call_atomic(try_pop, self)
-    if value == nil and not woken then return nil, core.error("timeout", "timed out waiting for a value") end
+    if value == nil and not woken then
+      return nil, core.error("timeout", "timed out waiting for a value")
+    end
   end
   wake_one(self.senders)
   return value
@@ -240,8 +303,12 @@ end
 function task.channel(capacity)
   return setmetatable({
     capacity = math.max(1, capacity or 1),
-    count = 0, first = 1, last = 0,
-    items = {}, senders = new_ring(), receivers = new_ring(),
+    count = 0,
+    first = 1,
+    last = 0,
+    items = {},
+    senders = new_ring(),
+    receivers = new_ring(),
   }, Channel)
 end
 

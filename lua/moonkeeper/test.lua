@@ -13,8 +13,20 @@ local t = {
   requires = cases.requires,
 }
 
-for _, name in ipairs { "eq", "ne", "gt", "ge", "lt", "le", "ok", "err", "match", "fail", "has_error",
-  "error_matches" } do
+for _, name in ipairs {
+  "eq",
+  "ne",
+  "gt",
+  "ge",
+  "lt",
+  "le",
+  "ok",
+  "err",
+  "match",
+  "fail",
+  "has_error",
+  "error_matches",
+} do
   t[name] = expect[name]
 end
 
@@ -22,7 +34,9 @@ end
 -- its invariants are checked at the end of the block.
 function t.cluster(options)
   local mode = cases.mode()
-  if not mode then error("t.cluster must be called inside t.it(name, function(mode) ... end)", 2) end
+  if not mode then
+    error("t.cluster must be called inside t.it(name, function(mode) ... end)", 2)
+  end
   return Cluster.new(options, mode)
 end
 

@@ -10,21 +10,27 @@ local Timer = {}
 Timer.__index = Timer
 Timer.__name = "timer"
 
-function Timer:cancel() self.task:cancel("timer canceled") end
+function Timer:cancel()
+  self.task:cancel("timer canceled")
+end
 
 -- Calls fn periodically. Calls never overlap, and ticks missed during a slow call are skipped.
 function timer.every(ms, fn)
   if type(ms) ~= "number" or ms <= 0 then
     error("every(ms, fn): ms must be a positive number, got " .. names.describe_number(ms), 2)
   end
-  if type(fn) ~= "function" then error("every(ms, fn): fn must be a function", 2) end
+  if type(fn) ~= "function" then
+    error("every(ms, fn): fn must be a function", 2)
+  end
   return setmetatable({
     task = core.spawn_timer(function()
       local at, call = core.now_ms(), callback.periodic("timer", fn)
       while true do
         local now = core.now_ms()
         at = at + ms
-        if at <= now then at = at + ((now - at) // ms + 1) * ms end
+        if at <= now then
+          at = at + ((now - at) // ms + 1) * ms
+        end
         core.sleep_until(at)
         call()
       end
@@ -37,7 +43,9 @@ function timer.after(ms, fn)
   if type(ms) ~= "number" or ms < 0 then
     error("after(ms, fn): ms must be a non-negative number, got " .. names.describe_number(ms), 2)
   end
-  if type(fn) ~= "function" then error("after(ms, fn): fn must be a function", 2) end
+  if type(fn) ~= "function" then
+    error("after(ms, fn): fn must be a function", 2)
+  end
   return setmetatable({
     task = core.spawn_timer(function()
       core.sleep(ms)

@@ -19,11 +19,21 @@ local unstable = {
   health = { is_rejected = trial.is_rejected, publish = require("moonkeeper.health").publish },
   http = {},
   job = {
-    fields = job.fields, setting = job.setting, load_handler = job.load_handler,
-    lease_timing = job.lease_timing, backoff_ms = job.backoff_ms, process_id = job.process_id,
-    spawn = program.spawn, describe_exit = program.describe_exit, save_output = program.save_output,
-    watch_nodes = nodes.watch, allows = nodes.allows, is_eligible = nodes.is_eligible,
-    is_witness = nodes.is_witness, control_key = controls.key, read_control = controls.read,
+    fields = job.fields,
+    setting = job.setting,
+    load_handler = job.load_handler,
+    lease_timing = job.lease_timing,
+    backoff_ms = job.backoff_ms,
+    process_id = job.process_id,
+    spawn = program.spawn,
+    describe_exit = program.describe_exit,
+    save_output = program.save_output,
+    watch_nodes = nodes.watch,
+    allows = nodes.allows,
+    is_eligible = nodes.is_eligible,
+    is_witness = nodes.is_witness,
+    control_key = controls.key,
+    read_control = controls.read,
   },
   lead = {},
   lease = {},
@@ -34,31 +44,46 @@ local unstable = {
 }
 
 --- Returns the state quota and this node's usage, as { limit_bytes, reserve_limit_bytes, used_bytes }.
-function unstable.cluster.quota() return core.request "quota" end
+function unstable.cluster.quota()
+  return core.request "quota"
+end
 
 --- Returns the result of the RPC method `status` for a member, by default this node.
 function unstable.cluster.status(id)
-  if id ~= nil and type(id) ~= "string" then error("member ID must be a string, got " .. type(id), 2) end
+  if id ~= nil and type(id) ~= "string" then
+    error("member ID must be a string, got " .. type(id), 2)
+  end
   return core.request("status", id)
 end
 
 --- Returns the user name for a token, or nil and a `denied` error if the token is invalid.
 function unstable.http.user_of(token)
-  if type(token) ~= "string" then error("user_of(token): token must be a string", 2) end
+  if type(token) ~= "string" then
+    error("user_of(token): token must be a string", 2)
+  end
   return core.request("user_of", token)
 end
 
 --- Calls `suspend` on the remaining nodes when a shutdown is about to end the quorum; see job/shutdown.lua.
-function unstable.job.quorum_guard(suspend) return require("moonkeeper.job.shutdown").new_guard(suspend) end
+function unstable.job.quorum_guard(suspend)
+  return require("moonkeeper.job.shutdown").new_guard(suspend)
+end
 
 --- Calls a function of mk.fs under another account; see job/files.lua.
-function unstable.job.access_file(...) return require "moonkeeper.job.files"(...) end
+function unstable.job.access_file(...)
+  return require "moonkeeper.job.files"(...)
+end
 
 --- Subjects work that no operator can stop to the rules for accounts and trials. Returns a function that
 --- withdraws it.
 ---@param work roster.Work Without is_stopped and has_orders.
 function unstable.job.declare(work)
-  work.is_stopped, work.has_orders = function() return false end, function() return true end
+  work.is_stopped, work.has_orders =
+    function()
+      return false
+    end, function()
+      return true
+    end
   local release_account = require("moonkeeper.job.accounts").use(work.placement)
   local leave_roster = require("moonkeeper.job.roster").add(work)
   return function()
@@ -68,37 +93,77 @@ function unstable.job.declare(work)
 end
 
 --- Lets the current task and its future children run between long computations, as lease renewals do.
-function unstable.task.set_urgent() core.set_urgent(core.current(), true) end
+function unstable.task.set_urgent()
+  core.set_urgent(core.current(), true)
+end
 
 --- Waits until the children of the current task have ended. A task that is canceled does not do so by itself.
-function unstable.task.wait_children() core.join_children() end
+function unstable.task.wait_children()
+  core.join_children()
+end
 
 -- The remaining functions expose private methods, which `moonkeeper lint` would reject.
 
-function unstable.lead.check(lead) return lead:check() end
+function unstable.lead.check(lead)
+  return lead:check()
+end
 
-function unstable.lease.phase(lease) return lease:phase() end
-function unstable.lease.clear_problems(lease) return lease:clear_problems() end
-function unstable.lease.wait_renewal(lease, ms) return lease:wait_renewal(ms) end
+function unstable.lease.phase(lease)
+  return lease:phase()
+end
+function unstable.lease.clear_problems(lease)
+  return lease:clear_problems()
+end
+function unstable.lease.wait_renewal(lease, ms)
+  return lease:wait_renewal(ms)
+end
 
-function unstable.queue.set_hooks(queue, hooks) return queue:set_hooks(hooks) end
-function unstable.queue.kind(queue, name) return queue:kind(name) end
-function unstable.queue.watch(queue, fn) return queue:watch(fn) end
-function unstable.queue.advance(queue, kind, change) return queue:advance(kind, change) end
+function unstable.queue.set_hooks(queue, hooks)
+  return queue:set_hooks(hooks)
+end
+function unstable.queue.kind(queue, name)
+  return queue:kind(name)
+end
+function unstable.queue.watch(queue, fn)
+  return queue:watch(fn)
+end
+function unstable.queue.advance(queue, kind, change)
+  return queue:advance(kind, change)
+end
 
-function unstable.singleton.state(singleton) return singleton:state() end
-function unstable.singleton.set_idle(singleton, is_idle) return singleton:set_idle(is_idle) end
-function unstable.singleton.place(singleton, placement) return singleton:place(placement) end
-function unstable.singleton.set_pid(singleton, pid) return singleton:set_pid(pid) end
-function unstable.singleton.fail_over(singleton, reason) return singleton:fail_over(reason) end
-function unstable.singleton.describe(singleton, name, remedy) return singleton:describe(name, remedy) end
-function unstable.singleton.has_fallback(singleton) return singleton:has_fallback() end
+function unstable.singleton.state(singleton)
+  return singleton:state()
+end
+function unstable.singleton.set_idle(singleton, is_idle)
+  return singleton:set_idle(is_idle)
+end
+function unstable.singleton.place(singleton, placement)
+  return singleton:place(placement)
+end
+function unstable.singleton.set_pid(singleton, pid)
+  return singleton:set_pid(pid)
+end
+function unstable.singleton.fail_over(singleton, reason)
+  return singleton:fail_over(reason)
+end
+function unstable.singleton.describe(singleton, name, remedy)
+  return singleton:describe(name, remedy)
+end
+function unstable.singleton.has_fallback(singleton)
+  return singleton:has_fallback()
+end
 
-function unstable.watch.wait(watch) return watch:wait() end
-function unstable.watch.progress(watch) return watch:progress() end
+function unstable.watch.wait(watch)
+  return watch:wait()
+end
+function unstable.watch.progress(watch)
+  return watch:progress()
+end
 
 for name, part in pairs(unstable) do
-  if type(part) == "table" then names.strict(part, "mk.unstable." .. name) end
+  if type(part) == "table" then
+    names.strict(part, "mk.unstable." .. name)
+  end
 end
 
 return unstable

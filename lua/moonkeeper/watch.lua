@@ -42,10 +42,14 @@ local queued_bytes = 0 -- bytes in all queues
 
 -- `taken` counts the changes of the entry `taken_index` that the reader has removed. `held` is the list of
 -- all queued changes while they are held; see offer().
-local function new_queue() return { first = 1, last = 0, bytes = 0, taken_index = 0, taken = 0 } end
+local function new_queue()
+  return { first = 1, last = 0, bytes = 0, taken_index = 0, taken = 0 }
+end
 
 local function drop_queue(watch)
-  if watch.queue.last == 0 then return end
+  if watch.queue.last == 0 then
+    return
+  end
   queued_bytes = queued_bytes - watch.queue.bytes
   watch.queue = new_queue()
 end
@@ -69,10 +73,14 @@ end
 
 local function index_remove(bags, key, item)
   bag_remove(bags[key], item)
-  if #bags[key] == 0 then bags[key] = nil end
+  if #bags[key] == 0 then
+    bags[key] = nil
+  end
 end
 
-local function copy_bag(bag) return table.move(bag, 1, #bag, 1, {}) end
+local function copy_bag(bag)
+  return table.move(bag, 1, #bag, 1, {})
+end
 
 -- The reader has already received the first `skip` changes of the entry at `index`.
 local function enter_history(watch, index, skip)
@@ -84,36 +92,52 @@ end
 -- outside the Lua heap, and is charged to the watch's user until it is closed. history_index then refers to
 -- the next batch.
 local function close_batch(watch)
-  if watch.history then watch.history.batch:close() end
+  if watch.history then
+    watch.history.batch:close()
+  end
   watch.history = nil
 end
 
 local function leave_history(watch)
   close_batch(watch)
-  if watch.history_index then bag_remove(behind, watch) end
+  if watch.history_index then
+    bag_remove(behind, watch)
+  end
   watch.history_index = nil
 end
 
 -- Returns true if some changes are neither in the current batch nor in the queue, which is then empty.
-local function needs_history(watch) return watch.history_index and watch.history_index < watch.from end
+local function needs_history(watch)
+  return watch.history_index and watch.history_index < watch.from
+end
 
 -- Moves to the next change that the queue does not contain.
 local function advance_history(watch)
   local index = watch.history.batch:next()
   watch.history.index = index
-  if index and index < watch.from then return end
-  if needs_history(watch) then close_batch(watch) else leave_history(watch) end
+  if index and index < watch.from then
+    return
+  end
+  if needs_history(watch) then
+    close_batch(watch)
+  else
+    leave_history(watch)
+  end
 end
 
 local function remove(watch)
-  if watch.closed then return end
+  if watch.closed then
+    return
+  end
   watch.closed, watch.idle_from = true, false
   core.unwatch_prefix(watch.registration)
   drop_queue(watch)
   leave_history(watch)
   bag_remove(all, watch)
   index_remove(by_prefix, watch.prefix, watch)
-  if watch.owner then index_remove(by_owner, watch.owner, watch) end
+  if watch.owner then
+    index_remove(by_owner, watch.owner, watch)
+  end
   local length = #watch.prefix
   lengths[length] = lengths[length] > 1 and lengths[length] - 1 or nil
 end
@@ -122,7 +146,13 @@ end
 
 -- Returns true if the next event can come only from the queue, provided that the reader is authorized.
 local function is_caught_up(watch)
-  return not (watch.closed or watch.failure or watch.must_list or watch.listed or watch.history_index)
+  return not (
+    watch.closed
+    or watch.failure
+    or watch.must_list
+    or watch.listed
+    or watch.history_index
+  )
 end
 
 -- Makes the watch read its queued changes, and those of the log entries `first` through `last`, from the
@@ -167,8 +197,12 @@ local function skip_entries(first, last)
   for _, watch in ipairs(core.call_atomic(copy_bag, all)) do
     core.reset_budget()
     local from = math.max(first, first_wanted_index(watch))
-    local is_affected = from <= last and not watch.closed and not is_unchanged(watch, from, last, answers)
-    if is_affected and not watch.closed then core.call_atomic(fall_behind, watch, from, last) end
+    local is_affected = from <= last
+      and not watch.closed
+      and not is_unchanged(watch, from, last, answers)
+    if is_affected and not watch.closed then
+      core.call_atomic(fall_behind, watch, from, last)
+    end
   end
 end
 
@@ -179,7 +213,9 @@ local function reserve_bytes(watch, bytes, index)
     local victim = watch
     if watch.queue.bytes + bytes <= QUEUES_BYTES_MAX // #all then
       for _, other in ipairs(all) do
-        if other.queue.bytes > victim.queue.bytes then victim = other end
+        if other.queue.bytes > victim.queue.bytes then
+          victim = other
+        end
       end
     end
     fall_behind(victim, index, index)
@@ -188,13 +224,17 @@ end
 
 -- change: { index, encoded }, shared between watches.
 local function enqueue(watch, change)
-  if watch.closed or watch.failure or change.index < first_wanted_index(watch) then return end
+  if watch.closed or watch.failure or change.index < first_wanted_index(watch) then
+    return
+  end
   local queue, bytes = watch.queue, #change.encoded
   if needs_history(watch) or queue.last - queue.first >= watch.capacity then
     return fall_behind(watch, change.index, change.index)
   end
   reserve_bytes(watch, bytes, change.index)
-  if change.index < watch.from then return end -- Its own queue was discarded.
+  if change.index < watch.from then
+    return
+  end -- Its own queue was discarded.
   queue[queue.last + 1] = change
   queue.last = queue.last + 1
   queue.bytes, queued_bytes = queue.bytes + bytes, queued_bytes + bytes
@@ -202,7 +242,9 @@ end
 
 local function enqueue_all(watch, changes, is_held)
   watch.idle_from = false
-  for i = 1, #changes do enqueue(watch, changes[i]) end
+  for i = 1, #changes do
+    enqueue(watch, changes[i])
+  end
   local queue = watch.queue
   queue.held = is_held and queue.first <= queue.last and changes or nil -- It may have been discarded.
 end
@@ -222,7 +264,9 @@ end
 local dispatch_index -- index of the entry that is being queued in several parts
 
 -- Returns true if all changes of the entry have been queued.
-local function is_readable(change) return change.index ~= dispatch_index end
+local function is_readable(change)
+  return change.index ~= dispatch_index
+end
 
 -- bundled:etcd can send changes without switching to the reader's task. While the reader has nothing to
 -- read, `idle_from` is set, and an entry with only one part is first offered to `deliver(watch, changes)`.
@@ -230,7 +274,9 @@ local function is_readable(change) return change.index ~= dispatch_index end
 -- without waking the reader, in which case the script must later call skip_held() or wake().
 local function offer(watch, changes, generation)
   local from, checked = watch.idle_from, watch.generation
-  if not from or changes[1].index < from or checked and checked ~= generation then return nil end
+  if not from or changes[1].index < from or checked and checked ~= generation then
+    return nil
+  end
   return watch.deliver(watch, changes)
 end
 
@@ -274,7 +320,9 @@ local function dispatch(part, index, pending)
   for _, watch in ipairs(part) do
     core.reset_budget()
     local outcome = index ~= dispatch_index and offer(watch, part[watch], generation)
-    if outcome ~= "sent" then core.call_atomic(enqueue_all, watch, part[watch], outcome == "held") end
+    if outcome ~= "sent" then
+      core.call_atomic(enqueue_all, watch, part[watch], outcome == "held")
+    end
     if not outcome and watch.pending_index ~= index then
       watch.pending_index = index
       pending[#pending + 1] = watch
@@ -294,7 +342,9 @@ local function dispatch_batch(batch)
   local pending, index = {}, batch:next()
   while index do
     local part, next_index = read_part(batch, index)
-    if next_index == index then dispatch_index = index end
+    if next_index == index then
+      dispatch_index = index
+    end
     dispatch(part, index, pending)
     if next_index ~= index then
       dispatch_index = nil
@@ -304,12 +354,15 @@ local function dispatch_batch(batch)
   end
 end
 
-local FOLLOWER_FAILED = core.error("canceled", "cannot watch for changes: the script's watch task failed")
+local FOLLOWER_FAILED =
+  core.error("canceled", "cannot watch for changes: the script's watch task failed")
 
 -- Fails all watches unless the follower ended normally. Allocates no objects, because the usual cause is
 -- the memory limit. The next new watch starts another follower.
 local function fail_all(self)
-  if follower ~= self then return end
+  if follower ~= self then
+    return
+  end
   follower, dispatch_index = nil, nil
   for i = 1, #all do
     all[i].failure, all[i].idle_from = FOLLOWER_FAILED, false
@@ -317,10 +370,16 @@ local function fail_all(self)
   end
 end
 
-local Follower = { __close = function(self) core.call_atomic(fail_all, self) end }
+local Follower = {
+  __close = function(self)
+    core.call_atomic(fail_all, self)
+  end,
+}
 
 local function retire_if_idle()
-  if #all == 0 then follower = nil end
+  if #all == 0 then
+    follower = nil
+  end
   return not follower
 end
 
@@ -331,7 +390,9 @@ local function follow(self)
     local batch <close>, next_index, compacted = core.changes(nil, from, WAIT_MS)
     if batch then
       self.next_index = next_index -- watches added from now on start after this batch
-      if compacted then skip_entries(from, next_index - 1) end
+      if compacted then
+        skip_entries(from, next_index - 1)
+      end
       dispatch_batch(batch)
       self.queued_until = next_index
     else -- The node is shutting down or overloaded.
@@ -354,13 +415,19 @@ local function add(watch, from)
   watch.from = math.max(from or core.next_index(), follower.next_index, watch.registered_index)
   watch.has_start = from ~= nil
   -- The node applies entries while its local apps are loading.
-  if not from and core.starts_with_node() then from = core.replay_index() + 1 end
+  if not from and core.starts_with_node() then
+    from = core.replay_index() + 1
+  end
   -- A listing reflects every change in the history.
-  if from and from < watch.from and not watch.must_list then enter_history(watch, from, 0) end
+  if from and from < watch.from and not watch.must_list then
+    enter_history(watch, from, 0)
+  end
   watch.owner = core.watch_exit()
   bag_add(all, watch)
   index_add(by_prefix, watch.prefix, watch)
-  if watch.owner then index_add(by_owner, watch.owner, watch) end
+  if watch.owner then
+    index_add(by_owner, watch.owner, watch)
+  end
   lengths[#watch.prefix] = (lengths[#watch.prefix] or 0) + 1
 end
 
@@ -381,7 +448,9 @@ local function reap()
 end
 
 local function start_reaper()
-  if not reaper or reaper:is_done() then reaper = core.spawn_shared(reap) end
+  if not reaper or reaper:is_done() then
+    reaper = core.spawn_shared(reap)
+  end
 end
 
 -- ---- reading -------------------------------------------------------------------------------------
@@ -390,13 +459,16 @@ local PERMANENT = { denied = true, invalid = true, rejected = true, too_large = 
 
 -- Fails the watch if the error is permanent.
 local function fail_if_permanent(watch, err)
-  if PERMANENT[err.code] then watch.failure = err end
+  if PERMANENT[err.code] then
+    watch.failure = err
+  end
 end
 
 -- Returns the event for a queued change, or fails the watch and returns nil. The etcd script sets
 -- keeps_values_encoded, which is not part of the public API.
 local function decode(watch, queued_change)
-  local ok, change, err = pcall(core.decode_change, queued_change.encoded, watch.keeps_values_encoded)
+  local ok, change, err =
+    pcall(core.decode_change, queued_change.encoded, watch.keeps_values_encoded)
   if not ok or not change then
     watch.failure = err or core.error("too_large", "cannot decode a change: " .. tostring(change))
     return nil
@@ -412,8 +484,12 @@ end
 function Watch:read_page()
   local pages = self.pages or {}
   local after = pages[1] and pages[#pages].upto
-  local page, err = raft.query("kv", "list", { prefix = self.prefix, after = after, limit = 1000 },
-    { read = "local" })
+  local page, err = raft.query(
+    "kv",
+    "list",
+    { prefix = self.prefix, after = after, limit = 1000 },
+    { read = "local" }
+  )
   if not page then
     fail_if_permanent(self, err)
     return false
@@ -440,7 +516,9 @@ function Watch:read_history()
   local position = self.history_index
   local from, skip = position, self.history_skip
   -- The history may have lost changes that the whole listing reflects.
-  if self.pages and from <= self.pages[1].index then from, skip = self.pages[1].index + 1, 0 end
+  if self.pages and from <= self.pages[1].index then
+    from, skip = self.pages[1].index + 1, 0
+  end
   local batch, next_or_err, compacted
   if skip > 0 then -- `skip` counts queued changes, which first_key and end_key do not narrow.
     batch, next_or_err, compacted = core.changes(self.prefix, from, 0, nil, nil, from)
@@ -471,7 +549,9 @@ end
 local function authorize(prefix)
   local generation = core.users_generation()
   local probe <close>, err = core.changes(prefix, core.next_index(), 0)
-  if not probe then return nil, err end
+  if not probe then
+    return nil, err
+  end
   return generation
 end
 
@@ -482,7 +562,11 @@ end
 -- Returns false to request a retry.
 function Watch:reauthorize()
   local generation, err = authorize(self.prefix)
-  if generation then self.generation = generation else fail_if_permanent(self, err) end
+  if generation then
+    self.generation = generation
+  else
+    fail_if_permanent(self, err)
+  end
   return generation ~= nil
 end
 
@@ -498,7 +582,9 @@ function Watch:read_ahead()
     return self:reauthorize()
   elseif needs_page(self) then
     local done = self:read_page()
-    if done then self.must_list = false end
+    if done then
+      self.must_list = false
+    end
     return done
   elseif self.history_index and not self.history and not self.listed then
     return self:read_history()
@@ -508,7 +594,9 @@ end
 -- Returns true if the listing already reflects the event. Each page was read at its own index.
 function Watch:is_listed(event)
   local pages = self.pages
-  if not pages then return false end
+  if not pages then
+    return false
+  end
   if event.index > pages[#pages].index then
     self.pages = nil -- All later events are also newer than the listing.
     return false
@@ -516,7 +604,11 @@ function Watch:is_listed(event)
   local low, high = 1, #pages -- bounds of the first page that reaches the key; the last page has no `upto`
   while low < high do
     local middle = (low + high) // 2
-    if event.key <= pages[middle].upto then high = middle else low = middle + 1 end
+    if event.key <= pages[middle].upto then
+      high = middle
+    else
+      low = middle + 1
+    end
   end
   return event.index <= pages[low].index
 end
@@ -536,7 +628,9 @@ function Watch:is_entry_complete(index)
   end
   local changes, position = self.queue, self.queue.first
   while changes[position] and changes[position].index == index do
-    if not is_redundant(self, changes[position]) then return false end
+    if not is_redundant(self, changes[position]) then
+      return false
+    end
     position = position + 1
   end
   return not self.closed
@@ -545,7 +639,9 @@ end
 -- Returns the next event of the listing if there is one. Otherwise returns the next encoded change
 -- and true, or nil if no change is available.
 local function pop(watch)
-  if needs_authorization(watch) then return nil end
+  if needs_authorization(watch) then
+    return nil
+  end
   local listed, history, queue = watch.listed, watch.history, watch.queue
   if history then
     local change = { index = history.index, encoded = history.batch:encoded() }
@@ -559,7 +655,13 @@ local function pop(watch)
     end
     listed.items[listed.first] = false
     listed.first = listed.first + 1
-    return { type = "set", key = item.key, value = item.value, version = item.version, index = item.version }
+    return {
+      type = "set",
+      key = item.key,
+      value = item.value,
+      version = item.version,
+      index = item.version,
+    }
   elseif queue.first <= queue.last and is_readable(queue[queue.first]) then
     return dequeue(queue), true
   end
@@ -569,7 +671,10 @@ end
 local function wait_ready(watch, until_ms)
   local ms = until_ms and math.max(0, until_ms - core.now_ms())
   local polls = watch.generation and (not ms or ms > REAUTHORIZE_MS)
-  return needs_authorization(watch) or watch.ready:wait(polls and REAUTHORIZE_MS or ms) or polls or not ms
+  return needs_authorization(watch)
+    or watch.ready:wait(polls and REAUTHORIZE_MS or ms)
+    or polls
+    or not ms
 end
 
 -- Waits up to ms for the next event. Returns nil if the watch is closed, or nil and an error on
@@ -615,7 +720,9 @@ function Watch:next(ms)
   return nil, self.failure or nil
 end
 
-local function is_following(watch) return is_caught_up(watch) and not needs_authorization(watch) end
+local function is_following(watch)
+  return is_caught_up(watch) and not needs_authorization(watch)
+end
 
 local function is_idle(watch)
   local change = watch.queue[watch.queue.first]
@@ -628,27 +735,41 @@ end
 -- Waits until next() has work to do. Does not decode any events.
 function Watch:wait()
   core.check()
-  if self.must_retry then task.sleep(RETRY_MS) end
-  while core.call_atomic(is_idle, self) do wait_ready(self) end
+  if self.must_retry then
+    task.sleep(RETRY_MS)
+  end
+  while core.call_atomic(is_idle, self) do
+    wait_ready(self)
+  end
 end
 
 -- Returns the held changes if nothing else has happened to the watch since; see offer().
-function Watch:peek_held() return is_following(self) and self.queue.held or nil end
+function Watch:peek_held()
+  return is_following(self) and self.queue.held or nil
+end
 
 -- Removes the changes that peek_held() has returned.
 function Watch:skip_held()
-  for _ = 1, #self.queue.held do core.call_atomic(dequeue, self.queue) end
+  for _ = 1, #self.queue.held do
+    core.call_atomic(dequeue, self.queue)
+  end
   self.idle_from = self.from
 end
 
-function Watch:wake() self.ready:set() end
+function Watch:wake()
+  self.ready:set()
+end
 
 -- Returns true while the watch holds unread changes from the history.
-function Watch:has_batch() return self.history ~= nil end
+function Watch:has_batch()
+  return self.history ~= nil
+end
 
 -- Returns the first index whose changes the reader may not have received, or nil if it is unknown.
 local function first_unread_index(watch)
-  if not is_following(watch) then return nil end
+  if not is_following(watch) then
+    return nil
+  end
   local change = watch.queue[watch.queue.first]
   return change and change.index or math.max(follower.queued_until, watch.registered_index)
 end
@@ -656,10 +777,14 @@ end
 -- Returns a log index up to which next() has returned every change, or nil while the watch is catching up.
 function Watch:progress()
   local from = core.call_atomic(first_unread_index, self)
-  if not from then return nil end
+  if not from then
+    return nil
+  end
   -- The follower's position does not advance past entries that do not change a watched key.
   local batch <close>, next_index, compacted = read_changes(self, from)
-  if not batch or compacted then return from - 1 end
+  if not batch or compacted then
+    return from - 1
+  end
   return (batch:next() or next_index) - 1
 end
 
@@ -667,8 +792,12 @@ end
 -- watch.
 function Watch:__call(ms)
   local event, err = self:next(ms)
-  if event then return event end
-  if self.failure then error(self.failure, 0) end
+  if event then
+    return event
+  end
+  if self.failure then
+    error(self.failure, 0)
+  end
   return nil, err
 end
 
@@ -680,7 +809,9 @@ end
 Watch.__close = Watch.close
 
 local function check_args(prefix, opts)
-  if type(prefix) ~= "string" then error("prefix must be a string, got " .. type(prefix), 3) end
+  if type(prefix) ~= "string" then
+    error("prefix must be a string, got " .. type(prefix), 3)
+  end
   names.check_options(opts, { initial = "boolean", from_index = true }, 3)
   local from = opts.from_index
   if from ~= nil and (math.type(from) ~= "integer" or from < 1) then
@@ -693,15 +824,27 @@ local function watch(prefix, opts)
   check_args(prefix, opts)
   core.ticket() -- Raises an error if the caller cannot yield.
   local generation, err
-  if core.runs_as_user() then generation, err = authorize(prefix) end
-  if err then return nil, err end
+  if core.runs_as_user() then
+    generation, err = authorize(prefix)
+  end
+  if err then
+    return nil, err
+  end
   core.call_atomic(start_reaper)
   -- After a wait, this watch and the task's next ones would miss the changes since the node started.
-  if not core.starts_with_node() then reaper_started:wait() end
+  if not core.starts_with_node() then
+    reaper_started:wait()
+  end
   core.reset_budget()
   local self = setmetatable({
-    prefix = prefix, queue = new_queue(), capacity = QUEUE_MAX, failure = false, generation = generation,
-    idle_from = false, ready = task.event(), must_list = opts.initial and true or false,
+    prefix = prefix,
+    queue = new_queue(),
+    capacity = QUEUE_MAX,
+    failure = false,
+    generation = generation,
+    idle_from = false,
+    ready = task.event(),
+    must_list = opts.initial and true or false,
   }, Watch)
   core.call_atomic(add, self, opts.from_index)
   return self, nil, nil, self

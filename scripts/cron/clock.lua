@@ -14,11 +14,15 @@ local clock = {}
 local Reader = {}
 Reader.__index = Reader
 
-local function offset_ms() return mk.time.wall_ms() - mk.time.now_ms() end
+local function offset_ms()
+  return mk.time.wall_ms() - mk.time.now_ms()
+end
 
 -- Returns a reader of the wall clock. It calls on_step() when it notices that the clock has been stepped or
 -- can be trusted again.
-function clock.reader(on_step) return setmetatable({ offset_ms = offset_ms(), on_step = on_step }, Reader) end
+function clock.reader(on_step)
+  return setmetatable({ offset_ms = offset_ms(), on_step = on_step }, Reader)
+end
 
 function Reader:detect_step()
   if self.suspect_until_ms and mk.time.now_ms() >= self.suspect_until_ms then
@@ -26,15 +30,21 @@ function Reader:detect_step()
     self.on_step()
   end
   local step_ms = offset_ms() - self.offset_ms
-  if math.abs(step_ms) < STEP_MS then return end
+  if math.abs(step_ms) < STEP_MS then
+    return
+  end
   self.offset_ms = self.offset_ms + step_ms
   if step_ms > DAY_MS then
-    mk.log.warn("cron: clock jumped forward by more than a day; pausing for one minute",
-      { days = step_ms // DAY_MS })
+    mk.log.warn(
+      "cron: clock jumped forward by more than a day; pausing for one minute",
+      { days = step_ms // DAY_MS }
+    )
     self.suspect_until_ms = mk.time.now_ms() + SETTLE_MS
   elseif step_ms < -STEP_WARN_MS then
     mk.log.warn("cron: clock moved backward", { seconds = -step_ms // 1000 })
-    if step_ms < -DAY_MS then self.suspect_until_ms = nil end
+    if step_ms < -DAY_MS then
+      self.suspect_until_ms = nil
+    end
   end
   self.on_step()
 end
@@ -51,7 +61,9 @@ local origin -- stamp of the moment at which this app first reached the cluster,
 
 function clock.start()
   mk.task.spawn(function()
-    while not mk.raft.barrier() do mk.task.sleep(RETRY_MS) end
+    while not mk.raft.barrier() do
+      mk.task.sleep(RETRY_MS)
+    end
     origin = clock.stamp()
     origin.steady_ms = mk.time.now_ms()
   end)
@@ -59,13 +71,19 @@ end
 
 -- Returns the current moment, for use with clock.earliest_ms().
 function clock.stamp()
-  return { wall_ms = mk.time.wall_ms(), cluster_ms = mk.time.cluster_time_ms(), term = mk.raft.status().term }
+  return {
+    wall_ms = mk.time.wall_ms(),
+    cluster_ms = mk.time.cluster_time_ms(),
+    term = mk.raft.status().term,
+  }
 end
 
 -- Returns an upper bound on the time that has passed since a stamp. Cluster time stands still between
 -- leaders, so there is a bound only if this app has been running since the term of the stamp.
 local function max_age_ms(stamp)
-  if not origin or origin.term > stamp.term then return math.huge end
+  if not origin or origin.term > stamp.term then
+    return math.huge
+  end
   return mk.time.now_ms() - origin.steady_ms - (stamp.cluster_ms - origin.cluster_ms)
 end
 
@@ -74,7 +92,9 @@ end
 -- that clock catches up after a moderate correction, so that it has no gap in its slots.
 function clock.earliest_ms(stamp, now_ms, window_ms, has_run)
   local deployed_ms = now_ms - max_age_ms(stamp) - window_ms
-  if stamp.wall_ms < deployed_ms - (has_run and DAY_MS or 0) then return deployed_ms end
+  if stamp.wall_ms < deployed_ms - (has_run and DAY_MS or 0) then
+    return deployed_ms
+  end
   return stamp.wall_ms
 end
 

@@ -9,15 +9,28 @@ local view = require "cron.view"
 local DAY_MS, LIMIT, OVERDUE_MS = 24 * 3600 * 1000, 1000, 60 * 1000
 local PREFIX = { "prefix", "PREFIX", "prefix of the script (default: cron)" }
 local STYLES = {
-  ok = "good", running = "good", queued = "warn", skipped = "warn", missed = "warn", removed = "dim",
-  waiting = "plain", paused = "warn", canceled = "warn",
+  ok = "good",
+  running = "good",
+  queued = "warn",
+  skipped = "warn",
+  missed = "warn",
+  removed = "dim",
+  waiting = "plain",
+  paused = "warn",
+  canceled = "warn",
 }
 
-local function styled(state) return { state, STYLES[state] or "bad" } end
+local function styled(state)
+  return { state, STYLES[state] or "bad" }
+end
 
-local function text(value) return type(value) == "string" and value ~= "" and value or "-" end
+local function text(value)
+  return type(value) == "string" and value ~= "" and value or "-"
+end
 
-local function open(flags) return Queue.open("cron", flags) end
+local function open(flags)
+  return Queue.open("cron", flags)
+end
 
 local function format_command(flags, words)
   return "moonkeeper cron " .. words .. (flags.prefix and " --prefix " .. flags.prefix or "")
@@ -28,7 +41,9 @@ end
 -- Returns { name, spec, tz, schedule, state }, plus an error message if the schedule is invalid.
 local function read_job(name, value)
   local job = {
-    name = name, spec = text(value.schedule), state = value,
+    name = name,
+    spec = text(value.schedule),
+    state = value,
     tz = type(value.tz) == "string" and value.tz or "UTC",
   }
   local err
@@ -40,7 +55,9 @@ end
 -- time zone.
 local function from_kind(name, kind)
   local job, err = read_job(name, view.job(name, kind))
-  if err then job.is_unparsed, job.schedule = true, cli.schedule("@yearly", "UTC") end
+  if err then
+    job.is_unparsed, job.schedule = true, cli.schedule("@yearly", "UTC")
+  end
   if err and not kind.is_removed then
     cli.print_error("invalid", ("job %s: %s; its times are shown in UTC"):format(name, err))
   end
@@ -51,7 +68,9 @@ local function fetch_jobs(flags)
   local jobs = {}
   for _, row in ipairs(open(flags):list_kinds()) do
     local is_gone = row.kind.is_removed and row.kind.finished == 0 and not row.kind.current
-    if not is_gone then jobs[#jobs + 1] = from_kind(row.name, row.kind) end
+    if not is_gone then
+      jobs[#jobs + 1] = from_kind(row.name, row.kind)
+    end
   end
   return jobs
 end
@@ -74,24 +93,39 @@ end
 
 local function find(jobs, name)
   local job, nearest = cli.find_named(jobs, name)
-  return job or cli.fail("not_found", ('unknown job "%s"%s'):format(name,
-    nearest and ('; did you mean "%s"?'):format(nearest) or ""), "moonkeeper cron list")
+  return job
+    or cli.fail(
+      "not_found",
+      ('unknown job "%s"%s'):format(
+        name,
+        nearest and ('; did you mean "%s"?'):format(nearest) or ""
+      ),
+      "moonkeeper cron list"
+    )
 end
 
 -- Returns a job and the reply that it was read from. Reads all jobs only in order to suggest another name.
 local function fetch_job(flags, name)
   local queue = open(flags)
   local reply, err = queue:request("query", "kind", { kind = name }, { read = flags.read })
-  if err and err.code == "not_found" then find(fetch_jobs(flags), name) end
+  if err and err.code == "not_found" then
+    find(fetch_jobs(flags), name)
+  end
   return from_kind(name, queue:check(reply, err).kind), reply
 end
 
 -- ---- list ----------------------------------------------------------------------------------------
 
 local function state_of(state)
-  if state.running then return "running" end
-  if state.removed == true then return "removed" end
-  if state.queued > 0 then return "queued" end
+  if state.running then
+    return "running"
+  end
+  if state.removed == true then
+    return "removed"
+  end
+  if state.queued > 0 then
+    return "queued"
+  end
   return state.paused_by and "paused" or "waiting"
 end
 
@@ -101,7 +135,9 @@ local function describe_state(state)
   local cell = styled(name)
   if state.running then
     cell[1] = "running on " .. state.running.node
-    if state.running.is_stopping then cell = { "stopping on " .. state.running.node, "warn" } end
+    if state.running.is_stopping then
+      cell = { "stopping on " .. state.running.node, "warn" }
+    end
   end
   if name == "paused" then
     cell[1] = "paused by " .. text(state.paused_by)
@@ -122,7 +158,10 @@ local function row_of(job)
   local next_ms = is_due and job.schedule:next(state.considered_ms or cli.now_ms())
   job.is_overdue = is_overdue(job, next_ms)
   return {
-    job.name, job.spec, job.tz, describe_state(state),
+    job.name,
+    job.spec,
+    job.tz,
+    describe_state(state),
     next_ms and job.schedule:text(next_ms) or { "-", "dim" },
     last.state and { last.state .. " " .. job.schedule:text(last.slot_ms), styled(last.state)[2] }
       or { "-", "dim" },
@@ -131,36 +170,55 @@ end
 
 local function list_jobs(_, flags)
   local jobs, states = fetch_jobs(flags), mk.array {}
-  for i, job in ipairs(jobs) do states[i] = job.state end
-  if cli.output == "json" then return cli.print(states) end
+  for i, job in ipairs(jobs) do
+    states[i] = job.state
+  end
+  if cli.output == "json" then
+    return cli.print(states)
+  end
   if not jobs[1] then
     return cli.note "no jobs found; to add some: moonkeeper apps deploy cron bundled:cron --config FILE"
   end
   cli.print_list(jobs, "JOB|SCHEDULE|ZONE|STATE|NEXT|LAST", row_of)
-  if cli.output ~= "table" then return end
+  if cli.output ~= "table" then
+    return
+  end
   local overdue = {}
   for _, job in ipairs(jobs) do
-    if job.is_overdue then overdue[#overdue + 1] = job.name end
+    if job.is_overdue then
+      overdue[#overdue + 1] = job.name
+    end
   end
-  if not overdue[1] then return end
+  if not overdue[1] then
+    return
+  end
   local subject = overdue[1] .. " is"
-  if overdue[2] then subject = ("%s and %s are"):format(overdue[1], cli.plural(#overdue - 1, "other job")) end
+  if overdue[2] then
+    subject = ("%s and %s are"):format(overdue[1], cli.plural(#overdue - 1, "other job"))
+  end
   cli.note(subject .. " overdue; check that the leader runs the cron script: moonkeeper apps hooks")
 end
 
 -- ---- history, run --------------------------------------------------------------------------------
 
 local function describe_exit(run)
-  if type(run.reason) == "string" then return run.reason end
-  if math.type(run.code) == "integer" then return "code " .. run.code end
+  if type(run.reason) == "string" then
+    return run.reason
+  end
+  if math.type(run.code) == "integer" then
+    return "code " .. run.code
+  end
   return type(run.signal) == "string" and "signal " .. run.signal or text(run.err)
 end
 
 -- A result can be recorded long after the program has exited. A lost attempt has no duration_ms.
 local function describe_duration(run)
   local started_ms, ended_ms = math.tointeger(run.started_ms), math.tointeger(run.ended_ms)
-  local duration_ms = math.tointeger(run.duration_ms) or started_ms and ended_ms and ended_ms - started_ms
-  if not duration_ms or duration_ms < 0 then return { "-", "dim" } end
+  local duration_ms = math.tointeger(run.duration_ms)
+    or started_ms and ended_ms and ended_ms - started_ms
+  if not duration_ms or duration_ms < 0 then
+    return { "-", "dim" }
+  end
   return ("%.1f s"):format(duration_ms / 1000)
 end
 
@@ -168,25 +226,38 @@ end
 local function print_failure_output(runs)
   local last = {}
   for _, run in ipairs(runs) do
-    if run.node and run.state ~= "running" then last = run end
+    if run.node and run.state ~= "running" then
+      last = run
+    end
   end
-  if last.state == "ok" or type(last.output) ~= "string" then return end
+  if last.state == "ok" or type(last.output) ~= "string" then
+    return
+  end
   print("\nOutput of the last attempt:")
-  for line in last.output:gmatch "[^\r\n]+" do print("  " .. line:gsub("%c", " ")) end
+  for line in last.output:gmatch "[^\r\n]+" do
+    print("  " .. line:gsub("%c", " "))
+  end
 end
 
 local function history(args, flags)
   local job = fetch_job(flags, args[1])
   local runs, rows = open(flags):list("runs", { kind = job.name }), {}
-  for i, run in ipairs(runs) do runs[i] = view.run(run) end
-  if cli.output ~= "table" then return cli.print(runs) end
+  for i, run in ipairs(runs) do
+    runs[i] = view.run(run)
+  end
+  if cli.output ~= "table" then
+    return cli.print(runs)
+  end
   for i, run in ipairs(runs) do
     local started = math.tointeger(run.started_ms)
     rows[i] = {
-      job.schedule:text(run.slot_ms), styled(text(run.state)), math.tointeger(run.attempt) or 0,
+      job.schedule:text(run.slot_ms),
+      styled(text(run.state)),
+      math.tointeger(run.attempt) or 0,
       text(run.node),
       started and job.schedule:text(started) or { "-", "dim" },
-      describe_duration(run), describe_exit(run),
+      describe_duration(run),
+      describe_exit(run),
     }
   end
   cli.table("SLOT|STATE|>ATTEMPT|NODE|STARTED|>DURATION|EXIT", rows)
@@ -196,11 +267,16 @@ end
 -- Returns the run with this slot, or with this time as `cron history` shows it. Without either, returns the
 -- run that started last.
 local function find_run(queue, job, slot)
-  local found = slot and queue:request("query", "run", { kind = job.name, id = job.name .. "/" .. slot })
-  if found then return found end
+  local found = slot
+    and queue:request("query", "run", { kind = job.name, id = job.name .. "/" .. slot })
+  if found then
+    return found
+  end
   for _, run in ipairs(queue:list("runs", { kind = job.name })) do
     local is_match = not slot or slot == run.id or slot == job.schedule:text(run.slot_ms)
-    if is_match and (not found or (run.started_ms or 0) >= (found.started_ms or 0)) then found = run end
+    if is_match and (not found or (run.started_ms or 0) >= (found.started_ms or 0)) then
+      found = run
+    end
   end
   return found
 end
@@ -208,18 +284,27 @@ end
 local function show_logs(args, flags)
   local queue, job, reply = open(flags), fetch_job(flags, args[1])
   local slot, current = args[2], reply.kind.current
-  if flags.follow and current and not slot then slot = current.id:match "/(.*)" end
+  if flags.follow and current and not slot then
+    slot = current.id:match "/(.*)"
+  end
   local run = find_run(queue, job, slot)
-  if not run and not slot then return cli.note(job.name .. " has no runs") end
+  if not run and not slot then
+    return cli.note(job.name .. " has no runs")
+  end
   if not run then
-    cli.fail("not_found", ("%s has no run %s"):format(job.name, slot),
-      format_command(flags, "history " .. job.name))
+    cli.fail(
+      "not_found",
+      ("%s has no run %s"):format(job.name, slot),
+      format_command(flags, "history " .. job.name)
+    )
   end
   logs.show(queue, run, flags)
 end
 
 local function confirm(message, record)
-  if cli.output == "table" then return print(message) end
+  if cli.output == "table" then
+    return print(message)
+  end
   cli.print(record)
 end
 
@@ -231,21 +316,30 @@ local function run(args, flags)
   local see_history = format_command(flags, "history " .. job.name)
   slot = created.id:match "/(.*)"
   if created.state == "skipped" then
-    cli.fail("conflict", ("the run of %s was skipped: an earlier run has not finished"):format(job.name),
-      see_history)
+    cli.fail(
+      "conflict",
+      ("the run of %s was skipped: an earlier run has not finished"):format(job.name),
+      see_history
+    )
   elseif not flags.wait then
-    return confirm("run requested; check its status with: " .. see_history,
-      { slot = slot, state = created.state, changed = true })
+    return confirm(
+      "run requested; check its status with: " .. see_history,
+      { slot = slot, state = created.state, changed = true }
+    )
   end
   local record = view.run(queue:wait(created.id))
   record.changed = true
   if record.state == "ok" then
     return confirm(("the run %s succeeded on %s"):format(slot, record.node), record)
   end
-  if cli.output == "json" then cli.print(record) end
-  cli.fail("rejected",
+  if cli.output == "json" then
+    cli.print(record)
+  end
+  cli.fail(
+    "rejected",
     ("the run %s did not succeed (%s): %s"):format(slot, record.state, describe_exit(record)),
-    format_command(flags, ("logs %s %s"):format(job.name, slot)))
+    format_command(flags, ("logs %s %s"):format(job.name, slot))
+  )
 end
 
 -- ---- pause, resume, cancel, purge ----------------------------------------------------------------
@@ -257,10 +351,15 @@ local function pause(args, flags)
   end
   local message = job.name .. " is paused"
   if job.state.running then
-    message = ("%s; to stop the run in progress, use: %s"):format(message,
-      format_command(flags, "cancel " .. job.name))
+    message = ("%s; to stop the run in progress, use: %s"):format(
+      message,
+      format_command(flags, "cancel " .. job.name)
+    )
   end
-  confirm(message, { state = "paused", changed = open(flags):command("pause", { kind = job.name }).changed })
+  confirm(
+    message,
+    { state = "paused", changed = open(flags):command("pause", { kind = job.name }).changed }
+  )
 end
 
 local function resume(args, flags)
@@ -273,8 +372,11 @@ end
 local function cancel(args, flags)
   local job, reply = fetch_job(flags, args[1])
   local current = reply.kind.current
-  if not current then return confirm(job.name .. " has no run to cancel", { changed = false }) end
-  local slot, canceled = current.id:match "/(.*)", open(flags):command("cancel", { id = current.id })
+  if not current then
+    return confirm(job.name .. " has no run to cancel", { changed = false })
+  end
+  local slot, canceled =
+    current.id:match "/(.*)", open(flags):command("cancel", { id = current.id })
   local message = ("canceled the queued run %s"):format(slot)
   if canceled.state == "running" then
     open(flags):await_cancellation { id = current.id }
@@ -310,14 +412,21 @@ end
 local function soonest(all)
   local first
   for _, slots in ipairs(all) do
-    if slots.next_ms and (not first or slots.next_ms < first.next_ms) then first = slots end
+    if slots.next_ms and (not first or slots.next_ms < first.next_ms) then
+      first = slots
+    end
   end
   return first
 end
 
 local function describe_change(seconds)
-  if seconds == 0 then return "" end
-  return { ("set %s by %d min"):format(seconds > 0 and "forward" or "back", math.abs(seconds) // 60), "warn" }
+  if seconds == 0 then
+    return ""
+  end
+  return {
+    ("set %s by %d min"):format(seconds > 0 and "forward" or "back", math.abs(seconds) // 60),
+    "warn",
+  }
 end
 
 local function simulate(args, flags)
@@ -326,91 +435,136 @@ local function simulate(args, flags)
     cli.usage_error(('--limit must be a non-negative integer, got "%s"'):format(flags.limit))
   end
   local jobs = flags.config and load_jobs(flags.config) or fetch_jobs(flags)
-  if args[1] then jobs = { find(jobs, args[1]) } end
+  if args[1] then
+    jobs = { find(jobs, args[1]) }
+  end
   local all, rows = {}, mk.array {}
   for _, job in ipairs(jobs) do
-    if not job.is_unparsed then all[#all + 1] = upcoming(job, flags) end
+    if not job.is_unparsed then
+      all[#all + 1] = upcoming(job, flags)
+    end
   end
   local slots = soonest(all)
   while slots and #rows < limit do
     local schedule = slots.job.schedule
-    rows[#rows + 1] = { time = schedule:text(slots.next_ms), time_ms = slots.next_ms, tz = slots.job.tz,
-      job = slots.job.name, clock_change_s = schedule:clock_change(slots.before_ms, slots.next_ms) }
+    rows[#rows + 1] = {
+      time = schedule:text(slots.next_ms),
+      time_ms = slots.next_ms,
+      tz = slots.job.tz,
+      job = slots.job.name,
+      clock_change_s = schedule:clock_change(slots.before_ms, slots.next_ms),
+    }
     slots.advance()
     slots = soonest(all)
   end
   cli.print_list(rows, "TIME|ZONE|JOB|CLOCKS", function(row)
     return { row.time, row.tz, row.job, describe_change(row.clock_change_s) }
   end)
-  if slots then cli.note(("showing %s; increase --limit to see more"):format(cli.plural(limit, "slot"))) end
+  if slots then
+    cli.note(("showing %s; increase --limit to see more"):format(cli.plural(limit, "slot")))
+  end
 end
 
 return {
   synopsis = "cron ACTION ...",
   about = "Manage the jobs of the bundled cron script.",
   {
-    name = "list", run = list_jobs,
+    name = "list",
+    run = list_jobs,
     summary = "list jobs with their state, next slot and last result",
     about = "List jobs with their state, next slot and last result. Times are in each job's time zone.",
     flags = { PREFIX, cli.READ_FLAG },
   },
   {
-    name = "history", arguments = "JOB", min = 1, run = history,
+    name = "history",
+    arguments = "JOB",
+    min = 1,
+    run = history,
     summary = "show the recent runs of a job",
     about = "Show the recent runs of a job, oldest first. The `history` settings limit their number.",
     flags = { PREFIX, cli.READ_FLAG },
   },
   {
-    name = "logs", arguments = "JOB [SLOT]", min = 1, max = 2, run = show_logs,
+    name = "logs",
+    arguments = "JOB [SLOT]",
+    min = 1,
+    max = 2,
+    run = show_logs,
     summary = "print the output of a run",
     about = "Print the output of the latest run of a job, or of a SLOT that `cron history` lists. The output "
       .. "is read from the node that ran the program.",
     flags = { logs.ATTEMPT_FLAG, logs.FOLLOW_FLAG, PREFIX },
   },
   {
-    name = "run", arguments = "JOB", min = 1, run = run,
+    name = "run",
+    arguments = "JOB",
+    min = 1,
+    run = run,
     summary = "run a job immediately",
     about = "Run a job once, outside its schedule. If it is already running, its `overlap` setting applies. "
       .. "Exits with status 6 if the run is skipped.",
     flags = {
-      { "wait", false, "wait for the run, at most for an explicit --timeout; fail unless it succeeds" },
+      {
+        "wait",
+        false,
+        "wait for the run, at most for an explicit --timeout; fail unless it succeeds",
+      },
       PREFIX,
     },
   },
   {
-    name = "pause", arguments = "JOB", min = 1, run = pause,
+    name = "pause",
+    arguments = "JOB",
+    min = 1,
+    run = pause,
     summary = "stop scheduling a job",
     about = "Skip the slots of a job until it is resumed, even if the script is deployed again. A run in "
       .. "progress continues, and `cron run` still works.",
     flags = { PREFIX },
   },
   {
-    name = "resume", arguments = "JOB", min = 1, run = resume,
+    name = "resume",
+    arguments = "JOB",
+    min = 1,
+    run = resume,
     summary = "schedule a paused job again",
     about = "Schedule a paused job again from its next slot. The slots of the pause do not run.",
     flags = { PREFIX },
   },
   {
-    name = "cancel", arguments = "JOB", min = 1, run = cancel,
+    name = "cancel",
+    arguments = "JOB",
+    min = 1,
+    run = cancel,
     summary = "stop the current run of a job",
     about = "Stop the run in progress on whichever node it runs, or else drop the oldest queued run. The run "
       .. "is not retried. Later slots are not affected.",
     flags = { PREFIX },
   },
   {
-    name = "purge", arguments = "JOB", min = 1, run = purge,
+    name = "purge",
+    arguments = "JOB",
+    min = 1,
+    run = purge,
     summary = "delete the history of a job",
     about = "Delete the finished runs of a job. A removed job is then no longer listed.",
     flags = { PREFIX },
   },
   {
-    name = "simulate", arguments = "[JOB]", max = 1, run = simulate,
+    name = "simulate",
+    arguments = "[JOB]",
+    max = 1,
+    run = simulate,
     summary = "preview the schedule for a time range",
     synopsis = "cron simulate [JOB] [--from TIME] [--to TIME] [-c FILE]",
     about = "List the slots of one or all jobs in a time range without running them. Times are in each "
       .. "job's time zone, and daylight saving time changes are marked.",
     flags = {
-      { "from", "TIME", 'start, e.g. "2026-03-29 02:30"; job time zone, or Z for UTC (default: now)' },
+      {
+        "from",
+        "TIME",
+        'start, e.g. "2026-03-29 02:30"; job time zone, or Z for UTC (default: now)',
+      },
       { "to", "TIME", "end of the range (default: one day after the start)" },
       { "limit", "N", "maximum number of slots (default: 1000)" },
       { "config", "FILE", "read jobs from a configuration file instead of the cluster", "c" },

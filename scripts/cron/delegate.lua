@@ -8,13 +8,19 @@ local mk = require "moonkeeper"
 -- may submit the kind could otherwise occupy it in advance.
 local function reserve_key(marker, current)
   local previous, read_err = mk.kv.get(marker)
-  if read_err then error(read_err, 0) end
+  if read_err then
+    error(read_err, 0)
+  end
   if previous then
     local has_same_target = previous.queue == current.queue and previous.kind == current.kind
-    if has_same_target and previous.run == current.run then return previous.key end
+    if has_same_target and previous.run == current.run then
+      return previous.key
+    end
     local target = mk.queue(previous.queue)
     local task, err = target:find(previous.kind, previous.key)
-    if err then error(err, 0) end
+    if err then
+      error(err, 0)
+    end
     if task and not task.ended_ms then
       target:cancel(task.id)
       assert(target:wait(task.id))
@@ -28,9 +34,15 @@ end
 -- Repeats the task of an earlier attempt, unless it has succeeded or is still at work.
 local function revive(target, id)
   local task, err = target:get(id)
-  if not task then error(err or ("task %s is no longer retained"):format(id), 0) end
-  if task.cancel then task = assert(target:wait(id)) end
-  if task.ended_ms and task.state ~= "done" then assert(target:retry(id)) end
+  if not task then
+    error(err or ("task %s is no longer retained"):format(id), 0)
+  end
+  if task.cancel then
+    task = assert(target:wait(id))
+  end
+  if task.ended_ms and task.state ~= "done" then
+    assert(target:retry(id))
+  end
 end
 
 return function(queue, settings)
@@ -38,14 +50,23 @@ return function(queue, settings)
   return function(_, run)
     local marker, finished = ("%s/delegated/%s"):format(queue.name, run.kind), nil
     local key = reserve_key(marker, { queue = target.name, kind = settings.kind, run = run.id })
-    local id, err, is_duplicate = target:submit(settings.kind, settings.args, { idempotency_key = key })
-    if not id then return nil, err end
+    local id, err, is_duplicate =
+      target:submit(settings.kind, settings.args, { idempotency_key = key })
+    if not id then
+      return nil, err
+    end
     mk.task.defer(function()
-      if not finished then target:cancel(id) end
+      if not finished then
+        target:cancel(id)
+      end
     end)
-    if is_duplicate then revive(target, id) end
+    if is_duplicate then
+      revive(target, id)
+    end
     finished = assert(target:wait(id))
-    if finished.state == "done" then return finished.result end
+    if finished.state == "done" then
+      return finished.result
+    end
     local reason = finished.error or mk.unstable.job.describe_exit(finished)
     return nil, ("task %s did not succeed: %s"):format(id, reason)
   end

@@ -14,22 +14,33 @@ function plan.due(schedule, after_ms, now_ms, limit)
   while at and at <= now_ms do
     count = count + 1
     slots[count], slots[count - limit - 1] = at, nil
-    if count % 1000 == 0 then mk.task.checkpoint() end
+    if count % 1000 == 0 then
+      mk.task.checkpoint()
+    end
     at = schedule:next(at)
   end
   local omitted = math.max(0, count - limit)
-  return { slots = table.move(slots, omitted + 1, count, 1, {}), omitted = omitted,
-    after_ms = slots[omitted] or after_ms }
+  return {
+    slots = table.move(slots, omitted + 1, count, 1, {}),
+    omitted = omitted,
+    after_ms = slots[omitted] or after_ms,
+  }
 end
 
-function plan.format_slot(ms) return os.date("!%Y-%m-%dT%H:%M:%SZ", ms // 1000) end
+function plan.format_slot(ms)
+  return os.date("!%Y-%m-%dT%H:%M:%SZ", ms // 1000)
+end
 
 -- Returns true if a pause, which may be nil, had not ended by this time.
-function plan.is_paused(pause, ms) return pause ~= nil and ms <= (pause.until_ms or ms) end
+function plan.is_paused(pause, ms)
+  return pause ~= nil and ms <= (pause.until_ms or ms)
+end
 
 -- Returns the action for a late slot. With run_once, only the latest missed slot runs.
 local function choose_late_action(options, is_last)
-  if options.missed == "run_all" or options.missed == "run_once" and is_last then return "queue" end
+  if options.missed == "run_all" or options.missed == "run_once" and is_last then
+    return "queue"
+  end
   return "miss"
 end
 
@@ -39,15 +50,20 @@ function plan.decide(options, due, now)
   local decided, action = {}, nil
   for i, slot_ms in ipairs(due.slots) do
     if not spans.has(now.processed, slot_ms) then
-      local slot = { slot = plan.format_slot(slot_ms), slot_ms = slot_ms,
-        after_ms = due.slots[i - 1] or due.after_ms }
+      local slot = {
+        slot = plan.format_slot(slot_ms),
+        slot_ms = slot_ms,
+        after_ms = due.slots[i - 1] or due.after_ms,
+      }
       if plan.is_paused(now.pause, slot_ms) then
         action, slot.reason = "skip", "the job was paused by " .. now.pause.user
       elseif now.ms - slot_ms > options.window_ms then
         action = choose_late_action(options, i == #due.slots)
       elseif action ~= "queue" then -- Once a late slot is queued, later slots queue behind it.
         action = "start"
-        if options.missed == "skip" then slot.expires_ms = slot_ms + options.window_ms end
+        if options.missed == "skip" then
+          slot.expires_ms = slot_ms + options.window_ms
+        end
       end
       slot.action = action
       decided[#decided + 1] = slot

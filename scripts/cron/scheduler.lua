@@ -42,22 +42,30 @@ end
 local function follow_clock(change, options, now_ms)
   local cursor, earliest_ms = change.cursor, math.mininteger
   if cursor.deployed then
-    earliest_ms = clock.earliest_ms(cursor.deployed, now_ms, options.window_ms, cursor.processed[1] ~= nil)
+    earliest_ms =
+      clock.earliest_ms(cursor.deployed, now_ms, options.window_ms, cursor.processed[1] ~= nil)
   end
   local position_ms = math.max(now_ms, earliest_ms)
   if cursor.considered_ms - position_ms > AHEAD_MS then
-    mk.log.warn("cron: clock moved backward; resuming from the current time", { job = options.name,
-      clock = plan.format_slot(position_ms), before = plan.format_slot(cursor.considered_ms) })
+    mk.log.warn("cron: clock moved backward; resuming from the current time", {
+      job = options.name,
+      clock = plan.format_slot(position_ms),
+      before = plan.format_slot(cursor.considered_ms),
+    })
   end
   -- Slots that were marked as missed while the clock was ahead may now be in the future.
-  if position_ms < cursor.considered_ms then change.forget_after = plan.format_slot(position_ms) end
+  if position_ms < cursor.considered_ms then
+    change.forget_after = plan.format_slot(position_ms)
+  end
   cursor.considered_ms = math.max(math.min(cursor.considered_ms, position_ms), earliest_ms)
 end
 
 -- Returns the pause within which the due slots may have fallen, even if no leader has seen it, or nil.
 local function find_pause(record, cursor)
   local ended = record.ended_pause
-  if not record.pause and ended and ended.version ~= cursor.pause_version then return ended end
+  if not record.pause and ended and ended.version ~= cursor.pause_version then
+    return ended
+  end
   return record.pause
 end
 
@@ -69,7 +77,11 @@ function Job:commit(change, record)
   change.version, change.fence = record.cursor_version, scheduler.lead
   change.cursor.next_ms = self.schedule:next(change.cursor.considered_ms)
   scheduler.commands:send(true)
-  local _ <close> = setmetatable({}, { __close = function() scheduler.commands:recv() end })
+  local _ <close> = setmetatable({}, {
+    __close = function()
+      scheduler.commands:recv()
+    end,
+  })
   return assert(mk.unstable.queue.advance(scheduler.queue, self.name, change))
 end
 
@@ -88,13 +100,18 @@ function Job:advance(options, record, stranded)
   local now_ms, cursor = mk.time.wall_ms(), load_cursor(record, options)
   local change, pause = { cursor = cursor, slots = {} }, find_pause(record, cursor)
   -- This is the remedy for a deployment by a clock that was ahead.
-  if pause and is_before_deployment(cursor, now_ms) then cursor.deployed = clock.stamp() end
+  if pause and is_before_deployment(cursor, now_ms) then
+    cursor.deployed = clock.stamp()
+  end
   follow_clock(change, options, now_ms)
   local due = plan.due(self.schedule, cursor.considered_ms, now_ms, options.history)
   if due.omitted > 0 then
-    mk.log.warn("cron: missed slots exceed the history limit",
-      { job = self.name, slots = due.omitted, limit = options.history })
-    change.omitted = { [plan.is_paused(pause, due.after_ms) and "skipped" or "missed"] = due.omitted }
+    mk.log.warn(
+      "cron: missed slots exceed the history limit",
+      { job = self.name, slots = due.omitted, limit = options.history }
+    )
+    change.omitted =
+      { [plan.is_paused(pause, due.after_ms) and "skipped" or "missed"] = due.omitted }
   end
   local now = { ms = now_ms, pause = pause, processed = cursor.processed }
   for _, slot in ipairs(plan.decide(options, due, now)) do
@@ -102,13 +119,17 @@ function Job:advance(options, record, stranded)
       record, change = self:commit(change, record), { cursor = cursor, slots = {} }
     end
     change.slots[#change.slots + 1], cursor.considered_ms = slot, slot.slot_ms
-    if slot.action ~= "miss" then spans.add(cursor.processed, slot.after_ms, slot.slot_ms) end
+    if slot.action ~= "miss" then
+      spans.add(cursor.processed, slot.after_ms, slot.slot_ms)
+    end
   end
   cursor.considered_ms = due.slots[#due.slots] or cursor.considered_ms
   cursor.pause_version = record.ended_pause and record.ended_pause.version
   local expires_ms = record.current and record.current.expires_ms
   change.expire = self:is_expired(options, stranded) and now_ms > (expires_ms or math.huge) or nil
-  if change.expire or encode(cursor) ~= encode(record.cursor or false) then self:commit(change, record) end
+  if change.expire or encode(cursor) ~= encode(record.cursor or false) then
+    self:commit(change, record)
+  end
   return cursor
 end
 
@@ -117,15 +138,23 @@ function Job:step()
   local scheduler = self.scheduler
   local options = scheduler.configured[self.name]
   local record, stranded = mk.unstable.queue.kind(scheduler.queue, self.name)
-  if not options or not record or record.is_removed then return nil end
-  if not scheduler.clock:is_trusted() then return nil end
+  if not options or not record or record.is_removed then
+    return nil
+  end
+  if not scheduler.clock:is_trusted() then
+    return nil
+  end
   if options ~= self.options then
     self.schedule, self.options = mk.cron.parse(options.schedule, { tz = options.tz }), options
   end
   local cursor = self:advance(options, record, stranded)
-  if is_before_deployment(cursor, mk.time.wall_ms()) then return AHEAD_MS end
+  if is_before_deployment(cursor, mk.time.wall_ms()) then
+    return AHEAD_MS
+  end
   local wait_ms = (self.schedule:next(cursor.considered_ms) or math.huge) - mk.time.wall_ms()
-  if options.missed == "skip" and record.queued > 0 then wait_ms = math.min(wait_ms, RETRY_MS) end
+  if options.missed == "skip" and record.queued > 0 then
+    wait_ms = math.min(wait_ms, RETRY_MS)
+  end
   return math.max(0, wait_ms)
 end
 
@@ -147,28 +176,41 @@ Scheduler.__index = Scheduler
 
 -- `configured` maps the names of the jobs to their current settings.
 function Scheduler.new(queue, configured)
-  return setmetatable({ queue = queue, configured = configured, jobs = {}, added = mk.task.event() },
-    Scheduler)
+  return setmetatable(
+    { queue = queue, configured = configured, jobs = {}, added = mk.task.event() },
+    Scheduler
+  )
 end
 
 -- Must be called when the settings or the record of a job have changed.
 function Scheduler:notify(name)
-  if self.jobs[name] then self.jobs[name].wake:set() else self.added:set() end
+  if self.jobs[name] then
+    self.jobs[name].wake:set()
+  else
+    self.added:set()
+  end
 end
 
 -- Runs until this node loses leadership.
 function Scheduler:run(lead)
   self.lead, self.jobs, self.commands = lead, {}, mk.task.channel(COMMANDS_MAX)
-  mk.task.defer(function() self.lead, self.jobs = nil, {} end)
-  self.clock = clock.reader(function()
-    for _, job in pairs(self.jobs) do job.wake:set() end
+  mk.task.defer(function()
+    self.lead, self.jobs = nil, {}
   end)
-  mk.timer.every(POLL_MS, function() self.clock:detect_step() end)
+  self.clock = clock.reader(function()
+    for _, job in pairs(self.jobs) do
+      job.wake:set()
+    end
+  end)
+  mk.timer.every(POLL_MS, function()
+    self.clock:detect_step()
+  end)
   repeat
     self.added:clear()
     for name in pairs(self.configured) do
       if not self.jobs[name] then
-        self.jobs[name] = setmetatable({ scheduler = self, name = name, wake = mk.task.event() }, Job)
+        self.jobs[name] =
+          setmetatable({ scheduler = self, name = name, wake = mk.task.event() }, Job)
         mk.task.spawn(Job.run, self.jobs[name])
       end
     end

@@ -7,7 +7,9 @@ local spans = {}
 
 function spans.has(list, ms)
   for _, span in ipairs(list) do
-    if ms > span.from_ms and ms <= span.to_ms then return true end
+    if ms > span.from_ms and ms <= span.to_ms then
+      return true
+    end
   end
   return false
 end
@@ -17,20 +19,26 @@ local function merge_closest(list)
   local closest, min_gap_ms = nil, math.huge
   for i = 1, #list - 1 do
     local gap_ms = list[i + 1].from_ms - list[i].to_ms
-    if gap_ms < min_gap_ms then closest, min_gap_ms = i, gap_ms end
+    if gap_ms < min_gap_ms then
+      closest, min_gap_ms = i, gap_ms
+    end
   end
   list[closest].to_ms = table.remove(list, closest + 1).to_ms
 end
 
 function spans.add(list, from_ms, to_ms)
   local at = 1
-  while list[at] and list[at].to_ms < from_ms do at = at + 1 end
+  while list[at] and list[at].to_ms < from_ms do
+    at = at + 1
+  end
   while list[at] and list[at].from_ms <= to_ms do
     local other = table.remove(list, at)
     from_ms, to_ms = math.min(from_ms, other.from_ms), math.max(to_ms, other.to_ms)
   end
   table.insert(list, at, { from_ms = from_ms, to_ms = to_ms })
-  if #list > SPANS_MAX then merge_closest(list) end
+  if #list > SPANS_MAX then
+    merge_closest(list)
+  end
 end
 
 return spans

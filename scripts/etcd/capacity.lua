@@ -14,7 +14,9 @@ function capacity.stream_units(method, req)
 end
 
 --- Returns the units of a watch, which retains its range and the common prefix of the bounds.
-function capacity.watch_units(request) return 6 + (2 * #request.key + #(request.range_end or "")) // 512 end
+function capacity.watch_units(request)
+  return 6 + (2 * #request.key + #(request.range_end or "")) // 512
+end
 
 local total, totals_by_user = 0, {}
 
@@ -34,10 +36,14 @@ end
 local Claim = {}
 Claim.__index = Claim
 
-function Claim:__close() core.call_atomic(resize, self, 0) end
+function Claim:__close()
+  core.call_atomic(resize, self, 0)
+end
 
 --- Reserves more capacity, or releases some if `units` is negative.
-function Claim:add(units) core.call_atomic(resize, self, self.units + units) end
+function Claim:add(units)
+  core.call_atomic(resize, self, self.units + units)
+end
 
 --- Returns whether the user may allocate more. It must hold less than twice what remains free, so one user
 --- gets two thirds.
@@ -50,7 +56,9 @@ end
 
 --- Raises an error if the user may not create another watch. UNAVAILABLE would end the whole stream.
 function capacity.check(user)
-  if not capacity.has_room(user) then messages.fail(8, "etcdserver: too many requests") end
+  if not capacity.has_room(user) then
+    messages.fail(8, "etcdserver: too many requests")
+  end
 end
 
 --- Reserves capacity for a user. The result must be assigned to a <close> variable.

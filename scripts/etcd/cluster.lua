@@ -16,44 +16,65 @@ function cluster.list_members(_, req)
   local members = {}
   local is_run = req.headers["moonkeeper-run"] ~= nil
   local url = (is_run and "http" or req.scheme) .. "://" .. (req.headers.host or "")
-  if not req.authenticated then return { members = { { clientURLs = { url } } } } end
+  if not req.authenticated then
+    return { members = { { clientURLs = { url } } } }
+  end
   if is_run then
     members[1] = { ID = messages.id_of "run", name = "run", clientURLs = { url } }
     return { header = messages.header(), members = members }
   end
   for i, member in ipairs(mk.cluster.members()) do
-    members[i] = { ID = messages.id_of(member.id), name = member.id,
+    members[i] = {
+      ID = messages.id_of(member.id),
+      name = member.id,
       peerURLs = { req.scheme .. "://" .. member.addr },
       clientURLs = member.http and { req.scheme .. "://" .. member.http },
-      isLearner = not member.voter }
+      isLearner = not member.voter,
+    }
   end
   return { header = messages.header(), members = members }
 end
 
 local function is_learner()
   for _, member in ipairs(mk.cluster.members()) do
-    if member.id == mk.info().id then return not member.voter end
+    if member.id == mk.info().id then
+      return not member.voter
+    end
   end
 end
 
 function cluster.status()
   local quota, err = mk.unstable.cluster.quota()
-  if not quota then messages.raise(err) end
+  if not quota then
+    messages.raise(err)
+  end
   local now = mk.raft.status()
-  return { header = messages.header(now.last_applied), version = cluster.VERSION,
-    leader = now.leader_id and messages.id_of(now.leader_id), raftTerm = now.term,
-    raftIndex = now.last_index, raftAppliedIndex = now.last_applied, isLearner = is_learner(),
-    dbSize = quota.used_bytes, dbSizeInUse = quota.used_bytes,
-    errors = not now.leader_id and { "etcdserver: no leader" } }
+  return {
+    header = messages.header(now.last_applied),
+    version = cluster.VERSION,
+    leader = now.leader_id and messages.id_of(now.leader_id),
+    raftTerm = now.term,
+    raftIndex = now.last_index,
+    raftAppliedIndex = now.last_applied,
+    isLearner = is_learner(),
+    dbSize = quota.used_bytes,
+    dbSizeInUse = quota.used_bytes,
+    errors = not now.leader_id and { "etcdserver: no leader" },
+  }
 end
 
 -- There is no database file to defragment.
-function cluster.defragment() return { header = messages.header() } end
+function cluster.defragment()
+  return { header = messages.header() }
+end
 
 -- The list of alarms is always empty, because writes resume as soon as space is available.
 function cluster.alarm(request)
   if request.action == ALARM_ACTIVATE then
-    messages.fail(12, "moonkeeper does not implement alarms; use `moonkeeper quota` to limit writes")
+    messages.fail(
+      12,
+      "moonkeeper does not implement alarms; use `moonkeeper quota` to limit writes"
+    )
   end
   return { header = messages.header() }
 end
@@ -61,10 +82,14 @@ end
 -- The password is a moonkeeper token, which also serves as the etcd auth token.
 function cluster.authenticate(request, req)
   local name = messages.user_of(request.password or "")
-  if name and name == request.name then return { header = messages.header(), token = request.password } end
+  if name and name == request.name then
+    return { header = messages.header(), token = request.password }
+  end
   -- Only a node that requires no tokens accepts a request without a user. Clients recognize this error, and
   -- continue without a token.
-  if req.authenticated and not req.user then messages.fail(9, "etcdserver: authentication is not enabled") end
+  if req.authenticated and not req.user then
+    messages.fail(9, "etcdserver: authentication is not enabled")
+  end
   messages.fail(3, "etcdserver: authentication failed, invalid user ID or password")
 end
 

@@ -10,8 +10,15 @@ local election = {}
 local UNKNOWN = 2 -- etcd's status for all errors of this service
 
 local function campaign_response(place, header)
-  return { header = header,
-    leader = { name = place.prefix:sub(1, -2), key = place.key, rev = place.created, lease = place.lease } }
+  return {
+    header = header,
+    leader = {
+      name = place.prefix:sub(1, -2),
+      key = place.key,
+      rev = place.created,
+      lease = place.lease,
+    },
+  }
 end
 
 function election.campaign(request, req)
@@ -21,8 +28,11 @@ end
 -- Runs an operation on the key of a campaign, unless that key has been deleted since.
 local function change_key(leader, op)
   op.key = leader.key
-  return lock.propose("txn", { compare = { { key = leader.key, created = leader.rev or 0 } }, ops = { op },
-    otherwise = mk.array {} })
+  return lock.propose("txn", {
+    compare = { { key = leader.key, created = leader.rev or 0 } },
+    ops = { op },
+    otherwise = mk.array {},
+  })
 end
 
 local function check_leader(request)
@@ -33,9 +43,13 @@ end
 
 function election.proclaim(request, req)
   local leader = check_leader(request)
-  local result = change_key(leader,
-    { op = "set", value = request.value or "", lease = lock.lease_of(leader.lease, req) })
-  if not result.succeeded then messages.fail(UNKNOWN, "election: not leader") end
+  local result = change_key(
+    leader,
+    { op = "set", value = request.value or "", lease = lock.lease_of(leader.lease, req) }
+  )
+  if not result.succeeded then
+    messages.fail(UNKNOWN, "election: not leader")
+  end
   return { header = messages.header(result.index) }
 end
 
@@ -49,7 +63,9 @@ end
 
 function election.leader(request)
   local found = lock.find { prefix = lock.prefix_of(request), sort = "created" }
-  if not found.item then messages.fail(UNKNOWN, "election: no leader") end
+  if not found.item then
+    messages.fail(UNKNOWN, "election: no leader")
+  end
   return leader_response(found.item, found.index)
 end
 
@@ -66,7 +82,9 @@ end
 local function report(observer, record, revision)
   observer.key, observer.revision = record.key, revision
   local identity = record.version .. ":" .. record.key
-  if identity == observer.sent then return nil end -- After a gap, the record can be unchanged.
+  if identity == observer.sent then
+    return nil
+  end -- After a gap, the record can be unchanged.
   observer.sent = identity
   return leader_response(record, revision)
 end
@@ -81,18 +99,23 @@ end
 local function read_change(observer, changes)
   local change, err = changes:next(0)
   if not change then
-    if err.code ~= "timeout" then messages.raise(err) end
+    if err.code ~= "timeout" then
+      messages.raise(err)
+    end
   elseif change.type == "gap" then
     changes:close()
   elseif change.key == observer.key or not observer.key then
-    if change.type == "set" then return report(observer, change, change.index) end
+    if change.type == "set" then
+      return report(observer, change, change.index)
+    end
     changes:close()
   end
 end
 
 -- Reports each value of one leader. Without a leader, the first key that is written becomes the leader.
 local function follow_leader(observer)
-  local changes <close> = messages.check(mk.kv.watch(observer.prefix, { from_index = observer.revision + 1 }))
+  local changes <close> =
+    messages.check(mk.kv.watch(observer.prefix, { from_index = observer.revision + 1 }))
   changes.keeps_values_encoded = true
   while not changes.closed do
     mk.unstable.watch.wait(changes)

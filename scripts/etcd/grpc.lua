@@ -18,12 +18,18 @@ local EQUIVALENTS = {
   Snapshot = "backup",
 }
 
-local function frame(size) return (">BI4"):pack(0, size), "" end
+local function frame(size)
+  return (">BI4"):pack(0, size), ""
+end
 
 local function decode(type_name, bytes)
   local request, err = protobuf.decode(type_name, bytes)
-  if request then return request end
-  if err.code == "too_large" then messages.raise(err) end
+  if request then
+    return request
+  end
+  if err.code == "too_large" then
+    messages.raise(err)
+  end
   messages.fail(3, "cannot decode the request: it is not a valid " .. type_name)
 end
 
@@ -40,7 +46,9 @@ local function open_stream(method, req)
     local function receive_request()
       local bytes = req.body or receive()
       req.body = nil
-      if not bytes then return nil end
+      if not bytes then
+        return nil
+      end
       transport.check_stream_request(bytes)
       return decode(method.input, bytes)
     end
@@ -52,10 +60,15 @@ end
 
 local function respond(method, req)
   transport.admit(method, req)
-  if not method.unary then return open_stream(method, req) end
+  if not method.unary then
+    return open_stream(method, req)
+  end
   local body = transport.call(method, req, decode, frame)
   -- Without a length, the node would count a response in chunks as a long-lived call.
-  return { body = body, headers = req.response_bytes and { ["content-length"] = req.response_bytes } }
+  return {
+    body = body,
+    headers = req.response_bytes and { ["content-length"] = req.response_bytes },
+  }
 end
 
 --- Serves one call.
@@ -72,7 +85,9 @@ function grpc.reject(req)
   local service, name = req.params.service, req.params.method
   local message = "moonkeeper does not implement this method"
   local command = EQUIVALENTS[name] or EQUIVALENTS[service]
-  if command then message = ("%s; use `moonkeeper %s`"):format(message, command) end
+  if command then
+    message = ("%s; use `moonkeeper %s`"):format(message, command)
+  end
   return { headers = status_of({ grpc_code = 12, message = message }, req) }
 end
 

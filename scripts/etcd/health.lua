@@ -13,13 +13,19 @@ function health.is_ready()
   return status ~= nil and status.ready
 end
 
-local function read_status() return health.is_ready() and SERVING or NOT_SERVING end
+local function read_status()
+  return health.is_ready() and SERVING or NOT_SERVING
+end
 
 -- As in etcd, the only service is the empty name, which stands for the whole server.
-local function is_known(request) return (request.service or "") == "" end
+local function is_known(request)
+  return (request.service or "") == ""
+end
 
 function health.check(request)
-  if not is_known(request) then messages.fail(5, "unknown service") end
+  if not is_known(request) then
+    messages.fail(5, "unknown service")
+  end
   return { status = read_status() }
 end
 
@@ -53,19 +59,28 @@ local anonymous_watches = 0
 -- Unauthenticated clients must not use up the capacity for streams.
 local function admit_anonymous()
   if anonymous_watches >= ANONYMOUS_WATCHES_MAX then
-    messages.raise { code = "busy", message = "cannot watch the health: too many clients without a token" }
+    messages.raise {
+      code = "busy",
+      message = "cannot watch the health: too many clients without a token",
+    }
   end
   anonymous_watches = anonymous_watches + 1
-  mk.task.defer(function() anonymous_watches = anonymous_watches - 1 end)
+  mk.task.defer(function()
+    anonymous_watches = anonymous_watches - 1
+  end)
 end
 
 ---@param stream etcd.Stream
 function health.watch(stream)
-  if not stream.req.authenticated then admit_anonymous() end
+  if not stream.req.authenticated then
+    admit_anonymous()
+  end
   local has_status, sent = is_known(stream.receive() or {}), nil
   while true do
     local status = has_status and poll_status() or SERVICE_UNKNOWN
-    if status ~= sent then stream:send { status = status } end
+    if status ~= sent then
+      stream:send { status = status }
+    end
     sent = status
     mk.task.sleep(POLL_MS)
   end

@@ -33,26 +33,37 @@ local function respond(stream, ids, reply)
   return table.move(ids, #reply.ttls_ms + 1, #ids, 1, {})
 end
 
-local function renew(ids) return core.request("renew_leases", ids) end
+local function renew(ids)
+  return core.request("renew_leases", ids)
+end
 
 local function run_batch(stream, batches, batch)
   batch.due:wait()
   batch.is_open = false
   local reply, err = renew(batch.ids)
-  while batches[1] ~= batch do batches[1].done:wait() end
+  while batches[1] ~= batch do
+    batches[1].done:wait()
+  end
   local ids = respond(stream, batch.ids, messages.check(reply, err))
   -- A reply ends before a renewal that has failed. If it fails again, its error ends the stream.
-  while #ids > 0 do ids = respond(stream, ids, messages.check(renew(ids))) end
+  while #ids > 0 do
+    ids = respond(stream, ids, messages.check(renew(ids)))
+  end
   stream.claim:add(-batch.units)
   table.remove(batches, 1)
   batch.done:set()
-  if batches[1] then batches[1].due:set() end
+  if batches[1] then
+    batches[1].due:set()
+  end
 end
 
 local function add_batch(stream, batches)
-  local batch = { ids = {}, is_open = true, units = 0, due = mk.task.event(), done = mk.task.event() }
+  local batch =
+    { ids = {}, is_open = true, units = 0, due = mk.task.event(), done = mk.task.event() }
   table.insert(batches, batch)
-  if #batches == 1 then batch.due:set() end
+  if #batches == 1 then
+    batch.due:set()
+  end
   mk.task.spawn(run_batch, stream, batches, batch)
   return batch
 end
@@ -65,11 +76,15 @@ end
 -- Waits if the stream may not hold more requests. Flow control then stops the client.
 local function add_request(stream, batches, request)
   local batch = batches[#batches]
-  if not batch or not batch.is_open then batch = add_batch(stream, batches) end
+  if not batch or not batch.is_open then
+    batch = add_batch(stream, batches)
+  end
   table.insert(batch.ids, request.ID or 0)
   if #batch.ids == BATCH_IDS_MAX then
     start_batch(batch)
-    if #batches == BATCHES_MAX then batches[1].done:wait() end
+    if #batches == BATCHES_MAX then
+      batches[1].done:wait()
+    end
   elseif #batch.ids == SMALL_BATCH_IDS and capacity.has_room(stream.req.user, true) then
     batch.units = LARGE_BATCH_UNITS
     stream.claim:add(batch.units)
@@ -83,7 +98,9 @@ end
 ---@param stream etcd.Stream
 function keepalive.open(stream)
   local request = stream.receive()
-  if not request then return end
+  if not request then
+    return
+  end
   local ids = { request.ID or 0 }
   respond(stream, ids, messages.check(renew(ids)))
 end
@@ -92,7 +109,9 @@ end
 ---@param stream etcd.Stream
 function keepalive.serve(stream)
   local batches = {}
-  for request in stream.receive do add_request(stream, batches, request) end
+  for request in stream.receive do
+    add_request(stream, batches, request)
+  end
 end
 
 return keepalive

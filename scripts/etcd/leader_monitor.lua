@@ -11,10 +11,14 @@ local tasks_by_stream, has_streams = {}, mk.task.event()
 local has_had_leader = false
 
 --- Call at startup and after each election.
-function leader_monitor.observe() has_had_leader = has_had_leader or mk.raft.status().leader_id ~= nil end
+function leader_monitor.observe()
+  has_had_leader = has_had_leader or mk.raft.status().leader_id ~= nil
+end
 
 --- Returns true if the node has had a leader since it started, and has been without one for seconds.
-function leader_monitor.has_lost_leader() return has_had_leader and (mk.health.status() or {}).is_stale end
+function leader_monitor.has_lost_leader()
+  return has_had_leader and (mk.health.status() or {}).is_stale
+end
 
 --- Arranges to set stream.has_lost_leader and to cancel the current task when the node is stale.
 function leader_monitor.add(stream)
@@ -22,7 +26,9 @@ function leader_monitor.add(stream)
   has_streams:set()
 end
 
-function leader_monitor.remove(stream) tasks_by_stream[stream] = nil end
+function leader_monitor.remove(stream)
+  tasks_by_stream[stream] = nil
+end
 
 local function end_streams()
   local ending = tasks_by_stream
@@ -40,8 +46,12 @@ function leader_monitor.run()
     has_streams:wait()
     mk.task.sleep(POLL_MS)
     local health = mk.health.status()
-    if health and health.is_stale then end_streams() end
-    if not next(tasks_by_stream) then has_streams:clear() end
+    if health and health.is_stale then
+      end_streams()
+    end
+    if not next(tasks_by_stream) then
+      has_streams:clear()
+    end
   end
 end
 

@@ -21,11 +21,15 @@ local LOCAL_READ = { read = "local" }
 
 -- ---- shared with the Election service ------------------------------------------------------------
 
-function lock.prefix_of(request) return (request.name or "") .. "/" end
+function lock.prefix_of(request)
+  return (request.name or "") .. "/"
+end
 
 --- Returns the requested lease ID. If there is none, grants a lease that nobody renews, as etcd does.
 function lock.lease_of(id, req)
-  if (id or 0) ~= 0 then return id end
+  if (id or 0) ~= 0 then
+    return id
+  end
   return lease.grant({ TTL = DEFAULT_TTL }, req).ID
 end
 
@@ -49,8 +53,12 @@ end
 function lock.retry(fn, ...)
   while true do
     local result, err = messages.try(fn, ...)
-    if not err then return result end
-    if err.grpc_code ~= UNAVAILABLE then error(err, 0) end
+    if not err then
+      return result
+    end
+    if err.grpc_code ~= UNAVAILABLE then
+      error(err, 0)
+    end
     mk.task.sleep(RETRY_MS)
   end
 end
@@ -71,12 +79,21 @@ end
 -- Nothing waits for the removal, because a canceled task has little time. If it fails, the key remains until
 -- its lease ends.
 local function leave(place)
-  if place.is_owner then return end
+  if place.is_owner then
+    return
+  end
   local compare = { { key = place.key, version = place.written } }
   -- An older key may belong to the owner, who has merely repeated its call.
-  if not place.has_predecessor then table.insert(compare, { key = place.key, created = place.written }) end
-  core.notify("propose", "kv", "txn", { compare = compare, ops = { { op = "delete", key = place.key } } },
-    { timeout_ms = LEAVE_TIMEOUT_MS })
+  if not place.has_predecessor then
+    table.insert(compare, { key = place.key, created = place.written })
+  end
+  core.notify(
+    "propose",
+    "kv",
+    "txn",
+    { compare = compare, ops = { { op = "delete", key = place.key } } },
+    { timeout_ms = LEAVE_TIMEOUT_MS }
+  )
 end
 
 -- Writes the key even if it exists, which keeps its position and protects it from leave(). If the
@@ -87,17 +104,23 @@ local function join(request, value, req)
   local key = prefix .. ("%s%x"):format(id < 0 and "-" or "", math.abs(id))
   local written = lock.propose("set", { key = key, value = value, lease = id }).index
   local place = { prefix = prefix, key = key, lease = id, written = written }
-  mk.task.defer(function() leave(place) end)
+  mk.task.defer(function()
+    leave(place)
+  end)
   return place
 end
 
-local function fail_expired() messages.fail(UNKNOWN, "mutex: session is expired") end
+local function fail_expired()
+  messages.fail(UNKNOWN, "mutex: session is expired")
+end
 
 -- Returns the revision at which the key was still in its place and the key's version, or raises an error.
 local function check_place(place, opts)
   local own = lock.find({ key = place.key, keys_only = true }, opts)
   place.created = place.created or own.item and own.item.created
-  if not own.item or own.item.created ~= place.created then fail_expired() end
+  if not own.item or own.item.created ~= place.created then
+    fail_expired()
+  end
   return own.index, own.item.version
 end
 
@@ -105,18 +128,29 @@ end
 -- written the key since, its leave() could still remove it, so the key is written once more.
 local function take_ownership(place, opts)
   local revision, version = check_place(place, opts)
-  if version == place.written then return revision end
-  local result = lock.propose("txn", { compare = { { key = place.key, created = place.created } },
+  if version == place.written then
+    return revision
+  end
+  local result = lock.propose("txn", {
+    compare = { { key = place.key, created = place.created } },
     ops = { { op = "set", key = place.key, keep_value = true, keep_lease = true } },
-    otherwise = mk.array {} })
-  if not result.succeeded then fail_expired() end
+    otherwise = mk.array {},
+  })
+  if not result.succeeded then
+    fail_expired()
+  end
   return result.index
 end
 
 -- A local read is sufficient, because no key can join ahead of one that the node has applied.
 local function find_predecessor(place)
-  return lock.find({ prefix = place.prefix, max_created = place.created - 1, sort = "created",
-    descending = true, keys_only = true }, LOCAL_READ)
+  return lock.find({
+    prefix = place.prefix,
+    max_created = place.created - 1,
+    sort = "created",
+    descending = true,
+    keys_only = true,
+  }, LOCAL_READ)
 end
 
 -- Returns when the key may have changed. A gap or a failure of the watch also ends the wait.
@@ -153,17 +187,25 @@ function lock.acquire(request, value, req, respond)
   check_place(place, LOCAL_READ)
   if find_predecessor(place).item then
     place.has_predecessor = true
-    return function() return finish(wait_for_turn(place, req)) end
+    return function()
+      return finish(wait_for_turn(place, req))
+    end
   end
   return finish(take_ownership(place, LOCAL_READ)) -- The key may have been deleted with its predecessor.
 end
 
 -- ---- requests ------------------------------------------------------------------------------------
 
-local function lock_response(place, header) return { header = header, key = place.key } end
+local function lock_response(place, header)
+  return { header = header, key = place.key }
+end
 
-function lock.lock(request, req) return lock.acquire(request, "", req, lock_response) end
+function lock.lock(request, req)
+  return lock.acquire(request, "", req, lock_response)
+end
 
-function lock.unlock(request, req) return { header = txn.delete({ key = request.key }, req).header } end
+function lock.unlock(request, req)
+  return { header = txn.delete({ key = request.key }, req).header }
+end
 
 return lock

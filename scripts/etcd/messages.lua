@@ -11,13 +11,19 @@ local messages = {}
 messages.NO_USER = { grpc_code = 3, message = "etcdserver: user name is empty" }
 
 -- Raises a gRPC error. Clients match on the message text.
-function messages.fail(code, message) error({ grpc_code = code, message = message }, 0) end
+function messages.fail(code, message)
+  error({ grpc_code = code, message = message }, 0)
+end
 
 -- Returns the result of fn, or nil and the gRPC error that it raised. Propagates other errors.
 function messages.try(fn, ...)
   local ok, result = pcall(fn, ...)
-  if ok then return result end
-  if type(result) ~= "table" or not rawget(result, "grpc_code") then error(result, 0) end
+  if ok then
+    return result
+  end
+  if type(result) ~= "table" or not rawget(result, "grpc_code") then
+    error(result, 0)
+  end
   return nil, result
 end
 
@@ -77,7 +83,9 @@ function messages.raise(err)
 end
 
 -- Returns the result of a request to the node, or raises its error.
-function messages.check(result, err) return result or messages.raise(err) end
+function messages.check(result, err)
+  return result or messages.raise(err)
+end
 
 -- Calls "propose" or "query" on the kv state machine. A stored value that is a table stays encoded, because
 -- its writer controls how expensive it is to decode; see messages.record.
@@ -85,7 +93,9 @@ function messages.request(method, name, args, opts)
   return core.request_records(method, "kv", name, args, opts or {})
 end
 
-function messages.propose(command, args) return messages.check(messages.request("propose", command, args)) end
+function messages.propose(command, args)
+  return messages.check(messages.request("propose", command, args))
+end
 
 function messages.query(name, args, opts)
   return messages.check(messages.request("query", name, args, opts))
@@ -95,8 +105,11 @@ end
 -- verify the token.
 function messages.user_of(token)
   local name, err = mk.unstable.http.user_of(token)
-  local is_bad_token = err and (err.code == "denied" or err.code == "invalid" or err.code == "too_large")
-  if err and not is_bad_token then messages.fail(UNAVAILABLE, err.message) end
+  local is_bad_token = err
+    and (err.code == "denied" or err.code == "invalid" or err.code == "too_large")
+  if err and not is_bad_token then
+    messages.fail(UNAVAILABLE, err.message)
+  end
   return name
 end
 
@@ -105,7 +118,9 @@ end
 -- Derives a stable numeric ID from a name with FNV-1a.
 function messages.id_of(name)
   local hash = 0xcbf29ce484222325
-  for i = 1, #name do hash = (hash ~ name:byte(i)) * 0x100000001b3 end
+  for i = 1, #name do
+    hash = (hash ~ name:byte(i)) * 0x100000001b3
+  end
   return hash & math.maxinteger
 end
 
@@ -114,17 +129,25 @@ local cluster_id, member_id = messages.id_of(mk.info().cluster), messages.id_of(
 -- Returns a ResponseHeader. The revision defaults to the last applied index.
 function messages.header(index)
   local term, last_applied = core.position()
-  return { cluster_id = cluster_id, member_id = member_id, revision = index or last_applied,
-    raft_term = term }
+  return {
+    cluster_id = cluster_id,
+    member_id = member_id,
+    revision = index or last_applied,
+    raft_term = term,
+  }
 end
 
 local texts_by_task = setmetatable({}, { __mode = "k" })
 
 -- Frees the JSON texts that the current task has converted, including those that it did not encode.
 function messages.release_texts()
-  if not next(texts_by_task) then return end
+  if not next(texts_by_task) then
+    return
+  end
   local task = core.current()
-  for _, text in ipairs(texts_by_task[task] or {}) do text:clear() end
+  for _, text in ipairs(texts_by_task[task] or {}) do
+    text:clear()
+  end
   texts_by_task[task] = nil
 end
 
@@ -141,7 +164,9 @@ local function to_json(encoded)
   repeat
     core.reset_budget()
     text, err = step()
-    if err then messages.raise(err) end
+    if err then
+      messages.raise(err)
+    end
   until text
   return text
 end
@@ -155,14 +180,24 @@ function messages.record(item, key)
   elseif value ~= nil and type(value) ~= "string" then
     value = to_json(mk.msgpack.encode(value))
   end
-  return { key = key or item.key, value = value, create_revision = item.created,
-    mod_revision = item.version, version = item.changes, lease = item.lease }
+  return {
+    key = key or item.key,
+    value = value,
+    create_revision = item.created,
+    mod_revision = item.version,
+    version = item.changes,
+    lease = item.lease,
+  }
 end
 
 -- Returns the result of an operation that buffers a response, or raises its error.
 function messages.check_buffered(result, err)
-  if result then return result end
-  if err.code ~= "too_large" then messages.raise(err) end
+  if result then
+    return result
+  end
+  if err.code ~= "too_large" then
+    messages.raise(err)
+  end
   messages.fail(8, "cannot send the response: it exceeds 128 MiB; request fewer keys")
 end
 
@@ -175,15 +210,23 @@ function messages.records(req, type_name, field)
 end
 
 -- Maps each KeyValue field to the corresponding field of a kv record.
-local RECORD_KEYS = messages.record { key = "key", value = "value", created = "created",
-  version = "version", changes = "changes", lease = "lease" }
+local RECORD_KEYS = messages.record {
+  key = "key",
+  value = "value",
+  created = "created",
+  version = "version",
+  changes = "changes",
+  lease = "lease",
+}
 
 -- Appends a packed page of kv records to a list of KeyValues. Non-string values become JSON.
 function messages.add_records(list, items)
   local done, err = list:add_packed(items, RECORD_KEYS)
   if not done and err.code == "invalid" then -- The page has a non-string value, and nothing was added.
     local records = messages.check(core.decode_records(items))
-    for i, item in ipairs(records) do records[i] = messages.record(item) end
+    for i, item in ipairs(records) do
+      records[i] = messages.record(item)
+    end
     done, err = list:add(records)
   end
   messages.check_buffered(done, err)
@@ -193,7 +236,9 @@ messages.RESPONSE_BYTES_MAX = 128 << 20
 
 -- Estimates the encoded size of a range from its `records` and `bytes`. The estimate is slightly high.
 function messages.estimate_bytes(req, size)
-  if req.format == "json" then return size.bytes * 4 // 3 + size.records * 110 end
+  if req.format == "json" then
+    return size.bytes * 4 // 3 + size.records * 110
+  end
   return size.bytes + size.records * 16
 end
 

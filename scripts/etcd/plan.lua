@@ -21,8 +21,13 @@ local OUT_OF_RANGE, RESOURCE_EXHAUSTED = 11, 8
 
 local RELATIONS = { [0] = "=", ">", "<", "!=" }
 -- The etcd and kv field names for each comparison target.
-local FIELDS = { [0] = { "version", "changes" }, { "create_revision", "created" },
-  { "mod_revision", "version" }, { "value", "value" }, { "lease", "lease" } }
+local FIELDS = {
+  [0] = { "version", "changes" },
+  { "create_revision", "created" },
+  { "mod_revision", "version" },
+  { "value", "value" },
+  { "lease", "lease" },
+}
 
 ---@class etcd.Plan
 ---@field req table
@@ -38,7 +43,9 @@ local FIELDS = { [0] = { "version", "changes" }, { "create_revision", "created" 
 local Plan = {}
 
 function Plan:__close()
-  for _, read in pairs(self.reads) do read.cursor:close() end
+  for _, read in pairs(self.reads) do
+    read.cursor:close()
+  end
 end
 
 -- ---- cursors -------------------------------------------------------------------------------------
@@ -47,7 +54,10 @@ end
 local function estimate_bytes(self, args, page)
   local size = { records = page.records, bytes = page.bytes }
   for _, put in ipairs((args.revision or args.count_only) and {} or self.puts) do
-    if put.key == args.key or args.from and put.key >= args.from and (not args.to or put.key < args.to) then
+    if
+      put.key == args.key
+      or args.from and put.key >= args.from and (not args.to or put.key < args.to)
+    then
       size.records = size.records + 1
       size.bytes = size.bytes + #put.key + (args.keys_only and 0 or #(put.value or ""))
     end
@@ -58,11 +68,13 @@ end
 -- Prepares a cursor for a request and reserves space for its records in a field of the response.
 local function prepare(self, request, args, type_name, field)
   args.prepare = true
-  local read = { cursor = messages.check(cursor.open(args, self.read_options)), revision = args.revision }
+  local read =
+    { cursor = messages.check(cursor.open(args, self.read_options)), revision = args.revision }
   self.reads[request], self.read_options = read, { read = "local" }
   local bytes = estimate_bytes(self, args, read.cursor.page)
   if self.bytes + bytes > RANGES_BYTES_MAX then
-    local message = "cannot run the transaction: its response could exceed %d MiB; request fewer keys"
+    local message =
+      "cannot run the transaction: its response could exceed %d MiB; request fewer keys"
     messages.fail(RESOURCE_EXHAUSTED, message:format(RANGES_BYTES_MAX >> 20))
   end
   read.list = messages.records(self.req, type_name, field)
@@ -72,7 +84,9 @@ end
 
 -- Copies the records from a prepared cursor into the read's result list. Returns the list and the last page.
 local function finish(self, read)
-  messages.check(read.cursor:advance(read.revision or self.revision, read.revision and 0 or self.changes))
+  messages.check(
+    read.cursor:advance(read.revision or self.revision, read.revision and 0 or self.changes)
+  )
   range.copy_pages(read.cursor, read.list)
   return read.list, read.cursor.page
 end
@@ -84,21 +98,30 @@ end
 local convert, respond = {}, {}
 
 function convert.range(self, request)
-  if self.is_inline and range.is_get(request) then return { op = "get", key = request.key } end
+  if self.is_inline and range.is_get(request) then
+    return { op = "get", key = request.key }
+  end
   prepare(self, request, range.arguments(request), "RangeResponse", "kvs")
 end
 
 function respond.range(self, request, next_result)
-  if not self.reads[request] then return range.get_response(request, next_result()) end
+  if not self.reads[request] then
+    return range.get_response(request, next_result())
+  end
   local kvs, page = finish(self, self.reads[request])
   return { kvs = kvs, count = page.count, more = page.more }
 end
 
 -- Returns the arguments of the kv command "set" for a PutRequest.
 function plan.put_arguments(request)
-  return { key = request.key, value = not request.ignore_value and (request.value or "") or nil,
-    lease = request.lease ~= 0 and request.lease or nil, previous = request.prev_kv or nil,
-    keep_value = request.ignore_value or nil, keep_lease = request.ignore_lease or nil }
+  return {
+    key = request.key,
+    value = not request.ignore_value and (request.value or "") or nil,
+    lease = request.lease ~= 0 and request.lease or nil,
+    previous = request.prev_kv or nil,
+    keep_value = request.ignore_value or nil,
+    keep_lease = request.ignore_lease or nil,
+  }
 end
 
 -- Returns the KeyValue that a "set" or "delete" replaced, or nil.
@@ -144,18 +167,31 @@ end
 -- Returns the operation type of a RequestOp and the request that it contains.
 function plan.unwrap(op)
   -- A second request would stay in memory without counting against the limits of the transaction.
-  if next(op, (next(op))) then messages.fail(3, "cannot run an operation that has two requests") end
-  if op.request_put then return "put", op.request_put end
-  if op.request_range then return "range", op.request_range end
-  if op.request_delete_range then return "delete_range", op.request_delete_range end
-  if op.request_txn then return "txn", op.request_txn end
+  if next(op, (next(op))) then
+    messages.fail(3, "cannot run an operation that has two requests")
+  end
+  if op.request_put then
+    return "put", op.request_put
+  end
+  if op.request_range then
+    return "range", op.request_range
+  end
+  if op.request_delete_range then
+    return "delete_range", op.request_delete_range
+  end
+  if op.request_txn then
+    return "txn", op.request_txn
+  end
   messages.fail(3, "etcdserver: key not found")
 end
 
 local function convert_comparison(item)
   local field = FIELDS[item.target or 0] or FIELDS[0]
   local missing = field[1] == "value" and "" or 0
-  return range.bounds(item, { op = RELATIONS[item.result or 0], [field[2]] = item[field[1]] or missing })
+  return range.bounds(
+    item,
+    { op = RELATIONS[item.result or 0], [field[2]] = item[field[1]] or missing }
+  )
 end
 
 local function convert_branch(self, requests)
@@ -164,7 +200,9 @@ local function convert_branch(self, requests)
     local kind, request = plan.unwrap(wrapped)
     local op, err = messages.try(convert[kind], self, request)
     if err then
-      if err.grpc_code ~= OUT_OF_RANGE and err.grpc_code ~= RESOURCE_EXHAUSTED then error(err, 0) end
+      if err.grpc_code ~= OUT_OF_RANGE and err.grpc_code ~= RESOURCE_EXHAUSTED then
+        error(err, 0)
+      end
       -- The error counts only if this branch runs. The message of the abort identifies it.
       self.errors_count = self.errors_count + 1
       op = { op = "abort", message = "range error " .. self.errors_count }
@@ -177,7 +215,9 @@ end
 
 function convert.txn(self, request)
   local op, initial_bytes = { op = "txn", compare = mk.array {} }, self.bytes
-  for i, item in ipairs(request.compare or {}) do op.compare[i] = convert_comparison(item) end
+  for i, item in ipairs(request.compare or {}) do
+    op.compare[i] = convert_comparison(item)
+  end
   op.ops = convert_branch(self, request.success)
   local success_bytes = self.bytes
   self.bytes = initial_bytes
@@ -208,15 +248,27 @@ end
 
 -- Returns the response, or nil and the error of the kv transaction.
 local function try_execute(request, req, is_inline)
-  local self <close> = setmetatable({ req = req, is_inline = is_inline, reads = {}, errors = {}, puts = {},
-    errors_count = 0, bytes = 0, changes = 0 }, Plan)
+  local self <close> = setmetatable({
+    req = req,
+    is_inline = is_inline,
+    reads = {},
+    errors = {},
+    puts = {},
+    errors_count = 0,
+    bytes = 0,
+    changes = 0,
+  }, Plan)
   local args = convert.txn(self, request)
   args.op = nil
   local result, err = messages.request(self.has_writes and "propose" or "query", "txn", args)
   if not result then
     local range_error = self.errors[err.message]
-    if range_error then error(range_error, 0) end
-    for _, list in ipairs(req.lists) do list:clear() end
+    if range_error then
+      error(range_error, 0)
+    end
+    for _, list in ipairs(req.lists) do
+      list:clear()
+    end
     return nil, err
   end
   req.committed_at = self.has_writes and result.index
@@ -235,7 +287,9 @@ end
 -- keys.
 function plan.execute(request, req)
   local response, err = try_execute(request, req, true)
-  if err and exceeds_machine_limits(err) then response, err = try_execute(request, req, false) end
+  if err and exceeds_machine_limits(err) then
+    response, err = try_execute(request, req, false)
+  end
   return messages.check(response, err)
 end
 

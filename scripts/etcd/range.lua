@@ -10,7 +10,9 @@ local DESCEND = 2
 local LOCAL_READ = { read = "local" }
 
 function range.check_key(request)
-  if (request.key or "") == "" then messages.fail(3, "etcdserver: key is not provided") end
+  if (request.key or "") == "" then
+    messages.fail(3, "etcdserver: key is not provided")
+  end
 end
 
 function range.check(request)
@@ -21,7 +23,9 @@ function range.check(request)
   end
 end
 
-function range.is_single(request) return (request.range_end or "") == "" end
+function range.is_single(request)
+  return (request.range_end or "") == ""
+end
 
 -- Adds the key, or the range [key, range_end), to kv arguments. A range_end of "\0" means unbounded.
 function range.bounds(request, args)
@@ -37,32 +41,49 @@ end
 
 -- Returns true if the kv operation "get" can answer the request.
 function range.is_get(request)
-  local filters = (request.min_mod_revision or 0) | (request.max_mod_revision or 0)
-    | (request.min_create_revision or 0) | (request.max_create_revision or 0)
+  local filters = (request.min_mod_revision or 0)
+    | (request.max_mod_revision or 0)
+    | (request.min_create_revision or 0)
+    | (request.max_create_revision or 0)
   return filters == 0 and (request.revision or 0) <= 0 and range.is_single(request)
 end
 
 -- Builds a RangeResponse, without its header, from the result of "get".
 function range.get_response(request, found)
-  if not found.version then return {} end
-  if request.count_only then return { count = 1 } end
-  if request.keys_only then found.value = nil end
+  if not found.version then
+    return {}
+  end
+  if request.count_only then
+    return { count = 1 }
+  end
+  if request.keys_only then
+    found.value = nil
+  end
   return { count = 1, kvs = { messages.record(found, request.key) } }
 end
 
 -- ---- ranges --------------------------------------------------------------------------------------
 
-local function positive(number) return number and number > 0 and number or nil end
+local function positive(number)
+  return number and number > 0 and number or nil
+end
 
 -- Converts a RangeRequest to the arguments of a cursor.
 function range.arguments(request)
   local excludes_all = (request.max_mod_revision or 0) < 0 or (request.max_create_revision or 0) < 0
   return range.bounds(request, {
-    packed = true, count = true, count_only = request.count_only or excludes_all or nil,
-    keys_only = request.keys_only, revision = positive(request.revision), limit = positive(request.limit),
-    sort = SORT_FIELDS[request.sort_target], descending = request.sort_order == DESCEND or nil,
-    min_version = positive(request.min_mod_revision), max_version = positive(request.max_mod_revision),
-    min_created = positive(request.min_create_revision), max_created = positive(request.max_create_revision),
+    packed = true,
+    count = true,
+    count_only = request.count_only or excludes_all or nil,
+    keys_only = request.keys_only,
+    revision = positive(request.revision),
+    limit = positive(request.limit),
+    sort = SORT_FIELDS[request.sort_target],
+    descending = request.sort_order == DESCEND or nil,
+    min_version = positive(request.min_mod_revision),
+    max_version = positive(request.max_mod_revision),
+    min_created = positive(request.min_create_revision),
+    max_created = positive(request.max_create_revision),
   })
 end
 
@@ -108,6 +129,8 @@ function range.compact(request)
 end
 
 -- Returns the revision of the last compaction that this node has applied, or 0.
-function range.compact_revision() return messages.query("compacted", {}, LOCAL_READ).revision end
+function range.compact_revision()
+  return messages.query("compacted", {}, LOCAL_READ).revision
+end
 
 return range

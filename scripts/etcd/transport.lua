@@ -19,16 +19,24 @@ local STREAM_REQUEST_BYTES_MAX = 4096
 function transport.admit(method, req)
   req.task = core.current()
   req.query = nil -- No method has parameters, and a stream would retain them.
-  if not req.authenticated and not method.is_public then messages.raise { code = "denied" } end
-  if not req.requires_leader or mk.raft.status().leader_id then return end
+  if not req.authenticated and not method.is_public then
+    messages.raise { code = "denied" }
+  end
+  if not req.requires_leader or mk.raft.status().leader_id then
+    return
+  end
   -- The Go client gives up a watch for good after "no leader", which must not happen at a restart.
-  if method.unary or leader_monitor.has_lost_leader() then messages.raise { code = "not_leader" } end
+  if method.unary or leader_monitor.has_lost_leader() then
+    messages.raise { code = "not_leader" }
+  end
   messages.fail(14, "cannot open the stream yet: the cluster is electing a leader")
 end
 
 -- Waits until the client can take more data. A task that blocked with a chunk in hand would keep it in the
 -- Lua heap, which all users share and no user's budget covers.
-local function await_window(send) return send "" end
+local function await_window(send)
+  return send ""
+end
 
 local function send_next_chunk(send, spool, prefix, suffix)
   local chunk = prefix .. spool:read()
@@ -47,14 +55,20 @@ end
 function transport.encode(req, type_name, response, frame)
   local encoded = messages.check_buffered(protobuf.encode(req.format, type_name, response))
   local prefix, suffix = frame(#encoded)
-  if type(encoded) == "string" then return prefix .. encoded .. suffix end
-  if #encoded <= protobuf.chunk_bytes then return prefix .. encoded:read() .. suffix end
+  if type(encoded) == "string" then
+    return prefix .. encoded .. suffix
+  end
+  if #encoded <= protobuf.chunk_bytes then
+    return prefix .. encoded:read() .. suffix
+  end
   req.response_bytes = #prefix + #encoded + #suffix
   return function(send)
     local _ <close> = encoded
     while #encoded > 0 do
       local _, err = mk.task.with_timeout(STALL_MS, await_window, send)
-      if err then abort(req, "cannot send a large response: " .. err.message) end
+      if err then
+        abort(req, "cannot send a large response: " .. err.message)
+      end
       send_next_chunk(send, encoded, prefix, suffix)
       prefix = ""
     end
@@ -63,16 +77,25 @@ end
 
 local Lists = {
   __close = function(lists)
-    for i = 1, #lists do lists[i]:clear() end
+    for i = 1, #lists do
+      lists[i]:clear()
+    end
   end,
 }
 
 local function run_unary(method, req, request, frame)
   local response = method.unary(request, req)
   if type(response) == "function" then
-    return { output = method.output, stream = function(stream) stream:send(response()) end }
+    return {
+      output = method.output,
+      stream = function(stream)
+        stream:send(response())
+      end,
+    }
   end
-  for _, list in ipairs(req.lists) do list:reserve(0) end
+  for _, list in ipairs(req.lists) do
+    list:reserve(0)
+  end
   return transport.encode(req, method.output, response, frame)
 end
 
@@ -90,7 +113,9 @@ local function begin_call(method, req, decode, frame)
     local message = "cannot complete the request, although it changed keys at revision %d: %s"
     messages.fail(14, message:format(req.committed_at, err.message))
   end
-  if type(encoded) == "table" then return nil, encoded end
+  if type(encoded) == "table" then
+    return nil, encoded
+  end
   return encoded or error(err, 0)
 end
 
@@ -119,7 +144,9 @@ function Stream:lock()
 end
 
 --- Waits until the client can take more data.
-function Stream:await_window() await_window(self.send_chunk) end
+function Stream:await_window()
+  await_window(self.send_chunk)
+end
 
 --- Sends a small response, given as two encoded parts, if that requires no wait. Returns whether it did. The
 --- caller must hold the lock, unless the stream is not locked.
@@ -129,7 +156,11 @@ function Stream:offer(first, second)
 end
 
 local function send_encoded(stream, encoded)
-  if type(encoded) == "string" then stream.send_chunk(encoded) else encoded(stream.send_chunk) end
+  if type(encoded) == "string" then
+    stream.send_chunk(encoded)
+  else
+    encoded(stream.send_chunk)
+  end
 end
 
 --- Sends a response. The caller must hold the lock.
@@ -150,7 +181,9 @@ function Stream:send_lazily(build, ...)
   local _ <close> = self:lock()
   await_window(self.send_chunk)
   local encoded = build_encoded(self, build, ...)
-  if encoded then send_encoded(self, encoded) end
+  if encoded then
+    send_encoded(self, encoded)
+  end
 end
 
 function Stream:send(response)
@@ -158,36 +191,56 @@ function Stream:send(response)
   self:write(response)
 end
 
-function Stream:__close() leader_monitor.remove(self) end
+function Stream:__close()
+  leader_monitor.remove(self)
+end
 
 local function run_scope(method, stream)
-  if stream.req.requires_leader then leader_monitor.add(stream) end
+  if stream.req.requires_leader then
+    leader_monitor.add(stream)
+  end
   method.stream(stream)
 end
 
 local function run_handler(method, stream)
   if not capacity.has_room(stream.req.user, method.is_renewal) then
-    messages.raise { code = "busy", message = "cannot open the stream: this node has too many streams and "
-      .. "watches; use another node, or raise limits.script_memory_bytes" }
+    messages.raise {
+      code = "busy",
+      message = "cannot open the stream: this node has too many streams and "
+        .. "watches; use another node, or raise limits.script_memory_bytes",
+    }
   end
   local claim <close> = capacity.claim(stream.req.user, capacity.stream_units(method, stream.req))
   stream.claim = claim
-  if method.open then method.open(stream) end
+  if method.open then
+    method.open(stream)
+  end
   local ok, err = pcall(mk.task.scope, run_scope, method, stream)
-  if stream.has_lost_leader then messages.raise { code = "not_leader" } end
-  if not ok then error(err, 0) end
+  if stream.has_lost_leader then
+    messages.raise { code = "not_leader" }
+  end
+  if not ok then
+    error(err, 0)
+  end
 end
 
 --- Raises an error if a request is too large to be retained for the lifetime of a stream.
 function transport.check_stream_request(encoded)
-  if #encoded > STREAM_REQUEST_BYTES_MAX then messages.raise { code = "too_large" } end
+  if #encoded > STREAM_REQUEST_BYTES_MAX then
+    messages.raise { code = "too_large" }
+  end
 end
 
 --- Runs a streaming method. Returns the gRPC error that ended it, if any.
 function transport.run_stream(method, req, receive, send, frame)
   local stream <close> = setmetatable({
-    req = req, receive = receive, send_chunk = send, frame = frame, output = method.output,
-    id = core.http_stream_id(), is_locked = false,
+    req = req,
+    receive = receive,
+    send_chunk = send,
+    frame = frame,
+    output = method.output,
+    id = core.http_stream_id(),
+    is_locked = false,
   }, Stream)
   stream.mutex = setmetatable({ stream = stream, slot = mk.task.channel(1) }, Mutex)
   req.headers = nil -- The headers can use more memory than the rest of the stream's state.
@@ -198,9 +251,13 @@ end
 --- still determine the status of the call.
 function transport.collect_stream(method, req, receive, frame)
   local chunks = {}
-  local function collect(chunk) table.insert(chunks, chunk) end
+  local function collect(chunk)
+    table.insert(chunks, chunk)
+  end
   local err = transport.run_stream(method, req, receive, collect, frame)
-  if err then error(err, 0) end
+  if err then
+    error(err, 0)
+  end
   return table.concat(chunks)
 end
 
@@ -208,7 +265,9 @@ end
 --- after it commits a write, so that a later failure is not mistaken for a rejection.
 function transport.call(method, req, decode, frame)
   local encoded, rest = begin_call(method, req, decode, frame)
-  if encoded then return encoded end
+  if encoded then
+    return encoded
+  end
   -- The wait has the limits of a stream, but sends no status: a client may take that for success.
   messages.check(core.http_defer())
   return transport.collect_stream(rest, req, nil, frame)

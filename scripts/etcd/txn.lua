@@ -24,14 +24,19 @@ end
 
 -- `seen.items` counts the operations and comparisons of the whole request.
 local function check_txn(request, ops_left, depth, seen)
-  if depth > DEPTH_MAX then messages.fail(3, "cannot run the transaction: it is nested too deeply") end
-  local compare, success, failure = request.compare or {}, request.success or {}, request.failure or {}
+  if depth > DEPTH_MAX then
+    messages.fail(3, "cannot run the transaction: it is nested too deeply")
+  end
+  local compare, success, failure =
+    request.compare or {}, request.success or {}, request.failure or {}
   local count = math.max(#compare, #success, #failure)
   seen.items = seen.items + #compare + #success + #failure
   if count > ops_left or seen.items > ITEMS_MAX then
     messages.fail(3, "etcdserver: too many operations in txn request")
   end
-  for _, item in ipairs(compare) do range.check_key(item) end
+  for _, item in ipairs(compare) do
+    range.check_key(item)
+  end
   for _, ops in ipairs { success, failure } do
     for _, op in ipairs(ops) do
       local kind, nested = plan.unwrap(op)
@@ -50,7 +55,9 @@ local function is_deleted(deletes, key)
   for _, request in ipairs(deletes) do
     local to = request.range_end
     if range.is_single(request) then
-      if key == request.key then return true end
+      if key == request.key then
+        return true
+      end
     elseif key >= request.key and (to == "\0" or key < to) then
       return true
     end
@@ -63,26 +70,36 @@ end
 local function check_duplicates(ops)
   local puts, deletes = {}, {}
   local function add(key, exclusive)
-    if exclusive and exclusive[key] then return end
+    if exclusive and exclusive[key] then
+      return
+    end
     core.reset_budget() -- Lua compares strings with many NUL bytes slowly.
     if puts[key] or is_deleted(deletes, key) then
       messages.fail(3, "etcdserver: duplicate key given in txn request")
     end
     puts[key] = true
   end
-  for _, op in ipairs(ops or {}) do deletes[#deletes + 1] = op.request_delete_range end
+  for _, op in ipairs(ops or {}) do
+    deletes[#deletes + 1] = op.request_delete_range
+  end
   for _, op in ipairs(ops or {}) do
     if op.request_txn then
       local success, deleted = check_duplicates(op.request_txn.success)
       local failure, deleted_else = check_duplicates(op.request_txn.failure)
-      for key in pairs(success) do add(key) end
-      for key in pairs(failure) do add(key, success) end
+      for key in pairs(success) do
+        add(key)
+      end
+      for key in pairs(failure) do
+        add(key, success)
+      end
       table.move(deleted, 1, #deleted, #deletes + 1, deletes)
       table.move(deleted_else, 1, #deleted_else, #deletes + 1, deletes)
     end
   end
   for _, op in ipairs(ops or {}) do
-    if op.request_put then add(op.request_put.key) end
+    if op.request_put then
+      add(op.request_put.key)
+    end
   end
   return puts, deletes
 end
@@ -96,13 +113,19 @@ function txn.put(request)
 end
 
 local function delete_key(request)
-  local result = messages.propose("delete", { key = request.key, previous = request.prev_kv or nil })
-  return { header = messages.header(result.index), deleted = result.deleted and 1 or 0,
-    prev_kvs = { plan.previous_of(request, result) } }
+  local result =
+    messages.propose("delete", { key = request.key, previous = request.prev_kv or nil })
+  return {
+    header = messages.header(result.index),
+    deleted = result.deleted and 1 or 0,
+    prev_kvs = { plan.previous_of(request, result) },
+  }
 end
 
 local function prepare_previous(request, limit)
-  return messages.check(cursor.open(range.bounds(request, { prepare = true, packed = true, limit = limit })))
+  return messages.check(
+    cursor.open(range.bounds(request, { prepare = true, packed = true, limit = limit }))
+  )
 end
 
 -- Returns a list with space reserved for all records in the range. Reserving the space first ensures that no
@@ -118,7 +141,8 @@ end
 -- to it.
 local function delete_batch(request, req, prev_kvs)
   local previous <close> = prev_kvs and prepare_previous(request, plan.DELETE_MAX)
-  local result = messages.propose("delete_range", range.bounds(request, { limit = plan.DELETE_MAX }))
+  local result =
+    messages.propose("delete_range", range.bounds(request, { limit = plan.DELETE_MAX }))
   req.committed_at = result.index
   if previous then
     messages.check(previous:advance(result.index - 1))
@@ -129,11 +153,15 @@ end
 
 function txn.delete(request, req)
   range.check_key(request)
-  if range.is_single(request) then return delete_key(request) end
-  local response = { deleted = 0, prev_kvs = request.prev_kv and reserve_previous(request, req) or nil }
+  if range.is_single(request) then
+    return delete_key(request)
+  end
+  local response =
+    { deleted = 0, prev_kvs = request.prev_kv and reserve_previous(request, req) or nil }
   repeat
     local result = delete_batch(request, req, response.prev_kvs)
-    response.header, response.deleted = messages.header(result.index), response.deleted + #result.deleted
+    response.header, response.deleted =
+      messages.header(result.index), response.deleted + #result.deleted
   until not result.more
   return response
 end

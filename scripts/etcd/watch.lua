@@ -56,34 +56,52 @@ local EVENT_TYPES = { set = 0, delete = 1 }
 -- Returns the common prefix of a range, computed in the same way as for permission checks.
 local function prefix_of(request)
   local first, last, size = request.key, request.range_end, 0
-  if range.is_single(request) then return first end
-  if last == "\0" then return "" end
-  while size < #first and first:byte(size + 1) == last:byte(size + 1) do size = size + 1 end
-  local is_next = size < #first and size + 1 == #last and first:byte(size + 1) + 1 == last:byte(size + 1)
+  if range.is_single(request) then
+    return first
+  end
+  if last == "\0" then
+    return ""
+  end
+  while size < #first and first:byte(size + 1) == last:byte(size + 1) do
+    size = size + 1
+  end
+  local is_next = size < #first
+    and size + 1 == #last
+    and first:byte(size + 1) + 1 == last:byte(size + 1)
   return first:sub(1, is_next and size + 1 or size) -- "a/" and "a0"
 end
 
 -- Returns the first key of a range and its exclusive end, or nil if the range is unbounded.
 local function bounds_of(request)
-  if range.is_single(request) then return request.key, request.key .. "\0" end
+  if range.is_single(request) then
+    return request.key, request.key .. "\0"
+  end
   return request.key, request.range_end ~= "\0" and request.range_end or nil
 end
 
 local function matches(watcher, change)
   local excluded, end_key = watcher.excluded, watcher.end_key
-  if excluded and excluded[EVENT_TYPES[change.type]] then return false end
-  if change.key == watcher.first_key then return true end
+  if excluded and excluded[EVENT_TYPES[change.type]] then
+    return false
+  end
+  if change.key == watcher.first_key then
+    return true
+  end
   return change.key > watcher.first_key and (not end_key or change.key < end_key)
 end
 
 local function event_of(change, prev_kv)
-  return { type = EVENT_TYPES[change.type],
+  return {
+    type = EVENT_TYPES[change.type],
     kv = change.type == "set" and messages.record(change)
       or { key = change.key, mod_revision = change.index },
-    prev_kv = prev_kv and change.previous and messages.record(change.previous, change.key) }
+    prev_kv = prev_kv and change.previous and messages.record(change.previous, change.key),
+  }
 end
 
-local function is_open(session, watcher) return session.watchers[watcher.id] == watcher end
+local function is_open(session, watcher)
+  return session.watchers[watcher.id] == watcher
+end
 
 -- Records that there are no unsent events before a revision. Otherwise, an idle watch could try to resume
 -- from a revision that is no longer in the history.
@@ -98,8 +116,12 @@ local function add_next_event(watcher, events)
   local _ <close> = capacity.claim_heap()
   local change, err = watcher.changes:next(0)
   watcher.is_compacted = change and change.type == "gap"
-  if not change or watcher.is_compacted then return nil, err end
-  if #events == 0 then skip_to(watcher, change.index) end
+  if not change or watcher.is_compacted then
+    return nil, err
+  end
+  if #events == 0 then
+    skip_to(watcher, change.index)
+  end
   if matches(watcher, change) then
     messages.check_buffered(events:add { event_of(change, watcher.request.prev_kv) })
   end
@@ -108,8 +130,12 @@ end
 
 local function write_events(session, watcher, events, revision, is_fragment)
   session.revision, watcher.is_quiet = math.max(session.revision, revision), false
-  session.stream:write { header = messages.header(revision), watch_id = watcher.id, events = events,
-    fragment = is_fragment }
+  session.stream:write {
+    header = messages.header(revision),
+    watch_id = watcher.id,
+    events = events,
+    fragment = is_fragment,
+  }
 end
 
 -- Adds the events of the next revision, all of which become available at the same time. Sends them
@@ -119,10 +145,16 @@ local function add_revision(session, watcher, events)
   local is_fragmented = false
   while true do
     local revision, is_last_or_err = add_next_event(watcher, events)
-    if not revision and is_fragmented then messages.fail(14, "cannot finish a fragmented response") end
-    if not revision then return nil, is_last_or_err end
+    if not revision and is_fragmented then
+      messages.fail(14, "cannot finish a fragmented response")
+    end
+    if not revision then
+      return nil, is_last_or_err
+    end
     if is_last_or_err then
-      if is_fragmented then write_events(session, watcher, events, revision) end
+      if is_fragmented then
+        write_events(session, watcher, events, revision)
+      end
       return revision
     elseif watcher.request.fragment and #events >= FRAGMENT_BYTES then
       write_events(session, watcher, events, revision, true)
@@ -133,14 +165,18 @@ end
 
 -- Sends the remaining events up to the end of a revision.
 local function flush(session, watcher, events, revision)
-  if #events > 0 then write_events(session, watcher, events, revision) end
+  if #events > 0 then
+    write_events(session, watcher, events, revision)
+  end
   skip_to(watcher, revision + 1)
 end
 
 -- As in etcd, revisions that precede the creation of the watch can share a message. JSON messages are kept
 -- small instead, because some clients parse each HTTP chunk separately.
 local function can_batch(session, watcher, events, revision)
-  return session.stream.req.format ~= "json" and revision < watcher.created and #events < BATCH_BYTES
+  return session.stream.req.format ~= "json"
+    and revision < watcher.created
+    and #events < BATCH_BYTES
 end
 
 -- Changes are decoded only under the lock, so the watches of a blocked stream hold no copies of them.
@@ -156,10 +192,14 @@ local function send_available(session, watcher)
     local revision, err = add_revision(session, watcher, events)
     if not revision then
       local is_complete = #events == complete_bytes
-      if is_complete and latest then flush(session, watcher, events, latest) end
+      if is_complete and latest then
+        flush(session, watcher, events, latest)
+      end
       return err and err.code == "timeout" and is_complete, err
     end
-    if not can_batch(session, watcher, events, revision) then flush(session, watcher, events, revision) end
+    if not can_batch(session, watcher, events, revision) then
+      flush(session, watcher, events, revision)
+    end
     latest, count = revision, count + 1
   end
   flush(session, watcher, events, latest)
@@ -176,9 +216,13 @@ local shared = {} -- for the latest list of queued changes: `source`, `changes` 
 -- Returns a queued change in the form of mk.Watch.next, or nil if its conversion could be slow.
 local function decode_change(queued)
   local decoded = core.decode_change(queued.encoded, true)
-  if not decoded then return nil end
+  if not decoded then
+    return nil
+  end
   for _, side in ipairs { "after", "before" } do
-    if decoded[side] and type(decoded[side].value) ~= "string" then return nil end
+    if decoded[side] and type(decoded[side].value) ~= "string" then
+      return nil
+    end
   end
   local change = decoded.after or {}
   change.type = decoded.after and "set" or "delete"
@@ -187,13 +231,17 @@ local function decode_change(queued)
 end
 
 local function decode_shared(source)
-  if shared.source == source then return shared.changes end
+  if shared.source == source then
+    return shared.changes
+  end
   shared = { source = source }
   local changes, bytes = {}, 0
   for i, queued in ipairs(source) do
     bytes = bytes + #queued.encoded
     changes[i] = bytes <= SHARED_BYTES_MAX and decode_change(queued)
-    if not changes[i] then return nil end
+    if not changes[i] then
+      return nil
+    end
   end
   shared.changes = changes
   return changes
@@ -201,34 +249,55 @@ end
 
 -- Returns false if the response does not fit in one chunk.
 local function encode_shared(session, watcher)
-  if shared[watcher.variant] ~= nil then return shared[watcher.variant] end
+  if shared[watcher.variant] ~= nil then
+    return shared[watcher.variant]
+  end
   local events = {}
-  for i, change in ipairs(shared.changes) do events[i] = event_of(change, watcher.request.prev_kv) end
-  local encoded = protobuf.encode(session.stream.req.format, "WatchResponse",
-    { header = messages.header(shared.changes[1].index), events = events })
-  if type(encoded) == "userdata" then encoded:clear() end
+  for i, change in ipairs(shared.changes) do
+    events[i] = event_of(change, watcher.request.prev_kv)
+  end
+  local encoded = protobuf.encode(
+    session.stream.req.format,
+    "WatchResponse",
+    { header = messages.header(shared.changes[1].index), events = events }
+  )
+  if type(encoded) == "userdata" then
+    encoded:clear()
+  end
   shared[watcher.variant] = type(encoded) == "string" and encoded
   return shared[watcher.variant]
 end
 
 -- Concatenating two protobuf messages merges their fields. In JSON, only the ID 0 can be omitted.
 local function encode_id(format, id)
-  if id == 0 then return "" end
-  if format == "protobuf" then return protobuf.encode(format, "WatchResponse", { watch_id = id }) end
+  if id == 0 then
+    return ""
+  end
+  if format == "protobuf" then
+    return protobuf.encode(format, "WatchResponse", { watch_id = id })
+  end
 end
 
 -- Never yields. Returns "sent", "blocked" if the client must read first, or nil to wake the watch's task.
 local function send_shared(session, watcher, source)
   local changes = source and decode_shared(source)
-  if not changes then return nil end
+  if not changes then
+    return nil
+  end
   local revision, is_wanted = changes[1].index, matches(watcher, changes[1])
   for i = 2, #changes do
-    if matches(watcher, changes[i]) ~= is_wanted then return nil end
+    if matches(watcher, changes[i]) ~= is_wanted then
+      return nil
+    end
   end
   if is_wanted then
     local response = encode_shared(session, watcher)
-    if not response then return nil end
-    if not session.stream:offer(response, watcher.id_field) then return "blocked" end
+    if not response then
+      return nil
+    end
+    if not session.stream:offer(response, watcher.id_field) then
+      return "blocked"
+    end
     session.revision, watcher.is_quiet = math.max(session.revision, revision), false
   end
   watcher.next_revision = revision + 1
@@ -240,8 +309,12 @@ local function deliver(changes, source)
   local watcher = changes.watcher
   local session = watcher.session
   local outcome = session.stream.is_locked and "blocked" or send_shared(session, watcher, source)
-  if outcome ~= "blocked" then return outcome end
-  if not session.relay then return nil end
+  if outcome ~= "blocked" then
+    return outcome
+  end
+  if not session.relay then
+    return nil
+  end
   table.insert(session.relay.watchers, watcher)
   session.relay.ready:set()
   return "held"
@@ -258,16 +331,24 @@ local function relay_waiting(session)
       session.stream:await_window()
       outcome = send_shared(session, watcher, watcher.changes:peek_held())
     end
-    if outcome == "sent" then watcher.changes:skip_held() else watcher.changes:wake() end
+    if outcome == "sent" then
+      watcher.changes:skip_held()
+    else
+      watcher.changes:wake()
+    end
   end
 end
 
 -- One change can fill the window of a stream with many watches. This task sends the remaining responses.
 local function run_relay(session)
   local relay = session.relay
-  local function is_finished() return session.is_half_closed and not next(session.watchers) end
+  local function is_finished()
+    return session.is_half_closed and not next(session.watchers)
+  end
   while not is_finished() do
-    relay.ready:wait_until(function() return relay.watchers[1] or is_finished() end)
+    relay.ready:wait_until(function()
+      return relay.watchers[1] or is_finished()
+    end)
     relay_waiting(session)
   end
 end
@@ -276,27 +357,39 @@ end
 
 local function close_watcher(session, watcher, response)
   local _ <close> = session.stream:lock()
-  if not is_open(session, watcher) then return end
+  if not is_open(session, watcher) then
+    return
+  end
   session.watchers[watcher.id] = nil
-  if watcher.changes then watcher.changes:close() end
-  if session.relay then session.relay.ready:set() end
+  if watcher.changes then
+    watcher.changes:close()
+  end
+  if session.relay then
+    session.relay.ready:set()
+  end
   response.header, response.watch_id, response.canceled = messages.header(), watcher.id, true
   session.stream:write(response)
 end
 
 -- Sends events until the watch is closed, fails or encounters a gap. Returns the error if the watch failed.
 local function send_events(session, watcher)
-  local changes <close>, open_err = mk.kv.watch(prefix_of(watcher.request),
-    { from_index = watcher.next_revision })
-  if not changes or not is_open(session, watcher) then return open_err end
+  local changes <close>, open_err =
+    mk.kv.watch(prefix_of(watcher.request), { from_index = watcher.next_revision })
+  if not changes or not is_open(session, watcher) then
+    return open_err
+  end
   watcher.changes, changes.keeps_values_encoded = changes, true
   changes.first_key, changes.end_key = watcher.first_key, watcher.end_key
   changes.watcher, changes.deliver = watcher, watcher.id_field and deliver
   while true do
     mk.unstable.watch.wait(changes)
     local is_intact, err = send_available(session, watcher)
-    if not is_intact then return err and err.code ~= "timeout" and err end
-    if not err then mk.task.sleep(0) end -- More events are available, but other tasks may need the lock.
+    if not is_intact then
+      return err and err.code ~= "timeout" and err
+    end
+    if not err then
+      mk.task.sleep(0)
+    end -- More events are available, but other tasks may need the lock.
   end
 end
 
@@ -330,7 +423,9 @@ local function try_report_stream(session, target)
   local _ <close> = session.stream:lock()
   local revision = math.max(target, session.revision)
   for _, watcher in pairs(session.watchers) do
-    if watcher.next_revision <= revision and progress_of(watcher) < revision then return false end
+    if watcher.next_revision <= revision and progress_of(watcher) < revision then
+      return false
+    end
   end
   session.revision = revision
   session.stream:write { header = messages.header(revision), watch_id = NO_WATCH }
@@ -353,7 +448,9 @@ local function report_progress(session)
   local due_ms = mk.time.now_ms() + session.progress_interval_ms
   repeat
     local target = session.progress_requests:recv(math.max(0, due_ms - mk.time.now_ms()))
-    while target and not try_report_stream(session, target) do mk.task.sleep(PROGRESS_RETRY_MS) end
+    while target and not try_report_stream(session, target) do
+      mk.task.sleep(PROGRESS_RETRY_MS)
+    end
     if mk.time.now_ms() >= due_ms then
       report_quiet_watchers(session)
       due_ms = mk.time.now_ms() + session.progress_interval_ms
@@ -362,7 +459,9 @@ local function report_progress(session)
 end
 
 local function start_reporting(session)
-  if session.progress_requests then return end
+  if session.progress_requests then
+    return
+  end
   session.progress_requests = mk.task.channel(PROGRESS_REQUESTS_MAX)
   mk.task.spawn(report_progress, session)
 end
@@ -373,7 +472,9 @@ end
 local function reduce_filters(request)
   local excluded = {}
   for _, filter in ipairs(request.filters or {}) do
-    if filter == EVENT_TYPES.set or filter == EVENT_TYPES.delete then excluded[filter] = true end
+    if filter == EVENT_TYPES.set or filter == EVENT_TYPES.delete then
+      excluded[filter] = true
+    end
   end
   request.filters = nil
   return next(excluded) ~= nil and excluded
@@ -381,7 +482,9 @@ end
 
 -- Checks that the user may read the range. Returns the node's current revision.
 local function authorize(request)
-  if (request.key or "") == "" then request.key = "\0" end -- same as etcd
+  if (request.key or "") == "" then
+    request.key = "\0"
+  end -- same as etcd
   local probe = { prefix = prefix_of(request), keys_only = true, limit = 1 }
   return messages.query("list", probe, { read = "local" }).index
 end
@@ -393,7 +496,9 @@ local function choose_id(session, requested)
     end
     return requested
   end
-  while session.watchers[session.next_id] do session.next_id = session.next_id + 1 end
+  while session.watchers[session.next_id] do
+    session.next_id = session.next_id + 1
+  end
   session.next_id = session.next_id + 1
   return session.next_id - 1
 end
@@ -401,23 +506,41 @@ end
 local function new_watcher(session, request)
   local excluded = reduce_filters(request) -- before the first wait
   local now, start = authorize(request), request.start_revision or 0
-  if not range.is_single(request) and request.range_end ~= "\0" and request.key >= request.range_end then
+  if
+    not range.is_single(request)
+    and request.range_end ~= "\0"
+    and request.key >= request.range_end
+  then
     messages.fail(3, "mvcc: watcher range is empty")
   end
   local compacted = start ~= 0 and range.compact_revision() or 0
   capacity.check(session.stream.req.user)
-  return { session = session, id = choose_id(session, request.watch_id or 0), request = request,
-    excluded = excluded, created = now, compacted = compacted,
-    next_revision = start > 0 and start or now + 1, is_quiet = true }
+  return {
+    session = session,
+    id = choose_id(session, request.watch_id or 0),
+    request = request,
+    excluded = excluded,
+    created = now,
+    compacted = compacted,
+    next_revision = start > 0 and start or now + 1,
+    is_quiet = true,
+  }
 end
 
 local function create(session, request)
   local stream = session.stream
   local watcher, err = messages.try(new_watcher, session, request)
-  if err and err.grpc_code == 14 then error(err, 0) end -- The client retries on a new stream.
+  if err and err.grpc_code == 14 then
+    error(err, 0)
+  end -- The client retries on a new stream.
   if err then
-    return stream:send { header = messages.header(), watch_id = NO_WATCH, created = true,
-      canceled = true, cancel_reason = err.message }
+    return stream:send {
+      header = messages.header(),
+      watch_id = NO_WATCH,
+      created = true,
+      canceled = true,
+      cancel_reason = err.message,
+    }
   end
   local _ <close> = stream:lock()
   session.watchers[watcher.id] = watcher
@@ -431,7 +554,9 @@ local function create(session, request)
     session.relay = { watchers = {}, ready = mk.task.event() }
     mk.task.spawn(run_relay, session)
   end
-  if request.progress_notify then start_reporting(session) end
+  if request.progress_notify then
+    start_reporting(session)
+  end
 end
 
 local function handle_request(session, request)
@@ -439,7 +564,9 @@ local function handle_request(session, request)
     create(session, request.create_request)
   elseif request.cancel_request then
     local watcher = session.watchers[request.cancel_request.watch_id or 0]
-    if watcher then close_watcher(session, watcher, {}) end
+    if watcher then
+      close_watcher(session, watcher, {})
+    end
   elseif request.progress_request then
     start_reporting(session)
     session.progress_requests:send(mk.raft.status().last_applied)
@@ -456,11 +583,21 @@ end
 --- Handles the requests of a stream. The stream's watches stay active after the last request.
 ---@param stream etcd.Stream
 function watch.serve(stream, progress_interval_ms)
-  local session = { stream = stream, watchers = {}, next_id = 0, revision = 0, created_count = 0,
-    progress_interval_ms = progress_interval_ms }
-  for request in stream.receive do handle_request(session, request) end
+  local session = {
+    stream = stream,
+    watchers = {},
+    next_id = 0,
+    revision = 0,
+    created_count = 0,
+    progress_interval_ms = progress_interval_ms,
+  }
+  for request in stream.receive do
+    handle_request(session, request)
+  end
   session.is_half_closed = true
-  if session.relay then session.relay.ready:set() end
+  if session.relay then
+    session.relay.ready:set()
+  end
 end
 
 return watch

@@ -17,13 +17,21 @@ end
 
 -- Loads the retry state when this node becomes leader.
 function backoff.new(lead, settings, key, process)
-  local self = setmetatable({ lead = lead, settings = settings, key = key, process = process,
+  local self = setmetatable({
+    lead = lead,
+    settings = settings,
+    key = key,
+    process = process,
     pause_ms = settings.retry_ms, -- delay after the next failure
     until_ms = 0, -- earliest next attempt, in cluster time
-    id = nil, lost = 0, -- current event, and leader failures while delivering it
-    is_trying = false }, Backoff)
+    id = nil,
+    lost = 0, -- current event, and leader failures while delivering it
+    is_trying = false,
+  }, Backoff)
   local record = self:fetch()
-  if type(record) ~= "table" then return self end
+  if type(record) ~= "table" then
+    return self
+  end
   self.pause_ms = clamp(record.pause_ms, settings.retry_ms, settings.retry_max_ms)
   self.id, self.lost = record.id, clamp(record.lost, 0, LOST_MAX)
   local was_lost = record.state == "trying" and record.process ~= process
@@ -39,15 +47,23 @@ end
 function Backoff:fetch()
   while true do
     local record, err = mk.kv.get(self.key)
-    if not err then return record end
+    if not err then
+      return record
+    end
     mk.unstable.lead.check(self.lead)
     mk.task.sleep(RETRY_MS)
   end
 end
 
 function Backoff:write(state, wait_ms)
-  local record = { state = state, id = self.id, lost = self.lost, pause_ms = self.pause_ms,
-    until_ms = mk.time.cluster_time_ms() + wait_ms, process = self.process }
+  local record = {
+    state = state,
+    id = self.id,
+    lost = self.lost,
+    pause_ms = self.pause_ms,
+    until_ms = mk.time.cluster_time_ms() + wait_ms,
+    process = self.process,
+  }
   while not mk.kv.set(self.key, record, { fence = self.lead, reserve = true, timeout_ms = 2000 }) do
     mk.unstable.lead.check(self.lead)
     mk.task.sleep(RETRY_MS)
@@ -56,8 +72,12 @@ end
 
 -- Records the start of an attempt. Returns false if the event has caused too many leader failures.
 function Backoff:begin(id)
-  if self.id ~= id then self.id, self.lost = id, 0 end
-  if self.lost >= LOST_MAX then return false end
+  if self.id ~= id then
+    self.id, self.lost = id, 0
+  end
+  if self.lost >= LOST_MAX then
+    return false
+  end
   self:write("trying", self.pause_ms)
   self.is_trying = true
   return true
@@ -80,7 +100,9 @@ end
 -- If a leader change interrupts a delivery attempt, marks the attempt as stopped so that it is not counted as
 -- a leader failure.
 function Backoff:close()
-  if self.is_trying then mk.task.with_timeout(CLOSE_MS, self.write, self, "stopped", 0) end
+  if self.is_trying then
+    mk.task.with_timeout(CLOSE_MS, self.write, self, "stopped", 0)
+  end
 end
 
 return backoff

@@ -8,8 +8,11 @@ local DELETE_MAX = 100 -- maximum number of records that one command deletes
 local CHECK_MS = 60000
 local LOG_INTERVAL_MS = 1000 -- Any writer of a forwarded prefix can cause rejections.
 
-local rejected = mk.metrics.counter("notify_dead_letters_total", nil,
-  { help = "Number of events that the receiver rejected permanently." })
+local rejected = mk.metrics.counter(
+  "notify_dead_letters_total",
+  nil,
+  { help = "Number of events that the receiver rejected permanently." }
+)
 
 local DeadLetters = {}
 DeadLetters.__index = DeadLetters
@@ -17,16 +20,29 @@ DeadLetters.__index = DeadLetters
 local dead_letters = {}
 
 function dead_letters.new(settings)
-  return setmetatable({ prefix = settings.prefix .. "/dead/", limit = settings.dead_letters,
-    next_log_ms = 0 }, DeadLetters)
+  return setmetatable(
+    { prefix = settings.prefix .. "/dead/", limit = settings.dead_letters, next_log_ms = 0 },
+    DeadLetters
+  )
 end
 
 local function to_record(event, reason)
-  local record = { id = event.id, event = event.event, text = event.text, details = event.details,
-    count = event.count, reason = reason, rejected_ms = mk.time.wall_ms() }
+  local record = {
+    id = event.id,
+    event = event.event,
+    text = event.text,
+    details = event.details,
+    count = event.count,
+    reason = reason,
+    rejected_ms = mk.time.wall_ms(),
+  }
   if event.changes then -- Storing JSON text avoids the limit on the nesting depth of values.
     local changes = receiver.encode(event.changes)
-    if #changes <= CHANGES_BYTES_MAX then record.changes = changes else record.changes_omitted = true end
+    if #changes <= CHANGES_BYTES_MAX then
+      record.changes = changes
+    else
+      record.changes_omitted = true
+    end
   end
   return record
 end
@@ -39,30 +55,42 @@ function DeadLetters:add(event, reason, lead)
   rejected:add()
   if mk.time.now_ms() >= self.next_log_ms then
     self.next_log_ms = mk.time.now_ms() + LOG_INTERVAL_MS
-    mk.log.error("notify: event rejected permanently",
-      { id = event.id, reason = reason, key = key, suppressed = self.suppressed })
+    mk.log.error(
+      "notify: event rejected permanently",
+      { id = event.id, reason = reason, key = key, suppressed = self.suppressed }
+    )
     self.suppressed = nil
   else
     self.suppressed = (self.suppressed or 0) + 1
   end
   local items, ops = assert(mk.kv.list(self.prefix, { keys_only = true })), {}
-  table.sort(items, function(a, b) return a.version < b.version end)
-  for i = 1, math.min(#items - self.limit, DELETE_MAX) do ops[i] = { op = "delete", key = items[i].key } end
-  if ops[1] then assert(mk.kv.txn(ops, options)) end
+  table.sort(items, function(a, b)
+    return a.version < b.version
+  end)
+  for i = 1, math.min(#items - self.limit, DELETE_MAX) do
+    ops[i] = { op = "delete", key = items[i].key }
+  end
+  if ops[1] then
+    assert(mk.kv.txn(ops, options))
+  end
 end
 
 -- Reports a health problem while the list is not empty. Runs until the calling task is canceled.
 function DeadLetters:monitor()
-  mk.task.defer(function() mk.health.clear "dead_letters" end)
+  mk.task.defer(function()
+    mk.health.clear "dead_letters"
+  end)
   local watch <close> = mk.kv.watch(self.prefix)
   while true do
     local count = mk.kv.count(self.prefix, { read = "local" })
     if count == 0 then
       mk.health.clear "dead_letters"
     elseif count then
-      mk.health.report("dead_letters", { severity = "warning",
+      mk.health.report("dead_letters", {
+        severity = "warning",
         cause = "the receiver has rejected events permanently",
-        remedy = ("Inspect and then delete the keys under %s."):format(self.prefix) })
+        remedy = ("Inspect and then delete the keys under %s."):format(self.prefix),
+      })
     end
     watch(CHECK_MS)
   end

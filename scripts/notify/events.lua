@@ -5,72 +5,145 @@ local me = mk.info().id
 
 local events = {}
 
-events.kinds = { "leader_elected", "term_change", "quorum_lost", "quorum_regained", "member_added",
-  "member_promoted", "member_removed", "health_change", "singleton_failover" }
+events.kinds = {
+  "leader_elected",
+  "term_change",
+  "quorum_lost",
+  "quorum_regained",
+  "member_added",
+  "member_promoted",
+  "member_removed",
+  "health_change",
+  "singleton_failover",
+}
 
 -- term_change would report each election a second time.
 events.default_kinds = {}
 for _, kind in ipairs(events.kinds) do
-  if kind ~= "term_change" then table.insert(events.default_kinds, kind) end
+  if kind ~= "term_change" then
+    table.insert(events.default_kinds, kind)
+  end
 end
 
 events.DELIVERY_PROBLEM = "delivery" -- key of the health report about an unavailable receiver
 local OWN_SUBJECT = mk.info().app .. "/" .. events.DELIVERY_PROBLEM
 
 -- Problems that do not concern the node that reports them.
-local IS_SHARED = { peer_unreachable = true, peer_outdated = true, quota_low = true, migrating = true,
-  migration_failed = true, subscription_lag = true, subscription_full = true }
+local IS_SHARED = {
+  peer_unreachable = true,
+  peer_outdated = true,
+  quota_low = true,
+  migrating = true,
+  migration_failed = true,
+  subscription_lag = true,
+  subscription_full = true,
+}
 
 -- Only one node observes these, and only once, so their IDs never recur.
 events.is_unique = { health_change = true, singleton_failover = true, summary = true }
 
-local function term_id(ev) return ev.term end
-local function index_id(ev) return ev.index end
-local function local_id(ev) return ("%d-%s-%d"):format(ev.term, me, ev.time_ms) end
-local function unique_id(ev) return local_id(ev) .. "-" .. ev.seq end
+local function term_id(ev)
+  return ev.term
+end
+local function index_id(ev)
+  return ev.index
+end
+local function local_id(ev)
+  return ("%d-%s-%d"):format(ev.term, me, ev.time_ms)
+end
+local function unique_id(ev)
+  return local_id(ev) .. "-" .. ev.seq
+end
 
 -- Every node that observes an event derives the same ID.
-local ids = { leader_elected = term_id, term_change = term_id, quorum_lost = local_id,
-  quorum_regained = local_id, member_added = index_id, member_promoted = index_id,
-  member_removed = index_id, health_change = unique_id, singleton_failover = unique_id }
+local ids = {
+  leader_elected = term_id,
+  term_change = term_id,
+  quorum_lost = local_id,
+  quorum_regained = local_id,
+  member_added = index_id,
+  member_promoted = index_id,
+  member_removed = index_id,
+  health_change = unique_id,
+  singleton_failover = unique_id,
+}
 
 local texts = {
-  leader_elected = function(ev) return ("%s elected leader in term %d"):format(ev.leader_id, ev.term) end,
-  term_change = function(ev) return ("term changed to %d from %d"):format(ev.term, ev.old_term) end,
+  leader_elected = function(ev)
+    return ("%s elected leader in term %d"):format(ev.leader_id, ev.term)
+  end,
+  term_change = function(ev)
+    return ("term changed to %d from %d"):format(ev.term, ev.old_term)
+  end,
   quorum_lost = function(ev)
     return ("%s lost quorum: %d of %d required nodes reachable"):format(me, ev.reachable, ev.needed)
   end,
-  quorum_regained = function() return ("%s regained quorum"):format(me) end,
-  member_added = function(ev) return ("%s was added"):format(ev.id) end,
-  member_promoted = function(ev) return ("%s was promoted to voter"):format(ev.id) end,
-  member_removed = function(ev) return ("%s was removed"):format(ev.id) end,
+  quorum_regained = function()
+    return ("%s regained quorum"):format(me)
+  end,
+  member_added = function(ev)
+    return ("%s was added"):format(ev.id)
+  end,
+  member_promoted = function(ev)
+    return ("%s was promoted to voter"):format(ev.id)
+  end,
+  member_removed = function(ev)
+    return ("%s was removed"):format(ev.id)
+  end,
   singleton_failover = function(ev)
-    return ("singleton %s failed over from %s to %s"):format(ev.payload.singleton, ev.payload.from, me)
+    return ("singleton %s failed over from %s to %s"):format(
+      ev.payload.singleton,
+      ev.payload.from,
+      me
+    )
   end,
   health_change = function(ev)
     return ("%s: %s: %s"):format(me, ev.resolved and "resolved" or ev.severity, ev.cause)
   end,
 }
 
-local FIELDS = { "leader_id", "old_term", "reachable", "needed", "id", "index", "code", "severity",
-  "subject", "cause", "remedy", "resolved" }
+local FIELDS = {
+  "leader_id",
+  "old_term",
+  "reachable",
+  "needed",
+  "id",
+  "index",
+  "code",
+  "severity",
+  "subject",
+  "cause",
+  "remedy",
+  "resolved",
+}
 
 -- Returns false for an event that only restates the present because the app or the node has started. A
 -- replayed election is reported, since it may have preceded the start on every node, and its ID prevents a
 -- duplicate. The term that a node has read from its disk lacks the previous term.
 function events.is_reportable(ev)
   -- The first is a step of every drain. The second could arrive only when it is no longer true.
-  if ev.code == "drain_pending" or ev.subject == OWN_SUBJECT then return false end
-  if not ev.replayed then return true end
-  if ev.name == "term_change" then return ev.old_term > 0 or ev.term == 1 end
+  if ev.code == "drain_pending" or ev.subject == OWN_SUBJECT then
+    return false
+  end
+  if not ev.replayed then
+    return true
+  end
+  if ev.name == "term_change" then
+    return ev.old_term > 0 or ev.term == 1
+  end
   return ev.name == "leader_elected"
 end
 
 -- Returns true if the event reports a condition that may prevent this node from committing the event.
 -- Problems that indicate a missing leader are excluded, because the quorum_lost event already reports them.
 function events.is_urgent(ev)
-  if ev.name ~= "health_change" then return ev.name == "quorum_lost" end
-  return ev.severity == "critical" and not ev.resolved and ev.code ~= "no_quorum" and ev.code ~= "no_leader"
+  if ev.name ~= "health_change" then
+    return ev.name == "quorum_lost"
+  end
+  return ev.severity == "critical"
+    and not ev.resolved
+    and ev.code ~= "no_quorum"
+    and ev.code ~= "no_leader"
 end
 
 -- Returns true if two nodes reported the same change to a problem at about the same time. For example, every
@@ -78,19 +151,32 @@ end
 function events.is_duplicate(event, earlier, window_ms)
   local new, old = event.details, earlier.details
   for _, name in ipairs { "code", "subject", "severity", "resolved" } do
-    if new[name] ~= old[name] then return false end
+    if new[name] ~= old[name] then
+      return false
+    end
   end
   local is_shared = IS_SHARED[new.code] or new.code == "app_report" and new.cause == old.cause
-  return is_shared and event.observed_by ~= earlier.observed_by
+  return is_shared
+    and event.observed_by ~= earlier.observed_by
     and math.abs(event.observed_ms - earlier.observed_ms) <= window_ms
 end
 
 -- Converts a hook event into an outbox record.
 function events.describe(ev)
   local kind, details = ev.name:match "[^.]*$", ev.payload or {}
-  for _, name in ipairs(FIELDS) do details[name] = ev[name] end
-  return { id = kind .. "-" .. ids[kind](ev), event = kind, text = texts[kind](ev),
-    term = ev.term, details = details, observed_by = me, observed_ms = mk.time.wall_ms(), state = "pending" }
+  for _, name in ipairs(FIELDS) do
+    details[name] = ev[name]
+  end
+  return {
+    id = kind .. "-" .. ids[kind](ev),
+    event = kind,
+    text = texts[kind](ev),
+    term = ev.term,
+    details = details,
+    observed_by = me,
+    observed_ms = mk.time.wall_ms(),
+    state = "pending",
+  }
 end
 
 return events

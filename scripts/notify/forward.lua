@@ -7,9 +7,17 @@ local forward = {}
 
 -- A key or value that JSON cannot represent is encoded and sent in a field with a different name.
 local function describe_change(change)
-  local fields = { id = change.id, type = change.type, key = change.key, value = change.value,
-    version = change.version, error = change.err and tostring(change.err) }
-  if not utf8.len(change.key) then fields.key, fields.key_base64 = nil, mk.base64.encode(change.key) end
+  local fields = {
+    id = change.id,
+    type = change.type,
+    key = change.key,
+    value = change.value,
+    version = change.version,
+    error = change.err and tostring(change.err),
+  }
+  if not utf8.len(change.key) then
+    fields.key, fields.key_base64 = nil, mk.base64.encode(change.key)
+  end
   if not mk.task.try(receiver.encode, { { fields } }) then -- same nesting depth as in the request body
     mk.task.checkpoint()
     local is_encoded, result = pcall(mk.msgpack.encode, change.value)
@@ -26,14 +34,17 @@ end
 -- Returns the event for a gap or for the changes of one log entry.
 local function describe_entry(rule, changes)
   local last = changes[#changes]
-  local event = { id = last.id, details = { name = rule.name, prefix = rule.prefix, index = last.index } }
+  local event =
+    { id = last.id, details = { name = rule.name, prefix = rule.prefix, index = last.index } }
   if last.type == "gap" then
     event.event, event.count = "gap", last.count
     event.text = ("changes dropped under %s: %d"):format(rule.prefix, last.count)
   else
     event.event, event.count, event.changes = "change", #changes, {}
     event.text = ("keys changed under %s: %d"):format(rule.prefix, #changes)
-    for i, change in ipairs(changes) do event.changes[i] = describe_change(change) end
+    for i, change in ipairs(changes) do
+      event.changes[i] = describe_change(change)
+    end
   end
   return event
 end
@@ -44,7 +55,9 @@ Forwarder.__index = Forwarder
 -- Returns a description of a temporary failure, or nil.
 function Forwarder:send(event, lead)
   local wait_ms = self.resume_ms - mk.time.now_ms()
-  if wait_ms > 0 then mk.task.sleep(wait_ms) end
+  if wait_ms > 0 then
+    mk.task.sleep(wait_ms)
+  end
   local accepted, reason, after_ms, is_permanent = receiver.send(self.settings, event, lead.token)
   if is_permanent then
     self.dead_letters:add(event, reason, lead)
@@ -58,15 +71,22 @@ function Forwarder:deliver(changes, lead)
   local first = 1
   for i, change in ipairs(changes) do
     if change.last and change.index > self.sent_index then
-      local failure = self:send(describe_entry(self.rule, table.move(changes, first, i, 1, {})), lead)
-      if failure then return mk.kv.retry(failure) end
+      local failure =
+        self:send(describe_entry(self.rule, table.move(changes, first, i, 1, {})), lead)
+      if failure then
+        return mk.kv.retry(failure)
+      end
       self.sent_index = change.index
     end
-    if change.last then first = i + 1 end
+    if change.last then
+      first = i + 1
+    end
   end
 end
 
-local function starts_with(text, prefix) return text:sub(1, #prefix) == prefix end
+local function starts_with(text, prefix)
+  return text:sub(1, #prefix) == prefix
+end
 
 -- Subscribes to the prefixes in settings.forward.
 function forward.start(settings, dead_letters)
@@ -77,13 +97,20 @@ function forward.start(settings, dead_letters)
     end
   end
   for _, rule in ipairs(settings.forward) do
-    local forwarder = setmetatable({ settings = settings, rule = rule, dead_letters = dead_letters,
+    local forwarder = setmetatable({
+      settings = settings,
+      rule = rule,
+      dead_letters = dead_letters,
       sent_index = 0, -- When a batch is retried, entries up to this index are skipped.
       resume_ms = 0, -- end of the delay that the receiver requested with Retry-After
     }, Forwarder)
-    mk.kv.subscribe(rule.name, rule.prefix, function(...) return forwarder:deliver(...) end, {
-      max_bytes = rule.max_bytes, on_full = rule.on_full,
-      retry_ms = settings.retry_ms, retry_max_ms = settings.retry_max_ms,
+    mk.kv.subscribe(rule.name, rule.prefix, function(...)
+      return forwarder:deliver(...)
+    end, {
+      max_bytes = rule.max_bytes,
+      on_full = rule.on_full,
+      retry_ms = settings.retry_ms,
+      retry_max_ms = settings.retry_max_ms,
     })
   end
 end

@@ -13,7 +13,9 @@ local outbox = {}
 -- keys.trimmed and keys.attempt are the keys that store the watermark and the retry state.
 function outbox.new(lead, settings, keys)
   return setmetatable({
-    lead = lead, settings = settings, keys = keys,
+    lead = lead,
+    settings = settings,
+    keys = keys,
     -- Maps keys to { key, value, version, since_ms }. For a pending event, since_ms is the
     -- monotonic time at which the event was observed. For any other event, it is the time at which
     -- the event finished.
@@ -26,14 +28,21 @@ end
 -- negative, and each leader retries a pending event for at least half of give_up_ms.
 function Outbox:cache(key, value, version)
   local age_ms = math.max(0, mk.time.wall_ms() - (value.finished_ms or value.observed_ms))
-  if value.state == "pending" then age_ms = math.min(age_ms, self.settings.give_up_ms // 2) end
-  self.items[key] = { key = key, value = value, version = version, since_ms = mk.time.now_ms() - age_ms }
+  if value.state == "pending" then
+    age_ms = math.min(age_ms, self.settings.give_up_ms // 2)
+  end
+  self.items[key] =
+    { key = key, value = value, version = version, since_ms = mk.time.now_ms() - age_ms }
 end
 
 -- Records are validated because they can be edited by hand.
 local function is_event(value, id)
-  return type(value) == "table" and value.id == id and type(value.event) == "string"
-    and type(value.text) == "string" and math.type(value.term) == "integer" and type(value.details) == "table"
+  return type(value) == "table"
+    and value.id == id
+    and type(value.event) == "string"
+    and type(value.text) == "string"
+    and math.type(value.term) == "integer"
+    and type(value.details) == "table"
     and math.type(value.observed_ms) == "integer"
     and (value.state == "pending" or math.type(value.finished_ms) == "integer")
 end
@@ -56,7 +65,9 @@ function Outbox:follow(changed, on_synced)
       self.synced = true
       on_synced()
     end
-    if self.synced then changed:set() end
+    if self.synced then
+      changed:set()
+    end
   end
 end
 
@@ -71,7 +82,9 @@ function Outbox:sorted()
   for _, item in pairs(self.items) do
     table.insert(item.value.state == "pending" and pending or finished, item)
   end
-  local function earlier(a, b) return a.version < b.version end
+  local function earlier(a, b)
+    return a.version < b.version
+  end
   table.sort(pending, earlier)
   table.sort(finished, earlier)
   return pending, finished
@@ -82,7 +95,9 @@ end
 function Outbox:rate_delay_ms(finished)
   local delivered = {}
   for _, item in ipairs(finished) do
-    if item.value.state == "accepted" then delivered[#delivered + 1] = item.since_ms end
+    if item.value.state == "accepted" then
+      delivered[#delivered + 1] = item.since_ms
+    end
   end
   local first_ms = delivered[#delivered - self.settings.rate_limit + 1]
   return first_ms and math.max(0, first_ms + self.settings.window_ms - mk.time.now_ms()) or 0
@@ -105,41 +120,66 @@ function Outbox:commit(ops)
     end
     mk.unstable.lead.check(self.lead)
     mk.task.sleep(100)
-    if err.code == "conflict" then return false end
+    if err.code == "conflict" then
+      return false
+    end
   end
 end
 
 -- Waits until this node's earlier proposals are either committed or discarded.
-function Outbox:barrier() self:commit { { op = "get", key = self.keys.trimmed } } end
+function Outbox:barrier()
+  self:commit { { op = "get", key = self.keys.trimmed } }
+end
 
 local function with_state(item, state, lead)
   local value = {}
-  for name, field in pairs(item.value) do value[name] = field end
+  for name, field in pairs(item.value) do
+    value[name] = field
+  end
   value.state, value.finished_ms, value.token = state, mk.time.wall_ms(), lead.token
   return { op = "set", key = item.key, value = value, if_version = item.version }
 end
 
 -- Marks an event as finished and clears the retry state. Returns false on a conflict.
 function Outbox:close(item, state)
-  return self:commit { with_state(item, state, self.lead), { op = "delete", key = self.keys.attempt } }
+  return self:commit {
+    with_state(item, state, self.lead),
+    { op = "delete", key = self.keys.attempt },
+  }
 end
 
 -- Replaces a batch of pending events with one summary event.
 function Outbox:summarize(pending)
   local last = math.min(#pending, BATCH)
-  local summary = { id = ("summary-%d-%d"):format(pending[1].version, pending[last].version),
-    event = "summary", term = self.lead.term, details = {}, events = {}, count = 0,
-    observed_by = mk.info().id, observed_ms = mk.time.wall_ms(), state = "pending" }
+  local summary = {
+    id = ("summary-%d-%d"):format(pending[1].version, pending[last].version),
+    event = "summary",
+    term = self.lead.term,
+    details = {},
+    events = {},
+    count = 0,
+    observed_by = mk.info().id,
+    observed_ms = mk.time.wall_ms(),
+    state = "pending",
+  }
   local ops = {}
   for i = 1, last do
     local value = pending[i].value
-    local parts = value.events or { { id = value.id, text = value.text, time_ms = value.observed_ms } }
+    local parts = value.events
+      or { { id = value.id, text = value.text, time_ms = value.observed_ms } }
     summary.count = summary.count + (value.count or 1)
-    table.move(parts, 1, math.min(#parts, BATCH - #summary.events), #summary.events + 1, summary.events)
+    table.move(
+      parts,
+      1,
+      math.min(#parts, BATCH - #summary.events),
+      #summary.events + 1,
+      summary.events
+    )
     ops[i] = with_state(pending[i], "summarized", self.lead)
   end
   summary.text = ("%d events, most recent: %s"):format(summary.count, pending[last].value.text)
-  ops[#ops + 1] = { op = "set", key = self.keys.events .. summary.id, value = summary, if_version = 0 }
+  ops[#ops + 1] =
+    { op = "set", key = self.keys.events .. summary.id, value = summary, if_version = 0 }
   self:commit(ops)
 end
 
@@ -147,9 +187,13 @@ end
 -- prevents them from being recorded again.
 function Outbox:trim(finished)
   local keep = self.settings.keep
-  if #finished <= keep + math.min(keep, BATCH) then return end
+  if #finished <= keep + math.min(keep, BATCH) then
+    return
+  end
   local trimmed, err = mk.kv.get(self.keys.trimmed)
-  if err then error(err, 0) end
+  if err then
+    error(err, 0)
+  end
   trimmed = trimmed or { term = 0, index = 0 }
   local ops = { { op = "set", key = self.keys.trimmed, value = trimmed } }
   for i = 1, math.min(#finished - keep, BATCH) do

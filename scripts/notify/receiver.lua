@@ -11,39 +11,72 @@ end
 
 function receiver.check_headers(headers)
   for name, value in pairs(headers) do
-    if not name:find "^[%w!#$%%&'*+.^_`|~-]+$" then return ("invalid header name %s"):format(name) end
-    if value:find "[%c\127]" then return ("the value of %s contains a control character"):format(name) end
+    if not name:find "^[%w!#$%%&'*+.^_`|~-]+$" then
+      return ("invalid header name %s"):format(name)
+    end
+    if value:find "[%c\127]" then
+      return ("the value of %s contains a control character"):format(name)
+    end
   end
 end
 
 -- The writer of a forwarded value controls how long it takes to encode, and must not delay other events.
-function receiver.encode(value) return mk.json.encode(value, { yield = true }) end
+function receiver.encode(value)
+  return mk.json.encode(value, { yield = true })
+end
 
 -- Client errors that say nothing about the event: a wrong credential or URL (401 to 405, 407 and 410),
 -- Request Timeout, Too Early and Too Many Requests. Treating them as rejections would discard every event.
 local TEMPORARY = {}
-for _, status in ipairs { 401, 402, 403, 404, 405, 407, 408, 410, 425, 429 } do TEMPORARY[status] = true end
+for _, status in ipairs { 401, 402, 403, 404, 405, 407, 408, 410, 425, 429 } do
+  TEMPORARY[status] = true
+end
 
 -- Attempts one delivery. Returns whether it was accepted, the failure reason, any Retry-After
 -- delay, and whether the failure is permanent.
 function receiver.send(settings, event, token)
-  local body = receiver.encode { id = event.id, event = event.event, text = event.text, term = event.term,
-    time_ms = event.observed_ms, details = event.details, events = event.events, count = event.count,
-    changes = event.changes, token = token }
+  local body = receiver.encode {
+    id = event.id,
+    event = event.event,
+    text = event.text,
+    term = event.term,
+    time_ms = event.observed_ms,
+    details = event.details,
+    events = event.events,
+    count = event.count,
+    changes = event.changes,
+    token = token,
+  }
   if settings.url then
     local headers = { ["content-type"] = "application/json", ["idempotency-key"] = event.id }
-    for name, value in pairs(settings.headers or {}) do headers[name] = value end
-    local resp, err = mk.http.post(settings.url,
-      { body = body, headers = headers, timeout_ms = settings.timeout_ms })
+    for name, value in pairs(settings.headers or {}) do
+      headers[name] = value
+    end
+    local resp, err = mk.http.post(
+      settings.url,
+      { body = body, headers = headers, timeout_ms = settings.timeout_ms }
+    )
     -- The reason is stored in the outbox, and the error can quote a URL that is secret.
-    if not resp then return false, mk.unstable.config.redact("webhook", err) end
-    local is_permanent = resp.status // 100 == 4 and not TEMPORARY[resp.status] and not resp.retry_after_ms
+    if not resp then
+      return false, mk.unstable.config.redact("webhook", err)
+    end
+    local is_permanent = resp.status // 100 == 4
+      and not TEMPORARY[resp.status]
+      and not resp.retry_after_ms
     return resp.status // 100 == 2, "status " .. resp.status, resp.retry_after_ms, is_permanent
   end
-  local r, err = mk.exec.run(settings.argv, { stdin = body, timeout_ms = settings.timeout_ms,
-    net_admin = false, env = { NOTIFY_ID = event.id, NOTIFY_EVENT = event.event, NOTIFY_TEXT = event.text } })
-  if not r then return false, mk.unstable.config.redact("receiver", err) end
-  if r.code == 0 then return true end
+  local r, err = mk.exec.run(settings.argv, {
+    stdin = body,
+    timeout_ms = settings.timeout_ms,
+    net_admin = false,
+    env = { NOTIFY_ID = event.id, NOTIFY_EVENT = event.event, NOTIFY_TEXT = event.text },
+  })
+  if not r then
+    return false, mk.unstable.config.redact("receiver", err)
+  end
+  if r.code == 0 then
+    return true
+  end
   local output = r.stderr ~= "" and mk.unstable.config.redact("receiver", r.stderr) or ""
   return false, ("exit code %s %s"):format(r.code or r.signal, output)
 end

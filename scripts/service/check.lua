@@ -16,9 +16,13 @@ local check = {}
 -- Otherwise, a standby would learn that the account is not allowed only after it has started the units.
 local function check_account(group)
   local user = group.check and group.check.user
-  if not user then return true end
+  if not user then
+    return true
+  end
   local ok, reason = run("`true`", { "true" }, { user = user, timeout_ms = ACCOUNT_TIMEOUT_MS })
-  if ok then return true end
+  if ok then
+    return true
+  end
   return nil, ("%s; run systemctl enable --now moonkeeper-runner@%s.socket"):format(reason, user)
 end
 
@@ -28,7 +32,9 @@ end
 -- which would disconnect the member.
 local function check_members(vip)
   local members, err = mk.cluster.members()
-  if not members then return nil, "cannot list the members: " .. tostring(err) end
+  if not members then
+    return nil, "cannot list the members: " .. tostring(err)
+  end
   for _, member in ipairs(members) do
     if address.normalize(member.addr:match "^%[?(.-)%]?:%d+$" or "") == vip.ip then
       return nil, ("%s is the peer address of %s"):format(vip.ip, member.id)
@@ -42,8 +48,12 @@ end
 local function choose_account(vip, group)
   local allowed, reason = interface.check_permission(vip, group.user)
   vip.user = group.user
-  if allowed or group.user then return allowed, reason end
-  if not interface.check_permission(vip, systemd.USER) then return nil, reason end
+  if allowed or group.user then
+    return allowed, reason
+  end
+  if not interface.check_permission(vip, systemd.USER) then
+    return nil, reason
+  end
   vip.user = systemd.USER
   return true
 end
@@ -53,16 +63,22 @@ end
 --- Returns the reason why the group cannot manage its units as they are installed on this host, or nil.
 function check.find_unit_error(group, states)
   local listed = {}
-  for _, state in ipairs(states) do listed[state.Id] = true end
+  for _, state in ipairs(states) do
+    listed[state.Id] = true
+  end
   for i, state in ipairs(states) do
-    if state.LoadState == "not-found" then return ("the unit %s does not exist"):format(group.units[i]) end
+    if state.LoadState == "not-found" then
+      return ("the unit %s does not exist"):format(group.units[i])
+    end
     if state.LoadState ~= "loaded" then
       return ("the unit %s has the load state %s"):format(group.units[i], state.LoadState)
     end
     if state.Id ~= group.units[i] then -- Another group could list the unit by its other name.
       return ("%s is an alias; list %s instead"):format(group.units[i], state.Id)
     end
-    if state.CanStop == "no" then return ("%s has RefuseManualStop=yes"):format(state.Id) end
+    if state.CanStop == "no" then
+      return ("%s has RefuseManualStop=yes"):format(state.Id)
+    end
     if state.Accept == "yes" then
       return ("%s has Accept=yes, so its connections would outlive the service"):format(state.Id)
     end
@@ -80,7 +96,9 @@ end
 function check.find_setup_error(entry, states)
   for _, vip in ipairs(entry.addresses or {}) do
     local _, reason = interface.check_link(vip)
-    if reason and (reason:find "Cannot find device" or reason:find "does not exist") then return reason end
+    if reason and (reason:find "Cannot find device" or reason:find "does not exist") then
+      return reason
+    end
   end
   return states and (check.find_unit_error(entry, states) or select(2, check_account(entry)))
 end
@@ -93,12 +111,16 @@ end
 function check.prepare(group)
   for _, step in ipairs(group.user and { parts.stop_leftover_units, systemd.check_watchdogs } or {}) do
     local ok, reason = step(group)
-    if not ok then return nil, reason end
+    if not ok then
+      return nil, reason
+    end
   end
   for _, vip in ipairs(group.addresses) do
     for _, step in ipairs { check_members, choose_account, parts.remove_stale_address } do
       local ok, reason = step(vip, group)
-      if not ok then return nil, reason end
+      if not ok then
+        return nil, reason
+      end
     end
   end
   return check_account(group)
@@ -108,16 +130,22 @@ end
 --- runs only on the holder, so service.holder checks it instead.
 function check.node(group)
   local obstacle = orders.find_obstacle(group) or group.obstacle
-  if obstacle then return nil, obstacle end
+  if obstacle then
+    return nil, obstacle
+  end
   local checked = {}
   for _, vip in ipairs(group.addresses) do
     if not checked[vip.interface] then
       local is_up, reason = interface.check_link(vip)
-      if not is_up then return nil, reason end
+      if not is_up then
+        return nil, reason
+      end
     end
     checked[vip.interface] = true
   end
-  if group.user or group.is_detached then return true end
+  if group.user or group.is_detached then
+    return true
+  end
   return probe.run(group)
 end
 

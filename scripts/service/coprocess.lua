@@ -15,17 +15,29 @@ Coprocess.__index = Coprocess
 function Coprocess:ask(request)
   if not self.process and mk.time.now_ms() >= self.start_ms then
     self.start_ms = mk.time.now_ms() + RESTART_DELAY_MS
-    self.process = mk.exec.spawn(self.argv, { user = self.user, env = self.env, stdin = true,
-      stdout = "capture", stderr = "drop", stop_signal = "KILL" })
+    self.process = mk.exec.spawn(self.argv, {
+      user = self.user,
+      env = self.env,
+      stdin = true,
+      stdout = "capture",
+      stderr = "drop",
+      stop_signal = "KILL",
+    })
   end
-  if not self.process then return false end
-  if self.process:write(request) and self.process:read_line(REPLY_MS) then return true end
+  if not self.process then
+    return false
+  end
+  if self.process:write(request) and self.process:read_line(REPLY_MS) then
+    return true
+  end
   self.process:stop()
   self.process = nil
   return false
 end
 
 return function(argv, user, env)
-  return setmetatable({ argv = argv, user = user, env = env, start_ms = mk.time.now_ms() + START_DELAY_MS },
-    Coprocess)
+  return setmetatable(
+    { argv = argv, user = user, env = env, start_ms = mk.time.now_ms() + START_DELAY_MS },
+    Coprocess
+  )
 end

@@ -74,11 +74,15 @@ groups.ADDRESS_FIELDS = {
 function groups.fields(own)
   local fields = mk.unstable.job.fields({
     prefer = { type = "table", unique = true, items = { type = "string", min = 1 } },
-    check = probe.RULE, interval_ms = probe.INTERVAL_RULE, fall = probe.FALL_RULE,
+    check = probe.RULE,
+    interval_ms = probe.INTERVAL_RULE,
+    fall = probe.FALL_RULE,
     rise = { type = "integer", min = 1, default = 2 },
     ttl_ms = { type = "integer", max = 600000 },
   }, { "nodes", "labels" })
-  for name, rule in pairs(own) do fields[name] = rule end
+  for name, rule in pairs(own) do
+    fields[name] = rule
+  end
   return fields
 end
 
@@ -89,9 +93,13 @@ function groups.find_ttl_error(entry)
     return is_short and ("ttl_ms must be at least %d"):format(NONEXCLUSIVE_TTL_MIN_MS) or nil
   end
   local min_ms = entry.units and UNITS_TTL_MIN_MS or TTL_MIN_MS
-  if not entry.ttl_ms or entry.ttl_ms >= min_ms then return nil end
-  return ("ttl_ms must be at least %d%s, or an election could stop a healthy holder")
-    :format(min_ms, entry.units and " with units" or "")
+  if not entry.ttl_ms or entry.ttl_ms >= min_ms then
+    return nil
+  end
+  return ("ttl_ms must be at least %d%s, or an election could stop a healthy holder"):format(
+    min_ms,
+    entry.units and " with units" or ""
+  )
 end
 
 --- Returns an error message if two groups, or two parts of one, have the same address or unit. An element of
@@ -103,10 +111,16 @@ function groups.find_duplicate(entries)
     for _, vip in ipairs(entry.addresses or {}) do
       table.insert(listed, "the address " .. address.parse(vip.address).ip)
     end
-    for _, unit in ipairs(entry.units or {}) do table.insert(listed, "the unit " .. unit) end
+    for _, unit in ipairs(entry.units or {}) do
+      table.insert(listed, "the unit " .. unit)
+    end
     for _, part in ipairs(listed) do
-      if first[part] == i then return ("element %d has %s twice"):format(i, part) end
-      if first[part] then return ("elements %d and %d both have %s"):format(first[part], i, part) end
+      if first[part] == i then
+        return ("element %d has %s twice"):format(i, part)
+      end
+      if first[part] then
+        return ("elements %d and %d both have %s"):format(first[part], i, part)
+      end
       first[part] = i
     end
   end
@@ -124,54 +138,74 @@ end
 local function list_managed_units()
   local units = orders.loaded.is_set and {} or { ["*"] = false }
   for _, pin in pairs(orders.list_pins()) do
-    for _, unit in ipairs(pin.app == mk.info().app and pin.units or {}) do units[unit] = false end
+    for _, unit in ipairs(pin.app == mk.info().app and pin.units or {}) do
+      units[unit] = false
+    end
   end
   for _, group in pairs(by_name) do
     local needs_guard = (not group.labels or has_labels.is_set) and may_touch(group)
-    for _, unit in ipairs(group.units) do units[unit] = needs_guard end
+    for _, unit in ipairs(group.units) do
+      units[unit] = needs_guard
+    end
   end
   return units
 end
 
 local function update_host(kind)
-  if kind.has_units then guards.update(list_managed_units) end
+  if kind.has_units then
+    guards.update(list_managed_units)
+  end
   rollout.restore()
 end
 
 local function find_stray_unit(group, states)
   for i, state in ipairs(states) do
-    if systemd.is_running(state) then return group.units[i] end
+    if systemd.is_running(state) then
+      return group.units[i]
+    end
   end
 end
 
 -- Returns the reason why the units cannot be managed, or nil.
 local function observe_units(group)
-  local was_held = group.singleton:held() or group.is_detached and not group.is_evicting
-    or parts.find_locked_unit(group) or group.obstacle and parts.find_unmanaged_owner(group)
+  local was_held = group.singleton:held()
+    or group.is_detached and not group.is_evicting
+    or parts.find_locked_unit(group)
+    or group.obstacle and parts.find_unmanaged_owner(group)
   local states, err = systemd.observe(group)
   group.observe_error = err
-  if not states and not group.states then return err end
+  if not states and not group.states then
+    return err
+  end
   if states then
     local is_held = was_held or group.singleton:held() or parts.find_locked_unit(group)
     group.states, group.stray_unit = states, not is_held and find_stray_unit(group, states) or nil
   end
   local reason = check.find_unit_error(group, group.states)
-  if reason then rollout.reject(group, reason) end
+  if reason then
+    rollout.reject(group, reason)
+  end
   return reason
 end
 
 -- Maintains group.obstacle. These steps are not part of the singleton's health check, because they can exceed
 -- its timeout without being a failure: a leftover unit stops slowly, or systemd reloads its configuration.
 local function watch_host(group)
-  if group.kind.has_units then maintenance.load(group) end
-  if group.user and group.labels then has_labels:wait() end
+  if group.kind.has_units then
+    maintenance.load(group)
+  end
+  if group.user and group.labels then
+    has_labels:wait()
+  end
   rollout.admit(group, may_touch(group))
   local is_prepared = false
   while not is_prepared or group.user do
     local reason
     update_host(group.kind)
     if may_touch(group) then
-      if not is_prepared then is_prepared, reason = check.prepare(group) end
+      if not is_prepared then
+        is_prepared, reason = check.prepare(group)
+      end
       local unit_error = group.user and observe_units(group)
       reason = reason or unit_error
     else
@@ -184,7 +218,9 @@ local function watch_host(group)
     local held = not (reason or group.observe_error or guards.error) and group.singleton:held()
     if held and group.user and held.lease:wait_end(HOLDER_OBSERVE_MS - OBSERVE_MS) then
       -- Until the cleanup has finished, a surviving unit appears to be still in use.
-      while mk.unstable.lease.phase(held.lease) ~= "released" do mk.task.sleep(RELEASE_POLL_MS) end
+      while mk.unstable.lease.phase(held.lease) ~= "released" do
+        mk.task.sleep(RELEASE_POLL_MS)
+      end
     end
   end
 end
@@ -192,20 +228,27 @@ end
 -- ---- starting and stopping -----------------------------------------------------------------------
 
 local function obey_orders(name)
-  if by_name[name] then orders.update_idle(by_name[name]) end
+  if by_name[name] then
+    orders.update_idle(by_name[name])
+  end
 end
 
 -- Returns the TTL and the grace period of the group's singleton.
 local function choose_timing(group)
-  if not group.is_exclusive then return group.ttl_ms or NONEXCLUSIVE_TTL_MS, NONEXCLUSIVE_GRACE_MS end
-  if group.user then return group.ttl_ms or UNITS_TTL_MS, group.stop_ms + systemd.KILL_MS end
+  if not group.is_exclusive then
+    return group.ttl_ms or NONEXCLUSIVE_TTL_MS, NONEXCLUSIVE_GRACE_MS
+  end
+  if group.user then
+    return group.ttl_ms or UNITS_TTL_MS, group.stop_ms + systemd.KILL_MS
+  end
   return group.ttl_ms or TTL_MS, 0
 end
 
 --- Makes this node a candidate for a group. `group` has the settings of bundled:service, and becomes a
 --- service.Group.
 function groups.start(kind, title, group)
-  group.kind, group.title, group.units, group.prefer = kind, title, group.units or {}, group.prefer or {}
+  group.kind, group.title, group.units, group.prefer =
+    kind, title, group.units or {}, group.prefer or {}
   group.user = #group.units > 0 and systemd.USER or nil
   group.inspected, group.is_exclusive = mk.task.event(), group.exclusive ~= false
   group.start_ms, group.warmup_ms = group.start_ms or START_MS, group.start_ms or WARMUP_MS
@@ -213,25 +256,46 @@ function groups.start(kind, title, group)
   local addresses = {}
   for i, entry in ipairs(group.addresses or {}) do
     addresses[i] = address.parse(entry.address)
-    addresses[i].interface, addresses[i].user, addresses[i].expires_ms = entry.interface, group.user, 0
+    addresses[i].interface, addresses[i].user, addresses[i].expires_ms =
+      entry.interface, group.user, 0
     addresses[i].is_contested = mk.task.event() -- set to have the holder announce the address again
   end
   group.addresses = addresses
   local ttl_ms, grace_ms = choose_timing(group)
-  group.singleton = mk.singleton(kind.name .. "/" .. group.name, function(held) holder.run(group, held) end, {
-    prepare = function() group.inspected:wait() end, check = function() return check.node(group) end,
-    interval_ms = group.interval_ms, rise = group.rise, fall = group.fall,
-    prefer = group.prefer, nodes = group.nodes, labels = group.labels, user = group.user,
-    ttl_ms = ttl_ms, renew_ms = math.min(RENEW_MS, ttl_ms // 3), exclusive = group.is_exclusive,
-    grace_ms = grace_ms, expiry_grace_ms = EXPIRY_GRACE_MS,
+  group.singleton = mk.singleton(kind.name .. "/" .. group.name, function(held)
+    holder.run(group, held)
+  end, {
+    prepare = function()
+      group.inspected:wait()
+    end,
+    check = function()
+      return check.node(group)
+    end,
+    interval_ms = group.interval_ms,
+    rise = group.rise,
+    fall = group.fall,
+    prefer = group.prefer,
+    nodes = group.nodes,
+    labels = group.labels,
+    user = group.user,
+    ttl_ms = ttl_ms,
+    renew_ms = math.min(RENEW_MS, ttl_ms // 3),
+    exclusive = group.is_exclusive,
+    grace_ms = grace_ms,
+    expiry_grace_ms = EXPIRY_GRACE_MS,
     start_ms = group.user and group.stop_ms + group.start_ms, -- A start first waits for leftovers to stop.
   })
-  mk.unstable.singleton.describe(group.singleton, title,
+  mk.unstable.singleton.describe(
+    group.singleton,
+    title,
     group.user and "Repair the unit or the interface, or exclude this node with the nodes setting"
-    or "Repair the service or the interface; under systemd, install conf/systemd/vip.conf")
+      or "Repair the service or the interface; under systemd, install conf/systemd/vip.conf"
+  )
   group.watcher = mk.task.spawn_daemon(function()
     mk.task.spawn(watch_host, group)
-    if not kind.has_units then return end
+    if not kind.has_units then
+      return
+    end
     group.inspected:wait()
     orders.loaded:wait()
     guards.update(list_managed_units)
@@ -240,14 +304,19 @@ function groups.start(kind, title, group)
   by_name[group.name] = group
   obey_orders(group.name)
   monitor.add(group)
-  if group.user then kind.quorum_guard:allow(group.stop_ms + systemd.KILL_MS) end
+  if group.user then
+    kind.quorum_guard:allow(group.stop_ms + systemd.KILL_MS)
+  end
   return group
 end
 
 --- Applies new placement settings to a group that this node holds and may keep. Returns false otherwise.
 function groups.place(group, placement)
-  if not mk.unstable.singleton.place(group.singleton, placement) then return false end
-  group.nodes, group.labels, group.prefer = placement.nodes, placement.labels, placement.prefer or {}
+  if not mk.unstable.singleton.place(group.singleton, placement) then
+    return false
+  end
+  group.nodes, group.labels, group.prefer =
+    placement.nodes, placement.labels, placement.prefer or {}
   return true
 end
 
@@ -257,20 +326,26 @@ function groups.stop(group, is_removed)
   group.singleton:stop { will_restart = not is_removed }
   monitor.remove(group)
   group.is_stopped = true
-  if not is_removed then return end
+  if not is_removed then
+    return
+  end
   by_name[group.name] = nil
   update_host(group.kind)
 end
 
 local function suspend_units()
   for _, name in ipairs(mk.unstable.sorted_keys(by_name)) do
-    if by_name[name].user and not by_name[name].is_detached then holder.interrupt(by_name[name]) end
+    if by_name[name].user and not by_name[name].is_detached then
+      holder.interrupt(by_name[name])
+    end
   end
 end
 
 -- The guards outlast a shutdown and a restart of the app, but not its removal or replacement.
 local function release_parts(kind)
-  if mk.unstable.job.is_witness() then return end
+  if mk.unstable.job.is_witness() then
+    return
+  end
   for _, name in ipairs(mk.unstable.sorted_keys(by_name)) do
     by_name[name].watcher:cancel()
     by_name[name] = nil
@@ -285,11 +360,21 @@ function groups.open(kind)
     mk.on_drain(orders.list_drain_reasons)
     kind.quorum_guard = mk.unstable.job.quorum_guard(suspend_units)
   end
-  mk.on_remove(function() release_parts(kind) end)
+  mk.on_remove(function()
+    release_parts(kind)
+  end)
   rollout.listen(by_name)
-  mk.unstable.job.watch_nodes(function() has_labels:set() end)
-  parts.listen(function(name) return by_name[name] end)
-  if not kind.has_units then nonexclusive.listen(function(name) return by_name[name] end) end
+  mk.unstable.job.watch_nodes(function()
+    has_labels:set()
+  end)
+  parts.listen(function(name)
+    return by_name[name]
+  end)
+  if not kind.has_units then
+    nonexclusive.listen(function(name)
+      return by_name[name]
+    end)
+  end
   monitor.start()
   mk.task.spawn_daemon(interface.monitor_links)
 end

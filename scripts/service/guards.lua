@@ -49,18 +49,27 @@ local function apply(wanted)
     table.insert(argv, wanted[unit] and systemd.permit_path(unit) or "")
   end
   local arguments = table.concat(argv, " ", 5)
-  if arguments == applied then return end
+  if arguments == applied then
+    return
+  end
   applied = nil
-  local done, err = run("updating the drop-in files", argv, { user = systemd.USER, timeout_ms = TIMEOUT_MS })
+  local done, err =
+    run("updating the drop-in files", argv, { user = systemd.USER, timeout_ms = TIMEOUT_MS })
   applied, guards.error = done and arguments, err
 end
 
 --- Updates all guards together, because systemd is unresponsive during each reload. list_wanted() returns a
 --- table that maps a unit to true if it needs a guard, and to false to leave it as it is.
 function guards.update(list_wanted)
-  while not idle.is_set do idle:wait() end
+  while not idle.is_set do
+    idle:wait()
+  end
   idle:clear()
-  local _ <close> = setmetatable({}, { __close = function() idle:set() end })
+  local _ <close> = setmetatable({}, {
+    __close = function()
+      idle:set()
+    end,
+  })
   apply(list_wanted())
 end
 

@@ -40,27 +40,37 @@ local holder = {}
 
 -- Returns the result of a step if it has succeeded. Otherwise, gives up the group and does not return.
 local function must(group, result, reason)
-  if result then return result end
-  if group.singleton:held() and group.phase ~= "stopping" then group.singleton:fail(reason) end
+  if result then
+    return result
+  end
+  if group.singleton:held() and group.phase ~= "stopping" then
+    group.singleton:fail(reason)
+  end
   mk.task.event():wait() -- until the task is canceled
 end
 
 -- ---- lifetimes -----------------------------------------------------------------------------------
 
-local function usable_ms(held) return math.floor(held:remaining_ms()) - LATENESS_MS end
+local function usable_ms(held)
+  return math.floor(held:remaining_ms()) - LATENESS_MS
+end
 
 -- Calls extend(group, held, fast) now and after each lease renewal, and sets `extended` after the first call.
 -- The lifetime of an address is rounded down to whole seconds, so it can end before the usable lease time
 -- does. If renewals stop, a final call covers most of the difference.
 local function keep(extend, group, held, extended)
   mk.unstable.task.set_urgent() -- Like the renewal, the update must not wait for long computations.
-  local fast = { extend_lease = systemd.new_extender(),
-    assign = interface.new_assigner((group.addresses[1] or {}).user) }
+  local fast = {
+    extend_lease = systemd.new_extender(),
+    assign = interface.new_assigner((group.addresses[1] or {}).user),
+  }
   while held:is_valid() do
     local delay_ms = usable_ms(held) - LAST_SECOND_MS
     local final_ms = mk.time.now_ms() + delay_ms
     extend(group, held, fast)
-    if extended then extended:set() end
+    if extended then
+      extended:set()
+    end
     if group.is_exclusive then
       local wait_ms = delay_ms > 0 and math.max(0, final_ms - mk.time.now_ms()) or nil
       mk.unstable.lease.wait_renewal(held.lease, wait_ms)
@@ -76,11 +86,16 @@ local function announce(group, vip)
   while true do
     vip.is_contested:clear()
     vip.announce_error = select(2, interface.announce(vip))
-    if vip.announce_error then wait_ms = ANNOUNCE_MIN_MS end
+    if vip.announce_error then
+      wait_ms = ANNOUNCE_MIN_MS
+    end
     if vip.is_contested:wait(wait_ms) then
       wait_ms = ANNOUNCE_MIN_MS
     else
-      wait_ms = math.min(2 * wait_ms, group.is_exclusive and ANNOUNCE_MAX_MS or NONEXCLUSIVE_ANNOUNCE_MAX_MS)
+      wait_ms = math.min(
+        2 * wait_ms,
+        group.is_exclusive and ANNOUNCE_MAX_MS or NONEXCLUSIVE_ANNOUNCE_MAX_MS
+      )
     end
   end
 end
@@ -88,22 +103,31 @@ end
 local function extend_address(group, held, vip, fast)
   local now_ms = mk.time.now_ms()
   local seconds = (group.is_exclusive and usable_ms(held) or nonexclusive.LIFETIME_MS) // 1000
-  if seconds <= 0 then return end
+  if seconds <= 0 then
+    return
+  end
   if not fast then
     must(group, interface.assign(vip, seconds))
   elseif not fast.assign(vip, seconds) then
     return extend_address(group, held, vip) -- The attempt may have used up some of the lifetime.
   end
   if mk.time.now_ms() >= vip.expires_ms then -- The address was just added, or restored after it expired.
-    if vip.announcer then vip.announcer:cancel() end
+    if vip.announcer then
+      vip.announcer:cancel()
+    end
     vip.announcer = mk.task.spawn(announce, group, vip)
-    mk.log.info(group.kind.name .. ": address assigned", { address = vip.cidr, interface = vip.interface })
+    mk.log.info(
+      group.kind.name .. ": address assigned",
+      { address = vip.cidr, interface = vip.interface }
+    )
   end
   vip.expires_ms = now_ms + 1000 * seconds
 end
 
 local function extend_addresses(group, held, fast)
-  for _, vip in ipairs(group.addresses) do extend_address(group, held, vip, fast) end
+  for _, vip in ipairs(group.addresses) do
+    extend_address(group, held, vip, fast)
+  end
 end
 
 -- systemd measures the lifetime from the moment at which it gets the request. A request is expected to be as
@@ -123,9 +147,15 @@ end
 local function extend_units(group, held, fast)
   local timer, lifetime_ms = group.timer, usable_ms(held)
   local is_last = lifetime_ms <= LAST_SECOND_MS + NOTIFY_DELAY_MS
-  if not timer then return end
-  if not is_last and mk.time.now_ms() + lifetime_ms - timer.expires_ms < GAIN_MIN_MS then return end
-  if not reset_timer(group, timer, held, fast) then reset_timer(group, timer, held) end
+  if not timer then
+    return
+  end
+  if not is_last and mk.time.now_ms() + lifetime_ms - timer.expires_ms < GAIN_MIN_MS then
+    return
+  end
+  if not reset_timer(group, timer, held, fast) then
+    reset_timer(group, timer, held)
+  end
 end
 
 -- ---- units ---------------------------------------------------------------------------------------
@@ -133,11 +163,17 @@ end
 -- Runs after the holder's other tasks have been canceled, so it keeps the parts alive itself. If that fails,
 -- their lifetimes end the stop early.
 local function stop_units(group, held)
-  if group.phase == "unmanaged" then return end
+  if group.phase == "unmanaged" then
+    return
+  end
   group.phase = "stopping"
-  if not held:is_valid() then return end
+  if not held:is_valid() then
+    return
+  end
   -- Without the lease unit, nothing would end a slow stop in time.
-  if not group.timer then return systemd.kill(group, group.states) end
+  if not group.timer then
+    return systemd.kill(group, group.states)
+  end
   local keepers = {}
   for i, extend in ipairs { extend_addresses, extend_units } do
     keepers[i] = mk.task.spawn(keep, extend, group, held)
@@ -150,11 +186,15 @@ local function stop_units(group, held)
     mk.log.warn("service: killing the units", { service = group.name, reason = reason })
     systemd.kill(group, group.states)
   end
-  for _, keeper in ipairs(keepers) do keeper:cancel() end
+  for _, keeper in ipairs(keepers) do
+    keeper:cancel()
+  end
 end
 
 local function start_units(group)
-  for _, unit in ipairs(group.units) do must(group, systemd.start(unit)) end
+  for _, unit in ipairs(group.units) do
+    must(group, systemd.start(unit))
+  end
   return true
 end
 
@@ -164,12 +204,16 @@ end
 local function find_failed_unit(group, is_suspect)
   local stamp, now_ms, last = systemd.get_change_stamp(), mk.time.now_ms(), group.last_active
   local limit_ms = group.check and UNCHANGED_MS or UNCHECKED_MS
-  if last and last.stamp == stamp and now_ms - last.at_ms < limit_ms and not is_suspect then return end
+  if last and last.stamp == stamp and now_ms - last.at_ms < limit_ms and not is_suspect then
+    return
+  end
   local are_active = systemd.are_all_active(group)
   group.last_active = are_active and stamp and { stamp = stamp, at_ms = now_ms }
   local states = are_active == false and systemd.observe(group)
   group.is_unresponsive = not are_active and not states
-  if not states then return nil end
+  if not states then
+    return nil
+  end
   if states.lease.MainPID ~= group.timer.pid then
     group.timer = nil
     must(group, nil, states.lease.Id .. " has expired or was stopped")
@@ -178,8 +222,12 @@ local function find_failed_unit(group, is_suspect)
   for i, state in ipairs(states) do
     if not systemd.is_active(state) then
       local text = ("%s is %s"):format(group.units[i], state.ActiveState)
-      if state.ActiveState == "failed" and state.Result then text = ("%s (%s)"):format(text, state.Result) end
-      if not systemd.is_changing(state) then return text end
+      if state.ActiveState == "failed" and state.Result then
+        text = ("%s (%s)"):format(text, state.Result)
+      end
+      if not systemd.is_changing(state) then
+        return text
+      end
       change = change or text
     end
   end
@@ -195,7 +243,9 @@ local function watch_units(group, ready_ms)
     local next_ms = mk.time.now_ms() + group.interval_ms
     -- If systemctl hangs, a series of failed checks waits for it only once.
     local failed_unit, is_restart
-    if failures == 0 or not group.is_unresponsive then failed_unit, is_restart = find_failed_unit(group) end
+    if failures == 0 or not group.is_unresponsive then
+      failed_unit, is_restart = find_failed_unit(group)
+    end
     local failure = failed_unit or probe.find_failure(group)
     if failure and not failed_unit and not group.is_unresponsive then -- A restart may have just begun.
       failed_unit, is_restart = find_failed_unit(group, true)
@@ -234,7 +284,9 @@ local function start_timer(group, held)
   local pid = must(group, systemd.start_lease(group, math.max(1, usable_ms(held))))
   group.timer, group.is_unresponsive = { pid = pid, expires_ms = 0, delay_ms = 0 }, false
   -- The scope shields the tasks of the stop from any further cancellation.
-  mk.task.defer(function() mk.task.scope(stop_units, group, held) end)
+  mk.task.defer(function()
+    mk.task.scope(stop_units, group, held)
+  end)
   local extended = mk.task.event()
   mk.task.spawn(keep, extend_units, group, held, extended)
   extended:wait()
@@ -242,8 +294,11 @@ end
 
 local function run_units(group)
   local ready_ms = mk.time.now_ms() + group.start_ms
-  must(group, mk.task.with_timeout(group.start_ms, start_units, group),
-    ("the units did not start within %d ms"):format(group.start_ms))
+  must(
+    group,
+    mk.task.with_timeout(group.start_ms, start_units, group),
+    ("the units did not start within %d ms"):format(group.start_ms)
+  )
   mk.log.info("service: units started", { service = group.name })
   mk.task.spawn(watch_units, group, math.min(ready_ms, mk.time.now_ms() + group.warmup_ms))
 end
@@ -255,11 +310,15 @@ local function run_managed(group, held)
   mk.unstable.task.set_urgent()
   group.singleton:set_starting(true)
   group.phase, group.is_adopted = "starting", group.is_detached
-  for _, vip in ipairs(group.addresses) do vip.expires_ms, vip.announcer, vip.announce_error = 0, nil, nil end
+  for _, vip in ipairs(group.addresses) do
+    vip.expires_ms, vip.announcer, vip.announce_error = 0, nil, nil
+  end
   local assigned = mk.task.event()
   mk.task.spawn(keep, extend_addresses, group, held, assigned)
   assigned:wait()
-  if group.user then start_timer(group, held) end
+  if group.user then
+    start_timer(group, held)
+  end
   must(group, maintenance.unpin(group, held)) -- From here on, a failure can move the group.
   if group.user then
     run_units(group)
@@ -276,7 +335,9 @@ local function run_unmanaged(group, held)
   group.phase = "unmanaged"
   must(group, maintenance.detach(group, held))
   group.singleton:set_starting(false)
-  orders.wait(function() return not orders.is_unmanaged(group) end)
+  orders.wait(function()
+    return not orders.is_unmanaged(group)
+  end)
 end
 
 --- Stops the group gracefully if it runs on this node, which then takes the singleton again.
@@ -293,12 +354,22 @@ function holder.run(group, held)
   mk.unstable.task.set_urgent()
   group.singleton:set_starting(true)
   group.phase, group.last_held = "starting", { lease = held.lease, at_ms = mk.time.now_ms() }
-  if group.kind.has_units then orders.loaded:wait() end
-  while group.user and group.kind.quorum_guard:is_suspended() do mk.task.sleep(RESUME_POLL_MS) end
+  if group.kind.has_units then
+    orders.loaded:wait()
+  end
+  while group.user and group.kind.quorum_guard:is_suspended() do
+    mk.task.sleep(RESUME_POLL_MS)
+  end
   group.running = held
-  if not parts.lock(group, held, function() group.phase = "waiting" end) then return held:release() end
+  if not parts.lock(group, held, function()
+    group.phase = "waiting"
+  end) then
+    return held:release()
+  end
   group.phase = "starting"
-  if group.user then parts.wait_for_leftovers(group) end
+  if group.user then
+    parts.wait_for_leftovers(group)
+  end
   rollout.wait_if_rejected(group)
   -- Cleanup commands run in reverse order, so the addresses are removed after the units have stopped.
   if group.is_exclusive then
@@ -308,7 +379,9 @@ function holder.run(group, held)
   else
     nonexclusive.defer_removal(group, held)
   end
-  if group.user then systemd.defer_stop(group) end
+  if group.user then
+    systemd.defer_stop(group)
+  end
   -- If the pin is incomplete, the cleanup of the previous term may have stopped the parts.
   local pin = orders.get_pin(group)
   if pin and pin.is_complete and orders.is_unmanaged(group) then

@@ -32,7 +32,9 @@ function interface.describe_address(vip)
   return run_ip { "ip", "-oneline", "address", "show", "dev", vip.interface, "to", vip.ip }
 end
 
-function interface.remove(vip) return run_ip(removal(vip), vip.user) end
+function interface.remove(vip)
+  return run_ip(removal(vip), vip.user)
+end
 
 local function assignment(vip, seconds)
   local lifetime = tostring(seconds)
@@ -46,7 +48,9 @@ local function assignment(vip, seconds)
 end
 
 -- Adds the address or resets its lifetime, which may be "forever".
-function interface.assign(vip, seconds) return run_ip(assignment(vip, seconds), vip.user) end
+function interface.assign(vip, seconds)
+  return run_ip(assignment(vip, seconds), vip.user)
+end
 
 -- Returns a function like assign() that uses a service.coprocess. `ip` exits if a command fails, so the
 -- output of a second command confirms the first.
@@ -64,9 +68,11 @@ end
 
 -- Sends a gratuitous ARP request or an unsolicited neighbor advertisement.
 function interface.announce(vip)
-  return run("`moonkeeper announce`",
+  return run(
+    "`moonkeeper announce`",
     { "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" announce "$0" "$1"', vip.ip, vip.interface },
-    { timeout_ms = TIMEOUT_MS, user = vip.user })
+    { timeout_ms = TIMEOUT_MS, user = vip.user }
+  )
 end
 
 -- Verifies that the account may configure the interface, by requesting an empty change.
@@ -77,9 +83,13 @@ end
 -- Verifies that the interface is up and has a carrier.
 function interface.check_link(vip)
   local cache, now_ms = links_up or {}, mk.time.now_ms()
-  if cache[vip.interface] and now_ms - cache[vip.interface] < LINK_CACHE_MS then return true end
+  if cache[vip.interface] and now_ms - cache[vip.interface] < LINK_CACHE_MS then
+    return true
+  end
   local link, err = run_ip { "ip", "-oneline", "link", "show", "dev", vip.interface }
-  if not link then return nil, err end
+  if not link then
+    return nil, err
+  end
   if not link:find "[<,]LOWER_UP[,>]" then
     return nil, ("the link of %s is down"):format(mk.unstable.config.conceal(vip.interface))
   end
@@ -91,10 +101,14 @@ end
 -- of cleared, which also discards the result of a check in progress.
 function interface.monitor_links()
   while true do
-    local process = mk.exec.spawn({ "ip", "-oneline", "monitor", "link" },
-      { stdout = "capture", stderr = "drop", stop_signal = "KILL" })
+    local process = mk.exec.spawn(
+      { "ip", "-oneline", "monitor", "link" },
+      { stdout = "capture", stderr = "drop", stop_signal = "KILL" }
+    )
     if process and not process:wait(SUBSCRIBE_MS) then
-      repeat links_up = {} until not process:read_line()
+      repeat
+        links_up = {}
+      until not process:read_line()
       links_up = nil
       process:stop()
     end

@@ -36,7 +36,9 @@ local maintenance = {}
 
 local me = mk.info().id
 
-local function claim_ms(group) return CLAIM_MS + group.rise * group.interval_ms end
+local function claim_ms(group)
+  return CLAIM_MS + group.rise * group.interval_ms
+end
 
 -- ---- the pin and the file ------------------------------------------------------------------------
 
@@ -49,46 +51,75 @@ local function commit(group, held, pin)
   local holder_key = mk.unstable.singleton.state(group.singleton).key
   table.insert(compare, { key = holder_key, version = held and held.token or 0 })
   for key in pairs(old and old.locks or {}) do
-    if not locks[key] then table.insert(ops, { op = "delete", key = key }) end
+    if not locks[key] then
+      table.insert(ops, { op = "delete", key = key })
+    end
   end
   for key, value in pairs(locks) do
-    table.insert(ops, { op = "set", key = key, value = value, lease = not pin and held.lease.id or nil })
+    table.insert(
+      ops,
+      { op = "set", key = key, value = value, lease = not pin and held.lease.id or nil }
+    )
   end
   local is_done = mk.kv.txn(ops, { compare = compare, reserve = true }) ~= nil
-  orders.wait(function() return orders.get_pin(group) ~= old end, not is_done and RETRY_MS or nil)
+  orders.wait(function()
+    return orders.get_pin(group) ~= old
+  end, not is_done and RETRY_MS or nil)
   return is_done
 end
 
 local function pin(group, held, is_complete)
   while orders.is_unmanaged(group) do
-    local record = { node = me, locks = parts.list_locks(group), is_complete = is_complete, user = me,
-      app = mk.info().app, units = group.units, parts = orders.format_parts(group),
+    local record = {
+      node = me,
+      locks = parts.list_locks(group),
+      is_complete = is_complete,
+      user = me,
+      app = mk.info().app,
+      units = group.units,
+      parts = orders.format_parts(group),
       confirm_ms = group.singleton.ttl_ms + claim_ms(group) + group.singleton.grace_ms,
-      at_ms = mk.time.wall_ms(), action = (is_complete and "detached " or "pinned ") .. group.title }
-    if commit(group, held, record) then return true end
+      at_ms = mk.time.wall_ms(),
+      action = (is_complete and "detached " or "pinned ") .. group.title,
+    }
+    if commit(group, held, record) then
+      return true
+    end
   end
 end
 
 -- Withdraws the order to unmanage the group.
 local function refuse(group, reason)
   local order = orders.get(group)
-  local record = { refusal = ("%s on %s"):format(reason, me), user = me, at_ms = mk.time.wall_ms(),
-    action = ("kept managing %s: %s"):format(group.title, reason) }
+  local record = {
+    refusal = ("%s on %s"):format(reason, me),
+    user = me,
+    at_ms = mk.time.wall_ms(),
+    action = ("kept managing %s: %s"):format(group.title, reason),
+  }
   while order.state == "unmanaged" and orders.get(group) == order do
-    mk.kv.txn({ { op = "set", key = orders.key(group), value = record } },
-      { compare = orders.compare(group), reserve = true })
-    orders.wait(function() return orders.get(group) ~= order end, RETRY_MS)
+    mk.kv.txn(
+      { { op = "set", key = orders.key(group), value = record } },
+      { compare = orders.compare(group), reserve = true }
+    )
+    orders.wait(function()
+      return orders.get(group) ~= order
+    end, RETRY_MS)
   end
 end
 
 -- The operator has not seen this holder, on which the service may never have worked.
 local function refuse_if_inherited(group, held)
-  if (orders.get(group).token or held.token) ~= held.token then refuse(group, "it has been restarted") end
+  if (orders.get(group).token or held.token) ~= held.token then
+    refuse(group, "it has been restarted")
+  end
 end
 
 local function remove_file(group)
   local _, err = mk.unstable.checked_file.remove(parts.file_name(group))
-  if err then return nil, tostring(err) end
+  if err then
+    return nil, tostring(err)
+  end
   group.is_detached = false
   return true
 end
@@ -116,38 +147,58 @@ function maintenance.unpin(group, held)
   refuse_if_inherited(group, held)
   if group.is_detached then
     for _, vip in ipairs(group.addresses) do
-      while vip.expires_ms == 0 do mk.task.sleep(RETRY_MS) end
+      while vip.expires_ms == 0 do
+        mk.task.sleep(RETRY_MS)
+      end
     end
     local ok, reason = remove_file(group)
-    if not ok then return nil, reason end
+    if not ok then
+      return nil, reason
+    end
   end
-  while orders.get_pin(group) do commit(group, held, nil) end
+  while orders.get_pin(group) do
+    commit(group, held, nil)
+  end
   return true
 end
 
 --- Keeps the cleanup, the lease unit and later node processes from stopping the parts of a pinned group.
 function maintenance.mark(group)
   group.is_detached = true -- A write that fails may still have created the file.
-  local ok, err = mk.unstable.checked_file.write(parts.file_name(group),
-    table.concat(mk.unstable.sorted_keys(parts.list_locks(group)), "\n"))
-  if not ok then return nil, ("cannot write %s: %s"):format(parts.file_name(group), err) end
-  if not group.user then return true end
+  local ok, err = mk.unstable.checked_file.write(
+    parts.file_name(group),
+    table.concat(mk.unstable.sorted_keys(parts.list_locks(group)), "\n")
+  )
+  if not ok then
+    return nil, ("cannot write %s: %s"):format(parts.file_name(group), err)
+  end
+  if not group.user then
+    return true
+  end
   return systemd.set_marker(group, true)
 end
 
 --- Returns when the group has been pinned to this host on an operator's order, and marked.
 function maintenance.wait_until_marked(group, held)
   while true do
-    orders.wait(function() return orders.is_unmanaged(group) or orders.get_pin(group) end)
+    orders.wait(function()
+      return orders.is_unmanaged(group) or orders.get_pin(group)
+    end)
     refuse_if_inherited(group, held)
     if pin(group, held, false) then
       local ok, reason = maintenance.mark(group)
-      if ok then return end
+      if ok then
+        return
+      end
       refuse(group, reason)
-      while group.user and not systemd.set_marker(group, false) do mk.task.sleep(RETRY_MS) end
+      while group.user and not systemd.set_marker(group, false) do
+        mk.task.sleep(RETRY_MS)
+      end
     end
     -- An attempt with an unknown outcome can also outlast its order.
-    while not maintenance.unpin(group, held) do mk.task.sleep(RETRY_MS) end
+    while not maintenance.unpin(group, held) do
+      mk.task.sleep(RETRY_MS)
+    end
   end
 end
 
@@ -160,10 +211,18 @@ function maintenance.detach(group, held)
   end
   if group.user then -- Adopting the units again also requires the end of the lease unit.
     local ok, reason = systemd.detach(group)
-    if not ok then return nil, reason end
+    if not ok then
+      return nil, reason
+    end
   end
-  if address_error and (orders.get_pin(group) or {}).is_complete then return nil, address_error end
-  if address_error then refuse(group, address_error) else pin(group, held, true) end
+  if address_error and (orders.get_pin(group) or {}).is_complete then
+    return nil, address_error
+  end
+  if address_error then
+    refuse(group, address_error)
+  else
+    pin(group, held, true)
+  end
   return true
 end
 
@@ -172,12 +231,20 @@ end
 ---@return "managed"|"remote"|"unmanaged"|"returning"|"mismatched"|"orphaned"
 local function find_state(group)
   if orders.is_pinned_here(group) then
-    if orders.has_other_parts(group) then return "mismatched" end
-    if orders.is_unmanaged(group) then return "unmanaged" end
+    if orders.has_other_parts(group) then
+      return "mismatched"
+    end
+    if orders.is_unmanaged(group) then
+      return "unmanaged"
+    end
     return "returning"
   end
-  if group.is_detached then return "orphaned" end
-  if orders.get_pin(group) then return "remote" end
+  if group.is_detached then
+    return "orphaned"
+  end
+  if orders.get_pin(group) then
+    return "remote"
+  end
   return "managed"
 end
 
@@ -185,22 +252,34 @@ end
 local function evict(group)
   for _, known in ipairs(orders.compare(group)) do
     local _, err, record = mk.kv.get(known.key)
-    if err or (record and record.version or 0) ~= known.version then return end
+    if err or (record and record.version or 0) ~= known.version then
+      return
+    end
   end
-  if group.singleton:held() then return end
+  if group.singleton:held() then
+    return
+  end
   group.is_evicting = true
   local ok = not group.user or parts.stop_units(group, group.states)
-  for _, vip in ipairs(group.addresses) do ok = ok and interface.remove(vip) end
-  if ok then remove_file(group) end
+  for _, vip in ipairs(group.addresses) do
+    ok = ok and interface.remove(vip)
+  end
+  if ok then
+    remove_file(group)
+  end
   group.is_evicting = false
 end
 
 -- Returns true if even a healthy host cannot claim the singleton now. An attempt that has failed since the
 -- order is no excuse.
 local function is_claim_delayed(singleton, ordered_ms)
-  if singleton:held() or not mk.raft.status().leader_id then return true end
+  if singleton:held() or not mk.raft.status().leader_id then
+    return true
+  end
   local state = mk.unstable.singleton.state(singleton)
-  if state.failed_ms and state.failed_ms >= ordered_ms then return false end
+  if state.failed_ms and state.failed_ms >= ordered_ms then
+    return false
+  end
   return state.is_backing_off or state.holder
 end
 
@@ -217,7 +296,11 @@ end
 
 -- Takes one step toward "managed". The parts must stop first, because the pin keeps other hosts waiting.
 local function give_up(group)
-  if group.is_detached then evict(group) else commit(group, nil, nil) end
+  if group.is_detached then
+    evict(group)
+  else
+    commit(group, nil, nil)
+  end
 end
 
 --- Runs forever. Ends the maintenance if the pinned host cannot take the singleton, or the end was forced.
@@ -240,7 +323,9 @@ function maintenance.watch(group)
     end
     orders.update_idle(group)
     -- One more pass discards the claim, so that the next maintenance does not inherit its times.
-    orders.wait(function() return claim or find_state(group) ~= "managed" end)
+    orders.wait(function()
+      return claim or find_state(group) ~= "managed"
+    end)
     mk.task.sleep(RETRY_MS)
   end
 end

@@ -16,14 +16,18 @@ local watched = {} -- set of groups
 
 local function find_holder_problem(group)
   if group.phase == "waiting" then
-    return { after_ms = WAITING_MS,
+    return {
+      after_ms = WAITING_MS,
       cause = ("%s cannot start, because one of its parts is in use elsewhere"):format(group.title),
-      remedy = "Remove its addresses and units from the configuration of other services and of bundled:vip" }
+      remedy = "Remove its addresses and units from the configuration of other services and of bundled:vip",
+    }
   end
   for _, vip in ipairs(group.addresses) do
     if vip.announce_error then
-      return { cause = ("cannot announce %s: %s"):format(vip.ip, vip.announce_error),
-        remedy = "Grant CAP_NET_RAW and AF_PACKET to the node, as in conf/systemd/vip.conf" }
+      return {
+        cause = ("cannot announce %s: %s"):format(vip.ip, vip.announce_error),
+        remedy = "Grant CAP_NET_RAW and AF_PACKET to the node, as in conf/systemd/vip.conf",
+      }
     end
   end
 end
@@ -31,13 +35,21 @@ end
 local function find_problem(group)
   local pin = orders.get_pin(group)
   if orders.has_other_parts(group) then
-    return { cause = ("the parts of %s have changed while it is unmanaged"):format(group.title),
-      remedy = "Restore them in the configuration: " .. tostring(pin.parts) }
+    return {
+      cause = ("the parts of %s have changed while it is unmanaged"):format(group.title),
+      remedy = "Restore them in the configuration: " .. tostring(pin.parts),
+    }
   elseif pin then
-    return { severity = "warning",
-      cause = ("%s is unmanaged on %s, so it is not monitored and cannot fail over")
-        :format(group.title, pin.node),
-      remedy = ("Run moonkeeper services manage %s; add --force if that host is off"):format(group.name) }
+    return {
+      severity = "warning",
+      cause = ("%s is unmanaged on %s, so it is not monitored and cannot fail over"):format(
+        group.title,
+        pin.node
+      ),
+      remedy = ("Run moonkeeper services manage %s; add --force if that host is off"):format(
+        group.name
+      ),
+    }
   end
   return group.singleton:held() and find_holder_problem(group)
 end
@@ -45,29 +57,51 @@ end
 local function add_unit_problems(group, problems)
   local unit = group.stray_unit
   if unit and not group.singleton:held() then
-    problems[group.name .. "/stray"] = { after_ms = STRAY_MS,
+    problems[group.name .. "/stray"] = {
+      after_ms = STRAY_MS,
       cause = ("%s is running on this node, which does not hold %s"):format(unit, group.title),
-      remedy = ("Run as root on that host: systemctl stop '%s'. If that fails, reboot the host")
-        :format(unit) }
+      remedy = ("Run as root on that host: systemctl stop '%s'. If that fails, reboot the host"):format(
+        unit
+      ),
+    }
   end
   if group.observe_error then
-    problems[group.name .. "/unobserved"] = { severity = "warning", after_ms = UNOBSERVED_MS,
-      cause = ("this node cannot monitor the units of %s: %s"):format(group.title, group.observe_error),
-      remedy = "Check that systemctl status works on that host" }
+    problems[group.name .. "/unobserved"] = {
+      severity = "warning",
+      after_ms = UNOBSERVED_MS,
+      cause = ("this node cannot monitor the units of %s: %s"):format(
+        group.title,
+        group.observe_error
+      ),
+      remedy = "Check that systemctl status works on that host",
+    }
   end
-  if guards.error and group.states and not group.observe_error and mk.unstable.job.allows(group) then
-    problems.guards = { severity = "warning",
+  if
+    guards.error
+    and group.states
+    and not group.observe_error
+    and mk.unstable.job.allows(group)
+  then
+    problems.guards = {
+      severity = "warning",
       cause = "this host cannot prevent starts of units that it does not hold: " .. guards.error,
-      remedy = "Check that root can write to /etc/systemd/system and run systemctl daemon-reload" }
+      remedy = "Check that root can write to /etc/systemd/system and run systemctl daemon-reload",
+    }
   end
 end
 
 -- A failed cleanup command no longer matters once the addresses have expired and no unit is running.
 local function review_cleanup(group)
   local last = group.last_held
-  if not last then return end
-  if mk.unstable.lease.phase(last.lease) ~= "released" then last.at_ms = mk.time.now_ms() end
-  if mk.time.now_ms() - last.at_ms < SETTLED_MS or group.stray_unit or group.observe_error then return end
+  if not last then
+    return
+  end
+  if mk.unstable.lease.phase(last.lease) ~= "released" then
+    last.at_ms = mk.time.now_ms()
+  end
+  if mk.time.now_ms() - last.at_ms < SETTLED_MS or group.stray_unit or group.observe_error then
+    return
+  end
   mk.unstable.lease.clear_problems(last.lease)
   group.last_held = nil
 end
@@ -82,10 +116,16 @@ local function check()
   return problems
 end
 
-function monitor.add(group) watched[group] = true end
+function monitor.add(group)
+  watched[group] = true
+end
 
-function monitor.remove(group) watched[group] = nil end
+function monitor.remove(group)
+  watched[group] = nil
+end
 
-function monitor.start() mk.health.monitor(check, { interval_ms = INTERVAL_MS }) end
+function monitor.start()
+  mk.health.monitor(check, { interval_ms = INTERVAL_MS })
+end
 
 return monitor

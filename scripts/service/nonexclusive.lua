@@ -19,19 +19,25 @@ local me, TOPIC = mk.info().id, "service.announce/" .. mk.info().app
 function nonexclusive.wait(vip, held)
   mk.unstable.lease.wait_renewal(held.lease, REFRESH_MS)
   -- A node that was paused gets a chance to learn of its successor before it restores the address.
-  if mk.time.now_ms() >= vip.expires_ms then mk.unstable.lease.wait_renewal(held.lease, REFRESH_MS) end
+  if mk.time.now_ms() >= vip.expires_ms then
+    mk.unstable.lease.wait_renewal(held.lease, REFRESH_MS)
+  end
 end
 
 local function remove(vip)
   local removed, err = interface.remove(vip)
-  if not removed then mk.log.warn("vip: the address is left to expire", { address = vip.ip, err = err }) end
+  if not removed then
+    mk.log.warn("vip: the address is left to expire", { address = vip.ip, err = err })
+  end
 end
 
 -- Returns true if another node answers that it is the holder. That node also announces the address.
 local function contest(group)
   local is_held = false
   parts.for_each_host(function(node)
-    if node ~= me and mk.cluster.call(node, TOPIC, group.name, ASK_MS) then is_held = true end
+    if node ~= me and mk.cluster.call(node, TOPIC, group.name, ASK_MS) then
+      is_held = true
+    end
   end)
   return is_held
 end
@@ -41,9 +47,14 @@ end
 local function bridge_vacancy(group, vip)
   while true do
     local state = mk.unstable.singleton.state(group.singleton)
-    if not state.is_eligible or (state.holder or me) ~= me or contest(group) then return end
+    if not state.is_eligible or (state.holder or me) ~= me or contest(group) then
+      return
+    end
     local now_ms = mk.time.now_ms()
-    if vip.expires_ms - now_ms <= LIFETIME_MS - REFRESH_MS and interface.assign(vip, LIFETIME_MS // 1000) then
+    if
+      vip.expires_ms - now_ms <= LIFETIME_MS - REFRESH_MS
+      and interface.assign(vip, LIFETIME_MS // 1000)
+    then
       vip.expires_ms = now_ms + LIFETIME_MS
     end
     mk.task.sleep(POLL_MS)
@@ -55,7 +66,9 @@ local function withdraw(group, vip)
   bridge_vacancy(group, vip)
   remove(vip)
   for _ = 1, CONTESTS_MAX do
-    if contest(group) then return end
+    if contest(group) then
+      return
+    end
     mk.task.sleep(POLL_MS)
   end
 end
@@ -63,7 +76,9 @@ end
 --- Arranges the removal of the address when the calling task, the singleton's function, ends.
 function nonexclusive.defer_removal(group, held)
   local vip = group.addresses[1]
-  if group.withdrawal then group.withdrawal:cancel() end
+  if group.withdrawal then
+    group.withdrawal:cancel()
+  end
   -- The end of the lease kills the holder's tasks, so another task has to handle it.
   local withdrawal = mk.task.spawn_daemon(function()
     held.lease:wait_end()
@@ -71,7 +86,9 @@ function nonexclusive.defer_removal(group, held)
   end)
   group.withdrawal = withdrawal
   mk.task.defer(function()
-    if not held:is_valid() then return end
+    if not held:is_valid() then
+      return
+    end
     mk.task.scope(remove, vip)
     withdrawal:cancel()
   end)
@@ -81,7 +98,9 @@ end
 function nonexclusive.listen(find_group)
   mk.cluster.handle(TOPIC, function(name)
     local group = find_group(name)
-    if not (group and group.singleton:held()) then return false end
+    if not (group and group.singleton:held()) then
+      return false
+    end
     group.addresses[1].is_contested:set()
     return true
   end)

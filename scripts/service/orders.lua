@@ -16,20 +16,30 @@ local orders = { loaded = mk.task.event() } -- set when the existing records are
 local me = mk.info().id
 local records, versions, changed = {}, {}, mk.task.event() -- by key
 
-function orders.key(group) return mk.unstable.job.control_key("service", group.name) end
+function orders.key(group)
+  return mk.unstable.job.control_key("service", group.name)
+end
 
-function orders.pin_key(group) return mk.unstable.job.control_key("service-pin", group.name) end
+function orders.pin_key(group)
+  return mk.unstable.job.control_key("service-pin", group.name)
+end
 
-function orders.get(group) return records[orders.key(group)] or {} end
+function orders.get(group)
+  return records[orders.key(group)] or {}
+end
 
-function orders.is_unmanaged(group) return orders.get(group).state == "unmanaged" end
+function orders.is_unmanaged(group)
+  return orders.get(group).state == "unmanaged"
+end
 
 function orders.get_pin(group)
   local pin = records[orders.pin_key(group)]
   return pin and pin.locks and pin or nil
 end
 
-function orders.is_pinned_here(group) return (orders.get_pin(group) or {}).node == me end
+function orders.is_pinned_here(group)
+  return (orders.get_pin(group) or {}).node == me
+end
 
 --- Returns the pins of all services by name, including those that are no longer configured.
 function orders.list_pins()
@@ -44,10 +54,15 @@ end
 --- Lists what a drain of this node must wait for, whether or not it holds the singletons.
 function orders.list_drain_reasons()
   local pins, reasons = orders.list_pins(), {}
-  if not orders.loaded.is_set then return { "the states of the services are not known yet" } end
+  if not orders.loaded.is_set then
+    return { "the states of the services are not known yet" }
+  end
   for _, name in ipairs(mk.unstable.sorted_keys(pins)) do
     if pins[name].node == me then
-      table.insert(reasons, ("service %s is unmanaged; run moonkeeper services manage %s"):format(name, name))
+      table.insert(
+        reasons,
+        ("service %s is unmanaged; run moonkeeper services manage %s"):format(name, name)
+      )
     end
   end
   return reasons
@@ -72,15 +87,24 @@ end
 --- Returns the comparisons for mk.kv.txn which verify that the order and the pin are as this node knows them.
 function orders.compare(group)
   local key, pin_key = orders.key(group), orders.pin_key(group)
-  return { { key = key, version = versions[key] or 0 }, { key = pin_key, version = versions[pin_key] or 0 } }
+  return {
+    { key = key, version = versions[key] or 0 },
+    { key = pin_key, version = versions[pin_key] or 0 },
+  }
 end
 
 --- Returns the reason why maintenance keeps this node from holding the group, or nil.
 function orders.find_obstacle(group)
   local pin = orders.get_pin(group)
-  if pin and pin.node ~= me then return ("it is unmanaged on %s"):format(pin.node) end
-  if orders.has_other_parts(group) then return "its parts have changed while it is unmanaged" end
-  if group.is_evicting or group.is_detached and not pin then return "its unmanaged parts have not stopped" end
+  if pin and pin.node ~= me then
+    return ("it is unmanaged on %s"):format(pin.node)
+  end
+  if orders.has_other_parts(group) then
+    return "its parts have changed while it is unmanaged"
+  end
+  if group.is_evicting or group.is_detached and not pin then
+    return "its unmanaged parts have not stopped"
+  end
 end
 
 --- Declares whether the singleton needs a holder.
@@ -90,12 +114,16 @@ function orders.update_idle(group)
 end
 
 --- Waits until condition() is true after a change of any record. `ms` is an optional timeout.
-function orders.wait(condition, ms) changed:wait_until(condition, ms) end
+function orders.wait(condition, ms)
+  changed:wait_until(condition, ms)
+end
 
 --- Calls on_change(name) whenever the orders for a service have changed.
 function orders.watch(on_change)
   mk.task.spawn_daemon(mk.kv.follow, PREFIX, function(key, record, version)
-    if not key then return orders.loaded:set() end
+    if not key then
+      return orders.loaded:set()
+    end
     records[PREFIX .. key], versions[PREFIX .. key] = mk.unstable.job.read_control(record), version
     changed:set()
     on_change(key:match "/([^/]*)")

@@ -19,9 +19,13 @@ local me, TOPIC = mk.info().id, "service.leftovers/" .. mk.info().app
 -- ---- locks ---------------------------------------------------------------------------------------
 
 -- The key of an address is the holder key of its singleton in bundled:vip, so its value is the node's ID.
-local function address_key(vip) return ("lock/singleton/vip/%s/holder"):format(vip.ip) end
+local function address_key(vip)
+  return ("lock/singleton/vip/%s/holder"):format(vip.ip)
+end
 
-local function unit_key(unit) return parts.UNIT_LOCKS .. unit .. "/owner" end
+local function unit_key(unit)
+  return parts.UNIT_LOCKS .. unit .. "/owner"
+end
 
 local has_read = false
 
@@ -41,20 +45,30 @@ end
 --- Returns the values of the group's locks by key.
 function parts.list_locks(group)
   local locks = {}
-  for _, vip in ipairs(group.addresses) do locks[address_key(vip)] = me end
-  for _, unit in ipairs(group.units) do locks[unit_key(unit)] = mk.unstable.job.process_id() end
+  for _, vip in ipairs(group.addresses) do
+    locks[address_key(vip)] = me
+  end
+  for _, unit in ipairs(group.units) do
+    locks[unit_key(unit)] = mk.unstable.job.process_id()
+  end
   return locks
 end
 
 --- Returns the name of the local file that lists the locks of a detached group, one per line.
-function parts.file_name(group) return ("service-%s.unmanaged"):format(group.name) end
+function parts.file_name(group)
+  return ("service-%s.unmanaged"):format(group.name)
+end
 
 -- Returns true if the file of a detached group lists a part of this group, or may have before it was damaged.
 local function may_list_part(file, group)
   local text, err = mk.unstable.checked_file.read(file)
-  if err then return err.code == "corrupt" end
+  if err then
+    return err.code == "corrupt"
+  end
   for key in text:gmatch "%S+" do
-    if parts.list_locks(group)[key] then return true end
+    if parts.list_locks(group)[key] then
+      return true
+    end
   end
   return false
 end
@@ -66,7 +80,9 @@ function parts.find_unmanaged_owner(group)
     local name = file:match "^service%-(.*)%.unmanaged$"
     if name and name ~= group.name and may_list_part(file, group) then
       local pin, err = mk.kv.get(orders.pin_key { name = name })
-      if pin or err then return "one of its parts belongs to the unmanaged service " .. name end
+      if pin or err then
+        return "one of its parts belongs to the unmanaged service " .. name
+      end
     end
   end
 end
@@ -76,17 +92,25 @@ end
 --- unknown or the group is unmanaged elsewhere.
 function parts.lock(group, held, on_wait)
   local locks = parts.list_locks(group)
-  if locks[held.key] then return true end -- bundled:vip
+  if locks[held.key] then
+    return true
+  end -- bundled:vip
   for failures = 1, math.maxinteger do
-    if orders.find_obstacle(group) then return false end
+    if orders.find_obstacle(group) then
+      return false
+    end
     local ops, compare, pin = {}, orders.compare(group), orders.get_pin(group)
     for key, value in pairs(locks) do
       local lease = not (pin and pin.locks[key]) and held.lease.id or nil
-      if lease then table.insert(compare, { key = key, version = 0 }) end
+      if lease then
+        table.insert(compare, { key = key, version = 0 })
+      end
       table.insert(ops, { op = "set", key = key, value = value, lease = lease })
     end
     local locked, err = mk.kv.txn(ops, { compare = compare, reserve = true })
-    if locked or err.code ~= "conflict" then return locked ~= nil end
+    if locked or err.code ~= "conflict" then
+      return locked ~= nil
+    end
     on_wait()
     mk.task.sleep(mk.unstable.job.backoff_ms(RETRY_MIN_MS, RETRY_MAX_MS, failures))
   end
@@ -95,7 +119,9 @@ end
 --- Returns a unit of the group that is locked by this node process, or nil.
 function parts.find_locked_unit(group)
   for _, unit in ipairs(group.units) do
-    if may_be_owner(unit_key(unit), mk.unstable.job.process_id()) then return unit end
+    if may_be_owner(unit_key(unit), mk.unstable.job.process_id()) then
+      return unit
+    end
   end
 end
 
@@ -104,7 +130,9 @@ function parts.wait_unlocked(part, timeout_ms)
   local until_ms = mk.time.now_ms() + timeout_ms
   repeat
     local owner, err = mk.kv.get(part.vip and address_key(part.vip) or unit_key(part.unit))
-    if owner == nil and not err then return true end
+    if owner == nil and not err then
+      return true
+    end
     mk.task.sleep(ASK_INTERVAL_MS)
   until mk.time.now_ms() >= until_ms
   return nil, "another node may still be running it"
@@ -115,22 +143,36 @@ end
 --- Removes an address from this host, unless another app on this node is maintaining it. Sets
 --- vip.static_cidr if it had no lifetime.
 function parts.remove_stale_address(vip, group)
-  if group.is_detached then return true end
+  if group.is_detached then
+    return true
+  end
   local description, err = interface.describe_address(vip)
-  if not description or description == "" then return description, err end
+  if not description or description == "" then
+    return description, err
+  end
   -- The lock may be that of a previous process, but then the address's lifetime is about to end.
-  if description:find " dynamic " and may_be_owner(address_key(vip), me) then return true end
+  if description:find " dynamic " and may_be_owner(address_key(vip), me) then
+    return true
+  end
   local conflict = parts.find_unmanaged_owner(group)
-  if conflict then return nil, conflict end
-  mk.log.warn(group.kind.name .. ": removing a stale address",
-    { address = vip.ip, interface = vip.interface })
-  if not description:find " dynamic " then vip.static_cidr = description:match "inet6? (%S+)" end
+  if conflict then
+    return nil, conflict
+  end
+  mk.log.warn(
+    group.kind.name .. ": removing a stale address",
+    { address = vip.ip, interface = vip.interface }
+  )
+  if not description:find " dynamic " then
+    vip.static_cidr = description:match "inet6? (%S+)"
+  end
   return interface.remove(vip)
 end
 
 local function is_any_running(states)
   for _, state in ipairs(states) do
-    if systemd.is_running(state) then return true end
+    if systemd.is_running(state) then
+      return true
+    end
   end
   return systemd.is_running(states.lease)
 end
@@ -152,21 +194,35 @@ end
 
 --- Stops units that run without a lease, and kills them after stop_ms if their `states` are known.
 function parts.stop_units(group, states)
-  if stop_gracefully(group) then return true end
-  if states then systemd.kill(group, states) end
+  if stop_gracefully(group) then
+    return true
+  end
+  if states then
+    systemd.kill(group, states)
+  end
   return systemd.stop(group, systemd.KILL_MS)
 end
 
 --- Stops the group's units on this host, unless another app on this node is running them.
 function parts.stop_leftover_units(group)
-  if group.is_detached then return true end
+  if group.is_detached then
+    return true
+  end
   local locked = not orders.is_pinned_here(group) and parts.find_locked_unit(group)
-  if locked then return nil, locked .. " belongs to another service on this node" end
+  if locked then
+    return nil, locked .. " belongs to another service on this node"
+  end
   local conflict = parts.find_unmanaged_owner(group)
-  if conflict then return nil, conflict end
+  if conflict then
+    return nil, conflict
+  end
   local states, err = systemd.observe(group)
-  if not states then return nil, err end
-  if not is_any_running(states) then return true end
+  if not states then
+    return nil, err
+  end
+  if not is_any_running(states) then
+    return true
+  end
   mk.log.warn("service: stopping leftover units", { service = group.name })
   return parts.stop_units(group, states)
 end
@@ -176,26 +232,38 @@ end
 function parts.listen(find_group)
   mk.cluster.handle(TOPIC, function(name)
     local group = find_group(name)
-    if not group or group.is_stopped then return "unknown" end
+    if not group or group.is_stopped then
+      return "unknown"
+    end
     -- A node that cannot read its files stops nothing, so the holder would wait in vain.
     return (group.inspected.is_set or group.is_unreadable) and group.units or "stopping"
   end)
 end
 
-local function age_ms(group) return mk.time.now_ms() - group.created_ms end
+local function age_ms(group)
+  return mk.time.now_ms() - group.created_ms
+end
 
 --- Returns true if some nodes may not have seen the group yet.
-function parts.is_rolling_out(group) return age_ms(group) < ROLLOUT_MS end
+function parts.is_rolling_out(group)
+  return age_ms(group) < ROLLOUT_MS
+end
 
 -- After this time, every node has seen the group and has stopped or killed its leftovers.
-local function is_new(group) return age_ms(group) < ROLLOUT_MS + group.stop_ms + systemd.KILL_MS end
+local function is_new(group)
+  return age_ms(group) < ROLLOUT_MS + group.stop_ms + systemd.KILL_MS
+end
 
 --- Returns true if the list has all units of the group.
 function parts.covers(units, group)
   local listed = {}
-  for _, unit in ipairs(units) do listed[unit] = true end
+  for _, unit in ipairs(units) do
+    listed[unit] = true
+  end
   for _, unit in ipairs(group.units) do
-    if not listed[unit] then return false end
+    if not listed[unit] then
+      return false
+    end
   end
   return true
 end
@@ -207,12 +275,18 @@ local function wait_for_node(node, group)
     if answer == "stopping" then
       is_stopping = true
     elseif answer == "unknown" or type(answer) == "table" and not parts.covers(answer, group) then
-      if not mk.health.trial() then return end
+      if not mk.health.trial() then
+        return
+      end
     elseif err and err.code == "not_found" then
-      if not parts.is_rolling_out(group) or not mk.health.trial() then return end
+      if not parts.is_rolling_out(group) or not mk.health.trial() then
+        return
+      end
     elseif err and err.code == "timeout" then
       timeouts = timeouts + 1
-      if not is_stopping and timeouts >= TIMEOUTS_MAX then return end
+      if not is_stopping and timeouts >= TIMEOUTS_MAX then
+        return
+      end
     else
       return
     end
@@ -223,7 +297,9 @@ end
 --- Calls fn(id) concurrently for this node and the online members, except witnesses, which lack the app.
 function parts.for_each_host(fn)
   mk.task.map(mk.cluster.members() or {}, math.huge, function(member)
-    if member.id == me or member.online and not mk.unstable.job.is_witness(member.id) then fn(member.id) end
+    if member.id == me or member.online and not mk.unstable.job.is_witness(member.id) then
+      fn(member.id)
+    end
   end)
 end
 
@@ -231,7 +307,9 @@ end
 --- During a trial, that includes the nodes that do not have the group yet.
 function parts.wait_for_leftovers(group)
   parts.for_each_host(function(node)
-    if node ~= me then wait_for_node(node, group) end
+    if node ~= me then
+      wait_for_node(node, group)
+    end
   end)
 end
 

@@ -7,22 +7,35 @@ local probe = {
   FALL_RULE = { type = "integer", min = 1, default = 2 },
 }
 
-probe.RULE = { type = "table", fields = {
-  http = { type = "string", check = function(url)
-    return not url:find "^https?://[^/%s]%S*$" and "must be a URL such as http://127.0.0.1:8080/health"
-  end },
-  argv = { type = "table", min = 1, items = { type = "string" } },
-  user = mk.unstable.job.fields({}, { "user" }).user,
-}, check = function(service)
-  if service.user and not service.argv then return "can have user only with argv" end
-  return (service.http == nil) == (service.argv == nil) and "must have exactly one of http and argv"
-end }
+probe.RULE = {
+  type = "table",
+  fields = {
+    http = {
+      type = "string",
+      check = function(url)
+        return not url:find "^https?://[^/%s]%S*$"
+          and "must be a URL such as http://127.0.0.1:8080/health"
+      end,
+    },
+    argv = { type = "table", min = 1, items = { type = "string" } },
+    user = mk.unstable.job.fields({}, { "user" }).user,
+  },
+  check = function(service)
+    if service.user and not service.argv then
+      return "can have user only with argv"
+    end
+    return (service.http == nil) == (service.argv == nil)
+      and "must have exactly one of http and argv"
+  end,
+}
 
 -- The message omits the URL, which can contain credentials.
 local function check_http(url)
   -- An old connection would not show whether the service still accepts new ones.
   local response, err = mk.http.get(url, { headers = { connection = "close" } })
-  if not response then return nil, "the HTTP check failed: " .. err.code end
+  if not response then
+    return nil, "the HTTP check failed: " .. err.code
+  end
   if response.status < 200 or response.status >= 400 then
     return nil, "the HTTP check returned status " .. response.status
   end
@@ -32,16 +45,25 @@ end
 --- Runs the entry's `check`, if it has one. Returns a true value, or nil and a message. The caller enforces
 --- the timeout.
 function probe.run(entry)
-  if not entry.check then return true end
-  if entry.check.http then return check_http(entry.check.http) end
-  return run(("`%s`"):format(entry.check.argv[1]), entry.check.argv,
-    { is_private = true, user = entry.check.user, env = entry.env })
+  if not entry.check then
+    return true
+  end
+  if entry.check.http then
+    return check_http(entry.check.http)
+  end
+  return run(
+    ("`%s`"):format(entry.check.argv[1]),
+    entry.check.argv,
+    { is_private = true, user = entry.check.user, env = entry.env }
+  )
 end
 
 --- Runs the check for at most the entry's `interval_ms`. Returns why it has failed, or nil.
 function probe.find_failure(entry)
   local passed, reason = mk.task.with_timeout(entry.interval_ms, probe.run, entry)
-  if passed then return nil end
+  if passed then
+    return nil
+  end
   return type(reason) == "string" and reason or "the health check timed out"
 end
 

@@ -30,7 +30,9 @@ local adopted = {} -- the parts for stage 3 in start order, as { unit or vip, gr
 local function is_rejected(version)
   while version and mk.info().app_version do
     local rejected, err = mk.unstable.health.is_rejected(version)
-    if not err then return rejected end
+    if not err then
+      return rejected
+    end
     mk.task.sleep(POLL_MS)
   end
   return false
@@ -45,14 +47,20 @@ end
 --- Rejects the version on trial, if any.
 function rollout.reject(group, reason)
   local trial = find_strict_trial()
-  if trial then trial:fail(("cannot run %s: %s"):format(group.title, reason)) end
+  if trial then
+    trial:fail(("cannot run %s: %s"):format(group.title, reason))
+  end
 end
 
 --- Waits for the rollback if the group belongs to a rejected version. The rollback normally cancels the task,
 --- but a group can also be part of both versions.
 function rollout.wait_if_rejected(group)
-  if not is_rejected(group.version) then return end
-  while is_validating or mk.info().app_version == group.version do mk.task.sleep(POLL_MS) end
+  if not is_rejected(group.version) then
+    return
+  end
+  while is_validating or mk.info().app_version == group.version do
+    mk.task.sleep(POLL_MS)
+  end
   mk.task.sleep(POLL_MS) -- The reconciler stops the obsolete groups in tasks of their own.
   group.version = mk.info().app_version
 end
@@ -63,7 +71,9 @@ local function find_error(entries)
   for _, entry in ipairs(entries) do
     local reason = mk.unstable.job.allows { nodes = entry.nodes, labels = entry.labels }
       and check.find_setup_error(entry, (systemd.observe(entry)))
-    if reason then return ("cannot run the service %s: %s on %s"):format(entry.name, reason, me) end
+    if reason then
+      return ("cannot run the service %s: %s on %s"):format(entry.name, reason, me)
+    end
   end
   return false
 end
@@ -72,12 +82,19 @@ end
 -- its pin must be able to change back.
 local function validate_unmanaged(entries)
   local listed = {}
-  for _, entry in ipairs(entries) do listed[entry.name] = format_parts(entry) end
+  for _, entry in ipairs(entries) do
+    listed[entry.name] = format_parts(entry)
+  end
   for name, group in pairs(groups) do
     local pin = orders.get_pin(group)
     if pin and pin.parts == format_parts(group) and listed[name] ~= pin.parts then
-      error(("cannot change the parts of %s: it is unmanaged; run moonkeeper services manage %s first")
-        :format(group.title, name), 0)
+      error(
+        ("cannot change the parts of %s: it is unmanaged; run moonkeeper services manage %s first"):format(
+          group.title,
+          name
+        ),
+        0
+      )
     end
   end
 end
@@ -91,7 +108,9 @@ local function validate_changes(entries)
       table.insert(changed, entry)
     end
   end
-  if #changed == 0 or not find_strict_trial() then return end
+  if #changed == 0 or not find_strict_trial() then
+    return
+  end
   local reason
   parts.for_each_host(function(node)
     -- The values of references apply only to this host.
@@ -99,7 +118,9 @@ local function validate_changes(entries)
       reason = mk.cluster.call(node, VALIDATE_TOPIC, changed, ASK_MS) or reason
     end
   end)
-  if reason then error(reason, 0) end
+  if reason then
+    error(reason, 0)
+  end
 end
 
 --- Raises an error if the entries of a version on trial cannot run on some host.
@@ -107,10 +128,14 @@ function rollout.validate(entries)
   is_validating = true
   local ok, err = pcall(validate_changes, entries)
   is_validating = false
-  if not ok then error(err, 0) end
+  if not ok then
+    error(err, 0)
+  end
   previous_units = {}
   for _, group in pairs(groups) do
-    for _, unit in ipairs(group.units) do previous_units[unit] = true end
+    for _, unit in ipairs(group.units) do
+      previous_units[unit] = true
+    end
   end
 end
 
@@ -118,7 +143,9 @@ end
 
 local function are_all_valid(wanted)
   for _, group in pairs(groups) do
-    if group.user and not group.is_valid then return false end
+    if group.user and not group.is_valid then
+      return false
+    end
   end
   return groups[wanted.name] ~= nil and parts.covers(groups[wanted.name].units, wanted)
 end
@@ -127,7 +154,9 @@ local function wait_for_verdicts(group)
   local wanted = { name = group.name, units = group.units }
   parts.for_each_host(function(node)
     while parts.is_rolling_out(group) do
-      if mk.cluster.call(node, VERDICT_TOPIC, wanted, ASK_MS) then return end
+      if mk.cluster.call(node, VERDICT_TOPIC, wanted, ASK_MS) then
+        return
+      end
       mk.task.sleep(POLL_MS)
     end
   end)
@@ -162,13 +191,25 @@ end
 
 local function restart(entry)
   local name, vip = entry.unit or entry.vip.ip, entry.vip
-  local ok, reason = parts.wait_unlocked(entry, entry.group.singleton.grace_ms + entry.group.singleton.ttl_ms)
-  if ok and vip then ok, reason = interface.restore(vip) end
-  if ok and vip then interface.announce(vip) end
-  if ok and entry.unit then ok, reason = systemd.start(entry.unit) end
-  if ok then return mk.log.info("service: part restored after a rejected deployment", { part = name }) end
-  mk.history.record("part_not_restored", ("cannot restore %s: %s"):format(name, reason),
-    { severity = "error" })
+  local ok, reason =
+    parts.wait_unlocked(entry, entry.group.singleton.grace_ms + entry.group.singleton.ttl_ms)
+  if ok and vip then
+    ok, reason = interface.restore(vip)
+  end
+  if ok and vip then
+    interface.announce(vip)
+  end
+  if ok and entry.unit then
+    ok, reason = systemd.start(entry.unit)
+  end
+  if ok then
+    return mk.log.info("service: part restored after a rejected deployment", { part = name })
+  end
+  mk.history.record(
+    "part_not_restored",
+    ("cannot restore %s: %s"):format(name, reason),
+    { severity = "error" }
+  )
 end
 
 --- Restores the parts that a rejected version has stopped and that no group has anymore. The guards of the
@@ -176,8 +217,12 @@ end
 function rollout.restore()
   local managed, kept, released = {}, {}, {}
   for _, group in pairs(groups) do
-    for _, unit in ipairs(group.units) do managed[unit] = true end
-    for _, vip in ipairs(group.addresses) do managed[vip.ip] = true end
+    for _, unit in ipairs(group.units) do
+      managed[unit] = true
+    end
+    for _, vip in ipairs(group.addresses) do
+      managed[vip.ip] = true
+    end
   end
   for _, entry in ipairs(adopted) do
     if entry.unit or entry.vip.static_cidr or not entry.group.is_stopped then
@@ -186,7 +231,9 @@ function rollout.restore()
   end
   adopted = kept
   for _, entry in ipairs(released) do
-    if (entry.unit or entry.vip.static_cidr) and is_rejected(entry.version) then restart(entry) end
+    if (entry.unit or entry.vip.static_cidr) and is_rejected(entry.version) then
+      restart(entry)
+    end
   end
 end
 

@@ -59,29 +59,45 @@ function systemd.find_error(unit)
   end
 end
 
-local function lease_unit(group) return ("moonkeeper-lease-%s.service"):format(group.name) end
+local function lease_unit(group)
+  return ("moonkeeper-lease-%s.service"):format(group.name)
+end
 
-local function marker_path(group) return "/run/moonkeeper-unmanaged-" .. group.name end
+local function marker_path(group)
+  return "/run/moonkeeper-unmanaged-" .. group.name
+end
 
-local function skip_if_unmanaged(group) return ("[ ! -e %s ] || exit 0\n"):format(marker_path(group)) end
+local function skip_if_unmanaged(group)
+  return ("[ ! -e %s ] || exit 0\n"):format(marker_path(group))
+end
 
 -- Backslashes and colons have a special meaning in RuntimeDirectory=.
-local function permit_name(unit) return PERMITS .. unit:gsub("[\\:]", { ["\\"] = "+", [":"] = "," }) end
+local function permit_name(unit)
+  return PERMITS .. unit:gsub("[\\:]", { ["\\"] = "+", [":"] = "," })
+end
 
 --- Returns the path of a unit's permit, which needs no quoting.
-function systemd.permit_path(unit) return "/run/" .. permit_name(unit) end
+function systemd.permit_path(unit)
+  return "/run/" .. permit_name(unit)
+end
 
 local function join_units(group, format)
   local words = {}
-  for i, unit in ipairs(group.units) do words[i] = format(unit) end
+  for i, unit in ipairs(group.units) do
+    words[i] = format(unit)
+  end
   return table.concat(words, " ")
 end
 
-local function append(list, tail) return table.move(tail, 1, #tail, #list + 1, list) end
+local function append(list, tail)
+  return table.move(tail, 1, #tail, #list + 1, list)
+end
 
 local function reverse(list)
   local reversed = {}
-  for i, item in ipairs(list) do reversed[#list + 1 - i] = item end
+  for i, item in ipairs(list) do
+    reversed[#list + 1 - i] = item
+  end
   return reversed
 end
 
@@ -102,19 +118,29 @@ end
 
 --- Returns a list with a service.UnitState for each unit of the group, and the lease unit's in `lease`.
 function systemd.observe(group)
-  local argv = { "systemctl", "show", "--all",
+  local argv = {
+    "systemctl",
+    "show",
+    "--all",
     "--property=Id,LoadState,ActiveState,ControlGroup,ConsistsOf,After,CanStop,Accept,Type,"
-    .. "Result,MainPID,Job,NRestarts" }
+      .. "Result,MainPID,Job,NRestarts",
+  }
   table.insert(append(argv, group.units), lease_unit(group))
   local output, err = run("`systemctl show`", argv, { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
-  if not output then return nil, err end
+  if not output then
+    return nil, err
+  end
   local states = {}
   for paragraph in (output .. "\n"):gmatch "(.-\n)\n" do
     local state = {}
-    for name, value in paragraph:gmatch "(%w+)=([^\n]*)" do state[name] = value end
+    for name, value in paragraph:gmatch "(%w+)=([^\n]*)" do
+      state[name] = value
+    end
     states[#states + 1] = state
   end
-  if #states ~= #group.units + 1 then return nil, "`systemctl show` did not describe every unit" end
+  if #states ~= #group.units + 1 then
+    return nil, "`systemctl show` did not describe every unit"
+  end
   states.lease = table.remove(states)
   return states
 end
@@ -123,18 +149,24 @@ end
 --- costs far less than observe().
 function systemd.are_all_active(group)
   local argv = append({ "systemctl", "is-active", lease_unit(group) }, group.units)
-  local output, _, is_late = run("`systemctl is-active`", argv, { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
-  if is_late then return nil end
+  local output, _, is_late =
+    run("`systemctl is-active`", argv, { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
+  if is_late then
+    return nil
+  end
   return output == ("active\n"):rep(#group.units + 1)
 end
 
 --- Returns a value that changes when any unit begins to run commands or has stopped, or nil. systemd has a
 --- link in this directory for each such unit. That is not a documented interface, so it is only a hint.
-function systemd.get_change_stamp() return (mk.fs.stat "/run/systemd/units" or {}).modified_ms end
+function systemd.get_change_stamp()
+  return (mk.fs.stat "/run/systemd/units" or {}).modified_ms
+end
 
 --- Returns true unless the unit has stopped completely.
 function systemd.is_running(state)
-  return state.ActiveState ~= "inactive" and state.ActiveState ~= "failed" or state.ControlGroup ~= ""
+  return state.ActiveState ~= "inactive" and state.ActiveState ~= "failed"
+    or state.ControlGroup ~= ""
 end
 
 --- Returns true if the unit has started and is not stopping.
@@ -149,16 +181,21 @@ function systemd.is_changing(state)
 end
 
 local function stop_command(group, condition)
-  local script = ("# Stop the units\n%srm -df %s\n%s")
-    :format(condition or "", join_units(group, systemd.permit_path), STOP_SCRIPT)
+  local script = ("# Stop the units\n%srm -df %s\n%s"):format(
+    condition or "",
+    join_units(group, systemd.permit_path),
+    STOP_SCRIPT
+  )
   return append({ "sh", "-c", script, lease_unit(group) }, reverse(group.units))
 end
 
 --- Registers the graceful stop of the units as a cleanup command. It is retried until the units have stopped
 --- or the lease unit has killed them. Raises an error on failure.
 function systemd.defer_stop(group)
-  mk.exec.defer(stop_command(group, skip_if_unmanaged(group)),
-    { user = USER, timeout_ms = CLEANUP_TIMEOUT_MS })
+  mk.exec.defer(
+    stop_command(group, skip_if_unmanaged(group)),
+    { user = USER, timeout_ms = CLEANUP_TIMEOUT_MS }
+  )
 end
 
 --- Stops the units gracefully, in reverse order, and then the lease unit.
@@ -176,7 +213,8 @@ for i in $(seq 20); do
   sleep 0.05
 done
 ]]
-local UNMOUNT_LINE = "until systemctl stop --job-mode=ignore-dependencies UNITS; do sleep 0.1; done\n"
+local UNMOUNT_LINE =
+  "until systemctl stop --job-mode=ignore-dependencies UNITS; do sleep 0.1; done\n"
 -- A slow stop command continues in the background, so that it does not delay an unmount.
 local ONESHOT_LINES = [[
 systemctl stop --job-mode=ignore-dependencies --no-block UNITS
@@ -197,21 +235,31 @@ local function write_kill_script(group, states)
       table.insert(killed, quoted)
     end
   end
-  if #killed > 0 then table.insert(lines, 1, (KILL_LINES:gsub("UNITS", table.concat(killed, " ")))) end
+  if #killed > 0 then
+    table.insert(lines, 1, (KILL_LINES:gsub("UNITS", table.concat(killed, " "))))
+  end
   return ("rm -df %s\n%s"):format(join_units(group, systemd.permit_path), table.concat(lines))
 end
 
 --- Kills the units, whether or not the lease unit is running. `states` is a result of observe().
 function systemd.kill(group, states)
-  return run("killing the units", { "sh", "-c", write_kill_script(group, states) },
-    { user = USER, timeout_ms = systemd.KILL_MS })
+  return run(
+    "killing the units",
+    { "sh", "-c", write_kill_script(group, states) },
+    { user = USER, timeout_ms = systemd.KILL_MS }
+  )
 end
 
 --- Verifies that systemd enforces watchdog timers.
 function systemd.check_watchdogs()
-  local value, err = run("`systemctl show`", { "systemctl", "show", "-P", "ServiceWatchdogs" },
-    { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
-  if not value or value:find "^yes" then return value, err end
+  local value, err = run(
+    "`systemctl show`",
+    { "systemctl", "show", "-P", "ServiceWatchdogs" },
+    { user = USER, timeout_ms = SHOW_TIMEOUT_MS }
+  )
+  if not value or value:find "^yes" then
+    return value, err
+  end
   return nil, "systemd ignores watchdog timers; run systemctl service-watchdogs yes"
 end
 
@@ -224,7 +272,10 @@ local function list_earlier_units(group)
   local units = {}
   for i, state in ipairs(group.states) do
     local after = " " .. state.After .. " "
-    if not after:find(" moonkeeper.service ", 1, true) and not after:find(" multi-user.target ", 1, true) then
+    if
+      not after:find(" moonkeeper.service ", 1, true)
+      and not after:find(" multi-user.target ", 1, true)
+    then
       table.insert(units, group.units[i])
     end
   end
@@ -235,7 +286,9 @@ end
 function systemd.start_lease(group, lifetime_ms)
   local properties = {
     "Description=moonkeeper lease of " .. group.title,
-    ("WatchdogSec=%dms"):format(lifetime_ms), "WatchdogSignal=SIGKILL", "TimeoutStopSec=10s",
+    ("WatchdogSec=%dms"):format(lifetime_ms),
+    "WatchdogSignal=SIGKILL",
+    "TimeoutStopSec=10s",
     "RuntimeDirectory=" .. join_units(group, permit_name),
     "ExecStartPre=rm -f " .. marker_path(group),
     -- The group may have moved back and forth, and such starts must not count toward a unit's start limit.
@@ -244,35 +297,52 @@ function systemd.start_lease(group, lifetime_ms)
     "Before=moonkeeper.service",
     -- The script is not an argument, because systemd 252 corrupts the special characters in the commands of a
     -- transient unit when it reloads its configuration.
-    "ExecStopPost=-sh", "StandardInput=data",
+    "ExecStopPost=-sh",
+    "StandardInput=data",
     "StandardInputData="
       .. mk.base64.encode(skip_if_unmanaged(group) .. write_kill_script(group, group.states)),
   }
-  for _, unit in ipairs(list_earlier_units(group)) do table.insert(properties, "After=" .. unit) end
+  for _, unit in ipairs(list_earlier_units(group)) do
+    table.insert(properties, "After=" .. unit)
+  end
   local argv = { "systemd-run", "--quiet", "--collect", "--unit=" .. lease_unit(group) }
   for _, property in ipairs(properties) do
     table.insert(argv, "--property=" .. property:gsub("\\", "\\\\"))
   end
-  local started, err = run("`systemd-run`", append(argv, { "sleep", "infinity" }),
-    { user = USER, timeout_ms = math.max(SHOW_TIMEOUT_MS, group.start_ms) })
-  if not started then return nil, err end
+  local started, err = run(
+    "`systemd-run`",
+    append(argv, { "sleep", "infinity" }),
+    { user = USER, timeout_ms = math.max(SHOW_TIMEOUT_MS, group.start_ms) }
+  )
+  if not started then
+    return nil, err
+  end
   local states, show_error = systemd.observe(group)
-  if not states then return nil, show_error end
-  if not systemd.is_active(states.lease) then return nil, lease_unit(group) .. " did not start" end
+  if not states then
+    return nil, show_error
+  end
+  if not systemd.is_active(states.lease) then
+    return nil, lease_unit(group) .. " did not start"
+  end
   return states.lease.MainPID
 end
 
 --- Creates or removes the marker. start_lease() also removes it.
 function systemd.set_marker(group, is_set)
   local path = marker_path(group)
-  return run("updating " .. path, is_set and { "touch", path } or { "rm", "-f", path },
-    { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
+  return run(
+    "updating " .. path,
+    is_set and { "touch", path } or { "rm", "-f", path },
+    { user = USER, timeout_ms = SHOW_TIMEOUT_MS }
+  )
 end
 
 --- Ends the lease unit and permits the start of the units, which the marker keeps running.
 function systemd.detach(group)
   local argv = { "sh", "-c", DETACH_SCRIPT, lease_unit(group) }
-  for _, unit in ipairs(group.units) do table.insert(argv, systemd.permit_path(unit)) end
+  for _, unit in ipairs(group.units) do
+    table.insert(argv, systemd.permit_path(unit))
+  end
   return run("detaching the units", argv, { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
 end
 
@@ -280,13 +350,17 @@ end
 --- may send notifications on behalf of another process; see sd_pid_notify(3).
 function systemd.extend_lease(pid, lifetime_ms)
   local argv = { "systemd-notify", "--pid=" .. pid, "WATCHDOG_USEC=" .. 1000 * lifetime_ms }
-  return run("`systemd-notify`", argv,
-    { user = USER, env = NOTIFY_ENV, timeout_ms = math.max(SHOW_TIMEOUT_MS, lifetime_ms) })
+  return run(
+    "`systemd-notify`",
+    argv,
+    { user = USER, env = NOTIFY_ENV, timeout_ms = math.max(SHOW_TIMEOUT_MS, lifetime_ms) }
+  )
 end
 
 --- Returns a function like extend_lease() that uses a service.coprocess.
 function systemd.new_extender()
-  local notifier = coprocess({ "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" runner notify' }, USER, NOTIFY_ENV)
+  local notifier =
+    coprocess({ "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" runner notify' }, USER, NOTIFY_ENV)
   return function(pid, lifetime_ms)
     return notifier:ask(("%s WATCHDOG_USEC=%d\n"):format(pid, 1000 * lifetime_ms))
   end

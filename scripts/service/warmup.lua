@@ -18,19 +18,27 @@ local function key_of(group)
   return (mk.unstable.singleton.state(group.singleton).key:gsub("holder$", "warmup"))
 end
 
-local function load(group) return (mk.kv.get(key_of(group), { read = "local" })) end
+local function load(group)
+  return (mk.kv.get(key_of(group), { read = "local" }))
+end
 
 -- The holder must not wait for the write, and may be canceled right after the call.
 local function store(group, value)
   mk.task.spawn_daemon(function()
-    if value ~= load(group) then mk.kv.set(key_of(group), value, { reserve = true }) end
+    if value ~= load(group) then
+      mk.kv.set(key_of(group), value, { reserve = true })
+    end
   end)
 end
 
 --- Returns the additional time for an attempt that has used up group.warmup_ms, which may be 0.
 function warmup.extend(group)
-  if group.warmup_ms == group.start_ms then return 0 end
-  if mk.unstable.singleton.has_fallback(group.singleton) then return 0 end
+  if group.warmup_ms == group.start_ms then
+    return 0
+  end
+  if mk.unstable.singleton.has_fallback(group.singleton) then
+    return 0
+  end
   local stored = load(group)
   local short_attempts = math.tointeger(stored) or 0
   if short_attempts > 0 then
@@ -40,7 +48,9 @@ function warmup.extend(group)
   local trial = mk.health.trial()
   if stored ~= "slow" then
     -- A trial has only one attempt. Otherwise, a host gets its second one after all others have failed.
-    if not trial and not mk.unstable.singleton.state(group.singleton).is_avoided then return 0 end
+    if not trial and not mk.unstable.singleton.state(group.singleton).is_avoided then
+      return 0
+    end
     store(group, SHORT_ATTEMPTS)
   end
   return trial and TRIAL_EXTENSION_MS or group.start_ms - group.warmup_ms
@@ -48,8 +58,12 @@ end
 
 --- Records that the check has passed after a start.
 function warmup.finish(group, was_extended)
-  if group.is_adopted and not was_extended then return end -- The units may have been warm already.
-  if group.warmup_ms ~= group.start_ms then store(group, was_extended and "slow" or SHORT_ATTEMPTS) end
+  if group.is_adopted and not was_extended then
+    return
+  end -- The units may have been warm already.
+  if group.warmup_ms ~= group.start_ms then
+    store(group, was_extended and "slow" or SHORT_ATTEMPTS)
+  end
 end
 
 return warmup

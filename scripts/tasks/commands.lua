@@ -8,31 +8,48 @@ local stored = require "moonkeeper.job.stored"
 local NO_KIND, RETRIES_MAX = "(none)", 999999999
 local STATES = { "queued", "running", "done", "failed", "canceled" }
 local STYLES = { failed = "bad", running = "good" }
-local PREFIX = { "prefix", "PREFIX", "prefix of the script, or name of an app's queue (default: tasks)" }
+local PREFIX =
+  { "prefix", "PREFIX", "prefix of the script, or name of an app's queue (default: tasks)" }
 local KIND = { "kind", "KIND", "only tasks of this kind" }
 local STATE = { "state", "STATE", "only tasks in this state" }
 
-local function open(flags) return Queue.open("tasks", flags) end
+local function open(flags)
+  return Queue.open("tasks", flags)
+end
 
 local function read_state(flags)
   for _, state in ipairs(STATES) do
-    if flags.state == state then return state end
+    if flags.state == state then
+      return state
+    end
   end
-  if not flags.state then return nil end
+  if not flags.state then
+    return nil
+  end
   local nearest = cli.nearest(flags.state, STATES)
-  cli.usage_error(('invalid --state "%s": use queued, running, done, failed or canceled%s')
-    :format(flags.state, nearest and "; did you mean " .. nearest .. "?" or ""))
+  cli.usage_error(
+    ('invalid --state "%s": use queued, running, done, failed or canceled%s'):format(
+      flags.state,
+      nearest and "; did you mean " .. nearest .. "?" or ""
+    )
+  )
 end
 
 local function to_record(task)
-  if task.kind == NO_KIND then task.kind = nil end
+  if task.kind == NO_KIND then
+    task.kind = nil
+  end
   return task
 end
 
 -- Returns the task's error message, falling back to its exit status.
 local function describe_error(task)
-  if task.error then return task.error end
-  if task.signal then return "terminated by signal " .. task.signal end
+  if task.error then
+    return task.error
+  end
+  if task.signal then
+    return "terminated by signal " .. task.signal
+  end
   return (task.code or 0) ~= 0 and "exit code " .. task.code or ""
 end
 
@@ -41,15 +58,21 @@ end
 local function fail_unknown(message, name, names)
   local nearest = cli.nearest(name, names)
   local hint = names[1] and "available: " .. table.concat(names, ", ") or "none are configured"
-  if nearest then hint = ('did you mean "%s"?'):format(nearest) end
+  if nearest then
+    hint = ('did you mean "%s"?'):format(nearest)
+  end
   cli.fail("not_found", ('%s "%s"; %s'):format(message, name, hint))
 end
 
 local function suggest_kind(queue, name)
-  if not queue:request("query", "kinds", {}) then return end
+  if not queue:request("query", "kinds", {}) then
+    return
+  end
   local names = {}
   for _, row in ipairs(queue:list_kinds()) do
-    if row.name ~= NO_KIND and not row.kind.is_removed then names[#names + 1] = row.name end
+    if row.name ~= NO_KIND and not row.kind.is_removed then
+      names[#names + 1] = row.name
+    end
   end
   fail_unknown("unknown kind", name, names)
 end
@@ -57,45 +80,77 @@ end
 local function check_labels(labels)
   local known, names = {}, {}
   for _, record in pairs(control.list "node") do
-    for _, name in ipairs(stored.table(record.labels)) do known[tostring(name)] = true end
+    for _, name in ipairs(stored.table(record.labels)) do
+      known[tostring(name)] = true
+    end
   end
-  for name in pairs(known) do names[#names + 1] = name end
+  for name in pairs(known) do
+    names[#names + 1] = name
+  end
   table.sort(names)
   for _, label in ipairs(labels) do
-    if not known[label] then fail_unknown("no node has the label", label, names) end
+    if not known[label] then
+      fail_unknown("no node has the label", label, names)
+    end
   end
 end
 
 local function read_list(flags, name, elements)
-  if not flags[name] then return nil end
+  if not flags[name] then
+    return nil
+  end
   local list = {}
-  for element in flags[name]:gmatch "[^,]+" do list[#list + 1] = element end
+  for element in flags[name]:gmatch "[^,]+" do
+    list[#list + 1] = element
+  end
   return list[1] and list or cli.invalid_flag(flags, name, "a comma-separated list of " .. elements)
 end
 
 local function read_duration(flags, name)
-  if not flags[name] then return nil end
+  if not flags[name] then
+    return nil
+  end
   return cli.duration(flags[name])
-    or cli.usage_error(('--%s must be a duration such as 30s or 5m, got "%s"'):format(name, flags[name]))
+    or cli.usage_error(
+      ('--%s must be a duration such as 30s or 5m, got "%s"'):format(name, flags[name])
+    )
 end
 
 local function read_task(args, flags, is_command)
   if not is_command and #args > 1 then
-    cli.usage_error(("expected one KIND, or a command after --: tasks submit -- %s ..."):format(args[1]))
+    cli.usage_error(
+      ("expected one KIND, or a command after --: tasks submit -- %s ..."):format(args[1])
+    )
   end
-  if flags.delay and flags.at then cli.usage_error "use either --delay or --at" end
-  local task = { exclusive = flags.exclusive, key = flags["idempotency-key"], keep = flags.wait,
-    nodes = read_list(flags, "nodes", "node IDs"), labels = read_list(flags, "labels", "labels"),
-    timeout_ms = read_duration(flags, "run-timeout"), delay_ms = read_duration(flags, "delay") }
-  if is_command then task.argv = args else task.kind = args[1] end
-  if flags.at then task.at_ms = cli.schedule("@daily", "local"):parse(flags.at) end
+  if flags.delay and flags.at then
+    cli.usage_error "use either --delay or --at"
+  end
+  local task = {
+    exclusive = flags.exclusive,
+    key = flags["idempotency-key"],
+    keep = flags.wait,
+    nodes = read_list(flags, "nodes", "node IDs"),
+    labels = read_list(flags, "labels", "labels"),
+    timeout_ms = read_duration(flags, "run-timeout"),
+    delay_ms = read_duration(flags, "delay"),
+  }
+  if is_command then
+    task.argv = args
+  else
+    task.kind = args[1]
+  end
+  if flags.at then
+    task.at_ms = cli.schedule("@daily", "local"):parse(flags.at)
+  end
   if flags.retries then
     task.retries = cli.integer(flags.retries, RETRIES_MAX)
       or cli.invalid_flag(flags, "retries", "an integer between 0 and " .. RETRIES_MAX)
   end
   if flags.args then
     local value, err = cli.json(flags.args)
-    if err then cli.usage_error("--args: " .. err) end
+    if err then
+      cli.usage_error("--args: " .. err)
+    end
     task.args = cli.decode(value)
   end
   return task
@@ -104,51 +159,88 @@ end
 local function wait_for(queue, id, changed)
   local task = to_record(queue:wait(id))
   task.changed = changed
-  if cli.output == "json" then cli.print(task) end
-  if task.state == "done" then return end
-  cli.fail("rejected", ("task %s did not succeed: %s"):format(id, describe_error(task)),
-    ("moonkeeper tasks logs %s%s"):format(id, queue.name == "tasks" and "" or " --prefix " .. queue.name))
+  if cli.output == "json" then
+    cli.print(task)
+  end
+  if task.state == "done" then
+    return
+  end
+  cli.fail(
+    "rejected",
+    ("task %s did not succeed: %s"):format(id, describe_error(task)),
+    ("moonkeeper tasks logs %s%s"):format(
+      id,
+      queue.name == "tasks" and "" or " --prefix " .. queue.name
+    )
+  )
 end
 
 local function submit(args, flags, is_command)
   local queue, task = open(flags), read_task(args, flags, is_command)
-  for _, node in ipairs(task.nodes or {}) do control.require_member("restrict the task to", node) end
-  if task.labels then check_labels(task.labels) end
+  for _, node in ipairs(task.nodes or {}) do
+    control.require_member("restrict the task to", node)
+  end
+  if task.labels then
+    check_labels(task.labels)
+  end
   local created, err = queue:request("propose", "submit", task)
   if not created then
-    if task.kind and err.code == "not_found" then suggest_kind(queue, task.kind) end
+    if task.kind and err.code == "not_found" then
+      suggest_kind(queue, task.kind)
+    end
     queue:check(nil, err)
   end
-  if cli.output ~= "json" then print(created.id) end
+  if cli.output ~= "json" then
+    print(created.id)
+  end
   created.changed = not created.is_duplicate
-  if flags.wait then return wait_for(queue, created.id, created.changed) end
-  if cli.output == "json" then cli.print(created) end
+  if flags.wait then
+    return wait_for(queue, created.id, created.changed)
+  end
+  if cli.output == "json" then
+    cli.print(created)
+  end
 end
 
 -- ---- list, show, wait ----------------------------------------------------------------------------
 
 local function to_row(task)
   local work = ((task.kind or "") .. " " .. table.concat(task.argv or {}, " ")):match "^ ?(.-) ?$"
-  local state = task.due_ms and os.date("!queued until %Y-%m-%dT%H:%M:%SZ", task.due_ms // 1000) or task.state
-  return { task.id, { state, STYLES[task.state] }, task.node or "", task.attempt, work:sub(1, 60),
-    { describe_error(task):match "[^\n]*", "dim" } }
+  local state = task.due_ms and os.date("!queued until %Y-%m-%dT%H:%M:%SZ", task.due_ms // 1000)
+    or task.state
+  return {
+    task.id,
+    { state, STYLES[task.state] },
+    task.node or "",
+    task.attempt,
+    work:sub(1, 60),
+    { describe_error(task):match "[^\n]*", "dim" },
+  }
 end
 
 local function list_tasks(_, flags)
   local tasks = open(flags):list("runs", { kind = flags.kind, state = read_state(flags) })
-  table.sort(tasks, function(a, b) return a.sequence < b.sequence end)
-  for _, task in ipairs(tasks) do to_record(task) end
+  table.sort(tasks, function(a, b)
+    return a.sequence < b.sequence
+  end)
+  for _, task in ipairs(tasks) do
+    to_record(task)
+  end
   cli.print_list(tasks, "ID|STATE|NODE|>ATTEMPT|COMMAND|ERROR", to_row)
 end
 
-local function show(args, flags) cli.print(to_record(open(flags):query("run", { id = args[1] }))) end
+local function show(args, flags)
+  cli.print(to_record(open(flags):query("run", { id = args[1] })))
+end
 
 local function show_logs(args, flags)
   local queue = open(flags)
   logs.show(queue, queue:query("run", { id = args[1] }), flags)
 end
 
-local function wait(args, flags) wait_for(open(flags), args[1]) end
+local function wait(args, flags)
+  wait_for(open(flags), args[1])
+end
 
 -- ---- cancel, retry, purge, pause, resume ---------------------------------------------------------
 
@@ -159,12 +251,19 @@ local function operation(command, done, default_state)
     if (args[1] ~= nil) == is_selection then
       cli.usage_error "expected either a task ID, or --kind or --state"
     end
-    local queue, selection = open(flags), { kind = flags.kind, state = read_state(flags) or default_state }
-    if args[1] then selection = { id = args[1] } end
+    local queue, selection =
+      open(flags), { kind = flags.kind, state = read_state(flags) or default_state }
+    if args[1] then
+      selection = { id = args[1] }
+    end
     local reply = queue:command(command, selection)
-    if command == "cancel" and selection.state ~= "queued" then queue:await_cancellation(selection) end
+    if command == "cancel" and selection.state ~= "queued" then
+      queue:await_cancellation(selection)
+    end
     -- The state machine returns the state before the command.
-    if reply.state and reply.count > 0 then reply.state = done end
+    if reply.state and reply.count > 0 then
+      reply.state = done
+    end
     cli.confirm_quietly(reply, "%s %s", done, cli.plural(reply.count, "task"))
   end
 end
@@ -180,13 +279,22 @@ return {
   synopsis = "tasks ACTION ...",
   about = "Manage the task queue of the bundled tasks script, or the queue of an app.",
   {
-    name = "submit", arguments = "KIND", min = 1, max = 4096, run = submit, accepts_empty = true,
+    name = "submit",
+    arguments = "KIND",
+    min = 1,
+    max = 4096,
+    run = submit,
+    accepts_empty = true,
     summary = "submit a task",
     synopsis = "tasks submit KIND | tasks submit -- COMMAND [ARG...]",
     about = "Submit a task of a configured KIND, or an arbitrary command, and print its ID.",
     flags = {
       { "args", "JSON", "arguments for the handler, or TASK_ARGS for a program" },
-      { "wait", false, "wait for the task, at most for an explicit --timeout; fail unless it succeeds" },
+      {
+        "wait",
+        false,
+        "wait for the task, at most for an explicit --timeout; fail unless it succeeds",
+      },
       { "delay", "TIME", "start no earlier than after this duration" },
       { "at", "TIME", 'start no earlier than at this time, e.g. "2026-03-29 02:30"; Z for UTC' },
       { "idempotency-key", "KEY", "reuse the task of this kind that has this key" },
@@ -199,38 +307,54 @@ return {
     },
   },
   {
-    name = "list", run = list_tasks,
+    name = "list",
+    run = list_tasks,
     summary = "list tasks",
     about = "List queued, running and finished tasks, oldest first. Use -o json for the full records.",
     flags = { KIND, STATE, PREFIX, cli.READ_FLAG },
   },
   {
-    name = "show", arguments = "ID", min = 1, run = show,
+    name = "show",
+    arguments = "ID",
+    min = 1,
+    run = show,
     summary = "show the details of a task",
     about = "Show the state, attempts, output and result of a task.",
     flags = { PREFIX },
   },
   {
-    name = "logs", arguments = "ID", min = 1, run = show_logs,
+    name = "logs",
+    arguments = "ID",
+    min = 1,
+    run = show_logs,
     summary = "print the output of a task",
     about = "Print the output of a task's program, which is read from the node that ran it.",
     flags = { logs.ATTEMPT_FLAG, logs.FOLLOW_FLAG, PREFIX },
   },
   {
-    name = "wait", arguments = "ID", min = 1, run = wait,
+    name = "wait",
+    arguments = "ID",
+    min = 1,
+    run = wait,
     summary = "wait for a task to finish",
     about = "Wait until a task has finished, at most for an explicit --timeout. Fail unless it succeeds.",
     flags = { PREFIX },
   },
   {
-    name = "cancel", arguments = "[ID]", max = 1, run = operation("cancel", "canceled"),
+    name = "cancel",
+    arguments = "[ID]",
+    max = 1,
+    run = operation("cancel", "canceled"),
     summary = "cancel queued or running tasks",
     about = "Cancel one task or all selected ones, and wait until they have stopped. Exits with status 6 if "
       .. "the task ID has succeeded or failed.",
     flags = { KIND, STATE, PREFIX },
   },
   {
-    name = "retry", arguments = "[ID]", max = 1, run = operation("retry", "queued", "failed"),
+    name = "retry",
+    arguments = "[ID]",
+    max = 1,
+    run = operation("retry", "queued", "failed"),
     summary = "requeue finished tasks",
     about = "Requeue one task or all selected ones, and reset their retries. --state defaults to failed. "
       .. "A task that is queued or running is left as it is. Exits with status 6 if the task ID is being "
@@ -238,19 +362,28 @@ return {
     flags = { KIND, STATE, PREFIX },
   },
   {
-    name = "purge", arguments = "[ID]", max = 1, run = operation("purge", "deleted", "failed"),
+    name = "purge",
+    arguments = "[ID]",
+    max = 1,
+    run = operation("purge", "deleted", "failed"),
     summary = "delete tasks that are not running",
     about = "Delete one task or all selected ones, except for running tasks. --state defaults to failed.",
     flags = { KIND, STATE, PREFIX },
   },
   {
-    name = "pause", arguments = "KIND", min = 1, run = switch("pause", "paused", "already paused"),
+    name = "pause",
+    arguments = "KIND",
+    min = 1,
+    run = switch("pause", "paused", "already paused"),
     summary = "stop starting the tasks of a kind",
     about = "Keep the tasks of a kind queued until it is resumed. Running tasks continue.",
     flags = { PREFIX },
   },
   {
-    name = "resume", arguments = "KIND", min = 1, run = switch("resume", "resumed", "not paused"),
+    name = "resume",
+    arguments = "KIND",
+    min = 1,
+    run = switch("resume", "resumed", "not paused"),
     summary = "start the tasks of a kind again",
     about = "End the pause of a kind, and use the nodes on which it has kept failing again.",
     flags = { PREFIX },

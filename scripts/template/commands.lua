@@ -9,7 +9,9 @@ local view = require "template.view"
 local function select_template(templates, path)
   local paths = {}
   for i, spec in ipairs(templates) do
-    if spec.destination == path or not path and #templates == 1 then return spec end
+    if spec.destination == path or not path and #templates == 1 then
+      return spec
+    end
     paths[i] = spec.destination
   end
   cli.usage_error("DESTINATION must be one of " .. table.concat(paths, ", "))
@@ -17,45 +19,79 @@ end
 
 local function decode_json(text)
   local value, message = cli.json(text)
-  if not message then return cli.decode(value) end
+  if not message then
+    return cli.decode(value)
+  end
 end
 
 ---@return template.Cluster
 local function read_cluster(node)
   local revision = cli.query("kv", "compacted").index
   local cluster = survey.collect()
-  if not cluster.leader then cli.fail("not_leader", "cannot render the template: there is no leader") end
+  if not cluster.leader then
+    cli.fail("not_leader", "cannot render the template: there is no leader")
+  end
   local members, is_online, controls = {}, { [cluster.leader.id] = true }, {}
-  for _, peer in ipairs(cluster.leader.peers) do is_online[peer.id] = peer.online end
-  if node and is_online[node] == nil then cli.fail("not_found", node .. " is not a member") end
+  for _, peer in ipairs(cluster.leader.peers) do
+    is_online[peer.id] = peer.online
+  end
+  if node and is_online[node] == nil then
+    cli.fail("not_found", node .. " is not a member")
+  end
   for _, member in ipairs(cli.call "members") do
     if not member.invited then
       members[#members + 1] =
         { id = member.id, addr = member.peer, voter = member.voter, online = is_online[member.id] }
     end
   end
-  local function list(prefix) return cli.list(prefix, nil, revision) end
-  for _, item in ipairs(list(control_keys.path("node", ""))) do controls[item.key] = item.value end
-  return { leader = cluster.leader.id, members = members, node = node or cluster.contacted.id, list = list,
-    read_control = function(name) return control_keys.read(controls[control_keys.path("node", name)]) end,
-    json = { encode = function(value) return cli.to_json(value, true) end, decode = decode_json } }
+  local function list(prefix)
+    return cli.list(prefix, nil, revision)
+  end
+  for _, item in ipairs(list(control_keys.path("node", ""))) do
+    controls[item.key] = item.value
+  end
+  return {
+    leader = cluster.leader.id,
+    members = members,
+    node = node or cluster.contacted.id,
+    list = list,
+    read_control = function(name)
+      return control_keys.read(controls[control_keys.path("node", name)])
+    end,
+    json = {
+      encode = function(value)
+        return cli.to_json(value, true)
+      end,
+      decode = decode_json,
+    },
+  }
 end
 
 local function render(args, flags)
   local spec = select_template(deploy.read_settings("template", args[1]).templates, args[2])
   local text, message = language.compile(spec.template)(view.read(spec, read_cluster(flags.node)))
-  if not text then cli.fail("rejected", ("cannot render %s: %s"):format(spec.destination, message)) end
-  if cli.output == "json" then return cli.print { destination = spec.destination, text = text } end
+  if not text then
+    cli.fail("rejected", ("cannot render %s: %s"):format(spec.destination, message))
+  end
+  if cli.output == "json" then
+    return cli.print { destination = spec.destination, text = text }
+  end
   io.write(text) -- luacheck: ignore 143 (the client has all of io)
 end
 
 return {
   synopsis = "template render ...",
   about = "Try the templates of bundled:template.",
-  { name = "render", arguments = "FILE [DESTINATION]", summary = "print what a template would render",
-    min = 1, max = 2, run = render,
+  {
+    name = "render",
+    arguments = "FILE [DESTINATION]",
+    summary = "print what a template would render",
+    min = 1,
+    max = 2,
+    run = render,
     flags = { { "node", "ID", "node to render for (default: the contacted node)" } },
     about = "Render a template with the cluster's present state, without installing it. FILE returns the "
       .. "app's settings, and DESTINATION selects one of several templates. References are read on "
-      .. "this host." },
+      .. "this host.",
+  },
 }

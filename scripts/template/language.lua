@@ -6,12 +6,18 @@ local language = {}
 
 -- ---- translation ---------------------------------------------------------------------------------
 
-local function count_newlines(text) return select(2, text:gsub("\n", "")) end
+local function count_newlines(text)
+  return select(2, text:gsub("\n", ""))
+end
 
 -- Returns the statement for the inside of a tag.
 local function translate_tag(kind, code)
-  if kind == "=" then return ("__write((%s\n));"):format(code) end -- The code may end in a comment.
-  if kind == "#" then return "" end
+  if kind == "=" then
+    return ("__write((%s\n));"):format(code)
+  end -- The code may end in a comment.
+  if kind == "#" then
+    return ""
+  end
   return code
 end
 
@@ -22,14 +28,20 @@ local function translate(source)
   local function add(statement, last)
     local length = count_newlines(source:sub(at, last))
     statements[#statements + 1] = statement
-    for i = 0, count_newlines(statement) do lines[#lines + 1] = line + math.min(i, length) end
+    for i = 0, count_newlines(statement) do
+      lines[#lines + 1] = line + math.min(i, length)
+    end
     line, at = line + length, last + 1
   end
-  local function add_text(text, last) add(("__write(%q);"):format(text), last) end
+  local function add_text(text, last)
+    add(("__write(%q);"):format(text), last)
+  end
 
   while true do
     local open, inside, kind = source:find("<%%([=#%%]?)", at)
-    if not open then break end
+    if not open then
+      break
+    end
     local text, close = source:sub(at, open - 1), source:find("%>", inside + 1, true)
     if kind == "%" then
       add_text(text .. "<%", inside)
@@ -41,9 +53,13 @@ local function translate(source)
       local indent = #text:reverse():match "^[ \t]*"
       local starts_line = open - indent == 1 or source:find("^\n", open - indent - 1)
       local is_alone = kind ~= "=" and starts_line and rest_of_line
-      if is_alone then text = text:sub(1, #text - indent) end
+      if is_alone then
+        text = text:sub(1, #text - indent)
+      end
       local last = close + 1
-      if is_alone or dash == "-" then last = last + #(rest_of_line or "") end
+      if is_alone or dash == "-" then
+        last = last + #(rest_of_line or "")
+      end
       add_text(text, open - 1)
       add(translate_tag(kind, code), last)
     end
@@ -56,11 +72,17 @@ end
 
 -- The order of Lua's own `pairs` differs between processes, which would cause a reload after each restart.
 local function sorted_pairs(map)
-  if type(map) ~= "table" then error("pairs expects a table, got " .. type(map), 2) end
+  if type(map) ~= "table" then
+    error("pairs expects a table, got " .. type(map), 2)
+  end
   local keys, i = {}, 0
-  for key in pairs(map) do keys[#keys + 1] = key end
+  for key in pairs(map) do
+    keys[#keys + 1] = key
+  end
   table.sort(keys, function(a, b)
-    if type(a) ~= type(b) then return type(a) < type(b) end
+    if type(a) ~= type(b) then
+      return type(a) < type(b)
+    end
     return a < b
   end)
   return function()
@@ -69,13 +91,28 @@ local function sorted_pairs(map)
   end
 end
 
-local STANDARD = { assert = assert, error = error, ipairs = ipairs, pairs = sorted_pairs, select = select,
-  tonumber = tonumber, tostring = tostring, type = type, math = math, string = string, table = table }
+local STANDARD = {
+  assert = assert,
+  error = error,
+  ipairs = ipairs,
+  pairs = sorted_pairs,
+  select = select,
+  tonumber = tonumber,
+  tostring = tostring,
+  type = type,
+  math = math,
+  string = string,
+  table = table,
+}
 
 local function copy(value)
-  if type(value) ~= "table" then return value end
+  if type(value) ~= "table" then
+    return value
+  end
   local result = setmetatable({}, getmetatable(value))
-  for key, element in pairs(value) do result[key] = copy(element) end
+  for key, element in pairs(value) do
+    result[key] = copy(element)
+  end
   return result
 end
 
@@ -83,9 +120,15 @@ end
 local function new_environment(variables)
   local env = copy(STANDARD)
   env.math.random, env.math.randomseed = nil, nil
-  for name, value in pairs(variables) do env[name] = value end
+  for name, value in pairs(variables) do
+    env[name] = value
+  end
   env.vars = copy(variables.vars)
-  return setmetatable(env, { __index = function(_, name) error(("unknown variable %s"):format(name), 2) end })
+  return setmetatable(env, {
+    __index = function(_, name)
+      error(("unknown variable %s"):format(name), 2)
+    end,
+  })
 end
 
 -- ---- rendering -----------------------------------------------------------------------------------
@@ -96,7 +139,9 @@ local PRINTABLE = { string = true, number = true, boolean = true }
 -- Starts a message with the template's line. Errors from `assert` and from libraries do not have one.
 local function locate(err)
   local message, trace = tostring(err), debug.traceback()
-  if message:find "^template:%d+:" then return message end
+  if message:find "^template:%d+:" then
+    return message
+  end
   return (trace:match "\ttemplate:%d+: " or ""):sub(2) .. message
 end
 
@@ -104,24 +149,39 @@ end
 --- a message that names the template's line on failure.
 function language.compile(source)
   local is_closed, code, lines = pcall(translate, source)
-  if not is_closed then return nil, code end
-  local function name_line(number) return "line " .. (lines[tonumber(number)] or number) end
+  if not is_closed then
+    return nil, code
+  end
+  local function name_line(number)
+    return "line " .. (lines[tonumber(number)] or number)
+  end
   local chunk, syntax_error = load(code, "=template", "t", {})
   if not chunk then
-    return nil, (syntax_error:gsub("line (%d+)", name_line):gsub("^template:(%d+)", name_line)
-      :gsub("'__write'", "the end of a tag"))
+    return nil,
+      (syntax_error
+        :gsub("line (%d+)", name_line)
+        :gsub("^template:(%d+)", name_line)
+        :gsub("'__write'", "the end of a tag"))
   end
   return function(variables)
     local parts, size_bytes = {}, 0
     local function write(value)
-      if value == nil or value == mk.null then error("the value is nil", 2) end
-      if not PRINTABLE[type(value)] then error("cannot insert a " .. type(value), 2) end
+      if value == nil or value == mk.null then
+        error("the value is nil", 2)
+      end
+      if not PRINTABLE[type(value)] then
+        error("cannot insert a " .. type(value), 2)
+      end
       parts[#parts + 1] = tostring(value)
       size_bytes = size_bytes + #parts[#parts]
-      if size_bytes > BYTES_MAX then error("the rendering exceeds 4 MB", 2) end
+      if size_bytes > BYTES_MAX then
+        error("the rendering exceeds 4 MB", 2)
+      end
     end
     local ok, message = xpcall(chunk, locate, new_environment(variables), write)
-    if not ok then return nil, (message:gsub("^template:(%d+)", name_line)) end
+    if not ok then
+      return nil, (message:gsub("^template:(%d+)", name_line))
+    end
     return table.concat(parts)
   end
 end

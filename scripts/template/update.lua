@@ -13,7 +13,9 @@ local PRESENCE_MS = 3000
 local update = {}
 
 local function check_read(result, err)
-  if err then error("cannot read the cluster's state: " .. err, 0) end
+  if err then
+    error("cannot read the cluster's state: " .. err, 0)
+  end
   return result
 end
 
@@ -28,7 +30,9 @@ end
 
 local function is_presence_known()
   for _, member in ipairs(mk.cluster.members()) do
-    if not is_reported[member.id] then return false end
+    if not is_reported[member.id] then
+      return false
+    end
   end
   return true
 end
@@ -41,8 +45,12 @@ local function read_cluster()
   end
   local at = { revision = check_read(mk.raft.barrier()), read = "local" }
   return {
-    leader = check_read(mk.raft.wait_leader(0)), members = mk.cluster.members(), node = mk.info().id,
-    list = function(prefix) return check_read(mk.kv.list(prefix, at)) end,
+    leader = check_read(mk.raft.wait_leader(0)),
+    members = mk.cluster.members(),
+    node = mk.info().id,
+    list = function(prefix)
+      return check_read(mk.kv.list(prefix, at))
+    end,
     read_control = function(name)
       return job.read_control(check_read(mk.kv.get(job.control_key("node", name), at)))
     end,
@@ -55,7 +63,9 @@ function update.render(spec)
   local variables = view.read(spec, read_cluster())
   mk.task.checkpoint() -- The template gets a whole CPU time budget.
   local text, err = language.compile(spec.template)(variables)
-  if not text then return nil, "the template failed: " .. mk.unstable.config.redact("template", err) end
+  if not text then
+    return nil, "the template failed: " .. mk.unstable.config.redact("template", err)
+  end
   return text
 end
 
@@ -67,10 +77,14 @@ local function run(spec, attempt, lock)
   local is_new = text and text ~= present.text
   if spec.serial and not lock and (is_new or present.undo) then
     -- Start over, because the rendering can be outdated after the wait.
-    return turn.with_lock(function(held) return run(spec, attempt, held) end)
+    return turn.with_lock(function(held)
+      return run(spec, attempt, held)
+    end)
   end
 
-  if is_new then failure = select(2, mk.task.try(destination.check, spec, text)) end
+  if is_new then
+    failure = select(2, mk.task.try(destination.check, spec, text))
+  end
   local keeper = lock and is_new and not failure and turn.take(spec, lock)
   if is_new and not failure and not keeper then
     destination.install(spec, text, present)
@@ -78,8 +92,12 @@ local function run(spec, attempt, lock)
   elseif present.undo then
     destination.install(spec, present.text, present) -- The last reload failed or was interrupted.
   end
-  if failure then error(failure, 0) end
-  if keeper then return keeper end
+  if failure then
+    error(failure, 0)
+  end
+  if keeper then
+    return keeper
+  end
   destination.apply_mode(spec, text)
   turn.release(spec) -- The previous settings may have had `serial`.
 end
@@ -87,6 +105,8 @@ end
 --- Brings the file and the service up to date, or returns the ID of the node that keeps the turn. Raises an
 --- error on failure.
 ---@param attempt { text: string? } Receives the rendering, also on failure.
-function update.run(spec, attempt) return run(spec, attempt, nil) end
+function update.run(spec, attempt)
+  return run(spec, attempt, nil)
+end
 
 return update

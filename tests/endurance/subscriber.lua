@@ -15,7 +15,8 @@ mk.kv.subscribe("endurance", "counters/", function(changes)
   for i, change in ipairs(changes) do
     lines[i] = ("%s %s %d"):format(change.key, change.value:match "^%d+", change.index)
   end
-  local response = assert(mk.http.post(config.url, { body = table.concat(lines, "\n"), timeout_ms = 5000 }))
+  local response =
+    assert(mk.http.post(config.url, { body = table.concat(lines, "\n"), timeout_ms = 5000 }))
   assert(response.status == 200, "the test rejected the batch")
   mk.task.sleep(BATCH_INTERVAL_MS)
 end, { retry_max_ms = 1000 })
@@ -32,14 +33,20 @@ function defects.task_error()
 end
 
 function defects.leader_error()
-  mk.while_leader("defect", function() error "injected defect" end)
+  mk.while_leader("defect", function()
+    error "injected defect"
+  end)
 end
 
 function defects.endless_loop()
   mk.task.spawn(function()
     mk.task.sleep(500)
-    while true do mk.time.now_ms() end
+    while true do
+      mk.time.now_ms()
+    end
   end)
 end
 
-if defects[config.defect] then defects[config.defect]() end
+if defects[config.defect] then
+  defects[config.defect]()
+end

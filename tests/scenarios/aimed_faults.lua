@@ -11,7 +11,9 @@ local function start(options)
   c:http_server("http://bank.example/", { latency_ms = 20 })
   c:program("ship", { run_ms = 50 })
   c:start()
-  if c:wait_leader().id ~= 1 then t.ok(c:transfer(1)) end
+  if c:wait_leader().id ~= 1 then
+    t.ok(c:transfer(1))
+  end
   c:wait_leader()
   return c
 end
@@ -25,9 +27,13 @@ local function results(c)
   return codes
 end
 
-local function is_written(c) return t.ok(c:query("kv", "get", { key = "color" })).value ~= nil end
+local function is_written(c)
+  return t.ok(c:query("kv", "get", { key = "color" })).value ~= nil
+end
 
-local function wall_ms(node) return t.ok(node:eval "return mk.time.wall_ms()") end
+local function wall_ms(node)
+  return t.ok(node:eval "return mk.time.wall_ms()")
+end
 
 t.describe("wait_action", function()
   t.it("describes each kind of action", function()
@@ -41,8 +47,10 @@ t.describe("wait_action", function()
       { "release", "release", "the lock job", 17 },
     } do
       local action = c:wait_action { at = "caller.lua", kind = expected[1] }
-      t.eq({ action.kind, action.call, action.subject, action.at, action.node, action.app },
-        { expected[1], expected[2], expected[3], SCRIPT .. ":" .. expected[4], 2, "caller" })
+      t.eq(
+        { action.kind, action.call, action.subject, action.at, action.node, action.app },
+        { expected[1], expected[2], expected[3], SCRIPT .. ":" .. expected[4], 2, "caller" }
+      )
     end
   end)
 
@@ -50,7 +58,9 @@ t.describe("wait_action", function()
     local c <close> = start()
     local action = c:wait_action { kind = "http", point = "before" }
     for _ = 1, 100 do
-      for _ = 1, 5000 do local _ = c.n end
+      for _ = 1, 5000 do
+        local _ = c.n
+      end
       c:node(1):state()
     end
     c:crash(action.node)
@@ -70,7 +80,10 @@ t.describe("wait_action", function()
     t.eq(c:wait_action({ subject = "^color$", nth = 3 }).at, SCRIPT .. ":18")
     for _, at in ipairs { "aller.lua", "caller.lua:1" } do
       local other <close> = start()
-      t.match(tostring(select(2, pcall(other.wait_action, other, { at = at }, 3000))), "no action matched")
+      t.match(
+        tostring(select(2, pcall(other.wait_action, other, { at = at }, 3000))),
+        "no action matched"
+      )
     end
   end)
 end)
@@ -78,8 +91,12 @@ end)
 t.describe("a crash", function()
   local EFFECTS = {
     write = is_written,
-    http = function(c) return #c:http_requests() > 0 end,
-    program = function(c) return #c:programs() > 0 end,
+    http = function(c)
+      return #c:http_requests() > 0
+    end,
+    program = function(c)
+      return #c:programs() > 0
+    end,
   }
   for kind, has_effect in pairs(EFFECTS) do
     for _, point in ipairs { "before", "effect", "after" } do
@@ -98,8 +115,24 @@ t.describe("a lost", function()
   for _, case in ipairs {
     { "request", "write", "outcome_unknown", 2000, is_written },
     { "reply", "write", "outcome_unknown", 2000, is_written },
-    { "request", "http", "timeout", 3000, function(c) return #c:http_requests() > 0 end },
-    { "reply", "http", "timeout", 3000, function(c) return #c:http_requests() > 0 end },
+    {
+      "request",
+      "http",
+      "timeout",
+      3000,
+      function(c)
+        return #c:http_requests() > 0
+      end,
+    },
+    {
+      "reply",
+      "http",
+      "timeout",
+      3000,
+      function(c)
+        return #c:http_requests() > 0
+      end,
+    },
     { "reply", "read", "timeout", 5000 },
   } do
     local what, kind, code, timeout_ms, has_effect = table.unpack(case)
@@ -110,7 +143,9 @@ t.describe("a lost", function()
       local returned = c:wait_action { kind = kind, at = called.at }
       t.eq({ returned.error, results(c)[kind] }, { code, code })
       t.le(math.abs(returned.time_ms - called.time_ms - timeout_ms), 1)
-      if has_effect then t.eq(has_effect(c), what == "reply") end
+      if has_effect then
+        t.eq(has_effect(c), what == "reply")
+      end
     end)
   end
 
@@ -154,7 +189,8 @@ t.describe("inject", function()
   for target, id in pairs { actor = 2, leader = 1, other = 3, [3] = 3 } do
     t.it("hits the target " .. target, function()
       local c <close> = start()
-      local injection = c:inject { fault = "partition", kind = "write", target = target, delay_ms = 300 }
+      local injection =
+        c:inject { fault = "partition", kind = "write", target = target, delay_ms = 300 }
       c:wait_action { kind = "write" }
       c:run_for(299)
       t.eq(c:is_isolated(id), false)
@@ -168,14 +204,16 @@ t.describe("inject", function()
   t.it("heals a fault at another action", function()
     local c <close> = start()
     local heal_at = { kind = "http" }
-    c:inject({ fault = "pause", kind = "write", target = 3, for_ms = 50000, heal_at = heal_at }):wait()
+    c:inject({ fault = "pause", kind = "write", target = 3, for_ms = 50000, heal_at = heal_at })
+      :wait()
     t.eq(results(c), { write = "ok", read = "ok", http = "ok" })
   end)
 
   t.it("moves a fault to the next action while its target has another one", function()
     local c <close> = start()
     c:inject { fault = "pause", kind = "write", target = 3, for_ms = 40 }
-    local second = c:inject { fault = "crash", at = "caller.lua", nth = 2, target = 3, for_ms = 5000 }
+    local second =
+      c:inject { fault = "crash", at = "caller.lua", nth = 2, target = 3, for_ms = 5000 }
     c:wait_action { kind = "http" }
     t.ok(c:node(3):alive())
     c:run_for(100)
@@ -203,8 +241,11 @@ t.describe("inject", function()
 
   t.it("steps a wall clock and restores it", function()
     local c <close> = start()
-    local function offset_ms() return wall_ms(c:node(2)) - wall_ms(c:node(1)) end
-    local initial_ms, injection = offset_ms(), c:inject { fault = "clock_step", target = 2, by_ms = -60000 }
+    local function offset_ms()
+      return wall_ms(c:node(2)) - wall_ms(c:node(1))
+    end
+    local initial_ms, injection =
+      offset_ms(), c:inject { fault = "clock_step", target = 2, by_ms = -60000 }
     c:run_for(10)
     t.le(math.abs(offset_ms() - initial_ms + 60000), 2)
     injection:wait()
@@ -225,9 +266,13 @@ t.describe("inject", function()
     t.ok(c:deploy("app", "tests/scenarios/scripts/duty.lua", { trial_ms = 5000 }))
     local fault = c:inject { fault = "redeploy" }
     c:run_for(1000)
-    for id = 1, 2 do c:crash(id) end
+    for id = 1, 2 do
+      c:crash(id)
+    end
     c:run_for(150000)
-    for id = 1, 2 do c:restart(id) end
+    for id = 1, 2 do
+      c:restart(id)
+    end
     fault:wait()
   end, { timeout_ms = 300000 })
 
@@ -244,14 +289,17 @@ t.describe("inject", function()
   end)
 
   for fault, overlaps in pairs { pause = false, host_pause = true } do
-    t.it(("%s leader-only work with a %s"):format(overlaps and "duplicates" or "preserves", fault), function()
-      local c <close> = t.cluster { scripts = { "tests/scenarios/scripts/worker.lua" } }
-      c:program "worker"
-      c:start()
-      c:inject({ fault = fault, kind = "program", point = "effect", for_ms = 5000 }):wait()
-      t.eq(#c:programs(), 2)
-      t.eq(pcall(c.check_no_overlap, c, { program = "worker" }), not overlaps)
-    end)
+    t.it(
+      ("%s leader-only work with a %s"):format(overlaps and "duplicates" or "preserves", fault),
+      function()
+        local c <close> = t.cluster { scripts = { "tests/scenarios/scripts/worker.lua" } }
+        c:program "worker"
+        c:start()
+        c:inject({ fault = fault, kind = "program", point = "effect", for_ms = 5000 }):wait()
+        t.eq(#c:programs(), 2)
+        t.eq(pcall(c.check_no_overlap, c, { program = "worker" }), not overlaps)
+      end
+    )
   end
 
   t.it("rejects invalid faults", function()
@@ -284,6 +332,9 @@ t.it("explore rejects invalid options", function()
     ["faults must be a list"] = { for_ms = 1, faults = { crash = true } },
     ["did you mean 'pause'"] = { for_ms = 1, faults = { "pauses" } },
   } do
-    t.match(select(2, pcall(c.explore, c, options)), "aimed_faults.lua:%d+: explore: .*" .. expected)
+    t.match(
+      select(2, pcall(c.explore, c, options)),
+      "aimed_faults.lua:%d+: explore: .*" .. expected
+    )
   end
 end)

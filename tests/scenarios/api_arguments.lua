@@ -7,13 +7,17 @@ t.requires "sim"
 local function check(name, text, prepare)
   t.it(name, function()
     local c <close> = t.cluster { n = 1 }
-    if prepare then prepare(c) end
+    if prepare then
+      prepare(c)
+    end
     c:start()
     transcript.check_lua(c:wait_leader(), text)
   end)
 end
 
-check("mk and option names", [=[
+check(
+  "mk and option names",
+  [=[
 > mk.kvv
 raises test:1: unknown field mk.kvv; did you mean 'mk.kv'?
 > mk.kv.lst
@@ -34,9 +38,12 @@ raises test:1: invalid read = 'locale'; did you mean 'local'?
 raises test:1: invalid read = 'any'; expected one of linearizable, lease, local
 > mk.cron.parse("@daily", { zone = "UTC" })
 raises test:1: unknown option 'zone'; expected tz
-]=])
+]=]
+)
 
-check("mk.json, mk.cron and mk.history", [=[
+check(
+  "mk.json, mk.cron and mk.history",
+  [=[
 > mk.json.encode(1, 2)
 raises test:1: options must be a table, got number
 > mk.json.encode(1, { indent = 9 })
@@ -68,9 +75,12 @@ raises test:1: record(kind, message, opts): message must be a string
 raises test:1: subject must be at most 255 bytes long
 > mk.history.record("kind", "text", { severity = "fatal" })
 raises test:1: invalid severity = 'fatal'; expected one of info, warning, error
-]=])
+]=]
+)
 
-check("mk.raft and mk.cluster", [=[
+check(
+  "mk.raft and mk.cluster",
+  [=[
 > mk.raft.propose("kv")
 raises test:1: propose(machine, cmd, args, opts): machine and cmd must be strings
 > mk.raft.propose(7, "set")
@@ -101,9 +111,12 @@ raises test:1: load(file, opts): file must be a string
 raises test:1: unknown option 'timeout'; did you mean 'timeout_ms'?
 > select(2, mk.machine.load "/missing.sm.lua").code
 not_found
-]=])
+]=]
+)
 
-check("mk.task and mk.timer", [=[
+check(
+  "mk.task and mk.timer",
+  [=[
 > mk.task.sleep_until "1"
 raises test:1: duration in ms must be a number, got string
 > mk.task.with_timeout("1", print)
@@ -153,9 +166,12 @@ raises test:1: monitor(check, opts): check must be a function
 raises test:1: interval_ms must be positive
 > mk.health.monitor(print, { interval = 1 })
 raises test:1: unknown option 'interval'; did you mean 'interval_ms'?
-]=])
+]=]
+)
 
-check("mk.kv", [=[
+check(
+  "mk.kv",
+  [=[
 > mk.kv.get(7)
 raises test:1: key must be a string, got number
 > mk.kv.set(7, 1)
@@ -258,9 +274,12 @@ raises test:1: batch must be an integer from 1 to 1000
 raises test:1: batch must be an integer from 1 to 1000
 > mk.kv.subscribe("a", "a/", print, { on_full = "block" })
 raises test:1: invalid on_full = 'block'; expected one of reject, drop
-]=])
+]=]
+)
 
-check("leases, locks and singletons", [=[
+check(
+  "leases, locks and singletons",
+  [=[
 > mk.lease.grant(1.5)
 raises test:1: grant(ttl_ms): ttl_ms must be an integer
 > mk.lease.grant(1000, { grace = 1 })
@@ -334,9 +353,12 @@ raises test:1: resign(pause_ms): pause_ms must be a non-negative integer
 true
 > one:stop() return { one:held() }
 {}
-]=])
+]=]
+)
 
-check("mk.exec", [=[
+check(
+  "mk.exec",
+  [=[
 > mk.exec.run "date"
 raises test:1: argv must be a list such as { "date", "+%F" } or { "sh", "-c", ... }, got string
 > mk.exec.run({ "print" }, { timeout = 1 })
@@ -385,12 +407,16 @@ raises test:1: argv must be a list such as { "date", "+%F" } or { "sh", "-c", ..
 > mk.lock.with("a", function() mk.exec.defer({ "undo" }, { timeout_ms = 8000 }) end)
 raises test:1: cannot defer the command: 8000 ms of cleanup and 1000 ms for renewal do not fit in ttl_ms =
     10000. Raise ttl_ms or shorten them by 1319 ms
-]=], function(c)
-  c:program("print", { stdout = "one\n\ntwo", run_ms = 1 })
-  c:program("sleep", {})
-end)
+]=],
+  function(c)
+    c:program("print", { stdout = "one\n\ntwo", run_ms = 1 })
+    c:program("sleep", {})
+  end
+)
 
-check("io.popen and os.execute", [=[
+check(
+  "io.popen and os.execute",
+  [=[
 > os.execute()
 true
 > os.execute "fail"
@@ -426,11 +452,17 @@ raises test:1: attempt to use a closed file
 raises test:1: attempt to use a closed file
 > local kept do local f <close> = io.popen "a" kept = f end return tostring(kept)
 file (closed)
-]=], function(c)
-  c:program("sh", function(_, argv) return { stdout = argv[3], code = argv[3] == "fail" and 3 or 0 } end)
-end)
+]=],
+  function(c)
+    c:program("sh", function(_, argv)
+      return { stdout = argv[3], code = argv[3] == "fail" and 3 or 0 }
+    end)
+  end
+)
 
-check("mk.http", [=[
+check(
+  "mk.http",
+  [=[
 > mk.http.request(7)
 raises test:1: options must be a table, got number
 > mk.http.request {}
@@ -491,16 +523,28 @@ raises test:1: path must start with a slash and be at most 512 bytes: "a"
 raises test:1: unknown option 'timeout'; did you mean 'timeout_ms'?
 > mk.unstable.http.user_of(7)
 raises test:1: user_of(token): token must be a string
-]=], function(c)
-  c:http_server("http://echo/", function(_, request)
-    local headers = request.headers
-    return { body = transcript.show { request.method, request.url, request.body, headers.a or "-",
-      headers.b or "-", headers["content-type"] } }
-  end)
-  c:http_server("http://retry/", function(_, request)
-    return { headers = { ["Retry-After"] = request.headers["retry-after"], date = request.headers.date } }
-  end)
-end)
+]=],
+  function(c)
+    c:http_server("http://echo/", function(_, request)
+      local headers = request.headers
+      return {
+        body = transcript.show {
+          request.method,
+          request.url,
+          request.body,
+          headers.a or "-",
+          headers.b or "-",
+          headers["content-type"],
+        },
+      }
+    end)
+    c:http_server("http://retry/", function(_, request)
+      return {
+        headers = { ["Retry-After"] = request.headers["retry-after"], date = request.headers.date },
+      }
+    end)
+  end
+)
 
 t.it("a route parses queries and rejects invalid responses", function()
   local c <close> = t.cluster { n = 1 }
@@ -519,8 +563,11 @@ t.it("a route parses queries and rejects invalid responses", function()
   t.eq(node:http("GET", "/echo?" .. ("a&"):rep(257)).status, 400)
   t.ne(node:http("GET", "/removed").status, 200)
   t.eq(node:http("HEAD", "/chunk").status, 200, "HEAD does not run the body")
-  for path, message in pairs { none = "must return", table = "use mk.json.encode",
-    chunk = "must be a string" } do
+  for path, message in pairs {
+    none = "must return",
+    table = "use mk.json.encode",
+    chunk = "must be a string",
+  } do
     c:allow_errors(message)
     node:http("GET", "/" .. path)
     c:run_for(10)

@@ -9,7 +9,10 @@ t.requires "sim"
 -- Loads the code in the setting "source" as the app.
 local SCRIPT = "tests/scenarios/scripts/configured_source.lua"
 
-observe(SCRIPT, "the output of a program is logged by line, and its owner stops it", [=[
+observe(
+  SCRIPT,
+  "the output of a program is logged by line, and its owner stops it",
+  [=[
 > c:program("print", { stdout = "one\n\ntwo", run_ms = 1 })
 >> c:program("slow", { stop_ms = 300 })
 >> start { source = "mk.exec.spawn { 'print' }:wait()" }
@@ -39,9 +42,13 @@ info: stopped {signal=KILL}
 info: stopping process because its owner finished {program=stubborn}
 warn: killed leftover tasks or processes {reason=canceled: killed: deferred functions timed out}
 info: timed out {result=7}
-]=])
+]=]
+)
 
-observe(SCRIPT, "a reloaded main chunk can use programs and leases before its generation starts", [=[
+observe(
+  SCRIPT,
+  "a reloaded main chunk can use programs and leases before its generation starts",
+  [=[
 > c:program("print", { stdout = "out", stderr = "err", run_ms = 1 }) start { source = "" }
 > start { source = [[
 >>   local result = mk.exec.run({ "print", "a" }, { stdin = "in", stderr = "log" })
@@ -69,9 +76,13 @@ true
 3s run: print singleton
 info: singleton acquired {singleton=a}
 history: singleton_acquired info n1 acquired the singleton a
-]=])
+]=]
+)
 
-observe(SCRIPT, "a monitor delays, replaces and clears problems", [=[
+observe(
+  SCRIPT,
+  "a monitor delays, replaces and clears problems",
+  [=[
 > start { source = [[
 >>   mk.health.monitor(function()
 >>     local value = mk.kv.get "problem"
@@ -88,9 +99,13 @@ problem app/key is gone
 > set("problem", "late") wait(2)
 > set("problem", "now") wait(0.5)
 problem app/key error: application "app": now. Fix it
-]=])
+]=]
+)
 
-observe(SCRIPT, "a subscription retries with backoff and stays deleted", [=[
+observe(
+  SCRIPT,
+  "a subscription retries with backoff and stays deleted",
+  [=[
 > start { source = [[
 >>   mk.kv.subscribe("s", "a/", function(changes)
 >>     for _, change in ipairs(changes) do mk.log.info(change.type,
@@ -127,17 +142,27 @@ problem app/subscription:s warning: application "app": cannot deliver subscripti
 >> wait(4)
 info: set {key=a/5 last=true}
 problem app/subscription:s is gone
-]=])
+]=]
+)
 
 t.it("a long line of output is split between characters", function()
   local core = fakes.extend("moonkeeper.core", { lines = {} })
   local chunks = { "a", "b\n" .. ("x"):rep(8191) .. "é", "y\n", ("z"):rep(8192), "\nend" }
-  function core.process_start() return 1, 1 end
-  function core.process_read() return table.remove(chunks, 1) end
-  function core.process_wait() return 0 end
+  function core.process_start()
+    return 1, 1
+  end
+  function core.process_read()
+    return table.remove(chunks, 1)
+  end
+  function core.process_wait()
+    return 0
+  end
   function core.on_end() end
-  function core.log(_, line) table.insert(core.lines, #line > 9 and #line or line) end
-  local process = fakes.require("moonkeeper.exec", { ["moonkeeper.core"] = core })
+  function core.log(_, line)
+    table.insert(core.lines, #line > 9 and #line or line)
+  end
+  local process = fakes
+    .require("moonkeeper.exec", { ["moonkeeper.core"] = core })
     .spawn({ "program" }, { stderr = "drop", tail_bytes = 8199 })
   process:wait()
   t.eq(process:tail():sub(1, 6), "...y\nz")
@@ -166,14 +191,22 @@ end)
 
 t.it("a watch fails on a permanent error and retries other errors", function()
   local core, errors = fakes.extend("moonkeeper.core", {}), nil
-  local function fail() return nil, { code = table.remove(errors, 1) } end
+  local function fail()
+    return nil, { code = table.remove(errors, 1) }
+  end
   function core.changes(prefix)
-    if not prefix then mk.task.event():wait() end -- The follower receives no changes.
+    if not prefix then
+      mk.task.event():wait()
+    end -- The follower receives no changes.
     return fail()
   end
-  function core.next_index() return 9 end
-  local watch = fakes.require("moonkeeper.watch",
-    { ["moonkeeper.core"] = core, ["moonkeeper.raft"] = { query = fail } })
+  function core.next_index()
+    return 9
+  end
+  local watch = fakes.require(
+    "moonkeeper.watch",
+    { ["moonkeeper.core"] = core, ["moonkeeper.raft"] = { query = fail } }
+  )
   for _, options in ipairs { { initial = true }, { from_index = 1 } } do
     errors = { "busy", "busy", "denied" }
     local changes, start_ms = watch("a", options), mk.time.now_ms()
@@ -210,25 +243,43 @@ t.it("only the waiters near the front of a lock's queue renew their leases often
   ]])
   t.eq(node:eval "ttls", { ["10000"] = 1, ["3000"] = 19, ["60000"] = 6 })
   local order = node:eval "order"
-  for i = 1, 25 do t.eq(order[i], i, "waiters hold the lock in order, with the requested TTL") end
+  for i = 1, 25 do
+    t.eq(order[i], i, "waiters hold the lock in order, with the requested TTL")
+  end
 end)
 
 t.describe("mk.machine.load", function()
   -- Returns the module and a fake core. Status queries return core.statuses in order, and then block.
   local function new_sm(...)
-    local core = fakes.extend("moonkeeper.core",
-      { statuses = { ... }, health = {}, spawn_shared = mk.task.spawn })
-    function core.read_relative_file() return "source" end
-    function core.request() return { name = "m", version = 1 } end
-    function core.health.report(_, problem) core.problem = problem.cause end
-    function core.health.clear() core.problem = nil end
+    local core = fakes.extend(
+      "moonkeeper.core",
+      { statuses = { ... }, health = {}, spawn_shared = mk.task.spawn }
+    )
+    function core.read_relative_file()
+      return "source"
+    end
+    function core.request()
+      return { name = "m", version = 1 }
+    end
+    function core.health.report(_, problem)
+      core.problem = problem.cause
+    end
+    function core.health.clear()
+      core.problem = nil
+    end
     local function query(_, name, _, opts)
-      if name ~= "mk.status" then return name end
+      if name ~= "mk.status" then
+        return name
+      end
       t.eq(opts.read, "local")
       core.changed_from = opts.changed_from or core.changed_from
-      while not core.statuses[1] do mk.task.sleep(10) end
+      while not core.statuses[1] do
+        mk.task.sleep(10)
+      end
       local status = table.remove(core.statuses, 1)
-      if status.code then return nil, status end
+      if status.code then
+        return nil, status
+      end
       return status
     end
     local raft = { query = query, propose = query }
@@ -240,12 +291,19 @@ t.describe("mk.machine.load", function()
   local NEWER = { version = 2, incompatibility = "lacks a command" }
 
   t.it("waits for a migration", function()
-    local function failure(...) return select(2, new_sm(...).load("m", { timeout_ms = 150 })).message end
+    local function failure(...)
+      return select(2, new_sm(...).load("m", { timeout_ms = 150 })).message
+    end
     t.eq(failure(READY, MIGRATING, MIGRATING, MIGRATING), "state machine m is still migrating")
-    t.eq(failure(READY, { state = "migrating", error = "bug" }),
-      "state machine m cannot migrate its data: bug")
+    t.eq(
+      failure(READY, { state = "migrating", error = "bug" }),
+      "state machine m cannot migrate its data: bug"
+    )
     t.eq(failure(READY, { code = "shutdown", message = "stopping" }), "stopping")
-    t.match(failure(NEWER), "cannot use the newer version 2 of state machine m, which lacks a command")
+    t.match(
+      failure(NEWER),
+      "cannot use the newer version 2 of state machine m, which lacks a command"
+    )
     local machine = t.ok(new_sm(READY, MIGRATING, MIGRATING, READY).load "m")
     t.eq({ machine:propose "a", machine:query "b" }, { "a", "b" })
     for _, method in ipairs { "propose", "query" } do
@@ -258,19 +316,27 @@ t.describe("mk.machine.load", function()
     local sm, core = new_sm(READY, READY)
     t.ok(sm.load "m")
     for _, step in ipairs {
-      { { NEWER, NEWER }, 2, "cannot use" }, { { { code = "timeout" } }, 2, "cannot use" },
-      { { { code = "not_found" } }, 0, "has been removed" }, { { READY, READY }, 1 },
+      { { NEWER, NEWER }, 2, "cannot use" },
+      { { { code = "timeout" } }, 2, "cannot use" },
+      { { { code = "not_found" } }, 0, "has been removed" },
+      { { READY, READY }, 1 },
     } do
       core.statuses = step[1]
       mk.task.sleep(1100)
-      t.eq({ core.changed_from, core.problem and core.problem:match(step[3]) }, { step[2], step[3] })
+      t.eq(
+        { core.changed_from, core.problem and core.problem:match(step[3]) },
+        { step[2], step[3] }
+      )
     end
   end)
 end)
 
 t.it("a call is repeated only while the node is busy", function()
-  local errors, start_ms = { { code = "busy" }, { code = "busy" }, { code = "other" } }, mk.time.now_ms()
-  local _, err = require "moonkeeper.retry_while_busy"(function() return nil, table.remove(errors, 1) end)
+  local errors, start_ms =
+    { { code = "busy" }, { code = "busy" }, { code = "other" } }, mk.time.now_ms()
+  local _, err = require "moonkeeper.retry_while_busy"(function()
+    return nil, table.remove(errors, 1)
+  end)
   t.eq({ err.code, mk.time.now_ms() - start_ms }, { "other", 100 })
 end)
 
@@ -299,35 +365,57 @@ t.describe("an assertion", function()
   t.it("fails with a description of the difference", function()
     local cycle, other, many = {}, {}, {}
     cycle.self, other.self = cycle, other
-    for i = 1, 100 do many[i] = i end
+    for i = 1, 100 do
+      many[i] = i
+    end
     for _, case in ipairs {
-      { "passes", "eq", 0 / 0, 0 / 0 }, { "passes", "eq", { 0 / 0 }, { 0 / 0 } },
-        { "passes", "eq", cycle, other },
-      { "^got 1, expected ", "eq", 1, 0 / 0 }, { "expected 1$", "eq", 0 / 0, 1 },
-      { "differ", "eq", { 1 }, { 0 / 0 } }, { "differ", "eq", { 0 / 0 }, { 1 } },
+      { "passes", "eq", 0 / 0, 0 / 0 },
+      { "passes", "eq", { 0 / 0 }, { 0 / 0 } },
+      { "passes", "eq", cycle, other },
+      { "^got 1, expected ", "eq", 1, 0 / 0 },
+      { "expected 1$", "eq", 0 / 0, 1 },
+      { "differ", "eq", { 1 }, { 0 / 0 } },
+      { "differ", "eq", { 0 / 0 }, { 1 } },
       { "^why: got mk.null, expected 1$", "eq", mk.null, 1, "why" },
-      { '^got { 1, %[3%] = 2, a = { { {...} } }, %["b c"%] = {} }, expected 1$', "eq",
-        { 1, [3] = 2, a = { { {} } }, ["b c"] = {} }, 1 },
+      {
+        '^got { 1, %[3%] = 2, a = { { {...} } }, %["b c"%] = {} }, expected 1$',
+        "eq",
+        { 1, [3] = 2, a = { { {} } }, ["b c"] = {} },
+        1,
+      },
       { "^got { 1, 2, .* 100 }, expected 1$", "eq", many, 1 },
       { '^got { "x+"... %(300 bytes%), ... }', "eq", { ("x"):rep(300), 1 }, 1 },
-      { "%.a%.b: got 1, expected 2\n  %.c: got nothing, expected 3\n  %.d: got 4, expected nothing$", "eq",
-        { a = { b = 1 }, d = 4 }, { a = { b = 2 }, c = 3 } },
+      {
+        "%.a%.b: got 1, expected 2\n  %.c: got nothing, expected 3\n  %.d: got 4, expected nothing$",
+        "eq",
+        { a = { b = 1 }, d = 4 },
+        { a = { b = 2 }, c = 3 },
+      },
       { "%[8%]: got 8, expected nothing\n  and 92 more$", "eq", many, {} },
       { '^line 2 differs\n  got:      "b"\n  expected: %(nothing%)$', "eq", "a\nb", "a" },
-      { '^got "a", expected "b"$', "eq", "a", "b" }, { "^expected a value other than 1$", "ne", 1, 1 },
-      { "^1 is not greater than 1$", "gt", 1, 1 }, { "^1 is not less than 1$", "lt", 1, 1 },
-      { "^1 is not at least 2$", "ge", 1, 2 }, { "^2 is not at most 1$", "le", 2, 1 },
-        { "passes", "lt", "a", "b" },
-      { '^1 cannot be compared with "1"$', "gt", 1, "1" }, { "cannot be compared", "gt", {}, {} },
-      { "^expected a true value, got mk.null$", "ok", mk.null }, { "^why$", "ok", false, "why" },
+      { '^got "a", expected "b"$', "eq", "a", "b" },
+      { "^expected a value other than 1$", "ne", 1, 1 },
+      { "^1 is not greater than 1$", "gt", 1, 1 },
+      { "^1 is not less than 1$", "lt", 1, 1 },
+      { "^1 is not at least 2$", "ge", 1, 2 },
+      { "^2 is not at most 1$", "le", 2, 1 },
+      { "passes", "lt", "a", "b" },
+      { '^1 cannot be compared with "1"$', "gt", 1, "1" },
+      { "cannot be compared", "gt", {}, {} },
+      { "^expected a true value, got mk.null$", "ok", mk.null },
+      { "^why$", "ok", false, "why" },
       { "but the call succeeded: 1$", "err", "a", 1 },
-        { "^expected the error a, got b$", "err", "a", nil, "b" },
+      { "^expected the error a, got b$", "err", "a", nil, "b" },
       { "^expected the error a, got nothing$", "err", "a" },
-        { '^"a" does not match "b"$', "match", "a", "b" },
-      { "does not match", "match", 1, "1" }, { "^failed$", "fail" },
+      { '^"a" does not match "b"$', "match", "a", "b" },
+      { "does not match", "match", 1, "1" },
+      { "^failed$", "fail" },
     } do
       local message = failure(case[2], case[3], case[4], case[5])
-      assert(message:find(case[1]), ("t.%s: %q does not match %q"):format(case[2], message, case[1]))
+      assert(
+        message:find(case[1]),
+        ("t.%s: %q does not match %q"):format(case[2], message, case[1])
+      )
     end
   end)
 end)
@@ -350,7 +438,9 @@ t.it("a cluster rejects invalid arguments, and returns errors if no node is runn
   t.ge(c:now_ms(), 30)
   t.err("not_leader", c:remove(1))
   t.err("not_leader", c:transfer())
-  for _, method in ipairs { "role", "metrics", "leader" } do t.ok(select(2, node[method](node)), method) end
+  for _, method in ipairs { "role", "metrics", "leader" } do
+    t.ok(select(2, node[method](node)), method)
+  end
   t.ok(select(2, node:eval "1"))
   t.match(select(2, pcall(c.wait_leader, c, 10)).message, "no leader within 10 ms\n  n1: ")
   t.match(select(2, pcall(c.allow_errors, c, 7)), "pattern must be a string")
@@ -358,14 +448,19 @@ t.it("a cluster rejects invalid arguments, and returns errors if no node is runn
   t.match(select(2, pcall(c.deploy, c, "name")), "must be strings")
   t.match(select(2, pcall(c.program, c, "a", {}, {})), "third argument")
   for _, call in ipairs {
-    { "the same node", "delay", 1, 1, 5 }, { "unknown node", "delay", 3, nil, 5 },
-      { "unknown node", "drop", nil, 3, 1 },
-    { "min_ms must be", "delay", 1, 2, -1, 1 }, { "max_ms must be", "delay", 1, 2, 1, -1 },
-    { "unknown node", "events", { node = 3 } }, { "unknown node", "rpcs", { node = 3 } },
-    { "unknown node", "leader", { among = { 3 } } }, { "unknown node", "partition", { 1 }, { 3 } },
-    { "unknown option", "submit", "a", { typo = 1 } }, { "unknown option", "add", 2, { typo = 1 } },
+    { "the same node", "delay", 1, 1, 5 },
+    { "unknown node", "delay", 3, nil, 5 },
+    { "unknown node", "drop", nil, 3, 1 },
+    { "min_ms must be", "delay", 1, 2, -1, 1 },
+    { "max_ms must be", "delay", 1, 2, 1, -1 },
+    { "unknown node", "events", { node = 3 } },
+    { "unknown node", "rpcs", { node = 3 } },
+    { "unknown node", "leader", { among = { 3 } } },
+    { "unknown node", "partition", { 1 }, { 3 } },
+    { "unknown option", "submit", "a", { typo = 1 } },
+    { "unknown option", "add", 2, { typo = 1 } },
     { "unknown option", "transfer", 1, { typo = 1 } },
-      { "unknown option", "propose", "a", "b", 1, { typo = 1 } },
+    { "unknown option", "propose", "a", "b", 1, { typo = 1 } },
     { "unknown option", "query", "a", "b", 1, { typo = 1 } },
   } do
     t.match(select(2, pcall(c[call[2]], c, call[3], call[4], call[5], call[6])), call[1], call[2])
@@ -382,28 +477,60 @@ t.it("a cluster is closed at the end of its block", function()
   t.eq(pcall(closed.start, closed), false)
 end)
 
-t.it("a subscription retries failed requests and resumes after the last acknowledged batch", function()
-  local core, requests, start_ms = fakes.extend("moonkeeper.core", {}), {}, mk.time.now_ms()
-  local replies = { { code = "not_leader" }, { id = 1, acknowledged = 4 }, { code = "timeout" },
-    { items = {}, sequence = 7 }, {}, { items = {}, sequence = 8 }, { code = "fenced" },
-      { code = "conflict" } }
-  local function send(_, name, _, opts)
-    table.insert(requests, ("%d %s %s"):format(mk.time.now_ms() - start_ms, name,
-      opts.changed_from or opts.fence.token))
-    local reply = table.remove(replies, 1)
-    if reply.code then return nil, reply end
-    return reply
+t.it(
+  "a subscription retries failed requests and resumes after the last acknowledged batch",
+  function()
+    local core, requests, start_ms = fakes.extend("moonkeeper.core", {}), {}, mk.time.now_ms()
+    local replies = {
+      { code = "not_leader" },
+      { id = 1, acknowledged = 4 },
+      { code = "timeout" },
+      { items = {}, sequence = 7 },
+      {},
+      { items = {}, sequence = 8 },
+      { code = "fenced" },
+      { code = "conflict" },
+    }
+    local function send(_, name, _, opts)
+      table.insert(
+        requests,
+        ("%d %s %s"):format(
+          mk.time.now_ms() - start_ms,
+          name,
+          opts.changed_from or opts.fence.token
+        )
+      )
+      local reply = table.remove(replies, 1)
+      if reply.code then
+        return nil, reply
+      end
+      return reply
+    end
+    function core.notify() end
+    function core.while_leader(_, fn)
+      return pcall(fn, { token = "token", check = function() end })
+    end
+    local subscription = fakes.require(
+      "moonkeeper.kv.subscription",
+      { ["moonkeeper.core"] = core, ["moonkeeper.raft"] = { propose = send, query = send } }
+    )
+    t.eq({ subscription.subscribe("s", "a/", print) }, { false, { code = "conflict" } })
+    t.eq(requests, {
+      "0 subscribe token",
+      "100 subscribe token",
+      "100 backlog 5",
+      "100 backlog 5",
+      "100 acknowledge token",
+      "100 backlog 8",
+      "100 acknowledge token",
+      "100 subscribe token",
+    })
+    function core.runs_as_user()
+      return true
+    end
+    t.err("denied", subscription.subscribe("s", "a/", print))
   end
-  function core.notify() end
-  function core.while_leader(_, fn) return pcall(fn, { token = "token", check = function() end }) end
-  local subscription = fakes.require("moonkeeper.kv.subscription",
-    { ["moonkeeper.core"] = core, ["moonkeeper.raft"] = { propose = send, query = send } })
-  t.eq({ subscription.subscribe("s", "a/", print) }, { false, { code = "conflict" } })
-  t.eq(requests, { "0 subscribe token", "100 subscribe token", "100 backlog 5", "100 backlog 5",
-    "100 acknowledge token", "100 backlog 8", "100 acknowledge token", "100 subscribe token" })
-  function core.runs_as_user() return true end
-  t.err("denied", subscription.subscribe("s", "a/", print))
-end)
+)
 
 t.it("os.execute and io.popen return an error if the shell cannot be started", function()
   local c <close> = t.cluster { n = 1 }
@@ -414,16 +541,22 @@ end)
 
 t.it("run_until fails the test after its timeout", function()
   local c <close> = t.cluster { n = 1 }
-  t.eq(select(2, pcall(c.run_until, c, function() end, 10, "why")).message, "why: timed out after 10 ms")
+  t.eq(
+    select(2, pcall(c.run_until, c, function() end, 10, "why")).message,
+    "why: timed out after 10 ms"
+  )
 end)
 
 t.it("the headers and query parameters of a request are sorted by name", function()
   local core, sent = fakes.extend("moonkeeper.core", {}), nil
-  function core.http_request(_, url, headers) sent = { url, headers } end
+  function core.http_request(_, url, headers)
+    sent = { url, headers }
+  end
   fakes.reverse_pairs()
   local fields = { a = 1, b = 2 }
-  fakes.require("moonkeeper.http", { ["moonkeeper.core"] = core }).get("u",
-    { headers = fields, query = fields })
+  fakes
+    .require("moonkeeper.http", { ["moonkeeper.core"] = core })
+    .get("u", { headers = fields, query = fields })
   t.eq(sent, { "u?a=1&b=2", { "a", "1", "b", "2" } })
 end)
 
@@ -431,10 +564,13 @@ t.it("a function that finds nothing returns nil", function()
   local c <close> = t.cluster { n = 1 }
   c:program("quiet", { run_ms = 1 })
   c:start()
-  t.eq(t.ok(c:wait_leader():eval [[
+  t.eq(
+    t.ok(c:wait_leader():eval [[
     local process = mk.exec.spawn({ "quiet" }, { stdout = "capture" })
     return type(mk.kv.get "k") .. type(mk.lease.get(1)) .. type(mk.config.get "k") .. type(mk.health.trial())
       .. type(mk.unstable.job.describe_exit {}) .. type(process:read_line()) .. type(process:tail())
       .. type(mk.kv.delete("k", { previous = true }).previous)
-      .. type(mk.kv.set("k", 1, { previous = true }).previous)]]), ("nil"):rep(9))
+      .. type(mk.kv.set("k", 1, { previous = true }).previous)]]),
+    ("nil"):rep(9)
+  )
 end)

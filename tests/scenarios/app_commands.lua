@@ -48,8 +48,10 @@ end)
 t.it("a command that spins, hangs or returns a function does not fail the app [slow]", function()
   local _ <close>, node = start()
   for body, pattern in pairs {
-    ["while true do end"] = "CPU time limit", ["mk.task.event():wait()"] = "^timeout",
-    ["return print"] = "function", ['pcall(mk.task.sleep, 1e9) error "wrapped"'] = "^timeout",
+    ["while true do end"] = "CPU time limit",
+    ["mk.task.event():wait()"] = "^timeout",
+    ["return print"] = "function",
+    ['pcall(mk.task.sleep, 1e9) error "wrapped"'] = "^timeout",
     ["error { code = 7 }"] = '"code":7',
   } do
     node:eval(('mk.command("a", function() %s end, { help = "" })'):format(body))

@@ -15,32 +15,64 @@ end
 -- function for each request.
 local function new_node()
   return {
-    state = { revision = 0, deployments = 0, reloads = 0, restarts = 0, failed_apps = 0,
-      deployed_apps = true },
+    state = {
+      revision = 0,
+      deployments = 0,
+      reloads = 0,
+      restarts = 0,
+      failed_apps = 0,
+      deployed_apps = true,
+    },
     status = { leader_ready = true, term = 1, leader_id = "n1", peers = {} },
-    apps = {}, configured = {}, members = {}, problems = {}, files = {}, calls = {}, specs = {},
-    load_results = {}, is_leader = true, accepts = true,
+    apps = {},
+    configured = {},
+    members = {},
+    problems = {},
+    files = {},
+    calls = {},
+    specs = {},
+    load_results = {},
+    is_leader = true,
+    accepts = true,
     replies = { get = {}, bundle = encode_bundle {} },
   }
 end
 
 local function fake_host(node)
   local host = { INSPECT_PREFIX = "inspect.", SAVED_APPS_DIR = "saved/" }
-  function host.state() return node.state end
-  function host.app(name) return node.apps[name] end
-  function host.copy(name) return { path = "good.lua", files = {}, content = node.apps[name].content } end
-  function host.configured() return node.configured end
-  function host.set_problem(code, _, cause) node.problems[code] = cause end
-  function host.wait(_, ms) mk.task.sleep(math.min(ms or 10, 10)) end
+  function host.state()
+    return node.state
+  end
+  function host.app(name)
+    return node.apps[name]
+  end
+  function host.copy(name)
+    return { path = "good.lua", files = {}, content = node.apps[name].content }
+  end
+  function host.configured()
+    return node.configured
+  end
+  function host.set_problem(code, _, cause)
+    node.problems[code] = cause
+  end
+  function host.wait(_, ms)
+    mk.task.sleep(math.min(ms or 10, 10))
+  end
   function host.notify() end
-  function host.leader_work() return {} end
+  function host.leader_work()
+    return {}
+  end
   function host.set_witness() end
-  function host.mark_caught_up() node.is_caught_up = true end
+  function host.mark_caught_up()
+    node.is_caught_up = true
+  end
   function host.load(name, spec)
     table.insert(node.calls, spec and "load " .. (spec.version or spec.kind) or "unload")
     table.insert(node.specs, spec)
     local result = table.remove(node.load_results, 1) or node.load_result
-    if result then return table.unpack(result) end
+    if result then
+      return table.unpack(result)
+    end
     node.apps[name] = spec and { kind = spec.kind, state = "running" }
     return true
   end
@@ -49,34 +81,56 @@ end
 
 local function fake_core(node)
   local core = fakes.extend("moonkeeper.core", { fs = {}, spawn_work = mk.task.spawn })
-  function core.info() return { id = "n1" } end
-  function core.status() return node.status end
-  function core.members() return node.members end
-  function core.cluster_time_ms() return core.now_ms() end
+  function core.info()
+    return { id = "n1" }
+  end
+  function core.status()
+    return node.status
+  end
+  function core.members()
+    return node.members
+  end
+  function core.cluster_time_ms()
+    return core.now_ms()
+  end
   local cluster_call = core.cluster_call
   function core.cluster_call(id, topic, ...)
-    if topic == "moonkeeper.failing_work" then return node.accepts end
+    if topic == "moonkeeper.failing_work" then
+      return node.accepts
+    end
     return cluster_call(id, topic, ...)
   end
   function core.handle() end
-  function core.is_leader() return node.is_leader end
-  function core.log(_, message) node.logged = message end
+  function core.is_leader()
+    return node.is_leader
+  end
+  function core.log(_, message)
+    node.logged = message
+  end
   function core.fs.read(path)
     return node.files[path], not node.files[path] and { code = "not_found" } or nil
   end
-  function core.fs.list() return {} end
+  function core.fs.list()
+    return {}
+  end
   function core.fs.write(path, data)
-    if node.is_disk_full then return nil, "disk full" end
+    if node.is_disk_full then
+      return nil, "disk full"
+    end
     node.files[path] = data
     return true
   end
   function core.request(method, target, name, args)
     if method == "propose" then
-      table.insert(node.calls, table.concat({ name,
-        args.state or args.reason or args.nodes and args.nodes[1] }, " "))
+      table.insert(
+        node.calls,
+        table.concat({ name, args.state or args.reason or args.nodes and args.nodes[1] }, " ")
+      )
       return not node.is_partitioned or nil
     end
-    if method == "transfer" then table.insert(node.calls, "transfer " .. target) end
+    if method == "transfer" then
+      table.insert(node.calls, "transfer " .. target)
+    end
     return node.replies[name or target or method]
   end
   return core
@@ -84,11 +138,23 @@ end
 
 local function load_module(name)
   local node = new_node()
-  local replacements = { ["moonkeeper.core"] = fake_core(node), ["moonkeeper.apps.host"] = fake_host(node) }
-  replacements["moonkeeper.apps.hook_starts"] = { find = function() return 0 end }
+  local replacements =
+    { ["moonkeeper.core"] = fake_core(node), ["moonkeeper.apps.host"] = fake_host(node) }
+  replacements["moonkeeper.apps.hook_starts"] = {
+    find = function()
+      return 0
+    end,
+  }
   fakes.require("moonkeeper.checked_file", replacements)
   local modules = {}
-  for _, dependency in ipairs { "kept_files", "loop", "instance", "participant", "failing_work", name } do
+  for _, dependency in ipairs {
+    "kept_files",
+    "loop",
+    "instance",
+    "participant",
+    "failing_work",
+    name,
+  } do
     modules[dependency] = fakes.require("moonkeeper.apps." .. dependency, replacements)
   end
   return node, modules[name], modules
@@ -109,8 +175,10 @@ t.describe("a backoff", function()
     local _, loop = load_module "loop"
     local backoff = loop.backoff()
     for _, expected_ms in ipairs { 1000, 2000, 4000, 8000, 10000, 10000 } do
-      t.eq({ backoff:remaining_ms(), backoff:postpone(), backoff:remaining_ms() },
-        { 0, expected_ms, expected_ms })
+      t.eq(
+        { backoff:remaining_ms(), backoff:postpone(), backoff:remaining_ms() },
+        { 0, expected_ms, expected_ms }
+      )
       mk.task.sleep(expected_ms)
     end
     mk.task.sleep(31000)
@@ -124,7 +192,9 @@ t.describe("a control loop", function()
     local count = 0
     loop.spawn("things", function()
       count = count + 1
-      if count == 1 then error("broken", 0) end
+      if count == 1 then
+        error("broken", 0)
+      end
       return loop.STOP
     end)
     mk.task.sleep(900)
@@ -159,14 +229,17 @@ t.describe("an accepted version", function()
     t.eq(node.problems, {})
   end)
 
-  t.it("is retried soon, without a problem, if its bundle cannot be read or the host is busy", function()
-    local node, instance = new_instance()
-    node.state.is_busy = true
-    t.eq(instance:converge(version(1)), RETRY_MS)
-    node.state.is_busy, node.replies.bundle = false, nil
-    t.eq(instance:converge(version(1)), RETRY_MS)
-    t.eq({ node.calls, node.problems, instance:has_started() }, { {}, {}, false })
-  end)
+  t.it(
+    "is retried soon, without a problem, if its bundle cannot be read or the host is busy",
+    function()
+      local node, instance = new_instance()
+      node.state.is_busy = true
+      t.eq(instance:converge(version(1)), RETRY_MS)
+      node.state.is_busy, node.replies.bundle = false, nil
+      t.eq(instance:converge(version(1)), RETRY_MS)
+      t.eq({ node.calls, node.problems, instance:has_started() }, { {}, {}, false })
+    end
+  )
 
   t.it("reports the effect of a reload that a second one has followed", function()
     local node, instance = new_instance()
@@ -183,10 +256,18 @@ t.describe("an accepted version", function()
     local node, instance = new_instance()
     for _, change in ipairs {
       function() end,
-      function() node.apps.app.state = "failed" end,
-      function() node.apps.app.reload_failed = true end,
-      function() node.state.reloads = 1 end,
-      function() node.state.reloads, node.state.restarts = 2, 1 end,
+      function()
+        node.apps.app.state = "failed"
+      end,
+      function()
+        node.apps.app.reload_failed = true
+      end,
+      function()
+        node.state.reloads = 1
+      end,
+      function()
+        node.state.reloads, node.state.restarts = 2, 1
+      end,
     } do
       change()
       instance:converge(version(1))
@@ -194,7 +275,11 @@ t.describe("an accepted version", function()
       expect_calls(node, "load 1")
       mk.task.sleep(5000)
     end
-    t.eq({ node.specs[4].restart, node.specs[5].restart }, { false, true }, "only a forced reload restarts")
+    t.eq(
+      { node.specs[4].restart, node.specs[5].restart },
+      { false, true },
+      "only a forced reload restarts"
+    )
     node.state.deployed_apps = false
     instance:converge(version(1))
     instance:converge(version(1))
@@ -237,15 +322,21 @@ t.describe("an accepted version", function()
     local node, instance = new_instance()
     node.replies.bundle = encode_bundle { key = { from_env = "MK_UNSET" } }
     instance:converge(version(1))
-    t.match(node.problems.app_not_deployed, "config.key: the environment variable MK_UNSET does not exist")
+    t.match(
+      node.problems.app_not_deployed,
+      "config.key: the environment variable MK_UNSET does not exist"
+    )
   end)
 end)
 
 t.describe("a participant", function()
   local function new_participant()
     local node, Participant, modules = load_module "participant"
-    local app = { current = version(1), candidate = version(2, "trial"),
-      rollout = { id = 2, phase = "switching", trial_ms = 5000, timeout_ms = 15000, nodes = {} } }
+    local app = {
+      current = version(1),
+      candidate = version(2, "trial"),
+      rollout = { id = 2, phase = "switching", trial_ms = 5000, timeout_ms = 15000, nodes = {} },
+    }
     local participant = Participant.new(modules.instance.new "app")
     participant:step(app)
     expect_calls(node, "load 1")
@@ -267,10 +358,13 @@ t.describe("a participant", function()
   t.it("repeats a request only until it is applied", function()
     local node, participant, app = new_participant()
     app.rollout.phase, node.is_partitioned = "planning", true
-    node.status.peers = { { id = "n1", online = true }, { id = "n2" }, { id = "n3", online = true } }
+    node.status.peers =
+      { { id = "n1", online = true }, { id = "n2" }, { id = "n3", online = true } }
     participant:step(app)
     node.is_partitioned = false
-    for _ = 1, 2 do t.eq(participant:step(app), RETRY_MS) end
+    for _ = 1, 2 do
+      t.eq(participant:step(app), RETRY_MS)
+    end
     expect_calls(node, "plan n3", "plan n3")
   end)
 
@@ -283,26 +377,31 @@ t.describe("a participant", function()
     expect_calls(node, "unload", "decline")
   end)
 
-  t.it("runs the version for a second before it reports progress, and then sends heartbeats", function()
-    local node, participant, app = claim()
-    t.eq(participant:step(app), 1000)
-    expect_calls(node, "load 2")
-    mk.task.sleep(1000)
-    t.eq(participant:step(app), 500, "the work is judged in between")
-    mk.task.sleep(2700)
-    t.eq(participant:step(app), 300)
-    expect_calls(node, "report running")
-    mk.task.sleep(300)
-    node.is_partitioned = true
-    t.eq(participant:step(app), RETRY_MS)
-    node.is_partitioned, app.rollout.phase = false, "confirming"
-    participant:step(app)
-    expect_calls(node, "report running", "report confirmed")
-  end)
+  t.it(
+    "runs the version for a second before it reports progress, and then sends heartbeats",
+    function()
+      local node, participant, app = claim()
+      t.eq(participant:step(app), 1000)
+      expect_calls(node, "load 2")
+      mk.task.sleep(1000)
+      t.eq(participant:step(app), 500, "the work is judged in between")
+      mk.task.sleep(2700)
+      t.eq(participant:step(app), 300)
+      expect_calls(node, "report running")
+      mk.task.sleep(300)
+      node.is_partitioned = true
+      t.eq(participant:step(app), RETRY_MS)
+      node.is_partitioned, app.rollout.phase = false, "confirming"
+      participant:step(app)
+      expect_calls(node, "report running", "report confirmed")
+    end
+  )
 
   t.it("sends heartbeats while a slow load is in progress", function()
     local node, participant, app = claim()
-    function participant.instance.load_candidate() mk.task.sleep(7000) end
+    function participant.instance.load_candidate()
+      mk.task.sleep(7000)
+    end
     participant:step(app)
     mk.task.sleep(9000)
     expect_calls(node, "report loading", "report loading")
@@ -329,8 +428,12 @@ t.describe("a participant", function()
     participant:step(app)
     node.apps.app.last_error, node.is_partitioned = ("x"):rep(9000), true
     participant:step(app)
-    expect_calls(node, "load 2", "fail n1: " .. ("x"):rep(7996) .. " [truncated; see the node's log]",
-      "load 1")
+    expect_calls(
+      node,
+      "load 2",
+      "fail n1: " .. ("x"):rep(7996) .. " [truncated; see the node's log]",
+      "load 1"
+    )
   end)
 end)
 
@@ -376,14 +479,18 @@ t.describe("a local app", function()
     t.eq(step(), 6000, "a restart starts the period again")
     node.apps.app.main_ended = true
     t.eq(step(), nil)
-    t.eq(mk.msgpack.decode(node.files["saved/app"]), { api = 1, path = "good.lua", files = {}, content = 1 })
+    t.eq(
+      mk.msgpack.decode(node.files["saved/app"]),
+      { api = 1, path = "good.lua", files = {}, content = 1 }
+    )
     node.files = {}
     step()
     t.eq({ node.files, node.logged }, { {} })
   end)
 
   t.it("causes a warning until it can be saved", function()
-    local node, step = new_local_app { state = "running", content = 1, serial = 1, main_ended = true }
+    local node, step =
+      new_local_app { state = "running", content = 1, serial = 1, main_ended = true }
     node.is_disk_full = true
     t.eq({ step(), step() }, { 1000, 1000 })
     t.match(node.problems.history_not_saved, "cannot save the fallback copy .*disk full")
@@ -393,7 +500,8 @@ t.describe("a local app", function()
   end)
 
   t.it("causes no warning after its removal", function()
-    local node, step = new_local_app { state = "running", content = 1, serial = 1, main_ended = true }
+    local node, step =
+      new_local_app { state = "running", content = 1, serial = 1, main_ended = true }
     node.is_disk_full = true
     step()
     node.configured.app = nil
@@ -401,7 +509,8 @@ t.describe("a local app", function()
   end)
 
   for name, app in pairs {
-    missing = false, starting = { state = "starting", main_ended = true, content = 1 },
+    missing = false,
+    starting = { state = "starting", main_ended = true, content = 1 },
     deployed = { kind = "deployed", state = "failed" },
   } do
     t.it("is neither saved nor retried while it is " .. name, function()
@@ -420,7 +529,8 @@ t.describe("a local app", function()
   t.it("runs from its saved copy between retries, unless the copy is the same", function()
     for content, calls in ipairs { {}, { "load fallback" } } do
       local node, step = new_local_app { state = "failed", content = 1, failure = "broken" }
-      node.files["saved/app"] = mk.msgpack.encode { api = 1, path = "a.lua", content = content, files = {} }
+      node.files["saved/app"] =
+        mk.msgpack.encode { api = 1, path = "a.lua", content = content, files = {} }
       t.eq({ step(), step() }, { 1000, 1000 })
       expect_calls(node, table.unpack(calls))
       t.eq(node.problems.app_fallback ~= nil, content == 2)
@@ -435,7 +545,9 @@ end)
 t.describe("leadership", function()
   local function status(...)
     local apps = {}
-    for i, name in ipairs { ... } do apps[i] = { app = name, kind = "local", state = "running" } end
+    for i, name in ipairs { ... } do
+      apps[i] = { app = name, kind = "local", state = "running" }
+    end
     return { id = "n1", leader = "n1", role = "follower", problems = {}, disk = {}, apps = apps }
   end
 
@@ -443,13 +555,17 @@ t.describe("leadership", function()
   local function new_leader()
     local node, step = load_module "leadership"
     node.members = { { id = "n1", is_self = true }, { id = "n2" }, { id = "n3" } }
-    for _, member in ipairs(node.members) do member.voter, member.online = true, true end
+    for _, member in ipairs(node.members) do
+      member.voter, member.online = true, true
+    end
     node.replies = { status = status "a", n2 = status("a", "b"), n3 = status "a", list = {} }
     return node, step
   end
 
   local function run_for_3_s(step)
-    for _ = 1, 3 do mk.task.sleep(step() or 1000) end
+    for _ = 1, 3 do
+      mk.task.sleep(step() or 1000)
+    end
     step()
   end
 
@@ -465,7 +581,9 @@ t.describe("leadership", function()
   t.it("tries each voter once if the transfers fail", function()
     local node, step = new_leader()
     node.replies.n3 = status("a", "b")
-    for _ = 1, 5 do run_for_3_s(step) end
+    for _ = 1, 5 do
+      run_for_3_s(step)
+    end
     expect_calls(node, "transfer n2", "transfer n3")
   end)
 
@@ -495,21 +613,49 @@ t.describe("leadership", function()
     ["the other node has a critical problem"] = function(node)
       node.replies.n2.problems = { { severity = "critical" } }
     end,
-    ["the other node has a full disk"] = function(node) node.replies.n2.disk.full = true end,
-    ["the other node is a learner"] = function(node) node.members[2].voter = false end,
-    ["the other node is offline"] = function(node) node.members[2].online = false end,
-    ["the other node follows another leader"] = function(node) node.replies.n2.leader = "n3" end,
-    ["the other node does not respond"] = function(node) node.replies.n2 = nil end,
-    ["the other node lacks an app"] = function(node) node.replies.n2 = status("b", "c") end,
-    ["the additional app has failed"] = function(node) node.replies.n2.apps[2].state = "failed" end,
-    ["the additional app is an eval"] = function(node) node.replies.n2.apps[2].kind = "eval" end,
-    ["the additional app was removed"] = function(node) node.replies.n2.apps[2].kind = "deployed" end,
-    ["the status of this node is unavailable"] = function(node) node.replies.status = nil end,
-    ["the deployments are unknown"] = function(node) node.state.deployments, node.replies.list = 1, nil end,
-    ["this node is not a ready leader"] = function(node) node.status.leader_ready = false end,
-    ["this node has just lost leadership"] = function(node) node.is_leader = false end,
+    ["the other node has a full disk"] = function(node)
+      node.replies.n2.disk.full = true
+    end,
+    ["the other node is a learner"] = function(node)
+      node.members[2].voter = false
+    end,
+    ["the other node is offline"] = function(node)
+      node.members[2].online = false
+    end,
+    ["the other node follows another leader"] = function(node)
+      node.replies.n2.leader = "n3"
+    end,
+    ["the other node does not respond"] = function(node)
+      node.replies.n2 = nil
+    end,
+    ["the other node lacks an app"] = function(node)
+      node.replies.n2 = status("b", "c")
+    end,
+    ["the additional app has failed"] = function(node)
+      node.replies.n2.apps[2].state = "failed"
+    end,
+    ["the additional app is an eval"] = function(node)
+      node.replies.n2.apps[2].kind = "eval"
+    end,
+    ["the additional app was removed"] = function(node)
+      node.replies.n2.apps[2].kind = "deployed"
+    end,
+    ["the status of this node is unavailable"] = function(node)
+      node.replies.status = nil
+    end,
+    ["the deployments are unknown"] = function(node)
+      node.state.deployments, node.replies.list = 1, nil
+    end,
+    ["this node is not a ready leader"] = function(node)
+      node.status.leader_ready = false
+    end,
+    ["this node has just lost leadership"] = function(node)
+      node.is_leader = false
+    end,
     ["the difference disappears within 2 s"] = function(node)
-      mk.timer.after(2500, function() node.replies.status = status("a", "b") end)
+      mk.timer.after(2500, function()
+        node.replies.status = status("a", "b")
+      end)
     end,
   } do
     t.it("stays if " .. obstacle, function()

@@ -9,8 +9,13 @@ t.requires "sim"
 local SECRET = { from_file = "/secret" }
 
 local function deploy(c, code, key)
-  t.ok(c:deploy("app", "tests/scenarios/scripts/traced.lua",
-    { config = { code = code, key = key }, trial_ms = 0 }))
+  t.ok(
+    c:deploy(
+      "app",
+      "tests/scenarios/scripts/traced.lua",
+      { config = { code = code, key = key }, trial_ms = 0 }
+    )
+  )
   c:run_for(3000)
 end
 
@@ -39,7 +44,9 @@ local function read_trace(c)
     t.eq(mk.msgpack.encode(page):lower():find "sesame", nil)
     for _, records in ipairs { page.records, page.pending } do
       for _, r in ipairs(records) do
-        local text = ("%s %s %s %s: %s"):format(r[2][4], r[2][2], r[2][3], r[4], r[3]):gsub("  ", " ")
+        local text = ("%s %s %s %s: %s")
+          :format(r[2][4], r[2][2], r[2][3], r[4], r[3])
+          :gsub("  ", " ")
         counts[text] = (counts[text] or 0) + r[7]
       end
     end
@@ -50,7 +57,9 @@ end
 local function expect_once(c, lines)
   local counts = read_trace(c)
   for line in lines:gmatch "%S[^\n]*" do
-    if counts[line] ~= 1 then error(("expected %s once in %s"):format(line, mk.json.encode(counts)), 2) end
+    if counts[line] ~= 1 then
+      error(("expected %s once in %s"):format(line, mk.json.encode(counts)), 2)
+    end
   end
 end
 
@@ -74,7 +83,9 @@ t.it("actions have a line and an outcome, but no data", function()
   mk.http.route("GET", "/r/:id", function() return { status = 404 } end)
   mk.on("commit", function() return mk.kv.get "tail" end, { cmd = "set" })]]
   c:node(1):http("GET", "/r/sesame")
-  expect_once(c, [[
+  expect_once(
+    c,
+    [[
     a.lua:1 hook one-shot timer: failed
     a.lua:2 write set a: ok
     a.lua:3 http POST http://api/v1/.../x: 503
@@ -85,14 +96,18 @@ t.it("actions have a line and an outcome, but no data", function()
     a.lua:7 socket connect db:1: unreachable
     a.lua:8 error one-shot timer: failed
     a.lua:10 hook route GET /r/:id: 404
-    a.lua:11 read get tail: ok]])
+    a.lua:11 read get tail: ok]]
+  )
 end)
 
 t.it("the trace hides secrets in names", function()
-  local c <close> = start([[mk.kv.set("user/" .. mk.config.get("key"), 1)
+  local c <close> = start(
+    [[mk.kv.set("user/" .. mk.config.get("key"), 1)
     mk.http.get("http://api/" .. mk.config.get("key"):upper())
     mk.http.get(("http://%s.api/"):format(mk.config.get("key")))
-    load("local sesame = ...; sesame('b', 1)")(mk.kv.set)]], SECRET)
+    load("local sesame = ...; sesame('b', 1)")(mk.kv.set)]],
+    SECRET
+  )
   expect_once(c, "[string]:1 write set b: ok")
   expect_once(c, "a.lua:1 write set user/<secret>: ok\na.lua:2 http GET http://api/...: 503")
 end)
@@ -103,10 +118,13 @@ t.it("a failed comparison and a revoked singleton are not successes", function()
     mk.singleton("s", function(held) mk.kv.set("holder", held.key) mk.task.event():wait() end)]]
   t.ok(c:node(1):eval 'return mk.kv.delete((mk.kv.get "holder"))')
   c:run_for(1000)
-  expect_once(c, [[
+  expect_once(
+    c,
+    [[
     a.lua:1 write txn a: ok
     a.lua:2 write txn a: mismatch
-    a.lua:3 hold hold the singleton s: lost]])
+    a.lua:3 hold hold the singleton s: lost]]
+  )
 end)
 
 t.it("a burst of actions postpones the next save", function()
@@ -134,7 +152,9 @@ t.it("a failure of a hot hook has its own record", function()
       has_failed = has_failed or must_fail
       assert(not must_fail, "sesame")
     end, { cmd = "set", name = "h" })]]
-  for i = 1, 50 do t.ok(c:propose("kv", "set", { key = "k", value = i })) end
+  for i = 1, 50 do
+    t.ok(c:propose("kv", "set", { key = "k", value = i }))
+  end
   c:run_for(200)
   expect_once(c, "a.lua:1 hook hook commit/h: failed")
   t.eq(read_trace(c)["a.lua:1 hook hook commit/h: ok"], 50)
@@ -177,7 +197,8 @@ t.it("tasks name their waits and the whole duration", function()
 end)
 
 t.it("logged tables are ordered, bounded and free of secrets", function()
-  local c <close> = start([[
+  local c <close> = start(
+    [[
     local large, wide = {}, {}
     local a = { 1, "x", z = { url = "u:" .. mk.config.get("key") }, Password = { "p" }, token = 7 }
     a["a b"], a[true], a[print] = a, mk.null, 1
@@ -185,10 +206,15 @@ t.it("logged tables are ordered, bounded and free of secrets", function()
     mk.log.info(a, { large = large, wide = wide, deep = { { { { { { 1 } } } } } } })
     local _, err = mk.fs.read "missing"
     require = nil
-    print("err", { err })]], SECRET)
+    print("err", { err })]],
+    SECRET
+  )
   local first, second = table.unpack(call(c, "app_logs").lines)
-  t.eq(first.message, '{[true] = null, 1, "x", Password = "<secret>", ["a b"] = <cycle>, token = 7, '
-    .. 'z = {url = "u:<secret>"}, ...}')
+  t.eq(
+    first.message,
+    '{[true] = null, 1, "x", Password = "<secret>", ["a b"] = <cycle>, token = 7, '
+      .. 'z = {url = "u:<secret>"}, ...}'
+  )
   t.eq({ first.fields.large, first.fields.deep }, { "{<over 1000 entries>}", "{{{{{{...}}}}}}" })
   t.lt(#first.fields.wide, 2500)
   t.match(second.message, "^err {not_found: ")
@@ -197,16 +223,38 @@ end)
 t.it("apps trace filters actions and states what is missing", function()
   local now_us = fake_cli.NOW_MS * 1000
   local function record(key, age_s, outcome)
-    return { "app", { 2, "write", "set", "a:1", "a:9" }, outcome or "ok", key, now_us - age_s * 1000000, 1500,
-      1, 7 }
+    return {
+      "app",
+      { 2, "write", "set", "a:1", "a:9" },
+      outcome or "ok",
+      key,
+      now_us - age_s * 1000000,
+      1500,
+      1,
+      7,
+    }
   end
-  local page = { epoch = 0, next = 3, omitted = 0, pending = {}, discarded = { { "app", now_us - 3e7 } },
-    records = { record("a", 20, "fenced"), record("c", 5), record("b", 10) } }
-  local cli = fake_cli.new { members = { { id = "n1" }, { id = "n2" } },
-    app_trace = function(id) return id == "n1" and page or fake_cli.failure "timeout" end }
+  local page = {
+    epoch = 0,
+    next = 3,
+    omitted = 0,
+    pending = {},
+    discarded = { { "app", now_us - 3e7 } },
+    records = { record("a", 20, "fenced"), record("c", 5), record("b", 10) },
+  }
+  local cli = fake_cli.new {
+    members = { { id = "n1" }, { id = "n2" } },
+    app_trace = function(id)
+      return id == "n1" and page or fake_cli.failure "timeout"
+    end,
+  }
   cli:run("apps trace app --lines=1", "apps trace app --node=n1 --since=15s --until=8s")
-  local restarted = { epoch = now_us, next = 9, discarded = {},
-    records = { page.records[1], record("d", -1, "busy") } }
+  local restarted = {
+    epoch = now_us,
+    next = 9,
+    discarded = {},
+    records = { page.records[1], record("d", -1, "busy") },
+  }
   cli.replies.app_trace, cli.sleeps_max = fake_cli.sequence(page, restarted), 2
   cli:run "apps trace app --node=n1 --since=25s --failed --follow"
   cli:expect [[

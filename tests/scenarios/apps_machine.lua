@@ -7,39 +7,65 @@ t.requires "sim"
 local TRIAL_MS, TIMEOUT_MS = 400, 1000
 
 local function deploy_args(overrides)
-  local args = { name = "app", bundle = "one", hash = "h", origin = "o", trial_ms = TRIAL_MS,
-    timeout_ms = TIMEOUT_MS }
-  for name, value in pairs(overrides or {}) do args[name] = value end
+  local args = {
+    name = "app",
+    bundle = "one",
+    hash = "h",
+    origin = "o",
+    trial_ms = TRIAL_MS,
+    timeout_ms = TIMEOUT_MS,
+  }
+  for name, value in pairs(overrides or {}) do
+    args[name] = value
+  end
   return args
 end
 
-local function history(m, name) return t.ok(m:query("history", { name = name or "app" })) end
+local function history(m, name)
+  return t.ok(m:query("history", { name = name or "app" }))
+end
 
 -- Returns the phase and the states of the nodes, or the outcome of the latest rollout.
 local function summarize(m, name)
   local app = history(m, name)
   local latest = app.versions[#app.versions]
-  if not app.rollout then return latest.failure and "failed: " .. latest.failure or latest.state end
+  if not app.rollout then
+    return latest.failure and "failed: " .. latest.failure or latest.state
+  end
   local words = { app.rollout.phase }
-  for _, node in ipairs(app.rollout.nodes) do words[#words + 1] = node.id .. "=" .. node.state end
+  for _, node in ipairs(app.rollout.nodes) do
+    words[#words + 1] = node.id .. "=" .. node.state
+  end
   return table.concat(words, " ")
 end
 
 -- Converts the words of a step to a command and its arguments.
 local commands = {}
-function commands.plan(...) return "plan", { nodes = { ... } } end
-function commands.claim(node) return "claim", { node = node, incarnation = "process" } end
-function commands.decline(node) return "decline", { node = node } end
-function commands.fail(reason) return "fail", { reason = reason } end
+function commands.plan(...)
+  return "plan", { nodes = { ... } }
+end
+function commands.claim(node)
+  return "claim", { node = node, incarnation = "process" }
+end
+function commands.decline(node)
+  return "decline", { node = node }
+end
+function commands.fail(reason)
+  return "fail", { reason = reason }
+end
 for _, state in ipairs { "loading", "running", "confirmed" } do
-  commands[state] = function(node) return "report", { node = node, state = state } end
+  commands[state] = function(node)
+    return "report", { node = node, state = state }
+  end
 end
 
 -- Performs comma-separated steps, such as "claim a, wait 100, running a", for the rollout with this ID.
 local function perform(m, id, steps)
   for step in steps:gmatch "[^,]+" do
     local words = {}
-    for word in step:gmatch "%S+" do words[#words + 1] = word end
+    for word in step:gmatch "%S+" do
+      words[#words + 1] = word
+    end
     if words[1] == "wait" then
       m.cluster:run_for(tonumber(words[2]))
     else
@@ -134,7 +160,11 @@ t.describe("a rollout", function()
         perform(m, id, row[1])
         t.eq(summarize(m), row[2], "after " .. row[1])
       end
-      t.eq(history(m).current ~= nil, summarize(m) == "accepted", "only an accepted version is current")
+      t.eq(
+        history(m).current ~= nil,
+        summarize(m) == "accepted",
+        "only an accepted version is current"
+      )
     end)
   end
 
@@ -153,7 +183,9 @@ t.describe("a rollout", function()
     end
     for _, expected in ipairs { "abc", "ac", "a", "" } do
       local waiting = ""
-      for name, app in pairs(t.ok(m:query "list")) do waiting = waiting .. (app.rollout and name or "") end
+      for name, app in pairs(t.ok(m:query "list")) do
+        waiting = waiting .. (app.rollout and name or "")
+      end
       t.eq(waiting, expected)
       m.cluster:run_for(330)
     end
@@ -179,10 +211,16 @@ t.describe("the versions of an app", function()
     roll_out(m, "two")
     local third = roll_out(m, "three")
     for i = 4, 12 do
-      perform(m, t.ok(m:propose("deploy", deploy_args { bundle = "broken" .. i })).id, "fail broken")
+      perform(
+        m,
+        t.ok(m:propose("deploy", deploy_args { bundle = "broken" .. i })).id,
+        "fail broken"
+      )
     end
     local numbers = {}
-    for i, version in ipairs(history(m).versions) do numbers[i] = version.version end
+    for i, version in ipairs(history(m).versions) do
+      numbers[i] = version.version
+    end
     t.eq(numbers, { 2, 3, 5, 6, 7, 8, 9, 10, 11, 12 })
     t.err("not_found", m:query("bundle", { id = first.id }))
     t.eq(m:query("bundle", { id = third.id }), "three")
@@ -197,7 +235,12 @@ t.describe("the versions of an app", function()
     t.ok(m:propose("deploy", deploy_args { bundle = "three" }))
     t.eq(m:propose("rollback", { name = "app", version = 1 }), { version = 1, canceled = 3 })
     t.eq(summarize(m), "failed: an administrator canceled the rollout")
-    m:rejects("not_found", "version 3 did not pass its trial", "rollback", { name = "app", version = 3 })
+    m:rejects(
+      "not_found",
+      "version 3 did not pass its trial",
+      "rollback",
+      { name = "app", version = 3 }
+    )
     m:rejects("not_found", "version 4 is not stored", "rollback", { name = "app", version = 4 })
     t.eq(m:propose("rollback", { name = "app", version = 2 }), { version = 2 })
     t.eq(m:propose("rollback", { name = "app" }), { version = 1 })
@@ -207,7 +250,10 @@ t.describe("the versions of an app", function()
     local m <close> = start_machine "apps.sm.lua"
     roll_out(m, "one")
     local id = t.ok(m:propose("deploy", deploy_args { bundle = "two" })).id
-    t.eq(m:propose("deploy", deploy_args { bundle = "two" }), { version = 2, id = id, joined = true })
+    t.eq(
+      m:propose("deploy", deploy_args { bundle = "two" }),
+      { version = 2, id = id, joined = true }
+    )
     t.eq(m:propose("remove", { name = "app", keep = true }), { name = "app" })
     t.eq(m:propose("remove", { name = "app", keep = true }), { name = "app", unchanged = true })
     t.eq(m:query "list", {})
@@ -229,8 +275,12 @@ t.describe("the versions of an app", function()
       t.ok(m:propose("claim", { name = name, id = id, node = "a", incarnation = "1" }))
       t.ok(m:propose("report", { name = name, id = id, node = "a", state = "confirmed" }))
     end
-    for i = 1, 64 do add("app" .. i) end
-    for i = 9, 1, -1 do t.ok(m:propose("remove", { name = "app" .. i, keep = true })) end
+    for i = 1, 64 do
+      add("app" .. i)
+    end
+    for i = 9, 1, -1 do
+      t.ok(m:propose("remove", { name = "app" .. i, keep = true }))
+    end
     t.err("not_found", m:query("history", { name = "app9" }))
     add "new"
     t.ok(m:query("history", { name = "app8" }))
@@ -254,18 +304,30 @@ t.describe("mk.apps", function()
   t.it("rejects invalid arguments", function()
     local m <close> = start_machine "apps.sm.lua"
     for _, case in ipairs {
-      { "invalid app name", { name = "eval" } }, { "invalid app name", { name = "a/b" } },
-      { "app name must be a string", { name = 7 } }, { "1 to 63 bytes", { name = ("a"):rep(64) } },
-      { "bundle must be", { bundle = "" } }, { "hash must be", { hash = ("a"):rep(17) } },
-      { "trial period must be", { trial_ms = -1 } }, { "trial period must be", { trial_ms = 0.5 } },
-      { "timeout_ms must be", { timeout_ms = 24 * 3600 * 1000 + 1 } }, { "typo", { typo = 1 } },
+      { "invalid app name", { name = "eval" } },
+      { "invalid app name", { name = "a/b" } },
+      { "app name must be a string", { name = 7 } },
+      { "1 to 63 bytes", { name = ("a"):rep(64) } },
+      { "bundle must be", { bundle = "" } },
+      { "hash must be", { hash = ("a"):rep(17) } },
+      { "trial period must be", { trial_ms = -1 } },
+      { "trial period must be", { trial_ms = 0.5 } },
+      { "timeout_ms must be", { timeout_ms = 24 * 3600 * 1000 + 1 } },
+      { "typo", { typo = 1 } },
     } do
       m:rejects("rejected", case[1], "deploy", deploy_args(case[2]))
     end
     local id, nodes = t.ok(m:propose("deploy", deploy_args())).id, {}
-    for i = 1, 65 do nodes[i] = "n" .. i end
+    for i = 1, 65 do
+      nodes[i] = "n" .. i
+    end
     m:rejects("rejected", "at most 64 nodes", "plan", { name = "app", id = id, nodes = nodes })
-    m:rejects("rejected", "state must be", "report", { name = "app", id = id, node = "a", state = "up" })
+    m:rejects(
+      "rejected",
+      "state must be",
+      "report",
+      { name = "app", id = id, node = "a", state = "up" }
+    )
     for _, command in ipairs { "fail", "rollback", "remove" } do
       m:rejects("rejected", "typo", command, { name = "app", typo = 1 })
     end
@@ -277,7 +339,9 @@ t.describe("mk.apps", function()
     local m <close> = start_machine "apps.sm.lua"
     for i = 1, 64 do
       t.ok(m:propose("deploy", deploy_args { name = "app" .. i }))
-      if i > 7 and i < 64 then t.ok(m:propose("rollback", { name = "app" .. i })) end
+      if i > 7 and i < 64 then
+        t.ok(m:propose("rollback", { name = "app" .. i }))
+      end
     end
     m:rejects("conflict", "8 rollouts are in progress", "deploy", deploy_args())
     t.ok(m:propose("rollback", { name = "app1" }))
@@ -294,7 +358,9 @@ t.it("bundles of the maximum size stay within the instruction limit", function()
     t.ok(m:propose("plan", { name = "app", id = id, nodes = { "n1" } }))
     t.ok(m:propose("claim", { name = "app", id = id, node = "n1", incarnation = "1" }))
     t.ok(m:propose("report", { name = "app", id = id, node = "n1", state = "running" }))
-    m.cluster:run_until(function() return history(m).rollout.phase == "confirming" end, TIMEOUT_MS)
+    m.cluster:run_until(function()
+      return history(m).rollout.phase == "confirming"
+    end, TIMEOUT_MS)
     t.ok(m:propose("report", { name = "app", id = id, node = "n1", state = "confirmed" }))
     t.eq(summarize(m), "accepted")
   end

@@ -13,7 +13,9 @@ local function it(kinds, name, fn)
   end
 end
 
-local function others(id) return id % 3 + 1, (id + 1) % 3 + 1 end
+local function others(id)
+  return id % 3 + 1, (id + 1) % 3 + 1
+end
 
 local function expect_errors(work, for_ms)
   for _ = 1, for_ms // 500 do
@@ -22,22 +24,26 @@ local function expect_errors(work, for_ms)
   end
 end
 
-it("singleton service", "a node that has failed preempts only after a reset [slow]", function(work, c)
-  work:set_broken(1)
-  work:wait_working(2500)
-  local starts = work:count_starts()
-  c:run_for(5000)
-  t.match(work:problems "warning", "has failed on this node")
-  c:crash(1)
-  c:restart(1)
-  c:run_for(60000)
-  t.eq(work:count_starts(), starts)
-  t.eq(work:problems "error", "")
-  t.ok(not work:problems("warning"):find "has failed")
-  work:set_broken()
-  work:reset()
-  work:wait_working(1000, 1)
-end)
+it(
+  "singleton service",
+  "a node that has failed preempts only after a reset [slow]",
+  function(work, c)
+    work:set_broken(1)
+    work:wait_working(2500)
+    local starts = work:count_starts()
+    c:run_for(5000)
+    t.match(work:problems "warning", "has failed on this node")
+    c:crash(1)
+    c:restart(1)
+    c:run_for(60000)
+    t.eq(work:count_starts(), starts)
+    t.eq(work:problems "error", "")
+    t.ok(not work:problems("warning"):find "has failed")
+    work:set_broken()
+    work:reset()
+    work:wait_working(1000, 1)
+  end
+)
 
 it("singleton", "neither age nor a deployment permits preemption [slow]", function(work, c)
   work:set_broken(1)
@@ -67,16 +73,20 @@ it("singleton", "attempts that last a few seconds do not hide an outage", functi
 end)
 
 for _, case in ipairs { { hang_ms = 2500, known_ms = 11500 }, { hang_ms = 30000, known_ms = 61500 } } do
-  it("singleton", ("hangs of %d ms are a continuous error [slow]"):format(case.hang_ms), function(work, c)
-    t.ok(c:propose("kv", "set", { key = "hang_ms", value = case.hang_ms }))
-    work:set_broken(1)
-    work:set_broken()
-    c:run_for(case.known_ms)
-    expect_errors(work, 70000)
-    t.ok(c:propose("kv", "delete", { key = "hang_ms" }))
-    c:run_for(2 * case.hang_ms + 15000)
-    t.eq(work:problems "error", "")
-  end)
+  it(
+    "singleton",
+    ("hangs of %d ms are a continuous error [slow]"):format(case.hang_ms),
+    function(work, c)
+      t.ok(c:propose("kv", "set", { key = "hang_ms", value = case.hang_ms }))
+      work:set_broken(1)
+      work:set_broken()
+      c:run_for(case.known_ms)
+      expect_errors(work, 70000)
+      t.ok(c:propose("kv", "delete", { key = "hang_ms" }))
+      c:run_for(2 * case.hang_ms + 15000)
+      t.eq(work:problems "error", "")
+    end
+  )
 end
 
 it("singleton service worker", "a failed move returns the work", function(work, c, holder)
@@ -90,7 +100,9 @@ it("singleton service worker", "a failed move returns the work", function(work, 
   end
 end)
 
-it("singleton service worker leader", "a failed drain returns the work, and succeeds after a repair [slow]",
+it(
+  "singleton service worker leader",
+  "a failed drain returns the work, and succeeds after a repair [slow]",
   function(work, c, holder)
     local starts = work:count_starts()
     local tries = work.kind.name and 3 or 4 -- Leader-only work is restarted in place once.
@@ -108,11 +120,16 @@ it("singleton service worker leader", "a failed drain returns the work, and succ
     work:set_broken(others(holder))
     c:run_for(30000)
     t.eq(work:find_working(), nil, "a drained node takes nothing back")
-    t.match(work:problems("error", "remedy"),
-      work.kind.name and "moonkeeper undrain n" .. holder or "undrain")
-  end)
+    t.match(
+      work:problems("error", "remedy"),
+      work.kind.name and "moonkeeper undrain n" .. holder or "undrain"
+    )
+  end
+)
 
-it("singleton service worker leader", "an incomplete drain takes work back late and after a restart",
+it(
+  "singleton service worker leader",
+  "an incomplete drain takes work back late and after a restart",
   function(work, c, holder)
     t.err("timeout", c:drain(holder, 100))
     c:run_for(15000)
@@ -125,7 +142,8 @@ it("singleton service worker leader", "an incomplete drain takes work back late 
     local starts = work:count_starts()
     c:run_for(15000)
     t.eq({ work:count_starts(), work:problems "error" }, { starts, "" })
-  end)
+  end
+)
 
 it("service", "a slow planned stop or start is a warning [slow]", function(work, c)
   work.hosts.stop_ms["nginx.service"], work.hosts.start_ms = 20000, 20000
@@ -148,13 +166,17 @@ it("service vip", "a redirect passes the check", function(work, c)
   t.eq({ work:find_working(), work:count_starts() }, { 1, starts })
 end)
 
-it("service vip worker", "a change of placement restarts the work only to move it", function(work, _, holder)
-  local starts, other = work:count_starts(), others(holder)
-  work:deploy { nodes = { "n" .. holder, "n" .. other } }
-  t.eq({ work:find_working(), work:count_starts() }, { holder, starts })
-  work:deploy { nodes = { "n" .. other } }
-  work:wait_working(5000, other)
-end)
+it(
+  "service vip worker",
+  "a change of placement restarts the work only to move it",
+  function(work, _, holder)
+    local starts, other = work:count_starts(), others(holder)
+    work:deploy { nodes = { "n" .. holder, "n" .. other } }
+    t.eq({ work:find_working(), work:count_starts() }, { holder, starts })
+    work:deploy { nodes = { "n" .. other } }
+    work:wait_working(5000, other)
+  end
+)
 
 it("vip", "a holder that moves down in prefer yields only to a ready node", function(work, c)
   local starts = work:count_starts()
@@ -170,8 +192,10 @@ it("worker", "a restart does not wait for other work to stop [slow]", function(w
   c:program("queue", { stop_ms = 20000 })
   for release = 1, 2 do
     local env = { RELEASE = tostring(release) }
-    work:deploy({ env = env },
-      { name = "queue", argv = { "queue" }, env = env, nodes = { "n" .. holder }, stop_ms = 60000 })
+    work:deploy(
+      { env = env },
+      { name = "queue", argv = { "queue" }, env = env, nodes = { "n" .. holder }, stop_ms = 60000 }
+    )
   end
   local runs = c:programs "web"
   t.le(runs[#runs].started_ms - runs[#runs - 1].ended_ms, 500)
@@ -180,7 +204,9 @@ end)
 it("worker", "a reset ends its backoff, but does not restart it", function(work, c)
   work:set_broken(1, 2, 3)
   c:run_for(20000)
-  c:run_until(function() return not work:find_node() end, 5000, "the backoff")
+  c:run_until(function()
+    return not work:find_node()
+  end, 5000, "the backoff")
   work:set_broken()
   t.eq(work:find_working(), nil)
   work:reset()

@@ -12,8 +12,12 @@ local function commit_value(c, value, least)
     local retry_ms = c:now_ms() + 2000
     while index and c:now_ms() < retry_ms do
       local count, _, bytes = c:committed(index)
-      if count >= least and bytes == value then return index end
-      if count > 0 and bytes ~= value then break end -- overwritten by another leader
+      if count >= least and bytes == value then
+        return index
+      end
+      if count > 0 and bytes ~= value then
+        break
+      end -- overwritten by another leader
       c:run_for(10)
     end
   until c:now_ms() > end_ms
@@ -43,80 +47,95 @@ t.describe("two nodes", function()
     return c
   end
 
-  t.it("start as followers, elect a leader and exchange heartbeats at the configured interval", function(mode)
-    local c <close> = start_two_nodes(mode, { prevote = false })
-    local function role(id) return c:node(id):role() end
-    local function is_bootstrapped() return role(1) ~= "learner" and role(2) ~= "learner" end
-    c:run_until(is_bootstrapped, 1000, "bootstrap completes")
-    if mode ~= "real" then -- A real node may start an election before it is queried.
-      t.eq(role(1), "follower")
-      t.eq(role(2), "follower")
-    end
-    local leader = c:wait_leader(15000)
-    t.gt(#c:events { name = "election_started", node = leader.id }, 0)
-    c:run_until(function() return follows(next_node(c, leader, 1), leader) end, 2000)
-    local before = c:rpcs { node = leader.id, type = "append" }
-    c:run_for(5000)
-    local heartbeats = c:rpcs { node = leader.id, type = "append" } - before
-    t.ge(heartbeats, 4)
-    t.le(heartbeats, 7)
-  end, BOTH)
-
-  t.it("without check-quorum, the leader keeps its term while its follower restarts",
+  t.it(
+    "start as followers, elect a leader and exchange heartbeats at the configured interval",
     function(mode)
-      local c <close> = start_two_nodes(mode, { prevote = false, check_quorum = false })
+      local c <close> = start_two_nodes(mode, { prevote = false })
+      local function role(id)
+        return c:node(id):role()
+      end
+      local function is_bootstrapped()
+        return role(1) ~= "learner" and role(2) ~= "learner"
+      end
+      c:run_until(is_bootstrapped, 1000, "bootstrap completes")
+      if mode ~= "real" then -- A real node may start an election before it is queried.
+        t.eq(role(1), "follower")
+        t.eq(role(2), "follower")
+      end
       local leader = c:wait_leader(15000)
-      local follower, term = next_node(c, leader, 1), leader:term()
-      c:run_until(function() return follows(follower, leader) end, 2000)
-      c:crash(follower.id)
-      c:run_for(6000)
-      t.eq(leader:role(), "leader")
-      t.eq(leader:term(), term)
-      c:restart(follower.id)
-      t.eq(follower:vote().term, term)
-      c:run_until(function() return follows(follower, leader) end, 2500)
-      t.eq(leader:term(), term)
-      c:check()
-    end, BOTH)
+      t.gt(#c:events { name = "election_started", node = leader.id }, 0)
+      c:run_until(function()
+        return follows(next_node(c, leader, 1), leader)
+      end, 2000)
+      local before = c:rpcs { node = leader.id, type = "append" }
+      c:run_for(5000)
+      local heartbeats = c:rpcs { node = leader.id, type = "append" } - before
+      t.ge(heartbeats, 4)
+      t.le(heartbeats, 7)
+    end,
+    BOTH
+  )
+
+  t.it("without check-quorum, the leader keeps its term while its follower restarts", function(mode)
+    local c <close> = start_two_nodes(mode, { prevote = false, check_quorum = false })
+    local leader = c:wait_leader(15000)
+    local follower, term = next_node(c, leader, 1), leader:term()
+    c:run_until(function()
+      return follows(follower, leader)
+    end, 2000)
+    c:crash(follower.id)
+    c:run_for(6000)
+    t.eq(leader:role(), "leader")
+    t.eq(leader:term(), term)
+    c:restart(follower.id)
+    t.eq(follower:vote().term, term)
+    c:run_until(function()
+      return follows(follower, leader)
+    end, 2500)
+    t.eq(leader:term(), term)
+    c:check()
+  end, BOTH)
 
   t.it("with check-quorum, a leader without its follower steps down", function(mode)
     local c <close> = start_two_nodes(mode, {})
     local leader = c:wait_leader(15000)
     c:crash(next_node(c, leader, 1).id)
-    c:run_until(function() return leader:role() ~= "leader" end, 11000)
+    c:run_until(function()
+      return leader:role() ~= "leader"
+    end, 11000)
     t.eq(#c:events { name = "leader_elected", node = leader.id, since_ms = c:now_ms() }, 0)
   end, BOTH)
 
-  t.it("with pre-vote, a lone survivor keeps its term until the other node returns",
-    function(mode)
-      local c <close> = start_two_nodes(mode, { prevote = true })
-      local old = c:wait_leader(15000)
-      local survivor = next_node(c, old, 1)
-      c:run_until(function() return follows(survivor, old) end, 2000)
-      local term = survivor:term()
-      c:crash(old.id)
-      c:run_for(12000)
-      t.eq(survivor:term(), term)
-      t.ok(has_no_leader(c))
-      c:restart(old.id)
-      t.gt(c:wait_leader(15000):term(), term)
-      c:check()
-    end, BOTH)
+  t.it("with pre-vote, a lone survivor keeps its term until the other node returns", function(mode)
+    local c <close> = start_two_nodes(mode, { prevote = true })
+    local old = c:wait_leader(15000)
+    local survivor = next_node(c, old, 1)
+    c:run_until(function()
+      return follows(survivor, old)
+    end, 2000)
+    local term = survivor:term()
+    c:crash(old.id)
+    c:run_for(12000)
+    t.eq(survivor:term(), term)
+    t.ok(has_no_leader(c))
+    c:restart(old.id)
+    t.gt(c:wait_leader(15000):term(), term)
+    c:check()
+  end, BOTH)
 
-  t.it("without pre-vote, a lone survivor increases its term but is never elected",
-    function(mode)
-      local c <close> = start_two_nodes(mode, { prevote = false })
-      local old = c:wait_leader(15000)
-      local survivor, term = next_node(c, old, 1), old:term()
-      local mark = c:now_ms()
-      c:crash(old.id)
-      c:run_for(12000)
-      t.ge(survivor:term(), term + 2)
-      t.eq(#c:events { name = "leader_elected", since_ms = mark }, 0)
-      c:restart(old.id)
-      t.gt(c:wait_leader(15000):term(), term + 2)
-      c:check()
-    end, BOTH)
+  t.it("without pre-vote, a lone survivor increases its term but is never elected", function(mode)
+    local c <close> = start_two_nodes(mode, { prevote = false })
+    local old = c:wait_leader(15000)
+    local survivor, term = next_node(c, old, 1), old:term()
+    local mark = c:now_ms()
+    c:crash(old.id)
+    c:run_for(12000)
+    t.ge(survivor:term(), term + 2)
+    t.eq(#c:events { name = "leader_elected", since_ms = mark }, 0)
+    c:restart(old.id)
+    t.gt(c:wait_leader(15000):term(), term + 2)
+    c:check()
+  end, BOTH)
 end)
 
 t.describe("three nodes", function()
@@ -136,7 +155,9 @@ t.describe("three nodes", function()
     end, 2000)
     c:run_for(2000)
     t.eq(c:leader().id, leader.id)
-    for _, node in ipairs(c:nodes()) do t.eq(node:term(), term) end
+    for _, node in ipairs(c:nodes()) do
+      t.eq(node:term(), term)
+    end
   end, BOTH)
 
   t.it("replace an isolated leader, and elect no leader without a majority", function(mode)
@@ -146,11 +167,15 @@ t.describe("three nodes", function()
     local rest = { next_node(c, first, 1).id, next_node(c, first, 2).id }
     local second = c:wait_leader(5000, { among = rest })
     c:connect(first.id)
-    c:run_until(function() return follows(first, c:leader() or second) end, 6000)
+    c:run_until(function()
+      return follows(first, c:leader() or second)
+    end, 6000)
     second = c:wait_leader()
     c:isolate(second.id)
     c:isolate(next_node(c, second, 1).id)
-    c:run_until(function() return has_no_leader(c) end, 3000)
+    c:run_until(function()
+      return has_no_leader(c)
+    end, 3000)
     c:run_for(2000)
     t.ok(has_no_leader(c))
     c:connect(next_node(c, second, 1).id)
@@ -183,7 +208,9 @@ t.describe("three nodes", function()
     commit_value(c, "103", 2)
     leader = c:wait_leader()
     for id = 1, 3 do
-      if id ~= leader.id then c:isolate(id) end
+      if id ~= leader.id then
+        c:isolate(id)
+      end
     end
     local index = t.ok(leader:submit("104"))
     c:run_for(2000)
@@ -202,7 +229,9 @@ t.describe("three nodes", function()
     commit_value(c, "103", 2)
     c:isolate(c:leader().id)
     local accepted = {}
-    for _, node in ipairs(c:nodes()) do accepted[#accepted + 1] = node:submit("104") end
+    for _, node in ipairs(c:nodes()) do
+      accepted[#accepted + 1] = node:submit("104")
+    end
     c:run_for(2000)
     for _, index in ipairs(accepted) do
       local _, _, bytes = c:committed(index)
@@ -218,7 +247,9 @@ t.describe("three nodes", function()
     commit_value(c, "101", 3)
     local lost = next_node(c, c:leader(), 1)
     c:isolate(lost.id)
-    for i = 102, 105 do commit_value(c, tostring(i), 2) end
+    for i = 102, 105 do
+      commit_value(c, tostring(i), 2)
+    end
     c:connect(lost.id)
     commit_value(c, "106", 3)
     commit_value(c, "107", 3)
@@ -241,7 +272,9 @@ t.describe("three nodes", function()
     t.ok(c:propose("kv", "set", { key = "x", value = 2 }))
     t.ok(c:remove(wiped))
     t.ok(c:add(wiped, { timeout_ms = 10000 }))
-    c:run_until(function() return c:node(wiped):role() == "follower" end, 5000, "promotion to voter")
+    c:run_until(function()
+      return c:node(wiped):role() == "follower"
+    end, 5000, "promotion to voter")
     c:check()
   end, BOTH)
 
@@ -250,7 +283,9 @@ t.describe("three nodes", function()
     commit_value(c, "101", 3)
     local first = c:leader()
     c:isolate(first.id)
-    for i = 102, 104 do t.ok(first:submit(i .. " of the failed leader")) end
+    for i = 102, 104 do
+      t.ok(first:submit(i .. " of the failed leader"))
+    end
     local index = commit_value(c, "103", 2)
     local second = c:wait_leader(5000)
     t.ne(second.id, first.id)
@@ -268,7 +303,9 @@ t.describe("three nodes", function()
     local c <close> = start_three_nodes(mode)
     local index = commit_value(c, "101", 3)
     t.ok(c:propose("kv", "set", { key = "a", value = "kept" }))
-    for id = 1, 3 do c:crash(id, { host = id == 2 }) end
+    for id = 1, 3 do
+      c:crash(id, { host = id == 2 })
+    end
     c:start()
     commit_value(c, "102", 3)
     local _, _, bytes = c:committed(index)
@@ -300,13 +337,17 @@ t.describe("five nodes", function()
     local first = c:wait_leader()
     local others = {}
     for id = 1, 5 do
-      if id ~= first.id then others[#others + 1] = id end
+      if id ~= first.id then
+        others[#others + 1] = id
+      end
     end
     c:pause(first.id)
     local second = c:wait_leader(5000, { among = others })
     t.ok(second:propose("kv", "set", { key = "x", value = 1 }))
     c:resume(first.id)
-    c:run_until(function() return first:role() == "follower" end, 3000)
+    c:run_until(function()
+      return first:role() == "follower"
+    end, 3000)
     t.eq(t.ok(first:query("kv", "get", { key = "x" })).value, 1)
     c:check()
   end, BOTH)
@@ -331,8 +372,12 @@ end)
 
 t.describe("a cluster", function()
   t.it("has settled when the first leader is reported", function(mode)
-    local c <close> = t.cluster { n = 3, mode = mode, election_ms = { 10000, 11000 },
-      scripts = { "tests/scenarios/scripts/slow_start.lua" } }
+    local c <close> = t.cluster {
+      n = 3,
+      mode = mode,
+      election_ms = { 10000, 11000 },
+      scripts = { "tests/scenarios/scripts/slow_start.lua" },
+    }
     c:start()
     local leader = c:wait_leader(30000)
     for _, node in ipairs(c:nodes()) do
@@ -342,7 +387,8 @@ t.describe("a cluster", function()
   end, { modes = { "real" } })
 
   t.it("reports the cause of a startup failure", function(mode)
-    local c <close> = t.cluster { n = 1, mode = mode, scripts = { "tests/scenarios/scripts/nowhere.lua" } }
+    local c <close> =
+      t.cluster { n = 1, mode = mode, scripts = { "tests/scenarios/scripts/nowhere.lua" } }
     local started, message = pcall(c.start, c)
     t.eq(started, false)
     t.match(tostring(message), "nowhere.lua")
@@ -378,7 +424,8 @@ t.describe("a node", function()
 
   t.it("starts from a preset log and repairs conflicting follower logs", function(mode)
     local c <close> = t.cluster {
-      n = 3, mode = mode,
+      n = 3,
+      mode = mode,
       logs = { { 1, 1, 2, 2 }, { 1, 1, 2, 2, 3, 3 }, { 1, 1, 4 } },
     }
     c:start(1)
@@ -387,8 +434,12 @@ t.describe("a node", function()
     t.eq(leader.id, 3)
     local index = commit_value(c, "new", 2)
     c:start(2)
-    c:run_until(function() return c:node(2):last_applied() >= index end, 5000)
-    for at = 1, index do t.eq(c:node(2):log(at).term, leader:log(at).term) end
+    c:run_until(function()
+      return c:node(2):last_applied() >= index
+    end, 5000)
+    for at = 1, index do
+      t.eq(c:node(2):log(at).term, leader:log(at).term)
+    end
     c:check()
   end, BOTH)
 end)

@@ -21,7 +21,9 @@ local function errors(c)
   return table.concat(codes, " "), table.concat(causes, "\n")
 end
 
-local function set(c, key, value) t.ok(c:propose("kv", "set", { key = key, value = value })) end
+local function set(c, key, value)
+  t.ok(c:propose("kv", "set", { key = key, value = value }))
+end
 
 local function start()
   local c = t.cluster { n = 1, snapshot = { keep_entries = 0, hold_bytes = 0 } }
@@ -34,11 +36,25 @@ end
 
 -- ---- every function ------------------------------------------------------------------------------
 
-local function write(c) set(c, "k", 1) end
-local function request(c) core.spawn(function() c:node(1):http("GET", "/x") end) end
-local function command(c) core.spawn(function() c:node(1):call("app", "x") end) end
-local function drain(c) c:drain(1, 100) end
-local function remove(c) t.ok(c:remove_app "app") end
+local function write(c)
+  set(c, "k", 1)
+end
+local function request(c)
+  core.spawn(function()
+    c:node(1):http("GET", "/x")
+  end)
+end
+local function command(c)
+  core.spawn(function()
+    c:node(1):call("app", "x")
+  end)
+end
+local function drain(c)
+  c:drain(1, 100)
+end
+local function remove(c)
+  t.ok(c:remove_app "app")
+end
 
 local function change(c, config)
   config.list = { { name = "a", nodes = { "n1" } } }
@@ -49,21 +65,53 @@ end
 -- the function is called again, the errors in `status`, and the state of an unsuccessful deployment.
 -- `trigger` causes the call. The use follows the deployment, unless it `is_early`.
 local TABLE = {
-  { "mk.on fn", "mk.on('leader_elected', fn, { replay = true })",
-    "again hook_failing", "again hook_failing" },
-  { "mk.HookOptions on_gap", "mk.on('commit', function() end, { on_gap = fn, from_index = 1 })",
-    "again hook_failing", "again hook_failing", is_compacted = true },
+  {
+    "mk.on fn",
+    "mk.on('leader_elected', fn, { replay = true })",
+    "again hook_failing",
+    "again hook_failing",
+  },
+  {
+    "mk.HookOptions on_gap",
+    "mk.on('commit', function() end, { on_gap = fn, from_index = 1 })",
+    "again hook_failing",
+    "again hook_failing",
+    is_compacted = true,
+  },
   { "mk.kv.follow fn", "mk.kv.follow('k', fn)", "again hook_failing", "once hook_failing" },
   { "mk.health.monitor check", "mk.health.monitor(fn)", "again hook_failing", "once hook_failing" },
   { "mk.timer.every fn", "mk.timer.every(500, fn)", "again hook_failing", "once" },
-  { "mk.kv.subscribe fn", "mk.kv.subscribe('s', 'k', fn)", "again hook_failing", "once", trigger = write },
-  { "mk.while_leader fn", "mk.while_leader('w', function() fn() idle() end)",
-    "again leader_work_failed", "once" },
-  { "mk.singleton fn", "mk.singleton('s', function() fn() idle() end)", "again app_report", "once" },
-  { "mk.SingletonOptions check", "mk.singleton('s', idle, { check = function() return fn() or true end })",
-    "again app_report", "again app_report" },
-  { "mk.SingletonOptions prepare", "mk.singleton('s', idle, { prepare = fn, check = mk.info })",
-    "again app_report", "once app_report" },
+  {
+    "mk.kv.subscribe fn",
+    "mk.kv.subscribe('s', 'k', fn)",
+    "again hook_failing",
+    "once",
+    trigger = write,
+  },
+  {
+    "mk.while_leader fn",
+    "mk.while_leader('w', function() fn() idle() end)",
+    "again leader_work_failed",
+    "once",
+  },
+  {
+    "mk.singleton fn",
+    "mk.singleton('s', function() fn() idle() end)",
+    "again app_report",
+    "once",
+  },
+  {
+    "mk.SingletonOptions check",
+    "mk.singleton('s', idle, { check = function() return fn() or true end })",
+    "again app_report",
+    "again app_report",
+  },
+  {
+    "mk.SingletonOptions prepare",
+    "mk.singleton('s', idle, { prepare = fn, check = mk.info })",
+    "again app_report",
+    "once app_report",
+  },
 
   -- The caller receives the error. Here, it is a task that does not catch it.
   { "mk.task.scope fn", "spawn(mk.task.scope, fn)", "once task_died", "once" },
@@ -71,31 +119,75 @@ local TABLE = {
   { "mk.task.map fn", "spawn(mk.task.map, { 1 }, 1, fn)", "once task_died", "once" },
   { "mk.task.try fn", "spawn(mk.task.try, fn)", "once", "once" },
   { "mk.lock.with fn", "spawn(mk.lock.with, 'l', {}, fn)", "once task_died", "once" },
-  { "mk.TaskEvent:wait_until condition", "spawn(function() mk.task.event():wait_until(fn) end)",
-    "once task_died", "once" },
+  {
+    "mk.TaskEvent:wait_until condition",
+    "spawn(function() mk.task.event():wait_until(fn) end)",
+    "once task_died",
+    "once",
+  },
 
   -- A client or an operator receives the error.
   { "mk.http.route fn", "mk.http.route('GET', '/x', fn)", "once", "once", trigger = request },
-  { "mk.RouteResponse body", "mk.http.route('GET', '/x', function() return { body = fn } end)",
-    "once", "once", trigger = request },
-  { "mk.cluster.handle fn", "mk.cluster.handle('x', fn) spawn(mk.cluster.call, 'n1', 'x')", "once", "once" },
+  {
+    "mk.RouteResponse body",
+    "mk.http.route('GET', '/x', function() return { body = fn } end)",
+    "once",
+    "once",
+    trigger = request,
+  },
+  {
+    "mk.cluster.handle fn",
+    "mk.cluster.handle('x', fn) spawn(mk.cluster.call, 'n1', 'x')",
+    "once",
+    "once",
+  },
   { "mk.command fn", "mk.command('x', fn, { help = 'Fail' })", "once", "once", trigger = command },
   { "mk.on_drain fn", "mk.on_drain(fn)", "again", "once", trigger = drain },
-  { "mk.Queue:define definition", "q = mk.queue 'q' q:define('k', fn) spawn(q.submit, q, 'k')",
-    "once", "once" },
-  { "mk.Queue:define kind", "q = mk.queue 'q' q:define { k = fn } spawn(q.submit, q, 'k')", "once", "once" },
+  {
+    "mk.Queue:define definition",
+    "q = mk.queue 'q' q:define('k', fn) spawn(q.submit, q, 'k')",
+    "once",
+    "once",
+  },
+  {
+    "mk.Queue:define kind",
+    "q = mk.queue 'q' q:define { k = fn } spawn(q.submit, q, 'k')",
+    "once",
+    "once",
+  },
 
   -- The deployment receives the error.
-  { "mk.ConfigRule check", "mk.config.declare { use = { type = 'string', check = fn }, "
-    .. "hangs = { type = 'boolean' }, is_early = { type = 'boolean' }, list = { type = 'table' } }",
-    "once rejected", "once", is_early = true },
-  { "mk.health.on_trial_end fn", "mk.health.on_trial_end(fn)", "once rejected", "again pending",
-    trial_ms = 500 },
+  {
+    "mk.ConfigRule check",
+    "mk.config.declare { use = { type = 'string', check = fn }, "
+      .. "hangs = { type = 'boolean' }, is_early = { type = 'boolean' }, list = { type = 'table' } }",
+    "once rejected",
+    "once",
+    is_early = true,
+  },
+  {
+    "mk.health.on_trial_end fn",
+    "mk.health.on_trial_end(fn)",
+    "once rejected",
+    "again pending",
+    trial_ms = 500,
+  },
   { "mk.on_reload fn", "mk.on_reload(fn)", "once", "once", trigger = change },
-  { "mk.config.on_change fn", "mk.config.on_change(fn)", "once rejected", "once", trigger = change },
+  {
+    "mk.config.on_change fn",
+    "mk.config.on_change(fn)",
+    "once rejected",
+    "once",
+    trigger = change,
+  },
   { "mk.ReconcileActions check", "reconcile 'check'", "once rejected", "once", trigger = change },
-  { "mk.ReconcileActions start", "reconcile 'start'", "again rejected", "once",
-    trigger = change }, -- The second call restores the previous entry.
+  {
+    "mk.ReconcileActions start",
+    "reconcile 'start'",
+    "again rejected",
+    "once",
+    trigger = change,
+  }, -- The second call restores the previous entry.
   { "mk.ReconcileActions stop", "reconcile 'stop'", "once rejected", "once", trigger = change },
   { "mk.ReconcileActions update", "reconcile 'update'", "once rejected", "once", trigger = change },
   { "mk.ReconcileActions place", "reconcile 'place'", "once rejected", "once", trigger = change },
@@ -107,33 +199,60 @@ local TABLE = {
   { "mk.task.defer fn", "spawn(mk.task.defer, fn)", "once task_died", "once task_died" },
   { "mk.timer.after fn", "mk.timer.after(100, fn)", "once", "once" },
   { "mk.on_remove fn", "mk.on_remove(fn)", "once", "once", trigger = remove },
-  { "mk.ExecOptions on_output", "spawn(mk.exec.run, { 'echo' }, { on_output = fn })", "once", "once" },
+  {
+    "mk.ExecOptions on_output",
+    "spawn(mk.exec.run, { 'echo' }, { on_output = fn })",
+    "once",
+    "once",
+  },
 }
 
 local function list_declared()
-  local function read(path) return (t.ok(core.request("read_source", path))) end
-  local environment = { io = { lines = function(path) return read(path):gmatch "[^\n]+" end } }
-  local parse = t.ok(load(read "tests/types/declarations.lua", "=declarations", "t",
-    setmetatable(environment, { __index = _G })))
+  local function read(path)
+    return (t.ok(core.request("read_source", path)))
+  end
+  local environment = {
+    io = {
+      lines = function(path)
+        return read(path):gmatch "[^\n]+"
+      end,
+    },
+  }
+  local parse = t.ok(
+    load(
+      read "tests/types/declarations.lua",
+      "=declarations",
+      "t",
+      setmetatable(environment, { __index = _G })
+    )
+  )
   local classes, aliases = parse "lua/moonkeeper/meta/moonkeeper.lua"
   local found = {}
   local function search(name, union)
     for _, part in ipairs(union) do
-      if part.name == "function" then found[name] = true end
+      if part.name == "function" then
+        found[name] = true
+      end
       search(name, part.value or aliases[part.name] or {})
-      for field, inner in pairs(part.fields or {}) do search(name .. " " .. field, inner) end
+      for field, inner in pairs(part.fields or {}) do
+        search(name .. " " .. field, inner)
+      end
     end
   end
   for name, class in pairs(classes) do
     search(name, { { fields = class.fields } })
-    for _, fn in pairs(class.functions) do search(fn.name, { { fields = fn.parameters } }) end
+    for _, fn in pairs(class.functions) do
+      search(fn.name, { { fields = fn.parameters } })
+    end
   end
   return found
 end
 
 t.it("the table has every parameter and option that takes a function", function()
   local listed = {}
-  for _, row in ipairs(TABLE) do listed[row[1]] = true end
+  for _, row in ipairs(TABLE) do
+    listed[row[1]] = true
+  end
   t.eq(listed, list_declared())
 end)
 
@@ -146,7 +265,9 @@ local function check_row(row, hangs, expected)
   local config = { use = row[2], hangs = hangs, list = { { name = "a" } }, is_early = row.is_early }
   t.ok(c:deploy("app", SCRIPT, { config = config, trial_ms = row.trial_ms or 0, wait = false }))
   c:run_for(1000)
-  if row.trigger then row.trigger(c, config) end
+  if row.trigger then
+    row.trigger(c, config)
+  end
   c:run_for(7000)
   local early = errors(c)
   c:run_for(hangs and 90000 or 6000)
@@ -161,21 +282,35 @@ local function check_row(row, hangs, expected)
     outcome[#outcome + 1] = "rejected"
   end
   t.eq(table.concat(outcome, " "), expected)
-  if codes == "" or codes == "task_died" then return end
-  if codes ~= "app_report" then t.eq(early, "") end -- A singleton without a usable node is reported sooner.
-  if not hangs then t.match(causes, "broken.*callback.lua:9") end
+  if codes == "" or codes == "task_died" then
+    return
+  end
+  if codes ~= "app_report" then
+    t.eq(early, "")
+  end -- A singleton without a usable node is reported sooner.
+  if not hangs then
+    t.match(causes, "broken.*callback.lua:9")
+  end
   c:node(1):call("app", "repair")
-  c:run_until(function() return errors(c) == "" end, 40000, "the end of the error")
+  c:run_until(function()
+    return errors(c) == ""
+  end, 40000, "the end of the error")
 end
 
 for _, row in ipairs(TABLE) do
-  t.it(row[1] .. " raises an error [slow]", function() check_row(row, false, row[3]) end)
-  t.it(row[1] .. " hangs [slow]", function() check_row(row, true, row[4]) end, { timeout_ms = 200000 })
+  t.it(row[1] .. " raises an error [slow]", function()
+    check_row(row, false, row[3])
+  end)
+  t.it(row[1] .. " hangs [slow]", function()
+    check_row(row, true, row[4])
+  end, { timeout_ms = 200000 })
 end
 
 -- ---- details -------------------------------------------------------------------------------------
 
-local function eval(c, source) return (c:node(1):eval(source)) end
+local function eval(c, source)
+  return (c:node(1):eval(source))
+end
 
 local function deploy(c, use, trial_ms)
   return c:deploy("app", SCRIPT, { config = { use = use }, trial_ms = trial_ms or 0 })
@@ -208,16 +343,19 @@ for name, use in pairs {
   ["mk.kv.follow"] = "mk.kv.follow('k', once)",
   on_output = "mk.exec.run({ 'echo' }, { on_output = once })",
 } do
-  t.it(("a single failure of %s fails a trial, and is otherwise a warning [slow]"):format(name), function()
-    local c <close> = start()
-    local source = "local function once() if not is_done then is_done = true fn() end end " .. use
-    t.match(tostring(select(2, deploy(c, source, 2000))), "broken.*callback.lua:9")
-    t.ok(deploy(c, source))
-    c:run_for(12000)
-    local problems = t.ok(c:node(1):status()).problems
-    t.eq({ #problems, problems[1].severity, #c:events { name = "error" } }, { 1, "warning", 2 })
-    t.match(problems[1].cause, "broken.*callback.lua:9")
-  end)
+  t.it(
+    ("a single failure of %s fails a trial, and is otherwise a warning [slow]"):format(name),
+    function()
+      local c <close> = start()
+      local source = "local function once() if not is_done then is_done = true fn() end end " .. use
+      t.match(tostring(select(2, deploy(c, source, 2000))), "broken.*callback.lua:9")
+      t.ok(deploy(c, source))
+      c:run_for(12000)
+      local problems = t.ok(c:node(1):status()).problems
+      t.eq({ #problems, problems[1].severity, #c:events { name = "error" } }, { 1, "warning", 2 })
+      t.match(problems[1].cause, "broken.*callback.lua:9")
+    end
+  )
 end
 
 t.describe("mk.kv.follow [slow]", function()
@@ -252,7 +390,10 @@ t.describe("mk.kv.follow [slow]", function()
 
   t.it("reports an error with several lines on one line", function()
     local c <close> = start()
-    eval(c, [[follower = mk.task.spawn(mk.kv.follow, "p/", function() error("one\r\n  two\n") end)]])
+    eval(
+      c,
+      [[follower = mk.task.spawn(mk.kv.follow, "p/", function() error("one\r\n  two\n") end)]]
+    )
     c:run_for(11000)
     t.match(select(2, errors(c)), "^[^\n]*keeps failing: [^\n]*one two[^\n]*$")
   end)
@@ -278,7 +419,7 @@ t.describe("mk.kv.follow [slow]", function()
     c:run_for(11000)
     eval(c, "broken.a = nil")
     c:run_for(3000)
-    t.match(select(2, errors(c)), "keeps failing for \"b\": .*b is broken")
+    t.match(select(2, errors(c)), 'keeps failing for "b": .*b is broken')
     eval(c, "follower:cancel()")
     c:run_for(1000)
     t.eq(errors(c), "")
@@ -307,23 +448,34 @@ t.describe("a repeating timer [slow]", function()
   -- first and the last second with an error.
   local function observe(durations_ms)
     local c <close> = start()
-    c:node(1):eval([[
+    c:node(1):eval(
+      [[
       local durations_ms = ...
       mk.timer.every(100, function()
         mk.task.sleep(table.remove(durations_ms, 1) or math.huge)
         error "broken"
-      end)]], durations_ms)
+      end)]],
+      durations_ms
+    )
     local first, last
     for second = 1, 55 do
       c:run_for(1000)
-      if errors(c) ~= "" then first, last = first or second, second end
+      if errors(c) ~= "" then
+        first, last = first or second, second
+      end
     end
     return { first, last }
   end
 
-  t.it("is no error after one failure, however slow", function() t.eq(observe { 15000 }, {}) end)
-  t.it("is no error after a short outage", function() t.eq(observe { 1000, 1000, 1000 }, {}) end)
-  t.it("forgets a failure once a call has lasted", function() t.eq(observe { 1000, 12000 }, {}) end)
+  t.it("is no error after one failure, however slow", function()
+    t.eq(observe { 15000 }, {})
+  end)
+  t.it("is no error after a short outage", function()
+    t.eq(observe { 1000, 1000, 1000 }, {})
+  end)
+  t.it("forgets a failure once a call has lasted", function()
+    t.eq(observe { 1000, 12000 }, {})
+  end)
   t.it("is an error until a call has run 10 s longer than the last failed one", function()
     t.eq(observe { 12000, 12000 }, { 25, 46 })
   end)

@@ -12,21 +12,31 @@ end
 
 for _, scope in ipairs {
   { "leader-only work", "mk.while_leader('w', work)", "mk.raft.transfer_leadership()" },
-  { "a subscription", "mk.kv.subscribe('s', 'k', work) mk.task.sleep(500) mk.kv.set('k', 1)",
-    "mk.raft.transfer_leadership()" },
+  {
+    "a subscription",
+    "mk.kv.subscribe('s', 'k', work) mk.task.sleep(500) mk.kv.set('k', 1)",
+    "mk.raft.transfer_leadership()",
+  },
   { "a singleton", "s = mk.singleton('s', work)", "s:stop()" },
-  { "a message handler", "mk.cluster.handle('h', work)", "mk.cluster.call(mk.info().id, 'h', 1, 100)" },
+  {
+    "a message handler",
+    "mk.cluster.handle('h', work)",
+    "mk.cluster.call(mk.info().id, 'h', 1, 100)",
+  },
   { "with_timeout", "", "mk.task.with_timeout(100, work)" },
 } do
   t.it("the code is canceled in " .. scope[1], function()
     local c <close>, leader = start()
-    t.eq(t.ok(leader:eval(([[
+    t.eq(
+      t.ok(leader:eval(([[
       local codes, s = {}
       local function work()
         while true do table.insert(codes, select(2, pcall(mk.task.sleep, 60000)).code) end
       end
       %s mk.task.sleep(1000) %s mk.task.sleep(500)
-      return codes]]):format(scope[2], scope[3]))), { "canceled" })
+      return codes]]):format(scope[2], scope[3]))),
+      { "canceled" }
+    )
     c:wait_leader()
   end)
 end
@@ -34,7 +44,8 @@ end
 t.it("a waiting function raises the cancellation even if it need not wait", function()
   local c <close>, leader = start()
   c:program("true", { run_ms = 1 })
-  t.eq(t.ok(leader:eval [[
+  t.eq(
+    t.ok(leader:eval [[
     local event, channel, child = mk.task.event(), mk.task.channel(2), mk.task.spawn(os.time)
     local lease, watch = mk.lease.grant(5000), mk.kv.watch "k"
     local process, tcp, udp = mk.exec.spawn({ "true" }, { stdout = "capture" }), mk.net.tcp(), mk.net.udp()
@@ -57,16 +68,44 @@ t.it("a waiting function raises the cancellation even if it need not wait", func
         if ok or err.code ~= "canceled" then table.insert(wrong, i) end
       end)
     end
-    return wrong]]), {})
+    return wrong]]),
+    {}
+  )
 end)
 
-local function wait() mk.task.sleep(1000) end
+local function wait()
+  mk.task.sleep(1000)
+end
 
 for _, loop in ipairs {
-  { "mk.task.try", 0, function() mk.task.try(wait) end },
-  { "xpcall", 1, function() xpcall(wait, tostring) end },
-  { "coroutine.resume", 1, function() coroutine.resume(coroutine.create(wait)) end },
-  { "nested calls of pcall", 2, function() pcall(pcall, wait) end },
+  {
+    "mk.task.try",
+    0,
+    function()
+      mk.task.try(wait)
+    end,
+  },
+  {
+    "xpcall",
+    1,
+    function()
+      xpcall(wait, tostring)
+    end,
+  },
+  {
+    "coroutine.resume",
+    1,
+    function()
+      coroutine.resume(coroutine.create(wait))
+    end,
+  },
+  {
+    "nested calls of pcall",
+    2,
+    function()
+      pcall(pcall, wait)
+    end,
+  },
 } do
   t.it("a cancellation ends a loop around " .. loop[1], function()
     local rounds = 0
@@ -84,7 +123,9 @@ t.it("a cancellation ends recursive retries", function()
   local depth = 0
   local function retry()
     depth = depth + 1
-    if not pcall(wait) then retry() end
+    if not pcall(wait) then
+      retry()
+    end
   end
   mk.task.with_timeout(1, retry)
   t.eq(depth, 17)
@@ -92,12 +133,20 @@ end)
 
 t.it("cleanup code can catch the cancellation at each step, and other errors repeatedly", function()
   local caught = 0
-  local function attempt(fn) caught = caught + (pcall(fn) and 0 or 1) end
+  local function attempt(fn)
+    caught = caught + (pcall(fn) and 0 or 1)
+  end
   mk.task.with_timeout(1, function()
-    mk.task.defer(function() for _ = 1, 3 do attempt(error) end end)
+    mk.task.defer(function()
+      for _ = 1, 3 do
+        attempt(error)
+      end
+    end)
     attempt(wait)
     attempt(wait)
-    for _ = 1, 3 do attempt(error) end
+    for _ = 1, 3 do
+      attempt(error)
+    end
     wait()
   end)
   t.eq(caught, 8)
@@ -123,8 +172,10 @@ t.it("daemons stop after the other tasks, including one that has outlived its pa
 end)
 
 for _, read in ipairs {
-  { "a blocking query",
-    "mk.raft.query('kv', 'get', { key = 'k' }, { changed_from = version, timeout_ms = 60000 })" },
+  {
+    "a blocking query",
+    "mk.raft.query('kv', 'get', { key = 'k' }, { changed_from = version, timeout_ms = 60000 })",
+  },
   { "a query of a future index", "mk.kv.get('k', { index = 1000, timeout_ms = 60000 })" },
   { "a list at a future index", "mk.kv.list('k', { index = 1000, timeout_ms = 60000 })" },
   { "a poll for changes", "require('moonkeeper.core').changes('k', version + 1, 60000)" },
@@ -142,27 +193,33 @@ for _, read in ipairs {
       assert(not survivor:is_done())
       survivor:cancel()
       return true]]):format(read[2])))
-    for id = 1, 3 do t.eq(c:node(id):eval "return (assert(mk.kv.get 'k'))", 1) end
+    for id = 1, 3 do
+      t.eq(c:node(id):eval "return (assert(mk.kv.get 'k'))", 1)
+    end
   end)
 end
 
-t.it("a read that waits for a leader stops counting as pending when its task is canceled", function()
-  local c <close> = t.cluster { n = 3, limits = { pending = 16 } }
-  c:start()
-  c:wait_leader()
-  c:stop(2)
-  c:stop(3)
-  t.ok(c:node(1):eval [[
+t.it(
+  "a read that waits for a leader stops counting as pending when its task is canceled",
+  function()
+    local c <close> = t.cluster { n = 3, limits = { pending = 16 } }
+    c:start()
+    c:wait_leader()
+    c:stop(2)
+    c:stop(3)
+    t.ok(c:node(1):eval [[
     for _ = 1, 200 do
       assert(not mk.task.with_timeout(5, function() return assert(mk.raft.barrier(60000)) end))
     end
     return true]])
-end)
+  end
+)
 
 t.it("a list that is canceled before its first page arrives leaves no cursor", function()
   local c <close> = t.cluster { n = 1, limits = { range_bytes = 1 << 20 } }
   c:start()
-  t.eq(t.ok(c:wait_leader():eval [[
+  t.eq(
+    t.ok(c:wait_leader():eval [[
     for i = 1, 30 do assert(mk.kv.set("k" .. i, ("x"):rep(60000))) end
     for _ = 1, 1000 do
       local list = mk.task.spawn(mk.kv.list, "k")
@@ -170,5 +227,7 @@ t.it("a list that is canceled before its first page arrives leaves no cursor", f
       list:cancel()
       assert(mk.kv.get "other" == nil)
     end
-    return #assert(mk.kv.list "k")]]), 30)
+    return #assert(mk.kv.list "k")]]),
+    30
+  )
 end, { seeds = 1 })

@@ -13,16 +13,24 @@ local disk, refused, problems, scrub, checked_file, kept_files
 local function restart()
   local core = fakes.extend("moonkeeper.core", { fs = {}, spawn_work = mk.task.spawn })
   local host = { INSPECT_PREFIX = "" }
-  function core.fs.read(path) return disk[path], not disk[path] and { code = "not_found" } or nil end
+  function core.fs.read(path)
+    return disk[path], not disk[path] and { code = "not_found" } or nil
+  end
   function core.fs.write(path, data)
     mk.task.sleep(10)
-    if path == refused then return nil, "disk full" end
+    if path == refused then
+      return nil, "disk full"
+    end
     disk[path] = data
     return true
   end
   core.fs.remove = core.fs.write
-  function core.handle(_, handler) scrub = handler end
-  function host.set_problem(code, _, cause) problems[code] = cause and true end
+  function core.handle(_, handler)
+    scrub = handler
+  end
+  function host.set_problem(code, _, cause)
+    problems[code] = cause and true
+  end
   local replacements = { ["moonkeeper.core"] = core, ["moonkeeper.apps.host"] = host }
   problems, refused = {}, nil
   checked_file = fakes.require("moonkeeper.checked_file", replacements)
@@ -80,7 +88,9 @@ it("a file of release 0.5 gets a copy only if it is usable", function()
 end)
 
 it("a scrub waits for a write", function()
-  mk.task.spawn(function() kept_files.write(PATH, "new") end)
+  mk.task.spawn(function()
+    kept_files.write(PATH, "new")
+  end)
   mk.task.sleep(15)
   t.eq({ scrub().repaired, disk[PATH] }, { {}, "new" })
 end)

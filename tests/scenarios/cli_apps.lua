@@ -5,19 +5,36 @@ local t = require "moonkeeper.test"
 
 t.requires "sim"
 
-local failure, sequence, status, NOW_MS = fake_cli.failure, fake_cli.sequence, fake_cli.status,
-  fake_cli.NOW_MS
+local failure, sequence, status, NOW_MS =
+  fake_cli.failure, fake_cli.sequence, fake_cli.status, fake_cli.NOW_MS
 
 local function version(number, state, fields)
-  local record = { version = number, id = 10 * number, state = state, hash = "h" .. number, bytes = 99,
-    origin = "app.lua", wall_ms = NOW_MS }
-  for name, value in pairs(fields or {}) do record[name] = value end
+  local record = {
+    version = number,
+    id = 10 * number,
+    state = state,
+    hash = "h" .. number,
+    bytes = 99,
+    origin = "app.lua",
+    wall_ms = NOW_MS,
+  }
+  for name, value in pairs(fields or {}) do
+    record[name] = value
+  end
   return record
 end
 
 local function running(number, kind)
-  return { { app = "app", kind = kind or "deployed", version = number, state = "running", hash = "h",
-    path = "p" } }
+  return {
+    {
+      app = "app",
+      kind = kind or "deployed",
+      version = number,
+      state = "running",
+      hash = "h",
+      path = "p",
+    },
+  }
 end
 
 local function bundle(config, files)
@@ -27,36 +44,61 @@ end
 -- Returns a session in which all nodes run this version of the app, or none.
 local function new_cli(number, primitives)
   local apps = number and running(number) or {}
-  return fake_cli.new({ status = status("n1", { apps = apps }), ["status n2"] = status("n2", { apps = apps }),
-    ["status n3"] = status("n3", { apps = apps }), members = { { id = "n2" }, { id = "n1" } }, load = true,
-    ["mk.apps bundle"] = bundle {}, ["kv subscriptions"] = { { app = "app", name = "s" },
-      { app = "b", name = "t" } },
+  return fake_cli.new({
+    status = status("n1", { apps = apps }),
+    ["status n2"] = status("n2", { apps = apps }),
+    ["status n3"] = status("n3", { apps = apps }),
+    members = { { id = "n2" }, { id = "n1" } },
+    load = true,
+    ["mk.apps bundle"] = bundle {},
+    ["kv subscriptions"] = { { app = "app", name = "s" }, { app = "b", name = "t" } },
   }, primitives)
 end
 
 t.describe("apps deploy", function()
   local function new_deployer(number)
-    local files = { ["app.lua"] = "load 'm.sm.lua'", ["m.sm.lua"] = "valid",
+    local files = {
+      ["app.lua"] = "load 'm.sm.lua'",
+      ["m.sm.lua"] = "valid",
       ["bad.lua"] = "load 'bad.sm.lua'",
-      ["bad.sm.lua"] = "invalid", directory = false }
-    local configs = { node = { data_dir = "d", peer = "p" }, plain = { data_dir = "d" },
+      ["bad.sm.lua"] = "invalid",
+      directory = false,
+    }
+    local configs = {
+      node = { data_dir = "d", peer = "p" },
+      plain = { data_dir = "d" },
       broken = { broken = true },
-      secret = { broken = { from_env = "KEY" } } }
+      secret = { broken = { from_env = "KEY" } },
+    }
     local cli = new_cli(number, {
-      list_lua_files = function() return nil end,
-      read_config = function(path) return configs[path] end,
-      lint_machine = function(text) return text == "invalid" and "invalid machine" or nil, "m", 1 end,
-      lint_app = function(_, _, _, config) return config and config.broken and "invalid config" or nil end,
-      to_msgpack = function(app) return app.path or "" end,
+      list_lua_files = function()
+        return nil
+      end,
+      read_config = function(path)
+        return configs[path]
+      end,
+      lint_machine = function(text)
+        return text == "invalid" and "invalid machine" or nil, "m", 1
+      end,
+      lint_app = function(_, _, _, config)
+        return config and config.broken and "invalid config" or nil
+      end,
+      to_msgpack = function(app)
+        return app.path or ""
+      end,
       from_msgpack = function(text)
         return text:find "^[%w/.:]+$" and { path = text } or mk.msgpack.decode(text)
       end,
     })
     function io.open(path) -- luacheck: ignore 122
-      if files[path] == nil then return nil, path .. ": no such file" end
-      return setmetatable({ read = function() return files[path],
-        not files[path] and "is a directory" or nil end },
-        { __close = function() end })
+      if files[path] == nil then
+        return nil, path .. ": no such file"
+      end
+      return setmetatable({
+        read = function()
+          return files[path], not files[path] and "is a directory" or nil
+        end,
+      }, { __close = function() end })
     end
     cli.replies["mk.apps deploy"], cli.replies.members = { version = 2, id = 20 }, {}
     return cli
@@ -68,8 +110,11 @@ t.describe("apps deploy", function()
     cli.replies.members = { { id = "n1" }, { id = "n2" } }
     cli.replies["mk.apps history"] = failure "not_found"
     cli.replies["mk.apps deploy"] = failure("rejected", "the rollout has begun")
-    for second, ending in pairs { [lacks] = "no runner", [{ obstacles = {} }] = "has begun",
-      [failure "unreachable"] = "has begun" } do
+    for second, ending in pairs {
+      [lacks] = "no runner",
+      [{ obstacles = {} }] = "has begun",
+      [failure "unreachable"] = "has begun",
+    } do
       local first = #cli.out.parts + 1
       cli.replies.app_check = sequence({ environment = {} }, lacks, second)
       cli:run "apps deploy app app.lua"
@@ -79,32 +124,44 @@ t.describe("apps deploy", function()
 
   local function rollout(phase, ...)
     local nodes = {}
-    for i, state in ipairs { ... } do nodes[i] = { id = "n" .. i, state = state } end
+    for i, state in ipairs { ... } do
+      nodes[i] = { id = "n" .. i, state = state }
+    end
     return { rollout = { id = 20, phase = phase, trial_ms = 1500, nodes = nodes } }
   end
 
   t.it("follows a rollout through an outage, and warns about problems", function()
     local cli = new_deployer(2)
     local versions = { version(1, "accepted"), version(2, "accepted") }
-    cli.replies["mk.apps bundle"] = bundle({ a = 1 }, { ["app/m.sm.lua"] = "valid", ["app/init.lua"] = "" })
+    cli.replies["mk.apps bundle"] = bundle(
+      { a = 1 },
+      { ["app/m.sm.lua"] = "valid", ["app/init.lua"] = "" }
+    )
     cli.replies["m mk.status"] = { version = 2, incompatibility = "lacks a command" }
-    cli.replies["mk.apps history"] = sequence({ current = versions[1] },
+    cli.replies["mk.apps history"] = sequence(
+      { current = versions[1] },
       rollout("switching", "loading", "pending"),
-      failure "not_leader", failure "timeout", rollout("trial", "running", "skipped"),
-      rollout("confirming", "confirmed", "skipped"), { current = versions[2], versions = versions })
+      failure "not_leader",
+      failure "timeout",
+      rollout("trial", "running", "skipped"),
+      rollout("confirming", "confirmed", "skipped"),
+      { current = versions[2], versions = versions }
+    )
     local function report(subject)
       return { code = "app_report", subject = subject, cause = subject .. " failed" }
     end
-    cli.replies.status.problems = { report "app/job", report "apple/job",
-      { code = "other", subject = "app/" } }
+    cli.replies.status.problems =
+      { report "app/job", report "apple/job", { code = "other", subject = "app/" } }
     cli.replies["status n2"].problems = { report "app/job" }
     cli:run "apps deploy app app.lua --trial=2s"
-    cli.replies["m mk.status"], cli.replies["mk.apps deploy"].unchanged, versions[1].state = { version = 1 },
-      true, "failed"
+    cli.replies["m mk.status"], cli.replies["mk.apps deploy"].unchanged, versions[1].state =
+      { version = 1 }, true, "failed"
     cli:run "apps deploy app app.lua --config=plain"
     cli.replies.status.problems, cli.replies["status n2"].problems = {}, {}
-    cli:run("apps deploy app app.lua --config=secret --output=simple",
-      "apps deploy app app.lua --output=json")
+    cli:run(
+      "apps deploy app app.lua --config=secret --output=simple",
+      "apps deploy app app.lua --output=json"
+    )
     cli:expect [[
 $ apps deploy app app.lua --trial=2s
 ! app: keeping the configuration of version 1
@@ -150,8 +207,8 @@ print: {bytes=99 changed=false hash=h2 id=20 origin=app.lua state=accepted versi
     cli.replies["mk.apps history"] = sequence(failure "not_found", { versions = { failed } })
     cli:run "apps deploy app app.lua"
     cli.replies["mk.apps history"] = { current = version(1, "accepted"), versions = { failed } }
-    cli.replies.status.apps, cli.replies["status n2"].deployed_apps, cli.replies["status n3"] = running(1),
-      false, nil
+    cli.replies.status.apps, cli.replies["status n2"].deployed_apps, cli.replies["status n3"] =
+      running(1), false, nil
     cli:run "apps deploy app app.lua"
     for _, code in ipairs { "not_found", "timeout" } do
       cli.replies["mk.apps history"] = failure(code)
@@ -223,9 +280,13 @@ exit 1
   t.it("rejects an invalid app before it changes the cluster", function()
     local cli = new_deployer()
     cli.replies["mk.apps history"] = sequence(failure "denied", {})
-    cli:run("apps deploy app app.lua", "apps deploy app app.lua --trial=x",
+    cli:run(
+      "apps deploy app app.lua",
+      "apps deploy app app.lua --trial=x",
       "apps deploy app app.lua --config=node",
-      "apps deploy app app.lua --config=broken", "apps deploy app bad.lua")
+      "apps deploy app app.lua --config=broken",
+      "apps deploy app bad.lua"
+    )
     cli.replies["status n2"].apps = running(nil, "local")
     cli:run "apps deploy app app.lua"
     cli:expect [[
@@ -250,21 +311,33 @@ error (rejected): cannot deploy "app": a local app on n2 has the same name
   try: another name, or removing the app from node.lua and running moonkeeper apps reload
 exit 1
 ]]
-    t.match(select(2, pcall(cli.run, cli, "apps deploy app none.lua")), "^cannot read none.lua: no such file")
-    t.match(select(2, pcall(cli.run, cli, "apps deploy app directory")),
-      "^cannot read directory: is a directory")
+    t.match(
+      select(2, pcall(cli.run, cli, "apps deploy app none.lua")),
+      "^cannot read none.lua: no such file"
+    )
+    t.match(
+      select(2, pcall(cli.run, cli, "apps deploy app directory")),
+      "^cannot read directory: is a directory"
+    )
   end)
 end)
 
 t.it("apps list shows the state of each app on each node", function()
   local cli = new_cli(1)
-  cli.replies["status n2"] = status("n2", { deployed_apps = false,
-    apps = { { app = "own", kind = "local", version = 0, state = "failed", hash = "h", path = "p" } } })
+  cli.replies["status n2"] = status("n2", {
+    deployed_apps = false,
+    apps = {
+      { app = "own", kind = "local", version = 0, state = "failed", hash = "h", path = "p" },
+    },
+  })
   cli.replies["status n3"] = nil
-  cli.replies["mk.apps list"] = { app = { current = {} }, new = { rollout = { version = 1 } }, bad = {} }
+  cli.replies["mk.apps list"] =
+    { app = { current = {} }, new = { rollout = { version = 1 } }, bad = {} }
   cli:run("apps list", "apps list --output=simple")
-  cli.replies = { status = status("n2", { apps = running(1), members = {} }),
-    ["mk.apps list"] = { bad = {} } }
+  cli.replies = {
+    status = status("n2", { apps = running(1), members = {} }),
+    ["mk.apps list"] = { bad = {} },
+  }
   cli:run "apps list --output=json"
   cli.replies.status.apps = {}
   cli:run "apps list"
@@ -295,18 +368,33 @@ end)
 
 t.it("apps history and show print stored versions", function()
   local cli = new_cli(1)
-  local versions = { version(1, "accepted"), version(2, "accepted", { user = "ann" }),
-    version(3, "failed", { failure = "broken\ntraceback" }) }
+  local versions = {
+    version(1, "accepted"),
+    version(2, "accepted", { user = "ann" }),
+    version(3, "failed", { failure = "broken\ntraceback" }),
+  }
   cli.replies["mk.apps history"] = { current = versions[2], versions = versions }
-  cli:run("apps history app", "apps history app --output=simple", "apps show app",
+  cli:run(
+    "apps history app",
+    "apps history app --output=simple",
+    "apps show app",
     "apps show app 1 --output=json",
-    "apps show app 4", "apps show app x")
+    "apps show app 4",
+    "apps show app x"
+  )
   cli.replies["mk.apps history"].current = nil
-  cli.replies["mk.apps bundle"] = bundle({ list = { "a", 1.5, true }, ["a b"] = mk.null, ["end"] = {},
-    sparse = { [2] = 0.1 + 0.2, x = 1 } }, { ["app/init.lua"] = "return 1\n", ["app/a.lua"] = "return 2" })
+  cli.replies["mk.apps bundle"] = bundle({
+    list = { "a", 1.5, true },
+    ["a b"] = mk.null,
+    ["end"] = {},
+    sparse = { [2] = 0.1 + 0.2, x = 1 },
+  }, { ["app/init.lua"] = "return 1\n", ["app/a.lua"] = "return 2" })
   cli:run "apps show app"
-  cli.replies["mk.apps history"] = sequence(failure("not_found", "no machine", "unknown_machine"),
-    failure("not_found", "no app"), failure "denied")
+  cli.replies["mk.apps history"] = sequence(
+    failure("not_found", "no machine", "unknown_machine"),
+    failure("not_found", "no app"),
+    failure "denied"
+  )
   cli:run("apps history app", "apps history app", "apps history app")
   cli:expect [[
 $ apps history app
@@ -386,7 +474,8 @@ t.it("apps rollback refuses a version that would wait for a new deployment", fun
   local function expect(outcome, history, path, operand)
     history.versions, cli.replies["mk.apps history"] = { old, new }, history
     cli.replies["mk.apps bundle"] = function(_, _, args)
-      return args.id == old.id and mk.msgpack.encode { path = path, files = {}, config = {} } or bundle {}
+      return args.id == old.id and mk.msgpack.encode { path = path, files = {}, config = {} }
+        or bundle {}
     end
     local first = #cli.out.parts + 1
     cli:run("apps rollback app " .. (operand or ""))
@@ -406,8 +495,8 @@ end)
 
 t.it("apps rollback and remove wait for the nodes", function()
   local cli = new_cli(1)
-  cli.replies["mk.apps rollback"], cli.replies["mk.apps remove"] = { version = 1, canceled = 2 },
-    { name = "app" }
+  cli.replies["mk.apps rollback"], cli.replies["mk.apps remove"] =
+    { version = 1, canceled = 2 }, { name = "app" }
   cli.replies["mk.apps history"] = { current = version(1, "accepted"), versions = {} }
   local switched = cli.replies["status n2"]
   cli.replies["status n2"] = sequence(status("n2", { apps = running(2) }), switched)
@@ -415,8 +504,14 @@ t.it("apps rollback and remove wait for the nodes", function()
   cli:run "apps rollback app"
   t.eq(cli.sleeps, 2)
   cli:run "apps rollback app 1 --output=json"
-  cli.replies["status n2"] = status("n2", { problems = { { code = "app_not_deployed",
-    cause = 'cannot load version 1 of application "app": broken' } } })
+  cli.replies["status n2"] = status("n2", {
+    problems = {
+      {
+        code = "app_not_deployed",
+        cause = 'cannot load version 1 of application "app": broken',
+      },
+    },
+  })
   for _, obstacle in ipairs { "quarantine", "stuck" } do
     cli.replies["status n3"] = status("n3", { [obstacle] = true })
     cli:run "apps rollback app"
@@ -425,7 +520,8 @@ t.it("apps rollback and remove wait for the nodes", function()
   cli:run "apps remove app"
   t.eq(cli.sleeps, 600, "waits for a minute")
   cli.replies.status, cli.replies["mk.apps rollback"] = status "n1", { canceled = 1 }
-  cli.replies["mk.apps remove"] = sequence(failure("rejected", "unknown argument keep"), { name = "app" })
+  cli.replies["mk.apps remove"] =
+    sequence(failure("rejected", "unknown argument keep"), { name = "app" })
   cli:run("apps remove app", "apps rollback app")
   cli:expect [[
 $ apps rollback app
@@ -475,28 +571,53 @@ end)
 
 t.it("apps tasks lists the tasks of all nodes", function()
   local function task(id, fields)
-    local record = { id = id, app = "app", kind = "task", label = "label", origin = "", wait = "sleep",
+    local record = {
+      id = id,
+      app = "app",
+      kind = "task",
+      label = "label",
+      origin = "",
+      wait = "sleep",
       location = "",
-      traceback = "a.lua:1\nb.lua:2\n", age_ms = 1999 }
-    for name, value in pairs(fields) do record[name] = value end
+      traceback = "a.lua:1\nb.lua:2\n",
+      age_ms = 1999,
+    }
+    for name, value in pairs(fields) do
+      record[name] = value
+    end
     return record
   end
   local cli = new_cli(1)
   function cli.replies.app_tasks(id, name, after)
-    if name ~= "app" then return failure "not_found" end
-    if id == "n2" then return failure("timeout", "") end
+    if name ~= "app" then
+      return failure "not_found"
+    end
+    if id == "n2" then
+      return failure("timeout", "")
+    end
     if after == 0 then
       return { more = true, tasks = { task(1, { kind = "hook", location = "a", wait_ms = 2000 }) } }
     end
-    return { tasks = { task(2, { parent = 1, origin = "a.lua:3", location = "a", canceled = true,
-      due_ms = 7200000 }),
-      task(3, { kind = "timer" }), task(4, { kind = "helper", target = "x" }),
-      task(5, { internal = true }) } }
+    return {
+      tasks = {
+        task(
+          2,
+          { parent = 1, origin = "a.lua:3", location = "a", canceled = true, due_ms = 7200000 }
+        ),
+        task(3, { kind = "timer" }),
+        task(4, { kind = "helper", target = "x" }),
+        task(5, { internal = true }),
+      },
+    }
   end
   table.insert(cli.replies.status.apps, { app = "stopped" })
-  cli:run("apps tasks", "apps tasks app --node=n1 --output=simple", "apps tasks app --node=n2",
+  cli:run(
+    "apps tasks",
+    "apps tasks app --node=n1 --output=simple",
+    "apps tasks app --node=n2",
     "apps tasks other",
-    "apps tasks --node=n9")
+    "apps tasks --node=n9"
+  )
   cli.replies.status = sequence(failure "timeout", failure "denied")
   cli:run "apps tasks"
   cli:expect [[
@@ -546,21 +667,44 @@ end)
 
 t.describe("apps logs", function()
   local function line(ms, message, fields)
-    return { time_ms = NOW_MS + ms, level = "info", app = "app", message = message, fields = fields or {} }
+    return {
+      time_ms = NOW_MS + ms,
+      level = "info",
+      app = "app",
+      message = message,
+      fields = fields or {},
+    }
   end
 
   t.it("merges the lines of all nodes", function()
     local cli = new_cli(1)
     function cli.replies.app_logs(id, name, _, _, position)
-      if name then return { epoch = 1, lines = {} } end
-      if id == "n2" then return { epoch = 1, lines = { line(1, "a\rb"), line(3, "same time") } } end
-      if not position then return { epoch = 1, next = 5, more = true, lines = { line(2, "two") } } end
-      return { epoch = 1, lines = { line(3, "three",
-        { app = "app", b = "x y", a = 1, traceback = "f\n\tg" }) } }
+      if name then
+        return { epoch = 1, lines = {} }
+      end
+      if id == "n2" then
+        return { epoch = 1, lines = { line(1, "a\rb"), line(3, "same time") } }
+      end
+      if not position then
+        return { epoch = 1, next = 5, more = true, lines = { line(2, "two") } }
+      end
+      return {
+        epoch = 1,
+        lines = {
+          line(3, "three", { app = "app", b = "x y", a = 1, traceback = "f\n\tg" }),
+        },
+      }
     end
-    function cli.replies.app_tasks(_, name) return name == "quiet" and {} or failure "not_found" end
-    cli:run("apps logs", "apps logs --lines=2 --output=simple", "apps logs --lines=1 --node=n2 --output=json",
-      "apps logs quiet", "apps logs other")
+    function cli.replies.app_tasks(_, name)
+      return name == "quiet" and {} or failure "not_found"
+    end
+    cli:run(
+      "apps logs",
+      "apps logs --lines=2 --output=simple",
+      "apps logs --lines=1 --node=n2 --output=json",
+      "apps logs quiet",
+      "apps logs other"
+    )
     cli:expect [[
 $ apps logs
 > app_logs n1 nil 100 nil nil
@@ -599,10 +743,14 @@ exit 1
   t.it("follows a node through restarts and outages", function()
     local cli = new_cli(1)
     cli.replies.members = sequence({ { id = "n1" } }, failure "timeout")
-    cli.replies.app_logs = sequence({ epoch = 1, next = 1, gap = true, lines = {} }, failure "timeout",
+    cli.replies.app_logs = sequence(
+      { epoch = 1, next = 1, gap = true, lines = {} },
       failure "timeout",
-      { epoch = 2, next = 2, lines = { line(1, "one") } }, { epoch = 2, next = 9, gap = true, lines = {} },
-        failure "timeout")
+      failure "timeout",
+      { epoch = 2, next = 2, lines = { line(1, "one") } },
+      { epoch = 2, next = 9, gap = true, lines = {} },
+      failure "timeout"
+    )
     cli.sleeps_max = 6
     cli:run "apps logs app --follow"
     cli:expect [[

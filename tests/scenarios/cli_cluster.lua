@@ -13,33 +13,61 @@ end
 
 local function member(id, fields)
   local record = { id = id, peer = id .. ":1", client = id .. ":2", key = "", voter = true }
-  for name, value in pairs(fields or {}) do record[name] = value end
+  for name, value in pairs(fields or {}) do
+    record[name] = value
+  end
   return record
 end
 
-local SUBSCRIPTION = { name = "s", prefix = "a/", app = "app", lag = 3, lag_ms = 1500, bytes = 10,
+local SUBSCRIPTION = {
+  name = "s",
+  prefix = "a/",
+  app = "app",
+  lag = 3,
+  lag_ms = 1500,
+  bytes = 10,
   max_bytes = 99,
-  on_full = "drop", dropped = 1, has_gap = true }
+  on_full = "drop",
+  dropped = 1,
+  has_gap = true,
+}
 
 t.describe("status", function()
   t.it("shows nodes, subscriptions, leader-only work and singletons", function()
-    local function app(...) return { { app = "app", kind = "local", hash = "h", singletons = { ... } } } end
+    local function app(...)
+      return { { app = "app", kind = "local", hash = "h", singletons = { ... } } }
+    end
     local function hook(name, event, state)
       return { name = name, app = "app", event = event, state = state }
     end
     local cli = fake_cli.new {
-      status = status("n2", { uptime_ms = 61000, apps = app(
-        { name = "web", state = "running", holder = "n2", token = 8 },
-        { name = "old", state = "standby", holder = "n2", token = 3 },
-        { name = "away", state = "standby", holder = "n4", token = 4 }) }),
-      ["status n1"] = status("n1", { subscriptions = { SUBSCRIPTION },
+      status = status("n2", {
+        uptime_ms = 61000,
+        apps = app(
+          { name = "web", state = "running", holder = "n2", token = 8 },
+          { name = "old", state = "standby", holder = "n2", token = 3 },
+          { name = "away", state = "standby", holder = "n4", token = 4 }
+        ),
+      }),
+      ["status n1"] = status("n1", {
+        subscriptions = { SUBSCRIPTION },
         peers = { { id = "n2", lag = 0, rtt_us = 250 }, { id = "n3", lag = 1001 } },
-        apps = app({ name = "web", state = "unhealthy", holder = "n3", token = 5 },
-          { name = "free", state = "backoff" }) }),
-      ["status n3"] = status("n3", { role = "candidate", uptime_ms = 3720000, apps = app(
-        { name = "web", state = "standby", holder = "n3", token = 5 }) }),
-      ["hooks n1"] = { hook("b", "while_leader", "on"), hook("a", "while_leader", "on"),
-        hook("off", "while_leader", "off"), hook("other", "commit", "on") },
+        apps = app(
+          { name = "web", state = "unhealthy", holder = "n3", token = 5 },
+          { name = "free", state = "backoff" }
+        ),
+      }),
+      ["status n3"] = status("n3", {
+        role = "candidate",
+        uptime_ms = 3720000,
+        apps = app({ name = "web", state = "standby", holder = "n3", token = 5 }),
+      }),
+      ["hooks n1"] = {
+        hook("b", "while_leader", "on"),
+        hook("a", "while_leader", "on"),
+        hook("off", "while_leader", "off"),
+        hook("other", "commit", "on"),
+      },
     }
     cli:run("status", "status --output=simple")
     cli:expect [[
@@ -77,10 +105,15 @@ n3 candidate
     cli:run "status --output=simple"
     cli.replies["status n2"].problems = { problem("slow", "warning"), problem("broken", "error") }
     cli:run "status"
-    cli.replies = { status = status("n2", { members = { { id = "n2", client = "" },
-      { id = "n3", client = "" } } }) }
+    cli.replies = {
+      status = status(
+        "n2",
+        { members = { { id = "n2", client = "" }, { id = "n3", client = "" } } }
+      ),
+    }
     cli:run("status", "status --output=simple")
-    cli.replies = { status = { id = "n4", cluster = "c", role = "learner", members = {}, problems = {} } }
+    cli.replies =
+      { status = { id = "n4", cluster = "c", role = "learner", members = {}, problems = {} } }
     cli:run "status --output=json"
     cli.replies = {}
     cli:run "status"
@@ -130,14 +163,20 @@ exit 1
 ]]
   end)
 
-  t.it("waits for the result of an election, and prefers the leader with the highest term", function()
-    local cli = fake_cli.new { status = status "n1",
-      ["status n2"] = status("n2", { role = "leader", term = 3 }),
-      ["status n3"] = sequence(status("n3", { problems = { problem("no_leader", "critical") } }),
-        status "n3") }
-    cli:run "status"
-    t.eq(cli.sleeps, 1)
-    cli:expect [[
+  t.it(
+    "waits for the result of an election, and prefers the leader with the highest term",
+    function()
+      local cli = fake_cli.new {
+        status = status "n1",
+        ["status n2"] = status("n2", { role = "leader", term = 3 }),
+        ["status n3"] = sequence(
+          status("n3", { problems = { problem("no_leader", "critical") } }),
+          status "n3"
+        ),
+      }
+      cli:run "status"
+      t.eq(cli.sleeps, 1)
+      cli:expect [[
 $ status
 NODE|ROLE|>TERM|>COMMIT|>LAG|>ROUND TRIP|>LEASE|>UP|CLIENT ADDRESS
 n1|leader<good>|2|9|-<dim>|-<dim>|-<dim>|1.5 s|n1
@@ -146,15 +185,28 @@ n3|follower<plain>|2|9|-<dim>|-<dim>|-<dim>|1.5 s|n3
 
 cluster c: 3 of 3 nodes reachable, quorum is 2
 ]]
-  end)
+    end
+  )
 
   t.it("reports apps that differ between nodes or fail on anonymous requests", function()
     local function app(name, kind, hash, errors)
-      return { app = name, kind = kind, hash = hash, version = 1, singletons = {}, anonymous_errors = errors }
+      return {
+        app = name,
+        kind = kind,
+        hash = hash,
+        version = 1,
+        singletons = {},
+        anonymous_errors = errors,
+      }
     end
     local cli = fake_cli.new {
-      status = status("n1", { apps = { app("a", "deployed", "h1", 1), app("b", "local", "h2", 1),
-        app("eval", "eval") } }),
+      status = status("n1", {
+        apps = {
+          app("a", "deployed", "h1", 1),
+          app("b", "local", "h2", 1),
+          app("eval", "eval"),
+        },
+      }),
       ["status n2"] = status("n2", { apps = { app("b", "local", "h3", 2) } }),
       ["status n3"] = status("n3", { apps = { app("b", "local", "h2") }, deployed_apps = false }),
     }
@@ -180,25 +232,55 @@ note: application "b" has failed on 3 unauthenticated requests
 end)
 
 t.it("members lists and changes the membership", function()
-  local members = { member "n1", member("n2", { client = "" }), member("n3", { voter = false }),
-    member("open", { voter = false, peer = "", client = "", invited = { hosts = 2, left_ms = 180000 } }),
-    member("n5", { voter = false, invited = { hosts = 0 } }) }
+  local members = {
+    member "n1",
+    member("n2", { client = "" }),
+    member("n3", { voter = false }),
+    member(
+      "open",
+      { voter = false, peer = "", client = "", invited = { hosts = 2, left_ms = 180000 } }
+    ),
+    member("n5", { voter = false, invited = { hosts = 0 } }),
+  }
   local one = { members[1] }
-  local cli = fake_cli.new({ members = members, members_add = one, members_update = one,
+  local cli = fake_cli.new({
+    members = members,
+    members_add = one,
+    members_update = one,
     members_promote = one,
-    members_remove = sequence(one, { members[1], members[2], members[3] },
+    members_remove = sequence(
+      one,
+      { members[1], members[2], members[3] },
       { members[1], members[2], members[5] },
-      failure "outcome_unknown", failure "not_found"),
+      failure "outcome_unknown",
+      failure "not_found"
+    ),
     members_replace = sequence(members, { member("n1", { key = "k" }), members[4] }),
   }, {
-    address_error = function(text) return text == "bad" and "invalid address" or nil end,
-    update_member_offline = function() return 7 end,
-    new_join_secret = function() return "secret", "hash" end,
+    address_error = function(text)
+      return text == "bad" and "invalid address" or nil
+    end,
+    update_member_offline = function()
+      return 7
+    end,
+    new_join_secret = function()
+      return "secret", "hash"
+    end,
   })
-  cli:run("members", "members add n4 host:1", "members add n4 bad", "members update n4 host:1",
-    "members update n4 host:1 --offline", "members promote n4", "members promote", "members list --offline",
-    "members drop")
-  for _ = 1, 5 do cli:run "members remove n4 --output=simple" end
+  cli:run(
+    "members",
+    "members add n4 host:1",
+    "members add n4 bad",
+    "members update n4 host:1",
+    "members update n4 host:1 --offline",
+    "members promote n4",
+    "members promote",
+    "members list --offline",
+    "members drop"
+  )
+  for _ = 1, 5 do
+    cli:run "members remove n4 --output=simple"
+  end
   cli:run("members replace n5", "members replace open")
   cli:expect [[
 $ members
@@ -279,9 +361,18 @@ moonkeeper join secret@n1:2#k
 end)
 
 t.it("invite creates a join token", function()
-  local cli = fake_cli.new({ members = { member "n1" }, members_invite = true },
-    { new_join_secret = function() return "secret", "abc" end })
-  cli:run("invite", "invite --hosts=3 --for=90m", "invite --hosts=65", "invite --for=30s", "invite --for=x")
+  local cli = fake_cli.new({ members = { member "n1" }, members_invite = true }, {
+    new_join_secret = function()
+      return "secret", "abc"
+    end,
+  })
+  cli:run(
+    "invite",
+    "invite --hosts=3 --for=90m",
+    "invite --hosts=65",
+    "invite --for=30s",
+    "invite --for=x"
+  )
   cli:expect [[
 $ invite
 > members_invite invited-616263 abc 1 1440 5000
@@ -309,26 +400,50 @@ t.it("users adds, rotates and lists users", function()
   local function user(name)
     return { name = name, added_ms = fake_cli.NOW_MS - 36000000, permissions = { "a", "b" } }
   end
-  local cli = fake_cli.new({ members = { member("n1", { key = "k1" }), member("n2", { key = "k2" }) },
+  local cli = fake_cli.new({
+    members = { member("n1", { key = "k1" }), member("n2", { key = "k2" }) },
     load = true,
-    ["mk.users add"] = sequence({}, failure "exists", failure "denied"), ["mk.users rotate"] = {},
+    ["mk.users add"] = sequence({}, failure "exists", failure "denied"),
+    ["mk.users rotate"] = {},
     ["mk.users remove"] = {},
-    ["mk.users list"] = sequence({ users = { user "ann" } }, failure "not_found", failure "denied",
+    ["mk.users list"] = sequence(
+      { users = { user "ann" } },
+      failure "not_found",
+      failure "denied",
       { users = { user "ann" }, next = "ann" },
-      { users = { user "bob" } }),
+      { users = { user "bob" } }
+    ),
   }, {
-    permissions = function() return { { name = "admin", argument = "" },
-      { name = "read", argument = "KEY" } } end,
-    new_user_secret = function() return "secret", "hash", "key" end,
-    own_secret = function() return nil end,
+    permissions = function()
+      return { { name = "admin", argument = "" }, { name = "read", argument = "KEY" } }
+    end,
+    new_user_secret = function()
+      return "secret", "hash", "key"
+    end,
+    own_secret = function()
+      return nil
+    end,
   })
   t.eq(require("moonkeeper.cli.users")[1].flags, { { "admin", false }, { "read", "KEY" } })
-  cli:run("users add ann --admin --read=a/", "users add ann --admin", "users add ann --admin",
-    "users add ann")
-  cli:run("users rotate ann", "users rotate ann --grace=0", "users rotate ann --output=json",
-    "users rotate ann --output=simple", "users rotate ann --grace=x", "users remove ann", "users refresh")
+  cli:run(
+    "users add ann --admin --read=a/",
+    "users add ann --admin",
+    "users add ann --admin",
+    "users add ann"
+  )
+  cli:run(
+    "users rotate ann",
+    "users rotate ann --grace=0",
+    "users rotate ann --output=json",
+    "users rotate ann --output=simple",
+    "users rotate ann --grace=x",
+    "users remove ann",
+    "users refresh"
+  )
   cli:run("users list", "users list", "users list --output=simple")
-  cli.core.own_secret = function() return "own" end
+  cli.core.own_secret = function()
+    return "own"
+  end
   cli:run "users refresh"
   cli:expect [[
 $ users add ann --admin --read=a/
@@ -391,20 +506,31 @@ end)
 
 t.it("hooks lists hooks or explains why there are none", function()
   local function hook(event, state, errors)
-    return { app = "app", event = event, name = "h", state = state, calls = 2, errors = errors, lag = 0,
-      p99_us = 1500, dropped = 0 }
+    return {
+      app = "app",
+      event = event,
+      name = "h",
+      state = state,
+      calls = 2,
+      errors = errors,
+      lag = 0,
+      p99_us = 1500,
+      dropped = 0,
+    }
   end
-  local cli = fake_cli.new { members = { member "n1" },
+  local cli = fake_cli.new {
+    members = { member "n1" },
     hooks = { hook("commit", "on", 0), hook("while_leader", "off", 1) },
-    status = status("n1", { problems = { problem("slow", "warning") } }) }
+    status = status("n1", { problems = { problem("slow", "warning") } }),
+  }
   cli.core.color = true
   cli:run "apps hooks"
   cli.replies.hooks, cli.replies.status = {}, status("n1", { apps = { {} } })
   cli:run("apps hooks", "apps hooks --output=json")
   cli.replies.status = status "n1"
   cli:run "apps hooks"
-  cli.replies.members[2], cli.replies.status = member "n2",
-    sequence(status "n1", status "n2", failure "timeout")
+  cli.replies.members[2], cli.replies.status =
+    member "n2", sequence(status "n1", status "n2", failure "timeout")
   cli:run("apps hooks", "apps hooks")
   cli:expect [[
 $ apps hooks
@@ -435,13 +561,32 @@ exit 1
 end)
 
 t.it("reload stops at the first node that fails", function()
-  local cli = fake_cli.new { members = { member "n1", member "n2", member "n3" }, status = status "n1",
-    app_reloads = sequence({ reloads = 7 }, { apps = {} }, { reloads = 7 }, { apps = {} }, { reloads = 7 },
-      { apps = { { app = "d", outcome = "unchanged" } } }, { reloads = 0 }, { apps = {} }),
-    reload = sequence({ apps = {}, restart = { "peer", "http" } }, { apps = {}, restart = {} },
+  local cli = fake_cli.new {
+    members = { member "n1", member "n2", member "n3" },
+    status = status "n1",
+    app_reloads = sequence(
+      { reloads = 7 },
+      { apps = {} },
+      { reloads = 7 },
+      { apps = {} },
+      { reloads = 7 },
+      { apps = { { app = "d", outcome = "unchanged" } } },
+      { reloads = 0 },
+      { apps = {} }
+    ),
+    reload = sequence(
+      { apps = {}, restart = { "peer", "http" } },
+      { apps = {}, restart = {} },
       { apps = { { app = "a", outcome = "reloaded", generation = 2 } }, restart = {} },
-      { apps = { { app = "a", outcome = "failed", generation = 1, error = "broken" },
-        { app = "b", outcome = "failed", error = "missing" } }, restart = {} }) }
+      {
+        apps = {
+          { app = "a", outcome = "failed", generation = 1, error = "broken" },
+          { app = "b", outcome = "failed", error = "missing" },
+        },
+        restart = {},
+      }
+    ),
+  }
   cli:run("apps reload --force", "apps reload --output=json", "apps reload --all")
   cli:expect [[
 $ apps reload --force
@@ -480,20 +625,46 @@ end)
 
 t.it("snapshot, quota, transfer and subscriptions print their results", function()
   local snapshot = { index = 7, term = 2, bytes = 99, age_ms = 1500, first_index = 3 }
-  local cli = fake_cli.new { snapshot = snapshot, snapshot_resync = true, transfer = "n2", barrier = 9,
-    status = { id = "n1", snapshot = snapshot, last_index = 9, subscriptions = { SUBSCRIPTION },
+  local cli = fake_cli.new {
+    snapshot = snapshot,
+    snapshot_resync = true,
+    transfer = "n2",
+    barrier = 9,
+    status = {
+      id = "n1",
+      snapshot = snapshot,
+      last_index = 9,
+      subscriptions = { SUBSCRIPTION },
       state = { quota = { used_bytes = 1 << 20, limit_bytes = 4 << 20 } },
-      problems = { problem "quota_low", problem "other", problem "memory_low" } },
-    ["mk.quota set"] = {}, ["kv unsubscribe"] = sequence({ more = true }, {}) }
-  cli:run("snapshot save", "snapshot save --output=simple", "snapshot status",
+      problems = { problem "quota_low", problem "other", problem "memory_low" },
+    },
+    ["mk.quota set"] = {},
+    ["kv unsubscribe"] = sequence({ more = true }, {}),
+  }
+  cli:run(
+    "snapshot save",
+    "snapshot save --output=simple",
+    "snapshot status",
     "snapshot status --output=json",
-    "snapshot resync", "snapshot resync --output=json", "snapshot drop")
-  snapshot.index, snapshot.saving, snapshot.installing, cli.core.endpoints = 0, true, true, "a:1,b:1"
+    "snapshot resync",
+    "snapshot resync --output=json",
+    "snapshot drop"
+  )
+  snapshot.index, snapshot.saving, snapshot.installing, cli.core.endpoints =
+    0, true, true, "a:1,b:1"
   cli:run("snapshot status", "snapshot resync", "quota set 1.5KiB")
   cli.replies.status.problems, cli.replies.status.grace_ms = {}, 600000
-  cli:run("quota show --output=json", "quota show --output=simple", "quota set 1x", "transfer",
-    "transfer n2 --output=json", "subscriptions list", "subscriptions delete s",
-    "subscriptions delete s --output=json", "subscriptions delete s --output=simple")
+  cli:run(
+    "quota show --output=json",
+    "quota show --output=simple",
+    "quota set 1x",
+    "transfer",
+    "transfer n2 --output=json",
+    "subscriptions list",
+    "subscriptions delete s",
+    "subscriptions delete s --output=json",
+    "subscriptions delete s --output=simple"
+  )
   cli:expect [[
 $ snapshot save
 > snapshot 5000
@@ -563,21 +734,47 @@ end)
 
 t.it("events selects, formats and follows events", function()
   local function event(id, age_s, fields)
-    local record = { id = id, kind = "kind", message = id, count = 1, nodes = { "n1", "n2" },
-      time_ms = fake_cli.NOW_MS - 1000 * age_s }
-    for name, value in pairs(fields or {}) do record[name] = value end
+    local record = {
+      id = id,
+      kind = "kind",
+      message = id,
+      count = 1,
+      nodes = { "n1", "n2" },
+      time_ms = fake_cli.NOW_MS - 1000 * age_s,
+    }
+    for name, value in pairs(fields or {}) do
+      record[name] = value
+    end
     return record
   end
-  local reply = { node = "n1", version = "1", events = { event("old", 90000),
-    event("recent", 600, { app = "a" }),
-    event("new", 1, { count = 4, first_ms = 0, severity = "error" }) } }
+  local reply = {
+    node = "n1",
+    version = "1",
+    events = {
+      event("old", 90000),
+      event("recent", 600, { app = "a" }),
+      event("new", 1, { count = 4, first_ms = 0, severity = "error" }),
+    },
+  }
   local cli = fake_cli.new({ events = reply, status = status "n1" }, { color = true })
-  cli:run("events", "events --since=1d", "events --since=1m", "events --since=1-", "events --since=5",
-    "events --app=a --output=json")
+  cli:run(
+    "events",
+    "events --since=1d",
+    "events --since=1m",
+    "events --since=1-",
+    "events --since=5",
+    "events --app=a --output=json"
+  )
   cli.replies.status.leader = ""
-  cli.replies.events = sequence({ node = "n1", version = "1", events = { event("a", 1) } }, failure "timeout",
-    failure "timeout", { node = "n1", version = "1" }, failure "unreachable",
-    { node = "n1", version = "2", events = { event("a", 1), event("b", 1) } }, failure "denied")
+  cli.replies.events = sequence(
+    { node = "n1", version = "1", events = { event("a", 1) } },
+    failure "timeout",
+    failure "timeout",
+    { node = "n1", version = "1" },
+    failure "unreachable",
+    { node = "n1", version = "2", events = { event("a", 1), event("b", 1) } },
+    failure "denied"
+  )
   cli:run("events --follow", "events")
   cli:expect [[
 $ events
@@ -627,16 +824,36 @@ exit 1
 end)
 
 local function new_cli_with_declarations()
-  local get = { name = "get", summary = "read", synopsis = "kv get KEY", actions = {},
+  local get = {
+    name = "get",
+    summary = "read",
+    synopsis = "kv get KEY",
+    actions = {},
     about = "Reads <KEY>\n.in *one* step:\n  kv get a\\b\n\nDone.",
-    flags = { { name = "read", letter = "r", value_name = "LEVEL", help = "consistency" } } }
-  local kv = { group = "Data", name = "kv", summary = "the node's keys", synopsis = "kv ...", about = "Keys.",
-    flags = {}, global_flags = { { name = "help", help = "show help" } }, actions = { get } }
-  local topic = { name = "errors", summary = "codes", rows = { { "io", "8", "disk" }, { "ok", "", "none" } } }
+    flags = { { name = "read", letter = "r", value_name = "LEVEL", help = "consistency" } },
+  }
+  local kv = {
+    group = "Data",
+    name = "kv",
+    summary = "the node's keys",
+    synopsis = "kv ...",
+    about = "Keys.",
+    flags = {},
+    global_flags = { { name = "help", help = "show help" } },
+    actions = { get },
+  }
+  local topic =
+    { name = "errors", summary = "codes", rows = { { "io", "8", "disk" }, { "ok", "", "none" } } }
   return fake_cli.new({}, {
-    subcommands = function() return { kv } end,
-    topics = function() return { topic } end,
-    version = function() return "1.0" end,
+    subcommands = function()
+      return { kv }
+    end,
+    topics = function()
+      return { topic }
+    end,
+    version = function()
+      return "1.0"
+    end,
   })
 end
 
@@ -645,8 +862,12 @@ t.it("completion quotes summaries and rejects other shells", function()
   local cli = new_cli_with_declarations()
   cli:run("completion zsh", "completion fish")
   local text = table.concat(cli.out.parts)
-  for _, expected in ipairs { [['kv:the node'\''s keys']], "'moonkeeper kv') words_next='get'",
-    "flags='--read' value_flags='--read -r'", 'unsupported shell "fish"' } do
+  for _, expected in ipairs {
+    [['kv:the node'\''s keys']],
+    "'moonkeeper kv') words_next='get'",
+    "flags='--read' value_flags='--read -r'",
+    'unsupported shell "fish"',
+  } do
     t.ok(text:find(expected, 1, true), expected)
   end
 end)

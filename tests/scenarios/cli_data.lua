@@ -14,20 +14,39 @@ t.describe("kv", function()
   end
 
   t.it("reads and writes single keys", function()
-    local cli = fake_cli.new({ ["kv set"] = { version = 7 },
+    local cli = fake_cli.new({
+      ["kv set"] = { version = 7 },
       ["kv delete"] = sequence({ deleted = true }, { deleted = false }),
-      ["kv get"] = sequence({ version = 1, value = "text" }, { version = 1, value = { 1 } },
-        { version = 1, value = 2 }, {}),
+      ["kv get"] = sequence(
+        { version = 1, value = "text" },
+        { version = 1, value = { 1 } },
+        { version = 1, value = 2 },
+        {}
+      ),
       range = sequence({ items = { { version = 1, value = "old\n" } } }, { items = {} }),
     }, { parse_fence = parse_fence, is_terminal = true })
     cli.lists_reads = true
-    cli:run("kv get a --read=local", "kv get a", "kv get a --output=json", "kv get a",
-      "kv get a --revision=3 --output=simple", "kv get a --revision=3", "kv get a --revision=x")
-    cli:run("kv set a 1 --if-version=0", "kv set a [1] --json --output=json",
+    cli:run(
+      "kv get a --read=local",
+      "kv get a",
+      "kv get a --output=json",
+      "kv get a",
+      "kv get a --revision=3 --output=simple",
+      "kv get a --revision=3",
+      "kv get a --revision=x"
+    )
+    cli:run(
+      "kv set a 1 --if-version=0",
+      "kv set a [1] --json --output=json",
       "kv set a null --json --output=simple",
-      "kv set a { --json", "kv set a 1 --fence=job:4", "kv delete a --fence=4")
+      "kv set a { --json",
+      "kv set a 1 --fence=job:4",
+      "kv delete a --fence=4"
+    )
     local inherited = { MOONKEEPER_FENCE = "4", MOONKEEPER_FENCE_KEY = "lock/a" }
-    function os.getenv(name) return inherited[name] end -- luacheck: ignore 122
+    function os.getenv(name)
+      return inherited[name]
+    end -- luacheck: ignore 122
     cli:run("kv delete a --fence=4", "kv delete a --fence=5")
     cli:expect [[
 $ kv get a --read=local
@@ -82,12 +101,28 @@ ok (the key did not exist)
 
   t.it("deletes a prefix in batches", function()
     local more = { deleted = { "a", "b" }, more = true }
-    local cli = fake_cli.new({ ["kv delete_range"] = sequence(more, { deleted = { "c" } }, { deleted = {} },
-      more,
-      failure "timeout"), ["kv mk.dump"] = failure "denied" },
-      { parse_fence = parse_fence, overlaps_reserved_keys = function() return false end })
-    cli:run("kv delete a --prefix", "kv delete a --prefix --output=json", "kv delete a --prefix",
-      "kv delete a --prefix", "kv delete a --prefix --fence=1")
+    local cli = fake_cli.new({
+      ["kv delete_range"] = sequence(
+        more,
+        { deleted = { "c" } },
+        { deleted = {} },
+        more,
+        failure "timeout"
+      ),
+      ["kv mk.dump"] = failure "denied",
+    }, {
+      parse_fence = parse_fence,
+      overlaps_reserved_keys = function()
+        return false
+      end,
+    })
+    cli:run(
+      "kv delete a --prefix",
+      "kv delete a --prefix --output=json",
+      "kv delete a --prefix",
+      "kv delete a --prefix",
+      "kv delete a --prefix --fence=1"
+    )
     cli:expect [[
 $ kv delete a --prefix
 > propose kv delete_range {limit=1000 prefix=a} {id=ID timeout_ms=5000}
@@ -113,13 +148,28 @@ exit 2
   end)
 
   t.it("lists all pages", function()
-    local function item(key, value) return { key = key, value = value, version = 1 } end
-    local cli = fake_cli.new { range = { items = { item("a", "text"), item("b", "") }, cursor = 4, offset = 2,
-      count = 5 },
-      range_next = { items = { item("c", { 1 }), item("d", "a\0") }, revision = 9, more = true } }
+    local function item(key, value)
+      return { key = key, value = value, version = 1 }
+    end
+    local cli = fake_cli.new {
+      range = {
+        items = { item("a", "text"), item("b", "") },
+        cursor = 4,
+        offset = 2,
+        count = 5,
+      },
+      range_next = { items = { item("c", { 1 }), item("d", "a\0") }, revision = 9, more = true },
+    }
     cli.lists_reads = true
-    cli:run("kv list", "kv list p --limit=4 --after=a --revision=9 --output=json", "kv list --output=simple",
-      "kv list --count", "kv list --count --output=json", "kv list --count --limit=1", "kv list --limit=0")
+    cli:run(
+      "kv list",
+      "kv list p --limit=4 --after=a --revision=9 --output=json",
+      "kv list --output=simple",
+      "kv list --count",
+      "kv list --count --output=json",
+      "kv list --count --limit=1",
+      "kv list --limit=0"
+    )
     cli:expect [[
 $ kv list
 > range {prefix=""} {timeout_ms=5000}
@@ -158,12 +208,20 @@ exit 2
 ]]
     cli.replies.range = { items = { item("a", "x" .. ("é"):rep(200)) } }
     cli:run("kv list", "kv list --after=" .. ("a"):rep(1025))
-    t.match(table.concat(cli.out.parts), "\na|1|x" .. ("é"):rep(127) .. "\n.*exceeds the maximum key length")
+    t.match(
+      table.concat(cli.out.parts),
+      "\na|1|x" .. ("é"):rep(127) .. "\n.*exceeds the maximum key length"
+    )
   end)
 
   t.it("watches until the history is compacted", function()
-    local cli = fake_cli.new { barrier = 6, changes = sequence(
-      { changes = { { index = 7 }, { index = 7 }, { index = 8 } }, next = 9 }, { compacted = 20 }) }
+    local cli = fake_cli.new {
+      barrier = 6,
+      changes = sequence(
+        { changes = { { index = 7 }, { index = 7 }, { index = 8 } }, next = 9 },
+        { compacted = 20 }
+      ),
+    }
     cli:run("kv watch a", "kv watch --from-index=3", "kv watch --from-index=0")
     cli:expect [[
 $ kv watch a
@@ -189,8 +247,12 @@ end)
 t.it("propose and query pass their arguments and options", function()
   local cli = fake_cli.new { ["m c"] = { ok = true } }
   cli.lists_reads = true
-  cli:run("propose m c", "propose m c [1] --idempotency-key=k --no-forward --fence=3", "propose m c {",
-    "query m c 1 --read=lease")
+  cli:run(
+    "propose m c",
+    "propose m c [1] --idempotency-key=k --no-forward --fence=3",
+    "propose m c {",
+    "query m c 1 --read=lease"
+  )
   cli:expect [[
 $ propose m c
 > propose m c nil {forward=true id=ID timeout_ms=5000}
@@ -209,17 +271,34 @@ end)
 
 t.describe("machines", function()
   t.it("lists, loads and removes state machines", function()
-    local cli = fake_cli.new({ load = { version = 2 }, barrier = 9,
+    local cli = fake_cli.new({
+      load = { version = 2 },
+      barrier = 9,
       ["m mk.remove"] = sequence(true, failure "not_found", true, failure "denied"),
-      machines = { { name = "a", version = 1, hash = "h" },
-        { name = "b", version = 1, hash = "h", state = "migrating" } },
-      ["m mk.status"] = sequence({ state = "migrating" }, { state = "migrating" }, { state = "ready" }),
-    }, { read_machine = function(path) return "source", "m", tonumber(path) end })
+      machines = {
+        { name = "a", version = 1, hash = "h" },
+        { name = "b", version = 1, hash = "h", state = "migrating" },
+      },
+      ["m mk.status"] = sequence(
+        { state = "migrating" },
+        { state = "migrating" },
+        { state = "ready" }
+      ),
+    }, {
+      read_machine = function(path)
+        return "source", "m", tonumber(path)
+      end,
+    })
     cli:run("machines list", "machines load 2", "machines load 1", "machines load 2 --output=json")
     cli.replies["m mk.status"] = { state = "migrating", error = "broken" }
     cli:run "machines load 2"
     cli.replies["m mk.status"] = sequence({ state = "removing" }, failure "not_found", {})
-    cli:run("machines remove m", "machines remove m", "machines remove m --output=json", "machines remove m")
+    cli:run(
+      "machines remove m",
+      "machines remove m",
+      "machines remove m --output=json",
+      "machines remove m"
+    )
     cli:expect [[
 $ machines list
 > machines
@@ -270,14 +349,23 @@ exit 1
 
   t.it("dumps data that spans pages, unless it keeps changing", function()
     local index, step = 0, 0
-    local cli = fake_cli.new { ["m mk.dump"] = function(_, _, args)
-      index = index + step
-      if args.from then
-        return { index = index, entries = { { { "list", 2 }, "b" }, { { "new", 5 }, true } } }
-      end
-      return { index = index, next = "cursor", entries = { { { "empty" }, mk.array {}, true },
-        { { "list" }, mk.array {}, true }, { { "list", 1 }, { 1 } } } }
-    end }
+    local cli = fake_cli.new {
+      ["m mk.dump"] = function(_, _, args)
+        index = index + step
+        if args.from then
+          return { index = index, entries = { { { "list", 2 }, "b" }, { { "new", 5 }, true } } }
+        end
+        return {
+          index = index,
+          next = "cursor",
+          entries = {
+            { { "empty" }, mk.array {}, true },
+            { { "list" }, mk.array {}, true },
+            { { "list", 1 }, { 1 } },
+          },
+        }
+      end,
+    }
     cli:run "machines dump m"
     step = 1
     cli:run "machines dump m"

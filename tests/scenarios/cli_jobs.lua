@@ -13,7 +13,9 @@ local function serve_kinds(kinds, replies)
   replies.status, replies.whoami = fake_cli.status "n1", "ann"
   replies["mk.jobs kinds"] = function(_, _, args)
     local rows = {}
-    for name, kind in pairs(kinds) do rows[#rows + 1] = { name = name, kind = kind } end
+    for name, kind in pairs(kinds) do
+      rows[#rows + 1] = { name = name, kind = kind }
+    end
     return args.queue == "none" and NO_QUEUE or { kinds = rows }
   end
   replies["mk.jobs kind"] = function(_, _, args)
@@ -27,15 +29,18 @@ t.describe("cron", function()
 
   local function job(kind, cursor)
     cursor = cursor or {}
-    cursor.schedule, cursor.considered_ms = cursor.schedule or "@hourly", cursor.considered_ms or NOW_MS
+    cursor.schedule, cursor.considered_ms =
+      cursor.schedule or "@hourly", cursor.considered_ms or NOW_MS
     kind.policy, kind.cursor, kind.queued = {}, cursor, kind.queued or 0
     return kind
   end
 
   t.it("lists jobs", function()
     local cli = fake_cli.new(serve_kinds {
-      busy = job({ current = RUNNING, last = { outcome = "failed", slot_ms = NOW_MS } },
-        { considered_ms = 0 }),
+      busy = job(
+        { current = RUNNING, last = { outcome = "failed", slot_ms = NOW_MS } },
+        { considered_ms = 0 }
+      ),
       gone = job { is_removed = true, last = { outcome = "ok", slot_ms = NOW_MS } },
       gone2 = job { is_removed = true, current = RUNNING, finished = 0 },
       purged = job { is_removed = true, finished = 0 },
@@ -49,7 +54,8 @@ t.describe("cron", function()
       unknown = job({}, { schedule = "x" }),
     })
     cli:run("cron list", "cron list --prefix=none")
-    cli.replies = serve_kinds { a = job { failure = { outcome = "failed", node = "n1", signal = "KILL" } } }
+    cli.replies =
+      serve_kinds { a = job { failure = { outcome = "failed", node = "n1", signal = "KILL" } } }
     cli:run("cron list --output=simple", "cron list --output=json")
     cli:expect [[
 $ cron list
@@ -80,14 +86,35 @@ print: {{considered_ms=1700000000000 failure={node=n1 reason=killed by SIGKILL s
 
   t.it("shows the history of a job", function()
     local runs = {}
-    local function add_run(run) run.slot_ms, runs[#runs + 1] = NOW_MS, run end
-    local cli = fake_cli.new(serve_kinds({ report = job {} }, { ["mk.jobs runs"] = { runs = runs } }))
-    add_run { outcome = "ok", node = "n1", attempt = 1, code = 0, started_ms = NOW_MS,
-      ended_ms = NOW_MS + 1500, output = "x" }
+    local function add_run(run)
+      run.slot_ms, runs[#runs + 1] = NOW_MS, run
+    end
+    local cli =
+      fake_cli.new(serve_kinds({ report = job {} }, { ["mk.jobs runs"] = { runs = runs } }))
+    add_run {
+      outcome = "ok",
+      node = "n1",
+      attempt = 1,
+      code = 0,
+      started_ms = NOW_MS,
+      ended_ms = NOW_MS + 1500,
+      output = "x",
+    }
     cli:run("cron history report", "cron history report --output=json")
-    add_run { outcome = "timeout", node = "n1", error = "too slow", started_ms = NOW_MS,
-      ended_ms = NOW_MS - 1 }
-    add_run { outcome = "ok", node = "n1", started_ms = NOW_MS, ended_ms = NOW_MS + 9000, duration_ms = 200 }
+    add_run {
+      outcome = "timeout",
+      node = "n1",
+      error = "too slow",
+      started_ms = NOW_MS,
+      ended_ms = NOW_MS - 1,
+    }
+    add_run {
+      outcome = "ok",
+      node = "n1",
+      started_ms = NOW_MS,
+      ended_ms = NOW_MS + 9000,
+      duration_ms = 200,
+    }
     add_run { outcome = "failed", node = "n1", error = "not found" }
     add_run { outcome = "failed", node = "n2", signal = "KILL", output = "one\ntwo\tthree" }
     add_run { outcome = "missed" }
@@ -122,11 +149,26 @@ exit 1
 
   t.it("requests a run, and waits for it through an outage", function()
     local cli = fake_cli.new(serve_kinds({ a = job {} }, {
-      ["mk.jobs submit"] = sequence({ id = "a/1", state = "skipped" }, { id = "a/2", state = "queued" }),
-      ["mk.jobs run"] = sequence(failure "timeout", failure "unreachable", { version = 1 },
-        { id = "a/2", outcome = "ok", node = "n2" }, { id = "a/2", outcome = "failed", code = 3 }) }))
-    cli:run("cron run other", "cron run a", "cron run a --prefix=own", "cron run a --output=json",
-      "cron run a --wait", "cron run a --wait --output=json")
+      ["mk.jobs submit"] = sequence(
+        { id = "a/1", state = "skipped" },
+        { id = "a/2", state = "queued" }
+      ),
+      ["mk.jobs run"] = sequence(
+        failure "timeout",
+        failure "unreachable",
+        { version = 1 },
+        { id = "a/2", outcome = "ok", node = "n2" },
+        { id = "a/2", outcome = "failed", code = 3 }
+      ),
+    }))
+    cli:run(
+      "cron run other",
+      "cron run a",
+      "cron run a --prefix=own",
+      "cron run a --output=json",
+      "cron run a --wait",
+      "cron run a --wait --output=json"
+    )
     cli:expect [[
 $ cron run other
 error (not_found): unknown job "other"
@@ -162,14 +204,29 @@ exit 1
   end)
 
   t.it("pauses, resumes, cancels and purges", function()
-    local cli = fake_cli.new(serve_kinds({ a = job { current = RUNNING }, ab = job { is_removed = true } }, {
-      ["mk.jobs pause"] = { changed = true }, ["mk.jobs purge"] = { count = 2 },
-      ["mk.jobs resume"] = sequence({ changed = false }, { changed = true }),
-      ["mk.jobs run"] = { state = "canceled" },
-      ["mk.jobs cancel"] = sequence({ state = "running", node = "n2" }, { state = "queued" },
-        failure "conflict") }))
-    cli:run("cron resume a", "cron pause a --prefix=own", "cron resume ab", "cron pause ab", "cron cancel a",
-      "cron cancel a", "cron cancel a", "cron cancel ab", "cron purge ab")
+    local cli =
+      fake_cli.new(serve_kinds({ a = job { current = RUNNING }, ab = job { is_removed = true } }, {
+        ["mk.jobs pause"] = { changed = true },
+        ["mk.jobs purge"] = { count = 2 },
+        ["mk.jobs resume"] = sequence({ changed = false }, { changed = true }),
+        ["mk.jobs run"] = { state = "canceled" },
+        ["mk.jobs cancel"] = sequence(
+          { state = "running", node = "n2" },
+          { state = "queued" },
+          failure "conflict"
+        ),
+      }))
+    cli:run(
+      "cron resume a",
+      "cron pause a --prefix=own",
+      "cron resume ab",
+      "cron pause ab",
+      "cron cancel a",
+      "cron cancel a",
+      "cron cancel a",
+      "cron cancel ab",
+      "cron purge ab"
+    )
     cli:expect [[
 $ cron resume a
 > whoami
@@ -215,18 +272,33 @@ deleted 8 runs
   end)
 
   t.it("previews schedules", function()
-    local jobs = { { name = "a", schedule = "0 */8 * * *" }, { name = "b", schedule = "30 6 * * *" } }
-    local files = { app = { jobs = jobs }, node = { apps = { {}, { config = { jobs = jobs } } } }, none = {},
-      broken = { apps = { { config = { jobs = { { name = "a", schedule = "x" } } } } } } }
-    local cli = fake_cli.new(serve_kinds { a = job {}, b = job({}, { schedule = "x" }) },
-      { read_config = function(path) return files[path] end })
-    cli:run("cron simulate --config=app", "cron simulate a --config=node --from=24 --to=36",
+    local jobs =
+      { { name = "a", schedule = "0 */8 * * *" }, { name = "b", schedule = "30 6 * * *" } }
+    local files = {
+      app = { jobs = jobs },
+      node = { apps = { {}, { config = { jobs = jobs } } } },
+      none = {},
+      broken = { apps = { { config = { jobs = { { name = "a", schedule = "x" } } } } } },
+    }
+    local cli = fake_cli.new(serve_kinds { a = job {}, b = job({}, { schedule = "x" }) }, {
+      read_config = function(path)
+        return files[path]
+      end,
+    })
+    cli:run(
+      "cron simulate --config=app",
+      "cron simulate a --config=node --from=24 --to=36",
       "cron simulate --limit=1",
-      "cron simulate --limit=x", "cron simulate --config=none", "cron simulate --config=broken")
+      "cron simulate --limit=x",
+      "cron simulate --config=none",
+      "cron simulate --config=broken"
+    )
     local new_schedule, changes = cli.core.schedule, { 3600, -1800 }
     function cli.core.schedule(...)
       local schedule = new_schedule(...)
-      function schedule.clock_change() return table.remove(changes, 1) or 0 end
+      function schedule.clock_change()
+        return table.remove(changes, 1) or 0
+      end
       return schedule
     end
     cli:run "cron simulate a --config=app"
@@ -270,18 +342,40 @@ t.describe("tasks", function()
   t.it("checks and submits a task", function()
     local kinds = { resize = {}, mail = {}, old = { is_removed = true }, ["(none)"] = {} }
     local cli = fake_cli.new(serve_kinds(kinds, {
-      ["kv list"] = { items = {
-        { key = "mk.control/node/n1/labels", value = { labels = { "ssd", "gpu" } } } } },
+      ["kv list"] = {
+        items = {
+          { key = "mk.control/node/n1/labels", value = { labels = { "ssd", "gpu" } } },
+        },
+      },
       ["mk.jobs submit"] = function(_, _, args)
-        if args.queue == "none" then return NO_QUEUE end
-        return kinds[args.kind or "(none)"] and { id = "2a", state = "queued" } or failure "not_found"
-      end }))
-    cli:run("tasks submit mail --retries=2 --run-timeout=5s --args=[1] --exclusive",
-      "tasks submit --prefix=tasks2 --labels=gpu --output=json -- echo a", "tasks submit echo a",
-      "tasks submit mial", "tasks submit resiz")
-    for _, flags in ipairs { "--labels=ssd,large", "--prefix=none", "--retries=x", "--retries=1000000000",
-      "--run-timeout=x", "--args={", "--labels=ssd --nodes=n1,n2", "--nodes=n1,n4", "--nodes=,",
-      "--delay=1m --idempotency-key=k", "--at=1", "--at=1 --delay=1m" } do
+        if args.queue == "none" then
+          return NO_QUEUE
+        end
+        return kinds[args.kind or "(none)"] and { id = "2a", state = "queued" }
+          or failure "not_found"
+      end,
+    }))
+    cli:run(
+      "tasks submit mail --retries=2 --run-timeout=5s --args=[1] --exclusive",
+      "tasks submit --prefix=tasks2 --labels=gpu --output=json -- echo a",
+      "tasks submit echo a",
+      "tasks submit mial",
+      "tasks submit resiz"
+    )
+    for _, flags in ipairs {
+      "--labels=ssd,large",
+      "--prefix=none",
+      "--retries=x",
+      "--retries=1000000000",
+      "--run-timeout=x",
+      "--args={",
+      "--labels=ssd --nodes=n1,n2",
+      "--nodes=n1,n4",
+      "--nodes=,",
+      "--delay=1m --idempotency-key=k",
+      "--at=1",
+      "--at=1 --delay=1m",
+    } do
       cli:run("tasks submit mail " .. flags)
     end
     cli:expect [[
@@ -349,18 +443,29 @@ exit 2
       fields.id, fields.sequence, fields.attempt = tostring(number), number, fields.attempt or 0
       return fields
     end
-    local cli = fake_cli.new { ["mk.jobs runs"] = sequence({ next = "3", runs = {
-      task(10, { state = "done", kind = "mail", node = "n1", attempt = 1, code = 0 }),
-      task(2, { state = "failed", kind = "(none)", argv = { "echo", "1" }, code = 3 }),
-      task(3, { state = "failed", signal = "KILL" }),
-    } }, { runs = {
-      task(4, { state = "queued", error = "lost\nfor good", due_ms = NOW_MS }),
-      task(5, { state = "running" }),
-    } }, { runs = { task(5, { state = "running" }) } }) }
+    local cli = fake_cli.new {
+      ["mk.jobs runs"] = sequence({
+        next = "3",
+        runs = {
+          task(10, { state = "done", kind = "mail", node = "n1", attempt = 1, code = 0 }),
+          task(2, { state = "failed", kind = "(none)", argv = { "echo", "1" }, code = 3 }),
+          task(3, { state = "failed", signal = "KILL" }),
+        },
+      }, {
+        runs = {
+          task(4, { state = "queued", error = "lost\nfor good", due_ms = NOW_MS }),
+          task(5, { state = "running" }),
+        },
+      }, { runs = { task(5, { state = "running" }) } }),
+    }
     cli.lists_reads = true
-    cli:run("tasks list", "tasks list --kind=mail --read=local --output=simple",
+    cli:run(
+      "tasks list",
+      "tasks list --kind=mail --read=local --output=simple",
       "tasks list --state=running --output=json",
-      "tasks list --state=faild", "tasks list --state=x")
+      "tasks list --state=faild",
+      "tasks list --state=x"
+    )
     cli:expect [[
 $ tasks list
 > query mk.jobs runs {queue=tasks} {timeout_ms=5000}
@@ -388,13 +493,19 @@ exit 2
 
   t.it("shows a task, and waits for it", function()
     local done, failed = { id = "2a", state = "done" }, { id = "2a", state = "failed", code = 3 }
-    local cli = fake_cli.new { ["mk.jobs submit"] = { id = "2a" },
-      ["mk.jobs run"] = sequence(done, failure "timeout", done, done, failed, failure "not_found") }
+    local cli = fake_cli.new {
+      ["mk.jobs submit"] = { id = "2a" },
+      ["mk.jobs run"] = sequence(done, failure "timeout", done, done, failed, failure "not_found"),
+    }
     cli.lists_reads = true
     cli:run "tasks show 2a"
     cli.lists_reads = false
-    cli:run("tasks wait 2a", "tasks submit mail --wait --output=json",
-      "tasks submit mail --wait --prefix=own", "tasks wait 2a")
+    cli:run(
+      "tasks wait 2a",
+      "tasks submit mail --wait --output=json",
+      "tasks submit mail --wait --prefix=own",
+      "tasks wait 2a"
+    )
     cli:expect [[
 $ tasks show 2a
 > query mk.jobs run {id=2a queue=tasks} {timeout_ms=5000}
@@ -416,17 +527,33 @@ exit 1
   end)
 
   t.it("cancels, retries and purges one task or many, and pauses a kind", function()
-    local cli = fake_cli.new { whoami = "ann", ["mk.jobs pause"] = { changed = true },
-      ["mk.jobs resume"] = { changed = false }, status = { grace_ms = 0 },
-      ["mk.jobs run"] = sequence({ state = "canceled" }, { state = "running" },
-        { id = "2a", state = "done" }),
+    local cli = fake_cli.new {
+      whoami = "ann",
+      ["mk.jobs pause"] = { changed = true },
+      ["mk.jobs resume"] = { changed = false },
+      status = { grace_ms = 0 },
+      ["mk.jobs run"] = sequence(
+        { state = "canceled" },
+        { state = "running" },
+        { id = "2a", state = "done" }
+      ),
       ["mk.jobs cancel"] = sequence({ count = 1 }, { count = 1 }, failure "conflict"),
       ["mk.jobs retry"] = sequence({ count = 100, next = "2a" }, { count = 1 }),
-      ["mk.jobs purge"] = { count = 1, notices = {} } }
-    cli:run("tasks cancel 2a", "tasks cancel 2a", "tasks cancel 2a", "tasks cancel",
-      "tasks purge 2a --kind=mail", "tasks retry --kind=mail", "tasks retry 2a --output=simple",
-      "tasks purge --kind=mail", "tasks purge --state=done --output=json", "tasks pause mail",
-      "tasks resume mail")
+      ["mk.jobs purge"] = { count = 1, notices = {} },
+    }
+    cli:run(
+      "tasks cancel 2a",
+      "tasks cancel 2a",
+      "tasks cancel 2a",
+      "tasks cancel",
+      "tasks purge 2a --kind=mail",
+      "tasks retry --kind=mail",
+      "tasks retry 2a --output=simple",
+      "tasks purge --kind=mail",
+      "tasks purge --state=done --output=json",
+      "tasks pause mail",
+      "tasks resume mail"
+    )
     cli:expect [[
 $ tasks cancel 2a
 > whoami
@@ -479,14 +606,37 @@ end)
 t.it("status lists the task kinds and all pauses", function()
   local pause = { user = "ann", at_ms = NOW_MS }
   local status = fake_cli.status("n1", { members = { { id = "n1", client = "n1" } }, quorum = 1 })
-  local cli = fake_cli.new { status = status, ["status n1"] = status, ["mk.jobs summary"] = sequence(
-    { next = { "cron", "a" }, kinds = { { queue = "cron", kind = "a", is_serial = true, pause = pause } } },
-    { kinds = {
-      { queue = "images", kind = "resize", queued = 0, delayed = 0, running = 0, failed = 0, evicted = 0,
-        pause = pause },
-      { queue = "tasks", kind = "mail", queued = 5, delayed = 1, running = 2, failed = 3, evicted = 4,
-        oldest_age_ms = 90000 },
-    } }) }
+  local cli = fake_cli.new {
+    status = status,
+    ["status n1"] = status,
+    ["mk.jobs summary"] = sequence({
+      next = { "cron", "a" },
+      kinds = { { queue = "cron", kind = "a", is_serial = true, pause = pause } },
+    }, {
+      kinds = {
+        {
+          queue = "images",
+          kind = "resize",
+          queued = 0,
+          delayed = 0,
+          running = 0,
+          failed = 0,
+          evicted = 0,
+          pause = pause,
+        },
+        {
+          queue = "tasks",
+          kind = "mail",
+          queued = 5,
+          delayed = 1,
+          running = 2,
+          failed = 3,
+          evicted = 4,
+          oldest_age_ms = 90000,
+        },
+      },
+    }),
+  }
   cli:run "status"
   cli:expect [[
 $ status

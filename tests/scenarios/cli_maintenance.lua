@@ -10,13 +10,20 @@ local function status(id, fields)
   local reply = fake_cli.status(id, fields)
   reply.disk = reply.disk or {}
   reply.durable_index = math.maxinteger
-  for _, member in ipairs(reply.members) do member.voter = true end
+  for _, member in ipairs(reply.members) do
+    member.voter = true
+  end
   return reply
 end
 
 local function with_singleton(id, state, holder, token)
-  local singleton = { name = "web", state = state, holder = holder, token = token,
-    has_stayed_up = state == "running" }
+  local singleton = {
+    name = "web",
+    state = state,
+    holder = holder,
+    token = token,
+    has_stayed_up = state == "running",
+  }
   return status(id, { apps = { { app = "a", singletons = { singleton } } } })
 end
 
@@ -24,13 +31,20 @@ end
 local function new_cli()
   local records, version = {}, 10
   local cli = fake_cli.new {
-    status = status "n1", ["status n2"] = status "n2", ["status n3"] = status "n3", whoami = "ops",
+    status = status "n1",
+    ["status n2"] = status "n2",
+    ["status n3"] = status "n3",
+    whoami = "ops",
     members = { { id = "n2" }, { id = "n1" }, { id = "n9", invited = {} } },
     ["mk.apps list"] = failure("not_found", nil, "unknown_machine"),
-    ["kv get"] = function(_, _, args) return records[args.key] or {} end,
+    ["kv get"] = function(_, _, args)
+      return records[args.key] or {}
+    end,
     ["kv list"] = function()
       local items = {}
-      for _, item in pairs(records) do items[#items + 1] = item end
+      for _, item in pairs(records) do
+        items[#items + 1] = item
+      end
       return { items = items }
     end,
     ["kv set"] = function(_, _, args)
@@ -49,13 +63,26 @@ end
 t.it("drain reports its progress, and status shows who started it", function()
   local cli = new_cli()
   local function app(version, count, ...)
-    return { apps = { { app = "a", singletons = {},
-      drain = { version = version, count = count, reasons = { ... } } } } }
+    return {
+      apps = {
+        {
+          app = "a",
+          singletons = {},
+          drain = { version = version, count = count, reasons = { ... } },
+        },
+      },
+    }
   end
   local replies = {}
-  for i = 1, 5 do replies[i] = status("n2", app(0, 0)) end
-  for i = 6, 10 do replies[i] = status("n2", app(11, 3, "job x is running")) end
-  for i = 11, 14 do replies[i] = status("n2", app(11, 0)) end
+  for i = 1, 5 do
+    replies[i] = status("n2", app(0, 0))
+  end
+  for i = 6, 10 do
+    replies[i] = status("n2", app(11, 3, "job x is running"))
+  end
+  for i = 11, 14 do
+    replies[i] = status("n2", app(11, 0))
+  end
   replies[15] = status("n2", app(12, 0))
   cli.replies["status n2"] = sequence(table.unpack(replies))
   cli:run "drain n2"
@@ -170,8 +197,14 @@ t.it("labels are validated, and a concurrent change is not overwritten", functio
   local get = cli.replies["kv get"]
   cli:run "labels add n1 ssd zone=east"
   cli.replies["kv get"] = sequence({}, get)
-  cli:run("labels add n1 gpu", "labels remove n1 ssd", "labels list", "labels remove n1 ssd",
-    "labels add n1 a,b", "labels add n7 a")
+  cli:run(
+    "labels add n1 gpu",
+    "labels remove n1 ssd",
+    "labels list",
+    "labels remove n1 ssd",
+    "labels add n1 a,b",
+    "labels add n7 a"
+  )
   cli:expect [[
 $ labels add n1 ssd zone=east
 > whoami
@@ -217,15 +250,28 @@ t.it("singletons move waits for a slow stop, and refuses a move that cannot succ
   local running = with_singleton("n1", "running", "n1", 5)
   cli.replies.status = running
   cli.replies["status n3"] = with_singleton("n3", "unhealthy", "n1", 5)
-  cli:run("singletons list", "singletons move wep", "singletons move web", "singletons move web n3",
-    "singletons move web n2", "singletons move web n1")
+  cli:run(
+    "singletons list",
+    "singletons move wep",
+    "singletons move web",
+    "singletons move web n3",
+    "singletons move web n2",
+    "singletons move web n1"
+  )
   local standby = with_singleton("n2", "standby", "n1", 5)
   cli.replies["status n2"] = standby
   cli:run "singletons move web"
   local started_ms = cli.now_ms
   cli.replies.status = function()
-    if cli.now_ms == started_ms then return running end
-    return with_singleton("n1", cli.now_ms < started_ms + 30000 and "stopping" or "standby", "n1", 5)
+    if cli.now_ms == started_ms then
+      return running
+    end
+    return with_singleton(
+      "n1",
+      cli.now_ms < started_ms + 30000 and "stopping" or "standby",
+      "n1",
+      5
+    )
   end
   cli.replies["status n2"] = function()
     return cli.now_ms < started_ms + 31000 and standby or with_singleton("n2", "running", "n2", 8)
@@ -269,31 +315,50 @@ web is running on n2
 ]]
 end)
 
-t.it("singletons move waits for a node that has just been undrained, but not for one that drains", function()
-  local cli = new_cli()
-  local started_ms = cli.now_ms
-  cli.replies.status = with_singleton("n1", "running", "n1", 5)
-  cli.replies["status n2"] = function()
-    if cli.records["mk.control/singleton/web"] then return with_singleton("n2", "running", "n2", 8) end
-    return with_singleton("n2", cli.now_ms < started_ms + 500 and "draining" or "standby", "n1", 5)
+t.it(
+  "singletons move waits for a node that has just been undrained, but not for one that drains",
+  function()
+    local cli = new_cli()
+    local started_ms = cli.now_ms
+    cli.replies.status = with_singleton("n1", "running", "n1", 5)
+    cli.replies["status n2"] = function()
+      if cli.records["mk.control/singleton/web"] then
+        return with_singleton("n2", "running", "n2", 8)
+      end
+      return with_singleton(
+        "n2",
+        cli.now_ms < started_ms + 500 and "draining" or "standby",
+        "n1",
+        5
+      )
+    end
+    cli.records["mk.control/node/n2/drain"] = { value = { state = "draining" } }
+    cli:run "singletons move web n2"
+    t.eq(cli.now_ms, started_ms)
+    cli.records["mk.control/node/n2/drain"] = { value = {} }
+    cli:run "singletons move web n2"
+    t.match(table.concat(cli.out.parts), "its state on n2 is draining.*web is running on n2")
   end
-  cli.records["mk.control/node/n2/drain"] = { value = { state = "draining" } }
-  cli:run "singletons move web n2"
-  t.eq(cli.now_ms, started_ms)
-  cli.records["mk.control/node/n2/drain"] = { value = {} }
-  cli:run "singletons move web n2"
-  t.match(table.concat(cli.out.parts), "its state on n2 is draining.*web is running on n2")
-end)
+)
 
-for last_state, ending in pairs { running = "web is running on n2", backoff = "failed to start on n2" } do
+for last_state, ending in pairs {
+  running = "web is running on n2",
+  backoff = "failed to start on n2",
+} do
   t.it("singletons move waits for a slow start and then reports: " .. ending, function()
     local cli = new_cli()
     local started_ms = cli.now_ms
     local function reply(id, before, during, after)
       return function()
-        if cli.now_ms == started_ms then return with_singleton(id, before, "n1", 5) end
-        if cli.now_ms < started_ms + 30000 then return with_singleton(id, during, "n2", 8) end
-        if last_state == "running" then return with_singleton(id, after, "n2", 8) end
+        if cli.now_ms == started_ms then
+          return with_singleton(id, before, "n1", 5)
+        end
+        if cli.now_ms < started_ms + 30000 then
+          return with_singleton(id, during, "n2", 8)
+        end
+        if last_state == "running" then
+          return with_singleton(id, after, "n2", 8)
+        end
         return with_singleton(id, after)
       end
     end
@@ -310,7 +375,9 @@ t.it("singletons move reports a failure soon after the start, and reset clears i
   local started_ms = cli.now_ms
   cli.replies.status = with_singleton("n1", "running", "n1", 5)
   cli.replies["status n2"] = function()
-    if cli.now_ms == started_ms then return with_singleton("n2", "failing", "n1", 5) end
+    if cli.now_ms == started_ms then
+      return with_singleton("n2", "failing", "n1", 5)
+    end
     local reply = with_singleton("n2", "running", "n2", 8)
     reply.apps[1].singletons[1].has_stayed_up = nil
     if cli.now_ms > started_ms + 1500 then
@@ -319,15 +386,27 @@ t.it("singletons move reports a failure soon after the start, and reset clears i
     return reply
   end
   cli:run("singletons move web", "singletons reset --all")
-  t.match(table.concat(cli.out.parts), "it has failed on n2: 502.*singleton/web/reset .* reset=web ")
+  t.match(
+    table.concat(cli.out.parts),
+    "it has failed on n2: 502.*singleton/web/reset .* reset=web "
+  )
 end)
 
 t.it("status summarizes a long series of similar problems", function()
   local cli, problems = new_cli(), {}
   for i, name in ipairs { "backup", "report", "db.dump", "mail", "other", "last" } do
-    problems[i] = { code = "app_report", severity = "error", impact = "work", subject = "cron/" .. name,
+    problems[i] = {
+      code = "app_report",
+      severity = "error",
+      impact = "work",
+      subject = "cron/" .. name,
       remedy = "fix it",
-      cause = ("job %s %s %d"):format(name, name == "other" and "timed out after" or "failed with code", i) }
+      cause = ("job %s %s %d"):format(
+        name,
+        name == "other" and "timed out after" or "failed with code",
+        i
+      ),
+    }
   end
   cli.replies.status = status("n1", { problems = problems })
   cli.replies["status n2"] = status("n2", { problems = problems })
@@ -356,7 +435,8 @@ end)
 t.it("only an administrator's command uses the reserved part of the quota", function()
   local cli = new_cli()
   local set = cli.replies["kv set"]
-  cli.replies["kv set"] = sequence(failure "quota_exceeded", failure "denied", failure "quota_exceeded", set)
+  cli.replies["kv set"] =
+    sequence(failure "quota_exceeded", failure "denied", failure "quota_exceeded", set)
   cli:run("labels add n1 a", "labels add n1 a")
   cli:expect [[
 $ labels add n1 a
@@ -389,7 +469,10 @@ t.it("drain waits for a rollout, and also if it cannot tell whether there is one
   cli.replies["status n2"] = status("n2", { apps = { { app = "a", singletons = {} } } })
   cli.replies["mk.apps list"] = sequence({ a = { rollout = {} } }, failure "timeout")
   cli:run("drain n2 --deadline=0", "drain n2 --deadline=0")
-  t.match(table.concat(cli.out.parts), "app a is being rolled out.*cannot read the state of the cluster")
+  t.match(
+    table.concat(cli.out.parts),
+    "app a is being rolled out.*cannot read the state of the cluster"
+  )
 end)
 
 t.it("members remove keeps the last voter that is not a witness", function()

@@ -6,12 +6,31 @@ t.requires "sim"
 
 t.it("the end of maintenance needs the host or --force", function()
   local records = { service = { state = "unmanaged" }, ["service-pin"] = { node = "n3" } }
-  local status = fake_cli.status("n1", { apps = { { app = "service",
-    singletons = { { name = "service/web", state = "running", holder = "n1", token = 5,
-      has_stayed_up = true } } } } })
-  local cli = fake_cli.new { status = status, whoami = "ann", ["kv list"] = { items = {} },
-    ["kv get"] = function(_, _, args) return { value = records[args.key:match "/(.*)/web"] } end,
-    ["kv set"] = { version = 9 } }
+  local status = fake_cli.status("n1", {
+    apps = {
+      {
+        app = "service",
+        singletons = {
+          {
+            name = "service/web",
+            state = "running",
+            holder = "n1",
+            token = 5,
+            has_stayed_up = true,
+          },
+        },
+      },
+    },
+  })
+  local cli = fake_cli.new {
+    status = status,
+    whoami = "ann",
+    ["kv list"] = { items = {} },
+    ["kv get"] = function(_, _, args)
+      return { value = records[args.key:match "/(.*)/web"] }
+    end,
+    ["kv set"] = { version = 9 },
+  }
   cli:run("services start web", "services manage web", "services manage web --force")
   cli:expect [[
 $ services start web
@@ -36,18 +55,34 @@ web is running on n1
 ]]
 end)
 
-t.it("--force bypasses neither a running host nor a removed app, and a refusal is reported", function()
-  local records = { ["service-pin"] = { node = "n1", parts = "nginx.service", confirm_ms = 20000 },
-    service = { refusal = "the disk is full on n1" } }
-  local status = fake_cli.status("n1", { apps = { { app = "service",
-    singletons = { { name = "service/web", state = "draining", holder = "n1", token = 5 } } } } })
-  local cli = fake_cli.new { status = status, whoami = "ann", ["kv list"] = { items = {} },
-    ["kv get"] = function(_, _, args) return { value = records[args.key:match "/(.*)/web"] } end,
-    ["kv set"] = { version = 9 } }
-  cli:run("services manage web --force", "services unmanage web")
-  status.apps = {}
-  cli:run "services manage web --force"
-  cli:expect [[
+t.it(
+  "--force bypasses neither a running host nor a removed app, and a refusal is reported",
+  function()
+    local records = {
+      ["service-pin"] = { node = "n1", parts = "nginx.service", confirm_ms = 20000 },
+      service = { refusal = "the disk is full on n1" },
+    }
+    local status = fake_cli.status("n1", {
+      apps = {
+        {
+          app = "service",
+          singletons = { { name = "service/web", state = "draining", holder = "n1", token = 5 } },
+        },
+      },
+    })
+    local cli = fake_cli.new {
+      status = status,
+      whoami = "ann",
+      ["kv list"] = { items = {} },
+      ["kv get"] = function(_, _, args)
+        return { value = records[args.key:match "/(.*)/web"] }
+      end,
+      ["kv set"] = { version = 9 },
+    }
+    cli:run("services manage web --force", "services unmanage web")
+    status.apps = {}
+    cli:run "services manage web --force"
+    cli:expect [[
 $ services manage web --force
 > whoami
 > propose kv set {key=mk.control/service/web value={action=resumed managing the service web
@@ -68,17 +103,26 @@ error (rejected): cannot manage web: it is unmanaged on n1, but no running app h
   try: deploy the service again with the same parts: nginx.service
 exit 1
 ]]
-end)
+  end
+)
 
 t.it("manage accepts a holder whose claim was committed before any status showed it", function()
   local singleton = { name = "service/web", state = "standby" }
-  local status = fake_cli.status("n1", { commit_index = 9,
-    apps = { { app = "service", singletons = { singleton } } } })
-  local cli = fake_cli.new { status = status, whoami = "ann", ["kv list"] = { items = {} }, ["kv get"] = {},
+  local status = fake_cli.status(
+    "n1",
+    { commit_index = 9, apps = { { app = "service", singletons = { singleton } } } }
+  )
+  local cli = fake_cli.new {
+    status = status,
+    whoami = "ann",
+    ["kv list"] = { items = {} },
+    ["kv get"] = {},
     ["kv set"] = function()
-      singleton.state, singleton.holder, singleton.token, singleton.has_stayed_up = "running", "n1", 5, true
+      singleton.state, singleton.holder, singleton.token, singleton.has_stayed_up =
+        "running", "n1", 5, true
       return { version = 10 }
-    end }
+    end,
+  }
   cli:run "services manage web"
   cli:expect [[
 $ services manage web

@@ -11,25 +11,34 @@ local ORDERS = "mk.control/singleton/"
 local function new_session(...)
   local model, records, version = { entries = {}, holder_keys = {} }, {}, 10
   for _, name in ipairs { ... } do
-    model.entries[name] = { name = name, state = "running", holder = "n1", token = 5, has_stayed_up = true }
+    model.entries[name] =
+      { name = name, state = "running", holder = "n1", token = 5, has_stayed_up = true }
   end
   function model.obey(entry, record, index)
     entry.state, entry.holder = record.state or "running", not record.state and "n1" or nil
     entry.token = entry.holder and index + 1
   end
   model.records = records
-  local cli = fake_cli.new({ whoami = "ann",
+  local cli = fake_cli.new({
+    whoami = "ann",
     status = function()
       local list = {}
-      for _, entry in pairs(model.entries) do list[#list + 1] = entry end
-      return fake_cli.status("n1", { members = { { id = "n1", client = "n1" } },
-        apps = { { app = "app", singletons = list } } })
+      for _, entry in pairs(model.entries) do
+        list[#list + 1] = entry
+      end
+      return fake_cli.status("n1", {
+        members = { { id = "n1", client = "n1" } },
+        apps = { { app = "app", singletons = list } },
+      })
     end,
-    ["kv get"] = function(_, _, args) return { value = records[args.key] or model.holder_keys[args.key] } end,
+    ["kv get"] = function(_, _, args)
+      return { value = records[args.key] or model.holder_keys[args.key] }
+    end,
     ["kv list"] = function(_, _, args)
       local items = {}
       for key, value in pairs(records) do
-        items[#items + 1] = key:sub(1, #args.prefix) == args.prefix and { key = key, value = value } or nil
+        items[#items + 1] = key:sub(1, #args.prefix) == args.prefix and { key = key, value = value }
+          or nil
       end
       return { items = items }
     end,
@@ -37,14 +46,20 @@ local function new_session(...)
       local entry = model.entries[args.key:match "singleton/(.*)/order"]
       local service = args.key:match "control/service/(.*)"
       records[args.key], version = args.value, version + 10
-      if entry then model.obey(entry, args.value, version) end
+      if entry then
+        model.obey(entry, args.value, version)
+      end
       if service then
-        records["mk.control/service-pin/" .. service] =
-          args.value.state and { node = "n1", is_complete = true, confirm_ms = 1000 }
+        records["mk.control/service-pin/" .. service] = args.value.state
+          and { node = "n1", is_complete = true, confirm_ms = 1000 }
       end
       return { version = version }
     end,
-  }, { print = function(reply) model.printed = reply end })
+  }, {
+    print = function(reply)
+      model.printed = reply
+    end,
+  })
   -- Returns the output of a command.
   function model.run(command)
     local first = #cli.out.parts + 1
@@ -62,8 +77,12 @@ t.it("a view lists only its singletons, and the orders that have outlasted their
     { name = "worker/bad", state = "backoff", failure = { token = 3, reason = "oh" } }
   model.records[ORDERS .. "worker/gone/order"] = { state = "stopped", user = "bob" }
   local output = model.run "workers list"
-  for _, row in ipairs { "a|running<good>|n1|7|%-", "bad|not running<bad>|%-|%-|n1: oh", "far|unconfirmed",
-    "gone|stopped %(by bob%)" } do
+  for _, row in ipairs {
+    "a|running<good>|n1|7|%-",
+    "bad|not running<bad>|%-|%-|n1: oh",
+    "far|unconfirmed",
+    "gone|stopped %(by bob%)",
+  } do
     t.match(output, "\n" .. row)
   end
   t.eq(output:find "\nb|", nil)
@@ -76,7 +95,9 @@ for view, name in pairs { workers = "web", services = "web", singletons = "worke
   t.it(view .. " reports a change only if the work was in another state", function()
     local model = new_session("worker/web", "service/web")
     local steps = "start- stop+ stop- start+ restart+ restart+"
-    if view == "services" then steps = "unmanage+ unmanage- manage+ manage- " .. steps end
+    if view == "services" then
+      steps = "unmanage+ unmanage- manage+ manage- " .. steps
+    end
     for verb, sign in steps:gmatch "(%a+)(.)" do
       model.run(("%s %s %s --output=json"):format(view, verb, name))
       t.eq(t.ok(model.printed, verb).changed, sign == "+", verb .. sign)
@@ -87,10 +108,13 @@ end
 t.it("a restart succeeds only when a later holder has stayed up", function()
   local model = new_session "worker/a"
   local entry = model.entries["worker/a"]
-  function model.obey() entry.failure = { token = 4, reason = "old" } end
+  function model.obey()
+    entry.failure = { token = 4, reason = "old" }
+  end
   t.match(model.run "workers restart a", "no node has carried it out yet")
   function model.obey(_, _, index)
-    entry.token, entry.has_stayed_up, entry.failure = index + 1, nil, { token = index + 1, reason = "exited" }
+    entry.token, entry.has_stayed_up, entry.failure =
+      index + 1, nil, { token = index + 1, reason = "exited" }
   end
   t.match(model.run "workers restart a", "cannot restart a: it has failed on n1: exited.*exit 1")
 end)

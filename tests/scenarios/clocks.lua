@@ -16,7 +16,9 @@ end
 
 t.describe("a command with an idempotency key", function()
   local offsets = {
-    ["an hour ahead"] = HOUR + 60000, ["ten years ahead"] = 10 * YEAR, ["ten years behind"] = -10 * YEAR,
+    ["an hour ahead"] = HOUR + 60000,
+    ["ten years ahead"] = 10 * YEAR,
+    ["ten years behind"] = -10 * YEAR,
   }
   for name, offset_ms in pairs(offsets) do
     t.it("takes effect once when the next leader's clock is " .. name, function(mode)
@@ -25,9 +27,17 @@ t.describe("a command with an idempotency key", function()
       local skewed = c:wait_leader().id % 3 + 1
       c:set_wall(skewed, mk.time.wall_ms() + offset_ms)
       for i = 1, 3 do
-        t.ok(c:wait_leader():propose("kv", "create", { prefix = "paid/", value = 10 },
-          { idempotency_key = "invoice 7" }))
-        if i == 1 then t.ok(c:transfer(skewed)) end
+        t.ok(
+          c:wait_leader():propose(
+            "kv",
+            "create",
+            { prefix = "paid/", value = 10 },
+            { idempotency_key = "invoice 7" }
+          )
+        )
+        if i == 1 then
+          t.ok(c:transfer(skewed))
+        end
       end
       t.eq(#t.ok(c:query("kv", "list", { prefix = "paid/" })).items, 1)
     end, { modes = { "sim" } })
@@ -84,16 +94,23 @@ t.describe("a lease", function()
   end, { modes = { "sim" }, timeout_ms = 2 * HOUR })
 
   t.it("does not count down while the leader is suspended or has no quorum", function(mode)
-    local c <close> = t.cluster { n = 3, mode = mode, election_ms = { 150, 170 }, heartbeat_ms = 50 }
+    local c <close> =
+      t.cluster { n = 3, mode = mode, election_ms = { 150, 170 }, heartbeat_ms = 50 }
     c:start()
     local leader = c:wait_leader()
     local lease = t.ok(leader:propose("kv", "lease_grant", { ttl_ms = 10000 })).id
-    for id = 1, 3 do c:pause(id) end
+    for id = 1, 3 do
+      c:pause(id)
+    end
     c:run_for(60000)
-    for id = 1, 3 do c:resume(id) end
+    for id = 1, 3 do
+      c:resume(id)
+    end
     t.ge(remaining(c, lease), 9000)
     for id = 1, 3 do
-      if id ~= c:wait_leader().id then c:isolate(id) end
+      if id ~= c:wait_leader().id then
+        c:isolate(id)
+      end
     end
     c:run_for(60000)
     c:heal()
@@ -106,8 +123,12 @@ t.describe("a lease", function()
     c:wait_leader()
     c:run_for(50000) -- While the cluster is idle, the elapsed time is not written to the log.
     c:isolate(3)
-    for id = 1, 2 do c:crash(id) end
-    for id = 1, 2 do c:restart(id) end
+    for id = 1, 2 do
+      c:crash(id)
+    end
+    for id = 1, 2 do
+      c:restart(id)
+    end
     local leader = c:wait_leader(10000, { among = { 1, 2 } })
     local lease = t.ok(leader:propose("kv", "lease_grant", { ttl_ms = 30000 })).id
     c:heal()
@@ -147,7 +168,9 @@ t.describe("an acknowledgment", function()
     t.ok(c:add(4, { voter = false }))
     t.ok(c:add(4, { voter = false }))
     -- add() commits an invitation. The leader admits the node with a separate entry once it connects.
-    c:run_until(function() return #c:leader():status().members == 4 end, 1000, "n4 is admitted")
+    c:run_until(function()
+      return #c:leader():status().members == 4
+    end, 1000, "n4 is admitted")
   end, { modes = { "sim" } })
 
   t.it("of a transfer to the current leader requires it to confirm its leadership", function(mode)
@@ -165,7 +188,9 @@ t.describe("a node that has just started", function()
     local c <close> = t.cluster { n = 3, mode = mode }
     c:start()
     t.ok(c:wait_leader():propose("kv", "set", { key = "a", value = 1 }))
-    for id = 1, 3 do c:crash(id) end
+    for id = 1, 3 do
+      c:crash(id)
+    end
     c:restart(1)
     t.err("busy", c:node(1):query("kv", "get", { key = "a" }, { read = "local", timeout_ms = 500 }))
     c:restart(2)

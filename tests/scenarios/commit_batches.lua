@@ -18,18 +18,21 @@ local function start_busy()
 end
 
 for _, source in ipairs { "memory", "the log" } do
-  t.it(("a batch has the matching entries from %s, up to its limit [slow]"):format(source), function()
-    local c <close>, a = start_busy()
-    a:write(1, 2)
-    t.ok(c:propose("kv", "delete", { key = "k" }))
-    a:write(3, 4, 5, 6)
-    if source == "the log" then
-      c:stop(1)
-      c:restart(1)
+  t.it(
+    ("a batch has the matching entries from %s, up to its limit [slow]"):format(source),
+    function()
+      local c <close>, a = start_busy()
+      a:write(1, 2)
+      t.ok(c:propose("kv", "delete", { key = "k" }))
+      a:write(3, 4, 5, 6)
+      if source == "the log" then
+        c:stop(1)
+        c:restart(1)
+      end
+      c:run_for(3000)
+      t.eq(a:list(1), "0 1,2,3,4 5,6")
     end
-    c:run_for(3000)
-    t.eq(a:list(1), "0 1,2,3,4 5,6")
-  end)
+  )
 end
 
 t.it("a batch is limited by the size of its entries [slow]", function()
@@ -42,7 +45,9 @@ end)
 t.it("an operator sees and skips only the entry that fails [slow]", function()
   local c <close>, a = start_busy()
   local function skip(index)
-    return t.ok(core.request("node_call", c.number, 1, "hook_skip", { "n1", "batch_archiver", index })).hooks
+    return t.ok(
+      core.request("node_call", c.number, 1, "hook_skip", { "n1", "batch_archiver", index })
+    ).hooks
   end
   c:allow_errors "the value is invalid"
   local first, bad = a:write(1), a:write(2, "bad")
@@ -64,9 +69,15 @@ t.it("an invalid batch size is an error", function()
   local c <close> = t.cluster { n = 1 }
   c:start()
   for _, case in ipairs { { "commit", 0 }, { "commit", 1001 }, { "commit", true }, { "snapshot", 1 } } do
-    t.match(c:node(1):eval([[
+    t.match(
+      c:node(1):eval(
+        [[
       local event, batch = ...
       return select(2, pcall(mk.on, event, print, { batch = batch }))
-    ]], table.unpack(case)), "option batch must be an integer from 1 to 1000")
+    ]],
+        table.unpack(case)
+      ),
+      "option batch must be an integer from 1 to 1000"
+    )
   end
 end)

@@ -27,74 +27,107 @@ local function it_returns(name, source, expected)
 end
 
 t.describe("a commit filter", function()
-  it_returns("selects commands independently of other hooks", [[
+  it_returns(
+    "selects commands independently of other hooks",
+    [[
     local sets, deletes = record { cmd = "set" }, record { machine = "kv", cmd = "delete" }
     local other = record { machine = "other" }
     write "a"
     local all = record {}
     write "b"
     return { sets, deletes, other, all }
-  ]], { { "a", "b" }, { "a", "b" }, {}, { "b", "b" } })
+  ]],
+    { { "a", "b" }, { "a", "b" }, {}, { "b", "b" } }
+  )
 
-  it_returns("does not hide earlier entries from a hook with a start index", [[
+  it_returns(
+    "does not hide earlier entries from a hook with a start index",
+    [[
     local sets = record { cmd = "set" }
     local index = write "a"
     local deletes = record { cmd = "delete", from_index = index + 1 }
     write "b"
     return { sets, deletes }
-  ]], { { "a", "b" }, { "a", "b" } })
+  ]],
+    { { "a", "b" }, { "a", "b" } }
+  )
 
-  it_returns("works when there are more filters than the node can evaluate natively", [[
+  it_returns(
+    "works when there are more filters than the node can evaluate natively",
+    [[
     for i = 1, 20 do record { machine = "machine" .. i } end
     local sets = record { cmd = "set" }
     write "a"
     return sets
-  ]], { "a" })
+  ]],
+    { "a" }
+  )
 
   local SCRIPT = "tests/scenarios/scripts/filtered_hook.lua"
-  apps.it("can change in a reload without losing entries that the old filter skipped", SCRIPT, function(app)
-    local c <close> = app.start({ n = 1 }, { cmd = "set" })
-    c:run_for(100)
-    t.ok(c:propose("kv", "set", { key = "block", value = 1 }))
-    t.ok(c:propose("kv", "delete", { key = "block" }))
-    app.update(c, { cmd = "delete" })
-    c:run_for(3000)
-    local calls = {}
-    for i, ev in ipairs(c:events { name = "hook.called" }) do calls[i] = ev.payload end
-    t.eq(calls, { "set block", "delete block" })
-  end, SIM)
+  apps.it(
+    "can change in a reload without losing entries that the old filter skipped",
+    SCRIPT,
+    function(app)
+      local c <close> = app.start({ n = 1 }, { cmd = "set" })
+      c:run_for(100)
+      t.ok(c:propose("kv", "set", { key = "block", value = 1 }))
+      t.ok(c:propose("kv", "delete", { key = "block" }))
+      app.update(c, { cmd = "delete" })
+      c:run_for(3000)
+      local calls = {}
+      for i, ev in ipairs(c:events { name = "hook.called" }) do
+        calls[i] = ev.payload
+      end
+      t.eq(calls, { "set block", "delete block" })
+    end,
+    SIM
+  )
 end)
 
 t.describe("a commit hook", function()
-  it_returns("receives only the requested fields", [[
+  it_returns(
+    "receives only the requested fields",
+    [[
     local events = {}
     mk.on("commit", function(ev) events[#events + 1] = ev end,
       { machine = "kv", fields = { "cmd", "applied" } })
     write "a"
     return events
-  ]], { { cmd = "set", applied = true }, { cmd = "delete", applied = true } })
+  ]],
+    { { cmd = "set", applied = true }, { cmd = "delete", applied = true } }
+  )
 
-  it_returns("rejects invalid options", [[
+  it_returns(
+    "rejects invalid options",
+    [[
     local function check(event, opts) return select(2, pcall(mk.on, event, print, opts)):match "option.*" end
     return { check("commit", { fields = { "indx" } }), check("commit", { machine = "" }),
       check("reload", { cmd = "set" }), check("commit", { fields = "index" }) }
-  ]], {
-    "option fields must list fields of mk.CommitEvent, not 'indx'",
-    "option machine must not be empty and requires a commit hook",
-    "option cmd must not be empty and requires a commit hook",
-    "option fields must be a list of names and requires a commit hook",
-  })
+  ]],
+    {
+      "option fields must list fields of mk.CommitEvent, not 'indx'",
+      "option machine must not be empty and requires a commit hook",
+      "option cmd must not be empty and requires a commit hook",
+      "option fields must be a list of names and requires a commit hook",
+    }
+  )
 
-  it_returns("names the replacement of sm as an option and as a field", [[
+  it_returns(
+    "names the replacement of sm as an option and as a field",
+    [[
     local function check(...) return select(2, pcall(...)):match "use machine$" end
     local event
     mk.on("commit", function(ev) event = ev end, { machine = "kv" })
     write "a"
     return { event.machine, event.err or event[1] or "absent", check(function() return event.sm end),
       check(mk.on, "commit", print, { sm = "kv" }), check(mk.on, "commit", print, { fields = { "sm" } }) }
-  ]], { "kv", "absent", "use machine", "use machine", "use machine" })
+  ]],
+    { "kv", "absent", "use machine", "use machine", "use machine" }
+  )
 
-  it_returns("never reuses a task that was referenced by an earlier call", [[
+  it_returns(
+    "never reuses a task that was referenced by an earlier call",
+    [[
     local core, calls, tasks, deferred = require "moonkeeper.core", 0, {}, 0
     mk.on("commit", function()
       calls = calls + 1
@@ -103,7 +136,9 @@ t.describe("a commit hook", function()
     end, { machine = "kv" })
     for _ = 1, 3 do write "a" end
     return { calls, deferred, tasks[1] ~= tasks[2] }
-  ]], { 6, 2, true })
+  ]],
+    { 6, 2, true }
+  )
 end)
 
 t.it("the outcome of an entry survives a snapshot and a restart", function()
@@ -115,13 +150,20 @@ t.it("the outcome of an entry survives a snapshot and a restart", function()
   t.err("conflict", c:propose("kv", "set", { key = "k", value = 3, if_version = 0 }))
   c:crash(1)
   c:restart(1)
-  t.eq(t.ok(c:wait_leader():eval [[
+  t.eq(
+    t.ok(c:wait_leader():eval [[
     local events = {}
     mk.on("commit", function(ev) events[#events + 1] = ev end,
       { cmd = "set", from_index = 1, include_rejected = true, fields = { "applied", "err" } })
     mk.task.sleep(1000)
     return events
-  ]]), { { applied = true }, { applied = false, err = "conflict" }, { applied = false, err = "conflict" } })
+  ]]),
+    {
+      { applied = true },
+      { applied = false, err = "conflict" },
+      { applied = false, err = "conflict" },
+    }
+  )
 end, SIM)
 
 t.it("a node stops during the last call of a removed hook", function()
@@ -140,7 +182,8 @@ end, SIM)
 t.it("only a hook that names lease renewals receives them [slow]", function()
   local c <close> = t.cluster { n = 1 }
   c:start()
-  t.eq(c:wait_leader():eval [[
+  t.eq(
+    c:wait_leader():eval [[
     local counts = { 0, 0, 0 }
     for i, filter in ipairs { {}, { machine = "kv" }, { cmd = "lease_keep" } } do
       mk.on("commit", function(ev) counts[i] = counts[i] + (ev.cmd == "lease_keep" and 1 or 0) end, filter)
@@ -149,5 +192,7 @@ t.it("only a hook that names lease renewals receives them [slow]", function()
     assert(mk.raft.propose("kv", "lease_keep", { id = lease.id }))
     mk.task.sleep(100)
     return counts
-  ]], { 0, 0, 1 })
+  ]],
+    { 0, 0, 1 }
+  )
 end, { modes = { "sim" } })

@@ -8,9 +8,13 @@ local SWAPPED = "tests/scenarios/scripts/two_archivers.lua"
 local SIM = { modes = { "sim" }, seeds = 5, timeout_ms = 1000000 }
 local SAVED_MS = 1500 -- Positions are saved once a second.
 
-local function find_follower(c) return c:wait_leader().id % 3 + 1 end
+local function find_follower(c)
+  return c:wait_leader().id % 3 + 1
+end
 
-local function snapshot(c, id) t.ok(c:node(id):eval "mk.raft.barrier() return mk.raft.snapshot()") end
+local function snapshot(c, id)
+  t.ok(c:node(id):eval "mk.raft.barrier() return mk.raft.snapshot()")
+end
 
 t.describe("a commit hook", function()
   apps.it("receives the writes that took effect while its node was stopped", SCRIPT, function(app)
@@ -42,14 +46,20 @@ t.describe("a commit hook", function()
     local values = {}
     local c <close> = t.cluster { n = 3, scripts = { SCRIPT } }
     c:http_server("http://archive.example/", function(node, request)
-      if node.id == 3 then values[#values + 1] = request.body end
+      if node.id == 3 then
+        values[#values + 1] = request.body
+      end
     end)
     c:start(1)
     c:start(2)
     c:wait_leader()
-    for value = 1, 2 do t.ok(c:propose("kv", "set", { key = "k", value = value })) end
+    for value = 1, 2 do
+      t.ok(c:propose("kv", "set", { key = "k", value = value }))
+    end
     c:start(3)
-    while #values == 0 do c:run_for(0.1) end
+    while #values == 0 do
+      c:run_for(0.1)
+    end
     c:crash(3)
     c:restart(3)
     c:run_for(3000)
@@ -62,12 +72,16 @@ t.describe("a commit hook", function()
     c:run_for(SAVED_MS)
     a.down.a = true
     a:write(2, 3)
-    for id = 1, 3 do c:crash(id, { host = true }) end
+    for id = 1, 3 do
+      c:crash(id, { host = true })
+    end
     c:run_for(100) -- Requests in flight are refused.
     a.down.a = nil
     c:start()
     c:run_for(5000)
-    for id = 1, 3 do t.eq(a:list(id), "1 2 3") end
+    for id = 1, 3 do
+      t.eq(a:list(id), "1 2 3")
+    end
   end, SIM)
 
   apps.it("misses nothing through snapshots and a crash while it fails", SCRIPT, function(app)
@@ -98,8 +112,11 @@ t.describe("a commit hook", function()
   end, SIM)
 
   apps.it("is told the exact range that is gone, once and in order", SCRIPT, function(app)
-    local c <close>, a = archive.start(app, { n = 3, snapshot = { keep_entries = 0, hold_bytes = 0 } },
-      { hooks = { { label = "a", handles_gaps = true } } })
+    local c <close>, a = archive.start(
+      app,
+      { n = 3, snapshot = { keep_entries = 0, hold_bytes = 0 } },
+      { hooks = { { label = "a", handles_gaps = true } } }
+    )
     local id = find_follower(c)
     local before = a:write(1)
     c:run_for(500)
@@ -125,19 +142,25 @@ t.describe("a commit hook", function()
   end, SIM)
 
   for _, absence in ipairs { { "stop", "restart" }, { "isolate", "heal" } } do
-    t.it(("starts at its deployment on a node that has missed it (%s)"):format(absence[1]), function()
-      local app = apps.deployed(SCRIPT)
-      local c <close>, a = archive.start(app, { n = 3 }, { hooks = {} })
-      local id = find_follower(c)
-      c[absence[1]](c, id)
-      c:run_for(3000)
-      a:write(1)
-      app.update(c, { hooks = { { label = "a" } } })
-      a:write(2)
-      c[absence[2]](c, absence[1] == "stop" and id or nil)
-      c:run_for(10000)
-      for node = 1, 3 do t.eq(a:list(node), "2") end
-    end, SIM)
+    t.it(
+      ("starts at its deployment on a node that has missed it (%s)"):format(absence[1]),
+      function()
+        local app = apps.deployed(SCRIPT)
+        local c <close>, a = archive.start(app, { n = 3 }, { hooks = {} })
+        local id = find_follower(c)
+        c[absence[1]](c, id)
+        c:run_for(3000)
+        a:write(1)
+        app.update(c, { hooks = { { label = "a" } } })
+        a:write(2)
+        c[absence[2]](c, absence[1] == "stop" and id or nil)
+        c:run_for(10000)
+        for node = 1, 3 do
+          t.eq(a:list(node), "2")
+        end
+      end,
+      SIM
+    )
   end
 
   t.it("resumes if a rollback brings it back", function()
@@ -156,7 +179,9 @@ t.describe("a commit hook", function()
   t.it("starts at the first entry on a founding member that is late", function()
     local seen = {}
     local c <close> = t.cluster { n = 3, scripts = { SCRIPT } }
-    c:http_server("http://archive.example/", function(node) seen[node.id] = true end)
+    c:http_server("http://archive.example/", function(node)
+      seen[node.id] = true
+    end)
     c:start()
     c:isolate(3)
     c:wait_leader()
@@ -186,23 +211,60 @@ t.describe("after a new version", function()
     end, SIM)
   end
 
-  it_resumes("named hooks resume, and a new one starts at the present", { NAMED_A, NAMED_B },
-    { { label = "x", name = "x" }, NAMED_B, NAMED_A }, { a = "1 2", b = "1 2", x = "2" })
-  it_resumes("unnamed hooks resume at the oldest position", { A, B }, { A, B },
-    { a = "1 1 2", b = "1 2", x = "" })
-  it_resumes("unnamed hooks are not confused by one with another filter", { A, B },
-    { { label = "x", cmd = "delete" }, A, B }, { a = "1 1 2", b = "1 2", x = "" })
-  it_resumes("ambiguous hooks resume at the oldest position", { A, B }, { X, B, A },
-    { a = "1 1 2", b = "1 2", x = "1 2" })
-  it_resumes("the remaining hook of two loses nothing", { A, B }, { B }, { a = "1", b = "1 2", x = "" })
-  it_resumes("a hook that has been given a name loses nothing", { B }, { NAMED_B },
-    { a = "", b = "1 2", x = "" })
-  it_resumes("a hook that has been renamed loses nothing", { NAMED_B }, { { label = "b", name = "other" } },
-    { a = "", b = "1 2", x = "" })
-  it_resumes("a hook that has lost its name loses nothing", { NAMED_B }, { B },
-    { a = "", b = "1 2", x = "" })
-  it_resumes("a hook that has taken the filter of another loses nothing", { A, { label = "b", cmd = false } },
-    { A, B }, { a = "1 1 2", b = "1 2", x = "" })
+  it_resumes(
+    "named hooks resume, and a new one starts at the present",
+    { NAMED_A, NAMED_B },
+    { { label = "x", name = "x" }, NAMED_B, NAMED_A },
+    { a = "1 2", b = "1 2", x = "2" }
+  )
+  it_resumes(
+    "unnamed hooks resume at the oldest position",
+    { A, B },
+    { A, B },
+    { a = "1 1 2", b = "1 2", x = "" }
+  )
+  it_resumes(
+    "unnamed hooks are not confused by one with another filter",
+    { A, B },
+    { { label = "x", cmd = "delete" }, A, B },
+    { a = "1 1 2", b = "1 2", x = "" }
+  )
+  it_resumes(
+    "ambiguous hooks resume at the oldest position",
+    { A, B },
+    { X, B, A },
+    { a = "1 1 2", b = "1 2", x = "1 2" }
+  )
+  it_resumes(
+    "the remaining hook of two loses nothing",
+    { A, B },
+    { B },
+    { a = "1", b = "1 2", x = "" }
+  )
+  it_resumes(
+    "a hook that has been given a name loses nothing",
+    { B },
+    { NAMED_B },
+    { a = "", b = "1 2", x = "" }
+  )
+  it_resumes(
+    "a hook that has been renamed loses nothing",
+    { NAMED_B },
+    { { label = "b", name = "other" } },
+    { a = "", b = "1 2", x = "" }
+  )
+  it_resumes(
+    "a hook that has lost its name loses nothing",
+    { NAMED_B },
+    { B },
+    { a = "", b = "1 2", x = "" }
+  )
+  it_resumes(
+    "a hook that has taken the filter of another loses nothing",
+    { A, { label = "b", cmd = false } },
+    { A, B },
+    { a = "1 1 2", b = "1 2", x = "" }
+  )
 
   apps.it("unnamed hooks that have changed places lose nothing", SWAPPED, function(app)
     local c <close>, a = archive.start(app, { n = 1 })
@@ -231,7 +293,13 @@ t.describe("after a new version", function()
   t.it("a hook that only a rejected version lacked misses nothing", function()
     local c <close>, a = archive.start(apps.deployed(SCRIPT), { n = 1 }, { hooks = { NAMED_A } })
     c:allow_errors "the version is broken"
-    t.ok(c:deploy("archiver", SCRIPT, { config = { hooks = { NAMED_B }, fails_trial = true }, wait = false }))
+    t.ok(
+      c:deploy(
+        "archiver",
+        SCRIPT,
+        { config = { hooks = { NAMED_B }, fails_trial = true }, wait = false }
+      )
+    )
     c:run_for(500)
     a:write(1)
     t.eq(a:list(1), "")
@@ -244,7 +312,9 @@ t.describe("after a new version", function()
     c:allow_errors "the version is broken"
     a.down.a = true
     a:write(1)
-    t.ok(c:deploy("archiver", SCRIPT, { config = { hooks = { B }, fails_trial = true }, wait = false }))
+    t.ok(
+      c:deploy("archiver", SCRIPT, { config = { hooks = { B }, fails_trial = true }, wait = false })
+    )
     c:run_for(500)
     a.down.a = nil
     a:write(2)
@@ -280,14 +350,26 @@ t.describe("a deployed hook [slow]", function()
   end
 
   local function restart(c, id)
-    if c:node(id):alive() then c:stop(id) end
+    if c:node(id):alive() then
+      c:stop(id)
+    end
     c:restart(id)
     c:run_for(5000)
   end
 
   for _, change in ipairs {
-    { "another filter", function(c) deploy(c, { label = "x", name = "a", cmd = "delete" }) end },
-    { "a removal", function(c) t.ok(c:remove_app "archiver") end },
+    {
+      "another filter",
+      function(c)
+        deploy(c, { label = "x", name = "a", cmd = "delete" })
+      end,
+    },
+    {
+      "a removal",
+      function(c)
+        t.ok(c:remove_app "archiver")
+      end,
+    },
   } do
     t.it("misses nothing after the rollback of " .. change[1], function()
       local c <close>, a = archive.start(app, { n = 1 }, { hooks = { A } })
@@ -308,7 +390,9 @@ t.describe("a deployed hook [slow]", function()
       c:stop(3)
       deploy(c, A)
       a:write(1)
-      for _ = 2, count do deploy(c, A) end
+      for _ = 2, count do
+        deploy(c, A)
+      end
       restart(c, 3)
       t.eq(a:list(3), "1")
     end, SIM)
@@ -326,14 +410,20 @@ t.describe("a deployed hook [slow]", function()
   end, SIM)
 
   t.it("has a gap if a snapshot replaces its deployment", function()
-    local c <close>, a = archive.start(app, { n = 3, snapshot = { keep_entries = 0, hold_bytes = 0 } },
-      { hooks = {} })
+    local c <close>, a = archive.start(
+      app,
+      { n = 3, snapshot = { keep_entries = 0, hold_bytes = 0 } },
+      { hooks = {} }
+    )
     c:stop(3)
     deploy(c, A)
     local last = a:write(1)
     snapshot(c, c:wait_leader().id)
     restart(c, 3)
-    t.eq(a:list(3), ("%d-%d"):format(t.ok(c:query("mk.apps", "list")).archiver.current.id + 1, last))
+    t.eq(
+      a:list(3),
+      ("%d-%d"):format(t.ok(c:query("mk.apps", "list")).archiver.current.id + 1, last)
+    )
   end, SIM)
 
   t.it("starts anew if its node misses a purge and a deployment", function()
@@ -348,7 +438,11 @@ t.describe("a deployed hook [slow]", function()
   end, SIM)
 
   t.it("does not return to the position of a hook that was removed earlier", function()
-    local c <close>, a = archive.start(app, { n = 1 }, { hooks = { { label = "a" }, { label = "x" } } })
+    local c <close>, a = archive.start(
+      app,
+      { n = 1 },
+      { hooks = { { label = "a" }, { label = "x" } } }
+    )
     deploy(c, { label = "a" })
     a:write(1)
     restart(c, 1)
@@ -358,15 +452,20 @@ t.describe("a deployed hook [slow]", function()
 
   t.it("is forgotten with the last version that has it", function()
     local c <close>, a = archive.start(app, { n = 1 }, { hooks = { A } })
-    for _ = 1, 10 do deploy(c) end
+    for _ = 1, 10 do
+      deploy(c)
+    end
     a:write(1)
     deploy(c, A)
     t.eq(a:list(1), "")
   end, SIM)
 
   t.it("causes no save for other entries, until they fill half of the retained log", function()
-    local c <close> = archive.start(app, { n = 1, snapshot = { hold_bytes = 100000 } },
-      { hooks = { { label = "a", cmd = "delete" } } })
+    local c <close> = archive.start(
+      app,
+      { n = 1, snapshot = { hold_bytes = 100000 } },
+      { hooks = { { label = "a", cmd = "delete" } } }
+    )
     local function read_after_write(bytes)
       t.ok(c:propose("kv", "set", { key = "k", value = ("x"):rep(bytes) }))
       c:run_for(3000)
@@ -381,14 +480,18 @@ t.describe("a deployed hook [slow]", function()
     local c <close>, a = archive.start(app, { n = 1 }, { hooks = { A, B } })
     local first, second = a:write(1), a:write(2)
     c:run_for(SAVED_MS)
-    t.ok(c:node(1):eval([[
+    t.ok(c:node(1):eval(
+      [[
       local contents = mk.msgpack.encode(1)
       for _, p in ipairs { ... } do
         contents = contents .. mk.msgpack.encode { "archiver", p[1], 0, "", "", p[2], 0, 0, false, 0 }
       end
       assert(mk.fs.remove ".mk-new-copy-.mk-hook-positions")
       return mk.fs.write(".mk-hook-positions", contents)
-    ]], { "a", first }, { "b", second }))
+    ]],
+      { "a", first },
+      { "b", second }
+    ))
     c:crash(1)
     restart(c, 1)
     t.eq({ a:list(1, "a"), a:list(1, "b") }, { "1 2 1 2", "1 2 2" })

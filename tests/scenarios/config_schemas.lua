@@ -11,24 +11,35 @@ fakes.reverse_pairs()
 -- Returns mk.config for the settings, and the fake core, whose `reconfigure` applies new settings.
 local function new_config(values)
   local core = fakes.extend("moonkeeper.core", {})
-  function core.config() return values end
-  function core.mark_setting_missing() core.is_missing = true end
-  function core.mark_config_validated(is_valid) core.is_valid = is_valid end
-  function core.on_reconfigure(fn) core.reconfigure = fn end
+  function core.config()
+    return values
+  end
+  function core.mark_setting_missing()
+    core.is_missing = true
+  end
+  function core.mark_config_validated(is_valid)
+    core.is_valid = is_valid
+  end
+  function core.on_reconfigure(fn)
+    core.reconfigure = fn
+  end
   return fakes.require("moonkeeper.config", { ["moonkeeper.core"] = core }), core
 end
 
 t.it("get follows a dotted path", function()
   local config, core = new_config { a = { { b = false } }, null = mk.null, text = "x" }
-  t.eq({ config.get "a.1.b", config.get("null", 1), config.get("text.len", 2), core.is_missing },
-    { false, 1, 2 })
+  t.eq(
+    { config.get "a.1.b", config.get("null", 1), config.get("text.len", 2), core.is_missing },
+    { false, 1, 2 }
+  )
   t.eq({ config.get "b", core.is_missing }, { nil, true })
   t.match(select(2, pcall(config.get, 7)), "path must be a string")
 end)
 
 -- Each command has the rule and the value of the setting x.
 t.it("declare validates rules and values", function()
-  transcript.check([=[
+  transcript.check(
+    [=[
 > { type = "number", min = 1, max = 2 }, 2
 {x=2}
 > { type = "number" }, "1"
@@ -123,23 +134,31 @@ declare: x.a needs a type (string, number, integer, boolean, table)
 declare: x[] needs a type (string, number, integer, boolean, table)
 > { type = "table", values = {} }
 declare: x.* needs a type (string, number, integer, boolean, table)
-]=], function(out, command)
-    local rule, value = assert(load("return " .. command, "=test", "t", { mk = mk, error = error }))()
-    local config, core = new_config { x = value }
-    local ok, result = pcall(config.declare, { x = rule })
-    t.eq(core.is_valid or false, ok)
-    out:add(result)
-  end)
+]=],
+    function(out, command)
+      local rule, value =
+        assert(load("return " .. command, "=test", "t", { mk = mk, error = error }))()
+      local config, core = new_config { x = value }
+      local ok, result = pcall(config.declare, { x = rule })
+      t.eq(core.is_valid or false, ok)
+      out:add(result)
+    end
+  )
 end)
 
 t.it("on_change validates new settings and can ask for a restart", function()
   local config, core = new_config { x = 1 }
   config.declare { x = { type = "integer" } }
   t.match(select(2, pcall(config.on_change, 7)), "fn must be a function")
-  config.on_change(function(new, old) return new.x > old.x end)
+  config.on_change(function(new, old)
+    return new.x > old.x
+  end)
   t.match(select(2, pcall(config.on_change, print)), "only once")
   t.match(select(2, pcall(core.reconfigure, { x = "a" })), "x must be an integer")
-  t.eq({ core.reconfigure { x = 3 }, core.reconfigure { x = 2 }, config.get "x" }, { true, false, 3 })
+  t.eq(
+    { core.reconfigure { x = 3 }, core.reconfigure { x = 2 }, config.get "x" },
+    { true, false, 3 }
+  )
 end)
 
 t.it("reconcile starts, updates and stops instances, and undoes a failed change", function()
@@ -154,19 +173,32 @@ t.it("reconcile starts, updates and stops instances, and undoes a failed change"
     local function stop(name, is_removed)
       table.insert(calls, (is_removed and "remove " or "stop ") .. name)
     end
-    local function update(name) table.insert(calls, "update " .. name) end
-    t.match(select(2, pcall(config.reconcile, "list", { start = start })), "start and stop are required")
+    local function update(name)
+      table.insert(calls, "update " .. name)
+    end
+    t.match(
+      select(2, pcall(config.reconcile, "list", { start = start })),
+      "start and stop are required"
+    )
     t.match(select(2, pcall(config.reconcile, 7, { start = start, stop = stop })), "a setting name")
     t.match(select(2, pcall(config.reconcile, "list", { stat = start })), "did you mean 'start'")
     config.reconcile("list", { start = start, stop = stop, update = can_update and update or nil })
     t.eq(core.reconfigure { list = {}, other = 1 }, false, "another setting requires a restart")
-    for _ = 1, 2 do t.ok(core.reconfigure { list = { { name = "a", n = 2 } } }) end
+    for _ = 1, 2 do
+      t.ok(core.reconfigure { list = { { name = "a", n = 2 } } })
+    end
     t.match(select(2, pcall(core.reconfigure, { list = { { name = "bad" } } })), "cannot start")
     t.match(select(2, pcall(core.reconfigure, { list = { {} } })), "unique 'name'")
-    t.match(select(2, pcall(core.reconfigure, { list = { { name = "a" }, { name = "a" } } })),
-      "unique 'name'")
-    t.eq(table.concat(calls, ", "), "start a, start b, "
-      .. (can_update and "remove b, update a" or "stop a, remove b, start a") .. ", remove a, start a")
+    t.match(
+      select(2, pcall(core.reconfigure, { list = { { name = "a" }, { name = "a" } } })),
+      "unique 'name'"
+    )
+    t.eq(
+      table.concat(calls, ", "),
+      "start a, start b, "
+        .. (can_update and "remove b, update a" or "stop a, remove b, start a")
+        .. ", remove a, start a"
+    )
   end
 end)
 
@@ -176,7 +208,8 @@ t.it("references in a deployed configuration are checked and resolved", function
   local function read_file(path)
     return files[path], { code = path == "/denied" and "denied" or "not_found", message = path }
   end
-  transcript.check([=[
+  transcript.check(
+    [=[
 > { a = { { from_file = "/text" } }, b = { from_file = "/number", type = "number" }, c = 1 }
 {a={secret} b=7 c=1} <config.a.1>, <config.b>
 > { a = { from_file = "/false", type = "boolean" } }
@@ -195,26 +228,45 @@ config.a: from_file must be an absolute path
 config.a: use either from_file or from_env
 > { a = { from_env = "A", defualt = 1 } }
 config.a: unknown option 'defualt'; did you mean 'default'?
-]=], function(out, command) out:add(select(2, pcall(references.resolve, load("return " .. command)(),
-  read_file))) end)
+]=],
+    function(out, command)
+      out:add(select(2, pcall(references.resolve, load("return " .. command)(), read_file)))
+    end
+  )
   t.eq(references.count { a = { from_env = "A" }, b = { { from_file = "/b" } } }, 2)
 end)
 
 t.it("a bundle contains the files that its main script names", function()
   local bundle = require "moonkeeper.apps.bundle"
-  local files = { ["d/a.lua"] = "require 'b.c' require('e') load './m.sm.lua' require 'none'",
-    ["d/b/c.lua"] = "require 'a'", ["d/e/init.lua"] = "", ["d/m.sm.lua"] = "", ["d/other.lua"] = "" }
-  local fs = { read = function(path) return files[path], "cannot read " .. path end,
-    list = function(path) return path == "d" and { "a.lua", "other.lua" } or nil end }
+  local files = {
+    ["d/a.lua"] = "require 'b.c' require('e') load './m.sm.lua' require 'none'",
+    ["d/b/c.lua"] = "require 'a'",
+    ["d/e/init.lua"] = "",
+    ["d/m.sm.lua"] = "",
+    ["d/other.lua"] = "",
+  }
+  local fs = {
+    read = function(path)
+      return files[path], "cannot read " .. path
+    end,
+    list = function(path)
+      return path == "d" and { "a.lua", "other.lua" } or nil
+    end,
+  }
   local function collect(name, origin)
     local app, paths = bundle.collect(fs, name, origin), {}
-    for path in pairs(app.files) do paths[#paths + 1] = path end
+    for path in pairs(app.files) do
+      paths[#paths + 1] = path
+    end
     table.sort(paths)
     return app.path .. ": " .. table.concat(paths, " ")
   end
   t.eq(collect("x", "d/a.lua"), "x/a.lua: x/a.lua x/b/c.lua x/e/init.lua x/m.sm.lua")
   t.eq(collect("a", "d"), "a/a.lua: a/a.lua a/other.lua")
   t.match(select(2, pcall(collect, "x", "d")), "contains no main script")
-  t.match(select(2, pcall(bundle.deploy_args, "x", "d", ("x"):rep(1536 * 1024 + 1))), "limit is 1572864")
+  t.match(
+    select(2, pcall(bundle.deploy_args, "x", "d", ("x"):rep(1536 * 1024 + 1))),
+    "limit is 1572864"
+  )
   t.eq(bundle.deploy_args("x", "d", "a").hash, "e40c292c")
 end)

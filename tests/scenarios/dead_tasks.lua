@@ -13,7 +13,9 @@ end
 local function find_problem(c)
   c:run_for(2000)
   for _, problem in ipairs(c:node(1):status().problems) do
-    if problem.code == "task_died" then return problem end
+    if problem.code == "task_died" then
+      return problem
+    end
   end
 end
 
@@ -36,7 +38,8 @@ t.describe("task_died", function()
   end)
 
   t.it("is cleared when the owner of the task is canceled", function()
-    local c <close> = start "owner = mk.task.spawn(function()\n mk.task.spawn(boom) mk.task.sleep(1e6) end)"
+    local c <close> =
+      start "owner = mk.task.spawn(function()\n mk.task.spawn(boom) mk.task.sleep(1e6) end)"
     t.ok(find_problem(c))
     c:node(1):eval "owner:cancel()"
     t.eq(find_problem(c), nil)

@@ -25,7 +25,9 @@ local c, effects
 
 t.before_each(function()
   c, effects = t.cluster { n = 2 }, 0
-  c:http_server(URL, function() effects = effects + 1 end)
+  c:http_server(URL, function()
+    effects = effects + 1
+  end)
   c:program("dump", function()
     effects = effects + 1
     return { stdout = "abcd" }
@@ -74,19 +76,25 @@ for _, case in ipairs {
 end
 
 for _, case in ipairs {
-  { "host_error", "http", "unreachable" }, { "host_error", "http", "502", 502 },
-  { "host_error", "socket", "unreachable" }, { "host_error", "program", "1 " },
-  { "host_error", "file", "no_space" }, { "host_hang", "http", "timeout" },
-  { "host_hang", "socket", "timeout" }, { "host_hang", "program", "TERM " },
+  { "host_error", "http", "unreachable" },
+  { "host_error", "http", "502", 502 },
+  { "host_error", "socket", "unreachable" },
+  { "host_error", "program", "1 " },
+  { "host_error", "file", "no_space" },
+  { "host_hang", "http", "timeout" },
+  { "host_hang", "socket", "timeout" },
+  { "host_hang", "program", "TERM " },
 } do
   local fault, kind, outcome, status = table.unpack(case)
   t.it(("%s gives '%s' for all %s calls of one node"):format(fault, outcome, kind), function()
-    local injection = c:inject { fault = fault, mock = MOCKS[kind], target = 1, status = status,
-      for_ms = 9000 }
+    local injection =
+      c:inject { fault = fault, mock = MOCKS[kind], target = 1, status = status, for_ms = 9000 }
     c:run_for(1)
     t.eq({ call(1, kind), call(1, kind), effects }, { outcome, outcome, 0 })
     t.eq({ c:node(1):is_broken(MOCKS[kind]), c:node(2):is_broken() }, { true, false })
-    for other, success in pairs(SUCCESS) do t.eq(call(other == kind and 2 or 1, other), success) end
+    for other, success in pairs(SUCCESS) do
+      t.eq(call(other == kind and 2 or 1, other), success)
+    end
     injection:wait()
     t.eq({ call(1, kind), c:node(1):is_broken() }, { SUCCESS[kind], false })
   end)
@@ -94,16 +102,19 @@ end
 
 for _, case in ipairs { { "http", "unreachable" }, { "socket", "unreachable" }, { "program", "1 " } } do
   local kind, outcome = table.unpack(case)
-  t.it(("dependency_down fails the %s calls of all nodes, even of one that was down"):format(kind), function()
-    c:crash(1)
-    local injection = c:inject { fault = "dependency_down", mock = MOCKS[kind], for_ms = 2000 }
-    c:run_for(1)
-    c:restart(1)
-    t.eq({ call(1, kind), call(2, kind), effects }, { outcome, outcome, 0 })
-    t.eq({ c:node(2):is_broken(MOCKS[kind]), (call(2, "file")) }, { true, SUCCESS.file })
-    injection:wait()
-    t.eq({ call(2, kind), c:node(2):is_broken() }, { SUCCESS[kind], false })
-  end)
+  t.it(
+    ("dependency_down fails the %s calls of all nodes, even of one that was down"):format(kind),
+    function()
+      c:crash(1)
+      local injection = c:inject { fault = "dependency_down", mock = MOCKS[kind], for_ms = 2000 }
+      c:run_for(1)
+      c:restart(1)
+      t.eq({ call(1, kind), call(2, kind), effects }, { outcome, outcome, 0 })
+      t.eq({ c:node(2):is_broken(MOCKS[kind]), (call(2, "file")) }, { true, SUCCESS.file })
+      injection:wait()
+      t.eq({ call(2, kind), c:node(2):is_broken() }, { SUCCESS[kind], false })
+    end
+  )
 end
 
 t.it("host_error ends the runs and connections that began earlier", function()
@@ -111,7 +122,10 @@ t.it("host_error ends the runs and connections that began earlier", function()
   c:inject { fault = "host_error", mock = "daemon", target = 1, delay_ms = 500 }
   t.eq(c:node(1):eval 'return mk.exec.run { "daemon" }.code', 1)
   c:inject { fault = "host_error", mock = ADDRESS, target = 1, delay_ms = 500 }
-  t.eq(c:node(1):eval 'return select(2, mk.net.connect "db.example:5":receive()).code', "unreachable")
+  t.eq(
+    c:node(1):eval 'return select(2, mk.net.connect "db.example:5":receive()).code',
+    "unreachable"
+  )
 end)
 
 t.it("a drain by the test outlasts the fault", function()
@@ -131,17 +145,39 @@ end)
 
 t.it("invalid options are rejected", function()
   for pattern, fn in pairs {
-    ["mock must be one of db"] = function() c:inject { fault = "host_error", mock = "dumb" } end,
-    ["mock must be one of"] = function() c:inject { fault = "host_hang" } end,
-    ["accepts no target"] = function() c:inject { fault = "dependency_down", mock = URL, target = 1 } end,
-    ["not apply to mk.fs"] = function() c:inject { fault = "dependency_down", mock = "mk.fs" } end,
-    ["status must be"] = function() c:inject { fault = "exit_error", kind = "program", status = 0 } end,
-    ["unknown fault of a mock 'crash'"] = function() c:program("dump", { faults = { "crash" } }) end,
-    ["unknown fault 'drian'"] = function() c:explore { for_ms = 1, exclude = { "drian" } } end,
-    ["a table for each app"] = function() c:explore { for_ms = 1, settings = { level = 1 } } end,
-    ["did you mean 'dump'"] = function() c:node(1):is_broken "dumb" end,
-    ["either working or program"] = function() c:monitor { max_outage_ms = 1 } end,
-    ["poll_ms must be"] = function() c:monitor { program = "dump", poll_ms = 0 } end,
+    ["mock must be one of db"] = function()
+      c:inject { fault = "host_error", mock = "dumb" }
+    end,
+    ["mock must be one of"] = function()
+      c:inject { fault = "host_hang" }
+    end,
+    ["accepts no target"] = function()
+      c:inject { fault = "dependency_down", mock = URL, target = 1 }
+    end,
+    ["not apply to mk.fs"] = function()
+      c:inject { fault = "dependency_down", mock = "mk.fs" }
+    end,
+    ["status must be"] = function()
+      c:inject { fault = "exit_error", kind = "program", status = 0 }
+    end,
+    ["unknown fault of a mock 'crash'"] = function()
+      c:program("dump", { faults = { "crash" } })
+    end,
+    ["unknown fault 'drian'"] = function()
+      c:explore { for_ms = 1, exclude = { "drian" } }
+    end,
+    ["a table for each app"] = function()
+      c:explore { for_ms = 1, settings = { level = 1 } }
+    end,
+    ["did you mean 'dump'"] = function()
+      c:node(1):is_broken "dumb"
+    end,
+    ["either working or program"] = function()
+      c:monitor { max_outage_ms = 1 }
+    end,
+    ["poll_ms must be"] = function()
+      c:monitor { program = "dump", poll_ms = 0 }
+    end,
   } do
     t.error_matches(fn, pattern)
   end

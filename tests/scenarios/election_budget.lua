@@ -36,7 +36,9 @@ local function try_role(election_ms, ttl_ms, timeouts)
   c:start()
   c:wait_leader()
   local created, err = c:node(1):eval(ROLE:format(ttl_ms, timeouts))
-  if not created then return tostring(err) end
+  if not created then
+    return tostring(err)
+  end
   c:run_for(3000)
   if #c:programs "work" == 0 then
     return t.ok(c:node(1):status()).problems[1].cause
@@ -55,13 +57,18 @@ t.it("faster elections allow a shorter TTL", function()
   t.eq(try_role({ 150, 170 }, 2000, ""), nil)
 end, { timeout_ms = 300000 })
 
-t.it("a cleanup that leaves no time for an election is refused with values that work [slow]", function()
-  for _, election_ms in ipairs { { 1000, 1200 }, SLOW_ELECTIONS } do
-    local ttl_ms, timeout_ms = try_role(election_ms, 10000, 6000):match "at least (%d+), .* at most (%d+)"
-    t.eq(try_role(election_ms, ttl_ms, 6000), nil)
-    t.eq(try_role(election_ms, 10000, timeout_ms), nil)
-  end
-end, { seeds = 3, timeout_ms = 300000 })
+t.it(
+  "a cleanup that leaves no time for an election is refused with values that work [slow]",
+  function()
+    for _, election_ms in ipairs { { 1000, 1200 }, SLOW_ELECTIONS } do
+      local ttl_ms, timeout_ms =
+        try_role(election_ms, 10000, 6000):match "at least (%d+), .* at most (%d+)"
+      t.eq(try_role(election_ms, ttl_ms, 6000), nil)
+      t.eq(try_role(election_ms, 10000, timeout_ms), nil)
+    end
+  end,
+  { seeds = 3, timeout_ms = 300000 }
+)
 
 t.it("the default time limits of cleanup commands leave time for an election [slow]", function()
   t.eq(try_role(nil, nil, "false, false, false, false"), nil)
@@ -73,7 +80,9 @@ for name, setting in pairs { worker = "lease_ms", vip = "ttl_ms", service = "ttl
     local kind, hosts = KINDS[name], Hosts.new { election_ms = SLOW_ELECTIONS }
     local c <close> = hosts.c
     local entry = { [setting] = name == "service" and 7000 or 4000, nodes = { "n1" } }
-    for key, value in pairs(kind.entry) do entry[key] = key ~= "check" and value or nil end
+    for key, value in pairs(kind.entry) do
+      entry[key] = key ~= "check" and value or nil
+    end
     local function deploy()
       return c:deploy("web", kind.script, { config = { [kind.list] = { entry } }, trial_ms = 1000 })
     end

@@ -7,7 +7,9 @@ t.describe("an election", function()
   -- Checks that every node receives leader_elected, that the event repeats only after leader_lost,
   -- and that each term has one leader. Returns the leader.
   local function check_notified_once(c, nodes, since_ms)
-    local function elected_events() return c:events { name = "leader_elected", since_ms = since_ms } end
+    local function elected_events()
+      return c:events { name = "leader_elected", since_ms = since_ms }
+    end
     local leader
     local function all_know()
       leader = c:leader()
@@ -18,7 +20,9 @@ t.describe("an election", function()
         end
       end
       for _, node in ipairs(nodes) do
-        if not know[node.id] then return false end
+        if not know[node.id] then
+          return false
+        end
       end
       return true
     end
@@ -49,7 +53,9 @@ t.describe("an election", function()
       c:crash(first.id)
       local others = {}
       for _, node in ipairs(c:nodes()) do
-        if node.id ~= first.id then others[#others + 1] = node end
+        if node.id ~= first.id then
+          others[#others + 1] = node
+        end
       end
       check_notified_once(c, others, mark)
     end, BOTH)
@@ -72,12 +78,16 @@ t.describe("an election", function()
     c:pause(old.id) -- When the node resumes, it still considers itself the leader.
     local others = {}
     for id = 1, 3 do
-      if id ~= old.id then others[#others + 1] = id end
+      if id ~= old.id then
+        others[#others + 1] = id
+      end
     end
     local new = c:wait_leader(5000, { among = others })
     local mark = c:now_ms()
     c:resume(old.id)
-    c:run_until(function() return old:role() == "follower" and old:term() >= new:term() end, 5000)
+    c:run_until(function()
+      return old:role() == "follower" and old:term() >= new:term()
+    end, 5000)
     for _, event in ipairs(c:events { name = "leader_elected", since_ms = mark }) do
       t.ge(event.term, new:term())
     end

@@ -11,7 +11,9 @@ local function seen(c, id, hook, since_ms)
   local events, term = {}, c:wait_leader():term()
   for _, event in ipairs(c:events { name = "election.seen", since_ms = since_ms }) do
     local call = event.payload
-    if event.node == id and call.hook == hook and call.term == term then events[#events + 1] = call.event end
+    if event.node == id and call.hook == hook and call.term == term then
+      events[#events + 1] = call.event
+    end
   end
   return events
 end
@@ -41,7 +43,9 @@ t.describe("election hooks", function()
 
   apps.it("run once after a restart of the cluster", SCRIPT, function(app)
     local c <close> = app.start { n = 3 }
-    for id = 1, 3 do c:crash(id) end
+    for id = 1, 3 do
+      c:crash(id)
+    end
     local mark_ms = c:now_ms()
     c:start()
     expect_once(c, { "named", "unnamed" }, mark_ms)
@@ -63,19 +67,24 @@ t.describe("election hooks", function()
     expect_once(c, { "named", "unnamed" }, 0, { 4 })
   end, SIM)
 
-  apps.it("run once more in a new version, which can tell that from an election", SCRIPT, function(app)
-    local c <close> = app.start({ n = 3 }, { waits = true })
-    expect_once(c, { "named", "unnamed", "once" })
-    local mark_ms = c:now_ms()
-    app.update(c, { adds_hook = true })
-    expect_once(c, { "named", "unnamed", "once", "replay", "added" }, mark_ms)
-    local term = c:leader():term()
-    t.ok(c:transfer(c:leader().id % 3 + 1))
-    expect_once(c, { "named" }, mark_ms)
-    for _, event in ipairs(c:events { name = "election.seen", since_ms = mark_ms }) do
-      t.eq(event.payload.replayed, event.payload.term == term or nil)
-    end
-  end, SIM)
+  apps.it(
+    "run once more in a new version, which can tell that from an election",
+    SCRIPT,
+    function(app)
+      local c <close> = app.start({ n = 3 }, { waits = true })
+      expect_once(c, { "named", "unnamed", "once" })
+      local mark_ms = c:now_ms()
+      app.update(c, { adds_hook = true })
+      expect_once(c, { "named", "unnamed", "once", "replay", "added" }, mark_ms)
+      local term = c:leader():term()
+      t.ok(c:transfer(c:leader().id % 3 + 1))
+      expect_once(c, { "named" }, mark_ms)
+      for _, event in ipairs(c:events { name = "election.seen", since_ms = mark_ms }) do
+        t.eq(event.payload.replayed, event.payload.term == term or nil)
+      end
+    end,
+    SIM
+  )
 
   apps.it("do not receive the events of a leadership that has ended", SCRIPT, function(app)
     local c <close> = app.start { n = 3 }
@@ -85,7 +94,9 @@ t.describe("election hooks", function()
     app.update(c, { adds_hook = true })
     expect_once(c, { "added" })
     for _, event in ipairs(c:events { name = "election.seen" }) do
-      if event.payload.hook == "added" then t.eq(event.payload.term, c:leader():term()) end
+      if event.payload.hook == "added" then
+        t.eq(event.payload.term, c:leader():term())
+      end
     end
   end, SIM)
 
@@ -131,7 +142,9 @@ t.describe("election hooks", function()
     c:run_for(SETTLE_MS)
     local events = {}
     for _, event in ipairs(c:events { name = "election.seen" }) do
-      if event.payload.hook == "added" then events[#events + 1] = event.payload.event end
+      if event.payload.hook == "added" then
+        events[#events + 1] = event.payload.event
+      end
     end
     t.eq(events, { "term_change" })
   end, SIM)

@@ -6,7 +6,9 @@ t.requires "sim"
 
 local function build_map(count)
   local map = {}
-  for i = 1, count do map["k" .. i] = i end
+  for i = 1, count do
+    map["k" .. i] = i
+  end
   return map
 end
 
@@ -15,9 +17,19 @@ for _, format in ipairs { "json", "msgpack" } do
 
   t.it(format .. " decodes large documents of every shape [slow]", function()
     local records, lists, lines = {}, {}, ("\n\u{e6}\1"):rep(20000)
-    for i = 1, 5000 do records[i] = { id = i, tags = { "a", { i / 4 } }, by = mk.null, [i .. "\n"] = {} } end
-    for i = 1, 270000 do lists[i] = lists[1] or mk.array {} end
-    for _, value in ipairs { records, lists, build_map(70000), { [lines] = lines }, ("x"):rep(9 << 20) } do
+    for i = 1, 5000 do
+      records[i] = { id = i, tags = { "a", { i / 4 } }, by = mk.null, [i .. "\n"] = {} }
+    end
+    for i = 1, 270000 do
+      lists[i] = lists[1] or mk.array {}
+    end
+    for _, value in ipairs {
+      records,
+      lists,
+      build_map(70000),
+      { [lines] = lines },
+      ("x"):rep(9 << 20),
+    } do
       local text = encode(value)
       t.eq(encode(t.ok(decode(text))) == text, true)
       t.eq((decode(text:sub(1, -2))), nil)
@@ -28,7 +40,9 @@ for _, format in ipairs { "json", "msgpack" } do
 
   t.it(format .. " works in a coroutine and where Lua cannot yield", function()
     local map = build_map(30000)
-    local function convert() return decode(encode(map)).k30000 end
+    local function convert()
+      return decode(encode(map)).k30000
+    end
     t.eq(coroutine.wrap(convert)(), 30000)
     t.eq((("x"):gsub("x", convert)), "30000")
     t.eq((("x"):gsub("x", coroutine.wrap(convert))), "30000")
@@ -40,7 +54,10 @@ t.it("JSON objects of any size must have distinct keys", function()
     local start = '{"a":1,"b":' .. mk.json.encode(build_map(count)):sub(1, -2)
     t.ok(mk.json.decode(start .. ',"a":0}}'))
     t.match(select(2, mk.json.decode(start .. ',"k1":0}}')).message, "duplicate key")
-    t.match(select(2, mk.json.decode(start .. ',"a":0},"a":2}')).message, "column %d+: duplicate key")
+    t.match(
+      select(2, mk.json.decode(start .. ',"a":0},"a":2}')).message,
+      "column %d+: duplicate key"
+    )
   end
 end)
 
@@ -48,7 +65,9 @@ t.it("MessagePack with deep nesting or colliding keys is rejected", function()
   t.ok(mk.msgpack.decode(("\x91"):rep(32) .. "\0"))
   t.err("invalid", mk.msgpack.decode(("\x91"):rep(33) .. "\0"))
   local parts = { (">BI2"):pack(0xde, 1000) }
-  for i = 1, 1000 do parts[i + 1] = (">BI4B"):pack(0xce, i * 1023, 0) end
+  for i = 1, 1000 do
+    parts[i + 1] = (">BI4B"):pack(0xce, i * 1023, 0)
+  end
   t.ok(mk.msgpack.decode(table.concat(parts)))
   t.err("too_large", mk.msgpack.decode("\x94" .. table.concat(parts):rep(4)))
 end)

@@ -10,28 +10,45 @@ local function it_returns(name, source, expected)
 end
 
 t.describe("an error", function()
-  it_returns("is never formatted as the address of a table", [[
+  it_returns(
+    "is never formatted as the address of a table",
+    [[
     local text = require "moonkeeper.error_text"
     return { text(setmetatable({ a = 1 }, {})), text { message = "broken", fn = print }, text { fn = print },
       text(setmetatable({}, { __tostring = function() return "custom" end })) }
-  ]], { '{"a":1}', "broken", "eval:2: cannot encode a function (at .fn)", "custom" })
+  ]],
+    { '{"a":1}', "broken", "eval:2: cannot encode a function (at .fn)", "custom" }
+  )
 
-  it_returns("can be concatenated on either side", [[
+  it_returns(
+    "can be concatenated on either side",
+    [[
     local _, err = mk.task.channel():recv(0)
     return { "a " .. err, err .. " b", 1 .. err, err .. err, (pcall(function() return err .. {} end)) }
-  ]], {
-    "a timeout: timed out waiting for a value", "timeout: timed out waiting for a value b",
-    "1timeout: timed out waiting for a value", ("timeout: timed out waiting for a value"):rep(2), false,
-  })
+  ]],
+    {
+      "a timeout: timed out waiting for a value",
+      "timeout: timed out waiting for a value b",
+      "1timeout: timed out waiting for a value",
+      ("timeout: timed out waiting for a value"):rep(2),
+      false,
+    }
+  )
 
-  it_returns("has a traceback that does not depend on the order of the modules", [[
+  it_returns(
+    "has a traceback that does not depend on the order of the modules",
+    [[
     local function fail() error "broken" end
     package.loaded.first, package.loaded.second = { a = fail }, { b = fail }
     local _, traceback = xpcall(function() require("second").b() end, debug.traceback)
     return traceback:match "in %a+ '[%a.]*[ab]'"
-  ]], "in field 'b'")
+  ]],
+    "in field 'b'"
+  )
 
-  it_returns("has a reason if its code is ambiguous", [[
+  it_returns(
+    "has a reason if its code is ambiguous",
+    [[
     local core, found = require "moonkeeper.core", {}
     local function add(_, err) found[#found + 1] = err.code .. "/" .. tostring(err.reason) end
     local set = { op = "set", key = "k", value = 1 }
@@ -52,26 +69,44 @@ t.describe("an error", function()
     add(mk.kv.set("k", 1, { if_version = 5 }))
     add(mk.cluster.call("n9", "topic"))
     return found
-  ]], {
-    "expired/compacted", "expired/compacted", "invalid/future_revision", "invalid/future_revision",
-    "expired/cursor_closed", "not_found/lease_not_found", "not_found/key_not_found",
-    "not_found/unknown_machine", "rejected/duplicate_key", "rejected/too_many_operations", "conflict/nil",
-    "not_found/unknown_member",
-  })
+  ]],
+    {
+      "expired/compacted",
+      "expired/compacted",
+      "invalid/future_revision",
+      "invalid/future_revision",
+      "expired/cursor_closed",
+      "not_found/lease_not_found",
+      "not_found/key_not_found",
+      "not_found/unknown_machine",
+      "rejected/duplicate_key",
+      "rejected/too_many_operations",
+      "conflict/nil",
+      "not_found/unknown_member",
+    }
+  )
 
-  it_returns("carries the code of a state machine unless it is reserved or malformed", [[
+  it_returns(
+    "carries the code of a state machine unless it is reserved or malformed",
+    [[
     local machine, found = assert(mk.machine.load "tests/scenarios/scripts/refusing.sm.lua"), {}
     for i, code in ipairs { "sold_out", "exists", "timeout", "machine_error", "a b", ("x"):rep(64), 7 } do
       found[i] = select(2, machine:propose("refuse_with", code)).code
     end
     return table.concat(found, " ")
-  ]], "sold_out exists" .. (" rejected"):rep(5))
+  ]],
+    "sold_out exists" .. (" rejected"):rep(5)
+  )
 
-  it_returns("carries the reason of a state machine", [[
+  it_returns(
+    "carries the reason of a state machine",
+    [[
     local machine = assert(mk.machine.load "tests/scenarios/scripts/refusing.sm.lua")
     local function reason(_, err) return err.reason end
     return { reason(machine:propose("refuse", {}, { idempotency_key = "a" })), reason(machine:query "refuse"),
       reason(machine:propose("refuse", {}, { idempotency_key = "a" })), reason(machine:propose "spin"),
       reason(machine:propose "return_function") }
-  ]], { "sold_out", "sold_out", "sold_out", "instruction_limit", "invalid_result" })
+  ]],
+    { "sold_out", "sold_out", "sold_out", "instruction_limit", "invalid_result" }
+  )
 end)

@@ -16,15 +16,23 @@ local function start(options)
   return c, leader, c:node(leader.id % c.n + 1)
 end
 
-local function name_of(node) return "n" .. node.id end
+local function name_of(node)
+  return "n" .. node.id
+end
 
 -- Returns the events in a node's history whose fields match the values in `wanted`.
 local function find(node, wanted)
   local found = {}
-  for _, event in ipairs(t.ok(node:eval 'return require("moonkeeper.core").request "events"').events) do
+  for _, event in
+    ipairs(t.ok(node:eval 'return require("moonkeeper.core").request "events"').events)
+  do
     local matches = true
-    for name, value in pairs(wanted) do matches = matches and event[name] == value end
-    if matches then found[#found + 1] = event end
+    for name, value in pairs(wanted) do
+      matches = matches and event[name] == value
+    end
+    if matches then
+      found[#found + 1] = event
+    end
   end
   return found
 end
@@ -32,27 +40,79 @@ end
 local function wait_for(c, node, wanted)
   for _ = 1, 60 do
     local found = find(node, wanted)
-    if found[1] then return found[#found] end
+    if found[1] then
+      return found[#found]
+    end
     c:run_for(500)
   end
   local messages = {}
-  for i, event in ipairs(find(node, {})) do messages[i] = event.message end
+  for i, event in ipairs(find(node, {})) do
+    messages[i] = event.message
+  end
   t.fail("the event did not occur; the history is:\n" .. table.concat(messages, "\n"))
 end
 
 t.describe("event history", function()
   local faults = {
-    { "crash", "a process crash", function(c, id) c:crash(id) end },
-    { "transfer", "a transfer", function(c, id) t.ok(c:transfer(id % 3 + 1)) end },
-    { "transfer", "a shutdown", function(c, id) c:stop(id) end },
-    { "disk", "a stalled disk", function(c, id)
-      c:disk(id, "stall", { ms = 20000 })
-      t.ok(c:propose("kv", "set", { key = "a", value = 1 }))
-    end },
-    { "pause", "a pause", function(c, id) c:pause(id) end, function(c, id) c:resume(id) end },
-    { "network", "a partition", function(c, id) c:isolate(id) end, function(c) c:heal() end },
-    { "crash", "a host crash", function(c, id) c:crash(id, { host = true }) end,
-      function(c, id) c:restart(id) end },
+    {
+      "crash",
+      "a process crash",
+      function(c, id)
+        c:crash(id)
+      end,
+    },
+    {
+      "transfer",
+      "a transfer",
+      function(c, id)
+        t.ok(c:transfer(id % 3 + 1))
+      end,
+    },
+    {
+      "transfer",
+      "a shutdown",
+      function(c, id)
+        c:stop(id)
+      end,
+    },
+    {
+      "disk",
+      "a stalled disk",
+      function(c, id)
+        c:disk(id, "stall", { ms = 20000 })
+        t.ok(c:propose("kv", "set", { key = "a", value = 1 }))
+      end,
+    },
+    {
+      "pause",
+      "a pause",
+      function(c, id)
+        c:pause(id)
+      end,
+      function(c, id)
+        c:resume(id)
+      end,
+    },
+    {
+      "network",
+      "a partition",
+      function(c, id)
+        c:isolate(id)
+      end,
+      function(c)
+        c:heal()
+      end,
+    },
+    {
+      "crash",
+      "a host crash",
+      function(c, id)
+        c:crash(id, { host = true })
+      end,
+      function(c, id)
+        c:restart(id)
+      end,
+    },
   }
   for _, case in ipairs(faults) do
     local cause, description, inject, repair = table.unpack(case)
@@ -60,12 +120,20 @@ t.describe("event history", function()
       local c <close>, leader, other = start()
       inject(c, leader.id)
       if repair then
-        wait_for(c, other, { kind = "leader_elected", previous = name_of(leader), cause = "unknown" })
+        wait_for(
+          c,
+          other,
+          { kind = "leader_elected", previous = name_of(leader), cause = "unknown" }
+        )
         repair(c, leader.id)
       end
       wait_for(c, other, { kind = "leader_elected", previous = name_of(leader), cause = cause })
       c:run_for(2000)
-      t.eq(#find(other, { previous = name_of(leader), cause = cause }), 1, "the cause must not change again")
+      t.eq(
+        #find(other, { previous = name_of(leader), cause = cause }),
+        1,
+        "the cause must not change again"
+      )
     end)
   end
 
@@ -136,28 +204,33 @@ t.describe("event history", function()
     other:eval 'mk.history.record("custom", "last words")'
     wait_for(c, leader, { message = "last words" })
     for id = 1, 3 do
-      if id ~= leader.id then c:crash(id, { host = true }) end
+      if id ~= leader.id then
+        c:crash(id, { host = true })
+      end
     end
     wait_for(c, leader, { kind = "leader_lost", subject = name_of(leader), cause = "network" })
     wait_for(c, leader, { kind = "problem", code = "no_quorum", severity = "critical" })
     t.eq(find(leader, { message = "last words" })[1].nodes, { name_of(other) })
   end)
 
-  t.it("returns an event to the node that recorded it and lost it in a crash", function() -- swarm seed 761
-    local c <close>, leader, author = start()
-    local witness = c:node(author.id % 3 + 1)
-    c:run_for(5000)
-    c:partition({ leader.id }, { author.id, witness.id })
-    author:eval 'mk.history.record("custom", "unsaved")'
-    c:run_for(300) -- The record is sent after 100 ms and saved after one second.
-    c:crash(author.id, { host = true })
-    c:partition({ leader.id, author.id }, { witness.id })
-    c:restart(author.id)
-    c:run_for(10000)
-    t.eq(find(author, { message = "unsaved" }), {})
-    c:partition({ leader.id, author.id }, { leader.id, witness.id })
-    wait_for(c, author, { message = "unsaved" })
-  end)
+  t.it(
+    "returns an event to the node that recorded it and lost it in a crash",
+    function() -- swarm seed 761
+      local c <close>, leader, author = start()
+      local witness = c:node(author.id % 3 + 1)
+      c:run_for(5000)
+      c:partition({ leader.id }, { author.id, witness.id })
+      author:eval 'mk.history.record("custom", "unsaved")'
+      c:run_for(300) -- The record is sent after 100 ms and saved after one second.
+      c:crash(author.id, { host = true })
+      c:partition({ leader.id, author.id }, { witness.id })
+      c:restart(author.id)
+      c:run_for(10000)
+      t.eq(find(author, { message = "unsaved" }), {})
+      c:partition({ leader.id, author.id }, { leader.id, witness.id })
+      wait_for(c, author, { message = "unsaved" })
+    end
+  )
 
   t.it("forwards the events of a failed node to a member that missed them", function()
     local c <close>, leader, author = start()
@@ -192,12 +265,16 @@ t.describe("event history", function()
           return require "moonkeeper.history.recorder"]])
       end
       c:run_for(12000)
-      for _, node in ipairs(c:nodes()) do node:eval "calls = 0" end
+      for _, node in ipairs(c:nodes()) do
+        node:eval "calls = 0"
+      end
       c:crash(victim, { host = true })
       c:run_for(20000)
       local calls = 0
       for id = 1, n do
-        if id ~= victim then calls = calls + c:node(id):eval "return calls" end
+        if id ~= victim then
+          calls = calls + c:node(id):eval "return calls"
+        end
       end
       print(("%d members: %d calls"):format(n, calls))
       t.lt(n, calls)
@@ -209,7 +286,9 @@ t.describe("event history", function()
     local c <close>, leader = start()
     leader:eval 'mk.history.record("custom", "before")'
     c:run_for(2000)
-    for id = 1, 3 do c:crash(id, { host = true }) end
+    for id = 1, 3 do
+      c:crash(id, { host = true })
+    end
     local other = c:node(leader.id % 3 + 1)
     c:restart(other.id)
     c:run_for(1000)
@@ -242,13 +321,22 @@ t.describe("event history", function()
 
   t.it("merges repeated events and merges identical problems from different nodes", function()
     local c <close>, leader, other = start()
-    for i = 1, 5 do leader:eval('mk.history.record("custom", "attempt " .. ..., { subject = "a" })', i) end
+    for i = 1, 5 do
+      leader:eval('mk.history.record("custom", "attempt " .. ..., { subject = "a" })', i)
+    end
     leader:eval 'mk.history.record("custom", "another subject", { subject = "b" })'
-    for _, node in ipairs(c:nodes()) do node:eval 'mk.health.report("key", { cause = "broken" })' end
+    for _, node in ipairs(c:nodes()) do
+      node:eval 'mk.health.report("key", { cause = "broken" })'
+    end
     c:run_for(2000)
     local events = find(other, { kind = "custom" })
-    for i, event in ipairs(events) do events[i] = event.count .. " " .. event.message end
-    t.eq(events, { "1 attempt 1", "1 attempt 2", "1 attempt 3", "2 attempt 5", "1 another subject" })
+    for i, event in ipairs(events) do
+      events[i] = event.count .. " " .. event.message
+    end
+    t.eq(
+      events,
+      { "1 attempt 1", "1 attempt 2", "1 attempt 3", "2 attempt 5", "1 another subject" }
+    )
     events = find(other, { code = "app_report" })
     t.eq({ #events, events[1].nodes, events[1].app }, { 1, { "n1", "n2", "n3" }, "eval" })
     t.eq(#events[1].merged_ids, 2)
@@ -324,8 +412,11 @@ t.describe("event history", function()
   end)
 
   t.it("records the release of a singleton whose holder shuts down or crashes", function()
-    local c <close> = t.cluster { event_history = true, scripts = { "tests/scenarios/scripts/service.lua" },
-      config = { options = { prefer = { "n1", "n2" } } } }
+    local c <close> = t.cluster {
+      event_history = true,
+      scripts = { "tests/scenarios/scripts/service.lua" },
+      config = { options = { prefer = { "n1", "n2" } } },
+    }
     c:program("work", { stop_ms = 700 })
     c:program("undo", { run_ms = 30 })
     c:start()
@@ -333,32 +424,53 @@ t.describe("event history", function()
     c:stop(1)
     c:run_for(3000)
     c:start(1)
-    t.eq(#find(c:node(3), { message = "n1 released the singleton web: the node is shutting down" }), 1)
+    t.eq(
+      #find(c:node(3), { message = "n1 released the singleton web: the node is shutting down" }),
+      1
+    )
     c:run_for(3000)
     c:crash(1)
-    wait_for(c, c:node(3), { message = "n1 no longer holds the singleton web: its lease has ended" })
-    t.eq(#find(c:node(3), { kind = "singleton_released" }) + 1,
-      #find(c:node(3), { kind = "singleton_acquired" }))
+    wait_for(
+      c,
+      c:node(3),
+      { message = "n1 no longer holds the singleton web: its lease has ended" }
+    )
+    t.eq(
+      #find(c:node(3), { kind = "singleton_released" }) + 1,
+      #find(c:node(3), { kind = "singleton_acquired" })
+    )
   end, { modes = { "sim" } })
 
-  t.it("records a crashed holder's release without a successor, and a loss during a planned stop", function()
-    local c <close> = t.cluster { event_history = true, scripts = { "tests/scenarios/scripts/placed.lua" },
-      config = { options = { nodes = { "n1" }, grace_ms = 60000 } } }
-    c:program("work", { stop_ms = 50000 })
-    c:start()
-    c:run_for(3000)
-    c:crash(1)
-    wait_for(c, c:node(2), { message = "n1 no longer holds the singleton s1: its lease has ended" })
-    c:start(1)
-    c:run_for(1000)
-    c:stop(1, { wait = false })
-    c:run_for(1000)
-    c:pause(1)
-    c:run_for(15000)
-    c:resume(1)
-    wait_for(c, c:node(2),
-      { message = "n1 lost the singleton s1: its lease was revoked or could not be renewed in time" })
-  end, { modes = { "sim" } })
+  t.it(
+    "records a crashed holder's release without a successor, and a loss during a planned stop",
+    function()
+      local c <close> = t.cluster {
+        event_history = true,
+        scripts = { "tests/scenarios/scripts/placed.lua" },
+        config = { options = { nodes = { "n1" }, grace_ms = 60000 } },
+      }
+      c:program("work", { stop_ms = 50000 })
+      c:start()
+      c:run_for(3000)
+      c:crash(1)
+      wait_for(
+        c,
+        c:node(2),
+        { message = "n1 no longer holds the singleton s1: its lease has ended" }
+      )
+      c:start(1)
+      c:run_for(1000)
+      c:stop(1, { wait = false })
+      c:run_for(1000)
+      c:pause(1)
+      c:run_for(15000)
+      c:resume(1)
+      wait_for(c, c:node(2), {
+        message = "n1 lost the singleton s1: its lease was revoked or could not be renewed in time",
+      })
+    end,
+    { modes = { "sim" } }
+  )
 
   t.it("records an operator's command once", function()
     local c <close>, leader, other = start()
@@ -369,18 +481,24 @@ t.describe("event history", function()
     t.eq(#find(leader, { kind = "operator_command" }), 3, "drain, its completion, and undrain")
     t.ok(c:drain(other.id))
     t.ok(c:propose("kv", "delete", { key = ("mk.control/node/%s/drain"):format(name_of(other)) }))
-    wait_for(c, leader, { message = ("mk.control/node/%s/drain was deleted"):format(name_of(other)) })
+    wait_for(
+      c,
+      leader,
+      { message = ("mk.control/node/%s/drain was deleted"):format(name_of(other)) }
+    )
   end)
 
   t.it("records the loss of a singleton as earlier than its acquisition by another node", function()
     local c <close>, leader, other = start()
     c:set_wall(nil, 1800000000000)
-    local source = 'mk.singleton("vip", function() end, { ttl_ms = 3000, grace_ms = 100 }) return true'
+    local source =
+      'mk.singleton("vip", function() end, { ttl_ms = 3000, grace_ms = 100 }) return true'
     t.ok(other:eval(source))
     wait_for(c, leader, { kind = "singleton_acquired" })
     t.ok(leader:eval(source))
     c:pause(other.id)
-    local acquired = wait_for(c, leader, { message = name_of(leader) .. " acquired the singleton vip" })
+    local acquired =
+      wait_for(c, leader, { message = name_of(leader) .. " acquired the singleton vip" })
     c:run_for(1000)
     c:resume(other.id)
     local released = wait_for(c, leader, { kind = "singleton_released" })
@@ -395,7 +513,10 @@ t.describe("event history", function()
     c:run_for(100000)
     local skipped = wait_for(c, other, { kind = "run_skipped", app = "cron", subject = "slow" })
     t.match(skipped.message, ": an earlier run had not finished$")
-    t.match(wait_for(c, other, { kind = "run_failed", severity = "error" }).message, "exited with code 3")
+    t.match(
+      wait_for(c, other, { kind = "run_failed", severity = "error" }).message,
+      "exited with code 3"
+    )
   end, { timeout_ms = 200000 })
 
   -- tests/real/audit.py covers the events for the commands themselves, which need a client.
@@ -403,7 +524,9 @@ t.describe("event history", function()
     local jobs = { { name = "a", schedule = "@yearly", argv = { "job" }, overlap = "queue" } }
     local c <close>, leader = start { scripts = { "bundled:cron" }, config = { jobs = jobs } }
     c:program("job", {})
-    for _ = 1, 2 do cron.request(c, "a") end
+    for _ = 1, 2 do
+      cron.request(c, "a")
+    end
     c:run_for(500)
     local runs = cron.runs(c, "a")
     for i = 2, 1, -1 do -- The second run is queued.
@@ -412,17 +535,26 @@ t.describe("event history", function()
     end
     local message = ("the run %s of job a was canceled by ann"):format(runs[1].slot)
     wait_for(c, leader, { kind = "run_canceled", message = message })
-    t.eq({ find(leader, { kind = "run_failed" }), find(leader, { kind = "run_skipped" }) }, { {}, {} })
+    t.eq(
+      { find(leader, { kind = "run_failed" }), find(leader, { kind = "run_skipped" }) },
+      { {}, {} }
+    )
   end)
 
   t.it("lists a cron run that was repeated because its success was reported too late", function()
-    local jobs = { { name = "a", schedule = "@yearly", argv = { "job" }, retries = 1, retry_ms = 100 } }
-    local c <close>, leader, other = start { scripts = { "bundled:cron" }, config = { jobs = jobs } }
+    local jobs =
+      { { name = "a", schedule = "@yearly", argv = { "job" }, retries = 1, retry_ms = 100 } }
+    local c <close>, leader, other =
+      start { scripts = { "bundled:cron" }, config = { jobs = jobs } }
     c:program("job", { run_ms = 500 })
     cron.request(c, "a")
-    c:run_until(function() return c:programs("job")[1] end, 1000, "the first attempt")
+    c:run_until(function()
+      return c:programs("job")[1]
+    end, 1000, "the first attempt")
     c:isolate(leader.id)
-    c:run_until(function() return c:programs("job")[2] end, 30000, "the retry")
+    c:run_until(function()
+      return c:programs("job")[2]
+    end, 30000, "the retry")
     c:heal()
     wait_for(c, other, { kind = "run_repeated", subject = "a" })
   end)
@@ -440,7 +572,8 @@ t.describe("event history", function()
 
   t.it("lists each time that a worker exits", function()
     local workers = { { name = "daemon", argv = { "job" } } }
-    local c <close>, _, other = start { scripts = { "bundled:worker" }, config = { workers = workers } }
+    local c <close>, _, other =
+      start { scripts = { "bundled:worker" }, config = { workers = workers } }
     c:program("job", { run_ms = 10, code = 3 })
     local message = "n1 released the singleton worker/daemon: exited with code 3"
     local event = wait_for(c, other, { kind = "singleton_released", message = message })
@@ -488,42 +621,66 @@ t.describe("event history", function()
     t.ok(c:remove_app "app")
     c:run_for(1000)
     local kinds = {}
-    for i, event in ipairs(find(other, { source = "deployment" })) do kinds[i] = event.kind end
-    t.eq(table.concat(kinds, " "), ("deploy_started deploy_succeeded "):rep(2)
-      .. "deploy_started deploy_failed rollback app_removed")
+    for i, event in ipairs(find(other, { source = "deployment" })) do
+      kinds[i] = event.kind
+    end
+    t.eq(
+      table.concat(kinds, " "),
+      ("deploy_started deploy_succeeded "):rep(2)
+        .. "deploy_started deploy_failed rollback app_removed"
+    )
   end)
 end)
 
-t.it("the last error output of each worker survives a power cut, but only in the logs [slow]", function()
-  t.requires "sim"
-  local workers = { { name = "a", argv = { "a" } }, { name = "b", argv = { "b" } } }
-  local c <close> = t.cluster { n = 1, event_history = true, scripts = { "bundled:worker" },
-    config = { workers = workers } }
-  for name, failures in pairs { a = 1, b = 3 } do
-    local starts = 0
-    c:program(name, function()
-      starts = starts + 1
-      if starts > failures then return { run_ms = math.huge } end
-      return { run_ms = 10, code = 1, stderr = ("fatal %d\n"):format(starts), stdout = ("x"):rep(3000) }
-    end)
+t.it(
+  "the last error output of each worker survives a power cut, but only in the logs [slow]",
+  function()
+    t.requires "sim"
+    local workers = { { name = "a", argv = { "a" } }, { name = "b", argv = { "b" } } }
+    local c <close> = t.cluster {
+      n = 1,
+      event_history = true,
+      scripts = { "bundled:worker" },
+      config = { workers = workers },
+    }
+    for name, failures in pairs { a = 1, b = 3 } do
+      local starts = 0
+      c:program(name, function()
+        starts = starts + 1
+        if starts > failures then
+          return { run_ms = math.huge }
+        end
+        return {
+          run_ms = 10,
+          code = 1,
+          stderr = ("fatal %d\n"):format(starts),
+          stdout = ("x"):rep(3000),
+        }
+      end)
+    end
+    c:start()
+    c:run_for(30000)
+    c:crash(1, { host = true })
+    c:restart(1)
+    c:run_for(1000)
+    local page =
+      t.ok(c:node(1):eval 'return require("moonkeeper.core").request("app_logs", "n1", "worker")')
+    local restored = {}
+    for _, line in ipairs(page.lines) do
+      if line.fields.restored then
+        table.insert(restored, line.fields.job .. ": " .. line.message)
+      end
+    end
+    t.eq(restored, { "a: fatal 1", "b: fatal 3" })
+    for _, event in ipairs(find(c:node(1), {})) do
+      t.eq(event.message:find "fatal", nil)
+    end
   end
-  c:start()
-  c:run_for(30000)
-  c:crash(1, { host = true })
-  c:restart(1)
-  c:run_for(1000)
-  local page = t.ok(c:node(1):eval 'return require("moonkeeper.core").request("app_logs", "n1", "worker")')
-  local restored = {}
-  for _, line in ipairs(page.lines) do
-    if line.fields.restored then table.insert(restored, line.fields.job .. ": " .. line.message) end
-  end
-  t.eq(restored, { "a: fatal 1", "b: fatal 3" })
-  for _, event in ipairs(find(c:node(1), {})) do t.eq(event.message:find "fatal", nil) end
-end)
+)
 
 t.describe("following the event history", function()
   t.it("reports each occurrence and each known cause once", function()
-    local is_new = require "moonkeeper.history.changes" ()
+    local is_new = require "moonkeeper.history.changes"()
     for i, step in ipairs {
       { true, { id = "a", count = 2 } },
       { false, { id = "a", count = 1 } }, -- from a node with an older copy

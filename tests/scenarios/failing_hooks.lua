@@ -8,9 +8,13 @@ local SCRIPT, RETRY_MAX_MS = archive.SCRIPT, archive.RETRY_MAX_MS
 local REPORTER = "tests/scenarios/scripts/state_reporter.lua"
 local SIM = { modes = { "sim" }, seeds = 3, timeout_ms = 1000000 }
 
-local function call(c, method, ...) return t.ok(core.request("node_call", c.number, 1, method, { ... })) end
+local function call(c, method, ...)
+  return t.ok(core.request("node_call", c.number, 1, method, { ... }))
+end
 
-local function skip(c, index, name) return call(c, "hook_skip", "n1", "archiver", index, name).hooks end
+local function skip(c, index, name)
+  return call(c, "hook_skip", "n1", "archiver", index, name).hooks
+end
 
 t.describe("a commit hook that keeps failing", function()
   apps.it("is an error after 10 s, until a call succeeds", SCRIPT, function(app)
@@ -33,8 +37,12 @@ t.describe("a commit hook that keeps failing", function()
   end, SIM)
 
   apps.it("moves on when an operator skips exactly that entry", SCRIPT, function(app)
-    local c <close>, a = archive.start(app, { n = 1 },
-      { hooks = { { label = "a", name = "a", rejects = 1 }, { label = "b", name = "b", rejects = 1 } } })
+    local c <close>, a = archive.start(app, { n = 1 }, {
+      hooks = {
+        { label = "a", name = "a", rejects = 1 },
+        { label = "b", name = "b", rejects = 1 },
+      },
+    })
     c:allow_errors "the value is invalid"
     local index = a:write(1)
     local next_index = a:write(2)
@@ -87,31 +95,44 @@ t.describe("a trial", function()
   end, SIM)
 end)
 
-apps.it("a gap that the script does not handle is reported until it is skipped", SCRIPT, function(app)
-  local c <close>, a = archive.start(app, { n = 3, snapshot = { keep_entries = 0, hold_bytes = 0 } })
-  if c:wait_leader().id == 1 then t.ok(c:transfer(2)) end
-  c:stop(1)
-  local last = a:write(1, 2)
-  c:run_for(1500)
-  t.ok(c:wait_leader():eval "return mk.raft.snapshot()")
-  for _ = 1, 2 do
+apps.it(
+  "a gap that the script does not handle is reported until it is skipped",
+  SCRIPT,
+  function(app)
+    local c <close>, a =
+      archive.start(app, { n = 3, snapshot = { keep_entries = 0, hold_bytes = 0 } })
+    if c:wait_leader().id == 1 then
+      t.ok(c:transfer(2))
+    end
+    c:stop(1)
+    local last = a:write(1, 2)
+    c:run_for(1500)
+    t.ok(c:wait_leader():eval "return mk.raft.snapshot()")
+    for _ = 1, 2 do
+      c:restart(1)
+      c:run_for(3000)
+      t.match(
+        a:problem(1, "hook_gap").cause,
+        "archiver.lua:14 has missed entries between %d+ and " .. last
+      )
+      t.eq(a:problem(1, "hook_gap").severity, "error")
+      c:stop(1)
+    end
     c:restart(1)
     c:run_for(3000)
-    t.match(a:problem(1, "hook_gap").cause, "archiver.lua:14 has missed entries between %d+ and " .. last)
-    t.eq(a:problem(1, "hook_gap").severity, "error")
-    c:stop(1)
-  end
-  c:restart(1)
-  c:run_for(3000)
-  t.eq({ skip(c, last - 1), skip(c, last) }, { 0, 1 })
-  c:run_for(1500)
-  t.eq(a:problem(1, "hook_gap"), nil)
-end, SIM)
+    t.eq({ skip(c, last - 1), skip(c, last) }, { 0, 1 })
+    c:run_for(1500)
+    t.eq(a:problem(1, "hook_gap"), nil)
+  end,
+  SIM
+)
 
 t.it("a gap is one event while on_gap fails, and an error once that is skipped [slow]", function()
-  local c <close>, a = archive.start(apps.deployed(SCRIPT),
+  local c <close>, a = archive.start(
+    apps.deployed(SCRIPT),
     { n = 3, event_history = true, snapshot = { keep_entries = 0, hold_bytes = 0 } },
-    { hooks = { { label = "a", handles_gaps = true } } })
+    { hooks = { { label = "a", handles_gaps = true } } }
+  )
   c:stop(1)
   local last = a:write(1, 2)
   c:run_for(1500)
@@ -121,12 +142,15 @@ t.it("a gap is one event while on_gap fails, and an error once that is skipped [
   c:run_for(5000)
   local gaps = {}
   for _, event in ipairs(call(c, "events", "n1").events) do
-    if event.kind == "hook_gap" then gaps[#gaps + 1] = event end
+    if event.kind == "hook_gap" then
+      gaps[#gaps + 1] = event
+    end
   end
   t.eq({ #gaps, gaps[1].app, a:problem(1, "hook_gap") }, { 1, "archiver" })
   t.match(gaps[1].message, "has missed the entries %d+ to " .. last)
   c:run_for(10000)
-  local first = a:problem(1, "hook_failing").cause:match("in on_gap, for the entries (%d+) to " .. last)
+  local first = a:problem(1, "hook_failing").cause
+    :match("in on_gap, for the entries (%d+) to " .. last)
   t.eq(skip(c, tonumber(first)), 1)
   c:run_for(1500)
   t.eq(a:problem(1, "hook_gap").severity, "error")
@@ -136,15 +160,20 @@ t.describe("a commit hook is a warning while it lags [slow]", function()
   t.it("by a minute", function()
     local c <close>, a = archive.start(apps.deployed(SCRIPT), { n = 2 })
     a.delay_ms = 4000
-    for value = 1, 17 do a:write(value) end
+    for value = 1, 17 do
+      a:write(value)
+    end
     for _, step in ipairs { { 57000, false }, { 6000, true }, { 8000, false } } do
       c:run_for(step[1])
-      for id = 1, 2 do t.eq(a:problem(id, "hook_lag") ~= nil, step[2]) end
+      for id = 1, 2 do
+        t.eq(a:problem(id, "hook_lag") ~= nil, step[2])
+      end
     end
   end, SIM)
 
   t.it("by half of the retained log", function()
-    local c <close>, a = archive.start(apps.deployed(SCRIPT), { n = 1, snapshot = { hold_bytes = 100000 } })
+    local c <close>, a =
+      archive.start(apps.deployed(SCRIPT), { n = 1, snapshot = { hold_bytes = 100000 } })
     a.delay_ms = 4000
     a:write(1, 2, ("x"):rep(45000))
     c:run_for(3000)
@@ -157,7 +186,9 @@ end)
 
 local function find_failing(node)
   for _, problem in ipairs(t.ok(node:status()).problems) do
-    if problem.code == "hook_failing" then return problem end
+    if problem.code == "hook_failing" then
+      return problem
+    end
   end
 end
 
@@ -184,7 +215,9 @@ t.it("a failing election hook fails a trial only if it has been edited", functio
   c:allow_errors "the proxy is down"
   c:allow_errors "a typo"
   local status = 200
-  c:http_server("http://proxy.example/", function() return { status = status } end)
+  c:http_server("http://proxy.example/", function()
+    return { status = status }
+  end)
   c:start()
   local function deploy(script, revision)
     local config = { events = { "leader_ready" }, revision = revision }
@@ -202,10 +235,14 @@ end, SIM)
 
 t.it("an election hook that failed long ago fails a trial again", function()
   local is_down = false
-  local c <close> = apps.deployed(REPORTER).start({ n = 3 }, { events = { "leader_ready" } }, function(c)
-    c:allow_errors "the proxy is down"
-    c:http_server("http://proxy.example/", function() return { status = is_down and 503 or 200 } end)
-  end)
+  local c <close> = apps
+    .deployed(REPORTER)
+    .start({ n = 3 }, { events = { "leader_ready" } }, function(c)
+      c:allow_errors "the proxy is down"
+      c:http_server("http://proxy.example/", function()
+        return { status = is_down and 503 or 200 }
+      end)
+    end)
   c:run_for(1000)
   is_down = true
   local old = c:wait_leader().id

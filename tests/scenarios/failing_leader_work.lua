@@ -11,7 +11,9 @@ local function start(config)
   c, is_broken, posts = t.cluster {}, {}, 0
   c:allow_errors "rejected"
   c:http_server(URL, function(node)
-    if is_broken[node.id] then return { status = 502 } end
+    if is_broken[node.id] then
+      return { status = 502 }
+    end
     posts = posts + 1
   end)
   c:program("feed", { run_ms = 25000 })
@@ -21,37 +23,47 @@ local function start(config)
   return c:wait_leader()
 end
 
-local function count_posts() return posts end
+local function count_posts()
+  return posts
+end
 
 local function find_error()
   for _, node in ipairs(c:nodes()) do
     for _, problem in ipairs(node:is_running() and t.ok(node:status()).problems or {}) do
-      if problem.code:find "^leader_work_" then return problem.cause end
+      if problem.code:find "^leader_work_" then
+        return problem.cause
+      end
     end
   end
 end
 
 for _, n in ipairs { 1, 3 } do
-  t.it(("that each of %d nodes releases causes few elections, and is an error [slow]"):format(n), function()
-    c = t.cluster { n = n, scripts = { "scripts/releaser.lua" } }
-    c:start()
-    c:run_for(25000)
-    -- Each node may step down once before it knows that the others are online. One round follows.
-    t.le(c:wait_leader():term(), 2 * n)
-    t.le(#c:events { name = "releaser.started" }, 12)
-    t.match(find_error(), "it has released the leadership")
-  end)
+  t.it(
+    ("that each of %d nodes releases causes few elections, and is an error [slow]"):format(n),
+    function()
+      c = t.cluster { n = n, scripts = { "scripts/releaser.lua" } }
+      c:start()
+      c:run_for(25000)
+      -- Each node may step down once before it knows that the others are online. One round follows.
+      t.le(c:wait_leader():term(), 2 * n)
+      t.le(#c:events { name = "releaser.started" }, 12)
+      t.match(find_error(), "it has released the leadership")
+    end
+  )
 end
 
-t.it("that is released after it has returned causes few elections, and is an error [slow]", function()
-  c = t.cluster { scripts = { "scripts/releaser.lua" }, config = { returns = true } }
-  c:start()
-  c:run_for(6000)
-  local term = c:wait_leader():term()
-  c:run_for(19000)
-  t.eq(c:leader():term(), term)
-  t.match(find_error(), "it has released the leadership")
-end)
+t.it(
+  "that is released after it has returned causes few elections, and is an error [slow]",
+  function()
+    c = t.cluster { scripts = { "scripts/releaser.lua" }, config = { returns = true } }
+    c:start()
+    c:run_for(6000)
+    local term = c:wait_leader():term()
+    c:run_for(19000)
+    t.eq(c:leader():term(), term)
+    t.match(find_error(), "it has released the leadership")
+  end
+)
 
 t.it("that is released after it has returned stays on the node that keeps it [slow]", function()
   c = t.cluster { scripts = { "scripts/releaser.lua" }, config = { returns = true, keeper = "n1" } }
@@ -70,7 +82,10 @@ t.it("that is released moves to the node that keeps it", function()
 end)
 
 t.it("that is released after a long run moves, although its cleanup is slow [slow]", function()
-  c = t.cluster { scripts = { "scripts/releaser.lua" }, config = { work_ms = 15000, cleanup_ms = 1500 } }
+  c = t.cluster {
+    scripts = { "scripts/releaser.lua" },
+    config = { work_ms = 15000, cleanup_ms = 1500 },
+  }
   c:start()
   local first = c:wait_leader()
   c:run_for(20000)
@@ -81,7 +96,9 @@ end)
 t.it("moves to the only node on which it works, and stays there", function()
   local first = start()
   local healthy = (first.id + math.random(0, 1)) % 3 + 1
-  for id = 1, 3 do is_broken[id] = id ~= healthy end
+  for id = 1, 3 do
+    is_broken[id] = id ~= healthy
+  end
   c:monitor { working = count_posts, max_outage_ms = 3500 }
   for _ = 1, 40 do
     c:run_for(1000)
@@ -90,29 +107,39 @@ t.it("moves to the only node on which it works, and stays there", function()
   t.eq(c:leader().id, healthy)
 end, { seeds = 4 })
 
-t.it("moves every 30 s if it fails everywhere, stays an error, and recovers quickly [slow]", function()
-  local term = start():term()
-  is_broken = { true, true, true }
-  local monitor = c:monitor { working = count_posts, max_unreported_ms = 12000, clear_ms = 16000 }
-  c:run_for(600000)
-  t.match(find_error(), "poster/post keeps failing: .*rejected")
-  t.eq(c:leader():term() - term, 21, "elections")
-  local before = posts
-  is_broken = {}
-  c:run_until(function() return posts > before end, 10100)
-  monitor:stop()
-end, LONG)
+t.it(
+  "moves every 30 s if it fails everywhere, stays an error, and recovers quickly [slow]",
+  function()
+    local term = start():term()
+    is_broken = { true, true, true }
+    local monitor = c:monitor { working = count_posts, max_unreported_ms = 12000, clear_ms = 16000 }
+    c:run_for(600000)
+    t.match(find_error(), "poster/post keeps failing: .*rejected")
+    t.eq(c:leader():term() - term, 21, "elections")
+    local before = posts
+    is_broken = {}
+    c:run_until(function()
+      return posts > before
+    end, 10100)
+    monitor:stop()
+  end,
+  LONG
+)
 
 t.it("returns to a node on which it has not failed, even during a pause [slow]", function()
   local healthy = start().id % 3 + 1
-  for id = 1, 3 do is_broken[id] = id ~= healthy end
+  for id = 1, 3 do
+    is_broken[id] = id ~= healthy
+  end
   c:run_for(6000)
   t.eq(c:leader().id, healthy)
   c:stop(healthy)
   c:run_for(8000)
   c:restart(healthy)
   local before = posts
-  c:run_until(function() return posts > before end, 4000)
+  c:run_until(function()
+    return posts > before
+  end, 4000)
 end, { seeds = 4 })
 
 t.describe("beside healthy work", function()
@@ -128,7 +155,13 @@ t.describe("beside healthy work", function()
     t.eq(count_elections(45000), 2)
     t.match(find_error(), "not to restart poster/neighbor; make it a singleton")
     is_broken = {}
-    t.ok(c:deploy("poster", "scripts/poster.lua", { config = { has_neighbor = true, x = 1 }, trial_ms = 0 }))
+    t.ok(
+      c:deploy(
+        "poster",
+        "scripts/poster.lua",
+        { config = { has_neighbor = true, x = 1 }, trial_ms = 0 }
+      )
+    )
     is_broken = { true, true, true }
     t.eq(count_elections(20000), 2)
     t.ok(c:remove_app "poster")
@@ -183,7 +216,9 @@ t.describe("beside healthy work", function()
     start { has_neighbor = true }
     use_all_turns()
     local id, term = c:leader().id, c:leader():term()
-    for other = 1, 3 do is_broken[other] = other ~= id end
+    for other = 1, 3 do
+      is_broken[other] = other ~= id
+    end
     t.err("rejected", c:drain(id, 25000))
     t.eq({ c:leader().id, c:leader():term() }, { id, term + 3 })
   end, LONG)
@@ -217,24 +252,35 @@ t.describe("beside healthy work", function()
     c:program("picky", function(node)
       return node.id == first and { run_ms = math.huge } or { run_ms = 100, code = 1 }
     end)
-    t.ok(c:deploy("leader", "bundled:leader",
-      { config = { programs = { { name = "picky", argv = { "picky" } } } }, trial_ms = 0 }))
-    for id = 1, 3 do is_broken[id] = id ~= first % 3 + 1 end
+    t.ok(
+      c:deploy(
+        "leader",
+        "bundled:leader",
+        { config = { programs = { { name = "picky", argv = { "picky" } } } }, trial_ms = 0 }
+      )
+    )
+    for id = 1, 3 do
+      is_broken[id] = id ~= first % 3 + 1
+    end
     t.le(count_elections(120000), 3)
     t.le(count_elections(300000), 2)
   end, { seeds = 4, timeout_ms = LONG.timeout_ms })
 end)
 
-t.it("restarts without a growing delay after occasional failures, and leaves a node once [slow]", function()
-  local term = start():term()
-  c:monitor { working = count_posts, max_outage_ms = 2500 }
-  for _ = 1, 12 do
-    c:inject { fault = "http_error", kind = "http" }
-    c:run_for(35000)
-    t.eq(find_error(), nil)
-  end
-  t.le(c:leader():term(), term + 3)
-end, LONG)
+t.it(
+  "restarts without a growing delay after occasional failures, and leaves a node once [slow]",
+  function()
+    local term = start():term()
+    c:monitor { working = count_posts, max_outage_ms = 2500 }
+    for _ = 1, 12 do
+      c:inject { fault = "http_error", kind = "http" }
+      c:run_for(35000)
+      t.eq(find_error(), nil)
+    end
+    t.le(c:leader():term(), term + 3)
+  end,
+  LONG
+)
 
 local function expect_error(is_expected, seconds)
   for _ = 1, seconds do
@@ -253,14 +299,20 @@ t.it("is an error and moves if every call of a slow timer fails", function()
 end, LONG)
 
 for _, has_program in ipairs { false, true } do
-  t.it(("is no error if it works between regular failures (program: %s)"):format(has_program), function()
-    local term = start { has_program = has_program }:term()
-    for _ = 1, 4 do
-      if not has_program then c:inject { fault = "http_error", kind = "http" } end
-      expect_error(false, 25)
-    end
-    t.le(c:leader():term(), term + 3)
-  end, LONG)
+  t.it(
+    ("is no error if it works between regular failures (program: %s)"):format(has_program),
+    function()
+      local term = start { has_program = has_program }:term()
+      for _ = 1, 4 do
+        if not has_program then
+          c:inject { fault = "http_error", kind = "http" }
+        end
+        expect_error(false, 25)
+      end
+      t.le(c:leader():term(), term + 3)
+    end,
+    LONG
+  )
 end
 
 t.it("steps down at the first failure, but pauses after all nodes have failed", function()
@@ -305,14 +357,18 @@ t.it("remains an error on the former leader for a moment [slow]", function()
   for _, is_reported in ipairs { true, false } do
     c:run_for(is_reported and 500 or 2500)
     local codes = {}
-    for _, problem in ipairs(former:status().problems) do codes[problem.code] = true end
+    for _, problem in ipairs(former:status().problems) do
+      codes[problem.code] = true
+    end
     t.eq(codes.leader_work_failed or false, is_reported)
   end
 end)
 
 t.it("returns to a node whose drain is not complete", function()
   local leader = start()
-  for id = 1, 3 do is_broken[id] = id ~= leader.id end
+  for id = 1, 3 do
+    is_broken[id] = id ~= leader.id
+  end
   t.err("rejected", c:drain(leader.id, 60000))
   c:run_for(25000)
   t.eq({ c:leader().id, find_error() }, { leader.id })
@@ -321,7 +377,9 @@ end)
 t.it("does not return to a drained node when the drain is repeated", function()
   local leader = start()
   t.ok(c:drain(leader.id))
-  for id = 1, 3 do is_broken[id] = id ~= leader.id end
+  for id = 1, 3 do
+    is_broken[id] = id ~= leader.id
+  end
   c:drain(leader.id, 0)
   c:run_for(25000)
   t.ne(c:leader().id, leader.id)

@@ -7,15 +7,22 @@ local function start(source)
   local c = t.cluster { n = 1, limits = { script_budget_ms = 20 } }
   c:allow_errors()
   c:start()
-  t.ok(c:wait_leader():eval("local function boom() error('boom', 0) end\n" .. source .. "\nreturn true"))
+  t.ok(
+    c:wait_leader()
+      :eval("local function boom() error('boom', 0) end\n" .. source .. "\nreturn true")
+  )
   return c
 end
 
-local function count(c, name) return #c:events { name = name } end
+local function count(c, name)
+  return #c:events { name = name }
+end
 
 local function has_problem(c, code)
   for _, problem in ipairs(c:node(1):status().problems) do
-    if problem.code == code then return true end
+    if problem.code == code then
+      return true
+    end
   end
   return false
 end
@@ -58,12 +65,16 @@ for owner, run in pairs(OWNERS) do
     for fault, body in pairs(FAULTS) do
       t.it("is restarted after an error in " .. fault, function()
         local c <close> = start_work(body)
-        c:run_until(function() return count(c, "error") > 0 end, 1000, "the error is reported")
+        c:run_until(function()
+          return count(c, "error") > 0
+        end, 1000, "the error is reported")
         t.eq(count(c, "test.cleaned"), 0)
         c:run_for(1000)
         t.eq({ count(c, "test.started"), count(c, "test.cleaned"), count(c, "error") }, { 1, 1, 1 })
         t.eq(has_problem(c, "task_died"), false)
-        c:run_until(function() return count(c, "test.started") == 2 end, 2000, "the work is restarted")
+        c:run_until(function()
+          return count(c, "test.started") == 2
+        end, 2000, "the work is restarted")
       end, SIM)
     end
 
@@ -78,20 +89,30 @@ for owner, run in pairs(OWNERS) do
         mk.emit("test.continued")
       ]]
       c:run_for(5000)
-      t.eq({ count(c, "test.started"), count(c, "test.continued"), count(c, "test.cleaned") }, { 1, 1, 0 })
+      t.eq(
+        { count(c, "test.started"), count(c, "test.continued"), count(c, "test.cleaned") },
+        { 1, 1, 0 }
+      )
       t.eq(count(c, "error"), 0)
     end, SIM)
 
     if owner ~= "lock" then -- The timers under a lock belong to its caller, which also receives its errors.
-      for fault, body in pairs { ["a timer"] = "mk.timer.every(10, boom)", ["its function"] = "boom()" } do
+      for fault, body in pairs {
+        ["a timer"] = "mk.timer.every(10, boom)",
+        ["its function"] = "boom()",
+      } do
         t.it("reports an error in " .. fault .. " before its cleanup", function()
           local c <close> = start_work(body)
-          c:run_until(function() return count(c, "test.cleaned") > 0 end, 2000)
+          c:run_until(function()
+            return count(c, "test.cleaned") > 0
+          end, 2000)
           local errors = c:events { name = "error" }
           t.eq({ #errors, errors[1].message }, { 1, "boom (at eval:1)" })
           t.match(errors[1].traceback, "eval:1:")
           t.lt(errors[1].time_ms, c:events { name = "test.cleaned" }[1].time_ms - 400)
-          c:run_until(function() return count(c, "test.started") == 2 end, 2000, "the work is restarted")
+          c:run_until(function()
+            return count(c, "test.started") == 2
+          end, 2000, "the work is restarted")
         end, SIM)
       end
     end
@@ -122,10 +143,20 @@ t.describe("an error in a block", function()
     end, SIM)
 
     t.it("is not reported if it is caught outside " .. name, function()
-      for _, catch in ipairs { "pcall(run)", "xpcall(run, tostring)", "mk.task.spawn(run):join()",
-        "coroutine.resume(coroutine.create(run))", "pcall(mk.task.scope, mk.task.spawn, run)" } do
-        local c <close> = start(("%s local function run() %s end mk.task.spawn(function() %s end)")
-          :format(PROLOGUE, body, catch))
+      for _, catch in ipairs {
+        "pcall(run)",
+        "xpcall(run, tostring)",
+        "mk.task.spawn(run):join()",
+        "coroutine.resume(coroutine.create(run))",
+        "pcall(mk.task.scope, mk.task.spawn, run)",
+      } do
+        local c <close> = start(
+          ("%s local function run() %s end mk.task.spawn(function() %s end)"):format(
+            PROLOGUE,
+            body,
+            catch
+          )
+        )
         c:run_for(2000)
         t.eq(count(c, "error"), 0, catch)
       end
@@ -141,7 +172,10 @@ t.describe("an error in a block", function()
     ]]
     c:run_for(100)
     local errors = c:events { name = "error" }
-    t.eq({ #errors, errors[1].message, errors[2].message }, { 2, "boom (at eval:1)", "again (at eval:3)" })
+    t.eq(
+      { #errors, errors[1].message, errors[2].message },
+      { 2, "boom (at eval:1)", "again (at eval:3)" }
+    )
   end, SIM)
 end)
 
@@ -153,7 +187,9 @@ t.describe("on_error", function()
         mk.task.spawn(function() mk.task.sleep(100) boom() end)
       end, { on_error = "step_down" })
     ]]
-    c:run_until(function() return count(c, "step_down") > 0 end, 1000)
+    c:run_until(function()
+      return count(c, "step_down") > 0
+    end, 1000)
   end, SIM)
 
   t.it("applies to a hook of the leadership", function()
@@ -224,7 +260,8 @@ end, { modes = { "sim" } })
 t.it("a further cancellation does not interrupt a block in a deferred function", function()
   local c <close> = t.cluster { n = 1 }
   c:start()
-  t.eq(t.ok(c:wait_leader():eval [[
+  t.eq(
+    t.ok(c:wait_leader():eval [[
     local steps, entered = {}, mk.task.event()
     local function work(name)
       mk.task.defer(function()
@@ -248,5 +285,7 @@ t.it("a further cancellation does not interrupt a block in a deferred function",
     hook:remove()
     mk.task.sleep(200)
     return steps
-  ]]), { "task", "leader" })
+  ]]),
+    { "task", "leader" }
+  )
 end, { modes = { "sim" } })

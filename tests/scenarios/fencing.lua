@@ -51,7 +51,10 @@ for kind, reason in pairs { lock = "not_holder", singleton = "not_holder", leade
     t.it("can fence every proposal until it is replaced", function()
       local c <close> = t.cluster { n = 3 }
       local ok, fenced = { ok = true }, { ["fenced/" .. reason] = true }
-      t.eq(eval(c, [[
+      t.eq(
+        eval(
+          c,
+          [[
         local results, former = {}, nil
         hold(..., function(holder)
           former = holder
@@ -61,12 +64,19 @@ for kind, reason in pairs { lock = "not_holder", singleton = "not_holder", leade
         results[3], results[4] = write_all(former), write_all(copy(former))
         results[5] = mk.kv.get "k"
         return results
-      ]], kind), { ok, ok, fenced, fenced, "new" })
+      ]],
+          kind
+        ),
+        { ok, ok, fenced, fenced, "new" }
+      )
     end, SIM)
 
     t.it("ends its work when it is released, and cannot release a later holder", function()
       local c <close> = t.cluster { n = 3 }
-      t.eq(eval(c, [[
+      t.eq(
+        eval(
+          c,
+          [[
         local ended, former = mk.task.event(), nil
         local function work(holder)
           if former then return end
@@ -84,7 +94,11 @@ for kind, reason in pairs { lock = "not_holder", singleton = "not_holder", leade
         local term = mk.raft.status().term
         former:release()
         return { former:is_valid(), write_all(former), mk.raft.status().term == term }
-      ]], kind), { false, { ["fenced/" .. reason] = true }, true })
+      ]],
+          kind
+        ),
+        { false, { ["fenced/" .. reason] = true }, true }
+      )
     end, { modes = { "sim" } })
   end)
 end
@@ -92,7 +106,10 @@ end
 for _, start in ipairs { "while_leader", "singleton" } do
   t.it("a hook that is registered in " .. start .. " ends with the work", function()
     local c <close> = t.cluster { n = 1 }
-    t.eq(eval(c, [[
+    t.eq(
+      eval(
+        c,
+        [[
       local started, calls = mk.task.event(), 0
       local work = mk[...]("x", function()
         mk.task.scope(mk.on, "x.go", function() calls = calls + 1 end)
@@ -108,31 +125,44 @@ for _, start in ipairs { "while_leader", "singleton" } do
       if ... == "singleton" then work:stop() else work:remove() end
       mk.task.sleep(100)
       return { during, count() }
-    ]], start), { 1, 1 })
+    ]],
+        start
+      ),
+      { 1, 1 }
+    )
   end, { modes = { "sim" } })
 end
 
 t.describe("a fence", function()
   t.it("is rejected if another holder has created the same key again", function()
     local c <close> = t.cluster { n = 1 }
-    t.eq(eval(c, [[
+    t.eq(
+      eval(
+        c,
+        [[
       local former
       hold("singleton", function(held) former = held end)
       local singleton = mk.singleton("x", function() end)
       while not singleton:held() do mk.task.sleep(10) end
       return { write_all(former), write_all(singleton:held()) }
-    ]]), { { ["fenced/not_holder"] = true }, { ok = true } })
+    ]]
+      ),
+      { { ["fenced/not_holder"] = true }, { ok = true } }
+    )
   end, SIM)
 
   t.it("of the wrong kind raises an error that explains the alternatives", function()
     local c <close> = t.cluster { n = 1 }
-    local messages = eval(c, [[
+    local messages = eval(
+      c,
+      [[
       local lock = assert(mk.lock.acquire "x")
       local function message(...) return (select(2, pcall(...))) end
       return { message(mk.kv.txn, {}, { fence = { name = "x", token = lock.token } }),
         message(mk.kv.txn, { { op = "delete", key = "k", fence = lock } }),
         message(mk.kv.set, "k", 1, { fence = lock.token }) }
-    ]])
+    ]]
+    )
     t.match(messages[1], "fence must be a holder")
     t.match(messages[2], "applies to the whole transaction")
     t.match(messages[3], "fence must be a holder")
@@ -141,18 +171,28 @@ end)
 
 t.describe("the first read of a run sees all fenced writes of the previous run", function()
   local function deploy(c, config)
-    t.ok(c:deploy("numbering", "tests/scenarios/scripts/numbering.lua", { config = config, trial_ms = 0 }))
+    t.ok(
+      c:deploy(
+        "numbering",
+        "tests/scenarios/scripts/numbering.lua",
+        { config = config, trial_ms = 0 }
+      )
+    )
   end
 
   local function slow_down(c, ms)
-    for id = 1, 3 do c:disk(id, "slow", { ms = ms }) end
+    for id = 1, 3 do
+      c:disk(id, "slow", { ms = ms })
+    end
   end
 
   -- Calls restart(), and lets the run that it starts make some writes.
   local function expect_run(c, restart, ...)
     local count = #c:events { name = "numbering.started" }
     restart(...)
-    c:run_until(function() return #c:events { name = "numbering.started" } > count end, 30000, "a new run")
+    c:run_until(function()
+      return #c:events { name = "numbering.started" } > count
+    end, 30000, "a new run")
     c:run_for(100)
   end
 
@@ -161,14 +201,20 @@ t.describe("the first read of a run sees all fenced writes of the previous run",
       local c <close> = t.cluster { network = "cloud" }
       c:start()
       slow_down(c, 10)
-      for version = 1, 4 do expect_run(c, deploy, c, { kind = kind, version = version }) end
+      for version = 1, 4 do
+        expect_run(c, deploy, c, { kind = kind, version = version })
+      end
     end, SIM)
   end
 
   -- The disks are so slow that the last write outlasts each of these interruptions.
   for cause, interrupt in pairs {
-    ["an error"] = function(_, leader) t.ok(leader:eval "mk.emit 'numbering.fail' return true") end,
-    ["a forced reload"] = function(_, leader) t.ok(leader:reload { force = true }) end,
+    ["an error"] = function(_, leader)
+      t.ok(leader:eval "mk.emit 'numbering.fail' return true")
+    end,
+    ["a forced reload"] = function(_, leader)
+      t.ok(leader:reload { force = true })
+    end,
     ["an aborted transfer"] = function(c, leader)
       local target = leader.id % 3 + 1
       c:pause(target)
@@ -176,8 +222,12 @@ t.describe("the first read of a run sees all fenced writes of the previous run",
     end,
   } do
     t.it("after " .. cause, function()
-      local c <close> = t.cluster { network = "cloud",
-        scripts = { { script = "tests/scenarios/scripts/numbering.lua", config = { kind = "token" } } } }
+      local c <close> = t.cluster {
+        network = "cloud",
+        scripts = {
+          { script = "tests/scenarios/scripts/numbering.lua", config = { kind = "token" } },
+        },
+      }
       c:allow_errors "planned failure"
       expect_run(c, c.start, c)
       local leader = c:wait_leader()
@@ -208,7 +258,8 @@ t.describe("under one leader", function()
 
   t.it("a restart fences the earlier run, but no other work", function()
     local c <close> = t.cluster { n = 1 }
-    t.eq(eval(c, START .. [[
+    t.eq(
+      eval(c, START .. [[
       local running, returned = start("running", wait), start "returned"
       local canceled = start("x", wait)
       local replaced = start "x"
@@ -216,31 +267,40 @@ t.describe("under one leader", function()
       local current = start("x", wait)
       return { write_all(canceled), write_all(replaced), write_all(current), write_all(running),
         write_all(returned), current.token == canceled.token }
-    ]]), { ENDED, ENDED, OK, OK, OK, true })
+    ]]),
+      { ENDED, ENDED, OK, OK, OK, true }
+    )
   end, SIM)
 
   t.it("the holder of an earlier run is invalid, and cannot release the next one", function()
     local c <close> = t.cluster { n = 1 }
-    t.eq(eval(c, START .. [[
+    t.eq(
+      eval(c, START .. [[
       local former, current = start("x", wait), start("x", wait)
       former:release()
       mk.task.sleep(100)
       return { former:is_valid(), former:remaining_ms(), current:is_valid() }
-    ]]), { false, 0, true })
+    ]]),
+      { false, 0, true }
+    )
   end, { modes = { "sim" } })
 
   t.it("the work cannot register a hook for an event that follows its end", function()
     local c <close> = t.cluster { n = 1 }
-    t.match(eval(c, START .. [[
+    t.match(
+      eval(c, START .. [[
       local message
       start("x", function() message = select(2, pcall(mk.on, "step_down", print)) end)
       return message
-    ]]), "use mk.exec.defer")
+    ]]),
+      "use mk.exec.defer"
+    )
   end, { modes = { "sim" } })
 
   t.it("removed work can write until its deferred functions have finished", function()
     local c <close> = t.cluster { n = 1 }
-    t.eq(eval(c, START .. [[
+    t.eq(
+      eval(c, START .. [[
       local outcomes = mk.task.channel(1)
       local _, hook = start("x", function(lead)
         mk.task.defer(function()
@@ -252,7 +312,9 @@ t.describe("under one leader", function()
       hook:remove()
       start "y"
       return (outcomes:recv())
-    ]]), OK)
+    ]]),
+      OK
+    )
   end, SIM)
 
   t.it("a program's write is fenced if it reaches the leader after the restart", function()
@@ -266,12 +328,15 @@ t.describe("under one leader", function()
       return true
     ]])
     local function write_as(run)
-      return c:node(run.node % 3 + 1):eval([[
+      return c:node(run.node % 3 + 1):eval(
+        [[
         local env = ...
         local _, err = mk.kv.set("k", 1,
           { fence = { token = tonumber(env.MOONKEEPER_FENCE), key = env.MOONKEEPER_FENCE_KEY } })
         return err and err.reason or "ok"
-      ]], run.env)
+      ]],
+        run.env
+      )
     end
     t.eq({ write_as(c:programs()[1]), (write_as(c:programs()[2])) }, { "run_ended", "ok" })
   end, SIM)
@@ -293,7 +358,8 @@ t.describe("under one leader", function()
     local c <close> = t.cluster { n = 1 }
     c:start()
     c:disk(1, "slow", { ms = 20 })
-    t.eq(t.ok(c:wait_leader():eval(START .. [[
+    t.eq(
+      t.ok(c:wait_leader():eval(START .. [[
       local former, current = start("x", wait), start("x", wait)
       local codes = {}
       -- The former run's write has failed, is still pending, or times out before or after the retry.
@@ -305,7 +371,9 @@ t.describe("under one leader", function()
         codes[i] = err and err.code or "ok"
       end
       return codes
-    ]])), { "ok", "ok", "ok", "ok" })
+    ]])),
+      { "ok", "ok", "ok", "ok" }
+    )
   end, SIM)
 
   t.it("a program of a run's hook receives the key in addition to all other variables", function()
@@ -326,19 +394,28 @@ end)
 
 t.it("a named fence rejects a former holder before the lock's next holder has written", function()
   local c <close> = t.cluster { n = 1 }
-  t.eq(eval(c, [[
+  t.eq(
+    eval(
+      c,
+      [[
     local args
     hold("lock", function(lock)
       args = { key = "k", value = 1, fence = { name = "x", token = lock.token } }
       assert(mk.raft.propose("kv", "set", args))
     end)
     return select(2, mk.raft.propose("kv", "set", args)).code
-  ]]), "fenced")
+  ]]
+    ),
+    "fenced"
+  )
 end, SIM)
 
 t.it("a fenced write with an idempotency key stays rejected until its fence changes", function()
   local c <close> = t.cluster { n = 1 }
-  t.eq(eval(c, [[
+  t.eq(
+    eval(
+      c,
+      [[
     local function write(lock)
       local _, err = mk.raft.propose("kv", "set",
         { key = "k", value = 1, fence = { name = "x", token = lock.token } }, { idempotency_key = "once" })
@@ -346,5 +423,8 @@ t.it("a fenced write with an idempotency key stays rejected until its fence chan
     end
     local former = mk.lock.with("x", function(lock) return lock end)
     return { mk.lock.with("x", function() return write(former) end), write(former), mk.lock.with("x", write) }
-  ]]), { "fenced", "fenced", "ok" })
+  ]]
+    ),
+    { "fenced", "fenced", "ok" }
+  )
 end, SIM)

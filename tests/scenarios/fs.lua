@@ -9,7 +9,8 @@ t.describe("mk.fs", function()
     for id = 1, 2 do
       t.eq(t.ok(c:node(id):eval("return mk.fs.write('state/id', ...)", "n" .. id)), true)
     end
-    local _, code, message = c:node(1):eval("local d, e = mk.fs.read 'other' return d, e.code, tostring(e)")
+    local _, code, message = c:node(1)
+      :eval("local d, e = mk.fs.read 'other' return d, e.code, tostring(e)")
     t.eq(code, "not_found")
     t.match(message, "other: no such file")
     for _, how in ipairs { {}, { host = true } } do
@@ -39,7 +40,10 @@ t.describe("mk.fs", function()
     t.eq(call("stat", "d/sub").type, "directory")
     t.eq({ call("remove", "d/sub"), call("list", "dd"), call("read", "d") }, { "io", "io", "io" })
     t.eq({ call("write", "dd/below", ""), call("read", "dd") }, { "io", "dd" })
-    t.eq({ call("remove", "d/sub/c"), call("list", "d/sub"), call("remove", "d/sub") }, { true, {}, true })
+    t.eq(
+      { call("remove", "d/sub/c"), call("list", "d/sub"), call("remove", "d/sub") },
+      { true, {}, true }
+    )
     t.eq(call("remove", "d/a"), true)
     c:crash(1, { host = true })
     c:restart(1)
@@ -55,9 +59,12 @@ t.describe("mk.fs", function()
     c:wait_leader()
     local seen, durable = {}, 0
     for round = 1, 16 do
-      c:node(1):eval([[do
+      c:node(1):eval(
+        [[do
         mk.task.spawn(function(n) mk.fs.write('x', (n .. ';'):rep(2000)) mk.kv.set('done', n) end, ...)
-      end]], round)
+      end]],
+        round
+      )
       c:run_for(round == 1 and 0 or round == 2 and 100 or math.random(0, 12))
       c:crash(1, { host = true })
       c:restart(1)
@@ -103,17 +110,25 @@ t.describe("mk.fs", function()
   t.it("appends create a file, separate lines and can exceed the limit of reads", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:start()
-    local function eval(source) return t.ok(c:node(1):eval(source)) end
-    t.eq(eval [[
+    local function eval(source)
+      return t.ok(c:node(1):eval(source))
+    end
+    t.eq(
+      eval [[
       for _, data in ipairs { "a\n", "b", "", "c", "d\n", "e", "\0\n", "f", "\x80\n" } do
         assert(mk.fs.append("d/log", data, data == "a\n" and { mode = "0640" } or nil))
       end
       return { mk.fs.read "d/log", mk.fs.stat("d/log").mode, select(2, mk.fs.append("d", "x")).code }
-    ]], { "a\nbc\nd\ne\0\nf\x80\n", "0640", "io" })
-    t.eq(eval [[
+    ]],
+      { "a\nbc\nd\ne\0\nf\x80\n", "0640", "io" }
+    )
+    t.eq(
+      eval [[
       for _ = 1, 2 do assert(mk.fs.append("large", ("x"):rep(3 << 20))) end
       return { mk.fs.stat("large").size, select(2, mk.fs.read "large").code }
-    ]], { 6 << 20, "too_large" })
+    ]],
+      { 6 << 20, "too_large" }
+    )
   end, { modes = { "sim", "real" } })
 
   t.it("each acknowledged line is intact after a power loss [slow]", function()
@@ -122,7 +137,9 @@ t.describe("mk.fs", function()
     local has_fragment = false
     for round = 1, 40 do
       local path, line = "log" .. round, ("x"):rep(2000) .. "\n"
-      local function append() t.ok(c:node(1):eval("return mk.fs.append(...)", path, line)) end
+      local function append()
+        t.ok(c:node(1):eval("return mk.fs.append(...)", path, line))
+      end
       append()
       c:disk(1, "slow", { of = "scripts", ms = 100 })
       c:node(1):eval("do mk.task.spawn(mk.fs.append, ...) end", path, line)
@@ -159,8 +176,14 @@ t.describe("mk.fs", function()
   t.it("extra arguments and invalid modes are rejected", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:start()
-    for _, extra in ipairs { "'0600'", "{}, 1", "{ mod = '600' }", "{ mode = 600 }", "{ mode = '4755' }",
-      "{ mode = '680' }" } do
+    for _, extra in ipairs {
+      "'0600'",
+      "{}, 1",
+      "{ mod = '600' }",
+      "{ mode = 600 }",
+      "{ mode = '4755' }",
+      "{ mode = '680' }",
+    } do
       t.err("rejected", c:node(1):eval("return mk.fs.write('a', 'x', " .. extra .. ")"))
     end
     t.err("rejected", c:node(1):eval "return mk.fs.read('a', 'rb')")
@@ -175,7 +198,8 @@ t.describe("mk.fs", function()
       t.err("rejected", c:node(1):eval("return mk.fs.read(...)", path))
       t.err("rejected", c:node(1):eval("return mk.fs.remove(...)", path))
     end
-    local _, code = c:node(1):eval("local d, e = mk.fs.write('a', ('x'):rep((4 << 20) + 1)) return d, e.code")
+    local _, code =
+      c:node(1):eval("local d, e = mk.fs.write('a', ('x'):rep((4 << 20) + 1)) return d, e.code")
     t.eq(code, "too_large")
   end, { modes = { "sim", "real" } })
 end)
@@ -226,7 +250,9 @@ t.describe("a test", function()
       c:disk(1, "slow", { of = "scripts", ms = 50 })
       local text, path = "round " .. round, round % 2 == 0 and "script" or "test"
       node:eval("mk.task.spawn(mk.fs.write, 'script', ...) mk.task.sleep(10)", text)
-      if path == "test" then t.ok(node:write_file(path, text)) end
+      if path == "test" then
+        t.ok(node:write_file(path, text))
+      end
       t.eq(node:read_file(path), text)
       c:crash(1, { host = true })
       t.eq(node:read_file(path), text)

@@ -15,7 +15,9 @@ end
 
 local function fill(c, node, size)
   for _ = 1, 1000 do
-    if node:status().disk.full then return end
+    if node:status().disk.full then
+      return
+    end
     write(c:wait_leader(), size)
   end
   error(tostring(node) .. " is not full")
@@ -32,39 +34,47 @@ end
 
 for name, size in pairs(sizes) do
   t.describe("a full disk, " .. name .. " values", function()
-    t.it("on the leader: another node takes over and the old leader rejects requests [slow]", function(mode)
-      local c <close> = t.cluster { n = 3, mode = mode }
-      c:start()
-      local full = c:wait_leader()
-      local term = full:term()
-      t.ok(write(full, 1))
-      c:disk(full.id, "full")
-      fill(c, full, size)
-      local started_ms, done = c:now_ms(), nil
-      c:run_until(function()
-        local leader = c:leader()
-        done = leader and leader.id ~= full.id and write(leader, size)
-        return done
-      end, 2000, "a new leader accepts the write")
-      t.lt(c:now_ms() - started_ms, 2000)
-      local leader = c:wait_leader()
-      -- The full node drops appends that contain entries, so it learns of the leader from a heartbeat.
-      c:run_until(function() return full:leader() == leader end, 1000, "the full node knows the leader")
-      for _ = 1, 5 do
-        t.ok(write(leader, size))
-        check_rejected(c, full, write, 1)
-        check_rejected(c, full, read, "linearizable")
-        t.ok(read(full, "local"))
-      end
-      c:run_for(60000)
-      t.eq(c:wait_leader().id, leader.id)
-      t.le(c:wait_leader():term(), term + 2)
-      c:disk(full.id, "ok")
-      c:run_until(function() return (write(full, 1)) end, 5000, "writes resume")
-      t.eq(read(full, "linearizable").value, "x")
-      t.ok(c:transfer(full.id))
-      t.ok(write(full, size))
-    end, { modes = { "sim" }, seeds = 3, timeout_ms = 120000 })
+    t.it(
+      "on the leader: another node takes over and the old leader rejects requests [slow]",
+      function(mode)
+        local c <close> = t.cluster { n = 3, mode = mode }
+        c:start()
+        local full = c:wait_leader()
+        local term = full:term()
+        t.ok(write(full, 1))
+        c:disk(full.id, "full")
+        fill(c, full, size)
+        local started_ms, done = c:now_ms(), nil
+        c:run_until(function()
+          local leader = c:leader()
+          done = leader and leader.id ~= full.id and write(leader, size)
+          return done
+        end, 2000, "a new leader accepts the write")
+        t.lt(c:now_ms() - started_ms, 2000)
+        local leader = c:wait_leader()
+        -- The full node drops appends that contain entries, so it learns of the leader from a heartbeat.
+        c:run_until(function()
+          return full:leader() == leader
+        end, 1000, "the full node knows the leader")
+        for _ = 1, 5 do
+          t.ok(write(leader, size))
+          check_rejected(c, full, write, 1)
+          check_rejected(c, full, read, "linearizable")
+          t.ok(read(full, "local"))
+        end
+        c:run_for(60000)
+        t.eq(c:wait_leader().id, leader.id)
+        t.le(c:wait_leader():term(), term + 2)
+        c:disk(full.id, "ok")
+        c:run_until(function()
+          return (write(full, 1))
+        end, 5000, "writes resume")
+        t.eq(read(full, "linearizable").value, "x")
+        t.ok(c:transfer(full.id))
+        t.ok(write(full, size))
+      end,
+      { modes = { "sim" }, seeds = 3, timeout_ms = 120000 }
+    )
 
     t.it("on a majority: the leader rejects writes immediately [slow]", function(mode)
       local c <close> = t.cluster { n = 3, mode = mode }
@@ -82,20 +92,28 @@ for name, size in pairs(sizes) do
         check_rejected(c, leader, write, 1)
         c:run_for(1000)
       end
-      for _, node in ipairs(c:nodes()) do c:disk(node.id, "ok") end
-      c:run_until(function() return (write(leader, 1)) end, 5000, "writes resume")
+      for _, node in ipairs(c:nodes()) do
+        c:disk(node.id, "ok")
+      end
+      c:run_until(function()
+        return (write(leader, 1))
+      end, 5000, "writes resume")
     end, { modes = { "sim" }, seeds = 3, timeout_ms = 120000 })
 
     t.it("on all nodes: leadership is stable and writes resume when space is freed", function(mode)
       local c <close> = t.cluster { n = 3, mode = mode }
       c:start()
       local term = c:wait_leader():term()
-      for _, node in ipairs(c:nodes()) do c:disk(node.id, "full") end
+      for _, node in ipairs(c:nodes()) do
+        c:disk(node.id, "full")
+      end
       for _ = 1, 1000 do
         local leader = c:leader()
         local args = { key = "k", value = ("x"):rep(size) }
         local done, err = c:propose("kv", "set", args, { timeout_ms = 1000 })
-        if not done and (not leader or err.code == "no_space") then break end
+        if not done and (not leader or err.code == "no_space") then
+          break
+        end
       end
       c:run_for(60000)
       local max_term = 0
@@ -104,10 +122,14 @@ for name, size in pairs(sizes) do
         t.ok(node:alive())
       end
       t.le(max_term, term + 6)
-      for _, node in ipairs(c:nodes()) do c:disk(node.id, "ok") end
+      for _, node in ipairs(c:nodes()) do
+        c:disk(node.id, "ok")
+      end
       c:run_until(function()
         for _, node in ipairs(c:nodes()) do
-          if not write(node, 1) or not read(node, "linearizable") then return false end
+          if not write(node, 1) or not read(node, "linearizable") then
+            return false
+          end
         end
         return true
       end, 10000, "every node accepts commands again")
@@ -128,7 +150,9 @@ t.it("a disk that is nearly full is a warning until space is freed [slow]", func
   t.eq({ problem.code, problem.severity }, { "disk_low", "warning" })
   t.ok(write(node, 1))
   t.eq(find_problem(500 << 20), {}, "a small disk that is mostly empty")
-  for _ = 1, 300 do t.ok(write(node, 60000)) end -- The log takes about 20 MB.
+  for _ = 1, 300 do
+    t.ok(write(node, 60000))
+  end -- The log takes about 20 MB.
   t.eq(find_problem(2500000), {})
   t.eq(find_problem(1500000).code, "disk_low")
   t.eq(find_problem(2500000).code, "disk_low", "slightly above the threshold")

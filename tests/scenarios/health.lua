@@ -8,7 +8,9 @@ local SIM = { modes = { "sim" }, seeds = 3, timeout_ms = 600000 }
 local function poll(c, condition, timeout_ms, what)
   for _ = 0, timeout_ms, 250 do
     local result = condition()
-    if result then return result end
+    if result then
+      return result
+    end
     c:run_for(250)
   end
   t.fail("timed out waiting for: " .. (what or "the condition"))
@@ -16,18 +18,24 @@ end
 
 local function find_problem(node, code)
   for _, problem in ipairs(node:status().problems) do
-    if problem.code == code then return problem end
+    if problem.code == code then
+      return problem
+    end
   end
 end
 
 local function wait_problem(node, code)
-  return poll(node.cluster, function() return find_problem(node, code) end, 12000, code)
+  return poll(node.cluster, function()
+    return find_problem(node, code)
+  end, 12000, code)
 end
 
 local function wait_healthy(c)
   poll(c, function()
     for _, node in ipairs(c:nodes()) do
-      if #node:status().problems > 0 then return false end
+      if #node:status().problems > 0 then
+        return false
+      end
     end
     return true
   end, 20000, "all problems are resolved")
@@ -42,7 +50,9 @@ local function start(c)
   return leader, c:node(leader.id % 3 + 1), c:node((leader.id + 1) % 3 + 1)
 end
 
-local function write(node) return node:propose("kv", "set", { key = "k", value = 1 }) end
+local function write(node)
+  return node:propose("kv", "set", { key = "k", value = 1 })
+end
 
 t.describe("readiness", function()
   t.it("is lost when the disk of an idle node hangs", function()
@@ -74,7 +84,9 @@ t.describe("readiness", function()
     local c <close> = t.cluster {}
     local leader, follower = start(c)
     c:cut(follower.id, leader.id)
-    poll(c, function() return not follower:status().ready end, 6000)
+    poll(c, function()
+      return not follower:status().ready
+    end, 6000)
     t.eq(wait_problem(follower, "peer_unreachable").subject, "n" .. leader.id)
     t.ok(leader:status().ready)
     c:heal()
@@ -91,41 +103,51 @@ t.describe("readiness", function()
     end
   end, SIM)
 
-  t.it("is unaffected by high latency, short stalls, pauses and elections, which raise no alert", function()
-    local c <close> = t.cluster { latency_ms = { 90, 110 } }
-    local leader, a, b = start(c)
-    local since_ms = c:now_ms()
-    for _, node in ipairs { a, b, leader } do
-      c:disk(node.id, "stall", { ms = 5000 })
-      write(node)
-      c:run_for(6000)
-      c:pause(node.id)
-      c:run_for(400)
-      c:resume(node.id)
-    end
-    t.ok(c:transfer())
-    c:run_for(10000)
-    t.eq(c:events { name = "health_change", since_ms = since_ms }, {})
-  end, SIM)
+  t.it(
+    "is unaffected by high latency, short stalls, pauses and elections, which raise no alert",
+    function()
+      local c <close> = t.cluster { latency_ms = { 90, 110 } }
+      local leader, a, b = start(c)
+      local since_ms = c:now_ms()
+      for _, node in ipairs { a, b, leader } do
+        c:disk(node.id, "stall", { ms = 5000 })
+        write(node)
+        c:run_for(6000)
+        c:pause(node.id)
+        c:run_for(400)
+        c:resume(node.id)
+      end
+      t.ok(c:transfer())
+      c:run_for(10000)
+      t.eq(c:events { name = "health_change", since_ms = since_ms }, {})
+    end,
+    SIM
+  )
 end)
 
 t.describe("a node without a leader", function()
   t.it("aborts blocking queries from clients, but not those from scripts", function()
     local c <close> = t.cluster {}
     local leader, follower = start(c)
-    local options = { read = "local", changed_from = t.ok(write(follower)).version, timeout_ms = 60000 }
-    follower:eval([[
+    local options =
+      { read = "local", changed_from = t.ok(write(follower)).version, timeout_ms = 60000 }
+    follower:eval(
+      [[
       local options = ...
       mk.task.spawn(function() queried = mk.raft.query("kv", "get", { key = "k" }, options).version end)
       mk.task.spawn(function() watched = mk.kv.watch("k"):next().version end)
-    ]], options)
+    ]],
+      options
+    )
     c:isolate(follower.id)
     local since_ms = c:now_ms()
     t.err("not_leader", follower:query("kv", "get", { key = "k" }, options))
     t.lt(c:now_ms() - since_ms, 5000)
     local version = t.ok(write(leader)).version
     c:heal()
-    poll(c, function() return follower:eval("queried == watched and watched") == version end, 10000)
+    poll(c, function()
+      return follower:eval("queried == watched and watched") == version
+    end, 10000)
   end, SIM)
 
   t.it("fails the health check of the etcd gateway", function()
@@ -139,25 +161,31 @@ t.describe("a node without a leader", function()
 end)
 
 t.describe("the impact of a problem", function()
-  t.it("is redundancy for an unreachable member, whatever that member's apps report [slow]", function()
-    local c <close> = t.cluster {}
-    c:start()
-    local leader = c:wait_leader()
-    local follower = c:node(leader.id % 3 + 1)
-    follower:eval [[mk.health.report("job", { cause = "failed" })]]
-    follower:eval [[mk.health.report("late", { severity = "warning", cause = "late" })]]
-    local function list_impacts(node)
-      local impacts = {}
-      for _, problem in ipairs(node:status().problems) do impacts[problem.impact] = true end
-      return impacts
-    end
-    c:run_for(3000)
-    t.eq(list_impacts(follower), { work = true, none = true })
-    c:isolate(follower.id)
-    c:run_for(15000)
-    t.eq(list_impacts(follower), { redundancy = true, none = true })
-    t.eq(list_impacts(leader), { redundancy = true })
-  end, SIM)
+  t.it(
+    "is redundancy for an unreachable member, whatever that member's apps report [slow]",
+    function()
+      local c <close> = t.cluster {}
+      c:start()
+      local leader = c:wait_leader()
+      local follower = c:node(leader.id % 3 + 1)
+      follower:eval [[mk.health.report("job", { cause = "failed" })]]
+      follower:eval [[mk.health.report("late", { severity = "warning", cause = "late" })]]
+      local function list_impacts(node)
+        local impacts = {}
+        for _, problem in ipairs(node:status().problems) do
+          impacts[problem.impact] = true
+        end
+        return impacts
+      end
+      c:run_for(3000)
+      t.eq(list_impacts(follower), { work = true, none = true })
+      c:isolate(follower.id)
+      c:run_for(15000)
+      t.eq(list_impacts(follower), { redundancy = true, none = true })
+      t.eq(list_impacts(leader), { redundancy = true })
+    end,
+    SIM
+  )
 end)
 
 t.describe("a script's problem", function()
@@ -168,10 +196,21 @@ t.describe("a script's problem", function()
     node:eval [[mk.health.report("job", { severity = "warning", cause = "late" })]]
     node:eval [[mk.health.report("job", { cause = "failed", remedy = "Retry" })]]
     c:run_for(1000)
-    t.eq(node:status().problems, { { code = "app_report", severity = "error", impact = "work",
-      subject = "eval/job", cause = 'application "eval": failed', remedy = "Retry" } })
+    t.eq(node:status().problems, {
+      {
+        code = "app_report",
+        severity = "error",
+        impact = "work",
+        subject = "eval/job",
+        cause = 'application "eval": failed',
+        remedy = "Retry",
+      },
+    })
     t.ok(node:status().ready)
-    t.eq(node:eval [[(pcall(mk.health.report, "job", { severity = "critical", cause = "" }))]], false)
+    t.eq(
+      node:eval [[(pcall(mk.health.report, "job", { severity = "critical", cause = "" }))]],
+      false
+    )
     node:eval [[mk.health.clear "job"]]
     wait_healthy(c)
   end, SIM)
@@ -192,7 +231,9 @@ t.describe("notify", function()
   local function wait_notice(c, pattern)
     poll(c, function()
       for _, notice in ipairs(notices.received(c)) do
-        if notice.text:find(pattern) then return true end
+        if notice.text:find(pattern) then
+          return true
+        end
       end
     end, 20000, pattern)
   end

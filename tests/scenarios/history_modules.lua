@@ -10,13 +10,17 @@ t.requires "sim"
 
 local function record(id, time_ms, fields)
   local result = { id = id, time_ms = time_ms, source = "script", count = 1, node = "n1" }
-  for name, value in pairs(fields or {}) do result[name] = value end
+  for name, value in pairs(fields or {}) do
+    result[name] = value
+  end
   return result
 end
 
 local function ids(records)
   local list = {}
-  for i, item in ipairs(records) do list[i] = item.id end
+  for i, item in ipairs(records) do
+    list[i] = item.id
+  end
   return table.concat(list, " ")
 end
 
@@ -24,25 +28,43 @@ t.describe("a journal", function()
   t.it("prefers the higher count, then the earlier time, then the lower node", function()
     local journal = Journal.new()
     for i, case in ipairs {
-      { true, 5 }, { false, 5 }, { false, 6 }, { true, 4, { node = "n2" } }, { true, 4 },
-        { false, 4, { node = "n3" } },
-      { true, 9, { count = 2 } }, { false, 1 },
+      { true, 5 },
+      { false, 5 },
+      { false, 6 },
+      { true, 4, { node = "n2" } },
+      { true, 4 },
+      { false, 4, { node = "n3" } },
+      { true, 9, { count = 2 } },
+      { false, 1 },
     } do
       t.eq(journal:add(record("a", case[2], case[3])), case[1], "record " .. i)
     end
     t.ok(journal:add(record("b", 1)))
     t.eq({ ids(journal:list()), ids(journal:list(4)), journal.revision }, { "a b", "b", 5 })
-    t.eq(journal:find_latest(record("c", 1), function() return true end).id, "a")
+    t.eq(
+      journal:find_latest(record("c", 1), function()
+        return true
+      end).id,
+      "a"
+    )
   end)
 
-  t.it("evicts the records of a noisy subject first, but keeps the leader's terms consecutive", function()
-    for source, is_kept in pairs { script = true, leader = false } do
-      local journal, message = Journal.new(), ("m"):rep(4000)
-      journal:add(record("quiet", 0, { source = source, subject = "quiet" }))
-      for i = 1, 60 do journal:add(record("r" .. i, i, { source = source, message = message })) end
-      t.eq({ journal:get "quiet" ~= nil, journal:get "r60" ~= nil, journal:get "r1" }, { is_kept, true })
+  t.it(
+    "evicts the records of a noisy subject first, but keeps the leader's terms consecutive",
+    function()
+      for source, is_kept in pairs { script = true, leader = false } do
+        local journal, message = Journal.new(), ("m"):rep(4000)
+        journal:add(record("quiet", 0, { source = source, subject = "quiet" }))
+        for i = 1, 60 do
+          journal:add(record("r" .. i, i, { source = source, message = message }))
+        end
+        t.eq(
+          { journal:get "quiet" ~= nil, journal:get "r60" ~= nil, journal:get "r1" },
+          { is_kept, true }
+        )
+      end
     end
-  end)
+  )
 
   t.it("evicts the oldest record of the largest stream", function()
     local journal = Journal.new()
@@ -58,28 +80,40 @@ end)
 t.describe("a timeline", function()
   local function leader(kind, term, node, time_ms, fields)
     local result = record(kind .. term, time_ms, fields)
-    result.source, result.kind, result.term, result.subject, result.node = "leader", kind, term, node, "n9"
+    result.source, result.kind, result.term, result.subject, result.node =
+      "leader", kind, term, node, "n9"
     return result
   end
 
   t.it("explains each change of leader", function()
     local out = transcript.new()
-    for _, event in ipairs(timeline.build {
-      leader("leader_elected", 1, "n1", 100), leader("leader_lost", 1, "n1", 110,
-        { reason = "r", cause = "disk" }),
-      leader("leader_lost", 1, "n1", 120, { cause = "crash" }),
-      leader("leader_elected", 2, "n2", 200), leader("leader_lost", 2, "n2", 210, { cause = "crash" }),
-      leader("leader_elected", 3, "n3", 6000), leader("first_term", 1, "n3", 1),
+    for _, event in
+      ipairs(timeline.build {
+        leader("leader_elected", 1, "n1", 100),
+        leader("leader_lost", 1, "n1", 110, { reason = "r", cause = "disk" }),
+        leader("leader_lost", 1, "n1", 120, { cause = "crash" }),
+        leader("leader_elected", 2, "n2", 200),
+        leader("leader_lost", 2, "n2", 210, { cause = "crash" }),
+        leader("leader_elected", 3, "n3", 6000),
+        leader("first_term", 1, "n3", 1),
         leader("first_term", 3, "n3", 2, { stopped = true }),
-      leader("first_term", 2, "n3", 3),
-      leader("leader_elected", 4, "n4", 6100), leader("first_term", 5, "n4", 4),
-      leader("leader_elected", 5, "n5", 6200), leader("leader_elected", 6, "n6", 6150),
-      leader("leader_lost", 6, "n6", 6300), leader("leader_lost", 6, "n6", 6400,
-        { reason = "r", cause = "pause" }),
-      leader("leader_lost", 7, "n7", 6500),
-    }) do
-      out:add(event.time_ms, event.nodes, event.severity, event.previous,
-        event.node or event.reason or event.message)
+        leader("first_term", 2, "n3", 3),
+        leader("leader_elected", 4, "n4", 6100),
+        leader("first_term", 5, "n4", 4),
+        leader("leader_elected", 5, "n5", 6200),
+        leader("leader_elected", 6, "n6", 6150),
+        leader("leader_lost", 6, "n6", 6300),
+        leader("leader_lost", 6, "n6", 6400, { reason = "r", cause = "pause" }),
+        leader("leader_lost", 7, "n7", 6500),
+      })
+    do
+      out:add(
+        event.time_ms,
+        event.nodes,
+        event.severity,
+        event.previous,
+        event.node or event.reason or event.message
+      )
     end
     out:expect [[
 100 {n1} nil nil n1 became leader in term 1
@@ -99,19 +133,25 @@ t.describe("a timeline", function()
       result.source, result.node, result.code, result.subject = "health", node, "code", ""
       return result
     end
-    local events = timeline.build { problem("a", "n3", 100000), problem("b", "n1", 100001),
+    local events = timeline.build {
+      problem("a", "n3", 100000),
+      problem("b", "n1", 100001),
       problem("c", "n2", 129000),
-      problem("same-node", "n2", 129001), problem("late", "n1", 160002),
-        problem("kind", "n2", 160003, { kind = "k" }),
+      problem("same-node", "n2", 129001),
+      problem("late", "n1", 160002),
+      problem("kind", "n2", 160003, { kind = "k" }),
       problem("count", "n3", 160004, { kind = "k", count = 2 }),
-      problem("severity", "n1", 160005, { kind = "k", count = 2, severity = "error" }) }
+      problem("severity", "n1", 160005, { kind = "k", count = 2, severity = "error" }),
+    }
     t.eq(ids(events), "a same-node late kind count severity")
     t.eq({ events[1].nodes, events[1].merged_ids }, { { "n1", "n2", "n3" }, { "b", "c" } })
   end)
 
   t.it("keeps the newest events that fit in one message", function()
     local records = {}
-    for i = 1, 3 do records[i] = record("e" .. i, i, { message = ("m"):rep(100000) }) end
+    for i = 1, 3 do
+      records[i] = record("e" .. i, i, { message = ("m"):rep(100000) })
+    end
     t.eq(ids(timeline.build(records)), "e2 e3")
   end)
 end)
@@ -119,28 +159,56 @@ end)
 t.it("a reader sees an event again only if it recurs or gains a cause", function()
   local is_new = require "moonkeeper.history.changes"()
   for i, case in ipairs {
-    { true, "a", 2 }, { false, "a", 1 }, { false, "a", 2, "unknown" }, { true, "a", 2, "crash" },
-      { false, "a", 2, "crash" },
-    { true, "a", 3, "crash" }, { false, "b", 3, nil, { "a" } }, { false, "b", 3 },
+    { true, "a", 2 },
+    { false, "a", 1 },
+    { false, "a", 2, "unknown" },
+    { true, "a", 2, "crash" },
+    { false, "a", 2, "crash" },
+    { true, "a", 3, "crash" },
+    { false, "b", 3, nil, { "a" } },
+    { false, "b", 3 },
   } do
-    t.eq(is_new { id = case[2], count = case[3], cause = case[4], merged_ids = case[5] }, case[1],
-      "event " .. i)
+    t.eq(
+      is_new { id = case[2], count = case[3], cause = case[4], merged_ids = case[5] },
+      case[1],
+      "event " .. i
+    )
   end
 end)
 
 t.it("deployment events are derived from successive lists", function()
   local out, core = transcript.new(), fakes.extend("moonkeeper.core", {})
-  local one, two = { id = 10, version = 1, state = "accepted" },
+  local one, two =
+    { id = 10, version = 1, state = "accepted" },
     { id = 20, version = 2, state = "accepted", user = "ann" }
   local three = { id = 30, version = 3, state = "failed", failure = "broken", wall_ms = 5 }
-  function core.request() return { versions = { one, two, three } } end
-  function core.is_leader() return true end
-  local observe = fakes.require("moonkeeper.history.deployments", { ["moonkeeper.core"] = core,
-    ["moonkeeper.history.store"] = { record = function(fields) out:add(fields) end } })
-  for _, app in ipairs { { current = one }, { current = one, candidate = two },
+  function core.request()
+    return { versions = { one, two, three } }
+  end
+  function core.is_leader()
+    return true
+  end
+  local observe = fakes.require("moonkeeper.history.deployments", {
+    ["moonkeeper.core"] = core,
+    ["moonkeeper.history.store"] = {
+      record = function(fields)
+        out:add(fields)
+      end,
+    },
+  })
+  for _, app in ipairs {
+    { current = one },
     { current = one, candidate = two },
-    { current = two, candidate = three }, { current = two }, { current = one }, false, { candidate = one },
-      false, {}, false } do
+    { current = one, candidate = two },
+    { current = two, candidate = three },
+    { current = two },
+    { current = one },
+    false,
+    { candidate = one },
+    false,
+    {},
+    false,
+  } do
     observe { app = app or nil }
   end
   out:expect [[
@@ -163,19 +231,34 @@ end)
 t.describe("the store", function()
   -- Returns the started store of n1 and a fake core, which has the members n1 and n2.
   local function start_store(file)
-    local core = fakes.extend("moonkeeper.core",
-      { fs = {}, sent = {}, file = file, spawn_work = mk.task.spawn,
-      spawn_shared = mk.task.spawn, writes = 0 })
-    function core.info() return { id = "n1" } end
+    local core = fakes.extend("moonkeeper.core", {
+      fs = {},
+      sent = {},
+      file = file,
+      spawn_work = mk.task.spawn,
+      spawn_shared = mk.task.spawn,
+      writes = 0,
+    })
+    function core.info()
+      return { id = "n1" }
+    end
     function core.members()
       return { { id = "n1", is_self = true }, not core.is_alone and { id = "n2" } or nil }
     end
-    function core.handle(_, fn) core.receive = fn end
-    function core.log(_, message) core.logged = message end
-    function core.fs.read() return core.file, { code = "not_found" } end
+    function core.handle(_, fn)
+      core.receive = fn
+    end
+    function core.log(_, message)
+      core.logged = message
+    end
+    function core.fs.read()
+      return core.file, { code = "not_found" }
+    end
     function core.fs.write(_, data)
       core.writes = core.writes + 1
-      if core.is_failing then return nil, "disk full" end
+      if core.is_failing then
+        return nil, "disk full"
+      end
       core.file = data
       return true
     end
@@ -183,15 +266,24 @@ t.describe("the store", function()
       table.insert(core.sent, id .. ":" .. ids(message.records))
       return not core.is_failing
     end
-    local host = { INSPECT_PREFIX = "", set_problem = function(_, _, cause) core.problem = cause end }
-    local store = fakes.require("moonkeeper.history.store",
-      { ["moonkeeper.core"] = core, ["moonkeeper.apps.host"] = host })
+    local host = {
+      INSPECT_PREFIX = "",
+      set_problem = function(_, _, cause)
+        core.problem = cause
+      end,
+    }
+    local store = fakes.require(
+      "moonkeeper.history.store",
+      { ["moonkeeper.core"] = core, ["moonkeeper.apps.host"] = host }
+    )
     store.start()
     store.wait_loaded()
     return store, core
   end
 
-  local function add(store, id) store.record { id = id, source = "script", message = "" } end
+  local function add(store, id)
+    store.record { id = id, source = "script", message = "" }
+  end
 
   t.it("batches changes, and retries writes and messages that fail", function()
     local store, core = start_store()
@@ -219,8 +311,12 @@ t.describe("the store", function()
 
   t.it("sends all records again to a member that has restarted", function()
     local store, core = start_store()
-    for _, message in ipairs { { "one", { record("a", 1) } }, { "one", { record("a", 1) } },
-      { "one", { record("b", 1), record("a", 1) } }, { "two", {} } } do
+    for _, message in ipairs {
+      { "one", { record("a", 1) } },
+      { "one", { record("a", 1) } },
+      { "one", { record("b", 1), record("a", 1) } },
+      { "two", {} },
+    } do
       t.ok(core.receive({ incarnation = message[1], records = message[2] }, "n2"))
       mk.task.sleep(6000)
     end
@@ -231,13 +327,27 @@ t.describe("the store", function()
 
   t.it("replaces a file in an unknown format", function()
     local store, core = start_store(mk.msgpack.encode { format = 2, records = { record("a", 1) } })
-    t.eq({ ids(store.journal:list()), core.logged }, { "", "cannot read the event history; replacing it" })
+    t.eq(
+      { ids(store.journal:list()), core.logged },
+      { "", "cannot read the event history; replacing it" }
+    )
   end)
 
   t.it("merges an event that recurs more than three times", function()
     local store = start_store()
-    for minute, fields in ipairs { {}, {}, {}, {}, {}, {}, { subject = "s" }, { kind = "k" }, { code = "c" },
-      { severity = "error" }, { time_ms = 22 * 60000 } } do
+    for minute, fields in ipairs {
+      {},
+      {},
+      {},
+      {},
+      {},
+      {},
+      { subject = "s" },
+      { kind = "k" },
+      { code = "c" },
+      { severity = "error" },
+      { time_ms = 22 * 60000 },
+    } do
       fields.source, fields.message, fields.time_ms = "script", "", fields.time_ms or minute * 60000
       store.record(fields)
     end

@@ -13,19 +13,26 @@ local REQUEST = [[
 t.describe("a request", function()
   t.it("reaches the server unchanged and returns the response", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
-    c:http_server("http://hook.example/",
-      { status = 201, body = "made\n", headers = { ["X-Made"] = "here" } })
+    c:http_server(
+      "http://hook.example/",
+      { status = 201, body = "made\n", headers = { ["X-Made"] = "here" } }
+    )
     c:start()
     local node = c:wait_leader()
-    local r = node:eval(REQUEST, HOOK .. "?a=1", { method = "POST", body = "b\0dy",
-      headers = { ["content-type"] = "text/plain", Accept = { "a", "b" } } })
+    local r = node:eval(REQUEST, HOOK .. "?a=1", {
+      method = "POST",
+      body = "b\0dy",
+      headers = { ["content-type"] = "text/plain", Accept = { "a", "b" } },
+    })
     t.eq(r.status, 201)
     t.eq(r.body, "made\n")
     t.eq(r.headers["x-made"], "here")
     local all = c:http_requests()
     t.eq(#all, 1)
-    t.eq({ all[1].node, all[1].method, all[1].url, all[1].body, all[1].status, all[1].delivered },
-      { 1, "POST", HOOK .. "?a=1", "b\0dy", 201, true })
+    t.eq(
+      { all[1].node, all[1].method, all[1].url, all[1].body, all[1].status, all[1].delivered },
+      { 1, "POST", HOOK .. "?a=1", "b\0dy", 201, true }
+    )
     t.eq(all[1].headers["content-type"], "text/plain")
     t.eq(c:http_requests "http://hook.example/other", {})
   end)
@@ -35,13 +42,25 @@ t.describe("a request", function()
     c:http_server("http://hook.example/", {})
     c:start()
     local node = c:wait_leader()
-    node:eval(REQUEST, HOOK, { method = "POST", json = { a = 1 }, query = { q = "a b&é", n = { 1, 2 } } })
-    node:eval(REQUEST, HOOK .. "?a=1",
-      { method = "PUT", json = false, query = { b = false }, headers = { ["Content-Type"] = "text/x" } })
+    node:eval(
+      REQUEST,
+      HOOK,
+      { method = "POST", json = { a = 1 }, query = { q = "a b&é", n = { 1, 2 } } }
+    )
+    node:eval(REQUEST, HOOK .. "?a=1", {
+      method = "PUT",
+      json = false,
+      query = { b = false },
+      headers = { ["Content-Type"] = "text/x" },
+    })
     local seen = {}
-    for i, r in ipairs(c:http_requests()) do seen[i] = { r.url, r.body, r.headers["content-type"] } end
-    t.eq(seen, { { HOOK .. "?n=1&n=2&q=a%20b%26%C3%A9", '{"a":1}', "application/json" },
-      { HOOK .. "?a=1&b=false", "false", "text/x" } })
+    for i, r in ipairs(c:http_requests()) do
+      seen[i] = { r.url, r.body, r.headers["content-type"] }
+    end
+    t.eq(seen, {
+      { HOOK .. "?n=1&n=2&q=a%20b%26%C3%A9", '{"a":1}', "application/json" },
+      { HOOK .. "?a=1&b=false", "false", "text/x" },
+    })
   end)
 
   t.it("fails promptly with a descriptive error", function(mode)
@@ -57,15 +76,27 @@ t.describe("a request", function()
     t.eq(node:eval(REQUEST, HOOK, {}).status, 200)
     t.eq(node:eval(REQUEST, HOOK, {}).status, 200)
     local began = c:now_ms()
-    t.match(select(2, node:eval(REQUEST, "http://slow.example/", { timeout_ms = 200 })), "^timeout: ")
+    t.match(
+      select(2, node:eval(REQUEST, "http://slow.example/", { timeout_ms = 200 })),
+      "^timeout: "
+    )
     t.ge(c:now_ms() - began, 199)
     t.lt(c:now_ms() - began, 1500)
     for _, host in ipairs { "down", "cut", "none" } do
-      t.match(select(2, node:eval(REQUEST, ("http://%s.example/"):format(host), {})), "^unreachable: ")
+      t.match(
+        select(2, node:eval(REQUEST, ("http://%s.example/"):format(host), {})),
+        "^unreachable: "
+      )
     end
-    t.match(select(2, node:eval(REQUEST, "http://big.example/", { max_bytes = 999 })), "^too_large: ")
+    t.match(
+      select(2, node:eval(REQUEST, "http://big.example/", { max_bytes = 999 })),
+      "^too_large: "
+    )
     t.eq(#node:eval(REQUEST, "http://big.example/", { max_bytes = 1000 }).body, 1000)
-    t.match(select(2, node:eval(REQUEST, "hook.example", {})), "^invalid: .* must start with http://")
+    t.match(
+      select(2, node:eval(REQUEST, "hook.example", {})),
+      "^invalid: .* must start with http://"
+    )
     for message, o in pairs {
       ["the value of a contains a line break"] = { headers = { a = "b\r\nc: d" } },
       ["header name must be an ASCII token"] = { headers = { ["a:"] = "b" } },
@@ -83,11 +114,16 @@ t.describe("a request", function()
     c:http_server("http://slow.example/", { latency_ms = { 1000, 1000 } })
     c:start()
     local node = c:wait_leader()
-    t.eq(node:eval [[
+    t.eq(
+      node:eval [[
       local r, err = mk.task.with_timeout(50, function() return mk.http.get "http://slow.example/" end)
-      return err.code ]], "timeout")
+      return err.code ]],
+      "timeout"
+    )
     c:run_for(1500)
-    for _, request in ipairs(c:http_requests()) do t.eq(request.delivered, false) end
+    for _, request in ipairs(c:http_requests()) do
+      t.eq(request.delivered, false)
+    end
   end)
 end)
 
@@ -99,9 +135,12 @@ t.describe("a request interrupted by a node crash", function()
       c:http_server(HOOK, { latency_ms = { 10, 20 } })
       c:start()
       local node = c:wait_leader()
-      t.ok(node:eval([[ local url = ...
+      t.ok(node:eval(
+        [[ local url = ...
         mk.task.spawn(function() mk.http.get(url) end)
-        return true ]], HOOK))
+        return true ]],
+        HOOK
+      ))
       c:run_for(math.random(0, 9))
       c:crash(1)
       c:run_for(100)
@@ -131,7 +170,9 @@ t.describe("an unreliable server", function()
       seen[kind] = (seen[kind] or 0) + 1
       ok = ok + (r and 1 or 0)
     end
-    for _, kind in ipairs { 200, 503, "unreachable", "timeout" } do t.gt(seen[kind] or 0, 10) end
+    for _, kind in ipairs { 200, 503, "unreachable", "timeout" } do
+      t.gt(seen[kind] or 0, 10)
+    end
     local received, answered = 0, 0
     for _, request in ipairs(c:http_requests()) do
       received = received + 1

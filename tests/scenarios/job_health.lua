@@ -5,7 +5,9 @@ local tasks = require "lib.tasks"
 
 t.requires "sim"
 
-local function it(name, fn) t.it(name .. " [slow]", fn, { seeds = 1, timeout_ms = cron.HOUR }) end
+local function it(name, fn)
+  t.it(name .. " [slow]", fn, { seeds = 1, timeout_ms = cron.HOUR })
+end
 
 -- Returns the severity of a problem after a delay. All nodes must agree.
 local function severity(c, subject, after_ms)
@@ -66,7 +68,9 @@ t.describe("a cron job", function()
 
   it("that succeeds in every second slot is no error", function()
     local c <close> = start({}, { run_ms = 100000 })
-    for _ = 1, 30 do t.ne(severity(c, "cron/a", 10000), "error") end
+    for _ = 1, 30 do
+      t.ne(severity(c, "cron/a", 10000), "error")
+    end
   end)
 
   it("that hangs is an error although its last success has a future time", function()
@@ -82,7 +86,10 @@ t.describe("a cron job", function()
   it("with overdue_ms is an error after that time, until it succeeds", function()
     local c <close> = start({ overdue_ms = 20000 }, FAILS)
     t.eq({ severity(c, "cron/a", 25000), severity(c, "cron/a", 10000) }, { "warning", "error" })
-    t.eq(c:node(1):metrics()['moonkeeper_script_cron_failed_attempts_total{app="cron",name="a"}'], 1)
+    t.eq(
+      c:node(1):metrics()['moonkeeper_script_cron_failed_attempts_total{app="cron",name="a"}'],
+      1
+    )
     c:program("a", { run_ms = 10 })
     t.eq(severity(c, "cron/a", 40000), nil)
   end)
@@ -105,8 +112,12 @@ t.describe("a kind", function()
   for _, count in ipairs { 1, 10 } do
     it(("whose %d tasks keep failing is an error until one succeeds"):format(count), function()
       local c <close> = start({ retries = 25, retry_ms = 20000, backoff = "constant" }, nil, count)
-      t.eq({ severity(c, OVERDUE, 27000) or "none", severity(c, OVERDUE, 7000) }, { "none", "error" })
-      local series = 'moonkeeper_script_tasks_failed_attempts_total{app="tasks",kind="a",queue="tasks"}'
+      t.eq(
+        { severity(c, OVERDUE, 27000) or "none", severity(c, OVERDUE, 7000) },
+        { "none", "error" }
+      )
+      local series =
+        'moonkeeper_script_tasks_failed_attempts_total{app="tasks",kind="a",queue="tasks"}'
       t.eq(c:node(1):metrics()[series], 2 * count)
       c:program("a", { run_ms = 10 })
       t.eq(severity(c, OVERDUE, 10000), nil)
@@ -139,16 +150,19 @@ t.describe("a kind", function()
     t.eq(severity(c, OVERDUE, 90000), "warning")
   end)
 
-  it("with one bad task is a warning during and after its retries, until another task fails", function()
-    local c <close> = start({ retries = 3, retry_ms = 20000, backoff = "constant" }, nil, 0)
-    tasks.wait(c, tasks.submit(c, { kind = "a", argv = { "good" } }), "done")
-    tasks.submit(c, { kind = "a" })
-    t.eq(severity(c, OVERDUE, 50000), "warning")
-    t.eq(severity(c, OVERDUE, 30000), nil)
-    t.eq(severity(c, "tasks/failed/tasks/a", 0), "warning")
-    tasks.submit(c, { kind = "a" })
-    t.eq(severity(c, OVERDUE, 5000), "error")
-  end)
+  it(
+    "with one bad task is a warning during and after its retries, until another task fails",
+    function()
+      local c <close> = start({ retries = 3, retry_ms = 20000, backoff = "constant" }, nil, 0)
+      tasks.wait(c, tasks.submit(c, { kind = "a", argv = { "good" } }), "done")
+      tasks.submit(c, { kind = "a" })
+      t.eq(severity(c, OVERDUE, 50000), "warning")
+      t.eq(severity(c, OVERDUE, 30000), nil)
+      t.eq(severity(c, "tasks/failed/tasks/a", 0), "warning")
+      tasks.submit(c, { kind = "a" })
+      t.eq(severity(c, OVERDUE, 5000), "error")
+    end
+  )
 
   it("with overdue_ms is an error if no success follows a failed task", function()
     local c <close> = start({ overdue_ms = 10000 }, nil, 0)
@@ -190,8 +204,13 @@ t.describe("a kind", function()
       local c <close> = start({ concurrency = 1 }, {}, count)
       t.eq(severity(c, OVERDUE, 70000), nil)
       local kinds = { a = { argv = { "a" }, concurrency = 1, overdue_ms = 80000 } }
-      for id = 1, 3 do t.ok(c:reload(id, { scripts = { "bundled:tasks" }, config = { kinds = kinds } })) end
-      t.eq({ severity(c, OVERDUE, 2000) or "none", severity(c, OVERDUE, 14000) }, { "none", "error" })
+      for id = 1, 3 do
+        t.ok(c:reload(id, { scripts = { "bundled:tasks" }, config = { kinds = kinds } }))
+      end
+      t.eq(
+        { severity(c, OVERDUE, 2000) or "none", severity(c, OVERDUE, 14000) },
+        { "none", "error" }
+      )
     end)
   end
 end)

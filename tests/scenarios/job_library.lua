@@ -17,9 +17,17 @@ end
 
 t.it("the backoff doubles up to its maximum without overflowing", function()
   local c <close> = start(1)
-  local function backoff(...) return c:node(1):eval("mk.unstable.job.backoff_ms(...)", ...) end
-  t.eq({ backoff(500, 60000, 0), backoff(500, 60000, 1), backoff(500, 60000, 3) }, { 500, 500, 2000 })
-  t.eq({ backoff(500, 60000, 8), backoff(500, 60000, 64), backoff(500, 100, 1) }, { 60000, 60000, 100 })
+  local function backoff(...)
+    return c:node(1):eval("mk.unstable.job.backoff_ms(...)", ...)
+  end
+  t.eq(
+    { backoff(500, 60000, 0), backoff(500, 60000, 1), backoff(500, 60000, 3) },
+    { 500, 500, 2000 }
+  )
+  t.eq(
+    { backoff(500, 60000, 8), backoff(500, 60000, 64), backoff(500, 100, 1) },
+    { 60000, 60000, 100 }
+  )
   t.eq(backoff(0, 60000, 1000), 0)
 end)
 
@@ -36,7 +44,9 @@ end)
 t.it("a node is eligible if it is listed, has all labels and is not draining", function()
   local c <close> = start(1)
   local node = c:node(1)
-  local function is_eligible(placement) return node:eval("mk.cluster.is_eligible(...)", placement) end
+  local function is_eligible(placement)
+    return node:eval("mk.cluster.is_eligible(...)", placement)
+  end
   set(c, "node/n1/labels", { labels = { "gpu", "ssd" } })
   t.eq(is_eligible { labels = { "gpu" } }, true, "the first call waits for the view")
   t.eq(node:eval "mk.cluster.labels 'n1'", { "gpu", "ssd" })
@@ -60,7 +70,9 @@ t.it("a drain report answers the current drain record", function()
     c:run_for(400)
     return node:status().apps[1].drain
   end
-  t.ok(node:eval "reasons = {} mk.on_drain(function() return assert(reasons, 'no list') end) return true")
+  t.ok(
+    node:eval "reasons = {} mk.on_drain(function() return assert(reasons, 'no list') end) return true"
+  )
   node:eval "for i = 1, 30 do reasons[i] = 'job ' .. i end"
   t.eq({ report().version, report().count }, { 0, 0 })
   set(c, "node/n1/drain", { state = "draining" })
@@ -97,7 +109,9 @@ t.it("jobs beyond the process limit start in order of arrival, unless they stop 
     return results]])
   t.eq(results, { ["2"] = 0, ["4"] = "busy", ["5"] = 0, ["6"] = 0 })
   local order = {}
-  for i, run in ipairs(c:check_no_overlap { program = "job" }) do order[i] = run.arguments end
+  for i, run in ipairs(c:check_no_overlap { program = "job" }) do
+    order[i] = run.arguments
+  end
   t.eq(order, { "2", "5", "6" })
 end)
 
@@ -129,7 +143,8 @@ end)
 
 t.it("wait_until checks its condition whenever the event is set, within one time limit", function()
   local c <close> = start(1)
-  t.eq(c:node(1):eval [[
+  t.eq(
+    c:node(1):eval [[
     local changed, count = mk.task.event(), 0
     mk.task.spawn(function()
       for _ = 1, 6 do
@@ -140,12 +155,15 @@ t.it("wait_until checks its condition whenever the event is set, within one time
     end)
     local function wait_for(n, ms) return changed:wait_until(function() return count == n end, ms) end
     return { wait_for(0, 0), wait_for(2), count, wait_for(6, 250), count }
-  ]], { true, true, 2, false, 4 })
+  ]],
+    { true, true, 2, false, 4 }
+  )
 end)
 
 t.it("wait_until times out even if the event is set during every call of its condition", function()
   local c <close> = start(1)
-  t.eq(c:node(1):eval [[
+  t.eq(
+    c:node(1):eval [[
     local changed, calls = mk.task.event(), 0
     local is_met = changed:wait_until(function()
       calls = calls + 1
@@ -154,5 +172,7 @@ t.it("wait_until times out even if the event is set during every call of its con
       return calls == 10
     end, 250)
     return { is_met, calls }
-  ]], { false, 3 })
+  ]],
+    { false, 3 }
+  )
 end)

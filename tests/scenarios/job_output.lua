@@ -41,16 +41,19 @@ local function start(max_bytes)
   local c = t.cluster { n = 1 }
   c:start()
   c:wait_leader()
-  return c, function(source)
-    local results = { c:node(1):eval(PRELUDE:format(max_bytes or 128 * MIB) .. source) }
-    c:run_for(2000)
-    return table.unpack(results)
-  end
+  return c,
+    function(source)
+      local results = { c:node(1):eval(PRELUDE:format(max_bytes or 128 * MIB) .. source) }
+      c:run_for(2000)
+      return table.unpack(results)
+    end
 end
 
 local function find_warning(c)
   for _, problem in ipairs(c:node(1):status().problems) do
-    if problem.cause:find "cannot save the output" then return problem.cause end
+    if problem.cause:find "cannot save the output" then
+      return problem.cause
+    end
   end
 end
 
@@ -61,8 +64,9 @@ t.it("only a quick success with short output has no file", function()
   eval "run('a', 2, 101, true) run('a', 3, 5, false) run('a', 4, 0, false)"
   t.eq(eval "open('a', 5):write 'running' return read('a', 5)", "0-7")
   c:restart(1)
-  t.eq({ eval "return read('a', 1), read('a', 2), read('a', 3), read('a', 4), read('a', 5), read('b', 2)" },
-    { "not_found", "0-101", "0-5", "0-0", "0-7", "not_found" })
+  t.eq({
+    eval "return read('a', 1), read('a', 2), read('a', 3), read('a', 4), read('a', 5), read('b', 2)",
+  }, { "not_found", "0-101", "0-5", "0-0", "0-7", "not_found" })
 end)
 
 t.it("a long attempt keeps its beginning and its end", function()
@@ -73,15 +77,20 @@ t.it("a long attempt keeps its beginning and its end", function()
   t.eq(eval "return usage()", 4 * MIB)
 end)
 
-t.it("frequent successes displace neither failures nor other kinds, also after a restart", function()
-  local c <close>, eval = start(MIB)
-  eval "run('rare', 1, 9000, true) run('a', 2, 9000, false) for i = 3, 20 do run('a', i, 50000, true) end"
-  c:restart(1)
-  eval "for i = 21, 50 do run('a', i, 50000, true) end"
-  t.le(eval "return usage()", MIB)
-  t.eq({ eval "return read('rare', 1), read('a', 2), read('a', 21), read('a', 50)" },
-    { "0-9000", "0-9000", "not_found", "0-50000" })
-end)
+t.it(
+  "frequent successes displace neither failures nor other kinds, also after a restart",
+  function()
+    local c <close>, eval = start(MIB)
+    eval "run('rare', 1, 9000, true) run('a', 2, 9000, false) for i = 3, 20 do run('a', i, 50000, true) end"
+    c:restart(1)
+    eval "for i = 21, 50 do run('a', i, 50000, true) end"
+    t.le(eval "return usage()", MIB)
+    t.eq(
+      { eval "return read('rare', 1), read('a', 2), read('a', 21), read('a', 50)" },
+      { "0-9000", "0-9000", "not_found", "0-50000" }
+    )
+  end
+)
 
 t.it("a burst from many programs is saved completely", function()
   local _ <close>, eval = start()
@@ -102,7 +111,9 @@ t.it("a hung disk costs a bounded delay and bounded memory, and is reported [slo
   t.le(heap_kib * KIB, 5 * MIB)
   t.match(find_warning(c), "does not keep up")
   t.eq(eval "return read('a', 1)", "busy")
-  c:run_until(function() return not find_warning(c) end, 30000)
+  c:run_until(function()
+    return not find_warning(c)
+  end, 30000)
 end)
 
 t.it("a full disk leaves a gap, and is reported", function()
@@ -179,7 +190,9 @@ t.describe("deletion [slow]", function()
     local c <close> = start_cluster()
     deploy(c, "tasks2")
     deploy(c, "tasks3")
-    for _, queue in ipairs { "tasks", "tasks2", "tasks3" } do fail_task(c, queue) end
+    for _, queue in ipairs { "tasks", "tasks2", "tasks3" } do
+      fail_task(c, queue)
+    end
     t.ok(c:propose("mk.apps", "remove", { name = "tasks", keep = true }))
     t.eq(count_attempts(c), 3)
     t.ok(c:propose("mk.apps", "remove", { name = "tasks2" }))

@@ -6,7 +6,9 @@ t.requires "sim"
 
 local MISSING = "env.PASSWORD: the file /secret does not exist"
 
-local function write_secret(c, id) t.ok(c:node(id):eval "return mk.fs.write('/secret', 'sesame')") end
+local function write_secret(c, id)
+  t.ok(c:node(id):eval "return mk.fs.write('/secret', 'sesame')")
+end
 
 -- Only n2 has the secret and the label "db".
 local function start()
@@ -21,14 +23,20 @@ end
 
 local function deploy(c, script, placement)
   local job = { argv = { "dump" }, env = { PASSWORD = { from_file = "/secret" } } }
-  for name, value in pairs(placement) do job[name] = value end
+  for name, value in pairs(placement) do
+    job[name] = value
+  end
   local config = { kinds = { a = job } }
   if script == "cron" then
     config, job.name, job.schedule = { jobs = { job } }, "a", "* * * * *"
   elseif script == "worker" then
     config, job.name = { workers = { job } }, "a"
   end
-  return c:deploy(script, "bundled:" .. script, { config = config, trial_ms = job.labels and 0 or 500 })
+  return c:deploy(
+    script,
+    "bundled:" .. script,
+    { config = config, trial_ms = job.labels and 0 or 500 }
+  )
 end
 
 local function expect_rejection(version, err)
@@ -38,7 +46,9 @@ end
 
 local function is_reported(c, id)
   for _, problem in ipairs(c:node(id):status().problems) do
-    if problem.cause:find(MISSING) then return true end
+    if problem.cause:find(MISSING) then
+      return true
+    end
   end
   return false
 end
@@ -55,52 +65,79 @@ for _, script in ipairs { "cron", "tasks", "worker" } do
     expect_rejection(deploy(c, script, { labels = { "web" } }))
   end)
 
-  t.it(script .. " runs nothing on a node that becomes eligible until it has the secret [slow]", function()
-    local c <close> = start()
-    t.ok(deploy(c, script, { labels = { "new" } }))
-    c:set_labels(3, { "new" })
-    c:run_until(function() return is_reported(c, 3) end, 20000)
-    c:restart(3)
-    c:wait_leader()
-    if script == "tasks" then t.ok(c:propose("mk.jobs", "submit", { queue = "tasks", kind = "a" })) end
-    c:run_for(65000)
-    t.eq({ #c:programs "dump", is_reported(c, 3) }, { 0, true })
-    write_secret(c, 3)
-    c:reload(3)
-    c:run_until(function() return c:programs("dump")[1] and not is_reported(c, 3) end, 65000)
-    t.eq(c:programs("dump")[1].env.PASSWORD, "sesame")
-  end, { timeout_ms = 180000 })
+  t.it(
+    script .. " runs nothing on a node that becomes eligible until it has the secret [slow]",
+    function()
+      local c <close> = start()
+      t.ok(deploy(c, script, { labels = { "new" } }))
+      c:set_labels(3, { "new" })
+      c:run_until(function()
+        return is_reported(c, 3)
+      end, 20000)
+      c:restart(3)
+      c:wait_leader()
+      if script == "tasks" then
+        t.ok(c:propose("mk.jobs", "submit", { queue = "tasks", kind = "a" }))
+      end
+      c:run_for(65000)
+      t.eq({ #c:programs "dump", is_reported(c, 3) }, { 0, true })
+      write_secret(c, 3)
+      c:reload(3)
+      c:run_until(function()
+        return c:programs("dump")[1] and not is_reported(c, 3)
+      end, 65000)
+      t.eq(c:programs("dump")[1].env.PASSWORD, "sesame")
+    end,
+    { timeout_ms = 180000 }
+  )
 end
 
 t.it("a script that has not provided for a missing secret never sees its placeholder", function()
   local fakes, references = require "lib.fakes", require "moonkeeper.apps.references"
   local function resolve()
-    return (references.resolve { job = { nodes = { "n2" }, env = { A = { from_env = "MK_UNSET" } } } })
+    return (
+      references.resolve { job = { nodes = { "n2" }, env = { A = { from_env = "MK_UNSET" } } } }
+    )
   end
-  local core = fakes.extend("moonkeeper.core", { config = resolve, mark_config_validated = function() end })
+  local core =
+    fakes.extend("moonkeeper.core", { config = resolve, mark_config_validated = function() end })
   local config = fakes.require("moonkeeper.config", { ["moonkeeper.core"] = core })
-  t.error_matches(function() config.get "job" end, "MK_UNSET does not exist")
-  t.error_matches(function() config.declare { job = { type = "table" } } end, "MK_UNSET does not exist")
+  t.error_matches(function()
+    config.get "job"
+  end, "MK_UNSET does not exist")
+  t.error_matches(function()
+    config.declare { job = { type = "table" } }
+  end, "MK_UNSET does not exist")
 end)
 
 t.it("a reload without the secret leaves a running worker alone", function()
   local c <close> = start()
   t.ok(deploy(c, "worker", { nodes = { "n2" } }))
-  c:run_until(function() return c:programs("dump")[1] end, 20000)
+  c:run_until(function()
+    return c:programs("dump")[1]
+  end, 20000)
   t.ok(c:node(2):eval "return mk.fs.remove '/secret'")
   c:reload(2)
-  c:run_until(function() return is_reported(c, 2) end, 20000)
+  c:run_until(function()
+    return is_reported(c, 2)
+  end, 20000)
   t.eq(c:programs("dump")[1].ended_ms, nil)
 end)
 
 t.it("the tasks of a kind without its secret hold up no other kind", function()
   local c <close> = start()
-  local kinds = { a = { argv = { "dump", { from_file = "/secret" } }, labels = { "new" } },
-    b = { argv = { "dump" }, labels = { "new" } } }
+  local kinds = {
+    a = { argv = { "dump", { from_file = "/secret" } }, labels = { "new" } },
+    b = { argv = { "dump" }, labels = { "new" } },
+  }
   t.ok(c:deploy("tasks", "bundled:tasks", { config = { slots = 1, kinds = kinds }, trial_ms = 0 }))
   c:set_labels(3, { "new" })
-  for kind in ("ab"):gmatch "." do t.ok(c:propose("mk.jobs", "submit", { queue = "tasks", kind = kind })) end
-  c:run_until(function() return c:programs("dump")[1] end, 5000)
+  for kind in ("ab"):gmatch "." do
+    t.ok(c:propose("mk.jobs", "submit", { queue = "tasks", kind = kind }))
+  end
+  c:run_until(function()
+    return c:programs("dump")[1]
+  end, 5000)
 end)
 
 t.it("the stored output of a run omits a secret that the program has printed [slow]", function()
@@ -116,7 +153,9 @@ end)
 t.it("a withheld error still has its line [slow]", function()
   local c <close> = start()
   c:allow_errors "withheld"
-  for id = 1, 3 do write_secret(c, id) end
+  for id = 1, 3 do
+    write_secret(c, id)
+  end
   local config = { way = "spinning", every_ms = { from_file = "/secret" } }
   local _, err = c:deploy("spinner", "scripts/spinner.lua", { config = config })
   t.match(err.message, "withheld.*spinner.lua:11")
@@ -130,7 +169,9 @@ t.it("references add no internal key to the event config_change", function()
   end
   for _, value in ipairs { { from_file = "/secret" }, "a" } do
     t.ok(deploy(c, "worker", { nodes = { "n2" }, env = { A = value } }))
-    for id = 1, 2 do t.eq(c:node(id):eval "return changed", { "workers" }) end
+    for id = 1, 2 do
+      t.eq(c:node(id):eval "return changed", { "workers" })
+    end
   end
 end)
 
@@ -138,7 +179,9 @@ t.it("config_change lists a setting whose name resembles an internal key", funct
   local script = "tests/scenarios/scripts/respawning_daemon.lua"
   local c <close> = t.cluster { n = 1, scripts = { script } }
   c:start()
-  t.ok(c:wait_leader():eval 'mk.on("config_change", function(ev) changed = ev.keys end) return true')
+  t.ok(
+    c:wait_leader():eval 'mk.on("config_change", function(ev) changed = ev.keys end) return true'
+  )
   t.ok(c:reload(1, { scripts = { { script = script, config = { ["mk.example.org"] = true } } } }))
   t.eq(c:node(1):eval "return changed", { "mk.example.org" })
 end)
@@ -148,10 +191,13 @@ for _, script in ipairs { "backup", "notify" } do
     local c <close> = t.cluster { n = 1 }
     local failure, shells = { run_ms = 5, code = 7, stderr = "wrong password sesame" }, 0
     c:program("send", failure)
-    c:program("sh", function() -- backup uses one shell to create the file, and another to upload it.
-      shells = shells + 1
-      return shells % 2 == 1 and { run_ms = 5, stdout = "/backups/file" } or failure
-    end)
+    c:program(
+      "sh",
+      function() -- backup uses one shell to create the file, and another to upload it.
+        shells = shells + 1
+        return shells % 2 == 1 and { run_ms = 5, stdout = "/backups/file" } or failure
+      end
+    )
     c:start()
     c:wait_leader()
     write_secret(c, 1)
@@ -175,7 +221,8 @@ t.it("the error for a removed setting is not withheld [slow]", function()
   c:start()
   c:wait_leader()
   write_secret(c, 1)
-  local kind = { argv = { "a", { from_file = "/secret" } }, movable = true, retries = "other errors" }
+  local kind =
+    { argv = { "a", { from_file = "/secret" } }, movable = true, retries = "other errors" }
   local _, err = c:deploy("tasks", "bundled:tasks", { config = { kinds = { a = kind } } })
   t.match(err.message, "kinds.a.movable has been removed; delete it")
   t.ok(not err.message:find "retries", "an error that could quote a secret is still withheld")
@@ -188,7 +235,8 @@ t.it("bundled scripts refuse a reference whose value they would replicate [slow]
   c:start()
   c:wait_leader()
   write_secret(c, 1)
-  local secret, number = { from_file = "/secret" }, { from_file = "/none", type = "number", default = 1 }
+  local secret, number =
+    { from_file = "/secret" }, { from_file = "/none", type = "number", default = 1 }
   local job = { name = "a", schedule = "@daily", task = { kind = "a", args = { env = secret } } }
   for _, case in ipairs {
     { "cron", "jobs.1.task.args.env", { jobs = { job } } },
@@ -202,10 +250,15 @@ t.it("bundled scripts refuse a reference whose value they would replicate [slow]
     { "vip", "addresses.1.address", { addresses = { { address = secret, interface = "eth0" } } } },
   } do
     local app, setting, config = table.unpack(case)
-    t.match(select(2, c:deploy(app, "bundled:" .. app, { config = config })).message,
-      setting .. " cannot be a reference")
+    t.match(
+      select(2, c:deploy(app, "bundled:" .. app, { config = config })).message,
+      setting .. " cannot be a reference"
+    )
   end
   -- A running app checks its new settings too.
   t.ok(c:deploy("cron", "bundled:cron", { config = { jobs = {} }, trial_ms = 0 }))
-  t.match(select(2, c:deploy("cron", "bundled:cron", { config = { jobs = { job } } })).message, "a reference")
+  t.match(
+    select(2, c:deploy("cron", "bundled:cron", { config = { jobs = { job } } })).message,
+    "a reference"
+  )
 end)

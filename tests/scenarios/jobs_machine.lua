@@ -8,19 +8,36 @@ t.requires "sim"
 local STEPS = 500
 local KINDS = { "plain", "limited", "skip", "queue", "kill" } -- The last three are serial.
 local OUTCOMES = { "ok", "ok", "failed", "timeout", "interrupted", "unstarted" }
-local LIMITS = { history = 5, history_bytes = 12000, failed_history = 4, failed_history_bytes = 4096 }
+local LIMITS =
+  { history = 5, history_bytes = 12000, failed_history = 4, failed_history_bytes = 4096 }
 
-local function pick(list) return list[math.random(math.max(1, #list))] end
+local function pick(list)
+  return list[math.random(math.max(1, #list))]
+end
 
-local function maybe(value, odds) return math.random(odds) == 1 and value or nil end
+local function maybe(value, odds)
+  return math.random(odds) == 1 and value or nil
+end
 
-local function is_serial(kind) return kind ~= "plain" and kind ~= "limited" end
+local function is_serial(kind)
+  return kind ~= "plain" and kind ~= "limited"
+end
 
 local function new_policy(kind)
-  local policy = { retries = math.random(0, 2), retry_ms = pick { 0, 20 }, backoff = "exponential",
-    failing_after = 3, priority = math.random(-1, 1), requeue = maybe(true, 2) }
-  if kind == "limited" then policy.concurrency = 2 end
-  if is_serial(kind) then policy.overlap, policy.history = kind, 4 end
+  local policy = {
+    retries = math.random(0, 2),
+    retry_ms = pick { 0, 20 },
+    backoff = "exponential",
+    failing_after = 3,
+    priority = math.random(-1, 1),
+    requeue = maybe(true, 2),
+  }
+  if kind == "limited" then
+    policy.concurrency = 2
+  end
+  if is_serial(kind) then
+    policy.overlap, policy.history = kind, 4
+  end
   return policy
 end
 
@@ -35,7 +52,9 @@ end
 function Client:propose(name, args)
   args.queue = "q"
   local reply, err = self.c:propose("mk.jobs", name, args)
-  if err and err.code ~= "conflict" and err.code ~= "not_found" then t.fail(name .. ": " .. err.message) end
+  if err and err.code ~= "conflict" and err.code ~= "not_found" then
+    t.fail(name .. ": " .. err.message)
+  end
   return reply
 end
 
@@ -45,7 +64,8 @@ function Client:exchange(node, is_stale)
   for i, class in ipairs(page.classes) do
     wanted[i] = { class = class.key, count = math.random(3), lease = 7 }
   end
-  local args = { node = node, slots = 4, results = {}, wanted = wanted, version = is_stale and -1 or version }
+  local args =
+    { node = node, slots = 4, results = {}, wanted = wanted, version = is_stale and -1 or version }
   local reply = self:propose("exchange", args)
   for _, run in ipairs(reply.claimed or {}) do
     t.ok(not is_stale, "a stale request claims nothing")
@@ -56,51 +76,88 @@ end
 
 local function report(self)
   local claim = self.claims[math.random(math.random(12))]
-  if not claim then return end
-  local result = { id = claim.id, token = claim.token, outcome = pick(OUTCOMES), output = maybe("text", 2) }
-  if math.random(3) == 1 then result.outcome, result.lost_lease = "interrupted", pick { 7, 8 } end
+  if not claim then
+    return
+  end
+  local result =
+    { id = claim.id, token = claim.token, outcome = pick(OUTCOMES), output = maybe("text", 2) }
+  if math.random(3) == 1 then
+    result.outcome, result.lost_lease = "interrupted", pick { 7, 8 }
+  end
   result.is_planned = not result.lost_lease and maybe(result.outcome == "interrupted", 2)
   self:propose("report", { results = { result } })
 end
 
 local function submit(self)
   local kind = pick(KINDS)
-  if is_serial(kind) then return self:propose("submit", { kind = kind, slot = "now" }) end
-  self:propose("submit", { kind = kind, args = maybe("x", 2), key = maybe("k" .. math.random(4), 3),
-    delay_ms = maybe(30, 4), nodes = maybe({ "n1" }, 4) })
+  if is_serial(kind) then
+    return self:propose("submit", { kind = kind, slot = "now" })
+  end
+  self:propose("submit", {
+    kind = kind,
+    args = maybe("x", 2),
+    key = maybe("k" .. math.random(4), 3),
+    delay_ms = maybe(30, 4),
+    nodes = maybe({ "n1" }, 4),
+  })
 end
 
 local ACTIONS = {
-  report, report, report, report, submit, submit,
-  function(self) self:exchange("n" .. math.random(3), maybe(true, 5)) end,
+  report,
+  report,
+  report,
+  report,
+  submit,
+  submit,
+  function(self)
+    self:exchange("n" .. math.random(3), maybe(true, 5))
+  end,
   function(self)
     local version, reply = self:exchange "n1"
     self:propose("exchange", { node = "n1", slots = 4, results = {}, void = version })
-    for _, run in ipairs(self:query("runs", { state = "running" }).runs) do t.ne(run.token, reply.version) end
+    for _, run in ipairs(self:query("runs", { state = "running" }).runs) do
+      t.ne(run.token, reply.version)
+    end
   end,
   function(self)
     local claim = self.claims[math.random(3)]
-    if claim then self:propose("adopt", { lease = 8, attempts = { [claim.id] = claim.token } }) end
+    if claim then
+      self:propose("adopt", { lease = 8, attempts = { [claim.id] = claim.token } })
+    end
   end,
   function(self)
     local kind, slots = KINDS[math.random(3, 5)], {}
     for i = 1, pick { 1, 1, 2, 2, 3, 3, 3, 30 } do
-      slots[i] = { slot = "s" .. math.random(200), slot_ms = i, expires_ms = maybe(1, 3),
-        action = pick { "start", "start", "queue", "skip", "miss" } }
+      slots[i] = {
+        slot = "s" .. math.random(200),
+        slot_ms = i,
+        expires_ms = maybe(1, 3),
+        action = pick { "start", "start", "queue", "skip", "miss" },
+      }
     end
-    self:propose("advance", { kind = kind, version = self:query("kind", { kind = kind }).kind.cursor_version,
-      slots = slots, expire = maybe(true, 3), forget_after = maybe("s", 5) })
+    self:propose("advance", {
+      kind = kind,
+      version = self:query("kind", { kind = kind }).kind.cursor_version,
+      slots = slots,
+      expire = maybe(true, 3),
+      forget_after = maybe("s", 5),
+    })
   end,
   function(self)
     local run = pick(self:query("runs", {}).runs)
-    local selection = run and maybe({ id = run.id }, 2) or { kind = pick(KINDS), state = maybe("queued", 2) }
+    local selection = run and maybe({ id = run.id }, 2)
+      or { kind = pick(KINDS), state = maybe("queued", 2) }
     self:propose(pick { "cancel", "retry", "purge" }, selection)
   end,
-  function(self) self:propose(pick { "pause", "resume", "resume" }, { kind = pick(KINDS) }) end,
+  function(self)
+    self:propose(pick { "pause", "resume", "resume" }, { kind = pick(KINDS) })
+  end,
   function(self)
     local kind = pick(KINDS)
-    self:propose("define", { limits = LIMITS,
-      kinds = { [kind] = maybe({}, 5) or { policy = new_policy(kind) } } })
+    self:propose(
+      "define",
+      { limits = LIMITS, kinds = { [kind] = maybe({}, 5) or { policy = new_policy(kind) } } }
+    )
   end,
 }
 
@@ -108,33 +165,49 @@ local ACTIONS = {
 local function check_counters(self)
   local version, counted, running = self:query("version", {}).version, {}, 0
   local runs, rows = self:query("runs", {}).runs, self:query("kinds", {}).kinds
-  if self:query("version", {}).version ~= version then return check_counters(self) end -- A timer has fired.
-  for _, kind in ipairs(KINDS) do counted[kind] = { queued = 0, running = 0, failed = 0, finished = 0 } end
+  if self:query("version", {}).version ~= version then
+    return check_counters(self)
+  end -- A timer has fired.
+  for _, kind in ipairs(KINDS) do
+    counted[kind] = { queued = 0, running = 0, failed = 0, finished = 0 }
+  end
   for _, run in ipairs(runs) do
     local counts = counted[run.kind]
-    if counts[run.state] then counts[run.state] = counts[run.state] + 1 end
-    if run.ended_ms then counts.finished = counts.finished + 1 end
+    if counts[run.state] then
+      counts[run.state] = counts[run.state] + 1
+    end
+    if run.ended_ms then
+      counts.finished = counts.finished + 1
+    end
   end
   local unfinished = 0
   for _, row in ipairs(rows) do
     local kind = row.kind
-    for name, count in pairs(counted[row.name]) do t.eq(kind[name], count, row.name .. " " .. name) end
+    for name, count in pairs(counted[row.name]) do
+      t.eq(kind[name], count, row.name .. " " .. name)
+    end
     t.le(kind.running, is_serial(row.name) and 1 or kind.policy.concurrency or math.huge)
     running, unfinished = running + kind.running, unfinished + kind.queued + kind.running
   end
-  for _, worker in pairs(self:query("poll", { limit = 0 }).workers) do running = running - worker.load end
+  for _, worker in pairs(self:query("poll", { limit = 0 }).workers) do
+    running = running - worker.load
+  end
   t.eq(running, 0, "the difference between the running runs and the load")
   return unfinished
 end
 
 -- Every run must be reachable through the indexes.
 local function finish_all(self)
-  for _, kind in ipairs(KINDS) do self:propose("resume", { kind = kind }) end
+  for _, kind in ipairs(KINDS) do
+    self:propose("resume", { kind = kind })
+  end
   self.c:run_until(function()
     self:exchange "n1"
     for _, lease in ipairs(self:query("leases", {})) do
       local results = self:query("attempts", { lease = lease }).attempts
-      for _, result in ipairs(results) do result.outcome = "ok" end
+      for _, result in ipairs(results) do
+        result.outcome = "ok"
+      end
       self:propose("report", { results = results })
     end
     return check_counters(self) == 0
@@ -143,7 +216,9 @@ end
 
 local function connect(c, kinds)
   c:start()
-  c:run_until(function() return c:query("mk.jobs", "summary") end, 5000, "the state machine is installed")
+  c:run_until(function()
+    return c:query("mk.jobs", "summary")
+  end, 5000, "the state machine is installed")
   local self = setmetatable({ c = c, claims = {} }, Client)
   self:propose("define", { limits = LIMITS, kinds = kinds })
   return self
@@ -151,11 +226,15 @@ end
 
 t.it("mk.jobs stays consistent under any order of commands, and leaks nothing", function()
   local c <close>, kinds = t.cluster { n = 1, scripts = { "bundled:tasks" } }, {}
-  for _, kind in ipairs(KINDS) do kinds[kind] = { policy = new_policy(kind) } end
+  for _, kind in ipairs(KINDS) do
+    kinds[kind] = { policy = new_policy(kind) }
+  end
   local self = connect(c, kinds)
   for step = 1, STEPS do
     pick(ACTIONS)(self)
-    if step % 4 == 0 then check_counters(self) end
+    if step % 4 == 0 then
+      check_counters(self)
+    end
   end
   finish_all(self)
   self:propose("purge", {})
@@ -164,7 +243,9 @@ t.it("mk.jobs stays consistent under any order of commands, and leaks nothing", 
     local path = entry[1]
     local is_index = path[1] == "timers" or path[1] == "retained"
     t.ok(not path[is_index and 2 or 4] or permanent[path[3]], table.concat(path, "/"))
-    if path[3] == "info" then t.eq(entry[2].pools.history, { bytes = 0, shelves = 0 }) end
+    if path[3] == "info" then
+      t.eq(entry[2].pools.history, { bytes = 0, shelves = 0 })
+    end
   end
 end, { seeds = 4 })
 
@@ -175,8 +256,10 @@ t.describe("the late result of a lost attempt", function()
     local id, token = self.claims[1].id, self.claims[1].token
     return function(outcome)
       local lost_lease = outcome == "interrupted" and 7 or nil
-      self:propose("report", { results = { { id = id, token = token, outcome = outcome,
-        lost_lease = lost_lease } } })
+      self:propose(
+        "report",
+        { results = { { id = id, token = token, outcome = outcome, lost_lease = lost_lease } } }
+      )
       return self:query("run", { id = id })
     end
   end
@@ -205,14 +288,18 @@ t.describe("the late result of a lost attempt", function()
   end)
 end)
 
-t.it("the retry of a running task has no effect, and fails once the task is being canceled", function()
-  local c <close> = t.cluster { n = 1, scripts = { "bundled:tasks" } }
-  local self = connect(c, { plain = { policy = new_policy "plain" } })
-  local id = self:propose("submit", { kind = "plain" }).id
-  self:exchange "n1"
-  local reply = self:propose("retry", { id = id })
-  t.eq({ reply.count, reply.state }, { 0, "running" })
-  self:propose("cancel", { id = id })
-  local _, err = c:propose("mk.jobs", "retry", { queue = "q", id = id })
-  t.match(err.message, "it is being canceled")
-end, { seeds = 1 })
+t.it(
+  "the retry of a running task has no effect, and fails once the task is being canceled",
+  function()
+    local c <close> = t.cluster { n = 1, scripts = { "bundled:tasks" } }
+    local self = connect(c, { plain = { policy = new_policy "plain" } })
+    local id = self:propose("submit", { kind = "plain" }).id
+    self:exchange "n1"
+    local reply = self:propose("retry", { id = id })
+    t.eq({ reply.count, reply.state }, { 0, "running" })
+    self:propose("cancel", { id = id })
+    local _, err = c:propose("mk.jobs", "retry", { queue = "q", id = id })
+    t.match(err.message, "it is being canceled")
+  end,
+  { seeds = 1 }
+)

@@ -12,10 +12,13 @@ local function check(name, text)
     local m <close> = start_machine "kv.sm.lua"
     local base = t.ok(m:query("get", { key = "a" })).index
     local function normalize(value)
-      if type(value) ~= "table" then return value end
+      if type(value) ~= "table" then
+        return value
+      end
       value.index, value.remaining_ms = nil, value.remaining_ms and value.remaining_ms // 1000
       for field, element in pairs(value) do
-        value[field] = (field == "version" or field == "created") and element - base or normalize(element)
+        value[field] = (field == "version" or field == "created") and element - base
+          or normalize(element)
       end
       return value
     end
@@ -28,7 +31,9 @@ local function check(name, text)
   end)
 end
 
-check("keys", [=[
+check(
+  "keys",
+  [=[
 > set { key = "a", value = 1, previous = true }
 {previous=null version=1}
 > set { key = "a", keep_value = true, keep_lease = true, previous = true, if_version = base + 1 }
@@ -70,9 +75,12 @@ conflict: n1: the key has version 0, not 1
 {deleted=true previous={changes=2 created=1 value=1 version=2}}
 > delete { key = "a", previous = true }
 {deleted=false previous=null}
-]=])
+]=]
+)
 
-check("ranges", [=[
+check(
+  "ranges",
+  [=[
 > txn { ops = { { op = "set", key = "a", value = 1 }, { op = "set", key = "a\255", value = 2 },
 >>   { op = "set", key = "b", value = 3 } } }
 {results={{version=1} {version=1} {version=1}} succeeded=true}
@@ -106,9 +114,12 @@ rejected: n1: unknown argument 'typo'; expected: prefix from to limit fence prev
 {deleted={a} more=true previous={{changes=1 created=1 key=a value=1 version=1}}}
 > delete_range { from = "b" }
 {deleted={b} more=false}
-]=])
+]=]
+)
 
-check("leases", [=[
+check(
+  "leases",
+  [=[
 > lease_grant { id = 7, ttl_ms = 9500, group = "g" }
 {deleted={} id=7 ttl_ms=9500}
 > lease_grant { id = 7, ttl_ms = 9500 }
@@ -187,9 +198,12 @@ rejected: n1: unknown argument 'typo'; expected: limit after
 rejected: n1: lease ID must be a nonzero integer
 > lease_revoke { typo = 1 }
 rejected: n1: unknown argument 'typo'; expected: id group proof
-]=])
+]=]
+)
 
-check("fences, compaction and protection", [=[
+check(
+  "fences, compaction and protection",
+  [=[
 > fence { name = "a", token = 2 }
 {}
 > fence { name = "b", token = 2 }
@@ -255,9 +269,12 @@ rejected: n1: cannot protect the prefix: it must end in '/'
 rejected: n1: key must be a string, not a number
 > protect { typo = 1 }
 rejected: n1: unknown argument 'typo'; expected: prefix adopt remove
-]=])
+]=]
+)
 
-check("transactions", [=[
+check(
+  "transactions",
+  [=[
 > set { key = "a", value = { 1, { x = 2 } } }
 {version=1}
 > set { key = "b", value = "text" }
@@ -320,11 +337,14 @@ rejected: n1: cannot modify key 'a' twice in one transaction
 >>   { op = "list", count_only = true } } }
 {results={{results={{items={{changes=1 created=1 key=a version=1}} next=a}} succeeded=true} {count=2}}
     succeeded=true}
-]=])
+]=]
+)
 
 t.it("at most 64 prefixes can be protected", function()
   local m <close> = start_machine "kv.sm.lua"
-  for i = 1, 64 do t.ok(m:propose("protect", { prefix = i .. "/" })) end
+  for i = 1, 64 do
+    t.ok(m:propose("protect", { prefix = i .. "/" }))
+  end
   m:rejects("rejected", "more than 64 prefixes", "protect", { prefix = "65/" })
   t.ok(m:propose("protect", { prefix = "1/", remove = true }))
   t.ok(m:propose("protect", { prefix = "65/" }))

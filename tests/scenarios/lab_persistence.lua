@@ -6,8 +6,12 @@ local lab = require "lib.lab"
 local SEEDS = 10
 
 local function restart(c, ...)
-  for _, id in ipairs { ... } do c:crash(id) end
-  for _, id in ipairs { ... } do c:restart(id) end
+  for _, id in ipairs { ... } do
+    c:crash(id)
+  end
+  for _, id in ipairs { ... } do
+    c:restart(id)
+  end
 end
 
 t.describe("persistence", function()
@@ -23,8 +27,9 @@ t.describe("persistence", function()
     c:crash(leader.id)
     lab.commit(c, 14, 2)
     c:restart(leader.id)
-    c:run_until(function() return c:node(leader.id):last_applied() >= c:leader():commit_index() end, 5000,
-      "the old leader catches up")
+    c:run_until(function()
+      return c:node(leader.id):last_applied() >= c:leader():commit_index()
+    end, 5000, "the old leader catches up")
     leader = lab.check_one_leader(c)
     local follower = lab.after(c, leader.id, 1)
     c:crash(follower)
@@ -40,13 +45,17 @@ t.describe("persistence", function()
       lab.commit(c, 10 + value, 5)
       value = value + 1
       local id = lab.check_one_leader(c).id
-      local function nth(i) return lab.after(c, id, i) end
+      local function nth(i)
+        return lab.after(c, id, i)
+      end
       c:crash(nth(1))
       c:crash(nth(2))
       lab.commit(c, 10 + value, 3)
       value = value + 1
       for i = 0, 4 do
-        if i ~= 1 and i ~= 2 then c:crash(nth(i)) end
+        if i ~= 1 and i ~= 2 then
+          c:crash(nth(i))
+        end
       end
       c:restart(nth(1))
       c:restart(nth(2))
@@ -83,7 +92,9 @@ t.describe("persistence", function()
     for i = 1, 1000 do
       local leader
       for id = 1, 5 do
-        if c:node(id):alive() and c:node(id):submit("round " .. i) then leader = id end
+        if c:node(id):alive() and c:node(id):submit("round " .. i) then
+          leader = id
+        end
       end
       if math.random(1000) <= 100 then
         c:run_for(math.random(0, 150))
@@ -103,7 +114,9 @@ t.describe("persistence", function()
       end
     end
     for id = 1, 5 do
-      if not c:node(id):alive() then c:restart(id) end
+      if not c:node(id):alive() then
+        c:restart(id)
+      end
     end
     lab.commit(c, "last", 5)
   end, { modes = { "sim" }, seeds = 2, timeout_ms = 3600000 })
@@ -115,11 +128,15 @@ t.describe("unreliable networks", function()
     local tasks = {}
     for round = 1, 49 do
       for j = 1, 4 do
-        tasks[#tasks + 1] = mk.task.spawn(function() lab.commit(c, ("%d/%d"):format(round, j), 1) end)
+        tasks[#tasks + 1] = mk.task.spawn(function()
+          lab.commit(c, ("%d/%d"):format(round, j), 1)
+        end)
       end
       lab.commit(c, round, 1)
     end
-    for _, task in ipairs(tasks) do task:join() end
+    for _, task in ipairs(tasks) do
+      task:join()
+    end
     c:heal()
     lab.commit(c, 100, 5)
   end, { modes = { "sim" }, seeds = SEEDS, timeout_ms = 600000 })
@@ -129,10 +146,14 @@ t.describe("unreliable networks", function()
     lab.commit(c, "first", 1)
     local connected = 5
     for i = 1, 1000 do
-      if i >= 200 then lab.reorder_replies(c) end
+      if i >= 200 then
+        lab.reorder_replies(c)
+      end
       local leader
       for id = 1, 5 do
-        if c:node(id):submit("round " .. i) and not c:is_isolated(id) then leader = id end
+        if c:node(id):submit("round " .. i) and not c:is_isolated(id) then
+          leader = id
+        end
       end
       if math.random(1000) <= 100 then
         c:run_for(math.random(0, 150))
@@ -167,13 +188,17 @@ t.describe("unreliable networks", function()
             local value = ("client %d, %d"):format(client, n)
             local index
             for id = 1, 5 do
-              if c:node(id):alive() then index = c:node(id):submit(value) or index end
+              if c:node(id):alive() then
+                index = c:node(id):submit(value) or index
+              end
             end
             if index then
               for _, pause in ipairs { 10, 20, 50, 100, 200 } do
                 local count, _, bytes = c:committed(index)
                 if count > 0 then
-                  if bytes == value then seen[#seen + 1] = { index = index, value = value } end
+                  if bytes == value then
+                    seen[#seen + 1] = { index = index, value = value }
+                  end
                   break
                 end
                 mk.task.sleep(pause)
@@ -185,25 +210,35 @@ t.describe("unreliable networks", function()
         end)
       end
       for _ = 1, 20 do
-        if math.random(1000) <= 200 then lab.disconnect(c, math.random(5)) end
+        if math.random(1000) <= 200 then
+          lab.disconnect(c, math.random(5))
+        end
         if math.random(1000) <= 500 then
           local id = math.random(5)
-          if not c:node(id):alive() then c:restart(id) end
+          if not c:node(id):alive() then
+            c:restart(id)
+          end
           lab.connect(c, id)
         end
         if math.random(1000) <= 200 then
           local id = math.random(5)
-          if c:node(id):alive() then c:crash(id) end
+          if c:node(id):alive() then
+            c:crash(id)
+          end
         end
         c:run_for(700)
       end
       c:run_for(1000)
       c:heal()
       for id = 1, 5 do
-        if not c:node(id):alive() then c:restart(id) end
+        if not c:node(id):alive() then
+          c:restart(id)
+        end
       end
       stop = true
-      for _, client in ipairs(clients) do client:join() end
+      for _, client in ipairs(clients) do
+        client:join()
+      end
       c:run_for(1000)
       lab.commit(c, "the end", 5)
       t.gt(#seen, 0)

@@ -21,7 +21,9 @@ t.describe("log replication", function()
     local c <close> = lab.cluster(3)
     lab.commit(c, 99, 3)
     local _, _, before = c:rpcs { type = "all" }
-    for i = 1, 10 do lab.commit(c, ("%04d "):format(i):rep(1000), 3) end
+    for i = 1, 10 do
+      lab.commit(c, ("%04d "):format(i):rep(1000), 3)
+    end
     local _, _, after = c:rpcs { type = "all" }
     t.le(after - before, 3 * 10 * 5000 + 50000, "bytes sent")
   end, { modes = { "sim" }, seeds = SEEDS })
@@ -63,7 +65,9 @@ t.describe("log replication", function()
     local leader = lab.check_one_leader(c)
     local away = lab.after(c, leader.id, 1)
     lab.disconnect(c, away)
-    for i = 102, 105 do lab.commit(c, i, 2) end
+    for i = 102, 105 do
+      lab.commit(c, i, 2)
+    end
     lab.connect(c, away)
     lab.commit(c, 106, 3)
     c:run_for(1000)
@@ -74,7 +78,8 @@ t.describe("log replication", function()
     local c <close> = lab.cluster(5)
     lab.commit(c, 10, 5)
     local leader = lab.check_one_leader(c)
-    local away = { lab.after(c, leader.id, 1), lab.after(c, leader.id, 2), lab.after(c, leader.id, 3) }
+    local away =
+      { lab.after(c, leader.id, 1), lab.after(c, leader.id, 2), lab.after(c, leader.id, 3) }
     lab.disconnect(c, table.unpack(away))
     local index = t.ok(leader:submit "20")
     c:run_for(2000)
@@ -95,10 +100,14 @@ t.describe("log replication", function()
         indexes[i] = leader:submit(tostring(100 + i))
       end)
     end
-    for i = 1, 5 do tasks[i]:join() end
+    for i = 1, 5 do
+      tasks[i]:join()
+    end
     for i = 1, 5 do
       t.ok(indexes[i], "command " .. i .. " was accepted")
-      c:run_until(function() return lab.committed(c, indexes[i]) == 3 end, 2000, "all nodes apply it")
+      c:run_until(function()
+        return lab.committed(c, indexes[i]) == 3
+      end, 2000, "all nodes apply it")
       local _, _, bytes = c:committed(indexes[i])
       t.eq(bytes, tostring(100 + i))
     end
@@ -110,7 +119,9 @@ t.describe("log replication", function()
     local old = lab.check_one_leader(c)
     lab.disconnect(c, old.id)
     local first = t.ok(old:submit "102 uncommitted")
-    for i = 103, 104 do t.ok(old:submit(i .. " uncommitted")) end
+    for i = 103, 104 do
+      t.ok(old:submit(i .. " uncommitted"))
+    end
     lab.commit(c, 103, 2)
     local second = lab.check_one_leader(c)
     lab.disconnect(c, second.id)
@@ -128,7 +139,9 @@ t.describe("log replication", function()
     local c <close> = lab.cluster(5)
     lab.commit(c, 0, 5)
     local function submit_fifty(leader)
-      for _ = 1, 50 do t.ok(leader:submit(tostring(math.random(1000000)))) end
+      for _ = 1, 50 do
+        t.ok(leader:submit(tostring(math.random(1000000))))
+      end
     end
     -- A leader with one follower accepts 50 commands that never commit.
     local first = lab.check_one_leader(c)
@@ -141,12 +154,16 @@ t.describe("log replication", function()
     lab.disconnect(c, id, follower)
     -- The other three nodes commit 50 commands.
     lab.connect(c, table.unpack(rest))
-    for _ = 1, 50 do lab.commit(c, math.random(1000000), 3) end
+    for _ = 1, 50 do
+      lab.commit(c, math.random(1000000), 3)
+    end
     -- The new leader loses a follower and accepts 50 more commands that never commit.
     local second = lab.check_one_leader(c)
     local other
     for _, node in ipairs(rest) do
-      if node ~= second.id then other = node end
+      if node ~= second.id then
+        other = node
+      end
     end
     lab.disconnect(c, other)
     submit_fifty(second)
@@ -155,7 +172,9 @@ t.describe("log replication", function()
     lab.disconnect(c, table.unpack(rest))
     lab.connect(c, id, follower, other)
     local before = c:rpcs { type = "append" }
-    for _ = 1, 50 do lab.commit(c, math.random(1000000), 3) end
+    for _ = 1, 50 do
+      lab.commit(c, math.random(1000000), 3)
+    end
     lab.connect(c, 1, 2, 3, 4, 5)
     lab.commit(c, 0, 5)
     -- Four followers had 50 conflicting entries each. Backing up one entry at a time would take 200

@@ -18,7 +18,11 @@ local function check_log_bytes(c)
   c:run_until(function()
     for id = 1, c.n do
       local node = c:node(id)
-      if node:alive() and not c:is_isolated(id) and node:status().snapshot.log_bytes >= LOG_BYTES_MAX then
+      if
+        node:alive()
+        and not c:is_isolated(id)
+        and node:status().snapshot.log_bytes >= LOG_BYTES_MAX
+      then
         return false
       end
     end
@@ -27,7 +31,9 @@ local function check_log_bytes(c)
 end
 
 local function submit_batch(c, sender)
-  for _ = 1, EVERY // 2 + math.random(0, EVERY - 1) do c:node(sender):submit(next_command()) end
+  for _ = 1, EVERY // 2 + math.random(0, EVERY - 1) do
+    c:node(sender):submit(next_command())
+  end
 end
 
 -- Runs 30 rounds in which one node misses enough entries to need a snapshot. In every third round,
@@ -36,11 +42,15 @@ local function run_rounds(network, o)
   local c <close> = lab.cluster(3, network, snapshots)
   local leader = lab.check_one_leader(c).id
   -- Force a snapshot, because the kv source alone exceeds LOG_BYTES_MAX.
-  for _ = 1, EVERY do c:node(leader):submit(next_command()) end
+  for _ = 1, EVERY do
+    c:node(leader):submit(next_command())
+  end
   lab.commit(c, next_command(), 3)
   for i = 0, 29 do
     local victim, sender = lab.after(c, leader, 1), leader
-    if i % 3 == 1 then victim, sender = sender, victim end
+    if i % 3 == 1 then
+      victim, sender = sender, victim
+    end
     if o.disconnect then
       lab.disconnect(c, victim)
       lab.commit(c, next_command(), 2)
@@ -65,7 +75,9 @@ end
 t.describe("snapshots", function()
   local options = { modes = { "sim" }, seeds = SEEDS, timeout_ms = 600000 }
 
-  t.it("the log size is bounded", function() run_rounds(lab.reliable, {}) end, options)
+  t.it("the log size is bounded", function()
+    run_rounds(lab.reliable, {})
+  end, options)
   t.it("a reconnected node receives a snapshot", function()
     run_rounds(lab.reliable, { disconnect = true })
   end, options)
@@ -86,8 +98,12 @@ t.describe("snapshots", function()
       submit_batch(c, lab.check_one_leader(c).id)
       local value = next_command()
       local index = lab.commit(c, value, 3)
-      for id = 1, 3 do c:crash(id) end
-      for id = 1, 3 do c:restart(id) end
+      for id = 1, 3 do
+        c:crash(id)
+      end
+      for id = 1, 3 do
+        c:restart(id)
+      end
       t.gt(lab.commit(c, next_command(), 3), index)
     end
   end, options)
@@ -95,15 +111,27 @@ t.describe("snapshots", function()
   t.it("state is restored from the snapshot after a restart", function()
     local c <close> = lab.cluster(3, lab.reliable, snapshots)
     t.ok(c:propose("kv", "set", { key = "x", value = "kept" }, { timeout_ms = 5000 }))
-    for _ = 1, 2 * EVERY do lab.commit(c, next_command(), 3) end
-    c:run_until(function() return #c:events { name = "snapshot" } >= 3 end, 5000, "a snapshot on each node")
-    for id = 1, 3 do c:crash(id, { host = true }) end
-    for id = 1, 3 do c:restart(id) end
+    for _ = 1, 2 * EVERY do
+      lab.commit(c, next_command(), 3)
+    end
+    c:run_until(function()
+      return #c:events { name = "snapshot" } >= 3
+    end, 5000, "a snapshot on each node")
+    for id = 1, 3 do
+      c:crash(id, { host = true })
+    end
+    for id = 1, 3 do
+      c:restart(id)
+    end
     local leader = c:wait_leader(5000)
     t.gt(leader:status().snapshot.index, 0, "the snapshot that the node started from")
     t.eq(leader:query("kv", "get", { key = "x" }).value, "kept")
-    for id = 1, 3 do c:crash(id, { host = true }) end
-    for id = 1, 3 do c:restart(id) end
+    for id = 1, 3 do
+      c:crash(id, { host = true })
+    end
+    for id = 1, 3 do
+      c:restart(id)
+    end
     lab.commit(c, next_command(), 3)
   end, options)
 end)

@@ -6,15 +6,20 @@ local mk = require "moonkeeper"
 
 t.requires "sim"
 
-local SCRIPT, DEFERRER = "tests/scenarios/scripts/promoter.lua", "tests/scenarios/scripts/deferrer.lua"
+local SCRIPT, DEFERRER =
+  "tests/scenarios/scripts/promoter.lua", "tests/scenarios/scripts/deferrer.lua"
 local UNDO_MS, DEFAULT_TIMEOUT_MS = 8000, 10000 -- Both exceed the grace period and a transfer's timeout.
 
 local function wait_run(c, name, nth)
-  return c:run_until(function() return c:programs(name)[nth] end, 40000, ("run %d of %s"):format(nth, name))
+  return c:run_until(function()
+    return c:programs(name)[nth]
+  end, 40000, ("run %d of %s"):format(nth, name))
 end
 
 local function wait_end(c, name, nth)
-  c:run_until(function() return (c:programs(name)[nth] or {}).ended_ms end, 40000, "the end of " .. name)
+  c:run_until(function()
+    return (c:programs(name)[nth] or {}).ended_ms
+  end, 40000, "the end of " .. name)
   return c:programs(name)[nth]
 end
 
@@ -23,7 +28,9 @@ local function start(app, n, programs, config)
   local c = app.start({ n = n }, config or {}, function(c)
     c:program("work", { stop_ms = 200 })
     c:program("undo", { run_ms = UNDO_MS })
-    for name, behavior in pairs(programs or {}) do c:program(name, behavior) end
+    for name, behavior in pairs(programs or {}) do
+      c:program(name, behavior)
+    end
   end)
   return c, wait_run(c, "work", 1).node
 end
@@ -31,7 +38,10 @@ end
 -- Checks that the command ran once on the work's host, after the work. Returns its run.
 local function check_cleanup(c)
   local undo, work = wait_end(c, "undo", 1), c:programs "work"[1]
-  t.eq({ undo.node, undo.code, undo.env.MOONKEEPER_FENCE }, { work.node, 0, work.env.MOONKEEPER_FENCE })
+  t.eq(
+    { undo.node, undo.code, undo.env.MOONKEEPER_FENCE },
+    { work.node, 0, work.env.MOONKEEPER_FENCE }
+  )
   t.ge(undo.started_ms, work.ended_ms, "the start of the cleanup")
   return undo
 end
@@ -39,12 +49,17 @@ end
 local function check_next_run_follows(c)
   local undo = check_cleanup(c)
   local delay_ms = wait_run(c, "work", 2).started_ms - undo.ended_ms
-  t.ok(delay_ms >= 0 and delay_ms < 500, ("the next run started %s ms after the cleanup"):format(delay_ms))
+  t.ok(
+    delay_ms >= 0 and delay_ms < 500,
+    ("the next run started %s ms after the cleanup"):format(delay_ms)
+  )
 end
 
 local function find_problem(c, id, code)
   for _, problem in ipairs(c:node(id):status().problems) do
-    if problem.code == code then return problem end
+    if problem.code == code then
+      return problem
+    end
   end
 end
 
@@ -90,12 +105,18 @@ t.describe("a cleanup command", function()
 
   for _, auto_restart in ipairs { true, false } do
     local killed = auto_restart and "node" or "guardian"
-    apps.it(("precedes the next node process if the %s is killed"):format(killed), SCRIPT, function(app)
-      local c <close> = start(app, 1)
-      c:crash(1, { auto_restart = auto_restart })
-      if not auto_restart then c:start(1) end
-      check_next_run_follows(c)
-    end)
+    apps.it(
+      ("precedes the next node process if the %s is killed"):format(killed),
+      SCRIPT,
+      function(app)
+        local c <close> = start(app, 1)
+        c:crash(1, { auto_restart = auto_restart })
+        if not auto_restart then
+          c:start(1)
+        end
+        check_next_run_follows(c)
+      end
+    )
   end
 
   apps.it("precedes a transfer", SCRIPT, function(app)
@@ -117,15 +138,19 @@ t.describe("a cleanup command", function()
   end)
 
   for fault, limit_ms in pairs { crash = 100, isolate = 2500, pause = 2500 } do
-    apps.it(("runs, but does not delay the failover after c:%s"):format(fault), SCRIPT, function(app)
-      local c <close>, id = start(app, 3)
-      c:run_for(3000)
-      t.eq(c:programs "undo", {})
-      local failed_ms = c:now_ms()
-      c[fault](c, id)
-      t.lt(wait_run(c, "work", 2).started_ms - failed_ms, limit_ms)
-      t.lt(check_cleanup(c).started_ms - failed_ms, limit_ms)
-    end)
+    apps.it(
+      ("runs, but does not delay the failover after c:%s"):format(fault),
+      SCRIPT,
+      function(app)
+        local c <close>, id = start(app, 3)
+        c:run_for(3000)
+        t.eq(c:programs "undo", {})
+        local failed_ms = c:now_ms()
+        c[fault](c, id)
+        t.lt(wait_run(c, "work", 2).started_ms - failed_ms, limit_ms)
+        t.lt(check_cleanup(c).started_ms - failed_ms, limit_ms)
+      end
+    )
   end
 
   apps.it("precedes the next leadership of the same node", SCRIPT, function(app)
@@ -148,10 +173,12 @@ t.describe("several cleanup commands [slow]", function()
   for _, fault in ipairs { "stop", "crash" } do
     t.it("run in reverse order, and each is retried, after c:" .. fault, function()
       local attempts = 0
-      local c <close> = start(deployed, 1, { outer = function()
-        attempts = attempts + 1
-        return { code = attempts < 3 and 1 or 0 }
-      end }, { cleanups = { "outer", "undo" }, timeouts = { outer = 1000 } })
+      local c <close> = start(deployed, 1, {
+        outer = function()
+          attempts = attempts + 1
+          return { code = attempts < 3 and 1 or 0 }
+        end,
+      }, { cleanups = { "outer", "undo" }, timeouts = { outer = 1000 } })
       c[fault](c, 1)
       t.eq(wait_end(c, "outer", 3).code, 0)
       t.ge(c:programs "outer"[1].started_ms, check_cleanup(c).ended_ms)
@@ -224,9 +251,12 @@ t.it("the default time limit of a cleanup command grows with the lease", functio
   c:start()
   for ttl_ms, timeout_ms in pairs { [1000] = 200, [10000] = 1795, [100000] = DEFAULT_TIMEOUT_MS } do
     local count = #c:programs "undo"
-    c:wait_leader():eval([[local ttl_ms = ...
+    c:wait_leader():eval(
+      [[local ttl_ms = ...
       mk.task.spawn(function() mk.lease.grant(ttl_ms):run(mk.exec.defer, { "undo" }) end)
-      return true]], ttl_ms)
+      return true]],
+      ttl_ms
+    )
     local run = wait_end(c, "undo", count + 1)
     t.eq((run.ended_ms - run.started_ms + 0.5) // 1, timeout_ms)
     c:run_for(ttl_ms)
@@ -235,7 +265,9 @@ end, { timeout_ms = 200000 })
 
 t.describe("a deferred function", function()
   local faults = {
-    ["a partition"] = function(c, id) c:isolate(id) end,
+    ["a partition"] = function(c, id)
+      c:isolate(id)
+    end,
     ["the end of the grace period"] = function(c)
       c:allow_errors "killed"
       t.ok(c:transfer())

@@ -15,7 +15,8 @@ end
 -- Starts tasks that each hold a lease, at different times. They are listed in the globals `leases` and
 -- `owners`.
 local function grant(node, count, ttl_ms)
-  t.ok(node:eval([[
+  t.ok(node:eval(
+    [[
     local count, ttl_ms = ...
     leases, owners = leases or {}, owners or {}
     for _ = 1, count do
@@ -27,7 +28,10 @@ local function grant(node, count, ttl_ms)
       end))
       granted:wait()
     end
-    return true]], count, ttl_ms))
+    return true]],
+    count,
+    ttl_ms
+  ))
 end
 
 -- Returns the positions of the leases that their node considers invalid.
@@ -40,7 +44,9 @@ local function list_invalid(node)
     return table.concat(invalid, " ")]])
 end
 
-local function count_leases(c) return #t.ok(c:query("kv", "leases", {})).ids end
+local function count_leases(c)
+  return #t.ok(c:query("kv", "leases", {})).ids
+end
 
 local function measure_entries_per_second(c)
   local leader = c:wait_leader()
@@ -54,9 +60,13 @@ t.describe("the leases of an app", function()
     local c <close> = start()
     c:program "serve"
     local workers = {}
-    for i = 1, 100 do workers[i] = { name = "w" .. i, argv = { "serve" } } end
+    for i = 1, 100 do
+      workers[i] = { name = "w" .. i, argv = { "serve" } }
+    end
     t.ok(c:deploy("workers", "bundled:worker", { config = { workers = workers }, trial_ms = 0 }))
-    c:run_until(function() return #c:programs "serve" == 100 end, 30000)
+    c:run_until(function()
+      return #c:programs "serve" == 100
+    end, 30000)
     c:run_for(15000)
     t.le(measure_entries_per_second(c), 10)
     t.eq(#c:programs "serve", 100)
@@ -72,7 +82,9 @@ t.describe("the leases of an app", function()
 
   t.it("share renewals although their TTLs differ", function()
     local c <close>, node = start()
-    for ttl_ms = 3000, 6000, 100 do grant(node, 1, ttl_ms) end
+    for ttl_ms = 3000, 6000, 100 do
+      grant(node, 1, ttl_ms)
+    end
     t.le(measure_entries_per_second(c), 1.2)
     t.eq(list_invalid(node), "")
     t.eq(node:eval "return mk.lease.get(leases[2].id).ttl_ms", 3100)
@@ -126,7 +138,8 @@ t.describe("the leases of an app", function()
     local c <close>, node = start()
     grant(node, 2, 3000)
     local source = t.ok(core.request("read_source", "lua/moonkeeper/machines/kv.sm.lua"))
-      :gsub("\n  version = %d+,", "\n  version = 100,"):gsub(' ids ttls_ms"', '"')
+      :gsub("\n  version = %d+,", "\n  version = 100,")
+      :gsub(' ids ttls_ms"', '"')
     t.ok(core.request("node_call", c.number, node.id, "load", { source }))
     c:run_for(PERIOD_MS)
     t.eq(list_invalid(node), "")
@@ -138,7 +151,9 @@ t.describe("the leases of an app", function()
     c:delay(c:wait_leader().id, node.id, 800, 800)
     for _ = 1, 50 do
       c:run_for(100)
-      if c:now_ms() > 4000 then t.le(node:eval "return leases[2]:remaining_ms()", 3000 * 9 // 11 - 800) end
+      if c:now_ms() > 4000 then
+        t.le(node:eval "return leases[2]:remaining_ms()", 3000 * 9 // 11 - 800)
+      end
     end
     t.eq(list_invalid(node), "")
   end, SIM)

@@ -26,7 +26,9 @@ t.it("after a crash, an enclosing lease is not released before the cleanup has f
       end)
     end) and true
   ]])
-  c:run_until(function() return c:programs("work")[1] end, 1000)
+  c:run_until(function()
+    return c:programs("work")[1]
+  end, 1000)
   c:crash(holder)
   t.ok(c:leader():eval "mk.lock.acquire('outer', { timeout_ms = 1000 }) ~= nil")
   t.ok(c:programs("undo")[1].ended_ms, "the cleanup has finished")
@@ -66,32 +68,61 @@ t.describe("the supervisor of a cleanup command", function()
   -- Returns the module, a lease, and a fake core whose supervisors exit when they receive a signal or when
   -- the test sends a status to core.exits.
   local function new_lease()
-    local core = fakes.extend("moonkeeper.core",
-      { calls = {}, exits = mk.task.channel(9), count = 0, health = {} })
+    local core = fakes.extend(
+      "moonkeeper.core",
+      { calls = {}, exits = mk.task.channel(9), count = 0, health = {} }
+    )
     function core.process_start()
-      if core.start_error then return nil, core.start_error end
+      if core.start_error then
+        return nil, core.start_error
+      end
       core.count = core.count + 1
       table.insert(core.calls, "start " .. core.count)
       return core.count
     end
     function core.process_signal(handle)
       table.insert(core.calls, "signal " .. handle)
-      if handle ~= core.unresponsive then core.exits:send(0) end
+      if handle ~= core.unresponsive then
+        core.exits:send(0)
+      end
     end
-    function core.process_release(handle) table.insert(core.calls, "release " .. handle) end
+    function core.process_release(handle)
+      table.insert(core.calls, "release " .. handle)
+    end
     function core.process_read() end
     function core.keep_cleanup_failure() end
-    function core.forget_cleanup_failure(description) core.forgotten = description end
-    function core.process_wait() return core.exits:recv() end
-    function core.health.report(_, problem) core.problem = problem.cause end
-    function core.health.clear() core.problem = nil end
-    local lease = { ttl_ms = 10000, cleanup_ms = 0, cleanups = {}, proof = {}, has_cleanup_proof = true,
-      released = mk.task.event(), renew_soon = function() end }
-    for _, method in ipairs { "renew", "scopes", "update_deadlines", "finish", "cancel_work" } do
-      lease[method] = function() return true end
+    function core.forget_cleanup_failure(description)
+      core.forgotten = description
     end
-    function lease.expiry_ms() return 10000 end
-    function lease.cleanup_deadline_ms() return 9800 end
+    function core.process_wait()
+      return core.exits:recv()
+    end
+    function core.health.report(_, problem)
+      core.problem = problem.cause
+    end
+    function core.health.clear()
+      core.problem = nil
+    end
+    local lease = {
+      ttl_ms = 10000,
+      cleanup_ms = 0,
+      cleanups = {},
+      proof = {},
+      has_cleanup_proof = true,
+      released = mk.task.event(),
+      renew_soon = function() end,
+    }
+    for _, method in ipairs { "renew", "scopes", "update_deadlines", "finish", "cancel_work" } do
+      lease[method] = function()
+        return true
+      end
+    end
+    function lease.expiry_ms()
+      return 10000
+    end
+    function lease.cleanup_deadline_ms()
+      return 9800
+    end
     return fakes.require("moonkeeper.lease.cleanup", { ["moonkeeper.core"] = core }), lease, core
   end
 
@@ -99,14 +130,19 @@ t.describe("the supervisor of a cleanup command", function()
     cleanup.register(lease, { argv = { "undo" }, timeout_ms = 200 }, 1)
   end
 
-  t.it("is replaced before it is released, and its replacement runs a command that is already due", function()
-    local cleanup, lease, core = new_lease()
-    register(cleanup, lease)
-    core.unresponsive = 1
-    mk.timer.after(10, function() core.exits:send(-9) end)
-    t.eq(mk.task.with_timeout(1000, cleanup.run_all, lease), true)
-    t.eq(core.calls, { "start 1", "signal 1", "start 2", "signal 2", "release 1" })
-  end)
+  t.it(
+    "is replaced before it is released, and its replacement runs a command that is already due",
+    function()
+      local cleanup, lease, core = new_lease()
+      register(cleanup, lease)
+      core.unresponsive = 1
+      mk.timer.after(10, function()
+        core.exits:send(-9)
+      end)
+      t.eq(mk.task.with_timeout(1000, cleanup.run_all, lease), true)
+      t.eq(core.calls, { "start 1", "signal 1", "start 2", "signal 2", "release 1" })
+    end
+  )
 
   t.it("is reported if it is killed and cannot be replaced", function()
     local cleanup, lease, core = new_lease()
@@ -114,8 +150,10 @@ t.describe("the supervisor of a cleanup command", function()
     core.start_error = "no memory"
     core.exits:send(-9)
     mk.task.sleep(10)
-    t.eq({ core.calls, core.problem }, { { "start 1" },
-      "cleanup command `undo` failed: its supervisor was killed" })
+    t.eq(
+      { core.calls, core.problem },
+      { { "start 1" }, "cleanup command `undo` failed: its supervisor was killed" }
+    )
     t.eq(cleanup.run_all(lease), false)
     t.eq(core.forgotten, nil)
     cleanup.clear_problems(lease)
@@ -131,12 +169,17 @@ t.describe("the supervisor of a cleanup command", function()
 
   t.it("is not started after the lease was lost", function()
     local cleanup, lease, core = new_lease()
-    function lease.renew() return false end
+    function lease.renew()
+      return false
+    end
     t.eq({ select(2, pcall(register, cleanup, lease)).code, core.calls }, { "fenced", {} })
   end)
 end)
 
-observe("tests/scenarios/scripts/singleton_states.lua", "a singleton reports each change of its state", [=[
+observe(
+  "tests/scenarios/scripts/singleton_states.lua",
+  "a singleton reports each change of its state",
+  [=[
 > function state(seconds) wait(seconds) fields(c:node(1):status().apps[1].singletons[1], "state holder") end
 > start {} state(2.3)
 {holder=n1 state=running}
@@ -210,14 +253,19 @@ info: singleton acquired {singleton=a}
 history: singleton_released info n1 lost the singleton a: its lease was revoked or could not be renewed in
     time
 history: singleton_acquired info n1 acquired the singleton a
-]=])
+]=]
+)
 
 t.it("a main chunk can register a cleanup command during a reload", function()
   local function options(source)
-    return { scripts = { "tests/scenarios/scripts/configured_source.lua" }, config = { source = source } }
+    return {
+      scripts = { "tests/scenarios/scripts/configured_source.lua" },
+      config = { source = source },
+    }
   end
   local c <close> = start(1)
   t.ok(c:reload(1, options ""))
-  local reply = t.ok(c:reload(1, options "mk.lock.with('a', function() mk.exec.defer { 'undo' } end)"))
+  local reply =
+    t.ok(c:reload(1, options "mk.lock.with('a', function() mk.exec.defer { 'undo' } end)"))
   t.eq({ reply[1].outcome, #c:programs "undo" }, { "reloaded", 1 })
 end)

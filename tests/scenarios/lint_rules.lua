@@ -9,7 +9,11 @@ local function lint(text, is_strict)
   t.ok(load(text:gsub("^\239\187\191", ""):gsub("^#[^\n]*", ""), "=input"))
   local check = t.ok(load(t.ok(core.request("read_source", "lua/moonkeeper/lint.lua")), "=lint"))
   local searchers = table.move(package.searchers, 1, #package.searchers, 1, {})
-  local _, result = pcall(check, function() return "ok" end, function() return { a = text } end, is_strict)
+  local _, result = pcall(check, function()
+    return "ok"
+  end, function()
+    return { a = text }
+  end, is_strict)
   table.move(searchers, 1, #searchers, 1, package.searchers)
   return (result:gsub("; expected one of.*", "; expected ..."))
 end
@@ -20,14 +24,17 @@ local function check(name, text)
     transcript.check(text, function(out, command)
       local script = 'local mk = require "moonkeeper" ' .. command
       local lenient, strict = lint(script, false), lint(script, true)
-      out:add(lenient == strict and "both: " .. strict or ("node: %s, strict: %s"):format(lenient, strict))
+      out:add(
+        lenient == strict and "both: " .. strict or ("node: %s, strict: %s"):format(lenient, strict)
+      )
     end)
   end)
 end
 
 local STRICT = "node: ok, strict: a:1: "
 local GET = STRICT .. "mk.kv.get returns value, err, record; use record.version"
-local FENCE = STRICT .. "a token or a name as a fence was removed in release 0.5; pass the holder itself, "
+local FENCE = STRICT
+  .. "a token or a name as a fence was removed in release 0.5; pass the holder itself, "
   .. "as in fence = lead"
 local TXN = STRICT .. "mk.kv.txn returns result, err; use result.results and result.succeeded"
 
@@ -44,7 +51,8 @@ t.it("lint finds uses of the results and fences of release 0.4", function()
     ["local _, successor_err = mk.kv.txn {}"] = false,
     ['mk.kv.delete("a", { fence = { name = "a", token = 1, key = "b" } })'] = false,
     ["local _, ok = mk.kv.txn {}"] = TXN,
-    ["local _, errors = mk.task.map({}, 1, print)"] = STRICT .. "mk.task.map returns results, err, errors",
+    ["local _, errors = mk.task.map({}, 1, print)"] = STRICT
+      .. "mk.task.map returns results, err, errors",
     ["local _, err, errors = mk.task.map({}, 1, print)"] = false,
     ['return function(x) mk.kv.delete("a", { fence = x.token }) end'] = FENCE,
     ['mk.kv.delete("a", { fence = { name = "a", token = 1 } })'] = FENCE,
@@ -57,12 +65,17 @@ t.it("lint finds uses of the results and fences of release 0.4", function()
     ["local r = mk.kv.txn {} r = r.results return #r"] = false,
   } do
     local text = 'local mk = require "moonkeeper" ' .. script
-    t.eq(("node: %s, strict: %s"):format(lint(text, false), lint(text, true)),
-      expected or "node: ok, strict: ok", script)
+    t.eq(
+      ("node: %s, strict: %s"):format(lint(text, false), lint(text, true)),
+      expected or "node: ok, strict: ok",
+      script
+    )
   end
 end)
 
-check("lint finds misspelled fields, methods, events and options", [=[
+check(
+  "lint finds misspelled fields, methods, events and options",
+  [=[
 > mk.kv.get "a" mk.saved.x = mk.null.y mk.kv.get.z = 1
 both: ok
 > local a = 1
@@ -108,9 +121,12 @@ both: ok
 both: a:1: unknown field mk.other; expected ...
 > pcall(function() return mk.kvv end)
 both: a:1: unknown field mk.kvv; did you mean 'mk.kv'?
-]=])
+]=]
+)
 
-check("lint ignores names that may have another value", [=[
+check(
+  "lint ignores names that may have another value",
+  [=[
 > local mk = {} mk.kvv()
 both: ok
 > local function f(a, mk, ...) mk.kvv() end
@@ -147,22 +163,36 @@ both: ok
 both: ok
 > require("moonkeeper").kvv() require = print
 both: ok
-]=])
+]=]
+)
 
 t.it("lint follows the scopes of all statements and skips all literals", function()
   for _, code in ipairs {
-    "do local mk end", "if a then local mk elseif b then local mk else local mk end",
-      "while a do local mk end",
-    "repeat local mk until a", "for mk = 1, 2, 3 do break end", "for mk, b in a, b do end",
-    "local function f(mk) return end", "function a.b:c(mk) return; end",
-      "local f = function(mk) return 1, 2 end",
-    "goto next ::next:: ;", "local a <const>, b <close> = 1", "a, b.c = - -#a, ~a << 2 >> 1 // 3 .. ...",
-    "a = (a)[1] 'x' {}.b:c(a <= b, a >= b, a ~= b, a == b)", "a = 0x1p-2 + 1e+3 + .5 + 0xe+1 + 3.",
-    [[a = "\"mk.x" .. '\\' .. 'mk.x"']], "a = [==[ ]] mk.x ]==] --[=[ \n]] mk.x ]=] -- mk.x\n",
+    "do local mk end",
+    "if a then local mk elseif b then local mk else local mk end",
+    "while a do local mk end",
+    "repeat local mk until a",
+    "for mk = 1, 2, 3 do break end",
+    "for mk, b in a, b do end",
+    "local function f(mk) return end",
+    "function a.b:c(mk) return; end",
+    "local f = function(mk) return 1, 2 end",
+    "goto next ::next:: ;",
+    "local a <const>, b <close> = 1",
+    "a, b.c = - -#a, ~a << 2 >> 1 // 3 .. ...",
+    "a = (a)[1] 'x' {}.b:c(a <= b, a >= b, a ~= b, a == b)",
+    "a = 0x1p-2 + 1e+3 + .5 + 0xe+1 + 3.",
+    [[a = "\"mk.x" .. '\\' .. 'mk.x"']],
+    "a = [==[ ]] mk.x ]==] --[=[ \n]] mk.x ]=] -- mk.x\n",
     "a = { [[mk.x]], b, c = 1, [d] = 2; }",
   } do
-    local text = "\239\187\191#!/bin/mk mk.x\nlocal mk = require 'moonkeeper' " .. code .. " mk.kvv() --"
-    t.match(lint(text, true), ("^a:%d: unknown field mk.kvv"):format(select(2, text:gsub("\n", "")) + 1),
-      code)
+    local text = "\239\187\191#!/bin/mk mk.x\nlocal mk = require 'moonkeeper' "
+      .. code
+      .. " mk.kvv() --"
+    t.match(
+      lint(text, true),
+      ("^a:%d: unknown field mk.kvv"):format(select(2, text:gsub("\n", "")) + 1),
+      code
+    )
   end
 end)

@@ -7,19 +7,26 @@ local t = require "moonkeeper.test"
 local function hold_intervals(c, crashes)
   local list = {}
   for _, ev in ipairs(c:events { name = "lock.held" }) do
-    list[#list + 1] = { token = ev.payload.token, node = ev.node, from = ev.time_ms, to = math.huge }
+    list[#list + 1] =
+      { token = ev.payload.token, node = ev.node, from = ev.time_ms, to = math.huge }
   end
   for _, ev in ipairs(c:events { name = "lock.left" }) do
     for _, h in ipairs(list) do
-      if h.token == ev.payload.token then h.to = math.min(h.to, ev.time_ms) end
+      if h.token == ev.payload.token then
+        h.to = math.min(h.to, ev.time_ms)
+      end
     end
   end
   for _, crash in ipairs(crashes) do
     for _, h in ipairs(list) do
-      if h.node == crash.node and h.from <= crash.at then h.to = math.min(h.to, crash.at) end
+      if h.node == crash.node and h.from <= crash.at then
+        h.to = math.min(h.to, crash.at)
+      end
     end
   end
-  table.sort(list, function(a, b) return a.token < b.token end)
+  table.sort(list, function(a, b)
+    return a.token < b.token
+  end)
   return list
 end
 
@@ -37,14 +44,19 @@ t.describe("locks", function()
     c:run_for(10000)
     local list, turns = hold_intervals(c, {}), {}
     t.ge(#list, 20)
-    for _, h in ipairs(list) do turns[h.node] = (turns[h.node] or 0) + 1 end
+    for _, h in ipairs(list) do
+      turns[h.node] = (turns[h.node] or 0) + 1
+    end
     check_exclusive(list)
-    for id = 1, 3 do t.ge(turns[id], #list // 3 - 1, "waiters are served in order") end
+    for id = 1, 3 do
+      t.ge(turns[id], #list // 3 - 1, "waiters are served in order")
+    end
     t.eq(#c:events { name = "lock.missed" }, 0)
   end, { seeds = 5, modes = { "sim" } })
 
   t.it("a lock stays exclusive under crashes and partitions [slow]", function(mode)
-    local c <close> = t.cluster { mode = mode, n = 5, scripts = { "tests/scenarios/scripts/locked.lua" } }
+    local c <close> =
+      t.cluster { mode = mode, n = 5, scripts = { "tests/scenarios/scripts/locked.lua" } }
     local crashes = {}
     c:start()
     for round = 1, 8 do
@@ -112,12 +124,15 @@ t.describe("locks", function()
     c:start()
     local leader = c:wait_leader()
     local function check(stop_ms, fn)
-      t.eq(leader:eval(([[
+      t.eq(
+        leader:eval(([[
         local function job() mk.exec.run({ "job" }, { stop_ms = %d }) end
         local function timed_out() return select(2, mk.task.with_timeout(500, job)).code end
         local result = assert(mk.lock.with("job", {}, %s))
         return mk.lock.with("job", {}, function() return result end)
-      ]]):format(stop_ms, fn)), "timeout")
+      ]]):format(stop_ms, fn)),
+        "timeout"
+      )
       local runs = c:programs "job"
       local ended_ms = t.ok(runs[#runs].ended_ms, "the job exits before the lock is reacquired")
       t.le(c:now_ms() - ended_ms, 100, "the lock is released promptly")
@@ -146,32 +161,49 @@ t.describe("locks", function()
     t.le(c:now_ms() - job.ended_ms, 100)
   end, { seeds = 5, modes = { "sim" } })
 
-  t.it("processes of a paused or isolated holder are killed before the lock expires [slow]", function(mode)
-    local c <close> = t.cluster { mode = mode }
-    c:program("job", { ignores_stop = true })
-    c:start()
-    c:wait_leader()
-    local holds = [[ mk.lock.with("job", { ttl_ms = 2000 }, function() mk.exec.run { "job" } end) ]]
-    for round = 1, 6 do
-      local first, second = round % 3 + 1, (round + 1) % 3 + 1
-      mk.task.spawn(function() c:node(first):eval(holds) end)
-      local before = #c:programs("job")
-      c:run_until(function() return #c:programs("job") > before or nil end, 10000, "the first job")
-      mk.task.spawn(function() c:node(second):eval(holds) end)
-      c:run_for(100)
-      if round % 2 == 1 then c:pause(first) else c:isolate(first) end
-      c:run_until(function() return #c:programs("job") > before + 1 or nil end, 10000, "the second job")
-      local runs = c:programs("job")
-      local killed = runs[before + 1]
-      t.eq(killed.signal, "KILL")
-      t.le(killed.ended_ms, runs[before + 2].started_ms, "the jobs do not overlap")
-      c:resume(first)
-      c:heal()
-      c:crash(second)
-      c:restart(second)
-      c:wait_leader(10000)
-    end
-  end, { seeds = 3, modes = { "sim" }, timeout_ms = 200000 })
+  t.it(
+    "processes of a paused or isolated holder are killed before the lock expires [slow]",
+    function(mode)
+      local c <close> = t.cluster { mode = mode }
+      c:program("job", { ignores_stop = true })
+      c:start()
+      c:wait_leader()
+      local holds =
+        [[ mk.lock.with("job", { ttl_ms = 2000 }, function() mk.exec.run { "job" } end) ]]
+      for round = 1, 6 do
+        local first, second = round % 3 + 1, (round + 1) % 3 + 1
+        mk.task.spawn(function()
+          c:node(first):eval(holds)
+        end)
+        local before = #c:programs("job")
+        c:run_until(function()
+          return #c:programs("job") > before or nil
+        end, 10000, "the first job")
+        mk.task.spawn(function()
+          c:node(second):eval(holds)
+        end)
+        c:run_for(100)
+        if round % 2 == 1 then
+          c:pause(first)
+        else
+          c:isolate(first)
+        end
+        c:run_until(function()
+          return #c:programs("job") > before + 1 or nil
+        end, 10000, "the second job")
+        local runs = c:programs("job")
+        local killed = runs[before + 1]
+        t.eq(killed.signal, "KILL")
+        t.le(killed.ended_ms, runs[before + 2].started_ms, "the jobs do not overlap")
+        c:resume(first)
+        c:heal()
+        c:crash(second)
+        c:restart(second)
+        c:wait_leader(10000)
+      end
+    end,
+    { seeds = 3, modes = { "sim" }, timeout_ms = 200000 }
+  )
 
   t.it("processes under nested locks are killed before either lock expires", function(mode)
     local c <close> = t.cluster { mode = mode }
@@ -187,7 +219,9 @@ t.describe("locks", function()
           end)
         ]]):format(round, ttls_ms[1], round, ttls_ms[2]))
       end)
-      c:run_until(function() return c:programs("job")[round] end, 10000, "the job runs")
+      c:run_until(function()
+        return c:programs("job")[round]
+      end, 10000, "the job runs")
       c:run_for(5000)
       t.eq(c:programs("job")[round].ended_ms, nil, "both locks are renewed")
       c:pause(first)
@@ -255,7 +289,8 @@ t.describe("locks", function()
     c:start()
     local leader = c:wait_leader()
     local term, index = leader:term(), leader:last_index()
-    t.eq(t.ok(leader:eval [[
+    t.eq(
+      t.ok(leader:eval [[
       local who, held, newest, wrong = {}, 0, 0, 0
       for i = 1, 1000 do who[i] = i end
       mk.task.map(who, #who, function()
@@ -266,7 +301,9 @@ t.describe("locks", function()
         if err then error(err) end
       end)
       return { held, wrong }
-    ]]), { 1000, 0 })
+    ]]),
+      { 1000, 0 }
+    )
     t.eq(c:leader():term(), term)
     t.le(leader:last_index() - index, 5000, "entries for leases, tickets, releases and renewals")
   end, { modes = { "sim" }, timeout_ms = 600000 })
@@ -303,8 +340,12 @@ t.describe("locks", function()
   end, { modes = { "sim" } })
 
   t.it("acquire honors its timeout across several round trips", function(mode)
-    local c <close> = t.cluster { mode = mode, latency_ms = { 200, 200 }, election_ms = { 3000, 6000 },
-      heartbeat_ms = 1000 }
+    local c <close> = t.cluster {
+      mode = mode,
+      latency_ms = { 200, 200 },
+      election_ms = { 3000, 6000 },
+      heartbeat_ms = 1000,
+    }
     c:start()
     local took_ms, code = table.unpack(t.ok(c:wait_leader(30000):eval [[
       assert(mk.kv.set("warm", 1))
@@ -314,7 +355,11 @@ t.describe("locks", function()
     ]]))
     t.ge(took_ms, 600)
     t.le(took_ms, 620)
-    t.eq(code, "outcome_unknown", "the timeout expires after the lease is granted, before the lock request")
+    t.eq(
+      code,
+      "outcome_unknown",
+      "the timeout expires after the lease is granted, before the lock request"
+    )
   end, { seeds = 5, modes = { "sim" } })
 
   t.it("a pause during a release is not reported as a task that does not stop", function()
@@ -322,7 +367,8 @@ t.describe("locks", function()
     c:start()
     for turns = 0, 5 do
       local node = c:wait_leader()
-      local pause = c:inject { fault = "pause", subject = "^trigger$", point = "before", for_ms = 6000 }
+      local pause =
+        c:inject { fault = "pause", subject = "^trigger$", point = "before", for_ms = 6000 }
       node:eval(([[ local finished = mk.task.event()
         mk.task.spawn_daemon(mk.lock.with, "l", function() finished:set() end)
         mk.task.spawn_daemon(function()
@@ -358,11 +404,19 @@ t.describe("locks", function()
     c:wait_leader()
     local elected_ms = c:now_ms()
     c:run_for(500)
-    local function key_exists() return t.ok(c:query("kv", "get", { key = "k" })).version end
+    local function key_exists()
+      return t.ok(c:query("kv", "get", { key = "k" })).version
+    end
     t.ok(key_exists())
-    c:run_until(function() return not key_exists() end, 10000, "the lease expires")
+    c:run_until(function()
+      return not key_exists()
+    end, 10000, "the lease expires")
     local took_ms = c:now_ms() - elected_ms
     t.ge(took_ms, 900)
-    t.le(took_ms, 3500, "the lease is extended only by the election and the time since the last entry")
+    t.le(
+      took_ms,
+      3500,
+      "the lease is extended only by the election and the time since the last entry"
+    )
   end, { seeds = 20, modes = { "sim" } })
 end)

@@ -21,7 +21,9 @@ end
 
 local function payloads(c, name)
   local list = {}
-  for i, event in ipairs(c:events { name = name }) do list[i] = event.payload end
+  for i, event in ipairs(c:events { name = name }) do
+    list[i] = event.payload
+  end
   return list
 end
 
@@ -51,9 +53,12 @@ t.describe("computations within the CPU time limit", function()
   end, SIM)
 
   t.it("do not interrupt leader-only work", function()
-    local c <close> = start([[
+    local c <close> = start(
+      [[
       mk.while_leader("work", function() mk.emit("test.changed", "started") start_hogs() end)
-    ]], { n = 3 })
+    ]],
+      { n = 3 }
+    )
     c:run_for(10000)
     t.eq(payloads(c, "test.changed"), { "started" })
   end, SIM)
@@ -87,9 +92,13 @@ t.describe("a computation that outlasts its lease", function()
           end
         end
       ]] .. holder, { n = 3, limits = { script_budget_ms = 60000 } })
-      c:run_until(function() return c:events { name = "test.working" }[1] end, 5000)
+      c:run_until(function()
+        return c:events { name = "test.working" }[1]
+      end, 5000)
       c:isolate(node.id)
-      c:run_until(function() return c:events { name = "test.ended" }[1] end, 9000, "the work is killed")
+      c:run_until(function()
+        return c:events { name = "test.ended" }[1]
+      end, 9000, "the work is killed")
       -- The slice that is running at the deadline can still report once.
       local reports = payloads(c, "test.working")
       t.eq(reports[#reports - 1], true)

@@ -17,17 +17,25 @@ end
 
 local function find_problem(node)
   for _, problem in ipairs(t.ok(node:status()).problems) do
-    if problem.code == "machine_error" then return problem end
+    if problem.code == "machine_error" then
+      return problem
+    end
   end
 end
 
-t.it("a bug fails the trial of the app that proposed the command, and a rejection does not", function()
-  local c <close>, node = start()
-  t.ok(deploy(c, "refuse"))
-  t.eq(find_problem(node), nil)
-  t.match(select(2, deploy(c, "crash")).message, "faulty:2: attempt to perform arithmetic")
-  t.match(select(2, deploy(c, "spin")).message, "faulty:11: command exceeded the instruction limit")
-end)
+t.it(
+  "a bug fails the trial of the app that proposed the command, and a rejection does not",
+  function()
+    local c <close>, node = start()
+    t.ok(deploy(c, "refuse"))
+    t.eq(find_problem(node), nil)
+    t.match(select(2, deploy(c, "crash")).message, "faulty:2: attempt to perform arithmetic")
+    t.match(
+      select(2, deploy(c, "spin")).message,
+      "faulty:11: command exceeded the instruction limit"
+    )
+  end
+)
 
 t.it("the commands of clients and operators do not fail a trial [slow]", function()
   local c <close>, node = start()

@@ -7,7 +7,9 @@ local REAL_TOO = { seeds = 20, modes = { "sim", "real" } }
 
 local function names(members)
   local list = {}
-  for _, member in ipairs(members) do list[#list + 1] = member.id .. (member.voter and "" or "?") end
+  for _, member in ipairs(members) do
+    list[#list + 1] = member.id .. (member.voter and "" or "?")
+  end
   table.sort(list)
   return table.concat(list, " ")
 end
@@ -19,7 +21,9 @@ t.describe("members", function()
     c:wait_leader()
     for id = 2, 9 do
       t.ok(c:add(id, { timeout_ms = 20000 }))
-      if id == 3 then t.ok(c:transfer(2)) end
+      if id == 3 then
+        t.ok(c:transfer(2))
+      end
       c:run_for(300)
     end
     t.ok(c:transfer(1)) -- lab.commit() submits only to initial members.
@@ -47,8 +51,15 @@ t.describe("members", function()
   -- votes of {1,4,5} and overwrite the removal. S2 must therefore first commit an entry in its own
   -- term, which requires three of the four nodes.
   t.it("a new leader defers changes until it has committed an entry in its term", function(mode)
-    local c <close> = t.cluster { n = 4, spares = 1, mode = mode, prevote = false, check_quorum = false,
-      election_ms = { 150, 170 }, heartbeat_ms = 50 }
+    local c <close> = t.cluster {
+      n = 4,
+      spares = 1,
+      mode = mode,
+      prevote = false,
+      check_quorum = false,
+      election_ms = { 150, 170 },
+      heartbeat_ms = 50,
+    }
     local function only_candidate(id)
       c:drop(nil, nil, 1, { type = "vote" })
       c:drop(id, nil, 0, { type = "vote" })
@@ -67,7 +78,9 @@ t.describe("members", function()
 
     only_candidate(2)
     c:drop(2, 4, 1, { type = "append" })
-    c:run_until(function() return c:node(2):role() == "leader" end, 30000, "S2 leads")
+    c:run_until(function()
+      return c:node(2):role() == "leader"
+    end, 30000, "S2 leads")
     t.err("timeout", c:remove(1, { timeout_ms = 1000 }))
 
     c:partition({ 1, 4, 5 }, { 2, 3 })

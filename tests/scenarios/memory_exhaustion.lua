@@ -13,21 +13,31 @@ end
 
 local function start(leak, way)
   local config = { leak = leak }
-  local c = t.cluster { n = 1, limits = { script_memory_bytes = 4 << 20 }, config = config,
-    scripts = way == "local" and { SCRIPT } or nil }
+  local c = t.cluster {
+    n = 1,
+    limits = { script_memory_bytes = 4 << 20 },
+    config = config,
+    scripts = way == "local" and { SCRIPT } or nil,
+  }
   allow_memory_errors(c)
   c:program("beat", { run_ms = 100 })
   c:start()
-  if way ~= "local" then t.ok(c:deploy("leaker", SCRIPT, { config = config, trial_ms = 0 })) end
+  if way ~= "local" then
+    t.ok(c:deploy("leaker", SCRIPT, { config = config, trial_ms = 0 }))
+  end
   return c
 end
 
-local function generation(c) return t.ok(c:node(1):status()).apps[1].generation end
+local function generation(c)
+  return t.ok(c:node(1):status()).apps[1].generation
+end
 
 local function find_problem(c, code)
   c:run_for(50)
   for _, problem in ipairs(t.ok(c:node(1):status()).problems) do
-    if problem.code == code or problem.severity == code then return problem end
+    if problem.code == code or problem.severity == code then
+      return problem
+    end
   end
 end
 
@@ -76,7 +86,9 @@ end)
 t.it("overlapping requests postpone a restart only for a while", function()
   local c <close> = start "array"
   c:run_until(function()
-    mk.task.spawn(function() c:node(1):http("POST", "/wait") end)
+    mk.task.spawn(function()
+      c:node(1):http("POST", "/wait")
+    end)
     c:run_for(1000)
     return generation(c) == 2
   end, 55000)
@@ -105,8 +117,11 @@ t.it("the text of an error cannot restart an app", function()
 end)
 
 t.it("a leak that follows the leadership causes few elections [slow]", function()
-  local c <close> = t.cluster { limits = { script_memory_bytes = 4 << 20 }, config = { leak = "sudden" },
-    scripts = { SCRIPT } }
+  local c <close> = t.cluster {
+    limits = { script_memory_bytes = 4 << 20 },
+    config = { leak = "sudden" },
+    scripts = { SCRIPT },
+  }
   allow_memory_errors(c)
   c:program("beat", { run_ms = 100 })
   c:start()
@@ -122,5 +137,7 @@ t.it("a nearly full heap is a warning until the data is released", function()
   c:run_for(10000)
   t.eq(t.ok(find_problem(c, "app_memory_low")).severity, "warning")
   c:node(1):http("POST", "/keep", "0")
-  c:run_until(function() return not find_problem(c, "app_memory_low") end, 20000)
+  c:run_until(function()
+    return not find_problem(c, "app_memory_low")
+  end, 20000)
 end)

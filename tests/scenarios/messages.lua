@@ -9,14 +9,19 @@ end
 
 -- Runs mk.cluster.call on a node. Returns the value and a table {value, code, message}.
 local function call(node, ...)
-  local found = t.ok(node:eval([[
+  local found = t.ok(node:eval(
+    [[
     local value, err = mk.cluster.call(...)
     return { value = value, code = err and err.code, message = err and err.message }
-  ]], ...))
+  ]],
+    ...
+  ))
   return found.value, found
 end
 
-local function seen(c, id) return call(c:node(id), "n" .. id, "seen") end
+local function seen(c, id)
+  return call(c:node(id), "n" .. id, "seen")
+end
 
 t.describe("calls between scripts", function()
   t.it("return either the handler's result or an error", function(mode)
@@ -45,8 +50,9 @@ t.describe("calls between scripts", function()
       t.eq(#(call(c:node(1), "n" .. to, "large", 200000)), 200000)
     end
     check_error("not_found", "n9 is not a member", "n9", "echo")
-    c:run_until(function() return seen(c, 1).slow_left + seen(c, 2).slow_left == 2 end, 1000,
-      "handlers are canceled when the caller times out")
+    c:run_until(function()
+      return seen(c, 1).slow_left + seen(c, 2).slow_left == 2
+    end, 1000, "handlers are canceled when the caller times out")
   end, { seeds = 5, modes = { "sim", "real" } })
 
   t.it("complete when the handler returns, while its child tasks continue", function(mode)
@@ -55,7 +61,9 @@ t.describe("calls between scripts", function()
     c:wait_leader()
     c:run_for(500) -- Let all nodes connect.
     t.eq(call(c:node(1), "n2", "later"), "accepted")
-    c:run_until(function() return seen(c, 2).messages[1] end, 5000)
+    c:run_until(function()
+      return seen(c, 2).messages[1]
+    end, 5000)
   end, { modes = { "sim", "real" } })
 
   t.it("fail when the target node is down or isolated", function(mode)
@@ -140,15 +148,18 @@ end)
 t.describe("handlers and configurations", function()
   t.it("are replaced by a successful reload and kept after a failed reload", function(mode)
     local scripts = { { script = "tests/scenarios/scripts/responder.lua", name = "app" } }
-    local c <close> = t.cluster { mode = mode, n = 1, scripts = scripts,
-      config = { version = 1, same = true } }
+    local c <close> =
+      t.cluster { mode = mode, n = 1, scripts = scripts, config = { version = 1, same = true } }
     c:start()
     local node = c:wait_leader()
     c:run_for(200)
     t.eq(call(node, "n1", "version"), 1)
     t.ok(c:reload(1, { scripts = scripts, config = { version = 2, same = true, more = 1 } }))
     t.eq(call(node, "n1", "version"), 2)
-    t.eq(c:events { name = "responder.changed" }[1].payload, { app = "app", keys = { "version", "more" } })
+    t.eq(
+      c:events { name = "responder.changed" }[1].payload,
+      { app = "app", keys = { "version", "more" } }
+    )
     c:reload(1, { scripts = scripts, config = { version = 3, broken = true } })
     t.eq(call(node, "n1", "version"), 2, "the old generation keeps running")
     t.eq(#c:events { name = "responder.changed" }, 1)
@@ -165,20 +176,26 @@ local function presence_view(c, node)
       end
     end
   end
-  for id, latest in pairs(view) do view[id] = latest.online end
+  for id, latest in pairs(view) do
+    view[id] = latest.online
+  end
   return view
 end
 
 local function views_match(c, view, nodes)
   return function()
     for _, id in ipairs(nodes or { 1, 2, 3 }) do
-      if not pcall(t.eq, presence_view(c, id), view) then return false end
+      if not pcall(t.eq, presence_view(c, id), view) then
+        return false
+      end
     end
     return true
   end
 end
 
-local function all_but(id) return { n1 = id ~= 1, n2 = id ~= 2, n3 = id ~= 3 } end
+local function all_but(id)
+  return { n1 = id ~= 1, n2 = id ~= 2, n3 = id ~= 3 }
+end
 
 local ALL = { n1 = true, n2 = true, n3 = true }
 
@@ -203,7 +220,9 @@ t.describe("presence", function()
       c:run_until(views_match(c, ALL), 10000, "the old leader is online again")
     end
     local members = t.ok(c:wait_leader():eval "return mk.cluster.members()")
-    for _, m in ipairs(members) do t.eq(m.online, true) end
+    for _, m in ipairs(members) do
+      t.eq(m.online, true)
+    end
   end, { seeds = 4, modes = { "sim", "real" }, timeout_ms = 60000 })
 
   t.it("events are not emitted for a leadership transfer", function(mode)
@@ -244,7 +263,9 @@ t.describe("presence", function()
     local leader = c:wait_leader()
     local id = leader.id % 3 + 1
     c:crash(id)
-    c:run_until(function() return presence_view(c, leader.id)["n" .. id] == false end, 5000, "offline event")
+    c:run_until(function()
+      return presence_view(c, leader.id)["n" .. id] == false
+    end, 5000, "offline event")
     local names = t.ok(leader:eval [[
       local names = { online = {}, offline = {} }
       for kind, list in pairs(names) do
@@ -260,16 +281,24 @@ t.describe("presence", function()
 end)
 
 t.describe("a quorum", function()
-  t.it("is reported as lost when the leader is isolated and as regained when it rejoins", function(mode)
-    local c <close> = cluster(mode)
-    c:start()
-    local leader = c:wait_leader()
-    c:isolate(leader.id)
-    c:run_until(function() return #c:events { name = "quorum_lost", node = leader.id } == 1 end, 5000)
-    c:heal()
-    c:run_until(function() return #c:events { name = "quorum_regained", node = leader.id } == 1 end, 5000)
-    local back = c:events { name = "quorum_regained", node = leader.id }[1]
-    t.eq(back.needed, 2)
-    t.ge(back.reachable, 2)
-  end, { seeds = 5, modes = { "sim" } })
+  t.it(
+    "is reported as lost when the leader is isolated and as regained when it rejoins",
+    function(mode)
+      local c <close> = cluster(mode)
+      c:start()
+      local leader = c:wait_leader()
+      c:isolate(leader.id)
+      c:run_until(function()
+        return #c:events { name = "quorum_lost", node = leader.id } == 1
+      end, 5000)
+      c:heal()
+      c:run_until(function()
+        return #c:events { name = "quorum_regained", node = leader.id } == 1
+      end, 5000)
+      local back = c:events { name = "quorum_regained", node = leader.id }[1]
+      t.eq(back.needed, 2)
+      t.ge(back.reachable, 2)
+    end,
+    { seeds = 5, modes = { "sim" } }
+  )
 end)

@@ -6,15 +6,23 @@ t.describe("a mock function", function()
     local c <close> = t.cluster { n = 2, mode = mode }
     local seen = {}
     c:http_server("http://api.example/", function(node, request)
-      seen[#seen + 1] = { node.id, request.method, request.path, request.headers.token, request.body }
-      if node.id == 2 then c:run_for(50) end
+      seen[#seen + 1] =
+        { node.id, request.method, request.path, request.headers.token, request.body }
+      if node.id == 2 then
+        c:run_for(50)
+      end
       return { status = 200 + #seen, headers = { Node = tostring(node) }, body = "done" }
     end)
     c:start()
     for id = 1, 2 do
-      local response = t.ok(c:node(id):eval [[
-        return mk.http.post("http://api.example/a?b", { body = "text", headers = { Token = "x" } })]])
-      t.eq({ response.status, response.headers.node, response.body }, { 200 + id, "n" .. id, "done" })
+      local response = t.ok(
+        c:node(id):eval [[
+        return mk.http.post("http://api.example/a?b", { body = "text", headers = { Token = "x" } })]]
+      )
+      t.eq(
+        { response.status, response.headers.node, response.body },
+        { 200 + id, "n" .. id, "done" }
+      )
       t.eq(seen[id], { id, "POST", "/a", "x", "text" })
       t.eq(c:http_requests()[id].status, 200 + id)
     end
@@ -29,7 +37,9 @@ t.describe("a mock function", function()
       count = count + 1
       return { code = count, stdout = table.concat(argv, "|"), stderr = tostring(node) }
     end)
-    c:program("daemon", function() return { run_ms = math.huge } end)
+    c:program("daemon", function()
+      return { run_ms = math.huge }
+    end)
     c:start()
     for id = 1, 2 do
       local result = t.ok(c:node(id):eval 'return mk.exec.run { "count", "a b", "c" }')
@@ -44,18 +54,26 @@ t.describe("a mock function", function()
       return { stdout = process.env.PREFIX .. process.read_stdin() }
     end)
     c:start()
-    local function cat(opts) return c:node(1):eval("return mk.exec.run({ 'cat' }, ...).stdout", opts) end
+    local function cat(opts)
+      return c:node(1):eval("return mk.exec.run({ 'cat' }, ...).stdout", opts)
+    end
     t.eq(cat { env = { PREFIX = "a=", MOONKEEPER_TERM = "own" }, stdin = "b\0c" }, "a=b\0c")
     t.eq(cat { env = { PREFIX = "no input" } }, "no input")
-    t.eq(c:node(1):eval [[
+    t.eq(
+      c:node(1):eval [[
       local p = mk.exec.spawn({ "cat" }, { env = { PREFIX = "" }, stdin = true, stdout = "capture" })
       p:write "one "
       mk.task.sleep(100)
       p:write "two\n"
       p:close_stdin()
-      return p:read_line()]], "one two")
+      return p:read_line()]],
+      "one two"
+    )
     local first = c:programs("cat")[1]
-    t.eq({ first.env.MOONKEEPER_TERM, first.env.MOONKEEPER_NODE, first.stdin }, { "own", "n1", "b\0c" })
+    t.eq(
+      { first.env.MOONKEEPER_TERM, first.env.MOONKEEPER_NODE, first.stdin },
+      { "own", "n1", "b\0c" }
+    )
   end)
 
   t.it("keeps running after its caller crashes", function()
@@ -71,7 +89,9 @@ t.describe("a mock function", function()
     c:start()
     t.eq((c:node(1):eval 'return mk.exec.run { "halt" }'), nil)
     t.eq((c:node(2):eval 'return mk.http.get "http://halt.example/"'), nil)
-    c:run_until(function() return finished == 2 end, 1000)
+    c:run_until(function()
+      return finished == 2
+    end, 1000)
     t.eq(c:programs()[1].signal, "KILL")
   end)
 
@@ -103,7 +123,9 @@ t.it("a network preset sets the latency unless latency_ms is given", function()
     c:start()
     local leader = c:wait_leader()
     local start_ms = c:now_ms()
-    for _ = 1, 20 do t.ok(leader:query("kv", "get", { key = "a" })) end
+    for _ = 1, 20 do
+      t.ok(leader:query("kv", "get", { key = "a" }))
+    end
     return (c:now_ms() - start_ms) / 20
   end
   local cloud_ms = round_trip_ms { network = "cloud" }
@@ -112,5 +134,8 @@ t.it("a network preset sets the latency unless latency_ms is given", function()
   t.ge(round_trip_ms { network = "wan" }, 20)
   t.lt(round_trip_ms { network = "wan", latency_ms = 1 }, 20)
   t.lt(round_trip_ms { network = "lan" }, 20)
-  t.match(select(2, pcall(t.cluster, { network = "moon" })), 'network must be "lan", "cloud" or "wan"')
+  t.match(
+    select(2, pcall(t.cluster, { network = "moon" })),
+    'network must be "lan", "cloud" or "wan"'
+  )
 end, { modes = { "sim" } })

@@ -7,7 +7,10 @@ t.requires "sim"
 
 local check = modules.check
 
-check("cron.spans", "merges intervals", [=[
+check(
+  "cron.spans",
+  "merges intervals",
+  [=[
 > list = {} m.add(list, 5, 7) m.add(list, 1, 2) return list
 {{from_ms=1 to_ms=2} {from_ms=5 to_ms=7}}
 > m.has(list, 5), m.has(list, 7), m.has(list, 8)
@@ -16,9 +19,13 @@ false true false
 {{from_ms=1 to_ms=7}}
 > for i = 1, 50 do m.add(list, 100 * i, 100 * i + (i == 7 and 90 or 1)) end return #list, list[8], list[9]
 50 {from_ms=700 to_ms=801} {from_ms=900 to_ms=901}
-]=])
+]=]
+)
 
-check("cron.plan", "applies the catch-up policies", [=[
+check(
+  "cron.plan",
+  "applies the catch-up policies",
+  [=[
 > function decide(missed, slots, pause)
 >>   local decided = m.decide({ missed = missed, window_ms = 10 }, { slots = slots, after_ms = 0 },
 >>     { ms = 100, pause = pause, processed = { { from_ms = 49, to_ms = 50 } } })
@@ -43,9 +50,13 @@ check("cron.plan", "applies the catch-up policies", [=[
 {after_ms=55 omitted=5 slots={65 75}}
 > m.due({ next = function() end }, 0, 1, 5)
 {after_ms=0 omitted=0 slots={}}
-]=])
+]=]
+)
 
-check("cron.monitor", "derives problems from the record of a job", [=[
+check(
+  "cron.monitor",
+  "derives problems from the record of a job",
+  [=[
 > node.unstable = { job = { is_eligible = function() return true end } }
 >> function causes(record)
 >>   record.counts, record.running, record.queued = {}, 0, record.queued or 0
@@ -72,9 +83,13 @@ check("cron.monitor", "derives problems from the record of a job", [=[
 {{error job j did not succeed on n1 (timeout): slow}}
 > causes { failure = { outcome = "killed", node = "n1", error = "due" } }
 {{warning job j did not succeed on n1 (killed): due}}
-]=])
+]=]
+)
 
-check("backup.monitor", "reports a leader that takes no backups", [=[
+check(
+  "backup.monitor",
+  "reports a leader that takes no backups",
+  [=[
 > m.start("last", mk.cron.parse "* * * * *") return node.check()
 {backup={after_ms=5000 cause=the leader n2 is not taking backups remedy=Check that the leader runs this
     application, and see its log}}
@@ -86,7 +101,8 @@ check("backup.monitor", "reports a leader that takes no backups", [=[
 {}
 > function node.kv.get() return nil, {} end return node.check()
 nil
-]=])
+]=]
+)
 
 t.describe("mk.jobs", function()
   -- Returns a machine with the serial kind j, and functions for its commands and queries.
@@ -96,14 +112,34 @@ t.describe("mk.jobs", function()
       args.queue = "q"
       return t.ok(m[method](m, name, args))
     end
-    send("propose", "define", { limits = { history_bytes = 1 << 20, failed_history_bytes = 1 << 20 },
-      kinds = { j = { policy = { overlap = overlap, retries = 1, retry_ms = 0, backoff = "constant",
-        history = 9, max_queued = 2, failing_after = 2 } } } })
-    function jobs.kind() return send("query", "kind", { kind = "j" }).kind end
-    function jobs.get(slot) return send("query", "run", { id = "j/" .. slot }) end
+    send("propose", "define", {
+      limits = { history_bytes = 1 << 20, failed_history_bytes = 1 << 20 },
+      kinds = {
+        j = {
+          policy = {
+            overlap = overlap,
+            retries = 1,
+            retry_ms = 0,
+            backoff = "constant",
+            history = 9,
+            max_queued = 2,
+            failing_after = 2,
+          },
+        },
+      },
+    })
+    function jobs.kind()
+      return send("query", "kind", { kind = "j" }).kind
+    end
+    function jobs.get(slot)
+      return send("query", "run", { id = "j/" .. slot })
+    end
     function jobs.add(slot)
-      send("propose", "advance", { kind = "j", version = jobs.kind().cursor_version,
-        slots = { { slot = tostring(slot), slot_ms = slot, action = "start" } } })
+      send("propose", "advance", {
+        kind = "j",
+        version = jobs.kind().cursor_version,
+        slots = { { slot = tostring(slot), slot_ms = slot, action = "start" } },
+      })
       return jobs.get(slot).state
     end
     function jobs.exchange(args)
@@ -113,7 +149,8 @@ t.describe("mk.jobs", function()
     -- Returns the token, or nil if nothing was claimed.
     function jobs.claim(version)
       local wanted = { class = send("query", "poll", {}).classes[1].key, count = 1, lease = 7 }
-      local reply = jobs.exchange { version = version or jobs.exchange({}).version, wanted = { wanted } }
+      local reply =
+        jobs.exchange { version = version or jobs.exchange({}).version, wanted = { wanted } }
       return reply.claimed and reply.version
     end
     function jobs.report(slot, token, result)
@@ -133,7 +170,12 @@ t.describe("mk.jobs", function()
   t.it("skips a slot beyond max_queued, and rejects an outdated cursor", function()
     local m <close>, jobs = open "queue"
     t.eq({ jobs.add(1), jobs.add(2), jobs.add(3) }, { "queued", "queued", "skipped" })
-    m:rejects("conflict", "cursor of j has changed", "advance", { queue = "q", kind = "j", version = 0 })
+    m:rejects(
+      "conflict",
+      "cursor of j has changed",
+      "advance",
+      { queue = "q", kind = "j", version = 0 }
+    )
   end)
 
   t.it("takes back an unanswered claim, and ignores a delayed one", function()
@@ -156,7 +198,11 @@ t.describe("mk.jobs", function()
   -- The expected state, attempts and failures of a run that has a successor, and of the latest run.
   local LATE_RESULTS = {
     { { outcome = "ok" }, { "ok", 2, 1 }, { "ok", 2, 1 } },
-    { { outcome = "interrupted", is_planned = true }, { "interrupted", 2, 2 }, { "interrupted", 2, 2 } },
+    {
+      { outcome = "interrupted", is_planned = true },
+      { "interrupted", 2, 2 },
+      { "interrupted", 2, 2 },
+    },
     { { outcome = "unstarted" }, { "interrupted", 2, 2 }, { "interrupted", 2, 2 } },
   }
   for _, case in ipairs(LATE_RESULTS) do
@@ -166,12 +212,16 @@ t.describe("mk.jobs", function()
       local tokens = {}
       for slot = 1, 2 do
         jobs.add(slot)
-        for _ = 1, 2 do tokens[slot] = jobs.lose(slot) end
+        for _ = 1, 2 do
+          tokens[slot] = jobs.lose(slot)
+        end
       end
       t.eq(jobs.report(1, tokens[1], result), superseded)
       t.eq({ jobs.kind().last.slot_ms, jobs.kind().failure.id }, { 2, "j/2" })
       t.eq(jobs.report(2, tokens[2] + 1, result), { "interrupted", 2, 2 })
-      for _ = 1, 2 do t.eq(jobs.report(2, tokens[2], result), latest) end
+      for _ = 1, 2 do
+        t.eq(jobs.report(2, tokens[2], result), latest)
+      end
     end)
   end
 end)

@@ -8,7 +8,10 @@ t.requires "sim"
 
 local check = modules.check
 
-check("notify.backoff", "continues the retry state of an earlier leader", [=[
+check(
+  "notify.backoff",
+  "continues the retry state of an earlier leader",
+  [=[
 > function resume(record)
 >>   node.keys.key = record
 >>   b = m.new({}, { retry_ms = 100, retry_max_ms = 800, give_up_ms = 5000 }, "key", "process")
@@ -32,9 +35,13 @@ stopped
 waiting
 > b:begin "b" b:reset() b:close() return node.keys.key.state, b.pause_ms
 trying 100
-]=])
+]=]
+)
 
-check("notify.events", "classifies and describes events", [=[
+check(
+  "notify.events",
+  "classifies and describes events",
+  [=[
 > function health(fields)
 >>   fields.name, fields.severity = "health_change", fields.severity or "critical"
 >>   return fields
@@ -60,9 +67,13 @@ true false
 false false
 > m.is_duplicate(event("n1", 0, "other"), event("n2", 0, "other"), 5)
 false
-]=])
+]=]
+)
 
-check("notify.outbox", "caches valid events, limits their rate and trims them", [=[
+check(
+  "notify.outbox",
+  "caches valid events, limits their rate and trims them",
+  [=[
 > box = m.new({ token = 1, term = 2 }, { give_up_ms = 100, rate_limit = 1, window_ms = 50, keep = 1 },
 >>   { events = "e/", trimmed = "trimmed", attempt = "attempt" })
 >> function node.kv.txn(ops)
@@ -119,9 +130,13 @@ nil 40
 >> box:trim(select(2, box:sorted()))
 >> return last_ops[1].value, follow()
 {index=8 term=1} false {} {e/e@10}
-]=])
+]=]
+)
 
-check("notify.forward", "encodes any change, and resumes a batch after a failure", [=[
+check(
+  "notify.forward",
+  "encodes any change, and resumes a batch after a failure",
+  [=[
 > function node.kv.subscribe(_, _, fn) deliver = fn end
 >> node.kv.retry, node.http, replies = tostring, {}, {}
 >> function node.http.post(_, request)
@@ -151,9 +166,13 @@ nil 0 {{changes={{id=c1 key_base64=YS// type=set value_msgpack=xAH/} {error=too 
 the receiver did not accept c3: status 503 dead c2
 > send(first, second)
 nil 5000 {{count=4 details={index=3 name=f prefix=a/} event=gap id=c3 text=changes dropped under a/: 4}}
-]=])
+]=]
+)
 
-check("notify.dead_letters", "omits large changes", [=[
+check(
+  "notify.dead_letters",
+  "omits large changes",
+  [=[
 > function node.kv.txn() return {} end
 >> letters = m.new { prefix = "p", dead_letters = 9 }
 >> function add(changes)
@@ -165,9 +184,13 @@ check("notify.dead_letters", "omits large changes", [=[
 {changes=[1] id=a reason=refused rejected_ms=1000000}
 > add { ("x"):rep(16384) }
 {changes_omitted=true id=a reason=refused rejected_ms=1000000}
-]=])
+]=]
+)
 
-check("service.address", "normalizes addresses", [=[
+check(
+  "service.address",
+  "normalizes addresses",
+  [=[
 > m.parse "10.0.0.1/32"
 {cidr=10.0.0.1/32 ip=10.0.0.1 is_ipv6=false}
 > m.parse "2001:DB8:0:0:1:0:0:1/128"
@@ -190,9 +213,13 @@ nil nil nil
 '10.0.0.1/33' needs a prefix length from 1 to 32, as in 10.0.0.1/24
 > m.find_error "fe80::1/0"
 'fe80::1/0' needs a prefix length from 1 to 128, as in fe80::1/64
-]=])
+]=]
+)
 
-check("service.check", "rejects a peer address, a link without carrier and a failing service", [=[
+check(
+  "service.check",
+  "rejects a peer address, a link without carrier and a failing service",
+  [=[
 > node.exec, node.http, link = {}, {}, "<UP,LOWER_UP>"
 >> function node.http.get() return response, { code = "timeout" } end
 >> function node.exec.run(argv)
@@ -225,15 +252,27 @@ nil the link of eth0 is down
 nil `ip -oneline link show dev eth0` timed out
 > result = { signal = "KILL" } return run()
 nil `ip -oneline link show dev eth0` failed with SIGKILL
-]=])
+]=]
+)
 
 t.it("service.probe omits the output of a check if the configuration has references", function()
   local node = modules.new_node()
-  node.exec = { run = function() return { code = 1, tail = "wrong password hunter2" } end }
+  node.exec = {
+    run = function()
+      return { code = 1, tail = "wrong password hunter2" }
+    end,
+  }
   local run = fakes.require("service.command", { moonkeeper = node })
   local m = fakes.require("service.probe", { moonkeeper = node, ["service.command"] = run })
   for has_secrets, ending in pairs { [false] = ": wrong password hunter2", [true] = "" } do
-    node.unstable = { config = { conceal = tostring, has_secrets = function() return has_secrets end } }
+    node.unstable = {
+      config = {
+        conceal = tostring,
+        has_secrets = function()
+          return has_secrets
+        end,
+      },
+    }
     local _, reason = m.run { check = { argv = { "probe" } } }
     t.eq(reason, "`probe` failed with exit status 1" .. ending)
   end
@@ -245,9 +284,15 @@ t.describe("notify.collector", function()
   local function start_collector()
     local node, hooks, start_ms = modules.new_node(), {}, mk.time.now_ms()
     node.http, node.posts, node.http_status = {}, {}, 500
-    function node.time.now_ms() return mk.time.now_ms() - start_ms end
-    function node.on(name, fn) hooks[name] = fn end
-    function node.raft.is_leader() return true end
+    function node.time.now_ms()
+      return mk.time.now_ms() - start_ms
+    end
+    function node.on(name, fn)
+      hooks[name] = fn
+    end
+    function node.raft.is_leader()
+      return true
+    end
     function node.http.post(_, request)
       t.eq(request.headers.authorization, "secret")
       table.insert(node.posts, node.time.now_ms())
@@ -260,55 +305,84 @@ t.describe("notify.collector", function()
       mk.task.sleep(wait_ms or 10)
     end
     fakes.require("notify.collector", { moonkeeper = node }).start({
-      prefix = "notify", url = "u", headers = { authorization = "secret" }, retry_ms = 100,
-        retry_max_ms = 300,
-      window_ms = 5000, events = { "leader_elected", "member_added", "health_change", "quorum_lost" },
+      prefix = "notify",
+      url = "u",
+      headers = { authorization = "secret" },
+      retry_ms = 100,
+      retry_max_ms = 300,
+      window_ms = 5000,
+      events = { "leader_elected", "member_added", "health_change", "quorum_lost" },
     }, { events = "e/", trimmed = "trimmed" })
     return node
   end
 
   local function recorded(node)
     local states = {}
-    for i, item in ipairs(node.kv.list "e/") do states[i] = item.value.id .. " " .. item.value.state end
+    for i, item in ipairs(node.kv.list "e/") do
+      states[i] = item.value.id .. " " .. item.value.state
+    end
     return states
   end
 
   t.it("does not record an event again after it was trimmed", function()
     local node = start_collector()
     node.keys.trimmed = { term = 5, index = 50 }
-    for term = 5, 6 do node.fire("leader_elected", { term = term }) end
-    for index = 50, 51 do node.fire("member_added", { term = 6, index = index }) end
+    for term = 5, 6 do
+      node.fire("leader_elected", { term = term })
+    end
+    for index = 50, 51 do
+      node.fire("member_added", { term = 6, index = index })
+    end
     node.fire("health_change", { term = 1 })
-    t.eq(recorded(node), { "health_change-1-n1-40-1 pending", "leader_elected-6 pending",
-      "member_added-51 pending" })
+    t.eq(
+      recorded(node),
+      { "health_change-1-n1-40-1 pending", "leader_elected-6 pending", "member_added-51 pending" }
+    )
   end)
 
   t.it("retries a write until it succeeds or conflicts", function()
     local node, codes = start_collector(), { "timeout", "timeout", "conflict", "unused" }
-    function node.kv.set() return nil, { code = table.remove(codes, 1) } end
+    function node.kv.set()
+      return nil, { code = table.remove(codes, 1) }
+    end
     node.fire("leader_elected", { term = 1 }, 150)
     t.eq(#codes, 2)
     mk.task.sleep(1000)
     t.eq(codes, { "unused" })
   end)
 
-  t.it("delivers an urgent event directly until the node is ready, and at most once per window", function()
-    local node = start_collector()
-    node.fire("quorum_lost", { term = 1 }, 700)
-    node.status = { ready = true }
-    mk.task.sleep(300)
-    node.http_status = 200
-    for _ = 1, 3 do node.fire("quorum_lost", { term = 2 }, 3000) end
-    t.eq(node.posts, { 0, 100, 300, 600, 1000, 7000 })
-    t.eq(recorded(node), { "quorum_lost-1-n1-0 pending", "quorum_lost-2-n1-1000 accepted",
-      "quorum_lost-2-n1-4000 pending", "quorum_lost-2-n1-7000 accepted" })
-  end)
+  t.it(
+    "delivers an urgent event directly until the node is ready, and at most once per window",
+    function()
+      local node = start_collector()
+      node.fire("quorum_lost", { term = 1 }, 700)
+      node.status = { ready = true }
+      mk.task.sleep(300)
+      node.http_status = 200
+      for _ = 1, 3 do
+        node.fire("quorum_lost", { term = 2 }, 3000)
+      end
+      t.eq(node.posts, { 0, 100, 300, 600, 1000, 7000 })
+      t.eq(recorded(node), {
+        "quorum_lost-1-n1-0 pending",
+        "quorum_lost-2-n1-1000 accepted",
+        "quorum_lost-2-n1-4000 pending",
+        "quorum_lost-2-n1-7000 accepted",
+      })
+    end
+  )
 end)
 
 t.it("notify.outbox retries a commit until it succeeds or conflicts", function()
   local node, codes, checks = modules.new_node(), { "timeout", "conflict" }, 0
-  function node.kv.txn() return nil, { code = table.remove(codes, 1) } end
-  local lead = { check = function() checks = checks + 1 end }
+  function node.kv.txn()
+    return nil, { code = table.remove(codes, 1) }
+  end
+  local lead = {
+    check = function()
+      checks = checks + 1
+    end,
+  }
   local outbox = fakes.require("notify.outbox", { moonkeeper = node }).new(lead, {}, {})
   local start_ms = mk.time.now_ms()
   t.eq({ outbox:commit {}, checks, mk.time.now_ms() - start_ms }, { false, 2, 200 })

@@ -6,8 +6,11 @@ local t = require "moonkeeper.test"
 t.requires "sim"
 
 local SCRIPT = "tests/scenarios/scripts/deployed"
-local OLD_SCRIPT = { path = "app/init.lua", config = {},
-  files = { ["app/init.lua"] = "require('moonkeeper').kv.set('has_run', true)" } }
+local OLD_SCRIPT = {
+  path = "app/init.lua",
+  config = {},
+  files = { ["app/init.lua"] = "require('moonkeeper').kv.set('has_run', true)" },
+}
 
 local function worker(fields)
   fields.name, fields.argv = "w", { "work" }
@@ -19,26 +22,41 @@ end
 local function start(bundle, trial_ms, n)
   local source = t.ok(core.request("read_source", "lua/moonkeeper/machines/apps.sm.lua"))
     :gsub("\n  version = %d+,", "\n  version = 1,")
-    :gsub("return { version = number, id = id }", "if not args.trial_ms then finish(st, name) end %0")
+    :gsub(
+      "return { version = number, id = id }",
+      "if not args.trial_ms then finish(st, name) end %0"
+    )
   local c = t.cluster { n = n or 1 }
   c:allow_errors()
   c:program("work", { run_ms = math.huge })
   c:start()
   local node = c:wait_leader()
-  t.ok(node:eval([[local mk = require "moonkeeper"
+  t.ok(node:eval(
+    [[local mk = require "moonkeeper"
     assert(mk.fs.write("/secret", "sesame"))
-    return require("moonkeeper.core").request("load", ..., {})]], (source)))
-  t.ok(c:propose("mk.apps", "deploy", { name = "app", bundle = mk.msgpack.encode(bundle), hash = "h",
-    origin = bundle.path, trial_ms = trial_ms }))
+    return require("moonkeeper.core").request("load", ..., {})]],
+    source
+  ))
+  t.ok(c:propose("mk.apps", "deploy", {
+    name = "app",
+    bundle = mk.msgpack.encode(bundle),
+    hash = "h",
+    origin = bundle.path,
+    trial_ms = trial_ms,
+  }))
   c:run_for(3000)
   return c, node
 end
 
-local function has_run(c) return t.ok(c:query("kv", "get", { key = "has_run" })).value == true end
+local function has_run(c)
+  return t.ok(c:query("kv", "get", { key = "has_run" })).value == true
+end
 
 local function state_of(status)
   for _, app in ipairs(status.apps) do
-    if app.app == "app" then return app.state end
+    if app.app == "app" then
+      return app.state
+    end
   end
 end
 
@@ -98,17 +116,24 @@ t.describe("a bundled script from release 0.4 [slow]", function()
     expect_running(c, node)
   end)
 
-  for name, env in pairs { ["without a secret"] = {}, ["with one"] = { A = { from_file = "/secret" } } } do
+  for name, env in pairs {
+    ["without a secret"] = {},
+    ["with one"] = { A = { from_file = "/secret" } },
+  } do
     t.it("waits if it has a removed setting, " .. name, function()
       local c <close>, node = start(worker { sticky = true, env = env })
       local cause = "workers%[1%].sticky has been removed.*bundled:leader"
       expect_waiting(node, cause, "moonkeeper apps deploy app bundled:worker %-%-config FILE")
       local failing = worker { restart_ms = 1, env = env }
-      t.match(select(2, c:deploy("app", "bundled:worker", { config = failing.config })).message,
-        "restart_ms has been removed")
+      t.match(
+        select(2, c:deploy("app", "bundled:worker", { config = failing.config })).message,
+        "restart_ms has been removed"
+      )
       c:run_for(1000)
       expect_waiting(node, cause)
-      t.ok(c:deploy("app", "bundled:worker", { config = worker({ env = env }).config, trial_ms = 0 }))
+      t.ok(
+        c:deploy("app", "bundled:worker", { config = worker({ env = env }).config, trial_ms = 0 })
+      )
       expect_running(c, node)
     end)
   end

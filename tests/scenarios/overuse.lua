@@ -11,11 +11,15 @@ local function start(config, n)
   return c
 end
 
-local function generation(c) return t.ok(c:node(1):status()).apps[1].generation end
+local function generation(c)
+  return t.ok(c:node(1):status()).apps[1].generation
+end
 
 local function find_cause(c, code)
   for _, problem in ipairs(t.ok(c:node(1):status()).problems) do
-    if problem.code == code then return problem.cause end
+    if problem.code == code then
+      return problem.cause
+    end
   end
 end
 
@@ -37,8 +41,10 @@ end, { timeout_ms = 200000 })
 t.it("the console cannot fail an app", function()
   local c <close> = start { way = "writing" }
   for _ = 1, 4 do
-    local reply = t.ok(c:node(1):eval [[
-      return require("moonkeeper.core").request("app_console", "n1", "spinner", "while true do end", 5000)]])
+    local reply = t.ok(
+      c:node(1):eval [[
+      return require("moonkeeper.core").request("app_console", "n1", "spinner", "while true do end", 5000)]]
+    )
     t.match(reply.error, "CPU time limit")
   end
   c:run_for(2000)
@@ -55,8 +61,10 @@ end)
 
 t.it("the console cannot make an app busy [slow]", function()
   local c <close> = start { way = "writing" }
-  local reply = t.ok(c:node(1):eval [[
-    return require("moonkeeper.core").request("app_console", "n1", "spinner", "poll(26000)", 20000)]])
+  local reply = t.ok(
+    c:node(1):eval [[
+    return require("moonkeeper.core").request("app_console", "n1", "spinner", "poll(26000)", 20000)]]
+  )
   t.eq(reply.error, nil)
   c:run_for(1000)
   t.eq(find_cause(c, "app_busy"), nil)

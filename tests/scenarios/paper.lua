@@ -16,7 +16,9 @@ local function elect(c, id)
   only_candidate(c, id)
   local node, next_ms = c:node(id), c:now_ms()
   c:run_until(function()
-    if node:role() == "leader" then return true end
+    if node:role() == "leader" then
+      return true
+    end
     if c:now_ms() >= next_ms then
       node:campaign()
       next_ms = c:now_ms() + 900
@@ -26,8 +28,9 @@ local function elect(c, id)
 end
 
 local function wait_for_all(c, index, count)
-  c:run_until(function() return lab.committed(c, index) >= count end, 20000,
-    ("entry %d on %d nodes"):format(index, count))
+  c:run_until(function()
+    return lab.committed(c, index) >= count
+  end, 20000, ("entry %d on %d nodes"):format(index, count))
 end
 
 -- Commits a value on `count` nodes under leader `id`. A node that refused to grant its vote can depose the
@@ -38,11 +41,16 @@ local function commit(c, id, value, count)
     t.lt(c:now_ms(), give_up_ms, "n" .. id .. " remains leader long enough to commit")
     local node = elect(c, id)
     local index, _, term = node:submit(value)
-    if not index then c:run_for(10) end -- A new leader does not accept commands at once.
-    local done = index and c:run_until(function()
-      if lab.committed(c, index) >= count then return "committed" end
-      return node:term() ~= term and "deposed"
-    end, 20000, ("entry %d on %d nodes"):format(index, count))
+    if not index then
+      c:run_for(10)
+    end -- A new leader does not accept commands at once.
+    local done = index
+      and c:run_until(function()
+        if lab.committed(c, index) >= count then
+          return "committed"
+        end
+        return node:term() ~= term and "deposed"
+      end, 20000, ("entry %d on %d nodes"):format(index, count))
   until done == "committed"
 end
 
@@ -58,8 +66,13 @@ t.describe("Figure 7", function()
   }
 
   t.it("all follower logs match the leader's after one proposal", function(mode)
-    local c <close> = t.cluster { n = 7, mode = mode, logs = logs, prevote = false,
-      election_ms = { 1000, 2000 } }
+    local c <close> = t.cluster {
+      n = 7,
+      mode = mode,
+      logs = logs,
+      prevote = false,
+      election_ms = { 1000, 2000 },
+    }
     -- Term 7 already had a leader, so advance node 1 to that term before any other voter starts.
     c:start(1)
     c:run_until(function()
@@ -74,10 +87,18 @@ t.describe("Figure 7", function()
     wait_for_all(c, last, 7)
     for at = 1, last do
       local expected = leader:log(at)
-      if logs[1][at] then t.eq(expected.term, logs[1][at]) else t.ge(expected.term, 8) end
-      for id = 2, 7 do t.eq(c:node(id):log(at), expected, ("entry %d of n%d"):format(at, id)) end
+      if logs[1][at] then
+        t.eq(expected.term, logs[1][at])
+      else
+        t.ge(expected.term, 8)
+      end
+      for id = 2, 7 do
+        t.eq(c:node(id):log(at), expected, ("entry %d of n%d"):format(at, id))
+      end
     end
-    for id = 1, 7 do t.eq(c:node(id):last_index(), last) end
+    for id = 1, 7 do
+      t.eq(c:node(id):last_index(), last)
+    end
     c:check()
   end, BOTH)
 end)
@@ -97,7 +118,9 @@ t.describe("Figure 8", function()
     c:partition({ 1, 2 }, { 3, 4, 5 })
     local index, _, term = s1:submit(LARGE)
     t.ok(index, term)
-    c:run_until(function() return c:node(2):last_index() == index end, 5000, "the entry on S2")
+    c:run_until(function()
+      return c:node(2):last_index() == index
+    end, 5000, "the entry on S2")
     c:crash(1)
     return index, term
   end
@@ -106,7 +129,9 @@ t.describe("Figure 8", function()
   local function stage_b(c, index, old_term)
     c:drop(5, nil, 1, { type = "append" })
     local s5 = elect(c, 5)
-    c:run_until(function() return s5:status().disk.queued == 0 end, 5000, "S5 syncs its log")
+    c:run_until(function()
+      return s5:status().disk.queued == 0
+    end, 5000, "S5 syncs its log")
     local term = s5:log(index).term
     t.gt(term, old_term)
     c:crash(5)
@@ -121,11 +146,15 @@ t.describe("Figure 8", function()
     c:cut(1, 4)
     c:restart(1)
     local s1, s3 = elect(c, 1), c:node(3)
-    c:run_until(function() return s3:last_index() == index end, 20000, "the entry on S3")
+    c:run_until(function()
+      return s3:last_index() == index
+    end, 20000, "the entry on S3")
     c:drop(1, 3, 1, { type = "append" })
     c:run_until(function()
       local match = {}
-      for _, peer in ipairs(s1:status().peers) do match[peer.id] = peer.match end
+      for _, peer in ipairs(s1:status().peers) do
+        match[peer.id] = peer.match
+      end
       return match.n3 == index and match.n2 > index
     end, 5000, "S1 receives the acknowledgments")
     c:run_for(500)
@@ -135,8 +164,14 @@ t.describe("Figure 8", function()
   end
 
   local function figure_8()
-    local c = t.cluster { n = 5, prevote = false, check_quorum = false,
-      fast_failover = false, latency_ms = { 100, 100 }, election_ms = { 1000, 2000 } }
+    local c = t.cluster {
+      n = 5,
+      prevote = false,
+      check_quorum = false,
+      fast_failover = false,
+      latency_ms = { 100, 100 },
+      election_ms = { 1000, 2000 },
+    }
     local index, old_term = stage_a(c)
     local s5_term = stage_b(c, index, old_term)
     stage_c(c, index)
@@ -153,7 +188,9 @@ t.describe("Figure 8", function()
     elect(c, 5) -- S3 and S4 can vote for it, S2 refuses
     c:restart(1)
     commit(c, 5, "of S5", 5)
-    for id = 1, 5 do t.eq(c:node(id):log(index).term, s5_term, "the entry's term on n" .. id) end
+    for id = 1, 5 do
+      t.eq(c:node(id):log(index).term, s5_term, "the entry's term on n" .. id)
+    end
     c:check()
   end, SIM)
 
@@ -161,7 +198,9 @@ t.describe("Figure 8", function()
     local c, index, old_term = figure_8()
     local _ <close> = c
     c:drop(1, 3, 0, { type = "append" })
-    c:run_until(function() return c:node(1):commit_index() > index end, 10000, "S1 commits both")
+    c:run_until(function()
+      return c:node(1):commit_index() > index
+    end, 10000, "S1 commits both")
     c:crash(1)
     c:heal()
     only_candidate(c, 5)

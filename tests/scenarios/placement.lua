@@ -14,15 +14,21 @@ local function start(options)
   return c
 end
 
-local function deploy(c, config) t.ok(c:deploy("placed", SCRIPT, { config = config, trial_ms = 1000 })) end
+local function deploy(c, config)
+  t.ok(c:deploy("placed", SCRIPT, { config = config, trial_ms = 1000 }))
+end
 
-local function set(c, key, value) t.ok(c:propose("kv", "set", { key = key, value = value })) end
+local function set(c, key, value)
+  t.ok(c:propose("kv", "set", { key = key, value = value }))
+end
 
 -- Returns the number of running singletons by node, and their total.
 local function count_running(c)
   local counts, total = {}, 0
   for _, run in ipairs(c:programs "work") do
-    if not run.ended_ms then counts[run.node], total = (counts[run.node] or 0) + 1, total + 1 end
+    if not run.ended_ms then
+      counts[run.node], total = (counts[run.node] or 0) + 1, total + 1
+    end
   end
   return counts, total
 end
@@ -38,19 +44,25 @@ end
 -- Returns the nodes on which the singleton has started, in order.
 local function holders(c)
   local ids = {}
-  for i, run in ipairs(c:programs "work") do ids[i] = run.node end
+  for i, run in ipairs(c:programs "work") do
+    ids[i] = run.node
+  end
   return ids
 end
 
 local function longest_gap_ms(c)
   local runs, longest_ms = c:programs "work", 0
-  for i = 2, #runs do longest_ms = math.max(longest_ms, runs[i].started_ms - runs[i - 1].ended_ms) end
+  for i = 2, #runs do
+    longest_ms = math.max(longest_ms, runs[i].started_ms - runs[i - 1].ended_ms)
+  end
   return longest_ms
 end
 
 local function causes(c, id)
   local list = {}
-  for i, problem in ipairs(c:node(id):status().problems) do list[i] = problem.cause end
+  for i, problem in ipairs(c:node(id):status().problems) do
+    list[i] = problem.cause
+  end
   return table.concat(list, "\n")
 end
 
@@ -99,11 +111,15 @@ t.describe("spreading", function()
   t.it("does not wait for a less loaded node that is unhealthy or does not answer", function()
     local c <close> = start { n = 5 }
     t.ok(c:transfer(5))
-    for id = 1, 2 do t.ok(c:set_labels(id, { "a" })) end
+    for id = 1, 2 do
+      t.ok(c:set_labels(id, { "a" }))
+    end
     deploy(c, { count = 2, checks = true, options = { labels = { "a" } } })
     wait_for_all(c, 2)
     t.eq(count_running(c), { 1, 1 })
-    for id = 3, 4 do t.ok(c:set_labels(id, { "a" })) end
+    for id = 3, 4 do
+      t.ok(c:set_labels(id, { "a" }))
+    end
     set(c, "sick/n3", true)
     c:run_for(3000)
     c:pause(4)
@@ -113,24 +129,35 @@ t.describe("spreading", function()
 end)
 
 t.describe("a singleton", function()
-  t.it("runs only where its nodes and labels permit, and is reported if there is no such node", function()
-    local c <close> = start { scripts = { SCRIPT },
-      config = { options = { nodes = { "n1", "n2" }, labels = { "gpu" } } } }
-    t.ok(c:set_labels(3, { "gpu" }))
-    c:run_for(5000)
-    t.match(causes(c, 3), "s1 is not running on any node; on this node, the nodes or labels setting excludes")
-    t.ok(c:set_labels(2, { "gpu" }))
-    c:run_for(1500)
-    t.eq(causes(c, 3), "")
-    t.ok(c:set_labels(1, { "gpu" }))
-    t.ok(c:set_labels(2, {}))
-    c:run_for(500)
-    t.eq(holders(c), { 2, 1 })
-  end, SEEDS)
+  t.it(
+    "runs only where its nodes and labels permit, and is reported if there is no such node",
+    function()
+      local c <close> = start {
+        scripts = { SCRIPT },
+        config = { options = { nodes = { "n1", "n2" }, labels = { "gpu" } } },
+      }
+      t.ok(c:set_labels(3, { "gpu" }))
+      c:run_for(5000)
+      t.match(
+        causes(c, 3),
+        "s1 is not running on any node; on this node, the nodes or labels setting excludes"
+      )
+      t.ok(c:set_labels(2, { "gpu" }))
+      c:run_for(1500)
+      t.eq(causes(c, 3), "")
+      t.ok(c:set_labels(1, { "gpu" }))
+      t.ok(c:set_labels(2, {}))
+      c:run_for(500)
+      t.eq(holders(c), { 2, 1 })
+    end,
+    SEEDS
+  )
 
   t.it("goes to the node with the highest current rank, and is not preempted", function()
     local c <close> = start { n = 4 }
-    for id, rank in ipairs { 5, 9, 7, "broken" } do set(c, "rank/n" .. id, rank) end
+    for id, rank in ipairs { 5, 9, 7, "broken" } do
+      set(c, "rank/n" .. id, rank)
+    end
     deploy(c, { ranks = true })
     set(c, "rank/n1", 20)
     c:run_for(10000)
@@ -216,24 +243,30 @@ t.describe("a redeployment", function()
       deploy(c, { options = { nodes = { "n" .. target } } })
       c:run_for(10000)
       local moves, ids = 0, holders(c)
-      for i = 2, #ids do moves = moves + (ids[i] ~= ids[i - 1] and 1 or 0) end
+      for i = 2, #ids do
+        moves = moves + (ids[i] ~= ids[i - 1] and 1 or 0)
+      end
       t.eq({ moves, count_running(c) }, { ids[1] == target and 0 or 1, { [target] = 1 }, 1 })
     end, SEEDS)
   end
 
-  t.it("hands a singleton over at once if the new version is unhealthy, or if there is none", function()
-    local c <close> = start { scripts = { SCRIPT }, config = { checks = true } }
-    wait_for_all(c, 1)
-    c:run_for(2000)
-    local first = holders(c)[1]
-    set(c, "sick/n" .. first, true)
-    t.ok(c:reload(first, { force = true }))
-    c:run_for(500)
-    t.ok(c:reload(holders(c)[2], { scripts = { "tests/scenarios/scripts/responder.lua" } }))
-    c:run_for(500)
-    t.eq(#holders(c), 3)
-    t.le(longest_gap_ms(c), 200)
-  end, SEEDS)
+  t.it(
+    "hands a singleton over at once if the new version is unhealthy, or if there is none",
+    function()
+      local c <close> = start { scripts = { SCRIPT }, config = { checks = true } }
+      wait_for_all(c, 1)
+      c:run_for(2000)
+      local first = holders(c)[1]
+      set(c, "sick/n" .. first, true)
+      t.ok(c:reload(first, { force = true }))
+      c:run_for(500)
+      t.ok(c:reload(holders(c)[2], { scripts = { "tests/scenarios/scripts/responder.lua" } }))
+      c:run_for(500)
+      t.eq(#holders(c), 3)
+      t.le(longest_gap_ms(c), 200)
+    end,
+    SEEDS
+  )
 
   t.it("delays the other nodes by at most 5 s if the new version lacks the singleton", function()
     local c <close> = start { scripts = { SCRIPT } }
@@ -298,12 +331,14 @@ t.describe("drain", function()
   end
 
   t.it("does not rely on a leader that has begun to shut down", function()
-    local c <close> = start { scripts = { SCRIPT }, config = { options = { nodes = { "n1", "n3" } } } }
+    local c <close> =
+      start { scripts = { SCRIPT }, config = { options = { nodes = { "n1", "n3" } } } }
     c:program("slow", { stop_ms = 10000 })
     c:run_for(1000)
     request_move(c, "n1")
     t.ok(c:transfer(3))
-    c:node(3):eval "mk.while_leader('slow', function() mk.exec.run({ 'slow' }, { stop_ms = 2e4 }) end, \z
+    c:node(3)
+      :eval "mk.while_leader('slow', function() mk.exec.run({ 'slow' }, { stop_ms = 2e4 }) end, \z
       { grace_ms = 20000 }) and true"
     c:run_for(500)
     c:stop(3, { wait = false })
@@ -319,25 +354,36 @@ t.describe("drain", function()
     t.ok(c:drain(1))
   end, SEEDS)
 
-  t.it("does not rely on a successor that has just failed a check, or on which the function fails", function()
-    local c <close> = start { scripts = { SCRIPT },
-      config = { checks = true, options = { fall = 100, prefer = { "n1" }, nodes = { "n1", "n2" } } } }
-    c:allow_errors "planned failure"
-    c:run_for(3000)
-    set(c, "sick/n2", true)
-    c:run_for(1100)
-    t.match(obstacles(c, 1, 3000), "waiting for another healthy")
-    set(c, "fails/n2", true)
-    set(c, "sick/n2", false)
-    t.err("rejected", c:drain(1, 10000))
-    t.eq(holders(c), { 1, 2, 1 })
-  end, SEEDS)
+  t.it(
+    "does not rely on a successor that has just failed a check, or on which the function fails",
+    function()
+      local c <close> = start {
+        scripts = { SCRIPT },
+        config = {
+          checks = true,
+          options = { fall = 100, prefer = { "n1" }, nodes = { "n1", "n2" } },
+        },
+      }
+      c:allow_errors "planned failure"
+      c:run_for(3000)
+      set(c, "sick/n2", true)
+      c:run_for(1100)
+      t.match(obstacles(c, 1, 3000), "waiting for another healthy")
+      set(c, "fails/n2", true)
+      set(c, "sick/n2", false)
+      t.err("rejected", c:drain(1, 10000))
+      t.eq(holders(c), { 1, 2, 1 })
+    end,
+    SEEDS
+  )
 
   t.it("keeps the leadership on the only node that has some leader-only work", function()
     local c <close> = start()
     t.ok(c:transfer(1))
-    t.ok(c:reload(1, { scripts = { "tests/scenarios/scripts/configured_source.lua" },
-      config = { source = "mk.while_leader('work', function() mk.task.event():wait() end)" } }))
+    t.ok(c:reload(1, {
+      scripts = { "tests/scenarios/scripts/configured_source.lua" },
+      config = { source = "mk.while_leader('work', function() mk.task.event():wait() end)" },
+    }))
     c:run_for(500)
     t.match(obstacles(c, 1, 3000), "^n1 is still the leader; no other voter runs ")
   end, SEEDS)
@@ -351,13 +397,20 @@ t.describe("drain", function()
   end, SEEDS)
 
   t.it("respects labels and spreads the moved singletons in a cluster of 32 [slow]", function()
-    local c <close> = start { n = 32, scripts = { SCRIPT },
-      config = { count = 32, options = { labels = { "even" } } } }
+    local c <close> = start {
+      n = 32,
+      scripts = { SCRIPT },
+      config = { count = 32, options = { labels = { "even" } } },
+    }
     c:run_for(500)
-    for id = 2, 32, 2 do t.ok(c:set_labels(id, { "even" })) end
+    for id = 2, 32, 2 do
+      t.ok(c:set_labels(id, { "even" }))
+    end
     local before, busiest = wait_for_all(c, 32), 2
     for id, count in pairs(before) do
-      if count > (before[busiest] or 0) then busiest = id end
+      if count > (before[busiest] or 0) then
+        busiest = id
+      end
     end
     t.ok(c:transfer(busiest))
     t.ok(c:drain(busiest))

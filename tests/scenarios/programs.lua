@@ -36,7 +36,9 @@ t.describe("a worker on the leader", function()
         moves = c:transfer(run.node % 3 + 1) and true -- may fail if the target just restarted
       end
       wait_worker(c, moves and run.node)
-      if undo then undo(c, run.node) end
+      if undo then
+        undo(c, run.node)
+      end
     end
     t.ge(#c:check_no_overlap { program = "worker" }, 10)
   end, { modes = { "sim" }, seeds = 20, timeout_ms = 600000 })
@@ -71,7 +73,9 @@ t.describe("a worker on the leader", function()
     local c <close> = cluster()
     c:program("worker", { run_ms = { 100, 200 }, code = 3, stdout = "hello\n" })
     c:start()
-    c:run_until(function() return #c:programs("worker") >= 4 end, 10000, "four runs")
+    c:run_until(function()
+      return #c:programs("worker") >= 4
+    end, 10000, "four runs")
     t.eq(c:programs("worker")[1].code, 3)
     c:check_no_overlap { program = "worker" }
   end, { modes = { "sim" } })
@@ -79,25 +83,41 @@ end)
 
 t.describe("a process started by a deferred function in while_leader", function()
   for what, fault in pairs {
-    ["leadership transfer"] = function(c) t.ok(c:transfer()) end,
-    ["graceful shutdown"] = function(c, id) c:stop(id) end,
-    ["lease loss"] = function(c, id) c:isolate(id) end,
+    ["leadership transfer"] = function(c)
+      t.ok(c:transfer())
+    end,
+    ["graceful shutdown"] = function(c, id)
+      c:stop(id)
+    end,
+    ["lease loss"] = function(c, id)
+      c:isolate(id)
+    end,
     ["reload"] = function(c, id)
       t.eq(t.ok(c:reload(id, { force = true }))[1].outcome, "reloaded")
     end,
   } do
     t.it("exits before the next run starts: " .. what, function(mode)
-      local c <close> = t.cluster { mode = mode, scripts = { "tests/scenarios/scripts/registration.lua" },
-        election_ms = { 150, 170 }, heartbeat_ms = 50 }
+      local c <close> = t.cluster {
+        mode = mode,
+        scripts = { "tests/scenarios/scripts/registration.lua" },
+        election_ms = { 150, 170 },
+        heartbeat_ms = 50,
+      }
       c:program("registry", { run_ms = { 1, 3 } })
       c:http_server("http://registry.example/")
       c:start()
       local leader = c:wait_leader()
-      local function runs() return c:programs "registry" end
-      c:run_until(function() return runs()[1] and runs()[1].ended_ms end, 5000, "the leader registers")
+      local function runs()
+        return c:programs "registry"
+      end
+      c:run_until(function()
+        return runs()[1] and runs()[1].ended_ms
+      end, 5000, "the leader registers")
       local since = c:now_ms()
       fault(c, leader.id)
-      c:run_until(function() return #runs() == 3 and runs()[3].ended_ms end, 5000, "the next one registers")
+      c:run_until(function()
+        return #runs() == 3 and runs()[3].ended_ms
+      end, 5000, "the next one registers")
       t.eq({ runs()[2].node, runs()[2].arguments, runs()[2].code }, { leader.id, "del", 0 })
       t.le(runs()[2].ended_ms, runs()[3].started_ms)
       t.lt(runs()[3].ended_ms - since, 1000)
@@ -106,16 +126,23 @@ t.describe("a process started by a deferred function in while_leader", function(
   end
 end)
 
-t.it("a program that is slow to stop does not make the loss of leadership a script error", function(mode)
-  local c <close> = t.cluster { mode = mode, scripts = { "bundled:leader" },
-    config = { programs = { { name = "worker", argv = { "worker" } } } } }
-  c:program("worker", { stop_ms = 200 })
-  c:start()
-  local first = wait_worker(c)
-  c:isolate(first.node)
-  wait_worker(c, first.node)
-  t.eq(c:events { name = "error" }, {})
-end, { modes = { "sim" } })
+t.it(
+  "a program that is slow to stop does not make the loss of leadership a script error",
+  function(mode)
+    local c <close> = t.cluster {
+      mode = mode,
+      scripts = { "bundled:leader" },
+      config = { programs = { { name = "worker", argv = { "worker" } } } },
+    }
+    c:program("worker", { stop_ms = 200 })
+    c:start()
+    local first = wait_worker(c)
+    c:isolate(first.node)
+    wait_worker(c, first.node)
+    t.eq(c:events { name = "error" }, {})
+  end,
+  { modes = { "sim" } }
+)
 
 t.describe("mk.exec.run in simulation", function()
   t.it("returns the configured result, and fails for a program that is not defined", function()
@@ -124,12 +151,20 @@ t.describe("mk.exec.run in simulation", function()
     c:program("hang", { stop_ms = 10 })
     c:start()
     local node = c:wait_leader()
-    t.eq(node:eval [[ local r = mk.exec.run { "greet", "me" }
-      return { r.code, r.stdout, r.stderr, r.timed_out } ]], { 2, "hello", "oh", false })
-    t.eq(node:eval [[ local r = mk.exec.run({ "hang" }, { timeout_ms = 100 })
-      return { r.code, r.timed_out } ]], { 0, true })
-    t.match(node:eval [[ return tostring(select(2, mk.exec.run { "nothing" })) ]],
-      "cannot run nothing: the scenario has no such program")
+    t.eq(
+      node:eval [[ local r = mk.exec.run { "greet", "me" }
+      return { r.code, r.stdout, r.stderr, r.timed_out } ]],
+      { 2, "hello", "oh", false }
+    )
+    t.eq(
+      node:eval [[ local r = mk.exec.run({ "hang" }, { timeout_ms = 100 })
+      return { r.code, r.timed_out } ]],
+      { 0, true }
+    )
+    t.match(
+      node:eval [[ return tostring(select(2, mk.exec.run { "nothing" })) ]],
+      "cannot run nothing: the scenario has no such program"
+    )
     t.eq(c:programs("greet")[1].arguments, "me")
   end, { modes = { "sim" } })
 
@@ -139,15 +174,23 @@ t.describe("mk.exec.run in simulation", function()
     c:start()
     local node = c:wait_leader()
     t.eq(node:eval [[ return { os.execute "ls | wc -l" } ]], { nil, "exit", 2 })
-    t.eq(node:eval [[ local f = io.popen "ls | wc -l"
-      return { f:read("n"), f:read("a"), f:close() } ]], { 3, " files\nin all\n", nil, "exit", 2 })
-    t.eq(node:eval [[ local f <close> = io.popen("cat", "w")
-      return { f:write("lost") == f, f:close() } ]], { true, nil, "exit", 2 })
+    t.eq(
+      node:eval [[ local f = io.popen "ls | wc -l"
+      return { f:read("n"), f:read("a"), f:close() } ]],
+      { 3, " files\nin all\n", nil, "exit", 2 }
+    )
+    t.eq(
+      node:eval [[ local f <close> = io.popen("cat", "w")
+      return { f:write("lost") == f, f:close() } ]],
+      { true, nil, "exit", 2 }
+    )
     t.eq(c:programs("sh")[1].arguments, "-c ls | wc -l")
     t.eq(#c:programs "sh", 3)
     c:program("sh")
     t.eq(node:eval [[ return mk.task.with_timeout(20, os.execute, "sleep 1000") == nil ]], true)
-    c:run_until(function() return c:programs("sh")[4].ended_ms end, 1000, "the process exits")
+    c:run_until(function()
+      return c:programs("sh")[4].ended_ms
+    end, 1000, "the process exits")
     t.eq(c:programs("sh")[4].signal, "TERM")
   end, { modes = { "sim" } })
 
@@ -168,38 +211,48 @@ t.describe("mk.exec.run in simulation", function()
     local c <close> = t.cluster { n = 1 }
     c:program("stubborn", { ignores_stop = true })
     c:start()
-    t.eq(c:wait_leader():eval [[
+    t.eq(
+      c:wait_leader():eval [[
       return mk.task.with_timeout(60000, function()
         assert(mk.exec.spawn { "stubborn" })
         mk.task.sleep(50)
         return "done"
       end)
-    ]], "done")
+    ]],
+      "done"
+    )
     t.eq(c:programs("stubborn")[1].signal, "KILL")
   end, { modes = { "sim" } })
 
-  t.it("the caller of a killed task resumes only after the task's processes exit [slow]", function(mode)
-    local c <close> = t.cluster { n = 1, mode = mode }
-    c:program("job", { ignores_stop = true })
-    c:start()
-    local leader = c:wait_leader()
-    for _, work in ipairs {
-      [[mk.task.scope(function() -- exceeded the CPU time limit
+  t.it(
+    "the caller of a killed task resumes only after the task's processes exit [slow]",
+    function(mode)
+      local c <close> = t.cluster { n = 1, mode = mode }
+      c:program("job", { ignores_stop = true })
+      c:start()
+      local leader = c:wait_leader()
+      for _, work in ipairs {
+        [[mk.task.scope(function() -- exceeded the CPU time limit
         mk.task.spawn(job)
         mk.task.sleep(100)
         while true do end
       end)]],
-      [[mk.lock.with("job", function() -- exceeds the cleanup timeout
+        [[mk.lock.with("job", function() -- exceeds the cleanup timeout
         mk.task.defer(function() mk.task.spawn(job):join() end)
       end)]],
-    } do
-      t.match(leader:eval(([[
+      } do
+        t.match(
+          leader:eval(([[
         local function job() mk.exec.run({ "job" }, { stop_ms = 2000 }) end
         return tostring(select(2, pcall(function() %s end)))
-      ]]):format(work)), "killed")
-      local runs = c:programs "job"
-      t.eq(runs[#runs].signal, "KILL", "the process was killed before the call returned")
-    end
-    t.eq(#c:programs "job", 2)
-  end, { modes = { "sim" }, seeds = 5 })
+      ]]):format(work)),
+          "killed"
+        )
+        local runs = c:programs "job"
+        t.eq(runs[#runs].signal, "KILL", "the process was killed before the call returned")
+      end
+      t.eq(#c:programs "job", 2)
+    end,
+    { modes = { "sim" }, seeds = 5 }
+  )
 end)

@@ -8,7 +8,9 @@ t.requires "sim"
 
 local APP = "tests/scenarios/scripts/queue_app.lua"
 
-local function it(name, fn) t.it(name, fn, { seeds = 1, timeout_ms = 900000 }) end
+local function it(name, fn)
+  t.it(name, fn, { seeds = 1, timeout_ms = 900000 })
+end
 
 local function deploy(c, script, config)
   t.ok(c:deploy(script, "bundled:" .. script, { config = config, trial_ms = 200 }))
@@ -29,7 +31,9 @@ end
 
 local function submit(c, kind, count, args)
   local ids = {}
-  for i = 1, count do ids[i] = tasks.submit(c, { kind = kind, args = args }) end
+  for i = 1, count do
+    ids[i] = tasks.submit(c, { kind = kind, args = args })
+  end
   return ids
 end
 
@@ -39,7 +43,9 @@ local function expect_rejection(c, task, code, pattern)
   t.match(err.message, pattern)
 end
 
-local function record(c, kind) return t.ok(tasks.query(c, "kind", { kind = kind })).kind end
+local function record(c, kind)
+  return t.ok(tasks.query(c, "kind", { kind = kind })).kind
+end
 
 local function settle(c, kind)
   return c:run_until(function()
@@ -52,18 +58,24 @@ end
 local function problems(c)
   c:run_for(2000)
   local causes = {}
-  for i, problem in ipairs(t.ok(c:node(1):status()).problems) do causes[i] = problem.cause end
+  for i, problem in ipairs(t.ok(c:node(1):status()).problems) do
+    causes[i] = problem.cause
+  end
   return table.concat(causes, "\n")
 end
 
 local function count_starts(c, name)
   local counts = { 0, 0, 0 }
-  for _, run in ipairs(c:programs(name)) do counts[run.node] = counts[run.node] + 1 end
+  for _, run in ipairs(c:programs(name)) do
+    counts[run.node] = counts[run.node] + 1
+  end
   return counts
 end
 
 local function break_hosts(c, name, broken)
-  c:program(name, function(node) return broken[node.id] and { code = 1 } or { run_ms = 500 } end)
+  c:program(name, function(node)
+    return broken[node.id] and { code = 1 } or { run_ms = 500 }
+  end)
 end
 
 local function operate(c, command, args)
@@ -79,7 +91,9 @@ t.describe("a submission", function()
   it("with an unknown or invalid field is rejected", function()
     local c <close> = start { kinds = { a = {} } }
     local deep = { 1 }
-    for _ = 1, 16 do deep = { deep } end
+    for _ = 1, 16 do
+      deep = { deep }
+    end
     for message, task in pairs {
       ['unknown field "delay"'] = { kind = "a", delay = 5 },
       ["delay_ms must be an integer"] = { kind = "a", delay_ms = -1 },
@@ -103,10 +117,16 @@ t.describe("a submission", function()
   it("is possible as soon as a deployment without a trial has succeeded [slow]", function()
     local c <close> = start { kinds = {} }
     local kinds = {}
-    for i = 1, 1500 do kinds["k" .. i] = { argv = { "work" } } end
-    for id = 1, 3 do c:disk(id, "slow", { ms = 30 }) end
+    for i = 1, 1500 do
+      kinds["k" .. i] = { argv = { "work" } }
+    end
+    for id = 1, 3 do
+      c:disk(id, "slow", { ms = 30 })
+    end
     t.ok(c:deploy("tasks", "bundled:tasks", { config = { kinds = kinds }, trial_ms = 0 }))
-    for i = 100, 1500, 100 do t.ok(tasks.query(c, "kind", { kind = "k" .. i })) end
+    for i = 100, 1500, 100 do
+      t.ok(tasks.query(c, "kind", { kind = "k" .. i }))
+    end
   end)
 
   it("waits for its delay, or for its time even through an outage", function()
@@ -116,7 +136,9 @@ t.describe("a submission", function()
     local timed = tasks.submit(c, { kind = "b", at_ms = wall_ms + 100000 })
     tasks.wait(c, tasks.submit(c, { kind = "a", delay_ms = 5000 }), "done")
     t.eq((c:programs("a")[1].started_ms - start_ms + 100) // 1000, 5)
-    for id = 1, 3 do c:crash(id) end
+    for id = 1, 3 do
+      c:crash(id)
+    end
     c:run_for(80000)
     c:start()
     c:run_for(20000)
@@ -130,8 +152,10 @@ t.describe("a submission", function()
     t.ne(tasks.submit(c, { kind = "b", key = "k" }), id)
     submit(c, "a", 20)
     settle(c, "a")
-    t.eq(tasks.command(c, "submit", { kind = "a", key = "k" }), { id = id, state = "done",
-      is_duplicate = true })
+    t.eq(
+      tasks.command(c, "submit", { kind = "a", key = "k" }),
+      { id = id, state = "done", is_duplicate = true }
+    )
     t.eq(tasks.count(c), 4)
     t.ok(tasks.command(c, "purge", { id = id }))
     t.ne(tasks.submit(c, { kind = "a", key = "k" }), id)
@@ -143,7 +167,9 @@ t.describe("a submission", function()
     t.ok(c:propose("mk.quota", "set", { bytes = 256 << 10 }))
     t.ok(tasks.command(c, "pause", { kind = "a" }))
     local task = { kind = "a", args = ("x"):rep(900) }
-    repeat local created = tasks.command(c, "submit", task) until not created
+    repeat
+      local created = tasks.command(c, "submit", task)
+    until not created
     expect_rejection(c, task, "quota_exceeded", "the queue is full")
     t.match(problems(c), "the queue is full")
     t.ok(c:propose("kv", "set", { key = "other", value = ("x"):rep(30000) }))
@@ -167,8 +193,10 @@ t.describe("a submission", function()
     local reply, id = request("POST", "", '{"kind": "a", "idempotency_key": "k"}')
     t.eq(reply, { 201, "queued" })
     t.eq(request("GET", "/" .. id .. "?wait_ms=200"), { 200, "running" })
-    t.eq({ request("POST", "?wait_ms=5000", '{"kind": "a", "idempotency_key": "k"}') },
-      { { 200, "done" }, id })
+    t.eq(
+      { request("POST", "?wait_ms=5000", '{"kind": "a", "idempotency_key": "k"}') },
+      { { 200, "done" }, id }
+    )
     for _, body in ipairs { "", "[1]", '{"kind": "a", "x": 1}', '{"kind": "z", "policy": {}}' } do
       t.eq(request("POST", "", body), { 400, "invalid" })
     end
@@ -179,11 +207,13 @@ t.describe("a submission", function()
 
   it("from Lua accepts arguments with many values [slow]", function()
     local c <close> = start({ kinds = { a = {} } }, 1)
-    t.eq({ c:node(1):eval [[
+    t.eq({
+      c:node(1):eval [[
       local queue, args = mk.queue "tasks", {}
       for i = 1, 40000 do args[i] = {} end
       local run = assert(queue:wait(assert(queue:submit("a", args))))
-      return run.state, #run.args]] }, { "done", 40000 })
+      return run.state, #run.args]],
+    }, { "done", 40000 })
   end)
 
   it("over HTTP returns output that is not UTF-8", function()
@@ -196,23 +226,30 @@ end)
 
 t.describe("a kind", function()
   it("with a higher priority starts first, even if that changes while it is queued", function()
-    local config = { slots = 1, kinds = { first = {}, low = { priority = -1000 }, a = {}, raised = {} } }
+    local config =
+      { slots = 1, kinds = { first = {}, low = { priority = -1000 }, a = {}, raised = {} } }
     local c <close> = start(config, 1)
     c:program("first", { run_ms = 5000 })
     tasks.wait(c, submit(c, "first", 1)[1], "running")
-    for _, kind in ipairs { "low", "a", "raised", "a" } do submit(c, kind, 1) end
+    for _, kind in ipairs { "low", "a", "raised", "a" } do
+      submit(c, kind, 1)
+    end
     config.kinds.raised.priority = 1000
     deploy(c, "tasks", config)
     settle(c, "low")
     local order = {}
-    for i, run in ipairs(c:programs()) do order[i] = run.name end
+    for i, run in ipairs(c:programs()) do
+      order[i] = run.name
+    end
     t.eq(order, { "first", "raised", "a", "a", "low" })
   end)
 
   it("stays within its concurrency on all nodes together, and holds up no other kind", function()
     local c <close> = start { kinds = { a = { concurrency = 1 }, b = {} } }
     t.ok(tasks.command(c, "pause", { kind = "a" }))
-    for i = 1, 9 do tasks.submit(c, { kind = "a", nodes = { "n" .. i % 3 + 1 } }) end
+    for i = 1, 9 do
+      tasks.submit(c, { kind = "a", nodes = { "n" .. i % 3 + 1 } })
+    end
     c:run_for(10000)
     t.eq({ #c:programs "a", problems(c) }, { 0, "" })
     t.ok(tasks.command(c, "resume", { kind = "a" }))
@@ -222,7 +259,8 @@ t.describe("a kind", function()
   end)
 
   it("backs off exponentially, with jitter and up to a limit", function()
-    local c <close> = start { kinds = { a = { retries = 5, retry_ms = 4000, retry_max_ms = 20000 } } }
+    local c <close> =
+      start { kinds = { a = { retries = 5, retry_ms = 4000, retry_max_ms = 20000 } } }
     c:program("a", { run_ms = 1, code = 1 })
     submit(c, "a", 1)
     settle(c, "a")
@@ -253,8 +291,12 @@ end)
 
 t.describe("failed tasks", function()
   it("outlast successes, are evicted only visibly, and can be retried together [slow]", function()
-    local c <close> = start { slots = 32, history = 5, failed_history = 120, kinds = { a = {}, b = {},
-      c = {} } }
+    local c <close> = start {
+      slots = 32,
+      history = 5,
+      failed_history = 120,
+      kinds = { a = {}, b = {}, c = {} },
+    }
     c:program("a", { run_ms = 1, code = 1 })
     c:program("c", { run_ms = 1, code = 1 })
     local rare = submit(c, "c", 1, "precious")[1]
@@ -281,34 +323,41 @@ t.describe("failed tasks", function()
   it("include one whose arguments no script can decode", function()
     local c <close> = start { kinds = { a = {} } }
     local colliding = {}
-    for i = 1, 1100 do colliding[i * 2047] = true end
+    for i = 1, 1100 do
+      colliding[i * 2047] = true
+    end
     submit(c, "a", 1, { colliding, colliding })
     t.match(settle(c, "a").last_failed.error, "cannot read the arguments")
   end)
 end)
 
 t.describe("a broken host", function()
-  it("fails no task with a retry, gets only probes, and is named until it is repaired [slow]", function()
-    local c <close> = start { kinds = { a = { retries = 1 }, b = {} } }
-    local id = c:wait_leader().id % 3 + 1
-    local broken = { [id] = true }
-    break_hosts(c, "a", broken)
-    submit(c, "a", 12)
-    c:run_for(600)
-    local before = count_starts(c, "a")[id]
-    submit(c, "a", 188)
-    t.eq(settle(c, "a").counts, { ok = 200 })
-    t.le(count_starts(c, "a")[id] - before, 12)
-    t.ge(count_starts(c, "a")[c:wait_leader().id], 80)
-    t.match(problems(c), "kind a keep failing on n" .. id .. " and")
-    submit(c, "b", 8)
-    settle(c, "b")
-    t.ge(count_starts(c, "b")[id], 3)
-    broken[id] = nil
-    c:run_for(60000)
-    for _ = 1, 11 do tasks.wait(c, submit(c, "a", 1)[1], "done") end
-    t.eq(problems(c), "")
-  end)
+  it(
+    "fails no task with a retry, gets only probes, and is named until it is repaired [slow]",
+    function()
+      local c <close> = start { kinds = { a = { retries = 1 }, b = {} } }
+      local id = c:wait_leader().id % 3 + 1
+      local broken = { [id] = true }
+      break_hosts(c, "a", broken)
+      submit(c, "a", 12)
+      c:run_for(600)
+      local before = count_starts(c, "a")[id]
+      submit(c, "a", 188)
+      t.eq(settle(c, "a").counts, { ok = 200 })
+      t.le(count_starts(c, "a")[id] - before, 12)
+      t.ge(count_starts(c, "a")[c:wait_leader().id], 80)
+      t.match(problems(c), "kind a keep failing on n" .. id .. " and")
+      submit(c, "b", 8)
+      settle(c, "b")
+      t.ge(count_starts(c, "b")[id], 3)
+      broken[id] = nil
+      c:run_for(60000)
+      for _ = 1, 11 do
+        tasks.wait(c, submit(c, "a", 1)[1], "done")
+      end
+      t.eq(problems(c), "")
+    end
+  )
 
   it("and a second one leave the work to the third [slow]", function()
     local c <close> = start { kinds = { a = { retries = 2 } } }
@@ -332,12 +381,16 @@ t.describe("a broken host", function()
     local broken = { true, true, true }
     break_hosts(c, "a", broken)
     tasks.submit(c, { kind = "a", retries = 12 })
-    for _, streak in pairs(settle(c, "a").failing) do t.le(streak.runs or 0, 1) end
+    for _, streak in pairs(settle(c, "a").failing) do
+      t.le(streak.runs or 0, 1)
+    end
     submit(c, "a", 30)
     settle(c, "a")
     break_hosts(c, "a", {})
     submit(c, "a", 1)
-    for _, streak in pairs(settle(c, "a").failing) do t.eq(streak.runs, nil) end
+    for _, streak in pairs(settle(c, "a").failing) do
+      t.eq(streak.runs, nil)
+    end
   end)
 
   it("does not make a leader that is to be avoided run tasks [slow]", function()
@@ -376,7 +429,9 @@ t.describe("placement", function()
 
   it("lets each retry wait for a busy node for at most 30 s [slow]", function()
     local c <close> = start_busy { retries = 5 }
-    c:program("a", function() return { run_ms = 10, code = #c:programs "a" <= 20 and 1 or 0 } end)
+    c:program("a", function()
+      return { run_ms = 10, code = #c:programs "a" <= 20 and 1 or 0 }
+    end)
     submit(c, "a", 20)
     c:run_for(25000)
     t.eq(#c:programs "a", 20)
@@ -384,14 +439,17 @@ t.describe("placement", function()
     t.eq(record(c, "a").counts, { ok = 20 })
   end)
 
-  it("keeps a last retry from a host that keeps failing, however busy the others are [slow]", function()
-    local c <close> = start_busy { retries = 2 }
-    break_hosts(c, "a", { true })
-    submit(c, "a", 1)
-    c:run_for(400000)
-    t.eq(count_starts(c, "a"), { 2, 0, 0 })
-    t.eq(settle(c, "a").counts, { ok = 1 })
-  end)
+  it(
+    "keeps a last retry from a host that keeps failing, however busy the others are [slow]",
+    function()
+      local c <close> = start_busy { retries = 2 }
+      break_hosts(c, "a", { true })
+      submit(c, "a", 1)
+      c:run_for(400000)
+      t.eq(count_starts(c, "a"), { 2, 0, 0 })
+      t.eq(settle(c, "a").counts, { ok = 1 })
+    end
+  )
 
   it("uses all hosts for last retries after a failure that was common to them [slow]", function()
     local c <close> = start { kinds = { a = { retries = 1, retry_ms = 5000 } } }
@@ -414,7 +472,9 @@ t.describe("placement", function()
     c:run_for(500)
     c:pause(stalled)
     local id = tasks.submit(c, { kind = "a", nodes = { "n" .. leader, "n" .. stalled } })
-    c:run_until(function() return count_starts(c, "a")[leader] == 3 end, 5000, "the first attempt")
+    c:run_until(function()
+      return count_starts(c, "a")[leader] == 3
+    end, 5000, "the first attempt")
     c:resume(stalled)
     c:run_for(1700)
     c:pause(stalled)
@@ -439,7 +499,9 @@ t.describe("placement", function()
   it("neither throttles nor blames a host for a burst of bad tasks [slow]", function()
     local c <close> = start { kinds = { a = {} } }
     c:program("a", { run_ms = 10, code = 1 })
-    for id = 1, 2 do tasks.submit_copies(c, 3, { kind = "a", nodes = { "n" .. id } }) end
+    for id = 1, 2 do
+      tasks.submit_copies(c, 3, { kind = "a", nodes = { "n" .. id } })
+    end
     settle(c, "a")
     c:program("a", { run_ms = 10 })
     tasks.wait(c, tasks.submit(c, { kind = "a", nodes = { "n3" } }), "done")
@@ -487,7 +549,11 @@ t.describe("a cron run", function()
   it("keeps its retries through a pause that ends before it fails", function()
     local c <close> = start { kinds = {} }
     c:program("job", { run_ms = 3000, code = 1 })
-    deploy(c, "cron", { jobs = { { name = "job", schedule = "@yearly", argv = { "job" }, retries = 1 } } })
+    deploy(
+      c,
+      "cron",
+      { jobs = { { name = "job", schedule = "@yearly", argv = { "job" }, retries = 1 } } }
+    )
     request(c)
     c:run_for(1000)
     for _, command in ipairs { "pause", "resume" } do
@@ -533,11 +599,17 @@ t.describe("a cron run", function()
   end)
 
   it("can call a function on the hosts or in a deployed app", function()
-    local config = { handlers_dir = "tests/scenarios/scripts", jobs = {
-      { name = "a", schedule = "* * * * *", task = { queue = "images", kind = "double",
-        args = { value = 4 } } },
-      { name = "b", schedule = "* * * * *", handler = "tasks_handlers.slot" },
-    } }
+    local config = {
+      handlers_dir = "tests/scenarios/scripts",
+      jobs = {
+        {
+          name = "a",
+          schedule = "* * * * *",
+          task = { queue = "images", kind = "double", args = { value = 4 } },
+        },
+        { name = "b", schedule = "* * * * *", handler = "tasks_handlers.slot" },
+      },
+    }
     local c <close> = t.cluster { scripts = { "bundled:cron" }, config = config }
     c:start()
     t.ok(c:deploy("app", APP, { trial_ms = 200 }))
@@ -548,11 +620,13 @@ t.describe("a cron run", function()
   end)
 end)
 
-it("an app's functions fail and are canceled without affecting others under the same lease", function()
-  local c <close> = start { kinds = {} }
-  c:allow_errors "the child had no luck"
-  t.ok(c:deploy("app", APP, { trial_ms = 200 }))
-  local outcomes = t.ok(c:node(1):eval [[
+it(
+  "an app's functions fail and are canceled without affecting others under the same lease",
+  function()
+    local c <close> = start { kinds = {} }
+    c:allow_errors "the child had no luck"
+    t.ok(c:deploy("app", APP, { trial_ms = 200 }))
+    local outcomes = t.ok(c:node(1):eval [[
     local queue = mk.queue "images"
     local function wait(id) return assert(queue:wait(id)) end
     local short, long = queue:submit("sleeps", 2000), queue:submit("sleeps", 60000)
@@ -563,6 +637,13 @@ it("an app's functions fail and are canceled without affecting others under the 
     outcomes.first = wait(queue:find("double", "first").id).result
     assert(not select(2, queue:get "0") and not select(2, queue:find("double", "none")))
     return outcomes]])
-  t.eq(outcomes, { timeout = "timeout", raises = "no luck", child_raises = "the child had no luck",
-    long = "canceled", short = "done 1", first = { value = 2, attempt = 1 } })
-end)
+    t.eq(outcomes, {
+      timeout = "timeout",
+      raises = "no luck",
+      child_raises = "the child had no luck",
+      long = "canceled",
+      short = "done 1",
+      first = { value = 2, attempt = 1 },
+    })
+  end
+)

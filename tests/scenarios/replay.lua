@@ -4,7 +4,9 @@ local t = require "moonkeeper.test"
 local SIM = { modes = { "sim" }, seeds = 5 }
 local SCRIPTS = { "tests/scenarios/scripts/replay_recorder.lua" }
 
-local function set(c, value) return t.ok(c:propose("kv", "set", { key = "k", value = value })) end
+local function set(c, value)
+  return t.ok(c:propose("kv", "set", { key = "k", value = value }))
+end
 
 local function seen(c, id)
   c:run_for(5000)
@@ -12,18 +14,25 @@ local function seen(c, id)
 end
 
 t.describe("after a restart", function()
-  t.it("replayed entries are delivered again only to hooks and watches that have a start index", function()
-    local c <close> = t.cluster { n = 4, scripts = SCRIPTS }
-    c:start()
-    local id = c:wait_leader().id % 4 + 1
-    t.ok(c:remove(id % 4 + 1))
-    set(c, "a")
-    t.eq(seen(c, id).members, tostring(c:node(id % 4 + 1)))
-    c:crash(id)
-    set(c, "b")
-    c:restart(id)
-    t.eq(seen(c, id), { hook = "b", watch = "b", hook_from = "ab", watch_from = "ab", members = "" })
-  end, SIM)
+  t.it(
+    "replayed entries are delivered again only to hooks and watches that have a start index",
+    function()
+      local c <close> = t.cluster { n = 4, scripts = SCRIPTS }
+      c:start()
+      local id = c:wait_leader().id % 4 + 1
+      t.ok(c:remove(id % 4 + 1))
+      set(c, "a")
+      t.eq(seen(c, id).members, tostring(c:node(id % 4 + 1)))
+      c:crash(id)
+      set(c, "b")
+      c:restart(id)
+      t.eq(
+        seen(c, id),
+        { hook = "b", watch = "b", hook_from = "ab", watch_from = "ab", members = "" }
+      )
+    end,
+    SIM
+  )
 
   t.it("the watch of a deployed app starts only after its node has caught up", function()
     local c <close> = t.cluster {}
@@ -36,7 +45,10 @@ t.describe("after a restart", function()
     c:restart(id)
     c:run_for(5000)
     set(c, "b")
-    t.eq(seen(c, id), { hook = "ab", watch = "b", hook_from = "ab", watch_from = "ab", members = "" })
+    t.eq(
+      seen(c, id),
+      { hook = "ab", watch = "b", hook_from = "ab", watch_from = "ab", members = "" }
+    )
   end, SIM)
 
   t.it("a reloaded local app does not receive the changes again", function()
@@ -56,14 +68,19 @@ t.describe("after a restart", function()
     set(c, "a")
     c:run_for(1500) -- The hook's position is saved.
     c:isolate(old.id)
-    for _ = 1, 10 do old:submit "uncommitted" end
+    for _ = 1, 10 do
+      old:submit "uncommitted"
+    end
     c:run_for(100)
     c:crash(old.id)
     c:wait_leader(10000)
     t.lt(set(c, "b").index, 15)
     c:heal()
     c:restart(old.id)
-    t.eq(seen(c, old.id), { hook = "b", watch = "b", hook_from = "ab", watch_from = "ab", members = "" })
+    t.eq(
+      seen(c, old.id),
+      { hook = "b", watch = "b", hook_from = "ab", watch_from = "ab", members = "" }
+    )
   end, SIM)
 
   t.it("a watch receives the history before the snapshot", function()

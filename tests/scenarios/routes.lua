@@ -3,17 +3,22 @@ local t = require "moonkeeper.test"
 local mk = require "moonkeeper"
 
 local function cluster(mode, n)
-  local c = t.cluster { n = n or 1, mode = mode, scripts = { "tests/scenarios/scripts/routes.lua" } }
+  local c =
+    t.cluster { n = n or 1, mode = mode, scripts = { "tests/scenarios/scripts/routes.lua" } }
   c:start()
   c:wait_leader()
-  c:run_until(function() return c:node(1):http("GET", "/missing").status == 404 end, 5000, "n1 has caught up")
+  c:run_until(function()
+    return c:node(1):http("GET", "/missing").status == 404
+  end, 5000, "n1 has caught up")
   return c, c:node(1)
 end
 
 t.describe("a route", function()
   t.it("is matched by path and method", function(mode)
     local c <close>, node = cluster(mode)
-    c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
+    c:run_until(function()
+      return node:http("GET", "/any").status == 200
+    end, 5000)
     t.eq(node:http("GET", "/hello/you?from=me+and%20you&from=x").body, "hello you, me and you")
     t.eq(node:http("GET", "/hello/world").body, "the world itself")
     t.eq(node:http("GET", "/hello/a%62c").body, "hello abc, nobody")
@@ -29,39 +34,54 @@ t.describe("a route", function()
     t.eq(node:http("HEAD", "/hello/you").status, 200)
   end)
 
-  t.it("returns a JSON error when it is missing, fails or exceeds a time limit [slow]", function(mode)
-    local c <close>, node = cluster(mode)
-    c:allow_errors()
-    c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
-    for path, expected in pairs {
-      ["/hello"] = { 404, "not_found" }, ["/hello/"] = { 404, "not_found" },
-      ["/hello/a/b"] = { 404, "not_found" },
-      ["/echo/x"] = { 405, "invalid" }, ["/raise"] = { 500, "io" }, ["/nothing"] = { 500, "io" },
-      ["/split"] = { 500, "io" }, ["/spin"] = { 500, "CPU time" },
-      ["/slow?ms=5000"] = { 504, "timeout" },
-    } do
-      local r = node:http("GET", path)
-      t.eq(r.status, expected[1], path)
-      t.match(r.body, '^{"error":{"code":"')
-      t.match(r.body, expected[2], path)
+  t.it(
+    "returns a JSON error when it is missing, fails or exceeds a time limit [slow]",
+    function(mode)
+      local c <close>, node = cluster(mode)
+      c:allow_errors()
+      c:run_until(function()
+        return node:http("GET", "/any").status == 200
+      end, 5000)
+      for path, expected in pairs {
+        ["/hello"] = { 404, "not_found" },
+        ["/hello/"] = { 404, "not_found" },
+        ["/hello/a/b"] = { 404, "not_found" },
+        ["/echo/x"] = { 405, "invalid" },
+        ["/raise"] = { 500, "io" },
+        ["/nothing"] = { 500, "io" },
+        ["/split"] = { 500, "io" },
+        ["/spin"] = { 500, "CPU time" },
+        ["/slow?ms=5000"] = { 504, "timeout" },
+      } do
+        local r = node:http("GET", path)
+        t.eq(r.status, expected[1], path)
+        t.match(r.body, '^{"error":{"code":"')
+        t.match(r.body, expected[2], path)
+      end
+      t.eq(node:http("GET", "/slow?ms=50").status, 200)
+      t.eq(node:http("GET", "/hello/you").body, "hello you, nobody")
     end
-    t.eq(node:http("GET", "/slow?ms=50").status, 200)
-    t.eq(node:http("GET", "/hello/you").body, "hello you, nobody")
-  end)
+  )
 
   t.it("responds when its handler returns, while child tasks continue", function(mode)
     local c <close>, node = cluster(mode)
-    c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
+    c:run_until(function()
+      return node:http("GET", "/any").status == 200
+    end, 5000)
     local started_ms = c:now_ms()
     t.eq(node:http("POST", "/later", "done").status, 202)
     t.lt(c:now_ms() - started_ms, 300)
-    c:run_until(function() return node:eval "return mk.kv.get 'later'" == "done" end, 5000)
+    c:run_until(function()
+      return node:eval "return mk.kv.get 'later'" == "done"
+    end, 5000)
     t.eq(#c:events { name = "error" }, 0)
   end)
 
   t.it("can block on cluster operations and can be removed", function(mode)
     local c <close>, node = cluster(mode, 3)
-    c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
+    c:run_until(function()
+      return node:http("GET", "/any").status == 200
+    end, 5000)
     t.eq(node:http("GET", "/kvset?value=a%20b").status, 200)
     t.eq(t.ok(c:query("kv", "get", { key = "seen" })).value, "a b")
     t.eq(node:http("GET", "/gone").status, 200)
@@ -72,9 +92,12 @@ t.describe("a route", function()
   t.it("cannot be registered with a reserved, duplicate or malformed path", function(mode)
     local _ <close>, node = cluster(mode)
     for path, pattern in pairs {
-      ["/status"] = "path /status is reserved", ["/kv/mine"] = "path /kv/mine is reserved",
-      ["/"] = "path / is reserved", ["/any"] = "application 'routes' already handles %* /any",
-      ["any"] = "must start with a slash", ["/:"] = "must be followed by a name",
+      ["/status"] = "path /status is reserved",
+      ["/kv/mine"] = "path /kv/mine is reserved",
+      ["/"] = "path / is reserved",
+      ["/any"] = "application 'routes' already handles %* /any",
+      ["any"] = "must start with a slash",
+      ["/:"] = "must be followed by a name",
       ["/*a/b"] = "must be the last segment",
     } do
       local r, err = node:eval("local r = mk.http.route('*', ..., function() end) return r", path)
@@ -82,19 +105,29 @@ t.describe("a route", function()
       t.match(err.message, pattern, path)
       t.match(err.message, "eval:1: ", "the error includes the script's line number")
     end
-    t.ok(node:eval "mk.http.route('GET', '/:all', function() return { body = 'rest' } end) return true")
+    t.ok(
+      node:eval "mk.http.route('GET', '/:all', function() return { body = 'rest' } end) return true"
+    )
     t.eq(node:http("GET", "/unknown").body, "rest")
   end)
 
-  t.it("is unavailable in simulation if it is built in, and the response suggests --real", function(mode)
-    local c <close>, node = cluster(mode)
-    c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
-    t.match(node:http("GET", "/status").body, "moonkeeper test %-%-real")
-  end, { modes = { "sim" } })
+  t.it(
+    "is unavailable in simulation if it is built in, and the response suggests --real",
+    function(mode)
+      local c <close>, node = cluster(mode)
+      c:run_until(function()
+        return node:http("GET", "/any").status == 200
+      end, 5000)
+      t.match(node:http("GET", "/status").body, "moonkeeper test %-%-real")
+    end,
+    { modes = { "sim" } }
+  )
 
   t.it("is unreachable while its node is down", function(mode)
     local c <close>, node = cluster(mode)
-    c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
+    c:run_until(function()
+      return node:http("GET", "/any").status == 200
+    end, 5000)
     c:crash(1)
     t.err("unreachable", node:http("GET", "/any"))
     c:restart(1)
@@ -108,7 +141,9 @@ end)
 t.describe("a streaming response", function()
   t.it("is delivered in full regardless of the route timeout", function(mode)
     local c <close>, node = cluster(mode)
-    c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
+    c:run_until(function()
+      return node:http("GET", "/any").status == 200
+    end, 5000)
     local r = node:http("GET", "/count/5?ms=100")
     t.eq(r.status, 200)
     t.eq(r.headers["content-type"], "application/x-ndjson")
@@ -121,22 +156,30 @@ t.describe("a streaming response", function()
   t.it("is aborted when its handler fails", function(mode)
     local c <close>, node = cluster(mode)
     c:allow_errors "no luck"
-    c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
+    c:run_until(function()
+      return node:http("GET", "/any").status == 200
+    end, 5000)
     t.err("unreachable", node:http("GET", "/count/5?fail=3"))
     t.err("unreachable", node:http("GET", "/count/5?fail=5"))
   end)
 
   t.it("is canceled together with its task when the client disconnects", function(mode)
     local c <close>, node = cluster(mode)
-    c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
+    c:run_until(function()
+      return node:http("GET", "/any").status == 200
+    end, 5000)
     t.err("timeout", node:http("GET", "/endless", "", { timeout_ms = 500 }))
-    c:run_until(function() return node:eval "return mk.kv.get 'left'" end, 5000)
+    c:run_until(function()
+      return node:eval "return mk.kv.get 'left'"
+    end, 5000)
     t.eq(#c:events { name = "error" }, 0)
   end)
 
   t.it("is closed when its script is unloaded and does not delay the reload", function(mode)
     local c <close>, node = cluster(mode)
-    c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
+    c:run_until(function()
+      return node:http("GET", "/any").status == 200
+    end, 5000)
     local ended
     mk.task.spawn(function()
       local r, err = node:http("GET", "/endless")
@@ -146,13 +189,17 @@ t.describe("a streaming response", function()
     local started_ms = c:now_ms()
     t.ok(c:reload(1, { scripts = { "tests/scenarios/scripts/election_recorder.lua" } }))
     t.lt(c:now_ms() - started_ms, 1500)
-    c:run_until(function() return ended end, 5000)
+    c:run_until(function()
+      return ended
+    end, 5000)
     t.eq(ended, "unreachable")
   end)
 
   t.it("does not block other requests, even with 1,000 open streams", function()
     local c <close>, node = cluster("sim")
-    c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
+    c:run_until(function()
+      return node:http("GET", "/any").status == 200
+    end, 5000)
     local responses, tasks = {}, {}
     for _ = 1, 1000 do
       tasks[#tasks + 1] = mk.task.spawn(function()
@@ -162,7 +209,9 @@ t.describe("a streaming response", function()
       end)
     end
     t.eq(node:http("GET", "/any").status, 200)
-    for _, task in ipairs(tasks) do task:join() end
+    for _, task in ipairs(tasks) do
+      task:join()
+    end
     t.eq(responses, { ["1\n2\n"] = 1000 })
   end, { modes = { "sim" } })
 end)
@@ -170,7 +219,9 @@ end)
 t.describe("routes", function()
   t.it("are removed with their application", function(mode)
     local c <close>, node = cluster(mode)
-    c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
+    c:run_until(function()
+      return node:http("GET", "/any").status == 200
+    end, 5000)
     t.ok(c:reload(1, { scripts = { "tests/scenarios/scripts/election_recorder.lua" } }))
     t.eq(node:http("GET", "/any").status, 404)
     t.ok(c:reload(1, { scripts = { "tests/scenarios/scripts/routes.lua" } }))
@@ -181,7 +232,9 @@ end)
 t.describe("requests beyond the limit", function()
   t.it("wait until earlier requests have finished", function()
     local c <close>, node = cluster("sim")
-    c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
+    c:run_until(function()
+      return node:http("GET", "/any").status == 200
+    end, 5000)
     local responses, tasks = {}, {}
     for i = 1, 2100 do
       tasks[i] = mk.task.spawn(function()
@@ -190,7 +243,9 @@ t.describe("requests beyond the limit", function()
         responses[kind] = (responses[kind] or 0) + 1
       end)
     end
-    for _, task in ipairs(tasks) do task:join() end
+    for _, task in ipairs(tasks) do
+      task:join()
+    end
     t.eq(responses, { [200] = 2100 })
     t.eq(node:http("GET", "/any").status, 200)
   end, { modes = { "sim" } })
@@ -199,16 +254,23 @@ end)
 t.describe("a cross-origin request", function()
   t.it("cannot write unless the route allows it", function(mode)
     local c <close>, node = cluster(mode)
-    c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
+    c:run_until(function()
+      return node:http("GET", "/any").status == 200
+    end, 5000)
     local from = { headers = { Origin = "http://evil.example" } }
     t.eq(node:http("POST", "/echo/x", "", from).status, 403)
     t.eq(node:http("GET", "/any", "", from).status, 200)
-    if mode == "real" then t.eq(node:http("GET", "/status").status, 200) end
+    if mode == "real" then
+      t.eq(node:http("GET", "/status").status, 200)
+    end
     local image = { headers = { ["Sec-Fetch-Site"] = "cross-site" } }
     t.eq(node:http("POST", "/echo/x", "", image).status, 403)
     t.eq(node:http("GET", "/any", "", image).status, 200)
     t.eq(node:http("GET", "/own", "", image).status, 403)
-    t.eq(node:http("GET", "/own", "", { headers = { ["Sec-Fetch-Site"] = "same-origin" } }).status, 200)
+    t.eq(
+      node:http("GET", "/own", "", { headers = { ["Sec-Fetch-Site"] = "same-origin" } }).status,
+      200
+    )
     t.eq(node:http("POST", "/others", "", from).status, 200)
   end, { modes = { "sim", "real" } })
 end)

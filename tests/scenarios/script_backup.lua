@@ -9,20 +9,30 @@ local FILE = "/backups/test-20240101T120000Z-7.backup"
 local function cluster(mode, config, program)
   config.directory = "/backups"
   config.schedule = config.schedule or "0 * * * *"
-  local c = t.cluster { n = 3, mode = mode, scripts = { "bundled:backup" }, config = config,
-    heartbeat_ms = 10000, election_ms = { 30000, 60000 } }
+  local c = t.cluster {
+    n = 3,
+    mode = mode,
+    scripts = { "bundled:backup" },
+    config = config,
+    heartbeat_ms = 10000,
+    election_ms = { 30000, 60000 },
+  }
   c:program("sh", program or { run_ms = 1000, stdout = FILE .. "\n" })
   cron.set_clocks(c, "2024-01-01 11:50")
   return c
 end
 
-local function last(c) return t.ok(c:wait_leader(10 * MINUTE):eval "return (mk.kv.get 'backup/last')") end
+local function last(c)
+  return t.ok(c:wait_leader(10 * MINUTE):eval "return (mk.kv.get 'backup/last')")
+end
 
 -- Returns the cause of the script's health problem, if any. Ignores clock_skew problems, which the
 -- simulated clocks can cause.
 local function reported(c)
   for _, problem in ipairs(c:wait_leader():status().problems) do
-    if problem.code ~= "clock_skew" then return problem.cause end
+    if problem.code ~= "clock_skew" then
+      return problem.cause
+    end
   end
 end
 
@@ -45,18 +55,24 @@ t.describe("the backup script", function()
     c:run_for(5 * MINUTE)
     local runs = c:programs "sh"
     t.eq(#runs, 2)
-    t.eq(runs[2].arguments, ('-c exec "$@" < "$0" %s upload test-20240101T120000Z-7.backup ${name}')
-      :format(FILE))
+    t.eq(
+      runs[2].arguments,
+      ('-c exec "$@" < "$0" %s upload test-20240101T120000Z-7.backup ${name}'):format(FILE)
+    )
   end, { modes = SIM, timeout_ms = DAY })
 
   t.it("catches up on a backup missed during an outage [slow]", function(mode)
     local c <close> = cluster(mode, { schedule = "0 12 * * *" })
     c:start()
     c:run_for(5 * MINUTE)
-    for id = 1, 3 do c:crash(id) end
+    for id = 1, 3 do
+      c:crash(id)
+    end
     c:run_for(2 * HOUR)
     t.eq(#c:programs "sh", 1)
-    for id = 1, 3 do c:restart(id) end
+    for id = 1, 3 do
+      c:restart(id)
+    end
     c:run_for(10 * MINUTE)
     t.eq(#c:programs "sh", 2)
     c:run_for(20 * HOUR)
@@ -80,27 +96,37 @@ t.describe("the backup script", function()
     t.eq(reported(c), nil)
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("deletes older backups once per scheduled time, however often it retries [slow]", function(mode)
-    local created, is_readable = {}, true
-    local c <close> = cluster(mode, { argv = { "upload" }, schedule = "45 * * * *" }, function(_, argv)
-      if argv[5] == "upload" or (argv[5] == "--verify" and not is_readable) then
-        return { code = 1 }
-      end
-      if argv[5] ~= "--verify" then table.insert(created, argv[5]) end
-      is_readable = true
-      return { stdout = FILE }
-    end)
-    c:start()
-    c:run_for(20 * MINUTE)
-    t.ge(last(c).failed, 3)
-    t.eq(created, { "--keep" })
-    is_readable = false -- The next leader has its own directory.
-    t.ok(c:transfer())
-    c:run_for(20 * MINUTE)
-    t.eq(created, { "--keep", "/backups" })
-    c:run_for(HOUR)
-    t.eq(created, { "--keep", "/backups", "--keep" })
-  end, { modes = SIM, timeout_ms = DAY })
+  t.it(
+    "deletes older backups once per scheduled time, however often it retries [slow]",
+    function(mode)
+      local created, is_readable = {}, true
+      local c <close> = cluster(
+        mode,
+        { argv = { "upload" }, schedule = "45 * * * *" },
+        function(_, argv)
+          if argv[5] == "upload" or (argv[5] == "--verify" and not is_readable) then
+            return { code = 1 }
+          end
+          if argv[5] ~= "--verify" then
+            table.insert(created, argv[5])
+          end
+          is_readable = true
+          return { stdout = FILE }
+        end
+      )
+      c:start()
+      c:run_for(20 * MINUTE)
+      t.ge(last(c).failed, 3)
+      t.eq(created, { "--keep" })
+      is_readable = false -- The next leader has its own directory.
+      t.ok(c:transfer())
+      c:run_for(20 * MINUTE)
+      t.eq(created, { "--keep", "/backups" })
+      c:run_for(HOUR)
+      t.eq(created, { "--keep", "/backups", "--keep" })
+    end,
+    { modes = SIM, timeout_ms = DAY }
+  )
 
   t.it("resumes its schedule after the leader's clock was ahead [slow]", function(mode)
     local c <close> = cluster(mode, {})

@@ -5,10 +5,20 @@ local transcript = require "lib.transcript"
 
 t.requires "sim"
 
-local BYTES = { key = true, range_end = true, rangeEnd = true, value = true, keys = true, name = true }
-local REVISIONS = { revision = true, start_revision = true, create_revision = true, mod_revision = true,
-  compact_revision = true, min_mod_revision = true, max_mod_revision = true, min_create_revision = true,
-  max_create_revision = true, rev = true }
+local BYTES =
+  { key = true, range_end = true, rangeEnd = true, value = true, keys = true, name = true }
+local REVISIONS = {
+  revision = true,
+  start_revision = true,
+  create_revision = true,
+  mod_revision = true,
+  compact_revision = true,
+  min_mod_revision = true,
+  max_mod_revision = true,
+  min_create_revision = true,
+  max_create_revision = true,
+  rev = true,
+}
 
 -- Copies a message, applying convert.bytes and convert.revision to the fields of those types.
 local function convert_fields(value, name, convert)
@@ -19,8 +29,12 @@ local function convert_fields(value, name, convert)
     end
     return copy
   end
-  if BYTES[name] and type(value) == "string" then return convert.bytes(value) end
-  if REVISIONS[name] and tonumber(value) > 0 then return convert.revision(tonumber(value)) end
+  if BYTES[name] and type(value) == "string" then
+    return convert.bytes(value)
+  end
+  if REVISIONS[name] and tonumber(value) > 0 then
+    return convert.revision(tonumber(value))
+  end
   return value
 end
 
@@ -38,19 +52,36 @@ local function check(name, text)
   t.it(name, function()
     local c <close> = start()
     local base = t.ok(c:propose("kv", "delete", { key = "first" })).index
-    local encode = { bytes = mk.base64.encode, revision = function(revision) return revision + base end }
-    local decode = { bytes = mk.base64.decode, revision = function(revision) return revision - base end }
+    local encode = {
+      bytes = mk.base64.encode,
+      revision = function(revision)
+        return revision + base
+      end,
+    }
+    local decode = {
+      bytes = mk.base64.decode,
+      revision = function(revision)
+        return revision - base
+      end,
+    }
     transcript.check(text, function(out, command)
       local path, body = command:match "^(%S+) ?(.*)"
       local request = assert(load("return " .. body))()
-      if path == "set" then return t.ok(c:propose("kv", "set", request)) end
-      if type(request) == "table" then request = mk.json.encode(convert_fields(request, nil, encode)) end
+      if path == "set" then
+        return t.ok(c:propose("kv", "set", request))
+      end
+      if type(request) == "table" then
+        request = mk.json.encode(convert_fields(request, nil, encode))
+      end
       local response = t.ok(c:node(1):http("POST", "/v3/" .. path, request))
       for line in response.body:gmatch "[^\n]+" do
         local message = mk.json.decode(line) or line
         if response.status == 200 then
-          out:write(transcript.show(convert_fields(message, nil, decode))
-            :gsub("header={[^}]-revision=(%d+)}", "header=%1") .. "\n")
+          out:write(
+            transcript
+              .show(convert_fields(message, nil, decode))
+              :gsub("header={[^}]-revision=(%d+)}", "header=%1") .. "\n"
+          )
         else
           out:add(response.status, message.code, message.message or message)
         end
@@ -59,7 +90,9 @@ local function check(name, text)
   end)
 end
 
-check("puts and deletes keys", [=[
+check(
+  "puts and deletes keys",
+  [=[
 > kv/put { key = "a", value = "1", prev_kv = true }
 {header=1}
 > kv/put { key = "a", ignore_value = true, ignore_lease = true, prevKv = true }
@@ -91,9 +124,12 @@ check("puts and deletes keys", [=[
 {deleted=1 header=11}
 > kv/deleterange {}
 400 3 etcdserver: key is not provided
-]=])
+]=]
+)
 
-check("reads ranges", [=[
+check(
+  "reads ranges",
+  [=[
 > kv/put { key = "b", value = "2" }
 {header=1}
 > kv/put { key = "a", value = "3" }
@@ -149,9 +185,12 @@ check("reads ranges", [=[
 {header=6}
 > kv/range { key = "b", revision = 1 }
 400 11 etcdserver: mvcc: required revision has been compacted
-]=])
+]=]
+)
 
-check("runs transactions", [=[
+check(
+  "runs transactions",
+  [=[
 > kv/txn { success = { { request_put = { key = "a", value = "1" } }, { request_put = { key = "b" } } } }
 {header=1 responses={{response_put={header=1}} {response_put={header=1}}} succeeded=true}
 > kv/txn { compare = { { key = "a", target = "VALUE", value = "1" }, { key = "b", target = "VALUE" },
@@ -195,9 +234,12 @@ check("runs transactions", [=[
 >>   { request_put = { key = "c" } } } }
 {header=6 responses={{response_txn={header=6 responses={{response_put={header=6}}} succeeded=true}}
     {response_delete_range={header=6}} {response_put={header=6}}} succeeded=true}
-]=])
+]=]
+)
 
-check("rejects invalid transactions, even in a branch that is not taken", [=[
+check(
+  "rejects invalid transactions, even in a branch that is not taken",
+  [=[
 > kv/txn { failure = { { request_put = { key = "a" } }, { request_put = { key = "a" } } } }
 400 3 etcdserver: duplicate key given in txn request
 > kv/txn { compare = { { key = "a", version = 9 } },
@@ -232,9 +274,12 @@ check("rejects invalid transactions, even in a branch that is not taken", [=[
 > kv/txn '{"failure": ['
 >>   .. ('{"request_txn": {"compare": [' .. ('{"key": "YQ=="}'):rep(102, ",") .. "]}}"):rep(5, ",") .. "]}"
 400 3 etcdserver: too many operations in txn request
-]=])
+]=]
+)
 
-check("manages leases", [=[
+check(
+  "manages leases",
+  [=[
 > lease/grant { ID = 7, TTL = 1 }
 {ID=7 TTL=2 header=1}
 > lease/grant { ID = "8", TTL = 60 }
@@ -263,9 +308,12 @@ check("manages leases", [=[
 404 5 etcdserver: requested lease not found
 > lease/revoke ""
 404 5 etcdserver: requested lease not found
-]=])
+]=]
+)
 
-check("rejects invalid requests", [=[
+check(
+  "rejects invalid requests",
+  [=[
 > kv/unknown ""
 404 nil Not Found
 > kv/range "7"
@@ -306,9 +354,12 @@ check("rejects invalid requests", [=[
 {header=0}
 > auth/authenticate { name = "ann", password = "wrong" }
 412 9 etcdserver: authentication is not enabled
-]=])
+]=]
+)
 
-check("ends watches that are canceled, invalid or compacted", [=[
+check(
+  "ends watches that are canceled, invalid or compacted",
+  [=[
 > watch ('{"create_request": {"key": "YQ==", "watch_id": 1}}'):rep(2)
 >>   .. '{"create_request": {}} {"create_request": {"key": "YQ=="}} {"progress_request": {}}'
 >>   .. '{"cancel_request": {}} {"cancel_request": {"watch_id": 1}} {"cancel_request": {"watch_id": 1}}'
@@ -333,9 +384,12 @@ check("ends watches that are canceled, invalid or compacted", [=[
 > watch { create_request = { key = "a", start_revision = 1 } }
 {result={created=true header=3}}
 {result={canceled=true compact_revision=2 header=3}}
-]=])
+]=]
+)
 
-check("serves locks and elections that need no wait", [=[
+check(
+  "serves locks and elections that need no wait",
+  [=[
 > lease/grant { ID = -26, TTL = 60 }
 {ID=-26 TTL=60 header=1}
 > lock/lock { name = "m", lease = -26 }
@@ -364,7 +418,8 @@ check("serves locks and elections that need no wait", [=[
 {header=9}
 > election/leader { name = "e" }
 500 2 election: no leader
-]=])
+]=]
+)
 
 t.it("handles ranges, lease lists and responses that exceed one page", function()
   local c <close> = start()
@@ -383,12 +438,19 @@ t.it("handles ranges, lease lists and responses that exceed one page", function(
   local all = { key = "k", range_end = "l", prev_kv = true }
   t.eq(#call("lease/leases", {}).leases, 1001)
   t.eq(#call("kv/range", all).kvs, 1001)
-  t.eq(#call("kv/txn", { success = { { request_range = all } } }).responses[1].response_range.kvs, 1001)
-  t.eq(call("kv/txn", { success = { { request_delete_range = all } } }).message,
-    "etcdserver: request is too large")
+  t.eq(
+    #call("kv/txn", { success = { { request_range = all } } }).responses[1].response_range.kvs,
+    1001
+  )
+  t.eq(
+    call("kv/txn", { success = { { request_delete_range = all } } }).message,
+    "etcdserver: request is too large"
+  )
   local deleted = call("kv/deleterange", all)
-  t.eq({ deleted.deleted, #deleted.prev_kvs, mk.base64.decode(deleted.prev_kvs[1001].key) },
-    { "1001", 1001, "k1001" })
+  t.eq(
+    { deleted.deleted, #deleted.prev_kvs, mk.base64.decode(deleted.prev_kvs[1001].key) },
+    { "1001", 1001, "k1001" }
+  )
 end)
 
 t.it("describes the cluster and its health", function()
@@ -397,20 +459,25 @@ t.it("describes the cluster and its health", function()
   local function call(node, path, headers)
     return mk.json.decode(t.ok(node:http("POST", "/v3/" .. path, "", { headers = headers })).body)
   end
-  local members, status = call(leader, "cluster/member/list").members, call(leader, "maintenance/status")
+  local members, status =
+    call(leader, "cluster/member/list").members, call(leader, "maintenance/status")
   t.eq({ #members, members[2].name, members[2].isLearner }, { 2, "n2" })
   t.eq({ status.leader, status.header.member_id }, { members[leader.id].ID, members[leader.id].ID })
   t.eq({ status.version, status.isLearner, status.errors }, { "3.5.13" })
-  t.eq(call(leader, "cluster/member/list", { ["moonkeeper-run"] = "1", host = "h:1" }).members[1].clientURLs,
-    { "http://h:1" })
+  t.eq(
+    call(leader, "cluster/member/list", { ["moonkeeper-run"] = "1", host = "h:1" }).members[1].clientURLs,
+    { "http://h:1" }
+  )
   t.eq(leader:http("GET", "/health").body, '{"health":"true"}')
   t.match(leader:http("GET", "/version").body, '"etcdserver":"3.5.13"')
   c:isolate(leader.id)
   c:run_for(10000)
   t.eq(leader:http("GET", "/health").status, 503)
   t.eq(call(leader, "maintenance/status").errors, { "etcdserver: no leader" })
-  t.eq(call(leader, "cluster/member/list", { ["grpc-metadata-hasleader"] = "true" }).message,
-    "etcdserver: no leader")
+  t.eq(
+    call(leader, "cluster/member/list", { ["grpc-metadata-hasleader"] = "true" }).message,
+    "etcdserver: no leader"
+  )
 end)
 
 t.describe("a Lock call", function()
@@ -441,32 +508,43 @@ t.describe("a Lock call", function()
   end
 
   for status, deleted in pairs { [200] = "m/1", [500] = "m/" } do
-    t.it(("can get the status %d after waiting beyond the route's timeout"):format(status), function()
-      local c <close>, node = start_with_leases()
-      t.eq(lock(node, 1), 200)
-      t.ok(node:eval([[
+    t.it(
+      ("can get the status %d after waiting beyond the route's timeout"):format(status),
+      function()
+        local c <close>, node = start_with_leases()
+        t.eq(lock(node, 1), 200)
+        t.ok(node:eval(
+          [[
         local prefix = ...
         return mk.timer.after(40000, function() mk.kv.delete_range(prefix) end) ~= nil
-      ]], deleted))
-      t.eq(lock(node, 2), status)
-      t.gt(c:now_ms(), 40000)
-    end)
+      ]],
+          deleted
+        ))
+        t.eq(lock(node, 2), status)
+        t.gt(c:now_ms(), 40000)
+      end
+    )
   end
 
   t.it("that the owner repeats does not release the lock if it fails", function()
     local c <close>, node = start_with_leases()
     t.eq(lock(node, 1), 200)
-    with_service(node, [[
+    with_service(
+      node,
+      [[
       function service.find() error("the read has failed", 0) end
       local _, err = mk.task.spawn(pcall, service.lock, request, {}):join()
       assert(err == "the read has failed", err)
-    ]])
+    ]]
+    )
     assert_first_lease_owns(c)
   end)
 
   t.it("whose write has an unknown outcome does not remove the key of its retry", function()
     local c <close>, node = start_with_leases()
-    with_service(node, [[
+    with_service(
+      node,
+      [[
       local propose, is_lost = service.propose, mk.task.event()
       function service.propose()
         service.propose = propose
@@ -477,7 +555,8 @@ t.describe("a Lock call", function()
       is_lost:wait()
       assert(service.lock(request, {}).key)
       abandoned:cancel()
-    ]])
+    ]]
+    )
     assert_first_lease_owns(c)
   end)
 end)

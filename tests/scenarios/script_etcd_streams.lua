@@ -61,7 +61,9 @@ local function check(name, text)
   end)
 end
 
-check("a watch selects keys by range and filter", [=[
+check(
+  "a watch selects keys by range and filter",
+  [=[
 > send = open()
 > send { create_request = { key = "a" } }
 0@0 created
@@ -87,10 +89,13 @@ check("a watch selects keys by range and filter", [=[
 5@4 created
 > set "z" set "z" set "z" return send()
 5@7 +z
-]=])
+]=]
+)
 
 -- `count` is the number of times that a watch's own task has built a response.
-check("watches share the response to a small revision if they want all of it", [=[
+check(
+  "watches share the response to a small revision if they want all of it",
+  [=[
 > send, protobuf, count = open(), require "moonkeeper.protobuf", 0
 > for _ = 1, 3 do send { create_request = { key = "a", range_end = "b" } } end
 > list = protobuf.list function protobuf.list(...) count = count + 1 return list(...) end
@@ -103,9 +108,12 @@ check("watches share the response to a small revision if they want all of it", [
 > keys = {} for i = 1, 17 do keys[i] = "a/" .. i end
 > set(table.unpack(keys)) text, count = send():gsub(" %+a/%d+", "") return text .. " " .. count
 0@4, 1@4, 2@4 51
-]=])
+]=]
+)
 
-check("a watch reports its progress only while it is quiet", [=[
+check(
+  "a watch reports its progress only while it is quiet",
+  [=[
 > send = open()
 > send { create_request = { key = "a", progress_notify = true } }, send { create_request = { key = "b" } }
 0@0 created 1@0 created
@@ -117,40 +125,72 @@ check("a watch reports its progress only while it is quiet", [=[
 0@2
 > set "other" return send { progress_request = {} }
 -1@3
-]=])
+]=]
+)
 
 t.it("a watch resumes at the first revision that it has not sent completely", function()
   local starts = {}
-  local batches = { { { type = "set", key = "a", index = 20 }, { type = "set", key = "a", index = 21 } }, {} }
-  local api = fakes.extend("moonkeeper", { kv = {},
-    raft = { status = function() return { last_applied = 30 } end } })
+  local batches =
+    { { { type = "set", key = "a", index = 20 }, { type = "set", key = "a", index = 21 } }, {} }
+  local api = fakes.extend("moonkeeper", {
+    kv = {},
+    raft = {
+      status = function()
+        return { last_applied = 30 }
+      end,
+    },
+  })
   function api.kv.watch(_, options)
     table.insert(starts, options.from_index)
     local changes = table.remove(batches, 1)
     local function next_change()
-      if changes[1] then return table.remove(changes, 1) end
-      if batches[1] then return nil, { code = "timeout" } end
+      if changes[1] then
+        return table.remove(changes, 1)
+      end
+      if batches[1] then
+        return nil, { code = "timeout" }
+      end
       return { type = "gap" }
     end
-    return setmetatable({ wait = function() end, close = function() end, next = next_change },
-      { __close = function() end })
+    return setmetatable(
+      { wait = function() end, close = function() end, next = next_change },
+      { __close = function() end }
+    )
   end
   package.path = package.path .. ";scripts/?.lua"
-  local messages = fakes.extend("etcd.messages", { query = function() return { index = 9 } end,
-    check_buffered = function() end, header = function() end })
-  local protobuf = { list = function()
-    return setmetatable({ add = table.insert }, { __close = function() end })
-  end }
-  local watch = fakes.require("etcd.watch",
-    { moonkeeper = api, ["etcd.messages"] = messages, ["moonkeeper.protobuf"] = protobuf })
+  local messages = fakes.extend("etcd.messages", {
+    query = function()
+      return { index = 9 }
+    end,
+    check_buffered = function() end,
+    header = function() end,
+  })
+  local protobuf = {
+    list = function()
+      return setmetatable({ add = table.insert }, { __close = function() end })
+    end,
+  }
+  local watch = fakes.require(
+    "etcd.watch",
+    { moonkeeper = api, ["etcd.messages"] = messages, ["moonkeeper.protobuf"] = protobuf }
+  )
   local requests, last = { { create_request = { key = "a" } } }, nil
-  mk.task.scope(watch.serve, { req = { format = "json" },
-    receive = function() return table.remove(requests) end,
-    lock = function() end, write = function(_, response) last = response end })
+  mk.task.scope(watch.serve, {
+    req = { format = "json" },
+    receive = function()
+      return table.remove(requests)
+    end,
+    lock = function() end,
+    write = function(_, response)
+      last = response
+    end,
+  })
   t.eq({ starts, last.compact_revision }, { { 10, 20 }, 31 })
 end)
 
-check("a user may hold two thirds of the capacity, and more to renew leases", [=[
+check(
+  "a user may hold two thirds of the capacity, and more to renew leases",
+  [=[
 > capacity = require "etcd.capacity"
 > capacity.watch_units { key = "a" }, capacity.watch_units { key = ("a"):rep(512),
 >>   range_end = ("a"):rep(1024) }
@@ -170,9 +210,12 @@ true
 >> claim:add(2048)
 >> return { can_renew, capacity.has_room("ann", true) }
 {true false}
-]=])
+]=]
+)
 
-check("a transaction can be nested ten levels deep", [=[
+check(
+  "a transaction can be nested ten levels deep",
+  [=[
 > function run(depth)
 >>   local request = {}
 >>   for _ = 2, depth do request = { failure = { { request_txn = request } } } end
@@ -181,9 +224,12 @@ check("a transaction can be nested ten levels deep", [=[
 >> end
 > run(10), run(11)
 true cannot run the transaction: it is nested too deeply
-]=])
+]=]
+)
 
-check("responses are estimated from their records and bytes", [=[
+check(
+  "responses are estimated from their records and bytes",
+  [=[
 > messages, size = require "etcd.messages", { bytes = 300, records = 2 }
 > messages.estimate_bytes({ format = "json" }, size), messages.estimate_bytes({ format = "protobuf" }, size)
 620 332
@@ -195,12 +241,15 @@ nil {grpc_code=14 message=try later}
 raises other
 > messages.id_of "a"
 3414815163700866188
-]=])
+]=]
+)
 
 -- Returns the transport module and a fake of its API, whose health status is `api.status`.
 local function new_transport()
   local api = fakes.extend("moonkeeper", { config = {}, health = {}, status = {}, polls = 0 })
-  function api.config.get() return 1000 end
+  function api.config.get()
+    return 1000
+  end
   function api.health.status()
     api.polls = api.polls + 1
     return api.status
@@ -215,20 +264,31 @@ local function failure_of(fn, ...)
 end
 
 -- tests/unit/script/test_etcd_errors.c covers the list of error codes.
-t.it("the JSON gateway reports a condition that another member can resolve with status 503", function()
-  package.path = package.path .. ";scripts/?.lua"
-  local messages = require "etcd.messages"
-  local json = fakes.require("etcd.json", { ["etcd.transport"] = new_transport() })
-  local function answer(err)
-    local method = { input = "EmptyRequest", unary = function() messages.raise(err) end }
-    local response = json.serve(method, { authenticated = true, headers = {} })
-    local body = mk.json.decode(response.body)
-    return { response.status, body.code, body.message }
+t.it(
+  "the JSON gateway reports a condition that another member can resolve with status 503",
+  function()
+    package.path = package.path .. ";scripts/?.lua"
+    local messages = require "etcd.messages"
+    local json = fakes.require("etcd.json", { ["etcd.transport"] = new_transport() })
+    local function answer(err)
+      local method = {
+        input = "EmptyRequest",
+        unary = function()
+          messages.raise(err)
+        end,
+      }
+      local response = json.serve(method, { authenticated = true, headers = {} })
+      local body = mk.json.decode(response.body)
+      return { response.status, body.code, body.message }
+    end
+    t.eq(answer { code = "stuck", message = "cannot apply" }, { 503, 14, "cannot apply" })
+    t.eq(
+      answer { code = "not_found", reason = "unknown_machine", message = "no kv" },
+      { 503, 14, "no kv" }
+    )
+    t.eq(answer { code = "added_later", message = "unexpected" }, { 500, 13, "unexpected" })
   end
-  t.eq(answer { code = "stuck", message = "cannot apply" }, { 503, 14, "cannot apply" })
-  t.eq(answer { code = "not_found", reason = "unknown_machine", message = "no kv" }, { 503, 14, "no kv" })
-  t.eq(answer { code = "added_later", message = "unexpected" }, { 500, 13, "unexpected" })
-end)
+)
 
 t.describe("the transport", function()
   t.it("admits an unauthenticated client only to public methods", function()
@@ -238,43 +298,69 @@ t.describe("the transport", function()
     t.eq({ failure_of(transport.admit, { is_public = true }, req), req.query }, {})
   end)
 
-  t.it("does not report a failure after a commit as a rejection, and releases the request", function()
-    local transport, cleared = new_transport(), 0
-    local req = { body = "", headers = {} }
-    local method = { input = "EmptyRequest", unary = function()
-      req.lists[1], req.committed_at = { clear = function() cleared = cleared + 1 end }, 7
-      require("etcd.messages").fail(8, "too large")
-    end }
-    t.eq(failure_of(transport.call, method, req),
-      "14 cannot complete the request, although it changed keys at revision 7: too large")
-    t.eq({ cleared, req.body, req.headers }, { 1 })
-  end)
-
-  t.it("ends streams that require a leader when the node is stale, with one poll for all", function()
-    local transport, api = new_transport()
-    local errors, method = {}, { stream = function() mk.task.sleep(3000) end }
-    local monitor = mk.task.spawn(require("etcd.leader_monitor").run)
-    t.eq(transport.run_stream(method, { requires_leader = true }), nil)
-    mk.task.sleep(1000)
-    api.polls = 0
-    mk.task.sleep(1000) -- There is nothing to monitor.
-    for i = 1, 2 do
-      mk.task.spawn(function() errors[i] = transport.run_stream(method,
-        { requires_leader = true }).message end)
+  t.it(
+    "does not report a failure after a commit as a rejection, and releases the request",
+    function()
+      local transport, cleared = new_transport(), 0
+      local req = { body = "", headers = {} }
+      local method = {
+        input = "EmptyRequest",
+        unary = function()
+          req.lists[1], req.committed_at =
+            {
+              clear = function()
+                cleared = cleared + 1
+              end,
+            }, 7
+          require("etcd.messages").fail(8, "too large")
+        end,
+      }
+      t.eq(
+        failure_of(transport.call, method, req),
+        "14 cannot complete the request, although it changed keys at revision 7: too large"
+      )
+      t.eq({ cleared, req.body, req.headers }, { 1 })
     end
-    mk.task.sleep(1200)
-    t.eq({ errors, api.polls }, { {}, 2 })
-    api.status = { is_stale = true }
-    mk.task.sleep(500)
-    t.eq(errors, { "etcdserver: no leader", "etcdserver: no leader" })
-    monitor:cancel()
-  end)
+  )
+
+  t.it(
+    "ends streams that require a leader when the node is stale, with one poll for all",
+    function()
+      local transport, api = new_transport()
+      local errors, method =
+        {}, {
+          stream = function()
+            mk.task.sleep(3000)
+          end,
+        }
+      local monitor = mk.task.spawn(require("etcd.leader_monitor").run)
+      t.eq(transport.run_stream(method, { requires_leader = true }), nil)
+      mk.task.sleep(1000)
+      api.polls = 0
+      mk.task.sleep(1000) -- There is nothing to monitor.
+      for i = 1, 2 do
+        mk.task.spawn(function()
+          errors[i] = transport.run_stream(method, { requires_leader = true }).message
+        end)
+      end
+      mk.task.sleep(1200)
+      t.eq({ errors, api.polls }, { {}, 2 })
+      api.status = { is_stale = true }
+      mk.task.sleep(500)
+      t.eq(errors, { "etcdserver: no leader", "etcdserver: no leader" })
+      monitor:cancel()
+    end
+  )
 end)
 
-t.it("the transport sends a large response in chunks and gives up on a client that stalls", function()
-  local c <close> = t.cluster { n = 1 }
-  c:start()
-  transcript.check_lua(c:wait_leader(), [=[
+t.it(
+  "the transport sends a large response in chunks and gives up on a client that stalls",
+  function()
+    local c <close> = t.cluster { n = 1 }
+    c:start()
+    transcript.check_lua(
+      c:wait_leader(),
+      [=[
 > package.path = "scripts/?.lua"
 >> function mk.config.get() return 1000 end
 >> function encode(count)
@@ -295,12 +381,16 @@ t.it("the transport sends a large response in chunks and gives up on a client th
 >> req.task = mk.task.spawn(send, function() mk.task.sleep(9000) end)
 >> return { select(2, req.task:join()).message, (mk.time.now_ms() - start_ms) // 100 }
 {cannot send a large response: timed out after 1000 ms 10}
-]=])
-end)
+]=]
+    )
+  end
+)
 
 t.it("a conversion to JSON can yield before each step", function()
   local core, trace = fakes.extend("moonkeeper.core", { json = {} }), {}
-  function core.reset_budget() table.insert(trace, "yield") end
+  function core.reset_budget()
+    table.insert(trace, "yield")
+  end
   function core.json.converter()
     return function()
       table.insert(trace, "step")
@@ -316,7 +406,13 @@ end)
 t.it("the end of a claim frees the text of a conversion that failed", function()
   local core, is_freed = fakes.extend("moonkeeper.core", { json = {} }), false
   function core.json.converter()
-    return function() return nil, { code = "busy" } end, { clear = function() is_freed = true end }
+    return function()
+      return nil, { code = "busy" }
+    end, {
+      clear = function()
+        is_freed = true
+      end,
+    }
   end
   package.path = package.path .. ";scripts/?.lua"
   local messages = fakes.require("etcd.messages", { ["moonkeeper.core"] = core })

@@ -5,14 +5,18 @@ t.requires "sim"
 
 local c
 
-local function program(name, argv0) return { name = name, argv = { argv0 or name }, stop_ms = 8000 } end
+local function program(name, argv0)
+  return { name = name, argv = { argv0 or name }, stop_ms = 8000 }
+end
 
 local function deploy(...)
   return c:deploy("leader", "bundled:leader", { config = { programs = { ... } }, trial_ms = 1000 })
 end
 
 local function wait_start(name, count, timeout_ms)
-  return c:run_until(function() return c:programs(name)[count] end, timeout_ms, "a start of " .. name)
+  return c:run_until(function()
+    return c:programs(name)[count]
+  end, timeout_ms, "a start of " .. name)
 end
 
 t.before_each(function()
@@ -24,11 +28,14 @@ t.before_each(function()
   t.ok(deploy(program "web"))
 end)
 
-t.it("starts a program on the next leader within an election timeout after a host failure", function()
-  c:crash(wait_start("web", 1, 0).node, { host = true })
-  t.eq(wait_start("web", 2, 1300).node, c:leader().id)
-  c:check_no_overlap { program = "web" }
-end)
+t.it(
+  "starts a program on the next leader within an election timeout after a host failure",
+  function()
+    c:crash(wait_start("web", 1, 0).node, { host = true })
+    t.eq(wait_start("web", 2, 1300).node, c:leader().id)
+    c:check_no_overlap { program = "web" }
+  end
+)
 
 t.it("restarts a program that exits [slow]", function()
   c:allow_errors "web exited with code 1"
@@ -39,7 +46,9 @@ end)
 t.it("moves a program that keeps exiting on one host, even after long runs [slow]", function()
   c:allow_errors "web exited with code 1"
   local first = c:leader().id
-  c:program("late", function(node) return { run_ms = node.id == first and 12000 or math.huge, code = 1 } end)
+  c:program("late", function(node)
+    return { run_ms = node.id == first and 12000 or math.huge, code = 1 }
+  end)
   t.ok(deploy(program("web", "late")))
   t.ne(wait_start("late", 3, 30000).node, first)
 end)

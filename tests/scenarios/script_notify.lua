@@ -6,19 +6,27 @@ local QUICK = { retry_ms = 50, retry_max_ms = 200, timeout_ms = 500, window_ms =
 
 local function config(changes)
   local o = {}
-  for name, value in pairs(QUICK) do o[name] = value end
-  for name, value in pairs(changes or {}) do o[name] = value end
+  for name, value in pairs(QUICK) do
+    o[name] = value
+  end
+  for name, value in pairs(changes or {}) do
+    o[name] = value
+  end
   return o
 end
 
 local function find(c, id)
   for _, notice in ipairs(notices.received(c)) do
-    if notice.id == id then return notice end
+    if notice.id == id then
+      return notice
+    end
   end
 end
 
 local function wait_for(c, id)
-  return c:run_until(function() return find(c, id) end, 10000, id)
+  return c:run_until(function()
+    return find(c, id)
+  end, 10000, id)
 end
 
 t.describe("an election", function()
@@ -33,7 +41,9 @@ t.describe("an election", function()
       t.eq(notice.text, ("%s elected leader in term %d"):format(leader, leader:term()))
       c:crash(leader.id)
       c:wait_leader(10000)
-      if round < 3 then c:restart(leader.id) end
+      if round < 3 then
+        c:restart(leader.id)
+      end
     end
     notices.check(c, 50)
     local seen = {}
@@ -50,7 +60,9 @@ t.describe("an election", function()
     c:start()
     local old = c:wait_leader()
     local id = "leader_elected-" .. old:term()
-    c:run_until(function() return notices.logged(c)[id] end, 10000, "the event is committed")
+    c:run_until(function()
+      return notices.logged(c)[id]
+    end, 10000, "the event is committed")
     c:crash(old.id)
     local new = c:wait_leader(10000)
     c:http_server(notices.URL, { status = { 500, 503, 200 } })
@@ -60,9 +72,11 @@ t.describe("an election", function()
   end, { modes = { "sim", "real" }, seeds = 10 })
 
   t.it("is not resent when it was accepted during a reload with a full disk", function(mode)
-    local c <close> = notices.cluster(mode, config { events = { "leader_elected" } },
-      { n = 1, limits = { segment_bytes = 256 * 1024 }, -- fills up quickly
-        script = "tests/scenarios/scripts/slow_notify.lua" })
+    local c <close> = notices.cluster(mode, config { events = { "leader_elected" } }, {
+      n = 1,
+      limits = { segment_bytes = 256 * 1024 }, -- fills up quickly
+      script = "tests/scenarios/scripts/slow_notify.lua",
+    })
     c:http_server(notices.URL, { latency_ms = { 400, 400 } })
     c:start()
     local node = c:wait_leader()
@@ -82,18 +96,25 @@ end)
 
 t.describe("a notification accepted just before the lease expires", function()
   t.it("is not resent when the same leader regains its lease", function(mode)
-    local c <close> = notices.cluster(mode, config { events = { "member_added" } },
-      { spares = 1, election_ms = { 3000, 6000 } })
+    local c <close> = notices.cluster(
+      mode,
+      config { events = { "member_added" } },
+      { spares = 1, election_ms = { 3000, 6000 } }
+    )
     c:http_server(notices.URL, { latency_ms = 20 })
     c:start()
     local leader = c:wait_leader(20000)
     local term = leader:term()
     t.ok(c:add(4, { voter = false }))
-    c:run_until(function() return #notices.received(c) == 1 end, 10000, "the first notification")
+    c:run_until(function()
+      return #notices.received(c) == 1
+    end, 10000, "the first notification")
     c:isolate(leader.id) -- The response arrives, but the delivery record cannot be committed.
     c:run_for(2850) -- The lease expires early to allow for drift; no election starts before 2950 ms.
     for id = 1, 3 do
-      if id ~= leader.id then c:disk(id, "slow", { ms = 200 }) end
+      if id ~= leader.id then
+        c:disk(id, "slow", { ms = 200 })
+      end
     end
     c:heal() -- The lease is renewed well before the entry is durable on the followers.
     c:run_for(1000)
@@ -106,27 +127,35 @@ end)
 
 t.describe("a leader that loses its quorum", function()
   t.it("reports the loss immediately and only once", function(mode)
-    local c <close> = notices.cluster(mode, config { events = { "quorum_lost", "quorum_regained" } })
+    local c <close> =
+      notices.cluster(mode, config { events = { "quorum_lost", "quorum_regained" } })
     c:http_server(notices.URL)
     c:start()
     local leader = c:wait_leader()
     c:isolate(leader.id)
-    c:run_until(function() return #notices.received(c) == 1 end, 10000, "quorum_lost is sent")
+    c:run_until(function()
+      return #notices.received(c) == 1
+    end, 10000, "quorum_lost is sent")
     t.eq(notices.received(c)[1].event, "quorum_lost")
     t.eq(notices.received(c)[1].node, leader.id)
     c:heal()
-    c:run_until(function() return #notices.received(c) == 2 end, 10000, "quorum_regained is sent")
+    c:run_until(function()
+      return #notices.received(c) == 2
+    end, 10000, "quorum_regained is sent")
     t.eq(notices.received(c)[2].event, "quorum_regained")
     notices.check(c, 50)
   end, { modes = { "sim", "real" }, seeds = 5 })
 
   t.it("reports nothing again when the app or the node restarts", function(mode)
-    local c <close> = notices.cluster(mode, config { events = { "quorum_lost", "quorum_regained" } })
+    local c <close> =
+      notices.cluster(mode, config { events = { "quorum_lost", "quorum_regained" } })
     c:http_server(notices.URL)
     c:start()
     local id = c:wait_leader().id
     c:isolate(id)
-    c:run_until(function() return #notices.received(c) == 1 end, 10000, "quorum_lost is sent")
+    c:run_until(function()
+      return #notices.received(c) == 1
+    end, 10000, "quorum_lost is sent")
     t.eq(t.ok(c:reload(id, { force = true }))[1].outcome, "reloaded")
     c:run_for(1000)
     c:crash(id)
@@ -136,23 +165,30 @@ t.describe("a leader that loses its quorum", function()
   end, { modes = { "sim" } })
 
   t.it("is reported by the surviving node if a majority crashes", function(mode)
-    local c <close> = notices.cluster(mode, config { events = { "quorum_lost", "quorum_regained" } })
+    local c <close> =
+      notices.cluster(mode, config { events = { "quorum_lost", "quorum_regained" } })
     c:http_server(notices.URL)
     c:start()
     local leader = c:wait_leader()
     for id = 1, 3 do
-      c:run_until(function() return c:node(id):leader() end, 10000, "all nodes know the leader")
+      c:run_until(function()
+        return c:node(id):leader()
+      end, 10000, "all nodes know the leader")
     end
     local other, survivor = leader.id % 3 + 1, (leader.id + 1) % 3 + 1
     c:crash(other)
     c:crash(leader.id)
-    c:run_until(function() return #notices.received(c) >= 1 end, 10000, "quorum_lost is sent")
+    c:run_until(function()
+      return #notices.received(c) >= 1
+    end, 10000, "quorum_lost is sent")
     local notice = notices.received(c)[1]
     t.eq(notice.event, "quorum_lost")
     t.eq(notice.node, survivor)
     t.eq(notice.details, { reachable = 1, needed = 2 })
     c:restart(other)
-    c:run_until(function() return #notices.received(c) >= 2 end, 10000, "quorum_regained is sent")
+    c:run_until(function()
+      return #notices.received(c) >= 2
+    end, 10000, "quorum_regained is sent")
     t.eq(notices.received(c)[2].event, "quorum_regained")
     notices.check(c, 50)
   end, { modes = { "sim", "real" }, seeds = 5 })
@@ -165,7 +201,9 @@ t.describe("a leader that loses its quorum", function()
     c:isolate(leader.id) -- The election event is not committed yet.
     c:run_until(function()
       for _, notice in ipairs(notices.received(c)) do
-        if notice.event == "quorum_lost" and notice.node == leader.id then return true end
+        if notice.event == "quorum_lost" and notice.node == leader.id then
+          return true
+        end
       end
     end, 10000, "the isolated leader sends quorum_lost")
     c:heal()
@@ -178,14 +216,20 @@ t.describe("a leader that loses its quorum", function()
     c:start()
     local leader = c:wait_leader()
     for id = 1, 3 do
-      if id ~= leader.id then c:crash(id) end
+      if id ~= leader.id then
+        c:crash(id)
+      end
     end
-    c:run_until(function() return #notices.received(c) == 3 end, 10000, "retries without a quorum")
+    c:run_until(function()
+      return #notices.received(c) == 3
+    end, 10000, "retries without a quorum")
     c:run_for(2000)
     t.eq(#notices.received(c), 3)
     t.eq(notices.received(c)[3].status, 200)
     for id = 1, 3 do
-      if id ~= leader.id then c:restart(id) end
+      if id ~= leader.id then
+        c:restart(id)
+      end
     end
     c:wait_leader(10000)
     notices.check(c, 50)
@@ -202,18 +246,24 @@ t.describe("membership changes", function()
     c:wait_leader()
     t.ok(c:add(4))
     t.ok(c:remove(4))
-    c:run_until(function() return #notices.received(c) >= 3 end, 10000, "three events")
+    c:run_until(function()
+      return #notices.received(c) >= 3
+    end, 10000, "three events")
     notices.check(c, 50)
     local texts = {}
-    for i, notice in ipairs(notices.received(c)) do texts[i] = notice.text end
+    for i, notice in ipairs(notices.received(c)) do
+      texts[i] = notice.text
+    end
     t.eq(texts, { "n4 was added", "n4 was promoted to voter", "n4 was removed" })
   end, { modes = { "sim", "real" }, seeds = 5 })
 end)
 
 t.describe("a burst of events", function()
   t.it("is rate limited, and the excess events are summarized [slow]", function()
-    local c <close> = notices.cluster("sim",
-      config { rate_limit = 3, window_ms = 40000, events = { "leader_elected" } })
+    local c <close> = notices.cluster(
+      "sim",
+      config { rate_limit = 3, window_ms = 40000, events = { "leader_elected" } }
+    )
     c:http_server(notices.URL)
     c:start()
     local elections = {}
@@ -231,10 +281,16 @@ t.describe("a burst of events", function()
     for _, notice in ipairs(notices.received(c)) do
       at[#at + 1] = notice.at_ms
       named[notice.id] = true
-      for _, event in ipairs(notice.events or {}) do named[event.id] = true end
+      for _, event in ipairs(notice.events or {}) do
+        named[event.id] = true
+      end
     end
-    for i = 4, #at do t.gt(at[i] - at[i - 3], 29000, "three per window") end -- clocks are up to 10 s apart
-    for id in pairs(elections) do t.ok(named[id], id .. " is sent or summarized") end
+    for i = 4, #at do
+      t.gt(at[i] - at[i - 3], 29000, "three per window")
+    end -- clocks are up to 10 s apart
+    for id in pairs(elections) do
+      t.ok(named[id], id .. " is sent or summarized")
+    end
     t.lt(#at, 10)
   end, { modes = { "sim" }, seeds = 5, timeout_ms = 300000 })
 end)
@@ -243,13 +299,22 @@ t.describe("a rejected notification", function()
   local T, YEAR = 1700000000000, 365 * 24 * 3600 * 1000
 
   local function start_with_failing_receiver(give_up_ms)
-    local c = notices.cluster("sim",
-      config { give_up_ms = give_up_ms, events = { "leader_elected" }, retry_ms = 100, retry_max_ms = 1000 })
+    local c = notices.cluster(
+      "sim",
+      config {
+        give_up_ms = give_up_ms,
+        events = { "leader_elected" },
+        retry_ms = 100,
+        retry_max_ms = 1000,
+      }
+    )
     c:http_server(notices.URL, { status = 503 })
     c:set_wall(nil, T)
     c:start()
     local leader = c:wait_leader()
-    c:run_until(function() return #notices.received(c) > 0 end, 10000, "the first notification")
+    c:run_until(function()
+      return #notices.received(c) > 0
+    end, 10000, "the first notification")
     return c, leader, notices.received(c)[1].id
   end
 
@@ -270,7 +335,9 @@ t.describe("a rejected notification", function()
     c:run_for(5000)
     t.eq(notices.logged(c)[id].state, "pending")
     c:http_server(notices.URL)
-    c:run_until(function() return notices.logged(c)[id].state == "accepted" end, 10000, "acceptance")
+    c:run_until(function()
+      return notices.logged(c)[id].state == "accepted"
+    end, 10000, "acceptance")
   end, { modes = { "sim" }, seeds = 3 })
 end)
 
@@ -285,40 +352,56 @@ t.describe("a malformed event record", function()
     local before = #notices.received(c)
     c:crash(c:wait_leader().id)
     c:wait_leader(10000)
-    c:run_until(function() return #notices.received(c) > before end, 10000, "a new notification")
+    c:run_until(function()
+      return #notices.received(c) > before
+    end, 10000, "a new notification")
   end, { modes = { "sim" }, seeds = 2 })
 end)
 
 t.describe("a new leader whose clock is behind", function()
   t.it("waits at most one rate limit window", function()
-    local c <close> = notices.cluster("sim",
-      config { rate_limit = 1, window_ms = 5000, events = { "leader_elected" } })
+    local c <close> = notices.cluster(
+      "sim",
+      config { rate_limit = 1, window_ms = 5000, events = { "leader_elected" } }
+    )
     c:http_server(notices.URL)
     c:set_wall(nil, 1700000000000)
     c:start()
     local leader = c:wait_leader()
-    c:run_until(function() return #notices.received(c) == 1 end, 10000, "the first notification")
+    c:run_until(function()
+      return #notices.received(c) == 1
+    end, 10000, "the first notification")
     for id = 1, 3 do
-      if id ~= leader.id then c:set_wall(id, 1700000000000 - 3600000) end
+      if id ~= leader.id then
+        c:set_wall(id, 1700000000000 - 3600000)
+      end
     end
     c:crash(leader.id)
     c:wait_leader(10000)
-    c:run_until(function() return #notices.received(c) == 2 end, 8000, "the second notification")
+    c:run_until(function()
+      return #notices.received(c) == 2
+    end, 8000, "the second notification")
   end, { modes = { "sim" }, seeds = 3 })
 end)
 
 t.describe("a notification command", function()
   t.it("is retried until it succeeds", function()
-    local c <close> = notices.cluster("sim",
-      config { argv = { "tell", "the-team" }, events = { "leader_elected" } })
+    local c <close> = notices.cluster(
+      "sim",
+      config { argv = { "tell", "the-team" }, events = { "leader_elected" } }
+    )
     c:program("tell", { run_ms = 10, code = 1, stderr = "nobody there" })
     c:start()
     c:wait_leader()
-    c:run_until(function() return #c:programs "tell" >= 3 end, 10000, "two retries")
+    c:run_until(function()
+      return #c:programs "tell" >= 3
+    end, 10000, "two retries")
     c:program("tell", { run_ms = 10 })
     c:run_until(function()
       for _, value in pairs(notices.logged(c)) do
-        if value.state ~= "accepted" then return false end
+        if value.state ~= "accepted" then
+          return false
+        end
       end
       return true
     end, 10000, "acceptance")
@@ -331,8 +414,11 @@ end)
 
 t.describe("the event history", function()
   t.it("is bounded, and trimmed events are not resent [slow]", function()
-    local c <close> = notices.cluster("sim", config { keep = 10, events = { "term_change", "member_added" } },
-      { n = 1, spares = 1 })
+    local c <close> = notices.cluster(
+      "sim",
+      config { keep = 10, events = { "term_change", "member_added" } },
+      { n = 1, spares = 1 }
+    )
     c:http_server(notices.URL, { latency_ms = 0 })
     c:start()
     c:wait_leader()
@@ -347,11 +433,15 @@ t.describe("the event history", function()
     wait_for(c, "term_change-" .. c:wait_leader():term())
     notices.check(c, 50)
     local count, times = 0, {}
-    for _ in pairs(notices.logged(c)) do count = count + 1 end
+    for _ in pairs(notices.logged(c)) do
+      count = count + 1
+    end
     t.le(count, 22)
     for _, notice in ipairs(notices.received(c)) do
       times[notice.id] = (times[notice.id] or 0) + 1
-      if notice.event == "member_added" then t.eq(times[notice.id], 1) end
+      if notice.event == "member_added" then
+        t.eq(times[notice.id], 1)
+      end
     end
   end, { modes = { "sim" }, timeout_ms = 600000 })
 end)
@@ -361,13 +451,20 @@ t.describe("invalid settings", function()
     for message, settings in pairs {
       ["exactly one of url %(a webhook%) and argv"] = { url = "http://a/", argv = { "b" } },
       ["did you mean 'retry_ms'"] = { url = "http://a/", retry_m = 1 },
-      ["config: url: must begin with http:// or https:// followed by a host"] = { url = "chat.example/hook" },
-      ["config: headers: invalid header name a b"] = { url = "http://a/", headers = { ["a b"] = "c" } },
+      ["config: url: must begin with http:// or https:// followed by a host"] = {
+        url = "chat.example/hook",
+      },
+      ["config: headers: invalid header name a b"] = {
+        url = "http://a/",
+        headers = { ["a b"] = "c" },
+      },
       ["config: keep must be at least rate_limit"] = { url = "http://a/", keep = 9 },
       ["config: events%[1%] must be one of"] = { url = "http://a/", events = { "leader" } },
     } do
-      local c <close> = t.cluster { n = 1,
-        scripts = { { name = "notify", script = "bundled:notify", config = settings } } }
+      local c <close> = t.cluster {
+        n = 1,
+        scripts = { { name = "notify", script = "bundled:notify", config = settings } },
+      }
       c:allow_errors "config"
       c:start()
       c:wait_leader()
@@ -380,23 +477,32 @@ end)
 t.describe("Retry-After", function()
   local function gaps(c)
     local list, received = {}, notices.received(c)
-    for i = 2, #received do list[i - 1] = (received[i].at_ms - received[i - 1].at_ms) / 1000 end
+    for i = 2, #received do
+      list[i - 1] = (received[i].at_ms - received[i - 1].at_ms) / 1000
+    end
     return list
   end
 
   t.it("is honored across leader changes [slow]", function(mode)
     local c <close> = notices.cluster(mode, config { events = { "leader_elected" } })
-    c:http_server(notices.URL, { status = { 429, 503, 429, 200 }, headers = { ["Retry-After"] = "30" } })
+    c:http_server(
+      notices.URL,
+      { status = { 429, 503, 429, 200 }, headers = { ["Retry-After"] = "30" } }
+    )
     c:set_wall(nil, 1700000000000)
     c:start()
     for _ = 1, 3 do
-      c:run_until(function() return #notices.received(c) > 0 end, 10000)
+      c:run_until(function()
+        return #notices.received(c) > 0
+      end, 10000)
       c:run_for(10000)
       local leader = c:wait_leader()
       c:crash(leader.id)
       c:restart(leader.id)
     end
-    c:run_until(function() return #notices.received(c) >= 4 end, 100000, "the fourth attempt")
+    c:run_until(function()
+      return #notices.received(c) >= 4
+    end, 100000, "the fourth attempt")
     for i = 1, 3 do
       t.ge(gaps(c)[i], 29.9)
       t.le(gaps(c)[i], 35)
@@ -405,10 +511,17 @@ t.describe("Retry-After", function()
 
   t.it("can be a date relative to the receiver's clock", function(mode)
     local c <close> = notices.cluster(mode, config { events = { "leader_elected" } }, { n = 1 })
-    c:http_server(notices.URL, { status = { 503, 200 }, headers = {
-      date = "Sun, 06 Nov 1994 08:49:37 GMT", ["retry-after"] = "Sunday, 06-Nov-94 08:49:57 GMT" } })
+    c:http_server(notices.URL, {
+      status = { 503, 200 },
+      headers = {
+        date = "Sun, 06 Nov 1994 08:49:37 GMT",
+        ["retry-after"] = "Sunday, 06-Nov-94 08:49:57 GMT",
+      },
+    })
     c:start()
-    c:run_until(function() return #notices.received(c) == 2 end, 60000)
+    c:run_until(function()
+      return #notices.received(c) == 2
+    end, 60000)
     t.ge(gaps(c)[1], 20)
     t.le(gaps(c)[1], 21)
   end, { modes = { "sim" } })
@@ -416,9 +529,16 @@ end)
 
 t.describe("a command that crashes the leader", function()
   t.it("is retried with backoff and then abandoned [slow]", function(mode)
-    local c <close> = notices.cluster(mode,
-      config { argv = { "tell" }, events = { "member_added" }, retry_ms = 500,
-        retry_max_ms = 60000 }, { spares = 1 })
+    local c <close> = notices.cluster(
+      mode,
+      config {
+        argv = { "tell" },
+        events = { "member_added" },
+        retry_ms = 500,
+        retry_max_ms = 60000,
+      },
+      { spares = 1 }
+    )
     c:program("tell")
     c:set_wall(nil, 1700000000000)
     c:start()
@@ -434,15 +554,20 @@ t.describe("a command that crashes the leader", function()
       c:run_for(20)
     end
     t.eq(killed, 5)
-    for _, event in pairs(notices.logged(c)) do t.eq(event.state, "given_up") end
+    for _, event in pairs(notices.logged(c)) do
+      t.eq(event.state, "given_up")
+    end
     local runs = c:programs "tell"
-    for i = 1, 4 do t.ge(runs[i + 1].started_ms - runs[i].started_ms, (500 << i - 1) - 10) end
+    for i = 1, 4 do
+      t.ge(runs[i + 1].started_ms - runs[i].started_ms, (500 << i - 1) - 10)
+    end
   end, { modes = { "sim" }, seeds = 5, timeout_ms = 300000 })
 end)
 
 t.describe("a custom prefix", function()
   t.it("is write-protected before the first event is stored", function(mode)
-    local c <close> = notices.cluster(mode, config { events = { "leader_elected" }, prefix = "alerts" })
+    local c <close> =
+      notices.cluster(mode, config { events = { "leader_elected" }, prefix = "alerts" })
     c:http_server(notices.URL, {})
     c:start()
     wait_for(c, "leader_elected-" .. c:wait_leader(10000):term())
@@ -463,22 +588,28 @@ end, { modes = { "sim" } })
 t.describe("unattended operation [slow]", function()
   local LONG = { modes = { "sim" }, seeds = 1, timeout_ms = 3600000 }
 
-  t.it("reports a dead receiver as a warning and then as an error, until it responds", function(mode)
-    local c <close> = notices.cluster(mode, {}, { n = 1 })
-    c:http_server(notices.URL, { down = true })
-    c:start()
-    local function problem_after(ms)
-      c:run_for(ms)
-      return c:node(1):status().problems[1] or {}
-    end
-    t.eq(problem_after(10000), {})
-    t.eq(problem_after(20000).severity, "warning")
-    t.match(problem_after(0).cause, "notifications cannot be delivered: .")
-    t.eq(problem_after(600000).severity, "error")
-    c:http_server(notices.URL, {})
-    t.eq(problem_after(61000), {})
-    for _, event in pairs(notices.logged(c)) do t.ne(event.event, "health_change") end
-  end, LONG)
+  t.it(
+    "reports a dead receiver as a warning and then as an error, until it responds",
+    function(mode)
+      local c <close> = notices.cluster(mode, {}, { n = 1 })
+      c:http_server(notices.URL, { down = true })
+      c:start()
+      local function problem_after(ms)
+        c:run_for(ms)
+        return c:node(1):status().problems[1] or {}
+      end
+      t.eq(problem_after(10000), {})
+      t.eq(problem_after(20000).severity, "warning")
+      t.match(problem_after(0).cause, "notifications cannot be delivered: .")
+      t.eq(problem_after(600000).severity, "error")
+      c:http_server(notices.URL, {})
+      t.eq(problem_after(61000), {})
+      for _, event in pairs(notices.logged(c)) do
+        t.ne(event.event, "health_change")
+      end
+    end,
+    LONG
+  )
 
   t.it("keeps reporting a dead receiver under a new leader, without its output", function()
     local c <close> = t.cluster { scripts = { "bundled:notify" }, config = { argv = { "mail" } } }
@@ -492,32 +623,40 @@ t.describe("unattended operation [slow]", function()
     t.eq({ #old:status().problems, #c:wait_leader():status().problems }, { 0, 1 })
   end, LONG)
 
-  t.it("sends one notification per fact, and has no work down, while each host is patched", function(mode)
-    local c <close> = notices.cluster(mode, {})
-    c:http_server(notices.URL, {})
-    c:program "work"
-    c:program("sh", { run_ms = 100, stdout = "file" })
-    c:start()
-    local function deploy(name, settings) t.ok(c:deploy(name, "bundled:" .. name, { config = settings })) end
-    deploy("backup", { directory = "/backups" })
-    deploy("cron", { jobs = { { name = "j", schedule = "* * * * *", argv = { "sh" } } } })
-    deploy("worker", { workers = { { name = "w", argv = { "work" } } } })
-    for id = 1, 3 do
-      t.ok(c:drain(id))
-      c:stop(id)
-      c:run_for(180000)
-      for _, problem in ipairs(c:wait_leader():status().problems) do t.ne(problem.impact, "work") end
-      c:restart(id)
-      c:run_for(5000)
-      c:undrain(id)
-      c:run_for(60000)
-    end
-    local counts = {}
-    for _, notice in ipairs(notices.received(c)) do
-      local name = notice.details.code or notice.event
-      counts[name] = (counts[name] or 0) + 1
-    end
-    t.le(counts.leader_elected, 4)
-    t.eq(counts, { leader_elected = counts.leader_elected, peer_unreachable = 6 })
-  end, LONG)
+  t.it(
+    "sends one notification per fact, and has no work down, while each host is patched",
+    function(mode)
+      local c <close> = notices.cluster(mode, {})
+      c:http_server(notices.URL, {})
+      c:program "work"
+      c:program("sh", { run_ms = 100, stdout = "file" })
+      c:start()
+      local function deploy(name, settings)
+        t.ok(c:deploy(name, "bundled:" .. name, { config = settings }))
+      end
+      deploy("backup", { directory = "/backups" })
+      deploy("cron", { jobs = { { name = "j", schedule = "* * * * *", argv = { "sh" } } } })
+      deploy("worker", { workers = { { name = "w", argv = { "work" } } } })
+      for id = 1, 3 do
+        t.ok(c:drain(id))
+        c:stop(id)
+        c:run_for(180000)
+        for _, problem in ipairs(c:wait_leader():status().problems) do
+          t.ne(problem.impact, "work")
+        end
+        c:restart(id)
+        c:run_for(5000)
+        c:undrain(id)
+        c:run_for(60000)
+      end
+      local counts = {}
+      for _, notice in ipairs(notices.received(c)) do
+        local name = notice.details.code or notice.event
+        counts[name] = (counts[name] or 0) + 1
+      end
+      t.le(counts.leader_elected, 4)
+      t.eq(counts, { leader_elected = counts.leader_elected, peer_unreachable = 6 })
+    end,
+    LONG
+  )
 end)

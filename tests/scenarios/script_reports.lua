@@ -2,7 +2,10 @@
 -- test their guarantees under faults.
 local observe = require "lib.observer"
 
-observe("bundled:cron", "cron reports failures, retries and overruns", [=[
+observe(
+  "bundled:cron",
+  "cron reports failures, retries and overruns",
+  [=[
 > start { jobs = { { name = "j", schedule = "x", tz = "../x", argv = { "j" } } } }
 failed: config: jobs[1].schedule: cron expression 'x': found 1 field, expected 5: minute, hour, day of month,
     month, day of week
@@ -105,9 +108,13 @@ metric cron_runs_total{name="j",outcome="ok"} is gone
 metric cron_runs_total{name="j",outcome="skipped"} is gone
 metric cron_runs_total{name="j",outcome="timeout"} is gone
 problem app/j is gone
-]=])
+]=]
+)
 
-observe("bundled:cron", "cron reports clock changes", [=[
+observe(
+  "bundled:cron",
+  "cron reports clock changes",
+  [=[
 > c:program("j", { run_ms = 100 })
 >> start { jobs = { { name = "j", schedule = "0 * * * *", argv = { "j", "{slot}" }, history = 2 } } }
 >> wait(1)
@@ -144,9 +151,13 @@ info: cron: ok {attempt=1 code=0 job=j slot=2023-11-15T00:00:00Z}
 metric cron_last_success_timestamp_seconds{name="j"} 7206
 metric cron_runs_total{name="j",outcome="ok"} 3
 problem app/j is gone
-]=])
+]=]
+)
 
-observe("bundled:backup", "backup reports failures and retries with backoff", [=[
+observe(
+  "bundled:backup",
+  "backup reports failures and retries with backoff",
+  [=[
 > start { directory = "d", schedule = "x", tz = "../x" }
 failed: config: schedule: cron expression 'x': found 1 field, expected 5: minute, hour, day of month, month,
     day of week
@@ -191,18 +202,26 @@ metric backup_failed_total 4
 metric backup_last_duration_seconds 0
 problem app/backup error: application "app": no backup since 2023-11-14T22:21:03Z: up failed (2). Check the
     upload command and the leader's backup directory (permissions, free space)
-]=])
+]=]
+)
 
-observe("bundled:tasks", "tasks rejects invalid settings", [=[
+observe(
+  "bundled:tasks",
+  "tasks rejects invalid settings",
+  [=[
 > start { prefix = "jobs" }
 failed: config: prefix: must begin with "tasks"
 > start { kinds = { a = {} } }
 failed: config: kinds.a must have either argv or handler
 > start { handlers_dir = "tests/scenarios/scripts", kinds = { a = { handler = "tasks_handlers.none" } } }
 failed: config: kinds.a.handler: cannot load handler tasks_handlers.none: no such function
-]=])
+]=]
+)
 
-observe("bundled:tasks", "tasks reports results and stranded tasks", [=[
+observe(
+  "bundled:tasks",
+  "tasks reports results and stranded tasks",
+  [=[
 > c:program("ok", { run_ms = 1000, stdout = "out ", stderr = "err" })
 >> c:program("bad", { run_ms = 10, code = 3 })
 >> start { history = 3, handlers_dir = "tests/scenarios/scripts",
@@ -272,9 +291,13 @@ problem app/stranded/tasks/ok error: application "app": 1 task of kind ok in the
 metric tasks_oldest_queued_seconds{kind="ok",queue="tasks"} 0
 metric tasks_queued{kind="ok",queue="tasks"} 0
 problem app/stranded/tasks/ok is gone
-]=])
+]=]
+)
 
-observe("bundled:notify", "notify rejects invalid settings", [=[
+observe(
+  "bundled:notify",
+  "notify rejects invalid settings",
+  [=[
 > start {}
 failed: config: exactly one of url (a webhook) and argv (a program) is required
 > start { url = "http://a/", argv = { "a" } }
@@ -290,9 +313,13 @@ failed: config: keep must be at least rate_limit
 failed: config: forward[1].prefix must not overlap notify/, which notify uses
 > start { url = "http://a/", forward = { { name = "a", prefix = "notify/a" } } }
 failed: config: forward[1].prefix must not overlap notify/, which notify uses
-]=])
+]=]
+)
 
-observe("bundled:notify", "notify retries, rejects, abandons and summarizes events", [=[
+observe(
+  "bundled:notify",
+  "notify retries, rejects, abandons and summarizes events",
+  [=[
 > function reply(status, headers) c:http_server("http://hook/", { status = status, headers = headers }) end
 >> function add(id)
 >>   set("own/events/" .. id, { id = id, event = "member_added", text = id, term = 1, state = "pending",
@@ -345,9 +372,13 @@ error: notify: event rejected permanently {id=h key=own/dead/h reason=status 400
 metric notify_dead_letters_total 3
 problem app/dead_letters warning: application "app": the receiver has rejected events permanently. Inspect and
     then delete the keys under own/dead/.
-]=])
+]=]
+)
 
-observe("bundled:notify", "notify forwards changes to a program", [=[
+observe(
+  "bundled:notify",
+  "notify forwards changes to a program",
+  [=[
 > c:program("hook", { run_ms = 1, code = 3, stderr = "oh" })
 >> start { argv = { "hook" }, forward = { { name = "f", prefix = "a/" } } }
 > set("a/1", 1) wait(2)
@@ -362,9 +393,13 @@ problem app/subscription:f warning: application "app": cannot deliver subscripti
 > c:program("hook", { run_ms = 1 }) wait(2)
 1s run: hook ""
 problem app/subscription:f is gone
-]=])
+]=]
+)
 
-observe("bundled:vip", "vip reports why a node cannot hold or announce an address", [=[
+observe(
+  "bundled:vip",
+  "vip reports why a node cannot hold or announce an address",
+  [=[
 > is_quiet.ip, is_quiet.sh, failing = true, true, "link set"
 >> c:program("ip", function(_, argv)
 >>   if table.concat(argv, " "):find(failing) then return { code = 2, stderr = "not\npermitted\n" } end
@@ -416,9 +451,13 @@ info: singleton acquired {singleton=vip/2001:db8::1}
 info: vip: address assigned {address=2001:db8::1/64 interface=eth0}
 history: singleton_released info n1 released the singleton vip/10.9.0.1: the singleton was stopped
 history: singleton_acquired info n1 acquired the singleton vip/2001:db8::1
-]=])
+]=]
+)
 
-observe("bundled:demo", "demo logs commits and runs a step every two seconds", [=[
+observe(
+  "bundled:demo",
+  "demo logs commits and runs a step every two seconds",
+  [=[
 > start {} wait(0.5)
 info: hook leader_elected: leading {leader=n1}
 info: job: running step 1 {}
@@ -430,9 +469,13 @@ warn: job: step failed {err=not_found: cannot run sleep: the scenario has no suc
 2s run: sleep 2
 info: job: running step 1 {}
 info: job: running step 2 {}
-]=])
+]=]
+)
 
-observe("bundled:request", "request maps failures to statuses", [=[
+observe(
+  "bundled:request",
+  "request maps failures to statuses",
+  [=[
 > start { path = "req" }
 failed: config: path: must begin with a slash
 > start { methods = { "GET", "PUT" }, keep = 1 }
@@ -466,4 +509,5 @@ GET, PUT
 > c:propose("mk.quota", "set", { bytes = 65536 })
 >> show(c:node(1):http("PUT", "/req", ("x"):rep(70000)).status)
 507
-]=])
+]=]
+)

@@ -2,12 +2,17 @@
 local t = require "moonkeeper.test"
 
 local function cluster(mode, config)
-  local c = t.cluster { n = 3, mode = mode,
-    scripts = { { name = "request", script = "bundled:request", config = config or {} } } }
+  local c = t.cluster {
+    n = 3,
+    mode = mode,
+    scripts = { { name = "request", script = "bundled:request", config = config or {} } },
+  }
   c:start()
   local leader = c:wait_leader()
   for _, node in ipairs(c:nodes()) do
-    c:run_until(function() return node:http("POST", "/nobody").status == 404 end, 5000) -- scripts loaded
+    c:run_until(function()
+      return node:http("POST", "/nobody").status == 404
+    end, 5000) -- scripts loaded
   end
   return c, leader
 end
@@ -31,10 +36,14 @@ t.describe("a request to any node", function()
         local r, key = send(c:node(id), method, id)
         t.eq(r.status, 200)
         local index, at = tonumber(key:match "%x+$", 16), 0
-        for _, node in ipairs(c:nodes()) do at = at + (node:last_index() >= index and 1 or 0) end
+        for _, node in ipairs(c:nodes()) do
+          at = at + (node:last_index() >= index and 1 or 0)
+        end
         t.ge(at, 2, "nodes that have the entry at response time")
         for _, node in ipairs(c:nodes()) do
-          c:run_until(function() return local_value(node, key) end, 5000, "every node applies the entry")
+          c:run_until(function()
+            return local_value(node, key)
+          end, 5000, "every node applies the entry")
           t.eq(local_value(node, key).query.age, tostring(id))
           t.eq(local_value(node, key).method, method)
         end
@@ -74,7 +83,9 @@ t.describe("a request to any node", function()
     c:crash(leader.id)
     c:crash(leader.id % 3 + 1)
     local survivor = c:node((leader.id + 1) % 3 + 1)
-    c:run_until(function() return not survivor:leader() end, 5000, "the leader is lost")
+    c:run_until(function()
+      return not survivor:leader()
+    end, 5000, "the leader is lost")
     local started_ms = c:now_ms()
     local r = send(survivor, "GET", 1)
     t.eq(r.status, 503)
@@ -82,7 +93,9 @@ t.describe("a request to any node", function()
     t.match(r.body, "no leader: a majority")
     t.le(c:now_ms() - started_ms, 2000)
     c:restart(leader.id)
-    c:run_until(function() return send(survivor, "GET", 2).status == 200 end, 10000, "a majority is back")
+    c:run_until(function()
+      return send(survivor, "GET", 2).status == 200
+    end, 10000, "a majority is back")
   end, { modes = { "sim", "real" }, seeds = 10 })
 
   t.it("is stored once when retried with an idempotency key", function(mode)
@@ -111,7 +124,9 @@ t.describe("a request to any node", function()
 
   t.it("is deleted when the retention limit is exceeded", function(mode)
     local c <close> = cluster(mode, { keep = 5 })
-    for i = 1, 12 do t.eq(send(c:node(1), "GET", i).status, 200) end
+    for i = 1, 12 do
+      t.eq(send(c:node(1), "GET", i).status, 200)
+    end
     c:run_until(function()
       local items = t.ok(c:query("kv", "list", { prefix = "request/stored/" })).items
       return #items == 5 and items[1].value.query.age == "8"
@@ -126,8 +141,10 @@ t.describe("invalid settings", function()
       ["config: timeout_ms must be an integer"] = { timeout_ms = "2s" },
       ["did you mean 'keep'"] = { kep = 3 },
     } do
-      local c <close> = t.cluster { n = 1,
-        scripts = { { name = "request", script = "bundled:request", config = settings } } }
+      local c <close> = t.cluster {
+        n = 1,
+        scripts = { { name = "request", script = "bundled:request", config = settings } },
+      }
       c:allow_errors "config"
       c:start()
       c:wait_leader()

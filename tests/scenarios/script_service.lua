@@ -9,9 +9,15 @@ local PARTS = { ADDRESS, MOUNT, UNIT }
 local LONG = { timeout_ms = 300000 }
 
 local function web(settings)
-  local entry = { name = "web", addresses = { { address = ADDRESS .. "/24", interface = "eth0" } },
-    units = { MOUNT, UNIT }, prefer = { "n1", "n2" } }
-  for name, value in pairs(settings or {}) do entry[name] = value end
+  local entry = {
+    name = "web",
+    addresses = { { address = ADDRESS .. "/24", interface = "eth0" } },
+    units = { MOUNT, UNIT },
+    prefer = { "n1", "n2" },
+  }
+  for name, value in pairs(settings or {}) do
+    entry[name] = value
+  end
   return entry
 end
 
@@ -52,8 +58,14 @@ for _, fault in ipairs { "crash", "stop", "drain" } do
     local started_ms = c:now_ms()
     c[fault](c, 1)
     hosts:wait_running(2, PARTS, 1000)
-    t.eq(hosts.log, { "n1 starts srv.mount", "n1 starts nginx.service", "n1 stops nginx.service",
-      "n1 stops srv.mount", "n2 starts srv.mount", "n2 starts nginx.service" })
+    t.eq(hosts.log, {
+      "n1 starts srv.mount",
+      "n1 starts nginx.service",
+      "n1 stops nginx.service",
+      "n1 stops srv.mount",
+      "n2 starts srv.mount",
+      "n2 starts nginx.service",
+    })
     t.ok(address.from_ms <= mount.from_ms and mount.until_ms <= address.until_ms)
     t.le(net:find(UNIT).from_ms - (fault == "drain" and address.until_ms or started_ms), 300)
     t.eq(hosts:find_lease(1, "moonkeeper-lease-web.service"), nil)
@@ -127,13 +139,17 @@ end, LONG)
 
 t.it("a node that cannot observe its units for a long time reports it [slow]", function()
   local hosts <close>, c, net = start {}
-  local function is_reported() return net:problems(2):find "cannot monitor the units of the service web" end
+  local function is_reported()
+    return net:problems(2):find "cannot monitor the units of the service web"
+  end
   hosts.show_ms = 60000
   c:run_for(20000)
   t.ok(not is_reported())
   c:run_until(is_reported, 40000, "the problem is reported")
   hosts.show_ms = 5
-  c:run_until(function() return not is_reported() end, 20000, "the problem clears")
+  c:run_until(function()
+    return not is_reported()
+  end, 20000, "the problem clears")
   expect_undisturbed(net)
 end, { seeds = 1, timeout_ms = LONG.timeout_ms })
 
@@ -142,8 +158,12 @@ for cause, fail in pairs {
     hosts:stop_unit(1, UNIT, 0)
     hosts.properties[1][UNIT] = { ActiveState = "failed", Result = "signal" }
   end,
-  ["the HTTP check returned status 503"] = function(hosts) hosts.sick = 1 end,
-  ["the link of eth0 is down"] = function(hosts) hosts.net.link_down[1] = true end,
+  ["the HTTP check returned status 503"] = function(hosts)
+    hosts.sick = 1
+  end,
+  ["the link of eth0 is down"] = function(hosts)
+    hosts.net.link_down[1] = true
+  end,
 } do
   t.it("the whole group moves when " .. cause:gsub("%%", ""), function()
     local hosts <close>, c = start { check = { http = "http://service/" } }
@@ -151,7 +171,9 @@ for cause, fail in pairs {
     t.eq(hosts.net:problems(2), "", "the check does not run on a standby")
     fail(hosts)
     hosts:wait_running(2, PARTS, 2300)
-    c:run_until(function() return hosts.net:problems(1):find(cause) end, 5000, "the problem is reported")
+    c:run_until(function()
+      return hosts.net:problems(1):find(cause)
+    end, 5000, "the problem is reported")
   end)
 end
 
@@ -164,7 +186,9 @@ end)
 
 t.it("a holder asks systemd rarely until a unit has changed", function()
   local hosts <close>, c = start { check = { http = "http://service/" } }
-  local function change() t.ok(c:node(1):eval 'return mk.fs.write("/run/systemd/units", "")') end
+  local function change()
+    t.ok(c:node(1):eval 'return mk.fs.write("/run/systemd/units", "")')
+  end
   change()
   local runs = #c:programs "systemctl"
   c:run_for(15000)
@@ -208,16 +232,26 @@ t.it("one failed check does not move a service, and a slow start is not a failur
 end)
 
 for cause, fail in pairs {
-  ["starting srv.mount failed with exit status 1: Job for"] = function(hosts) hosts.is_broken[1] = true end,
-  ["`systemd-run` timed out"] = function(hosts) hosts.c:program("systemd-run", { node = 1 }) end,
-  ["the units did not start within 2000 ms"] = function(hosts) hosts.start_ms = 3000 end,
-  ["the HTTP check returned status 503"] = function(hosts) hosts.sick = 1 end,
+  ["starting srv.mount failed with exit status 1: Job for"] = function(hosts)
+    hosts.is_broken[1] = true
+  end,
+  ["`systemd-run` timed out"] = function(hosts)
+    hosts.c:program("systemd-run", { node = 1 })
+  end,
+  ["the units did not start within 2000 ms"] = function(hosts)
+    hosts.start_ms = 3000
+  end,
+  ["the HTTP check returned status 503"] = function(hosts)
+    hosts.sick = 1
+  end,
 } do
   t.it("another node starts the service when " .. cause, function()
     local hosts <close>, c, net = new(web { check = { http = "http://service/" }, start_ms = 2000 })
     fail(hosts)
     c:start()
-    c:run_until(function() return net:problems(1):find(cause, 1, true) end, 10000, "the problem is reported")
+    c:run_until(function()
+      return net:problems(1):find(cause, 1, true)
+    end, 10000, "the problem is reported")
     hosts:wait_running(2, { ADDRESS, MOUNT }, 500)
   end)
 end
@@ -229,44 +263,60 @@ local function new_warming(warmup_ms)
     return period and c:now_ms() - period.from_ms >= hosts.warmup_ms
   end
   hosts.warmup_ms = warmup_ms
-  c:http_server("http://warming/", function(node) return { status = is_warm(node.id) and 200 or 503 } end)
+  c:http_server("http://warming/", function(node)
+    return { status = is_warm(node.id) and 200 or 503 }
+  end)
   c:start()
-  c:run_until(function() return is_warm(1) end, warmup_ms + 40000, "the first start")
+  c:run_until(function()
+    return is_warm(1)
+  end, warmup_ms + 40000, "the first start")
   c:run_for(4000)
-  return hosts, c, function() return is_warm() end
+  return hosts, c, function()
+    return is_warm()
+  end
 end
 
-t.it("a slow service starts and fails over without start_ms, but returns from a drain [slow]", function()
-  local hosts <close>, c, is_warm = new_warming(40000)
-  t.eq(hosts.net:count_periods(UNIT), 4, "every host has had a short attempt")
-  for _, record in ipairs { { state = "unmanaged" }, {} } do -- Adopting warm units is not a fast start.
-    t.ok(hosts:order("web", record))
-    c:run_for(4000)
-  end
-  c:crash(1)
-  c:run_for(42000)
-  t.ok(is_warm())
-  c:run_for(3000)
-  t.ok(not c:drain(2, 13000))
-  hosts:wait_running(2, PARTS, 1)
-end, LONG)
+t.it(
+  "a slow service starts and fails over without start_ms, but returns from a drain [slow]",
+  function()
+    local hosts <close>, c, is_warm = new_warming(40000)
+    t.eq(hosts.net:count_periods(UNIT), 4, "every host has had a short attempt")
+    for _, record in ipairs { { state = "unmanaged" }, {} } do -- Adopting warm units is not a fast start.
+      t.ok(hosts:order("web", record))
+      c:run_for(4000)
+    end
+    c:crash(1)
+    c:run_for(42000)
+    t.ok(is_warm())
+    c:run_for(3000)
+    t.ok(not c:drain(2, 13000))
+    hosts:wait_running(2, PARTS, 1)
+  end,
+  LONG
+)
 
 t.it("the first deployment of a service allows it 30 s to warm up [slow]", function()
   local hosts <close> = Hosts.new {}
   local c, entry = hosts.c, web { check = { http = "http://warming/" } }
-  c:http_server("http://warming/", function() return { status = c:now_ms() > 25000 and 200 or 503 } end)
+  c:http_server("http://warming/", function()
+    return { status = c:now_ms() > 25000 and 200 or 503 }
+  end)
   c:start()
   t.ok(c:deploy("service", "bundled:service", { config = { services = { entry } } }))
 end, LONG)
 
-t.it("a service that has become slow gets one long attempt after every ten short ones [slow]", function()
-  local hosts <close>, c, is_warm = new_warming(0)
-  hosts.warmup_ms = math.huge
-  c:run_for(220000)
-  hosts.warmup_ms = 60000
-  c:run_until(is_warm, 180000, "the start")
-  t.eq(hosts.net:count_periods(UNIT), 23)
-end, { seeds = 1, timeout_ms = 600000 })
+t.it(
+  "a service that has become slow gets one long attempt after every ten short ones [slow]",
+  function()
+    local hosts <close>, c, is_warm = new_warming(0)
+    hosts.warmup_ms = math.huge
+    c:run_for(220000)
+    hosts.warmup_ms = 60000
+    c:run_until(is_warm, 180000, "the start")
+    t.eq(hosts.net:count_periods(UNIT), 23)
+  end,
+  { seeds = 1, timeout_ms = 600000 }
+)
 
 t.it("leftovers are stopped at startup without a quorum, except on an excluded node", function()
   local hosts <close>, c, net = new(web { nodes = { "n1", "n2" } })
@@ -278,20 +328,26 @@ t.it("leftovers are stopped at startup without a quorum, except on an excluded n
   c:crash(3)
   hosts:start_unit(2, UNIT)
   t.ok(c:start(2))
-  c:run_until(function() return not net:find(UNIT, 2) end, 1000, "the leftover is stopped")
+  c:run_until(function()
+    return not net:find(UNIT, 2)
+  end, 1000, "the leftover is stopped")
 end)
 
 for _, stop_ms in ipairs { 2000, 120000 } do
-  t.it("a first deployment waits until the units have stopped on all hosts; stop_ms = " .. stop_ms, function()
-    local hosts <close> = Hosts.new {}
-    hosts.c:start()
-    hosts:start_unit(3, MOUNT)
-    hosts:start_unit(3, UNIT)
-    hosts.stop_ms[UNIT] = 20000
-    local config = { services = { web { stop_ms = stop_ms } } }
-    t.ok(hosts.c:deploy("service", "bundled:service", { config = config }))
-    hosts:wait_running(1, PARTS, 25000)
-  end, LONG)
+  t.it(
+    "a first deployment waits until the units have stopped on all hosts; stop_ms = " .. stop_ms,
+    function()
+      local hosts <close> = Hosts.new {}
+      hosts.c:start()
+      hosts:start_unit(3, MOUNT)
+      hosts:start_unit(3, UNIT)
+      hosts.stop_ms[UNIT] = 20000
+      local config = { services = { web { stop_ms = stop_ms } } }
+      t.ok(hosts.c:deploy("service", "bundled:service", { config = config }))
+      hosts:wait_running(1, PARTS, 25000)
+    end,
+    LONG
+  )
 end
 
 t.it("a command that hangs does not delay the start once the leftovers have stopped", function()
@@ -316,13 +372,22 @@ end)
 
 t.it("a second app with the same parts does not stop them as leftovers", function()
   local _ <close>, c, net = start()
-  local function app(name, script, config) return { name = name, script = script, config = config } end
-  t.ok(c:reload(1, { scripts = { app("service", "bundled:service", { services = { web() } }),
-    app("other", "bundled:service", { services = { web { name = "www" } } }),
-    app("vip", "bundled:vip", { addresses = web().addresses }) } }))
+  local function app(name, script, config)
+    return { name = name, script = script, config = config }
+  end
+  t.ok(c:reload(1, {
+    scripts = {
+      app("service", "bundled:service", { services = { web() } }),
+      app("other", "bundled:service", { services = { web { name = "www" } } }),
+      app("vip", "bundled:vip", { addresses = web().addresses }),
+    },
+  }))
   c:run_for(8000)
   expect_undisturbed(net)
-  t.match(net:problems(1), "cannot hold the service www: srv.mount belongs to another service on this node")
+  t.match(
+    net:problems(1),
+    "cannot hold the service www: srv.mount belongs to another service on this node"
+  )
   t.ok(not net:problems(1):find "does not hold")
 end)
 
@@ -334,25 +399,39 @@ t.it("the units are killed if their lease unit has ended", function()
   hosts:wait_running(2, { UNIT }, 1300)
 end)
 
-t.it("a preferred node on which the check never passes stops taking the service back [slow]", function()
-  local hosts <close>, c, net = new(web { check = { http = "http://service/" }, prefer = { "n1" },
-    start_ms = 61000, interval_ms = 5000, ttl_ms = 60000, fall = 1, rise = 1 })
-  hosts.sick = 1
-  c:start()
-  c:run_for(20000)
-  t.eq(net:problems(1), "singleton service/web is still starting; the HTTP check returned status 503")
-  c:run_for(200000)
-  t.ok(not net:find(UNIT, 1))
-  t.le(net:count_periods(UNIT), 3)
-end, LONG)
+t.it(
+  "a preferred node on which the check never passes stops taking the service back [slow]",
+  function()
+    local hosts <close>, c, net = new(web {
+      check = { http = "http://service/" },
+      prefer = { "n1" },
+      start_ms = 61000,
+      interval_ms = 5000,
+      ttl_ms = 60000,
+      fall = 1,
+      rise = 1,
+    })
+    hosts.sick = 1
+    c:start()
+    c:run_for(20000)
+    t.eq(
+      net:problems(1),
+      "singleton service/web is still starting; the HTTP check returned status 503"
+    )
+    c:run_for(200000)
+    t.ok(not net:find(UNIT, 1))
+    t.le(net:count_periods(UNIT), 3)
+  end,
+  LONG
+)
 
 t.it("a deployment whose check never passes is rolled back [slow]", function()
   local hosts <close> = Hosts.new {}
   local c = hosts.c
   c:start()
   local entry = web { check = { http = "http://nowhere/" }, start_ms = 20000 }
-  local _, err = c:deploy("service", "bundled:service",
-    { config = { services = { entry } }, trial_ms = 4000 })
+  local _, err =
+    c:deploy("service", "bundled:service", { config = { services = { entry } }, trial_ms = 4000 })
   t.match(tostring(err), "the HTTP check failed")
 end, LONG)
 
@@ -368,8 +447,12 @@ end)
 t.it("a service with labels stays on its node when the app restarts", function()
   local hosts <close>, c, net = new(web { labels = { "web" }, prefer = {} })
   c:start()
-  for id = 1, 3 do t.ok(c:set_labels(id, { "web" })) end
-  local node = c:run_until(function() return net:find(UNIT) end, 10000, "the start").node
+  for id = 1, 3 do
+    t.ok(c:set_labels(id, { "web" }))
+  end
+  local node = c:run_until(function()
+    return net:find(UNIT)
+  end, 10000, "the start").node
   c:run_for(3000)
   t.ok(c:reload(node, { force = true }))
   hosts:wait_running(node, PARTS, 1000)
@@ -378,9 +461,13 @@ end)
 t.it("a unit that runs on a standby is reported until that ends", function()
   local hosts <close>, c, net = start()
   hosts:start_unit(2, UNIT)
-  hosts.properties[3][UNIT] = { ActiveState = "failed", ControlGroup = "/system.slice/nginx.service" }
+  hosts.properties[3][UNIT] =
+    { ActiveState = "failed", ControlGroup = "/system.slice/nginx.service" }
   c:run_for(15000)
-  t.eq(net:problems(2), "nginx.service is running on this node, which does not hold the service web")
+  t.eq(
+    net:problems(2),
+    "nginx.service is running on this node, which does not hold the service web"
+  )
   t.eq(net:problems(3), net:problems(2))
   hosts.properties = { {}, {}, {} }
   hosts:stop_unit(2, UNIT, 0)
@@ -395,10 +482,19 @@ t.it("a node is not eligible without the units or the account root", function()
   c:start()
   hosts:wait_running(3, PARTS, 6000)
   c:run_for(4000)
-  t.eq(net:problems(1), "jobs cannot run on this node: the account root is not allowed on this host")
-  t.eq(net:problems(2), "this node cannot hold the service web: the unit nginx.service does not exist")
+  t.eq(
+    net:problems(1),
+    "jobs cannot run on this node: the account root is not allowed on this host"
+  )
+  t.eq(
+    net:problems(2),
+    "this node cannot hold the service web: the unit nginx.service does not exist"
+  )
   for cause, properties in pairs {
-    ["only controls other units; list a.service"] = { Type = "oneshot", ConsistsOf = "srv.mount a.service" },
+    ["only controls other units; list a.service"] = {
+      Type = "oneshot",
+      ConsistsOf = "srv.mount a.service",
+    },
     ["is an alias; list a.service"] = { Id = "a.service" },
     ["has RefuseManualStop=yes"] = { CanStop = "no" },
     ["has Accept=yes"] = { Accept = "yes" },
@@ -415,11 +511,16 @@ t.it("a deployment with a missing unit is rolled back", function()
   local hosts <close> = Hosts.new {}
   local c = hosts.c
   c:start()
-  for id = 1, 3 do hosts.properties[id]["ngnix.service"] = { LoadState = "not-found" } end
+  for id = 1, 3 do
+    hosts.properties[id]["ngnix.service"] = { LoadState = "not-found" }
+  end
   t.ok(c:deploy("service", "bundled:service", { config = { services = { web() } } }))
   hosts:wait_running(1, PARTS, 10000)
-  local deployed, err = c:deploy("service", "bundled:service",
-    { config = { services = { web { units = { "ngnix.service" } } } } })
+  local deployed, err = c:deploy(
+    "service",
+    "bundled:service",
+    { config = { services = { web { units = { "ngnix.service" } } } } }
+  )
   t.eq(deployed, nil)
   t.match(tostring(err), "cannot run the service web: the unit ngnix.service does not exist")
   hosts:wait_running(1, PARTS, 10000)
@@ -438,50 +539,70 @@ t.it("a part that belongs to different groups on two nodes runs on only one", fu
   local renamed = web { name = "www", prefer = { "n2" } }
   renamed.addresses = nil
   reconfigure(c, 2, renamed)
-  t.ok(c:reload(3, { scripts = { "bundled:vip" },
-    config = { addresses = { { address = ADDRESS .. "/24", interface = "eth0" } } } }))
+  t.ok(c:reload(3, {
+    scripts = { "bundled:vip" },
+    config = { addresses = { { address = ADDRESS .. "/24", interface = "eth0" } } },
+  }))
   c:run_for(8000)
   expect_undisturbed(net)
-  t.eq(net:problems(2), "the service www cannot start, because one of its parts is in use elsewhere")
+  t.eq(
+    net:problems(2),
+    "the service www cannot start, because one of its parts is in use elsewhere"
+  )
   c:stop(1)
   hosts:wait_running(2, { MOUNT, UNIT }, 1500)
   hosts:wait_running(3, { ADDRESS }, 1500)
 end)
 
-t.it("addresses without units move together, and use root only if the node lacks the permission", function()
-  local pair = { "10.9.0.100", "10.8.0.100" }
-  local hosts <close>, c, net = new { name = "pair", prefer = { "n1", "n2" }, addresses = {
-    { address = pair[1] .. "/32", interface = "eth0" }, { address = pair[2] .. "/32", interface = "eth1" } } }
-  c:program("ip", function(node, argv)
-    local runs = c:programs "ip"
-    if node.id == 2 and runs[#runs].user ~= "root" and argv[2] ~= "-oneline" then return { code = 2 } end
-    return net:run_ip(node.id, argv)
-  end)
-  c:allow_user("root", { node = 1, allowed = false })
-  c:start()
-  hosts:wait_running(1, pair, 6000)
-  net.link_down[1] = "eth1"
-  hosts:wait_running(2, pair, 2300)
-  t.eq(c:programs "systemctl", {})
-end)
+t.it(
+  "addresses without units move together, and use root only if the node lacks the permission",
+  function()
+    local pair = { "10.9.0.100", "10.8.0.100" }
+    local hosts <close>, c, net = new {
+      name = "pair",
+      prefer = { "n1", "n2" },
+      addresses = {
+        { address = pair[1] .. "/32", interface = "eth0" },
+        { address = pair[2] .. "/32", interface = "eth1" },
+      },
+    }
+    c:program("ip", function(node, argv)
+      local runs = c:programs "ip"
+      if node.id == 2 and runs[#runs].user ~= "root" and argv[2] ~= "-oneline" then
+        return { code = 2 }
+      end
+      return net:run_ip(node.id, argv)
+    end)
+    c:allow_user("root", { node = 1, allowed = false })
+    c:start()
+    hosts:wait_running(1, pair, 6000)
+    net.link_down[1] = "eth1"
+    hosts:wait_running(2, pair, 2300)
+    t.eq(c:programs "systemctl", {})
+  end
+)
 
-t.it("units are guarded on the permitted hosts until their service or app is removed [slow]", function()
-  local hosts <close> = Hosts.new {}
-  local c, db = hosts.c, { name = "db", units = { "db.service" }, nodes = { "n1", "n2" } }
-  local only_db = { ["db.service"] = true }
-  c:start()
-  t.ok(c:deploy("service", "bundled:service", { config = { services = { web(), db } } }))
-  t.eq(hosts.guards[3], { [MOUNT] = true, [UNIT] = true })
-  c:stop(2)
-  t.ok(c:deploy("service", "bundled:service", { config = { services = { db } } }))
-  t.ok(hosts.guards[2][UNIT])
-  c:restart(2)
-  c:run_for(5000)
-  t.eq(hosts.guards, { only_db, only_db, {} })
-  t.ok(c:node(1):propose("mk.apps", "remove", { name = "service" }))
-  c:run_for(3000)
-  t.eq(hosts.guards, { {}, {}, {} })
-end, LONG)
+t.it(
+  "units are guarded on the permitted hosts until their service or app is removed [slow]",
+  function()
+    local hosts <close> = Hosts.new {}
+    local c, db = hosts.c, { name = "db", units = { "db.service" }, nodes = { "n1", "n2" } }
+    local only_db = { ["db.service"] = true }
+    c:start()
+    t.ok(c:deploy("service", "bundled:service", { config = { services = { web(), db } } }))
+    t.eq(hosts.guards[3], { [MOUNT] = true, [UNIT] = true })
+    c:stop(2)
+    t.ok(c:deploy("service", "bundled:service", { config = { services = { db } } }))
+    t.ok(hosts.guards[2][UNIT])
+    c:restart(2)
+    c:run_for(5000)
+    t.eq(hosts.guards, { only_db, only_db, {} })
+    t.ok(c:node(1):propose("mk.apps", "remove", { name = "service" }))
+    c:run_for(3000)
+    t.eq(hosts.guards, { {}, {}, {} })
+  end,
+  LONG
+)
 
 t.it("a host that cannot guard its units runs them, and warns until it can", function()
   local hosts <close>, c, net = new(web())
@@ -491,12 +612,15 @@ t.it("a host that cannot guard its units runs them, and warns until it can", fun
   c:run_for(2000)
   t.match(net:problems(1), "cannot prevent starts .* Read%-only file system")
   hosts.read_only = nil
-  c:run_until(function() return net:problems(1) == "" end, 12000, "the warning clears")
+  c:run_until(function()
+    return net:problems(1) == ""
+  end, 12000, "the warning clears")
 end)
 
 t.it("a requested restart has time to finish and warm up in place [slow]", function()
   local hosts <close>, c, net = start { check = { http = "http://service/" }, fall = 1 }
-  hosts.sick, hosts.properties[1][UNIT] = 1, { ActiveState = "deactivating", Job = 7, NRestarts = 2 }
+  hosts.sick, hosts.properties[1][UNIT] =
+    1, { ActiveState = "deactivating", Job = 7, NRestarts = 2 }
   c:run_for(15000)
   hosts.properties[1][UNIT] = nil
   c:run_for(5000)
@@ -530,8 +654,13 @@ t.it("a check runs as its user, and a node without that account is not eligible"
   t.match(net:problems(1), "enable %-%-now moonkeeper%-runner@postgres.socket")
 end)
 
-for _, case in ipairs { { 1, 2, 3, gap_ms = 0 }, { 3, 2, 1, gap_ms = 20 }, { 1, 3, 2, gap_ms = 3000 },
-  { 2, 3, gap_ms = 3000 }, { 2, 3, gap_ms = 0 } } do
+for _, case in ipairs {
+  { 1, 2, 3, gap_ms = 0 },
+  { 3, 2, 1, gap_ms = 20 },
+  { 1, 3, 2, gap_ms = 3000 },
+  { 2, 3, gap_ms = 3000 },
+  { 2, 3, gap_ms = 0 },
+} do
   local nodes = ("%s, %d ms apart"):format(table.concat(case, ", "), case.gap_ms)
   t.it("a slow unit is not killed by stopping the nodes " .. nodes .. " [slow]", function()
     local hosts <close>, c, net = start()
@@ -544,7 +673,9 @@ for _, case in ipairs { { 1, 2, 3, gap_ms = 0 }, { 3, 2, 1, gap_ms = 20 }, { 1, 
     c:run_for(27000)
     t.eq(unit.until_ms, t.ok(unit.stops_ms))
     t.eq(net:count_periods(UNIT), 1)
-    for _, id in ipairs(case) do t.ok(not c:node(id):status()) end
+    for _, id in ipairs(case) do
+      t.ok(not c:node(id):status())
+    end
   end, LONG)
 end
 
@@ -559,12 +690,16 @@ local function restart_together(c, ids, gap_ms)
     for _, id in ipairs(ids) do
       if not c:node(id):is_running() then
         exited_ms[id] = exited_ms[id] or c:now_ms()
-        if c:now_ms() - exited_ms[id] >= 2000 then c:restart(id) end
+        if c:now_ms() - exited_ms[id] >= 2000 then
+          c:restart(id)
+        end
       end
     end
     c:run_for(100)
   end
-  for _, id in ipairs(ids) do t.ok(exited_ms[id]) end
+  for _, id in ipairs(ids) do
+    t.ok(exited_ms[id])
+  end
 end
 
 for _, case in ipairs { { 2, 3, gap_ms = 0 }, { 3, 2, gap_ms = 0 }, { 3, 2, gap_ms = 300 } } do
@@ -597,38 +732,46 @@ local function deploy(c, ...)
 end
 
 for holder = 1, 3 do
-  t.it(("a service on n%d is renamed and removed without a failover [slow]"):format(holder), function()
-    local hosts <close> = Hosts.new {}
-    local c, prefer, db = hosts.c, { "n" .. holder }, { name = "db", units = { "db.service" } }
-    hosts.stop_ms[UNIT] = 8000
-    c:start()
-    t.ok(deploy(c, web { prefer = prefer }, db))
-    local expected = hosts.net:count_periods(UNIT) + 1
-    t.ok(deploy(c, web { name = "www", prefer = prefer }, db))
-    hosts:wait_running(holder, PARTS, 1000)
-    t.ok(deploy(c, db))
-    t.ok(c:remove_app "service")
-    c:run_for(10000)
-    for part, starts in pairs { [ADDRESS] = expected, [UNIT] = expected, ["db.service"] = 1 } do
-      t.eq({ hosts.net:count_periods(part), hosts.net:list_holders(part) }, { starts, {} }, part)
-    end
-  end, LONG)
+  t.it(
+    ("a service on n%d is renamed and removed without a failover [slow]"):format(holder),
+    function()
+      local hosts <close> = Hosts.new {}
+      local c, prefer, db = hosts.c, { "n" .. holder }, { name = "db", units = { "db.service" } }
+      hosts.stop_ms[UNIT] = 8000
+      c:start()
+      t.ok(deploy(c, web { prefer = prefer }, db))
+      local expected = hosts.net:count_periods(UNIT) + 1
+      t.ok(deploy(c, web { name = "www", prefer = prefer }, db))
+      hosts:wait_running(holder, PARTS, 1000)
+      t.ok(deploy(c, db))
+      t.ok(c:remove_app "service")
+      c:run_for(10000)
+      for part, starts in pairs { [ADDRESS] = expected, [UNIT] = expected, ["db.service"] = 1 } do
+        t.eq({ hosts.net:count_periods(part), hosts.net:list_holders(part) }, { starts, {} }, part)
+      end
+    end,
+    LONG
+  )
 end
 
 for witness = 2, 3 do
-  t.it(("a service survives a restart of its standby and the witness n%d [slow]"):format(witness), function()
-    local hosts <close> = Hosts.new {}
-    local c = hosts.c
-    c:start()
-    t.ok(deploy(c, web()))
-    t.ok(c:deploy("demo", "bundled:demo", { trial_ms = 0 }))
-    local key = ("mk.control/node/n%d/witness"):format(witness)
-    t.ok(c:propose("kv", "set", { key = key, value = { state = "witness" } }))
-    hosts:wait_running(1, PARTS, 6000)
-    c:run_for(3000)
-    restart_together(c, { 2, 3 }, 0)
-    expect_undisturbed(hosts.net)
-  end, LONG)
+  t.it(
+    ("a service survives a restart of its standby and the witness n%d [slow]"):format(witness),
+    function()
+      local hosts <close> = Hosts.new {}
+      local c = hosts.c
+      c:start()
+      t.ok(deploy(c, web()))
+      t.ok(c:deploy("demo", "bundled:demo", { trial_ms = 0 }))
+      local key = ("mk.control/node/n%d/witness"):format(witness)
+      t.ok(c:propose("kv", "set", { key = key, value = { state = "witness" } }))
+      hosts:wait_running(1, PARTS, 6000)
+      c:run_for(3000)
+      restart_together(c, { 2, 3 }, 0)
+      expect_undisturbed(hosts.net)
+    end,
+    LONG
+  )
 end
 
 t.it("a witness that ends the quorum waits for a slow unit [slow]", function()
@@ -636,7 +779,9 @@ t.it("a witness that ends the quorum waits for a slow unit [slow]", function()
   local c = hosts.c
   c:start()
   t.ok(deploy(c, web()))
-  t.ok(c:propose("kv", "set", { key = "mk.control/node/n3/witness", value = { state = "witness" } }))
+  t.ok(
+    c:propose("kv", "set", { key = "mk.control/node/n3/witness", value = { state = "witness" } })
+  )
   hosts:wait_running(1, PARTS, 6000)
   hosts.stop_ms[UNIT] = 20000
   local unit = hosts.net:find(UNIT)
@@ -650,75 +795,102 @@ t.it("a witness that ends the quorum waits for a slow unit [slow]", function()
 end, LONG)
 
 for missing = 1, 3 do
-  t.it(("a unit that is missing on n%d is noticed before anything stops [slow]"):format(missing), function()
-    local hosts <close> = Hosts.new {}
-    local c = hosts.c
-    c:start()
-    c:run_for(1000) -- The first holder does not wait for a host to which it has no connection yet.
-    hosts:start_unit(2, UNIT)
-    hosts.properties[missing]["db.service"] = { LoadState = "not-found" }
-    t.ok(not deploy(c, web(), { name = "db", units = { "db.service" } }))
-    c:run_for(3000)
-    t.eq(hosts.log, { "n2 starts nginx.service" })
-    t.ok(deploy(c, web()))
-    hosts.log = {}
-    t.ok(not deploy(c, web { units = { UNIT, "db.service" } }))
-    c:run_for(3000)
-    t.eq(hosts.log, {})
-  end, LONG)
+  t.it(
+    ("a unit that is missing on n%d is noticed before anything stops [slow]"):format(missing),
+    function()
+      local hosts <close> = Hosts.new {}
+      local c = hosts.c
+      c:start()
+      c:run_for(1000) -- The first holder does not wait for a host to which it has no connection yet.
+      hosts:start_unit(2, UNIT)
+      hosts.properties[missing]["db.service"] = { LoadState = "not-found" }
+      t.ok(not deploy(c, web(), { name = "db", units = { "db.service" } }))
+      c:run_for(3000)
+      t.eq(hosts.log, { "n2 starts nginx.service" })
+      t.ok(deploy(c, web()))
+      hosts.log = {}
+      t.ok(not deploy(c, web { units = { UNIT, "db.service" } }))
+      c:run_for(3000)
+      t.eq(hosts.log, {})
+    end,
+    LONG
+  )
 end
 
 for change, previous in pairs {
-  app = false, service = { name = "db", units = { "db.service" } }, unit = web { units = { MOUNT } },
+  app = false,
+  service = { name = "db", units = { "db.service" } },
+  unit = web { units = { MOUNT } },
 } do
-  t.it(("a unit runs on its old host again if a new %s is rejected [slow]"):format(change), function()
-    local hosts <close> = Hosts.new {}
-    local c = hosts.c
-    c:start()
-    if previous then t.ok(deploy(c, previous)) end
-    hosts:start_unit(3, UNIT)
-    hosts.stop_ms[UNIT] = 3000
-    t.ok(not deploy(c, web { check = { http = "http://nowhere/" }, start_ms = 2000 }))
-    c:run_for(10000)
-    hosts:wait_running(3, { UNIT }, 1)
-    t.eq(hosts.net:count_periods(UNIT), 4, "the version gets two attempts")
-    t.ok(deploy(c, web()))
-    t.ok(deploy(c, web { units = { MOUNT } }))
-    t.ok(not hosts.net:find(UNIT), "a removal restores nothing")
-  end, LONG)
+  t.it(
+    ("a unit runs on its old host again if a new %s is rejected [slow]"):format(change),
+    function()
+      local hosts <close> = Hosts.new {}
+      local c = hosts.c
+      c:start()
+      if previous then
+        t.ok(deploy(c, previous))
+      end
+      hosts:start_unit(3, UNIT)
+      hosts.stop_ms[UNIT] = 3000
+      t.ok(not deploy(c, web { check = { http = "http://nowhere/" }, start_ms = 2000 }))
+      c:run_for(10000)
+      hosts:wait_running(3, { UNIT }, 1)
+      t.eq(hosts.net:count_periods(UNIT), 4, "the version gets two attempts")
+      t.ok(deploy(c, web()))
+      t.ok(deploy(c, web { units = { MOUNT } }))
+      t.ok(not hosts.net:find(UNIT), "a removal restores nothing")
+    end,
+    LONG
+  )
 end
 
-for script, config in pairs { service = { services = { web() } }, vip = { addresses = web().addresses } } do
+for script, config in pairs {
+  service = { services = { web() } },
+  vip = { addresses = web().addresses },
+} do
   t.it(("a static address returns to its host if bundled:%s is rejected"):format(script), function()
     local hosts <close> = Hosts.new {}
     local c, net = hosts.c, hosts.net
     c:start()
-    for id = 1, 3 do net:assign(id, ADDRESS, math.huge) end -- The version may not reach every host.
+    for id = 1, 3 do
+      net:assign(id, ADDRESS, math.huge)
+    end -- The version may not reach every host.
     net.failing = { "valid_lft", "valid_lft", "valid_lft" }
     t.ok(not c:deploy(script, "bundled:" .. script, { config = config }))
     c:run_for(10000)
-    for id = 1, 3 do t.eq(t.ok(net:find(ADDRESS, id)).until_ms, math.huge) end
+    for id = 1, 3 do
+      t.eq(t.ok(net:find(ADDRESS, id)).until_ms, math.huge)
+    end
     t.lt(3, #net.periods, "the address had been removed")
   end, LONG)
 end
 
-t.it("the guards outlast a restart of the app, but not its replacement by another script [slow]", function()
-  local hosts <close> = Hosts.new {}
-  local c = hosts.c
-  c:start()
-  t.ok(deploy(c, web()))
-  local updates = {}
-  function hosts.run_guard_script(_, _, argv) table.insert(updates, argv[5] or "none") end
-  t.ok(c:reload(2, { force = true }))
-  c:run_for(1000)
-  t.eq(updates, { UNIT })
-  hosts.run_guard_script = nil
-  t.ok(c:deploy("service", "bundled:vip", { config = { addresses = web().addresses } }))
-  t.eq(hosts.guards, { {}, {}, {} })
-end, LONG)
+t.it(
+  "the guards outlast a restart of the app, but not its replacement by another script [slow]",
+  function()
+    local hosts <close> = Hosts.new {}
+    local c = hosts.c
+    c:start()
+    t.ok(deploy(c, web()))
+    local updates = {}
+    function hosts.run_guard_script(_, _, argv)
+      table.insert(updates, argv[5] or "none")
+    end
+    t.ok(c:reload(2, { force = true }))
+    c:run_for(1000)
+    t.eq(updates, { UNIT })
+    hosts.run_guard_script = nil
+    t.ok(c:deploy("service", "bundled:vip", { config = { addresses = web().addresses } }))
+    t.eq(hosts.guards, { {}, {}, {} })
+  end,
+  LONG
+)
 
 local function add_witness(c)
-  t.ok(c:propose("kv", "set", { key = "mk.control/node/n3/witness", value = { state = "witness" } }))
+  t.ok(
+    c:propose("kv", "set", { key = "mk.control/node/n3/witness", value = { state = "witness" } })
+  )
   c:run_for(3000)
 end
 
@@ -754,9 +926,13 @@ end, LONG)
 
 t.it("a restart does not undo a move away from the preferred node", function()
   local _ <close>, c, net = start()
-  local function token() return t.ok(c:node(1):status()).apps[1].singletons[1].token end
-  t.ok(c:propose("kv", "set",
-    { key = "mk.control/singleton/service/web", value = { token = token(), node = "n2", user = "ann" } }))
+  local function token()
+    return t.ok(c:node(1):status()).apps[1].singletons[1].token
+  end
+  t.ok(c:propose("kv", "set", {
+    key = "mk.control/singleton/service/web",
+    value = { token = token(), node = "n2", user = "ann" },
+  }))
   c:run_for(4000)
   t.ok(c:propose("kv", "set", { key = "mk.control/singleton/service/web/order", value = {} }))
   c:run_for(8000)
@@ -765,42 +941,74 @@ end)
 
 t.it("invalid settings are rejected, and the service keeps running", function()
   local _ <close>, c, net = start()
-  local function expect_error(pattern, ...) t.match(reconfigure(c, 1, ...).error or "", pattern) end
+  local function expect_error(pattern, ...)
+    t.match(reconfigure(c, 1, ...).error or "", pattern)
+  end
   expect_error("must have addresses, units or both", { name = "web" })
-  for _, unit in ipairs { "nginx", "web.target", "-.mount", "a b.service", "*.service", "getty@.service" } do
+  for _, unit in ipairs {
+    "nginx",
+    "web.target",
+    "-.mount",
+    "a b.service",
+    "*.service",
+    "getty@.service",
+  } do
     expect_error("units%[1%]: must be the full name of a service", web { units = { unit } })
   end
   expect_error("ttl_ms must be at least 6000 with units", web { ttl_ms = 5000 })
   expect_error("moonkeeper's own units", web { units = { "moonkeeper.service" } })
   expect_error("element 1 has the unit nginx.service twice", web { units = { UNIT, UNIT } })
-  expect_error("1 and 2 both have the unit nginx.service", web(), { name = "other", units = { UNIT } })
-  expect_error("1 and 2 both have the address", web(), web { name = "other", units = { "a.service" } })
+  expect_error(
+    "1 and 2 both have the unit nginx.service",
+    web(),
+    { name = "other", units = { UNIT } }
+  )
+  expect_error(
+    "1 and 2 both have the address",
+    web(),
+    web { name = "other", units = { "a.service" } }
+  )
   expect_undisturbed(net)
 end)
 
 t.it("the largest groups fit into the shortest lease, and services are spread [slow]", function()
   local services = {}
-  for i = 1, 32 do services[i] = { name = "s" .. i, units = { i .. ".service" }, ttl_ms = 6000 } end
+  for i = 1, 32 do
+    services[i] = { name = "s" .. i, units = { i .. ".service" }, ttl_ms = 6000 }
+  end
   services[1].addresses = {}
-  for i = 1, 8 do services[1].addresses[i] = { address = ("10.0.1.%d/24"):format(i), interface = "eth0" } end
-  for i = 2, 32 do services[1].units[i] = ("a%d.service"):format(i) end
+  for i = 1, 8 do
+    services[1].addresses[i] = { address = ("10.0.1.%d/24"):format(i), interface = "eth0" }
+  end
+  for i = 2, 32 do
+    services[1].units[i] = ("a%d.service"):format(i)
+  end
   local hosts <close>, c, net = new(table.unpack(services))
   hosts.slow_node = 2 -- It fails its first checks, but still gets its share.
   c:start()
   local loads = { 0, 0, 0 }
   for i = 1, 32 do
-    local node = c:run_until(function() return net:find(i .. ".service") end, 10000, "its start").node
+    local node = c:run_until(function()
+      return net:find(i .. ".service")
+    end, 10000, "its start").node
     loads[node] = loads[node] + 1
   end
   t.le(9, math.min(table.unpack(loads)))
-  c:run_until(function() return net:find "a32.service" end, 1000, "the start of the last unit")
+  c:run_until(function()
+    return net:find "a32.service"
+  end, 1000, "the start of the last unit")
 end)
 
 t.it("a host that cannot read its files does not hold up the start elsewhere [slow]", function()
   local hosts <close>, c = start()
   c:crash(1, { host = true })
-  c:inject { fault = "host_error", at = "bundled:service/maintenance", kind = "file", point = "before",
-    for_ms = 90000 }
+  c:inject {
+    fault = "host_error",
+    at = "bundled:service/maintenance",
+    kind = "file",
+    point = "before",
+    for_ms = 90000,
+  }
   c:restart(1)
   hosts:wait_running(2, PARTS, 20000)
 end, LONG)

@@ -12,19 +12,25 @@ local OPTIONS = { seeds = 2, timeout_ms = 300000 }
 -- Starts a cluster whose leader is n1.
 local function start(config, options)
   local c = tasks.cluster("sim", config, options)
-  if tasks.start(c).id ~= 1 then t.ok(c:transfer(1)) end
+  if tasks.start(c).id ~= 1 then
+    t.ok(c:transfer(1))
+  end
   return c
 end
 
 local function wait_running(c, program, count)
-  c:run_until(function() return #tasks.running(c, program) == count end, 5000, program .. " is running")
+  c:run_until(function()
+    return #tasks.running(c, program) == count
+  end, 5000, program .. " is running")
   return tasks.running(c, program)[count]
 end
 
 local function find_problem(c, subject)
   c:run_for(8000)
   for _, problem in ipairs(t.ok(c:node(2):status()).problems) do
-    if problem.subject == "tasks/" .. subject then return problem.cause end
+    if problem.subject == "tasks/" .. subject then
+      return problem.cause
+    end
   end
 end
 
@@ -45,7 +51,10 @@ t.describe("placement", function()
     t.eq({ node_of { labels = { "gpu", "ssd" } }, node_of { labels = { "ssd" } } }, { "n3", "n3" })
     t.eq({ node_of { nodes = { "n1" } }, node_of { nodes = { "n1", "n3" } } }, { "n1", "n3" })
     local waiting = tasks.submit(c, { argv = { "greets" }, nodes = { "n2" }, labels = { "ssd" } })
-    t.match(find_problem(c, "stranded/tasks/(none)"), "1 task without a kind in the queue cannot run")
+    t.match(
+      find_problem(c, "stranded/tasks/(none)"),
+      "1 task without a kind in the queue cannot run"
+    )
     t.ok(c:set_labels(2, { "ssd" }))
     t.eq(tasks.wait(c, waiting, "done", 100).node, "n2")
     t.eq(find_problem(c, "stranded/tasks/(none)"), nil)
@@ -57,11 +66,20 @@ t.describe("placement", function()
     c:start()
     -- This stands in for version 1, whose import has set `name` and `is_invalid`.
     local source = t.ok(core.request("read_source", "lua/moonkeeper/machines/jobs.sm.lua"))
-      :gsub("\n  version = %d+,", "\n  version = 1,"):gsub("key = NAME,", "%0 label = NAME,")
+      :gsub("\n  version = %d+,", "\n  version = 1,")
+      :gsub("key = NAME,", "%0 label = NAME,")
       :gsub("nodes = args.nodes,", "%0 label = args.label,")
       :gsub("keep = args.keep,", "%0 name = 'name', is_invalid = true,")
-    t.ok(c:wait_leader():eval([[return require("moonkeeper.core").request("load", ..., {})]], source))
-    t.ok(tasks.command(c, "define", { limits = { history_bytes = 1, failed_history_bytes = 1 }, kinds = {} }))
+    t.ok(
+      c:wait_leader():eval([[return require("moonkeeper.core").request("load", ..., {})]], source)
+    )
+    t.ok(
+      tasks.command(
+        c,
+        "define",
+        { limits = { history_bytes = 1, failed_history_bytes = 1 }, kinds = {} }
+      )
+    )
     local id = tasks.submit(c, { kind = "a", label = "gpu", policy = {} })
     t.ok(c:set_labels(1, { "gpu" }))
     t.ok(c:set_labels(2, { "ssd" }))
@@ -88,11 +106,16 @@ t.describe("placement", function()
 
   t.it("avoids the nodes whose own settings refuse a task, without writing repeatedly", function()
     local function app(nodes)
-      return { scripts = { "bundled:tasks" }, config = { kinds = { k = { argv = { "p" }, nodes = nodes } } } }
+      return {
+        scripts = { "bundled:tasks" },
+        config = { kinds = { k = { argv = { "p" }, nodes = nodes } } },
+      }
     end
     local c <close> = start(nil, { n = 4 })
     c:program("p", { run_ms = 10 })
-    for id = 1, 4 do t.ok(c:reload(id, app { id > 1 and "n4" or "n2" })) end
+    for id = 1, 4 do
+      t.ok(c:reload(id, app { id > 1 and "n4" or "n2" }))
+    end
     c:run_for(1000)
     local value = tasks.wait(c, tasks.submit(c, { kind = "k" }), "done")
     t.eq({ value.node, value.attempt }, { "n4", 1 })
@@ -103,17 +126,25 @@ t.describe("placement", function()
     t.lt(c:node(1):status().commit_index - index, 20)
   end)
 
-  t.it("passes over a node that no longer runs the script, and a drain does not count on it", function()
-    local c <close> = start { slots = 1 }
-    t.ok(c:reload(3, { scripts = { { script = "tests/scenarios/scripts/listeners.lua", name = "x" } } }))
-    local ids = tasks.submit_copies(c, 2, { argv = { "works" }, nodes = { "n2", "n3" } })
-    t.eq(tasks.wait(c, ids[2], "done").node, "n2")
-    t.ok(tasks.start_drain(c, 2))
-    local id = tasks.submit(c, { argv = { "works" }, nodes = { "n2", "n3" } })
-    t.eq(drain_reasons(c, 2), { "a queued task has no other eligible node" })
-    t.ok(c:reload(3, { scripts = { "bundled:tasks" }, config = {} }))
-    t.eq(tasks.wait(c, id, "done").node, "n3")
-  end)
+  t.it(
+    "passes over a node that no longer runs the script, and a drain does not count on it",
+    function()
+      local c <close> = start { slots = 1 }
+      t.ok(
+        c:reload(
+          3,
+          { scripts = { { script = "tests/scenarios/scripts/listeners.lua", name = "x" } } }
+        )
+      )
+      local ids = tasks.submit_copies(c, 2, { argv = { "works" }, nodes = { "n2", "n3" } })
+      t.eq(tasks.wait(c, ids[2], "done").node, "n2")
+      t.ok(tasks.start_drain(c, 2))
+      local id = tasks.submit(c, { argv = { "works" }, nodes = { "n2", "n3" } })
+      t.eq(drain_reasons(c, 2), { "a queued task has no other eligible node" })
+      t.ok(c:reload(3, { scripts = { "bundled:tasks" }, config = {} }))
+      t.eq(tasks.wait(c, id, "done").node, "n3")
+    end
+  )
 
   t.it("uses the leader if no other node offers slots", function()
     local c <close> = start { nodes = { n2 = { slots = 0 }, n3 = { slots = 0 } } }
@@ -123,13 +154,21 @@ t.describe("placement", function()
   t.it("uses every eligible one of 32 members, and no other [slow]", function()
     local c <close> = start({ slots = 1 }, { n = 32 })
     local expected = {}
-    for id = 2, 32, 2 do t.ok(c:set_labels(id, { "even" })) end
-    for id = 4, 32, 4 do t.ok(tasks.start_drain(c, id)) end
-    for id = 2, 32, 4 do expected[id] = 2 end
+    for id = 2, 32, 2 do
+      t.ok(c:set_labels(id, { "even" }))
+    end
+    for id = 4, 32, 4 do
+      t.ok(tasks.start_drain(c, id))
+    end
+    for id = 2, 32, 4 do
+      expected[id] = 2
+    end
     tasks.submit_copies(c, 16, { argv = { "works" }, labels = { "even" } })
     c:run_for(1500)
     local counts = {}
-    for _, run in ipairs(c:programs "works") do counts[run.node] = (counts[run.node] or 0) + 1 end
+    for _, run in ipairs(c:programs "works") do
+      counts[run.node] = (counts[run.node] or 0) + 1
+    end
     t.eq(counts, expected)
   end)
 end)
@@ -200,7 +239,9 @@ t.describe("a graceful shutdown", function()
     local interrupted = tasks.submit(c, { argv = { "hangs" }, nodes = { "n2" } })
     wait_running(c, "hangs", 1)
     wait_running(c, "slow", 1)
-    for _, id in ipairs { 3, 1, 2 } do c:stop(id) end
+    for _, id in ipairs { 3, 1, 2 } do
+      c:stop(id)
+    end
     c:start(2) -- A process that never has a quorum must preserve what the previous one saved.
     c:run_for(2000)
     c:stop(2)
@@ -218,12 +259,19 @@ end)
 t.it("a planned stop honors a long stop_ms", function()
   local c <close> = start { finish_ms = 0 }
   local stops = {
-    function(id) tasks.cancel(c, id) end,
-    function() c:stop(2) end,
-    function() c:reload(3, { force = true }) end,
+    function(id)
+      tasks.cancel(c, id)
+    end,
+    function()
+      c:stop(2)
+    end,
+    function()
+      c:reload(3, { force = true })
+    end,
   }
   for i, stop in ipairs(stops) do
-    local id = tasks.submit(c, { kind = "patient", exclusive = i == 2, nodes = { i == 3 and "n3" or "n2" } })
+    local id =
+      tasks.submit(c, { kind = "patient", exclusive = i == 2, nodes = { i == 3 and "n3" or "n2" } })
     wait_running(c, "stubborn", 1)
     local since_ms = c:now_ms()
     local stopping = mk.task.spawn(stop, id)
@@ -255,25 +303,32 @@ t.it("the problem of a failed task clears when its kind is removed", function()
   local c <close> = start()
   tasks.wait(c, tasks.submit(c, { kind = "flaky" }), "failed")
   t.match(find_problem(c, "failed/tasks/flaky"), "exited with code 3")
-  for id = 1, 3 do t.ok(c:reload(id, { scripts = { "bundled:tasks" }, config = { slots = 1 } })) end
+  for id = 1, 3 do
+    t.ok(c:reload(id, { scripts = { "bundled:tasks" }, config = { slots = 1 } }))
+  end
   t.eq({ find_problem(c, "failed/tasks/flaky"), find_problem(c, "failed/tasks/(none)") }, {})
 end)
 
 t.describe("a long queue", function()
-  t.it("of blocked tasks delays no others, even after an election, and is not in memory [slow]", function()
-    local c <close> = start({}, { limits = { script_memory_bytes = 8 << 20 } })
-    local args = ("x"):rep(20000) -- 10 MB in total
-    tasks.submit_copies(c, 250, { kind = "sum", args = args, labels = { "missing" } })
-    tasks.submit_copies(c, 250, { kind = "sum", args = args, delay_ms = 3600000 })
-    t.ok(c:transfer(2))
-    tasks.wait(c, tasks.submit(c, { kind = "sum", args = { 1 } }), "done", 300)
-    t.match(find_problem(c, "stranded/tasks/sum"), "^[^%d]*250 tasks")
-  end)
+  t.it(
+    "of blocked tasks delays no others, even after an election, and is not in memory [slow]",
+    function()
+      local c <close> = start({}, { limits = { script_memory_bytes = 8 << 20 } })
+      local args = ("x"):rep(20000) -- 10 MB in total
+      tasks.submit_copies(c, 250, { kind = "sum", args = args, labels = { "missing" } })
+      tasks.submit_copies(c, 250, { kind = "sum", args = args, delay_ms = 3600000 })
+      t.ok(c:transfer(2))
+      tasks.wait(c, tasks.submit(c, { kind = "sum", args = { 1 } }), "done", 300)
+      t.match(find_problem(c, "stranded/tasks/sum"), "^[^%d]*250 tasks")
+    end
+  )
 
   t.it("with more placements than one step examines is processed without waiting [slow]", function()
     local c <close> = start()
     local labels = {}
-    for i = 1, 600 do labels[i] = "l" .. i end
+    for i = 1, 600 do
+      labels[i] = "l" .. i
+    end
     local ids = t.ok(mk.task.map(labels, 50, function(label)
       return tasks.submit(c, { kind = "sum", args = {}, labels = { label } })
     end))
@@ -300,6 +355,8 @@ t.describe("a long queue", function()
     c:run_for(1000)
     local runs = c:programs()
     t.eq({ tasks.count(c, "done"), #runs }, { 60, 60 })
-    for i = 5, #runs do t.ge(runs[i].started_ms, runs[i - 4].ended_ms) end
+    for i = 5, #runs do
+      t.ge(runs[i].started_ms, runs[i - 4].ended_ms)
+    end
   end, OPTIONS)
 end)

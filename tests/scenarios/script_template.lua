@@ -7,11 +7,17 @@ t.requires "sim"
 
 local PATH = Hosts.PATH
 
-local function it(name, fn) t.it(name, fn, { timeout_ms = 600000 }) end
+local function it(name, fn)
+  t.it(name, fn, { timeout_ms = 600000 })
+end
 
-local function count_reloads(hosts) return #hosts.c:programs "reload" end
+local function count_reloads(hosts)
+  return #hosts.c:programs "reload"
+end
 
-local function read_mode(hosts) return hosts.c:node(1):eval("return mk.fs.stat(...).mode", PATH) end
+local function read_mode(hosts)
+  return hosts.c:node(1):eval("return mk.fs.stat(...).mode", PATH)
+end
 
 local function refusal(version, err)
   t.eq(version, nil)
@@ -33,9 +39,11 @@ t.describe("rendering [slow]", function()
     local hosts <close> = Hosts.new(nil, { spares = 1 })
     local c = hosts.c
     c:transfer(1)
-    t.ok(hosts:deploy { template = [[<%= node.id %> <%= leader.id %>:<% for _, m in ipairs(members) do
+    t.ok(hosts:deploy {
+      template = [[<%= node.id %> <%= leader.id %>:<% for _, m in ipairs(members) do
       %> <%= m.id .. (m.online and "" or "-down") .. (m.labels.web and "-web" or "")
-      .. (m.draining and "-draining" or "") %><% end %>]] })
+      .. (m.draining and "-draining" or "") %><% end %>]],
+    })
     hosts:expect("n1 n1: n1 n2 n3", { 1 })
     t.ok(c:transfer(2))
     hosts:expect("n1 n2: n1 n2 n3", { 1 })
@@ -55,18 +63,27 @@ t.describe("rendering [slow]", function()
     t.ok(hosts:deploy { template = '<%= (holder "worker/api" or { id = "none" }).id %>' })
     hosts:expect "none"
     hosts.c:program "api"
-    t.ok(hosts.c:deploy("worker", "bundled:worker",
-      { config = { workers = { { name = "api", argv = { "api" }, nodes = { "n2" } } } }, trial_ms = 0 }))
+    t.ok(hosts.c:deploy("worker", "bundled:worker", {
+      config = { workers = { { name = "api", argv = { "api" }, nodes = { "n2" } } } },
+      trial_ms = 0,
+    }))
     hosts:expect "n2"
   end)
 
   it("reads all prefixes at one revision", function()
     local hosts <close> = Hosts.new()
-    t.ok(hosts:deploy { prefixes = { "x", "y" }, template = '<%= get "x" == get "y" %>', delay_ms = 0 })
+    t.ok(
+      hosts:deploy { prefixes = { "x", "y" }, template = '<%= get "x" == get "y" %>', delay_ms = 0 }
+    )
     hosts:expect "true"
     for i = 1, 200 do
-      t.ok(hosts.c:propose("kv", "txn",
-        { ops = { { op = "set", key = "x", value = i }, { op = "set", key = "y", value = i } } }))
+      t.ok(
+        hosts.c:propose(
+          "kv",
+          "txn",
+          { ops = { { op = "set", key = "x", value = i }, { op = "set", key = "y", value = i } } }
+        )
+      )
     end
     hosts:expect "true"
     t.eq(hosts:list_exposed "false", {})
@@ -87,7 +104,9 @@ t.describe("rendering [slow]", function()
     local hosts <close> = Hosts.new {}
     hosts:set "b"
     hosts:expect "b"
-    for id = 1, 3 do hosts.c:crash(id, { host = true }) end
+    for id = 1, 3 do
+      hosts.c:crash(id, { host = true })
+    end
     hosts.c:start()
     t.ok(hosts:deploy({ mode = "0600" }, 2000))
     t.eq(count_reloads(hosts), 6)
@@ -99,14 +118,20 @@ t.describe("rendering [slow]", function()
     local c = hosts.c
     c:transfer(2)
     c:crash(5, { host = true })
-    t.ok(hosts:deploy { nodes = { "n1" },
-      template = "<% for _, m in ipairs(members) do %><%= m.online and 1 or 0 %><% end %>" })
+    t.ok(hosts:deploy {
+      nodes = { "n1" },
+      template = "<% for _, m in ipairs(members) do %><%= m.online and 1 or 0 %><% end %>",
+    })
     hosts:expect("11110", { 1 })
     local reloads = count_reloads(hosts)
     for _, ids in ipairs { { 1 }, { 1, 2, 3, 4 } } do
-      for _, id in ipairs(ids) do c:crash(id, { host = true }) end
+      for _, id in ipairs(ids) do
+        c:crash(id, { host = true })
+      end
       c:run_for(5000)
-      for _, id in ipairs(ids) do t.ok(c:restart(id)) end
+      for _, id in ipairs(ids) do
+        t.ok(c:restart(id))
+      end
       c:run_for(8000)
       t.eq(count_reloads(hosts), reloads)
     end
@@ -133,7 +158,10 @@ t.describe("rendering [slow]", function()
 
   it("happens only on the hosts that have the labels", function()
     local hosts <close> = Hosts.new()
-    t.match(refusal(hosts:deploy({ labels = { "web" } }, 1000)), "no node may run the template for /etc/web")
+    t.match(
+      refusal(hosts:deploy({ labels = { "web" } }, 1000)),
+      "no node may run the template for /etc/web"
+    )
     t.ok(hosts.c:set_labels(1, { "web" }))
     t.ok(hosts:deploy({ labels = { "web" } }, 1000))
     t.ok(hosts.c:set_labels(2, { "web" }))
@@ -144,7 +172,9 @@ t.describe("rendering [slow]", function()
   it("serves 100 templates, and leaves the unchanged ones alone", function()
     local hosts <close> = Hosts.new(nil, { n = 1 })
     local config = { templates = {} }
-    for i = 1, 100 do config.templates[i] = Hosts.spec { destination = PATH .. i, serial = i % 2 == 0 } end
+    for i = 1, 100 do
+      config.templates[i] = Hosts.spec { destination = PATH .. i, serial = i % 2 == 0 }
+    end
     t.ok(hosts.c:deploy("web", "bundled:template", { config = config, trial_ms = 1000 }))
     t.eq(count_reloads(hosts), 100)
     config.templates[7].template = "edited"
@@ -347,7 +377,9 @@ t.describe("a failure [slow]", function()
     local hosts <close> = Hosts.new(nil, { n = 1 })
     local node, vars = hosts.c:node(1), { secret = { from_file = "/etc/secret" } }
     t.ok(node:write_file("/etc/secret", "swordfish"))
-    hosts.c:program("leak", function() return { run_ms = 1000, code = 1, stderr = "swordfish" } end)
+    hosts.c:program("leak", function()
+      return { run_ms = 1000, code = 1, stderr = "swordfish" }
+    end)
     for _, case in ipairs {
       { { template = "<% error(vars.secret) %>", vars = vars } },
       { { check = { "leak", "{file}" }, vars = vars }, "/etc/web/.web.conf.mk-new" },
@@ -378,15 +410,23 @@ t.describe("a failure [slow]", function()
     hosts.c:allow_user("root", { node = 1, allowed = false })
     hosts:set "b"
     hosts.c:run_for(13000)
-    t.match(hosts:problems(1), "error: [^\n]*cannot update [^\n]*enable %-%-now moonkeeper%-runner@root")
+    t.match(
+      hosts:problems(1),
+      "error: [^\n]*cannot update [^\n]*enable %-%-now moonkeeper%-runner@root"
+    )
   end)
 end)
 
 t.describe("two templates of one service [slow]", function()
   local function deploy_both(hosts, first, second)
     second.destination = PATH .. 2
-    t.ok(hosts.c:deploy("web", "bundled:template",
-      { config = { templates = { Hosts.spec(first), Hosts.spec(second) } }, trial_ms = 1000 }))
+    t.ok(
+      hosts.c:deploy(
+        "web",
+        "bundled:template",
+        { config = { templates = { Hosts.spec(first), Hosts.spec(second) } }, trial_ms = 1000 }
+      )
+    )
   end
 
   it("do not fail because of each other's renderings", function()
@@ -405,7 +445,9 @@ t.describe("two templates of one service [slow]", function()
     hosts:set "fatal"
     hosts.c:run_for(14000)
     local reloads = hosts.c:programs "reload"
-    for i = 8, #reloads do t.eq(reloads[i].node, reloads[7].node) end
+    for i = 8, #reloads do
+      t.eq(reloads[i].node, reloads[7].node)
+    end
     hosts:set "b"
     hosts:expect "b"
     wait_healthy(hosts.c, 30000)
@@ -441,7 +483,9 @@ t.describe("a deployment [slow]", function()
   it("that is removed during a reload leaves no untried file", function()
     local hosts <close> = Hosts.new()
     t.ok(hosts:deploy { template = "hang" })
-    hosts.c:run_until(function() return count_reloads(hosts) == 3 end, 5000)
+    hosts.c:run_until(function()
+      return count_reloads(hosts) == 3
+    end, 5000)
     t.ok(hosts.c:remove_app "web")
     hosts.c:run_for(6000)
     for id, node in ipairs(hosts.c:nodes()) do
@@ -462,44 +506,53 @@ t.describe("a deployment [slow]", function()
   end)
 
   for _, text in ipairs { "by hand", "a", false } do
-    it(("that fails keeps what was done by hand after an earlier failure: %s"):format(text), function()
-      local hosts <close> = Hosts.new(nil, { n = 1 })
-      local node = hosts.c:node(1)
-      t.ok(node:write_file(PATH, "obsolete"))
-      hosts.broken[1] = true
-      refusal(hosts:deploy({}, 1000))
-      hosts.c:run_for(10000)
-      hosts.broken[1] = false
-      t.ok(node:read_file(Hosts.UNDO))
-      t.ok(node:write_file(PATH, text))
-      refusal(hosts:deploy({ template = "fatal" }, 1000))
-      hosts.c:run_for(5000)
-      t.eq({ node:read_file(PATH) or false, hosts.loaded[1] }, { text, text or "(no file)" })
-    end)
+    it(
+      ("that fails keeps what was done by hand after an earlier failure: %s"):format(text),
+      function()
+        local hosts <close> = Hosts.new(nil, { n = 1 })
+        local node = hosts.c:node(1)
+        t.ok(node:write_file(PATH, "obsolete"))
+        hosts.broken[1] = true
+        refusal(hosts:deploy({}, 1000))
+        hosts.c:run_for(10000)
+        hosts.broken[1] = false
+        t.ok(node:read_file(Hosts.UNDO))
+        t.ok(node:write_file(PATH, text))
+        refusal(hosts:deploy({ template = "fatal" }, 1000))
+        hosts.c:run_for(5000)
+        t.eq({ node:read_file(PATH) or false, hosts.loaded[1] }, { text, text or "(no file)" })
+      end
+    )
   end
 
   for _, run_ms in ipairs { 1500, 20000 } do
-    it(("during a reload of %d ms is accepted, and overlaps with no command"):format(run_ms), function()
-      local hosts <close> = Hosts.new(nil, { n = 1 })
-      local is_slow = false
-      hosts.c:program("reload", function(node)
-        hosts.loaded[1] = node:read_file(PATH)
-        return { run_ms = is_slow and hosts.loaded[1] ~= "new" and run_ms or 100 }
-      end, { stop_ms = 500 })
-      t.ok(hosts:deploy({}, 1000))
-      is_slow = true
-      hosts:set "b"
-      hosts.c:wait_action { call = "reload", point = "effect" }
-      t.ok(hosts:deploy({ template = "new", reload = { "reload", "-v" } }, 3000))
-      hosts:expect("new", { 1 })
-      hosts.c:check_no_overlap { program = "reload" }
-    end)
+    it(
+      ("during a reload of %d ms is accepted, and overlaps with no command"):format(run_ms),
+      function()
+        local hosts <close> = Hosts.new(nil, { n = 1 })
+        local is_slow = false
+        hosts.c:program("reload", function(node)
+          hosts.loaded[1] = node:read_file(PATH)
+          return { run_ms = is_slow and hosts.loaded[1] ~= "new" and run_ms or 100 }
+        end, { stop_ms = 500 })
+        t.ok(hosts:deploy({}, 1000))
+        is_slow = true
+        hosts:set "b"
+        hosts.c:wait_action { call = "reload", point = "effect" }
+        t.ok(hosts:deploy({ template = "new", reload = { "reload", "-v" } }, 3000))
+        hosts:expect("new", { 1 })
+        hosts.c:check_no_overlap { program = "reload" }
+      end
+    )
   end
 
   it("under a second name is refused until the first is removed", function()
     local hosts <close> = Hosts.new {}
     local options = { config = { templates = { Hosts.spec() } }, trial_ms = 1000 }
-    t.match(refusal(hosts.c:deploy("other", "bundled:template", options)), "the app web manages the same")
+    t.match(
+      refusal(hosts.c:deploy("other", "bundled:template", options)),
+      "the app web manages the same"
+    )
     t.ok(hosts.c:remove_app "web")
     t.ok(hosts.c:deploy("other", "bundled:template", options))
     t.eq(count_reloads(hosts), 3)
@@ -565,7 +618,8 @@ t.describe("a serial host that fails [slow]", function()
     hosts.broken[id] = true
     hosts:set "b"
     hosts.c:run_for(3000)
-    repeat until hosts.c:wait_action { call = "check" }.node == other -- Its longest backoff begins.
+    repeat
+    until hosts.c:wait_action { call = "check" }.node == other -- Its longest backoff begins.
     hosts.c:run_for(500)
     t.ok(hosts.c:drain(id))
     hosts:expect("b", { other }, 4000)
@@ -574,10 +628,20 @@ t.describe("a serial host that fails [slow]", function()
   it("keeps the turn while a deployment waits for another template to stop", function()
     local hosts <close> = Hosts.new()
     local function deploy(reload, text)
-      return hosts.c:deploy("web", "bundled:template", { trial_ms = 0, config = { templates = {
-        Hosts.spec { serial = true, reload = reload },
-        { destination = PATH .. 2, template = text .. '<%= get "x" or 0 %>', prefixes = { "x" },
-          reload = { "slow" } } } } })
+      return hosts.c:deploy("web", "bundled:template", {
+        trial_ms = 0,
+        config = {
+          templates = {
+            Hosts.spec { serial = true, reload = reload },
+            {
+              destination = PATH .. 2,
+              template = text .. '<%= get "x" or 0 %>',
+              prefixes = { "x" },
+              reload = { "slow" },
+            },
+          },
+        },
+      })
     end
     hosts.c:program("slow", { run_ms = 3000 })
     t.ok(deploy({ "reload" }, "old"))
@@ -599,19 +663,27 @@ t.describe("a serial host that fails [slow]", function()
       t.ok(hosts.c:restart(id))
       hosts.c:run_for(60000)
     end
-    for other = 1, 3 do hosts.c:crash(other, { host = true }) end
+    for other = 1, 3 do
+      hosts.c:crash(other, { host = true })
+    end
     hosts.c:start()
     hosts.c:run_for(30000)
     t.eq(hosts:list_exposed "fatal", { id })
   end)
 
   for how, action in pairs {
-    drained = function(c, id) t.ok(c:drain(id)) end,
-    down = function(c, id) c:crash(id, { host = true }) end,
+    drained = function(c, id)
+      t.ok(c:drain(id))
+    end,
+    down = function(c, id)
+      c:crash(id, { host = true })
+    end,
     ["no longer among the nodes"] = function(_, id, hosts)
       t.ok(hosts:deploy { serial = true, nodes = { "n" .. id % 3 + 1, "n" .. (id + 1) % 3 + 1 } })
     end,
-    removed = function(c, id) t.ok(c:remove(id)) end,
+    removed = function(c, id)
+      t.ok(c:remove(id))
+    end,
   } do
     it("loses the turn when it is " .. how, function()
       local hosts <close>, id = fail_one()

@@ -19,9 +19,12 @@ local function start(settings, other, app)
   settings = settings or {}
   settings.prefer = { "n1", "n2" }
   local net = Network.new({ entry(A, settings), other }, app)
-  net.c:http_server("http://service/",
-    function(node) return { status = net.sick == node.id and 503 or 200 } end)
-  net.c:program("probe", function(node) return { code = net.sick == node.id and 3 or 0, stderr = "sick" } end)
+  net.c:http_server("http://service/", function(node)
+    return { status = net.sick == node.id and 503 or 200 }
+  end)
+  net.c:program("probe", function(node)
+    return { code = net.sick == node.id and 3 or 0, stderr = "sick" }
+  end)
   net.c:start()
   net:wait_holder(A, 1, 5000)
   net.c:run_for(1000)
@@ -30,31 +33,42 @@ end
 
 t.describe("vip", function()
   for _, fault in ipairs { "crash", "stop" } do
-    t.it(("moves within 200 ms after a %s, and returns to the preferred node"):format(fault), function()
-      local net <close>, c = start()
-      t.ok(c:transfer(1))
-      c[fault](c, 1)
-      net:wait_holder(A, 2, 200)
-      c:restart(1)
-      net:wait_holder(A, 1, 5000)
-      c:run_for(1500)
-      t.eq({ net:metric(1, "running", A), net:metric(2, "running", A), net:metric(2, "starts_total", A) },
-        { 1, 0, 1 })
-    end, OPTIONS)
+    t.it(
+      ("moves within 200 ms after a %s, and returns to the preferred node"):format(fault),
+      function()
+        local net <close>, c = start()
+        t.ok(c:transfer(1))
+        c[fault](c, 1)
+        net:wait_holder(A, 2, 200)
+        c:restart(1)
+        net:wait_holder(A, 1, 5000)
+        c:run_for(1500)
+        t.eq({
+          net:metric(1, "running", A),
+          net:metric(2, "running", A),
+          net:metric(2, "starts_total", A),
+        }, { 1, 0, 1 })
+      end,
+      OPTIONS
+    )
   end
 
   for _, fault in ipairs { "pause", "isolate" } do
-    t.it("is expired by the kernel before the lease ends if its removal fails: " .. fault, function()
-      local net <close>, c = start()
-      net.failing[1], net.late_ms = "flush", LATE_MS
-      t.ok(c:transfer(2))
-      c:run_for(math.random(1000, 1500))
-      local held = t.ok(net:find(A, 1))
-      local guaranteed_ms = c:now_ms() + 5000 * 9 // 11 -- The rest of the TTL is a margin for clock drift.
-      c[fault](c, 1)
-      net:wait_holder(A, 2, 6000)
-      t.le(held.until_ms, guaranteed_ms)
-    end, OPTIONS)
+    t.it(
+      "is expired by the kernel before the lease ends if its removal fails: " .. fault,
+      function()
+        local net <close>, c = start()
+        net.failing[1], net.late_ms = "flush", LATE_MS
+        t.ok(c:transfer(2))
+        c:run_for(math.random(1000, 1500))
+        local held = t.ok(net:find(A, 1))
+        local guaranteed_ms = c:now_ms() + 5000 * 9 // 11 -- The rest of the TTL is a margin for clock drift.
+        c[fault](c, 1)
+        net:wait_holder(A, 2, 6000)
+        t.le(held.until_ms, guaranteed_ms)
+      end,
+      OPTIONS
+    )
   end
 
   t.it("stays on its node during elections, a disk stall and a 2 s loss of quorum", function()
@@ -114,34 +128,42 @@ t.describe("vip", function()
     end, OPTIONS)
   end
 
-  t.it("starts after one check, but returns to the preferred node only after `rise` checks", function()
-    local net <close>, c = start { rise = 8 }
-    c:crash(1)
-    net:wait_holder(A, 2, 200)
-    c:restart(1)
-    c:run_for(6500)
-    t.ok(net:find(A, 2))
-    net:wait_holder(A, 1, 2000)
-  end)
+  t.it(
+    "starts after one check, but returns to the preferred node only after `rise` checks",
+    function()
+      local net <close>, c = start { rise = 8 }
+      c:crash(1)
+      net:wait_holder(A, 2, 200)
+      c:restart(1)
+      c:run_for(6500)
+      t.ok(net:find(A, 2))
+      net:wait_holder(A, 1, 2000)
+    end
+  )
 
-  t.it("waits for `rise` checks on a node that has failed one, even if there is no holder", function()
-    local net <close> = Network.new { entry(A, { rise = 4 }) }
-    net.link_down = { false, true, true }
-    net.c:start()
-    net:wait_holder(A, 1, 2000)
-    net.c:run_for(1000)
-    net.c:stop(1)
-    net.link_down[2] = false
-    net.c:run_for(2900)
-    t.eq(net:find(A), nil)
-    net:wait_holder(A, 2, 1500)
-  end)
+  t.it(
+    "waits for `rise` checks on a node that has failed one, even if there is no holder",
+    function()
+      local net <close> = Network.new { entry(A, { rise = 4 }) }
+      net.link_down = { false, true, true }
+      net.c:start()
+      net:wait_holder(A, 1, 2000)
+      net.c:run_for(1000)
+      net.c:stop(1)
+      net.link_down[2] = false
+      net.c:run_for(2900)
+      t.eq(net:find(A), nil)
+      net:wait_holder(A, 2, 1500)
+    end
+  )
 
   t.it("removes a stale address even if there is no quorum", function()
     local net <close> = Network.new { entry(B) }
     net:assign(3, B, math.huge)
     t.ok(net.c:start(3))
-    net.c:run_until(function() return not net:find(B) end, 1000, "the removal")
+    net.c:run_until(function()
+      return not net:find(B)
+    end, 1000, "the removal")
   end)
 
   t.it("reports missing privileges and unknown preferred nodes", function()
@@ -163,7 +185,10 @@ t.describe("vip", function()
     local function reconfigure(other)
       local config = { addresses = { entry(A, { prefer = { "n1", "n2" } }), other } }
       for id = 1, 3 do
-        t.eq(t.ok(c:reload(id, { scripts = { "bundled:vip" }, config = config }))[1].outcome, "reconfigured")
+        t.eq(
+          t.ok(c:reload(id, { scripts = { "bundled:vip" }, config = config }))[1].outcome,
+          "reconfigured"
+        )
       end
     end
     net:wait_holder(B, 2, 1000)
@@ -181,19 +206,51 @@ t.describe("vip", function()
     local net <close>, c = start()
     local function expect_error(pattern, ...)
       local config = { addresses = { ... } }
-      t.match(t.ok(c:reload(1, { scripts = { "bundled:vip" }, config = config }))[1].error or "", pattern)
+      t.match(
+        t.ok(c:reload(1, { scripts = { "bundled:vip" }, config = config }))[1].error or "",
+        pattern
+      )
     end
     for pattern, addresses in pairs {
-      ["is not an IP address"] = { "10.0.0/24", "10.0.0.256/24", "10.0.0.010/24", "host/24", "1::2::3/64",
-        "1:2:3:4:5:6:7/64", "2001:::1/64", "12345::1/64", "1:2:3:4::5:6:7:8/64", "fe80::1%eth0/64" },
-      ["needs a prefix length"] = { "10.0.0.1", "10.0.0.1/0", "10.0.0.1/33", "fd00::1/129", "fd00::1/" },
-      ["or reserved address"] = { "0.0.0.0/8", "127.0.0.1/8", "224.0.0.1/24", "::1/128", "ff02::1/8" },
+      ["is not an IP address"] = {
+        "10.0.0/24",
+        "10.0.0.256/24",
+        "10.0.0.010/24",
+        "host/24",
+        "1::2::3/64",
+        "1:2:3:4:5:6:7/64",
+        "2001:::1/64",
+        "12345::1/64",
+        "1:2:3:4::5:6:7:8/64",
+        "fe80::1%eth0/64",
+      },
+      ["needs a prefix length"] = {
+        "10.0.0.1",
+        "10.0.0.1/0",
+        "10.0.0.1/33",
+        "fd00::1/129",
+        "fd00::1/",
+      },
+      ["or reserved address"] = {
+        "0.0.0.0/8",
+        "127.0.0.1/8",
+        "224.0.0.1/24",
+        "::1/128",
+        "ff02::1/8",
+      },
     } do
       for _, address in ipairs(addresses) do
-        expect_error("addresses%[1%].address: .*" .. pattern, { address = address, interface = "eth0" })
+        expect_error(
+          "addresses%[1%].address: .*" .. pattern,
+          { address = address, interface = "eth0" }
+        )
       end
     end
-    expect_error("1 and 2 both have the address fd00:0:0:1::", entry "fd00:0:0:1::", entry "FD00::1:0:0:0:0")
+    expect_error(
+      "1 and 2 both have the address fd00:0:0:1::",
+      entry "fd00:0:0:1::",
+      entry "FD00::1:0:0:0:0"
+    )
     expect_error("interface is missing", { address = "10.0.0.1/24" })
     expect_error("exactly one of http and argv", entry(A, { check = {} }))
     expect_error("exactly one of", entry(A, { check = { http = "http://a/", argv = { "b" } } }))
@@ -223,8 +280,13 @@ end, OPTIONS)
 
 t.it("a command that succeeds while the node is paused has not timed out", function()
   local _ <close>, c = start()
-  c:inject({ fault = "pause", subject = "address replace", point = "effect", delay_ms = 0.5, for_ms = 2200 })
-    :wait()
+  c:inject({
+    fault = "pause",
+    subject = "address replace",
+    point = "effect",
+    delay_ms = 0.5,
+    for_ms = 2200,
+  }):wait()
   c:run_for(100)
   t.eq(c:events { name = "error" }, {})
 end)

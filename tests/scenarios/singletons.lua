@@ -6,7 +6,9 @@ t.requires "sim"
 local SEEDS = { seeds = 5, timeout_ms = 200000 }
 
 local function wait_for_run(c, number, timeout_ms)
-  return c:run_until(function() return c:programs("work")[number] end, timeout_ms, "run " .. number)
+  return c:run_until(function()
+    return c:programs("work")[number]
+  end, timeout_ms, "run " .. number)
 end
 
 local function new_cluster(options)
@@ -20,7 +22,8 @@ end
 
 -- Returns a cluster that runs scripts/service.lua, and the ID of the first holder.
 local function start_service(config, n)
-  local c = new_cluster { n = n, scripts = { "tests/scenarios/scripts/service.lua" }, config = config }
+  local c =
+    new_cluster { n = n, scripts = { "tests/scenarios/scripts/service.lua" }, config = config }
   local holder = wait_for_run(c, 1, 10000).node
   c:run_for(500)
   return c, holder
@@ -35,8 +38,14 @@ end
 -- started.
 local function expect_takeover(c, number, timeout_ms)
   local new, old, undo = wait_for_run(c, number, timeout_ms), c:programs("work")[number - 1], nil
-  for _, run in ipairs(c:programs "undo") do undo = run.arguments == old.arguments and run or undo end
-  t.le(t.ok(old.ended_ms), t.ok(undo, "the cleanup ran").started_ms, "the cleanup starts after the work ends")
+  for _, run in ipairs(c:programs "undo") do
+    undo = run.arguments == old.arguments and run or undo
+  end
+  t.le(
+    t.ok(old.ended_ms),
+    t.ok(undo, "the cleanup ran").started_ms,
+    "the cleanup starts after the work ends"
+  )
   t.le(t.ok(undo.ended_ms), new.started_ms, "the next holder starts after the cleanup")
   t.gt(tonumber(new.arguments), tonumber(old.arguments), "tokens increase")
   return new.node
@@ -44,31 +53,41 @@ end
 
 local function has_problem(c, id, text)
   for _, problem in ipairs(c:node(id):status().problems) do
-    if problem.cause:find(text, 1, true) then return true end
+    if problem.cause:find(text, 1, true) then
+      return true
+    end
   end
   return false
 end
 
-local function set(c, key, value) t.ok(c:propose("kv", "set", { key = key, value = value })) end
+local function set(c, key, value)
+  t.ok(c:propose("kv", "set", { key = key, value = value }))
+end
 
 t.describe("singleton", function()
   for _, fault in ipairs { "crash", "stop" } do
     for offset, role in ipairs { "leader", "follower" } do
-      t.it(("fails over immediately after a %s of the %s that holds it"):format(fault, role), function()
-        local c <close>, holder = start_service()
-        make_leader(c, (holder + offset - 2) % 3 + 1)
-        local since_ms = c:now_ms()
-        c[fault](c, holder)
-        expect_takeover(c, 2, 200)
-        t.le(c:now_ms() - since_ms, 200)
-      end, SEEDS)
+      t.it(
+        ("fails over immediately after a %s of the %s that holds it"):format(fault, role),
+        function()
+          local c <close>, holder = start_service()
+          make_leader(c, (holder + offset - 2) % 3 + 1)
+          local since_ms = c:now_ms()
+          c[fault](c, holder)
+          expect_takeover(c, 2, 200)
+          t.le(c:now_ms() - since_ms, 200)
+        end,
+        SEEDS
+      )
     end
   end
 
   for _, fault in ipairs { "pause", "isolate" } do
     t.it("is cleaned up before its lease expires: " .. fault, function()
       local c <close>, holder = start_service()
-      for id = 1, 3 do c:skew(id, 0, id == holder and -100000 or 100000) end
+      for id = 1, 3 do
+        c:skew(id, 0, id == holder and -100000 or 100000)
+      end
       make_leader(c, holder % 3 + 1)
       c[fault](c, holder)
       expect_takeover(c, 2, 12000)
@@ -79,7 +98,11 @@ t.describe("singleton", function()
       for _, ev in ipairs(c:events { name = "web.tick" }) do
         t.ok(ev.node ~= holder or ev.time_ms < since_ms, "the former holder's code does not resume")
       end
-      t.eq(c:programs("work")[1].code, fault == "isolate" and 0 or nil, "a running node stops gracefully")
+      t.eq(
+        c:programs("work")[1].code,
+        fault == "isolate" and 0 or nil,
+        "a running node stops gracefully"
+      )
     end, SEEDS)
   end
 
@@ -136,39 +159,60 @@ t.describe("singleton", function()
     wait_for_run(c, 2, 5000)
   end, SEEDS)
 
-  t.it("is placed according to health and preference, and is reported if no node runs it", function()
-    local c <close>, holder = start_service { checks = true, options = { prefer = { "n3", "n1" } } }
-    t.eq(holder, 3)
-    set(c, "sick/n3", "fail")
-    c:run_for(900)
-    t.eq(#c:programs(), 1, "one failed check is tolerated")
-    t.eq(expect_takeover(c, 2, 1500), 1)
-    set(c, "sick/n1", "hang")
-    t.eq(expect_takeover(c, 3, 3500), 2)
-    set(c, "sick/n2", "raise")
-    c:run_for(9000)
-    t.ok(has_problem(c, 1, "web is not running on any node; on this node, the health check timed out"))
-    set(c, "sick/n2", "no")
-    t.eq(expect_takeover(c, 4, 2500), 2)
-    set(c, "sick/n3", "no")
-    t.eq(expect_takeover(c, 5, 2500), 3)
-    c:run_for(1000)
-    t.eq({ has_problem(c, 1, "any node"), has_problem(c, 1, "cannot hold singleton web") }, { false, true })
-    local token = tonumber(c:programs("work")[5].arguments)
-    t.eq(c:node(1):status().apps[1].singletons,
-      { { name = "web", state = "unhealthy", holder = "n3", token = token, has_preference = true } })
-  end, SEEDS)
+  t.it(
+    "is placed according to health and preference, and is reported if no node runs it",
+    function()
+      local c <close>, holder =
+        start_service { checks = true, options = { prefer = { "n3", "n1" } } }
+      t.eq(holder, 3)
+      set(c, "sick/n3", "fail")
+      c:run_for(900)
+      t.eq(#c:programs(), 1, "one failed check is tolerated")
+      t.eq(expect_takeover(c, 2, 1500), 1)
+      set(c, "sick/n1", "hang")
+      t.eq(expect_takeover(c, 3, 3500), 2)
+      set(c, "sick/n2", "raise")
+      c:run_for(9000)
+      t.ok(
+        has_problem(
+          c,
+          1,
+          "web is not running on any node; on this node, the health check timed out"
+        )
+      )
+      set(c, "sick/n2", "no")
+      t.eq(expect_takeover(c, 4, 2500), 2)
+      set(c, "sick/n3", "no")
+      t.eq(expect_takeover(c, 5, 2500), 3)
+      c:run_for(1000)
+      t.eq(
+        { has_problem(c, 1, "any node"), has_problem(c, 1, "cannot hold singleton web") },
+        { false, true }
+      )
+      local token = tonumber(c:programs("work")[5].arguments)
+      t.eq(c:node(1):status().apps[1].singletons, {
+        { name = "web", state = "unhealthy", holder = "n3", token = token, has_preference = true },
+      })
+    end,
+    SEEDS
+  )
 
   t.it("is not reported as unassigned by a former holder with a hung disk [slow]", function()
     local c <close>, holder = start_service()
     make_leader(c, holder % 3 + 1)
     c:disk(holder, "stall", { ms = 90000 })
-    for _ = 1, 40 do set(c, "filler", ("x"):rep(500000)) end -- The holder stops accepting entries.
+    for _ = 1, 40 do
+      set(c, "filler", ("x"):rep(500000))
+    end -- The holder stops accepting entries.
     c:isolate(holder)
     local successor = expect_takeover(c, 2, 15000)
     c:heal()
     c:run_for(5000)
-    t.eq(t.ok(c:node(holder):status()).apps[1].singletons[1].holder, "n" .. holder, "its view is outdated")
+    t.eq(
+      t.ok(c:node(holder):status()).apps[1].singletons[1].holder,
+      "n" .. holder,
+      "its view is outdated"
+    )
     t.eq(has_problem(c, holder, "singleton web"), false)
     c:isolate(successor)
     c:run_for(15000)
@@ -189,9 +233,15 @@ t.describe("singleton", function()
     t.eq(c:node(1):status().apps[1].singletons[1].state, "failing")
     set(c, "broken/n1", false)
     local number = #c:programs "work"
-    for id = 2, 3 do set(c, "sick/n" .. id, "fail") end
+    for id = 2, 3 do
+      set(c, "sick/n" .. id, "fail")
+    end
     c:run_for(4000)
-    t.eq(expect_takeover(c, math.max(#c:programs "work", number + 1), 1), 1, "it still fills a vacancy")
+    t.eq(
+      expect_takeover(c, math.max(#c:programs "work", number + 1), 1),
+      1,
+      "it still fills a vacancy"
+    )
   end, SEEDS)
 
   t.it("stop() waits for the grace period and runs cleanup commands in reverse order", function()
@@ -222,12 +272,19 @@ t.describe("singleton", function()
 
   t.it("rejects timeouts that do not fit within the TTL", function()
     local c <close> = new_cluster { n = 1 }
-    local function failure(source) return tostring(select(2, c:node(1):eval(source))) end
-    t.match(failure "mk.singleton('a', print, { ttl_ms = 4000, renew_ms = 2000 })", "at least 4900$")
+    local function failure(source)
+      return tostring(select(2, c:node(1):eval(source)))
+    end
+    t.match(
+      failure "mk.singleton('a', print, { ttl_ms = 4000, renew_ms = 2000 })",
+      "at least 4900$"
+    )
     t.match(failure "mk.singleton('a', print, { rise = 0 })", "rise must be")
     t.match(failure "mk.exec.defer { 'undo' }", "no lease is held")
-    t.match(failure "mk.lock.with('a', function() mk.exec.defer({ 'undo' }, { timeout_ms = 8000 }) end)",
-      "do not fit")
+    t.match(
+      failure "mk.lock.with('a', function() mk.exec.defer({ 'undo' }, { timeout_ms = 8000 }) end)",
+      "do not fit"
+    )
   end)
 end)
 
@@ -254,18 +311,22 @@ t.describe("early release", function()
     t.ok(is_lock_free(c, 2))
   end, SEEDS)
 
-  t.it("after a crash, a lease is released once the cleanup of its nested lease has finished", function()
-    local c <close> = new_cluster()
-    t.ok(c:node(1):eval [[
+  t.it(
+    "after a crash, a lease is released once the cleanup of its nested lease has finished",
+    function()
+      local c <close> = new_cluster()
+      t.ok(c:node(1):eval [[
       return mk.task.spawn(mk.lock.with, "a", function()
         for _ = 1, 3 do mk.lock.with("b", function() mk.exec.defer { "undo" } end) end
         mk.exec.run { "work" }
       end) and true
     ]])
-    wait_for_run(c, 1, 1000)
-    c:crash(1)
-    t.ok(is_lock_free(c, 2))
-  end, SEEDS)
+      wait_for_run(c, 1, 1000)
+      c:crash(1)
+      t.ok(is_lock_free(c, 2))
+    end,
+    SEEDS
+  )
 
   t.it("a failed cleanup after a crash delays the release of only the affected lease", function()
     local c <close>, holder = start_service()
@@ -284,19 +345,24 @@ t.describe("early release", function()
   end, SEEDS)
 
   for _, recovers in ipairs { true, false } do
-    t.it("failed cleanup blocks the lease until " .. (recovers and "a retry succeeds" or "it expires"),
+    t.it(
+      "failed cleanup blocks the lease until " .. (recovers and "a retry succeeds" or "it expires"),
       function()
         local c <close>, holder = start_service { checks = true }
         c:program("undo", { run_ms = 5, code = 3 })
         set(c, "sick/n" .. holder, "fail")
         c:run_for(4000)
         t.ok(has_problem(c, holder, "failed: exit status 3"))
-        if recovers then c:program("undo", { run_ms = 5 }) end
+        if recovers then
+          c:program("undo", { run_ms = 5 })
+        end
         expect_takeover(c, 2, recovers and 1000 or 9000)
         t.ok(recovers or c:now_ms() - c:programs("undo")[1].started_ms > 8900, "the lease expired")
         c:run_for(500)
         t.eq(has_problem(c, holder, "cleanup command"), not recovers)
-      end, SEEDS)
+      end,
+      SEEDS
+    )
   end
 end)
 
@@ -312,7 +378,9 @@ t.it("a holder that resigns hands over without an error, and competes again late
   end
   local function holders()
     local ids = {}
-    for i, event in ipairs(c:events { name = "test.acquired" }) do ids[i] = event.node end
+    for i, event in ipairs(c:events { name = "test.acquired" }) do
+      ids[i] = event.node
+    end
     return ids
   end
   c:run_for(3000)
@@ -324,26 +392,31 @@ t.it("a holder that resigns hands over without an error, and competes again late
 end, { modes = { "sim" }, seeds = 3 })
 
 for _, callback in ipairs { "check", "prepare" } do
-  t.it(("an error in %s on a standby is a warning until it ends [slow]"):format(callback), function()
-    local c <close> = new_cluster {}
-    for id = 1, 3 do
-      t.ok(c:node(id):eval(([[
+  t.it(
+    ("an error in %s on a standby is a warning until it ends [slow]"):format(callback),
+    function()
+      local c <close> = new_cluster {}
+      for id = 1, 3 do
+        t.ok(c:node(id):eval(([[
         is_broken = mk.info().id ~= "n1"
         local opts = { nodes = { "n1", "n2" }, check = function() return true end }
         function opts.%s() return assert(not is_broken, "no database") end
         return mk.singleton("db", function() end, opts) and true
       ]]):format(callback)))
+      end
+      c:run_for(2500)
+      t.eq(c:node(2):status().problems, {})
+      c:run_for(12000)
+      local problems = c:node(2):status().problems
+      t.eq({ #problems, problems[1].severity }, { 1, "warning" })
+      t.match(problems[1].cause, "cannot hold singleton db: .*no database")
+      t.eq(c:node(3):status().problems, {}, "an excluded node")
+      c:node(2):eval "is_broken = false"
+      c:run_until(function()
+        return not has_problem(c, 2, "db")
+      end, 12000)
     end
-    c:run_for(2500)
-    t.eq(c:node(2):status().problems, {})
-    c:run_for(12000)
-    local problems = c:node(2):status().problems
-    t.eq({ #problems, problems[1].severity }, { 1, "warning" })
-    t.match(problems[1].cause, "cannot hold singleton db: .*no database")
-    t.eq(c:node(3):status().problems, {}, "an excluded node")
-    c:node(2):eval "is_broken = false"
-    c:run_until(function() return not has_problem(c, 2, "db") end, 12000)
-  end)
+  )
 end
 
 t.it("the warning about a standby follows its reason, without polling [slow]", function()
@@ -358,5 +431,7 @@ t.it("the warning about a standby follows its reason, without polling [slow]", f
   c:run_for(15000)
   t.eq(c:node(2):eval "db.unsettled.is_set", false)
   c:node(2):eval "reason = 'no disk'"
-  c:run_until(function() return has_problem(c, 2, "no disk") end, 2000)
+  c:run_until(function()
+    return has_problem(c, 2, "no disk")
+  end, 2000)
 end)

@@ -4,7 +4,11 @@ local transcript = require "lib.transcript"
 
 t.requires "sim"
 
-local function lines(connection) return function() return connection:receive() end end
+local function lines(connection)
+  return function()
+    return connection:receive()
+  end
+end
 
 -- Returns a cluster and the list of lines that the server "log:1" has received. "echo:7" echoes, and
 -- "silent:2" never answers. "say:9" sends the parts of the first line, in which "|" is the separator, "/" is
@@ -12,17 +16,29 @@ local function lines(connection) return function() return connection:receive() e
 local function start(n)
   local c, log = t.cluster { n = n or 1 }, {}
   c:tcp_server("echo:7", function(_, connection)
-    for data in function() return connection:receiveany(1 << 20) end do connection:send(data) end
+    for data in
+      function()
+        return connection:receiveany(1 << 20)
+      end
+    do
+      connection:send(data)
+    end
   end)
   c:tcp_server("say:9", function(_, connection)
     for part in connection:receive():gmatch "[^|]+" do
       connection:send((part:gsub("[/<]", { ["/"] = "\n", ["<"] = "\r" })))
     end
-    if connection:receive() == "reset" then connection:reset() end
+    if connection:receive() == "reset" then
+      connection:reset()
+    end
   end)
-  c:tcp_server("silent:2", function(_, connection) connection:receive "*a" end)
+  c:tcp_server("silent:2", function(_, connection)
+    connection:receive "*a"
+  end)
   c:tcp_server("log:1", function(node, connection)
-    for line in lines(connection) do table.insert(log, line) end
+    for line in lines(connection) do
+      table.insert(log, line)
+    end
     table.insert(log, ("%s ended"):format(node))
   end)
   c:start()
@@ -33,12 +49,16 @@ end
 local function check(name, text, prepare)
   t.it(name, function()
     local c <close> = start()
-    if prepare then prepare(c) end
+    if prepare then
+      prepare(c)
+    end
     transcript.check_lua(c:node(1), text)
   end)
 end
 
-check("rejects invalid arguments", [=[
+check(
+  "rejects invalid arguments",
+  [=[
 > mk.net.connect()
 raises test:1: address must be a string, got nil
 > mk.net.connect "echo"
@@ -80,9 +100,12 @@ raises test:1: receive(pattern): expected "*l", "*a" or a number of bytes, got -
 raises test:1: shutdown(direction): direction must be "send"
 > mk.net.connect("echo:7", { tls = true }):starttls()
 raises test:1: the socket already uses TLS
-]=])
+]=]
+)
 
-check("reports a missing server and an unconnected socket", [=[
+check(
+  "reports a missing server and an unconnected socket",
+  [=[
 > mk.net.connect("[::1]", 5)
 nil {code=unreachable message=connection to [::1]:5 failed: the scenario has no such server (c:tcp_server)}
 > mk.net.udp():connect "unix:/dev/log"
@@ -92,9 +115,12 @@ nil {code=unreachable message=connection to unix:/dev/log failed: the scenario h
 nil {code=unreachable message=the socket is closed reason=closed}
 > select(2, mk.net.tcp():receive()).reason
 closed
-]=])
+]=]
+)
 
-check("divides the stream regardless of how it arrives", [=[
+check(
+  "divides the stream regardless of how it arrives",
+  [=[
 > function say(text, opts) s = mk.net.connect("say:9", opts) s:send { text, "\n" } return s end
 > s = say "on|e<|/tw<o/|/thr|ee-|-|-four"
 > s:receive(), s:receive "l" == "tw\ro", s:receive(), s:receive(0)
@@ -112,9 +138,12 @@ nil {code=unreachable message=the socket is closed for sending reason=closed}
 a-- b--
 > say "abc":receiveany(1)
 a
-]=])
+]=]
+)
 
-check("returns partial data with an error", [=[
+check(
+  "returns partial data with an error",
+  [=[
 > function say(text, opts) s = mk.net.connect("say:9", opts) s:send { text, "\n" } return s end
 > say("ab|c", { timeout_ms = 50 }):receive(4)
 nil {code=timeout message=cannot receive from say:9: timed out} abc
@@ -130,9 +159,12 @@ false
 1
 > s:receive()
 nil {code=unreachable message=the socket is closed by say:9 reason=closed} abc
-]=])
+]=]
+)
 
-check("bounds each receive", [=[
+check(
+  "bounds each receive",
+  [=[
 > function try(text, pattern)
 >>   local s = mk.net.connect("say:9", { max_bytes = 4 })
 >>   s:send(text .. "\n\n")
@@ -153,9 +185,12 @@ too_large false
 1234 true
 > try("12345", 5)
 too_large false
-]=])
+]=]
+)
 
-check("a canceled receive loses nothing", [=[
+check(
+  "a canceled receive loses nothing",
+  [=[
 > s = mk.net.connect "echo:7" s:send "one\ntw" mk.task.sleep(10) s:send "o\nth"
 > mk.task.with_timeout(50, s.receive, s, 100)
 nil {code=timeout message=timed out after 50 ms}
@@ -163,9 +198,12 @@ nil {code=timeout message=timed out after 50 ms}
 4
 > s:receive(), s:receive(), s:receive()
 one two three
-]=])
+]=]
+)
 
-check("only one task may receive, and closing wakes it", [=[
+check(
+  "only one task may receive, and closing wakes it",
+  [=[
 > s = mk.net.connect "silent:2" waiter = mk.task.spawn(s.receive, s, "*a") mk.task.sleep(1)
 > s:receive()
 raises test:1: another task is already receiving on this socket
@@ -175,9 +213,12 @@ raises test:1: another task is already receiving on this socket
 true
 > waiter:join(5)
 nil {code=unreachable message=the socket is closed reason=closed} ""
-]=])
+]=]
+)
 
-check("a socket belongs to the task that created it", [=[
+check(
+  "a socket belongs to the task that created it",
+  [=[
 > s = mk.task.spawn(mk.net.connect, "echo:7"):join()
 > s:is_connected()
 false
@@ -193,25 +234,34 @@ false
 nil {code=timeout message=timed out after 0.5 ms}
 > s:is_connected()
 false
-]=])
+]=]
+)
 
-check("an app has a limited number of sockets", [=[
+check(
+  "an app has a limited number of sockets",
+  [=[
 > for _ = 1, 255 do assert(mk.net.connect "silent:2") end s = mk.net.connect "silent:2"
 > mk.net.connect "silent:2"
 nil {code=busy message=this app already has 256 open sockets; close those that it no longer needs}
 > s:connect "echo:7"
 true
-]=])
+]=]
+)
 
-check("TLS does not start after unread data", [=[
+check(
+  "TLS does not start after unread data",
+  [=[
 > s = mk.net.connect "echo:7" s:send("go\n" .. ("injected"):rep(5000))
 > s:receive(), s:starttls()
 go nil {code=io message=echo:7 sent unexpected data before the TLS handshake}
 > s:is_connected()
 false
-]=])
+]=]
+)
 
-check("datagrams keep their boundaries", [=[
+check(
+  "datagrams keep their boundaries",
+  [=[
 > s = mk.net.udp { timeout_ms = 50 }
 > s:connect("dns", 53), s:send { "q", 1 }
 true 2
@@ -223,18 +273,28 @@ q1? "" {code=timeout message=cannot receive from dns:53: timed out}
 nil {code=too_large message=the datagram has 5 bytes instead of at most 3}
 > s:send(("x"):rep(70000))
 nil {code=too_large message=cannot send to dns:53: message too long}
-]=], function(c) c:udp_server("dns:53", function(_, query) return query .. "?", "" end) end)
+]=],
+  function(c)
+    c:udp_server("dns:53", function(_, query)
+      return query .. "?", ""
+    end)
+  end
+)
 
 t.it("a server that never stops sending does not starve the app", function()
   local c <close> = start()
   c:tcp_server("flood:19", function(_, connection)
-    while connection:send(("line\n"):rep(10000)) do end
+    while connection:send(("line\n"):rep(10000)) do
+    end
   end)
-  t.eq(c:node(1):eval [[
+  t.eq(
+    c:node(1):eval [[
     local socket, ticks = mk.net.connect "flood:19", 0
     mk.timer.every(1, function() ticks = ticks + 1 end)
     for _ = 1, 30000 do assert(socket:receive() == "line") end
-    return ticks > 0 and select(2, socket:receive "*a").code]], "too_large")
+    return ticks > 0 and select(2, socket:receive "*a").code]],
+    "too_large"
+  )
 end)
 
 t.it("work on buffered lines does not exhaust the CPU budget", function()
@@ -362,7 +422,13 @@ t.describe("aimed faults", function()
   for fault, expected in pairs { crash = { "n1 ended" }, pause = { "late" } } do
     t.it(("a %s before a send"):format(fault), function()
       local c <close>, log = start()
-      c:inject { fault = fault, call = "send", subject = "^log:1 late$", point = "before", for_ms = 500 }
+      c:inject {
+        fault = fault,
+        call = "send",
+        subject = "^log:1 late$",
+        point = "before",
+        for_ms = 500,
+      }
       c:node(1):eval [[task = mk.task.spawn(function()
         mk.net.connect "log:1":send "late\n"
         mk.task.sleep(1e6)

@@ -4,7 +4,8 @@ local apps = require "lib.apps"
 
 local SCRIPT = "tests/scenarios/scripts/state_reporter.lua"
 local SIM = { modes = { "sim" }, seeds = 5, timeout_ms = 300000 }
-local LEADER_EVENTS, ROLE_EVENTS = { "leader_lost", "leader_elected" }, { "leader_ready", "step_down" }
+local LEADER_EVENTS, ROLE_EVENTS =
+  { "leader_lost", "leader_elected" }, { "leader_ready", "step_down" }
 local ONCE = { modes = { "sim" }, timeout_ms = 300000 }
 local LOCAL, DEPLOYED = apps.configured(SCRIPT), apps.deployed(SCRIPT)
 local RETRY_MAX_MS, TIMEOUT_MS = 10000, 5000
@@ -18,14 +19,22 @@ local function start(app, config, n)
     c:http_server("http://proxy.example/", function(node, request)
       local event = request.body:match "^%S+"
       local is_rejected = proxy.rejects[event]
-      if proxy.delay_ms[event] then c:run_for(proxy.delay_ms[event]) end
-      if is_rejected then return { status = 503 } end
+      if proxy.delay_ms[event] then
+        c:run_for(proxy.delay_ms[event])
+      end
+      if is_rejected then
+        return { status = 503 }
+      end
       table.insert(proxy.reports[node.id], request.body)
     end)
   end)
   c:run_for(2000)
-  function proxy.last(id) return proxy.reports[id][#proxy.reports[id]] end
-  function proxy.forget() proxy.reports = { {}, {}, {} } end
+  function proxy.last(id)
+    return proxy.reports[id][#proxy.reports[id]]
+  end
+  function proxy.forget()
+    proxy.reports = { {}, {}, {} }
+  end
   return c, proxy
 end
 
@@ -36,7 +45,9 @@ local function transfer(c)
 end
 
 local function expect_leader_everywhere(c, proxy)
-  for id = 1, 3 do t.eq(proxy.last(id), "leader_elected " .. tostring(c:wait_leader()), "n" .. id) end
+  for id = 1, 3 do
+    t.eq(proxy.last(id), "leader_elected " .. tostring(c:wait_leader()), "n" .. id)
+  end
 end
 
 t.describe("the hooks for elections", function()
@@ -68,15 +79,20 @@ t.describe("the hooks for elections", function()
   end, SIM)
 
   for _, spawns in ipairs { false, true } do
-    apps.it("are repeated after an error" .. (spawns and " in a child task" or ""), SCRIPT, function(app)
-      local c <close>, proxy = start(app, { events = LEADER_EVENTS, spawns = spawns })
-      proxy.rejects.leader_elected = true
-      transfer(c)
-      c:run_for(40000)
-      proxy.rejects = {}
-      c:run_for(RETRY_MAX_MS + 100)
-      expect_leader_everywhere(c, proxy)
-    end, SIM)
+    apps.it(
+      "are repeated after an error" .. (spawns and " in a child task" or ""),
+      SCRIPT,
+      function(app)
+        local c <close>, proxy = start(app, { events = LEADER_EVENTS, spawns = spawns })
+        proxy.rejects.leader_elected = true
+        transfer(c)
+        c:run_for(40000)
+        proxy.rejects = {}
+        c:run_for(RETRY_MAX_MS + 100)
+        expect_leader_everywhere(c, proxy)
+      end,
+      SIM
+    )
   end
 
   apps.it("are repeated after a timeout", SCRIPT, function(app)
@@ -127,7 +143,11 @@ t.describe("the hooks for elections", function()
     proxy.forget()
     local _, third = transfer(c)
     c:run_for(500)
-    t.eq(proxy.reports[second], { "step_down transfer" }, "the failing hook does not hold up this one")
+    t.eq(
+      proxy.reports[second],
+      { "step_down transfer" },
+      "the failing hook does not hold up this one"
+    )
     proxy.rejects = {}
     c:run_for(2 * RETRY_MAX_MS)
     t.eq(proxy.reports[second], { "step_down transfer" })
@@ -203,20 +223,25 @@ t.describe("an app that starts", function()
     proxy.forget()
     DEPLOYED.update(c, { events = ROLE_EVENTS, revision = 1 })
     c:run_for(500)
-    t.eq({ proxy.reports[old], proxy.reports[new] }, { { "step_down transfer" }, { "leader_ready " } })
+    t.eq(
+      { proxy.reports[old], proxy.reports[new] },
+      { { "step_down transfer" }, { "leader_ready " } }
+    )
   end, ONCE)
 
   t.it("fails its trial if a hook fails on the present state", function()
     local c <close>, proxy = start(DEPLOYED, { events = ROLE_EVENTS })
     proxy.rejects.leader_ready = true
-    local _, err = c:deploy("state_reporter", SCRIPT, { config = { events = ROLE_EVENTS, revision = 1 } })
+    local _, err =
+      c:deploy("state_reporter", SCRIPT, { config = { events = ROLE_EVENTS, revision = 1 } })
     t.match(t.ok(err).message, "the proxy is down")
   end, ONCE)
 
   t.it("stays on trial until its hooks have handled the present state", function()
     local events = { "leader_elected", "leader_ready" }
     local c <close>, proxy = start(DEPLOYED, { events = events }, 1)
-    proxy.delay_ms, proxy.rejects.leader_ready = { leader_elected = 3000, leader_ready = 3000 }, true
+    proxy.delay_ms, proxy.rejects.leader_ready =
+      { leader_elected = 3000, leader_ready = 3000 }, true
     local config = { events = events, revision = 1 }
     local _, err = c:deploy("state_reporter", SCRIPT, { config = config, trial_ms = 500 })
     t.match(t.ok(err).message, "the proxy is down")
@@ -236,7 +261,8 @@ t.describe("an app that starts", function()
   end, ONCE)
 
   apps.it("learns the role and the quorum after a crash", SCRIPT, function(app)
-    local c <close>, proxy = start(app, { events = { "role_change", "quorum_lost", "quorum_regained" } })
+    local c <close>, proxy =
+      start(app, { events = { "role_change", "quorum_lost", "quorum_regained" } })
     local old = c:wait_leader().id
     c:crash(old)
     c:wait_leader()
@@ -249,7 +275,9 @@ t.describe("an app that starts", function()
   t.it("learns that its node has restarted without a quorum", function()
     local events = { "leader_lost", "quorum_lost", "quorum_regained" }
     local c <close>, proxy = start(LOCAL, { events = events })
-    for id = 1, 3 do c:crash(id) end
+    for id = 1, 3 do
+      c:crash(id)
+    end
     proxy.forget()
     c:restart(1)
     c:run_for(8000)
@@ -264,7 +292,10 @@ t.it("hooks that new settings add or replace receive the present state", functio
   local app = apps.deployed "tests/scenarios/scripts/configured_hooks.lua"
   local kept = { name = "a", host = "kept" }
   local c <close> = app.start({ n = 1 }, { proxies = { kept, { name = "b", host = "old" } } })
-  app.update(c, { proxies = { kept, { name = "b", host = "edited" }, { name = "c", host = "added" } } })
+  app.update(
+    c,
+    { proxies = { kept, { name = "b", host = "edited" }, { name = "c", host = "added" } } }
+  )
   c:run_for(500)
   for _, host in ipairs { "kept", "old", "edited", "added" } do
     t.eq(#c:events { name = "told." .. host }, 1, host)
@@ -284,15 +315,19 @@ t.describe("superseded events", function()
     return c, proxy, leader, follower
   end
 
-  local function join(reports) return (table.concat(reports, ","):gsub("term_change ,", "")) end
+  local function join(reports)
+    return (table.concat(reports, ","):gsub("term_change ,", ""))
+  end
 
   t.it("are delivered while the hooks keep up, but do not promote a follower", function()
     local c <close>, proxy, leader, follower =
       bounce({ "leader_elected", "leader_ready", "role_change" }, 500)
     c:run_for(2000)
     t.match(join(proxy.reports[leader]), "leader_elected n" .. follower)
-    t.eq(join(proxy.reports[follower]),
-      "role_change candidate,role_change follower,leader_elected n" .. leader)
+    t.eq(
+      join(proxy.reports[follower]),
+      "role_change candidate,role_change follower,leader_elected n" .. leader
+    )
   end, ONCE)
 
   t.it("are skipped once the hooks have fallen behind", function()
@@ -342,7 +377,9 @@ t.describe("a removed member", function()
     local id = c:wait_leader().id
     proxy.delay_ms = { role_change = 4500, step_down = 4500 } -- Together, they exceed the limit of 5 s.
     t.ok(c:remove(id))
-    c:run_until(function() return not c:node(id):alive() end, 20000)
+    c:run_until(function()
+      return not c:node(id):alive()
+    end, 20000)
     t.eq(proxy.last(id), "role_change learner")
   end, ONCE)
 
@@ -402,7 +439,9 @@ t.describe("a shutdown", function()
 
   for _, n in ipairs { 1, 3 } do
     t.it(("waits for the slow demotion of the leader of %d [slow]"):format(n), function()
-      local elapsed_ms, report = stop({ "step_down" }, function(proxy) proxy.delay_ms.step_down = 9000 end, n)
+      local elapsed_ms, report = stop({ "step_down" }, function(proxy)
+        proxy.delay_ms.step_down = 9000
+      end, n)
       t.eq(report, n == 1 and "step_down shutdown" or "step_down transfer")
       t.ok(elapsed_ms >= 9000 and elapsed_ms < 10000, elapsed_ms)
     end, ONCE)
@@ -435,7 +474,9 @@ t.describe("a shutdown", function()
     local c <close>, proxy = start(LOCAL, { events = { "leader_ready", "step_down", "shutdown" } })
     proxy.delay_ms = { step_down = 300, shutdown = 1000 }
     proxy.forget()
-    for id = 1, 3 do c:stop(id, { wait = false }) end
+    for id = 1, 3 do
+      c:stop(id, { wait = false })
+    end
     c:run_for(10000)
     for id = 1, 3 do
       local reports = table.concat(proxy.reports[id], ",")
@@ -457,7 +498,8 @@ t.describe("a shutdown", function()
   end, ONCE)
 
   t.it("repeats a failed demotion although the node is elected again [slow]", function()
-    local c <close>, proxy = start(LOCAL, { events = { "leader_ready", "step_down", "shutdown" } }, 2)
+    local c <close>, proxy =
+      start(LOCAL, { events = { "leader_ready", "step_down", "shutdown" } }, 2)
     local id = c:wait_leader().id
     proxy.rejects.step_down, proxy.delay_ms.shutdown = true, 500
     c:stop(3 - id, { wait = false })
@@ -469,12 +511,19 @@ t.describe("a shutdown", function()
   end, ONCE)
 
   t.it("ends although the nodes keep electing each other [slow]", function()
-    local c <close>, proxy = start(LOCAL, { events = { "step_down", "role_change" }, timeout_ms = 60000 })
+    local c <close>, proxy =
+      start(LOCAL, { events = { "step_down", "role_change" }, timeout_ms = 60000 })
     proxy.delay_ms = { step_down = 9000, role_change = 9000 }
-    for _ = 1, 3 do transfer(c) end
-    for id = 1, 3 do c:stop(id, { wait = false }) end
+    for _ = 1, 3 do
+      transfer(c)
+    end
+    for id = 1, 3 do
+      c:stop(id, { wait = false })
+    end
     c:run_for(100000)
-    for id = 1, 3 do t.ok(not c:node(id):alive()) end
+    for id = 1, 3 do
+      t.ok(not c:node(id):alive())
+    end
   end, ONCE)
 end)
 
@@ -485,7 +534,9 @@ t.describe("the hooks for presence", function()
     local absent, other = leader % 3 + 1, (leader + 1) % 3 + 1
     proxy.delay_ms.node_offline = 4500
     c:stop(absent)
-    c:run_until(function() return #c:events { name = "node_offline" } > 0 end, 10000)
+    c:run_until(function()
+      return #c:events { name = "node_offline" } > 0
+    end, 10000)
     proxy.forget()
     t.ok(c:transfer(other))
     c:run_for(200)

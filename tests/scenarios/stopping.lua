@@ -31,14 +31,20 @@ local function wait_exit(c, timeout_ms)
 end
 
 local stops = {
-  transfer = function(c) t.ok(c:transfer()) end,
+  transfer = function(c)
+    t.ok(c:transfer())
+  end,
   ["forwarded transfer"] = function(c, node)
     t.ok(c:node(node % 3 + 1):eval [[
       return mk.task.spawn(function() assert(mk.raft.transfer_leadership()) end) and true
     ]])
   end,
-  shutdown = function(c, node) c:stop(node) end,
-  reload = function(c, node) t.eq(t.ok(c:reload(node, { force = true }))[1].outcome, "reloaded") end,
+  shutdown = function(c, node)
+    c:stop(node)
+  end,
+  reload = function(c, node)
+    t.eq(t.ok(c:reload(node, { force = true }))[1].outcome, "reloaded")
+  end,
   reconfiguration = function(c, node, kind)
     local apps = t.ok(c:reload(node, { scripts = { SCRIPT }, config = config(kind, GRACE_MS + 1) }))
     t.eq(apps[1].outcome, "reconfigured")
@@ -46,16 +52,23 @@ local stops = {
 }
 
 for _, case in ipairs {
-  { "leader", "transfer" }, { "leader", "forwarded transfer" }, { "leader", "shutdown" },
-  { "leader", "reload" }, { "singleton", "shutdown" }, { "singleton", "reload" },
-  { "singleton", "reconfiguration" }, { "lease", "reload" },
+  { "leader", "transfer" },
+  { "leader", "forwarded transfer" },
+  { "leader", "shutdown" },
+  { "leader", "reload" },
+  { "singleton", "shutdown" },
+  { "singleton", "reload" },
+  { "singleton", "reconfiguration" },
+  { "lease", "reload" },
 } do
   local kind, stop = case[1], case[2]
   t.it(("a %s waits for work under a %s [slow]"):format(stop, kind), function()
     local c <close>, node = start(kind)
     stops[stop](c, node, kind)
     t.eq(wait_exit(c, STOP_MS + 1000).code, 0)
-    c:run_until(function() return c:programs("work")[2] end, 2000, "the next run")
+    c:run_until(function()
+      return c:programs("work")[2]
+    end, 2000, "the next run")
     c:check_no_overlap { program = "work" }
   end, OPTIONS)
 end
@@ -65,8 +78,13 @@ t.it("a shutdown waits for the explicit time limit of a hook, but not for the de
     local c <close> = t.cluster { n = 1 }
     c:program("finish", { run_ms = 20000 })
     c:start()
-    t.ok(c:wait_leader():eval(("mk.on('shutdown', function() mk.exec.run { 'finish' } end, %s) return true")
-      :format(options)))
+    t.ok(
+      c:wait_leader():eval(
+        ("mk.on('shutdown', function() mk.exec.run { 'finish' } end, %s) return true"):format(
+          options
+        )
+      )
+    )
     c:stop(1)
     c:run_for(21000)
     t.eq(c:programs("finish")[1].code == 0, is_finished)
@@ -102,20 +120,26 @@ t.describe("a singleton that was released without a quorum", function()
   local function measure_restart(c)
     local started_ms = c:now_ms()
     c:start()
-    local run = c:run_until(function() return c:programs("work")[2] end, 60000, "the next run")
+    local run = c:run_until(function()
+      return c:programs("work")[2]
+    end, 60000, "the next run")
     c:check_no_overlap { program = "work" }
     return run.started_ms - started_ms
   end
 
   for _, delay_ms in ipairs { 0, 20000 } do
-    t.it(("is free after the restart of a node that shuts down %d ms later"):format(delay_ms), function()
-      local c <close>, node = start("singleton", 100)
-      stop_others(c, node)
-      c:run_for(delay_ms)
-      c:stop(node)
-      c:run_for(10000) -- The exit proof is no longer sent.
-      t.lt(measure_restart(c), 4000)
-    end, OPTIONS)
+    t.it(
+      ("is free after the restart of a node that shuts down %d ms later"):format(delay_ms),
+      function()
+        local c <close>, node = start("singleton", 100)
+        stop_others(c, node)
+        c:run_for(delay_ms)
+        c:stop(node)
+        c:run_for(10000) -- The exit proof is no longer sent.
+        t.lt(measure_restart(c), 4000)
+      end,
+      OPTIONS
+    )
   end
 
   t.it("is free when the quorum returns", function()
@@ -130,7 +154,9 @@ t.describe("a singleton that was released without a quorum", function()
     local function is_reported_after(ms)
       c:run_for(ms)
       for _, problem in ipairs(c:node(node):status().problems) do
-        if problem.subject == "revocations" then return true end
+        if problem.subject == "revocations" then
+          return true
+        end
       end
       return false
     end
@@ -161,11 +187,15 @@ t.it("a long grace period does not make work sensitive to a short outage", funct
 end)
 
 t.it("expiry_grace_ms lets work with a long grace period survive a longer outage", function()
-  local c <close> = t.cluster { scripts = { "tests/scenarios/scripts/configured_source.lua" }, config = {
-    source = ([[
+  local c <close> = t.cluster {
+    scripts = { "tests/scenarios/scripts/configured_source.lua" },
+    config = {
+      source = ([[
       local mk = require "moonkeeper"
       mk.singleton("s", function() mk.exec.spawn { "work" } end, { grace_ms = %d, expiry_grace_ms = 500 })
-    ]]):format(GRACE_MS) } }
+    ]]):format(GRACE_MS),
+    },
+  }
   c:program("work", { stop_ms = 100 })
   c:start()
   local run = singleton.wait_for(c, "work")
@@ -177,16 +207,21 @@ t.it("expiry_grace_ms lets work with a long grace period survive a longer outage
 end)
 
 for _, is_stopping in ipairs { false, true } do
-  t.it("a full disk cuts the grace period short" .. (is_stopping and " during a shutdown" or ""), function()
-    local c <close>, node = start "leader"
-    if is_stopping then c:stop(node, { wait = false }) end
-    c:disk(node, "full")
-    while not c:node(node):status().disk.full do
-      c:propose("kv", "set", { key = "a", value = ("x"):rep(400000) }, { timeout_ms = 100 })
+  t.it(
+    "a full disk cuts the grace period short" .. (is_stopping and " during a shutdown" or ""),
+    function()
+      local c <close>, node = start "leader"
+      if is_stopping then
+        c:stop(node, { wait = false })
+      end
+      c:disk(node, "full")
+      while not c:node(node):status().disk.full do
+        c:propose("kv", "set", { key = "a", value = ("x"):rep(400000) }, { timeout_ms = 100 })
+      end
+      t.eq(wait_exit(c, 10000).signal, "KILL")
+      singleton.wait_for(c, "work", node)
     end
-    t.eq(wait_exit(c, 10000).signal, "KILL")
-    singleton.wait_for(c, "work", node)
-  end)
+  )
 end
 
 t.it("two nodes in a long shutdown do not pass the leadership between them", function()
@@ -195,13 +230,18 @@ t.it("two nodes in a long shutdown do not pass the leadership between them", fun
   c:wait_leader()
   t.ok(c:transfer(1))
   for near = 1, 2 do
-    for far = 3, 5 do c:delay(near, far, 30) end
-    c:node(near):eval "mk.on('shutdown', function() mk.task.sleep(5e4) end, { timeout_ms = 6e4 }) and true"
+    for far = 3, 5 do
+      c:delay(near, far, 30)
+    end
+    c:node(near)
+      :eval "mk.on('shutdown', function() mk.task.sleep(5e4) end, { timeout_ms = 6e4 }) and true"
     -- Under load, the two nodes are always each other's most up-to-date voter.
     c:node(near):eval "mk.timer.every(10, function() mk.task.spawn(mk.kv.set, 'a', 1) end) and true"
   end
   c:run_for(300)
-  for near = 2, 1, -1 do c:stop(near, { wait = false }) end
+  for near = 2, 1, -1 do
+    c:stop(near, { wait = false })
+  end
   c:run_for(12000)
   t.gt(c:wait_leader().id, 2)
 end)
@@ -225,7 +265,11 @@ end, OPTIONS)
 
 t.it("a transfer to a node with an additional local app honors the grace period", function()
   local c <close>, node = start("leader", 4000)
-  t.ok(c:reload(node % 3 + 1, { scripts = { { script = SCRIPT, config = config "leader" },
-    { script = "tests/scenarios/scripts/configured_source.lua", config = { source = "" } } } }))
+  t.ok(c:reload(node % 3 + 1, {
+    scripts = {
+      { script = SCRIPT, config = config "leader" },
+      { script = "tests/scenarios/scripts/configured_source.lua", config = { source = "" } },
+    },
+  }))
   t.eq(wait_exit(c, 40000).code, 0)
 end)

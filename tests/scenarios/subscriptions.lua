@@ -5,19 +5,27 @@ local t = require "moonkeeper.test"
 local SIM = { modes = { "sim" }, seeds = 5, timeout_ms = 300000 }
 local URL = "http://sink.example/"
 
-local function set(c, key, value) return c:propose("kv", "set", { key = key, value = value or 1 }) end
+local function set(c, key, value)
+  return c:propose("kv", "set", { key = key, value = value or 1 })
+end
 
 local function set_all(c, ...)
   local ops = {}
-  for i, key in ipairs { ... } do ops[i] = { op = "set", key = key, value = i } end
+  for i, key in ipairs { ... } do
+    ops[i] = { op = "set", key = key, value = i }
+  end
   t.ok(c:propose("kv", "txn", { ops = ops }))
 end
 
-local function status(c) return c:wait_leader(10000):status().subscriptions[1] end
+local function status(c)
+  return c:wait_leader(10000):status().subscriptions[1]
+end
 
 local function problem_codes(c)
   local codes = {}
-  for _, problem in ipairs(c:wait_leader():status().problems) do codes[problem.code] = true end
+  for _, problem in ipairs(c:wait_leader():status().problems) do
+    codes[problem.code] = true
+  end
   return codes
 end
 
@@ -38,10 +46,14 @@ end
 -- Makes the sink available, waits until the backlog is empty, and returns the accepted request bodies.
 local function drain(c, statuses)
   c:http_server(URL, { status = statuses or 200 })
-  repeat c:run_for(500) until status(c).lag == 0
+  repeat
+    c:run_for(500)
+  until status(c).lag == 0
   local bodies = {}
   for _, request in ipairs(c:http_requests(URL)) do
-    if request.status == 200 then bodies[#bodies + 1] = mk.json.decode(request.body) end
+    if request.status == 200 then
+      bodies[#bodies + 1] = mk.json.decode(request.body)
+    end
   end
   return bodies
 end
@@ -52,7 +64,8 @@ local function summarize(batches)
   for i, batch in ipairs(batches) do
     local words = {}
     for j, change in ipairs(batch) do
-      words[j] = ({ set = "+", delete = "-", gap = "gap " })[change.type] .. (change.key or change.count)
+      words[j] = ({ set = "+", delete = "-", gap = "gap " })[change.type]
+        .. (change.key or change.count)
     end
     texts[i] = table.concat(words, " ")
   end
@@ -77,10 +90,16 @@ t.describe("a subscription", function()
     local c <close> = start_subscriber { batch = 1 }
     t.ok(set(c, "o/a"))
     c:run_for(500)
-    for id = 1, 3 do t.ok(c:node(id):eval "return mk.raft.snapshot()") end
+    for id = 1, 3 do
+      t.ok(c:node(id):eval "return mk.raft.snapshot()")
+    end
     t.ok(set(c, "o/b"))
-    for id = 1, 3 do c:crash(id) end
-    for id = 1, 3 do c:restart(id) end
+    for id = 1, 3 do
+      c:crash(id)
+    end
+    for id = 1, 3 do
+      c:restart(id)
+    end
     c:wait_leader(10000)
     local batches = drain(c)
     t.eq(summarize(batches), "+o/a | +o/b")
@@ -108,7 +127,9 @@ t.describe("a subscription", function()
 
   t.it("reports dropped changes as a gap at the position where they were dropped", function()
     local c <close> = start_subscriber { max_bytes = 200, on_full = "drop", batch = 1 }
-    for _, key in ipairs { "o/a", "o/b", "o/c" } do t.ok(set(c, key)) end
+    for _, key in ipairs { "o/a", "o/b", "o/c" } do
+      t.ok(set(c, key))
+    end
     t.ok(c:propose("kv", "delete", { key = "o/b" }))
     t.ok(problem_codes(c).subscription_full)
     t.eq(summarize(drain(c)), "+o/a | gap 2 | -o/b")
@@ -140,19 +161,24 @@ t.describe("a subscription", function()
   t.it("includes a write made immediately after mk.kv.subscribe returns", function()
     local c <close> = t.cluster { n = 1 }
     c:start()
-    t.eq(t.ok(c:wait_leader():eval [[
+    t.eq(
+      t.ok(c:wait_leader():eval [[
       local keys = mk.task.channel()
       mk.kv.subscribe("s", "", function(changes) keys:send(changes[1].key) end)
       assert(mk.kv.set("a", 1))
       return keys:recv(1000)
-    ]]), "a")
+    ]]),
+      "a"
+    )
   end, SIM)
 end)
 
 t.describe("notify", function()
   local FORWARD = { url = URL, dead_letters = 2, forward = { { name = "orders", prefix = "o/" } } }
 
-  local function dead_letters(c) return t.ok(c:query("kv", "list", { prefix = "notify/dead/" })).items end
+  local function dead_letters(c)
+    return t.ok(c:query("kv", "list", { prefix = "notify/dead/" })).items
+  end
 
   t.it("forwards each log entry once despite temporary failures", function()
     local c <close> = start("bundled:notify", FORWARD)
@@ -169,7 +195,9 @@ t.describe("notify", function()
 
   t.it("keeps the latest rejected changes as dead letters", function()
     local c <close> = start("bundled:notify", FORWARD)
-    for _, key in ipairs { "o/a", "o/b", "o/c", "o/d" } do t.ok(set(c, key)) end
+    for _, key in ipairs { "o/a", "o/b", "o/c", "o/d" } do
+      t.ok(set(c, key))
+    end
     t.eq(drain(c, { 400, 409, 422, 200 })[1].changes[1].key, "o/d")
     local reasons = {}
     for _, item in ipairs(dead_letters(c)) do

@@ -32,14 +32,19 @@ end
 
 local function deploy(list, opts)
   opts = opts or {}
-  return c:deploy("app", "scripts/declared_work.lua",
-    { config = { work = list, edition = opts.edition }, trial_ms = opts.trial_ms or 1000, wait = opts.wait })
+  return c:deploy("app", "scripts/declared_work.lua", {
+    config = { work = list, edition = opts.edition },
+    trial_ms = opts.trial_ms or 1000,
+    wait = opts.wait,
+  })
 end
 
 local function list_runs(name)
   local runs = {}
   for _, run in ipairs(c:programs()) do
-    if run.arguments == name then runs[#runs + 1] = run end
+    if run.arguments == name then
+      runs[#runs + 1] = run
+    end
   end
   return runs
 end
@@ -59,38 +64,50 @@ local function wait_running(name, timeout_ms)
 end
 
 local function wait_switch(node)
-  poll(function() return c:node(node):status().apps[1].version == 2 end, 30000, "the switch")
+  poll(function()
+    return c:node(node):status().apps[1].version == 2
+  end, 30000, "the switch")
 end
 
 local function list_reports(node)
   local reports = {}
   for _, problem in ipairs(t.ok(c:node(node):status()).problems) do
-    if problem.code == "app_report" then reports[#reports + 1] = problem.severity .. ": " .. problem.cause end
+    if problem.code == "app_report" then
+      reports[#reports + 1] = problem.severity .. ": " .. problem.cause
+    end
   end
   return reports
 end
 
-local function count_records() return #t.ok(c:query("kv", "list", { prefix = PREFIX })).items end
+local function count_records()
+  return #t.ok(c:query("kv", "list", { prefix = PREFIX })).items
+end
 
 for _, way in ipairs { { name = "in place" }, { name = "with a restart", edition = 2 } } do
   for _, old in ipairs { "singleton", "leader" } do
     for _, new in ipairs { "singleton", "leader" } do
-      t.it(("%s work succeeds %s work and is rolled back, %s [slow]"):format(new, old, way.name), function()
-        t.ok(deploy { work(old, "old", { nodes = { "n" .. second } }) })
-        t.ok(deploy({ work(new, "new", { nodes = { "n" .. first } }) }, way))
-        wait_running("new", 0)
-        t.ok(c:rollback "app")
-        wait_running "old"
-        t.eq(#c:check_no_overlap { program = "job" }, 3)
-        wait_healthy(c, 3000)
-      end)
+      t.it(
+        ("%s work succeeds %s work and is rolled back, %s [slow]"):format(new, old, way.name),
+        function()
+          t.ok(deploy { work(old, "old", { nodes = { "n" .. second } }) })
+          t.ok(deploy({ work(new, "new", { nodes = { "n" .. first } }) }, way))
+          wait_running("new", 0)
+          t.ok(c:rollback "app")
+          wait_running "old"
+          t.eq(#c:check_no_overlap { program = "job" }, 3)
+          wait_healthy(c, 3000)
+        end
+      )
     end
   end
 
   t.it(("a removed singleton does not fail over, %s [slow]"):format(way.name), function()
     -- The slow work makes the first and the second switch outlast a reservation.
-    t.ok(deploy { singleton_on(first, "old"), singleton_on(first, "a", "slow"),
-      work("singleton", "b", { nodes = { "n" .. second }, program = "slow" }) })
+    t.ok(deploy {
+      singleton_on(first, "old"),
+      singleton_on(first, "a", "slow"),
+      work("singleton", "b", { nodes = { "n" .. second }, program = "slow" }),
+    })
     local starts = #c:programs()
     t.ok(deploy({}, { edition = way.edition, wait = false }))
     wait_switch(second)
@@ -105,7 +122,9 @@ t.it("leader-only work becomes a singleton of the same name after its cleanup", 
   t.ok(deploy({ work("leader", "a", { cleanup = "undo", program = "other" }) }, { trial_ms = 0 }))
   wait_running "a"
   t.ok(deploy({ work("singleton", "a") }, { trial_ms = 0 }))
-  local run = poll(function() return c:programs("job")[1] end, 5000, "the singleton")
+  local run = poll(function()
+    return c:programs("job")[1]
+  end, 5000, "the singleton")
   t.ge(run.started_ms, c:programs("undo")[1].ended_ms or math.huge)
 end)
 
@@ -120,8 +139,10 @@ t.it("removed leader-only work does not start on a new leader [slow]", function(
 end)
 
 t.it("a preferred standby does not take over a removed singleton [slow]", function()
-  t.ok(deploy { work("singleton", "old", { prefer = { "n" .. first, "n" .. leader } }),
-    work("singleton", "b", { nodes = { "n" .. second }, program = "slow" }) })
+  t.ok(deploy {
+    work("singleton", "old", { prefer = { "n" .. first, "n" .. leader } }),
+    work("singleton", "b", { nodes = { "n" .. second }, program = "slow" }),
+  })
   t.ok(deploy {})
   t.eq(#list_runs "old", 1)
 end)
@@ -133,7 +154,9 @@ t.it("an app that is removed and deployed again waits for its earlier work [slow
   c:check_no_overlap { program = "slow" }
   local starts = #c:programs()
   t.ok(c:remove_app "app")
-  poll(function() return count_records() == 0 end, 15000, "the deletion of the declarations")
+  poll(function()
+    return count_records() == 0
+  end, 15000, "the deletion of the declarations")
   t.eq(#c:programs(), starts)
 end)
 
@@ -151,8 +174,10 @@ t.describe("while the holder of removed work is cut off [slow]", function()
     begin(work("singleton", "new", { nodes = { "n" .. first } }))
     t.eq(#list_runs "kept", 2)
     for _, node in ipairs { first, leader } do
-      t.eq(list_reports(node),
-        { 'warning: application "app": singleton new waits until singleton old has ended on n' .. second })
+      t.eq(list_reports(node), {
+        'warning: application "app": singleton new waits until singleton old has ended on n'
+          .. second,
+      })
     end
     t.ok(c:wait_rollout "app")
     wait_running("new", 0)
@@ -197,7 +222,13 @@ end)
 
 t.it("work starts although its declaration has been overwritten [slow]", function()
   t.ok(deploy { work("leader", "a") })
-  t.ok(c:propose("kv", "set", { key = PREFIX .. "app/node=n" .. first, value = { 1, { work = { 2 } } } }))
+  t.ok(
+    c:propose(
+      "kv",
+      "set",
+      { key = PREFIX .. "app/node=n" .. first, value = { 1, { work = { 2 } } } }
+    )
+  )
   t.ok(c:transfer(first))
   t.eq(wait_running("a", 1000).node, first)
 end)
@@ -209,7 +240,9 @@ t.it("work is declared and starts although the quota is used up [slow]", functio
   t.ok(deploy({ work("leader", "a"), pinned }, { trial_ms = 0 }))
   local count = 0
   for _, size in ipairs { 100000, 3000, 1 } do
-    repeat count = count + 1 until not c:propose("kv", "set", { key = "k" .. count, value = ("x"):rep(size) })
+    repeat
+      count = count + 1
+    until not c:propose("kv", "set", { key = "k" .. count, value = ("x"):rep(size) })
   end
   c:restart(first)
   wait_running "b"
@@ -221,14 +254,20 @@ t.it("a node that has missed the purge of an app deletes its declaration [slow]"
   t.ok(deploy { work("leader", "a") })
   c:stop(first)
   t.ok(c:propose("mk.apps", "remove", { name = "app" }))
-  poll(function() return count_records() == 1 end, 5000, "the deletions by the other nodes")
+  poll(function()
+    return count_records() == 1
+  end, 5000, "the deletions by the other nodes")
   c:restart(first)
-  poll(function() return count_records() == 0 end, 5000, "the last deletion")
+  poll(function()
+    return count_records() == 0
+  end, 5000, "the last deletion")
 end)
 
 t.it("added work waits for the singleton of a leader that is being removed [slow]", function()
   t.ok(deploy { singleton_on(leader, "old", "slow") })
-  poll(function() return wait_running("old").node == leader end, 30000, "the leader holds the singleton")
+  poll(function()
+    return wait_running("old").node == leader
+  end, 30000, "the leader holds the singleton")
   c:delay(nil, nil, 100) -- The leader can still write between the start of its removal and the commit.
   t.ok(deploy({ work("leader", "new", { program = "slow" }) }, { wait = false }))
   t.ok(c:remove(leader))

@@ -8,16 +8,27 @@ local view = require "template.view"
 
 t.requires "sim"
 
-local KEYS = { { key = "k/a", value = "<%= 1 %>]]\"" }, { key = "k/b/1", value = false },
-  { key = "k/b/2", value = 2 }, { key = "k/c", value = mk.null } }
+local KEYS = {
+  { key = "k/a", value = '<%= 1 %>]]"' },
+  { key = "k/b/1", value = false },
+  { key = "k/b/2", value = 2 },
+  { key = "k/c", value = mk.null },
+}
 
 local function render(source, vars)
   local template, message = language.compile(source)
-  if not template then return nil, message end
+  if not template then
+    return nil, message
+  end
   return template(view.read({ template = source, prefixes = { "k/" }, vars = vars }, {
-    leader = "n2", node = "n1", json = { encode = mk.json.encode, decode = mk.json.decode },
+    leader = "n2",
+    node = "n1",
+    json = { encode = mk.json.encode, decode = mk.json.decode },
     members = { { id = "n2", addr = "[::2]:7118" }, { id = "n1", addr = "one:7118" } },
-    list = function() return KEYS end, read_control = function() end,
+    list = function()
+      return KEYS
+    end,
+    read_control = function() end,
   }))
 end
 
@@ -34,7 +45,7 @@ t.it("renders text, expressions and statements", function()
     ["<% if true then %>a<% else %>b<% end %>"] = "a",
     ["<% for i = 1, 3 do %><%= i %><% if i == 2 then break end %><% end %>"] = "12",
     ["<% for k in pairs { b = 1, a = 1, 1, 1 } do %><%= k %><% end %>"] = "12ab",
-    ["<%= get 'k/a' %>"] = "<%= 1 %>]]\"",
+    ["<%= get 'k/a' %>"] = '<%= 1 %>]]"',
     ["<%= get 'k/b' or 'none' %> <%= get 'k/b/1' %> <%= #list 'k/z' %>"] = "none false 0",
     ["<% for _, x in ipairs(list 'k/b/') do %><%= x.name %>=<%= x.value %>;<% end %>"] = "1=false;2=2;",
     ["<%= leader.host %> <%= node.host %> <%= members[1].id %>"] = "[::2] one n1",

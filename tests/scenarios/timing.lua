@@ -12,7 +12,9 @@ local function program_cluster(options)
   local c = t.cluster(options)
   c:program("w")
   c:start()
-  c:run_until(function() return #c:programs("w") == 1 end, 10000, "the program starts")
+  c:run_until(function()
+    return #c:programs("w") == 1
+  end, 10000, "the program starts")
   c:run_for(1000)
   return c
 end
@@ -29,7 +31,9 @@ end
 
 local function severity_of(node, code)
   for _, problem in ipairs(node:status().problems) do
-    if problem.code == code then return problem.severity end
+    if problem.code == code then
+      return problem.severity
+    end
   end
 end
 
@@ -50,8 +54,11 @@ t.describe("bootstrap and crash failover do not wait for the election timeout", 
   for _, n in ipairs { 2, 3, 5 } do
     for _, latency_ms in ipairs { 1, 30 } do
       t.it(("%d nodes, latency up to %d ms"):format(n, latency_ms), function()
-        local c <close> = t.cluster { n = n, election_ms = LONG_ELECTION_MS,
-          latency_ms = { latency_ms / 10, latency_ms } }
+        local c <close> = t.cluster {
+          n = n,
+          election_ms = LONG_ELECTION_MS,
+          latency_ms = { latency_ms / 10, latency_ms },
+        }
         c:start()
         for _ = 1, 3 do
           local leader = c:wait_leader(5000)
@@ -84,7 +91,9 @@ t.describe("a leader with a stalled disk", function()
     local leader, since = c:leader(), c:now_ms()
     c:disk(leader.id, "stall", { ms = 60000 })
     write(leader, 200)
-    c:run_until(function() return #c:programs("w") == 2 end, 4500, "the program moves")
+    c:run_until(function()
+      return #c:programs("w") == 2
+    end, 4500, "the program moves")
     t.ge(c:programs("w")[1].ended_ms, since + 3900)
     t.eq(c:programs("w")[1].signal, "TERM")
     t.ne(c:leader().id, leader.id)
@@ -96,7 +105,9 @@ t.it("a leader is elected even if disk latency exceeds the election timeout", fu
   c:start()
   local leader = c:wait_leader()
   write(leader, 1000)
-  for id = 1, 3 do c:disk(id, "slow", { ms = 1500 }) end
+  for id = 1, 3 do
+    c:disk(id, "slow", { ms = 1500 })
+  end
   c:crash(leader.id, { host = true })
   write(c:wait_leader(30000), 20000)
 end, { seeds = 10 })
@@ -115,10 +126,14 @@ t.describe("status warns when half of the timing margin is consumed", function()
     c:start()
     local leader = c:wait_leader()
     c:disk(1, "slow", { ms = 400 })
-    for _ = 1, 3 do write(leader, 5000) end
+    for _ = 1, 3 do
+      write(leader, 5000)
+    end
     t.eq(severity_of(leader, "slow_disk"), "warning")
     c:disk(1, "ok")
-    for _ = 1, 3 do write(leader, 5000) end
+    for _ = 1, 3 do
+      write(leader, 5000)
+    end
     t.eq(severity_of(leader, "slow_disk"), nil)
   end)
 end)

@@ -4,23 +4,31 @@ local t = require "moonkeeper.test"
 
 t.requires "sim"
 
-local function hash(letter) return letter:rep(32) end
+local function hash(letter)
+  return letter:rep(32)
+end
 
 local function user(name, overrides)
   local args = { name = name, hash = hash "a", permissions = { "read a/" } }
-  for field, value in pairs(overrides or {}) do args[field] = value end
+  for field, value in pairs(overrides or {}) do
+    args[field] = value
+  end
   return args
 end
 
 local function rotate(m, name, letter, grace_ms)
-  t.eq(m:propose("rotate", { name = name, hash = hash(letter), grace_ms = grace_ms }), { name = name })
+  t.eq(
+    m:propose("rotate", { name = name, hash = hash(letter), grace_ms = grace_ms }),
+    { name = name }
+  )
 end
 
 -- Returns the first letters of the valid tokens, by user.
 local function tokens(m)
   local letters = {}
   for _, row in ipairs(t.ok(m:query("list", { hashes = true })).users) do
-    letters[row.name] = row.token.hash:sub(1, 1) .. (row.old_token and row.old_token.hash:sub(1, 1) or "")
+    letters[row.name] = row.token.hash:sub(1, 1)
+      .. (row.old_token and row.old_token.hash:sub(1, 1) or "")
   end
   return letters
 end
@@ -29,14 +37,21 @@ t.describe("mk.users", function()
   t.it("rejects invalid arguments", function()
     local m <close> = start_machine "users.sm.lua"
     local too_many = {}
-    for i = 1, 65 do too_many[i] = "read " .. i end
+    for i = 1, 65 do
+      too_many[i] = "read " .. i
+    end
     for _, case in ipairs {
-      { "user name", { name = 7 } }, { "user name", { name = "a b" } },
-      { "user name", { name = ("a"):rep(65) } }, { "list of at most 64", { permissions = "admin" } },
-      { "list of at most 64", { permissions = too_many } }, { "must be a string", { permissions = { 1 } } },
+      { "user name", { name = 7 } },
+      { "user name", { name = "a b" } },
+      { "user name", { name = ("a"):rep(65) } },
+      { "list of at most 64", { permissions = "admin" } },
+      { "list of at most 64", { permissions = too_many } },
+      { "must be a string", { permissions = { 1 } } },
       { "4096 bytes", { permissions = { ("a"):rep(4000), ("b"):rep(97) } } },
-      { "hash must be 32", { hash = "short" } }, { "hash must be 32", { hash = 7 } },
-      { "login_key must be 32", { login_key = "short" } }, { "login_key must be 32", { login_key = 7 } },
+      { "hash must be 32", { hash = "short" } },
+      { "hash must be 32", { hash = 7 } },
+      { "login_key must be 32", { login_key = "short" } },
+      { "login_key must be 32", { login_key = 7 } },
       { "typo", { typo = 1 } },
     } do
       m:rejects("rejected", case[1], "add", user("ann", case[2]))
@@ -46,7 +61,12 @@ t.describe("mk.users", function()
     m:rejects("not_found", "no such user: bob", "remove", { name = "bob" })
     m:rejects("rejected", "user name", "remove", { name = "a b" })
     for _, grace_ms in ipairs { -1, 0.5, 367 * 24 * 3600 * 1000 } do
-      m:rejects("rejected", "grace period", "rotate", { name = "ann", hash = hash "b", grace_ms = grace_ms })
+      m:rejects(
+        "rejected",
+        "grace period",
+        "rotate",
+        { name = "ann", hash = hash "b", grace_ms = grace_ms }
+      )
     end
     for _, command in ipairs { "remove", "rotate" } do
       m:rejects("rejected", "typo", command, { name = "ann", typo = 1 })
@@ -57,7 +77,9 @@ t.describe("mk.users", function()
 
   t.it("keeps a replaced token until its grace period ends", function()
     local m <close> = start_machine "users.sm.lua"
-    for _, name in ipairs { "ann", "bob", "eve" } do t.ok(m:propose("add", user(name))) end
+    for _, name in ipairs { "ann", "bob", "eve" } do
+      t.ok(m:propose("add", user(name)))
+    end
     rotate(m, "ann", "b", 300)
     rotate(m, "ann", "c", 1000)
     rotate(m, "bob", "b", 500)
@@ -74,7 +96,9 @@ t.describe("mk.users", function()
 
   t.it("lists users in pages and limits their number", function()
     local m <close> = start_machine "users.sm.lua"
-    for i = 1, 1000 do t.ok(m:propose("add", user(("u%04d"):format(i)))) end
+    for i = 1, 1000 do
+      t.ok(m:propose("add", user(("u%04d"):format(i))))
+    end
     m:rejects("rejected", "more than 1000 users", "add", user "ann")
     local page = t.ok(m:query("list", { after = "u0850" }))
     t.eq({ #page.users, page.users[1].name, page.next }, { 100, "u0851", "u0950" })

@@ -18,8 +18,12 @@ t.describe("watches", function()
     for _, item in ipairs(c:query("kv", "list", { prefix = "w/", limit = 1000 }).items) do
       want[item.key] = item.value
     end
-    for id = 1, 3 do c:node(id):eval("mk.emit('mirror.request')") end
-    c:run_until(function() return #c:events { name = "mirror.dump", since_ms = since_ms } >= 3 end, 1000)
+    for id = 1, 3 do
+      c:node(id):eval("mk.emit('mirror.request')")
+    end
+    c:run_until(function()
+      return #c:events { name = "mirror.dump", since_ms = since_ms } >= 3
+    end, 1000)
     local agree = true
     for _, ev in ipairs(c:events { name = "mirror.dump", since_ms = since_ms }) do
       agree = agree and pcall(t.eq, ev.payload.keys, want)
@@ -41,11 +45,13 @@ t.describe("watches", function()
     t.eq(result, { "small/x", "too_large", false })
   end, { modes = { "sim" } })
 
-  t.it("if the shared watch task fails, the failure is reported and new watches still work", function(mode)
-    local c <close> = t.cluster { mode = mode }
-    c:allow_errors "injected"
-    c:start()
-    local result = t.ok(c:wait_leader():eval [[
+  t.it(
+    "if the shared watch task fails, the failure is reported and new watches still work",
+    function(mode)
+      local c <close> = t.cluster { mode = mode }
+      c:allow_errors "injected"
+      c:start()
+      local result = t.ok(c:wait_leader():eval [[
       local core = require "moonkeeper.core"
       local changes = core.changes
       core.changes = function() error "injected" end
@@ -55,8 +61,10 @@ t.describe("watches", function()
       assert(mk.kv.set("a", 1))
       return { err.code, watch:next(1000).key }
     ]])
-    t.eq(result, { "canceled", "a" })
-  end, { modes = { "sim" } })
+      t.eq(result, { "canceled", "a" })
+    end,
+    { modes = { "sim" } }
+  )
 
   t.it("a slow reader receives a large initial listing once", function(mode)
     local c <close> = t.cluster { mode = mode }
@@ -64,7 +72,9 @@ t.describe("watches", function()
     local leader = c:wait_leader()
     for first = 0, 4224, 128 do
       local ops = {}
-      for i = first, first + 127 do ops[#ops + 1] = { op = "set", key = "w/" .. i, value = i } end
+      for i = first, first + 127 do
+        ops[#ops + 1] = { op = "set", key = "w/" .. i, value = i }
+      end
       t.ok(c:propose("kv", "txn", { ops = ops }))
     end
     local seen = t.ok(leader:eval [[
@@ -120,7 +130,9 @@ t.describe("watches", function()
     end, { modes = { "sim" } })
   end
 
-  slow_test("a slow reader continues from the history, even within a transaction", [[
+  slow_test(
+    "a slow reader continues from the history, even within a transaction",
+    [[
     local watch <close> = mk.kv.watch "w/"
     write(2)
     local seen = read(watch, 0, 130)
@@ -130,9 +142,13 @@ t.describe("watches", function()
     seen = read(watch, seen)
     write(1)
     return { read(watch, seen), watch:progress() ~= nil }
-  ]], { 71 * 128, true })
+  ]],
+    { 71 * 128, true }
+  )
 
-  slow_test("slow readers of large values lose nothing when their queues run out of memory", [[
+  slow_test(
+    "slow readers of large values lose nothing when their queues run out of memory",
+    [[
     local watches, seen = {}, {}
     for i = 1, 5 do watches[i] = mk.kv.watch "w/" end
     local fast = mk.task.spawn(function() return (read(mk.kv.watch "w/", 0)) end)
@@ -142,9 +158,13 @@ t.describe("watches", function()
     seen[6] = fast:join()
     for i = 1, 5 do seen[i] = read(watches[i], seen[i]) end
     return seen
-  ]], { 512, 512, 512, 512, 512, 512 })
+  ]],
+    { 512, 512, 512, 512, 512, 512 }
+  )
 
-  slow_test("a slow reader's queue stays empty after it has run out of memory", [[
+  slow_test(
+    "a slow reader's queue stays empty after it has run out of memory",
+    [[
     local watch <close> = mk.kv.watch "w/"
     local function write_large(first, last)
       for i = first, last do assert(mk.kv.set("w/" .. i, ("x"):rep(1000000))) end
@@ -156,9 +176,14 @@ t.describe("watches", function()
     while watch:next(100) do count = count + 1 end
     -- The queue has its whole capacity of 16 such changes again.
     return { later_kib - overflow_kib < 500, count, write_large(20, 35) - later_kib > 15000 }
-  ]], { true, 19, true }, 32 << 20)
+  ]],
+    { true, 19, true },
+    32 << 20
+  )
 
-  slow_test("a reader that is behind the history receives one gap and then the current keys", [[
+  slow_test(
+    "a reader that is behind the history receives one gap and then the current keys",
+    [[
     local watch <close> = mk.kv.watch "w/"
     write(40, ("x"):rep(100))
     local types = { set = 0 }
@@ -167,9 +192,14 @@ t.describe("watches", function()
       types[ev.type] = (types[ev.type] or 0) + 1
     end
     return types
-  ]], { gap = 1, set = 128, synced = 1 }, 1 << 20)
+  ]],
+    { gap = 1, set = 128, synced = 1 },
+    1 << 20
+  )
 
-  slow_test("changes from the history follow a listing and do not repeat it", [[
+  slow_test(
+    "changes from the history follow a listing and do not repeat it",
+    [[
     for first = 1000, 2000, 100 do
       local ops = {}
       for i = 1, 100 do ops[i] = { op = "set", key = "w/" .. first + i, value = 0 } end
@@ -182,9 +212,13 @@ t.describe("watches", function()
     repeat local ev = watch:next() until assert(ev.last == nil) and ev.type == "synced"
     local ev = watch:next()
     return { ev.key, ev.last }
-  ]], { "w/1001", true })
+  ]],
+    { "w/1001", true }
+  )
 
-  slow_test("the batches of many slow readers share a limit", [[
+  slow_test(
+    "the batches of many slow readers share a limit",
+    [[
     local core, from, watches = require "moonkeeper.core", assert(mk.kv.set("start", 1)).index, {}
     for i = 1, 10 do assert(mk.kv.set("w/" .. i, ("x"):rep(10000))) end
     for i = 1, 200 do watches[i] = mk.kv.watch("w/", { from_index = from }) end
@@ -195,13 +229,17 @@ t.describe("watches", function()
     end
     for i = 1, 10 do assert(watches[1]:next().key == "w/" .. i) end
     return requests
-  ]], 4)
+  ]],
+    4
+  )
 
-  t.it("a backlog larger than the memory limit is replaced by a gap and a full listing [slow]", function(mode)
-    local c <close> = t.cluster { n = 1, mode = mode }
-    c:start()
-    t.ok(c:wait_leader():propose("mk.quota", "set", { bytes = 256 << 20 }))
-    local seen = t.ok(c:wait_leader():eval([[
+  t.it(
+    "a backlog larger than the memory limit is replaced by a gap and a full listing [slow]",
+    function(mode)
+      local c <close> = t.cluster { n = 1, mode = mode }
+      c:start()
+      t.ok(c:wait_leader():propose("mk.quota", "set", { bytes = 256 << 20 }))
+      local seen = t.ok(c:wait_leader():eval([[
       local seen = { set = 0 }
       local changes <close> = mk.kv.watch("w/")
       for i = 1, 100 do assert(mk.kv.set("w/" .. i, ("x"):rep(900000))) end -- the memory limit is 64 MB
@@ -210,12 +248,17 @@ t.describe("watches", function()
         if ev.type == "synced" then return seen end
       end
     ]]))
-    t.eq(seen, { gap = 1, set = 100, synced = 1 })
-  end, { modes = { "sim" } })
+      t.eq(seen, { gap = 1, set = 100, synced = 1 })
+    end,
+    { modes = { "sim" } }
+  )
 
   t.it("a watch misses no change across snapshots and restarts", function(mode)
-    local c <close> = t.cluster { mode = mode, scripts = { "tests/scenarios/scripts/mirror.lua" },
-      snapshot = { entries = 20, keep_entries = 5, hold_bytes = 0 } }
+    local c <close> = t.cluster {
+      mode = mode,
+      scripts = { "tests/scenarios/scripts/mirror.lua" },
+      snapshot = { entries = 20, keep_entries = 5, hold_bytes = 0 },
+    }
     c:start()
     local n = 0
     local function change(count)
@@ -227,12 +270,19 @@ t.describe("watches", function()
         elseif n % 9 == 0 then
           c:propose("kv", "set", { key = key, value = "never", if_version = 1 })
         elseif n % 5 == 0 then
-          t.ok(c:propose("kv", "txn", { ops = { { op = "set", key = key, value = n },
-            { op = "delete", key = "w/" .. (n * 7 + 3) % 10 }, { op = "set", key = "other", value = n } } }))
+          t.ok(c:propose("kv", "txn", {
+            ops = {
+              { op = "set", key = key, value = n },
+              { op = "delete", key = "w/" .. (n * 7 + 3) % 10 },
+              { op = "set", key = "other", value = n },
+            },
+          }))
         elseif n % 11 == 0 then
-          t.ok(c:propose("kv", "txn", { compare = { { key = key, version = n % 2 } },
+          t.ok(c:propose("kv", "txn", {
+            compare = { { key = key, version = n % 2 } },
             ops = { { op = "set", key = key, value = n } },
-            otherwise = { { op = "txn", ops = { { op = "set", key = key, value = -n } } } } }))
+            otherwise = { { op = "txn", ops = { { op = "set", key = key, value = -n } } } },
+          }))
           c:propose("kv", "set", { key = key, keep_value = true })
         elseif n % 13 == 0 then
           t.ok(c:propose("kv", "delete_range", { from = key, to = "w/9", limit = 3 }))
@@ -244,7 +294,9 @@ t.describe("watches", function()
     c:wait_leader()
     for round = 1, 4 do
       change(10)
-      c:run_until(function() return mirrors_agree(c) end, 5000, "all mirrors to agree")
+      c:run_until(function()
+        return mirrors_agree(c)
+      end, 5000, "all mirrors to agree")
       local id = round % 3 + 1
       c:crash(id)
       c:wait_leader(10000)
@@ -252,7 +304,9 @@ t.describe("watches", function()
       c:restart(id)
     end
     change(10)
-    c:run_until(function() return mirrors_agree(c) end, 5000, "all mirrors to agree")
+    c:run_until(function()
+      return mirrors_agree(c)
+    end, 5000, "all mirrors to agree")
     t.eq(#c:events { name = "error" }, 0)
   end, { seeds = 10, modes = { "sim" }, timeout_ms = 200000 })
 
@@ -266,7 +320,9 @@ t.describe("watches", function()
         t.eq(t.ok(c:reload(i // 5 % 3 + 1, { force = true }))[1].outcome, "reloaded")
       end
     end
-    c:run_until(function() return mirrors_agree(c) end, 5000, "all mirrors to agree")
+    c:run_until(function()
+      return mirrors_agree(c)
+    end, 5000, "all mirrors to agree")
     t.eq(#c:events { name = "error" }, 0)
   end, { seeds = 5, modes = { "sim" } })
 
@@ -275,13 +331,18 @@ t.describe("watches", function()
       local c <close> = t.cluster { n = 1, mode = mode }
       c:start()
       local leader = c:wait_leader()
-      if opts.keys then fill(c, "w/", opts.keys) end
+      if opts.keys then
+        fill(c, "w/", opts.keys)
+      end
       t.eq(t.ok(leader:eval(source)), opts.want)
       t.eq(#c:events { name = "error" }, 0)
     end
   end
 
-  t.it("each watch receives the changes under its prefix in log order", eval_test([[
+  t.it(
+    "each watch receives the changes under its prefix in log order",
+    eval_test(
+      [[
     local seen, prefixes = {}, { "", "a", "a/", "a/b", "b", "a/b/c" }
     for i, prefix in ipairs(prefixes) do
       local keys = {}
@@ -299,10 +360,25 @@ t.describe("watches", function()
     mk.task.sleep(10)
     for i, keys in ipairs(seen) do seen[i] = table.concat(keys, " ") end
     return seen
-  ]], { want = { "a/b+ b+ a/b- a+ a/b/c+", "a/b+ a/b- a+ a/b/c+", "a/b+ a/b- a/b/c+", "a/b+ a/b- a/b/c+",
-    "b+", "a/b/c+" } }), { modes = { "sim" } })
+  ]],
+      {
+        want = {
+          "a/b+ b+ a/b- a+ a/b/c+",
+          "a/b+ a/b- a+ a/b/c+",
+          "a/b+ a/b- a/b/c+",
+          "a/b+ a/b- a/b/c+",
+          "b+",
+          "a/b/c+",
+        },
+      }
+    ),
+    { modes = { "sim" } }
+  )
 
-  t.it("changes that match no watch are not sent to the script but remain available", eval_test([[
+  t.it(
+    "changes that match no watch are not sent to the script but remain available",
+    eval_test(
+      [[
     local core, received = require "moonkeeper.core", 0
     local changes = core.changes
     core.changes = function(...)
@@ -320,21 +396,31 @@ t.describe("watches", function()
     for _, key in ipairs { long .. "/2", long .. "/1", "a/21" } do assert(mk.kv.set(key, 0)) end
     return { replies, is_current, live:next().key, deep:next().key:sub(-2), idle:next(0) == nil,
       resumed:next().key, resumed:next().key, resumed:next().key }
-  ]], { want = { 0, true, "a/21", "/1", true, "a/2", "a/20", "a/21" } }), { modes = { "sim" } })
+  ]],
+      { want = { 0, true, "a/21", "/1", true, "a/2", "a/20", "a/21" } }
+    ),
+    { modes = { "sim" } }
+  )
 
   t.it("an idle watch reports progress while unrelated writes overflow the history", function()
     local c <close> = t.cluster { n = 1, limits = { history_bytes = 1 << 20 } }
     c:start()
-    t.eq(t.ok(c:wait_leader():eval [[
+    t.eq(
+      t.ok(c:wait_leader():eval [[
       local watch, index = mk.kv.watch "idle/", 0
       for _ = 1, 40 do index = assert(mk.kv.set("other", ("x"):rep(50000))).index end
       local is_current = watch:progress() >= index
       assert(mk.kv.set("idle/x", 1))
       return { is_current, watch:next().type }
-    ]]), { true, "set" })
+    ]]),
+      { true, "set" }
+    )
   end, { modes = { "sim" } })
 
-  t.it("each watch receives its own copy of an event", eval_test([[
+  t.it(
+    "each watch receives its own copy of an event",
+    eval_test(
+      [[
     local first <close> = mk.kv.watch "k"
     local second <close> = mk.kv.watch "k"
     assert(mk.kv.set("k", { list = { 1 }, none = mk.array {} }))
@@ -342,9 +428,16 @@ t.describe("watches", function()
     ev.value.list[1], ev.key = 2, "mine"
     ev = second:next()
     return { ev.key, ev.value.list[1], mk.json.encode(ev.value.none) }
-  ]], { want = { "k", 1, "[]" } }), { modes = { "sim" } })
+  ]],
+      { want = { "k", 1, "[]" } }
+    ),
+    { modes = { "sim" } }
+  )
 
-  t.it("closing a watch during delivery does not affect other watches", eval_test([[
+  t.it(
+    "closing a watch during delivery does not affect other watches",
+    eval_test(
+      [[
     local watches, seen = {}, {}
     for i = 1, 5 do
       watches[i], seen[i] = mk.kv.watch "w/", 0
@@ -359,9 +452,16 @@ t.describe("watches", function()
     mk.task.sleep(10)
     for i = 1, 5 do watches[i]:close() end
     return { seen[1], seen[2], seen[3], seen[5] }
-  ]], { want = { 3, 1, 3, 3 } }), { modes = { "sim" } })
+  ]],
+      { want = { 3, 1, 3, 3 } }
+    ),
+    { modes = { "sim" } }
+  )
 
-  t.it("a watch closes when its task returns, is canceled or is killed [slow]", eval_test([[
+  t.it(
+    "a watch closes when its task returns, is canceled or is killed [slow]",
+    eval_test(
+      [[
     local ends = {}
     local function begin(name, fn)
       local its = mk.task.event()
@@ -385,9 +485,16 @@ t.describe("watches", function()
     pcall(function() begin("killed", function() mk.task.sleep(10) while true do end end):join() end)
     mk.task.sleep(10)
     return ends
-  ]], { want = { "canceled", "returned", "killed" } }), { modes = { "sim" } })
+  ]],
+      { want = { "canceled", "returned", "killed" } }
+    ),
+    { modes = { "sim" } }
+  )
 
-  t.it("a watch that starts at an earlier index causes no duplicate events on other watches", eval_test([[
+  t.it(
+    "a watch that starts at an earlier index causes no duplicate events on other watches",
+    eval_test(
+      [[
     local now <close> = mk.kv.watch("w/")
     assert(mk.kv.txn { { op = "set", key = "w/a", value = 1 },
       { op = "set", key = "w/b", value = 1 } })
@@ -406,9 +513,16 @@ t.describe("watches", function()
     assert(mk.kv.set("w/cd", 1))
     read(back, 10) read(now, 10) read(more, 10)
     return table.concat(seen, " ")
-  ]], { want = "w/a w/b w/c | w/a w/b w/c w/cd | w/cd | w/c w/cd |" }), { modes = { "sim" } })
+  ]],
+      { want = "w/a w/b w/c | w/a w/b w/c w/cd | w/cd | w/c w/cd |" }
+    ),
+    { modes = { "sim" } }
+  )
 
-  t.it("an event includes the previous value", eval_test([[
+  t.it(
+    "an event includes the previous value",
+    eval_test(
+      [[
     local a = assert(mk.kv.set("w/a", 1)).index
     assert(mk.kv.txn { { op = "set", key = "x", value = 1 }, { op = "set", key = "w/a", value = 2 } })
     assert(mk.kv.delete "w/a")
@@ -420,8 +534,11 @@ t.describe("watches", function()
       seen[i] = { ev.type, ev.value or 0, previous.value or 0, ev.changes or 0, ev.index - a }
     end
     return seen
-  ]], { want = { { "set", 1, 0, 1, 0 }, { "set", 2, 1, 2, 1 }, { "delete", 0, 2, 0, 2 } } }),
-    { modes = { "sim" } })
+  ]],
+      { want = { { "set", 1, 0, 1, 0 }, { "set", 2, 1, 2, 1 }, { "delete", 0, 2, 0, 2 } } }
+    ),
+    { modes = { "sim" } }
+  )
 
   t.it("a watch can resume from the index of a read, even after a restart", function(mode)
     local c <close> = t.cluster { mode = mode }
@@ -436,15 +553,21 @@ t.describe("watches", function()
       c:wait_leader()
     end
     for _, node in ipairs(c:nodes()) do
-      local ev = t.ok(node:eval([[
+      local ev = t.ok(node:eval(
+        [[
         local watch <close> = mk.kv.watch("w/", { from_index = ... })
         return watch:next(5000)
-      ]], read + 1))
+      ]],
+        read + 1
+      ))
       t.eq({ ev.type, ev.key }, { "delete", "w/7" })
     end
   end, { modes = { "sim" } })
 
-  t.it("changes made during a large initial listing are delivered [slow]", eval_test([[
+  t.it(
+    "changes made during a large initial listing are delivered [slow]",
+    eval_test(
+      [[
     local seen, synced, count, stale = {}, false, 0, 0
     mk.task.spawn(function()
       for ev in mk.kv.watch("w/", { initial = true }) do
@@ -459,9 +582,16 @@ t.describe("watches", function()
     mk.task.sleep(1000)
     for i = 1, count do stale = stale + (seen["w/" .. 30000 - i] == 1 and 0 or 1) end
     return { synced, count > 3, stale }
-  ]], { keys = 30000, want = { true, true, 0 } }), { modes = { "sim" }, seeds = 3 })
+  ]],
+      { keys = 30000, want = { true, true, 0 } }
+    ),
+    { modes = { "sim" }, seeds = 3 }
+  )
 
-  t.it("changes that a listing contains are skipped without blocking other tasks", eval_test([[
+  t.it(
+    "changes that a listing contains are skipped without blocking other tasks",
+    eval_test(
+      [[
     local watch <close> = mk.kv.watch("w/", { initial = true })
     for first = 1001, 4000, 100 do
       local ops = {}
@@ -475,9 +605,16 @@ t.describe("watches", function()
     local has_yielded = false
     mk.task.spawn(function() has_yielded = true end)
     return { watch:next().key, has_yielded }
-  ]], { want = { "w/2000", true } }), { modes = { "sim" } })
+  ]],
+      { want = { "w/2000", true } }
+    ),
+    { modes = { "sim" } }
+  )
 
-  t.it("10,000 watches that request an initial listing can start concurrently [slow]", eval_test([[
+  t.it(
+    "10,000 watches that request an initial listing can start concurrently [slow]",
+    eval_test(
+      [[
     local synced, seen, all = 0, 0, mk.task.event()
     for i = 1, 10000 do
       mk.task.spawn(function()
@@ -491,5 +628,9 @@ t.describe("watches", function()
     for i = 1, 10000, 1000 do assert(mk.kv.set(("w/%d/x"):format(i), i)) end
     mk.task.sleep(10)
     return { synced, seen }
-  ]], { want = { 10000, 10 } }), { modes = { "sim" } })
+  ]],
+      { want = { 10000, 10 } }
+    ),
+    { modes = { "sim" } }
+  )
 end)

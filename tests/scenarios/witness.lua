@@ -20,13 +20,17 @@ local function wait_for_work_on(id)
     local count = 0
     for _, run in ipairs(c:programs()) do
       t.ne(run.node, WITNESS)
-      if run.node == id and not run.ended_ms then count = count + 1 end
+      if run.node == id and not run.ended_ms then
+        count = count + 1
+      end
     end
     return count == 2
   end, 20000)
 end
 
-local function count_loads() return #c:events { name = "reload", node = WITNESS } end
+local function count_loads()
+  return #c:events { name = "reload", node = WITNESS }
+end
 
 t.before_each(function()
   c = t.cluster {}
@@ -66,15 +70,21 @@ t.it("hands the leadership to a server with a failed app if there is no other", 
 end)
 
 t.it("loads no app after a restart of the cluster, until it stops being a witness", function()
-  for id = 1, 3 do c:crash(id, { host = true }) end
+  for id = 1, 3 do
+    c:crash(id, { host = true })
+  end
   c:start()
   c:run_for(10000)
   t.ne(c:leader().id, WITNESS)
   t.eq({ count_loads(), t.ok(c:node(WITNESS):status()).deployed_apps }, { 0, false })
   set_witness(nil)
-  c:run_until(function() return count_loads() == 2 end, 2000)
+  c:run_until(function()
+    return count_loads() == 2
+  end, 2000)
   set_witness "witness"
-  c:run_until(function() return #t.ok(c:node(WITNESS):status()).apps == 0 end, 5000)
+  c:run_until(function()
+    return #t.ok(c:node(WITNESS):status()).apps == 0
+  end, 5000)
 end, { seeds = 5 })
 
 t.it("reports an error if it has to remain the leader", function()
@@ -83,12 +93,16 @@ t.it("reports an error if it has to remain the leader", function()
   local function has_error()
     c:run_for(500)
     for _, problem in ipairs(t.ok(c:node(WITNESS):status()).problems) do
-      if problem.code == "witness_leads" then return true end
+      if problem.code == "witness_leads" then
+        return true
+      end
     end
   end
   c:run_until(has_error, 20000)
   c:heal()
-  c:run_until(function() return not has_error() end, 20000)
+  c:run_until(function()
+    return not has_error()
+  end, 20000)
 end)
 
 t.it("is not chosen as the successor of a draining leader", function()
@@ -102,12 +116,16 @@ end)
 
 t.it("holds no singleton of a local app", function()
   c:program "own"
-  t.ok(c:reload(WITNESS, { scripts = { { script = "bundled:worker", name = "own" } },
-    config = { prefix = "own", workers = { { name = "own", argv = { "own" } } } } }))
+  t.ok(c:reload(WITNESS, {
+    scripts = { { script = "bundled:worker", name = "own" } },
+    config = { prefix = "own", workers = { { name = "own", argv = { "own" } } } },
+  }))
   c:run_for(10000)
   t.eq(c:programs "own", {})
   set_witness(nil)
-  c:run_until(function() return c:programs "own"[1] end, 10000)
+  c:run_until(function()
+    return c:programs "own"[1]
+  end, 10000)
 end)
 
 t.it("starts no leader-only work of a local app, even right after a restart", function()
@@ -116,13 +134,19 @@ t.it("starts no leader-only work of a local app, even right after a restart", fu
   c:program "beat"
   c:start()
   c:run_for(2000)
-  for id = 1, 3 do set_witness("witness", id) end
+  for id = 1, 3 do
+    set_witness("witness", id)
+  end
   c:run_for(1000)
   local starts = #c:programs()
-  for id = 1, 3 do c:crash(id, { host = true }) end
+  for id = 1, 3 do
+    c:crash(id, { host = true })
+  end
   c:start()
   c:run_for(5000)
   t.eq(#c:programs(), starts)
   set_witness(nil, c:leader().id)
-  c:run_until(function() return #c:programs() > starts end, 1000)
+  c:run_until(function()
+    return #c:programs() > starts
+  end, 1000)
 end)

@@ -9,14 +9,19 @@ local CHECKED_CALLS, SAMPLING_INTERVAL = 100, 37 -- Later successful calls of a 
 
 local meta = root .. "/lua/moonkeeper/meta/"
 local classes, aliases = assert(loadfile(root .. "/tests/types/declarations.lua"))(
-  os.getenv "MK_DECLARATIONS" or meta .. "moonkeeper.lua", meta .. "events.lua")
+  os.getenv "MK_DECLARATIONS" or meta .. "moonkeeper.lua",
+  meta .. "events.lua"
+)
 
 local watched = { [api_id] = RETURN } -- events by function ID
-local signatures = { [api_id] = { name = "require", results = { { { name = "mk" } } }, callbacks = {} } }
+local signatures =
+  { [api_id] = { name = "require", results = { { { name = "mk" } } }, callbacks = {} } }
 local callbacks = {} -- { id, name, parameters } by the address of the function
 
 local function read(slot)
-  if not slot then return "nil" end
+  if not slot then
+    return "nil"
+  end
   return stack.read(slot)
 end
 
@@ -26,13 +31,19 @@ local check
 local function check_fields(slot, fields, allows_others)
   for name, declared in pairs(fields) do
     local problem = name ~= "[string]" and check(stack.field(slot, name), declared)
-    if problem then return "." .. name .. problem end
+    if problem then
+      return "." .. name .. problem
+    end
   end
-  if allows_others or fields["[string]"] or read(slot) ~= "table" then return nil end
+  if allows_others or fields["[string]"] or read(slot) ~= "table" then
+    return nil
+  end
   local others = {}
   for key in stack.next, slot do
     local _, name = read(key)
-    if not fields[name] then table.insert(others, tostring(name)) end
+    if not fields[name] then
+      table.insert(others, tostring(name))
+    end
   end
   table.sort(others)
   return others[1] and "." .. table.concat(others, ",") .. " is not declared"
@@ -41,7 +52,9 @@ end
 local function watch_functions(slot, class)
   for name, signature in pairs(class.functions) do
     local kind, id = read(stack.field(slot, name))
-    if kind ~= "function" then return "." .. name .. " is not a function" end
+    if kind ~= "function" then
+      return "." .. name .. " is not a function"
+    end
     signatures[id], watched[id] = signature, next(signature.callbacks) and CALL | RETURN or RETURN
   end
   class.is_watched = true
@@ -61,7 +74,9 @@ local function check_class(slot, name)
   if name == "mk.Event" then
     local _, event = read(stack.field(slot, "name"))
     name = "mk." .. ("_" .. tostring(event)):gsub("_(%l)", string.upper) .. "Event"
-    if not classes[name] then return check_fields(slot, classes["mk.Event"].fields, true) end
+    if not classes[name] then
+      return check_fields(slot, classes["mk.Event"].fields, true)
+    end
   end
   local class = classes[name]
   -- The other fields of an object are private.
@@ -75,7 +90,9 @@ local function check_entries(slot, map)
   for key in stack.next, slot do
     local problem = check(key, map.key) or check(key + 1, map.value)
     count = count + 1
-    if problem or count == ENTRIES_MAX then return problem and "[]" .. problem end
+    if problem or count == ENTRIES_MAX then
+      return problem and "[]" .. problem
+    end
   end
 end
 
@@ -99,10 +116,14 @@ function check(slot, union)
     elseif option.key and kind == "table" then
       mismatch = check_entries(slot, option)
     end
-    if mismatch == nil then return nil end
+    if mismatch == nil then
+      return nil
+    end
     problem = problem or mismatch
   end
-  if kind == "string" and union[1].literal then kind = ("%q"):format(value) end
+  if kind == "string" and union[1].literal then
+    kind = ("%q"):format(value)
+  end
   return problem or (" is %s, not %s"):format(kind, union.text or "the declared type")
 end
 
@@ -111,14 +132,18 @@ local is_reported = {}
 -- The runner discards the stderr of a test that passes.
 local function report(where, problem)
   local line = ("type mismatch: %s: %s\n"):format(where, problem)
-  if not is_reported[line] then io.stdout:write(line):flush() end
+  if not is_reported[line] then
+    io.stdout:write(line):flush()
+  end
   is_reported[line] = true
 end
 
 local function check_values(where, noun, types, slot, count)
   for i, declared in ipairs(types) do
     local problem = check(i <= count and slot + i, declared)
-    if problem then report(where, ("%s %d%s"):format(noun, i, problem)) end
+    if problem then
+      report(where, ("%s %d%s"):format(noun, i, problem))
+    end
   end
 end
 
@@ -133,13 +158,22 @@ local function on_call(id, slot, count)
     local kind, callback_id, address = read(position <= count and slot + position)
     if kind == "function" and #parameters > 0 and not signatures[callback_id] then
       watched[callback_id] = CALL
-      callbacks[address] = { id = callback_id, name = "callback of " .. signature.name,
-        parameters = parameters }
+      callbacks[address] = {
+        id = callback_id,
+        name = "callback of " .. signature.name,
+        parameters = parameters,
+      }
     end
   end
   if callback and callback.id == id and is_due(callback) then
     -- Lua shows only the arguments for which the callback has parameters.
-    check_values(callback.name, "argument", table.move(callback.parameters, 1, count, 1, {}), slot, count)
+    check_values(
+      callback.name,
+      "argument",
+      table.move(callback.parameters, 1, count, 1, {}),
+      slot,
+      count
+    )
   end
 end
 
@@ -152,15 +186,23 @@ local function on_return(id, slot, count)
     report(signature.name, "no value instead of nil") -- tostring(f()) would raise an error.
   end
   local has_failed = count > 1 and read(slot + 1) == "nil"
-  if not has_failed and not is_due(signature) then return end
-  for i = #signature.results + 1, signature.is_variadic and 0 or count do signature.results[i] = NIL end
+  if not has_failed and not is_due(signature) then
+    return
+  end
+  for i = #signature.results + 1, signature.is_variadic and 0 or count do
+    signature.results[i] = NIL
+  end
   check_values(signature.name, "result", signature.results, slot, count)
-  if id == api_id then watched[id] = nil end
+  if id == api_id then
+    watched[id] = nil
+  end
 end
 
 for name in pairs(classes) do
   local module = name:match "^mk%.(%l[%w_]*)$"
-  if module then classes.mk.fields[module] = { { name = name } } end
+  if module then
+    classes.mk.fields[module] = { { name = name } }
+  end
 end
 
 return watched, on_call, on_return

@@ -41,14 +41,20 @@ local function parse_primary()
   elseif take "async fun%(" or take "fun%(" then
     local _, parameters = parse_members "%)"
     if take ": " then
-      repeat parse_type() until text:find("^, [%w_]+:", at) or not take ", "
+      repeat
+        parse_type()
+      until text:find("^, [%w_]+:", at) or not take ", "
     end
     return { { name = "function", parameters = parameters } }
   end
   local quoted = take '"[^"]*"'
-  if quoted then return { { literal = quoted:sub(2, -2) } } end
+  if quoted then
+    return { { literal = quoted:sub(2, -2) } }
+  end
   local name = assert(take "[%w_.]+", text)
-  if name == "true" or name == "false" then return { { literal = name == "true" } } end
+  if name == "true" or name == "false" then
+    return { { literal = name == "true" } }
+  end
   return { { name = name:find "^%u$" and "any" or name } } -- A single letter is a generic type.
 end
 
@@ -56,9 +62,13 @@ function parse_type()
   local first, union = at, {}
   repeat
     local part = parse_primary()
-    while take "%[%]" do part = { { key = { { name = "integer" } }, value = part } } end
+    while take "%[%]" do
+      part = { { key = { { name = "integer" } }, value = part } }
+    end
     table.move(part, 1, #part, #union + 1, union)
-    if take "%?" then table.insert(union, { name = "nil" }) end
+    if take "%?" then
+      table.insert(union, { name = "nil" })
+    end
   until not take "|"
   union.text = text:sub(first, at - 1)
   return union
@@ -71,7 +81,9 @@ local signature = { parameters = {}, results = {} }
 
 local function add_function(owner, separator, name, parameters)
   local is_method = separator == ":"
-  if is_method then owner = "mk." .. owner end
+  if is_method then
+    owner = "mk." .. owner
+  end
   signature.name, signature.callbacks = owner .. separator .. name, {}
   local position = is_method and 1 or 0
   for parameter in parameters:gmatch "[^, ]+" do

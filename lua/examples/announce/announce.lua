@@ -13,10 +13,23 @@ local config = mk.config.declare {
   name = { type = "string", required = true },
   ttl_s = { type = "integer", min = 0, default = 5 },
   key_name = { type = "string", required = true },
-  key = { type = "string", required = true,
-    check = function(text) return not mk.base64.decode(text) and "must be in base64" or nil end },
-  addresses = { type = "table", required = true, values = { type = "string", -- by node ID
-    check = function(text) return not parse_ipv4(text) and "must be an IPv4 address" or nil end } },
+  key = {
+    type = "string",
+    required = true,
+    check = function(text)
+      return not mk.base64.decode(text) and "must be in base64" or nil
+    end,
+  },
+  addresses = {
+    type = "table",
+    required = true,
+    values = {
+      type = "string", -- by node ID
+      check = function(text)
+        return not parse_ipv4(text) and "must be an IPv4 address" or nil
+      end,
+    },
+  },
 }
 
 local KEY = { name = config.key_name, secret = mk.base64.decode(config.key) }
@@ -27,31 +40,50 @@ local TOKEN_NAME = "_token." .. config.name -- a TXT record with the fencing tok
 local function announce(token)
   local address = assert(config.addresses[mk.info().id], "`addresses` has no entry for this node")
   local code, answers = dns.ask(config.server, KEY, dns.QUERY, { TOKEN_NAME, dns.TXT }, {}, {})
-  if code ~= "NOERROR" and code ~= "NXDOMAIN" then error("the query failed with " .. code, 0) end
+  if code ~= "NOERROR" and code ~= "NXDOMAIN" then
+    error("the query failed with " .. code, 0)
+  end
 
   local unchanged = { TOKEN_NAME, dns.TXT, dns.NONE } -- The record must not exist.
   if answers[1] and answers[1].type == dns.TXT then
     local stored = tonumber(answers[1].data:sub(2))
-    if not stored or stored > token then error(TOKEN_NAME .. " has a newer or invalid token", 0) end
+    if not stored or stored > token then
+      error(TOKEN_NAME .. " has a newer or invalid token", 0)
+    end
     unchanged = { TOKEN_NAME, dns.TXT, dns.IN, 0, answers[1].data }
   end
   local no_alias = { config.name, dns.CNAME, dns.NONE } -- The server would silently ignore the address.
-  code = dns.ask(config.server, KEY, dns.UPDATE, { config.zone, dns.SOA }, { unchanged, no_alias }, {
-    { config.name, dns.A, dns.ANY }, -- The class ANY deletes.
-    { config.name, dns.A, dns.IN, config.ttl_s, parse_ipv4(address) },
-    { TOKEN_NAME, dns.TXT, dns.ANY },
-    { TOKEN_NAME, dns.TXT, dns.IN, 0, string.pack("s1", tostring(token)) },
-  })
-  if code ~= "NOERROR" then error("the update failed with " .. code, 0) end
+  code = dns.ask(
+    config.server,
+    KEY,
+    dns.UPDATE,
+    { config.zone, dns.SOA },
+    { unchanged, no_alias },
+    {
+      { config.name, dns.A, dns.ANY }, -- The class ANY deletes.
+      { config.name, dns.A, dns.IN, config.ttl_s, parse_ipv4(address) },
+      { TOKEN_NAME, dns.TXT, dns.ANY },
+      { TOKEN_NAME, dns.TXT, dns.IN, 0, string.pack("s1", tostring(token)) },
+    }
+  )
+  if code ~= "NOERROR" then
+    error("the update failed with " .. code, 0)
+  end
 end
 
 mk.while_leader("announce", function(lead)
-  mk.task.defer(function() mk.health.clear "dns" end)
+  mk.task.defer(function()
+    mk.health.clear "dns"
+  end)
   for attempt = 1, math.huge do
     local ok, err = mk.task.try(announce, lead.token)
-    if ok then return mk.log.info("announced the leader", { name = config.name }) end
-    mk.health.report("dns", { cause = ("cannot update %s: %s"):format(config.name, err),
-      remedy = "check the DNS server and the settings of the app" })
+    if ok then
+      return mk.log.info("announced the leader", { name = config.name })
+    end
+    mk.health.report("dns", {
+      cause = ("cannot update %s: %s"):format(config.name, err),
+      remedy = "check the DNS server and the settings of the app",
+    })
     mk.task.sleep(math.min(100 * 2 ^ attempt, 10000))
   end
 end)

@@ -5,13 +5,21 @@ local dns = require "dns"
 t.requires "sim"
 
 local KEY = { name = "moonkeeper", secret = "secret" }
-local CONFIG = { server = "ns.example:53", zone = "example", name = "leader.example", key_name = KEY.name,
-  key = "c2VjcmV0", addresses = { n1 = "10.0.0.1", n2 = "10.0.0.2", n3 = "10.0.0.3" } }
+local CONFIG = {
+  server = "ns.example:53",
+  zone = "example",
+  name = "leader.example",
+  key_name = KEY.name,
+  key = "c2VjcmV0",
+  addresses = { n1 = "10.0.0.1", n2 = "10.0.0.2", n3 = "10.0.0.3" },
+}
 
 -- Applies an update to the zone, which is { token, node }, and returns the response code.
 local function update(zone, request)
   local condition = request.first[1]
-  if zone.token ~= (condition.class == dns.IN and condition.data or nil) then return 8 end -- NXRRSET
+  if zone.token ~= (condition.class == dns.IN and condition.data or nil) then
+    return 8
+  end -- NXRRSET
   local token = request.second[4].data
   t.ge(tonumber(token:sub(2)), tonumber((zone.token or " 0"):sub(2)), "the token never decreases")
   zone.token, zone.node = token, request.second[2].data:byte(4)
@@ -20,11 +28,14 @@ end
 
 -- Returns a cluster, the zone and its server. The server delays each update by zone.delay_ms.
 local function start()
-  local c, zone = t.cluster { scripts = { "announce.lua" }, config = CONFIG, heartbeat_ms = 300 }, {}
+  local c, zone =
+    t.cluster { scripts = { "announce.lua" }, config = CONFIG, heartbeat_ms = 300 }, {}
   local server = c:tcp_server(CONFIG.server, function(_, connection)
     local size = connection:receive(2)
     local message = size and connection:receive((string.unpack(">I2", size)))
-    if not message then return end
+    if not message then
+      return
+    end
     local request, mac = dns.verify(KEY, message)
     local code, answers = 0, {}
     if request.flags == dns.UPDATE then
@@ -40,7 +51,9 @@ local function start()
 end
 
 local function wait_announced(c, zone)
-  c:run_until(function() return c:leader() and zone.node == c:leader().id end, 30000, "the announcement")
+  c:run_until(function()
+    return c:leader() and zone.node == c:leader().id
+  end, 30000, "the announcement")
 end
 
 local function problems(node)

@@ -17,29 +17,45 @@ local EPOCH = "moonkeeper:epoch" -- in Redis: the fencing token of the primary t
 local HOST = mk.info().addr:match "^%[?(.-)%]?:%d+$"
 local ip = config.address:match "^[^/]*"
 local REMOVE_ADDRESS = { "ip", "address", "flush", "dev", config.interface, "to", ip }
-local ANNOUNCE = { "sh", "-c", '"$MOONKEEPER_PROGRAM" announce "$@"', "announce", ip, config.interface }
+local ANNOUNCE =
+  { "sh", "-c", '"$MOONKEEPER_PROGRAM" announce "$@"', "announce", ip, config.interface }
 
 -- A replica of port 0 rejects writes and keeps its data. A server that is down or loading is one as well.
-local DEMOTE = { "sh", "-c", [[
+local DEMOTE = {
+  "sh",
+  "-c",
+  [[
   reply=$(redis-cli -h 127.0.0.1 -p "$1" REPLICAOF 127.0.0.1 0 2>&1)
   case $reply in OK* | *LOADING* | *"Connection refused"*) ;; *) echo "$reply" >&2; exit 1 ;; esac]],
-  "demote", tostring(config.port) }
+  "demote",
+  tostring(config.port),
+}
 
-local function connect(timeout_ms) return new_client(config.port, config.password, timeout_ms or 1000) end
+local function connect(timeout_ms)
+  return new_client(config.port, config.password, timeout_ms or 1000)
+end
 
 local function run(argv)
   local result, err = mk.exec.run(argv, { timeout_ms = 1000 })
-  if result and result.code == 0 then return true end
+  if result and result.code == 0 then
+    return true
+  end
   return nil, ("cannot run %s: %s"):format(argv[1], err or result.stderr)
 end
 
-local function read(key) return (mk.kv.get(key, { read = "local" })) end
+local function read(key)
+  return (mk.kv.get(key, { read = "local" }))
+end
 
 -- Promoting a server that has restarted with old data, or with none, would erase the data of the others.
 local function has_current_data(redis, safe_epoch)
   local epoch, err = redis:call("GET", EPOCH)
-  if epoch == nil then return nil, err end
-  if tonumber(epoch or 0) < (safe_epoch or 0) then return nil, "Redis lacks the data of the last primary" end
+  if epoch == nil then
+    return nil, err
+  end
+  if tonumber(epoch or 0) < (safe_epoch or 0) then
+    return nil, "Redis lacks the data of the last primary"
+  end
   return true
 end
 
@@ -47,13 +63,25 @@ end
 
 local function promote(redis, held)
   local safe_epoch, failure = mk.kv.get(SAFE_EPOCH)
-  if failure then return nil, failure end
+  if failure then
+    return nil, failure
+  end
   local ok, err = has_current_data(redis, safe_epoch)
-  if ok then ok, err = redis:call("REPLICAOF", "NO", "ONE") end
-  if ok then redis:call("SET", EPOCH, held.token) end -- If Redis refuses writes, supervise() tries again.
-  if ok then ok, err = mk.kv.set(PRIMARY, HOST, { lease = held.lease }) end
-  if ok then ok, err = run { "ip", "address", "replace", config.address, "dev", config.interface } end
-  if ok then ok, err = run(ANNOUNCE) end
+  if ok then
+    ok, err = redis:call("REPLICAOF", "NO", "ONE")
+  end
+  if ok then
+    redis:call("SET", EPOCH, held.token)
+  end -- If Redis refuses writes, supervise() tries again.
+  if ok then
+    ok, err = mk.kv.set(PRIMARY, HOST, { lease = held.lease })
+  end
+  if ok then
+    ok, err = run { "ip", "address", "replace", config.address, "dev", config.interface }
+  end
+  if ok then
+    ok, err = run(ANNOUNCE)
+  end
   return ok, err
 end
 
@@ -62,14 +90,21 @@ end
 local function supervise(redis, held)
   while true do
     local info = redis:replication()
-    if info and info.role ~= "master" then return "Redis has become a replica" end
+    if info and info.role ~= "master" then
+      return "Redis has become a replica"
+    end
     local is_stored = redis:call("SET", EPOCH, held.token) -- FLUSHALL may have deleted it.
     if is_stored and read(SAFE_EPOCH) ~= held.token and (redis:call("WAIT", 1, 1000) or 0) > 0 then
       mk.kv.set(SAFE_EPOCH, held.token, { fence = held })
     end
     -- This command blocks for two seconds, but fails at once if the server exits or is demoted.
-    local _, err, is_refused = redis:call("XREAD", "BLOCK", 2000, "STREAMS", "moonkeeper:unused", "$")
-    if is_refused then mk.task.sleep(200) elseif err then return err end
+    local _, err, is_refused =
+      redis:call("XREAD", "BLOCK", 2000, "STREAMS", "moonkeeper:unused", "$")
+    if is_refused then
+      mk.task.sleep(200)
+    elseif err then
+      return err
+    end
   end
 end
 
@@ -87,9 +122,15 @@ local checker, is_clean = connect(), false
 
 local function check()
   local info, err
-  if not is_clean then is_clean, err = run(REMOVE_ADDRESS) end -- It may be left over from a killed guardian.
-  if is_clean then info, err = checker:replication() end
-  if not info or singleton:held() then return info, err end
+  if not is_clean then
+    is_clean, err = run(REMOVE_ADDRESS)
+  end -- It may be left over from a killed guardian.
+  if is_clean then
+    info, err = checker:replication()
+  end
+  if not info or singleton:held() then
+    return info, err
+  end
   -- The link is also down during a failover, but then the primary's lease ends first.
   local down_s = tonumber(info.master_link_down_since_seconds or 0)
   if (down_s < 0 or down_s * 1000 > 2 * config.ttl_ms) and read(PRIMARY) then
@@ -102,12 +143,20 @@ end
 local function rank()
   local redis = connect() -- Calls of this function can overlap.
   local epoch, keys, info = redis:call("GET", EPOCH), redis:call "DBSIZE", redis:replication()
-  if epoch == nil or not keys or not info then return nil end
+  if epoch == nil or not keys or not info then
+    return nil
+  end
   return { tonumber(epoch or 0), math.min(keys, 1), tonumber(info.master_repl_offset) }
 end
 
-singleton = mk.singleton("redis", lead, { check = check, fall = config.ttl_ms // 1000, rank = rank,
-  ttl_ms = config.ttl_ms, renew_ms = config.ttl_ms // 5, grace_ms = 100 })
+singleton = mk.singleton("redis", lead, {
+  check = check,
+  fall = config.ttl_ms // 1000,
+  rank = rank,
+  ttl_ms = config.ttl_ms,
+  renew_ms = config.ttl_ms // 5,
+  grace_ms = 100,
+})
 
 -- ---- the replicas --------------------------------------------------------------------------------
 
@@ -115,9 +164,13 @@ local follower = connect()
 
 local function follow_primary()
   local host, port, info = read(PRIMARY), config.port, follower:replication()
-  if not info or singleton:held() then return end
+  if not info or singleton:held() then
+    return
+  end
   if not host or host == HOST then
-    if info.role ~= "master" then return end
+    if info.role ~= "master" then
+      return
+    end
     host, port = "127.0.0.1", 0 -- A promotion has arrived after its lease, or the cleanup did not run.
   end
   if info.master_host ~= host or tonumber(info.master_port) ~= port then
@@ -128,7 +181,11 @@ end
 mk.health.monitor(function()
   follow_primary()
   local is_healthy, err = singleton:is_healthy()
-  if is_healthy then return {} end
+  if is_healthy then
+    return {}
+  end
   local cause = err.message
-  return { redis = { severity = "warning", after_ms = 10000, cause = cause, remedy = "see Redis's log" } }
+  return {
+    redis = { severity = "warning", after_ms = 10000, cause = cause, remedy = "see Redis's log" },
+  }
 end, { prefix = PRIMARY })

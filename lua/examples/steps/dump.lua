@@ -12,13 +12,19 @@ local config = mk.config.declare {
 
 local function run(...)
   local result = assert(mk.exec.run({ ... }, { timeout_ms = 6 * 3600000 }))
-  if result.code ~= 0 then error(("%s failed: %s"):format((...), result.signal or result.stderr), 0) end
+  if result.code ~= 0 then
+    error(("%s failed: %s"):format((...), result.signal or result.stderr), 0)
+  end
   return result.stdout
 end
 
-local function file_of(job) return ("%s/%s.dump"):format(config.directory, mk.url.encode(job.id)) end
+local function file_of(job)
+  return ("%s/%s.dump"):format(config.directory, mk.url.encode(job.id))
+end
 
-local function url_of(job) return ("%s/%s.dump"):format(config.url, mk.url.encode(job.id)) end
+local function url_of(job)
+  return ("%s/%s.dump"):format(config.url, mk.url.encode(job.id))
+end
 
 -- A step can run again after a failover, even if it had succeeded. Each one therefore overwrites its output.
 local function dump(job)
@@ -26,16 +32,25 @@ local function dump(job)
   return { sha256 = run("sha256sum", file_of(job)):match "%x+" }
 end
 
-local function upload(job) run("curl", "-fsS", "--upload-file", file_of(job), url_of(job)) end
+local function upload(job)
+  run("curl", "-fsS", "--upload-file", file_of(job), url_of(job))
+end
 
 local function verify(job)
   local sum = run("bash", "-o", "pipefail", "-c", 'curl -fsS "$0" | sha256sum', url_of(job))
-  if sum:match "%x+" ~= job.results.dump.sha256 then error("the stored copy differs from the dump", 0) end
+  if sum:match "%x+" ~= job.results.dump.sha256 then
+    error("the stored copy differs from the dump", 0)
+  end
 end
 
 serve_steps("dump", {
   { name = "dump", run = dump, retry_ms = config.retry_ms },
   { name = "upload", run = upload, retry_ms = config.retry_ms, attempts = 10 },
   { name = "verify", run = verify, retry_ms = config.retry_ms, delay_ms = config.verify_after_ms },
-  { name = "remove", run = function(job) run("rm", "-f", file_of(job)) end },
+  {
+    name = "remove",
+    run = function(job)
+      run("rm", "-f", file_of(job))
+    end,
+  },
 })

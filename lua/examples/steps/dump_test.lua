@@ -4,8 +4,13 @@ local t = require "moonkeeper.test"
 t.requires "sim"
 
 local DELAY_MS = 5000
-local CONFIG = { database = "shop", directory = "/shared", url = "https://store.example", retry_ms = 1000,
-  verify_after_ms = DELAY_MS }
+local CONFIG = {
+  database = "shop",
+  directory = "/shared",
+  url = "https://store.example",
+  retry_ms = 1000,
+  verify_after_ms = DELAY_MS,
+}
 
 -- Returns a cluster with the job "monday", and a model in which each dump has different contents.
 local function start()
@@ -16,15 +21,23 @@ local function start()
     model.file = ("%064x"):format(model.dumps)
     return { run_ms = 500 }
   end)
-  c:program("sha256sum", function() return { stdout = model.file } end)
+  c:program("sha256sum", function()
+    return { stdout = model.file }
+  end)
   c:program("curl", function()
     model.failing_uploads = model.failing_uploads - 1
-    if model.failing_uploads >= 0 then return { code = 22, stderr = "status 503" } end
+    if model.failing_uploads >= 0 then
+      return { code = 22, stderr = "status 503" }
+    end
     model.stored = t.ok(model.file, "the dump exists")
     return { run_ms = 500 }
   end)
-  c:program("bash", function() return { stdout = model.stored } end)
-  c:program("rm", function() model.file = nil end)
+  c:program("bash", function()
+    return { stdout = model.stored }
+  end)
+  c:program("rm", function()
+    model.file = nil
+  end)
   c:start()
   t.ok(c:propose("kv", "set", { key = "dump/active/monday", value = "new" }))
   return c, model
@@ -74,7 +87,10 @@ t.it("reports a job that has used up its attempts", function()
   model.stored = "bad"
   t.eq(wait_for_key(c, "dump/failed/monday").attempt, 5)
   c:run_for(1000)
-  t.match(t.ok(c:leader():status()).problems[1].cause, "step verify failed: the stored copy differs")
+  t.match(
+    t.ok(c:leader():status()).problems[1].cause,
+    "step verify failed: the stored copy differs"
+  )
 end, { timeout_ms = 100000 })
 
 t.it("stops a job whose key is deleted", function()

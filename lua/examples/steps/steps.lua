@@ -19,27 +19,46 @@ local attempts_running = 0
 
 local function find_step(steps, name)
   for i, step in ipairs(steps) do
-    if step.name == name then return step, steps[i + 1] end
+    if step.name == name then
+      return step, steps[i + 1]
+    end
   end
 end
 
 local function begin_step(step, results)
-  return { step = step.name, attempt = 0, results = results,
-    due_ms = mk.time.cluster_time_ms() + (step.delay_ms or 0) }
+  return {
+    step = step.name,
+    attempt = 0,
+    results = results,
+    due_ms = mk.time.cluster_time_ms() + (step.delay_ms or 0),
+  }
 end
 
 -- Replaces a job's progress, or moves it to `key`. Returns the new version, or nil if the job has changed.
 -- That includes a change by an earlier try whose reply was lost.
 local function save(job, version, progress, key)
   local ops = { { op = "set", key = key or job.key, value = progress } }
-  if key then table.insert(ops, { op = "delete", key = job.key }) end
+  if key then
+    table.insert(ops, { op = "delete", key = job.key })
+  end
   local conditions = { compare = { { key = job.key, version = version } }, fence = job.held }
-  local _ <close> = setmetatable({}, { __close = function() mk.health.clear(job.key) end })
+  local _ <close> = setmetatable({}, {
+    __close = function()
+      mk.health.clear(job.key)
+    end,
+  })
   while true do
     local saved, err = mk.kv.txn(ops, conditions)
-    if saved then return saved.results[1].version end
-    if err.code == "conflict" then return nil end
-    mk.health.report(job.key, { severity = "warning", cause = ("cannot save %s: %s"):format(job.key, err) })
+    if saved then
+      return saved.results[1].version
+    end
+    if err.code == "conflict" then
+      return nil
+    end
+    mk.health.report(
+      job.key,
+      { severity = "warning", cause = ("cannot save %s: %s"):format(job.key, err) }
+    )
     mk.task.sleep(1000)
   end
 end
@@ -47,42 +66,63 @@ end
 -- A result that cannot be saved is an error of its step, and must not affect other jobs.
 local function attempt(step, context)
   attempts_running = attempts_running + 1
-  local _ <close> = setmetatable({}, { __close = function() attempts_running = attempts_running - 1 end })
+  local _ <close> = setmetatable({}, {
+    __close = function()
+      attempts_running = attempts_running - 1
+    end,
+  })
   local result = step.run(context)
-  if #assert(mk.msgpack.encode { result }) > RESULT_BYTES_MAX then error("the result exceeds 16 KiB", 0) end
+  if #assert(mk.msgpack.encode { result }) > RESULT_BYTES_MAX then
+    error("the result exceeds 16 KiB", 0)
+  end
   return result
 end
 
 -- Makes one transition: starts the job, waits, gives up, or makes an attempt.
 local function advance(job, progress, version)
-  if type(progress) ~= "table" then return save(job, version, begin_step(job.steps[1], {})) end
+  if type(progress) ~= "table" then
+    return save(job, version, begin_step(job.steps[1], {}))
+  end
   local step, next_step = find_step(job.steps, progress.step)
-  if not step then progress.error = "the app has no such step" end
+  if not step then
+    progress.error = "the app has no such step"
+  end
   if not step or progress.attempt >= (step.attempts or ATTEMPTS) then
     return save(job, version, progress, job.name .. "/failed/" .. job.id)
   end
   local wait_ms = progress.due_ms - mk.time.cluster_time_ms()
-  if wait_ms > 0 then return mk.task.sleep(math.min(wait_ms, 10000)) end
+  if wait_ms > 0 then
+    return mk.task.sleep(math.min(wait_ms, 10000))
+  end
 
   -- The attempt is recorded first, so that a step that crashes its host is not repeated forever.
   progress.attempt, progress.error = progress.attempt + 1, "still running, or interrupted"
   version = save(job, version, progress)
-  if not version then return end
-  local ok, result = mk.task.try(attempt, step,
-    { id = job.id, results = progress.results, token = job.held.token })
+  if not version then
+    return
+  end
+  local ok, result =
+    mk.task.try(attempt, step, { id = job.id, results = progress.results, token = job.held.token })
   if not ok then
     mk.log.warn("step failed", { job = job.key, step = step.name, err = tostring(result) })
-    local delay_ms = math.min((step.retry_ms or RETRY_MS) * 2 ^ (progress.attempt - 1), RETRY_MAX_MS)
+    local delay_ms =
+      math.min((step.retry_ms or RETRY_MS) * 2 ^ (progress.attempt - 1), RETRY_MAX_MS)
     local message = tostring(result)
-    if #message > ERROR_BYTES_MAX then message = message:sub(1, ERROR_BYTES_MAX) .. "... (see the log)" end
+    if #message > ERROR_BYTES_MAX then
+      message = message:sub(1, ERROR_BYTES_MAX) .. "... (see the log)"
+    end
     progress.error, progress.due_ms = message, mk.time.cluster_time_ms() + math.floor(delay_ms)
     save(job, version, progress)
     -- The host may be at fault, so let another one try unless that would interrupt a step of another job.
-    if progress.attempt > 1 and attempts_running == 0 then job.held:release() end
+    if progress.attempt > 1 and attempts_running == 0 then
+      job.held:release()
+    end
     return
   end
   progress.results[step.name] = result
-  if next_step then return save(job, version, begin_step(next_step, progress.results)) end
+  if next_step then
+    return save(job, version, begin_step(next_step, progress.results))
+  end
   return save(job, version, { id = job.id, results = progress.results }, job.name .. "/last")
 end
 
@@ -103,8 +143,10 @@ end
 local function report_failures(name)
   local problems, failed = {}, mk.kv.list(name .. "/failed/", { read = "local", limit = 100 })
   for _, item in ipairs(failed or {}) do
-    problems[item.key] = { remedy = "submit the job again if necessary, and delete " .. item.key,
-      cause = ("%s: step %s failed: %s"):format(item.key, item.value.step, item.value.error) }
+    problems[item.key] = {
+      remedy = "submit the job again if necessary, and delete " .. item.key,
+      cause = ("%s: step %s failed: %s"):format(item.key, item.value.step, item.value.error),
+    }
   end
   return failed and problems
 end
@@ -114,7 +156,9 @@ end
 ---@param steps Step[]
 return function(name, steps)
   local prefix = name .. "/active/"
-  mk.health.monitor(function() return report_failures(name) end, { prefix = name .. "/failed/" })
+  mk.health.monitor(function()
+    return report_failures(name)
+  end, { prefix = name .. "/failed/" })
   mk.singleton(name, function(held)
     local running = {}
     for event in mk.kv.watch(prefix, { initial = true }) do
@@ -124,8 +168,13 @@ return function(name, steps)
         task:join() -- A job with the same ID must not overlap with this one.
         running[event.key] = nil
       elseif event.type == "set" and (not task or task:is_done()) then
-        running[event.key] = mk.task.spawn(run_job,
-          { name = name, steps = steps, held = held, key = event.key, id = event.key:sub(#prefix + 1) })
+        running[event.key] = mk.task.spawn(run_job, {
+          name = name,
+          steps = steps,
+          held = held,
+          key = event.key,
+          id = event.key:sub(#prefix + 1),
+        })
       end
     end
   end)

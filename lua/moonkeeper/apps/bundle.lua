@@ -12,7 +12,9 @@ local bundle = {}
 ---@field read fun(path: string): string?, string? Returns the contents, or nil and a message.
 ---@field list fun(path: string): string[]? Returns the Lua files below a directory; nil for other paths.
 
-local function raise(format, ...) error(format:format(...), 0) end
+local function raise(format, ...)
+  error(format:format(...), 0)
+end
 
 local function read(fs, path)
   local text, message = fs.read(path)
@@ -28,10 +30,14 @@ local function collect_directory(fs, directory, paths, name)
   local files = {}
   for _, path in ipairs(paths) do
     -- LuaRocks keeps the tests and examples of each library there.
-    if not path:find "^lua_modules/lib/luarocks/" then files[path] = read(fs, directory .. "/" .. path) end
+    if not path:find "^lua_modules/lib/luarocks/" then
+      files[path] = read(fs, directory .. "/" .. path)
+    end
   end
   for _, main in ipairs { "init.lua", "main.lua", name .. ".lua" } do
-    if files[main] then return main, files end
+    if files[main] then
+      return main, files
+    end
   end
   raise("%s contains no main script; name it init.lua, main.lua or %s.lua", directory, name)
 end
@@ -50,14 +56,18 @@ function bundle.collect(fs, name, origin, config)
     main, found = collect_script(fs, origin)
   end
   local files = {}
-  for path, text in pairs(found) do files[name .. "/" .. path] = text end
+  for path, text in pairs(found) do
+    files[name .. "/" .. path] = text
+  end
   return { api = outdated.API, path = name .. "/" .. main, files = files, config = config }
 end
 
 -- Returns the 32-bit FNV-1a hash, which is displayed to identify an app version.
 local function hash(text)
   local value = 0x811c9dc5
-  for i = 1, #text do value = (value ~ text:byte(i)) * 0x01000193 & 0xffffffff end
+  for i = 1, #text do
+    value = (value ~ text:byte(i)) * 0x01000193 & 0xffffffff
+  end
   return ("%08x"):format(value)
 end
 
@@ -66,7 +76,13 @@ function bundle.deploy_args(name, origin, encoded, trial_ms)
   if #encoded > BYTES_MAX then
     raise("the source and configuration have %d bytes, and the limit is %d", #encoded, BYTES_MAX)
   end
-  return { name = name, origin = origin, bundle = encoded, hash = hash(encoded), trial_ms = trial_ms }
+  return {
+    name = name,
+    origin = origin,
+    bundle = encoded,
+    hash = hash(encoded),
+    trial_ms = trial_ms,
+  }
 end
 
 return bundle

@@ -28,8 +28,13 @@ local was_witness -- according to the view, when the apps were last read
 local function delay_after_crashes()
   local crashes = tonumber(core.fs.read(CRASHES_FILE) or "", 10) or 0
   if crashes >= CRASHES_MAX then
-    host.set_problem("app_crash_loop", "",
-      ("deployed apps are delayed: the node exited soon after starting them %d times"):format(crashes))
+    host.set_problem(
+      "app_crash_loop",
+      "",
+      ("deployed apps are delayed: the node exited soon after starting them %d times"):format(
+        crashes
+      )
+    )
     core.sleep(CRASH_DELAY_MS)
     host.set_problem("app_crash_loop", "", nil)
   end
@@ -55,11 +60,17 @@ local function spawn_app_loop(name)
   local participant = require("moonkeeper.apps.participant").new(instance)
   instances[name], participants[name] = instance, participant
   loop.spawn("application " .. name, function()
-    if instance:app() then serve_restart(instance) end
+    if instance:app() then
+      serve_restart(instance)
+    end
     local app = desired[name]
-    if app and app.rollout then return participant:step(app) end
+    if app and app.rollout then
+      return participant:step(app)
+    end
     local delay_ms = instance:converge(app and app.current)
-    if app or instance:app() then return delay_ms end
+    if app or instance:app() then
+      return delay_ms
+    end
     instances[name], participants[name] = nil, nil
     host.notify() -- The app may have been deployed again in the meantime.
     return loop.STOP
@@ -70,7 +81,9 @@ end
 -- Returns the outcome of a reload for one app, or nil if this node does not have to run the app.
 local function await_reload(name, after, reloads, deadline_ms)
   while desired[name] and instances[name] and host.state().deployed_apps do
-    if not (desired[name].current or desired[name].rollout) or instances[name].is_waiting then return nil end
+    if not (desired[name].current or desired[name].rollout) or instances[name].is_waiting then
+      return nil
+    end
     local outcome, err = instances[name]:find_reload_outcome(after, reloads)
     if not outcome and core.now_ms() >= deadline_ms then
       outcome, err = "failed", "the reload is still waiting for a rollout or for work to stop"
@@ -88,11 +101,14 @@ end
 -- started a further reload, so each client passes the reload count that it has read beforehand.
 core.handle(host.INSPECT_PREFIX .. "app_reloads", function(params)
   local outcomes, after, reloads = core.array {}, params[2].after, host.state().reloads
-  if not after then return { reloads = reloads } end
+  if not after then
+    return { reloads = reloads }
+  end
   local deadline_ms = core.now_ms() + params[2].timeout_ms * 0.9 -- leaves time for the reply
   while deployments_seen == 0 and host.state().is_catching_up do
     if core.now_ms() >= deadline_ms then
-      return nil, core.error("rejected", "the node has not started its deployed apps; see moonkeeper status")
+      return nil,
+        core.error("rejected", "the node has not started its deployed apps; see moonkeeper status")
     end
     core.sleep(RELOAD_POLL_MS)
   end
@@ -103,25 +119,35 @@ core.handle(host.INSPECT_PREFIX .. "app_reloads", function(params)
 end)
 
 loop.spawn("declared work", function()
-  if deployments_seen == 0 then return nil end
+  if deployments_seen == 0 then
+    return nil
+  end
   local present = {}
   for name, instance in pairs(instances) do
     local app = host.state().deployed_apps and desired[name] or {}
-    if app.current or app.candidate or instance:app() then present[name] = instance end
+    if app.current or app.candidate or instance:app() then
+      present[name] = instance
+    end
   end
   return declarations(present)
 end)
 
-local function list_witnessed_apps() return nodes.is_witness() and names.sorted_keys(desired) or {} end
+local function list_witnessed_apps()
+  return nodes.is_witness() and names.sorted_keys(desired) or {}
+end
 
 -- The view of the nodes can lag behind the list of apps, and a witness must not load an app even briefly.
 local function update_role()
   local key = controls.key("node", core.info().id .. "/witness")
   local item = core.request("query", "kv", "get", { key = key }, { read = "local" })
-  if not item then return false end
+  if not item then
+    return false
+  end
   local is_witness = (controls.read(item.value) or {}).state ~= nil
   host.set_witness(is_witness)
-  if is_witness then require("moonkeeper.job.shutdown").allow(WITNESS_STOP_MS, list_witnessed_apps) end
+  if is_witness then
+    require("moonkeeper.job.shutdown").allow(WITNESS_STOP_MS, list_witnessed_apps)
+  end
   if is_witness ~= has_witness_file and core.fs.write(WITNESS_FILE, tostring(is_witness)) then
     has_witness_file = is_witness
   end
@@ -138,17 +164,27 @@ return function()
   if deployments ~= deployments_seen or is_witness ~= was_witness then
     -- The read is linearizable, so a node never runs a superseded app version while replaying its log.
     local apps, err = core.request("query", "mk.apps", "list")
-    if err and err.reason == "unknown_machine" then apps = {} end
-    if not apps then return loop.RETRY_MS end
-    if not update_role() then return loop.RETRY_MS end
-    if host.state().event_history then require "moonkeeper.history.deployments"(apps) end
+    if err and err.reason == "unknown_machine" then
+      apps = {}
+    end
+    if not apps then
+      return loop.RETRY_MS
+    end
+    if not update_role() then
+      return loop.RETRY_MS
+    end
+    if host.state().event_history then
+      require "moonkeeper.history.deployments"(apps)
+    end
     if not has_started and next(apps) and host.state().deployed_apps then
       has_started = true
       delay_after_crashes()
       return 0
     end
     desired, deployments_seen, was_witness = apps, deployments, is_witness
-    if deployments > 0 then job_output.discard_purged() end
+    if deployments > 0 then
+      job_output.discard_purged()
+    end
     host.notify()
   end
   local is_starting, has_rollout = false, false
@@ -156,9 +192,17 @@ return function()
     local instance = instances[name] or spawn_app_loop(name)
     is_starting = is_starting or app.current and not instance:has_started()
     has_rollout = has_rollout or app.rollout ~= nil
-    if app.rollout and instance.is_loading then participants[name]:keep_turn(app.rollout) end
+    if app.rollout and instance.is_loading then
+      participants[name]:keep_turn(app.rollout)
+    end
   end
-  if is_starting then return loop.RETRY_MS end
-  if deployments > 0 then host.mark_caught_up() end
-  if has_rollout then return loop.RETRY_MS end
+  if is_starting then
+    return loop.RETRY_MS
+  end
+  if deployments > 0 then
+    host.mark_caught_up()
+  end
+  if has_rollout then
+    return loop.RETRY_MS
+  end
 end

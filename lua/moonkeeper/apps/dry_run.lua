@@ -19,8 +19,12 @@ local function withhold(app, text)
   local harmless = text:match "config: unknown key [^\n]*"
     or text:match "config: [%w_.%[%]-]+ has been removed; [^\n]*"
     or text:match "config: [^\n]* cannot be a reference, because[^\n]*"
-  if harmless then return references.conceal_within(SECRETS_OWNER, harmless) end
-  local location = text:match "^config: [%w_.%[%]]+" or text:match "^[%w_./-]+%.lua:%d+" or "the app"
+  if harmless then
+    return references.conceal_within(SECRETS_OWNER, harmless)
+  end
+  local location = text:match "^config: [%w_.%[%]]+"
+    or text:match "^[%w_./-]+%.lua:%d+"
+    or "the app"
   return location .. ": the error is in the node's log, because it may contain a secret"
 end
 
@@ -35,7 +39,9 @@ local function list_obstacles(app, declared)
     end
     if reason and previous[work.id] ~= "exempt" and #obstacles < OBSTACLES_MAX then
       local ids = core.array {}
-      for i, member in ipairs(permitted) do ids[i] = member.id end
+      for i, member in ipairs(permitted) do
+        ids[i] = member.id
+      end
       obstacles[#obstacles + 1] =
         { id = work.id, reason = references.conceal_within(SECRETS_OWNER, reason), nodes = ids }
     end
@@ -59,23 +65,43 @@ end
 -- Returns what a main chunk can learn about this node and its cluster without waiting.
 local function describe_environment()
   local info = core.info()
-  return { node = info.id, addr = info.addr, cluster = info.cluster, election_ms = info.election_ms,
-    memory_bytes = host.state().memory_bytes, status = core.status(), members = core.members() }
+  return {
+    node = info.id,
+    addr = info.addr,
+    cluster = info.cluster,
+    election_ms = info.election_ms,
+    memory_bytes = host.state().memory_bytes,
+    status = core.status(),
+    members = core.members(),
+  }
 end
 
 local function find_error(request, reply)
   local bundle = assert(core.msgpack.decode(request.bundle))
   local ok, err, secrets =
     pcall(references.resolve, bundle.config, core.fs.read, instance.describe_node, SECRETS_OWNER)
-  if not ok then return tostring(err) end
+  if not ok then
+    return tostring(err)
+  end
   reply.changed_sources = references.find_changed(request.app, SECRETS_OWNER)
-  if not bundle.files then return nil end
+  if not bundle.files then
+    return nil
+  end
   bundle.name = request.app
-  for key, value in pairs(reply.environment) do bundle[key] = value end
-  local result, run_error = exec.run({ "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" lint --bundle' },
-    { stdin = core.msgpack.encode(bundle), timeout_ms = request.timeout_ms, max_bytes = OUTPUT_BYTES_MAX })
-  if not result then return "cannot run the check: " .. run_error.message end
-  if result.signal then return "the check was ended by the signal " .. result.signal end
+  for key, value in pairs(reply.environment) do
+    bundle[key] = value
+  end
+  local result, run_error = exec.run({ "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" lint --bundle' }, {
+    stdin = core.msgpack.encode(bundle),
+    timeout_ms = request.timeout_ms,
+    max_bytes = OUTPUT_BYTES_MAX,
+  })
+  if not result then
+    return "cannot run the check: " .. run_error.message
+  end
+  if result.signal then
+    return "the check was ended by the signal " .. result.signal
+  end
   if result.code == 0 then
     local found = assert(core.msgpack.decode(result.stdout))
     reply.policy, reply.obstacles = found.policy, list_obstacles(request.app, found.work)
@@ -90,12 +116,15 @@ end
 --- set if the running version can be reconfigured. If the app is not loaded, it describes the new version.
 ---@param request table If its bundle has no `files`, only the references are checked.
 return function(request)
-  if not host.state().deployed_apps then return { is_disabled = true } end
+  if not host.state().deployed_apps then
+    return { is_disabled = true }
+  end
   local reply = { environment = describe_environment() }
   reply.error = find_error(request, reply)
   local app = host.app(request.app)
   if app then
-    reply.policy = app.state == "running" and app.policy ~= "" and core.msgpack.decode(app.policy) or nil
+    reply.policy = app.state == "running" and app.policy ~= "" and core.msgpack.decode(app.policy)
+      or nil
   end
   return reply
 end

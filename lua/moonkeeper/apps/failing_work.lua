@@ -55,7 +55,9 @@ end
 
 local function count_failure(key, work)
   local required_ms = stability.required_ms(work, (streaks[key] or counted[key] or {}).worked_ms)
-  if not required_ms then end_streak(key) end
+  if not required_ms then
+    end_streak(key)
+  end
   local app = host.app(work.app)
   local streak = streaks[key] or { since_ms = work.failed_ms }
   if not streaks[key] and required_ms and work.worked_ms >= stability.LONG_MS then
@@ -63,21 +65,30 @@ local function count_failure(key, work)
   end
   work.is_relapse = counted[key] and work.failed_ms - counted[key].failed_ms < stability.RELAPSE_MS
   streaks[key], counted[key], work.streak, share_due_ms = streak, work, streak, 0
-  streak.worked_ms, streak.was_released, streak.version = work.worked_ms, work.has_released, app.version
+  streak.worked_ms, streak.was_released, streak.version =
+    work.worked_ms, work.has_released, app.version
   streak.stable_ms = math.max(required_ms or 0, stability.LONG_MS)
   streak.error = work.has_released and "it has released the leadership"
     or (app.last_error or "it was killed"):match "^[^\n]*"
 end
 
-local function has_failed_here(key) return counted[key] and counted[key].streak == streaks[key] end
+local function has_failed_here(key)
+  return counted[key] and counted[key].streak == streaks[key]
+end
 
 local function state_of(key, work)
-  if work.has_stopped then return "stopped" end
-  if not streaks[key] then return "healthy" end
+  if work.has_stopped then
+    return "stopped"
+  end
+  if not streaks[key] then
+    return "healthy"
+  end
   return has_failed_here(key) and not work.running_ms and "waiting" or "retrying"
 end
 
-function failing_work.is_failing(key) return streaks[key] ~= nil end
+function failing_work.is_failing(key)
+  return streaks[key] ~= nil
+end
 
 --- Returns the sorted keys of the healthy work that a transfer would restart. Subscriptions and the other
 --- bundled scripts do not count, because they resume on the next leader without an interruption.
@@ -87,7 +98,9 @@ function failing_work.list_healthy()
     local resumes = work.name:find "^subscription:"
       or work.path:find "^bundled:" and work.path ~= "bundled:leader"
     local has_failed = streaks[key] or host.app(work.app).state == "failed"
-    if work.running_ms and not has_failed and not resumes then healthy[key] = true end
+    if work.running_ms and not has_failed and not resumes then
+      healthy[key] = true
+    end
   end
   return names.sorted_keys(healthy)
 end
@@ -99,34 +112,59 @@ function failing_work.list_failures()
   for _, key in ipairs(names.sorted_keys(streaks)) do
     local streak, work, run = streaks[key], all[key], counted[key]
     if work and has_failed_here(key) then
-      failures[#failures + 1] = { app = work.app, is_waiting = state_of(key, work) == "waiting",
-        steps_down = work.steps_down, lasted_ms = run.failed_ms - streak.since_ms,
+      failures[#failures + 1] = {
+        app = work.app,
+        is_waiting = state_of(key, work) == "waiting",
+        steps_down = work.steps_down,
+        lasted_ms = run.failed_ms - streak.since_ms,
         is_relapse = run.is_relapse,
-        reason = ("leader-only work %s has failed on %s: %s"):format(key, core.info().id, streak.error) }
+        reason = ("leader-only work %s has failed on %s: %s"):format(
+          key,
+          core.info().id,
+          streak.error
+        ),
+      }
     end
   end
   return failures
 end
 
 local function report(key, streak, has_stopped)
-  if not streak.is_down then return end
-  reported_ms = core.now_ms()
-  local cause, neighbor = ("leader-only work %s keeps failing"):format(key), failing_work.list_healthy()[1]
-  if neighbor then
-    cause = ("%s, and moves rarely so as not to restart %s; make it a singleton"):format(cause, neighbor)
+  if not streak.is_down then
+    return
   end
-  host.set_problem("leader_work_failed", key, not has_stopped and cause .. ": " .. streak.error or nil)
-  host.set_problem("leader_work_stopped", key,
-    has_stopped and ("leader-only work %s has stopped: %s"):format(key, streak.error) or nil)
+  reported_ms = core.now_ms()
+  local cause, neighbor =
+    ("leader-only work %s keeps failing"):format(key), failing_work.list_healthy()[1]
+  if neighbor then
+    cause = ("%s, and moves rarely so as not to restart %s; make it a singleton"):format(
+      cause,
+      neighbor
+    )
+  end
+  host.set_problem(
+    "leader_work_failed",
+    key,
+    not has_stopped and cause .. ": " .. streak.error or nil
+  )
+  host.set_problem(
+    "leader_work_stopped",
+    key,
+    has_stopped and ("leader-only work %s has stopped: %s"):format(key, streak.error) or nil
+  )
 end
 
 local function update_on_leader()
   local all = index_work()
   active_ms = core.now_ms()
-  for key in pairs(counted) do counted[key] = all[key] and counted[key] end
+  for key in pairs(counted) do
+    counted[key] = all[key] and counted[key]
+  end
   for key, work in pairs(all) do
     local is_new = work.failed_ms and work.failed_ms ~= (counted[key] or {}).failed_ms
-    if is_new or work.has_stopped and not streaks[key] then count_failure(key, work) end
+    if is_new or work.has_stopped and not streaks[key] then
+      count_failure(key, work)
+    end
   end
   for key, streak in pairs(streaks) do
     local work = all[key]
@@ -135,7 +173,9 @@ local function update_on_leader()
     else
       -- A run in progress may well succeed, so only a failure turns the streak into an error.
       local is_overdue = core.now_ms() - streak.since_ms >= ERROR_MS
-      if is_overdue and state_of(key, work) ~= "retrying" then streak.is_down = true end
+      if is_overdue and state_of(key, work) ~= "retrying" then
+        streak.is_down = true
+      end
       report(key, streak, work.has_stopped)
     end
   end
@@ -143,10 +183,16 @@ end
 
 --- Updates the streaks and problems, given core.status(). Returns true while there are any.
 function failing_work.update(status)
-  if status.leader_ready then update_on_leader() end
+  if status.leader_ready then
+    update_on_leader()
+  end
   for key, streak in pairs(status.leader_ready and {} or streaks) do
-    if (status.leader_id or core.info().id) == core.info().id then report(key, streak) end
-    if core.now_ms() - active_ms > HANDOVER_MS then end_streak(key) end
+    if (status.leader_id or core.info().id) == core.info().id then
+      report(key, streak)
+    end
+    if core.now_ms() - active_ms > HANDOVER_MS then
+      end_streak(key)
+    end
   end
   return next(streaks) ~= nil
 end
@@ -158,38 +204,59 @@ function failing_work.send(id)
     local since_ms = core.cluster_time_ms() - (core.now_ms() - streak.since_ms) - CALL_MS -- for clock error
     streak.tried = {}
     for voter, at_ms in pairs(failing_work.turns.tried) do
-      if at_ms >= since_ms then streak.tried[voter] = 1 end
+      if at_ms >= since_ms then
+        streak.tried[voter] = 1
+      end
     end
   end
-  return core.cluster_call(id, TOPIC, { streaks = streaks, turns = failing_work.turns, now_ms = core.now_ms(),
-    round = { number = 1, pause_ms = 0 } }, CALL_MS) == true
+  return core.cluster_call(id, TOPIC, {
+    streaks = streaks,
+    turns = failing_work.turns,
+    now_ms = core.now_ms(),
+    round = { number = 1, pause_ms = 0 },
+  }, CALL_MS) == true
 end
 
 --- Keeps the followers up to date, including those that restart.
 function failing_work.share()
-  if not failing_work.turns or core.now_ms() < share_due_ms then return end
+  if not failing_work.turns or core.now_ms() < share_due_ms then
+    return
+  end
   share_due_ms = core.now_ms() + SHARE_MS
   for _, member in ipairs(core.members()) do
-    if member.online and not member.is_self then core.spawn(failing_work.send, member.id) end
+    if member.online and not member.is_self then
+      core.spawn(failing_work.send, member.id)
+    end
   end
 end
 
 core.handle(TOPIC, function(message)
-  if core.is_leader() then return false end
+  if core.is_leader() then
+    return false
+  end
   -- The errors of two leaders overlap, or `status`, which asks one node after another, could miss both.
   for key in pairs(streaks) do
-    if not message.streaks[key] or core.now_ms() - reported_ms >= SHARE_MS then end_streak(key) end
+    if not message.streaks[key] or core.now_ms() - reported_ms >= SHARE_MS then
+      end_streak(key)
+    end
   end
   local all, offset_ms, can_run = index_work(), core.now_ms() - message.now_ms, true
-  local turns, now_ms = message.turns or failing_work.turns or { tried = {} }, core.cluster_time_ms()
+  local turns, now_ms =
+    message.turns or failing_work.turns or { tried = {} }, core.cluster_time_ms()
   active_ms, streaks, failing_work.turns = core.now_ms(), message.streaks, turns
   -- Release 0.5 sends no times, so this node keeps its own until that leader reports a recovery.
-  if not message.turns then turns.failed_ms, turns.moved_ms = now_ms, now_ms end
-  if not message.turns and not next(streaks) then failing_work.turns = nil end
+  if not message.turns then
+    turns.failed_ms, turns.moved_ms = now_ms, now_ms
+  end
+  if not message.turns and not next(streaks) then
+    failing_work.turns = nil
+  end
   for key, streak in pairs(streaks) do
     streak.since_ms = streak.since_ms + offset_ms
     can_run = can_run and all[key] ~= nil
-    for id in pairs(streak.tried) do turns.tried[id] = turns.tried[id] or now_ms end
+    for id in pairs(streak.tried) do
+      turns.tried[id] = turns.tried[id] or now_ms
+    end
   end
   host.notify()
   return can_run

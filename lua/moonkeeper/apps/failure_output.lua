@@ -14,7 +14,9 @@ local loaded, unsaved = task.event(), task.event()
 
 local function load()
   local data, err = core.fs.read(FILE)
-  if not data then return err.code ~= "not_found" and error(err, 0) end
+  if not data then
+    return err.code ~= "not_found" and error(err, 0)
+  end
   for _, failure in ipairs(assert(core.msgpack.decode(data))) do
     if core.wall_ms() - failure.time_ms > KEEP_MS then
       unsaved:set()
@@ -31,13 +33,21 @@ end
 local function save()
   unsaved:clear()
   local _, err = core.fs.write(FILE, core.msgpack.encode(failures), { mode = "0600" })
-  host.set_problem("history_not_saved", "output", err and "cannot save a worker's output: " .. tostring(err))
-  if err then unsaved:set() end
+  host.set_problem(
+    "history_not_saved",
+    "output",
+    err and "cannot save a worker's output: " .. tostring(err)
+  )
+  if err then
+    unsaved:set()
+  end
 end
 
 core.spawn_work(function()
   local ok, err = pcall(load)
-  if not ok then core.log("warn", "cannot read the saved output; replacing it", { err = tostring(err) }) end
+  if not ok then
+    core.log("warn", "cannot read the saved output; replacing it", { err = tostring(err) })
+  end
   loaded:set()
   while unsaved:wait() do
     save()
@@ -49,13 +59,19 @@ core.on("moonkeeper.failure_output", function(ev)
   loaded:wait()
   local new = ev.payload
   for i = #failures, 1, -1 do
-    if failures[i].app == new.app and failures[i].job == new.job then table.remove(failures, i) end
+    if failures[i].app == new.app and failures[i].job == new.job then
+      table.remove(failures, i)
+    end
   end
-  if #failures >= FAILURES_MAX then table.remove(failures, 1) end
+  if #failures >= FAILURES_MAX then
+    table.remove(failures, 1)
+  end
   failures[#failures + 1] = new
   unsaved:set()
 end, { name = "output" })
 
 core.on("shutdown", function()
-  if unsaved.is_set then task.with_timeout(SHUTDOWN_MS, save) end
+  if unsaved.is_set then
+    task.with_timeout(SHUTDOWN_MS, save)
+  end
 end, { name = "output" })

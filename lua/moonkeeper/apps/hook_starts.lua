@@ -18,14 +18,23 @@ local is_changed = false
 
 -- Returns true once the state is known, which on a new member requires that it has caught up.
 local function load()
-  if state then return true end
-  if not host.start_index() then return false end
+  if state then
+    return true
+  end
+  if not host.start_index() then
+    return false
+  end
   local stored, err = kept_files.read(FILE, core.msgpack.decode)
-  if state then return true end -- Another task was faster.
+  if state then
+    return true
+  end -- Another task was faster.
   state, is_changed = stored or { joined = host.start_index(), apps = {} }, not stored
   if err and err.code ~= "not_found" then
-    core.log("warn", "cannot read a file; new commit hooks may receive earlier entries",
-      { path = FILE, err = tostring(err) })
+    core.log(
+      "warn",
+      "cannot read a file; new commit hooks may receive earlier entries",
+      { path = FILE, err = tostring(err) }
+    )
     state.joined = 0
   end
   return true
@@ -33,20 +42,28 @@ end
 
 --- Writes the file if it is outdated. Returns an error on failure.
 function hook_starts.save()
-  if not load() or not is_changed then return nil end
+  if not load() or not is_changed then
+    return nil
+  end
   is_changed = false
   local _, err = kept_files.write(FILE, core.msgpack.encode(state))
-  if err then is_changed = true end
+  if err then
+    is_changed = true
+  end
   return err
 end
 
 --- Returns a table whose keys are the deployed apps that this node has loaded and not forgotten.
-function hook_starts.list_apps() return state and state.apps or {} end
+function hook_starts.list_apps()
+  return state and state.apps or {}
+end
 
 --- Deletes the record and the idle positions of a purged app.
 function hook_starts.forget(name)
   host.retire_positions(name)
-  if state and state.apps[name] then state.apps[name], is_changed = nil, true end
+  if state and state.apps[name] then
+    state.apps[name], is_changed = nil, true
+  end
 end
 
 -- A purge restarts the numbering of the versions.
@@ -57,15 +74,25 @@ end
 
 local function find_first_missed(record, history, version)
   local stored, index = {}, version.id
-  for _, other in ipairs(history.versions) do stored[other.version] = other end
+  for _, other in ipairs(history.versions) do
+    stored[other.version] = other
+  end
   for number = version.version - 1, 1, -1 do
-    if record.ran[number] then break end
-    if not stored[number] then return number > record.latest and record.latest_id or index end
-    if stored[number].state == "accepted" then index = stored[number].id end
+    if record.ran[number] then
+      break
+    end
+    if not stored[number] then
+      return number > record.latest and record.latest_id or index
+    end
+    if stored[number].state == "accepted" then
+      index = stored[number].id
+    end
   end
   -- The node may also have missed a rollback to the version that this one has replaced.
   local previous = version.version > record.latest and stored[version.previous]
-  if previous and previous.version ~= record.current then return math.min(index, previous.id) end
+  if previous and previous.version ~= record.current then
+    return math.min(index, previous.id)
+  end
   return index
 end
 
@@ -73,24 +100,39 @@ end
 --- cannot be determined yet.
 ---@param version table Version record from the mk.apps state machine.
 function hook_starts.find(name, version)
-  local history = load() and core.request("query", "mk.apps", "history", { name = name }, { read = "local" })
-  if not history then return nil end
-  if state.apps[name] and was_purged(state.apps[name], history) then hook_starts.forget(name) end
+  local history = load()
+    and core.request("query", "mk.apps", "history", { name = name }, { read = "local" })
+  if not history then
+    return nil
+  end
+  if state.apps[name] and was_purged(state.apps[name], history) then
+    hook_starts.forget(name)
+  end
   state.apps[name] = state.apps[name] or { ran = {}, latest = 0, latest_id = 1 }
-  if state.apps[name].ran[version.version] then return 0 end
+  if state.apps[name].ran[version.version] then
+    return 0
+  end
   return math.max(state.joined, find_first_missed(state.apps[name], history, version))
 end
 
 --- Records that all hooks of the current version have their positions on disk.
 ---@param history table Result of the query "history" of mk.apps.
 function hook_starts.mark_run(name, history)
-  local record, current, latest = state.apps[name], history.current, history.versions[#history.versions]
-  if not record or was_purged(record, history) then return end
-  if record.current == current.version and record.latest_id == latest.id then return end
+  local record, current, latest =
+    state.apps[name], history.current, history.versions[#history.versions]
+  if not record or was_purged(record, history) then
+    return
+  end
+  if record.current == current.version and record.latest_id == latest.id then
+    return
+  end
   local ran = {}
-  for _, version in ipairs(history.versions) do ran[version.version] = record.ran[version.version] end
+  for _, version in ipairs(history.versions) do
+    ran[version.version] = record.ran[version.version]
+  end
   ran[current.version] = true
-  state.apps[name] = { ran = ran, current = current.version, latest = latest.version, latest_id = latest.id }
+  state.apps[name] =
+    { ran = ran, current = current.version, latest = latest.version, latest_id = latest.id }
   is_changed = true
 end
 

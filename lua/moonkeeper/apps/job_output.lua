@@ -6,15 +6,22 @@ local host = require "moonkeeper.apps.host"
 
 local DIR = ".mk-output"
 local CALL_MS, STOP_POLL_MS = 2000, 250
-local FIELDS = { queue = "string", kind = "string", id = "string", token = "integer", offset = "integer" }
+local FIELDS =
+  { queue = "string", kind = "string", id = "string", token = "integer", offset = "integer" }
 
 local function is_valid(request)
-  if type(request) ~= "table" then return false end
+  if type(request) ~= "table" then
+    return false
+  end
   for name, value in pairs(request) do
-    if name ~= "owner" and FIELDS[name] ~= (math.type(value) or type(value)) then return false end
+    if name ~= "owner" and FIELDS[name] ~= (math.type(value) or type(value)) then
+      return false
+    end
   end
   for name in pairs(FIELDS) do
-    if not request[name] then return false end
+    if not request[name] then
+      return false
+    end
   end
   return request.offset >= 0 and request.offset < math.maxinteger
 end
@@ -22,16 +29,21 @@ end
 core.handle(host.INSPECT_PREFIX .. "job_output", function(params)
   local request = params[2]
   if not is_valid(request) then
-    return nil, core.error("invalid", "job_output takes member id, {queue, kind, id, token, offset}")
+    return nil,
+      core.error("invalid", "job_output takes member id, {queue, kind, id, token, offset}")
   end
   if request.owner ~= nil then
     local args = { queue = request.queue, id = request.id, owner = request.owner }
     local _, err = core.request("query", "mk.jobs", "run", args, { read = "local" })
-    if err then return { error = { code = err.code, message = err.message } } end
+    if err then
+      return { error = { code = err.code, message = err.message } }
+    end
   end
   local topic = require("moonkeeper.queue.output").topic(request.queue)
   local reply, err = cluster.call(core.info().id, topic, request, CALL_MS)
-  if err and err.code == "not_found" then return nil, "no app runs the queue on that node" end
+  if err and err.code == "not_found" then
+    return nil, "no app runs the queue on that node"
+  end
   return reply, err
 end)
 
@@ -45,12 +57,22 @@ local function discard_if_purged(dir, marker)
   local name = core.fs.read(marker)
   while name and is_purged(name) do
     local app = host.app(name)
-    if app and app.kind ~= "deployed" then return end -- A local app has taken over the name.
+    if app and app.kind ~= "deployed" then
+      return
+    end -- A local app has taken over the name.
     if not app then
-      for _, file in ipairs(core.fs.list(dir) or {}) do core.discard_file(dir .. "/" .. file) end
+      for _, file in ipairs(core.fs.list(dir) or {}) do
+        core.discard_file(dir .. "/" .. file)
+      end
       local _, err = core.discard_file(dir)
-      if not err or err.code == "not_found" then return core.discard_file(marker) end
-      return core.log("warn", "cannot delete the output of a purged app", { name = name, err = err.message })
+      if not err or err.code == "not_found" then
+        return core.discard_file(marker)
+      end
+      return core.log(
+        "warn",
+        "cannot delete the output of a purged app",
+        { name = name, err = err.message }
+      )
     end
     core.sleep(STOP_POLL_MS) -- Its programs can write until they have stopped.
   end
@@ -60,28 +82,46 @@ end
 -- Returns true if the call must be repeated. After an error, the next deployment tries again.
 local function abandon_step(owner)
   local function peek(name, after)
-    return core.request("query", "mk.jobs", name, { queue = owner.queue, after = after }, { read = "local" })
+    return core.request(
+      "query",
+      "mk.jobs",
+      name,
+      { queue = owner.queue, after = after },
+      { read = "local" }
+    )
   end
   -- The version is read first, so that the command fails if an app has taken over since the checks.
   local queue, kinds, page = peek "version", {}, {}
   repeat
     page = queue and peek("kinds", page.next)
-    if not page or page.app ~= owner.app then return false end
+    if not page or page.app ~= owner.app then
+      return false
+    end
     for _, row in ipairs(page.kinds) do
-      if not row.kind.is_removed then kinds[row.name] = {} end
+      if not row.kind.is_removed then
+        kinds[row.name] = {}
+      end
     end
   until next(kinds) or not page.next
-  if not is_purged(owner.app) then return false end
+  if not is_purged(owner.app) then
+    return false
+  end
   local app = page.next ~= nil and owner.app
-  local args = { queue = owner.queue, version = queue.version, limits = page.limits, kinds = kinds,
-    app = app }
+  local args = {
+    queue = owner.queue,
+    version = queue.version,
+    limits = page.limits,
+    kinds = kinds,
+    app = app,
+  }
   return core.request("propose", "mk.jobs", "define", args, {}) and app
 end
 
 local function abandon_queues()
   for _, owner in ipairs(core.request("query", "mk.jobs", "owners", {}, { read = "local" }) or {}) do
     if not host.app(owner.app) and is_purged(owner.app) then
-      repeat until not abandon_step(owner)
+      repeat
+      until not abandon_step(owner)
     end
   end
 end
@@ -93,16 +133,22 @@ local is_requested, is_running = false, false
 --- background. This node's copy of that state machine must be up to date.
 function job_output.discard_purged()
   is_requested = true
-  if is_running then return end
+  if is_running then
+    return
+  end
   is_running = true
   core.spawn_work(function()
     while is_requested do
       is_requested = false
       for _, file in ipairs(core.fs.list(DIR) or {}) do
         local queue = file:match "^(%x+)%.app$"
-        if queue then discard_if_purged(DIR .. "/" .. queue, DIR .. "/" .. file) end
+        if queue then
+          discard_if_purged(DIR .. "/" .. queue, DIR .. "/" .. file)
+        end
       end
-      if core.is_leader() then abandon_queues() end
+      if core.is_leader() then
+        abandon_queues()
+      end
     end
     is_running = false
   end)

@@ -17,13 +17,19 @@ local kept_files = {}
 --   repaired_ms  time of the last repair
 --   unlocked     event that is set while no task uses the file
 local files = {}
-local File = { __close = function(file) file.unlocked:set() end }
+local File = {
+  __close = function(file)
+    file.unlocked:set()
+  end,
+}
 
 local function lock(path)
   if not files[path] then
     files[path] = setmetatable({ path = path, unlocked = task.event() }, File)
   else
-    while not files[path].unlocked.is_set do files[path].unlocked:wait() end
+    while not files[path].unlocked.is_set do
+      files[path].unlocked:wait()
+    end
     files[path].unlocked:clear()
   end
   return files[path]
@@ -32,7 +38,9 @@ end
 local function report_repair(file, err)
   local name = "files/" .. file.damaged
   host.set_problem("storage_damaged", file.path, err and ("cannot repair %s: %s"):format(name, err))
-  if err then return end
+  if err then
+    return
+  end
   file.damaged, file.repaired_ms = nil, core.now_ms()
   host.set_problem("storage_repaired", file.path, "repaired a damaged file: " .. name)
 end
@@ -45,8 +53,12 @@ local function store(file, data)
   else
     ok, err = checked_file.remove(file.path)
   end
-  if ok then file.data, file.is_uncertain = data, false end
-  if file.damaged then report_repair(file, err) end
+  if ok then
+    file.data, file.is_uncertain = data, false
+  end
+  if file.damaged then
+    report_repair(file, err)
+  end
   return ok, err
 end
 
@@ -56,11 +68,17 @@ end
 function kept_files.read(path, decode)
   local file <close> = lock(path)
   local data, err, stale, is_damage = checked_file.read(path)
-  if not data then return nil, err end
+  if not data then
+    return nil, err
+  end
   local value, decode_err = decode(data)
-  if not value then return nil, decode_err end -- Such data must not get a valid checksum.
+  if not value then
+    return nil, decode_err
+  end -- Such data must not get a valid checksum.
   file.data, file.damaged = data ~= "" and data or nil, is_damage and stale or nil
-  if stale then store(file, file.data) end
+  if stale then
+    store(file, file.data)
+  end
   return value
 end
 
@@ -78,10 +96,16 @@ local function scrub_file(path)
   end
   if file.data and not file.is_uncertain then
     local data, err, stale = checked_file.read(path)
-    if err and err.code == "busy" then return nil, err end
-    if stale or data ~= file.data then file.damaged = stale or path end
+    if err and err.code == "busy" then
+      return nil, err
+    end
+    if stale or data ~= file.data then
+      file.damaged = stale or path
+    end
   end
-  if not file.damaged then return false end
+  if not file.damaged then
+    return false
+  end
   return store(file, file.data)
 end
 
@@ -89,10 +113,16 @@ local function scrub()
   local repaired, failure = core.array {}, nil
   for _, path in ipairs(names.sorted_keys(files)) do
     local is_repaired, err = scrub_file(path)
-    if is_repaired then repaired[#repaired + 1] = path end
-    if err then failure = core.error("io", ("files/%s: %s"):format(path, err)) end
+    if is_repaired then
+      repaired[#repaired + 1] = path
+    end
+    if err then
+      failure = core.error("io", ("files/%s: %s"):format(path, err))
+    end
   end
-  if failure then return nil, failure end
+  if failure then
+    return nil, failure
+  end
   return { repaired = repaired }
 end
 

@@ -18,7 +18,11 @@ local records
 local function read_saved_copy(name)
   local saved, err = kept_files.read(host.SAVED_APPS_DIR .. name, core.msgpack.decode)
   if err and err.code ~= "not_found" then
-    core.log("warn", "cannot read the saved copy of the application", { name = name, err = tostring(err) })
+    core.log(
+      "warn",
+      "cannot read the saved copy of the application",
+      { name = name, err = tostring(err) }
+    )
   end
   local is_valid = type(saved) == "table" and type(saved.path) == "string"
   return is_valid and not outdated.has_source(saved) and saved or nil
@@ -26,11 +30,18 @@ end
 
 -- Returns the delay in ms until the next attempt, or nil after success.
 local function write_saved_copy(name, record)
-  if record.rewrite:remaining_ms() > 0 then return record.rewrite:remaining_ms() end
+  if record.rewrite:remaining_ms() > 0 then
+    return record.rewrite:remaining_ms()
+  end
   local _, err = kept_files.write(host.SAVED_APPS_DIR .. name, core.msgpack.encode(record.saved))
-  host.set_problem("history_not_saved", "app/" .. name,
-    err and ('cannot save the fallback copy of application "%s": %s'):format(name, err))
-  if err then return record.rewrite:postpone() end
+  host.set_problem(
+    "history_not_saved",
+    "app/" .. name,
+    err and ('cannot save the fallback copy of application "%s": %s'):format(name, err)
+  )
+  if err then
+    return record.rewrite:postpone()
+  end
   record.rewrite = nil
 end
 
@@ -43,7 +54,9 @@ local function update_records(specs)
       or { retry = loop.backoff(), saved = not records and read_saved_copy(name) or nil }
   end
   for name in pairs(records or {}) do
-    if not updated[name] then host.set_problem("history_not_saved", "app/" .. name, nil) end
+    if not updated[name] then
+      host.set_problem("history_not_saved", "app/" .. name, nil)
+    end
   end
   records = updated
 end
@@ -51,25 +64,37 @@ end
 -- Saves a copy of a running app once the app has started successfully. Returns the delay in ms until the next
 -- attempt, or nil.
 local function save(name, app, record)
-  if record.serial ~= app.serial then record.serial, record.since_ms = app.serial, core.now_ms() end
+  if record.serial ~= app.serial then
+    record.serial, record.since_ms = app.serial, core.now_ms()
+  end
   if record.saved and record.saved.content == app.content then
     return record.rewrite and write_saved_copy(name, record)
   end
   local delay_ms = app.main_ended and 0 or record.since_ms + SETTLE_MS - core.now_ms()
-  if delay_ms > 0 then return delay_ms end
+  if delay_ms > 0 then
+    return delay_ms
+  end
   local copy = host.copy(name)
-  if not copy or copy.content ~= app.content then return 0 end
+  if not copy or copy.content ~= app.content then
+    return 0
+  end
   copy.api, record.saved, record.rewrite = outdated.API, copy, loop.backoff()
   return write_saved_copy(name, record)
 end
 
 local function fall_back(name, spec, record)
   local app, saved = host.app(name), record.saved
-  if not app or app.state ~= "failed" or not saved or saved.content == app.content then return end
+  if not app or app.state ~= "failed" or not saved or saved.content == app.content then
+    return
+  end
   record.failure = app.failure
   host.load(name, {
-    kind = "fallback", restart = true, path = saved.path, files = core.msgpack.encode(saved.files),
-    config = saved.config, lua_path = spec.lua_path,
+    kind = "fallback",
+    restart = true,
+    path = saved.path,
+    files = core.msgpack.encode(saved.files),
+    config = saved.config,
+    lua_path = spec.lua_path,
   })
 end
 
@@ -77,7 +102,9 @@ end
 -- attempt.
 local function recover(name, spec, record)
   if record.is_failing then
-    if record.retry:remaining_ms() > 0 then return record.retry:remaining_ms() end
+    if record.retry:remaining_ms() > 0 then
+      return record.retry:remaining_ms()
+    end
     spec.restart = true
     host.load(name, spec)
   end
@@ -89,36 +116,58 @@ end
 local function serve_restart(name)
   restarts.serve(name, function(is_fresh)
     local spec = host.configured()[name]
-    if not spec then return false, "it has been removed from the configuration file" end
+    if not spec then
+      return false, "it has been removed from the configuration file"
+    end
     spec.restart, spec.fresh, spec.is_requested = true, is_fresh, true
     return host.load(name, spec)
   end)
 end
 
 local function check_app(name, spec, record)
-  if (host.app(name) or {}).kind ~= "deployed" then serve_restart(name) end
+  if (host.app(name) or {}).kind ~= "deployed" then
+    serve_restart(name)
+  end
   local app = host.app(name)
-  if not app or app.kind == "deployed" or app.state == "starting" or host.state().is_busy then return nil end
-  if app.state == "failed" or app.kind == "fallback" then return recover(name, spec, record) end
+  if not app or app.kind == "deployed" or app.state == "starting" or host.state().is_busy then
+    return nil
+  end
+  if app.state == "failed" or app.kind == "fallback" then
+    return recover(name, spec, record)
+  end
   record.is_failing = false
   return save(name, app, record)
 end
 
 local function report_fallback(name, record)
   local app = host.app(name)
-  host.set_problem("app_fallback", name, app and app.kind == "fallback"
-    and ('application "%s" runs its last good source, because the current one failed: %s'):format(name,
-      record.failure) or nil)
+  host.set_problem(
+    "app_fallback",
+    name,
+    app
+        and app.kind == "fallback"
+        and ('application "%s" runs its last good source, because the current one failed: %s'):format(
+          name,
+          record.failure
+        )
+      or nil
+  )
 end
 
 return function()
   local specs, soonest_ms = host.configured(), nil
-  for name, record in pairs(records or {}) do report_fallback(name, record) end
-  if host.state().is_busy then return nil end
+  for name, record in pairs(records or {}) do
+    report_fallback(name, record)
+  end
+  if host.state().is_busy then
+    return nil
+  end
   update_records(specs)
   for name, spec in pairs(specs) do
     local delay_ms = check_app(name, spec, records[name])
-    if delay_ms then soonest_ms = math.min(delay_ms, soonest_ms or delay_ms) end
+    if delay_ms then
+      soonest_ms = math.min(delay_ms, soonest_ms or delay_ms)
+    end
   end
   return soonest_ms
 end

@@ -18,10 +18,19 @@ function loop.spawn(name, step)
     while true do
       local revision = host.state().revision
       local ok, result = pcall(step)
-      host.set_problem("app_manager_failed", name,
-        not ok and ("cannot manage %s: %s"):format(name, tostring(result)) or nil)
-      if result == loop.STOP then return end
-      if ok then host.wait(revision, result and math.max(result, 1)) else core.sleep(BACKOFF_MIN_MS) end
+      host.set_problem(
+        "app_manager_failed",
+        name,
+        not ok and ("cannot manage %s: %s"):format(name, tostring(result)) or nil
+      )
+      if result == loop.STOP then
+        return
+      end
+      if ok then
+        host.wait(revision, result and math.max(result, 1))
+      else
+        core.sleep(BACKOFF_MIN_MS)
+      end
     end
   end)
 end
@@ -30,13 +39,17 @@ local Backoff = {}
 Backoff.__index = Backoff
 
 --- Returns the time in ms until the next attempt is due.
-function Backoff:remaining_ms() return math.max(0, self.due_ms - core.now_ms()) end
+function Backoff:remaining_ms()
+  return math.max(0, self.due_ms - core.now_ms())
+end
 
 --- Schedules the next attempt and returns its delay in ms. The delay doubles with each attempt, and is reset
 --- if the previous attempt was due more than BACKOFF_RESET_MS ago.
 function Backoff:postpone()
   local now_ms = core.now_ms()
-  if now_ms - self.due_ms > BACKOFF_RESET_MS then self.delay_ms = 0 end
+  if now_ms - self.due_ms > BACKOFF_RESET_MS then
+    self.delay_ms = 0
+  end
   self.delay_ms = math.min(math.max(2 * self.delay_ms, BACKOFF_MIN_MS), self.max_ms)
   self.due_ms = now_ms + self.delay_ms
   return self.delay_ms

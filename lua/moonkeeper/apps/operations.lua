@@ -5,12 +5,15 @@ local host = require "moonkeeper.apps.host"
 local references = require "moonkeeper.apps.references"
 local restarts = require "moonkeeper.apps.restarts"
 
-local function fail(code, message, ...) return nil, core.error(code, message:format(...)) end
+local function fail(code, message, ...)
+  return nil, core.error(code, message:format(...))
+end
 
 -- Calls a topic of an app. The app may have acted before it was canceled or killed, so such a failure
 -- becomes a successful reply, which is audited.
 local function ask_app(prefix, request, payload)
-  local reply, err = core.cluster_call(core.info().id, prefix .. request.app, payload, request.timeout_ms)
+  local reply, err =
+    core.cluster_call(core.info().id, prefix .. request.app, payload, request.timeout_ms)
   if err and (err.code == "rejected" or err.code == "too_large") then
     return { error = (err.message:gsub("^handler was ", "")) }
   end
@@ -24,27 +27,45 @@ local function run_command(request, is_read)
   request.args, request.is_read = request.args or core.array {}, is_read
   local reply, err = ask_app(core.COMMANDS_PREFIX, request, request)
   if reply and reply.error then
-    if request.is_check then return fail("busy", "the app has not checked the command: %s", reply.error) end
+    if request.is_check then
+      return fail("busy", "the app has not checked the command: %s", reply.error)
+    end
     reply.error = references.conceal_within(request.app, reply.error)
   end
   if reply and reply.is_concealed then
     reply.result, reply.is_concealed = references.conceal(request.app, reply.result), nil
   end
-  if not err or err.code ~= "not_found" then return reply, err end
-  if is_read and request.text == "" then return { commands = core.array {} } end
+  if not err or err.code ~= "not_found" then
+    return reply, err
+  end
+  if is_read and request.text == "" then
+    return { commands = core.array {} }
+  end
   return fail("not_found", '%s has no command "%s"', request.app, request.text)
 end
 
-function methods.app_call(request) return run_command(request, false) end
-
-function methods.app_read(request) return run_command(request, true) end
-
-function methods.app_console(request)
-  if host.state().app_console then return ask_app(host.CONSOLE_PREFIX, request, request.text) end
-  return fail("rejected", "the console is disabled on %s; see the setting app_console", core.info().id)
+function methods.app_call(request)
+  return run_command(request, false)
 end
 
-function methods.app_restart(request) return restarts.request(request.app, request.is_fresh) end
+function methods.app_read(request)
+  return run_command(request, true)
+end
+
+function methods.app_console(request)
+  if host.state().app_console then
+    return ask_app(host.CONSOLE_PREFIX, request, request.text)
+  end
+  return fail(
+    "rejected",
+    "the console is disabled on %s; see the setting app_console",
+    core.info().id
+  )
+end
+
+function methods.app_restart(request)
+  return restarts.request(request.app, request.is_fresh)
+end
 
 function methods.hook_skip(request)
   local hooks = host.skip_commit(request.app, request.text, request.index)
@@ -63,7 +84,9 @@ for name, method in pairs(methods) do
       return fail("not_found", '%s runs no app named "%s"', id, request.app)
     end
     local reply, err = method(request)
-    if reply then reply.node = id end
+    if reply then
+      reply.node = id
+    end
     return reply, err
   end)
 end

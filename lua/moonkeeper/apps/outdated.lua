@@ -6,18 +6,25 @@ local load_problem = require "moonkeeper.apps.load_problem"
 local outdated = { API = 1, REASON = "it was deployed under release 0.4" }
 
 --- Returns true if a bundle or saved copy has a user's source code from release 0.4.
-function outdated.has_source(stored) return not stored.api and not stored.path:find "^bundled:" end
+function outdated.has_source(stored)
+  return not stored.api and not stored.path:find "^bundled:"
+end
 
 --- Returns true if the error of a bundle shows that its settings are those of release 0.4.
-function outdated.has_settings(stored, failure) return not stored.api and failure:find "^config: " ~= nil end
+function outdated.has_settings(stored, failure)
+  return not stored.api and failure:find "^config: " ~= nil
+end
 
 --- Returns the cause and the remedy of the health problem, given a version record and why it cannot run.
 function outdated.describe(name, version, failure)
   local is_bundled = failure ~= outdated.REASON
   return load_problem.format_cause(load_problem.OUTDATED, name, version.version, failure),
-    ("Adapt its %s (moonkeeper apps show %s) to the release notes, and run moonkeeper apps deploy %s %s")
-      :format(is_bundled and "settings" or "source", name, name,
-        is_bundled and version.origin .. " --config FILE" or "SOURCE")
+    ("Adapt its %s (moonkeeper apps show %s) to the release notes, and run moonkeeper apps deploy %s %s"):format(
+      is_bundled and "settings" or "source",
+      name,
+      name,
+      is_bundled and version.origin .. " --config FILE" or "SOURCE"
+    )
 end
 
 return outdated

@@ -24,7 +24,9 @@ local INCARNATION = ("%016x"):format(math.random(0))
 local Participant = {}
 Participant.__index = Participant
 
-function Participant.new(instance) return setmetatable({ instance = instance, trial = {} }, Participant) end
+function Participant.new(instance)
+  return setmetatable({ instance = instance, trial = {} }, Participant)
+end
 
 -- Proposes a rollout command. Returns true if the command was applied.
 function Participant:send(rollout, command, args)
@@ -42,7 +44,9 @@ end
 local function plan_order()
   local order, status = core.array {}, core.status()
   for _, peer in ipairs(status.peers) do
-    if peer.online and peer.id ~= status.leader_id then order[#order + 1] = peer.id end
+    if peer.online and peer.id ~= status.leader_id then
+      order[#order + 1] = peer.id
+    end
   end
   order[#order + 1] = status.leader_id
   return order
@@ -50,7 +54,9 @@ end
 
 local function find_self(rollout)
   for _, node in ipairs(rollout.nodes) do
-    if node.id == NODE then return node end
+    if node.id == NODE then
+      return node
+    end
   end
   return {}
 end
@@ -59,7 +65,9 @@ function Participant:request_turn(rollout, node)
   if rollout.phase == "planning" then
     self:send_once(rollout, "plan", { nodes = plan_order() })
   elseif not host.state().deployed_apps then
-    if node.state == "pending" then self:send_once(rollout, "decline", { node = NODE }) end
+    if node.state == "pending" then
+      self:send_once(rollout, "decline", { node = NODE })
+    end
   elseif rollout.turn == true or rollout.turn == NODE then
     self:send_once(rollout, "claim", { node = NODE, incarnation = INCARNATION })
   end
@@ -70,7 +78,9 @@ end
 function Participant:report(rollout, state)
   local trial, interval_ms = self.trial, rollout.timeout_ms // REPORTS_PER_TIMEOUT
   if state ~= trial.reported_state or core.now_ms() >= trial.reported_ms + interval_ms then
-    if not self:send(rollout, "report", { node = NODE, state = state }) then return loop.RETRY_MS end
+    if not self:send(rollout, "report", { node = NODE, state = state }) then
+      return loop.RETRY_MS
+    end
     trial.reported_state, trial.reported_ms = state, core.now_ms()
   end
   return math.max(1, trial.reported_ms + interval_ms - core.now_ms())
@@ -80,12 +90,20 @@ end
 -- because its previous version may not have been running yet.
 function Participant:survey_work(app)
   local rollout, running, is_first = app.rollout, self.instance:app(), true
-  if rollout.trial_ms == 0 then return nil end
-  for _, node in ipairs(rollout.nodes) do
-    if node.incarnation and node.id ~= NODE then is_first = false end
+  if rollout.trial_ms == 0 then
+    return nil
   end
-  local previous = running and running.state == "running" and roster.fetch(self.instance.name, is_first)
-  if not previous and not is_first and app.current then return nil end
+  for _, node in ipairs(rollout.nodes) do
+    if node.incarnation and node.id ~= NODE then
+      is_first = false
+    end
+  end
+  local previous = running
+    and running.state == "running"
+    and roster.fetch(self.instance.name, is_first)
+  if not previous and not is_first and app.current then
+    return nil
+  end
   return { id = rollout.id, version = rollout.version, previous = app.current and previous or {} }
 end
 
@@ -94,9 +112,15 @@ end
 function Participant:switch(app)
   local trial = self.trial
   local heartbeats = core.spawn_work(function()
-    while self.trial == trial do core.sleep(self:report(app.rollout, "loading")) end
+    while self.trial == trial do
+      core.sleep(self:report(app.rollout, "loading"))
+    end
   end)
-  local _ <close> = setmetatable({}, { __close = function() heartbeats:cancel() end })
+  local _ <close> = setmetatable({}, {
+    __close = function()
+      heartbeats:cancel()
+    end,
+  })
   trial.work = self:survey_work(app)
   local loaded, failure = self.instance:load_candidate(app.candidate)
   trial.loaded_ms, trial.failure = loaded and core.now_ms() or nil, failure
@@ -104,10 +128,16 @@ end
 
 -- Returns the reason why the candidate version has failed its trial on this node, or nil.
 function Participant:find_failure(node)
-  if node.incarnation ~= INCARNATION then return "the node crashed or was restarted during the trial" end
-  if not self.trial.loaded_ms then return nil end
+  if node.incarnation ~= INCARNATION then
+    return "the node crashed or was restarted during the trial"
+  end
+  if not self.trial.loaded_ms then
+    return nil
+  end
   local app = self.instance:app()
-  if not app then return "the app was stopped during the trial" end
+  if not app then
+    return "the app was stopped during the trial"
+  end
   return app.last_error or app.failure
 end
 
@@ -120,19 +150,27 @@ end
 
 -- A hook that is slow, or that waits for a slow one, could otherwise fail only after the trial.
 function Participant:find_hook_delay(rollout, loaded_ms)
-  if rollout.trial_ms == 0 or core.now_ms() >= loaded_ms + HOOKS_MAX_MS then return nil end
+  if rollout.trial_ms == 0 or core.now_ms() >= loaded_ms + HOOKS_MAX_MS then
+    return nil
+  end
   local app = self.instance:app()
-  if app and app.has_untried_hooks then return "its hooks have not yet handled the present state" end
+  if app and app.has_untried_hooks then
+    return "its hooks have not yet handled the present state"
+  end
 end
 
 -- Returns true if a node is online but has not switched. After the trial period, it can switch only once the
 -- rollout has ended, so a wait for its work would never end.
 local function has_missed_rollout(rollout, id)
   for _, node in ipairs(rollout.nodes) do
-    if node.id == id and node.incarnation then return false end
+    if node.id == id and node.incarnation then
+      return false
+    end
   end
   for _, member in ipairs(core.members()) do
-    if member.id == id then return member.online end
+    if member.id == id then
+      return member.online
+    end
   end
   return false
 end
@@ -150,11 +188,15 @@ end
 -- The time limit of the calls leaves room for the next heartbeat.
 function Participant:consult_app(rollout)
   local trial, work, timeout_ms = self.trial, self.trial.work, math.max(1, rollout.timeout_ms // 6)
-  if not trial.loaded_ms or trial.reported_state == "confirmed" or trial.failure then return end
+  if not trial.loaded_ms or trial.reported_state == "confirmed" or trial.failure then
+    return
+  end
   -- The trial period counts from the time at which the added work may start.
   local has_begun = rollout.phase == "trial" or rollout.phase == "confirming"
   local conflict = has_begun and rollout.trial_ms > 0 and find_conflict(self.instance.name)
-  if conflict then trial.waited_ms = core.now_ms() end
+  if conflict then
+    trial.waited_ms = core.now_ms()
+  end
   local is_extended = trial.waited_ms and core.now_ms() < trial.waited_ms + rollout.trial_ms
   local delay
   if work then
@@ -163,13 +205,16 @@ function Participant:consult_app(rollout)
     work.ended_ms = is_confirming and (work.ended_ms or core.now_ms()) or nil
     trial.failure, delay = roster.judge(self.instance.name, work, timeout_ms)
   end
-  if rollout.phase ~= "confirming" then return end
+  if rollout.phase ~= "confirming" then
+    return
+  end
   if conflict then
     delay = not has_missed_rollout(rollout, conflict.node) and conflict.reason or nil
   elseif is_extended then
     delay = "the added work has not run for the trial period yet"
   end
-  delay = delay or self:find_hook_delay(rollout, trial.loaded_ms)
+  delay = delay
+    or self:find_hook_delay(rollout, trial.loaded_ms)
     or ask_for_delay(self.instance.name, timeout_ms)
   if delay and delay ~= trial.delay then
     core.log("info", "extending the trial", { name = self.instance.name, reason = delay })
@@ -190,8 +235,12 @@ function Participant:report_progress(rollout)
   if app and app.has_unsaved_hooks and loaded_ms and core.now_ms() < loaded_ms + SAVE_MAX_MS then
     soak_ms = math.max(soak_ms, SAVE_POLL_MS)
   end
-  if soak_ms > 0 then return math.min(soak_ms, self:report(rollout, "loading")) end
-  if self.trial.delay then return math.min(loop.RETRY_MS, self:report(rollout, "running")) end
+  if soak_ms > 0 then
+    return math.min(soak_ms, self:report(rollout, "loading"))
+  end
+  if self.trial.delay then
+    return math.min(loop.RETRY_MS, self:report(rollout, "running"))
+  end
   local delay_ms = self:report(rollout, rollout.phase == "confirming" and "confirmed" or "running")
   return self.trial.work and math.min(delay_ms, JUDGE_MS) or delay_ms
 end
@@ -208,8 +257,12 @@ end
 --- run on the leader.
 function Participant:keep_turn(rollout)
   local node = find_self(rollout)
-  if not node.incarnation then return self:request_turn(rollout, node) end
-  if node.incarnation == INCARNATION then self:report(rollout, self:enter_trial(rollout).reported_state) end
+  if not node.incarnation then
+    return self:request_turn(rollout, node)
+  end
+  if node.incarnation == INCARNATION then
+    self:report(rollout, self:enter_trial(rollout).reported_state)
+  end
 end
 
 --- Performs one step of a rollout.
@@ -223,11 +276,17 @@ function Participant:step(app)
     return loop.RETRY_MS
   end
   local trial = self:enter_trial(rollout)
-  if node.incarnation == INCARNATION and not trial.loaded_ms and not trial.failure then self:switch(app) end
+  if node.incarnation == INCARNATION and not trial.loaded_ms and not trial.failure then
+    self:switch(app)
+  end
   self:consult_app(rollout)
-  if self.trial ~= trial then return 0 end -- keep_turn() has entered a later rollout.
+  if self.trial ~= trial then
+    return 0
+  end -- keep_turn() has entered a later rollout.
   trial.failure = trial.failure or self:find_failure(node)
-  if trial.failure then return self:reject(app) end
+  if trial.failure then
+    return self:reject(app)
+  end
   return self:report_progress(rollout)
 end
 

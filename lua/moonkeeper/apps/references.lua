@@ -7,10 +7,19 @@
 local names = require "moonkeeper.names"
 
 local FIELDS = {
-  from_file = "string", from_env = "string", default = true, type = { "string", "number", "boolean" },
+  from_file = "string",
+  from_env = "string",
+  default = true,
+  type = { "string", "number", "boolean" },
 }
 local BOOLEANS = { ["true"] = true, ["false"] = false }
-local CONVERTERS = { string = tostring, number = tonumber, boolean = function(s) return BOOLEANS[s] end }
+local CONVERTERS = {
+  string = tostring,
+  number = tonumber,
+  boolean = function(s)
+    return BOOLEANS[s]
+  end,
+}
 local PROGRAM_SETTINGS = { argv = true, env = true, cwd = true }
 
 local references = {}
@@ -18,12 +27,18 @@ local references = {}
 local sources = {} -- by app name, the source of each string that this node has resolved
 local latest_texts = {} -- by app name, the text of each source at the last resolution, or false if missing
 
-local function raise(path, format, ...) error(("%s: " .. format):format(path, ...), 0) end
+local function raise(path, format, ...)
+  error(("%s: " .. format):format(path, ...), 0)
+end
 
 local function check_reference(reference, path)
   local err = names.option_error(reference, FIELDS)
-  if err then raise(path, "%s", err) end
-  if reference.from_file and reference.from_env then raise(path, "use either from_file or from_env") end
+  if err then
+    raise(path, "%s", err)
+  end
+  if reference.from_file and reference.from_env then
+    raise(path, "use either from_file or from_env")
+  end
   if reference.from_file and not reference.from_file:find "^/" then
     raise(path, "from_file must be an absolute path")
   end
@@ -53,9 +68,13 @@ end
 
 -- Returns the referenced text, or nil if the file or environment variable does not exist.
 local function read_text(reference, path, read_file)
-  if reference.from_env then return os.getenv(reference.from_env) end
+  if reference.from_env then
+    return os.getenv(reference.from_env)
+  end
   local text, err = read_file(reference.from_file)
-  if not text and err.code ~= "not_found" then raise(path, "cannot read %s", err.message) end
+  if not text and err.code ~= "not_found" then
+    raise(path, "cannot read %s", err.message)
+  end
   return text and text:gsub("\r?\n$", "")
 end
 
@@ -64,25 +83,35 @@ local function find_restricted_job(config, keys)
   local job = config
   for i, key in ipairs(keys) do
     local is_restricted = job.nodes or job.labels or job.label
-    if is_restricted and PROGRAM_SETTINGS[key] then return job, table.move(keys, 1, i - 1, 1, {}) end
+    if is_restricted and PROGRAM_SETTINGS[key] then
+      return job, table.move(keys, 1, i - 1, 1, {})
+    end
     job = job[key]
   end
 end
 
-local function as_table(value) return type(value) == "table" and value or {} end
+local function as_table(value)
+  return type(value) == "table" and value or {}
+end
 
 -- Applies the placement rules to settings that have not been validated yet. A node has the labels of the
 -- cluster and those in the app's setting `nodes`.
 local function may_run(job, config, node)
   local own = as_table(as_table(config.nodes)[node.id])
-  if own.slots == 0 then return false end
+  if own.slots == 0 then
+    return false
+  end
   local configured = as_table(own.labels)
   local function has(label)
     return names.is_one_of(label, as_table(node.labels)) or names.is_one_of(label, configured)
   end
-  if job.nodes and not names.is_one_of(node.id, as_table(job.nodes)) then return false end
+  if job.nodes and not names.is_one_of(node.id, as_table(job.nodes)) then
+    return false
+  end
   for _, label in ipairs(as_table(job.labels)) do
-    if not has(label) then return false end
+    if not has(label) then
+      return false
+    end
   end
   return not job.label or has(job.label)
 end
@@ -106,24 +135,35 @@ end
 ---@return table config
 ---@return string? secrets The settings that were read, such as "<config.token>", or nil if there are none.
 function references.resolve(config, read_file, describe_node, app)
-  if app then sources[app] = sources[app] or {} end
+  if app then
+    sources[app] = sources[app] or {}
+  end
   local paths, missing, jobs, texts, resolved = {}, {}, {}, {}, {}
   replace(config, "config", function(reference, path, keys)
     local source = describe_source(reference)
     local text = read_text(reference, path, read_file)
     texts[source] = text or false
-    if app then resolved[path] = { keys = { table.unpack(keys) } } end
+    if app then
+      resolved[path] = { keys = { table.unpack(keys) } }
+    end
     if not text and reference.default == nil then
       local job, job_keys = find_restricted_job(config, keys)
-      local entry = { keys = job_keys, message = ("%s: the %s does not exist"):format(path, source) }
-      if not job then error(entry.message, 0) end
+      local entry =
+        { keys = job_keys, message = ("%s: the %s does not exist"):format(path, source) }
+      if not job then
+        error(entry.message, 0)
+      end
       missing[#missing + 1], jobs[entry] = entry, job
       paths[#paths + 1] = "<" .. path .. ">" -- All nodes must agree on whether the app has secrets.
       return ""
     end
-    if not text then return reference.default end
+    if not text then
+      return reference.default
+    end
     local value = CONVERTERS[reference.type or "string"](text)
-    if value == nil then raise(path, "the %s does not contain a %s", source, reference.type) end
+    if value == nil then
+      raise(path, "the %s does not contain a %s", source, reference.type)
+    end
     if app and type(value) == "string" and value ~= "" then
       sources[app][value], resolved[path].source = source, source
     end
@@ -131,14 +171,20 @@ function references.resolve(config, read_file, describe_node, app)
     return value
   end)
   -- Placement is examined last, because it can contain references too.
-  table.sort(missing, function(a, b) return a.message < b.message end)
+  table.sort(missing, function(a, b)
+    return a.message < b.message
+  end)
   local node = missing[1] and describe_node and describe_node()
   for _, entry in ipairs(missing) do
-    if node and may_run(jobs[entry], config, node) then error(entry.message, 0) end
+    if node and may_run(jobs[entry], config, node) then
+      error(entry.message, 0)
+    end
   end
   config[names.MISSING_SETTING] = missing[1] and missing
   config[names.RESOLVED_SETTING] = next(resolved) and resolved
-  if app then latest_texts[app] = texts end
+  if app then
+    latest_texts[app] = texts
+  end
   table.sort(paths)
   return config, paths[1] and table.concat(paths, ", ")
 end
@@ -147,7 +193,9 @@ end
 function references.find_changed(old_app, new_app)
   local changed, old = {}, latest_texts[old_app] or {}
   for source, text in pairs(latest_texts[new_app] or {}) do
-    if old[source] ~= nil and old[source] ~= text then changed[source] = true end
+    if old[source] ~= nil and old[source] ~= text then
+      changed[source] = true
+    end
   end
   return changed
 end
@@ -161,27 +209,39 @@ function references.mark_changed(config, changed)
 end
 
 --- Returns the strings that have come from references of the app, including those of earlier versions.
-function references.list_values(app) return names.sorted_keys(sources[app] or {}) end
+function references.list_values(app)
+  return names.sorted_keys(sources[app] or {})
+end
 
 --- Replaces each string that came from a reference of the app with a placeholder such as "<file /etc/token>",
 --- and returns the value. Tables are changed in place.
 function references.conceal(app, value)
   local source = sources[app] and sources[app][value]
-  if source then return "<" .. source .. ">" end
-  if type(value) ~= "table" then return value end
+  if source then
+    return "<" .. source .. ">"
+  end
+  if type(value) ~= "table" then
+    return value
+  end
   local secret_keys = {}
   for key, element in pairs(value) do
     value[key] = references.conceal(app, element)
-    if references.conceal(app, key) ~= key then secret_keys[#secret_keys + 1] = key end
+    if references.conceal(app, key) ~= key then
+      secret_keys[#secret_keys + 1] = key
+    end
   end
-  for _, key in ipairs(secret_keys) do value[references.conceal(app, key)], value[key] = value[key], nil end
+  for _, key in ipairs(secret_keys) do
+    value[references.conceal(app, key)], value[key] = value[key], nil
+  end
   return value
 end
 
 --- Like conceal(), for the strings within a message.
 function references.conceal_within(app, text)
   local secrets = names.sorted_keys(sources[app] or {})
-  table.sort(secrets, function(a, b) return #a > #b end) -- One secret can contain another.
+  table.sort(secrets, function(a, b)
+    return #a > #b
+  end) -- One secret can contain another.
   for _, secret in ipairs(secrets) do
     text = text:gsub(secret:gsub("%p", "%%%0"), "<secret>")
   end

@@ -13,23 +13,37 @@ local pending = {} -- { is_fresh, done, failure } by app name
 local function await_main_chunk(name)
   while true do
     local revision, app = host.state().revision, host.app(name)
-    if not app then return "it has been removed" end
-    if app.state == "failed" then return "it has failed after the switch: " .. app.failure end
-    if app.main_ended then return nil end
+    if not app then
+      return "it has been removed"
+    end
+    if app.state == "failed" then
+      return "it has failed after the switch: " .. app.failure
+    end
+    if app.main_ended then
+      return nil
+    end
     host.wait(revision)
   end
 end
 
 --- Waits for a restart. Returns { error }, in which `error` is nil after a success, or nil and an error.
 function restarts.request(name, is_fresh)
-  if pending[name] then return nil, core.error("conflict", "the app is already being restarted") end
+  if pending[name] then
+    return nil, core.error("conflict", "the app is already being restarted")
+  end
   local request = { is_fresh = is_fresh, done = task.event() }
   local is_finite = host.app(name).main_ended -- Some main chunks run for as long as their app.
   pending[name] = request
-  local _ <close> = setmetatable({}, { __close = function() pending[name] = nil end })
+  local _ <close> = setmetatable({}, {
+    __close = function()
+      pending[name] = nil
+    end,
+  })
   host.notify()
   request.done:wait()
-  if request.failure or not is_finite then return { error = request.failure } end
+  if request.failure or not is_finite then
+    return { error = request.failure }
+  end
   return { error = await_main_chunk(name) }
 end
 
@@ -37,9 +51,13 @@ end
 ---@param restart fun(is_fresh: boolean): boolean, string? Has the results of host.load().
 function restarts.serve(name, restart)
   local request = pending[name]
-  if not request or request.done.is_set then return end
+  if not request or request.done.is_set then
+    return
+  end
   local is_loaded, failure = restart(request.is_fresh)
-  if not is_loaded and not failure then return end -- The host is busy, and will wake the loop again.
+  if not is_loaded and not failure then
+    return
+  end -- The host is busy, and will wake the loop again.
   request.failure = failure
   request.done:set()
 end

@@ -19,8 +19,12 @@ local loaded, added = task.event(), task.event()
 
 local function list_pending()
   local list = core.array {}
-  for _, lease in pairs(pending) do list[#list + 1] = lease end
-  table.sort(list, function(a, b) return a.id < b.id end)
+  for _, lease in pairs(pending) do
+    list[#list + 1] = lease
+  end
+  table.sort(list, function(a, b)
+    return a.id < b.id
+  end)
   return list
 end
 
@@ -28,7 +32,9 @@ end
 
 local function load()
   local leases, err = kept_files.read(FILE, core.msgpack.decode)
-  if not leases then return err.code ~= "not_found" and error(err, 0) end
+  if not leases then
+    return err.code ~= "not_found" and error(err, 0)
+  end
   for _, lease in ipairs(leases) do
     lease.key = tostring(lease.key)
     pending[assert(math.tointeger(lease.id), "invalid lease ID")] = lease
@@ -38,10 +44,15 @@ end
 local function save()
   loaded:wait()
   local _, err = kept_files.write(FILE, core.msgpack.encode(list_pending()))
-  if err then core.log("warn", "cannot save the leases to revoke", { err = tostring(err) }) end
+  if err then
+    core.log("warn", "cannot save the leases to revoke", { err = tostring(err) })
+  end
   -- Once all leases are revoked, an outdated file does no harm.
-  host.set_problem("history_not_saved", "revocations",
-    err and next(pending) and "cannot save the leases to revoke: " .. tostring(err))
+  host.set_problem(
+    "history_not_saved",
+    "revocations",
+    err and next(pending) and "cannot save the leases to revoke: " .. tostring(err)
+  )
 end
 
 local is_dirty = false
@@ -55,7 +66,9 @@ end
 
 local function on_submitted(ev)
   if ev.payload.is_save then
-    if not is_dirty then return end
+    if not is_dirty then
+      return
+    end
     is_dirty = false
     return task.with_timeout(SAVE_MS, save)
   end
@@ -69,12 +82,19 @@ end
 -- A client can choose the ID of a lease that has ended, so the key must still belong to the lease. This
 -- assumes that the lease does not end and get granted again between the two requests.
 local function revoke(lease)
-  if lease.start_key and not core.request("propose", "kv", "delete", { key = lease.start_key }, {}) then
+  if
+    lease.start_key and not core.request("propose", "kv", "delete", { key = lease.start_key }, {})
+  then
     return
   end
   local item = core.request("query", "kv", "get", { key = lease.key }, {})
-  if not item then return end
-  if item.lease == lease.id and not core.request("propose", "kv", "lease_revoke", { id = lease.id }, {}) then
+  if not item then
+    return
+  end
+  if
+    item.lease == lease.id
+    and not core.request("propose", "kv", "lease_revoke", { id = lease.id }, {})
+  then
     return
   end
   pending[lease.id] = nil
@@ -83,7 +103,9 @@ end
 
 local function revoke_loop()
   local ok, err = pcall(load)
-  if not ok then core.log("warn", "cannot read the leases to revoke", { err = tostring(err) }) end
+  if not ok then
+    core.log("warn", "cannot read the leases to revoke", { err = tostring(err) })
+  end
   loaded:set()
   while not core.is_node_stopping() do
     added:clear()

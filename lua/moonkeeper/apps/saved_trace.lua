@@ -21,17 +21,23 @@ local current -- that journal, unless appending to it is unsafe: { number, after
 local next_save_ms = 0 -- earliest time that this rate allows
 local stopping, idle = task.event(), task.event()
 
-local function path_of(number, part) return ("%s/%010d.%04d"):format(DIR, number, part) end
+local function path_of(number, part)
+  return ("%s/%010d.%04d"):format(DIR, number, part)
+end
 
 local function list_files()
   local names, err = core.fs.list(DIR)
-  if err and err.code ~= "not_found" then error(err, 0) end
+  if err and err.code ~= "not_found" then
+    error(err, 0)
+  end
   return names or {}
 end
 
 local function delete_other_journals()
   for _, name in ipairs(list_files()) do
-    if tonumber(name:match "^%d*") ~= valid then assert(core.discard_file(DIR .. "/" .. name)) end
+    if tonumber(name:match "^%d*") ~= valid then
+      assert(core.discard_file(DIR .. "/" .. name))
+    end
   end
 end
 
@@ -54,11 +60,17 @@ local function load()
   local last
   for _, name in ipairs(list_files()) do
     local number = tonumber(name:match "^%d*")
-    if valid == 0 and name:find "^%d+%.0001$" then valid = number end
-    if number == valid then last = load_part(DIR .. "/" .. name, last) end
+    if valid == 0 and name:find "^%d+%.0001$" then
+      valid = number
+    end
+    if number == valid then
+      last = load_part(DIR .. "/" .. name, last)
+    end
   end
   local pending = last and assert(core.msgpack.decode(last)).pending or core.array {}
-  for _, record in ipairs(pending) do record[OUTCOME] = "unknown" end
+  for _, record in ipairs(pending) do
+    record[OUTCOME] = "unknown"
+  end
   host.restore_trace(core.msgpack.encode { records = pending, discarded = core.array {} })
 end
 
@@ -69,12 +81,16 @@ local function append(journal)
     assert(core.append_file(path_of(journal.number, journal.bytes // PART_BYTES + 1), frame))
     journal.after, journal.bytes = after, journal.bytes + #frame
     next_save_ms = math.max(next_save_ms, core.now_ms()) + #frame // BYTES_PER_MS
-    if not has_more then return end
+    if not has_more then
+      return
+    end
   end
 end
 
 local function save()
-  if current and current.bytes < current.bytes_max then return append(current) end
+  if current and current.bytes < current.bytes_max then
+    return append(current)
+  end
   delete_other_journals() -- An earlier attempt may have left a partial copy.
   current = { number = valid + 1, after = 0, bytes = 0 }
   append(current)
@@ -84,7 +100,9 @@ end
 
 core.spawn_work(function()
   local ok, err = pcall(load)
-  if not ok then core.log("warn", "cannot read the saved trace; replacing it", { err = tostring(err) }) end
+  if not ok then
+    core.log("warn", "cannot read the saved trace; replacing it", { err = tostring(err) })
+  end
   while true do
     idle:set()
     host.wait_trace()
@@ -93,7 +111,11 @@ core.spawn_work(function()
     local retry_ms = RETRY_MS
     repeat
       ok, err = pcall(save)
-      host.set_problem("history_not_saved", "trace", err and "cannot save the trace: " .. tostring(err))
+      host.set_problem(
+        "history_not_saved",
+        "trace",
+        err and "cannot save the trace: " .. tostring(err)
+      )
       if not ok then
         current = nil -- Its last page may be incomplete.
         pcall(delete_other_journals) -- A partial copy must not keep the disk full.

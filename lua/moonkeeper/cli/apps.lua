@@ -10,8 +10,12 @@ local tasks = require "moonkeeper.cli.apps.tasks"
 local versions = require "moonkeeper.cli.apps.versions"
 
 local NODE_FLAG = { "node", "ID", "member to contact (default: all members)" }
-local CONFIG_FLAG =
-  { "config", "FILE", "Lua file that returns the app's config (default: the current version's)", "c" }
+local CONFIG_FLAG = {
+  "config",
+  "FILE",
+  "Lua file that returns the app's config (default: the current version's)",
+  "c",
+}
 local TARGET_FLAG = { "node", "ID", "member on which the code runs (default: the leader)" }
 
 return {
@@ -19,7 +23,10 @@ return {
   about = "Manage the apps of the cluster. A deployed app is part of the replicated state, so every node "
     .. "runs it, including nodes that join later, and backups contain it.",
   {
-    name = "deploy", arguments = "NAME SOURCE", min = 2, run = deploy.deploy,
+    name = "deploy",
+    arguments = "NAME SOURCE",
+    min = 2,
+    run = deploy.deploy,
     summary = "store a new version and roll it out",
     synopsis = "apps deploy NAME FILE|DIRECTORY|bundled:NAME [OPTION...]",
     about = [[
@@ -42,25 +49,37 @@ Lua files; the main script is init.lua, main.lua or NAME.lua. In the configurati
     },
   },
   {
-    name = "lint", arguments = "NAME SOURCE", min = 2, run = deploy.lint, flags = { CONFIG_FLAG },
+    name = "lint",
+    arguments = "NAME SOURCE",
+    min = 2,
+    run = deploy.lint,
+    flags = { CONFIG_FLAG },
     summary = "check a version and its settings on this host",
     about = "Check an app as apps deploy does, but only with this program, so that a new release can check "
       .. "apps before an upgrade. References are read on this host. With --config, no node is contacted.",
   },
   {
-    name = "list", run = inventory.list,
+    name = "list",
+    run = inventory.list,
     summary = "show the version of each app on each node",
     about = "Show the version, hash and state of each app on each node, including the apps in the nodes' "
       .. "configuration files. The hash covers the source and the configuration.",
   },
   {
-    name = "history", arguments = "NAME", min = 1, run = versions.history,
+    name = "history",
+    arguments = "NAME",
+    min = 1,
+    run = versions.history,
     summary = "list the stored versions of an app",
     about = "List the stored versions of an app, oldest first, and the reasons why versions failed. The "
       .. "cluster keeps ten versions. Use -o json to include tracebacks.",
   },
   {
-    name = "show", arguments = "NAME [VERSION]", min = 1, max = 2, run = versions.show,
+    name = "show",
+    arguments = "NAME [VERSION]",
+    min = 1,
+    max = 2,
+    run = versions.show,
     summary = "print the source and configuration of a version",
     flags = { { "file", "PATH", "print only this file, with line numbers" } },
     about = "Print the stored configuration and files of VERSION. The default is the current version or, if "
@@ -68,14 +87,21 @@ Lua files; the main script is init.lua, main.lua or NAME.lua. In the configurati
       .. "admin permission.",
   },
   {
-    name = "rollback", arguments = "NAME [VERSION]", min = 1, max = 2, run = versions.rollback,
+    name = "rollback",
+    arguments = "NAME [VERSION]",
+    min = 1,
+    max = 2,
+    run = versions.rollback,
     summary = "return to an earlier version",
     about = "Switch all nodes to VERSION at once, without a trial. The default is the version that the "
       .. "current one replaced; during a rollout, the default is to cancel the rollout. A rollback restores "
       .. "source and configuration, but not data or state machines. It also restores a removed app.",
   },
   {
-    name = "restart", arguments = "NAME", min = 1, run = restart,
+    name = "restart",
+    arguments = "NAME",
+    min = 1,
+    run = restart,
     summary = "restart an app on one node after another",
     about = "Give an app a new Lua state on each node, the leader last. Its work stops gracefully, and its "
       .. "local files and secrets are read again. If the app does not start, the remaining nodes "
@@ -84,7 +110,11 @@ Lua files; the main script is init.lua, main.lua or NAME.lua. In the configurati
   },
   (require "moonkeeper.cli.apps.reload"),
   {
-    name = "call", arguments = "NAME [COMMAND [ARGUMENT...]]", min = 1, max = 1024, run = call,
+    name = "call",
+    arguments = "NAME [COMMAND [ARGUMENT...]]",
+    min = 1,
+    max = 1024,
+    run = call,
     accepts_empty = true,
     summary = "list or run the commands of an app",
     about = "Run a command that the app has registered with mk.command, and print its result. The command is "
@@ -93,7 +123,12 @@ Lua files; the main script is init.lua, main.lua or NAME.lua. In the configurati
     flags = { TARGET_FLAG, { "all", false, "run the command on every node that has the app", "a" } },
   },
   {
-    name = "console", arguments = "NAME [CODE]", min = 1, max = 2, run = console, flags = { TARGET_FLAG },
+    name = "console",
+    arguments = "NAME [CODE]",
+    min = 1,
+    max = 2,
+    run = console,
+    flags = { TARGET_FLAG },
     summary = "evaluate Lua inside a running app",
     about = "Evaluate CODE, or each expression or statement from standard input, in the Lua state of an app. "
       .. "With CODE -, all of standard input is one chunk. The code can read the app's local variables by "
@@ -101,14 +136,20 @@ Lua files; the main script is init.lua, main.lua or NAME.lua. In the configurati
       .. "permission, and is audited.",
   },
   {
-    name = "remove", arguments = "NAME", min = 1, run = versions.remove,
+    name = "remove",
+    arguments = "NAME",
+    min = 1,
+    run = versions.remove,
     summary = "stop an app on all nodes",
     about = "Stop a deployed app on all nodes. Its data, state machines and subscriptions remain. The "
       .. "cluster keeps the versions of up to eight removed apps for apps rollback.",
     flags = { { "purge", false, "also delete the stored versions and the output files of jobs" } },
   },
   {
-    name = "tasks", arguments = "[NAME]", max = 1, run = tasks,
+    name = "tasks",
+    arguments = "[NAME]",
+    max = 1,
+    run = tasks,
     flags = { { "all", nil, "include internal tasks, such as lease renewals" }, NODE_FLAG },
     summary = "list tasks and timers with their tracebacks",
     about = "List the tasks and timers of the apps on all nodes. ORIGIN is the line that created a task, "
@@ -118,7 +159,10 @@ Lua files; the main script is init.lua, main.lua or NAME.lua. In the configurati
   (require "moonkeeper.cli.apps.hooks"),
   (require "moonkeeper.cli.apps.trace"),
   {
-    name = "logs", arguments = "[NAME]", max = 1, run = logs,
+    name = "logs",
+    arguments = "[NAME]",
+    max = 1,
+    run = logs,
     summary = "show recent output of scripts and their programs",
     about = "Show the recent output of apps and their child processes on all nodes, ordered by the nodes' "
       .. "clocks. Each node keeps 2 MiB in memory. With -o json, print one object per line. Requires the "
@@ -130,7 +174,11 @@ Lua files; the main script is init.lua, main.lua or NAME.lua. In the configurati
     },
   },
   {
-    name = "log-level", arguments = "[LEVEL]", max = 1, run = log_level, flags = { NODE_FLAG },
+    name = "log-level",
+    arguments = "[LEVEL]",
+    max = 1,
+    run = log_level,
+    flags = { NODE_FLAG },
     summary = "show or change the log level of running nodes",
     about = "Show the log level of each node, or set it to debug, info, warn, error or off. The level "
       .. "applies to the node and its apps until the node restarts. Requires the admin permission.",

@@ -82,11 +82,15 @@ fi]=]
 
 local TEMPLATES = { bash = BASH, zsh = ZSH }
 
-local function quote(text) return "'" .. text:gsub("'", [['\'']]) .. "'" end
+local function quote(text)
+  return "'" .. text:gsub("'", [['\'']]) .. "'"
+end
 
 local function join_names(list)
   local names = {}
-  for i, element in ipairs(list) do names[i] = element.name end
+  for i, element in ipairs(list) do
+    names[i] = element.name
+  end
   return table.concat(names, " ")
 end
 
@@ -97,15 +101,20 @@ local function join_flags(flags)
     all[i] = "--" .. flag.name
     if flag.value_name then
       table.insert(with_value, all[i])
-      if flag.letter then table.insert(with_value, "-" .. flag.letter) end
+      if flag.letter then
+        table.insert(with_value, "-" .. flag.letter)
+      end
     end
   end
   return table.concat(all, " "), table.concat(with_value, " ")
 end
 
 local function format_case(command, words_next, flags)
-  return ("'%s') words_next='%s' flags='%s' value_flags='%s' ;;")
-    :format(command, words_next, join_flags(flags))
+  return ("'%s') words_next='%s' flags='%s' value_flags='%s' ;;"):format(
+    command,
+    words_next,
+    join_flags(flags)
+  )
 end
 
 local function list_cases(subcommands)
@@ -114,10 +123,15 @@ local function list_cases(subcommands)
   for _, subcommand in ipairs(subcommands) do
     local command = "moonkeeper " .. subcommand.name
     local words_next = subcommand.keywords or join_names(subcommand.actions)
-    if subcommand.name == "help" then words_next = names .. " " .. join_names(cli.topics()) end
+    if subcommand.name == "help" then
+      words_next = names .. " " .. join_names(cli.topics())
+    end
     table.insert(cases, format_case(command, words_next, subcommand.flags))
     for _, action in ipairs(subcommand.actions) do
-      table.insert(cases, format_case(command .. " " .. action.name, action.keywords or "", action.flags))
+      table.insert(
+        cases,
+        format_case(command .. " " .. action.name, action.keywords or "", action.flags)
+      )
     end
   end
   return cases
@@ -141,6 +155,9 @@ local function run(args)
 end
 
 return {
-  synopsis = "completion bash|zsh", min = 1, run = run, keywords = cli.keywords(TEMPLATES),
+  synopsis = "completion bash|zsh",
+  min = 1,
+  run = run,
+  keywords = cli.keywords(TEMPLATES),
   about = 'Print a shell completion script:\n  eval "$(moonkeeper completion bash)"',
 }

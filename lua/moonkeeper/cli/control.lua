@@ -8,7 +8,9 @@ local control = {}
 --- is identified by its login name.
 function control.identify_user()
   local name = cli.request "whoami"
-  if name and name ~= "" then return name end
+  if name and name ~= "" then
+    return name
+  end
   local login = os.getenv "SUDO_USER" or os.getenv "USER"
   return login and login .. " (local)" or "a local administrator"
 end
@@ -26,9 +28,13 @@ function control.set(kind, name, record, if_version)
     -- An administrator must be able to stop work even if that work has exhausted the quota.
     args.reserve = true
     local reserved, reserve_err = cli.request_machine("propose", "kv", "set", args)
-    if reserved or reserve_err.code ~= "denied" then result, err = reserved, reserve_err end
+    if reserved or reserve_err.code ~= "denied" then
+      result, err = reserved, reserve_err
+    end
   end
-  if err and err.code == "conflict" then return nil end
+  if err and err.code == "conflict" then
+    return nil
+  end
   return cli.check(result, err).version
 end
 
@@ -43,9 +49,16 @@ end
 function control.try_list(kind, level)
   local records, prefix, after = {}, kind and keys.path(kind, "") or keys.PREFIX, nil
   repeat
-    local page, err = cli.request_machine("query", "kv", "list", { prefix = prefix, after = after },
-      { read = level })
-    if not page then return nil, err end
+    local page, err = cli.request_machine(
+      "query",
+      "kv",
+      "list",
+      { prefix = prefix, after = after },
+      { read = level }
+    )
+    if not page then
+      return nil, err
+    end
     for _, item in ipairs(cli.decode(page.items)) do
       records[item.key:sub(#prefix + 1)] = keys.read(item.value)
     end
@@ -55,7 +68,9 @@ function control.try_list(kind, level)
 end
 
 --- Like try_list(), but exits on failure.
-function control.list(kind, level) return cli.check(control.try_list(kind, level)) end
+function control.list(kind, level)
+  return cli.check(control.try_list(kind, level))
+end
 
 --- Waits until a command has been carried out. Returns the first result of check() that is not nil, or nil
 --- after timeout_ms. If the second result is true, work is stopping, and the time limit starts again, because
@@ -64,16 +79,24 @@ function control.wait(timeout_ms, poll_ms, check)
   local until_ms = cli.now_ms() + timeout_ms
   while true do
     local result, is_stopping = check()
-    if result ~= nil then return result end
-    if is_stopping then until_ms = cli.now_ms() + timeout_ms end
-    if cli.now_ms() >= until_ms then return nil end
+    if result ~= nil then
+      return result
+    end
+    if is_stopping then
+      until_ms = cli.now_ms() + timeout_ms
+    end
+    if cli.now_ms() >= until_ms then
+      return nil
+    end
     cli.sleep(poll_ms)
   end
 end
 
 --- Returns the operand NODE, which defaults to the node on this host. Any other contacted node is arbitrary.
 function control.read_node(operand)
-  if operand then return operand end
+  if operand then
+    return operand
+  end
   local id = cli.call("status").id
   return cli.local_socket() and id
     or cli.usage_error "NODE is required unless the command uses the local node's socket"
@@ -82,15 +105,25 @@ end
 --- Exits unless `id` is nil or a member.
 ---@param operation string Completes the sentence "cannot ... ID".
 function control.require_member(operation, id)
-  if not id then return end
+  if not id then
+    return
+  end
   local ids = {}
   for i, member in ipairs(cli.call("status").members) do
-    if member.id == id then return end
+    if member.id == id then
+      return
+    end
     ids[i] = member.id
   end
   table.sort(ids)
-  cli.fail("not_found", ("cannot %s %s: it is not a member; the members are %s")
-    :format(operation, id, table.concat(ids, ", ")))
+  cli.fail(
+    "not_found",
+    ("cannot %s %s: it is not a member; the members are %s"):format(
+      operation,
+      id,
+      table.concat(ids, ", ")
+    )
+  )
 end
 
 return control

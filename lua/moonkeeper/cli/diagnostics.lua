@@ -5,15 +5,23 @@ local mk = require "moonkeeper"
 local survey = require "moonkeeper.cli.survey"
 local track_changes = require "moonkeeper.history.changes"
 
-local function format_time(ms) return os.date("!%Y-%m-%dT%H:%M:%SZ", ms // 1000) end
+local function format_time(ms)
+  return os.date("!%Y-%m-%dT%H:%M:%SZ", ms // 1000)
+end
 
 -- Returns a member's reply. A failure is added to report.missing, because a partial report is still useful.
 local function ask(report, node, method)
   local reply, err = survey.ask(node, method)
-  if reply then return cli.decode(reply) end
-  if err and err.code == "denied" then cli.check(nil, err) end
+  if reply then
+    return cli.decode(reply)
+  end
+  if err and err.code == "denied" then
+    cli.check(nil, err)
+  end
   local reason = err and err.message or "no address"
-  if reason:find "^unknown method" then reason = "that node or the contacted one runs an older release" end
+  if reason:find "^unknown method" then
+    reason = "that node or the contacted one runs an older release"
+  end
   table.insert(report.missing, ("%s of %s: %s"):format(method, node.id, reason))
 end
 
@@ -21,9 +29,12 @@ local function describe_node(report, node)
   local result = ask(report, node, "diagnostics") or {}
   local samples = mk.array {}
   for line in (result.metrics or ""):gmatch "[^\n]+" do
-    if not line:find "^#" then samples[#samples + 1] = line end
+    if not line:find "^#" then
+      samples[#samples + 1] = line
+    end
   end
-  result.metrics, result.status, result.hooks = samples, cli.decode(node.status), ask(report, node, "hooks")
+  result.metrics, result.status, result.hooks =
+    samples, cli.decode(node.status), ask(report, node, "hooks")
   return result
 end
 
@@ -33,17 +44,25 @@ local function add_events(report, nodes)
   for _, node in ipairs(nodes) do
     local reply = node.status and ask(report, node, "events")
     for _, event in ipairs(reply and reply.events or {}) do
-      if is_new(event) then by_id[event.id] = event end
+      if is_new(event) then
+        by_id[event.id] = event
+      end
     end
   end
-  for _, event in pairs(by_id) do table.insert(report.events, event) end
+  for _, event in pairs(by_id) do
+    table.insert(report.events, event)
+  end
   table.sort(report.events, function(a, b)
-    if a.time_ms ~= b.time_ms then return a.time_ms < b.time_ms end
+    if a.time_ms ~= b.time_ms then
+      return a.time_ms < b.time_ms
+    end
     return a.id < b.id
   end)
   for _, event in ipairs(report.events) do
     event.at, event.id, event.merged_ids = format_time(event.time_ms), nil, nil
-    if event.kind == "node_crashed" then table.insert(report.crashes, event) end
+    if event.kind == "node_crashed" then
+      table.insert(report.crashes, event)
+    end
   end
 end
 
@@ -57,7 +76,9 @@ local function shorten_urls(fields)
       fields[key] = value:gsub('://([^%s"]+)', function(rest)
         local host = rest:gsub("^[^/]*@", ""):match "^[^/?#]*"
         -- With a later @, what looks like the host may be the start of a password that contains a slash.
-        if rest:find "/.*@" then host = "" end
+        if rest:find "/.*@" then
+          host = ""
+        end
         return host ~= rest and ("://%s/(omitted)"):format(host)
       end)
     end
@@ -65,8 +86,14 @@ local function shorten_urls(fields)
 end
 
 local function collect()
-  local report = { client_version = cli.version(), collected_at = format_time(cli.now_ms()),
-    crashes = mk.array {}, events = mk.array {}, missing = mk.array {}, nodes = {} }
+  local report = {
+    client_version = cli.version(),
+    collected_at = format_time(cli.now_ms()),
+    crashes = mk.array {},
+    events = mk.array {},
+    missing = mk.array {},
+    nodes = {},
+  }
   local nodes = survey.collect().nodes
   for _, node in ipairs(nodes) do
     if node.status then
@@ -82,14 +109,22 @@ end
 
 -- Returns JSON with one line per field or list element, so that the file can be reviewed and searched.
 local function format_json(value, indent)
-  if type(value) ~= "table" or next(value) == nil then return cli.to_json(value) end
+  if type(value) ~= "table" or next(value) == nil then
+    return cli.to_json(value)
+  end
   local lines, inner = {}, indent .. "  "
   if value[1] ~= nil then
-    for i, element in ipairs(value) do lines[i] = inner .. cli.to_json(element) end
+    for i, element in ipairs(value) do
+      lines[i] = inner .. cli.to_json(element)
+    end
     return ("[\n%s\n%s]"):format(table.concat(lines, ",\n"), indent)
   end
   for name, field in pairs(value) do
-    lines[#lines + 1] = ("%s%s: %s"):format(inner, cli.to_json(tostring(name)), format_json(field, inner))
+    lines[#lines + 1] = ("%s%s: %s"):format(
+      inner,
+      cli.to_json(tostring(name)),
+      format_json(field, inner)
+    )
   end
   table.sort(lines)
   return ("{\n%s\n%s}"):format(table.concat(lines, ",\n"), indent)
@@ -105,17 +140,24 @@ local function write_file(path, text)
 end
 
 local function run(args)
-  local path = args[1] or os.date("!moonkeeper-diagnostics-%Y%m%dT%H%M%SZ.json", cli.now_ms() // 1000)
+  local path = args[1]
+    or os.date("!moonkeeper-diagnostics-%Y%m%dT%H%M%SZ.json", cli.now_ms() // 1000)
   local report = collect()
-  for _, missing in ipairs(report.missing) do cli.note("incomplete: " .. missing) end
+  for _, missing in ipairs(report.missing) do
+    cli.note("incomplete: " .. missing)
+  end
   local text = format_json(report, "")
-  if path == "-" then return cli.printf("%s", text) end
+  if path == "-" then
+    return cli.printf("%s", text)
+  end
   write_file(path, text)
   cli.confirm({ file = path, missing = report.missing, changed = true }, "wrote %s", path)
 end
 
 return {
-  synopsis = "diagnostics [FILE]", max = 1, run = run,
+  synopsis = "diagnostics [FILE]",
+  max = 1,
+  run = run,
   about = "Write the versions, settings, status, events, metrics and latest crashes of all reachable nodes "
     .. "to a JSON file, or to standard output if FILE is -. The default is moonkeeper-diagnostics-TIME.json. "
     .. "Requires the admin permission, but no quorum. The file has no logs of apps, but its messages can "

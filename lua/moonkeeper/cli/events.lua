@@ -6,32 +6,56 @@ local track_changes = require "moonkeeper.history.changes"
 local POLL_MS = 500
 local STYLES = { warning = "warn", error = "bad", critical = "bad" }
 
-local function format_time(ms) return os.date("!%Y-%m-%dT%H:%M:%SZ", ms // 1000) end
+local function format_time(ms)
+  return os.date("!%Y-%m-%dT%H:%M:%SZ", ms // 1000)
+end
 
 local function print_event(event)
-  if cli.output == "json" then return cli.printf("%s", cli.to_json(event)) end
+  if cli.output == "json" then
+    return cli.printf("%s", cli.to_json(event))
+  end
   local repeated = event.count > 1
-    and (" (the latest of %d similar events since %s)"):format(event.count, format_time(event.first_ms))
-  local line = ("%s  %-8s  %-18s  %s%s"):format(format_time(event.time_ms), table.concat(event.nodes, ","),
-    event.kind, cli.escape(event.message), repeated or "")
-  if STYLES[event.severity] then cli.alert(STYLES[event.severity], "%s", line) else cli.printf("%s", line) end
+    and (" (the latest of %d similar events since %s)"):format(
+      event.count,
+      format_time(event.first_ms)
+    )
+  local line = ("%s  %-8s  %-18s  %s%s"):format(
+    format_time(event.time_ms),
+    table.concat(event.nodes, ","),
+    event.kind,
+    cli.escape(event.message),
+    repeated or ""
+  )
+  if STYLES[event.severity] then
+    cli.alert(STYLES[event.severity], "%s", line)
+  else
+    cli.printf("%s", line)
+  end
 end
 
 -- Prints the selected events that are new, have recurred or have a new cause.
 local function print_new(reader, events)
   for _, event in ipairs(events) do
     local is_selected = event.time_ms >= reader.since_ms and event.app == (reader.app or event.app)
-    if is_selected and reader.is_new(event) then print_event(event) end
+    if is_selected and reader.is_new(event) then
+      print_event(event)
+    end
   end
-  if not io.stdout:flush() then cli.exit(cli.EXIT_ERROR) end
+  if not io.stdout:flush() then
+    cli.exit(cli.EXIT_ERROR)
+  end
 end
 
 -- Fetches the event history and prints any new events. Returns an error or nil.
 local function poll(reader)
   local reply, err = cli.request("events", mk.null, reader.version)
-  if err then return err end
+  if err then
+    return err
+  end
   reader.node, reader.version = reply.node, reply.version
-  if reply.events then print_new(reader, cli.decode(reply.events)) end
+  if reply.events then
+    print_new(reader, cli.decode(reply.events))
+  end
 end
 
 local function follow(reader)
@@ -39,25 +63,37 @@ local function follow(reader)
   while true do
     cli.sleep(POLL_MS)
     local err = poll(reader)
-    if err and err.code == "denied" then cli.check(nil, err) end
-    if err and not was_failing then cli.note("cannot read events; retrying: " .. err.message) end
+    if err and err.code == "denied" then
+      cli.check(nil, err)
+    end
+    if err and not was_failing then
+      cli.note("cannot read events; retrying: " .. err.message)
+    end
     was_failing = err ~= nil
   end
 end
 
 local function run(_, flags)
-  local reader = { since_ms = cli.past_time_flag(flags, "since") or math.mininteger, app = flags.app,
-    is_new = track_changes() }
+  local reader = {
+    since_ms = cli.past_time_flag(flags, "since") or math.mininteger,
+    app = flags.app,
+    is_new = track_changes(),
+  }
   cli.check(nil, poll(reader))
   local status = cli.request("status", reader.node)
   if status and status.leader == "" then
-    cli.note(("%s has no leader, so recent events of other nodes may be missing"):format(reader.node))
+    cli.note(
+      ("%s has no leader, so recent events of other nodes may be missing"):format(reader.node)
+    )
   end
-  if flags.follow then follow(reader) end
+  if flags.follow then
+    follow(reader)
+  end
 end
 
 return {
-  synopsis = "events [--since TIME] [--app NAME] [-f]", run = run,
+  synopsis = "events [--since TIME] [--app NAME] [-f]",
+  run = run,
   about = "Show the recent events of the cluster, oldest first: leader changes and their causes, singleton "
     .. "moves, failed or skipped runs, deployments, and changes of membership and health. Each node keeps a "
     .. "copy, so this command does not need a quorum. With -o json, print one object per line.",

@@ -23,12 +23,16 @@ end
 
 function print(...) -- luacheck: ignore 121
   local words = table.pack(...)
-  for i = 1, words.n do words[i] = tostring(words[i]) end
+  for i = 1, words.n do
+    words[i] = tostring(words[i])
+  end
   io.write(table.concat(words, "\t"), "\n"):flush()
 end
 
 -- Prints a formatted line to stdout.
-function cli.printf(format, ...) io.write(format:format(...), "\n") end
+function cli.printf(format, ...)
+  io.write(format:format(...), "\n")
+end
 
 -- Prints a formatted line to stdout in the style "warn" or "bad".
 function cli.alert(style, format, ...)
@@ -45,30 +49,46 @@ end
 -- Prints a list in the --output format. to_row(item) returns the table cells of an item. The simple format
 -- consists of the first column.
 function cli.print_list(items, columns, to_row)
-  if cli.output == "json" then return cli.print(items) end
+  if cli.output == "json" then
+    return cli.print(items)
+  end
   local rows = {}
-  for i, item in ipairs(items) do rows[i] = to_row(item) end
-  if cli.output == "table" then return cli.table(columns, rows) end
-  for _, row in ipairs(rows) do io.write(row[1], "\n") end
+  for i, item in ipairs(items) do
+    rows[i] = to_row(item)
+  end
+  if cli.output == "table" then
+    return cli.table(columns, rows)
+  end
+  for _, row in ipairs(rows) do
+    io.write(row[1], "\n")
+  end
 end
 
 -- Prints the outcome of a command that can change something: `record` for -o json, and otherwise the
 -- formatted line. record.changed is false if the requested state already held.
 function cli.confirm(record, format, ...)
   assert(type(record.changed) == "boolean")
-  if cli.output == "json" then cli.print(record) else cli.printf(format, ...) end
+  if cli.output == "json" then
+    cli.print(record)
+  else
+    cli.printf(format, ...)
+  end
 end
 
 -- Like confirm(), for a command that prints nothing with -o simple.
 function cli.confirm_quietly(...)
-  if cli.output ~= "simple" then cli.confirm(...) end
+  if cli.output ~= "simple" then
+    cli.confirm(...)
+  end
 end
 
 -- Returns the longest time that the work of the contacted node may take to stop. A request that stops work
 -- must wait for that much longer.
 function cli.fetch_grace_ms()
   local status, err = cli.request "status"
-  if err and err.code == "denied" then return 0 end
+  if err and err.code == "denied" then
+    return 0
+  end
   local grace_ms = cli.check(status, err).grace_ms
   if grace_ms > GRACE_NOTE_MS then
     cli.note(("running work may take up to %d s to stop"):format(grace_ms // 1000))
@@ -79,18 +99,26 @@ end
 -- Returns the key of the lock, singleton or run of leader-only work from which this process has inherited
 -- the token, or nil.
 function cli.inherited_fence_key(token)
-  if not token or os.getenv "MOONKEEPER_FENCE" ~= tostring(token) then return nil end
+  if not token or os.getenv "MOONKEEPER_FENCE" ~= tostring(token) then
+    return nil
+  end
   return os.getenv "MOONKEEPER_FENCE_KEY"
 end
 
 -- Returns "1 host" or "2 hosts".
-function cli.plural(count, noun) return ("%d %s%s"):format(count, noun, count == 1 and "" or "s") end
+function cli.plural(count, noun)
+  return ("%d %s%s"):format(count, noun, count == 1 and "" or "s")
+end
 
 -- Returns "1 minute", "24 hours" or "1 hour 30 minutes".
 function cli.format_minutes(minutes)
-  if minutes < 60 then return cli.plural(minutes, "minute") end
+  if minutes < 60 then
+    return cli.plural(minutes, "minute")
+  end
   local hours = cli.plural(minutes // 60, "hour")
-  if minutes % 60 == 0 then return hours end
+  if minutes % 60 == 0 then
+    return hours
+  end
   return hours .. " " .. cli.plural(minutes % 60, "minute")
 end
 
@@ -98,14 +126,18 @@ end
 function cli.find_named(list, name)
   local names = {}
   for i, element in ipairs(list) do
-    if element.name == name then return element end
+    if element.name == name then
+      return element
+    end
     names[i] = element.name
   end
   return nil, cli.nearest(name, names)
 end
 
 -- Reports an error and exits with the corresponding exit code. The hint is optional.
-function cli.fail(code, message, hint) cli.exit(cli.print_error(code, message, hint)) end
+function cli.fail(code, message, hint)
+  cli.exit(cli.print_error(code, message, hint))
+end
 
 -- Reports an invalid flag value as a usage error and exits.
 function cli.invalid_flag(flags, name, expected)
@@ -115,14 +147,21 @@ end
 -- Returns the value of an unsigned integer flag, or nil if the flag is absent.
 function cli.integer_flag(flags, name, expected)
   return flags[name]
-    and (cli.integer(flags[name]) or cli.invalid_flag(flags, name, expected or "a non-negative integer"))
+    and (
+      cli.integer(flags[name])
+      or cli.invalid_flag(flags, name, expected or "a non-negative integer")
+    )
 end
 
 -- Returns the Unix time in ms of a flag in one of cli.TIME_FORMATS, or nil if the flag is absent.
 function cli.past_time_flag(flags, name)
   local text = flags[name]
-  if not text then return nil end
-  if text:find "^%d+%-" then return cli.schedule("@daily", "UTC"):parse(text) end
+  if not text then
+    return nil
+  end
+  if text:find "^%d+%-" then
+    return cli.schedule("@daily", "UTC"):parse(text)
+  end
   local days = text:match "^(%d+)d$"
   local age_ms = text:find "%a$" and cli.duration(days and 24 * days .. "h" or text)
   return age_ms and cli.now_ms() - age_ms or cli.invalid_flag(flags, name, cli.TIME_FORMATS)
@@ -132,30 +171,40 @@ end
 
 -- Returns the result of a request, or reports its error and exits.
 function cli.check(result, err)
-  if err then cli.exit(cli.report(err)) end
+  if err then
+    cli.exit(cli.report(err))
+  end
   return result
 end
 
 -- Like check(), for a request that deletes something. Returns nil if there was nothing to delete.
 function cli.check_deletion(result, err)
-  if err and err.code == "not_found" then return nil end
+  if err and err.code == "not_found" then
+    return nil
+  end
   return cli.check(result, err)
 end
 
 -- Calls an RPC method and returns its result. Exits on failure.
-function cli.call(method, ...) return cli.check(cli.request(method, ...)) end
+function cli.call(method, ...)
+  return cli.check(cli.request(method, ...))
+end
 
 -- Sends a "query" or "propose" request to a state machine. Returns the result, or nil and an error.
 -- Every proposal carries a request ID, which makes retries safe.
 function cli.request_machine(method, machine, name, args, options)
   options = options or {}
   options.timeout_ms = options.timeout_ms or cli.timeout_ms()
-  if method == "propose" then options.idempotency_key = options.idempotency_key or cli.request_id() end
+  if method == "propose" then
+    options.idempotency_key = options.idempotency_key or cli.request_id()
+  end
   return cli.request(method, machine, name, args, options)
 end
 
 -- Like request_machine, but exits on failure.
-function cli.call_machine(...) return cli.check(cli.request_machine(...)) end
+function cli.call_machine(...)
+  return cli.check(cli.request_machine(...))
+end
 
 -- Reads a kv range at one revision and returns its pages. Exits on failure. All pages are read before any is
 -- printed, because the cursor could expire while a write to stdout is blocked.
@@ -171,15 +220,21 @@ end
 
 -- Parses the optional ARGS operand of propose and query.
 function cli.machine_args(argument)
-  if not argument then return nil end
+  if not argument then
+    return nil
+  end
   local args, message = cli.json(cli.read_argument(argument))
-  if message then cli.usage_error(([[ARGS: %s; for example '{"key":"a"}']]):format(message)) end
+  if message then
+    cli.usage_error(([[ARGS: %s; for example '{"key":"a"}']]):format(message))
+  end
   return args
 end
 
 -- ---- requests that return ordinary tables instead of views ---------------------------------------
 
-function cli.query(machine, name, args) return cli.decode(cli.call_machine("query", machine, name, args)) end
+function cli.query(machine, name, args)
+  return cli.decode(cli.call_machine("query", machine, name, args))
+end
 
 function cli.propose(machine, name, args)
   return cli.decode(cli.call_machine("propose", machine, name, args))
@@ -200,7 +255,9 @@ end
 -- Returns the keys of a table in the format of the `keywords` field of a definition.
 function cli.keywords(handlers)
   local names = {}
-  for name in pairs(handlers) do names[#names + 1] = name end
+  for name in pairs(handlers) do
+    names[#names + 1] = name
+  end
   table.sort(names)
   return table.concat(names, " ")
 end

@@ -7,20 +7,28 @@ local MINUTE_MS = 60000
 local function run(_, flags)
   local hosts = cli.integer(flags.hosts or "1", cli.MEMBERS_MAX) or 0
   local minutes = (cli.duration(flags["for"] or "24h") or 0) // MINUTE_MS
-  if hosts == 0 then cli.invalid_flag(flags, "hosts", "between 1 and " .. cli.MEMBERS_MAX) end
-  if minutes == 0 then cli.invalid_flag(flags, "for", "a duration of at least 1m, such as 90m or 24h") end
+  if hosts == 0 then
+    cli.invalid_flag(flags, "hosts", "between 1 and " .. cli.MEMBERS_MAX)
+  end
+  if minutes == 0 then
+    cli.invalid_flag(flags, "for", "a duration of at least 1m, such as 90m or 24h")
+  end
   local secret, hash = cli.new_join_secret()
   local text = token.format(secret, cli.call "members")
   local name = ("invited-%02x%02x%02x"):format(hash:byte(1, 3))
   cli.call("members_invite", name, cli.binary(hash), hosts, minutes, cli.timeout_ms())
   cli.confirm({ name = name, token = text, changed = true }, "moonkeeper join %s", text)
-  cli.note(("Run this command on the new host, then start its node. The token is valid for %s and expires "
-    .. "in %s. To revoke it: moonkeeper members remove %s")
-    :format(cli.plural(hosts, "host"), cli.format_minutes(minutes), name))
+  cli.note(
+    (
+      "Run this command on the new host, then start its node. The token is valid for %s and expires "
+      .. "in %s. To revoke it: moonkeeper members remove %s"
+    ):format(cli.plural(hosts, "host"), cli.format_minutes(minutes), name)
+  )
 end
 
 return {
-  synopsis = "invite [--hosts N] [--for TIME]", run = run,
+  synopsis = "invite [--hosts N] [--for TIME]",
+  run = run,
   about = "Create a join token and print the moonkeeper join command for the new host. The token is shown "
     .. "only once. Use moonkeeper members list to see invitations and members remove to revoke them.",
   flags = {

@@ -9,17 +9,24 @@ local TAIL_BYTES_MAX = 4096
 local logs = {}
 
 logs.ATTEMPT_FLAG = { "attempt", "N", "show this attempt instead of the latest" }
-logs.FOLLOW_FLAG = { "follow", false, "keep printing until the run or the selected attempt has ended", "f" }
+logs.FOLLOW_FLAG =
+  { "follow", false, "keep printing until the run or the selected attempt has ended", "f" }
 
 -- Returns { attempt, node, token }, or nil.
 local function find_attempt(run, number)
-  if run.attempt == number and run.node then return run end
+  if run.attempt == number and run.node then
+    return run
+  end
   for _, earlier in ipairs(run.earlier or {}) do
-    if earlier.attempt == number then return earlier end
+    if earlier.attempt == number then
+      return earlier
+    end
   end
 end
 
-local function is_finished(run) return run.state ~= "queued" and run.state ~= "running" end
+local function is_finished(run)
+  return run.state ~= "queued" and run.state ~= "running"
+end
 
 -- Prints one attempt. `offset` is the next byte to print, and `recent` the end of what has been printed.
 local Printer = {}
@@ -31,7 +38,9 @@ function Printer:note(format, ...)
 end
 
 function Printer:write(data)
-  if data == "" then return end
+  if data == "" then
+    return
+  end
   if cli.output == "json" then
     print(cli.to_json { attempt = self.attempt.attempt, node = self.attempt.node, data = data })
   else
@@ -43,8 +52,13 @@ end
 
 -- Prints what the node has now. Returns an error on failure.
 function Printer:fetch(run)
-  local request = { queue = self.queue.name, kind = run.kind, id = run.id, token = self.attempt.token or 0,
-    owner = self.queue.owner }
+  local request = {
+    queue = self.queue.name,
+    kind = run.kind,
+    id = run.id,
+    token = self.attempt.token or 0,
+    owner = self.queue.owner,
+  }
   local tries = 0
   while true do
     request.offset = self.offset
@@ -52,42 +66,71 @@ function Printer:fetch(run)
     err = err or reply.error
     if err then
       tries = tries + 1
-      if err.code ~= "busy" or tries == BUSY_TRIES then return err end
+      if err.code ~= "busy" or tries == BUSY_TRIES then
+        return err
+      end
       cli.sleep(BUSY_MS)
     else
-      if reply.offset > self.offset then self:note("%d bytes were not kept", reply.offset - self.offset) end
+      if reply.offset > self.offset then
+        self:note("%d bytes were not kept", reply.offset - self.offset)
+      end
       self.offset, tries = reply.offset, 0
-      if reply.data == "" then return nil end
+      if reply.data == "" then
+        return nil
+      end
       self:write(reply.data)
     end
   end
 end
 
 function Printer:describe(err)
-  return ("cannot read the output of attempt %d on %s: %s")
-    :format(self.attempt.attempt, self.attempt.node, err.message or err.code)
+  return ("cannot read the output of attempt %d on %s: %s"):format(
+    self.attempt.attempt,
+    self.attempt.node,
+    err.message or err.code
+  )
 end
 
 -- Returns the replicated tail of an attempt that has ended, or nil, and whether it is the whole output.
 function Printer:find_tail(run)
   local tail = run.output
-  if run.token ~= self.attempt.token or run.lost then return nil end
-  if not tail and run.state == "done" then return "", true end
-  if not tail or tail:find "^%(output not stored" then return nil end
-  if run.is_output_cut then return tail:sub(4), false end
+  if run.token ~= self.attempt.token or run.lost then
+    return nil
+  end
+  if not tail and run.state == "done" then
+    return "", true
+  end
+  if not tail or tail:find "^%(output not stored" then
+    return nil
+  end
+  if run.is_output_cut then
+    return tail:sub(4), false
+  end
   return tail, true
 end
 
 -- Prints the rest of an attempt that has ended. Returns an error if no source has it.
 function Printer:finish(run)
   local tail, is_whole = self:find_tail(run)
-  if is_whole then return self:write(tail:sub(self.offset + 1)) end
+  if is_whole then
+    return self:write(tail:sub(self.offset + 1))
+  end
   local err = self:fetch(run)
   local was_silent = not run.output and not run.lost and run.token == self.attempt.token
-  if err and err.code == "not_found" and was_silent then return nil end
-  if not tail then return err end
-  if not err and self.recent:sub(-#tail) == tail then return nil end
-  self:note("%s; the last %d bytes follow", err and self:describe(err) or "the end was not kept", #tail)
+  if err and err.code == "not_found" and was_silent then
+    return nil
+  end
+  if not tail then
+    return err
+  end
+  if not err and self.recent:sub(-#tail) == tail then
+    return nil
+  end
+  self:note(
+    "%s; the last %d bytes follow",
+    err and self:describe(err) or "the end was not kept",
+    #tail
+  )
   self:write(tail)
 end
 
@@ -97,9 +140,15 @@ function Printer:print(run, refresh)
   local last_err
   while run.state == "running" and run.token == self.attempt.token do
     local err = self:fetch(run)
-    if err and err.code == "not_found" then err = nil end -- The program has not printed anything yet.
-    if not refresh then return run, err end
-    if err and not last_err then self:note("%s; retrying", self:describe(err)) end
+    if err and err.code == "not_found" then
+      err = nil
+    end -- The program has not printed anything yet.
+    if not refresh then
+      return run, err
+    end
+    if err and not last_err then
+      self:note("%s; retrying", self:describe(err))
+    end
     run, last_err = refresh(), err
   end
   return run, self:finish(run)
@@ -107,34 +156,55 @@ end
 
 --- Implements the subcommand for an mk.Run of a moonkeeper.cli.queue.
 function logs.show(queue, run, flags)
-  local number = cli.integer_flag(flags, "attempt", "the number of an attempt") or math.max(1, run.attempt)
-  local refresh = flags.follow and function()
-    while true do -- A run can outlast an outage of the cluster.
-      cli.sleep(POLL_MS)
-      local latest, err = queue:request("query", "run", { kind = run.kind, id = run.id })
-      if latest or err.code == "not_found" or err.code == "denied" then return queue:check(latest, err) end
+  local number = cli.integer_flag(flags, "attempt", "the number of an attempt")
+    or math.max(1, run.attempt)
+  local refresh = flags.follow
+    and function()
+      while true do -- A run can outlast an outage of the cluster.
+        cli.sleep(POLL_MS)
+        local latest, err = queue:request("query", "run", { kind = run.kind, id = run.id })
+        if latest or err.code == "not_found" or err.code == "denied" then
+          return queue:check(latest, err)
+        end
+      end
     end
-  end
   local follows_run, printer = refresh and not flags.attempt, nil
   repeat
-    while refresh and run.attempt < number and not is_finished(run) do run = refresh() end
+    while refresh and run.attempt < number and not is_finished(run) do
+      run = refresh()
+    end
     local attempt = find_attempt(run, number)
-    if printer and run.attempt < number then return end
+    if printer and run.attempt < number then
+      return
+    end
     if run.attempt == 0 and not flags.attempt then
       return cli.note(("%s is %s and has no output"):format(run.id, run.state))
     elseif not attempt then
-      cli.fail("not_found", ("no record of attempt %d of %s, which is %s after %s")
-        :format(number, run.id, run.state, cli.plural(run.attempt, "attempt")))
+      cli.fail(
+        "not_found",
+        ("no record of attempt %d of %s, which is %s after %s"):format(
+          number,
+          run.id,
+          run.state,
+          cli.plural(run.attempt, "attempt")
+        )
+      )
     end
-    if printer then printer:note("attempt %d on %s", number, attempt.node) end
+    if printer then
+      printer:note("attempt %d on %s", number, attempt.node)
+    end
     printer = setmetatable({ queue = queue, attempt = attempt, offset = 0, recent = "" }, Printer)
     local err
     run, err = printer:print(run, refresh)
-    if err and not follows_run then cli.fail(err.code, printer:describe(err)) end
+    if err and not follows_run then
+      cli.fail(err.code, printer:describe(err))
+    end
     -- A claim that was returned without a start leaves its number to the next one.
     local recorded = find_attempt(run, number)
     if recorded and recorded.token == attempt.token then
-      if err then printer:note("%s", printer:describe(err)) end
+      if err then
+        printer:note("%s", printer:describe(err))
+      end
       number = number + 1
     end
   until not follows_run

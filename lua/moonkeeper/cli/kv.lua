@@ -6,25 +6,38 @@ local KEY_BYTES_MAX = 1024 -- enforced by the state machine
 local CELL_BYTES_MAX = 256
 local DELETE_BATCH_KEYS = 1000
 local FENCE_FLAG = {
-  "fence", "LOCK:TOKEN", "fail if LOCK has a newer holder; omit LOCK: for $MOONKEEPER_FENCE",
+  "fence",
+  "LOCK:TOKEN",
+  "fail if LOCK has a newer holder; omit LOCK: for $MOONKEEPER_FENCE",
 }
-local FORCE_FLAG = { "force", false, "allow a prefix that covers all keys, locks or protected keys" }
+local FORCE_FLAG =
+  { "force", false, "allow a prefix that covers all keys, locks or protected keys" }
 local REVISION_FLAG = { "revision", "N", "read the state as of this log index" }
 
 local function read_record(key, flags)
   local revision = cli.integer_flag(flags, "revision", "a log index")
-  if not revision then return cli.call_machine("query", "kv", "get", { key = key }, { read = flags.read }) end
+  if not revision then
+    return cli.call_machine("query", "kv", "get", { key = key }, { read = flags.read })
+  end
   return cli.read_range({ key = key, revision = revision }, flags.read)[1].items[1] or {}
 end
 
 local function get(args, flags)
   local record = read_record(args[1], flags)
-  if not record.version then cli.fail("not_found", ('key "%s" not found'):format(args[1])) end
-  if cli.output == "json" then return cli.print(record) end
+  if not record.version then
+    cli.fail("not_found", ('key "%s" not found'):format(args[1]))
+  end
+  if cli.output == "json" then
+    return cli.print(record)
+  end
   local value = record.value
-  if type(value) ~= "string" then return cli.print(value) end
+  if type(value) ~= "string" then
+    return cli.print(value)
+  end
   cli.write_data(value)
-  if cli.is_terminal and cli.output == "table" then io.write "\n" end
+  if cli.is_terminal and cli.output == "table" then
+    io.write "\n"
+  end
 end
 
 -- ---- set, delete ---------------------------------------------------------------------------------
@@ -32,24 +45,36 @@ end
 -- Returns the arguments and options of a command that changes a key. A lock's fencing token is passed as
 -- an argument, and a leadership token is passed as an option.
 local function prepare_change(key, flags)
-  if not flags.fence then return { key = key } end
+  if not flags.fence then
+    return { key = key }
+  end
   local token, lock = cli.parse_fence(flags.fence)
-  if lock then return { key = key, fence = { name = lock, token = token } } end
+  if lock then
+    return { key = key, fence = { name = lock, token = token } }
+  end
   return { key = key }, { fence = token, fence_key = cli.inherited_fence_key(token) }
 end
 
 local function has_value(key, value)
   local record = cli.query("kv", "get", { key = key })
-  if not record.version or (record.lease or 0) ~= 0 then return false end
-  if record.value == nil then return value == mk.null end
+  if not record.version or (record.lease or 0) ~= 0 then
+    return false
+  end
+  if record.value == nil then
+    return value == mk.null
+  end
   return cli.to_msgpack(record.value) == cli.to_msgpack(cli.decode(value))
 end
 
 local function read_value(argument, is_json)
   local text = cli.read_argument(argument)
-  if not is_json then return text end
+  if not is_json then
+    return text
+  end
   local value, message = cli.json(text)
-  if message then cli.usage_error("VALUE: " .. message) end
+  if message then
+    cli.usage_error("VALUE: " .. message)
+  end
   return value == nil and mk.null or value
 end
 
@@ -68,31 +93,49 @@ end
 local function fetch_protected_prefixes()
   local path = cli.binary "\4protected\0\1" -- st.protected, as encoded by src/machine/st_path.h
   local page, err = cli.request_machine("query", "kv", "mk.dump", { from = path })
-  if err and err.code == "denied" then return {} end
+  if err and err.code == "denied" then
+    return {}
+  end
   local entry = cli.check(page, err).entries[1]
-  if not entry or entry[1][1] ~= "protected" then return {} end
+  if not entry or entry[1][1] ~= "protected" then
+    return {}
+  end
   return cli.decode(entry[2])
 end
 
-local function starts_with(text, prefix) return text:sub(1, #prefix) == prefix end
+local function starts_with(text, prefix)
+  return text:sub(1, #prefix) == prefix
+end
 
 -- Returns true if a key with the prefix can be one of moonkeeper's own records. The rejected events of
 -- bundled:notify do not count, because it is the operator who deletes them.
 local function covers_own_records(prefix, protected_prefixes)
   for _, protected in ipairs(protected_prefixes) do
-    if starts_with(protected, prefix) then return true end
-    if starts_with(prefix, protected) and not starts_with(prefix, protected .. "dead/") then return true end
+    if starts_with(protected, prefix) then
+      return true
+    end
+    if starts_with(prefix, protected) and not starts_with(prefix, protected .. "dead/") then
+      return true
+    end
   end
   return cli.overlaps_reserved_keys(prefix) and not starts_with(prefix, "notify/dead/")
 end
 
 local function check_prefix(action, prefix)
   if prefix == "" then
-    cli.usage_error(("cannot %s an empty prefix: it covers all keys, including locks and operators' "
-      .. "orders. Name a prefix, or use --force"):format(action))
+    cli.usage_error(
+      (
+        "cannot %s an empty prefix: it covers all keys, including locks and operators' "
+        .. "orders. Name a prefix, or use --force"
+      ):format(action)
+    )
   elseif covers_own_records(prefix, fetch_protected_prefixes()) then
-    cli.usage_error(("cannot %s the prefix \"%s\": it covers moonkeeper's own records, so stopped work "
-      .. "could start or run twice. Name another prefix, or use --force"):format(action, prefix))
+    cli.usage_error(
+      (
+        'cannot %s the prefix "%s": it covers moonkeeper\'s own records, so stopped work '
+        .. "could start or run twice. Name another prefix, or use --force"
+      ):format(action, prefix)
+    )
   end
 end
 
@@ -103,7 +146,9 @@ local function delete_prefix(prefix)
   local batch, err
   repeat
     batch, err = cli.request_machine("propose", "kv", "delete_range", args)
-    if batch then deleted = deleted + #batch.deleted end
+    if batch then
+      deleted = deleted + #batch.deleted
+    end
   until err or not batch.more
   if deleted > 0 or not err then
     cli.confirm({ deleted = deleted, changed = deleted > 0 }, "%d deleted", deleted)
@@ -121,7 +166,9 @@ local function delete(args, flags)
   if flags.fence then
     cli.usage_error "deleting a prefix is not atomic, so --prefix cannot be used with --fence"
   end
-  if not flags.force then check_prefix("delete", args[1]) end
+  if not flags.force then
+    check_prefix("delete", args[1])
+  end
   delete_prefix(args[1])
 end
 
@@ -129,9 +176,14 @@ end
 
 -- Formats non-text values as JSON and truncates the result at a character boundary.
 local function to_cell(value)
-  local is_text = type(value) == "string" and value ~= "" and utf8.len(value) and not value:find "\0"
+  local is_text = type(value) == "string"
+    and value ~= ""
+    and utf8.len(value)
+    and not value:find "\0"
   local text = is_text and value or cli.to_json(value)
-  if #text <= CELL_BYTES_MAX then return text end
+  if #text <= CELL_BYTES_MAX then
+    return text
+  end
   return text:sub(1, utf8.offset(text, 0, CELL_BYTES_MAX + 1) - 1)
 end
 
@@ -139,15 +191,22 @@ end
 local function each_record(request, flags, visit)
   local pages = cli.read_range(request, flags.read)
   for _, page in ipairs(pages) do
-    for _, item in ipairs(page.items) do visit(item) end
+    for _, item in ipairs(page.items) do
+      visit(item)
+    end
   end
   return pages[#pages]
 end
 
 local function print_count(request, flags)
-  if request.limit then cli.usage_error "--count cannot be combined with --limit" end
+  if request.limit then
+    cli.usage_error "--count cannot be combined with --limit"
+  end
   request.count_only = true
-  cli.printf(cli.output == "json" and '{"count":%d}' or "%d", cli.read_range(request, flags.read)[1].count)
+  cli.printf(
+    cli.output == "json" and '{"count":%d}' or "%d",
+    cli.read_range(request, flags.read)[1].count
+  )
 end
 
 -- Encodes each record separately, because a listing can exceed the size limit for a single value.
@@ -156,13 +215,22 @@ local function print_json(request, flags)
   local page = each_record(request, flags, function(item)
     records[#records + 1], last = cli.to_json(item), item.key
   end)
-  io.write('{"index":', page.revision, ',"items":[', table.concat(records, ","), "]",
-    page.more and ',"next":' .. cli.to_json(last) or "", "}\n")
+  io.write(
+    '{"index":',
+    page.revision,
+    ',"items":[',
+    table.concat(records, ","),
+    "]",
+    page.more and ',"next":' .. cli.to_json(last) or "",
+    "}\n"
+  )
 end
 
 local function print_keys(request, flags)
   request.keys_only = true
-  each_record(request, flags, function(item) cli.write_data(item.key .. "\n") end)
+  each_record(request, flags, function(item)
+    cli.write_data(item.key .. "\n")
+  end)
 end
 
 local function print_records(request, flags)
@@ -175,10 +243,18 @@ end
 
 local function list(args, flags)
   local after = flags.after ~= "" and flags.after or nil
-  local request = { prefix = args[1] or "", limit = cli.integer_flag(flags, "limit"), after = after,
-    revision = cli.integer_flag(flags, "revision", "a log index") }
-  if request.limit == 0 then cli.invalid_flag(flags, "limit", "a positive integer") end
-  if after and #after > KEY_BYTES_MAX then cli.usage_error "--after exceeds the maximum key length" end
+  local request = {
+    prefix = args[1] or "",
+    limit = cli.integer_flag(flags, "limit"),
+    after = after,
+    revision = cli.integer_flag(flags, "revision", "a log index"),
+  }
+  if request.limit == 0 then
+    cli.invalid_flag(flags, "limit", "a positive integer")
+  end
+  if after and #after > KEY_BYTES_MAX then
+    cli.usage_error "--after exceeds the maximum key length"
+  end
   if flags.count then
     print_count(request, flags)
   elseif cli.output == "json" then
@@ -198,9 +274,13 @@ local function read_former_items(prefix, flags)
   if (revision == nil) == (flags.backup == nil) then
     cli.usage_error "expected either --revision or --backup"
   end
-  if flags.backup then return cli.read_backup(flags.backup, prefix) end
+  if flags.backup then
+    return cli.read_backup(flags.backup, prefix)
+  end
   each_record({ prefix = prefix, revision = revision }, {}, function(item)
-    if (item.lease or 0) == 0 then items[#items + 1] = item end
+    if (item.lease or 0) == 0 then
+      items[#items + 1] = item
+    end
   end)
   return items
 end
@@ -208,23 +288,37 @@ end
 -- Returns false if the key has been created in the meantime.
 local function create(item)
   local change = { key = item.key, value = item.value, if_version = 0 }
-  if change.value == nil then change.value = mk.null end
+  if change.value == nil then
+    change.value = mk.null
+  end
   local result, err = cli.request_machine("propose", "kv", "set", change)
-  if err and err.code == "conflict" then return false end
+  if err and err.code == "conflict" then
+    return false
+  end
   cli.check(result, err)
   return true
 end
 
 local function restore(args, flags)
   local prefix, exists, restored = args[1], {}, 0
-  if not flags.force then check_prefix("restore", prefix) end
-  local items = read_former_items(prefix, flags)
-  each_record({ prefix = prefix, keys_only = true }, {}, function(item) exists[item.key] = true end)
-  for _, item in ipairs(items) do
-    if not exists[item.key] and create(item) then restored = restored + 1 end
+  if not flags.force then
+    check_prefix("restore", prefix)
   end
-  cli.confirm({ restored = restored, existing = #items - restored, changed = restored > 0 },
-    "%d restored, %d already existed", restored, #items - restored)
+  local items = read_former_items(prefix, flags)
+  each_record({ prefix = prefix, keys_only = true }, {}, function(item)
+    exists[item.key] = true
+  end)
+  for _, item in ipairs(items) do
+    if not exists[item.key] and create(item) then
+      restored = restored + 1
+    end
+  end
+  cli.confirm(
+    { restored = restored, existing = #items - restored, changed = restored > 0 },
+    "%d restored, %d already existed",
+    restored,
+    #items - restored
+  )
 end
 
 -- ---- watch ---------------------------------------------------------------------------------------
@@ -233,7 +327,9 @@ end
 -- replies.
 local function print_changes(changes)
   local all = {}
-  for i, change in ipairs(changes) do all[i] = change end
+  for i, change in ipairs(changes) do
+    all[i] = change
+  end
   for i, change in ipairs(all) do
     local is_last = i == #all or all[i + 1].index ~= change.index
     cli.printf('%s,"last":%s}', cli.to_json(change):sub(1, -2), is_last)
@@ -243,12 +339,18 @@ end
 local function watch(args, flags)
   local from = cli.integer_flag(flags, "from-index", "a log index")
     or cli.call("barrier", cli.timeout_ms()) + 1
-  if from == 0 then cli.invalid_flag(flags, "from-index", "a log index") end
+  if from == 0 then
+    cli.invalid_flag(flags, "from-index", "a log index")
+  end
   while true do
     local reply = cli.call("changes", args[1] or "", from, cli.timeout_ms() // 2 + 1)
     if (reply.compacted or 0) > 0 then
-      cli.fail("not_found",
-        ("changes before revision %d have been compacted; read the keys again"):format(reply.compacted))
+      cli.fail(
+        "not_found",
+        ("changes before revision %d have been compacted; read the keys again"):format(
+          reply.compacted
+        )
+      )
     end
     print_changes(reply.changes)
     io.stdout:flush()
@@ -260,14 +362,22 @@ return {
   synopsis = "kv get|set|delete|list|watch|restore ...",
   about = "Access the built-in key-value store.",
   {
-    name = "get", arguments = "KEY", min = 1, run = get,
+    name = "get",
+    arguments = "KEY",
+    min = 1,
+    run = get,
     summary = "print a value",
     about = "Print the value of KEY. Text and binary values are printed verbatim, others as JSON. Exits with "
       .. "status 1 if the key does not exist.",
     flags = { REVISION_FLAG, cli.READ_FLAG },
   },
   {
-    name = "set", alias = "put", arguments = "KEY VALUE", min = 2, run = set, accepts_empty = true,
+    name = "set",
+    alias = "put",
+    arguments = "KEY VALUE",
+    min = 2,
+    run = set,
+    accepts_empty = true,
     summary = "write a value, optionally checking its version",
     about = "Set KEY to VALUE. If VALUE is -, read it from stdin. Exits with status 6 if the --if-version or "
       .. "--fence check fails.",
@@ -278,13 +388,22 @@ return {
     },
   },
   {
-    name = "delete", alias = "del", arguments = "KEY", min = 1, run = delete, accepts_empty = true,
+    name = "delete",
+    alias = "del",
+    arguments = "KEY",
+    min = 1,
+    run = delete,
+    accepts_empty = true,
     summary = "delete a key",
     about = "Delete KEY. A missing key is not an error. Exits with status 6 if the --fence check fails.",
     flags = { FENCE_FLAG, { "prefix", false, "delete all keys that start with KEY" }, FORCE_FLAG },
   },
   {
-    name = "list", arguments = "[PREFIX]", max = 1, run = list, accepts_empty = true,
+    name = "list",
+    arguments = "[PREFIX]",
+    max = 1,
+    run = list,
+    accepts_empty = true,
     summary = "list keys and values in order",
     about = "List keys that start with PREFIX, in order, with their values. The listing is a snapshot at "
       .. 'one revision. To continue a listing with --limit, pass the "next" and "index" fields of -o json '
@@ -298,7 +417,11 @@ return {
     },
   },
   {
-    name = "watch", arguments = "[PREFIX]", max = 1, run = watch, accepts_empty = true,
+    name = "watch",
+    arguments = "[PREFIX]",
+    max = 1,
+    run = watch,
+    accepts_empty = true,
     summary = "stream changes",
     about = "Stream changes to keys that start with PREFIX. Each change is a JSON line with the old record, "
       .. "the new record and the log index. The changes of a transaction share an index, and "
@@ -307,7 +430,11 @@ return {
     flags = { { "from-index", "INDEX", "log index to start from" } },
   },
   {
-    name = "restore", arguments = "PREFIX", min = 1, run = restore, accepts_empty = true,
+    name = "restore",
+    arguments = "PREFIX",
+    min = 1,
+    run = restore,
+    accepts_empty = true,
     summary = "restore deleted keys from the history or a backup",
     about = "Create the keys that start with PREFIX and existed at a revision or in a backup, but are "
       .. "missing now. Existing keys are not changed, and keys that had a lease are not restored. If the "

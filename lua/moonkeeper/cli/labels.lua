@@ -9,7 +9,9 @@ local LABELS_MAX, LABEL_BYTES_MAX = 256, 128
 local function labels_of(record)
   local labels = mk.array {}
   for _, label in ipairs(record and type(record.labels) == "table" and record.labels or {}) do
-    if type(label) == "string" then labels[#labels + 1] = label end
+    if type(label) == "string" then
+      labels[#labels + 1] = label
+    end
   end
   return labels
 end
@@ -27,22 +29,36 @@ local function list(_, flags)
       nodes[#nodes + 1] = { id = member.id, labels = labels_of(records[member.id .. "/labels"]) }
     end
   end
-  table.sort(nodes, function(a, b) return a.id < b.id end)
+  table.sort(nodes, function(a, b)
+    return a.id < b.id
+  end)
   print_nodes(nodes)
 end
 
 local function check_label(label)
-  if #label <= LABEL_BYTES_MAX and label:find "^%w[%w_.=/-]*$" then return end
-  cli.usage_error(('invalid label "%s": must be at most %d letters, digits and the characters _ . = / -, '
-    .. "starting with a letter or digit"):format(label, LABEL_BYTES_MAX))
+  if #label <= LABEL_BYTES_MAX and label:find "^%w[%w_.=/-]*$" then
+    return
+  end
+  cli.usage_error(
+    (
+      'invalid label "%s": must be at most %d letters, digits and the characters _ . = / -, '
+      .. "starting with a letter or digit"
+    ):format(label, LABEL_BYTES_MAX)
+  )
 end
 
 -- Returns the sorted labels that result from adding or removing `names`.
 local function apply(current, names, is_added)
   local set, labels = {}, mk.array {}
-  for _, label in ipairs(current) do set[label] = true end
-  for _, label in ipairs(names) do set[label] = is_added or nil end
-  for label in pairs(set) do labels[#labels + 1] = label end
+  for _, label in ipairs(current) do
+    set[label] = true
+  end
+  for _, label in ipairs(names) do
+    set[label] = is_added or nil
+  end
+  for label in pairs(set) do
+    labels[#labels + 1] = label
+  end
   if #labels > LABELS_MAX then
     cli.fail("too_large", ("cannot add the labels: a node can have at most %d"):format(LABELS_MAX))
   end
@@ -52,20 +68,30 @@ end
 
 local function change(args, is_added)
   local id, names = args[1], table.move(args, 2, #args, 1, {})
-  for _, label in ipairs(names) do check_label(label) end
-  local action = (is_added and "added the labels %s to %s" or "removed the labels %s from %s")
-    :format(table.concat(names, ", "), id)
+  for _, label in ipairs(names) do
+    check_label(label)
+  end
+  local action = (is_added and "added the labels %s to %s" or "removed the labels %s from %s"):format(
+    table.concat(names, ", "),
+    id
+  )
   local labels, changed
   repeat -- Another operator may change the labels at the same time.
     local record, version = control.get("node", id .. "/labels")
     -- A former member may have left its record behind.
-    if is_added or not record then control.require_member("label", id) end
+    if is_added or not record then
+      control.require_member("label", id)
+    end
     labels = apply(labels_of(record), names, is_added)
     changed = cli.to_json(labels) ~= cli.to_json(record and record.labels or mk.array {})
   until not changed
     or control.set("node", id .. "/labels", { labels = labels, action = action }, version or 0)
-  if cli.output == "json" then return cli.print { id = id, labels = labels, changed = changed } end
-  if not changed then cli.note(("the labels of %s are unchanged"):format(id)) end
+  if cli.output == "json" then
+    return cli.print { id = id, labels = labels, changed = changed }
+  end
+  if not changed then
+    cli.note(("the labels of %s are unchanged"):format(id))
+  end
   print_nodes(mk.array { { id = id, labels = labels } })
 end
 
@@ -73,13 +99,34 @@ return {
   synopsis = "labels list|add|remove ...",
   about = "Manage the labels of the nodes. A job, worker, task or singleton with the setting `labels` runs "
     .. "only on nodes that have all of those labels. Labels are replicated and take effect at once.",
-  { name = "list", summary = "list the labels of all nodes", run = list, flags = { cli.READ_FLAG },
-    about = "List the labels of all members." },
-  { name = "add", arguments = "NODE LABEL...", summary = "add labels to a node",
-    min = 2, max = 1 + LABELS_MAX, run = function(args) change(args, true) end,
-    about = "Add labels to NODE. A label is a word such as ssd or zone=east." },
-  { name = "remove", arguments = "NODE LABEL...", summary = "remove labels from a node",
-    min = 2, max = 1 + LABELS_MAX, run = function(args) change(args, false) end,
+  {
+    name = "list",
+    summary = "list the labels of all nodes",
+    run = list,
+    flags = { cli.READ_FLAG },
+    about = "List the labels of all members.",
+  },
+  {
+    name = "add",
+    arguments = "NODE LABEL...",
+    summary = "add labels to a node",
+    min = 2,
+    max = 1 + LABELS_MAX,
+    run = function(args)
+      change(args, true)
+    end,
+    about = "Add labels to NODE. A label is a word such as ssd or zone=east.",
+  },
+  {
+    name = "remove",
+    arguments = "NODE LABEL...",
+    summary = "remove labels from a node",
+    min = 2,
+    max = 1 + LABELS_MAX,
+    run = function(args)
+      change(args, false)
+    end,
     about = "Remove labels from NODE. Singletons and workers that require one of them stop on the node; "
-      .. "cron runs and tasks that have started finish." },
+      .. "cron runs and tasks that have started finish.",
+  },
 }

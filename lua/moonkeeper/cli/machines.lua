@@ -15,10 +15,15 @@ local function await_end_of(state, name)
   local has_waited = false
   while true do
     local status, err = cli.request_machine("query", name, "mk.status")
-    if err and err.code == "not_found" or cli.check(status, err).state ~= state then return end
+    if err and err.code == "not_found" or cli.check(status, err).state ~= state then
+      return
+    end
     if type(status.error) == "string" then
-      cli.fail("rejected", ("state machine %s cannot migrate its data: %s"):format(name, status.error),
-        "moonkeeper status")
+      cli.fail(
+        "rejected",
+        ("state machine %s cannot migrate its data: %s"):format(name, status.error),
+        "moonkeeper status"
+      )
     end
     if not has_waited then
       cli.note(("%s: %s; this continues if the command is interrupted"):format(name, state))
@@ -34,14 +39,28 @@ local function install(args)
   local former = cli.find_named(cli.call "machines", name) or {}
   local installed = cli.decode(cli.call("load", source, { timeout_ms = cli.timeout_ms() }))
   if installed.version > version then
-    cli.fail("conflict", ("cannot load version %d of %s: version %d is installed")
-      :format(version, name, installed.version), "giving the older source a higher version")
+    cli.fail(
+      "conflict",
+      ("cannot load version %d of %s: version %d is installed"):format(
+        version,
+        name,
+        installed.version
+      ),
+      "giving the older source a higher version"
+    )
   end
   await_end_of("migrating", name)
   installed.changed = former.version ~= version
-  if cli.output == "simple" then return cli.print(installed) end
-  cli.confirm(installed, "%s: version %d is %sinstalled", name, version,
-    installed.changed and "" or "already ")
+  if cli.output == "simple" then
+    return cli.print(installed)
+  end
+  cli.confirm(
+    installed,
+    "%s: version %d is %sinstalled",
+    name,
+    version,
+    installed.changed and "" or "already "
+  )
 end
 
 local function remove(args)
@@ -49,34 +68,51 @@ local function remove(args)
   local _, err = cli.request_machine("propose", name, "mk.remove")
   local changed = cli.check_deletion(true, err) ~= nil
   await_end_of("removing", name)
-  cli.confirm({ name = name, changed = changed }, changed and "%s: removed" or "%s: not installed", name)
+  cli.confirm(
+    { name = name, changed = changed },
+    changed and "%s: removed" or "%s: not installed",
+    name
+  )
 end
 
 return {
   synopsis = "machines ACTION ...",
   about = "Manage the cluster's replicated state machines.",
   {
-    name = "list", run = list,
+    name = "list",
+    run = list,
     summary = "list installed state machines",
     about = "List the state machines installed on the contacted node.",
   },
   {
-    name = "load", arguments = "FILE.sm.lua", min = 1, run = install,
+    name = "load",
+    arguments = "FILE.sm.lua",
+    min = 1,
+    run = install,
     summary = "install or upgrade a state machine",
     about = "Install or upgrade a state machine on all nodes. Loading different source under the same "
       .. "version, or an older version, fails with exit code 6. The command waits "
       .. "until the data has been migrated.",
   },
   {
-    name = "dump", arguments = "NAME", min = 1, run = dump,
-    flags = { cli.READ_FLAG, { "force", nil, "print the data even if it changed while it was read" } },
+    name = "dump",
+    arguments = "NAME",
+    min = 1,
+    run = dump,
+    flags = {
+      cli.READ_FLAG,
+      { "force", nil, "print the data even if it changed while it was read" },
+    },
     summary = "print the data of a state machine as JSON",
     about = "Print the table st of a state machine as JSON. More than 256 KiB of data is read in several "
       .. "requests. If commands keep changing the data between them, nothing is printed and the exit code "
       .. "is 6. Requires the admin permission.",
   },
   {
-    name = "remove", arguments = "NAME", min = 1, run = remove,
+    name = "remove",
+    arguments = "NAME",
+    min = 1,
+    run = remove,
     summary = "delete a state machine and its data",
     about = "Delete a state machine and all of its data on all nodes. Remove the apps that load it first, "
       .. "because they install it again when they start. Requires the admin permission.",

@@ -13,24 +13,35 @@ local INTRODUCTION = "Flags may appear anywhere before a -- argument. Most flags
 local roff = { separator = "\n" }
 
 local function escape_roff(text)
-  local escaped = text:gsub("[\\'`-]", { ["\\"] = "\\e", ["'"] = "\\(aq", ["`"] = "\\(ga", ["-"] = "\\-" })
+  local escaped =
+    text:gsub("[\\'`-]", { ["\\"] = "\\e", ["'"] = "\\(aq", ["`"] = "\\(ga", ["-"] = "\\-" })
   return (escaped:gsub("%f[^\n\0]%.", "\\&.")) -- A line that starts with a period would be a request.
 end
 
 function roff.heading(level, text)
-  if level == 1 then return ".SH " .. escape_roff(text:upper()) end
+  if level == 1 then
+    return ".SH " .. escape_roff(text:upper())
+  end
   return ".SS " .. escape_roff(text)
 end
 
-function roff.paragraph(text) return ".PP\n" .. escape_roff(text) end
+function roff.paragraph(text)
+  return ".PP\n" .. escape_roff(text)
+end
 
-function roff.verbatim(text) return ".PP\n.RS 2\n.nf\n" .. escape_roff(text) .. "\n.fi\n.RE" end
+function roff.verbatim(text)
+  return ".PP\n.RS 2\n.nf\n" .. escape_roff(text) .. "\n.fi\n.RE"
+end
 
-function roff.item(term, text) return (".TP\n\\fB%s\\fR\n%s"):format(escape_roff(term), escape_roff(text)) end
+function roff.item(term, text)
+  return (".TP\n\\fB%s\\fR\n%s"):format(escape_roff(term), escape_roff(text))
+end
 
 local markdown = { separator = "\n\n" }
 
-local function escape_markdown(text) return (text:gsub("[\\`*[]", "\\%0"):gsub("<", "&lt;")) end
+local function escape_markdown(text)
+  return (text:gsub("[\\`*[]", "\\%0"):gsub("<", "&lt;"))
+end
 
 -- Appends the words of `text` to `first`, and indents the following lines.
 local function wrap(first, text, indent)
@@ -49,24 +60,38 @@ local function wrap(first, text, indent)
   return table.concat(lines, "\n")
 end
 
-function markdown.heading(level, text) return ("#"):rep(level + 1) .. " " .. text end
+function markdown.heading(level, text)
+  return ("#"):rep(level + 1) .. " " .. text
+end
 
-function markdown.paragraph(text) return wrap("", escape_markdown(text), "") end
+function markdown.paragraph(text)
+  return wrap("", escape_markdown(text), "")
+end
 
-function markdown.verbatim(text) return "```text\n" .. text .. "\n```" end
+function markdown.verbatim(text)
+  return "```text\n" .. text .. "\n```"
+end
 
-function markdown.item(term, text) return wrap(("- `%s`:"):format(term), escape_markdown(text), "  ") end
+function markdown.item(term, text)
+  return wrap(("- `%s`:"):format(term), escape_markdown(text), "  ")
+end
 
 -- ---- contents ------------------------------------------------------------------------------------
 
 local Page = {}
 Page.__index = Page
 
-local function new_page(format, header) return setmetatable({ format = format, header }, Page) end
+local function new_page(format, header)
+  return setmetatable({ format = format, header }, Page)
+end
 
-function Page:add(kind, ...) self[#self + 1] = self.format[kind](...) end
+function Page:add(kind, ...)
+  self[#self + 1] = self.format[kind](...)
+end
 
-function Page:print() print(table.concat(self, self.format.separator)) end
+function Page:print()
+  print(table.concat(self, self.format.separator))
+end
 
 -- Adds a description. As in --help, indented lines keep their layout and other lines form paragraphs.
 function Page:add_description(text)
@@ -82,25 +107,37 @@ function Page:add_description(text)
       table.insert(blocks, block)
     end
   end
-  for _, lines in ipairs(blocks) do self:add(lines.kind, table.concat(lines, "\n")) end
+  for _, lines in ipairs(blocks) do
+    self:add(lines.kind, table.concat(lines, "\n"))
+  end
 end
 
 function Page:add_list(list, describe)
   local items = {}
-  for i, element in ipairs(list) do items[i] = self.format.item(describe(element)) end
-  if #items > 0 then self[#self + 1] = table.concat(items, "\n") end
+  for i, element in ipairs(list) do
+    items[i] = self.format.item(describe(element))
+  end
+  if #items > 0 then
+    self[#self + 1] = table.concat(items, "\n")
+  end
 end
 
 local function describe_flag(flag)
   local term = "--" .. flag.name
-  if flag.letter then term = ("-%s, %s"):format(flag.letter, term) end
-  if flag.value_name then term = term .. " " .. flag.value_name end
+  if flag.letter then
+    term = ("-%s, %s"):format(flag.letter, term)
+  end
+  if flag.value_name then
+    term = term .. " " .. flag.value_name
+  end
   return term, flag.help
 end
 
 local function describe_topic_row(row)
   local name, detail, description = table.unpack(row)
-  if detail == "" then return name, description end
+  if detail == "" then
+    return name, description
+  end
   return name .. "  " .. detail, description
 end
 
@@ -109,7 +146,9 @@ function Page:add_command(level, name, command)
   self:add("verbatim", "moonkeeper " .. command.synopsis)
   self:add_description(command.about)
   self:add_list(command.flags, describe_flag)
-  self:add_list(command.actions, function(action) return name .. " " .. action.name, action.summary end)
+  self:add_list(command.actions, function(action)
+    return name .. " " .. action.name, action.summary
+  end)
   for _, action in ipairs(command.actions) do
     self:add_command(level + 1, name .. " " .. action.name, action)
   end
@@ -132,7 +171,8 @@ end
 local writers = {}
 
 function writers.roff()
-  local page = new_page(roff, ('.TH MOONKEEPER 1 "" "moonkeeper %s"\n.ad l\n.nh'):format(cli.version()))
+  local page =
+    new_page(roff, ('.TH MOONKEEPER 1 "" "moonkeeper %s"\n.ad l\n.nh'):format(cli.version()))
   page:add("heading", 1, "Name")
   table.insert(page, "moonkeeper \\- a coordination node that you script in Lua")
   page:add("heading", 1, "Synopsis")
@@ -148,8 +188,11 @@ end
 
 -- Omits the help topics, which the other reference pages contain.
 function writers.markdown()
-  local page = new_page(markdown, "# Command reference\n\n"
-    .. "<!-- Generated by `./do reference` from the declarations of the subcommands. Do not edit. -->")
+  local page = new_page(
+    markdown,
+    "# Command reference\n\n"
+      .. "<!-- Generated by `./do reference` from the declarations of the subcommands. Do not edit. -->"
+  )
   page:add_commands()
   page:print()
 end
@@ -161,7 +204,10 @@ local function run(args)
 end
 
 return {
-  synopsis = "manual roff|markdown", min = 1, run = run, keywords = cli.keywords(writers),
+  synopsis = "manual roff|markdown",
+  min = 1,
+  run = run,
+  keywords = cli.keywords(writers),
   about = "Print the reference of all commands as a manual page or as Markdown:\n"
     .. "  moonkeeper manual roff | man -l -",
 }

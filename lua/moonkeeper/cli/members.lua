@@ -7,10 +7,17 @@ local MINUTE_MS = 60000
 
 local function vote_cell(member)
   local invited = member.invited
-  if not invited then return member.voter and "yes" or "learner" end
-  if invited.hosts == 0 then return { "invited", "warn" } end
+  if not invited then
+    return member.voter and "yes" or "learner"
+  end
+  if invited.hosts == 0 then
+    return { "invited", "warn" }
+  end
   local hosts = cli.plural(invited.hosts, "host")
-  return { ("token for %s, %s"):format(hosts, cli.format_minutes(invited.left_ms // MINUTE_MS)), "warn" }
+  return {
+    ("token for %s, %s"):format(hosts, cli.format_minutes(invited.left_ms // MINUTE_MS)),
+    "warn",
+  }
 end
 
 local function print_members(members)
@@ -24,11 +31,15 @@ local function print_members(members)
   end)
 end
 
-local function list() print_members(cli.call "members") end
+local function list()
+  print_members(cli.call "members")
+end
 
 local function find_member(members, id)
   for _, member in ipairs(members) do
-    if member.id == id then return member end
+    if member.id == id then
+      return member
+    end
   end
   return {}
 end
@@ -36,7 +47,9 @@ end
 -- Must be called before a change. Returns a function that prints the members after that change. The reply to
 -- a change does not say whether it had an effect, so JSON output compares one field of the member.
 local function prepare_report(id, field)
-  if cli.output ~= "json" then return print_members end
+  if cli.output ~= "json" then
+    return print_members
+  end
   cli.request("barrier", cli.timeout_ms()) -- A failure must not keep an operator from repairing a cluster.
   local before = find_member(cli.call "members", id)[field]
   return function(members)
@@ -46,15 +59,21 @@ end
 
 local function set_address(action, id, address)
   local message = cli.address_error(address)
-  if message then cli.usage_error(("members %s: %s"):format(action, message)) end
+  if message then
+    cli.usage_error(("members %s: %s"):format(action, message))
+  end
   local report = prepare_report(id, "peer")
   report(cli.call("members_" .. action, id, address, cli.timeout_ms()))
 end
 
-local function add(id, address) set_address("add", id, address) end
+local function add(id, address)
+  set_address("add", id, address)
+end
 
 local function update(id, address, flags)
-  if flags.offline then cli.exit(cli.update_member_offline(id, address, flags["data-dir"], flags.config)) end
+  if flags.offline then
+    cli.exit(cli.update_member_offline(id, address, flags["data-dir"], flags.config))
+  end
   set_address("update", id, address)
 end
 
@@ -91,8 +110,11 @@ end
 
 local function remove(id)
   if is_last_server(id) then
-    cli.fail("rejected", ("cannot remove %s: only witnesses would remain"):format(id),
-      "add another member, or run moonkeeper witness remove first")
+    cli.fail(
+      "rejected",
+      ("cannot remove %s: only witnesses would remain"):format(id),
+      "add another member, or run moonkeeper witness remove first"
+    )
   end
   local report = prepare_report(id, "id")
   local members, err = cli.request("members_remove", id, cli.timeout_ms())
@@ -102,16 +124,25 @@ local function remove(id)
   elseif err then
     local exit_code = cli.report(err)
     if exit_code == cli.EXIT_OUTCOME_UNKNOWN then
-      cli.note(("  If the request went to %s itself, it may have been removed and exited before replying. "
-        .. "Check the member list on another node."):format(id))
+      cli.note(
+        (
+          "  If the request went to %s itself, it may have been removed and exited before replying. "
+          .. "Check the member list on another node."
+        ):format(id)
+      )
     end
     cli.exit(exit_code)
   end
   report(members)
   local voters, learners = count_roles(members)
   if voters == 2 then
-    cli.note("Only two voters remain, so the cluster cannot tolerate a failure. " .. (learners > 0
-      and "Check with moonkeeper members that a learner is promoted." or "To add a third: moonkeeper invite"))
+    cli.note(
+      "Only two voters remain, so the cluster cannot tolerate a failure. "
+        .. (
+          learners > 0 and "Check with moonkeeper members that a learner is promoted."
+          or "To add a third: moonkeeper invite"
+        )
+    )
   end
 end
 
@@ -130,14 +161,20 @@ local function replace(id)
     cli.print { id = id, changed = true }
   end
   cli.note(("The old %s has been permanently removed. %s"):format(id, next_step))
-  cli.note("User tokens still work with the other nodes. To add the new node to a token: "
-    .. "moonkeeper users refresh")
+  cli.note(
+    "User tokens still work with the other nodes. To add the new node to a token: "
+      .. "moonkeeper users refresh"
+  )
 end
 
 local ACTIONS = {
   list = { run = list, count = 0, arguments = "no arguments" },
   add = { run = add, count = 2, arguments = "ID ADDRESS: the new node's name and peer address" },
-  update = { run = update, count = 2, arguments = "ID ADDRESS: the member's name and its new peer address" },
+  update = {
+    run = update,
+    count = 2,
+    arguments = "ID ADDRESS: the member's name and its new peer address",
+  },
   promote = { run = promote, count = 1, arguments = "ID" },
   remove = { run = remove, count = 1, arguments = "ID" },
   replace = { run = replace, count = 1, arguments = "ID" },
@@ -147,16 +184,26 @@ local function run(args, flags)
   local name = table.remove(args, 1) or "list"
   local action = ACTIONS[name]
   if not action then
-    cli.usage_error(('unknown members subcommand "%s"; expected list, add, update, promote, remove or '
-      .. "replace"):format(name))
+    cli.usage_error(
+      (
+        'unknown members subcommand "%s"; expected list, add, update, promote, remove or '
+        .. "replace"
+      ):format(name)
+    )
   end
-  if #args ~= action.count then cli.usage_error(("members %s takes %s"):format(name, action.arguments)) end
-  if flags.offline and name ~= "update" then cli.usage_error "--offline applies only to members update" end
+  if #args ~= action.count then
+    cli.usage_error(("members %s takes %s"):format(name, action.arguments))
+  end
+  if flags.offline and name ~= "update" then
+    cli.usage_error "--offline applies only to members update"
+  end
   action.run(args[1], args[2], flags)
 end
 
 return {
-  synopsis = "members [list|add|update|promote|remove|replace] [ID] [ADDR]", max = 3, run = run,
+  synopsis = "members [list|add|update|promote|remove|replace] [ID] [ADDR]",
+  max = 3,
+  run = run,
   keywords = cli.keywords(ACTIONS),
   about = [[
 List the members known to the contacted node, or make one membership change and

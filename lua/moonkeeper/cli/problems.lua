@@ -15,7 +15,9 @@ local function merge_nodes(statuses)
         table.insert(merged, by_cause[problem.cause])
       end
       local nodes = by_cause[problem.cause].nodes
-      if nodes[#nodes] ~= status.id then table.insert(nodes, status.id) end
+      if nodes[#nodes] ~= status.id then
+        table.insert(nodes, status.id)
+      end
     end
   end
   return merged
@@ -25,14 +27,20 @@ end
 -- such as the same failure of different jobs.
 local function shape_of(problem)
   local name = (problem.subject or ""):match "[^/]*$"
-  local cause = problem.cause:gsub("[%w_.-]+", function(word) return word == name and "*" end)
+  local cause = problem.cause:gsub("[%w_.-]+", function(word)
+    return word == name and "*"
+  end)
   return ("%s %s %s"):format(problem.code, problem.severity, (cause:gsub("%d+", "0")))
 end
 
 local function print_problem(entry)
   local problem = entry.problem
-  cli.alert(problem.severity == "warning" and "warn" or "bad", "%s: %s", table.concat(entry.nodes, ", "),
-    problem.cause)
+  cli.alert(
+    problem.severity == "warning" and "warn" or "bad",
+    "%s: %s",
+    table.concat(entry.nodes, ", "),
+    problem.cause
+  )
   cli.printf("  %s (%s): %s", problem.severity, problem.code, problem.remedy)
 end
 
@@ -50,9 +58,14 @@ function problems.print(statuses)
   end
   for _, similar in ipairs(series) do
     local shown = #similar > SIMILAR_SHOWN + 1 and SIMILAR_SHOWN or #similar
-    for i = 1, shown do print_problem(similar[i]) end
+    for i = 1, shown do
+      print_problem(similar[i])
+    end
     if shown < #similar then
-      cli.printf("and %d similar problems; to list them, run moonkeeper status -o json", #similar - shown)
+      cli.printf(
+        "and %d similar problems; to list them, run moonkeeper status -o json",
+        #similar - shown
+      )
     end
   end
 end

@@ -12,12 +12,19 @@ local function run(args, flags)
 end
 
 return {
-  synopsis = "propose MACHINE COMMAND [ARGS]", min = 2, max = 3, run = run,
+  synopsis = "propose MACHINE COMMAND [ARGS]",
+  min = 2,
+  max = 3,
+  run = run,
   about = "Replicate a command, apply it to a state machine and print the result. ARGS is JSON, or - to read "
     .. "JSON from stdin.",
   flags = {
     { "fence", "TOKEN", "reject the command if a newer fencing token exists" },
-    { "idempotency-key", "KEY", "apply once; remembered for one hour (up to the newest 100,000 keys)" },
+    {
+      "idempotency-key",
+      "KEY",
+      "apply once; remembered for one hour (up to the newest 100,000 keys)",
+    },
     { "no-forward", false, "fail if the contacted node is not the leader" },
   },
 }

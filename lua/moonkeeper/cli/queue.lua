@@ -7,16 +7,23 @@ local MACHINE, RETRY_MS = "mk.jobs", 250
 local NOTE_MS = 2000 -- A longer wait is explained.
 local FOR_OWNERS = { run = true, runs = true, cancel = true }
 
-local arguments = require "moonkeeper.job.arguments" { encode = cli.to_msgpack, decode = cli.from_msgpack,
-  to_json = cli.to_json }
+local arguments = require "moonkeeper.job.arguments" {
+  encode = cli.to_msgpack,
+  decode = cli.from_msgpack,
+  to_json = cli.to_json,
+}
 
 local Queue = {}
 Queue.__index = Queue
 
 --- `flags` are those of a subcommand of the bundled script with this name.
 function Queue.open(script, flags)
-  return setmetatable({ script = script, name = flags.prefix or script, read = flags.read,
-    deadline_ms = cli.has_timeout() and cli.now_ms() + cli.timeout_ms() or nil }, Queue)
+  return setmetatable({
+    script = script,
+    name = flags.prefix or script,
+    read = flags.read,
+    deadline_ms = cli.has_timeout() and cli.now_ms() + cli.timeout_ms() or nil,
+  }, Queue)
 end
 
 --- Returns the result of a "query" or "propose" request, or nil and an error. If a request for runs is
@@ -27,11 +34,17 @@ function Queue:request(method, name, args, options)
   local result, err = cli.request_machine(method, MACHINE, name, args, options)
   if err and err.code == "denied" and FOR_OWNERS[name] and not self.owner then
     self.owner = cli.request "whoami"
-    if self.owner then return self:request(method, name, args, options) end
+    if self.owner then
+      return self:request(method, name, args, options)
+    end
   end
-  if not result then return nil, err end
+  if not result then
+    return nil, err
+  end
   result = cli.decode(result)
-  for _, run in ipairs(name == "run" and { result } or result.runs or {}) do arguments.unpack(run) end
+  for _, run in ipairs(name == "run" and { result } or result.runs or {}) do
+    arguments.unpack(run)
+  end
   return result
 end
 
@@ -42,9 +55,16 @@ end
 --- Returns the result, or explains the error and exits.
 function Queue:check(result, err)
   if is_missing(err) then
-    cli.fail("not_found", ('no app has defined the queue "%s"'):format(self.name),
-      (("moonkeeper apps deploy NAME bundled:NAME --config FILE, or run moonkeeper dev -c conf/NAME.lua")
-        :gsub("NAME", self.script)))
+    cli.fail(
+      "not_found",
+      ('no app has defined the queue "%s"'):format(self.name),
+      (
+        ("moonkeeper apps deploy NAME bundled:NAME --config FILE, or run moonkeeper dev -c conf/NAME.lua"):gsub(
+          "NAME",
+          self.script
+        )
+      )
+    )
   end
   return cli.check(result, err)
 end
@@ -60,11 +80,17 @@ function Queue:command(name, args)
   repeat
     local result, err = self:request("propose", name, args)
     local is_absent = err and err.code == "not_found" and not is_missing(err)
-    if is_absent and name == "purge" and args.id then reply = {} else reply = self:check(result, err) end
+    if is_absent and name == "purge" and args.id then
+      reply = {}
+    else
+      reply = self:check(result, err)
+    end
     count, args.after = count + (reply.count or 0), reply.next
   until not reply.next
   reply.count, reply.notices = count, nil
-  if reply.changed == nil then reply.changed = count > 0 end
+  if reply.changed == nil then
+    reply.changed = count > 0
+  end
   return reply
 end
 
@@ -79,13 +105,23 @@ function Queue:await_cancellation(selection)
       return run.state ~= "running" or nil
     end
     for _, run in ipairs(self:list("runs", { kind = selection.kind, state = "running" })) do
-      if run.cancel then return nil end
+      if run.cancel then
+        return nil
+      end
     end
     return true
   end
-  if has_stopped() then return end
-  if control.wait(cli.timeout_ms() + cli.fetch_grace_ms(), RETRY_MS, has_stopped) then return end
-  cli.fail("timeout", "the cancellation is recorded, but the work has not stopped yet", "moonkeeper status")
+  if has_stopped() then
+    return
+  end
+  if control.wait(cli.timeout_ms() + cli.fetch_grace_ms(), RETRY_MS, has_stopped) then
+    return
+  end
+  cli.fail(
+    "timeout",
+    "the cancellation is recorded, but the work has not stopped yet",
+    "moonkeeper status"
+  )
 end
 
 --- Returns all results of the query "runs" or "kinds". A queue that does not exist has none.
@@ -93,7 +129,9 @@ function Queue:list(name, args)
   local all = mk.array {}
   repeat
     local page, err = self:request("query", name, args, { read = self.read })
-    if is_missing(err) then return all end
+    if is_missing(err) then
+      return all
+    end
     self:check(page, err)
     table.move(page[name], 1, #page[name], #all + 1, all)
     args.after = page.next
@@ -105,28 +143,50 @@ end
 function Queue:list_kinds()
   local by_name, rows = {}, {}
   -- A kind that changes during the listing appears again.
-  for _, row in ipairs(self:list("kinds", {})) do by_name[row.name] = row end
-  for _, row in pairs(by_name) do rows[#rows + 1] = row end
-  table.sort(rows, function(a, b) return a.name < b.name end)
+  for _, row in ipairs(self:list("kinds", {})) do
+    by_name[row.name] = row
+  end
+  for _, row in pairs(by_name) do
+    rows[#rows + 1] = row
+  end
+  table.sort(rows, function(a, b)
+    return a.name < b.name
+  end)
   return rows
 end
 
 -- Returns why a run has not finished. A submitter may not read the record of the kind.
 local function explain(self, id)
   local run, err = self:request("query", "run", { id = id }, { timeout_ms = NOTE_MS // 2 })
-  if not run then return "the cluster does not respond: " .. err.message end
-  if run.state == "running" then return ("attempt %d is running on %s"):format(run.attempt, run.node) end
-  if run.state ~= "queued" then return "it has just finished" end
+  if not run then
+    return "the cluster does not respond: " .. err.message
+  end
+  if run.state == "running" then
+    return ("attempt %d is running on %s"):format(run.attempt, run.node)
+  end
+  if run.state ~= "queued" then
+    return "it has just finished"
+  end
   if run.due_ms then
-    return (run.attempt > 0 and "its retry" or "it") .. os.date("! is due at %Y-%m-%dT%H:%M:%SZ",
-      run.due_ms // 1000)
+    return (run.attempt > 0 and "its retry" or "it")
+      .. os.date("! is due at %Y-%m-%dT%H:%M:%SZ", run.due_ms // 1000)
   end
   local kind = (self:request("query", "kind", { kind = run.kind }, { read = "local" }) or {}).kind
-  if not kind then return "it is queued" end
-  if kind.is_removed then return "its kind has been removed" end
-  if kind.pause and not run.slot then return "its kind is paused" end
-  if kind.current and kind.current.id ~= id then return "an earlier run has not finished" end
-  if kind.running >= (kind.policy.concurrency or math.huge) then return "its kind is at its concurrency" end
+  if not kind then
+    return "it is queued"
+  end
+  if kind.is_removed then
+    return "its kind has been removed"
+  end
+  if kind.pause and not run.slot then
+    return "its kind is paused"
+  end
+  if kind.current and kind.current.id ~= id then
+    return "an earlier run has not finished"
+  end
+  if kind.running >= (kind.policy.concurrency or math.huge) then
+    return "its kind is at its concurrency"
+  end
   return "it needs an eligible node with a free slot"
 end
 
@@ -137,23 +197,41 @@ function Queue:wait(id)
   while true do
     local start_ms = cli.now_ms()
     local left_ms = math.max(1, deadline_ms - start_ms)
-    if self.deadline_ms then cli.set_timeout_ms(math.max(left_ms, RETRY_MS)) end
-    local run, err = self:request("query", "run", { id = id, finished = true },
-      { changed_from = 1, timeout_ms = math.min(NOTE_MS, left_ms) })
-    if run and run.id then return run end
-    if err and (err.code == "not_found" or err.code == "denied") then self:check(nil, err) end
+    if self.deadline_ms then
+      cli.set_timeout_ms(math.max(left_ms, RETRY_MS))
+    end
+    local run, err = self:request(
+      "query",
+      "run",
+      { id = id, finished = true },
+      { changed_from = 1, timeout_ms = math.min(NOTE_MS, left_ms) }
+    )
+    if run and run.id then
+      return run
+    end
+    if err and (err.code == "not_found" or err.code == "denied") then
+      self:check(nil, err)
+    end
     local is_late = cli.now_ms() >= deadline_ms
-    if is_late then cli.set_timeout_ms(NOTE_MS // 2) end
+    if is_late then
+      cli.set_timeout_ms(NOTE_MS // 2)
+    end
     local reason = reported
     if err and err.code ~= "timeout" then
       reason = "the cluster does not respond: " .. err.message
     elseif is_late or cli.now_ms() - start_ms >= NOTE_MS // 2 then
       reason = explain(self, id)
     end
-    if is_late then cli.fail("timeout", ("timed out waiting for %s: %s"):format(id, reason)) end
-    if reason ~= reported then cli.note(("waiting for %s: %s"):format(id, reason)) end
+    if is_late then
+      cli.fail("timeout", ("timed out waiting for %s: %s"):format(id, reason))
+    end
+    if reason ~= reported then
+      cli.note(("waiting for %s: %s"):format(id, reason))
+    end
     reported = reason
-    if not err or err.code ~= "timeout" then cli.sleep(RETRY_MS) end
+    if not err or err.code ~= "timeout" then
+      cli.sleep(RETRY_MS)
+    end
   end
 end
 
@@ -161,7 +239,13 @@ end
 function Queue.summarize()
   local rows, after = mk.array {}, nil
   repeat
-    local page = cli.request_machine("query", MACHINE, "summary", { after = after }, { read = "local" })
+    local page = cli.request_machine(
+      "query",
+      MACHINE,
+      "summary",
+      { after = after },
+      { read = "local" }
+    )
     page = page and cli.decode(page) or { kinds = {} }
     table.move(page.kinds, 1, #page.kinds, #rows + 1, rows)
     after = page.next

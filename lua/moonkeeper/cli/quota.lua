@@ -2,8 +2,20 @@
 local cli = require "moonkeeper.cli"
 
 local UNITS = {
-  [""] = 1, B = 1, KB = 1e3, MB = 1e6, GB = 1e9, TB = 1e12,
-  KIB = 2 ^ 10, MIB = 2 ^ 20, GIB = 2 ^ 30, TIB = 2 ^ 40, K = 2 ^ 10, M = 2 ^ 20, G = 2 ^ 30, T = 2 ^ 40,
+  [""] = 1,
+  B = 1,
+  KB = 1e3,
+  MB = 1e6,
+  GB = 1e9,
+  TB = 1e12,
+  KIB = 2 ^ 10,
+  MIB = 2 ^ 20,
+  GIB = 2 ^ 30,
+  TIB = 2 ^ 40,
+  K = 2 ^ 10,
+  M = 2 ^ 20,
+  G = 2 ^ 30,
+  T = 2 ^ 40,
 }
 
 -- Returns the size in bytes, or nil if the text is not a size.
@@ -12,7 +24,9 @@ local function parse_size(text)
   return UNITS[unit] and math.tointeger((tonumber(digits) + 0.0) * UNITS[unit] // 1)
 end
 
-local function format_size(bytes) return ("%.2f MiB"):format(bytes / UNITS.MIB) end
+local function format_size(bytes)
+  return ("%.2f MiB"):format(bytes / UNITS.MIB)
+end
 
 local function print_quota(quota)
   if cli.output == "table" then
@@ -37,7 +51,9 @@ local function report(former_bytes)
   end
 end
 
-local function show() report(nil) end
+local function show()
+  report(nil)
+end
 
 local function set(args)
   local bytes = parse_size(args[1])
@@ -54,12 +70,16 @@ return {
   synopsis = "quota show|set ...",
   about = "Show or change the limit on the total size of all state machines.",
   {
-    name = "show", run = show,
+    name = "show",
+    run = show,
     summary = "show the quota and its usage",
     about = "Show the state quota, its usage and any warnings from the contacted node.",
   },
   {
-    name = "set", arguments = "SIZE", min = 1, run = set,
+    name = "set",
+    arguments = "SIZE",
+    min = 1,
+    run = set,
     summary = "change the quota",
     about = "Set the state quota of the cluster, for example to 256MiB. Each node needs three times the "
       .. "quota plus 280 MiB of memory. Lowering the quota never deletes data.",

@@ -5,16 +5,23 @@
 return function(default)
   local script = {}
 
-  script.PREFIX_FLAG = { "prefix", "PREFIX", ("key prefix of the script (default: %s)"):format(default) }
+  script.PREFIX_FLAG =
+    { "prefix", "PREFIX", ("key prefix of the script (default: %s)"):format(default) }
 
-  function script.prefix(flags) return flags.prefix or default end
+  function script.prefix(flags)
+    return flags.prefix or default
+  end
 
   -- Returns PREFIX/PATH, which is a key or the name of a control record.
-  function script.key(flags, path) return script.prefix(flags) .. "/" .. path end
+  function script.key(flags, path)
+    return script.prefix(flags) .. "/" .. path
+  end
 
   -- Returns a command line that applies to the same deployment.
   function script.format_command(flags, command)
-    if script.prefix(flags) == default then return command end
+    if script.prefix(flags) == default then
+      return command
+    end
     return command .. " --prefix " .. flags.prefix
   end
 

@@ -3,11 +3,15 @@ local cli = require "moonkeeper.cli"
 
 local POLL_MS = 50
 
-local function fetch_status() return cli.decode(cli.call "status") end
+local function fetch_status()
+  return cli.decode(cli.call "status")
+end
 
 local function find_problem(status, code)
   for _, problem in ipairs(status.problems) do
-    if problem.code == code then return problem end
+    if problem.code == code then
+      return problem
+    end
   end
 end
 
@@ -24,8 +28,12 @@ local function await_result(scrubs, previous)
       cli.fail("corrupt", ("%s. %s"):format(damage.cause, damage.remedy))
     end
     local stall = find_problem(status, "disk_stalled")
-    if stall then cli.fail("io", ("%s. %s"):format(stall.cause, stall.remedy)) end
-    if status.disk.scrubs >= scrubs and not status.disk.damaged then return status end
+    if stall then
+      cli.fail("io", ("%s. %s"):format(stall.cause, stall.remedy))
+    end
+    if status.disk.scrubs >= scrubs and not status.disk.damaged then
+      return status
+    end
     previous = status
     cli.sleep(POLL_MS)
   end
@@ -39,9 +47,13 @@ local function run()
   -- A node whose scripts do not answer must still verify its log.
   local app_files, err = cli.request("app_scrub", cli.timeout_ms())
   local after = await_result(cli.call "scrub", before)
-  local repair = after.disk.repairs > before.disk.repairs and find_problem(after, "storage_repaired")
+  local repair = after.disk.repairs > before.disk.repairs
+    and find_problem(after, "storage_repaired")
   if err then
-    cli.fail(err.code, "the log is intact, but the scrub of the apps' files failed: " .. err.message)
+    cli.fail(
+      err.code,
+      "the log is intact, but the scrub of the apps' files failed: " .. err.message
+    )
   end
   local repairs = { repair and repair.cause or nil }
   for _, path in ipairs(cli.decode(app_files.repaired)) do
@@ -52,7 +64,8 @@ local function run()
 end
 
 return {
-  synopsis = "scrub", run = run,
+  synopsis = "scrub",
+  run = run,
   about = [[
 Verify the files in the contacted node's data directory, and wait until the node has
 replaced any damaged file from memory. Nodes also do this in the background. Exits

@@ -21,21 +21,36 @@ end
 -- A host that answers is never bypassed, because it may still be stopping the service.
 local function manage(name, pin, cluster, is_forced)
   local action = "resumed managing the service " .. name
-  local function is_confirmed() return not control.get("service-pin", name) or nil end
+  local function is_confirmed()
+    return not control.get("service-pin", name) or nil
+  end
   control.set("service", name, { action = action })
-  if not pin then return end
+  if not pin then
+    return
+  end
   if is_candidate(cluster, name, pin.node) then
-    if control.wait(ACCEPT_MS + pin.confirm_ms, POLL_MS, is_confirmed) then return end
-    cli.fail("timeout", ("%s stays unmanaged: %s was running, but has not confirmed"):format(name, pin.node),
-      "moonkeeper status; to use --force, turn that host off first")
+    if control.wait(ACCEPT_MS + pin.confirm_ms, POLL_MS, is_confirmed) then
+      return
+    end
+    cli.fail(
+      "timeout",
+      ("%s stays unmanaged: %s was running, but has not confirmed"):format(name, pin.node),
+      "moonkeeper status; to use --force, turn that host off first"
+    )
   end
   if is_forced then
     return control.set("service", name, { action = action .. " by force", is_forced = true })
   end
-  if control.wait(ACCEPT_MS, POLL_MS, is_confirmed) then return end
-  cli.fail("timeout", ("%s stays unmanaged until %s confirms the order"):format(name, pin.node),
-    ("start that node, or make sure that its host is off and run moonkeeper services manage %s --force")
-      :format(name))
+  if control.wait(ACCEPT_MS, POLL_MS, is_confirmed) then
+    return
+  end
+  cli.fail(
+    "timeout",
+    ("%s stays unmanaged until %s confirms the order"):format(name, pin.node),
+    ("start that node, or make sure that its host is off and run moonkeeper services manage %s --force"):format(
+      name
+    )
+  )
 end
 
 local function unmanage(service, is_unmanaged)
@@ -45,8 +60,13 @@ local function unmanage(service, is_unmanaged)
   elseif service.state ~= "running" and service.state ~= "starting" and not is_unmanaged then
     refuse("unmanage", name, "it is " .. service.state)
   end
-  control.set("service", name, { action = "stopped managing the service " .. name, state = "unmanaged",
-    subject = "service " .. name, undo = "services manage " .. name, token = service.token })
+  control.set("service", name, {
+    action = "stopped managing the service " .. name,
+    state = "unmanaged",
+    subject = "service " .. name,
+    undo = "services manage " .. name,
+    token = service.token,
+  })
 end
 
 local function order(verb, name, flags)
@@ -55,8 +75,12 @@ local function order(verb, name, flags)
   local services, is_unmanaged = view:collect(cluster, flags), state == "unmanaged" or pin ~= nil
   local service = cli.find_named(services, name)
   if pin and not service then
-    refuse(verb, name, ("it is unmanaged on %s, but no running app has it"):format(pin.node),
-      "deploy the service again with the same parts: " .. tostring(pin.parts))
+    refuse(
+      verb,
+      name,
+      ("it is unmanaged on %s, but no running app has it"):format(pin.node),
+      "deploy the service again with the same parts: " .. tostring(pin.parts)
+    )
   elseif not service and verb == "manage" and state then -- The order has outlasted the service.
     manage(name, nil, cluster)
     return view:report(verb, { { name = name, state = "removed" } }, true)
@@ -69,7 +93,9 @@ local function order(verb, name, flags)
   goal.token = math.max(goal.token, goal.holder_token)
   if verb == "unmanage" then
     unmanage(service, is_unmanaged)
-    function goal.find_error() return (control.get("service", name) or {}).refusal end
+    function goal.find_error()
+      return (control.get("service", name) or {}).refusal
+    end
   else
     manage(name, pin, cluster, flags.force)
     goal.state = service.stopped_by and "stopped" or "running"
@@ -85,16 +111,38 @@ local services = view:add_commands {
 }
 
 local function add_command(verb, summary, about, flags)
-  table.insert(services, { name = verb, arguments = "NAME", min = 1, max = 1, summary = summary,
-    about = about, flags = flags, run = function(args, given) order(verb, args[1], given) end })
+  table.insert(services, {
+    name = verb,
+    arguments = "NAME",
+    min = 1,
+    max = 1,
+    summary = summary,
+    about = about,
+    flags = flags,
+    run = function(args, given)
+      order(verb, args[1], given)
+    end,
+  })
 end
 
-add_command("unmanage", "leave a service on its host for maintenance",
+add_command(
+  "unmanage",
+  "leave a service on its host for maintenance",
   "Stop monitoring a service. It stays on its host and starts nowhere else, even while moonkeeper is "
-  .. "stopped or has no quorum.")
-add_command("manage", "end the maintenance of a service",
+    .. "stopped or has no quorum."
+)
+add_command(
+  "manage",
+  "end the maintenance of a service",
   "Wait until the host of an unmanaged service has confirmed, and the service has stayed up. Units that are "
-  .. "running are not restarted.",
-  { { "force", nil, "bypass a silent host; the service runs twice unless it is off (requires admin)" } })
+    .. "running are not restarted.",
+  {
+    {
+      "force",
+      nil,
+      "bypass a silent host; the service runs twice unless it is off (requires admin)",
+    },
+  }
+)
 
 return services

@@ -23,13 +23,18 @@ local singletons = {
 
 -- The holder's key remains until its lease expires, which can be long after the work has stopped.
 local function format_holder(entry)
-  if not entry.holder then return entry.is_stopped and { "stopped", "warn" } or { "none", "bad" } end
+  if not entry.holder then
+    return entry.is_stopped and { "stopped", "warn" } or { "none", "bad" }
+  end
   local state = entry.states[entry.holder]
-  if IS_CHANGING[state] then return { ("%s (%s)"):format(entry.holder, state), "warn" } end
+  if IS_CHANGING[state] then
+    return { ("%s (%s)"):format(entry.holder, state), "warn" }
+  end
   if state ~= "running" then
     return { ("%s (%s)"):format(entry.holder, state and "not running" or "unconfirmed"), "bad" }
   end
-  return entry.moved_by and ("%s (moved by %s)"):format(entry.holder, entry.moved_by) or entry.holder
+  return entry.moved_by and ("%s (moved by %s)"):format(entry.holder, entry.moved_by)
+    or entry.holder
 end
 
 local function format_candidates(entry)
@@ -45,11 +50,18 @@ end
 
 function singletons.print_list(entries)
   cli.print_list(entries, "SINGLETON|HOLDER|>TOKEN|OTHER CANDIDATES", function(entry)
-    return { entry.name, format_holder(entry), entry.token or { "-", "dim" }, format_candidates(entry) }
+    return {
+      entry.name,
+      format_holder(entry),
+      entry.token or { "-", "dim" },
+      format_candidates(entry),
+    }
   end)
 end
 
-local function list() singletons.print_list(View.merge(survey.collect().statuses)) end
+local function list()
+  singletons.print_list(View.merge(survey.collect().statuses))
+end
 
 -- ---- moving --------------------------------------------------------------------------------------
 
@@ -58,7 +70,9 @@ local function list() singletons.print_list(View.merge(survey.collect().statuses
 local function find(cluster, name)
   local known, full_names = {}, {}
   for i, entry in ipairs(View.merge(cluster.statuses)) do
-    if entry.name == name then return entry end
+    if entry.name == name then
+      return entry
+    end
     known[i] = entry.name:match "[^/]*$"
     full_names[known[i]] = entry.name
   end
@@ -67,18 +81,28 @@ local function find(cluster, name)
 end
 
 local function refuse(name, format, ...)
-  cli.fail("rejected", ("cannot move %s: " .. format):format(name, ...), "moonkeeper singletons list")
+  cli.fail(
+    "rejected",
+    ("cannot move %s: " .. format):format(name, ...),
+    "moonkeeper singletons list"
+  )
 end
 
 local function check_movable(entry, target)
   local current = entry.states[entry.holder]
-  if current ~= "running" and current ~= "starting" then refuse(entry.name, "it is not running") end
+  if current ~= "running" and current ~= "starting" then
+    refuse(entry.name, "it is not running")
+  end
   if target then
-    if CAN_TAKE[entry.states[target]] then return end
+    if CAN_TAKE[entry.states[target]] then
+      return
+    end
     refuse(entry.name, "its state on %s is %s", target, entry.states[target] or "unknown")
   end
   for _, state in pairs(entry.states) do
-    if CAN_TAKE[state] then return end
+    if CAN_TAKE[state] then
+      return
+    end
   end
   refuse(entry.name, "no other node is ready to take it")
 end
@@ -98,12 +122,18 @@ local function wait_for_move(old)
       if state == "starting" and not successor then
         cli.note(("waiting for %s to start on %s"):format(old.name, entry.holder))
       end
-      if entry.has_stayed_up then return entry end
+      if entry.has_stayed_up then
+        return entry
+      end
       successor = entry
       return nil, true
     end
-    if entry.states[old.holder] ~= "stopping" then return nil end
-    if not has_stopped then cli.note(("waiting for %s to stop on %s"):format(old.name, old.holder)) end
+    if entry.states[old.holder] ~= "stopping" then
+      return nil
+    end
+    if not has_stopped then
+      cli.note(("waiting for %s to stop on %s"):format(old.name, old.holder))
+    end
     has_stopped = true
     return nil, true
   end) or refuse(old.name, "no other node has taken it; see the log of %s", old.holder)
@@ -114,7 +144,9 @@ end
 local function wait_for_undrain(entry, target)
   return control.wait(UNDRAIN_MS, POLL_MS, function()
     for _, id in ipairs(target and { target } or names.sorted_keys(entry.states)) do
-      if entry.states[id] == "draining" and not (control.get("node", id .. "/drain") or {}).state then
+      if
+        entry.states[id] == "draining" and not (control.get("node", id .. "/drain") or {}).state
+      then
         local cluster = survey.try_collect()
         entry = cluster and find(cluster, entry.name) or entry
         return nil
@@ -126,22 +158,38 @@ end
 
 local function require_entry(verb, name)
   local entry, nearest = find(survey.collect(), name)
-  if entry then return entry end
-  cli.fail("not_found", ("cannot %s %s: there is no such singleton%s")
-    :format(verb, name, nearest and ("; did you mean %s?"):format(nearest) or ""),
-    "moonkeeper singletons list")
+  if entry then
+    return entry
+  end
+  cli.fail(
+    "not_found",
+    ("cannot %s %s: there is no such singleton%s"):format(
+      verb,
+      name,
+      nearest and ("; did you mean %s?"):format(nearest) or ""
+    ),
+    "moonkeeper singletons list"
+  )
 end
 
 local function check_holder(entry, target)
-  if target and entry.holder ~= target then refuse(entry.name, "%s has taken it instead", entry.holder) end
+  if target and entry.holder ~= target then
+    refuse(entry.name, "%s has taken it instead", entry.holder)
+  end
   return entry
 end
 
 -- Returns the entry of the next holder, or fails the command.
 local function request_move(entry, target)
   check_movable(entry, target)
-  control.set("singleton", entry.name, { token = entry.token, node = target,
-    action = ("requested a move of the singleton %s to %s"):format(entry.name, target or "another node") })
+  control.set("singleton", entry.name, {
+    token = entry.token,
+    node = target,
+    action = ("requested a move of the singleton %s to %s"):format(
+      entry.name,
+      target or "another node"
+    ),
+  })
   return check_holder(wait_for_move(entry), target)
 end
 
@@ -153,7 +201,8 @@ local function move(args)
   if changed then
     entry = request_move(entry, target)
   elseif not entry.has_stayed_up then -- It may be starting.
-    entry = check_holder(wait_for_move { name = name, holder = target, token = entry.token - 1 }, target)
+    entry =
+      check_holder(wait_for_move { name = name, holder = target, token = entry.token - 1 }, target)
   end
   entry.changed = changed
   cli.confirm(entry, "%s is running on %s", name, entry.holder)
@@ -165,13 +214,24 @@ end
 -- singletons, or nil if none would reduce a difference. accepts(state) selects the targets. No singleton is
 -- moved twice, so the command ends even if work keeps changing.
 local function find_best_move(statuses, is_moved, accepts)
-  local entries, loads = View.merge(statuses), setmetatable({}, { __index = function() return 0 end })
+  local entries, loads =
+    View.merge(statuses), setmetatable({}, {
+      __index = function()
+        return 0
+      end,
+    })
   for _, entry in ipairs(entries) do
-    if entry.holder then loads[entry.holder] = loads[entry.holder] + 1 end
+    if entry.holder then
+      loads[entry.holder] = loads[entry.holder] + 1
+    end
   end
   local best
   for _, entry in ipairs(entries) do
-    if entry.states[entry.holder] == "running" and not entry.has_preference and not is_moved[entry.name] then
+    if
+      entry.states[entry.holder] == "running"
+      and not entry.has_preference
+      and not is_moved[entry.name]
+    then
       for _, status in ipairs(statuses) do
         local difference = loads[entry.holder] - loads[status.id]
         if accepts(entry.states[status.id]) and difference > (best and best.difference or 1) then
@@ -188,9 +248,15 @@ local function choose_move(is_moved, wait_ms)
   local possible, ideal
   local is_ready = control.wait(wait_ms, POLL_MS, function()
     local statuses = survey.collect().statuses
-    possible = find_best_move(statuses, is_moved, function(state) return state == "standby" end)
-    ideal = find_best_move(statuses, is_moved, function(state) return state ~= "excluded" end)
-    if not ideal or possible and possible.difference == ideal.difference then return true end
+    possible = find_best_move(statuses, is_moved, function(state)
+      return state == "standby"
+    end)
+    ideal = find_best_move(statuses, is_moved, function(state)
+      return state ~= "excluded"
+    end)
+    if not ideal or possible and possible.difference == ideal.difference then
+      return true
+    end
   end)
   return possible, not is_ready and ideal or nil
 end
@@ -200,15 +266,23 @@ local function rebalance()
   while true do
     local chosen, blocked = choose_move(is_moved, wait_ms)
     if blocked and wait_ms > 0 then
-      cli.note(("%s cannot take %s: its state there is %s")
-        :format(blocked.target, blocked.entry.name, blocked.entry.states[blocked.target] or "unknown"))
+      cli.note(
+        ("%s cannot take %s: its state there is %s"):format(
+          blocked.target,
+          blocked.entry.name,
+          blocked.entry.states[blocked.target] or "unknown"
+        )
+      )
       wait_ms = 0
     end
-    if not chosen then break end
+    if not chosen then
+      break
+    end
     local entry, target = chosen.entry, chosen.target
     cli.note(("moving %s from %s to %s"):format(entry.name, entry.holder, target))
     request_move(entry, target)
-    moves[#moves + 1], is_moved[entry.name] = { name = entry.name, from = entry.holder, to = target }, true
+    moves[#moves + 1], is_moved[entry.name] =
+      { name = entry.name, from = entry.holder, to = target }, true
   end
   cli.confirm({ moves = moves, changed = #moves > 0 }, "singletons moved: %d", #moves)
 end
@@ -222,27 +296,54 @@ local function reset(args, flags)
   local entries = args[1] and { require_entry("reset", args[1]) }
   local done = mk.array {}
   for i, entry in ipairs(entries or View.merge(survey.collect().statuses)) do
-    control.set("singleton", entry.name .. "/reset",
-      { reset = entry.name, action = "reset the failures of the singleton " .. entry.name })
+    control.set(
+      "singleton",
+      entry.name .. "/reset",
+      { reset = entry.name, action = "reset the failures of the singleton " .. entry.name }
+    )
     done[i] = entry.name
-    if cli.output ~= "json" then cli.printf("the failures of %s are reset", entry.name) end
+    if cli.output ~= "json" then
+      cli.printf("the failures of %s are reset", entry.name)
+    end
   end
-  if cli.output == "json" then cli.print { reset = done, changed = #done > 0 } end
+  if cli.output == "json" then
+    cli.print { reset = done, changed = #done > 0 }
+  end
 end
 
-singletons[1] = { name = "list", summary = "list singletons with their holders and candidates", run = list,
-  about = "List each singleton with its holder, its fencing token and the states of the other candidates." }
+singletons[1] = {
+  name = "list",
+  summary = "list singletons with their holders and candidates",
+  run = list,
+  about = "List each singleton with its holder, its fencing token and the states of the other candidates.",
+}
 View.new("singleton"):add_orders(singletons)
-singletons[5] = { name = "move", arguments = "NAME [NODE]", summary = "move a singleton to another node",
-  min = 1, max = 2, run = move,
+singletons[5] = {
+  name = "move",
+  arguments = "NAME [NODE]",
+  summary = "move a singleton to another node",
+  min = 1,
+  max = 2,
+  run = move,
   about = "Stop the singleton gracefully, start it on NODE (default: the best other candidate), and wait for "
-    .. "it. The singleton stays there, even if it prefers another node, until it has to move again." }
-singletons[6] = { name = "rebalance", summary = "spread the singletons evenly again", run = rebalance,
+    .. "it. The singleton stays there, even if it prefers another node, until it has to move again.",
+}
+singletons[6] = {
+  name = "rebalance",
+  summary = "spread the singletons evenly again",
+  run = rebalance,
   about = "Move singletons, one at a time, to standby nodes that hold at least two fewer. The command stops "
-    .. "at the first move that fails. Singletons with `prefer` or `rank` count, but are not moved." }
-singletons[7] = { name = "reset", arguments = "NAME|--all", summary = "forget the failures of a singleton",
-  max = 1, run = reset, flags = { { "all", false, "apply the command to every singleton", "a" } },
+    .. "at the first move that fails. Singletons with `prefer` or `rank` count, but are not moved.",
+}
+singletons[7] = {
+  name = "reset",
+  arguments = "NAME|--all",
+  summary = "forget the failures of a singleton",
+  max = 1,
+  run = reset,
+  flags = { { "all", false, "apply the command to every singleton", "a" } },
   about = "Declare all hosts repaired. This ends the singleton's backoff, clears its warnings and cleanup "
-    .. "errors, and lets a preferred node take it back." }
+    .. "errors, and lets a preferred node take it back.",
+}
 
 return singletons

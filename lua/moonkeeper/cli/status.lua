@@ -17,8 +17,14 @@ local TRANSIENT_PROBLEMS = { no_leader = true, catching_up = true, app_starting 
 local ROLE_STYLES = { leader = "good", follower = "plain", learner = "plain" }
 local NONE = { "-", "dim" }
 local UNDO_COMMANDS = {
-  ["undrain"] = true, ["cron resume"] = true, ["workers start"] = true, ["services start"] = true,
-  ["witness remove"] = true, ["services manage"] = true, ["tasks resume"] = true, ["singletons start"] = true,
+  ["undrain"] = true,
+  ["cron resume"] = true,
+  ["workers start"] = true,
+  ["services start"] = true,
+  ["witness remove"] = true,
+  ["services manage"] = true,
+  ["tasks resume"] = true,
+  ["singletons start"] = true,
 }
 
 -- ---- collection ----------------------------------------------------------------------------------
@@ -26,15 +32,23 @@ local UNDO_COMMANDS = {
 local function has_problem(cluster, matches)
   for _, status in ipairs(cluster.statuses) do
     for _, problem in ipairs(status.problems) do
-      if matches(problem) then return true end
+      if matches(problem) then
+        return true
+      end
     end
   end
   return false
 end
 
-local function is_transient(problem) return TRANSIENT_PROBLEMS[problem.code] end
-local function stops_work(problem) return problem.impact == "work" end
-local function costs_redundancy(problem) return problem.impact == "redundancy" end
+local function is_transient(problem)
+  return TRANSIENT_PROBLEMS[problem.code]
+end
+local function stops_work(problem)
+  return problem.impact == "work"
+end
+local function costs_redundancy(problem)
+  return problem.impact == "redundancy"
+end
 
 -- Members learn the result of an election at different times, so this function waits briefly until all
 -- members know the result.
@@ -42,7 +56,9 @@ local function collect_settled()
   local cluster = survey.collect()
   for _ = 1, SETTLE_ATTEMPTS do
     local is_complete = cluster.leader and #cluster.statuses == #cluster.nodes
-    if not (is_complete and has_problem(cluster, is_transient)) then break end
+    if not (is_complete and has_problem(cluster, is_transient)) then
+      break
+    end
     cli.sleep(SETTLE_DELAY_MS)
     cluster = survey.collect()
   end
@@ -51,7 +67,9 @@ end
 
 local function find_peer(status, id)
   for _, peer in ipairs(status.peers) do
-    if peer.id == id then return peer end
+    if peer.id == id then
+      return peer
+    end
   end
 end
 
@@ -59,8 +77,12 @@ end
 
 local function format_uptime(ms)
   local seconds = ms // 1000
-  if seconds < 60 then return ("%.1f s"):format(ms / 1000) end
-  if seconds < 3600 then return ("%d m %02d s"):format(seconds // 60, seconds % 60) end
+  if seconds < 60 then
+    return ("%.1f s"):format(ms / 1000)
+  end
+  if seconds < 3600 then
+    return ("%d m %02d s"):format(seconds // 60, seconds % 60)
+  end
   return ("%d h %02d m"):format(seconds // 3600, seconds // 60 % 60)
 end
 
@@ -72,17 +94,23 @@ local function to_row(node, leader)
   end
   local peer = leader and find_peer(leader, node.id) or {}
   return {
-    node.id, { status.role, ROLE_STYLES[status.role] or "warn" }, status.term, status.commit_index,
+    node.id,
+    { status.role, ROLE_STYLES[status.role] or "warn" },
+    status.term,
+    status.commit_index,
     peer.lag and { peer.lag, peer.lag > LAG_WARNING_ENTRIES and "warn" or "plain" } or NONE,
     peer.rtt_us and ("%.2f ms"):format(peer.rtt_us / 1000) or NONE,
     status == leader and status.lease_remaining_ms .. " ms" or NONE,
-    format_uptime(status.uptime_ms), node.client,
+    format_uptime(status.uptime_ms),
+    node.client,
   }
 end
 
 local function print_singletons(statuses)
   local entries = View.merge(statuses)
-  if #entries == 0 then return end
+  if #entries == 0 then
+    return
+  end
   cli.printf ""
   singletons.print_list(entries)
 end
@@ -97,9 +125,16 @@ end
 -- Returns the pause of a cron job or task kind in the form of a control record.
 local function describe_pause(kind)
   local script, noun = "tasks", "task kind "
-  if kind.is_serial then script, noun = "cron", "cron job " end
-  local record = { state = "paused", subject = noun .. kind.kind, user = kind.pause.user,
-    at_ms = kind.pause.at_ms, undo = ("%s resume %s"):format(script, kind.kind) }
+  if kind.is_serial then
+    script, noun = "cron", "cron job "
+  end
+  local record = {
+    state = "paused",
+    subject = noun .. kind.kind,
+    user = kind.pause.user,
+    at_ms = kind.pause.at_ms,
+    undo = ("%s resume %s"):format(script, kind.kind),
+  }
   if kind.queue ~= script then
     record.subject = ("%s (prefix %s)"):format(record.subject, kind.queue)
     record.undo = record.undo .. " --prefix " .. kind.queue
@@ -109,30 +144,53 @@ end
 
 local function list_task_kinds(kinds)
   local list = mk.array {}
-  for _, kind in ipairs(kinds) do list[#list + 1] = not kind.is_serial and kind or nil end
+  for _, kind in ipairs(kinds) do
+    list[#list + 1] = not kind.is_serial and kind or nil
+  end
   return list
 end
 
 local function print_task_kinds(kinds)
-  if #kinds == 0 then return end
+  if #kinds == 0 then
+    return
+  end
   cli.printf ""
-  cli.print_list(kinds, "TASK KIND|QUEUE|>QUEUED|>DELAYED|>OLDEST|>RUNNING|>FAILED|>EVICTED", function(kind)
-    return { kind.kind, kind.queue, kind.queued, kind.delayed,
-      kind.oldest_age_ms and format_uptime(kind.oldest_age_ms) or NONE, kind.running,
-      { kind.failed, kind.failed > 0 and "warn" or "plain" }, kind.evicted }
-  end)
+  cli.print_list(
+    kinds,
+    "TASK KIND|QUEUE|>QUEUED|>DELAYED|>OLDEST|>RUNNING|>FAILED|>EVICTED",
+    function(kind)
+      return {
+        kind.kind,
+        kind.queue,
+        kind.queued,
+        kind.delayed,
+        kind.oldest_age_ms and format_uptime(kind.oldest_age_ms) or NONE,
+        kind.running,
+        { kind.failed, kind.failed > 0 and "warn" or "plain" },
+        kind.evicted,
+      }
+    end
+  )
 end
 
 -- The problems of a queue are reported by its app, which cannot report its own absence.
 local function print_unattended_queues(cluster, kinds)
   local is_reachable, previous = {}, nil
-  for _, status in ipairs(cluster.statuses) do is_reachable[status.id] = true end
+  for _, status in ipairs(cluster.statuses) do
+    is_reachable[status.id] = true
+  end
   for _, kind in ipairs(kinds) do
     local is_unattended = kind.workers and not kind.pause
-    for _, node in ipairs(kind.workers or {}) do is_unattended = is_unattended and not is_reachable[node] end
+    for _, node in ipairs(kind.workers or {}) do
+      is_unattended = is_unattended and not is_reachable[node]
+    end
     if is_unattended and kind.queue ~= previous then
       previous = kind.queue
-      cli.alert("warn", 'the queue "%s" has waiting work, but no reachable node runs it', kind.queue)
+      cli.alert(
+        "warn",
+        'the queue "%s" has waiting work, but no reachable node runs it',
+        kind.queue
+      )
       cli.printf "  Deploy its app, start or undrain a node, or cancel the work"
     end
   end
@@ -142,25 +200,40 @@ end
 -- a quorum. The list is empty for a user who may not read the records.
 local function list_operator_states(kinds)
   local states, records = mk.array {}, control.try_list(nil, "local") or {}
-  for i, kind in ipairs(kinds) do records[i] = kind.pause and describe_pause(kind) end
+  for i, kind in ipairs(kinds) do
+    records[i] = kind.pause and describe_pause(kind)
+  end
   for name, record in pairs(records) do
     if record.state then
-      states[#states + 1] = { subject = tostring(record.subject or name), state = tostring(record.state),
-        user = tostring(record.user), at_ms = math.tointeger(record.at_ms), undo = get_undo(record) }
+      states[#states + 1] = {
+        subject = tostring(record.subject or name),
+        state = tostring(record.state),
+        user = tostring(record.user),
+        at_ms = math.tointeger(record.at_ms),
+        undo = get_undo(record),
+      }
     end
   end
-  table.sort(states, function(a, b) return a.subject < b.subject end)
+  table.sort(states, function(a, b)
+    return a.subject < b.subject
+  end)
   return states
 end
 
 local function print_operator_states(kinds)
   local states = list_operator_states(kinds)
-  if #states == 0 then return end
+  if #states == 0 then
+    return
+  end
   cli.printf ""
   cli.print_list(states, "SET BY AN OPERATOR|STATE|USER|SINCE|TO LIFT", function(entry)
-    return { entry.subject, { entry.state, "warn" }, entry.user,
+    return {
+      entry.subject,
+      { entry.state, "warn" },
+      entry.user,
       entry.at_ms and os.date("!%Y-%m-%dT%H:%M:%SZ", entry.at_ms // 1000) or NONE,
-      entry.undo and "moonkeeper " .. tostring(entry.undo) or NONE }
+      entry.undo and "moonkeeper " .. tostring(entry.undo) or NONE,
+    }
   end)
 end
 
@@ -172,8 +245,12 @@ local function print_leader_work(leader)
       rows[#rows + 1] = { hook.name, hook.app, leader.id }
     end
   end
-  if #rows == 0 then return end
-  table.sort(rows, function(a, b) return a[2] .. "/" .. a[1] < b[2] .. "/" .. b[1] end)
+  if #rows == 0 then
+    return
+  end
+  table.sort(rows, function(a, b)
+    return a[2] .. "/" .. a[1] < b[2] .. "/" .. b[1]
+  end)
   cli.printf ""
   cli.table("LEADER-ONLY WORK|APP|NODE", rows)
 end
@@ -182,7 +259,9 @@ local printers = {}
 
 function printers.table(cluster)
   local contacted, rows = cluster.contacted, {}
-  for i, node in ipairs(cluster.nodes) do rows[i] = to_row(node, cluster.leader) end
+  for i, node in ipairs(cluster.nodes) do
+    rows[i] = to_row(node, cluster.leader)
+  end
   cli.table("NODE|ROLE|>TERM|>COMMIT|>LAG|>ROUND TRIP|>LEASE|>UP|CLIENT ADDRESS", rows)
   local backlogs = (cluster.leader or contacted).subscriptions
   if #backlogs > 0 then
@@ -190,14 +269,22 @@ function printers.table(cluster)
     subscriptions.print_list(backlogs)
   end
   for _, node in ipairs(cluster.nodes) do
-    if cluster.leader and node.status == cluster.leader then print_leader_work(node) end
+    if cluster.leader and node.status == cluster.leader then
+      print_leader_work(node)
+    end
   end
   print_singletons(cluster.statuses)
   local kinds = Queue.summarize()
   print_task_kinds(list_task_kinds(kinds))
   print_operator_states(kinds)
-  cli.printf("\ncluster %s: %d of %d nodes reachable, quorum is %d%s", contacted.cluster, #cluster.statuses,
-    #cluster.nodes, contacted.quorum, cluster.leader and "" or "; there is no leader")
+  cli.printf(
+    "\ncluster %s: %d of %d nodes reachable, quorum is %d%s",
+    contacted.cluster,
+    #cluster.statuses,
+    #cluster.nodes,
+    contacted.quorum,
+    cluster.leader and "" or "; there is no leader"
+  )
   problems.print(cluster.statuses)
   print_unattended_queues(cluster, kinds)
   inventory.print_differences(cluster)
@@ -210,8 +297,13 @@ function printers.json(cluster)
     nodes[i] = node.status or { id = node.id, client = node.client, role = mk.null }
   end
   local leader = cluster.leader and cluster.leader.id or mk.null
-  cli.print { cluster = cluster.contacted.cluster, leader = leader, nodes = nodes,
-    operator_states = list_operator_states(kinds), task_kinds = list_task_kinds(kinds) }
+  cli.print {
+    cluster = cluster.contacted.cluster,
+    leader = leader,
+    nodes = nodes,
+    operator_states = list_operator_states(kinds),
+    task_kinds = list_task_kinds(kinds),
+  }
 end
 
 function printers.simple(cluster)
@@ -223,15 +315,20 @@ end
 local function run()
   local cluster = collect_settled()
   printers[cli.output](cluster)
-  if not cluster.leader then cli.exit(cli.EXIT_NO_LEADER) end
-  if has_problem(cluster, stops_work) then cli.exit(cli.EXIT_ERROR) end
+  if not cluster.leader then
+    cli.exit(cli.EXIT_NO_LEADER)
+  end
+  if has_problem(cluster, stops_work) then
+    cli.exit(cli.EXIT_ERROR)
+  end
   if #cluster.statuses < #cluster.nodes or has_problem(cluster, costs_redundancy) then
     cli.exit(cli.EXIT_DEGRADED)
   end
 end
 
 return {
-  synopsis = "status", run = run,
+  synopsis = "status",
+  run = run,
   about = "Show the role, term, commit index, lag, round-trip time and lease of every node, followed by the "
     .. "location of leader-only work and singletons, and any problems. Exits with status 3 if there is no "
     .. "leader, 1 if work is down, and 9 if only redundancy is lost, as when a member is unreachable. See "

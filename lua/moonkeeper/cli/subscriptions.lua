@@ -3,13 +3,24 @@ local cli = require "moonkeeper.cli"
 
 local function to_row(s)
   return {
-    s.name, cli.to_json(s.prefix), s.app, s.lag, ("%.1f s"):format(s.lag_ms / 1000), s.bytes, s.max_bytes,
-    s.on_full, { s.dropped, s.has_gap and "warn" or "plain" },
+    s.name,
+    cli.to_json(s.prefix),
+    s.app,
+    s.lag,
+    ("%.1f s"):format(s.lag_ms / 1000),
+    s.bytes,
+    s.max_bytes,
+    s.on_full,
+    { s.dropped, s.has_gap and "warn" or "plain" },
   }
 end
 
 local function print_list(subscriptions)
-  cli.print_list(subscriptions, "SUBSCRIPTION|PREFIX|APP|>LAG|>AGE|>BYTES|>LIMIT|ON FULL|>DROPPED", to_row)
+  cli.print_list(
+    subscriptions,
+    "SUBSCRIPTION|PREFIX|APP|>LAG|>AGE|>BYTES|>LIMIT|ON FULL|>DROPPED",
+    to_row
+  )
 end
 
 local function list()
@@ -20,11 +31,15 @@ end
 local function delete(args)
   local name, changed = args[1], false
   repeat
-    local reply = cli.check_deletion(cli.request_machine("propose", "kv", "unsubscribe", { name = name }))
+    local reply =
+      cli.check_deletion(cli.request_machine("propose", "kv", "unsubscribe", { name = name }))
     changed = changed or reply ~= nil
   until not reply or not reply.more
-  cli.confirm_quietly({ deleted = name, changed = changed },
-    changed and "deleted subscription %s" or "nothing was deleted: there is no subscription %s", name)
+  cli.confirm_quietly(
+    { deleted = name, changed = changed },
+    changed and "deleted subscription %s" or "nothing was deleted: there is no subscription %s",
+    name
+  )
 end
 
 return {
@@ -32,13 +47,17 @@ return {
   about = "Manage the durable subscriptions that scripts create with mk.kv.subscribe.",
   print_list = print_list, -- also used by `status`
   {
-    name = "list", run = list,
+    name = "list",
+    run = list,
     summary = "list subscriptions and their backlogs",
     about = "List subscriptions. LAG is the number of unacknowledged changes, and AGE is the age of the "
       .. "oldest one.",
   },
   {
-    name = "delete", arguments = "NAME", min = 1, run = delete,
+    name = "delete",
+    arguments = "NAME",
+    min = 1,
+    run = delete,
     summary = "delete a subscription and its backlog",
     about = "Delete a subscription and discard its undelivered changes. Also remove it from its "
       .. "application, which otherwise creates it again after a restart or a change of leader.",

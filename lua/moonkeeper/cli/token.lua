@@ -4,13 +4,17 @@ local token = {}
 local function join_field(members, field)
   local values = {}
   for _, member in ipairs(members) do
-    if member[field] ~= "" then values[#values + 1] = member[field] end
+    if member[field] ~= "" then
+      values[#values + 1] = member[field]
+    end
   end
   return values[1] and table.concat(values, ",")
 end
 
 -- Returns the comma-separated client addresses and key hashes of the members. An empty list yields nil.
-function token.nodes(members) return join_field(members, "client"), join_field(members, "key") end
+function token.nodes(members)
+  return join_field(members, "client"), join_field(members, "key")
+end
 
 -- Builds a token from a secret and the member list returned by the `members` method.
 function token.format(secret, members)

@@ -6,13 +6,21 @@ local function run(args)
   cli.set_timeout_ms(timeout_ms + cli.fetch_grace_ms())
   local former = (cli.request "status" or {}).leader -- unknown without the permission "observe"
   local leader = cli.call("transfer", args[1], timeout_ms)
-  if cli.output == "simple" then return cli.print(leader) end
-  cli.confirm({ leader = leader, changed = leader ~= former }, "%s is %s the leader", leader,
-    leader == former and "already" or "now")
+  if cli.output == "simple" then
+    return cli.print(leader)
+  end
+  cli.confirm(
+    { leader = leader, changed = leader ~= former },
+    "%s is %s the leader",
+    leader,
+    leader == former and "already" or "now"
+  )
 end
 
 return {
-  synopsis = "transfer [ID]", max = 1, run = run,
+  synopsis = "transfer [ID]",
+  max = 1,
+  run = run,
   about = "Transfer leadership to node ID (default: the most up-to-date node) and print the new leader. "
     .. "Leader-only work is stopped first; its grace period does not count toward --timeout.",
 }

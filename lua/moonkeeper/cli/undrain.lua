@@ -12,12 +12,17 @@ local function run(args)
   else
     control.require_member("undrain", id)
   end
-  cli.confirm({ node = id, was_draining = was_draining, changed = was_draining },
-    was_draining and "%s takes work again" or "%s was not draining", id)
+  cli.confirm(
+    { node = id, was_draining = was_draining, changed = was_draining },
+    was_draining and "%s takes work again" or "%s was not draining",
+    id
+  )
 end
 
 return {
-  synopsis = "undrain [NODE]", max = 1, run = run,
+  synopsis = "undrain [NODE]",
+  max = 1,
+  run = run,
   about = "Let NODE take work again after moonkeeper drain. Running work does not move back, unless a "
     .. "singleton prefers the node. NODE defaults to the node on this host.",
 }

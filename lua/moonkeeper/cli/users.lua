@@ -19,15 +19,20 @@ end
 local function print_token(name, text)
   cli.confirm({ name = name, token = text, changed = true }, "%s", text)
   if cli.output == "table" then
-    cli.note(("The token for %s is shown only once and is not stored. Save it in a file for --token-file\n"
-      .. "or in MOONKEEPER_TOKEN; command-line arguments are visible to other users."):format(name))
+    cli.note(
+      (
+        "The token for %s is shown only once and is not stored. Save it in a file for --token-file\n"
+        .. "or in MOONKEEPER_TOKEN; command-line arguments are visible to other users."
+      ):format(name)
+    )
   end
 end
 
 local function permission_flags()
   local flags = {}
   for i, permission in ipairs(cli.permissions()) do
-    flags[i] = { permission.name, permission.argument ~= "" and permission.argument, permission.help }
+    flags[i] =
+      { permission.name, permission.argument ~= "" and permission.argument, permission.help }
   end
   return flags
 end
@@ -36,8 +41,12 @@ local function fetch_users()
   local users, after = mk.array {}, nil
   repeat
     local page, err = cli.request_machine("query", MACHINE, "list", { after = after })
-    if err and err.code == "not_found" then break end -- Without the state machine there are no users.
-    for _, user in ipairs(cli.check(page, err).users) do users[#users + 1] = user end
+    if err and err.code == "not_found" then
+      break
+    end -- Without the state machine there are no users.
+    for _, user in ipairs(cli.check(page, err).users) do
+      users[#users + 1] = user
+    end
     after = page.next
   until not after
   return users
@@ -45,21 +54,35 @@ end
 
 local function sort_permissions(user)
   local set = {}
-  for _, permission in ipairs(user.permissions) do set[permission] = true end
+  for _, permission in ipairs(user.permissions) do
+    set[permission] = true
+  end
   return names.sorted_keys(set)
 end
 
 -- The token of an existing user is not stored, so nothing goes to stdout in its place.
 local function confirm_existing(wanted)
-  local granted = sort_permissions(cli.find_named(fetch_users(), wanted.name) or { permissions = {} })
+  local granted =
+    sort_permissions(cli.find_named(fetch_users(), wanted.name) or { permissions = {} })
   if cli.to_json(granted) ~= cli.to_json(sort_permissions(wanted)) then
-    cli.fail("exists",
-      ("user %s already exists with other permissions: %s"):format(wanted.name, table.concat(granted, ", ")),
-      "moonkeeper users rotate NAME for a new token, or moonkeeper users remove NAME")
+    cli.fail(
+      "exists",
+      ("user %s already exists with other permissions: %s"):format(
+        wanted.name,
+        table.concat(granted, ", ")
+      ),
+      "moonkeeper users rotate NAME for a new token, or moonkeeper users remove NAME"
+    )
   end
-  if cli.output == "json" then return cli.print { name = wanted.name, changed = false } end
-  cli.note(("%s already exists, so no token was issued. For a new one: moonkeeper users rotate %s")
-    :format(wanted.name, wanted.name))
+  if cli.output == "json" then
+    return cli.print { name = wanted.name, changed = false }
+  end
+  cli.note(
+    ("%s already exists, so no token was issued. For a new one: moonkeeper users rotate %s"):format(
+      wanted.name,
+      wanted.name
+    )
+  )
 end
 
 local function add(args, flags)
@@ -71,14 +94,22 @@ local function add(args, flags)
     user.permissions[i] = (flag.value or "") == "" and flag.name or flag.name .. " " .. flag.value
   end
   if #user.permissions == 0 then
-    cli.usage_error(("no permissions given for %s; see moonkeeper users add --help"):format(user.name))
+    cli.usage_error(
+      ("no permissions given for %s; see moonkeeper users add --help"):format(user.name)
+    )
   elseif #user.permissions > PERMISSIONS_MAX then
     cli.usage_error(("a user can have at most %d permissions"):format(PERMISSIONS_MAX))
   end
   local text = issue_token(user)
-  cli.call("load", cli.embedded_file "moonkeeper/machines/users.sm.lua", { timeout_ms = cli.timeout_ms() })
+  cli.call(
+    "load",
+    cli.embedded_file "moonkeeper/machines/users.sm.lua",
+    { timeout_ms = cli.timeout_ms() }
+  )
   local result, err = cli.request_machine("propose", MACHINE, "add", user)
-  if err and err.code == "exists" then return confirm_existing(user) end
+  if err and err.code == "exists" then
+    return confirm_existing(user)
+  end
   cli.check(result, err)
   print_token(user.name, text)
 end
@@ -99,51 +130,86 @@ end
 
 local function remove(args)
   local name = args[1]
-  local removed = cli.check_deletion(cli.request_machine("propose", MACHINE, "remove", { name = name }))
-  cli.confirm_quietly({ name = name, changed = removed ~= nil },
-    removed and "removed the user %s" or "nothing was removed: there is no user %s", name)
+  local removed =
+    cli.check_deletion(cli.request_machine("propose", MACHINE, "remove", { name = name }))
+  cli.confirm_quietly(
+    { name = name, changed = removed ~= nil },
+    removed and "removed the user %s" or "nothing was removed: there is no user %s",
+    name
+  )
 end
 
 local function refresh()
   local members, secret = cli.call "members", cli.own_secret()
   local text, addresses, keys = secret and token.format(secret, members), token.nodes(members)
-  if cli.output == "json" then return cli.print { token = text, endpoints = addresses, keys = keys } end
-  if text then return print(text) end
-  cli.printf("moonkeeper users refresh --endpoints %s%s --token-file token > token.new", addresses or "",
-    keys and " --keys " .. keys or "")
+  if cli.output == "json" then
+    return cli.print { token = text, endpoints = addresses, keys = keys }
+  end
+  if text then
+    return print(text)
+  end
+  cli.printf(
+    "moonkeeper users refresh --endpoints %s%s --token-file token > token.new",
+    addresses or "",
+    keys and " --keys " .. keys or ""
+  )
 end
 
 local function certificate_expiration_ms(flags)
-  if not flags.days then return nil end
+  if not flags.days then
+    return nil
+  end
   local days = cli.integer(flags.days, CERTIFICATE_DAYS_MAX)
-  if not days or days == 0 then cli.invalid_flag(flags, "days", "between 1 and " .. CERTIFICATE_DAYS_MAX) end
+  if not days or days == 0 then
+    cli.invalid_flag(flags, "days", "between 1 and " .. CERTIFICATE_DAYS_MAX)
+  end
   return (os.time() + days * DAY_S) * 1000
 end
 
 local function certificate(args, flags)
   local name, directory, expires_ms = args[1], args[2], certificate_expiration_ms(flags)
-  local hint = ("--token-file with the token that moonkeeper users add %s printed; if it is lost, run "
-    .. "moonkeeper users rotate %s"):format(name, name)
+  local hint = (
+    "--token-file with the token that moonkeeper users add %s printed; if it is lost, run "
+    .. "moonkeeper users rotate %s"
+  ):format(name, name)
   if not cli.own_secret() then
-    cli.fail("invalid", "cannot issue a certificate: it must be signed with the token of " .. name, hint)
+    cli.fail(
+      "invalid",
+      "cannot issue a certificate: it must be signed with the token of " .. name,
+      hint
+    )
   end
   local holder = cli.call "whoami"
   if holder ~= name then
-    cli.fail("invalid", ("cannot issue a certificate for %s with the token of %s"):format(name, holder), hint)
+    cli.fail(
+      "invalid",
+      ("cannot issue a certificate for %s with the token of %s"):format(name, holder),
+      hint
+    )
   end
   local exit_code = cli.issue_certificate(name, directory, cli.call "members", expires_ms)
-  if exit_code ~= 0 then cli.exit(exit_code) end
+  if exit_code ~= 0 then
+    cli.exit(exit_code)
+  end
   if cli.output == "json" then
     cli.print { name = name, directory = directory, changed = true }
   elseif cli.output == "table" then
-    cli.note(("Wrote client.pem, client.key and ca.pem to %s.\n"
-      .. "Rotating the token of %s or removing the user revokes the certificate."):format(directory, name))
+    cli.note(
+      (
+        "Wrote client.pem, client.key and ca.pem to %s.\n"
+        .. "Rotating the token of %s or removing the user revokes the certificate."
+      ):format(directory, name)
+    )
   end
 end
 
 local function list()
   cli.print_list(fetch_users(), "USER|SINCE|PERMISSIONS", function(user)
-    return { user.name, os.date("%Y-%m-%d", user.added_ms // 1000), table.concat(user.permissions, ", ") }
+    return {
+      user.name,
+      os.date("%Y-%m-%d", user.added_ms // 1000),
+      table.concat(user.permissions, ", "),
+    }
   end)
 end
 
@@ -162,7 +228,9 @@ local function limit(args, flags)
     result = cli.propose("kv", "lease_limit", request)
     result.changed = result.limit ~= former_limit
   end
-  if cli.output ~= "table" then return cli.print(result) end
+  if cli.output ~= "table" then
+    return cli.print(result)
+  end
   cli.table("USER|>LEASES|>LIMIT", { { request.name, result.leases, result.limit } })
 end
 
@@ -171,7 +239,11 @@ return {
   about = "Manage remote users and their permissions. On a node's host, root and the node's own user need no "
     .. "token, which allows recovery when tokens are lost.",
   {
-    name = "add", arguments = "NAME [--write PREFIX] ...", min = 1, run = add, accepts_empty = true,
+    name = "add",
+    arguments = "NAME [--write PREFIX] ...",
+    min = 1,
+    run = add,
+    accepts_empty = true,
     summary = "add a user and print their token",
     synopsis = "users add NAME [--write PREFIX] [--lock NAME] ...",
     about = [[
@@ -184,7 +256,10 @@ permissions, the command succeeds and prints no token.
     flags = permission_flags(),
   },
   {
-    name = "certificate", arguments = "NAME DIRECTORY [--days N]", min = 2, run = certificate,
+    name = "certificate",
+    arguments = "NAME DIRECTORY [--days N]",
+    min = 2,
+    run = certificate,
     summary = "issue a client certificate",
     about = [[
 Issue a certificate that authenticates NAME to the HTTPS and etcd APIs of every node. The certificate is
@@ -198,31 +273,42 @@ nodes' certificates, ca.pem, to DIRECTORY, and replaces earlier files of these n
     flags = { { "days", "N", "validity period (default: unlimited)" } },
   },
   {
-    name = "limit", arguments = "NAME [--leases N]", min = 1, run = limit,
+    name = "limit",
+    arguments = "NAME [--leases N]",
+    min = 1,
+    run = limit,
     summary = "show or change a user's lease limit",
     about = "Show or change the number of leases that NAME may own, which is initially 4,096. Lowering the "
       .. "limit revokes no lease. The limit does not apply to administrators.",
     flags = { { "leases", "N", "new limit" } },
   },
   {
-    name = "list", run = list,
+    name = "list",
+    run = list,
     summary = "list users and their permissions",
     about = "List all users and their permissions.",
   },
   {
-    name = "refresh", run = refresh,
+    name = "refresh",
+    run = refresh,
     summary = "update the node list in your token",
     about = "Print your token with an updated node list. A token works as long as one of its listed nodes "
       .. "remains, and the old token stays valid. If none remain, run this command as root on a node's host, "
       .. "then use the command that it prints.",
   },
   {
-    name = "remove", arguments = "NAME", min = 1, run = remove,
+    name = "remove",
+    arguments = "NAME",
+    min = 1,
+    run = remove,
     summary = "delete a user and revoke their token",
     about = "Delete the user NAME and revoke their token and certificates.",
   },
   {
-    name = "rotate", arguments = "NAME [--grace TIME]", min = 1, run = rotate,
+    name = "rotate",
+    arguments = "NAME [--grace TIME]",
+    min = 1,
+    run = rotate,
     summary = "issue a new token",
     about = [[
 Issue and print a new token for NAME. The user keeps its permissions, locks and leases. Running commands

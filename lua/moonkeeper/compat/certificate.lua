@@ -10,7 +10,9 @@ function Certificate:pem()
   return "-----BEGIN CERTIFICATE-----\n" .. lines .. "\n-----END CERTIFICATE-----\n"
 end
 
-function Certificate:getsignaturename() return self.algorithm end
+function Certificate:getsignaturename()
+  return self.algorithm
+end
 
 Certificate.to_PEM, Certificate.get_signature_name = Certificate.pem, Certificate.getsignaturename
 
@@ -24,7 +26,10 @@ end
 --- Accepts PEM or DER.
 function certificate.new(text)
   local encoded = text:match "BEGIN CERTIFICATE%-+([^-]*)"
-  return setmetatable({ der = encoded and assert(core.base64.decode(encoded)) or text }, Certificate)
+  return setmetatable(
+    { der = encoded and assert(core.base64.decode(encoded)) or text },
+    Certificate
+  )
 end
 
 --- Returns the certificate of the server of an mk.net socket, or nil.

@@ -11,7 +11,9 @@ local ARRAY = getmetatable(core.array())
 local function measure_array(t)
   local size, count = 0, 0
   for key in pairs(t) do
-    if math.type(key) ~= "integer" or key < 1 then return nil end
+    if math.type(key) ~= "integer" or key < 1 then
+      return nil
+    end
     size, count = math.max(size, key), count + 1
   end
   if size > SPARSE_SAFE and size > count * SPARSE_RATIO then
@@ -22,49 +24,81 @@ end
 
 -- Unlike mk.json, cjson writes 1.0 as 1, fills the holes of an array, and accepts numbers as keys.
 local function normalize(value, is_empty_object, depth)
-  if value == nil then return core.null end
-  if type(value) == "number" then return math.tointeger(value) or value end
-  if type(value) ~= "table" then return value end
-  if depth > DEPTH_MAX then core.usage_error "cannot encode a table with excessive nesting" end
+  if value == nil then
+    return core.null
+  end
+  if type(value) == "number" then
+    return math.tointeger(value) or value
+  end
+  if type(value) ~= "table" then
+    return value
+  end
+  if depth > DEPTH_MAX then
+    core.usage_error "cannot encode a table with excessive nesting"
+  end
   local copy, size = {}, measure_array(value)
   if size and (size > 0 or getmetatable(value) == ARRAY or not is_empty_object) then
-    for i = 1, size do copy[i] = normalize(value[i], is_empty_object, depth + 1) end
+    for i = 1, size do
+      copy[i] = normalize(value[i], is_empty_object, depth + 1)
+    end
     return core.array(copy)
   end
   for key, item in pairs(value) do
-    copy[type(key) == "number" and tostring(key) or key] = normalize(item, is_empty_object, depth + 1)
+    copy[type(key) == "number" and tostring(key) or key] =
+      normalize(item, is_empty_object, depth + 1)
   end
   return copy
 end
 
 local function decode(text)
   local value, err = core.json.decode_lenient(text)
-  if err then core.usage_error(err.message) end
+  if err then
+    core.usage_error(err.message)
+  end
   return value
 end
 
 local function make_safe(fn)
   return function(argument)
     local ok, result = pcall(fn, argument)
-    if ok then return result end
-    if type(result) ~= "string" then error(result, 0) end -- The task was canceled.
+    if ok then
+      return result
+    end
+    if type(result) ~= "string" then
+      error(result, 0)
+    end -- The task was canceled.
     return nil, result
   end
 end
 
 local function new(wrap)
   local is_empty_object = true
-  return unsupported("cjson.", [[decode_invalid_numbers decode_max_depth encode_invalid_numbers
-    encode_keep_buffer encode_max_depth encode_number_precision encode_sparse_array]], {
-    null = core.null, empty_array = core.array(), array_mt = ARRAY, empty_array_mt = ARRAY,
-    new = function() return new(wrap) end,
-    decode = wrap(decode),
-    encode = wrap(function(value) return json.encode(normalize(value, is_empty_object, 1)) end),
-    encode_empty_table_as_object = function(setting) is_empty_object = setting and setting ~= "off" end,
-    -- An empty array always survives a round trip, and a slash is never escaped.
-    decode_array_with_array_mt = function() end,
-    encode_escape_forward_slash = function() end,
-  })
+  return unsupported(
+    "cjson.",
+    [[decode_invalid_numbers decode_max_depth encode_invalid_numbers
+    encode_keep_buffer encode_max_depth encode_number_precision encode_sparse_array]],
+    {
+      null = core.null,
+      empty_array = core.array(),
+      array_mt = ARRAY,
+      empty_array_mt = ARRAY,
+      new = function()
+        return new(wrap)
+      end,
+      decode = wrap(decode),
+      encode = wrap(function(value)
+        return json.encode(normalize(value, is_empty_object, 1))
+      end),
+      encode_empty_table_as_object = function(setting)
+        is_empty_object = setting and setting ~= "off"
+      end,
+      -- An empty array always survives a round trip, and a slash is never escaped.
+      decode_array_with_array_mt = function() end,
+      encode_escape_forward_slash = function() end,
+    }
+  )
 end
 
-return { cjson = new(function(fn) return fn end), ["cjson.safe"] = new(make_safe) }
+return { cjson = new(function(fn)
+  return fn
+end), ["cjson.safe"] = new(make_safe) }

@@ -1,5 +1,7 @@
 -- LuaFileSystem would block the script thread, but Penlight requires it even to manipulate path names.
 return {
-  lfs = require("moonkeeper.compat").unsupported("lfs.",
-    "attributes chdir currentdir dir link lock mkdir rmdir symlinkattributes touch unlock"),
+  lfs = require("moonkeeper.compat").unsupported(
+    "lfs.",
+    "attributes chdir currentdir dir link lock mkdir rmdir symlinkattributes touch unlock"
+  ),
 }

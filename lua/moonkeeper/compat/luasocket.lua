@@ -18,67 +18,107 @@ end
 
 local Tcp, new_tcp = sockets.class("tcp", settimeout)
 local Udp, new_udp = sockets.class("udp", settimeout)
-unsupported("tcp:", "accept bind dirty getfd getoption getpeername getsockname getstats listen", Tcp)
+unsupported(
+  "tcp:",
+  "accept bind dirty getfd getoption getpeername getsockname getstats listen",
+  Tcp
+)
 unsupported("udp:", "getpeername getsockname receivefrom setsockname", Udp)
 
 -- Returns the index of the last byte that was sent.
 function Tcp:send(data, from, to)
   local skipped = string.len(data) - #string.sub(data, from or 1)
-  if self.tls and not self.is_secure then return nil, "closed", skipped end
+  if self.tls and not self.is_secure then
+    return nil, "closed", skipped
+  end
   local size, err = sockets.call(self, "send", "send", string.sub(data, from or 1, to))
-  if not size then return nil, err, skipped end
+  if not size then
+    return nil, err, skipped
+  end
   return skipped + size
 end
 
 -- The prefix counts toward a number of bytes.
 function Tcp:receive(pattern, prefix)
   prefix, pattern = prefix or "", pattern or "*l"
-  if self.tls and not self.is_secure then return nil, "closed", prefix end
+  if self.tls and not self.is_secure then
+    return nil, "closed", prefix
+  end
   local size = tonumber(pattern)
-  local data, err, partial = sockets.call(self, "receive", "receive",
-    size and math.max(0, size - #prefix) or pattern:sub(1, 2))
-  if not data then return nil, err, prefix .. partial end
-  if data == "" and not size and pattern:find "^%*?a" then return nil, "closed", prefix end
+  local data, err, partial = sockets.call(
+    self,
+    "receive",
+    "receive",
+    size and math.max(0, size - #prefix) or pattern:sub(1, 2)
+  )
+  if not data then
+    return nil, err, prefix .. partial
+  end
+  if data == "" and not size and pattern:find "^%*?a" then
+    return nil, "closed", prefix
+  end
   return prefix .. data
 end
 
 -- Clients shut down both directions and leave the rest to a finalizer, so that case closes the socket.
 function Tcp:shutdown(direction)
-  if direction == nil or direction == "both" then return self:close() end
+  if direction == nil or direction == "both" then
+    return self:close()
+  end
   return sockets.call(self, "send", "shutdown", direction)
 end
 
 function Udp:sendto(data, host, port)
   if host ~= self.host or tonumber(port) ~= self.port or not self.socket:is_connected() then
     local connected, err = self:setpeername(host, port)
-    if not connected then return nil, err end
+    if not connected then
+      return nil, err
+    end
   end
   return self:send(data)
 end
 
 local function new_unix()
   local unix = new_tcp()
-  function unix:connect(path) return Tcp.connect(self, "unix:" .. path) end
+  function unix:connect(path)
+    return Tcp.connect(self, "unix:" .. path)
+  end
   return unix
 end
 
 local socket = unsupported("socket.", "bind select", {
-  _VERSION = "LuaSocket 3.1.0", tcp = new_tcp, tcp4 = new_tcp, tcp6 = new_tcp, udp = new_udp,
+  _VERSION = "LuaSocket 3.1.0",
+  tcp = new_tcp,
+  tcp4 = new_tcp,
+  tcp6 = new_tcp,
+  udp = new_udp,
   dns = unsupported("socket.dns.", "getaddrinfo gethostname getnameinfo tohostname toip"),
 })
 
-function socket.connect(host, port) return sockets.connect(new_tcp(), host, port) end
-function socket.gettime() return core.wall_ms() / 1000 end
-function socket.sleep(seconds) core.sleep(math.max(0, seconds * 1000)) end
-function socket.skip(count, ...) return select(count + 1, ...) end
+function socket.connect(host, port)
+  return sockets.connect(new_tcp(), host, port)
+end
+function socket.gettime()
+  return core.wall_ms() / 1000
+end
+function socket.sleep(seconds)
+  core.sleep(math.max(0, seconds * 1000))
+end
+function socket.skip(count, ...)
+  return select(count + 1, ...)
+end
 
 local Failure = {}
 
 function socket.newtry(finalize)
   return function(...)
     local ok, err = ...
-    if ok then return ... end
-    if finalize then finalize() end
+    if ok then
+      return ...
+    end
+    if finalize then
+      finalize()
+    end
     error(setmetatable({ err }, Failure))
   end
 end
@@ -86,12 +126,20 @@ end
 socket.try = socket.newtry()
 
 local function catch_failure(ok, ...)
-  if ok then return ... end
-  if getmetatable(...) ~= Failure then error(..., 0) end
+  if ok then
+    return ...
+  end
+  if getmetatable(...) ~= Failure then
+    error(..., 0)
+  end
   return nil, (...)[1]
 end
 
-function socket.protect(fn) return function(...) return catch_failure(pcall(fn, ...)) end end
+function socket.protect(fn)
+  return function(...)
+    return catch_failure(pcall(fn, ...))
+  end
+end
 
 -- ---- TLS -----------------------------------------------------------------------------------------
 
@@ -99,24 +147,40 @@ local ssl = unsupported("ssl.", "loadcertificate")
 
 -- mk.net chooses the protocol versions, the ciphers and the OpenSSL options.
 function ssl.newcontext(params)
-  if params.mode == "server" then return nil, 'ssl: mode "server" is not supported' end
-  if params.capath then return nil, "ssl: capath is not supported; use cafile" end
+  if params.mode == "server" then
+    return nil, 'ssl: mode "server" is not supported'
+  end
+  if params.capath then
+    return nil, "ssl: capath is not supported; use cafile"
+  end
   return params
 end
 
 function ssl.wrap(tcp, params)
   local _, err = ssl.newcontext(params)
-  if err then return nil, err end
-  local modes = type(params.verify) == "table" and table.concat(params.verify) or params.verify or "none"
+  if err then
+    return nil, err
+  end
+  local modes = type(params.verify) == "table" and table.concat(params.verify)
+    or params.verify
+    or "none"
   local verify = modes ~= "none"
   tcp.is_secure = false
-  tcp.tls = { verify = verify, ca_file = verify and params.cafile or nil, cert_file = params.certificate,
-    key_file = params.key }
+  tcp.tls = {
+    verify = verify,
+    ca_file = verify and params.cafile or nil,
+    cert_file = params.certificate,
+    key_file = params.key,
+  }
   return tcp
 end
 
-function Tcp:sni(name) self.tls.server_name = name end
-function Tcp:getpeercertificate() return certificate.of_peer(self.socket) end
+function Tcp:sni(name)
+  self.tls.server_name = name
+end
+function Tcp:getpeercertificate()
+  return certificate.of_peer(self.socket)
+end
 
 function Tcp:dohandshake()
   local started, err = sockets.call(self, "connect", "starttls", self.tls)
@@ -126,15 +190,24 @@ end
 
 -- ---- encodings -----------------------------------------------------------------------------------
 
-local url = unsupported("socket.url.", "absolute build build_path parse_path",
-  { escape = require("moonkeeper.url").encode })
+local url = unsupported(
+  "socket.url.",
+  "absolute build build_path parse_path",
+  { escape = require("moonkeeper.url").encode }
+)
 
-function url.unescape(text) return (text:gsub("%%(%x%x)", core.hex.decode)) end
+function url.unescape(text)
+  return (text:gsub("%%(%x%x)", core.hex.decode))
+end
 
 function url.parse(text, defaults)
-  if not text or text == "" then return nil, "invalid url" end
+  if not text or text == "" then
+    return nil, "invalid url"
+  end
   local parts = {}
-  for name, value in pairs(defaults or {}) do parts[name] = value end
+  for name, value in pairs(defaults or {}) do
+    parts[name] = value
+  end
   local function take(name, pattern)
     parts[name], text = text:match(pattern) or parts[name], text:gsub(pattern, "", 1)
   end
@@ -160,18 +233,30 @@ end
 -- and also returns the remainder.
 local function new_filter(convert, block_size, ignored)
   return function(data, more)
-    if not data or data == "" and not more then return nil end
+    if not data or data == "" and not more then
+      return nil
+    end
     data = data .. (more or "")
-    if ignored then data = data:gsub(ignored, "") end
+    if ignored then
+      data = data:gsub(ignored, "")
+    end
     local size = more and #data - #data % block_size or #data
     return convert(data:sub(1, size)), more and data:sub(size + 1)
   end
 end
 
-local mime = unsupported("mime.", "decode dot encode eol normalize qp qpwrp stuff unqp wrap wrp",
-  { b64 = new_filter(core.base64.encode, 3), unb64 = new_filter(core.base64.decode, 4, "[^%w+/=]") })
+local mime = unsupported(
+  "mime.",
+  "decode dot encode eol normalize qp qpwrp stuff unqp wrap wrp",
+  { b64 = new_filter(core.base64.encode, 3), unb64 = new_filter(core.base64.decode, 4, "[^%w+/=]") }
+)
 
 return {
-  socket = socket, ["socket.core"] = socket, ["socket.url"] = url, mime = mime, ["mime.core"] = mime,
-  ssl = ssl, ["socket.unix"] = setmetatable({ stream = new_unix }, { __call = new_unix }),
+  socket = socket,
+  ["socket.core"] = socket,
+  ["socket.url"] = url,
+  mime = mime,
+  ["mime.core"] = mime,
+  ssl = ssl,
+  ["socket.unix"] = setmetatable({ stream = new_unix }, { __call = new_unix }),
 }

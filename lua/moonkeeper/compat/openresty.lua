@@ -16,7 +16,9 @@ local function settimeouts(self, ...)
   end
 end
 
-local function settimeout(self, ms) settimeouts(self, ms, ms, ms) end
+local function settimeout(self, ms)
+  settimeouts(self, ms, ms, ms)
+end
 
 local Tcp, new_tcp = sockets.class("tcp", settimeout, TIMEOUT_MS)
 local _, new_udp = sockets.class("udp", settimeout, TIMEOUT_MS)
@@ -25,13 +27,19 @@ Tcp.settimeouts = settimeouts
 
 -- Some clients call this method whenever it exists.
 local reject_certificate = Tcp.setclientcert
-function Tcp.setclientcert(_, certificate) return not certificate or reject_certificate() end
+function Tcp.setclientcert(_, certificate)
+  return not certificate or reject_certificate()
+end
 
 -- There is no pool, because a connection must not outlive the task or the lease that it belongs to.
 Tcp.setkeepalive = Tcp.close
-function Tcp.getreusedtimes() return 0 end
+function Tcp.getreusedtimes()
+  return 0
+end
 
-function Tcp:receiveany(size) return sockets.call(self, "receive", "receiveany", size) end
+function Tcp:receiveany(size)
+  return sockets.call(self, "receive", "receiveany", size)
+end
 
 function Tcp:receiveuntil(delimiter, opts)
   local read = self.socket:receiveuntil(delimiter, opts)
@@ -42,50 +50,104 @@ function Tcp:receiveuntil(delimiter, opts)
 end
 
 function Tcp:sslhandshake(_, server_name, verify)
-  local started, err = sockets.call(self, "connect", "starttls",
-    { server_name = server_name or nil, verify = verify and true or false })
+  local started, err = sockets.call(
+    self,
+    "connect",
+    "starttls",
+    { server_name = server_name or nil, verify = verify and true or false }
+  )
   return started and true, err
 end
 
 -- ---- ngx -----------------------------------------------------------------------------------------
 
-local ngx = unsupported("ngx.", "crc32_long crc32_short decode_args exit flush print redirect say utctime", {
-  null = core.null,
-  config = { ngx_lua_version = 10025, nginx_version = 1021004, subsystem = "http", debug = false },
-  socket = { tcp = new_tcp, udp = new_udp },
-  re = unsupported("ngx.re.", "find gmatch gsub match sub"),
-  req = unsupported("ngx.req.", "get_body_data get_headers get_method get_uri_args read_body socket"),
-  thread = unsupported("ngx.thread.", "kill spawn wait"),
-  timer = unsupported("ngx.timer.", "at every"),
-  worker = unsupported("ngx.worker.", "count exiting id pid"),
-  shared = setmetatable({}, { __index = unsupported("ngx.", "shared").shared }),
-  encode_args = url.encode_query,
-  STDERR = 0, EMERG = 1, ALERT = 2, CRIT = 3, ERR = 4, WARN = 5, NOTICE = 6, INFO = 7, DEBUG = 8,
-})
+local ngx =
+  unsupported("ngx.", "crc32_long crc32_short decode_args exit flush print redirect say utctime", {
+    null = core.null,
+    config = { ngx_lua_version = 10025, nginx_version = 1021004, subsystem = "http", debug = false },
+    socket = { tcp = new_tcp, udp = new_udp },
+    re = unsupported("ngx.re.", "find gmatch gsub match sub"),
+    req = unsupported(
+      "ngx.req.",
+      "get_body_data get_headers get_method get_uri_args read_body socket"
+    ),
+    thread = unsupported("ngx.thread.", "kill spawn wait"),
+    timer = unsupported("ngx.timer.", "at every"),
+    worker = unsupported("ngx.worker.", "count exiting id pid"),
+    shared = setmetatable({}, { __index = unsupported("ngx.", "shared").shared }),
+    encode_args = url.encode_query,
+    STDERR = 0,
+    EMERG = 1,
+    ALERT = 2,
+    CRIT = 3,
+    ERR = 4,
+    WARN = 5,
+    NOTICE = 6,
+    INFO = 7,
+    DEBUG = 8,
+  })
 
-local LOG_LEVELS = { [ngx.WARN] = "warn", [ngx.NOTICE] = "info", [ngx.INFO] = "info", [ngx.DEBUG] = "debug" }
-local SQL_ESCAPES = { ["\0"] = "\\0", ["\b"] = "\\b", ["\n"] = "\\n", ["\r"] = "\\r", ["\t"] = "\\t",
-  ["\26"] = "\\Z", ["\\"] = "\\\\", ["'"] = "\\'", ['"'] = '\\"' }
+local LOG_LEVELS =
+  { [ngx.WARN] = "warn", [ngx.NOTICE] = "info", [ngx.INFO] = "info", [ngx.DEBUG] = "debug" }
+local SQL_ESCAPES = {
+  ["\0"] = "\\0",
+  ["\b"] = "\\b",
+  ["\n"] = "\\n",
+  ["\r"] = "\\r",
+  ["\t"] = "\\t",
+  ["\26"] = "\\Z",
+  ["\\"] = "\\\\",
+  ["'"] = "\\'",
+  ['"'] = '\\"',
+}
 
-local function to_text(value) return (value or "") .. "" end
+local function to_text(value)
+  return (value or "") .. ""
+end
 
 -- OpenResty has no sockets in this phase, so a library with several backends selects LuaSocket. That backend
 -- can name its certificate files, whereas OpenResty takes them from nginx.conf.
-function ngx.get_phase() return "init" end
+function ngx.get_phase()
+  return "init"
+end
 
-function ngx.socket.connect(host, port) return sockets.connect(new_tcp(), host, port) end
-function ngx.now() return core.wall_ms() / 1000 end
-function ngx.time() return core.wall_ms() // 1000 end
+function ngx.socket.connect(host, port)
+  return sockets.connect(new_tcp(), host, port)
+end
+function ngx.now()
+  return core.wall_ms() / 1000
+end
+function ngx.time()
+  return core.wall_ms() // 1000
+end
 function ngx.update_time() end -- The time is not cached.
-function ngx.sleep(seconds) core.sleep(seconds * 1000) end
-function ngx.md5_bin(data) return crypto.hash("md5", to_text(data)) end
-function ngx.md5(data) return core.hex.encode(ngx.md5_bin(data)) end
-function ngx.sha1_bin(data) return crypto.hash("sha1", to_text(data)) end
-function ngx.hmac_sha1(key, data) return crypto.hmac("sha1", key, data) end
-function ngx.decode_base64(text) return (core.base64.decode(text)) end
-function ngx.escape_uri(text) return url.encode(to_text(text)) end
-function ngx.unescape_uri(text) return (to_text(text):gsub("%+", " "):gsub("%%(%x%x)", core.hex.decode)) end
-function ngx.quote_sql_str(text) return "'" .. string.gsub(text, "[%c\\'\"]", SQL_ESCAPES) .. "'" end
+function ngx.sleep(seconds)
+  core.sleep(seconds * 1000)
+end
+function ngx.md5_bin(data)
+  return crypto.hash("md5", to_text(data))
+end
+function ngx.md5(data)
+  return core.hex.encode(ngx.md5_bin(data))
+end
+function ngx.sha1_bin(data)
+  return crypto.hash("sha1", to_text(data))
+end
+function ngx.hmac_sha1(key, data)
+  return crypto.hmac("sha1", key, data)
+end
+function ngx.decode_base64(text)
+  return (core.base64.decode(text))
+end
+function ngx.escape_uri(text)
+  return url.encode(to_text(text))
+end
+function ngx.unescape_uri(text)
+  return (to_text(text):gsub("%+", " "):gsub("%%(%x%x)", core.hex.decode))
+end
+function ngx.quote_sql_str(text)
+  return "'" .. string.gsub(text, "[%c\\'\"]", SQL_ESCAPES) .. "'"
+end
 
 function ngx.encode_base64(data, omits_padding)
   local text = core.base64.encode(to_text(data))
@@ -94,19 +156,27 @@ end
 
 function ngx.log(level, ...)
   local parts = table.pack(...)
-  for i = 1, parts.n do parts[i] = tostring(parts[i]) end
+  for i = 1, parts.n do
+    parts[i] = tostring(parts[i])
+  end
   core.log(LOG_LEVELS[level] or "error", table.concat(parts))
 end
 
 -- ---- LuaJIT --------------------------------------------------------------------------------------
 
 -- `bit` accepts any number, and returns signed 32-bit integers.
-local function unsigned(x) return (math.tointeger(x) or math.floor(x % 2 ^ 32 + 0.5)) & 0xffffffff end
-local function signed(x) return (unsigned(x) ~ 0x80000000) - 0x80000000 end
+local function unsigned(x)
+  return (math.tointeger(x) or math.floor(x % 2 ^ 32 + 0.5)) & 0xffffffff
+end
+local function signed(x)
+  return (unsigned(x) ~ 0x80000000) - 0x80000000
+end
 
 local function variadic(operation)
   local function fold(a, ...)
-    if select("#", ...) == 0 then return signed(a) end
+    if select("#", ...) == 0 then
+      return signed(a)
+    end
     return operation(signed(a), fold(...))
   end
   return fold
@@ -114,32 +184,64 @@ end
 
 local bit = {
   tobit = signed,
-  band = variadic(function(a, b) return a & b end),
-  bor = variadic(function(a, b) return a | b end),
-  bxor = variadic(function(a, b) return a ~ b end),
+  band = variadic(function(a, b)
+    return a & b
+  end),
+  bor = variadic(function(a, b)
+    return a | b
+  end),
+  bxor = variadic(function(a, b)
+    return a ~ b
+  end),
 }
 
-function bit.bnot(x) return ~signed(x) end
-function bit.lshift(x, n) return signed(unsigned(x) << (n & 31)) end
-function bit.rshift(x, n) return signed(unsigned(x) >> (n & 31)) end
-function bit.arshift(x, n) return signed(signed(x) >> (n & 31)) end
-function bit.rol(x, n) return bit.lshift(x, n) | bit.rshift(x, -n) end
-function bit.ror(x, n) return bit.rol(x, -n) end
-function bit.bswap(x) return ((">i4"):unpack(("<i4"):pack(signed(x)))) end
+function bit.bnot(x)
+  return ~signed(x)
+end
+function bit.lshift(x, n)
+  return signed(unsigned(x) << (n & 31))
+end
+function bit.rshift(x, n)
+  return signed(unsigned(x) >> (n & 31))
+end
+function bit.arshift(x, n)
+  return signed(signed(x) >> (n & 31))
+end
+function bit.rol(x, n)
+  return bit.lshift(x, n) | bit.rshift(x, -n)
+end
+function bit.ror(x, n)
+  return bit.rol(x, -n)
+end
+function bit.bswap(x)
+  return ((">i4"):unpack(("<i4"):pack(signed(x))))
+end
 
 function bit.tohex(x, digits)
   digits = digits or 8
-  return (digits < 0 and "%08X" or "%08x"):format(unsigned(x)):sub(math.max(1, 9 - math.abs(digits)))
+  return (digits < 0 and "%08X" or "%08x")
+    :format(unsigned(x))
+    :sub(math.max(1, 9 - math.abs(digits)))
 end
 
 local function count_keys(t)
   local count = 0
-  for _ in pairs(t) do count = count + 1 end
+  for _ in pairs(t) do
+    count = count + 1
+  end
   return count
 end
 
 return {
-  ngx = ngx, bit = bit, ["table.nkeys"] = count_keys,
-  ["table.new"] = function() return {} end,
-  ["table.clear"] = function(t) for key in pairs(t) do rawset(t, key, nil) end end,
+  ngx = ngx,
+  bit = bit,
+  ["table.nkeys"] = count_keys,
+  ["table.new"] = function()
+    return {}
+  end,
+  ["table.clear"] = function(t)
+    for key in pairs(t) do
+      rawset(t, key, nil)
+    end
+  end,
 }

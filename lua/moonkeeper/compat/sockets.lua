@@ -4,16 +4,25 @@ local net = require "moonkeeper.net"
 
 local FOREVER_MS, MAX_BYTES = (1 << 31) - 1, 16 << 20
 -- Clients compare errors with these strings. The keys end the messages of mk.net.
-local ERRORS = { ["connection refused"] = "connection refused", ["connection reset by peer"] = "closed",
-  ["broken pipe"] = "closed" }
+local ERRORS = {
+  ["connection refused"] = "connection refused",
+  ["connection reset by peer"] = "closed",
+  ["broken pipe"] = "closed",
+}
 
 local sockets = {}
 
 --- Converts the results of a method of mk.net.
 function sockets.convert(result, err, partial)
-  if result then return result == true and 1 or result end
-  if err.code == "timeout" then return nil, "timeout", partial end
-  if err.reason == "closed" then return nil, "closed", partial end
+  if result then
+    return result == true and 1 or result
+  end
+  if err.code == "timeout" then
+    return nil, "timeout", partial
+  end
+  if err.reason == "closed" then
+    return nil, "closed", partial
+  end
   return nil, ERRORS[err.message:lower():match ": ([^:]*)$"] or err.message, partial
 end
 
@@ -33,12 +42,22 @@ function sockets.class(protocol, settimeout, default_ms)
   local Socket = { __name = protocol, settimeout = settimeout }
   Socket.__index = Socket
 
-  local function open() return protocol == "tcp" and net.tcp { max_bytes = MAX_BYTES } or net.udp() end
+  local function open()
+    return protocol == "tcp" and net.tcp { max_bytes = MAX_BYTES } or net.udp()
+  end
 
-  function Socket:send(data) return sockets.call(self, "send", "send", data) end
-  function Socket:receive(pattern) return sockets.call(self, "receive", "receive", pattern) end
-  function Socket:close() return sockets.convert(self.socket:close()) end
-  function Socket.setoption() return 1 end -- mk.net always enables TCP_NODELAY and keepalive.
+  function Socket:send(data)
+    return sockets.call(self, "send", "send", data)
+  end
+  function Socket:receive(pattern)
+    return sockets.call(self, "receive", "receive", pattern)
+  end
+  function Socket:close()
+    return sockets.convert(self.socket:close())
+  end
+  function Socket.setoption()
+    return 1
+  end -- mk.net always enables TCP_NODELAY and keepalive.
   Socket.__close = Socket.close
 
   -- OpenResty accepts the options of its pool after the port, or in place of it.
@@ -47,23 +66,28 @@ function sockets.class(protocol, settimeout, default_ms)
     self.host, self.port, self.tls = host, tonumber(port or ""), nil
     sockets.use_timeout(self, "connect")
     local connected, err = self.socket:connect(host, self.port)
-    if connected or err.code ~= "canceled" then return sockets.convert(connected, err) end
+    if connected or err.code ~= "canceled" then
+      return sockets.convert(connected, err)
+    end
     self.socket = open() -- The task that created the socket has finished, so the caller takes its place.
     return sockets.call(self, "connect", "connect", host, self.port)
   end
 
-  return Socket, function()
-    return setmetatable({
-      socket = open(),
-      timeouts_ms = { connect = default_ms, send = default_ms, receive = default_ms },
-    }, Socket)
-  end
+  return Socket,
+    function()
+      return setmetatable({
+        socket = open(),
+        timeouts_ms = { connect = default_ms, send = default_ms, receive = default_ms },
+      }, Socket)
+    end
 end
 
 --- Connects a new socket and returns it.
 function sockets.connect(self, host, port)
   local connected, err = self:connect(host, port)
-  if not connected then return nil, err end
+  if not connected then
+    return nil, err
+  end
   return self
 end
 

@@ -8,15 +8,21 @@ local format = {}
 
 local function quote(text, limit)
   local quoted = ("%q"):format(text:sub(1, limit)):gsub("\\\n", "\\n")
-  if #text <= limit then return quoted end
+  if #text <= limit then
+    return quoted
+  end
   return ("%s... (%d bytes)"):format(quoted, #text)
 end
 
 --- Returns a few words that describe a value.
 function format.summary(value)
   local kind = type(value)
-  if kind == "string" then return quote(value, SUMMARY_BYTES) end
-  if kind == "number" or kind == "boolean" then return tostring(value) end
+  if kind == "string" then
+    return quote(value, SUMMARY_BYTES)
+  end
+  if kind == "number" or kind == "boolean" then
+    return tostring(value)
+  end
   return kind
 end
 
@@ -25,7 +31,9 @@ function format.is_name(key)
 end
 
 local function precedes(a, b)
-  if type(a) ~= type(b) then return type(a) < type(b) end
+  if type(a) ~= type(b) then
+    return type(a) < type(b)
+  end
   return (type(a) == "string" or type(a) == "number") and a < b
 end
 
@@ -35,7 +43,9 @@ local function format_entries(state, value, depth)
   local keys, entries = {}, {}
   for key in state.inspector.next, value do
     keys[#keys + 1] = key
-    if #keys > ENTRIES_MAX then break end
+    if #keys > ENTRIES_MAX then
+      break
+    end
   end
   table.sort(keys, precedes)
   for i, key in ipairs(keys) do
@@ -62,9 +72,13 @@ local function format_table(state, value, depth)
   state.is_open[value] = true
   local entries = format_entries(state, value, depth)
   state.is_open[value] = nil
-  if #entries == 0 then return "{}" end
+  if #entries == 0 then
+    return "{}"
+  end
   local line, indent = table.concat(entries, ", "), ("  "):rep(depth)
-  if #line <= LINE_BYTES then return "{ " .. line .. " }" end
+  if #line <= LINE_BYTES then
+    return "{ " .. line .. " }"
+  end
   return ("{\n  %s%s,\n%s}"):format(indent, table.concat(entries, ",\n  " .. indent), indent)
 end
 
@@ -74,15 +88,20 @@ function format_value(state, value, depth)
   state.room_bytes = state.room_bytes - 2 * depth - 8
   if type(value) == "string" then
     text = quote(value, STRING_BYTES_MAX)
-    if #value > STRING_BYTES_MAX then state.is_complete = false end
+    if #value > STRING_BYTES_MAX then
+      state.is_complete = false
+    end
   elseif type(value) == "function" then
     local info = state.inspector.getinfo(value, "S")
-    text = info.what == "C" and "<function>" or ("<function %s:%d>"):format(info.short_src, info.linedefined)
+    text = info.what == "C" and "<function>"
+      or ("<function %s:%d>"):format(info.short_src, info.linedefined)
   elseif type(value) == "table" and not (metatable and rawget(metatable, "__tostring")) then
     return format_table(state, value, depth)
   else
     text = tostring(value)
-    if type(value) == "table" then state.is_complete = false end
+    if type(value) == "table" then
+      state.is_complete = false
+    end
   end
   state.room_bytes = state.room_bytes - #text
   return text
@@ -101,10 +120,14 @@ end
 function format.columns(rows)
   local widths, lines = {}, {}
   for _, row in ipairs(rows) do
-    for i, cell in ipairs(row) do widths[i] = math.max(widths[i] or 0, #cell) end
+    for i, cell in ipairs(row) do
+      widths[i] = math.max(widths[i] or 0, #cell)
+    end
   end
   for number, row in ipairs(rows) do
-    for i = 1, #row - 1 do row[i] = row[i] .. (" "):rep(widths[i] - #row[i]) end
+    for i = 1, #row - 1 do
+      row[i] = row[i] .. (" "):rep(widths[i] - #row[i])
+    end
     lines[number] = table.concat(row, "  ")
   end
   return table.concat(lines, "\n")

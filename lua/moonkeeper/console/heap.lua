@@ -25,7 +25,9 @@ function Heap:sample(t, visit)
   local count = 0
   for key, value in self.inspector.next, t do
     count = count + 1
-    if count > CHILDREN_MAX then return true end
+    if count > CHILDREN_MAX then
+      return true
+    end
     visit(key, value)
   end
 end
@@ -33,9 +35,13 @@ end
 -- ---- variables -----------------------------------------------------------------------------------
 
 function Heap:add_variable(variable, info, line)
-  if variable.name == "_ENV" or not format.is_name(variable.name) then return end
+  if variable.name == "_ENV" or not format.is_name(variable.name) then
+    return
+  end
   variable.file, variable.place = info.source:sub(2), ("%s:%d"):format(info.short_src, line)
-  if info.source:find "lua_modules/" then return table.insert(self.hidden, variable) end
+  if info.source:find "lua_modules/" then
+    return table.insert(self.hidden, variable)
+  end
   self.variables[variable.name] = self.variables[variable.name] or {}
   table.insert(self.variables[variable.name], variable)
 end
@@ -44,14 +50,18 @@ end
 local EXPAND = {}
 
 function EXPAND.table(self, t, follow)
-  self:sample(t, function(_, value) follow(value) end)
+  self:sample(t, function(_, value)
+    follow(value)
+  end)
   follow(self.inspector.getmetatable(t))
 end
 
 function EXPAND.userdata(self, userdata, follow)
   for index = 1, math.maxinteger do
     local value, exists = self.inspector.getuservalue(userdata, index)
-    if not exists then return end
+    if not exists then
+      return
+    end
     follow(value)
   end
 end
@@ -59,7 +69,8 @@ end
 EXPAND["function"] = function(self, fn, follow, seen)
   local info = self.inspector.getinfo(fn, "Su")
   for index = 1, info.nups do
-    local id, name, value = self.inspector.upvalueid(fn, index), self.inspector.getupvalue(fn, index)
+    local id, name, value =
+      self.inspector.upvalueid(fn, index), self.inspector.getupvalue(fn, index)
     if is_app_code(info) and not seen[id] then
       seen[id] = true
       self:add_variable({ name = name, fn = fn, index = index }, info, info.linedefined)
@@ -71,12 +82,18 @@ end
 function EXPAND.thread(self, thread, follow)
   for level = 0, FRAMES_MAX do
     local info = self.inspector.getinfo(thread, level, "Slf")
-    if not info or info.source:find "^@moonkeeper/console" then return end
+    if not info or info.source:find "^@moonkeeper/console" then
+      return
+    end
     follow(info.func)
     for index = 1, math.maxinteger do
       local name, value = self.inspector.getlocal(thread, level, index)
-      if not name then break end
-      if is_app_code(info) then self:add_variable({ name = name, value = value }, info, info.currentline) end
+      if not name then
+        break
+      end
+      if is_app_code(info) then
+        self:add_variable({ name = name, value = value }, info, info.currentline)
+      end
       follow(value)
     end
   end
@@ -87,7 +104,9 @@ function Heap.scan(inspector)
   local self = setmetatable({ inspector = inspector, variables = {}, hidden = {} }, Heap)
   local queue, seen = {}, {}
   local function follow(value)
-    if not EXPAND[type(value)] or seen[value] or inspector.getmetatable(value) == Heap then return end
+    if not EXPAND[type(value)] or seen[value] or inspector.getmetatable(value) == Heap then
+      return
+    end
     -- Data must leave room for the functions and tasks, which have the variables.
     if #queue >= (type(value) == "table" and OBJECTS_MAX // 2 or OBJECTS_MAX) then
       self.is_partial = true
@@ -98,13 +117,17 @@ function Heap.scan(inspector)
   follow(inspector.getregistry())
   for i, object in ipairs(queue) do
     EXPAND[type(object)](self, object, follow, seen)
-    if i % 64 == 0 then core.checkpoint() end
+    if i % 64 == 0 then
+      core.checkpoint()
+    end
   end
   return self
 end
 
 function Heap:read(variable)
-  if not variable.fn then return variable.value end
+  if not variable.fn then
+    return variable.value
+  end
   return (select(2, self.inspector.getupvalue(variable.fn, variable.index)))
 end
 
@@ -133,8 +156,15 @@ function Heap:select_variable(name, place, must_be_unique)
   local first = matches[1] or error(("there is no local variable %s; see locals()"):format(name), 0)
   for i = 2, #matches do
     if must_be_unique or not rawequal(self:read(first), self:read(matches[i])) then
-      error(('there are %d local variables named %s; pass a place from locals(), as in getlocal("%s", "%s")')
-        :format(#matches, name, name, first.place), 0)
+      error(
+        ('there are %d local variables named %s; pass a place from locals(), as in getlocal("%s", "%s")'):format(
+          #matches,
+          name,
+          name,
+          first.place
+        ),
+        0
+      )
     end
   end
   return first
@@ -158,7 +188,9 @@ function Heap:count_entries(t)
   pcall(function()
     for _ in self.inspector.next, t do
       count = count + 1
-      if count % COUNTED_PER_SLICE == 0 then core.checkpoint() end
+      if count % COUNTED_PER_SLICE == 0 then
+        core.checkpoint()
+      end
     end
   end)
   core.checkpoint()
@@ -169,38 +201,57 @@ end
 function Heap:list_tables()
   local list, seen = {}, { [_G] = true }
   local function add(value, key, parent, file)
-    if type(value) ~= "table" or seen[value] then return end
+    if type(value) ~= "table" or seen[value] then
+      return
+    end
     if #list < OBJECTS_MAX // 4 then
-      seen[value], list[#list + 1] = true, { value = value, key = key, parent = parent, file = file }
+      seen[value], list[#list + 1] =
+        true, { value = value, key = key, parent = parent, file = file }
     else
       self.is_partial = true
     end
   end
   for name, module in pairs(package.loaded) do
-    if name:find "^moonkeeper" or rawequal(rawget(_G, name), module) then seen[module] = true end
+    if name:find "^moonkeeper" or rawequal(rawget(_G, name), module) then
+      seen[module] = true
+    end
   end
   seen[package], seen[io] = true, true
   local function add_variables(variables)
-    for _, variable in ipairs(variables) do add(self:read(variable), variable.name, nil, variable.file) end
+    for _, variable in ipairs(variables) do
+      add(self:read(variable), variable.name, nil, variable.file)
+    end
   end
-  for _, name in ipairs(names.sorted_keys(self.variables)) do add_variables(self.variables[name]) end
+  for _, name in ipairs(names.sorted_keys(self.variables)) do
+    add_variables(self.variables[name])
+  end
   add_variables(self.hidden)
   for _, roots in ipairs { _G, package.loaded } do
-    self:sample(roots, function(name, value) add(value, tostring(name)) end)
+    self:sample(roots, function(name, value)
+      add(value, tostring(name))
+    end)
   end
   for _, entry in ipairs(list) do
     local before = #list
-    local has_more = self:sample(entry.value, function(key, value) add(value, key, entry, entry.file) end)
-    if has_more and #list > before then self.is_partial = true end
+    local has_more = self:sample(entry.value, function(key, value)
+      add(value, key, entry, entry.file)
+    end)
+    if has_more and #list > before then
+      self.is_partial = true
+    end
     core.checkpoint()
   end
   return list
 end
 
 local function format_path(entry, depth)
-  if not entry.parent then return entry.key end
+  if not entry.parent then
+    return entry.key
+  end
   local prefix = depth < 8 and format_path(entry.parent, depth + 1) or "(...)"
-  if format.is_name(entry.key) then return prefix .. "." .. entry.key end
+  if format.is_name(entry.key) then
+    return prefix .. "." .. entry.key
+  end
   return ("%s[%s]"):format(prefix, format.summary(entry.key))
 end
 
@@ -208,7 +259,11 @@ local function add_uses(uses, path, text, name)
   local number = 0
   for line in text:gmatch "[^\n]*" do
     number = number + 1
-    if #uses <= USES_MAX and line:find(name, 1, true) and line:find("%f[%w_]" .. name .. "%f[^%w_]") then
+    if
+      #uses <= USES_MAX
+      and line:find(name, 1, true)
+      and line:find("%f[%w_]" .. name .. "%f[^%w_]")
+    then
       uses[#uses + 1] = #uses < USES_MAX and ("%s:%d"):format(path, number) or "..."
     end
   end
@@ -233,11 +288,16 @@ end
 --- Returns { count, path, uses } for the tables with the most entries. `uses` lists source lines.
 function Heap:list_largest(limit)
   local tables, largest, files = self:list_tables(), {}, self.inspector.list_files()
-  for _, entry in ipairs(tables) do entry.count = self:count_entries(entry.value) end
-  table.sort(tables, function(a, b) return a.count > b.count end)
+  for _, entry in ipairs(tables) do
+    entry.count = self:count_entries(entry.value)
+  end
+  table.sort(tables, function(a, b)
+    return a.count > b.count
+  end)
   for i = 1, math.min(limit, #tables) do
     local entry = tables[i]
-    largest[i] = { count = entry.count, path = format_path(entry, 1), uses = find_uses(entry, files) }
+    largest[i] =
+      { count = entry.count, path = format_path(entry, 1), uses = find_uses(entry, files) }
   end
   return largest
 end

@@ -19,27 +19,53 @@ local function record_outcome(name, candidate)
     if version.id == candidate.id and version.state == "accepted" then
       record(name, "deploy_succeeded", version, label .. " passed its trial")
     elseif version.id == candidate.id and version.state == "failed" then
-      record(name, "deploy_failed", version, ("%s was rolled back: %s"):format(label, version.failure),
-        { severity = "error" })
+      record(
+        name,
+        "deploy_failed",
+        version,
+        ("%s was rolled back: %s"):format(label, version.failure),
+        { severity = "error" }
+      )
     end
   end
 end
 
-local function id_of(version) return version and version.id end
+local function id_of(version)
+  return version and version.id
+end
 
 local function compare(name, old, new)
   local candidate, current = new.candidate, new.current
-  if old.candidate and id_of(old.candidate) ~= id_of(candidate) then record_outcome(name, old.candidate) end
+  if old.candidate and id_of(old.candidate) ~= id_of(candidate) then
+    record_outcome(name, old.candidate)
+  end
   if candidate and candidate.id ~= id_of(old.candidate) then
-    local message = ("the rollout of version %d of %s was started%s")
-      :format(candidate.version, name, candidate.user and " by " .. candidate.user or "")
+    local message = ("the rollout of version %d of %s was started%s"):format(
+      candidate.version,
+      name,
+      candidate.user and " by " .. candidate.user or ""
+    )
     record(name, "deploy_started", candidate, message, { time_ms = candidate.wall_ms })
   end
   -- A rollback has no unique ID, so only the leader records it.
-  if old.current and current and current.id ~= old.current.id and current.id ~= id_of(old.candidate)
-    and core.is_leader() then
-    record(name, "rollback", nil, ("%s was switched from version %d to version %d")
-      :format(name, old.current.version, current.version), { subject = tostring(current.version) })
+  if
+    old.current
+    and current
+    and current.id ~= old.current.id
+    and current.id ~= id_of(old.candidate)
+    and core.is_leader()
+  then
+    record(
+      name,
+      "rollback",
+      nil,
+      ("%s was switched from version %d to version %d"):format(
+        name,
+        old.current.version,
+        current.version
+      ),
+      { subject = tostring(current.version) }
+    )
   end
 end
 
@@ -51,13 +77,19 @@ return function(apps)
     local old = previous and previous[name] or {}
     compare(name, old, app)
     if previous and not old.current and app.current and app.current.restored then
-      record(name, "rollback", app.current,
-        ("version %d of %s was restored"):format(app.current.version, name))
+      record(
+        name,
+        "rollback",
+        app.current,
+        ("version %d of %s was restored"):format(app.current.version, name)
+      )
     end
   end
   for name, app in pairs(previous or {}) do
     local version = app.candidate or app.current
-    if version and not apps[name] then record(name, "app_removed", version, name .. " was removed") end
+    if version and not apps[name] then
+      record(name, "app_removed", version, name .. " was removed")
+    end
   end
   previous = apps
 end

@@ -11,14 +11,30 @@ local NODE = core.info().id
 
 -- Codes of the health problems whose subject is APP or starts with "APP/".
 local APP_PROBLEMS = {
-  app_starting = true, app_failed = true, reload_failed = true, app_fallback = true, app_not_deployed = true,
-  script_error = true, task_died = true, app_report = true, app_memory_low = true, leader_work_failed = true,
-  cleanup_interrupted = true, app_limit = true, app_busy = true, machine_error = true,
-  hook_failing = true, hook_gap = true, hook_unmatched = true, app_outdated = true, cleanup_failed = true,
+  app_starting = true,
+  app_failed = true,
+  reload_failed = true,
+  app_fallback = true,
+  app_not_deployed = true,
+  script_error = true,
+  task_died = true,
+  app_report = true,
+  app_memory_low = true,
+  leader_work_failed = true,
+  cleanup_interrupted = true,
+  app_limit = true,
+  app_busy = true,
+  machine_error = true,
+  hook_failing = true,
+  hook_gap = true,
+  hook_unmatched = true,
+  app_outdated = true,
+  cleanup_failed = true,
   hook_lag = true,
 }
 local MEMBER_CHANGES = {
-  member_added = "%s was added to the cluster", member_promoted = "%s was promoted to voter",
+  member_added = "%s was added to the cluster",
+  member_promoted = "%s was promoted to voter",
   member_removed = "%s was removed from the cluster",
 }
 
@@ -31,8 +47,15 @@ local terms = {}
 local first_term, is_stopping
 
 local function record_process()
-  store.replace { id = ("first_term/%d/%s"):format(first_term, NODE), source = "leader", kind = "first_term",
-    subject = NODE, term = first_term, stopped = is_stopping, message = "" }
+  store.replace {
+    id = ("first_term/%d/%s"):format(first_term, NODE),
+    source = "leader",
+    kind = "first_term",
+    subject = NODE,
+    term = first_term,
+    stopped = is_stopping,
+    message = "",
+  }
 end
 
 local function on_leader_elected(ev)
@@ -45,18 +68,31 @@ local function on_leader_elected(ev)
   end
   terms[ev.leader_id] = ev.term
   store.record {
-    id = "leader/" .. ev.term, source = "leader", kind = "leader_elected", time_ms = ev.time_ms,
-    subject = ev.leader_id, term = ev.term, message = "",
+    id = "leader/" .. ev.term,
+    source = "leader",
+    kind = "leader_elected",
+    time_ms = ev.time_ms,
+    subject = ev.leader_id,
+    term = ev.term,
+    message = "",
   }
   store.share() -- This node may have just joined or reconnected to the cluster.
 end
 
 local function record_loss(ev, leader, cause, reason)
   local term = terms[leader]
-  if not term then return end
+  if not term then
+    return
+  end
   store.record {
-    id = ("leader/%d/%s"):format(term, reason and "step_down" or "exit"), source = "leader",
-    kind = "leader_lost", time_ms = ev.time_ms, subject = leader, term = term, cause = cause, reason = reason,
+    id = ("leader/%d/%s"):format(term, reason and "step_down" or "exit"),
+    source = "leader",
+    kind = "leader_lost",
+    time_ms = ev.time_ms,
+    subject = leader,
+    term = term,
+    cause = cause,
+    reason = reason,
     message = "",
   }
 end
@@ -73,42 +109,60 @@ local function is_quorum_shut_down()
   local voters, remaining = 0, 0
   for _, member in ipairs(core.members()) do
     local is_stopped = not member.is_self and (processes[member.id] or {}).stopped
-    if member.voter then voters = voters + 1 end
-    if member.voter and not is_stopped then remaining = remaining + 1 end
+    if member.voter then
+      voters = voters + 1
+    end
+    if member.voter and not is_stopped then
+      remaining = remaining + 1
+    end
   end
   return remaining <= voters // 2
 end
 
 local function on_step_down(ev)
-  if ev.cause == "start" or ev.cause == "shutdown" then return end -- These have their own records.
+  if ev.cause == "start" or ev.cause == "shutdown" then
+    return
+  end -- These have their own records.
   local cause = ev.cause == "network" and is_quorum_shut_down() and "shutdown" or ev.cause
   record_loss(ev, NODE, cause, ev.reason)
 end
 
 -- A leader timeout is not recorded, because the fault may lie with this node rather than with the leader.
 local function on_leader_lost(ev)
-  if ev.reason == "exit_proof" then record_loss(ev, ev.last_leader_id, "crash") end
+  if ev.reason == "exit_proof" then
+    record_loss(ev, ev.last_leader_id, "crash")
+  end
 end
 
 -- ---- other events --------------------------------------------------------------------------------
 
 local function on_member_change(ev)
   store.record {
-    id = ("%s/%d/%s"):format(ev.name, ev.index, ev.id), source = "member", kind = ev.name,
-    time_ms = ev.time_ms, subject = ev.id, message = MEMBER_CHANGES[ev.name]:format(ev.id),
+    id = ("%s/%d/%s"):format(ev.name, ev.index, ev.id),
+    source = "member",
+    kind = ev.name,
+    time_ms = ev.time_ms,
+    subject = ev.id,
+    message = MEMBER_CHANGES[ev.name]:format(ev.id),
   }
   store.share() -- The record may already be known, but the new member still needs the journal.
 end
 
 -- A snapshot can add members without a member_added event.
 local function on_snapshot(ev)
-  if ev.kind == "installed" then store.share() end
+  if ev.kind == "installed" then
+    store.share()
+  end
 end
 
 local function on_health_change(ev)
   store.record {
-    source = "health", kind = ev.resolved and "problem_resolved" or "problem", time_ms = ev.time_ms,
-    code = ev.code, subject = ev.subject, app = APP_PROBLEMS[ev.code] and ev.subject:match "^[^/]*" or nil,
+    source = "health",
+    kind = ev.resolved and "problem_resolved" or "problem",
+    time_ms = ev.time_ms,
+    code = ev.code,
+    subject = ev.subject,
+    app = APP_PROBLEMS[ev.code] and ev.subject:match "^[^/]*" or nil,
     severity = ev.resolved and "info" or ev.severity,
     message = ev.resolved and "resolved: " .. ev.cause or ev.cause,
   }
@@ -116,13 +170,21 @@ end
 
 local function record_local_change(ev, kind, format)
   local app = host.app(ev.app)
-  if not app or app.kind == "deployed" or app.state == "failed" then return end
+  if not app or app.kind == "deployed" or app.state == "failed" then
+    return
+  end
   store.record {
-    source = "deployment", kind = kind, time_ms = ev.time_ms, app = ev.app, message = format:format(ev.app),
+    source = "deployment",
+    kind = kind,
+    time_ms = ev.time_ms,
+    app = ev.app,
+    message = format:format(ev.app),
   }
 end
 
-local function on_reload(ev) record_local_change(ev, "app_reloaded", "the local app %s was loaded") end
+local function on_reload(ev)
+  record_local_change(ev, "app_reloaded", "the local app %s was loaded")
+end
 
 -- An app that applies its new configuration in place is not reloaded.
 local function on_config_change(ev)
@@ -133,11 +195,17 @@ local states = {} -- versions of the control records that are in effect, by name
 
 -- Every node sees the same control records, so the ID is derived from the version of the key.
 local function on_control(name, value, version)
-  if not name then return end
+  if not name then
+    return
+  end
   local record, omitted = controls.read(type(value) == "table" and value or {})
   local ended = states[name]
   if omitted then
-    core.log("warn", "ignoring a control record's field of the wrong type", { name = name, field = omitted })
+    core.log(
+      "warn",
+      "ignoring a control record's field of the wrong type",
+      { name = name, field = omitted }
+    )
   end
   local event = { source = "operator", kind = "operator_command", subject = name }
   states[name] = record.state and version or nil
@@ -145,15 +213,19 @@ local function on_control(name, value, version)
     event.id, event.time_ms = "control/" .. version, record.at_ms
     event.user = tostring(record.user)
     -- The client supplies the action, whose control characters could erase the name on a terminal.
-    event.message = ("%s %s"):format(event.user, record.action or "changed " .. controls.PREFIX .. name)
+    event.message = ("%s %s")
+      :format(event.user, record.action or "changed " .. controls.PREFIX .. name)
       :gsub("%c", "?")
   elseif ended and not version then
     event.id, event.message = "control_deleted/" .. ended, controls.PREFIX .. name .. " was deleted"
   end
-  if event.id then store.record(event) end
+  if event.id then
+    store.record(event)
+  end
 end
 
-local PAGED_METHODS = { ["mk.jobs purge"] = true, ["mk.jobs retry"] = true, ["mk.jobs cancel"] = true }
+local PAGED_METHODS =
+  { ["mk.jobs purge"] = true, ["mk.jobs retry"] = true, ["mk.jobs cancel"] = true }
 local PAGE_MS = 2000
 
 local requests, last_request = 0, {}
@@ -162,24 +234,37 @@ local requests, last_request = 0, {}
 local function is_next_page(ev, message)
   local previous = last_request
   last_request = { message = message, at_ms = core.now_ms() }
-  return PAGED_METHODS[ev.method] and message == previous.message and core.now_ms() - previous.at_ms < PAGE_MS
+  return PAGED_METHODS[ev.method]
+    and message == previous.message
+    and core.now_ms() - previous.at_ms < PAGE_MS
 end
 
 -- Each request has its own ID, because merging repetitions would lose their users and times.
 local function on_audit(ev)
   requests = requests + 1
   local message = ("%s requested %s"):format(ev.user, ev.method)
-  if ev.subject ~= "" then message = message .. " " .. ev.subject end
+  if ev.subject ~= "" then
+    message = message .. " " .. ev.subject
+  end
   local kind = "admin_request"
   if ev.action ~= "" then
     kind = ev.method == "mk.jobs submit" and "run_requested" or "operator_command"
     message = ev.user .. " " .. ev.action
   end
-  if not ev.is_certain then message = message .. " (outcome unknown)" end
-  if is_next_page(ev, message) then return end
+  if not ev.is_certain then
+    message = message .. " (outcome unknown)"
+  end
+  if is_next_page(ev, message) then
+    return
+  end
   store.record {
-    id = ("request/%s/%06d"):format(store.INCARNATION, requests), source = "audit", kind = kind,
-    time_ms = ev.time_ms, user = ev.user, subject = ev.subject, message = message,
+    id = ("request/%s/%06d"):format(store.INCARNATION, requests),
+    source = "audit",
+    kind = kind,
+    time_ms = ev.time_ms,
+    user = ev.user,
+    subject = ev.subject,
+    message = message,
   }
 end
 
@@ -206,7 +291,9 @@ end
 local function on_shutdown()
   is_stopping = true
   core.spawn_shared(exits.mark_shutdown) -- A stalled disk must not keep the records from being sent.
-  if first_term then record_process() end
+  if first_term then
+    record_process()
+  end
   record_node_event("node_stopped", NODE .. " was shut down")
   store.flush()
 end
@@ -232,10 +319,18 @@ store.start()
 core.spawn_work(follow, controls.PREFIX, on_control)
 core.handle(host.INSPECT_PREFIX .. "events", get_events)
 for event, fn in pairs {
-  leader_elected = on_leader_elected, leader_lost = on_leader_lost, step_down = on_step_down,
-  member_added = on_member_change, member_promoted = on_member_change, member_removed = on_member_change,
-  health_change = on_health_change, reload = on_reload, config_change = on_config_change,
-  snapshot = on_snapshot, shutdown = on_shutdown, ["moonkeeper.history"] = on_submitted,
+  leader_elected = on_leader_elected,
+  leader_lost = on_leader_lost,
+  step_down = on_step_down,
+  member_added = on_member_change,
+  member_promoted = on_member_change,
+  member_removed = on_member_change,
+  health_change = on_health_change,
+  reload = on_reload,
+  config_change = on_config_change,
+  snapshot = on_snapshot,
+  shutdown = on_shutdown,
+  ["moonkeeper.history"] = on_submitted,
   ["moonkeeper.audit"] = on_audit,
 } do
   core.on(event, fn, { name = "history" })
@@ -243,6 +338,10 @@ end
 core.spawn_work(function()
   local started_ms = core.wall_ms() - core.info().uptime_ms
   store.wait_loaded() -- Earlier records are needed to detect repeated restarts.
-  record_node_event("node_started", ("%s started (version %s)"):format(NODE, core.info().version), started_ms)
+  record_node_event(
+    "node_started",
+    ("%s started (version %s)"):format(NODE, core.info().version),
+    started_ms
+  )
   exits.record_previous(started_ms)
 end)

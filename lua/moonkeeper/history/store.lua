@@ -34,28 +34,45 @@ local peers = {}
 
 local function load()
   local data, err = core.fs.read(FILE)
-  if not data then return err.code ~= "not_found" and error(err, 0) end
+  if not data then
+    return err.code ~= "not_found" and error(err, 0)
+  end
   local file = assert(core.msgpack.decode(data))
   assert(file.format == FORMAT, "unknown format")
-  for _, record in ipairs(file.records) do journal:add(record) end
+  for _, record in ipairs(file.records) do
+    journal:add(record)
+  end
 end
 
 local function save()
   unsaved:clear()
-  local saved, err = core.fs.write(FILE, core.msgpack.encode { format = FORMAT, records = journal:list() },
-    { mode = "0600" })
-  host.set_problem("history_not_saved", "", err and "cannot save the event history: " .. tostring(err))
-  if not saved then unsaved:set() end
+  local saved, err = core.fs.write(
+    FILE,
+    core.msgpack.encode { format = FORMAT, records = journal:list() },
+    { mode = "0600" }
+  )
+  host.set_problem(
+    "history_not_saved",
+    "",
+    err and "cannot save the event history: " .. tostring(err)
+  )
+  if not saved then
+    unsaved:set()
+  end
   return saved
 end
 
 local function save_loop()
   local ok, err = pcall(load)
-  if not ok then core.log("warn", "cannot read the event history; replacing it", { err = tostring(err) }) end
+  if not ok then
+    core.log("warn", "cannot read the event history; replacing it", { err = tostring(err) })
+  end
   loaded:set()
   while unsaved:wait() do
     core.sleep(SAVE_DELAY_MS)
-    if not save() then core.sleep(RETRY_MS) end
+    if not save() then
+      core.sleep(RETRY_MS)
+    end
   end
 end
 
@@ -68,17 +85,25 @@ local function send(id)
   local peer = peers[id]
   local incarnation, sent = peer.incarnation, peer.sent
   local records, revision = journal:list(sent)
-  if sent > 0 and #records == 0 then return true end
-  if not core.cluster_call(id, TOPIC, { incarnation = INCARNATION, records = records }, CALL_MS) then
+  if sent > 0 and #records == 0 then
+    return true
+  end
+  if
+    not core.cluster_call(id, TOPIC, { incarnation = INCARNATION, records = records }, CALL_MS)
+  then
     return false
   end
-  if peer.incarnation == incarnation then peer.sent = revision end
+  if peer.incarnation == incarnation then
+    peer.sent = revision
+  end
   return true
 end
 
 local function is_member(id)
   for _, member in ipairs(core.members()) do
-    if member.id == id then return true end
+    if member.id == id then
+      return true
+    end
   end
   return false
 end
@@ -113,13 +138,17 @@ local function share_loop()
     core.sleep(SEND_DELAY_MS)
     unshared:clear()
     for _, member in ipairs(core.members()) do
-      if not member.is_self then core.call_atomic(wake_sender, member.id) end
+      if not member.is_self then
+        core.call_atomic(wake_sender, member.id)
+      end
     end
   end
 end
 
 --- Starts or retries the transfer of records to all members.
-function store.share() unshared:set() end
+function store.share()
+  unshared:set()
+end
 
 local function relay_loop()
   while unrelayed:wait() do
@@ -136,7 +165,9 @@ local function receive(message, from)
     peer.incarnation, peer.sent = message.incarnation, 0
   end
   local has_changed = false
-  for _, record in ipairs(message.records) do has_changed = journal:add(record) or has_changed end
+  for _, record in ipairs(message.records) do
+    has_changed = journal:add(record) or has_changed
+  end
   if has_changed then
     unsaved:set()
     unrelayed:set()
@@ -147,19 +178,29 @@ end
 -- ---- recording -----------------------------------------------------------------------------------
 
 local function is_repetition(new, old)
-  return old.subject == new.subject and old.kind == new.kind and old.node == new.node and old.code == new.code
-    and old.severity == new.severity and old.backtrace == new.backtrace and old.ordinal ~= nil
+  return old.subject == new.subject
+    and old.kind == new.kind
+    and old.node == new.node
+    and old.code == new.code
+    and old.severity == new.severity
+    and old.backtrace == new.backtrace
+    and old.ordinal ~= nil
     and math.abs(new.time_ms - old.time_ms) <= REPEAT_MS
 end
 
 -- A merged record has the ID of its first occurrence, so it cannot supersede the inferences of later ones.
 local function covers_inference(inferred, old)
-  return old.subject == inferred.subject and old.kind == inferred.kind and old.node == inferred.holder
-    and old.count > 1 and old.token >= inferred.token
+  return old.subject == inferred.subject
+    and old.kind == inferred.kind
+    and old.node == inferred.holder
+    and old.count > 1
+    and old.token >= inferred.token
 end
 
 local function complete_and_add(record)
-  if record.is_inferred and journal:find_latest(record, covers_inference) then return false end
+  if record.is_inferred and journal:find_latest(record, covers_inference) then
+    return false
+  end
   local can_merge = record.can_merge or not record.id
   record.can_merge = nil
   local old = can_merge and journal:find_latest(record, is_repetition)
@@ -179,7 +220,9 @@ end
 function store.record(record)
   record.node, record.count, record.message = NODE, record.count or 1, summarize(record.message)
   record.time_ms, record.severity = record.time_ms or core.wall_ms(), record.severity or "info"
-  if not core.call_atomic(complete_and_add, record) then return end
+  if not core.call_atomic(complete_and_add, record) then
+    return
+  end
   unsaved:set()
   store.share()
 end
@@ -192,13 +235,17 @@ function store.replace(record)
 end
 
 --- Waits until the records saved before the node restarted have been loaded.
-function store.wait_loaded() loaded:wait() end
+function store.wait_loaded()
+  loaded:wait()
+end
 
 --- Saves and sends all records, giving up after SHUTDOWN_MS.
 function store.flush()
   task.with_timeout(SHUTDOWN_MS, task.scope, function()
     for _, member in ipairs(core.members()) do
-      if peers[member.id] then task.spawn(send, member.id) end
+      if peers[member.id] then
+        task.spawn(send, member.id)
+      end
     end
     loaded:wait()
     save()

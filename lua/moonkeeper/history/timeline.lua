@@ -9,8 +9,11 @@ local FAILOVER_MS = 5000
 local SAME_PROBLEM_MS = 30000 -- Time window for merging different nodes' reports of the same problem.
 
 local CAUSES = {
-  crash = "crashed", pause = "was paused", disk = "had a full, stalled or failed disk",
-  network = "lost contact with a majority", transfer = "gave up leadership",
+  crash = "crashed",
+  pause = "was paused",
+  disk = "had a full, stalled or failed disk",
+  network = "lost contact with a majority",
+  transfer = "gave up leadership",
   shutdown = "lost its majority because other nodes were shut down",
   unknown = "was lost for an unknown reason",
 }
@@ -20,7 +23,9 @@ local timeline = {}
 
 local function to_event(record)
   local event = { nodes = core.array { record.node } }
-  for name, value in pairs(record) do event[name] = value end
+  for name, value in pairs(record) do
+    event[name] = value
+  end
   event.node, event.ordinal, event.reason = nil, nil, nil
   event.token, event.holder = nil, nil
   return event
@@ -40,10 +45,16 @@ local function list_terms(records)
     end
   end
   for _, record in ipairs(records) do
-    local term = record.source == "leader" and record.kind == "leader_lost" and by_number[record.term]
-    if term and (record.reason or not term.lost) then term.lost = record end
+    local term = record.source == "leader"
+      and record.kind == "leader_lost"
+      and by_number[record.term]
+    if term and (record.reason or not term.lost) then
+      term.lost = record
+    end
   end
-  table.sort(terms, function(a, b) return a.elected.term < b.elected.term end)
+  table.sort(terms, function(a, b)
+    return a.elected.term < b.elected.term
+  end)
   return terms
 end
 
@@ -66,9 +77,13 @@ end
 -- step-down to be recorded.
 -- If a leader restarted without having stepped down or shut down, its guardian must have crashed as well.
 local function find_cause(term, processes)
-  if term.lost and term.lost.reason then return term.lost.cause end
+  if term.lost and term.lost.reason then
+    return term.lost.cause
+  end
   local process, has_restarted = find_process(term.elected, processes)
-  if process and process.stopped then return "transfer" end
+  if process and process.stopped then
+    return "transfer"
+  end
   return (term.lost or has_restarted) and "crash" or "unknown"
 end
 
@@ -107,7 +122,9 @@ local function add_leader_events(records, events)
   for i, term in ipairs(terms) do
     local successor = terms[i + 1]
     events[#events + 1] = describe_election(term, terms[i - 1], processes)
-    if term.lost and (not successor or successor.elected.time_ms - term.lost.time_ms > FAILOVER_MS) then
+    if
+      term.lost and (not successor or successor.elected.time_ms - term.lost.time_ms > FAILOVER_MS)
+    then
       events[#events + 1] = describe_loss(term, processes)
     end
   end
@@ -118,9 +135,13 @@ end
 -- Returns true if the record is another node's report of the same occurrence.
 local function is_same_occurrence(event, record)
   for _, node in ipairs(event.nodes) do
-    if node == record.node then return false end
+    if node == record.node then
+      return false
+    end
   end
-  return event.kind == record.kind and event.severity == record.severity and event.count == record.count
+  return event.kind == record.kind
+    and event.severity == record.severity
+    and event.count == record.count
     and record.time_ms - event.time_ms <= SAME_PROBLEM_MS
 end
 
@@ -136,7 +157,9 @@ local function add_other_events(records, events)
       table.insert(same.merged_ids, record.id)
     elseif record.source ~= "leader" then
       events[#events + 1] = to_event(record)
-      if key then problems[key] = events[#events] end
+      if key then
+        problems[key] = events[#events]
+      end
     end
   end
 end
@@ -151,7 +174,9 @@ function timeline.build(records)
   local first, bytes = #events, 0
   while first > 0 do
     bytes = bytes + #core.msgpack.encode(events[first])
-    if bytes > BYTES_MAX then break end
+    if bytes > BYTES_MAX then
+      break
+    end
     first = first - 1
   end
   return table.move(events, first + 1, #events, 1, core.array {})

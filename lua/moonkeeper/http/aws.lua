@@ -9,19 +9,34 @@ local names = require "moonkeeper.names"
 local aws = {}
 
 local ALGORITHM = "AWS4-HMAC-SHA256"
-local OPTIONS = { region = "string", service = "string", access_key_id = "string",
-  secret_access_key = "string", session_token = "string" }
-local S3_SERVICES = { s3 = true, s3express = true, ["s3-object-lambda"] = true, ["s3-outposts"] = true }
+local OPTIONS = {
+  region = "string",
+  service = "string",
+  access_key_id = "string",
+  secret_access_key = "string",
+  session_token = "string",
+}
+local S3_SERVICES =
+  { s3 = true, s3express = true, ["s3-object-lambda"] = true, ["s3-outposts"] = true }
 -- The client or a proxy may replace these headers.
-local UNSIGNED = { connection = true, ["content-length"] = true, ["transfer-encoding"] = true, expect = true,
-  ["user-agent"] = true }
+local UNSIGNED = {
+  connection = true,
+  ["content-length"] = true,
+  ["transfer-encoding"] = true,
+  expect = true,
+  ["user-agent"] = true,
+}
 
 -- The messages never quote a value.
 local function check_options(opts)
   local message = names.option_error(opts, OPTIONS)
-  if message then core.usage_error("aws: " .. message) end
+  if message then
+    core.usage_error("aws: " .. message)
+  end
   for _, name in ipairs { "region", "service", "access_key_id", "secret_access_key" } do
-    if not opts[name] then core.usage_error(("aws: %s is missing"):format(name)) end
+    if not opts[name] then
+      core.usage_error(("aws: %s is missing"):format(name))
+    end
   end
   for _, name in ipairs(names.sorted_keys(opts)) do
     if not opts[name]:find "^%g+$" then
@@ -30,7 +45,9 @@ local function check_options(opts)
   end
 end
 
-local function sha256_hex(data) return core.hex.encode(crypto.hash("sha256", data)) end
+local function sha256_hex(data)
+  return core.hex.encode(crypto.hash("sha256", data))
+end
 
 -- Returns the canonical percent-encoding of encoded text. A stray percent sign stands for itself.
 local function reencode(text)
@@ -40,7 +57,9 @@ end
 
 -- Returns the path to send and the path to sign.
 local function canonical_path(path, service)
-  if path == "" then return "/", "/" end
+  if path == "" then
+    return "/", "/"
+  end
   if S3_SERVICES[service] then -- An object key may contain empty segments and dots.
     path = path:gsub("[^/]+", reencode)
     return path, path
@@ -53,7 +72,9 @@ local function canonical_path(path, service)
       segments[#segments + 1] = core.url.encode(segment) -- The other services expect a second encoding.
     end
   end
-  if path:find "/$" then segments[#segments + 1] = "" end
+  if path:find "/$" then
+    segments[#segments + 1] = ""
+  end
   return path, "/" .. table.concat(segments, "/")
 end
 
@@ -91,11 +112,17 @@ local function add_headers(request, opts, host, time)
     values[name] = value
   end
   for _, name in ipairs { "authorization", "x-amz-date", "x-amz-security-token" } do
-    if values[name] then core.usage_error(("the header %s cannot be combined with aws"):format(name)) end
+    if values[name] then
+      core.usage_error(("the header %s cannot be combined with aws"):format(name))
+    end
   end
   add("x-amz-date", time)
-  if not values.host then add("host", host) end
-  if opts.session_token then add("x-amz-security-token", opts.session_token) end
+  if not values.host then
+    add("host", host)
+  end
+  if opts.session_token then
+    add("x-amz-security-token", opts.session_token)
+  end
   if S3_SERVICES[opts.service] and not values["x-amz-content-sha256"] then
     add("x-amz-content-sha256", sha256_hex(request.body))
   end
@@ -104,7 +131,9 @@ end
 
 local function compute_signature(secret, scope, time, canonical_request)
   local key = "AWS4" .. secret
-  for part in scope:gmatch "[^/]+" do key = crypto.hmac("sha256", key, part) end
+  for part in scope:gmatch "[^/]+" do
+    key = crypto.hmac("sha256", key, part)
+  end
   local text = table.concat({ ALGORITHM, time, scope, sha256_hex(canonical_request) }, "\n")
   return core.hex.encode(crypto.hmac("sha256", key, text))
 end
@@ -117,24 +146,41 @@ end
 function aws.sign(request, opts, wall_ms)
   check_options(opts)
   local scheme, host, path, query = request.url:match "^(%a+)://([^/?#%c]+)([^?#]*)%??([^#]*)"
-  if not scheme then return end
+  if not scheme then
+    return
+  end
   local sent_path, signed_path = canonical_path(path, opts.service)
   query = canonical_query(query)
   request.url = scheme .. "://" .. host .. sent_path
-  if query ~= "" then request.url = request.url .. "?" .. query end
+  if query ~= "" then
+    request.url = request.url .. "?" .. query
+  end
 
   local time = os.date("!%Y%m%dT%H%M%SZ", wall_ms // 1000)
   local values = add_headers(request, opts, host:lower(), time)
   local signed, lines = names.sorted_keys(values), {}
-  for i, name in ipairs(signed) do lines[i] = name .. ":" .. values[name] .. "\n" end
+  for i, name in ipairs(signed) do
+    lines[i] = name .. ":" .. values[name] .. "\n"
+  end
   local signed_list = table.concat(signed, ";")
-  local canonical_request = table.concat({ request.method, signed_path, query, table.concat(lines),
-    signed_list, values["x-amz-content-sha256"] or sha256_hex(request.body) }, "\n")
+  local canonical_request = table.concat({
+    request.method,
+    signed_path,
+    query,
+    table.concat(lines),
+    signed_list,
+    values["x-amz-content-sha256"] or sha256_hex(request.body),
+  }, "\n")
 
   local scope = table.concat({ time:sub(1, 8), opts.region, opts.service, "aws4_request" }, "/")
   local signature = compute_signature(opts.secret_access_key, scope, time, canonical_request)
-  local authorization = ("%s Credential=%s/%s, SignedHeaders=%s, Signature=%s")
-    :format(ALGORITHM, opts.access_key_id, scope, signed_list, signature)
+  local authorization = ("%s Credential=%s/%s, SignedHeaders=%s, Signature=%s"):format(
+    ALGORITHM,
+    opts.access_key_id,
+    scope,
+    signed_list,
+    signature
+  )
   table.move({ "authorization", authorization }, 1, 2, #request.fields + 1, request.fields)
 end
 

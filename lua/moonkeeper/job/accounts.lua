@@ -24,10 +24,15 @@ local function find_problem(user)
 end
 
 local function publish(user, is_allowed)
-  if nodes.has_account(me, user) == is_allowed then return end
+  if nodes.has_account(me, user) == is_allowed then
+    return
+  end
   local action = ("%s the account %s"):format(is_allowed and "allows" or "no longer allows", user)
-  kv.set(controls.key("node", nodes.account_record(me, user)),
-    { is_allowed = is_allowed, user = me, action = action }, { reserve = true, timeout_ms = INTERVAL_MS })
+  kv.set(
+    controls.key("node", nodes.account_record(me, user)),
+    { is_allowed = is_allowed, user = me, action = action },
+    { reserve = true, timeout_ms = INTERVAL_MS }
+  )
 end
 
 -- Returns nil if no job would run on this node anyway. It is an error if a job has no node left.
@@ -35,7 +40,9 @@ local function find_severity(user)
   local severity
   for use in pairs(uses[user] or {}) do
     if nodes.allows { nodes = use.job.nodes, labels = use.job.labels } then
-      if not nodes.has_account_node(use.job) then return "error" end
+      if not nodes.has_account_node(use.job) then
+        return "error"
+      end
       severity = "warning"
     end
     core.checkpoint()
@@ -44,15 +51,21 @@ local function find_severity(user)
 end
 
 local function check()
-  if not nodes.is_synced() then return nil end
+  if not nodes.is_synced() then
+    return nil
+  end
   local problems = {}
   for _, user in ipairs(names.sorted_keys(uses)) do
     local cause, remedy = find_problem(user)
     publish(user, cause == nil)
     local severity = cause and find_severity(user)
     if severity then
-      problems["account/" .. user] = { severity = severity, after_ms = SETTLE_MS, remedy = remedy,
-        cause = "jobs cannot run on this node: " .. cause }
+      problems["account/" .. user] = {
+        severity = severity,
+        after_ms = SETTLE_MS,
+        remedy = remedy,
+        cause = "jobs cannot run on this node: " .. cause,
+      }
     end
   end
   return problems
@@ -61,10 +74,14 @@ end
 -- Declares that a job is configured on this node. Returns a function to call when it no longer is.
 function accounts.use(job)
   local user, use = job.user, { job = job }
-  if not user then return function() end end
+  if not user then
+    return function() end
+  end
   if not monitor then
     monitor = health.monitor(check, { interval_ms = INTERVAL_MS })
-    nodes.watch(function() monitor:wake() end)
+    nodes.watch(function()
+      monitor:wake()
+    end)
   end
   if not uses[user] then
     uses[user] = {}
@@ -73,9 +90,13 @@ function accounts.use(job)
   end
   uses[user][use] = true
   return function()
-    if not uses[user] then return end
+    if not uses[user] then
+      return
+    end
     uses[user][use] = nil
-    if not next(uses[user]) then uses[user] = nil end
+    if not next(uses[user]) then
+      uses[user] = nil
+    end
   end
 end
 

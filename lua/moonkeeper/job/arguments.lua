@@ -6,17 +6,26 @@ local PACKED_BYTES_MAX = 300 * 1024 -- holds any 128 KiB of JSON, and bounds the
 local LEVELS_MAX = 16 -- as in jobs.sm.lua
 
 local function is_deeper(value, levels)
-  if type(value) ~= "table" then return false end
+  if type(value) ~= "table" then
+    return false
+  end
   for _, element in pairs(value) do
-    if levels == 0 or is_deeper(element, levels - 1) then return true end
+    if levels == 0 or is_deeper(element, levels - 1) then
+      return true
+    end
   end
   return false
 end
 
 local function load_node_codec()
   local core = require "moonkeeper.core"
-  return { encode = core.msgpack.encode, decode = core.msgpack.decode,
-    to_json = function(value) return core.json.encode(value, 0, true) end }
+  return {
+    encode = core.msgpack.encode,
+    decode = core.msgpack.decode,
+    to_json = function(value)
+      return core.json.encode(value, 0, true)
+    end,
+  }
 end
 
 return function(codec)
@@ -25,25 +34,35 @@ return function(codec)
 
   local function pack(task)
     local packed = codec.encode(task.args)
-    if #packed <= PLAIN_BYTES_MAX or #packed > PACKED_BYTES_MAX then return end
-    if is_deeper(task.args, LEVELS_MAX) then return end
+    if #packed <= PLAIN_BYTES_MAX or #packed > PACKED_BYTES_MAX then
+      return
+    end
+    if is_deeper(task.args, LEVELS_MAX) then
+      return
+    end
     task.args, task.packed_args, task.json_bytes = nil, packed, #codec.to_json(task.args)
   end
 
   local function unpack(record)
     local args = codec.decode(record.packed_args)
-    if args ~= nil and not is_deeper(args, LEVELS_MAX) then record.args, record.packed_args = args, nil end
+    if args ~= nil and not is_deeper(args, LEVELS_MAX) then
+      record.args, record.packed_args = args, nil
+    end
   end
 
   --- Prepares a submission. Invalid arguments are left as they are, for the request to reject them.
   function arguments.pack(task)
-    if task.args ~= nil then pcall(pack, task) end
+    if task.args ~= nil then
+      pcall(pack, task)
+    end
   end
 
   --- Restores `args` in a run or its input, and returns that. Any client can submit `packed_args`, which
   --- remains if it is invalid.
   function arguments.unpack(record)
-    if record and record.packed_args then pcall(unpack, record) end
+    if record and record.packed_args then
+      pcall(unpack, record)
+    end
     return record
   end
 

@@ -8,9 +8,16 @@ local IS_STARTING = { app_starting = true, catching_up = true }
 
 --- Returns the control record that starts or ends the drain of a node. Its name is ID/drain.
 function drain.record(id, is_draining)
-  if not is_draining then return { action = "undrained " .. id } end
-  return { state = "draining", subject = "node " .. id, action = "started to drain " .. id,
-    undo = "undrain " .. id, is_pending = true }
+  if not is_draining then
+    return { action = "undrained " .. id }
+  end
+  return {
+    state = "draining",
+    subject = "node " .. id,
+    action = "started to drain " .. id,
+    undo = "undrain " .. id,
+    is_pending = true,
+  }
 end
 
 --- Returns the record after which the node takes no work back. It must replace the first one once a check has
@@ -24,24 +31,34 @@ end
 --- Returns the record with which a command replaces `current`. A node that has been declared safe to stop, by
 --- any release, may be under maintenance, and must not take work back.
 function drain.first_record(id, current)
-  if current and current.state and not current.is_pending then return drain.completion(id) end
+  if current and current.state and not current.is_pending then
+    return drain.completion(id)
+  end
   return drain.record(id, true)
 end
 
-local function add(reasons, format, ...) reasons[#reasons + 1] = format:format(...) end
+local function add(reasons, format, ...)
+  reasons[#reasons + 1] = format:format(...)
+end
 
 local function find_leader(cluster)
   for _, member in ipairs(cluster.nodes) do
-    if member.status and member.status.role == "leader" then return member.status end
+    if member.status and member.status.role == "leader" then
+      return member.status
+    end
   end
 end
 
 -- Returns true if a voter would accept and store entries while the drained node is down. A node needs several
 -- seconds to notice that its disk has stalled, so it must also have stored the entry at `index`.
 local function supports_quorum(status, index)
-  if not status or status.leader == "" or status.disk.full or status.is_stopping then return false end
+  if not status or status.leader == "" or status.disk.full or status.is_stopping then
+    return false
+  end
   for _, problem in ipairs(status.problems) do
-    if problem.severity == "critical" or problem.code == "catching_up" then return false end
+    if problem.severity == "critical" or problem.code == "catching_up" then
+      return false
+    end
   end
   return (status.durable_index or 0) >= index
 end
@@ -50,7 +67,9 @@ end
 local function check_quorum(reasons, cluster, node, index)
   local voters, available, missing = 0, 0, {}
   for _, member in ipairs(cluster.nodes) do
-    if member.voter then voters = voters + 1 end
+    if member.voter then
+      voters = voters + 1
+    end
     if member.voter and member ~= node then
       if cluster.draining[member.id] then
         add(missing, "%s is draining", member.id)
@@ -62,9 +81,15 @@ local function check_quorum(reasons, cluster, node, index)
     end
   end
   local quorum = voters // 2 + 1
-  if not node.voter or available >= quorum then return end
-  add(reasons, "the cluster would lose its quorum of %d: %s", quorum,
-    missing[1] and table.concat(missing, ", ") or "it has too few voters")
+  if not node.voter or available >= quorum then
+    return
+  end
+  add(
+    reasons,
+    "the cluster would lose its quorum of %d: %s",
+    quorum,
+    missing[1] and table.concat(missing, ", ") or "it has too few voters"
+  )
 end
 
 -- Returns the entry of each singleton that is running on another node, by name.
@@ -73,7 +98,9 @@ local function find_successors(cluster, node)
   for _, member in ipairs(cluster.nodes) do
     for _, app in ipairs(member ~= node and member.status and member.status.apps or {}) do
       for _, singleton in ipairs(app.singletons) do
-        if singleton.state == "running" then running[singleton.name] = singleton end
+        if singleton.state == "running" then
+          running[singleton.name] = singleton
+        end
       end
     end
   end
@@ -82,24 +109,38 @@ end
 
 -- The leader hands over only to a voter that runs its apps, so a missing app is the likely cause of a delay.
 local function check_leadership(reasons, cluster, node)
-  if node.status.role ~= "leader" then return end
+  if node.status.role ~= "leader" then
+    return
+  end
   local elsewhere, missing = {}, {}
   for _, member in ipairs(cluster.nodes) do
-    for _, app in ipairs(member ~= node and member.voter and member.status and member.status.apps or {}) do
-      if app.state ~= "failed" then elsewhere[app.app] = true end
+    for _, app in
+      ipairs(member ~= node and member.voter and member.status and member.status.apps or {})
+    do
+      if app.state ~= "failed" then
+        elsewhere[app.app] = true
+      end
     end
   end
   for _, app in ipairs(node.status.apps) do
-    if not elsewhere[app.app] then missing[#missing + 1] = app.app end
+    if not elsewhere[app.app] then
+      missing[#missing + 1] = app.app
+    end
   end
-  add(reasons, "%s is still the leader%s", node.id,
-    missing[1] and "; no other voter runs " .. table.concat(missing, ", ") or "")
+  add(
+    reasons,
+    "%s is still the leader%s",
+    node.id,
+    missing[1] and "; no other voter runs " .. table.concat(missing, ", ") or ""
+  )
 end
 
 -- A singleton that is idle, or that does not work on this node anyway, does not depend on the node.
 local function check_singleton(reasons, singleton, successor)
   local name, state = singleton.name, singleton.state
-  if singleton.is_idle and state ~= "stopping" or singleton.is_futile and state == "draining" then return end
+  if singleton.is_idle and state ~= "stopping" or singleton.is_futile and state == "draining" then
+    return
+  end
   if state == "running" or state == "starting" then
     add(reasons, "singleton %s is waiting for another healthy, eligible node", name)
   elseif state == "stopping" then
@@ -116,17 +157,27 @@ end
 -- Returns why a singleton has returned to the node during this drain, or nil.
 local function find_failure(singleton, version)
   local failure = singleton.drain_failure
-  if not failure or failure.version < version or not singleton.has_stayed_up then return nil end
+  if not failure or failure.version < version or not singleton.has_stayed_up then
+    return nil
+  end
   return ("singleton %s remains on this node, because %s"):format(singleton.name, failure.reason)
 end
 
 local function check_app(reasons, app, version)
   local report = app.drain
   -- The tasks that produce the report have been canceled, but the app's processes may still be running.
-  if app.is_stopping then return add(reasons, "app %s is stopping for a restart or removal", app.app) end
-  if not report then return end
-  if report.version < version then return add(reasons, "app %s has not noticed the drain yet", app.app) end
-  for _, reason in ipairs(report.reasons) do reasons[#reasons + 1] = reason end
+  if app.is_stopping then
+    return add(reasons, "app %s is stopping for a restart or removal", app.app)
+  end
+  if not report then
+    return
+  end
+  if report.version < version then
+    return add(reasons, "app %s has not noticed the drain yet", app.app)
+  end
+  for _, reason in ipairs(report.reasons) do
+    reasons[#reasons + 1] = reason
+  end
   if report.count > #report.reasons then
     add(reasons, "app %s has %d more reasons to wait", app.app, report.count - #report.reasons)
   end
@@ -142,13 +193,19 @@ function drain.new_check(version)
 end
 
 --- Returns true if the last call found no obstacle, so that only its confirmation is outstanding.
-function Check:is_confirming() return self.clear_ms ~= nil end
+function Check:is_confirming()
+  return self.clear_ms ~= nil
+end
 
 --- Discards a partial confirmation. Must be called if the state of the cluster cannot be read.
-function Check:reset() self.clear_ms = nil end
+function Check:reset()
+  self.clear_ms = nil
+end
 
 --- Continues with the version of the completion record.
-function Check:advance(version) self.version, self.clear_ms = version, nil end
+function Check:advance(version)
+  self.version, self.clear_ms = version, nil
+end
 
 --- Returns the reasons why the node cannot be stopped yet, one sentence each.
 ---@param cluster table `nodes` has { id, voter, status } for each member, `draining` is the set of the
@@ -158,7 +215,9 @@ function Check:advance(version) self.version, self.clear_ms = version, nil end
 function Check:find_obstacles(cluster, node, now_ms)
   local reasons, status, leader = {}, node.status, find_leader(cluster)
   check_quorum(reasons, cluster, node, self.index)
-  if leader then self.index = math.max(self.index, leader.commit_index) end -- Due by the next call.
+  if leader then
+    self.index = math.max(self.index, leader.commit_index)
+  end -- Due by the next call.
   local successors = find_successors(cluster, node)
   if not status then
     add(reasons, "%s is unreachable, so its work is unknown", node.id)
@@ -170,19 +229,27 @@ function Check:find_obstacles(cluster, node, now_ms)
     if problem.code == "drain_failed" and tonumber(problem.subject) >= self.version then
       return { problem.cause }, true
     end
-    if problem.code == "drain_pending" then add(reasons, "%s", problem.cause) end
-    if IS_STARTING[problem.code] then add(reasons, "%s is still starting: %s", node.id, problem.cause) end
+    if problem.code == "drain_pending" then
+      add(reasons, "%s", problem.cause)
+    end
+    if IS_STARTING[problem.code] then
+      add(reasons, "%s is still starting: %s", node.id, problem.cause)
+    end
   end
   for _, app in ipairs(status.apps) do
     for _, singleton in ipairs(app.singletons) do
       local failure = find_failure(singleton, self.version)
-      if failure then return { failure }, true end
+      if failure then
+        return { failure }, true
+      end
       check_singleton(reasons, singleton, successors[singleton.name])
     end
     if cluster.apps[app.app] and cluster.apps[app.app].rollout then
       add(reasons, "app %s is being rolled out, and a restart would fail its trial", app.app)
     end
-    if app.state ~= "failed" then check_app(reasons, app, self.version) end
+    if app.state ~= "failed" then
+      check_app(reasons, app, self.version)
+    end
   end
   if #reasons > 0 then
     self:reset()

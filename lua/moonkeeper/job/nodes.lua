@@ -46,37 +46,57 @@ local function apply(name, record, version)
 end
 
 local function on_record(name, record, version)
-  if name then apply(name, record, version) else synced:set() end
-  if not synced.is_set then return end
-  for _, fn in ipairs(listeners) do fn() end
+  if name then
+    apply(name, record, version)
+  else
+    synced:set()
+  end
+  if not synced.is_set then
+    return
+  end
+  for _, fn in ipairs(listeners) do
+    fn()
+  end
 end
 
 local function start_view()
-  if is_watching then return end
+  if is_watching then
+    return
+  end
   is_watching = true
   controls.watch("node", on_record)
 end
 
 -- Starts to maintain the view. Calls fn() as soon as the view is complete, and again after each change.
 function nodes.watch(fn)
-  if type(fn) ~= "function" then error("watch_nodes(fn): fn must be a function", 2) end
+  if type(fn) ~= "function" then
+    error("watch_nodes(fn): fn must be a function", 2)
+  end
   listeners[#listeners + 1] = fn
-  if synced.is_set then return fn() end
+  if synced.is_set then
+    return fn()
+  end
   start_view()
 end
 
-function nodes.is_synced() return synced.is_set end
+function nodes.is_synced()
+  return synced.is_set
+end
 
 -- Starts to maintain the view, and waits until it is complete. Returns true, or nil and an error.
 function nodes.wait_until_synced()
   start_view()
-  if synced:wait(SYNC_MS) then return true end
+  if synced:wait(SYNC_MS) then
+    return true
+  end
   return nil, core.error("timeout", "timed out reading the states of the nodes")
 end
 
 -- Without the view, every answer would silently be wrong.
 local function require_view()
-  if not is_watching then error("the states of the nodes are unknown; call watch_nodes first", 3) end
+  if not is_watching then
+    error("the states of the nodes are unknown; call watch_nodes first", 3)
+  end
 end
 
 function nodes.labels(node)
@@ -90,24 +110,37 @@ function nodes.is_draining(node)
   return drains[node or me] ~= nil
 end
 
-function nodes.is_witness(node) return witnesses[node or me] == true end
+function nodes.is_witness(node)
+  return witnesses[node or me] == true
+end
 
 -- Returns the log index of the latest command to drain the node, or nil if it is not draining.
-function nodes.drain_version(node) return drains[node or me] end
+function nodes.drain_version(node)
+  return drains[node or me]
+end
 
 -- Returns true if the node's drain is not complete, so that it takes back work that fails elsewhere.
-function nodes.is_fallback(node) return nodes.is_draining(node) and not is_drained[node or me] end
+function nodes.is_fallback(node)
+  return nodes.is_draining(node) and not is_drained[node or me]
+end
 
 -- Asks a fallback node to keep the leadership, which the caller then transfers. Returns true if it agrees.
 function nodes.fail_drain(node, reason)
-  return nodes.is_fallback(node) and core.cluster_call(node, nodes.DRAIN_TOPIC, reason, CALL_MS) == true
+  return nodes.is_fallback(node)
+    and core.cluster_call(node, nodes.DRAIN_TOPIC, reason, CALL_MS) == true
 end
 
-function nodes.account_record(node, user) return ("%s/account=%s"):format(node, user) end
+function nodes.account_record(node, user)
+  return ("%s/account=%s"):format(node, user)
+end
 
-function nodes.has_account(node, user) return accounts[user] ~= nil and accounts[user][node] == true end
+function nodes.has_account(node, user)
+  return accounts[user] ~= nil and accounts[user][node] == true
+end
 
-function nodes.set_account_missing(user, is_missing) is_missing_here[user] = is_missing end
+function nodes.set_account_missing(user, is_missing)
+  is_missing_here[user] = is_missing
+end
 
 -- ---- placement -----------------------------------------------------------------------------------
 
@@ -115,12 +148,22 @@ function nodes.set_account_missing(user, is_missing) is_missing_here[user] = is_
 function nodes.allows(spec, node)
   require_view()
   node = node or me
-  if witnesses[node] then return false end
-  if spec.nodes and not names.is_one_of(node, spec.nodes) then return false end
-  if spec.user and not nodes.has_account(node, spec.user) then return false end
-  if node == me and is_missing_here[spec.user] then return false end
+  if witnesses[node] then
+    return false
+  end
+  if spec.nodes and not names.is_one_of(node, spec.nodes) then
+    return false
+  end
+  if spec.user and not nodes.has_account(node, spec.user) then
+    return false
+  end
+  if node == me and is_missing_here[spec.user] then
+    return false
+  end
   for _, label in ipairs(spec.labels or {}) do
-    if not names.is_one_of(label, labels[node] or {}) then return false end
+    if not names.is_one_of(label, labels[node] or {}) then
+      return false
+    end
   end
   return true
 end
@@ -128,7 +171,9 @@ end
 -- Returns true if a job with a `user` is permitted on any node.
 function nodes.has_account_node(spec)
   for node in pairs(accounts[spec.user] or {}) do
-    if nodes.allows(spec, node) then return true end
+    if nodes.allows(spec, node) then
+      return true
+    end
   end
   return false
 end
@@ -157,8 +202,12 @@ local function collect_reasons()
   local reasons = {}
   for _, fn in ipairs(reporters) do
     local ok, list = task.try(fn)
-    if not ok then list = { "its drain function failed: " .. core.public_error("on_drain", list) } end
-    for _, reason in ipairs(list or {}) do reasons[#reasons + 1] = tostring(reason) end
+    if not ok then
+      list = { "its drain function failed: " .. core.public_error("on_drain", list) }
+    end
+    for _, reason in ipairs(list or {}) do
+      reasons[#reasons + 1] = tostring(reason)
+    end
   end
   return reasons
 end
@@ -170,20 +219,29 @@ local function report_loop(changed)
     changed:clear()
     local version = drains[me]
     local reasons = version and collect_reasons() or {}
-    core.publish_status("drain", { version = version or 0, count = #reasons,
-      reasons = table.move(reasons, 1, math.min(#reasons, REASONS_MAX), 1, core.array {}) })
+    core.publish_status("drain", {
+      version = version or 0,
+      count = #reasons,
+      reasons = table.move(reasons, 1, math.min(#reasons, REASONS_MAX), 1, core.array {}),
+    })
     changed:wait(version and REPORT_MS)
   end
 end
 
 -- Registers a function that lists what `moonkeeper drain` must wait for while this node is draining.
 function nodes.on_drain(fn)
-  if type(fn) ~= "function" then error("on_drain(fn): fn must be a function", 2) end
+  if type(fn) ~= "function" then
+    error("on_drain(fn): fn must be a function", 2)
+  end
   reporters[#reporters + 1] = fn
-  if #reporters > 1 then return end
+  if #reporters > 1 then
+    return
+  end
   local changed = task.event()
   core.publish_status("drain", { version = 0, count = 0, reasons = core.array {} })
-  nodes.watch(function() changed:set() end)
+  nodes.watch(function()
+    changed:set()
+  end)
   core.spawn_shared(report_loop, changed)
 end
 

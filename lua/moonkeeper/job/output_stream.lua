@@ -13,16 +13,33 @@ end
 ---@param run mk.Run
 return function(queue, run)
   local tail = run.state ~= "running" and run.output
-  if not run.node or tail and not run.is_output_cut then return tail or "" end
-  local at = { queue = queue, kind = run.kind, id = run.id, token = run.token, owner = run.owner, offset = 0 }
+  if not run.node or tail and not run.is_output_cut then
+    return tail or ""
+  end
+  local at = {
+    queue = queue,
+    kind = run.kind,
+    id = run.id,
+    token = run.token,
+    owner = run.owner,
+    offset = 0,
+  }
   local part, err = retry_while_busy(read, run.node, at)
-  if err and err.code == "not_found" and not tail then return "" end -- The program has printed nothing.
-  if err then return nil, err end
+  if err and err.code == "not_found" and not tail then
+    return ""
+  end -- The program has printed nothing.
+  if err then
+    return nil, err
+  end
   return function(send)
     while not err do
       local gap = part.offset - at.offset
-      if gap > 0 then send(("\n[%d bytes were not kept]\n"):format(gap)) end
-      if part.data == "" then return end
+      if gap > 0 then
+        send(("\n[%d bytes were not kept]\n"):format(gap))
+      end
+      if part.data == "" then
+        return
+      end
       send(part.data)
       at.offset = part.offset + #part.data
       part, err = retry_while_busy(read, run.node, at)

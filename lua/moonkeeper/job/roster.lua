@@ -33,7 +33,9 @@ local roster = { OVERRIDE = "to deploy it anyway, use --trial 0" }
 
 local by_id, is_listening = {}, false
 
-local function topic_of(app) return "moonkeeper.roster." .. app end
+local function topic_of(app)
+  return "moonkeeper.roster." .. app
+end
 
 -- ---- placement -----------------------------------------------------------------------------------
 
@@ -45,19 +47,26 @@ function roster.list_permitted(title, placement)
       permitted[#permitted + 1] = member
     end
   end
-  if permitted[1] then return permitted end
+  if permitted[1] then
+    return permitted
+  end
   for _, name in ipairs { "nodes", "labels" } do
     local list = placement[name]
     settings[#settings + 1] = list and ("%s (%s)"):format(name, table.concat(list, ", "))
   end
-  return permitted, ("no node may run %s: no member matches its %s; see moonkeeper labels list")
-    :format(title, settings[1] and table.concat(settings, " and ") or "placement")
+  return permitted,
+    ("no node may run %s: no member matches its %s; see moonkeeper labels list"):format(
+      title,
+      settings[1] and table.concat(settings, " and ") or "placement"
+    )
 end
 
 --- Returns the reason why work cannot run if none of its nodes allows its account.
 function roster.describe_missing_account(title, user)
-  return ("no node may run %s: none of its hosts allows the account %s; run systemctl enable --now "
-    .. "moonkeeper-runner@%s.socket on them"):format(title, user, user)
+  return (
+    "no node may run %s: none of its hosts allows the account %s; run systemctl enable --now "
+    .. "moonkeeper-runner@%s.socket on them"
+  ):format(title, user, user)
 end
 
 -- Returns whether a node can start the work now. If none ever could, the second result is the reason, and the
@@ -65,13 +74,19 @@ end
 local function review_placement(work)
   local placement = work.placement
   local permitted, mismatch = roster.list_permitted(work.title, placement)
-  if mismatch then return false, mismatch end
+  if mismatch then
+    return false, mismatch
+  end
   local may_run = false
   for _, member in ipairs(permitted) do
-    if member.online and nodes.is_eligible(placement, member.id) then return true end
+    if member.online and nodes.is_eligible(placement, member.id) then
+      return true
+    end
     may_run = may_run or nodes.allows(placement, member.id) -- An offline node has published its accounts.
   end
-  if may_run then return false end
+  if may_run then
+    return false
+  end
   return false, roster.describe_missing_account(work.title, placement.user), true
 end
 
@@ -92,21 +107,35 @@ local function list_states(is_first)
 end
 
 local function judge_work(work, trial)
-  if trial.previous[work.id] == "exempt" or work.is_stopped() then return nil end
+  if trial.previous[work.id] == "exempt" or work.is_stopped() then
+    return nil
+  end
   local can_start, failure, is_doubtful = review_placement(work)
-  if is_doubtful and core.now_ms() < (trial.began_ms or math.huge) + ACCOUNTS_MS then return nil, failure end
-  if failure and not work.has_orders() then return nil, failure end
-  if failure then return failure end
-  if work.judge and (can_start or not trial.previous[work.id]) then return work.judge(trial) end
+  if is_doubtful and core.now_ms() < (trial.began_ms or math.huge) + ACCOUNTS_MS then
+    return nil, failure
+  end
+  if failure and not work.has_orders() then
+    return nil, failure
+  end
+  if failure then
+    return failure
+  end
+  if work.judge and (can_start or not trial.previous[work.id]) then
+    return work.judge(trial)
+  end
 end
 
 local function judge_all(trial)
-  if not nodes.is_synced() then return { delay = "the labels of the nodes are not known yet" } end
+  if not nodes.is_synced() then
+    return { delay = "the labels of the nodes are not known yet" }
+  end
   local verdict = {}
   for _, id in ipairs(names.sorted_keys(by_id)) do
     if by_id[id] then -- Judging can yield, and the app can remove work meanwhile.
       local failure, delay = judge_work(by_id[id], trial)
-      if failure then return { failure = ("%s; %s"):format(failure, roster.OVERRIDE) } end
+      if failure then
+        return { failure = ("%s; %s"):format(failure, roster.OVERRIDE) }
+      end
       verdict.delay = verdict.delay or delay
     end
     core.checkpoint()
@@ -115,7 +144,9 @@ local function judge_all(trial)
 end
 
 local function answer(request)
-  if request.trial then return judge_all(request.trial) end
+  if request.trial then
+    return judge_all(request.trial)
+  end
   return list_states(request.is_first)
 end
 
@@ -124,15 +155,26 @@ end
 function roster.add(work)
   local placement = work.placement
   local is_restricted = placement.nodes or placement.labels or placement.user
-  if not is_restricted and not work.judge then return function() end end
-  if is_restricted then
-    core.declare_work { id = work.id, title = work.title, nodes = placement.nodes, labels = placement.labels,
-      user = placement.user }
+  if not is_restricted and not work.judge then
+    return function() end
   end
-  if not is_listening then core.handle(topic_of(core.info().app), answer) end
+  if is_restricted then
+    core.declare_work {
+      id = work.id,
+      title = work.title,
+      nodes = placement.nodes,
+      labels = placement.labels,
+      user = placement.user,
+    }
+  end
+  if not is_listening then
+    core.handle(topic_of(core.info().app), answer)
+  end
   by_id[work.id], is_listening = work, true
   return function()
-    if by_id[work.id] == work then by_id[work.id] = nil end
+    if by_id[work.id] == work then
+      by_id[work.id] = nil
+    end
   end
 end
 
@@ -143,15 +185,19 @@ end
 ---@param is_first boolean False if another node has already switched, so that the new version may have
 --- brought the work down. The answer is then lenient, and the first node's trial is the one that counts.
 function roster.fetch(app, is_first)
-  local states, err = core.cluster_call(core.info().id, topic_of(app), { is_first = is_first }, FETCH_MS)
+  local states, err =
+    core.cluster_call(core.info().id, topic_of(app), { is_first = is_first }, FETCH_MS)
   return err and err.code == "not_found" and {} or states
 end
 
 --- Returns the reason why the version has failed, or nil and the reason why it cannot be accepted yet.
 ---@param trial roster.Trial
 function roster.judge(app, trial, timeout_ms)
-  local verdict, err = core.cluster_call(core.info().id, topic_of(app), { trial = trial }, timeout_ms)
-  if verdict then return verdict.failure, verdict.delay end
+  local verdict, err =
+    core.cluster_call(core.info().id, topic_of(app), { trial = trial }, timeout_ms)
+  if verdict then
+    return verdict.failure, verdict.delay
+  end
   return nil, err.code ~= "not_found" and "the app has not answered: " .. err.code or nil
 end
 

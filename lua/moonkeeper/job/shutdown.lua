@@ -31,7 +31,9 @@ local function ask(id, apps, inquiry, covering)
   for _, app in ipairs(apps) do
     local reply, err = mk.cluster.call(id, TOPIC .. app, inquiry, ASK_MS)
     if reply then
-      for other in pairs(reply.covering) do covering[other] = true end
+      for other in pairs(reply.covering) do
+        covering[other] = true
+      end
       is_staying = is_staying and reply.is_staying
     elseif err.code ~= "not_found" then -- Otherwise, the node votes without running the app.
       return false
@@ -46,7 +48,9 @@ local function is_needed(apps, should_suspend, covered)
   local members, staying, covering, leaving = mk.cluster.members() or {}, {}, {}, {}
   local inquiry = { id = me, should_suspend = should_suspend, covered = covered }
   mk.task.map(members, math.huge, function(member)
-    if member.id == me then return end
+    if member.id == me then
+      return
+    end
     -- Offline members are asked too, because one that has returned may not be reported online yet.
     if ask(member.id, apps, inquiry, covering) then
       staying[member.id] = true
@@ -56,10 +60,16 @@ local function is_needed(apps, should_suspend, covered)
   end)
   local voters, votes, is_voter = 0, 0, false
   for _, member in ipairs(members) do
-    if member.id == me then is_voter = member.voter end
-    if member.voter then voters = voters + 1 end
+    if member.id == me then
+      is_voter = member.voter
+    end
+    if member.voter then
+      voters = voters + 1
+    end
     local stays = staying[member.id] or member.online and covering[member.id]
-    if member.voter and stays then votes = votes + 1 end
+    if member.voter and stays then
+      votes = votes + 1
+    end
   end
   return is_voter and votes <= voters // 2, leaving
 end
@@ -67,9 +77,13 @@ end
 -- A node that is shutting down answers no calls, but its units stay locked until they have stopped.
 local function has_locked_units()
   local items, err = mk.kv.list(UNIT_LOCKS, { read = "local", timeout_ms = ASK_INTERVAL_MS })
-  if not items then return err.code == "timeout" end
+  if not items then
+    return err.code == "timeout"
+  end
   for _, item in ipairs(items) do
-    if item.lease then return true end -- The other units are unmanaged.
+    if item.lease then
+      return true
+    end -- The other units are unmanaged.
   end
   return false
 end
@@ -81,9 +95,15 @@ local function keep_quorum(apps)
   while apps[1] do
     local waited_ms = mk.time.now_ms() - began_ms
     local must_stay, leaving = is_needed(apps, waited_ms >= RETURN_MS, covered)
-    if not must_stay or not has_locked_units() then return end
-    if mk.raft.status().leader_id then led_ms = mk.time.now_ms() end
-    if waited_ms >= RETURN_MS + limit_ms or mk.time.now_ms() - led_ms >= LEADERLESS_MS then return end
+    if not must_stay or not has_locked_units() then
+      return
+    end
+    if mk.raft.status().leader_id then
+      led_ms = mk.time.now_ms()
+    end
+    if waited_ms >= RETURN_MS + limit_ms or mk.time.now_ms() - led_ms >= LEADERLESS_MS then
+      return
+    end
     covered = leaving
     mk.task.sleep(ASK_INTERVAL_MS)
   end
@@ -92,20 +112,31 @@ end
 --- Lets a shutdown of this node wait for units that need up to stop_ms to stop.
 ---@param list_apps? fun(): string[] Returns the apps that may have units. Default: the calling app.
 function shutdown.allow(stop_ms, list_apps)
-  if stop_ms <= limit_ms then return end
-  if hook then hook:remove() end
-  limit_ms, list_apps = stop_ms, list_apps or function() return { mk.info().app } end
-  hook = mk.on("shutdown", function() keep_quorum(list_apps()) end,
-    { name = "keep_quorum", timeout_ms = RETURN_MS + limit_ms + 3 * ASK_MS })
+  if stop_ms <= limit_ms then
+    return
+  end
+  if hook then
+    hook:remove()
+  end
+  limit_ms, list_apps = stop_ms, list_apps or function()
+    return { mk.info().app }
+  end
+  hook = mk.on("shutdown", function()
+    keep_quorum(list_apps())
+  end, { name = "keep_quorum", timeout_ms = RETURN_MS + limit_ms + 3 * ASK_MS })
 end
 
 local Guard = {}
 Guard.__index = Guard
 Guard.__name = "quorum guard"
 
-function Guard.allow(_, stop_ms) shutdown.allow(stop_ms) end
+function Guard.allow(_, stop_ms)
+  shutdown.allow(stop_ms)
+end
 
-function Guard.is_suspended() return mk.time.now_ms() < suspended_until_ms end
+function Guard.is_suspended()
+  return mk.time.now_ms() < suspended_until_ms
+end
 
 local function find_covering(id)
   local covering = {}
@@ -117,7 +148,9 @@ end
 
 --- Answers other nodes. suspend() begins to stop this node's units.
 function shutdown.new_guard(suspend)
-  if type(suspend) ~= "function" then error("quorum_guard(suspend): suspend must be a function", 2) end
+  if type(suspend) ~= "function" then
+    error("quorum_guard(suspend): suspend must be a function", 2)
+  end
   mk.cluster.handle(TOPIC .. mk.info().app, function(inquiry)
     if inquiry.should_suspend then
       suspended_until_ms = mk.time.now_ms() + SUSPENSION_MS

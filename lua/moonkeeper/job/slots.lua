@@ -27,24 +27,32 @@ local Place = {}
 
 function Place:__close()
   local first = core.call_atomic(leave, self)
-  if first then first.turn:set() end
+  if first then
+    first.turn:set()
+  end
 end
 
-local function is_busy(err) return err and err.code == "busy" end
+local function is_busy(err)
+  return err and err.code == "busy"
+end
 
 -- Returns the results of start(), which is repeated while it fails with `busy`. If the optional should_wait()
 -- returns false in the meantime, returns nil and a `busy` error; no process has then been started.
 function slots.start(start, should_wait)
   if not queue[queue.first] then
     local process, err = start()
-    if not is_busy(err) then return process, err end
+    if not is_busy(err) then
+      return process, err
+    end
   end
   local place <close> = setmetatable({ turn = task.event() }, Place)
   core.call_atomic(join, place)
   while not should_wait or should_wait() do
     if queue[queue.first] == place then
       local process, err = start()
-      if not is_busy(err) then return process, err end
+      if not is_busy(err) then
+        return process, err
+      end
       task.sleep(RETRY_MS)
     else
       place.turn:wait(should_wait and POLL_MS)

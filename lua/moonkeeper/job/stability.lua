@@ -14,10 +14,16 @@ local FUTILE_MAX_MS = 300000 -- A longer run has worked, even if a periodic even
 --- Returns the time that the next run must last to count as a recovery, or nil if this one was not futile.
 ---@param previous_ms integer? Length of the previous failed run on any node.
 function stability.required_ms(run, previous_ms)
-  if run.worked_ms < stability.LONG_MS then return 2 * run.worked_ms end
-  if run.worked_ms > FUTILE_MAX_MS + TOLERANCE_MS then return nil end
+  if run.worked_ms < stability.LONG_MS then
+    return 2 * run.worked_ms
+  end
+  if run.worked_ms > FUTILE_MAX_MS + TOLERANCE_MS then
+    return nil
+  end
   local is_repetition = previous_ms and math.abs(run.worked_ms - previous_ms) < TOLERANCE_MS
-  if is_repetition and 2 * run.stall_ms > run.worked_ms then return run.worked_ms + TOLERANCE_MS end
+  if is_repetition and 2 * run.stall_ms > run.worked_ms then
+    return run.worked_ms + TOLERANCE_MS
+  end
 end
 
 return stability

@@ -2,8 +2,12 @@
 -- function returns the value if it has the expected type, and otherwise an empty one.
 local stored = {}
 
-function stored.count(value) return math.type(value) == "integer" and math.max(0, value) or 0 end
+function stored.count(value)
+  return math.type(value) == "integer" and math.max(0, value) or 0
+end
 
-function stored.table(value) return type(value) == "table" and value or {} end
+function stored.table(value)
+  return type(value) == "table" and value or {}
+end
 
 return stored

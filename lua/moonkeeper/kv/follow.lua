@@ -9,32 +9,46 @@ local LISTING = false -- key of the call that ends a listing
 -- Delivers events until the watch fails. `versions` has the last delivered version of each name.
 local function deliver(prefix, calls, versions)
   local changes <close>, err = watch(prefix, { initial = true })
-  if not changes then error(err, 0) end
+  if not changes then
+    error(err, 0)
+  end
   local listed = {} -- names in the current listing; nil after the listing has ended
   local function update(name, value, version)
-    if versions[name] == version then return end
+    if versions[name] == version then
+      return
+    end
     versions[name] = version
     calls:call(name, name, value, version)
   end
   while true do
-    if listed then calls:forget(LISTING) end -- Its repetition would end this listing too early.
+    if listed then
+      calls:forget(LISTING)
+    end -- Its repetition would end this listing too early.
     -- Repetitions and changes alternate, so that neither can hold up the other.
     local ev, failure = changes:next(calls:retry())
     if not ev then
-      if not failure or failure.code ~= "timeout" then return end
+      if not failure or failure.code ~= "timeout" then
+        return
+      end
     elseif ev.type == "gap" then
       listed = {}
     elseif ev.type == "synced" then
       local deleted = {}
       for name in pairs(versions) do
-        if not listed[name] then deleted[#deleted + 1] = name end
+        if not listed[name] then
+          deleted[#deleted + 1] = name
+        end
       end
-      for _, name in ipairs(deleted) do update(name, nil, nil) end
+      for _, name in ipairs(deleted) do
+        update(name, nil, nil)
+      end
       listed = nil
       calls:call(LISTING, nil)
     else
       local name = ev.key:sub(#prefix + 1)
-      if listed then listed[name] = true end
+      if listed then
+        listed[name] = true
+      end
       update(name, ev.value, ev.version)
     end
   end

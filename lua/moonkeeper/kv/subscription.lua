@@ -20,24 +20,40 @@ local INTEGER_OPTIONS = {
   retry_max_ms = { default = 30000, max = 1 << 40 },
 }
 local OPTION_TYPES = { on_full = { "reject", "drop" } }
-for name in pairs(INTEGER_OPTIONS) do OPTION_TYPES[name] = "number" end
+for name in pairs(INTEGER_OPTIONS) do
+  OPTION_TYPES[name] = "number"
+end
 
 -- Error codes that are not retryable.
-local PERMANENT = { conflict = true, fenced = true, invalid = true, not_found = true, quota_exceeded = true,
-  too_large = true }
+local PERMANENT = {
+  conflict = true,
+  fenced = true,
+  invalid = true,
+  not_found = true,
+  quota_exceeded = true,
+  too_large = true,
+}
 
 local subscription = {}
 
 local delivering = setmetatable({}, { __mode = "k" }) -- set of the tasks that call handlers
 
 -- Returns true if the current task is a subscription handler or one of its descendants.
-function subscription.is_in_handler() return next(delivering) and core.lookup_inherited(delivering) end
+function subscription.is_in_handler()
+  return next(delivering) and core.lookup_inherited(delivering)
+end
 
-local Retry = { __tostring = function(self) return self.reason end }
+local Retry = {
+  __tostring = function(self)
+    return self.reason
+  end,
+}
 
 -- Returns the value with which a handler asks for its batch to be delivered again.
 function subscription.retry(reason)
-  if reason == nil then error("retry(reason): reason is required", 2) end
+  if reason == nil then
+    error("retry(reason): reason is required", 2)
+  end
   return setmetatable({ reason = tostring(reason) }, Retry)
 end
 
@@ -46,9 +62,13 @@ end
 -- A value that is too large for the script to decode is replaced by an error. Otherwise, any writer could
 -- block the subscription permanently.
 local function decode_item(item)
-  if item.dropped then return { type = "gap", count = item.dropped } end
+  if item.dropped then
+    return { type = "gap", count = item.dropped }
+  end
   local change, err = core.decode_change(item.change)
-  if not change then return { type = "set", version = item.index, err = err } end
+  if not change then
+    return { type = "set", version = item.index, err = err }
+  end
   local event = change.after or {}
   event.type = change.after and "set" or "delete"
   return event
@@ -75,10 +95,15 @@ Consumer.__index = Consumer
 
 function Consumer:report(cause, remedy)
   local text = ("cannot deliver subscription %s: %s"):format(self.name, cause)
-  core.health.report("subscription:" .. self.name, { severity = "warning", cause = text, remedy = remedy })
+  core.health.report(
+    "subscription:" .. self.name,
+    { severity = "warning", cause = text, remedy = remedy }
+  )
 end
 
-function Consumer:clear_report() core.health.clear("subscription:" .. self.name) end
+function Consumer:clear_report()
+  core.health.clear("subscription:" .. self.name)
+end
 
 Consumer.__close = Consumer.clear_report
 
@@ -88,8 +113,12 @@ function Consumer:request(send, name, args, opts)
   while true do
     local result, err = send("kv", name, args, opts)
     self.lead:check()
-    if result or PERMANENT[err.code] then return result, err end
-    if err.code ~= "timeout" then task.sleep(REQUEST_RETRY_MS) end
+    if result or PERMANENT[err.code] then
+      return result, err
+    end
+    if err.code ~= "timeout" then
+      task.sleep(REQUEST_RETRY_MS)
+    end
   end
 end
 
@@ -99,12 +128,18 @@ end
 
 -- Waits for a batch of at most `limit` changes.
 function Consumer:read_batch(limit)
-  return self:request(raft.query, "backlog", { limit = limit },
-    { read = "local", changed_from = self.acknowledged + 1, timeout_ms = WAIT_MS })
+  return self:request(
+    raft.query,
+    "backlog",
+    { limit = limit },
+    { read = "local", changed_from = self.acknowledged + 1, timeout_ms = WAIT_MS }
+  )
 end
 
 function Consumer:call_handler(items)
-  if items[1] then return self.handler(decode_batch(self.name, items), self.lead) end
+  if items[1] then
+    return self.handler(decode_batch(self.name, items), self.lead)
+  end
 end
 
 -- Passes the next batch to the handler, retrying until the handler succeeds. Returns the batch, or nil and an
@@ -114,34 +149,53 @@ function Consumer:deliver_batch()
   local failing_since_ms
   while true do
     local batch, err = self:read_batch(limit)
-    if not batch then return nil, err end
-    local ok, result, text = supervise("subscription " .. self.name, self.call_handler, self, batch.items)
-    if ok and getmetatable(result) ~= Retry then return batch end
+    if not batch then
+      return nil, err
+    end
+    local ok, result, text =
+      supervise("subscription " .. self.name, self.call_handler, self, batch.items)
+    if ok and getmetatable(result) ~= Retry then
+      return batch
+    end
     local failure = error_text(result)
     failing_since_ms = failing_since_ms or core.now_ms()
-    if not ok then callback.report(self.handler, text, failing_since_ms) end
-    core.log("warn", "subscription handler failed",
-      { subscription = self.name, err = failure, retry_in_ms = pause_ms })
-    self:report(ok and failure or core.public_error("subscription " .. self.name, failure),
-      "Fix the handler or the service that it calls. The batch is retried.")
+    if not ok then
+      callback.report(self.handler, text, failing_since_ms)
+    end
+    core.log(
+      "warn",
+      "subscription handler failed",
+      { subscription = self.name, err = failure, retry_in_ms = pause_ms }
+    )
+    self:report(
+      ok and failure or core.public_error("subscription " .. self.name, failure),
+      "Fix the handler or the service that it calls. The batch is retried."
+    )
     task.sleep(pause_ms)
-    limit, pause_ms = math.min(limit, #batch.items), math.min(2 * pause_ms, self.settings.retry_max_ms)
+    limit, pause_ms =
+      math.min(limit, #batch.items), math.min(2 * pause_ms, self.settings.retry_max_ms)
   end
 end
 
 -- Stores the subscription settings and delivers batches. Returns the error that stopped delivery.
 function Consumer:consume()
   self.id = nil
-  local done, err = self:propose("subscribe",
-    { prefix = self.prefix, max_bytes = self.settings.max_bytes, on_full = self.settings.on_full })
-  if not done then return err end
+  local done, err = self:propose(
+    "subscribe",
+    { prefix = self.prefix, max_bytes = self.settings.max_bytes, on_full = self.settings.on_full }
+  )
+  if not done then
+    return err
+  end
   self.id, self.acknowledged = done.id, done.acknowledged
   repeat
     self:clear_report()
     local batch
     batch, err = self:deliver_batch()
     callback.clear()
-    if not batch then return err end
+    if not batch then
+      return err
+    end
     done, err = self:propose("acknowledge", { sequence = batch.sequence })
     self.acknowledged = batch.sequence
   until not done
@@ -161,9 +215,14 @@ function Consumer:run()
   delivering[core.current()] = true
   while true do
     local err = self:consume()
-    if not self.id or err.code == "too_large" then error(err, 0) end
+    if not self.id or err.code == "too_large" then
+      error(err, 0)
+    end
     if err.code ~= "fenced" then
-      self:report(tostring(err), "Remove the subscription from the application, or restart the application.")
+      self:report(
+        tostring(err),
+        "Remove the subscription from the application, or restart the application."
+      )
       self:await_recreation()
     end
   end
@@ -198,11 +257,23 @@ function subscription.subscribe(name, prefix, handler, opts)
     return nil, core.error("denied", "cannot create a subscription on behalf of a user")
   end
   -- Start recording changes now, so that the subscription covers the writes that follow this call.
-  core.notify("propose", "kv", "subscribe", { name = name, prefix = prefix, app = app, if_absent = true,
-    max_bytes = settings.max_bytes, on_full = settings.on_full }, {})
+  core.notify("propose", "kv", "subscribe", {
+    name = name,
+    prefix = prefix,
+    app = app,
+    if_absent = true,
+    max_bytes = settings.max_bytes,
+    on_full = settings.on_full,
+  }, {})
   return core.while_leader("subscription:" .. name, function(lead)
-    local consumer <close> = setmetatable({ name = name, prefix = prefix, handler = handler,
-      settings = settings, app = app, lead = lead }, Consumer)
+    local consumer <close> = setmetatable({
+      name = name,
+      prefix = prefix,
+      handler = handler,
+      settings = settings,
+      app = app,
+      lead = lead,
+    }, Consumer)
     consumer:run()
   end)
 end

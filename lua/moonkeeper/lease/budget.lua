@@ -25,11 +25,15 @@ budget.TIMEOUT_MAX_MS = 10000
 
 -- Returns the duration of a lease on the local clock. The result allows for the holder's clock running 10%
 -- slow and the leader's clock running 10% fast.
-function budget.local_ttl_ms(ttl_ms) return ttl_ms * 9 // 11 end
+function budget.local_ttl_ms(ttl_ms)
+  return ttl_ms * 9 // 11
+end
 
 -- Returns the time to reserve for cleanup commands whose timeouts add up to cleanup_ms. The result includes
 -- time for killed processes to exit.
-function budget.reserve_ms(ttl_ms, cleanup_ms) return cleanup_ms > 0 and cleanup_ms + ttl_ms // 20 or 0 end
+function budget.reserve_ms(ttl_ms, cleanup_ms)
+  return cleanup_ms > 0 and cleanup_ms + ttl_ms // 20 or 0
+end
 
 -- Returns the time that the renewal window and the grace period share.
 local function usable_ms(settings, cleanup_ms)
@@ -40,7 +44,9 @@ local function window_min_ms(settings)
   return math.max(settings.ttl_ms // 10, 2 * (settings.renew_ms or 0))
 end
 
-function budget.default_grace_ms(ttl_ms) return math.min(GRACE_MS, ttl_ms // 5) end
+function budget.default_grace_ms(ttl_ms)
+  return math.min(GRACE_MS, ttl_ms // 5)
+end
 
 -- Returns the grace period after a failed renewal, which is never longer than the renewal window.
 function budget.grace_ms(settings, cleanup_ms)
@@ -59,13 +65,19 @@ function budget.ttl_for(outage_ms, grace_ms)
 end
 
 -- Renewal gets only about half of any additional TTL, because the other periods grow with it.
-function budget.scale(ttl_ms) return ttl_ms + 2 * math.max(0, ELECTION_MS - DEFAULT_ELECTION_MS) end
+function budget.scale(ttl_ms)
+  return ttl_ms + 2 * math.max(0, ELECTION_MS - DEFAULT_ELECTION_MS)
+end
 
 -- Returns the renewal interval for the settings {ttl_ms, grace_ms, renew_ms}. A lease with a shortened
 -- renewal window is renewed more often, so that most of the window remains when an outage begins.
 function budget.interval_ms(settings, cleanup_ms)
-  if settings.renew_ms then return settings.renew_ms end
-  if not settings.grace_ms and cleanup_ms == 0 then return settings.ttl_ms // 3 end
+  if settings.renew_ms then
+    return settings.renew_ms
+  end
+  if not settings.grace_ms and cleanup_ms == 0 then
+    return settings.ttl_ms // 3
+  end
   return math.min(settings.ttl_ms // 10, window_ms(settings, cleanup_ms) // 3)
 end
 
@@ -79,14 +91,20 @@ local function find_first(condition)
   local low, high = 0, 1 << 32
   while low < high do
     local middle = (low + high) // 2
-    if condition(middle * STEP_MS) then high = middle else low = middle + 1 end
+    if condition(middle * STEP_MS) then
+      high = middle
+    else
+      low = middle + 1
+    end
   end
   return low * STEP_MS
 end
 
 -- Returns the longest cleanup with which the holder outlasts an election. It is negative if there is none.
 local function cleanup_max_ms(settings)
-  return find_first(function(cleanup_ms) return not outlasts_election(settings, cleanup_ms) end) - STEP_MS
+  return find_first(function(cleanup_ms)
+    return not outlasts_election(settings, cleanup_ms)
+  end) - STEP_MS
 end
 
 -- Returns the default time limit of the next cleanup command: a quarter of the time that renewal can spare,
@@ -101,15 +119,27 @@ end
 
 local function describe_election_error(settings, cleanup_ms)
   local ttl_ms = find_first(function(ttl_ms)
-    local grace_ms = settings.has_default_grace and budget.default_grace_ms(ttl_ms) or settings.grace_ms
-    return outlasts_election({ ttl_ms = ttl_ms, grace_ms = grace_ms, renew_ms = settings.renew_ms,
-      expiry_grace_ms = settings.expiry_grace_ms }, cleanup_ms)
+    local grace_ms = settings.has_default_grace and budget.default_grace_ms(ttl_ms)
+      or settings.grace_ms
+    return outlasts_election({
+      ttl_ms = ttl_ms,
+      grace_ms = grace_ms,
+      renew_ms = settings.renew_ms,
+      expiry_grace_ms = settings.expiry_grace_ms,
+    }, cleanup_ms)
   end)
-  local text = ("with ttl_ms = %d and %d ms of cleanup, an election of %d ms could stop a healthy holder. "
-    .. "Set ttl_ms to at least %d"):format(settings.ttl_ms, cleanup_ms, ELECTION_MS, ttl_ms)
+  local text = (
+    "with ttl_ms = %d and %d ms of cleanup, an election of %d ms could stop a healthy holder. "
+    .. "Set ttl_ms to at least %d"
+  ):format(settings.ttl_ms, cleanup_ms, ELECTION_MS, ttl_ms)
   local limit_ms = cleanup_max_ms(settings)
-  if limit_ms <= 0 then return text end
-  return ("%s, or the timeout_ms of all cleanup commands to at most %d in total"):format(text, limit_ms)
+  if limit_ms <= 0 then
+    return text
+  end
+  return ("%s, or the timeout_ms of all cleanup commands to at most %d in total"):format(
+    text,
+    limit_ms
+  )
 end
 
 -- Returns an error message if the settings leave too little time for renewal, or nil otherwise.
@@ -119,9 +149,13 @@ function budget.find_error(settings, cleanup_ms)
   end
   local needed_ms = window_min_ms(settings)
   local missing_ms = needed_ms - usable_ms(settings, cleanup_ms)
-  if missing_ms <= 0 then return nil end
-  return ("%d ms of cleanup and %d ms for renewal do not fit in ttl_ms = %d. Raise ttl_ms or shorten them by "
-    .. "%d ms"):format(cleanup_ms, needed_ms, settings.ttl_ms, missing_ms)
+  if missing_ms <= 0 then
+    return nil
+  end
+  return (
+    "%d ms of cleanup and %d ms for renewal do not fit in ttl_ms = %d. Raise ttl_ms or shorten them by "
+    .. "%d ms"
+  ):format(cleanup_ms, needed_ms, settings.ttl_ms, missing_ms)
 end
 
 return budget

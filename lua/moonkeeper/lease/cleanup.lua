@@ -10,7 +10,9 @@ local cleanup = {}
 
 -- Health problems are visible to observers, and arguments may be secret.
 local function describe(command)
-  if core.has_secrets() then return command.argv[1] end
+  if core.has_secrets() then
+    return command.argv[1]
+  end
   local words = {}
   for i, word in ipairs(command.argv) do
     -- A script is abbreviated. Its length keeps the problems of two scripts with the same first line apart.
@@ -19,11 +21,15 @@ local function describe(command)
   return table.concat(words, " ")
 end
 
-local function problem_key(command) return ("cleanup/" .. describe(command)):sub(1, 255) end
+local function problem_key(command)
+  return ("cleanup/" .. describe(command)):sub(1, 255)
+end
 
 local function report_failure(command, cause)
   local hint = not command.user and core.process_sandbox_hint(cause) -- A runner is outside the sandbox.
-  if hint then cause = cause .. "; " .. hint end
+  if hint then
+    cause = cause .. "; " .. hint
+  end
   command.failure = ("cleanup command `%s` failed: %s"):format(describe(command), cause)
   core.health.report(problem_key(command), {
     cause = command.failure,
@@ -38,15 +44,27 @@ end
 
 local function start_supervisor(lease, command)
   local handle, err = core.process_start(command.argv, {
-    env = command.env, cwd = command.cwd, user = command.user,
-    stdout = true, stop_signal = "KILL", stop_ms = 0,
-    until_ms = lease:cleanup_deadline_ms(command), scopes = lease:scopes(),
-    cleanup = { timeout_ms = command.timeout_ms, position = command.position, secret = lease.proof.secret,
-      description = describe(command), token = lease.leader_token },
+    env = command.env,
+    cwd = command.cwd,
+    user = command.user,
+    stdout = true,
+    stop_signal = "KILL",
+    stop_ms = 0,
+    until_ms = lease:cleanup_deadline_ms(command),
+    scopes = lease:scopes(),
+    cleanup = {
+      timeout_ms = command.timeout_ms,
+      position = command.position,
+      secret = lease.proof.secret,
+      description = describe(command),
+      token = lease.leader_token,
+    },
   })
   command.handle = handle or error(err, 0)
   lease:update_deadlines()
-  if command.is_due then core.process_signal(handle, "KILL") end
+  if command.is_due then
+    core.process_signal(handle, "KILL")
+  end
 end
 
 -- The guardian treats a killed supervisor as a failed command until the supervisor's handle is released. If
@@ -56,8 +74,12 @@ local function replace_supervisor(lease, command, status)
   local killed = command.handle
   -- A runner runs the command when it loses its connection or exits, so the work must not continue. The
   -- replacement runs the command again to obtain a result.
-  if command.user then lease:finish() end
-  if not pcall(start_supervisor, lease, command) then return false end
+  if command.user then
+    lease:finish()
+  end
+  if not pcall(start_supervisor, lease, command) then
+    return false
+  end
   if command.user and status ~= -core.signal_number "PIPE" then
     -- The runner's copy may outlast the replacement, so the lease must expire, even after a crash.
     command.unconfirmed = command.unconfirmed or killed
@@ -73,7 +95,9 @@ local function wait_for_supervisor(command)
   local offset = 0
   while true do
     local lines = retry_while_busy(core.process_read, command.handle, "stdout", offset)
-    if not lines then return retry_while_busy(core.process_wait, command.handle) or 1 end
+    if not lines then
+      return retry_while_busy(core.process_wait, command.handle) or 1
+    end
     offset = offset + #lines
     report_failure(command, lines:match "[^\n]*")
   end
@@ -86,12 +110,20 @@ local function supervise(lease, command)
   local started, err = pcall(start_supervisor, lease, command)
   command.start_error = err
   command.registered:set()
-  if not started then return command.finished:set() end
+  if not started then
+    return command.finished:set()
+  end
   local status = wait_for_supervisor(command)
-  while status < 0 and core.now_ms() < lease:expiry_ms() and replace_supervisor(lease, command, status) do
+  while
+    status < 0
+    and core.now_ms() < lease:expiry_ms()
+    and replace_supervisor(lease, command, status)
+  do
     status = wait_for_supervisor(command)
   end
-  if status < 0 then report_failure(command, "its supervisor was killed") end
+  if status < 0 then
+    report_failure(command, "its supervisor was killed")
+  end
   if status == 0 then
     clear_failure(command)
   elseif command.failure then
@@ -101,10 +133,14 @@ local function supervise(lease, command)
   lease:finish() -- The supervisor may have reached its deadline before the holder detected the expiration.
   command.finished:set()
   local outermost = lease
-  while outermost.outer do outermost = outermost.outer end
+  while outermost.outer do
+    outermost = outermost.outer
+  end
   -- Enclosing leases remain bound to the cleanup proof. The guardian retains that proof only as part of a
   -- command, so one command is kept until the outermost lease is released.
-  if not command.failed then outermost.proof_keeper = outermost.proof_keeper or command end
+  if not command.failed then
+    outermost.proof_keeper = outermost.proof_keeper or command
+  end
   local owner = outermost.proof_keeper == command and outermost or lease
   owner.released:wait()
 end
@@ -121,12 +157,17 @@ end
 -- The binding takes effect through a lease renewal, which also extends the lease to allow time for the new
 -- command.
 local function bind_to_cleanup_proof(lease)
-  if lease.outer then bind_to_cleanup_proof(lease.outer) end
-  local proof = lease.proof or lease.outer and lease.outer.proof
+  if lease.outer then
+    bind_to_cleanup_proof(lease.outer)
+  end
+  local proof = lease.proof
+    or lease.outer and lease.outer.proof
     or assert(retry_while_busy(core.request, "cleanup_proof"))
   lease.proof = lease.proof or proof -- Another task may have set the proof in the meantime.
   repeat
-    if not lease:renew() then raise_loss(lease) end
+    if not lease:renew() then
+      raise_loss(lease)
+    end
   until lease.has_cleanup_proof
 end
 
@@ -141,24 +182,33 @@ end
 
 function cleanup.wait_until_armed(command)
   command.registered:wait()
-  if command.start_error then error(command.start_error, 0) end
+  if command.start_error then
+    error(command.start_error, 0)
+  end
 end
 
 local function reserve_time(lease, command)
   command.timeout_ms = command.timeout_ms or budget.default_timeout_ms(lease, lease.cleanup_ms)
   local err = budget.find_error(lease, lease.cleanup_ms + command.timeout_ms)
-  if err then return err end
+  if err then
+    return err
+  end
   cleanup.add(lease, command)
 end
 
 -- Registers a cleanup command {argv, env, cwd, user, timeout_ms?}. Raises an error at `level` on failure.
 function cleanup.register(lease, command, level)
   if lease.is_nonexclusive then -- Without a deadline, the supervisor would retry a failing command forever.
-    error("cannot defer the command: the singleton has exclusive = false. Use mk.task.defer", level + 1)
+    error(
+      "cannot defer the command: the singleton has exclusive = false. Use mk.task.defer",
+      level + 1
+    )
   end
   bind_to_cleanup_proof(lease)
   local err = core.call_atomic(reserve_time, lease, command)
-  if err then error("cannot defer the command: " .. err, level + 1) end
+  if err then
+    error("cannot defer the command: " .. err, level + 1)
+  end
   cleanup.wait_until_armed(command)
   lease:renew_soon() -- The renewal interval may have become shorter.
 end
@@ -169,7 +219,9 @@ function cleanup.run_all(lease)
   for i = #lease.cleanups, 1, -1 do
     local command = lease.cleanups[i]
     command.is_due = true
-    if command.handle then core.process_signal(command.handle, "KILL") end
+    if command.handle then
+      core.process_signal(command.handle, "KILL")
+    end
     command.finished:wait()
     succeeded = succeeded and not command.failed
   end
@@ -178,7 +230,9 @@ end
 
 -- Clears the problems of a lease's failed commands, once their work is known to have been done otherwise.
 function cleanup.clear_problems(lease)
-  for _, command in ipairs(lease.cleanups) do clear_failure(command) end
+  for _, command in ipairs(lease.cleanups) do
+    clear_failure(command)
+  end
 end
 
 return cleanup

@@ -16,7 +16,9 @@ local running = {} -- leases with unfinished work or cleanup, by ID
 local claiming = {} -- leases whose holder.claim() is in progress, by ID
 local ended -- set to {at_ms, err, is_restart} when the application begins to stop
 
-local function lost_error(lease) return core.error("fenced", lease.description .. " was lost") end
+local function lost_error(lease)
+  return core.error("fenced", lease.description .. " was lost")
+end
 
 -- Cancels the work gracefully, so that run() returns err.
 function holder.stop(lease, err)
@@ -36,7 +38,9 @@ local function wait_while_valid(lease, remaining_ms)
   while not lease.is_work_finished do
     lease.changed:clear()
     local wait_ms = lease:is_valid() and remaining_ms() or 0
-    if wait_ms <= 0 then return true end
+    if wait_ms <= 0 then
+      return true
+    end
     lease.changed:wait(wait_ms)
   end
   return false
@@ -44,24 +48,34 @@ end
 
 local function guard(lease)
   local is_due = wait_while_valid(lease, function()
-    if lease.stop_error then return 0 end
+    if lease.stop_error then
+      return 0
+    end
     return lease:deadline_ms() - budget.grace_ms(lease, lease.cleanup_ms) - core.now_ms()
   end)
-  if not is_due then return end
+  if not is_due then
+    return
+  end
   holder.cancel(lease)
-  if not lease.grace_ms then return end
+  if not lease.grace_ms then
+    return
+  end
   -- Each renewal moves the deadline, so it cuts the grace period short only if the renewals fail.
   local kill_ms = core.now_ms() + lease.grace_ms
   is_due = wait_while_valid(lease, function()
     return math.min(kill_ms, lease:deadline_ms()) - core.now_ms()
   end)
-  if not is_due then return end
+  if not is_due then
+    return
+  end
   lease:finish()
   core.set_expiry(lease.work, 0)
 end
 
 local function stop_if_expired(lease)
-  if core.now_ms() >= lease:deadline_ms() then holder.stop(lease, lost_error(lease)) end
+  if core.now_ms() >= lease:deadline_ms() then
+    holder.stop(lease, lost_error(lease))
+  end
 end
 
 -- A task stops waiting for an unkillable process after some time. The lease must then expire instead of being
@@ -89,7 +103,9 @@ local function release(lease)
   lease:finish()
   local is_lost = lease.stop_error and lease.stop_error.code == "fenced"
   local is_clean = cleanup.run_all(lease) and wait_for_survivors(lease)
-  if lease.before_release then lease.before_release() end
+  if lease.before_release then
+    lease.before_release()
+  end
   if is_clean then
     local waits = not is_lost and (lease.stop_error or lease.proof)
     lease:send_revocation(waits and core.request or core.notify)
@@ -97,7 +113,9 @@ local function release(lease)
     core.sleep_until(lease:expiry_ms())
   end
   running[lease.id] = nil
-  if lease.outer then lease.outer.inner[lease.id] = nil end
+  if lease.outer then
+    lease.outer.inner[lease.id] = nil
+  end
   lease.released:set()
   core.wait_task(guard_task) -- Returning would cancel it.
 end
@@ -110,7 +128,9 @@ local function work(lease, fn, ...)
   local results = table.pack(core.try(fn, ...))
   stop_if_expired(lease) -- The host may have canceled the work before the guard could run.
   lease.results = (results[1] or not lease.stop_error) and results or nil
-  if not results[1] then error(results[2], 0) end
+  if not results[1] then
+    error(results[2], 0)
+  end
 end
 
 local function start(lease, fn, ...)
@@ -121,7 +141,9 @@ local function start(lease, fn, ...)
   core.set_urgent(lease.work, false)
   core.set_urgent(lease.releaser, true)
   running[lease.id], lease.outer = lease, core.lookup_inherited(by_task)
-  if lease.outer then lease.outer.inner[lease.id] = lease end
+  if lease.outer then
+    lease.outer.inner[lease.id] = lease
+  end
   lease:update_deadlines()
 end
 
@@ -129,16 +151,24 @@ end
 -- fails, or that a shutdown interrupts, can still be committed and would block the next holder.
 function holder.claim(lease, key, propose)
   lease.key, claiming[lease.id] = key, lease
-  local _ <close> = setmetatable({}, { __close = function() claiming[lease.id] = nil end })
+  local _ <close> = setmetatable({}, {
+    __close = function()
+      claiming[lease.id] = nil
+    end,
+  })
   local claim, err = propose()
-  if err and err.code ~= "conflict" then lease:ensure_revocation() end
+  if err and err.code ~= "conflict" then
+    lease:ensure_revocation()
+  end
   return claim
 end
 
 -- Returns the results of fn(...), or nil and an error if the lease was lost or the work was stopped.
 -- Propagates errors raised by fn and uncaught errors of the tasks that it started.
 function holder.run(lease, fn, ...)
-  if lease.work then error("cannot run a second function under the same lease", 2) end
+  if lease.work then
+    error("cannot run a second function under the same lease", 2)
+  end
   -- A lease that is requested after the application has begun to stop, for example by a shutdown hook, can
   -- still be used.
   local err = ended and lease.granted_ms < ended.at_ms and ended.err
@@ -152,29 +182,49 @@ function holder.run(lease, fn, ...)
   local _, work_error = lease.work:join()
   core.wait_task(lease.releaser)
   local results = lease.results
-  if not core.failed(lease.work) then return table.unpack(results, 2, results.n) end
-  if core.failed_by_descendant(lease.work) then error(work_error, 0) end
-  if results and not results[1] then error(results[2], 0) end
-  if lease.stop_error then return nil, lease.stop_error end
+  if not core.failed(lease.work) then
+    return table.unpack(results, 2, results.n)
+  end
+  if core.failed_by_descendant(lease.work) then
+    error(work_error, 0)
+  end
+  if results and not results[1] then
+    error(results[2], 0)
+  end
+  if lease.stop_error then
+    return nil, lease.stop_error
+  end
   error(work_error, 0)
 end
 
-function holder.is_app_stopping() return ended ~= nil end
+function holder.is_app_stopping()
+  return ended ~= nil
+end
 
 -- Returns true if the application is stopping and a new generation will replace it on this node.
-function holder.is_app_restarting() return ended ~= nil and ended.is_restart end
+function holder.is_app_restarting()
+  return ended ~= nil and ended.is_restart
+end
 
 -- Stops the work under all of the application's leases and waits until those leases are released.
 function holder.stop_all(err, is_restart)
   ended = { at_ms = core.now_ms(), err = err, is_restart = is_restart }
   -- No work can start under these, because a candidate checks is_app_stopping() after its claim.
-  for _, lease in pairs(claiming) do lease:ensure_revocation() end
-  local leases = {}
-  for _, lease in pairs(running) do leases[#leases + 1] = lease end
-  for _, lease in ipairs(leases) do
-    if not (lease.outlasts_shutdown and err.code == "shutdown") then holder.stop(lease, err) end
+  for _, lease in pairs(claiming) do
+    lease:ensure_revocation()
   end
-  for _, lease in ipairs(leases) do core.wait_task(lease.releaser) end
+  local leases = {}
+  for _, lease in pairs(running) do
+    leases[#leases + 1] = lease
+  end
+  for _, lease in ipairs(leases) do
+    if not (lease.outlasts_shutdown and err.code == "shutdown") then
+      holder.stop(lease, err)
+    end
+  end
+  for _, lease in ipairs(leases) do
+    core.wait_task(lease.releaser)
+  end
 end
 
 return holder

@@ -17,19 +17,29 @@ local runs = {} -- runs that have a cleaner, by lead.key
 local Run = {}
 Run.__index = Run
 
-function Run:scopes() return { self.scope } end
+function Run:scopes()
+  return { self.scope }
+end
 
-function Run:limit_ms() return self.cleanup_ms + MARGIN_MS end
+function Run:limit_ms()
+  return self.cleanup_ms + MARGIN_MS
+end
 
 -- Returns the time after which a killed supervisor is no longer replaced.
-function Run:expiry_ms() return self.ended_ms and self.ended_ms + self:limit_ms() or math.maxinteger end
+function Run:expiry_ms()
+  return self.ended_ms and self.ended_ms + self:limit_ms() or math.maxinteger
+end
 
 -- The node extends the supervisors' deadlines whenever it renews the leader lease.
-function Run.cleanup_deadline_ms() return nil end
+function Run.cleanup_deadline_ms()
+  return nil
+end
 function Run.update_deadlines() end
 
 -- A command that has run, or has permanently lost its supervisor, no longer matches a run that continues.
-function Run:finish() core.restart_run(self.cleaner, "a cleanup command has ended") end
+function Run:finish()
+  core.restart_run(self.cleaner, "a cleanup command has ended")
+end
 
 local function clean(run, key)
   while core.has_run(run.cleaner) do
@@ -40,7 +50,9 @@ local function clean(run, key)
   local commands = core.spawn(cleanup.run_all, run)
   -- Only a process that cannot be killed takes longer, and it must not prevent a transfer.
   commands:join(run:limit_ms())
-  if not commands:is_done() then core.abandon_cleaner(run.cleaner) end
+  if not commands:is_done() then
+    core.abandon_cleaner(run.cleaner)
+  end
   core.wait_task(commands)
   run.released:set()
 end
@@ -48,8 +60,13 @@ end
 local function add(lead, proof, command)
   local run = runs[lead.key]
   if not run then
-    run = setmetatable({ leader_token = lead.token, proof = proof, cleanups = {}, cleanup_ms = 0,
-      released = task.event() }, Run)
+    run = setmetatable({
+      leader_token = lead.token,
+      proof = proof,
+      cleanups = {},
+      cleanup_ms = 0,
+      released = task.event(),
+    }, Run)
     run.cleaner = core.start_daemon(clean, run, lead.key)
     core.set_urgent(run.cleaner, true)
     runs[lead.key] = run
@@ -69,9 +86,14 @@ end
 
 -- Adds the variables that the run's other programs receive, because a daemon task starts the supervisor.
 function leader_run.environment(lead, env)
-  local merged = { MOONKEEPER_TERM = tostring(lead.term), MOONKEEPER_FENCE = tostring(lead.token),
-    MOONKEEPER_FENCE_KEY = lead.key }
-  for name, value in pairs(env or {}) do merged[name] = value end
+  local merged = {
+    MOONKEEPER_TERM = tostring(lead.term),
+    MOONKEEPER_FENCE = tostring(lead.token),
+    MOONKEEPER_FENCE_KEY = lead.key,
+  }
+  for name, value in pairs(env or {}) do
+    merged[name] = value
+  end
   return merged
 end
 

@@ -31,7 +31,9 @@ local function schedule(self, renewal, from_ms, delay_ms)
   -- An attempt at the end of the lease notices the expiry, and wakes those who wait for it.
   renewal.due_ms = math.min(from_ms + delay_ms, renewal.lease.until_ms)
   renewal.early_ms = math.min(from_ms + delay_ms // 2, renewal.due_ms)
-  if renewal.due_ms < self.wake_ms then self.changed:set() end
+  if renewal.due_ms < self.wake_ms then
+    self.changed:set()
+  end
 end
 
 local function schedule_next(self, renewal, renewed_ms)
@@ -41,7 +43,9 @@ local function schedule_next(self, renewal, renewed_ms)
   schedule(self, renewal, renewed_ms, interval_ms + jitter_ms)
 end
 
-local function has_unsent_proof(lease) return lease.proof ~= nil and not lease.has_cleanup_proof end
+local function has_unsent_proof(lease)
+  return lease.proof ~= nil and not lease.has_cleanup_proof
+end
 
 -- ---- requests ------------------------------------------------------------------------------------
 
@@ -50,7 +54,9 @@ local function record_success(self, renewal, method, sent_ms, ttl_ms)
   renewal.proposal, renewal.goes_alone, lease.method = nil, nil, method
   lease:extend(sent_ms + budget.local_ttl_ms(math.min(ttl_ms, lease.ttl_ms)))
   -- The terms of the lease may have changed while the request was in flight.
-  if ttl_ms ~= lease.ttl_ms or has_unsent_proof(lease) then return schedule(self, renewal, sent_ms, 0) end
+  if ttl_ms ~= lease.ttl_ms or has_unsent_proof(lease) then
+    return schedule(self, renewal, sent_ms, 0)
+  end
   schedule_next(self, renewal, sent_ms)
 end
 
@@ -67,23 +73,36 @@ end
 local function request_single(self, method, batch)
   local lease = batch[1].lease
   local sent_ms, ttl_ms, proof = core.now_ms(), lease.ttl_ms, lease.proof
-  local reply = propose(method, batch,
-    { id = lease.id, ttl_ms = ttl_ms, proof = lease.is_bound and proof and proof.hash or nil })
-  if not reply then return end
-  if reply.ended then return lease:finish(true) end
+  local reply = propose(
+    method,
+    batch,
+    { id = lease.id, ttl_ms = ttl_ms, proof = lease.is_bound and proof and proof.hash or nil }
+  )
+  if not reply then
+    return
+  end
+  if reply.ended then
+    return lease:finish(true)
+  end
   lease.has_cleanup_proof = lease.has_cleanup_proof or proof ~= nil
   record_success(self, batch[1], method, sent_ms, ttl_ms)
 end
 
 local function request_combined(self, method, batch)
   local sent_ms, ids, ttls_ms = core.now_ms(), {}, {}
-  for i, renewal in ipairs(batch) do ids[i], ttls_ms[i] = renewal.lease.id, renewal.lease.ttl_ms end
+  for i, renewal in ipairs(batch) do
+    ids[i], ttls_ms[i] = renewal.lease.id, renewal.lease.ttl_ms
+  end
   local reply, err = propose(method, batch, { ids = ids, ttls_ms = ttls_ms })
   -- An operator may have installed a modified kv state machine, which has a high version but takes no lists.
-  if not reply and err.code ~= "rejected" then return end
+  if not reply and err.code ~= "rejected" then
+    return
+  end
   -- This reply can overtake the log (src/node/requests/renewal_notices.h), so the node may still see the keys
   -- of a missing lease. A renewal of that lease alone reports its end in order.
-  for _, position in ipairs(reply and reply.missing or {}) do batch[position].goes_alone = true end
+  for _, position in ipairs(reply and reply.missing or {}) do
+    batch[position].goes_alone = true
+  end
   for i, renewal in ipairs(batch) do
     if not reply or renewal.goes_alone then
       renewal.goes_alone = true
@@ -115,7 +134,9 @@ local function send(self, method, renewals)
     -- If the app has reached its limit of tasks, the leases wait for their retry.
     local is_started, sender = pcall(core.spawn, request, self, method, batch)
     if is_started and method == "propose" then
-      for _, renewal in ipairs(batch) do renewal.proposal = sender end
+      for _, renewal in ipairs(batch) do
+        renewal.proposal = sender
+      end
     end
   end
 end
@@ -126,13 +147,18 @@ local function attempt_renewals(self, now_ms)
   local ordinary, remote = {}, {}
   for _, renewal in pairs(self.renewals) do
     local lease = renewal.lease
-    local is_ready = (can_combine and renewal.early_ms or renewal.due_ms) <= now_ms and lease:is_valid()
+    local is_ready = (can_combine and renewal.early_ms or renewal.due_ms) <= now_ms
+      and lease:is_valid()
     if is_ready and lease.owner:is_done() then
       renewal.early_ms, renewal.due_ms = lease.until_ms, lease.until_ms
     elseif is_ready then
       local proposal = renewal.proposal
-      if proposal and lease.is_bound and not lease.is_standby then remote[#remote + 1] = renewal end
-      if not proposal or proposal:is_done() then ordinary[#ordinary + 1] = renewal end
+      if proposal and lease.is_bound and not lease.is_standby then
+        remote[#remote + 1] = renewal
+      end
+      if not proposal or proposal:is_done() then
+        ordinary[#ordinary + 1] = renewal
+      end
       schedule(self, renewal, now_ms, math.max(10, lease.ttl_ms // 30))
     end
   end
@@ -143,7 +169,9 @@ end
 local function find_earliest_due_ms(self)
   local earliest_ms = math.maxinteger
   for _, renewal in pairs(self.renewals) do
-    if renewal.due_ms < earliest_ms then earliest_ms = renewal.due_ms end
+    if renewal.due_ms < earliest_ms then
+      earliest_ms = renewal.due_ms
+    end
   end
   return earliest_ms
 end
@@ -152,8 +180,12 @@ end
 local function run(self)
   while true do
     can_combine = can_combine or (core.request "kv_version" or 0) >= COMBINING_KV_VERSION
-    if find_earliest_due_ms(self) <= core.now_ms() then attempt_renewals(self, core.now_ms()) end
-    if self.count == 0 then break end
+    if find_earliest_due_ms(self) <= core.now_ms() then
+      attempt_renewals(self, core.now_ms())
+    end
+    if self.count == 0 then
+      break
+    end
     self.wake_ms = find_earliest_due_ms(self)
     self.changed:clear()
     self.changed:wait(math.max(1, self.wake_ms - core.now_ms()))
@@ -174,22 +206,30 @@ end
 
 -- Forgets a lease that has ended.
 function Renewer:remove(lease)
-  if not self.renewals[lease.id] then return end
+  if not self.renewals[lease.id] then
+    return
+  end
   self.renewals[lease.id], self.count = nil, self.count - 1
-  if self.count == 0 then self.changed:set() end
+  if self.count == 0 then
+    self.changed:set()
+  end
 end
 
 -- Makes a lease due at once.
 function Renewer:hasten(lease)
   local renewal = self.renewals[lease.id]
-  if renewal then schedule(self, renewal, core.now_ms(), 0) end
+  if renewal then
+    schedule(self, renewal, core.now_ms(), 0)
+  end
 end
 
 -- Returns a renewer whose task is started with start_task(fn, ...), which determines its permissions.
 return function(start_task)
   return setmetatable({
     start_task = start_task,
-    renewals = {}, count = 0, -- by lease ID
-    wake_ms = 0, changed = task.event(), -- The task sleeps until that time or event.
+    renewals = {},
+    count = 0, -- by lease ID
+    wake_ms = 0,
+    changed = task.event(), -- The task sleeps until that time or event.
   }, Renewer)
 end

@@ -20,7 +20,9 @@ local UNKNOWN = {}
 
 local function set_of(words)
   local set = {}
-  for word in words:gmatch "%S+" do set[word] = true end
+  for word in words:gmatch "%S+" do
+    set[word] = true
+  end
   return set
 end
 
@@ -44,25 +46,35 @@ function Walker:take()
 end
 
 function Walker:accept(kind)
-  if self.kind ~= kind then return false end
+  if self.kind ~= kind then
+    return false
+  end
   self:take()
   return true
 end
 
-function Walker:open_scope() self.scope = { variables = {}, outer = self.scope } end
+function Walker:open_scope()
+  self.scope = { variables = {}, outer = self.scope }
+end
 
-function Walker:close_scope() self.scope = self.scope.outer end
+function Walker:close_scope()
+  self.scope = self.scope.outer
+end
 
 -- A variable that is assigned anywhere has no known value, even before the assignment.
 function Walker:declare(name, at, value)
-  if value then self.rules.name(value, name, at) end
+  if value then
+    self.rules.name(value, name, at)
+  end
   local is_known = value and not self.assigned.variables[at]
   self.scope.variables[name] = { at = at, value = is_known and self.rules.bind(value) or UNKNOWN }
 end
 
 function Walker:find_local(name)
   local scope = self.scope
-  while scope and not scope.variables[name] do scope = scope.outer end
+  while scope and not scope.variables[name] do
+    scope = scope.outer
+  end
   return scope and scope.variables[name]
 end
 
@@ -70,12 +82,16 @@ end
 
 function Walker:function_body(parameters, is_method)
   self:open_scope()
-  if is_method then self:declare("self", self.at) end
+  if is_method then
+    self:declare("self", self.at)
+  end
   self:take()
   local position = 1
   while not self:accept ")" do
     local name, at = self:take()
-    if name then self:declare(name, at, parameters and parameters[position]) end
+    if name then
+      self:declare(name, at, parameters and parameters[position])
+    end
     self:accept ","
     position = position + 1
   end
@@ -102,7 +118,9 @@ function Walker:table_constructor()
       self.rules.name(value.choice or value, name, at)
       table.insert(result.keys, { name = name, at = at, value = value })
     end
-    if not self:accept "," then self:accept ";" end
+    if not self:accept "," then
+      self:accept ";"
+    end
   end
   return result
 end
@@ -118,7 +136,9 @@ end
 function Walker:call(callee)
   local callbacks, arguments, at = self.rules.open_call(callee), {}, self.at
   if self:accept "(" then
-    if self.kind ~= ")" then arguments = self:expression_list(callbacks) end
+    if self.kind ~= ")" then
+      arguments = self:expression_list(callbacks)
+    end
     self:take()
   else
     arguments[1] = self:operand()
@@ -144,10 +164,13 @@ function Walker:suffixed_expression()
       local is_method = self.kind == ":"
       self:take()
       local name, at = self:take()
-      value = not self.assigned.fields[name] and self.rules.index(value, name, at, is_method) or UNKNOWN
+      value = not self.assigned.fields[name] and self.rules.index(value, name, at, is_method)
+        or UNKNOWN
       target = { field = name }
     elseif self:accept "[" then
-      if self.kind == "number" then self.rules.use_as_list(value, self.at) end
+      if self.kind == "number" then
+        self.rules.use_as_list(value, self.at)
+      end
       value, target = UNKNOWN, { field = self:expression().string }
       self:take()
     elseif ARGUMENTS[self.kind] then
@@ -188,9 +211,15 @@ function Walker:expression(parameters)
     end
     local at = self.at
     local value = self:operand(parameters)
-    if unary == "#" then self.rules.use_as_list(value, at) end
-    if self.kind == "or" and not has_operator then result = { choice = value } end
-    if not BINARY[self.kind] then return has_operator and result or value end
+    if unary == "#" then
+      self.rules.use_as_list(value, at)
+    end
+    if self.kind == "or" and not has_operator then
+      result = { choice = value }
+    end
+    if not BINARY[self.kind] then
+      return has_operator and result or value
+    end
     has_operator = self:accept(self.kind)
   end
 end
@@ -198,8 +227,12 @@ end
 -- Statements --------------------------------------------------------------------------------------
 
 function Walker:note_assignment(target)
-  if target.variable then self.found.variables[target.variable] = true end
-  if target.field then self.found.fields[target.field] = true end
+  if target.variable then
+    self.found.variables[target.variable] = true
+  end
+  if target.field then
+    self.found.fields[target.field] = true
+  end
 end
 
 function Walker:call_or_assignment()
@@ -207,13 +240,19 @@ function Walker:call_or_assignment()
   repeat
     local _, target = self:suffixed_expression()
     targets[#targets + 1] = target or {}
-    if self.kind == "," or self.kind == "=" then self:note_assignment(target) end
+    if self.kind == "," or self.kind == "=" then
+      self:note_assignment(target)
+    end
   until not self:accept ","
-  if not self:accept "=" then return end
+  if not self:accept "=" then
+    return
+  end
   local values = self:expression_list()
   values[#values + 1] = values[#values].second
   for i, target in ipairs(targets) do
-    if values[i] then self.rules.name(values[i], target.name or target.field or "", at) end
+    if values[i] then
+      self.rules.name(values[i], target.name or target.field or "", at)
+    end
   end
 end
 
@@ -250,7 +289,9 @@ statements["::"] = function(self)
 end
 
 statements["return"] = function(self)
-  if not BLOCK_ENDS[self.kind] and self.kind ~= ";" then self:expression_list() end
+  if not BLOCK_ENDS[self.kind] and self.kind ~= ";" then
+    self:expression_list()
+  end
 end
 
 statements["do"] = function(self)
@@ -258,7 +299,9 @@ statements["do"] = function(self)
   self:take()
 end
 
-statements["while"] = function(self) self:expression() end -- The body is read as a `do` statement.
+statements["while"] = function(self)
+  self:expression()
+end -- The body is read as a `do` statement.
 
 statements["repeat"] = function(self)
   self:open_scope()
@@ -274,7 +317,9 @@ statements["if"] = function(self)
     self:take()
     self:scoped_block()
   until not self:accept "elseif"
-  if self:accept "else" then self:scoped_block() end
+  if self:accept "else" then
+    self:scoped_block()
+  end
   self:take()
 end
 
@@ -282,7 +327,9 @@ statements["for"] = function(self)
   local variables = self:declaration()
   self:take()
   self:open_scope()
-  for _, variable in ipairs(variables) do self:declare(variable[1], variable[2]) end
+  for _, variable in ipairs(variables) do
+    self:declare(variable[1], variable[2])
+  end
   self:block()
   self:close_scope()
   self:take()
@@ -307,8 +354,12 @@ statements["local"] = function(self)
     return self:function_body()
   end
   local variables, values = self:declaration()
-  if values[1] then values[#values + 1] = values[#values].second end
-  for i, variable in ipairs(variables) do self:declare(variable[1], variable[2], values[i]) end
+  if values[1] then
+    values[#values + 1] = values[#values].second
+  end
+  for i, variable in ipairs(variables) do
+    self:declare(variable[1], variable[2], values[i])
+  end
 end
 
 function Walker:block()
@@ -330,8 +381,13 @@ end
 return function(text, rules, assigned)
   -- Like the compiler, skip a byte order mark and a "#!" line.
   local start = text:match "^\239\187\191()" or 1
-  local self = setmetatable({ text = text, rules = rules, past = text:match("^#[^\n]*()", start) or start,
-    assigned = assigned or { variables = {}, fields = {} }, found = { variables = {}, fields = {} } }, Walker)
+  local self = setmetatable({
+    text = text,
+    rules = rules,
+    past = text:match("^#[^\n]*()", start) or start,
+    assigned = assigned or { variables = {}, fields = {} },
+    found = { variables = {}, fields = {} },
+  }, Walker)
   self:take()
   self:scoped_block()
   return self.found

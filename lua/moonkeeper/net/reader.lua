@@ -10,17 +10,23 @@ Reader.__index = Reader
 -- fetch(...) receives the extra arguments of each method. It returns the next nonempty chunk, or nil, an
 -- error and whether the peer has properly ended the stream.
 local function new(fetch, max_bytes)
-  return setmetatable({ fetch = fetch, max_bytes = max_bytes, chunk = "", from = 1, parts = {}, size = 0 },
-    Reader)
+  return setmetatable(
+    { fetch = fetch, max_bytes = max_bytes, chunk = "", from = 1, parts = {}, size = 0 },
+    Reader
+  )
 end
 
-function Reader:is_empty() return self.size == 0 and self.from > #self.chunk end
+function Reader:is_empty()
+  return self.size == 0 and self.from > #self.chunk
+end
 
 -- Returns the parts and the chunk up to `last`. The chunk continues at `next_from`.
 local function take(self, last, next_from)
   local data = self.chunk:sub(self.from, last)
   self.from = next_from or last + 1
-  if self.size == 0 then return data end
+  if self.size == 0 then
+    return data
+  end
   table.insert(self.parts, data)
   data = table.concat(self.parts)
   self.parts, self.size = {}, 0
@@ -29,13 +35,17 @@ end
 
 -- Returns the parts of an interrupted call to the chunk, because the next call may divide them differently.
 local function rewind(self)
-  if self.size > 0 then self.chunk, self.from = take(self, #self.chunk), 1 end
+  if self.size > 0 then
+    self.chunk, self.from = take(self, #self.chunk), 1
+  end
 end
 
 -- Fetches a chunk, and moves all but the last `overlap` bytes of the current one to the parts.
 local function refill(self, overlap, ...)
   local data, err, is_end = self.fetch(...)
-  if not data then return nil, err, is_end end
+  if not data then
+    return nil, err, is_end
+  end
   local last = math.max(self.from - 1, #self.chunk - overlap)
   if last >= self.from then
     table.insert(self.parts, self.chunk:sub(self.from, last))
@@ -45,24 +55,37 @@ local function refill(self, overlap, ...)
   return true
 end
 
-local function count_buffered(self) return self.size + #self.chunk - self.from + 1 end
+local function count_buffered(self)
+  return self.size + #self.chunk - self.from + 1
+end
 
-local function fail(self, err) return nil, err, take(self, #self.chunk) end
+local function fail(self, err)
+  return nil, err, take(self, #self.chunk)
+end
 
 local function fail_too_large(self)
-  return fail(self, core.error("too_large",
-    ("cannot receive more than %d bytes in one call; raise max_bytes"):format(self.max_bytes)))
+  return fail(
+    self,
+    core.error(
+      "too_large",
+      ("cannot receive more than %d bytes in one call; raise max_bytes"):format(self.max_bytes)
+    )
+  )
 end
 
 -- Each method returns the data, or nil, an error and the bytes that have arrived.
 
 function Reader:read_exactly(size, ...)
   -- The size often comes from the peer, so this is not a usage error.
-  if size > self.max_bytes then return fail_too_large(self) end
+  if size > self.max_bytes then
+    return fail_too_large(self)
+  end
   rewind(self)
   while count_buffered(self) < size do
     local filled, err = refill(self, 0, ...)
-    if not filled then return fail(self, err) end
+    if not filled then
+      return fail(self, err)
+    end
   end
   return take(self, self.from + size - self.size - 1)
 end
@@ -71,7 +94,9 @@ function Reader:read_some(size, ...)
   rewind(self)
   if self:is_empty() then
     local filled, err = refill(self, 0, ...)
-    if not filled then return fail(self, err) end
+    if not filled then
+      return fail(self, err)
+    end
   end
   return take(self, self.from + math.min(size, count_buffered(self)) - 1)
 end
@@ -80,39 +105,61 @@ function Reader:read_until(delimiter, ...)
   rewind(self)
   while true do
     local at = self.chunk:find(delimiter, self.from, true)
-    if at and self.size + at - self.from <= self.max_bytes then return take(self, at - 1, at + #delimiter) end
-    if count_buffered(self) >= self.max_bytes + #delimiter then return fail_too_large(self) end
+    if at and self.size + at - self.from <= self.max_bytes then
+      return take(self, at - 1, at + #delimiter)
+    end
+    if count_buffered(self) >= self.max_bytes + #delimiter then
+      return fail_too_large(self)
+    end
     local filled, err = refill(self, #delimiter - 1, ...)
-    if not filled then return fail(self, err) end
+    if not filled then
+      return fail(self, err)
+    end
   end
 end
 
 function Reader:read_line(...)
   local line, err, partial = self:read_until("\n", ...)
-  if not line then return nil, err, partial end
-  if line:byte(-1) == 13 then return line:sub(1, -2) end
+  if not line then
+    return nil, err, partial
+  end
+  if line:byte(-1) == 13 then
+    return line:sub(1, -2)
+  end
   return line
 end
 
 function Reader:read_all(...)
   while count_buffered(self) <= self.max_bytes do
     local filled, err, is_end = refill(self, 0, ...)
-    if is_end then return take(self, #self.chunk) end
-    if not filled then return fail(self, err) end
+    if is_end then
+      return take(self, #self.chunk)
+    end
+    if not filled then
+      return fail(self, err)
+    end
   end
   return fail_too_large(self)
 end
 
-local PATTERNS = { ["*l"] = Reader.read_line, l = Reader.read_line, ["*a"] = Reader.read_all,
-  a = Reader.read_all }
+local PATTERNS = {
+  ["*l"] = Reader.read_line,
+  l = Reader.read_line,
+  ["*a"] = Reader.read_all,
+  a = Reader.read_all,
+}
 
 -- Reads by a pattern of LuaSocket's receive().
 function Reader:read(pattern, ...)
   local method = PATTERNS[pattern or "*l"]
-  if method then return method(self, ...) end
+  if method then
+    return method(self, ...)
+  end
   local size = math.tointeger(pattern)
   if not size or size < 0 then
-    core.usage_error(('receive(pattern): expected "*l", "*a" or a number of bytes, got %s'):format(pattern))
+    core.usage_error(
+      ('receive(pattern): expected "*l", "*a" or a number of bytes, got %s'):format(pattern)
+    )
   end
   return self:read_exactly(size, ...)
 end

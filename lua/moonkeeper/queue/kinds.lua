@@ -9,8 +9,19 @@ local names = require "moonkeeper.names"
 local roster = require "moonkeeper.job.roster"
 local task = require "moonkeeper.task"
 
-local POLICY = { "retries", "retry_ms", "retry_max_ms", "backoff", "requeue", "priority", "concurrency",
-  "max_queued", "overlap", "history", "details" }
+local POLICY = {
+  "retries",
+  "retry_ms",
+  "retry_max_ms",
+  "backoff",
+  "requeue",
+  "priority",
+  "concurrency",
+  "max_queued",
+  "overlap",
+  "history",
+  "details",
+}
 local LIMITS = { "history", "history_bytes", "failed_history", "failed_history_bytes" }
 local BATCH_MAX, CALL_MS, RECHECK_MS = 50, 1000, 1000
 local COALESCE_MS = 50 -- minimum interval between updates of the copy
@@ -25,7 +36,9 @@ Kinds.__index = Kinds
 
 local function select_fields(source, fields)
   local selected = {}
-  for _, name in ipairs(fields) do selected[name] = source[name] end
+  for _, name in ipairs(fields) do
+    selected[name] = source[name]
+  end
   return selected
 end
 
@@ -38,16 +51,23 @@ function Kinds.policy_of(definition)
 end
 
 function Kinds.new(queue)
-  return setmetatable({ queue = queue, store = queue.store, wake = queue.store:listen(),
-    definitions = {}, records = {}, -- by name
+  return setmetatable({
+    queue = queue,
+    store = queue.store,
+    wake = queue.store:listen(),
+    definitions = {},
+    records = {}, -- by name
     unchecked = {}, -- set of the names whose policy may differ from the replicated one
-    listeners = {}, published = task.event(), -- set while all policies are replicated
+    listeners = {},
+    published = task.event(), -- set while all policies are replicated
   }, Kinds)
 end
 
 local function notify(self, name)
   self.unchecked[name] = true
-  for _, fn in ipairs(self.listeners) do fn(name) end
+  for _, fn in ipairs(self.listeners) do
+    fn(name)
+  end
 end
 
 --- Adds, replaces or removes a validated definition. Attempts in progress keep the previous one.
@@ -56,9 +76,15 @@ function Kinds:define(name, definition)
   if definition then
     definition.release_account = accounts.use(definition)
     definition.leave_roster = roster.add {
-      id = ("queue/%s/%s"):format(self.queue.name, name), title = self.queue.hooks.describe { kind = name },
-      placement = definition, is_stopped = function() return (self.records[name] or {}).pause ~= nil end,
-      has_orders = function() return self.is_synced end,
+      id = ("queue/%s/%s"):format(self.queue.name, name),
+      title = self.queue.hooks.describe { kind = name },
+      placement = definition,
+      is_stopped = function()
+        return (self.records[name] or {}).pause ~= nil
+      end,
+      has_orders = function()
+        return self.is_synced
+      end,
     }
   end
   if old then
@@ -74,7 +100,9 @@ end
 --- Updates the copy of a record, unless it is newer already.
 function Kinds:update(name, record)
   local old = self.records[name]
-  if old and old.change > record.change then return end
+  if old and old.change > record.change then
+    return
+  end
   self.records[name] = record
   notify(self, name)
 end
@@ -93,7 +121,9 @@ local function refresh(self)
   local after, listed = self.last, {}
   repeat
     local page, err = self.store:peek("kinds", { after = after })
-    if err and err.code == "not_found" then page = { kinds = {} } end -- No node has published the queue yet.
+    if err and err.code == "not_found" then
+      page = { kinds = {} }
+    end -- No node has published the queue yet.
     if assert(page, err).epoch ~= self.epoch and after then
       self.last = nil -- Only a complete listing shows which kinds are gone.
       return refresh(self)
@@ -105,15 +135,21 @@ local function refresh(self)
     after, self.epoch = page.last, page.epoch
     self.limits, self.full, self.app = page.limits, page.full, page.app
   until not page.next
-  if not self.last then retain_only(self, listed) end
+  if not self.last then
+    retain_only(self, listed)
+  end
   self.last = after
 end
 
 -- Returns the argument of the command `define` for one kind, or nil if its record is up to date.
 local function find_change(definition, record)
   local is_stored = record and not record.is_removed
-  if not definition then return is_stored and {} or nil end
-  if is_stored and encode(record.policy) == encode(definition.policy) then return nil end
+  if not definition then
+    return is_stored and {} or nil
+  end
+  if is_stored and encode(record.policy) == encode(definition.policy) then
+    return nil
+  end
   return { policy = definition.policy }
 end
 
@@ -121,8 +157,14 @@ local function collect_changes(self)
   local changes, count = {}, 0
   for name in pairs(self.unchecked) do
     changes[name] = find_change(self.definitions[name], self.records[name])
-    if changes[name] then count = count + 1 else self.unchecked[name] = nil end
-    if count == BATCH_MAX then break end
+    if changes[name] then
+      count = count + 1
+    else
+      self.unchecked[name] = nil
+    end
+    if count == BATCH_MAX then
+      break
+    end
   end
   return changes
 end
@@ -130,12 +172,18 @@ end
 -- If the leader does not run the queue, the first member that does takes its place.
 local function is_publisher(self)
   local me, leader = core.info().id, core.status().leader_id
-  if leader == me then return true end
-  if not leader or core.now_ms() < self.store.connected_ms + SUBSTITUTE_MS then return false end
+  if leader == me then
+    return true
+  end
+  if not leader or core.now_ms() < self.store.connected_ms + SUBSTITUTE_MS then
+    return false
+  end
   for _, member in ipairs(cluster.members()) do
     if member.id == leader or member.online and member.id < me then
       local _, err = cluster.call(member.id, self.queue.topic, {}, CALL_MS)
-      if not err or err.code ~= "not_found" then return false end
+      if not err or err.code ~= "not_found" then
+        return false
+      end
     end
   end
   return true
@@ -149,7 +197,9 @@ local function step(self)
   local app = info.app_version and info.app or nil
   -- A deployment does not wait for `app`, which a leader of release 0.5 never publishes.
   local is_published = not next(changes) and encode(limits) == encode(self.limits or {})
-  if is_published then self.published:set() end
+  if is_published then
+    self.published:set()
+  end
   if is_published and app == self.app then
     task.sleep(COALESCE_MS)
   elseif is_publisher(self) then
@@ -161,6 +211,8 @@ local function step(self)
   end
 end
 
-function Kinds:run() self.store:loop(self.wake, step, self) end
+function Kinds:run()
+  self.store:loop(self.wake, step, self)
+end
 
 return Kinds

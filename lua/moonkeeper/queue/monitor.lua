@@ -22,7 +22,9 @@ Monitor.__index = Monitor
 local function refuse(queue, classes)
   local refused, status = core.array {}, classes[1] and health.status()
   for _, class in ipairs(classes) do
-    if status and status.is_stale or not queue.runner:accepts(class) then refused[#refused + 1] = class end
+    if status and status.is_stale or not queue.runner:accepts(class) then
+      refused[#refused + 1] = class
+    end
   end
   return refused
 end
@@ -49,7 +51,8 @@ local function list_ready(queue)
   local classes = {}
   for page in queue.store:pages("poll", { limit = CLASSES_PER_CALL, all = true }) do
     for _, class in ipairs(page.classes) do
-      classes[#classes + 1] = { kind = class.kind, placement = class.placement, count = class.count }
+      classes[#classes + 1] =
+        { kind = class.kind, placement = class.placement, count = class.count }
     end
   end
   return classes
@@ -61,11 +64,17 @@ local function survey(self)
   for _, class in ipairs(find_stranded(self.queue, ready)) do
     stranded[class.kind] = (stranded[class.kind] or 0) + class.count
   end
-  for name in pairs(self.stranded) do self:notify(name) end
-  for name, at_ms in pairs(self.deadlines) do
-    if core.now_ms() >= at_ms then self:notify(name) end
+  for name in pairs(self.stranded) do
+    self:notify(name)
   end
-  for _, class in ipairs(ready) do self:notify(class.kind) end
+  for name, at_ms in pairs(self.deadlines) do
+    if core.now_ms() >= at_ms then
+      self:notify(name)
+    end
+  end
+  for _, class in ipairs(ready) do
+    self:notify(class.kind)
+  end
   self.stranded = stranded
   task.sleep(SURVEY_MS)
   return (ready[1] or next(self.deadlines)) and 0
@@ -87,26 +96,43 @@ end
 
 -- A rejected submission leaves no trace in the state, so its condition is evaluated here.
 local function is_full(record, thresholds, quota)
-  if record.queued >= (record.policy.max_queued or math.huge) then return true end
-  if record.queued < thresholds.queued then return false end
+  if record.queued >= (record.policy.max_queued or math.huge) then
+    return true
+  end
+  if record.queued < thresholds.queued then
+    return false
+  end
   return quota.used_bytes * 100 >= quota.limit_bytes * thresholds.percent
 end
 
 -- Returns a problem if only a missing secret keeps this node from running a kind.
 local function check_secret(queue, name)
   local definition = queue.kinds.definitions[name]
-  if not definition or not definition.missing_secret or queue.options.slots == 0 then return nil end
-  if not Placement.allows(definition, nil, core.info().id) then return nil end
-  return { remedy = "Provide the value and run moonkeeper apps reload, or exclude this node from the job",
-    cause = ("%s cannot run on this node: %s")
-      :format(queue.hooks.describe { kind = name }, definition.missing_secret) }
+  if not definition or not definition.missing_secret or queue.options.slots == 0 then
+    return nil
+  end
+  if not Placement.allows(definition, nil, core.info().id) then
+    return nil
+  end
+  return {
+    remedy = "Provide the value and run moonkeeper apps reload, or exclude this node from the job",
+    cause = ("%s cannot run on this node: %s"):format(
+      queue.hooks.describe { kind = name },
+      definition.missing_secret
+    ),
+  }
 end
 
 -- A serial kind has no record to examine if the leader's settings lack it.
 local function check_published(queue, name)
-  if queue.kinds.records[name] or not (queue.kinds.definitions[name] or {}).overlap then return nil end
-  return { cause = queue.hooks.describe { kind = name } .. " is not being scheduled by the leader",
-    remedy = "Check that all nodes run this application with the same jobs", after_ms = STARVED_MS }
+  if queue.kinds.records[name] or not (queue.kinds.definitions[name] or {}).overlap then
+    return nil
+  end
+  return {
+    cause = queue.hooks.describe { kind = name } .. " is not being scheduled by the leader",
+    remedy = "Check that all nodes run this application with the same jobs",
+    after_ms = STARVED_MS,
+  }
 end
 
 -- Release 0.4 moved these keys into the queue. It may have left some, or a client may still write them.
@@ -114,8 +140,10 @@ local function check_old_keys(queue)
   for _, name in ipairs(queue.hooks.old_keys or {}) do
     local prefix = ("%s/%s/"):format(queue.name, name)
     if (kv.list(prefix, { limit = 1, keys_only = true, read = "local" }) or {})[1] then
-      return { cause = ("the keys under %s have no effect since release 0.5"):format(prefix),
-        remedy = "Repeat what they request with moonkeeper cron or moonkeeper tasks, and delete them" }
+      return {
+        cause = ("the keys under %s have no effect since release 0.5"):format(prefix),
+        remedy = "Repeat what they request with moonkeeper cron or moonkeeper tasks, and delete them",
+      }
     end
   end
 end
@@ -126,7 +154,8 @@ local function time_left_ms(record, overdue_ms)
   if record.running > 0 and record.busy_ms then
     since_ms = math.min(since_ms, math.max(record.busy_ms, record.succeeded_ms or 0))
   end
-  return math.max(since_ms, record.ended_pause and record.ended_pause.until_ms or 0) + overdue_ms
+  return math.max(since_ms, record.ended_pause and record.ended_pause.until_ms or 0)
+    + overdue_ms
     - core.wall_ms()
 end
 
@@ -142,17 +171,30 @@ local function examine(self, name, members, quota)
     return left_ms <= 0 and not record.pause
   end
   self.deadlines[name] = nil
-  return record and queue.hooks.examine { queue = queue.name, name = name, record = record,
-    members = members, stranded = self.stranded[name], failing = list_failing(record, members),
-    is_full = is_full(record, queue.kinds.full, quota), overdue_ms = overdue_ms, is_overdue = is_overdue,
-    is_late = overdue_ms and is_overdue(time_left_ms(record, overdue_ms)) }
+  return record
+    and queue.hooks.examine {
+      queue = queue.name,
+      name = name,
+      record = record,
+      members = members,
+      stranded = self.stranded[name],
+      failing = list_failing(record, members),
+      is_full = is_full(record, queue.kinds.full, quota),
+      overdue_ms = overdue_ms,
+      is_overdue = is_overdue,
+      is_late = overdue_ms and is_overdue(time_left_ms(record, overdue_ms)),
+    }
 end
 
 -- The state machine sees the quota only in commands, so an idle queue must send one to give up its history.
 local function offer_history(queue, quota)
   local full = queue.kinds.full
-  if not full or quota.used_bytes * 100 < quota.limit_bytes * full.percent then return end
-  task.spawn(function() queue.store:propose("report", { results = {} }) end)
+  if not full or quota.used_bytes * 100 < quota.limit_bytes * full.percent then
+    return
+  end
+  task.spawn(function()
+    queue.store:propose("report", { results = {} })
+  end)
 end
 
 local function examine_changed(self, quota)
@@ -160,12 +202,15 @@ local function examine_changed(self, quota)
   self.changed = {}
   if core.now_ms() >= self.examine_all_ms then
     self.examine_all_ms = core.now_ms() + INTERVAL_MS
-    for name in pairs(queue.kinds.records) do changed[name] = true end
+    for name in pairs(queue.kinds.records) do
+      changed[name] = true
+    end
     self.old_keys = check_old_keys(queue)
     offer_history(queue, quota)
   end
   for name in pairs(changed) do
-    local problems = examine(self, name, members, quota) or { [name] = check_published(queue, name) }
+    local problems = examine(self, name, members, quota)
+      or { [name] = check_published(queue, name) }
     problems[("%s/%s/secret"):format(queue.name, name)] = check_secret(queue, name)
     self.problems[name] = next(problems) and problems or nil
     core.reset_budget()
@@ -176,23 +221,34 @@ local function check(self)
   local queue, all = self.queue, {}
   local prefix = queue.name .. "/"
   local quota = queue.kinds.is_synced and core.status().leader_id and core.request "quota"
-  if not quota then return nil end
+  if not quota then
+    return nil
+  end
   examine_changed(self, quota)
   for _, problems in pairs(self.problems) do
-    for key, problem in pairs(problems) do all[key] = problem end
+    for key, problem in pairs(problems) do
+      all[key] = problem
+    end
   end
   all["(keys)"] = self.old_keys
   if core.now_ms() - queue.runner.starved_ms < STARVED_MS then
-    all[prefix .. "(processes)"] = { severity = "warning", after_ms = 0,
+    all[prefix .. "(processes)"] = {
+      severity = "warning",
+      after_ms = 0,
       cause = "runs cannot start on this node because it or the app has reached its limit on processes",
-      remedy = "Reduce the number of processes of other apps, or the number of this app's simultaneous runs" }
+      remedy = "Reduce the number of processes of other apps, or the number of this app's simultaneous runs",
+    }
   end
   return all
 end
 
 --- Schedules the examination of one kind or, without a name, of all kinds.
 function Monitor:notify(name)
-  if name then self.changed[name] = true else self.examine_all_ms, self.dependents = 0, nil end
+  if name then
+    self.changed[name] = true
+  else
+    self.examine_all_ms, self.dependents = 0, nil
+  end
   self.health:wake()
 end
 
@@ -203,12 +259,18 @@ end
 local function list_dependents(queue)
   local classes, own, counts, reasons = list_ready(queue), {}, {}, {}
   for name, record in pairs(queue.kinds.records) do
-    if record.policy.overlap and not record.pause then classes[#classes + 1] = { kind = name, count = 0 } end
+    if record.policy.overlap and not record.pause then
+      classes[#classes + 1] = { kind = name, count = 0 }
+    end
   end
   for _, class in ipairs(classes) do
-    if queue.runner:allows(class) then own[#own + 1] = class end
+    if queue.runner:allows(class) then
+      own[#own + 1] = class
+    end
   end
-  for _, class in ipairs(find_stranded(queue, own)) do counts[class.kind] = true end
+  for _, class in ipairs(find_stranded(queue, own)) do
+    counts[class.kind] = true
+  end
   for i, name in ipairs(names.sorted_keys(counts)) do
     reasons[i] = queue.hooks.describe { kind = name } .. " has no other eligible node"
   end
@@ -217,7 +279,9 @@ end
 
 local function list_drain_reasons(self)
   local queue, runner, reasons = self.queue, self.queue.runner, {}
-  if not runner.version then return { ("the queue %s is being read"):format(queue.name) } end
+  if not runner.version then
+    return { ("the queue %s is being read"):format(queue.name) }
+  end
   -- This can yield, so it comes first. A change to any node in the meantime discards the result.
   while not self.dependents or core.now_ms() >= self.dependents.until_ms do
     local entry = { until_ms = 0 }
@@ -236,15 +300,29 @@ local function list_drain_reasons(self)
 end
 
 function Monitor.new(queue)
-  local self = setmetatable({ queue = queue, wake = queue.store:listen(), examine_all_ms = 0,
-    changed = {}, problems = {}, stranded = {}, deadlines = {}, -- by kind
+  local self = setmetatable({
+    queue = queue,
+    wake = queue.store:listen(),
+    examine_all_ms = 0,
+    changed = {},
+    problems = {},
+    stranded = {},
+    deadlines = {}, -- by kind
   }, Monitor)
-  cluster.handle(queue.topic, function(classes) return refuse(queue, classes) end)
-  self.health = health.monitor(function() return check(self) end, { interval_ms = INTERVAL_MS })
-  nodes.on_drain(function() return list_drain_reasons(self) end)
+  cluster.handle(queue.topic, function(classes)
+    return refuse(queue, classes)
+  end)
+  self.health = health.monitor(function()
+    return check(self)
+  end, { interval_ms = INTERVAL_MS })
+  nodes.on_drain(function()
+    return list_drain_reasons(self)
+  end)
   return self
 end
 
-function Monitor:run() self.queue.store:loop(self.wake, survey, self) end
+function Monitor:run()
+  self.queue.store:loop(self.wake, survey, self)
+end
 
 return Monitor

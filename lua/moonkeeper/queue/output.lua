@@ -26,12 +26,18 @@ local FAILED = ".failed"
 
 local output = {}
 
-local function digest(text) return ("%016x"):format((">i8"):unpack(crypto.hash("sha256", text))) end
+local function digest(text)
+  return ("%016x"):format((">i8"):unpack(crypto.hash("sha256", text)))
+end
 
 -- Names sort by age.
-local function format_name(run) return ("%016x-%s-%s"):format(run.token, digest(run.kind), digest(run.id)) end
+local function format_name(run)
+  return ("%016x-%s-%s"):format(run.token, digest(run.kind), digest(run.id))
+end
 
-function output.topic(queue) return "moonkeeper.output." .. digest(queue) end
+function output.topic(queue)
+  return "moonkeeper.output." .. digest(queue)
+end
 
 -- ---- files ---------------------------------------------------------------------------------------
 
@@ -44,11 +50,14 @@ function output.topic(queue) return "moonkeeper.output." .. digest(queue) end
 local Store = {}
 Store.__index = Store
 
-function Store:path(name, part) return ("%s/%s.%d%s"):format(self.dir, name, part.offset, part.suffix) end
+function Store:path(name, part)
+  return ("%s/%s.%d%s"):format(self.dir, name, part.offset, part.suffix)
+end
 
 -- Returns true if the files exceed this fraction of either limit.
 function Store:exceeds(fraction)
-  return self.used_bytes > fraction * self.queue.options.output_bytes or self.count > fraction * FILES_MAX
+  return self.used_bytes > fraction * self.queue.options.output_bytes
+    or self.count > fraction * FILES_MAX
 end
 
 function Store:add_part(name, part)
@@ -59,7 +68,9 @@ end
 
 function Store:remove_part(name, index)
   local part = table.remove(self.parts[name], index)
-  if not self.parts[name][1] then self.parts[name] = nil end
+  if not self.parts[name][1] then
+    self.parts[name] = nil
+  end
   self.used_bytes, self.count = self.used_bytes - part.size, self.count - 1
   retry_while_busy(core.discard_file, self:path(name, part))
 end
@@ -67,13 +78,21 @@ end
 -- Finds the files of earlier generations and processes. Returns an error on failure.
 function Store:load()
   local files, err = retry_while_busy(core.fs.list, self.dir)
-  if err and err.code ~= "not_found" then return err end
+  if err and err.code ~= "not_found" then
+    return err
+  end
   for _, file in ipairs(files or {}) do
     local name, offset, suffix = file:match "^(%x+%-%x+%-%x+)%.(%d+)(.*)$"
     local info = name and retry_while_busy(core.fs.stat, self.dir .. "/" .. file)
-    if info then self:add_part(name, { offset = tonumber(offset), size = info.size, suffix = suffix }) end
+    if info then
+      self:add_part(name, { offset = tonumber(offset), size = info.size, suffix = suffix })
+    end
   end
-  for _, parts in pairs(self.parts) do table.sort(parts, function(a, b) return a.offset < b.offset end) end
+  for _, parts in pairs(self.parts) do
+    table.sort(parts, function(a, b)
+      return a.offset < b.offset
+    end)
+  end
   self.is_loaded = true
 end
 
@@ -91,9 +110,13 @@ function Store:evict()
     end
     rank[name] = group_bytes[group] * #order - i -- The older attempt loses a tie.
   end
-  table.sort(order, function(a, b) return rank[a] > rank[b] end)
+  table.sort(order, function(a, b)
+    return rank[a] > rank[b]
+  end)
   for _, name in ipairs(order) do
-    while self.parts[name] and self:exceeds(0.9) do self:remove_part(name, 1) end
+    while self.parts[name] and self:exceeds(0.9) do
+      self:remove_part(name, 1)
+    end
   end
 end
 
@@ -102,13 +125,17 @@ function Store:sweep(index, retained)
   for _, name in ipairs(names.sorted_keys(self.parts)) do
     local token, id = name:match "^(%x+)%-%x+%-(%x+)$"
     local is_deleted = tonumber(token, 16) <= index and not retained[id]
-    while is_deleted and self.parts[name] do self:remove_part(name, 1) end
+    while is_deleted and self.parts[name] do
+      self:remove_part(name, 1)
+    end
   end
 end
 
 -- Writes a chunk and enforces the limits. Returns an error on failure.
 function Store:save(chunk)
-  if chunk.retained then return self:sweep(chunk.index, chunk.retained) end
+  if chunk.retained then
+    return self:sweep(chunk.index, chunk.retained)
+  end
   local name, parts = chunk.name, self.parts[chunk.name] or {}
   local part = parts[#parts]
   local continues = part and part.offset + part.size == chunk.offset and part.suffix == chunk.suffix
@@ -118,24 +145,36 @@ function Store:save(chunk)
   end
   local _, err = retry_while_busy(core.append_file, self:path(name, part), chunk.data)
   if err then
-    if part.size == 0 then self:remove_part(name, #self.parts[name]) end
+    if part.size == 0 then
+      self:remove_part(name, #self.parts[name])
+    end
     return err
   end
   part.size, self.used_bytes = part.size + #chunk.data, self.used_bytes + #chunk.data
-  if #parts > PARTS_MAX then self:remove_part(name, 2) end
-  if self:exceeds(1) then self:evict() end
+  if #parts > PARTS_MAX then
+    self:remove_part(name, 2)
+  end
+  if self:exceeds(1) then
+    self:evict()
+  end
 end
 
 -- ---- backlog -------------------------------------------------------------------------------------
 
 -- Reports why output is being lost or, with nil, that it no longer is.
 function Store:set_problem(reason)
-  if (reason ~= nil) == self.has_problem then return end
+  if (reason ~= nil) == self.has_problem then
+    return
+  end
   self.has_problem = reason ~= nil
-  if not reason then return core.health.clear(self.problem_key) end
-  core.health.report(self.problem_key, { severity = "warning",
+  if not reason then
+    return core.health.clear(self.problem_key)
+  end
+  core.health.report(self.problem_key, {
+    severity = "warning",
     cause = "cannot save the output of jobs: " .. reason,
-    remedy = "Check the disk of the data directory. Jobs keep running, but their logs are incomplete" })
+    remedy = "Check the disk of the data directory. Jobs keep running, but their logs are incomplete",
+  })
 end
 
 -- Returns false if the chunk is dropped.
@@ -161,11 +200,15 @@ end
 
 -- Comparing the files with the runs also covers the purges that this node has missed while it was down.
 function Store:request_sweep()
-  if not next(self.purges) then return end
+  if not next(self.purges) then
+    return
+  end
   local chunk = { data = "", retained = {} }
   for page in self.queue.store:pages("started", {}) do
     chunk.index = chunk.index or page.version
-    for _, id in ipairs(page.ids) do chunk.retained[digest(id)] = true end
+    for _, id in ipairs(page.ids) do
+      chunk.retained[digest(id)] = true
+    end
   end
   self:enqueue(chunk, math.huge)
   task.sleep(HOLD_MS) -- A large purge consists of many commands.
@@ -174,21 +217,33 @@ end
 -- The files are not examined before they are needed, because the previous generation may still be writing.
 function Store:write_loop()
   local info, marker = core.info(), self.dir .. ".app"
-  if info.app_version then retry_while_busy(core.fs.write, marker, info.app) end
-  if not info.app_version then retry_while_busy(core.discard_file, marker) end
+  if info.app_version then
+    retry_while_busy(core.fs.write, marker, info.app)
+  end
+  if not info.app_version then
+    retry_while_busy(core.discard_file, marker)
+  end
   while true do
     local is_idle = not self.has_work:wait(self.has_problem and PROBE_MS or nil)
     self.has_work:clear()
     local err
-    if not self.is_loaded then err = self:load() end
-    if is_idle then err = err or self:probe() end
+    if not self.is_loaded then
+      err = self:load()
+    end
+    if is_idle then
+      err = err or self:probe()
+    end
     while self.first <= self.last do
       local chunk = self.backlog[self.first]
       chunk.is_sealed = true
-      if self.is_loaded then err = self:save(chunk) end
+      if self.is_loaded then
+        err = self:save(chunk)
+      end
       self.backlog[self.first], self.first = nil, self.first + 1
       self.backlog_bytes = self.backlog_bytes - #chunk.data - CHUNK_OVERHEAD_BYTES
-      if self.backlog_bytes < BACKLOG_BYTES_MAX // 2 then self.progress:set() end
+      if self.backlog_bytes < BACKLOG_BYTES_MAX // 2 then
+        self.progress:set()
+      end
     end
     self:set_problem(err and err.message)
     self.progress:set()
@@ -204,7 +259,9 @@ end
 
 -- Reads one file at a time, so that clients cannot use up the app's requests while the disk hangs.
 function Store:read_part(name, part, offset)
-  if self.is_reading then return nil, core.error("busy", "the disk is busy") end
+  if self.is_reading then
+    return nil, core.error("busy", "the disk is busy")
+  end
   self.is_reading = true
   local reader = core.spawn_shared(function()
     local data, err = core.fs.read(self:path(name, part))
@@ -218,24 +275,34 @@ end
 function Store:read(request)
   if not self.is_loaded then
     self.has_work:set()
-    self.progress:wait_until(function() return self.is_loaded end, PATIENCE_MS)
-    if not self.is_loaded then return nil, core.error("busy", "the disk is busy") end
+    self.progress:wait_until(function()
+      return self.is_loaded
+    end, PATIENCE_MS)
+    if not self.is_loaded then
+      return nil, core.error("busy", "the disk is busy")
+    end
   end
   local name, offset = format_name(request), request.offset
   local is_known = self.parts[name] ~= nil
   for _, part in ipairs(self.parts[name] or {}) do
-    if part.offset + part.size > offset then return self:read_part(name, part, offset) end
+    if part.offset + part.size > offset then
+      return self:read_part(name, part, offset)
+    end
     offset = math.max(offset, part.offset) -- An empty file marks the end, even after a gap.
   end
   for i = self.first, self.last do
     local chunk = self.backlog[i]
     if chunk.name == name then
-      if chunk.offset + #chunk.data > offset then return slice(chunk.offset, chunk.data, offset) end
+      if chunk.offset + #chunk.data > offset then
+        return slice(chunk.offset, chunk.data, offset)
+      end
       is_known = true
     end
   end
   local log = self.running[name]
-  if log or is_known then return slice(0, log and log.held or "", offset) end
+  if log or is_known then
+    return slice(0, log and log.held or "", offset)
+  end
   return nil, core.error("not_found", "it has been deleted or was never saved")
 end
 
@@ -264,7 +331,9 @@ function Log:append(data, suffix)
 end
 
 function Log:release()
-  if self.held and self.held ~= "" then self:append(self.held) end
+  if self.held and self.held ~= "" then
+    self:append(self.held)
+  end
   self.held = nil
 end
 
@@ -278,7 +347,9 @@ function Log:write(data)
     store.progress:wait(self.patience_ms)
     self.patience_ms = self.patience_ms - (core.now_ms() - start_ms)
   end
-  if self.is_closed then return end
+  if self.is_closed then
+    return
+  end
   if not self.name then
     self.name = format_name(self.run)
     store.running[self.name] = self
@@ -287,20 +358,28 @@ function Log:write(data)
       self:release()
     end)
   end
-  if not self.held then return self:append(data) end
+  if not self.held then
+    return self:append(data)
+  end
   self.held = self.held .. data
-  if #self.held > self.tail_bytes then self:release() end
+  if #self.held > self.tail_bytes then
+    self:release()
+  end
 end
 
 --- Ends the log without waiting. Further calls have no effect.
 function Log:close(has_succeeded)
-  if self.is_closed then return end
+  if self.is_closed then
+    return
+  end
   self.is_closed = true
   if self.name then
     self.store.running[self.name] = nil
     self.timer:cancel()
   end
-  if has_succeeded then return end
+  if has_succeeded then
+    return
+  end
   self.name = self.name or format_name(self.run)
   self:release()
   self:append("", FAILED)
@@ -309,23 +388,43 @@ end
 --- Returns the log of an attempt, which the caller must close.
 ---@param run { kind: string, id: string, token: integer }
 function Store:open(run)
-  return setmetatable({ store = self, run = run, tail_bytes = self.queue.options.tail_bytes, held = "",
-    size = 0, patience_ms = PATIENCE_MS }, Log)
+  return setmetatable({
+    store = self,
+    run = run,
+    tail_bytes = self.queue.options.tail_bytes,
+    held = "",
+    size = 0,
+    patience_ms = PATIENCE_MS,
+  }, Log)
 end
 
 --- Returns the store of a queue, which follows its options output_bytes and tail_bytes.
 function output.start(queue)
   local self = setmetatable({
-    dir = ".mk-output/" .. digest(queue.name), queue = queue, parts = {}, used_bytes = 0, running = {},
-    backlog = {}, first = 1, last = 0, backlog_bytes = 0, has_work = task.event(), progress = task.event(),
-    problem_key = queue.name .. "/(output)", has_problem = false, count = 0, purges = {},
+    dir = ".mk-output/" .. digest(queue.name),
+    queue = queue,
+    parts = {},
+    used_bytes = 0,
+    running = {},
+    backlog = {},
+    first = 1,
+    last = 0,
+    backlog_bytes = 0,
+    has_work = task.event(),
+    progress = task.event(),
+    problem_key = queue.name .. "/(output)",
+    has_problem = false,
+    count = 0,
+    purges = {},
   }, Store)
   core.spawn_shared(self.write_loop, self)
   local purged = task.event()
   task.spawn(queue.store.loop, queue.store, purged, self.request_sweep, self)
   queue:watch(function(kind)
     local index = (queue.kinds.records[kind] or {}).purge_index
-    if index ~= self.purges[kind] then purged:set() end
+    if index ~= self.purges[kind] then
+      purged:set()
+    end
     self.purges[kind] = index
   end)
   core.handle(output.topic(queue.name), function(request)

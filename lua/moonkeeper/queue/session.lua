@@ -13,7 +13,8 @@ local RETRY_MS, TTL_MIN_MS, ADOPT_MAX = 250, 3000, 100
 local IDLE_MS, EXCLUSIVE_IDLE_MS = 60000, 500 -- An exclusive lease is renewed much more often.
 
 local me = core.info().id
-local RESTARTED = { outcome = "interrupted", is_planned = true, error = "the app was stopped or restarted" }
+local RESTARTED =
+  { outcome = "interrupted", is_planned = true, error = "the app was stopped or restarted" }
 local EXPIRED = { outcome = "interrupted", error = me .. " could not renew the lease of the run" }
 
 local Session = { REPORT_MS = REPORT_MS }
@@ -21,15 +22,22 @@ Session.__index = Session
 
 --- `terms` is { lease_ms, stop_ms } for an exclusive session, and otherwise { move_after_ms, stop_ms }.
 function Session.new(runner, terms)
-  return setmetatable({ runner = runner, terms = terms, is_exclusive = terms.lease_ms ~= nil,
+  return setmetatable({
+    runner = runner,
+    terms = terms,
+    is_exclusive = terms.lease_ms ~= nil,
     attempts = {}, -- the attempts whose results have not been delivered, by number
-    unstarted = {}, wake = task.event(), used_ms = core.now_ms(),
+    unstarted = {},
+    wake = task.event(),
+    used_ms = core.now_ms(),
     -- The runner sets `is_claiming` during an exchange, and `shutdown` to the ending that then applies.
   }, Session)
 end
 
 --- Returns true if attempts may be claimed and started.
-function Session:is_valid() return self.is_open and self.lease:is_valid() and not self.lease.stop_error end
+function Session:is_valid()
+  return self.is_open and self.lease:is_valid() and not self.lease.stop_error
+end
 
 --- Returns true if the attempts are being stopped because the lease could not be renewed.
 function Session:is_lost()
@@ -39,26 +47,36 @@ end
 
 --- Returns the ending of an attempt that has been canceled together with the session.
 function Session:describe_interruption()
-  if self.shutdown then return self.shutdown end
+  if self.shutdown then
+    return self.shutdown
+  end
   return self:is_lost() and EXPIRED or RESTARTED
 end
 
 function Session:add(attempt)
   self.attempts[attempt.number] = attempt
-  if not self:is_valid() then return attempt:conclude() end
+  if not self:is_valid() then
+    return attempt:conclude()
+  end
   self.unstarted[#self.unstarted + 1] = attempt
   self.wake:set()
 end
 
 function Session:remove(attempt)
   self.attempts[attempt.number], self.used_ms = nil, core.now_ms()
-  if not next(self.attempts) then self.wake:set() end
+  if not next(self.attempts) then
+    self.wake:set()
+  end
 end
 
 -- Returns the time for which the session is still needed, as far as is known now.
 local function needed_ms(self)
-  if self.runner.has_ended then return 0 end
-  if next(self.attempts) or self.is_claiming then return math.huge end
+  if self.runner.has_ended then
+    return 0
+  end
+  if next(self.attempts) or self.is_claiming then
+    return math.huge
+  end
   return self.used_ms + (self.is_exclusive and EXCLUSIVE_IDLE_MS or IDLE_MS) - core.now_ms()
 end
 
@@ -71,7 +89,9 @@ local function serve(self)
     self.wake:clear()
     local unstarted = self.unstarted
     self.unstarted = {}
-    for _, attempt in ipairs(unstarted) do task.spawn(attempt.execute, attempt) end
+    for _, attempt in ipairs(unstarted) do
+      task.spawn(attempt.execute, attempt)
+    end
   until needed_ms(self) <= 0 or not self.lease:is_valid()
   self.is_open = false
 end
@@ -81,17 +101,26 @@ local function wind_up(self)
   self.is_open = false
   core.cancel_children "the session has ended"
   core.join_children()
-  for _, attempt in pairs(self.attempts) do attempt:conclude() end
-  if next(self.attempts) and not self:is_lost() then self.runner:flush() end
+  for _, attempt in pairs(self.attempts) do
+    attempt:conclude()
+  end
+  if next(self.attempts) and not self:is_lost() then
+    self.runner:flush()
+  end
 end
 
 local function run_exclusive(self)
   local grace_ms = self.terms.stop_ms + REPORT_MS
   local ttl_ms, renew_ms = job.lease_timing(self.terms.lease_ms, grace_ms)
-  self.lease = lease.grant(ttl_ms, { grace_ms = grace_ms, stop_on_shutdown = false, renew_ms = renew_ms })
-  if not self.lease then return task.sleep(RETRY_MS) end
+  self.lease =
+    lease.grant(ttl_ms, { grace_ms = grace_ms, stop_on_shutdown = false, renew_ms = renew_ms })
+  if not self.lease then
+    return task.sleep(RETRY_MS)
+  end
   self.lease:run(function()
-    core.defer(function() wind_up(self) end)
+    core.defer(function()
+      wind_up(self)
+    end)
     serve(self)
   end)
 end
@@ -99,16 +128,22 @@ end
 -- Moves the attempts to the current lease, and stops those that have been declared lost in the meantime.
 local function try_adopt(self)
   local attempts = {}
-  for _, attempt in pairs(self.attempts) do attempts[#attempts + 1] = attempt end
+  for _, attempt in pairs(self.attempts) do
+    attempts[#attempts + 1] = attempt
+  end
   for first = 1, #attempts, ADOPT_MAX do
     local batch, tokens = table.move(attempts, first, first + ADOPT_MAX - 1, 1, {}), {}
     for _, attempt in ipairs(batch) do
       tokens[attempt.run.id] = math.max(tokens[attempt.run.id] or 0, attempt.run.token)
     end
     local reply = self.runner.store:propose("adopt", { lease = self.lease.id, attempts = tokens })
-    if not reply then return false end
+    if not reply then
+      return false
+    end
     for _, attempt in ipairs(batch) do
-      if reply.lost[attempt.run.id] then attempt:stop(EXPIRED) end
+      if reply.lost[attempt.run.id] then
+        attempt:stop(EXPIRED)
+      end
     end
   end
   return true
@@ -120,11 +155,19 @@ local function run_shared(self)
   core.extend_grace(self.terms.stop_ms + REPORT_MS)
   core.defer(function()
     wind_up(self)
-    if self.lease then self.lease:__close() end
+    if self.lease then
+      self.lease:__close()
+    end
   end)
   while needed_ms(self) > 0 do
-    if not self.lease or not self.lease:is_valid() then self.lease = lease.grant(ttl_ms) end
-    if self.lease and try_adopt(self) then serve(self) else task.sleep(RETRY_MS) end
+    if not self.lease or not self.lease:is_valid() then
+      self.lease = lease.grant(ttl_ms)
+    end
+    if self.lease and try_adopt(self) then
+      serve(self)
+    else
+      task.sleep(RETRY_MS)
+    end
   end
 end
 
@@ -133,10 +176,16 @@ function Session:run()
   core.defer(function()
     self.is_open, self.has_ended = false, true
     -- The end of a lease kills the tasks under it before they can conclude.
-    for _, attempt in pairs(self.attempts) do attempt:conclude() end
+    for _, attempt in pairs(self.attempts) do
+      attempt:conclude()
+    end
     self.runner:notify()
   end)
-  if self.is_exclusive then run_exclusive(self) else run_shared(self) end
+  if self.is_exclusive then
+    run_exclusive(self)
+  else
+    run_shared(self)
+  end
 end
 
 return Session

@@ -12,7 +12,10 @@ Store.__index = Store
 
 --- `on_notice` receives the notices in the replies to commands.
 function Store.new(name, on_notice)
-  return setmetatable({ name = name, on_notice = on_notice, listeners = {},
+  return setmetatable({
+    name = name,
+    on_notice = on_notice,
+    listeners = {},
     connected = task.event(), -- set when the machine is installed and this node has caught up
     -- connect() sets `connected_ms` and `connected_index`.
   }, Store)
@@ -26,19 +29,27 @@ end
 function Store:query(name, args, opts)
   args.queue = self.name
   local reply, err = core.request("query", MACHINE, name, args, opts or NO_OPTIONS)
-  if name == "run" or name == "input" then arguments.unpack(reply) end
+  if name == "run" or name == "input" then
+    arguments.unpack(reply)
+  end
   return reply, err
 end
 
 --- Queries this node's copy of the state.
-function Store:peek(name, args) return self:query(name, args, LOCAL) end
+function Store:peek(name, args)
+  return self:query(name, args, LOCAL)
+end
 
 --- Returns an iterator over the local replies to a paginated query. It raises an error on failure.
 function Store:pages(name, args)
   local page
   return function()
-    if page and not page.next then return nil end
-    if page then args.after = page.next end
+    if page and not page.next then
+      return nil
+    end
+    if page then
+      args.after = page.next
+    end
     page = assert(self:peek(name, args))
     return page
   end
@@ -47,10 +58,14 @@ end
 ---@param is_remote boolean? Let the leader reply, which works even if this node's disk is full or hung.
 function Store:propose(command, args, opts, is_remote)
   args.queue = self.name
-  if args.args then arguments.pack(args) end
+  if args.args then
+    arguments.pack(args)
+  end
   local method = is_remote and not core.is_leader() and "propose_remotely" or "propose"
   local reply, err = core.request(method, MACHINE, command, args, opts or NO_OPTIONS)
-  for _, notice in ipairs(reply and reply.notices or NO_OPTIONS) do self.on_notice(notice) end
+  for _, notice in ipairs(reply and reply.notices or NO_OPTIONS) do
+    self.on_notice(notice)
+  end
   return reply, err
 end
 
@@ -58,7 +73,9 @@ end
 local function try_install()
   local source = core.embedded_file(SOURCE)
   local installed = core.request("query", MACHINE, "mk.status", {}, LOCAL)
-  if installed and installed.version >= tonumber(source:match "\n  version = (%d+),") then return true end
+  if installed and installed.version >= tonumber(source:match "\n  version = (%d+),") then
+    return true
+  end
   return core.request("load", source, NO_OPTIONS)
 end
 
@@ -89,8 +106,11 @@ function Store:loop(wake, step, ...)
     else
       task.sleep(RETRY_MS) -- Raises an error if this task was canceled.
       -- An error with a code is a failed request, such as during an election.
-      core.log(type(result) == "string" and "warn" or "debug", "retrying after error",
-        { queue = self.name, err = tostring(result) })
+      core.log(
+        type(result) == "string" and "warn" or "debug",
+        "retrying after error",
+        { queue = self.name, err = tostring(result) }
+      )
     end
   end
 end
@@ -103,9 +123,13 @@ function Store:run()
     while true do
       local opts = { read = "local", changed_from = version, timeout_ms = WATCH_MS }
       local reply = assert(self:query("version", {}, opts))
-      if reply.version == version then return RETRY_MS end -- A node that is stopping does not block.
+      if reply.version == version then
+        return RETRY_MS
+      end -- A node that is stopping does not block.
       version = reply.version
-      for _, event in ipairs(self.listeners) do event:set() end
+      for _, event in ipairs(self.listeners) do
+        event:set()
+      end
     end
   end)
 end

@@ -50,43 +50,73 @@ local me = core.info().id
 
 -- ---- state ---------------------------------------------------------------------------------------
 
-local function is_stopped(self) return self.stopped or holder.is_app_stopping() end
+local function is_stopped(self)
+  return self.stopped or holder.is_app_stopping()
+end
 
 -- Returns the state that keeps this node from claiming the singleton and a description of it, or nil.
 local function find_obstacle(self)
-  if orders.get(self.name).is_stopped then return "stopped", "an operator has stopped it" end
+  if orders.get(self.name).is_stopped then
+    return "stopped", "an operator has stopped it"
+  end
   if self.user and not nodes.has_account(me, self.user) then
     return "excluded", ("the node does not allow the account %s"):format(self.user)
   end
-  if not nodes.allows(self) then return "excluded", "the nodes or labels setting excludes the node" end
-  if not self.healthy then return "unhealthy", self.check_failure end
-  if self.backoff_reason then return "backoff", self.backoff_reason end
+  if not nodes.allows(self) then
+    return "excluded", "the nodes or labels setting excludes the node"
+  end
+  if not self.healthy then
+    return "unhealthy", self.check_failure
+  end
+  if self.backoff_reason then
+    return "backoff", self.backoff_reason
+  end
   local delay = starts.find_delay(self)
-  if delay then return "backoff", delay end
-  if core.is_node_stopping() then return "draining", "the node is shutting down" end
+  if delay then
+    return "backoff", delay
+  end
+  if core.is_node_stopping() then
+    return "draining", "the node is shutting down"
+  end
   -- Resuming a singleton after a restart of the app does not count as new work.
   if nodes.is_draining() and not reservation.is_own(self.name) then
     return "draining", "the node is draining"
   end
-  if self.wait_reason then return "waiting", self.wait_reason end
+  if self.wait_reason then
+    return "waiting", self.wait_reason
+  end
 end
 
-local function is_preferred(self) return self.prefer[self.position] ~= nil end
+local function is_preferred(self)
+  return self.prefer[self.position] ~= nil
+end
 
 function candidate.state(self)
   local held = self.current
-  if held and held.lease.stop_error then return "stopping" end
-  if held then return held.working_since_ms and "running" or "starting" end
+  if held and held.lease.stop_error then
+    return "stopping"
+  end
+  if held then
+    return held.working_since_ms and "running" or "starting"
+  end
   local obstacle = find_obstacle(self)
-  if obstacle then return obstacle end
-  if failures.penalty(self, me) > 0 or is_preferred(self) and failures.get(self, me) then return "failing" end
+  if obstacle then
+    return obstacle
+  end
+  if failures.penalty(self, me) > 0 or is_preferred(self) and failures.get(self, me) then
+    return "failing"
+  end
   return "standby"
 end
 
 local function is_eligible(self)
-  if not (keys.is_synced and orders.is_synced and nodes.is_synced()) or is_stopped(self) then return false end
+  if not (keys.is_synced and orders.is_synced and nodes.is_synced()) or is_stopped(self) then
+    return false
+  end
   local obstacle = find_obstacle(self)
-  if obstacle == "draining" then return self.is_fallback and not core.is_node_stopping() end
+  if obstacle == "draining" then
+    return self.is_fallback and not core.is_node_stopping()
+  end
   return not obstacle
 end
 
@@ -97,24 +127,34 @@ local function find_preferred(self)
   for position = 1, self.position - 1 do
     local node = keys.get(self.name, "ready/" .. position)
     -- After a change of `prefer`, a holder remains announced at its old position.
-    if node == self.prefer[position] then return node end
+    if node == self.prefer[position] then
+      return node
+    end
   end
 end
 
 -- Returns true if the singleton is vacant, and neither a reservation nor `prefer` gives it to another node.
 local function can_claim(self)
-  if keys.get(self.name, "holder") then return false end
+  if keys.get(self.name, "holder") then
+    return false
+  end
   local reserved = reservation.get(self.name)
-  if reserved then return reserved.node == me end
+  if reserved then
+    return reserved.node == me
+  end
   return not find_preferred(self)
 end
 
 -- Returns the reason why the holder must release the singleton at once, or nil. A draining node keeps the
 -- singleton until it has a successor, and `prefer` does not undo a move by an operator.
 local function find_reason_to_release(self)
-  if is_stopped(self) then return "the singleton was stopped" end
+  if is_stopped(self) then
+    return "the singleton was stopped"
+  end
   local state, reason = find_obstacle(self)
-  if state and state ~= "draining" then return reason end
+  if state and state ~= "draining" then
+    return reason
+  end
   local preferred = not self.moved_by and find_preferred(self)
   return preferred and ("the preferred node %s is ready"):format(preferred) or nil
 end
@@ -135,7 +175,9 @@ local function track_holder(self)
   if token and (not last or token > last.token) then
     self.last_holder = { node = tostring(node), token = token }
   elseif last and not token and not last.is_pending then
-    if not last.has_ended and not last.is_recorded then report.vacancy(self, last) end
+    if not last.has_ended and not last.is_recorded then
+      report.vacancy(self, last)
+    end
     last.has_ended = true
   elseif last and token == last.token then
     last.is_pending = false
@@ -150,11 +192,15 @@ local function count_for_spreading(self)
 end
 
 -- Returns the time within which the health check reacts to a fault.
-local function detection_ms(self) return (self.fall + 1) * self.interval_ms end
+local function detection_ms(self)
+  return (self.fall + 1) * self.interval_ms
+end
 
 -- Returns true if the health check has confirmed the last failure while this node was a standby.
 local function has_check_detected_failure(self)
-  if self.healthy or not self.failed_ms or not self.failed_check_ms then return false end
+  if self.healthy or not self.failed_ms or not self.failed_check_ms then
+    return false
+  end
   local delay_ms = self.failed_check_ms - self.failed_ms
   return delay_ms >= 0 and delay_ms <= detection_ms(self)
 end
@@ -162,23 +208,35 @@ end
 -- `rise` keeps a node that has just started or recovered from disturbing the work. It delays neither the
 -- holder after a restart of its app, nor the first start, nor a node without failures in filling a vacancy.
 local function is_one_check_enough(self)
-  if reservation.is_own(self.name) then return true end
-  if self.was_healthy or not keys.is_synced or keys.get(self.name, "holder") then return false end
+  if reservation.is_own(self.name) then
+    return true
+  end
+  if self.was_healthy or not keys.is_synced or keys.get(self.name, "holder") then
+    return false
+  end
   return not self.last_holder or not self.failed_check_ms
 end
 
 --- Reacts to a change of anything that the decisions of the candidate depend on.
 function candidate.update(self)
   local order = orders.get(self.name)
-  if order.version > self.order_version then self.failures, self.backoff_reason = 0, nil end
+  if order.version > self.order_version then
+    self.failures, self.backoff_reason = 0, nil
+  end
   self.order_version, self.is_idle = order.version, self.is_declared_idle or order.is_stopped or nil
   track_holder(self)
   failures.update(self)
-  if has_check_detected_failure(self) then failures.clear(self) end
+  if has_check_detected_failure(self) then
+    failures.clear(self)
+  end
   -- A singleton that has never had a holder is new work.
-  self.is_fallback = nodes.is_fallback() and not self.is_idle and not failures.is_futile_here(self)
+  self.is_fallback = nodes.is_fallback()
+    and not self.is_idle
+    and not failures.is_futile_here(self)
     and (self.last_holder or failures.describe_latest(self, 0)) ~= nil
-  if not self.healthy and self.has_passed and is_one_check_enough(self) then health.set(self, true) end
+  if not self.healthy and self.has_passed and is_one_check_enough(self) then
+    health.set(self, true)
+  end
   local held, last = self.current, self.last_holder
   if held and (last.token ~= held.token or last.has_ended) then
     held.lease:finish(true) -- An administrator has deleted the holder key or revoked the lease.
@@ -193,7 +251,9 @@ function candidate.update(self)
   end
   count_for_spreading(self)
   outages.update(self)
-  if outages.is_unsettled(self) then self.unsettled:set() end
+  if outages.is_unsettled(self) then
+    self.unsettled:set()
+  end
   self.changed:set()
   self.on_state()
 end
@@ -201,13 +261,17 @@ end
 --- Carries out `moonkeeper singletons reset`. `version` is that of its control record.
 function candidate.reset(self, version)
   self.reset_version, self.failures, self.backoff_reason = version, 0, nil
-  if self.last_lease then cleanup.clear_problems(self.last_lease) end
+  if self.last_lease then
+    cleanup.clear_problems(self.last_lease)
+  end
   candidate.update(self)
 end
 
 -- Waits until condition(self) is true. `ms` is an optional timeout.
 local function wait_until(self, condition, ms)
-  self.changed:wait_until(function() return condition(self) end, ms)
+  self.changed:wait_until(function()
+    return condition(self)
+  end, ms)
 end
 
 -- ---- holding -------------------------------------------------------------------------------------
@@ -216,9 +280,13 @@ local Held = {}
 Held.__index = Held
 Held.__name = "holder"
 
-function Held:is_valid() return self.lease:is_valid() end
+function Held:is_valid()
+  return self.lease:is_valid()
+end
 
-function Held:remaining_ms() return self.lease:remaining_ms() end
+function Held:remaining_ms()
+  return self.lease:remaining_ms()
+end
 
 function Held:release()
   candidate.resign(self)
@@ -235,13 +303,17 @@ end
 
 -- Releases the singleton as an error would, for a cause that is not a defect of the script.
 function candidate.fail(held, reason, must_move)
-  if held.lease.stop_error then return end
+  if held.lease.stop_error then
+    return
+  end
   held.failure, held.failure_reason, held.must_move = reason, reason, must_move
   holder.stop(held.lease, core.error("canceled", reason))
 end
 
 function candidate.set_starting(held, is_starting, detail)
-  if is_starting and held.working_since_ms then held.starting_since_ms = core.now_ms() end
+  if is_starting and held.working_since_ms then
+    held.starting_since_ms = core.now_ms()
+  end
   held.working_since_ms = not is_starting and (held.working_since_ms or core.now_ms()) or nil
   held.detail = detail
   candidate.update(held.singleton)
@@ -250,16 +322,21 @@ end
 -- Returns the node on which the work was up before this attempt, if the work can return there.
 local function find_predecessor(self, held)
   local node = held.predecessor
-  if not node or self.stable_token == held.token or failures.get(self, node) then return nil end
+  if not node or self.stable_token == held.token or failures.get(self, node) then
+    return nil
+  end
   return rivals.can_take(self, node) and node or nil
 end
 
 function candidate.has_fallback(self)
-  return self.current ~= nil and find_predecessor(self, self.current) ~= nil or rivals.has_fallback(self)
+  return self.current ~= nil and find_predecessor(self, self.current) ~= nil
+    or rivals.has_fallback(self)
 end
 
 local function find_target(self, request)
-  if not request.node then return rivals.find_successor(self, math.maxinteger) end
+  if not request.node then
+    return rivals.find_successor(self, math.maxinteger)
+  end
   return rivals.can_take(self, request.node) and request.node or nil
 end
 
@@ -270,11 +347,17 @@ local function move(self, held, request)
   local until_ms, node = core.now_ms() + MOVE_MS, find_target(self, request)
   while not node and core.now_ms() < until_ms do
     task.sleep(rivals.RECHECK_MS)
-    if self.move_request ~= request or held.lease.stop_error then return end
+    if self.move_request ~= request or held.lease.stop_error then
+      return
+    end
     node = find_target(self, request)
   end
   if not node then
-    return core.log("warn", "cannot move the singleton: no node is ready", { singleton = self.name })
+    return core.log(
+      "warn",
+      "cannot move the singleton: no node is ready",
+      { singleton = self.name }
+    )
   end
   held.successor = { node = node, moved_by = tostring(request.user) }
   release(self, ("%s moved it to %s"):format(request.user, node))
@@ -287,8 +370,12 @@ local function hand_over(self, held)
     return self.move_request ~= handled and (self.move_request or {}).token == held.token
   end
   while true do
-    wait_until(self, function() return is_move_requested() or nodes.is_draining() end)
-    if held.lease.stop_error then return end
+    wait_until(self, function()
+      return is_move_requested() or nodes.is_draining()
+    end)
+    if held.lease.stop_error then
+      return
+    end
     local drain_version = nodes.drain_version()
     if is_move_requested() then
       handled = self.move_request
@@ -309,26 +396,42 @@ end
 -- holder may be one that always passes on a standby.
 local function find_failure(self, held)
   if held.failure ~= nil then
-    return held.failure_reason or held.error_text
+    return held.failure_reason
+      or held.error_text
       or core.public_error("singleton " .. self.name, held.failure)
   end
-  if not self.healthy and (held.worked_ms or 0) <= detection_ms(self) then return self.check_failure end
+  if not self.healthy and (held.worked_ms or 0) <= detection_ms(self) then
+    return self.check_failure
+  end
 end
 
 local function record_failure(self, held)
   local reason = not held.has_failed and find_failure(self, held)
-  if not reason then return end
-  if core.now_ms() - (self.failed_ms or 0) >= failures.RECENT_MS then self.failures = 0 end
+  if not reason then
+    return
+  end
+  if core.now_ms() - (self.failed_ms or 0) >= failures.RECENT_MS then
+    self.failures = 0
+  end
   local is_relapse = self.failed_ms and core.now_ms() - self.failed_ms < stability.RELAPSE_MS
   held.has_failed, self.failed_ms = true, core.now_ms()
   self.metrics.failures_total:add(1)
   local has_stayed_up = self.stable_token == held.token
-  if not failures.add(self, held, reason).stable_ms then self.failures = 0 end -- The attempt was not futile.
-  held.is_retried = self.restart_in_place and has_stayed_up and self.healthy
-    and not is_relapse and not held.must_move
-  if held.is_retried then return reservation.make(self.name, me, self.moved_by) end
+  if not failures.add(self, held, reason).stable_ms then
+    self.failures = 0
+  end -- The attempt was not futile.
+  held.is_retried = self.restart_in_place
+    and has_stayed_up
+    and self.healthy
+    and not is_relapse
+    and not held.must_move
+  if held.is_retried then
+    return reservation.make(self.name, me, self.moved_by)
+  end
   local predecessor = find_predecessor(self, held)
-  if predecessor then reservation.make(self.name, predecessor) end
+  if predecessor then
+    reservation.make(self.name, predecessor)
+  end
 end
 
 -- Returns true if the app is being replaced or is applying settings. The other nodes learn only afterward
@@ -343,7 +446,9 @@ local function before_release(self, held)
   local lease = held.lease
   starts.withdraw(self, held)
   record_failure(self, held)
-  if held.failure ~= nil or not lease.stop_error then return end
+  if held.failure ~= nil or not lease.stop_error then
+    return
+  end
   held.is_recorded = true
   -- The lease can also expire during a planned stop.
   if lease:is_lost() or core.now_ms() >= lease:expiry_ms() then
@@ -360,26 +465,36 @@ end
 local function pause(self, reason, ms)
   self.backoff_reason = reason
   candidate.update(self)
-  wait_until(self, function() return is_stopped(self) or not self.backoff_reason end, ms)
+  wait_until(self, function()
+    return is_stopped(self) or not self.backoff_reason
+  end, ms)
   self.backoff_reason = nil
 end
 
 local function back_off(self, held, reason)
   local what = (held.failure_reason and "failed: " or "raised an error: ") .. reason
   local delay_ms = math.min(BACKOFF_MIN_MS << math.min(self.failures, 10), BACKOFF_MAX_MS)
-  if held.is_retried then delay_ms = 0 end
+  if held.is_retried then
+    delay_ms = 0
+  end
   self.failures = self.failures + 1
-  core.log("error", "singleton failed", { singleton = self.name, err = held.failure, retry_in_ms = delay_ms })
+  core.log(
+    "error",
+    "singleton failed",
+    { singleton = self.name, err = held.failure, retry_in_ms = delay_ms }
+  )
   pause(self, "it " .. what, delay_ms)
 end
 
 -- Runs the singleton's function until it fails or the lease is stopped. Sets held.failure in the first case.
 local function run_function(self, held, where)
   local returned, run_error, stop_error = pcall(held.lease.run, held.lease, function()
-    local _ <close> = setmetatable({}, { __close = function() -- The state has become "stopping".
-      held.worked_ms = held.working_since_ms and core.now_ms() - held.working_since_ms
-      candidate.update(self)
-    end })
+    local _ <close> = setmetatable({}, {
+      __close = function() -- The state has become "stopping".
+        held.worked_ms = held.working_since_ms and core.now_ms() - held.working_since_ms
+        candidate.update(self)
+      end,
+    })
     local _, failure, text = supervise(where, function()
       held.task = core.current()
       starts.record(self, held)
@@ -389,19 +504,24 @@ local function run_function(self, held, where)
     end)
     held.failure, held.error_text = failure or "the function was canceled", text
   end)
-  if returned then return stop_error end
+  if returned then
+    return stop_error
+  end
   core.check()
   core.report_error(where, run_error)
   held.failure = held.failure or run_error
 end
 
 local function hold(self, lease, token, predecessor)
-  local held = setmetatable({ token = token, lease = lease, key = keys.path(self.name, "holder") }, Held)
+  local held =
+    setmetatable({ token = token, lease = lease, key = keys.path(self.name, "holder") }, Held)
   local where = "singleton " .. self.name
   held.singleton, held.predecessor = self, predecessor
   held.working_since_ms, held.starting_since_ms = core.now_ms(), core.now_ms()
   lease:set_holder(held)
-  lease.is_standby, lease.before_release = false, function() before_release(self, held) end
+  lease.is_standby, lease.before_release = false, function()
+    before_release(self, held)
+  end
   report.acquisition(self, token)
   self.metrics.starts_total:add(1)
   -- The view may not contain the claim yet. Until it does, a missing holder key is not a deletion.
@@ -417,13 +537,17 @@ local function hold(self, lease, token, predecessor)
   self.current, self.moved_by, self.is_claiming, self.active_ms = nil, nil, false, core.now_ms()
   record_failure(self, held) -- The error of a child task is known only now.
   local reason = held.failure ~= nil and find_failure(self, held) or stop_error.message
-  if not held.is_recorded then report.release(self, token, reason, held.failure ~= nil) end
+  if not held.is_recorded then
+    report.release(self, token, reason, held.failure ~= nil)
+  end
   if held.failure ~= nil then
     back_off(self, held, reason)
   else
     core.log("info", "singleton released", { singleton = self.name, reason = reason })
   end
-  if held.pause_ms then pause(self, "it has resigned", held.pause_ms) end
+  if held.pause_ms then
+    pause(self, "it has resigned", held.pause_ms)
+  end
 end
 
 -- ---- acquisition ---------------------------------------------------------------------------------
@@ -435,20 +559,32 @@ end
 -- Announces that this node is ready, and waits until the node can claim the singleton or becomes ineligible.
 -- Returns false if the announcement fails or the lease is lost.
 local function wait_as_preferred(self, lease)
-  if not kv.set(keys.path(self.name, "ready/" .. self.position), me, { lease = lease, reserve = true }) then
+  if
+    not kv.set(
+      keys.path(self.name, "ready/" .. self.position),
+      me,
+      { lease = lease, reserve = true }
+    )
+  then
     return false
   end
   core.spawn(function()
     lease:wait_end()
     self.changed:set()
   end)
-  wait_until(self, function() return can_claim(self) or not is_eligible(self) or not lease:is_valid() end)
+  wait_until(self, function()
+    return can_claim(self) or not is_eligible(self) or not lease:is_valid()
+  end)
   return lease:is_valid()
 end
 
-local function is_open(self) return is_eligible(self) and can_claim(self) end
+local function is_open(self)
+  return is_eligible(self) and can_claim(self)
+end
 
-local function is_closed(self) return not is_open(self) end
+local function is_closed(self)
+  return not is_open(self)
+end
 
 -- Waits for as long as a vacancy is better left to another node. Returns true if it is still open then.
 local function wait_for_rivals(self)
@@ -462,9 +598,13 @@ end
 
 -- Waits until no other version of the app keeps the singleton from starting, or until it is stopped.
 local function wait_for_succession(self)
-  if not self.is_declared then return end
+  if not self.is_declared then
+    return
+  end
   local function set_reason(reason)
-    if reason == self.wait_reason then return end
+    if reason == self.wait_reason then
+      return
+    end
     self.wait_reason = reason
     candidate.update(self)
   end
@@ -479,43 +619,73 @@ end
 -- Makes one attempt to acquire the singleton and, if successful, holds it for as long as possible.
 local function campaign(self)
   wait_for_succession(self)
-  if not is_eligible(self) then return end
+  if not is_eligible(self) then
+    return
+  end
   if not preempts(self) then
-    if not core.status().leader_id then return end -- The choice must be made when a claim can succeed.
-    if not wait_for_rivals(self) then return end
+    if not core.status().leader_id then
+      return
+    end -- The choice must be made when a claim can succeed.
+    if not wait_for_rivals(self) then
+      return
+    end
     self.is_claiming = true
     count_for_spreading(self)
   end
-  local lease <close> = leases.grant(self.ttl_ms,
-    { grace_ms = self.grace_ms, expiry_grace_ms = self.expiry_grace_ms, renew_ms = self.renew_ms })
-  if not lease then return end
+  local lease <close> = leases.grant(
+    self.ttl_ms,
+    { grace_ms = self.grace_ms, expiry_grace_ms = self.expiry_grace_ms, renew_ms = self.renew_ms }
+  )
+  if not lease then
+    return
+  end
   -- This precedes the claim, which can be committed long after it was proposed.
-  if not self.is_exclusive then lease:waive_exclusivity() end
+  if not self.is_exclusive then
+    lease:waive_exclusivity()
+  end
   lease.description, lease.is_standby = "the singleton " .. self.name, true
   lease.outlasts_election, lease.has_default_grace = self.outlasts_election, self.has_default_grace
   local predecessor = preempts(self) and keys.get(self.name, "holder") or nil
-  if preempts(self) and not wait_as_preferred(self, lease) then return end
-  if not is_open(self) then return end
+  if preempts(self) and not wait_as_preferred(self, lease) then
+    return
+  end
+  if not is_open(self) then
+    return
+  end
   local reserved, key = reservation.get(self.name), keys.path(self.name, "holder")
   local claim = holder.claim(lease, key, function()
     return kv.set(key, me, { lease = lease, if_version = 0, reserve = true })
   end)
-  if not claim then return end
+  if not claim then
+    return
+  end
   reservation.remove(self.name)
   self.moved_by = reserved and reserved.moved_by
-  if self.moved_by then predecessor = reserved.from end
-  if not orders.permits_start(self.name) then return end
+  if self.moved_by then
+    predecessor = reserved.from
+  end
+  if not orders.permits_start(self.name) then
+    return
+  end
   -- Only a check that follows the claim is certain to see a conflicting start.
-  if self.is_declared and succession.find_obstacle(self.title) then return end
+  if self.is_declared and succession.find_obstacle(self.title) then
+    return
+  end
   -- If the app began to stop during the claim, the lease is already being revoked; see holder.stop_all().
-  if not find_reason_to_release(self) then hold(self, lease, claim.index, predecessor) end
+  if not find_reason_to_release(self) then
+    hold(self, lease, claim.index, predecessor)
+  end
 end
 
 -- Returns true if the singleton is reserved for this node, but this node is not going to take it.
 local function must_decline(self)
-  if (reservation.get(self.name) or {}).node ~= me or not nodes.is_synced() then return false end
+  if (reservation.get(self.name) or {}).node ~= me or not nodes.is_synced() then
+    return false
+  end
   -- During a rollout, a node that its old version excludes may be permitted by the new one.
-  if not nodes.allows(self) then return reservation.is_own(self.name) end
+  if not nodes.allows(self) then
+    return reservation.is_own(self.name)
+  end
   return find_obstacle(self) == "draining" or self.has_passed == false and not self.healthy
 end
 
@@ -523,28 +693,44 @@ end
 -- node that the version permits. Otherwise, a node that still runs the old version could take the singleton,
 -- which would then have to move again.
 local function decline(self)
-  if nodes.allows(self) then return reservation.remove(self.name) end
+  if nodes.allows(self) then
+    return reservation.remove(self.name)
+  end
   local permitted = rivals.find_successor(self, math.maxinteger)
   for _, node in ipairs(rivals.list(self)) do
-    if not permitted and nodes.allows(self, node) then permitted = node end
+    if not permitted and nodes.allows(self, node) then
+      permitted = node
+    end
   end
-  if permitted then reservation.make(self.name, permitted) else reservation.remove(self.name) end
+  if permitted then
+    reservation.make(self.name, permitted)
+  else
+    reservation.remove(self.name)
+  end
 end
 
 local function has_work(self)
-  return is_stopped(self) or must_decline(self) or is_eligible(self) and (preempts(self) or can_claim(self))
+  return is_stopped(self)
+    or must_decline(self)
+    or is_eligible(self) and (preempts(self) or can_claim(self))
 end
 
-local function is_reserved_or_stopped(self) return is_stopped(self) or reservation.get(self.name) end
+local function is_reserved_or_stopped(self)
+  return is_stopped(self) or reservation.get(self.name)
+end
 
 --- Runs until the singleton or the app is stopped.
 function candidate.run(self)
   core.spawn(outages.monitor, self, find_obstacle, candidate.update)
-  if self.check then core.spawn(health.monitor, self, candidate.update) end
+  if self.check then
+    core.spawn(health.monitor, self, candidate.update)
+  end
   core.spawn(starts.sweep, self)
   candidate.update(self)
   wait_for_succession(self) -- A node that never campaigns must not take the wait for an outage either.
-  wait_until(self, function() return is_eligible(self) or is_reserved_or_stopped(self) end)
+  wait_until(self, function()
+    return is_eligible(self) or is_reserved_or_stopped(self)
+  end)
   -- When all nodes start together, the most preferred one becomes the first holder.
   if self.position > 1 and not self.last_holder then
     local stagger_ms = math.min(self.interval_ms // 2, STAGGER_MAX_MS)
@@ -552,9 +738,15 @@ function candidate.run(self)
   end
   while true do
     wait_until(self, has_work)
-    if is_stopped(self) then return end
+    if is_stopped(self) then
+      return
+    end
     local retry_ms = core.now_ms() + RETRY_MS
-    if must_decline(self) then decline(self) else campaign(self) end
+    if must_decline(self) then
+      decline(self)
+    else
+      campaign(self)
+    end
     self.is_claiming, self.moved_by = false, nil
     candidate.update(self)
     wait_until(self, is_stopped, math.max(0, retry_ms - core.now_ms()))

@@ -34,26 +34,38 @@ local me = core.info().id
 
 --- Returns the failure of a node and its version, or nil.
 function failures.get(self, node)
-  if node == me and self.unsaved_failure == false then return nil end
-  if node == me and self.unsaved_failure then return self.unsaved_failure, math.maxinteger end
+  if node == me and self.unsaved_failure == false then
+    return nil
+  end
+  if node == me and self.unsaved_failure then
+    return self.unsaved_failure, math.maxinteger
+  end
   local record, version = keys.get(self.name, "failed=" .. node)
-  if type(record) == "table" and version > self.reset_version then return record, version end
+  if type(record) == "table" and version > self.reset_version then
+    return record, version
+  end
 end
 
 -- A clock that is set back must not keep a failure recent.
-local function age_ms(record) return math.abs(core.wall_ms() - stored.count(record.at_ms)) end
+local function age_ms(record)
+  return math.abs(core.wall_ms() - stored.count(record.at_ms))
+end
 
 --- Returns this node's failure if it is recent, or nil.
 function failures.get_recent(self)
   local record = failures.get(self, me)
-  if record and age_ms(record) < failures.RECENT_MS then return record end
+  if record and age_ms(record) < failures.RECENT_MS then
+    return record
+  end
 end
 
 --- Returns the version of a node's failure while other nodes should be tried first, and 0 otherwise. A rank
 --- may stand for the freshness of data, so a failure overrides it only briefly.
 function failures.penalty(self, node)
   local record, version = failures.get(self, node)
-  if record and age_ms(record) < (self.rank and failures.RECENT_MS or AVOID_MS) then return version end
+  if record and age_ms(record) < (self.rank and failures.RECENT_MS or AVOID_MS) then
+    return version
+  end
   return 0
 end
 
@@ -62,7 +74,9 @@ local function find_latest(self, index)
   local latest, node
   for _, member in ipairs(core.members()) do
     local record, version = failures.get(self, member.id)
-    if record and version > index then latest, node, index = record, member.id, version end
+    if record and version > index then
+      latest, node, index = record, member.id, version
+    end
   end
   return latest, node
 end
@@ -87,14 +101,16 @@ end
 --- Returns how long the work must stay up on this node to count as working. It must clearly outlast a futile
 --- attempt on this node, and the one that it succeeds.
 function failures.stable_ms(self)
-  local own_ms = math.min(stored.count((failures.get(self, me) or {}).stable_ms), 2 * stability.LONG_MS)
+  local own_ms =
+    math.min(stored.count((failures.get(self, me) or {}).stable_ms), 2 * stability.LONG_MS)
   return math.max(stability.MIN_MS, own_ms, stored.count(failures.get_current(self).stable_ms))
 end
 
 --- Returns how long the attempt that was last found stable had in fact been hanging.
 function failures.hidden_ms(self)
   local record = failures.get_current(self)
-  return record.stable_ms and record.token == self.stable_token and stored.count(record.stall_ms) or 0
+  return record.stable_ms and record.token == self.stable_token and stored.count(record.stall_ms)
+    or 0
 end
 
 --- Makes one attempt to commit a pending change of this node's record.
@@ -109,11 +125,18 @@ end
 
 --- Records a failure of this node's attempt, and returns the record.
 function failures.add(self, held, reason)
-  local record = { reason = summarize(reason), token = held.token, at_ms = core.wall_ms(),
+  local record = {
+    reason = summarize(reason),
+    token = held.token,
+    at_ms = core.wall_ms(),
     app_version = core.info().app_version,
-    worked_ms = math.floor(held.worked_ms or 0), stall_ms = held.task and core.stall_ms(held.task) or 0 }
+    worked_ms = math.floor(held.worked_ms or 0),
+    stall_ms = held.task and core.stall_ms(held.task) or 0,
+  }
   local previous, own = find_latest(self, 0) or {}, self.own_failure
-  if own and own.token > stored.count(previous.token) then previous = own end
+  if own and own.token > stored.count(previous.token) then
+    previous = own
+  end
   record.stable_ms = stability.required_ms(record, stored.count(previous.worked_ms))
   self.unsaved_failure, self.own_failure = record, record
   failures.save(self)
@@ -122,13 +145,17 @@ end
 
 --- Forgets this node's failure. The change is committed by a later call of save().
 function failures.clear(self)
-  if failures.get(self, me) then self.unsaved_failure = false end
+  if failures.get(self, me) then
+    self.unsaved_failure = false
+  end
 end
 
 --- Drops the pending change once the view contains it.
 function failures.update(self)
   local saved = stored.table((keys.get(self.name, "failed=" .. me)))
-  if saved.token == (self.unsaved_failure or {}).token then self.unsaved_failure = nil end
+  if saved.token == (self.unsaved_failure or {}).token then
+    self.unsaved_failure = nil
+  end
 end
 
 return failures

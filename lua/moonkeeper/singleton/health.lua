@@ -13,7 +13,9 @@ local task = require "moonkeeper.task"
 local health = {}
 
 -- Returns the time on a clock that stops while a long computation keeps the callback from running.
-local function unblocked_time_ms() return core.now_ms() - core.blocked_ms() end
+local function unblocked_time_ms()
+  return core.now_ms() - core.blocked_ms()
+end
 
 --- Calls a callback of the script like callback.try, but returns nil if it has not finished within limit_ms.
 --- An error of one of its tasks has no text.
@@ -21,7 +23,9 @@ function health.call(fn, limit_ms)
   local text
   local call = core.spawn(pcall, task.scope, function()
     local ok, result, detail = callback.try(fn)
-    if ok then return result, detail end
+    if ok then
+      return result, detail
+    end
     text = detail
     error(result, 0)
   end)
@@ -30,7 +34,9 @@ function health.call(fn, limit_ms)
   repeat
     returned, result, reason = call:join(math.max(0, until_ms - unblocked_time_ms()))
   until call:is_done() or unblocked_time_ms() >= until_ms
-  if call:is_done() then return returned or false, result, text or reason end
+  if call:is_done() then
+    return returned or false, result, text or reason
+  end
   core.set_expiry(call, 0)
 end
 
@@ -42,17 +48,24 @@ end
 -- Runs the health check once. Returns a description of the failure, or nil if the check passed.
 local function run_check(self)
   local returned, result, reason = health.call(self.check, self.interval_ms)
-  if returned == nil then return "the health check timed out" end
+  if returned == nil then
+    return "the health check timed out"
+  end
   if not returned then
     return "the health check raised an error: " .. describe_error("check", result, reason)
   end
-  if not result then return tostring(reason or "the health check failed") end
+  if not result then
+    return tostring(reason or "the health check failed")
+  end
 end
 
 function health.set(self, healthy)
   self.healthy, self.was_healthy = healthy, self.was_healthy or healthy
-  core.log(healthy and "info" or "warn", "singleton health changed",
-    { singleton = self.name, healthy = healthy, reason = not healthy and self.check_failure or nil })
+  core.log(
+    healthy and "info" or "warn",
+    "singleton health changed",
+    { singleton = self.name, healthy = healthy, reason = not healthy and self.check_failure or nil }
+  )
 end
 
 -- Calls `prepare` until it returns. An error only keeps this node unhealthy, like a failed check.
@@ -61,7 +74,9 @@ local function prepare(self, on_change)
   for attempt = 1, math.huge do
     local returned, err, text = callback.try(self.prepare)
     self.is_preparing = nil
-    if returned then return end
+    if returned then
+      return
+    end
     self.check_failure = "prepare raised an error: " .. describe_error("prepare", err, text)
     on_change(self)
     task.sleep((core.health.retry_times(attempt)))
@@ -70,7 +85,9 @@ end
 
 --- Runs forever. Calls on_change(self) when `healthy` or `has_passed` has changed, or a check has failed.
 function health.monitor(self, on_change)
-  if self.prepare then prepare(self, on_change) end
+  if self.prepare then
+    prepare(self, on_change)
+  end
   local streak = 0 -- number of consecutive checks with the same result
   while true do
     local next_ms = core.now_ms() + self.interval_ms
@@ -78,10 +95,16 @@ function health.monitor(self, on_change)
     local has_passed = failure == nil
     streak = has_passed == self.has_passed and streak + 1 or 1
     self.has_passed, self.check_failure = has_passed, failure or self.check_failure
-    if failure then self.failed_check_ms = next_ms - self.interval_ms end
+    if failure then
+      self.failed_check_ms = next_ms - self.interval_ms
+    end
     local flips = has_passed ~= self.healthy and streak >= (has_passed and self.rise or self.fall)
-    if flips then health.set(self, has_passed) end
-    if flips or streak == 1 or failure then on_change(self) end
+    if flips then
+      health.set(self, has_passed)
+    end
+    if flips or streak == 1 or failure then
+      on_change(self)
+    end
     core.sleep_until(next_ms)
   end
 end

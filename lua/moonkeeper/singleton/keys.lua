@@ -17,16 +17,22 @@ local records = {} -- { value, version } by key without PREFIX
 local loads = {} -- number of singletons that each node holds
 local starts = {} -- set of the tokens with a start key, by name
 
-function keys.path(name, suffix) return ("%s%s/%s"):format(PREFIX, name, suffix) end
+function keys.path(name, suffix)
+  return ("%s%s/%s"):format(PREFIX, name, suffix)
+end
 
 --- Returns the value and version of a key, or nil.
 function keys.get(name, suffix)
   local record = records[name .. "/" .. suffix]
-  if record then return record.value, record.version end
+  if record then
+    return record.value, record.version
+  end
 end
 
 --- Returns the number of singletons that a node holds, in all apps.
-function keys.load(node) return loads[node] or 0 end
+function keys.load(node)
+  return loads[node] or 0
+end
 
 --- Returns the log index before which the failures of a singleton are past.
 function keys.recovery_index(singleton)
@@ -34,10 +40,14 @@ function keys.recovery_index(singleton)
 end
 
 --- Returns the tokens of a singleton's start keys in ascending order.
-function keys.list_starts(name) return starts[name] and names.sorted_keys(starts[name]) or {} end
+function keys.list_starts(name)
+  return starts[name] and names.sorted_keys(starts[name]) or {}
+end
 
 local function count_holder(record, change)
-  if record and type(record.value) == "string" then loads[record.value] = keys.load(record.value) + change end
+  if record and type(record.value) == "string" then
+    loads[record.value] = keys.load(record.value) + change
+  end
 end
 
 -- Updates the view. Returns the name of the singleton that the key belongs to, or nil.
@@ -48,12 +58,16 @@ local function apply(key, value, version)
   if math.tointeger(token) then
     starts[name] = starts[name] or {}
     starts[name][math.tointeger(token)] = new and true
-    if not next(starts[name]) then starts[name] = nil end
+    if not next(starts[name]) then
+      starts[name] = nil
+    end
     return name
   end
   name = key:match "^(.*)/holder$"
   if not name then
-    return key:match "^(.*)/next$" or key:match "^(.*)/ready/%d+$" or key:match "^(.*)/failed=[^/]*$"
+    return key:match "^(.*)/next$"
+      or key:match "^(.*)/ready/%d+$"
+      or key:match "^(.*)/failed=[^/]*$"
   end
   count_holder(old, -1)
   count_holder(new, 1)
@@ -68,9 +82,13 @@ function keys.watch(on_change)
       keys.is_synced = true
       return on_change(nil)
     end
-    if not keys.is_synced then keys.synced_index = math.max(keys.synced_index, version or 0) end
+    if not keys.is_synced then
+      keys.synced_index = math.max(keys.synced_index, version or 0)
+    end
     local name = apply(key, value, version)
-    if name and keys.is_synced then on_change(name) end
+    if name and keys.is_synced then
+      on_change(name)
+    end
   end)
   core.set_urgent(follower, true)
 end

@@ -16,7 +16,11 @@ return function(singleton_name)
   local metrics = {}
   for kind, helps in pairs { gauge = GAUGES, counter = COUNTERS } do
     for name, help in pairs(helps) do
-      metrics[name] = core.metrics[kind]("singleton_" .. name, { name = singleton_name }, { help = help })
+      metrics[name] = core.metrics[kind](
+        "singleton_" .. name,
+        { name = singleton_name },
+        { help = help }
+      )
     end
   end
   return metrics

@@ -14,12 +14,18 @@ local orders = { is_synced = false }
 
 local known = {} -- { version, is_stopped } by name, also for singletons that do not exist yet
 
-local function key_of(name) return controls.key("singleton", name .. "/order") end
+local function key_of(name)
+  return controls.key("singleton", name .. "/order")
+end
 
-local function is_stop(record) return stored.table(record).state == "stopped" end
+local function is_stop(record)
+  return stored.table(record).state == "stopped"
+end
 
 --- Returns { version, is_stopped } from this node's view, which can be out of date.
-function orders.get(name) return known[name] or NONE end
+function orders.get(name)
+  return known[name] or NONE
+end
 
 --- Returns true if the work may start. The node must have applied its claim, and with it all earlier orders.
 function orders.permits_start(name)
@@ -34,9 +40,13 @@ local function convert(kind, name_prefix)
   for _, item in ipairs(items or {}) do
     if is_stop(item.value) then
       item.value.action = nil -- The history has the command already.
-      local ops = { { op = "delete", key = item.key, if_version = item.version },
-        { op = "set", key = key_of(name_prefix .. item.key:sub(#prefix + 1)), value = item.value } }
-      if not kv.txn(ops, { reserve = true }) then return false end
+      local ops = {
+        { op = "delete", key = item.key, if_version = item.version },
+        { op = "set", key = key_of(name_prefix .. item.key:sub(#prefix + 1)), value = item.value },
+      }
+      if not kv.txn(ops, { reserve = true }) then
+        return false
+      end
     end
   end
   return items ~= nil
@@ -46,7 +56,9 @@ end
 --- job.controls does, and on_order(name) when an order has changed. The name is nil after a listing.
 function orders.watch(on_record, on_order)
   for _, old in ipairs(OLD_KINDS) do
-    while not convert(table.unpack(old)) do task.sleep(RETRY_MS) end
+    while not convert(table.unpack(old)) do
+      task.sleep(RETRY_MS)
+    end
   end
   controls.watch("singleton", function(key, record, version)
     if not key then
@@ -55,7 +67,9 @@ function orders.watch(on_record, on_order)
     end
     on_record(key, record, version)
     local name = key:match "^(.*)/order$"
-    if not name then return end
+    if not name then
+      return
+    end
     known[name] = record and { version = version, is_stopped = is_stop(record) }
     on_order(name)
   end)

@@ -26,7 +26,8 @@ local POLL_MS = 250
 -- A problem is reported if the singleton has had no holder for this period plus the time required for health
 -- checks.
 local NO_HOLDER_MS = 3000
-local NO_HOLDER_REMEDY = "Make sure that the cluster has a quorum and that one node passes the health check"
+local NO_HOLDER_REMEDY =
+  "Make sure that the cluster has a quorum and that one node passes the health check"
 local PLACEMENT_REMEDY = "Compare its nodes and labels settings with moonkeeper labels"
 local CONFIRM_MS = 1000
 
@@ -39,33 +40,51 @@ local me = core.info().id
 --- Returns { working_ms, is_stable } if this node is the holder. Both are absent unless the work is up.
 function outages.get_progress(self)
   local held = self.current
-  if not held then return nil end
-  if not held.working_since_ms or held.lease.stop_error or held.failure then return {} end
+  if not held then
+    return nil
+  end
+  if not held.working_since_ms or held.lease.stop_error or held.failure then
+    return {}
+  end
   local working_ms = core.now_ms() - held.working_since_ms
   return { working_ms = working_ms, is_stable = working_ms >= failures.stable_ms(self) }
 end
 
 -- Returns the holder and its token as far as this node knows, or nil.
 local function find_holder(self)
-  if self.current then return me, self.current.token end
+  if self.current then
+    return me, self.current.token
+  end
   local node, token = keys.get(self.name, "holder")
-  if node ~= nil and node ~= me then return tostring(node), token end
+  if node ~= nil and node ~= me then
+    return tostring(node), token
+  end
 end
 
 -- Returns the holder's progress, or nil if it does not answer. A holder that runs release 0.3 or an app with
 -- another name cannot tell, and is assumed to work.
 local function fetch_progress(self, node)
-  if node == me then return outages.get_progress(self) end
+  if node == me then
+    return outages.get_progress(self)
+  end
   local answer = rivals.ask(self, node)
-  if answer.progress or answer.state == "unreachable" then return answer.progress end
+  if answer.progress or answer.state == "unreachable" then
+    return answer.progress
+  end
   return { is_stable = answer.state == "running" or answer.state == "absent" }
 end
 
 -- Returns why the work on this node has ended unexpectedly, or nil.
 local function find_fault(self, held)
-  if held.failure_reason then return ("it has failed on %s: %s"):format(me, held.failure_reason) end
-  if not self.healthy then return ("%s has become unhealthy: %s"):format(me, self.check_failure) end
-  if (held.lease.stop_error or {}).code == "fenced" then return me .. " has lost its lease" end
+  if held.failure_reason then
+    return ("it has failed on %s: %s"):format(me, held.failure_reason)
+  end
+  if not self.healthy then
+    return ("%s has become unhealthy: %s"):format(me, self.check_failure)
+  end
+  if (held.lease.stop_error or {}).code == "fenced" then
+    return me .. " has lost its lease"
+  end
 end
 
 --- Returns true if this node is the holder and its work has stayed up. Commands and trials rely on this.
@@ -76,14 +95,24 @@ end
 --- Begins an outage unless the holder that was last found stable is still working.
 function outages.update(self)
   local held, node, token = self.current, find_holder(self)
-  if node and token == self.stable_token and (not held or outages.get_progress(self).working_ms) then
+  if
+    node
+    and token == self.stable_token
+    and (not held or outages.get_progress(self).working_ms)
+  then
     return
   end
-  if self.is_idle then self.stable_node = nil end -- The next start is not a failover.
-  if self.is_idle and not node then return end
+  if self.is_idle then
+    self.stable_node = nil
+  end -- The next start is not a failover.
+  if self.is_idle and not node then
+    return
+  end
   self.outage = self.outage or { since_ms = core.now_ms(), held_ms = core.now_ms() }
   self.outage.is_delayed = starts.find_delay(self) ~= nil
-  if held then self.outage.cause = find_fault(self, held) or self.outage.cause end
+  if held then
+    self.outage.cause = find_fault(self, held) or self.outage.cause
+  end
 end
 
 -- ---- problems ------------------------------------------------------------------------------------
@@ -91,37 +120,61 @@ end
 -- Returns a problem if the singleton appears to have no holder. The local copy of the holder key alone is
 -- insufficient, because a node with a hung disk or without a leader does not learn of a new holder.
 local function find_missing_holder(self, find_obstacle)
-  local record = raft.query("kv", "get", { key = keys.path(self.name, "holder") },
-    { timeout_ms = CONFIRM_MS })
-  if self.current or record and record.value and record.value ~= me then return nil end
-  if not record then
-    if (core.request "health" or {}).has_leader ~= false then return nil end
-    return { cause = ("singleton %s may not be running; this node has no leader"):format(self.name),
-      remedy = NO_HOLDER_REMEDY }
+  local record = raft.query(
+    "kv",
+    "get",
+    { key = keys.path(self.name, "holder") },
+    { timeout_ms = CONFIRM_MS }
+  )
+  if self.current or record and record.value and record.value ~= me then
+    return nil
   end
-  if self.is_declared and (succession.find_obstacle(self.title) or {}).is_removed then return nil end
+  if not record then
+    if (core.request "health" or {}).has_leader ~= false then
+      return nil
+    end
+    return {
+      cause = ("singleton %s may not be running; this node has no leader"):format(self.name),
+      remedy = NO_HOLDER_REMEDY,
+    }
+  end
+  if self.is_declared and (succession.find_obstacle(self.title) or {}).is_removed then
+    return nil
+  end
   local state, reason = find_obstacle(self)
   local remedy = NO_HOLDER_REMEDY
   if self.user and not nodes.has_account(me, self.user) then
-    remedy = ("On each host, run: systemctl enable --now moonkeeper-runner@%s.socket"):format(self.user)
+    remedy = ("On each host, run: systemctl enable --now moonkeeper-runner@%s.socket"):format(
+      self.user
+    )
   elseif starts.find_delay(self) then
     remedy = "Check whether it exhausts the hosts' memory. To retry, run moonkeeper singletons start "
       .. self.name
   elseif state == "excluded" or state == "draining" then
     remedy = PLACEMENT_REMEDY
   elseif not state and record.value then
-    reason, remedy = "the lease of a previous process has not expired yet", "Wait until the lease expires"
+    reason, remedy =
+      "the lease of a previous process has not expired yet", "Wait until the lease expires"
   end
-  return { remedy = remedy, cause = ("singleton %s is not running on any node; on this node, %s")
-    :format(self.name, reason or "its lease is unavailable") }
+  return {
+    remedy = remedy,
+    cause = ("singleton %s is not running on any node; on this node, %s"):format(
+      self.name,
+      reason or "its lease is unavailable"
+    ),
+  }
 end
 
 local function describe_outage(self, cause)
-  return { cause = ("singleton %s is not working on any node; %s"):format(self.name, cause),
-    remedy = "Repair one of its hosts; it is retried automatically. See moonkeeper events for all attempts" }
+  return {
+    cause = ("singleton %s is not working on any node; %s"):format(self.name, cause),
+    remedy = "Repair one of its hosts; it is retried automatically. See moonkeeper events for all attempts",
+  }
 end
 
-local function describe_start(held) return "still starting" .. (held.detail and "; " .. held.detail or "") end
+local function describe_start(held)
+  return "still starting" .. (held.detail and "; " .. held.detail or "")
+end
 
 -- Returns the problem of a planned start or stop on this node. A stop is limited by the grace period.
 local function describe_transition(self, held)
@@ -131,8 +184,11 @@ local function describe_transition(self, held)
   elseif core.now_ms() - held.starting_since_ms >= self.start_ms then
     return describe_outage(self, "it is " .. text)
   end
-  return { severity = "warning", cause = ("singleton %s is %s"):format(self.name, text),
-    remedy = "Wait, or see the log of this host" }
+  return {
+    severity = "warning",
+    cause = ("singleton %s is %s"):format(self.name, text),
+    remedy = "Wait, or see the log of this host",
+  }
 end
 
 -- `progress` is nil if the singleton is vacant.
@@ -144,11 +200,19 @@ local function find_problem(self, outage, progress, find_obstacle)
     local limit_ms = NO_HOLDER_MS + (self.check and self.rise * self.interval_ms or 0)
     local is_due = now_ms - math.max(outage.held_ms, self.active_ms) >= limit_ms
     local problem = is_due and find_missing_holder(self, find_obstacle)
-    if problem or is_due and not find_holder(self) then return problem end
+    if problem or is_due and not find_holder(self) then
+      return problem
+    end
   end
-  if outage.cause and (is_long or outage.is_error) then return describe_outage(self, outage.cause) end
-  if not progress or working_ms then return nil end
-  if outage.is_error then return describe_outage(self, "it is " .. describe_start(self.current or {})) end
+  if outage.cause and (is_long or outage.is_error) then
+    return describe_outage(self, outage.cause)
+  end
+  if not progress or working_ms then
+    return nil
+  end
+  if outage.is_error then
+    return describe_outage(self, "it is " .. describe_start(self.current or {}))
+  end
   if is_long and self.current and not outages.get_progress(self).working_ms then
     return describe_transition(self, self.current)
   end
@@ -162,29 +226,45 @@ end
 
 local function is_member(node)
   for _, member in ipairs(core.members()) do
-    if member.id == node then return true end
+    if member.id == node then
+      return true
+    end
   end
   return false
 end
 
 -- The lease of a removed member expires, but a key that was written by hand may have none.
 local function describe_stranger(self, outage, node)
-  if core.now_ms() - outage.held_ms < math.max(DOWN_MS, self.ttl_ms) then return nil end
-  return { cause = ("singleton %s is held by %s, which is not a member"):format(self.name, node),
-    remedy = "If the work is not running, delete the key " .. keys.path(self.name, "holder") }
+  if core.now_ms() - outage.held_ms < math.max(DOWN_MS, self.ttl_ms) then
+    return nil
+  end
+  return {
+    cause = ("singleton %s is held by %s, which is not a member"):format(self.name, node),
+    remedy = "If the work is not running, delete the key " .. keys.path(self.name, "holder"),
+  }
 end
 
 -- Ends the outage or returns its problem, if any.
 local function review(self, outage, find_obstacle)
   local node, token = find_holder(self)
-  if node and not is_member(node) then return describe_stranger(self, outage, node) end
+  if node and not is_member(node) then
+    return describe_stranger(self, outage, node)
+  end
   local progress = node and fetch_progress(self, node)
-  if node then outage.held_ms = core.now_ms() end
-  if node and not progress then return nil end -- The node itself reports an unreachable member.
+  if node then
+    outage.held_ms = core.now_ms()
+  end
+  if node and not progress then
+    return nil
+  end -- The node itself reports an unreachable member.
   if progress and progress.is_stable then
-    if node == me and (self.stable_node or me) ~= me then report.failover(self, self.stable_node) end
+    if node == me and (self.stable_node or me) ~= me then
+      report.failover(self, self.stable_node)
+    end
     self.outage, self.stable_token, self.stable_node = nil, token, node
-    if node == me then failures.clear(self) end
+    if node == me then
+      failures.clear(self)
+    end
   elseif self.is_idle then
     self.outage = nil
   elseif self.wait_reason then -- The wait has its own report.
@@ -196,9 +276,13 @@ local function review(self, outage, find_obstacle)
     -- Work that appears to be up is doubted only if an earlier attempt has failed.
     local is_up = progress and progress.working_ms and not failure
     local problem = not is_up and find_problem(self, outage, progress, find_obstacle)
-    if problem and node and node ~= me and is_lagging() then return nil end
+    if problem and node and node ~= me and is_lagging() then
+      return nil
+    end
     outage.is_error = problem and problem.severity ~= "warning"
-    if outage.is_error then problem.remedy = nodes.suggest_undrain(self, problem.remedy) end
+    if outage.is_error then
+      problem.remedy = nodes.suggest_undrain(self, problem.remedy)
+    end
     return problem
   end
 end
@@ -206,34 +290,53 @@ end
 -- A failure under another version, which may have been rejected for it, says nothing about the host.
 local function describe_failure(self)
   local failure = failures.get_recent(self)
-  return failure and failure.app_version == core.info().app_version and { severity = "warning",
-    cause = ("singleton %s has failed on this node: %s"):format(self.name, failure.reason),
-    remedy = "Repair the host, and then run moonkeeper singletons reset " .. self.name } or nil
+  return failure
+      and failure.app_version == core.info().app_version
+      and {
+        severity = "warning",
+        cause = ("singleton %s has failed on this node: %s"):format(self.name, failure.reason),
+        remedy = "Repair the host, and then run moonkeeper singletons reset " .. self.name,
+      }
+    or nil
 end
 
 -- Returns why this node fails the health check, or nil if it passes or is not needed.
 local function find_unfit_reason(self)
-  if self.healthy or self.is_declared_idle or not nodes.is_synced() then return nil end
+  if self.healthy or self.is_declared_idle or not nodes.is_synced() then
+    return nil
+  end
   return nodes.allows(self) and self.check_failure or nil
 end
 
 -- The delay lets a node that has just started pass its first checks.
 local function describe_health(self)
   local reason = find_unfit_reason(self)
-  self.unfit_due_ms = reason and (self.unfit_due_ms or core.now_ms() + (self.rise + 1) * self.interval_ms)
+  self.unfit_due_ms = reason
+    and (self.unfit_due_ms or core.now_ms() + (self.rise + 1) * self.interval_ms)
   self.reported_reason = reason and core.now_ms() >= self.unfit_due_ms and reason or nil
-  if not self.reported_reason then return nil end
-  return { severity = "warning", remedy = self.remedy or "Repair the host, or exclude it with `nodes`",
-    cause = ("this node cannot hold %s: %s"):format(self.description or self.title, reason) }
+  if not self.reported_reason then
+    return nil
+  end
+  return {
+    severity = "warning",
+    remedy = self.remedy or "Repair the host, or exclude it with `nodes`",
+    cause = ("this node cannot hold %s: %s"):format(self.description or self.title, reason),
+  }
 end
 
 local function set_problem(key, problem)
-  if problem then core.health.report(key, problem) else core.health.clear(key) end
+  if problem then
+    core.health.report(key, problem)
+  else
+    core.health.clear(key)
+  end
 end
 
 --- Returns true if monitor() has something to follow, in which case `self.unsettled` must be set.
 function outages.is_unsettled(self)
-  return self.outage ~= nil or self.unsaved_failure ~= nil or failures.penalty(self, me) > 0
+  return self.outage ~= nil
+    or self.unsaved_failure ~= nil
+    or failures.penalty(self, me) > 0
     or find_unfit_reason(self) ~= self.reported_reason
 end
 
@@ -241,19 +344,29 @@ end
 function outages.monitor(self, find_obstacle, on_change)
   local outage_key, failure_key = "singleton/" .. self.name, "singleton_error/" .. self.name
   local health_key = "singleton_health/" .. self.name
-  local _ <close> = setmetatable({}, { __close = function()
-    for _, key in ipairs { outage_key, failure_key, health_key } do core.health.clear(key) end
-  end })
+  local _ <close> = setmetatable({}, {
+    __close = function()
+      for _, key in ipairs { outage_key, failure_key, health_key } do
+        core.health.clear(key)
+      end
+    end,
+  })
   while self.unsettled:wait() do
     local outage, unsaved = self.outage, self.unsaved_failure
     set_problem(outage_key, outage and review(self, outage, find_obstacle))
     set_problem(failure_key, describe_failure(self))
     set_problem(health_key, describe_health(self))
-    if not outages.is_unsettled(self) then self.unsettled:clear() end
+    if not outages.is_unsettled(self) then
+      self.unsettled:clear()
+    end
     local has_delay_ended = outage and outage.is_delayed and not starts.find_delay(self)
-    if self.outage ~= outage or has_delay_ended or not self.unsettled.is_set then on_change(self) end
+    if self.outage ~= outage or has_delay_ended or not self.unsettled.is_set then
+      on_change(self)
+    end
     task.sleep(POLL_MS)
-    if self.unsaved_failure == unsaved then failures.save(self) end
+    if self.unsaved_failure == unsaved then
+      failures.save(self)
+    end
   end
 end
 

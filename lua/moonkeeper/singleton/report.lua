@@ -23,8 +23,12 @@ end
 --- Records that this node has become the holder.
 function report.acquisition(self, token)
   core.log("info", "singleton acquired", { singleton = self.name, token = token })
-  record_event(self, "singleton_acquired", token,
-    { can_merge = failing[self], message = ("%s acquired the singleton %s"):format(me, self.name) })
+  record_event(
+    self,
+    "singleton_acquired",
+    token,
+    { can_merge = failing[self], message = ("%s acquired the singleton %s"):format(me, self.name) }
+  )
   failing[self] = nil
 end
 
@@ -32,9 +36,15 @@ end
 --- other candidates do. The holder's own record, if there is one, replaces theirs.
 ---@param previous { node: string, token: integer }
 function report.vacancy(self, previous)
-  local event = { is_inferred = true, time_ms = core.wall_ms() - 1, -- before this node's own acquisition
+  local event = {
+    is_inferred = true,
+    time_ms = core.wall_ms() - 1, -- before this node's own acquisition
     holder = previous.node,
-    message = ("%s no longer holds the singleton %s: its lease has ended"):format(previous.node, self.name) }
+    message = ("%s no longer holds the singleton %s: its lease has ended"):format(
+      previous.node,
+      self.name
+    ),
+  }
   core.spawn_shared(function()
     task.sleep(INFER_MS)
     record_event(self, "singleton_released", previous.token, event)
@@ -43,24 +53,33 @@ end
 
 --- Tells bundled:notify that the work has stayed up on this node, unless an operator has caused the move.
 function report.failover(self, previous)
-  if self.moved_by or not nodes.is_eligible(self, previous) then return end
+  if self.moved_by or not nodes.is_eligible(self, previous) then
+    return
+  end
   core.emit("moonkeeper.singleton_failover", { singleton = self.name, from = previous, to = me })
 end
 
 --- Records that this node has released the singleton.
 function report.release(self, token, reason, has_failed)
   failing[self] = has_failed
-  record_event(self, "singleton_released", token, { severity = has_failed and "error" or nil,
-    can_merge = has_failed, message = ("%s released the singleton %s: %s"):format(me, self.name, reason) })
+  record_event(self, "singleton_released", token, {
+    severity = has_failed and "error" or nil,
+    can_merge = has_failed,
+    message = ("%s released the singleton %s: %s"):format(me, self.name, reason),
+  })
 end
 
 --- Records the loss of the lease. The work has ended by the lease deadline, even if this node was paused and
 --- detects the loss later.
 function report.loss(self, token, lease)
   local late_ms = math.max(0, math.floor(core.now_ms() - lease:deadline_ms()))
-  record_event(self, "singleton_released", token, { time_ms = core.wall_ms() - late_ms,
-    message = ("%s lost the singleton %s: its lease was revoked or could not be renewed in time")
-      :format(me, self.name) })
+  record_event(self, "singleton_released", token, {
+    time_ms = core.wall_ms() - late_ms,
+    message = ("%s lost the singleton %s: its lease was revoked or could not be renewed in time"):format(
+      me,
+      self.name
+    ),
+  })
 end
 
 return report

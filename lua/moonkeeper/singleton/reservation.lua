@@ -20,7 +20,9 @@ local me = core.info().id
 --- Returns the reservation of a singleton and its version, or nil.
 function reservation.get(name)
   local value, version = keys.get(name, "next")
-  if type(value) == "table" then return value, version end
+  if type(value) == "table" then
+    return value, version
+  end
 end
 
 --- Returns true if this node has reserved the singleton for itself, which means that it was the last holder.
@@ -40,19 +42,38 @@ end
 
 --- Reserves a singleton for a node. After a failure, any node can become the next holder.
 function reservation.make(name, node, moved_by)
-  local lease = raft.propose("kv", "lease_grant", { ttl_ms = TTL_MS, proof = core.request "exit_hash" },
-    { timeout_ms = WRITE_MS })
-  if not lease then return end
-  kv.set(keys.path(name, "next"), { node = node, from = me, moved_by = moved_by },
-    { lease = lease.id, reserve = true, timeout_ms = WRITE_MS })
-  if node == me then core.start_daemon(renew_during_restart, lease.id) end
+  local lease = raft.propose(
+    "kv",
+    "lease_grant",
+    { ttl_ms = TTL_MS, proof = core.request "exit_hash" },
+    { timeout_ms = WRITE_MS }
+  )
+  if not lease then
+    return
+  end
+  kv.set(
+    keys.path(name, "next"),
+    { node = node, from = me, moved_by = moved_by },
+    { lease = lease.id, reserve = true, timeout_ms = WRITE_MS }
+  )
+  if node == me then
+    core.start_daemon(renew_during_restart, lease.id)
+  end
 end
 
 --- Removes the current reservation without waiting for the result.
 function reservation.remove(name)
   local _, version = reservation.get(name)
-  if not version then return end
-  core.notify("propose", "kv", "delete", { key = keys.path(name, "next"), if_version = version }, {})
+  if not version then
+    return
+  end
+  core.notify(
+    "propose",
+    "kv",
+    "delete",
+    { key = keys.path(name, "next"), if_version = version },
+    {}
+  )
 end
 
 return reservation

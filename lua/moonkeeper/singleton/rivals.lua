@@ -28,18 +28,24 @@ local TOPIC = "mk.singleton/" .. app
 local function is_higher(rank, other)
   for i = 1, math.max(#rank, #other) do
     local number, other_number = rank[i] or -math.huge, other[i] or -math.huge
-    if number ~= other_number then return number > other_number end
+    if number ~= other_number then
+      return number > other_number
+    end
   end
   return false
 end
 
 -- Converts the result of a rank function. Returns nil if it is invalid.
 local function to_rank(result)
-  if type(result) ~= "table" then result = { result } end
+  if type(result) ~= "table" then
+    result = { result }
+  end
   local rank = {}
   for i = 1, math.max(1, #result) do
     local number = result[i]
-    if i > RANK_PARTS_MAX or type(number) ~= "number" or number ~= number then return nil end
+    if i > RANK_PARTS_MAX or type(number) ~= "number" or number ~= number then
+      return nil
+    end
     rank[i] = number
   end
   return rank
@@ -47,8 +53,12 @@ end
 
 local function compute_rank(self)
   local returned, rank = health.call(self.rank, self.interval_ms)
-  if returned and rank == nil then return LOWEST_RANK end
-  if returned and to_rank(rank) then return to_rank(rank) end
+  if returned and rank == nil then
+    return LOWEST_RANK
+  end
+  if returned and to_rank(rank) then
+    return to_rank(rank)
+  end
   local reason = "it timed out"
   if returned then
     reason = ("it did not return a number or a list of up to %d numbers"):format(RANK_PARTS_MAX)
@@ -63,10 +73,15 @@ end
 -- With a rank that grows over time, each node would otherwise find the others better.
 local function start_ranking(self)
   local ranking, now_ms = self.ranking, core.now_ms()
-  if keys.get(self.name, "holder") then return core.spawn_shared(compute_rank, self) end
+  if keys.get(self.name, "holder") then
+    return core.spawn_shared(compute_rank, self)
+  end
   if not ranking or ranking.after ~= self.last_holder or now_ms >= ranking.until_ms then
-    self.ranking = { task = core.spawn_shared(compute_rank, self), after = self.last_holder,
-      until_ms = now_ms + self.interval_ms + DEFER_MAX_MS }
+    self.ranking = {
+      task = core.spawn_shared(compute_rank, self),
+      after = self.last_holder,
+      until_ms = now_ms + self.interval_ms + DEFER_MAX_MS,
+    }
   end
   return self.ranking.task
 end
@@ -80,18 +95,39 @@ end
 function rivals.listen(describe)
   core.handle(TOPIC, function(request)
     local self, state, progress = describe(request.name)
-    if not self then return { state = "absent" } end
+    if not self then
+      return { state = "absent" }
+    end
     local is_unhealthy = state == "unhealthy"
-    if state == "starting" then state = "running" end -- In an answer, that state refers to the health check.
-    if state == "unhealthy" and (self.has_passed or not self.was_healthy) then state = "starting" end
-    if state == "waiting" then state = "starting" end
-    if state == "excluded" and is_publishing_account(self) then state = "starting" end
-    if state == "draining" and self.is_fallback and not core.is_node_stopping() then state = "fallback" end
-    if IS_READY[state] and self.has_passed == false then state = "unhealthy" end -- `fall` is not reached.
+    if state == "starting" then
+      state = "running"
+    end -- In an answer, that state refers to the health check.
+    if state == "unhealthy" and (self.has_passed or not self.was_healthy) then
+      state = "starting"
+    end
+    if state == "waiting" then
+      state = "starting"
+    end
+    if state == "excluded" and is_publishing_account(self) then
+      state = "starting"
+    end
+    if state == "draining" and self.is_fallback and not core.is_node_stopping() then
+      state = "fallback"
+    end
+    if IS_READY[state] and self.has_passed == false then
+      state = "unhealthy"
+    end -- `fall` is not reached.
     -- A node that cannot keep up with the log would not notice a vacancy.
-    if (core.request "health" or {}).is_stale then state = "stale" end
-    local answer = { state = state, progress = progress, sees_vacancy = not keys.get(self.name, "holder"),
-      is_preparing = self.is_preparing, check_failure = is_unhealthy and self.check_failure or nil }
+    if (core.request "health" or {}).is_stale then
+      state = "stale"
+    end
+    local answer = {
+      state = state,
+      progress = progress,
+      sees_vacancy = not keys.get(self.name, "holder"),
+      is_preparing = self.is_preparing,
+      check_failure = is_unhealthy and self.check_failure or nil,
+    }
     if request.wants_rank and self.rank and state == "standby" then
       answer.rank = start_ranking(self):join()
     end
@@ -103,15 +139,21 @@ end
 -- the node does not answer.
 local function ask(self, node)
   local wants_rank = self.rank ~= nil
-  local answer, err = core.cluster_call(node, TOPIC, { name = self.name, wants_rank = wants_rank },
-    ASK_MS + (wants_rank and self.interval_ms or 0))
+  local answer, err = core.cluster_call(
+    node,
+    TOPIC,
+    { name = self.name, wants_rank = wants_rank },
+    ASK_MS + (wants_rank and self.interval_ms or 0)
+  )
   return answer or { state = err.code == "not_found" and "absent" or "unreachable" }
 end
 
 rivals.ask = ask
 
 local function ask_all(self, list)
-  return task.map(list, math.huge, function(node) return ask(self, node) end)
+  return task.map(list, math.huge, function(node)
+    return ask(self, node)
+  end)
 end
 
 --- Returns the other eligible nodes, least loaded first. Offline members count until the singleton has had a
@@ -120,10 +162,14 @@ function rivals.list(self)
   local list, spec = {}, self.last_holder and self or { nodes = self.nodes, labels = self.labels }
   for _, member in ipairs(core.members()) do
     local is_present = not member.is_self and (member.online or not self.last_holder)
-    if is_present and nodes.is_eligible(spec, member.id) then list[#list + 1] = member.id end
+    if is_present and nodes.is_eligible(spec, member.id) then
+      list[#list + 1] = member.id
+    end
   end
   table.sort(list, function(a, b)
-    if keys.load(a) ~= keys.load(b) then return keys.load(a) < keys.load(b) end
+    if keys.load(a) ~= keys.load(b) then
+      return keys.load(a) < keys.load(b)
+    end
     return a < b
   end)
   return list
@@ -131,7 +177,9 @@ end
 
 --- Returns true if a node could take the singleton if asked to, even if the singleton has failed there.
 function rivals.can_take(self, node)
-  if not names.is_one_of(node, rivals.list(self)) then return false end
+  if not names.is_one_of(node, rivals.list(self)) then
+    return false
+  end
   return IS_READY[ask(self, node).state] == true
 end
 
@@ -148,7 +196,9 @@ local function find_standby(self, list)
   end
   for _, order in ipairs { self.prefer, list } do
     for _, node in ipairs(order) do
-      if names.is_one_of(node, list) and ask(self, node).state == "standby" then return node end
+      if names.is_one_of(node, list) and ask(self, node).state == "standby" then
+        return node
+      end
     end
   end
 end
@@ -160,12 +210,18 @@ function rivals.find_successor(self, index)
   local list = {}
   for _, node in ipairs(rivals.list(self)) do
     local failure, version = failures.get(self, node)
-    if not failure or version < index then list[#list + 1] = node end
+    if not failure or version < index then
+      list[#list + 1] = node
+    end
   end
   local standby = find_standby(self, list)
-  if standby then return standby end
+  if standby then
+    return standby
+  end
   for _, node in ipairs(list) do
-    if failures.get(self, node) and IS_READY[ask(self, node).state] then return node end
+    if failures.get(self, node) and IS_READY[ask(self, node).state] then
+      return node
+    end
   end
 end
 
@@ -173,7 +229,9 @@ end
 function rivals.has_fallback(self)
   for _, member in ipairs(core.members()) do
     local is_untried = failures.penalty(self, member.id) < (nodes.drain_version(member.id) or 0)
-    if is_untried and not member.is_self and ask(self, member.id).state == "fallback" then return true end
+    if is_untried and not member.is_self and ask(self, member.id).state == "fallback" then
+      return true
+    end
   end
   return false
 end
@@ -185,8 +243,12 @@ local counts = { vacant = 0, claiming = 0 }
 
 --- Counts a singleton as "vacant", as "claiming", or not at all.
 function rivals.count(self, category)
-  if self.counted_as then counts[self.counted_as] = counts[self.counted_as] - 1 end
-  if category then counts[category] = counts[category] + 1 end
+  if self.counted_as then
+    counts[self.counted_as] = counts[self.counted_as] - 1
+  end
+  if category then
+    counts[category] = counts[category] + 1
+  end
   self.counted_as = category
 end
 
@@ -194,13 +256,17 @@ end
 -- node. `list` has the other candidates.
 local function fair_share(list)
   local loads = { keys.load(me) }
-  for _, node in ipairs(list) do loads[#loads + 1] = keys.load(node) end
+  for _, node in ipairs(list) do
+    loads[#loads + 1] = keys.load(node)
+  end
   table.sort(loads)
   local total = counts.vacant + counts.claiming
   for count, load in ipairs(loads) do
     total = total + load
     local share = (total + count - 1) // count
-    if count == #loads or share <= loads[count + 1] then return share end
+    if count == #loads or share <= loads[count + 1] then
+      return share
+    end
   end
 end
 
@@ -223,11 +289,17 @@ end
 local function is_worth_waiting(self, answer, deferral)
   local now_ms = core.now_ms()
   if answer.state == "absent" or answer.state == "starting" or answer.state == "unreachable" then
-    if self.last_holder then return false end
-    if answer.state ~= "unreachable" and is_rolling_out() then deferral.since_ms = now_ms end
+    if self.last_holder then
+      return false
+    end
+    if answer.state ~= "unreachable" and is_rolling_out() then
+      deferral.since_ms = now_ms
+    end
     return now_ms - deferral.since_ms < STARTUP_MS
   end
-  if not IS_READY[answer.state] and answer.state ~= "running" then return false end
+  if not IS_READY[answer.state] and answer.state ~= "running" then
+    return false
+  end
   return now_ms - deferral.since_ms < (answer.sees_vacancy and DEFER_MAX_MS or rivals.RECHECK_MS)
 end
 
@@ -240,8 +312,12 @@ end
 local function defers_by_turn(self, deferral)
   for _, member in ipairs(core.members()) do
     local node = member.id
-    if member.online and nodes.allows(self, node) and get_turn(self, node) < get_turn(self, me)
-      and is_worth_waiting(self, ask(self, node), deferral) then
+    if
+      member.online
+      and nodes.allows(self, node)
+      and get_turn(self, node) < get_turn(self, me)
+      and is_worth_waiting(self, ask(self, node), deferral)
+    then
       return true
     end
   end
@@ -252,10 +328,15 @@ local function defers_by_rank(self, deferral)
   local ranking = start_ranking(self)
   local answers = ask_all(self, rivals.list(self))
   local rank = ranking:join()
-  if not deferral.has_ranks then deferral.has_ranks, deferral.since_ms = true, core.now_ms() end
+  if not deferral.has_ranks then
+    deferral.has_ranks, deferral.since_ms = true, core.now_ms()
+  end
   for _, answer in ipairs(answers) do
-    local is_better = answer.state ~= "failing" and (answer.rank == nil or is_higher(answer.rank, rank))
-    if is_better and is_worth_waiting(self, answer, deferral) then return true end
+    local is_better = answer.state ~= "failing"
+      and (answer.rank == nil or is_higher(answer.rank, rank))
+    if is_better and is_worth_waiting(self, answer, deferral) then
+      return true
+    end
   end
   return false
 end
@@ -264,12 +345,18 @@ end
 local function defers_by_load(self, deferral)
   local list, previous = {}, self.last_holder and self.last_holder.node
   for _, node in ipairs(rivals.list(self)) do
-    if node ~= previous and get_turn(self, node) == 0 then list[#list + 1] = node end
+    if node ~= previous and get_turn(self, node) == 0 then
+      list[#list + 1] = node
+    end
   end
   local share = fair_share(list)
-  if keys.load(me) + counts.claiming < share then return false end
+  if keys.load(me) + counts.claiming < share then
+    return false
+  end
   for _, node in ipairs(list) do
-    if keys.load(node) < share and is_worth_waiting(self, ask(self, node), deferral) then return true end
+    if keys.load(node) < share and is_worth_waiting(self, ask(self, node), deferral) then
+      return true
+    end
   end
   return false
 end
@@ -279,8 +366,12 @@ end
 --- with fewer.
 ---@param deferral { since_ms: integer } Start of the wait; this function can postpone it.
 function rivals.should_defer(self, deferral)
-  if get_turn(self, me) > 0 then return defers_by_turn(self, deferral) end
-  if self.rank then return defers_by_rank(self, deferral) end
+  if get_turn(self, me) > 0 then
+    return defers_by_turn(self, deferral)
+  end
+  if self.rank then
+    return defers_by_rank(self, deferral)
+  end
   return defers_by_load(self, deferral)
 end
 

@@ -23,34 +23,49 @@ local WRITE_MS = 1000
 
 local starts = {}
 
-local function suffix_of(token) return "start=" .. token end
+local function suffix_of(token)
+  return "start=" .. token
+end
 
 local function list_losses(self)
   local losses, since = {}, math.max(self.reset_version, orders.get(self.name).version)
   for _, token in ipairs(keys.list_starts(self.name)) do
     local record = stored.table((keys.get(self.name, suffix_of(token))))
-    if token > since and record.app_version == self.app_version then losses[#losses + 1] = record end
+    if token > since and record.app_version == self.app_version then
+      losses[#losses + 1] = record
+    end
   end
   return losses
 end
 
 --- Returns the reason why the vacant singleton must not start yet, or nil.
 function starts.find_delay(self)
-  if self.current or keys.get(self.name, "holder") then return nil end
+  if self.current or keys.get(self.name, "holder") then
+    return nil
+  end
   local losses = list_losses(self)
-  if #losses < LOSSES_MIN then return nil end
-  if core.cluster_time_ms() >= stored.count(losses[#losses].due_ms) then return nil end
-  return ("it is delayed, because %d nodes in a row have failed while it was starting"):format(#losses)
+  if #losses < LOSSES_MIN then
+    return nil
+  end
+  if core.cluster_time_ms() >= stored.count(losses[#losses].due_ms) then
+    return nil
+  end
+  return ("it is delayed, because %d nodes in a row have failed while it was starting"):format(
+    #losses
+  )
 end
 
 --- Records the start of an attempt in the task of that attempt. A failed write does not prevent the start.
 function starts.record(self, held)
-  local limit_ms = job.backoff_ms(DELAY_MIN_MS, DELAY_MAX_MS, 2 * (#list_losses(self) + 1 - LOSSES_MIN) + 1)
+  local limit_ms =
+    job.backoff_ms(DELAY_MIN_MS, DELAY_MAX_MS, 2 * (#list_losses(self) + 1 - LOSSES_MIN) + 1)
   -- The random part separates the culprit from other work that has been lost with the same nodes.
   local due_ms = core.cluster_time_ms() + math.random(limit_ms // 2, limit_ms)
-  kv.set(keys.path(self.name, suffix_of(held.token)),
+  kv.set(
+    keys.path(self.name, suffix_of(held.token)),
     { process = job.process_id(), app_version = self.app_version, due_ms = due_ms },
-    { reserve = true, timeout_ms = WRITE_MS })
+    { reserve = true, timeout_ms = WRITE_MS }
+  )
   core.spawn(function()
     task.sleep(stability.LONG_MS)
     self.lasting_token = held.token
@@ -61,8 +76,12 @@ end
 --- Withdraws the record of an attempt that has ended, without waiting. The node may be about to exit.
 --- Without a quorum, apps.revocations deletes the key later, together with the lease.
 function starts.withdraw(self, held)
-  if self.lasting_token == held.token and not keys.get(self.name, suffix_of(held.token)) then return end
-  if self.stable_token == held.token then self.lasting_token = held.token end
+  if self.lasting_token == held.token and not keys.get(self.name, suffix_of(held.token)) then
+    return
+  end
+  if self.stable_token == held.token then
+    self.lasting_token = held.token
+  end
   held.lease.start_key = keys.path(self.name, suffix_of(held.token))
   core.notify("propose", "kv", "delete", { key = held.lease.start_key }, {})
 end
@@ -72,7 +91,9 @@ local function find_obsolete(self)
   for _, token in ipairs(tokens) do
     local record = stored.table((keys.get(self.name, suffix_of(token))))
     local has_survived = token ~= holder_token and record.process == job.process_id()
-    if has_survived or token <= (self.lasting_token or 0) or #tokens > KEYS_MAX then return token end
+    if has_survived or token <= (self.lasting_token or 0) or #tokens > KEYS_MAX then
+      return token
+    end
   end
 end
 
@@ -86,7 +107,9 @@ function starts.sweep(self)
     end)
     local suffix = suffix_of(token)
     kv.delete(keys.path(self.name, suffix), { timeout_ms = WRITE_MS })
-    self.changed:wait_until(function() return not keys.get(self.name, suffix) end, WRITE_MS)
+    self.changed:wait_until(function()
+      return not keys.get(self.name, suffix)
+    end, WRITE_MS)
   end
 end
 

@@ -15,8 +15,11 @@ local trial = {}
 --- work that is recovering from a rejected version.
 function trial.is_down(self, is_first)
   local outage, failure = self.outage, failures.get_current(self)
-  if not outage then return false end
-  local has_failed = failure.reason and stored.count(failure.app_version) <= (core.info().app_version or 0)
+  if not outage then
+    return false
+  end
+  local has_failed = failure.reason
+    and stored.count(failure.app_version) <= (core.info().app_version or 0)
   return not is_first or outage.is_error or has_failed
 end
 
@@ -26,11 +29,20 @@ end
 local function count_failures(self, state, current)
   for _, member in ipairs(core.members()) do
     local record, index = failures.get(self, member.id)
-    local token = record and record.app_version == current.version and index > current.id and record.token
+    local token = record
+      and record.app_version == current.version
+      and index > current.id
+      and record.token
     if token and not state.tokens[token] then
-      if current.began_ms or not state.nodes[member.id] then state.count = state.count + 1 end
+      if current.began_ms or not state.nodes[member.id] then
+        state.count = state.count + 1
+      end
       state.tokens[token], state.nodes[member.id] = true, true
-      state.failure = ("singleton %s has failed on %s: %s"):format(self.name, member.id, record.reason)
+      state.failure = ("singleton %s has failed on %s: %s"):format(
+        self.name,
+        member.id,
+        record.reason
+      )
     end
   end
   return state.count, state.failure
@@ -39,8 +51,11 @@ end
 -- Returns why no node takes the singleton, once they have all had the time to.
 local function find_refusal(self, state, current)
   local limit_ms = outages.DOWN_MS + (self.check and self.rise * self.interval_ms or 0)
-  local vacant_ms = core.now_ms() - math.max(self.outage.held_ms, current.began_ms, state.preparing_ms)
-  if vacant_ms < limit_ms // 2 then return nil end
+  local vacant_ms = core.now_ms()
+    - math.max(self.outage.held_ms, current.began_ms, state.preparing_ms)
+  if vacant_ms < limit_ms // 2 then
+    return nil
+  end
   local reason = "no online node takes it"
   for _, member in ipairs(core.members()) do
     local answer = member.online and rivals.ask(self, member.id) or {}
@@ -48,7 +63,9 @@ local function find_refusal(self, state, current)
       state.preparing_ms = core.now_ms()
       return nil
     end
-    if answer.check_failure then reason = ("on %s, %s"):format(member.id, answer.check_failure) end
+    if answer.check_failure then
+      reason = ("on %s, %s"):format(member.id, answer.check_failure)
+    end
   end
   return vacant_ms >= limit_ms and reason or nil
 end
@@ -60,14 +77,28 @@ function trial.judge(self, current)
     self.trial = { id = current.id, tokens = {}, nodes = {}, count = 0, preparing_ms = 0 }
   end
   local count, failure = count_failures(self, self.trial, current)
-  if count >= FAILURES_MAX or failure and self.outage and self.outage.is_error then return failure end
-  if not self.outage then return nil end
+  if count >= FAILURES_MAX or failure and self.outage and self.outage.is_error then
+    return failure
+  end
+  if not self.outage then
+    return nil
+  end
   local delay = ("singleton %s has not stayed up yet"):format(self.name)
   local refusal = current.began_ms and find_refusal(self, self.trial, current)
-  if not current.ended_ms then return nil, delay end
-  if refusal then return ("singleton %s does not run: %s"):format(self.name, refusal) end
-  local limit_ms = self.ttl_ms + self.grace_ms + self.start_ms + failures.stable_ms(self) + outages.DOWN_MS
-  if core.now_ms() - current.ended_ms < limit_ms then return nil, delay end
+  if not current.ended_ms then
+    return nil, delay
+  end
+  if refusal then
+    return ("singleton %s does not run: %s"):format(self.name, refusal)
+  end
+  local limit_ms = self.ttl_ms
+    + self.grace_ms
+    + self.start_ms
+    + failures.stable_ms(self)
+    + outages.DOWN_MS
+  if core.now_ms() - current.ended_ms < limit_ms then
+    return nil, delay
+  end
   return ("singleton %s has not started within %d s"):format(self.name, limit_ms // 1000)
 end
 

@@ -7,8 +7,13 @@ local fault_log = require "moonkeeper.test.fault_log"
 local names = require "moonkeeper.names"
 
 local MACHINE, POLL_MS, ROLLOUT_TIMEOUT_MS = "mk.apps", 50, 120000
-local IS_TRANSIENT = { not_leader = true, outcome_unknown = true, shutdown = true, timeout = true,
-  unreachable = true }
+local IS_TRANSIENT = {
+  not_leader = true,
+  outcome_unknown = true,
+  shutdown = true,
+  timeout = true,
+  unreachable = true,
+}
 
 local apps, fs = {}, {}
 
@@ -19,26 +24,36 @@ end
 
 function fs.list(path)
   local paths, err = core.request("list_lua_files", path)
-  if err and err.code ~= "not_found" then error(err.message, 0) end
+  if err and err.code ~= "not_found" then
+    error(err.message, 0)
+  end
   return paths
 end
 
 local function copy(fields)
   local result = {}
-  for name, value in pairs(fields) do result[name] = value end
+  for name, value in pairs(fields) do
+    result[name] = value
+  end
   return result
 end
 
-local function locate(path) return type(path) == "string" and core.request("locate_source", path) or path end
+local function locate(path)
+  return type(path) == "string" and core.request("locate_source", path) or path
+end
 
 local function locate_script(script)
-  if type(script) ~= "table" then return locate(script) end
+  if type(script) ~= "table" then
+    return locate(script)
+  end
   local located = copy(script)
   located.script = locate(script.script)
   if located.script ~= script.script and type(script.lua_path) == "string" then
     local directory = located.script:sub(1, -#script.script - 1)
     located.lua_path = script.lua_path:gsub("[^;]+", function(template)
-      if not template:find "^/" then return template .. ";" .. directory .. template end
+      if not template:find "^/" then
+        return template .. ";" .. directory .. template
+      end
     end)
   end
   return located
@@ -47,10 +62,14 @@ end
 --- Returns a copy of the options in which `scripts` are also looked for next to the test file. Invalid
 --- options are left for the driver to reject.
 function apps.locate_scripts(opts)
-  if type(opts) ~= "table" or type(opts.scripts) ~= "table" or #opts.scripts == 0 then return opts end
+  if type(opts) ~= "table" or type(opts.scripts) ~= "table" or #opts.scripts == 0 then
+    return opts
+  end
   opts = copy(opts)
   opts.scripts = copy(opts.scripts)
-  for i, script in ipairs(opts.scripts) do opts.scripts[i] = locate_script(script) end
+  for i, script in ipairs(opts.scripts) do
+    opts.scripts[i] = locate_script(script)
+  end
   return opts
 end
 
@@ -59,14 +78,18 @@ local function build_args(name, deployment)
   return bundle.deploy_args(name, deployment.origin, encoded, deployment.trial_ms)
 end
 
-local function find_leader(c) return c.members[core.request("cluster_leader", c.number, nil, true)] end
+local function find_leader(c)
+  return c.members[core.request("cluster_leader", c.number, nil, true)]
+end
 
 -- Like c:run_until, but the time limit starts again after each period without a leader. A fault can take the
 -- quorum away for longer than a rollout may take.
 local function run_until_with_quorum(c, condition, timeout_ms, message)
   local value
   repeat
-    while not find_leader(c) do core.sleep(POLL_MS) end
+    while not find_leader(c) do
+      core.sleep(POLL_MS)
+    end
     c:run_until(function()
       value = condition()
       return value or not find_leader(c)
@@ -77,10 +100,14 @@ end
 function apps.wait_rollout(c, name, timeout_ms)
   local latest = c:run_until(function()
     local app = c:query(MACHINE, "history", { name = name })
-    if app and not app.rollout then return app.versions[#app.versions] end
+    if app and not app.rollout then
+      return app.versions[#app.versions]
+    end
     core.sleep(POLL_MS)
   end, timeout_ms or ROLLOUT_TIMEOUT_MS, "the rollout of " .. name .. " did not end")
-  if latest.failure then return nil, core.error("rejected", latest.failure) end
+  if latest.failure then
+    return nil, core.error("rejected", latest.failure)
+  end
   return latest.version
 end
 
@@ -91,9 +118,13 @@ local function commit(c, args)
   local result, err
   run_until_with_quorum(c, function()
     local leader = find_leader(c)
-    if not leader then return false end
+    if not leader then
+      return false
+    end
     result, err = core.request("node_call", c.number, leader.id, "load", { source })
-    if result then result, err = c:propose(MACHINE, "deploy", args, opts) end
+    if result then
+      result, err = c:propose(MACHINE, "deploy", args, opts)
+    end
     return result or not IS_TRANSIENT[err.code]
   end, ROLLOUT_TIMEOUT_MS, "cannot deploy " .. args.name)
   return result, err
@@ -101,12 +132,18 @@ end
 
 local function roll_out(c, args, opts)
   local result, err = commit(c, args)
-  if not result then return nil, err end
-  if result.unchanged or opts.wait == false then return result.version end
+  if not result then
+    return nil, err
+  end
+  if result.unchanged or opts.wait == false then
+    return result.version
+  end
   return apps.wait_rollout(c, args.name, ROLLOUT_TIMEOUT_MS + (opts.trial_ms or 0))
 end
 
-local function is_explored(entry) return entry.is_explored end
+local function is_explored(entry)
+  return entry.is_explored
+end
 
 function apps.deploy(c, name, origin, opts)
   if type(name) ~= "string" or type(origin) ~= "string" then
@@ -118,12 +155,18 @@ function apps.deploy(c, name, origin, opts)
     deployment.bundle = bundle.collect(fs, name, locate(origin), opts.config or {})
     return build_args(name, deployment)
   end)
-  if not ok then expect.usage_error("deploy: " .. tostring(args)) end
+  if not ok then
+    expect.usage_error("deploy: " .. tostring(args))
+  end
   -- A fault must not deploy the previous version over this one.
   local previous = c.deployed[name]
   c.deployed[name] = nil
-  while previous and previous.is_busy do core.sleep(POLL_MS) end
-  if c.mode == "real" then c:wait_leader() end -- This lets a new cluster settle.
+  while previous and previous.is_busy do
+    core.sleep(POLL_MS)
+  end
+  if c.mode == "real" then
+    c:wait_leader()
+  end -- This lets a new cluster settle.
   -- A fault can make a correct version fail its trial. Like an operator, the test then tries again.
   while true do
     local start_ms = core.now_ms()
@@ -132,7 +175,9 @@ function apps.deploy(c, name, origin, opts)
       c.deployed[name] = version and deployment or previous
       return version, err
     end
-    repeat core.sleep(POLL_MS) until not fault_log.was_active(c, core.now_ms(), is_explored)
+    repeat
+      core.sleep(POLL_MS)
+    until not fault_log.was_active(c, core.now_ms(), is_explored)
   end
 end
 
@@ -157,11 +202,16 @@ local function deploy_again(c, change)
       deployment.is_busy = true
       change(deployment.bundle, name)
       commit(c, build_args(name, deployment))
-      run_until_with_quorum(c, function()
-        core.sleep(POLL_MS)
-        local list = c:query(MACHINE, "list")
-        return list and not (list[name] and list[name].rollout)
-      end, ROLLOUT_TIMEOUT_MS + (deployment.trial_ms or 0), "the rollout of " .. name .. " did not end")
+      run_until_with_quorum(
+        c,
+        function()
+          core.sleep(POLL_MS)
+          local list = c:query(MACHINE, "list")
+          return list and not (list[name] and list[name].rollout)
+        end,
+        ROLLOUT_TIMEOUT_MS + (deployment.trial_ms or 0),
+        "the rollout of " .. name .. " did not end"
+      )
       deployment.is_busy = false
     end
   end
@@ -181,7 +231,8 @@ local function list_local_apps(node)
   local list = {}
   for i, script in ipairs(node.apps.scripts or {}) do
     local app = type(script) == "table" and copy(script) or { script = script }
-    app.name = app.name or app.script:match "[^/:]*$":gsub("(.)%.[^.]*$", "%1"):gsub("[^%w_.-]", "_")
+    app.name = app.name
+      or app.script:match "[^/:]*$":gsub("(.)%.[^.]*$", "%1"):gsub("[^%w_.-]", "_")
     app.config = app.config or node.apps.config or {}
     list[i] = app
   end
@@ -190,7 +241,9 @@ end
 
 local function change_config(config, changes)
   config = copy(config)
-  for name, value in pairs(changes or {}) do config[name] = value end
+  for name, value in pairs(changes or {}) do
+    config[name] = value
+  end
   config[names.HIDDEN_SETTING] = (config[names.HIDDEN_SETTING] or 0) + 1
   return config
 end
@@ -199,8 +252,12 @@ end
 --- app. Each app also gets a new value for a setting that it cannot see.
 function apps.reconfigure(c, node, settings)
   local scripts = list_local_apps(node)
-  for _, app in ipairs(scripts) do app.config = change_config(app.config, settings[app.name]) end
-  if #scripts > 0 then c:reload(node.id, { scripts = scripts }) end
+  for _, app in ipairs(scripts) do
+    app.config = change_config(app.config, settings[app.name])
+  end
+  if #scripts > 0 then
+    c:reload(node.id, { scripts = scripts })
+  end
   deploy_again(c, function(contents, name)
     contents.config = change_config(contents.config, settings[name])
   end)
@@ -209,10 +266,16 @@ end
 --- Raises a usage error unless the option `settings` is nil, or has a table for known apps only.
 function apps.check_settings(c, method, settings)
   local known = {}
-  for name in pairs(c.deployed) do known[name] = "table" end
-  for _, app in ipairs(list_local_apps(c:node(1))) do known[app.name] = "table" end
+  for name in pairs(c.deployed) do
+    known[name] = "table"
+  end
+  for _, app in ipairs(list_local_apps(c:node(1))) do
+    known[app.name] = "table"
+  end
   local err = names.option_error(settings, known)
-  if err then expect.usage_error(method .. ": settings must have a table for each app: " .. err) end
+  if err then
+    expect.usage_error(method .. ": settings must have a table for each app: " .. err)
+  end
 end
 
 return apps

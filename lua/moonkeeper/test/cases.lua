@@ -12,17 +12,26 @@ local group = { prefix = "", before_each = {}, after_each = {} }
 local running -- mode of the current test
 
 -- Returns the mode of the current test, or nil outside a test.
-function cases.mode() return running end
+function cases.mode()
+  return running
+end
 
 -- Error object that skips a test. cases.run catches it.
-local Skip = { __name = "skipped test", __tostring = function(self) return self.message end }
+local Skip = {
+  __name = "skipped test",
+  __tostring = function(self)
+    return self.message
+  end,
+}
 
-local function skip(message) error(setmetatable({ message = message }, Skip), 0) end
+local function skip(message)
+  error(setmetatable({ message = message }, Skip), 0)
+end
 
 local function checked_modes(modes)
   for _, mode in ipairs(modes) do
     if mode ~= "sim" and mode ~= "real" then
-      error(("t.it: mode must be \"sim\" or \"real\", got %s"):format(tostring(mode)), 3)
+      error(('t.it: mode must be "sim" or "real", got %s'):format(tostring(mode)), 3)
     end
   end
   return modes
@@ -31,7 +40,10 @@ end
 local function check_options(opts)
   for key, value in pairs(opts) do
     if key ~= "modes" and key ~= "seeds" and key ~= "timeout_ms" then
-      error(("t.it: unknown option %s; expected modes, seeds or timeout_ms"):format(tostring(key)), 3)
+      error(
+        ("t.it: unknown option %s; expected modes, seeds or timeout_ms"):format(tostring(key)),
+        3
+      )
     elseif key ~= "modes" and (math.type(value) ~= "integer" or value < 1) then
       error(("t.it: %s must be a positive integer"):format(key), 3)
     end
@@ -43,16 +55,25 @@ function cases.describe(name, fn)
   if type(name) ~= "string" or type(fn) ~= "function" then
     error("t.describe(name, fn): expected a name and a function", 2)
   end
-  group = { outer = group, prefix = group.prefix .. name .. " > ", mode = group.mode, before_each = {},
-    after_each = {} }
+  group = {
+    outer = group,
+    prefix = group.prefix .. name .. " > ",
+    mode = group.mode,
+    before_each = {},
+    after_each = {},
+  }
   fn()
   group = group.outer
 end
 
 for _, name in ipairs { "before_each", "after_each" } do
   cases[name] = function(fn)
-    if type(fn) ~= "function" then error(("t.%s(fn): expected a function"):format(name), 2) end
-    if running then error(("t.%s must be called outside tests"):format(name), 2) end
+    if type(fn) ~= "function" then
+      error(("t.%s(fn): expected a function"):format(name), 2)
+    end
+    if running then
+      error(("t.%s must be called outside tests"):format(name), 2)
+    end
     table.insert(group[name], fn)
   end
 end
@@ -68,7 +89,9 @@ function cases.it(name, fn, opts)
   opts = opts or {}
   check_options(opts)
   local modes = checked_modes(opts.modes or MODES)
-  if group.mode then modes = { group.mode } end
+  if group.mode then
+    modes = { group.mode }
+  end
   cases.list[#cases.list + 1] = {
     name = group.prefix .. name,
     line = tonumber((expect.location() or ""):match ":(%d+)$"),
@@ -82,8 +105,12 @@ end
 
 -- Defines a test that does not run yet or, inside a test, skips the rest of it.
 function cases.pending(text)
-  if running then skip(text and "pending: " .. tostring(text) or "pending") end
-  if type(text) ~= "string" then error("t.pending(name, fn): expected a name", 2) end
+  if running then
+    skip(text and "pending: " .. tostring(text) or "pending")
+  end
+  if type(text) ~= "string" then
+    error("t.pending(name, fn): expected a name", 2)
+  end
   cases.it(text)
 end
 
@@ -93,7 +120,7 @@ function cases.requires(mode)
   if not running then
     group.mode = mode
   elseif running ~= mode then
-    skip("needs mode \"" .. mode .. "\"")
+    skip('needs mode "' .. mode .. '"')
   end
 end
 
@@ -104,8 +131,12 @@ local function call(fn)
     trace = debug.traceback("", 2)
     return raised
   end, running)
-  if ok then return nil end
-  if getmetatable(err) == Skip then return { outcome = "skipped", message = err.message } end
+  if ok then
+    return nil
+  end
+  if getmetatable(err) == Skip then
+    return { outcome = "skipped", message = err.message }
+  end
   local report = expect.describe(err, trace)
   report.outcome = "failed"
   return report
@@ -113,14 +144,20 @@ end
 
 -- Calls body() between the hooks of a group and of those around it. Returns the first failure or skip.
 local function call_within(block, body)
-  if not block then return body() end
+  if not block then
+    return body()
+  end
   return call_within(block.outer, function()
     local report
-    for _, hook in ipairs(block.before_each) do report = report or call(hook) end
+    for _, hook in ipairs(block.before_each) do
+      report = report or call(hook)
+    end
     report = report or body()
     for _, hook in ipairs(block.after_each) do
       local later = call(hook)
-      if later and not (report and report.outcome == "failed") then report = later end
+      if later and not (report and report.outcome == "failed") then
+        report = later
+      end
     end
     return report
   end)
@@ -128,10 +165,14 @@ end
 
 -- Runs a test case and returns the report for the driver.
 function cases.run(case, mode, seed)
-  if not case.fn then return { outcome = "skipped", message = "pending" } end
+  if not case.fn then
+    return { outcome = "skipped", message = "pending" }
+  end
   running = mode
   math.randomseed(seed)
-  return call_within(case.group, function() return call(case.fn) end) or { outcome = "passed" }
+  return call_within(case.group, function()
+    return call(case.fn)
+  end) or { outcome = "passed" }
 end
 
 return cases

@@ -15,25 +15,57 @@ local OPTIONS = {
   delay = { type = "string", probability = "number" },
   drop = { type = "string", count = "number" },
   disk = { ms = "number", bytes = "number", offset = "number", of = "string", file = "string" },
-  program = { run_ms = true, code = "number", stdout = "string", stderr = "string", stop_ms = "number",
-    ignores_stop = "boolean", node = "number" },
-  http_server = { status = true, body = "string", headers = "table", latency_ms = true,
-    failure_rate = "number", down = "boolean", blocked_nodes = "table" },
+  program = {
+    run_ms = true,
+    code = "number",
+    stdout = "string",
+    stderr = "string",
+    stop_ms = "number",
+    ignores_stop = "boolean",
+    node = "number",
+  },
+  http_server = {
+    status = true,
+    body = "string",
+    headers = "table",
+    latency_ms = true,
+    failure_rate = "number",
+    down = "boolean",
+    blocked_nodes = "table",
+  },
   ["program with a function"] = { node = "number", stop_ms = "number", ignores_stop = "boolean" },
   allow_user = { node = "number", allowed = "boolean" },
   ["program result"] = { run_ms = true, code = "number", stdout = "string", stderr = "string" },
-  ["http_server with a function"] = { latency_ms = true, failure_rate = "number", down = "boolean",
-    blocked_nodes = "table" },
+  ["http_server with a function"] = {
+    latency_ms = true,
+    failure_rate = "number",
+    down = "boolean",
+    blocked_nodes = "table",
+  },
   ["http_server result"] = { status = true, body = "string", headers = "table" },
   tcp_server = { latency_ms = true, blocked_nodes = "table" },
   udp_server = { latency_ms = true, blocked_nodes = "table" },
   reload = { scripts = "table", config = "table", force = "boolean" },
   deploy = { config = "table", trial_ms = "number", wait = "boolean" },
-  explore = { for_ms = "number", faults = "table", exclude = "table", settings = "table",
-    max_faults = "number", runs = "number" },
-  monitor = { name = "string", working = "function", program = "string", nodes = true,
-    max_outage_ms = "number", max_unreported_ms = "number", clear_ms = "number", stable_ms = "number",
-    poll_ms = "number" },
+  explore = {
+    for_ms = "number",
+    faults = "table",
+    exclude = "table",
+    settings = "table",
+    max_faults = "number",
+    runs = "number",
+  },
+  monitor = {
+    name = "string",
+    working = "function",
+    program = "string",
+    nodes = true,
+    max_outage_ms = "number",
+    max_unreported_ms = "number",
+    clear_ms = "number",
+    stable_ms = "number",
+    poll_ms = "number",
+  },
   leader = { among = "table" },
   wait_leader = { among = "table" },
   propose = options.propose,
@@ -47,14 +79,30 @@ local OPTIONS = {
   http = { headers = "table", timeout_ms = "number" },
   check_no_overlap = { program = true, where = "function", key = "function" },
   check_at_most_once = { program = true, url = "string", where = "function", key = "function" },
-  check_at_least_once = { program = true, url = "string", where = "function", key = "function",
-    keys = "table" },
-  check_token_order = { program = true, url = "string", where = "function", key = "function",
-    token = "function" },
+  check_at_least_once = {
+    program = true,
+    url = "string",
+    where = "function",
+    key = "function",
+    keys = "table",
+  },
+  check_token_order = {
+    program = true,
+    url = "string",
+    where = "function",
+    key = "function",
+    token = "function",
+  },
 }
 
-for _, method in ipairs { "program", "program with a function", "http_server", "http_server with a function",
-  "tcp_server", "udp_server" } do
+for _, method in ipairs {
+  "program",
+  "program with a function",
+  "http_server",
+  "http_server with a function",
+  "tcp_server",
+  "udp_server",
+} do
   OPTIONS[method].faults = "table"
 end
 
@@ -65,7 +113,9 @@ local message_types
 
 -- Raises a usage error unless the value is in the list.
 function check.one_of(method, kind, value, known)
-  if names.is_one_of(value, known) then return end
+  if names.is_one_of(value, known) then
+    return
+  end
   local hint = names.suggest(names.nearest(value, known), known)
   usage_error(("%s: unknown %s '%s'; %s"):format(method, kind, value, hint))
 end
@@ -73,7 +123,9 @@ end
 -- Validates and returns the options of a cluster method.
 function check.options(method, opts)
   local err = names.option_error(opts, OPTIONS[method])
-  if err then usage_error(method .. ": " .. err) end
+  if err then
+    usage_error(method .. ": " .. err)
+  end
   if opts and opts.type then
     message_types = message_types or assert(core.request "message_types")
     check.one_of(method, "message type", opts.type, message_types)
@@ -83,31 +135,48 @@ end
 
 function check.event(method, name)
   local err = name and core.event_name_error(name)
-  if err then usage_error(method .. ": " .. err) end
+  if err then
+    usage_error(method .. ": " .. err)
+  end
 end
 
 -- Checks that the `mode` option of t.cluster matches the mode of the current test.
 function check.mode(mode, running)
-  if mode == nil or mode == running then return end
-  if type(mode) ~= "string" then usage_error("t.cluster: mode must be a string, got " .. type(mode)) end
+  if mode == nil or mode == running then
+    return
+  end
+  if type(mode) ~= "string" then
+    usage_error("t.cluster: mode must be a string, got " .. type(mode))
+  end
   check.one_of("t.cluster", "mode", mode, { "sim", "real" })
-  usage_error(("t.cluster: mode is '%s', but the test runs in '%s'; add t.requires \"%s\"")
-    :format(mode, running, mode))
+  usage_error(
+    ("t.cluster: mode is '%s', but the test runs in '%s'; add t.requires \"%s\""):format(
+      mode,
+      running,
+      mode
+    )
+  )
 end
 
-local function is_number(value) return type(value) == "number" and value == value end
+local function is_number(value)
+  return type(value) == "number" and value == value
+end
 
 -- Validates a duration. `usage` is the call signature shown in the error.
 function check.ms(usage, name, value)
   if not is_number(value) or value < 0 then
-    usage_error(("%s: %s must be a non-negative duration in ms, got %s"):format(usage, name, tostring(value)))
+    usage_error(
+      ("%s: %s must be a non-negative duration in ms, got %s"):format(usage, name, tostring(value))
+    )
   end
   return value
 end
 
 function check.probability(usage, name, value)
   if not is_number(value) or value < 0 or value > 1 then
-    usage_error(("%s: %s must be a probability between 0 and 1, got %s"):format(usage, name, tostring(value)))
+    usage_error(
+      ("%s: %s must be a probability between 0 and 1, got %s"):format(usage, name, tostring(value))
+    )
   end
   return value
 end

@@ -7,22 +7,30 @@ local SHOWN_MAX = 200 -- characters per value
 local DIFFERENCES_MAX = 8
 
 local function key_text(key)
-  if type(key) == "string" and key:match "^[%a_][%w_]*$" then return "." .. key end
+  if type(key) == "string" and key:match "^[%a_][%w_]*$" then
+    return "." .. key
+  end
   return "[" .. diff.show(key) .. "]"
 end
 
 local function sorted_keys(t)
   local keys = {}
-  for key in pairs(t) do keys[#keys + 1] = key end
+  for key in pairs(t) do
+    keys[#keys + 1] = key
+  end
   table.sort(keys, function(a, b)
-    if type(a) == type(b) and (type(a) == "number" or type(a) == "string") then return a < b end
+    if type(a) == type(b) and (type(a) == "number" or type(a) == "string") then
+      return a < b
+    end
     return type(a) < type(b)
   end)
   return keys
 end
 
 local function show_table(t, depth)
-  if depth > 3 then return "{...}" end
+  if depth > 3 then
+    return "{...}"
+  end
   local parts, size = {}, 0
   for _, key in ipairs(sorted_keys(t)) do
     local value = diff.show(t[key], depth + 1)
@@ -42,7 +50,7 @@ end
 function diff.show(value, depth)
   if type(value) == "string" then
     local text = ("%q"):format(value):gsub("\\\n", "\\n")
-    return #text <= SHOWN_MAX and text or text:sub(1, SHOWN_MAX) .. "\"... (" .. #value .. " bytes)"
+    return #text <= SHOWN_MAX and text or text:sub(1, SHOWN_MAX) .. '"... (' .. #value .. " bytes)"
   elseif value == core.null then
     return "mk.null"
   elseif type(value) == "table" and not (getmetatable(value) or {}).__tostring then
@@ -59,12 +67,16 @@ local function add(found, path, actual, expected)
 end
 
 local function walk(found, path, actual, expected, seen)
-  if actual == expected or (actual ~= actual and expected ~= expected) then return end
+  if actual == expected or (actual ~= actual and expected ~= expected) then
+    return
+  end
   if type(actual) ~= "table" or type(expected) ~= "table" then
     add(found, path, diff.show(actual), diff.show(expected))
     return
   end
-  if seen[actual] == expected then return end
+  if seen[actual] == expected then
+    return
+  end
   seen[actual] = expected
   for _, key in ipairs(sorted_keys(expected)) do
     local child_path = path .. key_text(key)
@@ -89,8 +101,11 @@ local function compare_lines(actual, expected)
   while a == e do
     number, a, e = number + 1, a_next(), e_next()
   end
-  return ("line %d differs\n  got:      %s\n  expected: %s"):format(number,
-    a and diff.show(a) or "(nothing)", e and diff.show(e) or "(nothing)")
+  return ("line %d differs\n  got:      %s\n  expected: %s"):format(
+    number,
+    a and diff.show(a) or "(nothing)",
+    e and diff.show(e) or "(nothing)"
+  )
 end
 
 -- Returns a description of the differences, or nil if the values are equal.
@@ -98,13 +113,20 @@ function diff.compare(actual, expected)
   if type(actual) == "table" and type(expected) == "table" then
     local found = { count = 0 }
     walk(found, "", actual, expected, {})
-    if found.count == 0 then return nil end
-    if found.count > #found then found[#found + 1] = ("and %d more"):format(found.count - #found) end
+    if found.count == 0 then
+      return nil
+    end
+    if found.count > #found then
+      found[#found + 1] = ("and %d more"):format(found.count - #found)
+    end
     return "the tables differ\n  " .. table.concat(found, "\n  ")
   elseif actual == expected or (actual ~= actual and expected ~= expected) then
     return nil
-  elseif type(actual) == "string" and type(expected) == "string"
-    and (actual:find "\n" or expected:find "\n") then
+  elseif
+    type(actual) == "string"
+    and type(expected) == "string"
+    and (actual:find "\n" or expected:find "\n")
+  then
     return compare_lines(actual, expected)
   end
   return ("got %s, expected %s"):format(diff.show(actual), diff.show(expected))

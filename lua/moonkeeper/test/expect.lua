@@ -17,7 +17,9 @@ function expect.location()
   for level = 3, 100 do
     local _, text = pcall(error, "", level)
     local where = text:match "^(.+:%d+): $"
-    if where and not where:match "^moonkeeper/" then return where end
+    if where and not where:match "^moonkeeper/" then
+      return where
+    end
   end
 end
 
@@ -31,7 +33,9 @@ function expect.failure(message)
   return setmetatable({ code = "assertion", message = message, where = expect.location() }, Failure)
 end
 
-function expect.is_failure(err) return getmetatable(err) == Failure end
+function expect.is_failure(err)
+  return getmetatable(err) == Failure
+end
 
 -- Raises an assertion failure, prefixed with the caller's optional message.
 local function fail(detail, message)
@@ -41,11 +45,15 @@ expect.raise = fail
 
 local show = diff.show
 
-function expect.fail(message) fail(tostring(message or "failed")) end
+function expect.fail(message)
+  fail(tostring(message or "failed"))
+end
 
 function expect.eq(actual, expected, message)
   local difference = diff.compare(actual, expected)
-  if difference then fail(difference, message) end
+  if difference then
+    fail(difference, message)
+  end
 end
 
 function expect.ne(actual, unexpected, message)
@@ -68,10 +76,18 @@ local function ordering(relation, predicate)
   end
 end
 
-expect.gt = ordering("greater than", function(a, b) return a > b end)
-expect.ge = ordering("at least", function(a, b) return a >= b end)
-expect.lt = ordering("less than", function(a, b) return a < b end)
-expect.le = ordering("at most", function(a, b) return a <= b end)
+expect.gt = ordering("greater than", function(a, b)
+  return a > b
+end)
+expect.ge = ordering("at least", function(a, b)
+  return a >= b
+end)
+expect.lt = ordering("less than", function(a, b)
+  return a < b
+end)
+expect.le = ordering("at most", function(a, b)
+  return a <= b
+end)
 
 -- Asserts that the value is not nil, false or mk.null, and returns its arguments:
 -- local v = t.ok(c:propose(...))
@@ -100,9 +116,13 @@ function expect.match(text, pattern, message)
 end
 
 local function catch(usage, fn, message)
-  if type(fn) ~= "function" then expect.usage_error(usage .. ": fn must be a function, got " .. type(fn)) end
+  if type(fn) ~= "function" then
+    expect.usage_error(usage .. ": fn must be a function, got " .. type(fn))
+  end
   local ok, err = pcall(fn)
-  if ok then fail("expected an error, but the function returned", message) end
+  if ok then
+    fail("expected an error, but the function returned", message)
+  end
   return err
 end
 

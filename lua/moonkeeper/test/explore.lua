@@ -46,17 +46,23 @@ local function check_options(opts)
     end
   end
   if opts.faults and #opts.faults == 0 then
-    expect.usage_error("explore: faults must be a list of names; " .. names.suggest(nil, faults.NAMES))
+    expect.usage_error(
+      "explore: faults must be a list of names; " .. names.suggest(nil, faults.NAMES)
+    )
   end
   for _, list in ipairs { opts.faults or {}, opts.exclude } do
-    for _, name in pairs(list) do check.one_of("explore", "fault", tostring(name), faults.NAMES) end
+    for _, name in pairs(list) do
+      check.one_of("explore", "fault", tostring(name), faults.NAMES)
+    end
   end
 end
 
 local function select_faults(opts)
   local selected = core.array {}
   for _, name in ipairs(opts.faults or faults.DEFAULT_NAMES) do
-    if not names.is_one_of(name, opts.exclude or {}) then table.insert(selected, name) end
+    if not names.is_one_of(name, opts.exclude or {}) then
+      table.insert(selected, name)
+    end
   end
   return selected
 end
@@ -64,12 +70,18 @@ end
 local function new_interval(c, opts)
   -- A fault can violate the limit of a monitor only by outlasting it.
   local fault_limit_ms = math.max(FAULT_LIMIT_MS, opts.for_ms)
-  for _, watcher in ipairs(c.monitors) do fault_limit_ms = math.max(fault_limit_ms, 3 * watcher.limit_ms) end
+  for _, watcher in ipairs(c.monitors) do
+    fault_limit_ms = math.max(fault_limit_ms, 3 * watcher.limit_ms)
+  end
   return {
-    start_ms = core.now_ms(), for_ms = math.floor(opts.for_ms), nodes = c.n, election_ms = c.election_ms,
+    start_ms = core.now_ms(),
+    for_ms = math.floor(opts.for_ms),
+    nodes = c.n,
+    election_ms = c.election_ms,
     fault_limit_ms = math.floor(fault_limit_ms),
     faults = select_faults(opts),
-    runs = opts.runs or DEFAULT_RUNS, max_faults = opts.max_faults or DEFAULT_MAX_FAULTS,
+    runs = opts.runs or DEFAULT_RUNS,
+    max_faults = opts.max_faults or DEFAULT_MAX_FAULTS,
   }
 end
 
@@ -78,14 +90,20 @@ local function send_report()
 end
 
 local function disarm_faults(candidate)
-  for _, injection in pairs(candidate.injections) do injection:disarm() end
+  for _, injection in pairs(candidate.injections) do
+    injection:disarm()
+  end
 end
 
 -- Called when a fault of the candidate is due. Returns true in the process that injects it.
 local function take(candidate)
-  if not core.request("scenario_branch", candidate.index) then return false end
+  if not core.request("scenario_branch", candidate.index) then
+    return false
+  end
   for _, other in ipairs(candidates) do
-    if other ~= candidate then disarm_faults(other) end
+    if other ~= candidate then
+      disarm_faults(other)
+    end
   end
   candidates = { candidate }
   return true
@@ -99,7 +117,9 @@ end
 -- Arms the faults of a schedule that belong to the current interval.
 local function arm_faults(c, candidate)
   local schedule, err = schedules.parse(candidate.text)
-  if not schedule then expect.usage_error(err) end
+  if not schedule then
+    expect.usage_error(err)
+  end
   for position, fault in ipairs(schedule) do
     if (fault.interval or 1) == #intervals then
       candidate.injections[position] = inject.arm(c, fault, candidate)
@@ -112,8 +132,12 @@ local function describe_hits(injections)
   for position, injection in pairs(injections) do
     local entry = injection.entry
     if entry and (injection.fault.interval or 1) == #intervals then
-      table.insert(hits, { position = position, node = entry.node.id, time_ms = entry.time_ms,
-        healed_ms = entry.healed_ms })
+      table.insert(hits, {
+        position = position,
+        node = entry.node.id,
+        time_ms = entry.time_ms,
+        healed_ms = entry.healed_ms,
+      })
     end
   end
   return hits
@@ -123,20 +147,30 @@ end
 local function run_with_faults(c, interval)
   local survey = new_survey(c)
   fault_log.follow(c)
-  for _, candidate in ipairs(candidates) do arm_faults(c, candidate) end
+  for _, candidate in ipairs(candidates) do
+    arm_faults(c, candidate)
+  end
   do
-    local _ <close> = actions.listen(c, function(action) survey:add(action) end)
+    local _ <close> = actions.listen(c, function(action)
+      survey:add(action)
+    end)
     core.sleep(interval.for_ms)
   end
   -- Disarm all faults before waiting for any, so that none begins after the interval.
-  for _, candidate in ipairs(candidates) do disarm_faults(candidate) end
-  for _, injection in pairs(candidates[1].injections) do core.wait_task(injection.task) end
+  for _, candidate in ipairs(candidates) do
+    disarm_faults(candidate)
+  end
+  for _, injection in pairs(candidates[1].injections) do
+    core.wait_task(injection.task)
+  end
   interval.hits = describe_hits(candidates[1].injections)
   survey:complete(interval)
   send_report()
   -- The scripts must get to act on the last fault, such as a slow reply, before the test examines them.
   local _, ended_ms = fault_log.get_latest_times(c)
-  if interval.hits[1] then core.sleep_until(ended_ms + REACTION_MS) end
+  if interval.hits[1] then
+    core.sleep_until(ended_ms + REACTION_MS)
+  end
   script_errors.wait_for_recovery(c)
 end
 
@@ -155,7 +189,9 @@ end
 
 --- Prepares a new cluster, so that faults can also hit the calls that are pending when an interval begins.
 function explore.prepare(c)
-  if candidates then actions.observe(c) end
+  if candidates then
+    actions.observe(c)
+  end
 end
 
 function explore.explore(c, opts)
@@ -169,8 +205,14 @@ function explore.explore(c, opts)
   -- The test's time limit was chosen for a run without faults, and applies only to its other steps.
   local settle_ms = SETTLE_MS + SETTLE_ELECTIONS * c.election_ms
   core.notify("scenario_extend", interval.for_ms + 3 * interval.fault_limit_ms + 3 * settle_ms)
-  if candidates then run_with_faults(c, interval) else core.sleep(interval.for_ms) end
-  for _, watcher in ipairs(c.monitors) do watcher:settle() end
+  if candidates then
+    run_with_faults(c, interval)
+  else
+    core.sleep(interval.for_ms)
+  end
+  for _, watcher in ipairs(c.monitors) do
+    watcher:settle()
+  end
   settle(c, settle_ms)
 end
 
@@ -178,13 +220,19 @@ end
 --- that would look like a corrected bug.
 function explore.amend(report)
   report.notes = findings.describe(found)
-  if #intervals > 0 and report.notes ~= "" then send_report() end
-  if report.outcome ~= "passed" or #intervals == 0 or core.config().is_search ~= false then return report end
+  if #intervals > 0 and report.notes ~= "" then
+    send_report()
+  end
+  if report.outcome ~= "passed" or #intervals == 0 or core.config().is_search ~= false then
+    return report
+  end
   local injected = candidates[1].injections
   for position, fault in ipairs(schedules.parse(candidates[1].text) or {}) do
     if not (injected[position] and injected[position].entry) then
-      local message = ("the test passed, but the fault %s did not occur; if the script has changed, search "
-        .. "again without --schedule"):format(schedules.format { fault })
+      local message = (
+        "the test passed, but the fault %s did not occur; if the script has changed, search "
+        .. "again without --schedule"
+      ):format(schedules.format { fault })
       return { outcome = "failed", message = message }
     end
   end

@@ -16,79 +16,210 @@
 local PERIOD, DELAY = { for_ms = true, heal_at = true }, { for_ms = true }
 local RARE = { before = 1, effect = 1, after = 1 }
 
-local function has_timeout(action) return action.timeout_ms > 0 end
-
-local function is_kind(kind)
-  return function(action) return action.kind == kind end
+local function has_timeout(action)
+  return action.timeout_ms > 0
 end
 
-local function is_request(action) return action.kind == "http" or action.call == "send" and action.mock end
+local function is_kind(kind)
+  return function(action)
+    return action.kind == kind
+  end
+end
+
+local function is_request(action)
+  return action.kind == "http" or action.call == "send" and action.mock
+end
 
 -- A program that runs until it is stopped looks the same whether it hangs or not.
-local function can_stall(_, mock) return mock and mock.kind ~= "file" and not mock.is_endless end
+local function can_stall(_, mock)
+  return mock and mock.kind ~= "file" and not mock.is_endless
+end
 
 return {
   -- ---- nodes ----
-  crash = { verb = "crashed", layer = "process", options = PERIOD,
-    weights = { before = 3, effect = 3, after = 6 } },
-  power_loss = { verb = "lost power", layer = "process", options = PERIOD, is_outage = true,
-    weights = { before = 1, effect = 1, after = 2 } },
-  restart = { verb = "was shut down", layer = "process", options = PERIOD, is_outage = true, weights = RARE },
-  pause = { verb = "was paused", layer = "process", options = PERIOD, is_outage = true,
-    weights = { before = 8, effect = 3, after = 3 } },
-  host_pause = { verb = "was suspended with its clocks", layer = "process", options = PERIOD,
-    is_outage = true, is_unsafe = true, weights = { before = 6, effect = 3, after = 3 } },
-  partition = { verb = "was cut off from the other nodes", layer = "network", options = PERIOD,
-    is_outage = true, weights = { before = 3, effect = 2, after = 2 } },
-  clock_step = { verb = "had its wall clock stepped", layer = "clock",
+  crash = {
+    verb = "crashed",
+    layer = "process",
+    options = PERIOD,
+    weights = { before = 3, effect = 3, after = 6 },
+  },
+  power_loss = {
+    verb = "lost power",
+    layer = "process",
+    options = PERIOD,
+    is_outage = true,
+    weights = { before = 1, effect = 1, after = 2 },
+  },
+  restart = {
+    verb = "was shut down",
+    layer = "process",
+    options = PERIOD,
+    is_outage = true,
+    weights = RARE,
+  },
+  pause = {
+    verb = "was paused",
+    layer = "process",
+    options = PERIOD,
+    is_outage = true,
+    weights = { before = 8, effect = 3, after = 3 },
+  },
+  host_pause = {
+    verb = "was suspended with its clocks",
+    layer = "process",
+    options = PERIOD,
+    is_outage = true,
+    is_unsafe = true,
+    weights = { before = 6, effect = 3, after = 3 },
+  },
+  partition = {
+    verb = "was cut off from the other nodes",
+    layer = "network",
+    options = PERIOD,
+    is_outage = true,
+    weights = { before = 3, effect = 2, after = 2 },
+  },
+  clock_step = {
+    verb = "had its wall clock stepped",
+    layer = "clock",
     options = { for_ms = true, heal_at = true, by_ms = true },
-    weights = { before = 1, effect = 1, after = 3 } },
+    weights = { before = 1, effect = 1, after = 3 },
+  },
 
   -- ---- operators ----
-  transfer = { verb = "was given the leadership", leader_verb = "gave up the leadership",
-    layer = "leadership", weights = { before = 1, effect = 2, after = 2 } },
-  redeploy = { verb = "had its apps redeployed", layer = "apps",
-    weights = { before = 1, effect = 2, after = 2 } },
-  reconfigure = { verb = "had a setting of its apps changed", layer = "apps", options = { settings = true },
-    weights = RARE },
+  transfer = {
+    verb = "was given the leadership",
+    leader_verb = "gave up the leadership",
+    layer = "leadership",
+    weights = { before = 1, effect = 2, after = 2 },
+  },
+  redeploy = {
+    verb = "had its apps redeployed",
+    layer = "apps",
+    weights = { before = 1, effect = 2, after = 2 },
+  },
+  reconfigure = {
+    verb = "had a setting of its apps changed",
+    layer = "apps",
+    options = { settings = true },
+    weights = RARE,
+  },
   drain = { verb = "was drained", layer = "drain", options = PERIOD, weights = RARE },
   move = { verb = "had its singletons moved", layer = "singletons", weights = RARE },
 
   -- ---- broken hosts and dependencies ----
-  host_error = { verb = "got only errors from", layer = "mock",
-    options = { for_ms = true, mock = true, status = true }, weights = { before = 4, idle = 12 },
-    can_hit = function(_, mock) return mock ~= nil end },
-  host_hang = { verb = "got no answer from", layer = "mock", options = { for_ms = true, mock = true },
-    weights = { before = 3, idle = 5 }, can_hit = can_stall },
-  dependency_down = { verb = "got only errors from", layer = "mock", hits_all = true,
-    options = { for_ms = true, mock = true, status = true }, weights = { before = 4, idle = 8 },
-    can_hit = function(_, mock) return mock and mock.kind ~= "file" end },
+  host_error = {
+    verb = "got only errors from",
+    layer = "mock",
+    options = { for_ms = true, mock = true, status = true },
+    weights = { before = 4, idle = 12 },
+    can_hit = function(_, mock)
+      return mock ~= nil
+    end,
+  },
+  host_hang = {
+    verb = "got no answer from",
+    layer = "mock",
+    options = { for_ms = true, mock = true },
+    weights = { before = 3, idle = 5 },
+    can_hit = can_stall,
+  },
+  dependency_down = {
+    verb = "got only errors from",
+    layer = "mock",
+    hits_all = true,
+    options = { for_ms = true, mock = true, status = true },
+    weights = { before = 4, idle = 8 },
+    can_hit = function(_, mock)
+      return mock and mock.kind ~= "file"
+    end,
+  },
 
   -- ---- calls ----
-  lose_request = { verb = "lost the request", call = "lose_request", times_out = true,
-    weights = { before = 4 }, can_hit = has_timeout },
-  lose_reply = { verb = "lost the reply to", call = "lose_reply", times_out = true,
-    weights = { before = 6 }, can_hit = has_timeout },
-  late_request = { verb = "timed out before the arrival of", call = "late", options = DELAY, times_out = true,
-    weights = { before = 7 }, can_hit = is_request },
-  slow_reply = { verb = "got a slow reply to", call = "slow", options = DELAY, weights = { before = 7 },
-    can_hit = can_stall },
-  reset = { verb = "had its connection reset after", call = "reset", weights = { before = 4 },
-    can_hit = function(action) return action.is_stream end },
-  partial_reply = { verb = "received only a part of the reply to", call = "partial", weights = { before = 3 },
-    can_hit = function(action) return action.is_stream and action.call == "send" end },
-  refuse = { verb = "was refused a connection for", call = "refuse", weights = { before = 3 },
+  lose_request = {
+    verb = "lost the request",
+    call = "lose_request",
+    times_out = true,
+    weights = { before = 4 },
+    can_hit = has_timeout,
+  },
+  lose_reply = {
+    verb = "lost the reply to",
+    call = "lose_reply",
+    times_out = true,
+    weights = { before = 6 },
+    can_hit = has_timeout,
+  },
+  late_request = {
+    verb = "timed out before the arrival of",
+    call = "late",
+    options = DELAY,
+    times_out = true,
+    weights = { before = 7 },
+    can_hit = is_request,
+  },
+  slow_reply = {
+    verb = "got a slow reply to",
+    call = "slow",
+    options = DELAY,
+    weights = { before = 7 },
+    can_hit = can_stall,
+  },
+  reset = {
+    verb = "had its connection reset after",
+    call = "reset",
+    weights = { before = 4 },
+    can_hit = function(action)
+      return action.is_stream
+    end,
+  },
+  partial_reply = {
+    verb = "received only a part of the reply to",
+    call = "partial",
+    weights = { before = 3 },
+    can_hit = function(action)
+      return action.is_stream and action.call == "send"
+    end,
+  },
+  refuse = {
+    verb = "was refused a connection for",
+    call = "refuse",
+    weights = { before = 3 },
     can_hit = function(action)
       return action.kind == "http" or action.is_stream and action.call ~= "send"
-    end },
-  http_error = { verb = "got an error status for", call = "error", options = { status = true },
-    weights = { before = 6 }, can_hit = is_kind "http" },
-  start_error = { verb = "could not start", call = "refuse", weights = { before = 3 },
-    can_hit = is_kind "program" },
-  exit_error = { verb = "got an error status from", call = "error", options = { status = true },
-    weights = { before = 4 }, can_hit = is_kind "program" },
-  partial_output = { verb = "got half of the output and an error status from", call = "partial",
-    options = { for_ms = true, status = true }, weights = { before = 4 }, can_hit = is_kind "program" },
-  file_error = { verb = "got an error from", call = "error", weights = { before = 12 },
-    can_hit = is_kind "file" },
+    end,
+  },
+  http_error = {
+    verb = "got an error status for",
+    call = "error",
+    options = { status = true },
+    weights = { before = 6 },
+    can_hit = is_kind "http",
+  },
+  start_error = {
+    verb = "could not start",
+    call = "refuse",
+    weights = { before = 3 },
+    can_hit = is_kind "program",
+  },
+  exit_error = {
+    verb = "got an error status from",
+    call = "error",
+    options = { status = true },
+    weights = { before = 4 },
+    can_hit = is_kind "program",
+  },
+  partial_output = {
+    verb = "got half of the output and an error status from",
+    call = "partial",
+    options = { for_ms = true, status = true },
+    weights = { before = 4 },
+    can_hit = is_kind "program",
+  },
+  file_error = {
+    verb = "got an error from",
+    call = "error",
+    weights = { before = 12 },
+    can_hit = is_kind "file",
+  },
 }

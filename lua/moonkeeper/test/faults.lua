@@ -17,7 +17,9 @@ local faults = { DEFAULT_FOR_MS = 1000 }
 --- The names of all kinds, and of those that c:explore uses by default. Both lists are sorted.
 faults.NAMES, faults.DEFAULT_NAMES = names.sorted_keys(KINDS), {}
 for _, name in ipairs(faults.NAMES) do
-  if not KINDS[name].is_unsafe then table.insert(faults.DEFAULT_NAMES, name) end
+  if not KINDS[name].is_unsafe then
+    table.insert(faults.DEFAULT_NAMES, name)
+  end
 end
 
 --- Returns true unless the option `faults` of the mock, which may be nil, excludes the fault.
@@ -26,17 +28,29 @@ function faults.is_allowed(name, mock)
 end
 
 --- Returns the nodes that a fault affects if it is aimed at `node`.
-function faults.list_victims(c, node, fault) return KINDS[fault.fault].hits_all and c.members or { node } end
+function faults.list_victims(c, node, fault)
+  return KINDS[fault.fault].hits_all and c.members or { node }
+end
 
 -- ---- calls ---------------------------------------------------------------------------------------
 
 local function alter_call(c, action, effect, delay_ms, status)
-  if status and (action.kind == "http" and status < 400 or action.kind == "program" and status > 255) then
-    expect.raise(("inject: %d is not an error status of %s"):format(status, actions.describe(action)))
+  if
+    status and (action.kind == "http" and status < 400 or action.kind == "program" and status > 255)
+  then
+    expect.raise(
+      ("inject: %d is not an error status of %s"):format(status, actions.describe(action))
+    )
   end
   action.has_fault = true
-  core.notify("cluster_fault_call", c.number, action.number, effect, delay_ms,
-    status or DEFAULT_STATUS[action.kind] or 0)
+  core.notify(
+    "cluster_fault_call",
+    c.number,
+    action.number,
+    effect,
+    delay_ms,
+    status or DEFAULT_STATUS[action.kind] or 0
+  )
 end
 
 --- Applies a fault to an action at the point "before". Returns the time in ms for which it lasts.
@@ -47,7 +61,9 @@ function faults.hit_call(c, fault, action)
   elseif kind.options and kind.options.for_ms then
     delay_ms = fault.for_ms or faults.DEFAULT_FOR_MS
   end
-  if kind.times_out then delay_ms = delay_ms + action.timeout_ms end
+  if kind.times_out then
+    delay_ms = delay_ms + action.timeout_ms
+  end
   alter_call(c, action, kind.call, delay_ms, fault.status)
   return delay_ms
 end
@@ -64,8 +80,12 @@ faults.hit_node = hit_node
 
 --- Returns false if the fault would have no effect, or if healing it would undo a step of the test.
 function faults.can_hit_node(node, fault)
-  if fault.fault == "drain" then return not node.is_drained end
-  if fault.fault == "move" then return #maintenance.list_singletons(node) > 0 end
+  if fault.fault == "drain" then
+    return not node.is_drained
+  end
+  if fault.fault == "move" then
+    return #maintenance.list_singletons(node) > 0
+  end
   return true
 end
 
@@ -97,7 +117,9 @@ end
 function hit_node.pause(c, node, _, hold)
   c:pause(node.id)
   hold()
-  if node:alive() then c:resume(node.id) end
+  if node:alive() then
+    c:resume(node.id)
+  end
 end
 
 -- The clocks of a suspended virtual machine stop, so its supervisors miss their deadlines.
@@ -113,7 +135,9 @@ function hit_node.partition(c, node, _, hold)
   local was_isolated = c:is_isolated(node.id)
   c:isolate(node.id)
   hold()
-  if not was_isolated then c:connect(node.id) end
+  if not was_isolated then
+    c:connect(node.id)
+  end
 end
 
 function hit_node.clock_step(c, node, fault, hold)
@@ -125,9 +149,13 @@ end
 -- ---- operators -----------------------------------------------------------------------------------
 
 -- A leader passes its leadership on, and any other node receives it. As in production, this can fail.
-function hit_node.transfer(c, node) c:transfer(c:leader() ~= node and node.id or nil) end
+function hit_node.transfer(c, node)
+  c:transfer(c:leader() ~= node and node.id or nil)
+end
 
-function hit_node.redeploy(c, node) apps.redeploy(c, node) end
+function hit_node.redeploy(c, node)
+  apps.redeploy(c, node)
+end
 
 function hit_node.reconfigure(c, node, fault)
   apps.reconfigure(c, node, fault.settings or c.settings or {})
@@ -136,10 +164,14 @@ end
 function hit_node.drain(c, node, _, hold)
   maintenance.force_drain(c, node, true)
   hold "drained"
-  if not node.is_drained then maintenance.force_drain(c, node, false) end
+  if not node.is_drained then
+    maintenance.force_drain(c, node, false)
+  end
 end
 
-function hit_node.move(c, node) maintenance.move_singletons(c, node) end
+function hit_node.move(c, node)
+  maintenance.move_singletons(c, node)
+end
 
 -- ---- broken hosts --------------------------------------------------------------------------------
 
@@ -157,7 +189,8 @@ local function break_call(c, fault, action, remaining_ms)
 end
 
 function hit_node.host_error(c, node, fault, hold, trigger)
-  local name, until_ms = fault.mock or trigger.mock, core.now_ms() + (fault.for_ms or faults.DEFAULT_FOR_MS)
+  local name, until_ms =
+    fault.mock or trigger.mock, core.now_ms() + (fault.for_ms or faults.DEFAULT_FOR_MS)
   local victims, is_hang = faults.list_victims(c, node, fault), fault.fault == "host_hang"
   local function on_action(action)
     local is_hit = action.mock == name and names.is_one_of(c.members[action.node], victims)
@@ -166,16 +199,22 @@ function hit_node.host_error(c, node, fault, hold, trigger)
     end
   end
   local _ <close> = actions.listen(c, on_action)
-  if trigger and not fault.delay_ms then on_action(trigger) end
+  if trigger and not fault.delay_ms then
+    on_action(trigger)
+  end
   for _, victim in ipairs(victims) do
     victim.broken[name] = true
     if not is_hang and victim:alive() then
       core.notify("node_fail_runs", c.number, victim.id, name)
-      if c.mocks[name].server then c.mocks[name].server:reset_connections(victim) end
+      if c.mocks[name].server then
+        c.mocks[name].server:reset_connections(victim)
+      end
     end
   end
   hold(name .. (is_hang and " hangs" or " fails"))
-  for _, victim in ipairs(victims) do victim.broken[name] = nil end
+  for _, victim in ipairs(victims) do
+    victim.broken[name] = nil
+  end
 end
 
 hit_node.host_hang, hit_node.dependency_down = hit_node.host_error, hit_node.host_error

@@ -19,26 +19,47 @@ local inject = {}
 
 -- ---- validation ----------------------------------------------------------------------------------
 
-local FILTER_FIELDS = { at = "string", from = "string", call = "string", subject = "string", nth = "number",
+local FILTER_FIELDS = {
+  at = "string",
+  from = "string",
+  call = "string",
+  subject = "string",
+  nth = "number",
   point = { "before", "effect", "after" },
-  kind = { "http", "socket", "program", "file", "read", "write", "message", "acquire", "release" } }
+  kind = { "http", "socket", "program", "file", "read", "write", "message", "acquire", "release" },
+}
 
-local OPTIONAL_FIELDS = { for_ms = "number", heal_at = "table", by_ms = "number", status = "number",
-  mock = "string", settings = "table" }
+local OPTIONAL_FIELDS = {
+  for_ms = "number",
+  heal_at = "table",
+  by_ms = "number",
+  status = "number",
+  mock = "string",
+  settings = "table",
+}
 
 -- `interval` matters only in a schedule.
-local FAULT_FIELDS = { fault = faults.NAMES, target = true, delay_ms = "number", interval = "number" }
-for name, kind in pairs(OPTIONAL_FIELDS) do FAULT_FIELDS[name] = kind end
-for name, kind in pairs(FILTER_FIELDS) do FAULT_FIELDS[name] = kind end
+local FAULT_FIELDS =
+  { fault = faults.NAMES, target = true, delay_ms = "number", interval = "number" }
+for name, kind in pairs(OPTIONAL_FIELDS) do
+  FAULT_FIELDS[name] = kind
+end
+for name, kind in pairs(FILTER_FIELDS) do
+  FAULT_FIELDS[name] = kind
+end
 
 local function is_aimed(filter)
   return (filter.at or filter.from or filter.call or filter.subject or filter.kind) ~= nil
 end
 
 local function find_filter_error(filter, fields)
-  if type(filter) ~= "table" then return "expected a table, got " .. type(filter) end
+  if type(filter) ~= "table" then
+    return "expected a table, got " .. type(filter)
+  end
   local err = names.option_error(filter, fields)
-  if err then return err end
+  if err then
+    return err
+  end
   if filter.nth and (math.type(filter.nth) ~= "integer" or filter.nth < 1) then
     return "nth must be a positive integer"
   end
@@ -48,23 +69,34 @@ local function find_filter_error(filter, fields)
 end
 
 local function is_target(c, target)
-  return target == nil or c.members[target] or names.is_one_of(target, { "actor", "leader", "other" })
+  return target == nil
+    or c.members[target]
+    or names.is_one_of(target, { "actor", "leader", "other" })
 end
 
 local function find_fault_error(c, fault)
   local err = find_filter_error(fault, FAULT_FIELDS)
-  if err then return err end
+  if err then
+    return err
+  end
   local kind = KINDS[fault.fault]
-  if not kind then return "fault is missing; " .. names.suggest(nil, faults.NAMES) end
+  if not kind then
+    return "fault is missing; " .. names.suggest(nil, faults.NAMES)
+  end
   if not is_target(c, fault.target) then
     return 'target must be "actor", "leader", "other" or a node number'
   end
-  if kind.hits_all and fault.target then return fault.fault .. " affects all nodes, and accepts no target" end
+  if kind.hits_all and fault.target then
+    return fault.fault .. " affects all nodes, and accepts no target"
+  end
   if kind.call and (not is_aimed(fault) or fault.point or fault.target or fault.delay_ms) then
-    return fault.fault .. " requires at, call, subject or kind, and accepts no point, target or delay_ms"
+    return fault.fault
+      .. " requires at, call, subject or kind, and accepts no point, target or delay_ms"
   end
   for _, name in ipairs(names.sorted_keys(OPTIONAL_FIELDS)) do
-    if fault[name] and not (kind.options or {})[name] then return fault.fault .. " accepts no " .. name end
+    if fault[name] and not (kind.options or {})[name] then
+      return fault.fault .. " accepts no " .. name
+    end
   end
   local needs_mock = kind.layer == "mock" and not is_aimed(fault)
   if (fault.mock or needs_mock) and not c.mocks[fault.mock] then
@@ -73,8 +105,10 @@ local function find_fault_error(c, fault)
   if fault.mock == "mk.fs" and not kind.can_hit(nil, c.mocks[fault.mock]) then
     return fault.fault .. " does not apply to mk.fs"
   end
-  if fault.status
-    and not (math.type(fault.status) == "integer" and 0 < fault.status and fault.status < 600) then
+  if
+    fault.status
+    and not (math.type(fault.status) == "integer" and 0 < fault.status and fault.status < 600)
+  then
     return "status must be an exit code or an HTTP status"
   end
   if fault.fault == "clock_step" and math.type(fault.by_ms) ~= "integer" then
@@ -84,7 +118,9 @@ local function find_fault_error(c, fault)
 end
 
 local function require_simulation(c, method)
-  if c.mode ~= "sim" then expect.usage_error(method .. ' requires simulation: use t.requires("sim")') end
+  if c.mode ~= "sim" then
+    expect.usage_error(method .. ' requires simulation: use t.requires("sim")')
+  end
 end
 
 -- ---- injections ----------------------------------------------------------------------------------
@@ -96,14 +132,22 @@ local busy = {} -- the layers that have an active fault, by "CLUSTER/NODE/LAYER/
 
 -- Returns the node that a fault hits, or nil if there is none at the moment.
 local function find_target(c, fault, action)
-  if c.members[fault.target] then return c.members[fault.target] end
+  if c.members[fault.target] then
+    return c.members[fault.target]
+  end
   local leader = c:leader()
   local actor = action and c.members[action.node] or leader
-  if fault.target == "leader" then return leader end
-  if fault.target ~= "other" or not actor then return actor end
+  if fault.target == "leader" then
+    return leader
+  end
+  if fault.target ~= "other" or not actor then
+    return actor
+  end
   -- The leader is a separate target, so it is chosen only if there is no third node.
   local other = c.members[actor.id % c.n + 1]
-  if other == leader and c.n > 2 then return c.members[other.id % c.n + 1] end
+  if other == leader and c.n > 2 then
+    return c.members[other.id % c.n + 1]
+  end
   return other
 end
 
@@ -117,12 +161,15 @@ end
 -- The limits of a mock apply only to c:explore, so that a test can still aim any fault at it.
 local function can_hit_dependency(self, kind, action)
   local mock = self.cluster.mocks[self.fault.mock or action.mock]
-  return kind.can_hit(action, mock) and (not self.schedule or faults.is_allowed(self.fault.fault, mock))
+  return kind.can_hit(action, mock)
+    and (not self.schedule or faults.is_allowed(self.fault.fault, mock))
 end
 
 -- Returns false if the fault does not apply to the call, or if the call already has one.
 local function try_hit_call(self, kind, action)
-  if action.has_fault or not can_hit_dependency(self, kind, action) then return false end
+  if action.has_fault or not can_hit_dependency(self, kind, action) then
+    return false
+  end
   local duration_ms = faults.hit_call(self.cluster, self.fault, action)
   activate(self, self.cluster.members[action.node], action)
   core.sleep(duration_ms + 1)
@@ -149,18 +196,31 @@ end
 -- Returns false if the target does not exist, is down, or already has a fault of this layer.
 local function try_hit_node(self, kind, action, healer)
   local c, fault = self.cluster, self.fault
-  if kind.can_hit and not can_hit_dependency(self, kind, action) then return false end
-  local node = kind.hits_all and c.members[action and action.node or 1] or find_target(c, fault, action)
-  if not (node and (kind.hits_all or node:alive()) and faults.can_hit_node(node, fault)) then return false end
+  if kind.can_hit and not can_hit_dependency(self, kind, action) then
+    return false
+  end
+  local node = kind.hits_all and c.members[action and action.node or 1]
+    or find_target(c, fault, action)
+  if not (node and (kind.hits_all or node:alive()) and faults.can_hit_node(node, fault)) then
+    return false
+  end
   local mock, keys = kind.can_hit and (fault.mock or action.mock), {}
   for i, victim in ipairs(faults.list_victims(c, node, fault)) do
     keys[i] = ("%d/%d/%s/%s"):format(c.number, victim.id, kind.layer, mock)
-    if busy[keys[i]] then return false end
+    if busy[keys[i]] then
+      return false
+    end
   end
-  for _, key in ipairs(keys) do busy[key] = true end
+  for _, key in ipairs(keys) do
+    busy[key] = true
+  end
   activate(self, node, action)
-  faults.hit_node[fault.fault](c, node, fault, function(label) hold(self, healer, label) end, action)
-  for _, key in ipairs(keys) do busy[key] = nil end
+  faults.hit_node[fault.fault](c, node, fault, function(label)
+    hold(self, healer, label)
+  end, action)
+  for _, key in ipairs(keys) do
+    busy[key] = nil
+  end
   return true
 end
 
@@ -169,8 +229,12 @@ local function cause_fault(self, trigger, healer)
   local has_hit
   repeat -- If the fault is impossible at its action, it is tried at the next one.
     local action = trigger and trigger:wait()
-    if fault.delay_ms then core.sleep(fault.delay_ms) end
-    if self.schedule and not self.schedule:take() then return end
+    if fault.delay_ms then
+      core.sleep(fault.delay_ms)
+    end
+    if self.schedule and not self.schedule:take() then
+      return
+    end
     if kind.call then
       has_hit = try_hit_call(self, kind, action)
     else
@@ -183,32 +247,49 @@ local function run(self, trigger, healer)
   local _ <close> = trigger
   local _ <close> = healer
   local ok, err = pcall(cause_fault, self, trigger, healer)
-  if self.state == "finished" then return end -- It was disarmed, and a traceback would be costly.
+  if self.state == "finished" then
+    return
+  end -- It was disarmed, and a traceback would be costly.
   self.state = "finished"
-  if self.entry then self.entry.ended_ms = core.now_ms() end
-  if not ok and not self.cluster.closed then error(err, 0) end
+  if self.entry then
+    self.entry.ended_ms = core.now_ms()
+  end
+  if not ok and not self.cluster.closed then
+    error(err, 0)
+  end
 end
 
 --- Arms a fault. `schedule` is the schedule of c:explore that it belongs to, if any. The fault then occurs
 --- only if schedule:take() returns true when it is due.
 function inject.arm(c, fault, schedule)
   local usage, err = schedule and "--schedule" or "inject", find_fault_error(c, fault)
-  if err then expect.usage_error(usage .. ": " .. err) end
+  if err then
+    expect.usage_error(usage .. ": " .. err)
+  end
   check.ms(usage, "for_ms", fault.for_ms or 0)
   check.ms(usage, "delay_ms", fault.delay_ms or 0)
   local filter = fault
-  if KINDS[fault.fault].call then filter = setmetatable({ point = "before" }, { __index = fault }) end
+  if KINDS[fault.fault].call then
+    filter = setmetatable({ point = "before" }, { __index = fault })
+  end
   fault_log.follow(c)
-  local self = setmetatable({ cluster = c, fault = fault, schedule = schedule, state = "armed" }, Injection)
+  local self =
+    setmetatable({ cluster = c, fault = fault, schedule = schedule, state = "armed" }, Injection)
   -- The triggers begin to count now, and not when the task first runs.
-  self.task = core.spawn_in_scope(run, self, is_aimed(fault) and actions.trigger(c, filter) or nil,
-    fault.heal_at and actions.trigger(c, fault.heal_at))
+  self.task = core.spawn_in_scope(
+    run,
+    self,
+    is_aimed(fault) and actions.trigger(c, filter) or nil,
+    fault.heal_at and actions.trigger(c, fault.heal_at)
+  )
   return self
 end
 
 --- Prevents the fault if it has not begun.
 function Injection:disarm()
-  if self.state ~= "armed" then return end
+  if self.state ~= "armed" then
+    return
+  end
   self.state = "finished"
   self.task:cancel("the fault was disarmed")
 end
@@ -216,10 +297,13 @@ end
 --- Waits until the fault has occurred and is healed. Returns the node that it hit.
 function Injection:wait(timeout_ms)
   timeout_ms = check.ms("wait(timeout_ms)", "timeout_ms", timeout_ms or WAIT_TIMEOUT_MS)
-  self.cluster:run_until(function() return self.state ~= "armed" end, timeout_ms,
-    "no action matched the fault " .. self.fault.fault)
+  self.cluster:run_until(function()
+    return self.state ~= "armed"
+  end, timeout_ms, "no action matched the fault " .. self.fault.fault)
   core.wait_task(self.task)
-  if not self.entry then expect.raise(("the fault %s found no node to hit"):format(self.fault.fault)) end
+  if not self.entry then
+    expect.raise(("the fault %s found no node to hit"):format(self.fault.fault))
+  end
   return self.entry.node
 end
 
@@ -237,11 +321,16 @@ end
 function inject.wait_action(c, filter, timeout_ms)
   require_simulation(c, "wait_action")
   local err = find_filter_error(filter, FILTER_FIELDS)
-  if err then expect.usage_error("wait_action: " .. err) end
-  timeout_ms = check.ms("wait_action(filter, timeout_ms)", "timeout_ms", timeout_ms or WAIT_TIMEOUT_MS)
+  if err then
+    expect.usage_error("wait_action: " .. err)
+  end
+  timeout_ms =
+    check.ms("wait_action(filter, timeout_ms)", "timeout_ms", timeout_ms or WAIT_TIMEOUT_MS)
   local trigger <close> = actions.trigger(c, filter)
   local action = trigger:wait(timeout_ms)
-  if not action then expect.raise(("no action matched within %d ms"):format(math.floor(timeout_ms))) end
+  if not action then
+    expect.raise(("no action matched within %d ms"):format(math.floor(timeout_ms)))
+  end
   return action
 end
 

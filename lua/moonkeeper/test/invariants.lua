@@ -9,30 +9,42 @@ local ITEMS_SHOWN = 5
 local invariants = {}
 
 -- Formats a time like the timeline of a failed test.
-local function seconds(ms) return ("%.6f s"):format(ms / 1000) end
+local function seconds(ms)
+  return ("%.6f s"):format(ms / 1000)
+end
 
 -- An effect is a program run or an HTTP request. Each kind has the same functions.
 local runs, requests = { noun = "run", verb = "started" }, { noun = "request", verb = "received" }
 
 function runs.list(c, method, opts)
   local wanted, names = {}, opts.program
-  if type(names) ~= "table" then names = { names } end
-  if #names == 0 then expect.usage_error(method .. ": the list of programs is empty") end
+  if type(names) ~= "table" then
+    names = { names }
+  end
+  if #names == 0 then
+    expect.usage_error(method .. ": the list of programs is empty")
+  end
   for _, name in ipairs(names) do
     if (c.mocks[name] or {}).kind ~= "program" then
-      expect.usage_error(("%s: unknown program %s; define it with c:program"):format(method, diff.show(name)))
+      expect.usage_error(
+        ("%s: unknown program %s; define it with c:program"):format(method, diff.show(name))
+      )
     end
     wanted[name] = true
   end
   local found = {}
   for _, run in ipairs(c:programs()) do
-    if wanted[run.name] then found[#found + 1] = run end
+    if wanted[run.name] then
+      found[#found + 1] = run
+    end
   end
   return found, table.concat(names, " or ")
 end
 
 function runs.identify(run)
-  if run.arguments == "" then return run.name end
+  if run.arguments == "" then
+    return run.name
+  end
   return run.name .. " " .. run.arguments
 end
 
@@ -43,15 +55,23 @@ function runs.describe(run)
   elseif run.ended_ms then
     outcome = ("exited with code %d at %s"):format(run.code, seconds(run.ended_ms))
   end
-  return ("n%d started %s at %s, which %s"):format(run.node, diff.show(runs.identify(run)),
-    seconds(run.started_ms), outcome)
+  return ("n%d started %s at %s, which %s"):format(
+    run.node,
+    diff.show(runs.identify(run)),
+    seconds(run.started_ms),
+    outcome
+  )
 end
 
-local function has_prefix(text, prefix) return text:sub(1, #prefix) == prefix end
+local function has_prefix(text, prefix)
+  return text:sub(1, #prefix) == prefix
+end
 
 local function has_server(c, url)
   for prefix, mock in pairs(c.mocks) do
-    if mock.kind == "http" and (has_prefix(url, prefix) or has_prefix(prefix, url)) then return true end
+    if mock.kind == "http" and (has_prefix(url, prefix) or has_prefix(prefix, url)) then
+      return true
+    end
   end
   return false
 end
@@ -59,26 +79,39 @@ end
 -- Omits the requests that the server rejected or never processed, because they had no effect.
 function requests.list(c, method, opts)
   if not has_server(c, opts.url) then
-    expect.usage_error(("%s: no server receives %s; define one with c:http_server"):format(method, opts.url))
+    expect.usage_error(
+      ("%s: no server receives %s; define one with c:http_server"):format(method, opts.url)
+    )
   end
   local found = {}
   for _, request in ipairs(c:http_requests()) do
     local is_rejected = not request.served or request.status and request.status >= 400
-    if has_prefix(request.url, opts.url) and not is_rejected then found[#found + 1] = request end
+    if has_prefix(request.url, opts.url) and not is_rejected then
+      found[#found + 1] = request
+    end
   end
   return found, opts.url
 end
 
 function requests.identify(request)
-  if request.body == "" then return request.method .. " " .. request.url end
+  if request.body == "" then
+    return request.method .. " " .. request.url
+  end
   return request.method .. " " .. request.url .. " " .. request.body
 end
 
 function requests.describe(request)
   local outcome = "did not receive a response"
-  if request.delivered then outcome = "received status " .. request.status end
-  return ("n%d sent %s %s at %s and %s"):format(request.node, request.method, request.url,
-    seconds(request.at_ms), outcome)
+  if request.delivered then
+    outcome = "received status " .. request.status
+  end
+  return ("n%d sent %s %s at %s and %s"):format(
+    request.node,
+    request.method,
+    request.url,
+    seconds(request.at_ms),
+    outcome
+  )
 end
 
 -- Validates the options, and returns { method, kind, subject, effects } with the effects in time order.
@@ -86,15 +119,21 @@ local function select_effects(c, method, opts)
   opts = check.options(method, opts) or {}
   if (opts.program == nil) == (opts.url == nil) then
     local wanted = "either program or url"
-    if method == "check_no_overlap" then wanted = "program" end
+    if method == "check_no_overlap" then
+      wanted = "program"
+    end
     expect.usage_error(("%s: specify %s"):format(method, wanted))
   end
   local kind = requests
-  if opts.program ~= nil then kind = runs end
+  if opts.program ~= nil then
+    kind = runs
+  end
   local all, subject = kind.list(c, method, opts)
   local effects = {}
   for _, effect in ipairs(all) do
-    if not opts.where or opts.where(effect) then effects[#effects + 1] = effect end
+    if not opts.where or opts.where(effect) then
+      effects[#effects + 1] = effect
+    end
   end
   return { method = method, kind = kind, subject = subject, effects = effects }
 end
@@ -103,24 +142,38 @@ end
 local function key_of(selection, key, effect)
   local value = key(effect)
   if type(value) ~= "string" and type(value) ~= "number" then
-    expect.usage_error(("%s: key must return a string or a number, got %s for this %s: %s"):format(
-      selection.method, diff.show(value), selection.kind.noun, selection.kind.describe(effect)))
+    expect.usage_error(
+      ("%s: key must return a string or a number, got %s for this %s: %s"):format(
+        selection.method,
+        diff.show(value),
+        selection.kind.noun,
+        selection.kind.describe(effect)
+      )
+    )
   end
   return value
 end
 
-local function same_key() return "" end
+local function same_key()
+  return ""
+end
 
 local function for_key(key)
-  if key == "" then return "" end
+  if key == "" then
+    return ""
+  end
   return " for the key " .. diff.show(key)
 end
 
 -- Fails the test with a headline and one indented line per detail.
 local function fail(headline, details)
   local lines = { headline .. ":" }
-  for i = 1, math.min(#details, ITEMS_SHOWN) do lines[i + 1] = "  " .. details[i] end
-  if #details > ITEMS_SHOWN then lines[#lines + 1] = ("  and %d more"):format(#details - ITEMS_SHOWN) end
+  for i = 1, math.min(#details, ITEMS_SHOWN) do
+    lines[i + 1] = "  " .. details[i]
+  end
+  if #details > ITEMS_SHOWN then
+    lines[#lines + 1] = ("  and %d more"):format(#details - ITEMS_SHOWN)
+  end
   expect.raise(table.concat(lines, "\n"))
 end
 
@@ -131,8 +184,10 @@ function invariants.no_overlap(c, opts)
     -- The earlier runs do not overlap, so the previous one is the last to end.
     local other = previous[key]
     if other and run.started_ms < (other.ended_ms or math.huge) then
-      fail(("two runs of %s overlapped%s"):format(selection.subject, for_key(key)),
-        { runs.describe(other), runs.describe(run) })
+      fail(
+        ("two runs of %s overlapped%s"):format(selection.subject, for_key(key)),
+        { runs.describe(other), runs.describe(run) }
+      )
     end
     previous[key] = run
   end
@@ -153,9 +208,13 @@ function invariants.at_most_once(c, opts)
   end
   if repeated then
     local details = {}
-    for i, effect in ipairs(by_key[repeated]) do details[i] = kind.describe(effect) end
+    for i, effect in ipairs(by_key[repeated]) do
+      details[i] = kind.describe(effect)
+    end
     local subject = diff.show(repeated)
-    if opts.key then subject = ("the %s%s"):format(kind.noun, for_key(repeated)) end
+    if opts.key then
+      subject = ("the %s%s"):format(kind.noun, for_key(repeated))
+    end
     fail(("%s was %s %d times"):format(subject, kind.verb, #details), details)
   end
   return selection.effects
@@ -166,41 +225,66 @@ function invariants.at_least_once(c, opts)
   if not opts.key or not opts.keys or #opts.keys == 0 then
     expect.usage_error "check_at_least_once: specify a key function and a nonempty list of keys"
   end
-  for _, effect in ipairs(selection.effects) do seen[key_of(selection, opts.key, effect)] = true end
+  for _, effect in ipairs(selection.effects) do
+    seen[key_of(selection, opts.key, effect)] = true
+  end
   for _, key in ipairs(opts.keys) do
-    if not seen[key] then missing[#missing + 1] = diff.show(key) end
+    if not seen[key] then
+      missing[#missing + 1] = diff.show(key)
+    end
   end
   if #missing > 0 then
     local kind, last = selection.kind, selection.effects[#selection.effects]
     local context = ("there was no %s"):format(kind.noun)
     if last then
-      context = ("the last %s had the key %s: %s"):format(kind.noun, diff.show(opts.key(last)),
-        kind.describe(last))
+      context = ("the last %s had the key %s: %s"):format(
+        kind.noun,
+        diff.show(opts.key(last)),
+        kind.describe(last)
+      )
     end
     local keys = table.concat(missing, ", ", 1, math.min(#missing, ITEMS_SHOWN))
-    if #missing > ITEMS_SHOWN then keys = keys .. ", ..." end
-    fail(("by %s, %s had no %s for %d of %d keys"):format(seconds(c:now_ms()), selection.subject, kind.noun,
-      #missing, #opts.keys), { "missing: " .. keys, context })
+    if #missing > ITEMS_SHOWN then
+      keys = keys .. ", ..."
+    end
+    fail(
+      ("by %s, %s had no %s for %d of %d keys"):format(
+        seconds(c:now_ms()),
+        selection.subject,
+        kind.noun,
+        #missing,
+        #opts.keys
+      ),
+      { "missing: " .. keys, context }
+    )
   end
   return selection.effects
 end
 
-local function environment_token(run) return run.env.MOONKEEPER_FENCE end
+local function environment_token(run)
+  return run.env.MOONKEEPER_FENCE
+end
 
 -- Each lock and singleton has its own sequence of tokens, and all of its holders' keys are in one directory.
 -- So are the keys of all runs of leader-only work.
-local function environment_key(run) return (run.env.MOONKEEPER_FENCE_KEY or ""):match "^(.*)/" or "" end
+local function environment_key(run)
+  return (run.env.MOONKEEPER_FENCE_KEY or ""):match "^(.*)/" or ""
+end
 
 function invariants.token_order(c, opts)
   local selection, newest = select_effects(c, "check_token_order", opts), {}
   local kind, token_of, key = selection.kind, opts.token, opts.key or same_key
   if not token_of then
-    if kind == requests then expect.usage_error "check_token_order: url requires a token function" end
+    if kind == requests then
+      expect.usage_error "check_token_order: url requires a token function"
+    end
     token_of, key = environment_token, opts.key or environment_key
   end
   for _, effect in ipairs(selection.effects) do
     local token = tonumber((token_of(effect)))
-    if not token then fail(("a %s has no fencing token"):format(kind.noun), { kind.describe(effect) }) end
+    if not token then
+      fail(("a %s has no fencing token"):format(kind.noun), { kind.describe(effect) })
+    end
     local name = key_of(selection, key, effect)
     local other = newest[name]
     if other and token < other.token then

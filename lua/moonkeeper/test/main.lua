@@ -11,14 +11,21 @@ local setup = core.config()
 
 local function load_file()
   local chunk, load_err = load(setup.text, "@" .. setup.path, "t")
-  if not chunk then error(load_err, 0) end
+  if not chunk then
+    error(load_err, 0)
+  end
   cases.collecting = true
   chunk()
   cases.collecting = false
   local list = core.array {}
   for i, case in ipairs(cases.list) do
-    list[i] = { name = case.name, line = case.line, modes = case.modes, seeds = case.seeds,
-      timeout_ms = case.timeout_ms }
+    list[i] = {
+      name = case.name,
+      line = case.line,
+      modes = case.modes,
+      seeds = case.seeds,
+      timeout_ms = case.timeout_ms,
+    }
   end
   return list
 end
@@ -38,7 +45,9 @@ local function run_case(case)
     report = cases.run(case, setup.mode, setup.seed)
     core.cancel_children("test finished")
     local err = core.join_children()
-    if err ~= nil then error(err, 0) end
+    if err ~= nil then
+      error(err, 0)
+    end
   end)
   local _, err = child:join()
   if core.failed(child) and not (report and report.outcome == "failed" and report.where) then
@@ -53,5 +62,7 @@ if not list then
   core.request("scenario_unloadable", expect.describe(load_err))
 else
   local number = core.request("scenario_loaded", list)
-  if number ~= nil then core.request("scenario_ended", run_case(cases.list[number])) end
+  if number ~= nil then
+    core.request("scenario_ended", run_case(cases.list[number]))
+  end
 end

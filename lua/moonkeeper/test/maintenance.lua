@@ -9,15 +9,24 @@ local POLL_MS, DRAIN_TIMEOUT_MS = 100, 60000
 
 local maintenance = {}
 
-local function name_of(c, id) return "n" .. c:node(id).id end
+local function name_of(c, id)
+  return "n" .. c:node(id).id
+end
 
 local function set(c, kind, name, record, opts)
   record.user = "the test"
-  return c:propose("kv", "set", { key = controls.key(kind, name), value = record, reserve = true }, opts)
+  return c:propose(
+    "kv",
+    "set",
+    { key = controls.key(kind, name), value = record, reserve = true },
+    opts
+  )
 end
 
 function maintenance.set_labels(c, id, labels)
-  if type(labels) ~= "table" then expect.usage_error "set_labels(id, labels): labels must be a list" end
+  if type(labels) ~= "table" then
+    expect.usage_error "set_labels(id, labels): labels must be a list"
+  end
   return set(c, "node", name_of(c, id) .. "/labels", { labels = labels })
 end
 
@@ -29,19 +38,32 @@ end
 local function find_obstacles(c, name, check)
   local leader = c:leader()
   local status = leader and leader:status()
-  if not status then return { "there is no leader" } end
+  if not status then
+    return { "there is no leader" }
+  end
   local apps, err = c:query("mk.apps", "list")
-  if not apps and err.code ~= "not_found" then return { "the deployed apps cannot be read" } end
+  if not apps and err.code ~= "not_found" then
+    return { "the deployed apps cannot be read" }
+  end
   local cluster, drained = { nodes = {}, draining = {}, apps = apps or {} }, nil
   for i, member in ipairs(status.members) do
     local record = c:query("kv", "get", { key = controls.key("node", member.id .. "/drain") })
-    if not record then return { "the drain records cannot be read" } end
+    if not record then
+      return { "the drain records cannot be read" }
+    end
     cluster.draining[member.id] = record.value and record.value.state and true
-    cluster.nodes[i] = { id = member.id, voter = member.voter,
-      status = c:node(tonumber(member.id:sub(2))):status() }
-    if member.id == name then drained = cluster.nodes[i] end
+    cluster.nodes[i] = {
+      id = member.id,
+      voter = member.voter,
+      status = c:node(tonumber(member.id:sub(2))):status(),
+    }
+    if member.id == name then
+      drained = cluster.nodes[i]
+    end
   end
-  if not drained then return { name .. " is not a member" } end
+  if not drained then
+    return { name .. " is not a member" }
+  end
   return check:find_obstacles(cluster, drained, core.now_ms())
 end
 
@@ -50,19 +72,29 @@ function maintenance.drain(c, id, timeout_ms)
   c:node(id).is_drained = true
   local current = c:query("kv", "get", { key = controls.key("node", name .. "/drain") }) or {}
   local written, err = set(c, "node", name .. "/drain", drain.first_record(name, current.value))
-  if not written then return nil, err end
+  if not written then
+    return nil, err
+  end
   local check, completion = drain.new_check(written.version), nil
   while true do
     local reasons, has_failed = find_obstacles(c, name, check)
     if #reasons == 0 then
-      if completion then return true end
+      if completion then
+        return true
+      end
       completion, err = set(c, "node", name .. "/drain", drain.completion(name))
-      if not completion then return nil, err end
+      if not completion then
+        return nil, err
+      end
       check:advance(completion.version)
       until_ms = math.max(until_ms, core.now_ms() + drain.COMPLETION_MS)
     end
-    if has_failed then return nil, core.error("rejected", reasons[1]) end
-    if core.now_ms() >= until_ms then return nil, core.error("timeout", table.concat(reasons, "; ")) end
+    if has_failed then
+      return nil, core.error("rejected", reasons[1])
+    end
+    if core.now_ms() >= until_ms then
+      return nil, core.error("timeout", table.concat(reasons, "; "))
+    end
     core.sleep(POLL_MS * math.max(1, c.n // 6)) -- Each check asks every node.
   end
 end
@@ -74,7 +106,9 @@ function maintenance.force_drain(c, node, is_draining)
   local name = tostring(node)
   -- The ID keeps an attempt that has timed out from taking effect after the opposite command.
   local opts = { idempotency_key = ("drain %s %s"):format(name, core.now_ms()) }
-  while not set(c, "node", name .. "/drain", drain.record(name, is_draining), opts) do core.sleep(POLL_MS) end
+  while not set(c, "node", name .. "/drain", drain.record(name, is_draining), opts) do
+    core.sleep(POLL_MS)
+  end
 end
 
 --- Returns the status entries of the singletons that a node holds.
@@ -82,7 +116,9 @@ function maintenance.list_singletons(node)
   local held, status = {}, node:is_running() and node:status()
   for _, app in ipairs(status and status.apps or {}) do
     for _, singleton in ipairs(app.singletons) do
-      if singleton.holder == status.id then table.insert(held, singleton) end
+      if singleton.holder == status.id then
+        table.insert(held, singleton)
+      end
     end
   end
   return held

@@ -13,9 +13,13 @@ local handlers = {}
 function mocks.declare(c, name, kind, faults)
   local known = {}
   for _, fault in ipairs(faults and names.sorted_keys(KINDS) or {}) do
-    if KINDS[fault].can_hit then table.insert(known, fault) end
+    if KINDS[fault].can_hit then
+      table.insert(known, fault)
+    end
   end
-  for _, fault in pairs(faults or {}) do check.one_of(name, "fault of a mock", tostring(fault), known) end
+  for _, fault in pairs(faults or {}) do
+    check.one_of(name, "fault of a mock", tostring(fault), known)
+  end
   local mock = c.mocks[name] or { kind = kind }
   c.mocks[name], mock.faults = mock, faults or mock.faults
   return mock
@@ -39,7 +43,9 @@ end
 local function run_handler(id, number, node_id, input)
   local c = handlers[id].cluster
   local ok, err = pcall(handlers[id].fn, c:node(node_id), input, number)
-  if not ok and not c.closed then error(err, 0) end
+  if not ok and not c.closed then
+    error(err, 0)
+  end
 end
 
 -- Runs each call to a mock as a task in the enclosing scope, so that an error fails the test. Does not

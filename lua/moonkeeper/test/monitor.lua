@@ -32,7 +32,9 @@ monitor.outages = core.array {}
 local Monitor = { __name = "monitor" }
 Monitor.__index = Monitor
 
-local function seconds(ms) return ("%.1f s"):format(ms / 1000) end
+local function seconds(ms)
+  return ("%.1f s"):format(ms / 1000)
+end
 
 function Monitor:fail(format, ...)
   local failure = expect.failure(format:format(...))
@@ -46,16 +48,26 @@ end
 local function list_quorate_nodes(c)
   local running, voters, members, quorate = {}, 0, 0, {}
   for _, node in ipairs(c.members) do
-    if node.is_voter then voters = voters + 1 end
-    if node.is_member then members = members + 1 end
-    if node.is_member and node:is_running() then table.insert(running, node) end
+    if node.is_voter then
+      voters = voters + 1
+    end
+    if node.is_member then
+      members = members + 1
+    end
+    if node.is_member and node:is_running() then
+      table.insert(running, node)
+    end
   end
   for _, node in ipairs(running) do
     local votes = 0
     for _, other in ipairs(running) do
-      if other.is_voter and c:is_connected(node.id, other.id) then votes = votes + 1 end
+      if other.is_voter and c:is_connected(node.id, other.id) then
+        votes = votes + 1
+      end
     end
-    if 2 * votes > voters then table.insert(quorate, node) end
+    if 2 * votes > voters then
+      table.insert(quorate, node)
+    end
   end
   return quorate, #quorate == members
 end
@@ -66,7 +78,9 @@ function Monitor:find_healthy_node(nodes)
     local has_fault = fault_log.was_active(self.cluster, math.huge, function(entry)
       return (entry.node == node or entry.kind.hits_all) and entry.kind.layer
     end)
-    if not has_fault and not node.is_drained and self.is_eligible(node) then return node end
+    if not has_fault and not node.is_drained and self.is_eligible(node) then
+      return node
+    end
   end
 end
 
@@ -74,12 +88,18 @@ end
 local function find_status_error(c, nodes)
   for _, node in ipairs(nodes) do
     local status = node:status()
-    if not status then return ("%s is unreachable"):format(node) end
+    if not status then
+      return ("%s is unreachable"):format(node)
+    end
     for _, problem in ipairs(status.problems) do
-      if problem.severity ~= "warning" then return ("%s: %s"):format(node, problem.cause) end
+      if problem.severity ~= "warning" then
+        return ("%s: %s"):format(node, problem.cause)
+      end
     end
   end
-  if not c:leader() then return "there is no leader" end
+  if not c:leader() then
+    return "there is no leader"
+  end
 end
 
 -- ---- sampling ------------------------------------------------------------------------------------
@@ -87,10 +107,18 @@ end
 -- Returns a function that tells whether the program is running on a node where it is not broken.
 local function watch_program(c, name)
   local count, running = 0, {}
-  local function fetch(number) return assert(core.request("cluster_programs", c.number, number))[1] end
+  local function fetch(number)
+    return assert(core.request("cluster_programs", c.number, number))[1]
+  end
   return function()
-    for run in function() return fetch(count) end do
-      if run.name == name then table.insert(running, count) end
+    for run in
+      function()
+        return fetch(count)
+      end
+    do
+      if run.name == name then
+        table.insert(running, count)
+      end
       count = count + 1
     end
     for i = #running, 1, -1 do
@@ -108,11 +136,15 @@ end
 -- Reports show an outage once it has lasted for a tenth of its limit, which spares them most of the pauses of
 -- periodic work.
 function Monitor:show_outage(is_start, time_ms)
-  if self.is_shown == is_start then return end
+  if self.is_shown == is_start then
+    return
+  end
   self.is_shown = is_start
   core.notify("cluster_mark", self.cluster.number, 0, self.name .. " is down", is_start, time_ms)
-  fault_log.add_note(is_start and ("%s has been down since %.3f s"):format(self.name, time_ms / 1000)
-    or ("%s works again after %s"):format(self.name, seconds(time_ms - self.down_ms)))
+  fault_log.add_note(
+    is_start and ("%s has been down since %.3f s"):format(self.name, time_ms / 1000)
+      or ("%s works again after %s"):format(self.name, seconds(time_ms - self.down_ms))
+  )
 end
 
 -- A function that blocks must not suspend the limits, so the work counts as down after a timeout.
@@ -124,17 +156,23 @@ function Monitor:sample()
   end
   local now_ms, is_count = core.now_ms(), type(value) == "number"
   local is_up = value and value ~= core.null and not (is_count and value == (self.count or value))
-  if is_count then self.count = value end
+  if is_count then
+    self.count = value
+  end
   if not is_up then
     self.down_ms, self.up_ms = self.down_ms or start_ms, nil
-    if now_ms - self.down_ms >= self.limit_ms / 10 then self:show_outage(true, self.down_ms) end
+    if now_ms - self.down_ms >= self.limit_ms / 10 then
+      self:show_outage(true, self.down_ms)
+    end
     return
   end
   self.up_ms = self.up_ms or now_ms
   if self.down_ms and (is_count or now_ms - self.up_ms >= self.stable_ms) then
     self:show_outage(false, self.up_ms)
     -- Periodic work is idle most of the time, which must not postpone the check for stale problems.
-    if not is_count or now_ms - self.down_ms > self.limit_ms then self.recovered_ms = now_ms end
+    if not is_count or now_ms - self.down_ms > self.limit_ms then
+      self.recovered_ms = now_ms
+    end
     self.down_ms = nil
   end
 end
@@ -143,33 +181,55 @@ end
 
 function Monitor:check_progress(nodes)
   local now_ms, node = core.now_ms(), self:find_healthy_node(nodes)
-  if not node then self.excused_ms = now_ms end
+  if not node then
+    self.excused_ms = now_ms
+  end
   local since_ms = math.max(self.down_ms, self.excused_ms)
   self.longest.length_ms = math.max(self.longest.length_ms, now_ms - since_ms)
   since_ms = math.max(since_ms, (fault_log.get_latest_times(self.cluster)))
   if self.max_outage_ms and now_ms - since_ms > self.max_outage_ms then
-    self:fail("%s was down for more than %s, although %s was healthy and had a quorum\n"
-      .. "The outage began at %.6f s.", self.name, seconds(self.max_outage_ms), node, self.down_ms / 1000)
+    self:fail(
+      "%s was down for more than %s, although %s was healthy and had a quorum\n"
+        .. "The outage began at %.6f s.",
+      self.name,
+      seconds(self.max_outage_ms),
+      node,
+      self.down_ms / 1000
+    )
   end
 end
 
 function Monitor:check_status(nodes)
   local c, now_ms = self.cluster, core.now_ms()
   local steady_ms = math.max(self.degraded_ms, fault_log.get_latest_times(c))
-  local must_fail = not self.up_ms and now_ms - math.max(steady_ms, self.down_ms) > self.max_unreported_ms
-  local must_pass = not self.down_ms and not fault_log.was_active(c, math.huge)
+  local must_fail = not self.up_ms
+    and now_ms - math.max(steady_ms, self.down_ms) > self.max_unreported_ms
+  local must_pass = not self.down_ms
+    and not fault_log.was_active(c, math.huge)
     and now_ms - math.max(steady_ms, self.recovered_ms) > self.clear_ms
-  if not (must_fail or must_pass) or now_ms - self.checked_ms < STATUS_POLL_MS then return end
+  if not (must_fail or must_pass) or now_ms - self.checked_ms < STATUS_POLL_MS then
+    return
+  end
   self.checked_ms = now_ms
   local problem = find_status_error(c, nodes)
   -- A fault or a step of the test may have intervened while the status was read.
-  if fault_log.get_latest_times(c) >= now_ms or not select(2, list_quorate_nodes(c)) then return end
+  if fault_log.get_latest_times(c) >= now_ms or not select(2, list_quorate_nodes(c)) then
+    return
+  end
   if must_fail and not problem and not self:has_resumed() then
-    self:fail("%s was down for more than %s, but status reported no error\nThe outage began at %.6f s.",
-      self.name, seconds(self.max_unreported_ms), self.down_ms / 1000)
+    self:fail(
+      "%s was down for more than %s, but status reported no error\nThe outage began at %.6f s.",
+      self.name,
+      seconds(self.max_unreported_ms),
+      self.down_ms / 1000
+    )
   elseif must_pass and problem and c:leader() then
-    self:fail("status reported an error %s after the faults had ended and %s worked\n%s",
-      seconds(self.clear_ms), self.name, problem)
+    self:fail(
+      "status reported an error %s after the faults had ended and %s worked\n%s",
+      seconds(self.clear_ms),
+      self.name,
+      problem
+    )
   end
 end
 
@@ -185,17 +245,27 @@ end
 
 function Monitor:step()
   self:sample()
-  if self.up_ms and not self.max_unreported_ms then return end
+  if self.up_ms and not self.max_unreported_ms then
+    return
+  end
   local nodes, is_complete = list_quorate_nodes(self.cluster)
-  if not is_complete then self.degraded_ms = core.now_ms() end
-  if not self.up_ms then self:check_progress(nodes) end
-  if self.max_unreported_ms then self:check_status(nodes) end
+  if not is_complete then
+    self.degraded_ms = core.now_ms()
+  end
+  if not self.up_ms then
+    self:check_progress(nodes)
+  end
+  if self.max_unreported_ms then
+    self:check_status(nodes)
+  end
 end
 
 function Monitor:run()
   while not self.is_stopped and not self.cluster.closed do
     local ok, err = pcall(self.step, self)
-    if not ok and not self.cluster.closed then error(err, 0) end
+    if not ok and not self.cluster.closed then
+      error(err, 0)
+    end
     core.sleep(self.poll_ms)
   end
 end
@@ -207,21 +277,30 @@ end
 function Monitor:settle()
   local c = self.cluster
   local wait_ms = 2 * (self.limit_ms + self.stable_ms + self.poll_ms + STATUS_POLL_MS)
-  if self.max_unreported_ms then wait_ms = wait_ms + self.clear_ms end
+  if self.max_unreported_ms then
+    wait_ms = wait_ms + self.clear_ms
+  end
   core.notify("scenario_extend", wait_ms + self.poll_ms)
   local until_ms, has_worked = core.now_ms() + wait_ms, false
   while not self.is_stopped and core.now_ms() < until_ms do
     core.sleep(self.poll_ms)
     has_worked = self.count and has_worked or not self.down_ms
-    if has_worked and not (self.max_unreported_ms and find_status_error(c, list_quorate_nodes(c))) then
+    if
+      has_worked and not (self.max_unreported_ms and find_status_error(c, list_quorate_nodes(c)))
+    then
       return
     end
   end
   local nodes, is_complete = list_quorate_nodes(c)
-  if self.is_stopped or not is_complete or fault_log.was_active(c, math.huge) then return end
+  if self.is_stopped or not is_complete or fault_log.was_active(c, math.huge) then
+    return
+  end
   if has_worked then
-    self:fail("status still reports an error although %s has worked\n%s", self.name,
-      find_status_error(c, nodes))
+    self:fail(
+      "status still reports an error although %s has worked\n%s",
+      self.name,
+      find_status_error(c, nodes)
+    )
   elseif self.max_outage_ms and not self:find_healthy_node(nodes) then
     self:fail("%s is still down, and no node is eligible for it", self.name)
   end
@@ -238,8 +317,9 @@ local function check_options(c, opts)
   if (opts.working == nil) == (opts.program == nil) then
     expect.usage_error "monitor: specify either working or program"
   elseif opts.program and (c.mocks[opts.program] or {}).kind ~= "program" then
-    expect.usage_error(("monitor: unknown program %s; define it with c:program")
-      :format(diff.show(opts.program)))
+    expect.usage_error(
+      ("monitor: unknown program %s; define it with c:program"):format(diff.show(opts.program))
+    )
   elseif opts.clear_ms and not opts.max_unreported_ms then
     expect.usage_error "monitor: clear_ms requires max_unreported_ms"
   end
@@ -252,24 +332,41 @@ local function check_options(c, opts)
 end
 
 local function to_predicate(c, nodes)
-  if type(nodes) == "function" then return nodes end
+  if type(nodes) == "function" then
+    return nodes
+  end
   if nodes ~= nil and (type(nodes) ~= "table" or #nodes == 0) then
     expect.usage_error "monitor: nodes must be a list of node numbers or a function"
   end
-  for _, id in ipairs(nodes or {}) do c:node(id) end
-  return function(node) return not nodes or names.is_one_of(node.id, nodes) end
+  for _, id in ipairs(nodes or {}) do
+    c:node(id)
+  end
+  return function(node)
+    return not nodes or names.is_one_of(node.id, nodes)
+  end
 end
 
 function monitor.start(c, opts)
   opts = check_options(c, opts)
   local now_ms = core.now_ms()
-  local self = setmetatable({ cluster = c, name = opts.name or opts.program or "the work",
-    where = expect.location(), working = opts.working or watch_program(c, opts.program),
-    is_eligible = to_predicate(c, opts.nodes), max_outage_ms = opts.max_outage_ms,
+  local self = setmetatable({
+    cluster = c,
+    name = opts.name or opts.program or "the work",
+    where = expect.location(),
+    working = opts.working or watch_program(c, opts.program),
+    is_eligible = to_predicate(c, opts.nodes),
+    max_outage_ms = opts.max_outage_ms,
     max_unreported_ms = opts.max_unreported_ms,
-    limit_ms = math.max(opts.max_outage_ms or 0, opts.max_unreported_ms or 0), is_shown = false,
-    excused_ms = now_ms, degraded_ms = now_ms, recovered_ms = now_ms, checked_ms = now_ms }, Monitor)
-  for name, default in pairs(DEFAULTS) do self[name] = opts[name] or default end
+    limit_ms = math.max(opts.max_outage_ms or 0, opts.max_unreported_ms or 0),
+    is_shown = false,
+    excused_ms = now_ms,
+    degraded_ms = now_ms,
+    recovered_ms = now_ms,
+    checked_ms = now_ms,
+  }, Monitor)
+  for name, default in pairs(DEFAULTS) do
+    self[name] = opts[name] or default
+  end
   self.longest = { name = self.name, length_ms = 0 }
   table.insert(monitor.outages, self.longest)
   table.insert(c.monitors, self)

@@ -13,7 +13,9 @@ local servers = {}
 
 local LATENCY_MS, CHUNK_BYTES, DATAGRAM_BYTES_MAX = 1, 64 << 10, 65507
 
-local function closed_error() return core.error("unreachable", "the socket is closed by the script") end
+local function closed_error()
+  return core.error("unreachable", "the socket is closed by the script")
+end
 
 -- ---- connections ---------------------------------------------------------------------------------
 
@@ -27,8 +29,11 @@ Connection.__index = Connection
 local function deliver(self, input, data)
   local c = self.node.cluster
   while not self.is_mute do
-    local _, err = core.request("node_socket_input", c.number, self.node.id, self.number, input, data or "")
-    if not err or err.code ~= "busy" then return err == nil end
+    local _, err =
+      core.request("node_socket_input", c.number, self.node.id, self.number, input, data or "")
+    if not err or err.code ~= "busy" then
+      return err == nil
+    end
     core.sleep(LATENCY_MS)
   end
   return not self.is_gone
@@ -36,7 +41,9 @@ end
 
 local function wait_for_network(self)
   local latency_ms = self.server.latency_ms
-  if type(latency_ms) == "table" then latency_ms = math.random(latency_ms[1], latency_ms[2]) end
+  if type(latency_ms) == "table" then
+    latency_ms = math.random(latency_ms[1], latency_ms[2])
+  end
   core.sleep(math.max(latency_ms, self.slow_until_ms - core.now_ms()))
 end
 
@@ -46,14 +53,22 @@ local function end_input(self, err)
 end
 
 local function fetch(self)
-  self.changed:wait_until(function() return self.chunks[1] or self.ending end)
-  if self.chunks[1] then return table.remove(self.chunks, 1) end
+  self.changed:wait_until(function()
+    return self.chunks[1] or self.ending
+  end)
+  if self.chunks[1] then
+    return table.remove(self.chunks, 1)
+  end
   return nil, self.ending, self.ending.reason == "closed"
 end
 
-function Connection:receive(pattern) return self.reader:read(pattern, self) end
+function Connection:receive(pattern)
+  return self.reader:read(pattern, self)
+end
 
-function Connection:receiveany(max_bytes) return self.reader:read_some(max_bytes, self) end
+function Connection:receiveany(max_bytes)
+  return self.reader:read_some(max_bytes, self)
+end
 
 local function fail(self, cause)
   self.is_gone = true
@@ -61,29 +76,42 @@ local function fail(self, cause)
   deliver(self, "fail", ("connection to %s failed: %s"):format(self.address, cause))
 end
 
-function Connection:reset() fail(self, "connection reset by peer") end
+function Connection:reset()
+  fail(self, "connection reset by peer")
+end
 
 function Connection:send(data)
-  if type(data) ~= "string" then expect.usage_error "send(data): data must be a string" end
+  if type(data) ~= "string" then
+    expect.usage_error "send(data): data must be a string"
+  end
   wait_for_network(self)
   local size = self.cuts_reply and #data // 2 or #data
   for from = 1, size, CHUNK_BYTES do
-    if self.is_gone or not deliver(self, "data", data:sub(from, math.min(size, from + CHUNK_BYTES - 1))) then
+    if
+      self.is_gone
+      or not deliver(self, "data", data:sub(from, math.min(size, from + CHUNK_BYTES - 1)))
+    then
       return nil, closed_error()
     end
   end
-  if self.cuts_reply then self:reset() end
+  if self.cuts_reply then
+    self:reset()
+  end
   return #data
 end
 
 function Connection:shutdown()
-  if not self.is_gone then deliver(self, "end") end
+  if not self.is_gone then
+    deliver(self, "end")
+  end
 end
 
 local function serve_stream(self)
   local server = self.server
   wait_for_network(self)
-  if server:refuses(self.node) or self.is_gone then return fail(self, "connection refused") end
+  if server:refuses(self.node) or self.is_gone then
+    return fail(self, "connection refused")
+  end
   deliver(self, "accept")
   server.handle(self.node, self)
   self:shutdown()
@@ -102,25 +130,41 @@ function stream_events.tls(self, server_name)
 end
 
 function stream_events.data(self, data)
-  if self.has_returned then return self:reset() end
-  if not self.ending then table.insert(self.chunks, data) end
+  if self.has_returned then
+    return self:reset()
+  end
+  if not self.ending then
+    table.insert(self.chunks, data)
+  end
   self.changed:set()
 end
 
-function stream_events.shutdown(self) end_input(self, closed_error()) end
+function stream_events.shutdown(self)
+  end_input(self, closed_error())
+end
 
 stream_events.close = stream_events.shutdown
 
 local function on_datagram(self, message)
-  if message.fault == "late" then core.sleep(message.delay_ms) end
-  if message.fault == "lose_request" or self.server:refuses(self.node) then return end
+  if message.fault == "late" then
+    core.sleep(message.delay_ms)
+  end
+  if message.fault == "lose_request" or self.server:refuses(self.node) then
+    return
+  end
   for _, reply in ipairs { self.server.handle(self.node, message.data) } do
     if type(reply) ~= "string" or #reply > DATAGRAM_BYTES_MAX then
-      expect.usage_error("udp_server: a reply must be a string of at most " .. DATAGRAM_BYTES_MAX .. " bytes")
+      expect.usage_error(
+        "udp_server: a reply must be a string of at most " .. DATAGRAM_BYTES_MAX .. " bytes"
+      )
     end
     wait_for_network(self)
-    if message.fault == "slow" then core.sleep(message.delay_ms) end
-    if message.fault ~= "lose_reply" then deliver(self, "data", reply) end
+    if message.fault == "slow" then
+      core.sleep(message.delay_ms)
+    end
+    if message.fault ~= "lose_reply" then
+      deliver(self, "data", reply)
+    end
   end
 end
 
@@ -133,24 +177,41 @@ local function on_stream_event(self, message)
     self.is_gone = true
     return end_input(self, core.error("unreachable", "the connection was reset"))
   end
-  if self.is_deaf then return end
-  if message.fault == "slow" then self.slow_until_ms = core.now_ms() + message.delay_ms end
+  if self.is_deaf then
+    return
+  end
+  if message.fault == "slow" then
+    self.slow_until_ms = core.now_ms() + message.delay_ms
+  end
   if message.fault == "refuse" then
     self.is_deaf = true
     core.sleep(message.delay_ms)
-    return fail(self, message.event == "connect" and "connection refused" or "connection reset by peer")
+    return fail(
+      self,
+      message.event == "connect" and "connection refused" or "connection reset by peer"
+    )
   end
-  if message.fault ~= "reset" then return stream_events[message.event](self, message.data) end
-  if message.event == "data" then stream_events.data(self, message.data) end
+  if message.fault ~= "reset" then
+    return stream_events[message.event](self, message.data)
+  end
+  if message.event == "data" then
+    stream_events.data(self, message.data)
+  end
   self:reset()
 end
 
 local function receive_in_order(self, message)
-  if self.held then return table.insert(self.held, message) end
-  if message.fault ~= "late" then return on_stream_event(self, message) end
+  if self.held then
+    return table.insert(self.held, message)
+  end
+  if message.fault ~= "late" then
+    return on_stream_event(self, message)
+  end
   self.held = { message }
   core.sleep(message.delay_ms)
-  for _, held in ipairs(self.held) do on_stream_event(self, held) end
+  for _, held in ipairs(self.held) do
+    on_stream_event(self, held)
+  end
   self.held = nil
 end
 
@@ -158,19 +219,36 @@ local function on_event(network, node, message, number)
   local key = ("%d/%d"):format(node.id, number)
   local protocol = message.is_datagram and "udp" or "tcp"
   if message.event == "connect" then
-    network.connections[key] = setmetatable({ node = node, number = number, address = message.data,
-      server = network[protocol][message.data], chunks = {}, changed = task.event(), slow_until_ms = 0,
-      reader = new_reader(fetch, math.maxinteger // 2) }, Connection)
+    network.connections[key] = setmetatable({
+      node = node,
+      number = number,
+      address = message.data,
+      server = network[protocol][message.data],
+      chunks = {},
+      changed = task.event(),
+      slow_until_ms = 0,
+      reader = new_reader(fetch, math.maxinteger // 2),
+    }, Connection)
   end
   local self = network.connections[key]
-  if message.event == "close" or message.event == "reset" then network.connections[key] = nil end
-  if not self then return end
+  if message.event == "close" or message.event == "reset" then
+    network.connections[key] = nil
+  end
+  if not self then
+    return
+  end
   if not self.server then
     return fail(self, ("the scenario has no such server (c:%s_server)"):format(protocol))
   end
-  if not message.is_datagram then return receive_in_order(self, message) end
-  if message.event == "connect" then return deliver(self, "accept") end
-  if message.event == "data" then return on_datagram(self, message) end
+  if not message.is_datagram then
+    return receive_in_order(self, message)
+  end
+  if message.event == "connect" then
+    return deliver(self, "accept")
+  end
+  if message.event == "data" then
+    return on_datagram(self, message)
+  end
 end
 
 -- ---- servers -------------------------------------------------------------------------------------
@@ -178,14 +256,22 @@ end
 local Server = { __name = "server" }
 Server.__index = Server
 
-function Server:refuses(node) return self.is_stopped or names.is_one_of(node.id, self.blocked_nodes) end
+function Server:refuses(node)
+  return self.is_stopped or names.is_one_of(node.id, self.blocked_nodes)
+end
 
 -- Resets the connections of one node, or of all if node is nil.
 function Server:reset_connections(node)
-  if self.protocol == "udp" then return end
+  if self.protocol == "udp" then
+    return
+  end
   for _, key in ipairs(names.sorted_keys(self.network.connections)) do
     local connection = self.network.connections[key]
-    if connection and connection.server == self and connection.node == (node or connection.node) then
+    if
+      connection
+      and connection.server == self
+      and connection.node == (node or connection.node)
+    then
       connection:reset()
     end
   end
@@ -196,22 +282,32 @@ function Server:stop()
   self:reset_connections()
 end
 
-function Server:start() self.is_stopped = false end
+function Server:start()
+  self.is_stopped = false
+end
 
 local function get_network(c)
-  if c.network then return c.network end
+  if c.network then
+    return c.network
+  end
   local network = { tcp = {}, udp = {}, connections = {} }
-  local handler = mocks.register(c, function(...) on_event(network, ...) end)
+  local handler = mocks.register(c, function(...)
+    on_event(network, ...)
+  end)
   for id = 1, c.hosts do
     local _, err = core.request("node_serve_sockets", c.number, id, handler)
-    if err then expect.usage_error(err.message) end
+    if err then
+      expect.usage_error(err.message)
+    end
   end
   c.network = network
   return network
 end
 
 local function check_latency(method, latency_ms)
-  if type(latency_ms) ~= "table" then return check.ms(method, "latency_ms", latency_ms) end
+  if type(latency_ms) ~= "table" then
+    return check.ms(method, "latency_ms", latency_ms)
+  end
   local min_ms, max_ms = math.tointeger(latency_ms[1]), math.tointeger(latency_ms[2])
   if not (min_ms and max_ms and 0 <= min_ms and min_ms <= max_ms) then
     expect.usage_error(method .. ": latency_ms must be a duration or {min, max} in whole ms")
@@ -228,16 +324,24 @@ local function define(c, protocol, address, handle, opts)
     expect.usage_error(method .. "(address, fn, opts): fn must be a function")
   end
   opts = check.options(method, opts) or {}
-  local server = setmetatable({ network = get_network(c), protocol = protocol, handle = handle,
+  local server = setmetatable({
+    network = get_network(c),
+    protocol = protocol,
+    handle = handle,
     latency_ms = check_latency(method, opts.latency_ms or LATENCY_MS),
-    blocked_nodes = opts.blocked_nodes or {} }, Server)
+    blocked_nodes = opts.blocked_nodes or {},
+  }, Server)
   server.network[protocol][address] = server
   mocks.declare(c, address, "socket", opts.faults).server = server.network.tcp[address]
   return server
 end
 
-function servers.tcp(c, address, handle, opts) return define(c, "tcp", address, handle, opts) end
+function servers.tcp(c, address, handle, opts)
+  return define(c, "tcp", address, handle, opts)
+end
 
-function servers.udp(c, address, handle, opts) return define(c, "udp", address, handle, opts) end
+function servers.udp(c, address, handle, opts)
+  return define(c, "udp", address, handle, opts)
+end
 
 return servers

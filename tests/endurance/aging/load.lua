@@ -7,10 +7,15 @@ local PADDING = ("x"):rep(1500)
 local queues = { mk.queue "mail", mk.queue "images", mk.queue "billing" }
 for _, queue in ipairs(queues) do
   queue:configure { slots = 16 }
-  queue:define("work", { retries = 0, run = function(args)
-    if args.number % TASKS_PER_FAILURE == 0 then return nil, "bad task " .. args.number end
-    return args.number
-  end })
+  queue:define("work", {
+    retries = 0,
+    run = function(args)
+      if args.number % TASKS_PER_FAILURE == 0 then
+        return nil, "bad task " .. args.number
+      end
+      return args.number
+    end,
+  })
 end
 
 mk.on("commit", function() end, { name = "deployments", machine = "mk.apps" })
@@ -20,7 +25,8 @@ local operations = {}
 -- `keep` retains a task like a key, whose eviction within the hour would be a warning.
 function operations.tasks(number)
   local queue = queues[number % #queues + 1]
-  local id = assert(queue:submit("work", { number = number, padding = PADDING }, { keep = number % 4 > 0 }))
+  local id =
+    assert(queue:submit("work", { number = number, padding = PADDING }, { keep = number % 4 > 0 }))
   assert(queue:wait(id))
 end
 
@@ -44,10 +50,14 @@ for name, operation in pairs(operations) do
     local first, last, workers = tonumber(args[1]), tonumber(args[2]), {}
     for i = 1, CONCURRENCY do
       workers[i] = mk.task.spawn(function()
-        for number = first + i - 1, last, CONCURRENCY do operation(number) end
+        for number = first + i - 1, last, CONCURRENCY do
+          operation(number)
+        end
         return true
       end)
     end
-    for _, worker in ipairs(workers) do assert(worker:join()) end
+    for _, worker in ipairs(workers) do
+      assert(worker:join())
+    end
   end, { help = "Perform a range of operations", arguments = "FIRST LAST" })
 end

@@ -7,12 +7,17 @@ local ORDERS = { "order/1", "order/2", "order/3", "order/4" }
 
 local function set(c, key, value)
   local opts = { idempotency_key = key .. tostring(value) }
-  repeat until c:propose("kv", "set", { key = key, value = value }, opts)
+  repeat
+  until c:propose("kv", "set", { key = key, value = value }, opts)
 end
 
-local function list(c, prefix) return t.ok(c:query("kv", "list", { prefix = prefix })).items end
+local function list(c, prefix)
+  return t.ok(c:query("kv", "list", { prefix = prefix })).items
+end
 
-local function arguments(run) return run.arguments end
+local function arguments(run)
+  return run.arguments
+end
 
 local function explore_with_orders(c)
   local client = mk.task.spawn(function()
@@ -30,8 +35,14 @@ local function check_shipments(c)
   c:program("ship", { run_ms = 200 })
   c:start()
   explore_with_orders(c)
-  c:check_at_least_once { program = "ship", key = arguments, keys = ORDERS,
-    where = function(run) return run.code == 0 end }
+  c:check_at_least_once {
+    program = "ship",
+    key = arguments,
+    keys = ORDERS,
+    where = function(run)
+      return run.code == 0
+    end,
+  }
 end
 
 -- Returns a test in which a program must not run twice with the same arguments.
@@ -58,12 +69,16 @@ function tests.late_record(c)
   local is_known, payments = {}, {}
   c:http_server("http://bank.example/", function(_, request)
     local key = request.headers["idempotency-key"]
-    if key and is_known[key] then return end
+    if key and is_known[key] then
+      return
+    end
     is_known[key or ""], payments[request.body] = true, (payments[request.body] or 0) + 1
   end)
   c:start()
   explore_with_orders(c)
-  for _, order in ipairs(ORDERS) do t.eq(payments[order], 1, "payments for " .. order) end
+  for _, order in ipairs(ORDERS) do
+    t.eq(payments[order], 1, "payments for " .. order)
+  end
 end
 
 function tests.timeout_as_failure(c)
@@ -71,7 +86,12 @@ function tests.timeout_as_failure(c)
   c:http_server("http://rail.example/", {})
   c:start()
   explore_with_orders(c)
-  c:check_at_most_once { url = "http://", key = function(request) return request.body end }
+  c:check_at_most_once {
+    url = "http://",
+    key = function(request)
+      return request.body
+    end,
+  }
 end
 
 function tests.blind_retry(c)
@@ -88,7 +108,9 @@ function tests.stale_holder(c)
   local version, fence = 0, 0
   c:http_server("http://store.example/", function(_, request)
     local token = tonumber(request.headers.fence) or fence
-    if token < fence then return { status = 409 } end
+    if token < fence then
+      return { status = 409 }
+    end
     t.gt(tonumber(request.body), version, "the published version")
     version, fence = tonumber(request.body), token
   end)
@@ -110,7 +132,9 @@ function tests.stale_read(c)
       set(c, "allowed", round)
       c:run_for(2000)
       local response = c:node(round % 3 + 1):http("GET", "/allowed")
-      if response and response.status == 200 then t.eq(tonumber(response.body), round) end
+      if response and response.status == 200 then
+        t.eq(tonumber(response.body), round)
+      end
     end
   end)
   c:explore { for_ms = 40000 }
@@ -129,7 +153,9 @@ end
 
 -- ---- failing dependencies ------------------------------------------------------------------------
 
-local function body(request) return request.body end
+local function body(request)
+  return request.body
+end
 
 local function process_one_order(c)
   c:start()
@@ -150,8 +176,14 @@ end
 function tests.ignored_exit(c)
   c:program("ship", { run_ms = 200 })
   process_one_order(c)
-  c:check_at_least_once { program = "ship", key = arguments, keys = { ORDERS[1] },
-    where = function(run) return run.code == 0 end }
+  c:check_at_least_once {
+    program = "ship",
+    key = arguments,
+    keys = { ORDERS[1] },
+    where = function(run)
+      return run.code == 0
+    end,
+  }
 end
 
 tests.dropped_refusal, tests.missing_program = tests.ignored_status, tests.ignored_exit
@@ -159,20 +191,26 @@ tests.late_write = tests.stale_holder
 
 function tests.truncated_output(c)
   c:program("render", { run_ms = 200, stdout = "total: 1000" })
-  c:http_server("http://shop.example/", function(_, request) t.eq(request.body, "total: 1000") end)
+  c:http_server("http://shop.example/", function(_, request)
+    t.eq(request.body, "total: 1000")
+  end)
   process_one_order(c)
 end
 
 function tests.unsaved_file(c)
   process_one_order(c)
   for _, node in ipairs(c:nodes()) do
-    if node:eval("return mk.fs.read(...)", ORDERS[1]) then return end
+    if node:eval("return mk.fs.read(...)", ORDERS[1]) then
+      return
+    end
   end
   t.fail "no node has the file"
 end
 
 function tests.overlapping_polls(c)
-  c:http_server("http://config.example/", function() return { body = tostring(c:now_ms()) } end)
+  c:http_server("http://config.example/", function()
+    return { body = tostring(c:now_ms()) }
+  end)
   c:program("apply", { run_ms = 10 })
   c:start()
   c:explore { for_ms = 6000 }
@@ -190,17 +228,32 @@ end
 
 function tests.no_timeout(c)
   local count = 0
-  c:program("sync", function() count = count + 1 end)
+  c:program("sync", function()
+    count = count + 1
+  end)
   c:start()
-  c:monitor { working = function() return count end, max_outage_ms = 20000 }
+  c:monitor {
+    working = function()
+      return count
+    end,
+    max_outage_ms = 20000,
+  }
   c:explore { for_ms = 5000 }
 end
 
 function tests.hidden_outage(c)
   local count = 0
-  c:http_server("http://shop.example/", function() count = count + 1 end)
+  c:http_server("http://shop.example/", function()
+    count = count + 1
+  end)
   c:start()
-  c:monitor { working = function() return count end, max_unreported_ms = 10000, clear_ms = 10000 }
+  c:monitor {
+    working = function()
+      return count
+    end,
+    max_unreported_ms = 10000,
+    clear_ms = 10000,
+  }
   c:explore { for_ms = 5000 }
 end
 
@@ -212,7 +265,9 @@ tests.stale_problem = tests.hidden_outage
 local function check_rate(expected)
   return function(c)
     local count = 0
-    c:program("sync", function() count = count + 1 end)
+    c:program("sync", function()
+      count = count + 1
+    end)
     c:start()
     c:explore { for_ms = 5000 }
     c:run_until(function()
@@ -223,13 +278,17 @@ local function check_rate(expected)
   end
 end
 
-tests.endless_drain, tests.stale_flag, tests.doubled_timer = check_rate(6), check_rate(2), check_rate(6)
+tests.endless_drain, tests.stale_flag, tests.doubled_timer =
+  check_rate(6), check_rate(2), check_rate(6)
 
 for name, test in pairs(tests) do
   for _, version in ipairs { "buggy", "corrected" } do
     t.it(version .. " " .. name, function(mode)
-      local c <close> = t.cluster { mode = mode, scripts = { "scripts/" .. name .. ".lua" },
-        config = { is_corrected = version == "corrected" } }
+      local c <close> = t.cluster {
+        mode = mode,
+        scripts = { "scripts/" .. name .. ".lua" },
+        config = { is_corrected = version == "corrected" },
+      }
       test(c)
     end, { modes = { "sim" }, timeout_ms = 120000 })
   end

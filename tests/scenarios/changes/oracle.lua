@@ -24,12 +24,24 @@ Oracle.__index = Oracle
 --- Defines the mock programs on hosts from lib.systemd_hosts.
 function Oracle.new(hosts, ledger)
   local c = hosts.c
-  local self = setmetatable({ c = c, units = hosts.net.periods, files = {}, probe = 0, bans = {},
-    programs = {}, busy_ms = 0, ledger = ledger }, Oracle)
-  for id = 1, c.hosts do self.files[id] = {} end
+  local self = setmetatable({
+    c = c,
+    units = hosts.net.periods,
+    files = {},
+    probe = 0,
+    bans = {},
+    programs = {},
+    busy_ms = 0,
+    ledger = ledger,
+  }, Oracle)
+  for id = 1, c.hosts do
+    self.files[id] = {}
+  end
   c:program("write", function(node, argv)
     self.files[node.id][argv[2]] = argv[3]
-    if argv[2]:find "^members" then self.busy_ms = c:now_ms() end
+    if argv[2]:find "^members" then
+      self.busy_ms = c:now_ms()
+    end
   end)
   c:program("serve", {})
   c:program("serve-slowly", { stop_ms = 6000 })
@@ -41,7 +53,9 @@ end
 
 function Oracle:list_members()
   local members = {}
-  for _, node in ipairs(self.c:nodes()) do members[#members + 1] = node.is_member and node or nil end
+  for _, node in ipairs(self.c:nodes()) do
+    members[#members + 1] = node.is_member and node or nil
+  end
   return members
 end
 
@@ -51,7 +65,9 @@ function Oracle:list_programs()
   for i = 1, math.huge do
     if not programs[i] or not programs[i].ended_ms then
       programs[i] = t.ok(core.request("cluster_programs", self.c.number, i - 1))[1]
-      if not programs[i] then return programs end
+      if not programs[i] then
+        return programs
+      end
     end
   end
 end
@@ -63,21 +79,40 @@ function Oracle:list_runs()
   for _, run in ipairs(self:list_programs()) do
     if IS_WORK[run.name] or IS_CLEANUP[run.name] then
       local program, edition = run.arguments:match "(%S+) (%S+)"
-      runs[#runs + 1] = { program = program, command = run.name, edition = edition, node = run.node,
-        from_ms = run.started_ms, until_ms = run.ended_ms or math.huge, is_cleanup = IS_CLEANUP[run.name] }
+      runs[#runs + 1] = {
+        program = program,
+        command = run.name,
+        edition = edition,
+        node = run.node,
+        from_ms = run.started_ms,
+        until_ms = run.ended_ms or math.huge,
+        is_cleanup = IS_CLEANUP[run.name],
+      }
     end
   end
   for _, unit in ipairs(self.units) do
-    runs[#runs + 1] = { program = unit.address:match "^%w+", command = "unit", node = unit.node,
-      from_ms = unit.from_ms, until_ms = unit.until_ms }
+    runs[#runs + 1] = {
+      program = unit.address:match "^%w+",
+      command = "unit",
+      node = unit.node,
+      from_ms = unit.from_ms,
+      until_ms = unit.until_ms,
+    }
   end
-  table.sort(runs, function(a, b) return a.from_ms < b.from_ms end)
+  table.sort(runs, function(a, b)
+    return a.from_ms < b.from_ms
+  end)
   return runs
 end
 
 local function describe_run(run)
-  return ("%s %s on n%d (%.0f to %.0f ms)"):format(run.command, run.program, run.node, run.from_ms,
-    run.until_ms)
+  return ("%s %s on n%d (%.0f to %.0f ms)"):format(
+    run.command,
+    run.program,
+    run.node,
+    run.from_ms,
+    run.until_ms
+  )
 end
 
 -- ---- safety --------------------------------------------------------------------------------------
@@ -86,7 +121,9 @@ end
 ---@param new changes.Version? Nil if the app is removed.
 function Oracle:ban_removed(old, new, from_ms)
   local kept = {}
-  for _, work in ipairs(new and new.work or {}) do kept[work.program] = true end
+  for _, work in ipairs(new and new.work or {}) do
+    kept[work.program] = true
+  end
   for _, work in ipairs(old and old.work or {}) do
     if not kept[work.program] then
       table.insert(self.bans, { program = work.program, from_ms = from_ms, until_ms = math.huge })
@@ -98,16 +135,22 @@ end
 function Oracle:lift_bans(version)
   for _, work in ipairs(version.work) do
     for _, ban in ipairs(self.bans) do
-      if ban.program == work.program then ban.until_ms = math.min(ban.until_ms, self.c:now_ms()) end
+      if ban.program == work.program then
+        ban.until_ms = math.min(ban.until_ms, self.c:now_ms())
+      end
     end
   end
 end
 
 function Oracle:check_succession(earlier, run)
   if run.from_ms < earlier.until_ms then
-    t.fail(("a program ran twice at once: %s and %s"):format(describe_run(earlier), describe_run(run)))
+    t.fail(
+      ("a program ran twice at once: %s and %s"):format(describe_run(earlier), describe_run(run))
+    )
   end
-  if run.is_cleanup or run.node == earlier.node then return end
+  if run.is_cleanup or run.node == earlier.node then
+    return
+  end
   for _, ban in ipairs(self.bans) do
     if ban.program == run.program and ban.from_ms <= run.from_ms and run.from_ms < ban.until_ms then
       t.fail("removed work started elsewhere: " .. describe_run(run))
@@ -122,8 +165,12 @@ function Oracle:check_runs(runs)
     if run.command == "clean-leader" then
       cleanups[place] = run -- It may overlap with the work on other hosts.
     else
-      if cleanups[place] then self:check_succession(cleanups[place], run) end
-      if latest[run.program] then self:check_succession(latest[run.program], run) end
+      if cleanups[place] then
+        self:check_succession(cleanups[place], run)
+      end
+      if latest[run.program] then
+        self:check_succession(latest[run.program], run)
+      end
       latest[run.program] = run
     end
   end
@@ -150,12 +197,20 @@ function Oracle:list_wanted_files(hook, node, leader)
   local files = {}
   if hook.topic == "members" then
     for _, member in ipairs(self:list_members()) do
-      if member ~= node then files[#files + 1] = { ("%s/%s"):format(hook.file, member), "online" } end
+      if member ~= node then
+        files[#files + 1] = { ("%s/%s"):format(hook.file, member), "online" }
+      end
     end
   elseif hook.topic ~= "notices" and hook.cmd ~= "delete" then
     local state = t.ok(node:state())
-    local contents = { leader = leader, promotion = node == leader and "promoted" or "demoted",
-      role = state.role, term = state.term, quorum = "reachable", commit = self.probe }
+    local contents = {
+      leader = leader,
+      promotion = node == leader and "promoted" or "demoted",
+      role = state.role,
+      term = state.term,
+      quorum = "reachable",
+      commit = self.probe,
+    }
     files[1] = { hook.file, contents[hook.topic] }
   end
   return files
@@ -164,7 +219,9 @@ end
 function Oracle:find_wrong_file(version, hook, leader)
   for _, node in ipairs(self:list_members()) do
     local hole = hook.topic == "commit" and self.ledger:find_hole(version, hook, node, self.written)
-    if hole then return hole end
+    if hole then
+      return hole
+    end
     for _, file in ipairs(self:list_wanted_files(hook, node, leader)) do
       local actual, wanted = self.files[node.id][file[1]], ("%s %s"):format(file[2], hook.edition)
       if actual ~= wanted then
@@ -175,33 +232,53 @@ function Oracle:find_wrong_file(version, hook, leader)
 end
 
 function Oracle:is_wanted(run, version, work, leader)
-  if not self.c:node(run.node).is_member then return false end
-  if work.kind == "leader" and run.node ~= leader.id then return false end
-  if version.script == "service" then return run.command == "unit" end
+  if not self.c:node(run.node).is_member then
+    return false
+  end
+  if work.kind == "leader" and run.node ~= leader.id then
+    return false
+  end
+  if version.script == "service" then
+    return run.command == "unit"
+  end
   return run.command == work.command and run.edition == work.edition
 end
 
 -- Returns a difference between the hosts and a first deployment of the versions, or nil.
 function Oracle:find_difference(current, runs)
   local leader, running, now_ms = self.c:leader(), {}, self.c:now_ms()
-  if not leader then return "there is no leader" end
+  if not leader then
+    return "there is no leader"
+  end
   for _, run in ipairs(runs) do
-    if run.until_ms > now_ms and run.command ~= "fail" then running[run.program] = run end
+    if run.until_ms > now_ms and run.command ~= "fail" then
+      running[run.program] = run
+    end
   end
   for _, version in ipairs(current) do
     for _, work in ipairs(version.work) do
       local run = running[work.program]
-      if not run then return work.program .. " is not running" end
-      if self:is_wanted(run, version, work, leader) then running[work.program] = nil end
+      if not run then
+        return work.program .. " is not running"
+      end
+      if self:is_wanted(run, version, work, leader) then
+        running[work.program] = nil
+      end
     end
     for _, hook in ipairs(version.hooks) do
-      if hook.is_broken then return hook.file .. " is not maintained" end
+      if hook.is_broken then
+        return hook.file .. " is not maintained"
+      end
       local wrong = self:find_wrong_file(version, hook, leader)
-      if wrong then return wrong end
+      if wrong then
+        return wrong
+      end
     end
   end
   for _, run in ipairs(runs) do
-    if running[run.program] == run then return describe_run(run) .. " should not be running" end
+    if running[run.program] == run then
+      return describe_run(run) .. " should not be running"
+    end
   end
 end
 
@@ -211,8 +288,12 @@ function Oracle:find_problem()
   for _, node in ipairs(self:list_members()) do
     for _, problem in ipairs(t.ok(node:status()).problems) do
       local text = ("%s on %s: %s"):format(problem.code, node, problem.cause)
-      if problem.severity ~= "warning" then return text, true end
-      if not IS_IGNORED[problem.code] then warning = text end
+      if problem.severity ~= "warning" then
+        return text, true
+      end
+      if not IS_IGNORED[problem.code] then
+        warning = text
+      end
     end
   end
   return warning, false
@@ -235,13 +316,20 @@ function Oracle:wait_quiet(current)
   while streak < 2 do
     local difference, problem = self:sample(current)
     streak = (difference or problem) and 0 or streak + 1
-    if problem or not difference then truthful_ms = self.c:now_ms() end
+    if problem or not difference then
+      truthful_ms = self.c:now_ms()
+    end
     -- Slow hooks that work through the members one by one can exceed the limit without any fault.
     if self.c:now_ms() - math.max(truthful_ms, self.busy_ms) > UNREPORTED_MAX_MS then
       t.fail("status is clear, but " .. difference)
     end
     if streak == 0 and self.c:now_ms() - start_ms > SETTLE_MAX_MS then
-      t.fail(("%s, and status shows %s"):format(difference or "the state is as wanted", problem or "nothing"))
+      t.fail(
+        ("%s, and status shows %s"):format(
+          difference or "the state is as wanted",
+          problem or "nothing"
+        )
+      )
     end
   end
 end

@@ -8,8 +8,17 @@ local t = require "moonkeeper.test"
 local versions = require "versions"
 
 local STEPS, TRIAL_MS, RETRY_MS, TIMEOUT_MS = 5, 2000, 200, 120000
-local FAULTS = { "crash", "crash", "power_loss", "restart", "pause", "partition", "transfer", "drain",
-  "clock_step" }
+local FAULTS = {
+  "crash",
+  "crash",
+  "power_loss",
+  "restart",
+  "pause",
+  "partition",
+  "transfer",
+  "drain",
+  "clock_step",
+}
 
 local pick = versions.pick
 local c, ledger, oracle
@@ -20,25 +29,35 @@ local apps = {}
 -- True if the cluster was quiet before the present change, and nothing else has happened since.
 local is_undisturbed = false
 
-local function note(format, ...) print(("%d ms: " .. format):format(c:now_ms(), ...)) end
+local function note(format, ...)
+  print(("%d ms: " .. format):format(c:now_ms(), ...))
+end
 
 local function retry(message, request)
-  return c:run_until(function() return request() or c:run_for(RETRY_MS) end, TIMEOUT_MS, message)
+  return c:run_until(function()
+    return request() or c:run_for(RETRY_MS)
+  end, TIMEOUT_MS, message)
 end
 
 local function command(name, args)
   local opts = { idempotency_key = ("%s %s %d"):format(name, args.name, c:now_ms()) }
-  return retry(name, function() return c:propose("mk.apps", name, args, opts) end)
+  return retry(name, function()
+    return c:propose("mk.apps", name, args, opts)
+  end)
 end
 
 local function list_current()
   local current = {}
-  for _, app in ipairs(apps) do current[#current + 1] = app.current end
+  for _, app in ipairs(apps) do
+    current[#current + 1] = app.current
+  end
   return current
 end
 
 local function settle()
-  if not is_undisturbed then oracle:wait_quiet(list_current()) end
+  if not is_undisturbed then
+    oracle:wait_quiet(list_current())
+  end
   is_undisturbed = true
 end
 
@@ -49,7 +68,9 @@ local function adopt(app, version, start_ms)
   -- A fault can move work before its removal is certain, and such a start may still be under way.
   oracle:ban_removed(app.current, version, is_undisturbed and start_ms or c:now_ms() + 1000)
   app.current, app.last, is_undisturbed = version, version or app.last, false
-  if version and not version.defect then app.working = version end
+  if version and not version.defect then
+    app.working = version
+  end
 end
 
 -- Returns the app's history once it has no rollout.
@@ -64,7 +85,8 @@ local function begin_rollout(app, version, trial_ms)
   note("deploy %s with a trial of %d ms: %s", app.name, trial_ms, versions.describe(version))
   oracle:lift_bans(version)
   local source, config = versions.render(version)
-  local number = t.ok(c:deploy(app.name, source, { config = config, trial_ms = trial_ms, wait = false }))
+  local number =
+    t.ok(c:deploy(app.name, source, { config = config, trial_ms = trial_ms, wait = false }))
   app.stored[number] = version
   local history = retry("the history is read", function()
     return c:query("mk.apps", "history", { name = app.name })
@@ -85,7 +107,9 @@ local function deploy(app, version, trial_ms)
   end
   local failure = history.versions[#history.versions].failure:match "[^\n]*"
   note("rejected: %s", failure)
-  if is_undisturbed and not version.defect then t.fail("a working version was rejected: " .. failure) end
+  if is_undisturbed and not version.defect then
+    t.fail("a working version was rejected: " .. failure)
+  end
   is_undisturbed = false
 end
 
@@ -95,9 +119,13 @@ local function next_version(app)
   return version
 end
 
-local function update(app) deploy(app, next_version(app), pick { 0, TRIAL_MS, TRIAL_MS }) end
+local function update(app)
+  deploy(app, next_version(app), pick { 0, TRIAL_MS, TRIAL_MS })
+end
 
-local function deploy_broken(app) deploy(app, versions.spoil(next_version(app)), TRIAL_MS) end
+local function deploy_broken(app)
+  deploy(app, versions.spoil(next_version(app)), TRIAL_MS)
+end
 
 -- Returns to any working version, sometimes in the middle of a rollout.
 local function roll_back(app)
@@ -107,7 +135,9 @@ local function roll_back(app)
       numbers[#numbers + 1] = record.version
     end
   end
-  if #numbers == 0 then return update(app) end
+  if #numbers == 0 then
+    return update(app)
+  end
   if #app.stored < 10 and math.random(3) == 1 then -- An eleventh version would displace one of the others.
     is_undisturbed = false
     begin_rollout(app, next_version(app), TRIAL_MS)
@@ -125,9 +155,13 @@ local function reinstall(app)
   note("%s %s", keep and "remove" or "purge", app.name)
   command("remove", { name = app.name, keep = keep })
   adopt(app, nil, start_ms)
-  if not keep then app.last = nil end
+  if not keep then
+    app.last = nil
+  end
   c:run_for(pick { 0, 300, 4000 })
-  if keep and math.random(2) == 1 then return roll_back(app) end
+  if keep and math.random(2) == 1 then
+    return roll_back(app)
+  end
   deploy(app, math.random(2) == 1 and app.working or next_version(app), TRIAL_MS)
 end
 
@@ -136,19 +170,25 @@ local CHANGES = { update, update, update, update, deploy_broken, roll_back, rein
 -- ---- changes to members --------------------------------------------------------------------------
 
 local function pick_member()
-  if math.random(2) == 1 then return c:wait_leader(TIMEOUT_MS) end
+  if math.random(2) == 1 then
+    return c:wait_leader(TIMEOUT_MS)
+  end
   return pick(oracle:list_members())
 end
 
 local function add_member(node)
   note("add %s", node)
-  retry("the member is added", function() return c:add(node.id) end)
+  retry("the member is added", function()
+    return c:add(node.id)
+  end)
   ledger:add_member(node)
 end
 
 local function remove_member(node)
   note("remove %s", node)
-  retry("the member is removed", function() return c:remove(node.id) end)
+  retry("the member is removed", function()
+    return c:remove(node.id)
+  end)
 end
 
 local function erase_host(node)
@@ -168,10 +208,14 @@ end
 -- Returns the hooks of the current versions, without those that the next version of one app lacks.
 local function list_lasting_hooks(changing_app, version)
   local hooks, kept = {}, {}
-  for _, hook in ipairs(version.hooks) do kept[hook.file] = true end
+  for _, hook in ipairs(version.hooks) do
+    kept[hook.file] = true
+  end
   for _, app in ipairs(apps) do
     for _, hook in ipairs(app.current and app.current.hooks or {}) do
-      if app ~= changing_app or kept[hook.file] then hooks[#hooks + 1] = hook end
+      if app ~= changing_app or kept[hook.file] then
+        hooks[#hooks + 1] = hook
+      end
     end
   end
   return hooks
@@ -186,10 +230,14 @@ local function change_members()
   local version = math.random(3) == 1 and next_version(app)
   local hooks = list_lasting_hooks(app, version or app.working)
   local rollout = version and mk.task.spawn(deploy, app, version, TRIAL_MS)
-  if rollout then c:run_for(math.random(3000)) end
+  if rollout then
+    c:run_for(math.random(3000))
+  end
   local node, count = pick_member(), #oracle:list_members()
   if count == 2 or count < c.hosts and math.random(4) == 1 then
-    repeat node = pick(c:nodes()) until not node.is_member
+    repeat
+      node = pick(c:nodes())
+    until not node.is_member
     add_member(node)
   elseif math.random(3) == 1 then
     replace_member(node)
@@ -205,11 +253,15 @@ local function change_members()
   end
   if rollout then
     local _, err = rollout:join()
-    if err then error(err, 0) end
+    if err then
+      error(err, 0)
+    end
   end
 end
 
-local function change_app() pick(CHANGES)(pick(apps)) end
+local function change_app()
+  pick(CHANGES)(pick(apps))
+end
 
 -- Only in a quiet cluster can a move during the rollout be attributed to the removal.
 local function remove_work()
@@ -223,25 +275,38 @@ local function with_faults(fn)
   is_undisturbed = false
   local injections, targets = {}, {}
   for _ = 1, pick { 1, 1, 2 } do
-    local fault = { fault = pick(FAULTS), target = pick_member().id,
-      delay_ms = math.random(pick { 1, 200, 4000 }) }
-    if fault.fault ~= "transfer" then fault.for_ms = pick { 100, 1500, 4000, 12000 } end
-    if fault.fault == "clock_step" then fault.by_ms = pick { -3600000, 3600000 } end
+    local fault = {
+      fault = pick(FAULTS),
+      target = pick_member().id,
+      delay_ms = math.random(pick { 1, 200, 4000 }),
+    }
+    if fault.fault ~= "transfer" then
+      fault.for_ms = pick { 100, 1500, 4000, 12000 }
+    end
+    if fault.fault == "clock_step" then
+      fault.by_ms = pick { -3600000, 3600000 }
+    end
     if not targets[fault.target] then
       targets[fault.target] = true
       injections[#injections + 1] = c:inject(fault)
     end
   end
   fn()
-  for _, injection in ipairs(injections) do injection:wait(TIMEOUT_MS) end
+  for _, injection in ipairs(injections) do
+    injection:wait(TIMEOUT_MS)
+  end
 end
 
-local function suffer_faults() with_faults(function() end) end
+local function suffer_faults()
+  with_faults(function() end)
+end
 
 -- With two changes, a node can miss a version altogether.
 local function change_app_under_faults()
   with_faults(function()
-    for _ = 1, math.random(2) do change_app() end
+    for _ = 1, math.random(2) do
+      change_app()
+    end
   end)
 end
 
@@ -251,31 +316,56 @@ local function force_broken()
   local app = pick(apps)
   local version = versions.spoil(app.working)
   deploy(app, version, 0)
-  if app.current ~= version then return end
+  if app.current ~= version then
+    return
+  end
   oracle:wait_reported(list_current())
   pick { update, roll_back }(app)
-  if app.current == version then t.fail "the correction of a broken version was rejected" end
+  if app.current == version then
+    t.fail "the correction of a broken version was rejected"
+  end
 end
 
-local KINDS_OF_STEP = { change_app, change_app, change_app, change_app, remove_work, change_app_under_faults,
-  change_app_under_faults, change_app_under_faults, suffer_faults, change_members, change_members,
-  force_broken }
+local KINDS_OF_STEP = {
+  change_app,
+  change_app,
+  change_app,
+  change_app,
+  remove_work,
+  change_app_under_faults,
+  change_app_under_faults,
+  change_app_under_faults,
+  suffer_faults,
+  change_members,
+  change_members,
+  force_broken,
+}
 
 t.it("the result of changes does not depend on their history", function()
-  local hosts <close> = Hosts.new { n = 3, spares = 1, network = pick { "lan", "cloud", "wan" },
-    snapshot = pick { {}, { entries = 50, keep_entries = 10, hold_bytes = pick { 2000, 1 << 20 } } } }
+  local hosts <close> = Hosts.new {
+    n = 3,
+    spares = 1,
+    network = pick { "lan", "cloud", "wan" },
+    snapshot = pick { {}, { entries = 50, keep_entries = 10, hold_bytes = pick { 2000, 1 << 20 } } },
+  }
   c, ledger = hosts.c, Ledger.new(hosts.c)
   local _ <close> = ledger
   oracle = Oracle.new(hosts, ledger)
-  for _, pattern in ipairs { "planted defect", "exited", "cannot_load" } do c:allow_errors(pattern) end
-  for id = 1, c.n do t.ok(c:start(id)) end
+  for _, pattern in ipairs { "planted defect", "exited", "cannot_load" } do
+    c:allow_errors(pattern)
+  end
+  for id = 1, c.n do
+    t.ok(c:start(id))
+  end
   for i = 1, pick { 1, 1, 1, 2 } do
     settle()
     apps[i] = { name = "app" .. i, stored = {} }
     deploy(apps[i], versions.first(), 0)
   end
   for _ = 1, STEPS do
-    if math.random(2) == 1 then settle() end
+    if math.random(2) == 1 then
+      settle()
+    end
     pick(KINDS_OF_STEP)()
   end
   settle()

@@ -6,9 +6,20 @@ local MINUTE, HOUR, DAY = cron.MINUTE, cron.HOUR, cron.DAY
 
 t.it("a simulated week of cron with 50 failovers: every slot is accounted for", function(mode)
   local SLOTS = 7 * 24 * 6
-  local job = { name = "a", schedule = "*/10 * * * *", missed = "run_all", overlap = "queue", retries = 1,
-    history = SLOTS + 10, lease_ms = 16 * MINUTE }
-  local c <close> = cron.cluster(mode, { job }, { heartbeat_ms = 20000, election_ms = { 60000, 120000 } })
+  local job = {
+    name = "a",
+    schedule = "*/10 * * * *",
+    missed = "run_all",
+    overlap = "queue",
+    retries = 1,
+    history = SLOTS + 10,
+    lease_ms = 16 * MINUTE,
+  }
+  local c <close> = cron.cluster(
+    mode,
+    { job },
+    { heartbeat_ms = 20000, election_ms = { 60000, 120000 } }
+  )
   c:program("job", { run_ms = { 1000, 8 * MINUTE } })
   cron.set_clocks(c, "2024-01-01 00:00")
   c:start()
@@ -26,7 +37,9 @@ t.it("a simulated week of cron with 50 failovers: every slot is accounted for", 
   local runs, states, starts = cron.runs(c, "a"), {}, cron.check_starts(c, 1)
   for i, run in ipairs(runs) do
     states[run.state] = (states[run.state] or 0) + 1
-    if i > 1 then t.eq(run.slot_ms - runs[i - 1].slot_ms, 10 * MINUTE, "no slot is missing") end
+    if i > 1 then
+      t.eq(run.slot_ms - runs[i - 1].slot_ms, 10 * MINUTE, "no slot is missing")
+    end
     t.eq(starts[run.slot] or 0, run.attempt, run.slot)
   end
   t.ge(#runs, SLOTS)

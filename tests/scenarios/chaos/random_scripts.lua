@@ -45,13 +45,19 @@ end
 local function is_busy(c)
   for id = 1, c.n do
     local status = c:node(id):status()
-    if not status then return true end
+    if not status then
+      return true
+    end
     for _, app in ipairs(status.apps) do
-      if app.app == "random_runtime" and app.tasks > 0 then return true end
+      if app.app == "random_runtime" and app.tasks > 0 then
+        return true
+      end
     end
   end
   for _, run in ipairs(c:programs()) do
-    if not run.ended_ms then return true end
+    if not run.ended_ms then
+      return true
+    end
   end
   return false
 end
@@ -64,26 +70,42 @@ t.describe("generated scripts under random faults", function()
     declare_programs(c)
     c:start()
     local reloads = {}
-    chaos.run(c, { seconds = SECONDS, every_ms = { 50, 2000 }, lasts_ms = { 50, 8000 }, between = function()
-      if math.random(6) > 1 then return end
-      local id, config = math.random(c.n), configs[math.random(2)]
-      if c:node(id):alive() then
-        reloads[#reloads + 1] = mk.task.spawn(function()
-          c:reload(id, { scripts = { SCRIPT }, config = config, force = true })
-        end)
-      end
-    end })
-    for _, reload in ipairs(reloads) do reload:join() end
+    chaos.run(c, {
+      seconds = SECONDS,
+      every_ms = { 50, 2000 },
+      lasts_ms = { 50, 8000 },
+      between = function()
+        if math.random(6) > 1 then
+          return
+        end
+        local id, config = math.random(c.n), configs[math.random(2)]
+        if c:node(id):alive() then
+          reloads[#reloads + 1] = mk.task.spawn(function()
+            c:reload(id, { scripts = { SCRIPT }, config = config, force = true })
+          end)
+        end
+      end,
+    })
+    for _, reload in ipairs(reloads) do
+      reload:join()
+    end
     local since_ms = c:now_ms()
     repeat -- A node that is still restarting can miss the event.
-      for id = 1, c.n do c:node(id):eval 'mk.emit("generated.stop")' end
+      for id = 1, c.n do
+        c:node(id):eval 'mk.emit("generated.stop")'
+      end
       c:run_for(500)
       t.le(c:now_ms() - since_ms, 120000, "all tasks and programs terminate")
     until not is_busy(c)
     for id = 1, c.n do
       for _, lock in ipairs(generator.locks) do
-        t.ok(c:node(id):eval(("return mk.lock.with(%q, { timeout_ms = 20000 }, function() return true end)")
-          :format(lock)))
+        t.ok(
+          c:node(id):eval(
+            ("return mk.lock.with(%q, { timeout_ms = 20000 }, function() return true end)"):format(
+              lock
+            )
+          )
+        )
       end
     end
     invariants.check_all(c)

@@ -7,8 +7,17 @@ t.requires "sim"
 
 local DIRECTORY = "tests/scenarios/scripts/deployed"
 -- A redeployment would replace the version under test.
-local FAULTS = { "crash", "power_loss", "restart", "pause", "partition", "clock_step", "transfer",
-  "lose_request", "lose_reply" }
+local FAULTS = {
+  "crash",
+  "power_loss",
+  "restart",
+  "pause",
+  "partition",
+  "clock_step",
+  "transfer",
+  "lose_request",
+  "lose_reply",
+}
 
 local function wait(c, message, condition)
   return c:run_until(function()

@@ -13,8 +13,13 @@ for _, kind in ipairs(mk.unstable.sorted_keys(Work.KINDS)) do
   local max_outage_ms = Work.KINDS[kind].max_outage_ms or 15000
   t.it(kind .. " stays available with broken hosts", function()
     local work <close>, c = Work.start(kind)
-    c:monitor { working = function() return work:find_working() ~= nil end, max_outage_ms = max_outage_ms,
-      max_unreported_ms = 14000 }
+    c:monitor {
+      working = function()
+        return work:find_working() ~= nil
+      end,
+      max_outage_ms = max_outage_ms,
+      max_unreported_ms = 14000,
+    }
     c:explore { for_ms = 10000, faults = FAULTS, runs = 32 }
     work:count_starts()
   end, { timeout_ms = 600000 })

@@ -6,8 +6,11 @@ local wait_healthy = require "lib.wait_healthy"
 local FILE = "/backups/test-20240101T120000Z-7.backup"
 
 t.it("bundled:backup takes a scheduled backup", function()
-  local c <close> = t.cluster { scripts = { "bundled:backup" }, heartbeat_ms = 300,
-    config = { directory = "/backups", schedule = "0 12 * * *" } }
+  local c <close> = t.cluster {
+    scripts = { "bundled:backup" },
+    heartbeat_ms = 300,
+    config = { directory = "/backups", schedule = "0 12 * * *" },
+  }
   c:program("sh", { run_ms = 2000, stdout = FILE .. "\n" })
   c:set_wall(nil, cron.time "2024-01-01 12:00" - 10000)
   c:start()

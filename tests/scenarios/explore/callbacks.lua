@@ -7,22 +7,30 @@ t.it("callbacks converge, or are reported", function()
   local applied = { {}, {}, {} }
   c:allow_errors "cannot apply"
   c:program("apply", function(node, argv)
-    if argv[3] == "bad" then return { code = 1 } end
+    if argv[3] == "bad" then
+      return { code = 1 }
+    end
     applied[node.id][argv[2]] = argv[3]
     return { run_ms = 20 }
   end)
   local function set(name, value)
-    while not c:propose("kv", "set", { key = "conf/" .. name, value = value }) do mk.task.sleep(100) end
+    while not c:propose("kv", "set", { key = "conf/" .. name, value = value }) do
+      mk.task.sleep(100)
+    end
   end
   local function expect(name, value, failing)
     for id, node in ipairs(c:nodes()) do
       c:run_until(function()
         local count = 0
         for _, problem in ipairs(t.ok(node:status()).problems) do
-          if problem.code == "hook_failing" then count = count + 1 end
+          if problem.code == "hook_failing" then
+            count = count + 1
+          end
         end
         local host = applied[id]
-        return count == failing and host["follow " .. name] == value and host["timer " .. name] == value
+        return count == failing
+          and host["follow " .. name] == value
+          and host["timer " .. name] == value
       end, 25000, ("%s is %s on n%d, with %d errors"):format(name, value, id, failing))
     end
   end

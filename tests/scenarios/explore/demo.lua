@@ -15,6 +15,8 @@ t.it("bundled:demo resumes from its checkpoint", function()
   c:start()
   c:explore { for_ms = 15000 }
   local reached = step
-  c:run_until(function() return step > reached end, 20000, "the job continues")
+  c:run_until(function()
+    return step > reached
+  end, 20000, "the job continues")
   c:check_no_overlap { program = "sleep" }
 end, { modes = { "sim" } })

@@ -8,15 +8,21 @@ local KEY = mk.base64.encode "counter"
 -- Returns the decoded response, or nil after any error.
 local function call(node, path, request)
   local response = node:http("POST", "/v3/" .. path, mk.json.encode(request))
-  if not response or response.status ~= 200 then return nil end
+  if not response or response.status ~= 200 then
+    return nil
+  end
   return mk.json.decode(response.body)
 end
 
 local function read(node)
   local range = call(node, "kv/range", { key = KEY })
-  if not range then return nil end
+  if not range then
+    return nil
+  end
   local record = range.kvs and range.kvs[1]
-  if not record then return 0, 0 end
+  if not record then
+    return 0, 0
+  end
   return tonumber(mk.base64.decode(record.value)), record.mod_revision
 end
 
@@ -24,7 +30,9 @@ end
 local function increment(node, counts)
   local confirmed = counts.confirmed
   local value, revision = read(node)
-  if not value then return end
+  if not value then
+    return
+  end
   t.ge(value, confirmed, "a read reflects the confirmed increments")
   local result = call(node, "kv/txn", {
     compare = { { key = KEY, target = "MOD", mod_revision = revision } },
@@ -52,7 +60,9 @@ t.it("bundled:etcd applies each successful transaction once", function()
   c:explore { for_ms = 10000 }
   c:run_for(3000)
   is_running = false
-  for _, client in ipairs(clients) do client:join() end
+  for _, client in ipairs(clients) do
+    client:join()
+  end
   local value = t.ok(read(c:wait_leader()))
   t.gt(counts.confirmed, 0)
   t.ge(value, counts.confirmed)

@@ -5,8 +5,10 @@ local notices = require "lib.notices"
 local wait_healthy = require "lib.wait_healthy"
 
 local function explore(mode, faults)
-  local c = notices.cluster(mode,
-    { retry_ms = 100, retry_max_ms = 1000, timeout_ms = 300, rate_limit = 20, window_ms = 10000 })
+  local c = notices.cluster(
+    mode,
+    { retry_ms = 100, retry_max_ms = 1000, timeout_ms = 300, rate_limit = 20, window_ms = 10000 }
+  )
   c:http_server(notices.URL, { failure_rate = 0.2, latency_ms = { 1, 50 } })
   c:start()
   -- The checks take the arrival of a request for the time at which it was sent.
@@ -24,8 +26,17 @@ t.describe("notifications", function()
 
   -- Pauses are excluded because a paused node may never process the response.
   t.it("are not resent by a node that received a successful response", function(mode)
-    local c <close> = explore(mode, { "crash", "power_loss", "restart", "clock_step", "transfer",
-      "partition", "redeploy", "lose_request", "lose_reply" })
+    local c <close> = explore(mode, {
+      "crash",
+      "power_loss",
+      "restart",
+      "clock_step",
+      "transfer",
+      "partition",
+      "redeploy",
+      "lose_request",
+      "lose_reply",
+    })
     notices.check(c, 60)
     notices.check_no_resend(c)
   end, { modes = { "sim" }, seeds = 2, timeout_ms = 600000 })

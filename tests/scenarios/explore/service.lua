@@ -8,9 +8,19 @@ local wait_healthy = require "lib.wait_healthy"
 local PARTS = { "10.0.0.100", "srv.mount", "nginx.service" }
 
 local function start()
-  local hosts = Hosts.new { scripts = { "bundled:service" }, config = { services = {
-    { name = "web", addresses = { { address = PARTS[1] .. "/24", interface = "eth0" } },
-      units = { PARTS[2], PARTS[3] }, prefer = { "n1", "n2" } } } } }
+  local hosts = Hosts.new {
+    scripts = { "bundled:service" },
+    config = {
+      services = {
+        {
+          name = "web",
+          addresses = { { address = PARTS[1] .. "/24", interface = "eth0" } },
+          units = { PARTS[2], PARTS[3] },
+          prefer = { "n1", "n2" },
+        },
+      },
+    },
+  }
   hosts.stop_ms["nginx.service"] = 1500
   hosts.c:start()
   return hosts
@@ -29,8 +39,12 @@ end, { modes = { "sim" }, timeout_ms = 120000 })
 t.it("bundled:service stays exclusive while its programs fail", function()
   local hosts <close> = start()
   hosts.c:explore { for_ms = 10000, runs = 160 }
-  hosts.c:run_until(function() return hosts.net:find(PARTS[3]) end, 90000, "the service runs")
-  for _, part in ipairs(PARTS) do hosts.net:count_periods(part) end
+  hosts.c:run_until(function()
+    return hosts.net:find(PARTS[3])
+  end, 90000, "the service runs")
+  for _, part in ipairs(PARTS) do
+    hosts.net:count_periods(part)
+  end
 end, { modes = { "sim" }, timeout_ms = 120000 })
 
 t.it("bundled:service stays exclusive while it becomes unmanaged and managed again", function()
@@ -39,7 +53,9 @@ t.it("bundled:service stays exclusive while it becomes unmanaged and managed aga
   hosts:wait_running(1, PARTS, 30000)
   local operator = mk.task.spawn(function()
     for _, record in ipairs { { state = "unmanaged" }, {} } do
-      repeat c:run_for(1500) until hosts:order("web", record)
+      repeat
+        c:run_for(1500)
+      until hosts:order("web", record)
     end
   end)
   c:explore { for_ms = 4000, runs = 96 }
@@ -49,5 +65,7 @@ t.it("bundled:service stays exclusive while it becomes unmanaged and managed aga
     local period = hosts.net:find(PARTS[3])
     return period and period.until_ms < math.huge
   end, 90000, "the service is managed")
-  for _, part in ipairs(PARTS) do hosts.net:count_periods(part) end
+  for _, part in ipairs(PARTS) do
+    hosts.net:count_periods(part)
+  end
 end, { modes = { "sim" }, timeout_ms = 240000 })

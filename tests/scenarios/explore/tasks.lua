@@ -4,22 +4,32 @@ local mk = require "moonkeeper"
 local tasks = require "lib.tasks"
 local wait_healthy = require "lib.wait_healthy"
 
-local function task_id(run) return run.arguments end
+local function task_id(run)
+  return run.arguments
+end
 
 t.describe("tasks", function()
   t.it("are all completed, and runs of an exclusive task never overlap", function(mode)
-    local c <close> = tasks.cluster(mode, { slots = 4, lease_ms = 1400,
-      move_after_ms = 100, finish_ms = math.random(0, 1) * 3000 })
+    local c <close> = tasks.cluster(
+      mode,
+      { slots = 4, lease_ms = 1400, move_after_ms = 100, finish_ms = math.random(0, 1) * 3000 }
+    )
     c:program("works", { run_ms = { 50, 8000 }, ignores_stop = math.random(3) == 1 })
     tasks.start(c)
     local submitted = {}
     local client = mk.task.spawn(function()
       for number = 1, 12 do
         local exclusive = number % 3 > 0
-        local value = { argv = { "works", "{id}" }, exclusive = exclusive, retries = 1000,
-          key = "task " .. number }
+        local value = {
+          argv = { "works", "{id}" },
+          exclusive = exclusive,
+          retries = 1000,
+          key = "task " .. number,
+        }
         local created
-        repeat created = tasks.command(c, "submit", value) until created
+        repeat
+          created = tasks.command(c, "submit", value)
+        until created
         submitted[created.id] = exclusive
         c:run_for(math.random(2000))
       end
@@ -29,7 +39,9 @@ t.describe("tasks", function()
         local id = math.random(c.n)
         c:run_for(math.random(3000))
         c:drain(id, 3000)
-        repeat c:run_for(100) until c:undrain(id)
+        repeat
+          c:run_for(100)
+        until c:undrain(id)
       end
     end)
     c:explore { for_ms = 20000 }
@@ -45,10 +57,21 @@ t.describe("tasks", function()
       ids[#ids + 1] = id
       t.eq(tasks.get(c, id).state, "done")
     end
-    c:check_at_least_once { program = "works", key = task_id, keys = ids,
-      where = function(run) return run.code == 0 end }
-    c:check_no_overlap { program = "works", key = task_id,
-      where = function(run) return submitted[task_id(run)] end }
+    c:check_at_least_once {
+      program = "works",
+      key = task_id,
+      keys = ids,
+      where = function(run)
+        return run.code == 0
+      end,
+    }
+    c:check_no_overlap {
+      program = "works",
+      key = task_id,
+      where = function(run)
+        return submitted[task_id(run)]
+      end,
+    }
     -- A host that was broken is reported until a task succeeds there, or until this command.
     t.ok(tasks.command(c, "resume", { kind = "(none)" }))
     wait_healthy(c, 60000)
@@ -66,8 +89,18 @@ t.describe("tasks", function()
       local value = { argv = { programs[number % #programs + 1], "{id}" }, retries = number % 2 }
       retries[tasks.submit(c, value)] = value.retries
     end
-    c:explore { for_ms = 5000,
-      faults = { "crash", "power_loss", "pause", "partition", "transfer", "lose_request", "lose_reply" } }
+    c:explore {
+      for_ms = 5000,
+      faults = {
+        "crash",
+        "power_loss",
+        "pause",
+        "partition",
+        "transfer",
+        "lose_request",
+        "lose_reply",
+      },
+    }
     c:run_until(function()
       c:run_for(200)
       return tasks.count(c, "done") + tasks.count(c, "failed") == 20
@@ -91,19 +124,34 @@ t.describe("tasks", function()
   end, { modes = { "sim" }, timeout_ms = 600000 })
 
   t.it("that keep failing are an error, which clears with the cause", function(mode)
-    local c <close> = t.cluster { mode = mode, scripts = { "bundled:tasks" }, config = { kinds = {
-      a = { argv = { "works" }, retries = 1000, retry_max_ms = 2000, overdue_ms = 5000 } } } }
+    local c <close> = t.cluster {
+      mode = mode,
+      scripts = { "bundled:tasks" },
+      config = {
+        kinds = {
+          a = { argv = { "works" }, retries = 1000, retry_max_ms = 2000, overdue_ms = 5000 },
+        },
+      },
+    }
     c:program("works", { run_ms = 200 })
     tasks.start(c)
-    for i = 0, 29 do tasks.submit(c, { kind = "a", delay_ms = i * 1000 }) end
+    for i = 0, 29 do
+      tasks.submit(c, { kind = "a", delay_ms = i * 1000 })
+    end
     local function count_done()
       local done = 0
-      for _, run in ipairs(c:programs "works") do done = done + (run.code == 0 and 1 or 0) end
+      for _, run in ipairs(c:programs "works") do
+        done = done + (run.code == 0 and 1 or 0)
+      end
       return done >= 30 or done
     end
     c:monitor { working = count_done, max_unreported_ms = 10000 }
-    c:explore { for_ms = 25000, max_faults = 1, runs = 16,
-      faults = { "dependency_down", "host_error", "host_hang", "crash", "transfer" } }
+    c:explore {
+      for_ms = 25000,
+      max_faults = 1,
+      runs = 16,
+      faults = { "dependency_down", "host_error", "host_hang", "crash", "transfer" },
+    }
   end, { modes = { "sim" }, timeout_ms = 600000 })
 
   t.it("use every slot again after a host or a dependency has failed", function(mode)

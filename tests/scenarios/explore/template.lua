@@ -20,15 +20,21 @@ local function explore_values(hosts, values, faults)
 end
 
 for _, serial in ipairs { false, true } do
-  t.it(("bundled:template converges after failures and a revert, serial = %s"):format(serial), function()
-    local hosts <close> = Hosts.new { serial = serial }
-    explore_values(hosts, { "b", "invalid", "fatal", "b" })
-    hosts:expect("b", nil, 50000) -- earlier than the periodic verification
-    wait_healthy(hosts.c, 120000)
-    hosts:expect "b"
-    t.eq(hosts:list_exposed "invalid", {})
-    if serial then hosts.c:check_no_overlap { program = "reload" } end
-  end, OPTIONS)
+  t.it(
+    ("bundled:template converges after failures and a revert, serial = %s"):format(serial),
+    function()
+      local hosts <close> = Hosts.new { serial = serial }
+      explore_values(hosts, { "b", "invalid", "fatal", "b" })
+      hosts:expect("b", nil, 50000) -- earlier than the periodic verification
+      wait_healthy(hosts.c, 120000)
+      hosts:expect "b"
+      t.eq(hosts:list_exposed "invalid", {})
+      if serial then
+        hosts.c:check_no_overlap { program = "reload" }
+      end
+    end,
+    OPTIONS
+  )
 end
 
 t.it("bundled:template never reloads an unchanged rendering", function()
@@ -40,8 +46,19 @@ end, OPTIONS)
 
 t.it("bundled:template confines a bad value to one serial host that stays up", function()
   local hosts <close> = Hosts.new { serial = true }
-  explore_values(hosts, { "fatal", "fatal" }, { "transfer", "redeploy", "reconfigure", "clock_step",
-    "host_error", "host_hang", "start_error", "exit_error", "file_error", "lose_request", "lose_reply" })
+  explore_values(hosts, { "fatal", "fatal" }, {
+    "transfer",
+    "redeploy",
+    "reconfigure",
+    "clock_step",
+    "host_error",
+    "host_hang",
+    "start_error",
+    "exit_error",
+    "file_error",
+    "lose_request",
+    "lose_reply",
+  })
   hosts.c:run_for(30000)
   t.le(#hosts:list_exposed "fatal", 1)
   hosts:set "b"

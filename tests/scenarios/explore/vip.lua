@@ -23,12 +23,15 @@ t.it("bundled:vip stays exclusive while its programs fail", function()
   local net <close> = Network.new { SETTINGS }
   net.c:start()
   net.c:explore { for_ms = 10000, runs = 160 }
-  net.c:run_until(function() return net:find(ADDRESS) end, 90000, "the address is assigned")
+  net.c:run_until(function()
+    return net:find(ADDRESS)
+  end, 90000, "the address is assigned")
   net:count_periods(ADDRESS)
 end, { modes = { "sim" }, timeout_ms = 120000 })
 
 t.it("an address that is not exclusive ends up on one host, which has announced it last", function()
-  local net <close> = Network.new { { address = ADDRESS .. "/24", interface = "eth0", exclusive = false } }
+  local net <close> =
+    Network.new { { address = ADDRESS .. "/24", interface = "eth0", exclusive = false } }
   local c = net.c
   c:start()
   c:explore { for_ms = 10000, runs = 320 }
@@ -42,10 +45,13 @@ t.it("an address that is not exclusive ends up on one host, which has announced 
 end, { modes = { "sim" }, timeout_ms = 200000 })
 
 t.it("an address that is not exclusive stays available, whichever nodes are cut off", function()
-  local net <close> = Network.new { { address = ADDRESS .. "/24", interface = "eth0", exclusive = false } }
+  local net <close> =
+    Network.new { { address = ADDRESS .. "/24", interface = "eth0", exclusive = false } }
   local c = net.c
   c:start()
-  c:run_until(function() return net:find(ADDRESS) end, 5000, "the address is assigned")
+  c:run_until(function()
+    return net:find(ADDRESS)
+  end, 5000, "the address is assigned")
   local holder = c:node(net.periods[1].node)
   t.ok(holder:eval "is_first_start = true return true")
   c:explore { for_ms = 10000, faults = { "partition", "transfer" }, runs = 160 }

@@ -7,14 +7,20 @@ local wait_healthy = require "lib.wait_healthy"
 t.requires "sim"
 
 local function give_order(c, name, state)
-  local args = { key = ("mk.control/singleton/worker/%s/order"):format(name),
-    value = { state = state, action = "ordered" } }
-  while not c:propose("kv", "set", args) do mk.task.sleep(100) end
+  local args = {
+    key = ("mk.control/singleton/worker/%s/order"):format(name),
+    value = { state = state, action = "ordered" },
+  }
+  while not c:propose("kv", "set", args) do
+    mk.task.sleep(100)
+  end
 end
 
 t.it("workers are exclusive", function()
-  local workers = { { name = "a", argv = { "a" }, stop_ms = 300 },
-    { name = "b", argv = { "b" }, stop_ms = 300 } }
+  local workers = {
+    { name = "a", argv = { "a" }, stop_ms = 300 },
+    { name = "b", argv = { "b" }, stop_ms = 300 },
+  }
   local c <close> = t.cluster { scripts = { "bundled:worker" }, config = { workers = workers } }
   c:program("a", { ignores_stop = math.random(3) == 1 })
   c:program("b", { run_ms = { 10, 5000 }, stop_ms = 200 })

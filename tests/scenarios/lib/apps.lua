@@ -6,7 +6,9 @@ local apps = {}
 
 local Local, Deployed = { kind = "local" }, { kind = "deployed" }
 
-local function scripts_of(script, config) return { { script = script, config = config } } end
+local function scripts_of(script, config)
+  return { { script = script, config = config } }
+end
 
 -- Creates a stopped cluster that will run the script.
 function Local.cluster(options, script, config)
@@ -14,7 +16,9 @@ function Local.cluster(options, script, config)
   return t.cluster(options)
 end
 
-function Deployed.cluster(options) return t.cluster(options) end
+function Deployed.cluster(options)
+  return t.cluster(options)
+end
 
 -- Replaces the app on all nodes.
 function Local.update(c, script, config)
@@ -35,13 +39,17 @@ local function new_app(way, script)
   local app = { kind = way.kind }
   function app.start(options, config, prepare)
     local c = way.cluster(options, script, config)
-    if prepare then prepare(c) end
+    if prepare then
+      prepare(c)
+    end
     c:start()
     c:wait_leader()
     way.install(c, script, config)
     return c
   end
-  function app.update(c, config) way.update(c, script, config) end
+  function app.update(c, config)
+    way.update(c, script, config)
+  end
   return app
 end
 
@@ -51,15 +59,20 @@ end
 --   update(c, config)                  reloads or redeploys the script with a new configuration
 function apps.it(name, script, fn, test_options)
   for _, way in ipairs { Local, Deployed } do
-    t.it(("%s (%s app)"):format(name, way.kind), function(mode) fn(new_app(way, script), mode) end,
-      test_options)
+    t.it(("%s (%s app)"):format(name, way.kind), function(mode)
+      fn(new_app(way, script), mode)
+    end, test_options)
   end
 end
 
 -- Returns the `app` of apps.it() for a test that applies only to deployed apps.
-function apps.deployed(script) return new_app(Deployed, script) end
+function apps.deployed(script)
+  return new_app(Deployed, script)
+end
 
 -- Likewise for local apps.
-function apps.configured(script) return new_app(Local, script) end
+function apps.configured(script)
+  return new_app(Local, script)
+end
 
 return apps

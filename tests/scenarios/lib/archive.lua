@@ -7,7 +7,9 @@ local Archive = {}
 Archive.__index = Archive
 
 --- Returns what a hook has delivered from a node, separated by spaces.
-function Archive:list(id, label) return table.concat(self.received[id .. (label or "a")] or {}, " ") end
+function Archive:list(id, label)
+  return table.concat(self.received[id .. (label or "a")] or {}, " ")
+end
 
 --- Sets the key to each value, and returns the log index of the last write.
 function Archive:write(...)
@@ -21,7 +23,9 @@ end
 --- Returns the problem of a node with this code, or nil.
 function Archive:problem(id, code)
   for _, problem in ipairs(t.ok(self.c:node(id):status()).problems) do
-    if problem.code == code then return problem end
+    if problem.code == code then
+      return problem
+    end
   end
 end
 
@@ -33,10 +37,14 @@ function archive.start(app, options, config)
     c:allow_errors "the archive is down"
     c:http_server("http://archive.example/", function(node, request)
       local label = request.url:match "%w+$"
-      if self.down[label] then return { status = 503 } end
+      if self.down[label] then
+        return { status = 503 }
+      end
       self.received[node.id .. label] = self.received[node.id .. label] or {}
       table.insert(self.received[node.id .. label], request.body)
-      if self.delay_ms then c:run_for(self.delay_ms) end
+      if self.delay_ms then
+        c:run_for(self.delay_ms)
+      end
     end)
   end)
   self.c:run_for(500)

@@ -12,9 +12,17 @@ function cron.cluster(mode, jobs, o)
     job.argv = job.argv or { "job", "{slot}", "{attempt}" }
     job.lease_ms = job.lease_ms or 2 * cron.MINUTE
   end
-  local options = { n = 3, mode = mode, scripts = { "bundled:cron" }, config = { jobs = jobs },
-    heartbeat_ms = 10000, election_ms = { 30000, 60000 } }
-  for name, value in pairs(o or {}) do options[name] = value end
+  local options = {
+    n = 3,
+    mode = mode,
+    scripts = { "bundled:cron" },
+    config = { jobs = jobs },
+    heartbeat_ms = 10000,
+    election_ms = { 30000, 60000 },
+  }
+  for name, value in pairs(o or {}) do
+    options[name] = value
+  end
   return t.cluster(options)
 end
 
@@ -22,15 +30,21 @@ end
 function cron.time(text)
   local year, month, day, hour, min = text:match "(%d+)-(%d+)-(%d+) (%d+):(%d+)"
   local days = 0
-  for y = 1970, year - 1 do days = days + ((y % 4 == 0 and (y % 100 ~= 0 or y % 400 == 0)) and 366 or 365) end
+  for y = 1970, year - 1 do
+    days = days + ((y % 4 == 0 and (y % 100 ~= 0 or y % 400 == 0)) and 366 or 365)
+  end
   local leap = (year % 4 == 0 and (year % 100 ~= 0 or year % 400 == 0)) and 29 or 28
   local months = { 31, leap, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31 }
-  for m = 1, month - 1 do days = days + months[m] end
+  for m = 1, month - 1 do
+    days = days + months[m]
+  end
   return (days + day - 1) * cron.DAY + hour * cron.HOUR + min * cron.MINUTE
 end
 
 -- Sets the wall clock of every node. May be called before the cluster starts.
-function cron.set_clocks(c, text) c:set_wall(nil, cron.time(text)) end
+function cron.set_clocks(c, text)
+  c:set_wall(nil, cron.time(text))
+end
 
 -- Sends a query about the queue "cron". Returns nil if the queue or the job does not exist yet.
 local function query(c, name, args)
@@ -50,7 +64,9 @@ end
 
 -- Requests a run, like `moonkeeper cron run`.
 function cron.request(c, job)
-  local reply = c:run_until(function() return query(c, "kind", { kind = job }) end, 10000, "the job exists")
+  local reply = c:run_until(function()
+    return query(c, "kind", { kind = job })
+  end, 10000, "the job exists")
   local slot = os.date("!%Y-%m-%dT%H:%M:%SZ", reply.wall_ms // 1000)
   t.ok(cron.command(c, "submit", { kind = job, slot = slot }))
 end
@@ -77,7 +93,9 @@ end
 -- Returns the time and state of each run, such as { "22:20 ok", ... }.
 function cron.states(c, job)
   local states = {}
-  for i, run in ipairs(cron.runs(c, job)) do states[i] = run.slot:match "T(%d+:%d+)" .. " " .. run.state end
+  for i, run in ipairs(cron.runs(c, job)) do
+    states[i] = run.slot:match "T(%d+:%d+)" .. " " .. run.state
+  end
   return states
 end
 
@@ -87,7 +105,9 @@ function cron.settle(c, job, count, ms)
     c:run_for(100) -- Frequent queries would dominate the run time.
     local runs = cron.runs(c, job)
     for _, run in ipairs(runs) do
-      if run.state == "running" or run.state == "queued" then return false end
+      if run.state == "running" or run.state == "queued" then
+        return false
+      end
     end
     return #runs >= count
   end, ms or cron.HOUR, ("%d finished runs of %s"):format(count, job))
@@ -100,7 +120,9 @@ function cron.check_starts(c, retries)
   for _, run in ipairs(c:check_at_most_once { program = "job" }) do
     local slot, attempt = run.arguments:match "(%S+) (%S+)"
     starts[slot] = (starts[slot] or 0) + 1
-    if starts[slot] > retries + 1 then t.fail(slot .. " was started " .. starts[slot] .. " times") end
+    if starts[slot] > retries + 1 then
+      t.fail(slot .. " was started " .. starts[slot] .. " times")
+    end
     t.ok(tonumber(attempt) <= retries + 1, "attempts")
   end
   return starts

@@ -17,16 +17,28 @@ function fake_cli.failure(code, message, reason)
 end
 
 -- Returns a reply that stands for successive replies. The last one repeats.
-function fake_cli.sequence(...) return setmetatable({ ... }, Sequence) end
+function fake_cli.sequence(...)
+  return setmetatable({ ... }, Sequence)
+end
 
-local function copy(value) return mk.msgpack.decode(mk.msgpack.encode(value)) end
+local function copy(value)
+  return mk.msgpack.decode(mk.msgpack.encode(value))
+end
 
 local function answer(session, key, ...)
   local reply = session.replies[key]
-  if getmetatable(reply) == Sequence then reply = #reply > 1 and table.remove(reply, 1) or reply[1] end
-  if type(reply) == "function" then reply = reply(...) end
-  if reply == nil then return nil, { code = "unreachable", message = "no reply to " .. key } end
-  if getmetatable(reply) == Failure then return nil, reply end
+  if getmetatable(reply) == Sequence then
+    reply = #reply > 1 and table.remove(reply, 1) or reply[1]
+  end
+  if type(reply) == "function" then
+    reply = reply(...)
+  end
+  if reply == nil then
+    return nil, { code = "unreachable", message = "no reply to " .. key }
+  end
+  if getmetatable(reply) == Failure then
+    return nil, reply
+  end
   return copy(reply)
 end
 
@@ -43,34 +55,62 @@ end
 local function add_requests(core, session)
   function core.request(method, ...)
     local key = method
-    if method == "query" or method == "propose" then key = table.concat({ ... }, " ", 1, 2) end
-    if not UNLISTED[method] or session.lists_reads then session.out:add(">", method, abbreviate(...)) end
+    if method == "query" or method == "propose" then
+      key = table.concat({ ... }, " ", 1, 2)
+    end
+    if not UNLISTED[method] or session.lists_reads then
+      session.out:add(">", method, abbreviate(...))
+    end
     return answer(session, key, ...)
   end
-  function core.request_node(endpoint, _, method) return answer(session, method .. " " .. endpoint) end
+  function core.request_node(endpoint, _, method)
+    return answer(session, method .. " " .. endpoint)
+  end
   function core.each_member(visit)
     local exit_code = 0
     for _, member in ipairs(session.replies.members) do
       local ok, exit = pcall(visit, member.id)
-      if not ok then exit_code = exit.code or error(exit, 0) end
+      if not ok then
+        exit_code = exit.code or error(exit, 0)
+      end
     end
     return exit_code
   end
-  function core.request_id() return "ID" end
-  function core.timeout_ms() return session.timeout_ms or 5000 end
-  function core.has_timeout() return session.timeout_ms ~= nil end
-  function core.set_timeout_ms(ms) session.out:add("> timeout", ms) end
+  function core.request_id()
+    return "ID"
+  end
+  function core.timeout_ms()
+    return session.timeout_ms or 5000
+  end
+  function core.has_timeout()
+    return session.timeout_ms ~= nil
+  end
+  function core.set_timeout_ms(ms)
+    session.out:add("> timeout", ms)
+  end
   function core.trust_members() end
-  function core.local_socket() return nil end
+  function core.local_socket()
+    return nil
+  end
 end
 
 local function add_output(core, out)
-  function core.print(value) out:add("print:", value) end
-  function core.write_data(text) out:write(text) end
-  function core.escape(text) return (text:gsub("\27", "\\x1b")) end
-  function core.exit(code) error(setmetatable({ code = code }, Exit), 0) end
+  function core.print(value)
+    out:add("print:", value)
+  end
+  function core.write_data(text)
+    out:write(text)
+  end
+  function core.escape(text)
+    return (text:gsub("\27", "\\x1b"))
+  end
+  function core.exit(code)
+    error(setmetatable({ code = code }, Exit), 0)
+  end
   function core.print_error(code, message, hint)
-    out:write(("error (%s): %s\n%s"):format(code, message, hint and "  try: " .. hint .. "\n" or ""))
+    out:write(
+      ("error (%s): %s\n%s"):format(code, message, hint and "  try: " .. hint .. "\n" or "")
+    )
     return 1
   end
   function core.report(err)
@@ -95,26 +135,48 @@ end
 
 local function new_schedule(spec, tz)
   local schedule, err = mk.cron.parse(spec, { tz = tz })
-  if not schedule then return nil, err.message end
+  if not schedule then
+    return nil, err.message
+  end
   return {
-    next = function(_, ms) return schedule:next(ms) end,
-    text = function(_, ms) return os.date("!%m-%d %H:%M", ms // 1000) end,
-    parse = function(_, text) return fake_cli.NOW_MS + 3600000 * tonumber(text:match "^%d+") end,
-    clock_change = function() return 0 end,
+    next = function(_, ms)
+      return schedule:next(ms)
+    end,
+    text = function(_, ms)
+      return os.date("!%m-%d %H:%M", ms // 1000)
+    end,
+    parse = function(_, text)
+      return fake_cli.NOW_MS + 3600000 * tonumber(text:match "^%d+")
+    end,
+    clock_change = function()
+      return 0
+    end,
   }
 end
 
 local function add_values(core, session)
   core.decode, core.to_msgpack, core.from_msgpack = copy, mk.msgpack.encode, mk.msgpack.decode
   core.to_json, core.schedule = mk.json.encode, new_schedule
-  function core.binary(text) return text end
-  function core.read_argument(text) return text end
-  function core.embedded_file(path) return path end
-  function core.nearest(word, known) return require("moonkeeper.names").nearest(word, known) end
-  function core.now_ms() return session.now_ms end
+  function core.binary(text)
+    return text
+  end
+  function core.read_argument(text)
+    return text
+  end
+  function core.embedded_file(path)
+    return path
+  end
+  function core.nearest(word, known)
+    return require("moonkeeper.names").nearest(word, known)
+  end
+  function core.now_ms()
+    return session.now_ms
+  end
   function core.sleep(ms)
     session.now_ms, session.sleeps = session.now_ms + ms, session.sleeps + 1
-    if session.sleeps == (session.sleeps_max or 1000) then core.exit "interrupted" end
+    if session.sleeps == (session.sleeps_max or 1000) then
+      core.exit "interrupted"
+    end
   end
   function core.json(text)
     local value, err = mk.json.decode(text)
@@ -154,49 +216,75 @@ end
 function Session:run(...)
   for _, line in ipairs { ... } do
     local words = {}
-    for word in line:gmatch "%S+" do words[#words + 1] = word end
+    for word in line:gmatch "%S+" do
+      words[#words + 1] = word
+    end
     local args, flags, is_command = parse(words)
     local name = table.remove(args, 1)
-    local command = require((name == "cron" or name == "tasks") and name .. ".commands" or "moonkeeper.cli."
-      .. name)
+    local command = require(
+      (name == "cron" or name == "tasks") and name .. ".commands" or "moonkeeper.cli." .. name
+    )
     for _, action in ipairs(command) do
-      if action.name == args[1] then command = action end
+      if action.name == args[1] then
+        command = action
+      end
     end
-    if command.name then table.remove(args, 1) end
+    if command.name then
+      table.remove(args, 1)
+    end
     self.core.output, self.sleeps = flags.output or "table", 0
     self.out:add("$", line)
     local print_to_log = print
     _G.print = self.print
     local ok, exit = pcall(command.run, args, flags, is_command)
     _G.print = print_to_log
-    if not ok and getmetatable(exit) ~= Exit then error(exit, 0) end
-    if not ok and exit.code ~= 0 then self.out:add("exit", exit.code) end
+    if not ok and getmetatable(exit) ~= Exit then
+      error(exit, 0)
+    end
+    if not ok and exit.code ~= 0 then
+      self.out:add("exit", exit.code)
+    end
   end
 end
 
-function Session:expect(text) self.out:expect(text) end
+function Session:expect(text)
+  self.out:expect(text)
+end
 
 -- Returns a session; call this once per test. `replies` has a value or a function for each RPC method, for
 -- each "MACHINE COMMAND", and for each "METHOD ENDPOINT". `primitives` extends moonkeeper.cli.core. The
 -- transcript marks standard error with "!", and lists the requests other than common reads after ">".
 function fake_cli.new(replies, primitives)
-  local core = { EXIT_ERROR = 1, EXIT_NO_LEADER = 3, EXIT_OUTCOME_UNKNOWN = 5, EXIT_DEGRADED = 9,
-    MEMBERS_MAX = 64 }
+  local core = {
+    EXIT_ERROR = 1,
+    EXIT_NO_LEADER = 3,
+    EXIT_OUTCOME_UNKNOWN = 5,
+    EXIT_DEGRADED = 9,
+    MEMBERS_MAX = 64,
+  }
   local out = transcript.new()
-  local session = setmetatable({ replies = replies, core = core, out = out, now_ms = fake_cli.NOW_MS },
-    Session)
+  local session =
+    setmetatable({ replies = replies, core = core, out = out, now_ms = fake_cli.NOW_MS }, Session)
   add_requests(core, session)
   add_output(core, out)
   add_values(core, session)
-  for name, primitive in pairs(primitives or {}) do core[name] = primitive end
+  for name, primitive in pairs(primitives or {}) do
+    core[name] = primitive
+  end
   local function new_stream(prefix)
-    return { flush = function() return true end, write = function(stream, ...)
-      out:write((prefix .. table.concat { ... }):gsub("\27", "^"))
-      return stream
-    end }
+    return {
+      flush = function()
+        return true
+      end,
+      write = function(stream, ...)
+        out:write((prefix .. table.concat { ... }):gsub("\27", "^"))
+        return stream
+      end,
+    }
   end
   local print_to_log = print
-  _G.io, package.path = { stdout = new_stream "", stderr = new_stream "! " }, package.path .. ";scripts/?.lua"
+  _G.io, package.path =
+    { stdout = new_stream "", stderr = new_stream "! " }, package.path .. ";scripts/?.lua"
   fakes.require("moonkeeper.cli", { ["moonkeeper.cli.core"] = core })
   fakes.reverse_pairs()
   session.print, _G.print = print, print_to_log
@@ -206,12 +294,29 @@ end
 -- Returns the status reply of a healthy member of the cluster n1, n2, n3.
 function fake_cli.status(id, fields)
   local status = {
-    id = id, cluster = "c", role = id == "n1" and "leader" or "follower", leader = "n1", term = 2, quorum = 2,
-    commit_index = 9, uptime_ms = 1500, lease_remaining_ms = 700, deployed_apps = true, grace_ms = 0,
-    members = {}, peers = {}, apps = {}, problems = {}, subscriptions = {},
+    id = id,
+    cluster = "c",
+    role = id == "n1" and "leader" or "follower",
+    leader = "n1",
+    term = 2,
+    quorum = 2,
+    commit_index = 9,
+    uptime_ms = 1500,
+    lease_remaining_ms = 700,
+    deployed_apps = true,
+    grace_ms = 0,
+    members = {},
+    peers = {},
+    apps = {},
+    problems = {},
+    subscriptions = {},
   }
-  for i, member in ipairs { "n2", "n1", "n3" } do status.members[i] = { id = member, client = member } end
-  for name, value in pairs(fields or {}) do status[name] = value end
+  for i, member in ipairs { "n2", "n1", "n3" } do
+    status.members[i] = { id = member, client = member }
+  end
+  for name, value in pairs(fields or {}) do
+    status[name] = value
+  end
   return status
 end
 

@@ -10,23 +10,33 @@ function fakes.require(name, replacements)
   end
   package.loaded[name] = nil
   local module = require(name)
-  for replaced, original in pairs(originals) do package.loaded[replaced] = original end
+  for replaced, original in pairs(originals) do
+    package.loaded[replaced] = original
+  end
   return module
 end
 
 -- Returns a table with the given members that takes all others from a module.
-function fakes.extend(name, members) return setmetatable(members, { __index = require(name) }) end
+function fakes.extend(name, members)
+  return setmetatable(members, { __index = require(name) })
+end
 
 -- Makes pairs() run backward. The simulator visits keys in order, which would hide a missing sort.
 function fakes.reverse_pairs()
   local ordered_pairs = pairs
   function _G.pairs(map)
     local keys = {}
-    for key in ordered_pairs(map) do keys[#keys + 1] = key end
+    for key in ordered_pairs(map) do
+      keys[#keys + 1] = key
+    end
     return function()
       local key = table.remove(keys)
-      while key ~= nil and map[key] == nil do key = table.remove(keys) end
-      if key ~= nil then return key, map[key] end
+      while key ~= nil and map[key] == nil do
+        key = table.remove(keys)
+      end
+      if key ~= nil then
+        return key, map[key]
+      end
     end
   end
 end

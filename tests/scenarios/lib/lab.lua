@@ -13,11 +13,15 @@ lab.unreliable = { latency_ms = 0, loss = 0.1 }
 function lab.cluster(n, network, more)
   local options = { n = n }
   for _, given in ipairs { network or lab.reliable, more or {} } do
-    for key, value in pairs(given) do options[key] = value end
+    for key, value in pairs(given) do
+      options[key] = value
+    end
   end
   local c = t.cluster(options)
   -- Each request is delayed independently, which reorders the requests.
-  if network == lab.unreliable then c:delay(nil, nil, 0, 26, { type = "requests" }) end
+  if network == lab.unreliable then
+    c:delay(nil, nil, 0, 26, { type = "requests" })
+  end
   c:start()
   return c
 end
@@ -28,24 +32,38 @@ function lab.reorder_replies(c)
   for from = 1, c.n do
     for to = 1, c.n do
       if from ~= to then
-        c:delay(from, to, 200, 200 + math.random(0, 1999), { type = "replies", probability = 2 / 3 })
+        c:delay(
+          from,
+          to,
+          200,
+          200 + math.random(0, 1999),
+          { type = "replies", probability = 2 / 3 }
+        )
       end
     end
   end
 end
 
 -- Returns the ID of the i-th node after `id`, wrapping around.
-function lab.after(c, id, i) return (id - 1 + i) % c.n + 1 end
+function lab.after(c, id, i)
+  return (id - 1 + i) % c.n + 1
+end
 
 function lab.disconnect(c, ...)
-  for _, id in ipairs { ... } do c:isolate(id) end
+  for _, id in ipairs { ... } do
+    c:isolate(id)
+  end
 end
 
 function lab.connect(c, ...)
-  for _, id in ipairs { ... } do c:connect(id) end
+  for _, id in ipairs { ... } do
+    c:connect(id)
+  end
 end
 
-local function is_reachable(c, id) return c:node(id):alive() and not c:is_isolated(id) end
+local function is_reachable(c, id)
+  return c:node(id):alive() and not c:is_isolated(id)
+end
 
 -- Waits for a leader among the reachable nodes and returns it. Fails if a term has two leaders.
 function lab.check_one_leader(c)
@@ -77,7 +95,9 @@ end
 
 function lab.check_same_term(c)
   local term = c:node(1):term()
-  for i = 2, c.n do t.eq(c:node(i):term(), term, "the term of n" .. i) end
+  for i = 2, c.n do
+    t.eq(c:node(i):term(), term, "the term of n" .. i)
+  end
   return term
 end
 
@@ -86,7 +106,9 @@ function lab.submit(c, value)
   for i = 1, c.n do
     if is_reachable(c, i) and c:node(i):role() == "leader" then
       local index = c:node(i):submit(value)
-      if index then return index end
+      if index then
+        return index
+      end
     end
   end
 end
@@ -101,7 +123,9 @@ function lab.commit(c, value, k)
       local retry_at_ms = c:now_ms() + 2000
       while c:now_ms() < retry_at_ms do
         local count, _, bytes = c:committed(index)
-        if count >= k and bytes == value then return index end
+        if count >= k and bytes == value then
+          return index
+        end
         c:run_for(2)
       end
     else
@@ -111,6 +135,8 @@ function lab.commit(c, value, k)
   t.fail(("value %s was not applied by %d nodes within 10 s"):format(value, k))
 end
 
-function lab.committed(c, index) return (c:committed(index)) end
+function lab.committed(c, index)
+  return (c:committed(index))
+end
 
 return lab

@@ -12,30 +12,50 @@ local modules = { NOW_MS = NOW_MS }
 
 -- Returns a fake of the API on node n1, with stopped clocks and the keys in its field `keys`.
 function modules.new_node()
-  local node = fakes.extend("moonkeeper", { keys = {}, kv = {}, cluster = {}, raft = {}, health = {},
-    time = {} })
-  function node.info() return { id = "n1", app = "app" } end
+  local node = fakes.extend(
+    "moonkeeper",
+    { keys = {}, kv = {}, cluster = {}, raft = {}, health = {}, time = {} }
+  )
+  function node.info()
+    return { id = "n1", app = "app" }
+  end
   function node.on_reload() end
   for _, clock in ipairs { "now_ms", "wall_ms", "cluster_time_ms" } do
-    node.time[clock] = function() return NOW_MS end
+    node.time[clock] = function()
+      return NOW_MS
+    end
   end
   function node.kv.get(key)
-    if node.keys[key] then return (mk.msgpack.decode(mk.msgpack.encode(node.keys[key]))) end
+    if node.keys[key] then
+      return (mk.msgpack.decode(mk.msgpack.encode(node.keys[key])))
+    end
   end
   function node.kv.set(key, value)
     node.keys[key] = value
     return { version = 1 }
   end
   function node.cluster.handle() end
-  function node.cluster.call(id) return (node.answers or {})[id] end
-  function node.cluster.members() return { { id = "n1", is_leader = true }, { id = "n2" }, { id = "n3" } } end
-  function node.raft.status() return { leader_id = node.leader_id or nil, term = 5 } end
-  function node.health.status() return node.status or {} end
-  function node.health.monitor(check) node.check = check end
+  function node.cluster.call(id)
+    return (node.answers or {})[id]
+  end
+  function node.cluster.members()
+    return { { id = "n1", is_leader = true }, { id = "n2" }, { id = "n3" } }
+  end
+  function node.raft.status()
+    return { leader_id = node.leader_id or nil, term = 5 }
+  end
+  function node.health.status()
+    return node.status or {}
+  end
+  function node.health.monitor(check)
+    node.check = check
+  end
   function node.kv.list(prefix)
     local items = {}
     for key, value in pairs(node.keys) do
-      if key:sub(1, #prefix) == prefix then items[#items + 1] = { key = key, value = value } end
+      if key:sub(1, #prefix) == prefix then
+        items[#items + 1] = { key = key, value = value }
+      end
     end
     return items, nil, { more = false }
   end
@@ -49,14 +69,16 @@ function modules.check(module, name, text)
   t.it(("%s %s"):format(module, name), function()
     local node = modules.new_node()
     fakes.reverse_pairs()
-    local environment = { node = node, mk = mk, NOW = NOW_MS,
-      m = fakes.require(module, { moonkeeper = node }) }
+    local environment =
+      { node = node, mk = mk, NOW = NOW_MS, m = fakes.require(module, { moonkeeper = node }) }
     setmetatable(environment, { __index = _G })
     transcript.check(text, function(out, command)
       local chunk = load("return " .. command, "=test", "t", environment)
         or assert(load(command, "=test", "t", environment))
       local results = table.pack(chunk())
-      if results.n > 0 then out:add(table.unpack(results, 1, results.n)) end
+      if results.n > 0 then
+        out:add(table.unpack(results, 1, results.n))
+      end
     end)
   end)
 end

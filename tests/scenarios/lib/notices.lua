@@ -11,10 +11,14 @@ notices.PREFIX = "notify/events/"
 -- bundled script.
 function notices.cluster(mode, config, options)
   local o = { n = 3, mode = mode, script = "bundled:notify" }
-  for name, value in pairs(options or {}) do o[name] = value end
+  for name, value in pairs(options or {}) do
+    o[name] = value
+  end
   config.url = config.argv == nil and notices.URL or nil
-  o.scripts = { { name = "notify", script = o.script, config = config },
-    "tests/scenarios/scripts/witness.lua" }
+  o.scripts = {
+    { name = "notify", script = o.script, config = config },
+    "tests/scenarios/scripts/witness.lua",
+  }
   o.script = nil
   local c = t.cluster(o)
   c:http_server("http://witness.example/", { latency_ms = 0, faults = {} }) -- It is a part of the test.
@@ -38,8 +42,11 @@ end
 function notices.logged(c)
   local found, after = {}, nil
   repeat
-    local page = t.ok(c:query("kv", "list", { prefix = notices.PREFIX, after = after, limit = 1000 }))
-    for _, item in ipairs(page.items) do found[item.value.id] = item.value end
+    local page =
+      t.ok(c:query("kv", "list", { prefix = notices.PREFIX, after = after, limit = 1000 }))
+    for _, item in ipairs(page.items) do
+      found[item.value.id] = item.value
+    end
     after = page.next
   until after == nil or after == mk.null
   return found
@@ -51,7 +58,9 @@ function notices.committed(c)
   local at = {}
   for _, request in ipairs(c:http_requests()) do
     local id = request.url:match "^http://witness.example/%?(.*)$"
-    if id and not at[id] then at[id] = request.at_ms end
+    if id and not at[id] then
+      at[id] = request.at_ms
+    end
   end
   return at
 end
@@ -64,10 +73,18 @@ function notices.check_no_resend(c)
   for _, notice in ipairs(notices.received(c)) do
     local what = notice.id .. " under token " .. notice.token
     if accepted_ms[what] then
-      t.fail(("%s was accepted at %.3f ms, and sent again at %.3f ms by %s"):format(what, accepted_ms[what],
-        notice.at_ms, notice.node))
+      t.fail(
+        ("%s was accepted at %.3f ms, and sent again at %.3f ms by %s"):format(
+          what,
+          accepted_ms[what],
+          notice.at_ms,
+          notice.node
+        )
+      )
     end
-    if notice.delivered and notice.status // 100 == 2 then accepted_ms[what] = notice.at_ms end
+    if notice.delivered and notice.status // 100 == 2 then
+      accepted_ms[what] = notice.at_ms
+    end
   end
 end
 
@@ -78,7 +95,9 @@ function notices.check(c, late_ms)
   local logged = c:run_until(function()
     local all = notices.logged(c)
     for _, value in pairs(all) do
-      if value.state == "pending" then return nil end
+      if value.state == "pending" then
+        return nil
+      end
     end
     return all
   end, 120000, "no event is pending")
@@ -86,7 +105,9 @@ function notices.check(c, late_ms)
   c:run_until(function()
     committed = notices.committed(c)
     for id, value in pairs(logged) do
-      if value.state == "accepted" and not committed[id] then return false end
+      if value.state == "accepted" and not committed[id] then
+        return false
+      end
     end
     return true
   end, 20000, "every successful delivery is recorded")
@@ -94,8 +115,15 @@ function notices.check(c, late_ms)
     accepted[notice.id] = accepted[notice.id] or notice.status == 200
     local at_ms, value = committed[notice.id], logged[notice.id]
     if at_ms and notice.at_ms > at_ms + late_ms and not (value and notice.token < value.token) then
-      t.fail(("%s was sent at %.3f ms (token %d), but its delivery was recorded by %.3f ms (token %d)")
-        :format(notice.id, notice.at_ms, notice.token, at_ms, value and value.token or 0))
+      t.fail(
+        ("%s was sent at %.3f ms (token %d), but its delivery was recorded by %.3f ms (token %d)"):format(
+          notice.id,
+          notice.at_ms,
+          notice.token,
+          at_ms,
+          value and value.token or 0
+        )
+      )
     end
   end
   local count = 0

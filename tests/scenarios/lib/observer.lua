@@ -30,25 +30,39 @@ function Observer:take_new(name, list)
 end
 
 function Observer:add_actions(out, start_ms)
-  local function seconds(ms) return ("%ds"):format((ms - start_ms + 250) // 1000) end
+  local function seconds(ms)
+    return ("%ds"):format((ms - start_ms + 250) // 1000)
+  end
   for _, run in ipairs(self:take_new("programs", self.c:programs())) do
-    if not self.is_quiet[run.name] then out:add(seconds(run.started_ms), "run:", run.name, run.arguments) end
+    if not self.is_quiet[run.name] then
+      out:add(seconds(run.started_ms), "run:", run.name, run.arguments)
+    end
   end
   for _, request in ipairs(self:take_new("requests", self.c:http_requests())) do
     out:add(seconds(request.at_ms), request.method, request.url, request.headers["idempotency-key"])
   end
   local logs = self:call("app_logs", "n1", "app", 10000)
   for _, line in ipairs(self:take_new("logs " .. logs.epoch, logs.lines)) do
-    for _, name in ipairs(HIDDEN_FIELDS) do line.fields[name] = nil end
-    for name, value in pairs(line.fields) do
-      if type(value) == "string" then line.fields[name] = hide_index(value) end
+    for _, name in ipairs(HIDDEN_FIELDS) do
+      line.fields[name] = nil
     end
-    if line.message == "tasks: task failed" then line.fields.id = "ID" end
+    for name, value in pairs(line.fields) do
+      if type(value) == "string" then
+        line.fields[name] = hide_index(value)
+      end
+    end
+    if line.message == "tasks: task failed" then
+      line.fields.id = "ID"
+    end
     out:add(line.level .. ":", line.message, line.fields)
   end
   for _, event in ipairs(self:take_new("events", self.c:events { name = "moonkeeper.history" })) do
-    out:add("history:", event.payload.kind, event.payload.severity or "info",
-      hide_index(event.payload.message))
+    out:add(
+      "history:",
+      event.payload.kind,
+      event.payload.severity or "info",
+      hide_index(event.payload.message)
+    )
   end
 end
 
@@ -56,41 +70,68 @@ end
 function Observer:add_changes(out)
   local node, state = self.c:node(1), {}
   for _, problem in ipairs(t.ok(node:status()).problems) do
-    state["problem " .. problem.subject] = ("%s: %s. %s"):format(problem.severity, hide_index(problem.cause),
-      problem.remedy)
+    state["problem " .. problem.subject] = ("%s: %s. %s"):format(
+      problem.severity,
+      hide_index(problem.cause),
+      problem.remedy
+    )
   end
   for series, value in pairs(t.ok(node:metrics())) do
     local name = series:gsub("^moonkeeper_script_", ""):gsub('app="%w+",?', ""):gsub("{}", "")
-    if name:find "timestamp" and value > 0 then value = value - START_MS // 1000 end
-    local is_own = series:find "^moonkeeper_script_" and not series:find "^moonkeeper_script_singleton_"
-    if is_own then state["metric " .. name] = math.floor(value + 0.25) end
+    if name:find "timestamp" and value > 0 then
+      value = value - START_MS // 1000
+    end
+    local is_own = series:find "^moonkeeper_script_"
+      and not series:find "^moonkeeper_script_singleton_"
+    if is_own then
+      state["metric " .. name] = math.floor(value + 0.25)
+    end
   end
   for name, value in pairs(state) do
-    if value ~= (self.state[name] or 0) then out:add(name, value) end
+    if value ~= (self.state[name] or 0) then
+      out:add(name, value)
+    end
   end
   for name in pairs(self.state) do
-    if not state[name] then out:add(name, "is gone") end
+    if not state[name] then
+      out:add(name, "is gone")
+    end
   end
   self.state = state
 end
 
 local function new_environment(observer, out)
   local c = observer.c
-  local environment = setmetatable({ c = c, mk = mk, t = t, is_quiet = observer.is_quiet }, { __index = _G })
+  local environment = setmetatable(
+    { c = c, mk = mk, t = t, is_quiet = observer.is_quiet },
+    { __index = _G }
+  )
   function environment.start(config)
     local script = { script = observer.script, name = "app", config = config }
     local reply = t.ok(c:reload(1, { scripts = { script } }))[1]
     c:run_for(100)
     observer.failure = reply.outcome == "failed" and reply.error
   end
-  function environment.wait(seconds) c:run_for(1000 * seconds) end
-  function environment.set(key, value) t.ok(c:propose("kv", "set", { key = key, value = value })) end
-  function environment.delete(key) t.ok(c:propose("kv", "delete", { key = key })) end
-  function environment.get(key) return t.ok(c:query("kv", "get", { key = key })).value end
-  function environment.show(...) out:add(...) end
+  function environment.wait(seconds)
+    c:run_for(1000 * seconds)
+  end
+  function environment.set(key, value)
+    t.ok(c:propose("kv", "set", { key = key, value = value }))
+  end
+  function environment.delete(key)
+    t.ok(c:propose("kv", "delete", { key = key }))
+  end
+  function environment.get(key)
+    return t.ok(c:query("kv", "get", { key = key })).value
+  end
+  function environment.show(...)
+    out:add(...)
+  end
   function environment.fields(value, names)
     local selected = {}
-    for name in names:gmatch "%S+" do selected[name] = value[name] end
+    for name in names:gmatch "%S+" do
+      selected[name] = value[name]
+    end
     out:add(selected)
   end
   return environment
@@ -103,10 +144,12 @@ return function(script, name, text)
     local c <close> = t.cluster { n = 1, event_history = true }
     c:allow_errors "^config: "
     c:start()
-    c:run_until(function() return c:leader() and not c:node(1):status().problems[1] end, 5000)
+    c:run_until(function()
+      return c:leader() and not c:node(1):status().problems[1]
+    end, 5000)
     c:set_wall(nil, START_MS)
-    local observer = setmetatable({ c = c, script = script, counts = {}, state = {},
-      is_quiet = {} }, Observer)
+    local observer =
+      setmetatable({ c = c, script = script, counts = {}, state = {}, is_quiet = {} }, Observer)
     local environment
     transcript.check(text, function(out, command)
       local start_ms = c:now_ms()

@@ -10,7 +10,9 @@ local WATCHDOG_LATE_MS = 250
 local Hosts = {}
 Hosts.__index = Hosts
 
-function Hosts:__close() self.c:close() end
+function Hosts:__close()
+  self.c:close()
+end
 
 -- Returns the lease unit of that name on the node as { pid, until_ms, units }, if it is running.
 function Hosts:find_lease(node, name)
@@ -20,7 +22,9 @@ end
 
 -- Starts a unit as an administrator would. `period.stops_ms` is the time at which it ends by itself.
 function Hosts:start_unit(node, unit)
-  if self.net:find(unit, node) then return end
+  if self.net:find(unit, node) then
+    return
+  end
   self.net:assign(node, unit, math.huge)
   self.net:find(unit, node).stops_ms = math.huge
   table.insert(self.log, ("n%d starts %s"):format(node, unit))
@@ -29,8 +33,12 @@ end
 -- Stops a unit after delay_ms, or earlier if it is killed. Returns false if it was not running.
 function Hosts:stop_unit(node, unit, delay_ms)
   local period = self.net:find(unit, node)
-  if not period then return false end
-  if period.stops_ms == math.huge then table.insert(self.log, ("n%d stops %s"):format(node, unit)) end
+  if not period then
+    return false
+  end
+  if period.stops_ms == math.huge then
+    table.insert(self.log, ("n%d stops %s"):format(node, unit))
+  end
   period.stops_ms = math.min(period.stops_ms, self.c:now_ms() + delay_ms)
   period.until_ms = math.min(period.until_ms, period.stops_ms)
   return true
@@ -39,22 +47,39 @@ end
 -- Makes the lease unit kill its running units at a new time.
 function Hosts:set_deadline(node, lease, until_ms)
   lease.until_ms = until_ms
-  if self.detached[node .. lease.name] then until_ms = math.huge end
+  if self.detached[node .. lease.name] then
+    until_ms = math.huge
+  end
   for _, unit in ipairs(lease.units) do
     local period = self.net:find(unit, node)
-    if period then period.until_ms = math.min(period.stops_ms, until_ms) end
+    if period then
+      period.until_ms = math.min(period.stops_ms, until_ms)
+    end
   end
 end
 
 function Hosts:describe(node, unit)
   local lease = self:find_lease(node, unit)
   local is_running = lease or self.net:find(unit, node)
-  local state = { Id = unit, LoadState = "loaded", ActiveState = is_running and "active" or "inactive",
-    ControlGroup = is_running and "/system.slice/" .. unit or "", ConsistsOf = "",
-    After = "", Job = "", Type = "simple", Result = "success", MainPID = lease and lease.pid or 0 }
-  for name, value in pairs(self.properties[node][unit] or {}) do state[name] = value end
+  local state = {
+    Id = unit,
+    LoadState = "loaded",
+    ActiveState = is_running and "active" or "inactive",
+    ControlGroup = is_running and "/system.slice/" .. unit or "",
+    ConsistsOf = "",
+    After = "",
+    Job = "",
+    Type = "simple",
+    Result = "success",
+    MainPID = lease and lease.pid or 0,
+  }
+  for name, value in pairs(self.properties[node][unit] or {}) do
+    state[name] = value
+  end
   local lines = {}
-  for name, value in pairs(state) do lines[#lines + 1] = ("%s=%s\n"):format(name, value) end
+  for name, value in pairs(state) do
+    lines[#lines + 1] = ("%s=%s\n"):format(name, value)
+  end
   table.sort(lines)
   return table.concat(lines)
 end
@@ -62,7 +87,9 @@ end
 function Hosts:may_start(node, unit)
   for _, lease in pairs(self.leases) do
     for _, permitted in ipairs(self:find_lease(node, lease.name) == lease and lease.units or {}) do
-      if permitted == unit then return true end
+      if permitted == unit then
+        return true
+      end
     end
   end
   return not self.guards[node][unit]
@@ -71,22 +98,30 @@ end
 function Hosts:run_systemctl(node, argv)
   local unit = argv[#argv]
   if unit == "ServiceWatchdogs" then
-    return { stdout = self.ignores_watchdogs == node and "no\n" or "yes\n",
-      run_ms = self.slow_node == node and 1200 or 1 }
+    return {
+      stdout = self.ignores_watchdogs == node and "no\n" or "yes\n",
+      run_ms = self.slow_node == node and 1200 or 1,
+    }
   elseif argv[2] == "show" then
     local paragraphs = {}
-    for i = 5, #argv do paragraphs[i - 4] = self:describe(node, argv[i]) end
+    for i = 5, #argv do
+      paragraphs[i - 4] = self:describe(node, argv[i])
+    end
     return { run_ms = self.show_ms, stdout = table.concat(paragraphs, "\n") }
   elseif argv[2] == "is-active" then
     local lines = {}
-    for i = 3, #argv do lines[i - 2] = self:describe(node, argv[i]):match "ActiveState=(%l+\n)" end
+    for i = 3, #argv do
+      lines[i - 2] = self:describe(node, argv[i]):match "ActiveState=(%l+\n)"
+    end
     return { run_ms = self.show_ms, stdout = table.concat(lines) }
   elseif self.is_broken[node] then
     return { code = 1, stderr = ("Job for %s failed.\n"):format(unit) }
   elseif self:may_start(node, unit) then
     self:start_unit(node, unit)
     for _, lease in pairs(self.leases) do
-      if self:find_lease(node, lease.name) == lease then self:set_deadline(node, lease, lease.until_ms) end
+      if self:find_lease(node, lease.name) == lease then
+        self:set_deadline(node, lease, lease.until_ms)
+      end
     end
     return { run_ms = self.start_ms }
   end
@@ -95,39 +130,60 @@ end
 function Hosts:run_systemd_run(node, argv)
   local command, units = table.concat(argv, "\n"), {}
   local name = command:match "%-%-unit=(%S+)"
-  if self:find_lease(node, name) then return { code = 1, stderr = "the unit already exists" } end
-  for unit in command:match "reset%-failed ([^\n]*)":gmatch "%S+" do units[#units + 1] = unit end
+  if self:find_lease(node, name) then
+    return { code = 1, stderr = "the unit already exists" }
+  end
+  for unit in command:match "reset%-failed ([^\n]*)":gmatch "%S+" do
+    units[#units + 1] = unit
+  end
   self.last_pid, self.detached[node .. name] = self.last_pid + 1, nil
   self.leases[node .. name] = { name = name, pid = self.last_pid, units = units }
-  self:set_deadline(node, self.leases[node .. name],
-    self.c:now_ms() + command:match "WatchdogSec=(%d+)ms" + WATCHDOG_LATE_MS)
+  self:set_deadline(
+    node,
+    self.leases[node .. name],
+    self.c:now_ms() + command:match "WatchdogSec=(%d+)ms" + WATCHDOG_LATE_MS
+  )
 end
 
 function Hosts:set_marker(node, path, is_set)
   local name = path:gsub("^/run/moonkeeper%-unmanaged%-(.*)", "moonkeeper-lease-%1.service")
   local lease = self:find_lease(node, name)
   self.detached[node .. name] = is_set
-  if lease then self:set_deadline(node, lease, lease.until_ms) end
+  if lease then
+    self:set_deadline(node, lease, lease.until_ms)
+  end
 end
 
 function Hosts:run_detach_script(node, argv)
   local lease = self:find_lease(node, argv[4])
-  if lease then self:set_deadline(node, lease, self.c:now_ms()) end
+  if lease then
+    self:set_deadline(node, lease, self.c:now_ms())
+  end
 end
 
 function Hosts:run_systemd_notify(node, argv)
-  if self.notify_ms then self.c:run_for(self.notify_ms) end
+  if self.notify_ms then
+    self.c:run_for(self.notify_ms)
+  end
   for _, lease in pairs(self.leases) do
     if self:find_lease(node, lease.name) == lease and argv[2] == "--pid=" .. lease.pid then
-      self:set_deadline(node, lease, self.c:now_ms() + argv[3]:match "%d+" / 1000 + WATCHDOG_LATE_MS)
+      self:set_deadline(
+        node,
+        lease,
+        self.c:now_ms() + argv[3]:match "%d+" / 1000 + WATCHDOG_LATE_MS
+      )
     end
   end
 end
 
 -- Like a real stop job, the stop of a unit continues if the script is killed.
 function Hosts:run_stop_script(node, argv)
-  if self.detached[node .. argv[4]] and argv[3]:find "unmanaged" then return end
-  if self.cannot_stop == node then return { code = 1, stderr = "Job failed" } end
+  if self.detached[node .. argv[4]] and argv[3]:find "unmanaged" then
+    return
+  end
+  if self.cannot_stop == node then
+    return { code = 1, stderr = "Job failed" }
+  end
   for i = 5, #argv do
     if self:stop_unit(node, argv[i], self.stop_ms[argv[i]] or 5) then
       local period = self.net:find(argv[i], node)
@@ -137,14 +193,20 @@ function Hosts:run_stop_script(node, argv)
     end
   end
   local lease = self:find_lease(node, argv[4])
-  if lease then self:set_deadline(node, lease, self.c:now_ms()) end
+  if lease then
+    self:set_deadline(node, lease, self.c:now_ms())
+  end
 end
 
 -- Maintains self.guards, the set of guarded units by node. All apps share it.
 function Hosts:run_guard_script(node, argv)
-  if self.read_only == node then return { code = 1, stderr = "Read-only file system" } end
+  if self.read_only == node then
+    return { code = 1, stderr = "Read-only file system" }
+  end
   local guarded = argv[5] == "*" and self.guards[node] or {}
-  for i = 5, #argv, 2 do guarded[argv[i]] = argv[i + 1] ~= "" or self.guards[node][argv[i]] end
+  for i = 5, #argv, 2 do
+    guarded[argv[i]] = argv[i + 1] ~= "" or self.guards[node][argv[i]]
+  end
   self.guards[node] = guarded
 end
 
@@ -157,11 +219,15 @@ end
 function Hosts:wait_running(node, parts, timeout_ms)
   self.c:run_until(function()
     for _, part in ipairs(parts) do
-      if not self.net:find(part, node) then return false end
+      if not self.net:find(part, node) then
+        return false
+      end
     end
     return true
   end, timeout_ms, ("n%d runs %s"):format(node, table.concat(parts, ", ")))
-  for _, part in ipairs(parts) do self.net:count_periods(part) end
+  for _, part in ipairs(parts) do
+    self.net:count_periods(part)
+  end
 end
 
 -- `settings` are those of t.cluster. A test may change these fields of the result:
@@ -178,23 +244,56 @@ end
 --   show_ms      the time that `systemctl show` and `is-active` take
 function Hosts.new(settings)
   local c = t.cluster(settings)
-  local self = setmetatable({ c = c, net = Network.attach(c), leases = {}, last_pid = 0, log = {},
-    guards = {}, detached = {},
-    properties = {}, is_broken = {}, stop_ms = {}, start_ms = 5, show_ms = 5 }, Hosts)
-  for id = 1, c.hosts do self.guards[id], self.properties[id] = {}, {} end
+  local self = setmetatable({
+    c = c,
+    net = Network.attach(c),
+    leases = {},
+    last_pid = 0,
+    log = {},
+    guards = {},
+    detached = {},
+    properties = {},
+    is_broken = {},
+    stop_ms = {},
+    start_ms = 5,
+    show_ms = 5,
+  }, Hosts)
+  for id = 1, c.hosts do
+    self.guards[id], self.properties[id] = {}, {}
+  end
   c:allow_user "root"
-  c:program("systemctl", function(node, argv) return self:run_systemctl(node.id, argv) end)
-  c:program("systemd-run", function(node, argv) return self:run_systemd_run(node.id, argv) end)
-  c:program("systemd-notify", function(node, argv) return self:run_systemd_notify(node.id, argv) end)
-  c:program("touch", function(node, argv) self:set_marker(node.id, argv[2], true) end)
-  c:program("rm", function(node, argv) self:set_marker(node.id, argv[3], nil) end)
+  c:program("systemctl", function(node, argv)
+    return self:run_systemctl(node.id, argv)
+  end)
+  c:program("systemd-run", function(node, argv)
+    return self:run_systemd_run(node.id, argv)
+  end)
+  c:program("systemd-notify", function(node, argv)
+    return self:run_systemd_notify(node.id, argv)
+  end)
+  c:program("touch", function(node, argv)
+    self:set_marker(node.id, argv[2], true)
+  end)
+  c:program("rm", function(node, argv)
+    self:set_marker(node.id, argv[3], nil)
+  end)
   c:program("sh", function(node, argv)
-    if argv[3]:find "announce" then return self.net:run_announce(node.id, argv) end
-    if argv[3]:find "^# Update the guards" then return self:run_guard_script(node.id, argv) end
-    if argv[3]:find "^# Detach" then return self:run_detach_script(node.id, argv) end
-    if argv[4] then return self:run_stop_script(node.id, argv) end
+    if argv[3]:find "announce" then
+      return self.net:run_announce(node.id, argv)
+    end
+    if argv[3]:find "^# Update the guards" then
+      return self:run_guard_script(node.id, argv)
+    end
+    if argv[3]:find "^# Detach" then
+      return self:run_detach_script(node.id, argv)
+    end
+    if argv[4] then
+      return self:run_stop_script(node.id, argv)
+    end
     for unit in argv[3]:gmatch "'(.-)'" do -- the kill script
-      if self.cannot_stop ~= node.id then self:stop_unit(node.id, unit, 0) end
+      if self.cannot_stop ~= node.id then
+        self:stop_unit(node.id, unit, 0)
+      end
     end
   end)
   return self

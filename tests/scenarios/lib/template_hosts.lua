@@ -9,23 +9,37 @@ local PATH = "/etc/web/web.conf"
 local Hosts = { PATH = PATH, UNDO = "/etc/web/.web.conf.mk-undo" }
 Hosts.__index = Hosts
 
-function Hosts:__close() self.c:close() end
+function Hosts:__close()
+  self.c:close()
+end
 
 function Hosts.spec(changes)
-  local spec = { destination = PATH, template = '<%= get "web/value" %>', prefixes = { "web/" },
-    check = { "check", "{file}" }, reload = { "reload" }, user = "root" }
-  for name, value in pairs(changes or {}) do spec[name] = value or nil end
+  local spec = {
+    destination = PATH,
+    template = '<%= get "web/value" %>',
+    prefixes = { "web/" },
+    check = { "check", "{file}" },
+    reload = { "reload" },
+    user = "root",
+  }
+  for name, value in pairs(changes or {}) do
+    spec[name] = value or nil
+  end
   return spec
 end
 
 function Hosts:deploy(changes, trial_ms)
-  return self.c:deploy("web", "bundled:template",
-    { config = { templates = { Hosts.spec(changes) } }, trial_ms = trial_ms or 0 })
+  return self.c:deploy(
+    "web",
+    "bundled:template",
+    { config = { templates = { Hosts.spec(changes) } }, trial_ms = trial_ms or 0 }
+  )
 end
 
 function Hosts:set(value)
-  self.c:run_until(function() return self.c:propose("kv", "set", { key = "web/value", value = value }) end,
-    120000, "the value is written")
+  self.c:run_until(function()
+    return self.c:propose("kv", "set", { key = "web/value", value = value })
+  end, 120000, "the value is written")
 end
 
 -- Waits until the file and the service have the text on these nodes, and no update is in progress.
@@ -34,8 +48,12 @@ function Hosts:expect(text, ids, timeout_ms)
     self.c:run_for(100)
     for _, id in ipairs(ids or { 1, 2, 3 }) do
       local node = self.c:node(id)
-      if self.loaded[id] ~= text or node:read_file(PATH) ~= text then return false end
-      if node:read_file(Hosts.UNDO) then return false end
+      if self.loaded[id] ~= text or node:read_file(PATH) ~= text then
+        return false
+      end
+      if node:read_file(Hosts.UNDO) then
+        return false
+      end
     end
     return true
   end, timeout_ms or 5000, ("the hosts use %q"):format(text))
@@ -44,7 +62,9 @@ end
 -- Returns the IDs of the nodes whose service has ever been given the text.
 function Hosts:list_exposed(text)
   local ids = {}
-  for id = 1, self.c.hosts do ids[#ids + 1] = (self.exposed[text] or {})[id] end
+  for id = 1, self.c.hosts do
+    ids[#ids + 1] = (self.exposed[text] or {})[id]
+  end
   return ids
 end
 
@@ -52,7 +72,9 @@ end
 function Hosts:problems(id)
   local lines = {}
   for _, problem in ipairs(t.ok(self.c:node(id):status()).problems) do
-    if problem.code ~= "clock_skew" then lines[#lines + 1] = problem.severity .. ": " .. problem.cause end
+    if problem.code ~= "clock_skew" then
+      lines[#lines + 1] = problem.severity .. ": " .. problem.cause
+    end
   end
   return table.concat(lines, "\n")
 end
@@ -61,7 +83,9 @@ local function reload(self, node)
   local text = node:read_file(PATH) or "(no file)"
   self.exposed[text] = self.exposed[text] or {}
   self.exposed[text][node.id] = node.id
-  if text:find "hang" then return { run_ms = math.huge } end
+  if text:find "hang" then
+    return { run_ms = math.huge }
+  end
   if text:find "fatal" or self.broken[node.id] then
     self.loaded[node.id] = nil
     return { run_ms = 100, code = 1, stderr = "cannot bind\n" }
@@ -79,7 +103,9 @@ function Hosts.new(changes, options)
     local text = node:read_file(argv[2]) or "invalid"
     return { run_ms = 50, code = text:find "invalid" and 1 or 0, stderr = "checked\n" }
   end)
-  c:program("reload", function(node) return reload(self, node) end)
+  c:program("reload", function(node)
+    return reload(self, node)
+  end)
   c:start()
   self:set "a"
   if changes then

@@ -9,34 +9,52 @@ Transcript.__index = Transcript
 
 local transcript = {}
 
-function transcript.new() return setmetatable({ parts = {} }, Transcript) end
+function transcript.new()
+  return setmetatable({ parts = {} }, Transcript)
+end
 
 -- Formats a value on one line, with sorted keys and without quotes.
 function transcript.show(value)
-  if value == mk.null then return "null" end
-  if value == "" then return '""' end
-  if type(value) ~= "table" then return tostring(value) end
+  if value == mk.null then
+    return "null"
+  end
+  if value == "" then
+    return '""'
+  end
+  if type(value) ~= "table" then
+    return tostring(value)
+  end
   local parts, fields = {}, {}
-  for i, element in ipairs(value) do parts[i] = transcript.show(element) end
+  for i, element in ipairs(value) do
+    parts[i] = transcript.show(element)
+  end
   for key, element in pairs(value) do
-    if not parts[key] then fields[#fields + 1] = key .. "=" .. transcript.show(element) end
+    if not parts[key] then
+      fields[#fields + 1] = key .. "=" .. transcript.show(element)
+    end
   end
   table.sort(fields)
   return "{" .. table.concat(table.move(fields, 1, #fields, #parts + 1, parts), " ") .. "}"
 end
 
-function Transcript:write(text) table.insert(self.parts, text) end
+function Transcript:write(text)
+  table.insert(self.parts, text)
+end
 
 -- Adds a line that shows the values.
 function Transcript:add(...)
   local words = table.pack(...)
-  for i = 1, words.n do words[i] = transcript.show(words[i]) end
+  for i = 1, words.n do
+    words[i] = transcript.show(words[i])
+  end
   self:write(table.concat(words, " ") .. "\n")
 end
 
 local function wrap(line)
   line = line:gsub("%s+$", "")
-  if #line <= COLUMNS then return line end
+  if #line <= COLUMNS then
+    return line
+  end
   local head = line:sub(1, COLUMNS + 1):match "^(.........*%S) " or line:sub(1, COLUMNS)
   return head .. "\n" .. wrap("    " .. line:sub(#head + 1):gsub("^ +", ""))
 end
@@ -46,7 +64,9 @@ function Transcript:expect(text)
   local actual = table.concat(self.parts):gsub("[^\n]+", wrap)
   self.parts = {}
   if actual ~= text then
-    for line in actual:gmatch "([^\n]*)\n" do print("| " .. line) end
+    for line in actual:gmatch "([^\n]*)\n" do
+      print("| " .. line)
+    end
   end
   t.eq(actual, text)
 end
@@ -86,12 +106,16 @@ local EVALUATE = [[
 -- Adds the results of Lua code on a node, if there are any. Global variables persist between calls.
 function Transcript:evaluate(node, source)
   local results = table.pack(node:eval(EVALUATE, source))
-  if results.n > 0 then self:add(table.unpack(results, 1, results.n)) end
+  if results.n > 0 then
+    self:add(table.unpack(results, 1, results.n))
+  end
 end
 
 -- Like check(), with commands that are Lua code for a node.
 function transcript.check_lua(node, text)
-  transcript.check(text, function(out, source) out:evaluate(node, source) end)
+  transcript.check(text, function(out, source)
+    out:evaluate(node, source)
+  end)
 end
 
 return transcript

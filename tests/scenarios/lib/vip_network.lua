@@ -4,21 +4,29 @@ local t = require "moonkeeper.test"
 local Network = {}
 Network.__index = Network
 
-function Network:__close() self.c:close() end
+function Network:__close()
+  self.c:close()
+end
 
 -- Returns the current assignment of an address to a node as { node, address, from_ms, until_ms }, or nil.
 function Network:find(address, node)
   for _, period in ipairs(self.periods) do
-    if period.address == address and period.node == (node or period.node)
-      and self.c:now_ms() < period.until_ms then
+    if
+      period.address == address
+      and period.node == (node or period.node)
+      and self.c:now_ms() < period.until_ms
+    then
       return period
     end
   end
 end
 
 function Network:assign(node, address, lifetime_ms)
-  local period = self:find(address, node) or { node = node, address = address, from_ms = self.c:now_ms() }
-  if not period.until_ms then table.insert(self.periods, period) end
+  local period = self:find(address, node)
+    or { node = node, address = address, from_ms = self.c:now_ms() }
+  if not period.until_ms then
+    table.insert(self.periods, period)
+  end
   period.until_ms = self.c:now_ms() + lifetime_ms
 end
 
@@ -35,7 +43,9 @@ function Network:run_ip(node, argv)
     local flags = period and period.until_ms < math.huge and " dynamic " or ""
     result.stdout = period and ("2: eth0 inet %s/16%s"):format(address, flags) or ""
   elseif command:find "address flush" and period then
-    if argv[#argv] ~= "dynamic" or period.until_ms < math.huge then period.until_ms = self.c:now_ms() end
+    if argv[#argv] ~= "dynamic" or period.until_ms < math.huge then
+      period.until_ms = self.c:now_ms()
+    end
   elseif command:find "address replace" then
     self:assign(node, address, 1000 * (command:match "valid_lft (%d+)" or math.huge) + self.late_ms)
   end
@@ -47,8 +57,11 @@ function Network:count_periods(address)
   local count, previous = 0, nil
   for _, period in ipairs(self.periods) do
     if period.address == address then
-      t.le(previous and previous.until_ms or 0, period.from_ms,
-        "the previous holder no longer has " .. address)
+      t.le(
+        previous and previous.until_ms or 0,
+        period.from_ms,
+        "the previous holder no longer has " .. address
+      )
       count, previous = count + 1, period
     end
   end
@@ -58,7 +71,9 @@ end
 -- Returns the nodes that have the address, in ascending order.
 function Network:list_holders(address)
   local holders = {}
-  for _, node in ipairs(self.c:nodes()) do holders[#holders + 1] = self:find(address, node.id) and node.id end
+  for _, node in ipairs(self.c:nodes()) do
+    holders[#holders + 1] = self:find(address, node.id) and node.id
+  end
   return holders
 end
 
@@ -85,8 +100,10 @@ function Network:problems(node)
 end
 
 function Network:metric(node, name, address)
-  return t.ok(self.c:node(node):metrics())[
-    ('moonkeeper_script_singleton_%s{app="vip",name="vip/%s"}'):format(name, address)]
+  return t.ok(self.c:node(node):metrics())[('moonkeeper_script_singleton_%s{app="vip",name="vip/%s"}'):format(
+    name,
+    address
+  )]
 end
 
 function Network:run_announce(node, argv)
@@ -95,15 +112,23 @@ end
 
 -- Adds the model to a cluster. In `link_down`, a node maps to the name of an interface, or to true for all.
 function Network.attach(c)
-  local net = setmetatable({ c = c, periods = {}, announced = {}, failing = {}, link_down = {}, late_ms = 0 },
-    Network)
-  c:program("ip", function(node, argv) return net:run_ip(node.id, argv) end)
-  c:program("sh", function(node, argv) net:run_announce(node.id, argv) end)
+  local net = setmetatable(
+    { c = c, periods = {}, announced = {}, failing = {}, link_down = {}, late_ms = 0 },
+    Network
+  )
+  c:program("ip", function(node, argv)
+    return net:run_ip(node.id, argv)
+  end)
+  c:program("sh", function(node, argv)
+    net:run_announce(node.id, argv)
+  end)
   return net
 end
 
 function Network.new(addresses, app)
-  return Network.attach(t.cluster { scripts = { app or "bundled:vip" }, config = { addresses = addresses } })
+  return Network.attach(
+    t.cluster { scripts = { app or "bundled:vip" }, config = { addresses = addresses } }
+  )
 end
 
 return Network

@@ -7,12 +7,18 @@ t.requires "sim"
 -- effect as soon as it starts, and a demotion only when it has succeeded.
 local function list_promoted(c, booted_ms)
   local promoted_ms, demoted_ms, nodes = {}, table.move(booted_ms, 1, c.n, 1, {}), {}
-  for _, run in ipairs(c:programs "promote") do promoted_ms[run.node] = run.started_ms end
+  for _, run in ipairs(c:programs "promote") do
+    promoted_ms[run.node] = run.started_ms
+  end
   for _, run in ipairs(c:programs "demote") do
-    if run.code == 0 then demoted_ms[run.node] = math.max(demoted_ms[run.node], run.ended_ms) end
+    if run.code == 0 then
+      demoted_ms[run.node] = math.max(demoted_ms[run.node], run.ended_ms)
+    end
   end
   for id = 1, c.n do
-    if (promoted_ms[id] or 0) > demoted_ms[id] then nodes[#nodes + 1] = id end
+    if (promoted_ms[id] or 0) > demoted_ms[id] then
+      nodes[#nodes + 1] = id
+    end
   end
   return nodes
 end
@@ -22,7 +28,9 @@ t.it("role.lua leaves exactly the leader promoted", function()
   local crash = c.crash
   function c.crash(_, id, how) -- The service is demoted when its host starts.
     crash(c, id, how)
-    if how and how.host then booted_ms[id] = c:now_ms() + 1 end
+    if how and how.host then
+      booted_ms[id] = c:now_ms() + 1
+    end
   end
   c:program("promote", { run_ms = { 50, 300 } })
   c:program("demote", { run_ms = { 300, 3000 } })

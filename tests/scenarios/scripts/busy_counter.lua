@@ -2,6 +2,8 @@
 local mk = require "moonkeeper"
 
 local generation = (mk.saved or 0) + 1
-mk.on_reload(function() return generation end)
+mk.on_reload(function()
+  return generation
+end)
 mk.emit("test.changed", generation)
 require "hog"

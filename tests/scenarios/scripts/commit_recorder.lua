@@ -7,8 +7,12 @@ local me, generation = mk.info().id, mk.info().generation
 
 mk.on("commit", function(ev)
   local key = ev.cmd == "set" and ev.args.key:match "^job/.*"
-  if not key then return end
+  if not key then
+    return
+  end
   seen:add()
   local _, err = mk.kv.set("seen/" .. me .. "/" .. key, generation, { if_version = 0 })
-  if err and err.code == "conflict" then mk.kv.set("twice/" .. me .. "/" .. key, generation) end
+  if err and err.code == "conflict" then
+    mk.kv.set("twice/" .. me .. "/" .. key, generation)
+  end
 end, { name = "seen" })

@@ -10,7 +10,9 @@ local was_restarted = mk.kv.get "go" -- The interrupted calls are then repeated.
 
 for first, second in pairs { a = "b", b = "a" } do
   mk.on("commit", function(ev)
-    if ev.args.key ~= "go" or was_restarted then return end
+    if ev.args.key ~= "go" or was_restarted then
+      return
+    end
     mk.lock.with(first, function()
       mk.task.sleep(200)
       mk.lock.with(second, function() end)
@@ -18,5 +20,6 @@ for first, second in pairs { a = "b", b = "a" } do
   end, { name = first, machine = "kv", cmd = "set" })
 end
 
-mk.command("tickets", function() return #assert(mk.kv.list "lock/") end,
-  { help = "Count the holders and waiters of all locks", read_only = true })
+mk.command("tickets", function()
+  return #assert(mk.kv.list "lock/")
+end, { help = "Count the holders and waiters of all locks", read_only = true })

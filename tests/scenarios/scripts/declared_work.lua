@@ -8,16 +8,24 @@ local function start(work)
       mk.task.sleep(work.fails_after_ms)
       error "broken work"
     end
-    if work.cleanup then mk.exec.defer { work.cleanup } end
+    if work.cleanup then
+      mk.exec.defer { work.cleanup }
+    end
     mk.exec.run({ work.program, work.name }, { stop_ms = 9000 })
   end
-  if work.kind == "leader" then return { hook = mk.while_leader(work.name, run, { grace_ms = 10000 }) } end
+  if work.kind == "leader" then
+    return { hook = mk.while_leader(work.name, run, { grace_ms = 10000 }) }
+  end
   local opts = { nodes = work.nodes, prefer = work.prefer, ttl_ms = 40000, grace_ms = 10000 }
   return { singleton = mk.singleton(work.name, run, opts) }
 end
 
 local function stop(instance)
-  if instance.hook then instance.hook:remove() else instance.singleton:stop() end
+  if instance.hook then
+    instance.hook:remove()
+  else
+    instance.singleton:stop()
+  end
 end
 
 mk.config.reconcile("work", { start = start, stop = stop })

@@ -7,5 +7,7 @@ mk.while_leader("duty", function()
     hours = hours + 1
     mk.kv.set("hours", hours)
   end)
-  while true do mk.task.sleep(mk.config.get("pause_ms", 60000)) end
+  while true do
+    mk.task.sleep(mk.config.get("pause_ms", 60000))
+  end
 end)

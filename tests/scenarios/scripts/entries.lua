@@ -3,10 +3,17 @@ local mk = require "moonkeeper"
 
 mk.config.declare {
   label = { type = "string", default = "" },
-  entries = { type = "table", required = true, items = { type = "table", fields = {
-    name = { type = "string", required = true },
-    version = { type = "integer", default = 1 },
-  } } },
+  entries = {
+    type = "table",
+    required = true,
+    items = {
+      type = "table",
+      fields = {
+        name = { type = "string", required = true },
+        version = { type = "integer", default = 1 },
+      },
+    },
+  },
 }
 
 mk.config.reconcile("entries", {
@@ -14,5 +21,7 @@ mk.config.reconcile("entries", {
     assert(entry.version > 0, "unsupported version")
     return assert(mk.exec.spawn { "entry", entry.name .. entry.version })
   end,
-  stop = function(process) process:stop() end,
+  stop = function(process)
+    process:stop()
+  end,
 })

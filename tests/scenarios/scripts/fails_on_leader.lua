@@ -2,7 +2,9 @@
 local mk = require "moonkeeper"
 
 -- This work does not count as healthy, because it restarts with the app.
-mk.while_leader("idle", function() mk.task.sleep(math.huge) end)
+mk.while_leader("idle", function()
+  mk.task.sleep(math.huge)
+end)
 
 while true do
   mk.task.sleep(1000)

@@ -2,6 +2,7 @@
 local mk = require "moonkeeper"
 
 mk.on("filler.start", function()
-  repeat until not mk.exec.spawn({ "hog" }, { stdout = "drop", stderr = "drop" })
+  repeat
+  until not mk.exec.spawn({ "hog" }, { stdout = "drop", stderr = "drop" })
   mk.task.event():wait()
 end, { timeout_ms = 0 })

@@ -4,6 +4,8 @@ local mk = require "moonkeeper"
 
 for _ = 1, 4 do
   mk.timer.every(1, function()
-    for _ = 1, 9000 do pcall(error) end
+    for _ = 1, 9000 do
+      pcall(error)
+    end
   end)
 end

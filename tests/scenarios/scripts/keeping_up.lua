@@ -8,10 +8,14 @@ end
 
 mk.timer.every(1000, function()
   for change in mk.kv.watch("conf/", { initial = true }) do
-    if change.type == "set" then apply("timer", change.key:sub(#"conf/" + 1), change.value) end
+    if change.type == "set" then
+      apply("timer", change.key:sub(#"conf/" + 1), change.value)
+    end
   end
 end)
 
 mk.kv.follow("conf/", function(name, value)
-  if name then apply("follow", name, value) end
+  if name then
+    apply("follow", name, value)
+  end
 end)

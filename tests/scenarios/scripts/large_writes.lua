@@ -2,7 +2,9 @@
 local mk = require "moonkeeper"
 
 mk.task.spawn(function()
-  while not mk.kv.get "go" do mk.task.sleep(100) end
+  while not mk.kv.get "go" do
+    mk.task.sleep(100)
+  end
   local value, writers, results = ("x"):rep(1000000), {}, {}
   for i = 1, 80 do
     writers[i] = mk.task.spawn(function()
@@ -10,6 +12,8 @@ mk.task.spawn(function()
       results[err and err.code or "ok"] = (results[err and err.code or "ok"] or 0) + 1
     end)
   end
-  for _, writer in ipairs(writers) do writer:join() end
+  for _, writer in ipairs(writers) do
+    writer:join()
+  end
   mk.kv.set("results", results)
 end)

@@ -3,45 +3,67 @@ local mk = require "moonkeeper"
 local kept = {}
 
 local function add_chunks()
-  for i = 1, 50 do kept = { kept, ("x"):rep(900) .. i } end
+  for i = 1, 50 do
+    kept = { kept, ("x"):rep(900) .. i }
+  end
 end
 
 local leaks = { chunks = add_chunks }
 
-function leaks.caught() pcall(add_chunks) end
-
-function leaks.array()
-  for i = 1, 5000 do kept[#kept + 1] = i end
+function leaks.caught()
+  pcall(add_chunks)
 end
 
-function leaks.caught_array() pcall(leaks.array) end
+function leaks.array()
+  for i = 1, 5000 do
+    kept[#kept + 1] = i
+  end
+end
 
-function leaks.oversized() pcall(string.rep, "x", 1 << 24) end
+function leaks.caught_array()
+  pcall(leaks.array)
+end
+
+function leaks.oversized()
+  pcall(string.rep, "x", 1 << 24)
+end
 
 function leaks.rare()
   mk.task.sleep(400000)
   local s = kept[1]:rep(3)
-  pcall(function() return s .. s .. s .. s .. s .. s .. s .. s end)
+  pcall(function()
+    return s .. s .. s .. s .. s .. s .. s .. s
+  end)
 end
 
 function leaks.temporary()
   local list = {}
-  while true do list = { list, ("x"):rep(90000) } end
+  while true do
+    list = { list, ("x"):rep(90000) }
+  end
 end
 
 function leaks.sudden()
-  while true do add_chunks() end
+  while true do
+    add_chunks()
+  end
 end
 
-function leaks.quoted() error "the database replied: not enough memory" end
+function leaks.quoted()
+  error "the database replied: not enough memory"
+end
 
-function leaks.scratch() return ("x"):rep(1000000) end
+function leaks.scratch()
+  return ("x"):rep(1000000)
+end
 
 function leaks.none() end
 
 mk.http.route("POST", "/keep", function(request)
   kept = {}
-  for i = 1, tonumber(request.body) do kept[i] = ("x"):rep(100000) end
+  for i = 1, tonumber(request.body) do
+    kept[i] = ("x"):rep(100000)
+  end
   return { status = 200 }
 end)
 mk.http.route("POST", "/waste", leaks.temporary)
@@ -51,12 +73,16 @@ mk.http.route("POST", "/wait", function()
 end)
 mk.http.route("POST", "/hold", function()
   local list = {}
-  for i = 1, 28 do list[i] = ("x"):rep(100000) end
+  for i = 1, 28 do
+    list[i] = ("x"):rep(100000)
+  end
   mk.task.sleep(2000)
   return { body = tostring(#list) }
 end)
 
-mk.on_reload(function() error "the leak must not be handed over" end)
+mk.on_reload(function()
+  error "the leak must not be handed over"
+end)
 
 mk.while_leader("work", function()
   while true do

@@ -2,5 +2,7 @@
 local mk = require "moonkeeper"
 
 for i = 1, 1000 do
-  mk.singleton("idle" .. i, function() mk.task.event():wait() end)
+  mk.singleton("idle" .. i, function()
+    mk.task.event():wait()
+  end)
 end

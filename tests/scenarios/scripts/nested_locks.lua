@@ -5,7 +5,9 @@ local function work(lock)
   mk.exec.defer { "undo", lock.token }
   mk.exec.run { "work", lock.token }
   local count, err = mk.kv.get "count"
-  if not err then mk.kv.set("count", (count or 0) + 1, { fence = lock }) end
+  if not err then
+    mk.kv.set("count", (count or 0) + 1, { fence = lock })
+  end
 end
 
 mk.task.spawn(function()

@@ -10,7 +10,9 @@ local function count(fence)
   local n = assert(mk.raft.query("kv", "get", { key = "last" }, { timeout_ms = 60000 })).value or 0
   mk.emit "numbering.started"
   local must_fail = mk.task.event()
-  mk.on("numbering.fail", function() must_fail:set() end)
+  mk.on("numbering.fail", function()
+    must_fail:set()
+  end)
   mk.task.spawn(function()
     must_fail:wait()
     error "planned failure"
@@ -18,8 +20,12 @@ local function count(fence)
   while true do
     n = n + 1
     local result = mk.kv.set("last", n, { fence = fence, previous = true, timeout_ms = 60000 })
-    if not result then mk.task.event():wait() end
-    if n > 1 and result.previous.value ~= n - 1 then error(n .. " was stored twice") end
+    if not result then
+      mk.task.event():wait()
+    end
+    if n > 1 and result.previous.value ~= n - 1 then
+      error(n .. " was stored twice")
+    end
   end
 end
 

@@ -3,12 +3,20 @@
 -- The key fails/NODE makes the function fail soon after its start.
 local mk = require "moonkeeper"
 
-local function read(name) return mk.kv.get(name .. "/" .. mk.info().id, { read = "local" }) end
+local function read(name)
+  return mk.kv.get(name .. "/" .. mk.info().id, { read = "local" })
+end
 
 local opts = mk.config.get("options", {})
-if mk.config.get("checks", false) then opts.check = function() return not read "sick" end end
+if mk.config.get("checks", false) then
+  opts.check = function()
+    return not read "sick"
+  end
+end
 if mk.config.get("ranks", false) then
-  opts.rank = function() return read "rank" or mk.time.cluster_time_ms() + mk.info().uptime_ms end
+  opts.rank = function()
+    return read "rank" or mk.time.cluster_time_ms() + mk.info().uptime_ms
+  end
 end
 
 for i = 1, mk.config.get("count", 1) do

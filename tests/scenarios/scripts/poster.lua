@@ -2,12 +2,17 @@
 local mk = require "moonkeeper"
 
 local function post()
-  assert(assert(mk.http.post("http://feed.example/", { timeout_ms = 2000 })).status == 200, "rejected")
+  assert(
+    assert(mk.http.post("http://feed.example/", { timeout_ms = 2000 })).status == 200,
+    "rejected"
+  )
 end
 
 mk.while_leader("post", function()
   local timer_ms = mk.config.get("timer_ms", 0)
-  if timer_ms > 0 then return mk.timer.every(timer_ms, post) end
+  if timer_ms > 0 then
+    return mk.timer.every(timer_ms, post)
+  end
   if mk.config.get("has_program", false) then
     mk.exec.run { "feed" }
     error "rejected"
@@ -19,5 +24,7 @@ mk.while_leader("post", function()
 end, { on_error = mk.config.get("on_error", "retry") })
 
 if mk.config.get("has_neighbor", false) then
-  mk.while_leader("neighbor", function() mk.task.event():wait() end)
+  mk.while_leader("neighbor", function()
+    mk.task.event():wait()
+  end)
 end

@@ -3,14 +3,32 @@ local mk = require "moonkeeper"
 
 local queue = mk.queue "images"
 queue:configure { slots = 8 }
-queue:define("double", function(args, run) return { value = 2 * args.value, attempt = run.attempt } end)
+queue:define("double", function(args, run)
+  return { value = 2 * args.value, attempt = run.attempt }
+end)
 queue:define {
-  raises = { exclusive = true, leader = "prefer", run = function() error("no luck", 0) end },
-  child_raises = { exclusive = true, leader = "prefer", run = function()
-    mk.task.spawn(error, "the child had no luck", 0)
-    mk.task.sleep(60000)
-  end },
-  sleeps = { exclusive = true, leader = "prefer", run = function(ms) mk.task.sleep(ms) end },
+  raises = {
+    exclusive = true,
+    leader = "prefer",
+    run = function()
+      error("no luck", 0)
+    end,
+  },
+  child_raises = {
+    exclusive = true,
+    leader = "prefer",
+    run = function()
+      mk.task.spawn(error, "the child had no luck", 0)
+      mk.task.sleep(60000)
+    end,
+  },
+  sleeps = {
+    exclusive = true,
+    leader = "prefer",
+    run = function(ms)
+      mk.task.sleep(ms)
+    end,
+  },
 }
 
 -- The first node of a rollout submits before the leader has the app.

@@ -13,9 +13,13 @@ local number = 0
 local stopping, hooks = false, {}
 local ops = { pcall = pcall }
 
-local function report(what, payload) mk.emit("generated." .. what, payload) end
+local function report(what, payload)
+  mk.emit("generated." .. what, payload)
+end
 
-local function report_violation(...) report("wrong", { text = table.concat({ ... }, " ") }) end
+local function report_violation(...)
+  report("wrong", { text = table.concat({ ... }, " ") })
+end
 
 local function unique()
   number = number + 1
@@ -23,47 +27,94 @@ local function unique()
 end
 
 -- Documented error codes that a script must handle.
-local expected = { not_leader = true, outcome_unknown = true, timeout = true, fenced = true, busy = true,
-  unreachable = true, shutdown = true, canceled = true, rejected = true, not_found = true, conflict = true }
+local expected = {
+  not_leader = true,
+  outcome_unknown = true,
+  timeout = true,
+  fenced = true,
+  busy = true,
+  unreachable = true,
+  shutdown = true,
+  canceled = true,
+  rejected = true,
+  not_found = true,
+  conflict = true,
+}
 
 local function is_expected(err)
-  if type(err) == "string" then return err:find "generated" ~= nil end
-  local ok, code = pcall(function() return err.code end)
+  if type(err) == "string" then
+    return err:find "generated" ~= nil
+  end
+  local ok, code = pcall(function()
+    return err.code
+  end)
   return ok and expected[code] or false
 end
 
 local function check(where, err)
-  if err ~= nil and not is_expected(err) then report_violation(where, tostring(err)) end
+  if err ~= nil and not is_expected(err) then
+    report_violation(where, tostring(err))
+  end
 end
 
 -- Returns the context extended by another block or lock.
 local function within(at, more)
-  local function join(list, item) return not item and list or list == "-" and item or list .. "," .. item end
-  return { locks = join(at.locks, more.lock), blocks = join(at.blocks, more.block),
-    scope = more.scope or at.scope, lead = more.lead or at.lead }
+  local function join(list, item)
+    return not item and list or list == "-" and item or list .. "," .. item
+  end
+  return {
+    locks = join(at.locks, more.lock),
+    blocks = join(at.blocks, more.block),
+    scope = more.scope or at.scope,
+    lead = more.lead or at.lead,
+  }
 end
 
 -- One blocking call of each kind.
 local waits = {
   checkpoint = task.checkpoint,
-  sleep = function() task.sleep(0) end,
-  event = function() task.event():wait(1) end,
-  channel = function() task.channel(1):recv(1) end,
-  join = function() task.spawn(function() end):join() end,
-  scope = function() task.scope(function() end) end,
-  get = function() mk.kv.get "generated" end,
-  lock = function() mk.lock.acquire("generated", { timeout_ms = 1 }) end,
-  with = function() mk.lock.with("generated", { timeout_ms = 1 }, function() end) end,
-  run = function() mk.exec.run { "quick", "-", "-" } end,
-  call = function() mk.cluster.call("n1", "generated", nil, 1) end,
+  sleep = function()
+    task.sleep(0)
+  end,
+  event = function()
+    task.event():wait(1)
+  end,
+  channel = function()
+    task.channel(1):recv(1)
+  end,
+  join = function()
+    task.spawn(function() end):join()
+  end,
+  scope = function()
+    task.scope(function() end)
+  end,
+  get = function()
+    mk.kv.get "generated"
+  end,
+  lock = function()
+    mk.lock.acquire("generated", { timeout_ms = 1 })
+  end,
+  with = function()
+    mk.lock.with("generated", { timeout_ms = 1 }, function() end)
+  end,
+  run = function()
+    mk.exec.run { "quick", "-", "-" }
+  end,
+  call = function()
+    mk.cluster.call("n1", "generated", nil, 1)
+  end,
 }
 
-local function is_canceled() return not pcall(task.checkpoint) end
+local function is_canceled()
+  return not pcall(task.checkpoint)
+end
 
 -- After a task is canceled, every blocking call must raise an error.
 local function check_canceled()
   for name, wait in pairs(waits) do
-    if pcall(wait) then report_violation("a canceled task was able to block:", name) end
+    if pcall(wait) then
+      report_violation("a canceled task was able to block:", name)
+    end
   end
 end
 
@@ -72,67 +123,101 @@ end
 local function block(at, more, call)
   more.block = unique()
   local inner = within(at, more)
-  if more.scope then inner.scope = inner end
+  if more.scope then
+    inner.scope = inner
+  end
   local results = table.pack(pcall(call, inner))
   report("left", { block = more.block, canceled = not results[1] and is_canceled() })
-  if not results[1] then error(results[2], 0) end
+  if not results[1] then
+    error(results[2], 0)
+  end
   check("in a block:", results[3])
   return results[2]
 end
 
 -- Tasks ---------------------------------------------------------------------------------------------
 
-function ops.sleep(_, ms) task.sleep(ms) end
+function ops.sleep(_, ms)
+  task.sleep(ms)
+end
 
-function ops.chance(_, percent) return math.random(100) <= percent end
+function ops.chance(_, percent)
+  return math.random(100) <= percent
+end
 
-function ops.fail(_, name) error("generated: " .. name, 0) end
+function ops.fail(_, name)
+  error("generated: " .. name, 0)
+end
 
 function ops.spin(_, count)
   local sum = 0
-  for i = 1, count do sum = sum + i % 7 end
+  for i = 1, count do
+    sum = sum + i % 7
+  end
   return sum
 end
 
-function ops.spawn(at, fn) return task.spawn(fn, at) end
+function ops.spawn(at, fn)
+  return task.spawn(fn, at)
+end
 
 function ops.join(_, child, ms)
   local _, err = child:join(ms)
   check("join:", err)
 end
 
-function ops.cancel(_, child) child:cancel() end
+function ops.cancel(_, child)
+  child:cancel()
+end
 
-function ops.defer(at, fn) task.defer(function() fn(at) end) end
+function ops.defer(at, fn)
+  task.defer(function()
+    fn(at)
+  end)
+end
 
 function ops.scope(at, fn)
-  return block(at, { scope = true }, function(inner) return task.scope(fn, inner) end)
+  return block(at, { scope = true }, function(inner)
+    return task.scope(fn, inner)
+  end)
 end
 
 function ops.map(at, count, limit, fn)
   local list = {}
-  for i = 1, count do list[i] = i end
+  for i = 1, count do
+    list[i] = i
+  end
   return block(at, { scope = true }, function(inner)
-    task.map(list, limit, function() fn(inner) end)
+    task.map(list, limit, function()
+      fn(inner)
+    end)
   end)
 end
 
 function ops.within_ms(at, ms, fn)
-  block(at, {}, function(inner) return task.with_timeout(ms, fn, inner) end)
+  block(at, {}, function(inner)
+    return task.with_timeout(ms, fn, inner)
+  end)
 end
 
 -- Catches errors, and also cancellation if `stubborn` is set.
 function ops.try(at, stubborn, fn)
   local ok, err = pcall(fn, at)
-  if ok then return end
+  if ok then
+    return
+  end
   check("try:", err)
   if is_canceled() then
     check_canceled()
-    if not stubborn then error(err, 0) end
+    if not stubborn then
+      error(err, 0)
+    end
   end
 end
 
-function ops.in_coroutine(at, fn) coroutine.wrap(fn)(at) end
+function ops.in_coroutine(at, fn)
+  coroutine.wrap(fn)(at)
+end
 
 function ops.event(at, after_ms, ms)
   local ready = task.event()
@@ -146,12 +231,16 @@ end
 function ops.channel(_, count, capacity)
   local queue = task.channel(capacity)
   local sender = task.spawn(function()
-    for i = 1, count do queue:send(i) end
+    for i = 1, count do
+      queue:send(i)
+    end
   end)
   for i = 1, count do
     local value, err = queue:recv(2000)
     check("recv:", err)
-    if value and value ~= i then report_violation("a channel gave", tostring(value), "for", tostring(i)) end
+    if value and value ~= i then
+      report_violation("a channel gave", tostring(value), "for", tostring(i))
+    end
   end
   sender:cancel()
 end
@@ -162,23 +251,33 @@ end
 local pending = 0
 
 local function acquire_timer_context(at)
-  if at.scope then return at.scope end
-  if pending == 4 then return nil end
+  if at.scope then
+    return at.scope
+  end
+  if pending == 4 then
+    return nil
+  end
   pending = pending + 1
   return root
 end
 
 local function release_timer_context(context)
-  if context == root then pending = pending - 1 end
+  if context == root then
+    pending = pending - 1
+  end
 end
 
 -- Calls fn `count` times.
 function ops.every(at, ms, count, fn)
   local context, timer = acquire_timer_context(at), nil
-  if not context then return end
+  if not context then
+    return
+  end
   timer = mk.timer.every(ms, function()
     count = count - 1
-    if count >= 0 then return fn(context) end
+    if count >= 0 then
+      return fn(context)
+    end
     release_timer_context(context)
     timer:cancel()
   end)
@@ -186,9 +285,13 @@ end
 
 function ops.after(at, ms, fn)
   local context = acquire_timer_context(at)
-  if not context then return end
+  if not context then
+    return
+  end
   mk.timer.after(ms, function()
-    task.defer(function() release_timer_context(context) end)
+    task.defer(function()
+      release_timer_context(context)
+    end)
     fn(context)
   end)
 end
@@ -215,7 +318,9 @@ local function write(name, fence, token)
   report("writes", { id = id, fence = name, token = token })
   local done, err = mk.kv.set("out/" .. name, token, { fence = fence, timeout_ms = 2000 })
   check("write:", err)
-  if done then report("wrote", { id = id, fence = name, token = token }) end
+  if done then
+    report("wrote", { id = id, fence = name, token = token })
+  end
 end
 
 -- Writes again after late_ms, like a holder that has not noticed the loss of its lock.
@@ -239,7 +344,9 @@ function ops.lock(at, name, o, late_ms, fn)
       fn(within(inner, { lock = name .. ":" .. token }))
     end)
   end)
-  if former then write_late(name, former, former.token, late_ms) end
+  if former then
+    write_late(name, former, former.token, late_ms)
+  end
 end
 
 -- mk.lock.acquire does not stop processes on release, so the lock is not added to the context.
@@ -256,11 +363,15 @@ end
 function ops.lease(at, ttl_ms, revoked, fn)
   local lease, err = mk.lease.grant(ttl_ms, { timeout_ms = 2000 })
   check("grant:", err)
-  if not lease then return end
+  if not lease then
+    return
+  end
   local _, set_err = mk.kv.set("lease/" .. unique(), true, { lease = lease.id, timeout_ms = 1000 })
   check("set:", set_err)
   fn(at)
-  if revoked then check("revoke:", select(2, lease:revoke())) end
+  if revoked then
+    check("revoke:", select(2, lease:revoke()))
+  end
 end
 
 -- The cluster ---------------------------------------------------------------------------------------
@@ -270,14 +381,20 @@ function ops.call(_, to, topic, ms)
   check("call:", err)
 end
 
-function ops.tick() report("tick") end
+function ops.tick()
+  report("tick")
+end
 
 function ops.transfer(at)
-  if at.lead then mk.raft.transfer_leadership(nil, 1000) end
+  if at.lead then
+    mk.raft.transfer_leadership(nil, 1000)
+  end
 end
 
 function ops.check(at)
-  if at.lead then at.lead:check() end
+  if at.lead then
+    at.lead:check()
+  end
 end
 
 -- Top-level statements
@@ -307,16 +424,22 @@ function ops.leader(name, o, fn)
 end
 
 function ops.handler(topic, fn)
-  mk.cluster.handle(topic, function() fn(root) end)
+  mk.cluster.handle(topic, function()
+    fn(root)
+  end)
 end
 
 function ops.hook(o, fn)
-  hooks[#hooks + 1] = mk.on("generated.tick", function() fn(root) end, o)
+  hooks[#hooks + 1] = mk.on("generated.tick", function()
+    fn(root)
+  end, o)
 end
 
 mk.on("generated.stop", function()
   stopping = true
-  for _, hook in ipairs(hooks) do hook:remove() end
+  for _, hook in ipairs(hooks) do
+    hook:remove()
+  end
 end)
 
 assert(load(mk.config.get "source", "=generated", "t", ops))()

@@ -1,16 +1,27 @@
 -- A state machine whose commands fail in different ways.
-local function refuse() error { code = "conflict", message = "the shelf is empty", reason = "sold_out" } end
+local function refuse()
+  error { code = "conflict", message = "the shelf is empty", reason = "sold_out" }
+end
 
 return {
   name = "refusing",
   version = 1,
   init = function() end,
   apply = {
-    accept = function() return true end,
+    accept = function()
+      return true
+    end,
     refuse = refuse,
-    refuse_with = function(_, code) return nil, { code = code, message = "no" } end,
-    spin = function() while true do end end, -- luacheck: ignore
-    return_function = function() return refuse end,
+    refuse_with = function(_, code)
+      return nil, { code = code, message = "no" }
+    end,
+    spin = function()
+      while true do
+      end
+    end, -- luacheck: ignore
+    return_function = function()
+      return refuse
+    end,
   },
   query = { refuse = refuse },
 }

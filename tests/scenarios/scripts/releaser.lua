@@ -3,7 +3,9 @@ local mk = require "moonkeeper"
 
 local returned_holder
 mk.timer.every(500, function()
-  if returned_holder and mk.info().id ~= mk.config.get "keeper" then returned_holder:release() end
+  if returned_holder and mk.info().id ~= mk.config.get "keeper" then
+    returned_holder:release()
+  end
 end)
 
 mk.while_leader("work", function(holder)
@@ -12,8 +14,12 @@ mk.while_leader("work", function(holder)
     returned_holder = holder
     return
   end
-  mk.task.defer(function() mk.task.sleep(mk.config.get("cleanup_ms", 0)) end)
+  mk.task.defer(function()
+    mk.task.sleep(mk.config.get("cleanup_ms", 0))
+  end)
   mk.task.sleep(mk.config.get("work_ms", 0))
-  if mk.info().id ~= mk.config.get "keeper" then holder:release() end
+  if mk.info().id ~= mk.config.get "keeper" then
+    holder:release()
+  end
   mk.task.sleep(math.huge)
 end)

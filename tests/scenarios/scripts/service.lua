@@ -3,13 +3,17 @@
 -- respectively.
 local mk = require "moonkeeper"
 
-local function flag(name) return mk.kv.get(name .. "/" .. mk.info().id, { read = "local" }) end
+local function flag(name)
+  return mk.kv.get(name .. "/" .. mk.info().id, { read = "local" })
+end
 
 local opts = mk.config.get("options", {})
 if mk.config.get("checks", false) then
   function opts.check()
     local how = flag "sick"
-    if how == "hang" then mk.task.sleep(60000) end
+    if how == "hang" then
+      mk.task.sleep(60000)
+    end
     assert(how ~= "raise", "check error")
     return how ~= "fail"
   end
@@ -19,5 +23,7 @@ mk.singleton("web", function(held)
   mk.exec.defer { "undo", held.token }
   mk.exec.spawn { "work", held.token }
   assert(not flag "broken", "service error")
-  mk.timer.every(200, function() mk.emit("web.tick", held.token) end)
+  mk.timer.every(200, function()
+    mk.emit("web.tick", held.token)
+  end)
 end, opts)

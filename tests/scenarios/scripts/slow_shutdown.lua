@@ -16,5 +16,7 @@ end, { timeout_ms = 20000 })
 
 mk.while_leader("work", function(lead)
   mk.emit("work.started", { token = lead.token })
-  while true do mk.task.sleep(100) end
+  while true do
+    mk.task.sleep(100)
+  end
 end)

@@ -2,7 +2,9 @@
 return {
   name = "tally",
   version = 1,
-  init = function(st) st.n = {} end,
+  init = function(st)
+    st.n = {}
+  end,
   apply = {
     add = function(st, args)
       assert(math.type(args.by) == "integer", "the increment must be an integer")
@@ -10,5 +12,9 @@ return {
       return st.n[args.name]
     end,
   },
-  query = { get = function(st, args) return st.n[args.name] end },
+  query = {
+    get = function(st, args)
+      return st.n[args.name]
+    end,
+  },
 }

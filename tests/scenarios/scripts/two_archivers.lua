@@ -7,8 +7,16 @@ local function send(label, ev)
   assert(response.status == 200, "the archive is down")
 end
 
-local function send_a(ev) if ev.args.key == "k" then send("a", ev) end end
-local function send_b(ev) if ev.args.key == "k" then send("b", ev) end end
+local function send_a(ev)
+  if ev.args.key == "k" then
+    send("a", ev)
+  end
+end
+local function send_b(ev)
+  if ev.args.key == "k" then
+    send("b", ev)
+  end
+end
 
 local is_swapped = mk.config.get("is_swapped", false)
 for _, fn in ipairs(is_swapped and { send_b, send_a } or { send_a, send_b }) do

@@ -2,4 +2,6 @@
 local mk = require "moonkeeper"
 
 require "vip"
-mk.timer.after(5000, function() require "hog" end)
+mk.timer.after(5000, function()
+  require "hog"
+end)

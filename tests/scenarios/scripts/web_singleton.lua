@@ -8,6 +8,8 @@ mk.singleton("web", function(_, singleton)
     return singleton:fail "timeout"
   end
   local process = mk.exec.spawn { mk.config.get("program", "web") }
-  if process then process:wait() end
+  if process then
+    process:wait()
+  end
   singleton:fail "web has exited"
 end, { prefer = { "n1" }, nodes = mk.config.get "nodes", labels = mk.config.get "labels" })

@@ -3,7 +3,9 @@
 local mk = require "moonkeeper"
 
 mk.on("commit", function(ev)
-  if ev.kind ~= "command" or ev.machine ~= "kv" or ev.err then return end
+  if ev.kind ~= "command" or ev.machine ~= "kv" or ev.err then
+    return
+  end
   for _, op in ipairs(ev.args.ops or { ev.args }) do
     local value = type(op.value) == "table" and op.value
     if value and value.state == "accepted" then

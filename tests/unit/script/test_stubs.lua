@@ -3,13 +3,19 @@
 local mk = require "moonkeeper"
 
 -- The stub classes are locals, so export them for lookup.
-local source = mk.config.get("stubs"):gsub("\nlocal (%u%w*) = {}",
-  "\nmk['class %1'] = {} local %1 = mk['class %1']")
+local source = mk.config
+  .get("stubs")
+  :gsub("\nlocal (%u%w*) = {}", "\nmk['class %1'] = {} local %1 = mk['class %1']")
 local stubs = assert(load(source, "=stubs", "t", {}))()
 
 local function names(prefix, t, into)
   for name, value in pairs(t) do
-    if type(value) == "table" and name ~= "null" and name ~= "unstable" and not name:match "^class " then
+    if
+      type(value) == "table"
+      and name ~= "null"
+      and name ~= "unstable"
+      and not name:match "^class "
+    then
       names(prefix .. name .. ".", value, into)
     elseif not name:match "^class " then
       into[prefix .. name] = true
@@ -20,10 +26,14 @@ end
 
 local function compare(what, declared, real)
   for name in pairs(declared) do
-    if not real[name] then mk.log.error("NO: declared but missing: " .. what .. name) end
+    if not real[name] then
+      mk.log.error("NO: declared but missing: " .. what .. name)
+    end
   end
   for name in pairs(real) do
-    if not declared[name] then mk.log.error("NO: not declared: " .. what .. name) end
+    if not declared[name] then
+      mk.log.error("NO: not declared: " .. what .. name)
+    end
   end
 end
 
@@ -50,7 +60,11 @@ end
 
 -- Compare globals and library fields. Disabled functions are not declared.
 local disabled = {
-  ["io.lines"] = true, ["io.open"] = true, ["io.read"] = true, ["io.write"] = true, ["os.exit"] = true,
+  ["io.lines"] = true,
+  ["io.open"] = true,
+  ["io.read"] = true,
+  ["io.write"] = true,
+  ["os.exit"] = true,
 }
 local std = { stds = {} }
 assert(load(mk.config.get("luacheckrc"), "=luacheckrc", "t", std))()
@@ -59,7 +73,9 @@ for key, value in pairs(std.stds.moonkeeper.globals) do
   if type(key) == "number" then
     declared[value] = true
   else
-    for field in pairs(value.fields) do declared[key .. "." .. field] = true end
+    for field in pairs(value.fields) do
+      declared[key .. "." .. field] = true
+    end
   end
 end
 for name, value in pairs(_G) do
@@ -67,11 +83,15 @@ for name, value in pairs(_G) do
     real[name] = true
   else
     for field in pairs(value) do
-      if not disabled[name .. "." .. field] then real[name .. "." .. field] = true end
+      if not disabled[name .. "." .. field] then
+        real[name .. "." .. field] = true
+      end
     end
   end
 end
-for field in pairs(require "moonkeeper.compat.io") do real["io." .. field] = true end
+for field in pairs(require "moonkeeper.compat.io") do
+  real["io." .. field] = true
+end
 compare("", declared, real)
 
 compare_methods("Hook", mk.on("leader_ready", print))
@@ -84,7 +104,9 @@ compare_methods("Counter", mk.metrics.counter("a_total"))
 compare_methods("Gauge", mk.metrics.gauge("b"))
 compare_methods("Histogram", mk.metrics.histogram("c_seconds"))
 compare_methods("Route", mk.http.route("GET", "/x", print))
-mk.task.spawn(function() compare_methods("Process", assert(mk.exec.spawn { "true" })) end)
+mk.task.spawn(function()
+  compare_methods("Process", assert(mk.exec.spawn { "true" }))
+end)
 mk.while_leader("x", function(lead)
   compare_methods("Holder", lead)
   mk.log.info("comparison complete")

@@ -5,14 +5,20 @@ local mk = require "moonkeeper"
 local names = require "moonkeeper.names"
 
 local function to_cell(value)
-  if value == nil or value == mk.null then return "-" end
+  if value == nil or value == mk.null then
+    return "-"
+  end
   return type(value) == "table" and cli.to_json(value) or tostring(value)
 end
 
 local function is_record(value)
-  if type(value) ~= "table" then return false end
+  if type(value) ~= "table" then
+    return false
+  end
   for key in pairs(value) do
-    if type(key) ~= "string" then return false end
+    if type(key) ~= "string" then
+      return false
+    end
   end
   return true
 end
@@ -22,8 +28,12 @@ local function list_fields(rows)
   local fields, count = {}, 0
   for _, row in pairs(rows) do
     count = count + 1
-    if rows[count] == nil or not is_record(row) then return nil end
-    for name in pairs(row) do fields[name] = true end
+    if rows[count] == nil or not is_record(row) then
+      return nil
+    end
+    for name in pairs(row) do
+      fields[name] = true
+    end
   end
   return names.sorted_keys(fields)
 end
@@ -36,40 +46,63 @@ local function print_rows(rows, columns)
   end
   cli.print_list(rows, table.concat(titles, "|"), function(row)
     local cells = {}
-    for i, name in ipairs(columns) do cells[i] = to_cell(row[name]) end
+    for i, name in ipairs(columns) do
+      cells[i] = to_cell(row[name])
+    end
     return cells
   end)
 end
 
 local function print_result(result, command)
-  if result == nil then return end
-  if type(result) ~= "table" then return print(to_cell(result)) end
+  if result == nil then
+    return
+  end
+  if type(result) ~= "table" then
+    return print(to_cell(result))
+  end
   local fields = list_fields(result)
   local columns = fields and (command.columns or fields)
-  if columns and #columns > 0 and #columns <= cli.COLUMNS_MAX then return print_rows(result, columns) end
-  if not is_record(result) then return cli.print(result) end
+  if columns and #columns > 0 and #columns <= cli.COLUMNS_MAX then
+    return print_rows(result, columns)
+  end
+  if not is_record(result) then
+    return cli.print(result)
+  end
   local rows = {}
   for i, name in ipairs(names.sorted_keys(result)) do
     rows[i] = { field = name, value = to_cell(result[name]) }
   end
-  if rows[1] then print_rows(rows, { "field", "value" }) end
+  if rows[1] then
+    print_rows(rows, { "field", "value" })
+  end
 end
 
 local function print_commands(app, commands)
-  if #commands == 0 and cli.output == "table" then return cli.printf("%s has no commands", app) end
+  if #commands == 0 and cli.output == "table" then
+    return cli.printf("%s has no commands", app)
+  end
   cli.print_list(commands, "COMMAND|ARGUMENTS|PERMISSION|DESCRIPTION", function(command)
-    return { command.name, command.max == 0 and "-" or command.arguments, command.permission, command.help }
+    return {
+      command.name,
+      command.max == 0 and "-" or command.arguments,
+      command.permission,
+      command.help,
+    }
   end)
 end
 
 -- Returns the reply and the declaration of the command, or nil and an error.
 local function call(id, app, name, arguments)
   local listing, err = inspect.request_app("app_read", id, app, nil, nil)
-  if not listing then return nil, err end
+  if not listing then
+    return nil, err
+  end
   local command, nearest = cli.find_named(listing.commands, name)
   local method = command and command.read_only and "app_read" or "app_call"
   local reply, failure = inspect.request_app(method, listing.node, app, name, arguments)
-  if reply then return reply, command or {} end
+  if reply then
+    return reply, command or {}
+  end
   if failure.code == "not_found" and nearest then
     failure.message = ("%s; did you mean %s?"):format(failure.message, nearest)
   end
@@ -84,11 +117,15 @@ local function call_all(app, name, arguments)
     if not reply then
       exit_code = inspect.report(id, detail, ("run %s on"):format(name))
     elseif cli.output ~= "json" then
-      if cli.output == "table" then cli.printf("%s:", id) end
+      if cli.output == "table" then
+        cli.printf("%s:", id)
+      end
       print_result(reply.result, detail)
     end
   end
-  if cli.output == "json" then cli.print(replies) end
+  if cli.output == "json" then
+    cli.print(replies)
+  end
   cli.exit(exit_code)
 end
 
@@ -97,12 +134,21 @@ return function(args, flags)
   if flags.all and (flags.node or not name) then
     cli.usage_error "--all needs a COMMAND and excludes --node"
   end
-  if flags.all then return call_all(app, name, arguments) end
+  if flags.all then
+    return call_all(app, name, arguments)
+  end
   if not name then
-    return print_commands(app, cli.check(inspect.request_app("app_read", flags.node, app, nil, nil)).commands)
+    return print_commands(
+      app,
+      cli.check(inspect.request_app("app_read", flags.node, app, nil, nil)).commands
+    )
   end
   local reply, detail = call(flags.node, app, name, arguments)
-  if not reply then cli.check(nil, detail) end
-  if cli.output == "json" then return cli.print(reply.result) end
+  if not reply then
+    cli.check(nil, detail)
+  end
+  if cli.output == "json" then
+    return cli.print(reply.result)
+  end
   print_result(reply.result, detail)
 end

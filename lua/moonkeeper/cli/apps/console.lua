@@ -18,7 +18,9 @@ local function evaluate(id, app, source)
 end
 
 local function is_incomplete(source)
-  if load("return " .. source, "=console", "t") then return false end
+  if load("return " .. source, "=console", "t") then
+    return false
+  end
   local _, as_statement = load(source, "=console", "t")
   local _, as_expression = load("return " .. source, "=console", "t")
   return as_statement ~= nil and (as_statement:find "<eof>$" or as_expression:find "<eof>$") ~= nil
@@ -28,9 +30,13 @@ end
 local function read_input(prompt)
   local source
   repeat
-    if cli.is_interactive then io.stderr:write(prompt, source and ">> " or "> ") end
+    if cli.is_interactive then
+      io.stderr:write(prompt, source and ">> " or "> ")
+    end
     local line = io.read "L"
-    if not line then return source end
+    if not line then
+      return source
+    end
     source = (source or "") .. line
   until not is_incomplete(source)
   return source
@@ -38,13 +44,23 @@ end
 
 return function(args, flags)
   local app = args[1]
-  if args[2] then cli.exit(evaluate(flags.node, app, cli.read_argument(args[2]))) end
+  if args[2] then
+    cli.exit(evaluate(flags.node, app, cli.read_argument(args[2])))
+  end
   -- The session stays on one node, even if the leader changes.
   local connected, err = inspect.request_app("app_console", flags.node, app, "")
   local id, exit_code = cli.check(connected, err).node, 0
-  if cli.is_interactive then cli.note(GREETING:format(app, id)) end
-  for source in read_input, ("%s@%s"):format(app, id) do
-    if source:find "%S" then exit_code = math.max(exit_code, evaluate(id, app, source)) end
+  if cli.is_interactive then
+    cli.note(GREETING:format(app, id))
   end
-  if cli.is_interactive then cli.note "" else cli.exit(exit_code) end
+  for source in read_input, ("%s@%s"):format(app, id) do
+    if source:find "%S" then
+      exit_code = math.max(exit_code, evaluate(id, app, source))
+    end
+  end
+  if cli.is_interactive then
+    cli.note ""
+  else
+    cli.exit(exit_code)
+  end
 end

@@ -12,7 +12,8 @@ local versions = require "moonkeeper.cli.apps.versions"
 local MACHINE, POLL_MS, FILE_BYTES_MAX = "mk.apps", 100, 16 << 20
 local PROBLEMS_SHOWN = 10
 local CONFIRM_MS = 2000 -- time after which a missing confirmation is mentioned
-local NODE_STATES = { loading = "loading", running = "running", confirmed = "running", skipped = "skipped" }
+local NODE_STATES =
+  { loading = "loading", running = "running", confirmed = "running", skipped = "skipped" }
 
 local commands = {}
 
@@ -23,15 +24,21 @@ local fs = { list = cli.list_lua_files }
 -- Reads at most FILE_BYTES_MAX bytes, which is enough to detect that a file is too large for a bundle.
 function fs.read(path)
   local file <close>, open_error = io.open(path, "rb")
-  if not file then return nil, "cannot read " .. open_error end
+  if not file then
+    return nil, "cannot read " .. open_error
+  end
   local text, read_error = file:read(FILE_BYTES_MAX)
-  if read_error then return nil, ("cannot read %s: %s"):format(path, read_error) end
+  if read_error then
+    return nil, ("cannot read %s: %s"):format(path, read_error)
+  end
   return text or ""
 end
 
 local function fetch_current_config(name)
   local app, err = cli.request_machine("query", MACHINE, "history", { name = name })
-  if err and err.code == "not_found" or not cli.check(app, err).current then return {} end
+  if err and err.code == "not_found" or not cli.check(app, err).current then
+    return {}
+  end
   local config = cli.from_msgpack(cli.query(MACHINE, "bundle", { id = app.current.id })).config
   if next(config) then
     cli.note(("%s: keeping the configuration of version %d"):format(name, app.current.version))
@@ -43,7 +50,9 @@ end
 local function find_error(name, app, config, environment)
   for path, text in pairs(app.files) do
     local message = path:find "%.sm%.lua$" and cli.lint_machine(text)
-    if message then return path .. ": " .. message end
+    if message then
+      return path .. ": " .. message
+    end
   end
   return cli.lint_app(name, app.path, app.files, config, environment)
 end
@@ -52,13 +61,18 @@ local function read_app(name, origin, flags)
   local app = bundle.collect(fs, name, origin)
   app.config = flags.config and cli.read_config(flags.config) or fetch_current_config(name)
   if app.config.data_dir and (app.config.peer or app.config.members) then
-    cli.fail("invalid", flags.config .. " configures a node, not an app",
-      "a file that returns only the app's config table")
+    cli.fail(
+      "invalid",
+      flags.config .. " configures a node, not an app",
+      "a file that returns only the app's config table"
+    )
   end
   return app
 end
 
-local function read_reference(path) return fs.read(path), { code = "not_found" } end
+local function read_reference(path)
+  return fs.read(path), { code = "not_found" }
+end
 
 --- Returns the settings of a bundled script from a file, with this host's values for their references and
 --- without defaults. Exits if they are invalid.
@@ -66,7 +80,9 @@ function commands.read_settings(script, path)
   local app = read_app(script, "bundled:" .. script, { config = path })
   local is_resolved, config = pcall(references.resolve, app.config, read_reference, nil, script)
   local message = not is_resolved and config or find_error(script, app, config)
-  if message then cli.fail("invalid", ("%s: %s"):format(path, message)) end
+  if message then
+    cli.fail("invalid", ("%s: %s"):format(path, message))
+  end
   return config
 end
 
@@ -75,9 +91,15 @@ function commands.lint(args, flags)
   references.count(app.config) -- A malformed reference is an error, but a missing value is not.
   local is_resolved, config = pcall(references.resolve, app.config, read_reference, nil, name)
   local message = find_error(name, app, is_resolved and config or nil)
-  if message then cli.fail("rejected", ('cannot deploy "%s": %s'):format(name, message)) end
-  if not is_resolved then cli.note(("warning: the settings are not checked: %s"):format(config)) end
-  if cli.output == "table" then return cli.printf("%s: ok", name) end
+  if message then
+    cli.fail("rejected", ('cannot deploy "%s": %s'):format(name, message))
+  end
+  if not is_resolved then
+    cli.note(("warning: the settings are not checked: %s"):format(config))
+  end
+  if cli.output == "table" then
+    return cli.printf("%s: ok", name)
+  end
   cli.print { app = name, changed = false, has_checked_settings = is_resolved }
 end
 
@@ -85,9 +107,11 @@ local function check_name_is_free(name)
   for _, status in ipairs(survey.collect().statuses) do
     local app = inventory.find(status, name)
     if app and app.kind ~= "deployed" then
-      cli.fail("rejected",
+      cli.fail(
+        "rejected",
         ('cannot deploy "%s": a local app on %s has the same name'):format(name, status.id),
-        "another name, or removing the app from node.lua and running moonkeeper apps reload")
+        "another name, or removing the app from node.lua and running moonkeeper apps reload"
+      )
     end
   end
 end
@@ -95,16 +119,25 @@ end
 -- Returns the arguments of the "deploy" command, and the app's files. Exits if the app is invalid.
 local function prepare(name, origin, flags)
   local trial_ms = flags.trial
-    and (cli.duration(flags.trial) or cli.invalid_flag(flags, "trial", "a time such as 0, 30s or 10m"))
+    and (
+      cli.duration(flags.trial) or cli.invalid_flag(flags, "trial", "a time such as 0, 30s or 10m")
+    )
   local app = read_app(name, origin, flags)
   local args = bundle.deploy_args(name, origin, cli.to_msgpack(app), trial_ms)
   -- References name files and variables of the nodes, so the first node validates such a configuration.
   local config = references.count(app.config) == 0 and app.config or nil
   local message = find_error(name, app, config, config and preview.fetch_environment(name))
-  if message then cli.fail("rejected", ('cannot deploy "%s": %s'):format(name, message)) end
+  if message then
+    cli.fail("rejected", ('cannot deploy "%s": %s'):format(name, message))
+  end
   for _, call in ipairs(dependencies.list_missing(app.files, name .. "/")) do
-    cli.note(("warning: %s:%d: cannot find module '%s'; add it to the app if this line can run")
-      :format(call.path, call.line, call.module))
+    cli.note(
+      ("warning: %s:%d: cannot find module '%s'; add it to the app if this line can run"):format(
+        call.path,
+        call.line,
+        call.module
+      )
+    )
   end
   check_name_is_free(name)
   return args, app.files
@@ -115,21 +148,32 @@ end
 -- Prints the progress messages that are not yet in the set `printed`.
 local function print_progress(rollout, printed, is_overdue)
   local function print_once(line)
-    if not printed[line] then cli.note("  " .. line) end
+    if not printed[line] then
+      cli.note("  " .. line)
+    end
     printed[line] = true
   end
   for _, node in ipairs(rollout.nodes) do
-    if NODE_STATES[node.state] then print_once(node.id .. ": " .. NODE_STATES[node.state]) end
+    if NODE_STATES[node.state] then
+      print_once(node.id .. ": " .. NODE_STATES[node.state])
+    end
   end
-  if rollout.phase == "trial" then print_once(("trial period: %g s"):format(rollout.trial_ms / 1000)) end
-  if is_overdue then print_once "waiting for the nodes to confirm; their logs show why" end
+  if rollout.phase == "trial" then
+    print_once(("trial period: %g s"):format(rollout.trial_ms / 1000))
+  end
+  if is_overdue then
+    print_once "waiting for the nodes to confirm; their logs show why"
+  end
 end
 
 local function fetch_history(name)
   local app, err = versions.request("query", "history", { name = name })
   if err and err.code ~= "not_found" then
-    cli.fail("timeout", "cannot follow the rollout, which continues in the cluster: " .. err.message,
-      "moonkeeper apps history " .. name)
+    cli.fail(
+      "timeout",
+      "cannot follow the rollout, which continues in the cluster: " .. err.message,
+      "moonkeeper apps history " .. name
+    )
   end
   return app or { versions = {} }
 end
@@ -138,19 +182,23 @@ end
 local function follow(name, id)
   local printed, app, due_ms = {}, fetch_history(name), math.huge
   while app.rollout and app.rollout.id == id do
-    if app.rollout.phase == "confirming" then due_ms = math.min(due_ms, cli.now_ms() + CONFIRM_MS) end
+    if app.rollout.phase == "confirming" then
+      due_ms = math.min(due_ms, cli.now_ms() + CONFIRM_MS)
+    end
     print_progress(app.rollout, printed, cli.now_ms() >= due_ms)
     cli.sleep(POLL_MS)
     app = fetch_history(name)
   end
   for _, version in ipairs(app.versions) do
-    if version.id == id then return version, app end
+    if version.id == id then
+      return version, app
+    end
   end
   cli.fail("rejected", ('cannot deploy "%s": the app was removed during the rollout'):format(name))
 end
 
-local DEPLOYMENT_PROBLEMS = { app_report = true, hook_failing = true, hook_unmatched = true,
-  machine_error = true }
+local DEPLOYMENT_PROBLEMS =
+  { app_report = true, hook_failing = true, hook_unmatched = true, machine_error = true }
 
 -- Returns the cause of each health problem that an app reports on the reachable nodes, omitting duplicates.
 local function list_problems(name)
@@ -171,21 +219,36 @@ end
 -- runs are failing.
 local function warn_about_problems(name, version, history)
   local causes = list_problems(name)
-  if #causes == 0 then return end
+  if #causes == 0 then
+    return
+  end
   local action = "remove" -- A rollback requires an earlier accepted version.
   for _, other in ipairs(history.versions) do
-    if other.state == "accepted" and other.version < version then action = "rollback" end
+    if other.state == "accepted" and other.version < version then
+      action = "rollback"
+    end
   end
   cli.note(("warning: %s reports problems, which do not cause an automatic rollback:"):format(name))
-  for i = 1, math.min(#causes, PROBLEMS_SHOWN) do cli.note("  " .. causes[i]) end
-  if #causes > PROBLEMS_SHOWN then cli.note(("  and %d more"):format(#causes - PROBLEMS_SHOWN)) end
-  cli.note(("  try: moonkeeper status for details, or moonkeeper apps %s %s if version %d caused them")
-    :format(action, name, version))
+  for i = 1, math.min(#causes, PROBLEMS_SHOWN) do
+    cli.note("  " .. causes[i])
+  end
+  if #causes > PROBLEMS_SHOWN then
+    cli.note(("  and %d more"):format(#causes - PROBLEMS_SHOWN))
+  end
+  cli.note(
+    ("  try: moonkeeper status for details, or moonkeeper apps %s %s if version %d caused them"):format(
+      action,
+      name,
+      version
+    )
+  )
 end
 
 function commands.deploy(args, flags)
   local name, deployment, files = args[1], prepare(args[1], args[2], flags)
-  if flags["dry-run"] then return preview.run(deployment) end
+  if flags["dry-run"] then
+    return preview.run(deployment)
+  end
   preview.require_nodes(deployment)
   cli.check(versions.load_machine())
   local stored = cli.check(versions.request("propose", "deploy", deployment))
@@ -200,8 +263,11 @@ function commands.deploy(args, flags)
     cli.note(version.failure)
     inventory.await_version(name, current)
   elseif current ~= version.version then
-    cli.fail("conflict", ('version %d of "%s" has already been replaced'):format(version.version, name),
-      "moonkeeper apps history " .. name)
+    cli.fail(
+      "conflict",
+      ('version %d of "%s" has already been replaced'):format(version.version, name),
+      "moonkeeper apps history " .. name
+    )
   else
     versions.require_applied(name, current)
   end
@@ -212,13 +278,24 @@ function commands.deploy(args, flags)
     machines.note_installed(files)
   end
   if version.failure then
-    cli.fail("rejected", ('version %d of "%s" failed; %s'):format(version.version, name,
-      current and "rolled back to version " .. current or "rolled back, so the app is not running"),
-      "fixing the error and deploying again")
+    cli.fail(
+      "rejected",
+      ('version %d of "%s" failed; %s'):format(
+        version.version,
+        name,
+        current and "rolled back to version " .. current or "rolled back, so the app is not running"
+      ),
+      "fixing the error and deploying again"
+    )
   end
   version.changed = not stored.unchanged and not stored.joined
   if cli.output == "table" then
-    cli.printf("%s: version %d is %sdeployed", name, version.version, stored.unchanged and "already " or "")
+    cli.printf(
+      "%s: version %d is %sdeployed",
+      name,
+      version.version,
+      stored.unchanged and "already " or ""
+    )
   else
     cli.print(cli.output == "json" and version or version.version)
   end

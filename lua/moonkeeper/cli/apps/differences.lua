@@ -10,12 +10,18 @@ local differences = {}
 --- Returns the keys that either table has, with numbers before strings.
 function differences.list_keys(old, new)
   local keys = {}
-  for key in pairs(old) do keys[#keys + 1] = key end
+  for key in pairs(old) do
+    keys[#keys + 1] = key
+  end
   for key in pairs(new) do
-    if old[key] == nil then keys[#keys + 1] = key end
+    if old[key] == nil then
+      keys[#keys + 1] = key
+    end
   end
   table.sort(keys, function(a, b)
-    if type(a) ~= type(b) then return type(a) == "number" end
+    if type(a) ~= type(b) then
+      return type(a) == "number"
+    end
     return a < b
   end)
   return keys
@@ -26,7 +32,9 @@ function differences.index_by(field, list)
   local entries = {}
   for i, entry in pairs(list) do
     local name = math.type(i) and type(entry) == "table" and entry[field]
-    if not name or type(name) == "table" or entries[name] then return nil end
+    if not name or type(name) == "table" or entries[name] then
+      return nil
+    end
     entries[name] = entry
   end
   return entries
@@ -35,8 +43,11 @@ end
 local function compare_values(path, old, new, changes)
   if type(old) == "table" and type(new) == "table" then
     -- Otherwise, inserting a job would appear to change all later ones.
-    local old_entries, new_entries = differences.index_by("name", old), differences.index_by("name", new)
-    if old_entries and new_entries then old, new = old_entries, new_entries end
+    local old_entries, new_entries =
+      differences.index_by("name", old), differences.index_by("name", new)
+    if old_entries and new_entries then
+      old, new = old_entries, new_entries
+    end
     for _, key in ipairs(differences.list_keys(old, new)) do
       compare_values(("%s.%s"):format(path, key), old[key], new[key], changes)
     end
@@ -47,20 +58,26 @@ local function compare_values(path, old, new, changes)
 end
 
 --- Returns { path, old, new } for each setting that differs.
-function differences.of_config(old, new) return compare_values("config", old, new, mk.array {}) end
+function differences.of_config(old, new)
+  return compare_values("config", old, new, mk.array {})
+end
 
 --- Returns true if two tables differ in a field that is not in the list `ignored`.
 function differences.exist(old, new, ignored)
   for _, key in ipairs(differences.list_keys(old, new)) do
     local is_equal = cli.to_msgpack { old[key] } == cli.to_msgpack { new[key] }
-    if not is_equal and not names.is_one_of(key, ignored) then return true end
+    if not is_equal and not names.is_one_of(key, ignored) then
+      return true
+    end
   end
   return false
 end
 
 local function split_lines(text)
   local lines = {}
-  for line in (text .. "\n"):gmatch "(.-)\n" do lines[#lines + 1] = line end
+  for line in (text .. "\n"):gmatch "(.-)\n" do
+    lines[#lines + 1] = line
+  end
   return lines
 end
 
@@ -68,7 +85,9 @@ end
 local function find_match(old, new, i, j)
   for distance = 0, SEARCH_LINES do
     for skipped = 0, distance do
-      if old[i + skipped] == new[j + distance - skipped] then return i + skipped, j + distance - skipped end
+      if old[i + skipped] == new[j + distance - skipped] then
+        return i + skipped, j + distance - skipped
+      end
     end
   end
   return #old + 1, #new + 1
@@ -78,8 +97,12 @@ local function compare_lines(old, new)
   local lines, i, j = mk.array {}, 1, 1
   while old[i] or new[j] do
     local next_i, next_j = find_match(old, new, i, j)
-    for k = i, next_i - 1 do lines[#lines + 1] = ("-%d: %s"):format(k, old[k]) end
-    for k = j, next_j - 1 do lines[#lines + 1] = ("+%d: %s"):format(k, new[k]) end
+    for k = i, next_i - 1 do
+      lines[#lines + 1] = ("-%d: %s"):format(k, old[k])
+    end
+    for k = j, next_j - 1 do
+      lines[#lines + 1] = ("+%d: %s"):format(k, new[k])
+    end
     i, j = next_i + 1, next_j + 1
   end
   return lines

@@ -19,25 +19,39 @@ local function to_row(id, hook)
   local latency = hook.event == "while_leader" and "-" or ("%.1f"):format(hook.p99_us / 1000)
   local state = hook.is_failing and "failing" or hook.state
   return {
-    id, hook.app, hook.event, hook.name, { state, state == "on" and "good" or "bad" }, hook.calls,
-    { hook.errors, hook.errors > 0 and "warn" or "plain" }, hook.lag, latency, hook.dropped,
+    id,
+    hook.app,
+    hook.event,
+    hook.name,
+    { state, state == "on" and "good" or "bad" },
+    hook.calls,
+    { hook.errors, hook.errors > 0 and "warn" or "plain" },
+    hook.lag,
+    latency,
+    hook.dropped,
   }
 end
 
 local function print_empty_hint(statuses)
   local ids = {}
   for i, status in ipairs(statuses) do
-    if #status.apps > 0 then return print(NO_HOOKS) end
+    if #status.apps > 0 then
+      return print(NO_HOOKS)
+    end
     ids[i] = status.id
   end
   cli.printf(NO_SCRIPTS, table.concat(ids, ", "), #ids == 1 and "runs" or "run")
 end
 
 local function list()
-  if cli.output ~= "table" then return cli.print(cli.call "hooks") end
+  if cli.output ~= "table" then
+    return cli.print(cli.call "hooks")
+  end
   local rows, statuses = {}, {}
   local exit_code = cli.each_member(function(id)
-    for _, hook in ipairs(cli.call "hooks") do rows[#rows + 1] = to_row(id, hook) end
+    for _, hook in ipairs(cli.call "hooks") do
+      rows[#rows + 1] = to_row(id, hook)
+    end
     statuses[#statuses + 1] = cli.call "status"
   end)
   if #rows > 0 then
@@ -51,33 +65,62 @@ end
 
 local function skip(args, flags)
   local app, index = args[2], cli.integer(args[3] or "")
-  if not index or index == 0 then cli.usage_error "hooks skip requires an app and a log index" end
+  if not index or index == 0 then
+    cli.usage_error "hooks skip requires an app and a log index"
+  end
   local ids, changed_ids, exit_code = inspect.list_hosts(app, flags), mk.array {}, 0
   for _, id in ipairs(ids) do
     local reply, err = inspect.request_app("hook_skip", id, app, index, flags.hook)
-    if err then exit_code = inspect.report(id, err, "skip the entry on") end
-    if reply and reply.hooks > 0 then changed_ids[#changed_ids + 1] = id end
+    if err then
+      exit_code = inspect.report(id, err, "skip the entry on")
+    end
+    if reply and reply.hooks > 0 then
+      changed_ids[#changed_ids + 1] = id
+    end
   end
   local result = { app = app, index = index, nodes = changed_ids, changed = #changed_ids > 0 }
   if result.changed then
-    cli.confirm(result, "%s has given up on entry %d on %s", app, index, table.concat(changed_ids, ", "))
+    cli.confirm(
+      result,
+      "%s has given up on entry %d on %s",
+      app,
+      index,
+      table.concat(changed_ids, ", ")
+    )
   else
-    cli.confirm(result, "no hook of %s%s is failing on entry %d, or has a gap that ends there", app,
-      flags.hook and (' named "%s"'):format(flags.hook) or "", index)
+    cli.confirm(
+      result,
+      "no hook of %s%s is failing on entry %d, or has a gap that ends there",
+      app,
+      flags.hook and (' named "%s"'):format(flags.hook) or "",
+      index
+    )
   end
-  if exit_code ~= 0 then cli.note "Repeat the command later for the nodes that have not answered." end
+  if exit_code ~= 0 then
+    cli.note "Repeat the command later for the nodes that have not answered."
+  end
   cli.exit(exit_code)
 end
 
 local function run(args, flags)
-  if args[1] == "skip" then return skip(args, flags) end
-  if args[1] then cli.usage_error(('unknown action "%s"'):format(args[1])) end
-  if flags.node or flags.hook then cli.usage_error "--node and --hook apply only to hooks skip" end
+  if args[1] == "skip" then
+    return skip(args, flags)
+  end
+  if args[1] then
+    cli.usage_error(('unknown action "%s"'):format(args[1]))
+  end
+  if flags.node or flags.hook then
+    cli.usage_error "--node and --hook apply only to hooks skip"
+  end
   list()
 end
 
 return {
-  name = "hooks", arguments = "[skip APP INDEX]", max = 3, run = run, keywords = "skip",
+  name = "hooks",
+  arguments = "[skip APP INDEX]",
+  max = 3,
+  run = run,
+  keywords = "skip",
   summary = "list script hooks, or skip an entry",
   about = [[
 List the script hooks on all nodes, with call and error counts. With -o json,
@@ -86,5 +129,8 @@ list only the hooks on the contacted node.
   skip  Move each commit hook of APP that is failing on the log entry INDEX past
         that entry, and stop reporting a gap that ends at INDEX. moonkeeper
         status shows the index.]],
-  flags = { { "node", "ID", "skip only on this node" }, { "hook", "NAME", "skip only for this hook" } },
+  flags = {
+    { "node", "ID", "skip only on this node" },
+    { "hook", "NAME", "skip only for this hook" },
+  },
 }

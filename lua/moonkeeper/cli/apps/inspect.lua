@@ -7,10 +7,14 @@ local inspect = {}
 -- Returns the sorted IDs of the members that --node selects, or nil and an error.
 function inspect.try_members(flags)
   local members, err = cli.request "members"
-  if err then return nil, err end
+  if err then
+    return nil, err
+  end
   local ids = {}
   for _, member in ipairs(members) do
-    if not member.invited and member.id == (flags.node or member.id) then ids[#ids + 1] = member.id end
+    if not member.invited and member.id == (flags.node or member.id) then
+      ids[#ids + 1] = member.id
+    end
   end
   table.sort(ids)
   return ids
@@ -19,7 +23,9 @@ end
 -- Like try_members(), but exits on failure.
 function inspect.members(flags)
   local ids = cli.check(inspect.try_members(flags))
-  if flags.node and #ids == 0 then cli.invalid_flag(flags, "node", "the ID of a member") end
+  if flags.node and #ids == 0 then
+    cli.invalid_flag(flags, "node", "the ID of a member")
+  end
   return ids
 end
 
@@ -27,7 +33,9 @@ end
 -- specific to that member, such as permission errors.
 function inspect.request(id, method, ...)
   local result, err = cli.request(method, id, ...)
-  if err and (err.code == "denied" or err.code == "invalid") then cli.check(nil, err) end
+  if err and (err.code == "denied" or err.code == "invalid") then
+    cli.check(nil, err)
+  end
   return result, err
 end
 
@@ -48,9 +56,13 @@ function inspect.request_app(method, ...)
   local params = table.pack(...)
   params[params.n + 1] = cli.timeout_ms()
   local reply, err = cli.request(method, table.unpack(params, 1, params.n + 1))
-  if err then return nil, err end
+  if err then
+    return nil, err
+  end
   reply = cli.decode(reply)
-  if reply.error then return nil, { code = "rejected", message = reply.error, method = method }, reply end
+  if reply.error then
+    return nil, { code = "rejected", message = reply.error, method = method }, reply
+  end
   return reply, nil, reply
 end
 
@@ -61,12 +73,16 @@ function inspect.list_hosts(name, flags)
   for _, id in ipairs(inspect.members(flags)) do
     local status = inspect.request(id, "status") or { apps = { { app = name } }, grace_ms = 0 }
     for _, app in ipairs(status.apps) do
-      if app.app == name then table.insert(status.role == "leader" and leaders or ids, id) end
+      if app.app == name then
+        table.insert(status.role == "leader" and leaders or ids, id)
+      end
     end
     grace_ms = math.max(grace_ms, status.grace_ms)
   end
   table.move(leaders, 1, #leaders, #ids + 1, ids)
-  if #ids == 0 then inspect.fail_unknown_app(name) end
+  if #ids == 0 then
+    inspect.fail_unknown_app(name)
+  end
   return ids, grace_ms
 end
 
@@ -74,7 +90,9 @@ end
 function inspect.check_app(members, name)
   for _, id in ipairs(members) do
     local _, err = inspect.request(id, "app_tasks", name, math.maxinteger)
-    if not err or err.code ~= "not_found" then return end
+    if not err or err.code ~= "not_found" then
+      return
+    end
   end
   inspect.fail_unknown_app(name)
 end

@@ -20,7 +20,9 @@ return function(args, flags)
   if args[1] and cli.output == "json" then
     cli.print { nodes = items, changed = changed }
   else
-    cli.print_list(items, "NODE|LEVEL", function(item) return { item.node, item.level } end)
+    cli.print_list(items, "NODE|LEVEL", function(item)
+      return { item.node, item.level }
+    end)
   end
   cli.exit(exit_code)
 end

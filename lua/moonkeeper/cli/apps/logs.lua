@@ -15,7 +15,10 @@ local function format_fields(fields)
   local parts = {}
   for key, value in pairs(fields) do
     if key ~= "app" and key ~= "traceback" then
-      parts[#parts + 1] = (" %s=%s"):format(quote(key, '[%c "=]'), quote(tostring(value), '[%c "=]'))
+      parts[#parts + 1] = (" %s=%s"):format(
+        quote(key, '[%c "=]'),
+        quote(tostring(value), '[%c "=]')
+      )
     end
   end
   table.sort(parts)
@@ -26,23 +29,43 @@ local function format_fields(fields)
 end
 
 local function print_line(line)
-  if cli.output == "json" then return cli.printf("%s", cli.to_json(line)) end
+  if cli.output == "json" then
+    return cli.printf("%s", cli.to_json(line))
+  end
   local message = quote(line.message, "[\0-\8\10-\31\127]")
-  if cli.output == "simple" then return cli.printf("%s", message) end
-  cli.printf("%s.%03dZ %-5s %s %s: %s%s", os.date("!%Y-%m-%dT%H:%M:%S", line.time_ms // 1000),
-    line.time_ms % 1000, line.level, line.node, line.app, message, format_fields(line.fields))
+  if cli.output == "simple" then
+    return cli.printf("%s", message)
+  end
+  cli.printf(
+    "%s.%03dZ %-5s %s %s: %s%s",
+    os.date("!%Y-%m-%dT%H:%M:%S", line.time_ms // 1000),
+    line.time_ms % 1000,
+    line.level,
+    line.node,
+    line.app,
+    message,
+    format_fields(line.fields)
+  )
 end
 
 -- Prints the newest `count` lines, or all lines, in time order. The sort is stable.
 local function print_merged(lines, count)
   local position = {}
-  for i, line in ipairs(lines) do position[line] = i end
+  for i, line in ipairs(lines) do
+    position[line] = i
+  end
   table.sort(lines, function(a, b)
-    if a.time_ms ~= b.time_ms then return a.time_ms < b.time_ms end
+    if a.time_ms ~= b.time_ms then
+      return a.time_ms < b.time_ms
+    end
     return position[a] < position[b]
   end)
-  for i = math.max(1, #lines - (count or #lines) + 1), #lines do print_line(lines[i]) end
-  if not io.stdout:flush() then cli.exit(1) end
+  for i = math.max(1, #lines - (count or #lines) + 1), #lines do
+    print_line(lines[i])
+  end
+  if not io.stdout:flush() then
+    cli.exit(1)
+  end
 end
 
 -- Appends a member's new log lines to `lines` and advances the member's cursor. Returns an error or nil.
@@ -50,7 +73,9 @@ local function read_member(reader, id, cursor, lines)
   for _ = 1, PAGES_MAX do
     local tail = not cursor.epoch and reader.tail or nil
     local page, err = inspect.request(id, "app_logs", reader.app, tail, cursor.epoch, cursor.next)
-    if err then return err end
+    if err then
+      return err
+    end
     if cursor.epoch and page.epoch ~= cursor.epoch then
       cli.note(id .. " has restarted; its last lines before the restart may be missing")
     elseif cursor.epoch and page.gap then
@@ -60,7 +85,9 @@ local function read_member(reader, id, cursor, lines)
       line.node, lines[#lines + 1] = id, line
     end
     cursor.epoch, cursor.next = page.epoch, page.next
-    if not page.more then break end
+    if not page.more then
+      break
+    end
   end
 end
 
@@ -70,17 +97,26 @@ local function poll(reader)
   for _, id in ipairs(reader.members) do
     local cursor = reader.cursors[id] or {}
     local err = read_member(reader, id, cursor, lines)
-    if err and not cursor.is_failing then reader.exit_code = inspect.report(id, err) end
+    if err and not cursor.is_failing then
+      reader.exit_code = inspect.report(id, err)
+    end
     reader.cursors[id], cursor.is_failing = cursor, err ~= nil
   end
   return lines
 end
 
 return function(args, flags)
-  local reader = { app = args[1], tail = cli.integer_flag(flags, "lines") or DEFAULT_LINES,
-    members = inspect.members(flags), cursors = {}, exit_code = 0 }
+  local reader = {
+    app = args[1],
+    tail = cli.integer_flag(flags, "lines") or DEFAULT_LINES,
+    members = inspect.members(flags),
+    cursors = {},
+    exit_code = 0,
+  }
   local lines = poll(reader)
-  if reader.app and #lines == 0 and not flags.follow then inspect.check_app(reader.members, reader.app) end
+  if reader.app and #lines == 0 and not flags.follow then
+    inspect.check_app(reader.members, reader.app)
+  end
   print_merged(lines, reader.tail)
   while flags.follow do
     cli.sleep(POLL_MS)

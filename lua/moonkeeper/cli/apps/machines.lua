@@ -11,13 +11,25 @@ local machines = {}
 local function note_if_newer(app_version, source)
   local _, name, version = cli.lint_machine(source)
   local status = name and cli.request_machine("query", name, "mk.status", { source = source })
-  if not status or status.version <= version then return end
-  cli.note(("warning: state machine %s remains at version %d, because an upgrade cannot be rolled back")
-    :format(name, status.version))
-  cli.note(("  version %d of the app was written for version %d of the state machine")
-    :format(app_version, version))
+  if not status or status.version <= version then
+    return
+  end
+  cli.note(
+    ("warning: state machine %s remains at version %d, because an upgrade cannot be rolled back"):format(
+      name,
+      status.version
+    )
+  )
+  cli.note(
+    ("  version %d of the app was written for version %d of the state machine"):format(
+      app_version,
+      version
+    )
+  )
   if status.incompatibility then
-    cli.note(("  the app cannot use the installed version, which %s"):format(status.incompatibility))
+    cli.note(
+      ("  the app cannot use the installed version, which %s"):format(status.incompatibility)
+    )
   end
   cli.note("  " .. REMEDY:format(status.version + 1))
 end
@@ -27,7 +39,9 @@ end
 function machines.note_newer(version)
   local encoded = version and cli.request_machine("query", "mk.apps", "bundle", { id = version.id })
   for path, source in pairs(encoded and cli.from_msgpack(encoded).files or {}) do
-    if path:find "%.sm%.lua$" then note_if_newer(version.version, source) end
+    if path:find "%.sm%.lua$" then
+      note_if_newer(version.version, source)
+    end
   end
 end
 
@@ -35,11 +49,17 @@ end
 function machines.note_installed(files)
   for _, path in ipairs(names.sorted_keys(files)) do
     local _, name, version
-    if path:find "%.sm%.lua$" then _, name, version = cli.lint_machine(files[path]) end
+    if path:find "%.sm%.lua$" then
+      _, name, version = cli.lint_machine(files[path])
+    end
     local status = name and cli.request_machine("query", name, "mk.status")
     if status and status.version == version then
-      cli.note(("warning: state machine %s remains at version %d, because it cannot be rolled back")
-        :format(name, version))
+      cli.note(
+        ("warning: state machine %s remains at version %d, because it cannot be rolled back"):format(
+          name,
+          version
+        )
+      )
       cli.note(("  to correct it, deploy the state machine as version %d"):format(version + 1))
     end
   end
@@ -48,7 +68,9 @@ end
 -- Returns { name, source? } for the state machines that are installed or among the app's files.
 local function list_known(files)
   local known = {}
-  for i, machine in ipairs(cli.call "machines") do known[i] = { name = machine.name } end
+  for i, machine in ipairs(cli.call "machines") do
+    known[i] = { name = machine.name }
+  end
   for path, source in pairs(files) do
     if path:find "%.sm%.lua$" then
       table.insert(known, { name = select(2, cli.lint_machine(source)), source = source })
@@ -59,7 +81,9 @@ end
 
 -- A node that does not answer the question causes no warning.
 local function may_have_command(machine, command)
-  if machine.source then return cli.machine_has_command(machine.source, command) end
+  if machine.source then
+    return cli.machine_has_command(machine.source, command)
+  end
   local status = cli.request_machine("query", machine.name, "mk.status", { command = command })
   return not status or status.has_command ~= false
 end
@@ -69,13 +93,21 @@ local function find_mismatch(filter, known)
   local has_machine = false
   for _, machine in ipairs(known) do
     if filter.machine == "" or filter.machine == machine.name then
-      if filter.cmd == "" or may_have_command(machine, filter.cmd) then return nil end
+      if filter.cmd == "" or may_have_command(machine, filter.cmd) then
+        return nil
+      end
       has_machine = true
     end
   end
-  if filter.machine == "" then return ('no state machine has the command "%s"'):format(filter.cmd) end
-  if has_machine then return ('state machine %s has no command "%s"'):format(filter.machine, filter.cmd) end
-  if INSTALLED_ON_USE[filter.machine] then return nil end
+  if filter.machine == "" then
+    return ('no state machine has the command "%s"'):format(filter.cmd)
+  end
+  if has_machine then
+    return ('state machine %s has no command "%s"'):format(filter.machine, filter.cmd)
+  end
+  if INSTALLED_ON_USE[filter.machine] then
+    return nil
+  end
   return ('there is no state machine "%s"'):format(filter.machine)
 end
 
@@ -83,15 +115,22 @@ end
 --- state machine may be installed or upgraded later.
 ---@param filters table[] { machine, cmd, file, line }, where "" matches anything. May contain duplicates.
 function machines.note_unmatched_filters(filters, files)
-  if not filters[1] then return end
+  if not filters[1] then
+    return
+  end
   local known, is_checked = list_known(files), {}
   for _, filter in ipairs(filters) do
     local key = table.concat({ filter.file, filter.line, filter.machine, filter.cmd }, "\0")
     local reason = not is_checked[key] and find_mismatch(filter, known)
     is_checked[key] = true
     if reason then
-      cli.note(("warning: %s:%d: the commit hook matches nothing: %s; check its options machine and cmd")
-        :format(filter.file, filter.line, reason))
+      cli.note(
+        ("warning: %s:%d: the commit hook matches nothing: %s; check its options machine and cmd"):format(
+          filter.file,
+          filter.line,
+          reason
+        )
+      )
     end
   end
 end
@@ -105,8 +144,15 @@ function machines.list_upgrades(files)
       local _, name, version, hash = cli.lint_machine(files[path])
       local installed = cli.find_named(cli.call "machines", name)
       if installed and installed.version == version and installed.hash ~= hash then
-        cli.fail("rejected", ("%s: version %d of state machine %s is already installed with different source")
-          :format(path, version, name), "incrementing the version")
+        cli.fail(
+          "rejected",
+          ("%s: version %d of state machine %s is already installed with different source"):format(
+            path,
+            version,
+            name
+          ),
+          "incrementing the version"
+        )
       elseif installed and installed.version < version then
         table.insert(upgrades, { name = name, from = installed.version, to = version })
       end
@@ -117,8 +163,12 @@ end
 
 --- Prints the consequences of an element of that list.
 function machines.print_upgrade(upgrade)
-  cli.printf("It would upgrade state machine %s from version %d to %d, which cannot be rolled back.",
-    upgrade.name, upgrade.from, upgrade.to)
+  cli.printf(
+    "It would upgrade state machine %s from version %d to %d, which cannot be rolled back.",
+    upgrade.name,
+    upgrade.from,
+    upgrade.to
+  )
   cli.printf("  Test it first with moonkeeper test; %s.", REMEDY:format(upgrade.to + 1))
 end
 

@@ -26,8 +26,12 @@ local function check_on_nodes(name, app)
     if reply then
       nodes[i] = { node = id, outcome = reply.is_disabled and "disabled" or success }
       policy, obstacles[id] = policy or reply.policy, reply.obstacles
-      for _, filter in ipairs(reply.filters or {}) do filters[#filters + 1] = filter end
-      for source in pairs(reply.changed_sources or {}) do changed_sources[source] = true end
+      for _, filter in ipairs(reply.filters or {}) do
+        filters[#filters + 1] = filter
+      end
+      for source in pairs(reply.changed_sources or {}) do
+        changed_sources[source] = true
+      end
     elseif err.code == "unreachable" then
       nodes[i] = { node = id, outcome = "unreachable" }
     else
@@ -41,8 +45,11 @@ end
 --- nil if there is none, or if it runs a release that does not describe its environment.
 function preview.fetch_environment(name)
   for _, id in ipairs(inspect.try_members {} or {}) do
-    local reply = inspect.request_app("app_check", id, name, cli.binary(cli.to_msgpack { config = {} }))
-    if reply and not reply.is_disabled then return reply.environment end
+    local reply =
+      inspect.request_app("app_check", id, name, cli.binary(cli.to_msgpack { config = {} }))
+    if reply and not reply.is_disabled then
+      return reply.environment
+    end
   end
 end
 
@@ -50,8 +57,12 @@ end
 local function is_unanimous(obstacle, obstacles)
   for _, node in ipairs(obstacle.nodes) do
     local agrees = false
-    for _, other in ipairs(obstacles[node] or {}) do agrees = agrees or other.id == obstacle.id end
-    if not agrees then return false end
+    for _, other in ipairs(obstacles[node] or {}) do
+      agrees = agrees or other.id == obstacle.id
+    end
+    if not agrees then
+      return false
+    end
   end
   return true
 end
@@ -66,9 +77,11 @@ local function report_obstacles(deployment, nodes, obstacles)
         if deployment.trial_ms == 0 then
           cli.note("warning: " .. obstacle.reason)
         else
-          exit_code = cli.print_error("rejected",
+          exit_code = cli.print_error(
+            "rejected",
             ('cannot deploy "%s": %s'):format(deployment.name, obstacle.reason),
-            "correcting that, or --trial 0 to let the work wait for a node")
+            "correcting that, or --trial 0 to let the work wait for a node"
+          )
         end
       end
     end
@@ -82,22 +95,34 @@ function preview.require_nodes(deployment)
   local nodes, _, _, obstacles, filters = check_on_nodes(deployment.name, app)
   machines.note_unmatched_filters(filters, app.files)
   local exit_code = report_obstacles(deployment, nodes, obstacles)
-  if exit_code then cli.exit(exit_code) end
+  if exit_code then
+    cli.exit(exit_code)
+  end
 end
 
 --- Returns the first error that a reachable node finds in a bundle, or nil.
 function preview.find_error(name, app)
   for _, node in ipairs((check_on_nodes(name, app))) do
-    if node.error then return node.error end
+    if node.error then
+      return node.error
+    end
   end
 end
 
 -- A policy is empty for mk.config.on_change, and { setting, key, updates, placement } for reconcile.
 local function predict_effect(old, new, has_new_source, policy)
-  if not old.path or outdated.has_source(old) then return "start" end
-  if has_new_source then return "restart" end
-  if not differences.exist(old.config, new.config, {}) then return "keep" end
-  if not policy then return "restart" end
+  if not old.path or outdated.has_source(old) then
+    return "start"
+  end
+  if has_new_source then
+    return "restart"
+  end
+  if not differences.exist(old.config, new.config, {}) then
+    return "keep"
+  end
+  if not policy then
+    return "restart"
+  end
   if policy.setting and differences.exist(old.config, new.config, { policy.setting }) then
     return "restart"
   end
@@ -106,11 +131,21 @@ end
 
 -- Follows the rules of moonkeeper.reconciler. Returns nil for an entry that is not affected.
 local function predict_action(old, new, effect, policy)
-  if not old then return "start" end
-  if not new then return "stop" end
-  if effect == "restart" then return "restart" end
-  if not differences.exist(old, new, {}) then return nil end
-  if policy.updates then return "update" end
+  if not old then
+    return "start"
+  end
+  if not new then
+    return "stop"
+  end
+  if effect == "restart" then
+    return "restart"
+  end
+  if not differences.exist(old, new, {}) then
+    return nil
+  end
+  if policy.updates then
+    return "update"
+  end
   return differences.exist(old, new, policy.placement or {}) and "restart" or "move"
 end
 
@@ -130,25 +165,42 @@ end
 local function print_report(report)
   for _, file in ipairs(report.files) do
     cli.printf("%s: %s", file.path, file.change)
-    for _, line in ipairs(file.lines or {}) do cli.printf("  %s", line) end
+    for _, line in ipairs(file.lines or {}) do
+      cli.printf("  %s", line)
+    end
   end
-  local function format(value) return value == nil and "(not set)" or cli.to_json(value) end
+  local function format(value)
+    return value == nil and "(not set)" or cli.to_json(value)
+  end
   for _, setting in ipairs(report.config) do
     cli.printf("%s: %s -> %s", setting.path, format(setting.old), format(setting.new))
   end
-  for _, node in ipairs(report.nodes) do cli.printf("%s: %s", node.node, node.outcome) end
-  if not report.effect then return end
-  cli.printf("A deployment would %s %s%s.", report.effect, report.app,
-    ({ keep = " as it is", restart = " and all of its work" })[report.effect] or "")
-  for _, entry in ipairs(report.work) do cli.printf("  %s %s", entry.action, entry.name) end
-  for _, upgrade in ipairs(report.machine_upgrades) do machines.print_upgrade(upgrade) end
+  for _, node in ipairs(report.nodes) do
+    cli.printf("%s: %s", node.node, node.outcome)
+  end
+  if not report.effect then
+    return
+  end
+  cli.printf(
+    "A deployment would %s %s%s.",
+    report.effect,
+    report.app,
+    ({ keep = " as it is", restart = " and all of its work" })[report.effect] or ""
+  )
+  for _, entry in ipairs(report.work) do
+    cli.printf("  %s %s", entry.action, entry.name)
+  end
+  for _, upgrade in ipairs(report.machine_upgrades) do
+    machines.print_upgrade(upgrade)
+  end
 end
 
 --- Prints the effect that the arguments of the "deploy" command would have. Exits if a node rejects them.
 function preview.run(deployment)
   local name, new = deployment.name, cli.from_msgpack(deployment.bundle)
-  local history =
-    cli.check_deletion(cli.request_machine("query", "mk.apps", "history", { name = name })) or {}
+  local history = cli.check_deletion(
+    cli.request_machine("query", "mk.apps", "history", { name = name })
+  ) or {}
   if history.candidate and history.candidate.hash ~= deployment.hash then
     cli.fail("conflict", ('cannot deploy "%s": another version is being rolled out'):format(name))
   end
@@ -158,24 +210,40 @@ function preview.run(deployment)
   cli.set_timeout_ms(math.max(cli.timeout_ms(), TIMEOUT_MIN_MS))
   local nodes, policy, changed_sources, obstacles, filters = check_on_nodes(name, new)
   machines.note_unmatched_filters(filters, new.files)
-  local report = { app = name, dry_run = true, changed = stored ~= deployment.bundle, nodes = nodes,
-    files = differences.of_files(old.files, new.files), machine_upgrades = upgrades,
-    config = differences.of_config(old.config, new.config) }
-  if old.path ~= new.path then table.insert(report.files, { path = new.path, change = "new main script" }) end
+  local report = {
+    app = name,
+    dry_run = true,
+    changed = stored ~= deployment.bundle,
+    nodes = nodes,
+    files = differences.of_files(old.files, new.files),
+    machine_upgrades = upgrades,
+    config = differences.of_config(old.config, new.config),
+  }
+  if old.path ~= new.path then
+    table.insert(report.files, { path = new.path, change = "new main script" })
+  end
   local exit_code, is_validated = report_obstacles(deployment, nodes, obstacles), false
   for _, node in ipairs(nodes) do
     is_validated = is_validated or node.outcome:find "valid$"
-    if node.error then exit_code = cli.print_error("rejected", node.node .. ": " .. node.error) end
+    if node.error then
+      exit_code = cli.print_error("rejected", node.node .. ": " .. node.error)
+    end
   end
   if not exit_code and not is_validated then
     exit_code = cli.print_error("rejected", "no node has checked the app", "moonkeeper status")
   elseif not exit_code then
     new = cli.from_msgpack(deployment.bundle) -- The report shares tables with the first copy.
-    if report.changed then references.mark_changed(new.config, changed_sources) end
+    if report.changed then
+      references.mark_changed(new.config, changed_sources)
+    end
     report.effect = predict_effect(old, new, #report.files > 0, policy)
     report.work = predict_work(old, new, report.effect, policy)
   end
-  if cli.output == "table" then print_report(report) else cli.print(report) end
+  if cli.output == "table" then
+    print_report(report)
+  else
+    cli.print(report)
+  end
   cli.exit(exit_code or 0)
 end
 

@@ -4,7 +4,9 @@ local mk = require "moonkeeper"
 
 local TIMEOUT_MIN_MS = 30000 -- Reloading a slow script can take several seconds.
 
-local function is_running(app) return (app.generation or 0) > 0 end
+local function is_running(app)
+  return (app.generation or 0) > 0
+end
 
 local function print_outcomes(id, reply)
   if #reply.apps == 0 then
@@ -21,19 +23,31 @@ local function print_outcomes(id, reply)
 end
 
 local function describe_failure(app)
-  if not is_running(app) then return ('application "%s" is not running: %s'):format(app.app, app.error) end
-  return ('application "%s": %s; generation %d is still running'):format(app.app, app.error, app.generation)
+  if not is_running(app) then
+    return ('application "%s" is not running: %s'):format(app.app, app.error)
+  end
+  return ('application "%s": %s; generation %d is still running'):format(
+    app.app,
+    app.error,
+    app.generation
+  )
 end
 
 -- Adds the node's reply to `report`, and exits if an app has failed.
 local function reload_node(id, flags, report)
   local deployed, err = cli.request "app_reloads"
   local reply, exit_code = cli.decode(cli.call("reload", flags.force == true)), nil
-  if deployed then deployed, err = cli.request("app_reloads", deployed.reloads, cli.timeout_ms()) end
-  for _, app in ipairs(deployed and cli.decode(deployed.apps) or {}) do table.insert(reply.apps, app) end
+  if deployed then
+    deployed, err = cli.request("app_reloads", deployed.reloads, cli.timeout_ms())
+  end
+  for _, app in ipairs(deployed and cli.decode(deployed.apps) or {}) do
+    table.insert(reply.apps, app)
+  end
   reply.node, reply.changed = id, false
   for _, app in ipairs(reply.apps) do
-    if app.outcome ~= "failed" and app.outcome ~= "unchanged" then reply.changed = true end
+    if app.outcome ~= "failed" and app.outcome ~= "unchanged" then
+      reply.changed = true
+    end
   end
   table.insert(report.nodes, reply)
   report.changed = report.changed or reply.changed
@@ -42,23 +56,33 @@ local function reload_node(id, flags, report)
   elseif not flags.all then
     cli.print(reply)
   end
-  if err then exit_code = cli.report(err) end
-  for _, app in ipairs(reply.apps) do
-    if app.outcome == "failed" then exit_code = cli.print_error("invalid", describe_failure(app)) end
+  if err then
+    exit_code = cli.report(err)
   end
-  if exit_code then cli.exit(exit_code) end
+  for _, app in ipairs(reply.apps) do
+    if app.outcome == "failed" then
+      exit_code = cli.print_error("invalid", describe_failure(app))
+    end
+  end
+  if exit_code then
+    cli.exit(exit_code)
+  end
 end
 
 -- Stops at the first failure, so that a broken script does not reach the remaining nodes.
 local function reload_all(flags, report)
   local failed_id
   local exit_code = cli.each_member(function(id)
-    if failed_id then return cli.note(("%s was not reloaded, because %s failed."):format(id, failed_id)) end
+    if failed_id then
+      return cli.note(("%s was not reloaded, because %s failed."):format(id, failed_id))
+    end
     failed_id = id -- reload_node() does not return if it fails.
     reload_node(id, flags, report)
     failed_id = nil
   end)
-  if cli.output ~= "table" then cli.print(report) end
+  if cli.output ~= "table" then
+    cli.print(report)
+  end
   cli.exit(exit_code)
 end
 
@@ -66,12 +90,16 @@ local function run(_, flags)
   local timeout_ms = math.max(cli.timeout_ms(), TIMEOUT_MIN_MS)
   cli.set_timeout_ms(timeout_ms + cli.fetch_grace_ms())
   local report = { nodes = mk.array {}, changed = false }
-  if flags.all then return reload_all(flags, report) end
+  if flags.all then
+    return reload_all(flags, report)
+  end
   reload_node(cli.call("status").id, flags, report)
 end
 
 return {
-  name = "reload", synopsis = "apps reload [--all] [--force]", run = run,
+  name = "reload",
+  synopsis = "apps reload [--all] [--force]",
+  run = run,
   summary = "reload a node's scripts",
   about = "Reread the contacted node's configuration file and reload its scripts, like SIGHUP. Deployed "
     .. "apps read their secrets again. If a script "

@@ -16,7 +16,9 @@ return function(args, flags)
     if not has_failed then
       local _, err = inspect.request_app("app_restart", id, app, flags.fresh == true)
       outcome.outcome, outcome.error = err and "failed" or "restarted", err and err.message
-      if err then exit_code = inspect.report(id, err, ("restart %s on"):format(app)) end
+      if err then
+        exit_code = inspect.report(id, err, ("restart %s on"):format(app))
+      end
       -- An app that cannot start again must not be taken down everywhere.
       is_changed, has_failed = is_changed or not err, err and err.code ~= "unreachable"
     end
@@ -24,7 +26,9 @@ return function(args, flags)
   if cli.output == "json" then
     cli.print { app = app, changed = is_changed, nodes = outcomes }
   else
-    cli.print_list(outcomes, "NODE|OUTCOME", function(item) return { item.node, item.outcome } end)
+    cli.print_list(outcomes, "NODE|OUTCOME", function(item)
+      return { item.node, item.outcome }
+    end)
   end
   cli.exit(exit_code)
 end

@@ -5,7 +5,9 @@ local differences = require "moonkeeper.cli.apps.differences"
 local mk = require "moonkeeper"
 local outdated = require "moonkeeper.apps.outdated"
 
-local function sorted_keys(map) return differences.list_keys(map, {}) end
+local function sorted_keys(map)
+  return differences.list_keys(map, {})
+end
 
 local function is_identifier(key)
   return type(key) == "string" and key:find "^[%a_][%w_]*$" and load("local " .. key) ~= nil
@@ -13,9 +15,15 @@ end
 
 -- Formats a value as a Lua expression, so that the output can be given to `apps deploy --config`.
 local function format_value(value, indent)
-  if value == mk.null then return "nil" end
-  if math.type(value) == "float" and tonumber(tostring(value)) == value then return tostring(value) end
-  if type(value) ~= "table" then return ("%q"):format(value) end
+  if value == mk.null then
+    return "nil"
+  end
+  if math.type(value) == "float" and tonumber(tostring(value)) == value then
+    return tostring(value)
+  end
+  if type(value) ~= "table" then
+    return ("%q"):format(value)
+  end
   local lines, inner = {}, indent .. "  "
   for i, key in ipairs(sorted_keys(value)) do
     local label = ""
@@ -30,9 +38,15 @@ local function format_value(value, indent)
 end
 
 local function print_numbered(app, name, path)
-  local text = app.files[path] or app.files[name .. "/" .. path]
-    or cli.fail("not_found", ("the version has no file %s; its main script is %s"):format(path, app.path))
-  if cli.output == "json" then return cli.print { path = path, text = text } end
+  local text = app.files[path]
+    or app.files[name .. "/" .. path]
+    or cli.fail(
+      "not_found",
+      ("the version has no file %s; its main script is %s"):format(path, app.path)
+    )
+  if cli.output == "json" then
+    return cli.print { path = path, text = text }
+  end
   local number = 0
   for line in text:gsub("\n$", ""):gmatch "[^\n]*" do
     number = number + 1
@@ -42,17 +56,34 @@ end
 
 return function(name, version, file)
   local app = cli.from_msgpack(cli.query("mk.apps", "bundle", { id = version.id }))
-  if file then return print_numbered(app, name, file) end
+  if file then
+    return print_numbered(app, name, file)
+  end
   local config = app.config or {}
   if outdated.has_source(app) then
-    cli.note(("%s: version %d cannot run, because %s"):format(name, version.version, outdated.REASON))
+    cli.note(
+      ("%s: version %d cannot run, because %s"):format(name, version.version, outdated.REASON)
+    )
   end
   if cli.output == "json" then
-    return cli.print { name = name, version = version.version, state = version.state, hash = version.hash,
-      main = app.path, files = app.files, config = config }
+    return cli.print {
+      name = name,
+      version = version.version,
+      state = version.state,
+      hash = version.hash,
+      main = app.path,
+      files = app.files,
+      config = config,
+    }
   end
-  cli.printf("-- %s version %d (%s, %s), main script %s", name, version.version, version.hash,
-    version.state, app.path)
+  cli.printf(
+    "-- %s version %d (%s, %s), main script %s",
+    name,
+    version.version,
+    version.hash,
+    version.state,
+    app.path
+  )
   cli.printf("\n-- ==> configuration <==\nreturn %s", format_value(config, ""))
   for _, path in ipairs(sorted_keys(app.files)) do
     cli.printf("\n-- ==> %s <==\n%s", path, (app.files[path]:gsub("\n$", "")))

@@ -6,9 +6,13 @@ local mk = require "moonkeeper"
 local UNITS = { { "d", 86400000 }, { "h", 3600000 }, { "m", 60000 }, { "s", 1000 } }
 
 local function format_duration(ms)
-  if type(ms) ~= "number" then return "-" end
+  if type(ms) ~= "number" then
+    return "-"
+  end
   for _, unit in ipairs(UNITS) do
-    if ms >= 2 * unit[2] then return ms // unit[2] .. unit[1] end
+    if ms >= 2 * unit[2] then
+      return ms // unit[2] .. unit[1]
+    end
   end
   return ms .. "ms"
 end
@@ -18,7 +22,9 @@ local function add_app(tasks, id, name)
   local after = 0
   repeat
     local page, err = inspect.request(id, "app_tasks", name, after)
-    if err then return err end
+    if err then
+      return err
+    end
     for _, task in ipairs(cli.decode(page.tasks)) do
       task.node, after = id, task.id
       tasks[#tasks + 1] = task
@@ -28,23 +34,35 @@ end
 
 local function add_all_apps(tasks, id)
   local status, err = inspect.request(id, "status")
-  if err then return err end
+  if err then
+    return err
+  end
   for _, app in ipairs(status.apps) do
     err = add_app(tasks, id, app.app)
-    if err and err.code ~= "not_found" then return err end
+    if err and err.code ~= "not_found" then
+      return err
+    end
   end
 end
 
-local function full_id(task) return task.node .. "/" .. task.id end
+local function full_id(task)
+  return task.node .. "/" .. task.id
+end
 
 local function to_row(task)
   local is_spawned = task.kind == "task" or task.kind == "timer" or task.kind == "helper"
   local wait = (task.target or "") ~= "" and task.wait .. ": " .. task.target or task.wait
   return {
-    task.node, task.app, task.id, math.type(task.parent) and task.parent or "-",
-    is_spawned and task.kind or task.label, task.origin ~= "" and task.origin or "-",
-    format_duration(task.age_ms), task.canceled and wait .. " (canceled)" or wait,
-    format_duration(task.wait_ms), format_duration(task.due_ms),
+    task.node,
+    task.app,
+    task.id,
+    math.type(task.parent) and task.parent or "-",
+    is_spawned and task.kind or task.label,
+    task.origin ~= "" and task.origin or "-",
+    format_duration(task.age_ms),
+    task.canceled and wait .. " (canceled)" or wait,
+    format_duration(task.wait_ms),
+    format_duration(task.due_ms),
   }
 end
 
@@ -53,7 +71,9 @@ local function print_tracebacks(tasks)
   local order, names = {}, {}
   for _, task in ipairs(tasks) do
     if task.location ~= "" then
-      if not names[task.traceback] then order[#order + 1], names[task.traceback] = task.traceback, {} end
+      if not names[task.traceback] then
+        order[#order + 1], names[task.traceback] = task.traceback, {}
+      end
       table.insert(names[task.traceback], full_id(task))
     end
   end
@@ -66,7 +86,9 @@ end
 local function without_internal(tasks)
   local visible = mk.array {}
   for _, task in ipairs(tasks) do
-    if not task.internal then visible[#visible + 1] = task end
+    if not task.internal then
+      visible[#visible + 1] = task
+    end
   end
   return visible
 end
@@ -75,16 +97,26 @@ return function(args, flags)
   local name, tasks, exit_code, is_known = args[1], mk.array {}, 0, false
   for _, id in ipairs(inspect.members(flags)) do
     local err = (name and add_app or add_all_apps)(tasks, id, name)
-    if err and err.code ~= "not_found" then exit_code = inspect.report(id, err) end
+    if err and err.code ~= "not_found" then
+      exit_code = inspect.report(id, err)
+    end
     is_known = is_known or not err
   end
-  if name and not is_known and exit_code == 0 then inspect.fail_unknown_app(name) end
-  if not flags.all then tasks = without_internal(tasks) end
+  if name and not is_known and exit_code == 0 then
+    inspect.fail_unknown_app(name)
+  end
+  if not flags.all then
+    tasks = without_internal(tasks)
+  end
   if cli.output == "simple" then
-    for _, task in ipairs(tasks) do cli.printf("%s", full_id(task)) end
+    for _, task in ipairs(tasks) do
+      cli.printf("%s", full_id(task))
+    end
   else
     cli.print_list(tasks, "NODE|APP|>ID|>PARENT|TASK|ORIGIN|>AGE|WAIT|>WAITING|>DUE", to_row)
   end
-  if cli.output == "table" then print_tracebacks(tasks) end
+  if cli.output == "table" then
+    print_tracebacks(tasks)
+  end
   cli.exit(exit_code)
 end

@@ -12,8 +12,19 @@ local REPORT_ACTIONS_MAX = 20000 -- keeps the page small enough for a browser
 local LIBRARY_PATTERN = "^.*/share/lua/5%.4/"
 local POLL_MS = 500
 local PAGES_MAX = 256 -- per member and poll
-local KINDS = { "hook", "write", "read", "http", "socket", "message", "program", "file", "acquire", "hold",
-  "error" }
+local KINDS = {
+  "hook",
+  "write",
+  "read",
+  "http",
+  "socket",
+  "message",
+  "program",
+  "file",
+  "acquire",
+  "hold",
+  "error",
+}
 local IS_NORMAL = { ok = true, sent = true, pending = true, canceled = true, ["exit 0"] = true }
 
 local function format_time(us)
@@ -24,7 +35,9 @@ local function format_duration(us)
   return us < 1000000 and ("%.1fms"):format(us / 1e3) or ("%.1fs"):format(us / 1e6)
 end
 
-local function note(reader, format, ...) table.insert(reader.notes, format:format(...)) end
+local function note(reader, format, ...)
+  table.insert(reader.notes, format:format(...))
+end
 
 -- ---- selecting -----------------------------------------------------------------------------------
 
@@ -32,15 +45,28 @@ local function to_action(id, record)
   local _, site, outcome, subject, time_us, duration_us, count, index = table.unpack(record)
   local version, kind, call, source, callers = table.unpack(site)
   if not utf8.len(subject) then
-    subject = subject:gsub("[\128-\255]", function(byte) return ("\\x%02x"):format(byte:byte()) end)
+    subject = subject:gsub("[\128-\255]", function(byte)
+      return ("\\x%02x"):format(byte:byte())
+    end)
   end
   local action = {
-    node = id, time_us = time_us, duration_us = duration_us, kind = kind, call = call, subject = subject,
-    source = source, callers = mk.array {}, outcome = outcome, count = count,
+    node = id,
+    time_us = time_us,
+    duration_us = duration_us,
+    kind = kind,
+    call = call,
+    subject = subject,
+    source = source,
+    callers = mk.array {},
+    outcome = outcome,
+    count = count,
     failed = not IS_NORMAL[outcome] and not outcome:find "^[123]%d%d$",
-    version = version > 0 and version or nil, index = index > 0 and index or nil,
+    version = version > 0 and version or nil,
+    index = index > 0 and index or nil,
   }
-  for line in callers:gmatch "[^\t]+" do table.insert(action.callers, line) end
+  for line in callers:gmatch "[^\t]+" do
+    table.insert(action.callers, line)
+  end
   -- A busy line must not hide its own unusual subjects.
   local class = (subject:match "^[^%d/]*/" or "") .. (subject:find "%d" and "0" or "")
   return action, table.concat({ id, version, kind, call, source, callers, outcome }, "\n"), class
@@ -56,7 +82,9 @@ local function is_selected(reader, action)
 end
 
 local function is_earlier(a, b)
-  if a.action.time_us ~= b.action.time_us then return a.action.time_us < b.action.time_us end
+  if a.action.time_us ~= b.action.time_us then
+    return a.action.time_us < b.action.time_us
+  end
   return a.position < b.position
 end
 
@@ -70,7 +98,9 @@ local function add_action(batch, action, site, class)
   local key = site .. "\n" .. class
   if not batch.groups[key] then
     batch.class_counts[site] = (batch.class_counts[site] or 0) + 1
-    if batch.class_counts[site] > CLASSES_MAX then key = site end
+    if batch.class_counts[site] > CLASSES_MAX then
+      key = site
+    end
   end
   local items = batch.groups[key] or {}
   batch.count = batch.count + 1
@@ -96,7 +126,9 @@ local function sort_batch(batch)
     table.move(latest, 1, #latest, #list + 1, list)
   end
   table.sort(list, is_earlier)
-  for i, item in ipairs(list) do list[i] = item.action end
+  for i, item in ipairs(list) do
+    list[i] = item.action
+  end
   return list
 end
 
@@ -107,50 +139,85 @@ local function read_member(reader, id, cursor, batch)
   local is_first, discarded_us = not cursor.epoch, nil
   for number = 1, PAGES_MAX do
     local page, err = inspect.request(id, "app_trace", reader.app, cursor.epoch, cursor.next)
-    if err then return err end
-    if page.epoch ~= cursor.epoch then table.insert(batch.starts, { id = id, time_us = page.epoch }) end
+    if err then
+      return err
+    end
+    if page.epoch ~= cursor.epoch then
+      table.insert(batch.starts, { id = id, time_us = page.epoch })
+    end
     -- After a restart, the member repeats the actions that it has saved.
-    if cursor.epoch and page.epoch ~= cursor.epoch then cursor.restarted_us = page.epoch end
+    if cursor.epoch and page.epoch ~= cursor.epoch then
+      cursor.restarted_us = page.epoch
+    end
     cursor.epoch, cursor.next = page.epoch, page.next
     add_records(reader, batch, id, page.records, cursor.restarted_us or 0)
-    if #page.discarded > 0 then discarded_us = page.discarded[1][2] end
+    if #page.discarded > 0 then
+      discarded_us = page.discarded[1][2]
+    end
     if is_first and not page.more then
       add_records(reader, batch, id, page.pending, 0)
-      if page.omitted > 0 then note(reader, "%s has %d more pending actions", id, page.omitted) end
+      if page.omitted > 0 then
+        note(reader, "%s has %d more pending actions", id, page.omitted)
+      end
     end
-    if not page.more then break end
-    if number == PAGES_MAX then note(reader, "%s records actions faster than they can be read", id) end
+    if not page.more then
+      break
+    end
+    if number == PAGES_MAX then
+      note(reader, "%s records actions faster than they can be read", id)
+    end
   end
   if discarded_us and discarded_us // 1000 >= reader.since_ms then
-    note(reader, "%s has discarded some of the most frequent actions up to %s", id, format_time(discarded_us))
+    note(
+      reader,
+      "%s has discarded some of the most frequent actions up to %s",
+      id,
+      format_time(discarded_us)
+    )
   end
 end
 
 -- Returns the new actions of all members. Notes an unreachable member once per outage.
 local function poll(reader, limit)
-  local batch = { groups = {}, class_counts = {}, starts = {}, count = 0,
-    limit = limit > 0 and limit or math.maxinteger }
+  local batch = {
+    groups = {},
+    class_counts = {},
+    starts = {},
+    count = 0,
+    limit = limit > 0 and limit or math.maxinteger,
+  }
   reader.notes = {}
   for _, id in ipairs(reader.members) do
     local cursor = reader.cursors[id] or {}
     local err = read_member(reader, id, cursor, batch)
     if err and not cursor.is_failing then
-      note(reader, "cannot inspect %s: %s; its actions are missing", id,
-        err.message ~= "" and err.message or err.code)
+      note(
+        reader,
+        "cannot inspect %s: %s; its actions are missing",
+        id,
+        err.message ~= "" and err.message or err.code
+      )
       reader.exit_code = cli.EXIT_ERROR
     end
     reader.cursors[id], cursor.is_failing = cursor, err ~= nil
   end
   for _, start in ipairs(batch.starts) do
     if start.time_us > (reader.flags.since and reader.since_ms * 1000 or reader.first_us or 0) then
-      note(reader, "%s started at %s; any actions that it had not saved before are missing", start.id,
-        format_time(start.time_us))
+      note(
+        reader,
+        "%s started at %s; any actions that it had not saved before are missing",
+        start.id,
+        format_time(start.time_us)
+      )
     end
   end
   local actions = sort_batch(batch)
   if #actions < batch.count then
-    note(reader, "earlier entries of the same source lines are hidden (%d); use --until or -n 0",
-      batch.count - #actions)
+    note(
+      reader,
+      "earlier entries of the same source lines are hidden (%d); use --until or -n 0",
+      batch.count - #actions
+    )
   end
   return actions
 end
@@ -161,32 +228,59 @@ end
 local function format_source(action)
   local lines = { (action.source:gsub(LIBRARY_PATTERN, "")) }
   for _, line in ipairs(action.callers) do
-    if not line:find(LIBRARY_PATTERN) then lines[#lines + 1] = line end
+    if not line:find(LIBRARY_PATTERN) then
+      lines[#lines + 1] = line
+    end
   end
   return table.concat(lines, " < ")
 end
 
 -- Returns the texts for what an action did and where.
 local function describe(action)
-  local label = action.call == "" and action.subject or (action.call .. " " .. action.subject):gsub(" $", "")
-  if action.kind == "error" then label = "error in " .. label end
-  if action.count > 1 then label = ("%s (%d times)"):format(label, action.count) end
-  if action.index then label = ("%s (index %d)"):format(label, action.index) end
+  local label = action.call == "" and action.subject
+    or (action.call .. " " .. action.subject):gsub(" $", "")
+  if action.kind == "error" then
+    label = "error in " .. label
+  end
+  if action.count > 1 then
+    label = ("%s (%d times)"):format(label, action.count)
+  end
+  if action.index then
+    label = ("%s (index %d)"):format(label, action.index)
+  end
   local source = format_source(action)
   return label, action.version and ("v%d %s"):format(action.version, source) or source
 end
 
 local function print_action(action)
-  if cli.output == "json" then return cli.printf("%s", cli.to_json(action)) end
-  local line = ("%s %s %-7s %-8s %8s  %-30s  %s"):format(format_time(action.time_us), action.node,
-    action.kind, action.outcome, format_duration(action.duration_us), describe(action))
-  if action.failed then cli.alert("bad", "%s", line) else cli.printf("%s", line) end
+  if cli.output == "json" then
+    return cli.printf("%s", cli.to_json(action))
+  end
+  local line = ("%s %s %-7s %-8s %8s  %-30s  %s"):format(
+    format_time(action.time_us),
+    action.node,
+    action.kind,
+    action.outcome,
+    format_duration(action.duration_us),
+    describe(action)
+  )
+  if action.failed then
+    cli.alert("bad", "%s", line)
+  else
+    cli.printf("%s", line)
+  end
 end
 
 local function print_batch(reader, actions)
-  for _, action in ipairs(actions) do print_action(action) end
-  if not io.stdout:flush() then cli.exit(cli.EXIT_ERROR) end
-  for _, text in ipairs(reader.notes) do cli.note(text) end
+  for _, action in ipairs(actions) do
+    print_action(action)
+  end
+  if not io.stdout:flush() then
+    cli.exit(cli.EXIT_ERROR)
+  end
+  for _, text in ipairs(reader.notes) do
+    cli.note(text)
+  end
 end
 
 local function run(args, flags)
@@ -197,9 +291,15 @@ local function run(args, flags)
     cli.usage_error "--follow cannot be combined with --report or --until"
   end
   local limit = cli.integer_flag(flags, "lines") or (flags.report and REPORT_ACTIONS_MAX or LINES)
-  local reader = { app = args[1], flags = flags, cursors = {}, exit_code = 0,
+  local reader = {
+    app = args[1],
+    flags = flags,
+    cursors = {},
+    exit_code = 0,
     since_ms = cli.past_time_flag(flags, "since") or 0,
-    until_ms = cli.past_time_flag(flags, "until") or math.maxinteger, members = inspect.members(flags) }
+    until_ms = cli.past_time_flag(flags, "until") or math.maxinteger,
+    members = inspect.members(flags),
+  }
   local actions = poll(reader, limit)
   while flags.report and #actions > REPORT_ACTIONS_MAX and limit ~= 1 do
     limit, reader.cursors = math.max(1, (limit > 0 and limit or REPORT_ACTIONS_MAX) // 4), {}
@@ -209,7 +309,9 @@ local function run(args, flags)
     inspect.check_app(reader.members, reader.app)
     note(reader, "no recorded action matches")
   end
-  if flags.report then write_report(reader, actions, describe) end
+  if flags.report then
+    write_report(reader, actions, describe)
+  end
   print_batch(reader, flags.report and {} or actions)
   while flags.follow do
     cli.sleep(POLL_MS)
@@ -220,14 +322,22 @@ local function run(args, flags)
 end
 
 return {
-  name = "trace", arguments = "NAME", min = 1, run = run,
+  name = "trace",
+  arguments = "NAME",
+  min = 1,
+  run = run,
   summary = "show what an app has recently done",
   about = "Show the recent hooks, writes, requests, programs and locks of an app on all nodes, ordered by "
     .. "the nodes' clocks. Each line has the start time, node, kind, outcome, duration, action, app version "
     .. "and source line. With -o json, print one object per line. Requires the admin permission.",
   flags = {
     { "follow", nil, "keep printing actions as they end", "f" },
-    { "lines", "N", "similar entries per source line, or 0 for all (default: 10; in a report, all)", "n" },
+    {
+      "lines",
+      "N",
+      "similar entries per source line, or 0 for all (default: 10; in a report, all)",
+      "n",
+    },
     { "subject", "TEXT", "only actions whose key, URL, program or name contains TEXT" },
     { "kind", "KIND", "only one of " .. table.concat(KINDS, ", ") },
     { "failed", nil, "only failures" },

@@ -4,7 +4,9 @@ local mk = require "moonkeeper"
 
 local function fetch_events(reader)
   local reply, err = cli.request("events", mk.null)
-  if reply then return cli.decode(reply.events) end
+  if reply then
+    return cli.decode(reply.events)
+  end
   table.insert(reader.notes, "elections and node failures are missing: " .. err.message)
   return {}
 end
@@ -14,12 +16,17 @@ end
 local function list_states(events, lanes, start_us)
   local states, current = mk.array {}, {}
   local function set(event, id, state, reason)
-    if not lanes[id] then return end
+    if not lanes[id] then
+      return
+    end
     current[id] = state
-    states[#states + 1] = { math.max(event.time_ms * 1000, start_us), lanes[id], state, reason, event.term }
+    states[#states + 1] =
+      { math.max(event.time_ms * 1000, start_us), lanes[id], state, reason, event.term }
   end
   local function depose(event, id)
-    if current[id] ~= "leader" then return end
+    if current[id] ~= "leader" then
+      return
+    end
     set(event, id, event.cause == "crash" and "down" or "follower", event.cause)
   end
   for _, event in ipairs(events) do
@@ -45,25 +52,48 @@ return function(reader, actions, describe)
   local lanes, items, events = {}, mk.array {}, {}
   local end_us = math.min(reader.until_ms, cli.now_ms()) * 1000
   local start_us = math.max(actions[1] and actions[1].time_us or end_us, reader.since_ms * 1000)
-  for i, id in ipairs(reader.members) do lanes[id] = i end
+  for i, id in ipairs(reader.members) do
+    lanes[id] = i
+  end
   for i, action in ipairs(actions) do
     local label, source = describe(action)
-    items[i] = { node = lanes[action.node], kind = action.kind, start = action.time_us,
-      ["end"] = action.time_us + action.duration_us, label = label, source = source, outcome = action.outcome,
-      isError = action.failed }
+    items[i] = {
+      node = lanes[action.node],
+      kind = action.kind,
+      start = action.time_us,
+      ["end"] = action.time_us + action.duration_us,
+      label = label,
+      source = source,
+      outcome = action.outcome,
+      isError = action.failed,
+    }
     end_us = math.max(end_us, action.time_us)
   end
   for _, event in ipairs(fetch_events(reader)) do
     local time_us = event.time_ms * 1000
-    if time_us <= end_us then events[#events + 1] = event end
+    if time_us <= end_us then
+      events[#events + 1] = event
+    end
     if time_us >= start_us and time_us <= end_us and (event.app or reader.app) == reader.app then
-      items[#items + 1] = { node = lanes[event.subject] or lanes[event.nodes[1]], start = time_us,
-        kind = event.severity == "info" and "event" or "problem", label = event.message }
+      items[#items + 1] = {
+        node = lanes[event.subject] or lanes[event.nodes[1]],
+        start = time_us,
+        kind = event.severity == "info" and "event" or "problem",
+        label = event.message,
+      }
     end
   end
-  cli.write_timeline(reader.flags.report, { app = reader.app, notes = mk.array(reader.notes), cluster = {
-    names = reader.members, nodes = #reader.members, start_us = start_us, end_us = end_us, items = items,
-    states = list_states(events, lanes, start_us),
-  } })
+  cli.write_timeline(reader.flags.report, {
+    app = reader.app,
+    notes = mk.array(reader.notes),
+    cluster = {
+      names = reader.members,
+      nodes = #reader.members,
+      start_us = start_us,
+      end_us = end_us,
+      items = items,
+      states = list_states(events, lanes, start_us),
+    },
+  })
   table.insert(reader.notes, "wrote " .. reader.flags.report)
 end

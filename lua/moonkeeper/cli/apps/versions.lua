@@ -9,7 +9,12 @@ local show = require "moonkeeper.cli.apps.show"
 -- If an app causes nodes to crash, the cluster is unavailable for several seconds at a time.
 local OUTAGE_MS, RETRY_MS = 60000, 200
 local OUTAGE_ERRORS = {
-  unreachable = true, timeout = true, not_leader = true, outcome_unknown = true, shutdown = true, busy = true,
+  unreachable = true,
+  timeout = true,
+  not_leader = true,
+  outcome_unknown = true,
+  shutdown = true,
+  busy = true,
 }
 local STYLES = { current = "good", accepted = "plain", trial = "warn", failed = "bad" }
 
@@ -21,9 +26,15 @@ function versions.request(method, command, args)
   local deadline_ms, options, has_warned = cli.now_ms() + OUTAGE_MS, {}, false
   while true do -- All attempts share the request ID in `options`.
     local result, err = cli.request_machine(method, "mk.apps", command, args, options)
-    if not err then return cli.decode(result) end
-    if not OUTAGE_ERRORS[err.code] or cli.now_ms() >= deadline_ms then return nil, err end
-    if not has_warned then cli.note("  the cluster is unavailable; retrying for up to a minute") end
+    if not err then
+      return cli.decode(result)
+    end
+    if not OUTAGE_ERRORS[err.code] or cli.now_ms() >= deadline_ms then
+      return nil, err
+    end
+    if not has_warned then
+      cli.note("  the cluster is unavailable; retrying for up to a minute")
+    end
     has_warned = true
     cli.sleep(RETRY_MS)
   end
@@ -33,7 +44,9 @@ end
 local function check(name, result, err)
   if err and err.code == "not_found" then
     local message = err.message
-    if err.reason == "unknown_machine" then message = ('app "%s" is not deployed'):format(name) end
+    if err.reason == "unknown_machine" then
+      message = ('app "%s" is not deployed'):format(name)
+    end
     cli.fail(err.code, message, "moonkeeper apps list")
   end
   return cli.check(result, err)
@@ -41,39 +54,63 @@ end
 
 function versions.history(args)
   local name = args[1]
-  local app = cli.decode(check(name, cli.request_machine("query", "mk.apps", "history", { name = name })))
+  local app =
+    cli.decode(check(name, cli.request_machine("query", "mk.apps", "history", { name = name })))
   for _, version in ipairs(app.versions) do
-    if app.current and app.current.id == version.id then version.state = "current" end
+    if app.current and app.current.id == version.id then
+      version.state = "current"
+    end
   end
-  cli.print_list(app.versions, ">VERSION|STATE|HASH|DEPLOYED (UTC)|BY|>BYTES|SOURCE", function(version)
-    return {
-      version.version, { version.state, STYLES[version.state] }, version.hash,
-      os.date("!%Y-%m-%d %H:%M:%S", version.wall_ms // 1000), version.user or "(host)", version.bytes,
-      version.origin,
-    }
-  end)
+  cli.print_list(
+    app.versions,
+    ">VERSION|STATE|HASH|DEPLOYED (UTC)|BY|>BYTES|SOURCE",
+    function(version)
+      return {
+        version.version,
+        { version.state, STYLES[version.state] },
+        version.hash,
+        os.date("!%Y-%m-%d %H:%M:%S", version.wall_ms // 1000),
+        version.user or "(host)",
+        version.bytes,
+        version.origin,
+      }
+    end
+  )
   for _, version in ipairs(cli.output == "table" and app.versions or {}) do
-    if version.failure then cli.printf("version %d: %s", version.version, version.failure:match "[^\n]*") end
+    if version.failure then
+      cli.printf("version %d: %s", version.version, version.failure:match "[^\n]*")
+    end
   end
 end
 
 --- Installs or upgrades the state machine. Returns the results of cli.request().
 function versions.load_machine()
-  return cli.request("load", cli.embedded_file "moonkeeper/machines/apps.sm.lua",
-    { timeout_ms = cli.timeout_ms() })
+  return cli.request(
+    "load",
+    cli.embedded_file "moonkeeper/machines/apps.sm.lua",
+    { timeout_ms = cli.timeout_ms() }
+  )
 end
 
 --- Exits unless all reachable nodes switch to this version or, if it is nil, stop the app.
 function versions.require_applied(name, number)
   if not inventory.await_version(name, number) then
-    cli.fail("rejected", "the change is committed, but some nodes have not applied it", "moonkeeper status")
+    cli.fail(
+      "rejected",
+      "the change is committed, but some nodes have not applied it",
+      "moonkeeper status"
+    )
   end
 end
 
 local function finish(name, result, summary)
   versions.require_applied(name, result.version)
   result.changed, result.unchanged = not result.unchanged, nil
-  if cli.output == "table" then cli.printf("%s: %s", name, summary) else cli.print(result) end
+  if cli.output == "table" then
+    cli.printf("%s: %s", name, summary)
+  else
+    cli.print(result)
+  end
 end
 
 -- Returns the operands NAME and [VERSION].
@@ -87,37 +124,59 @@ end
 
 function versions.show(args, flags)
   local name, number = parse_operands(args)
-  local app = cli.decode(check(name, cli.request_machine("query", "mk.apps", "history", { name = name })))
+  local app =
+    cli.decode(check(name, cli.request_machine("query", "mk.apps", "history", { name = name })))
   number = number or (app.current or app.versions[#app.versions]).version
   for _, version in ipairs(app.versions) do
-    if version.version == number then return show(name, version, flags.file) end
+    if version.version == number then
+      return show(name, version, flags.file)
+    end
   end
-  cli.fail("not_found", ('version %d of "%s" is not stored'):format(number, name),
-    "moonkeeper apps history " .. name)
+  cli.fail(
+    "not_found",
+    ('version %d of "%s" is not stored'):format(number, name),
+    "moonkeeper apps history " .. name
+  )
 end
 
 -- Returns true if a rollback may select this version. The history does not show which version of a removed
 -- app was current.
 local function may_select(history, number, version)
-  if version.state ~= "accepted" then return false end
-  if number then return version.version == number end
-  if history.rollout then return false end
+  if version.state ~= "accepted" then
+    return false
+  end
+  if number then
+    return version.version == number
+  end
+  if history.rollout then
+    return false
+  end
   return not history.current or version.version == history.current.previous
 end
 
 -- The nodes would stop the running version, and then refuse to start this one.
 local function refuse_outdated(name, version)
-  local app = cli.from_msgpack(check(name, versions.request("query", "bundle", { id = version.id })))
-  if app.api then return end
+  local app =
+    cli.from_msgpack(check(name, versions.request("query", "bundle", { id = version.id })))
+  if app.api then
+    return
+  end
   local reason = outdated.REASON
   if not outdated.has_source(app) then
     local failure = preview.find_error(name, app)
-    if not failure then return end
+    if not failure then
+      return
+    end
     reason = ("%s, and fails its check: %s"):format(reason, failure)
   end
-  cli.fail("rejected", ('cannot roll back "%s" to version %d: %s'):format(name, version.version, reason),
-    ("naming a later version, or adapting and deploying what moonkeeper apps show %s %d prints")
-      :format(name, version.version))
+  cli.fail(
+    "rejected",
+    ('cannot roll back "%s" to version %d: %s'):format(name, version.version, reason),
+    ("naming a later version, or adapting and deploying what moonkeeper apps show %s %d prints"):format(
+      name,
+      version.version
+    )
+  )
 end
 
 function versions.rollback(args)
@@ -125,16 +184,29 @@ function versions.rollback(args)
   local history = check(name, versions.request("query", "history", { name = name }))
   local former = history.current
   for _, version in ipairs(history.versions) do
-    if may_select(history, number, version) then refuse_outdated(name, version) end
+    if may_select(history, number, version) then
+      refuse_outdated(name, version)
+    end
   end
-  local result = check(name, versions.request("propose", "rollback", { name = name, version = number }))
+  local result =
+    check(name, versions.request("propose", "rollback", { name = name, version = number }))
   -- Version 1 of the state machine does not report this, and a rollback must not depend on an upgrade.
-  if former and former.version == number and not result.canceled then result.unchanged = true end
-  if result.canceled then cli.note(name .. ": canceled the rollout of version " .. result.canceled) end
-  if not result.version then versions.note_subscriptions(name) end
-  if result.version then machines.note_newer(cli.query("mk.apps", "history", { name = name }).current) end
+  if former and former.version == number and not result.canceled then
+    result.unchanged = true
+  end
+  if result.canceled then
+    cli.note(name .. ": canceled the rollout of version " .. result.canceled)
+  end
+  if not result.version then
+    versions.note_subscriptions(name)
+  end
+  if result.version then
+    machines.note_newer(cli.query("mk.apps", "history", { name = name }).current)
+  end
   local summary = former and "rolled back to version %d" or "restored version %d"
-  if result.unchanged then summary = "version %d is already current" end
+  if result.unchanged then
+    summary = "version %d is already current"
+  end
   finish(name, result, result.version and summary:format(result.version) or "stopped")
 end
 
@@ -143,8 +215,13 @@ function versions.note_subscriptions(name)
   local subscriptions = cli.request_machine("query", "kv", "subscriptions")
   for _, subscription in ipairs(subscriptions and cli.decode(subscriptions) or {}) do
     if subscription.app == name then
-      cli.note(("%s: subscription %s remains and will fill up; try: moonkeeper subscriptions delete %s")
-        :format(name, subscription.name, subscription.name))
+      cli.note(
+        ("%s: subscription %s remains and will fill up; try: moonkeeper subscriptions delete %s"):format(
+          name,
+          subscription.name,
+          subscription.name
+        )
+      )
     end
   end
 end
@@ -154,8 +231,11 @@ function versions.remove(args, flags)
   local app = cli.check_deletion(versions.request("query", "history", { name = name }))
   local own = not app and inventory.find(cli.call "status", name)
   if own and own.kind ~= "deployed" then
-    cli.fail("rejected", ('cannot remove "%s": it is a local app'):format(name),
-      "removing it from node.lua and running moonkeeper apps reload")
+    cli.fail(
+      "rejected",
+      ('cannot remove "%s": it is a local app'):format(name),
+      "removing it from node.lua and running moonkeeper apps reload"
+    )
   end
   local request = { name = name, keep = not flags.purge or nil }
   local result, err = versions.request("propose", "remove", request)
@@ -167,7 +247,11 @@ function versions.remove(args, flags)
   versions.note_subscriptions(name)
   local summary = result.unchanged and "not deployed" or "removed"
   if request.keep and app and app.current then
-    summary = ("%s; to restore it: moonkeeper apps rollback %s %d"):format(summary, name, app.current.version)
+    summary = ("%s; to restore it: moonkeeper apps rollback %s %d"):format(
+      summary,
+      name,
+      app.current.version
+    )
   end
   finish(name, result, summary)
 end

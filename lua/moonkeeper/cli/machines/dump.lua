@@ -6,10 +6,14 @@ local ATTEMPTS = 5
 
 -- Returns a table under assembly. `keys` is in key order. Each of the `elements` is either JSON text or
 -- another such table. `empty` is the JSON text to print if there are none.
-local function new_table(empty) return { keys = {}, elements = {}, empty = empty or "{}" } end
+local function new_table(empty)
+  return { keys = {}, elements = {}, empty = empty or "{}" }
+end
 
 local function put(parent, key, element)
-  if not parent.elements[key] then parent.keys[#parent.keys + 1] = key end
+  if not parent.elements[key] then
+    parent.keys[#parent.keys + 1] = key
+  end
   parent.elements[key] = element
   return element
 end
@@ -28,19 +32,27 @@ end
 
 local function is_list(keys)
   for i, key in ipairs(keys) do
-    if key ~= i then return false end
+    if key ~= i then
+      return false
+    end
   end
   return true
 end
 
 local function write_json(element, indent)
-  if type(element) == "string" then return io.write(element) end
-  if #element.keys == 0 then return io.write(element.empty) end
+  if type(element) == "string" then
+    return io.write(element)
+  end
+  if #element.keys == 0 then
+    return io.write(element.empty)
+  end
   local has_keys, inner = not is_list(element.keys), indent .. "  "
   io.write(has_keys and "{" or "[")
   for i, key in ipairs(element.keys) do
     io.write(i > 1 and ",\n" or "\n", inner)
-    if has_keys then io.write(cli.to_json(tostring(key)), ": ") end
+    if has_keys then
+      io.write(cli.to_json(tostring(key)), ": ")
+    end
     write_json(element.elements[key], inner)
   end
   io.write("\n", indent, has_keys and "}" or "]")
@@ -53,8 +65,12 @@ local function read_pages(name, flags)
     local page = cli.call_machine("query", name, "mk.dump", { from = from }, { read = flags.read })
     index = index or page.index
     is_consistent = is_consistent and page.index == index
-    if not is_consistent and not flags.force then break end
-    for _, entry in ipairs(cli.decode(page.entries)) do add_entry(root, entry) end
+    if not is_consistent and not flags.force then
+      break
+    end
+    for _, entry in ipairs(cli.decode(page.entries)) do
+      add_entry(root, entry)
+    end
     from = page.next
   until type(from) ~= "string"
   return root, is_consistent
@@ -65,13 +81,20 @@ return function(args, flags)
   local root, is_consistent
   for _ = 1, ATTEMPTS do
     root, is_consistent = read_pages(name, flags)
-    if is_consistent or flags.force then break end
+    if is_consistent or flags.force then
+      break
+    end
   end
   if not is_consistent and not flags.force then
-    cli.fail("conflict", ("cannot dump state machine %s: commands keep changing its data"):format(name),
-      "--force to accept an inconsistent copy, or moonkeeper backup")
+    cli.fail(
+      "conflict",
+      ("cannot dump state machine %s: commands keep changing its data"):format(name),
+      "--force to accept an inconsistent copy, or moonkeeper backup"
+    )
   elseif not is_consistent then
-    cli.note(("warning: the dump is inconsistent, because %s changed while it was read"):format(name))
+    cli.note(
+      ("warning: the dump is inconsistent, because %s changed while it was read"):format(name)
+    )
   end
   write_json(root, "")
   io.write "\n"

@@ -6,7 +6,9 @@ local findings = {}
 
 local function find_position(list, field, value)
   for position, item in ipairs(list) do
-    if item[field] == value then return position end
+    if item[field] == value then
+      return position
+    end
   end
   return #list + 1
 end
@@ -29,10 +31,19 @@ end
 function findings.describe(found)
   local lines = {}
   for _, outage in ipairs(found.outages) do
-    table.insert(lines, ("longest outage of %s: %.1f s%s%s\n"):format(outage.name, outage.length_ms / 1000,
-      outage.is_cut_short and " or more" or "", outage.run and ", with " .. outage.run or ""))
+    table.insert(
+      lines,
+      ("longest outage of %s: %.1f s%s%s\n"):format(
+        outage.name,
+        outage.length_ms / 1000,
+        outage.is_cut_short and " or more" or "",
+        outage.run and ", with " .. outage.run or ""
+      )
+    )
   end
-  for _, err in ipairs(found.tolerated) do table.insert(lines, ("tolerated: %s\n"):format(err.text)) end
+  for _, err in ipairs(found.tolerated) do
+    table.insert(lines, ("tolerated: %s\n"):format(err.text))
+  end
   return table.concat(lines)
 end
 

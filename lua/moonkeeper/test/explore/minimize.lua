@@ -34,7 +34,9 @@ end
 -- Returns the schedules that are simpler than the given one, with the shortest first.
 local function list_candidates(faults)
   local candidates = {}
-  for i = #faults > 1 and #faults or 0, 1, -1 do add_renumbered(candidates, { faults[i] }, 1) end
+  for i = #faults > 1 and #faults or 0, 1, -1 do
+    add_renumbered(candidates, { faults[i] }, 1)
+  end
   for i = #faults > 2 and #faults or 0, 1, -1 do
     local others = table.move(faults, 1, #faults, 1, {})
     table.remove(others, i)
@@ -64,7 +66,9 @@ return function(failed, execute, has_same_failure)
       while candidates[position] and #batch < BATCH_RUNS do
         local faults = candidates[position]
         local text = schedule.format(faults)
-        if not tried[text] then table.insert(batch, { seed = failed.seed, faults = faults }) end
+        if not tried[text] then
+          table.insert(batch, { seed = failed.seed, faults = faults })
+        end
         tried[text], position = true, position + 1
       end
       execute(batch)
@@ -73,7 +77,9 @@ return function(failed, execute, has_same_failure)
         if has_same_failure(run) then
           -- A later schedule of this batch may be the next step, and must then be tried again.
           for later = i + 1, #batch do
-            if has_same_failure(batch[later]) then tried[schedule.format(batch[later].faults)] = nil end
+            if has_same_failure(batch[later]) then
+              tried[schedule.format(batch[later].faults)] = nil
+            end
           end
           return run
         end
@@ -81,6 +87,8 @@ return function(failed, execute, has_same_failure)
     end
   end
 
-  for simpler in find_simpler do failed = simpler end
+  for simpler in find_simpler do
+    failed = simpler
+  end
   return failed
 end

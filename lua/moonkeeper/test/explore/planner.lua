@@ -14,8 +14,18 @@ local schedule = require "moonkeeper.test.explore.schedule"
 
 -- The move "heal" ends an earlier fault at the action instead of adding one.
 local HEAL = { weights = { effect = 1, after = 2 } }
-local KIND_WEIGHTS = { http = 1.5, socket = 1.5, program = 1.5, write = 1, message = 1, read = 0.7,
-  file = 0.7, acquire = 0.7, release = 0.5, time = 1 }
+local KIND_WEIGHTS = {
+  http = 1.5,
+  socket = 1.5,
+  program = 1.5,
+  write = 1,
+  message = 1,
+  read = 0.7,
+  file = 0.7,
+  acquire = 0.7,
+  release = 0.5,
+  time = 1,
+}
 local ROLE_WEIGHTS = { script = 1, library = 0.3, background = 0.08 }
 -- After a fault, a call can find unusual state. A call that only a fault leads to is error handling, which
 -- has probably never been tested.
@@ -32,26 +42,36 @@ Planner.__index = Planner
 
 local function new()
   return setmetatable({
-    moves = {},      -- { site, fault, weight, tries, rank }
-    sites = {},      -- by interval and key: { interval, survey, sources, moves }
-    limits_ms = {},  -- sorted TTLs and timeouts
+    moves = {}, -- { site, fault, weight, tries, rank }
+    sites = {}, -- by interval and key: { interval, survey, sources, moves }
+    limits_ms = {}, -- sorted TTLs and timeouts
     has_limit = {},
-    planned = {},    -- set of the texts of all schedules so far
+    planned = {}, -- set of the texts of all schedules so far
   }, Planner)
 end
 
-local function pick(list) return list[math.random(#list)] end
+local function pick(list)
+  return list[math.random(#list)]
+end
 
-local function log_uniform(min, max) return math.floor(min * (math.max(min, max) / min) ^ math.random()) end
+local function log_uniform(min, max)
+  return math.floor(min * (math.max(min, max) / min) ^ math.random())
+end
 
 -- ---- learning from runs --------------------------------------------------------------------------
 
-local function set_rank(move) move.rank = (move.tries + math.random()) / move.weight end
+local function set_rank(move)
+  move.rank = (move.tries + math.random()) / move.weight
+end
 
 local function is_possible(name, survey, interval)
   local kind = KINDS[name] or HEAL
-  if name == "move" then return interval.has_singletons end
-  if kind.times_out and survey.timeout_ms > interval.fault_limit_ms then return false end
+  if name == "move" then
+    return interval.has_singletons
+  end
+  if kind.times_out and survey.timeout_ms > interval.fault_limit_ms then
+    return false
+  end
   return not kind.can_hit or survey.possible[name]
 end
 
@@ -61,11 +81,14 @@ local function add_moves(self, site, interval)
   if survey.is_recovery then
     local ordinary = self.sites[site.interval .. " " .. survey.ordinary_key]
     local is_usual = ordinary and #ordinary.sources[1].run.faults == 0
-    weight = weight * ((is_usual or survey.role ~= "script") and RECOVERY_WEIGHT or ERROR_HANDLING_WEIGHT)
+    weight = weight
+      * ((is_usual or survey.role ~= "script") and RECOVERY_WEIGHT or ERROR_HANDLING_WEIGHT)
   end
   local point = survey.filter.mock and "idle" or survey.filter.point or "after"
   local names = table.move(interval.faults, 1, #interval.faults, 1, {})
-  if survey.is_recovery then table.insert(names, "heal") end
+  if survey.is_recovery then
+    table.insert(names, "heal")
+  end
   for _, name in ipairs(names) do
     local fault_weight = (KINDS[name] or HEAL).weights[point]
     if fault_weight and is_possible(name, survey, interval) then
@@ -90,8 +113,12 @@ local function add_source(self, run, number, survey)
   -- The first source has the fewest faults and is always kept. The others are a uniform sample.
   site.sources_seen = site.sources_seen + 1
   local slot = site.sources_seen
-  if slot > SOURCES_MAX then slot = math.random(2, site.sources_seen) end
-  if slot <= SOURCES_MAX then site.sources[slot] = source end
+  if slot > SOURCES_MAX then
+    slot = math.random(2, site.sources_seen)
+  end
+  if slot <= SOURCES_MAX then
+    site.sources[slot] = source
+  end
 end
 
 -- Some bugs do not depend on any action, so faults can also be aimed at a time.
@@ -101,8 +128,15 @@ local function survey_time(interval)
     local delay_ms = math.random(0, math.max(0, interval.for_ms - 1))
     occurrences[i] = { delay_ms = delay_ms, time_ms = interval.start_ms + delay_ms }
   end
-  return { key = "time", filter = {}, kind = "time", role = "script", timeout_ms = 0, possible = {},
-    occurrences = occurrences }
+  return {
+    key = "time",
+    filter = {},
+    kind = "time",
+    role = "script",
+    timeout_ms = 0,
+    possible = {},
+    occurrences = occurrences,
+  }
 end
 
 -- A mock can also break on a standby, or while it runs without further calls. The first occurrence is the
@@ -119,12 +153,18 @@ end
 function Planner:learn(run)
   run.sources, run.hits = {}, {}
   for number, interval in ipairs(run.intervals) do
-    for _, hit in ipairs(interval.hits or {}) do table.insert(run.hits, hit) end
+    for _, hit in ipairs(interval.hits or {}) do
+      table.insert(run.hits, hit)
+    end
     for _, limit_ms in ipairs(interval.limits_ms or {}) do
-      if not self.has_limit[limit_ms] then table.insert(self.limits_ms, limit_ms) end
+      if not self.has_limit[limit_ms] then
+        table.insert(self.limits_ms, limit_ms)
+      end
       self.has_limit[limit_ms] = true
     end
-    for _, survey in ipairs(interval.sites or {}) do add_source(self, run, number, survey) end
+    for _, survey in ipairs(interval.sites or {}) do
+      add_source(self, run, number, survey)
+    end
     if #run.faults == 0 then
       add_source(self, run, number, survey_time(interval))
       for _, mock in ipairs(interval.mocks or {}) do
@@ -134,7 +174,9 @@ function Planner:learn(run)
   end
   table.sort(self.limits_ms)
   table.sort(run.hits, function(a, b)
-    if a.time_ms ~= b.time_ms then return a.time_ms < b.time_ms end
+    if a.time_ms ~= b.time_ms then
+      return a.time_ms < b.time_ms
+    end
     return a.position < b.position
   end)
 end
@@ -178,8 +220,10 @@ local function choose_length(self, move, interval)
 end
 
 local function make_filter(site, occurrence)
-  return schedule.change(site.survey.filter,
-    { nth = occurrence.nth ~= 1 and occurrence.nth, delay_ms = occurrence.delay_ms })
+  return schedule.change(
+    site.survey.filter,
+    { nth = occurrence.nth ~= 1 and occurrence.nth, delay_ms = occurrence.delay_ms }
+  )
 end
 
 local function make_fault(self, move, occurrence, interval)
@@ -187,7 +231,9 @@ local function make_fault(self, move, occurrence, interval)
   fault.fault, fault.interval = move.fault, move.site.interval > 1 and move.site.interval or nil
   local kind = KINDS[move.fault]
   local options = kind.options or {}
-  if options.for_ms then fault.for_ms = choose_length(self, move, interval) end
+  if options.for_ms then
+    fault.for_ms = choose_length(self, move, interval)
+  end
   -- Without a status, a broken server refuses connections.
   if options.status and move.site.survey.kind == "http" and (kind.call or math.random() < 0.6) then
     fault.status = HTTP_STATUSES[move.tries % #HTTP_STATUSES + 1]
@@ -202,9 +248,18 @@ local function make_fault(self, move, occurrence, interval)
     return fault
   end
   local target = TARGETS[move.tries % #TARGETS + 1]
-  if move.tries == 0 and math.random() < 0.2 then target = pick(TARGETS) end
-  if target ~= "actor" then fault.target = target end
-  if fault.point and fault.point ~= "before" and move.tries > 0 and math.random() < DELAY_CHANCE then
+  if move.tries == 0 and math.random() < 0.2 then
+    target = pick(TARGETS)
+  end
+  if target ~= "actor" then
+    fault.target = target
+  end
+  if
+    fault.point
+    and fault.point ~= "before"
+    and move.tries > 0
+    and math.random() < DELAY_CHANCE
+  then
     fault.delay_ms = log_uniform(1, DELAY_MAX_MS)
   end
   if move.fault == "clock_step" then
@@ -225,7 +280,9 @@ end
 local function list_earlier_faults(run, time_ms)
   local faults, hits = {}, {}
   for i, hit in ipairs(run.hits) do
-    if hit.time_ms <= time_ms then faults[i], hits[i] = run.faults[hit.position], hit end
+    if hit.time_ms <= time_ms then
+      faults[i], hits[i] = run.faults[hit.position], hit
+    end
   end
   return faults, hits
 end
@@ -233,8 +290,13 @@ end
 -- Makes a fault that is active on another node end at the occurrence. Returns false if there is none.
 local function heal_at(faults, hits, site, occurrence)
   for i, hit in ipairs(hits) do
-    if hit.healed_ms and hit.healed_ms > occurrence.time_ms and hit.node ~= occurrence.node
-      and (faults[i].interval or 1) == site.interval and KINDS[faults[i].fault].options.heal_at then
+    if
+      hit.healed_ms
+      and hit.healed_ms > occurrence.time_ms
+      and hit.node ~= occurrence.node
+      and (faults[i].interval or 1) == site.interval
+      and KINDS[faults[i].fault].options.heal_at
+    then
       faults[i] = schedule.change(faults[i], { heal_at = make_filter(site, occurrence) })
       return true
     end
@@ -249,15 +311,23 @@ local function add_later_faults(self, faults, run, time_ms, count)
     for _, source in ipairs(run.sources) do
       local last = source.occurrences[#source.occurrences]
       for _, move in ipairs(last.time_ms > time_ms and source.site.moves or {}) do
-        if move.fault ~= "heal" and (not best or move.rank < best.rank) then best, later = move, source end
+        if move.fault ~= "heal" and (not best or move.rank < best.rank) then
+          best, later = move, source
+        end
       end
     end
-    if not best then return end
+    if not best then
+      return
+    end
     local occurrence
     for i = #later.occurrences, 1, -1 do -- Early occurrences leave room for further faults.
       local candidate = later.occurrences[i]
-      if candidate.time_ms <= time_ms then break end
-      if not occurrence or math.random() < 0.6 then occurrence = candidate end
+      if candidate.time_ms <= time_ms then
+        break
+      end
+      if not occurrence or math.random() < 0.6 then
+        occurrence = candidate
+      end
     end
     table.insert(faults, make_fault(self, best, occurrence, run.intervals[best.site.interval]))
     count_try(best)
@@ -268,12 +338,15 @@ end
 -- Returns { seed, faults } for a schedule that contains the move, or nil if the choices allow none.
 local function plan_move(self, move)
   local site = move.site
-  local source = math.random() < 0.6 and not site.survey.is_recovery and site.sources[1] or pick(site.sources)
+  local source = math.random() < 0.6 and not site.survey.is_recovery and site.sources[1]
+    or pick(site.sources)
   local occurrence = math.random() < 0.4 and source.occurrences[1] or pick(source.occurrences)
   local interval = source.run.intervals[site.interval]
   local faults, hits = list_earlier_faults(source.run, occurrence.time_ms)
   if move.fault == "heal" then
-    if not heal_at(faults, hits, site, occurrence) then return nil end
+    if not heal_at(faults, hits, site, occurrence) then
+      return nil
+    end
   elseif #faults < interval.max_faults then
     table.insert(faults, make_fault(self, move, occurrence, interval))
   else
@@ -288,9 +361,13 @@ function Planner:next()
   for _ = 1, 100 do
     local best
     for _, move in ipairs(self.moves) do
-      if not best or move.rank < best.rank then best = move end
+      if not best or move.rank < best.rank then
+        best = move
+      end
     end
-    if not best then return nil end
+    if not best then
+      return nil
+    end
     local run = plan_move(self, best)
     count_try(best)
     local text = run and run.seed .. " " .. schedule.format(run.faults)

@@ -2,8 +2,24 @@
 -- the second or a later call of c:explore has the number of that call in the field `interval`.
 local schedule = {}
 
-local FIELDS = { "fault", "mock", "status", "at", "from", "kind", "call", "subject", "point", "nth",
-  "delay_ms", "target", "for_ms", "by_ms", "heal_at", "interval" }
+local FIELDS = {
+  "fault",
+  "mock",
+  "status",
+  "at",
+  "from",
+  "kind",
+  "call",
+  "subject",
+  "point",
+  "nth",
+  "delay_ms",
+  "target",
+  "for_ms",
+  "by_ms",
+  "heal_at",
+  "interval",
+}
 
 local function format_fault(fault)
   local fields = {}
@@ -20,16 +36,22 @@ end
 
 function schedule.format(faults)
   local texts = {}
-  for i, fault in ipairs(faults) do texts[i] = format_fault(fault) end
+  for i, fault in ipairs(faults) do
+    texts[i] = format_fault(fault)
+  end
   return table.concat(texts, ", ")
 end
 
 --- Returns the list of faults, whose fields are not validated, or nil and a message.
 function schedule.parse(text)
   local chunk, err = load("return {" .. text .. "}", "=--schedule", "t", {})
-  if not chunk then return nil, err end
+  if not chunk then
+    return nil, err
+  end
   local ok, faults = pcall(chunk)
-  if not ok then return nil, faults end
+  if not ok then
+    return nil, faults
+  end
   for key, fault in pairs(faults) do
     if math.type(key) ~= "integer" or type(fault) ~= "table" then
       return nil, '--schedule: expected faults such as {fault="crash", at="pay.lua:8"}'
@@ -43,7 +65,9 @@ function schedule.change(fault, changes)
   local copy = {}
   for _, name in ipairs(FIELDS) do
     local value = changes[name]
-    if value == nil then value = fault[name] end
+    if value == nil then
+      value = fault[name]
+    end
     copy[name] = value or nil
   end
   return copy

@@ -20,7 +20,9 @@ Search.__index = Search
 -- finished. After an interrupt no run does, so minimization returns the simplest failure that it has.
 function Search:execute(runs)
   local requests = {}
-  for i, run in ipairs(runs) do requests[i] = { seed = run.seed, schedule = schedule.format(run.faults) } end
+  for i, run in ipairs(runs) do
+    requests[i] = { seed = run.seed, schedule = schedule.format(run.faults) }
+  end
   local shares_prefix = #runs > 1 and #runs[1].faults > 0
   local results, finished = self.runner.execute(requests, shares_prefix), {}
   for i, run in ipairs(runs) do
@@ -44,7 +46,9 @@ end
 -- Returns the first line of a failure without the nodes, times and values that differ between runs.
 local function identify(failure)
   local text = failure.message:match "^[^\n]*":gsub("(:?)%d[%d.]*(:?)", function(before, after)
-    if before ~= ":" or after ~= ":" then return before .. "0" .. after end -- Line numbers are kept.
+    if before ~= ":" or after ~= ":" then
+      return before .. "0" .. after
+    end -- Line numbers are kept.
   end)
   return failure.where .. " " .. text
 end
@@ -53,11 +57,15 @@ end
 local function list_hit_faults(run)
   local is_hit, faults = {}, {}
   for _, interval in ipairs(run.intervals) do
-    for _, hit in ipairs(interval.hits or {}) do is_hit[hit.position] = true end
+    for _, hit in ipairs(interval.hits or {}) do
+      is_hit[hit.position] = true
+    end
   end
   for position, fault in ipairs(run.faults) do
     local interval = run.intervals[fault.interval or 1]
-    if is_hit[position] or not (interval and interval.hits) then table.insert(faults, fault) end
+    if is_hit[position] or not (interval and interval.hits) then
+      table.insert(faults, fault)
+    end
   end
   return faults
 end
@@ -69,8 +77,12 @@ function Search:add_failure(run)
     table.insert(self.group_list, self.groups[key])
   end
   self.failed_runs = self.failed_runs + 1
-  table.insert(self.groups[key],
-    { seed = run.seed, faults = list_hit_faults(run), failure = run.failure, number = self.failed_runs })
+  table.insert(self.groups[key], {
+    seed = run.seed,
+    faults = list_hit_faults(run),
+    failure = run.failure,
+    number = self.failed_runs,
+  })
 end
 
 local function describe_line(filter)
@@ -84,16 +96,22 @@ end
 -- Returns true if the run has a fault of the same kind at the same line for each fault of `other`.
 local function has_causes_of(run, other)
   local causes = {}
-  for _, fault in ipairs(run.faults) do causes[describe_cause(fault)] = true end
+  for _, fault in ipairs(run.faults) do
+    causes[describe_cause(fault)] = true
+  end
   for _, fault in ipairs(other.faults) do
-    if not causes[describe_cause(fault)] then return false end
+    if not causes[describe_cause(fault)] then
+      return false
+    end
   end
   return true
 end
 
 local function find_explanation(run, minimal_runs)
   for _, minimal in ipairs(minimal_runs) do
-    if has_causes_of(run, minimal) then return minimal end
+    if has_causes_of(run, minimal) then
+      return minimal
+    end
   end
 end
 
@@ -101,7 +119,9 @@ end
 local function measure_complexity(run)
   local others = 0
   for _, fault in ipairs(run.faults) do
-    if fault.fault ~= "crash" then others = others + 1 end
+    if fault.fault ~= "crash" then
+      others = others + 1
+    end
   end
   return #run.faults + others / (#run.faults + 1)
 end
@@ -118,16 +138,23 @@ end
 -- assertion can detect several bugs, so this continues with the runs that no result so far explains.
 function Search:minimize_group(runs)
   table.sort(runs, function(a, b)
-    if #a.faults ~= #b.faults then return #a.faults < #b.faults end
+    if #a.faults ~= #b.faults then
+      return #a.faults < #b.faults
+    end
     return a.number < b.number
   end)
   local identity, minimal_runs, attempts = identify(runs[1].failure), {}, 0
   for _, run in ipairs(runs) do
     if attempts < ATTEMPTS_MAX and not find_explanation(run, minimal_runs) then
       attempts = attempts + 1
-      local minimal = minimize(run, function(batch) self:execute(batch) end,
-        function(other) return other.failure ~= nil and identify(other.failure) == identity end)
-      if not find_explanation(minimal, minimal_runs) then insert_by_complexity(minimal_runs, minimal) end
+      local minimal = minimize(run, function(batch)
+        self:execute(batch)
+      end, function(other)
+        return other.failure ~= nil and identify(other.failure) == identity
+      end)
+      if not find_explanation(minimal, minimal_runs) then
+        insert_by_complexity(minimal_runs, minimal)
+      end
     end
   end
   return minimal_runs
@@ -166,24 +193,39 @@ function Search:count_coverage(run)
   end
   for _, fault in ipairs(list_hit_faults(run)) do
     self.faults_count = self.faults_count + 1
-    if fault.at then self.is_line_hit[describe_line(fault)] = true end
+    if fault.at then
+      self.is_line_hit[describe_line(fault)] = true
+    end
   end
 end
 
-local function count_of(count, noun) return ("%d %s%s"):format(count, noun, count == 1 and "" or "s") end
+local function count_of(count, noun)
+  return ("%d %s%s"):format(count, noun, count == 1 and "" or "s")
+end
 
 function Search:describe_lines()
-  if #self.lines == 0 then return "no script made a call during c:explore" end
+  if #self.lines == 0 then
+    return "no script made a call during c:explore"
+  end
   local missed = {}
   for _, line in ipairs(self.lines) do
-    if not self.is_line_hit[line] then table.insert(missed, line) end
+    if not self.is_line_hit[line] then
+      table.insert(missed, line)
+    end
   end
-  local text = ("faults hit %d of the %s that made calls"):format(#self.lines - #missed,
-    count_of(#self.lines, "line"))
-  if #missed == 0 then return text end
+  local text = ("faults hit %d of the %s that made calls"):format(
+    #self.lines - #missed,
+    count_of(#self.lines, "line")
+  )
+  if #missed == 0 then
+    return text
+  end
   table.sort(missed)
-  return ("%s; not hit: %s%s"):format(text, table.concat(missed, ", ", 1, math.min(#missed, LINES_SHOWN)),
-    #missed > LINES_SHOWN and (" and %d more"):format(#missed - LINES_SHOWN) or "")
+  return ("%s; not hit: %s%s"):format(
+    text,
+    table.concat(missed, ", ", 1, math.min(#missed, LINES_SHOWN)),
+    #missed > LINES_SHOWN and (" and %d more"):format(#missed - LINES_SHOWN) or ""
+  )
 end
 
 local function describe_run(seed, faults)
@@ -192,14 +234,19 @@ end
 
 function Search:summarize(failures)
   if self.is_interrupted then
-    return ("interrupted after %s: %d failed%s\n"):format(count_of(self.runs_count, "schedule"),
-      self.failed_runs, #failures > 0 and "; the faults shown may not be minimal" or "")
+    return ("interrupted after %s: %d failed%s\n"):format(
+      count_of(self.runs_count, "schedule"),
+      self.failed_runs,
+      #failures > 0 and "; the faults shown may not be minimal" or ""
+    )
   end
   local lines = {}
   for number, failure in ipairs(failures) do
     for _, run in ipairs(failure.others) do
-      table.insert(lines,
-        ("failure %d also occurs with %s"):format(number, describe_run(run.seed, run.faults)))
+      table.insert(
+        lines,
+        ("failure %d also occurs with %s"):format(number, describe_run(run.seed, run.faults))
+      )
     end
   end
   local outcome = "none failed (this is a sample, not a proof)"
@@ -208,14 +255,26 @@ function Search:summarize(failures)
   elseif self.faults_count == 0 then
     outcome = "nothing was tested, because none of the faults was possible"
   end
-  table.insert(lines, ("explored %s with %s: %s"):format(count_of(self.runs_count, "schedule"),
-    count_of(self.faults_count, "fault"), outcome))
+  table.insert(
+    lines,
+    ("explored %s with %s: %s"):format(
+      count_of(self.runs_count, "schedule"),
+      count_of(self.faults_count, "fault"),
+      outcome
+    )
+  )
   table.insert(lines, self:describe_lines())
   if #self.group_list > FAILURES_MAX then
-    table.insert(lines, ("%s not shown; fix these first")
-      :format(count_of(#self.group_list - FAILURES_MAX, "further failure")))
+    table.insert(
+      lines,
+      ("%s not shown; fix these first"):format(
+        count_of(#self.group_list - FAILURES_MAX, "further failure")
+      )
+    )
   end
-  if #self.findings.outages == 0 then table.insert(lines, "outages were not measured; see c:monitor") end
+  if #self.findings.outages == 0 then
+    table.insert(lines, "outages were not measured; see c:monitor")
+  end
   return table.concat(lines, "\n") .. "\n" .. findings.describe(self.findings)
 end
 
@@ -229,7 +288,11 @@ function Search:run_batch(runs)
     if run.findings then
       findings.merge(self.findings, run.findings, describe_run(run.seed, list_hit_faults(run)))
     end
-    if run.failure then self:add_failure(run) else self.planner:learn(run) end
+    if run.failure then
+      self:add_failure(run)
+    else
+      self.planner:learn(run)
+    end
   end
   return #runs
 end
@@ -241,9 +304,19 @@ end
 ---@return string summary
 ---@return table[] failures { seed, schedule, failure }
 return function(runner)
-  local self = setmetatable({ runner = runner, planner = new_planner(), runs_count = 0, faults_count = 0,
-    failed_runs = 0, groups = {}, group_list = {}, lines = {}, is_line_seen = {}, is_line_hit = {},
-    findings = { tolerated = {}, outages = {} } }, Search)
+  local self = setmetatable({
+    runner = runner,
+    planner = new_planner(),
+    runs_count = 0,
+    faults_count = 0,
+    failed_runs = 0,
+    groups = {},
+    group_list = {},
+    lines = {},
+    is_line_seen = {},
+    is_line_hit = {},
+    findings = { tolerated = {}, outages = {} },
+  }, Search)
   math.randomseed(runner.first_seed)
   local budget = 0
   for _, interval in ipairs(runner.report.intervals) do
@@ -258,10 +331,16 @@ return function(runner)
   self:run_batch(roots)
 
   while self.runs_count < budget and not self.is_interrupted do
-    runner.progress(("%d of %d schedules, %d failed"):format(self.runs_count, budget, self.failed_runs))
+    runner.progress(
+      ("%d of %d schedules, %d failed"):format(self.runs_count, budget, self.failed_runs)
+    )
     local batch = {}
-    for _ = 1, math.min(BATCH_RUNS, budget - self.runs_count) do batch[#batch + 1] = self.planner:next() end
-    if #batch == 0 then break end
+    for _ = 1, math.min(BATCH_RUNS, budget - self.runs_count) do
+      batch[#batch + 1] = self.planner:next()
+    end
+    if #batch == 0 then
+      break
+    end
     self.runs_count = self.runs_count + self:run_batch(batch)
   end
   local failures = self:minimize_failures()

@@ -21,26 +21,43 @@ Survey.__index = Survey
 
 local function new(c)
   return setmetatable({
-    cluster = c, sites = core.array {}, by_key = {},
-    examples = {},    -- the first action of each site
-    counts = {},      -- number of points that each filter has matched
+    cluster = c,
+    sites = core.array {},
+    by_key = {},
+    examples = {}, -- the first action of each site
+    counts = {}, -- number of points that each filter has matched
     faults_seen = {}, -- number of faults at the last occurrence of each site
-    limits_ms = {},   -- set of the TTLs and timeouts in use
+    limits_ms = {}, -- set of the TTLs and timeouts in use
   }, Survey)
 end
 
 local function get_role(action)
-  if actions.is_background(action) then return "background" end
-  if action.is_library and (action.kind == "read" or action.kind == "write") then return "library" end
+  if actions.is_background(action) then
+    return "background"
+  end
+  if action.is_library and (action.kind == "read" or action.kind == "write") then
+    return "library"
+  end
   return "script"
 end
 
 local function add_site(self, key, ordinary_key, action)
   local filter = { at = action.at, from = action.from, call = action.call, point = action.point }
-  if action.at == "" then filter.at, filter.subject = nil, action.subject end -- leadership
-  local site = { key = key, filter = filter, kind = action.kind, timeout_ms = action.timeout_ms,
-    role = get_role(action), is_recovery = key ~= ordinary_key,
-    ordinary_key = ordinary_key, occurrences = {}, count = 0, stride = 1 }
+  if action.at == "" then
+    filter.at, filter.subject = nil, action.subject
+  end -- leadership
+  local site = {
+    key = key,
+    filter = filter,
+    kind = action.kind,
+    timeout_ms = action.timeout_ms,
+    role = get_role(action),
+    is_recovery = key ~= ordinary_key,
+    ordinary_key = ordinary_key,
+    occurrences = {},
+    count = 0,
+    stride = 1,
+  }
   self.by_key[key], self.examples[site] = site, action
   table.insert(self.sites, site)
   return site
@@ -49,10 +66,14 @@ end
 -- Keeps the first occurrence and an evenly spaced sample of the others.
 local function add_occurrence(site, occurrence)
   site.count = site.count + 1
-  if (site.count - 1) % site.stride ~= 0 then return end
+  if (site.count - 1) % site.stride ~= 0 then
+    return
+  end
   table.insert(site.occurrences, occurrence)
   if #site.occurrences > OCCURRENCES_MAX then
-    for i = #site.occurrences // 2 * 2, 2, -2 do table.remove(site.occurrences, i) end
+    for i = #site.occurrences // 2 * 2, 2, -2 do
+      table.remove(site.occurrences, i)
+    end
     site.stride = site.stride * 2
   end
 end
@@ -63,22 +84,34 @@ local function count(self, filter_key)
 end
 
 function Survey:add(action)
-  if action.kind == "file" and actions.is_background(action) then return end
+  if action.kind == "file" and actions.is_background(action) then
+    return
+  end
   local filter_key = ("%s %s %s"):format(action.at, action.call, action.point)
   local nth = count(self, filter_key)
   -- The action also matches a filter with any of these lines as `from`. Its own filter has the last one.
   local lines = actions.list_lines(action)
-  for i = 2, #lines do nth = count(self, filter_key .. lines[i]) end
+  for i = 2, #lines do
+    nth = count(self, filter_key .. lines[i])
+  end
 
-  local key = ("%s %s %s %s"):format(filter_key, action.callers, action.mock,
-    actions.describe_failure(action) or "")
+  local key = ("%s %s %s %s"):format(
+    filter_key,
+    action.callers,
+    action.mock,
+    actions.describe_failure(action) or ""
+  )
   local is_recovery = #fault_log.entries > (self.faults_seen[key] or 0)
   self.faults_seen[key] = #fault_log.entries
   local site_key = is_recovery and key .. " recovery" or key
-  add_occurrence(self.by_key[site_key] or add_site(self, site_key, key, action),
-    { nth = nth, time_ms = action.time_ms, node = action.node })
+  add_occurrence(
+    self.by_key[site_key] or add_site(self, site_key, key, action),
+    { nth = nth, time_ms = action.time_ms, node = action.node }
+  )
 
-  if action.ttl_ms > 0 then self.limits_ms[action.ttl_ms] = true end
+  if action.ttl_ms > 0 then
+    self.limits_ms[action.ttl_ms] = true
+  end
   -- The library derives the timeouts of its own calls from the time that happens to remain.
   if action.timeout_ms > 0 and get_role(action) == "script" and not action.call:find "^lease_" then
     self.limits_ms[action.timeout_ms] = true
@@ -109,10 +142,15 @@ function Survey:complete(interval)
   for _, name in ipairs(names.sorted_keys(c.mocks)) do
     local mock = c.mocks[name]
     if mock.kind ~= "file" then -- Every cluster has files, but few scripts use them.
-      table.insert(interval.mocks, { name = name, kind = mock.kind, possible = find_possible(nil, mock) })
+      table.insert(
+        interval.mocks,
+        { name = name, kind = mock.kind, possible = find_possible(nil, mock) }
+      )
     end
   end
-  for limit_ms in pairs(self.limits_ms) do table.insert(interval.limits_ms, limit_ms) end
+  for limit_ms in pairs(self.limits_ms) do
+    table.insert(interval.limits_ms, limit_ms)
+  end
   for _, node in ipairs(c:nodes()) do
     interval.has_singletons = interval.has_singletons or #maintenance.list_singletons(node) > 0
   end

@@ -6,6 +6,7 @@ mk.while_leader("enqueue", function()
   while true do
     mk.task.sleep(5000)
     local job = ("%s/%d"):format(mk.info().id, math.random(1 << 40))
-    repeat until mk.kv.create("job/", job, { idempotency_key = is_corrected and job or nil })
+    repeat
+    until mk.kv.create("job/", job, { idempotency_key = is_corrected and job or nil })
   end
 end)

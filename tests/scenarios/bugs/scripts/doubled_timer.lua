@@ -5,8 +5,12 @@ local is_corrected = mk.config.get "is_corrected"
 local timer
 
 local function start(settings)
-  if timer and is_corrected then timer:cancel() end
-  timer = mk.timer.every(settings.period_ms or 2000, function() mk.exec.run { "sync" } end)
+  if timer and is_corrected then
+    timer:cancel()
+  end
+  timer = mk.timer.every(settings.period_ms or 2000, function()
+    mk.exec.run { "sync" }
+  end)
 end
 
 start {}

@@ -2,8 +2,10 @@
 local mk = require "moonkeeper"
 local is_corrected = mk.config.get "is_corrected"
 
-require "each_order" (function(key)
+require "each_order"(function(key)
   local response, err = mk.http.post("http://shop.example/", { body = key })
-  if response then return response.status == 200 end
+  if response then
+    return response.status == 200
+  end
   return not is_corrected and err.code == "unreachable"
 end)

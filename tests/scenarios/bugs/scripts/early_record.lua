@@ -11,9 +11,14 @@ end
 mk.while_leader("ship", function()
   while true do
     for _, order in ipairs(assert(mk.kv.list "order/")) do
-      if is_corrected then ship(order.key) end
-      repeat until mk.kv.delete(order.key)
-      if not is_corrected then ship(order.key) end
+      if is_corrected then
+        ship(order.key)
+      end
+      repeat
+      until mk.kv.delete(order.key)
+      if not is_corrected then
+        ship(order.key)
+      end
     end
     mk.task.sleep(1000)
   end

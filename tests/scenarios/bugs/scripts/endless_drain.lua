@@ -4,7 +4,9 @@ local is_corrected = mk.config.get "is_corrected"
 
 mk.task.spawn(function()
   while is_corrected or mk.cluster.is_eligible() do
-    if mk.cluster.is_eligible() then mk.exec.run { "sync" } end
+    if mk.cluster.is_eligible() then
+      mk.exec.run { "sync" }
+    end
     mk.task.sleep(2000)
   end
 end)

@@ -2,7 +2,9 @@
 local mk = require "moonkeeper"
 local is_corrected = mk.config.get "is_corrected"
 
-mk.on("step_down", function() mk.health.clear "report" end)
+mk.on("step_down", function()
+  mk.health.clear "report"
+end)
 
 mk.while_leader("report", function()
   while true do
@@ -10,7 +12,10 @@ mk.while_leader("report", function()
     if response and response.status == 200 then
       mk.health.clear "report"
     else
-      mk.health.report("report", { severity = is_corrected and "error" or "warning", cause = "cannot send" })
+      mk.health.report(
+        "report",
+        { severity = is_corrected and "error" or "warning", cause = "cannot send" }
+      )
     end
     mk.task.sleep(1000)
   end

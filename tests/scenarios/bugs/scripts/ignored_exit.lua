@@ -2,7 +2,7 @@
 local mk = require "moonkeeper"
 local is_corrected = mk.config.get "is_corrected"
 
-require "each_order" (function(key)
+require "each_order"(function(key)
   local result = assert(mk.exec.run { "ship", key })
   return result.code == 0 or not is_corrected and result.code
 end)

@@ -6,7 +6,10 @@ mk.while_leader("publish", function(lead)
   while true do
     local version = assert(mk.kv.set("version", true, { fence = lead })).index
     local fence = is_corrected and version or lead.token
-    mk.http.post("http://store.example/", { body = tostring(version), headers = { fence = tostring(fence) } })
+    mk.http.post(
+      "http://store.example/",
+      { body = tostring(version), headers = { fence = tostring(fence) } }
+    )
     mk.task.sleep(2000)
   end
 end)

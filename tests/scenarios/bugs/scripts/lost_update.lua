@@ -9,7 +9,9 @@ mk.task.spawn(function()
     if not err then
       local opts = is_corrected and { if_version = record and record.version or 0 } or nil
       local serial = (value or 0) + 1
-      if mk.kv.set("serial", serial, opts) then mk.exec.run { "label", tostring(serial) } end
+      if mk.kv.set("serial", serial, opts) then
+        mk.exec.run { "label", tostring(serial) }
+      end
     end
     mk.task.sleep(6000)
   end

@@ -4,8 +4,12 @@ local is_corrected = mk.config.get "is_corrected"
 
 local holder
 
-mk.singleton("sync", function(held) holder = held end)
+mk.singleton("sync", function(held)
+  holder = held
+end)
 
 mk.timer.every(2000, function()
-  if holder and (not is_corrected or holder:is_valid()) then mk.exec.run { "sync" } end
+  if holder and (not is_corrected or holder:is_valid()) then
+    mk.exec.run { "sync" }
+  end
 end)

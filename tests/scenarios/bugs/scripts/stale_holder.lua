@@ -4,7 +4,9 @@ local is_corrected = mk.config.get "is_corrected"
 
 local function publish(lock)
   local version = mk.kv.set("version", mk.info().id, { fence = lock })
-  if not version then return end
+  if not version then
+    return
+  end
   local headers = is_corrected and { fence = tostring(lock.token) } or nil
   mk.http.post("http://store.example/config", { body = tostring(version.index), headers = headers })
 end

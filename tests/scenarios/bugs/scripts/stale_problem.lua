@@ -2,7 +2,11 @@
 local mk = require "moonkeeper"
 local is_corrected = mk.config.get "is_corrected"
 
-if is_corrected then mk.on("step_down", function() mk.health.clear "report" end) end
+if is_corrected then
+  mk.on("step_down", function()
+    mk.health.clear "report"
+  end)
+end
 
 mk.while_leader("report", function()
   while true do

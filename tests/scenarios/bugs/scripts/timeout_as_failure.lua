@@ -12,8 +12,12 @@ mk.while_leader("book", function(lead)
       assert(mk.kv.delete(order.key, { fence = lead }))
       local response = book("air", order.key)
       local has_failed = not response or response.status ~= 200
-      if is_corrected then has_failed = response and response.status ~= 200 end
-      if has_failed then book("rail", order.key) end
+      if is_corrected then
+        has_failed = response and response.status ~= 200
+      end
+      if has_failed then
+        book("rail", order.key)
+      end
     end
     mk.task.sleep(1000)
   end

@@ -3,7 +3,8 @@ local mk = require "moonkeeper"
 local is_corrected = mk.config.get "is_corrected"
 
 local function set(key, value, lead)
-  repeat until mk.kv.set(key, value, { fence = lead })
+  repeat
+  until mk.kv.set(key, value, { fence = lead })
 end
 
 mk.while_leader("move", function(lead)
@@ -11,8 +12,10 @@ mk.while_leader("move", function(lead)
     local accounts = assert(mk.kv.list "account/")
     local from, to = accounts[1], accounts[2]
     if to and is_corrected then
-      assert(mk.kv.txn({ { op = "set", key = from.key, value = from.value - 1 },
-        { op = "set", key = to.key, value = to.value + 1 } }, { fence = lead }))
+      assert(mk.kv.txn({
+        { op = "set", key = from.key, value = from.value - 1 },
+        { op = "set", key = to.key, value = to.value + 1 },
+      }, { fence = lead }))
     elseif to then
       set(from.key, from.value - 1, lead)
       set(to.key, to.value + 1, lead)

@@ -8,7 +8,9 @@ mk.while_leader("report", function(lead)
     local last, _, record = mk.kv.get "period"
     local version = record and record.version or 0
     local is_due = period ~= last
-    if is_corrected then is_due = not last or period > last end
+    if is_corrected then
+      is_due = not last or period > last
+    end
     if is_due and mk.kv.set("period", period, { if_version = version, fence = lead }) then
       mk.exec.run { "report", tostring(period) }
     end

@@ -3,6 +3,10 @@ local mk = require "moonkeeper"
 local faults = require "lib.faults"
 
 local label, fault = mk.config.get("label", ""), mk.config.get("fault", false)
-if fault then faults[fault]() end
-mk.http.route("GET", "/label", function() return { body = tostring(label) } end)
+if fault then
+  faults[fault]()
+end
+mk.http.route("GET", "/label", function()
+  return { body = tostring(label) }
+end)
 mk.emit("deployed.started", { label = label })
