@@ -63,14 +63,9 @@ enum err handshake_check_version(struct bytes frame, uint64_t *version, struct e
     if (r.err != ERR_OK || !bytes_is(word, magic) || *version == HANDSHAKE_VERSION) {
         return ERR_OK;
     }
-    if (*version < HANDSHAKE_VERSION) {
-        return err_format(errmsg, ERR_VERSION,
-                          "release 0.4 or earlier cannot share a cluster with release " MK_VERSION
-                          "; stop all nodes, upgrade them, and start them again");
-    }
     return err_format(errmsg, ERR_VERSION,
                       "release " MK_VERSION " does not support peer protocol %" PRIu64
-                      "; upgrade the nodes that run this release",
+                      "; upgrade the older nodes, one series at a time",
                       *version);
 }
 

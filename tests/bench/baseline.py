@@ -197,11 +197,8 @@ def write_bursts(client, count):
 
 def finish_scrub(node):
     """Scrubs a node's files now, which postpones its next scrub by 30 seconds per megabyte of log."""
-    if "scrubs" in node.status().get("disk", {}):  # Release 0.5.0 does not scrub.
-        count = Client(node.address()).call("scrub")
-        wait_until(
-            lambda: node.status()["disk"]["scrubs"] >= count, TIMEOUT, f"a scrub on {node.name}"
-        )
+    count = Client(node.address()).call("scrub")
+    wait_until(lambda: node.status()["disk"]["scrubs"] >= count, TIMEOUT, f"a scrub on {node.name}")
 
 
 def count_writes(build, profiles, round_clock):

@@ -14,7 +14,6 @@ from retrying_client import RetryingClient
 DIRECTORY = "/srv/work"
 # The test keeps a program running by locking its gate.
 PROGRAM = """cd "$(dirname "$0")"
-TASK_ID=${TASK_ID#"${TASK_ID%%[!0]*}"} # Release 0.4 pads the ID with zeros.
 attempt="$1 ${CRON_SLOT:-${TASK_ID:-$MOONKEEPER_FENCE}} ${CRON_ATTEMPT:-${TASK_ATTEMPT:-$$}} $(uname -n)"
 exec 9>>"$1$TASK_ID.lock"
 if flock --nonblock 9; then echo "start $attempt"; else echo "overlap $attempt"; fi >>work.log

@@ -41,28 +41,13 @@ check_cluster_version() {
     fi
 }
 
-declared_functions() {
-    sed -nE 's/^function ([^(]*)\(.*/\1/p' | sed -E 's/^(Lead|Held|Lock):/Holder:/; s/^[A-Z]/mk.&/'
-}
-
-# `moonkeeper lint` must be able to name the replacement of each function that has been removed.
-check_replacements() {
-    meta=lua/moonkeeper/meta/moonkeeper.lua
-    for name in $(git show "$commit:$meta" | declared_functions | grep -vxF "$(declared_functions <"$meta")"); do
-        grep -qF "[\"$name\"]" lua/moonkeeper/removed.lua || fail "lua/moonkeeper/removed.lua lacks $name"
-    done
-}
-
 while read -r release commit; do
     if [ "$release" = "#" ]; then
         continue
     elif git cat-file -e "$commit" 2>/dev/null; then
         check_machines
         check_cluster_version
-        case $release in
-        0.4.*) check_replacements ;; # Names are stable from 0.5.0 on.
-        *) tests/lint/released_names.py "$release" "$commit" || bad=1 ;;
-        esac
+        tests/lint/released_names.py "$release" "$commit" || bad=1
     else
         fail "cannot find commit $commit of release $release; run git fetch --unshallow"
     fi

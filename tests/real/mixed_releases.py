@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Tests clusters that mix this build with a release in tests/releases.txt. Requires root.
+"""Tests clusters that mix this build with the newest release in tests/releases.txt. Requires root.
 
 Each test deploys its apps under the release, and then upgrades either n1 or the other two nodes. Whatever n1
 exchanges with another node therefore passes between the releases. The messages and shared records of Lua modules
@@ -17,7 +17,7 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 from command import BINARY, failure, main  # noqa: E402
 from hosts import Hosts, in_namespaces, wait_until  # noqa: E402
 from releases import NEWEST, current_cluster_version, released_binary  # noqa: E402
-from scheduling import needs_release, slow, suite  # noqa: E402
+from scheduling import needs_release, slow  # noqa: E402
 from virtual_ip import checked, create_cluster  # noqa: E402
 
 TIMEOUT = 45
@@ -87,12 +87,10 @@ KINDS = ", ".join(f'n{i} = {{ nodes = {{ "n{i}" }}, {ECHO} }}' for i in (1, 2))
 
 
 class MixedCluster:
-    """Three nodes that start with RELEASE."""
-
-    RELEASE = NEWEST
+    """Three nodes that start with the newest release."""
 
     def setUp(self):
-        self.released = released_binary(self.RELEASE)
+        self.released = released_binary(NEWEST)
         self.hosts = Hosts(self.released)
         self.addCleanup(lambda: self.hosts.__exit__(*failure(self)))
         create_cluster(self.hosts, SETTINGS)
@@ -429,62 +427,6 @@ class OneNewNode(MixedClusterTests, unittest.TestCase):
 @needs_release
 class OneOldNode(MixedClusterTests, unittest.TestCase):
     UPGRADED = ("n2", "n3")
-
-
-@suite("long")
-class Release05(MixedCluster, unittest.TestCase):
-    """The guarantees of release 0.6 that must wait for the nodes of release 0.5."""
-
-    RELEASE = "0.5.0"
-
-    def test_the_budget_for_finished_runs_applies_once_all_nodes_are_upgraded(self):
-        def submit():
-            self.cli("tasks", "submit", "work", "--args", json.dumps("x" * 100000), "--wait")
-
-        def count_finished(host):
-            reply = self.cli(
-                "query",
-                "mk.jobs",
-                "kind",
-                '{"queue": "tasks", "kind": "work"}',
-                "-o",
-                "json",
-                on=host,
-            )
-            return json.loads(reply)["kind"]["finished"]
-
-        self.cli("quota", "set", "4MiB")
-        self.deploy("tasks", 'kinds = { removed = { argv = { "true" } } }')
-        self.deploy("tasks", 'kinds = { work = { argv = { "true" } } }')
-        for _ in range(14):
-            submit()
-        self.upgrade(self.n1)
-        self.wait_for_output(r"mk\.jobs 3 ", "machines", "list")
-        submit()
-        self.assertEqual([count_finished(host) for host in self.pair], [15, 15])
-        self.upgrade(self.n2, self.n3)
-        wait_until(
-            lambda: self.n1.status()["cluster_version"] == current_cluster_version(),
-            TIMEOUT,
-            "the cluster version",
-        )
-        submit()
-        wait_until(lambda: count_finished(self.n1) == 10, TIMEOUT, "the eviction")
-
-    def test_added_work_does_not_wait_for_the_declaration_of_a_downgraded_leader(self):
-        self.deploy_leader_work()
-        self.upgrade(self.n2, self.n3)
-        self.wait_for_output(
-            "leader-only work", "kv", "get", "lock/singleton/mk.declared/leader/node=n3"
-        )
-        self.install(self.n3, self.released)
-        self.lead(self.n3)
-        self.deploy(
-            "leader",
-            script='require("moonkeeper").singleton("web", function() '
-            'require("moonkeeper").exec.spawn { "sh", "WORK", "web" } end, { nodes = { "n2" } })',
-        )
-        self.wait_for_work("web", self.n2)
 
 
 if __name__ == "__main__":

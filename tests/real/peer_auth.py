@@ -363,7 +363,7 @@ class PeerAuthentication(unittest.TestCase):
         )
         self.assertEqual(self.cli(n1, "members", "replace", "n2").split("#")[1], keys["n1"])
 
-    def test_a_member_with_the_protocol_of_release_0_4_is_rejected_and_reported(self):
+    def test_a_member_with_an_unsupported_protocol_is_rejected_and_reported(self):
         n1, n2 = self.create(2, first=1)
         self.start(n1)
         self.join(n2, n1)
@@ -374,7 +374,7 @@ class PeerAuthentication(unittest.TestCase):
         ]
         (reply,) = old.dial(n1, [preamble + NO_IDENTITY])
         self.assertEqual(reply[:3], preamble + ["version"])  # It can decode only its own version.
-        self.assertIn("stop all nodes", reply[3])
+        self.assertIn("peer protocol 3", reply[3])
 
         with socket.create_server(("127.0.0.1", n2.peer)) as listener:
             listener.settimeout(TIMEOUT)
@@ -388,7 +388,7 @@ class PeerAuthentication(unittest.TestCase):
                 ]
 
             self.assertRegex(
-                wait_until(reported_cause, TIMEOUT, "the problem")[0], "^n2 .*stop all nodes"
+                wait_until(reported_cause, TIMEOUT, "the problem")[0], "^n2 .*peer protocol 3"
             )
 
 

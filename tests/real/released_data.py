@@ -20,8 +20,7 @@ import unittest
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from command import BINARY, environment, failure, main, moonkeeper  # noqa: E402
 from hosts import Hosts, in_namespaces, wait_until  # noqa: E402
-from releases import current_cluster_version, released_binary  # noqa: E402
-from scheduling import suite  # noqa: E402
+from releases import current_cluster_version  # noqa: E402
 from virtual_ip import checked, create_cluster  # noqa: E402
 
 TIMEOUT = 60
@@ -50,15 +49,6 @@ return { jobs = { { name = "active", schedule = "0 0 29 2 *", argv = { "true" } 
 local function argv(name) return { "sh", "-c", "touch /etc/moonkeeper/" .. name .. ".started; exec sleep infinity" } end
 return { workers = { { name = "running", argv = argv "running" }, { name = "stopped", argv = argv "stopped" } } }""",
 }
-
-
-def is_release_04(binary):
-    return (
-        " 0.4."
-        in subprocess.run(
-            [binary, "--version"], stdout=subprocess.PIPE, text=True, check=True
-        ).stdout
-    )
 
 
 def read(host, *command):
@@ -101,9 +91,7 @@ def fill(hosts):
 
     create_cluster(hosts)
     for name, text in FILES.items():
-        (directory / name).write_text(
-            text.replace("mk.machine.", "mk.sm.") if is_release_04(hosts.binary) else text
-        )
+        (directory / name).write_text(text)
     cli("apps", "deploy", "shop", directory / "shop.lua", "--trial", "0")
     for script in "cron", "tasks", "worker":
         cli(
@@ -192,13 +180,12 @@ def record_refused(archive):
 class DataTest(unittest.TestCase):
     is_app_outdated = False  # The user's app was deployed under release 0.4.
 
-    def create_hosts(self, binary, archive=None):
-        self.hosts = Hosts(binary)
+    def create_hosts(self, archive):
+        self.hosts = Hosts(BINARY)
         self.addCleanup(lambda: self.hosts.__exit__(*failure(self)))
         self.directory = pathlib.Path(self.hosts.directory)
-        if archive:
-            with tarfile.open(STORED / archive) as tar:
-                tar.extractall(self.directory)
+        with tarfile.open(STORED / archive) as tar:
+            tar.extractall(self.directory)
 
     def wait_for(self, host, command, select, expected):
         def has_result():
@@ -310,33 +297,22 @@ class DataTest(unittest.TestCase):
         result = host.moonkeeper("apps", "rollback", "shop")
         self.assertIn("deployed under release 0.4", result.stderr)
 
-    def assert_cluster_starts(self):
-        self.hosts.binary = BINARY
-        self.hosts.start()
-        self.assert_nothing_is_lost(self.hosts.nodes[0])
 
-    def assert_backup_restores(self):
+class Release05(DataTest):
+    archive = "0.5.0.tar.xz"
+
+    def setUp(self):
+        self.create_hosts(self.archive)
+
+    def test_backup_loses_nothing(self):
         """Restores on the drained host, so that its order still applies."""
-        self.hosts.binary, host = BINARY, self.hosts.nodes[-1]
+        host = self.hosts.nodes[-1]
         host.wipe_disk()
         os.remove(host.config)
         checked(host.moonkeeper("init", "--address", host.host, "--name", host.name))
         checked(host.moonkeeper("restore", str(self.directory / "cluster.backup")))
         host.start()
         self.assert_nothing_is_lost(host)
-
-
-class Release06(DataTest):
-    archive = "0.6.0.tar.xz"
-
-    def setUp(self):
-        self.create_hosts(BINARY, self.archive)
-
-    def test_cluster_loses_nothing(self):
-        self.assert_cluster_starts()
-
-    def test_backup_loses_nothing(self):
-        self.assert_backup_restores()
 
     def test_replay_yields_the_released_state_hash(self):
         self.assertEqual(
@@ -345,11 +321,15 @@ class Release06(DataTest):
         )
 
 
-class Release05(Release06):
-    archive = "0.5.0.tar.xz"
+class Release06(Release05):
+    archive = "0.6.0.tar.xz"
+
+    def test_cluster_loses_nothing(self):
+        self.hosts.start()
+        self.assert_nothing_is_lost(self.hosts.nodes[0])
 
 
-class Release04(Release06):
+class Release04(Release05):
     archive = "0.4.0.tar.xz"
     is_app_outdated = True
 
@@ -361,7 +341,7 @@ class Release03(DataTest):
         }
 
     def test_data_is_refused_without_a_change(self):
-        self.create_hosts(BINARY, "0.3.0.tar.xz")
+        self.create_hosts("0.3.0.tar.xz")
         old, new, _ = self.hosts.nodes
         checked(new.moonkeeper("init", "--address", new.host))
         before, backup = self.contents(), str(self.directory / "cluster.backup")
@@ -375,41 +355,6 @@ class Release03(DataTest):
             self.assertEqual(result.returncode, 1, result)
             self.assertRegex(result.stderr, f"(?s)With release 0.4.0.*{step}")
         self.assertEqual(self.contents(), before)
-
-
-@suite("long")
-class ReleasedBinary(DataTest):
-    """Repeats the tests with a cluster that release 0.4.0 has just run."""
-
-    is_app_outdated = True
-
-    def setUp(self):
-        self.create_hosts(released_binary("0.4.0"))
-        fill(self.hosts)
-
-    def test_cluster_loses_nothing(self):
-        stop(self.hosts)
-        self.assert_cluster_starts()
-
-    def test_backup_loses_nothing(self):
-        stop(self.hosts)
-        self.assert_backup_restores()
-
-    def test_both_sides_explain_an_attempted_rolling_upgrade(self):
-        new, old, _ = self.hosts.nodes
-        self.assertEqual(new.stop(), 0)
-        new.start(binary=BINARY)
-        for host in new, old:
-            for binary in BINARY, released_binary("0.4.0"):
-                wait_until(
-                    lambda host=host, binary=binary: "stop all nodes"
-                    in " ".join(host.run([binary, "status"]).stdout.split()),
-                    TIMEOUT,
-                    f"the explanation on {host.name}",
-                )
-            self.assertIn("stop all nodes", host.log_text())
-        stop(self.hosts)
-        self.assert_cluster_starts()
 
 
 if __name__ == "__main__":

@@ -1,6 +1,5 @@
 #!/usr/bin/env python3
-"""Tests that the bundled scripts have each setting of the newest release, and that each setting of release 0.4.0
-still exists or is rejected with its replacement."""
+"""Tests that the bundled scripts have each setting of the newest release."""
 import os
 import pathlib
 import re
@@ -13,7 +12,7 @@ import unittest
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from command import BINARY, environment, main  # noqa: E402
 from releases import NEWEST, SOURCE, extract_release, released_binary  # noqa: E402
-from scheduling import needs_release, suite  # noqa: E402
+from scheduling import needs_release  # noqa: E402
 
 # Fails with the paths of a script's settings, in the notation of `help config`.
 LIST_SETTINGS = """
@@ -32,14 +31,6 @@ require(mk.config.get "script")
 """
 
 
-def table_with(path):
-    """Returns a Lua table that has only this setting."""
-    value = "true"
-    for key in reversed(re.findall(r"\w+|\[\]", path)):
-        value = f"{{ {value} }}" if key == "[]" else f"{{ {key} = {value} }}"
-    return value
-
-
 class Settings(unittest.TestCase):
     def setUp(self):
         self.directory = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
@@ -54,18 +45,6 @@ class Settings(unittest.TestCase):
             env=environment(),
             check=False,
         ).stderr
-
-    def assert_known(self, paths, node_config):
-        self.assertTrue(paths)
-        for path in paths:
-            with self.subTest(path):
-                self.assertNotRegex(
-                    self.lint(BINARY, node_config(table_with(path))), "unknown (key|setting)"
-                )
-                self.assertRegex(
-                    self.lint(BINARY, node_config(table_with(path + "_typo"))),
-                    "unknown (key|setting)",
-                )
 
     def list_settings(self, binary, scripts):
         """Returns the paths of the settings by script. `scripts` is a writable copy of the directory scripts/."""
@@ -100,22 +79,6 @@ class Settings(unittest.TestCase):
             ],
             [],
         )
-
-    @suite("long")
-    def test_node_settings_of_release_04(self):
-        text = subprocess.check_output(
-            [released_binary("0.4.0"), "help", "config"], text=True, env=environment()
-        )
-        self.assert_known(re.findall(r"(?m)^  (\w[\w.\[\]]*)", text), lambda table: table)
-
-    @suite("long")
-    def test_script_settings_of_release_04(self):
-        for name, paths in self.list_released_settings("0.4.0").items():
-            with self.subTest(name):
-                self.assert_known(
-                    paths,
-                    lambda table, name=name: f"{{ apps = {{ {{ script = 'bundled:{name}', config = {table} }} }} }}",
-                )
 
 
 if __name__ == "__main__":

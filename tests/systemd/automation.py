@@ -12,7 +12,7 @@ import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from hosts import skip  # noqa: E402
-from releases import released_package, write_next_package  # noqa: E402
+from releases import NEWEST, released_package, write_next_package  # noqa: E402
 from systemd_hosts import ENVIRONMENT, SOURCE, HostsTest, main  # noqa: E402
 
 PLAYBOOK = re.search(r"```yaml\n(.*?)```", (SOURCE / "conf/guide/automation.md").read_text(), re.S)[
@@ -151,34 +151,13 @@ class Preparation(RoleTest):
 class Upgrade(RoleTest):
     def test_an_interrupted_upgrade_stops_and_can_be_continued(self):
         first, second, _ = self.hosts.nodes
-        shutil.copy(released_package("0.4.0"), self.directory / "moonkeeper.deb")
+        shutil.copy(released_package(NEWEST), self.directory / "moonkeeper.deb")
         self.play()
         self.hosts.deploy(
             "tasks", "bundled:tasks", 'return { kinds = { ok = { argv = { "true" } } } }'
         )
         first.sh("moonkeeper kv put color blue")
 
-        # All nodes of the release stop before one is upgraded.
-        shutil.copy(os.environ["MK_PACKAGE"], self.directory / "moonkeeper.deb")
-        self.play("--limit", "n1,n2", succeeds=False)
-        self.assertIn("needs all hosts at once", self.output)
-        (self.directory / "apps/jobs.lua").write_text(JOBS.replace("schedule", "shedule"))
-        self.play(succeeds=False)
-        self.assertIn("unknown key", self.output)
-        self.hosts.each("systemctl is-active moonkeeper")
-        (self.directory / "apps/jobs.lua").write_text(JOBS)
-        second.write("/etc/dpkg/dpkg.cfg.d/broken", "pre-invoke=false\n")
-        self.play(succeeds=False)
-        self.assertFalse(second.succeeds("systemctl is-active moonkeeper"))
-        second.sh("rm /etc/dpkg/dpkg.cfg.d/broken")
-        self.play()
-        self.hosts.wait_settled(voters=3)
-        self.assertIn("blue", second.sh("moonkeeper kv get color"))
-        self.assertEqual(
-            first.sh("moonkeeper apps show cron -o json | grep -o '\"version\": *[0-9]*'")[-1], "2"
-        )
-
-        # Later upgrades are rolling.
         write_next_package(os.environ["MK_PACKAGE"], self.directory / "moonkeeper.deb")
         second.write("/etc/dpkg/dpkg.cfg.d/broken", "pre-invoke=false\n")
         self.play(succeeds=False)
@@ -188,6 +167,7 @@ class Upgrade(RoleTest):
         second.sh("rm /etc/dpkg/dpkg.cfg.d/broken")
         self.play()
         self.assertEqual(self.hosts.each("dpkg-query -W -f '${Version}' moonkeeper"), ["99"] * 3)
+        self.assertIn("blue", second.sh("moonkeeper kv get color"))
         first.eventually("moonkeeper status && moonkeeper tasks list --state done | grep -w ok")
         self.assertEqual(json.loads(first.sh("moonkeeper status -o json"))["operator_states"], [])
         self.assertEqual(self.play(), 0)
@@ -197,9 +177,8 @@ if __name__ == "__main__":
     if not shutil.which("ansible-playbook"):
         skip("requires ansible-core")
     try:
-        released_package(
-            "0.4.0"
-        )  # The build may install packages, which requires the machine's network.
+        # The build may install packages, which requires the machine's network.
+        released_package(NEWEST)
     except unittest.SkipTest as reason:
         skip(reason)
-    main(downloads=["python3-apt"], older_packages=[released_package("0.4.0")])
+    main(downloads=["python3-apt"], older_packages=[released_package(NEWEST)])

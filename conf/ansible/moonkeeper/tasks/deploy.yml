@@ -1,5 +1,3 @@
-# With moonkeeper_linter, that program only checks the apps.
-
 # A new directory cannot contain files that have been deleted on the controller.
 - name: Create a directory for the apps
   ansible.builtin.tempfile:
@@ -24,10 +22,9 @@
       ansible.builtin.command:
         chdir: "{{ moonkeeper_staging.path }}"
         cmd: >-
-          {{ moonkeeper_linter ~ ' apps lint' if moonkeeper_linter is defined else 'moonkeeper apps deploy' }}
-          {{ item.name | quote }} {{ item.source | quote }} -o json
+          moonkeeper apps deploy {{ item.name | quote }} {{ item.source | quote }} -o json
           {{ '--config ' ~ item.config | quote if 'config' in item else '' }}
-          {{ '--trial ' ~ item.trial if 'trial' in item and moonkeeper_linter is undefined else '' }}
+          {{ '--trial ' ~ item.trial if 'trial' in item else '' }}
           {{ '--dry-run' if moonkeeper_probe is skipped else '' }}
       loop: "{{ moonkeeper_apps }}"
       loop_control:

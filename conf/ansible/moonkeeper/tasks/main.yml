@@ -37,10 +37,6 @@
   vars:
     moonkeeper_deb: "{{ moonkeeper_cache }}/{{ moonkeeper_package | basename }}"
   block:
-    # This comes first, because a new host could not join a cluster of release 0.4.
-    - name: Upgrade from release 0.4
-      ansible.builtin.import_tasks: upgrade_stopped.yml
-
     - name: Install the package on new hosts
       ansible.builtin.apt:
         deb: "{{ moonkeeper_deb }}"
