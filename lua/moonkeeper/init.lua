@@ -109,10 +109,6 @@ return setmetatable(mk, {
     if name == "saved" then
       return nil
     end
-    -- The replacement of a removed module depends on the function that the script wants.
-    if require("moonkeeper.removed").is_module(name) then
-      return names.strict({}, "mk." .. name)
-    end
     names.raise_unknown(mk, "mk", name, 2)
   end,
 })

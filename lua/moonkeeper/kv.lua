@@ -199,17 +199,6 @@ local function normalize_ops(ops)
   return core.array(normalized)
 end
 
--- In release 0.4, txn returned the list of results. A script that expects it must not see an empty list.
-local function reject_list_access()
-  error("mk.kv.txn returns { succeeded, results }; use the list in its field 'results'", 2)
-end
-local TxnResult = { __len = reject_list_access }
-function TxnResult.__index(_, key)
-  if math.type(key) then
-    return reject_list_access()
-  end
-end
-
 -- Runs operations atomically. Returns { succeeded, results }.
 function kv.txn(ops, opts)
   if type(ops) ~= "table" then
@@ -222,7 +211,7 @@ function kv.txn(ops, opts)
   if not result then
     return nil, err
   end
-  return setmetatable(result, TxnResult)
+  return result
 end
 
 -- Appends the records of a page to items. Values are decoded one at a time, because the writers of a whole

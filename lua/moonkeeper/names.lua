@@ -86,8 +86,7 @@ function names.option_error(opts, known)
     if not expected then
       local all = names.sorted_keys(known)
       local hint = names.suggest(names.nearest(tostring(name), all), all)
-      return require("moonkeeper.removed").explain_option(name, known)
-        or ("unknown option '%s'; %s"):format(tostring(name), hint)
+      return ("unknown option '%s'; %s"):format(tostring(name), hint)
     elseif expected ~= true and type(value) ~= expected then
       return ("%s must be a %s, got %s"):format(name, expected, type(value))
     elseif words and not names.is_one_of(value, words) then
@@ -117,10 +116,6 @@ end
 
 -- Raises an error with a suggestion for the unknown field t[name]. `where` is the name of t.
 function names.raise_unknown(t, where, name, level)
-  local removal = require("moonkeeper.removed").explain(where .. "." .. tostring(name))
-  if removal then
-    error(removal, level + 1)
-  end
   local all = names.sorted_keys(t)
   local hint = names.nearest(tostring(name), all)
   hint = names.suggest(hint and where .. "." .. hint, all)

@@ -53,9 +53,6 @@ local DEFINITION = job.fields(
       overlap = { type = "string", one_of = { "skip", "queue", "kill" } },
       history = { type = "integer", min = 1 },
       details = { type = "table" },
-      label = { removed = "use labels" },
-      lock_ms = { removed = "set lease_ms to 70% of its value" },
-      movable = { removed = "a running task stays on its node" },
     },
     "timeout_ms retries retry_ms retry_max_ms backoff requeue exclusive lease_ms leader priority "
       .. "concurrency max_queued overdue_ms missing_secret"

@@ -142,11 +142,7 @@ static int unknown_flag(const struct parser *p, const char *text, size_t size)
     }
     char word[64];
     snprintf(word, sizeof word, "%.*s", (int)size, text);
-    /* The former flag --key would otherwise lead to the unrelated --keys. */
-    bool is_former_key =
-        strcmp(word, "key") == 0 && strcmp(p->cli->subcommand, "tasks submit") == 0;
-    const char *nearest =
-        is_former_key ? "idempotency-key" : nearest_name(word, names, names_count);
+    const char *nearest = nearest_name(word, names, names_count);
     if (nearest != NULL) {
         return cli_usage_error(p->cli, "unknown flag --%s; did you mean --%s?", word, nearest);
     }

@@ -86,14 +86,6 @@ static const struct {
 } internal_subcommands[] = {
     {"announce", cmd_announce}, {"file", cmd_file}, {"runner", cmd_runner}, {"sweep", cmd_sweep}};
 
-static const struct {
-    const char *name, *remedy;
-} removed_subcommands[] = {
-    {"hooks", "use moonkeeper apps hooks"},
-    {"lead", "deploy bundled:leader to run a program on the leader, or use moonkeeper lock"},
-    {"reload", "use moonkeeper apps reload"},
-};
-
 static cli_subcommand_fn *find_subcommand(const char *name)
 {
     for (size_t i = 0; i < cli_subcommands_count; i++) {
@@ -126,12 +118,6 @@ int cli_unknown_subcommand(struct cli *cli, const char *word)
     }
     const char *nearest = nearest_name(word, names, cli_subcommands_count);
     cli->subcommand = word;
-    for (size_t i = 0; i < sizeof removed_subcommands / sizeof *removed_subcommands; i++) {
-        if (strcmp(word, removed_subcommands[i].name) == 0) {
-            return cli_usage_error(cli, "this command was removed; %s",
-                                   removed_subcommands[i].remedy);
-        }
-    }
     return nearest != NULL ? cli_usage_error(cli, "unknown command; did you mean %s?", nearest)
                            : cli_usage_error(cli, "unknown command; see moonkeeper help");
 }

@@ -345,17 +345,9 @@ class Offline(unittest.TestCase):
         self.assert_fails(USAGE, "kv", "put", "a", messages=["kv set KEY VALUE"])
         self.assert_fails(USAGE, "kv", "del", messages=["kv delete KEY"])
         self.assert_fails(USAGE, "status", "all", messages=["too many"])
-        self.assert_fails(
-            USAGE, "lead", "--", "true", messages=["bundled:leader", "moonkeeper lock"]
-        )
-        self.assert_fails(USAGE, "hooks", "skip", "a", "1", messages=["moonkeeper apps hooks"])
-        self.assert_fails(USAGE, "reload", "--all", messages=["moonkeeper apps reload"])
         self.assert_fails(USAGE, "kv", "watch", "--from", "1", messages=["--from-index"])
         self.assert_fails(
             USAGE, "propose", "kv", "set", "--id", "a", messages=["--idempotency-key"]
-        )
-        self.assert_fails(
-            USAGE, "tasks", "submit", "a", "--key", "a", messages=["--idempotency-key"]
         )
         self.assert_fails(USAGE, "status", "--timeout", messages=["requires a value"])
         self.assert_fails(USAGE, "status", "--timeout", "soon", messages=["500ms"])
@@ -520,24 +512,6 @@ class Offline(unittest.TestCase):
                 self.assertRegex(done.stderr, rf"a\.lua:3: .*did you mean '{hint}'\?")
         done = self.lint_function("", module="return function() mk.on('comit', print) end")
         self.assertIn("m.lua:2: unknown event 'comit'", done.stderr)
-
-    def test_lint_names_the_replacement_of_a_removed_name(self):
-        for body, remedy in [
-            ("mk.shutdown()", "stop the node's service"),
-            ("pcall(function() mk.shutdown() end)", "stop the node's service"),
-            ("mk.on('gap', print)", "on_gap"),
-            ("mk.queue('a'):import {}", "queue:submit"),
-            ("local job = mk.job; job.queue 'a'", "mk.queue"),
-            ("mk.lease.grant(1000, { grace_ms = 1 })", "mk.lock.with"),
-            ("mk.on('commit', function(ev) print(ev.result) end)", "query the state machine"),
-            ("mk.lease.grant(1000):run(print)", "mk.lock.with"),
-        ]:
-            with self.subTest(body):
-                done = self.lint_function(body)
-                self.assertEqual(done.returncode, ERROR)
-                self.assertRegex(
-                    done.stderr, rf"a\.lua:3: .* was removed in release 0\.5; .*{remedy}"
-                )
 
     def test_lint_accepts_code_that_resembles_a_misspelling(self):
         for body in [

@@ -216,10 +216,6 @@ nil {code=conflict message=comparison failed}
 >> return { result.succeeded, #result.results, not err, not result.other, mk.json.encode(result.results),
 >>   mk.json.decode(mk.json.encode(result)).succeeded }
 {false 0 true true [] false}
-> mk.kv.txn({})[1]
-raises test:1: mk.kv.txn returns { succeeded, results }; use the list in its field 'results'
-> #mk.kv.txn {}
-raises test:1: mk.kv.txn returns { succeeded, results }; use the list in its field 'results'
 > mk.kv.list("a", { limit = 0 })
 raises test:1: limit must be a positive integer
 > mk.kv.list("a", { limit = 1.5 })
@@ -248,8 +244,6 @@ raises test:1: prefix must be a string, got number
 raises test:1: from_index must be a log index (a positive integer)
 > mk.kv.watch("a", { from_index = 1.5 })
 raises test:1: from_index must be a log index (a positive integer)
-> mk.kv.watch("a", { from = 1 })
-raises test:1: the option from was removed in release 0.5; use from_index
 > mk.kv.retry()
 raises test:1: retry(reason): reason is required
 > tostring(mk.kv.retry(7))

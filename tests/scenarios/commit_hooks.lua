@@ -113,19 +113,6 @@ t.describe("a commit hook", function()
   )
 
   it_returns(
-    "names the replacement of sm as an option and as a field",
-    [[
-    local function check(...) return select(2, pcall(...)):match "use machine$" end
-    local event
-    mk.on("commit", function(ev) event = ev end, { machine = "kv" })
-    write "a"
-    return { event.machine, event.err or event[1] or "absent", check(function() return event.sm end),
-      check(mk.on, "commit", print, { sm = "kv" }), check(mk.on, "commit", print, { fields = { "sm" } }) }
-  ]],
-    { "kv", "absent", "use machine", "use machine", "use machine" }
-  )
-
-  it_returns(
     "never reuses a task that was referenced by an earlier call",
     [[
     local core, calls, tasks, deferred = require "moonkeeper.core", 0, {}, 0

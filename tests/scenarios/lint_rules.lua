@@ -31,48 +31,6 @@ local function check(name, text)
   end)
 end
 
-local STRICT = "node: ok, strict: a:1: "
-local GET = STRICT .. "mk.kv.get returns value, err, record; use record.version"
-local FENCE = STRICT
-  .. "a token or a name as a fence was removed in release 0.5; pass the holder itself, "
-  .. "as in fence = lead"
-local TXN = STRICT .. "mk.kv.txn returns result, err; use result.results and result.succeeded"
-
-t.it("lint finds uses of the results and fences of release 0.4", function()
-  for script, expected in pairs {
-    ['local value, old_version = mk.kv.get "a"'] = GET,
-    ['local _, v = assert(mk.kv.get "a") mk.kv.set("a", 1, { if_version = v })'] = GET,
-    ['local _, v = mk.kv.get "a" return { key = "a", version = v or 0 }'] = GET,
-    ['local _, err, record = mk.kv.get "a" return { version = err and 0 or record.version }'] = false,
-    ['local _, err = mk.kv.get "a" return { version = not err or 0, reason = err }'] = false,
-    ['local version, other_version = mk.kv.get "a", 1'] = false,
-    ['local value, ver value, ver = mk.kv.get "a"'] = GET,
-    ['local value, err value, err = mk.kv.get "a"'] = false,
-    ["local _, successor_err = mk.kv.txn {}"] = false,
-    ['mk.kv.delete("a", { fence = { name = "a", token = 1, key = "b" } })'] = false,
-    ["local _, ok = mk.kv.txn {}"] = TXN,
-    ["local _, errors = mk.task.map({}, 1, print)"] = STRICT
-      .. "mk.task.map returns results, err, errors",
-    ["local _, err, errors = mk.task.map({}, 1, print)"] = false,
-    ['return function(x) mk.kv.delete("a", { fence = x.token }) end'] = FENCE,
-    ['mk.kv.delete("a", { fence = { name = "a", token = 1 } })'] = FENCE,
-    ['return function(x) mk.kv.delete("a", { fence = { token = x.token, key = x.key } }) end'] = false,
-    ["local results, succeeded = mk.kv.txn {}"] = TXN,
-    ["pcall(function() return assert(mk.kv.txn {})[1] end)"] = TXN,
-    ["local results = mk.kv.txn {} return #results"] = TXN,
-    ["for _ in ipairs(mk.kv.txn {}) do end"] = TXN,
-    ['local r = mk.kv.txn {} return #r.results, r.results[1], r["a"], not r, ipairs(r.results)'] = false,
-    ["local r = mk.kv.txn {} r = r.results return #r"] = false,
-  } do
-    local text = 'local mk = require "moonkeeper" ' .. script
-    t.eq(
-      ("node: %s, strict: %s"):format(lint(text, false), lint(text, true)),
-      expected or "node: ok, strict: ok",
-      script
-    )
-  end
-end)
-
 check(
   "lint finds misspelled fields, methods, events and options",
   [=[
@@ -99,14 +57,6 @@ node: ok, strict: a:1: unknown method mk.Holder:isvalid; did you mean 'is_valid'
 node: ok, strict: a:1: unknown event 'comit'; did you mean 'commit'?
 > mk.on("commit", print, { once = true; ["prioity"] = 1 })
 node: ok, strict: a:1: mk.on: unknown option 'prioity'; did you mean 'priority'?
-> mk.on("commit", function(ev) return ev.machine, ev.args.sm end) mk.on("a.b", function(e) return e.sm end)
-both: ok
-> mk.on("commit", function(ev) return ev.sm end)
-node: ok, strict: a:1: mk.CommitEvent.sm was removed in release 0.5; use the field machine
-> mk.on("commit", print, { sm = "kv" })
-node: ok, strict: a:1: mk.on: the option sm was removed in release 0.5; use machine
-> mk.sm.load "a.sm.lua"
-both: a:1: mk.sm.load was removed in release 0.5; use mk.machine.load
 > mk.kv.get("a", { read = "locl" })
 node: ok, strict: a:1: mk.kv.get: invalid read = 'locl'; did you mean 'local'?
 > mk.kv.get("a", { read = "future", index = 1, [1] = 2, 3 })

@@ -201,7 +201,7 @@ t.describe("a submission", function()
       t.eq(request("POST", "", body), { 400, "invalid" })
     end
     t.eq(request("POST", "?wait=1", '{"kind": "a"}'), { 400, "invalid" })
-    t.match(c:node(2):http("POST", "/queues/tasks", '{"key": "k"}').body, "use idempotency_key")
+    t.match(c:node(2):http("POST", "/queues/tasks", '{"key": "k"}').body, "unknown field")
     t.eq(request("GET", "/0"), { 404, "not_found" })
   end)
 

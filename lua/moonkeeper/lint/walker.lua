@@ -2,8 +2,7 @@
 -- must already be known to compile. No tree is built, so large files need little memory.
 --
 -- A value is a table that holds what is known about an expression. The walker creates literals,
--- { at, string }, { at, keys = { { name, at, value }... } } and { parameters }, and UNKNOWN.
--- The rules create all others. The value of a call can describe the second result in its field `second`.
+-- { at, string } and { at, keys = { { name, at, value }... } }, and UNKNOWN. The rules create all others.
 local core = require "moonkeeper.core"
 local read_token = require "moonkeeper.lint.lexer"
 
@@ -11,10 +10,8 @@ local read_token = require "moonkeeper.lint.lexer"
 ---@field global fun(name: string): table? Returns the value of a global variable.
 ---@field bind fun(value: table): table Returns the value of a variable that is initialized with `value`.
 ---@field index fun(value: table, name: string, at: integer, is_method: boolean): table? Returns a field.
----@field name fun(value: table, name: string, at: integer) Sees a value that initializes a variable or field.
----@field use_as_list fun(value: table, at: integer) Sees the operand of `#` or of an index that is a number.
 ---@field open_call fun(callee: table): table<integer, table[]>? Returns callback parameters by position.
----@field close_call fun(callee: table, arguments: table[], at: integer): table? Returns the first result.
+---@field close_call fun(callee: table, arguments: table[]): table? Returns the first result.
 
 local UNKNOWN = {}
 
@@ -63,9 +60,6 @@ end
 
 -- A variable that is assigned anywhere has no known value, even before the assignment.
 function Walker:declare(name, at, value)
-  if value then
-    self.rules.name(value, name, at)
-  end
   local is_known = value and not self.assigned.variables[at]
   self.scope.variables[name] = { at = at, value = is_known and self.rules.bind(value) or UNKNOWN }
 end
@@ -115,7 +109,6 @@ function Walker:table_constructor()
     self:accept "="
     local value = self:expression()
     if name then
-      self.rules.name(value.choice or value, name, at)
       table.insert(result.keys, { name = name, at = at, value = value })
     end
     if not self:accept "," then
@@ -134,7 +127,7 @@ function Walker:expression_list(callbacks)
 end
 
 function Walker:call(callee)
-  local callbacks, arguments, at = self.rules.open_call(callee), {}, self.at
+  local callbacks, arguments = self.rules.open_call(callee), {}
   if self:accept "(" then
     if self.kind ~= ")" then
       arguments = self:expression_list(callbacks)
@@ -143,7 +136,7 @@ function Walker:call(callee)
   else
     arguments[1] = self:operand()
   end
-  return self.rules.close_call(callee, arguments, at) or UNKNOWN
+  return self.rules.close_call(callee, arguments) or UNKNOWN
 end
 
 -- Reads a name or a parenthesized expression with its fields and calls. The second result describes the
@@ -157,7 +150,7 @@ function Walker:suffixed_expression()
     local name = self:take()
     local variable = self:find_local(name)
     value = variable and variable.value or self.rules.global(name) or UNKNOWN
-    target = { variable = variable and variable.at or name, name = name }
+    target = { variable = variable and variable.at or name }
   end
   while true do
     if self.kind == "." or self.kind == ":" then
@@ -168,9 +161,6 @@ function Walker:suffixed_expression()
         or UNKNOWN
       target = { field = name }
     elseif self:accept "[" then
-      if self.kind == "number" then
-        self.rules.use_as_list(value, self.at)
-      end
       value, target = UNKNOWN, { field = self:expression().string }
       self:take()
     elseif ARGUMENTS[self.kind] then
@@ -190,7 +180,6 @@ function Walker:operand(parameters)
     return self:table_constructor()
   elseif self:accept "function" then
     self:function_body(parameters)
-    return { parameters = parameters }
   elseif CONSTANTS[self.kind] then
     self:take()
   else
@@ -199,26 +188,16 @@ function Walker:operand(parameters)
   return UNKNOWN
 end
 
--- Precedence does not matter, because the result of every operator is unknown. For `x or default`, the result
--- is { choice = x }.
+-- Precedence does not matter, because the result of every operator is unknown.
 function Walker:expression(parameters)
-  local has_operator, result = false, UNKNOWN
+  local has_operator = false
   while true do
-    local unary
     while UNARY[self.kind] do
-      unary = self.kind
-      has_operator = self:accept(unary)
+      has_operator = self:accept(self.kind)
     end
-    local at = self.at
     local value = self:operand(parameters)
-    if unary == "#" then
-      self.rules.use_as_list(value, at)
-    end
-    if self.kind == "or" and not has_operator then
-      result = { choice = value }
-    end
     if not BINARY[self.kind] then
-      return has_operator and result or value
+      return has_operator and UNKNOWN or value
     end
     has_operator = self:accept(self.kind)
   end
@@ -236,23 +215,14 @@ function Walker:note_assignment(target)
 end
 
 function Walker:call_or_assignment()
-  local targets, at = {}, self.at
   repeat
     local _, target = self:suffixed_expression()
-    targets[#targets + 1] = target or {}
     if self.kind == "," or self.kind == "=" then
       self:note_assignment(target)
     end
   until not self:accept ","
-  if not self:accept "=" then
-    return
-  end
-  local values = self:expression_list()
-  values[#values + 1] = values[#values].second
-  for i, target in ipairs(targets) do
-    if values[i] then
-      self.rules.name(values[i], target.name or target.field or "", at)
-    end
+  if self:accept "=" then
+    self:expression_list()
   end
 end
 
@@ -354,9 +324,6 @@ statements["local"] = function(self)
     return self:function_body()
   end
   local variables, values = self:declaration()
-  if values[1] then
-    values[#values + 1] = values[#values].second
-  end
   for i, variable in ipairs(variables) do
     self:declare(variable[1], variable[2], values[i])
   end

@@ -76,10 +76,6 @@ local function submit(queue, options, request, wait_ms)
   end
   for name in pairs(task) do
     if name ~= "kind" and name ~= "args" and type(options[name]) ~= "string" then
-      local removal = require("moonkeeper.removed").explain_option(name, options)
-      if removal then
-        return reject("cannot submit the task: %s", removal)
-      end
       return reject('cannot submit the task: unknown field "%s"', tostring(name):sub(1, 255))
     end
   end

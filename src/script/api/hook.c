@@ -213,9 +213,6 @@ static int register_hook(lua_State *L, struct task *owner, bool is_ordered)
                                           NULL};
     const char *event = check_event(L, 1);
     luaL_checktype(L, 2, LUA_TFUNCTION);
-    if (lua_istable(L, 3) && lua_getfield(L, 3, "sm") != LUA_TNIL) {
-        commit_event_check_name(L, "sm");
-    }
     api_check_options(L, 3, options);
     struct hook_spec spec = {
         .event = event,

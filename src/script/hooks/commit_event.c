@@ -48,22 +48,6 @@ static const char *const field_names[FIELDS_COUNT] = {
     [FIELD_ERR] = "err",
 };
 
-void commit_event_check_name(lua_State *L, const char *name)
-{
-    if (strcmp(name, "sm") == 0) {
-        luaL_error(L, "the name sm was removed in release 0.5; use machine");
-    }
-}
-
-/* The __index of events, which keeps a script from reading nil from a renamed field. [-0, +0, v] */
-static int on_missing_field(lua_State *L)
-{
-    if (lua_type(L, 2) == LUA_TSTRING) {
-        commit_event_check_name(L, lua_tostring(L, 2));
-    }
-    return 0;
-}
-
 commit_fields commit_event_check_fields(lua_State *L, int index)
 {
     commit_fields fields = 0;
@@ -75,7 +59,6 @@ commit_fields commit_event_check_fields(lua_State *L, int index)
             field++;
         }
         if (field == FIELDS_COUNT) {
-            commit_event_check_name(L, name);
             luaL_error(L, "option fields must list fields of mk.CommitEvent, not '%s'", name);
         }
         fields |= 1u << field;
@@ -83,10 +66,8 @@ commit_fields commit_event_check_fields(lua_State *L, int index)
     return fields;
 }
 
-/* Registry key of the array of field names, which avoids interning the names for every event. The
- * names are followed by the metatable of events. */
+/* Registry key of the array of field names, which avoids interning the names for every event. */
 static const char names_key;
-enum { METATABLE_SLOT = FIELDS_COUNT + 1 };
 
 /* Pushes the array of field names. Stack: [-0, +1]. */
 static void push_names(lua_State *L)
@@ -95,15 +76,11 @@ static void push_names(lua_State *L)
         return;
     }
     lua_pop(L, 1);
-    lua_createtable(L, METATABLE_SLOT, 0);
+    lua_createtable(L, FIELDS_COUNT, 0);
     for (int i = 0; i < FIELDS_COUNT; i++) {
         lua_pushstring(L, field_names[i]);
         lua_rawseti(L, -2, i + 1);
     }
-    lua_createtable(L, 0, 1);
-    lua_pushcfunction(L, on_missing_field);
-    lua_setfield(L, -2, "__index");
-    lua_rawseti(L, -2, METATABLE_SLOT);
     lua_pushvalue(L, -1);
     lua_rawsetp(L, LUA_REGISTRYINDEX, &names_key);
 }
@@ -248,7 +225,5 @@ void commit_event_push(lua_State *L, const struct feed_item *item, uint64_t term
         set_entry(b, &entry);
     }
     set_outcome(b, item);
-    lua_rawgeti(L, -2, METATABLE_SLOT);
-    lua_setmetatable(L, -2);
     lua_remove(L, -2);
 }

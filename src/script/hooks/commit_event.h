@@ -10,8 +10,6 @@
 typedef uint32_t commit_fields;
 #define COMMIT_FIELDS_ALL UINT32_MAX
 
-/* Raises an error that names the replacement if a field or an option has been renamed. */
-void commit_event_check_name(lua_State *L, const char *name);
 /* Converts the list of names at the absolute index. Stack: [-0, +0]. Raises: unknown name. */
 commit_fields commit_event_check_fields(lua_State *L, int index);
 /* term is the node's current term. Stack: [-0, +1]. Raises: out of memory. */
