@@ -1,8 +1,8 @@
 -- Private files that survive damage. Each file NAME has a copy with a checksum, .mk-new-copy-NAME, which is
 -- written first and takes precedence.
 --
--- NAME itself has no checksum, because release 0.5 must be able to read it. That release takes the copies for
--- temporary files and deletes them when it starts, so a downgrade leaves no outdated copy behind.
+-- NAME itself has no checksum. If it has no copy, as when release 0.5 has written it, it is
+-- assumed to be intact.
 --
 -- A copy consists of the digest of the data, the digest of the data that it replaces, a digest of these two,
 -- and the data. The caller must not change one file from two tasks at once.

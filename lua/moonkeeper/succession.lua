@@ -8,8 +8,8 @@
 --
 -- Each node stores its declarations under one key per app (apps.declarations). Work first appears there, then
 -- acquires its holder key or the leadership, and then checks the rule. Of two conflicting starts, the later
--- one in the log therefore sees the earlier one, even with local reads. A node without declarations, such as
--- one of release 0.5, neither waits nor is waited for.
+-- one in the log therefore sees the earlier one, even with local reads. A node without declarations
+-- neither waits nor is waited for.
 local core = require "moonkeeper.core"
 local keys = require "moonkeeper.singleton.keys"
 local kv = require "moonkeeper.kv"
@@ -107,11 +107,9 @@ end
 
 -- ---- the rule ------------------------------------------------------------------------------------
 
--- Returns false if the node is known not to maintain its declarations.
+-- Asks a node to bring its declarations up to date.
 local function request_refresh(node)
-  local _, err = core.cluster_call(node, succession.REFRESH_TOPIC, nil, ASK_MS)
-  -- A leader cannot be called while it is being removed, but its work is still running.
-  return not err or err.code ~= "not_found" or err.reason == "unknown_member"
+  core.cluster_call(node, succession.REFRESH_TOPIC, nil, ASK_MS)
 end
 
 -- Returns the title of work in the declaration that may be running on the node and is not in `kept`, or nil.
@@ -121,10 +119,10 @@ local function find_leftover(node, declaration, kept)
   end
   for _, title in ipairs(names.sorted_keys(declaration.work)) do
     if not kept[title] and succession.may_hold(node, title) then
-      -- The declaration that a downgraded leader has left behind would never end.
-      if is_singleton(title) or request_refresh(node) then
-        return title
+      if not is_singleton(title) then
+        request_refresh(node)
       end
+      return title
     end
   end
 end

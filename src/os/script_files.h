@@ -8,7 +8,7 @@
 #include "port/files.h"
 
 /* Starts the name of a file's copy; see lua/moonkeeper/checked_file.lua. Such a copy is not a
- * temporary file, although release 0.5 must take it for one. */
+ * temporary file, although it has the prefix of one. */
 #define SCRIPT_FILES_COPY_PREFIX ".mk-new-copy-"
 
 struct script_files;

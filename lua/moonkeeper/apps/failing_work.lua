@@ -28,7 +28,7 @@ local failing_work = { turns = nil }
 --   was_released      true if that run has released the leadership
 --   stable_ms         time after which a run has stayed up
 --   is_down           true once the streak is an error
---   version, tried    the app's version and the voters that have had a turn, for release 0.5
+--   tried             an empty table, which release 0.6 requires in a message
 local streaks = {}
 local counted = {} -- the last failed run of each work on this node, with its `streak` and `is_relapse`
 local share_due_ms, reported_ms = 0, 0
@@ -65,8 +65,7 @@ local function count_failure(key, work)
   end
   work.is_relapse = counted[key] and work.failed_ms - counted[key].failed_ms < stability.RELAPSE_MS
   streaks[key], counted[key], work.streak, share_due_ms = streak, work, streak, 0
-  streak.worked_ms, streak.was_released, streak.version =
-    work.worked_ms, work.has_released, app.version
+  streak.worked_ms, streak.was_released = work.worked_ms, work.has_released
   streak.stable_ms = math.max(required_ms or 0, stability.LONG_MS)
   streak.error = work.has_released and "it has released the leadership"
     or (app.last_error or "it was killed"):match "^[^\n]*"
@@ -199,21 +198,13 @@ end
 
 --- Sends the streaks and turns to a node. Returns true if it has all of the failing work.
 function failing_work.send(id)
-  -- Release 0.5 may try each voter only once, so it must not learn of turns that precede the streak.
   for _, streak in pairs(streaks) do
-    local since_ms = core.cluster_time_ms() - (core.now_ms() - streak.since_ms) - CALL_MS -- for clock error
     streak.tried = {}
-    for voter, at_ms in pairs(failing_work.turns.tried) do
-      if at_ms >= since_ms then
-        streak.tried[voter] = 1
-      end
-    end
   end
   return core.cluster_call(id, TOPIC, {
     streaks = streaks,
     turns = failing_work.turns,
     now_ms = core.now_ms(),
-    round = { number = 1, pause_ms = 0 },
   }, CALL_MS) == true
 end
 
@@ -241,22 +232,10 @@ core.handle(TOPIC, function(message)
     end
   end
   local all, offset_ms, can_run = index_work(), core.now_ms() - message.now_ms, true
-  local turns, now_ms =
-    message.turns or failing_work.turns or { tried = {} }, core.cluster_time_ms()
-  active_ms, streaks, failing_work.turns = core.now_ms(), message.streaks, turns
-  -- Release 0.5 sends no times, so this node keeps its own until that leader reports a recovery.
-  if not message.turns then
-    turns.failed_ms, turns.moved_ms = now_ms, now_ms
-  end
-  if not message.turns and not next(streaks) then
-    failing_work.turns = nil
-  end
+  active_ms, streaks, failing_work.turns = core.now_ms(), message.streaks, message.turns
   for key, streak in pairs(streaks) do
     streak.since_ms = streak.since_ms + offset_ms
     can_run = can_run and all[key] ~= nil
-    for id in pairs(streak.tried) do
-      turns.tried[id] = turns.tried[id] or now_ms
-    end
   end
   host.notify()
   return can_run

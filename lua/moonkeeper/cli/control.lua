@@ -15,8 +15,8 @@ function control.identify_user()
   return login and login .. " (local)" or "a local administrator"
 end
 
---- Commits a record and returns its version. Adds the fields `user` and `at_ms`, which a node of release
---- 0.4 or later replaces (src/auth/actions.h). Exits on failure.
+--- Commits a record and returns its version. Adds the fields `user` and `at_ms`, which the node replaces
+--- (src/auth/actions.h). Exits on failure.
 ---@param record table `action` completes the sentence "USER ...". `moonkeeper status` lists a record that has
 --- a `state` with its `subject`, such as "node n1", and with `undo`, the subcommand that lifts the state.
 ---@param if_version integer? If the key has another version, the function returns nil.

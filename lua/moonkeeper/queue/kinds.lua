@@ -195,7 +195,7 @@ local function step(self)
   local changes, limits = collect_changes(self), select_fields(self.queue.options, LIMITS)
   local info = core.info()
   local app = info.app_version and info.app or nil
-  -- A deployment does not wait for `app`, which a leader of release 0.5 never publishes.
+  -- Work needs only the definitions and the limits, so a deployment does not wait for `app`.
   local is_published = not next(changes) and encode(limits) == encode(self.limits or {})
   if is_published then
     self.published:set()

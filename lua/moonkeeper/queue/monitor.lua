@@ -135,7 +135,7 @@ local function check_published(queue, name)
   }
 end
 
--- Release 0.4 moved these keys into the queue. It may have left some, or a client may still write them.
+-- Release 0.4 moved these keys into the queue. Its backups can contain some that it had not moved yet.
 local function check_old_keys(queue)
   for _, name in ipairs(queue.hooks.old_keys or {}) do
     local prefix = ("%s/%s/"):format(queue.name, name)

@@ -61,7 +61,7 @@ local function find_holder(self)
   end
 end
 
--- Returns the holder's progress, or nil if it does not answer. A holder that runs release 0.3 or an app with
+-- Returns the holder's progress, or nil if it does not answer. A holder that runs an app with
 -- another name cannot tell, and is assumed to work.
 local function fetch_progress(self, node)
   if node == me then

@@ -6,8 +6,7 @@
 #include "wire/view.h"
 #include "wire/writer.h"
 
-/* "id" is the name of idempotency_key in release 0.4. A client must be able to repeat a write across
- * the upgrade. */
+/* "id" is an older name of idempotency_key, which clients of release 0.6 may still send. */
 static const struct option_names propose_options = {
     {"timeout_ms", "forward", "batchable", "fence", "fence_key", "idempotency_key", "id"},
     "unknown option; valid options: timeout_ms, forward, batchable, fence, fence_key and "

@@ -265,8 +265,8 @@ bool positions_retire(struct script_host *host, const char *name, uint64_t oldes
 
 /* ---- the file -------------------------------------------------------------------------------- */
 
-/* A node can be downgraded, so the file has the layout of release 0.5. That release stores 0 or a
- * 64-bit hash in place of the tag. */
+/* Release 0.5 stored 0 or a 64-bit hash in place of the tag. Such a position outlasts any number
+ * of upgrades, until a hook attaches to it. */
 enum { TAG_PRESENT = 1, TAG_INCLUDES_REJECTED = 2, TAG_VERSION_SHIFT = 2 };
 
 static uint64_t encode_tag(const struct position *p)
