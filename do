@@ -97,6 +97,27 @@ is_installed() {
     return 1
 }
 
+# Runs apt-get with the prefix $root, and repeats it while another process holds one of its locks.
+# The option DPkg::Lock::Timeout would not cover the locks of the package lists and the downloads.
+apt_get() {
+    reported_lock=
+    while true; do
+        apt_status=0
+        # This captures the errors, and passes the progress to standard error.
+        {
+            errors=$($root env LC_ALL=C DEBIAN_FRONTEND=noninteractive apt-get "$@" 2>&1 >&3) ||
+                apt_status=$?
+        } 3>&2
+        lock=$(printf '%s\n' "$errors" | sed -n 's/^E: Could not get lock //p')
+        [ -n "$lock" ] || break
+        [ "$lock" = "$reported_lock" ] || log "waiting for the package lock $lock"
+        reported_lock=$lock
+        sleep 5
+    done
+    [ -z "$errors" ] || log "$errors"
+    return "$apt_status"
+}
+
 # Installs the given packages unless they are already present.
 install_packages() {
     command -v dpkg-query >/dev/null || return 0 # On other systems, CMake reports missing libraries.
@@ -115,10 +136,9 @@ install_packages() {
         root=sudo
     fi
     log "installing:$missing"
-    $root apt-get update -q >&2 || log "apt-get update failed; using the existing package lists"
+    apt_get update -q || log "apt-get update failed; using the existing package lists"
     # shellcheck disable=SC2086 # a list of words
-    $root env DEBIAN_FRONTEND=noninteractive apt-get install -q -y --no-install-recommends \
-        $missing >&2 || {
+    apt_get install -q -y --no-install-recommends $missing || {
         log "apt-get could not install:$missing"
         log "./do $subcommand requires them; correct the apt-get error above or install them manually"
         exit 1
