@@ -14,10 +14,12 @@ set(MK_TIMEOUT_FACTOR 1 CACHE STRING "multiplier for test timeouts")
 option(MK_FUZZ "build the libFuzzer targets (clang only)" OFF)
 option(MK_TESTS "build tests and benchmarks" OFF)
 # Warnings are errors only in test builds, so that newer compilers do not break users' builds.
+# The first configuration decides, so adding the tests later does not compile the product again.
 option(MK_STRICT "treat warnings as errors with the tested compiler versions" ${MK_TESTS})
 
 # Link-time optimization speeds up a node by about 6% and the simulator by 20% to 33%. It adds
-# almost a minute to each link, so test builds omit it.
+# almost a minute to each link, so test builds omit it. So does the preset "release", whose objects
+# the demo shares with the tests.
 if(NOT DEFINED CMAKE_INTERPROCEDURAL_OPTIMIZATION AND CMAKE_BUILD_TYPE STREQUAL "Release" AND NOT MK_TESTS)
     include(CheckIPOSupported)
     check_ipo_supported(RESULT CMAKE_INTERPROCEDURAL_OPTIMIZATION OUTPUT ignored LANGUAGES C)

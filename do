@@ -8,6 +8,7 @@ usage() {
 Usage: ./do COMMAND
 
   build                 Build the release binary, build/moonkeeper
+      --lto             Use link-time optimization, as packages and benchmarks do
   demo [--for 1m]       Build, then demonstrate a deployment, a failover and a rollback
   test [OPTION...]      Build and run the default suite, whose tests do not depend on timing
       REGEX             Run only the tests whose names match, including --slow and --real
@@ -176,10 +177,11 @@ build_preset() {
     cmake --preset "$preset" "$@" >/dev/null
 }
 
+# build_binary [CMAKE_OPTION...]
 build_binary() {
     # shellcheck disable=SC2086
     install_packages $build_packages
-    build_preset release
+    build_preset release "$@"
     cmake --build build --parallel "$(jobs)" --target moonkeeper
 }
 
@@ -201,7 +203,11 @@ build_tests() {
 # ---- commands -----------------------------------------------------------------------------------
 
 do_build() {
-    build_binary
+    case $* in
+    '') build_binary ;;
+    --lto) build_binary -DCMAKE_INTERPROCEDURAL_OPTIMIZATION=ON ;;
+    *) usage_error "unknown option \"$*\"; see ./do help" ;;
+    esac
     log "built: build/moonkeeper"
 }
 
@@ -282,7 +288,7 @@ do_lint() {
     install_formatters
     # shellcheck disable=SC2086
     install_packages $build_packages $test_packages $lint_packages
-    build_preset release -DMK_TESTS=ON
+    build_preset release -DMK_TESTS=ON -DMK_STRICT=ON
     # clang-tidy needs the generated sources.
     [ "$*" = --fast ] || cmake --build build --parallel "$(jobs)" --target mk_script >/dev/null
     exec tests/lint/all.sh build "$@"
@@ -441,7 +447,7 @@ do_package() {
 subcommand=${1:-help}
 [ $# -eq 0 ] || shift
 case $subcommand in
-build) do_build ;;
+build) do_build "$@" ;;
 demo) do_demo "$@" ;;
 test) do_test "$@" ;;
 coverage) do_coverage "$@" ;;
