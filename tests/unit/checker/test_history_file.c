@@ -1,11 +1,13 @@
 /* Tests for history files in both formats: round trips, known verdicts and syntax errors. Also
  * verifies that the reported illegal prefix is minimal. */
 #include <dirent.h>
+#include <limits.h>
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
 #include <stdint.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 
 #include <cmocka.h>
@@ -14,14 +16,14 @@
 #include "checker/linearizability.h"
 #include "history/history_file.h"
 
-#define HISTORY_DIR "../shared/histories/"
-
 enum { CLIENTS = 8, SEEDS = 20 };
+
+static const char *history_dir; /* MK_HISTORIES, or NULL */
 
 static struct buffer read_file(const char *name)
 {
-    char path[256];
-    snprintf(path, sizeof path, HISTORY_DIR "%s", name);
+    char path[PATH_MAX];
+    snprintf(path, sizeof path, "%s/%s", history_dir, name);
     FILE *file = fopen(path, "rb");
     assert_non_null(file);
     struct buffer text = {0};
@@ -226,10 +228,9 @@ static void check_file(const char *name, bool is_legal)
 static void reference_histories_have_expected_verdicts(void **state)
 {
     (void)state;
-    DIR *dir = opendir(HISTORY_DIR);
+    DIR *dir = opendir(history_dir);
     if (dir == NULL) {
-        print_message("skipped: the optional reference histories are not in " HISTORY_DIR "\n");
-        skip();
+        fail_msg("cannot open MK_HISTORIES=%s", history_dir);
         return;
     }
     struct buffer verdicts = read_file("verdicts.tsv");
@@ -330,10 +331,17 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(register_history_round_trips_as_jepsen_log),
         cmocka_unit_test(kv_history_round_trips_as_edn),
-        cmocka_unit_test(reference_histories_have_expected_verdicts),
         cmocka_unit_test(syntax_error_reports_line_number),
         cmocka_unit_test(edn_map_allows_reordered_and_extra_fields),
         cmocka_unit_test(process_continues_after_unknown_outcome),
     };
-    return cmocka_run_group_tests(tests, NULL, NULL);
+    const struct CMUnitTest optional_tests[] = {
+        cmocka_unit_test(reference_histories_have_expected_verdicts),
+    };
+    int failures = cmocka_run_group_tests(tests, NULL, NULL);
+    history_dir = getenv("MK_HISTORIES");
+    if (history_dir != NULL) {
+        failures += cmocka_run_group_tests(optional_tests, NULL, NULL);
+    }
+    return failures;
 }
