@@ -61,10 +61,12 @@ math(EXPR memory_timeout "3 * ${unit_timeout}")
 set_tests_properties(unit/script/test_host_memory_exhaustive PROPERTIES TIMEOUT ${memory_timeout} LABELS long)
 
 set_tests_properties(
-    unit/machine/test_conformance unit/machine/test_machine_cost unit/machine/test_machine_kv
-    unit/machine/test_machine_random unit/machine/test_st_tracked unit/node/test_restore
-    unit/script/test_host_memory unit/sim/test_faults unit/sim/test_scripts unit/state/test_pool
-    unit/state/test_property PROPERTIES LABELS slow)
+    unit/machine/test_conformance unit/machine/test_kv_permissions unit/machine/test_machine
+    unit/machine/test_machine_cost unit/machine/test_machine_kv unit/machine/test_machine_random
+    unit/machine/test_st_tracked unit/node/test_bounds unit/node/test_restore
+    unit/script/test_host_memory unit/sim/test_faults unit/sim/test_members unit/sim/test_scripts
+    unit/state/test_pool unit/state/test_property unit/store/test_snapshot_resume
+    PROPERTIES LABELS slow)
 
 # These tests depend on processes or real timers.
 set(real_unit_tests guardian/test_crashes guardian/test_guardian net/test_address net/test_admission

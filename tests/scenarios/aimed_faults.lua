@@ -54,7 +54,7 @@ t.describe("wait_action", function()
     end
   end)
 
-  t.it("stops time while the test computes", function()
+  t.it("stops time while the test computes [slow]", function()
     local c <close> = start()
     local action = c:wait_action { kind = "http", point = "before" }
     for _ = 1, 100 do
@@ -75,7 +75,7 @@ t.describe("wait_action", function()
     t.eq(c:wait_action({ kind = "acquire", subject = "^leadership$" }).node, c:wait_leader().id)
   end)
 
-  t.it("counts matches, and does not match part of a file name or line number", function()
+  t.it("counts matches, and does not match part of a file name or line number [slow]", function()
     local c <close> = start()
     t.eq(c:wait_action({ subject = "^color$", nth = 3 }).at, SCRIPT .. ":18")
     for _, at in ipairs { "aller.lua", "caller.lua:1" } do
@@ -176,7 +176,7 @@ t.describe("inject", function()
     t.ge(c:wait_action({ kind = "program", point = "effect" }).time_ms, called_ms + 2000)
   end)
 
-  t.it("does not delay a cleanup command with a pause before the work starts", function()
+  t.it("does not delay a cleanup command with a pause before the work starts [slow]", function()
     local c <close> = t.cluster { scripts = { "tests/scenarios/scripts/service.lua" } }
     c:program "work"
     c:program("undo", { run_ms = 30 })
@@ -209,7 +209,7 @@ t.describe("inject", function()
     t.eq(results(c), { write = "ok", read = "ok", http = "ok" })
   end)
 
-  t.it("moves a fault to the next action while its target has another one", function()
+  t.it("moves a fault to the next action while its target has another one [slow]", function()
     local c <close> = start()
     c:inject { fault = "pause", kind = "write", target = 3, for_ms = 40 }
     local second =
@@ -276,7 +276,7 @@ t.describe("inject", function()
     fault:wait()
   end, { timeout_ms = 300000 })
 
-  t.it("redeploys local and deployed apps", function()
+  t.it("redeploys local and deployed apps [slow]", function()
     local c <close> = start()
     c:run_for(500)
     t.ok(c:deploy("app", "tests/scenarios/scripts/deployed", { trial_ms = 0 }))

@@ -127,7 +127,7 @@ t.it("a failed comparison and a revoked singleton are not successes", function()
   )
 end)
 
-t.it("a burst of actions postpones the next save", function()
+t.it("a burst of actions postpones the next save [slow]", function()
   local c <close> = start [[
     local core = require "moonkeeper.core"
     for i = 1, 20000 do
@@ -160,7 +160,7 @@ t.it("a failure of a hot hook has its own record", function()
   t.eq(read_trace(c)["a.lua:1 hook hook commit/h: ok"], 50)
 end)
 
-t.it("the trace outlives deployments, crashes and a damaged file", function()
+t.it("the trace outlives deployments, crashes and a damaged file [slow]", function()
   local c <close> = start 'mk.kv.set("a", 1)'
   deploy(c, 'if not mk.fs.stat "ran" then mk.fs.write("ran", "") mk.exec.spawn { "hang" } end')
   t.ok(c:node(1):eval [[local path = ".mk-trace/" .. mk.fs.list(".mk-trace")[1]
@@ -196,7 +196,7 @@ t.it("tasks name their waits and the whole duration", function()
   expect_once(c, "a.lua:1 acquire acquire the lock l: pending")
 end)
 
-t.it("logged tables are ordered, bounded and free of secrets", function()
+t.it("logged tables are ordered, bounded and free of secrets [slow]", function()
   local c <close> = start(
     [[
     local large, wide = {}, {}

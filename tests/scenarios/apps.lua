@@ -87,7 +87,7 @@ local function local_app(config)
 end
 
 t.describe("a deployment", function()
-  t.it("updates one node at a time and updates the leader last", function()
+  t.it("updates one node at a time and updates the leader last [slow]", function()
     local c <close> = start()
     wait(c, "all members should be online", function()
       return #c:events { name = "node_online", node = c:wait_leader().id } == 3
@@ -101,7 +101,7 @@ t.describe("a deployment", function()
     t.eq(deploy(c, { label = "one" }), 1, "identical contents do not create a version")
   end)
 
-  t.it("is installed on offline and new nodes, which skip superseded versions", function()
+  t.it("is installed on offline and new nodes, which skip superseded versions [slow]", function()
     local c <close> =
       start { n = 3, spares = 1, snapshot = { entries = 10, keep_entries = 0, hold_bytes = 0 } }
     local offline = follower(c)
@@ -123,7 +123,7 @@ t.describe("a deployment", function()
   end)
 
   t.it(
-    "retains ten versions and does not evict working versions in favor of failed ones",
+    "retains ten versions and does not evict working versions in favor of failed ones [slow]",
     function()
       local c <close> = start { n = 1 }
       deploy(c, { label = "one" }, 0)
@@ -141,7 +141,7 @@ t.describe("a deployment", function()
   )
 
   t.it(
-    "with a trial of 0 survives a failing worker, and leaves unchanged workers running",
+    "with a trial of 0 survives a failing worker, and leaves unchanged workers running [slow]",
     function()
       local c <close> = start()
       c:program("steady", {})
@@ -221,19 +221,22 @@ t.describe("a rollback", function()
     end)
   end
 
-  t.it("occurs after all nodes crash, and the failed version is not started again", function()
-    local c <close> = start()
-    begin_trial(c)
-    for id = 1, 3 do
-      c:crash(id, { host = true })
+  t.it(
+    "occurs after all nodes crash, and the failed version is not started again [slow]",
+    function()
+      local c <close> = start()
+      begin_trial(c)
+      for id = 1, 3 do
+        c:crash(id, { host = true })
+      end
+      c:start()
+      expect_failure("crashed", c:wait_rollout "app")
+      expect_label(c, "one")
+      t.eq(#starts(c, "two"), 3)
     end
-    c:start()
-    expect_failure("crashed", c:wait_rollout "app")
-    expect_label(c, "one")
-    t.eq(#starts(c, "two"), 3)
-  end)
+  )
 
-  t.it("occurs when a node hangs", function()
+  t.it("occurs when a node hangs [slow]", function()
     local c <close> = start()
     begin_trial(c)
     local hung = c:leader().id
@@ -244,7 +247,7 @@ t.describe("a rollback", function()
     expect_label(c, "one")
   end)
 
-  t.it("cancels a rollout in progress, which blocks other deployments", function()
+  t.it("cancels a rollout in progress, which blocks other deployments [slow]", function()
     local c <close> = start()
     begin_trial(c)
     expect_failure("is being rolled out", deploy(c, { label = "three" }))
@@ -252,7 +255,7 @@ t.describe("a rollback", function()
     expect_label(c, "one")
   end)
 
-  t.it("can be committed even if an accepted version keeps crashing the node", function()
+  t.it("can be committed even if an accepted version keeps crashing the node [slow]", function()
     local c <close> = start { n = 1 }
     deploy(c, { label = "one" })
     deploy(c, { label = "two" })
@@ -297,7 +300,7 @@ t.describe("a local app", function()
 end)
 
 t.describe("a leader without an app", function()
-  t.it("transfers leadership to a voter with more apps, but not during a rollout", function()
+  t.it("transfers leadership to a voter with more apps, but not during a rollout [slow]", function()
     local c <close> = start()
     local leader, other = c:leader(), follower(c)
     t.ok(c:deploy("etcd", "bundled:etcd", { trial_ms = 12000, wait = false }))
@@ -335,25 +338,29 @@ t.it(
   end
 )
 
-t.it("an app is on trial only from the switch of its node until the end of the rollout", function()
-  local c <close> = t.cluster()
-  c:start()
-  local leader = c:wait_leader()
-  local function deploy_version(number, trial_ms)
-    return c:deploy(
-      "app",
-      "tests/scenarios/scripts/trial.lua",
-      { config = { number = number }, trial_ms = trial_ms }
-    )
-  end
-  local function find_trial()
-    return leader:eval "mk.cluster.call(mk.info().id, 'trial')"
-  end
-  t.ok(deploy_version(1, 0))
-  local rollout = mk.task.spawn(deploy_version, 2, 2000)
-  c:run_for(500)
-  t.eq(find_trial(), 0, "the leader switches last")
-  c:run_for(2500)
-  t.eq(find_trial(), 2)
-  t.eq({ rollout:join(), (find_trial()) }, { 2, 0 })
-end, { modes = { "sim" } })
+t.it(
+  "an app is on trial only from the switch of its node until the end of the rollout [slow]",
+  function()
+    local c <close> = t.cluster()
+    c:start()
+    local leader = c:wait_leader()
+    local function deploy_version(number, trial_ms)
+      return c:deploy(
+        "app",
+        "tests/scenarios/scripts/trial.lua",
+        { config = { number = number }, trial_ms = trial_ms }
+      )
+    end
+    local function find_trial()
+      return leader:eval "mk.cluster.call(mk.info().id, 'trial')"
+    end
+    t.ok(deploy_version(1, 0))
+    local rollout = mk.task.spawn(deploy_version, 2, 2000)
+    c:run_for(500)
+    t.eq(find_trial(), 0, "the leader switches last")
+    c:run_for(2500)
+    t.eq(find_trial(), 2)
+    t.eq({ rollout:join(), (find_trial()) }, { 2, 0 })
+  end,
+  { modes = { "sim" } }
+)

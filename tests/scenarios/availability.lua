@@ -55,7 +55,7 @@ it("singleton", "neither age nor a deployment permits preemption [slow]", functi
   t.eq(work:find_working(), holder)
 end)
 
-it("vip", "a check that has detected the fault is evidence of the repair", function(work, c)
+it("vip", "a check that has detected the fault is evidence of the repair [slow]", function(work, c)
   work.hosts.net.failing[1] = "."
   c:run_for(15000)
   t.match(work:problems "error", "cleanup command")
@@ -65,7 +65,7 @@ it("vip", "a check that has detected the fault is evidence of the repair", funct
   work:wait_working(3000, 1)
 end)
 
-it("singleton", "attempts that last a few seconds do not hide an outage", function(work, c)
+it("singleton", "attempts that last a few seconds do not hide an outage [slow]", function(work, c)
   work.fails_after_ms = 4000
   work:set_broken(1, 2, 3)
   c:run_for(30000)
@@ -89,7 +89,7 @@ for _, case in ipairs { { hang_ms = 2500, known_ms = 11500 }, { hang_ms = 30000,
   )
 end
 
-it("singleton service worker", "a failed move returns the work", function(work, c, holder)
+it("singleton service worker", "a failed move returns the work [slow]", function(work, c, holder)
   for _, target in ipairs { others(holder) } do
     local starts = work:count_starts()
     work:set_broken(target)
@@ -129,7 +129,7 @@ it(
 
 it(
   "singleton service worker leader",
-  "an incomplete drain takes work back late and after a restart",
+  "an incomplete drain takes work back late and after a restart [slow]",
   function(work, c, holder)
     t.err("timeout", c:drain(holder, 100))
     c:run_for(15000)
@@ -178,7 +178,7 @@ it(
   end
 )
 
-it("vip", "a holder that moves down in prefer yields only to a ready node", function(work, c)
+it("vip", "a holder that moves down in prefer yields only to a ready node [slow]", function(work, c)
   local starts = work:count_starts()
   work:set_broken(2)
   work:deploy { prefer = { "n2", "n1" } }
@@ -201,7 +201,7 @@ it("worker", "a restart does not wait for other work to stop [slow]", function(w
   t.le(runs[#runs].started_ms - runs[#runs - 1].ended_ms, 500)
 end)
 
-it("worker", "a reset ends its backoff, but does not restart it", function(work, c)
+it("worker", "a reset ends its backoff, but does not restart it [slow]", function(work, c)
   work:set_broken(1, 2, 3)
   c:run_for(20000)
   c:run_until(function()

@@ -316,7 +316,7 @@ t.describe("three nodes", function()
 end)
 
 t.describe("five nodes", function()
-  t.it("tolerate a process crash and a host failure at the same time", function(mode)
+  t.it("tolerate a process crash and a host failure at the same time [slow]", function(mode)
     local c <close> = t.cluster { n = 5, mode = mode }
     c:start()
     commit_value(c, "201", 5)

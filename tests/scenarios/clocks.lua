@@ -62,7 +62,7 @@ t.describe("a lease", function()
     t.le(remaining(c, lease), 1050)
   end, { modes = { "sim" }, seeds = 10 })
 
-  t.it("expires on time when leadership is transferred every second", function(mode)
+  t.it("expires on time when leadership is transferred every second [slow]", function(mode)
     local c <close> = t.cluster { n = 3, mode = mode }
     c:start()
     c:wait_leader()
@@ -93,7 +93,7 @@ t.describe("a lease", function()
     t.ge(c:now_ms() - began, 30000 * 0.99)
   end, { modes = { "sim" }, timeout_ms = 2 * HOUR })
 
-  t.it("does not count down while the leader is suspended or has no quorum", function(mode)
+  t.it("does not count down while the leader is suspended or has no quorum [slow]", function(mode)
     local c <close> =
       t.cluster { n = 3, mode = mode, election_ms = { 150, 170 }, heartbeat_ms = 50 }
     c:start()
@@ -117,7 +117,7 @@ t.describe("a lease", function()
     t.ge(remaining(c, lease), 7000)
   end, { modes = { "sim" }, timeout_ms = 2 * HOUR, seeds = 5 })
 
-  t.it("does not expire early when a node returns with a later cluster time", function(mode)
+  t.it("does not expire early when a node returns with a later cluster time [slow]", function(mode)
     local c <close> = t.cluster { n = 3, mode = mode }
     c:start()
     c:wait_leader()
@@ -138,7 +138,7 @@ t.describe("a lease", function()
     t.ge(remaining(c, lease), 18000)
   end, { modes = { "sim" }, timeout_ms = 2 * HOUR, seeds = 5 })
 
-  t.it("keeps its remaining time when a single-node cluster restarts", function(mode)
+  t.it("keeps its remaining time when a single-node cluster restarts [slow]", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:start()
     local lease = t.ok(c:wait_leader():propose("kv", "lease_grant", { ttl_ms = 600000 })).id

@@ -42,7 +42,7 @@ t.describe("a commit hook", function()
     t.eq(a:list(1), "1 2 3 4 5")
   end, SIM)
 
-  t.it("leaves no hole if its node crashes during its first call", function()
+  t.it("leaves no hole if its node crashes during its first call [slow]", function()
     local values = {}
     local c <close> = t.cluster { n = 3, scripts = { SCRIPT } }
     c:http_server("http://archive.example/", function(node, request)
@@ -143,7 +143,7 @@ t.describe("a commit hook", function()
 
   for _, absence in ipairs { { "stop", "restart" }, { "isolate", "heal" } } do
     t.it(
-      ("starts at its deployment on a node that has missed it (%s)"):format(absence[1]),
+      ("starts at its deployment on a node that has missed it (%s) [slow]"):format(absence[1]),
       function()
         local app = apps.deployed(SCRIPT)
         local c <close>, a = archive.start(app, { n = 3 }, { hooks = {} })
@@ -323,7 +323,7 @@ t.describe("after a new version", function()
   end, SIM)
 end)
 
-t.it("an app that was purged while its node was down is forgotten", function()
+t.it("an app that was purged while its node was down is forgotten [slow]", function()
   local app = apps.deployed(SCRIPT)
   local c <close>, a = archive.start(app, { n = 3 })
   local id = find_follower(c)

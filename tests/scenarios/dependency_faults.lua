@@ -136,7 +136,7 @@ t.it("a drain by the test outlasts the fault", function()
   t.eq(t.ok(c:query("kv", "get", { key = "mk.control/node/n2/drain" })).value.state, "draining")
 end)
 
-t.it("reconfigure deploys new settings, and the schema ignores its hidden one", function()
+t.it("reconfigure deploys new settings, and the schema ignores its hidden one [slow]", function()
   t.ok(c:deploy("app", "scripts/deployed", { config = { label = "one" }, trial_ms = 0 }))
   t.ok(c:deploy("request", "bundled:request", { trial_ms = 0 }))
   c:inject { fault = "reconfigure", settings = { app = { label = "two" } } }:wait()

@@ -53,7 +53,7 @@ t.it("a singleton refuses a TTL that an election can exhaust, and names one that
   t.match(try_role(nil, ttl_ms - 100, ""), "an election of 1200 ms")
 end, { timeout_ms = 300000 })
 
-t.it("faster elections allow a shorter TTL", function()
+t.it("faster elections allow a shorter TTL [slow]", function()
   t.eq(try_role({ 150, 170 }, 2000, ""), nil)
 end, { timeout_ms = 300000 })
 

@@ -119,7 +119,7 @@ t.describe("election hooks", function()
     t.ge(checked, 10)
   end, SIM)
 
-  t.it("run once more when an app is removed and deployed again", function()
+  t.it("run once more when an app is removed and deployed again [slow]", function()
     local c <close> = t.cluster { n = 3 }
     c:start()
     for _ = 1, 2 do
@@ -131,7 +131,7 @@ t.describe("election hooks", function()
     end
   end, SIM)
 
-  t.it("receive no leader_elected on a node that has lost its leader", function()
+  t.it("receive no leader_elected on a node that has lost its leader [slow]", function()
     local c <close> = t.cluster { n = 3, scripts = { SCRIPT } }
     c:start()
     local id = c:wait_leader().id

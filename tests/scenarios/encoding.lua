@@ -38,7 +38,7 @@ for _, format in ipairs { "json", "msgpack" } do
     end
   end)
 
-  t.it(format .. " works in a coroutine and where Lua cannot yield", function()
+  t.it(format .. " works in a coroutine and where Lua cannot yield [slow]", function()
     local map = build_map(30000)
     local function convert()
       return decode(encode(map)).k30000

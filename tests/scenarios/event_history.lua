@@ -171,7 +171,7 @@ t.describe("event history", function()
     t.eq(require("moonkeeper.history.timeline").build(records)[2].cause, "transfer")
   end)
 
-  t.it("reports a crash that follows a graceful restart in the same term", function()
+  t.it("reports a crash that follows a graceful restart in the same term [slow]", function()
     local c <close>, leader, other = start()
     c:stop(other.id)
     c:run_for(1000)
@@ -199,7 +199,7 @@ t.describe("event history", function()
     t.eq(restart(), { 1, 1 })
   end)
 
-  t.it("is available without a quorum and includes the nodes that are down", function()
+  t.it("is available without a quorum and includes the nodes that are down [slow]", function()
     local c <close>, leader, other = start()
     other:eval 'mk.history.record("custom", "last words")'
     wait_for(c, leader, { message = "last words" })
@@ -214,7 +214,7 @@ t.describe("event history", function()
   end)
 
   t.it(
-    "returns an event to the node that recorded it and lost it in a crash",
+    "returns an event to the node that recorded it and lost it in a crash [slow]",
     function() -- swarm seed 761
       local c <close>, leader, author = start()
       local witness = c:node(author.id % 3 + 1)
@@ -342,7 +342,7 @@ t.describe("event history", function()
     t.eq(#events[1].merged_ids, 2)
   end)
 
-  t.it("lists the recurrence of a problem that another node reported earlier", function()
+  t.it("lists the recurrence of a problem that another node reported earlier [slow]", function()
     local c <close>, leader, other = start()
     local report = 'mk.health.report("key", { cause = "broken" })'
     other:eval(report)
@@ -355,7 +355,7 @@ t.describe("event history", function()
     t.eq({ events[#events].kind, events[#events].nodes }, { "problem", { name_of(leader) } })
   end)
 
-  t.it("lists two outages of a node separately", function()
+  t.it("lists two outages of a node separately [slow]", function()
     local c <close>, leader, other = start()
     c:set_wall(nil, 1800000000000)
     for outages = 1, 2 do
@@ -368,7 +368,7 @@ t.describe("event history", function()
     end
   end)
 
-  t.it("rate-limits each app so that events from other sources are not dropped", function()
+  t.it("rate-limits each app so that events from other sources are not dropped [slow]", function()
     local c <close>, node = start { n = 1 }
     t.ok(node:eval [[mk.history.record("huge", ("x"):rep(9 << 20))
       for i = 1, 2000 do mk.history.record("noise", "burst") end
@@ -383,7 +383,7 @@ t.describe("event history", function()
     wait_for(c, node, { message = "later", count = 197 })
   end)
 
-  t.it("is bounded, and a noisy app displaces only its own events", function()
+  t.it("is bounded, and a noisy app displaces only its own events [slow]", function()
     local c <close>, node = start { n = 1 }
     node:eval [[for i = 1, 500 do
       mk.history.record("noise", ("é"):rep(1000), { subject = tostring(i) })
@@ -397,7 +397,7 @@ t.describe("event history", function()
     t.lt(node:eval 'return #mk.fs.read ".mk-history"', 193 * 1024)
   end)
 
-  t.it("lists singleton ownership changes and membership changes", function()
+  t.it("lists singleton ownership changes and membership changes [slow]", function()
     local c <close>, leader, other = start { spares = 1 }
     local source = 'singleton = mk.singleton("vip", function() end) return true'
     other:eval(source)
@@ -411,7 +411,7 @@ t.describe("event history", function()
     t.eq(#find(leader, { kind = "member_added", subject = "n4" }), 1)
   end)
 
-  t.it("records the release of a singleton whose holder shuts down or crashes", function()
+  t.it("records the release of a singleton whose holder shuts down or crashes [slow]", function()
     local c <close> = t.cluster {
       event_history = true,
       scripts = { "tests/scenarios/scripts/service.lua" },
@@ -442,7 +442,7 @@ t.describe("event history", function()
   end, { modes = { "sim" } })
 
   t.it(
-    "records a crashed holder's release without a successor, and a loss during a planned stop",
+    "records a crashed holder's release without a successor, and a loss during a planned stop [slow]",
     function()
       local c <close> = t.cluster {
         event_history = true,
@@ -506,7 +506,7 @@ t.describe("event history", function()
     t.lt(released.time_ms, acquired.time_ms)
   end)
 
-  t.it("lists failed and skipped cron runs", function()
+  t.it("lists failed and skipped cron runs [slow]", function()
     local jobs = { { name = "slow", schedule = "* * * * *", argv = { "job" } } }
     local c <close>, _, other = start { scripts = { "bundled:cron" }, config = { jobs = jobs } }
     c:program("job", { run_ms = 61000, code = 3 })
@@ -520,7 +520,7 @@ t.describe("event history", function()
   end, { timeout_ms = 200000 })
 
   -- tests/real/audit.py covers the events for the commands themselves, which need a client.
-  t.it("lists who has canceled a cron run, which is not a failure", function()
+  t.it("lists who has canceled a cron run, which is not a failure [slow]", function()
     local jobs = { { name = "a", schedule = "@yearly", argv = { "job" }, overlap = "queue" } }
     local c <close>, leader = start { scripts = { "bundled:cron" }, config = { jobs = jobs } }
     c:program("job", {})
@@ -541,25 +541,28 @@ t.describe("event history", function()
     )
   end)
 
-  t.it("lists a cron run that was repeated because its success was reported too late", function()
-    local jobs =
-      { { name = "a", schedule = "@yearly", argv = { "job" }, retries = 1, retry_ms = 100 } }
-    local c <close>, leader, other =
-      start { scripts = { "bundled:cron" }, config = { jobs = jobs } }
-    c:program("job", { run_ms = 500 })
-    cron.request(c, "a")
-    c:run_until(function()
-      return c:programs("job")[1]
-    end, 1000, "the first attempt")
-    c:isolate(leader.id)
-    c:run_until(function()
-      return c:programs("job")[2]
-    end, 30000, "the retry")
-    c:heal()
-    wait_for(c, other, { kind = "run_repeated", subject = "a" })
-  end)
+  t.it(
+    "lists a cron run that was repeated because its success was reported too late [slow]",
+    function()
+      local jobs =
+        { { name = "a", schedule = "@yearly", argv = { "job" }, retries = 1, retry_ms = 100 } }
+      local c <close>, leader, other =
+        start { scripts = { "bundled:cron" }, config = { jobs = jobs } }
+      c:program("job", { run_ms = 500 })
+      cron.request(c, "a")
+      c:run_until(function()
+        return c:programs("job")[1]
+      end, 1000, "the first attempt")
+      c:isolate(leader.id)
+      c:run_until(function()
+        return c:programs("job")[2]
+      end, 30000, "the retry")
+      c:heal()
+      wait_for(c, other, { kind = "run_repeated", subject = "a" })
+    end
+  )
 
-  t.it("lists failed tasks", function()
+  t.it("lists failed tasks [slow]", function()
     local kinds = { build = { argv = { "job" }, retries = 0 } }
     local c <close>, _, other = start { scripts = { "bundled:tasks" }, config = { kinds = kinds } }
     c:program("job", { run_ms = 10, code = 3 })
@@ -570,7 +573,7 @@ t.describe("event history", function()
     t.match(event.message, "^task [1-9a-f]%x* of kind build failed$")
   end)
 
-  t.it("lists each time that a worker exits", function()
+  t.it("lists each time that a worker exits [slow]", function()
     local workers = { { name = "daemon", argv = { "job" } } }
     local c <close>, _, other =
       start { scripts = { "bundled:worker" }, config = { workers = workers } }
@@ -594,7 +597,7 @@ t.describe("event history", function()
     t.eq(#find(node, { kind = "singleton_acquired" }), 3 * 5)
   end, { timeout_ms = 300000 })
 
-  t.it("lists the reconfiguration and the reload of a local app", function()
+  t.it("lists the reconfiguration and the reload of a local app [slow]", function()
     local function options(schedule)
       local jobs = { { name = "job", schedule = schedule, argv = { "job" } } }
       return { scripts = { "bundled:cron" }, config = { jobs = jobs } }
@@ -608,7 +611,7 @@ t.describe("event history", function()
     t.eq({ event.app, event.nodes, event.count }, { "cron", { name_of(leader) }, 1 })
   end)
 
-  t.it("lists each step of a deployment once", function()
+  t.it("lists each step of a deployment once [slow]", function()
     local c <close>, _, other = start()
     c:allow_errors()
     c:set_wall(nil, 1800000000000) -- The order of events from different nodes depends on their clocks.

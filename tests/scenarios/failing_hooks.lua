@@ -73,7 +73,7 @@ t.describe("a trial", function()
     return c:deploy("archiver", SCRIPT, { config = config, trial_ms = 3000 })
   end
 
-  t.it("is not failed by a hook that was already failing", function()
+  t.it("is not failed by a hook that was already failing [slow]", function()
     local c <close>, a = archive.start(apps.deployed(SCRIPT), { n = 3 })
     a.down.a = true
     a:write(1)
@@ -210,7 +210,7 @@ apps.it("an election hook is an error for as long as its event is current", REPO
   t.eq(find_failing(new), nil)
 end, SIM)
 
-t.it("a failing election hook fails a trial only if it has been edited", function()
+t.it("a failing election hook fails a trial only if it has been edited [slow]", function()
   local c <close> = t.cluster { n = 1 }
   c:allow_errors "the proxy is down"
   c:allow_errors "a typo"
@@ -233,7 +233,7 @@ t.it("a failing election hook fails a trial only if it has been edited", functio
   t.match(t.ok(err).message, "a typo")
 end, SIM)
 
-t.it("an election hook that failed long ago fails a trial again", function()
+t.it("an election hook that failed long ago fails a trial again [slow]", function()
   local is_down = false
   local c <close> = apps
     .deployed(REPORTER)

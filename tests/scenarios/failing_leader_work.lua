@@ -93,7 +93,7 @@ t.it("that is released after a long run moves, although its cleanup is slow [slo
   t.eq(#c:events { name = "releaser.started", node = first.id }, 1)
 end)
 
-t.it("moves to the only node on which it works, and stays there", function()
+t.it("moves to the only node on which it works, and stays there [slow]", function()
   local first = start()
   local healthy = (first.id + math.random(0, 1)) % 3 + 1
   for id = 1, 3 do
@@ -149,7 +149,7 @@ t.describe("beside healthy work", function()
     return c:wait_leader():term() - term
   end
 
-  t.it("tries each node once, and again after a deployment", function()
+  t.it("tries each node once, and again after a deployment [slow]", function()
     start { has_neighbor = true }
     is_broken = { true, true, true }
     t.eq(count_elections(45000), 2)
@@ -289,7 +289,7 @@ local function expect_error(is_expected, seconds)
   end
 end
 
-t.it("is an error and moves if every call of a slow timer fails", function()
+t.it("is an error and moves if every call of a slow timer fails [slow]", function()
   local leader = start { timer_ms = 40000 }
   is_broken[leader.id] = true
   c:run_for(83000)
@@ -300,7 +300,7 @@ end, LONG)
 
 for _, has_program in ipairs { false, true } do
   t.it(
-    ("is no error if it works between regular failures (program: %s)"):format(has_program),
+    ("is no error if it works between regular failures (program: %s) [slow]"):format(has_program),
     function()
       local term = start { has_program = has_program }:term()
       for _ = 1, 4 do
@@ -315,7 +315,7 @@ for _, has_program in ipairs { false, true } do
   )
 end
 
-t.it("steps down at the first failure, but pauses after all nodes have failed", function()
+t.it("steps down at the first failure, but pauses after all nodes have failed [slow]", function()
   local term = start { on_error = "step_down", has_neighbor = true }:term()
   is_broken = { true, true, true }
   c:run_for(2500)
@@ -325,7 +325,7 @@ t.it("steps down at the first failure, but pauses after all nodes have failed", 
   t.eq(c:leader():term() - term, 2, "elections")
 end, LONG)
 
-t.it("is an error whenever a node leads on which it has stopped", function()
+t.it("is an error whenever a node leads on which it has stopped [slow]", function()
   local leader = start { on_error = "stop" }
   is_broken[leader.id] = true
   for _ = 1, 2 do
@@ -338,7 +338,7 @@ t.it("is an error whenever a node leads on which it has stopped", function()
   end
 end)
 
-t.it("remains an error after a crash of the leader", function()
+t.it("remains an error after a crash of the leader [slow]", function()
   start()
   is_broken = { true, true, true }
   c:run_for(20000)

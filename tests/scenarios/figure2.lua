@@ -6,7 +6,7 @@ local lab = require "lib.lab"
 local BOTH = { modes = { "sim", "real" }, seeds = 20, timeout_ms = 120000 }
 
 t.describe("a Raft node (Figure 2)", function()
-  t.it("keeps its term, its vote and its log when it is killed", function(mode)
+  t.it("keeps its term, its vote and its log when it is killed [slow]", function(mode)
     local c <close> = t.cluster { n = 3, mode = mode, prevote = false }
     c:start()
     -- Without pre-vote, a node that the leader has not reached yet can force another election.

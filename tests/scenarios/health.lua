@@ -238,7 +238,7 @@ t.describe("notify", function()
     end, 20000, pattern)
   end
 
-  t.it("forwards health changes, even while nothing can be committed", function(mode)
+  t.it("forwards health changes, even while nothing can be committed [slow]", function(mode)
     local c <close> = notices.cluster(mode, { events = { "health_change" } })
     c:http_server(notices.URL, {})
     local _, a, b = start(c)

@@ -92,7 +92,7 @@ t.it(
   end
 )
 
-t.it("a burst from many programs is saved completely", function()
+t.it("a burst from many programs is saved completely [slow]", function()
   local _ <close>, eval = start()
   eval "mk.task.scope(function() for i = 1, 224 do mk.task.spawn(run, 'a', i, 30000, true) end end)"
   t.eq(eval "return usage()", 224 * 30000)

@@ -54,7 +54,7 @@ local function is_reported(c, id)
 end
 
 for _, script in ipairs { "cron", "tasks", "worker" } do
-  t.it(script .. " is deployed only if every eligible node has the secret", function()
+  t.it(script .. " is deployed only if every eligible node has the secret [slow]", function()
     local c <close> = start()
     expect_rejection(deploy(c, script, {}))
     t.ok(deploy(c, script, { nodes = { "n2" } }))
@@ -110,7 +110,7 @@ t.it("a script that has not provided for a missing secret never sees its placeho
   end, "MK_UNSET does not exist")
 end)
 
-t.it("a reload without the secret leaves a running worker alone", function()
+t.it("a reload without the secret leaves a running worker alone [slow]", function()
   local c <close> = start()
   t.ok(deploy(c, "worker", { nodes = { "n2" } }))
   c:run_until(function()
@@ -124,7 +124,7 @@ t.it("a reload without the secret leaves a running worker alone", function()
   t.eq(c:programs("dump")[1].ended_ms, nil)
 end)
 
-t.it("the tasks of a kind without its secret hold up no other kind", function()
+t.it("the tasks of a kind without its secret hold up no other kind [slow]", function()
   local c <close> = start()
   local kinds = {
     a = { argv = { "dump", { from_file = "/secret" } }, labels = { "new" } },
@@ -161,7 +161,7 @@ t.it("a withheld error still has its line [slow]", function()
   t.match(err.message, "withheld.*spinner.lua:11")
 end)
 
-t.it("references add no internal key to the event config_change", function()
+t.it("references add no internal key to the event config_change [slow]", function()
   local c <close> = start()
   t.ok(deploy(c, "worker", { nodes = { "n2" }, env = { A = "a" } }))
   for id = 1, 2 do

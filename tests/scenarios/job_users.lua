@@ -87,7 +87,7 @@ t.it("user is a configuration error without systemd", function()
   )
 end)
 
-t.it("a worker follows the permission for its account", function()
+t.it("a worker follows the permission for its account [slow]", function()
   local c <close> =
     start(3, "worker", { workers = { { name = "w", argv = { "job" }, user = "web" } } })
   c:run_for(5000)
@@ -117,7 +117,7 @@ t.it("a node that a job excludes does not need its account", function()
   t.eq({ find_problem(c, 2).severity, find_problem(c, 1) }, { "error" })
 end)
 
-t.it("a cron job runs on a node that allows its account", function()
+t.it("a cron job runs on a node that allows its account [slow]", function()
   local c <close> = start(
     3,
     "cron",
@@ -128,7 +128,7 @@ t.it("a cron job runs on a node that allows its account", function()
   check_runs(c, id)
 end, { timeout_ms = 200000 })
 
-t.it("a task waits for a node that allows the account of its kind", function()
+t.it("a task waits for a node that allows the account of its kind [slow]", function()
   local c <close> = start(3, "tasks", { kinds = { k = { argv = { "job" }, user = "web" } } })
   tasks.wait_workers(c)
   tasks.submit(c, { kind = "k" })
@@ -139,7 +139,7 @@ t.it("a task waits for a node that allows the account of its kind", function()
 end)
 
 t.it(
-  "a node does not take work for an account that it has withdrawn while nothing needed it",
+  "a node does not take work for an account that it has withdrawn while nothing needed it [slow]",
   function()
     local c <close> = start(3)
     local settings = { config = { workers = { { name = "w", argv = { "job" }, user = "web" } } } }

@@ -224,7 +224,7 @@ local function connect(c, kinds)
   return self
 end
 
-t.it("mk.jobs stays consistent under any order of commands, and leaks nothing", function()
+t.it("mk.jobs stays consistent under any order of commands, and leaks nothing [slow]", function()
   local c <close>, kinds = t.cluster { n = 1, scripts = { "bundled:tasks" } }, {}
   for _, kind in ipairs(KINDS) do
     kinds[kind] = { policy = new_policy(kind) }

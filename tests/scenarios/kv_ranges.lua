@@ -39,7 +39,7 @@ t.describe("mk.kv.list", function()
     )
   end, SIM)
 
-  t.it("returns a snapshot while keys change", function()
+  t.it("returns a snapshot while keys change [slow]", function()
     t.eq(
       eval [[
       fill(5000, 0)
@@ -187,7 +187,7 @@ t.describe("a cursor", function()
     t.ok(open >= 5 and open <= 11, open .. " cursors retain 100 kB each")
   end, SIM)
 
-  t.it("does not let watches read an entry that is larger than the history limit", function()
+  t.it("does not let watches read an entry that is larger than the history limit [slow]", function()
     local replies = eval [[
       local request = require("moonkeeper.core").request
       for i = 1, 17 do assert(mk.kv.set(key_of(i), ("x"):rep(1000000))) end

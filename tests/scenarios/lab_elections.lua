@@ -34,7 +34,7 @@ t.describe("leader election", function()
     lab.check_one_leader(c)
   end, { modes = { "sim" }, seeds = SEEDS })
 
-  t.it("seven nodes elect a leader while any three are isolated", function()
+  t.it("seven nodes elect a leader while any three are isolated [slow]", function()
     local c <close> = lab.cluster(7)
     lab.check_one_leader(c)
     for _ = 1, 9 do
@@ -76,7 +76,7 @@ t.describe("leader election", function()
     t.le(c:rpcs {} - before, 60, "requests in one idle second")
   end, { modes = { "sim" }, seeds = SEEDS })
 
-  t.it("every node receives one leader_elected event per term", function()
+  t.it("every node receives one leader_elected event per term [slow]", function()
     local c <close> = lab.cluster(5)
     local leader = lab.check_one_leader(c)
     c:run_for(1000)

@@ -15,7 +15,7 @@ local function restart(c, ...)
 end
 
 t.describe("persistence", function()
-  t.it("commits continue after restarting the leader, a follower or all nodes", function()
+  t.it("commits continue after restarting the leader, a follower or all nodes [slow]", function()
     local c <close> = lab.cluster(3)
     lab.commit(c, 11, 3)
     restart(c, 1, 2, 3)
@@ -123,7 +123,7 @@ t.describe("persistence", function()
 end)
 
 t.describe("unreliable networks", function()
-  t.it("five nodes commit concurrent proposals", function()
+  t.it("five nodes commit concurrent proposals [slow]", function()
     local c <close> = lab.cluster(5, lab.unreliable)
     local tasks = {}
     for round = 1, 49 do
@@ -141,40 +141,44 @@ t.describe("unreliable networks", function()
     lab.commit(c, 100, 5)
   end, { modes = { "sim" }, seeds = SEEDS, timeout_ms = 600000 })
 
-  t.it("Figure 8: logs converge after 1,000 rounds with delayed and reordered replies", function()
-    local c <close> = lab.cluster(5, lab.unreliable)
-    lab.commit(c, "first", 1)
-    local connected = 5
-    for i = 1, 1000 do
-      if i >= 200 then
-        lab.reorder_replies(c)
-      end
-      local leader
-      for id = 1, 5 do
-        if c:node(id):submit("round " .. i) and not c:is_isolated(id) then
-          leader = id
+  t.it(
+    "Figure 8: logs converge after 1,000 rounds with delayed and reordered replies [slow]",
+    function()
+      local c <close> = lab.cluster(5, lab.unreliable)
+      lab.commit(c, "first", 1)
+      local connected = 5
+      for i = 1, 1000 do
+        if i >= 200 then
+          lab.reorder_replies(c)
+        end
+        local leader
+        for id = 1, 5 do
+          if c:node(id):submit("round " .. i) and not c:is_isolated(id) then
+            leader = id
+          end
+        end
+        if math.random(1000) <= 100 then
+          c:run_for(math.random(0, 150))
+        else
+          c:run_for(math.random(0, 12))
+        end
+        if leader and math.random(1000) <= 500 then
+          lab.disconnect(c, leader)
+          connected = connected - 1
+        end
+        if connected < 3 then
+          local id = math.random(5)
+          if c:is_isolated(id) then
+            lab.connect(c, id)
+            connected = connected + 1
+          end
         end
       end
-      if math.random(1000) <= 100 then
-        c:run_for(math.random(0, 150))
-      else
-        c:run_for(math.random(0, 12))
-      end
-      if leader and math.random(1000) <= 500 then
-        lab.disconnect(c, leader)
-        connected = connected - 1
-      end
-      if connected < 3 then
-        local id = math.random(5)
-        if c:is_isolated(id) then
-          lab.connect(c, id)
-          connected = connected + 1
-        end
-      end
-    end
-    c:heal()
-    lab.commit(c, "last", 5)
-  end, { modes = { "sim" }, seeds = 2, timeout_ms = 3600000 })
+      c:heal()
+      lab.commit(c, "last", 5)
+    end,
+    { modes = { "sim" }, seeds = 2, timeout_ms = 3600000 }
+  )
 
   for _, network in ipairs { "reliable", "unreliable" } do
     t.it("churn, " .. network .. ": committed entries are never lost [slow]", function()

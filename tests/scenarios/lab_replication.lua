@@ -135,7 +135,7 @@ t.describe("log replication", function()
     end
   end, { modes = { "sim" }, seeds = SEEDS })
 
-  t.it("followers with 50 conflicting entries are repaired in few round trips", function()
+  t.it("followers with 50 conflicting entries are repaired in few round trips [slow]", function()
     local c <close> = lab.cluster(5)
     lab.commit(c, 0, 5)
     local function submit_fifty(leader)

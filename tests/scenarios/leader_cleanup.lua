@@ -139,7 +139,7 @@ t.describe("a cleanup command", function()
 
   for fault, limit_ms in pairs { crash = 100, isolate = 2500, pause = 2500 } do
     apps.it(
-      ("runs, but does not delay the failover after c:%s"):format(fault),
+      ("runs, but does not delay the failover after c:%s [slow]"):format(fault),
       SCRIPT,
       function(app)
         local c <close>, id = start(app, 3)
@@ -239,13 +239,13 @@ t.describe("a cleanup command that does not succeed [slow]", function()
   end, { timeout_ms = 120000 })
 end)
 
-t.it("a cleanup command does not delay the transfer from an unhealthy leader", function()
+t.it("a cleanup command does not delay the transfer from an unhealthy leader [slow]", function()
   local c <close>, id = start(deployed, 3)
   t.ok(c:node(id):eval 'return require("moonkeeper.core").request("transfer", nil, nil, true)')
   t.lt(wait_run(c, "work", 2).started_ms, check_cleanup(c).ended_ms)
 end)
 
-t.it("the default time limit of a cleanup command grows with the lease", function()
+t.it("the default time limit of a cleanup command grows with the lease [slow]", function()
   local c <close> = t.cluster { n = 1 }
   c:program("undo", {})
   c:start()

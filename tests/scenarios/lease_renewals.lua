@@ -80,7 +80,7 @@ t.describe("the leases of an app", function()
     t.eq(count_leases(c), 1000)
   end, ONCE)
 
-  t.it("share renewals although their TTLs differ", function()
+  t.it("share renewals although their TTLs differ [slow]", function()
     local c <close>, node = start()
     for ttl_ms = 3000, 6000, 100 do
       grant(node, 1, ttl_ms)
@@ -108,7 +108,7 @@ t.describe("the leases of an app", function()
     t.eq(list_invalid(node), "2")
   end, SIM)
 
-  t.it("outlast the first, which expires when its owner has ended", function()
+  t.it("outlast the first, which expires when its owner has ended [slow]", function()
     local c <close>, node = start()
     grant(node, 3, 3000)
     node:eval "owners[1]:cancel()"

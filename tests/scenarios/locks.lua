@@ -37,7 +37,7 @@ local function check_exclusive(list)
 end
 
 t.describe("locks", function()
-  t.it("a lock is exclusive and fair", function(mode)
+  t.it("a lock is exclusive and fair [slow]", function(mode)
     local c <close> = t.cluster { mode = mode, scripts = { "tests/scenarios/scripts/locked.lua" } }
     c:start()
     c:wait_leader()
@@ -118,7 +118,7 @@ t.describe("locks", function()
     t.le(c:now_ms() - job.ended_ms, 100, "the lock is released promptly")
   end, { seeds = 5, modes = { "sim" } })
 
-  t.it("release also waits for processes started by child tasks", function(mode)
+  t.it("release also waits for processes started by child tasks [slow]", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:program("job", { ignores_stop = true })
     c:start()
@@ -268,7 +268,7 @@ t.describe("locks", function()
     t.eq(work:join(), "holder error")
   end, { seeds = 5, modes = { "sim" } })
 
-  t.it("waiters that are far back in the queue cause few log writes", function(mode)
+  t.it("waiters that are far back in the queue cause few log writes [slow]", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:start()
     local leader = c:wait_leader()

@@ -58,7 +58,7 @@ t.describe("the retained log", function()
     end
   end, SIM)
 
-  t.it("is not replayed by a new member", function()
+  t.it("is not replayed by a new member [slow]", function()
     local c <close> = t.cluster { n = 3, spares = 1, snapshot = SNAPSHOT }
     c:start()
     write_bytes(c, 1000)

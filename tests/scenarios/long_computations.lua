@@ -28,7 +28,7 @@ local function payloads(c, name)
 end
 
 t.describe("computations within the CPU time limit", function()
-  t.it("do not cost their app a lease, a lock or a singleton", function()
+  t.it("do not cost their app a lease, a lock or a singleton [slow]", function()
     local c <close>, node = start [[
       local function hold(name)
         mk.emit("test.changed", "acquired")
@@ -52,7 +52,7 @@ t.describe("computations within the CPU time limit", function()
     t.eq(#t.ok(node:query("kv", "leases", {})).ids, 3)
   end, SIM)
 
-  t.it("do not interrupt leader-only work", function()
+  t.it("do not interrupt leader-only work [slow]", function()
     local c <close> = start(
       [[
       mk.while_leader("work", function() mk.emit("test.changed", "started") start_hogs() end)

@@ -43,7 +43,7 @@ end
 
 for _, way in ipairs { "local", "deployed" } do
   for _, leak in ipairs { "chunks", "caught", "array", "caught_array" } do
-    t.it(("a %s app with the leak '%s' is restarted"):format(way, leak), function()
+    t.it(("a %s app with the leak '%s' is restarted [slow]"):format(way, leak), function()
       local c <close> = start(leak, way)
       c:run_for(1000)
       c:run_until(function()
@@ -83,7 +83,7 @@ t.it("a request cannot restart an app by leaving no room for its work [slow]", f
   t.eq(generation(c), 1)
 end)
 
-t.it("overlapping requests postpone a restart only for a while", function()
+t.it("overlapping requests postpone a restart only for a while [slow]", function()
   local c <close> = start "array"
   c:run_until(function()
     mk.task.spawn(function()

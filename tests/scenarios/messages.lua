@@ -123,7 +123,7 @@ t.describe("calls between scripts", function()
 end)
 
 t.describe("calls between scripts", function()
-  t.it("do not trigger elections when sent in bulk", function(mode)
+  t.it("do not trigger elections when sent in bulk [slow]", function(mode)
     local c <close> = cluster(mode)
     c:start()
     local leader = c:wait_leader()
@@ -282,7 +282,7 @@ end)
 
 t.describe("a quorum", function()
   t.it(
-    "is reported as lost when the leader is isolated and as regained when it rejoins",
+    "is reported as lost when the leader is isolated and as regained when it rejoins [slow]",
     function(mode)
       local c <close> = cluster(mode)
       c:start()

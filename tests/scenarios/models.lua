@@ -117,7 +117,7 @@ t.describe("a mock function", function()
   end)
 end)
 
-t.it("a network preset sets the latency unless latency_ms is given", function()
+t.it("a network preset sets the latency unless latency_ms is given [slow]", function()
   local function round_trip_ms(options)
     local c <close> = t.cluster(options)
     c:start()

@@ -178,7 +178,7 @@ t.describe("Figure 8", function()
     return c, index, old_term, s5_term
   end
 
-  t.it("(d): an entry from an older term can be overwritten even on a majority", function()
+  t.it("(d): an entry from an older term can be overwritten even on a majority [slow]", function()
     local c, index, _, s5_term = figure_8()
     local _ <close> = c
     c:crash(1)
@@ -194,24 +194,28 @@ t.describe("Figure 8", function()
     c:check()
   end, SIM)
 
-  t.it("(e): committing an entry from the current term commits all earlier entries", function()
-    local c, index, old_term = figure_8()
-    local _ <close> = c
-    c:drop(1, 3, 0, { type = "append" })
-    c:run_until(function()
-      return c:node(1):commit_index() > index
-    end, 10000, "S1 commits both")
-    c:crash(1)
-    c:heal()
-    only_candidate(c, 5)
-    local s5, mark = c:node(5), c:now_ms()
-    c:restart(5)
-    c:run_until(function()
-      return #c:events { name = "election_started", node = 5, since_ms = mark } >= 4
-    end, 20000, "S5 starts four elections")
-    t.eq(#c:events { name = "leader_elected", since_ms = mark }, 0)
-    commit(c, 3, "of S3", 4)
-    t.eq(s5:log(index).term, old_term)
-    c:check()
-  end, SIM)
+  t.it(
+    "(e): committing an entry from the current term commits all earlier entries [slow]",
+    function()
+      local c, index, old_term = figure_8()
+      local _ <close> = c
+      c:drop(1, 3, 0, { type = "append" })
+      c:run_until(function()
+        return c:node(1):commit_index() > index
+      end, 10000, "S1 commits both")
+      c:crash(1)
+      c:heal()
+      only_candidate(c, 5)
+      local s5, mark = c:node(5), c:now_ms()
+      c:restart(5)
+      c:run_until(function()
+        return #c:events { name = "election_started", node = 5, since_ms = mark } >= 4
+      end, 20000, "S5 starts four elections")
+      t.eq(#c:events { name = "leader_elected", since_ms = mark }, 0)
+      commit(c, 3, "of S3", 4)
+      t.eq(s5:log(index).term, old_term)
+      c:check()
+    end,
+    SIM
+  )
 end)

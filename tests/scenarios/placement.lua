@@ -81,26 +81,34 @@ end
 
 t.describe("spreading", function()
   for _, checks in ipairs { false, true } do
-    t.it(("gives each node of a rollout its share (health checks: %s)"):format(checks), function()
-      local c <close> = start()
-      deploy(c, { count = 30, checks = checks })
-      t.eq(wait_for_all(c, 30), { 10, 10, 10 })
-      t.eq(#c:programs "work", 30)
-    end, SEEDS)
+    t.it(
+      ("gives each node of a rollout its share (health checks: %s) [slow]"):format(checks),
+      function()
+        local c <close> = start()
+        deploy(c, { count = 30, checks = checks })
+        t.eq(wait_for_all(c, 30), { 10, 10, 10 })
+        t.eq(#c:programs "work", 30)
+      end,
+      SEEDS
+    )
   end
 
-  t.it("divides the singletons of a failed node, and does not move running ones back", function()
-    local c <close> = start { scripts = { SCRIPT }, config = { count = 12 } }
-    t.eq(wait_for_all(c, 12), { 4, 4, 4 })
-    c:run_for(2000)
-    c:crash(3)
-    t.eq(wait_for_all(c, 12, 500), { 6, 6 })
-    c:start(3)
-    c:run_for(20000)
-    t.eq(count_running(c), { 6, 6 })
-  end, SEEDS)
+  t.it(
+    "divides the singletons of a failed node, and does not move running ones back [slow]",
+    function()
+      local c <close> = start { scripts = { SCRIPT }, config = { count = 12 } }
+      t.eq(wait_for_all(c, 12), { 4, 4, 4 })
+      c:run_for(2000)
+      c:crash(3)
+      t.eq(wait_for_all(c, 12, 500), { 6, 6 })
+      c:start(3)
+      c:run_for(20000)
+      t.eq(count_running(c), { 6, 6 })
+    end,
+    SEEDS
+  )
 
-  t.it("counts the singletons of other apps", function()
+  t.it("counts the singletons of other apps [slow]", function()
     local c <close> = start()
     for _, name in ipairs { "a", "b", "c" } do
       t.ok(c:deploy(name, SCRIPT, { config = { stem = name }, trial_ms = 1000 }))
@@ -108,29 +116,33 @@ t.describe("spreading", function()
     t.eq(wait_for_all(c, 3), { 1, 1, 1 })
   end, SEEDS)
 
-  t.it("does not wait for a less loaded node that is unhealthy or does not answer", function()
-    local c <close> = start { n = 5 }
-    t.ok(c:transfer(5))
-    for id = 1, 2 do
-      t.ok(c:set_labels(id, { "a" }))
-    end
-    deploy(c, { count = 2, checks = true, options = { labels = { "a" } } })
-    wait_for_all(c, 2)
-    t.eq(count_running(c), { 1, 1 })
-    for id = 3, 4 do
-      t.ok(c:set_labels(id, { "a" }))
-    end
-    set(c, "sick/n3", true)
-    c:run_for(3000)
-    c:pause(4)
-    c:crash(1)
-    t.eq(wait_for_all(c, 2, 500), { [2] = 2 })
-  end, SEEDS)
+  t.it(
+    "does not wait for a less loaded node that is unhealthy or does not answer [slow]",
+    function()
+      local c <close> = start { n = 5 }
+      t.ok(c:transfer(5))
+      for id = 1, 2 do
+        t.ok(c:set_labels(id, { "a" }))
+      end
+      deploy(c, { count = 2, checks = true, options = { labels = { "a" } } })
+      wait_for_all(c, 2)
+      t.eq(count_running(c), { 1, 1 })
+      for id = 3, 4 do
+        t.ok(c:set_labels(id, { "a" }))
+      end
+      set(c, "sick/n3", true)
+      c:run_for(3000)
+      c:pause(4)
+      c:crash(1)
+      t.eq(wait_for_all(c, 2, 500), { [2] = 2 })
+    end,
+    SEEDS
+  )
 end)
 
 t.describe("a singleton", function()
   t.it(
-    "runs only where its nodes and labels permit, and is reported if there is no such node",
+    "runs only where its nodes and labels permit, and is reported if there is no such node [slow]",
     function()
       local c <close> = start {
         scripts = { SCRIPT },
@@ -153,7 +165,7 @@ t.describe("a singleton", function()
     SEEDS
   )
 
-  t.it("goes to the node with the highest current rank, and is not preempted", function()
+  t.it("goes to the node with the highest current rank, and is not preempted [slow]", function()
     local c <close> = start { n = 4 }
     for id, rank in ipairs { 5, 9, 7, "broken" } do
       set(c, "rank/n" .. id, rank)
@@ -169,7 +181,7 @@ t.describe("a singleton", function()
     t.eq(holders(c), { 2, 1, 3 })
   end, SEEDS)
 
-  t.it("compares ranks that are lists by their first difference", function()
+  t.it("compares ranks that are lists by their first difference [slow]", function()
     local c <close> = start { n = 5 }
     for id, rank in ipairs { { 1, 900 }, { 2, 5 }, { 2, 7 }, 2, { 3, "broken" } } do
       set(c, "rank/n" .. id, rank)
@@ -180,7 +192,7 @@ t.describe("a singleton", function()
     t.eq(holders(c), { 3, 2 })
   end, SEEDS)
 
-  t.it("fails over at once although every rank keeps growing", function()
+  t.it("fails over at once although every rank keeps growing [slow]", function()
     local c <close> = start { n = 5, scripts = { SCRIPT }, config = { ranks = true } }
     wait_for_all(c, 1)
     c:run_for(2000)
@@ -188,29 +200,33 @@ t.describe("a singleton", function()
     wait_for_all(c, 1, 500)
   end, SEEDS)
 
-  t.it("stays where an operator has moved it, despite its preference and a redeployment", function()
-    local c <close> = start()
-    local config = { checks = true, options = { prefer = { "n1", "n2" } } }
-    deploy(c, config)
-    c:run_for(3000)
-    local before = #holders(c)
-    set(c, "sick/n2", true)
-    c:run_for(3000)
-    request_move(c, "n2")
-    request_move(c, "")
-    set(c, "sick/n2", false)
-    c:run_for(5000)
-    t.eq(#holders(c), before, "a request that could not be carried out is dropped")
-    request_move(c, "n3")
-    config.version = 2
-    deploy(c, config)
-    c:run_for(10000)
-    t.eq({ table.unpack(holders(c), before) }, { 1, 3, 3 })
-    t.eq(c:node(3):status().apps[1].singletons[1].moved_by, "operator")
-    c:stop(3)
-    c:run_for(500)
-    t.eq(holders(c)[before + 3], 1)
-  end, SEEDS)
+  t.it(
+    "stays where an operator has moved it, despite its preference and a redeployment [slow]",
+    function()
+      local c <close> = start()
+      local config = { checks = true, options = { prefer = { "n1", "n2" } } }
+      deploy(c, config)
+      c:run_for(3000)
+      local before = #holders(c)
+      set(c, "sick/n2", true)
+      c:run_for(3000)
+      request_move(c, "n2")
+      request_move(c, "")
+      set(c, "sick/n2", false)
+      c:run_for(5000)
+      t.eq(#holders(c), before, "a request that could not be carried out is dropped")
+      request_move(c, "n3")
+      config.version = 2
+      deploy(c, config)
+      c:run_for(10000)
+      t.eq({ table.unpack(holders(c), before) }, { 1, 3, 3 })
+      t.eq(c:node(3):status().apps[1].singletons[1].moved_by, "operator")
+      c:stop(3)
+      c:run_for(500)
+      t.eq(holders(c)[before + 3], 1)
+    end,
+    SEEDS
+  )
 end)
 
 t.describe("a redeployment", function()
@@ -237,21 +253,25 @@ t.describe("a redeployment", function()
   end, SEEDS)
 
   for target = 1, 3 do
-    t.it(("moves a singleton at most once if only n%d remains eligible"):format(target), function()
-      local c <close> = start()
-      deploy(c, {})
-      deploy(c, { options = { nodes = { "n" .. target } } })
-      c:run_for(10000)
-      local moves, ids = 0, holders(c)
-      for i = 2, #ids do
-        moves = moves + (ids[i] ~= ids[i - 1] and 1 or 0)
-      end
-      t.eq({ moves, count_running(c) }, { ids[1] == target and 0 or 1, { [target] = 1 }, 1 })
-    end, SEEDS)
+    t.it(
+      ("moves a singleton at most once if only n%d remains eligible [slow]"):format(target),
+      function()
+        local c <close> = start()
+        deploy(c, {})
+        deploy(c, { options = { nodes = { "n" .. target } } })
+        c:run_for(10000)
+        local moves, ids = 0, holders(c)
+        for i = 2, #ids do
+          moves = moves + (ids[i] ~= ids[i - 1] and 1 or 0)
+        end
+        t.eq({ moves, count_running(c) }, { ids[1] == target and 0 or 1, { [target] = 1 }, 1 })
+      end,
+      SEEDS
+    )
   end
 
   t.it(
-    "hands a singleton over at once if the new version is unhealthy, or if there is none",
+    "hands a singleton over at once if the new version is unhealthy, or if there is none [slow]",
     function()
       local c <close> = start { scripts = { SCRIPT }, config = { checks = true } }
       wait_for_all(c, 1)
@@ -293,7 +313,7 @@ t.describe("drain", function()
     t.le(longest_gap_ms(c), 100)
   end, SEEDS)
 
-  t.it("leaves a singleton running while it has no successor, and says so", function()
+  t.it("leaves a singleton running while it has no successor, and says so [slow]", function()
     local c <close> = start()
     local config = { options = { nodes = { "n1" } } }
     deploy(c, config)
@@ -330,7 +350,7 @@ t.describe("drain", function()
     end, SEEDS)
   end
 
-  t.it("does not rely on a leader that has begun to shut down", function()
+  t.it("does not rely on a leader that has begun to shut down [slow]", function()
     local c <close> =
       start { scripts = { SCRIPT }, config = { options = { nodes = { "n1", "n3" } } } }
     c:program("slow", { stop_ms = 10000 })
@@ -345,7 +365,7 @@ t.describe("drain", function()
     t.match(obstacles(c, 1, 3000), "n3 is not ready; singleton s1 is waiting for another healthy")
   end, SEEDS)
 
-  t.it("waits for a trial that a restart would fail", function()
+  t.it("waits for a trial that a restart would fail [slow]", function()
     local c <close> = start()
     t.ok(c:transfer(3))
     t.ok(c:deploy("placed", SCRIPT, { config = { count = 0 }, trial_ms = 5000, wait = false }))
@@ -355,7 +375,7 @@ t.describe("drain", function()
   end, SEEDS)
 
   t.it(
-    "does not rely on a successor that has just failed a check, or on which the function fails",
+    "does not rely on a successor that has just failed a check, or on which the function fails [slow]",
     function()
       local c <close> = start {
         scripts = { SCRIPT },

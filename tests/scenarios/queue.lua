@@ -129,7 +129,7 @@ t.describe("a submission", function()
     end
   end)
 
-  it("waits for its delay, or for its time even through an outage", function()
+  it("waits for its delay, or for its time even through an outage [slow]", function()
     local c <close> = start { kinds = { a = {}, b = {} } }
     local start_ms, wall_ms = c:now_ms(), cron.time "2030-01-01 00:00"
     c:set_wall(nil, wall_ms)
@@ -146,7 +146,7 @@ t.describe("a submission", function()
     t.eq((c:programs("b")[1].started_ms - start_ms + 100) // 1000, 100)
   end)
 
-  it("with a key creates one task, which other successes do not displace", function()
+  it("with a key creates one task, which other successes do not displace [slow]", function()
     local c <close> = start { history = 2, kinds = { a = {}, b = {} } }
     local id = tasks.submit(c, { kind = "a", key = "k" })
     t.ne(tasks.submit(c, { kind = "b", key = "k" }), id)
@@ -216,7 +216,7 @@ t.describe("a submission", function()
     }, { "done", 40000 })
   end)
 
-  it("over HTTP returns output that is not UTF-8", function()
+  it("over HTTP returns output that is not UTF-8 [slow]", function()
     local c <close> = start { kinds = { a = {} } }
     c:program("a", { run_ms = 1, stdout = "caf\xE9" })
     local response = t.ok(c:node(1):http("POST", "/queues/tasks?wait_ms=5000", '{"kind": "a"}'))
@@ -258,7 +258,7 @@ t.describe("a kind", function()
     t.eq(#c:check_no_overlap { program = "a" }, 9)
   end)
 
-  it("backs off exponentially, with jitter and up to a limit", function()
+  it("backs off exponentially, with jitter and up to a limit [slow]", function()
     local c <close> =
       start { kinds = { a = { retries = 5, retry_ms = 4000, retry_max_ms = 20000 } } }
     c:program("a", { run_ms = 1, code = 1 })
@@ -274,7 +274,7 @@ t.describe("a kind", function()
     t.eq(count_starts(c, "a"), { 2, 2, 2 })
   end)
 
-  it("that is removed keeps its queued tasks until it returns", function()
+  it("that is removed keeps its queued tasks until it returns [slow]", function()
     local config = { kinds = { a = {} } }
     local c <close> = start(config)
     local id = tasks.submit(c, { kind = "a", delay_ms = 3000 })
@@ -313,14 +313,14 @@ t.describe("failed tasks", function()
     t.eq(problems(c), "")
   end)
 
-  it("have a remedy that can be pasted into a shell", function()
+  it("have a remedy that can be pasted into a shell [slow]", function()
     local c <close> = start { kinds = { ["it's"] = { timeout_ms = 100 } } }
     submit(c, "it's", 1)
     t.match(problems(c), "failed")
     t.match(t.ok(c:node(1):status()).problems[1].remedy, [[kind 'it'\''s']])
   end)
 
-  it("include one whose arguments no script can decode", function()
+  it("include one whose arguments no script can decode [slow]", function()
     local c <close> = start { kinds = { a = {} } }
     local colliding = {}
     for i = 1, 1100 do
@@ -546,7 +546,7 @@ t.describe("a cron run", function()
     t.ok(c:propose("mk.jobs", "submit", { queue = "cron", kind = "job", slot = "now" }))
   end
 
-  it("keeps its retries through a pause that ends before it fails", function()
+  it("keeps its retries through a pause that ends before it fails [slow]", function()
     local c <close> = start { kinds = {} }
     c:program("job", { run_ms = 3000, code = 1 })
     deploy(
@@ -564,20 +564,23 @@ t.describe("a cron run", function()
   end)
 
   for retries = 0, 1 do
-    it(("that is a task does not overlap after a crash with %d retries"):format(retries), function()
-      local c <close> = start { kinds = { a = {} } }
-      c:program("a", { run_ms = 10000, stop_ms = 2000 })
-      local job = { name = "job", schedule = "@yearly", task = { kind = "a" }, retries = retries }
-      deploy(c, "cron", { jobs = { job } })
-      request(c)
-      c:run_for(1000)
-      c:crash(c:wait_leader().id)
-      cron.settle(c, "job", 1)
-      request(c)
-      cron.settle(c, "job", 2)
-      t.eq(cron.state(c, "job").counts.ok, 1 + retries)
-      t.eq(#c:check_no_overlap { program = "a" }, 2)
-    end)
+    it(
+      ("that is a task does not overlap after a crash with %d retries [slow]"):format(retries),
+      function()
+        local c <close> = start { kinds = { a = {} } }
+        c:program("a", { run_ms = 10000, stop_ms = 2000 })
+        local job = { name = "job", schedule = "@yearly", task = { kind = "a" }, retries = retries }
+        deploy(c, "cron", { jobs = { job } })
+        request(c)
+        c:run_for(1000)
+        c:crash(c:wait_leader().id)
+        cron.settle(c, "job", 1)
+        request(c)
+        cron.settle(c, "job", 2)
+        t.eq(cron.state(c, "job").counts.ok, 1 + retries)
+        t.eq(#c:check_no_overlap { program = "a" }, 2)
+      end
+    )
   end
 
   it("that is a task does not overlap after a crash and a change of its queue [slow]", function()
@@ -598,7 +601,7 @@ t.describe("a cron run", function()
     t.ge(#c:check_no_overlap { program = "a" }, 2)
   end)
 
-  it("can call a function on the hosts or in a deployed app", function()
+  it("can call a function on the hosts or in a deployed app [slow]", function()
     local config = {
       handlers_dir = "tests/scenarios/scripts",
       jobs = {
@@ -621,7 +624,7 @@ t.describe("a cron run", function()
 end)
 
 it(
-  "an app's functions fail and are canceled without affecting others under the same lease",
+  "an app's functions fail and are canceled without affecting others under the same lease [slow]",
   function()
     local c <close> = start { kinds = {} }
     c:allow_errors "the child had no luck"

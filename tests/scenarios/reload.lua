@@ -27,7 +27,7 @@ t.describe("reload", function()
   end, { modes = { "sim" } })
 
   t.it(
-    "each commit is delivered to exactly one generation, even across failed reloads",
+    "each commit is delivered to exactly one generation, even across failed reloads [slow]",
     function(mode)
       local c <close> = t.cluster { n = 3, mode = mode, scripts = RECORDER.scripts }
       c:start()

@@ -15,7 +15,7 @@ end
 
 t.describe("after a restart", function()
   t.it(
-    "replayed entries are delivered again only to hooks and watches that have a start index",
+    "replayed entries are delivered again only to hooks and watches that have a start index [slow]",
     function()
       local c <close> = t.cluster { n = 4, scripts = SCRIPTS }
       c:start()
@@ -34,7 +34,7 @@ t.describe("after a restart", function()
     SIM
   )
 
-  t.it("the watch of a deployed app starts only after its node has caught up", function()
+  t.it("the watch of a deployed app starts only after its node has caught up [slow]", function()
     local c <close> = t.cluster {}
     c:start()
     local id = c:wait_leader().id % 3 + 1
@@ -83,7 +83,7 @@ t.describe("after a restart", function()
     )
   end, SIM)
 
-  t.it("a watch receives the history before the snapshot", function()
+  t.it("a watch receives the history before the snapshot [slow]", function()
     local c <close> = t.cluster { scripts = SCRIPTS }
     c:start()
     c:wait_leader()

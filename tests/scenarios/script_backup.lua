@@ -81,7 +81,7 @@ t.describe("the backup script", function()
     t.eq(#c:programs "sh", 3)
   end, { modes = SIM, timeout_ms = 2 * DAY })
 
-  t.it("retries after a failure and raises a status alert", function(mode)
+  t.it("retries after a failure and raises a status alert [slow]", function(mode)
     local c <close> = cluster(mode, {}, { run_ms = 10, code = 1, stderr = "no space" })
     c:start()
     c:run_for(30 * MINUTE)

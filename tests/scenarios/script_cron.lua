@@ -26,7 +26,7 @@ t.describe("cron", function()
     cron.check_starts(c, 0)
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("can be loaded from its source file, including its modules", function(mode)
+  t.it("can be loaded from its source file, including its modules [slow]", function(mode)
     local c <close> = cron.cluster(
       mode,
       { { name = "a", schedule = "*/10 * * * *" } },
@@ -39,7 +39,7 @@ t.describe("cron", function()
     t.eq(cron.states(c, "a"), { "12:10 ok" })
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("runs each manual request once, including after a failover", function(mode)
+  t.it("runs each manual request once, including after a failover [slow]", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "@yearly" } })
     c:program("job", { run_ms = 1000 })
     c:start()
@@ -125,13 +125,13 @@ t.describe("cron, when the previous run is still active,", function()
     return c
   end
 
-  t.it("skips the slot", function(mode)
+  t.it("skips the slot [slow]", function(mode)
     local c <close> = overlapping(mode, "skip", 6)
     local states = table.concat(cron.states(c, "a"), ", ")
     t.match(states, "12:%d%d ok, 12:%d%d skipped, 12:%d%d skipped, 12:%d%d running")
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("queues the slot", function(mode)
+  t.it("queues the slot [slow]", function(mode)
     local c <close> = overlapping(mode, "queue", 10)
     local last = 0
     for _, run in ipairs(c:programs "job") do
@@ -142,7 +142,7 @@ t.describe("cron, when the previous run is still active,", function()
     t.match(states, "ok, 12:%d%d ok, 12:%d%d running, 12:%d%d queued, 12:%d%d queued")
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("kills the previous run", function(mode)
+  t.it("kills the previous run [slow]", function(mode)
     local c <close> = overlapping(mode, "kill", 4.5)
     local states = table.concat(cron.states(c, "a"), ", ")
     t.match(states, "killed, 12:%d%d killed, 12:%d%d running$")
@@ -210,7 +210,7 @@ t.describe("cron, after a period without a leader,", function()
     })
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("runs a slot that came due during an election", function(mode)
+  t.it("runs a slot that came due during an election [slow]", function(mode)
     local c <close> = cron.cluster(
       mode,
       { { name = "a", schedule = "* * * * *", missed = "skip" } },
@@ -231,7 +231,7 @@ t.describe("cron, after a period without a leader,", function()
 end)
 
 t.describe("cron, when a run fails,", function()
-  t.it("retries the configured number of times", function(mode)
+  t.it("retries the configured number of times [slow]", function(mode)
     local c <close> =
       cron.cluster(mode, { { name = "a", schedule = "0 * * * *", retries = 2, retry_ms = 5000 } })
     c:program("job", { run_ms = 1000, code = 3 })
@@ -246,7 +246,7 @@ t.describe("cron, when a run fails,", function()
     cron.check_starts(c, 2)
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("stops a process that exceeds timeout_ms", function(mode)
+  t.it("stops a process that exceeds timeout_ms [slow]", function(mode)
     local c <close> =
       cron.cluster(mode, { { name = "a", schedule = "0 * * * *", timeout_ms = 30000 } })
     c:program("job")
@@ -256,7 +256,7 @@ t.describe("cron, when a run fails,", function()
     t.eq({ cron.runs(c, "a")[1].state, cron.runs(c, "a")[1].signal }, { "timeout", "TERM" })
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("records why the program could not be started", function(mode)
+  t.it("records why the program could not be started [slow]", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "0 * * * *" } })
     cron.set_clocks(c, "2024-01-01 11:50")
     c:start()
@@ -265,7 +265,7 @@ t.describe("cron, when a run fails,", function()
     t.match(cron.runs(c, "a")[1].err, "no such program")
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("records the error raised for invalid arguments", function(mode)
+  t.it("records the error raised for invalid arguments [slow]", function(mode)
     local c <close> =
       cron.cluster(mode, { { name = "a", schedule = "0 * * * *", argv = { "job", "a\0b" } } })
     cron.set_clocks(c, "2024-01-01 11:50")
@@ -305,7 +305,7 @@ t.describe("cron, when a run fails,", function()
   )
 end)
 
-t.it("cron counts attempts interrupted by the loss of their lease", function(mode)
+t.it("cron counts attempts interrupted by the loss of their lease [slow]", function(mode)
   local c <close> = t.cluster {
     n = 3,
     mode = mode,
@@ -407,7 +407,7 @@ t.describe("cron, when the leader cannot claim a slot,", function()
     t.eq({ cron.runs(c, "a")[1].state, cron.runs(c, "a")[1].node }, { "ok", "n" .. runs[2].node })
   end, { modes = SIM, seeds = 2, timeout_ms = DAY })
 
-  t.it("the claim completes when the partition heals", function(mode)
+  t.it("the claim completes when the partition heals [slow]", function(mode)
     local c <close>, leader = isolate_before_claim(mode)
     c:run_for(12000)
     c:connect(leader.id)

@@ -99,7 +99,7 @@ local function problems(c, id, after_ms)
 end
 
 t.describe("placement", function()
-  t.it("prefers the leader, and otherwise uses a node with the job's labels", function()
+  t.it("prefers the leader, and otherwise uses a node with the job's labels [slow]", function()
     local c <close>, leader, follower = start(
       { jobs = { job("a", { labels = { "db" } }) } },
       { a = { run_ms = 100 } }
@@ -176,7 +176,7 @@ t.describe("placement", function()
     t.eq({ cron.states(c, "a"), cron.states(c, "b") }, { { "12:00 missed" }, { "12:00 ok" } })
   end, OPTIONS)
 
-  t.it("does not count the wait for an earlier run toward the window", function()
+  t.it("does not count the wait for an earlier run toward the window [slow]", function()
     local c <close> = start({
       jobs = {
         job("a", { schedule = "* * * * *", missed = "skip", overlap = "queue", window_ms = 5000 }),
@@ -189,7 +189,7 @@ t.describe("placement", function()
     t.eq(cron.states(c, "a"), { "12:00 ok", "12:01 running" })
   end, OPTIONS)
 
-  t.it("passes over nodes that refuse a run, and reports it if all do", function()
+  t.it("passes over nodes that refuse a run, and reports it if all do [slow]", function()
     local c <close>, leader, first, second = start(
       { jobs = { job("a", { labels = { "db" } }) } },
       { a = { run_ms = 100 } }
@@ -209,7 +209,7 @@ t.describe("placement", function()
   end, OPTIONS)
 
   t.it(
-    "undoes the claim of an attempt that its node cannot start, and tries another node",
+    "undoes the claim of an attempt that its node cannot start, and tries another node [slow]",
     function()
       local c <close>, _, follower, other = start(
         { jobs = { job("a", { labels = { "db" } }) } },
@@ -229,7 +229,7 @@ t.describe("placement", function()
     OPTIONS
   )
 
-  t.it("reaches a busier node if several nodes have no process slot", function()
+  t.it("reaches a busier node if several nodes have no process slot [slow]", function()
     local c <close> = start(
       { jobs = { job("a", { spread = true }), job("long", { nodes = { "n3" } }) } },
       { a = { run_ms = 100 }, hog = {}, long = {} }
@@ -245,29 +245,33 @@ t.describe("placement", function()
 end)
 
 t.describe("maintenance", function()
-  t.it("a draining node finishes its runs, starts none, and names the jobs that need it", function()
-    local c <close>, leader = start({
-      jobs = {
-        job "a",
-        job("pinned", { labels = { "db" } }),
-        job("elsewhere", { labels = { "none" } }),
-      },
-    }, { a = { run_ms = 5000 } })
-    label(c, leader, "db")
-    request(c, "a")
-    drain(c, leader)
-    t.eq(
-      drain_reasons(c, leader),
-      { "cron job a is running", "cron job pinned has no other eligible node" }
-    )
-    pause(c, "pinned")
-    c:run_for(5000)
-    request(c, "a")
-    t.eq({ drain_reasons(c, leader), cron.runs(c, "a")[1].state }, { {}, "ok" })
-    t.ne(c:programs("a")[2].node, leader)
-  end, OPTIONS)
+  t.it(
+    "a draining node finishes its runs, starts none, and names the jobs that need it [slow]",
+    function()
+      local c <close>, leader = start({
+        jobs = {
+          job "a",
+          job("pinned", { labels = { "db" } }),
+          job("elsewhere", { labels = { "none" } }),
+        },
+      }, { a = { run_ms = 5000 } })
+      label(c, leader, "db")
+      request(c, "a")
+      drain(c, leader)
+      t.eq(
+        drain_reasons(c, leader),
+        { "cron job a is running", "cron job pinned has no other eligible node" }
+      )
+      pause(c, "pinned")
+      c:run_for(5000)
+      request(c, "a")
+      t.eq({ drain_reasons(c, leader), cron.runs(c, "a")[1].state }, { {}, "ok" })
+      t.ne(c:programs("a")[2].node, leader)
+    end,
+    OPTIONS
+  )
 
-  t.it("a drain does not count on a node that does not run the script", function()
+  t.it("a drain does not count on a node that does not run the script [slow]", function()
     local c <close>, _, first, second = start({ jobs = { job("a", { labels = { "db" } }) } }, {})
     label(c, first, "db")
     label(c, second, "db")
@@ -286,7 +290,7 @@ t.describe("maintenance", function()
     t.eq(drain_reasons(c, first), { "cron job a has no other eligible node" })
   end, OPTIONS)
 
-  t.it("a drain waits for a run that a restart of the app is still stopping", function()
+  t.it("a drain waits for a run that a restart of the app is still stopping [slow]", function()
     local jobs = { job("a", { labels = { "db" }, stop_ms = 9000 }) }
     local c <close>, _, first, second = start({ jobs = jobs }, { a = { stop_ms = 8000 } })
     label(c, first, "db")
@@ -411,7 +415,7 @@ t.describe("maintenance", function()
   end
 
   t.it(
-    "a retry waits for a late node only until half of the time to the next slot has passed",
+    "a retry waits for a late node only until half of the time to the next slot has passed [slow]",
     function()
       local jobs = { job("a", { retries = 1, schedule = "* * * * *" }) }
       local c <close> = start({ jobs = jobs }, { a = { run_ms = 4000 } })
@@ -438,7 +442,7 @@ t.describe("maintenance", function()
     return job("a", { retries = 1, schedule = "1 12 * * *" })
   end
 
-  t.it("a late success corrects a run whose retry a pause has dropped", function()
+  t.it("a late success corrects a run whose retry a pause has dropped [slow]", function()
     local c <close> = start({ jobs = { impatient_job() } }, { a = { run_ms = 4000 } })
     request(c, "a")
     pause(c, "a")
@@ -459,7 +463,7 @@ t.describe("maintenance", function()
     )
   end, OPTIONS)
 
-  t.it("a shutdown does not refund an attempt that a partition has already ended", function()
+  t.it("a shutdown does not refund an attempt that a partition has already ended [slow]", function()
     local c <close> = start(
       { jobs = { job("a", { retries = 1 }) } },
       { a = { run_ms = 100, code = 1 } }
@@ -477,17 +481,24 @@ t.describe("maintenance", function()
     t.eq({ cron.state(c, "a").counts, #c:programs "a" }, { { interrupted = 1 }, 2 })
   end, OPTIONS)
 
-  t.it("the last node to shut down saves the result of the run that stops most slowly", function()
-    local jobs = { job("a", { stop_ms = 6000 }), job("quick", { stop_ms = 0 }) }
-    local c <close> = start({ finish_ms = 0, jobs = jobs }, { a = { stop_ms = 5500 }, quick = {} })
-    request(c, "a")
-    request(c, "quick")
-    stop_all(c, 0)
-    c:start()
-    c:run_for(5000)
-    local run = cron.runs(c, "a")[1]
-    t.eq({ run.state, run.code }, { "interrupted", 0 })
-  end, OPTIONS)
+  t.it(
+    "the last node to shut down saves the result of the run that stops most slowly [slow]",
+    function()
+      local jobs = { job("a", { stop_ms = 6000 }), job("quick", { stop_ms = 0 }) }
+      local c <close> = start(
+        { finish_ms = 0, jobs = jobs },
+        { a = { stop_ms = 5500 }, quick = {} }
+      )
+      request(c, "a")
+      request(c, "quick")
+      stop_all(c, 0)
+      c:start()
+      c:run_for(5000)
+      local run = cron.runs(c, "a")[1]
+      t.eq({ run.state, run.code }, { "interrupted", 0 })
+    end,
+    OPTIONS
+  )
 end)
 
 t.describe("operator commands", function()
@@ -534,7 +545,7 @@ t.describe("operator commands", function()
   end, OPTIONS)
 
   t.it(
-    "a pause that no leader has seen skips its slots and the runs that were queued before it",
+    "a pause that no leader has seen skips its slots and the runs that were queued before it [slow]",
     function()
       local jobs = {
         job("a", {
@@ -563,7 +574,7 @@ t.describe("operator commands", function()
     OPTIONS
   )
 
-  t.it("a slot between a resume and the return of the scheduler is not skipped", function()
+  t.it("a slot between a resume and the return of the scheduler is not skipped [slow]", function()
     local jobs = { job("a", { schedule = "* * * * *", missed = "run_all", overlap = "queue" }) }
     local c <close> = start({ jobs = jobs }, { a = { run_ms = 100 } }, 1)
     t.ok(
@@ -587,7 +598,7 @@ t.describe("operator commands", function()
     t.eq({ cron.state(c, "a").counts, cron.state(c, "b").paused_by }, { { ok = 1 } })
   end, OPTIONS)
 
-  t.it("no run starts after a pause has been committed", function()
+  t.it("no run starts after a pause has been committed [slow]", function()
     local c <close>, _, follower = start(
       { jobs = { job("a", { schedule = "@hourly", labels = { "db" } }) } },
       { a = {} }
@@ -599,25 +610,29 @@ t.describe("operator commands", function()
     t.eq({ cron.states(c, "a"), c:programs "a" }, { { "12:00 skipped" }, {} })
   end, OPTIONS)
 
-  t.it("cancel stops a hung run on another node without a retry, and records the user", function()
-    local c <close>, leader, follower = start(
-      { jobs = { job("a", { retries = 3 }) } },
-      { a = { ignores_stop = true } }
-    )
-    request(c, "a")
-    t.ok(c:transfer(follower))
-    cancel(c, "a")
-    t.eq(problems(c, leader, 8000), {})
-    local run = cron.runs(c, "a")[1]
-    t.eq(
-      { run.state, run.canceled_by, run.reason, run.signal },
-      { "canceled", "ann", "canceled by ann", "KILL" }
-    )
-    request(c, "a")
-    t.eq({ cron.runs(c, "a")[2].state, #c:programs "a" }, { "running", 2 })
-  end, OPTIONS)
+  t.it(
+    "cancel stops a hung run on another node without a retry, and records the user [slow]",
+    function()
+      local c <close>, leader, follower = start(
+        { jobs = { job("a", { retries = 3 }) } },
+        { a = { ignores_stop = true } }
+      )
+      request(c, "a")
+      t.ok(c:transfer(follower))
+      cancel(c, "a")
+      t.eq(problems(c, leader, 8000), {})
+      local run = cron.runs(c, "a")[1]
+      t.eq(
+        { run.state, run.canceled_by, run.reason, run.signal },
+        { "canceled", "ann", "canceled by ann", "KILL" }
+      )
+      request(c, "a")
+      t.eq({ cron.runs(c, "a")[2].state, #c:programs "a" }, { "running", 2 })
+    end,
+    OPTIONS
+  )
 
-  t.it("cancel stops a run while the leader has no scheduler", function()
+  t.it("cancel stops a run while the leader has no scheduler [slow]", function()
     local config = { jobs = { job("a", { labels = { "db" }, retries = 1 }) } }
     local c <close>, leader, follower = start(config, { a = {} })
     label(c, follower, "db")
@@ -701,7 +716,7 @@ t.it(
   OPTIONS
 )
 
-t.it("a failure is no longer a problem when the job is paused or removed", function()
+t.it("a failure is no longer a problem when the job is paused or removed [slow]", function()
   local c <close> = start({ jobs = { job "a" } }, { a = { run_ms = 100, code = 1 } }, 1)
   local function has_problem(jobs, handlers_dir)
     reconfigure(c, { jobs = jobs, handlers_dir = handlers_dir })
@@ -727,7 +742,7 @@ t.it("a job that is removed by a restart of the app loses its metrics", function
 end, OPTIONS)
 
 t.it(
-  "a changed schedule applies only to future slots, and a removed job keeps its history",
+  "a changed schedule applies only to future slots, and a removed job keeps its history [slow]",
   function()
     local c <close> = start(
       { jobs = { job("a", { overlap = "queue" }), job("gone", { overlap = "queue" }) } },
@@ -762,7 +777,7 @@ t.describe("scale", function()
   end
 
   t.it(
-    "runs wait for a slot in order, without using up their window, timeout or attempts",
+    "runs wait for a slot in order, without using up their window, timeout or attempts [slow]",
     function()
       local jobs = jobs_named(6, function()
         return {
@@ -806,7 +821,7 @@ t.describe("scale", function()
   )
 
   t.it(
-    "history_bytes takes records only from jobs above their share, including removed ones",
+    "history_bytes takes records only from jobs above their share, including removed ones [slow]",
     function()
       local function count(c, name)
         return #cron.runs(c, name)
@@ -847,7 +862,7 @@ t.describe("scale", function()
     t.eq(read(), before)
   end, OPTIONS)
 
-  t.it("a backlog that needs several commands has each slot once", function()
+  t.it("a backlog that needs several commands has each slot once [slow]", function()
     local jobs = { job("a", { schedule = "* * * * *", missed = "run_all", history = 200 }) }
     local c <close> = start({ jobs = jobs }, { a = { run_ms = 10 } }, 1)
     c:run_for(11000)

@@ -24,7 +24,7 @@ local RUN_STREAM = [[
   return mk.time.now_ms() - start_ms
 ]]
 
-t.it("a stream renews thousands of leases in the time of a few commits", function()
+t.it("a stream renews thousands of leases in the time of a few commits [slow]", function()
   local c <close> = t.cluster { n = 3 }
   c:start()
   local follower = c:node(c:wait_leader().id % 3 + 1)

@@ -172,7 +172,7 @@ t.describe("a cron run", function()
     end, OPTIONS)
   end
 
-  t.it("does not block the job after a quorum loss causes it to lose its lease", function()
+  t.it("does not block the job after a quorum loss causes it to lose its lease [slow]", function()
     local c <close> = start("cron", { jobs = { job "a" } }, { a = { run_ms = 60000 } })
     request(c, "a")
     singleton.wait_for(c, "a")
@@ -188,7 +188,7 @@ t.describe("a cron run", function()
     t.eq(#c:check_no_overlap { program = "a" }, 2)
   end, OPTIONS)
 
-  t.it("that cannot start is reported when later runs are skipped", function()
+  t.it("that cannot start is reported when later runs are skipped [slow]", function()
     local c <close> = start(
       "cron",
       { concurrency = 1, jobs = { job "a", job "b" } },
@@ -203,7 +203,7 @@ t.describe("a cron run", function()
 
   for name, fail_disk in pairs(disk_faults) do
     t.it(
-      ("finishes and does not block the job when its node has a %s disk"):format(name),
+      ("finishes and does not block the job when its node has a %s disk [slow]"):format(name),
       function()
         local c <close> = start(
           "cron",
@@ -238,7 +238,7 @@ t.describe("a cron run", function()
     end, OPTIONS)
   end
 
-  t.it("finishes while jobs are added, changed and removed", function()
+  t.it("finishes while jobs are added, changed and removed [slow]", function()
     local c <close> = start(
       "cron",
       { jobs = { job "a" } },
@@ -270,7 +270,7 @@ t.describe("a cron run", function()
     t.eq(metric(c, node, 'cron_running{app="cron",name="a"}'), nil)
   end, OPTIONS)
 
-  t.it("that fails is reported by every node until the job succeeds", function()
+  t.it("that fails is reported by every node until the job succeeds [slow]", function()
     local c <close> = start(
       "cron",
       { jobs = { job "a" } },
@@ -316,14 +316,14 @@ t.describe("a cron run", function()
     end
   end, OPTIONS)
 
-  t.it("is reported as unscheduled if the leader's settings lack it", function()
+  t.it("is reported as unscheduled if the leader's settings lack it [slow]", function()
     local c <close> = start("cron", { jobs = {} }, {})
     local follower = c:wait_leader().id % 3 + 1
     reload(c, follower, "cron", { jobs = { job "a" } })
     wait_problem(c, follower, "cron/a", "job a is not being scheduled")
   end, { seeds = 1 })
 
-  t.it("is reported as unscheduled if the leader is not running cron", function()
+  t.it("is reported as unscheduled if the leader is not running cron [slow]", function()
     local jobs = { { name = "a", schedule = "* * * * *", argv = { "a" } } }
     local c <close> = start("cron", { jobs = jobs }, { a = { run_ms = 10 } })
     c:run_for(1000)
@@ -341,7 +341,7 @@ t.describe("a worker", function()
     return { name = name, argv = { name, argument } }
   end
 
-  t.it("survives pauses and leadership transfers, and moves if its node fails", function()
+  t.it("survives pauses and leadership transfers, and moves if its node fails [slow]", function()
     local c <close> = start("worker", { workers = { worker "a" } }, { a = { stop_ms = 100 } })
     local node = singleton.wait_for(c, "a").node
     disturb(c, node)
@@ -361,7 +361,7 @@ t.describe("a worker", function()
   end, OPTIONS)
 
   for name, fail_disk in pairs(disk_faults) do
-    t.it(("keeps running with a %s disk and moves when it exits"):format(name), function()
+    t.it(("keeps running with a %s disk and moves when it exits [slow]"):format(name), function()
       local c <close> = start("worker", { workers = { worker "a" } }, { a = { run_ms = 30000 } })
       local node = singleton.wait_for(c, "a").node
       fail_disk(c, node)
@@ -379,7 +379,7 @@ t.describe("a worker", function()
   end
 
   t.it(
-    "is reconfigured node by node without overlapping runs or restarts of other workers",
+    "is reconfigured node by node without overlapping runs or restarts of other workers [slow]",
     function()
       local function config(changed)
         return { workers = { worker "a", worker "b", changed } }
@@ -406,7 +406,7 @@ t.describe("a worker", function()
     OPTIONS
   )
 
-  t.it("is reported by a node that has lost it in a partition", function()
+  t.it("is reported by a node that has lost it in a partition [slow]", function()
     local c <close> = start("worker", { workers = { worker "a" } }, { a = {} })
     local node, running =
       singleton.wait_for(c, "a").node, 'singleton_running{app="worker",name="worker/a"}'
@@ -420,7 +420,7 @@ t.describe("a worker", function()
     wait_resolved(c, node, PROBLEM)
   end, OPTIONS)
 
-  t.it("is reported as waiting for its old lease to expire after a host crash", function()
+  t.it("is reported as waiting for its old lease to expire after a host crash [slow]", function()
     local c <close> = start("worker", { workers = { worker "a" } }, { a = {} })
     local node = singleton.wait_for(c, "a").node
     c:run_for(2000)
@@ -458,7 +458,7 @@ t.describe("a task", function()
     end
   end
 
-  t.it("survives node pauses and leadership transfers", function()
+  t.it("survives node pauses and leadership transfers [slow]", function()
     local c <close> = start("tasks", config, { a = { run_ms = 40000 } })
     local task = submit(c, { exclusive = true })
     local node = singleton.wait_for(c, "a").node
@@ -470,7 +470,7 @@ t.describe("a task", function()
   end, OPTIONS)
 
   t.it(
-    "is moved off a node with a hung disk, and the node receives tasks again after recovery",
+    "is moved off a node with a hung disk, and the node receives tasks again after recovery [slow]",
     function()
       local c <close> = start("tasks", config, { a = { run_ms = 100 } })
       c:run_for(2000)
@@ -485,7 +485,7 @@ t.describe("a task", function()
     OPTIONS
   )
 
-  t.it("that fails or cannot be assigned is reported", function()
+  t.it("that fails or cannot be assigned is reported [slow]", function()
     local c <close> =
       start("tasks", config, { a = { run_ms = 10, code = 2, stdout = ("x"):rep(5000) .. "end" } })
     local task = submit(c, {})

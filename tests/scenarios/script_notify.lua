@@ -30,7 +30,7 @@ local function wait_for(c, id)
 end
 
 t.describe("an election", function()
-  t.it("is reported once across leader changes", function(mode)
+  t.it("is reported once across leader changes [slow]", function(mode)
     local c <close> = notices.cluster(mode, config { events = { "leader_elected" } })
     c:http_server(notices.URL, { latency_ms = { 1, 20 } })
     c:start()
@@ -54,7 +54,7 @@ t.describe("an election", function()
     end
   end, { modes = { "sim", "real" }, seeds = 10 })
 
-  t.it("is reported by the next leader if the receiver was down", function(mode)
+  t.it("is reported by the next leader if the receiver was down [slow]", function(mode)
     local c <close> = notices.cluster(mode, config())
     c:http_server(notices.URL, { down = true })
     c:start()
@@ -95,7 +95,7 @@ t.describe("an election", function()
 end)
 
 t.describe("a notification accepted just before the lease expires", function()
-  t.it("is not resent when the same leader regains its lease", function(mode)
+  t.it("is not resent when the same leader regains its lease [slow]", function(mode)
     local c <close> = notices.cluster(
       mode,
       config { events = { "member_added" } },
@@ -126,7 +126,7 @@ t.describe("a notification accepted just before the lease expires", function()
 end)
 
 t.describe("a leader that loses its quorum", function()
-  t.it("reports the loss immediately and only once", function(mode)
+  t.it("reports the loss immediately and only once [slow]", function(mode)
     local c <close> =
       notices.cluster(mode, config { events = { "quorum_lost", "quorum_regained" } })
     c:http_server(notices.URL)
@@ -146,7 +146,7 @@ t.describe("a leader that loses its quorum", function()
     notices.check(c, 50)
   end, { modes = { "sim", "real" }, seeds = 5 })
 
-  t.it("reports nothing again when the app or the node restarts", function(mode)
+  t.it("reports nothing again when the app or the node restarts [slow]", function(mode)
     local c <close> =
       notices.cluster(mode, config { events = { "quorum_lost", "quorum_regained" } })
     c:http_server(notices.URL)
@@ -164,7 +164,7 @@ t.describe("a leader that loses its quorum", function()
     t.eq(#notices.received(c), 1)
   end, { modes = { "sim" } })
 
-  t.it("is reported by the surviving node if a majority crashes", function(mode)
+  t.it("is reported by the surviving node if a majority crashes [slow]", function(mode)
     local c <close> =
       notices.cluster(mode, config { events = { "quorum_lost", "quorum_regained" } })
     c:http_server(notices.URL)
@@ -193,7 +193,7 @@ t.describe("a leader that loses its quorum", function()
     notices.check(c, 50)
   end, { modes = { "sim", "real" }, seeds = 5 })
 
-  t.it("reports the loss even while an earlier event cannot commit", function(mode)
+  t.it("reports the loss even while an earlier event cannot commit [slow]", function(mode)
     local c <close> = notices.cluster(mode, config { events = { "leader_elected", "quorum_lost" } })
     c:http_server(notices.URL)
     c:start()
@@ -210,7 +210,7 @@ t.describe("a leader that loses its quorum", function()
     notices.check(c, 50)
   end, { modes = { "sim" }, seeds = 5 })
 
-  t.it("retries the notification until it is accepted", function(mode)
+  t.it("retries the notification until it is accepted [slow]", function(mode)
     local c <close> = notices.cluster(mode, config { events = { "quorum_lost" } })
     c:http_server(notices.URL, { status = { 500, 503, 200 } })
     c:start()
@@ -238,7 +238,7 @@ t.describe("a leader that loses its quorum", function()
 end)
 
 t.describe("membership changes", function()
-  t.it("are reported in order", function(mode)
+  t.it("are reported in order [slow]", function(mode)
     local events = { "member_added", "member_promoted", "member_removed" }
     local c <close> = notices.cluster(mode, config { events = events }, { spares = 1 })
     c:http_server(notices.URL)
@@ -318,7 +318,7 @@ t.describe("a rejected notification", function()
     return c, leader, notices.received(c)[1].id
   end
 
-  t.it("is abandoned after give_up_ms", function()
+  t.it("is abandoned after give_up_ms [slow]", function()
     local c <close>, _, id = start_with_failing_receiver(10000)
     c:run_for(8000)
     t.eq(notices.logged(c)[id].state, "pending")
@@ -326,7 +326,7 @@ t.describe("a rejected notification", function()
     t.eq(notices.logged(c)[id].state, "given_up")
   end, { modes = { "sim" } })
 
-  t.it("is not abandoned because of a clock step", function()
+  t.it("is not abandoned because of a clock step [slow]", function()
     local c <close>, leader, id = start_with_failing_receiver(20000)
     c:set_wall(nil, T + YEAR)
     c:run_for(5000)
@@ -342,7 +342,7 @@ t.describe("a rejected notification", function()
 end)
 
 t.describe("a malformed event record", function()
-  t.it("does not block other notifications", function()
+  t.it("does not block other notifications [slow]", function()
     local c <close> = notices.cluster("sim", config { events = { "leader_elected" } })
     c:http_server(notices.URL)
     c:start()
@@ -359,7 +359,7 @@ t.describe("a malformed event record", function()
 end)
 
 t.describe("a new leader whose clock is behind", function()
-  t.it("waits at most one rate limit window", function()
+  t.it("waits at most one rate limit window [slow]", function()
     local c <close> = notices.cluster(
       "sim",
       config { rate_limit = 1, window_ms = 5000, events = { "leader_elected" } }
@@ -385,7 +385,7 @@ t.describe("a new leader whose clock is behind", function()
 end)
 
 t.describe("a notification command", function()
-  t.it("is retried until it succeeds", function()
+  t.it("is retried until it succeeds [slow]", function()
     local c <close> = notices.cluster(
       "sim",
       config { argv = { "tell", "the-team" }, events = { "leader_elected" } }
@@ -447,7 +447,7 @@ t.describe("the event history", function()
 end)
 
 t.describe("invalid settings", function()
-  t.it("produce a specific error and leave the node running", function()
+  t.it("produce a specific error and leave the node running [slow]", function()
     for message, settings in pairs {
       ["exactly one of url %(a webhook%) and argv"] = { url = "http://a/", argv = { "b" } },
       ["did you mean 'retry_ms'"] = { url = "http://a/", retry_m = 1 },

@@ -122,7 +122,7 @@ t.describe("a request to any node", function()
     t.eq(#t.ok(c:query("kv", "list", { prefix = "request/" })).items, 1, "nothing else was stored")
   end, { modes = { "sim" }, seeds = 3 })
 
-  t.it("is deleted when the retention limit is exceeded", function(mode)
+  t.it("is deleted when the retention limit is exceeded [slow]", function(mode)
     local c <close> = cluster(mode, { keep = 5 })
     for i = 1, 12 do
       t.eq(send(c:node(1), "GET", i).status, 200)

@@ -52,7 +52,7 @@ local function expect_undisturbed(net)
 end
 
 for _, fault in ipairs { "crash", "stop", "drain" } do
-  t.it(("a service moves in order within 300 ms after a %s"):format(fault), function()
+  t.it(("a service moves in order within 300 ms after a %s [slow]"):format(fault), function()
     local hosts <close>, c, net = start()
     local address, mount = net:find(ADDRESS), net:find(MOUNT)
     local started_ms = c:now_ms()
@@ -83,7 +83,7 @@ for _, fault in ipairs { "crash", "pause", "isolate" } do
   end)
 end
 
-t.it("a slow systemd-notify neither prevents the start nor delays the kill", function()
+t.it("a slow systemd-notify neither prevents the start nor delays the kill [slow]", function()
   local hosts <close>, c, net = new(web())
   hosts.notify_ms, hosts.stop_ms[UNIT] = 900, 60000
   c:start()
@@ -97,14 +97,14 @@ t.it("a slow systemd-notify neither prevents the start nor delays the kill", fun
   t.le(unit.until_ms, guaranteed_ms - 600)
 end)
 
-t.it("a service runs elsewhere within 10 s after the leader loses power", function()
+t.it("a service runs elsewhere within 10 s after the leader loses power [slow]", function()
   local hosts <close>, c = start()
   t.ok(c:transfer(1))
   c:crash(1, { host = true })
   hosts:wait_running(2, PARTS, 9500)
 end)
 
-t.it("a planned stop keeps the address and waits for a slow unit", function()
+t.it("a planned stop keeps the address and waits for a slow unit [slow]", function()
   local hosts <close>, c, net = start()
   hosts.stop_ms[UNIT] = 15000
   local unit, address, started_ms = net:find(UNIT), net:find(ADDRESS), c:now_ms()
@@ -115,27 +115,31 @@ t.it("a planned stop keeps the address and waits for a slow unit", function()
   t.eq(net:count_periods(ADDRESS), 2)
 end, LONG)
 
-t.it("the units are killed after stop_ms", function()
+t.it("the units are killed after stop_ms [slow]", function()
   local hosts <close>, c = start { stop_ms = 1000 }
   hosts.stop_ms[UNIT] = 60000
   c:stop(1, { wait = false })
   hosts:wait_running(2, PARTS, 1500)
 end)
 
-t.it("a service stays during an election, a 2.5 s loss of quorum and a slow systemd", function()
-  local hosts <close>, c, net = start()
-  c:crash(3, { host = true })
-  c:run_for(4000)
-  c:restart(3)
-  c:run_for(1000)
-  t.ok(c:transfer(3))
-  c:isolate(1)
-  c:run_for(2500)
-  c:heal()
-  hosts.show_ms = 8000
-  c:run_for(12000)
-  expect_undisturbed(net)
-end, LONG)
+t.it(
+  "a service stays during an election, a 2.5 s loss of quorum and a slow systemd [slow]",
+  function()
+    local hosts <close>, c, net = start()
+    c:crash(3, { host = true })
+    c:run_for(4000)
+    c:restart(3)
+    c:run_for(1000)
+    t.ok(c:transfer(3))
+    c:isolate(1)
+    c:run_for(2500)
+    c:heal()
+    hosts.show_ms = 8000
+    c:run_for(12000)
+    expect_undisturbed(net)
+  end,
+  LONG
+)
 
 t.it("a node that cannot observe its units for a long time reports it [slow]", function()
   local hosts <close>, c, net = start {}
@@ -177,14 +181,14 @@ for cause, fail in pairs {
   end)
 end
 
-t.it("a broken holder gives up within 17 s even if systemctl hangs", function()
+t.it("a broken holder gives up within 17 s even if systemctl hangs [slow]", function()
   local hosts <close>, c = start { check = { http = "http://service/" }, fall = 3 }
   c:program("systemctl", { node = 1, run_ms = math.huge })
   hosts.sick, hosts.stop_ms[UNIT] = 1, 60000
   hosts:wait_running(2, PARTS, 17000)
 end)
 
-t.it("a holder asks systemd rarely until a unit has changed", function()
+t.it("a holder asks systemd rarely until a unit has changed [slow]", function()
   local hosts <close>, c = start { check = { http = "http://service/" } }
   local function change()
     t.ok(c:node(1):eval 'return mk.fs.write("/run/systemd/units", "")')
@@ -198,15 +202,18 @@ t.it("a holder asks systemd rarely until a unit has changed", function()
   hosts:wait_running(2, PARTS, 2300)
 end)
 
-t.it("without a check, a holder notices within 5 s that a unit is stuck in its stop", function()
-  local hosts <close>, c = start()
-  t.ok(c:node(1):eval 'return mk.fs.write("/run/systemd/units", "")')
-  c:run_for(1500)
-  hosts.properties[1][UNIT] = { ActiveState = "deactivating" }
-  hosts:wait_running(2, PARTS, 5000)
-end)
+t.it(
+  "without a check, a holder notices within 5 s that a unit is stuck in its stop [slow]",
+  function()
+    local hosts <close>, c = start()
+    t.ok(c:node(1):eval 'return mk.fs.write("/run/systemd/units", "")')
+    c:run_for(1500)
+    hosts.properties[1][UNIT] = { ActiveState = "deactivating" }
+    hosts:wait_running(2, PARTS, 5000)
+  end
+)
 
-t.it("a service moves if systemd-notify hangs during its start", function()
+t.it("a service moves if systemd-notify hangs during its start [slow]", function()
   local hosts <close>, c = new(web())
   c:program("systemd-notify", { node = 1, run_ms = math.huge })
   c:start()
@@ -359,7 +366,7 @@ t.it("a command that hangs does not delay the start once the leftovers have stop
   hosts:wait_running(1, PARTS, 10000)
 end)
 
-t.it("a leftover that cannot be stopped and ignored watchdog timers are reported", function()
+t.it("a leftover that cannot be stopped and ignored watchdog timers are reported [slow]", function()
   local hosts <close>, c, net = new(web())
   hosts:start_unit(2, MOUNT)
   hosts.cannot_stop, hosts.ignores_watchdogs = 2, 1
@@ -370,7 +377,7 @@ t.it("a leftover that cannot be stopped and ignored watchdog timers are reported
   t.ok(net:find(UNIT, 3))
 end)
 
-t.it("a second app with the same parts does not stop them as leftovers", function()
+t.it("a second app with the same parts does not stop them as leftovers [slow]", function()
   local _ <close>, c, net = start()
   local function app(name, script, config)
     return { name = name, script = script, config = config }
@@ -435,7 +442,7 @@ t.it("a deployment whose check never passes is rolled back [slow]", function()
   t.match(tostring(err), "the HTTP check failed")
 end, LONG)
 
-t.it("a drain waits until the service has passed its check on the next node", function()
+t.it("a drain waits until the service has passed its check on the next node [slow]", function()
   local hosts <close>, c = start { check = { http = "http://service/" } }
   hosts.sick = 2
   local _, err = c:drain(1, 5000)
@@ -444,7 +451,7 @@ t.it("a drain waits until the service has passed its check on the next node", fu
   t.ok(c:drain(1, 5000))
 end)
 
-t.it("a service with labels stays on its node when the app restarts", function()
+t.it("a service with labels stays on its node when the app restarts [slow]", function()
   local hosts <close>, c, net = new(web { labels = { "web" }, prefer = {} })
   c:start()
   for id = 1, 3 do
@@ -458,7 +465,7 @@ t.it("a service with labels stays on its node when the app restarts", function()
   hosts:wait_running(node, PARTS, 1000)
 end)
 
-t.it("a unit that runs on a standby is reported until that ends", function()
+t.it("a unit that runs on a standby is reported until that ends [slow]", function()
   local hosts <close>, c, net = start()
   hosts:start_unit(2, UNIT)
   hosts.properties[3][UNIT] =
@@ -475,7 +482,7 @@ t.it("a unit that runs on a standby is reported until that ends", function()
   t.eq(net:problems(1) .. net:problems(2) .. net:problems(3), "")
 end)
 
-t.it("a node is not eligible without the units or the account root", function()
+t.it("a node is not eligible without the units or the account root [slow]", function()
   local hosts <close>, c, net = new(web { prefer = { "n1", "n2", "n3" } })
   c:allow_user("root", { node = 1, allowed = false })
   hosts.properties[2][UNIT] = { LoadState = "not-found" }
@@ -507,7 +514,7 @@ t.it("a node is not eligible without the units or the account root", function()
   hosts:wait_running(1, PARTS, 5000)
 end)
 
-t.it("a deployment with a missing unit is rolled back", function()
+t.it("a deployment with a missing unit is rolled back [slow]", function()
   local hosts <close> = Hosts.new {}
   local c = hosts.c
   c:start()
@@ -534,7 +541,7 @@ t.it("a deployment with a missing interface is rolled back", function()
   t.match(tostring(err), "cannot run the service web: .*Cannot find device")
 end)
 
-t.it("a part that belongs to different groups on two nodes runs on only one", function()
+t.it("a part that belongs to different groups on two nodes runs on only one [slow]", function()
   local hosts <close>, c, net = start()
   local renamed = web { name = "www", prefer = { "n2" } }
   renamed.addresses = nil
@@ -555,7 +562,7 @@ t.it("a part that belongs to different groups on two nodes runs on only one", fu
 end)
 
 t.it(
-  "addresses without units move together, and use root only if the node lacks the permission",
+  "addresses without units move together, and use root only if the node lacks the permission [slow]",
   function()
     local pair = { "10.9.0.100", "10.8.0.100" }
     local hosts <close>, c, net = new {
@@ -604,7 +611,7 @@ t.it(
   LONG
 )
 
-t.it("a host that cannot guard its units runs them, and warns until it can", function()
+t.it("a host that cannot guard its units runs them, and warns until it can [slow]", function()
   local hosts <close>, c, net = new(web())
   hosts.read_only = 1
   c:start()
@@ -641,7 +648,7 @@ for name, case in pairs {
   end)
 end
 
-t.it("a check runs as its user, and a node without that account is not eligible", function()
+t.it("a check runs as its user, and a node without that account is not eligible [slow]", function()
   local hosts <close>, c, net = new(web { check = { argv = { "pg_isready" }, user = "postgres" } })
   c:allow_user("postgres", { node = 2 })
   c:program("true", { run_ms = 1 })
@@ -711,14 +718,14 @@ for _, case in ipairs { { 2, 3, gap_ms = 0 }, { 3, 2, gap_ms = 0 }, { 3, 2, gap_
   end, { seeds = 3, timeout_ms = LONG.timeout_ms })
 end
 
-t.it("a shutdown that leaves a quorum does not affect the service", function()
+t.it("a shutdown that leaves a quorum does not affect the service [slow]", function()
   local _ <close>, c, net = start()
   c:stop(3)
   c:run_for(3000)
   expect_undisturbed(net)
 end)
 
-t.it("a voter that answers late during a shutdown does not affect the service", function()
+t.it("a voter that answers late during a shutdown does not affect the service [slow]", function()
   local _ <close>, c, net = start()
   t.ok(c:transfer(1))
   c:inject { fault = "pause", target = 2, for_ms = 1200 }
@@ -904,7 +911,7 @@ t.it("a host that is excluded or becomes a witness keeps its guards [slow]", fun
   t.eq(hosts.guards, { both, both, both })
 end, LONG)
 
-t.it("a first deployment does not wait for a witness", function()
+t.it("a first deployment does not wait for a witness [slow]", function()
   local hosts <close> = Hosts.new {}
   local c = hosts.c
   c:start()
@@ -915,7 +922,7 @@ t.it("a first deployment does not wait for a witness", function()
   t.le(c:programs("systemd-run")[1].started_ms - began_ms, 5000)
 end, LONG)
 
-t.it("a check with an unknown user is rejected before anything stops", function()
+t.it("a check with an unknown user is rejected before anything stops [slow]", function()
   local hosts <close> = Hosts.new {}
   hosts.c:start()
   t.ok(deploy(hosts.c, web()))
@@ -924,7 +931,7 @@ t.it("a check with an unknown user is rejected before anything stops", function(
   t.eq(hosts.net:count_periods(UNIT), 1)
 end, LONG)
 
-t.it("a restart does not undo a move away from the preferred node", function()
+t.it("a restart does not undo a move away from the preferred node [slow]", function()
   local _ <close>, c, net = start()
   local function token()
     return t.ok(c:node(1):status()).apps[1].singletons[1].token
@@ -939,7 +946,7 @@ t.it("a restart does not undo a move away from the preferred node", function()
   t.eq({ net:find(UNIT).node, net:count_periods(UNIT) }, { 2, 3 })
 end)
 
-t.it("invalid settings are rejected, and the service keeps running", function()
+t.it("invalid settings are rejected, and the service keeps running [slow]", function()
   local _ <close>, c, net = start()
   local function expect_error(pattern, ...)
     t.match(reconfigure(c, 1, ...).error or "", pattern)

@@ -207,7 +207,7 @@ for step, fail in pairs {
   )
 end
 
-it("a successor does not inherit the order", function(hosts, c)
+it("a successor does not inherit the order [slow]", function(hosts, c)
   order(hosts, {})
   local token = c:node(3)
     :eval 'return select(3, mk.kv.get "lock/singleton/service/web/holder").version'

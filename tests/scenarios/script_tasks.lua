@@ -3,7 +3,7 @@ local t = require "moonkeeper.test"
 local tasks = require "lib.tasks"
 
 t.describe("tasks", function()
-  t.it("run once each on followers and record their outcome", function(mode)
+  t.it("run once each on followers and record their outcome [slow]", function(mode)
     local c <close> = tasks.cluster(mode)
     local leader = tasks.start(c)
     local good, bad = {}, tasks.submit(c, { argv = { "fails" } })
@@ -42,7 +42,7 @@ t.describe("tasks", function()
     t.match(tasks.wait(c, ids[20], "done").error, "quota is exhausted")
   end, { seeds = 2, modes = { "sim" } })
 
-  t.it("are spread evenly across nodes and wait for a free slot", function(mode)
+  t.it("are spread evenly across nodes and wait for a free slot [slow]", function(mode)
     local c <close> = tasks.cluster(mode, { slots = 2 })
     tasks.start(c)
     for _ = 1, 8 do
@@ -81,7 +81,7 @@ t.describe("tasks", function()
     t.err("not_found", tasks.command(c, "submit", { kind = "paint" }))
   end, { seeds = 3, modes = { "sim" } })
 
-  t.it("run the command or handler of their kind and record the result", function(mode)
+  t.it("run the command or handler of their kind and record the result [slow]", function(mode)
     local c <close> = tasks.cluster(mode)
     tasks.start(c)
     t.eq(tasks.wait(c, tasks.submit(c, { kind = "sum", args = { 1, 2, 3 } }), "done").result, 6)
@@ -90,7 +90,7 @@ t.describe("tasks", function()
     t.eq(tasks.wait(c, tasks.submit(c, { kind = "greet" }), "done").output, "hello\n")
   end, { seeds = 3, modes = { "sim" } })
 
-  t.it("fail if their result is too large or too deeply nested to be stored", function(mode)
+  t.it("fail if their result is too large or too deeply nested to be stored [slow]", function(mode)
     local c <close> = tasks.cluster(mode)
     tasks.start(c)
     local large = tasks.submit(c, { kind = "result", args = { bytes = 65536 } })
@@ -105,7 +105,7 @@ t.describe("tasks", function()
     end
   end, { modes = { "sim" } })
 
-  t.it("honor their retries and timeout_ms settings", function(mode)
+  t.it("honor their retries and timeout_ms settings [slow]", function(mode)
     local c <close> = tasks.cluster(mode)
     tasks.start(c)
     local value = tasks.wait(c, tasks.submit(c, { kind = "flaky" }), "failed", 20000)
@@ -148,7 +148,7 @@ t.describe("tasks", function()
     end
   end, { seeds = 3, modes = { "sim" }, timeout_ms = 100000 })
 
-  t.it("are retried on time despite clock skew", function(mode)
+  t.it("are retried on time despite clock skew [slow]", function(mode)
     local c <close> = tasks.cluster(mode)
     c:set_wall(nil, 1700000000000)
     local leader = tasks.start(c)
@@ -196,7 +196,7 @@ t.describe("tasks", function()
     return first, again
   end
 
-  t.it("move immediately on graceful shutdown, even if they are exclusive", function(mode)
+  t.it("move immediately on graceful shutdown, even if they are exclusive [slow]", function(mode)
     local c <close> =
       tasks.cluster(mode, { move_after_ms = 60000, lease_ms = 42000, finish_ms = 0 })
     tasks.start(c)
@@ -240,7 +240,7 @@ t.describe("tasks", function()
     end
   end, { seeds = 3, modes = { "sim" }, timeout_ms = 600000 })
 
-  t.it("finish even if their arguments nearly reach the command size limit", function(mode)
+  t.it("finish even if their arguments nearly reach the command size limit [slow]", function(mode)
     local c <close> = tasks.cluster(mode, {}, { limits = { proposal_bytes = 1 << 20 } })
     tasks.start(c)
     local id = tasks.submit(c, { kind = "repeated", args = ("x"):rep((1 << 20) - 160) })
@@ -248,7 +248,7 @@ t.describe("tasks", function()
     t.eq(#tasks.wait(c, id, "done").result, 60000)
   end, { seeds = 2, modes = { "sim" } })
 
-  t.it("are trimmed from the history when their records exceed history_bytes", function(mode)
+  t.it("are trimmed from the history when their records exceed history_bytes [slow]", function(mode)
     local c <close> = tasks.cluster(mode, { history_bytes = 35000 })
     tasks.start(c)
     tasks.submit_copies(c, 10, { kind = "result", args = { bytes = 10000 } })
@@ -256,7 +256,7 @@ t.describe("tasks", function()
     t.eq({ tasks.count(c), tasks.count(c, "done") }, { 3, 3 })
   end, { modes = { "sim" } })
 
-  t.it("are trimmed from the history in order of completion", function(mode)
+  t.it("are trimmed from the history in order of completion [slow]", function(mode)
     local c <close> = tasks.cluster(mode, { history = 5 })
     tasks.start(c)
     local first, last = tasks.submit(c, { argv = { "slow" } }), nil
@@ -275,7 +275,7 @@ t.describe("tasks", function()
 end)
 
 t.describe("invalid settings", function()
-  t.it("produce a single error and leave the node running", function(mode)
+  t.it("produce a single error and leave the node running [slow]", function(mode)
     local function error_of(config)
       local c <close> =
         t.cluster { mode = mode, n = 1, scripts = { "bundled:tasks" }, config = config }

@@ -40,7 +40,7 @@ local function drain_reasons(c, id)
 end
 
 t.describe("placement", function()
-  t.it("follows the nodes and replicated labels of a task", function()
+  t.it("follows the nodes and replicated labels of a task [slow]", function()
     local c <close> = start()
     t.ok(c:set_labels(2, { "gpu" }))
     t.ok(c:set_labels(3, { "gpu", "ssd" }))
@@ -93,7 +93,7 @@ t.describe("placement", function()
     t.gt(t.ok(c:query("mk.jobs", "mk.status", {})).version, 1)
   end)
 
-  t.it("lets tasks wait while their label moves to another node", function()
+  t.it("lets tasks wait while their label moves to another node [slow]", function()
     local c <close> = start { slots = 1 }
     t.ok(c:set_labels(2, { "gpu" }))
     local ids = tasks.submit_copies(c, 2, { argv = { "works" }, labels = { "gpu" } })
@@ -104,30 +104,33 @@ t.describe("placement", function()
     t.eq(tasks.wait(c, ids[2], "done").node, "n3")
   end)
 
-  t.it("avoids the nodes whose own settings refuse a task, without writing repeatedly", function()
-    local function app(nodes)
-      return {
-        scripts = { "bundled:tasks" },
-        config = { kinds = { k = { argv = { "p" }, nodes = nodes } } },
-      }
+  t.it(
+    "avoids the nodes whose own settings refuse a task, without writing repeatedly [slow]",
+    function()
+      local function app(nodes)
+        return {
+          scripts = { "bundled:tasks" },
+          config = { kinds = { k = { argv = { "p" }, nodes = nodes } } },
+        }
+      end
+      local c <close> = start(nil, { n = 4 })
+      c:program("p", { run_ms = 10 })
+      for id = 1, 4 do
+        t.ok(c:reload(id, app { id > 1 and "n4" or "n2" }))
+      end
+      c:run_for(1000)
+      local value = tasks.wait(c, tasks.submit(c, { kind = "k" }), "done")
+      t.eq({ value.node, value.attempt }, { "n4", 1 })
+      t.ok(c:reload(4, app { "n1" }))
+      local index = c:node(1):status().commit_index
+      tasks.submit(c, { kind = "k" })
+      c:run_for(5000)
+      t.lt(c:node(1):status().commit_index - index, 20)
     end
-    local c <close> = start(nil, { n = 4 })
-    c:program("p", { run_ms = 10 })
-    for id = 1, 4 do
-      t.ok(c:reload(id, app { id > 1 and "n4" or "n2" }))
-    end
-    c:run_for(1000)
-    local value = tasks.wait(c, tasks.submit(c, { kind = "k" }), "done")
-    t.eq({ value.node, value.attempt }, { "n4", 1 })
-    t.ok(c:reload(4, app { "n1" }))
-    local index = c:node(1):status().commit_index
-    tasks.submit(c, { kind = "k" })
-    c:run_for(5000)
-    t.lt(c:node(1):status().commit_index - index, 20)
-  end)
+  )
 
   t.it(
-    "passes over a node that no longer runs the script, and a drain does not count on it",
+    "passes over a node that no longer runs the script, and a drain does not count on it [slow]",
     function()
       local c <close> = start { slots = 1 }
       t.ok(
@@ -146,7 +149,7 @@ t.describe("placement", function()
     end
   )
 
-  t.it("uses the leader if no other node offers slots", function()
+  t.it("uses the leader if no other node offers slots [slow]", function()
     local c <close> = start { nodes = { n2 = { slots = 0 }, n3 = { slots = 0 } } }
     t.eq(tasks.wait(c, tasks.submit(c, { kind = "greet" }), "done").node, "n1")
   end)
@@ -174,7 +177,7 @@ t.describe("placement", function()
 end)
 
 t.describe("a draining node", function()
-  t.it("finishes its tasks, starts no others, and reports what remains", function()
+  t.it("finishes its tasks, starts no others, and reports what remains [slow]", function()
     local c <close> = start()
     local running = tasks.submit(c, { argv = { "slow" }, nodes = { "n2" } })
     wait_running(c, "slow", 1)
@@ -192,7 +195,7 @@ t.describe("a draining node", function()
     t.eq(tasks.wait(c, pinned, "done").attempt, 1)
   end, OPTIONS)
 
-  t.it("returns a task that was waiting for a process slot", function()
+  t.it("returns a task that was waiting for a process slot [slow]", function()
     local c <close> = start()
     c:program("hog", {})
     process_slots.use_up(c, 2)
@@ -256,7 +259,7 @@ t.describe("a graceful shutdown", function()
   end, OPTIONS)
 end)
 
-t.it("a planned stop honors a long stop_ms", function()
+t.it("a planned stop honors a long stop_ms [slow]", function()
   local c <close> = start { finish_ms = 0 }
   local stops = {
     function(id)
@@ -281,7 +284,7 @@ t.it("a planned stop honors a long stop_ms", function()
   end
 end, { timeout_ms = 300000 })
 
-t.it("an exclusive attempt that loses its lease counts as failed", function()
+t.it("an exclusive attempt that loses its lease counts as failed [slow]", function()
   local c <close> = start { lease_ms = 1000, move_after_ms = 60000 }
   local id = tasks.submit(c, { argv = { "hangs" }, exclusive = true })
   local node = wait_running(c, "hangs", 1).node
@@ -292,14 +295,14 @@ t.it("an exclusive attempt that loses its lease counts as failed", function()
   t.eq({ task.outcome, task.failures }, { "interrupted", 1 })
 end)
 
-t.it("the lease_ms of a kind replaces that of the app", function()
+t.it("the lease_ms of a kind replaces that of the app [slow]", function()
   local c <close> = start { lease_ms = 60000 }
   tasks.submit(c, { kind = "brief" })
   c:isolate(wait_running(c, "hangs", 1).node)
   wait_running(c, "hangs", 0)
 end)
 
-t.it("the problem of a failed task clears when its kind is removed", function()
+t.it("the problem of a failed task clears when its kind is removed [slow]", function()
   local c <close> = start()
   tasks.wait(c, tasks.submit(c, { kind = "flaky" }), "failed")
   t.match(find_problem(c, "failed/tasks/flaky"), "exited with code 3")
@@ -349,7 +352,7 @@ t.describe("a long queue", function()
     t.lt(c:node(1):commit_index() - first_index, 250)
   end)
 
-  t.it("of short tasks runs within the slots", function()
+  t.it("of short tasks runs within the slots [slow]", function()
     local c <close> = start { slots = 4, leader = "avoid", nodes = { n3 = { slots = 0 } } }
     tasks.submit_copies(c, 60, { kind = "greet" })
     c:run_for(1000)

@@ -34,7 +34,7 @@ end
 t.describe("vip", function()
   for _, fault in ipairs { "crash", "stop" } do
     t.it(
-      ("moves within 200 ms after a %s, and returns to the preferred node"):format(fault),
+      ("moves within 200 ms after a %s, and returns to the preferred node [slow]"):format(fault),
       function()
         local net <close>, c = start()
         t.ok(c:transfer(1))
@@ -71,30 +71,34 @@ t.describe("vip", function()
     )
   end
 
-  t.it("stays on its node during elections, a disk stall and a 2 s loss of quorum", function()
-    local net <close>, c = start()
-    t.ok(c:transfer(2))
-    c:crash(2, { host = true })
-    c:run_for(4000)
-    c:restart(2)
-    c:run_for(1000)
-    t.ok(c:transfer(3))
-    c:disk(1, "stall", { ms = 6000 })
-    c:run_for(7000)
-    c:disk(1, "ok")
-    c:pause(1)
-    c:run_for(1000)
-    c:resume(1)
-    c:run_for(1000)
-    c:isolate(1)
-    c:run_for(2000)
-    c:heal()
-    c:run_for(3000)
-    t.eq(net:count_periods(A), 1)
-    t.ok(net:find(A, 1))
-  end, OPTIONS)
+  t.it(
+    "stays on its node during elections, a disk stall and a 2 s loss of quorum [slow]",
+    function()
+      local net <close>, c = start()
+      t.ok(c:transfer(2))
+      c:crash(2, { host = true })
+      c:run_for(4000)
+      c:restart(2)
+      c:run_for(1000)
+      t.ok(c:transfer(3))
+      c:disk(1, "stall", { ms = 6000 })
+      c:run_for(7000)
+      c:disk(1, "ok")
+      c:pause(1)
+      c:run_for(1000)
+      c:resume(1)
+      c:run_for(1000)
+      c:isolate(1)
+      c:run_for(2000)
+      c:heal()
+      c:run_for(3000)
+      t.eq(net:count_periods(A), 1)
+      t.ok(net:find(A, 1))
+    end,
+    OPTIONS
+  )
 
-  t.it("is withdrawn when the quorum is lost", function()
+  t.it("is withdrawn when the quorum is lost [slow]", function()
     local net <close>, c = start()
     c:partition({ 1 }, { 2 }, { 3 })
     c:run_for(8000)
@@ -129,7 +133,7 @@ t.describe("vip", function()
   end
 
   t.it(
-    "starts after one check, but returns to the preferred node only after `rise` checks",
+    "starts after one check, but returns to the preferred node only after `rise` checks [slow]",
     function()
       local net <close>, c = start { rise = 8 }
       c:crash(1)
@@ -166,7 +170,7 @@ t.describe("vip", function()
     end, 1000, "the removal")
   end)
 
-  t.it("reports missing privileges and unknown preferred nodes", function()
+  t.it("reports missing privileges and unknown preferred nodes [slow]", function()
     local net <close> = Network.new { entry(A, { prefer = { "n1", "n2", "m3" } }) }
     local c = net.c
     net.failing[1] = "link set"
@@ -180,7 +184,7 @@ t.describe("vip", function()
     t.match(net:problems(3), "prefers m3, which is not a member")
   end)
 
-  t.it("changes one address without interrupting another", function()
+  t.it("changes one address without interrupting another [slow]", function()
     local net <close>, c = start(nil, entry(B, { prefer = { "n2" } }))
     local function reconfigure(other)
       local config = { addresses = { entry(A, { prefer = { "n1", "n2" } }), other } }
@@ -202,7 +206,7 @@ t.describe("vip", function()
     t.ok(net:find(A, 1))
   end, OPTIONS)
 
-  t.it("rejects invalid settings and keeps running", function()
+  t.it("rejects invalid settings and keeps running [slow]", function()
     local net <close>, c = start()
     local function expect_error(pattern, ...)
       local config = { addresses = { ... } }
@@ -261,7 +265,7 @@ t.describe("vip", function()
   end)
 end)
 
-t.it("an address stays assigned during the long computations of another app", function()
+t.it("an address stays assigned during the long computations of another app [slow]", function()
   local net <close>, c = start { check = { argv = { "probe" } } }
   local hog = { script = "tests/scenarios/scripts/hog.lua", config = {} }
   t.ok(c:reload(1, { scripts = { "bundled:vip", hog } }))
@@ -278,7 +282,7 @@ t.it("an address stays assigned during the long computations of its own app [slo
   t.eq(net:count_periods(A), 1)
 end, OPTIONS)
 
-t.it("a command that succeeds while the node is paused has not timed out", function()
+t.it("a command that succeeds while the node is paused has not timed out [slow]", function()
   local _ <close>, c = start()
   c:inject({
     fault = "pause",

@@ -54,7 +54,7 @@ local function control(c, name, record)
   t.ok(c:propose("kv", "set", { key = "mk.control/singleton/vip/" .. A .. name, value = record }))
 end
 
-t.it("moves within 3 s after a host failure, and expires on that host", function()
+t.it("moves within 3 s after a host failure, and expires on that host [slow]", function()
   local net <close>, c = start()
   c:crash(1, { host = true })
   local crashed_ms = c:now_ms()

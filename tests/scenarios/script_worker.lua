@@ -116,7 +116,7 @@ t.describe("a worker with a check", function()
     return c, server, singleton.wait_for(c, "a").node
   end
 
-  t.it("is starting until it passes, and moves after `fall` failures", function()
+  t.it("is starting until it passes, and moves after `fall` failures [slow]", function()
     local c <close>, server, node = start_checked(worker("a", { fall = 3, check = { http = URL } }))
     c:run_for(5000)
     t.eq(entry_of(c, node).state, "starting")
@@ -134,7 +134,7 @@ t.describe("a worker with a check", function()
     t.ne(t.ok(list_nodes(c, "a")[2]), node)
   end)
 
-  t.it("moves if it does not pass within start_ms", function()
+  t.it("moves if it does not pass within start_ms [slow]", function()
     local c <close>, _, node =
       start_checked(worker("a", { start_ms = 3000, check = { http = URL } }))
     t.ge(singleton.wait_for(c, "a", node).started_ms - c:programs("a")[1].started_ms, 3000)
@@ -143,7 +143,7 @@ t.describe("a worker with a check", function()
   end)
 end)
 
-t.it("a long stop_ms does not delay the failover after a partition", function()
+t.it("a long stop_ms does not delay the failover after a partition [slow]", function()
   local c <close> = start({ worker("a", { stop_ms = 600000 }) }, { a = { ignores_stop = true } })
   local node, failed_ms = singleton.wait_for(c, "a").node, c:now_ms()
   c:isolate(node)
@@ -152,7 +152,7 @@ t.it("a long stop_ms does not delay the failover after a partition", function()
 end, { seeds = 10 })
 
 t.it(
-  "a worker is reported and delays a drain while it is stopping, even if it was removed",
+  "a worker is reported and delays a drain while it is stopping, even if it was removed [slow]",
   function()
     local c <close> = t.cluster {}
     local function deploy(...)
@@ -185,7 +185,7 @@ t.it("a worker that is stopping for a restart of its app is not reported as a pr
   t.ok(reload:join())
 end)
 
-t.it("a worker waits for a process slot, which is reported but is not a failure", function()
+t.it("a worker waits for a process slot, which is reported but is not a failure [slow]", function()
   local c <close> = start({ worker "a" }, { a = {}, hog = {} }, 1)
   singleton.wait_for(c, "a")
   order(c, "a", "stopped")
@@ -302,7 +302,7 @@ t.it("malformed records neither fail the app nor stop the worker", function()
 end)
 
 t.it(
-  "workers and services that release 0.4 has stopped stay stopped until they are started",
+  "workers and services that release 0.4 has stopped stay stopped until they are started [slow]",
   function()
     local c <close> = t.cluster {}
     c:program "a"

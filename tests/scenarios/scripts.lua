@@ -46,7 +46,7 @@ t.describe("scripts in a cluster", function()
   end
 
   t.it(
-    "a node elected during shutdown transfers leadership without starting leader-only work",
+    "a node elected during shutdown transfers leadership without starting leader-only work [slow]",
     function(mode)
       local c <close> =
         t.cluster { mode = mode, scripts = { "tests/scenarios/scripts/slow_shutdown.lua" } }

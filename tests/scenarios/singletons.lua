@@ -106,7 +106,7 @@ t.describe("singleton", function()
     end, SEEDS)
   end
 
-  t.it("keeps running during elections, pauses and disk faults on its node", function()
+  t.it("keeps running during elections, pauses and disk faults on its node [slow]", function()
     local c <close>, holder = start_service()
     for _, leader in ipairs { holder, holder % 3 + 1 } do
       for _, disk in ipairs { "stall", "full" } do
@@ -150,7 +150,7 @@ t.describe("singleton", function()
     expect_takeover(c, 2, 2000)
   end, SEEDS)
 
-  t.it("waits for the TTL to expire if its node restarts without an exit proof", function()
+  t.it("waits for the TTL to expire if its node restarts without an exit proof [slow]", function()
     local c <close>, holder = start_service()
     c:crash(holder, { host = true })
     c:restart(holder)
@@ -160,7 +160,7 @@ t.describe("singleton", function()
   end, SEEDS)
 
   t.it(
-    "is placed according to health and preference, and is reported if no node runs it",
+    "is placed according to health and preference, and is reported if no node runs it [slow]",
     function()
       local c <close>, holder =
         start_service { checks = true, options = { prefer = { "n3", "n1" } } }
@@ -219,30 +219,34 @@ t.describe("singleton", function()
     t.ok(has_problem(c, successor, "singleton web may not be running; this node has no leader"))
   end, { timeout_ms = 200000 })
 
-  t.it("stops preempting a working holder on a preferred node where it keeps failing", function()
-    local c <close> = start_service { checks = true, options = { prefer = { "n1" } } }
-    c:allow_errors "service error"
-    set(c, "broken/n1", true)
-    t.ok(c:reload(1, { force = true }))
-    c:run_for(150000)
-    local failures = 0
-    for number = 2, #c:programs "work" do
-      failures = failures + (expect_takeover(c, number, 1) == 1 and 1 or 0)
-    end
-    t.eq(failures, 1)
-    t.eq(c:node(1):status().apps[1].singletons[1].state, "failing")
-    set(c, "broken/n1", false)
-    local number = #c:programs "work"
-    for id = 2, 3 do
-      set(c, "sick/n" .. id, "fail")
-    end
-    c:run_for(4000)
-    t.eq(
-      expect_takeover(c, math.max(#c:programs "work", number + 1), 1),
-      1,
-      "it still fills a vacancy"
-    )
-  end, SEEDS)
+  t.it(
+    "stops preempting a working holder on a preferred node where it keeps failing [slow]",
+    function()
+      local c <close> = start_service { checks = true, options = { prefer = { "n1" } } }
+      c:allow_errors "service error"
+      set(c, "broken/n1", true)
+      t.ok(c:reload(1, { force = true }))
+      c:run_for(150000)
+      local failures = 0
+      for number = 2, #c:programs "work" do
+        failures = failures + (expect_takeover(c, number, 1) == 1 and 1 or 0)
+      end
+      t.eq(failures, 1)
+      t.eq(c:node(1):status().apps[1].singletons[1].state, "failing")
+      set(c, "broken/n1", false)
+      local number = #c:programs "work"
+      for id = 2, 3 do
+        set(c, "sick/n" .. id, "fail")
+      end
+      c:run_for(4000)
+      t.eq(
+        expect_takeover(c, math.max(#c:programs "work", number + 1), 1),
+        1,
+        "it still fills a vacancy"
+      )
+    end,
+    SEEDS
+  )
 
   t.it("stop() waits for the grace period and runs cleanup commands in reverse order", function()
     local c <close> = new_cluster()
@@ -328,21 +332,25 @@ t.describe("early release", function()
     SEEDS
   )
 
-  t.it("a failed cleanup after a crash delays the release of only the affected lease", function()
-    local c <close>, holder = start_service()
-    make_leader(c, holder)
-    hold_lock(c, holder)
-    local client_lease = t.ok(c:propose("kv", "lease_grant", { ttl_ms = 60000 }))
-    c:program("undo", { node = holder })
-    c:crash(holder, { auto_restart = true })
-    t.ok(is_lock_free(c, holder % 3 + 1))
-    c:run_for(8000)
-    t.eq(#c:programs "work", 1)
-    t.gt(#c:programs "undo", 3, "the command is retried")
-    expect_takeover(c, 2, 3000)
-    t.ok(has_problem(c, holder, "cleanup command failed"))
-    t.ok(c:query("kv", "lease", { id = client_lease.id }).id, "a client's lease is not released")
-  end, SEEDS)
+  t.it(
+    "a failed cleanup after a crash delays the release of only the affected lease [slow]",
+    function()
+      local c <close>, holder = start_service()
+      make_leader(c, holder)
+      hold_lock(c, holder)
+      local client_lease = t.ok(c:propose("kv", "lease_grant", { ttl_ms = 60000 }))
+      c:program("undo", { node = holder })
+      c:crash(holder, { auto_restart = true })
+      t.ok(is_lock_free(c, holder % 3 + 1))
+      c:run_for(8000)
+      t.eq(#c:programs "work", 1)
+      t.gt(#c:programs "undo", 3, "the command is retried")
+      expect_takeover(c, 2, 3000)
+      t.ok(has_problem(c, holder, "cleanup command failed"))
+      t.ok(c:query("kv", "lease", { id = client_lease.id }).id, "a client's lease is not released")
+    end,
+    SEEDS
+  )
 
   for _, recovers in ipairs { true, false } do
     t.it(

@@ -281,7 +281,7 @@ nil {code=too_large message=cannot send to dns:53: message too long}
   end
 )
 
-t.it("a server that never stops sending does not starve the app", function()
+t.it("a server that never stops sending does not starve the app [slow]", function()
   local c <close> = start()
   c:tcp_server("flood:19", function(_, connection)
     while connection:send(("line\n"):rep(10000)) do
@@ -297,7 +297,7 @@ t.it("a server that never stops sending does not starve the app", function()
   )
 end)
 
-t.it("work on buffered lines does not exhaust the CPU budget", function()
+t.it("work on buffered lines does not exhaust the CPU budget [slow]", function()
   local c <close> = start()
   t.ok(c:node(1):eval [[
     local socket = mk.net.connect "echo:7"

@@ -216,7 +216,7 @@ t.describe("the hooks for elections", function()
 end)
 
 t.describe("an app that starts", function()
-  t.it("promotes the leader again without demoting it", function()
+  t.it("promotes the leader again without demoting it [slow]", function()
     local c <close>, proxy = start(DEPLOYED, { events = ROLE_EVENTS })
     local old, new = transfer(c)
     c:run_for(500)
@@ -229,7 +229,7 @@ t.describe("an app that starts", function()
     )
   end, ONCE)
 
-  t.it("fails its trial if a hook fails on the present state", function()
+  t.it("fails its trial if a hook fails on the present state [slow]", function()
     local c <close>, proxy = start(DEPLOYED, { events = ROLE_EVENTS })
     proxy.rejects.leader_ready = true
     local _, err =
@@ -247,7 +247,7 @@ t.describe("an app that starts", function()
     t.match(t.ok(err).message, "the proxy is down")
   end, ONCE)
 
-  t.it("receives the events in order, although its predecessor has failed on one", function()
+  t.it("receives the events in order, although its predecessor has failed on one [slow]", function()
     local events = { "leader_elected", "leader_ready" }
     local c <close>, proxy = start(DEPLOYED, { events = events })
     proxy.rejects.leader_elected = true
@@ -272,7 +272,7 @@ t.describe("an app that starts", function()
     t.eq(proxy.reports[old], { "role_change follower", "quorum_regained " })
   end, ONCE)
 
-  t.it("learns that its node has restarted without a quorum", function()
+  t.it("learns that its node has restarted without a quorum [slow]", function()
     local events = { "leader_lost", "quorum_lost", "quorum_regained" }
     local c <close>, proxy = start(LOCAL, { events = events })
     for id = 1, 3 do
@@ -330,13 +330,13 @@ t.describe("superseded events", function()
     )
   end, ONCE)
 
-  t.it("are skipped once the hooks have fallen behind", function()
+  t.it("are skipped once the hooks have fallen behind [slow]", function()
     local c <close>, proxy, leader = bounce({ "leader_elected" }, 3000)
     c:run_for(8000)
     t.eq(join(proxy.reports[leader]), "leader_elected n" .. leader)
   end, ONCE)
 
-  t.it("always demote a former leader", function()
+  t.it("always demote a former leader [slow]", function()
     local events = { "step_down", "role_change", "leader_lost" }
     local c <close>, proxy, leader, follower = bounce(events, 4000)
     t.ok(c:transfer(follower))
@@ -383,7 +383,7 @@ t.describe("a removed member", function()
     t.eq(proxy.last(id), "role_change learner")
   end, ONCE)
 
-  t.it("repeats a demotion that has failed", function()
+  t.it("repeats a demotion that has failed [slow]", function()
     local c <close>, proxy = start(DEPLOYED, { events = ROLE_EVENTS })
     local id = c:wait_leader().id
     proxy.rejects.step_down = true

@@ -91,7 +91,7 @@ t.it("a shutdown waits for the explicit time limit of a hook, but not for the de
   end
 end, OPTIONS)
 
-t.it("a node that is elected during a long shutdown passes the leadership on", function()
+t.it("a node that is elected during a long shutdown passes the leadership on [slow]", function()
   local c <close>, node = start "singleton"
   c:stop(node, { wait = false })
   c:run_for(1000)
@@ -100,15 +100,18 @@ t.it("a node that is elected during a long shutdown passes the leadership on", f
   t.ne(c:leader().id, node)
 end)
 
-t.it("a failed renewal ends a planned stop in time for the cleanup and the next holder", function()
-  local c <close>, node = start "singleton"
-  c:stop(node, { wait = false })
-  c:run_for(15000)
-  c:isolate(node)
-  t.eq(wait_exit(c, 10000).signal, "KILL")
-  local next_run = singleton.wait_for(c, "work", node)
-  t.le(c:programs("undo")[1].ended_ms, next_run.started_ms)
-end)
+t.it(
+  "a failed renewal ends a planned stop in time for the cleanup and the next holder [slow]",
+  function()
+    local c <close>, node = start "singleton"
+    c:stop(node, { wait = false })
+    c:run_for(15000)
+    c:isolate(node)
+    t.eq(wait_exit(c, 10000).signal, "KILL")
+    local next_run = singleton.wait_for(c, "work", node)
+    t.le(c:programs("undo")[1].ended_ms, next_run.started_ms)
+  end
+)
 
 t.describe("a singleton that was released without a quorum", function()
   local function stop_others(c, node)
@@ -129,7 +132,7 @@ t.describe("a singleton that was released without a quorum", function()
 
   for _, delay_ms in ipairs { 0, 20000 } do
     t.it(
-      ("is free after the restart of a node that shuts down %d ms later"):format(delay_ms),
+      ("is free after the restart of a node that shuts down %d ms later [slow]"):format(delay_ms),
       function()
         local c <close>, node = start("singleton", 100)
         stop_others(c, node)
@@ -142,7 +145,7 @@ t.describe("a singleton that was released without a quorum", function()
     )
   end
 
-  t.it("is free when the quorum returns", function()
+  t.it("is free when the quorum returns [slow]", function()
     local c <close>, node = start("singleton", 100)
     stop_others(c, node)
     c:run_for(30000)
@@ -167,7 +170,7 @@ t.describe("a singleton that was released without a quorum", function()
     t.eq(is_reported_after(10000), false)
   end, OPTIONS)
 
-  t.it("must expire if its cleanup has failed", function()
+  t.it("must expire if its cleanup has failed [slow]", function()
     local c <close>, node = start("singleton", 100)
     c:program("undo", { run_ms = 10, code = 1 })
     stop_others(c, node)
@@ -224,7 +227,7 @@ for _, is_stopping in ipairs { false, true } do
   )
 end
 
-t.it("two nodes in a long shutdown do not pass the leadership between them", function()
+t.it("two nodes in a long shutdown do not pass the leadership between them [slow]", function()
   local c <close> = t.cluster { n = 5 }
   c:start()
   c:wait_leader()
@@ -246,7 +249,7 @@ t.it("two nodes in a long shutdown do not pass the leadership between them", fun
   t.gt(c:wait_leader().id, 2)
 end)
 
-t.it("a shutdown stops other work gracefully even if the transfer fails", function()
+t.it("a shutdown stops other work gracefully even if the transfer fails [slow]", function()
   local c <close>, node = start("singleton", 20000)
   t.ok(c:transfer(node))
   c:drop(nil, nil, 1, { type = "timeout_now" })
@@ -254,7 +257,7 @@ t.it("a shutdown stops other work gracefully even if the transfer fails", functi
   t.eq(wait_exit(c, 30000).code, 0)
 end)
 
-t.it("a transfer to a node that is down does not stop any work", function()
+t.it("a transfer to a node that is down does not stop any work [slow]", function()
   local c <close>, node = start "leader"
   c:crash(node % 3 + 1)
   c:run_for(500)
@@ -263,7 +266,7 @@ t.it("a transfer to a node that is down does not stop any work", function()
   t.eq(c:programs("work")[1].ended_ms, nil)
 end, OPTIONS)
 
-t.it("a transfer to a node with an additional local app honors the grace period", function()
+t.it("a transfer to a node with an additional local app honors the grace period [slow]", function()
   local c <close>, node = start("leader", 4000)
   t.ok(c:reload(node % 3 + 1, {
     scripts = {

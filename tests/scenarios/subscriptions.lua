@@ -86,7 +86,7 @@ t.describe("a subscription", function()
     t.eq(status(c).bytes, 0)
   end, SIM)
 
-  t.it("keeps its backlog and IDs across snapshots and restarts", function()
+  t.it("keeps its backlog and IDs across snapshots and restarts [slow]", function()
     local c <close> = start_subscriber { batch = 1 }
     t.ok(set(c, "o/a"))
     c:run_for(500)
@@ -106,7 +106,7 @@ t.describe("a subscription", function()
     t.eq(batches[1], mk.json.decode(c:http_requests(URL)[1].body))
   end, SIM)
 
-  t.it("backs off and reports its lag while the handler fails", function()
+  t.it("backs off and reports its lag while the handler fails [slow]", function()
     local c <close> = start_subscriber()
     t.ok(set(c, "o/a"))
     c:run_for(65000)
@@ -135,7 +135,7 @@ t.describe("a subscription", function()
     t.eq(summarize(drain(c)), "+o/a | gap 2 | -o/b")
   end, SIM)
 
-  t.it("is not blocked by a value that the script cannot decode", function()
+  t.it("is not blocked by a value that the script cannot decode [slow]", function()
     local c <close> = start_subscriber()
     c:http_server(URL, { status = 200 })
     t.ok(c:wait_leader():eval [[

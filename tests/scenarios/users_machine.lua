@@ -94,7 +94,7 @@ t.describe("mk.users", function()
     t.eq(t.ok(m:query("list", {})).users[1].token, nil, "hashes are listed only on request")
   end)
 
-  t.it("lists users in pages and limits their number", function()
+  t.it("lists users in pages and limits their number [slow]", function()
     local m <close> = start_machine "users.sm.lua"
     for i = 1, 1000 do
       t.ok(m:propose("add", user(("u%04d"):format(i))))

@@ -231,7 +231,7 @@ t.describe("the key history", function()
     )
   end, SIM)
 
-  t.it("is transferred in several parts to a node that installs a snapshot", function()
+  t.it("is transferred in several parts to a node that installs a snapshot [slow]", function()
     local c <close> = start(3, 4 << 20)
     local expected, first = {}, nil
     local victim = install_snapshot(c, function()
@@ -251,7 +251,7 @@ t.describe("the key history", function()
     t.eq(changes(c, victim, first, "k"), table.concat(expected, " "))
   end, SIM)
 
-  t.it("still proves one key unchanged if its transfer fails", function()
+  t.it("still proves one key unchanged if its transfer fails [slow]", function()
     local c <close> = start(3, 4 << 20)
     local from, leader = set(c, "lock", 1) + 1, c:wait_leader().id
     catch_up(c, leader % 3 + 1)

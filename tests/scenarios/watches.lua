@@ -31,7 +31,7 @@ t.describe("watches", function()
     return agree
   end
 
-  t.it("an oversized value fails only the watches on its key", function(mode)
+  t.it("an oversized value fails only the watches on its key [slow]", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:start()
     local result = t.ok(c:wait_leader():eval [[
@@ -66,7 +66,7 @@ t.describe("watches", function()
     { modes = { "sim" } }
   )
 
-  t.it("a slow reader receives a large initial listing once", function(mode)
+  t.it("a slow reader receives a large initial listing once [slow]", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:start()
     local leader = c:wait_leader()
@@ -253,7 +253,7 @@ t.describe("watches", function()
     { modes = { "sim" } }
   )
 
-  t.it("a watch misses no change across snapshots and restarts", function(mode)
+  t.it("a watch misses no change across snapshots and restarts [slow]", function(mode)
     local c <close> = t.cluster {
       mode = mode,
       scripts = { "tests/scenarios/scripts/mirror.lua" },
@@ -310,7 +310,7 @@ t.describe("watches", function()
     t.eq(#c:events { name = "error" }, 0)
   end, { seeds = 10, modes = { "sim" }, timeout_ms = 200000 })
 
-  t.it("a reloaded script replaces the watches of the old generation", function(mode)
+  t.it("a reloaded script replaces the watches of the old generation [slow]", function(mode)
     local c <close> = t.cluster { mode = mode, scripts = { "tests/scenarios/scripts/mirror.lua" } }
     c:start()
     c:wait_leader()
@@ -540,7 +540,7 @@ t.describe("watches", function()
     { modes = { "sim" } }
   )
 
-  t.it("a watch can resume from the index of a read, even after a restart", function(mode)
+  t.it("a watch can resume from the index of a read, even after a restart [slow]", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:start()
     c:wait_leader()
@@ -589,7 +589,7 @@ t.describe("watches", function()
   )
 
   t.it(
-    "changes that a listing contains are skipped without blocking other tasks",
+    "changes that a listing contains are skipped without blocking other tasks [slow]",
     eval_test(
       [[
     local watch <close> = mk.kv.watch("w/", { initial = true })

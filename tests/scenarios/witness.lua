@@ -43,7 +43,7 @@ t.before_each(function()
   t.ok(c:deploy("worker", "bundled:worker", { config = CONFIG, trial_ms = 0 }))
 end)
 
-t.it("lets the work move between two servers", function()
+t.it("lets the work move between two servers [slow]", function()
   t.ok(c:drain(1))
   wait_for_work_on(2)
   t.ok(c:undrain(1))
@@ -51,7 +51,7 @@ t.it("lets the work move between two servers", function()
   wait_for_work_on(1)
 end, { seeds = 5 })
 
-t.it("hands the leadership to a draining server if there is no other", function()
+t.it("hands the leadership to a draining server if there is no other [slow]", function()
   t.ok(c:drain(1))
   t.ok(c:transfer(WITNESS))
   c:crash(2)
@@ -87,7 +87,7 @@ t.it("loads no app after a restart of the cluster, until it stops being a witnes
   end, 5000)
 end, { seeds = 5 })
 
-t.it("reports an error if it has to remain the leader", function()
+t.it("reports an error if it has to remain the leader [slow]", function()
   t.ok(c:transfer(WITNESS))
   c:drop(WITNESS, nil, 1, { type = "timeout_now" })
   local function has_error()
@@ -105,7 +105,7 @@ t.it("reports an error if it has to remain the leader", function()
   end, 20000)
 end)
 
-t.it("is not chosen as the successor of a draining leader", function()
+t.it("is not chosen as the successor of a draining leader [slow]", function()
   t.ok(c:remove_app "leader")
   t.ok(c:remove_app "worker")
   t.ok(c:drain(2))
@@ -114,7 +114,7 @@ t.it("is not chosen as the successor of a draining leader", function()
   t.eq(c:leader():term(), term)
 end)
 
-t.it("holds no singleton of a local app", function()
+t.it("holds no singleton of a local app [slow]", function()
   c:program "own"
   t.ok(c:reload(WITNESS, {
     scripts = { { script = "bundled:worker", name = "own" } },
@@ -128,7 +128,7 @@ t.it("holds no singleton of a local app", function()
   end, 10000)
 end)
 
-t.it("starts no leader-only work of a local app, even right after a restart", function()
+t.it("starts no leader-only work of a local app, even right after a restart [slow]", function()
   c:close()
   c = t.cluster { scripts = { "scripts/leaker.lua" }, config = { leak = "none" } }
   c:program "beat"

@@ -36,7 +36,7 @@ local function expect_rejection(pattern, accepted, err)
 end
 
 t.it(
-  "one failure is tolerated, but two are not, even if the work has stayed up in between",
+  "one failure is tolerated, but two are not, even if the work has stayed up in between [slow]",
   function()
     local c <close> = start(1)
     c:program("once", function()
@@ -141,7 +141,7 @@ t.it("a trial waits for the lease of a holder that has failed [slow]", function(
   expect_rejection("exited with code 3", deploy(c, { worker("a", { argv = { "exits" } }) }))
 end, LONG)
 
-t.it("a trial fails if the holder key names an unknown node", function()
+t.it("a trial fails if the holder key names an unknown node [slow]", function()
   local c <close> = start(1)
   t.ok(c:propose("kv", "set", { key = "lock/singleton/worker/a/holder", value = "n9" }))
   expect_rejection("worker/a does not run", deploy(c, { worker "a" }))
@@ -202,7 +202,7 @@ for script, wrap in pairs {
   )
 end
 
-t.it("the failures of a rejected version do not blame a host under the next one", function()
+t.it("the failures of a rejected version do not blame a host under the next one [slow]", function()
   local c <close> = start(3)
   expect_rejection("has failed", deploy(c, { worker("a", { argv = { "exits" } }) }))
   t.ok(deploy(c, { worker "a" }))

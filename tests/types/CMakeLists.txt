@@ -11,3 +11,4 @@ add_test(NAME types/detects_mismatches
          COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/detects_mismatches.sh $<TARGET_FILE:moonkeeper_typed>
          WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})
 add_test(NAME types/budget COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/budget.py $<TARGET_FILE:moonkeeper_typed>)
+set_tests_properties(types/budget PROPERTIES LABELS slow)
