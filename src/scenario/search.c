@@ -237,6 +237,10 @@ static void push_runner(lua_State *L, int options)
     lua_setfield(L, -2, "seeds");
     lua_pushinteger(L, (lua_Integer)o->scale);
     lua_setfield(L, -2, "scale");
+    if (o->runs_max > 0) {
+        lua_pushinteger(L, (lua_Integer)o->runs_max);
+        lua_setfield(L, -2, "runs_max");
+    }
     set_report(L, o->report);
 }
 

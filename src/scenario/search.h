@@ -9,6 +9,7 @@ struct search_options {
     struct scenario_run run; /* the test and its first seed */
     uint64_t seeds;          /* number of consecutive seeds, all of which pass without faults */
     uint64_t scale;          /* multiplier for the number of runs; at least 1 */
+    uint64_t runs_max;       /* limit on the number of runs; 0 for none */
     struct bytes report;     /* scenario_result.exploration of one of those seeds */
     uint32_t jobs;           /* maximum concurrent processes */
     uint64_t limit_ms;       /* real-time limit per run */

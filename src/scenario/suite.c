@@ -342,6 +342,7 @@ static enum err search(struct runner *r, struct suite_case *c, struct errmsg *er
         .run = make_run(r, c, 0),
         .seeds = c->runs,
         .scale = r->options->seeds > 0 ? r->options->seeds : 1,
+        .runs_max = r->options->runs_max,
         .report = buffer_bytes(&c->exploration),
         .jobs = count_jobs(r->options),
         .limit_ms = time_limit_ms(r->options),

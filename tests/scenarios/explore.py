@@ -17,6 +17,8 @@ from command import BINARY, environment, main  # noqa: E402
 HERE = os.path.dirname(os.path.abspath(__file__))
 FAULT_LINES = re.compile(r"faults \(seconds, fault\)\n((?:.+\n)+)")
 TIMING = re.compile(r"simulated in [\d.]+ s")
+# For the searches that must find nothing. Finding a known bug can take the full number of runs.
+RUNS_LIMIT = "--max-runs", os.environ.get("MK_MAX_RUNS", "0")
 
 SCRIPT = """local mk = require "moonkeeper"
 mk.while_leader("pay", function()
@@ -112,6 +114,13 @@ class Search(ScriptTest):
         output = self.run_test(body, code=0)
         self.assertRegex(output, r"explored \d schedules with \d faults: none failed .*not a proof")
         self.assertRegex(output, r"faults hit \d of the 4 lines that made calls")
+
+    def test_max_runs_only_shortens_a_search(self):
+        for limit, runs in ("2", 2), ("9", 3), ("0", 3):
+            output = self.run_test(
+                "c:explore { for_ms = 1000, runs = 3 }", "--max-runs", limit, code=0
+            )
+            self.assertIn(f"explored {runs} schedules", output)
 
     def test_lines_that_were_not_hit_are_listed(self):
         output = self.run_test("c:explore { for_ms = 1000, runs = 1, max_faults = 1 }", code=0)
@@ -528,7 +537,7 @@ class KnownBugs(unittest.TestCase):
                 )
 
     def test_every_corrected_script_passes(self):
-        result = run(self.FILE, "--filter", "corrected")
+        result = run(self.FILE, "--filter", "corrected", *RUNS_LIMIT)
         self.assertEqual(result.returncode, 0, result.stdout)
         self.assertEqual(result.stdout.count("none failed"), len(self.list_bugs()))
 
@@ -551,7 +560,7 @@ class Recipes(ScriptTest):
             os.path.join(HERE, "lib"), os.path.join(self.directory, "lib"), dirs_exist_ok=True
         )
         shutil.copy(os.path.join(HERE, "recipes", name), os.path.join(self.directory, "test.lua"))
-        result = run("test.lua", cwd=self.directory)
+        result = run("test.lua", *RUNS_LIMIT, cwd=self.directory)
         self.assertEqual(result.returncode, 0, result.stdout)
 
     def test_recipes_survive_faults(self):

@@ -21,7 +21,7 @@ enum format { FORMAT_TEXT, FORMAT_TAP, FORMAT_JUNIT };
 
 struct test {
     struct cli *cli;
-    const char *seed_text, *seeds_text, *jobs_text, *timeout_scale_text, *format_name;
+    const char *seed_text, *seeds_text, *runs_text, *jobs_text, *timeout_scale_text, *format_name;
     const char *coverage_path, *report_path;
     const char *filter, *filter_out; /* the last values, which may come from the environment */
     bool coverage, coverage_builtin;
@@ -74,6 +74,11 @@ static bool parse_flags(struct test *t, int *exit_code)
                                   t->options.seeds == 0)) {
         cli_usage_error(t->cli, "invalid --seeds \"%s\": must be a positive integer",
                         t->seeds_text);
+        return false;
+    }
+    if (t->runs_text != NULL && !cli_parse_number(t->runs_text, INT64_MAX, &t->options.runs_max)) {
+        cli_usage_error(t->cli, "invalid --max-runs \"%s\": must be a non-negative integer",
+                        t->runs_text);
         return false;
     }
     if (t->jobs_text != NULL && (!cli_parse_number(t->jobs_text, JOBS_MAX, &jobs) || jobs == 0)) {
@@ -358,6 +363,7 @@ int cmd_test(struct cli *cli, int argc, char **argv)
     const struct flag flags[] = {
         {"seed", 's', "N", "run with this seed only", &t.seed_text, NULL},
         {"seeds", 0, "N", "multiply each test's seed count by N", &t.seeds_text, NULL},
+        {"max-runs", 0, "N", NULL, &t.runs_text, NULL}, /* See tests/README.md. */
         {"schedule", 0, "FAULTS", "make c:explore inject these faults instead of searching",
          &t.options.schedule, NULL},
         {"real", 'r', NULL, "use real processes instead of simulation", NULL, &t.options.real},

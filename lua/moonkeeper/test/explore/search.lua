@@ -298,8 +298,9 @@ function Search:run_batch(runs)
 end
 
 --- Explores a test whose runs without faults have passed.
----@param runner table `first_seed`, `seeds` and `scale`, which multiplies the number of runs; `report`
---- from one run; `execute(requests, shares_prefix)`, which returns { has_failed, where, message, faults,
+---@param runner table `first_seed`, `seeds` and `scale`, which multiplies the number of runs; `runs_max`,
+--- an optional limit on that number; `report` from one run;
+--- `execute(requests, shares_prefix)`, which returns { has_failed, where, message, faults,
 --- report } for each { seed, schedule }, or nil for one that was interrupted; and `progress(text)`.
 ---@return string summary
 ---@return table[] failures { seed, schedule, failure }
@@ -322,6 +323,7 @@ return function(runner)
   for _, interval in ipairs(runner.report.intervals) do
     budget = math.max(budget, interval.runs * runner.scale)
   end
+  budget = math.min(budget, runner.runs_max or budget)
 
   -- These runs only record the actions. The seeds share the budget, so a few of them suffice.
   local roots = {}
