@@ -48,11 +48,15 @@ Usage: ./do COMMAND
       --sample N        Test N random mutations of lua/ and scripts/ instead
   package               Build a Debian package in build/package/
       --from DIRECTORY  Package an existing build for tests, in DIRECTORY/quick-package/
+  release-check         Run the checks for a release that have no result for this commit yet;
+                        requires root, and takes about three hours
+      STEP...           Run only these steps, even if they have a result
+      --status          Only print the results
   clean                 Remove all build directories
   help                  Show this message
 
-Missing dependencies are installed with apt-get, as root or through sudo. Only test --interop and
-bench install packages that contain services.
+Missing dependencies are installed with apt-get, as root or through sudo. Only test --interop,
+bench and release-check install packages that contain services.
 TEXT
 }
 
@@ -444,6 +448,19 @@ do_package() {
     ls "$dir"/moonkeeper_*.deb
 }
 
+do_release_check() {
+    case $* in
+    --status | -h | --help) ;;
+    *)
+        [ "$(id -u)" -eq 0 ] || usage_error "requires root; run it on a disposable host"
+        # These are for the steps that do not install their own packages.
+        # shellcheck disable=SC2086
+        install_packages $build_packages $test_packages $arm64_packages ansible-core
+        ;;
+    esac
+    exec tests/release/check.py "$@"
+}
+
 subcommand=${1:-help}
 [ $# -eq 0 ] || shift
 case $subcommand in
@@ -461,6 +478,7 @@ fuzz) do_fuzz "$@" ;;
 reference) do_reference ;;
 docs) do_docs ;;
 package) do_package "$@" ;;
+release-check) do_release_check "$@" ;;
 clean) rm -rf build build-* ;;
 help | -h | --help) usage ;;
 *)

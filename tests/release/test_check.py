@@ -1,0 +1,110 @@
+#!/usr/bin/env python3
+"""Tests check.py with substitute steps in a temporary repository."""
+import os
+import pathlib
+import re
+import shutil
+import signal
+import subprocess
+import tempfile
+import unittest
+
+HERE = pathlib.Path(__file__).resolve().parent
+COMMIT = "git -c user.name=test -c user.email=test@example.com commit -q --allow-empty -m test"
+# A test determines what step b does.
+STEPS = """# A comment.
+
+a  printf a >>build/ran
+b  printf b >>build/ran && eval "$STEP_B"
+c  printf c >>build/ran
+"""
+
+
+class Runner(unittest.TestCase):
+    def setUp(self):
+        self.root = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
+        directory = self.root / "tests/release"
+        directory.mkdir(parents=True)
+        self.program = shutil.copy(HERE / "check.py", directory)
+        (directory / "steps.txt").write_text(STEPS)
+        (self.root / ".gitignore").write_text("/build/\n")
+        self.env = {"PATH": os.environ["PATH"]}
+        self.shell(f"mkdir build && git init -q && git add . && {COMMIT}")
+
+    def shell(self, command):
+        subprocess.run(command, shell=True, cwd=self.root, env=self.env, check=True)
+
+    def start(self, *arguments, b="true"):
+        return subprocess.Popen(
+            [self.program, *arguments],
+            env={**self.env, "STEP_B": b},
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
+
+    def check(self, *arguments, b="true", runs, status):
+        """Checks which steps run and the exit status. Returns the output."""
+        ran = self.root / "build/ran"
+        ran.write_text("")
+        process = self.start(*arguments, b=b)
+        output, _ = process.communicate()
+        self.assertEqual((ran.read_text(), process.returncode), (runs, status), output)
+        return output
+
+    def test_results_belong_to_one_commit(self):
+        self.check(runs="abc", status=0)
+        self.assertIn("3 passed, 0 failed, 0 not run", self.check(runs="", status=0))
+        self.shell(COMMIT)
+        self.assertIn("0 passed, 0 failed, 3 not run", self.check("--status", runs="", status=1))
+        self.check(runs="abc", status=0)
+
+    def test_failed_step_runs_again_only_by_name_and_stays_visible(self):
+        self.check(b="echo broken >&2; false", runs="abc", status=1)
+        self.assertIn("2 passed, 1 failed, 0 not run", self.check(runs="", status=1))
+        output = self.check("b", runs="b", status=0)
+        log = re.search(r"b +passed .* failure in (.*)", output)[1]
+        self.assertEqual((self.root / log).read_text(), "broken\n")
+
+    def test_interruption_stops_the_step_and_the_next_run_resumes(self):
+        self.shell("mkfifo build/pipe")
+        process = self.start(b="exec >build/pipe; exec yes")
+        with open(self.root / "build/pipe") as pipe:
+            pipe.readline()
+            self.assertIn("another release check", self.check(runs="", status=1))
+            process.send_signal(signal.SIGTERM)
+            self.assertIn("1 passed, 0 failed, 2 not run", process.communicate()[0])
+            # The data ends only if the step has exited.
+            self.assertLess(len(pipe.read(1 << 22)), 1 << 22)
+        self.assertEqual(process.returncode, 130)
+        self.check(runs="bc", status=0)
+
+    def test_results_survive_a_crash(self):
+        self.check(b="kill -KILL $PPID", runs="ab", status=-signal.SIGKILL)
+        self.check(runs="bc", status=0)
+
+    def test_nothing_is_recorded_for_uncommitted_changes(self):
+        self.check(b="touch new.c", runs="ab", status=1)
+        self.assertIn("new.c", self.check(runs="", status=1))
+        self.shell("rm new.c")
+        self.check(runs="bc", status=0)
+
+    def test_step_is_not_recorded_if_the_commit_changes(self):
+        self.assertIn("the commit has changed", self.check(b=COMMIT, runs="ab", status=1))
+        self.shell("git checkout -q HEAD^")
+        self.check(runs="bc", status=0)
+
+    def test_unknown_step_is_rejected(self):
+        self.assertIn('unknown step "d"', self.check("a", "d", runs="", status=2))
+
+
+class Steps(unittest.TestCase):
+    def test_names_are_unique_and_cover_the_steps_of_ci(self):
+        names = re.findall(r"(?m)^[\w-]+", (HERE / "steps.txt").read_text())
+        self.assertCountEqual(names, set(names))
+        in_ci = re.findall(r"(?m)^step_([\w-]+)", (HERE / "../../.ci/run").read_text())
+        self.assertEqual(set(in_ci) - set(names), {"demo"})  # The fresh installations run it.
+
+
+if __name__ == "__main__":
+    unittest.main()
