@@ -110,7 +110,7 @@ struct node_options {
     uint32_t proposal_bytes_max; /* 0: 1600 KiB */
     uint64_t history_bytes_max;  /* retained kv changes; 0: 16 MiB */
     uint64_t range_bytes_max;    /* memory for range reads; 0: 128 MiB */
-    uint64_t cache_bytes_max;    /* log bodies kept in memory for followers; 0: 16 MiB */
+    uint64_t cache_bytes_max;    /* memory of the log cache; 0: 16 MiB */
     uint64_t memory_bytes;       /* memory available to the process, for warnings; 0: unknown */
     uint64_t session_ttl_ms;     /* Tests only; must match on all nodes. Default: one hour. */
     /* If zeroed, snapshots are taken only on request and no log entries are retained. */
@@ -342,7 +342,7 @@ struct node_load {
     uint64_t forwarded, forwarded_bytes; /* Forwarded commands awaiting the next batch. */
     uint64_t reads, reads_bytes;
     uint64_t held_appends; /* Largest number of appends waiting for disk reads for any one peer. */
-    uint64_t cache_bytes;  /* Log cache size. */
+    uint64_t cache_bytes;  /* Size of the entry bodies in the log cache. */
 };
 struct node_load node_load(const struct node *n);
 /* Explains why this node cannot apply the log, or returns NULL if it is not stuck. */

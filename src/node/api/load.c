@@ -21,6 +21,6 @@ struct node_load node_load(const struct node *n)
         .reads = n->reads.count,
         .reads_bytes = n->reads.query_bytes,
         .held_appends = max_held_appends(n),
-        .cache_bytes = n->log.size_bytes,
+        .cache_bytes = n->log.body_bytes,
     };
 }

@@ -5,6 +5,11 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 
+enum {
+    CAPACITY_MIN = 64,
+    MALLOC_OVERHEAD_BYTES = 16, /* Average header and padding of an allocation. */
+};
+
 void log_cache_init(struct log_cache *c, raft_index next, size_t size_bytes_max)
 {
     *c = (struct log_cache){.first = next, .size_bytes_max = size_bytes_max};
@@ -27,19 +32,43 @@ static struct log_cache_entry *slot(const struct log_cache *c, size_t position)
     return &c->ring[(c->head + position) & (c->capacity - 1)];
 }
 
+/* Returns the memory of the blob that only the entry at this position keeps in the cache, or 0 if
+ * the blob is shared. The entries of one blob are consecutive, so only a neighbor can share it. */
+static size_t unshared_bytes(const struct log_cache *c, size_t position)
+{
+    const struct blob *blob = slot(c, position)->body.owner;
+    if (position > 0 && slot(c, position - 1)->body.owner == blob) {
+        return 0;
+    }
+    if (position + 1 < c->count && slot(c, position + 1)->body.owner == blob) {
+        return 0;
+    }
+    return MALLOC_OVERHEAD_BYTES + sizeof *blob + blob->size;
+}
+
+static size_t memory_bytes(const struct log_cache *c)
+{
+    return c->blob_bytes + c->capacity * sizeof *c->ring;
+}
+
+static void release_body(struct log_cache *c, size_t position)
+{
+    struct slice *body = &slot(c, position)->body;
+    c->body_bytes -= body->size;
+    c->blob_bytes -= unshared_bytes(c, position);
+    slice_close(body);
+}
+
 static void drop_oldest(struct log_cache *c)
 {
-    struct log_cache_entry *oldest = slot(c, 0);
-    c->size_bytes -= oldest->body.size;
-    slice_close(&oldest->body);
+    release_body(c, 0);
     c->head = (c->head + 1) & (c->capacity - 1);
     c->count--;
     c->first++;
 }
 
-static void grow(struct log_cache *c)
+static void resize(struct log_cache *c, size_t capacity)
 {
-    size_t capacity = c->capacity == 0 ? 64 : c->capacity * 2;
     struct log_cache_entry *ring = alloc_zeroed(capacity, sizeof *ring);
     for (size_t i = 0; i < c->count; i++) {
         ring[i] = *slot(c, i);
@@ -52,12 +81,14 @@ static void grow(struct log_cache *c)
 
 void log_cache_add_take(struct log_cache *c, raft_term term, struct slice body)
 {
+    ASSERT(body.owner != NULL);
     if (c->count == c->capacity) {
-        grow(c);
+        resize(c, c->capacity == 0 ? CAPACITY_MIN : c->capacity * 2);
     }
     *slot(c, c->count) = (struct log_cache_entry){.term = term, .body = body};
     c->count++;
-    c->size_bytes += body.size;
+    c->body_bytes += body.size;
+    c->blob_bytes += unshared_bytes(c, c->count - 1);
 }
 
 void log_cache_trim(struct log_cache *c, struct raft_pos last)
@@ -66,8 +97,13 @@ void log_cache_trim(struct log_cache *c, struct raft_pos last)
     if (entry == NULL || entry->term != last.term) {
         return; /* The entry was overwritten after this write. */
     }
-    while (c->size_bytes > c->size_bytes_max && c->first < last.index) {
-        drop_oldest(c);
+    while (memory_bytes(c) > c->size_bytes_max && c->first < last.index) {
+        /* After a burst of small entries, unused slots could otherwise take up the whole limit. */
+        if (c->capacity > CAPACITY_MIN && c->count <= c->capacity / 4) {
+            resize(c, c->capacity / 2);
+        } else {
+            drop_oldest(c);
+        }
     }
 }
 
@@ -78,9 +114,7 @@ void log_cache_truncate(struct log_cache *c, raft_index index)
         return;
     }
     while (log_cache_last(c) >= index) {
-        struct log_cache_entry *newest = slot(c, c->count - 1);
-        c->size_bytes -= newest->body.size;
-        slice_close(&newest->body);
+        release_body(c, c->count - 1);
         c->count--;
     }
 }
@@ -90,7 +124,8 @@ void log_cache_reset(struct log_cache *c, raft_index next)
     while (c->count > 0) {
         drop_oldest(c);
     }
-    ASSERT(c->size_bytes == 0);
+    ASSERT(c->body_bytes == 0);
+    ASSERT(c->blob_bytes == 0);
     c->first = next;
 }
 
