@@ -14,7 +14,7 @@ def environment(extra=None):
     kept = {
         k: v
         for k, v in os.environ.items()
-        if not k.startswith("MOONKEEPER_") and not k.lower().endswith("_proxy")
+        if not k.startswith(("MOONKEEPER_", "SSL_CERT_")) and not k.lower().endswith("_proxy")
     }
     kept.update(extra or {})
     return kept

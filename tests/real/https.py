@@ -146,6 +146,22 @@ class Https(unittest.TestCase):
         self.assertIn("200 hello", got["localhost"])
         self.assertRegex(got["127.0.0.1"], "cannot verify the certificate .* subject name")
 
+    def test_bundle_is_not_read_again_for_a_new_connection(self):
+        bundle = shutil.copy(self.cert, os.path.join(self.directory, "bundle.pem"))
+
+        class EraseBundle(Hello):
+            protocol_version = "HTTP/1.0"  # One request per connection.
+
+            def do_GET(self):
+                os.truncate(bundle, 0)
+                super().do_GET()
+
+        self.server.RequestHandlerClass = EraseBundle
+        base = f"https://localhost:{self.server.server_address[1]}/"
+        got = self.fetch(base + "first", base + "second", SSL_CERT_FILE=bundle)
+        self.assertIn("200 hello", got[base + "first"])
+        self.assertIn("200 hello", got[base + "second"])
+
     def test_request_can_name_its_ca_and_client_certificate(self):
         cert, key = make_certificate(self.directory, "client")
         locked_cert, locked_key = make_certificate(

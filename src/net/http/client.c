@@ -389,14 +389,13 @@ static void set_connection_options(CURL *easy)
     /* A resumed session would skip the certificate files, whose contents may have changed. */
     libcurl.easy_setopt(easy, CURLOPT_SSL_SESSIONID_CACHE, 0L);
     libcurl.easy_setopt(easy, CURLOPT_CA_CACHE_TIMEOUT, (long)CA_CACHE_SECONDS);
-    const char *ca_file = getenv("SSL_CERT_FILE"), *ca_dir = getenv("SSL_CERT_DIR");
+    const char *ca_file = getenv("SSL_CERT_FILE");
     if (ca_file != NULL) {
         libcurl.easy_setopt(easy, CURLOPT_CAINFO, ca_file);
     }
-    /* Clearing the default CA directory lets libcurl cache the parsed CA bundle. */
-    if (ca_dir != NULL || ca_file == NULL) {
-        libcurl.easy_setopt(easy, CURLOPT_CAPATH, ca_dir);
-    }
+    /* libcurl caches the parsed bundle only if there is no CA directory. Without SSL_CERT_DIR, this
+     * call clears the default directory. */
+    libcurl.easy_setopt(easy, CURLOPT_CAPATH, getenv("SSL_CERT_DIR"));
 }
 
 /* Reads the status of the request's files, and checks those for TLS. libcurl opens them on the event
