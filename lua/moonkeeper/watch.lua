@@ -20,7 +20,10 @@ local raft = require "moonkeeper.raft"
 local task = require "moonkeeper.task"
 
 local QUEUE_MAX = 4096
-local QUEUES_BYTES_MAX = 16 << 20 -- encoded changes in all queues
+local QUEUES_BYTES_MAX = 16 << 20 -- memory of all queues and their changes
+local QUEUES_BYTES_TRIMMED = 12 << 20 -- what may remain after that limit was exceeded
+local CHANGE_OVERHEAD_BYTES = 176 -- a change's table and string header
+local SLOT_BYTES = 48 -- a queue's reference to a change, in a table that may be half empty
 local BATCHES_BYTES = 4 << 20 -- divided among the watches that read from the history
 local PART_CHANGES_MAX, PART_BYTES = 16, 64 << 10 -- A larger log entry is dispatched in several parts.
 local WAIT_MS = 60000
@@ -38,8 +41,35 @@ local by_prefix, by_owner = {}, {}
 local lengths = {} -- number of watches per prefix length
 local follower -- nil while there is no watch
 
-local queued_bytes = 0 -- bytes in all queues
+--- A change in the queues. All watches of its key share one such table.
+---@class QueuedChange
+---@field index integer Log index.
+---@field encoded string
+---@field references integer Number of queues that contain the change.
 
+local queued_bytes = 0 -- memory of all queues, in which a shared change counts once
+
+local function size_of(change)
+  return CHANGE_OVERHEAD_BYTES + #change.encoded
+end
+
+local function retain(change)
+  if change.references == 0 then
+    queued_bytes = queued_bytes + size_of(change)
+  end
+  change.references = change.references + 1
+  queued_bytes = queued_bytes + SLOT_BYTES
+end
+
+local function release(change)
+  queued_bytes = queued_bytes - SLOT_BYTES
+  change.references = change.references - 1
+  if change.references == 0 then
+    queued_bytes = queued_bytes - size_of(change)
+  end
+end
+
+-- `bytes` is the size of the queue's changes, including those that it shares.
 -- `taken` counts the changes of the entry `taken_index` that the reader has removed. `held` is the list of
 -- all queued changes while they are held; see offer().
 local function new_queue()
@@ -47,11 +77,14 @@ local function new_queue()
 end
 
 local function drop_queue(watch)
-  if watch.queue.last == 0 then
+  local queue = watch.queue
+  if queue.last == 0 then
     return
   end
-  queued_bytes = queued_bytes - watch.queue.bytes
-  watch.queue = new_queue()
+  watch.queue = new_queue() -- This can run out of memory, so it precedes the releases.
+  for position = queue.first, queue.last do
+    release(queue[position])
+  end
 end
 
 -- A bag is an unordered array. Each item stores its position for constant-time removal.
@@ -206,38 +239,45 @@ local function skip_entries(first, last)
   end
 end
 
--- Frees space in the shared budget. If this watch is within its fair share, the largest queue is
--- discarded to make room.
-local function reserve_bytes(watch, bytes, index)
-  while queued_bytes + bytes > QUEUES_BYTES_MAX and index >= watch.from do
-    local victim = watch
-    if watch.queue.bytes + bytes <= QUEUES_BYTES_MAX // #all then
-      for _, other in ipairs(all) do
-        if other.queue.bytes > victim.queue.bytes then
-          victim = other
-        end
-      end
+local function list_by_queue_size()
+  local watches = copy_bag(all)
+  table.sort(watches, function(a, b)
+    if a.queue.bytes ~= b.queue.bytes then
+      return a.queue.bytes > b.queue.bytes
     end
-    fall_behind(victim, index, index)
+    return a[all] < b[all]
+  end)
+  return watches
+end
+
+-- Discards queues, largest first, while the entry at `index` is being dispatched. A change is freed
+-- only with the last queue that contains it, so discarding a short queue would rarely help. Freeing
+-- more than necessary avoids sorting the watches again for the next change.
+local function trim_queues(index)
+  for _, watch in ipairs(core.call_atomic(list_by_queue_size)) do
+    core.reset_budget() -- This can yield, after which the watch may be closed or fully read.
+    if queued_bytes <= QUEUES_BYTES_TRIMMED then
+      return
+    end
+    if watch.queue.bytes > 0 then
+      core.call_atomic(fall_behind, watch, index, index)
+    end
   end
 end
 
--- change: { index, encoded }, shared between watches.
+---@param change QueuedChange
 local function enqueue(watch, change)
   if watch.closed or watch.failure or change.index < first_wanted_index(watch) then
     return
   end
-  local queue, bytes = watch.queue, #change.encoded
+  local queue = watch.queue
   if needs_history(watch) or queue.last - queue.first >= watch.capacity then
     return fall_behind(watch, change.index, change.index)
   end
-  reserve_bytes(watch, bytes, change.index)
-  if change.index < watch.from then
-    return
-  end -- Its own queue was discarded.
   queue[queue.last + 1] = change
   queue.last = queue.last + 1
-  queue.bytes, queued_bytes = queue.bytes + bytes, queued_bytes + bytes
+  queue.bytes = queue.bytes + size_of(change)
+  retain(change)
 end
 
 local function enqueue_all(watch, changes, is_held)
@@ -252,7 +292,8 @@ end
 local function dequeue(queue)
   local change = queue[queue.first]
   queue[queue.first], queue.held = nil, nil
-  queue.bytes, queued_bytes = queue.bytes - #change.encoded, queued_bytes - #change.encoded
+  queue.bytes = queue.bytes - size_of(change)
+  release(change)
   queue.first = queue.first + 1
   queue.taken = queue.taken_index == change.index and queue.taken + 1 or 1
   queue.taken_index = change.index
@@ -305,7 +346,7 @@ local function read_part(batch, index)
     core.reset_budget()
     local watches = batch:match(by_prefix, lengths)
     if watches then
-      local change = { index = index, encoded = batch:encoded() }
+      local change = { index = index, encoded = batch:encoded(), references = 0 }
       add_to_part(part, change, watches)
       count, bytes = count + 1, bytes + #change.encoded
     end
@@ -322,6 +363,9 @@ local function dispatch(part, index, pending)
     local outcome = index ~= dispatch_index and offer(watch, part[watch], generation)
     if outcome ~= "sent" then
       core.call_atomic(enqueue_all, watch, part[watch], outcome == "held")
+    end
+    if queued_bytes > QUEUES_BYTES_MAX then
+      trim_queues(index)
     end
     if not outcome and watch.pending_index ~= index then
       watch.pending_index = index

@@ -485,29 +485,43 @@ class ShortHistory(GrpcTest):
         for _ in range(5):
             self.put(b"unrelated", 1000000)
 
+    def receive_events(self, call, received, total):
+        """Adds the revisions of events to `received`, by watch ID, until it has `total` of them."""
+        while sum(map(len, received.values())) < total:
+            response = call.receive()
+            self.assertNotIn("canceled", response)
+            received[response.get("watch_id", 0)] += [
+                event["kv"]["mod_revision"] for event in response["events"]
+            ]
+
     def test_watches_survive_overflows_of_their_queues(self):
-        """One change exceeds the memory of the queues, because it is charged to each watch."""
+        """While the stream is blocked, more changes arrive than the 4,096 that a queue holds."""
+        call, watched = self.reader.open("Watch"), {"key": b"w/", "range_end": b"w0"}
+        received = {
+            call.send(create_request=watched).receive().get("watch_id", 0): [] for _ in range(2)
+        }
+        self.fill_history()  # The history no longer has the revision at which the watches started.
+        revisions = [self.put(b"w/large", 500000)]
+        puts = [{"request_put": {"key": b"w/%d" % i}} for i in range(128)]
+        for _ in range(36):
+            revisions += [revision_of(self.writer.call("Txn", success=puts))] * len(puts)
+        self.reader.channel.extend_window(call.stream.number, WINDOW_MAX // 2)
+        self.receive_events(call, received, 2 * len(revisions))
+        self.assertEqual(list(received.values()), [revisions] * 2)
+
+    def test_blocked_watches_receive_large_shared_changes(self):
         count, size, call = 80, 500000, self.reader.open("Watch")
         received = {
             call.send(create_request={"key": b"shared"}).receive().get("watch_id", 0): []
             for _ in range(count)
         }
-
-        def receive_events(total):
-            while sum(map(len, received.values())) < total:
-                response = call.receive()
-                self.assertNotIn("canceled", response)
-                received[response.get("watch_id", 0)] += [
-                    event["kv"]["mod_revision"] for event in response["events"]
-                ]
-
         self.fill_history()  # The history no longer has the revision at which the watches started.
         revisions = [self.put(b"shared", size)]
         self.reader.channel.extend_window(call.stream.number, 37 * size)
-        receive_events(36)  # The remaining watches have restarted and are blocked again.
+        self.receive_events(call, received, 36)  # The remaining watches are blocked again.
         revisions.append(self.put(b"shared", size))
         self.reader.channel.extend_window(call.stream.number, WINDOW_MAX // 2)
-        receive_events(2 * count)
+        self.receive_events(call, received, 2 * count)
         self.assertEqual(list(received.values()), [revisions] * count)
 
     def test_watch_of_a_discarded_revision_is_canceled(self):

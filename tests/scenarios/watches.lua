@@ -147,19 +147,20 @@ t.describe("watches", function()
   )
 
   slow_test(
-    "slow readers of large values lose nothing when their queues run out of memory",
+    "slow readers of large values lose nothing when their queues run out of memory [slow]",
     [[
     local watches, seen = {}, {}
     for i = 1, 5 do watches[i] = mk.kv.watch "w/" end
     local fast = mk.task.spawn(function() return (read(mk.kv.watch "w/", 0)) end)
     write(1, ("x"):rep(8000))
     for i = 1, 5 do seen[i] = read(watches[i], 0, i) end
-    write(3, ("x"):rep(8000))
+    write(8, ("x"):rep(8000)) -- 17 MB in total, including the previous values
     seen[6] = fast:join()
     for i = 1, 5 do seen[i] = read(watches[i], seen[i]) end
     return seen
   ]],
-    { 512, 512, 512, 512, 512, 512 }
+    { 1152, 1152, 1152, 1152, 1152, 1152 },
+    32 << 20
   )
 
   slow_test(
@@ -179,6 +180,79 @@ t.describe("watches", function()
   ]],
     { true, 19, true },
     32 << 20
+  )
+
+  -- drain() reads all available events. It returns their number, and how many of the watches had
+  -- lost their queues.
+  local QUEUES = [[
+    local function open(prefix, count)
+      local watches = {}
+      for i = 1, count do watches[i] = mk.kv.watch(prefix) end
+      return watches
+    end
+    local function write_megabytes(prefix, count)
+      for i = 1, count do assert(mk.kv.set(prefix .. i, ("x"):rep(1000000))) end
+      mk.task.sleep(10)
+    end
+    local function drain(watches)
+      local result = { events = 0, behind = 0 }
+      for _, watch in ipairs(watches) do
+        if not watch:progress() then result.behind = result.behind + 1 end
+        while watch:next(0) do result.events = result.events + 1 end
+      end
+      return result
+    end
+  ]]
+
+  slow_test("a change counts once toward the memory of the queues that share it", QUEUES .. [[
+    local watches = open("w/", 20)
+    write_megabytes("w/", 1)
+    return drain(watches)
+  ]], { events = 20, behind = 0 })
+
+  slow_test(
+    "only the largest queues are discarded when the queues run out of memory [slow]",
+    QUEUES
+      .. [[
+    local early, stalled, late = open("w/", 10), open("stalled/", 2), open("w/", 10)
+    write_megabytes("stalled/", 16)
+    write_megabytes("w/", 1)
+    return { drain(early), drain(stalled), drain(late) }
+  ]],
+    { { events = 10, behind = 0 }, { events = 32, behind = 2 }, { events = 10, behind = 0 } },
+    32 << 20
+  )
+
+  slow_test(
+    "a shared change stops counting when its watches have read it or are closed [slow]",
+    QUEUES
+      .. [[
+    local readers, closed = open("w/", 2), mk.kv.watch "w/"
+    write_megabytes("w/a", 9)
+    drain(readers)
+    closed:close()
+    write_megabytes("w/b", 9)
+    return drain(readers)
+  ]],
+    { events = 18, behind = 0 }
+  )
+
+  slow_test(
+    "references to shared changes count toward the memory of the queues [slow]",
+    QUEUES
+      .. [[
+    local watches, queued = open("w/", 10000), 0
+    for i = 1, 40 do assert(mk.kv.set("w/", i)) end
+    local last = mk.kv.watch "last"
+    assert(mk.kv.set("last", 1))
+    assert(last:next())
+    for _, watch in ipairs(watches) do
+      if watch:progress() then queued = queued + 1 end
+    end
+    for _, watch in ipairs(watches) do watch:close() end
+    return queued // 1000
+  ]],
+    7 -- A quarter of the queues was discarded.
   )
 
   slow_test(
