@@ -47,20 +47,21 @@ TABLE_OPERATIONS = {
     "mk.copy(t)": "mk.copy(t)",
 }
 HTTPS_REQUESTS = 3000
+HTTPS_CONNECTIONS = 100
 SYSTEM_CERTIFICATES = pathlib.Path("/etc/ssl/certs/ca-certificates.crt")
 TRANSFERS = 500  # by each of 32 callers
 BANK_MACHINE = """return { name = "bank", version = 1, apply = {
   open = function(st, count)
     st.accounts = {}
-    for id = 1, count do st.accounts[id] = 1000000 end
+    for id = 1, count do st.accounts[id] = { owner = "user" .. id, balance = 1000000 } end
     return true
   end,
   transfer = function(st, a)
-    local accounts = st.accounts
-    local balance = accounts[a.from]
+    local from, to = st.accounts[a.from], st.accounts[a.to]
+    local balance = from.balance
     if balance < a.amount then return false end
-    accounts[a.from] = balance - a.amount
-    accounts[a.to] = accounts[a.to] + a.amount
+    from.balance = balance - a.amount
+    to.balance = to.balance + a.amount
     return true
   end } }"""
 TARANTOOL_BANK = """
@@ -68,7 +69,9 @@ box.cfg { listen = arg[1], replication = arg[2], wal_mode = "fsync", log = "log"
 box.once("bank", function()
   box.schema.user.grant("guest", "super")
   box.schema.space.create("accounts"):create_index("id")
-  box.atomic(function() for id = 1, 1000 do box.space.accounts:insert { id, 1000000 } end end)
+  box.atomic(function()
+    for id = 1, 1000 do box.space.accounts:insert { id, 1000000, "user" .. id } end
+  end)
 end)
 function transfer(a)
   local accounts = box.space.accounts
@@ -229,6 +232,7 @@ def measure_curl(url, ca_file):
 
 
 def report_https(options):
+    os.environ.pop("SSL_CERT_DIR", None)  # It would keep libcurl from caching the bundle.
     curl = " ".join(subprocess.check_output(["curl", "--version"], text=True).split()[:2])
     with tempfile.TemporaryDirectory() as directory, http.server.ThreadingHTTPServer(
         ("127.0.0.1", 0), Empty
@@ -257,7 +261,16 @@ def report_https(options):
                     lambda: measure_lua(cluster, statement, HTTPS_REQUESTS),
                     lambda: measure_curl(url, ca_file),
                 )
-            print(f"  Both include the idle nodes: {measure_idle(cluster, 2):.0f} µs per second")
+            connect = (
+                f'assert(mk.http.get("{url}", {{ headers = {{ connection = "close" }}, %s }}))'
+            )
+            compare(
+                options,
+                "New connection with SSL_CERT_FILE, against one certificate",
+                lambda: measure_lua(cluster, connect % "", HTTPS_CONNECTIONS),
+                lambda: measure_lua(cluster, connect % f'ca_file = "{cert}"', HTTPS_CONNECTIONS),
+            )
+            print(f"  All include the idle nodes: {measure_idle(cluster, 2):.0f} µs per second")
         server.shutdown()
 
 
