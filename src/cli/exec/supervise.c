@@ -168,6 +168,9 @@ static void forward_early_signal(struct run *r)
 static bool has_exited(struct run *r)
 {
     while (supervisor_read(r->supervisor, &r->end)) {
+        if (r->end.kind == SUPERVISOR_STARTED && r->end.errnum != 0 && supervise_can_log()) {
+            fprintf(stderr, "moonkeeper: %s\n", SUPERVISOR_UNLOCKED_WARNING);
+        }
         if (r->end.pid != 0 && r->end.kind != SUPERVISOR_STARTED && supervise_can_log()) {
             fprintf(
                 stderr, "moonkeeper: descendant process %d (%s) %s\n", (int)r->end.pid, r->end.name,

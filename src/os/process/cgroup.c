@@ -86,26 +86,36 @@ int cgroup_create(int parent_fd, const char *name)
     return -1;
 }
 
-static bool write_digit(int directory_fd, const char *name, char digit)
+bool cgroup_join(int fd)
 {
-    int fd = openat(directory_fd, name, O_WRONLY | O_CLOEXEC);
-    if (fd < 0) {
+    int procs_fd = openat(fd, "cgroup.procs", O_WRONLY | O_CLOEXEC);
+    if (procs_fd < 0) {
         return false;
     }
-    bool is_written = write(fd, &digit, 1) == 1;
-    close(fd);
+    bool is_written = write(procs_fd, "0", 1) == 1;
+    close(procs_fd);
     return is_written;
 }
 
-bool cgroup_join(int fd)
+int cgroup_open_kill(int fd)
 {
-    return write_digit(fd, "cgroup.procs", '0');
+    return fd >= 0 ? openat(fd, "cgroup.kill", O_WRONLY | O_CLOEXEC) : -1;
+}
+
+void cgroup_write_kill(int kill_fd)
+{
+    if (kill_fd >= 0) {
+        ssize_t written = write(kill_fd, "1", 1);
+        (void)written; /* Callers repeat the kill while processes remain. */
+    }
 }
 
 void cgroup_kill(int fd)
 {
-    if (fd >= 0) {
-        write_digit(fd, "cgroup.kill", '1');
+    int kill_fd = cgroup_open_kill(fd);
+    if (kill_fd >= 0) {
+        cgroup_write_kill(kill_fd);
+        close(kill_fd);
     }
 }
 

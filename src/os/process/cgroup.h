@@ -15,6 +15,10 @@ int cgroup_create(int parent_fd, const char *name);
 bool cgroup_join(int fd);
 /* Sends SIGKILL to all processes in the cgroup and its descendants. Ignores an fd of -1. */
 void cgroup_kill(int fd);
+/* The two steps of cgroup_kill(), for a caller that cannot open a file when the kill is due. The
+ * first returns a descriptor that the caller owns, or -1, which the second ignores. */
+int cgroup_open_kill(int fd);
+void cgroup_write_kill(int kill_fd);
 /* Calls visit for each process in the cgroup itself, except for the caller. */
 void cgroup_each_other_process(int fd, process_visit_fn *visit, void *ctx);
 /* Returns true unless the cgroup is known to have no processes. Returns false for an fd of -1. */

@@ -69,13 +69,50 @@ bool process_is_child(pid_t pid)
     return pid > 0 && waitid(P_PID, (id_t)pid, &info, WEXITED | WNOHANG | WNOWAIT) == 0;
 }
 
+static int open_thread_children(pid_t parent, pid_t thread)
+{
+    char path[96];
+    snprintf(path, sizeof path, "/proc/%d/task/%d/children", (int)parent, (int)thread);
+    return open(path, O_RDONLY | O_CLOEXEC);
+}
+
+int process_open_children(pid_t parent)
+{
+    int fd = open_thread_children(parent, parent);
+    char byte;
+    /* The kernel allocates the file's buffer during the first read. */
+    if (fd >= 0 && read(fd, &byte, 1) < 0) {
+        close(fd);
+        return -1;
+    }
+    return fd;
+}
+
+void process_each_listed_child(int fd, process_visit_fn *visit, void *ctx)
+{
+    char text[1024];
+    pid_t pid = 0; /* Each ID ends with a space, and can span two reads. */
+    ssize_t got;
+    for (off_t offset = 0; (got = pread(fd, text, sizeof text, offset)) > 0; offset += got) {
+        for (ssize_t i = 0; i < got; i++) {
+            if (text[i] != ' ') {
+                pid = 10 * pid + (text[i] - '0');
+            } else if (pid > 0) {
+                visit(ctx, pid);
+                pid = 0;
+            }
+        }
+    }
+}
+
 struct children {
     pid_t parent;
     struct buffer pids;
 };
 
-static void add_pid(struct children *c, pid_t pid)
+static void add_pid(void *ctx, pid_t pid)
 {
+    struct children *c = ctx;
     buffer_add(&c->pids, &pid, sizeof pid);
 }
 
@@ -83,15 +120,11 @@ static void add_pid(struct children *c, pid_t pid)
 static void add_thread_children(void *ctx, pid_t thread)
 {
     struct children *c = ctx;
-    char path[96];
-    snprintf(path, sizeof path, "/proc/%d/task/%d/children", (int)c->parent, (int)thread);
-    struct buffer list = {0};
-    const char *at = read_file(path, &list);
-    char *end;
-    for (long pid; (pid = strtol(at, &end, 10)) > 0; at = end) {
-        add_pid(c, (pid_t)pid);
+    int fd = open_thread_children(c->parent, thread);
+    if (fd >= 0) {
+        process_each_listed_child(fd, add_pid, c);
+        close(fd);
     }
-    buffer_close(&list);
 }
 
 pid_t process_parent(pid_t pid)

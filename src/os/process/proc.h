@@ -14,6 +14,13 @@ void process_each_child(pid_t parent, process_visit_fn *visit, void *ctx);
 /* Calls visit for each descendant of root, breadth first, with the same caveats. */
 void process_each_descendant(pid_t root, process_visit_fn *visit, void *ctx);
 
+/* Opens the list of the children of a process's main thread. Returns -1 on failure, as on a kernel
+ * without CONFIG_PROC_CHILDREN. */
+int process_open_children(pid_t parent);
+/* Like process_each_child() for the current contents of that list, but neither this process nor the
+ * kernel allocates memory. Ignores an fd of -1. */
+void process_each_listed_child(int fd, process_visit_fn *visit, void *ctx);
+
 /* Returns true only if the calling thread has children and matches() is known to be true for all of
  * them. */
 bool process_all_children_match(bool (*matches)(void *ctx, pid_t pid), void *ctx);

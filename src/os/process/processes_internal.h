@@ -79,6 +79,7 @@ struct processes {
     int lock_fd;                    /* data directory lock, or -1 */
     int scopes_fd;                  /* see scopes_join() */
     struct cleanup_markers markers; /* constant once a child has started */
+    bool has_reported_unlocked;     /* SUPERVISOR_UNLOCKED_WARNING has been logged */
 
     pthread_mutex_t lock;
     struct commands commands;

@@ -397,6 +397,15 @@ static void reply_start(struct subprocess *r, pid_t pid)
     r->start_call = 0;
 }
 
+static void report_if_unlocked(struct processes *all, const struct supervisor_event *started)
+{
+    if (started->errnum != 0 && !all->has_reported_unlocked) {
+        all->has_reported_unlocked = true;
+        log_warn(all->options.log, SUPERVISOR_UNLOCKED_WARNING,
+                 log_text("error", strerror(started->errnum)));
+    }
+}
+
 /* Reports a failure to execute the program. */
 static void fail_start(struct subprocess *r, const struct supervisor_event *event)
 {
@@ -452,6 +461,7 @@ static void on_supervisor_event(evutil_socket_t fd, short what, void *ctx)
     while (!r->exited && supervisor_read(r->supervisor, &event)) {
         switch (event.kind) {
         case SUPERVISOR_STARTED:
+            report_if_unlocked(r->all, &event);
             reply_start(r, event.pid);
             break;
         case SUPERVISOR_STUCK:

@@ -10,6 +10,9 @@
  * restart is set). When the deadline passes or the owner cancels or exits, the whole tree is killed
  * immediately.
  *
+ * The monitor also enforces the deadline, and needs neither the disk nor new memory to do so; see
+ * supervisor_monitor.c.
+ *
  * A stopped supervisor gets SIGCONT from its monitor, and from the kernel at the deadline or on the
  * owner's exit. If either the supervisor or the monitor is killed, the other kills the tree. If
  * both are killed, the owner, also a subreaper, kills the orphans; the guardian does so for a
@@ -89,7 +92,9 @@ struct supervisor_event {
         SUPERVISOR_EXITED,
     } kind;
     pid_t pid;
-    int errnum;   /* errno; ETIME with FAILED if the deadline had passed */
+    /* errno. FAILED: ETIME if the deadline had passed. First STARTED: the reason why memory could
+     * not be locked, or 0; see SUPERVISOR_UNLOCKED_WARNING. */
+    int errnum;
     bool cwd;     /* FAILED: chdir() failed */
     bool runner;  /* FAILED: the request did not reach the runner */
     int status;   /* EXITED: the program's wait(2) status */
@@ -98,6 +103,10 @@ struct supervisor_event {
      * because it outlived the program, or empty. */
     char name[16];
 };
+
+#define SUPERVISOR_UNLOCKED_WARNING                                                                \
+    "cannot lock a supervisor in memory, so a program can outlast its lease if the host runs out " \
+    "of memory; raise LimitMEMLOCK= or ulimit -l"
 
 /* Starts a supervisor without waiting for the program. *out is set before signals are unblocked, so
  * handlers can forward them. Errors: IO. */

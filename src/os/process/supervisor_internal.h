@@ -7,6 +7,7 @@
 #include <stdatomic.h>
 
 #include "os/process/supervisor.h"
+#include "os/process/waker.h"
 
 /* argv[0] of a supervisor. It differs from "moonkeeper" so that supervisors survive `killall
  * moonkeeper` and can clean up. */
@@ -26,6 +27,9 @@ enum {
 /* Time after which a process counts as unkillable. Killed processes normally exit within
  * milliseconds. */
 enum { SUPERVISOR_STUCK_US = 2000000 };
+
+/* Intervals at which a kill is repeated, to catch newly forked or reparented processes. */
+enum { SUPERVISOR_KILL_INTERVAL_US = 10000, SUPERVISOR_STUCK_INTERVAL_US = 500000 };
 
 /* Parameters and state in shared memory.
  *
@@ -47,6 +51,10 @@ struct supervisor_shared {
     /* errno from executing the supervisor and the program, respectively; 0 on success. */
     _Atomic int supervisor_failed, failed;
     atomic_bool failed_at_cwd;
+    atomic_bool is_monitor_ready;   /* the program may start */
+    _Atomic int memory_lock_failed; /* the monitor's result of memory_lock() */
+    atomic_bool has_processes;      /* the program has started, and its tree has not been reaped */
+    atomic_bool is_expired;         /* the monitor has begun to kill the tree */
     /* Process waiting to run cleanup_argv if the owner dies, or 0. */
     _Atomic pid_t standby_pid;
     atomic_bool cleanup_done; /* the owner has finished its own cleanup */
@@ -55,6 +63,22 @@ struct supervisor_shared {
     char strings[]; /* NUL-terminated argv, environment, cleanup_argv, cwd and runner */
 };
 
+/* Returns the deadline. An extension that arrives after the monitor has acted does not count. */
+static inline uint64_t supervisor_shared_deadline_us(const struct supervisor_shared *shared)
+{
+    return shared->is_expired ? 0 : shared->deadline_us;
+}
+
+struct monitor_spec {
+    struct supervisor_shared *shared;
+    pid_t supervisor;
+    struct waker *waker;    /* only its timer is used */
+    int lock_fd, cgroup_fd; /* see supervisor_spec; all other descriptors are closed */
+};
+
+/* Returns when the supervisor and all of its descendants have exited. Implemented in
+ * supervisor_monitor.c. */
+void supervisor_run_monitor(const struct monitor_spec *spec);
 /* Runs a deferred command until it succeeds or its deadline passes, and describes each failure on
  * standard output. Sends STUCK events to the owner. On success, removes the marker and returns
  * true. Implemented in supervisor_deferred.c. */

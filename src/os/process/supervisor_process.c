@@ -1,4 +1,4 @@
-/* The supervisor and monitor processes. */
+/* The supervisor process. */
 #include <errno.h>
 #include <fcntl.h>
 #include <linux/capability.h>
@@ -20,6 +20,7 @@
 #include "os/loop.h"
 #include "os/process/cgroup.h"
 #include "os/process/exec_program.h"
+#include "os/process/memory_lock.h"
 #include "os/process/proc.h"
 #include "os/process/scopes.h"
 #include "os/process/supervisor_internal.h"
@@ -27,11 +28,7 @@
 
 const char supervisor_name[] = "mk-supervisor";
 
-enum {
-    KILL_INTERVAL_US = 10000, /* rescan interval, to catch newly forked or reparented processes */
-    STUCK_INTERVAL_US = 500000,
-    RESTART_DELAY_US = 1000000, /* gives descendants time to exit before a restart */
-};
+enum { RESTART_DELAY_US = 1000000 }; /* gives descendants time to exit before a restart */
 
 /* The program's stdio is saved in descriptors 3 to 5, and its cgroup in the next one; see
  * detach_from_owner(). */
@@ -128,9 +125,10 @@ static void exec_child(const struct supervisor_state *s, pid_t supervisor)
     if (s->cgroup_fd >= 0 && !cgroup_join(s->cgroup_fd)) {
         fail(s, errno);
     }
-    if (now_us() >= atomic_load(&s->shared->deadline_us)) {
+    if (now_us() >= supervisor_shared_deadline_us(s->shared)) {
         fail(s, ETIME);
     }
+    s->shared->has_processes = true;
     if (s->cwd != NULL && chdir(s->cwd) != 0) {
         int number = errno;
         s->shared->failed_at_cwd = true;
@@ -171,11 +169,25 @@ static pid_t spawn_child(const struct supervisor_state *s)
     return pid;
 }
 
+/* Waits until the monitor can enforce the deadline, or has been killed. Both raise SIGCONT. */
+static void wait_for_monitor(const struct supervisor_state *s)
+{
+    sigset_t events;
+    sigemptyset(&events);
+    sigaddset(&events, SIGCONT);
+    while (!s->shared->is_monitor_ready && getppid() == s->monitor) {
+        sigwaitinfo(&events, NULL);
+    }
+}
+
 static bool start_program(struct supervisor_state *s)
 {
+    memory_lock(); /* The monitor has the same limit, and its result is the one that is reported. */
+    wait_for_monitor(s);
     save_tty_signal(s);
     s->program = spawn_child(s);
-    struct supervisor_event event = {.kind = SUPERVISOR_STARTED, .pid = s->program};
+    struct supervisor_event event = {
+        .kind = SUPERVISOR_STARTED, .pid = s->program, .errnum = s->shared->memory_lock_failed};
     int failed = s->program < 0 ? errno : s->shared->failed;
     if (failed != 0) {
         event = (struct supervisor_event){
@@ -200,6 +212,7 @@ static bool reap(struct supervisor_state *s)
             s->program = 0;
             s->exited_us = now_us();
             s->last.status = status;
+            s->last.expired |= s->shared->is_expired && WIFSIGNALED(status);
         }
     }
     return pid == 0;
@@ -239,6 +252,10 @@ static void report_stuck(struct supervisor_state *s, struct supervisor_event *st
 static void kill_all(struct supervisor_state *s, uint64_t now)
 {
     s->killed_us = s->killed_us != 0 ? s->killed_us : now;
+    /* Unlike the later steps, this needs no memory. The ID is reserved until reap() clears it. */
+    if (s->program > 0) {
+        kill(s->shared->detached ? -s->program : s->program, SIGKILL);
+    }
     cgroup_kill(s->cgroup_fd);
     struct supervisor_event stuck = signal_all(SIGKILL);
     if (!s->stuck_reported && stuck.pid != 0 && now - s->killed_us > SUPERVISOR_STUCK_US) {
@@ -313,11 +330,27 @@ static void name_leftover(void *ctx, pid_t pid)
  * itself was being stopped. */
 static void stop_leftovers(struct supervisor_state *s, uint64_t now)
 {
-    if (!s->terminating && s->killed_us == 0) {
+    if (!s->terminating) {
         process_each_descendant(getpid(), name_leftover, &s->last);
     }
     s->stop_by_us = now + s->shared->stop_us;
     signal_all(s->shared->stop_signal);
+}
+
+/* Takes the next step after the program has exited while its descendants are still running. Returns
+ * the time of the following step. */
+static uint64_t handle_leftovers(struct supervisor_state *s, uint64_t now)
+{
+    if (!should_restart(s)) {
+        if (s->stop_by_us == UINT64_MAX) {
+            stop_leftovers(s, now);
+        }
+        return s->stop_by_us;
+    }
+    if (now >= s->exited_us + RESTART_DELAY_US) {
+        restart_program(s);
+    }
+    return s->program == 0 ? s->exited_us + RESTART_DELAY_US : UINT64_MAX;
 }
 
 static void supervise(struct supervisor_state *s)
@@ -325,49 +358,21 @@ static void supervise(struct supervisor_state *s)
     while (reap(s)) {
         read_owner_signals(s);
         s->canceled |= getppid() != s->monitor;
-        uint64_t now = now_us(), deadline_us = atomic_load(&s->shared->deadline_us);
-        bool restart = should_restart(s);
-        if (restart && now >= s->exited_us + RESTART_DELAY_US) {
-            restart_program(s);
-        } else if (!restart && s->program == 0 && s->stop_by_us == UINT64_MAX) {
-            stop_leftovers(s, now);
-        }
-        s->last.expired |= (s->program != 0 || restart) && now >= deadline_us;
+        uint64_t now = now_us(), deadline_us = supervisor_shared_deadline_us(s->shared);
+        s->last.expired |= (s->program != 0 || should_restart(s)) && now >= deadline_us;
         uint64_t end_us = min_u64(deadline_us, s->stop_by_us);
         if (s->canceled || now >= end_us || s->killed_us != 0) {
             kill_all(s, now);
-            end_us = now + (s->stuck_reported ? STUCK_INTERVAL_US : KILL_INTERVAL_US);
+            end_us = now + (s->stuck_reported ? SUPERVISOR_STUCK_INTERVAL_US
+                                              : SUPERVISOR_KILL_INTERVAL_US);
+        } else if (s->program == 0) {
+            end_us = min_u64(end_us, handle_leftovers(s, now));
         }
-        wait_until(s,
-                   should_restart(s) ? min_u64(end_us, s->exited_us + RESTART_DELAY_US) : end_us);
+        wait_until(s, end_us);
     }
-}
-
-/* ---- monitor process ------------------------------------------------------------------------- */
-
-/* Runs in the supervisor's parent with only the lock open. Kills the tree if the supervisor is
- * killed, because the owner may be dead too. */
-static void run_monitor(pid_t supervisor, int lock_fd)
-{
-    const struct timespec soon = {.tv_nsec = KILL_INTERVAL_US * 1000};
-    sigset_t events;
-    sigemptyset(&events);
-    sigaddset(&events, SIGCHLD);
-    sigaddset(&events, SIGCONT);
-    setsid();
-    dup2(lock_fd, STDIN_FILENO);
-    close_range(lock_fd < 0 ? 0 : 1, ~0u, 0);
-    for (pid_t pid; (pid = waitpid(-1, NULL, WNOHANG)) >= 0;) {
-        if (pid > 0) {
-            supervisor = pid == supervisor ? 0 : supervisor;
-        } else if (supervisor > 0) {
-            kill(supervisor, SIGCONT); /* The supervisor may have been stopped. */
-            sigwaitinfo(&events, NULL);
-        } else {
-            process_kill_descendants(getpid());
-            sigtimedwait(&events, NULL, &soon);
-        }
-    }
+    /* The monitor may have killed the descendants of a program that was about to be restarted. */
+    s->last.expired |= s->shared->is_expired && should_restart(s);
+    s->shared->has_processes = false;
 }
 
 /* ---- the process ---------------------------------------------------------------------------- */
@@ -548,10 +553,18 @@ static int run(char **argv)
     if (scopes_fd >= 0 && !scopes_hold(scopes_fd)) {
         return EXIT_FAILURE;
     }
+    struct waker monitor_waker;
+    if (!waker_init(&monitor_waker)) {
+        return EXIT_FAILURE;
+    }
     save_tty_signal(&s);
     pid_t supervisor = fork();
     if (supervisor > 0) {
-        run_monitor(supervisor, lock_fd);
+        supervisor_run_monitor(&(struct monitor_spec){.shared = s.shared,
+                                                      .supervisor = supervisor,
+                                                      .waker = &monitor_waker,
+                                                      .lock_fd = lock_fd,
+                                                      .cgroup_fd = s.cgroup_fd});
         wait_for_owner_cleanup(&s);
         return EXIT_SUCCESS;
     }

@@ -18,6 +18,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/prctl.h>
+#include <sys/ptrace.h>
 #include <sys/syscall.h>
 #include <sys/wait.h>
 #include <time.h>
@@ -498,6 +499,65 @@ static void stopped_supervisor_resumes_when_owner_exits(void **state)
     kill_owner(owner);
 }
 
+/* Stops a process in a way that SIGCONT does not end, like a wait for memory. */
+static bool block(pid_t pid)
+{
+    if (ptrace(PTRACE_SEIZE, pid, NULL, NULL) != 0) {
+        return false;
+    }
+    assert_int_equal(ptrace(PTRACE_INTERRUPT, pid, NULL, NULL), 0);
+    assert_int_equal(waitpid(pid, NULL, 0), pid);
+    return true;
+}
+
+/* A supervisor closes the descriptors that it has inherited after it has reported the start. */
+static void wait_closed(pid_t pid, int fd)
+{
+    char path[64], target[64];
+    snprintf(path, sizeof path, "/proc/%d/fd/%d", (int)pid, fd);
+    uint64_t until_us = now_us() + TIMEOUT_US;
+    while (readlink(path, target, sizeof target) > 0) {
+        assert_true(now_us() < until_us);
+        usleep(1000);
+    }
+}
+
+static void check_deadline_while_blocked(bool blocks_monitor)
+{
+    struct tracker tracker = tracker_new();
+    struct supervisor *s = start(process_tree_script(&tracker), UINT64_MAX);
+    pid_t supervisor = parent_of(wait_started(s));
+    pid_t blocked = blocks_monitor ? supervisor_pid(s) : supervisor;
+    tracker_wait_started(&tracker);
+    wait_closed(supervisor, tracker.fds[1]);
+    if (!block(blocked)) {
+        supervisor_free(s);
+        close(tracker.fds[0]);
+        print_message("skipped: requires ptrace\n");
+        skip();
+    }
+    uint64_t deadline_us = now_us() + 50 * MS;
+    supervisor_set_deadline(s, deadline_us);
+    tracker_wait_exited(&tracker);
+    assert_true(now_us() >= deadline_us);
+    supervisor_set_deadline(s, UINT64_MAX); /* A late renewal does not hide the expiry. */
+    assert_int_equal(ptrace(PTRACE_DETACH, blocked, NULL, NULL), 0);
+    assert_true(wait_exited(s).expired);
+    supervisor_free(s);
+}
+
+static void deadline_holds_while_supervisor_is_blocked(void **state)
+{
+    (void)state;
+    check_deadline_while_blocked(false);
+}
+
+static void deadline_holds_while_monitor_is_blocked(void **state)
+{
+    (void)state;
+    check_deadline_while_blocked(true);
+}
+
 static void owner_kills_orphans_of_killed_supervisor(void **state)
 {
     (void)state;
@@ -524,12 +584,7 @@ static void program_dies_with_supervisor_while_owner_is_stopped(void **state)
     snprintf(script, sizeof script, "echo 1 >&%d; exec sleep 100", tracker.fds[1]);
     pid_t owner = start_owner(&tracker, script, UINT64_MAX, SIGSTOP);
     pid_t second = child_of(owner), supervisor = child_of(second);
-    char inherited[64], target[64];
-    snprintf(inherited, sizeof inherited, "/proc/%d/fd/%d", (int)second, tracker.fds[1]);
-    /* Wait until the descriptor is closed. */
-    while (readlink(inherited, target, sizeof target) > 0) {
-        usleep(1000);
-    }
+    wait_closed(second, tracker.fds[1]);
     suspend(second); /* Now only the kernel can kill the program. */
     kill(supervisor, SIGKILL);
     tracker_wait_exited(&tracker);
@@ -643,6 +698,8 @@ int main(void)
         cmocka_unit_test(program_is_killed_when_owner_exits),
         cmocka_unit_test(stopped_supervisor_resumes_at_deadline),
         cmocka_unit_test(stopped_supervisor_resumes_when_owner_exits),
+        cmocka_unit_test(deadline_holds_while_supervisor_is_blocked),
+        cmocka_unit_test(deadline_holds_while_monitor_is_blocked),
         cmocka_unit_test(owner_kills_orphans_of_killed_supervisor),
         cmocka_unit_test(program_dies_with_supervisor_while_owner_is_stopped),
         cmocka_unit_test(releasing_supervisor_kills_program),
