@@ -2,9 +2,8 @@
  * an endless restart loop. The node records its activity in the guardian page and stops applying an
  * entry after two crashes (stuck.h).
  *
- * The count is also saved in the data directory, because systemd stops the whole unit after an OOM
- * kill. It resets when the moonkeeper version changes, because the new version may fix the
- * crash. */
+ * The count is also saved in the data directory, because an OOM kill can end a whole container. It
+ * resets when the moonkeeper version changes, because the new version may fix the crash. */
 #ifndef MK_GUARDIAN_CRASHES_H
 #define MK_GUARDIAN_CRASHES_H
 

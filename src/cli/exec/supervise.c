@@ -277,6 +277,7 @@ static enum err run_once(struct run *r, char *const *argv, int epoll_fd, struct 
                                          .stop_us = h->stop_us,
                                          .stop_signal = SIGTERM,
                                          .detached = h->is_service,
+                                         .keeps_oom_score = true,
                                          .restart = h->is_service,
                                          .cleanup_argv = h->cleanup_argv,
                                          .lock_fd = -1};

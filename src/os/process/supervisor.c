@@ -98,6 +98,7 @@ static int create_shared(const struct supervisor_spec *spec, const sigset_t *mas
                                      .detached = spec->detached,
                                      .signals_group = spec->detached && !spec->signals_main_only,
                                      .drops_net_admin = spec->drops_net_admin,
+                                     .keeps_oom_score = spec->keeps_oom_score,
                                      .restart = spec->restart,
                                      .has_cwd = spec->cwd != NULL,
                                      .has_runner = spec->runner != NULL,

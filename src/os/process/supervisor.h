@@ -64,6 +64,7 @@ struct supervisor_spec {
     bool detached;
     bool signals_main_only; /* Signals go only to the program, even if it is detached. */
     bool drops_net_admin;   /* The program does not inherit CAP_NET_ADMIN and CAP_NET_RAW. */
+    bool keeps_oom_score;   /* Otherwise, the OOM killer prefers the program to its owner. */
     /* supervisor_read() does not wait for the orphans of a killed supervisor, so the owner must poll
      * supervisor_has_survivors(). */
     bool never_waits;

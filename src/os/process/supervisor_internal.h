@@ -42,6 +42,7 @@ struct supervisor_shared {
     bool detached;
     bool signals_group;
     bool drops_net_admin;
+    bool keeps_oom_score;
     bool restart;
     bool has_cwd;
     bool has_runner;

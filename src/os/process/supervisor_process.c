@@ -30,6 +30,11 @@ const char supervisor_name[] = "mk-supervisor";
 
 enum { RESTART_DELAY_US = 1000000 }; /* gives descendants time to exit before a restart */
 
+/* To the OOM killer, a program appears larger by half of the host's memory. The systemd units lower
+ * their own score by the same amount, so that programs rank like the host's other processes. */
+enum { OOM_SCORE_INCREMENT = 500, OOM_SCORE_MAX = 1000 };
+static const char oom_score_path[] = "/proc/self/oom_score_adj";
+
 /* The program's stdio is saved in descriptors 3 to 5, and its cgroup in the next one; see
  * detach_from_owner(). */
 enum { STDIO = 3, CGROUP_FD = 2 * STDIO };
@@ -38,7 +43,8 @@ struct supervisor_state {
     struct supervisor_shared *shared;
     char **argv, **environment, **cleanup_argv, *cwd, *runner;
     int owner_fd;
-    int cgroup_fd; /* -1: none */
+    int cgroup_fd;      /* -1: none */
+    char oom_score[24]; /* the program's oom_score_adj; empty: inherited */
     struct waker waker;
     pid_t monitor;      /* original parent */
     int tty_signal;     /* pending terminal signal, or 0 */
@@ -104,6 +110,32 @@ static bool drop_net_admin(void)
     return syscall(SYS_capset, &header, sets) == 0;
 }
 
+static void choose_oom_score(struct supervisor_state *s)
+{
+    int fd = open(oom_score_path, O_RDONLY | O_CLOEXEC);
+    if (fd < 0) {
+        return;
+    }
+    char own[16] = "";
+    if (read(fd, own, sizeof own - 1) > 0) {
+        long score = strtol(own, NULL, 10) + OOM_SCORE_INCREMENT;
+        snprintf(s->oom_score, sizeof s->oom_score, "%ld",
+                 score < OOM_SCORE_MAX ? score : OOM_SCORE_MAX);
+    }
+    close(fd);
+}
+
+/* Async-signal-safe. After vfork(), the kernel does not apply the score to the parent. */
+static void set_oom_score(const char *score)
+{
+    int fd = open(oom_score_path, O_WRONLY | O_CLOEXEC);
+    if (fd >= 0) {
+        ssize_t written = write(fd, score, strlen(score));
+        (void)written; /* The program can run with the inherited score. */
+        close(fd);
+    }
+}
+
 /* Runs after vfork(), so it must use only async-signal-safe calls. */
 static void exec_child(const struct supervisor_state *s, pid_t supervisor)
 {
@@ -124,6 +156,9 @@ static void exec_child(const struct supervisor_state *s, pid_t supervisor)
     }
     if (s->cgroup_fd >= 0 && !cgroup_join(s->cgroup_fd)) {
         fail(s, errno);
+    }
+    if (s->oom_score[0] != 0) {
+        set_oom_score(s->oom_score);
     }
     if (now_us() >= supervisor_shared_deadline_us(s->shared)) {
         fail(s, ETIME);
@@ -182,6 +217,9 @@ static void wait_for_monitor(const struct supervisor_state *s)
 
 static bool start_program(struct supervisor_state *s)
 {
+    if (!s->shared->keeps_oom_score) {
+        choose_oom_score(s);
+    }
     memory_lock(); /* The monitor has the same limit, and its result is the one that is reported. */
     wait_for_monitor(s);
     save_tty_signal(s);
