@@ -19,7 +19,7 @@ mk.config.declare({
         name = { type = "string", required = true, max = 56, format = "name" },
         stop_ms = mk.unstable.job.setting "stop_ms",
         missing_secret = mk.unstable.job.setting "missing_secret",
-      }, { "argv", "env", "cwd", "stop_signal", "stop_scope" }),
+      }, { "argv", "env", "cwd", "nice", "stop_signal", "stop_scope" }),
     },
   },
 }, {

@@ -67,6 +67,7 @@ static inline uint64_t process_cleanup_retry_us(uint32_t failures)
     return UINT64_C(25000) << (failures < 5 ? failures : 5);
 }
 
+enum { PROCESS_NICE_MAX = 19 };
 enum { PROCESS_USER_MAX = 32 }; /* Maximum length of an account name. */
 
 /* Whether programs can run under an account on this host. */
@@ -93,6 +94,7 @@ struct process_spec {
     uint64_t stop_us;           /* Grace period after stop_signal. */
     bool signals_main_only;     /* signal() does not reach the rest of the process group. */
     bool drops_net_admin;       /* Withhold the node's CAP_NET_ADMIN and CAP_NET_RAW. */
+    int nice;                   /* Added to the inherited nice value; 0 to PROCESS_NICE_MAX. */
     struct process_scopes scopes;
     struct process_cleanup cleanup;
 };

@@ -12,6 +12,7 @@ program.FIELDS = {
   env = { type = "table", values = { type = "string" }, format = "environment" },
   cwd = { type = "string" },
   user = { type = "string", check = account.check },
+  nice = { type = "integer", min = 0, max = 19 },
   stop_signal = {
     type = "string",
     one_of = { "TERM", "INT", "HUP", "QUIT", "USR1", "USR2", "KILL" },
@@ -23,6 +24,7 @@ program.FIELDS = {
 local spawn_options = {
   env = "table",
   values = "table",
+  nice = "number",
   stop_ms = "number",
   tail_bytes = "number",
   should_wait = "function",
@@ -65,6 +67,7 @@ local function prepare(spec, opts)
       cwd = spec.cwd,
       user = spec.user,
       net_admin = false,
+      nice = spec.nice or opts.nice,
       job = spec.name,
       stop_signal = spec.stop_signal,
       stop_scope = spec.stop_scope,
@@ -76,8 +79,9 @@ local function prepare(spec, opts)
 end
 
 -- Starts the program of a job as soon as the node has a free process slot. Returns the process, or nil and an
--- error. `values` replace {NAME} in argv, `env` overrides the job's own, and `stop_ms` is only a default. If
--- should_wait() returns false during the wait, the call fails with `busy` and has started nothing.
+-- error. `values` replace {NAME} in argv, `env` overrides the job's own, and `nice` and `stop_ms` are only
+-- defaults. If should_wait() returns false during the wait, the call fails with `busy` and has
+-- started nothing.
 function program.spawn(spec, opts)
   opts = opts or {}
   names.check_options(opts, spawn_options, 2)

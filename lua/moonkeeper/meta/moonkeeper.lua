@@ -740,6 +740,7 @@ function mk.singleton(name, fn, opts) end
 ---@field cwd string? Working directory.
 ---@field user string? [Account](../../conf/guide/other-users.md) to run as.
 ---@field net_admin boolean? If false, the program does not inherit CAP_NET_ADMIN and CAP_NET_RAW from the node. Has no effect with `user`, or if the node runs as root. Default: true.
+---@field nice integer? Amount by which the program's CPU priority is lowered, from 0 to 19, as with nice(1). Default: 0.
 ---@field stdout "capture"|"log"|"drop"|nil Default: "capture" for `run`, "log" for `spawn`.
 ---@field stderr "capture"|"log"|"drop"|nil Same as `stdout`, except that `spawn` does not support "capture".
 ---@field job string? Name that each logged line of output has in its field `job`.

@@ -7,6 +7,7 @@ local core = require "moonkeeper.core"
 local exec = require "moonkeeper.exec"
 local program = require "moonkeeper.job.program"
 
+local DEFAULT_NICE = 10 -- keeps busy programs from delaying the node's heartbeats and renewals
 local SLOT_MS = 3000 -- time to wait for a process slot before returning the run to the queue
 local RESULT_BYTES_MAX, ERROR_BYTES_MAX = 65536, 2048
 
@@ -95,6 +96,7 @@ local function run_program(self, input)
   local process, err = program.spawn(spec, {
     values = values,
     env = env,
+    nice = DEFAULT_NICE,
     stop_ms = options.stop_ms,
     on_output = function(data)
       self.log:write(data)

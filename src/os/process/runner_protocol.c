@@ -2,6 +2,7 @@
 
 #include <errno.h>
 #include <signal.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -38,13 +39,21 @@ int runner_greeting_decode(struct bytes in)
 
 /* ---- requests -------------------------------------------------------------------------------- */
 
-static void write_list(struct buffer *out, const char *const *list)
+/* The nice value is sent as the first variable of the environment. A runner of release 0.6 would
+ * reject an additional field, but only passes this variable on to the program. */
+static const char nice_prefix[] = "MOONKEEPER_NICE=";
+
+/* Writes first, unless it is NULL, and the elements of the list as one array. */
+static void write_list(struct buffer *out, const char *first, const char *const *list)
 {
     uint32_t count = 0;
     while (list[count] != NULL) {
         count++;
     }
-    write_array(out, count);
+    write_array(out, first != NULL ? count + 1 : count);
+    if (first != NULL) {
+        write_text(out, first);
+    }
     for (uint32_t i = 0; i < count; i++) {
         write_text(out, list[i]);
     }
@@ -52,9 +61,11 @@ static void write_list(struct buffer *out, const char *const *list)
 
 void runner_request_encode(const struct supervisor_spec *spec, struct buffer *out)
 {
+    char nice_variable[32];
+    snprintf(nice_variable, sizeof nice_variable, "%s%d", nice_prefix, spec->nice);
     write_array(out, REQUEST_FIELDS);
-    write_list(out, spec->argv);
-    write_list(out, spec->environment);
+    write_list(out, NULL, spec->argv);
+    write_list(out, spec->nice != 0 ? nice_variable : NULL, spec->environment);
     if (spec->cwd != NULL) {
         write_text(out, spec->cwd);
     } else {
@@ -102,6 +113,19 @@ static const char *const *read_list(struct reader *r, struct storage *storage)
     }
     storage->lists++;
     return list;
+}
+
+static void extract_nice(struct supervisor_spec *spec)
+{
+    const char *first = spec->environment[0];
+    if (first == NULL || strncmp(first, nice_prefix, strlen(nice_prefix)) != 0) {
+        return;
+    }
+    long value = strtol(first + strlen(nice_prefix), NULL, 10);
+    if (value >= 1 && value <= PROCESS_NICE_MAX) {
+        spec->nice = (int)value;
+        spec->environment++;
+    }
 }
 
 static uint64_t read_u64_max(struct reader *r, uint64_t max)
@@ -153,6 +177,7 @@ enum err runner_request_decode(struct bytes in, struct runner_request *out)
     read_array_of(&r, REQUEST_FIELDS);
     spec->argv = read_list(&r, &storage);
     spec->environment = read_list(&r, &storage);
+    extract_nice(spec);
     if (reader_peek(&r) == WIRE_NIL) {
         read_nil(&r);
     } else {

@@ -30,7 +30,7 @@ void runner_greeting_encode(int errnum, struct buffer *out);
 int runner_greeting_decode(struct bytes in);
 
 struct runner_request {
-    /* Only argv, environment, cwd, the deadline, the stop settings and the deferral are sent. */
+    /* Only argv, environment, cwd, nice, the deadline, the stop settings and the deferral are sent. */
     struct supervisor_spec spec;
     const char **lists; /* storage of a decoded request */
     char *texts;

@@ -103,6 +103,7 @@ enum err spawn(struct supervisors *all, const struct process_spec *spec, const c
         .deadline_us = process_deadline_us(spec->lease_until_us, spec->hold_until_us),
         .stop_us = spec->stop_us,
         .stop_signal = spec->stop_signal,
+        .nice = spec->nice,
         .detached = true,
         .signals_main_only = spec->signals_main_only,
         .drops_net_admin = spec->drops_net_admin,

@@ -95,6 +95,7 @@ static int create_shared(const struct supervisor_spec *spec, const sigset_t *mas
     struct supervisor_shared head = {.deadline_us = spec->deadline_us,
                                      .stop_us = spec->stop_us,
                                      .stop_signal = spec->stop_signal,
+                                     .nice = spec->nice,
                                      .detached = spec->detached,
                                      .signals_group = spec->detached && !spec->signals_main_only,
                                      .drops_net_admin = spec->drops_net_admin,

@@ -58,6 +58,7 @@ struct supervisor_spec {
     uint64_t deadline_us;
     uint64_t stop_us; /* delay between stop_signal and SIGKILL for leftover processes */
     int stop_signal;
+    int nice; /* added to the nice value of the program, but not of its supervisor */
     /* If set, the program gets its own process group, default signal dispositions and only stdio,
      * and signals go to the group. Otherwise it inherits the owner's terminal, group and ignored
      * signals, and signals go only to the program. */

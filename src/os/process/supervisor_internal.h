@@ -39,6 +39,7 @@ struct supervisor_shared {
     _Atomic uint64_t deadline_us;
     uint64_t stop_us;
     int stop_signal;
+    int nice;
     bool detached;
     bool signals_group;
     bool drops_net_admin;

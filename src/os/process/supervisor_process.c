@@ -8,6 +8,7 @@
 #include <string.h>
 #include <sys/mman.h>
 #include <sys/prctl.h>
+#include <sys/resource.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
@@ -168,6 +169,9 @@ static void exec_child(const struct supervisor_state *s, pid_t supervisor)
         int number = errno;
         s->shared->failed_at_cwd = true;
         fail(s, number);
+    }
+    if (s->shared->nice != 0) {
+        setpriority(PRIO_PROCESS, 0, getpriority(PRIO_PROCESS, 0) + s->shared->nice);
     }
     sigprocmask(SIG_SETMASK, &s->shared->mask, NULL);
     exec_program((const char *const *)s->argv, s->environment);
@@ -551,6 +555,7 @@ static int run_proxy(const struct supervisor_state *s, int scopes_fd)
                                          .cwd = s->cwd,
                                          .stop_us = s->shared->stop_us,
                                          .stop_signal = s->shared->stop_signal,
+                                         .nice = s->shared->nice,
                                          .signals_main_only = !s->shared->signals_group,
                                          .scopes_fd = &scopes_fd,
                                          .deferral = s->shared->deferral,

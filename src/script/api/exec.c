@@ -270,6 +270,20 @@ static void read_stop_options(lua_State *L, struct process_spec *spec)
     lua_pop(L, 2);
 }
 
+/* Returns the option `nice`, or 0. Stack: [-0, +0]. */
+static int get_nice_option(lua_State *L)
+{
+    int is_integer = true;
+    lua_Integer value = 0;
+    if (lua_getfield(L, 2, "nice") != LUA_TNIL) {
+        value = lua_tointegerx(L, -1, &is_integer);
+    }
+    lua_pop(L, 1);
+    check_usage(L, is_integer && value >= 0 && value <= PROCESS_NICE_MAX,
+                "nice must be an integer from 0 to 19");
+    return (int)value;
+}
+
 /* Reads the optional list `scopes`, and adds that of leader-only work. Stack: [-0, +0]. */
 static void read_scopes(lua_State *L, const struct hook *lead, struct process_scopes *out)
 {
@@ -380,7 +394,7 @@ static int core_process_is_dying_in(lua_State *L)
 }
 
 /* process_start(argv, {env, cwd, input, stdout, stderr, until_ms, stop_signal, stop_ms, scopes,
- *                      cleanup, signals_main_only, drops_net_admin, user})
+ *                      cleanup, signals_main_only, drops_net_admin, nice, user})
  *   -> process, pid, owned_by_task | nil, err
  * input, stdout and stderr enable the corresponding pipes. The process is killed at until_ms unless
  * process_set_deadline extends the deadline. stop_signal and stop_ms apply to leftover child processes. */
@@ -412,6 +426,7 @@ static int core_process_start(lua_State *L)
         .input = get_bool_option(L, "input"),
         .signals_main_only = get_bool_option(L, "signals_main_only"),
         .drops_net_admin = get_bool_option(L, "drops_net_admin"),
+        .nice = get_nice_option(L),
         .read = {[PROCESS_STDOUT] = get_bool_option(L, "stdout"),
                  [PROCESS_STDERR] = get_bool_option(L, "stderr")},
     };

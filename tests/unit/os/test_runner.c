@@ -209,6 +209,20 @@ static void program_gets_pipes_signals_and_the_runners_environment(void **state)
     assert_false(supervisor_has_survivors(p.supervisor));
 }
 
+static void nice_value_reaches_the_program_but_not_its_environment(void **state)
+{
+    (void)state;
+    start_runner(getuid());
+    char expected[32];
+    int own = getpriority(PRIO_PROCESS, 0);
+    snprintf(expected, sizeof expected, "%d yes\n", own < PROCESS_NICE_MAX ? own + 1 : own);
+    struct spawned p =
+        launch("echo $(nice) $ADDED $MOONKEEPER_NICE", (struct process_spec){.nice = 1});
+    expect_start(&p);
+    expect_text(p.output[PROCESS_STDOUT], expected);
+    expect_exit(&p, 0);
+}
+
 static void other_users_are_refused(void **state)
 {
     (void)state;
@@ -459,6 +473,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         TEST(program_gets_pipes_signals_and_the_runners_environment),
+        TEST(nice_value_reaches_the_program_but_not_its_environment),
         TEST(other_users_are_refused),
         TEST(invalid_requests_and_descriptors_are_rejected),
         TEST(deadline_holds_while_all_processes_are_stopped),

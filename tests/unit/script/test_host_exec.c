@@ -342,6 +342,13 @@ static void stop_scope_selects_the_recipients(void **state)
            "child signal 26 seen");
 }
 
+static void priority_cannot_be_raised(void **state)
+{
+    (void)state;
+    EXPECT("say(tostring(select(2, pcall(spawn, { 'true' }, { nice = -1 }))))",
+           "nice must be an integer from 0 to 19");
+}
+
 static void killed_task_leaks_no_process(void **state)
 {
     (void)state;
@@ -476,6 +483,7 @@ int main(void)
         cmocka_unit_test(shell_usage_errors_report_script_line),
         cmocka_unit_test(process_is_stopped_with_its_task),
         cmocka_unit_test(stop_signal_is_sent_once),
+        cmocka_unit_test(priority_cannot_be_raised),
         cmocka_unit_test(stop_scope_selects_the_recipients),
         cmocka_unit_test(killed_task_leaks_no_process),
         cmocka_unit_test(shell_command_is_stopped_with_its_task),
