@@ -21,6 +21,7 @@ Usage: ./do COMMAND
       --interop         Run the interoperability tests; installs Chromium, etcd, HAProxy, Knot DNS,
                         nginx, Patroni, PostgreSQL, Prometheus and Redis
       --systemd         Test the Debian package on hosts that run systemd; requires root
+      --vm              Exhaust the memory, CPU and processes of a virtual machine; requires root
       --arm64           Cross-compile, and run the quick tests and some simulations under qemu-user
       --preset NAME     Use another CMake preset, such as asan or clang
       --repeat N        Run each test N times, and fail if any run fails
@@ -92,6 +93,7 @@ format_packages="black clang-format git"
 stylua_version=2.6.0 # from npm, because Debian has no package
 lint_packages="$clang_packages clang-tidy lua-check pyflakes3 shellcheck"
 arm64_packages="gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user"
+vm_packages="e2fsprogs qemu-system-x86"
 package_packages="debhelper dpkg-dev fakeroot"
 bench_packages="python3 procps etcd-server nghttp2-client patroni postgresql python3-etcd redis-server"
 
@@ -251,7 +253,7 @@ do_test() {
         --stress) stress=--stress ;;
         --quick) implied_pattern='^(unit|traces|fuzz)/' ;;
         --arm64) preset=arm64 implied_pattern='^(unit|traces|fuzz|arm64)/' ;;
-        --default | --slow | --real | --long | --explorations | --interop | --systemd)
+        --default | --slow | --real | --long | --explorations | --interop | --systemd | --vm)
             suites="$suites --suite=${1#--}"
             ;;
         -*) usage_error "unknown option \"$1\"; see ./do help" ;;
@@ -266,6 +268,8 @@ do_test() {
     [ "$preset" != arm64 ] || test_arm64 "$@"
     # shellcheck disable=SC2086
     case $suites in *interop*) install_servers $interop_packages ;; esac
+    # shellcheck disable=SC2086
+    case $suites in *vm*) install_packages $vm_packages ;; esac
     build_tests "$preset" "$dir"
     tests/run.py "$dir" "$@"
 }

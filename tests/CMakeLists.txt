@@ -97,7 +97,7 @@ endif()
 
 set_property(TEST ${unsupported_tests} PROPERTY LABELS unsupported)
 
-foreach(part history fuzz bench real interop systemd traces types scenarios swarm mutate release lint)
+foreach(part history fuzz bench real interop systemd vm traces types scenarios swarm mutate release lint)
     if(EXISTS ${CMAKE_CURRENT_SOURCE_DIR}/${part}/CMakeLists.txt)
         add_subdirectory(${part})
     endif()

@@ -31,6 +31,7 @@ SLOTS = {
     "explorations": CPUS,
     "interop": CPUS + 2,
     "systemd": CPUS + 2,
+    "vm": 1,
 }
 # The budget of the scenarios that are not marked as slow, in the steps that types/steps.c counts. It keeps
 # the default suite below two minutes on two cores, so mark scenarios instead of raising it.
