@@ -180,7 +180,7 @@ static void write_programs(struct buffer *out, struct target *t)
 {
     struct buffer runs = {0};
     if (t->vtable->programs != NULL) {
-        t->vtable->programs(t, 0, UINT64_MAX, &runs);
+        t->vtable->programs(t, &(struct run_filter){.end = UINT64_MAX}, &runs);
     }
     struct reader r = reader_of(buffer_bytes(&runs));
     read_array(&r);

@@ -156,6 +156,12 @@ struct target_rpcs {
     uint64_t count, bytes;
 };
 
+/* Selects program runs by their 0-based index in [first, end) and by name. */
+struct run_filter {
+    uint64_t first, end;
+    const struct bytes *name; /* NULL for all programs */
+};
+
 struct target_vtable {
     /* Kills all processes and frees the target. Pending calls fail with ERR_SHUTDOWN. */
     void (*close)(struct target *t);
@@ -272,9 +278,9 @@ struct target_vtable {
     void (*fail_runs)(struct target *t, uint32_t node, const char *name);
     /* Allows or forbids an account for programs on a node, or on all nodes if node is 0. */
     void (*allow_user)(struct target *t, uint32_t node, const char *user, bool is_allowed);
-    /* Appends program runs in start order, beginning at a 0-based index, as an array of t.Run
+    /* Appends the selected program runs in start order, as an array of t.Run
      * (meta/test.lua). Times use the stage's clock. */
-    void (*programs)(struct target *t, uint64_t first, uint64_t count_max, struct buffer *out);
+    void (*programs)(struct target *t, const struct run_filter *filter, struct buffer *out);
     /* Returns the record of script actions. It uses the stage's clock and 0-based host indexes. */
     struct script_actions *(*actions)(struct target *t);
     /* See sim_sockets_serve() and sim_sockets_deliver(). */

@@ -419,13 +419,7 @@ end
 
 -- Returns the simulated program runs in the order in which they started, optionally filtered by program name.
 function Cluster:programs(name)
-  local runs = {}
-  for _, run in ipairs(try("cluster_programs", self.number)) do
-    if not name or run.name == name then
-      runs[#runs + 1] = run
-    end
-  end
-  return runs
+  return (try("cluster_programs", self.number, name and tostring(name) or nil))
 end
 
 -- Converts a list of alternating names and values into a table with lowercase names.

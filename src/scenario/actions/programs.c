@@ -107,7 +107,7 @@ void action_program_result(struct test_request *a)
     }
 }
 
-/* cluster_programs [cluster, run?] -> array of all runs, or of that one */
+/* cluster_programs [cluster, index or name?] -> array of the selected runs, or of all */
 void action_programs(struct test_request *a)
 {
     struct target *t = a->cluster->target;
@@ -116,11 +116,16 @@ void action_programs(struct test_request *a)
                           "listing program runs requires simulation: use t.requires(\"sim\")");
         return;
     }
-    struct buffer out = {0};
-    if (test_request_next_is_nil(a)) {
-        t->vtable->programs(t, 0, UINT64_MAX, &out);
-    } else {
-        t->vtable->programs(t, read_u64(&a->params), 1, &out);
+    struct run_filter filter = {.end = UINT64_MAX};
+    struct bytes name;
+    if (reader_peek(&a->params) == WIRE_STR) {
+        name = read_str(&a->params, SIZE_MAX);
+        filter.name = &name;
+    } else if (!test_request_next_is_nil(a)) {
+        filter.first = read_u64(&a->params);
+        filter.end = filter.first + 1;
     }
+    struct buffer out = {0};
+    t->vtable->programs(t, &filter, &out);
     test_request_reply_buffer(a, &out);
 }

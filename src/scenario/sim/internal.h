@@ -116,6 +116,6 @@ void target_sim_program(struct target *t, const struct target_program *program);
 void target_sim_allow_user(struct target *t, uint32_t node, const char *user, bool is_allowed);
 bool target_sim_program_result(struct target *t, uint64_t run, const struct target_program *result);
 void target_sim_fail_runs(struct target *t, uint32_t node, const char *name);
-void target_sim_programs(struct target *t, uint64_t first, uint64_t count_max, struct buffer *out);
+void target_sim_programs(struct target *t, const struct run_filter *filter, struct buffer *out);
 
 #endif

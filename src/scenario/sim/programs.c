@@ -142,14 +142,19 @@ static void write_run(struct buffer *out, const struct sim_run *run)
     }
 }
 
-void target_sim_programs(struct target *target, uint64_t first, uint64_t count_max,
-                         struct buffer *out)
+void target_sim_programs(struct target *target, const struct run_filter *filter, struct buffer *out)
 {
     const struct sim_programs *all = cluster_programs(target_sim_of(target)->cluster);
-    uint64_t total = sim_programs_runs(all);
-    uint64_t count = first < total ? min_u64(total - first, count_max) : 0;
-    write_array(out, (uint32_t)count);
-    for (uint64_t i = 0; i < count; i++) {
-        write_run(out, sim_programs_run(all, first + i));
+    uint64_t end = min_u64(filter->end, sim_programs_runs(all));
+    struct buffer runs = {0};
+    uint32_t count = 0;
+    for (uint64_t i = filter->first; i < end; i++) {
+        if (filter->name == NULL || bytes_is(*filter->name, sim_programs_run(all, i)->name)) {
+            write_run(&runs, sim_programs_run(all, i));
+            count++;
+        }
     }
+    write_array(out, count);
+    buffer_add_bytes(out, buffer_bytes(&runs));
+    buffer_close(&runs);
 }
