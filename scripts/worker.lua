@@ -10,7 +10,7 @@ local TAIL_BYTES = 2048 -- output of a failure that survives a restart of the no
 local MOVES_AT_ONCE = { removed = "a worker that fails now moves at once, so delete the setting" }
 
 -- mk.singleton would refuse a shorter lease too, but in terms of its own options.
-local LEASE_RULE = mk.unstable.job.setting("lease_ms", mk.lease.scale(4000))
+local LEASE_RULE = mk.unstable.job.setting "lease_ms"
 function LEASE_RULE.check(lease_ms)
   local min_ms = mk.info().election_ms * 4 // 3
   return lease_ms < min_ms
@@ -106,10 +106,19 @@ local function run(worker, singleton)
   singleton:fail(mk.unstable.job.describe_exit(status, process))
 end
 
-local function start(worker)
+---@return lease.Terms
+local function choose_terms(lease_ms)
+  if not lease_ms then
+    return mk.unstable.lease.defaults.for_worker()
+  end
   -- The stop after a failed renewal is part of the lease, and thus of each failover after a host failure.
-  local expiry_grace_ms = worker.lease_ms // 4
-  local ttl_ms, renew_ms = mk.unstable.job.lease_timing(worker.lease_ms, expiry_grace_ms)
+  local terms = { expiry_grace_ms = lease_ms // 4 }
+  terms.ttl_ms, terms.renew_ms = mk.unstable.job.lease_timing(lease_ms, terms.expiry_grace_ms)
+  return terms
+end
+
+local function start(worker)
+  local terms = choose_terms(worker.lease_ms)
   local function work(_, singleton)
     run(worker, singleton)
   end
@@ -119,9 +128,9 @@ local function start(worker)
     prefer = worker.prefer,
     user = worker.user,
     restart_in_place = true,
-    ttl_ms = ttl_ms,
-    renew_ms = renew_ms,
-    expiry_grace_ms = expiry_grace_ms,
+    ttl_ms = terms.ttl_ms,
+    renew_ms = terms.renew_ms,
+    expiry_grace_ms = terms.expiry_grace_ms,
     grace_ms = worker.stop_ms + KILL_MS,
     start_ms = worker.start_ms,
   })

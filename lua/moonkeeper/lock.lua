@@ -2,16 +2,19 @@
 --
 -- Each contender creates a ticket, lock/NAME/<index>, attached to its own lease. The lowest ticket
 -- holds the lock, and its index is the fencing token. Each waiter watches its predecessor.
+local budget = require "moonkeeper.lease.budget"
 local core = require "moonkeeper.core"
+local defaults = require "moonkeeper.lease.defaults"
 local lease = require "moonkeeper.lease"
 local names = require "moonkeeper.names"
 local raft = require "moonkeeper.raft"
 local task = require "moonkeeper.task"
 
-local TTL_MS = 10000
 -- Every renewal costs a log entry, so only waiters near the front of the queue use the requested
 -- TTL. The others use QUEUE_TTL_MS.
-local FRONT_SIZE, QUEUE_TTL_MS = 20, 60000
+local FRONT_SIZE = 20
+-- Only a seventh of this TTL may be left when its renewal is due, and that must outlast a stall.
+local QUEUE_TTL_MS = math.max(60000, 7 * budget.OUTAGE_MS)
 local RECHECK_MS = 30000 -- maximum interval between predecessor lookups
 
 local lock = {}
@@ -159,11 +162,14 @@ local function acquire(name, opts)
   local function limits()
     return { timeout_ms = until_ms and math.max(0, until_ms - core.now_ms()) }
   end
-  local ticket_lease, err = lease.grant(opts.ttl_ms or TTL_MS, limits())
+  local terms = opts.ttl_ms and opts or defaults.for_lock()
+  local ticket_lease, err =
+    lease.grant(terms.ttl_ms, { renew_ms = terms.renew_ms, timeout_ms = limits().timeout_ms })
   if not ticket_lease then
     return nil, err
   end
   ticket_lease.description, ticket_lease.is_standby = "the lock " .. name, true
+  ticket_lease.has_default_ttl = not opts.ttl_ms
   local held = setmetatable({ name = name, lease = ticket_lease }, Lock)
   local attempt <close> = setmetatable({ lock = held }, Attempt)
   local ticket

@@ -20,6 +20,7 @@ local accounts = require "moonkeeper.job.accounts"
 local budget = require "moonkeeper.lease.budget"
 local candidate = require "moonkeeper.singleton.candidate"
 local core = require "moonkeeper.core"
+local defaults = require "moonkeeper.lease.defaults"
 local failures = require "moonkeeper.singleton.failures"
 local health = require "moonkeeper.health"
 local keys = require "moonkeeper.singleton.keys"
@@ -34,7 +35,7 @@ local succession = require "moonkeeper.succession"
 local task = require "moonkeeper.task"
 local trial = require "moonkeeper.singleton.trial"
 
-local TTL_MS, INTERVAL_MS, RISE, FALL = budget.scale(10000), 1000, 2, 2
+local INTERVAL_MS, RISE, FALL = 1000, 2, 2
 local START_MS = 90000
 local NAME_BYTES_MAX = 200
 local MEMBERS_MS = 10000 -- interval at which `prefer` is compared with the members
@@ -416,10 +417,25 @@ local function check_args(name, fn, opts)
   end
 end
 
+local function set_lease_terms(self, opts)
+  local terms, grace_ms
+  if opts.ttl_ms then
+    terms, grace_ms = opts, budget.default_grace_ms(opts.ttl_ms)
+  else
+    terms, grace_ms = defaults.for_singleton(opts), budget.GRACE_MS
+  end
+  self.ttl_ms = terms.ttl_ms
+  self.renew_ms = terms.renew_ms
+  self.expiry_grace_ms = terms.expiry_grace_ms
+  self.grace_ms = opts.grace_ms or grace_ms
+  self.has_default_ttl = not opts.ttl_ms
+  self.has_default_grace = not opts.grace_ms
+end
+
 return function(name, fn, opts)
   opts = opts or {}
   check_args(name, fn, opts)
-  local ttl_ms, is_exclusive = opts.ttl_ms or TTL_MS, opts.exclusive ~= false
+  local is_exclusive = opts.exclusive ~= false
   local self = setmetatable({
     name = name,
     fn = fn,
@@ -427,13 +443,8 @@ return function(name, fn, opts)
     rank = opts.rank,
     title = succession.SINGLETON .. name,
     is_declared = core.is_declaring(),
-    ttl_ms = ttl_ms,
-    grace_ms = opts.grace_ms or budget.default_grace_ms(ttl_ms),
-    renew_ms = opts.renew_ms,
-    has_default_grace = not opts.grace_ms,
     is_exclusive = is_exclusive,
     outlasts_election = is_exclusive,
-    expiry_grace_ms = opts.expiry_grace_ms,
     start_ms = opts.start_ms or START_MS,
     prepare = opts.prepare,
     check = opts.check,
@@ -455,6 +466,7 @@ return function(name, fn, opts)
     on_state = on_state,
   }, Singleton)
   set_placement(self, opts)
+  set_lease_terms(self, opts)
   local err = budget.find_error(self, 0)
   if err then
     error(("cannot create singleton %s: %s"):format(name, err), 2)

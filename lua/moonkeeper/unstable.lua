@@ -36,7 +36,7 @@ local unstable = {
     read_control = controls.read,
   },
   lead = {},
-  lease = {},
+  lease = { defaults = require "moonkeeper.lease.defaults" },
   queue = {},
   singleton = {},
   task = { cancel_children = core.cancel_children },

@@ -15,9 +15,10 @@ local probe = require "service.probe"
 local rollout = require "service.rollout"
 local systemd = require "service.systemd"
 
+-- An address alone is cheap to move, so bundled:vip does not wait for stall_tolerance_ms.
+local VIP_TTL_MS = mk.lease.scale(5000)
 -- Units need more of the lease for their cleanup. The lifetimes of the parts end before the lease does, so
 -- the minimums are higher than those of mk.singleton.
-local TTL_MS, UNITS_TTL_MS = mk.lease.scale(5000), mk.lease.scale(7000)
 local TTL_MIN_MS, UNITS_TTL_MIN_MS = mk.lease.scale(4000), mk.lease.scale(6000)
 local NONEXCLUSIVE_TTL_MS, NONEXCLUSIVE_TTL_MIN_MS = 1500, 1000
 local NONEXCLUSIVE_GRACE_MS = 2000 -- time to remove the address
@@ -238,10 +239,16 @@ local function choose_timing(group)
   if not group.is_exclusive then
     return group.ttl_ms or NONEXCLUSIVE_TTL_MS, NONEXCLUSIVE_GRACE_MS
   end
-  if group.user then
-    return group.ttl_ms or UNITS_TTL_MS, group.stop_ms + systemd.KILL_MS
+  if not group.kind.has_units then
+    return group.ttl_ms or VIP_TTL_MS, 0
   end
-  return group.ttl_ms or TTL_MS, 0
+  local grace_ms = group.user and group.stop_ms + systemd.KILL_MS or 0
+  local default = mk.unstable.lease.defaults.fit {
+    renew_ms = RENEW_MS,
+    grace_ms = math.min(grace_ms, EXPIRY_GRACE_MS),
+    cleanup_ms = holder.cleanup_ms(group),
+  }
+  return group.ttl_ms or default.ttl_ms, grace_ms
 end
 
 --- Makes this node a candidate for a group. `group` has the settings of bundled:service, and becomes a

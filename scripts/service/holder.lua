@@ -340,6 +340,19 @@ local function run_unmanaged(group, held)
   end)
 end
 
+local function removal_timeout_ms(group)
+  return math.max(REMOVAL_MIN_MS, REMOVAL_MS // #group.addresses)
+end
+
+--- Returns the sum of the timeouts of the cleanup commands that run() registers for an exclusive group.
+function holder.cleanup_ms(group)
+  local total_ms = group.user and systemd.CLEANUP_MS or 0
+  if #group.addresses > 0 then
+    total_ms = total_ms + #group.addresses * removal_timeout_ms(group)
+  end
+  return total_ms
+end
+
 --- Stops the group gracefully if it runs on this node, which then takes the singleton again.
 function holder.interrupt(group)
   local held = group.running
@@ -374,7 +387,7 @@ function holder.run(group, held)
   -- Cleanup commands run in reverse order, so the addresses are removed after the units have stopped.
   if group.is_exclusive then
     for _, vip in ipairs(group.addresses) do
-      interface.defer_removal(vip, math.max(REMOVAL_MIN_MS, REMOVAL_MS // #group.addresses))
+      interface.defer_removal(vip, removal_timeout_ms(group))
     end
   else
     nonexclusive.defer_removal(group, held)

@@ -14,7 +14,7 @@ local coprocess = require "service.coprocess"
 local run = require "service.command"
 
 local USER = "root"
-local SHOW_TIMEOUT_MS, CLEANUP_TIMEOUT_MS = 5000, 1000
+local SHOW_TIMEOUT_MS = 5000
 local NAME_BYTES_MAX = 255
 local PERMITS = "moonkeeper-permit/" -- relative to /run
 local NOTIFY_ENV = { NOTIFY_SOCKET = "/run/systemd/notify" }
@@ -47,7 +47,11 @@ local DETACH_SCRIPT = [[
 systemctl stop --job-mode=ignore-dependencies "$0" || [ $? = 5 ] || exit
 mkdir -p "$@"]]
 
-local systemd = { USER = USER, KILL_MS = 2000 } -- KILL_MS is the time limit of kill().
+local systemd = {
+  USER = USER,
+  KILL_MS = 2000, -- time limit of kill()
+  CLEANUP_MS = 1000, -- time limit of the command of defer_stop()
+}
 
 --- Returns the reason why a unit cannot be part of a group, or nil.
 function systemd.find_error(unit)
@@ -194,7 +198,7 @@ end
 function systemd.defer_stop(group)
   mk.exec.defer(
     stop_command(group, skip_if_unmanaged(group)),
-    { user = USER, timeout_ms = CLEANUP_TIMEOUT_MS }
+    { user = USER, timeout_ms = systemd.CLEANUP_MS }
   )
 end
 

@@ -100,6 +100,7 @@ struct config {
     uint64_t election_min_ms;
     uint64_t election_max_ms;
     uint64_t heartbeat_ms;
+    uint64_t stall_tolerance_ms;
     uint64_t disk_timeout_ms;
     uint64_t stop_ms; /* Graceful shutdown timeout. */
     bool prevote;

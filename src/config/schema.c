@@ -184,6 +184,10 @@ const struct setting config_schema[] = {
     SETTING("heartbeat_ms", INTEGER, heartbeat_ms,
             "leader heartbeat interval; should be at most one third of election_ms", .def = "100",
             .min = 1, .max = 60000, .simulated = true),
+    SETTING("stall_tolerance_ms", INTEGER, stall_tolerance_ms,
+            "longest pause, network outage or disk stall that work with a default lease survives; "
+            "a higher value delays the failover after a host failure",
+            .def = "10000", .min = 1000, .max = 600000, .simulated = true),
     SETTING("disk_timeout_ms", INTEGER, disk_timeout_ms,
             "duration of a stalled disk write after which the leader transfers leadership",
             .def = "10000", .min = 1, .max = 3600000, .simulated = true),

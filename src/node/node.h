@@ -105,8 +105,9 @@ struct node_options {
     struct membership members;
     int64_t bootstrap_until_ms; /* Unix time after which no cluster is created; 0: no limit. */
     struct raft_options raft; /* the node fills in self and seed, and commit_delay_us if it is 0 */
-    uint64_t segment_bytes;   /* 0: the store's default */
-    uint32_t pending_max;     /* Maximum pending proposals and reads. Default: 65,536. */
+    uint64_t stall_tolerance_ms; /* see script/outage.h */
+    uint64_t segment_bytes;      /* 0: the store's default */
+    uint32_t pending_max;        /* Maximum pending proposals and reads. Default: 65,536. */
     uint32_t proposal_bytes_max; /* 0: 1600 KiB */
     uint64_t history_bytes_max;  /* retained kv changes; 0: 16 MiB */
     uint64_t range_bytes_max;    /* memory for range reads; 0: 128 MiB */

@@ -37,6 +37,7 @@ struct node_options config_options(const struct config *c)
 {
     return (struct node_options){
         .raft = make_raft_options(c),
+        .stall_tolerance_ms = c->stall_tolerance_ms,
         .segment_bytes = c->limits.segment_bytes,
         .pending_max = (uint32_t)c->limits.pending,
         .proposal_bytes_max = (uint32_t)c->limits.proposal_bytes,

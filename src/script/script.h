@@ -114,7 +114,8 @@ struct script_node {
     const char *addr;
     const char *version;
     const char *cluster;
-    uint64_t election_ms; /* longest election timeout; 0 in a check without a node */
+    uint64_t election_ms;        /* longest election timeout; 0 in a check without a node */
+    uint64_t stall_tolerance_ms; /* see outage.h; likewise 0 without a node */
 };
 
 /* Entries that a commit hook has passed. */

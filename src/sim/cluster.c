@@ -125,6 +125,7 @@ static void make_host(struct cluster *c, uint32_t i, const struct membership *me
                     o->max_cluster_version == 0 ? MACHINES_CLUSTER_VERSION : 0,
                 .max_cluster_version = o->max_cluster_version,
                 .history_bytes_max = o->history_bytes_max,
+                .stall_tolerance_ms = o->stall_tolerance_ms,
                 .range_bytes_max = o->range_bytes_max,
                 .cache_bytes_max = o->cache_bytes_max,
                 .pending_max = o->pending_max,

@@ -31,7 +31,8 @@ struct cluster_options {
     struct sim_net_rule net;
     struct sim_disk_rule disk;
     uint64_t segment_bytes;
-    uint64_t history_bytes_max;  /* 0: the node's default */
+    uint64_t history_bytes_max; /* 0: the node's default */
+    uint64_t stall_tolerance_ms;
     uint64_t range_bytes_max;    /* 0: the node's default */
     uint64_t cache_bytes_max;    /* 0: the node's default */
     uint32_t pending_max;        /* 0: the node's default */

@@ -222,7 +222,7 @@ FAULTS = {
     "SIGKILL to all processes": lambda system, host: kill_together(lambda: all_pids(system, host)),
     "SIGSTOP to all processes": stop_all,
 }
-FAULT_SECONDS = 12
+FAULT_SECONDS = 24  # Longer than the default lease.
 SETTLE_SECONDS = 16  # The announcements of an address are frequent at first.
 
 

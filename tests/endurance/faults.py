@@ -35,7 +35,7 @@ NAMES = [
 ]
 STOP_S = 120  # A shutdown waits for the cron runs.
 STEP_DOWN_S = 3  # time for a leader to notice that it has lost its quorum
-DURATIONS_S = [0.5, 2, 4, 7, 12, 20]  # on both sides of the election timeout and of the leases
+DURATIONS_S = [0.5, 2, 4, 7, 12, 26]  # on both sides of the election timeout and of the leases
 LONG_S, AVAILABLE_S = 12, 45
 DEPLOYMENTS = 12  # more than the number of versions that a cluster keeps
 

@@ -181,7 +181,7 @@ t.describe("inject", function()
     c:program "work"
     c:program("undo", { run_ms = 30 })
     c:start()
-    c:inject({ fault = "pause", call = "work", point = "before", for_ms = 15000 }):wait()
+    c:inject({ fault = "pause", call = "work", point = "before", for_ms = 27000 }):wait()
     c:run_for(100)
     t.eq(#c:check_no_overlap { program = { "work", "undo" } }, 2)
   end)

@@ -398,7 +398,7 @@ raises test:1: unknown option 'timeout'; did you mean 'timeout_ms'?
 raises test:1: timeout_ms must be an integer of at least 1
 > mk.exec.defer "undo"
 raises test:1: argv must be a list such as { "date", "+%F" } or { "sh", "-c", ... }, got string
-> mk.lock.with("a", function() mk.exec.defer({ "undo" }, { timeout_ms = 8000 }) end)
+> mk.lock.with("a", { ttl_ms = 10000 }, function() mk.exec.defer({ "undo" }, { timeout_ms = 8000 }) end)
 raises test:1: cannot defer the command: 8000 ms of cleanup and 1000 ms for renewal do not fit in ttl_ms =
     10000. Raise ttl_ms or shorten them by 1319 ms
 ]=],

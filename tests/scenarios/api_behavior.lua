@@ -241,7 +241,7 @@ t.it("only the waiters near the front of a lock's queue renew their leases often
     mk.task.sleep(1000)
     return true
   ]])
-  t.eq(node:eval "ttls", { ["10000"] = 1, ["3000"] = 19, ["60000"] = 6 })
+  t.eq(node:eval "ttls", { ["21700"] = 1, ["3000"] = 19, ["82740"] = 6 })
   local order = node:eval "order"
   for i = 1, 25 do
     t.eq(order[i], i, "waiters hold the lock in order, with the requested TTL")

@@ -447,7 +447,7 @@ t.describe("event history", function()
       local c <close> = t.cluster {
         event_history = true,
         scripts = { "tests/scenarios/scripts/placed.lua" },
-        config = { options = { nodes = { "n1" }, grace_ms = 60000 } },
+        config = { options = { nodes = { "n1" }, ttl_ms = 10000, grace_ms = 60000 } },
       }
       c:program("work", { stop_ms = 50000 })
       c:start()

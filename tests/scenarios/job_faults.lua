@@ -94,7 +94,7 @@ local FAULTS = {
   {
     name = "a host failure",
     effect = "lost",
-    within_ms = 21000,
+    within_ms = 25500,
     inject = function(c, id)
       c:crash(id, { host = true })
     end,
@@ -103,7 +103,7 @@ local FAULTS = {
     name = "a partition",
     effect = "lost",
     signal = "INT",
-    within_ms = 21000,
+    within_ms = 25500,
     may_overlap = true,
     inject = function(c, id)
       c:isolate(id)
@@ -215,7 +215,8 @@ for _, workload in ipairs(WORKLOADS) do
       for retries = 0, fault.effect == "none" and 0 or 1 do
         local is_variant = workload.script == "cron" and workload.sets
         if not is_variant or fault.effect == "planned" and retries == 0 then
-          local mark = workload.name == "cron" and "" or " [slow]"
+          local is_quick = workload.name == "cron" and retries == 0
+          local mark = is_quick and "" or " [slow]"
           t.it(("%s with %d retries%s"):format(fault.name, retries, mark), function()
             check(workload, fault, retries)
           end, { seeds = 1, timeout_ms = 300000 })

@@ -76,12 +76,14 @@ end)
 
 t.describe("a computation that outlasts its lease", function()
   for name, holder in pairs {
-    lock = "mk.task.spawn(function() mk.emit('test.result', select(2, mk.lock.with('x', work)).code) end)",
-    singleton = "mk.singleton('x', work)",
+    lock = "mk.task.spawn(function() mk.emit('test.result', "
+      .. "select(2, mk.lock.with('x', TTL, work)).code) end)",
+    singleton = "mk.singleton('x', work, TTL)",
     leadership = "mk.while_leader('x', work)",
   } do
     t.it("is killed before a " .. name .. " can move", function()
       local c <close>, node = start([[
+        local TTL = { ttl_ms = 10000 }
         local function work(held)
           local until_ms = mk.time.now_ms() + 500
           while mk.time.now_ms() < until_ms do mk.task.sleep(10) end

@@ -319,12 +319,12 @@ t.it("cron counts attempts interrupted by the loss of their lease [slow]", funct
   for _ = 1, 3 do
     local runs = c:programs "job"
     c:isolate(runs[#runs].node)
-    c:run_for(10000)
+    c:run_for(16000)
     c:connect(runs[#runs].node)
     c:run_for(5000)
   end
   t.eq(#c:programs "job", 2)
-end, { modes = SIM, seeds = 5 })
+end, { modes = SIM, seeds = 5, timeout_ms = 120000 })
 
 t.it(
   "cron counts no attempt ended by a shutdown, and reruns only jobs with retries [slow]",

@@ -335,7 +335,7 @@ t.describe("maintenance", function()
         request(c, name)
       end
       local lease = cron.runs(c, "slow")[1].raw.lease
-      t.lt(t.ok(c:node(leader):eval("mk.lease.get(...)", lease)).ttl_ms, 20000)
+      t.lt(t.ok(c:node(leader):eval("mk.lease.get(...)", lease)).ttl_ms, 24000)
       local stop_ms = c:now_ms()
       c:stop(leader)
       c:run_for(500)

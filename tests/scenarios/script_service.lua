@@ -6,6 +6,7 @@ t.requires "sim"
 
 local ADDRESS, MOUNT, UNIT = "10.0.0.100", "srv.mount", "nginx.service"
 local PARTS = { ADDRESS, MOUNT, UNIT }
+local TTL_MS = 18700 -- the default for an address and units
 local LONG = { timeout_ms = 300000 }
 
 local function web(settings)
@@ -73,12 +74,12 @@ for _, fault in ipairs { "crash", "stop", "drain" } do
 end
 
 for _, fault in ipairs { "crash", "pause", "isolate" } do
-  t.it("a unit that is slow to stop is killed before the lease ends: " .. fault, function()
+  t.it("a unit that is slow to stop is killed before the lease ends [slow]: " .. fault, function()
     local hosts <close>, c, net = start()
     hosts.stop_ms[UNIT] = 60000
-    local unit, guaranteed_ms = net:find(UNIT), c:now_ms() + 7000 * 9 // 11
+    local unit, guaranteed_ms = net:find(UNIT), c:now_ms() + TTL_MS * 9 // 11
     c[fault](c, 1)
-    hosts:wait_running(2, PARTS, 8000)
+    hosts:wait_running(2, PARTS, TTL_MS + 1000)
     t.le(unit.until_ms, guaranteed_ms - 900)
   end)
 end
@@ -91,17 +92,17 @@ t.it("a slow systemd-notify neither prevents the start nor delays the kill [slow
   t.ok(c:transfer(3))
   c:run_for(math.random(5000, 6000))
   expect_undisturbed(net)
-  local unit, guaranteed_ms = net:find(UNIT), c:now_ms() + 7000 * 9 // 11
+  local unit, guaranteed_ms = net:find(UNIT), c:now_ms() + TTL_MS * 9 // 11
   c:pause(1)
-  hosts:wait_running(2, PARTS, 10000)
+  hosts:wait_running(2, PARTS, TTL_MS + 3000)
   t.le(unit.until_ms, guaranteed_ms - 600)
 end)
 
-t.it("a service runs elsewhere within 10 s after the leader loses power [slow]", function()
+t.it("a service runs elsewhere within 22 s after the leader loses power [slow]", function()
   local hosts <close>, c = start()
   t.ok(c:transfer(1))
   c:crash(1, { host = true })
-  hosts:wait_running(2, PARTS, 9500)
+  hosts:wait_running(2, PARTS, TTL_MS + 2500)
 end)
 
 t.it("a planned stop keeps the address and waits for a slow unit [slow]", function()
@@ -217,7 +218,7 @@ t.it("a service moves if systemd-notify hangs during its start [slow]", function
   local hosts <close>, c = new(web())
   c:program("systemd-notify", { node = 1, run_ms = math.huge })
   c:start()
-  hosts:wait_running(2, PARTS, 8000)
+  hosts:wait_running(2, PARTS, TTL_MS + 1000)
 end)
 
 t.it("one failed check does not move a service, and a slow start is not a failure", function()

@@ -66,7 +66,7 @@ for _, fault in ipairs { "crash", "stop", "isolate" } do
     expect_undisturbed(net)
     t.ok(not (net:problems(1) .. net:problems(2)):find "web")
     c:pause(1)
-    hosts:wait_running(2, PARTS, 10000)
+    hosts:wait_running(2, PARTS, 22000)
   end)
 end
 
@@ -202,7 +202,7 @@ for step, fail in pairs {
       expect_undisturbed(net)
       t.match(get_order(c).refusal, step)
       c:pause(1)
-      hosts:wait_running(2, PARTS, 10000)
+      hosts:wait_running(2, PARTS, 22000)
     end
   )
 end
@@ -213,7 +213,7 @@ it("a successor does not inherit the order [slow]", function(hosts, c)
     :eval 'return select(3, mk.kv.get "lock/singleton/service/web/holder").version'
   c:pause(1)
   order(hosts, { state = "unmanaged", token = token })
-  hosts:wait_running(2, PARTS, 10000)
+  hosts:wait_running(2, PARTS, 22000)
   t.eq(get_order(c).refusal, "it has been restarted on n2")
 end)
 

@@ -147,7 +147,7 @@ t.it("a long stop_ms does not delay the failover after a partition [slow]", func
   local c <close> = start({ worker("a", { stop_ms = 600000 }) }, { a = { ignores_stop = true } })
   local node, failed_ms = singleton.wait_for(c, "a").node, c:now_ms()
   c:isolate(node)
-  t.lt(singleton.wait_for(c, "a", node).started_ms - failed_ms, 8000)
+  t.lt(singleton.wait_for(c, "a", node).started_ms - failed_ms, 19000)
   c:check_no_overlap { program = "a" }
 end, { seeds = 10 })
 
@@ -450,7 +450,7 @@ t.it("workers are spread while their preferred node is down, and then return [sl
   end
   t.eq(count_after(15000), { 4, 4, 4 })
   c:crash(1, { host = true })
-  t.eq(count_after(15000), { 0, 6, 6 })
+  t.eq(count_after(25000), { 0, 6, 6 })
   c:restart(1)
   t.eq(count_after(15000), { 4, 4, 4 })
   for _, settings in ipairs(workers) do

@@ -107,7 +107,7 @@ t.it(
     c:stop(node, { wait = false })
     c:run_for(15000)
     c:isolate(node)
-    t.eq(wait_exit(c, 10000).signal, "KILL")
+    t.eq(wait_exit(c, 19000).signal, "KILL")
     local next_run = singleton.wait_for(c, "work", node)
     t.le(c:programs("undo")[1].ended_ms, next_run.started_ms)
   end
@@ -195,7 +195,8 @@ t.it("expiry_grace_ms lets work with a long grace period survive a longer outage
     config = {
       source = ([[
       local mk = require "moonkeeper"
-      mk.singleton("s", function() mk.exec.spawn { "work" } end, { grace_ms = %d, expiry_grace_ms = 500 })
+      mk.singleton("s", function() mk.exec.spawn { "work" } end,
+        { ttl_ms = 10000, grace_ms = %d, expiry_grace_ms = 500 })
     ]]):format(GRACE_MS),
     },
   }

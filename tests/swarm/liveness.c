@@ -117,6 +117,7 @@ static struct cluster_options make_options(struct run *r, const struct swarm_opt
     for (uint32_t i = 0; i < o.nodes; i++) {
         o.rate_ppm[i] = (int32_t)rng_range(&r->rng, 0, 2 * CLOCK_RATE_PPM_MAX) - CLOCK_RATE_PPM_MAX;
     }
+    o.stall_tolerance_ms = node.stall_tolerance_ms;
     o.clients.pause = (struct sim_span){.min_us = 100 * MS, .max_us = 1 * SECOND};
     o.clients.timeout = (struct sim_span){.min_us = 1 * SECOND, .max_us = 3 * SECOND};
     o.scripts = r->apps;

@@ -27,7 +27,7 @@ from web_service import (
     wait_ready,
 )
 
-TTL_SECONDS = 7
+TTL_SECONDS = 19
 KINDS = ("guardian", "node", "proxies", "runner", "supervisors")
 SELECTION = [
     (signal.SIGKILL, ("node",)),

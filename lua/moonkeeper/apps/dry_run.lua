@@ -70,6 +70,7 @@ local function describe_environment()
     addr = info.addr,
     cluster = info.cluster,
     election_ms = info.election_ms,
+    stall_tolerance_ms = info.stall_tolerance_ms,
     memory_bytes = host.state().memory_bytes,
     status = core.status(),
     members = core.members(),

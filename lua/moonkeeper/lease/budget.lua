@@ -16,8 +16,11 @@ local budget = {}
 
 local ELECTION_MS, DEFAULT_ELECTION_MS = core.info().election_ms, 1200
 local FAILOVER_MS = ELECTION_MS + ELECTION_MS // 10 -- includes the votes and the first commit
-local STEP_MS = 100 -- precision of the values in error messages
-local GRACE_MS = 2000
+local STEP_MS = 100 -- precision of the default TTLs and of the values in error messages
+
+-- The longest time for which a stall of stall_tolerance_ms can prevent renewals.
+budget.OUTAGE_MS = core.outage_ms()
+budget.GRACE_MS = 2000 -- default of a singleton
 
 -- Bounds of the default time limit of a cleanup command.
 local TIMEOUT_MIN_MS = 200
@@ -45,7 +48,7 @@ local function window_min_ms(settings)
 end
 
 function budget.default_grace_ms(ttl_ms)
-  return math.min(GRACE_MS, ttl_ms // 5)
+  return math.min(budget.GRACE_MS, ttl_ms // 5)
 end
 
 -- Returns the grace period after a failed renewal, which is never longer than the renewal window.
@@ -69,6 +72,10 @@ function budget.scale(ttl_ms)
   return ttl_ms + 2 * math.max(0, ELECTION_MS - DEFAULT_ELECTION_MS)
 end
 
+-- The lease whose proportions give a default lease its cleanup timeouts and its longest grace period.
+-- Taken from the actual TTL, these would grow with the tolerance.
+budget.REFERENCE = { ttl_ms = budget.scale(10000) }
+
 -- Returns the renewal interval for the settings {ttl_ms, grace_ms, renew_ms}. A lease with a shortened
 -- renewal window is renewed more often, so that most of the window remains when an outage begins.
 function budget.interval_ms(settings, cleanup_ms)
@@ -81,9 +88,14 @@ function budget.interval_ms(settings, cleanup_ms)
   return math.min(settings.ttl_ms // 10, window_ms(settings, cleanup_ms) // 3)
 end
 
+-- Returns the longest time without renewals that the work under a lease is certain to survive.
+function budget.survived_outage_ms(settings, cleanup_ms)
+  return window_ms(settings, cleanup_ms) - budget.interval_ms(settings, cleanup_ms)
+end
+
 local function outlasts_election(settings, cleanup_ms)
   return usable_ms(settings, cleanup_ms) >= window_min_ms(settings)
-    and window_ms(settings, cleanup_ms) - budget.interval_ms(settings, cleanup_ms) >= FAILOVER_MS
+    and budget.survived_outage_ms(settings, cleanup_ms) >= FAILOVER_MS
 end
 
 -- Returns the first multiple of STEP_MS for which a condition holds that holds for all greater ones.
@@ -100,6 +112,17 @@ local function find_first(condition)
   return low * STEP_MS
 end
 
+-- Returns the shortest TTL with which work survives a tolerated stall, even one that begins just before
+-- a renewal is due, and still gets its whole grace period and cleanup after a longer one.
+---@param needs { renew_ms: integer, grace_ms: integer, cleanup_ms: integer }
+function budget.fit_ttl_ms(needs)
+  return find_first(function(ttl_ms)
+    local settings = { ttl_ms = ttl_ms, renew_ms = needs.renew_ms, grace_ms = needs.grace_ms }
+    return budget.grace_ms(settings, needs.cleanup_ms) == needs.grace_ms
+      and budget.survived_outage_ms(settings, needs.cleanup_ms) >= budget.OUTAGE_MS
+  end)
+end
+
 -- Returns the longest cleanup with which the holder outlasts an election. It is negative if there is none.
 local function cleanup_max_ms(settings)
   return find_first(function(cleanup_ms)
@@ -110,7 +133,8 @@ end
 -- Returns the default time limit of the next cleanup command: a quarter of the time that renewal can spare,
 -- which leaves most of that time to outages and to further commands.
 function budget.default_timeout_ms(settings, cleanup_ms)
-  local timeout_ms = (usable_ms(settings, cleanup_ms) - window_min_ms(settings)) // 4
+  local basis = settings.has_default_ttl and budget.REFERENCE or settings
+  local timeout_ms = (usable_ms(basis, cleanup_ms) - window_min_ms(basis)) // 4
   if settings.outlasts_election then
     timeout_ms = math.min(timeout_ms, (cleanup_max_ms(settings) - cleanup_ms) // 2)
   end

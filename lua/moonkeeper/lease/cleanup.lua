@@ -196,6 +196,24 @@ local function reserve_time(lease, command)
   cleanup.add(lease, command)
 end
 
+-- A default lease has a fixed amount of room for cleanup. Any further time is
+-- taken from the renewal window.
+local function warn_if_tolerance_is_lost(lease)
+  local missing_ms = budget.OUTAGE_MS - budget.survived_outage_ms(lease, lease.cleanup_ms)
+  if missing_ms <= 0 then
+    return
+  end
+  core.log(
+    "warn",
+    "cleanup commands leave less time than stall_tolerance_ms; set a longer ttl_ms",
+    {
+      work = lease.description,
+      missing_ms = missing_ms,
+      ttl_ms = lease.ttl_ms,
+    }
+  )
+end
+
 -- Registers a cleanup command {argv, env, cwd, user, timeout_ms?}. Raises an error at `level` on failure.
 function cleanup.register(lease, command, level)
   if lease.is_nonexclusive then -- Without a deadline, the supervisor would retry a failing command forever.
@@ -208,6 +226,9 @@ function cleanup.register(lease, command, level)
   local err = core.call_atomic(reserve_time, lease, command)
   if err then
     error("cannot defer the command: " .. err, level + 1)
+  end
+  if lease.has_default_ttl then
+    warn_if_tolerance_is_lost(lease)
   end
   cleanup.wait_until_armed(command)
   lease:renew_soon() -- The renewal interval may have become shorter.

@@ -38,9 +38,17 @@ end
 
 local function schedule_next(self, renewal, renewed_ms)
   local lease = renewal.lease
-  local interval_ms = budget.interval_ms(lease, lease.cleanup_ms)
-  local jitter_ms = lease.relaxed and lease.id * 7919 % interval_ms or 0
-  schedule(self, renewal, renewed_ms, interval_ms + jitter_ms)
+  if lease.relaxed then
+    local third_ms = lease.ttl_ms // 3
+    local jitter_ms = lease.id * 7919 % third_ms
+    schedule(self, renewal, renewed_ms, third_ms + jitter_ms)
+  else
+    schedule(self, renewal, renewed_ms, budget.interval_ms(lease, lease.cleanup_ms))
+  end
+end
+
+local function schedule_retry(self, renewal, sent_ms)
+  schedule(self, renewal, sent_ms, math.max(10, renewal.lease.ttl_ms // 30))
 end
 
 local function has_unsent_proof(lease)
@@ -128,9 +136,23 @@ local function divide_into_batches(renewals)
   return batches
 end
 
+local function request(self, method, batch)
+  local sent_ms = core.now_ms()
+  if #batch == 1 then
+    request_single(self, method, batch)
+  else
+    request_combined(self, method, batch)
+  end
+  -- A proposal that has timed out is replaced at once, so that one is waiting when an outage ends.
+  for _, renewal in ipairs(batch) do
+    if renewal.proposal == core.current() and not renewal.goes_alone then
+      schedule_retry(self, renewal, sent_ms)
+    end
+  end
+end
+
 local function send(self, method, renewals)
   for _, batch in ipairs(divide_into_batches(renewals)) do
-    local request = #batch == 1 and request_single or request_combined
     -- If the app has reached its limit of tasks, the leases wait for their retry.
     local is_started, sender = pcall(core.spawn, request, self, method, batch)
     if is_started and method == "propose" then
@@ -159,7 +181,7 @@ local function attempt_renewals(self, now_ms)
       if not proposal or proposal:is_done() then
         ordinary[#ordinary + 1] = renewal
       end
-      schedule(self, renewal, now_ms, math.max(10, lease.ttl_ms // 30))
+      schedule_retry(self, renewal, now_ms)
     end
   end
   send(self, "propose_remotely", remote)

@@ -650,7 +650,7 @@ function mk.lease.scale(ttl_ms) end
 function mk.lease.get(id, opts) end
 
 ---@class mk.LockOptions: mk.Options
----@field ttl_ms integer? Time after which an unreachable holder loses the lock. Default: 10000.
+---@field ttl_ms integer? Time after which an unreachable holder loses the lock. Default: enough to [survive a stall](../../conf/guide/timeouts.md), normally 21700.
 ---@field timeout_ms number? Maximum time to wait for the lock. Default: no limit.
 
 ---@class mk.LockWithOptions: mk.LockOptions
@@ -685,10 +685,10 @@ function mk.lock.with(name, opts, fn) end
 ---@field nodes string[]? IDs of the nodes that may hold the singleton. Default: all nodes.
 ---@field labels string[]? Labels that a node must have, all of them. Default: none.
 ---@field user string? Account that a node must allow. The function passes it to `mk.exec` itself.
----@field ttl_ms integer? Time after which an unreachable holder is replaced. Default: `mk.lease.scale(10000)`.
----@field grace_ms integer? Time allowed for canceled work to stop. Default: 2000, at most a fifth of the TTL.
----@field expiry_grace_ms integer? Limit of the grace period if the lease cannot be renewed. A lower value lets the work survive longer outages. Default: half of the time that cleanup leaves.
----@field renew_ms integer? Renewal interval. Default: at most a tenth of the TTL.
+---@field ttl_ms integer? Time after which an unreachable holder is replaced. Default: enough to [survive a stall](../../conf/guide/timeouts.md), normally 21700.
+---@field grace_ms integer? Time allowed for canceled work to stop. Default: 2000, at most a fifth of an explicit TTL.
+---@field expiry_grace_ms integer? Limit of the grace period if the lease cannot be renewed. A lower value lets the work survive longer outages. Default: about 4000, or with an explicit TTL, half of the time that cleanup leaves.
+---@field renew_ms integer? Renewal interval. Default: 1000, or at most a tenth of an explicit TTL.
 ---@field start_ms integer? Time after which a planned start is reported as an error; see `singleton:set_starting`. Default: 90000.
 ---@field prepare (async fun())? Runs before the first `check`, without its time limit, and again after an error. The trial of a deployment waits for it.
 ---@field exclusive boolean? If false, a holder that cannot renew its lease continues until it learns that the lease has ended, so **two nodes can run the work**. `holder:is_valid` then guarantees nothing, `ttl_ms` need not outlast an election, and `mk.exec.defer` is not available. Default: true.
@@ -1534,6 +1534,7 @@ mk.saved = nil
 ---@field version string Version of moonkeeper.
 ---@field cluster string Cluster name.
 ---@field election_ms integer Longest election timeout of the node; 0 if a script is checked without a node.
+---@field stall_tolerance_ms integer Longest stall that work with a default lease survives; 0 without a node.
 ---@field uptime_ms integer Time since the node started.
 ---@field app string Application name.
 ---@field app_version integer? Version number of a deployed application. During `mk.config.on_change`, it is the new one.

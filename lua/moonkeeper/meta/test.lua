@@ -124,6 +124,7 @@ function t.error_matches(fn, pattern, message) end
 ---@field seed integer? Seed of the cluster's random choices. Default: the test's seed.
 ---@field election_ms integer[]? Range of the election timeout. Default: { 1000, 1200 }.
 ---@field heartbeat_ms integer? Heartbeat interval. Default: 100.
+---@field stall_tolerance_ms integer? Longest stall that work with a default lease survives. A higher value also lengthens the faults of `c:explore` and the default waits for rollouts, drains and actions. Default: 10000.
 ---@field disk_timeout_ms integer? Length of a disk stall after which the leader hands over. Default: 10000.
 ---@field network "lan"|"cloud"|"wan"|nil Latency preset, with mean round trips of 0.3, 2 and 30 ms.
 ---@field latency_ms number[]? One-way latency range, which overrides `network`. Default: { 1, 3 }.

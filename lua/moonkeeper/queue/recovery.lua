@@ -6,7 +6,7 @@
 local core = require "moonkeeper.core"
 local task = require "moonkeeper.task"
 
-local POLL_MS, POLLS_PER_TTL = 250, 60
+local POLL_MS, POLLS_PER_TTL = 250, 90
 local SAVED_RESULTS_MS = 3000 -- time for a node that has started to deliver the results that it saved
 
 local Recovery = {}

@@ -232,7 +232,7 @@ local function find_session(self, class, definition)
   if is_exclusive == nil then
     is_exclusive = definition.exclusive
   end
-  local terms = { stop_ms = definition.stop_ms or options.stop_ms }
+  local terms = { is_exclusive = is_exclusive, stop_ms = definition.stop_ms or options.stop_ms }
   if is_exclusive then
     terms.lease_ms = definition.lease_ms
   else

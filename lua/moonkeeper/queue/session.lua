@@ -4,6 +4,7 @@
 -- Exclusive attempts run under the lease, and are stopped before it can expire. The others run beside it: if
 -- it cannot be renewed in time, they continue, and the session moves them to a new lease.
 local core = require "moonkeeper.core"
+local defaults = require "moonkeeper.lease.defaults"
 local job = require "moonkeeper.job"
 local lease = require "moonkeeper.lease"
 local task = require "moonkeeper.task"
@@ -20,12 +21,13 @@ local EXPIRED = { outcome = "interrupted", error = me .. " could not renew the l
 local Session = { REPORT_MS = REPORT_MS }
 Session.__index = Session
 
---- `terms` is { lease_ms, stop_ms } for an exclusive session, and otherwise { move_after_ms, stop_ms }.
+--- `terms` has is_exclusive and stop_ms. An exclusive session may also have lease_ms, and any other
+--- has move_after_ms.
 function Session.new(runner, terms)
   return setmetatable({
     runner = runner,
     terms = terms,
-    is_exclusive = terms.lease_ms ~= nil,
+    is_exclusive = terms.is_exclusive,
     attempts = {}, -- the attempts whose results have not been delivered, by number
     unstarted = {},
     wake = task.event(),
@@ -109,11 +111,24 @@ local function wind_up(self)
   end
 end
 
-local function run_exclusive(self)
+local function grant_exclusive_lease(self)
   local grace_ms = self.terms.stop_ms + REPORT_MS
-  local ttl_ms, renew_ms = job.lease_timing(self.terms.lease_ms, grace_ms)
-  self.lease =
-    lease.grant(ttl_ms, { grace_ms = grace_ms, stop_on_shutdown = false, renew_ms = renew_ms })
+  local timing = {}
+  if self.terms.lease_ms then
+    timing.ttl_ms, timing.renew_ms = job.lease_timing(self.terms.lease_ms, grace_ms)
+  else
+    timing = defaults.for_runs(grace_ms)
+  end
+  return lease.grant(timing.ttl_ms, {
+    renew_ms = timing.renew_ms,
+    grace_ms = grace_ms,
+    expiry_grace_ms = timing.expiry_grace_ms,
+    stop_on_shutdown = false,
+  })
+end
+
+local function run_exclusive(self)
+  self.lease = grant_exclusive_lease(self)
   if not self.lease then
     return task.sleep(RETRY_MS)
   end

@@ -645,6 +645,7 @@ local function campaign(self)
   end
   lease.description, lease.is_standby = "the singleton " .. self.name, true
   lease.outlasts_election, lease.has_default_grace = self.outlasts_election, self.has_default_grace
+  lease.has_default_ttl = self.has_default_ttl
   local predecessor = preempts(self) and keys.get(self.name, "holder") or nil
   if preempts(self) and not wait_as_preferred(self, lease) then
     return

@@ -65,6 +65,7 @@ static void set_default(char *text, size_t capacity, const char *value)
 struct environment {
     char id[SCRIPT_NAME_MAX], addr[SCRIPT_ADDRESS_MAX], cluster[SCRIPT_NAME_MAX];
     uint64_t election_ms;
+    uint64_t stall_tolerance_ms;
     struct script_limits limits;
     struct script_view view;
 };
@@ -125,7 +126,8 @@ static enum err dry_run(const struct script_app *app, struct environment *env,
                  .addr = env->addr,
                  .version = MK_VERSION,
                  .cluster = env->cluster,
-                 .election_ms = env->election_ms},
+                 .election_ms = env->election_ms,
+                 .stall_tolerance_ms = env->stall_tolerance_ms},
         .view = &env->view,
         .limits = env->limits,
         .clock = &clock,
@@ -139,6 +141,7 @@ enum err check_app(const struct script_app *app, struct bytes environment,
                    struct script_check_result *out)
 {
     struct environment env = {.election_ms = view_u64(environment, "election_ms"),
+                              .stall_tolerance_ms = view_u64(environment, "stall_tolerance_ms"),
                               .limits = {.memory_bytes = view_u64(environment, "memory_bytes")}};
     view_text(environment, "node", env.id, sizeof env.id);
     view_text(environment, "addr", env.addr, sizeof env.addr);
@@ -192,6 +195,7 @@ int check_apps(const struct cli *cli, const char *path, const struct config *con
                struct buffer *notes)
 {
     struct environment env = {.election_ms = config_election_ms(config),
+                              .stall_tolerance_ms = config->stall_tolerance_ms,
                               .limits = config_script_limits(config)};
     set_default(env.id, sizeof env.id, config->id);
     set_default(env.addr, sizeof env.addr, config->address);

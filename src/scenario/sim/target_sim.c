@@ -277,6 +277,7 @@ static struct cluster_options make_cluster_options(struct target_sim *t, uint64_
     c.raft = o->node.raft;
     c.segment_bytes = o->node.segment_bytes;
     c.history_bytes_max = o->node.history_bytes_max;
+    c.stall_tolerance_ms = o->node.stall_tolerance_ms;
     c.range_bytes_max = o->node.range_bytes_max;
     c.cache_bytes_max = o->node.cache_bytes_max;
     c.pending_max = o->node.pending_max;

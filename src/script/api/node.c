@@ -9,6 +9,7 @@
 #include "lua/value.h"
 #include "script/api/api.h"
 #include "script/debug/display.h"
+#include "script/outage.h"
 #include "script/report.h"
 #include "script/tasks/failure.h"
 #include "script/tasks/request.h"
@@ -202,7 +203,17 @@ static int core_is_node_stopping(lua_State *L)
     return 1;
 }
 
-/* info() -> {id, addr, version, cluster, election_ms, uptime_ms, app, generation, simulated} */
+/* outage_ms() -> the time without renewals that a default lease must outlast */
+static int core_outage_ms(lua_State *L)
+{
+    const struct script_node *node = &thread_app(L)->host->options.node;
+    const struct outage_settings settings = {.stall_tolerance_ms = node->stall_tolerance_ms,
+                                             .election_ms = node->election_ms};
+    lua_pushinteger(L, (lua_Integer)outage_max_ms(settings));
+    return 1;
+}
+
+/* info() -> mk.Info */
 static int core_info(lua_State *L)
 {
     const struct app *app = thread_app(L);
@@ -213,6 +224,7 @@ static int core_info(lua_State *L)
     set_text(L, "version", host->node_version);
     set_text(L, "cluster", host->node_cluster);
     set_u64(L, "election_ms", host->options.node.election_ms);
+    set_u64(L, "stall_tolerance_ms", host->options.node.stall_tolerance_ms);
     set_text(L, "app", app->name);
     set_u64(L, "generation", app->generation);
     if (app->kind == SCRIPT_APP_DEPLOYED) {
@@ -609,6 +621,7 @@ void api_node_add(lua_State *L)
         {"is_leader", core_is_leader},
         {"is_node_stopping", core_is_node_stopping},
         {"info", core_info},
+        {"outage_ms", core_outage_ms},
         {"now_ms", core_now_ms},
         {"wall_ms", core_wall_ms},
         {"cluster_time_ms", core_cluster_time_ms},

@@ -3,7 +3,7 @@ local core = require "moonkeeper.core"
 local t = require "moonkeeper.test"
 
 local POLL_MS = 1000
-local UNREPORTED_MAX_MS = 25000 -- A lease of 10 s expires, and the work is then down for 10 s.
+local UNREPORTED_MAX_MS = 37000 -- A lease of 22 s expires, and the work is then down for 10 s.
 local SETTLE_MAX_MS = 90000
 local IS_WORK = { serve = true, ["serve-slowly"] = true, fail = true }
 local IS_CLEANUP = { ["clean-singleton"] = true, ["clean-leader"] = true }

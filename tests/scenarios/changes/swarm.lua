@@ -281,7 +281,7 @@ local function with_faults(fn)
       delay_ms = math.random(pick { 1, 200, 4000 }),
     }
     if fault.fault ~= "transfer" then
-      fault.for_ms = pick { 100, 1500, 4000, 12000 }
+      fault.for_ms = pick { 100, 1500, 4000, 12000, 26000 } -- The last outlasts every lease.
     end
     if fault.fault == "clock_step" then
       fault.by_ms = pick { -3600000, 3600000 }

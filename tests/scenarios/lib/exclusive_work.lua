@@ -15,7 +15,7 @@ local KINDS = {
     name = "web",
     script = "tests/scenarios/scripts/web_singleton.lua",
     mock = "web",
-    host_failure_ms = 12000,
+    host_failure_ms = 24000,
     typo = { program = "wbe" },
   },
   worker = {
@@ -24,7 +24,7 @@ local KINDS = {
     mock = "web",
     list = "workers",
     entry = { name = "web", argv = { "web" } },
-    host_failure_ms = 8000,
+    host_failure_ms = 19000,
     typo = { argv = { "wbe" } },
   },
   leader = {
@@ -66,7 +66,7 @@ local KINDS = {
     entry = { name = "web", units = { UNIT }, check = { http = URL }, prefer = { "n1" } },
     detect_ms = 11000,
     max_outage_ms = 30000,
-    host_failure_ms = 9000,
+    host_failure_ms = 21000,
     typo = BAD_CHECK,
     repair_ms = 115000,
   }, -- Without start_ms, an attempt on a broken host can be extended to 90 s.

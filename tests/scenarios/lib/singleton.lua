@@ -7,7 +7,7 @@ function singleton.wait_for(c, name, other_than)
     local runs = c:programs(name)
     local last = runs[#runs]
     return last and not last.ended_ms and last.node ~= other_than and last or nil
-  end, 20000, name .. " runs")
+  end, 30000, name .. " runs")
 end
 
 return singleton
