@@ -16,7 +16,9 @@
 #include "wire/writer.h"
 
 enum {
-    TTL_MS = 10000,
+    FALLBACK_TTL_US = 10000000, /* default with a node of release 0.6 */
+    RENEW_US = 1000000,         /* renewal interval of a default lease */
+    RECONNECT_US = 1000000,     /* time for this client to find a working node after a stall */
     STOP_MS = 5000,
     NAME_MAX_BYTES = 200,
     KEY_MAX_BYTES = NAME_MAX_BYTES + 32,
@@ -25,7 +27,7 @@ enum {
     REPLY_US = 1000000,      /* minimum request timeout, regardless of --wait */
     WATCH_US = 5000000,      /* long-poll timeout */
     /* Each renewal costs a log entry, so only this many waiters at the front renew as often as the
-     * holder. The rest use QUEUE_TTL_US. */
+     * holder. The rest use at least QUEUE_TTL_US. */
     NEAR = 20,
     QUEUE_TTL_US = 60000000,
     WATCH_FAR_US = 60000000,
@@ -36,7 +38,9 @@ enum {
 struct lock {
     struct supervision hold;
     const char *name;
-    uint64_t ttl_us;
+    uint64_t ttl_us;       /* 0 until the default is known */
+    uint64_t renew_us;     /* renewal interval that goes with ttl_us */
+    uint64_t queue_ttl_us; /* TTL while the ticket is far from the front */
     uint64_t wait_until_us;
     uint64_t lease;                  /* 0: none */
     uint64_t lease_us;               /* current TTL: ttl_us, or longer while queued */
@@ -123,10 +127,48 @@ static uint64_t request_deadline_us(const struct lock *l)
 static void update_deadlines(struct lock *l, uint64_t sent_us)
 {
     l->hold.until_us = sent_us + l->lease_us - l->lease_us / 10;
-    l->hold.next_us = sent_us + l->lease_us / 3;
+    l->hold.next_us = sent_us + l->renew_us;
     if (l->lease_us > l->ttl_us) { /* Jitter spreads out the waiters' renewals. */
-        l->hold.next_us += entropy_u64(system_entropy()) % (l->lease_us / 3);
+        uint64_t third_us = l->lease_us / 3;
+        l->hold.next_us = sent_us + third_us + entropy_u64(system_entropy()) % third_us;
     }
+}
+
+static void use_ttl(struct lock *l, uint64_t ttl_us)
+{
+    l->ttl_us = ttl_us;
+    l->renew_us = ttl_us / 3;
+    l->queue_ttl_us = max_u64(ttl_us, QUEUE_TTL_US);
+}
+
+/* Chooses the shortest TTL with which the command gets no signal during an outage of this length. */
+static void fit_ttl(struct lock *l, uint64_t outage_us)
+{
+    uint64_t window_us = RENEW_US + outage_us + RECONNECT_US;
+    /* supervise.c gives the command at most a third of the lease to stop. */
+    uint64_t grace_us = min_u64(l->hold.stop_us, window_us / 2);
+    l->ttl_us = (window_us + grace_us) * 10 / 9;
+    l->renew_us = RENEW_US;
+    /* At least a fifth of a waiter's TTL remains when its renewal is due. */
+    l->queue_ttl_us = max_u64(5 * window_us, QUEUE_TTL_US);
+}
+
+/* Derives the default TTL from the stall tolerance of a node. */
+static enum err choose_default_ttl(struct lock *l, struct errmsg *errmsg)
+{
+    struct buffer params = {0}, result = {0};
+    write_array(&params, 0);
+    enum err e = retry_call(l->hold.retry, "timing", buffer_bytes(&params), request_deadline_us(l),
+                            &result, NULL, errmsg);
+    if (e == ERR_OK) {
+        fit_ttl(l, view_u64(buffer_bytes(&result), "outage_ms") * 1000);
+    } else if (e == ERR_NOT_FOUND) {
+        use_ttl(l, FALLBACK_TTL_US);
+        e = ERR_OK;
+    }
+    buffer_close(&params);
+    buffer_close(&result);
+    return e;
 }
 
 static enum err grant_lease(struct lock *l, struct errmsg *errmsg)
@@ -167,7 +209,7 @@ static void renew(struct supervision *h)
     } else if (e == ERR_OK) {
         update_deadlines(l, sent_us);
     } else if (e != ERR_CANCELED) {
-        h->next_us = retry_now_us() + l->ttl_us / 30; /* Retry soon. */
+        h->next_us = retry_now_us() + l->renew_us / 10; /* Retry soon. */
     }
     buffer_close(&result);
 }
@@ -356,7 +398,7 @@ static enum err check_deadlines(struct lock *l, struct errmsg *errmsg)
 
 static bool check_acquired(struct lock *l)
 {
-    set_lease_ttl(l, l->is_far && l->ttl_us < QUEUE_TTL_US ? QUEUE_TTL_US : l->ttl_us);
+    set_lease_ttl(l, l->is_far ? l->queue_ttl_us : l->ttl_us);
     return l->predecessor[0] == 0 && l->hold.state == SUPERVISE_HELD &&
            retry_now_us() < l->hold.until_us;
 }
@@ -389,7 +431,10 @@ static enum err wait_for_lock(struct lock *l, struct errmsg *errmsg)
 static enum err acquire(struct supervision *h, struct errmsg *errmsg)
 {
     struct lock *l = (struct lock *)h;
-    enum err e = grant_lease(l, errmsg);
+    enum err e = l->ttl_us == 0 ? choose_default_ttl(l, errmsg) : ERR_OK;
+    if (e == ERR_OK) {
+        e = grant_lease(l, errmsg);
+    }
     if (e == ERR_OK) {
         e = create_ticket(l, errmsg);
     }
@@ -427,8 +472,10 @@ int cmd_lock(struct cli *cli, int argc, char **argv)
 {
     const char *ttl = NULL, *wait = NULL, *stop = NULL;
     const struct flag flags[] = {
-        {"ttl", 0, "TIME", "time until an unresponsive holder loses the lock (default: 10s)", &ttl,
-         NULL},
+        {"ttl", 0, "TIME",
+         "time until an unresponsive holder loses the lock (default: "
+         "enough to survive the nodes' stall_tolerance_ms, normally 21s)",
+         &ttl, NULL},
         {"wait", 0, "TIME", "maximum wait for the lock; 0: do not wait (default: unlimited)", &wait,
          NULL},
         {"stop", 0, "TIME",
@@ -456,9 +503,9 @@ int cmd_lock(struct cli *cli, int argc, char **argv)
     if (count < 0) {
         return exit_code;
     }
-    struct lock l = {.name = argv[0], .ttl_us = TTL_MS * UINT64_C(1000)};
+    struct lock l = {.name = argv[0]};
     char loss[NAME_MAX_BYTES + 16];
-    uint64_t wait_us = UINT64_MAX;
+    uint64_t ttl_us = 0, wait_us = UINT64_MAX;
     l.hold = (struct supervision){.cli = cli,
                                   .loss_message = loss,
                                   .wake_fd = -1,
@@ -466,7 +513,7 @@ int cmd_lock(struct cli *cli, int argc, char **argv)
                                   .acquire = acquire,
                                   .renew = renew,
                                   .release = release};
-    if ((exit_code = supervise_parse_duration(cli, "ttl", ttl, &l.ttl_us)) != EXIT_OK ||
+    if ((exit_code = supervise_parse_duration(cli, "ttl", ttl, &ttl_us)) != EXIT_OK ||
         (exit_code = supervise_parse_duration(cli, "wait", wait, &wait_us)) != EXIT_OK ||
         (exit_code = supervise_parse_duration(cli, "stop", stop, &l.hold.stop_us)) != EXIT_OK ||
         (exit_code = client_check_endpoints(cli)) != EXIT_OK) {
@@ -475,8 +522,11 @@ int cmd_lock(struct cli *cli, int argc, char **argv)
     if (argv[0][0] == 0 || strlen(argv[0]) > NAME_MAX_BYTES) {
         return cli_usage_error(cli, "lock name must be 1 to %d bytes long", NAME_MAX_BYTES);
     }
-    if (l.ttl_us < 1000000 || l.ttl_us > UINT64_C(86400000000)) {
-        return cli_usage_error(cli, "--ttl must be between 1s and 24h");
+    if (ttl != NULL) {
+        if (ttl_us < 1000000 || ttl_us > UINT64_C(86400000000)) {
+            return cli_usage_error(cli, "--ttl must be between 1s and 24h");
+        }
+        use_ttl(&l, ttl_us);
     }
     uint64_t now_us = retry_now_us();
     l.wait_until_us = wait_us > UINT64_MAX - now_us ? UINT64_MAX : now_us + wait_us;

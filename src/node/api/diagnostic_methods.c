@@ -1,6 +1,7 @@
 /* Methods that report on a node and its scripts. */
 #include "node/api/handlers.h"
 #include "node/node_internal.h"
+#include "script/outage.h"
 #include "wire/map.h"
 #include "wire/writer.h"
 
@@ -86,6 +87,19 @@ void method_health(const struct call *c, struct params *p)
     const struct user *u = c->caller->user;
     struct buffer out = {0};
     health_write(c->n, u == NULL || user_has_permission(u, "observe", (struct bytes){0}), &out);
+    call_reply_buffer(c, &out);
+}
+
+void method_timing(const struct call *c, struct params *p)
+{
+    (void)p;
+    const struct node_options *options = &c->n->options;
+    const struct outage_settings settings = {.stall_tolerance_ms = options->stall_tolerance_ms,
+                                             .election_ms = options->raft.election_max_us / 1000};
+    struct buffer out = {0};
+    write_map(&out, 2);
+    write_u64_field(&out, "stall_tolerance_ms", settings.stall_tolerance_ms);
+    write_u64_field(&out, "outage_ms", outage_max_ms(settings));
     call_reply_buffer(c, &out);
 }
 

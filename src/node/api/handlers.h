@@ -49,6 +49,7 @@ void method_log_skip(const struct call *c, struct params *p);
 void method_diagnostics(const struct call *c, struct params *p);
 void method_status(const struct call *c, struct params *p);
 void method_health(const struct call *c, struct params *p);
+void method_timing(const struct call *c, struct params *p);
 void method_whoami(const struct call *c, struct params *p);
 void method_inspect(const struct call *c, struct params *p);
 void method_job_output(const struct call *c, struct params *p);
