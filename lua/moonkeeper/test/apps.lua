@@ -6,7 +6,7 @@ local expect = require "moonkeeper.test.expect"
 local fault_log = require "moonkeeper.test.fault_log"
 local names = require "moonkeeper.names"
 
-local MACHINE, POLL_MS, ROLLOUT_TIMEOUT_MS = "mk.apps", 50, 120000
+local MACHINE, POLL_MS, ROLLOUT_FAILOVERS = "mk.apps", 50, 4
 local IS_TRANSIENT = {
   not_leader = true,
   outcome_unknown = true,
@@ -104,7 +104,7 @@ function apps.wait_rollout(c, name, timeout_ms)
       return app.versions[#app.versions]
     end
     core.sleep(POLL_MS)
-  end, timeout_ms or ROLLOUT_TIMEOUT_MS, "the rollout of " .. name .. " did not end")
+  end, timeout_ms or ROLLOUT_FAILOVERS * c.failover_ms, "the rollout of " .. name .. " did not end")
   if latest.failure then
     return nil, core.error("rejected", latest.failure)
   end
@@ -126,7 +126,7 @@ local function commit(c, args)
       result, err = c:propose(MACHINE, "deploy", args, opts)
     end
     return result or not IS_TRANSIENT[err.code]
-  end, ROLLOUT_TIMEOUT_MS, "cannot deploy " .. args.name)
+  end, ROLLOUT_FAILOVERS * c.failover_ms, "cannot deploy " .. args.name)
   return result, err
 end
 
@@ -138,7 +138,7 @@ local function roll_out(c, args, opts)
   if result.unchanged or opts.wait == false then
     return result.version
   end
-  return apps.wait_rollout(c, args.name, ROLLOUT_TIMEOUT_MS + (opts.trial_ms or 0))
+  return apps.wait_rollout(c, args.name, ROLLOUT_FAILOVERS * c.failover_ms + (opts.trial_ms or 0))
 end
 
 local function is_explored(entry)
@@ -209,7 +209,7 @@ local function deploy_again(c, change)
           local list = c:query(MACHINE, "list")
           return list and not (list[name] and list[name].rollout)
         end,
-        ROLLOUT_TIMEOUT_MS + (deployment.trial_ms or 0),
+        ROLLOUT_FAILOVERS * c.failover_ms + (deployment.trial_ms or 0),
         "the rollout of " .. name .. " did not end"
       )
       deployment.is_busy = false

@@ -17,6 +17,13 @@ local servers = require "moonkeeper.test.servers"
 local LEADER_TIMEOUT_MS = 5000
 local PROPOSE_TIMEOUT_MS = 5000
 local HTTP_TIMEOUT_MS = 10000
+local FAILOVER_MIN_MS = 30000
+
+-- Returns a time within which all work with a default lease has left a failed host. The default
+-- waits of a test, and the longest faults of an exploration, are multiples of it.
+local function estimate_failover_ms(settings)
+  return math.max(FAILOVER_MIN_MS, 2 * settings.stall_tolerance_ms + 8 * settings.election_ms)
+end
 
 local Cluster, Node = { __name = "cluster" }, { __name = "node" }
 Cluster.__index, Node.__index = Cluster, Node
@@ -69,6 +76,7 @@ function Cluster.new(options, mode)
     n = opened.nodes,
     hosts = opened.nodes + opened.spares,
     election_ms = opened.election_ms, -- the longest election timeout
+    failover_ms = estimate_failover_ms(opened),
     mode = mode,
     poll_ms = mode == "sim" and 1 or 20,
     timeout_scale = core.config().timeout_scale, -- multiplier from --timeout-scale

@@ -20,9 +20,9 @@ local schedules = require "moonkeeper.test.explore.schedule"
 local script_errors = require "moonkeeper.test.script_errors"
 
 local DEFAULT_RUNS, DEFAULT_MAX_FAULTS = 480, 4
-local FAULT_LIMIT_MS = 60000 -- the least limit on the length of a fault
+local FAULT_FAILOVERS = 2 -- the least limit on the length of a fault
 local REACTION_MS = 1000
-local SETTLE_MS, SETTLE_ELECTIONS, SETTLE_POLL_MS = 30000, 20, 10
+local SETTLE_ELECTIONS, SETTLE_POLL_MS = 20, 10
 
 local explore = {}
 
@@ -69,7 +69,7 @@ end
 
 local function new_interval(c, opts)
   -- A fault can violate the limit of a monitor only by outlasting it.
-  local fault_limit_ms = math.max(FAULT_LIMIT_MS, opts.for_ms)
+  local fault_limit_ms = math.max(FAULT_FAILOVERS * c.failover_ms, opts.for_ms)
   for _, watcher in ipairs(c.monitors) do
     fault_limit_ms = math.max(fault_limit_ms, 3 * watcher.limit_ms)
   end
@@ -203,7 +203,7 @@ function explore.explore(c, opts)
   table.insert(intervals, interval)
   send_report()
   -- The test's time limit was chosen for a run without faults, and applies only to its other steps.
-  local settle_ms = SETTLE_MS + SETTLE_ELECTIONS * c.election_ms
+  local settle_ms = c.failover_ms + SETTLE_ELECTIONS * c.election_ms
   core.notify("scenario_extend", interval.for_ms + 3 * interval.fault_limit_ms + 3 * settle_ms)
   if candidates then
     run_with_faults(c, interval)

@@ -13,7 +13,7 @@ local KINDS = require "moonkeeper.test.fault_kinds"
 local names = require "moonkeeper.names"
 local script_errors = require "moonkeeper.test.script_errors"
 
-local WAIT_TIMEOUT_MS = 60000
+local WAIT_FAILOVERS = 2
 
 local inject = {}
 
@@ -296,7 +296,11 @@ end
 
 --- Waits until the fault has occurred and is healed. Returns the node that it hit.
 function Injection:wait(timeout_ms)
-  timeout_ms = check.ms("wait(timeout_ms)", "timeout_ms", timeout_ms or WAIT_TIMEOUT_MS)
+  timeout_ms = check.ms(
+    "wait(timeout_ms)",
+    "timeout_ms",
+    timeout_ms or WAIT_FAILOVERS * self.cluster.failover_ms
+  )
   self.cluster:run_until(function()
     return self.state ~= "armed"
   end, timeout_ms, "no action matched the fault " .. self.fault.fault)
@@ -324,8 +328,11 @@ function inject.wait_action(c, filter, timeout_ms)
   if err then
     expect.usage_error("wait_action: " .. err)
   end
-  timeout_ms =
-    check.ms("wait_action(filter, timeout_ms)", "timeout_ms", timeout_ms or WAIT_TIMEOUT_MS)
+  timeout_ms = check.ms(
+    "wait_action(filter, timeout_ms)",
+    "timeout_ms",
+    timeout_ms or WAIT_FAILOVERS * c.failover_ms
+  )
   local trigger <close> = actions.trigger(c, filter)
   local action = trigger:wait(timeout_ms)
   if not action then

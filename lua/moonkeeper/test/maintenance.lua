@@ -5,7 +5,7 @@ local core = require "moonkeeper.core"
 local drain = require "moonkeeper.job.drain"
 local expect = require "moonkeeper.test.expect"
 
-local POLL_MS, DRAIN_TIMEOUT_MS = 100, 60000
+local POLL_MS, DRAIN_FAILOVERS = 100, 2
 
 local maintenance = {}
 
@@ -68,7 +68,8 @@ local function find_obstacles(c, name, check)
 end
 
 function maintenance.drain(c, id, timeout_ms)
-  local name, until_ms = name_of(c, id), core.now_ms() + (timeout_ms or DRAIN_TIMEOUT_MS)
+  local name, until_ms =
+    name_of(c, id), core.now_ms() + (timeout_ms or DRAIN_FAILOVERS * c.failover_ms)
   c:node(id).is_drained = true
   local current = c:query("kv", "get", { key = controls.key("node", name .. "/drain") }) or {}
   local written, err = set(c, "node", name .. "/drain", drain.first_record(name, current.value))

@@ -12,7 +12,8 @@ local fault_log = require "moonkeeper.test.fault_log"
 local names = require "moonkeeper.names"
 local task = require "moonkeeper.task"
 
-local DEFAULTS = { poll_ms = 100, stable_ms = 1000, clear_ms = 60000 }
+local DEFAULTS = { poll_ms = 100, stable_ms = 1000 }
+local CLEAR_FAILOVERS = 2
 local STATUS_POLL_MS, SAMPLE_MIN_MS = 1000, 1000
 
 local monitor = {}
@@ -363,6 +364,7 @@ function monitor.start(c, opts)
     degraded_ms = now_ms,
     recovered_ms = now_ms,
     checked_ms = now_ms,
+    clear_ms = opts.clear_ms or CLEAR_FAILOVERS * c.failover_ms,
   }, Monitor)
   for name, default in pairs(DEFAULTS) do
     self[name] = opts[name] or default

@@ -55,7 +55,7 @@ void driver_cluster_free(struct driver_cluster *c)
     target_options_close(&c->options);
 }
 
-/* cluster_open [options] -> {number, nodes, spares, election_ms} */
+/* cluster_open [options] -> {number, nodes, spares, election_ms, stall_tolerance_ms} */
 void action_open(struct test_request *a)
 {
     struct driver *d = a->driver;
@@ -87,7 +87,8 @@ void action_open(struct test_request *a)
         start_recording(d, c);
     }
     struct buffer out = {0};
-    write_map(&out, 4);
+    write_map(&out, 5);
+    write_u64_field(&out, "stall_tolerance_ms", c->options.node.stall_tolerance_ms);
     write_u64_field(&out, "election_ms", c->options.node.raft.election_max_us / 1000);
     write_text(&out, "number");
     write_u64(&out, d->clusters_count);
