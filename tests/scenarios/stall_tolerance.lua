@@ -1,0 +1,99 @@
+-- Work with a default lease survives every stall of stall_tolerance_ms, and never runs twice at once.
+local Stalls = require "lib.stalls"
+local t = require "moonkeeper.test"
+
+t.requires "sim"
+
+local TOLERANCE_MS, PHASES = 10000, 2 -- Each seed has other phases.
+local LONG = { seeds = 5, timeout_ms = 3600000 }
+
+local function expect_survival(stalls, kind, ms)
+  stalls:stall(kind, ms)
+  for _, work in ipairs(Stalls.WORK) do
+    t.ok(stalls:has_survived(work), ("%s survives %s"):format(work.name, kind.name))
+  end
+end
+
+for _, kind in ipairs(Stalls.KINDS) do
+  t.it(
+    ("work survives %s, and does not overlap in a longer one [slow]"):format(kind.name),
+    function()
+      local stalls <close> = Stalls.start {}
+      for _ = 1, PHASES do
+        expect_survival(stalls, kind, TOLERANCE_MS)
+      end
+      stalls:stall(kind, math.random(13000, 30000)) -- The leases end after 17 to 23 s.
+      stalls:wait_running(40000)
+      for _, work in ipairs(Stalls.WORK) do
+        stalls:count_starts(work)
+      end
+    end,
+    LONG
+  )
+end
+
+local OTHER_SETTINGS = {
+  { "the lowest tolerance", { stall_tolerance_ms = 1000 } },
+  { "a high tolerance", { stall_tolerance_ms = 60000 } },
+  { "slow elections", { stall_tolerance_ms = TOLERANCE_MS, election_ms = { 5000, 6000 } } },
+}
+for _, row in ipairs(OTHER_SETTINGS) do
+  local name, options = table.unpack(row)
+  t.it(("the default leases follow %s [slow]"):format(name), function()
+    local stalls <close> = Stalls.start(options)
+    -- Each fault has four rows, of which a seed takes one.
+    for position = math.random(4), #Stalls.KINDS, 4 do
+      expect_survival(stalls, Stalls.KINDS[position], options.stall_tolerance_ms)
+    end
+  end, LONG)
+end
+
+t.it(
+  "after a host failure, a worker moves within 20 s and other work within 25 s [slow]",
+  function()
+    local stalls <close> = Stalls.start {}
+    local failover_ms = stalls:fail_host(30000)
+    for _, work in ipairs(Stalls.WORK) do
+      t.le(failover_ms(work), work.name == "worker" and 20000 or 25000, work.name)
+    end
+    t.le(failover_ms(Stalls.VIP), 7000)
+  end,
+  LONG
+)
+
+t.it("with a tolerance of 3 s, a failover takes at most 3 s more than in 0.6.0 [slow]", function()
+  local stalls <close> = Stalls.start { stall_tolerance_ms = 3000 }
+  local failover_ms = stalls:fail_host(30000)
+  for _, work in ipairs(Stalls.WORK) do
+    t.le(failover_ms(work), work.former_failover_ms + 3000, work.name)
+  end
+end, LONG)
+
+-- Starts a singleton on n1 whose program and cleanup command both hang.
+local function start_stubborn(tolerance_ms, cleanup_ms)
+  local c = t.cluster { stall_tolerance_ms = tolerance_ms }
+  c:program("work", { ignores_stop = true })
+  c:program "undo"
+  c:program "obedient" -- Its end marks the start of the grace period.
+  c:start()
+  c:wait_leader()
+  t.ok(c:node(1):eval(([[
+    return mk.singleton("role", function()
+      mk.exec.defer({ "undo" }, { timeout_ms = %s })
+      mk.task.spawn(mk.exec.run, { "obedient" })
+      mk.exec.run { "work" }
+    end) and true ]]):format(cleanup_ms)))
+  c:run_for(3000)
+  return c
+end
+
+for _, tolerance_ms in ipairs { 2000, 30000 } do
+  t.it(("a tolerance of %d ms changes no grace period or timeout"):format(tolerance_ms), function()
+    local c <close> = start_stubborn(tolerance_ms)
+    c:isolate(1)
+    c:run_for(tolerance_ms + 10000)
+    local signaled, cleanup = c:programs("obedient")[1], c:programs("undo")[1]
+    t.le(math.abs(c:programs("work")[1].ended_ms - signaled.ended_ms - 2000), 20)
+    t.le(math.abs(cleanup.ended_ms - cleanup.started_ms - 1800), 20)
+  end)
+end
