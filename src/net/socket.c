@@ -91,6 +91,14 @@ int socket_connect_result(int fd)
     return getsockopt(fd, SOL_SOCKET, SO_ERROR, &errnum, &size) == 0 ? errnum : errno;
 }
 
+struct socket_path socket_measure_path(int fd)
+{
+    struct tcp_info info = {0};
+    socklen_t size = sizeof info;
+    getsockopt(fd, IPPROTO_TCP, TCP_INFO, &info, &size);
+    return (struct socket_path){.round_trip_us = info.tcpi_rtt, .timeouts = info.tcpi_retransmits};
+}
+
 bool socket_peer_closed(int fd)
 {
     return poll(&(struct pollfd){.fd = fd, .events = POLLRDHUP}, 1, 0) > 0;

@@ -33,6 +33,13 @@ int socket_connect_next(struct address_list *list);
 /* Returns the connect result (0 or an errno) once the socket is writable. */
 int socket_connect_result(int fd);
 
+struct socket_path {
+    uint32_t round_trip_us; /* smoothed */
+    uint32_t timeouts;      /* retransmission timeouts since data was last acknowledged */
+};
+/* Returns the kernel's measurements of a TCP connection (TCP_INFO), or zeros if there are none. */
+struct socket_path socket_measure_path(int fd);
+
 /* Returns true if the peer has closed or half-closed the connection, even if data is unread. */
 bool socket_peer_closed(int fd);
 

@@ -42,6 +42,7 @@ struct link_out *link_out_new(struct links *l, const struct transport_peer *peer
     o->stream.fd = -1;
     window_init(&o->window);
     o->state = LINK_WAITING;
+    link_rescue_init(o);
     o->timer = loop_timer_new(l->loop, on_timer, o);
     loop_timer_set(o->timer, 0);
     return o;
@@ -77,6 +78,7 @@ static void disconnect(struct link_out *o)
 void link_out_drop(struct link_out *o)
 {
     disconnect(o);
+    link_rescue_stop(o);
     loop_timer_stop(o->timer);
     o->removed = true;
     TAILQ_REMOVE(&o->links->outbound, o, entry);
@@ -86,6 +88,7 @@ void link_out_drop(struct link_out *o)
 void link_out_free(struct link_out *o)
 {
     ASSERT(o->removed);
+    link_rescue_close(o);
     loop_timer_free(o->timer);
     free(o->name);
     free(o->address);
@@ -131,6 +134,15 @@ static void record_failure(struct link_out *o, const char *reason)
     }
 }
 
+/* Records the end of a connection that was up. */
+static void record_loss(struct link_out *o, const char *reason)
+{
+    o->err = err_format(&o->error, ERR_UNREACHABLE, "%s", reason);
+    o->down_since_us = links_now_us(o->links);
+    log_info(o->links->log, "link to peer lost", log_text("peer", o->name),
+             log_text("reason", reason));
+}
+
 /* Handles a broken connection. A stable link is redialed immediately in case the peer just
  * restarted; a flapping link keeps backing off. */
 static void fail_link(struct link_out *o, const char *reason)
@@ -138,10 +150,7 @@ static void fail_link(struct link_out *o, const char *reason)
     uint64_t stable_us = (uint64_t)o->links->options.backoff_max_ms * 1000;
     bool was_stable = o->state == LINK_UP && links_now_us(o->links) - o->up_us >= stable_us;
     if (o->state == LINK_UP) {
-        o->err = err_format(&o->error, ERR_UNREACHABLE, "%s", reason);
-        o->down_since_us = links_now_us(o->links);
-        log_info(o->links->log, "link to peer lost", log_text("peer", o->name),
-                 log_text("reason", reason));
+        record_loss(o, reason);
     } else {
         record_failure(o, reason);
     }
@@ -164,6 +173,7 @@ static void redial(struct link_out *o)
 
 void link_out_set_address(struct link_out *o, const char *address)
 {
+    link_rescue_stop(o);
     free(o->address);
     o->address = alloc_string(address);
     o->candidates = (struct address_list){0};
@@ -199,14 +209,9 @@ static void log_warning(struct link_out *o, const char *message, enum err e, con
     }
 }
 
-static void connect_next(struct link_out *o)
+/* Makes a socket the link's connection, and waits until it is connected. */
+static void attach_socket_take(struct link_out *o, int fd)
 {
-    int fd = socket_connect_next(&o->candidates);
-    if (fd < 0) {
-        log_warning(o, "cannot dial peer", ERR_UNREACHABLE, strerror(errno));
-        retry_later(o);
-        return;
-    }
     o->stream.fd = fd;
     o->state = LINK_CONNECTING;
     socket_set_user_timeout(fd, o->links->options.dead_after_ms);
@@ -215,6 +220,29 @@ static void connect_next(struct link_out *o)
     o->writable = links_event(o->links, fd, EV_WRITE, on_writable, o);
     event_add(o->writable, NULL);
     loop_timer_set(o->timer, (uint64_t)o->links->options.handshake_timeout_ms * 1000);
+}
+
+static void connect_next(struct link_out *o)
+{
+    int fd = socket_connect_next(&o->candidates);
+    if (fd < 0) {
+        log_warning(o, "cannot dial peer", ERR_UNREACHABLE, strerror(errno));
+        retry_later(o);
+        return;
+    }
+    attach_socket_take(o, fd);
+}
+
+void link_out_replace_take(struct link_out *o, int fd)
+{
+    link_rescue_stop(o);
+    if (o->state == LINK_UP) {
+        record_loss(o, "packets were lost");
+    }
+    disconnect(o);
+    o->backoff_us = 0;
+    attach_socket_take(o, fd);
+    report_down(o); /* This comes last, because the callback may remove the link. */
 }
 
 static void on_resolved(void *ctx, const struct address_list *to, const struct errmsg *errmsg)
@@ -385,6 +413,7 @@ static void start_handshake(struct link_out *o)
         fail_link(o, strerror(failed));
         return;
     }
+    link_rescue_stop(o);
     event_add(o->readable, NULL);
     if (o->links->options.tls == NULL) {
         send_hello(o);
@@ -467,6 +496,7 @@ static void handle_pong(struct link_out *o)
     }
     uint64_t now_us = links_now_us(o->links);
     uint64_t sent_us = window_record_pong(&o->window, now_us), took_us = now_us - sent_us;
+    link_rescue_stop(o);
     dial_back_ping_replied(o, sent_us);
     uint64_t *smoothed = &o->stats.round_trip_us;
     *smoothed = *smoothed == 0
@@ -598,6 +628,8 @@ static void check_liveness(struct link_out *o)
     if (o->window.pings_count == 0) {
         queue_ping(o);
         mark_dirty(o);
+    } else if (o->redial_us == 0) { /* A rescue would keep the link at its former address. */
+        link_rescue_start(o);
     }
     loop_timer_set(o->timer, (uint64_t)options->ping_after_ms * 1000);
 }

@@ -1,4 +1,4 @@
-/* Definitions shared by links.c, link_out.c and link_in.c. */
+/* Definitions shared by the files that implement links.h. */
 #ifndef MK_NET_PEER_LINKS_INTERNAL_H
 #define MK_NET_PEER_LINKS_INTERNAL_H
 
@@ -55,6 +55,15 @@ struct dial_back {
     uint64_t report_until_us;
 };
 
+struct link_rescue {
+    struct socket_address address; /* Address at which the link was last up. */
+    bool is_active;
+    uint64_t started_us;
+    uint64_t round_trip_us; /* Round-trip time before the outage. */
+    struct loop_timer *timer;
+    struct event *attempt; /* Waits for the socket that is connecting; NULL if there is none. */
+};
+
 struct link_out {
     TAILQ_ENTRY(link_out) entry;
     TAILQ_ENTRY(link_out) dirty_entry;
@@ -88,6 +97,7 @@ struct link_out {
     struct log_limit warnings;
     uint64_t redial_us; /* When to reconnect to the new address; 0 if the address is unchanged. */
     struct dial_back dial_back;
+    struct link_rescue rescue;
     struct links_peer_stats stats;
 };
 
@@ -105,6 +115,16 @@ void link_out_send(struct link_out *o, struct slice frame, bool urgent);
 bool link_out_send_low_priority(struct link_out *o, struct slice frame);
 /* Writes queued frames at the end of a round. */
 void link_out_flush(struct link_out *o);
+/* Abandons the current connection or attempt, and starts the handshake on a connected socket. */
+void link_out_replace_take(struct link_out *o, int fd);
+
+/* ---- recovery from a network outage (link_rescue.c) ---- */
+
+void link_rescue_init(struct link_out *o);
+/* Starts to look for the end of an outage, unless that has begun. The link must be up. */
+void link_rescue_start(struct link_out *o);
+void link_rescue_stop(struct link_out *o);
+void link_rescue_close(struct link_out *o);
 
 /* ---- inbound connections --------------------------------------------------------------------- */
 
