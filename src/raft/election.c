@@ -69,13 +69,6 @@ static bool is_fresh_node(const struct raft *r)
     return r->term == 0 && r->trail.last == 0 && r->promise.leader == 0;
 }
 
-void election_peer_reachable(struct raft *r)
-{
-    if (is_fresh_node(r) && r->role != RAFT_LEARNER) {
-        election_schedule_staggered(r);
-    }
-}
-
 /* Returns true if a write is overdue. Campaigning is then pointless, because the node cannot
  * persist its own vote. */
 static bool is_disk_stalled(const struct raft *r)
@@ -167,11 +160,11 @@ static void request_votes(struct raft *r, bool prevote)
     }
 }
 
-/* Returns true if there can be no leader to disrupt, because it has exited or the cluster is new.
- * The duration of such an election must not depend on the election timeout. */
+/* Returns true if the duration of the election must not depend on the election timeout: the leader
+ * has exited, the cluster is new, or the election has been waiting for a link that is now up. */
 static bool is_election_urgent(const struct raft *r)
 {
-    return r->exit_proof.node_id != 0 || r->trail.last == 0;
+    return r->exit_proof.node_id != 0 || r->trail.last == 0 || r->now_us < r->urgent_until_us;
 }
 
 /* In an urgent election, requests are repeated with exponential backoff, because a voter may still
@@ -182,6 +175,19 @@ static void schedule_resend(struct raft *r, uint64_t interval_us)
 {
     r->resend_interval_us = min_u64(interval_us, RESEND_MAX_US);
     r->resend_due_us = is_election_urgent(r) ? r->now_us + r->resend_interval_us : UINT64_MAX;
+}
+
+void election_peer_reachable(struct raft *r)
+{
+    if (is_fresh_node(r) && r->role != RAFT_LEARNER) {
+        election_schedule_staggered(r);
+    } else if (r->role == RAFT_PRE_CANDIDATE) {
+        /* The requests were lost while the link was down. One repetition is not enough, because the
+         * reply needs the link in the other direction, which may come up a little later. */
+        r->urgent_until_us = r->now_us + r->options.election_min_us;
+        request_votes(r, true);
+        schedule_resend(r, RESEND_MIN_US);
+    }
 }
 
 uint64_t election_deadline(const struct raft *r)

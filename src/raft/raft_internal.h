@@ -91,7 +91,8 @@ struct raft {
     bool is_due_early;      /* election_due_us is a staggered start, not a full timeout. */
     uint64_t resend_due_us; /* Candidate: when to repeat its vote requests, or UINT64_MAX. */
     uint64_t resend_interval_us;
-    uint32_t attempt; /* Campaigns since the last known leader. */
+    uint64_t urgent_until_us; /* Elections are urgent until then, because a link has come up. */
+    uint32_t attempt;         /* Campaigns since the last known leader. */
     bool transfer_campaign;
     raft_id transfer_from;
     struct raft_exit_proof exit_proof; /* Attached to this election's vote requests. */
