@@ -44,9 +44,10 @@ function Lease:is_lost()
   return core.now_ms() >= self:deadline_ms()
 end
 
--- Makes the lease the basis of a lock or singleton that has just been acquired.
-function Lease:set_holder(held)
-  self.holder, self.key = held, held.key
+-- Makes the lease the basis of a lock or singleton that has just been acquired. The optional
+-- on_loss(held) is called if the lease is lost, and must not yield.
+function Lease:set_holder(held, on_loss)
+  self.holder, self.key, self.on_loss = held, held.key, on_loss
   if self.expired then
     return
   end
@@ -65,8 +66,12 @@ function Lease:finish(is_revoked)
   if self.is_nonexclusive then
     self.until_ms = math.min(self.until_ms, core.now_ms() + self.ttl_ms)
   end
+  local is_lost = is_revoked or self:is_lost()
   if self.span then
-    core.end_span(self.span, (is_revoked or self:is_lost()) and "lost" or "ok")
+    core.end_span(self.span, is_lost and "lost" or "ok")
+  end
+  if is_lost and self.on_loss and not self.expired then
+    self.on_loss(self.holder)
   end
   if self.holder and not self.expired then
     core.observe_lease(self.description, false)
@@ -185,6 +190,9 @@ local function extend(self, until_ms)
   if not self:is_valid() or core.now_ms() >= self:deadline_ms() then
     return self:finish()
   end
+  if not self:is_lost() then
+    self.renewed_ms = until_ms - budget.local_ttl_ms(self.ttl_ms)
+  end
   self.until_ms = math.max(self.until_ms, until_ms)
   update_deadlines(self)
   self.renewal:set()
@@ -295,6 +303,7 @@ local function new_lease(ttl_ms, opts)
     description = "the lease",
     owner = core.current(),
     granted_ms = core.now_ms(),
+    renewed_ms = core.now_ms(), -- when the last renewal before any loss was sent
     -- A lease granted on behalf of a client is not released early when the node exits.
     is_bound = not core.runs_as_user(),
     processes = {},

@@ -8,6 +8,7 @@ local defaults = require "moonkeeper.lease.defaults"
 local lease = require "moonkeeper.lease"
 local names = require "moonkeeper.names"
 local raft = require "moonkeeper.raft"
+local submit_event = require "moonkeeper.history.submit"
 local task = require "moonkeeper.task"
 
 -- Every renewal costs a log entry, so only waiters near the front of the queue use the requested
@@ -38,6 +39,20 @@ end
 
 function Lock:__close()
   self.lease:__close()
+end
+
+local function record_loss(held)
+  -- A lock also expires if its task ends without releasing it, but that stops no work.
+  if not held.lease.work and held.lease.owner:is_done() then
+    return
+  end
+  submit_event {
+    source = "script",
+    kind = "lock_lost",
+    subject = held.name,
+    message = ("%s lost the lock %s"):format(core.info().id, held.name),
+    lapse = { renewed_ms = held.lease.renewed_ms, setting = "ttl_ms" },
+  }
 end
 
 local acquire_options = { ttl_ms = "number", timeout_ms = "number" }
@@ -183,7 +198,7 @@ local function acquire(name, opts)
     local acquired, wait_err = wait_turn(held, prefix, ticket_lease.ttl_ms, until_ms)
     if acquired then
       attempt.transferred = true
-      ticket_lease:set_holder(held)
+      ticket_lease:set_holder(held, record_loss)
       return held
     end
     err = wait_err

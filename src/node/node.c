@@ -110,6 +110,7 @@ void node_turn(struct node *n, const struct raft_event *event)
     for (uint32_t i = 0; i < fx.reads_count; i++) {
         reads_on_result(n, &fx.reads[i]);
     }
+    stalls_detect_pause(n, event->now_us); /* The note of a step-down needs the result. */
     for (uint32_t i = 0; i < fx.notes_count; i++) {
         dispatch_note(n, &fx.notes[i]);
     }

@@ -36,6 +36,7 @@
 #include "node/events/script_messages.h"
 #include "node/health/evictions.h"
 #include "node/health/health.h"
+#include "node/health/stalls.h"
 #include "node/kv/kv_history.h"
 #include "node/kv/kv_history_copy.h"
 #include "node/kv/kv_ranges.h"
@@ -120,6 +121,7 @@ struct node {
     struct leader_contact leader_contact;
     struct catch_up catch_up;
     struct health health;
+    struct stalls stalls;
     struct users users;
     struct evictions evictions;
     struct kv_history history;

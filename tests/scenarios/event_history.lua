@@ -465,9 +465,11 @@ t.describe("event history", function()
       c:pause(1)
       c:run_for(15000)
       c:resume(1)
-      wait_for(c, c:node(2), {
-        message = "n1 lost the singleton s1: its lease was revoked or could not be renewed in time",
-      })
+      local event = wait_for(c, c:node(2), { kind = "singleton_released", cause = "pause" })
+      t.ok(
+        event.message:find "^n1 lost the singleton s1: the node was paused for 15",
+        event.message
+      )
     end,
     { modes = { "sim" } }
   )
@@ -502,7 +504,7 @@ t.describe("event history", function()
     c:run_for(1000)
     c:resume(other.id)
     local released = wait_for(c, leader, { kind = "singleton_released" })
-    t.match(released.message, "lost the singleton vip: .* could not be renewed")
+    t.match(released.message, "lost the singleton vip: the node was paused")
     t.lt(released.time_ms, acquired.time_ms)
   end)
 

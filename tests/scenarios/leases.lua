@@ -250,8 +250,7 @@ history: singleton_acquired info n1 acquired the singleton a
 {holder=n1 state=running}
 info: singleton released {reason=the singleton a was lost singleton=a}
 info: singleton acquired {singleton=a}
-history: singleton_released info n1 lost the singleton a: its lease was revoked or could not be renewed in
-    time
+history: singleton_released info n1 lost the singleton a
 history: singleton_acquired info n1 acquired the singleton a
 ]=]
 )

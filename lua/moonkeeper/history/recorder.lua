@@ -4,6 +4,7 @@ local core = require "moonkeeper.core"
 local exits = require "moonkeeper.history.exits"
 local follow = require "moonkeeper.kv.follow"
 local host = require "moonkeeper.apps.host"
+local lapse = require "moonkeeper.history.lapse"
 local store = require "moonkeeper.history.store"
 local timeline = require "moonkeeper.history.timeline"
 
@@ -132,6 +133,18 @@ local function on_leader_lost(ev)
   if ev.reason == "exit_proof" then
     record_loss(ev, ev.last_leader_id, "crash")
   end
+end
+
+local function on_leader_lapse(ev)
+  local record = {
+    source = "node",
+    kind = "leader_work_stopped",
+    time_ms = ev.time_ms,
+    subject = NODE,
+    message = NODE .. " stopped its leader-only work",
+  }
+  lapse.explain_leader(record, ev.expired_ms)
+  store.record(record)
 end
 
 -- ---- other events --------------------------------------------------------------------------------
@@ -280,8 +293,13 @@ local function on_submitted(ev)
     is_flush_queued = true
     core.emit("moonkeeper.history", { is_flush = true })
   end
-  ev.payload.time_ms = ev.payload.time_ms or ev.time_ms
-  store.record(ev.payload)
+  local record = ev.payload
+  record.time_ms = record.time_ms or ev.time_ms
+  if record.lapse then
+    lapse.explain(record, record.lapse)
+    record.lapse = nil
+  end
+  store.record(record)
 end
 
 local function record_node_event(kind, message, time_ms)
@@ -332,6 +350,7 @@ for event, fn in pairs {
   shutdown = on_shutdown,
   ["moonkeeper.history"] = on_submitted,
   ["moonkeeper.audit"] = on_audit,
+  ["moonkeeper.leader_lapse"] = on_leader_lapse,
 } do
   core.on(event, fn, { name = "history" })
 end

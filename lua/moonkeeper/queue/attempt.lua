@@ -205,6 +205,7 @@ function Attempt:conclude()
       result[name] = value
     end
     result.duration_ms = self.started_ms and core.now_ms() - self.started_ms
+    self.session:record_ending(self.run, ending)
   end
   if self.process then
     local status = self.process:stop() or {}

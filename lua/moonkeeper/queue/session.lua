@@ -7,6 +7,7 @@ local core = require "moonkeeper.core"
 local defaults = require "moonkeeper.lease.defaults"
 local job = require "moonkeeper.job"
 local lease = require "moonkeeper.lease"
+local submit_event = require "moonkeeper.history.submit"
 local task = require "moonkeeper.task"
 
 local REPORT_MS = 1000 -- time to deliver results after a planned stop
@@ -53,6 +54,24 @@ function Session:describe_interruption()
     return self.shutdown
   end
   return self:is_lost() and EXPIRED or RESTARTED
+end
+
+--- Records an event if the end of a lease is the reason for an attempt's ending.
+function Session:record_ending(run, ending)
+  if ending ~= EXPIRED then
+    return
+  end
+  local lost = self.previous_lease or self.lease
+  submit_event {
+    source = "script",
+    kind = "run_interrupted",
+    subject = run.kind,
+    message = ("%s stopped %s"):format(me, self.runner.queue.hooks.describe(run)),
+    lapse = {
+      renewed_ms = lost.renewed_ms,
+      setting = self.is_exclusive and "lease_ms" or "move_after_ms",
+    },
+  }
 end
 
 function Session:add(attempt)
@@ -176,6 +195,7 @@ local function run_shared(self)
   end)
   while needed_ms(self) > 0 do
     if not self.lease or not self.lease:is_valid() then
+      self.previous_lease = self.lease or self.previous_lease
       self.lease = lease.grant(ttl_ms)
     end
     if self.lease and try_adopt(self) then

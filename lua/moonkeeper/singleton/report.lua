@@ -75,10 +75,8 @@ function report.loss(self, token, lease)
   local late_ms = math.max(0, math.floor(core.now_ms() - lease:deadline_ms()))
   record_event(self, "singleton_released", token, {
     time_ms = core.wall_ms() - late_ms,
-    message = ("%s lost the singleton %s: its lease was revoked or could not be renewed in time"):format(
-      me,
-      self.name
-    ),
+    message = ("%s lost the singleton %s"):format(me, self.name),
+    lapse = { renewed_ms = lease.renewed_ms, setting = "ttl_ms (lease_ms for a worker)" },
   })
 end
 

@@ -87,6 +87,11 @@ static void report_kv_version(struct node *n, const struct script_request *reque
     reply_with(n, request, script_leases_write_kv_version);
 }
 
+static void report_stalls(struct node *n, const struct script_request *request)
+{
+    reply_with(n, request, stalls_write);
+}
+
 static void record_leader_idle(struct node *n, const struct script_request *request)
 {
     transfer_leader_idle(n);
@@ -119,6 +124,7 @@ static const struct immediate_method immediate_methods[] = {
     {.name = "exit_hash", .handle = report_exit_hash},
     {.name = "cleanup_proof", .handle = report_cleanup_proof},
     {.name = "kv_version", .handle = report_kv_version},
+    {.name = "stalls", .handle = report_stalls},
 };
 
 static const struct immediate_method *find_immediate_method(const char *name)

@@ -277,16 +277,10 @@ static void on_leader_lost(struct node *n, const struct raft_note *note)
                      encode_leader_lost(n, note->leader_lost.leader, reason));
 }
 
-/* A leader runs this check at least once per heartbeat interval, so a longer gap means that the
- * process was paused. */
-static void detect_pause(struct node *n, uint64_t now_us)
+static bool was_just_paused(const struct node *n, uint64_t now_us)
 {
-    struct hook_events *h = &n->hook_events;
-    const struct raft_options *o = &n->options.raft;
-    if (h->leader_turn_us != 0 &&
-        now_us > h->leader_turn_us + o->heartbeat_us + o->election_min_us / 2) {
-        h->pause_until_us = now_us + 2 * o->election_max_us;
-    }
+    const struct stall_record *pause = &n->stalls.latest[STALL_PAUSE];
+    return pause->duration_us > 0 && now_us - pause->seen_us < 2 * n->options.raft.election_max_us;
 }
 
 static bool has_disk_problem(struct node *n, uint64_t now_us)
@@ -302,7 +296,6 @@ static bool has_disk_problem(struct node *n, uint64_t now_us)
 static const char *diagnose_step_down(struct node *n, enum raft_step_down_reason reason)
 {
     uint64_t now_us = node_now(n);
-    detect_pause(n, now_us);
     switch (reason) {
     case RAFT_STEP_DOWN_DISK:
         return "disk";
@@ -316,7 +309,7 @@ static const char *diagnose_step_down(struct node *n, enum raft_step_down_reason
     case RAFT_STEP_DOWN_HIGHER_TERM:
         break;
     }
-    return now_us < n->hook_events.pause_until_us ? "pause" : "network";
+    return was_just_paused(n, now_us) ? "pause" : "network";
 }
 
 static void on_step_down(struct node *n, const struct raft_note *note)
@@ -575,8 +568,6 @@ void hook_events_publish_view(struct node *n)
 
 void hook_events_end_turn(struct node *n, uint64_t now_us)
 {
-    detect_pause(n, now_us);
-    n->hook_events.leader_turn_us = node_is_leader(n) ? now_us : 0;
     if (n->scripts == NULL) {
         return;
     }

@@ -15,11 +15,8 @@ struct hook_events {
     uint64_t lease_until_us; /* Last value published to scripts. */
     raft_term ready_term;    /* Term in which this node applied its own no-op as leader. */
     raft_index ready_index;
-    raft_term leader_term;  /* Term of the last leader_elected event. */
-    uint64_t leaders_found; /* Number of leader_elected events; a term can have several. */
-    /* Time of the last pause check, or 0 if this node was not the leader. */
-    uint64_t leader_turn_us;
-    uint64_t pause_until_us; /* Until this time, a loss of leadership is attributed to a pause. */
+    raft_term leader_term;   /* Term of the last leader_elected event. */
+    uint64_t leaders_found;  /* Number of leader_elected events; a term can have several. */
     bool quorum_lost;        /* quorum_lost was emitted without a later quorum_regained. */
     struct buffer fields;    /* scratch */
     struct script_view view; /* scratch */
@@ -46,7 +43,7 @@ void hook_events_snapshot(struct node *n, const char *kind, const struct store_s
 void hook_events_presence(struct node *n, raft_id member, bool online, int64_t seen_ms, bool first);
 /* Publishes the current view to scripts. */
 void hook_events_publish_view(struct node *n);
-/* Detects pauses of a leader, and marks the view as stale if the lease or cluster time has changed
+/* Marks the view as stale if the lease or cluster time has changed
  * significantly. */
 void hook_events_end_turn(struct node *n, uint64_t now_us);
 void hook_events_member(struct node *n, const char *event, const struct membership_member *m,

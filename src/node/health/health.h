@@ -69,6 +69,8 @@ void health_on_frame(struct node *n, raft_id from);
 void health_on_report(struct node *n, raft_id from, struct bytes params);
 /* Returns true if the node has a working link to the leader or, as the leader, to a quorum. */
 bool health_has_leader(struct node *n);
+/* Returns how long this node has been out of contact with a majority of the voters. */
+uint64_t health_majority_silence_us(struct node *n);
 void health_check_links(struct node *n, struct problems *out);
 void health_check_foreign_peers(struct node *n, struct problems *out);
 void health_check_quorum(struct node *n, struct problems *out);

@@ -6,6 +6,7 @@
  * outbound direction. Raft alone cannot test the links between followers, which carry no messages
  * until an election needs them. */
 #include <math.h>
+#include <stdlib.h>
 
 #include "base/min.h"
 #include "node/node_internal.h"
@@ -78,10 +79,14 @@ void health_on_report(struct node *n, raft_id from, struct bytes params)
 
 /* ---- links ---------------------------------------------------------------------------------- */
 
+static uint64_t get_silence_us(const struct peer_link *link)
+{
+    return max_u64(link->health.inbound_silence_us, link->health.outbound_silence_us);
+}
+
 static bool has_failed(const struct node *n, const struct peer_link *link)
 {
-    return max_u64(link->health.inbound_silence_us, link->health.outbound_silence_us) >=
-           health_link_timeout_us(n);
+    return get_silence_us(link) >= health_link_timeout_us(n);
 }
 
 static void check_link(struct node *n, const struct peer_link *link, struct problems *out)
@@ -188,6 +193,27 @@ bool health_has_leader(struct node *n)
     }
     const struct peer_link *link = peers_find(n, raft_leader(n->raft));
     return raft_leader(n->raft) != 0 && link != NULL && !has_failed(n, link);
+}
+
+static int compare_durations(const void *left, const void *right)
+{
+    const uint64_t *a = left, *b = right;
+    return (*a > *b) - (*a < *b);
+}
+
+uint64_t health_majority_silence_us(struct node *n)
+{
+    uint64_t silences_us[RAFT_MEMBERS_MAX] = {0};
+    size_t voters = 0;
+    const struct membership *members = members_current(n);
+    for (uint32_t i = 0; i < members->count; i++) {
+        if (members->at[i].voter) {
+            const struct peer_link *link = peers_find(n, members->at[i].id); /* NULL: this node */
+            silences_us[voters++] = link != NULL ? get_silence_us(link) : 0;
+        }
+    }
+    qsort(silences_us, voters, sizeof silences_us[0], compare_durations);
+    return silences_us[voters / 2];
 }
 
 void health_check_quorum(struct node *n, struct problems *out)

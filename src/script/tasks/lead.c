@@ -639,6 +639,19 @@ static void arm_lease_timer(struct script_host *host)
     deadline_set(&host->deadlines, &l->lease_timer, check_us);
 }
 
+/* Has the event history record that the lease has run out, and why. */
+static void report_lapse(struct script_host *host)
+{
+    log_info(host->options.log, "stopping leader-only tasks: lease was not renewed in time",
+             log_u64("term", host->leadership.term));
+    struct buffer fields = {0};
+    write_map(&fields, 1);
+    write_text(&fields, "expired_ms");
+    write_u64(&fields, host->leadership.lease_until_us / 1000);
+    hooks_emit(host, "moonkeeper.leader_lapse", buffer_bytes(&fields));
+    buffer_close(&fields);
+}
+
 void lead_update(struct script_host *host)
 {
     struct leadership *l = &host->leadership;
@@ -647,15 +660,19 @@ void lead_update(struct script_host *host)
     if (l->ended_token != 0 && view->token != 0 && view->token != l->ended_token) {
         l->ended_token = 0; /* a new token supersedes the transfer */
     }
-    bool leased = is_lease_valid_at(view, host_now_us(host) + 2 * margin_us(host));
+    uint64_t needed_us = host_now_us(host) + 2 * margin_us(host);
+    bool leased = is_lease_valid_at(view, needed_us);
     bool may_work = is_leader && leased && view->token != l->ended_token;
     if (l->active && (!may_work || view->token != l->token)) {
-        if (is_leader && !leased && l->tasks > 0) {
-            log_info(host->options.log, "stopping leader-only tasks: lease was not renewed in time",
-                     log_u64("term", view->term));
+        /* After a long pause, the view may already be that of a follower, which has no lease. */
+        if (l->lease_until_us <= needed_us && l->tasks > 0) {
+            report_lapse(host);
         }
         on_leadership_lost(host, is_leader && !leased ? reason_lease_expired : reason_not_leader,
                            false);
+    }
+    if (leased) {
+        l->lease_until_us = view->lease_until_us;
     }
     if (!l->active && l->tasks > 0 && !leased) {
         cancel_all(host, reason_lease_expired, false); /* during a leadership transfer */
