@@ -8,6 +8,7 @@ local mk = require "moonkeeper"
 local monitor = require "backup.monitor"
 
 local POLL_MS = 60000 -- polling interval, to detect wall clock changes
+local CLOCK_POLL_MS = 1000
 local RETRY_MS, RETRY_MAX_MS = 60000, 3600000 -- bounds of the exponential backoff
 local OUTPUT_BYTES = 512
 
@@ -144,6 +145,17 @@ local function attempt(lead, last, now_ms)
   return file, reason
 end
 
+-- Returns the wall-clock time as soon as the majority does not contradict it.
+local function wait_for_correct_time()
+  while true do
+    local now_ms = mk.time.wall_ms()
+    if not mk.unstable.cluster.is_time_wrong(now_ms) then
+      return now_ms
+    end
+    mk.task.sleep(CLOCK_POLL_MS)
+  end
+end
+
 monitor.start(KEY, schedule)
 
 mk.while_leader("backup", function(lead)
@@ -152,7 +164,7 @@ mk.while_leader("backup", function(lead)
   end
   local retry_ms = RETRY_MS
   while true do
-    local now_ms = mk.time.wall_ms()
+    local now_ms = wait_for_correct_time()
     local last = load_last(lead, now_ms)
     local due_ms = monitor.due_ms(last, schedule)
     if now_ms < due_ms then

@@ -56,6 +56,12 @@ function unstable.cluster.status(id)
   return core.request("status", id)
 end
 
+--- Returns true if a reading of the wall clock differs from the time of a majority of the voters by more
+--- than a minute. Nothing may be scheduled by such a reading.
+function unstable.cluster.is_time_wrong(wall_ms)
+  return core.clock_error_ms(wall_ms) ~= 0
+end
+
 --- Returns the user name for a token, or nil and a `denied` error if the token is invalid.
 function unstable.http.user_of(token)
   if type(token) ~= "string" then

@@ -96,8 +96,8 @@ function Job:is_expired(options, stranded)
 end
 
 -- Records a decision for each slot that has become due, and returns the cursor.
-function Job:advance(options, record, stranded)
-  local now_ms, cursor = mk.time.wall_ms(), load_cursor(record, options)
+function Job:advance(options, record, stranded, now_ms)
+  local cursor = load_cursor(record, options)
   local change, pause = { cursor = cursor, slots = {} }, find_pause(record, cursor)
   -- This is the remedy for a deployment by a clock that was ahead.
   if pause and is_before_deployment(cursor, now_ms) then
@@ -147,7 +147,11 @@ function Job:step()
   if options ~= self.options then
     self.schedule, self.options = mk.cron.parse(options.schedule, { tz = options.tz }), options
   end
-  local cursor = self:advance(options, record, stranded)
+  local now_ms = mk.time.wall_ms()
+  if mk.unstable.cluster.is_time_wrong(now_ms) then
+    return RETRY_MS
+  end
+  local cursor = self:advance(options, record, stranded, now_ms)
   if is_before_deployment(cursor, mk.time.wall_ms()) then
     return AHEAD_MS
   end

@@ -240,6 +240,7 @@ void node_link_up(struct node *n, raft_id peer)
     roster_send(n, peer);
     peer_methods_send_node_info(n, peer);
     rollback_send_evidence(n, peer);
+    health_link_up(n, peer);
     proposals_link_up(n, peer);
     snapshot_send_link_up(n, peer);
     presence_link_up(n, peer);

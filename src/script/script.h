@@ -28,6 +28,7 @@
 #include "base/bytes.h"
 #include "base/err.h"
 #include "base/log.h"
+#include "base/majority_clock.h"
 #include "port/clock.h"
 #include "port/entropy.h"
 #include "port/files.h"
@@ -481,6 +482,7 @@ struct script_view {
     uint64_t lease_until_us;
     uint64_t cluster_time_us;    /* last known cluster time; see raft/README.md */
     uint64_t cluster_time_at_us; /* local time of that sample; extrapolated during the lease */
+    struct majority_clock majority_clock;
     uint32_t peers_count;
     struct script_peer peers[SCRIPT_PEERS_MAX];
 };

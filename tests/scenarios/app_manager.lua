@@ -548,7 +548,15 @@ t.describe("leadership", function()
     for i, name in ipairs { ... } do
       apps[i] = { app = name, kind = "local", state = "running" }
     end
-    return { id = "n1", leader = "n1", role = "follower", problems = {}, disk = {}, apps = apps }
+    return {
+      id = "n1",
+      leader = "n1",
+      role = "follower",
+      problems = {},
+      disk = {},
+      apps = apps,
+      wall_ms = 0,
+    }
   end
 
   -- Returns a leader with one app and the loop's step function. The follower n2 has two apps.

@@ -128,13 +128,13 @@ t.describe("the backup script", function()
     { modes = SIM, timeout_ms = DAY }
   )
 
-  t.it("resumes its schedule after the leader's clock was ahead [slow]", function(mode)
+  t.it("resumes its schedule after the clocks were ahead [slow]", function(mode)
     local c <close> = cluster(mode, {})
     c:start()
-    local leader = c:wait_leader(10 * MINUTE)
-    c:set_wall(leader.id, cron.time "2034-01-01 12:00")
+    c:wait_leader(10 * MINUTE)
+    cron.set_clocks(c, "2034-01-01 12:00")
     c:run_for(2 * MINUTE)
-    c:set_wall(leader.id, cron.time "2024-01-01 12:00")
+    cron.set_clocks(c, "2024-01-01 12:00")
     local before = #c:programs "sh"
     c:run_for(150 * MINUTE)
     t.eq(#c:programs "sh", before + 2)

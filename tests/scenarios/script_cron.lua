@@ -461,6 +461,9 @@ t.describe("cron and clocks", function()
       point = "effect",
       for_ms = 5 * MINUTE,
     }
+    -- The leader follows its own clock only if the other two disagree with each other.
+    c:set_wall(leader.id % 3 + 1, cron.time "2024-01-01 13:40")
+    c:run_for(MINUTE)
     c:set_wall(leader.id, cron.time "2024-01-01 12:40")
     crash:wait(5 * MINUTE)
     t.eq(cron.states(c, "a"), { "12:00 ok", "13:00 missed" })
@@ -570,9 +573,9 @@ t.describe("cron and clocks", function()
           c:run_for(10 * MINUTE)
           local leader, now_ms = c:wait_leader(10 * MINUTE), c:now_ms()
           local wall_ms = leader:eval "mk.time.wall_ms()"
-          c:set_wall(leader.id, cron.time(wrong))
+          c:set_wall(nil, cron.time(wrong))
           c:run_for(minutes * MINUTE)
-          c:set_wall(leader.id, wall_ms + c:now_ms() - now_ms // 1)
+          c:set_wall(nil, wall_ms + c:now_ms() - now_ms // 1)
           c:run_for(MINUTE)
           local before = #c:programs "job"
           c:run_for(8 * MINUTE)
@@ -628,6 +631,7 @@ t.describe("cron and clocks", function()
     end,
     ["of the next leader is behind"] = function(c, follower)
       c:set_wall(follower, cron.time "2024-01-03 11:55")
+      c:set_wall(follower % 3 + 1, cron.time "2024-01-03 11:55") -- Otherwise, it would hand over.
       t.ok(c:transfer(follower))
     end,
   }
@@ -664,6 +668,7 @@ t.describe("cron and clocks", function()
           local follower = c:wait_leader().id % 3 + 1
           c:set_wall(is_transferred and follower or nil, cron.time "2024-01-03 12:05")
           if is_transferred then
+            c:set_wall(follower % 3 + 1, cron.time "2024-01-03 12:05") -- It needs a majority.
             t.ok(c:transfer(follower))
           end
           c:run_for(20 * MINUTE)

@@ -2,6 +2,7 @@
 --
 --   witness    hands over to any other kind of voter at once, and is never a successor
 --   draining   hands over at once, unless it has taken back work that fails on the other nodes
+--   mistimed   its wall clock is wrong; hands over at once to a voter that has the majority's time
 --   failing    its leader-only work fails, or it lacks an app that another voter runs
 --   settled    compares its apps with those of the other voters now and then
 --
@@ -21,19 +22,24 @@ local RETURN_MS = 30000 -- least interval at which the leadership returns during
 local PROOF_MS = 2000 -- time for which leader-only work must run elsewhere before a drain completes
 local POLL_MS = 250
 local WITNESS_ERROR_MS = 10000
+local CLOCK_ERROR_MS = 10000 -- time for a mistimed leader to hand over before that is an error
 
 local situation, backoff -- for the comparisons of a settled leader
 local retry_due_ms = 0 -- for those of a failing leader
 local missing -- like an element of failing_work.list_failures(), while this leader lacks an app
 local drain_failure -- { version, reason, at_ms } if this node has agreed to lead despite its drain
 local witness_leads_ms -- since when this node has been both a witness and the leader
+local mistimed_ms -- since when this node has led with a wrong wall clock
 
-local function is_healthy(status, may_lack_apps)
+local function is_healthy(status, is_last_resort)
   for _, problem in ipairs(status.problems) do
-    local is_tolerated = may_lack_apps and problem.code == "app_failed"
+    local is_tolerated = is_last_resort and problem.code == "app_failed"
     if problem.severity == "critical" and not is_tolerated then
       return false
     end
+  end
+  if not is_last_resort and core.clock_error_ms(status.wall_ms) ~= 0 then
+    return false
   end
   return status.role == "follower" and not status.disk.full
 end
@@ -66,7 +72,7 @@ local function fetch_settled_deployments()
 end
 
 -- Returns the other healthy voters that run the set of `required` apps, as { id, apps, count }, starting
--- with the one that runs the most. A last resort may be draining or have a failed app.
+-- with the one that runs the most. A last resort may be draining, or have a failed app or a wrong clock.
 local function list_voters(deployed, required, is_last_resort)
   local voters = {}
   for _, member in ipairs(core.members()) do
@@ -129,13 +135,13 @@ local function report_handover(is_leader)
   end
 end
 
--- Transfers leadership to the voter that runs the most apps, provided that it runs all apps that have
--- leader-only work on this node.
-local function transfer_for_drain()
+-- Returns the voter that runs the most apps, provided that it runs all apps that have leader-only work on
+-- this node. Otherwise, returns nil.
+local function find_successor()
   local deployed, hooks, own =
     fetch_settled_deployments(), core.request "hooks", core.request "status"
   if not deployed or not hooks or not own then
-    return
+    return nil
   end
   local ours, required = running_apps(own, deployed), {}
   for _, hook in ipairs(hooks) do
@@ -143,7 +149,11 @@ local function transfer_for_drain()
       required[hook.app] = ours[hook.app]
     end
   end
-  local successor = list_voters(deployed, required)[1]
+  return list_voters(deployed, required)[1]
+end
+
+local function transfer_for_drain()
+  local successor = find_successor()
   if not successor or not nodes.is_draining() then
     return
   end
@@ -214,6 +224,33 @@ local function report_witness(leader_id)
     "",
     is_overdue and "no other voter takes the leadership from this witness" or nil
   )
+end
+
+local function transfer_for_clock()
+  local successor = find_successor()
+  -- If all clocks have just been stepped, the voters' new times may have arrived in the meantime.
+  if successor and core.clock_error_ms(core.wall_ms()) ~= 0 then
+    transfer(successor.id, "warn", "the wall clock differs from that of the majority", true)
+  end
+end
+
+local function check_clock(leader_id)
+  local error_ms = core.clock_error_ms(core.wall_ms())
+  if error_ms == 0 then
+    mistimed_ms = nil
+  elseif leader_id == core.info().id then
+    mistimed_ms = mistimed_ms or core.now_ms()
+  elseif leader_id then -- An election does not count, because this node may win it again.
+    mistimed_ms = nil
+  end
+  local cause
+  if mistimed_ms and core.now_ms() - mistimed_ms >= CLOCK_ERROR_MS then
+    cause = ("no scheduled run starts: the leader's clock is %d s %s the majority"):format(
+      math.abs(error_ms) // 1000,
+      error_ms > 0 and "ahead of" or "behind"
+    )
+  end
+  host.set_problem("leader_clock_wrong", "", cause)
 end
 
 -- Notes an app that only another voter runs. One that fails again soon after its restart has not recovered.
@@ -376,6 +413,11 @@ nodes.watch(function()
   end
 end)
 core.handle(nodes.DRAIN_TOPIC, accept_drain_failure)
+core.on("health_change", function(ev)
+  if ev.code == "clock_skew" then
+    host.notify()
+  end
+end, { name = "leadership" })
 
 local function step_as_leader(status)
   local failures, is_failing = list_failures(), missing
@@ -385,6 +427,9 @@ local function step_as_leader(status)
     return POLL_MS
   elseif nodes.is_draining() and not drain_failure then
     transfer_for_drain()
+    return RETRY_MS
+  elseif mistimed_ms then
+    transfer_for_clock()
     return RETRY_MS
   end
   for _, failure in ipairs(failures) do
@@ -408,6 +453,7 @@ end
 return function()
   local status = core.status()
   report_witness(status.leader_id)
+  check_clock(status.leader_id)
   report_drain_failure(status.leader_ready)
   local has_failing_work = failing_work.update(status)
   report_handover(status.role == "leader" or not status.leader_id)

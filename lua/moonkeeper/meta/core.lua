@@ -89,6 +89,11 @@ function core.checkpoint(...) end
 ---@return any ...
 function core.claim_heap(...) end
 
+-- clock_error_ms(wall_ms) -> its lead over the majority's time, or 0 if within a minute
+-- (src/script/api/node.c)
+---@return any ...
+function core.clock_error_ms(...) end
+
 -- cluster_call(id, topic, payload, ms?) -> remote handler's result | nil, err
 -- (src/script/api/cluster.c)
 ---@return any ...

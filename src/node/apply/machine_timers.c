@@ -132,7 +132,7 @@ static void poll_machine(struct node *n, size_t i, const struct machine_info *in
     const struct machine_position now = {.index = n->apply.last_applied,
                                          .term = n->machine_timers.term,
                                          .cluster_time_ms = node_cluster_time_ms(n),
-                                         .wall_ms = node_wall_ms(n)};
+                                         .wall_ms = node_agreed_wall_ms(n, node_now(n))};
     int64_t in_ms;
     bool wanted = machines_wake(n->machines, i, &now, &in_ms, &errmsg);
     if (errmsg.text[0] != '\0') {

@@ -54,19 +54,30 @@ int64_t node_cluster_time_ms(const struct node *n)
     return (int64_t)(node_cluster_time_us(n) / 1000);
 }
 
-int64_t node_wall_ms(const struct node *n)
+static int64_t clamp_wall_ms(int64_t wall_ms)
 {
-    int64_t wall_ms = clock_wall_ms(n->ports.clock);
     if (wall_ms < 0) {
         return 0;
     }
     return wall_ms < ENTRY_TIME_MS_MAX ? wall_ms : ENTRY_TIME_MS_MAX;
 }
 
+int64_t node_wall_ms(const struct node *n)
+{
+    return clamp_wall_ms(clock_wall_ms(n->ports.clock));
+}
+
+int64_t node_agreed_wall_ms(const struct node *n, uint64_t now_us)
+{
+    int64_t wall_ms = node_wall_ms(n);
+    int64_t origin_ms = wall_ms - (int64_t)(now_us / 1000);
+    return clamp_wall_ms(wall_ms - majority_clock_error_ms(&n->health.majority_clock, origin_ms));
+}
+
 void node_stamp_entry(const struct node *n, uint64_t now_us, struct entry *e)
 {
     e->cluster_time_ms = (int64_t)(raft_cluster_time_us(n->raft, now_us) / 1000);
-    e->wall_ms = node_wall_ms(n);
+    e->wall_ms = node_agreed_wall_ms(n, now_us);
 }
 
 struct store_commit node_durable_commit(struct node *n)

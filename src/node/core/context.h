@@ -13,6 +13,9 @@ uint64_t node_now(const struct node *n);
 /* These return the cluster time and wall-clock time, within the range allowed in an entry. */
 int64_t node_cluster_time_ms(const struct node *n);
 int64_t node_wall_ms(const struct node *n);
+/* Like node_wall_ms(), but returns the majority's time if the local clock disagrees with it. State
+ * machines get this time, so that a wrong clock does not release their scheduled work. */
+int64_t node_agreed_wall_ms(const struct node *n, uint64_t now_us);
 /* Sets the timestamps of an entry. */
 void node_stamp_entry(const struct node *n, uint64_t now_us, struct entry *e);
 /* Returns the last entry that is both committed and durable on this node. */

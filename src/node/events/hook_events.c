@@ -562,6 +562,7 @@ void hook_events_publish_view(struct node *n)
     view->lease_until_us = status->lease_until_us;
     view->cluster_time_at_us = node_now(n);
     view->cluster_time_us = raft_cluster_time_us(n->raft, view->cluster_time_at_us);
+    view->majority_clock = n->health.majority_clock;
     fill_view_peers(n, view, status);
     script_host_set_view(n->scripts, view);
 }

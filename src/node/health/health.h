@@ -10,6 +10,7 @@
 #ifndef MK_NODE_HEALTH_HEALTH_H
 #define MK_NODE_HEALTH_HEALTH_H
 
+#include "base/majority_clock.h"
 #include "raft/raft.h"
 #include "wire/problem.h"
 
@@ -32,13 +33,15 @@ struct peer_health {
     bool has_report;
     bool disk_failing;
     raft_index commit_index;
-    double clock_offset_ms; /* The peer's wall clock minus this node's. */
+    double clock_offset_ms;  /* The peer's wall clock minus this node's. */
+    int64_t clock_origin_ms; /* See base/majority_clock.h. */
 };
 
 struct health {
     uint64_t sample_us; /* Time of the next sample. */
     uint64_t samples;
     struct stall write, probe, commit, apply, scripts, election;
+    struct majority_clock majority_clock;
     struct problems problems; /* Result of the last sample. */
 };
 
@@ -65,6 +68,8 @@ void health_check_scripts(struct node *n, struct problems *out);
 uint64_t health_link_timeout_us(const struct node *n);
 /* Updates the time for which each link has been silent, and sends a report to each peer. */
 void health_sample_links(struct node *n);
+/* Sends a report at once, so that a peer can check its clock before it becomes the leader. */
+void health_link_up(struct node *n, raft_id peer);
 void health_on_frame(struct node *n, raft_id from);
 void health_on_report(struct node *n, raft_id from, struct bytes params);
 /* Returns true if the node has a working link to the leader or, as the leader, to a quorum. */
@@ -74,6 +79,8 @@ uint64_t health_majority_silence_us(struct node *n);
 void health_check_links(struct node *n, struct problems *out);
 void health_check_foreign_peers(struct node *n, struct problems *out);
 void health_check_quorum(struct node *n, struct problems *out);
+/* Derives majority_clock from the last reports of the other voters. */
+void health_compare_clocks(struct node *n);
 void health_check_clock(struct node *n, struct problems *out);
 void health_check_machines(struct node *n, struct problems *out);
 

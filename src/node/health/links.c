@@ -46,6 +46,11 @@ void health_sample_links(struct node *n)
     }
 }
 
+void health_link_up(struct node *n, raft_id peer)
+{
+    send_report(n, peers_find(n, peer));
+}
+
 void health_on_frame(struct node *n, raft_id from)
 {
     struct peer_link *link = peers_find(n, from);
@@ -69,11 +74,17 @@ void health_on_report(struct node *n, raft_id from, struct bytes params)
     peer.outbound_silence_us = peer.is_unheard ? peer.outbound_silence_us : 0;
     peer.disk_failing = read_bool(&r);
     peer.commit_index = read_u64(&r);
-    peer.clock_offset_ms = (double)read_i64(&r) - (double)node_wall_ms(n);
-    if (reader_end(&r) == ERR_OK) {
-        link->health = peer;
-    } else {
+    int64_t wall_ms = read_i64(&r);
+    if (reader_end(&r) != ERR_OK || wall_ms < 0 || wall_ms > ENTRY_TIME_MS_MAX) {
         node_log_dropped_frame(n, from, "malformed health report", ERR_INVALID);
+        return;
+    }
+    peer.clock_offset_ms = (double)(wall_ms - node_wall_ms(n));
+    peer.clock_origin_ms = wall_ms - (int64_t)(node_now(n) / 1000);
+    int64_t step_ms = peer.clock_origin_ms - link->health.clock_origin_ms;
+    link->health = peer;
+    if (llabs(step_ms) > CLOCK_SKEW_MS_MAX) { /* Mere drift can wait for the next sample. */
+        health_compare_clocks(n);
     }
 }
 
@@ -239,6 +250,42 @@ void health_check_quorum(struct node *n, struct problems *out)
 }
 
 /* ---- clocks --------------------------------------------------------------------------------- */
+
+static int compare_origins(const void *left, const void *right)
+{
+    const int64_t *a = left, *b = right;
+    return (*a > *b) - (*a < *b);
+}
+
+/* The last report of an unreachable voter still counts, so that a wrong clock does not become
+ * acceptable when another node fails. */
+void health_compare_clocks(struct node *n)
+{
+    int64_t origins_ms[RAFT_MEMBERS_MAX];
+    size_t count = 0;
+    const struct membership *members = members_current(n);
+    for (uint32_t i = 0; i < members->count; i++) {
+        const struct peer_link *link = peers_find(n, members->at[i].id);
+        if (members->at[i].voter && link != NULL && link->health.has_report) {
+            origins_ms[count++] = link->health.clock_origin_ms;
+        }
+    }
+    qsort(origins_ms, count, sizeof origins_ms[0], compare_origins);
+
+    /* Several overlapping majorities may agree. The result covers all of them. */
+    struct majority_clock majority = {0};
+    for (size_t first = 0, last = count_voters(n).total / 2; last < count; first++, last++) {
+        if (origins_ms[last] - origins_ms[first] > MAJORITY_CLOCK_TOLERANCE_MS) {
+            continue;
+        }
+        if (!majority.is_known) {
+            majority.is_known = true;
+            majority.earliest_ms = origins_ms[first];
+        }
+        majority.latest_ms = origins_ms[last];
+    }
+    n->health.majority_clock = majority;
+}
 
 void health_check_clock(struct node *n, struct problems *out)
 {

@@ -83,6 +83,7 @@ void health_tick(struct node *n, uint64_t now_us)
     n->health.samples++;
     health_sample_progress(n);
     health_sample_links(n);
+    health_compare_clocks(n);
     stalls_sample(n);
     reads_set_stale(n, health_stale_reason(n));
     if (n->shutdown.stage == SHUTDOWN_NONE) {

@@ -243,6 +243,17 @@ static int core_now_ms(lua_State *L)
     return 1;
 }
 
+/* clock_error_ms(wall_ms) -> its lead over the majority's time, or 0 if within a minute */
+static int core_clock_error_ms(lua_State *L)
+{
+    struct script_host *host = thread_app(L)->host;
+    lua_Integer wall_ms = luaL_checkinteger(L, 1);
+    luaL_argcheck(L, wall_ms > INT64_MIN / 2 && wall_ms < INT64_MAX / 2, 1, "time is out of range");
+    int64_t origin_ms = wall_ms - (int64_t)(host_now_us(host) / 1000);
+    lua_pushinteger(L, majority_clock_error_ms(&host->view.majority_clock, origin_ms));
+    return 1;
+}
+
 /* wall_ms() -> Unix time */
 static int core_wall_ms(lua_State *L)
 {
@@ -624,6 +635,7 @@ void api_node_add(lua_State *L)
         {"outage_ms", core_outage_ms},
         {"now_ms", core_now_ms},
         {"wall_ms", core_wall_ms},
+        {"clock_error_ms", core_clock_error_ms},
         {"cluster_time_ms", core_cluster_time_ms},
         {"config", core_config},
         {"mark_config_validated", core_mark_config_validated},

@@ -1,0 +1,35 @@
+/* The wall-clock time on which a majority of the voters agrees, without the local node.
+ *
+ * A wall clock is represented by its origin: its reading minus the local monotonic time. A step of
+ * the local wall clock does not change the origins of the others, so it is detected at once. */
+#ifndef MK_BASE_MAJORITY_CLOCK_H
+#define MK_BASE_MAJORITY_CLOCK_H
+
+#include <stdbool.h>
+#include <stdint.h>
+
+/* Two clocks agree if they differ by at most this much. */
+enum { MAJORITY_CLOCK_TOLERANCE_MS = 60000 };
+
+struct majority_clock {
+    bool is_known;
+    int64_t earliest_ms, latest_ms; /* Range of the majority's origins. */
+};
+
+/* Returns how far a clock is ahead of the majority, which is negative if it is behind. Returns 0 if
+ * it agrees with any member of the majority, or if no majority is known. */
+static inline int64_t majority_clock_error_ms(const struct majority_clock *m, int64_t origin_ms)
+{
+    if (!m->is_known) {
+        return 0;
+    }
+    if (origin_ms > m->latest_ms + MAJORITY_CLOCK_TOLERANCE_MS) {
+        return origin_ms - m->latest_ms;
+    }
+    if (origin_ms < m->earliest_ms - MAJORITY_CLOCK_TOLERANCE_MS) {
+        return origin_ms - m->earliest_ms;
+    }
+    return 0;
+}
+
+#endif

@@ -1,0 +1,103 @@
+-- A leader whose wall clock differs from that of the majority by more than a minute starts no scheduled run.
+local cron = require "lib.cron"
+local t = require "moonkeeper.test"
+local tasks = require "lib.tasks"
+
+local MINUTE, HOUR = cron.MINUTE, cron.HOUR
+local MIDNIGHT_MS = cron.time "2024-01-02 00:00"
+local LONG = { timeout_ms = 10 * MINUTE }
+
+-- Starts a cluster that n1 leads, four hours before midnight.
+local function start()
+  t.requires "sim"
+  local c = t.cluster {}
+  c:set_wall(nil, MIDNIGHT_MS - 4 * HOUR)
+  c:start()
+  c:wait_leader()
+  t.ok(c:transfer(1))
+  return c
+end
+
+local function set_error(c, id, error_ms)
+  c:set_wall(id, c:node(3):eval "mk.time.wall_ms()" + error_ms)
+end
+
+-- Schedules a cron run, a task and a backup for midnight. Returns a function that counts their starts.
+local function schedule_work(c)
+  local function deploy(name, config)
+    t.ok(c:deploy(name, "bundled:" .. name, { config = config, trial_ms = 0 }))
+  end
+  c:program("job", { run_ms = 10 })
+  c:program("task", { run_ms = 10 })
+  c:program("sh", { run_ms = 10, stdout = "/backups/test.backup\n" })
+  deploy("cron", { jobs = { { name = "a", schedule = "@daily", argv = { "job" } } } })
+  deploy("tasks", { kinds = { a = { argv = { "task" } } } })
+  deploy("backup", { directory = "/backups", schedule = "@daily" })
+  tasks.submit(c, { kind = "a", at_ms = MIDNIGHT_MS })
+  c:run_for(2000)
+  local initial_backups = #c:programs "sh"
+  return function()
+    return { #c:programs "job", #c:programs "task", #c:programs "sh" - initial_backups }
+  end
+end
+
+local function find_problem(c)
+  for _, problem in ipairs(c:node(1):status().problems) do
+    if problem.code == "leader_clock_wrong" then
+      return problem
+    end
+  end
+end
+
+t.describe("a leader with a wrong clock", function()
+  t.it("hands over only if it is off by more than a minute", function()
+    for error_ms, stays in pairs { [55000] = true, [65000] = false, [-65000] = false } do
+      local c <close> = start()
+      c:run_for(4000)
+      set_error(c, 1, error_ms)
+      c:run_for(1500)
+      t.eq(c:wait_leader().id == 1, stays)
+    end
+  end)
+
+  t.it("stays if no majority agrees on the time", function()
+    local c <close> = start()
+    set_error(c, 2, HOUR)
+    c:run_for(1000)
+    set_error(c, 1, 2 * HOUR)
+    local term = c:node(1):status().term
+    c:run_for(3000)
+    t.eq(c:node(1):status().term, term)
+  end)
+
+  t.it("starts nothing if it is elected right after its start [slow]", function()
+    local c <close> = start()
+    local count_starts = schedule_work(c)
+    c:stop(1)
+    set_error(c, 1, 8 * HOUR)
+    c:start(1)
+    c:run_until(function()
+      return c:transfer(1)
+    end, 10000, "n1 leads")
+    c:run_for(5000)
+    t.ok(c:wait_leader().id ~= 1)
+    t.eq(count_starts(), { 0, 0, 0 })
+  end)
+
+  t.it("starts nothing and reports an error if it cannot hand over [slow]", function()
+    local c <close> = start()
+    local count_starts = schedule_work(c)
+    t.ok(tasks.start_drain(c, 3))
+    c:crash(2)
+    c:run_for(6000)
+    set_error(c, 1, 8 * HOUR)
+    c:run_for(70000)
+    t.eq(count_starts(), { 0, 0, 0 })
+    t.eq(find_problem(c).severity, "error")
+
+    c:set_wall(nil, MIDNIGHT_MS)
+    c:run_for(70000)
+    t.eq(count_starts(), { 1, 1, 1 })
+    t.eq(find_problem(c), nil)
+  end, LONG)
+end)
