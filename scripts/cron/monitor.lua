@@ -8,7 +8,7 @@ local GRACE_MIN_MS, GRACE_MAX_MS = 60000, 3600000 -- bounds of the time that the
 
 local OUTCOMES =
   { "ok", "failed", "timeout", "killed", "canceled", "interrupted", "skipped", "missed" }
-local IS_ERROR = { failed = true, timeout = true }
+local IS_ERROR = { failed = true, timeout = true, interrupted = true }
 local DROP_REASONS = {
   skipped = "an earlier run had not finished",
   missed = "no node could start it in time",
@@ -65,9 +65,13 @@ function monitor.on_result(run)
       DROP_REASONS[outcome]
     )
   elseif outcome ~= "ok" then
+    local severity = IS_ERROR[outcome] and "error" or "warning"
+    if outcome == "interrupted" and run.state ~= "failed" then
+      severity = "warning" -- The run will be repeated, and the job is not at fault.
+    end
     record(
       "run_failed",
-      IS_ERROR[outcome] and "error" or "warning",
+      severity,
       "job %s did not succeed on %s: %s",
       job,
       run.node,

@@ -907,3 +907,28 @@ t.describe("scale", function()
     OPTIONS
   )
 end)
+
+t.it("an interrupted run is an error unless it will be repeated [slow]", function()
+  local jobs = { job "lost", job("repeated", { retries = 1 }) }
+  local c <close> =
+    t.cluster { scripts = { "bundled:cron" }, config = { jobs = jobs }, event_history = true }
+  c:program "lost"
+  c:program "repeated"
+  c:start()
+  local leader = c:wait_leader().id
+  request(c, "lost")
+  request(c, "repeated")
+  c:crash(leader)
+  local survivor = c:wait_leader()
+  local found = problems(c, survivor.id, 30000)
+  t.eq({ found.lost.severity, found.repeated.severity }, { "error", "warning" })
+
+  local history = t.ok(survivor:eval 'return require("moonkeeper.core").request "events"')
+  local severities = {}
+  for _, event in ipairs(history.events) do
+    if event.kind == "run_failed" then
+      severities[event.subject] = event.severity
+    end
+  end
+  t.eq(severities, { lost = "error", repeated = "warning" })
+end, OPTIONS)

@@ -382,13 +382,15 @@ class Upgrade(HostsTest):
             sticky = self.wait(lambda: self.worker("sticky"), "the sticky worker")
             with work.interrupting(host):
                 host.sh("cd /opt/new; apt install --yes ./moonkeeper_*.deb", timeout=SECONDS)
-            self.wait_healthy(host)
+            self.hosts.wait_settled(SECONDS)
         self.assertTrue(runs_package(host, "new"))
         self.assertEqual(host.sh("cat /etc/moonkeeper/node.lua"), config)
         record = self.finished_record(once)
         self.assertEqual(
             (record["state"], record["reason"]), ("interrupted", f"{host.name} was shut down")
         )
+        work.request_run("once")  # The lost run is an error until the job succeeds.
+        self.wait_healthy(host)
         self.assert_repeated(retried, "ok")
         self.assert_repeated(task, "done")
         self.wait_for_progress()
