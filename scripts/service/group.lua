@@ -24,6 +24,9 @@ local NONEXCLUSIVE_TTL_MS, NONEXCLUSIVE_TTL_MIN_MS = 1500, 1000
 local NONEXCLUSIVE_GRACE_MS = 2000 -- time to remove the address
 local START_MS, WARMUP_MS = 90000, 10000 -- The setting start_ms replaces both.
 local RENEW_MS = 500
+-- The address of bundled:vip lasts for about 2.8 s after a renewal. That must cover this interval, an
+-- outage of 2 s, and the reconnection and election that follow it.
+local VIP_RENEW_MS = 250
 local EXPIRY_GRACE_MS = 500 -- A longer period would make the units stop during an election.
 local RETRY_MS, OBSERVE_MS = 1000, 10000
 local HOLDER_OBSERVE_MS = 60000 -- service.holder monitors the units itself.
@@ -234,6 +237,13 @@ local function obey_orders(name)
   end
 end
 
+local function choose_renew_ms(group, ttl_ms)
+  if group.is_exclusive and not group.kind.has_units then
+    return VIP_RENEW_MS
+  end
+  return math.min(RENEW_MS, ttl_ms // 3)
+end
+
 -- Returns the TTL and the grace period of the group's singleton.
 local function choose_timing(group)
   if not group.is_exclusive then
@@ -286,7 +296,7 @@ function groups.start(kind, title, group)
     labels = group.labels,
     user = group.user,
     ttl_ms = ttl_ms,
-    renew_ms = math.min(RENEW_MS, ttl_ms // 3),
+    renew_ms = choose_renew_ms(group, ttl_ms),
     exclusive = group.is_exclusive,
     grace_ms = grace_ms,
     expiry_grace_ms = EXPIRY_GRACE_MS,
