@@ -486,5 +486,25 @@ class LockTest(WorkerTest):
         os.waitpid(pid, 0)
 
 
+class DefaultTtl(unittest.TestCase):
+    def test_ttl_follows_the_stall_tolerance_of_the_node(self):
+        with Cluster(BINARY, 1, extra="stall_tolerance_ms = 90000,") as cluster:
+            address = cluster.wait_leader().address()
+            client = self.enterContext(contextlib.closing(Client(address)))
+            with subprocess.Popen(
+                [BINARY, "lock", "--endpoints", address, "a"],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                env=environment(),
+            ) as holder:
+                self.assertTrue(holder.stdout.readline(), "the lock is acquired")
+                (ticket,) = client.call("query", "kv", "list", {"prefix": "lock/a/"})["items"]
+                lease = client.call("query", "kv", "lease", {"id": ticket["lease"]})
+            outage_ms = client.call("timing")["outage_ms"]
+        self.assertGreater(outage_ms, 90000)
+        # A second each to renew and to reconnect, 5 s to stop, and a tenth for clock drift.
+        self.assertEqual(lease["ttl_ms"], (outage_ms + 7000) * 10 // 9)
+
+
 if __name__ == "__main__":
     main()

@@ -17,9 +17,7 @@ from scheduling import serial, suite  # noqa: E402
 from virtual_ip import SECONDS, checked, create_cluster, deploy  # noqa: E402
 
 ROUNDS = 3  # Each outage meets the timers in another phase.
-RECOVERY_SECONDS = (
-    0.7 + 1.1 * 1.2
-)  # what the default leases allow for, with the default election_ms
+RECOVERY_SECONDS = 0.5 + 1.1 * 1.2  # See src/script/outage.h.
 OBSERVATION_SECONDS = 4  # time after an outage within which interrupted work would show
 ADDRESS = "10.0.0.100"
 
@@ -85,10 +83,37 @@ def start_vip(hosts):
     return identify
 
 
+def start_default_leases(hosts):
+    """Runs a program as a worker, as a cron run, and under `moonkeeper lock`."""
+    first, second, _ = hosts.nodes
+    pids = pathlib.Path(hosts.directory, "pids")
+    pids.touch()
+    script = f"echo $$ >>{pids}; exec sleep 999"
+    entry = f'name = "a", argv = {{ "sh", "-c", "{script}" }}'
+    settings = {
+        "worker": f"workers = {{ {{ {entry} }} }}",
+        "cron": f'finish_ms = 0, jobs = {{ {{ {entry}, schedule = "0 0 29 2 *" }} }}',
+    }
+    for app, text in settings.items():
+        path = pathlib.Path(hosts.directory, f"{app}.lua")
+        path.write_text(f"return {{ {text} }}")
+        checked(first.moonkeeper("apps", "deploy", app, f"bundled:{app}", "-c", path, "--trial=0"))
+    checked(first.moonkeeper("cron", "run", "a"))
+    lock = ["setsid", "--fork", BINARY, "lock", "a", "--", "sh", "-c", script]
+    subprocess.run(second.command(lock), check=True)
+
+    def identify():
+        running = [pid for pid in pids.read_text().split() if os.path.exists(f"/proc/{pid}")]
+        return running if len(running) == 3 else None
+
+    return identify
+
+
 # The work, the outage in seconds that it must survive, and a function that starts it. That function returns
 # another, whose result identifies the running instance and is None if there is no instance.
 WORK = [
     ("vip", 2, start_vip),
+    ("default leases", 10, start_default_leases),
 ]
 
 

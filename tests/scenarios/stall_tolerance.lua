@@ -32,6 +32,16 @@ for _, kind in ipairs(Stalls.KINDS) do
   )
 end
 
+t.it("an address of bundled:vip survives the loss of the quorum for 2 s [slow]", function()
+  local stalls <close> = Stalls.start {}
+  for _, kind in ipairs(Stalls.KINDS) do
+    if kind.name:find "network" then
+      stalls:stall(kind, 2000)
+      t.ok(stalls:has_survived(Stalls.VIP), kind.name)
+    end
+  end
+end, LONG)
+
 local OTHER_SETTINGS = {
   { "the lowest tolerance", { stall_tolerance_ms = 1000 } },
   { "a high tolerance", { stall_tolerance_ms = 60000 } },
@@ -97,3 +107,45 @@ for _, tolerance_ms in ipairs { 2000, 30000 } do
     t.le(math.abs(cleanup.ended_ms - cleanup.started_ms - 1800), 20)
   end)
 end
+
+t.it("the log warns if cleanup commands use up a part of the tolerance", function()
+  for cleanup_ms, is_warned in pairs { [1800] = false, [2000] = true } do
+    local c <close> = start_stubborn(TOLERANCE_MS, cleanup_ms)
+    local log = t.ok(c:node(1):eval [[
+      return mk.json.encode((require("moonkeeper.core").request("app_logs", "n1"))) ]])
+    t.eq(log:find "set a longer ttl_ms" ~= nil, is_warned)
+  end
+end)
+
+t.it("idle workers write two entries per second and node", function()
+  local workers = {}
+  for i = 1, 5 do
+    workers[i] = { name = "w" .. i, argv = { "work" } }
+  end
+  local c <close> =
+    t.cluster { n = 1, scripts = { "bundled:worker" }, config = { workers = workers } }
+  c:program "work"
+  c:start()
+  c:run_for(15000)
+  local first_index = c:node(1):commit_index()
+  c:run_for(10000)
+  t.le(c:node(1):commit_index() - first_index, 21)
+end)
+
+t.it("a renewal that times out is repeated at once, however long the lease is", function()
+  local c <close> = t.cluster {}
+  c:start()
+  c:wait_leader()
+  -- The first renewal is sent after 1 s, and times out after a third of the TTL.
+  t.ok(c:node(1):eval [[
+    return mk.task.spawn(function()
+      lease = mk.lease.grant(90000, { renew_ms = 1000 })
+      mk.task.event():wait()
+    end) and true ]])
+  c:run_for(100)
+  c:isolate(1)
+  c:run_for(31100)
+  c:heal()
+  c:run_for(1500)
+  t.ge(c:node(1):eval "lease:remaining_ms()", 70000)
+end)

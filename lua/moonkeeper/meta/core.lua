@@ -327,8 +327,7 @@ function core.http_stream_id(...) end
 ---@return any ...
 function core.http_unroute(...) end
 
--- info() -> {id, addr, version, cluster, election_ms, uptime_ms, app, generation, simulated}
--- (src/script/api/node.c)
+-- info() -> mk.Info (src/script/api/node.c)
 ---@return any ...
 function core.info(...) end
 
@@ -471,6 +470,10 @@ function core.on_reconfigure(...) end
 -- (src/script/api/node.c)
 ---@return any ...
 function core.on_reload(...) end
+
+-- outage_ms() -> the time without renewals that a default lease must outlast (src/script/api/node.c)
+---@return any ...
+function core.outage_ms(...) end
 
 -- park(ms?) -> "woken" | "timeout" | "canceled". Call check() after a cancellation.
 -- (src/script/api/task.c)

@@ -12,7 +12,7 @@ local Stalls = { HOLDER = HOLDER }
 Stalls.__index = Stalls
 
 -- The kinds of work that stall_tolerance_ms covers. Each runs the program of its name, or else has a
--- `part` on its host. `former_failover_ms` is the longest failover of release 0.6.0.
+-- `part` on its host. `former_failover_ms` bounds the failover of release 0.6.0.
 Stalls.WORK = {
   { name = "worker", former_failover_ms = 7400 },
   { name = "service", part = UNIT, former_failover_ms = 8300 },
