@@ -446,6 +446,19 @@ class LockTest(WorkerTest):
             os.kill(node.node_pid(), signal.SIGCONT)
             os.kill(node.guardian_pid(), signal.SIGCONT)
 
+    def test_hanging_renewal_does_not_delay_sigterm(self):
+        # A renewal that starts at 2/3 of the TTL could otherwise wait until the lease has ended.
+        holder = self.start_worker((*self.LOCK, "--stop", "1500ms"))
+        self.wait_for_worker()
+        with contextlib.ExitStack() as resume:
+            for node in self.cluster.nodes:
+                for pid in node.guardian_pid(), node.node_pid():
+                    os.kill(pid, signal.SIGSTOP)
+                    resume.callback(os.kill, pid, signal.SIGCONT)
+            self.assertEqual(holder.wait(TIMEOUT), LOST)
+        with open(self.path) as lines:
+            self.assertTrue("stopped" in lines.read(), "the command got no SIGTERM")
+
     def test_sigterm_precedes_sigkill(self):
         holder = self.start_worker(self.LOCK)
         self.wait_for_worker()

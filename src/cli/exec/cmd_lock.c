@@ -202,7 +202,8 @@ static void renew(struct supervision *h)
     write_u64(&q.args, l->lease);
     write_text(&q.args, "ttl_ms");
     write_u64(&q.args, l->lease_us / 1000);
-    uint64_t deadline_us = min_u64(h->until_us, retry_now_us() + l->ttl_us / 3);
+    uint64_t limit_us = h->stop_at_us != 0 ? h->stop_at_us : h->until_us;
+    uint64_t deadline_us = min_u64(limit_us, retry_now_us() + l->ttl_us / 3);
     enum err e = call_kv(l, &q, deadline_us, &result, &sent_us, &errmsg);
     if (e == ERR_OK && view_bool(buffer_bytes(&result), "ended")) {
         h->state = SUPERVISE_LOST;

@@ -122,20 +122,18 @@ struct run {
     struct supervision *hold;
     struct supervisor *supervisor;
     struct supervisor_event end; /* FAILED or ENDED */
-    uint64_t stop_at_us;         /* time at which SIGTERM is sent unless the lease is renewed */
     uint64_t stop_by_us;         /* time at which SIGKILL is sent if the command is being stopped */
     bool stopping;
 };
 
 /* Reserves the last part of the lease for graceful shutdown. */
-static void schedule_stop(struct run *r)
+static void schedule_stop(struct supervision *h)
 {
-    const struct supervision *h = r->hold;
     uint64_t now_us = retry_now_us();
     uint64_t held_us = h->until_us > now_us ? h->until_us - now_us : 0;
-    r->stop_at_us = h->until_us;
+    h->stop_at_us = h->until_us;
     if (held_us >= GRACEFUL_STOP_MIN_US && !h->is_service) {
-        r->stop_at_us -= min_u64(h->stop_us, held_us / 3);
+        h->stop_at_us -= min_u64(h->stop_us, held_us / 3);
     }
 }
 
@@ -144,7 +142,7 @@ static void renew(struct run *r)
     uint64_t before_us = r->hold->until_us;
     r->hold->renew(r->hold);
     if (r->hold->until_us != before_us) {
-        schedule_stop(r);
+        schedule_stop(r->hold);
     }
 }
 
@@ -193,17 +191,17 @@ static bool is_wake_fd_ready(const struct supervision *h)
 static void monitor_child(struct run *r)
 {
     struct supervision *h = r->hold;
-    schedule_stop(r);
+    schedule_stop(h);
     while (!has_exited(r)) {
         forward_early_signal(r);
         if (!r->stopping && (retry_now_us() >= h->next_us || is_wake_fd_ready(h))) {
             renew(r);
         }
-        if (!r->stopping && (h->state != SUPERVISE_HELD || retry_now_us() >= r->stop_at_us)) {
+        if (!r->stopping && (h->state != SUPERVISE_HELD || retry_now_us() >= h->stop_at_us)) {
             stop(r);
         }
         supervisor_set_deadline(r->supervisor, min_u64(h->until_us, r->stop_by_us));
-        retry_sleep(h->retry, r->stopping ? UINT64_MAX : min_u64(h->next_us, r->stop_at_us));
+        retry_sleep(h->retry, r->stopping ? UINT64_MAX : min_u64(h->next_us, h->stop_at_us));
     }
 }
 
@@ -215,7 +213,7 @@ static void wait_for_orphans(struct run *r, const struct supervisors *all, int e
     epoll_ctl(epoll_fd, EPOLL_CTL_DEL, supervisor_fd(r->supervisor), NULL);
     while (supervisor_kill_orphans(all)) {
         if (!r->stopping && retry_now_us() >= h->next_us) {
-            h->renew(h);
+            renew(r);
         }
         poll(NULL, 0, ORPHAN_POLL_MS);
     }

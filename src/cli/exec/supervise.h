@@ -45,6 +45,9 @@ struct supervision {
     struct retry *retry;
     /* Supervisor that has exited, kept until the lease is released; may be NULL. */
     struct supervisor *ended;
+    /* Time at which the command must get SIGTERM, or 0 before it starts. A renewal must not block
+     * beyond it. */
+    uint64_t stop_at_us;
     /* Set by acquire and renew. */
     enum supervise_state state;
     uint64_t token;
