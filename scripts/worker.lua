@@ -64,15 +64,17 @@ local settings = mk.config.declare({
 -- The worker is starting until its check passes, which must happen within start_ms.
 local function watch(worker, singleton, process)
   local ready_ms, failures = mk.time.now_ms() + worker.start_ms, 0
+  local is_starting = true
   while true do
     local next_ms = mk.time.now_ms() + worker.interval_ms
-    local failure = probe.find_failure(worker)
+    local failure, paused_ms = probe.find_failure(worker)
+    ready_ms = ready_ms + paused_ms
     if not failure then
-      if ready_ms then
+      if is_starting then
         singleton:set_starting(false)
       end
-      ready_ms, failures = nil, 0
-    elseif not ready_ms then
+      is_starting, failures = false, 0
+    elseif not is_starting then
       failures = failures + 1
       if failures >= worker.fall then
         mk.unstable.job.save_output(process)
@@ -84,7 +86,7 @@ local function watch(worker, singleton, process)
     else
       singleton:set_starting(true, failure)
     end
-    mk.task.sleep(math.max(0, next_ms - mk.time.now_ms()))
+    ready_ms = ready_ms + probe.wait(next_ms)
   end
 end
 

@@ -246,7 +246,12 @@ local function watch_units(group, ready_ms)
     if failures == 0 or not group.is_unresponsive then
       failed_unit, is_restart = find_failed_unit(group)
     end
-    local failure = failed_unit or probe.find_failure(group)
+    local failure = failed_unit
+    if not failure then
+      local paused_ms
+      failure, paused_ms = probe.find_failure(group)
+      ready_ms = ready_ms + paused_ms
+    end
     if failure and not failed_unit and not group.is_unresponsive then -- A restart may have just begun.
       failed_unit, is_restart = find_failed_unit(group, true)
     end
@@ -276,7 +281,7 @@ local function watch_units(group, ready_ms)
       end
       must(group, failures < group.fall, failure)
     end
-    mk.task.sleep(math.max(0, next_ms - mk.time.now_ms()))
+    ready_ms = ready_ms + probe.wait(next_ms)
   end
 end
 

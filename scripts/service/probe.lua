@@ -58,13 +58,29 @@ function probe.run(entry)
   )
 end
 
---- Runs the check for at most the entry's `interval_ms`. Returns why it has failed, or nil.
+-- Returns the time by which the node has overslept a timer, which is the length of a pause.
+local function measure_pause_ms(due_ms)
+  return math.max(0, mk.time.now_ms() - due_ms)
+end
+
+--- Runs the check for at most the entry's `interval_ms`. Returns why it has failed, or nil. The second
+--- result is the time for which the node was paused, which must not count toward a warmup.
 function probe.find_failure(entry)
+  local due_ms = mk.time.now_ms() + entry.interval_ms
   local passed, reason = mk.task.with_timeout(entry.interval_ms, probe.run, entry)
-  if passed then
-    return nil
+  local failure
+  if not passed then
+    failure = type(reason) == "string" and reason or "the health check timed out"
   end
-  return type(reason) == "string" and reason or "the health check timed out"
+  return failure, measure_pause_ms(due_ms)
+end
+
+--- Waits until the next check is due at next_ms. Returns the time for which the node was paused.
+function probe.wait(next_ms)
+  local now_ms = mk.time.now_ms()
+  local due_ms = math.max(next_ms, now_ms)
+  mk.task.sleep(due_ms - now_ms)
+  return measure_pause_ms(due_ms)
 end
 
 return probe

@@ -1020,3 +1020,16 @@ t.it("a host that cannot read its files does not hold up the start elsewhere [sl
   c:restart(1)
   hosts:wait_running(2, PARTS, 20000)
 end, LONG)
+
+t.it("a pause does not count toward the warmup of a service [slow]", function()
+  local hosts <close>, c, net = new(web { check = { http = "http://service/" }, start_ms = 8000 })
+  hosts.sick = 1
+  c:start()
+  hosts:wait_running(1, PARTS, 6000)
+  c:run_for(500)
+  c:pause(1)
+  c:run_for(10000)
+  c:resume(1)
+  c:run_for(4000)
+  expect_undisturbed(net)
+end)

@@ -134,6 +134,24 @@ t.describe("a worker with a check", function()
     t.ne(t.ok(list_nodes(c, "a")[2]), node)
   end)
 
+  for _, check_ms in ipairs { 0, 900 } do
+    local moment = check_ms > 0 and "during a check" or "between checks"
+    t.it("does not count a pause " .. moment .. " toward start_ms", function()
+      local c <close>, _, node = start_checked(worker("a", { check = { http = URL } }))
+      local ready_ms = c:now_ms() + 14000
+      c:http_server(URL, function()
+        c:run_for(check_ms)
+        return { status = c:now_ms() < ready_ms and 503 or 200 }
+      end)
+      c:run_for(1500)
+      c:pause(node)
+      c:run_for(10000)
+      c:resume(node)
+      c:run_for(5000)
+      t.eq({ #c:programs "a", entry_of(c, node).state }, { 1, "running" })
+    end)
+  end
+
   t.it("moves if it does not pass within start_ms [slow]", function()
     local c <close>, _, node =
       start_checked(worker("a", { start_ms = 3000, check = { http = URL } }))
