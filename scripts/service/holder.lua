@@ -107,7 +107,12 @@ local function extend_address(group, held, vip, fast)
     return
   end
   if not fast then
-    must(group, interface.assign(vip, seconds))
+    local assigned, reason, has_timed_out = interface.assign(vip, seconds)
+    -- A stall of the host can cause a timeout, which does no harm while the address lasts.
+    if has_timed_out and mk.time.now_ms() < vip.expires_ms then
+      return extend_address(group, held, vip)
+    end
+    must(group, assigned, reason)
   elseif not fast.assign(vip, seconds) then
     return extend_address(group, held, vip) -- The attempt may have used up some of the lifetime.
   end

@@ -1033,3 +1033,18 @@ t.it("a pause does not count toward the warmup of a service [slow]", function()
   c:run_for(4000)
   expect_undisturbed(net)
 end)
+
+t.it("a service moves only if `ip` hangs for longer than its address lasts [slow]", function()
+  local hosts <close>, c, net = start()
+  local hangs_until_ms = c:now_ms() + 10000
+  c:program("ip", function(node, argv)
+    if node.id == 1 and c:now_ms() < hangs_until_ms and table.concat(argv):find "replace" then
+      return { run_ms = math.huge }
+    end
+    return net:run_ip(node.id, argv)
+  end)
+  c:run_for(15000)
+  expect_undisturbed(net)
+  hangs_until_ms = math.huge
+  hosts:wait_running(2, PARTS, TTL_MS)
+end)
