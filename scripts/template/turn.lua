@@ -6,7 +6,8 @@
 local mk = require "moonkeeper"
 local destination = require "template.destination"
 
-local DOWN_MS = 10000 -- A restart of the node must not pass a bad rendering on to the next host.
+-- A restart or a stall of the node must not pass a bad rendering on to the next host.
+local DOWN_MS = math.max(10000, mk.info().stall_tolerance_ms)
 
 local me = mk.info().id
 local lock_name = "template/" .. mk.info().app -- The templates of an app may belong to one service.
