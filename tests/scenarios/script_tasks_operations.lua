@@ -337,7 +337,8 @@ t.describe("a long queue", function()
     end))
     for _, i in ipairs { 1, 501 } do
       t.ok(c:set_labels(2, { labels[i] }))
-      tasks.wait(c, ids[i], "done", 100)
+      -- A search that found nothing delays the next by 150 ms. A periodic one would take 1 s.
+      tasks.wait(c, ids[i], "done", 300)
     end
   end)
 
