@@ -109,11 +109,11 @@ for _, tolerance_ms in ipairs { 2000, 30000 } do
 end
 
 t.it("the log warns if cleanup commands use up a part of the tolerance", function()
-  for cleanup_ms, is_warned in pairs { [1800] = false, [2000] = true } do
+  for cleanup_ms, needed_ms in pairs { [1800] = false, [2000] = "23700" } do
     local c <close> = start_stubborn(TOLERANCE_MS, cleanup_ms)
     local log = t.ok(c:node(1):eval [[
       return mk.json.encode((require("moonkeeper.core").request("app_logs", "n1"))) ]])
-    t.eq(log:find "set a longer ttl_ms" ~= nil, is_warned)
+    t.eq(log:match "needed_ttl_ms%D+(%d+)" or false, needed_ms)
   end
 end)
 

@@ -123,6 +123,15 @@ function budget.fit_ttl_ms(needs)
   end)
 end
 
+-- Returns the explicit TTL that work needs to survive a tolerated stall. It exceeds the result of
+-- fit_ttl_ms(), because the renewal interval grows with an explicit TTL.
+function budget.suggest_ttl_ms(grace_ms, cleanup_ms)
+  return find_first(function(ttl_ms)
+    local settings = { ttl_ms = ttl_ms, grace_ms = grace_ms }
+    return budget.survived_outage_ms(settings, cleanup_ms) >= budget.OUTAGE_MS
+  end)
+end
+
 -- Returns the longest cleanup with which the holder outlasts an election. It is negative if there is none.
 local function cleanup_max_ms(settings)
   return find_first(function(cleanup_ms)

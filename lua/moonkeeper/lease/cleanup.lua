@@ -199,19 +199,13 @@ end
 -- A default lease has a fixed amount of room for cleanup. Any further time is
 -- taken from the renewal window.
 local function warn_if_tolerance_is_lost(lease)
-  local missing_ms = budget.OUTAGE_MS - budget.survived_outage_ms(lease, lease.cleanup_ms)
-  if missing_ms <= 0 then
+  if budget.survived_outage_ms(lease, lease.cleanup_ms) >= budget.OUTAGE_MS then
     return
   end
-  core.log(
-    "warn",
-    "cleanup commands leave less time than stall_tolerance_ms; set a longer ttl_ms",
-    {
-      work = lease.description,
-      missing_ms = missing_ms,
-      ttl_ms = lease.ttl_ms,
-    }
-  )
+  core.log("warn", "slow cleanup commands shorten the stall that this work survives; set ttl_ms", {
+    work = lease.description,
+    needed_ttl_ms = budget.suggest_ttl_ms(lease.grace_ms, lease.cleanup_ms),
+  })
 end
 
 -- Registers a cleanup command {argv, env, cwd, user, timeout_ms?}. Raises an error at `level` on failure.
