@@ -54,8 +54,8 @@ function account.find_error(user, program)
   end
   local state = core.process_check_user(user)
   if state == "not_running" then
-    return nil
-  end -- A connection starts the runner, or waits for its restart.
+    return nil -- A connection starts the runner, or waits for its restart.
+  end
   local cause, remedy = describe(user, state)
   return cause
     and core.error("denied", ("cannot run %s as %s: %s. %s"):format(program, user, cause, remedy))

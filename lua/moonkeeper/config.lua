@@ -250,8 +250,8 @@ local function check(path, value, rule, errors)
     checks.values(path, value, rule.values, errors)
   end
   if #errors > before then
-    return
-  end -- The remaining checks assume a valid structure.
+    return -- The remaining checks assume a valid structure.
+  end
   if rule.unique then
     checks.unique(path, value, rule.unique)
   end

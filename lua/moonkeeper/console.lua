@@ -28,8 +28,8 @@ local helpers = { mk = mk }
 
 function helpers.print(...)
   if is_finished then
-    return print(...)
-  end -- A task or function has outlived the input.
+    return print(...) -- A task or function has outlived the input.
+  end
   local words = table.pack(...)
   for i = 1, words.n do
     if type(words[i]) ~= "string" then

@@ -146,8 +146,8 @@ local function parse_date(text)
     y = y + (y < 70 and 2000 or 1900)
   end
   if month <= 2 then
-    y = y - 1
-  end -- Starting the year in March puts the leap day last.
+    y = y - 1 -- Starting the year in March puts the leap day last.
+  end
   local days = y * 365
     + y // 4
     - y // 100

@@ -125,8 +125,8 @@ end
 function job.backoff_ms(first_ms, max_ms, failures)
   local doublings = math.max(0, failures - 1)
   if first_ms > max_ms >> doublings then
-    return max_ms
-  end -- The comparison cannot overflow.
+    return max_ms -- The comparison cannot overflow.
+  end
   return first_ms << doublings
 end
 

@@ -139,8 +139,8 @@ local function wait_turn(held, prefix, ttl_ms, until_ms)
     local left = until_ms and math.max(0, until_ms - core.now_ms())
     if left == 0 then
       if before == nil then
-        return nil, is_far
-      end -- The second result is the query error.
+        return nil, is_far -- The second result is the query error.
+      end
       return nil, core.error("timeout", "timed out waiting for lock " .. held.name)
     end
     local _, err
@@ -155,8 +155,8 @@ local function wait_turn(held, prefix, ttl_ms, until_ms)
     end
     old = err and err.code == "timeout" and before or nil
     if not before or err and not old then
-      task.sleep(100)
-    end -- The node may still be starting.
+      task.sleep(100) -- The node may still be starting.
+    end
   end
   return nil, core.error("fenced", "lease expired while waiting for the lock")
 end

@@ -271,8 +271,8 @@ function Queue:wait(id, ms)
     end
     local has_failed = err and err.code ~= "timeout"
     if has_failed or core.is_node_stopping() then
-      task.sleep(Store.RETRY_MS)
-    end -- The query did not block.
+      task.sleep(Store.RETRY_MS) -- The query did not block.
+    end
     local left_ms = math.min(until_ms - core.now_ms(), WAIT_MS)
     if left_ms <= 0 then
       return nil, core.error("timeout", "timed out waiting for the run to finish")

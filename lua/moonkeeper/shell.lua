@@ -30,8 +30,8 @@ end
 
 function shell.execute(command)
   if not command then
-    return true
-  end -- A shell is available.
+    return true -- A shell is available.
+  end
   local process, err = start(command)
   if not process then
     return nil, err

@@ -151,8 +151,8 @@ local function check_preferences()
     is_known[member.id] = true
   end
   if not is_known[core.info().id] then
-    return problems
-  end -- This node is still joining.
+    return problems -- This node is still joining.
+  end
   for _, self in ipairs(list_singletons()) do
     for _, id in ipairs(self.prefer) do
       if not is_known[id] then

@@ -174,10 +174,10 @@ local function describe_health(kind, job)
     and IS_ERROR[failure.outcome]
     and not failure.is_retrying
     and not job.overdue_ms
-  local remedy = ("To try again, use %s. If a deployment caused the failure, run moonkeeper apps rollback %s"):format(
-    command(kind, "run"),
-    mk.info().app
-  )
+  local remedy = (
+    "To try again, use %s. "
+    .. "If a deployment caused the failure, run moonkeeper apps rollback %s"
+  ):format(command(kind, "run"), mk.info().app)
   if kind.record.running > 0 then
     remedy = ("If the run hangs, use %s, and set timeout_ms"):format(command(kind, "cancel"))
   end

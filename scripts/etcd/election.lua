@@ -83,8 +83,8 @@ local function report(observer, record, revision)
   observer.key, observer.revision = record.key, revision
   local identity = record.version .. ":" .. record.key
   if identity == observer.sent then
-    return nil
-  end -- After a gap, the record can be unchanged.
+    return nil -- After a gap, the record can be unchanged.
+  end
   observer.sent = identity
   return leader_response(record, revision)
 end

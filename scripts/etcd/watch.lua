@@ -388,8 +388,8 @@ local function send_events(session, watcher)
       return err and err.code ~= "timeout" and err
     end
     if not err then
-      mk.task.sleep(0)
-    end -- More events are available, but other tasks may need the lock.
+      mk.task.sleep(0) -- More events are available, but other tasks may need the lock.
+    end
   end
 end
 
@@ -483,8 +483,8 @@ end
 -- Checks that the user may read the range. Returns the node's current revision.
 local function authorize(request)
   if (request.key or "") == "" then
-    request.key = "\0"
-  end -- same as etcd
+    request.key = "\0" -- same as etcd
+  end
   local probe = { prefix = prefix_of(request), keys_only = true, limit = 1 }
   return messages.query("list", probe, { read = "local" }).index
 end
@@ -531,8 +531,8 @@ local function create(session, request)
   local stream = session.stream
   local watcher, err = messages.try(new_watcher, session, request)
   if err and err.grpc_code == 14 then
-    error(err, 0)
-  end -- The client retries on a new stream.
+    error(err, 0) -- The client retries on a new stream.
+  end
   if err then
     return stream:send {
       header = messages.header(),

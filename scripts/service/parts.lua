@@ -93,8 +93,8 @@ end
 function parts.lock(group, held, on_wait)
   local locks = parts.list_locks(group)
   if locks[held.key] then
-    return true
-  end -- bundled:vip
+    return true -- bundled:vip
+  end
   for failures = 1, math.maxinteger do
     if orders.find_obstacle(group) then
       return false

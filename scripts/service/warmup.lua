@@ -59,8 +59,8 @@ end
 --- Records that the check has passed after a start.
 function warmup.finish(group, was_extended)
   if group.is_adopted and not was_extended then
-    return
-  end -- The units may have been warm already.
+    return -- The units may have been warm already.
+  end
   if group.warmup_ms ~= group.start_ms then
     store(group, was_extended and "slow" or SHORT_ATTEMPTS)
   end

@@ -13,8 +13,8 @@ end
 -- Returns the statement for the inside of a tag.
 local function translate_tag(kind, code)
   if kind == "=" then
-    return ("__write((%s\n));"):format(code)
-  end -- The code may end in a comment.
+    return ("__write((%s\n));"):format(code) -- The code may end in a comment.
+  end
   if kind == "#" then
     return ""
   end

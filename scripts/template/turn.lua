@@ -70,8 +70,8 @@ function turn.take(spec, lock)
     end
   end
   if not mk.cluster.is_eligible() then
-    return nil
-  end -- A drained host holds up no other.
+    return nil -- A drained host holds up no other.
+  end
   local _, err = mk.kv.set(turn.key(spec), me, { fence = lock, reserve = true })
   if err then
     error("cannot take the turn: " .. err, 0)

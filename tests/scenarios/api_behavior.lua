@@ -196,8 +196,8 @@ t.it("a watch fails on a permanent error and retries other errors", function()
   end
   function core.changes(prefix)
     if not prefix then
-      mk.task.event():wait()
-    end -- The follower receives no changes.
+      mk.task.event():wait() -- The follower receives no changes.
+    end
     return fail()
   end
   function core.next_index()

@@ -16,8 +16,8 @@ local function commit_value(c, value, least)
         return index
       end
       if count > 0 and bytes ~= value then
-        break
-      end -- overwritten by another leader
+        break -- overwritten by another leader
+      end
       c:run_for(10)
     end
   until c:now_ms() > end_ms

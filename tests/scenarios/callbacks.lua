@@ -286,8 +286,8 @@ local function check_row(row, hangs, expected)
     return
   end
   if codes ~= "app_report" then
-    t.eq(early, "")
-  end -- A singleton without a usable node is reported sooner.
+    t.eq(early, "") -- A singleton without a usable node is reported sooner.
+  end
   if not hangs then
     t.match(causes, "broken.*callback.lua:9")
   end

@@ -44,9 +44,9 @@ t.describe("kv", function()
       "kv delete a --fence=4"
     )
     local inherited = { MOONKEEPER_FENCE = "4", MOONKEEPER_FENCE_KEY = "lock/a" }
-    function os.getenv(name)
+    function os.getenv(name) -- luacheck: ignore 122
       return inherited[name]
-    end -- luacheck: ignore 122
+    end
     cli:run("kv delete a --fence=4", "kv delete a --fence=5")
     cli:expect [[
 $ kv get a --read=local

@@ -150,9 +150,10 @@ t.it("a disk that is nearly full is a warning until space is freed [slow]", func
   t.eq({ problem.code, problem.severity }, { "disk_low", "warning" })
   t.ok(write(node, 1))
   t.eq(find_problem(500 << 20), {}, "a small disk that is mostly empty")
+  -- The log takes about 20 MB.
   for _ = 1, 300 do
     t.ok(write(node, 60000))
-  end -- The log takes about 20 MB.
+  end
   t.eq(find_problem(2500000), {})
   t.eq(find_problem(1500000).code, "disk_low")
   t.eq(find_problem(2500000).code, "disk_low", "slightly above the threshold")

@@ -166,8 +166,8 @@ local function check_counters(self)
   local version, counted, running = self:query("version", {}).version, {}, 0
   local runs, rows = self:query("runs", {}).runs, self:query("kinds", {}).kinds
   if self:query("version", {}).version ~= version then
-    return check_counters(self)
-  end -- A timer has fired.
+    return check_counters(self) -- A timer has fired.
+  end
   for _, kind in ipairs(KINDS) do
     counted[kind] = { queued = 0, running = 0, failed = 0, finished = 0 }
   end

@@ -42,8 +42,8 @@ local function commit(c, id, value, count)
     local node = elect(c, id)
     local index, _, term = node:submit(value)
     if not index then
-      c:run_for(10)
-    end -- A new leader does not accept commands at once.
+      c:run_for(10) -- A new leader does not accept commands at once.
+    end
     local done = index
       and c:run_until(function()
         if lab.committed(c, index) >= count then

@@ -285,9 +285,10 @@ t.describe("a burst of events", function()
         named[event.id] = true
       end
     end
+    -- The clocks are up to 10 s apart.
     for i = 4, #at do
       t.gt(at[i] - at[i - 3], 29000, "three per window")
-    end -- clocks are up to 10 s apart
+    end
     for id in pairs(elections) do
       t.ok(named[id], id .. " is sent or summarized")
     end

@@ -861,9 +861,10 @@ for script, config in pairs {
     local hosts <close> = Hosts.new {}
     local c, net = hosts.c, hosts.net
     c:start()
+    -- The version may not reach every host.
     for id = 1, 3 do
       net:assign(id, ADDRESS, math.huge)
-    end -- The version may not reach every host.
+    end
     net.failing = { "valid_lft", "valid_lft", "valid_lft" }
     t.ok(not c:deploy(script, "bundled:" .. script, { config = config }))
     c:run_for(10000)

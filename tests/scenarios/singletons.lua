@@ -201,9 +201,10 @@ t.describe("singleton", function()
     local c <close>, holder = start_service()
     make_leader(c, holder % 3 + 1)
     c:disk(holder, "stall", { ms = 90000 })
+    -- The holder stops accepting entries.
     for _ = 1, 40 do
       set(c, "filler", ("x"):rep(500000))
-    end -- The holder stops accepting entries.
+    end
     c:isolate(holder)
     local successor = expect_takeover(c, 2, 27000)
     c:heal()

@@ -18,8 +18,8 @@ local CONFIG = {
 local function update(zone, request)
   local condition = request.first[1]
   if zone.token ~= (condition.class == dns.IN and condition.data or nil) then
-    return 8
-  end -- NXRRSET
+    return 8 -- NXRRSET
+  end
   local token = request.second[4].data
   t.ge(tonumber(token:sub(2)), tonumber((zone.token or " 0"):sub(2)), "the token never decreases")
   zone.token, zone.node = token, request.second[2].data:byte(4)

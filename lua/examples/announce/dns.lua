@@ -63,8 +63,8 @@ local function skip_name(message, at)
       return at + 1
     end
     if length >= 0xC0 then
-      return at + 2
-    end -- a compression pointer
+      return at + 2 -- a compression pointer
+    end
     at = at + 1 + length
   end
 end

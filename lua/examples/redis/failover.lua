@@ -71,8 +71,8 @@ local function promote(redis, held)
     ok, err = redis:call("REPLICAOF", "NO", "ONE")
   end
   if ok then
-    redis:call("SET", EPOCH, held.token)
-  end -- If Redis refuses writes, supervise() tries again.
+    redis:call("SET", EPOCH, held.token) -- If Redis refuses writes, supervise() tries again.
+  end
   if ok then
     ok, err = mk.kv.set(PRIMARY, HOST, { lease = held.lease })
   end
@@ -123,8 +123,8 @@ local checker, is_clean = connect(), false
 local function check()
   local info, err
   if not is_clean then
-    is_clean, err = run(REMOVE_ADDRESS)
-  end -- It may be left over from a killed guardian.
+    is_clean, err = run(REMOVE_ADDRESS) -- It may be left over from a killed guardian.
+  end
   if is_clean then
     info, err = checker:replication()
   end

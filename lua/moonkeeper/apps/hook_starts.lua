@@ -26,8 +26,8 @@ local function load()
   end
   local stored, err = kept_files.read(FILE, core.msgpack.decode)
   if state then
-    return true
-  end -- Another task was faster.
+    return true -- Another task was faster.
+  end
   state, is_changed = stored or { joined = host.start_index(), apps = {} }, not stored
   if err and err.code ~= "not_found" then
     core.log(

@@ -58,8 +58,8 @@ local function discard_if_purged(dir, marker)
   while name and is_purged(name) do
     local app = host.app(name)
     if app and app.kind ~= "deployed" then
-      return
-    end -- A local app has taken over the name.
+      return -- A local app has taken over the name.
+    end
     if not app then
       for _, file in ipairs(core.fs.list(dir) or {}) do
         core.discard_file(dir .. "/" .. file)

@@ -73,8 +73,8 @@ function kept_files.read(path, decode)
   end
   local value, decode_err = decode(data)
   if not value then
-    return nil, decode_err
-  end -- Such data must not get a valid checksum.
+    return nil, decode_err -- Such data must not get a valid checksum.
+  end
   file.data, file.damaged = data ~= "" and data or nil, is_damage and stale or nil
   if stale then
     store(file, file.data)

@@ -19,7 +19,10 @@ end
 function outdated.describe(name, version, failure)
   local is_bundled = failure ~= outdated.REASON
   return load_problem.format_cause(load_problem.OUTDATED, name, version.version, failure),
-    ("Adapt its %s (moonkeeper apps show %s) to the release notes, and run moonkeeper apps deploy %s %s"):format(
+    (
+      "Adapt its %s (moonkeeper apps show %s) to the release notes, "
+      .. "and run moonkeeper apps deploy %s %s"
+    ):format(
       is_bundled and "settings" or "source",
       name,
       name,

@@ -281,8 +281,8 @@ function Participant:step(app)
   end
   self:consult_app(rollout)
   if self.trial ~= trial then
-    return 0
-  end -- keep_turn() has entered a later rollout.
+    return 0 -- keep_turn() has entered a later rollout.
+  end
   trial.failure = trial.failure or self:find_failure(node)
   if trial.failure then
     return self:reject(app)

@@ -56,8 +56,8 @@ function restarts.serve(name, restart)
   end
   local is_loaded, failure = restart(request.is_fresh)
   if not is_loaded and not failure then
-    return
-  end -- The host is busy, and will wake the loop again.
+    return -- The host is busy, and will wake the loop again.
+  end
   request.failure = failure
   request.done:set()
 end

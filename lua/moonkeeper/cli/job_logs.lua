@@ -141,8 +141,8 @@ function Printer:print(run, refresh)
   while run.state == "running" and run.token == self.attempt.token do
     local err = self:fetch(run)
     if err and err.code == "not_found" then
-      err = nil
-    end -- The program has not printed anything yet.
+      err = nil -- The program has not printed anything yet.
+    end
     if not refresh then
       return run, err
     end

@@ -59,10 +59,10 @@ function Queue:check(result, err)
       "not_found",
       ('no app has defined the queue "%s"'):format(self.name),
       (
-        ("moonkeeper apps deploy NAME bundled:NAME --config FILE, or run moonkeeper dev -c conf/NAME.lua"):gsub(
-          "NAME",
-          self.script
-        )
+        (
+          "moonkeeper apps deploy NAME bundled:NAME --config FILE, "
+          .. "or run moonkeeper dev -c conf/NAME.lua"
+        ):gsub("NAME", self.script)
       )
     )
   end

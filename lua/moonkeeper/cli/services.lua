@@ -47,9 +47,10 @@ local function manage(name, pin, cluster, is_forced)
   cli.fail(
     "timeout",
     ("%s stays unmanaged until %s confirms the order"):format(name, pin.node),
-    ("start that node, or make sure that its host is off and run moonkeeper services manage %s --force"):format(
-      name
-    )
+    (
+      "start that node, or make sure that its host is off "
+      .. "and run moonkeeper services manage %s --force"
+    ):format(name)
   )
 end
 

@@ -166,9 +166,10 @@ function View:wait(verb, flags, goals)
       elseif goal and goal.find_error then
         item.error = goal.find_error()
       end
+      local token_min = goal and (goal.holder_token or goal.token)
       local is_reached = goal
         and item.state == goal.state
-        and (goal.state ~= "running" or item.has_stayed_up and item.token >= (goal.holder_token or goal.token))
+        and (goal.state ~= "running" or item.has_stayed_up and item.token >= token_min)
         and (goal.state ~= "stopped" or is_vacant(self:full_name(flags, item.name)))
       if is_reached or item.error then
         outcomes[item.name] = item

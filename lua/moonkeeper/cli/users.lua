@@ -42,8 +42,8 @@ local function fetch_users()
   repeat
     local page, err = cli.request_machine("query", MACHINE, "list", { after = after })
     if err and err.code == "not_found" then
-      break
-    end -- Without the state machine there are no users.
+      break -- Without the state machine there are no users.
+    end
     for _, user in ipairs(cli.check(page, err).users) do
       users[#users + 1] = user
     end

@@ -65,8 +65,8 @@ local function make_safe(fn)
       return result
     end
     if type(result) ~= "string" then
-      error(result, 0)
-    end -- The task was canceled.
+      error(result, 0) -- The task was canceled.
+    end
     return nil, result
   end
 end

@@ -55,9 +55,10 @@ function sockets.class(protocol, settimeout, default_ms)
   function Socket:close()
     return sockets.convert(self.socket:close())
   end
+  -- mk.net always enables TCP_NODELAY and keepalive.
   function Socket.setoption()
     return 1
-  end -- mk.net always enables TCP_NODELAY and keepalive.
+  end
   Socket.__close = Socket.close
 
   -- OpenResty accepts the options of its pool after the port, or in place of it.

@@ -157,12 +157,10 @@ function Heap:select_variable(name, place, must_be_unique)
   for i = 2, #matches do
     if must_be_unique or not rawequal(self:read(first), self:read(matches[i])) then
       error(
-        ('there are %d local variables named %s; pass a place from locals(), as in getlocal("%s", "%s")'):format(
-          #matches,
-          name,
-          name,
-          first.place
-        ),
+        (
+          "there are %d local variables named %s; "
+          .. 'pass a place from locals(), as in getlocal("%s", "%s")'
+        ):format(#matches, name, name, first.place),
         0
       )
     end

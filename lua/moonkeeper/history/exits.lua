@@ -42,8 +42,8 @@ end
 function exits.record_previous(started_ms)
   local process = core.request "diagnostics"
   if not process then
-    return
-  end -- The node is already stopping.
+    return -- The node is already stopping.
+  end
   local record = explain(process, (core.fs.read(FILE)))
   if record then
     record.source, record.subject, record.severity = "node", NODE, "error"

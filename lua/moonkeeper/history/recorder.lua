@@ -122,8 +122,8 @@ end
 
 local function on_step_down(ev)
   if ev.cause == "start" or ev.cause == "shutdown" then
-    return
-  end -- These have their own records.
+    return -- These have their own records.
+  end
   local cause = ev.cause == "network" and is_quorum_shut_down() and "shutdown" or ev.cause
   record_loss(ev, NODE, cause, ev.reason)
 end

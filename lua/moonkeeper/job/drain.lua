@@ -216,8 +216,8 @@ function Check:find_obstacles(cluster, node, now_ms)
   local reasons, status, leader = {}, node.status, find_leader(cluster)
   check_quorum(reasons, cluster, node, self.index)
   if leader then
-    self.index = math.max(self.index, leader.commit_index)
-  end -- Due by the next call.
+    self.index = math.max(self.index, leader.commit_index) -- Due by the next call.
+  end
   local successors = find_successors(cluster, node)
   if not status then
     add(reasons, "%s is unreachable, so its work is unknown", node.id)

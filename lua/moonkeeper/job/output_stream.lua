@@ -26,8 +26,8 @@ return function(queue, run)
   }
   local part, err = retry_while_busy(read, run.node, at)
   if err and err.code == "not_found" and not tail then
-    return ""
-  end -- The program has printed nothing.
+    return "" -- The program has printed nothing.
+  end
   if err then
     return nil, err
   end

@@ -82,8 +82,8 @@ local function has_locked_units()
   end
   for _, item in ipairs(items) do
     if item.lease then
-      return true
-    end -- The other units are unmanaged.
+      return true -- The other units are unmanaged.
+    end
   end
   return false
 end

@@ -22,8 +22,8 @@ local function deliver(prefix, calls, versions)
   end
   while true do
     if listed then
-      calls:forget(LISTING)
-    end -- Its repetition would end this listing too early.
+      calls:forget(LISTING) -- Its repetition would end this listing too early.
+    end
     -- Repetitions and changes alternate, so that neither can hold up the other.
     local ev, failure = changes:next(calls:retry())
     if not ev then

@@ -122,8 +122,8 @@ local function refresh(self)
   repeat
     local page, err = self.store:peek("kinds", { after = after })
     if err and err.code == "not_found" then
-      page = { kinds = {} }
-    end -- No node has published the queue yet.
+      page = { kinds = {} } -- No node has published the queue yet.
+    end
     if assert(page, err).epoch ~= self.epoch and after then
       self.last = nil -- Only a complete listing shows which kinds are gone.
       return refresh(self)

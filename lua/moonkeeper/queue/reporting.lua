@@ -248,10 +248,10 @@ function reporting.examine(kind)
         which,
         table.concat(kind.failing, ", ")
       ),
-      remedy = ("See %s, and repair the host. It gets only occasional tasks until one succeeds, or until %s"):format(
-        command("logs --attempt " .. streak.attempt, streak.id),
-        command "resume"
-      ),
+      remedy = (
+        "See %s, and repair the host. "
+        .. "It gets only occasional tasks until one succeeds, or until %s"
+      ):format(command("logs --attempt " .. streak.attempt, streak.id), command "resume"),
     })
   end
   return problems

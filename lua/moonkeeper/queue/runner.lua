@@ -365,8 +365,8 @@ end
 
 local function step(self)
   if not self.queue.kinds.limits then
-    return DEFER_MS
-  end -- The queue does not exist yet.
+    return DEFER_MS -- The queue does not exist yet.
+  end
   local slots, ready = offered_slots(self), {}
   local claims, wait_ms = {}, nil
   if self.version then

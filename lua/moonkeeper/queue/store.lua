@@ -124,8 +124,8 @@ function Store:run()
       local opts = { read = "local", changed_from = version, timeout_ms = WATCH_MS }
       local reply = assert(self:query("version", {}, opts))
       if reply.version == version then
-        return RETRY_MS
-      end -- A node that is stopping does not block.
+        return RETRY_MS -- A node that is stopping does not block.
+      end
       version = reply.version
       for _, event in ipairs(self.listeners) do
         event:set()

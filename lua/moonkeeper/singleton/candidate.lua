@@ -418,8 +418,8 @@ local function record_failure(self, held)
   self.metrics.failures_total:add(1)
   local has_stayed_up = self.stable_token == held.token
   if not failures.add(self, held, reason).stable_ms then
-    self.failures = 0
-  end -- The attempt was not futile.
+    self.failures = 0 -- The attempt was not futile.
+  end
   held.is_retried = self.restart_in_place
     and has_stayed_up
     and self.healthy
@@ -624,8 +624,8 @@ local function campaign(self)
   end
   if not preempts(self) then
     if not core.status().leader_id then
-      return
-    end -- The choice must be made when a claim can succeed.
+      return -- The choice must be made when a claim can succeed.
+    end
     if not wait_for_rivals(self) then
       return
     end

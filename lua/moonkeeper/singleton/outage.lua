@@ -103,8 +103,8 @@ function outages.update(self)
     return
   end
   if self.is_idle then
-    self.stable_node = nil
-  end -- The next start is not a failover.
+    self.stable_node = nil -- The next start is not a failover.
+  end
   if self.is_idle and not node then
     return
   end
@@ -255,8 +255,8 @@ local function review(self, outage, find_obstacle)
     outage.held_ms = core.now_ms()
   end
   if node and not progress then
-    return nil
-  end -- The node itself reports an unreachable member.
+    return nil -- The node itself reports an unreachable member.
+  end
   if progress and progress.is_stable then
     if node == me and (self.stable_node or me) ~= me then
       report.failover(self, self.stable_node)

@@ -100,8 +100,8 @@ function rivals.listen(describe)
     end
     local is_unhealthy = state == "unhealthy"
     if state == "starting" then
-      state = "running"
-    end -- In an answer, that state refers to the health check.
+      state = "running" -- In an answer, that state refers to the health check.
+    end
     if state == "unhealthy" and (self.has_passed or not self.was_healthy) then
       state = "starting"
     end
@@ -115,8 +115,8 @@ function rivals.listen(describe)
       state = "fallback"
     end
     if IS_READY[state] and self.has_passed == false then
-      state = "unhealthy"
-    end -- `fall` is not reached.
+      state = "unhealthy" -- `fall` is not reached.
+    end
     -- A node that cannot keep up with the log would not notice a vacancy.
     if (core.request "health" or {}).is_stale then
       state = "stale"

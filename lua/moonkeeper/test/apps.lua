@@ -165,8 +165,8 @@ function apps.deploy(c, name, origin, opts)
     core.sleep(POLL_MS)
   end
   if c.mode == "real" then
-    c:wait_leader()
-  end -- This lets a new cluster settle.
+    c:wait_leader() -- This lets a new cluster settle.
+  end
   -- A fault can make a correct version fail its trial. Like an operator, the test then tries again.
   while true do
     local start_ms = core.now_ms()

@@ -484,13 +484,13 @@ Cluster.tcp_server, Cluster.udp_server = servers.tcp, servers.udp
 
 -- Time --------------------------------------------------------------------------------------------
 
-function Cluster:now_ms()
+function Cluster:now_ms() -- luacheck: ignore self
   return core.now_ms()
-end -- luacheck: ignore self
+end
 
-function Cluster:run_for(ms)
+function Cluster:run_for(ms) -- luacheck: ignore self
   core.sleep(check.ms("run_for(ms)", "ms", ms))
-end -- luacheck: ignore self
+end
 
 -- Polls until pred returns a true value and returns that value. pred can use the whole test API.
 function Cluster:run_until(pred, timeout_ms, message)
@@ -577,8 +577,8 @@ function Cluster:wait_leader(timeout_ms, opts)
   until core.now_ms() > end_ms
   self.is_starting = false
   if leader then
-    return leader
-  end -- A main chunk may wait for the test, so settling is not required.
+    return leader -- A main chunk may wait for the test, so settling is not required.
+  end
   expect.raise(("no leader within %d ms\n%s"):format(timeout_ms, describe(self)))
 end
 

@@ -248,8 +248,8 @@ local function run(self, trigger, healer)
   local _ <close> = healer
   local ok, err = pcall(cause_fault, self, trigger, healer)
   if self.state == "finished" then
-    return
-  end -- It was disarmed, and a traceback would be costly.
+    return -- It was disarmed, and a traceback would be costly.
+  end
   self.state = "finished"
   if self.entry then
     self.entry.ended_ms = core.now_ms()

@@ -112,8 +112,8 @@ local network_faults = {
     local first = random(1, c.n - 1)
     local left, right = table.move(ids, 1, first, 1, {}), table.move(ids, first + 1, c.n, 1, {})
     if random(1, 3) == 1 then
-      right[#right + 1] = left[1]
-    end -- One node is connected to both sides.
+      right[#right + 1] = left[1] -- One node is connected to both sides.
+    end
     c:partition(left, right)
   end,
   cut = function(c, random) -- one direction of a link, or of all links of a node

@@ -47,8 +47,8 @@ end
 local function identify(failure)
   local text = failure.message:match "^[^\n]*":gsub("(:?)%d[%d.]*(:?)", function(before, after)
     if before ~= ":" or after ~= ":" then
-      return before .. "0" .. after
-    end -- Line numbers are kept.
+      return before .. "0" .. after -- Line numbers are kept.
+    end
   end)
   return failure.where .. " " .. text
 end

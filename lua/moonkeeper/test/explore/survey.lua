@@ -44,8 +44,8 @@ end
 local function add_site(self, key, ordinary_key, action)
   local filter = { at = action.at, from = action.from, call = action.call, point = action.point }
   if action.at == "" then
-    filter.at, filter.subject = nil, action.subject
-  end -- leadership
+    filter.at, filter.subject = nil, action.subject -- leadership
+  end
   local site = {
     key = key,
     filter = filter,
