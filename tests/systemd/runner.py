@@ -8,6 +8,7 @@ import signal
 import socket
 import sys
 import threading
+import time
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from cluster import TIMEOUT, wait_until  # noqa: E402
@@ -236,6 +237,19 @@ class Runner(HostsTest):
                     old.heal()
                 self.assertIsNot(host, old)
                 self.hosts.wait_settled()
+
+    def test_watchdogs_spare_a_host_during_a_tolerated_stall(self):
+        host = self.start_worker('user = "app"')
+        before = find_processes(host)
+        # SIGSTOP would not do, because a timer wakes the runner.
+        with contextlib.ExitStack() as thaw:
+            for unit in "moonkeeper.service", "moonkeeper-runner@app.service":
+                switch = next(host.cgroup.glob(f"system.slice/**/{unit}")) / "cgroup.freeze"
+                switch.write_text("1")
+                thaw.callback(switch.write_text, "0")
+            time.sleep(10.3)  # The default tolerance, and the time by which systemd may be late.
+        self.hosts.wait_settled()
+        self.assertEqual(find_processes(host), before)
 
     def test_no_overlap_during_an_upgrade_and_a_reboot(self):
         host = self.start_worker()
