@@ -177,6 +177,12 @@ static void schedule_resend(struct raft *r, uint64_t interval_us)
     r->resend_due_us = is_election_urgent(r) ? r->now_us + r->resend_interval_us : UINT64_MAX;
 }
 
+/* Returns true if this node has stepped down for lack of a quorum, and has not campaigned since. */
+static bool has_just_lost_quorum(const struct raft *r)
+{
+    return r->abandoned_term != 0 && r->abandoned_term == r->term && r->attempt == 0;
+}
+
 void election_peer_reachable(struct raft *r)
 {
     if (is_fresh_node(r) && r->role != RAFT_LEARNER) {
@@ -187,6 +193,10 @@ void election_peer_reachable(struct raft *r)
         r->urgent_until_us = r->now_us + r->options.election_min_us;
         request_votes(r, true);
         schedule_resend(r, RESEND_MIN_US);
+    } else if (r->role == RAFT_FOLLOWER && r->options.prevote && has_just_lost_quorum(r)) {
+        /* The former leader has the longest log, so it may be the only node that can win. */
+        r->urgent_until_us = r->now_us + r->options.election_min_us;
+        election_schedule(r, 0);
     }
 }
 

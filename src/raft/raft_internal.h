@@ -93,6 +93,7 @@ struct raft {
     uint64_t resend_interval_us;
     uint64_t urgent_until_us; /* Elections are urgent until then, because a link has come up. */
     uint32_t attempt;         /* Campaigns since the last known leader. */
+    raft_term abandoned_term; /* Last term that this node led until it lost its quorum, or 0. */
     bool transfer_campaign;
     raft_id transfer_from;
     struct raft_exit_proof exit_proof; /* Attached to this election's vote requests. */
