@@ -473,7 +473,7 @@ t.describe("maintenance", function()
     c:run_for(2000)
     local node = c:programs("a")[2].node
     c:isolate(node)
-    c:run_for(9000) -- The lease is lost, and the program is being stopped.
+    c:run_for(14000) -- The lease is lost, and the program is being stopped.
     c:stop(node)
     c:connect(node)
     c:start(node)
