@@ -181,4 +181,4 @@ mk.while_leader("backup", function(lead)
       end
     end
   end
-end)
+end, { interruptible = true })

@@ -233,4 +233,4 @@ mk.while_leader("cron", function(lead)
   end
   mk.log.info("cron: scheduler started", { token = lead.token })
   scheduler:run(lead)
-end)
+end, { interruptible = true })

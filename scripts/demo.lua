@@ -49,4 +49,4 @@ mk.while_leader("job", function(lead)
       mk.task.sleep(1000)
     end
   end
-end)
+end, { interruptible = true })

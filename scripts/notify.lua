@@ -258,4 +258,4 @@ mk.while_leader("notify", function(lead)
       mk.task.sleep(wait_ms)
     end
   end
-end)
+end, { interruptible = true })

@@ -171,5 +171,5 @@ if settings.keep then
       end
       mk.task.sleep(10000)
     end
-  end)
+  end, { interruptible = true })
 end

@@ -394,8 +394,9 @@ static bool shutdown_hooks_done(const struct script_host *host)
 /* The variable part of an entry in the hook list. It has no padding, because it is compared as
  * bytes. */
 struct hook_row {
-    uint64_t order; /* identifies the hook, and thus its names */
-    uint64_t state; /* enum hook_state */
+    uint64_t order;      /* identifies the hook, and thus its names */
+    uint64_t state;      /* enum hook_state */
+    uint64_t work_state; /* enum lead_state, for HOOK_LEAD */
     uint64_t is_running, is_failing, error_reports;
     uint64_t calls, errors, killed, lag, p99_us, dropped;
     struct histogram durations;
@@ -406,6 +407,7 @@ static struct hook_row make_hook_row(const struct hook *hook)
     return (struct hook_row){
         .order = hook->order,
         .state = hook->state,
+        .work_state = hook->kind == HOOK_LEAD ? lead_state(hook) : LEAD_WAITING,
         .is_running = hook->call != NULL,
         .is_failing = hook_is_failing(hook),
         .error_reports = hook->error_reports,
@@ -427,6 +429,9 @@ static void write_hook(struct buffer *out, const struct hook *hook)
     write_text_field(out, "event", hook->event);
     write_text_field(out, "name", hook->name);
     write_text_field(out, "state", hook_state_name((enum hook_state)row.state));
+    if (hook->kind == HOOK_LEAD) {
+        write_text_field(out, "work_state", lead_state_name((enum lead_state)row.work_state));
+    }
     char origin[sizeof hook->origin.file + 16];
     snprintf(origin, sizeof origin, "%s:%d", hook->origin.file, hook->origin.line);
     write_text_field(out, "origin", origin);

@@ -141,6 +141,15 @@ t.describe("the end of leader-only work", function()
     end
   end
 
+  t.it("is no event if all of it is interruptible [slow]", function()
+    local c <close> = start(HOLDER)
+    t.ok(c:remove_app "own")
+    start_bundled_work(c)
+    pause(c, 5000)
+    c:run_for(1000)
+    t.eq(find_event(c, "leader_work_stopped", "n1"), nil)
+  end)
+
   t.it("is no event if the leader steps down on request", function()
     local c <close> = start(HOLDER)
     c:node(HOLDER):eval "mk.raft.step_down()"

@@ -275,7 +275,7 @@ function subscription.subscribe(name, prefix, handler, opts)
       lead = lead,
     }, Consumer)
     consumer:run()
-  end)
+  end, { interruptible = true })
 end
 
 return subscription

@@ -12,8 +12,8 @@ return {
   ["mk.Holder:remaining_ms"] = {},
   ["mk.Holder:release"] = {},
   ["mk.while_leader"] = { callbacks = { [2] = { { class = "mk.Holder" } } }, options = { [3] = {
-    grace_ms = true, settle_ms = true, on_error = { "retry", "step_down", "stop" } } }, result = {
-    class = "mk.Hook" } },
+    grace_ms = true, settle_ms = true, on_error = { "retry", "step_down", "stop" },
+    interruptible = true } }, result = { class = "mk.Hook" } },
   ["mk.Task:join"] = {},
   ["mk.Task:wait"] = {},
   ["mk.Task:cancel"] = {},

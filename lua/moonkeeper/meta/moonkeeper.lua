@@ -135,6 +135,7 @@ function Holder:release() end
 ---@field grace_ms number? Time allowed for the work to stop before a leadership transfer. Default: 2000.
 ---@field settle_ms number? Delay between `leader_ready` and the start of the work. Default: 0.
 ---@field on_error "retry"|"step_down"|"stop"|nil Action when fn fails. Default: "retry", with backoff from 1 s to 10 s.
+---@field interruptible boolean? Whether the work loses nothing by moving, so that the failure of other work may move the leadership. Default: false.
 
 -- Runs fn whenever this node becomes leader, and cancels it when the leadership ends.
 ---@param name string

@@ -130,8 +130,8 @@ static int host_app(lua_State *L)
     return 1;
 }
 
-/* leader_work() -> {app, path, name, is_declared, steps_down, has_stopped, has_released,
- * awaits_predecessor, running_ms?, done_ms?, failed_ms?, worked_ms?, stall_ms?} for each
+/* leader_work() -> {app, name, is_declared, is_interruptible, steps_down, has_stopped,
+ * has_released, awaits_predecessor, running_ms?, done_ms?, failed_ms?, worked_ms?, stall_ms?} for each
  * while_leader hook. A predecessor is a run of a removed hook with the same name. running_ms
  * and done_ms are the age of a run that is in progress or has returned. The last three describe a
  * run that has failed during this leadership or has stopped the hook. */
@@ -150,6 +150,7 @@ static int host_leader_work(lua_State *L)
         set_text(L, "path", hook->app->path);
         set_text(L, "name", hook->name);
         set_bool(L, "is_declared", hook->lead.is_declared);
+        set_bool(L, "is_interruptible", hook->lead.is_interruptible);
         set_bool(L, "steps_down", hook->lead.on_error == LEAD_STEP_DOWN || hook->lead.has_released);
         set_bool(L, "has_released", hook->lead.has_released);
         set_bool(L, "has_stopped", hook->lead.has_stopped);
@@ -157,7 +158,7 @@ static int host_leader_work(lua_State *L)
         const uint64_t age_ms = (host_now_us(host) - hook->call_start_us) / 1000;
         if (hook->call != NULL) {
             set_u64(L, "running_ms", age_ms);
-        } else if (hook->lead.done_token != 0 && hook->lead.done_token == host->view.token) {
+        } else if (lead_state(hook) == LEAD_RETURNED) {
             set_u64(L, "done_ms", age_ms);
         }
         if (hook->lead.failed_us != 0 &&

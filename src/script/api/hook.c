@@ -296,7 +296,8 @@ static int core_observe(lua_State *L)
 /* while_leader(name, fn, opts?) -> Hook */
 static int core_while_leader(lua_State *L)
 {
-    static const char *const options[] = {"grace_ms", "settle_ms", "on_error", NULL};
+    static const char *const options[] = {"grace_ms", "settle_ms", "on_error", "interruptible",
+                                          NULL};
     static const char *const reactions[] = {"retry", "step_down", "stop", NULL};
     size_t size;
     const char *name = luaL_checklstring(L, 1, &size);
@@ -306,6 +307,7 @@ static int core_while_leader(lua_State *L)
     struct hook_spec spec = {.event = "while_leader", .name = name};
     uint64_t grace_us = get_duration_option(L, 3, "grace_ms", 2000);
     uint64_t settle_us = get_duration_option(L, 3, "settle_ms", 0);
+    bool is_interruptible = get_bool_option(L, 3, "interruptible");
     const char *reaction = get_string_option(L, 3, "on_error", 32);
     int on_error = LEAD_RETRY;
     if (reaction != NULL) {
@@ -317,6 +319,7 @@ static int core_while_leader(lua_State *L)
     struct hook *hook = hook_add(L, &spec, HOOK_LEAD);
     hook->lead.grace_us = grace_us;
     hook->app->grace_us = max_u64(hook->app->grace_us, grace_us);
+    hook->lead.is_interruptible = is_interruptible;
     hook->lead.settle_us = settle_us;
     hook->lead.on_error = (enum lead_on_error)on_error;
     hook->lead.is_declared = app_is_declaring(hook->app);

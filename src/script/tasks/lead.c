@@ -392,7 +392,7 @@ static bool has_running_predecessor(const struct hook *hook)
     return false;
 }
 
-/* The app manager decides whether another node should try (apps/leadership.lua). */
+/* The app manager decides whether another node should try (apps/leadership_rule.lua). */
 static void note_failure(struct hook *hook, uint64_t stall_us)
 {
     struct lead *lead = &hook->lead;
@@ -536,6 +536,34 @@ void lead_release(struct hook *hook)
     }
 }
 
+enum lead_state lead_state(const struct hook *hook)
+{
+    const struct lead *lead = &hook->lead;
+    const uint64_t token = hook->app->host->view.token;
+    if (hook->call != NULL) {
+        return LEAD_RUNNING;
+    }
+    if (lead->has_stopped) {
+        return LEAD_STOPPED;
+    }
+    if (token == 0 || lead->token != token) {
+        return LEAD_WAITING;
+    }
+    if (lead->done_token == token) {
+        return LEAD_RETURNED;
+    }
+    return lead->failed_us != 0 ? LEAD_RETRYING : LEAD_WAITING;
+}
+
+const char *lead_state_name(enum lead_state state)
+{
+    static const char *const names[] = {
+        [LEAD_WAITING] = "waiting",   [LEAD_RUNNING] = "running", [LEAD_RETRYING] = "retrying",
+        [LEAD_RETURNED] = "returned", [LEAD_STOPPED] = "stopped",
+    };
+    return names[state];
+}
+
 /* Returns the kill deadline for a task canceled now. */
 static uint64_t kill_deadline_us(const struct script_host *host, const struct hook *hook,
                                  bool planned)
@@ -639,11 +667,29 @@ static void arm_lease_timer(struct script_host *host)
     deadline_set(&host->deadlines, &l->lease_timer, check_us);
 }
 
+/* Examines tasks instead of hooks, because the run of a removed hook may still be stopping. */
+static bool has_uninterruptible_work(const struct script_host *host)
+{
+    const struct app *app;
+    TAILQ_FOREACH (app, &host->apps, link) {
+        const struct task *task;
+        TAILQ_FOREACH (task, &app->tasks, app_link) {
+            if (task->lead != NULL && !task->lead->lead.is_interruptible) {
+                return true;
+            }
+        }
+    }
+    return false;
+}
+
 /* Has the event history record that the lease has run out, and why. */
 static void report_lapse(struct script_host *host)
 {
     log_info(host->options.log, "stopping leader-only tasks: lease was not renewed in time",
              log_u64("term", host->leadership.term));
+    if (!has_uninterruptible_work(host)) {
+        return;
+    }
     struct buffer fields = {0};
     write_map(&fields, 1);
     write_text(&fields, "expired_ms");

@@ -47,8 +47,18 @@ struct leadership {
 
 enum lead_on_error { LEAD_RETRY, LEAD_STEP_DOWN, LEAD_STOP };
 
+/* What the work of a while_leader hook is doing. */
+enum lead_state {
+    LEAD_WAITING, /* for the leadership, settle_ms or the end of an earlier run */
+    LEAD_RUNNING,
+    LEAD_RETRYING, /* has failed, and awaits its next run */
+    LEAD_RETURNED, /* does not run again during this leadership */
+    LEAD_STOPPED,  /* has failed, and LEAD_STOP has disabled it */
+};
+
 /* State of a while_leader hook. */
 struct lead {
+    bool is_interruptible; /* the work loses nothing by moving to another node */
     uint64_t grace_us;
     uint64_t settle_us;
     enum lead_on_error on_error;
@@ -99,6 +109,8 @@ void lead_on_reply(struct script_host *host, uint64_t id, enum err err);
 void lead_observe_request(const struct hook *hook, const struct script_request *request);
 /* Handles completion of the callback and applies the on_error policy. */
 void lead_on_finished(struct hook *hook, const struct task *task);
+enum lead_state lead_state(const struct hook *hook);
+const char *lead_state_name(enum lead_state state);
 /* Returns true if the token is current and the lease has not expired. */
 bool lead_is_valid(struct script_host *host, uint64_t token);
 /* Returns the hook of a run whose fence is still valid, or NULL. */
