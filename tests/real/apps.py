@@ -198,7 +198,7 @@ class Apps(unittest.TestCase):
             "config.lua", "return { programs = { { name = 'poller', argv = { 'sleep', '600' } } } }"
         )
         self.deploy("bundled:leader", "--config", config)
-        listed = re.compile(r"LEADER-ONLY WORK +APP +NODE\npoller +app +n1\n")
+        listed = re.compile(r"LEADER-ONLY WORK +APP +NODE +STATE\npoller +app +n1 +running\n")
         wait_until(
             lambda: listed.search(moonkeeper("status", "-e", self.node.address()).stdout),
             TIMEOUT,

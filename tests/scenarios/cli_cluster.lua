@@ -37,8 +37,8 @@ t.describe("status", function()
     local function app(...)
       return { { app = "app", kind = "local", hash = "h", singletons = { ... } } }
     end
-    local function hook(name, event, state)
-      return { name = name, app = "app", event = event, state = state }
+    local function hook(name, event, state, work_state)
+      return { name = name, app = "app", event = event, state = state, work_state = work_state }
     end
     local cli = fake_cli.new {
       status = status("n2", {
@@ -63,9 +63,11 @@ t.describe("status", function()
         apps = app({ name = "web", state = "standby", holder = "n3", token = 5 }),
       }),
       ["hooks n1"] = {
-        hook("b", "while_leader", "on"),
-        hook("a", "while_leader", "on"),
-        hook("off", "while_leader", "off"),
+        hook("b", "while_leader", "on", "returned"),
+        hook("a", "while_leader", "on", "running"),
+        hook("c", "while_leader", "off", "stopped"),
+        hook("release_0_6", "while_leader", "on"),
+        hook("off", "while_leader", "off", "waiting"),
         hook("other", "commit", "on"),
       },
     }
@@ -80,9 +82,11 @@ n3|candidate<warn>|2|9|1001<warn>|-<dim>|-<dim>|1 h 02 m|n3
 SUBSCRIPTION|PREFIX|APP|>LAG|>AGE|>BYTES|>LIMIT|ON FULL|>DROPPED
 s|"a/"|app|3|1.5 s|10|99|drop|1<warn>
 
-LEADER-ONLY WORK|APP|NODE
-a|app|n1
-b|app|n1
+LEADER-ONLY WORK|APP|NODE|STATE
+a|app|n1|running<good>
+b|app|n1|returned<warn>
+c|app|n1|stopped<bad>
+release_0_6|app|n1|idle<warn>
 
 SINGLETON|HOLDER|>TOKEN|OTHER CANDIDATES
 away|n4 (unconfirmed)<bad>|4|n2 (standby)
@@ -154,8 +158,8 @@ n2 follower
 n3 unreachable
 exit 3
 $ status --output=json
-print: {cluster=c leader=null nodes={{cluster=c id=n4 members={} problems={} role=learner}} operator_states={}
-    task_kinds={}}
+print: {cluster=c leader=null leader_work={} nodes={{cluster=c id=n4 members={} problems={} role=learner}}
+    operator_states={} task_kinds={}}
 exit 3
 $ status
 error (unreachable): no reply to status

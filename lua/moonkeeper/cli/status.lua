@@ -237,22 +237,49 @@ local function print_operator_states(kinds)
   end)
 end
 
--- Lists the while_leader hooks that are enabled on the leader, such as the cron scheduler.
-local function print_leader_work(leader)
-  local rows = {}
-  for _, hook in ipairs(survey.ask(leader, "hooks") or {}) do
-    if hook.event == "while_leader" and hook.state == "on" then
-      rows[#rows + 1] = { hook.name, hook.app, leader.id }
+local WORK_STYLES = { running = "good", retrying = "bad", stopped = "bad" }
+
+local function get_work_state(hook)
+  if hook.work_state then
+    return hook.work_state
+  end
+  return hook.is_running and "running" or "idle" -- A leader of release 0.6 reports no more than this.
+end
+
+local function fetch_leader_hooks(cluster)
+  for _, node in ipairs(cluster.nodes) do
+    if cluster.leader and node.status == cluster.leader then
+      return survey.ask(node, "hooks") or {}
     end
   end
-  if #rows == 0 then
-    return
+  return {}
+end
+
+-- Lists the while_leader hooks of the leader, such as the cron scheduler, unless they were turned off.
+local function list_leader_work(cluster)
+  local list = mk.array {}
+  for _, hook in ipairs(fetch_leader_hooks(cluster)) do
+    local is_wanted = hook.state == "on" or hook.work_state == "stopped"
+    if hook.event == "while_leader" and is_wanted then
+      table.insert(list, { name = hook.name, app = hook.app, state = get_work_state(hook) })
+    end
   end
-  table.sort(rows, function(a, b)
-    return a[2] .. "/" .. a[1] < b[2] .. "/" .. b[1]
+  table.sort(list, function(a, b)
+    return a.app .. "/" .. a.name < b.app .. "/" .. b.name
   end)
-  cli.printf ""
-  cli.table("LEADER-ONLY WORK|APP|NODE", rows)
+  return list
+end
+
+local function print_leader_work(cluster)
+  local rows = {}
+  for i, work in ipairs(list_leader_work(cluster)) do
+    rows[i] =
+      { work.name, work.app, cluster.leader.id, { work.state, WORK_STYLES[work.state] or "warn" } }
+  end
+  if #rows > 0 then
+    cli.printf ""
+    cli.table("LEADER-ONLY WORK|APP|NODE|STATE", rows)
+  end
 end
 
 local printers = {}
@@ -268,11 +295,7 @@ function printers.table(cluster)
     io.write "\n"
     subscriptions.print_list(backlogs)
   end
-  for _, node in ipairs(cluster.nodes) do
-    if cluster.leader and node.status == cluster.leader then
-      print_leader_work(node)
-    end
-  end
+  print_leader_work(cluster)
   print_singletons(cluster.statuses)
   local kinds = Queue.summarize()
   print_task_kinds(list_task_kinds(kinds))
@@ -300,6 +323,7 @@ function printers.json(cluster)
   cli.print {
     cluster = cluster.contacted.cluster,
     leader = leader,
+    leader_work = list_leader_work(cluster),
     nodes = nodes,
     operator_states = list_operator_states(kinds),
     task_kinds = list_task_kinds(kinds),
@@ -330,7 +354,7 @@ return {
   synopsis = "status",
   run = run,
   about = "Show the role, term, commit index, lag, round-trip time and lease of every node, followed by the "
-    .. "location of leader-only work and singletons, and any problems. Exits with status 3 if there is no "
+    .. "state of leader-only work and singletons, and any problems. Exits with status 3 if there is no "
     .. "leader, 1 if work is down, and 9 if only redundancy is lost, as when a member is unreachable. See "
     .. "moonkeeper help problems.",
 }

@@ -17,8 +17,10 @@ function recordTable(result, columns, toRows, empty) {
   ]);
 }
 
-// A function is idle if it has returned, or if it waits to be started again.
-const stateOfLeaderWork = (hook) => (hook.is_running ? "running" : hook.state === "on" ? "idle" : "off");
+function stateOfLeaderWork(hook) {
+  if (hook.state !== "on" && hook.work_state !== "stopped") return "off";
+  return hook.work_state ?? (hook.is_running ? "running" : "idle"); // Release 0.6 has no work_state.
+}
 
 function leaderWorkPanel(hooks, { leader }) {
   const toRow = (hook) => [
