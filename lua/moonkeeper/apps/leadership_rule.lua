@@ -1,0 +1,152 @@
+-- Decides whether a failure moves the leadership, and to which voter. The functions have no side effects.
+--
+-- A failure moves the leadership only if that interrupts no healthy leader-only work. After one retry in
+-- place, the leadership goes to the eligible voter that was tried longest ago, and at most every 30 s once
+-- each has had a turn. The following move it regardless of other work, at the same pace:
+--
+--   * work that asks for it, with on_error = "step_down" or by releasing the leadership;
+--   * an app that has been down on the leader for a minute while it kept running on an eligible voter;
+--   * work that was healthy until a drain moved it, for as long as that drain is not complete.
+local TRANSFER_INTERVAL_MS = 30000
+local APP_DOWN_MIN_MS = 2000 -- Nodes do not start or reload their apps simultaneously.
+local APP_DOWN_MAX_MS = 60000
+local NEVER = -math.huge
+
+---@class leadership.Failure Leader-only work that awaits its retry, or an app that is down on the leader.
+---@field app string
+---@field work string? "APP/NAME". Nil if the whole app is down.
+---@field reason string
+---@field was_retried boolean? True if the failed run was itself a retry.
+---@field steps_down boolean?
+---@field delays_drain boolean? True if a draining node waits for this work to keep running.
+---@field deployed_index integer? Log index of the latest deployment or rollback of the app.
+
+---@class leadership.Voter A healthy follower that is neither draining nor a witness.
+---@field id string
+---@field apps table<string, any> Set of the apps that it runs.
+---@field ahead_ms table<string, integer> By app, how long it has kept running there while down on the leader.
+
+---@class leadership.Turns Part of the peer protocol. The times are cluster times.
+---@field tried table<string, integer> By voter, the end of its last turn as a failing leader.
+---@field failed_ms integer Time of the last failure.
+---@field moved_ms integer? Time of the last transfer for a failure.
+---@field index integer? Commit index at that transfer.
+
+---@class leadership.Cluster
+---@field now_ms integer Cluster time.
+---@field apps table<string, any> Set of the apps that the leader runs.
+---@field has_healthy_work boolean True if a transfer would interrupt healthy leader-only work.
+---@field failures leadership.Failure[]
+---@field voters leadership.Voter[] In order of preference.
+---@field fallbacks string[] Voters whose drain is not complete.
+---@field turns leadership.Turns
+
+---@class leadership.Move
+---@field failure leadership.Failure
+---@field successor string? Nil if the leader steps down and leaves the choice to an election.
+---@field resets_turns boolean True if the earlier turns no longer count.
+
+local rule = {}
+
+--- Returns true if the voter runs every app of a set.
+function rule.runs_all(voter, apps)
+  for app in pairs(apps) do
+    if not voter.apps[app] then
+      return false
+    end
+  end
+  return true
+end
+
+local function may_move_work(cluster, failure)
+  if failure.steps_down then
+    return true
+  end
+  if not failure.was_retried then
+    return false
+  end
+  return failure.delays_drain or not cluster.has_healthy_work
+end
+
+local function is_eligible(cluster, failure, voter)
+  if not voter.apps[failure.app] or not rule.runs_all(voter, cluster.apps) then
+    return false
+  end
+  if failure.work then
+    return true
+  end
+  local required_ms = cluster.has_healthy_work and APP_DOWN_MAX_MS or APP_DOWN_MIN_MS
+  return (voter.ahead_ms[failure.app] or 0) >= required_ms
+end
+
+-- A node whose drain is not complete takes back work that fails. It comes last, because that fails its drain.
+local function list_candidates(cluster, failure)
+  local candidates = {}
+  for _, voter in ipairs(cluster.voters) do
+    if is_eligible(cluster, failure, voter) then
+      table.insert(candidates, voter.id)
+    end
+  end
+  if failure.work then
+    table.move(cluster.fallbacks, 1, #cluster.fallbacks, #candidates + 1, candidates)
+  end
+  return candidates
+end
+
+local function find_tried_longest_ago(candidates, tried)
+  local oldest = candidates[1]
+  for _, id in ipairs(candidates) do
+    if (tried[id] or NEVER) < (tried[oldest] or NEVER) then
+      oldest = id
+    end
+  end
+  return oldest
+end
+
+-- A new version may work on the voters on which the previous one has failed.
+local function is_new_version(failure, turns)
+  if not failure.deployed_index or not turns.index then
+    return false
+  end
+  return failure.deployed_index > turns.index
+end
+
+-- A voter that has not been tried may be healthy, so it gets the leadership at once. After all voters have
+-- failed, the cause is probably elsewhere, and frequent elections would not help.
+local function is_due(cluster, successor, tried)
+  if successor and not tried[successor] then
+    return true
+  end
+  return cluster.now_ms - (cluster.turns.moved_ms or NEVER) >= TRANSFER_INTERVAL_MS
+end
+
+local function find_move(cluster, failure)
+  if failure.work and not may_move_work(cluster, failure) then
+    return nil
+  end
+  local resets_turns = is_new_version(failure, cluster.turns)
+  local tried = resets_turns and {} or cluster.turns.tried
+  local successor = find_tried_longest_ago(list_candidates(cluster, failure), tried)
+  if not successor and not failure.steps_down then
+    return nil
+  end
+  if not is_due(cluster, successor, tried) then
+    return nil
+  end
+  return { failure = failure, successor = successor, resets_turns = resets_turns }
+end
+
+--- Returns the move for the first failure that calls for one, or nil if the leadership stays.
+---@param cluster leadership.Cluster
+---@return leadership.Move?
+function rule.decide(cluster)
+  for _, failure in ipairs(cluster.failures) do
+    local move = find_move(cluster, failure)
+    if move then
+      return move
+    end
+  end
+  return nil
+end
+
+return rule
