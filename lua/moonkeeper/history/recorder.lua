@@ -7,6 +7,7 @@ local host = require "moonkeeper.apps.host"
 local lapse = require "moonkeeper.history.lapse"
 local store = require "moonkeeper.history.store"
 local timeline = require "moonkeeper.history.timeline"
+local transfer = require "moonkeeper.apps.transfer"
 
 local NODE = core.info().id
 
@@ -85,7 +86,7 @@ local function record_loss(ev, leader, cause, reason)
   if not term then
     return
   end
-  store.record {
+  local record = {
     id = ("leader/%d/%s"):format(term, reason and "step_down" or "exit"),
     source = "leader",
     kind = "leader_lost",
@@ -96,6 +97,12 @@ local function record_loss(ev, leader, cause, reason)
     reason = reason,
     message = "",
   }
+  local order = transfer.find_order(term)
+  if cause == "transfer" and order and order.work then
+    record.work = order.work
+    record.message = order.reason
+  end
+  store.record(record)
 end
 
 -- Returns true if the voters that have not been shut down are too few for a quorum.

@@ -87,9 +87,14 @@ local function find_cause(term, processes)
   return (term.lost or has_restarted) and "crash" or "unknown"
 end
 
-local function explain(event, leader, cause)
+local function explain(event, term, cause)
   event.cause, event.severity = cause, IS_PLANNED[cause] and "info" or "warning"
-  return ("%s %s"):format(leader, CAUSES[cause] or cause)
+  local explanation = ("%s %s"):format(term.elected.subject, CAUSES[cause] or cause)
+  if term.lost and term.lost.work then
+    event.work = term.lost.work
+    return ("%s because %s"):format(explanation, term.lost.message)
+  end
+  return explanation
 end
 
 local function describe_election(term, previous, processes)
@@ -98,7 +103,7 @@ local function describe_election(term, previous, processes)
   event.message = ("%s became leader in term %d"):format(event.subject, event.term)
   if previous then
     event.previous = previous.elected.subject
-    local explanation = explain(event, event.previous, find_cause(previous, processes))
+    local explanation = explain(event, previous, find_cause(previous, processes))
     event.message = ("%s after %s (cause: %s)"):format(event.message, explanation, event.cause)
   end
   return event
@@ -107,7 +112,7 @@ end
 local function describe_loss(term, processes)
   local event, cause = to_event(term.lost), find_cause(term, processes)
   event.nodes = core.array { event.subject }
-  event.message = ("the leader %s (cause: %s)"):format(explain(event, event.subject, cause), cause)
+  event.message = ("the leader %s (cause: %s)"):format(explain(event, term, cause), cause)
   return event
 end
 
