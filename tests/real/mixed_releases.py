@@ -34,6 +34,10 @@ flock -n 9 || echo "$1" >> overlaps
 echo "$MOONKEEPER_NODE $$" > "$1.run"
 exec sleep 1000
 """
+NEIGHBOR = """
+local mk = require "moonkeeper"
+mk.while_leader("idle", function() mk.task.sleep(math.huge) end)
+"""
 SHOP = """
 local mk = require "moonkeeper"
 local greeting = mk.config.get "greeting" .. " from " .. mk.info().id
@@ -299,6 +303,8 @@ class MixedClusterTests(MixedCluster):
 
     def test_drain_fails_if_leader_work_fails_elsewhere(self):
         self.deploy_leader_work()
+        # Beside healthy work, the next leader must learn from n1 which work the drain awaits.
+        self.deploy("neighbor", script=NEIGHBOR)
         self.mix()
         self.lead(self.n1)
         self.wait_for_work("leader", self.n1)

@@ -153,6 +153,7 @@ local function load_module(name)
     "instance",
     "participant",
     "failing_work",
+    "transfer",
     name,
   } do
     modules[dependency] = fakes.require("moonkeeper.apps." .. dependency, replacements)
@@ -546,7 +547,7 @@ t.describe("leadership", function()
   local function status(...)
     local apps = {}
     for i, name in ipairs { ... } do
-      apps[i] = { app = name, kind = "local", state = "running" }
+      apps[i] = { app = name, kind = "local", state = "running", generation = 1 }
     end
     return {
       id = "n1",
@@ -659,6 +660,12 @@ t.describe("leadership", function()
     end,
     ["this node has just lost leadership"] = function(node)
       node.is_leader = false
+    end,
+    ["the additional app keeps restarting"] = function(node)
+      local app = node.replies.n2.apps[2]
+      mk.timer.after(2500, function()
+        app.generation = 2
+      end)
     end,
     ["the difference disappears within 2 s"] = function(node)
       mk.timer.after(2500, function()

@@ -1,4 +1,5 @@
--- Leader-only work that keeps failing is an error, and is tried on other nodes.
+-- Leader-only work that keeps failing is an error, and is tried on other nodes unless that would
+-- interrupt healthy work.
 local t = require "moonkeeper.test"
 
 t.requires "sim"
@@ -7,8 +8,8 @@ local URL, LONG = "http://feed.example/", { timeout_ms = 1200000 }
 
 local c, is_broken, posts
 
-local function start(config)
-  c, is_broken, posts = t.cluster {}, {}, 0
+local function start(config, options)
+  c, is_broken, posts = t.cluster(options or {}), {}, 0
   c:allow_errors "rejected"
   c:http_server(URL, function(node)
     if is_broken[node.id] then
@@ -31,7 +32,7 @@ local function find_error()
   for _, node in ipairs(c:nodes()) do
     for _, problem in ipairs(node:is_running() and t.ok(node:status()).problems or {}) do
       if problem.code:find "^leader_work_" then
-        return problem.cause
+        return problem.cause, problem.remedy
       end
     end
   end
@@ -142,133 +143,243 @@ t.it("returns to a node on which it has not failed, even during a pause [slow]",
   end, 4000)
 end, { seeds = 4 })
 
-t.describe("beside healthy work", function()
-  local function count_elections(for_ms)
-    local term = c:wait_leader():term()
-    c:run_for(for_ms)
-    return c:wait_leader():term() - term
+local function count_elections(for_ms)
+  local term = c:wait_leader():term()
+  c:run_for(for_ms)
+  return c:wait_leader():term() - term
+end
+
+local function deploy(name, script, config)
+  t.ok(c:deploy(name, script, { config = config, trial_ms = 0 }))
+end
+
+local function break_all_but(healthy)
+  for id = 1, 3 do
+    is_broken[id] = id ~= healthy
   end
+end
 
-  t.it("tries each node once, and again after a deployment [slow]", function()
-    start { has_neighbor = true }
-    is_broken = { true, true, true }
-    t.eq(count_elections(45000), 2)
-    t.match(find_error(), "not to restart poster/neighbor; make it a singleton")
-    is_broken = {}
-    t.ok(
-      c:deploy(
-        "poster",
-        "scripts/poster.lua",
-        { config = { has_neighbor = true, x = 1 }, trial_ms = 0 }
-      )
-    )
-    is_broken = { true, true, true }
-    t.eq(count_elections(20000), 2)
-    t.ok(c:remove_app "poster")
-    c:run_for(2000)
-    t.eq(find_error(), nil)
-  end, LONG)
+-- Returns when the work has failed on all nodes.
+local function use_all_turns()
+  is_broken = { true, true, true }
+  t.eq(count_elections(5000), 2)
+end
 
-  t.it("stays during a failure of less than 10 s [slow]", function()
-    start { has_neighbor = true }
-    for _, for_ms in ipairs { 3000, 9900 } do
-      is_broken = { true, true, true }
-      t.eq(count_elections(for_ms), 0)
-      is_broken = {}
-      t.eq(count_elections(20000), 0)
+t.it("tries each node again after a deployment [slow]", function()
+  start()
+  use_all_turns()
+  is_broken = {}
+  deploy("poster", "scripts/poster.lua", { x = 1 })
+  use_all_turns()
+  c:run_for(10000)
+  t.ok(find_error())
+  t.ok(c:remove_app "poster")
+  c:run_for(2000)
+  t.eq(find_error(), nil)
+end)
+
+t.it("keeps its pace through a restart, but not for ten minutes [slow]", function()
+  local first = start().id
+  use_all_turns()
+  c:crash(first)
+  c:restart(first)
+  c:run_for(3000)
+  t.ok(c:transfer(first))
+  t.eq(count_elections(15000), 0)
+  is_broken = {}
+  c:run_for(625000)
+  use_all_turns()
+end, LONG)
+
+t.it("tries all nodes for a drain, although they have had their turns [slow]", function()
+  start()
+  use_all_turns()
+  is_broken = {}
+  c:run_for(15000)
+  local id, term = c:leader().id, c:leader():term()
+  break_all_but(id)
+  t.err("rejected", c:drain(id, 8000))
+  t.eq({ c:leader().id, c:leader():term() }, { id, term + 3 })
+end)
+
+t.it("moves beside interruptible work and bundled schedulers [slow]", function()
+  start { has_neighbor = true, interruptible = true }
+  deploy(
+    "cron",
+    "bundled:cron",
+    { jobs = { { name = "j", schedule = "@yearly", argv = { "feed" } } } }
+  )
+  use_all_turns()
+end)
+
+t.it("moves beside work that has returned, has stopped or fails too [slow]", function()
+  local healthy = start().id % 3 + 1
+  deploy("returned", "scripts/returner.lua")
+  deploy("stopped", "scripts/poster.lua", { on_error = "stop" })
+  deploy("failing", "scripts/poster.lua")
+  break_all_but(healthy)
+  c:run_for(8000)
+  t.eq(c:leader().id, healthy)
+end)
+
+t.it("is named in the event of the transfer that it causes [slow]", function()
+  local first = start({}, { event_history = true })
+  local function find_last_election()
+    c:run_for(5000)
+    local reply = t.ok(c:leader():eval 'return require("moonkeeper.core").request "events"')
+    for _, event in ipairs(reply.events) do
+      if event.kind == "leader_elected" and event.term == c:leader():term() then
+        return event
+      end
     end
-  end, LONG)
-
-  t.it("goes to the node that was tried longest ago, every 5 minutes [slow]", function()
-    local first = start { has_neighbor = true }.id
-    is_broken = { true, true, true }
-    t.eq(count_elections(310000), 2)
-    local second = 6 - first - c:leader().id
-    is_broken[second] = false
-    t.eq({ count_elections(300000), c:leader().id }, { 1, first })
-    t.eq({ count_elections(30000), c:leader().id, find_error() }, { 1, second })
-  end, LONG)
-
-  -- Returns when the work has failed on all nodes and has recovered.
-  local function use_all_turns()
-    is_broken = { true, true, true }
-    t.eq(count_elections(20000), 2)
-    is_broken = {}
-    c:run_for(20000)
   end
+  is_broken[first.id] = true
+  local event = find_last_election()
+  t.eq({ event.cause, event.work }, { "transfer", "poster/post" })
+  t.match(
+    event.message,
+    "gave up leadership because leader%-only work poster/post has failed .*rejected"
+  )
+  is_broken = {}
+  t.ok(c:transfer(first.id))
+  t.ok(c:transfer())
+  event = find_last_election()
+  t.eq({ event.cause, event.work }, { "transfer" })
+end)
 
-  t.it("keeps its pace through a recovery and a restart, but not for ten minutes [slow]", function()
-    local first = start { has_neighbor = true }.id
-    use_all_turns()
-    c:crash(first)
-    c:restart(first)
-    c:run_for(3000)
+t.it("has its state in the list of hooks [slow]", function()
+  local leader = start { has_neighbor = true }
+  deploy("once", "scripts/returner.lua")
+  deploy(
+    "late",
+    "scripts/poster.lua",
+    { on_error = "stop", has_neighbor = true, settle_ms = 60000 }
+  )
+  is_broken = { true, true, true }
+  c:run_for(6000)
+  local states = {}
+  for _, hook in ipairs(t.ok(leader:eval 'return require("moonkeeper.core").request "hooks"')) do
+    states[hook.app .. "/" .. hook.name] = hook.work_state
+  end
+  t.eq(states, {
+    ["poster/post"] = "retrying",
+    ["poster/neighbor"] = "running",
+    ["once/work"] = "returned",
+    ["late/post"] = "stopped",
+    ["late/neighbor"] = "waiting",
+  })
+end)
+
+t.describe("beside healthy work [slow]", function()
+  t.it("is retried in place, and its error names the remedies", function()
+    local leader = start { has_neighbor = true }
+    is_broken[leader.id] = true
+    t.eq(count_elections(330000), 0)
+    local cause, remedy = find_error()
+    t.match(cause, "retried in place so as not to restart poster/neighbor: .*rejected")
+    t.match(remedy, 'moonkeeper transfer.*singleton.*on_error = "step_down"')
+    t.ok(c:transfer())
+    t.eq({ count_elections(12000), find_error() }, { 0 })
+  end, LONG)
+
+  t.it("stays while that work has yet to start", function()
+    start { has_neighbor = true, settle_ms = 20000 }
     is_broken = { true, true, true }
-    c:run_for(2000)
-    t.ok(c:transfer(first))
-    t.eq(count_elections(30000), 0)
-    is_broken = {}
-    c:run_for(625000)
-    use_all_turns()
-  end, LONG)
+    t.eq(count_elections(25000), 0)
+  end)
 
-  t.it("tries all nodes for a drain, although they have had their turns [slow]", function()
-    start { has_neighbor = true }
-    use_all_turns()
-    local id, term = c:leader().id, c:leader():term()
-    for other = 1, 3 do
-      is_broken[other] = other ~= id
-    end
-    t.err("rejected", c:drain(id, 25000))
-    t.eq({ c:leader().id, c:leader():term() }, { id, term + 3 })
-  end, LONG)
-
-  t.it("has the same pace as an app that fails on every leader [slow]", function()
+  t.it("stays while that work recovers from one failure, and moves when it is removed", function()
     start()
-    t.ok(c:deploy("faulty", "scripts/fails_on_leader.lua", { trial_ms = 0 }))
-    t.ok(c:propose("kv", "set", { key = "fails", value = true }))
-    t.eq(count_elections(10000), 0)
-    t.eq(count_elections(290000), 2)
-    t.eq(count_elections(100000), 1)
-    t.ok(c:remove_app "poster")
-    t.eq(count_elections(80000), 3)
-  end, LONG)
-
-  t.it("stays while an app awaits its restart after a failure of less than 10 s [slow]", function()
-    start()
-    t.ok(c:deploy("faulty", "scripts/fails_on_leader.lua", { trial_ms = 0 }))
-    for _, pause_ms in ipairs { 40000, 5000 } do -- The second failure meets the longest backoff.
-      c:run_for(pause_ms)
-      t.ok(c:propose("kv", "set", { key = "fails", value = true }))
-      t.eq(count_elections(9900), 0)
-      t.ok(c:propose("kv", "delete", { key = "fails" }))
-      t.eq(count_elections(20000), 0)
-    end
-  end, LONG)
-
-  t.it("moves rarely if that work needs another node [slow]", function()
-    local first = start().id
     c:allow_errors "exited"
+    c:program("primary", { run_ms = 20000 })
+    deploy("primary", "scripts/neighbor.lua")
+    is_broken = { true, true, true }
+    t.eq(count_elections(50000), 0)
+    local term = c:leader():term()
+    t.ok(c:remove_app "primary")
+    c:run_for(5000)
+    t.eq(c:leader():term(), term + 2)
+  end, LONG)
+
+  t.it("returns to a draining node on which it was healthy", function()
+    local leader = start { has_neighbor = true }
+    break_all_but(leader.id)
+    t.err("rejected", c:drain(leader.id, 25000))
+    t.eq(c:leader().id, leader.id)
+  end)
+
+  t.it("does not hold up the drain of a node on which it was failing", function()
+    local leader = start { has_neighbor = true }
+    local term = leader:term()
+    is_broken = { true, true, true }
+    c:run_for(5000)
+    t.ok(c:drain(leader.id))
+    c:run_for(15000)
+    t.eq(c:leader():term(), term + 1)
+  end)
+
+  t.it("stays if that work needs this node", function()
+    local first = start().id
     c:program("picky", function(node)
       return node.id == first and { run_ms = math.huge } or { run_ms = 100, code = 1 }
     end)
-    t.ok(
-      c:deploy(
-        "leader",
-        "bundled:leader",
-        { config = { programs = { { name = "picky", argv = { "picky" } } } }, trial_ms = 0 }
-      )
-    )
-    for id = 1, 3 do
-      is_broken[id] = id ~= first % 3 + 1
+    deploy("leader", "bundled:leader", { programs = { { name = "picky", argv = { "picky" } } } })
+    break_all_but(first % 3 + 1)
+    t.eq(count_elections(40000), 0)
+  end)
+end)
+
+t.describe("an app that is down beside healthy work [slow]", function()
+  local function set_broken(app, ids, value)
+    for _, id in ipairs(ids) do
+      t.ok(c:propose("kv", "set", { key = ("broken/%s/n%d"):format(app, id), value = value }))
     end
-    t.le(count_elections(120000), 3)
-    t.le(count_elections(300000), 2)
-  end, { seeds = 4, timeout_ms = LONG.timeout_ms })
+  end
+
+  t.it("moves after a minute, although a local app fails everywhere", function()
+    local leader = start({}, { scripts = { "scripts/needs_host.lua" } })
+    deploy("here", "scripts/needs_host.lua")
+    set_broken("needs_host", { 1, 2, 3 }, true)
+    set_broken("here", { leader.id }, true)
+    t.eq(count_elections(60000), 0)
+    t.eq(count_elections(10000), 1)
+    t.eq(count_elections(70000), 0)
+  end, LONG)
+
+  t.it("stays if it does not keep running elsewhere", function()
+    start()
+    deploy("app", "scripts/needs_host.lua", { check_ms = 8000 })
+    for id = 1, 3 do
+      set_broken("app", { id }, true)
+      c:run_for(8000)
+    end
+    t.eq(count_elections(150000), 0)
+  end, LONG)
+
+  t.it("stays during repeated outages of less than a minute", function()
+    local leader = start()
+    deploy("app", "scripts/needs_host.lua")
+    for _ = 1, 2 do
+      set_broken("app", { leader.id }, true)
+      t.eq(count_elections(45000), 0)
+      set_broken("app", { leader.id }, false)
+      t.eq(count_elections(25000), 0)
+    end
+  end, LONG)
+
+  t.it("gets a minute on each leader, or the usual pace without that work", function()
+    start()
+    deploy("faulty", "scripts/fails_on_leader.lua")
+    t.ok(c:propose("kv", "set", { key = "fails", value = true }))
+    t.eq(count_elections(60000), 0)
+    t.eq(count_elections(80000), 2)
+    t.ok(c:remove_app "poster")
+    t.eq(count_elections(90000), 3)
+  end, LONG)
 end)
 
 t.it(
-  "restarts without a growing delay after occasional failures, and leaves a node once [slow]",
+  "restarts without a growing delay after occasional failures, and stays in place [slow]",
   function()
     local term = start():term()
     c:monitor { working = count_posts, max_outage_ms = 2500 }
@@ -277,7 +388,7 @@ t.it(
       c:run_for(35000)
       t.eq(find_error(), nil)
     end
-    t.le(c:leader():term(), term + 3)
+    t.eq(c:leader():term(), term)
   end,
   LONG
 )
@@ -309,7 +420,7 @@ for _, has_program in ipairs { false, true } do
         end
         expect_error(false, 25)
       end
-      t.le(c:leader():term(), term + 3)
+      t.eq(c:leader():term(), term)
     end,
     LONG
   )
@@ -321,8 +432,10 @@ t.it("steps down at the first failure, but pauses after all nodes have failed [s
   c:run_for(2500)
   t.eq(c:leader():term() - term, 2, "elections")
   c:run_for(10000)
-  expect_error(true, 60)
+  expect_error(true, 17)
   t.eq(c:leader():term() - term, 2, "elections")
+  expect_error(true, 43)
+  t.eq(c:leader():term() - term, 4, "elections")
 end, LONG)
 
 t.it("is an error whenever a node leads on which it has stopped [slow]", function()

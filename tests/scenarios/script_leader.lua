@@ -43,14 +43,14 @@ t.it("restarts a program that exits [slow]", function()
   wait_start("web", 2, 1500)
 end)
 
-t.it("moves a program that keeps exiting on one host, even after long runs [slow]", function()
+t.it("restarts a program in place if it exits after long runs [slow]", function()
   c:allow_errors "web exited with code 1"
   local first = c:leader().id
   c:program("late", function(node)
     return { run_ms = node.id == first and 12000 or math.huge, code = 1 }
   end)
   t.ok(deploy(program("web", "late")))
-  t.ne(wait_start("late", 3, 30000).node, first)
+  t.eq(wait_start("late", 3, 30000).node, first)
 end)
 
 t.it("gives a program its stop_ms before a transfer [slow]", function()

@@ -275,5 +275,5 @@ t.it("a transfer to a node with an additional local app honors the grace period 
       { script = "tests/scenarios/scripts/configured_source.lua", config = { source = "" } },
     },
   }))
-  t.eq(wait_exit(c, 40000).code, 0)
-end)
+  t.eq(wait_exit(c, 100000).code, 0) -- The healthy work keeps the leadership for a minute.
+end, OPTIONS)

@@ -1,9 +1,8 @@
--- Follows the leader-only work that is failing, and reports it. The work is in one of these states:
+-- Follows the leader-only work that is failing, and reports it.
 --
---   healthy   has no streak; a failure begins one
---   waiting   has failed on this leader and awaits its retry; only then does leadership.lua move it
---   retrying  runs again, here or on the next leader; it is healthy once it has returned or has stayed up
---   stopped   `on_error` has disabled it on this node
+-- A failure begins a streak, which ends when a run has returned or has stayed up. A streak that has lasted
+-- for 10 s is an error. Work counts as healthy until a retry of it has failed on this leader, so that the
+-- failures of other work cannot interrupt its recovery.
 --
 -- The leader sends its streaks and turns to the other nodes, so that the error and the pace outlast it.
 local core = require "moonkeeper.core"
@@ -11,171 +10,268 @@ local host = require "moonkeeper.apps.host"
 local names = require "moonkeeper.names"
 local stability = require "moonkeeper.job.stability"
 
-local TOPIC, CALL_MS, SHARE_MS = "moonkeeper.failing_work", 1000, 1000
+local TOPIC = "moonkeeper.failing_work"
+local CALL_MS = 1000
+local SHARE_MS = 1000
 local ERROR_MS = 10000
 -- Streaks outlast a leadership by this much, and arrive at most this long before the next one.
 local HANDOVER_MS = 15000
+local IN_PLACE_REMEDY = "See moonkeeper apps logs, and fix the cause. To try another node, run "
+  .. 'moonkeeper transfer, make the work a singleton, or set on_error = "step_down"'
 
--- `turns` is nil unless a leader has failed recently. leadership.lua maintains it, in cluster time:
---   tried             by voter, the end of its last turn as a failing leader
---   failed_ms         time of the last failure
---   moved_ms, index   time and commit index of the last transfer for a failure, if there was one
-local failing_work = { turns = nil }
+---@class failing_work.Streak Part of the peer protocol.
+---@field since_ms integer Time of the first failure.
+---@field error string Message of the last failure.
+---@field worked_ms integer Length of the last failed run.
+---@field was_released boolean True if that run has released the leadership.
+---@field stable_ms integer Time after which a run has stayed up.
+---@field is_down boolean? True once the streak is an error.
+---@field tried table An empty table, which release 0.6 requires.
 
--- By "APP/NAME". The fields are part of the peer protocol.
---   since_ms, error   time of the first failure, and message of the last
---   worked_ms         length of the last failed run
---   was_released      true if that run has released the leadership
---   stable_ms         time after which a run has stayed up
---   is_down           true once the streak is an error
---   tried             an empty table, which release 0.6 requires in a message
-local streaks = {}
-local counted = {} -- the last failed run of each work on this node, with its `streak` and `is_relapse`
-local share_due_ms, reported_ms = 0, 0
+---@class failing_work.Run A run that has failed on this node.
+---@field failed_ms integer
+---@field worked_ms integer
+---@field streak failing_work.Streak
+
+local failing_work = {
+  ---@type leadership.Turns? Nil unless a leader has failed recently. See failing_leader.lua.
+  turns = nil,
+}
+
+-- The key of work is "APP/NAME".
+local streaks = {} ---@type table<string, failing_work.Streak>
+local last_runs = {} ---@type table<string, failing_work.Run>
+local share_due_ms = 0
+local reported_ms = 0 -- the last time at which this node reported an error
 local active_ms = 0 -- the last time at which this node was the leader or received streaks
 
+-- ---- the state of work ---------------------------------------------------------------------------
+
+-- Returns the elements of host.leader_work() by key.
 local function index_work()
   local by_key = {}
   for _, work in ipairs(host.leader_work()) do
     local key = work.app .. "/" .. work.name
     -- The holder of a run that has returned can still be released, so the return proves nothing.
-    if work.done_ms and (streaks[key] or {}).was_released then
-      work.running_ms, work.done_ms = work.done_ms, nil
+    if work.done_ms and streaks[key] and streaks[key].was_released then
+      work.running_ms = work.done_ms
+      work.done_ms = nil
     end
     by_key[key] = work
   end
   return by_key
 end
 
-local function end_streak(key)
-  streaks[key], share_due_ms = nil, 0 -- A drain may be waiting for this.
-  host.set_problem("leader_work_failed", key, nil)
-  host.set_problem("leader_work_stopped", key, nil)
-end
-
-local function count_failure(key, work)
-  local required_ms = stability.required_ms(work, (streaks[key] or counted[key] or {}).worked_ms)
-  if not required_ms then
-    end_streak(key)
-  end
-  local app = host.app(work.app)
-  local streak = streaks[key] or { since_ms = work.failed_ms }
-  if not streaks[key] and required_ms and work.worked_ms >= stability.LONG_MS then
-    streak.since_ms = work.failed_ms - work.worked_ms -- The run was mistaken for a recovery.
-  end
-  work.is_relapse = counted[key] and work.failed_ms - counted[key].failed_ms < stability.RELAPSE_MS
-  streaks[key], counted[key], work.streak, share_due_ms = streak, work, streak, 0
-  streak.worked_ms, streak.was_released = work.worked_ms, work.has_released
-  streak.stable_ms = math.max(required_ms or 0, stability.LONG_MS)
-  streak.error = work.has_released and "it has released the leadership"
-    or (app.last_error or "it was killed"):match "^[^\n]*"
-end
-
+-- Returns false if the work has no streak, or has only inherited one from the previous leader.
 local function has_failed_here(key)
-  return counted[key] and counted[key].streak == streaks[key]
+  return last_runs[key] ~= nil and last_runs[key].streak == streaks[key]
 end
 
-local function state_of(key, work)
-  if work.has_stopped then
-    return "stopped"
-  end
-  if not streaks[key] then
-    return "healthy"
-  end
-  return has_failed_here(key) and not work.running_ms and "waiting" or "retrying"
+local function has_retry_failed_here(key)
+  return has_failed_here(key) and last_runs[key].failed_ms > streaks[key].since_ms
 end
 
-function failing_work.is_failing(key)
+local function awaits_retry(key, work)
+  return has_failed_here(key) and not work.running_ms and not work.has_stopped
+end
+
+-- Work that has yet to start also loses by moving, because each transfer would delay it again.
+local function loses_by_moving(work)
+  if work.is_interruptible or work.done_ms or work.has_stopped then
+    return false
+  end
+  return host.app(work.app).state ~= "failed"
+end
+
+function failing_work.has_streak(key)
   return streaks[key] ~= nil
 end
 
---- Returns the sorted keys of the healthy work that a transfer would restart. Subscriptions and the other
---- bundled scripts do not count, because they resume on the next leader without an interruption.
-function failing_work.list_healthy()
-  local healthy = {}
-  for key, work in pairs(index_work()) do
-    local resumes = work.name:find "^subscription:"
-      or work.path:find "^bundled:" and work.path ~= "bundled:leader"
-    local has_failed = streaks[key] or host.app(work.app).state == "failed"
-    if work.running_ms and not has_failed and not resumes then
-      healthy[key] = true
+--- Returns true if any work has failed on this leader and has not recovered.
+function failing_work.has_failed_here()
+  for key in pairs(streaks) do
+    if has_failed_here(key) then
+      return true
     end
   end
-  return names.sorted_keys(healthy)
+  return false
 end
 
---- Returns the work that has failed on this leader and has not recovered. `lasted_ms` is the time between the
---- first and the last failure of its streak, and `is_relapse` is true if it has recently failed here before.
+--- Returns the key of healthy work that a transfer would interrupt, or nil.
+---@param ignored_key string?
+function failing_work.find_healthy(ignored_key)
+  local all = index_work()
+  for _, key in ipairs(names.sorted_keys(all)) do
+    if key ~= ignored_key and loses_by_moving(all[key]) and not has_retry_failed_here(key) then
+      return key
+    end
+  end
+  return nil
+end
+
+--- Returns the sorted keys of the work that a transfer would interrupt, and that runs without a streak.
+function failing_work.list_proven()
+  local proven = {}
+  for key, work in pairs(index_work()) do
+    if work.running_ms and loses_by_moving(work) and not streaks[key] then
+      proven[key] = true
+    end
+  end
+  return names.sorted_keys(proven)
+end
+
+--- Returns the work that awaits a retry on this leader. A run in progress may well succeed.
+---@return leadership.Failure[]
 function failing_work.list_failures()
-  local all, failures = index_work(), {}
+  local all = index_work()
+  local failures = {}
   for _, key in ipairs(names.sorted_keys(streaks)) do
-    local streak, work, run = streaks[key], all[key], counted[key]
-    if work and has_failed_here(key) then
-      failures[#failures + 1] = {
+    local work = all[key]
+    if work and awaits_retry(key, work) then
+      table.insert(failures, {
         app = work.app,
-        is_waiting = state_of(key, work) == "waiting",
-        steps_down = work.steps_down,
-        lasted_ms = run.failed_ms - streak.since_ms,
-        is_relapse = run.is_relapse,
+        work = key,
         reason = ("leader-only work %s has failed on %s: %s"):format(
           key,
           core.info().id,
-          streak.error
+          streaks[key].error
         ),
-      }
+        was_retried = has_retry_failed_here(key),
+        steps_down = work.steps_down,
+      })
     end
   end
   return failures
 end
 
-local function report(key, streak, has_stopped)
-  if not streak.is_down then
+-- ---- problems ------------------------------------------------------------------------------------
+
+local function report_stopped(key, streak)
+  reported_ms = core.now_ms()
+  local cause = ("leader-only work %s has stopped: %s"):format(key, streak.error)
+  host.set_problem("leader_work_failed", key, nil)
+  host.set_problem("leader_work_stopped", key, cause)
+end
+
+---@param neighbor string? The healthy work that keeps the leadership on this node.
+local function report_failing(key, streak, neighbor)
+  reported_ms = core.now_ms()
+  local summary = ("leader-only work %s keeps failing"):format(key)
+  local remedy
+  if neighbor then
+    summary = ("%s, and is retried in place so as not to restart %s"):format(summary, neighbor)
+    remedy = IN_PLACE_REMEDY
+  end
+  host.set_problem("leader_work_failed", key, summary .. ": " .. streak.error, remedy)
+  host.set_problem("leader_work_stopped", key, nil)
+end
+
+local function report_on_leader(key, streak, work)
+  if work.has_stopped then
+    report_stopped(key, streak)
+  elseif work.steps_down or streak.was_released then
+    report_failing(key, streak)
+  else
+    report_failing(key, streak, failing_work.find_healthy(key))
+  end
+end
+
+-- ---- streaks -------------------------------------------------------------------------------------
+
+local function end_streak(key)
+  streaks[key] = nil
+  share_due_ms = 0 -- A drain may be waiting for this.
+  host.set_problem("leader_work_failed", key, nil)
+  host.set_problem("leader_work_stopped", key, nil)
+end
+
+local function begin_streak(key, work, was_futile)
+  local since_ms = work.failed_ms
+  if was_futile and work.worked_ms >= stability.LONG_MS then
+    since_ms = since_ms - work.worked_ms -- The run was mistaken for a recovery.
+  end
+  streaks[key] = { since_ms = since_ms, tried = {} }
+end
+
+local function describe_error(work)
+  if work.has_released then
+    return "it has released the leadership"
+  end
+  local message = host.app(work.app).last_error or "it was killed"
+  return message:match "^[^\n]*"
+end
+
+local function count_failure(key, work)
+  local previous = streaks[key] or last_runs[key]
+  local required_ms = stability.required_ms(work, previous and previous.worked_ms)
+  local was_futile = required_ms ~= nil
+  if not was_futile then
+    end_streak(key)
+  end
+  if not streaks[key] then
+    begin_streak(key, work, was_futile)
+  end
+  local streak = streaks[key]
+  streak.error = describe_error(work)
+  streak.worked_ms = work.worked_ms
+  streak.was_released = work.has_released
+  streak.stable_ms = math.max(required_ms or 0, stability.LONG_MS)
+  last_runs[key] = { failed_ms = work.failed_ms, worked_ms = work.worked_ms, streak = streak }
+  share_due_ms = 0
+end
+
+local function has_uncounted_failure(key, work)
+  if not work.failed_ms then
+    return false
+  end
+  -- The streak of stopped work ends while another node leads, but the work remains disabled here.
+  if work.has_stopped and not streaks[key] then
+    return true
+  end
+  return not last_runs[key] or last_runs[key].failed_ms ~= work.failed_ms
+end
+
+local function update_streak(key, streak, work)
+  if not work or work.done_ms or (work.running_ms or 0) >= streak.stable_ms then
+    end_streak(key)
     return
   end
-  reported_ms = core.now_ms()
-  local cause, neighbor =
-    ("leader-only work %s keeps failing"):format(key), failing_work.list_healthy()[1]
-  if neighbor then
-    cause = ("%s, and moves rarely so as not to restart %s; make it a singleton"):format(
-      cause,
-      neighbor
-    )
+  -- A run in progress may well succeed, so only a failure turns the streak into an error.
+  local is_idle = work.has_stopped or awaits_retry(key, work)
+  if is_idle and core.now_ms() - streak.since_ms >= ERROR_MS then
+    streak.is_down = true
   end
-  host.set_problem(
-    "leader_work_failed",
-    key,
-    not has_stopped and cause .. ": " .. streak.error or nil
-  )
-  host.set_problem(
-    "leader_work_stopped",
-    key,
-    has_stopped and ("leader-only work %s has stopped: %s"):format(key, streak.error) or nil
-  )
+  if streak.is_down then
+    report_on_leader(key, streak, work)
+  end
 end
 
 local function update_on_leader()
   local all = index_work()
   active_ms = core.now_ms()
-  for key in pairs(counted) do
-    counted[key] = all[key] and counted[key]
+  for key in pairs(last_runs) do
+    if not all[key] then
+      last_runs[key] = nil
+    end
   end
   for key, work in pairs(all) do
-    local is_new = work.failed_ms and work.failed_ms ~= (counted[key] or {}).failed_ms
-    if is_new or work.has_stopped and not streaks[key] then
+    if has_uncounted_failure(key, work) then
       count_failure(key, work)
     end
   end
   for key, streak in pairs(streaks) do
-    local work = all[key]
-    if not work or work.done_ms or (work.running_ms or 0) >= streak.stable_ms then
+    update_streak(key, streak, all[key])
+  end
+end
+
+-- During an election, every node reports the errors, because no leader does.
+local function update_on_follower(leader_id)
+  local has_other_leader = leader_id ~= nil and leader_id ~= core.info().id
+  for key, streak in pairs(streaks) do
+    if core.now_ms() - active_ms > HANDOVER_MS then
       end_streak(key)
-    else
-      -- A run in progress may well succeed, so only a failure turns the streak into an error.
-      local is_overdue = core.now_ms() - streak.since_ms >= ERROR_MS
-      if is_overdue and state_of(key, work) ~= "retrying" then
-        streak.is_down = true
-      end
-      report(key, streak, work.has_stopped)
+    elseif streak.is_down and not has_other_leader then
+      report_failing(key, streak)
     end
   end
 end
@@ -184,28 +280,18 @@ end
 function failing_work.update(status)
   if status.leader_ready then
     update_on_leader()
-  end
-  for key, streak in pairs(status.leader_ready and {} or streaks) do
-    if (status.leader_id or core.info().id) == core.info().id then
-      report(key, streak)
-    end
-    if core.now_ms() - active_ms > HANDOVER_MS then
-      end_streak(key)
-    end
+  else
+    update_on_follower(status.leader_id)
   end
   return next(streaks) ~= nil
 end
 
+-- ---- messages ------------------------------------------------------------------------------------
+
 --- Sends the streaks and turns to a node. Returns true if it has all of the failing work.
 function failing_work.send(id)
-  for _, streak in pairs(streaks) do
-    streak.tried = {}
-  end
-  return core.cluster_call(id, TOPIC, {
-    streaks = streaks,
-    turns = failing_work.turns,
-    now_ms = core.now_ms(),
-  }, CALL_MS) == true
+  local message = { streaks = streaks, turns = failing_work.turns, now_ms = core.now_ms() }
+  return core.cluster_call(id, TOPIC, message, CALL_MS) == true
 end
 
 --- Keeps the followers up to date, including those that restart.
@@ -221,24 +307,37 @@ function failing_work.share()
   end
 end
 
-core.handle(TOPIC, function(message)
+local function has_all_failing_work()
+  local all = index_work()
+  for key in pairs(streaks) do
+    if not all[key] then
+      return false
+    end
+  end
+  return true
+end
+
+local function receive(message)
   if core.is_leader() then
     return false
   end
+  local now_ms = core.now_ms()
   -- The errors of two leaders overlap, or `status`, which asks one node after another, could miss both.
   for key in pairs(streaks) do
-    if not message.streaks[key] or core.now_ms() - reported_ms >= SHARE_MS then
+    if not message.streaks[key] or now_ms - reported_ms >= SHARE_MS then
       end_streak(key)
     end
   end
-  local all, offset_ms, can_run = index_work(), core.now_ms() - message.now_ms, true
-  active_ms, streaks, failing_work.turns = core.now_ms(), message.streaks, message.turns
-  for key, streak in pairs(streaks) do
-    streak.since_ms = streak.since_ms + offset_ms
-    can_run = can_run and all[key] ~= nil
+  active_ms = now_ms
+  streaks = message.streaks
+  failing_work.turns = message.turns
+  for _, streak in pairs(streaks) do
+    streak.since_ms = streak.since_ms + now_ms - message.now_ms -- Each node has its own clock.
   end
   host.notify()
-  return can_run
-end)
+  return has_all_failing_work()
+end
+
+core.handle(TOPIC, receive)
 
 return failing_work

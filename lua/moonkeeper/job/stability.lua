@@ -5,7 +5,7 @@
 -- ended at the same point as the run before it, such as the first call of a timer or the first timeout.
 --
 -- Work has stayed up once it has lasted for MIN_MS, and for what required_ms() demands after a futile run.
--- Work that fails twice on a node within RELAPSE_MS leaves that node, however long its runs were.
+-- A singleton that fails twice on a node within RELAPSE_MS leaves that node, however long its runs were.
 local stability = { MIN_MS = 2000, LONG_MS = 10000, RELAPSE_MS = 600000 }
 
 local TOLERANCE_MS = 5000

@@ -131,8 +131,8 @@ static int host_app(lua_State *L)
 }
 
 /* leader_work() -> {app, name, is_declared, is_interruptible, steps_down, has_stopped,
- * has_released, awaits_predecessor, running_ms?, done_ms?, failed_ms?, worked_ms?, stall_ms?} for each
- * while_leader hook. A predecessor is a run of a removed hook with the same name. running_ms
+ * has_released, awaits_predecessor, running_ms?, done_ms?, failed_ms?, worked_ms?, stall_ms?} for
+ * each while_leader hook. A predecessor is a run of a removed hook with the same name. running_ms
  * and done_ms are the age of a run that is in progress or has returned. The last three describe a
  * run that has failed during this leadership or has stopped the hook. */
 static int host_leader_work(lua_State *L)
@@ -147,7 +147,6 @@ static int host_leader_work(lua_State *L)
         }
         lua_createtable(L, 0, 10);
         set_text(L, "app", hook->app->name);
-        set_text(L, "path", hook->app->path);
         set_text(L, "name", hook->name);
         set_bool(L, "is_declared", hook->lead.is_declared);
         set_bool(L, "is_interruptible", hook->lead.is_interruptible);

@@ -23,7 +23,7 @@ t.it("mk.while_leader has a truthful status", function()
   explore { max_unreported_ms = 20000 }
 end)
 
-t.it("work that fails everywhere beside healthy work keeps its pace across leaders", function()
+t.it("work that fails everywhere does not move healthy work after faults", function()
   local c <close> = t.cluster {
     scripts = { "tests/scenarios/scripts/poster.lua" },
     config = { has_neighbor = true },
@@ -31,7 +31,7 @@ t.it("work that fails everywhere beside healthy work keeps its pace across leade
   c:allow_errors()
   c:http_server("http://feed.example/", { status = 502 })
   c:start()
-  c:run_for(14000) -- The faults hit the first round of transfers.
+  c:run_for(14000)
   c:explore { for_ms = 5000, runs = 40, max_faults = 2 }
   c:run_for(40000)
   local term = c:wait_leader():term()

@@ -26,5 +26,5 @@ end, { on_error = mk.config.get("on_error", "retry") })
 if mk.config.get("has_neighbor", false) then
   mk.while_leader("neighbor", function()
     mk.task.event():wait()
-  end)
+  end, { interruptible = mk.config.get "interruptible", settle_ms = mk.config.get "settle_ms" })
 end
