@@ -3,6 +3,7 @@
 local Hosts = require "lib.systemd_hosts"
 local Ledger = require "ledger"
 local Oracle = require "oracle"
+local bad_neighbor = require "bad_neighbor"
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 local versions = require "versions"
@@ -326,6 +327,19 @@ local function force_broken()
   end
 end
 
+local function change_app_beside_failing_app()
+  settle()
+  is_undisturbed = false
+  note("deployed a failing app: %s", bad_neighbor.deploy(c))
+  if math.random(2) == 1 then
+    suffer_faults()
+  end
+  bad_neighbor.watch(c, change_app)
+  for _, name in ipairs(bad_neighbor.APPS) do
+    command("remove", { name = name })
+  end
+end
+
 local KINDS_OF_STEP = {
   change_app,
   change_app,
@@ -339,6 +353,7 @@ local KINDS_OF_STEP = {
   change_members,
   change_members,
   force_broken,
+  change_app_beside_failing_app,
 }
 
 t.it("the result of changes does not depend on their history", function()
