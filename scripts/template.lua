@@ -131,7 +131,6 @@ local function wait_to_retry(self, attempt, failures)
 end
 
 local function run(self)
-  mk.task.defer(mk.unstable.task.wait_children) -- The next instance must not overlap with a revert.
   for _, prefix in ipairs { turn.key(self.spec), table.unpack(view.list_prefixes(self.spec)) } do
     mk.task.spawn(mk.kv.follow, prefix, function()
       self.changed:set()

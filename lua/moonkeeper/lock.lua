@@ -17,6 +17,7 @@ local FRONT_SIZE = 20
 -- Only a seventh of this TTL may be left when its renewal is due, and that must outlast a stall.
 local QUEUE_TTL_MS = math.max(60000, 7 * budget.OUTAGE_MS)
 local RECHECK_MS = 30000 -- maximum interval between predecessor lookups
+local PROGRAM_POLL_MS = 20 -- interval at which a closed lock checks whether its programs have ended
 
 local lock = {}
 
@@ -37,8 +38,37 @@ function Lock:release()
   return self.lease:revoke()
 end
 
-function Lock:__close()
-  self.lease:__close()
+local function wait_for_programs(held, process_ids)
+  for _, id in ipairs(process_ids) do
+    while held:is_valid() and core.process_is_running(id) do
+      task.sleep(PROGRAM_POLL_MS)
+    end
+  end
+end
+
+-- Runs as a daemon task. A stopping app cancels that task as soon as the holder's task has ended, so
+-- the release is a deferred function.
+local function release_after_programs(held, process_ids)
+  core.defer(function()
+    wait_for_programs(held, process_ids)
+    held.lease:__close()
+  end)
+  wait_for_programs(held, process_ids)
+end
+
+-- An error or a cancellation closes the lock before the task stops its programs. Releasing the lock at
+-- that point would let the next holder start while they run.
+function Lock:__close(err)
+  local process_ids = {}
+  if err ~= nil or core.is_interrupted() then
+    process_ids = core.processes_since(self.process_scope)
+  end
+  if #process_ids == 0 then
+    self.lease:__close()
+    return
+  end
+  core.log("info", "keeping a closed lock until its programs have ended", { lock = self.name })
+  core.start_daemon(release_after_programs, self, process_ids)
 end
 
 local function record_loss(held)
@@ -166,7 +196,7 @@ end
 local Attempt = {
   __close = function(attempt)
     if not attempt.transferred then
-      attempt.lock:__close()
+      attempt.lock.lease:__close()
     end
   end,
 }
@@ -197,6 +227,7 @@ local function acquire(name, opts)
     held.key, held.token = ticket.key, ticket.index
     local acquired, wait_err = wait_turn(held, prefix, ticket_lease.ttl_ms, until_ms)
     if acquired then
+      held.process_scope = core.process_scope()
       attempt.transferred = true
       ticket_lease:set_holder(held, record_loss)
       return held

@@ -6,18 +6,8 @@ local function stop_children()
   core.join_children()
 end
 
--- If the callback fails, its tasks end before its deferred functions release what those tasks use.
-local UNWIND = setmetatable({}, {
-  __close = function(_, err)
-    if err ~= nil then
-      core.defer(stop_children)
-    end
-  end,
-})
-
 local function run(fn, ...)
   core.defer(stop_children) -- Other deferred functions may have spawned tasks.
-  local _ <close> = UNWIND
   return fn(...)
 end
 

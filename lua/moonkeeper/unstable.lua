@@ -31,6 +31,7 @@ local unstable = {
     watch_nodes = nodes.watch,
     allows = nodes.allows,
     is_eligible = nodes.is_eligible,
+    is_draining = nodes.is_draining,
     is_witness = nodes.is_witness,
     control_key = controls.key,
     read_control = controls.read,
@@ -103,7 +104,7 @@ function unstable.task.set_urgent()
   core.set_urgent(core.current(), true)
 end
 
---- Waits until the children of the current task have ended. A task that is canceled does not do so by itself.
+--- Waits until the children of the current task have ended. Copies of bundled:template 0.6 call this.
 function unstable.task.wait_children()
   core.join_children()
 end

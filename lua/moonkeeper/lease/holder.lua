@@ -9,6 +9,8 @@ local cleanup = require "moonkeeper.lease.cleanup"
 local core = require "moonkeeper.core"
 
 local SURVIVOR_POLL_MS = 50
+-- If the lease is running out, the child tasks of the work leave this time to its deferred functions.
+local DEFERRED_RESERVE_MS = 50
 
 local holder = {}
 
@@ -46,6 +48,22 @@ local function wait_while_valid(lease, remaining_ms)
   return false
 end
 
+-- Waits for the end of the grace period. Returns false if the work has finished first. Each renewal
+-- moves the lease's deadline, so that deadline cuts the period short only if the renewals fail.
+local function wait_for_grace(lease)
+  local end_ms = core.now_ms() + lease.grace_ms
+  local function wait(reserve_ms)
+    return wait_while_valid(lease, function()
+      return math.min(end_ms, lease:deadline_ms() - reserve_ms) - core.now_ms()
+    end)
+  end
+  if not wait(DEFERRED_RESERVE_MS) then
+    return false
+  end
+  end_ms = end_ms + math.min(core.extend_for_deferred(lease.work), lease.grace_ms)
+  return wait(0)
+end
+
 local function guard(lease)
   local is_due = wait_while_valid(lease, function()
     if lease.stop_error then
@@ -57,19 +75,10 @@ local function guard(lease)
     return
   end
   holder.cancel(lease)
-  if not lease.grace_ms then
-    return
+  if lease.grace_ms and wait_for_grace(lease) then
+    lease:finish()
+    core.set_expiry(lease.work, 0)
   end
-  -- Each renewal moves the deadline, so it cuts the grace period short only if the renewals fail.
-  local kill_ms = core.now_ms() + lease.grace_ms
-  is_due = wait_while_valid(lease, function()
-    return math.min(kill_ms, lease:deadline_ms()) - core.now_ms()
-  end)
-  if not is_due then
-    return
-  end
-  lease:finish()
-  core.set_expiry(lease.work, 0)
 end
 
 local function stop_if_expired(lease)

@@ -184,6 +184,11 @@ function core.error(...) end
 ---@return any ...
 function core.event_name_error(...) end
 
+-- extend_for_deferred(task) -> the ms that the task needs because its children have used up its grace
+-- period. Kills the children that it is waiting for. (src/script/api/task.c)
+---@return any ...
+function core.extend_for_deferred(...) end
+
 -- extend_grace(grace_ms): lets the current task unwind for at least grace_ms after a cancellation. The
 -- deadline of its lease or leadership still applies. (src/script/api/task.c)
 ---@return any ...
@@ -334,6 +339,11 @@ function core.info(...) end
 -- is_declaring() -> the result of app_is_declaring() (src/script/api/lead.c)
 ---@return any ...
 function core.is_declaring(...) end
+
+-- is_interrupted() -> true if the current task is being killed, or was canceled and has not yet
+-- reached its deferred functions (src/script/api/task.c)
+---@return any ...
+function core.is_interrupted(...) end
 
 -- is_leader() -> true if this node is a ready leader with a valid lease (src/script/api/node.c)
 ---@return any ...
@@ -508,6 +518,11 @@ function core.process_close_output(...) end
 ---@return any ...
 function core.process_is_dying_in(...) end
 
+-- process_is_running(id) -> true if a process that processes_since() listed has not exited
+-- (src/script/api/exec.c)
+---@return any ...
+function core.process_is_running(...) end
+
 -- process_read(process, "stdout" | "stderr", offset, ms?) -> bytes | nil at EOF | nil, err
 -- (src/script/api/exec.c)
 ---@return any ...
@@ -550,6 +565,12 @@ function core.process_wait(...) end
 -- process_write(process, data) -> nil | nil, err (src/script/api/exec.c)
 ---@return any ...
 function core.process_write(...) end
+
+-- processes_since(scope) -> IDs of the running processes that the current task has started since
+-- process_scope() returned scope, including those of the tasks that it has spawned since then
+-- (src/script/api/exec.c)
+---@return any ...
+function core.processes_since(...) end
 
 -- public_error(where, err) -> the text that library code may store or publish for an error. See
 -- report_withhold(). (src/script/api/node.c)

@@ -152,7 +152,7 @@ local function end_children()
 end
 
 local function work(self)
-  core.defer(end_children) -- A task that is canceled does not wait for its children.
+  core.defer(end_children) -- A block that returns does not wait for its children.
   local ok, ending = pcall(execute, self)
   if not ok then
     core.check() -- Raises an error if this task was canceled.

@@ -401,9 +401,13 @@ function Runner:run()
     shut_down(self)
   end, { name = self.queue.name })
   load(self)
+  -- The sessions end before any deferred function runs, and must already find the runner closed.
+  local _ <close> = setmetatable({}, {
+    __close = function()
+      self.is_closed = true
+    end,
+  })
   core.defer(function()
-    self.is_closed = true
-    core.join_children()
     if self.has_ended or not self.version then
       return
     end

@@ -393,6 +393,33 @@ static int core_process_is_dying_in(lua_State *L)
     return 1;
 }
 
+/* processes_since(scope) -> IDs of the running processes that the current task has started since
+ * process_scope() returned scope, including those of the tasks that it has spawned since then */
+static int core_processes_since(lua_State *L)
+{
+    uint64_t scope = (uint64_t)luaL_checkinteger(L, 1);
+    struct app *app = thread_app(L);
+    const struct task *owner = get_process_owner(app->host->current);
+    lua_Integer count = 0;
+    /* With enough room, the loop allocates nothing, so no finalizer can change the list. */
+    lua_createtable(L, (int)process_count_running(app), 0);
+    const struct process *p;
+    LIST_FOREACH (p, &app->host->processes, link) {
+        if (p->app == app && !p->exited && process_is_within(p, owner, scope)) {
+            lua_pushinteger(L, (lua_Integer)p->id);
+            lua_rawseti(L, -2, ++count);
+        }
+    }
+    return 1;
+}
+
+/* process_is_running(id) -> true if a process that processes_since() listed has not exited */
+static int core_process_is_running(lua_State *L)
+{
+    lua_pushboolean(L, process_is_running(thread_app(L)->host, (uint64_t)luaL_checkinteger(L, 1)));
+    return 1;
+}
+
 /* process_start(argv, {env, cwd, input, stdout, stderr, until_ms, stop_signal, stop_ms, scopes,
  *                      cleanup, signals_main_only, drops_net_admin, nice, user})
  *   -> process, pid, owned_by_task | nil, err
@@ -630,6 +657,8 @@ void api_exec_add(lua_State *L)
         {"process_sandbox_hint", core_process_sandbox_hint},
         {"process_scope", core_process_scope},
         {"process_is_dying_in", core_process_is_dying_in},
+        {"processes_since", core_processes_since},
+        {"process_is_running", core_process_is_running},
         {"process_read", core_process_read},
         {"process_write", core_process_write},
         {"process_wait", core_process_wait},

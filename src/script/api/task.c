@@ -591,6 +591,23 @@ static int core_set_expiry(lua_State *L)
     return 0;
 }
 
+/* extend_for_deferred(task) -> the ms that the task needs because its children have used up
+ * its grace period. Kills the children that it is waiting for. */
+static int core_extend_for_deferred(lua_State *L)
+{
+    lua_pushinteger(L, (lua_Integer)(task_extend_for_deferred(check_task(L, 1)) / 1000));
+    return 1;
+}
+
+/* is_interrupted() -> true if the current task is being killed, or was canceled and has not yet
+ * reached its deferred functions */
+static int core_is_interrupted(lua_State *L)
+{
+    const struct task *task = thread_app(L)->host->current;
+    lua_pushboolean(L, task->closing || (task->canceled != ERR_OK && !task->shielded));
+    return 1;
+}
+
 /* set_urgent(task, is_urgent): see tasks/run_queue.h */
 static int core_set_urgent(lua_State *L)
 {
@@ -757,6 +774,8 @@ void api_task_add(lua_State *L)
         {"failed", core_failed},
         {"extend_grace", core_extend_grace},
         {"set_expiry", core_set_expiry},
+        {"extend_for_deferred", core_extend_for_deferred},
+        {"is_interrupted", core_is_interrupted},
         {"set_urgent", core_set_urgent},
         {"blocked_ms", core_blocked_ms},
         {"stall_ms", core_stall_ms},

@@ -68,6 +68,23 @@ static struct process *find_process(struct script_host *host, uint64_t id)
     return NULL;
 }
 
+bool process_is_within(const struct process *process, const struct task *task, uint64_t scope)
+{
+    /* Scopes and processes are numbered by the same counter. */
+    const struct task *starter = process->owner;
+    while (starter != task && starter != NULL && starter->parent != NULL &&
+           starter->last_process_id >= scope) {
+        starter = starter->parent;
+    }
+    return process->id > scope && starter == task;
+}
+
+bool process_is_running(struct script_host *host, uint64_t id)
+{
+    const struct process *p = find_process(host, id);
+    return p != NULL && !p->exited;
+}
+
 void process_mark_exited(struct script_host *host, uint64_t id, int status)
 {
     struct process *p = find_process(host, id);

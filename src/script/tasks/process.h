@@ -41,6 +41,11 @@ uint32_t process_count_running(const struct app *app);
 bool process_is_dying_in(const struct script_host *host, uint64_t scope);
 /* Returns true if the task or a descendant owns a process that has not been released. */
 bool process_exists_under(const struct task *ancestor);
+/* Returns true if a task has started the process since `scope` was allocated, either itself or
+ * through a child that it has created since then. A NULL task stands for the main chunk. */
+bool process_is_within(const struct process *process, const struct task *task, uint64_t scope);
+/* Returns true if the process or one of its descendants may still be running. */
+bool process_is_running(struct script_host *host, uint64_t id);
 /* Records that the process has exited with a code or a negated signal number. */
 void process_mark_exited(struct script_host *host, uint64_t id, int status);
 /* Releases a process that could not be started. */

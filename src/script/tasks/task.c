@@ -156,7 +156,7 @@ static bool has_work_left(const struct task *task)
 
 bool task_is_awaiting_children(const struct task *task)
 {
-    if (!task->awaits_children || !task->has_returned) {
+    if (!task->awaits_children || !task->has_returned || task->stops_children) {
         return task->awaits_children && !TAILQ_EMPTY(&task->children);
     }
     return has_working_child(task) || has_work_left(task);
@@ -200,6 +200,43 @@ static int run_deferred(lua_State *L, struct task *task)
     return has_work_left(task) ? await_work(L, task) : lua_gettop(L) - 1;
 }
 
+static const char parent_failed_reason[] = "the parent task failed";
+
+static bool must_stop_children(const struct task *task)
+{
+    bool is_interrupted = task->failed || task->canceled != ERR_OK;
+    return is_interrupted && !task->shielded && !TAILQ_EMPTY(&task->children);
+}
+
+static int on_children_stopped(lua_State *L, int status, lua_KContext ctx)
+{
+    (void)status;
+    (void)ctx;
+    struct task *task = thread_app(L)->host->current;
+    task->awaits_children = task->stops_children = false;
+    return run_deferred(L, task);
+}
+
+/* Cancels the children and waits for them, because the deferred functions may release what the
+ * children use. The stack holds the message handler, then the results or error. */
+static int stop_children(lua_State *L, struct task *task)
+{
+    if (task->canceled == ERR_OK) { /* A cancellation has already reached the children. */
+        struct task *child;
+        TAILQ_FOREACH (child, &task->children, sibling) {
+            task_cancel(child, ERR_CANCELED, parent_failed_reason, task_unwind_deadline(child));
+        }
+    }
+    /* The deadline of an expiring leadership cannot be extended, so the children get only half of
+     * the remaining time. */
+    uint64_t until_us = UINT64_MAX;
+    if (task->lead != NULL && task->lease_lost && deadline_is_set(&task->kill_deadline)) {
+        until_us = host_now_us(task->app->host) / 2 + task->kill_deadline.at_us / 2;
+    }
+    task->awaits_children = task->stops_children = true;
+    return task_wait(L, until_us, on_children_stopped, 0);
+}
+
 static int main_done(lua_State *L, int status, lua_KContext ctx)
 {
     struct task *task = thread_app(L)->host->current;
@@ -225,6 +262,9 @@ static int main_done(lua_State *L, int status, lua_KContext ctx)
     }
     (void)ctx;
     task->awaits_children = false;
+    if (must_stop_children(task)) {
+        return stop_children(L, task);
+    }
     return has_work_left(task) ? await_work(L, task) : run_deferred(L, task);
 }
 
@@ -301,6 +341,7 @@ static void link_task(struct task *task, const struct task_spec *spec)
     struct app *app = task->app;
     task->id = ++app->host->task_ids;
     task->kind = spec->kind;
+    task->last_process_id = app->host->process_ids;
     task->created_us = task->active_us = host_now_us(app->host);
     task->awaits_work =
         spec->kind == TASK_HOOK || spec->kind == TASK_LEAD || spec->kind == TASK_CALL;
@@ -340,6 +381,8 @@ static void link_task(struct task *task, const struct task_spec *spec)
         if (task->parent->canceled != ERR_OK && !is_deferred_block(task)) {
             task_cancel(task, task->parent->canceled, task->parent->cancel_reason,
                         task->parent->kill_deadline.at_us);
+        } else if (task->parent->stops_children) { /* A descendant has started a timer. */
+            task_cancel(task, ERR_CANCELED, parent_failed_reason, task_unwind_deadline(task));
         }
     } else if (app->phase == APP_STOPPING && !task->is_daemon) {
         task_cancel(task, ERR_CANCELED, "the script is being unloaded", task_unwind_deadline(task));
@@ -562,6 +605,10 @@ void task_wake(struct task *task, enum task_wake wake)
     if (task->state != TASK_WAITING) {
         return;
     }
+    if (task->awaits_children && task->canceled != ERR_OK) {
+        uint64_t since_us = max_u64(task->waiting_since_us, task->canceled_us);
+        task->delay_us += host_now_us(task->app->host) - since_us;
+    }
     task_clear_wait(task);
     task->wake = wake;
     task->ticket++;
@@ -620,6 +667,7 @@ void task_cancel(struct task *task, enum err cause, const char *reason, uint64_t
     task_set_kill_deadline(task, end_us, overdue_reason);
     if (task->canceled == ERR_OK && task->state != TASK_ENDING) {
         task->canceled = cause;
+        task->canceled_us = host_now_us(task->app->host);
         text_copy(task->cancel_reason, sizeof task->cancel_reason, reason != NULL ? reason : "");
         task_notify_exit(task);
         heap_claim_release(task); /* Waiting for other claims could use up the time to unwind. */
@@ -660,9 +708,10 @@ void task_kill(struct task *task, const char *reason)
     }
 }
 
+static const char grace_ended_reason[] = "killed: the grace period of its lease has ended";
+
 void task_enforce_expiry(struct task *task)
 {
-    static const char reason[] = "killed: the grace period of its lease has ended";
     struct script_host *host = task->app->host;
     for (struct task *holder = task; holder != NULL; holder = holder->parent) {
         if (holder->expires_us == 0 || host_now_us(host) < holder->expires_us) {
@@ -678,7 +727,7 @@ void task_enforce_expiry(struct task *task)
         task->lease_lost = true;
         task->shielded = false;
         if (!task->kill_requested) {
-            task_kill(holder->cancels_at_expiry ? task : holder, reason);
+            task_kill(holder->cancels_at_expiry ? task : holder, grace_ended_reason);
         }
     }
 }
@@ -705,34 +754,60 @@ void task_set_kill_deadline(struct task *task, uint64_t at_us, const char *reaso
     deadline_set(&task->app->host->deadlines, d, at_us);
 }
 
-/* Returns true for a leader-only task whose leadership has ended or is being transferred. */
-static bool has_lost_lease(const struct task *task)
+static uint64_t get_extension_us(const struct task *task)
 {
-    return task->lead != NULL && !lead_is_valid(task->app->host, task->lead->lead.token);
+    return task->awaits_children ? PROCESS_KILL_TIMEOUT_US : task->delay_us;
 }
 
-/* If the task is only waiting for overdue children, kills the children instead of the task, so that
- * the task's deferred functions can clean up. This is not allowed once the lease is invalid. */
-static bool kill_overdue_children(struct task *task)
+/* Keeps slow children from costing a task its deferred functions. If the task is still waiting,
+ * the same rule is applied to each child, so that only the tasks that hold up the others are
+ * killed. Returns false if the task itself must be killed. */
+static bool extend_deadline(struct task *task, const char *reason)
 {
-    if (!(task->shielded || task->has_returned) || !task->awaits_children || task->overdue ||
-        has_lost_lease(task)) {
+    struct script_host *host = task->app->host;
+    bool is_leadership_over =
+        task->lead != NULL && (task->lease_lost || host->leadership.is_hurried);
+    uint64_t extension_us = get_extension_us(task);
+    if (task->overdue || task->state >= TASK_ENDING || is_leadership_over || extension_us == 0) {
         return false;
     }
     task->overdue = true;
+    task->end_reason = reason;
+    uint64_t from_us = max_u64(host_now_us(host), task->kill_deadline.at_us);
+    deadline_set(&host->deadlines, &task->kill_deadline, from_us + extension_us);
+    if (task->awaits_children) {
+        struct task *child;
+        TAILQ_FOREACH (child, &task->children, sibling) {
+            /* The child usually has the same deadline, which may have been handled first. */
+            if (!child->overdue && !extend_deadline(child, reason)) {
+                task_kill(child, reason);
+            }
+        }
+    }
+    return true;
+}
+
+static void mark_lease_lost(struct task *task)
+{
+    task->lease_lost = true;
     struct task *child;
     TAILQ_FOREACH (child, &task->children, sibling) {
-        task_kill(child, task->end_reason);
+        mark_lease_lost(child);
     }
-    struct script_host *host = task->app->host;
-    deadline_set(&host->deadlines, &task->kill_deadline,
-                 host_now_us(host) + PROCESS_KILL_TIMEOUT_US);
-    return true;
+}
+
+uint64_t task_extend_for_deferred(struct task *task)
+{
+    if (!extend_deadline(task, grace_ended_reason)) {
+        return 0;
+    }
+    mark_lease_lost(task);
+    return get_extension_us(task);
 }
 
 void task_kill_overdue(struct task *task)
 {
-    if (kill_overdue_children(task)) {
+    if (extend_deadline(task, task->end_reason)) {
         return;
     }
     char reason[2 * TASK_WHERE_MAX];

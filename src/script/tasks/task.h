@@ -6,7 +6,8 @@
  *
  * A task belongs to a parent task or to the app. A parent waits for its work children (such as
  * mk.task.spawn tasks) before finishing. Helper children (such as watch readers) are instead
- * canceled when the parent finishes, and are reparented while they unwind.
+ * canceled when the parent finishes, and are reparented while they unwind. A parent that has failed
+ * or was canceled cancels all children, and waits for them before its deferred functions run.
  *
  * To block, a binding calls `return task_wait(L, until, k, ctx)`, which yields the whole coroutine
  * chain to the scheduler. After task_wake(), execution continues in k. The continuation first calls
@@ -62,7 +63,8 @@ struct task {
     char where[TASK_WHERE_MAX];  /* label for messages, e.g. "hook leader_elected/webhook" */
     struct task_location origin; /* TASK_SPAWNED: the script line that created the task */
     uint64_t created_us;
-    bool is_timer;                             /* this task starts the callbacks of an mk.timer */
+    uint64_t last_process_id; /* of the host, when the task was created; see process_is_within() */
+    bool is_timer;            /* this task starts the callbacks of an mk.timer */
     struct callback_problem *callback_problem; /* may be NULL; see hooks/failures.h */
 
     struct hook *lead; /* owning while_leader hook, or NULL */
@@ -86,6 +88,7 @@ struct task {
     bool is_block;          /* its caller joins it and raises its error again (failure.h) */
     bool is_owner;          /* fails when any descendant has an uncaught error (failure.h) */
     bool awaits_children;   /* in an uncancelable wait for its children */
+    bool stops_children;    /* that wait follows a failure or a cancellation */
     bool is_work;           /* the parent waits for this task */
     bool awaits_work;       /* waits for work children before finishing */
     bool has_returned;      /* function has returned; work children remain */
@@ -128,6 +131,7 @@ struct task {
 
     /* Cancellation. */
     enum err canceled; /* the cause, or ERR_OK if not canceled */
+    uint64_t canceled_us;
     char cancel_reason[TASK_WHERE_MAX];
     bool is_unwinding; /* the cancellation has been raised in the task */
     bool awaits_catch; /* it has been raised since it was last caught */
@@ -140,7 +144,8 @@ struct task {
     bool lease_lost;               /* lease was lost, so a kill does not count as an error */
     struct deadline kill_deadline; /* time at which the task is killed with end_reason */
     const char *end_reason;
-    bool overdue;           /* the deadline was extended to allow time for killing the children */
+    bool overdue;           /* the deadline was extended because of the children */
+    uint64_t delay_us;      /* time spent waiting for the children since the cancellation */
     uint64_t expires_us;    /* lease deadline of the task and its descendants, or 0 */
     bool cancels_at_expiry; /* see task_enforce_expiry() */
     uint64_t grace_us;      /* grace period of its lease, hook or job, or 0; inherited */
@@ -258,9 +263,12 @@ void task_set_kill_deadline(struct task *task, uint64_t at_us, const char *reaso
 void task_enforce_expiry(struct task *task);
 /* Rechecks the leases and the kill deadline of a task that is running or about to run. */
 void task_enforce_deadlines(struct task *task);
-/* Handles an expired kill deadline. A task that is only waiting for its children gets an extension
- * while they are killed. */
+/* Handles an expired kill deadline. A task whose time was used up by its children gets one
+ * extension, and the children that it is still waiting for are killed instead. */
 void task_kill_overdue(struct task *task);
+/* Grants that extension at the end of a lease's grace period, where a kill is not an error. Returns
+ * its length in microseconds, or 0 if the task is not entitled to one. */
+uint64_t task_extend_for_deferred(struct task *task);
 
 /* Returns true if the task is waiting for unfinished children. */
 bool task_is_awaiting_children(const struct task *task);

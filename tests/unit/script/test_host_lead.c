@@ -615,6 +615,7 @@ static void next_run_waits_for_previous_tasks(void **state)
     assert_not_logged(&f, "begins");
     run_for(&f, 200);
     assert_logged(&f, "child is over");
+    run_for(&f, 1000); /* The backoff starts when the failed run has ended. */
     assert_logged(&f, "begins");
     fixture_close(&f);
 }

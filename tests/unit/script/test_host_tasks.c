@@ -267,11 +267,11 @@ static void with_timeout_waits_for_cleanup(void **state)
            "limited(function() task.spawn(slow, 200, 'left') task.sleep(9) return 'done' end)\n"
            "limited(function() task.spawn(slow, 200, 'other') task.sleep(9) error('no', 0) end)\n"
            "limited(function() pcall(task.sleep, 99) error('instead', 0) end)",
-           3000, "itself at 1150", "child at 1350", "timed out after 50 ms at 1350", "left at 1559",
-           "done at 1559", "other at 1768", "no at 1768",
+           3000, "child at 1350", "itself at 1450", "timed out after 50 ms at 1450", "left at 1659",
+           "done at 1659", "other at 1868", "no at 1868",
            "err=\"instead (at test.lua:13)\" traceback=\"stack traceback:\\n\\t[C]: in global "
            "'error'\\n\\ttest.lua:",
-           "timed out after 50 ms at 1818");
+           "timed out after 50 ms at 1918");
 }
 
 static void with_timeout_bounds_cleanup_time(void **state)
