@@ -1,0 +1,286 @@
+-- Turns the health problems of all members into one message and one resolution per incident.
+--
+-- The leader regularly compares the members' status with the open incidents, which are replicated.
+-- It looks at the present instead of at changes, so neither a restart nor a move of the work can repeat
+-- a message or lose a resolution.
+--
+--   (none) -> open    a problem that needs a person has been confirmed; sends the message
+--   open   -> open    a warning has become an error, or a cron job has failed again; sends a message
+--   open   -> quiet   no node reports the problem anymore
+--   quiet  -> open    the problem has returned
+--   quiet  -> (none)  resolve_ms has passed; sends the resolution
+local mk = require "moonkeeper"
+local cron_runs = require "notify.cron_runs"
+local events = require "notify.events"
+local problems = require "notify.problems"
+
+local SURVEY_MS = 2000
+local REPEAT_MS = 3600000 -- minimum interval between the messages about one cron job
+local CALL_MS = 2000
+local TOPIC = mk.info().app .. ".incident"
+
+---@class notify.Report What the members currently report about one incident.
+---@field problem table Its most important problem.
+---@field node string The member that reports this problem.
+---@field nodes string[] All members that report a problem of the incident.
+
+---@class notify.Incident The replicated record of an incident that has been sent.
+---@field problem table The problem in the latest message.
+---@field node string The member in that message.
+---@field nodes string[] The members that reported the incident most recently.
+---@field sent_ms integer Unix time of the latest message.
+---@field run string? ID of the failed cron run in that message.
+---@field quiet_ms integer? Cluster time since which no member has reported the incident.
+
+local incidents = {}
+
+local function new_incident(report)
+  return {
+    problem = report.problem,
+    node = report.node,
+    nodes = report.nodes,
+    sent_ms = mk.time.wall_ms(),
+  }
+end
+
+-- Records can be edited by hand.
+local function is_incident(value)
+  return type(value) == "table"
+    and type(value.problem) == "table"
+    and type(value.nodes) == "table"
+    and math.type(value.sent_ms) == "integer"
+    and math.type(value.quiet_ms or 0) == "integer"
+end
+
+-- ---- the members' reports ------------------------------------------------------------------------
+
+local function rank(problem, settings)
+  if problem.severity ~= "warning" then
+    return 2
+  end
+  return problems.needs_person(problem, settings.all_warnings) and 1 or 0
+end
+
+local function add_problem(reports, problem, node, settings)
+  local name = problems.name_incident(problem, node)
+  local report = reports[name] or { problem = problem, node = node, nodes = {} }
+  reports[name] = report
+  if rank(problem, settings) > rank(report.problem, settings) then
+    report.problem = problem
+    report.node = node
+  end
+  if report.nodes[#report.nodes] ~= node then
+    table.insert(report.nodes, node)
+  end
+end
+
+---@class notify.Survey
+---@field reports table<string, notify.Report> By the name of the incident.
+---@field statuses table<string, table> The status of each member that has replied.
+---@field is_unknown table<string, boolean> Members that may have problems that the survey lacks.
+
+---@return notify.Survey
+local function take_survey(settings)
+  local members = mk.cluster.members()
+  local statuses = mk.task.map(members, #members, function(member)
+    return mk.unstable.cluster.status(member.id)
+  end)
+  local survey = { reports = {}, statuses = {}, is_unknown = {} }
+  for i, member in ipairs(members) do
+    local status = statuses[i]
+    survey.statuses[member.id] = status
+    survey.is_unknown[member.id] = status == nil
+    for _, problem in ipairs(status and status.problems or {}) do
+      if problems.is_transition(problem) then
+        survey.is_unknown[member.id] = true
+      end
+      -- A message about the receiver could arrive only when it is no longer true.
+      if problem.subject ~= events.DELIVERY_SUBJECT then
+        add_problem(survey.reports, problem, member.id, settings)
+      end
+    end
+    mk.task.checkpoint()
+  end
+  return survey
+end
+
+-- A problem has not ended merely because the nodes that reported it are away.
+local function has_ended(incident, survey)
+  for _, node in ipairs(incident.nodes) do
+    if not survey.is_unknown[node] then
+      return true
+    end
+  end
+  return false
+end
+
+-- ---- transitions ---------------------------------------------------------------------------------
+
+local Tracker = {}
+Tracker.__index = Tracker
+
+-- Stores an incident, or deletes it if it is nil, and adds the optional event to the outbox in the same
+-- command. If that fails, the next survey comes to the same conclusion.
+function Tracker:commit(name, incident, event)
+  local key = self.keys.incidents .. name
+  local op = incident and "set" or "delete"
+  local ops = { { op = op, key = key, value = incident, if_version = self.versions[name] or 0 } }
+  if event then
+    ops[2] = { op = "set", key = self.keys.events .. event.id, value = event }
+  end
+  local _, err = mk.kv.txn(ops, { fence = self.lead, reserve = true })
+  if err then
+    mk.log.warn("notify: cannot record an incident", { incident = name, err = tostring(err) })
+  end
+end
+
+function Tracker:announce(name, report, run)
+  local incident = new_incident(report)
+  local event = events.describe_problem(report.problem, report.node, false)
+  if run then
+    incident.run = run.id
+    event.details.queue = run.queue
+    event.details.run = run.id
+  end
+  self:commit(name, incident, event)
+end
+
+-- Keeps the time since which each incident has needed a person without interruption.
+function Tracker:update_ages(survey)
+  local since_ms = {}
+  for name, report in pairs(survey.reports) do
+    if problems.needs_person(report.problem, self.settings.all_warnings) then
+      since_ms[name] = self.since_ms[name] or mk.time.now_ms()
+    end
+  end
+  self.since_ms = since_ms
+end
+
+function Tracker:is_confirmed(name, report)
+  local since_ms = self.since_ms[name]
+  if not since_ms then
+    return false
+  end
+  local needed_ms =
+    problems.confirmation_ms(report.problem, report.node, mk.unstable.job.is_draining)
+  return mk.time.now_ms() - since_ms >= needed_ms
+end
+
+function Tracker:on_reported(name, incident, report, survey)
+  local function find_run()
+    return cron_runs.find_failure(report.problem, survey.statuses[report.node])
+  end
+  if not incident then
+    if self:is_confirmed(name, report) then
+      self:announce(name, report, find_run())
+    end
+    return
+  end
+  if incident.problem.severity == "warning" and report.problem.severity ~= "warning" then
+    self:announce(name, report, find_run())
+    return
+  end
+  -- The absolute value keeps a clock that was ahead from suppressing later messages.
+  if math.abs(mk.time.wall_ms() - incident.sent_ms) >= REPEAT_MS then
+    local run = find_run()
+    if run and run.id ~= incident.run then
+      self:announce(name, report, run)
+      return
+    end
+  end
+  local has_moved = mk.msgpack.encode(incident.nodes) ~= mk.msgpack.encode(report.nodes)
+  if has_moved or incident.quiet_ms then
+    incident.nodes = report.nodes
+    incident.quiet_ms = nil
+    self:commit(name, incident)
+  end
+end
+
+function Tracker:on_unreported(name, incident, survey)
+  if not has_ended(incident, survey) then
+    return
+  end
+  local now_ms = mk.time.cluster_time_ms()
+  if now_ms - (incident.quiet_ms or now_ms) >= self.settings.resolve_ms then
+    self:commit(name, nil, events.describe_problem(incident.problem, incident.node, true))
+  elseif not incident.quiet_ms then
+    incident.quiet_ms = now_ms
+    self:commit(name, incident)
+  end
+end
+
+-- Returns the open incidents by name, or nil if they cannot be read.
+function Tracker:load()
+  local items = mk.kv.list(self.keys.incidents, { read = "local" })
+  if not items then
+    return nil
+  end
+  local open = {}
+  self.versions = {}
+  for _, item in ipairs(items) do
+    local name = item.key:sub(#self.keys.incidents + 1)
+    self.versions[name] = item.version
+    if is_incident(item.value) then
+      open[name] = item.value
+    end
+  end
+  return open
+end
+
+function Tracker:step()
+  local survey = take_survey(self.settings)
+  local open = self:load()
+  if not open then
+    return
+  end
+  self:update_ages(survey)
+  for _, name in ipairs(mk.unstable.sorted_keys(survey.reports)) do
+    self:on_reported(name, open[name], survey.reports[name], survey)
+  end
+  for _, name in ipairs(mk.unstable.sorted_keys(open)) do
+    if not survey.reports[name] then
+      self:on_unreported(name, open[name], survey)
+    end
+  end
+end
+
+--- Tracks the incidents until the leadership ends.
+function incidents.track(lead, settings, keys)
+  local tracker = setmetatable({
+    lead = lead,
+    settings = settings,
+    keys = keys,
+    since_ms = {}, -- see update_ages()
+    versions = {}, -- of the incidents' keys, by name
+  }, Tracker)
+  while true do
+    tracker:step()
+    mk.task.sleep(SURVEY_MS)
+  end
+end
+
+-- ---- problems that a node has sent itself --------------------------------------------------------
+
+--- Prepares this node for tracking, and for the calls of incidents.hand_over().
+function incidents.start(keys)
+  mk.unstable.job.watch_nodes(function() end)
+  mk.cluster.handle(TOPIC, function(report)
+    local key = keys.incidents .. problems.name_incident(report.problem, report.node)
+    local _, err = mk.kv.set(key, new_incident(report), { if_version = 0, reserve = true })
+    return err == nil or err.code == "conflict"
+  end)
+end
+
+--- Asks the leader to open the incident of a problem that this node has already sent, so that the leader
+--- sends only the resolution. This node may be unable to write. Returns true on success.
+function incidents.hand_over(problem)
+  local leader = mk.raft.status().leader_id
+  if not leader then
+    return false
+  end
+  local node = mk.info().id
+  local report = { problem = problem, node = node, nodes = { node } }
+  return mk.cluster.call(leader, TOPIC, report, CALL_MS) == true
+end
+
+return incidents
