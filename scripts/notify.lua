@@ -5,12 +5,15 @@
 -- wins. The leader delivers each event and records the outcome:
 --
 --   pending -> accepted     the receiver acknowledged the event
---           -> summarized   the event was merged into a summary event or an identical report
+--           -> summarized   the event was merged into a summary event
 --           -> rejected     the receiver rejected the event permanently
 --           -> given_up     delivery failed for give_up_ms
 --
 --   notify.events         event IDs and descriptions
 --   notify.collector      recording of local events
+--   notify.problems       selection and grouping of health problems
+--   notify.incidents      one message and one resolution per group
+--   notify.cron_runs      failed runs of cron jobs, and their output
 --   notify.outbox         replicated event queue
 --   notify.backoff        replicated retry state
 --   notify.receiver       webhook and program delivery
@@ -23,6 +26,7 @@ local collector = require "notify.collector"
 local backoff = require "notify.backoff"
 local dead_letters = require "notify.dead_letters"
 local forward = require "notify.forward"
+local incidents = require "notify.incidents"
 local receiver = require "notify.receiver"
 
 local WARNING_MS, ERROR_MS = 30000, 600000 -- delays of an event that are reported with these severities
@@ -33,6 +37,9 @@ local settings = mk.config.declare({
   headers = { type = "table", values = { type = "string" }, check = receiver.check_headers },
   argv = { type = "table", min = 1, items = { type = "string" } },
   events = { type = "table", min = 1, items = { type = "string", one_of = events.kinds } },
+  all_warnings = { type = "boolean", default = false },
+  job_output = { type = "boolean", default = false },
+  resolve_ms = { type = "integer", min = 0, default = 30000 },
   forward = {
     type = "table",
     default = {},
@@ -62,16 +69,26 @@ end
 if settings.keep < settings.rate_limit then
   error("config: keep must be at least rate_limit", 0)
 end
-settings.events = settings.events or settings.forward[1] and {} or events.default_kinds
+if not settings.events then
+  settings.events = settings.forward[1] and {} or events.default_kinds
+end
+local is_wanted = {} -- by event type
+for _, kind in ipairs(settings.events) do
+  is_wanted[kind] = true
+end
 
 local keys = {
   events = settings.prefix .. "/events/",
+  incidents = settings.prefix .. "/incidents/",
   trimmed = settings.prefix .. "/trimmed",
   attempt = settings.prefix .. "/attempt",
 }
 local rejected = dead_letters.new(settings)
 forward.start(settings, rejected)
 collector.start(settings, keys)
+if is_wanted.health_change then
+  incidents.start(keys)
+end
 
 -- IDs of events that were delivered but are not yet recorded as accepted. They prevent a duplicate
 -- delivery if the leader's lease lapses and resumes in the same term.
@@ -166,19 +183,6 @@ function Sender:deliver(item)
   return wait_ms
 end
 
--- Returns true if the event is a duplicate of the last delivered event about the same problem.
-local function is_repeated(event, finished)
-  for i = #finished, 1, -1 do
-    local earlier = finished[i].value
-    local is_same = earlier.details.code == event.details.code
-      and earlier.details.subject == event.details.subject
-    if earlier.state == "accepted" and is_same then
-      return events.is_duplicate(event, earlier, settings.window_ms)
-    end
-  end
-  return false
-end
-
 -- Processes the oldest pending event. Returns the delay before the next step, or nil if idle.
 function Sender:step()
   local pending, finished = self.outbox:sorted()
@@ -191,10 +195,6 @@ function Sender:step()
   self.outbox:trim(finished)
   if #pending == 0 then
     return nil
-  end
-  if is_repeated(pending[1].value, finished) then
-    self.outbox:close(pending[1], "summarized")
-    return 0
   end
   local pause_ms = self.backoff.until_ms - mk.time.cluster_time_ms() -- set by the previous leader
   if pause_ms > 0 then
@@ -226,6 +226,9 @@ mk.while_leader("notify", function(lead)
   mk.task.defer(function()
     mk.health.clear(events.DELIVERY_PROBLEM)
   end)
+  if is_wanted.health_change then
+    mk.task.spawn(incidents.track, lead, settings, keys)
+  end
   local changed = mk.task.event()
   local sender = setmetatable({
     lead = lead,

@@ -1,7 +1,14 @@
--- Records the events that this node observes in the replicated outbox.
+-- Records the events that this node observes in the replicated outbox. An event that may keep the log
+-- from working is sent directly first. The leader finds all other health problems (notify.incidents).
 local mk = require "moonkeeper"
 local events = require "notify.events"
+local incidents = require "notify.incidents"
+local problems = require "notify.problems"
 local receiver = require "notify.receiver"
+
+local QUEUE_SIZE = 1000
+local URGENT_QUEUE_SIZE = 10
+local HOOK = { name = "notify" }
 
 local collector = {}
 
@@ -53,31 +60,108 @@ local function deliver_directly(settings, event)
   end
 end
 
--- Starts recording the configured event types. keys.events is the key prefix for events, and
--- keys.trimmed is the key that stores the watermark.
-function collector.start(settings, keys)
-  local queue, urgent = mk.task.channel(1000), mk.task.channel(10)
-  for _, name in ipairs(settings.events) do
-    mk.on(name == "singleton_failover" and "moonkeeper." .. name or name, function(ev)
-      if not events.is_reportable(ev) then
-        return
-      end
-      -- Urgent events bypass the queue, which may be blocked waiting for a quorum.
-      local channel = events.is_urgent(ev) and urgent or queue
-      channel:send(events.describe(ev))
-    end, { name = "notify" })
+-- Returns a function like deliver_directly() that sends at most one event per window.
+local function new_direct_sender(settings)
+  local next_ms = 0
+  return function(event)
+    if mk.time.now_ms() < next_ms or not deliver_directly(settings, event) then
+      return false
+    end
+    next_ms = mk.time.now_ms() + settings.window_ms
+    return true
   end
+end
+
+local function collect(kind, channel)
+  local name = kind == "singleton_failover" and "moonkeeper.singleton_failover" or kind
+  mk.on(name, function(ev)
+    if events.is_reportable(ev) then
+      channel:send(events.describe(ev))
+    end
+  end, HOOK)
+end
+
+-- These events bypass the queue, which may be waiting for the quorum.
+local function collect_quorum_losses(settings, queue)
+  local losses = mk.task.channel(URGENT_QUEUE_SIZE)
+  local send = new_direct_sender(settings)
+  collect("quorum_lost", losses)
   mk.task.spawn(function()
-    local next_ms = {} -- Each type of event is delivered directly at most once per window.
     while true do
-      local event = urgent:recv()
-      if mk.time.now_ms() >= (next_ms[event.event] or 0) and deliver_directly(settings, event) then
-        next_ms[event.event] = mk.time.now_ms() + settings.window_ms
-        event.state, event.finished_ms = "accepted", mk.time.wall_ms()
+      local event = losses:recv()
+      if send(event) then
+        event.state = "accepted"
+        event.finished_ms = mk.time.wall_ms()
       end
       queue:send(event)
     end
   end)
+end
+
+-- The urgent problems of a node are one incident, so only the first of them is sent.
+local function collect_urgent_problems(settings)
+  local send = new_direct_sender(settings)
+  local active = {} -- set of the codes of the urgent problems
+  local delivery
+  local function deliver(event)
+    if not send(event) then
+      return
+    end
+    while not incidents.hand_over(event.details) do
+      mk.task.sleep(settings.retry_ms)
+    end
+  end
+  mk.on("health_change", function(ev)
+    if not problems.is_urgent(ev) then
+      return
+    end
+    if ev.resolved then
+      active[ev.code] = nil
+      return
+    end
+    local is_first = next(active) == nil
+    local is_delivering = delivery and not delivery:is_done()
+    active[ev.code] = true
+    if is_first and not is_delivering then
+      delivery = mk.task.spawn_daemon(deliver, events.describe_problem(ev, mk.info().id, false))
+    end
+  end, HOOK)
+end
+
+-- Records the elections that replace a failed leader. A timeout counts only on the winner, because any
+-- other node may merely have been cut off during a transfer.
+local function collect_failovers(queue)
+  local loss_reason
+  mk.on("leader_lost", function(ev)
+    loss_reason = ev.reason
+  end, HOOK)
+  mk.on("leader_elected", function(ev)
+    local has_crashed = loss_reason == "exit_proof"
+    local has_vanished = loss_reason == "timeout" and ev.is_self
+    loss_reason = nil
+    if has_crashed or has_vanished then
+      local event = events.describe(ev)
+      event.text = event.text .. ", because the previous leader failed"
+      queue:send(event)
+    end
+  end, HOOK)
+end
+
+-- Starts recording the configured event types. keys.events is the key prefix for events, and
+-- keys.trimmed is the key that stores the watermark.
+function collector.start(settings, keys)
+  local queue = mk.task.channel(QUEUE_SIZE)
+  for _, kind in ipairs(settings.events) do
+    if kind == "health_change" then
+      collect_urgent_problems(settings)
+    elseif kind == "quorum_lost" then
+      collect_quorum_losses(settings, queue)
+    elseif kind == "leader_elected" and settings.events == events.default_kinds then
+      collect_failovers(queue)
+    else
+      collect(kind, queue)
+    end
+  end
   mk.task.spawn(function()
     -- A prefix can be protected only while it is empty, so this must precede the first event.
     while settings.prefix ~= "notify" and not mk.kv.protect(settings.prefix .. "/") do

@@ -26,18 +26,7 @@ for _, kind in ipairs(events.kinds) do
 end
 
 events.DELIVERY_PROBLEM = "delivery" -- key of the health report about an unavailable receiver
-local OWN_SUBJECT = mk.info().app .. "/" .. events.DELIVERY_PROBLEM
-
--- Problems that do not concern the node that reports them.
-local IS_SHARED = {
-  peer_unreachable = true,
-  peer_outdated = true,
-  quota_low = true,
-  migrating = true,
-  migration_failed = true,
-  subscription_lag = true,
-  subscription_full = true,
-}
+events.DELIVERY_SUBJECT = mk.info().app .. "/" .. events.DELIVERY_PROBLEM
 
 -- Only one node observes these, and only once, so their IDs never recur.
 events.is_unique = { health_change = true, singleton_failover = true, summary = true }
@@ -64,7 +53,6 @@ local ids = {
   member_added = index_id,
   member_promoted = index_id,
   member_removed = index_id,
-  health_change = unique_id,
   singleton_failover = unique_id,
 }
 
@@ -97,34 +85,14 @@ local texts = {
       me
     )
   end,
-  health_change = function(ev)
-    return ("%s: %s: %s"):format(me, ev.resolved and "resolved" or ev.severity, ev.cause)
-  end,
 }
 
-local FIELDS = {
-  "leader_id",
-  "old_term",
-  "reachable",
-  "needed",
-  "id",
-  "index",
-  "code",
-  "severity",
-  "subject",
-  "cause",
-  "remedy",
-  "resolved",
-}
+local FIELDS = { "leader_id", "old_term", "reachable", "needed", "id", "index" }
 
 -- Returns false for an event that only restates the present because the app or the node has started. A
 -- replayed election is reported, since it may have preceded the start on every node, and its ID prevents a
 -- duplicate. The term that a node has read from its disk lacks the previous term.
 function events.is_reportable(ev)
-  -- The first is a step of every drain. The second could arrive only when it is no longer true.
-  if ev.code == "drain_pending" or ev.subject == OWN_SUBJECT then
-    return false
-  end
   if not ev.replayed then
     return true
   end
@@ -132,33 +100,6 @@ function events.is_reportable(ev)
     return ev.old_term > 0 or ev.term == 1
   end
   return ev.name == "leader_elected"
-end
-
--- Returns true if the event reports a condition that may prevent this node from committing the event.
--- Problems that indicate a missing leader are excluded, because the quorum_lost event already reports them.
-function events.is_urgent(ev)
-  if ev.name ~= "health_change" then
-    return ev.name == "quorum_lost"
-  end
-  return ev.severity == "critical"
-    and not ev.resolved
-    and ev.code ~= "no_quorum"
-    and ev.code ~= "no_leader"
-end
-
--- Returns true if two nodes reported the same change to a problem at about the same time. For example, every
--- node reports a failing job or an unreachable member.
-function events.is_duplicate(event, earlier, window_ms)
-  local new, old = event.details, earlier.details
-  for _, name in ipairs { "code", "subject", "severity", "resolved" } do
-    if new[name] ~= old[name] then
-      return false
-    end
-  end
-  local is_shared = IS_SHARED[new.code] or new.code == "app_report" and new.cause == old.cause
-  return is_shared
-    and event.observed_by ~= earlier.observed_by
-    and math.abs(event.observed_ms - earlier.observed_ms) <= window_ms
 end
 
 -- Converts a hook event into an outbox record.
@@ -174,6 +115,36 @@ function events.describe(ev)
     term = ev.term,
     details = details,
     observed_by = me,
+    observed_ms = mk.time.wall_ms(),
+    state = "pending",
+  }
+end
+
+local problems_count = 0 -- distinguishes the events of one millisecond
+
+-- Returns the outbox record for the start or the resolution of a node's health problem.
+function events.describe_problem(problem, node, is_resolved)
+  local term = mk.raft.status().term
+  problems_count = problems_count + 1
+  return {
+    id = "health_change-"
+      .. unique_id { term = term, time_ms = mk.time.wall_ms(), seq = problems_count },
+    event = "health_change",
+    text = ("%s: %s: %s"):format(
+      node,
+      is_resolved and "resolved" or problem.severity,
+      problem.cause
+    ),
+    term = term,
+    details = {
+      code = problem.code,
+      severity = problem.severity,
+      subject = problem.subject,
+      cause = problem.cause,
+      remedy = problem.remedy,
+      resolved = is_resolved,
+    },
+    observed_by = node,
     observed_ms = mk.time.wall_ms(),
     state = "pending",
   }

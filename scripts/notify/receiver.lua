@@ -1,5 +1,6 @@
 -- Delivery of an event to a webhook or a program.
 local mk = require "moonkeeper"
+local cron_runs = require "notify.cron_runs"
 
 local receiver = {}
 
@@ -32,13 +33,26 @@ for _, status in ipairs { 401, 402, 403, 404, 405, 407, 408, 410, 425, 429 } do
   TEMPORARY[status] = true
 end
 
+-- A job's output is added only now, because the outbox can be read without the permission for logs.
+local function compose_text(settings, event)
+  local text = ("[%s] %s"):format(mk.info().cluster, event.text)
+  if not settings.job_output or not event.details.run then
+    return text
+  end
+  local output = cron_runs.read_output(event.details.queue, event.details.run)
+  return output and text .. "\n\n" .. output or text
+end
+
 -- Attempts one delivery. Returns whether it was accepted, the failure reason, any Retry-After
 -- delay, and whether the failure is permanent.
 function receiver.send(settings, event, token)
+  local text = compose_text(settings, event)
   local body = receiver.encode {
     id = event.id,
     event = event.event,
-    text = event.text,
+    text = text,
+    cluster = mk.info().cluster,
+    node = event.observed_by or mk.info().id,
     term = event.term,
     time_ms = event.observed_ms,
     details = event.details,
@@ -69,7 +83,7 @@ function receiver.send(settings, event, token)
     stdin = body,
     timeout_ms = settings.timeout_ms,
     net_admin = false,
-    env = { NOTIFY_ID = event.id, NOTIFY_EVENT = event.event, NOTIFY_TEXT = event.text },
+    env = { NOTIFY_ID = event.id, NOTIFY_EVENT = event.event, NOTIFY_TEXT = text },
   })
   if not r then
     return false, mk.unstable.config.redact("receiver", err)

@@ -75,7 +75,7 @@ local TABLE = {
     function(work, c, holder)
       local url, texts = "http://chat.example/", {}
       c:http_server(url, function(_, request)
-        table.insert(texts, mk.json.decode(request.body).text)
+        table.insert(texts, mk.json.decode(request.body).text:match "^%b[] (.*)")
       end)
       t.ok(
         c:deploy(

@@ -39,34 +39,29 @@ trying 100
 )
 
 check(
-  "notify.events",
-  "classifies and describes events",
+  "notify.problems",
+  "selects and groups problems",
   [=[
-> function health(fields)
->>   fields.name, fields.severity = "health_change", fields.severity or "critical"
->>   return fields
+> function p(code, subject, severity)
+>>   return { code = code, subject = subject or "", severity = severity or "critical" }
 >> end
-> m.is_urgent { name = "quorum_lost" }, m.is_urgent { name = "term_change" }, m.is_urgent(health {})
-true false true
-> m.is_urgent(health { resolved = true }), m.is_urgent(health { severity = "error" })
-false false
-> m.is_urgent(health { code = "no_quorum" }), m.is_urgent(health { code = "no_leader" })
-false false
-> m.describe(health { term = 1, time_ms = 2, seq = 3, cause = "full" })
-{details={cause=full severity=critical} event=health_change id=health_change-1-n1-2-3 observed_by=n1
-    observed_ms=1000000 state=pending term=1 text=n1: critical: full}
-> m.describe(health { term = 1, time_ms = 2, seq = 3, cause = "full", resolved = true }).text
-n1: resolved: full
-> function event(node, ms, code)
->>   return { observed_by = node, observed_ms = ms, details = { code = code or "app_report" } }
->> end
-> m.is_duplicate(event("n1", 20), event("n2", 25), 5), m.is_duplicate(event("n1", 20), event("n2", 26), 5)
-true false
-> m.is_duplicate(event("n1", 0), event("n1", 0), 5),
->>   m.is_duplicate(event("n1", 0), event("n2", 0, "other"), 5)
-false false
-> m.is_duplicate(event("n1", 0, "other"), event("n2", 0, "other"), 5)
-false
+>> function name(...) return m.name_incident(p(...), "n2") end
+> m.is_urgent(p "disk_full"), m.is_urgent(p "no_quorum"), m.is_urgent(p("stuck", "", "error"))
+true false false
+> name "disk_stalled", name "apply_stalled", name "memory_low", name "quota_low"
+log@n2 log@n2 memory_low/@n2 quota_low/
+> name("app_report", "cron/a"), name("cleanup_failed", "a/b")
+app_report/cron/a cleanup_failed/a/b@n2
+> name("app_report", "a/subscription:s"), name("subscription_lag", "s"), name("subscription_full", "s")
+subscription/s subscription/s subscription/s
+> function needs(code, all) return m.needs_person(p(code, "", "warning"), all) end
+> needs("disk_low", false), needs("slow_disk", false), needs("slow_disk", true), needs("drain_pending", true)
+true false true false
+> function wait(node, ...) return m.confirmation_ms(p(...), node, function(id) return id == "n3" end) end
+> wait("n1", "peer_unreachable", "n2", "error"), wait("n1", "peer_unreachable", "n3", "error")
+1000 3600000
+> wait("n1", "catching_up"), wait("n3", "catching_up"), wait("n3", "disk_full")
+15000 3600000 15000
 ]=]
 )
 
@@ -157,7 +152,8 @@ check(
 > send(change(1, { key = "a/\255", value = "\255" }),
 >>   change(1, { key = "a/b", err = "too large", last = true }))
 nil 0 {{changes={{id=c1 key_base64=YS// type=set value_msgpack=xAH/} {error=too large id=c1 key=a/b type=set}}
-    count=2 details={index=1 name=f prefix=a/} event=change id=c1 text=keys changed under a/: 2}}
+    cluster=c count=2 details={index=1 name=f prefix=a/} event=change id=c1 node=n1 text=[c] keys changed
+    under a/: 2}}
 > replies = { { status = 400 }, { status = 503, retry_after_ms = 9000 } }
 >> first, second = change(2, { key = "a/c", last = true }),
 >>   change(3, { type = "gap", count = 4, last = true })
@@ -165,7 +161,8 @@ nil 0 {{changes={{id=c1 key_base64=YS// type=set value_msgpack=xAH/} {error=too 
 >> return failure, sent[2]
 the receiver did not accept c3: status 503 dead c2
 > send(first, second)
-nil 5000 {{count=4 details={index=3 name=f prefix=a/} event=gap id=c3 text=changes dropped under a/: 4}}
+nil 5000 {{cluster=c count=4 details={index=3 name=f prefix=a/} event=gap id=c3 node=n1 text=[c] changes
+    dropped under a/: 4}}
 ]=]
 )
 
@@ -311,7 +308,7 @@ t.describe("notify.collector", function()
       retry_ms = 100,
       retry_max_ms = 300,
       window_ms = 5000,
-      events = { "leader_elected", "member_added", "health_change", "quorum_lost" },
+      events = { "leader_elected", "member_added", "singleton_failover", "quorum_lost" },
     }, { events = "e/", trimmed = "trimmed" })
     return node
   end
@@ -333,11 +330,12 @@ t.describe("notify.collector", function()
     for index = 50, 51 do
       node.fire("member_added", { term = 6, index = index })
     end
-    node.fire("health_change", { term = 1 })
-    t.eq(
-      recorded(node),
-      { "health_change-1-n1-40-1 pending", "leader_elected-6 pending", "member_added-51 pending" }
-    )
+    node.fire("moonkeeper.singleton_failover", { term = 1, payload = {} })
+    t.eq(recorded(node), {
+      "leader_elected-6 pending",
+      "member_added-51 pending",
+      "singleton_failover-1-n1-40-1 pending",
+    })
   end)
 
   t.it("retries a write until it succeeds or conflicts", function()

@@ -300,7 +300,10 @@ t.describe("a cron run", function()
       n = 3,
       scripts = {
         { script = "bundled:cron", config = { jobs = { job "a" } } },
-        { script = "bundled:notify", config = { argv = { "page" }, events = { "health_change" } } },
+        {
+          script = "bundled:notify",
+          config = { argv = { "page" }, events = { "health_change" }, resolve_ms = 0 },
+        },
       },
     }
     c:program("page", { run_ms = 10 })

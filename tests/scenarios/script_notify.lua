@@ -38,7 +38,10 @@ t.describe("an election", function()
       local leader = c:wait_leader(10000)
       local notice = wait_for(c, "leader_elected-" .. leader:term())
       t.eq(notice.details.leader_id, tostring(leader))
-      t.eq(notice.text, ("%s elected leader in term %d"):format(leader, leader:term()))
+      t.eq(
+        notice.text,
+        ("[%s] %s elected leader in term %d"):format(notice.cluster, leader, leader:term())
+      )
       c:crash(leader.id)
       c:wait_leader(10000)
       if round < 3 then
@@ -55,7 +58,7 @@ t.describe("an election", function()
   end, { modes = { "sim", "real" }, seeds = 10 })
 
   t.it("is reported by the next leader if the receiver was down [slow]", function(mode)
-    local c <close> = notices.cluster(mode, config())
+    local c <close> = notices.cluster(mode, config { events = { "leader_elected" } })
     c:http_server(notices.URL, { down = true })
     c:start()
     local old = c:wait_leader()
@@ -252,7 +255,7 @@ t.describe("membership changes", function()
     notices.check(c, 50)
     local texts = {}
     for i, notice in ipairs(notices.received(c)) do
-      texts[i] = notice.text
+      texts[i] = notice.text:match "^%b[] (.*)"
     end
     t.eq(texts, { "n4 was added", "n4 was promoted to voter", "n4 was removed" })
   end, { modes = { "sim", "real" }, seeds = 5 })
@@ -576,7 +579,8 @@ t.describe("a custom prefix", function()
 end)
 
 t.it("a transfer is not an error if an interrupted attempt cannot be recorded in time", function()
-  local c <close> = notices.cluster("sim", config { timeout_ms = 10000 })
+  local c <close> =
+    notices.cluster("sim", config { timeout_ms = 10000, events = { "leader_elected" } })
   c:http_server(notices.URL, { latency_ms = 5000 })
   c:start()
   c:wait_action { kind = "write", subject = "^notify/attempt" }
@@ -592,7 +596,11 @@ t.describe("unattended operation [slow]", function()
   t.it(
     "reports a dead receiver as a warning and then as an error, until it responds",
     function(mode)
-      local c <close> = notices.cluster(mode, {}, { n = 1 })
+      local c <close> = notices.cluster(
+        mode,
+        { events = { "leader_elected", "health_change" } },
+        { n = 1 }
+      )
       c:http_server(notices.URL, { down = true })
       c:start()
       local function problem_after(ms)
@@ -613,7 +621,10 @@ t.describe("unattended operation [slow]", function()
   )
 
   t.it("keeps reporting a dead receiver under a new leader, without its output", function()
-    local c <close> = t.cluster { scripts = { "bundled:notify" }, config = { argv = { "mail" } } }
+    local c <close> = t.cluster {
+      scripts = { "bundled:notify" },
+      config = { argv = { "mail" }, events = { "leader_elected" } },
+    }
     c:program("mail", { run_ms = 10, code = 1, stderr = "password" })
     c:start()
     c:run_for(70000)
@@ -624,40 +635,30 @@ t.describe("unattended operation [slow]", function()
     t.eq({ #old:status().problems, #c:wait_leader():status().problems }, { 0, 1 })
   end, LONG)
 
-  t.it(
-    "sends one notification per fact, and has no work down, while each host is patched",
-    function(mode)
-      local c <close> = notices.cluster(mode, {})
-      c:http_server(notices.URL, {})
-      c:program "work"
-      c:program("sh", { run_ms = 100, stdout = "file" })
-      c:start()
-      local function deploy(name, settings)
-        t.ok(c:deploy(name, "bundled:" .. name, { config = settings }))
+  t.it("sends nothing, and has no work down, while each host is patched", function(mode)
+    local c <close> = notices.cluster(mode, {})
+    c:http_server(notices.URL, {})
+    c:program "work"
+    c:program("sh", { run_ms = 100, stdout = "file" })
+    c:start()
+    local function deploy(name, settings)
+      t.ok(c:deploy(name, "bundled:" .. name, { config = settings }))
+    end
+    deploy("backup", { directory = "/backups" })
+    deploy("cron", { jobs = { { name = "j", schedule = "* * * * *", argv = { "sh" } } } })
+    deploy("worker", { workers = { { name = "w", argv = { "work" } } } })
+    for id = 1, 3 do
+      t.ok(c:drain(id))
+      c:stop(id)
+      c:run_for(180000)
+      for _, problem in ipairs(c:wait_leader():status().problems) do
+        t.ne(problem.impact, "work")
       end
-      deploy("backup", { directory = "/backups" })
-      deploy("cron", { jobs = { { name = "j", schedule = "* * * * *", argv = { "sh" } } } })
-      deploy("worker", { workers = { { name = "w", argv = { "work" } } } })
-      for id = 1, 3 do
-        t.ok(c:drain(id))
-        c:stop(id)
-        c:run_for(180000)
-        for _, problem in ipairs(c:wait_leader():status().problems) do
-          t.ne(problem.impact, "work")
-        end
-        c:restart(id)
-        c:run_for(5000)
-        c:undrain(id)
-        c:run_for(60000)
-      end
-      local counts = {}
-      for _, notice in ipairs(notices.received(c)) do
-        local name = notice.details.code or notice.event
-        counts[name] = (counts[name] or 0) + 1
-      end
-      t.le(counts.leader_elected, 4)
-      t.eq(counts, { leader_elected = counts.leader_elected, peer_unreachable = 6 })
-    end,
-    LONG
-  )
+      c:restart(id)
+      c:run_for(5000)
+      c:undrain(id)
+      c:run_for(60000)
+    end
+    t.eq(notices.received(c), {})
+  end, LONG)
 end)

@@ -17,7 +17,7 @@ function modules.new_node()
     { keys = {}, kv = {}, cluster = {}, raft = {}, health = {}, time = {} }
   )
   function node.info()
-    return { id = "n1", app = "app" }
+    return { id = "n1", app = "app", cluster = "c" }
   end
   function node.on_reload() end
   for _, clock in ipairs { "now_ms", "wall_ms", "cluster_time_ms" } do
