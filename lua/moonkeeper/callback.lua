@@ -1,5 +1,6 @@
 -- The rule for callbacks: a function that keeps something up to date is called again after an error. If it
--- keeps failing for 10 s, that is an error in `status`, with its line, until it succeeds.
+-- keeps failing for 10 s, that is an error in `status`, with its line, until it succeeds. To return nil and
+-- an error is the same as to raise the error.
 --
 -- The problem belongs to the task that makes the calls and ends with it, so a task serves one callback.
 local core = require "moonkeeper.core"
@@ -29,6 +30,12 @@ function callback.report(fn, text, since_ms, for_ms, key)
     math.max(0, since_ms + ERROR_AFTER_MS - core.now_ms()),
     for_ms
   )
+end
+
+--- Returns the results of fn(...). If they are nil and an error other than `conflict` or `exists`, raises the
+--- error instead.
+function callback.call(fn, ...)
+  return core.check_results(fn(...))
 end
 
 --- Calls fn(...) like mk.task.try. Returns true and the first two results, or else false, the error, its
@@ -62,7 +69,7 @@ function callback.periodic(where, fn, hang_ms, run)
     elseif hang_ms then
       set_failing(fn, "has not returned", hang_ms)
     end
-    local start_ms, call = core.now_ms(), core.spawn_named(where, run or fn)
+    local start_ms, call = core.now_ms(), core.spawn_named(where, callback.call, run or fn)
     core.wait_task(call)
     local now_ms, has_failed = core.now_ms(), core.failed(call)
     callback.clear()
@@ -126,7 +133,7 @@ function Retrier:call(key, ...)
   if not report_oldest(self) then
     set_failing(self.fn, "has not returned", ERROR_AFTER_MS)
   end
-  local ok, err, text, trace = callback.try(self.fn, ...)
+  local ok, err, text, trace = callback.try(callback.call, self.fn, ...)
   if ok then
     return self:forget(key)
   end

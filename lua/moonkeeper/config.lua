@@ -1,4 +1,5 @@
 -- mk.config: access to application settings and schema validation.
+local callback = require "moonkeeper.callback"
 local core = require "moonkeeper.core"
 local error_text = require "moonkeeper.error_text"
 local names = require "moonkeeper.names"
@@ -259,7 +260,7 @@ local function check(path, value, rule, errors)
     report(path, formats[rule.format][2](value))
   end
   if rule.check then
-    report(path, rule.check(value, path))
+    report(path, callback.call(rule.check, value, path))
   end
 end
 
@@ -553,7 +554,7 @@ local function register(fn, policy)
       error(problem, 0)
     end
     mark_missing(missing)
-    if fn(values, current) == false then
+    if callback.call(fn, values, current) == false then
       return false
     end
     current = values
@@ -605,7 +606,7 @@ function config.reconcile(setting, actions)
       return false
     end
     if actions.check then
-      actions.check(new[setting] or {})
+      callback.call(actions.check, new[setting] or {})
     end
     local ok, err = pcall(instances.apply, instances, new[setting] or {})
     if ok then

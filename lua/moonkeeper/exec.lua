@@ -150,7 +150,7 @@ local function read(p, stream, ms)
   end
   if data and p.on_output then
     -- If the reader ended, the program would block on a full pipe, and mk.exec.run would never return.
-    local ok, failure, _, trace = callback.try(p.on_output, data)
+    local ok, failure, _, trace = callback.try(callback.call, p.on_output, data)
     if not ok then
       core.report_error("on_output", failure, trace)
     end
@@ -353,7 +353,7 @@ core.on_end(function(is_shutdown, has_successor, is_suspended, is_same_script)
   holder.stop_all(core.error("canceled", "the script is being reloaded"), has_successor)
   core.wait_task(stopping)
   if not is_same_script and not is_suspended and after_removal then
-    after_removal()
+    callback.call(after_removal)
   end
 end)
 

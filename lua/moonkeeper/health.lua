@@ -162,7 +162,7 @@ end
 local function check_loop(self, check, interval_ms)
   local wait_ms
   local call = callback.periodic("health monitor", check, HANG_MS, function()
-    local problems = check()
+    local problems = callback.call(check)
     if not problems or publish(self, problems) then
       wait_ms = math.min(wait_ms, RECHECK_MS)
     end

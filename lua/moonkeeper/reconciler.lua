@@ -1,4 +1,5 @@
 -- Keeps one running instance for each named entry in a list (mk.config.reconcile).
+local callback = require "moonkeeper.callback"
 local core = require "moonkeeper.core"
 local task = require "moonkeeper.task"
 
@@ -11,8 +12,10 @@ Reconciler.__index = Reconciler
 -- The actions receive copies of the entries, so that modifications made by an action are not mistaken for
 -- configuration changes.
 function Reconciler:start(name, encoded)
-  self.running[name] =
-    { encoded = encoded, instance = self.actions.start(core.msgpack.decode(encoded)) }
+  self.running[name] = {
+    encoded = encoded,
+    instance = callback.call(self.actions.start, core.msgpack.decode(encoded)),
+  }
 end
 
 -- Returns true if only the placement has changed, and the instance has adopted the new one.
@@ -27,7 +30,7 @@ function Reconciler:try_place(running, encoded)
   if core.msgpack.encode(old) ~= core.msgpack.encode(new) then
     return false
   end
-  if not self.actions.place(running.instance, placement) then
+  if not callback.call(self.actions.place, running.instance, placement) then
     return false
   end
   running.encoded = encoded
@@ -59,7 +62,7 @@ function Reconciler:stop_obsolete(wanted)
       stops.removals = stops.removals + 1
     end
     core.spawn(function()
-      local ok, err = pcall(self.actions.stop, instance, is_removed)
+      local ok, err = pcall(callback.call, self.actions.stop, instance, is_removed)
       if not ok then
         stops.err = stops.err or err
       end
@@ -93,7 +96,7 @@ function Reconciler:start_wanted(waiting, wanted, stops)
       elseif not running then
         self:start(name, encoded)
       elseif running.encoded ~= encoded then
-        self.actions.update(running.instance, core.msgpack.decode(encoded))
+        callback.call(self.actions.update, running.instance, core.msgpack.decode(encoded))
         running.encoded = encoded
       end
     end

@@ -49,7 +49,7 @@ function timer.after(ms, fn)
   return setmetatable({
     task = core.spawn_timer(function()
       core.sleep(ms)
-      core.wait_task(core.spawn_named("one-shot timer", fn))
+      core.wait_task(core.spawn_named("one-shot timer", callback.call, fn))
     end),
   }, Timer)
 end

@@ -2,6 +2,8 @@
 --
 --   A function that keeps something up to date is called again after an error. If it keeps failing for 10 s,
 --   that is an error in `status`, with its line, until it succeeds.
+--
+-- To return nil and an error is the same as to raise the error.
 local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
@@ -63,7 +65,8 @@ end
 
 -- Each row has a parameter or option, its use in SCRIPT, and the outcomes of an error and of a hang: whether
 -- the function is called again, the errors in `status`, and the state of an unsuccessful deployment.
--- `trigger` causes the call. The use follows the deployment, unless it `is_early`.
+-- `trigger` causes the call. The use follows the deployment, unless it `is_early`. A returned error has the
+-- outcome of a raised one, unless the row has another in `returned`.
 local TABLE = {
   {
     "mk.on fn",
@@ -90,21 +93,22 @@ local TABLE = {
   },
   {
     "mk.while_leader fn",
-    "mk.while_leader('w', function() fn() idle() end)",
+    "mk.while_leader('w', fn)",
     "again leader_work_failed",
     "once",
   },
   {
     "mk.singleton fn",
-    "mk.singleton('s', function() fn() idle() end)",
+    "mk.singleton('s', fn)",
     "again app_report",
     "once",
   },
   {
     "mk.SingletonOptions check",
-    "mk.singleton('s', idle, { check = function() return fn() or true end })",
+    "mk.singleton('s', idle, { check = function() local _, e = fn() return not e or nil, e end })",
     "again app_report",
     "again app_report",
+    cause = "broken", -- A check returns the reason for its result.
   },
   {
     "mk.SingletonOptions prepare",
@@ -114,16 +118,35 @@ local TABLE = {
   },
 
   -- The caller receives the error. Here, it is a task that does not catch it.
-  { "mk.task.scope fn", "spawn(mk.task.scope, fn)", "once task_died", "once" },
-  { "mk.task.with_timeout fn", "spawn(mk.task.with_timeout, 100, fn)", "once task_died", "once" },
-  { "mk.task.map fn", "spawn(mk.task.map, { 1 }, 1, fn)", "once task_died", "once" },
+  { "mk.task.scope fn", "spawn(mk.task.scope, fn)", "once task_died", "once", returned = "once" },
+  {
+    "mk.task.with_timeout fn",
+    "spawn(mk.task.with_timeout, 100, fn)",
+    "once task_died",
+    "once",
+    returned = "once",
+  },
+  {
+    "mk.task.map fn",
+    "spawn(mk.task.map, { 1 }, 1, fn)",
+    "once task_died",
+    "once",
+    returned = "once",
+  },
   { "mk.task.try fn", "spawn(mk.task.try, fn)", "once", "once" },
-  { "mk.lock.with fn", "spawn(mk.lock.with, 'l', {}, fn)", "once task_died", "once" },
+  {
+    "mk.lock.with fn",
+    "spawn(mk.lock.with, 'l', {}, fn)",
+    "once task_died",
+    "once",
+    returned = "once",
+  },
   {
     "mk.TaskEvent:wait_until condition",
     "spawn(function() mk.task.event():wait_until(fn) end)",
     "once task_died",
     "once",
+    returned = "once",
   },
 
   -- A client or an operator receives the error.
@@ -160,6 +183,7 @@ local TABLE = {
   {
     "mk.ConfigRule check",
     "mk.config.declare { use = { type = 'string', check = fn }, "
+      .. "returned = { type = 'string' }, "
       .. "hangs = { type = 'boolean' }, is_early = { type = 'boolean' }, list = { type = 'table' } }",
     "once rejected",
     "once",
@@ -194,9 +218,21 @@ local TABLE = {
 
   -- These run once.
   { "mk.SingletonOptions rank", "mk.singleton('s', idle, { rank = fn })", "once", "once" },
-  { "mk.task.spawn fn", "spawn(fn)", "once task_died", "once" },
-  { "mk.task.spawn_daemon fn", "mk.task.spawn_daemon(fn)", "once task_died", "once" },
-  { "mk.task.defer fn", "spawn(mk.task.defer, fn)", "once task_died", "once task_died" },
+  { "mk.task.spawn fn", "spawn(fn)", "once task_died", "once", returned = "once" },
+  {
+    "mk.task.spawn_daemon fn",
+    "mk.task.spawn_daemon(fn)",
+    "once task_died",
+    "once",
+    returned = "once",
+  },
+  {
+    "mk.task.defer fn",
+    "spawn(mk.task.defer, fn)",
+    "once task_died",
+    "once task_died",
+    returned = "once",
+  },
   { "mk.timer.after fn", "mk.timer.after(100, fn)", "once", "once" },
   { "mk.on_remove fn", "mk.on_remove(fn)", "once", "once", trigger = remove },
   {
@@ -256,13 +292,20 @@ t.it("the table has every parameter and option that takes a function", function(
   t.eq(listed, list_declared())
 end)
 
-local function check_row(row, hangs, expected)
+-- `fault` has the settings `hangs` and `returned` of SCRIPT.
+local function check_row(row, fault, expected)
   local c <close> = start()
   if row.is_compacted then
     write(c)
     t.ok(c:node(1):eval [[require("moonkeeper.core").request "snapshot"]])
   end
-  local config = { use = row[2], hangs = hangs, list = { { name = "a" } }, is_early = row.is_early }
+  local config = {
+    use = row[2],
+    hangs = fault.hangs,
+    returned = fault.returned,
+    list = { { name = "a" } },
+    is_early = row.is_early,
+  }
   t.ok(c:deploy("app", SCRIPT, { config = config, trial_ms = row.trial_ms or 0, wait = false }))
   c:run_for(1000)
   if row.trigger then
@@ -270,7 +313,7 @@ local function check_row(row, hangs, expected)
   end
   c:run_for(7000)
   local early = errors(c)
-  c:run_for(hangs and 90000 or 6000)
+  c:run_for(fault.hangs and 90000 or 6000)
   local calls, codes, causes = #c:events { name = "my.call" }, errors(c)
   t.gt(calls, 0)
   local reports = mk.json.encode { t.ok(c:node(1):status()).problems, c:events { name = "error" } }
@@ -288,7 +331,9 @@ local function check_row(row, hangs, expected)
   if codes ~= "app_report" then
     t.eq(early, "") -- A singleton without a usable node is reported sooner.
   end
-  if not hangs then
+  if fault.returned then
+    t.match(causes, row.cause or "broken.*use:1") -- The function has ended, so this is the line of its use.
+  elseif not fault.hangs then
     t.match(causes, "broken.*callback.lua:9")
   end
   c:node(1):call("app", "repair")
@@ -299,10 +344,13 @@ end
 
 for _, row in ipairs(TABLE) do
   t.it(row[1] .. " raises an error [slow]", function()
-    check_row(row, false, row[3])
+    check_row(row, {}, row[3])
+  end)
+  t.it(row[1] .. " returns an error [slow]", function()
+    check_row(row, { returned = "io" }, row.returned or row[3])
   end)
   t.it(row[1] .. " hangs [slow]", function()
-    check_row(row, true, row[4])
+    check_row(row, { hangs = true }, row[4])
   end, { timeout_ms = 200000 })
 end
 
@@ -315,6 +363,44 @@ end
 local function deploy(c, use, trial_ms)
   return c:deploy("app", SCRIPT, { config = { use = use }, trial_ms = trial_ms or 0 })
 end
+
+for name, use in pairs {
+  ["a hook"] = "mk.on('leader_elected', fn, { replay = true })",
+  ["a one-shot timer"] = "mk.timer.after(1, fn)",
+  on_output = "mk.exec.run({ 'echo' }, { on_output = fn })",
+} do
+  t.it(name .. " fails a trial by returning an error, except a lost race [slow]", function()
+    local c <close> = start()
+    for code, passes in pairs { conflict = true, exists = true, io = false } do
+      local version =
+        c:deploy("app", SCRIPT, { config = { use = use, returned = code }, trial_ms = 1000 })
+      t.eq(version ~= nil, passes, code)
+    end
+  end)
+end
+
+t.it("only nil followed by an error is a failure [slow]", function()
+  local c <close> = start()
+  for _, results in ipairs { "nil", "nil, nil", "false, 'a'", "1, 'b'", "nil, 'c'" } do
+    eval(c, ("hook = mk.on('my.event', function() return %s end)"):format(results))
+  end
+  eval(c, "mk.emit 'my.event'")
+  c:run_for(100)
+  local reported = c:events { name = "error" }
+  t.eq(#reported, 1)
+  t.match(reported[1].message, "^c")
+end)
+
+t.it("a drain waits for a function that returns an error [slow]", function()
+  local c <close> = start()
+  t.ok(
+    c:deploy("app", SCRIPT, { config = { use = "mk.on_drain(fn)", returned = "io" }, trial_ms = 0 })
+  )
+  c:run_for(1000)
+  drain(c)
+  c:run_for(1000)
+  t.match(mk.json.encode(t.ok(c:node(1):status())), "its drain function failed: io: broken")
+end)
 
 t.it("a singleton's error has the line of the task that has failed [slow]", function()
   local c <close> = start()

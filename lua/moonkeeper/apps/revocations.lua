@@ -70,7 +70,8 @@ local function on_submitted(ev)
       return
     end
     is_dirty = false
-    return task.with_timeout(SAVE_MS, save)
+    task.with_timeout(SAVE_MS, save) -- A stalled disk is not a failure of this hook.
+    return
   end
   pending[ev.payload.id] = ev.payload
   added:set()

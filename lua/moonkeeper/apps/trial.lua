@@ -1,6 +1,7 @@
 -- mk.health.trial and mk.health.on_trial_end: let a deployed app reject its own version without raising an
 -- error, and postpone its acceptance. This module runs in that app, except for format_failure() and
 -- ask_for_delay(), which the app manager uses.
+local callback = require "moonkeeper.callback"
 local core = require "moonkeeper.core"
 
 local REASON_BYTES_MAX = 8000
@@ -86,7 +87,7 @@ local function run_checks()
     return "the app cannot read the state of its trial"
   end
   for _, fn in ipairs(checks) do
-    local reason = fn(current)
+    local reason = callback.call(fn, current)
     if reason then
       return tostring(reason)
     end

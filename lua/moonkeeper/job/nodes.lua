@@ -5,6 +5,7 @@
 --   mk.control/node/ID/witness        { state = "witness" }
 --   mk.control/node/ID/account=NAME   { is_allowed = true }, which job.accounts writes
 local controls = require "moonkeeper.job.controls"
+local callback = require "moonkeeper.callback"
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.names"
 local task = require "moonkeeper.task"
@@ -201,7 +202,7 @@ local reporters = {}
 local function collect_reasons()
   local reasons = {}
   for _, fn in ipairs(reporters) do
-    local ok, list = task.try(fn)
+    local ok, list = task.try(callback.call, fn)
     if not ok then
       list = { "its drain function failed: " .. core.public_error("on_drain", list) }
     end

@@ -138,7 +138,7 @@ end
 
 function Consumer:call_handler(items)
   if items[1] then
-    return self.handler(decode_batch(self.name, items), self.lead)
+    return callback.call(self.handler, decode_batch(self.name, items), self.lead)
   end
 end
 

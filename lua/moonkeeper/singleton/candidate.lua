@@ -19,6 +19,7 @@
 -- Only the conditional write in campaign() and the lease make the holder exclusive. All other rules decide
 -- placement, and are based on views that may be out of date.
 local cleanup = require "moonkeeper.lease.cleanup"
+local callback = require "moonkeeper.callback"
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
 local health = require "moonkeeper.singleton.health"
@@ -499,7 +500,7 @@ local function run_function(self, held, where)
       held.task = core.current()
       starts.record(self, held)
       held.working_since_ms = core.now_ms()
-      self.fn(held, self)
+      callback.call(self.fn, held, self)
       task.event():wait() -- Keeps the singleton function's processes and timers running.
     end)
     held.failure, held.error_text = failure or "the function was canceled", text

@@ -8,6 +8,7 @@
 --   is_preparing    true during the first call of the option `prepare`
 local callback = require "moonkeeper.callback"
 local core = require "moonkeeper.core"
+local error_text = require "moonkeeper.error_text"
 local task = require "moonkeeper.task"
 
 local health = {}
@@ -55,7 +56,7 @@ local function run_check(self)
     return "the health check raised an error: " .. describe_error("check", result, reason)
   end
   if not result then
-    return tostring(reason or "the health check failed")
+    return error_text(reason or "the health check failed")
   end
 end
 
@@ -72,7 +73,7 @@ end
 local function prepare(self, on_change)
   self.is_preparing, self.check_failure = true, "it is still being prepared"
   for attempt = 1, math.huge do
-    local returned, err, text = callback.try(self.prepare)
+    local returned, err, text = callback.try(callback.call, self.prepare)
     self.is_preparing = nil
     if returned then
       return

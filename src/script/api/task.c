@@ -9,6 +9,7 @@
 #include "script/debug/span.h"
 #include "script/report.h"
 #include "script/sandbox/preempt.h"
+#include "script/tasks/failure.h"
 #include "script/tasks/task.h"
 #include "script/thread.h"
 
@@ -542,6 +543,12 @@ static int core_error(lua_State *L)
     return 1;
 }
 
+/* check_results(...) -> the given results of a callback. Raises the error if they report a failure. */
+static int core_check_results(lua_State *L)
+{
+    return failure_check_results(L);
+}
+
 /* usage_error(message): raises an error that is attributed to the calling line of the script */
 static int core_usage_error(lua_State *L)
 {
@@ -783,6 +790,7 @@ void api_task_add(lua_State *L)
         {"failed_by_descendant", core_failed_by_descendant},
         {"was_killed", core_was_killed},
         {"error", core_error},
+        {"check_results", core_check_results},
         {"usage_error", core_usage_error},
         {"join_children", core_join_children},
         {"cancel_children", core_cancel_children},

@@ -96,6 +96,9 @@ void task_info_locate_task(const struct task *task, struct task_location *out)
     }
     const struct hook *hook =
         task->kind == TASK_HOOK || task->kind == TASK_LEAD ? task->owner : NULL;
+    if (hook == NULL && task->origin.line == 0) {
+        hook = task->lead; /* The library has started the task, as it does for a subscription. */
+    }
     *out = hook != NULL ? hook->origin : task->origin;
 }
 

@@ -24,6 +24,18 @@ const char *failure_describe(const struct task *task, const char *message,
     return out;
 }
 
+int failure_check_results(lua_State *L)
+{
+    if (lua_isnil(L, 1) && lua_toboolean(L, 2)) {
+        const enum err code = report_code(L, 2);
+        if (code != ERR_CONFLICT && code != ERR_EXISTS) {
+            lua_settop(L, 2);
+            return lua_error(L);
+        }
+    }
+    return lua_gettop(L);
+}
+
 /* Returns a task that will receive the error of this task, or NULL. */
 static struct task *find_joiner(const struct task *task)
 {

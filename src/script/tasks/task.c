@@ -268,12 +268,29 @@ static int main_done(lua_State *L, int status, lua_KContext ctx)
     return has_work_left(task) ? await_work(L, task) : run_deferred(L, task);
 }
 
+/* Continues after the task's function. The stack holds the message handler, then the results or
+ * error. */
+static int function_done(lua_State *L, int status, lua_KContext ctx)
+{
+    const struct task *task = thread_app(L)->host->current;
+    const bool is_callback = task->kind == TASK_HOOK || task->kind == TASK_LEAD;
+    const bool has_results = (status == LUA_OK || status == LUA_YIELD) && lua_gettop(L) > 1;
+    if (is_callback && has_results) {
+        /* A returned error passes through the message handler, like one that was raised. */
+        lua_settop(L, 3);
+        lua_pushcfunction(L, failure_check_results);
+        lua_insert(L, 2);
+        status = lua_pcall(L, 2, 0, 1);
+    }
+    return main_done(L, status, ctx);
+}
+
 static int task_main(lua_State *L)
 {
     lua_pushcfunction(L, on_error);
     lua_insert(L, 1);
-    int status = lua_pcallk(L, lua_gettop(L) - 2, LUA_MULTRET, 1, 0, main_done);
-    return main_done(L, status, 0);
+    int status = lua_pcallk(L, lua_gettop(L) - 2, LUA_MULTRET, 1, 0, function_done);
+    return function_done(L, status, 0);
 }
 
 /* ---- start ----------------------------------------------------------------------------------- */

@@ -1,12 +1,13 @@
 -- Runs the code in the setting `use` with a function `fn` that fails or hangs until the command `repair`.
 local mk = require "moonkeeper"
-
+local returned = mk.config.get "returned" -- code of an error that fn returns instead of raising it
 local repaired = mk.task.event()
 
 local function fn()
   mk.emit "my.call"
   if mk.config.get "hangs" then repaired:wait() end
-  if not repaired.is_set then error { message = "broken" } end -- Such an error has no line of its own.
+  if not repaired.is_set and not returned then error { message = "broken" } end -- It has no line of its own.
+  if not repaired.is_set then return nil, { code = returned, message = "broken" } end
 end
 
 local function idle() mk.task.sleep(math.huge) end
