@@ -98,10 +98,9 @@ struct app {
     struct line_counts line_counts;
     enum script_app_kind kind;
     struct script_version version;
-    /* Version whose settings mk.config.on_change is applying, or 0. The work that the handler
-     * starts belongs to that version, and must be able to fail its trial. */
-    uint64_t pending_version;
-    uint64_t code_hash; /* hash of the sources when the app left APP_STARTING */
+    bool is_applying_settings;             /* see apps/reconfigure.h */
+    struct script_version pending_version; /* the version of those settings */
+    uint64_t code_hash;                    /* hash of the sources when the app left APP_STARTING */
     /* The longest times that this generation has requested for stopping. They extend the time limits
      * of reloads, transfers and shutdowns. */
     uint64_t grace_us;         /* grace_ms of a lease or while_leader hook */
@@ -169,8 +168,9 @@ struct app {
     uint64_t serial;                                 /* unique in this host */
     uint64_t load_seq;                               /* last event sequence number at load time */
     struct queued_event *group_events[GROUPS_COUNT]; /* of the running hook calls, or NULL */
-    uint64_t resume_index; /* see plan_resumption() in hooks/positions.c; 0 until that has run */
-    bool metrics_full;     /* metric limit warning was logged */
+    uint64_t settings_seq; /* like load_seq, but also set when the app begins to apply settings */
+    struct resumption resumption;
+    bool metrics_full; /* metric limit warning was logged */
     TAILQ_ENTRY(app) link;
 };
 TAILQ_HEAD(app_list, app);

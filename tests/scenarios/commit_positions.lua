@@ -515,3 +515,78 @@ apps.it("hooks wait while their positions are unreadable", SCRIPT, function(app)
   c:run_for(3000)
   t.eq({ a:list(1), a:problem(1, "hook_positions_failed") }, { "1" })
 end, SIM)
+
+t.describe("a commit hook that settings register [slow]", function()
+  local function settings(...)
+    return { reconciled = { ... } }
+  end
+  local A, B = { label = "a", name = "a" }, { label = "b", name = "b" }
+
+  for change, hooks in pairs {
+    ["an edit"] = { A, { label = "b", name = "a" } },
+    ["a new name"] = { A, B },
+    ["a new filter"] = { { label = "a", name = "a", cmd = false }, { label = "b", name = "a" } },
+    ["an edit without a name"] = { { label = "a" }, { label = "b" } },
+  } do
+    apps.it("receives its backlog and the next downtime after " .. change, SCRIPT, function(app)
+      local c <close>, a = archive.start(app, { n = 3 }, settings(hooks[1]))
+      a:write(1)
+      c:run_for(500)
+      a.down.a = true
+      a:write(2, 3)
+      app.reconfigure(c, settings(hooks[2]))
+      c:run_for(SAVED_MS)
+      local id = find_follower(c)
+      c:stop(id)
+      a:write(4)
+      c:restart(id)
+      c:run_for(3000)
+      t.eq(a:list(id, "b"), "2 3 4")
+    end, SIM)
+  end
+
+  apps.it("waits only briefly for a predecessor that hangs", SCRIPT, function(app)
+    local c <close>, a = archive.start(app, { n = 1 }, settings(A))
+    a.delay_ms = 9000
+    a:write(1)
+    c:run_for(100)
+    a.delay_ms = nil
+    app.reconfigure(c, settings(B))
+    c:run_for(500)
+    t.eq(a:list(1, "b"), "")
+    c:run_for(2000)
+    t.eq(a:list(1, "b"), "1")
+  end, SIM)
+
+  local app = apps.deployed(SCRIPT)
+
+  t.it("starts at its deployment, and resumes if a later version brings it back", function()
+    local c <close>, a = archive.start(app, { n = 1 }, settings(A))
+    for value, config in ipairs { settings(A, B), settings(A), settings(A, B) } do
+      a:write(value)
+      app.reconfigure(c, config)
+      c:run_for(SAVED_MS)
+    end
+    t.eq({ a:list(1, "a"), a:list(1, "b") }, { "1 2 3", "2 3" })
+  end, SIM)
+
+  t.it("does not restart at the position of an unnamed hook that was removed", function()
+    local c <close>, a = archive.start(app, { n = 1 }, settings({ label = "a" }, { label = "b" }))
+    app.reconfigure(c, settings { label = "b" })
+    a:write(1)
+    c:run_for(SAVED_MS)
+    c:stop(1)
+    c:restart(1)
+    c:run_for(3000)
+    t.eq(a:list(1, "b"), "1")
+  end, SIM)
+
+  t.it("does not fail a trial if it was already failing", function()
+    local c <close>, a = archive.start(app, { n = 1 }, settings(A))
+    a.down.a = true
+    a:write(1)
+    c:run_for(500)
+    local config = settings { label = "a", name = "a", handles_gaps = true }
+    t.ok(c:deploy("archiver", SCRIPT, { config = config, trial_ms = 2000 }))
+  end, SIM)
+end)

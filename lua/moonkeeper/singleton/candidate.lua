@@ -438,7 +438,9 @@ end
 -- Returns true if the app is being replaced or is applying settings. The other nodes learn only afterward
 -- whether the singleton has been removed, and must not take it in the meantime.
 local function may_return(self)
-  return self.will_restart or holder.is_app_restarting() or self.stopped and core.is_declaring()
+  return self.will_restart
+    or holder.is_app_restarting()
+    or self.stopped and core.is_deploying_settings()
 end
 
 -- Runs after the work and its cleanup, but before the lease is revoked. A reservation must be committed by

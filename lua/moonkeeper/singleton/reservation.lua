@@ -34,7 +34,7 @@ end
 -- Runs as a daemon task, which the host cancels once the other work of an old generation has stopped.
 local function renew_during_restart(lease_id)
   core.sleep(RENEW_MS)
-  while holder.is_app_restarting() or core.is_declaring() do
+  while holder.is_app_restarting() or core.is_deploying_settings() do
     core.notify("propose", "kv", "lease_keep", { id = lease_id }, {})
     core.sleep(RENEW_MS)
   end

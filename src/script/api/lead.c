@@ -165,6 +165,14 @@ static int core_restart_run(lua_State *L)
     return 0;
 }
 
+/* is_deploying_settings() -> true while a deployed app applies the settings of a version in place */
+static int core_is_deploying_settings(lua_State *L)
+{
+    const struct app *app = thread_app(L);
+    lua_pushboolean(L, app->kind == SCRIPT_APP_DEPLOYED && app->is_applying_settings);
+    return 1;
+}
+
 /* is_declaring() -> the result of app_is_declaring() */
 static int core_is_declaring(lua_State *L)
 {
@@ -219,6 +227,7 @@ void api_lead_add(lua_State *L)
         {"abandon_cleaner", core_abandon_cleaner},
         {"has_run", core_has_run},
         {"restart_run", core_restart_run},
+        {"is_deploying_settings", core_is_deploying_settings},
         {"is_declaring", core_is_declaring},
         {"wrap_declared_leader_work", core_wrap_declared_leader_work},
         {NULL, NULL},

@@ -8,6 +8,7 @@
 #include "base/text.h"
 #include "lua/value.h"
 #include "script/api/api.h"
+#include "script/apps/app.h"
 #include "script/debug/display.h"
 #include "script/outage.h"
 #include "script/report.h"
@@ -228,8 +229,7 @@ static int core_info(lua_State *L)
     set_text(L, "app", app->name);
     set_u64(L, "generation", app->generation);
     if (app->kind == SCRIPT_APP_DEPLOYED) {
-        set_u64(L, "app_version",
-                app->pending_version != 0 ? app->pending_version : app->version.number);
+        set_u64(L, "app_version", app_newest_version(app)->number);
     }
     set_u64(L, "uptime_ms", (host_now_us(host) - host->started_us) / 1000);
     set_bool(L, "simulated", host->options.simulated);

@@ -147,8 +147,12 @@ static enum err open_app(struct app *app, const struct script_app *spec, struct 
 bool app_is_declaring(const struct app *app)
 {
     const struct task *task = app->host->current;
-    return app->kind == SCRIPT_APP_DEPLOYED &&
-           (app->pending_version != 0 || (task != NULL && task->is_startup));
+    return app->kind == SCRIPT_APP_DEPLOYED && task != NULL && task->is_declaring;
+}
+
+const struct script_version *app_newest_version(const struct app *app)
+{
+    return app->is_applying_settings ? &app->pending_version : &app->version;
 }
 
 struct app *app_find(const struct script_host *host, const char *name)
@@ -183,6 +187,8 @@ enum err app_new(struct script_host *host, const struct script_app *spec, enum a
     app->generation = 1;
     app->serial = ++host->app_serials;
     app->load_seq = host->event_seq;
+    app->settings_seq = host->event_seq;
+    positions_begin_version(app);
     run_queue_init(app);
     TAILQ_INIT(&app->tasks);
     TAILQ_INIT(&app->spare_tasks);

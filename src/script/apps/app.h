@@ -34,8 +34,11 @@ uint64_t app_content_hash(const struct app *app);
  * that it loaded after starting, so that the hash is the same on all nodes. */
 struct script_version app_version(const struct app *app);
 /* Returns true if the app is deployed, and exclusive work that it registers now is part of its
- * version: the current task belongs to its startup, or the app is applying settings. */
+ * version; see is_declaring in struct task. */
 bool app_is_declaring(const struct app *app);
+/* Returns the version whose settings the app is applying, or else the one that it runs. New hooks
+ * and work belong to that version, and must be able to fail its trial. */
+const struct script_version *app_newest_version(const struct app *app);
 /* The names of the values of enum script_app_kind, followed by NULL. */
 extern const char *const app_kind_names[];
 /* Returns the running app with this name, or NULL. */

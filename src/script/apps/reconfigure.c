@@ -55,6 +55,9 @@ static int spawn_handler(lua_State *L)
     uint64_t limit_us = HANDLER_TIMEOUT_US + r->app->grace_us;
     task_set_kill_deadline(task, host_now_us(r->app->host) + limit_us, "timed out");
     r->app->pending_version = r->version;
+    r->app->is_applying_settings = true;
+    r->app->settings_seq = r->app->host->event_seq;
+    positions_begin_version(r->app);
     r->outcome = RECONFIGURE_PENDING;
     return 0;
 }

@@ -13,8 +13,8 @@ enum reconfigure_outcome {
 
 struct reconfiguration {
     struct app *app;
-    struct bytes config;   /* MessagePack map, or empty */
-    uint64_t version;      /* of a deployed app, or 0 */
+    struct bytes config; /* MessagePack map, or empty */
+    struct script_version version;
     struct errmsg *errmsg; /* receives the reason for a rejection */
     enum reconfigure_outcome outcome;
 };

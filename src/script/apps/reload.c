@@ -472,7 +472,7 @@ static void finish_reconfiguration(struct handover *h)
 static void reconfigure_step(struct handover *h)
 {
     if (h->reconfiguration.outcome != RECONFIGURE_PENDING) {
-        h->old->pending_version = 0;
+        h->old->is_applying_settings = false;
     }
     if (h->reconfiguration.outcome == RECONFIGURE_APPLIED) {
         finish_reconfiguration(h);
@@ -609,10 +609,8 @@ static void begin_handover(struct handover *h, const struct script_app *spec)
     } else {
         h->phase = PHASE_RECONFIGURE;
         app_add_secrets(h->old, spec->secrets, spec->secret_values);
-        h->reconfiguration = (struct reconfiguration){.app = h->old,
-                                                      .config = spec->config,
-                                                      .version = spec->version.number,
-                                                      .errmsg = &h->errmsg};
+        h->reconfiguration = (struct reconfiguration){
+            .app = h->old, .config = spec->config, .version = spec->version, .errmsg = &h->errmsg};
         reconfigure_start(&h->reconfiguration);
     }
 }

@@ -5,6 +5,7 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "base/min.h"
+#include "script/apps/app.h"
 #include "script/apps/manager.h"
 #include "script/hooks/hook.h"
 #include "script/tasks/request.h"
@@ -330,8 +331,9 @@ void feed_subscribe(struct hook *hook, uint64_t from_index)
     const uint64_t floor = update_filters(host);
     hook->cursor = (struct feed_cursor){
         .next_index = from_index, .awaits_start = from_index == 0, .floor = floor};
-    if (from_index == 0 && hook->is_durable && hook->app->version.index != 0) {
-        hook->cursor.next_index = hook->app->version.index + 1;
+    const uint64_t deployed_index = app_newest_version(hook->app)->index;
+    if (from_index == 0 && hook->is_durable && deployed_index != 0) {
+        hook->cursor.next_index = deployed_index + 1;
         hook->cursor.awaits_start = false;
     } else if (from_index == 0) {
         /* The node applies entries while its local apps are loading. */

@@ -5,7 +5,7 @@
  * Each hook has a bounded event queue; commit hooks read from the feed instead (feed.h).
  *
  * A hook is identified across generations of its app by its event and name. An unnamed hook that the
- * app registers while it starts is named after its position among such hooks, as in "#2".
+ * app declares is named after its position among such hooks, as in "#2".
  *
  * A hook is a userdata, anchored in the registry until it has been removed and its last call has
  * finished. A while_leader (lead.h) is also a hook, with a name, state and statistics. */
@@ -53,8 +53,8 @@ struct hook {
     enum hook_state state;
     bool removed;
     bool once;
-    bool unnamed;    /* name was generated */
-    bool is_startup; /* registered while its app started; see struct task */
+    bool unnamed;     /* name was generated */
+    bool is_declared; /* part of a version; see is_declaring in struct task */
     bool replay;
     lua_Integer priority;
     uint64_t order;
@@ -85,7 +85,7 @@ struct hook {
     uint64_t cursor_id;         /* HOOK_COMMIT: see struct script_delivery */
     bool is_durable;    /* HOOK_COMMIT: resumes where its predecessor stopped (positions.h) */
     uint32_t ordinal;   /* HOOK_COMMIT: see struct position */
-    uint64_t text_hash; /* of a state hook of the startup: detects an edit */
+    uint64_t text_hash; /* of a declared state hook: detects an edit */
     struct position *position; /* HOOK_COMMIT: NULL unless it is attached */
     uint64_t unmatched_us; /* HOOK_COMMIT: when its predecessor was found to be uncertain, or 0 */
     struct feed_cursor cursor;   /* HOOK_COMMIT */
@@ -110,6 +110,8 @@ void hooks_open(lua_State *L);
 /* Registers the function on top of the stack. Stack: [-1, +1 (hook)]. Raises: out of memory. */
 struct hook *hook_add(lua_State *L, const struct hook_spec *spec, enum hook_kind kind);
 void hook_remove(struct hook *hook);
+/* Interrupts the running call, if any, after at most this time. */
+void hook_limit_call(struct hook *hook, uint64_t duration_us);
 /* Removes the hooks owned by a finished task. */
 void hooks_remove_by_owner(const struct task *owner);
 /* Returns true if the task owns any hook. */

@@ -79,7 +79,99 @@ static void update_from_hook(struct position *p)
     }
 }
 
-/* ---- the start of an app --------------------------------------------------------------------- */
+/* ---- new versions ---------------------------------------------------------------------------- */
+
+void positions_begin_version(struct app *app)
+{
+    app->resumption.index = UINT64_MAX;
+    app->resumption.is_planned = false;
+    app->resumption.versions_count++;
+}
+
+static bool shares_ordinals(const struct position *p, const struct hook *hook)
+{
+    return is_of_app(p, hook->app) && commit_filter_equal(&p->filter, &hook->filter);
+}
+
+/* Returns the highest ordinal that the app uses for the hook's filter, or 0. */
+static uint32_t find_last_ordinal(const struct hook *hook)
+{
+    uint64_t last = 0;
+    const struct hook *other;
+    TAILQ_FOREACH (other, app_hook_list(hook->app), link) {
+        if (other->app == hook->app && commit_filter_equal(&other->filter, &hook->filter)) {
+            last = max_u64(last, other->ordinal);
+        }
+    }
+    /* A temporary hook may have moved its position past entries that a later hook still needs. */
+    const struct position *p;
+    TAILQ_FOREACH (p, &hook->app->host->positions.list, link) {
+        if (shares_ordinals(p, hook) && p->app_serial == hook->app->serial) {
+            last = max_u64(last, p->ordinal);
+        }
+    }
+    return (uint32_t)last;
+}
+
+void positions_declare(struct hook *hook)
+{
+    if (hook->unnamed) {
+        hook->ordinal = find_last_ordinal(hook) + 1;
+    }
+    if (hook->app->is_applying_settings) {
+        hook->app->resumption.is_planned = false;
+    }
+}
+
+/* The next start numbers the remaining unnamed hooks from 1, and must find their positions and not
+ * that of the removed hook. The removed hook therefore exchanges its ordinal with the last one. */
+static void move_to_last_ordinal(const struct hook *removed)
+{
+    const uint32_t last = find_last_ordinal(removed);
+    if (last <= removed->ordinal) {
+        return;
+    }
+    struct hook *hook;
+    TAILQ_FOREACH (hook, &removed->app->host->hooks, link) {
+        if (hook->app == removed->app && hook->ordinal == last &&
+            commit_filter_equal(&hook->filter, &removed->filter)) {
+            hook->ordinal = removed->ordinal;
+        }
+    }
+    struct position *p;
+    TAILQ_FOREACH (p, &removed->app->host->positions.list, link) {
+        if (shares_ordinals(p, removed) && p->ordinal == last) {
+            p->ordinal = removed->ordinal;
+        } else if (shares_ordinals(p, removed) && p->ordinal == removed->ordinal) {
+            p->ordinal = last;
+        }
+    }
+}
+
+void positions_hand_over(struct hook *hook)
+{
+    struct position *p = find_position(hook);
+    if (p != NULL) {
+        p->app_serial = 0;
+        p->failures = hook->failures;
+    }
+    if (hook->unnamed) {
+        move_to_last_ordinal(hook);
+    }
+    hook->app->resumption.is_planned = false;
+}
+
+/* Returns true if a position that is being handed over can still move, because its hook is in a call. */
+static bool is_handover_pending(const struct app *app)
+{
+    const struct position *p;
+    TAILQ_FOREACH (p, &app->host->positions.list, link) {
+        if (is_of_app(p, app) && p->hook != NULL && p->app_serial == 0) {
+            return true;
+        }
+    }
+    return false;
+}
 
 /* Returns the oldest position that is not retired and that no hook of the app takes by name, or
  * UINT64_MAX. Marks the positions that are so taken, and ends the retirement of all that have a hook. */
@@ -96,9 +188,9 @@ static uint64_t find_oldest_unclaimed(const struct app *app)
         if (p != NULL) {
             p->is_retired = false;
             p->app_serial = !hook->unnamed || hook->from_index != 0 ? app->serial : 0;
-        } else if (hook->unnamed && app->version.index != 0) {
+        } else if (hook->unnamed && app_newest_version(app)->index != 0) {
             /* Any of the unnamed hooks may be the new one. */
-            index = app->version.index + 1;
+            index = app_newest_version(app)->index + 1;
         }
     }
     TAILQ_FOREACH (p, &app->host->positions.list, link) {
@@ -114,17 +206,18 @@ static void warn_of_repetitions(const struct app *app)
     bool has_warned = false;
     struct hook *hook;
     TAILQ_FOREACH (hook, &app->host->hooks, link) {
-        if (hook->app != app || hook->ordinal == 0 || hook->from_index != 0) {
+        if (hook->app != app || !needs_position(hook) || hook->ordinal == 0 ||
+            hook->from_index != 0) {
             continue;
         }
         const struct position *p = find_position(hook);
-        if (app->resume_index < (p != NULL ? p->next_index : hook->cursor.next_index)) {
+        if (app->resumption.index < (p != NULL ? p->next_index : hook->cursor.next_index)) {
             has_warned = true;
             hook->unmatched_us = host_now_us(app->host);
             log_warn(app->host->options.log,
                      "cannot match an unnamed commit hook with its predecessor",
                      log_text("app", app->name), log_text("hook", hook->name),
-                     log_u64("resumes_at", app->resume_index));
+                     log_u64("resumes_at", app->resumption.index));
         }
     }
     if (has_warned) {
@@ -133,11 +226,13 @@ static void warn_of_repetitions(const struct app *app)
 }
 
 /* Decides where the hooks resume that do not take a position by name. Must run before any hook of
- * this generation has moved a position. */
+ * this version has moved a position. Settings can take effect in several steps, each of which can
+ * only lower the result. */
 static void plan_resumption(struct app *app)
 {
-    app->resume_index = find_oldest_unclaimed(app);
-    if (app->generation > 1) {
+    app->resumption.index = min_u64(app->resumption.index, find_oldest_unclaimed(app));
+    app->resumption.is_planned = true;
+    if (app->generation > 1 || app->resumption.versions_count > 1) {
         warn_of_repetitions(app);
     }
     /* This includes the positions that stay idle. After a rollback, any of them may be the only
@@ -145,7 +240,7 @@ static void plan_resumption(struct app *app)
     struct position *p;
     TAILQ_FOREACH (p, &app->host->positions.list, link) {
         if (is_of_app(p, app) && p->ordinal != 0 && !p->is_retired) {
-            p->next_index = min_u64(p->next_index, app->resume_index);
+            p->next_index = min_u64(p->next_index, app->resumption.index);
         }
     }
 }
@@ -160,7 +255,7 @@ static struct position *add_position(struct hook *hook)
     text_copy(p->name, sizeof p->name, hook->unnamed ? "" : hook->name);
     p->ordinal = hook->ordinal;
     p->filter = hook->filter;
-    p->next_index = min_u64(hook->cursor.next_index, hook->app->resume_index);
+    p->next_index = min_u64(hook->cursor.next_index, hook->app->resumption.index);
     /* An edit of the filter does not repair a gap. */
     TAILQ_FOREACH (other, &host->positions.list, link) {
         if (!hook->unnamed && has_name_of(other, hook) && !other->is_retired) {
@@ -177,7 +272,10 @@ static struct position *add_position(struct hook *hook)
 
 static void attach(struct hook *hook)
 {
-    if (hook->app->resume_index == 0) {
+    if (is_handover_pending(hook->app)) {
+        return;
+    }
+    if (!hook->app->resumption.is_planned) {
         plan_resumption(hook->app);
     }
     struct position *p = find_position(hook);
@@ -194,6 +292,11 @@ static void attach(struct hook *hook)
     }
     if (hook->from_index == 0) {
         feed_seek(hook, p->next_index);
+    }
+    /* As in a reload, the errors of a hook that was already failing do not fail the trial. */
+    if (p->failures.count > 0) {
+        hook->failures = p->failures;
+        p->failures.count = 0;
     }
     hook->lost = p->lost;
     hook->position = p;
@@ -256,6 +359,7 @@ bool positions_retire(struct script_host *host, const char *name, uint64_t oldes
             continue;
         }
         p->is_retired = true;
+        p->failures.count = 0;
         if (p->version < oldest_version || (app != NULL && p->app_serial == app->serial)) {
             delete_position(&host->positions, p);
         }

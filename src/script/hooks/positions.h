@@ -1,5 +1,6 @@
-/* Positions of the commit hooks that an app registers while it starts. A position outlives its hook,
- * so that the same hook resumes there in the next generation of the app or the next node process.
+/* Positions of the commit hooks that an app registers while it starts or applies settings. A position
+ * outlives its hook, so that the same hook resumes there with the next settings, in the next
+ * generation of the app or in the next node process.
  *
  * A hook resumes at the position with its name and filter. All other hooks, which include the unnamed
  * ones, resume at the oldest of the remaining positions. That can repeat entries but skips none.
@@ -15,6 +16,7 @@
 #include <sys/queue.h>
 
 #include "script/hooks/commit_filter.h"
+#include "script/hooks/failures.h"
 
 struct app;
 struct hook;
@@ -35,6 +37,7 @@ struct position {
     struct hook *hook;   /* NULL while the position is idle */
     uint64_t next_index; /* this field and the next are valid while it is idle */
     struct commit_range lost;
+    struct hook_failures failures; /* of a hook that new settings have removed; not saved */
     bool is_retired;
     uint64_t exported_index; /* next_index in the last export, or 0 */
     bool awaits_save;        /* no attempt has been made to save it */
@@ -47,7 +50,22 @@ struct positions {
     bool awaits_import;  /* the app manager has yet to read the saved positions */
 };
 
+/* Where the hooks of an app's newest version resume if they do not take a position by name. */
+struct resumption {
+    uint64_t index;          /* UINT64_MAX if no position remains for them */
+    bool is_planned;         /* index is up to date */
+    uint64_t versions_count; /* versions that this generation has loaded or applied */
+};
+
 void positions_close(struct positions *positions);
+
+/* Called when an app is loaded, and when it begins to apply settings. */
+void positions_begin_version(struct app *app);
+/* Called for a declared commit hook before it is listed. Assigns its ordinal. */
+void positions_declare(struct hook *hook);
+/* Leaves the position of a hook that new settings have removed to the hooks of those settings, as if
+ * it were that of an earlier generation. The hook must no longer be listed. */
+void positions_hand_over(struct hook *hook);
 
 /* Connects a subscribed hook with its position, and moves its cursor there, unless that has been
  * done. Returns false if the hook may not be called yet, in which case it will be woken. */

@@ -34,7 +34,7 @@ bool states_can_evict(const struct script_host *host, const struct script_event 
 /* Queues the current events that a newly activated hook needs, because of rule 3 or `replay`. */
 void states_catch_up(struct hook *hook);
 /* Returns true if a hook that is not already failing has yet to finish its first call for an event
- * that preceded the app's start. */
+ * that preceded the app's start or its latest settings. */
 bool states_is_catching_up(const struct app *app);
 
 /* Returns the event for the next call of a hook in a group, or NULL if it is not the hook's turn.

@@ -8,6 +8,7 @@
 #include "base/assert.h"
 #include "base/min.h"
 #include "base/text.h"
+#include "script/apps/reconfigure.h"
 #include "script/debug/dead_tasks.h"
 #include "script/debug/span.h"
 #include "script/debug/task_info.h"
@@ -353,6 +354,11 @@ static bool is_deferred_block(const struct task *task)
     return task->is_block && task->parent->shielded && task->canceled == ERR_OK;
 }
 
+static bool always_declares(const struct task *task)
+{
+    return task->kind == TASK_MAIN || reconfigure_is_handler(task);
+}
+
 static void link_task(struct task *task, const struct task_spec *spec)
 {
     struct app *app = task->app;
@@ -366,8 +372,8 @@ static void link_task(struct task *task, const struct task_spec *spec)
     task->owner = spec->owner;
     task->is_daemon = spec->is_daemon;
     task->is_block = spec->is_block;
-    task->is_startup =
-        spec->kind == TASK_MAIN || (spec->creator != NULL && spec->creator->is_startup);
+    task->is_declaring =
+        always_declares(task) || (spec->creator != NULL && spec->creator->is_declaring);
     /* Apps that are loaded after the node has started are staged. */
     task->starts_with_node = spec->kind == TASK_MAIN
                                  ? app->kind == SCRIPT_APP_LOCAL && app->phase == APP_LIVE
@@ -557,7 +563,7 @@ int task_wait(lua_State *L, uint64_t until_us, lua_KFunction k, lua_KContext ctx
     struct script_host *host = task->app->host;
     ASSERT(task->state == TASK_RUNNING);
     task->state = TASK_WAITING;
-    task->is_startup = task->kind == TASK_MAIN;
+    task->is_declaring = always_declares(task);
     task->starts_with_node = false;
     task->waiting_since_us = host_now_us(host);
     task->wake = WAKE_NONE;

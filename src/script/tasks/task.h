@@ -79,10 +79,12 @@ struct task {
     bool is_command;   /* runs an operator command; also inherited */
     struct task *parent;
     struct task_list children;
-    bool is_startup; /* the main chunk, or a task that it spawned and that has not yet waited */
-    bool is_scope;   /* owns timers created by descendants */
-    bool is_call;    /* serves a request; drained before the app stops */
-    bool is_daemon;  /* background service; canceled after regular tasks */
+    /* The main chunk, the handler that applies settings, or a task that one of them has spawned and
+     * that has not yet waited. The hooks and the work that it registers are part of the version. */
+    bool is_declaring;
+    bool is_scope;          /* owns timers created by descendants */
+    bool is_call;           /* serves a request; drained before the app stops */
+    bool is_daemon;         /* background service; canceled after regular tasks */
     bool starts_with_node;  /* descends from a local app's first main chunk without any wait */
     bool fails_with_child;  /* canceled when a child fails */
     bool is_block;          /* its caller joins it and raises its error again (failure.h) */

@@ -27,6 +27,7 @@ local mk = require "moonkeeper"
 ---@field batch integer?
 ---@field account string? Name under which a commit hook reports to the ledger.
 ---@field is_broken boolean?
+---@field is_reconciled boolean Whether the hooks change without a restart of the app.
 
 local STATE_TOPICS = { "promotion", "promotion", "leader", "role", "term", "quorum", "members" }
 local TOPICS = { "commit", "commit", "commit", "commit", "notices", table.unpack(STATE_TOPICS) }
@@ -80,6 +81,7 @@ local function add_hook(version, topic)
   if topic ~= "commit" and topic ~= "notices" and math.random(8) == 1 then
     hook.delay_ms = 4000
   end
+  hook.is_reconciled = toss()
   if toss() then
     hook.name = new_name "h"
   end
@@ -254,7 +256,14 @@ function versions.render(version)
       entries
     return "bundled:" .. version.script, config
   end
-  config.hooks, config.fixed, config.reconciled = version.hooks, {}, {}
+  config.hooks, config.fixed, config.reconciled = {}, {}, {}
+  for _, hook in ipairs(version.hooks) do
+    if hook.is_reconciled then
+      table.insert(config.reconciled, { name = hook.file, hook = hook })
+    else
+      table.insert(config.hooks, hook)
+    end
+  end
   for i, work in ipairs(version.work) do
     entries[i].kind = work.kind
     if work.has_cleanup then

@@ -21,9 +21,12 @@ function Deployed.cluster(options)
 end
 
 -- Replaces the app on all nodes.
-function Local.update(c, script, config)
+function Local.update(c, script, config, outcome)
   for id = 1, c.n do
-    t.eq(t.ok(c:reload(id, { scripts = scripts_of(script, config) }))[1].outcome, "reloaded")
+    t.eq(
+      t.ok(c:reload(id, { scripts = scripts_of(script, config) }))[1].outcome,
+      outcome or "reloaded"
+    )
   end
 end
 
@@ -50,6 +53,9 @@ local function new_app(way, script)
   function app.update(c, config)
     way.update(c, script, config)
   end
+  function app.reconfigure(c, config)
+    way.update(c, script, config, "reconfigured")
+  end
   return app
 end
 
@@ -57,6 +63,7 @@ end
 --   kind                               "local" or "deployed"
 --   start(options, config, prepare?)   returns a running cluster; calls prepare(c) before starting it
 --   update(c, config)                  reloads or redeploys the script with a new configuration
+--   reconfigure(c, config)             likewise, for a configuration that the script applies in place
 function apps.it(name, script, fn, test_options)
   for _, way in ipairs { Local, Deployed } do
     t.it(("%s (%s app)"):format(name, way.kind), function(mode)

@@ -76,7 +76,7 @@ local function register_commit_hook(hook, write)
   local function account(from, to)
     assert(mk.exec.run { "account", hook.account, tostring(from), tostring(to) })
   end
-  mk.on("commit", function(received)
+  return mk.on("commit", function(received)
     for _, ev in ipairs(hook.batch and received or { received }) do
       if ev.args.key == "ledger" then
         account(ev.index, ev.index)
@@ -109,7 +109,20 @@ local function register_hook(hook, event, describe)
   if event == "commit" then
     return register_commit_hook(hook, write)
   end
-  mk.on(event, write, { name = hook.name })
+  return mk.on(event, write, { name = hook.name })
+end
+
+-- Returns a function that removes the hooks.
+local function register_topic(hook)
+  local registered = {}
+  for i, handler in ipairs(TOPICS[hook.topic]) do
+    registered[i] = register_hook(hook, table.unpack(handler))
+  end
+  return function()
+    for _, handle in ipairs(registered) do
+      handle:remove()
+    end
+  end
 end
 
 -- Returns a function that removes the work.
@@ -135,15 +148,18 @@ local function register_work(work)
 end
 
 for _, hook in ipairs(mk.config.get "hooks") do
-  for _, handler in ipairs(TOPICS[hook.topic]) do
-    register_hook(hook, table.unpack(handler))
-  end
+  register_topic(hook)
 end
 for _, work in ipairs(mk.config.get "fixed") do
   register_work(work)
 end
 mk.config.reconcile("reconciled", {
-  start = register_work,
+  start = function(entry)
+    if entry.hook then
+      return register_topic(entry.hook)
+    end
+    return register_work(entry)
+  end,
   stop = function(remove, is_removed)
     remove(is_removed)
   end,
