@@ -40,6 +40,7 @@ local option_types = {
   job = "string",
   on_output = "function",
   quiet = "boolean",
+  check = "boolean",
 }
 
 local function check_args(argv, opts, level)
@@ -48,6 +49,12 @@ local function check_args(argv, opts, level)
       ('argv must be a list such as { "date", "+%%F" } or { "sh", "-c", ... }, got %s'):format(
         type(argv)
       ),
+      level + 1
+    )
+  end
+  if argv.check ~= nil then
+    error(
+      'check is not part of argv; write mk.exec.run({ "program" }, { check = true })',
       level + 1
     )
   end
@@ -439,6 +446,9 @@ function exec.spawn(argv, opts)
   if opts.timeout_ms or opts.max_bytes then
     error("timeout_ms and max_bytes require mk.exec.run", 2)
   end
+  if opts.check ~= nil then
+    error("check requires mk.exec.run; examine the result of process:wait instead", 2)
+  end
   if opts.stderr == "capture" then
     error("stderr of a spawned process must be 'log' or 'drop'", 2)
   end
@@ -507,20 +517,69 @@ local function finish_run(p, opts)
   return result
 end
 
+-- Returns how a program has failed, or nil if it has succeeded. The text contains no secret.
+local function describe_failure(result)
+  if result.timed_out then
+    return "the program exceeded timeout_ms" -- It may have answered the stop signal with code 0.
+  elseif result.signal then
+    return "the program was ended by the signal " .. result.signal
+  elseif not result.code then
+    return "the program was abandoned"
+  elseif result.code ~= 0 then
+    return "the program exited with code " .. result.code
+  end
+end
+
+-- Implements the option `check`. The error ends with the last line of the program's error output.
+local function check_result(p, result)
+  local failure = describe_failure(result)
+  if not failure then
+    return
+  end
+  if p.logged.stderr then
+    p.logged.stderr:wait()
+  elseif p.last_errors ~= "" then -- The caller will not receive what was captured.
+    core.log(
+      "info",
+      p.last_errors,
+      { job = p.job, program = p.program, pid = p.pid, stream = "stderr" }
+    )
+  end
+  local detail = ""
+  for line in p.last_errors:gmatch "%S[^\r\n]*" do
+    detail = ": " .. line
+  end
+  local hint = exec.find_sandbox_hint(p)
+  if hint then
+    detail = detail .. "; " .. hint
+  end
+  core.mark_error_harmless(failure, true)
+  error(("%s failed: %s%s"):format(p.program, failure, detail), 0)
+end
+
 -- Runs a program to completion. Returns an mk.RunResult, or nil and an error if the program cannot
--- be started. Output is captured by default.
+-- be started. Output is captured by default. With `check`, raises every failure, and logs stderr by default.
 function exec.run(argv, opts)
   opts = opts or {}
   check_args(argv, opts, 2)
   if opts.stdin ~= nil and type(opts.stdin) ~= "string" then
     error("stdin of mk.exec.run must be a string", 2)
   end
+  local default_stderr = opts.check and "log" or "capture"
   local p, err =
-    start(argv, opts, { stdout = opts.stdout or "capture", stderr = opts.stderr or "capture" })
-  if not p then
+    start(argv, opts, { stdout = opts.stdout or "capture", stderr = opts.stderr or default_stderr })
+  if not p and opts.check then
+    local failure = "the program did not start"
+    core.mark_error_harmless(failure, true)
+    error(core.error(err.code, ("%s failed: %s: %s"):format(argv[1], failure, err.message)))
+  elseif not p then
     return nil, err
   end
-  return finish_run(p, opts)
+  local result = finish_run(p, opts)
+  if opts.check then
+    check_result(p, result)
+  end
+  return result
 end
 
 -- Registers a cleanup command for the enclosing lease or leader-only work. Every failure raises an error, so

@@ -35,6 +35,7 @@ local options = {
   cert_file = "string",
   key_file = "string",
   unix_socket = "string",
+  check = "boolean",
 }
 local PATH_OPTIONS = { "ca_file", "cert_file", "key_file", "unix_socket" }
 
@@ -171,6 +172,24 @@ local function retry_after(headers)
   return at_ms and math.max(0, at_ms - (parse_date(headers.date or "") or core.wall_ms()))
 end
 
+-- Implements the option `check`. The error names only the host, because the other parts of a URL can contain
+-- credentials.
+local function check_outcome(method, url, status, err)
+  if status and status >= 200 and status <= 299 then
+    return
+  end
+  local authority = url:match "^%a+://([^/?#]+)" or "an invalid URL"
+  local operation = ("%s to %s failed"):format(method, (authority:gsub("^.*@", "")))
+  if status then
+    local failure = "the server answered with status " .. status
+    core.mark_error_harmless(failure, true)
+    error(("%s: %s"):format(operation, failure), 0)
+  end
+  local failure = ("no response (%s)"):format(err.code)
+  core.mark_error_harmless(failure, true)
+  error(core.error(err.code, ("%s: %s: %s"):format(operation, failure, err.message)))
+end
+
 -- The public functions reach this one through a tail call, so the script is at stack level 2.
 local function request(opts, method)
   check_options(opts, 2)
@@ -199,6 +218,9 @@ local function request(opts, method)
     opts.cert_file,
     opts.key_file
   )
+  if opts.check then
+    check_outcome(method, url, res and res[1], err)
+  end
   if not res then
     return nil, err
   end

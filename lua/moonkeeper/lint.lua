@@ -1,11 +1,13 @@
 -- A static check that runs before an app's main chunk. It finds misspelled names that would otherwise fail
 -- only when their code runs. The arguments are the main chunk, a function that returns the app's files as a
--- map from path to text, and whether the check is strict, as in `moonkeeper lint` and `apps deploy`.
+-- map from path to text, whether the check is strict, as in `moonkeeper lint` and `apps deploy`, and a
+-- function that receives warnings.
 --
 -- A node rejects only unknown fields in expressions that begin with the module itself, such as `mk.kv.lst`.
 -- That rule must not grow: an upgrade would stop apps that have a mistake in code that never runs. The strict
--- check also follows aliases and covers methods, event names and options.
-local main, list_files, is_strict = ...
+-- check also follows aliases and covers methods, event names and options. It warns about programs and HTTP
+-- requests whose outcome is ignored.
+local main, list_files, is_strict, warn = ...
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.names"
 local walk = require "moonkeeper.lint.walker"
@@ -23,14 +25,33 @@ local UNDOCUMENTED = {
   ["mk.exec.spawn"] = { timeout_ms = true, max_bytes = true },
 }
 
+-- The position of the options of each function that accepts `check`.
+local CHECKABLE =
+  { ["mk.exec.run"] = 2, ["mk.http.get"] = 2, ["mk.http.post"] = 2, ["mk.http.request"] = 1 }
+-- The fields of their results that are present even after a failure.
+local OUTPUT_FIELDS = { stdout = true, body = true }
+-- The position of each callback whose result is not examined for an exit code or a status.
+local CALLBACKS = {
+  ["mk.on"] = 2,
+  ["mk.timer.after"] = 2,
+  ["mk.timer.every"] = 2,
+  ["mk.kv.follow"] = 2,
+  ["mk.kv.subscribe"] = 3,
+  ["mk.singleton"] = 2,
+  ["mk.while_leader"] = 2,
+  ["mk.task.defer"] = 1,
+}
+
 -- In addition to the walker's literals, a value is one of:
 --   { builtin }            a global function that the rules know, such as `require`
 --   { path, part }         the module or one of its tables, such as "mk.kv"
 --   { path }               a function or method, such as "mk.kv.get" or "mk.Holder:release"
 --   { class }              an object, such as "mk.Holder"
+--   { at, unchecked }      the result of a call without `check`, where `unchecked` is the function's path
 local BUILTINS = { require = true, assert = true, pcall = true, xpcall = true }
 
 local mistakes -- { at, message } for the current walk
+local ignored -- for the current walk, the path of each call whose outcome is ignored, by position
 local protected_calls = 0 -- number of enclosing calls of pcall
 
 -- Under pcall, a script may be probing for a feature of another release. Such a name is reported only if it
@@ -109,7 +130,32 @@ function rules.global(name)
   end
 end
 
+function rules.discard(value)
+  if value.unchecked then
+    ignored[value.at] = value.unchecked
+  end
+end
+
+-- Returns true if the options of a call are known not to contain `check`.
+local function lacks_check(options)
+  if not options then
+    return true
+  end
+  if not options.keys then
+    return false
+  end
+  for _, key in ipairs(options.keys) do
+    if key.name == "check" then
+      return false
+    end
+  end
+  return not (assigned and assigned.fields.check)
+end
+
 function rules.bind(value)
+  if value.unchecked then
+    return {} -- Any use of the variable may examine the outcome.
+  end
   if is_strict or is_protected_call(value) then
     return value
   end
@@ -117,6 +163,9 @@ function rules.bind(value)
 end
 
 function rules.index(value, name, at, is_method)
+  if OUTPUT_FIELDS[name] then
+    rules.discard(value)
+  end
   if value.class and is_method then
     return index_object(value.class, name, at)
   end
@@ -132,7 +181,7 @@ function rules.open_call(callee)
   return find_signature(callee).callbacks
 end
 
-function rules.close_call(callee, arguments)
+function rules.close_call(callee, arguments, at)
   if is_protected_call(callee) then
     protected_calls = protected_calls - 1
   end
@@ -154,27 +203,43 @@ function rules.close_call(callee, arguments)
       check_options(callee.path, keys, known, assigned and assigned.fields or {})
     end
   end
+  local callback = arguments[CALLBACKS[callee.path]] or {}
+  for _, value in ipairs(callback.returns or {}) do
+    rules.discard(value)
+  end
+  local options_position = CHECKABLE[callee.path]
+  if is_strict and options_position and lacks_check(arguments[options_position]) then
+    return { at = at, unchecked = callee.path }
+  end
   return signature.result
 end
 
--- Raises an error for the first mistake in a file.
+local function find_line(text, at)
+  return select(2, text:sub(1, at):gsub("\n", "")) + 1
+end
+
+-- Raises an error for the first mistake in a file, or else reports its warnings.
 local function check_file(path, text)
-  mistakes, assigned = {}, nil
+  mistakes, ignored, assigned = {}, {}, nil
   assigned = walk(text, rules)
-  if #mistakes == 0 then
+  if #mistakes == 0 and not next(ignored) then
     return
   end
   -- The first walk could not know about later assignments, which can make a suspect name valid.
-  mistakes = {}
+  mistakes, ignored = {}, {}
   walk(text, rules, assigned)
   table.sort(mistakes, function(a, b)
     return a.at < b.at
   end)
-  if #mistakes == 0 then
-    return
+  if #mistakes > 0 then
+    error(("%s:%d: %s"):format(path, find_line(text, mistakes[1].at), mistakes[1].message), 0)
   end
-  local line = select(2, text:sub(1, mistakes[1].at):gsub("\n", "")) + 1
-  error(("%s:%d: %s"):format(path, line, mistakes[1].message), 0)
+  local warning = "%s:%d: the outcome of %s is ignored; pass check = true to raise an error on failure, "
+    .. "or check = false if this is intended"
+  for _, at in ipairs(names.sorted_keys(ignored)) do
+    core.reset_budget()
+    warn(warning:format(path, find_line(text, at), ignored[at]))
+  end
 end
 
 local is_checked = {} -- by path

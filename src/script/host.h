@@ -89,6 +89,13 @@ struct app_status_field {
     struct slice value; /* MessagePack */
 };
 
+/* A part of an error that is known to contain no secret; see app_mark_error_harmless(). */
+enum { HARMLESS_ERRORS_MAX = 16 };
+struct harmless_error {
+    char *text; /* NULL if the entry is unused */
+    char *published;
+};
+
 struct app {
     struct script_host *host;
     char *name;
@@ -157,10 +164,11 @@ struct app {
     struct app_status_field status_fields[APP_STATUS_FIELDS_MAX];
     char last_error[256]; /* last reported error, including its location */
     uint64_t last_error_us;
-    char *withheld_error;         /* replaces the text of errors; NULL unless the app has secrets */
-    char *harmless_error;         /* an error that is known to contain no secret, or NULL */
-    struct slice secret_values;   /* see struct script_app */
-    struct dead_task *dead_tasks; /* see debug/dead_tasks.h */
+    char *withheld_error; /* replaces the text of errors; NULL unless the app has secrets */
+    struct harmless_error harmless_errors[HARMLESS_ERRORS_MAX]; /* latest first */
+    struct buffer lint_warnings;                                /* lines from the strict check */
+    struct slice secret_values;                                 /* see struct script_app */
+    struct dead_task *dead_tasks;                               /* see debug/dead_tasks.h */
     uint32_t dead_tasks_count;
     struct slice reconfigure_policy;                 /* opaque; see core.on_reconfigure() */
     char *reload_error;                              /* error from the last reload, or NULL */

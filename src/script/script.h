@@ -310,11 +310,12 @@ struct script_check_result {
     bool config_invalid; /* configuration violates the declared schema */
     /* A setting or module was missing, so a complete configuration may fix the error. */
     bool config_incomplete;
-    bool blocked;         /* the main chunk blocked before finishing */
-    char location[128];   /* blocking location, e.g. " (at worker.lua:7)" */
-    struct buffer error;  /* error text */
-    struct buffer paths;  /* NUL-terminated paths of the files that the app tried to read */
-    struct buffer policy; /* argument of core.on_reconfigure(), if the app has called it */
+    bool blocked;           /* the main chunk blocked before finishing */
+    char location[128];     /* blocking location, e.g. " (at worker.lua:7)" */
+    struct buffer error;    /* error text */
+    struct buffer warnings; /* complete lines; requires lint_strictly */
+    struct buffer paths;    /* NUL-terminated paths of the files that the app tried to read */
+    struct buffer policy;   /* argument of core.on_reconfigure(), if the app has called it */
     struct script_declarations work;
     struct script_declarations
         filters; /* {machine, cmd, file, line} of each filtered commit hook */

@@ -254,6 +254,19 @@ class Apps(unittest.TestCase):
             self.assertEqual(done.returncode, 0, done.stderr)
         self.assertIn("1 members", moonkeeper("lint", script).stderr)
 
+    def test_ignored_outcome_causes_one_warning(self):
+        self.create(n=1)
+        self.start()
+        script = self.write(
+            "careless.lua", "local mk = require 'moonkeeper'\nmk.exec.run { 'false' }"
+        )
+        deploy = ("apps", "deploy", "careless", script, "--trial", "0", "-e", self.node.address())
+        for command in ("lint", script), deploy:
+            done = moonkeeper(*command)
+            self.assertEqual(done.returncode, 0, done.stderr)
+            warning = "careless.lua:2: the outcome of mk.exec.run is ignored"
+            self.assertEqual(done.stderr.count(warning), 1, done.stderr)
+
     def test_commit_filter_that_names_no_command_causes_a_warning(self):
         self.create(n=1)
         self.start()

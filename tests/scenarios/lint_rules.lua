@@ -9,11 +9,20 @@ local function lint(text, is_strict)
   t.ok(load(text:gsub("^\239\187\191", ""):gsub("^#[^\n]*", ""), "=input"))
   local check = t.ok(load(t.ok(core.request("read_source", "lua/moonkeeper/lint.lua")), "=lint"))
   local searchers = table.move(package.searchers, 1, #package.searchers, 1, {})
-  local _, result = pcall(check, function()
-    return "ok"
-  end, function()
-    return { a = text }
-  end, is_strict)
+  local warnings = {}
+  local _, result = pcall(
+    check,
+    function()
+      return warnings[1] and table.concat(warnings, ", ") or "ok"
+    end,
+    function()
+      return { a = text }
+    end,
+    is_strict,
+    function(warning)
+      table.insert(warnings, warning:match "^[^;]*")
+    end
+  )
   table.move(searchers, 1, #searchers, 1, package.searchers)
   return (result:gsub("; expected one of.*", "; expected ..."))
 end
@@ -146,3 +155,34 @@ t.it("lint follows the scopes of all statements and skips all literals", functio
     )
   end
 end)
+
+check(
+  "lint warns about programs and requests whose outcome is ignored",
+  [=[
+> mk.exec.run { "a" }
+node: ok, strict: a:1: the outcome of mk.exec.run is ignored
+> local post = mk.http.post
+>> assert(post("u", { body = "" }))
+node: ok, strict: a:2: the outcome of mk.http.post is ignored
+> mk.http.request { url = "u" }
+node: ok, strict: a:1: the outcome of mk.http.request is ignored
+> print(assert(mk.http.get "u").body)
+node: ok, strict: a:1: the outcome of mk.http.get is ignored
+> mk.on("commit", function() return mk.exec.run { "a" } end)
+node: ok, strict: a:1: the outcome of mk.exec.run is ignored
+> local function f() return mk.exec.run { "a" } end mk.singleton("a", f) mk.timer.every(1, f)
+node: ok, strict: a:1: the outcome of mk.exec.run is ignored
+> mk.on("commit", function() local function f() return mk.exec.run { "a" } end print(f().code) end)
+both: ok
+> mk.exec.run({ "a" }, { check = true }) mk.http.request { url = "u", check = false }
+both: ok
+> local result = mk.exec.run { "a" } assert(result) print(result.stdout, result.code)
+both: ok
+> assert(mk.exec.run { "a" }.code == 0)
+both: ok
+> mk.exec.run({ "a" }, options)
+both: ok
+> local options = {} options.check = true mk.exec.run({ "a" }, options)
+both: ok
+]=]
+)

@@ -2,7 +2,8 @@
 -- must already be known to compile. No tree is built, so large files need little memory.
 --
 -- A value is a table that holds what is known about an expression. The walker creates literals,
--- { at, string } and { at, keys = { { name, at, value }... } }, and UNKNOWN. The rules create all others.
+-- { at, string } and { at, keys = { { name, at, value }... } }, functions, { returns = { value... } } with
+-- the first value of each return statement, and UNKNOWN. The rules create all others.
 local core = require "moonkeeper.core"
 local read_token = require "moonkeeper.lint.lexer"
 
@@ -11,7 +12,8 @@ local read_token = require "moonkeeper.lint.lexer"
 ---@field bind fun(value: table): table Returns the value of a variable that is initialized with `value`.
 ---@field index fun(value: table, name: string, at: integer, is_method: boolean): table? Returns a field.
 ---@field open_call fun(callee: table): table<integer, table[]>? Returns callback parameters by position.
----@field close_call fun(callee: table, arguments: table[]): table? Returns the first result.
+---@field close_call fun(callee: table, arguments: table[], at: integer): table? Returns the first result.
+---@field discard fun(value: table) Receives the first result of a call that is a statement.
 
 local UNKNOWN = {}
 
@@ -75,6 +77,8 @@ end
 -- Expressions -------------------------------------------------------------------------------------
 
 function Walker:function_body(parameters, is_method)
+  local outer, result = self.current_function, { returns = {} }
+  self.current_function = result
   self:open_scope()
   if is_method then
     self:declare("self", self.at)
@@ -92,6 +96,8 @@ function Walker:function_body(parameters, is_method)
   self:block()
   self:take()
   self:close_scope()
+  self.current_function = outer
+  return result
 end
 
 function Walker:table_constructor()
@@ -127,6 +133,7 @@ function Walker:expression_list(callbacks)
 end
 
 function Walker:call(callee)
+  local at = self.at
   local callbacks, arguments = self.rules.open_call(callee), {}
   if self:accept "(" then
     if self.kind ~= ")" then
@@ -136,7 +143,7 @@ function Walker:call(callee)
   else
     arguments[1] = self:operand()
   end
-  return self.rules.close_call(callee, arguments) or UNKNOWN
+  return self.rules.close_call(callee, arguments, at) or UNKNOWN
 end
 
 -- Reads a name or a parenthesized expression with its fields and calls. The second result describes the
@@ -179,7 +186,7 @@ function Walker:operand(parameters)
   elseif self.kind == "{" then
     return self:table_constructor()
   elseif self:accept "function" then
-    self:function_body(parameters)
+    return self:function_body(parameters)
   elseif CONSTANTS[self.kind] then
     self:take()
   else
@@ -216,9 +223,11 @@ end
 
 function Walker:call_or_assignment()
   repeat
-    local _, target = self:suffixed_expression()
+    local value, target = self:suffixed_expression()
     if self.kind == "," or self.kind == "=" then
       self:note_assignment(target)
+    else
+      self.rules.discard(value)
     end
   until not self:accept ","
   if self:accept "=" then
@@ -260,7 +269,10 @@ end
 
 statements["return"] = function(self)
   if not BLOCK_ENDS[self.kind] and self.kind ~= ";" then
-    self:expression_list()
+    local values = self:expression_list()
+    if values[1] ~= UNKNOWN then
+      table.insert(self.current_function.returns, values[1])
+    end
   end
 end
 
@@ -320,8 +332,9 @@ end
 
 statements["local"] = function(self)
   if self:accept "function" then
-    self:declare(self:take())
-    return self:function_body()
+    local name, at = self:take()
+    self:declare(name, at) -- The body can refer to the function.
+    return self:declare(name, at, self:function_body())
   end
   local variables, values = self:declaration()
   for i, variable in ipairs(variables) do
@@ -351,6 +364,7 @@ return function(text, rules, assigned)
   local self = setmetatable({
     text = text,
     rules = rules,
+    current_function = { returns = {} },
     past = text:match("^#[^\n]*()", start) or start,
     assigned = assigned or { variables = {}, fields = {} },
     found = { variables = {}, fields = {} },

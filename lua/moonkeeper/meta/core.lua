@@ -79,6 +79,11 @@ function core.changes(...) end
 ---@return any ...
 function core.check(...) end
 
+-- check_results(...) -> the given results of a callback. Raises the error if they report a failure.
+-- (src/script/api/task.c)
+---@return any ...
+function core.check_results(...) end
+
 -- checkpoint(): yields, resets the CPU budget, and raises an error if the task was canceled. In
 -- simulation, also sleeps for the CPU time consumed. (src/script/api/task.c)
 ---@return any ...
@@ -345,6 +350,11 @@ function core.is_declaring(...) end
 ---@return any ...
 function core.is_interrupted(...) end
 
+-- is_deploying_settings() -> true while a deployed app applies the settings of a version in place
+-- (src/script/api/lead.c)
+---@return any ...
+function core.is_deploying_settings(...) end
+
 -- is_leader() -> true if this node is a ready leader with a valid lease (src/script/api/node.c)
 ---@return any ...
 function core.is_leader(...) end
@@ -401,8 +411,8 @@ function core.lookup_inherited(...) end
 ---@return any ...
 function core.mark_config_validated(...) end
 
--- mark_error_harmless(text): lets one error be published although the app has secrets
--- (src/script/api/node.c)
+-- mark_error_harmless(text, is_partial?): lets this text of an error be published although the app has
+-- secrets (src/script/api/node.c)
 ---@return any ...
 function core.mark_error_harmless(...) end
 

@@ -753,6 +753,7 @@ function mk.singleton(name, fn, opts) end
 ---@field quiet boolean? Passes the output that would be logged only to `on_output` and the tail.
 
 ---@class mk.RunOptions: mk.ExecOptions
+---@field check boolean? If true, raises an error unless the program exits with 0 in time, and `stderr` defaults to "log". False tells `lint` that the outcome is ignored on purpose.
 ---@field stdin string? Data for standard input.
 ---@field timeout_ms number? Time after which the process is stopped. Default: no limit.
 ---@field max_bytes integer? Maximum bytes captured per stream. Default: 1 MiB.
@@ -805,7 +806,7 @@ function Process:read_line(ms) end
 
 ---@class mk.exec
 mk.exec = {}
--- Runs a program to completion. Returns nil and an error if it cannot be started.
+-- Runs a program to completion. Without `check`, returns nil and an error if it cannot be started.
 ---@async
 ---@param argv string[]
 ---@param opts mk.RunOptions?
@@ -937,6 +938,7 @@ function Queue:retry(id) end
 -- HTTP --------------------------------------------------------------------------------------------
 
 ---@class mk.HttpOptions: mk.Options
+---@field check boolean? If true, raises an error unless a response with a 2xx status arrives. False tells `lint` that the outcome is ignored on purpose.
 ---@field headers table<string, string|number|(string|number)[]>? Request headers. A list value repeats the header.
 ---@field body string? Request body.
 ---@field json any Value to send as a JSON body, with the content type application/json.
@@ -968,8 +970,8 @@ function Queue:retry(id) end
 
 ---@class mk.http
 mk.http = {}
--- Sends an HTTP request and returns the response, regardless of its status. Errors: `unreachable`,
--- `timeout`, `too_large`, `invalid` (malformed URL or unusable TLS file), `io`, `busy`.
+-- Sends an HTTP request. Without `check`, returns the response regardless of its status. Errors:
+-- `unreachable`, `timeout`, `too_large`, `invalid` (malformed URL or unusable TLS file), `io`, `busy`.
 ---@async
 ---@param opts mk.HttpRequestOptions
 ---@return mk.HttpResponse? response, mk.Error? err

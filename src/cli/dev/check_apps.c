@@ -108,8 +108,8 @@ static void decode_view(struct bytes encoded, struct script_view *view)
     }
 }
 
-/* Runs the main chunk of an app. First fills the gaps in env with placeholders, because a real node
- * always has a name and an address, and is a member of its cluster. */
+/* Runs the main chunk of an app, and prints any warnings. First fills the gaps in env with
+ * placeholders, because a real node always has a name and an address, and is a member of its cluster. */
 static enum err dry_run(const struct script_app *app, struct environment *env,
                         struct script_check_result *out)
 {
@@ -134,7 +134,9 @@ static enum err dry_run(const struct script_app *app, struct environment *env,
         .entropy = system_entropy(),
         .zones = system_zones(),
     };
-    return script_check_app(&check, out);
+    const enum err e = script_check_app(&check, out);
+    fputs(buffer_text(&out->warnings), stderr);
+    return e;
 }
 
 enum err check_app(const struct script_app *app, struct bytes environment,

@@ -562,12 +562,11 @@ static int core_has_secrets(lua_State *L)
     return 1;
 }
 
-/* mark_error_harmless(text): lets one error be published although the app has secrets */
+/* mark_error_harmless(text, is_partial?): lets this text of an error be published although the app has
+ * secrets */
 static int core_mark_error_harmless(lua_State *L)
 {
-    const char *text = luaL_checkstring(L, 1);
-    free(thread_app(L)->harmless_error);
-    thread_app(L)->harmless_error = alloc_string(text);
+    app_mark_error_harmless(thread_app(L), luaL_checkstring(L, 1), lua_toboolean(L, 2));
     return 0;
 }
 

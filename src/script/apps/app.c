@@ -59,8 +59,15 @@ int app_list_files(lua_State *L)
     return 1;
 }
 
+/* warn(text): records a warning of lint.lua. Stack: [-1, +0]. */
+static int add_lint_warning(lua_State *L)
+{
+    buffer_add_format(&thread_app(L)->lint_warnings, "warning: %s\n", luaL_checkstring(L, 1));
+    return 0;
+}
+
 /* Turns the main chunk on top of the stack into a call of lint.lua, and returns the number of
- * arguments. The checks run in the main task, so they can be preempted. Stack: [-1, +4]. */
+ * arguments. The checks run in the main task, so they can be preempted. Stack: [-1, +5]. */
 static int wrap_with_lint(lua_State *L, bool is_strict)
 {
     static const char chunk_name[] = "@moonkeeper/lint.lua";
@@ -70,7 +77,8 @@ static int wrap_with_lint(lua_State *L, bool is_strict)
     lua_insert(L, -2);
     lua_pushcfunction(L, app_list_files);
     lua_pushboolean(L, is_strict);
-    return 3;
+    lua_pushcfunction(L, add_lint_warning);
+    return 4;
 }
 
 /* Compiles the script and spawns the main task. On a load error, sets err and raises the
@@ -267,14 +275,52 @@ void app_add_secrets(struct app *app, const char *secrets, struct bytes values)
     buffer_close(&text);
 }
 
+static void close_harmless_error(struct harmless_error *e)
+{
+    free(e->text);
+    free(e->published);
+}
+
+void app_mark_error_harmless(struct app *app, const char *text, bool is_partial)
+{
+    if (app->withheld_error == NULL) {
+        return;
+    }
+    /* The new entry replaces an equal one, an unused one, or else the oldest. */
+    struct harmless_error *list = app->harmless_errors;
+    size_t at = 0;
+    while (at + 1 < HARMLESS_ERRORS_MAX && list[at].text != NULL &&
+           strcmp(list[at].text, text) != 0) {
+        at++;
+    }
+    close_harmless_error(&list[at]);
+    memmove(list + 1, list, at * sizeof *list);
+    struct buffer published = {0};
+    buffer_add_format(&published, "%s", text);
+    if (is_partial) {
+        buffer_add_format(&published, "; %s", app->withheld_error);
+    }
+    list[0].text = alloc_string(text);
+    list[0].published = alloc_string(buffer_text(&published));
+    buffer_close(&published);
+}
+
 const char *app_public_error(const struct app *app, const char *message)
 {
     if (app->withheld_error == NULL) {
         return message;
     }
-    const bool is_harmless =
-        app->harmless_error != NULL && strstr(message, app->harmless_error) != NULL;
-    return is_harmless ? app->harmless_error : app->withheld_error;
+    /* The longest match wins, because "code 1" is also a part of "code 12". */
+    const char *published = app->withheld_error;
+    size_t longest = 0;
+    for (size_t i = 0; i < HARMLESS_ERRORS_MAX; i++) {
+        const struct harmless_error *e = &app->harmless_errors[i];
+        if (e->text != NULL && strlen(e->text) > longest && strstr(message, e->text) != NULL) {
+            published = e->published;
+            longest = strlen(e->text);
+        }
+    }
+    return published;
 }
 
 void app_mark_failed(struct app *app, const char *failure, const char *traceback)
@@ -387,7 +433,10 @@ void app_free(struct app *app)
     slice_close(&app->reconfigure_policy);
     free(app->reload_error);
     free(app->withheld_error);
-    free(app->harmless_error);
+    for (size_t i = 0; i < HARMLESS_ERRORS_MAX; i++) {
+        close_harmless_error(&app->harmless_errors[i]);
+    }
+    buffer_close(&app->lint_warnings);
     dead_tasks_close(app);
     problems_close(&app->reports);
     free(app);

@@ -25,6 +25,9 @@ void app_set_uncaught(struct app *app, const char *message, const char *tracebac
 /* Records that the app has access to the secrets described by script_app.secrets. NULL has no
  * effect, because an app can remember a value that is no longer in its configuration. */
 void app_add_secrets(struct app *app, const char *secrets, struct bytes values);
+/* Lets app_public_error() show `text` for each error that contains it. If is_partial is set, the
+ * notice that the rest is withheld follows. Only the latest HARMLESS_ERRORS_MAX texts are kept. */
+void app_mark_error_harmless(struct app *app, const char *text, bool is_partial);
 /* Returns the text to store or publish for an error that the app's code produced. A script can
  * transform a secret in any way, so the whole text is replaced if the app has one. */
 const char *app_public_error(const struct app *app, const char *message);

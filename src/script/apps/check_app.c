@@ -199,6 +199,7 @@ static enum err fill_check_result(struct app *app, struct script_check_result *o
     out->declared = app->declared;
     out->blocked = task != NULL;
     list_commit_filters(app, &out->filters);
+    buffer_add_bytes(&out->warnings, buffer_bytes(&app->lint_warnings));
     buffer_add_bytes(&out->policy, slice_bytes(app->reconfigure_policy));
     if (task != NULL) {
         format_location(task, out->location, sizeof out->location);
@@ -257,6 +258,7 @@ enum err script_check_app(const struct script_check *check, struct script_check_
 void script_check_result_close(struct script_check_result *result)
 {
     buffer_close(&result->error);
+    buffer_close(&result->warnings);
     buffer_close(&result->paths);
     buffer_close(&result->policy);
     buffer_close(&result->work.values);
