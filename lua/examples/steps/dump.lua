@@ -11,11 +11,7 @@ local config = mk.config.declare {
 }
 
 local function run(...)
-  local result = assert(mk.exec.run({ ... }, { timeout_ms = 6 * 3600000 }))
-  if result.code ~= 0 then
-    error(("%s failed: %s"):format((...), result.signal or result.stderr), 0)
-  end
-  return result.stdout
+  return mk.exec.run({ ... }, { timeout_ms = 6 * 3600000, check = true }).stdout
 end
 
 local function file_of(job)

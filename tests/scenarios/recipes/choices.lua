@@ -150,7 +150,7 @@ end, OPTIONS)
 
 t.it("primary.lua returns to a draining host if no other can be promoted", function()
   local c <close>, primary = t.cluster {}, nil
-  c:allow_errors "cannot promote"
+  c:allow_errors "promote failed"
   c:program("promote", function(node)
     primary = primary or node.id
     return node.id == primary and { run_ms = 200 } or { run_ms = 8000, code = 1 }
