@@ -105,7 +105,8 @@ struct app {
     struct line_counts line_counts;
     enum script_app_kind kind;
     struct script_version version;
-    bool is_applying_settings;             /* see apps/reconfigure.h */
+    bool is_applying_settings; /* see apps/reconfigure.h */
+    bool defers_hooks;         /* the handler for those settings has yet to wait or return */
     struct script_version pending_version; /* the version of those settings */
     uint64_t code_hash;                    /* hash of the sources when the app left APP_STARTING */
     /* The longest times that this generation has requested for stopping. They extend the time limits

@@ -3,6 +3,7 @@
 #include <lauxlib.h>
 
 #include "script/api/api.h"
+#include "script/hooks/hook.h"
 #include "script/report.h"
 #include "script/tasks/task.h"
 
@@ -26,11 +27,20 @@ static int read_outcome(lua_State *L)
     return 0;
 }
 
+void reconfigure_resume_hooks(struct app *app)
+{
+    if (app->defers_hooks) {
+        app->defers_hooks = false;
+        hooks_wake_app(app);
+    }
+}
+
 static void on_handler_finished(struct task *task)
 {
     struct reconfiguration *r = task->owner;
     r->outcome = RECONFIGURE_RESTART;
     app_protect(r->app, read_outcome, task);
+    reconfigure_resume_hooks(r->app);
 }
 
 bool reconfigure_is_handler(const struct task *task)
@@ -56,6 +66,7 @@ static int spawn_handler(lua_State *L)
     task_set_kill_deadline(task, host_now_us(r->app->host) + limit_us, "timed out");
     r->app->pending_version = r->version;
     r->app->is_applying_settings = true;
+    r->app->defers_hooks = true;
     r->app->settings_seq = r->app->host->event_seq;
     positions_begin_version(r->app);
     r->outcome = RECONFIGURE_PENDING;

@@ -246,8 +246,9 @@ static void dispatch_event(struct hook *hook)
 
 static bool can_dispatch(const struct hook *hook)
 {
-    /* A main chunk that has only been preempted may yet register a hook that must run first. */
-    if (hook_is_repeated(hook) && hook->app->state == APP_STARTING) {
+    /* A main chunk or a handler of settings that has only been preempted may yet register a hook that
+     * must run first, or remove one whose position this hook needs. */
+    if (hook_is_repeated(hook) && (hook->app->state == APP_STARTING || hook->app->defers_hooks)) {
         return false;
     }
     enum app_phase phase = hook->app->phase;

@@ -9,6 +9,7 @@
 #include "script/apps/app.h"
 #include "script/apps/manager.h"
 #include "script/apps/memory_pressure.h"
+#include "script/apps/reconfigure.h"
 #include "script/debug/dead_tasks.h"
 #include "script/debug/span.h"
 #include "script/debug/task_info.h"
@@ -326,6 +327,8 @@ static void handle_yield(struct task *task)
             kill_now(task);
         } else if (task->kind == TASK_MAIN) {
             app_mark_started(task->app);
+        } else if (reconfigure_is_handler(task)) {
+            reconfigure_resume_hooks(task->app);
         } else {
             complete_early(task);
         }
