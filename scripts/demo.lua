@@ -25,7 +25,7 @@ mk.on("commit", function(ev)
 end, { machine = "kv", cmd = "set" })
 
 -- Runs the next step as a child process and writes a checkpoint. The write is fenced, so a former leader
--- cannot store a checkpoint. Returns nil and an error if the read or the write fails.
+-- cannot store a checkpoint. Returns nil and an error on failure.
 local function run_step(lead)
   local progress, err = mk.kv.get(PROGRESS)
   if err then
@@ -33,7 +33,12 @@ local function run_step(lead)
   end
   local step = (progress and progress.step or 0) + 1
   mk.log.info("job: running step " .. step)
-  mk.exec.run({ "sleep", "2" }, { check = true })
+  local result, exec_err = mk.exec.run { "sleep", "2" }
+  if not result then
+    return nil, exec_err
+  elseif result.code ~= 0 then
+    return nil, "the program has failed"
+  end
   return mk.kv.set(PROGRESS, { step = step, node = mk.info().id }, { fence = lead })
 end
 
