@@ -347,9 +347,7 @@ static lua_State *acquire_thread(lua_State *L, struct app *app)
     return lua_tothread(L, -1);
 }
 
-/* Returns true for a block that is part of a deferred function. Like that function, the block is
- * not interrupted when the parent is canceled, and is killed with the parent. */
-static bool is_deferred_block(const struct task *task)
+bool task_is_deferred_block(const struct task *task)
 {
     return task->is_block && task->parent->shielded && task->canceled == ERR_OK;
 }
@@ -401,7 +399,7 @@ static void link_task(struct task *task, const struct task_spec *spec)
     if (task->parent != NULL) {
         TAILQ_INSERT_TAIL(&task->parent->children, task, sibling);
         task->lease_lost = task->parent->lease_lost;
-        if (task->parent->canceled != ERR_OK && !is_deferred_block(task)) {
+        if (task->parent->canceled != ERR_OK && !task_is_deferred_block(task)) {
             task_cancel(task, task->parent->canceled, task->parent->cancel_reason,
                         task->parent->kill_deadline.at_us);
         } else if (task->parent->stops_children) { /* A descendant has started a timer. */
@@ -636,208 +634,6 @@ void task_wake(struct task *task, enum task_wake wake)
     task->wake = wake;
     task->ticket++;
     task_make_ready(task);
-}
-
-/* ---- cancellation ---------------------------------------------------------------------------- */
-
-static uint64_t longest_grace_us(const struct task *task)
-{
-    uint64_t grace_us = task->grace_us;
-    const struct task *child;
-    TAILQ_FOREACH (child, &task->children, sibling) {
-        grace_us = max_u64(grace_us, longest_grace_us(child));
-    }
-    return grace_us;
-}
-
-uint64_t task_unwind_deadline(const struct task *task)
-{
-    enum { GRACE_MARGIN_US = 1000000 };
-    return host_now_us(task->app->host) +
-           max_u64(TASK_UNWIND_US, longest_grace_us(task) + GRACE_MARGIN_US);
-}
-
-void task_notify_exit(struct task *task)
-{
-    struct app *app = task->app;
-    if (task->exit_watched && !task->exit_queued) {
-        task->exit_queued = true;
-        TAILQ_INSERT_TAIL(&app->exited_tasks, task, exit_link);
-        if (app->exit_waiter != NULL) {
-            task_wake(app->exit_waiter, WAKE_CALL);
-        }
-    }
-}
-
-static const char overdue_reason[] = "killed: did not exit in time after cancellation";
-
-static void set_tree_kill_deadline(struct task *task, uint64_t end_us)
-{
-    task_set_kill_deadline(task, end_us, overdue_reason);
-    struct task *child;
-    TAILQ_FOREACH (child, &task->children, sibling) {
-        set_tree_kill_deadline(child, end_us);
-    }
-}
-
-void task_cancel(struct task *task, enum err cause, const char *reason, uint64_t end_us)
-{
-    ASSERT(cause != ERR_OK);
-    if (task->state == TASK_ENDED) {
-        return;
-    }
-    failure_on_cancel(task);
-    task_set_kill_deadline(task, end_us, overdue_reason);
-    if (task->canceled == ERR_OK && task->state != TASK_ENDING) {
-        task->canceled = cause;
-        task->canceled_us = host_now_us(task->app->host);
-        text_copy(task->cancel_reason, sizeof task->cancel_reason, reason != NULL ? reason : "");
-        task_notify_exit(task);
-        heap_claim_release(task); /* Waiting for other claims could use up the time to unwind. */
-        if (!task->shielded && !task_is_awaiting_children(task)) {
-            task_wake(task, WAKE_CANCEL);
-        }
-    }
-    struct task *child;
-    TAILQ_FOREACH (child, &task->children, sibling) {
-        if (is_deferred_block(child)) {
-            set_tree_kill_deadline(child, end_us);
-        } else {
-            task_cancel(child, cause, reason, end_us);
-        }
-    }
-}
-
-void task_kill(struct task *task, const char *reason)
-{
-    if (task->state == TASK_ENDED) {
-        return;
-    }
-    struct task *child;
-    TAILQ_FOREACH (child, &task->children, sibling) {
-        task_kill(child, reason);
-    }
-    if (task->state == TASK_ENDING) {
-        return;
-    }
-    if (!task->kill_requested) {
-        task->kill_requested = true;
-        text_copy(task->kill_reason, sizeof task->kill_reason, reason);
-    }
-    if (task->state != TASK_RUNNING) {
-        task_clear_wait(task);
-        heap_claim_release(task);
-        task_make_ready(task);
-    }
-}
-
-static const char grace_ended_reason[] = "killed: the grace period of its lease has ended";
-
-void task_enforce_expiry(struct task *task)
-{
-    struct script_host *host = task->app->host;
-    for (struct task *holder = task; holder != NULL; holder = holder->parent) {
-        if (holder->expires_us == 0 || host_now_us(host) < holder->expires_us) {
-            continue;
-        }
-        if (holder->cancels_at_expiry) {
-            holder->expires_us = 0; /* The cleanup that follows may compute for longer. */
-            task_cancel(holder, ERR_CANCELED, "the lease was lost", task_unwind_deadline(holder));
-            if (preempt_used_us(task) < host->options.limits.slice_us) {
-                continue;
-            }
-        }
-        task->lease_lost = true;
-        task->shielded = false;
-        if (!task->kill_requested) {
-            task_kill(holder->cancels_at_expiry ? task : holder, grace_ended_reason);
-        }
-    }
-}
-
-void task_enforce_deadlines(struct task *task)
-{
-    struct script_host *host = task->app->host;
-    if (task->lead != NULL) {
-        lead_check_lease(host);
-    }
-    task_enforce_expiry(task);
-    if (deadline_is_set(&task->kill_deadline) && task->kill_deadline.at_us <= host_now_us(host)) {
-        task_kill_overdue(task);
-    }
-}
-
-void task_set_kill_deadline(struct task *task, uint64_t at_us, const char *reason)
-{
-    struct deadline *d = &task->kill_deadline;
-    if (task->state >= TASK_ENDING || (deadline_is_set(d) && d->at_us <= at_us)) {
-        return;
-    }
-    task->end_reason = reason;
-    deadline_set(&task->app->host->deadlines, d, at_us);
-}
-
-static uint64_t get_extension_us(const struct task *task)
-{
-    return task->awaits_children ? PROCESS_KILL_TIMEOUT_US : task->delay_us;
-}
-
-/* Keeps slow children from costing a task its deferred functions. If the task is still waiting,
- * the same rule is applied to each child, so that only the tasks that hold up the others are
- * killed. Returns false if the task itself must be killed. */
-static bool extend_deadline(struct task *task, const char *reason)
-{
-    struct script_host *host = task->app->host;
-    bool is_leadership_over =
-        task->lead != NULL && (task->lease_lost || host->leadership.is_hurried);
-    uint64_t extension_us = get_extension_us(task);
-    if (task->overdue || task->state >= TASK_ENDING || is_leadership_over || extension_us == 0) {
-        return false;
-    }
-    task->overdue = true;
-    task->end_reason = reason;
-    uint64_t from_us = max_u64(host_now_us(host), task->kill_deadline.at_us);
-    deadline_set(&host->deadlines, &task->kill_deadline, from_us + extension_us);
-    if (task->awaits_children) {
-        struct task *child;
-        TAILQ_FOREACH (child, &task->children, sibling) {
-            /* The child usually has the same deadline, which may have been handled first. */
-            if (!child->overdue && !extend_deadline(child, reason)) {
-                task_kill(child, reason);
-            }
-        }
-    }
-    return true;
-}
-
-static void mark_lease_lost(struct task *task)
-{
-    task->lease_lost = true;
-    struct task *child;
-    TAILQ_FOREACH (child, &task->children, sibling) {
-        mark_lease_lost(child);
-    }
-}
-
-uint64_t task_extend_for_deferred(struct task *task)
-{
-    if (!extend_deadline(task, grace_ended_reason)) {
-        return 0;
-    }
-    mark_lease_lost(task);
-    return get_extension_us(task);
-}
-
-void task_kill_overdue(struct task *task)
-{
-    if (extend_deadline(task, task->end_reason)) {
-        return;
-    }
-    char reason[2 * TASK_WHERE_MAX];
-    bool has_reason = task->cancel_reason[0] != 0;
-    snprintf(reason, sizeof reason, "%s%s%s", task->end_reason, has_reason ? ": " : "",
-             has_reason ? task->cancel_reason : "");
-    task_kill(task, reason);
 }
 
 struct task *task_scope(struct task *task)

@@ -272,6 +272,9 @@ void task_kill_overdue(struct task *task);
  * its length in microseconds, or 0 if the task is not entitled to one. */
 uint64_t task_extend_for_deferred(struct task *task);
 
+/* Returns true for a block that is part of a deferred function. Like that function, the block is
+ * not interrupted when the parent is canceled, and is killed with the parent. */
+bool task_is_deferred_block(const struct task *task);
 /* Returns true if the task is waiting for unfinished children. */
 bool task_is_awaiting_children(const struct task *task);
 
