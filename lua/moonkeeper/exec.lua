@@ -530,7 +530,8 @@ local function describe_failure(result)
   end
 end
 
--- Implements the option `check`. The error ends with the last line of the program's error output.
+-- Implements the option `check`. The error output goes only to the log, because errors are visible to
+-- users who may not read logs.
 local function check_result(p, result)
   local failure = describe_failure(result)
   if not failure then
@@ -545,14 +546,8 @@ local function check_result(p, result)
       { job = p.job, program = p.program, pid = p.pid, stream = "stderr" }
     )
   end
-  local detail = ""
-  for line in p.last_errors:gmatch "%S[^\r\n]*" do
-    detail = ": " .. line
-  end
   local hint = exec.find_sandbox_hint(p)
-  if hint then
-    detail = detail .. "; " .. hint
-  end
+  local detail = hint and "; " .. hint or ""
   core.mark_error_harmless(failure, true)
   error(("%s failed: %s%s"):format(p.program, failure, detail), 0)
 end

@@ -37,11 +37,11 @@ t.it("a checked program raises an error unless it exits with 0", function()
 end)
 
 for _, options in ipairs { "check = true", "check = true, stderr = 'capture'" } do
-  t.it("the error output is logged and ends the error, with " .. options, function()
+  t.it("the error output is only logged, with " .. options, function()
     local c <close> = start()
     t.eq(
       try(c, ([[mk.exec.run({ 'exit', '3', 'warming up\nno disk\n' }, { %s })]]):format(options)),
-      "exit failed: the program exited with code 3: no disk"
+      "exit failed: the program exited with code 3"
     )
     t.match(
       try(c, "mk.json.encode((require('moonkeeper.core').request('app_logs', 'n1')))"),

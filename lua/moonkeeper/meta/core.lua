@@ -345,15 +345,15 @@ function core.info(...) end
 ---@return any ...
 function core.is_declaring(...) end
 
--- is_interrupted() -> true if the current task is being killed, or was canceled and has not yet
--- reached its deferred functions (src/script/api/task.c)
----@return any ...
-function core.is_interrupted(...) end
-
 -- is_deploying_settings() -> true while a deployed app applies the settings of a version in place
 -- (src/script/api/lead.c)
 ---@return any ...
 function core.is_deploying_settings(...) end
+
+-- is_interrupted() -> true if the current task is being killed, or was canceled and has not yet
+-- reached its deferred functions (src/script/api/task.c)
+---@return any ...
+function core.is_interrupted(...) end
 
 -- is_leader() -> true if this node is a ready leader with a valid lease (src/script/api/node.c)
 ---@return any ...
