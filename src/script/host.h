@@ -179,7 +179,8 @@ struct app {
     struct queued_event *group_events[GROUPS_COUNT]; /* of the running hook calls, or NULL */
     uint64_t settings_seq; /* like load_seq, but also set when the app begins to apply settings */
     struct resumption resumption;
-    bool metrics_full; /* metric limit warning was logged */
+    struct removed_failures *removed_failures; /* owned list; see hook_leave_failures() */
+    bool metrics_full;                         /* metric limit warning was logged */
     TAILQ_ENTRY(app) link;
 };
 TAILQ_HEAD(app_list, app);

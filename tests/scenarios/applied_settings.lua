@@ -92,3 +92,36 @@ in_both_ways("the code that registers a hook can wait for its call", function(c)
   ))
   t.eq(count_calls(c), 2)
 end)
+
+for label, options in pairs { ["a named"] = "{ name = 'h' }", ["an unnamed"] = "{}" } do
+  t.it(
+    label .. " election hook that was failing keeps its exemption and its error [slow]",
+    function()
+      local c <close> = t.cluster { n = 1 }
+      c:allow_errors "broken"
+      c:start()
+      local function find_subject()
+        for _, problem in ipairs(c:node(1):status().problems) do
+          if problem.code == "hook_failing" then
+            return problem.subject
+          end
+        end
+      end
+      local code = ([[
+      if hook then hook:remove() end
+      function fail() assert(mk.kv.get "k", "broken") end
+      hook = mk.on("leader_ready", fail, %s)]]):format(options)
+      t.ok(c:propose("kv", "set", { key = "k", value = 1 }))
+      t.ok(deploy(c, code))
+      t.ok(c:propose("kv", "delete", { key = "k" }))
+      c:stop(1)
+      c:restart(1)
+      c:run_for(15000)
+      local subject = t.ok(find_subject())
+      t.ok(deploy(c, code .. " -- another version", 2000))
+      t.eq(find_subject(), subject)
+      local _, err = deploy(c, code .. " mk.on('leader_ready', fail)", 2000)
+      t.match(tostring(err), "broken", "an additional hook has no exemption")
+    end
+  )
+end

@@ -473,6 +473,7 @@ static void reconfigure_step(struct handover *h)
 {
     if (h->reconfiguration.outcome != RECONFIGURE_PENDING) {
         h->old->is_applying_settings = false;
+        hooks_drop_failures(h->old);
     }
     if (h->reconfiguration.outcome == RECONFIGURE_APPLIED) {
         finish_reconfiguration(h);

@@ -78,6 +78,61 @@ bool hook_is_failing(const struct hook *hook)
            host_now_us(hook->app->host) - hook->failures.last_us < SHOWN_US;
 }
 
+/* ---- hooks that settings register again ------------------------------------------------------ */
+
+struct removed_failures {
+    struct removed_failures *next;
+    struct hook hook; /* a copy, whose pointers are invalid */
+};
+
+void hook_leave_failures(const struct hook *hook)
+{
+    if (hook->failures.count == 0) {
+        return;
+    }
+    struct removed_failures *removed = NEW(struct removed_failures);
+    removed->hook = *hook;
+    removed->next = hook->app->removed_failures;
+    hook->app->removed_failures = removed;
+}
+
+static bool is_same_hook(const struct hook *a, const struct hook *b)
+{
+    if (strcmp(a->event, b->event) != 0 || a->text_hash != b->text_hash) {
+        return false;
+    }
+    if (a->unnamed && b->unnamed) {
+        return a->origin.line == b->origin.line && strcmp(a->origin.file, b->origin.file) == 0;
+    }
+    return strcmp(a->name, b->name) == 0;
+}
+
+void hook_take_failures(struct hook *hook)
+{
+    struct removed_failures **link = &hook->app->removed_failures;
+    while (*link != NULL && !is_same_hook(&(*link)->hook, hook)) {
+        link = &(*link)->next;
+    }
+    struct removed_failures *removed = *link;
+    if (removed == NULL) {
+        return;
+    }
+    hook->failures = removed->hook.failures;
+    text_copy(hook->name, sizeof hook->name, removed->hook.name);
+    text_copy(hook->where, sizeof hook->where, removed->hook.where);
+    *link = removed->next;
+    free(removed);
+}
+
+void hooks_drop_failures(struct app *app)
+{
+    while (app->removed_failures != NULL) {
+        struct removed_failures *removed = app->removed_failures;
+        app->removed_failures = removed->next;
+        free(removed);
+    }
+}
+
 /* ---- health ---------------------------------------------------------------------------------- */
 
 /* The subject of a hook's problems, and the start of their causes. */

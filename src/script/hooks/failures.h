@@ -17,7 +17,7 @@ struct problems;
 struct script_host;
 struct task;
 
-/* A hook passes this on to its successor in a reload, unless that is an edited state hook. */
+/* A hook passes this on to its successor in the next version, unless that is an edited state hook. */
 struct hook_failures {
     uint32_t count;    /* calls that have failed since the last success */
     uint64_t since_us; /* start of the first of them */
@@ -55,6 +55,14 @@ void hook_expire_failures(struct hook *hook);
 void hook_back_off(struct hook *hook);
 /* Returns true if the hook's work is undone because of a failure. */
 bool hook_is_failing(const struct hook *hook);
+
+/* Keeps the failures of an event hook that new settings remove, in case they register it again. */
+void hook_leave_failures(const struct hook *hook);
+/* Gives those failures to a new hook if it is the same one. An unnamed hook also takes the generated
+ * name of its predecessor, which identifies its problem. */
+void hook_take_failures(struct hook *hook);
+/* Discards the failures that no hook has taken. */
+void hooks_drop_failures(struct app *app);
 
 /* Records how far a commit hook is behind, and reports a new gap. Must be called before the item
  * becomes hook->called. */
