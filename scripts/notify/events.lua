@@ -1,6 +1,8 @@
 -- Supported event types, with their IDs and descriptions.
 local mk = require "moonkeeper"
 
+local HOUR_MS = 3600000
+
 local me = mk.info().id
 
 local events = {}
@@ -28,7 +30,7 @@ end
 events.DELIVERY_PROBLEM = "delivery" -- key of the health report about an unavailable receiver
 events.DELIVERY_SUBJECT = mk.info().app .. "/" .. events.DELIVERY_PROBLEM
 
--- Only one node observes these, and only once, so their IDs never recur.
+-- Only one node observes these, and only once, so a lagging node cannot record them again.
 events.is_unique = { health_change = true, singleton_failover = true, summary = true }
 
 local function term_id(ev)
@@ -44,6 +46,18 @@ local function unique_id(ev)
   return local_id(ev) .. "-" .. ev.seq
 end
 
+-- Work that keeps failing can move every few seconds. Its moves within one hour share an ID, so only the
+-- first is recorded.
+local function failover_id(ev)
+  if not ev.payload.failure then
+    return unique_id(ev)
+  end
+  local name = ev.payload.singleton:gsub("[^%w.-]", function(char)
+    return ("_%02x"):format(char:byte())
+  end)
+  return ("%s-%d"):format(name, mk.time.wall_ms() // HOUR_MS)
+end
+
 -- Every node that observes an event derives the same ID.
 local ids = {
   leader_elected = term_id,
@@ -53,7 +67,7 @@ local ids = {
   member_added = index_id,
   member_promoted = index_id,
   member_removed = index_id,
-  singleton_failover = unique_id,
+  singleton_failover = failover_id,
 }
 
 local texts = {
@@ -79,11 +93,12 @@ local texts = {
     return ("%s was removed"):format(ev.id)
   end,
   singleton_failover = function(ev)
-    return ("singleton %s failed over from %s to %s"):format(
-      ev.payload.singleton,
-      ev.payload.from,
-      me
-    )
+    local move = ev.payload
+    local text = ("singleton %s failed over from %s to %s"):format(move.singleton, move.from, me)
+    if move.failure then
+      return ("%s, because it failed: %s"):format(text, move.failure)
+    end
+    return text
   end,
 }
 

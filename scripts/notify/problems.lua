@@ -28,6 +28,7 @@ local PREDICTS_OUTAGE = to_set {
   "memory_low",
   "quota_low",
   "repeated_exits",
+  "restart_loop",
   "storage_repaired",
   "subscription_full",
 }

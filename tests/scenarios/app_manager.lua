@@ -152,6 +152,7 @@ local function load_module(name)
     "loop",
     "instance",
     "participant",
+    "restart_loops",
     "failing_work",
     "transfer",
     name,

@@ -154,3 +154,47 @@ t.describe("a cron job that keeps failing [slow]", function()
     t.eq(#sent_after(c, 300000), 2)
   end, LONG)
 end)
+
+t.describe("a program that exits 12 s after each start [slow]", function()
+  local function start_program(script, setting)
+    local c = start({}, { n = 2 })
+    c:allow_errors "exited with code 1"
+    c:program("crash", { run_ms = 12000, code = 1 })
+    c:program("steady", {})
+    c:set_wall(nil, MIDNIGHT_MS)
+    local function deploy(program)
+      local config = { [setting] = { { name = "p", argv = { program } } } }
+      t.ok(c:deploy("program", script, { config = config, trial_ms = 0 }))
+    end
+    deploy "crash"
+    return c, deploy
+  end
+  local LOOP = { "restart_loop warning" }
+  local ENDED_LOOP = { "restart_loop warning", "restart_loop resolved" }
+
+  t.it("on the leader is one incident, until it has kept running", function()
+    local c <close> = start_program("bundled:leader", "programs")
+    t.eq(sent_after(c, 35000), {})
+    t.eq(sent_after(c, 15000), LOOP)
+    t.ok(c:transfer())
+    t.eq(sent_after(c, 60000), LOOP)
+    c:program("crash", {})
+    t.eq(sent_after(c, 590000), LOOP)
+    t.eq(sent_after(c, 60000), ENDED_LOOP)
+  end, LONG)
+
+  t.it("on the leader is resolved by a corrected version", function()
+    local c <close>, deploy = start_program("bundled:leader", "programs")
+    t.eq(sent_after(c, 50000), LOOP)
+    deploy "steady"
+    t.eq(sent_after(c, 40000), ENDED_LOOP)
+  end, LONG)
+
+  t.it("as a worker causes one message per hour", function()
+    local c <close> = start_program("bundled:worker", "workers")
+    t.eq(sent_after(c, 100000), { "singleton_failover" })
+    t.match(notices.received(c)[1].text, "because it failed: .*exited with code 1")
+    c:set_wall(nil, MIDNIGHT_MS + HOUR_MS)
+    t.eq(#sent_after(c, 50000), 2)
+  end, LONG)
+end)

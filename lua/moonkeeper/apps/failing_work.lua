@@ -8,6 +8,7 @@
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
 local names = require "moonkeeper.names"
+local restart_loops = require "moonkeeper.apps.restart_loops"
 local stability = require "moonkeeper.job.stability"
 
 local TOPIC = "moonkeeper.failing_work"
@@ -218,6 +219,9 @@ local function count_failure(key, work)
   streak.stable_ms = math.max(required_ms or 0, stability.LONG_MS)
   last_runs[key] = { failed_ms = work.failed_ms, worked_ms = work.worked_ms, streak = streak }
   share_due_ms = 0
+  if not was_futile and not work.has_released then
+    restart_loops.count(key, work, streak.error)
+  end
 end
 
 local function has_uncounted_failure(key, work)
@@ -242,6 +246,7 @@ local function update_streak(key, streak, work)
     streak.is_down = true
   end
   if streak.is_down then
+    restart_loops.forget(key) -- The error replaces that warning.
     report_on_leader(key, streak, work)
   end
 end
@@ -278,12 +283,13 @@ end
 
 --- Updates the streaks and problems, given core.status(). Returns true while there are any.
 function failing_work.update(status)
+  local has_loops = restart_loops.update(index_work)
   if status.leader_ready then
     update_on_leader()
   else
     update_on_follower(status.leader_id)
   end
-  return next(streaks) ~= nil
+  return has_loops or next(streaks) ~= nil
 end
 
 -- ---- messages ------------------------------------------------------------------------------------

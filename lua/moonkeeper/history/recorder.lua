@@ -23,6 +23,7 @@ local APP_PROBLEMS = {
   app_report = true,
   app_memory_low = true,
   leader_work_failed = true,
+  restart_loop = true,
   cleanup_interrupted = true,
   app_limit = true,
   app_busy = true,

@@ -1,5 +1,6 @@
 -- Records the changes of a singleton's holder in the event history.
 local core = require "moonkeeper.core"
+local failures = require "moonkeeper.singleton.failures"
 local nodes = require "moonkeeper.job.nodes"
 local submit_event = require "moonkeeper.history.submit"
 local task = require "moonkeeper.task"
@@ -56,7 +57,11 @@ function report.failover(self, previous)
   if self.moved_by or not nodes.is_eligible(self, previous) then
     return
   end
-  core.emit("moonkeeper.singleton_failover", { singleton = self.name, from = previous, to = me })
+  local payload = { singleton = self.name, from = previous, to = me }
+  if failures.penalty(self, previous) > 0 then
+    payload.failure = failures.get(self, previous).reason
+  end
+  core.emit("moonkeeper.singleton_failover", payload)
 end
 
 --- Records that this node has released the singleton.
