@@ -59,7 +59,13 @@ struct process_cleanup {
     char label[PROCESS_LABEL_BYTES]; /* "APP/COMMAND", without secrets. */
 };
 
-typedef void process_label_fn(void *ctx, const char *label);
+enum { PROCESS_CAUSE_BYTES = 768 };
+
+struct process_failed_cleanup {
+    const char *label;
+    const char *cause; /* Empty if no script has seen the failure. */
+};
+typedef void process_failure_fn(void *ctx, const struct process_failed_cleanup *failure);
 
 /* Returns the delay before a cleanup command's next attempt. */
 static inline uint64_t process_cleanup_retry_us(uint32_t failures)
@@ -155,11 +161,15 @@ struct process_port {
     /* Returns true if a cleanup command of the group has not finished, including one of an earlier
      * node process. Returns at once. */
     bool (*has_cleanup)(void *ctx, uint64_t group);
-    /* Calls visit for each cleanup command of an earlier node process that has failed or lost its
-     * supervisor since the host booted. Returns true if the outcome of others is not known yet. */
-    bool (*each_failed_cleanup)(void *ctx, process_label_fn *visit, void *visit_ctx);
-    /* Keeps the commands of this node process that have failed with this label from being reported
-     * to later processes. If label is NULL, forgets all failed commands of all processes. */
+    /* Calls visit at least once for each cleanup command that has failed since the host booted, or
+     * was lost together with an earlier node process. Errors: BUSY (the outcome of other commands of
+     * earlier processes is not known yet), IO (the list is incomplete; try again). */
+    enum err (*each_failed_cleanup)(void *ctx, process_failure_fn *visit, void *visit_ctx);
+    /* Records a failure, until a command of this node process succeeds with the same label. Returns
+     * false if it cannot be recorded. */
+    bool (*record_failed_cleanup)(void *ctx, const struct process_failed_cleanup *failure);
+    /* Forgets the commands of this node process that have failed with this label. If label is NULL,
+     * forgets all failed commands of all processes. */
     void (*forget_failed_cleanups)(void *ctx, const char *label);
     /* Checks that a failed command could be reported to later processes. NULL if it always can.
      * Errors: IO. */

@@ -402,9 +402,16 @@ static enum process_user_state port_check_user(void *ctx, const char *user)
                : PROCESS_USER_NOT_ALLOWED;
 }
 
-static bool port_each_failed_cleanup(void *ctx, process_label_fn *visit, void *visit_ctx)
+static enum err port_each_failed_cleanup(void *ctx, process_failure_fn *visit, void *visit_ctx)
 {
     return sim_cleanups_each_failed(((const struct sim_exec *)ctx)->process, visit, visit_ctx);
+}
+
+static bool port_record_failed_cleanup(void *ctx, const struct process_failed_cleanup *failure)
+{
+    struct sim_process *p = ((struct sim_exec *)ctx)->process;
+    sim_cleanups_record_failed(p, p->incarnations, failure);
+    return true;
 }
 
 static void port_forget_failed_cleanups(void *ctx, const char *label)
@@ -640,6 +647,7 @@ struct sim_exec *sim_exec_new(struct sim_process *p, uint64_t seed)
                                        .check_user = port_check_user,
                                        .has_cleanup = port_has_cleanup,
                                        .each_failed_cleanup = port_each_failed_cleanup,
+                                       .record_failed_cleanup = port_record_failed_cleanup,
                                        .forget_failed_cleanups = port_forget_failed_cleanups};
     return exec;
 }

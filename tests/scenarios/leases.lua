@@ -68,10 +68,8 @@ t.describe("the supervisor of a cleanup command", function()
   -- Returns the module, a lease, and a fake core whose supervisors exit when they receive a signal or when
   -- the test sends a status to core.exits.
   local function new_lease()
-    local core = fakes.extend(
-      "moonkeeper.core",
-      { calls = {}, exits = mk.task.channel(9), count = 0, health = {} }
-    )
+    local core =
+      fakes.extend("moonkeeper.core", { calls = {}, exits = mk.task.channel(9), count = 0 })
     function core.process_start()
       if core.start_error then
         return nil, core.start_error
@@ -90,18 +88,14 @@ t.describe("the supervisor of a cleanup command", function()
       table.insert(core.calls, "release " .. handle)
     end
     function core.process_read() end
-    function core.keep_cleanup_failure() end
+    function core.record_cleanup_failure(description, cause)
+      core.problem = description .. ": " .. cause
+    end
     function core.forget_cleanup_failure(description)
       core.forgotten = description
     end
     function core.process_wait()
       return core.exits:recv()
-    end
-    function core.health.report(_, problem)
-      core.problem = problem.cause
-    end
-    function core.health.clear()
-      core.problem = nil
     end
     local lease = {
       ttl_ms = 10000,
@@ -150,14 +144,11 @@ t.describe("the supervisor of a cleanup command", function()
     core.start_error = "no memory"
     core.exits:send(-9)
     mk.task.sleep(10)
-    t.eq(
-      { core.calls, core.problem },
-      { { "start 1" }, "cleanup command `undo` failed: its supervisor was killed" }
-    )
+    t.eq({ core.calls, core.problem }, { { "start 1" }, "undo: its supervisor was killed" })
     t.eq(cleanup.run_all(lease), false)
     t.eq(core.forgotten, nil)
     cleanup.clear_problems(lease)
-    t.eq({ core.forgotten, core.problem }, { "undo" })
+    t.eq(core.forgotten, "undo")
   end)
 
   t.it("does not delay the release of the lease if it could not be started", function()

@@ -347,7 +347,7 @@ t.describe("early release", function()
       t.eq(#c:programs "work", 1)
       t.gt(#c:programs "undo", 3, "the command is retried")
       expect_takeover(c, 2, 3000)
-      t.ok(has_problem(c, holder, "cleanup command failed"))
+      t.ok(has_problem(c, holder, "failed or was interrupted"))
       t.ok(c:query("kv", "lease", { id = client_lease.id }).id, "a client's lease is not released")
     end,
     SEEDS

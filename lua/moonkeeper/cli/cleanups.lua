@@ -21,8 +21,8 @@ return {
     arguments = "[NODE]",
     max = 1,
     run = clear,
-    summary = "clear the cleanup_failed problems of a node",
-    about = "Clear the cleanup_failed problems of NODE after you have performed the cleanup manually. No "
-      .. "cleanup command is run. NODE defaults to the node on this host.",
+    summary = "clear the reports of incomplete cleanup on a node",
+    about = "Clear the cleanup_failed and cleanup_interrupted problems of NODE after you have performed the "
+      .. "cleanup manually. No cleanup command is run. NODE defaults to the node on this host.",
   },
 }

@@ -8,10 +8,16 @@ local task = require "moonkeeper.task"
 
 local cleanup = {}
 
--- Health problems are visible to observers, and arguments may be secret.
-local function describe(command)
+-- Returns the text that identifies a command in its health problem. A success ends the problem with the same
+-- text, so different commands need different texts.
+local function describe(lease, command)
+  -- Health problems are visible to observers, and arguments may be secret.
   if core.has_secrets() then
-    return command.argv[1]
+    return ("%s ... (command %d of %s)"):format(
+      command.argv[1],
+      command.position + 1,
+      lease.description
+    )
   end
   local words = {}
   for i, word in ipairs(command.argv) do
@@ -21,25 +27,17 @@ local function describe(command)
   return table.concat(words, " ")
 end
 
-local function problem_key(command)
-  return ("cleanup/" .. describe(command)):sub(1, 255)
-end
-
 local function report_failure(command, cause)
   local hint = not command.user and core.process_sandbox_hint(cause) -- A runner is outside the sandbox.
   if hint then
     cause = cause .. "; " .. hint
   end
-  command.failure = ("cleanup command `%s` failed: %s"):format(describe(command), cause)
-  core.health.report(problem_key(command), {
-    cause = command.failure,
-    remedy = "Fix the command and clean up manually; the work starts again even if cleanup fails",
-  })
+  command.is_reported = true
+  core.record_cleanup_failure(command.description, cause)
 end
 
 local function clear_failure(command)
-  core.health.clear(problem_key(command))
-  core.forget_cleanup_failure(describe(command))
+  core.forget_cleanup_failure(command.description)
 end
 
 local function start_supervisor(lease, command)
@@ -56,7 +54,7 @@ local function start_supervisor(lease, command)
       timeout_ms = command.timeout_ms,
       position = command.position,
       secret = lease.proof.secret,
-      description = describe(command),
+      description = command.description,
       token = lease.leader_token,
     },
   })
@@ -123,11 +121,10 @@ local function supervise(lease, command)
   end
   if status < 0 then
     report_failure(command, "its supervisor was killed")
-  end
-  if status == 0 then
+  elseif status == 0 then
     clear_failure(command)
-  elseif command.failure then
-    core.keep_cleanup_failure(problem_key(command), command.failure)
+  elseif not command.is_reported then
+    report_failure(command, "its supervisor gave no reason")
   end
   command.failed = status ~= 0 or command.unconfirmed ~= nil
   lease:finish() -- The supervisor may have reached its deadline before the holder detected the expiration.
@@ -175,6 +172,7 @@ end
 function cleanup.add(lease, command)
   lease.cleanup_ms = lease.cleanup_ms + command.timeout_ms
   command.lead_ms, command.position = lease.cleanup_ms, #lease.cleanups
+  command.description = describe(lease, command)
   command.registered, command.finished = task.event(), task.event()
   core.start_daemon(supervise, lease, command)
   table.insert(lease.cleanups, command)

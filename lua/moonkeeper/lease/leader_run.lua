@@ -61,6 +61,7 @@ local function add(lead, proof, command)
   local run = runs[lead.key]
   if not run then
     run = setmetatable({
+      description = "leader-only work",
       leader_token = lead.token,
       proof = proof,
       cleanups = {},

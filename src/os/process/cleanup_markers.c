@@ -27,6 +27,19 @@ static void format_name(const struct cleanup_markers *all, const char *label, un
              all->member, all->process, hash, number);
 }
 
+static const char failure_suffix[] = "failed";
+
+/* Derives the name of a failure marker from that of another marker of the command. */
+static void format_failure_name(const char *name, char out[CLEANUP_MARKER_NAME_BYTES])
+{
+    snprintf(out, CLEANUP_MARKER_NAME_BYTES, "%.*s%s", HASH_BYTES, name, failure_suffix);
+}
+
+static bool is_failure_name(const char *name)
+{
+    return strlen(name) > HASH_BYTES && strcmp(name + HASH_BYTES, failure_suffix) == 0;
+}
+
 /* Returns -1 with errno set on failure. Any user could have created a directory in /dev/shm. */
 static int open_directory(const struct cleanup_markers *all)
 {
@@ -95,32 +108,82 @@ static DIR *open_listing(const struct cleanup_markers *all)
     return listing;
 }
 
-bool cleanup_markers_each_failed(const struct cleanup_markers *all, process_label_fn *visit,
-                                 void *ctx)
+/* Opens a marker if its command has failed or has lost its supervisor. Otherwise returns -1. */
+static int open_failed(DIR *listing, const char *name)
+{
+    if (is_failure_name(name)) {
+        return openat(dirfd(listing), name, O_RDONLY | O_CLOEXEC);
+    }
+    return open_locked(dirfd(listing), name, 0);
+}
+
+static bool is_shortage(int errnum)
+{
+    return errnum == EMFILE || errnum == ENFILE || errnum == ENOMEM;
+}
+
+static void visit_marker(int fd, process_failure_fn *visit, void *ctx)
+{
+    /* The last two bytes terminate the label and the cause, whatever the file contains. */
+    char text[PROCESS_LABEL_BYTES + PROCESS_CAUSE_BYTES + 2] = "";
+    struct process_failed_cleanup failure = {.label = "unknown/unknown", .cause = ""};
+    if (read(fd, text, sizeof text - 2) > 0) {
+        failure.label = text;
+        failure.cause = text + strlen(text) + 1;
+    }
+    visit(ctx, &failure);
+}
+
+enum err cleanup_markers_each_failed(const struct cleanup_markers *all, process_failure_fn *visit,
+                                     void *ctx)
 {
     DIR *listing = open_listing(all);
     if (listing == NULL) {
-        return errno == EMFILE || errno == ENFILE || errno == ENOMEM;
+        return is_shortage(errno) ? ERR_IO : ERR_OK;
     }
     char own[CLEANUP_MARKER_NAME_BYTES];
     format_name(all, "", 0, own);
-    bool is_pending = false;
-    for (const struct dirent *entry; (entry = readdir(listing)) != NULL;) {
-        if (strncmp(entry->d_name, own, MEMBER_BYTES) != 0 ||
-            strncmp(entry->d_name, own, PROCESS_BYTES) == 0) {
+    enum err e = ERR_OK;
+    for (const struct dirent *entry; e != ERR_IO && (entry = readdir(listing)) != NULL;) {
+        /* A supervisor of this process may be about to lock its marker, so that lock is not tested. */
+        const bool is_in_use =
+            strncmp(entry->d_name, own, PROCESS_BYTES) == 0 && !is_failure_name(entry->d_name);
+        if (strncmp(entry->d_name, own, MEMBER_BYTES) != 0 || is_in_use) {
             continue;
         }
-        int fd = open_locked(dirfd(listing), entry->d_name, 0);
+        int fd = open_failed(listing, entry->d_name);
         if (fd < 0) {
-            is_pending = true;
+            e = is_shortage(errno) ? ERR_IO : ERR_BUSY;
             continue;
         }
-        char label[PROCESS_LABEL_BYTES] = "";
-        visit(ctx, read(fd, label, sizeof label - 1) > 0 ? label : "unknown/unknown");
+        visit_marker(fd, visit, ctx);
         close(fd);
     }
     closedir(listing);
-    return is_pending;
+    return e;
+}
+
+bool cleanup_markers_record(const struct cleanup_markers *all,
+                            const struct process_failed_cleanup *failure)
+{
+    int directory_fd = open_directory(all);
+    if (directory_fd < 0) {
+        return false;
+    }
+    char first[CLEANUP_MARKER_NAME_BYTES], name[CLEANUP_MARKER_NAME_BYTES];
+    format_name(all, failure->label, 0, first);
+    format_failure_name(first, name);
+    bool is_written = false;
+    int fd = openat(directory_fd, name, O_WRONLY | O_CREAT | O_CLOEXEC, 0600);
+    if (fd >= 0) {
+        is_written = dprintf(fd, "%s%c%s%c", failure->label, 0, failure->cause, 0) > 0;
+        if (!is_written) {
+            unlinkat(directory_fd, name, 0); /* It would be reported as an unknown command. */
+        }
+        close(fd);
+    }
+    close(directory_fd);
+    return is_written;
 }
 
 void cleanup_markers_forget(const struct cleanup_markers *all, const char *label)
@@ -135,7 +198,7 @@ void cleanup_markers_forget(const struct cleanup_markers *all, const char *label
         if (strncmp(entry->d_name, own, label != NULL ? HASH_BYTES : MEMBER_BYTES) != 0) {
             continue;
         }
-        int fd = open_locked(dirfd(listing), entry->d_name, 0);
+        int fd = open_failed(listing, entry->d_name);
         if (fd >= 0) {
             unlinkat(dirfd(listing), entry->d_name, 0);
             close(fd);
@@ -166,9 +229,22 @@ void cleanup_marker_unlock(const struct cleanup_marker *marker)
     }
 }
 
+void cleanup_marker_fail(const struct cleanup_marker *marker)
+{
+    if (marker->fd >= 0) {
+        char name[CLEANUP_MARKER_NAME_BYTES];
+        format_failure_name(marker->name, name);
+        /* A link appears with its contents, and does not replace a marker that has the cause. */
+        (void)!linkat(marker->directory_fd, marker->name, marker->directory_fd, name, 0);
+    }
+}
+
 void cleanup_marker_remove(const struct cleanup_marker *marker)
 {
     if (marker->fd >= 0) {
+        char name[CLEANUP_MARKER_NAME_BYTES];
+        format_failure_name(marker->name, name);
+        unlinkat(marker->directory_fd, name, 0);
         unlinkat(marker->directory_fd, marker->name, 0);
     }
 }

@@ -322,10 +322,16 @@ static bool port_has_cleanup(void *ctx, uint64_t group)
     return scopes_has_group(all->lock_fd, group);
 }
 
-static bool port_each_failed_cleanup(void *ctx, process_label_fn *visit, void *visit_ctx)
+static enum err port_each_failed_cleanup(void *ctx, process_failure_fn *visit, void *visit_ctx)
 {
     const struct processes *all = ctx;
     return cleanup_markers_each_failed(&all->markers, visit, visit_ctx);
+}
+
+static bool port_record_failed_cleanup(void *ctx, const struct process_failed_cleanup *failure)
+{
+    const struct processes *all = ctx;
+    return cleanup_markers_record(&all->markers, failure);
 }
 
 static void port_forget_failed_cleanups(void *ctx, const char *label)
@@ -374,6 +380,7 @@ enum err processes_open(const struct processes_options *options, struct processe
                                       .sandbox_hint = systemd_sandbox_hint,
                                       .has_cleanup = port_has_cleanup,
                                       .each_failed_cleanup = port_each_failed_cleanup,
+                                      .record_failed_cleanup = port_record_failed_cleanup,
                                       .forget_failed_cleanups = port_forget_failed_cleanups,
                                       .check_cleanup_tracking = port_check_cleanup_tracking};
     all->loop = loop_new();

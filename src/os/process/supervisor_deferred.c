@@ -122,6 +122,7 @@ bool supervisor_run_deferred(const struct supervisor_spec *command,
     for (uint32_t failures = 1; !attempt(command, deadline_us, marker, owner_fd); failures++) {
         uint64_t delay_us = process_cleanup_retry_us(failures);
         if (now_us() + delay_us >= end_us) {
+            cleanup_marker_fail(marker);
             return false;
         }
         poll(NULL, 0, (int)(delay_us / 1000));

@@ -283,6 +283,8 @@ int supervisor_run_proxy(const struct supervisor_spec *spec, const _Atomic uint6
     bool has_succeeded = last.kind == SUPERVISOR_EXITED && last.status == 0;
     if (has_succeeded) {
         cleanup_marker_remove(&p.marker);
+    } else {
+        cleanup_marker_fail(&p.marker);
     }
     send_event(&p, &last);
     return has_succeeded || !is_deferred(&p) ? EXIT_SUCCESS : EXIT_FAILURE;

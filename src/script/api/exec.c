@@ -336,7 +336,7 @@ static void read_cleanup(lua_State *L, struct process_spec *spec)
         lua_getfield(L, -5, "description");
         format_label(L, -1, out->label);
         lua_pop(L, 5);
-        cleanup_problems_check_tracking(thread_app(L)->host);
+        cleanup_problems_track(thread_app(L)->host);
     }
     lua_pop(L, 1);
 }
@@ -587,26 +587,22 @@ static int core_process_set_deadline(lua_State *L)
     return 0;
 }
 
-/* keep_cleanup_failure(key, cause): if the app is being replaced or removed, which discards its
- * mk.health reports, reports the failure on behalf of the node */
-static int core_keep_cleanup_failure(lua_State *L)
+/* record_cleanup_failure(description, cause): reports that a cleanup command has failed */
+static int core_record_cleanup_failure(lua_State *L)
 {
-    if (thread_app(L)->phase == APP_STOPPING) {
-        cleanup_problems_add_failure(thread_app(L), luaL_checkstring(L, 1), luaL_checkstring(L, 2));
-    }
+    char label[PROCESS_LABEL_BYTES];
+    format_label(L, 1, label);
+    const struct process_failed_cleanup failure = {.label = label, .cause = luaL_checkstring(L, 2)};
+    cleanup_problems_add_failure(thread_app(L)->host, &failure);
     return 0;
 }
 
-/* forget_cleanup_failure(description): keeps the next node process from reporting that this command
- * has failed */
+/* forget_cleanup_failure(description): ends that report */
 static int core_forget_cleanup_failure(lua_State *L)
 {
-    const struct process_port *port = get_process_port(L);
     char label[PROCESS_LABEL_BYTES];
     format_label(L, 1, label);
-    if (port != NULL) {
-        port->forget_failed_cleanups(port->ctx, label);
-    }
+    cleanup_problems_remove_failure(thread_app(L)->host, label);
     return 0;
 }
 
@@ -667,7 +663,7 @@ void api_exec_add(lua_State *L)
         {"process_signal", core_process_signal},
         {"process_release", core_process_release},
         {"process_set_deadline", core_process_set_deadline},
-        {"keep_cleanup_failure", core_keep_cleanup_failure},
+        {"record_cleanup_failure", core_record_cleanup_failure},
         {"forget_cleanup_failure", core_forget_cleanup_failure},
         {"signal_name", core_signal_name},
         {"signal_number", core_signal_number},

@@ -60,10 +60,10 @@ static void stub_process_release(void *ctx, uint64_t call, uint64_t process)
     (void)process;
 }
 
-static bool stub_each_failed_cleanup(void *ctx, process_label_fn *visit, void *visit_ctx)
+static enum err stub_each_failed_cleanup(void *ctx, process_failure_fn *visit, void *visit_ctx)
 {
     (void)ctx, (void)visit, (void)visit_ctx;
-    return false;
+    return ERR_OK;
 }
 
 /* The check may run on a host that is not a member. */

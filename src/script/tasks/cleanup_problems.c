@@ -8,113 +8,86 @@
 #include "script/debug/task_info.h"
 #include "script/tasks/task.h"
 
-enum { SHOWN_US = 600000000, POLL_US = 250000 };
-
-static void remove_at(struct cleanup_problems *all, uint32_t i)
-{
-    all->count--;
-    memmove(&all->at[i], &all->at[i + 1], (all->count - i) * sizeof all->at[0]);
-}
-
-static void on_expiry(struct deadline *d)
-{
-    struct script_host *host =
-        (struct script_host *)((char *)d - offsetof(struct script_host, cleanup_problems.expiry));
-    struct cleanup_problems *all = &host->cleanup_problems;
-    while (all->count > 0 && all->at[0].until_us <= host_now_us(host)) {
-        remove_at(all, 0);
-    }
-    if (all->count > 0) {
-        deadline_set(&host->deadlines, d, all->at[0].until_us);
-    }
-    host->unpublished = true;
-}
-
-static void add(struct app *app, enum problem_code code, const char *key, const char *cause)
-{
-    struct script_host *host = app->host;
-    struct cleanup_problems *all = &host->cleanup_problems;
-    struct cleanup_problem problem = {.code = code, .until_us = host_now_us(host) + SHOWN_US};
-    snprintf(problem.subject, sizeof problem.subject, "%s/%s", app->name, key);
-    snprintf(problem.cause, sizeof problem.cause, "application \"%s\": %s", app->name, cause);
-    for (uint32_t i = all->count; i-- > 0;) {
-        if (strcmp(all->at[i].subject, problem.subject) == 0) {
-            remove_at(all, i);
-        }
-    }
-    if (all->count == CLEANUP_PROBLEMS_MAX) {
-        remove_at(all, 0);
-    }
-    all->at[all->count++] = problem;
-    all->expiry.fire = on_expiry;
-    deadline_set(&host->deadlines, &all->expiry, all->at[0].until_us);
-    host->unpublished = true;
-}
-
-void cleanup_problems_add_failure(struct app *app, const char *key, const char *cause)
-{
-    add(app, PROBLEM_CLEANUP_FAILED, key, cause);
-}
+enum { PROBLEMS_MAX = 256, POLL_US = 1000000 };
 
 void cleanup_problems_check_health(const struct script_host *host, struct problems *out)
 {
-    for (uint32_t i = 0; i < host->cleanup_problems.count; i++) {
-        const struct cleanup_problem *problem = &host->cleanup_problems.at[i];
-        problems_add(out, problem->code, problem->subject, "%s", problem->cause);
-    }
-    problems_add_all(out, &host->cleanup_problems.inherited);
-    if (host->cleanup_problems.untracked.text[0] != 0) {
+    const struct cleanup_problems *all = &host->cleanup_problems;
+    problems_add_all(out, &all->marked);
+    problems_add_all(out, &all->unmarked);
+    if (all->untracked.text[0] != 0) {
         problems_add(out, PROBLEM_CLEANUP_UNTRACKED, "",
                      "incomplete cleanup commands will not be reported after a restart: %s",
-                     host->cleanup_problems.untracked.text);
+                     all->untracked.text);
     }
 }
 
-void cleanup_problems_check_tracking(struct script_host *host)
-{
-    const struct process_port *port = host->options.processes;
-    struct errmsg errmsg = {""};
-    if (port != NULL && port->check_cleanup_tracking != NULL) {
-        (void)port->check_cleanup_tracking(port->ctx, &errmsg);
-    }
-    if (strcmp(errmsg.text, host->cleanup_problems.untracked.text) != 0) {
-        host->cleanup_problems.untracked = errmsg;
-        host->unpublished = true;
-    }
-}
+/* ---- commands -------------------------------------------------------------------------------- */
 
-/* ---- earlier node processes ------------------------------------------------------------------ */
-
-static void add_inherited(void *ctx, const char *label)
+/* A command that has failed repeatedly is one problem, which has a cause if any failure has one. */
+static void list_failure(const struct script_host *host,
+                         const struct process_failed_cleanup *failure, struct problems *list)
 {
-    struct script_host *host = ctx;
-    struct problems *list = &host->cleanup_problems.inherited;
-    if (list->count == CLEANUP_PROBLEMS_MAX ||
-        problems_find(list, PROBLEM_CLEANUP_FAILED, label) != NULL) {
+    const char *label = failure->label;
+    const bool has_cause = failure->cause[0] != 0;
+    if (has_cause) {
+        problems_remove(list, PROBLEM_CLEANUP_FAILED, label);
+    }
+    if (list->count == PROBLEMS_MAX || problems_find(list, PROBLEM_CLEANUP_FAILED, label) != NULL) {
         return;
     }
     int app_bytes = (int)strcspn(label, "/");
     const char *command = label + app_bytes + (label[app_bytes] == '/');
-    problem_set_remedy(
-        problems_add(list, PROBLEM_CLEANUP_FAILED, label,
-                     "application \"%.*s\": a cleanup command failed or was interrupted under "
-                     "an earlier node process: `%s`",
-                     app_bytes, label, command),
-        "Unless the work runs on %s again, perform the cleanup there manually. Then "
-        "run moonkeeper cleanups clear %s",
-        host->node_id, host->node_id);
-    host->unpublished = true;
+    problem_set_remedy(problems_add(list, PROBLEM_CLEANUP_FAILED, label,
+                                    "application \"%.*s\": cleanup command `%s` failed%s%s",
+                                    app_bytes, label, command,
+                                    has_cause ? ": " : " or was interrupted", failure->cause),
+                       "Unless the work runs on %s again, perform the cleanup there manually. Then "
+                       "run moonkeeper cleanups clear %s",
+                       host->node_id, host->node_id);
+}
+
+struct reading {
+    const struct script_host *host;
+    struct problems found;
+};
+
+static void on_marker(void *ctx, const struct process_failed_cleanup *failure)
+{
+    struct reading *reading = ctx;
+    const struct problems *unmarked = &reading->host->cleanup_problems.unmarked;
+    if (problems_find(unmarked, PROBLEM_CLEANUP_FAILED, failure->label) == NULL) {
+        list_failure(reading->host, failure, &reading->found);
+    }
 }
 
 /* The commands are never run late, because they could undo the work of a newer holder. */
+static void read_markers(struct script_host *host)
+{
+    struct cleanup_problems *all = &host->cleanup_problems;
+    const struct process_port *port = host->options.processes;
+    if (port == NULL) {
+        return;
+    }
+    struct reading reading = {.host = host};
+    const enum err e = port->each_failed_cleanup(port->ctx, on_marker, &reading);
+    if (e == ERR_IO) {
+        problems_close(&reading.found); /* A missing problem would appear to be resolved. */
+    } else {
+        host->unpublished |= all->marked.count > 0 || reading.found.count > 0;
+        problems_close(&all->marked);
+        all->marked = reading.found;
+    }
+    /* A command can outlive its app or its node process, and then nothing announces its outcome. */
+    if (e != ERR_OK || all->has_commands) {
+        deadline_set(&host->deadlines, &all->poll, host_now_us(host) + POLL_US);
+    }
+}
+
 static void on_poll(struct deadline *d)
 {
-    struct script_host *host =
-        (struct script_host *)((char *)d - offsetof(struct script_host, cleanup_problems.poll));
-    const struct process_port *port = host->options.processes;
-    if (port != NULL && port->each_failed_cleanup(port->ctx, add_inherited, host)) {
-        deadline_set(&host->deadlines, d, host_now_us(host) + POLL_US);
-    }
+    read_markers(
+        (struct script_host *)((char *)d - offsetof(struct script_host, cleanup_problems.poll)));
 }
 
 void cleanup_problems_init(struct script_host *host)
@@ -125,9 +98,49 @@ void cleanup_problems_init(struct script_host *host)
 
 void cleanup_problems_close(struct script_host *host)
 {
-    deadline_clear(&host->deadlines, &host->cleanup_problems.expiry);
     deadline_clear(&host->deadlines, &host->cleanup_problems.poll);
-    problems_close(&host->cleanup_problems.inherited);
+    problems_close(&host->cleanup_problems.marked);
+    problems_close(&host->cleanup_problems.unmarked);
+}
+
+void cleanup_problems_track(struct script_host *host)
+{
+    struct cleanup_problems *all = &host->cleanup_problems;
+    const struct process_port *port = host->options.processes;
+    struct errmsg errmsg = {""};
+    if (port != NULL && port->check_cleanup_tracking != NULL) {
+        (void)port->check_cleanup_tracking(port->ctx, &errmsg);
+    }
+    if (strcmp(errmsg.text, all->untracked.text) != 0) {
+        all->untracked = errmsg;
+        host->unpublished = true;
+    }
+    if (!all->has_commands) {
+        all->has_commands = true;
+        read_markers(host);
+    }
+}
+
+void cleanup_problems_add_failure(struct script_host *host,
+                                  const struct process_failed_cleanup *failure)
+{
+    const struct process_port *port = host->options.processes;
+    if (port == NULL || !port->record_failed_cleanup(port->ctx, failure)) {
+        list_failure(host, failure, &host->cleanup_problems.unmarked);
+        host->unpublished = true;
+    }
+    read_markers(host);
+}
+
+void cleanup_problems_remove_failure(struct script_host *host, const char *label)
+{
+    const struct process_port *port = host->options.processes;
+    if (port != NULL) {
+        port->forget_failed_cleanups(port->ctx, label);
+    }
+    problems_remove(&host->cleanup_problems.unmarked, PROBLEM_CLEANUP_FAILED, label);
+    host->unpublished = true;
+    read_markers(host);
 }
 
 uint32_t cleanup_problems_clear(struct script_host *host)
@@ -137,14 +150,9 @@ uint32_t cleanup_problems_clear(struct script_host *host)
     if (port != NULL) {
         port->forget_failed_cleanups(port->ctx, NULL);
     }
-    uint32_t count = all->inherited.count;
-    problems_close(&all->inherited);
-    for (uint32_t i = all->count; i-- > 0;) {
-        if (all->at[i].code == PROBLEM_CLEANUP_FAILED) {
-            remove_at(all, i);
-            count++;
-        }
-    }
+    const uint32_t count = all->marked.count + all->unmarked.count;
+    problems_close(&all->marked);
+    problems_close(&all->unmarked);
     host_publish_lists(host);
     return count;
 }
@@ -161,6 +169,23 @@ static bool locate_deferred(lua_State *L, lua_Integer n, struct task_location *o
     return is_found;
 }
 
+static void list_interruption(const struct app *app, const struct task_location *at)
+{
+    struct problems *list = &app->host->cleanup_problems.unmarked;
+    char subject[SCRIPT_NAME_MAX + LOCATION_SUFFIX_BYTES];
+    snprintf(subject, sizeof subject, "%s/%s:%d", app->name, at->file, at->line);
+    /* These warnings must leave room for failed commands. */
+    if (list->count >= PROBLEMS_MAX / 2 ||
+        problems_find(list, PROBLEM_CLEANUP_INTERRUPTED, subject) != NULL) {
+        return;
+    }
+    problems_add(list, PROBLEM_CLEANUP_INTERRUPTED, subject,
+                 "application \"%s\": the deferred function at %s:%d was interrupted or skipped; "
+                 "use mk.exec.defer for cleanup that must run",
+                 app->name, at->file, at->line);
+    app->host->unpublished = true;
+}
+
 /* Runs under app_protect(). */
 static int report_interruption(lua_State *L)
 {
@@ -175,13 +200,7 @@ static int report_interruption(lua_State *L)
         is_found = locate_deferred(L, n, &at);
     }
     if (is_found) {
-        char line[sizeof at.file + 16], cause[sizeof line + 128];
-        snprintf(line, sizeof line, "%s:%d", at.file, at.line);
-        snprintf(cause, sizeof cause,
-                 "the deferred function at %s was interrupted or skipped; use mk.exec.defer for "
-                 "cleanup that must run",
-                 line);
-        add(task->app, PROBLEM_CLEANUP_INTERRUPTED, line, cause);
+        list_interruption(task->app, &at);
     }
     return 0;
 }

@@ -6,6 +6,7 @@
 
 #include "base/alloc.h"
 #include "base/min.h"
+#include "base/text.h"
 #include "sim/process/internal.h"
 #include "sim/sim_programs.h"
 
@@ -32,6 +33,7 @@ struct sim_cleanup {
 struct sim_failed_cleanup {
     uint64_t incarnation;
     char label[PROCESS_LABEL_BYTES];
+    char cause[PROCESS_CAUSE_BYTES];
     LIST_ENTRY(sim_failed_cleanup) link;
 };
 
@@ -100,12 +102,43 @@ static void begin_attempt(struct sim_cleanup *c)
                               (struct sim_run_waiter){.resume = schedule_exit, .ctx = c});
 }
 
-static void record_failure(const struct sim_cleanup *c)
+static struct sim_failed_cleanup *find_failure(const struct sim_process *p, uint64_t incarnation,
+                                               const char *label)
 {
-    struct sim_failed_cleanup *f = NEW(struct sim_failed_cleanup);
-    f->incarnation = c->incarnation;
-    memcpy(f->label, c->spec.label, sizeof f->label);
-    LIST_INSERT_HEAD(&c->process->failed_cleanups, f, link);
+    struct sim_failed_cleanup *f;
+    LIST_FOREACH (f, &p->failed_cleanups, link) {
+        if (f->incarnation == incarnation && strcmp(f->label, label) == 0) {
+            return f;
+        }
+    }
+    return NULL;
+}
+
+void sim_cleanups_record_failed(struct sim_process *p, uint64_t incarnation,
+                                const struct process_failed_cleanup *failure)
+{
+    struct sim_failed_cleanup *f = find_failure(p, incarnation, failure->label);
+    if (f == NULL) {
+        f = NEW(struct sim_failed_cleanup);
+        f->incarnation = incarnation;
+        text_copy(f->label, sizeof f->label, failure->label);
+        LIST_INSERT_HEAD(&p->failed_cleanups, f, link);
+    }
+    if (failure->cause[0] != 0) {
+        text_copy(f->cause, sizeof f->cause, failure->cause);
+    }
+}
+
+static void record_outcome(const struct sim_cleanup *c)
+{
+    struct sim_failed_cleanup *earlier = find_failure(c->process, c->incarnation, c->spec.label);
+    if (c->status != 0) {
+        const struct process_failed_cleanup failure = {.label = c->spec.label, .cause = ""};
+        sim_cleanups_record_failed(c->process, c->incarnation, &failure);
+    } else if (earlier != NULL) {
+        LIST_REMOVE(earlier, link);
+        free(earlier);
+    }
 }
 
 static void end_attempt(struct sim_cleanup *c)
@@ -118,8 +151,8 @@ static void end_attempt(struct sim_cleanup *c)
     }
     uint64_t retry_us = now_us(c) + process_cleanup_retry_us(++c->failures);
     bool retries = c->status != 0 && retry_us < c->deadline_us + c->spec.timeout_us;
-    if (c->status != 0 && !retries) {
-        record_failure(c);
+    if (!retries) {
+        record_outcome(c);
     }
     c->state = retries ? DUE : FINISHED;
     schedule(c, retries ? retry_us : 0);
@@ -194,7 +227,6 @@ struct sim_cleanup *sim_cleanup_new(struct sim_process *p, const struct process_
                               .scopes = spec->scopes,
                               .spec = spec->cleanup};
     sim_command_init(&c->command, spec);
-    sim_cleanups_forget_failed(p, c->spec.label); /* A real supervisor takes over the marker. */
     LIST_INSERT_HEAD(&p->cleanups, c, link);
     sim_cleanup_set_deadline(c, process_deadline_us(spec->lease_until_us, spec->hold_until_us));
     return c;
@@ -243,21 +275,19 @@ bool sim_cleanups_has_group(const struct sim_process *p, uint64_t group)
     return false;
 }
 
-bool sim_cleanups_each_failed(const struct sim_process *p, process_label_fn *visit, void *ctx)
+enum err sim_cleanups_each_failed(const struct sim_process *p, process_failure_fn *visit, void *ctx)
 {
     const struct sim_failed_cleanup *f;
     LIST_FOREACH (f, &p->failed_cleanups, link) {
-        if (f->incarnation != p->incarnations) {
-            visit(ctx, f->label);
-        }
+        visit(ctx, &(struct process_failed_cleanup){.label = f->label, .cause = f->cause});
     }
     const struct sim_cleanup *c;
     LIST_FOREACH (c, &p->cleanups, link) {
         if (c->incarnation != p->incarnations && c->state != FINISHED) {
-            return true;
+            return ERR_BUSY;
         }
     }
-    return false;
+    return ERR_OK;
 }
 
 void sim_cleanups_forget_failed(struct sim_process *p, const char *label)

@@ -27,8 +27,11 @@ void sim_cleanup_orphan(struct sim_cleanup *c);
 
 /* See process_port.has_cleanup. */
 bool sim_cleanups_has_group(const struct sim_process *p, uint64_t group);
-/* See process_port.each_failed_cleanup and forget_failed_cleanups. */
-bool sim_cleanups_each_failed(const struct sim_process *p, process_label_fn *visit, void *ctx);
+/* See process_port.each_failed_cleanup, record_failed_cleanup and forget_failed_cleanups. */
+enum err sim_cleanups_each_failed(const struct sim_process *p, process_failure_fn *visit,
+                                  void *ctx);
+void sim_cleanups_record_failed(struct sim_process *p, uint64_t incarnation,
+                                const struct process_failed_cleanup *failure);
 void sim_cleanups_forget_failed(struct sim_process *p, const char *label);
 /* Reschedules all deadlines after a clock change. */
 void sim_cleanups_clock_changed(struct sim_process *p);

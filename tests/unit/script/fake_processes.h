@@ -63,9 +63,16 @@ static inline bool fake_has_cleanup(void *ctx, uint64_t group)
     (void)ctx, (void)group;
     return false;
 }
-static inline bool fake_each_failed_cleanup(void *ctx, process_label_fn *visit, void *visit_ctx)
+static inline enum err fake_each_failed_cleanup(void *ctx, process_failure_fn *visit,
+                                                void *visit_ctx)
 {
     (void)ctx, (void)visit, (void)visit_ctx;
+    return ERR_OK;
+}
+static inline bool fake_record_failed_cleanup(void *ctx,
+                                              const struct process_failed_cleanup *failure)
+{
+    (void)ctx, (void)failure;
     return false;
 }
 static inline void fake_forget_failed_cleanups(void *ctx, const char *label)
@@ -88,6 +95,7 @@ static inline struct process_port fake_processes(struct fixture *f)
                                  .lease = fake_lease,
                                  .has_cleanup = fake_has_cleanup,
                                  .each_failed_cleanup = fake_each_failed_cleanup,
+                                 .record_failed_cleanup = fake_record_failed_cleanup,
                                  .forget_failed_cleanups = fake_forget_failed_cleanups};
 }
 

@@ -458,6 +458,22 @@ static void premature_cleanup_restarts_the_work(void **state)
     fixture_close(&f);
 }
 
+/* The fake port records nothing. */
+static void failed_cleanup_is_reported_without_a_marker(void **state)
+{
+    (void)state;
+    struct fixture f;
+    struct process_port port;
+    open_with_cleanup(&f, &port);
+    reply_exit(&f, wait_call, 1);
+    run_for(&f, 3000);
+    struct problems problems = {0};
+    script_host_check_health(f.host, &problems);
+    assert_non_null(problems_find(&problems, PROBLEM_CLEANUP_FAILED, NULL));
+    problems_close(&problems);
+    fixture_close(&f);
+}
+
 static void unkillable_cleanup_blocks_the_next_run_but_not_a_transfer(void **state)
 {
     (void)state;
@@ -866,6 +882,7 @@ int main(void)
         cmocka_unit_test(restart_waits_for_earlier_writes_unless_the_token_is_new),
         cmocka_unit_test(cleanup_shares_a_scope_with_the_programs_of_its_run),
         cmocka_unit_test(premature_cleanup_restarts_the_work),
+        cmocka_unit_test(failed_cleanup_is_reported_without_a_marker),
         cmocka_unit_test(unkillable_cleanup_blocks_the_next_run_but_not_a_transfer),
         cmocka_unit_test(deferred_function_that_cannot_start_a_program_is_reported),
         cmocka_unit_test(transfer_waits_for_killed_processes),
