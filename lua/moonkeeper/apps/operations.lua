@@ -9,6 +9,10 @@ local function fail(code, message, ...)
   return nil, core.error(code, message:format(...))
 end
 
+local function fail_unknown_app(request)
+  return fail("not_found", '%s runs no app named "%s"', core.info().id, request.app)
+end
+
 -- Calls a topic of an app. The app may have acted before it was canceled or killed, so such a failure
 -- becomes a successful reply, which is audited.
 local function ask_app(prefix, request, payload)
@@ -69,6 +73,9 @@ end
 
 function methods.hook_skip(request)
   local hooks = host.skip_commit(request.app, request.text, request.index)
+  if hooks == 0 and not host.app(request.app) then
+    return fail_unknown_app(request)
+  end
   host.notify() -- saves the positions
   return { hooks = hooks }
 end
@@ -80,8 +87,9 @@ end)
 for name, method in pairs(methods) do
   core.handle(host.INSPECT_PREFIX .. name, function(params)
     local request, id = params[2], core.info().id
-    if request.app:find "%c" or not host.app(request.app) then
-      return fail("not_found", '%s runs no app named "%s"', id, request.app)
+    local needs_app = name ~= "hook_skip" -- A gap outlasts its app.
+    if request.app:find "%c" or (needs_app and not host.app(request.app)) then
+      return fail_unknown_app(request)
     end
     local reply, err = method(request)
     if reply then

@@ -532,10 +532,10 @@ static int host_is_calling_commit_hooks(lua_State *L)
 /* skip_commit(app, hook name or "", index) -> the result of hooks_skip() */
 static int host_skip_commit(lua_State *L)
 {
-    const struct app *app = app_find(get_host(L), luaL_checkstring(L, 1));
+    const char *app = luaL_checkstring(L, 1);
     const char *name = luaL_checkstring(L, 2);
     const uint64_t index = (uint64_t)luaL_checkinteger(L, 3);
-    lua_pushinteger(L, app != NULL && index != 0 ? hooks_skip(app, name, index) : 0);
+    lua_pushinteger(L, index != 0 ? hooks_skip(get_host(L), app, index, name) : 0);
     host_publish_lists(get_host(L)); /* The operator may ask for the status next. */
     return 1;
 }

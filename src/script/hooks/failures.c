@@ -8,6 +8,7 @@
 #include "base/alloc.h"
 #include "base/min.h"
 #include "base/text.h"
+#include "script/apps/manager.h"
 #include "script/hooks/hook.h"
 #include "script/hooks/states.h"
 #include "wire/map.h"
@@ -182,11 +183,18 @@ static void announce_gap(const struct hook *hook, const struct feed_item *gap)
     buffer_close(&fields);
 }
 
-static void record_loss(struct hook *hook, struct commit_range gap)
+static void record_loss(const struct hook *hook, struct commit_range lost)
 {
-    hook->lost.first = hook->lost.last != 0 ? min_u64(hook->lost.first, gap.first) : gap.first;
-    hook->lost.last = max_u64(hook->lost.last, gap.last);
-    hook->app->host->unpublished = true;
+    if (hook->app->kind == SCRIPT_APP_EVAL) {
+        return; /* An operator's experiment maintains nothing. */
+    }
+    struct script_host *host = hook->app->host;
+    struct gap gap = {.lost = lost};
+    text_copy(gap.app, sizeof gap.app, hook->app->name);
+    text_copy(gap.hook, sizeof gap.hook, hook->name);
+    gaps_add(&host->positions.gaps, &gap);
+    host->unpublished = true;
+    manager_notify(host); /* The app manager saves the gap. */
 }
 
 void hook_note_item(struct hook *hook, const struct feed_item *item)
@@ -271,16 +279,33 @@ static void report_unreadable(const struct hook *hook, struct problems *out)
     }
 }
 
-static void report_gap(const struct hook *hook, struct problems *out)
+/* The hook's line is known only while the hook exists. */
+static struct hook_label label_gap(const struct script_host *host, const struct gap *gap)
 {
-    const struct hook_label label = label_hook(hook);
+    const struct hook *hook;
+    TAILQ_FOREACH (hook, &host->hooks, link) {
+        if (hook->kind == HOOK_COMMIT && strcmp(hook->app->name, gap->app) == 0 &&
+            strcmp(hook->name, gap->hook) == 0) {
+            return label_hook(hook);
+        }
+    }
+    struct hook_label label;
+    snprintf(label.subject, sizeof label.subject, "%s/commit/%s", gap->app, gap->hook);
+    snprintf(label.text, sizeof label.text, "application \"%s\": the former commit hook \"%s\"",
+             gap->app, gap->hook);
+    return label;
+}
+
+static void report_gap(const struct script_host *host, const struct gap *gap, struct problems *out)
+{
+    const struct hook_label label = label_gap(host, gap);
     problem_set_remedy(problems_add(out, PROBLEM_HOOK_GAP, label.subject,
                                     "%s has missed entries between %" PRIu64 " and %" PRIu64
                                     ", which were no longer in this node's log",
-                                    label.text, hook->lost.first, hook->lost.last),
+                                    label.text, gap->lost.first, gap->lost.last),
                        "Repair what the hook maintains on this node, and run moonkeeper apps hooks "
                        "skip %s %" PRIu64 ". A script can handle gaps with the option on_gap",
-                       hook->app->name, hook->lost.last);
+                       gap->app, gap->lost.last);
 }
 
 static void report_unmatched(const struct hook *hook, struct problems *out)
@@ -341,13 +366,13 @@ bool hooks_check_health(const struct script_host *host, struct problems *out)
             can_change = true;
             report_lag(hook, out);
         }
-        if (hook->lost.last != 0) {
-            report_gap(hook, out);
-        }
         if (hook->unmatched_us != 0 && host_now_us(host) - hook->unmatched_us < SHOWN_US) {
             can_change = true;
             report_unmatched(hook, out);
         }
+    }
+    for (uint32_t i = 0; i < host->positions.gaps.count; i++) {
+        report_gap(host, &host->positions.gaps.at[i], out);
     }
     return can_change;
 }
@@ -378,18 +403,16 @@ static bool skip_call(struct hook *hook, uint64_t index)
     return true;
 }
 
-uint32_t hooks_skip(const struct app *app, const char *name, uint64_t index)
+uint32_t hooks_skip(struct script_host *host, const char *app, uint64_t index, const char *name)
 {
-    uint32_t count = 0;
+    /* The gaps come first, because skipping a call of on_gap adds one that must stay. */
+    uint32_t count = gaps_remove(&host->positions.gaps, app, index, name);
     struct hook *hook;
-    TAILQ_FOREACH (hook, &app->host->hooks, link) {
-        if (hook->app != app || hook->kind != HOOK_COMMIT ||
-            (name[0] != 0 && strcmp(hook->name, name) != 0)) {
-            continue;
+    TAILQ_FOREACH (hook, &host->hooks, link) {
+        if (hook->kind == HOOK_COMMIT && strcmp(hook->app->name, app) == 0 &&
+            (name[0] == 0 || strcmp(hook->name, name) == 0)) {
+            count += skip_call(hook, index);
         }
-        const bool ends_gap = hook->lost.last == index;
-        hook->lost = ends_gap ? (struct commit_range){0} : hook->lost;
-        count += skip_call(hook, index) || ends_gap;
     }
     return count;
 }

@@ -74,6 +74,6 @@ bool hooks_check_health(const struct script_host *host, struct problems *out);
 /* Gives up on a log index for the commit hooks of an app, or for the one with this name unless that is
  * empty. A hook that is failing on the index moves past it, and a gap that ends there is no longer
  * reported. Returns the number of hooks that were affected. */
-uint32_t hooks_skip(const struct app *app, const char *name, uint64_t index);
+uint32_t hooks_skip(struct script_host *host, const char *app, uint64_t index, const char *name);
 
 #endif

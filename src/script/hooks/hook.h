@@ -79,7 +79,6 @@ struct hook {
     struct commit_range called; /* HOOK_COMMIT: the entries or gap of the latest call */
     bool is_gap_called;         /* HOOK_COMMIT */
     bool handles_gaps;          /* HOOK_COMMIT: has an on_gap function */
-    struct commit_range lost;   /* HOOK_COMMIT: spans the gaps that nobody has handled */
     bool is_behind;             /* HOOK_COMMIT: has been called since it last ran out of entries */
     uint64_t behind_since_us;   /* HOOK_COMMIT: cluster time of the entry that it has reached */
     uint64_t cursor_id;         /* HOOK_COMMIT: see struct script_delivery */

@@ -1,5 +1,7 @@
 #include "script/hooks/positions.h"
 
+#include <inttypes.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -26,6 +28,7 @@ void positions_close(struct positions *positions)
         next = TAILQ_NEXT(p, link);
         delete_position(positions, p);
     }
+    gaps_close(&positions->gaps);
 }
 
 static bool is_of_app(const struct position *p, const struct app *app)
@@ -74,7 +77,6 @@ static void update_from_hook(struct position *p)
 {
     if (p->hook != NULL) {
         p->next_index = p->hook->cursor.next_index;
-        p->lost = p->hook->lost;
         p->version = max_u64(p->version, p->hook->app->version.number);
     }
 }
@@ -250,18 +252,12 @@ static void plan_resumption(struct app *app)
 static struct position *add_position(struct hook *hook)
 {
     struct script_host *host = hook->app->host;
-    struct position *p = NEW(struct position), *other;
+    struct position *p = NEW(struct position);
     text_copy(p->app, sizeof p->app, hook->app->name);
     text_copy(p->name, sizeof p->name, hook->unnamed ? "" : hook->name);
     p->ordinal = hook->ordinal;
     p->filter = hook->filter;
     p->next_index = min_u64(hook->cursor.next_index, hook->app->resumption.index);
-    /* An edit of the filter does not repair a gap. */
-    TAILQ_FOREACH (other, &host->positions.list, link) {
-        if (!hook->unnamed && has_name_of(other, hook) && !other->is_retired) {
-            p->lost = other->lost;
-        }
-    }
     /* If the hook handled an entry before its position is on disk, a crash would make it a new hook
      * again, which would continue at the present and leave a hole. */
     p->awaits_save = host->manager != NULL;
@@ -298,7 +294,6 @@ static void attach(struct hook *hook)
         hook->failures = p->failures;
         p->failures.count = 0;
     }
-    hook->lost = p->lost;
     hook->position = p;
     p->hook = hook;
     p->app_serial = hook->app->serial;
@@ -406,29 +401,49 @@ static bool update_all(struct script_host *host)
     return is_outdated;
 }
 
-/* The format is the version, followed by [app, name, ordinal, machine, command, next_index,
- * lost.first, lost.last, is_retired, tag] for each position. */
+/* A gap is saved as a retired position that no hook can take, so that release 0.6 can read the file. */
+#define GAP_ORDINAL UINT32_MAX
+
+static void write_position(const struct position *p, struct commit_range lost, struct buffer *out)
+{
+    write_array(out, POSITION_FIELDS);
+    write_text(out, p->app);
+    write_text(out, p->name);
+    write_u64(out, p->ordinal);
+    write_text(out, p->filter.machine);
+    write_text(out, p->filter.command);
+    write_u64(out, p->exported_index);
+    write_u64(out, lost.first);
+    write_u64(out, lost.last);
+    write_bool(out, p->is_retired);
+    write_u64(out, encode_tag(p));
+}
+
+static void write_gap(const struct gap *gap, struct buffer *out)
+{
+    struct position p = {
+        .ordinal = GAP_ORDINAL, .exported_index = gap->lost.last, .is_retired = true};
+    text_copy(p.app, sizeof p.app, gap->app);
+    text_copy(p.name, sizeof p.name, gap->hook);
+    write_position(&p, gap->lost, out);
+}
+
+/* The format is the version, followed by an array for each position and each gap. */
 void positions_export(struct script_host *host, bool is_exact, struct buffer *out)
 {
+    const struct gaps *gaps = &host->positions.gaps;
     is_exact |= update_all(host);
     host->positions.has_deliveries = false;
-    if (!TAILQ_EMPTY(&host->positions.list)) {
+    if (!TAILQ_EMPTY(&host->positions.list) || gaps->count > 0) {
         write_u64(out, FORMAT_VERSION);
     }
     struct position *p;
     TAILQ_FOREACH (p, &host->positions.list, link) {
         p->exported_index = is_exact ? p->next_index : p->exported_index;
-        write_array(out, POSITION_FIELDS);
-        write_text(out, p->app);
-        write_text(out, p->name);
-        write_u64(out, p->ordinal);
-        write_text(out, p->filter.machine);
-        write_text(out, p->filter.command);
-        write_u64(out, p->exported_index);
-        write_u64(out, p->lost.first);
-        write_u64(out, p->lost.last);
-        write_bool(out, p->is_retired);
-        write_u64(out, encode_tag(p));
+        write_position(p, (struct commit_range){0}, out);
+    }
+    for (uint32_t i = 0; i < gaps->count; i++) {
+        write_gap(&gaps->at[i], out);
     }
 }
 
@@ -446,7 +461,7 @@ void positions_on_saved(struct script_host *host)
     }
 }
 
-static struct position *read_position(struct reader *r)
+static struct position *read_position(struct reader *r, struct commit_range *lost)
 {
     struct position *p = NEW(struct position);
     read_array_of(r, POSITION_FIELDS);
@@ -456,14 +471,42 @@ static struct position *read_position(struct reader *r)
     read_text(r, p->filter.machine, sizeof p->filter.machine);
     read_text(r, p->filter.command, sizeof p->filter.command);
     p->next_index = p->exported_index = read_u64(r);
-    p->lost.first = read_u64(r);
-    p->lost.last = read_u64(r);
+    lost->first = read_u64(r);
+    lost->last = read_u64(r);
     p->is_retired = read_bool(r);
     decode_tag(read_u64(r), p);
     if (p->next_index == 0) {
         reader_fail(r, ERR_INVALID);
     }
     return p;
+}
+
+static void import_gap(struct gaps *gaps, const struct position *p, struct commit_range lost)
+{
+    struct gap gap = {.lost = lost};
+    text_copy(gap.app, sizeof gap.app, p->app);
+    text_copy(gap.hook, sizeof gap.hook, p->name);
+    if (p->name[0] == 0) {
+        snprintf(gap.hook, sizeof gap.hook, "#%" PRIu32, p->ordinal);
+    }
+    gaps_add(gaps, &gap);
+}
+
+static void import_record(struct positions *positions, struct reader *r)
+{
+    struct commit_range lost;
+    struct position *p = read_position(r, &lost);
+    const bool is_gap = p->ordinal == GAP_ORDINAL;
+    /* Release 0.6 saved a gap in the position of its hook. A retired position may have a copy of a gap
+     * that an operator has cleared. */
+    if (lost.last != 0 && (is_gap || !p->is_retired)) {
+        import_gap(&positions->gaps, p, lost);
+    }
+    if (is_gap) {
+        free(p);
+    } else {
+        TAILQ_INSERT_TAIL(&positions->list, p, link);
+    }
 }
 
 enum err positions_import(struct script_host *host, struct bytes saved)
@@ -473,8 +516,7 @@ enum err positions_import(struct script_host *host, struct bytes saved)
         reader_fail(&r, ERR_VERSION);
     }
     while (r.err == ERR_OK && reader_left(&r) > 0) {
-        struct position *p = read_position(&r);
-        TAILQ_INSERT_TAIL(&host->positions.list, p, link);
+        import_record(&host->positions, &r);
     }
     if (r.err != ERR_OK) {
         positions_close(&host->positions); /* No hook is attached before the import. */

@@ -17,14 +17,10 @@
 
 #include "script/hooks/commit_filter.h"
 #include "script/hooks/failures.h"
+#include "script/hooks/gaps.h"
 
 struct app;
 struct hook;
-
-/* Inclusive log indexes. The range is empty if `last` is 0. */
-struct commit_range {
-    uint64_t first, last;
-};
 
 struct position {
     char app[SCRIPT_NAME_MAX];
@@ -35,8 +31,7 @@ struct position {
     uint64_t version;    /* highest version of a deployed app that has used it */
     uint64_t app_serial; /* generation that has taken it, or 0 */
     struct hook *hook;   /* NULL while the position is idle */
-    uint64_t next_index; /* this field and the next are valid while it is idle */
-    struct commit_range lost;
+    uint64_t next_index; /* valid while it is idle */
     struct hook_failures failures; /* of a hook that new settings have removed; not saved */
     bool is_retired;
     uint64_t exported_index; /* next_index in the last export, or 0 */
@@ -46,6 +41,7 @@ struct position {
 
 struct positions {
     TAILQ_HEAD(, position) list;
+    struct gaps gaps;
     bool has_deliveries; /* a hook has handled an entry or a gap since the last export */
     bool awaits_import;  /* the app manager has yet to read the saved positions */
 };

@@ -68,15 +68,24 @@ local function skip(args, flags)
   if not index or index == 0 then
     cli.usage_error "hooks skip requires an app and a log index"
   end
-  local ids, changed_ids, exit_code = inspect.list_hosts(app, flags), mk.array {}, 0
+  -- A gap outlasts its app, so the nodes that do not run the app are asked too.
+  local ids = inspect.members(flags)
+  local changed_ids = mk.array {}
+  local exit_code = 0
+  local unknown_count = 0
   for _, id in ipairs(ids) do
     local reply, err = inspect.request_app("hook_skip", id, app, index, flags.hook)
-    if err then
+    if err and err.code == "not_found" then
+      unknown_count = unknown_count + 1
+    elseif err then
       exit_code = inspect.report(id, err, "skip the entry on")
     end
     if reply and reply.hooks > 0 then
       changed_ids[#changed_ids + 1] = id
     end
+  end
+  if unknown_count == #ids then
+    inspect.fail_unknown_app(app)
   end
   local result = { app = app, index = index, nodes = changed_ids, changed = #changed_ids > 0 }
   if result.changed then
