@@ -392,8 +392,12 @@ static void check_connections(size_t count, const char *setting, size_t limit, s
 {
     enum { WARNING_PERCENT = 80 };
     if (count * 100 >= limit * WARNING_PERCENT) {
-        problems_add(out, PROBLEM_CONNECTIONS_LOW, setting,
-                     "%zu of %zu connections are in use (%s)", count, limit, setting);
+        struct problem *problem =
+            problems_add(out, PROBLEM_CONNECTIONS_LOW, setting,
+                         "%zu of %zu connections are in use (%s)", count, limit, setting);
+        if (count >= limit) {
+            problem->severity = SEVERITY_ERROR;
+        }
     }
 }
 
@@ -405,9 +409,13 @@ static void check_health(void *ctx, struct problems *out)
         problems_add(out, PROBLEM_TLS_DEGRADED, "", "%s", d->keys.defects.cause.text);
     }
     if (d->keys.http != NULL && tls_server_is_expiring(d->keys.http)) {
-        problems_add(out, PROBLEM_CREDENTIAL_EXPIRING, "",
-                     "the HTTPS certificate %s expires soon or has expired",
-                     d->config->tls_certificate);
+        const bool has_expired = tls_server_has_expired(d->keys.http);
+        struct problem *problem =
+            problems_add(out, PROBLEM_CREDENTIAL_EXPIRING, "", "the HTTPS certificate %s %s",
+                         d->config->tls_certificate, has_expired ? "has expired" : "expires soon");
+        if (has_expired) {
+            problem->severity = SEVERITY_ERROR;
+        }
     }
     if (d->listeners.port.server != NULL) {
         check_connections(rpc_server_connections(d->listeners.port.server), "limits.clients",

@@ -56,7 +56,8 @@ struct machines {
     struct subscriptions subscriptions;
     size_t collect_at_bytes;
     uint64_t instructions_max;
-    uint64_t spent; /* cost of the last call */
+    uint64_t spent;         /* cost of the last call */
+    uint64_t refused_bytes; /* see machines_refused_bytes() */
     int environment_ref;
     int meta_ref;
     struct machine **list; /* sorted by name */
@@ -100,7 +101,7 @@ void machine_begin_changes(struct machines *m, const struct machine *machine);
 /* Commits that transaction if outcome is ERR_OK, and rolls it back otherwise. */
 void machine_end_changes(struct machines *m, struct machine *machine, enum err outcome);
 /* Checks the net effect of the command that has just run. Errors: QUOTA_EXCEEDED. */
-enum err machine_check_quota(const struct machines *m, const struct machine_quota *quota,
+enum err machine_check_quota(struct machines *m, const struct machine_quota *quota,
                              uint64_t before_bytes, struct errmsg *errmsg);
 
 /* Runs a full collection if the heap has grown past the threshold. */

@@ -183,7 +183,17 @@ static bool try_fast_path(const struct invocation *in, const struct machine_comm
     return true;
 }
 
-enum err machine_check_quota(const struct machines *m, const struct machine_quota *quota,
+uint64_t machines_refused_bytes(const struct machines *m)
+{
+    return m->refused_bytes;
+}
+
+void machines_forget_refusal(struct machines *m)
+{
+    m->refused_bytes = 0;
+}
+
+enum err machine_check_quota(struct machines *m, const struct machine_quota *quota,
                              uint64_t before_bytes, struct errmsg *errmsg)
 {
     uint64_t after_bytes = state_charged_bytes(m->state);
@@ -194,6 +204,7 @@ enum err machine_check_quota(const struct machines *m, const struct machine_quot
     if (after_bytes <= (uses_reserve ? quota->reserve_limit_bytes : quota->limit_bytes)) {
         return ERR_OK;
     }
+    m->refused_bytes = after_bytes - before_bytes;
     return err_format(errmsg, ERR_QUOTA_EXCEEDED,
                       "cannot grow the state: the quota of %" PRIu64 " bytes is exhausted. "
                       "Delete data or run \"moonkeeper quota set SIZE\"",
@@ -217,7 +228,8 @@ static enum err finish_command(const struct invocation *in, const struct machine
     const struct subscriptions_write write = {.command = command,
                                               .uses_reserve =
                                                   in->m->run.quota_class != QUOTA_NORMAL,
-                                              .before_bytes = before_bytes};
+                                              .before_bytes = before_bytes,
+                                              .refused_bytes = &in->m->refused_bytes};
     return subscriptions_capture(&in->m->subscriptions, &write, in->errmsg);
 }
 

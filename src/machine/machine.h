@@ -163,6 +163,11 @@ struct machine_query {
  * is not part of a command's replicated outcome. */
 void machines_locate_error(const struct machines *m, struct bytes machine, struct errmsg *errmsg);
 
+/* Returns the space that the latest command to be refused by the quota would have needed, or 0. This
+ * is not replicated, and must affect only health reports. */
+uint64_t machines_refused_bytes(const struct machines *m);
+void machines_forget_refusal(struct machines *m);
+
 /* Returns the instruction cost of the last command. */
 uint64_t machines_last_cost(const struct machines *m);
 

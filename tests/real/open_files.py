@@ -76,12 +76,12 @@ class OpenFiles(unittest.TestCase):
 
         def find_exhausted():
             return {
-                p["subject"]
+                (p["subject"], p["severity"])
                 for p in before.call("status")["problems"]
                 if p["code"] == "connections_low"
             }
 
-        self.assertIn("limits.clients", find_exhausted())
+        self.assertIn(("limits.clients", "error"), find_exhausted())
         for s in connections:
             s.close()
         wait_until(lambda: not find_exhausted(), 20, "the warning to end")

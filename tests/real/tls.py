@@ -430,6 +430,22 @@ class Renewal(unittest.TestCase):
             os.replace(write(self.directory, key.issue(key, key.name)), path)
             wait_until(lambda: not is_reported(), 20, "the warning to end")
 
+    def test_an_expired_certificate_is_an_error(self):
+        key = Key(self.directory)
+        path = write(self.directory, key.issue(key, key.name, valid=(-90 * DAY, DAY)))
+        extra = TLS.replace("}", f', certificate = "{path}", key = "{key.path}" }}')
+        with Cluster(BINARY, n=1, extra=extra, election_ms=SHORT_ELECTION_MS) as cluster:
+
+            def list_severities():
+                problems = cluster.nodes[0].status()["problems"]
+                return [p["severity"] for p in problems if p["code"] == "credential_expiring"]
+
+            self.assertEqual(list_severities(), ["warning"])
+            os.replace(
+                write(self.directory, key.issue(key, key.name, valid=(-90 * DAY, -DAY))), path
+            )
+            wait_until(lambda: list_severities() == ["error"], 20, "the error")
+
     def test_a_new_certificate_is_used_and_a_broken_one_is_not(self):
         self.make("old")
         files = f'certificate = "{self.path("pem")}", key = "{self.path("key")}"'

@@ -51,18 +51,18 @@ local function count_retained(c, queue, ids)
   return count
 end
 
-local function has_warning(c, text)
+local function has_problem(c, severity, text)
   c:run_for(31000)
   for _, problem in ipairs(c:node(1):status().problems) do
     if problem.cause:find(text) then
-      return problem.severity == "warning"
+      return problem.severity == severity
     end
   end
   return false
 end
 
 local function has_key_warning(c)
-  return has_warning(c, "idempotency key")
+  return has_problem(c, "warning", "idempotency key")
 end
 
 local function define(c, kinds)
@@ -131,13 +131,16 @@ t.describe("the budget for finished runs", function()
     end
   end, ONCE)
 
-  t.it("warns if a kind loses its only failed task [slow]", function()
+  t.it("reports that a kind has lost its only failed task [slow]", function()
     local c <close> = start()
     local args = { queue = "a", kind = "work", args = { "failing", PADDING:rep(9) } }
     local id = t.ok(c:propose("mk.jobs", "submit", args)).id
     set_quota(c, MIB)
     run(c, "b", "plain", 1)
-    t.eq({ count_retained(c, "a", { id }), has_warning(c, "that had failed") }, { 0, true })
+    t.eq(
+      { count_retained(c, "a", { id }), has_problem(c, "error", "that had failed") },
+      { 0, true }
+    )
   end, ONCE)
 
   t.it("admits a task that is larger than what its submission evicts [slow]", function()

@@ -229,6 +229,14 @@ t.describe("placement", function()
     OPTIONS
   )
 
+  t.it("reports an error once no run has found a process slot for a minute [slow]", function()
+    local c <close>, leader = start({ jobs = { job "a" } }, { a = { run_ms = 100 }, hog = {} }, 1)
+    process_slots.use_up(c, leader)
+    request(c, "a")
+    t.eq(problems(c, leader, 50000)["cron/(processes)"].severity, "warning")
+    t.eq(problems(c, leader, 30000)["cron/(processes)"].severity, "error")
+  end, OPTIONS)
+
   t.it("reaches a busier node if several nodes have no process slot [slow]", function()
     local c <close> = start(
       { jobs = { job("a", { spread = true }), job("long", { nodes = { "n3" } }) } },

@@ -112,11 +112,13 @@ local function run_program(self, input)
   if err and err.code == "busy" then
     if self.started_ms >= give_up_ms then
       self.is_starved, self.runner.starved_ms = true, core.now_ms()
+      self.runner.starved_since_ms = self.runner.starved_since_ms or core.now_ms()
     end
     self.started_ms = nil
   elseif err then
     error(err, 0)
   elseif not self.ending then
+    self.runner.starved_since_ms = nil
     local status = process:wait()
     -- A process that was killed at the end of its lease has not failed.
     if not status or status.signal and self.session:is_lost() then

@@ -11,6 +11,7 @@ local task = require "moonkeeper.task"
 
 local INTERVAL_MS, SURVEY_MS, CALL_MS = 30000, 1000, 1000
 local STARVED_MS, FAILING_MS = 10000, 3600000 -- times for which these problems are reported
+local STARVED_ERROR_MS = 60000
 local CLASSES_PER_CALL = 200
 
 local Monitor = {}
@@ -217,6 +218,22 @@ local function examine_changed(self, quota)
   end
 end
 
+-- A lack of processes only delays runs, unless none has started for a long time.
+local function check_processes(runner)
+  if core.now_ms() - runner.starved_ms >= STARVED_MS then
+    runner.starved_since_ms = nil
+    return nil
+  end
+  local since_ms = runner.starved_since_ms
+  local is_stalled = since_ms and runner.starved_ms - since_ms >= STARVED_ERROR_MS
+  return {
+    severity = is_stalled and "error" or "warning",
+    after_ms = 0,
+    cause = "runs cannot start on this node because it or the app has reached its limit on processes",
+    remedy = "Reduce the number of processes of other apps, or the number of this app's simultaneous runs",
+  }
+end
+
 local function check(self)
   local queue, all = self.queue, {}
   local prefix = queue.name .. "/"
@@ -231,14 +248,7 @@ local function check(self)
     end
   end
   all["(keys)"] = self.old_keys
-  if core.now_ms() - queue.runner.starved_ms < STARVED_MS then
-    all[prefix .. "(processes)"] = {
-      severity = "warning",
-      after_ms = 0,
-      cause = "runs cannot start on this node because it or the app has reached its limit on processes",
-      remedy = "Reduce the number of processes of other apps, or the number of this app's simultaneous runs",
-    }
-  end
+  all[prefix .. "(processes)"] = check_processes(queue.runner)
   return all
 end
 

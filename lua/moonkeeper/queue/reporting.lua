@@ -211,10 +211,9 @@ function reporting.examine(kind)
       ),
     })
   end
-  -- An operator dismisses this warning by disposing of the remaining failures, if the limit has left any.
+  -- An operator dismisses this error by disposing of the remaining failures, if the limit has left any.
   if is_recent(record.evicted_ms) and (record.failed > 0 or record.has_lost_all) then
     add("evicted", {
-      severity = "warning",
       cause = ("the retention limit has deleted %s that had failed"):format(
         count_tasks(record.evicted)
       ),
@@ -233,7 +232,6 @@ function reporting.examine(kind)
   end
   if kind.is_full then
     add("full", {
-      severity = "warning",
       cause = ("the queue is full and rejects submissions: %s queued"):format(
         count_tasks(record.queued)
       ),

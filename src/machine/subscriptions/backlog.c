@@ -113,11 +113,21 @@ void subscription_delete(struct state *state, const struct subscription *s)
     buffer_close(&path);
 }
 
+uint32_t subscriptions_find(const struct subscriptions *all, const char *name)
+{
+    uint32_t i = 0;
+    while (i < all->count && strcmp(all->at[i].name, name) != 0) {
+        i++;
+    }
+    return i;
+}
+
 void subscriptions_load(struct subscriptions *all)
 {
     struct buffer first = subscription_path(""), end = subscription_path("\xff");
     struct state_cursor c;
-    subscriptions_close(all);
+    struct subscriptions old = *all;
+    *all = (struct subscriptions){.state = old.state};
     bool on = state_seek(&c, all->state, buffer_bytes(&first));
     for (; on && bytes_compare(c.key, buffer_bytes(&end)) < 0; on = state_next(&c)) {
         struct subscription s;
@@ -125,8 +135,13 @@ void subscriptions_load(struct subscriptions *all)
             struct subscribed_prefix *entry = &all->at[all->count++];
             text_copy(entry->name, sizeof entry->name, s.name);
             buffer_add(&entry->prefix, s.prefix, s.prefix_bytes);
+            const uint32_t i = subscriptions_find(&old, s.name);
+            if (i < old.count) {
+                entry->activity = old.at[i].activity;
+            }
         }
     }
+    subscriptions_close(&old);
     buffer_close(&first);
     buffer_close(&end);
 }

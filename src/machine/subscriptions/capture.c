@@ -109,11 +109,19 @@ static enum err reject_write(const struct subscription *s, bool exceeds_quota,
 
 static enum err record_changes(struct state *state, struct subscription *s,
                                const struct matched_changes *m,
-                               const struct subscriptions_write *write, struct errmsg *errmsg)
+                               const struct subscriptions_write *write,
+                               struct subscription_activity *activity, struct errmsg *errmsg)
 {
     uint64_t in_backlog = backlog_room(s, m, write), in_quota = quota_room(state, m, write);
     if (!backlog_append(state, s, &m->changes, in_quota < in_backlog ? in_quota : in_backlog)) {
         if (m->has_set && !s->drops) {
+            if (in_quota < in_backlog) {
+                const uint64_t needed_bytes =
+                    state_charged_bytes(state) + larger(in_quota + 1, m->changes.pairs.size);
+                *write->refused_bytes = needed_bytes - write->before_bytes;
+            } else {
+                activity->refused_ms = write->command->at.cluster_time_ms;
+            }
             return reject_write(s, in_quota < in_backlog, errmsg);
         }
         backlog_drop(s, &m->changes);
@@ -140,7 +148,7 @@ enum err subscriptions_capture(struct subscriptions *all, const struct subscript
         if (e == ERR_OK && m->changes.count > 0 &&
             subscription_find(all->state, all->at[i].name, &s)) {
             m->changes.at = write->command->at;
-            e = record_changes(all->state, &s, m, write, errmsg);
+            e = record_changes(all->state, &s, m, write, &all->at[i].activity, errmsg);
         }
         buffer_close(&m->changes.pairs);
     }

@@ -275,6 +275,10 @@ static enum err acknowledge(struct call *c)
     }
     s.acknowledged = c->sequence > s.acknowledged ? c->sequence : s.acknowledged;
     subscription_save(c->all->state, &s);
+    const uint32_t i = subscriptions_find(c->all, s.name);
+    if (i < c->all->count) {
+        c->all->at[i].activity.acknowledged_ms = c->request->at.cluster_time_ms;
+    }
     write_map(c->result, 0);
     return ERR_OK;
 }

@@ -23,6 +23,13 @@
 
 enum { SUBSCRIPTIONS_MAX = 64, SUBSCRIPTION_NAME_BYTES_MAX = 48 };
 
+/* Cluster times of the latest events that this node process has applied, or 0. They are not replicated,
+ * and must affect only health reports. */
+struct subscription_activity {
+    int64_t acknowledged_ms;
+    int64_t refused_ms; /* a write did not fit into max_bytes */
+};
+
 /* In-memory index of the stored subscriptions, in name order. To initialize it, zero it and set state. */
 struct subscriptions {
     struct state *state;
@@ -30,19 +37,23 @@ struct subscriptions {
     struct subscribed_prefix {
         char name[SUBSCRIPTION_NAME_BYTES_MAX + 1];
         struct buffer prefix;
+        struct subscription_activity activity;
     } at[SUBSCRIPTIONS_MAX];
 };
 
 /* Rebuilds the index. Call it whenever the state has been replaced. */
 void subscriptions_load(struct subscriptions *all);
 void subscriptions_close(struct subscriptions *all);
+/* Returns the position of a subscription in the index, or all->count if there is none. */
+uint32_t subscriptions_find(const struct subscriptions *all, const char *name);
 /* Returns true if any subscription covers the key. */
 bool subscriptions_match(const struct subscriptions *all, struct bytes key);
 
 struct subscriptions_write {
     const struct machine_command *command;
-    bool uses_reserve;     /* the command has requested the quota reserve */
-    uint64_t before_bytes; /* state_charged_bytes() before the command */
+    bool uses_reserve;       /* the command has requested the quota reserve */
+    uint64_t before_bytes;   /* state_charged_bytes() before the command */
+    uint64_t *refused_bytes; /* receives machines_refused_bytes() if the quota is too small */
 };
 /* Records the kv changes of the open transaction. Never fails if all changes under the subscribed
  * prefixes are deletions. Errors: QUOTA_EXCEEDED (the caller must roll back). */

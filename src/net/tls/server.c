@@ -201,6 +201,12 @@ bool tls_server_is_expiring(struct tls_server *s)
     return is_expiring(s);
 }
 
+bool tls_server_has_expired(const struct tls_server *s)
+{
+    const ASN1_TIME *end = X509_get0_notAfter(SSL_CTX_get0_certificate(s->context));
+    return ASN1_TIME_cmp_time_t(end, (time_t)(clock_wall_ms(&s->clock) / 1000)) < 0;
+}
+
 /* ---- streams -------------------------------------------------------------------------------- */
 
 /* Inspects the first record header to detect plaintext clients. */

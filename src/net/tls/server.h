@@ -33,6 +33,7 @@ void tls_server_free(struct tls_server *s);
 
 /* Returns true if the certificate from the files expires soon or has expired. May reload them. */
 bool tls_server_is_expiring(struct tls_server *s);
+bool tls_server_has_expired(const struct tls_server *s);
 
 /* Callback that receives the first bytes from a client that does not use TLS. */
 struct tls_plaintext_handler {

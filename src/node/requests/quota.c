@@ -3,6 +3,7 @@
 #include <inttypes.h>
 
 #include "base/assert.h"
+#include "base/min.h"
 #include "node/node_internal.h"
 #include "wire/map.h"
 #include "wire/reader.h"
@@ -10,6 +11,7 @@
 
 enum {
     WARNING_PERCENT = 80,
+    SMALL_WRITE_BYTES = 256,
     /* The live state, the version held by a snapshot being saved, and one being installed. */
     STATE_COPIES = 3,
     /* Sessions, log cache, change history, request buffers and thread stacks. */
@@ -77,6 +79,13 @@ static bool is_nearly_full(const struct node *n)
     return state_charged_bytes(n->state) * 100 >= n->quota.limits.limit_bytes * WARNING_PERCENT;
 }
 
+/* Returns true if there is no room for a small write, or for the latest one that was refused. */
+static bool is_exhausted(const struct node *n)
+{
+    const uint64_t needed_bytes = max_u64(machines_refused_bytes(n->machines), SMALL_WRITE_BYTES);
+    return state_charged_bytes(n->state) + needed_bytes > n->quota.limits.limit_bytes;
+}
+
 static uint64_t required_memory_bytes(const struct node *n)
 {
     return STATE_COPIES * (n->quota.limits.limit_bytes + QUOTA_RESERVE_BYTES) + BASE_MEMORY_BYTES;
@@ -89,9 +98,19 @@ static bool exceeds_memory(const struct node *n)
 
 void quota_check_health(struct node *n, struct problems *out)
 {
-    if (is_nearly_full(n)) {
-        double used = (double)state_charged_bytes(n->state) / (double)n->quota.limits.limit_bytes;
-        problems_add(out, PROBLEM_QUOTA_LOW, "", "the state uses %.0f%% of its quota", 100 * used);
+    const double used = (double)state_charged_bytes(n->state) / (double)n->quota.limits.limit_bytes;
+    /* A write that is refused although much of the quota is free is the mistake of one client. */
+    if (is_nearly_full(n) && is_exhausted(n)) {
+        struct problem *problem =
+            problems_add(out, PROBLEM_QUOTA_LOW, "",
+                         "the state uses %.0f%% of its quota, and writes are refused", 100 * used);
+        problem->severity = SEVERITY_ERROR;
+    } else {
+        machines_forget_refusal(n->machines);
+        if (is_nearly_full(n)) {
+            problems_add(out, PROBLEM_QUOTA_LOW, "", "the state uses %.0f%% of its quota",
+                         100 * used);
+        }
     }
     if (exceeds_memory(n)) {
         problems_add(out, PROBLEM_MEMORY_LOW, "",
