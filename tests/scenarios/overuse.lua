@@ -82,3 +82,37 @@ t.it("100 hooks that each write once per second do not make an app busy [slow]",
   c:run_for(16000)
   t.eq(find_cause(c, "app_busy"), nil)
 end)
+
+t.describe("a commit hook that writes [slow]", function()
+  local function start_echo(leader, key)
+    local c = t.cluster { n = 2, network = "wan" }
+    c:start()
+    if c:wait_leader().id ~= leader then
+      t.ok(c:transfer(leader))
+    end
+    t.ok(
+      c:deploy("echo", "scripts/echo.lua", { config = { node = "n1", key = key }, trial_ms = 0 })
+    )
+    return c
+  end
+
+  for leader, role in ipairs { "the leader", "a follower" } do
+    t.it("is busy if it triggers itself on " .. role, function()
+      local c <close> = start_echo(leader, "in")
+      t.ok(c:propose("kv", "set", { key = "in", value = 1 }))
+      c:run_for(9000)
+      t.eq(find_cause(c, "app_busy"), nil)
+      c:run_for(3000)
+      t.match(find_cause(c, "app_busy"), '"echo" has a commit hook .*echo.lua:4')
+    end)
+
+    t.it("is not busy if it keeps up with a client on " .. role, function()
+      local c <close> = start_echo(leader, "out")
+      for i = 1, 30 do
+        t.ok(c:propose("kv", "set", { key = "in", value = i }))
+        c:run_for(500)
+      end
+      t.eq(find_cause(c, "app_busy"), nil)
+    end)
+  end
+end)

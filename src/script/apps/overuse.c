@@ -7,6 +7,7 @@
 #include "script/apps/app.h"
 #include "script/apps/bundled.h"
 #include "script/debug/task_info.h"
+#include "script/hooks/hook.h"
 #include "script/tasks/task.h"
 
 enum { LIMIT_SHOWN_US = 60000000, KILL_COUNTED_US = 60000000 };
@@ -85,18 +86,42 @@ static void charge(const struct task *task, uint64_t now_us, uint64_t thread_us,
     if (is_busy && o->busy_warning.until_us <= o->period_end_us) {
         task_info_locate_task(task, &o->busy_warning.at);
         o->busy_warning.until_us = o->period_end_us + PERIOD_US; /* The next period can renew it. */
-        o->excess =
-            o->requests >= BUSY_REQUESTS ? "made 25,000 reads and writes" : "computed for 5 s";
+        o->excess = o->requests >= BUSY_REQUESTS ? "made 25,000 reads and writes within 10 s"
+                                                 : "computed for 5 s within 10 s";
+    }
+}
+
+/* A hook that triggers itself waits for each commit, so it stays far below BUSY_REQUESTS. */
+static void note_write(const struct task *task, uint64_t now_us)
+{
+    const struct task *call = hook_enclosing_call(task);
+    struct hook *hook = call != NULL ? call->owner : NULL;
+    if (hook == NULL || hook->kind != HOOK_COMMIT) {
+        return;
+    }
+    if (hook->writing_since_us == 0) {
+        hook->writing_since_us = now_us;
+    } else if (now_us - hook->writing_since_us >= PERIOD_US) {
+        struct overuse *o = &task->app->overuse;
+        o->busy_warning =
+            (struct overuse_warning){.until_us = now_us + PERIOD_US, .at = hook->origin};
+        o->excess = "a commit hook that has been writing for 10 s without being idle";
     }
 }
 
 void overuse_on_request(const struct task *task, const char *method)
 {
     /* Urgent tasks maintain leases. */
-    if (is_measured(task) && !task->is_urgent &&
-        (strcmp(method, "propose") == 0 || strcmp(method, "query") == 0 ||
-         strcmp(method, "range") == 0)) {
-        charge(task, host_now_us(task->app->host), 0, 1);
+    if (!is_measured(task) || task->is_urgent) {
+        return;
+    }
+    const bool is_write = strcmp(method, "propose") == 0;
+    if (is_write || strcmp(method, "query") == 0 || strcmp(method, "range") == 0) {
+        const uint64_t now_us = host_now_us(task->app->host);
+        charge(task, now_us, 0, 1);
+        if (is_write) {
+            note_write(task, now_us);
+        }
     }
 }
 
@@ -121,7 +146,7 @@ void overuse_check_health(const struct app *app, struct problems *out)
                      o->limit, o->resource, location_suffix(&o->limit_warning.at, suffix));
     }
     if (now_us < o->busy_warning.until_us) {
-        problems_add(out, PROBLEM_APP_BUSY, app->name, "application \"%s\" has %s within 10 s%s",
-                     app->name, o->excess, location_suffix(&o->busy_warning.at, suffix));
+        problems_add(out, PROBLEM_APP_BUSY, app->name, "application \"%s\" has %s%s", app->name,
+                     o->excess, location_suffix(&o->busy_warning.at, suffix));
     }
 }

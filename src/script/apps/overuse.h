@@ -2,7 +2,8 @@
  * limit. The limits themselves are enforced where the resources are acquired.
  *
  * An app is busy if, in a period of 10 s, it occupies the script thread for 5 s or makes 25,000 reads
- * and writes. A slower loop cannot be told from useful work, and is not reported. */
+ * and writes, or one of its commit hooks writes and is never idle. Any other loop
+ * cannot be told from useful work, and is not reported. */
 #ifndef MK_SCRIPT_APPS_OVERUSE_H
 #define MK_SCRIPT_APPS_OVERUSE_H
 

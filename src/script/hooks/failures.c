@@ -197,6 +197,14 @@ static void record_loss(const struct hook *hook, struct commit_range lost)
     manager_notify(host); /* The app manager saves the gap. */
 }
 
+void hook_note_no_item(struct hook *hook)
+{
+    if (hook->is_behind && hook->cursor.ticket == 0) {
+        hook->is_behind = false;
+        hook->idle_since_us = estimate_cluster_time_us(hook->app->host);
+    }
+}
+
 void hook_note_item(struct hook *hook, const struct feed_item *item)
 {
     struct entry entry;
@@ -204,6 +212,11 @@ void hook_note_item(struct hook *hook, const struct feed_item *item)
         hook->behind_since_us = (uint64_t)entry.cluster_time_ms * 1000;
     } else if (!hook->is_behind) {
         hook->behind_since_us = estimate_cluster_time_us(hook->app->host);
+    }
+    /* The reply to a write can precede its entry, so waiting for an existing entry is not idleness. */
+    const bool was_idle = !hook->is_behind && hook->behind_since_us > hook->idle_since_us;
+    if (was_idle || hook->failures.count > 0) {
+        hook->writing_since_us = 0;
     }
     hook->is_behind = true;
     if (!item->is_gap || (hook->is_gap_called && hook->called.last == item->last)) {

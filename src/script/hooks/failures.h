@@ -67,6 +67,8 @@ void hooks_drop_failures(struct app *app);
 /* Records how far a commit hook is behind, and reports a new gap. Must be called before the item
  * becomes hook->called. */
 void hook_note_item(struct hook *hook, const struct feed_item *item);
+/* Records that a commit hook has run out of entries, unless it is waiting for a read of the log. */
+void hook_note_no_item(struct hook *hook);
 
 /* Adds the problems of all hooks and callbacks. Returns true if time alone can change them. */
 bool hooks_check_health(const struct script_host *host, struct problems *out);

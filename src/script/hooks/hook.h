@@ -81,6 +81,8 @@ struct hook {
     bool handles_gaps;          /* HOOK_COMMIT: has an on_gap function */
     bool is_behind;             /* HOOK_COMMIT: has been called since it last ran out of entries */
     uint64_t behind_since_us;   /* HOOK_COMMIT: cluster time of the entry that it has reached */
+    uint64_t idle_since_us;     /* HOOK_COMMIT: cluster time at which it ran out of entries */
+    uint64_t writing_since_us;  /* HOOK_COMMIT: its first write since it was idle, or 0 */
     uint64_t cursor_id;         /* HOOK_COMMIT: see struct script_delivery */
     bool is_durable;    /* HOOK_COMMIT: resumes where its predecessor stopped (positions.h) */
     uint32_t ordinal;   /* HOOK_COMMIT: see struct position */

@@ -214,7 +214,7 @@ static void dispatch_commit(struct hook *hook)
         hook->failures.count = 0; /* The entry is gone, or no longer matches the filter. */
     }
     if (!has_item) {
-        hook->is_behind &= hook->cursor.ticket != 0;
+        hook_note_no_item(hook);
         return;
     }
     hook_note_item(hook, &item);
