@@ -1,11 +1,17 @@
--- Records how the previous process of this node ended, unless it was shut down.
+-- Records how the previous process of this node ended, unless it was shut down. Three such exits within an
+-- hour are a warning.
 --
 -- A guardian that has survived the process knows the reason. Otherwise, the evidence is a file that exists
 -- from the start until a graceful shutdown, and contains the host's boot ID.
 local core = require "moonkeeper.core"
+local host = require "moonkeeper.apps.host"
 local store = require "moonkeeper.history.store"
 
 local FILE = ".mk-running"
+-- The times of the latest exits. The journal cannot provide them, because it merges repeated events.
+local TIMES_FILE = ".mk-exits"
+local REPEATED_EXITS = 3
+local WINDOW_MS = 60 * 60 * 1000
 local NODE = core.info().id
 
 local exits = {}
@@ -37,6 +43,35 @@ local function explain(process, previous_boot_id)
   }
 end
 
+-- Returns the Unix times of the latest unplanned exits, newest first.
+local function read_times()
+  local times = {}
+  for digits in (core.fs.read(TIMES_FILE) or ""):gmatch "%d+" do
+    times[#times + 1] = math.tointeger(tonumber(digits))
+  end
+  return times
+end
+
+local function add_time(times, time_ms)
+  table.insert(times, 1, time_ms)
+  core.fs.write(TIMES_FILE, table.concat(times, "\n", 1, math.min(#times, REPEATED_EXITS)))
+end
+
+-- Shows the warning until the oldest of the exits has left the window.
+local function warn_of_repetition(oldest_ms)
+  local age_ms = math.abs(core.wall_ms() - oldest_ms) -- The clock may have been set back.
+  if age_ms >= WINDOW_MS then
+    return
+  end
+  local cause = ("%s has had at least %d unplanned exits within an hour"):format(
+    NODE,
+    REPEATED_EXITS
+  )
+  host.set_problem("repeated_exits", "", cause)
+  core.sleep(WINDOW_MS - age_ms)
+  host.set_problem("repeated_exits", "", nil)
+end
+
 --- Records the end of the previous process, and marks this one as running.
 ---@param started_ms integer Unix time at which this process started.
 function exits.record_previous(started_ms)
@@ -53,6 +88,13 @@ function exits.record_previous(started_ms)
   -- If this write fails, so does that of the journal, which reports the problem.
   if not is_stopping then
     core.fs.write(FILE, process.boot_id)
+  end
+  local times = read_times()
+  if record then
+    add_time(times, record.time_ms)
+  end
+  if times[REPEATED_EXITS] then
+    core.spawn_shared(warn_of_repetition, times[REPEATED_EXITS])
   end
 end
 

@@ -232,6 +232,7 @@ class Aging:
                 f"{node.name} reports: {problem['cause']}"
                 for node in self.cluster.nodes
                 for problem in node.status()["problems"]
+                if problem["code"] != "repeated_exits"  # The test has killed these nodes.
             ]
 
         for queue in QUEUES:  # This is the remedy that `status` gives.
