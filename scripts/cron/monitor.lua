@@ -165,15 +165,25 @@ local function describe_obstacle(kind)
     )
 end
 
+-- Returns true if a run has failed for good since the last success. The retries of the next run do not
+-- change that.
+local function has_failed_run(record)
+  local failure = record.failure
+  if not failure or not IS_ERROR[failure.outcome] then
+    return false
+  end
+  if not failure.is_retrying then
+    return true
+  end
+  return record.last_failed ~= nil and record.last_failed.successes == record.counts.ok
+end
+
 -- Unless the job has its own limit, a run that has failed for good need not wait for the deadline.
 local function describe_health(kind, job)
-  local obstacle, failure = describe_obstacle(kind), kind.record.failure
+  local obstacle = describe_obstacle(kind)
   local is_overdue = kind.is_late
     or kind.is_overdue(find_deadline(kind.record, job) - mk.time.wall_ms())
-  local has_failed = failure
-    and IS_ERROR[failure.outcome]
-    and not failure.is_retrying
-    and not job.overdue_ms
+  local has_failed = has_failed_run(kind.record) and not job.overdue_ms
   local remedy = (
     "To try again, use %s. "
     .. "If a deployment caused the failure, run moonkeeper apps rollback %s"
