@@ -47,6 +47,14 @@ groups:
           summary: "Prometheus cannot scrape {{ $labels.instance }}."
           runbook: conf/prometheus/README.md#moonkeepernodedown
 
+      - alert: MoonkeeperNodeCrashing
+        # The range bridges the scrapes that fail during further crashes.
+        expr: max by (job, instance) (max_over_time(moonkeeper_health_problem{code="repeated_exits"}[5m]))
+        labels: { severity: warning }
+        annotations:
+          summary: "Node {{ $labels.instance }} keeps crashing."
+          runbook: conf/prometheus/README.md#moonkeepernodecrashing
+
       - alert: MoonkeeperNodeNotReady
         expr: moonkeeper_ready == 0
         for: 2m
@@ -111,7 +119,11 @@ groups:
           runbook: conf/prometheus/README.md#moonkeeperquotanearlyfull
 
       - alert: MoonkeeperJobFailing
-        expr: max by (job, code, subject) (moonkeeper_health_problem{impact="work"})
+        # Evictions have their own alert.
+        expr: |
+          max by (job, code, subject) (
+            moonkeeper_health_problem{impact="work", subject!~"[^/]+/evicted/.+"}
+          )
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -145,7 +157,7 @@ groups:
       - alert: MoonkeeperTasksEvicted
         expr: |
           max by (job, queue, kind) (increase(moonkeeper_script_tasks_evicted_total[1h])) > 0
-        labels: { severity: warning }
+        labels: { severity: critical }
         annotations:
           summary: "Failed tasks of kind {{ $labels.kind }} were deleted to make room."
           runbook: conf/prometheus/README.md#moonkeepertasksevicted
@@ -154,7 +166,7 @@ groups:
         expr: |
           time() - max by (job) (moonkeeper_script_backup_last_success_timestamp_seconds) > 26 * 3600
         for: 10m
-        labels: { severity: warning }
+        labels: { severity: critical }
         annotations:
           summary: "Cluster {{ $labels.job }} has no backup from the last 26 hours."
           runbook: conf/prometheus/README.md#moonkeeperbackupoverdue
@@ -175,7 +187,9 @@ groups:
       - alert: MoonkeeperHealthWarning
         expr: |
           max by (job, code, subject) (
-            moonkeeper_health_problem{severity="warning", code!~"disk_low|peer_unreachable|quota_low"}
+            moonkeeper_health_problem{
+              severity="warning", code!~"disk_low|peer_unreachable|quota_low|repeated_exits"
+            }
           )
         for: 15m
         labels: { severity: info }

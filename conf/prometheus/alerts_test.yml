@@ -276,7 +276,7 @@ tests:
       - alertname: MoonkeeperTasksEvicted
         eval_time: 11m
         exp_alerts:
-          - exp_labels: { job: moonkeeper, queue: tasks, kind: mail, severity: warning }
+          - exp_labels: { job: moonkeeper, queue: tasks, kind: mail, severity: critical }
             exp_annotations:
               summary: Failed tasks of kind mail were deleted to make room.
               runbook: conf/prometheus/README.md#moonkeepertasksevicted
@@ -291,7 +291,7 @@ tests:
       - alertname: MoonkeeperBackupOverdue
         eval_time: 27h15m
         exp_alerts:
-          - exp_labels: { job: moonkeeper, severity: warning }
+          - exp_labels: { job: moonkeeper, severity: critical }
             exp_annotations:
               summary: Cluster moonkeeper has no backup from the last 26 hours.
               runbook: conf/prometheus/README.md#moonkeeperbackupoverdue
@@ -327,3 +327,18 @@ tests:
             exp_annotations:
               summary: Cluster moonkeeper reports the warning slow_disk.
               runbook: conf/prometheus/README.md#moonkeeperhealthwarning
+
+  - interval: 1m
+    input_series:
+      - series: moonkeeper_health_problem{job="moonkeeper", instance="n3", code="repeated_exits", severity="warning"}
+        values: _x5 1x20 stale
+    alert_rule_test:
+      - { alertname: MoonkeeperNodeCrashing, eval_time: 4m, exp_alerts: [] }
+      - { alertname: MoonkeeperHealthWarning, eval_time: 24m, exp_alerts: [] }
+      - alertname: MoonkeeperNodeCrashing
+        eval_time: 27m
+        exp_alerts:
+          - exp_labels: { job: moonkeeper, instance: n3, severity: warning }
+            exp_annotations:
+              summary: Node n3 keeps crashing.
+              runbook: conf/prometheus/README.md#moonkeepernodecrashing
