@@ -246,6 +246,8 @@ def test_of(rule):
 
 
 def target_of(test):
+    if test.startswith("swarm/changes"):
+        return "moonkeeper"
     if test.startswith(("swarm:", "swarm/")):
         return "swarm"
     if test.startswith(("scenario/", "real/")):

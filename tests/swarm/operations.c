@@ -9,6 +9,7 @@
 #include "sim/sim_programs.h"
 #include "swarm/config.h"
 #include "swarm/job_model.h"
+#include "swarm/reports.h"
 #include "wire/problem.h"
 #include "wire/writer.h"
 
@@ -48,13 +49,18 @@ static const char apps_config[] =
     "  { name = 'worker', script = 'bundled:worker', config = { workers = {\n"
     "    worker('" JOB_FIRST_WORKER "'), worker('" JOB_SECOND_WORKER "') } } } } }\n";
 
+/* Consecutive seeds take turns, so that even the shortest test has both special variants. */
+enum { VARIANT_OUTAGE = 1, VARIANT_NO_FAULTS = 2, VARIANTS = 6 };
+
 struct run {
+    uint64_t variant;
     struct rng rng;
     struct config config;
     struct script_app apps[APPS];
     struct cluster *cluster;
     struct faults faults;
     struct job_model model;
+    struct reports reports;
     bool is_operating; /* commands are being issued */
     bool awaits_slot; /* after the last resume, wait for the schedule instead of requesting a run */
 };
@@ -120,7 +126,7 @@ static void define_programs(struct run *r)
         sim_programs_define(cluster_programs(r->cluster), &programs[i]);
     }
     /* Exclusive tasks must succeed even if one host fails them faster than the others run them. */
-    if (rng_chance(&r->rng, 0.3)) {
+    if (rng_chance(&r->rng, 0.3) && r->variant != VARIANT_NO_FAULTS) {
         const struct sim_program broken = {JOB_EXCLUSIVE_TASK, .host = 0, .run = {.max_us = MS},
                                            .code = 1};
         sim_programs_define(cluster_programs(r->cluster), &broken);
@@ -272,14 +278,6 @@ static void on_command(void *ctx, uint64_t unused)
 
 /* ---- recovery -------------------------------------------------------------------------------- */
 
-/* Only the work that never succeeds has a cause for an error. */
-static bool is_expected(const struct problem *problem)
-{
-    return strcmp(problem->subject, "cron/" JOB_FLAKY_CRON) == 0 ||
-           strcmp(problem->subject, "cron/" JOB_HUNG_CRON) == 0 ||
-           strcmp(problem->subject, "tasks/overdue/tasks/" JOB_FAILING_TASK) == 0;
-}
-
 static bool is_healthy(struct run *r, uint32_t host, struct buffer *out)
 {
     struct sim_process *process = cluster_host(r->cluster, host);
@@ -290,7 +288,7 @@ static bool is_healthy(struct run *r, uint32_t host, struct buffer *out)
     struct problems problems = {0};
     node_check_health(sim_process_node(process), &problems);
     for (uint32_t i = 0; i < problems.count && out->size == 0; i++) {
-        if (problems.at[i].severity != SEVERITY_WARNING && !is_expected(&problems.at[i])) {
+        if (problems.at[i].severity != SEVERITY_WARNING && !reports_is_expected(&problems.at[i])) {
             buffer_add_format(out, "n%" PRIu32 " reports: %s", host + 1, problems.at[i].cause);
         }
     }
@@ -352,6 +350,7 @@ static bool advance(struct run *r)
 {
     if (cluster_run(r->cluster, POLL_US)) {
         job_model_poll(&r->model);
+        reports_poll(&r->reports, &r->model);
     }
     return safety_violation(cluster_safety(r->cluster)) == NULL;
 }
@@ -375,12 +374,40 @@ static bool run_stage(struct run *r, stage_fn stage, uint64_t hold_us)
     return true;
 }
 
-static void await_recovery(struct run *r)
+/* Returns false on a violation. */
+static bool await_recovery(struct run *r)
 {
     swarm_clear_faults(r->cluster);
-    if (run_stage(r, finish_drains, POLL_US) && run_stage(r, finish_work, SETTLED_US)) {
-        run_stage(r, resume_job, POLL_US);
+    return run_stage(r, finish_drains, POLL_US) && run_stage(r, finish_work, SETTLED_US) &&
+           run_stage(r, resume_job, POLL_US);
+}
+
+/* Returns false on a violation. */
+static bool run_for(struct run *r, uint64_t duration_us)
+{
+    for (uint64_t elapsed_us = 0; elapsed_us < duration_us; elapsed_us += POLL_US) {
+        if (!advance(r)) {
+            return false;
+        }
     }
+    return true;
+}
+
+/* The faults end before most reports are due, so this breaks a worker and a kind on all hosts. */
+static void run_outage(struct run *r)
+{
+    const char *worker = JOB_WORKER_NAMES[pick(r, JOB_WORKERS)];
+    const char *const names[] = {worker, JOB_SHORT_TASK};
+    for (size_t i = 0; i < sizeof names / sizeof names[0]; i++) {
+        const struct sim_program broken = {names[i], SIM_EVERY_HOST, .run = {.max_us = 50 * MS},
+                                           .code = 1};
+        sim_programs_define(cluster_programs(r->cluster), &broken);
+    }
+    set_key(r, make_control("stopped", false), "mk.control/singleton/worker/%s/order", worker);
+    for (uint32_t count = 2 + pick(r, 3); count > 0; count--) {
+        command_queue(r, JOB_APP_TASKS, "submit", (struct field){"kind", JOB_SHORT_TASK});
+    }
+    run_for(r, REPORTS_OUTAGE_US);
 }
 
 /* ---- entry point ----------------------------------------------------------------------------- */
@@ -390,24 +417,24 @@ static void run_phases(struct run *r)
     swarm_vary_first_slot(r->cluster, &r->rng);
     cluster_boot_all(r->cluster);
     sim_clients_start(cluster_clients(r->cluster));
-    faults_start(&r->faults);
+    if (r->variant != VARIANT_NO_FAULTS) {
+        r->reports.is_disturbed = true;
+        faults_start(&r->faults);
+    }
     r->is_operating = true;
     on_command(r, 0);
-    bool is_safe = true;
-    for (uint64_t elapsed_us = 0; elapsed_us < FAULTS_US && is_safe; elapsed_us += POLL_US) {
-        is_safe = advance(r);
-    }
+    const bool is_safe = run_for(r, FAULTS_US);
     r->is_operating = false;
     faults_stop(&r->faults);
-    if (is_safe) {
-        await_recovery(r);
+    if (is_safe && await_recovery(r) && r->variant == VARIANT_OUTAGE) {
+        run_outage(r);
     }
 }
 
 void swarm_run_operations(const struct swarm_options *options, struct swarm_result *result,
                           struct buffer *out)
 {
-    struct run r = {0};
+    struct run r = {.variant = options->seed % VARIANTS};
     rng_seed(&r.rng, options->seed ^ UINT64_C(0x4f505321));
     swarm_config_load_apps(apps_config, NULL, APPS, &r.config, r.apps);
     const struct cluster_options cluster_options = make_options(&r, options);

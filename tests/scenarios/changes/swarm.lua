@@ -3,6 +3,7 @@
 local Hosts = require "lib.systemd_hosts"
 local Ledger = require "ledger"
 local Oracle = require "oracle"
+local Reports = require "reports"
 local bad_neighbor = require "bad_neighbor"
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
@@ -22,10 +23,11 @@ local FAULTS = {
 }
 
 local pick = versions.pick
-local c, ledger, oracle
+local c, ledger, oracle, reports
 
 -- Each app is { name, current, last, working, stored }: its current version unless it is removed, the same
--- unless it is purged, its latest version without a defect, and its versions by number.
+-- unless it is purged, its latest version without a defect, and its versions by number. `has_rollout` is
+-- true until the outcome of a deployment is known.
 local apps = {}
 -- True if the cluster was quiet before the present change, and nothing else has happened since.
 local is_undisturbed = false
@@ -55,11 +57,23 @@ local function list_current()
   return current
 end
 
+-- A rollout is an order that may stop any work of its app.
+local function list_wanted()
+  local wanted = {}
+  for _, app in ipairs(apps) do
+    if not app.has_rollout then
+      wanted[#wanted + 1] = app.current
+    end
+  end
+  return wanted
+end
+
 local function settle()
   if not is_undisturbed then
     oracle:wait_quiet(list_current())
   end
   is_undisturbed = true
+  reports:forbid_errors()
 end
 
 -- ---- changes to apps -----------------------------------------------------------------------------
@@ -69,6 +83,7 @@ local function adopt(app, version, start_ms)
   -- A fault can move work before its removal is certain, and such a start may still be under way.
   oracle:ban_removed(app.current, version, is_undisturbed and start_ms or c:now_ms() + 1000)
   app.current, app.last, is_undisturbed = version, version or app.last, false
+  app.has_rollout = false
   if version and not version.defect then
     app.working = version
   end
@@ -85,6 +100,10 @@ end
 local function begin_rollout(app, version, trial_ms)
   note("deploy %s with a trial of %d ms: %s", app.name, trial_ms, versions.describe(version))
   oracle:lift_bans(version)
+  app.has_rollout = true
+  if version.defect then
+    reports:allow_errors()
+  end
   local source, config = versions.render(version)
   local number =
     t.ok(c:deploy(app.name, source, { config = config, trial_ms = trial_ms, wait = false }))
@@ -108,6 +127,7 @@ local function deploy(app, version, trial_ms)
   end
   local failure = history.versions[#history.versions].failure:match "[^\n]*"
   note("rejected: %s", failure)
+  app.has_rollout = false
   if is_undisturbed and not version.defect then
     t.fail("a working version was rejected: " .. failure)
   end
@@ -200,6 +220,7 @@ end
 -- Replaces a lost host with an empty one of the same name.
 local function replace_member(node)
   note("%s is lost", node)
+  reports:allow_errors()
   c:crash(node.id, { host = true })
   remove_member(node)
   erase_host(node)
@@ -244,6 +265,7 @@ local function change_members()
     replace_member(node)
   else
     if math.random(3) == 1 then
+      reports:allow_errors()
       c:isolate(node.id)
       c:run_for(math.random(2000, 5000))
     end
@@ -274,6 +296,7 @@ end
 -- Injects one or two faults, calls fn, and waits until they are healed.
 local function with_faults(fn)
   is_undisturbed = false
+  reports:allow_errors()
   local injections, targets = {}, {}
   for _ = 1, pick { 1, 1, 2 } do
     local fault = {
@@ -321,6 +344,7 @@ local function force_broken()
     return
   end
   oracle:wait_reported(list_current())
+  c:run_for(Reports.OUTAGE_MS)
   pick { update, roll_back }(app)
   if app.current == version then
     t.fail "the correction of a broken version was rejected"
@@ -330,6 +354,7 @@ end
 local function change_app_beside_failing_app()
   settle()
   is_undisturbed = false
+  reports:allow_errors()
   note("deployed a failing app: %s", bad_neighbor.deploy(c))
   if math.random(2) == 1 then
     suffer_faults()
@@ -366,6 +391,8 @@ t.it("the result of changes does not depend on their history", function()
   c, ledger = hosts.c, Ledger.new(hosts.c)
   local _ <close> = ledger
   oracle = Oracle.new(hosts, ledger)
+  reports = Reports.start(oracle, list_wanted)
+  local _ <close> = reports
   for _, pattern in ipairs { "planted defect", "exited", "cannot_load" } do
     c:allow_errors(pattern)
   end
