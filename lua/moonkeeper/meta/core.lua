@@ -212,8 +212,7 @@ function core.failed(...) end
 ---@return any ...
 function core.failed_by_descendant(...) end
 
--- forget_cleanup_failure(description): keeps the next node process from reporting that this command
--- has failed (src/script/api/exec.c)
+-- forget_cleanup_failure(description): ends that report (src/script/api/exec.c)
 ---@return any ...
 function core.forget_cleanup_failure(...) end
 
@@ -391,11 +390,6 @@ function core.json.decode_request(...) end
 -- (src/script/api/json.c)
 ---@return any ...
 function core.json.encode(...) end
-
--- keep_cleanup_failure(key, cause): if the app is being replaced or removed, which discards its
--- mk.health reports, reports the failure on behalf of the node (src/script/api/exec.c)
----@return any ...
-function core.keep_cleanup_failure(...) end
 
 -- log(level, message, fields?) (src/script/api/node.c)
 ---@return any ...
@@ -595,6 +589,11 @@ function core.publish_status(...) end
 -- directory. Blocks the script thread, like require. (src/script/sandbox/modules.c)
 ---@return any ...
 function core.read_relative_file(...) end
+
+-- record_cleanup_failure(description, cause): reports that a cleanup command has failed
+-- (src/script/api/exec.c)
+---@return any ...
+function core.record_cleanup_failure(...) end
 
 -- release_heap() (src/script/api/task.c)
 ---@return any ...
