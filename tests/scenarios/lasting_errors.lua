@@ -356,6 +356,21 @@ t.it("a subscription that is behind but delivers is only a warning", function()
   t.ok(find(c, "subscription_lag", "warning"))
 end, OPTIONS)
 
+t.it("a singleton that waits for the restart of its app is not an error [slow]", function()
+  local c <close> = start { trouble = "none", n = 3 }
+  t.ok(c:drain(1))
+  t.ok(deploy(c, { trouble = "slow_stop" }, 2))
+  c:run_for(SETTLE_MS)
+  t.ok(c:undrain(1))
+  c:run_for(15000)
+  local config = { trouble = "slow_stop", name = "edited" }
+  t.ok(c:deploy("app", SCRIPT, { config = config, trial_ms = 0, wait = false }))
+  for _ = 1, 24 do
+    c:run_for(500)
+    t.eq(find(c, "app_report", "error"), nil)
+  end
+end, OPTIONS)
+
 t.it("one oversized write is not an error", function()
   local c <close> = start { trouble = "retry" }
   t.ok(c:propose("mk.quota", "set", { bytes = 200000 }))

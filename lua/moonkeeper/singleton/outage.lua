@@ -6,7 +6,7 @@
 --
 --   since_ms    start of the outage
 --   hidden_ms   time before that for which the work turned out to have been hanging
---   held_ms     when the singleton last had a holder
+--   held_ms     when the singleton last had a holder, or was vacant as planned
 --   cause       why the outage is not a planned one, or nil
 --   is_delayed  true while singleton.starts keeps the work from starting
 --   is_error    true while an error is reported
@@ -16,6 +16,7 @@ local keys = require "moonkeeper.singleton.keys"
 local nodes = require "moonkeeper.job.nodes"
 local raft = require "moonkeeper.raft"
 local report = require "moonkeeper.singleton.report"
+local reservation = require "moonkeeper.singleton.reservation"
 local rivals = require "moonkeeper.singleton.rivals"
 local starts = require "moonkeeper.singleton.starts"
 local succession = require "moonkeeper.succession"
@@ -244,6 +245,11 @@ local function describe_stranger(self, outage, node)
   }
 end
 
+-- A holder whose app restarts reserves the singleton until the app's other work has stopped.
+local function is_planned_vacancy(self, outage)
+  return reservation.get(self.name) ~= nil and not outage.cause and not outage.is_error
+end
+
 -- Ends the outage or returns its problem, if any.
 local function review(self, outage, find_obstacle)
   local node, token = find_holder(self)
@@ -251,7 +257,7 @@ local function review(self, outage, find_obstacle)
     return describe_stranger(self, outage, node)
   end
   local progress = node and fetch_progress(self, node)
-  if node then
+  if node or is_planned_vacancy(self, outage) then
     outage.held_ms = core.now_ms()
   end
   if node and not progress then

@@ -96,6 +96,16 @@ function troubles.killed_cleanup()
   end, { ttl_ms = 5000 })
 end
 
+function troubles.slow_stop()
+  mk.singleton("quick", function() end)
+  mk.singleton("slow", function()
+    mk.task.defer(function()
+      mk.task.sleep(8000)
+    end)
+    mk.task.sleep(math.huge)
+  end, { grace_ms = 9000 })
+end
+
 function troubles.retry()
   mk.kv.subscribe("orders", "o/", function()
     return mk.kv.retry "the receiver is down"
