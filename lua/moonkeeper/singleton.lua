@@ -184,6 +184,7 @@ local function start_views()
   keys.watch(update)
   core.spawn_shared(orders.watch, on_control, update)
   core.spawn_shared(publish_loop)
+  core.spawn_shared(outages.watch_members, update)
 end
 
 local function unregister(self)

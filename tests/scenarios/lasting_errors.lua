@@ -62,6 +62,7 @@ local function start(case)
   c:program("undo", { run_ms = 10, code = 1 })
   c:program("fail", { run_ms = 10, code = 1 })
   c:program("hang", {})
+  c:program("linger", { stop_ms = 7000 })
   c:start()
   t.ok(deploy(c, case, 1))
   c:run_for(500)
@@ -357,18 +358,23 @@ t.it("a subscription that is behind but delivers is only a warning", function()
 end, OPTIONS)
 
 t.it("a singleton that waits for the restart of its app is not an error [slow]", function()
-  local c <close> = start { trouble = "none", n = 3 }
-  t.ok(c:drain(1))
+  local c <close> = start { trouble = "slow_stop", n = 2 }
+  c:run_for(15000)
   t.ok(deploy(c, { trouble = "slow_stop" }, 2))
   c:run_for(SETTLE_MS)
-  t.ok(c:undrain(1))
-  c:run_for(15000)
-  local config = { trouble = "slow_stop", name = "edited" }
-  t.ok(c:deploy("app", SCRIPT, { config = config, trial_ms = 0, wait = false }))
-  for _ = 1, 24 do
-    c:run_for(500)
-    t.eq(find(c, "app_report", "error"), nil)
+  for _, event in ipairs(c:events { name = "health_change" }) do
+    t.ne(event.severity, "error", event.cause)
   end
+end, OPTIONS)
+
+t.it("a singleton that a removed member keeps holding is an error [slow]", function()
+  local c <close> = start { trouble = "slow_stop", n = 3 }
+  c:run_for(15000)
+  c:crash(2, { host = true })
+  c:wait_leader()
+  t.ok(c:remove(2))
+  c:stop(3) -- Without a quorum, the lease does not expire.
+  wait_error(c, { code = "app_report", text = "held by n2" }, "after the removal")
 end, OPTIONS)
 
 t.it("one oversized write is not an error", function()

@@ -24,6 +24,7 @@ local task = require "moonkeeper.task"
 
 local DOWN_MS = 10000 -- duration after which any outage is reported
 local POLL_MS = 250
+local MEMBERS_POLL_MS = 5000
 -- A problem is reported if the singleton has had no holder for this period plus the time required for health
 -- checks.
 local NO_HOLDER_MS = 3000
@@ -49,6 +50,15 @@ function outages.get_progress(self)
   end
   local working_ms = core.now_ms() - held.working_since_ms
   return { working_ms = working_ms, is_stable = working_ms >= failures.stable_ms(self) }
+end
+
+local function is_member(node)
+  for _, member in ipairs(core.members()) do
+    if member.id == node then
+      return true
+    end
+  end
+  return false
 end
 
 -- Returns the holder and its token as far as this node knows, or nil.
@@ -99,6 +109,7 @@ function outages.update(self)
   if
     node
     and token == self.stable_token
+    and (held or is_member(node))
     and (not held or outages.get_progress(self).working_ms)
   then
     return
@@ -113,6 +124,26 @@ function outages.update(self)
   self.outage.is_delayed = starts.find_delay(self) ~= nil
   if held then
     self.outage.cause = find_fault(self, held) or self.outage.cause
+  end
+end
+
+local function format_members()
+  local ids = {}
+  for i, member in ipairs(core.members()) do
+    ids[i] = member.id
+  end
+  return table.concat(ids, " ")
+end
+
+--- Runs forever, and calls on_change() after each change of the membership. The removal of a holder changes
+--- no key, and ends the error about an unreachable member.
+function outages.watch_members(on_change)
+  while true do
+    local before = format_members()
+    task.sleep(MEMBERS_POLL_MS)
+    if format_members() ~= before then
+      on_change()
+    end
   end
 end
 
@@ -225,18 +256,9 @@ local function is_lagging()
   return status.has_leader and status.is_stale
 end
 
-local function is_member(node)
-  for _, member in ipairs(core.members()) do
-    if member.id == node then
-      return true
-    end
-  end
-  return false
-end
-
 -- The lease of a removed member expires, but a key that was written by hand may have none.
 local function describe_stranger(self, outage, node)
-  if core.now_ms() - outage.held_ms < math.max(DOWN_MS, self.ttl_ms) then
+  if core.now_ms() - outage.held_ms < math.max(DOWN_MS, self.ttl_ms) + NO_HOLDER_MS then
     return nil
   end
   return {
@@ -254,6 +276,7 @@ end
 local function review(self, outage, find_obstacle)
   local node, token = find_holder(self)
   if node and not is_member(node) then
+    self.active_ms = core.now_ms() -- The vacancy begins only when the lease has expired.
     return describe_stranger(self, outage, node)
   end
   local progress = node and fetch_progress(self, node)
@@ -357,6 +380,11 @@ function outages.monitor(self, find_obstacle, on_change)
       end
     end,
   })
+  -- A new version declares its singletons before the old one stops, and has observed nothing since.
+  if self.outage then
+    self.outage.since_ms = core.now_ms()
+    self.outage.held_ms = core.now_ms()
+  end
   while self.unsettled:wait() do
     local outage, unsaved = self.outage, self.unsaved_failure
     set_problem(outage_key, outage and review(self, outage, find_obstacle))

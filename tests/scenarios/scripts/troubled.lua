@@ -97,13 +97,10 @@ function troubles.killed_cleanup()
 end
 
 function troubles.slow_stop()
-  mk.singleton("quick", function() end)
+  mk.singleton("quick", function() end, { prefer = { "n2" } })
   mk.singleton("slow", function()
-    mk.task.defer(function()
-      mk.task.sleep(8000)
-    end)
-    mk.task.sleep(math.huge)
-  end, { grace_ms = 9000 })
+    mk.exec.run({ "linger" }, { stop_ms = 8000 })
+  end, { prefer = { "n2" }, grace_ms = 9000 })
 end
 
 function troubles.retry()
