@@ -87,7 +87,6 @@ function DeadLetters:monitor()
       mk.health.clear "dead_letters"
     elseif count then
       mk.health.report("dead_letters", {
-        severity = "warning",
         cause = "the receiver has rejected events permanently",
         remedy = ("Inspect and then delete the keys under %s."):format(self.prefix),
       })

@@ -352,7 +352,7 @@ rejected nil status 400
 0s POST http://hook/ d
 error: notify: event rejected permanently {id=c key=own/dead/c reason=status 400}
 metric notify_dead_letters_total 2
-problem app/dead_letters warning: application "app": the receiver has rejected events permanently. Inspect and
+problem app/dead_letters error: application "app": the receiver has rejected events permanently. Inspect and
     then delete the keys under own/dead/.
 problem app/delivery is gone
 > delete "own/dead/d" set("own/events/x", { id = "y" }) wait(1)
@@ -370,7 +370,7 @@ info: notify: event delivered {id=g text=g}
 0s POST http://hook/ h
 error: notify: event rejected permanently {id=h key=own/dead/h reason=status 400 suppressed=1}
 metric notify_dead_letters_total 3
-problem app/dead_letters warning: application "app": the receiver has rejected events permanently. Inspect and
+problem app/dead_letters error: application "app": the receiver has rejected events permanently. Inspect and
     then delete the keys under own/dead/.
 ]=]
 )
