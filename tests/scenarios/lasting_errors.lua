@@ -325,7 +325,7 @@ t.it("a failed cleanup is not ended by a command that differs only in secret arg
   t.eq(table.remove(c:programs "undo").code, 0)
   t.eq(
     t.ok(find(c, "cleanup_failed", "error")).subject,
-    "app/undo ... (command 2 of leader-only work)"
+    "app/undo ... (command 2 of leader-only work pair)"
   )
 end)
 

@@ -60,8 +60,9 @@ end
 local function add(lead, proof, command)
   local run = runs[lead.key]
   if not run then
+    local _, name = core.current_lead()
     run = setmetatable({
-      description = "leader-only work",
+      description = "leader-only work " .. name,
       leader_token = lead.token,
       proof = proof,
       cleanups = {},

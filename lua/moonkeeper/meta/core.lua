@@ -129,7 +129,7 @@ function core.crypto.random_bytes(...) end
 ---@return any ...
 function core.current(...) end
 
--- current_lead() -> the handle of the run that the current task belongs to, or nil
+-- current_lead() -> the handle and the name of the work that the current task belongs to, or nil
 -- (src/script/api/lead.c)
 ---@return any ...
 function core.current_lead(...) end

@@ -114,16 +114,17 @@ static int lead_index(lua_State *L)
 
 /* ---- cleaners (tasks/lead.h) ----------------------------------------------------------------- */
 
-/* current_lead() -> the handle of the run that the current task belongs to, or nil */
+/* current_lead() -> the handle and the name of the work that the current task belongs to, or nil */
 static int core_current_lead(lua_State *L)
 {
     const struct task *task = thread_app(L)->host->current;
     if (task == NULL || task->lead == NULL) {
         lua_pushnil(L);
-    } else {
-        api_lead_push(L, &task->lead->lead);
+        return 1;
     }
-    return 1;
+    api_lead_push(L, &task->lead->lead);
+    lua_pushstring(L, task->lead->name);
+    return 2;
 }
 
 /* set_cleaner(task, limit_ms) -> process scope of the current run */

@@ -75,7 +75,7 @@ function troubles.leader_cleanup()
 end
 
 function troubles.two_cleanups()
-  mk.while_leader(name, function()
+  mk.while_leader("pair", function()
     mk.exec.defer { "undo", "harmless" }
     defer_undo()
   end)
