@@ -17,7 +17,8 @@ const struct permission_info permission_table[] = {
     {"programs", "",
      "submit and manage all jobs, and write the keys that control bundled scripts: tasks*, cron/, "
      "worker/, notify/, "
-     "backup/, mk.control/, lock/singleton/, lock/tasks* and their custom prefixes"},
+     "backup/, mk.control/, lock/singleton/, lock/tasks*, lock/template/ and their custom "
+     "prefixes"},
     {"submit", "KIND",
      "submit tasks of this kind, and read and cancel them; QUEUE/KIND for a queue other than "
      "tasks"},
@@ -104,6 +105,9 @@ static bool match_protected(const struct user *u, struct bytes text,
         if (matches(text, bytes_of_string(defaults[i]))) {
             return true;
         }
+    }
+    if (!u->is_applying && matches(text, bytes_of_string(LOCKS "template/"))) {
+        return true;
     }
     struct reader r = reader_of(u->protected_prefixes);
     uint32_t count = u->protected_prefixes.size > 0 ? read_array(&r) : 0;

@@ -31,6 +31,9 @@ struct user {
     /* Key prefixes that require "programs" in addition to the built-in ones. A MessagePack array of
      * strings, or empty. */
     struct bytes protected_prefixes;
+    /* Set while a committed command is checked. All nodes must reach the same result, so only the
+     * built-in prefixes of release 0.6 apply. */
+    bool is_applying;
 };
 
 /* Owner of the node or its host. */

@@ -297,14 +297,15 @@ enum err users_authorize(struct node *n, const struct user *user, const struct m
     return user_authorize(&subject, q, errmsg);
 }
 
-enum err users_reauthorize(struct node *n, struct bytes id, const struct machine_request *q,
-                           struct errmsg *errmsg)
+static enum err reauthorize(struct node *n, struct bytes id, bool is_applying,
+                            const struct machine_request *q, struct errmsg *errmsg)
 {
     if (id.size == MEMBER_KEY_BYTES && node_has_member_key(n, id.data)) {
         return ERR_OK;
     }
     struct user account;
     if (user_of_account(id, &account)) {
+        account.is_applying = is_applying;
         return users_authorize(n, &account, q, errmsg);
     }
     enum err e = n->users.is_current ? ERR_OK : reload_users(n, errmsg);
@@ -312,10 +313,18 @@ enum err users_reauthorize(struct node *n, struct bytes id, const struct machine
         const struct known_user *known = &n->users.all[i];
         if (bytes_equal(known->user.name, id) ||
             bytes_equal(bytes_of(known->hash, sizeof known->hash), id)) {
-            return users_authorize(n, &known->user, q, errmsg);
+            struct user user = known->user;
+            user.is_applying = is_applying;
+            return users_authorize(n, &user, q, errmsg);
         }
     }
     return e != ERR_OK ? e : err_format(errmsg, ERR_DENIED, "the user has been removed");
+}
+
+enum err users_reauthorize(struct node *n, struct bytes id, const struct machine_request *q,
+                           struct errmsg *errmsg)
+{
+    return reauthorize(n, id, false, q, errmsg);
 }
 
 enum err users_check_protected(struct node *n, const struct machine_command *command,
@@ -328,7 +337,7 @@ enum err users_check_protected(struct node *n, const struct machine_command *com
     const struct machine_request request = {.machine = command->machine,
                                             .name = decode_string(view_at(command->payload, 0)),
                                             .args = view_at(command->payload, 1)};
-    enum err e = users_reauthorize(n, command->user, &request, errmsg);
+    enum err e = reauthorize(n, command->user, true, &request, errmsg);
     if (e == ERR_OK || e == ERR_IO) {
         return e;
     }

@@ -88,6 +88,12 @@ static void locks_of_tasks_require_programs(void **state)
     (void)state;
     assert_false(has_permission("lock", "write", "lock/tasks/7/0001"));
     assert_true(has_permission("programs", "write", "lock/tasks/7/0001"));
+    assert_false(has_permission("lock", "write", "lock/template/web/0001"));
+    /* A node of release 0.6 may have admitted this write, and applies it. */
+    struct user committed = user_anonymous;
+    committed.is_applying = true;
+    assert_true(
+        user_has_permission(&committed, "write", bytes_of_string("lock/template/web/0001")));
     assert_false(has_permission("write mk.", "write", "mk.control/node/n1/drain"));
     assert_true(has_permission("programs", "write", "mk.control/node/n1/drain"));
     assert_true(has_permission("lock backup", "write", "lock/backup/0001"));
