@@ -39,6 +39,7 @@ struct job {
     struct slice data;
     bool starts_line;
     int mode;
+    struct files_ownership ownership;
 };
 TAILQ_HEAD(job_list, job);
 
@@ -180,17 +181,21 @@ static enum err make_dirs(const char *dir, const struct job *job, char *full_pat
     return e;
 }
 
-/* Applies the requested mode, which defaults to the mode of the replaced file, and preserves the
- * owner and the group of that file as far as permitted. old may be NULL. */
-static enum err set_permissions(int descriptor, const struct stat *old, int mode)
+/* Applies the requested mode and ownership. The defaults are the mode of the replaced file, and its
+ * owner and group as far as permitted. old may be NULL. */
+static enum err set_permissions(int descriptor, const struct stat *old, const struct job *job)
 {
     /* Only root can give a file away, but any member of its group can keep the group. */
     if (old != NULL && fchown(descriptor, old->st_uid, old->st_gid) != 0) {
         int ignored = fchown(descriptor, (uid_t)-1, old->st_gid);
         (void)ignored;
     }
-    if (mode != FILES_MODE_DEFAULT) {
-        return fchmod(descriptor, (mode_t)mode) == 0 ? ERR_OK : err_from_errno(errno);
+    if (job->ownership.is_set &&
+        fchown(descriptor, job->ownership.user, job->ownership.group) != 0) {
+        return err_from_errno(errno);
+    }
+    if (job->mode != FILES_MODE_DEFAULT) {
+        return fchmod(descriptor, (mode_t)job->mode) == 0 ? ERR_OK : err_from_errno(errno);
     }
     if (old != NULL) {
         fchmod(descriptor, old->st_mode & 07777);
@@ -218,7 +223,7 @@ static enum err write_file(const char *dir, const struct job *job, char full_pat
     if (descriptor < 0) {
         return err_from_errno(errno);
     }
-    e = set_permissions(descriptor, exists ? &old : NULL, mode);
+    e = set_permissions(descriptor, exists ? &old : NULL, job);
     e = e != ERR_OK ? e : write_all(descriptor, slice_bytes(job->data));
     if (e == ERR_OK && fsync(descriptor) != 0) {
         e = err_from_errno(errno);
@@ -283,7 +288,7 @@ static enum err append_file(const char *dir, const struct job *job, char full_pa
         return err_from_errno(errno);
     }
     e = fstat(descriptor, &info) == 0 ? ERR_OK : err_from_errno(errno);
-    e = e != ERR_OK ? e : set_permissions(descriptor, NULL, job->mode);
+    e = e != ERR_OK ? e : set_permissions(descriptor, NULL, job);
     /* The name becomes durable before the file has any data, so later calls need only one sync, even
      * if this call fails or the process crashes. */
     if (e == ERR_OK && info.st_size == 0) {
@@ -516,6 +521,7 @@ static struct job *job_new(const struct files_request *request)
     job->app = alloc_string(request->app != NULL ? request->app : "");
     job->operation = request->operation;
     job->mode = request->mode;
+    job->ownership = request->ownership;
     job->starts_line = request->starts_line;
     snprintf(job->path, sizeof job->path, "%s", request->path);
     job->data = slice_copy(request->data);

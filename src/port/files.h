@@ -43,6 +43,13 @@ enum files_operation {
     FILES_DISCARD,
 };
 
+#define FILES_ID_UNCHANGED UINT32_MAX
+
+struct files_ownership {
+    bool is_set;
+    uint32_t user, group; /* Either can be FILES_ID_UNCHANGED. */
+};
+
 /* All pointers are borrowed for the duration of the call. */
 struct files_request {
     enum files_operation operation;
@@ -53,6 +60,8 @@ struct files_request {
     /* The exact permission bits. FILES_WRITE and FILES_APPEND also accept FILES_MODE_DEFAULT, which
      * preserves those of an existing file. */
     int mode;
+    /* FILES_WRITE fails unless it can assign this. Simulated files have no owner. */
+    struct files_ownership ownership;
 };
 
 struct files_port {

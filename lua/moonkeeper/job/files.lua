@@ -16,7 +16,8 @@ local function run_as(user, operation, path, data, opts)
     operation,
     path,
     tostring(#(data or "")),
-    opts and opts.mode,
+    opts.mode,
+    opts.ownership,
   }
   local result, err = exec.run(argv, { user = user, stdin = data, max_bytes = REPLY_BYTES_MAX })
   if not result then
@@ -36,18 +37,44 @@ local function run_as(user, operation, path, data, opts)
     )
 end
 
---- Calls mk.fs[operation](path, ...) as a user, or as the node if `user` is nil. The caller must have
+-- Returns { uid, gid, owner, group }, which are all strings.
+local function inspect(user, path)
+  local result, err = exec.run({ "stat", "-L", "-c", "%u:%g:%U:%G", path }, { user = user })
+  if not result then
+    return nil, core.error("io", err.message)
+  end
+  local uid, gid, owner, group = result.stdout:match "^(%d+):(%d+):(.*):(.*)\n"
+  if not uid then
+    return nil, core.error("io", ("%s: stat %s"):format(path, program.describe_exit(result)))
+  end
+  return { uid = uid, gid = gid, owner = owner, group = group }
+end
+
+--- Calls mk.fs[operation](path, data, opts) as a user, or as the node if `user` is nil. The caller must have
 --- validated the arguments. Also fails with `denied` if the host does not allow the account.
----@param operation "read"|"write"|"stat"|"remove"
+---
+--- Beyond mk.fs, a write with `mode` accepts `ownership`, "[OWNER]:[GROUP]", and "inspect" returns a file's
+--- ownership. Simulated files have none.
+---@param operation "read"|"write"|"stat"|"remove"|"inspect"
 ---@param path string Absolute path.
-return function(user, operation, path, ...)
+return function(user, operation, path, data, opts)
   local err = account.find_error(user, "moonkeeper file")
   if err then
     return nil, err
   end
-  -- Simulated files have no owner.
-  if not user or core.info().simulated then
-    return core.fs[operation](path, ...)
+  local is_real = not core.info().simulated
+  if operation == "inspect" then
+    if is_real then
+      return inspect(user, path)
+    end
+    return nil
   end
-  return run_as(user, operation, path, ...)
+  opts = opts or {}
+  -- Looking up a name can block on the network, so the node leaves it to a process even without a user.
+  if is_real and (user or opts.ownership) then
+    return run_as(user, operation, path, data, opts)
+  elseif operation == "write" then
+    return core.fs.write(path, data, { mode = opts.mode })
+  end
+  return core.fs[operation](path)
 end

@@ -1,5 +1,7 @@
 /* moonkeeper file: one operation of mk.fs under another account. See lua/moonkeeper/job/files.lua. */
+#include <grp.h>
 #include <limits.h>
+#include <pwd.h>
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -27,6 +29,38 @@ static bool parse_operation(const char *name, enum files_operation *out)
         }
     }
     return false;
+}
+
+/* Parses a numeric ID, or the empty string as FILES_ID_UNCHANGED. */
+static bool parse_id(const char *text, uint32_t *out)
+{
+    char *end;
+    const unsigned long long id = strtoull(text, &end, 10);
+    *out = text[0] == 0 ? FILES_ID_UNCHANGED : (uint32_t)id;
+    return *end == 0 && id < FILES_ID_UNCHANGED;
+}
+
+/* Resolves "[OWNER]:[GROUP]", whose parts are names or numeric IDs. Modifies the text. */
+static enum err parse_ownership(char *text, struct files_ownership *out, struct errmsg *errmsg)
+{
+    const char *owner_name = strsep(&text, ":");
+    const char *group_name = text != NULL ? text : "";
+    if (!parse_id(owner_name, &out->user)) {
+        const struct passwd *owner = getpwnam(owner_name);
+        if (owner == NULL) {
+            return err_format(errmsg, ERR_INVALID, "the user %s does not exist", owner_name);
+        }
+        out->user = owner->pw_uid;
+    }
+    if (!parse_id(group_name, &out->group)) {
+        const struct group *group = getgrnam(group_name);
+        if (group == NULL) {
+            return err_format(errmsg, ERR_INVALID, "the group %s does not exist", group_name);
+        }
+        out->group = group->gr_gid;
+    }
+    out->is_set = true;
+    return ERR_OK;
 }
 
 /* Switches from root to the first other account that owns a directory through which the kernel will
@@ -79,19 +113,19 @@ static enum err run_with_input(struct files_request request, size_t size_bytes,
 int cmd_file(struct cli *cli, int argc, char **argv)
 {
     const struct usage usage = {
-        .synopsis = "file read|write|stat|remove ABSOLUTE_PATH INPUT_BYTES [MODE]",
+        .synopsis = "file read|write|stat|remove PATH INPUT_BYTES [MODE [OWNER:GROUP]]",
         .description =
             "Accesses a file for a script. Prints the result in MessagePack, or else an error "
             "code and a message. Only a node starts this command.",
         .arguments_min = 3,
-        .arguments_max = 4};
+        .arguments_max = 5};
     int exit_code;
     const int count = cli_parse(cli, argc, argv, &usage, &exit_code);
     if (count < 0) {
         return exit_code;
     }
     struct files_request request = {
-        .path = argv[1], .mode = count == 4 ? (int)strtol(argv[3], NULL, 8) : FILES_MODE_DEFAULT};
+        .path = argv[1], .mode = count >= 4 ? (int)strtol(argv[3], NULL, 8) : FILES_MODE_DEFAULT};
     if (!parse_operation(argv[0], &request.operation) || request.path[0] != '/' ||
         strlen(request.path) > FILES_PATH_MAX) {
         return cli_usage_error(cli, "invalid operation or path");
@@ -99,7 +133,8 @@ int cmd_file(struct cli *cli, int argc, char **argv)
     struct buffer result = {0};
     struct errmsg errmsg = {""};
     const uid_t user = geteuid();
-    enum err e = become_owner_of_path(request.path, LINK_DEPTH_MAX, &errmsg);
+    enum err e = count == 5 ? parse_ownership(argv[4], &request.ownership, &errmsg) : ERR_OK;
+    e = e != ERR_OK ? e : become_owner_of_path(request.path, LINK_DEPTH_MAX, &errmsg);
     e = e != ERR_OK ? e : run_with_input(request, strtoul(argv[2], NULL, 10), &result, &errmsg);
     if (e != ERR_OK) {
         printf("%s %s", err_name(e), errmsg.text);
