@@ -111,12 +111,22 @@ local function report_oldest(self)
     self.oldest = self.oldest + 1
   end
   local failure = list[self.oldest]
-  if failure then
+  if self.set_due then
+    self.set_due(failure and failure.since_ms + ERROR_AFTER_MS)
+  elseif failure then
     callback.report(self.fn, failure.text, failure.since_ms, nil, failure.key)
   else
     callback.clear()
   end
   return failure ~= nil
+end
+
+local function report_hang(self)
+  if self.set_due then
+    self.set_due(core.now_ms() + ERROR_AFTER_MS)
+  else
+    set_failing(self.fn, "has not returned", ERROR_AFTER_MS)
+  end
 end
 
 --- Gives up on the failed call for a key, if there is one.
@@ -131,13 +141,19 @@ end
 function Retrier:call(key, ...)
   local start_ms = core.now_ms()
   if not report_oldest(self) then
-    set_failing(self.fn, "has not returned", ERROR_AFTER_MS)
+    report_hang(self)
   end
   local ok, err, text, trace = callback.try(callback.call, self.fn, ...)
   if ok then
     return self:forget(key)
   end
-  core.report_error(self.where, err, key and ("in the call for %q\n%s"):format(key, trace) or trace)
+  if not self.set_due then
+    core.report_error(
+      self.where,
+      err,
+      key and ("in the call for %q\n%s"):format(key, trace) or trace
+    )
+  end
   local failure = self.failed[key]
   if not failure then
     failure = { key = key, count = 0, since_ms = start_ms }
@@ -182,9 +198,11 @@ end
 --- Returns a closable object that calls fn, and repeats the last call for each key with the backoff of hooks
 --- until it succeeds. A key is a string or false. A call that takes 10 s is reported, but not canceled.
 ---@param where string Label for error reports.
-function callback.retrier(where, fn)
+---@param set_due fun(due_ms: integer?)? For a caller that words its own problem, because a failure is no
+--- fault of the script. Receives the time from which to report it, or nil once fn has succeeded.
+function callback.retrier(where, fn, set_due)
   return setmetatable(
-    { where = where, fn = fn, failed = {}, list = {}, oldest = 1, cursor = 1 },
+    { where = where, fn = fn, set_due = set_due, failed = {}, list = {}, oldest = 1, cursor = 1 },
     Retrier
   )
 end

@@ -72,6 +72,20 @@ function config.conceal(value)
   return copy
 end
 
+-- Returns true if the setting at `keys` of a configuration is or contains a reference.
+function config.has_reference(values, keys)
+  for _, reference in pairs(referenced[values]) do
+    local depth = 1
+    while keys[depth] ~= nil and keys[depth] == reference.keys[depth] do
+      depth = depth + 1
+    end
+    if depth > #keys then
+      return true
+    end
+  end
+  return false
+end
+
 -- Marks those jobs after validation, or raises an error if the schema of one has not provided for that.
 local function mark_missing(missing)
   for _, entry in ipairs(missing) do

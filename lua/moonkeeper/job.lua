@@ -2,6 +2,7 @@
 -- mk.singleton are built on it, so each setting has the same meaning everywhere.
 --
 --   job.program      settings of a job's program, starting it, and describing its exit
+--   job.private_output  keeping the output of a program out of problems and events
 --   job.files        file access under a job's account
 --   job.slots        waiting for a process slot
 --   job.nodes        labels, drain states and placement rules

@@ -1,6 +1,7 @@
 -- mk.unstable: what only the bundled scripts need. Nothing here is covered by COMPATIBILITY.md, so a copy of
 -- a bundled script must be made again after an upgrade. A function that is taken from another module is
 -- described there.
+local callback = require "moonkeeper.callback"
 local checked_file = require "moonkeeper.checked_file"
 local config = require "moonkeeper.config"
 local controls = require "moonkeeper.job.controls"
@@ -13,9 +14,15 @@ local trial = require "moonkeeper.apps.trial"
 
 local unstable = {
   sorted_keys = names.sorted_keys,
+  callback = { retrier = callback.retrier },
   checked_file = checked_file,
   cluster = {},
-  config = { has_secrets = core.has_secrets, conceal = config.conceal, redact = core.public_error },
+  config = {
+    has_secrets = core.has_secrets,
+    has_reference = config.has_reference,
+    conceal = config.conceal,
+    redact = core.public_error,
+  },
   health = { is_rejected = trial.is_rejected, publish = require("moonkeeper.health").publish },
   http = {},
   job = {
@@ -38,6 +45,7 @@ local unstable = {
   },
   lead = {},
   lease = { defaults = require "moonkeeper.lease.defaults" },
+  private_output = require "moonkeeper.job.private_output",
   queue = {},
   singleton = {},
   task = { cancel_children = core.cancel_children },
