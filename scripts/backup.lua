@@ -34,18 +34,16 @@ local function run(argv, label)
   if not result then
     return nil, ("%s: %s"):format(label, mk.unstable.config.redact(label, err))
   end
+  if result.code == 0 and not result.timed_out then
+    return result.stdout
+  end
+  local failure = ("%s failed (%s)"):format(label, result.code or result.signal)
   if result.timed_out then
-    return nil, label .. " timed out"
+    failure = label .. " timed out"
   end
-  if result.code ~= 0 then
-    local output = (result.tail or ""):gsub("%s+$", "")
-    local message = ("%s failed (%s)"):format(label, result.code or result.signal)
-    if output ~= "" then
-      message = message .. ": " .. mk.unstable.config.redact(label, output)
-    end
-    return nil, message
-  end
-  return result.stdout
+  local output = result.tail or ""
+  mk.unstable.private_output.log(label, output)
+  return nil, mk.unstable.private_output.describe(failure, output)
 end
 
 -- Runs `moonkeeper backup`. Returns the file path, or nil and an error message.

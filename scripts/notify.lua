@@ -112,15 +112,15 @@ end, { name = "notify" })
 local given_up =
   mk.metrics.counter("notify_given_up_total", nil, { help = "Number of undelivered events." })
 
--- The problem lasts until the receiver responds again, even if the event is abandoned. It omits the
--- output of a program, which can quote a credential.
+-- The problem lasts until the receiver responds again, even if the event is abandoned. In a reason that
+-- release 0.6 has stored, a space and the output of the program follow the exit code.
 local function report_delay(delay_ms, reason)
   if delay_ms < WARNING_MS then
     return
   end
   mk.health.report(events.DELIVERY_PROBLEM, {
     severity = delay_ms < ERROR_MS and "warning" or "error",
-    cause = "notifications cannot be delivered: " .. (reason:match "^exit code %S+" or reason),
+    cause = "notifications cannot be delivered: " .. (reason:match "^(exit code %w+) " or reason),
     remedy = "Repair the receiver, or correct its url, headers or argv",
   })
 end

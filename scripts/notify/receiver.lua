@@ -2,6 +2,8 @@
 local mk = require "moonkeeper"
 local cron_runs = require "notify.cron_runs"
 
+local OUTPUT_BYTES = 1024
+
 local receiver = {}
 
 -- Validators for mk.config.declare. Each returns an error message for an invalid value.
@@ -82,6 +84,7 @@ function receiver.send(settings, event, token)
   local r, err = mk.exec.run(settings.argv, {
     stdin = body,
     timeout_ms = settings.timeout_ms,
+    tail_bytes = OUTPUT_BYTES,
     net_admin = false,
     env = { NOTIFY_ID = event.id, NOTIFY_EVENT = event.event, NOTIFY_TEXT = text },
   })
@@ -91,8 +94,10 @@ function receiver.send(settings, event, token)
   if r.code == 0 then
     return true
   end
-  local output = r.stderr ~= "" and mk.unstable.config.redact("receiver", r.stderr) or ""
-  return false, ("exit code %s %s"):format(r.code or r.signal, output)
+  local output = r.tail or ""
+  mk.unstable.private_output.log(settings.argv[1], output)
+  return false,
+    mk.unstable.private_output.describe(("exit code %s"):format(r.code or r.signal), output)
 end
 
 return receiver

@@ -1,9 +1,22 @@
 -- Runs a short command. Returns its output, or nil and a message that starts with the label; the third result
 -- is true after a timeout. `opts` may have the fields `timeout_ms`, `user` and `env` of mk.exec.run, and
--- `is_private` if the command may print a referenced secret, which must not reach `status` or the history.
+-- `is_private` for a command from the settings, whose output goes only to the log. The message quotes the
+-- output of our own commands, which describes only units and interfaces.
 local mk = require "moonkeeper"
 
 local OUTPUT_BYTES, TAIL_BYTES = 65536, 200
+local LOG_INTERVAL_MS = 10000
+
+local logged_ms = setmetatable({}, { __mode = "k" }) -- by argv
+
+-- A check can fail several times a second for days, and must not flood the log.
+local function log_output(argv, output)
+  local now_ms = mk.time.now_ms()
+  if not logged_ms[argv] or now_ms - logged_ms[argv] >= LOG_INTERVAL_MS then
+    logged_ms[argv] = now_ms
+    mk.unstable.private_output.log(argv[1], output)
+  end
+end
 
 return function(label, argv, opts)
   local result, err = mk.exec.run(argv, {
@@ -29,9 +42,13 @@ return function(label, argv, opts)
     return nil, label .. " timed out", true
   end
   local status = result.code and "exit status " .. result.code or "SIG" .. tostring(result.signal)
+  local failure = ("%s failed with %s"):format(label, status)
   local output = mk.unstable.config.conceal(result.tail or ""):gsub("%s+", " "):gsub(" $", "")
-  if opts.is_private and mk.unstable.config.has_secrets() then
-    output = ""
+  if output == "" then
+    return nil, failure
+  elseif opts.is_private then
+    log_output(argv, output)
+    return nil, mk.unstable.private_output.describe(failure, output, opts.user)
   end
-  return nil, ("%s failed with %s%s"):format(label, status, output ~= "" and ": " .. output or "")
+  return nil, failure .. ": " .. output
 end

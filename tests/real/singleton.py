@@ -151,7 +151,7 @@ class Singleton(unittest.TestCase):
         with contextlib.closing(Client(f"{node.data}/client.sock", SECONDS)) as client:
             client.call("propose", "kv", "delete", {"key": "lock/singleton/web/holder"})
         wait_until(
-            lambda: "exit status 3: output cannot undo" in str(node.status()),
+            lambda: "exit status 3; for its output" in str(node.status()),
             SECONDS,
             "the problem",
         )

@@ -205,8 +205,8 @@ problem app warning: application "app": singleton a: work failed (at
     tests/scenarios/scripts/singleton_states.lua:7) (total errors: 1). Run moonkeeper apps logs to see the
     traceback
 problem app/singleton_error/a warning: application "app": singleton a has failed on this node: work failed (at
-    tests/scenarios/scripts/singleton_states.lua:7). Repair the host, and then run moonkeeper singletons reset
-    a
+    tests/scenarios/scripts/singleton_states.lua:7). See moonkeeper apps logs, repair the host, and then run
+    moonkeeper singletons reset a
 problem app/singleton/a is gone
 problem app/singleton_health/a is gone
 > state(3.8)
@@ -226,7 +226,7 @@ problem app warning: application "app": singleton a: work failed (at
     traceback
 problem app/singleton/a error: application "app": singleton a is not working on any node; it has failed on n1:
     work failed (at tests/scenarios/scripts/singleton_states.lua:7). Repair one of its hosts; it is retried
-    automatically. See moonkeeper events for all attempts
+    automatically. See moonkeeper events for all attempts, and moonkeeper apps logs for their output
 > set("work", "resign") state(4)
 {holder=n1 state=running}
 info: singleton acquired {singleton=a}

@@ -252,29 +252,6 @@ nil `ip -oneline link show dev eth0` failed with SIGKILL
 ]=]
 )
 
-t.it("service.probe omits the output of a check if the configuration has references", function()
-  local node = modules.new_node()
-  node.exec = {
-    run = function()
-      return { code = 1, tail = "wrong password hunter2" }
-    end,
-  }
-  local run = fakes.require("service.command", { moonkeeper = node })
-  local m = fakes.require("service.probe", { moonkeeper = node, ["service.command"] = run })
-  for has_secrets, ending in pairs { [false] = ": wrong password hunter2", [true] = "" } do
-    node.unstable = {
-      config = {
-        conceal = tostring,
-        has_secrets = function()
-          return has_secrets
-        end,
-      },
-    }
-    local _, reason = m.run { check = { argv = { "probe" } } }
-    t.eq(reason, "`probe` failed with exit status 1" .. ending)
-  end
-end)
-
 t.describe("notify.collector", function()
   -- Starts the collector on a fake node. node.fire(name, fields) delivers a hook event, and node.posts has
   -- the times of the webhook requests, which get the status node.http_status.

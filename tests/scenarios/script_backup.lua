@@ -89,7 +89,10 @@ t.describe("the backup script", function()
     t.ge(count, 3)
     t.le(count, 6)
     local alert = reported(c)
-    t.match(alert, "no backup since 2024%-01%-01T.*: moonkeeper backup failed %(1%): no space$")
+    t.match(
+      alert,
+      "no backup since 2024%-01%-01T.*: moonkeeper backup failed %(1%); for its output"
+    )
     c:program("sh", { run_ms = 10, stdout = FILE })
     c:run_for(20 * MINUTE)
     t.eq(last(c).file, FILE)

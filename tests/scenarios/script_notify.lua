@@ -629,7 +629,10 @@ t.describe("unattended operation [slow]", function()
     c:start()
     c:run_for(70000)
     local old = c:wait_leader()
-    t.match(old:status().problems[1].cause, "cannot be delivered: exit code 1$")
+    t.match(
+      old:status().problems[1].cause,
+      "cannot be delivered: exit code 1; for its output, run moonkeeper apps logs %w+$"
+    )
     t.ok(c:transfer())
     c:run_for(3000)
     t.eq({ #old:status().problems, #c:wait_leader():status().problems }, { 0, 1 })

@@ -172,11 +172,14 @@ problem app/backup error: application "app": no backup since 2023-11-14T22:14:00
     not_found: cannot run sh: the scenario has no such program (c:program("sh", { ... })). Check the upload
     command and the leader's backup directory (permissions, free space)
 > c:program("sh", { run_ms = 1000, code = 1, stderr = "full\n" }) is_quiet.sh = true wait(61)
-error: backup: failed {reason=moonkeeper backup failed (1): full retry_in_ms=120000}
+info: full {program=moonkeeper backup stream=output}
+error: backup: failed {reason=moonkeeper backup failed (1); for its output, run moonkeeper apps logs app
+    retry_in_ms=120000}
 metric backup_failed_total 2
 metric backup_last_duration_seconds 1
 problem app/backup error: application "app": no backup since 2023-11-14T22:14:00Z: moonkeeper backup failed
-    (1): full. Check the upload command and the leader's backup directory (permissions, free space)
+    (1); for its output, run moonkeeper apps logs app. Check the upload command and the leader's backup
+    directory (permissions, free space)
 > c:program("sh", {}) wait(123)
 error: backup: failed {reason=moonkeeper backup timed out retry_in_ms=240000}
 metric backup_failed_total 3
@@ -384,12 +387,15 @@ observe(
 > set("a/1", 1) wait(2)
 0s run: hook ""
 1s run: hook ""
-warn: subscription handler failed {err=the receiver did not accept f-INDEX-1: exit code 3 oh retry_in_ms=1000
-    subscription=f}
-warn: subscription handler failed {err=the receiver did not accept f-INDEX-1: exit code 3 oh retry_in_ms=2000
-    subscription=f}
+info: oh {program=hook stream=output}
+warn: subscription handler failed {err=the receiver did not accept f-INDEX-1: exit code 3; for its output, run
+    moonkeeper apps logs app retry_in_ms=1000 subscription=f}
+info: oh {program=hook stream=output}
+warn: subscription handler failed {err=the receiver did not accept f-INDEX-1: exit code 3; for its output, run
+    moonkeeper apps logs app retry_in_ms=2000 subscription=f}
 problem app/subscription:f warning: application "app": cannot deliver subscription f: the receiver did not
-    accept f-INDEX-1: exit code 3 oh. Fix the handler or the service that it calls. The batch is retried.
+    accept f-INDEX-1: exit code 3; for its output, run moonkeeper apps logs app. Fix the handler or the
+    service that it calls. The batch is retried.
 > c:program("hook", { run_ms = 1 }) wait(2)
 1s run: hook ""
 problem app/subscription:f is gone

@@ -110,7 +110,9 @@ t.describe("vip", function()
 
   for cause, check in pairs {
     ["the HTTP check returned status 503"] = { http = "http://service/health" },
-    ["`probe` failed with exit status 3: sick"] = { argv = { "probe" } },
+    ["`probe` failed with exit status 3; for its output, run moonkeeper apps logs vip"] = {
+      argv = { "probe" },
+    },
   } do
     t.it("moves when " .. cause, function()
       local net <close>, c = start { check = check }

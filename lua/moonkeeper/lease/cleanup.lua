@@ -3,6 +3,7 @@
 -- monitors the supervisors. A run of leader-only work takes the place of a lease; see leader_run.lua.
 local budget = require "moonkeeper.lease.budget"
 local core = require "moonkeeper.core"
+local private_output = require "moonkeeper.job.private_output"
 local retry_while_busy = require "moonkeeper.retry_while_busy"
 local task = require "moonkeeper.task"
 
@@ -28,10 +29,6 @@ local function describe(lease, command)
 end
 
 local function report_failure(command, cause)
-  local hint = not command.user and core.process_sandbox_hint(cause) -- A runner is outside the sandbox.
-  if hint then
-    cause = cause .. "; " .. hint
-  end
   command.is_reported = true
   core.record_cleanup_failure(command.description, cause)
 end
@@ -88,6 +85,25 @@ local function replace_supervisor(lease, command, status)
   return true
 end
 
+-- If a command has run, its supervisor reports one of these outcomes, followed by the end of the output.
+local OUTCOMES = { "exit status %d+", "killed by signal %d+", "timed out" }
+
+-- Returns a supervisor's report without the command's output.
+local function move_output_to_log(command, line)
+  for _, pattern in ipairs(OUTCOMES) do
+    local outcome, output = line:match("^(" .. pattern .. "): (.*)")
+    if outcome then
+      private_output.log(tostring(command.argv[1]), output)
+      return private_output.describe(outcome, output, command.user)
+    end
+  end
+  local hint = not command.user and core.process_sandbox_hint(line) -- A runner is outside the sandbox.
+  if hint then
+    return line .. "; " .. hint
+  end
+  return line
+end
+
 -- Reports failed cleanup attempts until the supervisor exits, and returns the supervisor's exit status.
 local function wait_for_supervisor(command)
   local offset = 0
@@ -97,7 +113,7 @@ local function wait_for_supervisor(command)
       return retry_while_busy(core.process_wait, command.handle) or 1
     end
     offset = offset + #lines
-    report_failure(command, lines:match "[^\n]*")
+    report_failure(command, move_output_to_log(command, lines:match "[^\n]*"))
   end
 end
 

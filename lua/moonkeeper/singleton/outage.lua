@@ -200,7 +200,8 @@ end
 local function describe_outage(self, cause)
   return {
     cause = ("singleton %s is not working on any node; %s"):format(self.name, cause),
-    remedy = "Repair one of its hosts; it is retried automatically. See moonkeeper events for all attempts",
+    remedy = "Repair one of its hosts; it is retried automatically. See moonkeeper events for all attempts, "
+      .. "and moonkeeper apps logs for their output",
   }
 end
 
@@ -324,7 +325,8 @@ local function describe_failure(self)
       and {
         severity = "warning",
         cause = ("singleton %s has failed on this node: %s"):format(self.name, failure.reason),
-        remedy = "Repair the host, and then run moonkeeper singletons reset " .. self.name,
+        remedy = "See moonkeeper apps logs, repair the host, and then run moonkeeper singletons reset "
+          .. self.name,
       }
     or nil
 end

@@ -2,6 +2,7 @@
 local bundle = require "moonkeeper.apps.bundle"
 local cli = require "moonkeeper.cli"
 local dependencies = require "moonkeeper.apps.dependencies"
+local print_failed_output = require "moonkeeper.cli.apps.failed_output"
 local inventory = require "moonkeeper.cli.apps.inventory"
 local machines = require "moonkeeper.cli.apps.machines"
 local preview = require "moonkeeper.cli.apps.preview"
@@ -261,6 +262,7 @@ function commands.deploy(args, flags)
   local current = history.current and history.current.version
   if version.failure then
     cli.note(version.failure)
+    print_failed_output(name, version)
     inventory.await_version(name, current)
   elseif current ~= version.version then
     cli.fail(
