@@ -7,9 +7,12 @@ local survey = require "moonkeeper.cli.survey"
 local view = require "template.view"
 
 local function select_template(templates, path)
+  if not path and #templates == 1 then
+    return templates[1]
+  end
   local paths = {}
   for i, spec in ipairs(templates) do
-    if spec.destination == path or not path and #templates == 1 then
+    if spec.destination == path then
       return spec
     end
     paths[i] = spec.destination
@@ -31,7 +34,9 @@ local function read_cluster(node)
   if not cluster.leader then
     cli.fail("not_leader", "cannot render the template: there is no leader")
   end
-  local members, is_online, controls = {}, { [cluster.leader.id] = true }, {}
+  local members = {}
+  local controls = {}
+  local is_online = { [cluster.leader.id] = true }
   for _, peer in ipairs(cluster.leader.peers) do
     is_online[peer.id] = peer.online
   end

@@ -1,7 +1,5 @@
 -- The template language: text with embedded Lua. A template is translated into one chunk, in which its text
 -- appears as string literals. Values only ever pass through write(), so they are never evaluated.
-local mk = require "moonkeeper"
-
 local language = {}
 
 -- ---- translation ---------------------------------------------------------------------------------
@@ -23,7 +21,10 @@ end
 
 -- Returns the chunk and, for each of its lines, the line in the template. Raises an error for an open tag.
 local function translate(source)
-  local statements, lines, line, at = {}, {}, 1, 1
+  local statements = {}
+  local lines = {}
+  local line = 1
+  local at = 1
   -- Adds the statement that stands for the source up to `last`.
   local function add(statement, last)
     local length = count_newlines(source:sub(at, last))
@@ -31,7 +32,8 @@ local function translate(source)
     for i = 0, count_newlines(statement) do
       lines[#lines + 1] = line + math.min(i, length)
     end
-    line, at = line + length, last + 1
+    line = line + length
+    at = last + 1
   end
   local function add_text(text, last)
     add(("__write(%q);"):format(text), last)
@@ -42,7 +44,8 @@ local function translate(source)
     if not open then
       break
     end
-    local text, close = source:sub(at, open - 1), source:find("%>", inside + 1, true)
+    local text = source:sub(at, open - 1)
+    local close = source:find("%>", inside + 1, true)
     if kind == "%" then
       add_text(text .. "<%", inside)
     elseif not close then
@@ -75,7 +78,8 @@ local function sorted_pairs(map)
   if type(map) ~= "table" then
     error("pairs expects a table, got " .. type(map), 2)
   end
-  local keys, i = {}, 0
+  local keys = {}
+  local i = 0
   for key in pairs(map) do
     keys[#keys + 1] = key
   end
@@ -119,11 +123,11 @@ end
 -- Nothing here reads a clock or has an effect. The tables that outlive a rendering are copied.
 local function new_environment(variables)
   local env = copy(STANDARD)
-  env.math.random, env.math.randomseed = nil, nil
+  env.math.random = nil
+  env.math.randomseed = nil
   for name, value in pairs(variables) do
     env[name] = value
   end
-  env.vars = copy(variables.vars)
   return setmetatable(env, {
     __index = function(_, name)
       error(("unknown variable %s"):format(name), 2)
@@ -138,7 +142,8 @@ local PRINTABLE = { string = true, number = true, boolean = true }
 
 -- Starts a message with the template's line. Errors from `assert` and from libraries do not have one.
 local function locate(err)
-  local message, trace = tostring(err), debug.traceback()
+  local message = tostring(err)
+  local trace = debug.traceback()
   if message:find "^template:%d+:" then
     return message
   end
@@ -164,9 +169,10 @@ function language.compile(source)
         :gsub("'__write'", "the end of a tag"))
   end
   return function(variables)
-    local parts, size_bytes = {}, 0
+    local parts = {}
+    local size_bytes = 0
     local function write(value)
-      if value == nil or value == mk.null then
+      if value == nil then
         error("the value is nil", 2)
       end
       if not PRINTABLE[type(value)] then

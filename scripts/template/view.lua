@@ -4,6 +4,7 @@ local mk = require "moonkeeper"
 local view = {}
 
 local SINGLETONS = "lock/singleton/"
+local ARRAY = getmetatable(mk.array {})
 
 ---@class template.Cluster
 ---@field list fun(prefix: string): mk.KvItem[] Reads keys, always at the same revision.
@@ -27,10 +28,14 @@ function view.list_prefixes(spec)
 end
 
 local function describe_members(cluster)
-  local members, by_id = {}, {}
+  local members = {}
+  local by_id = {}
   for i, member in ipairs(cluster.members) do
-    local id, labels = member.id, {}
-    for _, label in ipairs((cluster.read_control(id .. "/labels") or {}).labels or {}) do
+    local id = member.id
+    local label_record = cluster.read_control(id .. "/labels") or {}
+    local drain_record = cluster.read_control(id .. "/drain") or {}
+    local labels = {}
+    for _, label in ipairs(label_record.labels or {}) do
       labels[label] = true
     end
     members[i] = {
@@ -39,7 +44,7 @@ local function describe_members(cluster)
       voter = member.voter,
       online = member.online or id == cluster.node, -- The leader notices a node's return only later.
       labels = labels,
-      draining = (cluster.read_control(id .. "/drain") or {}).state ~= nil,
+      draining = drain_record.state ~= nil,
     }
     by_id[id] = members[i]
   end
@@ -51,7 +56,8 @@ end
 
 -- Returns the position of the first item whose key is not less than the given one.
 local function search(items, key)
-  local low, high = 1, #items + 1
+  local low = 1
+  local high = #items + 1
   while low < high do
     local middle = (low + high) // 2
     if items[middle].key < key then
@@ -63,23 +69,57 @@ local function search(items, key)
   return low
 end
 
--- A missing key, invalid JSON and null all decode to nil, so that `or` can supply a default.
-local function wrap_json(json)
-  local function decode(text)
-    if type(text) ~= "string" then
-      return nil
-    end
-    local value = json.decode(text)
-    if value == mk.null then
-      return nil
-    end
+-- Returns a copy in which each null is nil. mk.null is true in a condition, so `or` could not replace it.
+local function remove_nulls(value)
+  if value == mk.null then
+    return nil
+  elseif type(value) ~= "table" then
     return value
   end
+  local copy = setmetatable({}, getmetatable(value))
+  for key, element in pairs(value) do
+    copy[key] = remove_nulls(element)
+    if element == mk.null and math.type(key) == "integer" then
+      setmetatable(copy, ARRAY) -- With a gap, it would no longer look like a list.
+    end
+  end
+  return copy
+end
+
+-- Returns a copy in which the gaps of each list are null again.
+local function fill_gaps(value)
+  if type(value) ~= "table" then
+    return value
+  end
+  local copy = setmetatable({}, getmetatable(value))
+  local last = 0
+  for key, element in pairs(value) do
+    copy[key] = fill_gaps(element)
+    if getmetatable(value) == ARRAY and math.type(key) == "integer" then
+      last = math.max(last, key)
+    end
+  end
+  for i = 1, last do
+    if copy[i] == nil then
+      copy[i] = mk.null
+    end
+  end
+  return copy
+end
+
+local function wrap_json(json)
   return {
+    array = mk.array,
     encode = function(value)
-      return json.encode(value)
+      return json.encode(fill_gaps(value))
     end,
-    decode = decode,
+    -- A missing key and invalid JSON also decode to nil.
+    decode = function(text)
+      if type(text) ~= "string" then
+        return nil
+      end
+      return remove_nulls((json.decode(text)))
+    end,
   }
 end
 
@@ -108,16 +148,20 @@ function view.read(spec, cluster)
   local function get(key)
     local items, i = find(key)
     if items[i] and items[i].key == key then
-      return items[i].value
+      return remove_nulls(items[i].value)
     end
     return nil
   end
 
   local function list(prefix)
-    local found, items, i = {}, find(prefix)
+    local found = mk.array {}
+    local items, i = find(prefix)
     while items[i] and starts_with(items[i].key, prefix) do
-      found[#found + 1] =
-        { key = items[i].key, name = items[i].key:sub(#prefix + 1), value = items[i].value }
+      found[#found + 1] = {
+        key = items[i].key,
+        name = items[i].key:sub(#prefix + 1),
+        value = remove_nulls(items[i].value),
+      }
       i = i + 1
     end
     return found
@@ -132,7 +176,7 @@ function view.read(spec, cluster)
       return by_id[get(SINGLETONS .. name .. "/holder")]
     end,
     node = by_id[cluster.node],
-    vars = spec.vars or {},
+    vars = remove_nulls(spec.vars or {}),
     json = wrap_json(cluster.json),
   }
 end

@@ -51,6 +51,10 @@ t.it("renders text, expressions and statements", function()
     ["<%= leader.host %> <%= node.host %> <%= members[1].id %>"] = "[::2] one n1",
     ["<%= members[1] == node %> <%= members[2] == leader %>"] = "true true",
     ["<%= json.encode(json.decode '{\"a\": []}') %>"] = '{"a":[]}',
+    ["<%= json.encode { json.array {}, list 'k/z', {} } %>"] = "[[],[],{}]",
+    ["<%= get 'k/c' or 1 %><%= list('k/c')[1].value or 2 %>"] = "12",
+    ["<%= json.decode('[{\"a\": null}]')[1].a or 1 %>"] = "1",
+    ["<%= json.encode(json.decode '[null, 1, null, false]') %>"] = "[null,1,null,false]",
     ["<%= json.decode 'null' or 1 %><%= json.decode '{' or 2 %><%= json.decode(get 'k/z') or 3 %>"] = "123",
   } do
     t.eq({ render(source) }, { expected }, source)
