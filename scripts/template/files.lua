@@ -1,0 +1,316 @@
+-- The files of a service on this host. They change as one: after a crash at any point, read() finds a
+-- complete set of destinations, and a complete set of last good contents. All functions raise errors.
+--
+-- Each file that takes part in an update has an *undo file*, .NAME.mk-undo. It is either empty, or has a line
+-- "mode=MODE" and the last good text; MODE is empty if there was no file. The undo files define the state:
+--
+--   State      Undo files            Meaning                                          Reached by
+--   settled    none                  The service uses the destinations.               commit()
+--   untried    some, none is empty   The service has not accepted the destinations.   stage()
+--   good       at least one empty    The destinations are good, but need a reload.    restore()
+--
+-- A single write therefore moves all files between `untried` and `good`. Release 0.6 reads the undo files
+-- too, so further facts are *notes*, .NAME.mk-NOTE, which exist only beside an undo file:
+--
+--   mixed    Several destinations are being replaced, and may not match each other.
+--   reload   The unit was running when a reload began, and has not been seen running since.
+--   owner    The ownership of the last good file.
+--   kept     The hash of a destination that stays untried. If someone replaces that, the edit counts as good.
+local mk = require "moonkeeper"
+
+local job = mk.unstable.job
+
+local PRIVATE_MODE = "0600"
+local PUBLIC_MODE = "0644"
+local NOTES = { "mixed", "reload", "owner", "kept" }
+
+---@class template.Content A file that does not exist has no fields.
+---@field text string?
+---@field mode string?
+---@field ownership string? "OWNER:GROUP". Either part can be empty, which leaves it unchanged.
+
+---@class template.File
+---@field spec template.Spec
+---@field path string
+---@field present template.Content The destination.
+---@field good template.Content What the service has last accepted.
+---@field wanted template.Content What stage() installs.
+---@field has_wrong_owner boolean Whether the destination differed from `owner` or `group` when it was read.
+---@field hidden table<string, string> The undo file and the notes, by their suffix.
+
+local files = {}
+
+function files.path(spec)
+  return (spec.destination:gsub("{node}", { ["{node}"] = mk.info().id }))
+end
+
+-- ---- single files --------------------------------------------------------------------------------
+
+-- A sibling resolves relative includes like the destination, but matches neither * nor *.conf.
+local function sibling(file, suffix)
+  return (file.path:gsub("[^/]+$", ".%0.mk-" .. suffix))
+end
+
+-- Performs an operation as the template's user. Only a write treats a missing file as an error.
+local function access(file, operation, path, ...)
+  local spec = file.spec
+  local result, err =
+    mk.task.with_timeout(spec.timeout_ms, job.access_file, spec.user, operation, path, ...)
+  if not err then
+    return result
+  elseif err.code == "not_found" and operation ~= "write" then
+    return nil
+  end
+  error(("cannot %s a file: %s"):format(operation, err.message), 0)
+end
+
+-- Writes the undo file or a note, or removes it if the text is nil.
+local function set_hidden(file, suffix, text)
+  if file.hidden[suffix] == text then
+    return
+  elseif text then
+    access(file, "write", sibling(file, suffix), text, { mode = PRIVATE_MODE })
+  else
+    access(file, "remove", sibling(file, suffix))
+  end
+  file.hidden[suffix] = text
+end
+
+local function hash(text)
+  return mk.hex.encode(mk.crypto.hash("sha256", text or ""))
+end
+
+local function matches_id(setting, name, id)
+  return setting == nil or setting == name or setting == id
+end
+
+-- Reads the destination and its hidden files.
+local function load(file)
+  local spec = file.spec
+  file.hidden = { undo = access(file, "read", sibling(file, "undo")) }
+  if file.hidden.undo then
+    for _, name in ipairs(NOTES) do
+      file.hidden[name] = access(file, "read", sibling(file, name))
+    end
+  end
+  file.present = {}
+  file.has_wrong_owner = false
+  local info = access(file, "stat", file.path)
+  if not info then
+    return
+  end
+  file.present = { text = access(file, "read", file.path), mode = info.mode }
+  if spec.owner or spec.group then
+    local ids = access(file, "inspect", file.path)
+    if ids then
+      file.present.ownership = ids.uid .. ":" .. ids.gid
+      file.has_wrong_owner = not matches_id(spec.owner, ids.owner, ids.uid)
+        or not matches_id(spec.group, ids.group, ids.gid)
+    end
+  end
+end
+
+local function find_last_good(file)
+  local mode, text = (file.hidden.undo or ""):match "^mode=([0-7]*)\n(.*)"
+  local is_edited = file.hidden.kept ~= nil and file.hidden.kept ~= hash(file.present.text)
+  if not mode or is_edited then
+    return file.present
+  elseif mode == "" then
+    return {}
+  end
+  return { text = text, mode = mode, ownership = file.hidden.owner or file.present.ownership }
+end
+
+local function replace(file, content)
+  local present = file.present
+  local has_ownership = content.ownership == nil or content.ownership == present.ownership
+  if content.text == present.text and content.mode == present.mode and has_ownership then
+    return
+  elseif content.text then
+    local options = { mode = content.mode, ownership = content.ownership }
+    access(file, "write", file.path, content.text, options)
+  else
+    access(file, "remove", file.path)
+  end
+  file.present = content
+end
+
+--- Makes a text the wanted content, with the permissions that the settings ask for.
+---@param file template.File
+function files.want(file, text, has_secret)
+  local spec = file.spec
+  local wanted = { text = text, ownership = file.present.ownership }
+  if spec.mode then
+    wanted.mode = ("%04o"):format(tonumber(spec.mode, 8))
+  elseif file.good.mode then
+    wanted.mode = file.good.mode
+  elseif has_secret then
+    wanted.mode = PRIVATE_MODE
+  else
+    wanted.mode = PUBLIC_MODE -- The sandbox's umask would hide a new file.
+  end
+  local needs_owner = file.has_wrong_owner or not file.present.text
+  if needs_owner and (spec.owner or spec.group) then
+    wanted.ownership = (spec.owner or "") .. ":" .. (spec.group or "")
+  end
+  file.wanted = wanted
+end
+
+--- Corrects the mode and the ownership of a destination that already has the wanted text.
+function files.apply_permissions(file)
+  replace(file, file.wanted)
+end
+
+--- Calls fn(path) while a temporary file has the wanted text.
+function files.with_temporary(file, fn)
+  mk.task.scope(function()
+    local path = sibling(file, "new")
+    mk.task.defer(function()
+      pcall(access, file, "remove", path)
+    end)
+    access(file, "write", path, file.wanted.text, { mode = PRIVATE_MODE })
+    fn(path)
+  end)
+end
+
+-- ---- sets of files -------------------------------------------------------------------------------
+
+function files.has_note(set, name)
+  for _, file in ipairs(set) do
+    if file.hidden[name] then
+      return true
+    end
+  end
+  return false
+end
+
+--- Adds a note that applies to the whole set, whose files must have undo files.
+function files.add_note(set, name)
+  set_hidden(set[1], name, "")
+end
+
+function files.remove_note(set, name)
+  for _, file in ipairs(set) do
+    set_hidden(file, name, nil)
+  end
+end
+
+--- Returns the files that take part in an update: those with a new text, or with an unfinished update.
+---@return template.File[]
+function files.list_pending(set)
+  local pending = {}
+  for _, file in ipairs(set) do
+    if file.hidden.undo or file.wanted.text ~= file.present.text then
+      table.insert(pending, file)
+    end
+  end
+  return pending
+end
+
+---@param version "wanted"|"good"
+local function replace_all(set, version)
+  files.remove_note(set, "kept")
+  if #set > 1 then
+    files.add_note(set, "mixed")
+  end
+  for _, file in ipairs(set) do
+    replace(file, file[version])
+  end
+  files.remove_note(set, "mixed")
+end
+
+-- Discards the saved contents, which would become outdated if the app were removed in this state.
+local function mark_good(set)
+  for _, file in ipairs(set) do
+    set_hidden(file, "undo", "")
+    set_hidden(file, "owner", nil)
+  end
+end
+
+--- Saves the last good contents of all files, and then installs the wanted ones.
+function files.stage(set)
+  for _, file in ipairs(set) do
+    set_hidden(file, "undo", ("mode=%s\n"):format(file.good.mode or "") .. (file.good.text or ""))
+    set_hidden(file, "owner", file.good.ownership)
+  end
+  replace_all(set, "wanted")
+end
+
+--- Like stage(), for files that may stay untried for a long time.
+function files.keep(set)
+  files.stage(set)
+  for _, file in ipairs(set) do
+    set_hidden(file, "kept", hash(file.present.text))
+  end
+end
+
+--- Installs the last good contents.
+function files.restore(set)
+  local staged = {}
+  for _, file in ipairs(set) do
+    if file.hidden.undo then
+      table.insert(staged, file)
+    end
+  end
+  replace_all(staged, "good")
+  mark_good(set)
+end
+
+--- Reads the files again after stage() has failed, because a failed write may have taken effect.
+function files.refresh(set)
+  for _, file in ipairs(set) do
+    load(file)
+  end
+end
+
+--- Records that the service has accepted the destinations.
+function files.commit(set)
+  -- If only some of the saved contents survived a crash, a later restore() would mix two versions. The first
+  -- undo file invalidates them all, and is removed last.
+  if #set > 1 then
+    set_hidden(set[1], "undo", "")
+  end
+  for i = #set, 1, -1 do
+    for _, name in ipairs(NOTES) do
+      set_hidden(set[i], name, nil)
+    end
+    set_hidden(set[i], "undo", nil)
+  end
+end
+
+--- Returns the files of the templates, which want their present contents. First repairs what a crash has left
+--- between two states.
+---@param specs template.Spec[]
+---@return template.File[]
+function files.read(specs)
+  local set = {}
+  local unfinished = {}
+  local is_good = false
+  for i, spec in ipairs(specs) do
+    local file = { spec = spec, path = files.path(spec) }
+    load(file)
+    set[i] = file
+    if file.hidden.undo then
+      table.insert(unfinished, file)
+    end
+    if file.hidden.undo == "" then
+      is_good = true
+    end
+  end
+  if is_good then
+    mark_good(unfinished)
+  end
+  for _, file in ipairs(set) do
+    file.good = find_last_good(file)
+  end
+  if files.has_note(unfinished, "mixed") then
+    files.restore(unfinished)
+    files.refresh(unfinished) -- The ownership may have changed.
+  end
+  for _, file in ipairs(set) do
+    file.wanted = file.present
+  end
+  return set
+end
+
+return files

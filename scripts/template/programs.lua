@@ -1,0 +1,168 @@
+-- The programs of a service: its checks, its reload, and systemctl. They all run as the service's `user`.
+-- All functions raise errors. A program can quote a rendering, so its output goes only to the app's log.
+--
+-- A unit is started only if it went down during a reload of ours, which the note `reload` records.
+local mk = require "moonkeeper"
+local files = require "template.files"
+
+local job = mk.unstable.job
+local refer_to_log = mk.unstable.private_output.refer_to_log
+
+local STOP_MS = 1000
+local SETTLE_MS = 500 -- `systemctl reload` can return before the service has reacted to its signal.
+local PROPERTIES = "--property=LoadState,ActiveState,SubState,NRestarts,ConditionResult"
+local DOWN_STATES = { inactive = true, failed = true, deactivating = true }
+
+---@class template.UnitState
+---@field is_running boolean
+---@field is_forbidden boolean Whether a condition of the unit has prevented its last start.
+---@field restarts integer Automatic restarts since the last requested start.
+
+local programs = {}
+
+-- Runs a program to its end. `limits` has `user` and `timeout_ms`, and `path` replaces {file}.
+local function run(name, argv, limits, path)
+  local failure, timeout = mk.task.with_timeout(limits.timeout_ms, function()
+    local process, err = job.spawn(
+      { argv = argv, user = limits.user, name = name },
+      { values = { file = path }, stop_ms = STOP_MS }
+    )
+    if not process then
+      return "failed: " .. mk.unstable.config.redact(name, err)
+    end
+    local status = assert(process:wait())
+    if status.code ~= 0 then
+      return refer_to_log(job.describe_exit(status, process))
+    end
+  end)
+  if timeout then
+    failure = refer_to_log(("did not finish within timeout_ms (%d)"):format(limits.timeout_ms))
+  end
+  if failure then
+    error(("the %s command %s"):format(name, failure), 0)
+  end
+end
+
+--- Raises an error if the template's check rejects the wanted text.
+---@param file template.File
+function programs.check(file)
+  files.with_temporary(file, function(path)
+    run("check", file.spec.check, file.spec, path)
+  end)
+end
+
+-- Runs each distinct command once. A command that contains {file} is distinct for each file.
+local function run_reload_commands(definition, set)
+  local default = definition.reload
+  if definition.unit and not default then
+    default = { "systemctl", "try-reload-or-restart", definition.unit }
+  end
+  if not default then
+    return
+  end
+  local has_run = {}
+  for _, file in ipairs(set) do
+    local argv = file.spec.reload or default
+    local command = table.concat(argv, "\0"):gsub("%$?{file}", { ["{file}"] = file.path })
+    if not has_run[command] then
+      has_run[command] = true
+      run("reload", argv, definition, file.path)
+    end
+  end
+end
+
+-- ---- units ---------------------------------------------------------------------------------------
+
+---@return template.UnitState
+local function observe(definition)
+  local unit = definition.unit
+  local result, err = mk.exec.run({ "systemctl", "show", "--all", PROPERTIES, unit }, {
+    user = definition.user,
+    timeout_ms = definition.timeout_ms,
+    stderr = "log",
+    stop_signal = "KILL",
+  })
+  if not result then
+    error(("cannot inspect %s: %s"):format(unit, err.message), 0)
+  end
+  local properties = {}
+  for name, value in result.stdout:gmatch "(%w+)=([^\n]*)" do
+    properties[name] = value
+  end
+  if result.code ~= 0 or not properties.ActiveState then
+    error(
+      refer_to_log(("cannot inspect %s: systemctl %s"):format(unit, job.describe_exit(result))),
+      0
+    )
+  elseif properties.LoadState == "not-found" then
+    error(("the unit %s does not exist"):format(unit), 0)
+  end
+  local awaits_restart = (properties.SubState or ""):find "auto%-restart" ~= nil
+  return {
+    is_running = not DOWN_STATES[properties.ActiveState] and not awaits_restart,
+    is_forbidden = properties.ConditionResult == "no",
+    restarts = tonumber(properties.NRestarts or "0"),
+  }
+end
+
+local function raise_unit_down(definition)
+  local unit = definition.unit
+  error(("%s went down after the reload; see journalctl -u %s on that host"):format(unit, unit), 0)
+end
+
+local function reload_unit(definition, set, before)
+  files.add_note(set, "reload")
+  local ok, err = mk.task.try(run_reload_commands, definition, set)
+  mk.task.sleep(SETTLE_MS)
+  local after = observe(definition)
+  local has_crashed = after.restarts > 0 and after.restarts ~= before.restarts
+  local has_survived = after.is_running and not has_crashed
+  if has_survived then
+    files.remove_note(set, "reload")
+  end
+  if not ok then
+    error(err, 0)
+  elseif not has_survived then
+    raise_unit_down(definition)
+  end
+end
+
+-- Before bundled:service stops a unit, it makes a condition of the unit false (service.guards). systemd then
+-- skips this start, so no check of ours can race with a move.
+local function restart_unit(definition, set)
+  -- Restart= may have used up the start limit. The command fails if systemd has unloaded the unit.
+  mk.task.try(run, "reset-failed", { "systemctl", "reset-failed", definition.unit }, definition)
+  run("restart", { "systemctl", "restart", definition.unit }, definition)
+  mk.task.sleep(SETTLE_MS)
+  local after = observe(definition)
+  if not after.is_running and not after.is_forbidden then
+    raise_unit_down(definition)
+  end
+  files.remove_note(set, "reload")
+end
+
+--- Returns true if the service has a unit that is down, and no reload of ours has caused that.
+function programs.is_stopped(definition, set)
+  if not definition.unit then
+    return false
+  end
+  return not observe(definition).is_running and not files.has_note(set, "reload")
+end
+
+--- Makes the service use the destinations, unless it is stopped.
+---@param definition template.Definition
+---@param set template.File[] The files that have changed.
+function programs.reload(definition, set)
+  if not definition.unit then
+    run_reload_commands(definition, set)
+    return
+  end
+  local state = observe(definition)
+  if state.is_running then
+    reload_unit(definition, set, state)
+  elseif files.has_note(set, "reload") then
+    restart_unit(definition, set)
+  end
+end
+
+return programs
