@@ -1,16 +1,18 @@
--- The turn of a template with `serial`. All functions raise errors.
+-- The turn of a service with `serial`. All functions raise errors.
 --
 -- A lock admits one host at a time, in order, and stops the commands of a host that loses its quorum. Because
 -- a lock ends with the app, a host also writes its ID to a key before it installs a rendering, and deletes
--- the key when it is up to date. That key keeps the turn through failures, restarts and deployments.
+-- the key when it is up to date. That key keeps the turn through failures, restarts and deployments. Each
+-- serial template has such a key, and any of them holds up the whole service.
 local mk = require "moonkeeper"
-local destination = require "template.destination"
+local settings = require "template.settings"
 
 -- A restart or a stall of the node must not pass a bad rendering on to the next host.
-local DOWN_MS = math.max(10000, mk.info().stall_tolerance_ms)
+local DOWN_MIN_MS = 10000
+local DOWN_MS = math.max(DOWN_MIN_MS, mk.info().stall_tolerance_ms)
 
 local me = mk.info().id
-local lock_name = "template/" .. mk.info().app -- The templates of an app may belong to one service.
+local lock_name = "template/" .. mk.info().app
 local offline_since_ms = {} -- by node ID
 
 mk.on("node_online", function(ev)
@@ -44,49 +46,62 @@ local function is_down(id)
   return true
 end
 
---- Calls fn(lock) while no other host does, and returns its first result.
+--- Calls fn(lock) while no other host does.
 function turn.with_lock(fn)
-  local result, err = mk.lock.with(lock_name, fn)
+  local _, err = mk.lock.with(lock_name, fn)
   if err then
     error("cannot hold the turn: " .. err, 0)
   end
-  return result
+end
+
+-- Returns the ID of the node that keeps the turn, or nil. If two nodes have a key each, both may go on,
+-- because they would otherwise wait for each other.
+local function find_keeper(definition)
+  local keeper
+  for _, spec in ipairs(definition.templates) do
+    local id = spec.serial and read(spec)
+    if id == me then
+      return me
+    elseif id and not is_down(id) and mk.cluster.is_eligible(settings.placement(spec), id) then
+      keeper = id
+    end
+  end
+  return keeper
 end
 
 --- Takes the turn, or returns the ID of the other node that keeps it.
-function turn.take(spec, lock)
-  if read(spec) == me then
+---@param definition template.Definition
+---@param specs template.Spec[] The templates that apply to this host.
+function turn.take(definition, specs, lock)
+  local keeper = find_keeper(definition)
+  if keeper == me then
     return nil
-  end
-  -- A bad value could otherwise reach one host through each template of the service. During a deployment,
-  -- the settings may no longer contain `spec`.
-  for _, other in ipairs { spec, table.unpack(mk.config.get "templates") } do
-    local id = other.serial
-      and destination.service(other) == destination.service(spec)
-      and read(other)
-    local placement = { nodes = other.nodes, labels = other.labels } -- A broken runner does not end the turn.
-    if id and id ~= me and not is_down(id) and mk.cluster.is_eligible(placement, id) then
-      return id
-    end
-  end
-  if not mk.cluster.is_eligible() then
+  elseif keeper then
+    return keeper
+  elseif not mk.cluster.is_eligible() then
     return nil -- A drained host holds up no other.
   end
-  local _, err = mk.kv.set(turn.key(spec), me, { fence = lock, reserve = true })
-  if err then
-    error("cannot take the turn: " .. err, 0)
+  for _, spec in ipairs(specs) do
+    if spec.serial then
+      local _, err = mk.kv.set(turn.key(spec), me, { fence = lock, reserve = true })
+      if err then
+        error("cannot take the turn: " .. err, 0)
+      end
+    end
   end
+  return nil
 end
 
 --- Ends this node's turn, if it has it.
-function turn.release(spec)
-  local id, version = read(spec)
-  if id ~= me then
-    return
-  end
-  local _, err = mk.kv.delete(turn.key(spec), { if_version = version })
-  if err then
-    error("cannot end the turn: " .. err, 0)
+function turn.release(definition)
+  for _, spec in ipairs(definition.templates) do
+    local id, version = read(spec)
+    if id == me then
+      local _, err = mk.kv.delete(turn.key(spec), { if_version = version })
+      if err then
+        error("cannot end the turn: " .. err, 0)
+      end
+    end
   end
 end
 

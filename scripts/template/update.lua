@@ -1,112 +1,351 @@
--- One update of a template on this host: render, compare, check, install. An update keeps nothing in memory,
--- so the same steps handle a change, a retry, a restart and a file that someone has edited.
+-- One update of a service on this host. It starts from what is on disk, so the same steps handle a change, a
+-- retry, a restart and a file that someone has edited:
+--
+--   reading -> [queued -> reading] -> checking -> writing -> reloading
+--
+-- Only a running service with `serial` queues for the turn. These are the outcomes:
+--
+--   Situation                                               Files                Turn
+--   The reload succeeds.                                    new                  released
+--   The unit is stopped.                                    new, no reload       released
+--   A template or a check fails, or the turn is taken.      unchanged            unchanged
+--   The reload fails, or brings the unit down.              old, reloaded        kept
+--   Without `unit`, it fails with the old files too.        new if checked       kept
+--
+-- With unchanged files, the update still completes an earlier one whose reload failed or was interrupted.
 local mk = require "moonkeeper"
-local destination = require "template.destination"
-local language = require "template.language"
+local files = require "template.files"
+local programs = require "template.programs"
+local render = require "template.render"
 local turn = require "template.turn"
-local view = require "template.view"
 
-local job = mk.unstable.job
+-- By default, systemd refuses the sixth start of a unit in 10 s. A failed update can take two starts.
+local PAUSE_MS = 10000
+local OUTAGE_PAUSE_MAX_MS = 300000
+local UNWIND_MS = 2000 -- A canceled task is killed after 5 s, in which two commands may need 1 s to stop.
 
-local PRESENCE_MS = 3000
+---@class template.Rejection Contents whose reload has failed.
+---@field digest string
+---@field reason string
+---@field count integer Consecutive failures of these contents.
+---@field until_ms integer End of the pause before they are tried again.
+
+---@class template.Progress What the updates of a service keep in memory.
+---@field step "reading"|"queued"|"checking"|"writing"|"reloading"
+---@field queued_ms integer Time for which the current update has queued.
+---@field rejection template.Rejection?
+
+---@class template.Update
+---@field definition template.Definition
+---@field specs template.Spec[] The templates that apply to this host.
+---@field progress template.Progress
+---@field files template.File[] One for each of `specs`.
+---@field failure string? Why the renderings cannot be installed.
+---@field keeper string? ID of the other node that keeps the turn.
 
 local update = {}
 
-local function check_read(result, err)
-  if err then
-    error("cannot read the cluster's state: " .. err, 0)
+-- ---- choosing the contents -----------------------------------------------------------------------
+
+local function discard_renderings(self)
+  for _, file in ipairs(self.files) do
+    file.wanted = file.present
   end
-  return result
 end
 
--- A node that has just started considers all members offline, until the leader reports on each of them.
-local is_reported, reported = {}, mk.task.event()
-for _, event in ipairs { "node_online", "node_offline" } do
-  mk.on(event, function(ev)
-    is_reported[ev.id] = true
-    reported:set()
-  end)
+-- One invalid rendering holds back all, because the files may depend on each other.
+local function fail_rendering(self, file, reason)
+  self.failure = tostring(reason)
+  if #self.definition.templates > 1 then
+    self.failure = ("%s: %s"):format(file.spec.destination, self.failure)
+  end
+  discard_renderings(self)
 end
 
-local function is_presence_known()
-  for _, member in ipairs(mk.cluster.members()) do
-    if not is_reported[member.id] then
+local function read_and_render(self)
+  self.progress.step = "reading"
+  self.failure = nil
+  self.files = files.read(self.specs)
+  local cluster = render.read_cluster()
+  for _, file in ipairs(self.files) do
+    local text, reason = render.text(file.spec, cluster)
+    if not text then
+      fail_rendering(self, file, reason)
+      return
+    end
+    files.want(file, text, self.definition.has_secret[file.spec.destination])
+  end
+end
+
+local function check_renderings(self)
+  self.progress.step = "checking"
+  for _, file in ipairs(self.files) do
+    if file.spec.check and file.wanted.text ~= file.present.text then
+      local ok, reason = mk.task.try(programs.check, file)
+      if not ok then
+        fail_rendering(self, file, reason)
+        return
+      end
+    end
+  end
+end
+
+local function wants_new_text(set)
+  for _, file in ipairs(set) do
+    if file.wanted.text ~= file.good.text then
+      return true
+    end
+  end
+  return false
+end
+
+-- ---- pausing after a failed reload ---------------------------------------------------------------
+
+local function digest_wanted(self)
+  local hashes = {}
+  for i, file in ipairs(self.files) do
+    hashes[i] = mk.crypto.hash("sha256", file.wanted.text or "")
+  end
+  return table.concat(hashes)
+end
+
+--- Returns the time for which contents whose reload has failed are not tried again, or 0.
+---@param progress template.Progress
+function update.measure_pause_ms(progress)
+  if not progress.rejection then
+    return 0
+  end
+  return math.max(0, progress.rejection.until_ms - mk.time.now_ms())
+end
+
+local function raise_if_paused(self)
+  local rejection = self.progress.rejection
+  if update.measure_pause_ms(self.progress) > 0 and rejection.digest == digest_wanted(self) then
+    error(self.failure or rejection.reason, 0)
+  end
+end
+
+-- If the contents bring down a unit that works without them, each repetition is an outage, so the pause
+-- grows.
+local function record_rejection(self, reason, causes_outage)
+  local previous = self.progress.rejection
+  local rejection = { digest = digest_wanted(self), reason = reason, count = 1 }
+  if previous and previous.digest == rejection.digest then
+    rejection.count = previous.count + 1
+  end
+  local pause_ms = PAUSE_MS
+  if causes_outage then
+    pause_ms = mk.unstable.job.backoff_ms(PAUSE_MS, OUTAGE_PAUSE_MAX_MS, rejection.count)
+  end
+  rejection.until_ms = mk.time.now_ms() + pause_ms
+  self.progress.rejection = rejection
+end
+
+-- ---- installing ----------------------------------------------------------------------------------
+
+local function log_installed(set)
+  for _, file in ipairs(set) do
+    mk.log.info(
+      "template: installed",
+      { destination = file.path, bytes = #(file.present.text or "") }
+    )
+  end
+end
+
+local function try_reload(self, set)
+  self.progress.step = "reloading"
+  local ok, reason = mk.task.try(programs.reload, self.definition, set)
+  self.progress.step = "writing"
+  return ok, reason
+end
+
+local function has_checked_all(set)
+  for _, file in ipairs(set) do
+    if file.wanted.text ~= file.good.text and not file.spec.check then
       return false
     end
   end
   return true
 end
 
--- The barrier fails without a quorum, so a node never renders the state from before its restart.
-local function read_cluster()
-  if not is_presence_known() then
-    check_read(mk.raft.barrier()) -- The time limit applies only once there is a leader.
-    reported:wait_until(is_presence_known, PRESENCE_MS)
+-- A failed reload may have stopped the service, or applied a part of the files, so it is reloaded again.
+-- Returns true if the service has accepted the old files.
+local function fall_back(self, set)
+  files.restore(set)
+  if try_reload(self, set) then
+    files.commit(set)
+    return true
   end
-  local at = { revision = check_read(mk.raft.barrier()), read = "local" }
-  return {
-    leader = check_read(mk.raft.wait_leader(0)),
-    members = mk.cluster.members(),
-    node = mk.info().id,
-    list = function(prefix)
-      return check_read(mk.kv.list(prefix, at))
-    end,
-    read_control = function(name)
-      return job.read_control(check_read(mk.kv.get(job.control_key("node", name), at)))
-    end,
-    json = mk.json,
-  }
+  -- The new files are not the cause. The service may be stopped, and must not start with outdated files.
+  if not self.definition.unit and has_checked_all(set) then
+    files.keep(set)
+  end
+  return false
 end
 
---- Returns the rendering, or nil and a message. Raises an error if it cannot read the cluster's state.
-function update.render(spec)
-  local variables = view.read(spec, read_cluster())
-  mk.task.checkpoint() -- The template gets a whole CPU time budget.
-  local text, err = language.compile(spec.template)(variables)
-  if not text then
-    return nil, "the template failed: " .. mk.unstable.config.redact("template", err)
+-- Reverts files that were not judged, because a write has failed or the update was canceled.
+local function abandon(self, set, needs_reload)
+  files.refresh(set)
+  files.restore(set)
+  if needs_reload then
+    programs.reload(self.definition, set)
   end
-  return text
+  files.commit(set)
 end
 
--- `lock` is set while a serial template holds it.
-local function run(spec, attempt, lock)
-  local present = destination.read(spec)
-  local text, failure = update.render(spec)
-  attempt.text = text
-  local is_new = text and text ~= present.text
-  if spec.serial and not lock and (is_new or present.undo) then
-    -- Start over, because the rendering can be outdated after the wait.
-    return turn.with_lock(function(held)
-      return run(spec, attempt, held)
-    end)
+local function is_unfinished(set)
+  for _, file in ipairs(set) do
+    if file.hidden.undo then
+      return true
+    end
   end
-
-  if is_new then
-    failure = select(2, mk.task.try(destination.check, spec, text))
-  end
-  local keeper = lock and is_new and not failure and turn.take(spec, lock)
-  if is_new and not failure and not keeper then
-    destination.install(spec, text, present)
-    mk.log.info("template: installed", { destination = destination.path(spec), bytes = #text })
-  elseif present.undo then
-    destination.install(spec, present.text, present) -- The last reload failed or was interrupted.
-  end
-  if failure then
-    error(failure, 0)
-  end
-  if keeper then
-    return keeper
-  end
-  destination.apply_mode(spec, text)
-  turn.release(spec) -- The previous settings may have had `serial`.
+  return false
 end
 
---- Brings the file and the service up to date, or returns the ID of the node that keeps the turn. Raises an
+-- Runs in a task of its own. If a repair fails, the next update finds the undo files.
+local function try_new_files(self, set)
+  local needs_reload = is_unfinished(set)
+  local is_accepted = false
+  local is_interrupted = true
+  -- If the app is being removed, no later update will take the last step.
+  mk.task.defer(function()
+    if is_interrupted and is_accepted then
+      pcall(mk.task.with_timeout, UNWIND_MS, files.commit, set)
+    elseif is_interrupted then
+      pcall(mk.task.with_timeout, UNWIND_MS, abandon, self, set, needs_reload)
+    end
+  end)
+
+  local is_staged, write_error = mk.task.try(files.stage, set)
+  if not is_staged then
+    mk.task.try(abandon, self, set, needs_reload)
+    is_interrupted = false
+    if needs_reload then
+      record_rejection(self, write_error, false)
+    end
+    error(write_error, 0)
+  end
+
+  needs_reload = true
+  local is_reloaded, reason = try_reload(self, set)
+  if not is_reloaded then
+    local is_unit_down = files.has_note(set, "reload")
+    local ok, has_recovered = mk.task.try(fall_back, self, set)
+    is_interrupted = false
+    record_rejection(self, reason, is_unit_down and ok and has_recovered)
+    if is_unit_down and programs.is_stopped(self.definition, set) then
+      self.progress.rejection = nil -- The unit has moved away, so a repetition disturbs nothing.
+    end
+    error(reason, 0)
+  end
+
+  is_accepted = true
+  files.commit(set)
+  is_interrupted = false
+  log_installed(set)
+end
+
+local function return_to_good_files(self, set)
+  files.restore(set)
+  local is_reloaded, reason = try_reload(self, set)
+  if not is_reloaded then
+    record_rejection(self, reason, false)
+    error(reason, 0)
+  end
+  files.commit(set)
+end
+
+-- `lock` is set for a service with `serial`.
+local function update_running(self, lock)
+  check_renderings(self)
+  if lock and wants_new_text(self.files) then
+    self.progress.step = "queued"
+    self.keeper = turn.take(self.definition, self.specs, lock)
+  end
+  if self.keeper then
+    discard_renderings(self)
+  end
+  local set = files.list_pending(self.files)
+  if #set == 0 then
+    return
+  end
+  raise_if_paused(self)
+  self.progress.step = "writing"
+  if wants_new_text(set) then
+    mk.task.scope(try_new_files, self, set)
+  else
+    return_to_good_files(self, set)
+  end
+  self.progress.rejection = nil
+end
+
+-- If the unit starts meanwhile, it may have read the old files, so the new ones remain pending.
+local function update_stopped(self)
+  turn.release(self.definition)
+  self.progress.rejection = nil
+  check_renderings(self)
+  local set = files.list_pending(self.files)
+  if #set == 0 then
+    return
+  end
+  self.progress.step = "writing"
+  local is_staged, write_error = mk.task.try(files.stage, set)
+  if not is_staged then
+    mk.task.try(abandon, self, set, false)
+    error(write_error, 0)
+  end
+  if programs.is_stopped(self.definition, set) then
+    files.commit(set)
+    log_installed(set)
+  end
+end
+
+local function update_in_turn(self)
+  local queued_at_ms = mk.time.now_ms()
+  self.progress.step = "queued"
+  turn.with_lock(function(lock)
+    self.progress.queued_ms = mk.time.now_ms() - queued_at_ms
+    read_and_render(self) -- The renderings can be outdated after the wait.
+    update_running(self, lock)
+  end)
+end
+
+local function is_serial(specs)
+  for _, spec in ipairs(specs) do
+    if spec.serial then
+      return true
+    end
+  end
+  return false
+end
+
+--- Brings the files and the service up to date, or returns the ID of the node that keeps the turn. Raises an
 --- error on failure.
----@param attempt { text: string? } Receives the rendering, also on failure.
-function update.run(spec, attempt)
-  return run(spec, attempt, nil)
+function update.run(definition, specs, progress)
+  local self = { definition = definition, specs = specs, progress = progress } ---@type template.Update
+  read_and_render(self)
+  if programs.is_stopped(definition, self.files) then
+    update_stopped(self)
+  end
+  if #files.list_pending(self.files) > 0 then
+    raise_if_paused(self) -- This spares the lock and the checks.
+    if is_serial(specs) then
+      update_in_turn(self)
+    else
+      update_running(self, nil)
+    end
+  end
+  if self.failure then
+    error(self.failure, 0)
+  elseif self.keeper then
+    return self.keeper
+  end
+  progress.step = "writing"
+  for _, file in ipairs(self.files) do
+    files.apply_permissions(file)
+  end
+  turn.release(definition) -- The previous settings may have had `serial`.
+  return nil
 end
 
 return update

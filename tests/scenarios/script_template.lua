@@ -176,18 +176,23 @@ t.describe("rendering [slow]", function()
       config.templates[i] = Hosts.spec { destination = PATH .. i, serial = i % 2 == 0 }
     end
     t.ok(hosts.c:deploy("web", "bundled:template", { config = config, trial_ms = 1000 }))
-    t.eq(count_reloads(hosts), 100)
+    t.eq(count_reloads(hosts), 1)
+    local function read_modified_ms()
+      return hosts.c:node(1):eval("return mk.fs.stat(...).modified_ms", PATH .. 8)
+    end
+    local modified_ms = read_modified_ms()
     config.templates[7].template = "edited"
     t.ok(hosts.c:deploy("web", "bundled:template", { config = config, trial_ms = 1000 }))
-    t.eq(count_reloads(hosts), 101)
+    t.eq(count_reloads(hosts), 2)
     t.eq(hosts.c:node(1):read_file(PATH .. 7), "edited")
+    t.eq(read_modified_ms(), modified_ms)
   end)
 end)
 
 t.describe("a failure [slow]", function()
   for _, case in ipairs {
-    { "invalid", "the check command exited with code 1: checked" },
-    { "fatal", "the reload command exited with code 1: cannot bind" },
+    { "invalid", "the check command exited with code 1; for its output" },
+    { "fatal", "the reload command exited with code 1; for its output" },
     { "hang", "the reload command did not finish within timeout_ms %(2000%)" },
     { { 1 }, "the template failed: line 1: cannot insert a table" },
   } do
@@ -234,14 +239,14 @@ t.describe("a failure [slow]", function()
     hosts:expect("b", { 2, 3 })
     hosts:set "a"
     hosts.c:run_for(15000)
-    t.match(hosts:problems(1), "cannot bind")
+    t.match(hosts:problems(1), "reload command exited")
     hosts.broken[1] = false
     hosts:expect("a", nil, 12000)
   end)
 
   it("of a service is repaired with the last good file's own mode", function()
     local hosts <close> = Hosts.new(nil, { n = 1 })
-    t.ok(hosts:deploy({}, 1000))
+    t.ok(hosts:deploy({ check = false }, 1000))
     hosts.broken[1] = true
     hosts:set "b"
     hosts.c:run_for(3000)
@@ -370,7 +375,7 @@ t.describe("a failure [slow]", function()
     hosts:set(("c"):rep(50000))
     hosts.c:run_for(3000)
     hosts.broken[1] = false
-    hosts:expect("a", { 1 })
+    hosts:expect("a", { 1 }, 12000)
   end)
 
   it("does not disclose a secret in status or in a temporary file", function()
@@ -429,15 +434,6 @@ t.describe("two templates of one service [slow]", function()
     )
   end
 
-  it("do not fail because of each other's renderings", function()
-    local hosts <close> = Hosts.new(nil, { n = 1 })
-    deploy_both(hosts, {}, { template = '<%= #get "web/value" %>' })
-    hosts:set "fatal"
-    hosts.c:run_for(15000)
-    t.eq(hosts.c:node(1):read_file(PATH .. 2), "5")
-    hosts.c:check_no_overlap { program = "reload" }
-  end)
-
   it("share the turn", function()
     local hosts <close> = Hosts.new()
     deploy_both(hosts, { serial = true }, { serial = true, delay_ms = 3000 })
@@ -445,8 +441,8 @@ t.describe("two templates of one service [slow]", function()
     hosts:set "fatal"
     hosts.c:run_for(14000)
     local reloads = hosts.c:programs "reload"
-    for i = 8, #reloads do
-      t.eq(reloads[i].node, reloads[7].node)
+    for i = 5, #reloads do
+      t.eq(reloads[i].node, reloads[4].node)
     end
     hosts:set "b"
     hosts:expect "b"
@@ -458,7 +454,10 @@ t.describe("a deployment [slow]", function()
   for _, serial in ipairs { false, true } do
     it(("of a bad template is rolled back, serial = %s"):format(serial), function()
       local hosts <close> = Hosts.new { serial = serial }
-      t.match(refusal(hosts:deploy({ template = "fatal", serial = serial }, 3000)), "cannot bind")
+      t.match(
+        refusal(hosts:deploy({ template = "fatal", serial = serial }, 3000)),
+        "reload command exited"
+      )
       t.eq(#hosts:list_exposed "fatal", serial and 1 or 3)
       hosts:expect "a"
       hosts:set "b"
@@ -513,7 +512,8 @@ t.describe("a deployment [slow]", function()
         local node = hosts.c:node(1)
         t.ok(node:write_file(PATH, "obsolete"))
         hosts.broken[1] = true
-        refusal(hosts:deploy({}, 1000))
+        -- A checked "a" would stay installed, so writing it by hand would change nothing.
+        refusal(hosts:deploy({ check = text ~= "a" and Hosts.spec().check }, 1000))
         hosts.c:run_for(10000)
         hosts.broken[1] = false
         t.ok(node:read_file(Hosts.UNDO))
@@ -585,7 +585,7 @@ t.describe("a serial host that fails [slow]", function()
 
   it("is named, and tries the next rendering first", function()
     local hosts <close>, id = fail_one()
-    t.match(hosts:problems(id), "^error: .*cannot bind")
+    t.match(hosts:problems(id), "^error: .*reload command exited")
     t.match(hosts:problems(id % 3 + 1), ("^warning: .*n%d keeps the turn"):format(id))
     hosts:expect "a"
     hosts:set "also fatal"

@@ -1,0 +1,260 @@
+-- The task of a service. It calls update.run() whenever the input may have changed; watches and hooks only
+-- wake it. The update is a callback, so moonkeeper.callback decides when it is repeated, and when a failure,
+-- a hang or a wait is reported.
+--
+-- The state of a service is the outcome of its last update, and any of the last three can follow any other:
+--
+--   starting   No update has ended yet.
+--   current    The files are up to date, and the service uses them unless it is stopped.
+--   waiting    Another host keeps the turn.
+--   failing    The update has failed on this host.
+local mk = require "moonkeeper"
+local files = require "template.files"
+local settings = require "template.settings"
+local turn = require "template.turn"
+local update = require "template.update"
+local view = require "template.view"
+
+local job = mk.unstable.job
+
+local VERIFY_MS = 60000 -- Nothing announces an edit of a file, or a new address of a member.
+local REPAIR_MS = 10000 -- longest pause of a service that is not current
+local TOPIC_DIGITS = 32
+
+local FAILURE_REMEDY =
+  "Correct the keys, the template or the service; moonkeeper template render shows the file"
+local WAIT_REMEDY = "Resolve the failure on that node; if only that host is at fault, drain it"
+
+---@class template.Service
+---@field definition template.Definition
+---@field state "starting"|"current"|"waiting"|"failing"
+---@field reason string? Why the service is waiting or failing.
+---@field report_ms integer? When the lack of a successful update becomes a problem.
+---@field progress template.Progress
+---@field changed mk.TaskEvent
+---@field claims table<string, mk.Handler> By destination; see claim().
+---@field withdrawals function[] Results of job.declare().
+---@field task mk.Task
+
+local service = {}
+
+-- ---- updating ------------------------------------------------------------------------------------
+
+-- Two apps would keep overwriting each other's file. A topic has only one handler on each node.
+local function claim(spec)
+  local digest = mk.hex.encode(mk.crypto.hash("sha256", files.path(spec)))
+  local topic = "template." .. digest:sub(1, TOPIC_DIGITS)
+  local is_free, handler = pcall(mk.cluster.handle, topic, function()
+    return mk.info().app
+  end)
+  if not is_free then
+    local other = mk.cluster.call(mk.info().id, topic) or "(unknown)"
+    error(("the app %s manages the same file; remove it there first"):format(other), 0)
+  end
+  return handler
+end
+
+local function release_claim(self, spec)
+  if self.claims[spec.destination] then
+    self.claims[spec.destination]:remove()
+    self.claims[spec.destination] = nil
+  end
+end
+
+local function update_placed_templates(self)
+  assert(mk.cluster.labels()) -- waits until the labels are known
+  local placed = {}
+  for _, spec in ipairs(self.definition.templates) do
+    if job.allows(settings.placement(spec)) then
+      self.claims[spec.destination] = self.claims[spec.destination] or claim(spec)
+      table.insert(placed, spec)
+    else
+      release_claim(self, spec)
+    end
+  end
+  if #placed > 0 then
+    return update.run(self.definition, placed, self.progress)
+  end
+end
+
+-- The callback. Raises an error unless the service is current afterward.
+local function attempt(self)
+  self.changed:clear() -- A change during the update causes another one.
+  self.progress.step = "reading"
+  self.progress.queued_ms = 0
+  -- The CPU limit may kill the task that renders, so the update has its own.
+  local ok, result = mk.task.try(mk.task.scope, update_placed_templates, self)
+  local previous_reason = self.reason
+  if not ok then
+    self.state = "failing"
+    self.reason = tostring(result)
+  elseif result then
+    self.state = "waiting"
+    self.reason = result .. " keeps the turn until its reload succeeds"
+  else
+    self.state = "current"
+    self.reason = nil
+    return
+  end
+  if self.reason ~= previous_reason then
+    local destination = self.definition.templates[1].destination
+    mk.log.warn("template: not updated", { destination = destination, reason = self.reason })
+  end
+  error(self.reason, 0)
+end
+
+local function follow_inputs(self)
+  local prefixes = {}
+  for _, spec in ipairs(self.definition.templates) do
+    if spec.serial then
+      prefixes[turn.key(spec)] = true
+    end
+    for _, prefix in ipairs(view.list_prefixes(spec)) do
+      prefixes[prefix] = true
+    end
+  end
+  for _, prefix in ipairs(mk.unstable.sorted_keys(prefixes)) do
+    mk.task.spawn(mk.kv.follow, prefix, function()
+      self.changed:set()
+    end)
+  end
+end
+
+-- Returns true after a change and the following `delay_ms`, which further changes do not prolong.
+local function wait_for_change(self, timeout_ms)
+  if not self.changed:wait(timeout_ms) then
+    return false
+  end
+  if self.state == "current" then
+    mk.task.sleep(self.definition.delay_ms)
+  else
+    mk.task.sleep(math.min(self.definition.delay_ms, REPAIR_MS)) -- The service may be down meanwhile.
+  end
+  return true
+end
+
+-- Repeats a failed update until there is another reason for an update.
+local function retry_until_due(self, calls)
+  while true do
+    local pause_ms = update.measure_pause_ms(self.progress)
+    if pause_ms > 0 then
+      wait_for_change(self, math.min(pause_ms, REPAIR_MS))
+      return
+    end
+    local retry_ms = calls:retry()
+    local has_changed = wait_for_change(self, retry_ms or VERIFY_MS)
+    if has_changed or not retry_ms then
+      return
+    end
+  end
+end
+
+local function run(self)
+  follow_inputs(self)
+  local calls <close> = mk.unstable.callback.retrier("template", attempt, function(report_ms)
+    self.report_ms = report_ms
+  end)
+  while true do
+    calls:call(false, self)
+    retry_until_due(self, calls)
+  end
+end
+
+-- ---- reporting -----------------------------------------------------------------------------------
+
+local SLOW_STEPS = {
+  reading = "reading the files and the cluster's state has not finished",
+  queued = "another update still has the turn",
+  checking = "the check command has not finished",
+  writing = "writing the files has not finished",
+  reloading = "the reload has not finished",
+}
+
+local function describe(self, reason)
+  local templates = self.definition.templates
+  if #templates == 1 then
+    return ("cannot update %s: %s"):format(templates[1].destination, reason)
+  end
+  return ("cannot update %s and %d more: %s"):format(
+    templates[1].destination,
+    #templates - 1,
+    reason
+  )
+end
+
+--- Returns the service's problem for mk.health.monitor, or nil.
+---@param self template.Service
+function service.find_problem(self)
+  if not self.report_ms or mk.time.now_ms() < self.report_ms then
+    return nil
+  end
+  local cause = describe(self, self.reason or SLOW_STEPS[self.progress.step])
+  if self.state == "failing" then
+    return { severity = "error", cause = cause, remedy = FAILURE_REMEDY }
+  elseif self.state == "waiting" then
+    return { severity = "warning", cause = cause, remedy = WAIT_REMEDY }
+  elseif self.progress.step == "queued" then
+    return { severity = "warning", cause = cause, remedy = "Look for a slow reload on any node" }
+  elseif mk.time.now_ms() >= self.report_ms + self.progress.queued_ms then
+    -- The time that other hosts have taken does not count as a hang of this one.
+    local remedy = "See what it waits for with moonkeeper apps tasks " .. mk.info().app
+    return { severity = "error", cause = cause, remedy = remedy }
+  end
+  return nil
+end
+
+-- A version is accepted once its files are current, and rejected if one is failing at the end of the trial.
+local function declare(self, spec)
+  return job.declare {
+    id = "template" .. spec.destination,
+    title = "the template for " .. spec.destination,
+    placement = spec,
+    is_down = function()
+      return self.state == "failing" or self.state == "waiting"
+    end,
+    judge = function(trial)
+      if self.state == "failing" and trial.ended_ms then
+        return describe(self, self.reason)
+      elseif self.state ~= "current" then
+        return nil, spec.destination .. " is not up to date yet"
+      end
+    end,
+  }
+end
+
+-- ---- starting and stopping -----------------------------------------------------------------------
+
+---@param definition template.Definition
+---@return template.Service
+function service.start(definition)
+  local self = {
+    definition = definition,
+    state = "starting",
+    progress = { step = "reading", queued_ms = 0 },
+    changed = mk.task.event(),
+    claims = {},
+    withdrawals = {},
+  }
+  for i, spec in ipairs(definition.templates) do
+    self.withdrawals[i] = declare(self, spec)
+  end
+  self.task = mk.task.spawn_daemon(run, self)
+  return self
+end
+
+--- Stops the services concurrently, and waits until they have reverted any interrupted update.
+---@param services template.Service[]
+function service.stop_all(services)
+  for _, self in ipairs(services) do
+    self.task:cancel()
+  end
+  for _, self in ipairs(services) do
+    self.task:wait()
+    for i, spec in ipairs(self.definition.templates) do
+      self.withdrawals[i]()
+      release_claim(self, spec)
+    end
+  end
+end
+
+return service
