@@ -1,11 +1,14 @@
 #!/usr/bin/env python3
 """Runs the manual's templates for nginx and HAProxy, unchanged, on root's files in /etc."""
+import concurrent.futures
 import contextlib
 import http.client
 import http.server
+import json
 import os
 import re
 import signal
+import ssl
 import sys
 import threading
 
@@ -27,6 +30,26 @@ GREETING = (
 
 def read_example(page, name):
     return re.search(rf"(?s)```lua\n(-- {name}\.lua\n.*?)```", (SOURCE / page).read_text())[1]
+
+
+def read_script(name):
+    return re.search(
+        rf"(?s)```sh\n(# {name}\.sh\n.*?)```", (SOURCE / "lua/RECIPES.md").read_text()
+    )[1]
+
+
+def fetch_certificate(host):
+    """Makes an HTTPS request, which must succeed, and returns the server's certificate."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    with contextlib.closing(
+        http.client.HTTPSConnection(host.host, timeout=30, context=context)
+    ) as connection:
+        connection.request("GET", "/")
+        certificate = connection.sock.getpeercert(binary_form=True)
+        assert connection.getresponse().status == 200
+    return ssl.DER_cert_to_PEM_cert(certificate).strip()
 
 
 def fetch(host, port):
@@ -106,6 +129,7 @@ class Template(HostsTest):
         )  # HAProxy's checks reset their connections.
         threading.Thread(target=backend.serve_forever).start()
         self.addCleanup(backend.shutdown)
+        self.hosts.each("systemctl start haproxy")
         self.first.sh(f"chown root:haproxy {HAPROXY_FILE}; chmod 640 {HAPROXY_FILE}")
         self.deploy(
             "register",
@@ -120,11 +144,8 @@ class Template(HostsTest):
         self.expect(80, "n1")
 
         self.first.sh("moonkeeper kv set services/web/bad 10.0.0.1:99999")
-        self.expect_status("the check command exited with code 1: .*99999")
-        self.hosts.each(f"! grep 99999 {HAPROXY_FILE}")
-        self.first.sh("moonkeeper kv set services/web/bad 10.0.0.1")
-        self.expect_status("services/web/bad needs a plain name and the value HOST:PORT")
-        self.first.sh("moonkeeper kv delete services/web/bad")
+        self.first.sh("moonkeeper kv set services/web/worse 10.0.0.256:80")
+        self.first.eventually(f"grep 'malformed: services/web/worse' {HAPROXY_FILE}")
         backend.health = 200
         self.expect(80, "checked", "n1")
         self.assertEqual(self.first.sh(f"stat -c %U:%G:%a {HAPROXY_FILE}"), "root:haproxy:640")
@@ -142,6 +163,120 @@ class Template(HostsTest):
         )
         self.first.sh("moonkeeper kv delete services/web/fixed")
         self.expect(80, "checked")
+
+    def test_haproxy_under_a_service_has_the_current_backends_after_a_failover(self):
+        def wait_for_holder(hosts):
+            return poll(
+                lambda: [x for x in hosts if x.succeeds("systemctl is-active haproxy")], "HAProxy"
+            )
+
+        self.hosts.each("systemctl disable --now haproxy")
+        self.first.sh(
+            "moonkeeper kv delete --prefix services/; moonkeeper kv set services/web/a 10.0.0.1:8080"
+        )
+        self.addCleanup(self.first.sh, "moonkeeper kv delete --prefix services/")
+        self.deploy("haproxy", read_example("lua/RECIPES.md", "haproxy"))
+        self.hosts.each("! systemctl is-active haproxy")
+        self.deploy(
+            "lb",
+            'return { services = { { name = "lb", units = { "haproxy.service" } } } }',
+            "bundled:service",
+        )
+        (holder,) = wait_for_holder(self.hosts.nodes)
+        standbys = self.hosts.others(holder)
+        for backend in standbys:
+            self.first.sh(f"moonkeeper kv set services/web/a {backend.host}:8080")
+            self.expect(80, backend.name, hosts=[holder])
+            for x in standbys:
+                x.eventually(f"grep {backend.host} {HAPROXY_FILE}")
+        self.first.eventually("moonkeeper status")
+        holder.power_cut()
+        (successor,) = wait_for_holder(standbys)
+        self.assertEqual(poll(lambda: fetch(successor, 80), "a response"), standbys[-1].name)
+        holder.boot()
+        self.hosts.wait_settled()
+
+    def test_nginx_rotates_a_certificate_and_its_key_without_a_failed_request(self):
+        def publish(*names):
+            self.first.sh(
+                "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=site "
+                "-keyout /run/key -out /run/crt"
+            )
+            ops = [
+                {"op": "set", "key": f"tls/{x}", "value": self.first.sh(f"cat /run/{x}")}
+                for x in names
+            ]
+            self.first.sh("moonkeeper propose kv txn -", stdin=json.dumps({"ops": ops}))
+            return ops[0]["value"]
+
+        def rotate():
+            publish("crt")
+            self.expect_status("site.crt and 1 more: the reload command exited with code 1")
+            new = publish("crt", "key")
+            poll(lambda: all(fetch_certificate(x) == new for x in self.hosts.nodes), "the rotation")
+
+        publish("crt", "key")
+        self.deploy("tls", read_example("scripts/template.md", "tls"))
+        server = "server { listen 443 ssl; ssl_certificate site.crt; ssl_certificate_key site.key; return 200; }"
+        self.hosts.each(f"echo '{server}' > /etc/nginx/conf.d/tls.conf; systemctl restart nginx")
+        with concurrent.futures.ThreadPoolExecutor() as pool:
+            rotation = pool.submit(rotate)
+            while not concurrent.futures.wait([rotation], timeout=0.02).done:
+                for x in self.hosts.nodes:
+                    fetch_certificate(x)
+            rotation.result()
+
+    def test_a_unit_that_a_reload_brings_down_is_restarted_with_the_old_file(self):
+        self.first.write(
+            "/etc/systemd/system/fragile.service",
+            "[Service]\nExecStart=sh -c 'grep good /etc/fragile && exec sleep infinity'\nRestart=always\n",
+        )
+        config = """return { templates = { { destination = "/etc/fragile", template = "%s", nodes = { "n1" },
+            user = "root", unit = "fragile", owner = "%s", group = "adm" } } }"""
+        self.deploy("fragile", config % ("good", "www-data"))
+        self.first.sh("systemctl start fragile")
+        with self.assertRaisesRegex(AssertionError, "fragile went down"):
+            self.hosts.deploy("fragile", "bundled:template", config % ("bad", "nobody"))
+        self.first.sh("systemctl is-active fragile")
+        self.assertEqual(
+            self.first.sh("cat /etc/fragile; stat -c :%U:%G /etc/fragile"), "good:www-data:adm"
+        )
+
+    def test_a_unit_that_moves_during_a_reload_is_not_started(self):
+        for x in self.hosts.nodes:
+            x.write("/etc/systemd/system/mobile.service", "[Service]\nExecStart=sleep infinity\n")
+        self.deploy(
+            "mobile",
+            'return { services = { { name = "mobile", units = { "mobile.service" } } } }',
+            "bundled:service",
+        )
+        (holder,) = [x for x in self.hosts.nodes if x.succeeds("systemctl is-active mobile")]
+        self.deploy(
+            "slow",
+            """return { templates = { { destination = "/etc/mobile", user = "root", unit = "mobile",
+            template = '<%= get "mobile" or "old" %>', prefixes = { "mobile" }, reload = { "sh", "-c",
+              "grep old {file} || { touch /run/began; while systemctl -q is-active mobile; do sleep 0.1; done; }" },
+            } } }""",
+        )
+        self.first.sh("moonkeeper kv set mobile new")
+        holder.eventually("test -e /run/began")
+        settled = "grep new /etc/mobile && ! test -e /etc/.mobile.mk-undo"
+        for x in self.hosts.others(holder):
+            x.eventually(settled)
+        self.first.sh("moonkeeper singletons move service/mobile")
+        holder.eventually(settled)
+        self.assertEqual(holder.journal("--unit=mobile").count("Started"), 1)
+
+    def test_a_registration_returns_after_an_outage(self):
+        self.first.sh("cd /root\n" + read_script("credentials"))
+        self.first.write("/root/register.sh", read_script("register"))
+        self.first.sh("systemd-run --unit=register --working-directory=/root sh register.sh")
+        self.addCleanup(self.first.sh, "systemctl stop register")
+        self.first.eventually("moonkeeper kv get services/web-1")
+        self.first.sh("mv /root/ca.pem /root/away")  # Each request now fails.
+        self.first.eventually("! moonkeeper kv get services/web-1")
+        self.first.sh("mv /root/away /root/ca.pem")
+        self.first.eventually("moonkeeper kv get services/web-1")
 
     def test_a_bad_value_reaches_one_host_and_an_interrupted_reload_is_repeated(self):
         def list_tried(text):

@@ -17,12 +17,13 @@ end
 
 t.it("haproxy.lua loads the services that register.lua finds healthy", function()
   local c <close> = t.cluster {
-    config = { address = "web:80" },
+    config = { address = "10.0.0.9:80" },
     scripts = { "register.lua", { script = "bundled:template", config = require "haproxy" } },
   }
   local counts = {}
   c:allow_user "root"
-  c:http_server("http://web/", {})
+  c:http_server("http://10.0.0.9/", {})
+  c:program("systemctl", { run_ms = 5, stdout = "ActiveState=active\n" })
   c:program("haproxy", { run_ms = 50 })
   c:program("sh", function(node)
     local text = node:read_file "/etc/haproxy/haproxy.cfg"
