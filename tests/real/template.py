@@ -13,7 +13,8 @@ from cluster import TIMEOUT, Cluster, wait_until  # noqa: E402
 from command import BINARY, main, moonkeeper  # noqa: E402
 
 EVERYTHING = """<%= json.encode { members = members, leader = leader.id, node = node.id, vars = vars } %>
-<%= json.encode(list "k/") %> <%= json.decode "null" or json.decode "{" or "default" %>
+<%= json.encode { list "k/", list "k/none", json.array {}, json.decode "[null, [], 1]" } %>
+ <%= json.decode "null" or json.decode "{" or "default" %>
 <%= json.decode(get "k/text").b[1] %> <%= holder "none" == nil %>"""
 
 
@@ -70,6 +71,30 @@ class Template(unittest.TestCase):
         )
         wait_until(self.path.exists, TIMEOUT, "the file")
         self.assertEqual(self.path.read_text(), text)
+
+    @unittest.skipUnless(os.geteuid() == 0, "requires root")
+    def test_owner_and_group_are_applied_and_restored(self):
+        node = self.enterContext(Cluster(BINARY, n=1)).wait_settled()
+
+        def deploy(fields, *ids):
+            pathlib.Path("settings.lua").write_text(
+                f"""return {{ templates = {{ {{ destination = "{self.path}",
+                reload = {{ "grep", "good", "{{file}}" }}, {fields} }} }} }}"""
+            )
+            command = "apps deploy own bundled:template --config settings.lua --trial 100ms"
+            done = moonkeeper(
+                "--timeout", f"{TIMEOUT}s", *command.split(), env={"MOONKEEPER_DATA_DIR": node.data}
+            )
+            self.assertEqual((self.path.stat().st_uid, self.path.stat().st_gid), ids)
+            return done.stderr
+
+        deploy('template = "good", owner = "nobody"', 65534, 0)
+        deploy('template = "good", group = "4242"', 65534, 4242)
+        self.assertIn("exited with code 1", deploy('template = "bad", owner = "7"', 65534, 4242))
+        self.assertIn(
+            "the group missing does not exist",
+            deploy('template = "good 2", group = "missing"', 65534, 4242),
+        )
 
     def test_incomplete_input_does_not_replace_a_file(self):
         for data, code in (b"first", 0), (b"sec", 1):

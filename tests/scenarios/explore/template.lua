@@ -2,6 +2,7 @@
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 local Hosts = require "lib.template_hosts"
+local Pair = require "lib.template_pair"
 local wait_healthy = require "lib.wait_healthy"
 
 t.requires "sim"
@@ -64,3 +65,20 @@ t.it("bundled:template confines a bad value to one serial host that stays up", f
   hosts:set "b"
   hosts:expect("b", nil, 50000)
 end, OPTIONS)
+
+for name, changes in pairs {
+  reload = { reload = { "reload" } },
+  unit = { unit = "web", serial = true },
+} do
+  t.it("bundled:template gives a service only matching files, with " .. name, function()
+    local pair <close> = Pair.new(changes)
+    if changes.unit then
+      pair:stop(3)
+    end
+    explore_values(pair, { "b", "fatal", "invalid", "c" })
+    pair:expect("c", 120000)
+    wait_healthy(pair.c, 120000)
+    t.eq(pair.mismatches, {})
+    t.eq(pair.units[3].loaded, not changes.unit and "c" or nil)
+  end, OPTIONS)
+end
