@@ -71,4 +71,4 @@ for _, event in ipairs(CLUSTER_EVENTS) do
 end
 mk.health.monitor(list_problems, { interval_ms = MONITOR_MS })
 apply(initial_config)
-mk.config.on_change(apply)
+mk.unstable.config.on_list_change("templates", "destination", apply)

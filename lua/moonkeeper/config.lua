@@ -584,6 +584,12 @@ function config.on_change(fn)
   register(fn, {})
 end
 
+-- Like on_change, for an fn that itself starts, restarts and stops the elements of a list setting. A dry run
+-- names the changed elements by their field `key`.
+function config.on_list_change(setting, key, fn)
+  register(fn, { setting = setting, key = key })
+end
+
 local function encode_without_list_setting(values, excluded)
   local rest = {}
   for name, value in pairs(values) do

@@ -20,6 +20,7 @@ local unstable = {
   config = {
     has_secrets = core.has_secrets,
     has_reference = config.has_reference,
+    on_list_change = config.on_list_change,
     conceal = config.conceal,
     redact = core.public_error,
   },

@@ -72,6 +72,10 @@ class Template(unittest.TestCase):
         wait_until(self.path.exists, TIMEOUT, "the file")
         self.assertEqual(self.path.read_text(), text)
 
+        self.write_settings("edited")
+        command = "apps deploy template bundled:template --config settings.lua --dry-run"
+        self.assertIn(f"reconfigure template.\n  restart {self.path}\n", cli(*command.split()))
+
     @unittest.skipUnless(os.geteuid() == 0, "requires root")
     def test_owner_and_group_are_applied_and_restored(self):
         node = self.enterContext(Cluster(BINARY, n=1)).wait_settled()
