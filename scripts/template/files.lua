@@ -121,10 +121,14 @@ local function find_last_good(file)
   return { text = text, mode = mode, ownership = file.hidden.owner or file.present.ownership }
 end
 
-local function replace(file, content)
+local function is_installed(file, content)
   local present = file.present
   local has_ownership = content.ownership == nil or content.ownership == present.ownership
-  if content.text == present.text and content.mode == present.mode and has_ownership then
+  return content.text == present.text and content.mode == present.mode and has_ownership
+end
+
+local function replace(file, content)
+  if is_installed(file, content) then
     return
   elseif content.text then
     local options = { mode = content.mode, ownership = content.ownership }
@@ -195,14 +199,22 @@ function files.remove_note(set, name)
   end
 end
 
---- Returns the files that take part in an update: those with a new text, or with an unfinished update.
+--- Returns the files that take part in an update: those with a new text, or with an unfinished update. New
+--- permissions cause no update, but are part of one, because its reload may depend on them.
 ---@return template.File[]
 function files.list_pending(set)
   local pending = {}
+  local needs_reload = false
   for _, file in ipairs(set) do
     if file.hidden.undo or file.wanted.text ~= file.present.text then
+      needs_reload = true
+    end
+    if file.hidden.undo or not is_installed(file, file.wanted) then
       table.insert(pending, file)
     end
+  end
+  if not needs_reload then
+    return {}
   end
   return pending
 end

@@ -71,6 +71,21 @@ t.describe("an update [slow]", function()
     t.eq(pair.loads, 2)
   end)
 
+  it("includes the new permissions of a file whose text is unchanged", function()
+    local pair <close> = Pair.new(RELOAD, 1)
+    pair.c:program("reload", {})
+    t.ok(
+      pair:deploy(
+        { reload = { "reload" }, template = "edited" },
+        { reload = { "reload" }, mode = "0640" }
+      )
+    )
+    pair.c:run_until(function()
+      return #pair.c:programs "reload" == 2
+    end, 5000, "the reload begins")
+    t.eq(pair.c:node(1):eval("return mk.fs.stat(...).mode", Pair.KEY), "0640")
+  end)
+
   -- The second value cannot be installed, so the host has to recover from what is on its disk.
   for _, values in ipairs { { "b", "invalid" }, { "b", "fatal" }, { "fatal", "invalid" } } do
     it("is all new or all old after a crash at any step: " .. table.concat(values, ", "), function()
