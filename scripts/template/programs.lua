@@ -9,7 +9,9 @@ local job = mk.unstable.job
 local refer_to_log = mk.unstable.private_output.refer_to_log
 
 local STOP_MS = 1000
-local SETTLE_MS = 500 -- `systemctl reload` can return before the service has reacted to its signal.
+-- `systemctl reload` can return before the service has read its files, so the unit is watched afterward.
+local POLL_MS = 500
+local UNTRIED_POLLS = 4
 local PROPERTIES = "--property=LoadState,ActiveState,SubState,NRestarts,ConditionResult"
 local DOWN_STATES = { inactive = true, failed = true, deactivating = true }
 
@@ -110,13 +112,34 @@ local function raise_unit_down(definition)
   error(("%s went down after the reload; see journalctl -u %s on that host"):format(unit, unit), 0)
 end
 
+-- The last good files need no trial, and a canceled update has no time for one.
+local function count_polls(set)
+  for _, file in ipairs(set) do
+    if file.present.text ~= file.good.text then
+      return UNTRIED_POLLS
+    end
+  end
+  return 1
+end
+
+-- `restarts` is the count from before the reload, which a requested start resets.
+local function stays_up(definition, restarts, polls)
+  for _ = 1, polls do
+    mk.task.sleep(POLL_MS)
+    local after = observe(definition)
+    local has_crashed = after.restarts > 0 and after.restarts ~= restarts
+    if has_crashed or not after.is_running then
+      return false
+    end
+    restarts = after.restarts
+  end
+  return true
+end
+
 local function reload_unit(definition, set, before)
   files.add_note(set, "reload")
   local ok, err = mk.task.try(run_reload_commands, definition, set)
-  mk.task.sleep(SETTLE_MS)
-  local after = observe(definition)
-  local has_crashed = after.restarts > 0 and after.restarts ~= before.restarts
-  local has_survived = after.is_running and not has_crashed
+  local has_survived = stays_up(definition, before.restarts, ok and count_polls(set) or 1)
   if has_survived then
     files.remove_note(set, "reload")
   end
@@ -133,9 +156,8 @@ local function restart_unit(definition, set)
   -- Restart= may have used up the start limit. The command fails if systemd has unloaded the unit.
   mk.task.try(run, "reset-failed", { "systemctl", "reset-failed", definition.unit }, definition)
   run("restart", { "systemctl", "restart", definition.unit }, definition)
-  mk.task.sleep(SETTLE_MS)
-  local after = observe(definition)
-  if not after.is_running and not after.is_forbidden then
+  local has_survived = stays_up(definition, 0, count_polls(set))
+  if not has_survived and not observe(definition).is_forbidden then
     raise_unit_down(definition)
   end
   files.remove_note(set, "reload")

@@ -213,6 +213,15 @@ t.describe("a unit [slow]", function()
     end
   end)
 
+  it("that exits a moment after its reload is restarted with the old files", function()
+    local pair <close> = Pair.new(UNIT)
+    pair:set "b"
+    local id = wait_for_reload(pair.c)
+    pair.c:run_for(1800)
+    pair.units[id].loaded = nil
+    pair:expect("a", 3000)
+  end)
+
   it("that moves away during a reload stays down, and gets the new files", function()
     local pair <close> = Pair.new { unit = "web" }
     pair:set "b"

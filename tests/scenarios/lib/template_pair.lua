@@ -99,7 +99,7 @@ function Pair:expect(text, timeout_ms)
       end
     end
     return true
-  end, timeout_ms or 6000, ("the hosts use %q"):format(text))
+  end, timeout_ms or 10000, ("the hosts use %q"):format(text))
 end
 
 -- `changes` apply to both templates, unless there are `key_changes` for the second.
