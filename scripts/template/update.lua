@@ -34,6 +34,8 @@ local UNWIND_MS = 2000 -- A canceled task is killed after 5 s, in which two comm
 ---@field step "reading"|"queued"|"checking"|"writing"|"reloading"
 ---@field queued_ms integer Time for which the current update has queued.
 ---@field rejection template.Rejection?
+---@field reverted_ms integer? When a service without a unit has last returned to its old files.
+---@field limited_until_ms integer? End of a pause that applies to any contents.
 
 ---@class template.Update
 ---@field definition template.Definition
@@ -109,18 +111,38 @@ local function digest_wanted(self)
   return table.concat(hashes)
 end
 
---- Returns the time for which contents whose reload has failed are not tried again, or 0.
+-- While a bad value stays, each change of another key is a new rendering that fails too. Only the start limit
+-- of a `unit` can be reset, so any other service gets two such attempts per pause.
+local function record_reversal(progress)
+  if progress.reverted_ms then
+    progress.limited_until_ms = progress.reverted_ms + PAUSE_MS
+  end
+  progress.reverted_ms = mk.time.now_ms()
+end
+
+local function is_near_start_limit(progress)
+  return mk.time.now_ms() < (progress.limited_until_ms or 0)
+end
+
+--- Returns the time until the next pause after a failed reload ends, or 0.
 ---@param progress template.Progress
 function update.measure_pause_ms(progress)
   if not progress.rejection then
     return 0
   end
-  return math.max(0, progress.rejection.until_ms - mk.time.now_ms())
+  local now_ms = mk.time.now_ms()
+  if is_near_start_limit(progress) then
+    return progress.limited_until_ms - now_ms
+  end
+  return math.max(0, progress.rejection.until_ms - now_ms)
 end
 
 local function raise_if_paused(self)
   local rejection = self.progress.rejection
-  if update.measure_pause_ms(self.progress) > 0 and rejection.digest == digest_wanted(self) then
+  if update.measure_pause_ms(self.progress) == 0 then
+    return
+  end
+  if is_near_start_limit(self.progress) or rejection.digest == digest_wanted(self) then
     error(self.failure or rejection.reason, 0)
   end
 end
@@ -173,6 +195,9 @@ end
 local function fall_back(self, set)
   files.restore(set)
   if try_reload(self, set) then
+    if not self.definition.unit then
+      record_reversal(self.progress)
+    end
     files.commit(set)
     return true
   end

@@ -592,7 +592,7 @@ t.describe("a serial host that fails [slow]", function()
     hosts.c:run_for(3000)
     t.eq(hosts:list_exposed "also fatal", { id })
     hosts:set "b"
-    hosts:expect "b"
+    hosts:expect("b", nil, 10000) -- A third attempt in 10 s could exceed the start limit.
     hosts.c:check_no_overlap { program = "reload" }
     wait_healthy(hosts.c, 3000)
     t.eq(t.ok(hosts.c:query("kv", "list", { prefix = "lock/" })).items, {})

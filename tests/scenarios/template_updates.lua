@@ -121,6 +121,19 @@ t.describe("an update [slow]", function()
     t.eq(pair.has_hit_limit, nil)
   end)
 
+  it("stays within the start limit while its failing rendering keeps changing", function()
+    local pair <close> = Pair.new(RELOAD, 1)
+    for _ = 1, 10 do
+      for _, value in ipairs { "fatal", "refused" } do
+        pair:set(value)
+        pair.c:run_for(1500)
+      end
+    end
+    pair:set "b"
+    pair:expect "b"
+    t.eq(pair.has_hit_limit, nil)
+  end)
+
   it("reports a hang as an error, and the wait for it as a warning", function()
     local hosts <close> = Hosts.new { serial = true }
     hosts.c:run_for(3000)
