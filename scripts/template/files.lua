@@ -256,6 +256,16 @@ function files.keep(set)
   end
 end
 
+--- Returns true if keep() has installed the wanted contents, and they are still in place.
+function files.are_kept(set)
+  for _, file in ipairs(set) do
+    if not file.hidden.kept or not is_installed(file, file.wanted) then
+      return false
+    end
+  end
+  return true
+end
+
 --- Installs the last good contents.
 function files.restore(set)
   local staged = {}

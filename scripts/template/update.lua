@@ -147,14 +147,20 @@ local function raise_if_paused(self)
   end
 end
 
+-- Returns how often the reload of the wanted contents has failed in a row.
+local function count_rejections(self)
+  local rejection = self.progress.rejection
+  if rejection and rejection.digest == digest_wanted(self) then
+    return rejection.count
+  end
+  return 0
+end
+
 -- If the contents bring down a unit that works without them, each repetition is an outage, so the pause
 -- grows.
 local function record_rejection(self, reason, causes_outage)
-  local previous = self.progress.rejection
-  local rejection = { digest = digest_wanted(self), reason = reason, count = 1 }
-  if previous and previous.digest == rejection.digest then
-    rejection.count = previous.count + 1
-  end
+  local rejection =
+    { digest = digest_wanted(self), reason = reason, count = count_rejections(self) + 1 }
   local pause_ms = PAUSE_MS
   if causes_outage then
     pause_ms = mk.unstable.job.backoff_ms(PAUSE_MS, OUTAGE_PAUSE_MAX_MS, rejection.count)
@@ -270,8 +276,15 @@ local function try_new_files(self, set)
   log_installed(set)
 end
 
-local function return_to_good_files(self, set)
-  files.restore(set)
+-- A stopped service could start just while the old files are tried. A broken one may yet recover with them,
+-- so they are still tried, but only in the attempts 1, 2, 4, 8 and so on.
+local function should_leave_files(self, set)
+  local attempt = count_rejections(self) + 1
+  local is_power_of_two = attempt & (attempt - 1) == 0
+  return not is_power_of_two and files.are_kept(set)
+end
+
+local function reload_present_files(self, set)
   local is_reloaded, reason = try_reload(self, set)
   if not is_reloaded then
     record_rejection(self, reason, false)
@@ -296,10 +309,14 @@ local function update_running(self, lock)
   end
   raise_if_paused(self)
   self.progress.step = "writing"
-  if wants_new_text(set) then
-    mk.task.scope(try_new_files, self, set)
+  if not wants_new_text(set) then
+    files.restore(set)
+    reload_present_files(self, set)
+  elseif should_leave_files(self, set) then
+    reload_present_files(self, set)
+    log_installed(set)
   else
-    return_to_good_files(self, set)
+    mk.task.scope(try_new_files, self, set)
   end
   self.progress.rejection = nil
 end

@@ -269,7 +269,20 @@ t.describe("a stopped service without a unit [slow]", function()
     t.eq(count_turn_keys(pair.c), 2)
     t.eq(pair.c:node(1):read_file "/etc/web/.key.mk-undo", "mode=0644\na")
     pair.units[1].is_stopped = false
-    pair:expect("a", 12000)
+    pair:expect("a", 22000)
+  end)
+
+  it("sees the old files ever more rarely, and is reloaded soon after its start", function()
+    local pair <close> = Pair.new(RELOAD, 1)
+    local texts = {}
+    pair.c:program("reload", function(node)
+      table.insert(texts, (node:read_file(Pair.CRT)))
+      return { run_ms = 20, code = #texts < 10 and 1 or 0 }
+    end)
+    pair:stop(1)
+    pair:set "b"
+    pair:expect("b", 70000)
+    t.eq(table.concat(texts, " "), "b a b a b b a b b b")
   end)
 
   it("does not keep unchecked files", function()
