@@ -150,17 +150,37 @@ local function reload_unit(definition, set, before)
   end
 end
 
+-- Restart= may have used up the start limit. The command fails if systemd has unloaded the unit.
+local function reset_start_limit(definition)
+  mk.task.try(run, "reset-failed", { "systemctl", "reset-failed", definition.unit }, definition)
+end
+
 -- Before bundled:service stops a unit, it makes a condition of the unit false (service.guards). systemd then
 -- skips this start, so no check of ours can race with a move.
 local function restart_unit(definition, set)
-  -- Restart= may have used up the start limit. The command fails if systemd has unloaded the unit.
-  mk.task.try(run, "reset-failed", { "systemctl", "reset-failed", definition.unit }, definition)
+  reset_start_limit(definition)
   run("restart", { "systemctl", "restart", definition.unit }, definition)
   local has_survived = stays_up(definition, 0, count_polls(set))
   if not has_survived and not observe(definition).is_forbidden then
     raise_unit_down(definition)
   end
   files.remove_note(set, "reload")
+end
+
+-- An earlier reload has brought the unit down, or was interrupted. A unit that runs now is either healthy and
+-- needs only a reload, or Restart= has just started it with the bad files.
+local function recover_unit(definition, set)
+  reset_start_limit(definition)
+  local state = observe(definition)
+  local ok, err
+  if state.is_running then
+    ok, err = mk.task.try(reload_unit, definition, set, state)
+  end
+  if files.has_note(set, "reload") then
+    restart_unit(definition, set)
+  elseif not ok then
+    error(err, 0)
+  end
 end
 
 --- Returns true if the service has a unit that is down, and no reload of ours has caused that.
@@ -178,12 +198,13 @@ function programs.reload(definition, set)
   if not definition.unit then
     run_reload_commands(definition, set)
     return
+  elseif files.has_note(set, "reload") then
+    recover_unit(definition, set)
+    return
   end
   local state = observe(definition)
   if state.is_running then
     reload_unit(definition, set, state)
-  elseif files.has_note(set, "reload") then
-    restart_unit(definition, set)
   end
 end
 

@@ -235,6 +235,18 @@ t.describe("a unit [slow]", function()
     pair:expect("a", 3000)
   end)
 
+  it("that Restart= revives only briefly is restarted with the old files at once", function()
+    local pair <close> = Pair.new(UNIT, 1)
+    pair:set "fatal"
+    wait_for_reload(pair.c)
+    pair.c:wait_action { call = "fs.write", subject = "/crt$" }
+    pair.units[1].loaded = "fatal"
+    wait_for_reload(pair.c)
+    pair.c:run_for(100)
+    pair.units[1].loaded = nil
+    pair:expect("a", 2000)
+  end)
+
   it("that moves away during a reload stays down, and gets the new files", function()
     local pair <close> = Pair.new { unit = "web" }
     pair:set "b"
