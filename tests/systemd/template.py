@@ -267,6 +267,57 @@ class Template(HostsTest):
         holder.eventually(settled)
         self.assertEqual(holder.journal("--unit=mobile").count("Started"), 1)
 
+    def test_a_unit_that_restarts_for_a_new_file_stays_with_its_holder(self):
+        unit = "[Service]\nExecStartPre=sleep 1\nExecStartPre=cp /etc/plain /run/plain\nExecStart=sleep infinity\n"
+        for x in self.hosts.nodes:
+            x.write("/etc/systemd/system/plain.service", unit)
+        self.deploy(
+            "file",
+            """return { templates = { { destination = "/etc/plain", user = "root", unit = "plain",
+            template = '<%= get "plain" or "old" %>', prefixes = { "plain" } } } }""",
+        )
+        self.deploy(
+            "plain",
+            'return { services = { { name = "plain", units = { "plain.service" } } } }',
+            "bundled:service",
+        )
+        (holder,) = [x for x in self.hosts.nodes if x.succeeds("systemctl is-active plain")]
+        self.first.sh("moonkeeper kv set plain new")
+        holder.eventually("grep new /etc/plain && ! test -e /etc/.plain.mk-undo")
+        holder.sh("systemctl is-active plain && grep new /run/plain")
+        self.assertNotIn("failed", self.first.sh("moonkeeper apps logs plain"))
+
+    def test_an_ordinary_user_cannot_write_the_keys_of_services_and_addresses(self):
+        def list_keys():
+            return set(
+                re.findall(r'"key": *"([^"]+)"', self.first.sh("moonkeeper kv list '' -o json"))
+            )
+
+        def write(key):
+            return self.first.sh(
+                f"curl -sk -o /dev/null -w '%{{http_code}}' -H 'Authorization: Bearer {token}' "
+                f"-X PUT -d forged 'https://10.0.0.1:7119/kv/{key}'"
+            )
+
+        token = self.first.sh("moonkeeper users add ordinary --write '' --lock ''")
+        self.assertEqual(write("ordinary"), "200")
+        earlier = list_keys()
+        for x in self.hosts.nodes:
+            x.write("/etc/systemd/system/idle.service", "[Service]\nExecStart=sleep infinity\n")
+        self.deploy(
+            "idle",
+            'return { services = { { name = "idle", units = { "idle.service" } } } }',
+            "bundled:service",
+        )
+        self.hosts.deploy(
+            "vip",
+            "bundled:vip",
+            'return { addresses = { { address = "10.0.0.100/24", interface = "eth0" } } }',
+        )
+        self.addCleanup(self.first.sh, "moonkeeper apps remove vip")
+        statuses = {key: write(key) for key in list_keys() - earlier}
+        self.assertEqual(set(statuses.values()), {"403"}, statuses)
+
     def test_a_registration_returns_after_an_outage(self):
         self.first.sh("cd /root\n" + read_script("credentials"))
         self.first.write("/root/register.sh", read_script("register"))
