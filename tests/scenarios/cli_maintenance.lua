@@ -432,6 +432,22 @@ exit 1
 ]]
 end)
 
+t.it("status shows the remedy of each node for the same cause", function()
+  local cli = new_cli()
+  for id, request in pairs { n1 = "status", n2 = "status n2" } do
+    local problem = {
+      code = "cleanup_failed",
+      severity = "error",
+      impact = "work",
+      cause = "undo failed",
+      remedy = "clean up " .. id,
+    }
+    cli.replies[request] = status(id, { problems = { problem } })
+  end
+  cli:run "status"
+  t.match(table.concat(cli.out.parts), "clean up n1.*clean up n2")
+end)
+
 t.it("only an administrator's command uses the reserved part of the quota", function()
   local cli = new_cli()
   local set = cli.replies["kv set"]

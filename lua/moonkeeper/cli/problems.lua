@@ -5,16 +5,19 @@ local SIMILAR_SHOWN = 3 -- problems that are printed from a long series of simil
 
 local problems = {}
 
--- Returns each distinct problem once, as { problem, nodes }.
+-- Returns each distinct problem once, as { problem, nodes }. The same cause can have another severity on
+-- another node, or a remedy that names the node.
 local function merge_nodes(statuses)
-  local merged, by_cause = {}, {}
+  local merged = {}
+  local by_text = {}
   for _, status in ipairs(statuses) do
     for _, problem in ipairs(status.problems) do
-      if not by_cause[problem.cause] then
-        by_cause[problem.cause] = { problem = problem, nodes = {} }
-        table.insert(merged, by_cause[problem.cause])
+      local text = ("%s\n%s\n%s"):format(problem.severity, problem.cause, problem.remedy)
+      if not by_text[text] then
+        by_text[text] = { problem = problem, nodes = {} }
+        table.insert(merged, by_text[text])
       end
-      local nodes = by_cause[problem.cause].nodes
+      local nodes = by_text[text].nodes
       if nodes[#nodes] ~= status.id then
         table.insert(nodes, status.id)
       end
