@@ -21,6 +21,7 @@ struct parser {
     const struct usage *usage;
     struct flag flags[FLAGS_MAX];
     size_t flags_count;
+    bool is_given[FLAGS_MAX]; /* on the command line */
     const char *output, *timeout, *color, *keys, *token_file;
     bool help;
 };
@@ -71,7 +72,8 @@ const char *cli_getenv(const char *key)
 static bool ignores_environment(const struct cli *cli, const struct flag *f)
 {
     return strcmp(f->name, "fence") == 0 ||
-           (strcmp(f->name, "config") == 0 && strcmp(cli->subcommand, "apps deploy") == 0) ||
+           (strcmp(f->name, "config") == 0 &&
+            strncmp(cli->subcommand, "apps ", strlen("apps ")) == 0) ||
            (strcmp(f->name, "http") == 0 && strcmp(cli->subcommand, "run") == 0);
 }
 
@@ -170,7 +172,17 @@ static const struct flag *find_short_flag(const struct parser *p, char letter)
     return NULL;
 }
 
-static int set_flag(const struct parser *p, const struct flag *f, const char *value)
+static bool is_repeatable(const struct usage *usage, const struct flag *f)
+{
+    for (const char *const *name = usage->repeatable; name != NULL && *name != NULL; name++) {
+        if (strcmp(*name, f->name) == 0) {
+            return true;
+        }
+    }
+    return false;
+}
+
+static int set_flag(struct parser *p, const struct flag *f, const char *value)
 {
     if (f->value_name == NULL && value != NULL) {
         return cli_usage_error(p->cli, "--%s takes no value", f->name);
@@ -178,6 +190,11 @@ static int set_flag(const struct parser *p, const struct flag *f, const char *va
     if (f->value_name != NULL && value == NULL) {
         return cli_usage_error(p->cli, "--%s requires a value: %s", f->name, f->value_name);
     }
+    bool *is_given = &p->is_given[f - p->flags];
+    if (value != NULL && *is_given && !is_repeatable(p->usage, f)) {
+        return cli_usage_error(p->cli, "--%s takes one value and cannot be repeated", f->name);
+    }
+    *is_given = true;
     bool is_own = f < p->flags + p->usage->flags_count;
     if (is_own && p->usage->rejects_empty && value != NULL && *value == 0) {
         return cli_usage_error(p->cli, "--%s must not be empty", f->name);
@@ -195,7 +212,7 @@ static int set_flag(const struct parser *p, const struct flag *f, const char *va
 }
 
 /* Parses the flag at argv[*at] and advances *at past its value. */
-static int parse_flag(const struct parser *p, int argc, char **argv, int *at)
+static int parse_flag(struct parser *p, int argc, char **argv, int *at)
 {
     char *text = argv[*at];
     const struct flag *f;

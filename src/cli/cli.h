@@ -74,6 +74,8 @@ struct usage {
     /* An empty argument, or an empty value of one of `flags`, is a usage error. It usually comes from
      * an unset shell variable, and many RPC methods would take it to mean "any" or "all". */
     bool rejects_empty;
+    /* NULL-terminated names of the flags that accept several values, or NULL. */
+    const char *const *repeatable;
     /* Optional callback for repeatable flags. Receives every occurrence of the subcommand's own flags
      * on the command line; value is NULL for a flag that takes none. */
     void (*on_flag)(void *ctx, const char *name, const char *value);

@@ -108,6 +108,8 @@ struct flag_set {
     const char *values[FLAGS_MAX];
     bool present[FLAGS_MAX];
     size_t count;
+    const char *repeatable[FLAGS_MAX + 1];
+    size_t repeatable_count;
 };
 
 /* Reads the flag declarations from a definition table. The strings remain valid as long as the
@@ -129,6 +131,9 @@ static void read_flags(lua_State *L, int definition, struct flag_set *set)
                                       .letter = luaL_optstring(L, list + 5, "")[0],
                                       .value = value_name != NULL ? &set->values[i] : NULL,
                                       .present = &set->present[i]};
+        if (bool_field(L, list + 1, "is_repeatable")) {
+            set->repeatable[set->repeatable_count++] = set->flags[i].name;
+        }
         lua_settop(L, list);
     }
     lua_pop(L, 1);
@@ -184,6 +189,7 @@ static int run_definition(lua_State *L, int argc, char **argv)
         .arguments_min = min,
         .arguments_max = number_field(L, definition, "max", min),
         .rejects_empty = !bool_field(L, definition, "accepts_empty"),
+        .repeatable = set.repeatable,
         .on_flag = append_flag,
         .on_flag_ctx = L,
     };

@@ -172,8 +172,8 @@ SETUP = """
 sets init {a}
 fails init {a} --name n2
 fails init {a} --cluster other
-fails init {a} --port 1
-fails init {a} -c other.lua
+fails init {listen} --port 1 -c a.lua --data-dir a
+fails init {listen} --port {port[a]} -c other.lua --data-dir a
 reads start --check -c a.lua
 """
 JOIN = """
@@ -190,7 +190,7 @@ fails join TOKEN {b} --name n9
 fails init {b} --name n2
 acts invite
 holds join TOKEN {b} --name n2
-acts init {b} -c c.lua --data-dir c
+acts init {listen} --port {port[b]} -c c.lua --data-dir c
 fails join TOKEN {b}
 reads certificates
 acts backup saved
@@ -418,10 +418,9 @@ class Rules(unittest.TestCase):
     def test_setup_and_recovery(self):
         self.enterContext(contextlib.chdir(self.enterContext(tempfile.TemporaryDirectory())))
         self.data = os.path.abspath("a")
-        hosts = {
-            x: f"-a 127.0.0.1 --listen 0.0.0.0 --port {free_port_base(1)} -c {x}.lua --data-dir {x}"
-            for x in "ab"
-        }
+        listen, port = "-a 127.0.0.1 --listen 0.0.0.0", {x: free_port_base(1) for x in "ab"}
+        hosts = {x: f"{listen} --port {port[x]} -c {x}.lua --data-dir {x}" for x in "ab"}
+        hosts.update(listen=listen, port=port)
         with contextlib.ExitStack() as nodes:
             for script, config in (SETUP, "a.lua"), (JOIN, "b.lua"):
                 self.check(script.format(**hosts))

@@ -33,6 +33,7 @@ local function permission_flags()
   for i, permission in ipairs(cli.permissions()) do
     flags[i] =
       { permission.name, permission.argument ~= "" and permission.argument, permission.help }
+    flags[i].is_repeatable = true
   end
   return flags
 end

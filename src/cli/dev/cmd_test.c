@@ -399,6 +399,7 @@ int cmd_test(struct cli *cli, int argc, char **argv)
             "mode.",
         .flags = flags,
         .flags_count = sizeof flags / sizeof flags[0],
+        .repeatable = (const char *const[]){"filter", "filter-out", NULL},
         .on_flag = on_flag,
         .on_flag_ctx = &t.options,
         .arguments_min = 1,
