@@ -7,6 +7,7 @@ local reconciler = require "moonkeeper.reconciler"
 
 local ERRORS_MAX = 10 -- errors reported per validation
 local ITEMS_PER_YIELD = 200 -- A long list must not exhaust the CPU time limit of a task.
+local STAND_INS = { string = "<secret>", integer = 1, number = 1.5, boolean = true } -- for secrets, by type
 
 local config = {}
 
@@ -20,7 +21,15 @@ local function descend(value, keys)
   return value
 end
 
-local referenced = setmetatable({}, { __mode = "k" }) -- by configuration, { keys, source } by path
+local referenced = setmetatable({}, { __mode = "k" }) -- by configuration, its names.RESOLVED_SETTING
+
+-- Replaces the setting at `keys`, and returns its previous value.
+local function exchange(values, keys, value)
+  local parent = descend(values, { table.unpack(keys, 1, #keys - 1) })
+  local previous = parent[keys[#keys]]
+  parent[keys[#keys]] = value
+  return previous
+end
 
 -- Removes the hidden settings. Returns the jobs that lack a referenced value, as a list of { job, message }.
 local function strip_hidden(values)
@@ -243,7 +252,73 @@ local function report(path, problem)
   end
 end
 
+---@class config.Errors: string[] The messages of one validation.
+---@field values table The settings.
+---@field unchecked table<string, table> The references without a value; see references.substitute().
+
+-- Converts "jobs[1].env" to "config.jobs.1.env".
+local function to_reference_path(path)
+  return "config." .. path:gsub("%[(%d+)%]", ".%1")
+end
+
+-- Only the type of a placeholder is known. It gives way to a value that the script is sure to accept, if
+-- the rule has one.
+function checks.placeholder(path, value, rule, errors, keys)
+  checks.type(path, value, rule)
+  if rule.default ~= nil then
+    exchange(errors.values, keys, rule.default)
+  elseif rule.one_of then
+    exchange(errors.values, keys, rule.one_of[1])
+  elseif type(value) == "number" then
+    exchange(errors.values, keys, math.max(value, rule.min or value))
+  end
+end
+
+-- Returns the problem that a rule's function returns or raises.
+local function run_function(rule, value, path)
+  local _, problem = pcall(callback.call, rule.check, value, path)
+  return problem and error_text(problem)
+end
+
+-- The function of a rule sees a whole table, so it may object to an unchecked value within it. A problem
+-- counts only if it recurs while those values are functions, which raise an error when used as data.
+function checks.custom(path, value, rule, errors)
+  if not next(errors.unchecked) then
+    return report(path, callback.call(rule.check, value, path))
+  end
+  local problem = run_function(rule, value, path)
+  if not problem then
+    return
+  end
+  local within = {}
+  local prefix = to_reference_path(path) .. "."
+  for reference_path, reference in pairs(errors.unchecked) do
+    if reference_path:sub(1, #prefix) == prefix then
+      table.insert(within, reference.keys)
+    end
+  end
+  local saved = {}
+  for i, keys in ipairs(within) do
+    saved[i] = exchange(errors.values, keys, function() end)
+  end
+  local recurs = run_function(rule, value, path) == problem
+  for i, keys in ipairs(within) do
+    exchange(errors.values, keys, saved[i])
+  end
+  if recurs then
+    report(path, problem)
+  end
+end
+
+---@param errors config.Errors
 local function check(path, value, rule, errors)
+  local reference = next(errors.unchecked) and errors.unchecked[to_reference_path(path)]
+  if reference then
+    if reference.is_placeholder then
+      checks.placeholder(path, value, rule, errors, reference.keys)
+    end
+    return
+  end
   local before = #errors
   checks.type(path, value, rule)
   if rule.items then
@@ -268,13 +343,13 @@ local function check(path, value, rule, errors)
     return -- The remaining checks assume a valid structure.
   end
   if rule.unique then
-    checks.unique(path, value, rule.unique)
+    checks.unique(path, value, rule.unique, errors.unchecked)
   end
   if rule.format then
     report(path, formats[rule.format][2](value))
   end
   if rule.check then
-    report(path, callback.call(rule.check, value, path))
+    checks.custom(path, value, rule, errors)
   end
 end
 
@@ -333,7 +408,6 @@ function checks.fields(prefix, values, schema, errors)
         key,
         schema[key].removed
       )
-      table.insert(errors.removed, errors[#errors])
     end
   end
   for _, key in ipairs(known) do
@@ -367,7 +441,7 @@ function checks.items(path, list, rule, errors)
 end
 
 -- Checks that the elements, or their values for the given key, are distinct.
-function checks.unique(path, list, key)
+function checks.unique(path, list, key, unchecked)
   local first = {}
   local function at(i)
     return ("%s[%d]%s"):format(path, i, key ~= true and "." .. key or "")
@@ -376,6 +450,9 @@ function checks.unique(path, list, key)
     local value = element
     if key ~= true then
       value = element[key]
+    end
+    if next(unchecked) and unchecked[to_reference_path(at(i))] then
+      value = nil
     end
     if first[value] then
       fail(at(i), "must be unique, but %s is also '%s'", at(first[value]), tostring(value))
@@ -510,25 +587,85 @@ local function check_references(values)
   end
 end
 
+local function list_errors(values, schema, references)
+  local errors = { values = values, unchecked = {} }
+  for path, reference in pairs(references) do
+    if reference.is_unchecked then
+      errors.unchecked[path] = reference
+    end
+  end
+  checks.fields("", values, schema, errors)
+  return errors
+end
+
+local function join_errors(errors)
+  local message = table.concat(errors, "\n", 1, math.min(#errors, ERRORS_MAX))
+  if #errors > ERRORS_MAX then
+    return ("%s\nconfig: and %d more"):format(message, #errors - ERRORS_MAX)
+  end
+  return message
+end
+
+-- Returns a copy of the settings with meaningless values for the references.
+local function copy_without_secrets(values)
+  local copy = core.msgpack.decode(core.msgpack.encode(values))
+  for _, reference in pairs(referenced[values]) do
+    local stand_in = STAND_INS[type_of(descend(copy, reference.keys))]
+    if stand_in then
+      exchange(copy, reference.keys, stand_in)
+    end
+  end
+  return copy
+end
+
+-- Returns the set of errors that the result of copy_without_secrets() causes. An invalid stand-in hides the
+-- errors of the enclosing tables, so a second validation leaves the stand-ins unchecked.
+local function find_public_errors(copy, schema, references)
+  local unchecked = {}
+  for path, reference in pairs(references) do
+    unchecked[path] = { keys = reference.keys, is_unchecked = true }
+  end
+  local is_public = {}
+  for _, skipped in ipairs { {}, unchecked } do
+    for _, message in ipairs(list_errors(copy, schema, skipped)) do
+      is_public[message] = true
+    end
+  end
+  return is_public
+end
+
+-- Returns the message for an app with secrets. An error cannot quote a secret if the same error occurs
+-- without the secrets, so such errors come first and are published.
+local function publish_errors(errors, is_public)
+  local public, private = {}, {}
+  for _, message in ipairs(errors) do
+    table.insert(is_public[message] and public or private, message)
+  end
+  if #public > 0 then
+    core.mark_error_harmless(join_errors(public), #private > 0)
+  end
+  if #public == 0 or #private == 0 then
+    return join_errors(errors)
+  end
+  return join_errors(public) .. "\n" .. join_errors(private)
+end
+
 -- Validates the settings and fills in defaults. Returns nil on success, or an error message with one line per
 -- invalid setting.
 local function validate(values, schema)
-  local errors = { removed = {} }
-  checks.fields("", values, schema, errors)
-  -- The other errors can quote a secret, and would have the whole message withheld.
-  local is_harmless = errors.removed[1] and core.has_secrets()
-  if is_harmless then
-    errors = errors.removed
+  -- The copy is made first, because the function of a rule can store a secret in another setting.
+  local has_copy, copy
+  if referenced[values] and core.has_secrets() then
+    has_copy, copy = pcall(copy_without_secrets, values) -- The script may have added a function.
   end
-  local omitted = #errors - ERRORS_MAX
-  if omitted > 0 then
-    errors[ERRORS_MAX + 1] = ("config: and %d more"):format(omitted)
+  local errors = list_errors(values, schema, referenced[values] or {})
+  if #errors == 0 then
+    return nil
   end
-  local message = errors[1] and table.concat(errors, "\n", 1, math.min(#errors, ERRORS_MAX + 1))
-  if is_harmless then
-    core.mark_error_harmless(message)
+  if has_copy then
+    return publish_errors(errors, find_public_errors(copy, schema, referenced[values]))
   end
-  return message
+  return join_errors(errors)
 end
 
 config.validate = validate

@@ -5,7 +5,8 @@ local names = {}
 names.HIDDEN_SETTING = "mk.revision"
 --- Another hidden setting, which lists the jobs that lack a referenced value. See apps/references.lua.
 names.MISSING_SETTING = "mk.missing"
---- A hidden setting that maps the path of each string that came from a reference to { keys, source }.
+--- A hidden setting that maps the path of each reference to { keys, source, is_unchecked, is_placeholder }.
+--- Only a string that was read has a source.
 names.RESOLVED_SETTING = "mk.resolved"
 
 -- Returns the Levenshtein distance between two strings.

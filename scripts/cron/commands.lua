@@ -76,7 +76,7 @@ local function fetch_jobs(flags)
 end
 
 local function load_jobs(path)
-  local jobs, file = {}, cli.read_config(path)
+  local jobs, file = {}, cli.read_config(path, true)
   -- The file is the configuration of either a node or a deployed app.
   for number, app in ipairs(file.apps or { { config = file } }) do
     local config, where = app.config, file.apps and ("apps[%d].config."):format(number) or ""

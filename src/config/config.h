@@ -135,9 +135,6 @@ enum err config_load_partial(const char *path, struct config *out, struct errmsg
 enum err config_overlay(const char *path, struct config *c, struct errmsg *errmsg);
 enum err config_overlay_text(const char *path, struct bytes text, struct config *c,
                              struct errmsg *errmsg);
-/* Evaluates a file that returns any table, such as an app's config, and stores the table in out as
- * MessagePack. Errors: see config_load(). */
-enum err config_load_data(const char *path, struct buffer *out, struct errmsg *errmsg);
 /* Frees a configuration, which may be zeroed or partially loaded. */
 void config_close(struct config *c);
 /* Finds a template in lua_path that lacks a "?" and would therefore match every module name. */

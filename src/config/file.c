@@ -357,7 +357,6 @@ struct load_args {
     const char *file;
     bool overlay;
     struct config *config;
-    struct buffer *data; /* If not NULL, receives the encoded table, and config is unused. */
     struct errmsg *errmsg;
     enum err err;
 };
@@ -379,10 +378,6 @@ static int load_protected(lua_State *L)
     lua_sethook(L, NULL, 0, 0);
     const struct config_parser r = {
         .L = L, .file = l->file, .overlay = l->overlay, .errmsg = l->errmsg};
-    if (l->data != NULL) {
-        l->err = read_data(&r, l->data, "the returned value");
-        return 0;
-    }
     if (lua_type(L, -1) != LUA_TTABLE) {
         l->err =
             err_format(l->errmsg, ERR_INVALID,
@@ -521,17 +516,6 @@ enum err config_overlay(const char *path, struct config *c, struct errmsg *errms
     struct buffer text = {0};
     enum err e = read_file(path, &text, errmsg);
     e = e != ERR_OK ? e : config_overlay_text(path, buffer_bytes(&text), c, errmsg);
-    buffer_close(&text);
-    return e;
-}
-
-enum err config_load_data(const char *path, struct buffer *out, struct errmsg *errmsg)
-{
-    struct buffer text = {0};
-    enum err e = read_file(path, &text, errmsg);
-    struct load_args load_args = {
-        .text = buffer_bytes(&text), .file = path, .data = out, .errmsg = errmsg};
-    e = e != ERR_OK ? e : load_text(&load_args);
     buffer_close(&text);
     return e;
 }

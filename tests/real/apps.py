@@ -161,7 +161,8 @@ class Apps(unittest.TestCase):
         for setting, path, code, message in (
             ("", secret, 0, "^$"),
             ("sticky = true", secret, 1, "sticky has been removed"),
-            ("sticky = true", secret + ".missing", 0, "not checked"),
+            ("", secret + ".missing", 0, "not checked"),
+            ("sticky = true", secret + ".missing", 1, "sticky has been removed"),
         ):
             config = self.write(
                 "worker.lua",

@@ -379,7 +379,7 @@ class Rules(unittest.TestCase):
         self.assertRaisesRegex(
             AssertionError, "n3: .*missing does not exist", predict, "/secret", "/missing"
         )
-        self.assertRaisesRegex(AssertionError, "n3: config: .*agrv", predict, "argv", "agrv")
+        self.assertRaisesRegex(AssertionError, "unknown key .*agrv", predict, "argv", "agrv")
         self.assertEqual(len(json.loads(self.succeed("apps history w"))), 1)
 
     def test_a_dry_run_shows_changed_lines_and_has_no_effect(self):

@@ -65,7 +65,6 @@ t.describe("apps deploy", function()
       directory = false,
     }
     local configs = {
-      node = { data_dir = "d", peer = "p" },
       plain = { data_dir = "d" },
       broken = { broken = true },
       secret = { broken = { from_env = "KEY" } },
@@ -74,6 +73,7 @@ t.describe("apps deploy", function()
       list_lua_files = function()
         return nil
       end,
+      require_script = function() end,
       read_config = function(path)
         return configs[path]
       end,
@@ -81,7 +81,7 @@ t.describe("apps deploy", function()
         return text == "invalid" and "invalid machine" or nil, "m", 1
       end,
       lint_app = function(_, _, _, config)
-        return config and config.broken and "invalid config" or nil
+        return config and config.broken == true and "invalid config" or nil
       end,
       to_msgpack = function(app)
         return app.path or ""
@@ -283,7 +283,6 @@ exit 1
     cli:run(
       "apps deploy app app.lua",
       "apps deploy app app.lua --trial=x",
-      "apps deploy app app.lua --config=node",
       "apps deploy app app.lua --config=broken",
       "apps deploy app bad.lua"
     )
@@ -296,10 +295,6 @@ exit 1
 $ apps deploy app app.lua --trial=x
 usage: invalid --trial "x": must be a time such as 0, 30s or 10m
 exit 2
-$ apps deploy app app.lua --config=node
-error (invalid): node configures a node, not an app
-  try: a file that returns only the app's config table
-exit 1
 $ apps deploy app app.lua --config=broken
 error (rejected): cannot deploy "app": invalid config
 exit 1

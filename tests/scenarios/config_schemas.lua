@@ -233,7 +233,7 @@ config.a: unknown option 'defualt'; did you mean 'default'?
       out:add(select(2, pcall(references.resolve, load("return " .. command)(), read_file)))
     end
   )
-  t.eq(references.count { a = { from_env = "A" }, b = { { from_file = "/b" } } }, 2)
+  t.eq(#references.list { a = { from_env = "A" }, b = { { from_file = "/b" } } }, 2)
 end)
 
 t.it("a bundle contains the files that its main script names", function()

@@ -215,17 +215,26 @@ for _, script in ipairs { "backup", "notify" } do
   end, { seeds = 1, timeout_ms = 200000 })
 end
 
-t.it("the error for a removed setting is not withheld [slow]", function()
+t.it("only the schema errors that depend on a secret are withheld [slow]", function()
   local c <close> = t.cluster { n = 1 }
   c:allow_errors()
   c:start()
   c:wait_leader()
   write_secret(c, 1)
-  local kind =
-    { argv = { "a", { from_file = "/secret" } }, movable = true, retries = "other errors" }
+  local kind = { argv = { "a", { from_file = "/secret" } }, movable = true, retries = "many" }
+  kind.timeout_ms = { from_file = "/pin", type = "number" }
+  t.ok(c:node(1):write_file("/pin", "-4711"))
   local _, err = c:deploy("tasks", "bundled:tasks", { config = { kinds = { a = kind } } })
   t.match(err.message, "kinds.a.movable has been removed; delete it")
-  t.ok(not err.message:find "retries", "an error that could quote a secret is still withheld")
+  t.match(err.message, "kinds.a.retries must be an integer, got string; error text withheld")
+  t.ok(not err.message:find "4711", err.message)
+
+  -- The error of an enclosing table is published too, although no stand-in is a valid URL.
+  t.ok(c:node(1):write_file("/url", "http://sesame/"))
+  local worker =
+    { name = "a", argv = { "a" }, check = { http = { from_file = "/url" }, argv = { "b" } } }
+  _, err = c:deploy("worker", "bundled:worker", { config = { workers = { worker } } })
+  t.match(err.message, "exactly one of http and argv")
 end)
 
 t.it("bundled scripts refuse a reference whose value they would replicate [slow]", function()

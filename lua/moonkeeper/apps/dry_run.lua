@@ -12,15 +12,22 @@ local SECRETS_OWNER = "dry run" -- cannot be the name of an app
 local ERROR_BYTES_MAX = 8000
 local OUTPUT_BYTES_MAX, OBSTACLES_MAX, FILTERS_MAX = 16 << 20, 100, 100
 
--- An error can quote a part of a secret, so only its location leaves the node. The names of settings are
--- safe.
-local function withhold(app, text)
-  core.log("warn", "a dry run has failed", { name = app, err = text })
-  local harmless = text:match "config: unknown key [^\n]*"
-    or text:match "config: [%w_.%[%]-]+ has been removed; [^\n]*"
-    or text:match "config: [^\n]* cannot be a reference, because[^\n]*"
-  if harmless then
-    return references.conceal_within(SECRETS_OWNER, harmless)
+local function run_check(request, bundle)
+  return exec.run({ "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" lint --bundle' }, {
+    stdin = core.msgpack.encode(bundle),
+    timeout_ms = request.timeout_ms,
+    max_bytes = OUTPUT_BYTES_MAX,
+  })
+end
+
+-- An error can quote a part of a secret, so only its location leaves the node, unless a deployment would
+-- publish it. A second check, which knows that the app has secrets, finds that out.
+local function withhold(request, bundle, text)
+  core.log("warn", "a dry run has failed", { name = request.app, err = text })
+  bundle.has_secrets = true
+  local published = text:find "^config: " and run_check(request, bundle)
+  if published and published.stderr:find "^config: " then
+    return published.stderr:sub(1, ERROR_BYTES_MAX)
   end
   local location = text:match "^config: [%w_.%[%]]+"
     or text:match "^[%w_./-]+%.lua:%d+"
@@ -92,11 +99,7 @@ local function find_error(request, reply)
   for key, value in pairs(reply.environment) do
     bundle[key] = value
   end
-  local result, run_error = exec.run({ "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" lint --bundle' }, {
-    stdin = core.msgpack.encode(bundle),
-    timeout_ms = request.timeout_ms,
-    max_bytes = OUTPUT_BYTES_MAX,
-  })
+  local result, run_error = run_check(request, bundle)
   if not result then
     return "cannot run the check: " .. run_error.message
   end
@@ -110,7 +113,7 @@ local function find_error(request, reply)
     return nil
   end
   local text = result.stderr:sub(1, ERROR_BYTES_MAX)
-  return secrets and withhold(request.app, text) or text
+  return secrets and withhold(request, bundle, text) or text
 end
 
 --- Returns { error, policy, obstacles, filters, changed_sources, environment, is_disabled }. `policy` is

@@ -20,6 +20,7 @@ local CONVERTERS = {
     return BOOLEANS[s]
   end,
 }
+local PLACEHOLDERS = { number = 1, boolean = true } -- A string names its source.
 local PROGRAM_SETTINGS = { argv = true, env = true, cwd = true }
 
 local references = {}
@@ -61,6 +62,18 @@ local function replace(parent, parent_path, visit, keys)
   return parent
 end
 
+-- Copies plain data without cycles. A table keeps its metatable, and thus the mark of mk.array.
+local function deep_copy(value)
+  if type(value) ~= "table" then
+    return value
+  end
+  local copy = {}
+  for key, item in pairs(value) do
+    copy[key] = deep_copy(item)
+  end
+  return setmetatable(copy, getmetatable(value))
+end
+
 local function describe_source(reference)
   return reference.from_env and "environment variable " .. reference.from_env
     or "file " .. reference.from_file
@@ -76,6 +89,14 @@ local function read_text(reference, path, read_file)
     raise(path, "cannot read %s", err.message)
   end
   return text and text:gsub("\r?\n$", "")
+end
+
+local function convert(reference, path, text)
+  local value = CONVERTERS[reference.type or "string"](text)
+  if value == nil then
+    raise(path, "the %s does not contain a %s", describe_source(reference), reference.type)
+  end
+  return value
 end
 
 -- If the setting at `keys` belongs to the program of a restricted job, returns that job and its keys.
@@ -116,14 +137,49 @@ local function may_run(job, config, node)
   return not job.label or has(job.label)
 end
 
---- Returns the number of references in a configuration. Raises an error if a reference is malformed.
-function references.count(config)
-  local count = 0
+--- Returns the references in a configuration. Raises an error if one is malformed.
+function references.list(config)
+  local list = {}
   replace(config, "config", function(reference)
-    count = count + 1
+    table.insert(list, reference)
     return reference
   end)
-  return count
+  return list
+end
+
+--- Like resolve(), for a tool that runs outside the cluster. Returns a copy in which a reference that has
+--- neither a value nor a default is a placeholder, which mk.config does not check.
+---@param read_file (fun(path: string): string?, table?)? If nil, no file or variable is read. Defaults are
+--- then unchecked too, because the nodes may never use them.
+---@return table config
+---@return string[] unchecked A message for each unchecked value.
+function references.substitute(config, read_file)
+  local resolved, unchecked = {}, {}
+  config = replace(deep_copy(config), "config", function(reference, path, keys)
+    local source = describe_source(reference)
+    local entry = { keys = { table.unpack(keys) } }
+    resolved[path] = entry
+    local text = read_file and read_text(reference, path, read_file)
+    if text then
+      local value = convert(reference, path, text)
+      if type(value) == "string" and value ~= "" then
+        entry.source = source
+      end
+      return value
+    end
+    entry.is_placeholder = reference.default == nil
+    entry.is_unchecked = entry.is_placeholder or not read_file
+    if entry.is_unchecked then
+      table.insert(unchecked, ("%s: the %s is not available"):format(path, source))
+    end
+    if entry.is_placeholder then
+      return PLACEHOLDERS[reference.type] or "<" .. source .. ">"
+    end
+    return reference.default
+  end)
+  config[names.RESOLVED_SETTING] = next(resolved) and resolved
+  table.sort(unchecked)
+  return config, unchecked
 end
 
 --- Resolves all references in place. On failure, raises an error whose message never includes a resolved
@@ -160,10 +216,7 @@ function references.resolve(config, read_file, describe_node, app)
     if not text then
       return reference.default
     end
-    local value = CONVERTERS[reference.type or "string"](text)
-    if value == nil then
-      raise(path, "the %s does not contain a %s", source, reference.type)
-    end
+    local value = convert(reference, path, text)
     if app and type(value) == "string" and value ~= "" then
       sources[app][value], resolved[path].source = source, source
     end

@@ -17,6 +17,7 @@
 #include "cli/client/client.h"
 #include "cli/dev/check_apps.h"
 #include "config/config.h"
+#include "config/settings_file.h"
 #include "daemon/addresses.h"
 #include "daemon/daemon.h"
 #include "daemon/provision.h"
@@ -317,10 +318,12 @@ static int start(struct start *s)
     enum err e = read_config_and_credentials(s, &errmsg);
     if (e != ERR_OK) {
         systemd_sandbox_add_hint(&errmsg);
-        cli_fail(s->cli, e, errmsg.text,
-                 e == ERR_CORRUPT ? NULL
-                                  : "moonkeeper start --check after fixing it; see conf/node.lua "
-                                    "for an annotated example");
+        const char *hint = settings_file_suggest_commands(s->config_path);
+        if (hint == NULL && e != ERR_CORRUPT) {
+            hint = "moonkeeper start --check after fixing it; see conf/node.lua for an annotated "
+                   "example";
+        }
+        cli_fail(s->cli, e, errmsg.text, hint);
         return e == ERR_INVALID ? EXIT_USAGE : EXIT_ERROR;
     }
     if (s->run_check) {

@@ -1,7 +1,7 @@
 /* Reading and checking the files of an app. */
 #include "cli/bindings/bindings.h"
 #include "cli/dev/check_apps.h"
-#include "config/config.h"
+#include "config/settings_file.h"
 #include "lua/value.h"
 #include "machine/machine.h"
 #include "os/lua_files.h"
@@ -19,19 +19,36 @@ static int core_list_lua_files(lua_State *L)
     return 1;
 }
 
-/* read_config(path) -> the table that a configuration file returns. Exits on failure. */
+/* read_config(path, may_configure_node?) -> the table that a settings file returns. Exits on
+ * failure. */
 static int core_read_config(lua_State *L)
 {
     struct errmsg errmsg = {""};
     const char *path = luaL_checkstring(L, 1);
-    struct buffer *config = value_buffer_push(L);
-    bindings_check(L, config_load_data(path, config, &errmsg), &errmsg);
-    bindings_push_decoded(L, buffer_bytes(config));
+    bool may_configure_node = lua_toboolean(L, 2);
+    struct buffer *values = value_buffer_push(L);
+    struct settings_file file;
+    enum err e = settings_file_load(path, &file, &errmsg);
+    if (e == ERR_OK && !may_configure_node) {
+        e = settings_file_check_kind(path, &file, &errmsg);
+    }
+    buffer_add_bytes(values, file.values);
+    settings_file_close(&file);
+    bindings_check(L, e, &errmsg);
+    bindings_push_decoded(L, buffer_bytes(values));
     return 1;
 }
 
-/* lint_app(name, path, files, config?, environment?) -> error message | nil. Without a config,
- * checks the files but does not run the main chunk. */
+/* require_script(path): exits if the file contains settings. */
+static int core_require_script(lua_State *L)
+{
+    struct errmsg errmsg = {""};
+    bindings_check(L, settings_file_check_is_script(luaL_checkstring(L, 1), &errmsg), &errmsg);
+    return 0;
+}
+
+/* lint_app(name, path, files, config?, environment?) -> error message | nil, whether the config
+ * violates the schema. Without a config, checks the files but does not run the main chunk. */
 static int core_lint_app(lua_State *L)
 {
     lua_settop(L, 5);
@@ -47,8 +64,9 @@ static int core_lint_app(lua_State *L)
     struct script_check_result checked;
     enum err e = check_app(&app, buffer_bytes(bindings_encode(L, 5)), &checked);
     lua_pushstring(L, e != ERR_OK ? buffer_text(&checked.error) : NULL);
+    lua_pushboolean(L, checked.config_invalid);
     script_check_result_close(&checked);
-    return 1;
+    return 2;
 }
 
 /* lint_machine(source) -> error message | nil, name, version, hash */
@@ -97,6 +115,7 @@ const luaL_Reg bindings_app_functions[] = {
     {"list_lua_files", core_list_lua_files},
     {"machine_has_command", core_machine_has_command},
     {"read_config", core_read_config},
+    {"require_script", core_require_script},
     {"write_timeline", core_write_timeline},
     {NULL, NULL},
 };

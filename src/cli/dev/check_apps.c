@@ -6,6 +6,7 @@
 
 #include "base/alloc.h"
 #include "base/text.h"
+#include "config/settings_file.h"
 #include "node/options.h"
 #include "os/loop.h"
 #include "os/system_entropy.h"
@@ -23,9 +24,8 @@ static void report_error(const struct cli *cli, enum err e, const char *path, co
     buffer_close(&text);
 }
 
-/* Reports each line as a separate error. */
-static void report_errors(const struct cli *cli, enum err e, const char *path, const char *app,
-                          const char *lines)
+void check_report_errors(const struct cli *cli, enum err e, const char *path, const char *app,
+                         const char *lines)
 {
     while (lines != NULL) {
         const char *end = strchr(lines, '\n');
@@ -181,6 +181,8 @@ int check_bundle(const struct cli *cli)
         const struct script_app app = {.name = view_text(bundle, "name", name, sizeof name),
                                        .kind = SCRIPT_APP_DEPLOYED,
                                        .path = view_text(bundle, "path", path, sizeof path),
+                                       .secrets =
+                                           view_bool(bundle, "has_secrets") ? "a secret" : NULL,
                                        .files = view_get(bundle, "files"),
                                        .config = view_get(bundle, "config")};
         struct script_check_result checked;
@@ -219,7 +221,7 @@ int check_apps(const struct cli *cli, const char *path, const struct config *con
         if (e == ERR_OK) {
             add_unchecked_note(app, &checked, notes);
         } else {
-            report_errors(cli, e, path, app->name, buffer_text(&checked.error));
+            check_report_errors(cli, e, path, app->name, buffer_text(&checked.error));
             int code = checked.config_invalid ? EXIT_USAGE : EXIT_ERROR;
             exit_code = exit_code != EXIT_OK ? exit_code : code;
         }
@@ -259,8 +261,9 @@ int check_config(const struct cli *cli, const char *path, bool for_dev, struct b
     }
     e = e != ERR_OK ? e : fill_placeholders(&config, &errmsg);
     e = e != ERR_OK ? e : config_check(&config, &errmsg);
-    int exit_code = e == ERR_OK ? check_apps(cli, path, &config, true, notes)
-                                : cli_fail(cli, e, errmsg.text, NULL);
+    int exit_code = e == ERR_OK
+                        ? check_apps(cli, path, &config, true, notes)
+                        : cli_fail(cli, e, errmsg.text, settings_file_suggest_commands(path));
     config_close(&config);
     return e == ERR_INVALID ? EXIT_USAGE : exit_code;
 }
@@ -268,6 +271,7 @@ int check_config(const struct cli *cli, const char *path, bool for_dev, struct b
 enum err check_script(const char *path, struct buffer *notes, struct errmsg *errmsg)
 {
     enum err e = script_check(path, errmsg);
+    e = e != ERR_OK ? e : settings_file_check_is_script(path, errmsg);
     if (e != ERR_OK) {
         return e;
     }

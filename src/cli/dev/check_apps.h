@@ -14,8 +14,13 @@ enum err check_app(const struct script_app *app, struct bytes environment,
 
 /* Checks a deployed app for moonkeeper.apps.dry_run. Reads {name, path, files, config} and the
  * fields of an environment as one MessagePack map from stdin. Writes {policy, work, filters} from
- * script_check_result to stdout and any error to stderr, and returns the exit code. */
+ * script_check_result to stdout and any error to stderr, and returns the exit code. With the
+ * field has_secrets, writes only the part of the error that may be published. */
 int check_bundle(const struct cli *cli);
+
+/* Reports each line as a separate error of an app that is configured in path. */
+void check_report_errors(const struct cli *cli, enum err e, const char *path, const char *app,
+                         const char *lines);
 
 /* Reports all errors in the applications configured in path. Appends a line to notes for each
  * application whose settings could not be checked. Returns EXIT_USAGE for invalid settings and

@@ -1,5 +1,6 @@
 -- moonkeeper apps deploy and lint. The cluster performs the rollout; deploy only starts and monitors it.
 local bundle = require "moonkeeper.apps.bundle"
+local check = require "moonkeeper.cli.apps.check"
 local cli = require "moonkeeper.cli"
 local dependencies = require "moonkeeper.apps.dependencies"
 local print_failed_output = require "moonkeeper.cli.apps.failed_output"
@@ -10,7 +11,7 @@ local references = require "moonkeeper.apps.references"
 local survey = require "moonkeeper.cli.survey"
 local versions = require "moonkeeper.cli.apps.versions"
 
-local MACHINE, POLL_MS, FILE_BYTES_MAX = "mk.apps", 100, 16 << 20
+local MACHINE, POLL_MS = "mk.apps", 100
 local PROBLEMS_SHOWN = 10
 local CONFIRM_MS = 2000 -- time after which a missing confirmation is mentioned
 local NODE_STATES =
@@ -19,21 +20,6 @@ local NODE_STATES =
 local commands = {}
 
 -- ---- preparation ---------------------------------------------------------------------------------
-
-local fs = { list = cli.list_lua_files }
-
--- Reads at most FILE_BYTES_MAX bytes, which is enough to detect that a file is too large for a bundle.
-function fs.read(path)
-  local file <close>, open_error = io.open(path, "rb")
-  if not file then
-    return nil, "cannot read " .. open_error
-  end
-  local text, read_error = file:read(FILE_BYTES_MAX)
-  if read_error then
-    return nil, ("cannot read %s: %s"):format(path, read_error)
-  end
-  return text or ""
-end
 
 local function fetch_current_config(name)
   local app, err = cli.request_machine("query", MACHINE, "history", { name = name })
@@ -47,40 +33,19 @@ local function fetch_current_config(name)
   return config
 end
 
--- Returns the first error in a bundle, or nil. Without a configuration, the main chunk does not run.
-local function find_error(name, app, config, environment)
-  for path, text in pairs(app.files) do
-    local message = path:find "%.sm%.lua$" and cli.lint_machine(text)
-    if message then
-      return path .. ": " .. message
-    end
-  end
-  return cli.lint_app(name, app.path, app.files, config, environment)
-end
-
 local function read_app(name, origin, flags)
-  local app = bundle.collect(fs, name, origin)
+  local app = check.read_app(name, origin)
   app.config = flags.config and cli.read_config(flags.config) or fetch_current_config(name)
-  if app.config.data_dir and (app.config.peer or app.config.members) then
-    cli.fail(
-      "invalid",
-      flags.config .. " configures a node, not an app",
-      "a file that returns only the app's config table"
-    )
-  end
   return app
-end
-
-local function read_reference(path)
-  return fs.read(path), { code = "not_found" }
 end
 
 --- Returns the settings of a bundled script from a file, with this host's values for their references and
 --- without defaults. Exits if they are invalid.
 function commands.read_settings(script, path)
   local app = read_app(script, "bundled:" .. script, { config = path })
-  local is_resolved, config = pcall(references.resolve, app.config, read_reference, nil, script)
-  local message = not is_resolved and config or find_error(script, app, config)
+  local is_resolved, config =
+    pcall(references.resolve, app.config, check.read_reference, nil, script)
+  local message = not is_resolved and config or check.find_error(script, app, config, {})
   if message then
     cli.fail("invalid", ("%s: %s"):format(path, message))
   end
@@ -89,19 +54,14 @@ end
 
 function commands.lint(args, flags)
   local name, app = args[1], read_app(args[1], args[2], flags)
-  references.count(app.config) -- A malformed reference is an error, but a missing value is not.
-  local is_resolved, config = pcall(references.resolve, app.config, read_reference, nil, name)
-  local message = find_error(name, app, is_resolved and config or nil)
-  if message then
-    cli.fail("rejected", ('cannot deploy "%s": %s'):format(name, message))
-  end
-  if not is_resolved then
-    cli.note(("warning: the settings are not checked: %s"):format(config))
+  local verdict = check.judge(name, app)
+  if verdict.error then
+    cli.fail("rejected", ('cannot deploy "%s": %s'):format(name, verdict.error))
   end
   if cli.output == "table" then
     return cli.printf("%s: ok", name)
   end
-  cli.print { app = name, changed = false, has_checked_settings = is_resolved }
+  cli.print { app = name, changed = false, has_checked_settings = #verdict.unchecked == 0 }
 end
 
 local function check_name_is_free(name)
@@ -125,9 +85,9 @@ local function prepare(name, origin, flags)
     )
   local app = read_app(name, origin, flags)
   local args = bundle.deploy_args(name, origin, cli.to_msgpack(app), trial_ms)
-  -- References name files and variables of the nodes, so the first node validates such a configuration.
-  local config = references.count(app.config) == 0 and app.config or nil
-  local message = find_error(name, app, config, config and preview.fetch_environment(name))
+  -- References name files and variables of the nodes, so the first node checks their values.
+  local config, unchecked = references.substitute(app.config)
+  local message = check.find_error(name, app, config, unchecked, preview.fetch_environment(name))
   if message then
     cli.fail("rejected", ('cannot deploy "%s": %s'):format(name, message))
   end

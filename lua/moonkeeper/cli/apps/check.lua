@@ -1,0 +1,95 @@
+-- Checks an app and its settings on this host, for `dev`, `lint`, `apps lint` and `apps deploy`.
+-- A reference without a value gets a placeholder, so that all other settings are still checked.
+local bundle = require "moonkeeper.apps.bundle"
+local cli = require "moonkeeper.cli"
+local references = require "moonkeeper.apps.references"
+
+local FILE_BYTES_MAX = 16 << 20
+
+local check = {}
+
+local fs = { list = cli.list_lua_files }
+
+-- Reads at most FILE_BYTES_MAX bytes, which is enough to detect that a file is too large for a bundle.
+function fs.read(path)
+  local file <close>, open_error = io.open(path, "rb")
+  if not file then
+    return nil, "cannot read " .. open_error
+  end
+  local text, read_error = file:read(FILE_BYTES_MAX)
+  if read_error then
+    return nil, ("cannot read %s: %s"):format(path, read_error)
+  end
+  return text or ""
+end
+
+--- Returns the bundle of an app, without settings. Exits if `origin` is not a script.
+function check.read_app(name, origin)
+  cli.require_script(origin)
+  return bundle.collect(fs, name, origin)
+end
+
+--- Behaves like mk.fs.read. A secret that only the node's user may read counts as missing.
+function check.read_reference(path)
+  return fs.read(path), { code = "not_found" }
+end
+
+--- Returns the first error in a bundle or nil, and whether mk.config.declare has raised it. The third
+--- result is an error that a placeholder may have caused.
+---@param config table Settings without references.
+---@param unchecked string[] The second result of references.substitute().
+---@param environment table? See preview.fetch_environment().
+function check.find_error(name, app, config, unchecked, environment)
+  for path, text in pairs(app.files) do
+    local message = path:find "%.sm%.lua$" and cli.lint_machine(text)
+    if message then
+      return path .. ": " .. message
+    end
+  end
+  local message, violates_schema = cli.lint_app(name, app.path, app.files, config, environment)
+  if not message then
+    return nil
+  end
+  -- Bundled scripts compare some settings outside their schema, but never the value of a reference.
+  local is_bundled_rule = app.path:find "^bundled:" and message:find "^config: "
+  if #unchecked == 0 or violates_schema or is_bundled_rule then
+    return message, violates_schema
+  end
+  -- The main chunk may have failed on a placeholder, so only the errors in its source are certain.
+  return cli.lint_app(name, app.path, app.files), false, message
+end
+
+---@class check.Verdict
+---@field error string?
+---@field violates_schema boolean?
+---@field config table The settings, with values or placeholders instead of references.
+---@field unchecked string[] A message for each placeholder.
+
+--- Checks a bundle with this host's values for its references, and warns about the missing ones.
+---@return check.Verdict
+function check.judge(name, app)
+  local config, unchecked = references.substitute(app.config, check.read_reference)
+  local message, violates_schema, doubtful = check.find_error(name, app, config, unchecked)
+  if doubtful and not message then
+    cli.note("warning: the script fails without the values of its references: " .. doubtful)
+  end
+  for _, reason in ipairs(unchecked) do
+    cli.note(("warning: %s, so its value is a placeholder and is not checked"):format(reason))
+  end
+  return {
+    error = message,
+    violates_schema = violates_schema,
+    config = config,
+    unchecked = unchecked,
+  }
+end
+
+--- Like judge(), for src/cli/dev/app_settings.c.
+---@param request { name: string, script: string, config: table }
+function check.judge_script(request)
+  local app = check.read_app(request.name, request.script)
+  app.config = request.config
+  return check.judge(request.name, app)
+end
+
+return check
