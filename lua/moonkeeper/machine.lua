@@ -117,6 +117,10 @@ local function load_machine(file, opts)
   end
   local loaded, load_err = core.request("load", source, opts or {})
   if not loaded then
+    if load_err.code == "conflict" then
+      -- No retry can succeed, and the script may discard the error. `moonkeeper dev` reacts to this line.
+      core.log("warn", "cannot load a state machine", { file = file, err = load_err.message })
+    end
     return nil, load_err
   end
   err = check_compatible(loaded.name, source)

@@ -135,6 +135,15 @@ cli_subcommand_fn cmd_ui, cmd_version, cmd_help;
 /* Runs the Lua subcommand named by cli->subcommand. */
 cli_subcommand_fn cmd_lua;
 
+/* A call from a subcommand in C to a function of the subcommands in Lua. Values are MessagePack. */
+struct cli_lua_call {
+    const char *module, *function;
+    struct bytes argument;
+    struct buffer *result;
+};
+/* Reports any error, and returns the exit code. */
+int cli_call_lua(struct cli *cli, struct cli_lua_call call);
+
 struct cli_subcommand {
     const char *group; /* heading in the overview; the rows of a group are adjacent */
     const char *name;

@@ -265,3 +265,30 @@ int cmd_lua(struct cli *cli, int argc, char **argv)
     lua_close(L);
     return exit_code;
 }
+
+/* Takes a struct cli_lua_call from the stack. [-1, +0, e] */
+static int call_protected(lua_State *L)
+{
+    const struct cli_lua_call *call = lua_touserdata(L, 1);
+    open_libraries(L);
+    lua_getglobal(L, "require");
+    lua_pushstring(L, call->module);
+    lua_call(L, 1, 1);
+    lua_getfield(L, -1, call->function);
+    bindings_push_decoded(L, call->argument);
+    lua_call(L, 1, 1);
+    buffer_add_bytes(call->result, buffer_bytes(bindings_encode(L, lua_gettop(L))));
+    return 0;
+}
+
+int cli_call_lua(struct cli *cli, struct cli_lua_call call)
+{
+    lua_State *L = luaL_newstate();
+    ASSERT(L != NULL);
+    bindings_set_cli(L, cli);
+    lua_pushcfunction(L, call_protected);
+    lua_pushlightuserdata(L, &call);
+    int exit_code = bindings_call(L, 1);
+    lua_close(L);
+    return exit_code;
+}

@@ -1,6 +1,8 @@
 #include "scenario/lua_text.h"
 
-enum { DEPTH_MAX = 16 };
+#include <math.h>
+
+#include "lua/value.h"
 
 void lua_text_string(struct buffer *out, struct bytes text)
 {
@@ -14,6 +16,18 @@ void lua_text_string(struct buffer *out, struct bytes text)
         }
     }
     buffer_add_u8(out, '"');
+}
+
+static void add_float(struct buffer *out, double number)
+{
+    if (isnan(number)) {
+        buffer_add_format(out, "0/0");
+    } else if (isinf(number)) {
+        buffer_add_format(out, number > 0 ? "1/0" : "-1/0");
+    } else {
+        buffer_add_format(out, "%#.17g",
+                          number); /* Without a point, 2.0 would become an integer. */
+    }
 }
 
 static void add_value(struct buffer *out, struct reader *r, int depth);
@@ -37,7 +51,7 @@ static void add_table(struct buffer *out, struct reader *r, int depth)
 
 static void add_value(struct buffer *out, struct reader *r, int depth)
 {
-    switch (depth < DEPTH_MAX ? reader_peek(r) : WIRE_NONE) {
+    switch (depth <= VALUE_DEPTH_MAX ? reader_peek(r) : WIRE_NONE) {
     case WIRE_NIL:
         read_nil(r);
         buffer_add_format(out, "nil");
@@ -50,7 +64,7 @@ static void add_value(struct buffer *out, struct reader *r, int depth)
         buffer_add_format(out, "%lld", (long long)read_i64(r));
         break;
     case WIRE_FLOAT:
-        buffer_add_format(out, "%.17g", read_f64(r));
+        add_float(out, read_f64(r));
         break;
     case WIRE_STR:
     case WIRE_BIN:

@@ -417,7 +417,7 @@ class Offline(unittest.TestCase):
             lint(OK, f"os.execute('touch {directory}/done') error 'not so far'", "a.lua: ok\n")
             self.assertFalse(os.path.exists(os.path.join(directory, "done")))
             # Scripts that need settings from a configuration file.
-            short = "a.lua: ok, partially checked without settings (use -c NODE_CONFIG)\n  "
+            short = "a.lua: ok, partially checked without settings (use -c FILE)\n  "
             needs_settings = (
                 "mk.config.declare { url = { type = 'string', required = true } } mk.no_such()"
             )

@@ -4,6 +4,7 @@
 
 #include "cli/cli.h"
 #include "cli/client/retry.h"
+#include "cli/dev/app_settings.h"
 #include "cli/dev/check_apps.h"
 #include "cli/dev/local_cluster.h"
 #include "cli/dev/log_line.h"
@@ -18,10 +19,15 @@
 /* The restart delay is long enough to observe how the other nodes react. */
 enum { PUMP_MS = 200, SCRIPTS_MAX = 16, RESTART_DELAY_US = 2000000 };
 
+/* The end of the error for a state machine that differs from the installed one of its version. */
+static const char machine_conflict[] = "source; increment the version";
+
 struct dev {
     struct cli *cli;
     struct local_cluster *cluster;
     struct script_watch watch;
+    struct app_settings settings; /* The path is NULL unless --config belongs to the script. */
+    bool should_offer_reset, has_offered_reset, should_reset;
     bool raw; /* pass log lines through unchanged (--log-format json) */
     bool stopping;
     int exit_code;
@@ -31,6 +37,7 @@ struct dev {
 static void on_line(void *ctx, unsigned node, const char *text)
 {
     struct dev *d = ctx;
+    d->should_offer_reset |= strstr(text, machine_conflict) != NULL;
     if (d->raw) {
         puts(text);
         return;
@@ -69,7 +76,8 @@ static void on_node_exit(void *ctx, unsigned node, int exit_status)
     d->restart_at_us[node] = retry_now_us() + RESTART_DELAY_US;
 }
 
-/* Handles console input: "kill" kills the leader and "kill n2" kills the named node. */
+/* Handles console input: "kill" kills the leader, "kill n2" kills the named node, and "reset"
+ * starts again with empty data. */
 static void on_input(void *ctx, const char *text)
 {
     struct dev *d = ctx;
@@ -88,8 +96,10 @@ static void on_input(void *ctx, const char *text)
     } else if (is_kill) {
         fprintf(stderr, "moonkeeper dev: %s is running\n",
                 id[0] != 0 ? "no such node" : "no leader");
+    } else if (strcmp(text, "reset") == 0) {
+        d->should_reset = true;
     } else if (text[0] != 0) {
-        fprintf(stderr, "moonkeeper dev: type kill, or kill n2\n");
+        fprintf(stderr, "moonkeeper dev: type kill, kill n2 or reset\n");
     }
 }
 
@@ -111,19 +121,24 @@ static void restart_due_nodes(struct dev *d)
     }
 }
 
-static void print_banner(const struct dev *d, bool keep)
+static void print_banner(const struct dev *d, const struct local_options *o)
 {
     const struct local_cluster *c = d->cluster;
     unsigned size = local_cluster_size(c);
     const char *program = d->cli->program;
     printf("moonkeeper dev: %u node%s, data in %s%s\n", size, size == 1 ? "" : "s",
            local_cluster_data_dir(c),
-           keep ? ""
-                : "\n"
-                  "(deleted on exit; use --data-dir to keep it)");
+           o->data_dir != NULL ? ""
+                               : "\n"
+                                 "(deleted on exit; use --data-dir to keep it)");
     for (unsigned i = 0; i < size; i++) {
         printf("  %s  client %s  http://%s\n", local_cluster_id(c, i), local_cluster_client(c, i),
                local_cluster_http(c, i));
+    }
+    if (o->settings != NULL) {
+        printf("%s has the settings of %s.\n", o->settings->path, o->settings->script);
+    } else if (o->config != NULL && o->scripts_count > 0) {
+        printf("%s configures the nodes, not a script.\n", o->config);
     }
     const char *client = local_cluster_client(c, 0);
     char flag[ADDRESS_TEXT_MAX + 8] = "";
@@ -142,20 +157,16 @@ static void print_banner(const struct dev *d, bool keep)
     fflush(stdout);
 }
 
-static void run(struct dev *d)
+static void start_nodes(struct dev *d)
 {
+    d->stopping = false;
     for (unsigned i = 0; i < local_cluster_size(d->cluster); i++) {
         start_node(d, i);
     }
-    while (d->exit_code == EXIT_OK && interrupt_count() == 0) {
-        local_cluster_pump(d->cluster, PUMP_MS);
-        fflush(stdout);
-        if (script_watch_poll(&d->watch)) {
-            fprintf(stderr, "moonkeeper dev: a file has changed; reloading\n");
-            local_cluster_reload(d->cluster);
-        }
-        restart_due_nodes(d);
-    }
+}
+
+static void stop_nodes(struct dev *d)
+{
     d->stopping = true;
     local_cluster_stop(d->cluster);
     while (local_cluster_running(d->cluster) > 0 && interrupt_count() < 2) {
@@ -164,8 +175,57 @@ static void run(struct dev *d)
     }
 }
 
+static void reset_cluster(struct dev *d)
+{
+    fprintf(stderr, "moonkeeper dev: starting again with empty data\n");
+    stop_nodes(d);
+    d->should_reset = d->should_offer_reset = d->has_offered_reset = false;
+    if (interrupt_count() == 0) {
+        local_cluster_erase(d->cluster);
+        start_nodes(d);
+    }
+}
+
+/* If the settings have become invalid, the nodes keep running with the previous ones. */
+static void reload_scripts(struct dev *d)
+{
+    fprintf(stderr, "moonkeeper dev: a file has changed; reloading\n");
+    d->should_offer_reset = d->has_offered_reset = false;
+    int exit_code = EXIT_OK;
+    if (d->settings.path != NULL) {
+        exit_code = app_settings_load(d->cli, &d->settings);
+        exit_code = exit_code != EXIT_OK ? exit_code : app_settings_check(d->cli, &d->settings);
+    }
+    script_watch_update(&d->watch);
+    struct errmsg errmsg = {""};
+    if (exit_code == EXIT_OK && local_cluster_reload(d->cluster, &errmsg) != ERR_OK) {
+        d->exit_code = cli_fail(d->cli, ERR_IO, errmsg.text, NULL);
+    }
+}
+
+static void run(struct dev *d)
+{
+    start_nodes(d);
+    while (d->exit_code == EXIT_OK && interrupt_count() == 0) {
+        local_cluster_pump(d->cluster, PUMP_MS);
+        fflush(stdout);
+        if (script_watch_poll(&d->watch)) {
+            reload_scripts(d);
+        }
+        restart_due_nodes(d);
+        if (d->should_reset) {
+            reset_cluster(d);
+        } else if (d->should_offer_reset && !d->has_offered_reset) {
+            fprintf(stderr, "moonkeeper dev: a state machine has changed without a new version; "
+                            "type \"reset\" to delete all data and start again with it\n");
+            d->has_offered_reset = true;
+        }
+    }
+    stop_nodes(d);
+}
+
 /* Validates the configuration file, ignoring its data_dir. */
-static int check_settings(const struct cli *cli, const char *path)
+static int check_node_config(const struct cli *cli, const char *path)
 {
     struct buffer notes = {0};
     int exit_code = check_config(cli, path, true, &notes);
@@ -175,21 +235,57 @@ static int check_settings(const struct cli *cli, const char *path)
 
 static int check_files(const struct cli *cli, const struct local_options *o)
 {
-    int exit_code = o->config != NULL ? check_settings(cli, o->config) : EXIT_OK;
+    int exit_code = o->config != NULL ? check_node_config(cli, o->config) : EXIT_OK;
     for (unsigned i = 0; i < o->scripts_count && exit_code == EXIT_OK; i++) {
         struct errmsg errmsg = {""};
         enum err e = script_check(o->scripts[i], &errmsg);
+        e = e != ERR_OK ? e : settings_file_check_is_script(o->scripts[i], &errmsg);
         exit_code = e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
     }
     return exit_code;
+}
+
+/* Moves the --config file from o->config to o->settings, and checks it, if it is the script's. */
+static int adopt_settings(struct dev *d, struct local_options *o)
+{
+    if (o->config == NULL || o->scripts_count != 1) {
+        return EXIT_OK;
+    }
+    d->settings = (struct app_settings){.script = o->scripts[0], .path = o->config};
+    int exit_code = app_settings_load(d->cli, &d->settings);
+    if (exit_code != EXIT_OK || app_settings_are_for_nodes(&d->settings)) {
+        d->settings.path = NULL;
+        return exit_code;
+    }
+    o->config = NULL;
+    o->settings = &d->settings;
+    return app_settings_check(d->cli, &d->settings);
+}
+
+static int open_and_run(struct dev *d, const struct local_options *o)
+{
+    interrupt_watch();
+    struct errmsg errmsg = {""};
+    enum err e = local_cluster_open(o, &d->cluster, &errmsg);
+    if (e != ERR_OK) {
+        return cli_fail(d->cli, e, errmsg.text, "a different --data-dir");
+    }
+    if (!d->raw) {
+        print_banner(d, o);
+    }
+    script_watch_init(&d->watch, o);
+    run(d);
+    script_watch_close(&d->watch);
+    local_cluster_close(d->cluster);
+    return d->exit_code;
 }
 
 int cmd_dev(struct cli *cli, int argc, char **argv)
 {
     const char *nodes = NULL, *port = NULL, *data_dir = NULL, *config = NULL;
     const struct flag flags[] = {
-        {"config", 'c', "FILE", "configuration file; IDs, addresses and data_dir are ignored",
-         &config, NULL},
+        {"config", 'c', "FILE", "settings of the only script, or a node configuration", &config,
+         NULL},
         {"nodes", 'n', "N", "number of nodes (default: 3)", &nodes, NULL},
         {"port", 'p', "PORT", "first client port, +10 per node (default: 7117)", &port, NULL},
         {"data-dir", 0, "DIR", "persistent data directory (default: temporary)", &data_dir, NULL},
@@ -198,7 +294,10 @@ int cmd_dev(struct cli *cli, int argc, char **argv)
         .synopsis = "dev [--nodes N] [-c FILE] [SCRIPT.lua|bundled:NAME ...]",
         .description =
             "Run a local cluster in the foreground, with the given scripts on every node. A script "
-            "is reloaded when it, one of its modules or the configuration file changes.",
+            "is reloaded when it, one of its modules or the configuration file changes. The IDs, "
+            "addresses and data_dir of a node configuration are ignored.\n\n"
+            "Type \"reset\" to start again with empty data, for example after editing a state "
+            "machine without changing its version.",
         .flags = flags,
         .flags_count = sizeof flags / sizeof flags[0],
         .arguments_max = SCRIPTS_MAX,
@@ -218,7 +317,7 @@ int cmd_dev(struct cli *cli, int argc, char **argv)
     }
     struct dev d = {.cli = cli,
                     .raw = cli->log_format != NULL && strcmp(cli->log_format, "json") == 0};
-    const struct local_options options = {
+    struct local_options options = {
         .nodes = nodes_count,
         .base_port = (uint16_t)base_port,
         .data_dir = data_dir,
@@ -231,22 +330,9 @@ int cmd_dev(struct cli *cli, int argc, char **argv)
         .on_input = on_input,
         .ctx = &d,
     };
-    exit_code = check_files(cli, &options);
-    if (exit_code != EXIT_OK) {
-        return exit_code;
-    }
-    interrupt_watch();
-    struct errmsg errmsg = {""};
-    enum err e = local_cluster_open(&options, &d.cluster, &errmsg);
-    if (e != ERR_OK) {
-        return cli_fail(cli, e, errmsg.text, "a different --data-dir");
-    }
-    if (!d.raw) {
-        print_banner(&d, data_dir != NULL);
-    }
-    script_watch_init(&d.watch, &options);
-    run(&d);
-    script_watch_close(&d.watch);
-    local_cluster_close(d.cluster);
-    return d.exit_code;
+    exit_code = adopt_settings(&d, &options);
+    exit_code = exit_code != EXIT_OK ? exit_code : check_files(cli, &options);
+    exit_code = exit_code != EXIT_OK ? exit_code : open_and_run(&d, &options);
+    app_settings_close(&d.settings);
+    return exit_code;
 }

@@ -4,6 +4,7 @@
 
 #include "cli/cli.h"
 #include "cli/client/client.h"
+#include "cli/dev/app_settings.h"
 #include "cli/dev/check_apps.h"
 #include "cli/read_file.h"
 #include "machine/machine.h"
@@ -60,7 +61,7 @@ static int lint_file(const struct cli *cli, const char *path, struct buffer *res
     int exit_code = e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
     if (e == ERR_OK && cli->output == OUTPUT_TABLE) {
         printf("%s: ok%s\n", path,
-               notes.size > 0 ? ", partially checked without settings (use -c NODE_CONFIG)" : "");
+               notes.size > 0 ? ", partially checked without settings (use -c FILE)" : "");
         print_notes(buffer_text(&notes));
     }
     write_result(results, path, exit_code, buffer_text(&notes));
@@ -82,17 +83,35 @@ static int lint_config(const struct cli *cli, const char *path, struct buffer *r
     return exit_code;
 }
 
+/* Checks a script and a --config file, which has either its settings or a node's. */
+static int lint_pair(struct cli *cli, struct app_settings *settings, struct buffer *results)
+{
+    int exit_code = app_settings_load(cli, settings);
+    if (exit_code == EXIT_OK && app_settings_are_for_nodes(settings)) {
+        exit_code = lint_config(cli, settings->path, results);
+        int script_code = lint_file(cli, settings->script, results);
+        return exit_code != EXIT_OK ? exit_code : script_code;
+    }
+    exit_code = exit_code != EXIT_OK ? exit_code : app_settings_check(cli, settings);
+    if (exit_code == EXIT_OK && cli->output == OUTPUT_TABLE) {
+        printf("%s: ok with the settings in %s\n", settings->script, settings->path);
+    }
+    write_result(results, settings->path, exit_code, "");
+    write_result(results, settings->script, exit_code, "");
+    return exit_code;
+}
+
 int cmd_lint(struct cli *cli, int argc, char **argv)
 {
     const char *config = NULL;
     bool is_bundle = false;
     const struct flag flags[] = {
         {"config", 'c', "FILE",
-         "check a node configuration, including its scripts and their settings", &config, NULL},
+         "settings of the only script, or a node configuration with its apps", &config, NULL},
         {"bundle", 0, NULL, NULL, NULL, &is_bundle},
     };
     const struct usage usage = {
-        .synopsis = "lint FILE.lua|bundled:NAME ... | -c FILE",
+        .synopsis = "lint [FILE.lua|bundled:NAME ...] [-c FILE]",
         .description =
             "Check scripts and replicated state machines (*.sm.lua) as a node does when loading\n"
             "them. Each main chunk runs up to its first wait, without side effects. Without -c,\n"
@@ -121,12 +140,16 @@ int cmd_lint(struct cli *cli, int argc, char **argv)
     struct open_map map = map_begin(&out);
     write_text(&out, "files");
     write_array(&out, (uint32_t)count + (config != NULL));
-    if (config != NULL) {
-        exit_code = lint_config(cli, config, &out);
-    }
-    for (int i = 0; i < count; i++) {
-        int code = lint_file(cli, argv[i], &out);
-        exit_code = exit_code != EXIT_OK ? exit_code : code;
+    if (config != NULL && count == 1) {
+        struct app_settings settings = {.script = argv[0], .path = config};
+        exit_code = lint_pair(cli, &settings, &out);
+        app_settings_close(&settings);
+    } else {
+        exit_code = config != NULL ? lint_config(cli, config, &out) : EXIT_OK;
+        for (int i = 0; i < count; i++) {
+            int code = lint_file(cli, argv[i], &out);
+            exit_code = exit_code != EXIT_OK ? exit_code : code;
+        }
     }
     client_print_json_take(cli, map);
     return exit_code;

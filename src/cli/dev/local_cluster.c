@@ -9,6 +9,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/prctl.h>
+#include <sys/stat.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
@@ -17,8 +18,10 @@
 #include "base/bytes.h"
 #include "cli/admin/paths.h"
 #include "cli/client/client.h"
+#include "cli/dev/app_settings.h"
 #include "os/loop.h"
 #include "os/process/child.h"
+#include "scenario/lua_text.h"
 #include "wire/view.h"
 #include "wire/writer.h"
 
@@ -120,6 +123,11 @@ static void add_config(const struct local_cluster *c, const struct local_node *n
     for (unsigned i = 0; i < o->scripts_count; i++) {
         buffer_add_format(out, "    { script = ");
         add_quoted(out, o->scripts[i]);
+        if (o->settings != NULL) {
+            struct reader settings = reader_of(buffer_bytes(&o->settings->resolved));
+            buffer_add_format(out, ", config = ");
+            lua_text_value(out, &settings);
+        }
         buffer_add_format(out, " },\n");
     }
     buffer_add_format(out, "  },\n}\n");
@@ -131,7 +139,9 @@ static enum err write_config(const struct local_cluster *c, const struct local_n
     struct buffer text = {0};
     add_config(c, n, &text);
     FILE *file = fopen(n->config_path, "we");
-    bool written = file != NULL && fwrite(text.data, 1, text.size, file) == text.size;
+    /* The settings include the values of their references. */
+    bool is_private = file != NULL && fchmod(fileno(file), S_IRUSR | S_IWUSR) == 0;
+    bool written = is_private && fwrite(text.data, 1, text.size, file) == text.size;
     if (file != NULL && fclose(file) != 0) {
         written = false;
     }
@@ -297,13 +307,27 @@ void local_cluster_kill(struct local_cluster *c, unsigned node, bool guardian)
     }
 }
 
-void local_cluster_reload(struct local_cluster *c)
+enum err local_cluster_reload(struct local_cluster *c, struct errmsg *errmsg)
 {
-    for (unsigned i = 0; i < c->options.nodes; i++) {
-        if (c->nodes[i].guardian != NULL) {
+    enum err e = ERR_OK;
+    for (unsigned i = 0; i < c->options.nodes && e == ERR_OK; i++) {
+        e = write_config(c, &c->nodes[i], errmsg);
+        if (e == ERR_OK && c->nodes[i].guardian != NULL) {
             kill(child_pid(c->nodes[i].guardian), SIGHUP);
         }
     }
+    return e;
+}
+
+void local_cluster_erase(struct local_cluster *c)
+{
+    ASSERT(local_cluster_running(c) == 0);
+    for (unsigned i = 0; i < c->options.nodes; i++) {
+        char data[PATH_MAX];
+        snprintf(data, sizeof data, "%s/%s", c->data_dir, c->nodes[i].id);
+        paths_remove_tree(data);
+    }
+    c->stopping = false;
 }
 
 unsigned local_cluster_leader(const struct local_cluster *c, unsigned *followers)

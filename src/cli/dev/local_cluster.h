@@ -11,6 +11,7 @@
 
 enum { LOCAL_NODES_MAX = 9, LOCAL_PORTS_PER_NODE = 10 };
 
+struct app_settings;
 struct local_cluster;
 
 struct local_options {
@@ -20,7 +21,8 @@ struct local_options {
     const char *config;   /* base configuration file, or NULL */
     char *const *scripts; /* application scripts */
     unsigned scripts_count;
-    const char *log_level; /* NULL: from config, or "info" */
+    const struct app_settings *settings; /* of the only script, or NULL */
+    const char *log_level;               /* NULL: from config, or "info" */
     /* Called for each line of node output, without the newline. */
     void (*on_line)(void *ctx, unsigned node, const char *text);
     /* Called when a guardian exits. exit_status is -1 if it was killed. */
@@ -47,8 +49,10 @@ enum err local_cluster_start(struct local_cluster *c, unsigned node, struct errm
 /* Sends SIGKILL to a node. If guardian is set, kills the guardian first to simulate a host
  * failure. */
 void local_cluster_kill(struct local_cluster *c, unsigned node, bool guardian);
-/* Makes all running nodes reload their scripts. */
-void local_cluster_reload(struct local_cluster *c);
+/* Makes all running nodes reload their scripts, with the current settings. Errors: IO. */
+enum err local_cluster_reload(struct local_cluster *c, struct errmsg *errmsg);
+/* Deletes the data of all nodes after a shutdown, so that they can start as a new cluster. */
+void local_cluster_erase(struct local_cluster *c);
 /* Starts a shutdown, which local_cluster_pump() completes. The leader stops last so that it does
  * not transfer leadership to a stopping node. */
 void local_cluster_stop(struct local_cluster *c);

@@ -1,11 +1,15 @@
 #include "cli/dev/script_watch.h"
 
+#include <limits.h>
 #include <string.h>
 #include <sys/stat.h>
 #include <xxhash.h>
 
 #include "cli/client/retry.h"
+#include "cli/dev/app_settings.h"
 #include "cli/dev/check_apps.h"
+#include "wire/reader.h"
+#include "wire/view.h"
 
 enum { POLL_US = 150000 };
 
@@ -35,6 +39,16 @@ static void add_config(struct script_watch *watch, const char *path)
     config_close(&config);
 }
 
+static void add_settings(struct script_watch *watch, const struct app_settings *settings)
+{
+    buffer_add(&watch->paths, settings->path, strlen(settings->path) + 1);
+    for (uint32_t i = 0; i < view_count(settings->file.paths); i++) {
+        struct reader path = reader_of(view_at(settings->file.paths, i));
+        buffer_add_bytes(&watch->paths, read_str_or_bin(&path, PATH_MAX));
+        buffer_add_u8(&watch->paths, 0);
+    }
+}
+
 static uint64_t take_fingerprint(const struct buffer *paths)
 {
     uint64_t hash = 0;
@@ -49,23 +63,34 @@ static uint64_t take_fingerprint(const struct buffer *paths)
     return hash;
 }
 
-static void find_files(struct script_watch *watch)
+void script_watch_update(struct script_watch *watch)
 {
     const struct local_options *o = watch->options;
-    buffer_clear(&watch->paths);
+    struct buffer old_paths = watch->paths;
+    const uint64_t old_fingerprint = watch->fingerprint;
+    watch->paths = (struct buffer){0};
     if (o->config != NULL) {
         add_config(watch, o->config);
     }
+    struct bytes config = {0};
+    if (o->settings != NULL) {
+        add_settings(watch, o->settings);
+        config = buffer_bytes(&o->settings->resolved);
+    }
     for (unsigned i = 0; i < o->scripts_count; i++) {
-        add_app(watch, &(struct script_app){.name = "dev", .path = o->scripts[i]});
+        add_app(watch,
+                &(struct script_app){.name = "dev", .path = o->scripts[i], .config = config});
     }
     watch->fingerprint = take_fingerprint(&watch->paths);
+    /* The new fingerprint hides an edit since the last poll, which the caller may not have read. */
+    watch->is_changing = take_fingerprint(&old_paths) != old_fingerprint;
+    buffer_close(&old_paths);
 }
 
 void script_watch_init(struct script_watch *watch, const struct local_options *options)
 {
     *watch = (struct script_watch){.options = options};
-    find_files(watch);
+    script_watch_update(watch);
 }
 
 void script_watch_close(struct script_watch *watch)
@@ -83,9 +108,5 @@ bool script_watch_poll(struct script_watch *watch)
     bool was_changing = watch->is_changing;
     watch->is_changing = fingerprint != watch->fingerprint;
     watch->fingerprint = fingerprint;
-    if (!was_changing || watch->is_changing) {
-        return false;
-    }
-    find_files(watch);
-    return true;
+    return was_changing && !watch->is_changing;
 }

@@ -16,7 +16,9 @@ struct script_watch {
 void script_watch_init(struct script_watch *watch, const struct local_options *options);
 void script_watch_close(struct script_watch *watch);
 /* Returns true once per change, after the files have remained unchanged for one polling interval,
- * so that a partially written file is not loaded. */
+ * so that a partially written file is not loaded. The caller must then call script_watch_update(). */
 bool script_watch_poll(struct script_watch *watch);
+/* Determines the files to watch again. */
+void script_watch_update(struct script_watch *watch);
 
 #endif
