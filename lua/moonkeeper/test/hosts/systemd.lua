@@ -1,0 +1,320 @@
+-- A model of systemd, for bundled:service and bundled:template. tests/systemd checks the shell scripts of
+-- service.systemd, whose effects this model assumes.
+--
+-- The periods in which a unit runs are recorded like those of an address, so they have the same checks.
+local WATCHDOG_LATE_MS = 250
+local EXIT_NOT_ACTIVE = 3
+
+-- The commands of systemctl that act on a unit. One with a result `if_inactive` never starts the unit.
+local JOBS = {
+  start = {},
+  stop = { stops = true },
+  restart = { stops = true },
+  reload = { if_inactive = { code = 1, stderr = "the unit is not active\n" } },
+  ["reload-or-restart"] = {},
+  ["try-restart"] = { stops = true, if_inactive = {} },
+  ["try-reload-or-restart"] = { if_inactive = {} },
+}
+
+local Systemd = {}
+Systemd.__index = Systemd
+
+-- Returns the lease unit of that name on the node as { pid, until_ms, units }, if it is running.
+function Systemd:find_lease(node, name)
+  local lease = self.leases[node .. name]
+  return lease and self.c:now_ms() < lease.until_ms and lease or nil
+end
+
+-- Starts a unit as an administrator would. `period.stops_ms` is the time at which it ends by itself.
+function Systemd:start_unit(node, unit)
+  if self.net:find(unit, node) then
+    return
+  end
+  self.net:assign(node, unit, math.huge)
+  self.net:find(unit, node).stops_ms = math.huge
+  table.insert(self.log, ("n%d starts %s"):format(node, unit))
+end
+
+-- Stops a unit after delay_ms, or earlier if it is killed. Returns false if it was not running.
+function Systemd:stop_unit(node, unit, delay_ms)
+  local period = self.net:find(unit, node)
+  if not period then
+    return false
+  end
+  if period.stops_ms == math.huge then
+    table.insert(self.log, ("n%d stops %s"):format(node, unit))
+  end
+  period.stops_ms = math.min(period.stops_ms, self.c:now_ms() + delay_ms)
+  period.until_ms = math.min(period.until_ms, period.stops_ms)
+  return true
+end
+
+-- Makes the lease unit kill its running units at a new time.
+function Systemd:set_deadline(node, lease, until_ms)
+  lease.until_ms = until_ms
+  if self.detached[node .. lease.name] then
+    until_ms = math.huge
+  end
+  for _, unit in ipairs(lease.units) do
+    local period = self.net:find(unit, node)
+    if period then
+      period.until_ms = math.min(period.stops_ms, until_ms)
+    end
+  end
+end
+
+function Systemd:describe(node, unit)
+  local lease = self:find_lease(node, unit)
+  local is_running = lease or self.net:find(unit, node)
+  local state = {
+    Id = unit,
+    LoadState = "loaded",
+    ActiveState = is_running and "active" or "inactive",
+    ControlGroup = is_running and "/system.slice/" .. unit or "",
+    ConditionResult = self:may_start(node, unit) and "yes" or "no",
+    ConsistsOf = "",
+    After = "",
+    Job = "",
+    Type = "simple",
+    Result = "success",
+    MainPID = lease and lease.pid or 0,
+  }
+  for name, value in pairs(self.properties[node][unit] or {}) do
+    state[name] = value
+  end
+  local lines = {}
+  for name, value in pairs(state) do
+    lines[#lines + 1] = ("%s=%s\n"):format(name, value)
+  end
+  table.sort(lines)
+  return table.concat(lines)
+end
+
+function Systemd:may_start(node, unit)
+  for _, lease in pairs(self.leases) do
+    for _, permitted in ipairs(self:find_lease(node, lease.name) == lease and lease.units or {}) do
+      if permitted == unit then
+        return true
+      end
+    end
+  end
+  return not self.guards[node][unit]
+end
+
+function Systemd:run_job(node, job, unit)
+  if job.if_inactive and not self.net:find(unit, node) then
+    return job.if_inactive
+  end
+  if job.stops then
+    self:stop_unit(node, unit, 0)
+  end
+  if job == JOBS.stop then
+    return {}
+  end
+  if self.is_broken[node] then
+    return { code = 1, stderr = ("Job for %s failed.\n"):format(unit) }
+  end
+  if not self:may_start(node, unit) then
+    return {}
+  end
+  self:start_unit(node, unit)
+  for _, lease in pairs(self.leases) do
+    if self:find_lease(node, lease.name) == lease then
+      self:set_deadline(node, lease, lease.until_ms)
+    end
+  end
+  return { run_ms = self.start_ms }
+end
+
+function Systemd:run_systemctl(node, argv)
+  local units = {}
+  for i = 2, #argv do
+    if not argv[i]:find "^%-%-" then
+      table.insert(units, argv[i])
+    end
+  end
+  local verb = table.remove(units, 1)
+  if argv[#argv] == "ServiceWatchdogs" then
+    return {
+      stdout = self.ignores_watchdogs == node and "no\n" or "yes\n",
+      run_ms = self.slow_node == node and 1200 or 1,
+    }
+  elseif verb == "show" then
+    local paragraphs = {}
+    for i, name in ipairs(units) do
+      paragraphs[i] = self:describe(node, name)
+    end
+    return { run_ms = self.show_ms, stdout = table.concat(paragraphs, "\n") }
+  elseif verb == "is-active" then
+    local lines, code = {}, EXIT_NOT_ACTIVE
+    for i, name in ipairs(units) do
+      lines[i] = self:describe(node, name):match "ActiveState=(%l+\n)"
+      if lines[i] == "active\n" then
+        code = 0
+      end
+    end
+    return { run_ms = self.show_ms, stdout = table.concat(lines), code = code }
+  elseif verb == "reset-failed" or verb == "daemon-reload" then
+    return {}
+  elseif JOBS[verb] and #units == 1 then
+    return self:run_job(node, JOBS[verb], units[1])
+  end
+  return { code = 1, stderr = "the model of systemd does not support this command\n" }
+end
+
+function Systemd:run_systemd_run(node, argv)
+  local command, units = table.concat(argv, "\n"), {}
+  local name = command:match "%-%-unit=(%S+)"
+  if self:find_lease(node, name) then
+    return { code = 1, stderr = "the unit already exists" }
+  end
+  for unit in command:match "reset%-failed ([^\n]*)":gmatch "%S+" do
+    units[#units + 1] = unit
+  end
+  self.last_pid, self.detached[node .. name] = self.last_pid + 1, nil
+  self.leases[node .. name] = { name = name, pid = self.last_pid, units = units }
+  self:set_deadline(
+    node,
+    self.leases[node .. name],
+    self.c:now_ms() + command:match "WatchdogSec=(%d+)ms" + WATCHDOG_LATE_MS
+  )
+end
+
+function Systemd:set_marker(node, path, is_set)
+  local name = path:gsub("^/run/moonkeeper%-unmanaged%-(.*)", "moonkeeper-lease-%1.service")
+  local lease = self:find_lease(node, name)
+  self.detached[node .. name] = is_set
+  if lease then
+    self:set_deadline(node, lease, lease.until_ms)
+  end
+end
+
+function Systemd:run_detach_script(node, argv)
+  local lease = self:find_lease(node, argv[4])
+  if lease then
+    self:set_deadline(node, lease, self.c:now_ms())
+  end
+end
+
+function Systemd:run_systemd_notify(node, argv)
+  if self.notify_ms then
+    self.c:run_for(self.notify_ms)
+  end
+  for _, lease in pairs(self.leases) do
+    if self:find_lease(node, lease.name) == lease and argv[2] == "--pid=" .. lease.pid then
+      self:set_deadline(
+        node,
+        lease,
+        self.c:now_ms() + argv[3]:match "%d+" / 1000 + WATCHDOG_LATE_MS
+      )
+    end
+  end
+end
+
+-- Like a real stop job, the stop of a unit continues if the script is killed.
+function Systemd:run_stop_script(node, argv)
+  if self.detached[node .. argv[4]] and argv[3]:find "unmanaged" then
+    return
+  end
+  if self.cannot_stop == node then
+    return { code = 1, stderr = "Job failed" }
+  end
+  for i = 5, #argv do
+    if self:stop_unit(node, argv[i], self.stop_ms[argv[i]] or 5) then
+      local period = self.net:find(argv[i], node)
+      while period and self.c:now_ms() < period.until_ms do
+        self.c:run_for(math.max(1, math.min(500, period.until_ms - self.c:now_ms())))
+      end
+    end
+  end
+  local lease = self:find_lease(node, argv[4])
+  if lease then
+    self:set_deadline(node, lease, self.c:now_ms())
+  end
+end
+
+-- Maintains self.guards, the set of guarded units by node. All apps share it.
+function Systemd:run_guard_script(node, argv)
+  if self.read_only == node then
+    return { code = 1, stderr = "Read-only file system" }
+  end
+  local guarded = argv[5] == "*" and self.guards[node] or {}
+  for i = 5, #argv, 2 do
+    guarded[argv[i]] = argv[i + 1] ~= "" or self.guards[node][argv[i]]
+  end
+  self.guards[node] = guarded
+end
+
+-- Recognizes the scripts of bundled:service. Any other one succeeds without an effect.
+function Systemd:run_shell(node, argv)
+  local script = argv[3] or ""
+  if script:find 'MOONKEEPER_PROGRAM" announce' then
+    return self.net:run_announce(node, argv)
+  elseif script:find "^# Update the guards" then
+    return self:run_guard_script(node, argv)
+  elseif script:find "^# Detach" then
+    return self:run_detach_script(node, argv)
+  elseif script:find "have_stopped" then
+    return self:run_stop_script(node, argv)
+  end
+  local is_kill_script = script:find("--job-mode=ignore-dependencies", 1, true)
+  if is_kill_script and self.cannot_stop ~= node then
+    for unit in script:gmatch "'(.-)'" do
+      self:stop_unit(node, unit, 0)
+    end
+  end
+end
+
+-- Adds the model to a cluster and its model of the network. A test may change these fields of the result:
+--
+--   properties   by node and unit, properties that override the model's
+--   is_broken    by node, true if no unit can start
+--   cannot_stop  a node on which stopping fails
+--   ignores_watchdogs   a node with ServiceWatchdogs=no
+--   read_only    a node on which guards cannot be written
+--   slow_node    a node that needs over a second to inspect its units
+--   stop_ms      by unit, the time that it needs to stop
+--   start_ms     the time that `systemctl start` takes
+--   notify_ms    the delay before `systemd-notify` takes effect
+--   show_ms      the time that `systemctl show` and `is-active` take
+function Systemd.attach(c, net)
+  local self = setmetatable({
+    c = c,
+    net = net,
+    leases = {},
+    last_pid = 0,
+    log = {},
+    guards = {},
+    detached = {},
+    properties = {},
+    is_broken = {},
+    stop_ms = {},
+    start_ms = 5,
+    show_ms = 5,
+  }, Systemd)
+  for id = 1, c.hosts do
+    self.guards[id], self.properties[id] = {}, {}
+  end
+  c:allow_user "root"
+  c:program("systemctl", function(node, argv)
+    return self:run_systemctl(node.id, argv)
+  end)
+  c:program("systemd-run", function(node, argv)
+    return self:run_systemd_run(node.id, argv)
+  end)
+  c:program("systemd-notify", function(node, argv)
+    return self:run_systemd_notify(node.id, argv)
+  end)
+  c:program("touch", function(node, argv)
+    self:set_marker(node.id, argv[2], true)
+  end)
+  c:program("rm", function(node, argv)
+    self:set_marker(node.id, argv[#argv], nil)
+  end)
+  c:program("sh", function(node, argv)
+    return self:run_shell(node.id, argv)
+  end)
+  return self
+end
+
+return Systemd
