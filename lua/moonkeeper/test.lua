@@ -3,6 +3,7 @@
 local Cluster = require "moonkeeper.test.cluster"
 local cases = require "moonkeeper.test.cases"
 local expect = require "moonkeeper.test.expect"
+local settings = require "moonkeeper.test.settings"
 
 local t = {
   describe = cases.describe,
@@ -11,6 +12,7 @@ local t = {
   before_each = cases.before_each,
   after_each = cases.after_each,
   requires = cases.requires,
+  settings = settings.load,
 }
 
 for _, name in ipairs {

@@ -22,6 +22,7 @@ static const struct {
     {"mock_calls", action_mock_calls, FREE},
     {"locate_source", action_locate_source, FREE},
     {"list_lua_files", action_list_lua_files, FREE},
+    {"read_settings", action_read_settings, FREE},
     {"read_source", action_read_source, FREE},
     {"cluster_prepare_deploy", action_prepare_deploy, CLUSTER},
     {"cluster_open", action_open, FREE},

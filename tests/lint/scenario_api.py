@@ -58,7 +58,7 @@ def list_lua_api(binary):
     functions = re.findall(r"defines (\S+)", result.stdout)
     for path in glob.glob("lua/moonkeeper/test/*.lua"):
         functions += re.findall(
-            r"(?m)^function ((?:Connection|Injection|Monitor|Server):[a-z]\w*)", read(path)
+            r"(?m)^function ((?:Connection|Hosts|Injection|Monitor|Server):[a-z]\w*)", read(path)
         )
     options = {
         name: known.split() for name, known in re.findall(r"options of (.*): (.*);", result.stdout)

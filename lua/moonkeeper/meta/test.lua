@@ -114,7 +114,7 @@ function t.error_matches(fn, pattern, message) end
 ---@class t.Script
 ---@field script string File name or "bundled:NAME".
 ---@field name string? Application name. Default: the file name without .lua.
----@field config table? Application settings. Default: the cluster's `config`.
+---@field config (table|string)? Application settings, or the name of their file. Default: the cluster's `config`.
 ---@field lua_path string? Additional module search path, such as "lib/?.lua;lib/?/init.lua".
 
 ---@class t.ClusterOptions
@@ -139,7 +139,7 @@ function t.error_matches(fn, pattern, message) end
 ---@field snapshot { entries: integer?, bytes: integer?, keep_entries: integer?, keep_bytes: integer?, hold_bytes: integer? }? Same as in a node's configuration.
 ---@field limits t.Limits? Resource limits of each node.
 ---@field scripts (string|t.Script)[]? Scripts to run on every node.
----@field config table? Settings of the scripts that have none of their own.
+---@field config (table|string)? Settings of the scripts that have none of their own, or the name of their file.
 ---@field logs table<integer, integer[]>? Initial log of each node, as a list of entry terms.
 
 ---The defaults are those of a node's configuration.
@@ -217,11 +217,17 @@ function Cluster:wipe(id) end
 
 -- Apps --------------------------------------------------------------------------------------------
 
+---Evaluates a settings file as `moonkeeper apps deploy` does, and returns a table for the option `config`.
+---@async
+---@param path string
+---@param values table<string, any>? Defaults for its references, by the path or the variable that they name.
+---@return table
+function t.settings(path, values) end
 ---Reloads a node's scripts, like SIGHUP. Changes made through `opts` persist across node restarts. With
 ---`force`, unchanged scripts are restarted too.
 ---@async
 ---@param id integer
----@param opts { scripts: (string|table)[]?, config: table?, force: boolean? }? `scripts` and `config` are as in `t.cluster`. `config` alone keeps the scripts.
+---@param opts { scripts: (string|table)[]?, config: (table|string)?, force: boolean? }? `scripts` and `config` are as in `t.cluster`. `config` alone keeps the scripts.
 ---@return { app: string, generation: integer, outcome: "reloaded"|"reconfigured"|"unchanged"|"started"|"stopped"|"failed", error: string? }[]?, mk.Error?
 function Cluster:reload(id, opts) end
 ---Allows uncaught script errors, which otherwise fail the test. Each call adds to the allowed errors and also
@@ -235,7 +241,7 @@ function Cluster:allow_errors(pattern) end
 ---@async
 ---@param name string
 ---@param source string A script, a directory or "bundled:NAME".
----@param opts { config: table?, trial_ms: integer?, wait: boolean? }? `config` has the app's settings (default: none), and `trial_ms` is the length of the trial period.
+---@param opts { config: (table|string)?, trial_ms: integer?, wait: boolean? }? `config` has the app's settings or names their file (default: none), and `trial_ms` is the length of the trial period.
 ---@return integer?, mk.Error?
 function Cluster:deploy(name, source, opts) end
 ---Waits for the latest rollout of an app to end, and returns the same results as c:deploy().
@@ -420,6 +426,39 @@ function Cluster:allow_user(name, opts) end
 ---@param name string?
 ---@return t.Run[]
 function Cluster:programs(name) end
+
+-- Models of systemd and ip ------------------------------------------------------------------------
+
+---@class t.Hosts
+local Hosts = {}
+
+---Gives each simulated node a model of systemd and of its network interfaces, and allows the user root.
+---Every unit and interface exists. Defines the programs `ip`, `systemctl`, `systemd-run`, `systemd-notify`,
+---`touch`, `rm` and `sh`; a shell command of your own succeeds without an effect.
+---@async
+---@return t.Hosts
+function Cluster:model_hosts() end
+---Returns the nodes that run a unit or have an address, in ascending order. After a crash of the host, a
+---node is listed until the lease of the unit or address expires.
+---@param name string
+---@return integer[]
+function Hosts:holders(name) end
+---Starts a unit, as an administrator would.
+---@param id integer
+---@param unit string
+function Hosts:start_unit(id, unit) end
+---Ends a unit at once, as if its process had exited.
+---@param id integer
+---@param unit string
+function Hosts:kill_unit(id, unit) end
+---Sets whether each start, restart and reload of a unit fails on a node.
+---@param id integer
+---@param is_broken boolean
+function Hosts:set_broken(id, is_broken) end
+---Sets whether the interfaces of a node have a carrier. Its links to the other nodes are not affected.
+---@param id integer
+---@param is_up boolean
+function Hosts:set_link(id, is_up) end
 
 -- Mock HTTP servers -------------------------------------------------------------------------------
 
@@ -920,7 +959,7 @@ function Node:call(app, command, ...) end
 function Node:metrics() end
 ---Calls c:reload() for this node.
 ---@async
----@param opts { scripts: (string|table)[]?, config: table?, force: boolean? }? `scripts`, `config` and `force` are as in `c:reload`.
+---@param opts { scripts: (string|table)[]?, config: (table|string)?, force: boolean? }? `scripts`, `config` and `force` are as in `c:reload`.
 ---@return { app: string, generation: integer, outcome: string, error: string? }[]?, mk.Error?
 function Node:reload(opts) end
 ---Runs Lua source on the node with `mk` in scope and returns its results, including nils and

@@ -5,6 +5,7 @@ local check = require "moonkeeper.test.check"
 local expect = require "moonkeeper.test.expect"
 local fault_log = require "moonkeeper.test.fault_log"
 local names = require "moonkeeper.names"
+local app_settings = require "moonkeeper.test.settings"
 
 local MACHINE, POLL_MS, ROLLOUT_FAILOVERS = "mk.apps", 50, 4
 local IS_TRANSIENT = {
@@ -59,14 +60,34 @@ local function locate_script(script)
   return located
 end
 
---- Returns a copy of the options in which `scripts` are also looked for next to the test file. Invalid
---- options are left for the driver to reject.
-function apps.locate_scripts(opts)
-  if type(opts) ~= "table" or type(opts.scripts) ~= "table" or #opts.scripts == 0 then
+-- Returns a copy of the options with the result of convert(config) for each `config`.
+local function convert_configs(opts, convert)
+  if type(opts) ~= "table" then
     return opts
   end
   opts = copy(opts)
-  opts.scripts = copy(opts.scripts)
+  opts.config = convert(opts.config)
+  if type(opts.scripts) == "table" and #opts.scripts > 0 then
+    opts.scripts = copy(opts.scripts)
+    for i, script in ipairs(opts.scripts) do
+      opts.scripts[i] = convert_configs(script, convert)
+    end
+  end
+  return opts
+end
+
+--- Returns a copy of the options without references, for the driver.
+function apps.substitute_references(opts)
+  return convert_configs(opts, app_settings.substitute)
+end
+
+--- Returns a copy of the options in which settings files are loaded, and `scripts` are also looked for next
+--- to the test file. Invalid options are left for the driver to reject.
+function apps.locate_scripts(opts)
+  opts = convert_configs(opts, app_settings.from_option)
+  if type(opts) ~= "table" or type(opts.scripts) ~= "table" or #opts.scripts == 0 then
+    return opts
+  end
   for i, script in ipairs(opts.scripts) do
     opts.scripts[i] = locate_script(script)
   end
@@ -150,9 +171,13 @@ function apps.deploy(c, name, origin, opts)
     expect.usage_error "deploy(name, source, opts): name and source must be strings"
   end
   opts = check.options("deploy", opts) or {}
+  local config = app_settings.from_option(opts.config) or {}
+  if type(config) ~= "table" then
+    expect.usage_error "deploy: config must be a table or the name of a settings file"
+  end
   local deployment = { origin = origin, trial_ms = opts.trial_ms }
   local ok, args = pcall(function()
-    deployment.bundle = bundle.collect(fs, name, locate(origin), opts.config or {})
+    deployment.bundle = bundle.collect(fs, name, locate(origin), config)
     return build_args(name, deployment)
   end)
   if not ok then

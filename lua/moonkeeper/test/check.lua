@@ -45,8 +45,8 @@ local OPTIONS = {
   ["http_server result"] = { status = true, body = "string", headers = "table" },
   tcp_server = { latency_ms = true, blocked_nodes = "table" },
   udp_server = { latency_ms = true, blocked_nodes = "table" },
-  reload = { scripts = "table", config = "table", force = "boolean" },
-  deploy = { config = "table", trial_ms = "number", wait = "boolean" },
+  reload = { scripts = "table", config = true, force = "boolean" },
+  deploy = { config = true, trial_ms = "number", wait = "boolean" },
   explore = {
     for_ms = "number",
     faults = "table",

@@ -67,7 +67,7 @@ function Cluster.new(options, mode)
     check.mode(options.mode, mode)
   end
   options = deployment.locate_scripts(options or {})
-  local opened, err = core.request("cluster_open", options)
+  local opened, err = core.request("cluster_open", deployment.substitute_references(options))
   if not opened then
     usage_error(err.message)
   end
@@ -164,7 +164,13 @@ function Cluster:reload(id, opts)
   opts = deployment.locate_scripts(check.options("reload", opts) or {})
   local apps = (opts.scripts or opts.config)
     and { scripts = opts.scripts or self:node(id).apps.scripts, config = opts.config }
-  local reply, err = try("cluster_reload", self.number, self:node(id).id, opts.force == true, apps)
+  local reply, err = try(
+    "cluster_reload",
+    self.number,
+    self:node(id).id,
+    opts.force == true,
+    deployment.substitute_references(apps)
+  )
   if apps then
     self:node(id).apps = apps
   end
@@ -481,6 +487,10 @@ function Cluster:http_requests(url)
 end
 
 Cluster.tcp_server, Cluster.udp_server = servers.tcp, servers.udp
+
+function Cluster:model_hosts()
+  return require("moonkeeper.test.hosts").attach(self)
+end
 
 -- Time --------------------------------------------------------------------------------------------
 

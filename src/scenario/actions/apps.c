@@ -3,6 +3,7 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "config/settings_file.h"
 #include "lua/embed.h"
 #include "os/lua_files.h"
 #include "scenario/actions/actions.h"
@@ -38,6 +39,19 @@ void action_list_lua_files(struct test_request *a)
     enum err e = lua_files_list(path, &out, &errmsg);
     test_request_reply(a, e, errmsg.text, buffer_bytes(&out));
     buffer_close(&out);
+}
+
+/* read_settings [path] -> the table that an app's settings file returns */
+void action_read_settings(struct test_request *a)
+{
+    char path[PATH_MAX];
+    struct settings_file file;
+    struct errmsg errmsg = {""};
+    test_request_next_text(a, path, sizeof path);
+    enum err e = settings_file_load(path, &file, &errmsg);
+    e = e != ERR_OK ? e : settings_file_check_kind(path, &file, &errmsg);
+    test_request_reply(a, e, errmsg.text, file.values);
+    settings_file_close(&file);
 }
 
 /* read_source [path] -> contents */

@@ -1,0 +1,33 @@
+-- c:model_hosts: the public interface to the models of systemd and `ip`.
+local Network = require "moonkeeper.test.hosts.network"
+local Systemd = require "moonkeeper.test.hosts.systemd"
+
+local Hosts = { __name = "hosts" }
+Hosts.__index = Hosts
+
+function Hosts.attach(c)
+  local network = Network.attach(c)
+  return setmetatable({ c = c, network = network, systemd = Systemd.attach(c, network) }, Hosts)
+end
+
+function Hosts:holders(name)
+  return self.network:list_holders((name:gsub("/%d+$", "")))
+end
+
+function Hosts:start_unit(id, unit)
+  self.systemd:start_unit(self.c:node(id).id, unit)
+end
+
+function Hosts:kill_unit(id, unit)
+  self.systemd:stop_unit(self.c:node(id).id, unit, 0)
+end
+
+function Hosts:set_broken(id, is_broken)
+  self.systemd.is_broken[self.c:node(id).id] = is_broken
+end
+
+function Hosts:set_link(id, is_up)
+  self.network.link_down[self.c:node(id).id] = not is_up
+end
+
+return Hosts
