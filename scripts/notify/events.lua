@@ -52,7 +52,7 @@ local function failover_id(ev)
   if not ev.payload.failure then
     return unique_id(ev)
   end
-  local name = ev.payload.singleton:gsub("[^%w.-]", function(char)
+  local name = string.gsub(ev.payload.singleton, "[^%w.-]", function(char)
     return ("_%02x"):format(char:byte())
   end)
   return ("%s-%d"):format(name, mk.time.wall_ms() // HOUR_MS)

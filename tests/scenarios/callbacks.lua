@@ -88,7 +88,7 @@ local TABLE = {
     "mk.kv.subscribe fn",
     "mk.kv.subscribe('s', 'k', fn)",
     "again hook_failing",
-    "once",
+    "once subscription_lag",
     trigger = write,
   },
   {
@@ -325,7 +325,8 @@ local function check_row(row, fault, expected)
     outcome[#outcome + 1] = "rejected"
   end
   t.eq(table.concat(outcome, " "), expected)
-  if codes == "" or codes == "task_died" then
+  -- The node derives subscription_lag from the backlog, so that error has no line of the script.
+  if codes == "" or codes == "task_died" or codes == "subscription_lag" then
     return
   end
   if codes ~= "app_report" then

@@ -239,7 +239,7 @@ t.describe("notify", function()
   end
 
   t.it("forwards health changes, even while nothing can be committed [slow]", function(mode)
-    local c <close> = notices.cluster(mode, { events = { "health_change" } })
+    local c <close> = notices.cluster(mode, { events = { "health_change" }, resolve_ms = 0 })
     c:http_server(notices.URL, {})
     local _, a, b = start(c)
     a:eval [[mk.health.report("job", { cause = "job failed" })]]

@@ -319,14 +319,14 @@ class Template(HostsTest):
         self.assertEqual(set(statuses.values()), {"403"}, statuses)
 
     def test_a_registration_returns_after_an_outage(self):
-        self.first.sh("cd /root\n" + read_script("credentials"))
-        self.first.write("/root/register.sh", read_script("register"))
-        self.first.sh("systemd-run --unit=register --working-directory=/root sh register.sh")
+        self.first.sh("cd /srv\n" + read_script("credentials"))
+        self.first.write("/srv/register.sh", read_script("register"))
+        self.first.sh("systemd-run --unit=register --working-directory=/srv sh register.sh")
         self.addCleanup(self.first.sh, "systemctl stop register")
         self.first.eventually("moonkeeper kv get services/web-1")
-        self.first.sh("mv /root/ca.pem /root/away")  # Each request now fails.
+        self.first.sh("mv /srv/ca.pem /srv/away")  # Each request now fails.
         self.first.eventually("! moonkeeper kv get services/web-1")
-        self.first.sh("mv /root/away /root/ca.pem")
+        self.first.sh("mv /srv/away /srv/ca.pem")
         self.first.eventually("moonkeeper kv get services/web-1")
 
     def test_a_bad_value_reaches_one_host_and_an_interrupted_reload_is_repeated(self):
