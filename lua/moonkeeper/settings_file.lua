@@ -1,14 +1,15 @@
--- The environment of an app's settings file. Its result depends only on the Lua files in and below its
--- directory, and it has no effects. src/config/settings_file.c limits its time and memory.
+-- The environment of an app's settings file. It has no effects, and can load only the Lua files in and
+-- below the parent of its directory. src/config/settings_file.c limits its time and memory.
 local FILE_BYTES_MAX = 1 << 20
 
 -- Metatables are omitted, because the settings are stored without them, and would lose inherited values.
-local GLOBALS = "assert error ipairs next pairs pcall select tonumber tostring type xpcall "
-  .. "math string table utf8"
+local FUNCTIONS = "assert error ipairs next pairs pcall select tonumber tostring type xpcall"
+local LIBRARIES = "math string table utf8"
 
 ---@class settings_file.Evaluation
 ---@field directory string Directory of the settings file, with its final slash.
----@field environment table
+---@field globals table The variables that all files share.
+---@field modules table<string, any> The results of `require`, by file.
 ---@field paths string[] Files that have been read or found missing.
 ---@field running string[] Files that have not returned yet, outermost first.
 
@@ -32,7 +33,7 @@ local function read(path)
 end
 
 ---@param evaluation settings_file.Evaluation
-local function run(evaluation, path)
+local function run(evaluation, path, environment)
   local running = evaluation.running
   for i, other in ipairs(running) do
     if other == path then
@@ -44,7 +45,7 @@ local function run(evaluation, path)
     end
   end
   table.insert(evaluation.paths, path)
-  local chunk, syntax_error = load(read(path), "@" .. path, "t", evaluation.environment)
+  local chunk, syntax_error = load(read(path), "@" .. path, "t", environment)
   if not chunk then
     error(syntax_error, 0)
   end
@@ -57,30 +58,62 @@ local function run(evaluation, path)
   return result
 end
 
-local function run_neighbor(evaluation, name)
-  local leaves_directory = name:find "^/" or ("/" .. name):find("/../", 1, true)
-  if leaves_directory or not name:find "^[^\0]+%.lua$" then
+local function directory_of(path)
+  return path:match "^.*/" or ""
+end
+
+-- Returns the shortest path of the file `name` in `base`. Both paths are relative to the settings file.
+local function resolve(base, name)
+  local parts = {}
+  for part in (base .. name):gmatch "[^/]+" do
+    if part == ".." and #parts > 0 and parts[#parts] ~= ".." then
+      table.remove(parts)
+    elseif part ~= "." then
+      table.insert(parts, part)
+    end
+  end
+  local is_outside = name:find "^/" or parts[2] == ".."
+  if is_outside or not name:find "^[^\0]+%.lua$" then
     raise(
-      "cannot load %s: only .lua files in or below the directory of the settings are allowed",
+      "cannot load %s: use the relative path of a .lua file, at most one directory above the settings",
       name
     )
   end
-  return run(evaluation, evaluation.directory .. name)
+  return table.concat(parts, "/")
 end
 
-local function build_environment(evaluation)
-  local environment = {}
-  for name in GLOBALS:gmatch "%S+" do
-    environment[name] = _G[name]
+-- The libraries are copies. Otherwise, a file could replace the functions that resolve() relies on.
+local function build_globals()
+  local globals = {}
+  for name in FUNCTIONS:gmatch "%S+" do
+    globals[name] = _G[name]
   end
-  environment.math.random = nil
-  environment.math.randomseed = nil
+  for library in LIBRARIES:gmatch "%S+" do
+    globals[library] = {}
+    for name, value in pairs(_G[library]) do
+      globals[library][name] = value
+    end
+  end
+  globals.math.random = nil
+  globals.math.randomseed = nil
+  return globals
+end
+
+-- Returns an environment in which names are relative to `base`. A file that is loaded with dofile has its
+-- own base, so that it has the same result as with --config. A module keeps the base, as is usual in Lua.
+---@param evaluation settings_file.Evaluation
+local function build_environment(evaluation, base)
+  local environment = {}
 
   function environment.dofile(name)
-    return run_neighbor(evaluation, tostring(name))
+    local file = resolve(base, tostring(name))
+    return run(
+      evaluation,
+      evaluation.directory .. file,
+      build_environment(evaluation, directory_of(file))
+    )
   end
 
-  local modules = {}
   function environment.require(name)
     name = tostring(name)
     if name == "moonkeeper" or name:find "^moonkeeper%." then
@@ -89,19 +122,36 @@ local function build_environment(evaluation)
         2
       )
     end
-    if modules[name] == nil then
-      modules[name] = run_neighbor(evaluation, name:gsub("%.", "/") .. ".lua") or true
+    if name:find "^[./]" then
+      error(("cannot require %s: not a module name; use dofile for a path"):format(name), 2)
     end
-    return modules[name]
+    local file = resolve(base, name:gsub("%.", "/") .. ".lua")
+    if evaluation.modules[file] == nil then
+      local result = run(evaluation, evaluation.directory .. file, environment)
+      if result == nil then
+        result = true
+      end
+      evaluation.modules[file] = result
+    end
+    return evaluation.modules[file]
   end
-  return environment
+
+  return setmetatable(
+    environment,
+    { __index = evaluation.globals, __newindex = evaluation.globals }
+  )
 end
 
 --- Returns the settings and whether they are empty, or raises an error. Adds the files to `paths`.
 return function(path, paths)
-  local evaluation = { directory = path:match "^.*/" or "", paths = paths, running = {} }
-  evaluation.environment = build_environment(evaluation)
-  local settings = run(evaluation, path)
+  local evaluation = {
+    directory = directory_of(path),
+    globals = build_globals(),
+    modules = {},
+    paths = paths,
+    running = {},
+  }
+  local settings = run(evaluation, path, build_environment(evaluation, ""))
   if type(settings) ~= "table" then
     raise("the returned value must be a table, not a %s", type(settings))
   end

@@ -233,8 +233,15 @@ class Settings(unittest.TestCase):
         for text, error in (
             ("return require 'base'", "env/s.lua -> env/base.lua -> env/s.lua"),
             ("return require 'none'", "cannot read env/none.lua"),
-            ("return dofile '../env/base.lua'", "only .lua files in or below"),
-            ("return dofile 'secret'", "only .lua files in or below"),
+            ("return dofile '../../base.lua'", "at most one directory above"),
+            ("return dofile 'a/.././../b/../../base.lua'", "at most one directory above"),
+            ("return dofile '/base.lua'", "relative path of a .lua file"),
+            ("return dofile 'secret'", "relative path of a .lua file"),
+            (
+                "string.find = function(_, p) return #p > 5 end return dofile 'secret'",
+                "relative path of a .lua file",
+            ),
+            ("return require '../base'", "use dofile"),
             ("assert(io or os or load or debug or print or math.random, 'absent')", "absent"),
             (
                 "local s = '' for k in pairs { c = 1, a = 1, d = 1, b = 1 } do s = s .. k end error(s)",
@@ -247,6 +254,21 @@ class Settings(unittest.TestCase):
         ):
             write("env/s.lua", text)
             self.assert_rejects(moonkeeper("lint", "bundled:etcd", "-c", "env/s.lua"), error)
+
+    def test_environments_share_a_base_in_their_parent_directory(self):
+        os.mkdir("staging")
+        write("staging/s.lua", "local s = dofile '../base.lua' s.own = require 'name' return s")
+        write("staging/name.lua", "return 'staging'")
+        write("base.lua", "return { shared = require 'name' }")
+        write("name.lua", "return false")
+        write(
+            "app.lua",
+            """local get = require("moonkeeper").config.get
+               assert(get "own" == "staging" and get "shared" == false)""",
+        )
+        self.assert_accepts(moonkeeper("lint", "app.lua", "-c", "staging/s.lua"))
+        with contextlib.chdir("staging"):
+            self.assert_accepts(moonkeeper("lint", "../app.lua", "-c", "s.lua"))
 
     def test_dev_follows_the_files_that_the_settings_load(self):
         write("base.lua", "return { n = 1 }")
