@@ -2,8 +2,10 @@
 
 #include <errno.h>
 #include <lauxlib.h>
+#include <limits.h>
 #include <lualib.h>
 #include <string.h>
+#include <sys/stat.h>
 #include <unistd.h>
 
 #include "base/assert.h"
@@ -11,6 +13,7 @@
 #include "lua/embed.h"
 #include "lua/value.h"
 #include "os/process/bounded_call.h"
+#include "script/apps/bundled.h"
 #include "script/sandbox/memory.h"
 #include "script/sandbox/ordered.h"
 #include "wire/map.h"
@@ -86,13 +89,20 @@ static bool has_key(struct bytes map, const char *key)
     return !view_is_nil(view_get(map, key));
 }
 
-/* An app may have a setting such as data_dir or members, so no single key decides. */
+static bool names_lua_script(struct bytes app)
+{
+    char script[PATH_MAX];
+    view_text(app, "script", script, sizeof script);
+    const char *extension = strrchr(script, '.');
+    return is_bundled_path(script) || (extension != NULL && strcmp(extension, ".lua") == 0);
+}
+
+/* An app may have a setting such as data_dir, members or apps, so no single key decides. */
 static bool configures_node(struct bytes values)
 {
     bool has_peers = has_key(values, "peer") || has_key(values, "members");
-    bool has_names = has_key(values, "cluster") && has_key(values, "id");
-    bool has_apps = has_key(view_at(view_get(values, "apps"), 0), "script");
-    return has_apps || (has_peers && (has_names || has_key(values, "data_dir")));
+    bool has_apps = names_lua_script(view_at(view_get(values, "apps"), 0));
+    return has_apps || (has_peers && has_key(values, "data_dir"));
 }
 
 enum err settings_file_load(const char *path, struct settings_file *out, struct errmsg *errmsg)
@@ -142,6 +152,10 @@ enum err settings_file_check_kind(const char *path, const struct settings_file *
 
 enum err settings_file_check_is_script(const char *path, struct errmsg *errmsg)
 {
+    struct stat status;
+    if (stat(path, &status) != 0 || !S_ISREG(status.st_mode)) {
+        return ERR_OK; /* A pipe can be read only once, and the caller needs its contents. */
+    }
     struct settings_file file;
     bool is_data = settings_file_load(path, &file, NULL) == ERR_OK && !file.is_empty;
     enum err e = settings_file_check_kind(path, &file, errmsg);

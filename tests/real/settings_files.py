@@ -270,6 +270,24 @@ class Settings(unittest.TestCase):
         with contextlib.chdir("staging"):
             self.assert_accepts(moonkeeper("lint", "../app.lua", "-c", "s.lua"))
 
+    def test_settings_may_resemble_those_of_a_node(self):
+        write("app.lua", "require 'moonkeeper'")
+        for settings in "apps = { { script = 'a.sh' } }", "cluster = 'a', id = 1, members = {}":
+            write("s.lua", "return { %s }" % settings)
+            self.assert_accepts(moonkeeper("apps", "lint", "a", "app.lua", "-c", "s.lua"))
+
+    def test_a_script_from_a_pipe_is_not_lost(self):
+        write("s.lua", "return {}")
+        done = subprocess.run(
+            [BINARY, "apps", "lint", "a", "/dev/stdin", "-c", "s.lua"],
+            input="error 'has arrived'",
+            capture_output=True,
+            text=True,
+            timeout=TIMEOUT,
+            env=environment(),
+        )
+        self.assert_rejects(done, "has arrived")
+
     def test_dev_follows_the_files_that_the_settings_load(self):
         write("base.lua", "return { n = 1 }")
         write("s.lua", "return dofile 'base.lua'")
