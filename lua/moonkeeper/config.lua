@@ -23,12 +23,9 @@ end
 
 local referenced = setmetatable({}, { __mode = "k" }) -- by configuration, its names.RESOLVED_SETTING
 
--- Replaces the setting at `keys`, and returns its previous value.
-local function exchange(values, keys, value)
+local function replace_setting(values, keys, value)
   local parent = descend(values, { table.unpack(keys, 1, #keys - 1) })
-  local previous = parent[keys[#keys]]
   parent[keys[#keys]] = value
-  return previous
 end
 
 -- Removes the hidden settings. Returns the jobs that lack a referenced value, as a list of { job, message }.
@@ -255,6 +252,7 @@ end
 ---@class config.Errors: string[] The messages of one validation.
 ---@field values table The settings.
 ---@field unchecked table<string, table> The references without a value; see references.substitute().
+---@field is_public boolean? The messages may be published, and `values` has stand-ins for the secrets.
 
 -- Converts "jobs[1].env" to "config.jobs.1.env".
 local function to_reference_path(path)
@@ -266,47 +264,20 @@ end
 function checks.placeholder(path, value, rule, errors, keys)
   checks.type(path, value, rule)
   if rule.default ~= nil then
-    exchange(errors.values, keys, rule.default)
+    replace_setting(errors.values, keys, rule.default)
   elseif rule.one_of then
-    exchange(errors.values, keys, rule.one_of[1])
+    replace_setting(errors.values, keys, rule.one_of[1])
   elseif type(value) == "number" then
-    exchange(errors.values, keys, math.max(value, rule.min or value))
+    replace_setting(errors.values, keys, math.max(value, rule.min or value))
   end
 end
 
--- Returns the problem that a rule's function returns or raises.
-local function run_function(rule, value, path)
-  local _, problem = pcall(callback.call, rule.check, value, path)
-  return problem and error_text(problem)
-end
-
--- The function of a rule sees a whole table, so it may object to an unchecked value within it. A problem
--- counts only if it recurs while those values are functions, which raise an error when used as data.
 function checks.custom(path, value, rule, errors)
-  if not next(errors.unchecked) then
-    return report(path, callback.call(rule.check, value, path))
-  end
-  local problem = run_function(rule, value, path)
-  if not problem then
-    return
-  end
-  local within = {}
-  local prefix = to_reference_path(path) .. "."
-  for reference_path, reference in pairs(errors.unchecked) do
-    if reference_path:sub(1, #prefix) == prefix then
-      table.insert(within, reference.keys)
-    end
-  end
-  local saved = {}
-  for i, keys in ipairs(within) do
-    saved[i] = exchange(errors.values, keys, function() end)
-  end
-  local recurs = run_function(rule, value, path) == problem
-  for i, keys in ipairs(within) do
-    exchange(errors.values, keys, saved[i])
-  end
-  if recurs then
-    report(path, problem)
+  local has_real_values = not errors.is_public and not next(errors.unchecked)
+  if has_real_values then
+    report(path, callback.call(rule.check, value, path))
+  else
+    report(path, require("moonkeeper.config_check").find_problem(rule, value, path, errors))
   end
 end
 
@@ -587,8 +558,8 @@ local function check_references(values)
   end
 end
 
-local function list_errors(values, schema, references)
-  local errors = { values = values, unchecked = {} }
+local function list_errors(values, schema, references, is_public)
+  local errors = { values = values, unchecked = {}, is_public = is_public }
   for path, reference in pairs(references) do
     if reference.is_unchecked then
       errors.unchecked[path] = reference
@@ -612,7 +583,7 @@ local function copy_without_secrets(values)
   for _, reference in pairs(referenced[values]) do
     local stand_in = STAND_INS[type_of(descend(copy, reference.keys))]
     if stand_in then
-      exchange(copy, reference.keys, stand_in)
+      replace_setting(copy, reference.keys, stand_in)
     end
   end
   return copy
@@ -627,7 +598,7 @@ local function find_public_errors(copy, schema, references)
   end
   local is_public = {}
   for _, skipped in ipairs { {}, unchecked } do
-    for _, message in ipairs(list_errors(copy, schema, skipped)) do
+    for _, message in ipairs(list_errors(copy, schema, skipped, true)) do
       is_public[message] = true
     end
   end

@@ -288,6 +288,45 @@ class Settings(unittest.TestCase):
         )
         self.assert_rejects(done, "has arrived")
 
+    def test_a_check_function_cannot_object_to_a_placeholder(self):
+        write("s.lua", "local R = { from_env = 'MK_UNSET' } return { db = { mode = R, R }, a = R }")
+        for body in (
+            "if db.mode == 'tls' then return end",
+            "if config.get 'a' == 'tls' then return end",
+            "for _, v in pairs(db) do if v == 'tls' then return end end",
+            "for i = 1, #db do if db[i] == 'tls' then return end end",
+        ):
+            write(
+                "app.lua",
+                """local config = require("moonkeeper").config
+                   local function check(db) %s return "needs TLS" end
+                   local s = config.declare { a = { type = "string" }, db = { type = "table", check = check } }
+                   assert(#s.db.mode > 0)"""
+                % body,
+            )
+            for done in self.check_offline("app.lua"):
+                self.assert_accepts(done)
+
+    def test_a_check_function_cannot_publish_a_secret(self):
+        cluster = self.start()
+        write("secret", "sesame")
+        write("s.lua", "return { a = { from_file = '%s' }, b = 1 }" % os.path.abspath("secret"))
+        write(
+            "app.lua",
+            """local config = require("moonkeeper").config
+               config.declare {
+                 a = { type = "string", check = function(a) return #a < 32 and "is too short" end },
+                 b = { type = "integer", check = function()
+                   return #config.get "a" == 6 and "does not suit " .. config.get("a"):upper()
+                 end },
+               }""",
+        )
+        for flags in ["--dry-run"], []:
+            done = cluster.cli("apps", "deploy", "a", "app.lua", "-c", "s.lua", *flags)
+            self.assert_rejects(done, "is too short")
+            history = cluster.cli("apps", "history", "a", "-o", "json")
+            self.assertNotIn("SESAME", done.stdout + done.stderr + history.stdout)
+
     def test_dev_follows_the_files_that_the_settings_load(self):
         write("base.lua", "return { n = 1 }")
         write("s.lua", "return dofile 'base.lua'")

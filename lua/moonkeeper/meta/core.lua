@@ -828,6 +828,11 @@ function core.url.encode(...) end
 ---@return any ...
 function core.usage_error(...) end
 
+-- user_files() -> the text of the app's source files by path, or nothing for a bundled script
+-- (src/script/api/node.c)
+---@return any ...
+function core.user_files(...) end
+
 -- users_generation() -> a counter that changes whenever users may have changed (src/script/api/node.c)
 ---@return any ...
 function core.users_generation(...) end

@@ -9,6 +9,7 @@
 #include "lua/value.h"
 #include "script/api/api.h"
 #include "script/apps/app.h"
+#include "script/apps/bundled.h"
 #include "script/debug/display.h"
 #include "script/outage.h"
 #include "script/report.h"
@@ -562,6 +563,12 @@ static int core_has_secrets(lua_State *L)
     return 1;
 }
 
+/* user_files() -> the text of the app's source files by path, or nothing for a bundled script */
+static int core_user_files(lua_State *L)
+{
+    return is_bundled_path(thread_app(L)->path) ? 0 : app_list_files(L);
+}
+
 /* mark_error_harmless(text, is_partial?): lets this text of an error be published although the app has
  * secrets */
 static int core_mark_error_harmless(lua_State *L)
@@ -648,6 +655,7 @@ void api_node_add(lua_State *L)
         {"log", core_log},
         {"report_error", core_report_error},
         {"has_secrets", core_has_secrets},
+        {"user_files", core_user_files},
         {"mark_error_harmless", core_mark_error_harmless},
         {"public_error", core_public_error},
         {"array", core_array},
