@@ -288,6 +288,19 @@ class Settings(unittest.TestCase):
         )
         self.assert_rejects(done, "has arrived")
 
+    def test_a_scenario_rejects_settings_as_a_script(self):
+        write("s.lua", "return { jobs = {} }")
+        for call in "t.cluster { scripts = { 's.lua' } }", "t.cluster():deploy('a', 's.lua')":
+            write(
+                "test.lua", f"local t = require 'moonkeeper.test' t.it('a', function() {call} end)"
+            )
+            self.assert_rejects(moonkeeper("test", "test.lua", "--seed", "1"), "the option config")
+
+    def test_a_default_that_is_used_is_checked(self):
+        write("s.lua", "return { keep = { from_env = 'MK_UNSET', type = 'number', default = -1 } }")
+        for done in self.check_offline("bundled:request"):
+            self.assert_rejects(done, "keep must be at least")
+
     def test_a_check_function_cannot_object_to_a_placeholder(self):
         write("s.lua", "local R = { from_env = 'MK_UNSET' } return { db = { mode = R, R }, a = R }")
         for body in (

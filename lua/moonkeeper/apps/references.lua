@@ -149,17 +149,17 @@ end
 
 --- Like resolve(), for a tool that runs outside the cluster. Returns a copy in which a reference that has
 --- neither a value nor a default is a placeholder, which mk.config does not check.
----@param read_file (fun(path: string): string?, table?)? If nil, no file or variable is read. Defaults are
---- then unchecked too, because the nodes may never use them.
+---@param opts { read_file: function?, checks_defaults: boolean? } Without `read_file`, no file or variable
+--- is read.
 ---@return table config
 ---@return string[] unchecked A message for each unchecked value.
-function references.substitute(config, read_file)
+function references.substitute(config, opts)
   local resolved, unchecked = {}, {}
   config = replace(deep_copy(config), "config", function(reference, path, keys)
     local source = describe_source(reference)
     local entry = { keys = { table.unpack(keys) } }
     resolved[path] = entry
-    local text = read_file and read_text(reference, path, read_file)
+    local text = opts.read_file and read_text(reference, path, opts.read_file)
     if text then
       local value = convert(reference, path, text)
       if type(value) == "string" and value ~= "" then
@@ -168,7 +168,7 @@ function references.substitute(config, read_file)
       return value
     end
     entry.is_placeholder = reference.default == nil
-    entry.is_unchecked = entry.is_placeholder or not read_file
+    entry.is_unchecked = entry.is_placeholder or not opts.checks_defaults
     if entry.is_unchecked then
       table.insert(unchecked, ("%s: the %s is not available"):format(path, source))
     end

@@ -40,7 +40,14 @@ local function copy(fields)
 end
 
 local function locate(path)
-  return type(path) == "string" and core.request("locate_source", path) or path
+  if type(path) ~= "string" then
+    return path
+  end
+  local located, err = core.request("locate_source", path)
+  if not located then
+    expect.usage_error(err.message)
+  end
+  return located
 end
 
 local function locate_script(script)
@@ -175,9 +182,10 @@ function apps.deploy(c, name, origin, opts)
   if type(config) ~= "table" then
     expect.usage_error "deploy: config must be a table or the name of a settings file"
   end
+  local path = locate(origin)
   local deployment = { origin = origin, trial_ms = opts.trial_ms }
   local ok, args = pcall(function()
-    deployment.bundle = bundle.collect(fs, name, locate(origin), config)
+    deployment.bundle = bundle.collect(fs, name, path, config)
     return build_args(name, deployment)
   end)
   if not ok then

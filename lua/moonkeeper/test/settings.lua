@@ -20,7 +20,7 @@ function settings.load(path, values)
   if type(path) ~= "string" or type(values) ~= "table" then
     expect.usage_error "settings(path, values): path must be a string, and values a table"
   end
-  local config, err = core.request("read_settings", core.request("locate_source", path) or path)
+  local config, err = core.request("read_settings", path)
   if not config then
     expect.usage_error(err.message)
   end
@@ -55,7 +55,7 @@ function settings.substitute(config)
   if not is_data then
     return config
   end
-  return call_or_fail(references.substitute, config)
+  return call_or_fail(references.substitute, config, { checks_defaults = true })
 end
 
 return settings

@@ -1,5 +1,6 @@
 /* Actions that support c:deploy(). Paths are relative to the working directory. */
 #include <limits.h>
+#include <stdio.h>
 #include <string.h>
 #include <unistd.h>
 
@@ -10,23 +11,49 @@
 #include "script/apps/sources.h"
 #include "wire/writer.h"
 
-/* locate_source [path] -> the path within the directory of the test file if it exists only there,
- * or else nil */
-void action_locate_source(struct test_request *a)
+/* Reads a path argument. Moves it to the directory of the test file if it exists only there. */
+static void read_path(struct test_request *a, char path[PATH_MAX])
 {
-    char path[PATH_MAX];
-    test_request_next_text(a, path, sizeof path);
+    test_request_next_text(a, path, PATH_MAX);
     const char *file = a->driver->run->file->path, *slash = strrchr(file, '/');
-    struct buffer nearby = {0}, out = {0};
+    struct buffer nearby = {0};
     buffer_add_format(&nearby, "%.*s%s", slash != NULL ? (int)(slash + 1 - file) : 0, file, path);
     bool is_relative = path[0] != 0 && path[0] != '/';
     if (is_relative && access(path, F_OK) != 0 && access(buffer_text(&nearby), F_OK) == 0) {
-        write_str(&out, buffer_bytes(&nearby));
-        test_request_reply_buffer(a, &out);
-    } else {
-        test_request_reply_nil(a);
+        snprintf(path, PATH_MAX, "%s", buffer_text(&nearby));
     }
     buffer_close(&nearby);
+}
+
+/* Evaluating a file takes a process, which is too slow for each script in thousands of runs. Nearly
+ * all scripts require the API module, which settings cannot do. */
+static bool contains_settings(const char *path)
+{
+    static const char module[] = "require \"moonkeeper\"";
+    struct sources sources = {0};
+    struct bytes text = {0};
+    struct errmsg ignored = {""};
+    bool is_candidate = sources_read(&sources, path, &text, &ignored) == ERR_OK && text.size > 0 &&
+                        memmem(text.data, text.size, module, strlen(module)) == NULL;
+    sources_close(&sources);
+    return is_candidate && settings_file_check_is_script(path, &ignored) != ERR_OK;
+}
+
+/* locate_source [path] -> the path of the script, as found by read_path() */
+void action_locate_source(struct test_request *a)
+{
+    char path[PATH_MAX];
+    read_path(a, path);
+    struct errmsg errmsg = {""};
+    enum err e = ERR_OK;
+    if (contains_settings(path)) {
+        e = err_format(&errmsg, ERR_INVALID,
+                       "%s contains settings, not a script; pass it as the option config", path);
+    }
+    struct buffer out = {0};
+    write_text(&out, path);
+    test_request_reply(a, e, errmsg.text, buffer_bytes(&out));
+    buffer_close(&out);
 }
 
 /* list_lua_files [directory] -> relative paths */
@@ -47,7 +74,7 @@ void action_read_settings(struct test_request *a)
     char path[PATH_MAX];
     struct settings_file file;
     struct errmsg errmsg = {""};
-    test_request_next_text(a, path, sizeof path);
+    read_path(a, path);
     enum err e = settings_file_load(path, &file, &errmsg);
     e = e != ERR_OK ? e : settings_file_check_kind(path, &file, &errmsg);
     test_request_reply(a, e, errmsg.text, file.values);

@@ -68,7 +68,8 @@ end
 --- Checks a bundle with this host's values for its references, and warns about the missing ones.
 ---@return check.Verdict
 function check.judge(name, app)
-  local config, unchecked = references.substitute(app.config, check.read_reference)
+  local config, unchecked =
+    references.substitute(app.config, { read_file = check.read_reference, checks_defaults = true })
   local message, violates_schema, doubtful = check.find_error(name, app, config, unchecked)
   if doubtful and not message then
     cli.note("warning: the script fails without the values of its references: " .. doubtful)

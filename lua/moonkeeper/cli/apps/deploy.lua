@@ -85,8 +85,9 @@ local function prepare(name, origin, flags)
     )
   local app = read_app(name, origin, flags)
   local args = bundle.deploy_args(name, origin, cli.to_msgpack(app), trial_ms)
-  -- References name files and variables of the nodes, so the first node checks their values.
-  local config, unchecked = references.substitute(app.config)
+  -- References name files and variables of the nodes, so the first node checks their values. It may
+  -- never use a default.
+  local config, unchecked = references.substitute(app.config, { checks_defaults = false })
   local message = check.find_error(name, app, config, unchecked, preview.fetch_environment(name))
   if message then
     cli.fail("rejected", ('cannot deploy "%s": %s'):format(name, message))
