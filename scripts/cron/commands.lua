@@ -1,8 +1,10 @@
 -- The `moonkeeper cron` subcommands. They run in the client process.
+local check = require "moonkeeper.cli.apps.check"
 local cli = require "moonkeeper.cli"
 local logs = require "moonkeeper.cli.job_logs"
 local mk = require "moonkeeper"
 local Queue = require "moonkeeper.cli.queue"
+local references = require "moonkeeper.apps.references"
 local stored = require "moonkeeper.job.stored"
 local view = require "cron.view"
 
@@ -75,8 +77,21 @@ local function fetch_jobs(flags)
   return jobs
 end
 
+-- A misspelled `tz` would silently produce the wrong times. It is not an error, because the file may be a
+-- draft with only schedules, or belong to a modified copy of the script.
+local function warn_if_invalid(path, settings)
+  local config, unchecked = references.substitute(settings, { checks_defaults = false })
+  local message = check.find_error("cron", { path = "bundled:cron", files = {} }, config, unchecked)
+  if message then
+    cli.note(("warning: bundled:cron would reject %s: %s"):format(path, message))
+  end
+end
+
 local function load_jobs(path)
   local jobs, file = {}, cli.read_config(path, true)
+  if not file.apps then
+    warn_if_invalid(path, file)
+  end
   -- The file is the configuration of either a node or a deployed app.
   for number, app in ipairs(file.apps or { { config = file } }) do
     local config, where = app.config, file.apps and ("apps[%d].config."):format(number) or ""

@@ -301,6 +301,14 @@ class Settings(unittest.TestCase):
         for done in self.check_offline("bundled:request"):
             self.assert_rejects(done, "keep must be at least")
 
+    def test_cron_simulate_mentions_a_misspelled_key(self):
+        job = "name = 'a', schedule = '@daily', argv = { 'a', { from_file = '/a' } }"
+        for key, warning in ("tz", "^$"), ("zone", "unknown key"):
+            write("s.lua", "return { jobs = { { %s, %s = 'UTC' } } }" % (job, key))
+            done = moonkeeper("cron", "simulate", "-c", "s.lua")
+            self.assert_accepts(done)
+            self.assertRegex(done.stderr, warning)
+
     def test_a_check_function_cannot_object_to_a_placeholder(self):
         write("s.lua", "local R = { from_env = 'MK_UNSET' } return { db = { mode = R, R }, a = R }")
         for body in (

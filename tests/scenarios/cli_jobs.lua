@@ -281,6 +281,7 @@ deleted 8 runs
       broken = { apps = { { config = { jobs = { { name = "a", schedule = "x" } } } } } },
     }
     local cli = fake_cli.new(serve_kinds { a = job {}, b = job({}, { schedule = "x" }) }, {
+      lint_app = function() end,
       read_config = function(path)
         return files[path]
       end,
