@@ -30,6 +30,19 @@ def cli(node, *arguments):
 
 
 class Diagnostics(unittest.TestCase):
+    def test_the_file_is_private_and_replaces_only_a_regular_file(self):
+        cluster = self.enterContext(Cluster(BINARY, n=1))
+        node, target = cluster.nodes[0], Path(cluster.directory, "target")
+        target.write_text("kept")
+        target.chmod(0o644)
+        for link, name in ("a", "a"), (".b.part", "b"):
+            target.with_name(link).symlink_to(target)
+            with self.assertRaisesRegex(AssertionError, "not a regular file"):
+                cli(node, "diagnostics", str(target.with_name(name)))
+        self.assertEqual(target.read_text(), "kept")
+        cli(node, "diagnostics", str(target))
+        self.assertEqual(target.stat().st_mode & 0o777, 0o600)
+
     def test_the_file_has_no_secrets_and_needs_no_quorum(self):
         cluster = self.enterContext(Cluster(BINARY, extra=SECRETS + SETTINGS, apps=WORKER))
         first, path, config = (
@@ -103,7 +116,7 @@ class Diagnostics(unittest.TestCase):
         self.assertIn(
             "admin", moonkeeper("diagnostics", "-", env={"MOONKEEPER_TOKEN": viewer}).stderr
         )
-        self.assertIn("cannot write", moonkeeper("diagnostics", "/dev/full", env=local).stderr)
+        self.assertIn("cannot replace", moonkeeper("diagnostics", "/dev/full", env=local).stderr)
         for node in cluster.nodes[1:]:
             node.kill()
         check(local, ["n2 is unreachable", "n3 is unreachable"])

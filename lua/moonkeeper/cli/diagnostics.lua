@@ -130,15 +130,6 @@ local function format_json(value, indent)
   return ("{\n%s\n%s}"):format(table.concat(lines, ",\n"), indent)
 end
 
-local function write_file(path, text)
-  local function check(result, err)
-    return result or cli.fail("io", "cannot write the diagnostics: " .. err, "another FILE")
-  end
-  local file = check(io.open(path, "w"))
-  check(file:write(text, "\n"))
-  check(file:close())
-end
-
 local function run(args)
   local path = args[1]
     or os.date("!moonkeeper-diagnostics-%Y%m%dT%H%M%SZ.json", cli.now_ms() // 1000)
@@ -150,7 +141,10 @@ local function run(args)
   if path == "-" then
     return cli.printf("%s", text)
   end
-  write_file(path, text)
+  local failure = cli.write_private_file(path, text .. "\n")
+  if failure then
+    cli.fail("io", failure, "another FILE")
+  end
   cli.confirm({ file = path, missing = report.missing, changed = true }, "wrote %s", path)
 end
 

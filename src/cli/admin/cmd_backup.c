@@ -11,6 +11,7 @@
 #include "backup/backup.h"
 #include "backup/obsolete.h"
 #include "base/alloc.h"
+#include "cli/admin/output_file.h"
 #include "cli/admin/paths.h"
 #include "cli/cli.h"
 #include "cli/client/client.h"
@@ -40,36 +41,6 @@ static void generate_name(const char *cluster, const struct backup_info *found,
              utc_format(found->wall_ms, "%Y%m%dT%H%M%SZ", time), found->last.index);
 }
 
-/* Creates and locks the temporary file. Replaces a stale file, but fails if another backup holds
- * the lock. */
-static enum err create_temp_file(const struct fs_port *fs, const char *name, struct fs_file **out,
-                                 struct errmsg *errmsg)
-{
-    struct fs_file *old;
-    /* Unlike open(), this describes the cause. */
-    enum err err = fs->v->check_writable(fs->ctx, "", errmsg);
-    if (err != ERR_OK) {
-        return err;
-    }
-    err = fs->v->open(fs->ctx, name, FS_WRITE, &old);
-    if (err == ERR_OK) {
-        err = fs->v->lock(old);
-        err = err == ERR_OK ? fs->v->remove(fs->ctx, name) : err;
-        fs->v->close(old);
-    }
-    if (err == ERR_OK || err == ERR_NOT_FOUND) {
-        err = fs->v->open(fs->ctx, name, FS_WRITE | FS_CREATE | FS_EXCLUSIVE, out);
-    }
-    if (err == ERR_OK && (err = fs->v->lock(*out)) != ERR_OK) {
-        fs->v->close(*out);
-    }
-    if (err != ERR_OK) {
-        err_format(errmsg, err, "cannot write %s/%s: %s", fs->v->path(fs->ctx), name,
-                   err == ERR_LOCKED ? "another backup is in progress" : err_message(err));
-    }
-    return err;
-}
-
 /* Syncs and verifies the file, then renames it into place. */
 static enum err commit_file(const struct fs_port *fs, struct fs_file *file,
                             struct destination *destination, struct backup_info *found,
@@ -96,32 +67,13 @@ static enum err commit_file(const struct fs_port *fs, struct fs_file *file,
     return err;
 }
 
-/* Checks that name is absent or a regular file. rename(2) would replace a device, pipe or symbolic
- * link instead of writing to it. Errors: INVALID. */
-static enum err check_replaceable(const struct destination *destination, const char *name,
-                                  struct errmsg *errmsg)
-{
-    char path[sizeof destination->final.directory + PATHS_NAME_BYTES];
-    struct stat status;
-    snprintf(path, sizeof path, "%s/%s", destination->final.directory, name);
-    if (*name == 0 || lstat(path, &status) != 0 || S_ISREG(status.st_mode)) {
-        return ERR_OK;
-    }
-    return err_format(
-        errmsg, ERR_INVALID,
-        "cannot replace %s: not a regular file. Use \"moonkeeper backup -\" to write to "
-        "standard output",
-        name);
-}
-
 static enum err write_backup(const struct cli *cli, bool local, const struct fs_port *fs,
                              struct destination *destination, struct backup_info *found,
                              struct errmsg *errmsg)
 {
     struct fs_file *file = NULL;
-    enum err err = check_replaceable(destination, destination->final.name, errmsg);
-    err = err != ERR_OK ? err : check_replaceable(destination, destination->temp_name, errmsg);
-    err = err != ERR_OK ? err : create_temp_file(fs, destination->temp_name, &file, errmsg);
+    enum err err = output_file_check_replaceable(fs, destination->final.name, errmsg);
+    err = err != ERR_OK ? err : output_file_create_temp(fs, destination->temp_name, &file, errmsg);
     if (err != ERR_OK) {
         return err;
     }
@@ -163,7 +115,7 @@ static enum err fetch_unlinked(const struct cli *cli, bool local, const struct f
 {
     static const char name[] = "state" SUFFIX;
     struct backup_info found = {0};
-    enum err err = create_temp_file(fs, name, out, errmsg);
+    enum err err = output_file_create_temp(fs, name, out, errmsg);
     if (err != ERR_OK) {
         *out = NULL;
         return err;

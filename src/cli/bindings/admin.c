@@ -4,6 +4,7 @@
 #include "backup/backup.h"
 #include "cli/admin/certificates.h"
 #include "cli/admin/members_offline.h"
+#include "cli/admin/output_file.h"
 #include "cli/admin/paths.h"
 #include "cli/bindings/bindings.h"
 #include "cli/read_file.h"
@@ -102,6 +103,17 @@ static int core_overlaps_reserved_keys(lua_State *L)
     return 1;
 }
 
+/* write_private_file(path, contents) -> nothing, or the reason for a failure */
+static int core_write_private_file(lua_State *L)
+{
+    size_t size;
+    const char *path = luaL_checkstring(L, 1), *contents = luaL_checklstring(L, 2, &size);
+    struct errmsg errmsg = {""};
+    const enum err e = output_file_write(path, bytes_of(contents, size), &errmsg);
+    lua_pushstring(L, e != ERR_OK ? errmsg.text : NULL);
+    return 1;
+}
+
 /* embedded_file(path) -> contents | nil. The path is relative to lua/. */
 static int core_embedded_file(lua_State *L)
 {
@@ -187,5 +199,6 @@ const luaL_Reg bindings_admin_functions[] = {
     {"read_backup", core_read_backup},
     {"read_machine", core_read_machine},
     {"update_member_offline", core_update_member_offline},
+    {"write_private_file", core_write_private_file},
     {NULL, NULL},
 };
