@@ -91,6 +91,8 @@ sets quota set 100MiB
 sets users add ann --observe --write a/
 holds users add ann --write a/ --observe
 fails users add ann --observe
+sets users update ann --observe
+fails users update nobody --observe
 sets users limit ann --leases 7
 acts users rotate ann
 sets users remove ann

@@ -748,7 +748,7 @@ class CommandLine(unittest.TestCase):
                 self.run_as(remote, 1, "backup", os.path.join(cluster.directory, "b")).stderr,
             )
             self.assertIn(
-                "users remove", self.run_as(local, 1, "users", "add", "deploy", "--admin").stderr
+                "users update", self.run_as(local, 1, "users", "add", "deploy", "--admin").stderr
             )
             self.run_as(local, 0, "users", "remove", "deploy")
             cluster.wait_applied(cluster.nodes[0])

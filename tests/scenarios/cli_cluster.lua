@@ -460,7 +460,7 @@ $ users add ann --admin
 > load moonkeeper/machines/users.sm.lua {timeout_ms=5000}
 > propose mk.users add {hash=hash login_key=key name=ann permissions={admin}} {id=ID timeout_ms=5000}
 error (exists): user ann already exists with other permissions: a, b
-  try: moonkeeper users rotate NAME for a new token, or moonkeeper users remove NAME
+  try: moonkeeper users update NAME to change them, or moonkeeper users rotate NAME for a new token
 exit 1
 $ users add ann --admin
 > load moonkeeper/machines/users.sm.lua {timeout_ms=5000}

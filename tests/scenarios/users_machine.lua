@@ -59,6 +59,8 @@ t.describe("mk.users", function()
     t.ok(m:propose("add", user "ann"))
     m:rejects("exists", "ann already exists", "add", user "ann")
     m:rejects("not_found", "no such user: bob", "remove", { name = "bob" })
+    m:rejects("not_found", "no such user: bob", "update", { name = "bob", permissions = {} })
+    m:rejects("rejected", "must be a string", "update", { name = "ann", permissions = { 1 } })
     m:rejects("rejected", "user name", "remove", { name = "a b" })
     for _, grace_ms in ipairs { -1, 0.5, 367 * 24 * 3600 * 1000 } do
       m:rejects(
@@ -68,7 +70,7 @@ t.describe("mk.users", function()
         { name = "ann", hash = hash "b", grace_ms = grace_ms }
       )
     end
-    for _, command in ipairs { "remove", "rotate" } do
+    for _, command in ipairs { "remove", "rotate", "update" } do
       m:rejects("rejected", "typo", command, { name = "ann", typo = 1 })
     end
     t.err("rejected", m:query("list", { typo = 1 }))

@@ -1,5 +1,6 @@
 -- moonkeeper kv: client for the built-in key-value store.
 local cli = require "moonkeeper.cli"
+local fetch_protected_prefixes = require "moonkeeper.cli.protected_prefixes"
 local mk = require "moonkeeper"
 
 local KEY_BYTES_MAX = 1024 -- enforced by the state machine
@@ -87,20 +88,6 @@ local function set(args, flags)
   local result = cli.decode(cli.call_machine("propose", "kv", "set", change, options))
   result.changed = changed
   cli.confirm_quietly(result, "ok (version %d)", result.version)
-end
-
--- Returns the prefixes of mk.kv.protect, which only an administrator can read.
-local function fetch_protected_prefixes()
-  local path = cli.binary "\4protected\0\1" -- st.protected, as encoded by src/machine/st_path.h
-  local page, err = cli.request_machine("query", "kv", "mk.dump", { from = path })
-  if err and err.code == "denied" then
-    return {}
-  end
-  local entry = cli.check(page, err).entries[1]
-  if not entry or entry[1][1] ~= "protected" then
-    return {}
-  end
-  return cli.decode(entry[2])
 end
 
 local function starts_with(text, prefix)

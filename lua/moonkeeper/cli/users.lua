@@ -1,11 +1,14 @@
 -- moonkeeper users: manages users and permissions. They are stored in the mk.users state machine, which
 -- the first `users add` installs.
 local cli = require "moonkeeper.cli"
+local fetch_protected_prefixes = require "moonkeeper.cli.protected_prefixes"
 local mk = require "moonkeeper"
 local names = require "moonkeeper.names"
 local token = require "moonkeeper.cli.token"
 
 local MACHINE, PERMISSIONS_MAX = "mk.users", 64
+local BUNDLED_MACHINES =
+  { kv = true, ["mk.apps"] = true, ["mk.jobs"] = true, ["mk.quota"] = true, ["mk.users"] = true }
 local LEASES_MAX = 999999999
 local CERTIFICATE_DAYS_MAX, DAY_S = 36500, 24 * 3600
 
@@ -72,7 +75,7 @@ local function confirm_existing(wanted)
         wanted.name,
         table.concat(granted, ", ")
       ),
-      "moonkeeper users rotate NAME for a new token, or moonkeeper users remove NAME"
+      "moonkeeper users update NAME to change them, or moonkeeper users rotate NAME for a new token"
     )
   end
   if cli.output == "json" then
@@ -86,33 +89,92 @@ local function confirm_existing(wanted)
   )
 end
 
-local function add(args, flags)
-  local user = { name = args[1], permissions = {} }
+-- Returns why a permission would allow nothing to a user who has all of `permissions`, or nil.
+local function explain_useless_grant(word, scope, permissions)
+  if word == "write" or word == "lock" then
+    local prefix = word == "lock" and "lock/" .. scope .. "/" or scope
+    if not cli.may_write(permissions, fetch_protected_prefixes(), prefix) then
+      return ("keys that begin with %s are reserved for bundled scripts or locks. "):format(prefix)
+        .. "Choose another name, or see moonkeeper help permissions"
+    end
+  elseif (word == "command" or word == "query") and BUNDLED_MACHINES[scope] then
+    return "that state machine has its own permissions; see moonkeeper help permissions"
+  elseif word == "route" and not scope:find "^/" then
+    return "a path must begin with a slash"
+  end
+end
+
+-- Returns { name, permissions } from the flags of add or update. Exits if a permission is invalid.
+local function read_user(action, name, flags)
+  local permissions = {}
   for i, flag in ipairs(flags) do
     if flag.name == "submit" and not flag.value:find "[^/]$" then
       cli.usage_error "--submit needs KIND or QUEUE/KIND; repeat the flag for each kind"
     end
-    user.permissions[i] = (flag.value or "") == "" and flag.name or flag.name .. " " .. flag.value
+    permissions[i] = (flag.value or "") == "" and flag.name or flag.name .. " " .. flag.value
   end
-  if #user.permissions == 0 then
+  if #permissions == 0 then
     cli.usage_error(
-      ("no permissions given for %s; see moonkeeper users add --help"):format(user.name)
+      ("no permissions given for %s; see moonkeeper users %s --help"):format(name, action)
     )
-  elseif #user.permissions > PERMISSIONS_MAX then
+  elseif #permissions > PERMISSIONS_MAX then
     cli.usage_error(("a user can have at most %d permissions"):format(PERMISSIONS_MAX))
   end
-  local text = issue_token(user)
+  for _, permission in ipairs(permissions) do
+    local word, scope = permission:match "^(%l+) (.+)"
+    local reason = scope and explain_useless_grant(word, scope, permissions)
+    if reason then
+      cli.usage_error(("cannot grant --%s: %s"):format(permission, reason))
+    end
+  end
+  return { name = name, permissions = permissions }
+end
+
+local function load_machine()
   cli.call(
     "load",
     cli.embedded_file "moonkeeper/machines/users.sm.lua",
     { timeout_ms = cli.timeout_ms() }
   )
+end
+
+local function require_user(name)
+  local user = cli.find_named(fetch_users(), name)
+  if not user then
+    cli.fail("not_found", "no such user: " .. name, "moonkeeper users list")
+  end
+  return user
+end
+
+local function add(args, flags)
+  local user = read_user("add", args[1], flags)
+  local text = issue_token(user)
+  load_machine()
   local result, err = cli.request_machine("propose", MACHINE, "add", user)
   if err and err.code == "exists" then
     return confirm_existing(user)
   end
   cli.check(result, err)
   print_token(user.name, text)
+end
+
+local function update(args, flags)
+  local user = read_user("update", args[1], flags)
+  local old, new = sort_permissions(require_user(user.name)), sort_permissions(user)
+  local result =
+    { name = user.name, permissions = new, changed = cli.to_json(old) ~= cli.to_json(new) }
+  if not result.changed then
+    return cli.confirm_quietly(result, "%s already has these permissions", user.name)
+  end
+  load_machine() -- Version 1 lacks the command.
+  cli.propose(MACHINE, "update", user)
+  cli.confirm_quietly(
+    result,
+    "%s now has: %s (before: %s)",
+    user.name,
+    table.concat(new, ", "),
+    table.concat(old, ", ")
+  )
 end
 
 local function rotate(args, flags)
@@ -220,9 +282,7 @@ local function limit(args, flags)
     request.limit = cli.integer(flags.leases, LEASES_MAX)
       or cli.invalid_flag(flags, "leases", "an integer between 0 and " .. LEASES_MAX)
   end
-  if not cli.find_named(fetch_users(), request.name) then
-    cli.fail("not_found", "no such user: " .. request.name, "moonkeeper users list")
-  end
+  require_user(request.name)
   local result = cli.query("kv", "lease_limit", { name = request.name })
   local former_limit = result.limit
   if request.limit then
@@ -236,7 +296,7 @@ local function limit(args, flags)
 end
 
 return {
-  synopsis = "users add|certificate|limit|list|refresh|remove|rotate ...",
+  synopsis = "users add|certificate|limit|list|refresh|remove|rotate|update ...",
   about = "Manage remote users and their permissions. On a node's host, root and the node's own user need no "
     .. "token, which allows recovery when tokens are lost.",
   {
@@ -318,5 +378,19 @@ that were issued with the old token are revoked with it.
 
     moonkeeper users rotate deploy > token.new && mv token.new token]],
     flags = { { "grace", "TIME", "how long the old token stays valid (default: 1h)" } },
+  },
+  {
+    name = "update",
+    arguments = "NAME [--write PREFIX] ...",
+    min = 1,
+    run = update,
+    accepts_empty = true,
+    summary = "replace a user's permissions",
+    about = [[
+Replace all permissions of NAME with the given ones. The change also applies to open connections. The user
+keeps its token, certificates and leases.
+
+    moonkeeper users update deploy --write deploy/ --lock deploy --observe]],
+    flags = permission_flags(),
   },
 }

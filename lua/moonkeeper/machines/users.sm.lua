@@ -92,6 +92,15 @@ local function add(st, args, meta)
   return { name = name }
 end
 
+-- { name =, permissions = }: replaces the permissions. The user keeps its tokens and leases.
+local function update(st, args)
+  only(args, "name permissions")
+  local user = require_user(st, args.name)
+  check_permissions(args.permissions)
+  user[2] = args.permissions
+  return { name = args.name }
+end
+
 -- { name = }
 local function remove(st, args)
   only(args, "name")
@@ -171,11 +180,11 @@ end
 
 return {
   name = "mk.users",
-  version = 1,
+  version = 2,
   init = function(st)
     st.users, st.count, st.old_tokens, st.deadlines = {}, 0, {}, {}
   end,
-  apply = { add = add, remove = remove, rotate = rotate, wake = expire },
+  apply = { add = add, update = update, remove = remove, rotate = rotate, wake = expire },
   query = { list = list },
   wake = wake,
 }

@@ -103,6 +103,17 @@ static int core_overlaps_reserved_keys(lua_State *L)
     return 1;
 }
 
+/* may_write(permissions, protected_prefixes, key) -> boolean. The first two are lists of strings. */
+static int core_may_write(lua_State *L)
+{
+    size_t size;
+    const char *key = luaL_checklstring(L, 3, &size);
+    struct user user = {.permissions = buffer_bytes(bindings_encode(L, 1))};
+    user.protected_prefixes = buffer_bytes(bindings_encode(L, 2));
+    lua_pushboolean(L, user_has_permission(&user, "write", bytes_of(key, size)));
+    return 1;
+}
+
 /* write_private_file(path, contents) -> nothing, or the reason for a failure */
 static int core_write_private_file(lua_State *L)
 {
@@ -191,6 +202,7 @@ static int core_update_member_offline(lua_State *L)
 const luaL_Reg bindings_admin_functions[] = {
     {"embedded_file", core_embedded_file},
     {"issue_certificate", core_issue_certificate},
+    {"may_write", core_may_write},
     {"new_join_secret", core_new_join_secret},
     {"new_user_secret", core_new_user_secret},
     {"overlaps_reserved_keys", core_overlaps_reserved_keys},
