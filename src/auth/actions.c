@@ -3,6 +3,7 @@
 #include <string.h>
 
 #include "auth/internal.h"
+#include "base/min.h"
 #include "wire/map.h"
 #include "wire/reader.h"
 #include "wire/view.h"
@@ -188,6 +189,30 @@ static void stamp_operation(const struct inspection *in, struct bytes name, stru
 
 /* ---- commands -------------------------------------------------------------------------------- */
 
+void admin_action_set_detail(struct admin_action *a, const char *name, struct bytes list,
+                             const char *separator)
+{
+    enum { DETAIL_BYTES_MAX = 5 << 10 }; /* holds the longest list of permissions */
+    struct reader r = reader_of(list);
+    /* A state machine cannot tell a map with the keys 1 to N from a list. */
+    const bool is_map = reader_peek(&r) == WIRE_MAP;
+    const uint32_t count = is_map ? read_map(&r) : read_array(&r);
+    a->detail_name = name;
+    for (uint32_t i = 0; i < count && r.err == ERR_OK; i++) {
+        if (is_map) {
+            read_skip(&r);
+        }
+        const struct bytes text = decode_string(read_raw(&r));
+        buffer_add_format(&a->detail, "%s", i > 0 ? separator : "");
+        buffer_add(&a->detail, text.data, min_u64(text.size, DETAIL_BYTES_MAX + 1));
+        if (a->detail.size > DETAIL_BYTES_MAX) {
+            a->detail.size = DETAIL_BYTES_MAX;
+            buffer_add_format(&a->detail, " [truncated]");
+            return;
+        }
+    }
+}
+
 bool admin_action_is_plain_write(const struct machine_request *q)
 {
     if (!bytes_is(q->name, "set") || !bytes_is(q->machine, "kv")) {
@@ -226,6 +251,9 @@ enum err admin_action_inspect(const struct user *u, const struct machine_request
         buffer_add_bytes(&out->subject, decode_string(view_get(q->args, "name")));
         buffer_add_bytes(&out->subject, decode_string(view_get(q->args, "prefix")));
     }
+    if (bytes_is(q->machine, AUTH_USERS_MACHINE) && view_get(q->args, "permissions").size > 0) {
+        admin_action_set_detail(out, "permissions", view_get(q->args, "permissions"), ", ");
+    }
     if (out->is_administrative || !is_kv) {
         return ERR_OK;
     }
@@ -263,5 +291,6 @@ void admin_action_close(struct admin_action *a)
 {
     buffer_close(&a->description);
     buffer_close(&a->subject);
+    buffer_close(&a->detail);
     buffer_close(&a->args);
 }

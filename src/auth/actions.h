@@ -3,7 +3,7 @@
  * These are the commands that only an administrator may use, and kv commands that write a control
  * record, request a cron run, or delete or conditionally change a key that requires "programs".
  * Other writes to such keys submit tasks, which is ordinary traffic. Likewise, all commands of
- * mk.jobs are actions, except for the submission of a task. */
+ * mk.jobs are actions, except for the submission of a task that runs a configured command. */
 #ifndef MK_AUTH_ACTIONS_H
 #define MK_AUTH_ACTIONS_H
 
@@ -19,6 +19,9 @@ struct admin_action {
     struct bytes login;        /* the name that the owner claims, if any; points into the request */
     struct buffer description; /* completes the sentence "USER ..."; may be empty */
     struct buffer subject;     /* the affected keys or name; never a value, which may be secret */
+    /* The command of a task, or the permissions of a user, which observers must not see. */
+    const char *detail_name; /* NULL if there is no such detail */
+    struct buffer detail;
     /* If not empty, the arguments to propose instead, in which the fields `user` and `at_ms` of
      * control records and cron requests have been replaced. */
     struct buffer args;

@@ -54,15 +54,17 @@ enum field {
     USER,
     OWNER,
     POLICY,
+    ARGV,
     FIELDS
 };
-static const char *const fields[FIELDS] = {"queue",    "kind",  "args", "packed_args", "json_bytes",
-                                           "delay_ms", "at_ms", "key",  "keep",        "id",
-                                           "state",    "slot",  "user", "owner",       "policy"};
+static const char *const fields[FIELDS] = {
+    "queue", "kind", "args",  "packed_args", "json_bytes", "delay_ms", "at_ms",  "key",
+    "keep",  "id",   "state", "slot",        "user",       "owner",    "policy", "argv"};
 
 struct arguments {
     bool has[FIELDS];
     struct bytes text[FIELDS]; /* empty unless the value is a string */
+    struct bytes argv;         /* encoded */
     bool has_privileged_field;
 };
 
@@ -83,7 +85,8 @@ static enum err read_arguments(struct bytes encoded, struct arguments *a, struct
     *a = (struct arguments){0};
     for (uint32_t left = reader_peek(&r) == WIRE_MAP ? read_map(&r) : 0; left > 0; left--) {
         const struct bytes name = read_str_or_bin(&r, SIZE_MAX);
-        struct reader value = reader_of(read_raw(&r));
+        const struct bytes encoded_value = read_raw(&r);
+        struct reader value = reader_of(encoded_value);
         size_t field = 0;
         while (field < FIELDS && !bytes_is(name, fields[field])) {
             field++;
@@ -92,6 +95,9 @@ static enum err read_arguments(struct bytes encoded, struct arguments *a, struct
             return err_format(errmsg, ERR_INVALID, "argument names must be distinct strings");
         }
         a->has_privileged_field |= field > KEEP;
+        if (field == ARGV) {
+            a->argv = encoded_value;
+        }
         if (field < FIELDS) {
             a->has[field] = true;
             a->text[field] = read_str_or_bin(&value, SIZE_MAX);
@@ -193,7 +199,7 @@ enum err jobs_inspect(const struct user *u, const struct machine_request *q,
     const struct operation *o = find_operation(q);
     struct arguments a;
     enum err e = read_arguments(q->args, &a, errmsg);
-    out->is_administrative = !bytes_is(q->name, "submit") || a.has[SLOT];
+    out->is_administrative = !bytes_is(q->name, "submit") || a.has[SLOT] || a.has[ARGV];
     if (e != ERR_OK || o == NULL || !out->is_administrative) {
         return e;
     }
@@ -205,7 +211,10 @@ enum err jobs_inspect(const struct user *u, const struct machine_request *q,
 
     struct buffer *text = &out->description;
     buffer_add_format(text, "%s", o->verb);
-    if (a.text[ID].size > 0) {
+    if (bytes_is(q->name, "submit") && a.has[ARGV]) {
+        buffer_add_format(text, " an arbitrary command");
+        admin_action_set_detail(out, "command", a.argv, " ");
+    } else if (a.text[ID].size > 0) {
         add_phrase(text, " the run ", a.text[ID]);
     } else if (a.text[STATE].size > 0 || a.text[KIND].size == 0) {
         add_phrase(text, " the ", a.text[STATE]);

@@ -31,6 +31,7 @@ struct user {
     /* Key prefixes that require "programs" in addition to the built-in ones. A MessagePack array of
      * strings, or empty. */
     struct bytes protected_prefixes;
+    struct bytes address; /* Origin of the current request, for the audit trail; may be empty. */
     /* Set while a committed command is checked. All nodes must reach the same result, so only the
      * built-in prefixes of release 0.6 apply. */
     bool is_applying;

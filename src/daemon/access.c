@@ -202,7 +202,9 @@ enum err daemon_access_http(struct daemon_access *a, struct http_call *call, str
     bool is_cross_origin = daemon_access_is_cross_origin(call);
     *out =
         default_user(a, false, !a->requires_tokens && !is_cross_origin && http_is_from_owner(call));
-    return is_cross_origin ? ERR_OK : find_http_user(a, http_credentials(call), out, errmsg);
+    enum err e = is_cross_origin ? ERR_OK : find_http_user(a, http_credentials(call), out, errmsg);
+    out->address = bytes_of_string(http_remote(call, a->http_address));
+    return e;
 }
 
 static share_id identify_rpc(void *ctx, struct rpc_call *call)

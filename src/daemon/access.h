@@ -25,6 +25,7 @@ struct daemon_access {
     struct authenticator authenticator, job_authenticator;
     char account_name[USER_ACCOUNT_NAME_BYTES]; /* user of the current call on the job socket */
     uint8_t member_key[TLS_HASH_BYTES];         /* key presented by the current call */
+    char http_address[ADDRESS_TEXT_MAX];        /* client of the current HTTP request */
 };
 
 /* Authenticates an RPC call. is_local indicates that the call arrived on the Unix socket. out is

@@ -103,12 +103,19 @@ void daemon_clients_on_request(void *ctx, struct rpc_call *call, struct bytes me
     }
     enum err e = c->is_for_jobs ? daemon_access_job(c->access, call, &user, &errmsg)
                                 : daemon_access_rpc(c->access, call, c->is_local, &user, &errmsg);
+    if (e == ERR_DENIED) { /* The token has been revoked since the login. */
+        daemon_access_log_failure(c->access, rpc_call_client(call));
+    }
     if (e == ERR_OK && user.permissions.size == 0 && rpc_call_is_login_postponed(call)) {
         e = err_format(&errmsg, ERR_BUSY, RPC_LOGIN_POSTPONED);
     }
+    user.address = bytes_of_string(c->is_local || c->is_for_jobs ? "local" : rpc_call_client(call));
     bool reloads = bytes_is(method, "reload");
     if (e == ERR_OK && reloads) {
         e = user_require(&user, "admin", (struct bytes){0}, &errmsg);
+        if (e != ERR_OK) {
+            node_record_denial(c->access->node, "reload", &user, errmsg.text);
+        }
     }
     struct buffer join_params = {0};
     if (e == ERR_OK && bytes_is(method, "members_join")) {

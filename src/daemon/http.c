@@ -506,6 +506,7 @@ bool daemon_http_authorize(struct daemon_http *h, struct http_call *call, const 
     struct errmsg errmsg;
     enum err e = user_require(&h->user, permission, (struct bytes){0}, &errmsg);
     if (e != ERR_OK) {
+        node_record_denial(h->node, "HTTP", &h->user, errmsg.text);
         reject(h, call, e, errmsg.text);
     }
     return e == ERR_OK;

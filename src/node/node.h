@@ -275,6 +275,9 @@ void node_record_eviction(struct node *n, share_id user, const char *client);
 void node_record_expiring_certificate(struct node *n, struct bytes name, int64_t expires_ms);
 /* Adds a method that the daemon implements to the audit trail (api/audit.h). */
 void node_record_admin_request(struct node *n, const char *method, const struct user *user);
+/* Adds a request for which the user lacks a permission to the audit trail. */
+void node_record_denial(struct node *n, const char *method, const struct user *user,
+                        const char *reason);
 /* Returns true if the key hash belongs to a member. */
 bool node_has_member_key(const struct node *n, const uint8_t key[32]);
 /* Invokes a method from methods.h. method and params (a MessagePack array) are borrowed. Unknown

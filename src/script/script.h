@@ -81,7 +81,7 @@ struct script_request {
     char app[SCRIPT_NAME_MAX];      /* empty if the script host itself makes the request */
     bool is_limited;                /* The app is a user's script, not a part of moonkeeper. */
     struct slice params;            /* MessagePack array */
-    struct slice principal;         /* [user name, added_ms, permissions]; empty if unrestricted */
+    struct slice principal;         /* as in struct task; empty if unrestricted */
     struct budget_account *account; /* of the client that the task serves, or NULL */
     bool ignores_soft_limit;        /* of that account; see tasks/heap_claims.h */
 };

@@ -12,7 +12,7 @@ import node_log  # noqa: E402
 from cluster import wait_until  # noqa: E402
 from command import main, moonkeeper  # noqa: E402
 from msgpack_rpc import RpcError  # noqa: E402
-from secured import TIMEOUT, request, rpc, secured_cluster, users  # noqa: E402
+from secured import ENDLESS_QUERY, TIMEOUT, request, rpc, secured_cluster, users  # noqa: E402
 
 APPS = """{ script = "bundled:tasks" },
   { script = "bundled:cron", config = { jobs = { { name = "yearly", schedule = "0 0 1 1 *", argv = { "true" } } } } },
@@ -41,6 +41,98 @@ class Audit(unittest.TestCase):
 
     def expect_event(self, message):
         wait_until(lambda: message in self.messages(), TIMEOUT, message)
+
+    def expect_lines(self, message, count, **fields):
+        """Waits for exactly `count` lines with these fields, and checks that they have an address."""
+
+        def find():
+            return [x for x in node_log.lines(self.node, message) if fields.items() <= x.items()]
+
+        wait_until(lambda: len(find()) == count, TIMEOUT, f"{count} of {message} {fields}")
+        for line in find():
+            self.assertRegex(line["client"], r"^127\.0\.0\.1:\d+$")
+
+    def connect(self, token):
+        return self.enterContext(contextlib.closing(rpc(self.node, token)))
+
+    def test_commands_and_permissions_are_logged_but_hidden_from_observers(self):
+        self.cli(self.boss, "users", "add", "pipeline", "--read", "hidden/")
+        self.cli(self.boss, "users", "update", "pipeline", "--programs", "--read", "hidden/")
+        for permissions in "read hidden/", "programs, read hidden/":
+            self.expect_lines("administrative request", 1, by="boss", permissions=permissions)
+        env = {"MOONKEEPER_TOKEN": users(self.node, "rotate", "pipeline")}
+        submit = "tasks", "submit", "--", "echo", "hidden"
+        wait_until(lambda: moonkeeper(*submit, env=env).returncode == 0, TIMEOUT, "the queue")
+        self.expect_lines("administrative request", 1, by="pipeline", command="echo hidden")
+        self.expect_event("pipeline requested a run of an arbitrary command in the queue tasks")
+        self.assertNotIn("hidden", str(self.messages()))
+
+    def test_a_download_is_recorded_once_even_without_its_first_chunk(self):
+        token = users(self.node, "add", "nightly", "--backup", "--observe")
+        client = self.connect(token)
+        saved = client.call("snapshot")
+        for offset in 1, 2, 3:
+            client.call("snapshot_read", 0, saved["index"], saved["term"], offset)
+        self.cli(token, "backup", self.node.cluster.directory)
+        for method in "state_read", "snapshot_read", "snapshot":
+            self.expect_lines("administrative request", 1, by="nightly", method=method)
+        self.expect_event("nightly requested a backup")
+
+    def test_denials_are_logged_on_every_interface_despite_the_flood_of_another_user(self):
+        token = users(self.node, "add", "curious", "--read", "a/")
+        flood = self.connect(users(self.node, "add", "flood", "--read", "a/"))
+        for sent in [flood.send("status") for _ in range(100)]:
+            self.assertRaises(RpcError, flood.wait, sent, TIMEOUT)
+        client = self.connect(token)
+        for call in ["scrub"], ["reload"], ["query", "kv", "get", {"key": "b"}]:
+            self.assertRaises(RpcError, client.call, *call)
+            self.expect_lines("request denied", 1, by="curious", method=call[0])
+        source = """mk.http.route("GET", "/private", function() end)
+            mk.command("private", function() end, { read_only = true, permission = "admin", help = "x" })"""
+        self.cli(self.boss, "apps", "console", "worker", source)
+        for method in "app_read", "app_call":
+            self.assertRaises(RpcError, client.call, method, None, "worker", "private")
+            self.expect_lines("request denied", 1, by="curious", method=method)
+        for permission, *http in (
+            ("observe", "GET", "/status"),
+            ("route /private", "GET", "/private"),
+            ("write c", "PUT", "/kv/c", "1"),
+            ("write d", "POST", "/v3/kv/put", '{"key": "ZA=="}'),
+        ):
+            request(self.node, *http, token=token)
+            self.expect_lines(
+                "request denied", 1, reason=f'user "curious" needs the permission "{permission}"'
+            )
+        self.expect_lines("request denied", 20, by="flood")
+
+    def test_an_update_applies_to_open_connections_and_keeps_leases(self):
+        client = self.connect(users(self.node, "add", "moving", "--write", "app/"))
+        lease = client.call("propose", "kv", "lease_grant", {"ttl_ms": 600000})["id"]
+        waiting = client.send("query", *ENDLESS_QUERY)
+        users(self.node, "update", "moving", "--write", "new/")
+        self.assertRaisesRegex(RpcError, "denied", client.wait, waiting, TIMEOUT)
+        self.assertRaisesRegex(
+            RpcError, "denied", client.call, "propose", "kv", "set", {"key": "app/x", "value": 1}
+        )
+        client.call("propose", "kv", "set", {"key": "new/x", "value": 1, "lease": lease})
+
+    def test_a_permission_that_would_allow_nothing_is_refused(self):
+        self.cli(self.boss, "propose", "kv", "protect", '{"prefix": "custom/"}')
+        self.cli(self.boss, "users", "add", "team", "--write", "task", "--write", "", "--lock", "a")
+        for grant in (
+            "--write=tasks-app/",
+            "--write=custom/a",
+            "--write=lock/a/",
+            "--lock=tasks-app",
+            "--lock=singleton",
+            "--command=kv",
+            "--route=hook",
+        ):
+            for action in "add", "update":
+                self.assertIn(
+                    "cannot grant", self.cli(self.boss, "users", action, "team", grant, code=2)
+                )
+        self.cli(self.boss, "users", "update", "team", "--write=tasks-app/", "--programs")
 
     def test_the_node_replaces_the_user_and_time_of_a_record(self):
         key = "mk.control/worker/forged/"
@@ -206,7 +298,7 @@ class Audit(unittest.TestCase):
             if event.get("subject") == "cron/yearly"
         }
         self.assertEqual(kinds, {"operator_command", "run_requested"})
-        self.assertNotRegex(str(self.messages()), "requested mk.jobs|boss requested a run")
+        self.assertNotRegex(str(self.messages()), "requested mk.jobs")
         self.assertIn(
             "too few voters", self.cli(self.oncall, "drain", "n1", "--deadline", "0", code=1)
         )

@@ -269,8 +269,12 @@ local function on_audit(ev)
   end
   local kind = "admin_request"
   if ev.action ~= "" then
-    kind = ev.method == "mk.jobs submit" and "run_requested" or "operator_command"
     message = ev.user .. " " .. ev.action
+    if ev.method == "mk.jobs submit" then
+      kind = "run_requested"
+    elseif ev.method:find "^mk%.jobs " then
+      kind = "operator_command"
+    end
   end
   if not ev.is_certain then
     message = message .. " (outcome unknown)"

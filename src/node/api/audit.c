@@ -15,13 +15,20 @@
 #include "wire/writer.h"
 
 enum { TEXT_BYTES = ADMIN_ACTION_SUBJECT_BYTES_MAX + 1 };
+enum { DENIALS_MAX = 20 }; /* lines per user in LOG_LIMIT_US */
 
 struct record {
     struct node *n;
     struct audit_reply reply;
     char user[TEXT_BYTES], method[TEXT_BYTES], subject[TEXT_BYTES];
     char state[TEXT_BYTES], action[TEXT_BYTES]; /* see struct admin_action */
+    char address[TEXT_BYTES];
+    const char *detail_name;
+    struct buffer detail;
     bool is_owner, is_logged, is_control_record;
+    bool is_read;        /* METHOD_READS_APP */
+    bool is_download;    /* METHOD_DOWNLOADS */
+    bool is_first_chunk; /* of a download */
 };
 
 /* Replaces control characters, so that a key cannot imitate or hide a line of output. */
@@ -39,20 +46,47 @@ static struct record make_record(struct node *n, const struct user *user, const 
     struct record r = {.n = n, .is_owner = user->is_owner};
     copy_printable(admin_action_user_name(user), r.user);
     copy_printable(bytes_of_string(method), r.method);
+    copy_printable(user->address, r.address);
     return r;
 }
 
 static void write_log_line(struct record *r)
 {
     bool names_member = strncmp(r->method, "members_", strlen("members_")) == 0;
-    const struct log_field fields[] = {log_text("method", r->method),
-                                       log_text(names_member ? "member" : "subject", r->subject),
-                                       log_text("by", r->is_owner ? "(host)" : r->user),
-                                       log_text("state", r->state), log_text("action", r->action)};
-    bool has_details = r->is_control_record || r->action[0] != 0;
-    size_t count = sizeof fields / sizeof *fields - (has_details ? 0 : 2);
+    struct log_field fields[7];
+    size_t count = 0;
+    fields[count++] = log_text("method", r->method);
+    fields[count++] = log_text(names_member ? "member" : "subject", r->subject);
+    fields[count++] = log_text("by", r->is_owner ? "(host)" : r->user);
+    fields[count++] = log_text("client", r->address);
+    if (r->is_control_record || r->action[0] != 0) {
+        fields[count++] = log_text("state", r->state);
+        fields[count++] = log_text("action", r->action);
+    }
+    if (r->detail_name != NULL) {
+        fields[count++] = log_raw(r->detail_name, buffer_bytes(&r->detail));
+    }
     users_log_audit(r->n, "administrative request", fields, count);
     r->is_logged = true;
+}
+
+static struct user_audit *find_user_audit(const struct record *r)
+{
+    return users_find_audit(r->n, bytes_of_string(r->user));
+}
+
+/* Each user has its own limit, so that one user's flood cannot hide the attempts of another. */
+static void log_denial(const struct record *r, const char *reason)
+{
+    struct log_limit *limit = &find_user_audit(r)->denials;
+    if (!log_limit_allows_burst(limit, node_now(r->n), DENIALS_MAX)) {
+        return;
+    }
+    const struct log_field fields[] = {
+        log_text("method", r->method), log_text("by", r->is_owner ? "(host)" : r->user),
+        log_text("client", r->address), log_text("reason", reason != NULL ? reason : ""),
+        log_u64("suppressed", limit->last_suppressed)};
+    users_log_audit(r->n, "request denied", fields, sizeof fields / sizeof *fields);
 }
 
 /* lua/moonkeeper/history/recorder.lua receives the event. */
@@ -70,11 +104,34 @@ static void emit_event(const struct record *r, bool is_certain)
     buffer_close(&fields);
 }
 
+static uint64_t get_backup_index(const struct node_reply *reply)
+{
+    return view_as_u64(view_at(reply->result, 0));
+}
+
+static bool needs_record(const struct record *r, const struct node_reply *reply)
+{
+    if (r->is_read) {
+        return false;
+    }
+    /* A client must not be able to avoid the record by skipping the first chunk. */
+    if (r->is_download) {
+        return reply->err == ERR_OK &&
+               (r->is_first_chunk || get_backup_index(reply) != find_user_audit(r)->backup_index);
+    }
+    /* A client must not be able to avoid the record by choosing a short timeout. */
+    return reply->err == ERR_OK || reply->err == ERR_OUTCOME_UNKNOWN || reply->err == ERR_TIMEOUT;
+}
+
 static void on_reply(void *ctx, const struct node_reply *reply)
 {
     struct record *r = ctx;
-    /* A client must not be able to avoid the record by choosing a short timeout. */
-    if (reply->err == ERR_OK || reply->err == ERR_OUTCOME_UNKNOWN || reply->err == ERR_TIMEOUT) {
+    if (reply->err == ERR_DENIED) {
+        log_denial(r, reply->message);
+    } else if (needs_record(r, reply)) {
+        if (r->is_download) {
+            find_user_audit(r)->backup_index = get_backup_index(reply);
+        }
         if (r->subject[0] == 0) { /* The name of a state machine is known only after `load`. */
             view_text(reply->result, "name", r->subject, sizeof r->subject);
         }
@@ -86,17 +143,19 @@ static void on_reply(void *ctx, const struct node_reply *reply)
         }
     }
     r->reply.fn(r->reply.ctx, reply);
+    buffer_close(&r->detail);
     free(r);
 }
 
 /* An administrator's request is logged first, because it may stop the node. Other users could fill
- * the log with requests that fail. */
+ * the log with requests that fail. Takes ownership of record->detail. */
 static struct audit_reply await_reply(const struct call *c, const struct record *record)
 {
     struct record *r = NEW(struct record);
     *r = *record;
     r->reply = (struct audit_reply){c->caller->reply, c->caller->ctx};
-    if (user_has_permission(c->caller->user, "admin", (struct bytes){0})) {
+    const bool has_effects = !r->is_read && !r->is_download;
+    if (has_effects && user_has_permission(c->caller->user, "admin", (struct bytes){0})) {
         write_log_line(r);
     }
     return (struct audit_reply){on_reply, r};
@@ -109,13 +168,21 @@ void node_record_admin_request(struct node *n, const char *method, const struct 
     emit_event(&r, true);
 }
 
+void node_record_denial(struct node *n, const char *method, const struct user *user,
+                        const char *reason)
+{
+    const struct record r = make_record(n, user, method);
+    log_denial(&r, reason);
+}
+
 bool audit_covers_method(const struct call *c)
 {
     const char *permission = c->method->permission;
     return c->caller->user != NULL && permission != NULL &&
            (c->method->flags & METHOD_POLLED) == 0 &&
            (strcmp(permission, "admin") == 0 || strcmp(permission, "lead") == 0 ||
-            (c->method->flags & METHOD_ACTS_ON_APP) != 0);
+            strcmp(permission, "backup") == 0 ||
+            (c->method->flags & (METHOD_ACTS_ON_APP | METHOD_READS_APP)) != 0);
 }
 
 static struct bytes get_text_param(const struct call *c, uint32_t position)
@@ -127,9 +194,9 @@ static struct bytes get_text_param(const struct call *c, uint32_t position)
 /* Source code can contain secrets, so it is logged but not added to the event history. */
 static void log_console_input(const struct call *c, const struct record *r)
 {
-    const struct log_field fields[] = {log_text("subject", r->subject),
-                                       log_text("by", r->is_owner ? "(host)" : r->user),
-                                       log_raw("source", get_text_param(c, 2))};
+    const struct log_field fields[] = {
+        log_text("subject", r->subject), log_text("by", r->is_owner ? "(host)" : r->user),
+        log_text("client", r->address), log_raw("source", get_text_param(c, 2))};
     users_log_audit(c->n, "console input", fields, sizeof fields / sizeof *fields);
 }
 
@@ -157,8 +224,16 @@ struct audit_reply audit_method(const struct call *c)
     /* The first parameter is a member, an invitation or an index, except for source code. */
     const struct bytes first = view_at(c->params, 0);
     char text[TEXT_BYTES];
+    r.is_read = (c->method->flags & METHOD_READS_APP) != 0;
+    r.is_download = (c->method->flags & METHOD_DOWNLOADS) != 0;
     if ((c->method->flags & METHOD_ACTS_ON_APP) != 0) {
         describe_app_request(c, &r);
+    } else if (r.is_download) {
+        r.is_first_chunk = view_as_u64(view_at(c->params, 3)) == 0;
+        snprintf(r.subject, sizeof r.subject, "backup");
+        snprintf(r.action, sizeof r.action, "requested a backup");
+    } else if (strcmp(r.method, "snapshot") == 0) {
+        copy_printable(bytes_of_string(c->n->name), r.subject);
     } else if (view_as_u64(first) != 0) {
         snprintf(r.subject, sizeof r.subject, "%" PRIu64, view_as_u64(first));
     } else if (strcmp(r.method, "load") != 0) {
@@ -189,6 +264,8 @@ enum err audit_command(const struct call *c, const struct machine_request *q,
             copy_printable(action.login, r.user);
         }
         r.is_control_record = action.is_control_record;
+        r.detail_name = action.detail_name;
+        buffer_add_bytes(&r.detail, buffer_bytes(&action.detail));
         *reply = await_reply(c, &r);
     }
     buffer_add_bytes(new_args, buffer_bytes(&action.args));

@@ -1,5 +1,6 @@
 /* The audit trail. The node that receives an administrative request from a client records it with
- * the authenticated user: in the server log and, unless it fails, in the event history. */
+ * the authenticated user: in the server log and, unless it fails, in the event history.
+ * Observers can read the history, so addresses, commands, permissions and denials are only logged. */
 #ifndef MK_NODE_API_AUDIT_H
 #define MK_NODE_API_AUDIT_H
 
@@ -11,7 +12,7 @@ struct audit_reply {
     void *ctx;
 };
 
-/* Returns true if the method itself is an administrative action of a client. */
+/* Returns true if a client's call of this method may need a record, whatever its parameters. */
 bool audit_covers_method(const struct call *c);
 /* Returns a replacement for the caller's reply function, which must be called exactly once. */
 struct audit_reply audit_method(const struct call *c);

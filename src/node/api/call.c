@@ -7,6 +7,10 @@
 
 void call_reply(const struct call *c, const struct node_reply *r)
 {
+    if (r->err == ERR_DENIED && c->caller->user != NULL) {
+        node_record_denial(c->n, c->method != NULL ? c->method->name : "(unknown)", c->caller->user,
+                           r->message);
+    }
     node_reply_later(c->n, c->caller->reply, c->caller->ctx, r);
 }
 

@@ -99,11 +99,11 @@ const struct node_method node_methods[] = {
     {"snapshot_read", "backup", "[min], [index], [term], [offset]", "[index, term, end, bytes]",
      "read a chunk of the snapshot ending at index, or of the newest snapshot if it includes entry "
      "min",
-     method_snapshot_read, 0},
+     method_snapshot_read, METHOD_DOWNLOADS},
     {"state_read", "backup", "[min], [index], [term], [offset]", "[index, term, end, bytes]",
      "read the next chunk of a snapshot from memory; index 0 selects the current state, which must "
      "include entry min",
-     method_state_read, 0},
+     method_state_read, METHOD_DOWNLOADS},
     {"snapshot_resync", "admin", "", "nil", "resynchronize this node from another node's snapshot",
      method_snapshot_resync, METHOD_IGNORES_STATE},
     {"scrub", "admin", "", "a count",
@@ -132,7 +132,7 @@ const struct node_method node_methods[] = {
      method_app_command, METHOD_ACTS_ON_APP},
     {"app_read", "any", "[member id], app, [command], [args], [timeout_ms]",
      "as for app_call, or {node, commands}", "run a read-only command, or list an app's commands",
-     method_app_command, 0},
+     method_app_command, METHOD_READS_APP},
     {"app_console", "admin", "[member id], app, source, [timeout_ms]",
      "{node, output, values} or {node, output, error}", "evaluate Lua in an app",
      method_app_console, METHOD_ACTS_ON_APP},

@@ -23,6 +23,10 @@ enum {
     METHOD_IGNORES_STATE = 8,
     /* Takes a member and an app, and is audited whatever its permission. */
     METHOD_ACTS_ON_APP = 16,
+    /* Takes a member and an app, which checks the permission. Only a denial is audited. */
+    METHOD_READS_APP = 32,
+    /* Returns a chunk of the entire state. A download is audited once. */
+    METHOD_DOWNLOADS = 64,
 };
 
 struct node_method {

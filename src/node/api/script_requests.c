@@ -98,6 +98,20 @@ static void record_leader_idle(struct node *n, const struct script_request *requ
     script_host_reply(n->scripts, request->id, ERR_OK, NULL, (struct slice){0});
 }
 
+/* Audits a request that a route has denied: [user name, address, reason]. */
+static void record_route_denial(struct node *n, const struct script_request *request)
+{
+    struct reader r = reader_of(slice_bytes(request->params));
+    struct user user = {0};
+    struct errmsg reason;
+    read_array_of(&r, 3);
+    user.name = read_str_or_bin(&r, SIZE_MAX);
+    user.address = read_str_or_bin(&r, SIZE_MAX);
+    node_record_denial(n, "HTTP", &user,
+                       view_as_text(read_raw(&r), reason.text, sizeof reason.text));
+    script_host_reply(n->scripts, request->id, ERR_OK, NULL, (struct slice){0});
+}
+
 static void forward_message_reply(struct node *n, const struct script_request *request)
 {
     script_messages_reply(n, slice_bytes(request->params));
@@ -117,6 +131,7 @@ static const struct immediate_method immediate_methods[] = {
     {.name = "cancel_read", .handle = cancel_read, .ignores_user = true},
     {.name = "leader_idle", .handle = record_leader_idle, .ignores_user = true},
     {.name = "leader_runs", .handle = leader_runs_report, .ignores_user = true},
+    {.name = "route_denied", .handle = record_route_denial, .ignores_user = true},
     {.name = "read_commits", .handle = commit_feed_read, .permission = "admin"},
     {.name = "message_reply", .handle = forward_message_reply},
     {.name = "user_of", .handle = find_user},
@@ -144,11 +159,12 @@ static enum err authorize(struct node *n, const struct script_request *request, 
                           struct errmsg *errmsg)
 {
     struct reader r = reader_of(slice_bytes(request->principal));
-    read_array_of(&r, 3);
+    read_array_of(&r, 4);
     *out = (struct user){.name = read_str_or_bin(&r, SIZE_MAX)};
     uint64_t added_ms = read_u64(&r);
     out->permissions = read_raw(&r);
     enum err e = out->name.size > 0 ? node_find_user_by_name(n, out->name, out, errmsg) : ERR_OK;
+    out->address = read_str_or_bin(&r, SIZE_MAX);
     if (e == ERR_OK && out->added_ms != added_ms) {
         e = err_format(errmsg, ERR_DENIED, "the user has been removed");
     }

@@ -20,6 +20,7 @@ struct known_user {
     uint8_t hash[TOKEN_HASH_BYTES];
     struct bytes login_key; /* Public key (net/rpc/login.h); empty for a bearer-only token. */
     struct user user;
+    struct user_audit audit; /* unused if is_rotated */
     bool is_rotated;
     uint64_t warn_until_us; /* End of the warning about the last use of an expiring credential. */
     int64_t certificate_expires_ms; /* Unix time; set with warn_until_us unless is_rotated. */
@@ -224,6 +225,16 @@ void node_record_expiring_certificate(struct node *n, struct bytes name, int64_t
             extend_warning(n, &n->users.all[i]);
         }
     }
+}
+
+struct user_audit *users_find_audit(struct node *n, struct bytes name)
+{
+    for (uint32_t i = 0; i < n->users.count; i++) {
+        if (has_name(&n->users.all[i], name)) {
+            return &n->users.all[i].audit;
+        }
+    }
+    return &n->users.others_audit;
 }
 
 void users_check_health(struct node *n, struct problems *out)

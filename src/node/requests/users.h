@@ -6,6 +6,7 @@
 #include "auth/permissions.h"
 #include "auth/share.h"
 #include "base/bytes.h"
+#include "base/log_limit.h"
 
 struct node;
 struct problems;
@@ -13,12 +14,19 @@ struct known_user;
 struct log_field;
 struct machine_command;
 
+/* What the audit trail remembers about a user until the users change. */
+struct user_audit {
+    struct log_limit denials;
+    uint64_t backup_index; /* of the last download that was recorded, or 0 */
+};
+
 struct users {
     bool is_current;
     uint64_t generation; /* Incremented on each invalidation. */
     struct buffer pages; /* Query results that back the entries in all. */
     struct known_user *all;
     uint32_t count;
+    struct user_audit others_audit; /* shared by the clients that are not in `all` */
 };
 
 void users_close(struct node *n);
@@ -39,6 +47,8 @@ enum err users_check_protected(struct node *n, const struct machine_command *com
                                struct errmsg *errmsg);
 /* Invalidates the cache if machine is mk.users, or is empty to indicate all state machines. */
 void users_machine_changed(struct node *n, struct bytes machine);
+/* Returns a record that is valid until the next lookup of a user. Accepts any name. */
+struct user_audit *users_find_audit(struct node *n, struct bytes name);
 /* Writes a line that is exempt from the log's rate limits. */
 void users_log_audit(const struct node *n, const char *message, const struct log_field *fields,
                      size_t fields_count);

@@ -11,6 +11,7 @@
 #include "script/api/api.h"
 #include "script/apps/manager.h"
 #include "script/debug/span.h"
+#include "script/tasks/request.h"
 #include "script/tasks/task.h"
 #include "wire/http_origin.h"
 #include "wire/http_reply.h"
@@ -526,11 +527,11 @@ static void set_params(lua_State *L, const struct served *s)
     lua_setfield(L, -2, "params");
 }
 
-/* Encodes [name, added_ms, permissions]. */
+/* Encodes [name, added_ms, permissions, address]. */
 static struct slice encode_principal(const struct served *s)
 {
     struct buffer out = {0};
-    write_array(&out, 3);
+    write_array(&out, 4);
     write_str(&out, slice_bytes(s->user));
     write_u64(&out, s->user_added_ms);
     if (s->permissions.size > 0) {
@@ -538,6 +539,7 @@ static struct slice encode_principal(const struct served *s)
     } else {
         write_array(&out, 0);
     }
+    write_text(&out, s->remote);
     struct slice principal = slice_copy(buffer_bytes(&out));
     buffer_close(&out);
     return principal;
@@ -633,6 +635,17 @@ static bool has_waited_too_long(const struct served *s)
            host_now_us(s->host) - s->deferred_us > s->route->timeout_us;
 }
 
+/* Passes a denial to the node's audit trail. */
+static void record_denial(const struct served *s, const char *reason)
+{
+    struct buffer params = {0};
+    write_array(&params, 3);
+    write_str(&params, slice_bytes(s->user));
+    write_text(&params, s->remote);
+    write_text(&params, reason);
+    request_send(s->host, "route_denied", &params);
+}
+
 static void dispatch_request(struct script_host *host, struct served *s)
 {
     bool path_known;
@@ -654,6 +667,7 @@ static void dispatch_request(struct script_host *host, struct served *s)
      * 401. */
     bool is_early_grpc = s->route == NULL && s->receive != NULL && is_starting(host);
     if (!is_early_grpc && check_permission(s, &errmsg) != ERR_OK) {
+        record_denial(s, errmsg.text);
         send_error(s, s->permissions.size == 0 ? 401 : 403, err_name(ERR_DENIED), errmsg.text);
     } else if (s->route == NULL && path_known) {
         send_error(s, 405, "invalid", "method not allowed");

@@ -69,7 +69,7 @@ struct task {
 
     struct hook *lead; /* owning while_leader hook, or NULL */
     struct lead_cleaner cleaner;
-    /* Effective user as [name, added_ms, permissions]; empty if unrestricted. */
+    /* Effective user as [name, added_ms, permissions, address]; empty if unrestricted. */
     struct slice principal;
     share_id user; /* client whose HTTP request this task serves; used for scheduling */
     struct budget_account *account; /* that client's account, or NULL */
