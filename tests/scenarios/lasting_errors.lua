@@ -285,7 +285,7 @@ t.describe("an error outlasts deployments and restarts [slow]", function()
       if not case.clear then
         return
       end
-      t.ok(c:propose("mk.apps", "remove", { name = "app" }))
+      t.ok(c:propose("mk.apps", "remove", { name = "app", keep = true }))
       expect_error "after the removal of the app"
       restart_node(c)
       case.clear(c, expect_error "after a restart without the app")
@@ -294,6 +294,27 @@ t.describe("an error outlasts deployments and restarts [slow]", function()
       c:run_for(SETTLE_MS)
       t.eq(find(c, case.code, "error"), nil)
     end, OPTIONS)
+  end
+end)
+
+t.describe("a purge removes gaps, but no failed cleanup [slow]", function()
+  for _, case in ipairs(CASES) do
+    if case.clear then
+      t.it(case[1], function()
+        local c <close> = start(case)
+        if case.provoke then
+          case.provoke(c)
+        end
+        c:run_for(SETTLE_MS)
+        wait_error(c, case, "at first")
+        t.ok(c:propose("mk.apps", "remove", { name = "app" }))
+        for _ = 1, 2 do
+          c:run_for(SETTLE_MS)
+          t.eq(find(c, case.code, "error") == nil, case.code == "hook_gap")
+          restart_node(c)
+        end
+      end, OPTIONS)
+    end
   end
 end)
 

@@ -10,6 +10,7 @@ local KEEP_MS = 7 * 24 * 3600 * 1000
 local PAUSE_MS, SHUTDOWN_MS = 5000, 500
 
 local failures = core.array {} -- { app, job, time_ms, output }, oldest first
+local purges, saved_purges = 0, 0 -- The file has output of a purged app while these differ.
 local loaded, unsaved = task.event(), task.event()
 
 local function load()
@@ -31,6 +32,7 @@ local function load()
 end
 
 local function save()
+  local purges_at_start = purges
   unsaved:clear()
   local _, err = core.fs.write(FILE, core.msgpack.encode(failures), { mode = "0600" })
   host.set_problem(
@@ -40,6 +42,8 @@ local function save()
   )
   if err then
     unsaved:set()
+  else
+    saved_purges = purges_at_start
   end
 end
 
@@ -75,3 +79,20 @@ core.on("shutdown", function()
     task.with_timeout(SHUTDOWN_MS, save)
   end
 end, { name = "output" })
+
+local failure_output = {}
+
+--- Deletes the output of a purged app. Returns true if the file no longer has it.
+function failure_output.discard(name)
+  loaded:wait()
+  for i = #failures, 1, -1 do
+    if failures[i].app == name then
+      table.remove(failures, i)
+      purges = purges + 1
+      unsaved:set()
+    end
+  end
+  return saved_purges == purges
+end
+
+return failure_output

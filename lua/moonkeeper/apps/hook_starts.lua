@@ -3,7 +3,9 @@
 -- in a row, but not before the node joined.
 local core = require "moonkeeper.core"
 local host = require "moonkeeper.apps.host"
+local job_output = require "moonkeeper.apps.job_output"
 local kept_files = require "moonkeeper.apps.kept_files"
+local purge = require "moonkeeper.apps.purge"
 
 local FILE = ".mk-hook-starts"
 
@@ -16,8 +18,8 @@ local hook_starts = { FILE = FILE }
 local state
 local is_changed = false
 
--- Returns true once the state is known, which on a new member requires that it has caught up.
-local function load()
+--- Returns true once the state is known, which on a new member requires that it has caught up.
+function hook_starts.load()
   if state then
     return true
   end
@@ -42,7 +44,7 @@ end
 
 --- Writes the file if it is outdated. Returns an error on failure.
 function hook_starts.save()
-  if not load() or not is_changed then
+  if not hook_starts.load() or not is_changed then
     return nil
   end
   is_changed = false
@@ -58,12 +60,22 @@ function hook_starts.list_apps()
   return state and state.apps or {}
 end
 
---- Deletes the record and the idle positions of a purged app.
+--- Forgets an app that is neither stored nor configured. If it was deployed, it has been purged, and its
+--- record goes last, so that a restart repeats an interrupted purge. Returns false until it is complete.
 function hook_starts.forget(name)
-  host.retire_positions(name)
-  if state and state.apps[name] then
-    state.apps[name], is_changed = nil, true
+  local record = state and state.apps[name]
+  if not record then
+    host.retire_positions(name)
+    return true
   end
+  if not purge(name) then
+    return false
+  end
+  if state.apps[name] == record then -- The app may have been deployed again in the meantime.
+    state.apps[name] = nil
+    is_changed = true
+  end
+  return true
 end
 
 -- A purge restarts the numbering of the versions.
@@ -100,15 +112,20 @@ end
 --- cannot be determined yet.
 ---@param version table Version record from the mk.apps state machine.
 function hook_starts.find(name, version)
-  local history = load()
+  local history = hook_starts.load()
     and core.request("query", "mk.apps", "history", { name = name }, { read = "local" })
   if not history then
     return nil
   end
   if state.apps[name] and was_purged(state.apps[name], history) then
-    hook_starts.forget(name)
+    purge(name) -- The new app does not wait for the files, because the disk may be failing.
+    job_output.discard(name)
+    state.apps[name] = nil
   end
-  state.apps[name] = state.apps[name] or { ran = {}, latest = 0, latest_id = 1 }
+  if not state.apps[name] then
+    state.apps[name] = { ran = {}, latest = 0, latest_id = 1 }
+    is_changed = true
+  end
   if state.apps[name].ran[version.version] then
     return 0
   end

@@ -52,27 +52,38 @@ local function is_purged(name)
   return err ~= nil and err.code == "not_found"
 end
 
+-- Calls visit(app name, directory, marker) for each queue of a deployed app that has run on this node.
+local function visit_queues(visit)
+  for _, file in ipairs(core.fs.list(DIR) or {}) do
+    local queue, marker = file:match "^(%x+)%.app$", DIR .. "/" .. file
+    local name = queue and core.fs.read(marker)
+    if name then
+      visit(name, DIR .. "/" .. queue, marker)
+    end
+  end
+end
+
 -- The marker goes last, so that an interrupted deletion is repeated.
-local function discard_if_purged(dir, marker)
-  local name = core.fs.read(marker)
-  while name and is_purged(name) do
+local function discard_queue(name, dir, marker)
+  for _, file in ipairs(core.fs.list(dir) or {}) do
+    core.discard_file(dir .. "/" .. file)
+  end
+  local _, err = core.discard_file(dir)
+  if err and err.code ~= "not_found" then
+    core.log("warn", "cannot delete the output of a purged app", { name = name, err = err.message })
+    return
+  end
+  core.discard_file(marker)
+end
+
+local function discard_if_purged(name, dir, marker)
+  while is_purged(name) do
     local app = host.app(name)
     if app and app.kind ~= "deployed" then
       return -- A local app has taken over the name.
     end
     if not app then
-      for _, file in ipairs(core.fs.list(dir) or {}) do
-        core.discard_file(dir .. "/" .. file)
-      end
-      local _, err = core.discard_file(dir)
-      if not err or err.code == "not_found" then
-        return core.discard_file(marker)
-      end
-      return core.log(
-        "warn",
-        "cannot delete the output of a purged app",
-        { name = name, err = err.message }
-      )
+      return discard_queue(name, dir, marker)
     end
     core.sleep(STOP_POLL_MS) -- Its programs can write until they have stopped.
   end
@@ -129,6 +140,15 @@ end
 local job_output = {}
 local is_requested, is_running = false, false
 
+--- Deletes the output files of an app that was purged and deployed again before this node noticed.
+function job_output.discard(name)
+  visit_queues(function(owner, dir, marker)
+    if owner == name and not host.app(name) then
+      discard_queue(name, dir, marker)
+    end
+  end)
+end
+
 --- Deletes the output files and removes the kinds of the apps that mk.apps no longer knows, in the
 --- background. This node's copy of that state machine must be up to date.
 function job_output.discard_purged()
@@ -140,12 +160,7 @@ function job_output.discard_purged()
   core.spawn_work(function()
     while is_requested do
       is_requested = false
-      for _, file in ipairs(core.fs.list(DIR) or {}) do
-        local queue = file:match "^(%x+)%.app$"
-        if queue then
-          discard_if_purged(DIR .. "/" .. queue, DIR .. "/" .. file)
-        end
-      end
+      visit_queues(discard_if_purged)
       if core.is_leader() then
         abandon_queues()
       end

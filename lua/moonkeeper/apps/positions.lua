@@ -79,7 +79,7 @@ local function review(name, app)
   end
   if not now then
     if not history and not host.configured()[name] then
-      hook_starts.forget(name)
+      return hook_starts.forget(name)
     end
   elseif now.state ~= "running" or now.has_unsaved_hooks then
     return false
@@ -155,6 +155,7 @@ return function()
   local failure, delay_ms = save(core.now_ms() >= exact_due_ms), nil
   -- A version counts as run only if its positions are on disk.
   if not failure then
+    hook_starts.load() -- The review must see the apps that were purged while the node was down.
     delay_ms = review_all()
     local err = hook_starts.save()
     if err then

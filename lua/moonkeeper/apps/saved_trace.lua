@@ -19,7 +19,8 @@ local OUTCOME = 3 -- position in a record
 local valid = 0 -- number of the valid journal
 local current -- that journal, unless appending to it is unsafe: { number, after, bytes, bytes_max }
 local next_save_ms = 0 -- earliest time that this rate allows
-local stopping, idle = task.event(), task.event()
+local purges, saved_purges = 0, 0 -- The files have records of a purged app while these differ.
+local loaded, stopping, idle = task.event(), task.event(), task.event()
 
 local function path_of(number, part)
   return ("%s/%010d.%04d"):format(DIR, number, part)
@@ -88,7 +89,8 @@ local function append(journal)
 end
 
 local function save()
-  if current and current.bytes < current.bytes_max then
+  local purges_at_start = purges
+  if current and current.bytes < current.bytes_max and saved_purges == purges then
     return append(current)
   end
   delete_other_journals() -- An earlier attempt may have left a partial copy.
@@ -96,6 +98,7 @@ local function save()
   append(current)
   valid, current.bytes_max = current.number, 2 * current.bytes + PART_BYTES
   delete_other_journals()
+  saved_purges = purges_at_start
 end
 
 core.spawn_work(function()
@@ -103,9 +106,12 @@ core.spawn_work(function()
   if not ok then
     core.log("warn", "cannot read the saved trace; replacing it", { err = tostring(err) })
   end
+  loaded:set()
   while true do
     idle:set()
-    host.wait_trace()
+    if saved_purges == purges then
+      host.wait_trace()
+    end
     idle:clear()
     stopping:wait(math.max(SAVE_MS, next_save_ms - core.now_ms()))
     local retry_ms = RETRY_MS
@@ -131,3 +137,16 @@ core.on("shutdown", function()
   stopping:set()
   idle:wait(SAVE_MS)
 end, { name = "trace" })
+
+local saved_trace = {}
+
+--- Deletes the records of a purged app. Returns true if the files no longer have them.
+function saved_trace.discard(name)
+  loaded:wait()
+  if host.discard_trace(name) then
+    purges = purges + 1
+  end
+  return saved_purges == purges
+end
+
+return saved_trace

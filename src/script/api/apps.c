@@ -439,6 +439,20 @@ static int host_restore_trace(lua_State *L)
     return 1;
 }
 
+/* discard_trace(app) -> true if the trace had anything about the app */
+static int host_discard_trace(lua_State *L)
+{
+    lua_pushboolean(L, span_discard_records(get_host(L), luaL_checkstring(L, 1)));
+    return 1;
+}
+
+/* discard_logs(app): removes the app's lines from `apps logs` */
+static int host_discard_logs(lua_State *L)
+{
+    log_buffer_remove_app(get_host(L)->log_buffer, luaL_checkstring(L, 1));
+    return 0;
+}
+
 /* restore_output(app, job, time_ms, line): adds a line to `apps logs`, but not to the server log. */
 static int host_restore_output(lua_State *L)
 {
@@ -540,12 +554,22 @@ static int host_skip_commit(lua_State *L)
     return 1;
 }
 
+/* discard_gaps(app) -> true if the app had any gaps */
+static int host_discard_gaps(lua_State *L)
+{
+    lua_pushboolean(L, gaps_remove_app(&get_host(L)->positions.gaps, luaL_checkstring(L, 1)) > 0);
+    return 1;
+}
+
 int api_apps_open(lua_State *L)
 {
     static const luaL_Reg functions[] = {
         {"app", host_app},
         {"configured", host_configured},
         {"copy", host_copy},
+        {"discard_gaps", host_discard_gaps},
+        {"discard_logs", host_discard_logs},
+        {"discard_trace", host_discard_trace},
         {"end_saving_positions", host_end_saving_positions},
         {"export_positions", host_export_positions},
         {"has_leader_run", host_has_leader_run},

@@ -140,6 +140,17 @@ static void discard_source(struct log_buffer *lb, struct source *s)
     free(s);
 }
 
+void log_buffer_remove_app(struct log_buffer *lb, const char *app)
+{
+    struct source *s;
+    SLIST_FOREACH (s, &lb->sources, link) {
+        if (strcmp(s->app, app) == 0) {
+            discard_source(lb, s);
+            return;
+        }
+    }
+}
+
 static struct source *ensure_source(struct log_buffer *lb, const char *app)
 {
     struct source *s, *quietest = SLIST_FIRST(&lb->sources);

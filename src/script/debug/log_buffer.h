@@ -37,6 +37,7 @@ void log_buffer_free(struct log_buffer *lb);
 
 /* Copies a line. Text beyond 16 KiB per line is replaced with a marker. */
 void log_buffer_add(struct log_buffer *lb, const struct log_record *record);
+void log_buffer_remove_app(struct log_buffer *lb, const char *app);
 /* Appends an array of {time_ms, level, app, message, fields}, oldest first. The array is limited to
  * about 128 KiB. */
 struct log_page log_buffer_read(const struct log_buffer *lb, const struct log_query *query,

@@ -302,3 +302,12 @@ void span_write_page(struct script_host *host, const char *app, uint64_t after, 
     }
     map_end(map);
 }
+
+bool span_discard_records(struct script_host *host, const char *app)
+{
+    const bool had_records = trace_remove_app(host->tracing.trace, app);
+    if (had_records) {
+        mark_changed(&host->tracing);
+    }
+    return had_records;
+}

@@ -49,5 +49,7 @@ void span_add_error(struct app *app, const char *where, const char *traceback);
  * the host started. The last page also has `pending`, the entries of the oldest spans, and
  * `omitted`, the number of further spans. */
 void span_write_page(struct script_host *host, const char *app, uint64_t after, struct buffer *out);
+/* Calls trace_remove_app(), and announces the change to the task that saves the trace. */
+bool span_discard_records(struct script_host *host, const char *app);
 
 #endif

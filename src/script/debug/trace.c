@@ -127,6 +127,20 @@ static void trim_list(struct trace *t, struct group *g, struct record_list *list
     }
 }
 
+/* Cuts a group down to a level, and frees it if it becomes empty. */
+static void trim_group(struct trace *t, struct group *g, size_t level_bytes)
+{
+    trim_list(t, g, &g->superseded, level_bytes);
+    trim_list(t, g, &g->latest, level_bytes);
+    if (g->size_bytes == 0) {
+        t->size_bytes -= sizeof *g + g->hh.keylen;
+        ASSERT((g == t->groups) == (g->hh.prev == NULL)); /* for the static analyzer */
+        HASH_DEL(t->groups, g);
+        g->app->groups_count--;
+        free(g);
+    }
+}
+
 /* Returns true if the group has no record in the most recent part of the trace. */
 static bool is_idle(const struct trace *t, const struct group *g)
 {
@@ -142,15 +156,7 @@ static void trim_groups(struct trace *t, bool only_idle, size_t level_bytes, siz
         if (only_idle && !is_idle(t, g)) {
             continue;
         }
-        trim_list(t, g, &g->superseded, level_bytes);
-        trim_list(t, g, &g->latest, level_bytes);
-        if (g->size_bytes == 0) {
-            t->size_bytes -= sizeof *g + g->hh.keylen;
-            ASSERT((g == t->groups) == (g->hh.prev == NULL)); /* for the static analyzer */
-            HASH_DEL(t->groups, g);
-            g->app->groups_count--;
-            free(g);
-        }
+        trim_group(t, g, level_bytes);
     }
 }
 
@@ -171,6 +177,25 @@ static void make_room(struct trace *t)
         trim_groups(t, only_idle, (only_idle ? largest_idle_bytes : largest_bytes) / 16 * 15,
                     target_bytes);
     }
+}
+
+bool trace_remove_app(struct trace *t, const char *name)
+{
+    struct traced_app *app;
+    HASH_FIND(hh, t->apps, name, (unsigned)strlen(name), app);
+    if (app == NULL) {
+        return false;
+    }
+    t->generation++;
+    for (struct group *g = t->groups, *next; g != NULL; g = next) {
+        next = g->hh.next;
+        if (g->app == app) {
+            trim_group(t, g, 0);
+        }
+    }
+    HASH_DEL(t->apps, app);
+    free(app);
+    return true;
 }
 
 void trace_free(struct trace *t)

@@ -40,6 +40,8 @@ struct trace_run trace_add(struct trace *t, const struct trace_entry *entry, uin
 /* Counts a repetition without a lookup. Returns false if trace_add() must be used instead. */
 bool trace_repeat(const struct trace *t, struct trace_run run, uint64_t duration_us,
                   uint64_t now_us);
+/* Removes the records and losses of an app. Returns false if the trace has none. */
+bool trace_remove_app(struct trace *t, const char *name);
 
 /* Appends four fields of a map for one app, or for all if `app` is empty, and returns `more`:
  *   records    about TRACE_PAGE_BYTES of entries after the position `after`, in order of completion

@@ -43,6 +43,18 @@ uint32_t gaps_remove(struct gaps *all, const char *app, uint64_t index, const ch
     return old_count - all->count;
 }
 
+uint32_t gaps_remove_app(struct gaps *all, const char *app)
+{
+    const uint32_t old_count = all->count;
+    all->count = 0;
+    for (uint32_t i = 0; i < old_count; i++) {
+        if (strcmp(all->at[i].app, app) != 0) {
+            all->at[all->count++] = all->at[i];
+        }
+    }
+    return old_count - all->count;
+}
+
 void gaps_close(struct gaps *all)
 {
     free(all->at);

@@ -31,6 +31,8 @@ void gaps_add(struct gaps *all, const struct gap *gap);
 /* Removes the gaps of an app that end at the index, and returns their number. Unless `hook` is empty,
  * it selects one hook. */
 uint32_t gaps_remove(struct gaps *all, const char *app, uint64_t index, const char *hook);
+/* Removes all gaps of an app that an operator has purged, and returns their number. */
+uint32_t gaps_remove_app(struct gaps *all, const char *app);
 void gaps_close(struct gaps *all);
 
 #endif
