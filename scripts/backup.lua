@@ -6,6 +6,7 @@
 -- for a missed backup. backup.monitor uses this record to report health problems and metrics.
 local mk = require "moonkeeper"
 local monitor = require "backup.monitor"
+local run_with_file = require "backup.run_with_file"
 
 local POLL_MS = 60000 -- polling interval, to detect wall clock changes
 local CLOCK_POLL_MS = 1000
@@ -18,19 +19,22 @@ local settings = mk.config.declare({
   tz = { type = "string", default = "UTC", format = "time_zone" },
   keep = { type = "integer", min = 1, default = 7 },
   argv = { type = "table", min = 1, items = { type = "string" } },
+  user = mk.unstable.job.fields({}, { "user" }).user,
   timeout_ms = { type = "integer", min = 1000, default = 3600000 },
   prefix = { type = "string", min = 1, default = "backup" },
 }, { local_settings = { "argv", "keep", "timeout_ms" } })
+if settings.user and not settings.argv then
+  error("config: user requires argv", 0)
+end
+mk.unstable.job.use_account(settings.user)
 
 local KEY = settings.prefix .. "/last"
+local RUN_OPTIONS =
+  { timeout_ms = settings.timeout_ms, tail_bytes = OUTPUT_BYTES, net_admin = false }
 local schedule = mk.cron.parse(settings.schedule, { tz = settings.tz })
 
--- Runs a command and returns its stdout, or nil and an error message.
-local function run(argv, label)
-  local result, err = mk.exec.run(
-    argv,
-    { timeout_ms = settings.timeout_ms, tail_bytes = OUTPUT_BYTES, net_admin = false }
-  )
+-- Takes the results of mk.exec.run. Returns the stdout of the command, or nil and an error message.
+local function check_run(label, result, err)
   if not result then
     return nil, ("%s: %s"):format(label, mk.unstable.config.redact(label, err))
   end
@@ -48,10 +52,8 @@ end
 
 -- Runs `moonkeeper backup`. Returns the file path, or nil and an error message.
 local function run_backup(...)
-  local file, reason = run(
-    { "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" backup -o simple "$@"', "sh", ... },
-    "moonkeeper backup"
-  )
+  local argv = { "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" backup -o simple "$@"', "sh", ... }
+  local file, reason = check_run("moonkeeper backup", mk.exec.run(argv, RUN_OPTIONS))
   if not file then
     return nil, reason
   end
@@ -97,11 +99,12 @@ end
 
 -- Returns the file path, or nil and an error message.
 local function upload(file)
-  local argv = { "sh", "-c", 'exec "$@" < "$0"', file }
+  local argv = {}
   for _, arg in ipairs(settings.argv) do
     argv[#argv + 1] = arg:gsub("%$?{name}", { ["{name}"] = file:match "[^/]*$" })
   end
-  local uploaded, reason = run(argv, mk.unstable.config.conceal(settings.argv[1]))
+  local label = mk.unstable.config.conceal(settings.argv[1])
+  local uploaded, reason = check_run(label, run_with_file(argv, file, settings.user, RUN_OPTIONS))
   if not uploaded then
     return nil, reason
   end

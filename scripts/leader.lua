@@ -19,7 +19,7 @@ mk.config.declare({
         name = { type = "string", required = true, max = 56, format = "name" },
         stop_ms = mk.unstable.job.setting "stop_ms",
         missing_secret = mk.unstable.job.setting "missing_secret",
-      }, { "argv", "env", "cwd", "nice", "stop_signal", "stop_scope" }),
+      }, { "argv", "env", "cwd", "user", "nice", "stop_signal", "stop_scope" }),
     },
   },
 }, {
@@ -41,11 +41,13 @@ end
 mk.config.reconcile("programs", {
   start = function(program)
     local grace_ms = program.stop_ms + KILL_MS
-    return mk.while_leader(program.name, function()
+    local hook = mk.while_leader(program.name, function()
       run(program)
     end, { grace_ms = grace_ms })
+    return { hook = hook, release_account = mk.unstable.job.use_account(program.user) }
   end,
-  stop = function(hook)
-    hook:remove()
+  stop = function(instance)
+    instance.hook:remove()
+    instance.release_account()
   end,
 })

@@ -36,6 +36,7 @@ local settings = mk.config.declare({
   url = { type = "string", check = receiver.check_url },
   headers = { type = "table", values = { type = "string" }, check = receiver.check_headers },
   argv = { type = "table", min = 1, items = { type = "string" } },
+  user = mk.unstable.job.fields({}, { "user" }).user,
   events = { type = "table", min = 1, items = { type = "string", one_of = events.kinds } },
   all_warnings = { type = "boolean", default = false },
   job_output = { type = "boolean", default = false },
@@ -66,6 +67,10 @@ local settings = mk.config.declare({
 if (settings.url == nil) == (settings.argv == nil) then
   error("config: exactly one of url (a webhook) and argv (a program) is required", 0)
 end
+if settings.user and not settings.argv then
+  error("config: user requires argv", 0)
+end
+mk.unstable.job.use_account(settings.user)
 if settings.keep < settings.rate_limit then
   error("config: keep must be at least rate_limit", 0)
 end

@@ -85,6 +85,12 @@ function unstable.job.quorum_guard(suspend)
   return require("moonkeeper.job.shutdown").new_guard(suspend)
 end
 
+--- Makes this node report a problem while its host does not allow an account, which may be nil. Leader-only
+--- work would otherwise reveal that only after an election. Returns a function that ends the reports.
+function unstable.job.use_account(user)
+  return require("moonkeeper.job.accounts").use { user = user }
+end
+
 --- Calls a function of mk.fs under another account; see job/files.lua.
 function unstable.job.access_file(...)
   return require "moonkeeper.job.files"(...)

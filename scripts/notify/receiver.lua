@@ -82,6 +82,7 @@ function receiver.send(settings, event, token)
     return resp.status // 100 == 2, "status " .. resp.status, resp.retry_after_ms, is_permanent
   end
   local r, err = mk.exec.run(settings.argv, {
+    user = settings.user,
     stdin = body,
     timeout_ms = settings.timeout_ms,
     tail_bytes = OUTPUT_BYTES,
