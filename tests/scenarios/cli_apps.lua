@@ -393,10 +393,10 @@ t.it("apps history and show print stored versions", function()
   cli:run("apps history app", "apps history app", "apps history app")
   cli:expect [[
 $ apps history app
->VERSION|STATE|HASH|DEPLOYED (UTC)|BY|>BYTES|SOURCE
-1|accepted<plain>|h1|2023-11-14 22:13:20|(host)|99|app.lua
-2|current<good>|h2|2023-11-14 22:13:20|ann|99|app.lua
-3|failed<bad>|h3|2023-11-14 22:13:20|(host)|99|app.lua
+>VERSION|STATE|HASH|DEPLOYED (UTC)|BY|>BYTES|SOURCE|MESSAGE
+1|accepted<plain>|h1|2023-11-14 22:13:20|(host)|99|app.lua|
+2|current<good>|h2|2023-11-14 22:13:20|ann|99|app.lua|
+3|failed<bad>|h3|2023-11-14 22:13:20|(host)|99|app.lua|
 version 3: broken
 $ apps history app --output=simple
 1

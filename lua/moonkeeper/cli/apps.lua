@@ -45,6 +45,7 @@ Lua files; the main script is init.lua, main.lua or NAME.lua. In the configurati
     flags = {
       CONFIG_FLAG,
       { "trial", "TIME", "trial period after the last node has switched (default: 10s)" },
+      { "message", "TEXT", "text for apps history, such as a commit; at most 1024 bytes" },
       { "dry-run", false, "validate on the nodes and show the changes, but deploy nothing" },
     },
   },
@@ -143,7 +144,13 @@ Lua files; the main script is init.lua, main.lua or NAME.lua. In the configurati
     summary = "stop an app on all nodes",
     about = "Stop a deployed app on all nodes. Its data, state machines and subscriptions remain. The "
       .. "cluster keeps the versions of up to eight removed apps for apps rollback.",
-    flags = { { "purge", false, "also delete the stored versions and the output files of jobs" } },
+    flags = {
+      {
+        "purge",
+        false,
+        "also delete the stored versions, and the output, traces and hook positions",
+      },
+    },
   },
   {
     name = "tasks",

@@ -5,7 +5,8 @@
 --                      version that nodes run outside a rollout; it is nil until a rollout has succeeded.
 --                      A removed app has no current version. removed is the log index of the removal,
 --                      and restorable is the version that was current until then.
---     versions[number] { version, id, hash, origin, bytes, wall_ms, user, previous, state, failure }.
+--     versions[number] { version, id, hash, origin, message, bytes, wall_ms, user, previous, state,
+--                      failure }.
 --                      id is the log index of the deployment, which is unique even if the app is
 --                      removed and deployed again. state is "trial", "accepted" or "failed".
 --                      restored is the log index of the latest rollback that undid a removal.
@@ -20,6 +21,7 @@
 
 local APPS_MAX, REMOVED_MAX, VERSIONS_MAX, ROLLOUTS_MAX, NODES_MAX = 64, 8, 10, 8, 64
 local NAME_BYTES_MAX, TEXT_BYTES_MAX, BUNDLE_BYTES_MAX = 63, 8192, 1536 * 1024
+local MESSAGE_BYTES_MAX = 1024
 local TRIAL_MS, TIMEOUT_MS, DURATION_MS_MAX = 10000, 15000, 24 * 3600 * 1000
 
 -- The states of a node that has switched to the new version, in order.
@@ -250,12 +252,13 @@ local function find_or_add_app(st, name)
   return st.apps[name]
 end
 
--- { name, bundle, hash, origin, trial_ms?, timeout_ms? } -> { version, id, unchanged?, joined? }: stores a
--- version and starts its rollout, unless the same bundle is current (unchanged) or on trial (joined).
--- timeout_ms is the maximum time to wait for a node to report.
+-- { name, bundle, hash, origin, message?, trial_ms?, timeout_ms? } -> { version, id, unchanged?, joined? }:
+-- stores a version and starts its rollout, unless the same bundle is current (unchanged) or on trial
+-- (joined). timeout_ms is the maximum time to wait for a node to report.
 local function deploy(st, args, meta)
-  mk.only(args, "name bundle hash origin trial_ms timeout_ms")
+  mk.only(args, "name bundle hash origin message trial_ms timeout_ms")
   local name, bundle = check_name(args.name), check_text("bundle", args.bundle, BUNDLE_BYTES_MAX)
+  if args.message ~= nil then check_text("the message", args.message, MESSAGE_BYTES_MAX) end
   local rollout, app = st.rollouts[name], st.apps[name]
   local current = app and app.current and app.versions[app.current]
   if rollout and st.bundles[rollout.id] == bundle then
@@ -276,7 +279,7 @@ local function deploy(st, args, meta)
   app.versions[number] = {
     version = number, id = id, bytes = bundle:len(), wall_ms = meta.wall_ms, user = meta.admin,
     hash = check_text("hash", args.hash, 16), origin = check_text("origin", args.origin, TEXT_BYTES_MAX),
-    previous = app.current or app.restorable, state = "trial",
+    previous = app.current or app.restorable, state = "trial", message = args.message,
   }
   st.rollouts[name] = {
     id = id, version = number, trial_ms = check_duration("the trial period", args.trial_ms or TRIAL_MS),
@@ -371,7 +374,7 @@ end
 
 return {
   name = "mk.apps",
-  version = 2,
+  version = 3,
   init = function(st) st.apps, st.bundles, st.rollouts = {}, {}, {} end,
   apply = {
     deploy = deploy, rollback = rollback, remove = remove, wake = expire,

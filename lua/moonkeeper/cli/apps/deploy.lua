@@ -14,6 +14,7 @@ local versions = require "moonkeeper.cli.apps.versions"
 local MACHINE, POLL_MS = "mk.apps", 100
 local PROBLEMS_SHOWN = 10
 local CONFIRM_MS = 2000 -- time after which a missing confirmation is mentioned
+local MESSAGE_BYTES_MAX = 1024 -- enforced by the state machine
 local NODE_STATES =
   { loading = "loading", running = "running", confirmed = "running", skipped = "skipped" }
 
@@ -208,6 +209,10 @@ end
 
 function commands.deploy(args, flags)
   local name, deployment, files = args[1], prepare(args[1], args[2], flags)
+  if #(flags.message or "") > MESSAGE_BYTES_MAX then
+    cli.usage_error(("--message must not exceed %d bytes"):format(MESSAGE_BYTES_MAX))
+  end
+  deployment.message = flags.message
   if flags["dry-run"] then
     return preview.run(deployment)
   end

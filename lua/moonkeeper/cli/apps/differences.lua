@@ -57,11 +57,6 @@ local function compare_values(path, old, new, changes)
   return changes
 end
 
---- Returns { path, old, new } for each setting that differs.
-function differences.of_config(old, new)
-  return compare_values("config", old, new, mk.array {})
-end
-
 --- Returns true if two tables differ in a field that is not in the list `ignored`.
 function differences.exist(old, new, ignored)
   for _, key in ipairs(differences.list_keys(old, new)) do
@@ -106,6 +101,18 @@ local function compare_lines(old, new)
     i, j = next_i + 1, next_j + 1
   end
   return lines
+end
+
+--- Returns { path, old, new, lines } for each setting that differs. `lines` is set for multi-line text.
+function differences.of_config(old, new)
+  local changes = compare_values("config", old, new, mk.array {})
+  for _, change in ipairs(changes) do
+    local is_text = type(change.old) == "string" and type(change.new) == "string"
+    if is_text and (change.old:find "\n" or change.new:find "\n") then
+      change.lines = compare_lines(split_lines(change.old), split_lines(change.new))
+    end
+  end
+  return changes
 end
 
 --- Returns { path, change, lines } for each file that was "added", "removed" or "changed".

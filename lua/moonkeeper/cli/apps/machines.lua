@@ -135,10 +135,12 @@ function machines.note_unmatched_filters(filters, files)
   end
 end
 
---- Returns the upgrades that an app's files would make, as a list of { name, from, to }. Exits if one of its
---- state machines differs from the installed source of the same version.
-function machines.list_upgrades(files)
-  local upgrades = mk.array {}
+--- Compares an app's files with the installed state machines. Returns two lists: { name, from, to } for each
+--- upgrade that a deployment would make, and { name, path, version, installed? } for each difference that
+--- it would leave. Exits if a file differs from the installed source of the same version.
+---@param is_current boolean The app already runs these files, so a deployment would not load them again.
+function machines.compare(files, is_current)
+  local upgrades, drift = mk.array {}, mk.array {}
   for _, path in ipairs(names.sorted_keys(files)) do
     if path:find "%.sm%.lua$" then
       local _, name, version, hash = cli.lint_machine(files[path])
@@ -153,15 +155,39 @@ function machines.list_upgrades(files)
           ),
           "incrementing the version"
         )
+      end
+      local installed_version = installed and installed.version
+      local is_newer = installed and installed.version > version
+      if is_newer or (is_current and installed_version ~= version) then
+        table.insert(
+          drift,
+          { name = name, path = path, version = version, installed = installed_version }
+        )
       elseif installed and installed.version < version then
         table.insert(upgrades, { name = name, from = installed.version, to = version })
       end
     end
   end
-  return upgrades
+  return upgrades, drift
 end
 
---- Prints the consequences of an element of that list.
+--- Prints a difference that a deployment would leave, and its remedy.
+function machines.print_drift(drift)
+  cli.printf(
+    "%s has version %d of state machine %s, but the cluster %s.",
+    drift.path,
+    drift.version,
+    drift.name,
+    drift.installed and "runs version " .. drift.installed or "does not have it"
+  )
+  if (drift.installed or 0) > drift.version then
+    cli.printf("  A deployment would not change that; %s.", REMEDY:format(drift.installed + 1))
+  else
+    cli.printf "  A deployment would not change that; restart the app if it should load the file."
+  end
+end
+
+--- Prints the consequences of an upgrade.
 function machines.print_upgrade(upgrade)
   cli.printf(
     "It would upgrade state machine %s from version %d to %d, which cannot be rolled back.",

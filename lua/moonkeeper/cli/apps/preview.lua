@@ -162,18 +162,29 @@ local function predict_work(old, new, effect, policy)
   return work
 end
 
+local function print_lines(path, change, lines)
+  cli.printf("%s: %s", path, change)
+  for _, line in ipairs(lines) do
+    cli.printf("  %s", line)
+  end
+end
+
 local function print_report(report)
   for _, file in ipairs(report.files) do
-    cli.printf("%s: %s", file.path, file.change)
-    for _, line in ipairs(file.lines or {}) do
-      cli.printf("  %s", line)
-    end
+    print_lines(file.path, file.change, file.lines or {})
   end
   local function format(value)
     return value == nil and "(not set)" or cli.to_json(value)
   end
   for _, setting in ipairs(report.config) do
-    cli.printf("%s: %s -> %s", setting.path, format(setting.old), format(setting.new))
+    if setting.lines then
+      print_lines(setting.path, "changed", setting.lines)
+    else
+      cli.printf("%s: %s -> %s", setting.path, format(setting.old), format(setting.new))
+    end
+  end
+  for _, drift in ipairs(report.machine_drift) do
+    machines.print_drift(drift)
   end
   for _, node in ipairs(report.nodes) do
     cli.printf("%s: %s", node.node, node.outcome)
@@ -206,7 +217,7 @@ function preview.run(deployment)
   end
   local stored = history.current and cli.query("mk.apps", "bundle", { id = history.current.id })
   local old = stored and cli.from_msgpack(stored) or { files = {}, config = {} }
-  local upgrades = machines.list_upgrades(new.files)
+  local upgrades, drift = machines.compare(new.files, stored == deployment.bundle)
   cli.set_timeout_ms(math.max(cli.timeout_ms(), TIMEOUT_MIN_MS))
   local nodes, policy, changed_sources, obstacles, filters = check_on_nodes(name, new)
   machines.note_unmatched_filters(filters, new.files)
@@ -217,6 +228,8 @@ function preview.run(deployment)
     nodes = nodes,
     files = differences.of_files(old.files, new.files),
     machine_upgrades = upgrades,
+    machine_drift = drift,
+    in_sync = stored == deployment.bundle and #drift == 0,
     config = differences.of_config(old.config, new.config),
   }
   if old.path ~= new.path then

@@ -63,7 +63,7 @@ function versions.history(args)
   end
   cli.print_list(
     app.versions,
-    ">VERSION|STATE|HASH|DEPLOYED (UTC)|BY|>BYTES|SOURCE",
+    ">VERSION|STATE|HASH|DEPLOYED (UTC)|BY|>BYTES|SOURCE|MESSAGE",
     function(version)
       return {
         version.version,
@@ -73,6 +73,7 @@ function versions.history(args)
         version.user or "(host)",
         version.bytes,
         version.origin,
+        (version.message or ""):match "[^\n]*",
       }
     end
   )
