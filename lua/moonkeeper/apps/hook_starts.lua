@@ -15,6 +15,7 @@ local hook_starts = { FILE = FILE }
 --   ran                set of the stored versions whose hooks all have positions
 --   current            the version that was last added to that set
 --   latest, latest_id  number and log index of the app's latest deployment at that time
+--   first, first_id    number and log index of the first version that was loaded, while `ran` is empty
 local state
 local is_changed = false
 
@@ -81,7 +82,9 @@ end
 -- A purge restarts the numbering of the versions.
 local function was_purged(record, history)
   local oldest = history.versions[1]
-  return oldest.version <= record.latest and oldest.id > record.latest_id
+  local known_version = record.first or record.latest
+  local known_id = record.first_id or record.latest_id
+  return oldest.version <= known_version and oldest.id > known_id
 end
 
 local function find_first_missed(record, history, version)
@@ -123,7 +126,8 @@ function hook_starts.find(name, version)
     state.apps[name] = nil
   end
   if not state.apps[name] then
-    state.apps[name] = { ran = {}, latest = 0, latest_id = 1 }
+    state.apps[name] =
+      { ran = {}, latest = 0, latest_id = 1, first = version.version, first_id = version.id }
     is_changed = true
   end
   if state.apps[name].ran[version.version] then
