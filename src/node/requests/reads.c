@@ -343,7 +343,8 @@ static enum err read_query(struct node *n, const struct pending_read *x, struct 
     if (err == ERR_OK && credential.size > 0) {
         const struct machine_request request = {
             .machine = query.machine, .name = query.name, .args = query.args, .is_query = true};
-        err = users_reauthorize(n, credential, &request, errmsg);
+        /* An administrator may have been demoted since the read was queued. */
+        err = users_reauthorize(n, credential, &request, &out->user, errmsg);
     }
     return err;
 }

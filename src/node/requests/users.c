@@ -309,7 +309,8 @@ enum err users_authorize(struct node *n, const struct user *user, const struct m
 }
 
 static enum err reauthorize(struct node *n, struct bytes id, bool is_applying,
-                            const struct machine_request *q, struct errmsg *errmsg)
+                            const struct machine_request *q, struct bytes *restricted_name,
+                            struct errmsg *errmsg)
 {
     if (id.size == MEMBER_KEY_BYTES && node_has_member_key(n, id.data)) {
         return ERR_OK;
@@ -326,6 +327,10 @@ static enum err reauthorize(struct node *n, struct bytes id, bool is_applying,
             bytes_equal(bytes_of(known->hash, sizeof known->hash), id)) {
             struct user user = known->user;
             user.is_applying = is_applying;
+            if (restricted_name != NULL &&
+                !user_has_permission(&user, "admin", (struct bytes){0})) {
+                *restricted_name = user.name;
+            }
             return users_authorize(n, &user, q, errmsg);
         }
     }
@@ -333,9 +338,9 @@ static enum err reauthorize(struct node *n, struct bytes id, bool is_applying,
 }
 
 enum err users_reauthorize(struct node *n, struct bytes id, const struct machine_request *q,
-                           struct errmsg *errmsg)
+                           struct bytes *restricted_name, struct errmsg *errmsg)
 {
-    return reauthorize(n, id, false, q, errmsg);
+    return reauthorize(n, id, false, q, restricted_name, errmsg);
 }
 
 enum err users_check_protected(struct node *n, const struct machine_command *command,
@@ -348,7 +353,7 @@ enum err users_check_protected(struct node *n, const struct machine_command *com
     const struct machine_request request = {.machine = command->machine,
                                             .name = decode_string(view_at(command->payload, 0)),
                                             .args = view_at(command->payload, 1)};
-    enum err e = reauthorize(n, command->user, true, &request, errmsg);
+    enum err e = reauthorize(n, command->user, true, &request, NULL, errmsg);
     if (e == ERR_OK || e == ERR_IO) {
         return e;
     }

@@ -36,9 +36,10 @@ void users_check_health(struct node *n, struct problems *out);
 enum err users_authorize(struct node *n, const struct user *user, const struct machine_request *q,
                          struct errmsg *errmsg);
 /* Rechecks permissions for a deferred query. id is a user name, token hash or member key hash.
- * Errors: DENIED. */
+ * If the user is not an administrator, sets *restricted_name to its name, which is valid until the
+ * users change. Errors: DENIED. */
 enum err users_reauthorize(struct node *n, struct bytes id, const struct machine_request *q,
-                           struct errmsg *errmsg);
+                           struct bytes *restricted_name, struct errmsg *errmsg);
 /* Rechecks a user's committed kv command if any custom prefix is protected, because the prefix may
  * have become protected while the command was in flight. The result is replicated, so a change to
  * the kv permission rules requires a new cluster version. Errors: DENIED, IO (see
