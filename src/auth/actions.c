@@ -3,6 +3,7 @@
 #include <string.h>
 
 #include "auth/internal.h"
+#include "base/json_text.h"
 #include "base/min.h"
 #include "wire/map.h"
 #include "wire/reader.h"
@@ -189,28 +190,50 @@ static void stamp_operation(const struct inspection *in, struct bytes name, stru
 
 /* ---- commands -------------------------------------------------------------------------------- */
 
-void admin_action_set_detail(struct admin_action *a, const char *name, struct bytes list,
-                             const char *separator)
+enum err admin_action_set_detail(struct admin_action *a, const char *name, struct bytes list,
+                                 const char *separator, struct errmsg *errmsg)
 {
     enum { DETAIL_BYTES_MAX = 5 << 10 }; /* holds the longest list of permissions */
+    /* A state machine takes a map with the keys 1 to N for a list, in whatever order they arrive. */
+    if (has_type(list, WIRE_MAP)) {
+        return err_format(errmsg, ERR_INVALID,
+                          "cannot audit the request: the %s must be a list, not a map", name);
+    }
     struct reader r = reader_of(list);
-    /* A state machine cannot tell a map with the keys 1 to N from a list. */
-    const bool is_map = reader_peek(&r) == WIRE_MAP;
-    const uint32_t count = is_map ? read_map(&r) : read_array(&r);
+    const uint32_t count = read_array(&r);
     a->detail_name = name;
     for (uint32_t i = 0; i < count && r.err == ERR_OK; i++) {
-        if (is_map) {
-            read_skip(&r);
-        }
-        const struct bytes text = decode_string(read_raw(&r));
+        struct bytes text = decode_string(read_raw(&r));
+        text.size = min_u64(text.size, DETAIL_BYTES_MAX + 1);
         buffer_add_format(&a->detail, "%s", i > 0 ? separator : "");
-        buffer_add(&a->detail, text.data, min_u64(text.size, DETAIL_BYTES_MAX + 1));
+        if (text.size == 0 || contains(text, separator) || contains(text, "\"")) {
+            json_add_text(&a->detail, text);
+        } else {
+            buffer_add_bytes(&a->detail, text);
+        }
         if (a->detail.size > DETAIL_BYTES_MAX) {
             a->detail.size = DETAIL_BYTES_MAX;
             buffer_add_format(&a->detail, " [truncated]");
-            return;
+            break;
         }
     }
+    return ERR_OK;
+}
+
+/* Returns an argument as the state machine sees it. If its name is repeated, that is the last value,
+ * whereas view_get() returns the first. */
+static struct bytes find_argument(struct bytes args, const char *name)
+{
+    struct bytes found = {0};
+    struct reader r = reader_of(args);
+    for (uint32_t left = read_map(&r); left > 0 && r.err == ERR_OK; left--) {
+        const struct bytes field = decode_string(read_raw(&r));
+        const struct bytes value = read_raw(&r);
+        if (bytes_is(field, name)) {
+            found = value;
+        }
+    }
+    return found;
 }
 
 bool admin_action_is_plain_write(const struct machine_request *q)
@@ -248,11 +271,14 @@ enum err admin_action_inspect(const struct user *u, const struct machine_request
                                                             : machine_requires_admin(q->machine) ||
                                                                   starts_with(q->name, "mk.")};
     if (out->is_administrative) {
-        buffer_add_bytes(&out->subject, decode_string(view_get(q->args, "name")));
-        buffer_add_bytes(&out->subject, decode_string(view_get(q->args, "prefix")));
+        buffer_add_bytes(&out->subject, decode_string(find_argument(q->args, "name")));
+        buffer_add_bytes(&out->subject, decode_string(find_argument(q->args, "prefix")));
     }
-    if (bytes_is(q->machine, AUTH_USERS_MACHINE) && view_get(q->args, "permissions").size > 0) {
-        admin_action_set_detail(out, "permissions", view_get(q->args, "permissions"), ", ");
+    if (bytes_is(q->machine, AUTH_USERS_MACHINE)) {
+        const struct bytes permissions = find_argument(q->args, "permissions");
+        if (permissions.size > 0) {
+            return admin_action_set_detail(out, "permissions", permissions, ", ", errmsg);
+        }
     }
     if (out->is_administrative || !is_kv) {
         return ERR_OK;

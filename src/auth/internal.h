@@ -39,9 +39,10 @@ enum err jobs_authorize(const struct user *u, const struct machine_request *q,
 /* Implements admin_action_inspect() for mk.jobs. out must be zeroed. Errors: INVALID. */
 enum err jobs_inspect(const struct user *u, const struct machine_request *q,
                       struct admin_action *out, struct errmsg *errmsg);
-/* Sets the detail of an action to the strings of a MessagePack list, shortened if necessary. */
-void admin_action_set_detail(struct admin_action *a, const char *name, struct bytes list,
-                             const char *separator);
+/* Sets the detail of an action to the strings of a MessagePack list, shortened if necessary. A string
+ * is quoted if its boundaries would be ambiguous. Errors: INVALID. */
+enum err admin_action_set_detail(struct admin_action *a, const char *name, struct bytes list,
+                                 const char *separator, struct errmsg *errmsg);
 /* Returns true if the user may attribute an action to this name. The node cannot know who has used
  * sudo, so it accepts the owner's claim if that is marked as such. */
 bool is_local_login(const struct user *u, struct bytes name);

@@ -213,7 +213,7 @@ enum err jobs_inspect(const struct user *u, const struct machine_request *q,
     buffer_add_format(text, "%s", o->verb);
     if (bytes_is(q->name, "submit") && a.has[ARGV]) {
         buffer_add_format(text, " an arbitrary command");
-        admin_action_set_detail(out, "command", a.argv, " ");
+        e = admin_action_set_detail(out, "command", a.argv, " ", errmsg);
     } else if (a.text[ID].size > 0) {
         add_phrase(text, " the run ", a.text[ID]);
     } else if (a.text[STATE].size > 0 || a.text[KIND].size == 0) {
@@ -224,5 +224,5 @@ enum err jobs_inspect(const struct user *u, const struct machine_request *q,
         add_phrase(text, " ", a.text[KIND]);
     }
     add_phrase(text, " in the queue ", a.text[QUEUE]);
-    return ERR_OK;
+    return e;
 }

@@ -12,7 +12,16 @@ import node_log  # noqa: E402
 from cluster import wait_until  # noqa: E402
 from command import main, moonkeeper  # noqa: E402
 from msgpack_rpc import RpcError  # noqa: E402
-from secured import ENDLESS_QUERY, TIMEOUT, request, rpc, secured_cluster, users  # noqa: E402
+from secured import (
+    ENDLESS_QUERY,
+    TIMEOUT,
+    bearer,
+    https,
+    request,
+    rpc,
+    secured_cluster,
+    users,
+)  # noqa: E402
 
 APPS = """{ script = "bundled:tasks" },
   { script = "bundled:cron", config = { jobs = { { name = "yearly", schedule = "0 0 1 1 *", argv = { "true" } } } } },
@@ -67,6 +76,35 @@ class Audit(unittest.TestCase):
         self.expect_event("pipeline requested a run of an arbitrary command in the queue tasks")
         self.assertNotIn("hidden", str(self.messages()))
 
+    def test_the_encoding_of_a_request_cannot_falsify_its_record(self):
+        boss = self.connect(self.boss)
+        users(self.node, "add", "mole", "--observe")
+        args = {
+            "name": "decoy",
+            "permissions": ["lead"],
+            b"name": "mole",
+            b"permissions": ["admin"],
+        }
+        boss.call("propose", "mk.users", "update", args)
+        self.expect_lines("administrative request", 1, subject="mole", permissions="admin")
+        submit = "propose", "mk.jobs", "submit"
+        with self.assertRaisesRegex(RpcError, "must be a list, not a map"):
+            boss.call(*submit, {"queue": "tasks", "argv": {2: "echo", 1: "id"}})
+        with self.assertRaises(RpcError):
+            boss.call(*submit, {"queue": "absent", "argv": ["a b", "", '"', "c\nby=other"]})
+        self.expect_lines("administrative request", 1, command=r'"a b" "" "\"" c\nby=other')
+
+    def test_a_denial_by_the_state_machine_is_logged(self):
+        grant = "propose", "kv", "lease_grant", {"ttl_ms": 600000}
+        lease = self.connect(self.boss).call(*grant)["id"]
+        thief = self.connect(users(self.node, "add", "thief", "--write", "t"))
+        for call in ("lease_revoke", {"id": lease}), (
+            "set",
+            {"key": "t", "value": 1, "lease": lease},
+        ):
+            self.assertRaisesRegex(RpcError, "another user", thief.call, "propose", "kv", *call)
+        self.expect_lines("request denied", 2, by="thief")
+
     def test_a_download_is_recorded_once_even_without_its_first_chunk(self):
         token = users(self.node, "add", "nightly", "--backup", "--observe")
         client = self.connect(token)
@@ -115,6 +153,33 @@ class Audit(unittest.TestCase):
             RpcError, "denied", client.call, "propose", "kv", "set", {"key": "app/x", "value": 1}
         )
         client.call("propose", "kv", "set", {"key": "new/x", "value": 1, "lease": lease})
+
+    def test_an_update_ends_an_etcd_watch(self):
+        token = users(self.node, "add", "watcher", "--read", "w")
+        connection = self.enterContext(contextlib.closing(https(self.node)))
+        connection.request(
+            "POST", "/v3/watch", '{"create_request": {"key": "dw=="}}', bearer(token)
+        )
+        stream = connection.getresponse()
+        self.assertIn(b"created", stream.readline())
+        users(self.node, "update", "watcher", "--read", "other/")
+        self.cli(self.boss, "kv", "put", "w", "1")
+        for line in stream:
+            self.assertNotIn(b"events", line)
+
+    def test_a_pending_read_of_a_demoted_administrator_loses_its_privileges(self):
+        boss = self.connect(self.boss)
+        client = self.connect(users(self.node, "add", "demoted", "--admin"))
+        lease = boss.call("propose", "kv", "lease_grant", {"ttl_ms": 600000})["id"]
+        write = "propose", "kv", "set", {"key": "private", "value": 1, "lease": lease}
+        index = boss.call(*write)["version"] + 100
+        options = {"read": "local", "index": index, "timeout_ms": 600000}
+        waiting = client.send("query", "kv", "lease", {"id": lease, "keys": True}, options)
+        client.call("status")  # The node has now queued the read.
+        users(self.node, "update", "demoted", "--write", "other/")
+        while boss.call(*write)["version"] < index:
+            pass
+        self.assertRaisesRegex(RpcError, "another user", client.wait, waiting, TIMEOUT)
 
     def test_a_permission_that_would_allow_nothing_is_refused(self):
         self.cli(self.boss, "propose", "kv", "protect", '{"prefix": "custom/"}')

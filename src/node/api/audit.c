@@ -242,10 +242,50 @@ struct audit_reply audit_method(const struct call *c)
     return await_reply(c, &r);
 }
 
+/* An ordinary command that has been proposed. There can be many, so this is smaller than a record. */
+struct ordinary_command {
+    struct node *n;
+    struct audit_reply reply;
+    struct slice user, address;
+};
+
+static void on_ordinary_reply(void *ctx, const struct node_reply *reply)
+{
+    struct ordinary_command *command = ctx;
+    if (reply->err == ERR_DENIED) {
+        const struct user user = {.name = slice_bytes(command->user),
+                                  .address = slice_bytes(command->address)};
+        node_record_denial(command->n, "propose", &user, reply->message);
+    }
+    command->reply.fn(command->reply.ctx, reply);
+    slice_close(&command->user);
+    slice_close(&command->address);
+    free(command);
+}
+
+/* A user's command can still be denied when it is applied, as for the lease of another user. */
+static void watch_for_denial(const struct call *c, struct audit_reply *reply)
+{
+    const struct user *user = c->caller->user;
+    if (user->name.size == 0) {
+        return;
+    }
+    struct ordinary_command *command = NEW(struct ordinary_command);
+    *command = (struct ordinary_command){.n = c->n,
+                                         .reply = *reply,
+                                         .user = slice_copy(user->name),
+                                         .address = slice_copy(user->address)};
+    *reply = (struct audit_reply){on_ordinary_reply, command};
+}
+
 enum err audit_command(const struct call *c, const struct machine_request *q,
                        struct audit_reply *reply, struct buffer *new_args, struct errmsg *errmsg)
 {
-    if (c->caller->user == NULL || admin_action_is_plain_write(q)) {
+    if (c->caller->user == NULL) {
+        return ERR_OK;
+    }
+    if (admin_action_is_plain_write(q)) {
+        watch_for_denial(c, reply);
         return ERR_OK;
     }
     struct user user = *c->caller->user;
@@ -267,6 +307,8 @@ enum err audit_command(const struct call *c, const struct machine_request *q,
         r.detail_name = action.detail_name;
         buffer_add_bytes(&r.detail, buffer_bytes(&action.detail));
         *reply = await_reply(c, &r);
+    } else if (e == ERR_OK) {
+        watch_for_denial(c, reply);
     }
     buffer_add_bytes(new_args, buffer_bytes(&action.args));
     admin_action_close(&action);

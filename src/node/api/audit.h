@@ -16,8 +16,9 @@ struct audit_reply {
 bool audit_covers_method(const struct call *c);
 /* Returns a replacement for the caller's reply function, which must be called exactly once. */
 struct audit_reply audit_method(const struct call *c);
-/* Replaces *reply likewise if an authorized command is an administrative action (auth/actions.h),
- * and appends the arguments to propose if they differ from the client's. Errors: INVALID, DENIED. */
+/* Replaces *reply likewise if an authorized command is an administrative action (auth/actions.h) or
+ * may yet be denied, and appends the arguments to propose if they differ from the client's.
+ * Errors: INVALID, DENIED. */
 enum err audit_command(const struct call *c, const struct machine_request *q,
                        struct audit_reply *reply, struct buffer *new_args, struct errmsg *errmsg);
 
