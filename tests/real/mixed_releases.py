@@ -411,6 +411,21 @@ class MixedClusterTests(MixedCluster):
         self.upgrade(*(host for host in self.hosts.nodes if self.binaries[host] != BINARY))
         self.check_takeover(new, current_cluster_version())
 
+    def test_both_releases_work_with_the_new_versions_of_users_and_apps(self):
+        token = self.write("token", self.cli("users", "add", "ann", "--write", "a/"))
+        os.chmod(token, 0o600)
+        self.cli(*self.deployment("app", script="return 1"))
+        self.upgrade(*(host for host in self.hosts.nodes if host.name in self.UPGRADED))
+        old, new = sorted(self.pair, key=lambda host: host.name in self.UPGRADED)
+        self.cli("users", "update", "ann", "--write", "b/", cli=new, on=old)
+        as_ann = "--token-file", token, "--endpoints", old.address()
+        self.assertIn("write a/x", self.run_cli("kv", "put", "a/x", "1", *as_ann).stderr)
+        self.cli("kv", "put", "b/x", "1", *as_ann)
+        self.cli(*self.deployment("app", script="return 2"), "--message", "1a2b3c", cli=new)
+        self.cli("users", "add", "bob", "--observe", cli=old)
+        self.cli(*self.deployment("app", script="return 3"), cli=old)
+        self.assertIn("1a2b3c", self.cli("apps", "history", "app", cli=new, on=old))
+
     def check_takeover(self, host, cluster_version):
         self.lead(host)
         self.move_worker(host)
