@@ -83,7 +83,13 @@ bool hook_is_failing(const struct hook *hook)
 
 struct removed_failures {
     struct removed_failures *next;
-    struct hook hook; /* a copy, whose pointers are invalid */
+    struct hook_failures failures;
+    /* The identity of the removed hook; see struct hook. */
+    char event[HOOK_EVENT_MAX];
+    char name[SCRIPT_NAME_MAX];
+    bool unnamed;
+    struct task_location origin;
+    uint64_t text_hash;
 };
 
 void hook_leave_failures(const struct hook *hook)
@@ -92,35 +98,40 @@ void hook_leave_failures(const struct hook *hook)
         return;
     }
     struct removed_failures *removed = NEW(struct removed_failures);
-    removed->hook = *hook;
+    removed->failures = hook->failures;
+    text_copy(removed->event, sizeof removed->event, hook->event);
+    text_copy(removed->name, sizeof removed->name, hook->name);
+    removed->unnamed = hook->unnamed;
+    removed->origin = hook->origin;
+    removed->text_hash = hook->text_hash;
     removed->next = hook->app->removed_failures;
     hook->app->removed_failures = removed;
 }
 
-static bool is_same_hook(const struct hook *a, const struct hook *b)
+static bool is_same_hook(const struct removed_failures *removed, const struct hook *hook)
 {
-    if (strcmp(a->event, b->event) != 0 || a->text_hash != b->text_hash) {
+    if (strcmp(removed->event, hook->event) != 0 || removed->text_hash != hook->text_hash) {
         return false;
     }
-    if (a->unnamed && b->unnamed) {
-        return a->origin.line == b->origin.line && strcmp(a->origin.file, b->origin.file) == 0;
+    if (removed->unnamed && hook->unnamed) {
+        return removed->origin.line == hook->origin.line &&
+               strcmp(removed->origin.file, hook->origin.file) == 0;
     }
-    return strcmp(a->name, b->name) == 0;
+    return strcmp(removed->name, hook->name) == 0;
 }
 
 void hook_take_failures(struct hook *hook)
 {
     struct removed_failures **link = &hook->app->removed_failures;
-    while (*link != NULL && !is_same_hook(&(*link)->hook, hook)) {
+    while (*link != NULL && !is_same_hook(*link, hook)) {
         link = &(*link)->next;
     }
     struct removed_failures *removed = *link;
     if (removed == NULL) {
         return;
     }
-    hook->failures = removed->hook.failures;
-    text_copy(hook->name, sizeof hook->name, removed->hook.name);
-    text_copy(hook->where, sizeof hook->where, removed->hook.where);
+    hook->failures = removed->failures;
+    hook_set_name(hook, removed->name);
     *link = removed->next;
     free(removed);
 }

@@ -26,6 +26,7 @@ enum hook_state { HOOK_ON, HOOK_OFF };
 enum hook_kind { HOOK_EVENT, HOOK_COMMIT, HOOK_LEAD };
 
 enum { HOOK_DURATIONS = 256 };
+enum { HOOK_EVENT_MAX = sizeof((struct script_event *)0)->name };
 
 struct hook_spec {
     const char *event;
@@ -44,7 +45,7 @@ struct hook_spec {
 
 struct hook {
     struct app *app;
-    char event[sizeof((struct script_event *)0)->name];
+    char event[HOOK_EVENT_MAX];
     char name[SCRIPT_NAME_MAX];
     char where[TASK_WHERE_MAX];  /* task label, e.g. "hook commit/audit" */
     struct task_location origin; /* the line that registered the hook */
@@ -111,6 +112,8 @@ void hooks_open(lua_State *L);
 /* Registers the function on top of the stack. Stack: [-1, +1 (hook)]. Raises: out of memory. */
 struct hook *hook_add(lua_State *L, const struct hook_spec *spec, enum hook_kind kind);
 void hook_remove(struct hook *hook);
+/* Sets the name, and the task label that contains it. */
+void hook_set_name(struct hook *hook, const char *name);
 /* Interrupts the running call, if any, after at most this time. */
 void hook_limit_call(struct hook *hook, uint64_t duration_us);
 /* Removes the hooks owned by a finished task. */
