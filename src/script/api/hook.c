@@ -258,7 +258,7 @@ static int register_hook(lua_State *L, struct task *owner, bool is_ordered)
     lua_pushvalue(L, 2);
     struct hook *hook = hook_add(L, &spec, is_commit ? HOOK_COMMIT : HOOK_EVENT);
     if (handles_gaps) {
-        hook->handles_gaps = true;
+        hook->commits.handles_gaps = true;
         lua_pushvalue(L, -2);
         lua_setiuservalue(L, -2, HOOK_UV_ON_GAP);
     }

@@ -181,10 +181,10 @@ static void list_commit_filters(const struct app *app, struct script_declaration
 {
     const struct hook *hook;
     TAILQ_FOREACH (hook, &app->staged_hooks, link) {
-        if (!commit_filter_is_empty(&hook->filter)) {
+        if (!commit_filter_is_empty(&hook->commits.filter)) {
             struct open_map map = map_begin(&out->values);
-            write_text_field(map.out, "machine", hook->filter.machine);
-            write_text_field(map.out, "cmd", hook->filter.command);
+            write_text_field(map.out, "machine", hook->commits.filter.machine);
+            write_text_field(map.out, "cmd", hook->commits.filter.command);
             write_text_field(map.out, "file", hook->origin.file);
             write_u64_field(map.out, "line", (uint64_t)hook->origin.line);
             map_end(map);

@@ -99,9 +99,9 @@ static void note_write(const struct task *task, uint64_t now_us)
     if (hook == NULL || hook->kind != HOOK_COMMIT) {
         return;
     }
-    if (hook->writing_since_us == 0) {
-        hook->writing_since_us = now_us;
-    } else if (now_us - hook->writing_since_us >= PERIOD_US) {
+    if (hook->commits.writing_since_us == 0) {
+        hook->commits.writing_since_us = now_us;
+    } else if (now_us - hook->commits.writing_since_us >= PERIOD_US) {
         struct overuse *o = &task->app->overuse;
         o->busy_warning =
             (struct overuse_warning){.until_us = now_us + PERIOD_US, .at = hook->origin};

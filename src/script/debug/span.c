@@ -243,7 +243,7 @@ void span_end_task(struct task *task)
 void span_add_commit_call(struct hook *hook, struct task *task, uint64_t duration_us)
 {
     bool is_ok = task->outcome == TASK_RETURNED && task->canceled == ERR_OK;
-    if (is_ok && trace_repeat(hook->app->host->tracing.trace, hook->traced, duration_us,
+    if (is_ok && trace_repeat(hook->app->host->tracing.trace, hook->commits.traced, duration_us,
                               task->created_us + duration_us)) {
         return;
     }
@@ -251,7 +251,7 @@ void span_add_commit_call(struct hook *hook, struct task *task, uint64_t duratio
     if (task->run != NULL) {
         task->run->started_us = task->created_us;
         struct trace_run run = finish(&task->run, describe_outcome(task));
-        hook->traced = is_ok ? run : hook->traced;
+        hook->commits.traced = is_ok ? run : hook->commits.traced;
     }
 }
 

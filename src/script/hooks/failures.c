@@ -42,8 +42,9 @@ void hook_count_failure(struct hook *hook)
     hook->app->host->stats.hook_errors++;
     f->since_us = f->count++ == 0 ? hook->call_start_us : f->since_us;
     f->last_us = host_now_us(hook->app->host);
-    f->index = hook->called.first;
-    f->is_batch = !hook->is_gap_called && hook->called.last != hook->called.first;
+    f->index = hook->commits.called.first;
+    f->is_batch =
+        !hook->commits.is_gap_called && hook->commits.called.last != hook->commits.called.first;
 }
 
 void hook_expire_failures(struct hook *hook)
@@ -210,9 +211,9 @@ static void record_loss(const struct hook *hook, struct commit_range lost)
 
 void hook_note_no_item(struct hook *hook)
 {
-    if (hook->is_behind && hook->cursor.ticket == 0) {
-        hook->is_behind = false;
-        hook->idle_since_us = estimate_cluster_time_us(hook->app->host);
+    if (hook->commits.is_behind && hook->commits.cursor.ticket == 0) {
+        hook->commits.is_behind = false;
+        hook->commits.idle_since_us = estimate_cluster_time_us(hook->app->host);
     }
 }
 
@@ -220,21 +221,22 @@ void hook_note_item(struct hook *hook, const struct feed_item *item)
 {
     struct entry entry;
     if (!item->is_gap && entry_decode(item->entry, &entry) == ERR_OK) {
-        hook->behind_since_us = (uint64_t)entry.cluster_time_ms * 1000;
-    } else if (!hook->is_behind) {
-        hook->behind_since_us = estimate_cluster_time_us(hook->app->host);
+        hook->commits.behind_since_us = (uint64_t)entry.cluster_time_ms * 1000;
+    } else if (!hook->commits.is_behind) {
+        hook->commits.behind_since_us = estimate_cluster_time_us(hook->app->host);
     }
     /* The reply to a write can precede its entry, so waiting for an existing entry is not idleness. */
-    const bool was_idle = !hook->is_behind && hook->behind_since_us > hook->idle_since_us;
+    const bool was_idle =
+        !hook->commits.is_behind && hook->commits.behind_since_us > hook->commits.idle_since_us;
     if (was_idle || hook->failures.count > 0) {
-        hook->writing_since_us = 0;
+        hook->commits.writing_since_us = 0;
     }
-    hook->is_behind = true;
-    if (!item->is_gap || (hook->is_gap_called && hook->called.last == item->last)) {
+    hook->commits.is_behind = true;
+    if (!item->is_gap || (hook->commits.is_gap_called && hook->commits.called.last == item->last)) {
         return;
     }
     announce_gap(hook, item);
-    if (!hook->handles_gaps) {
+    if (!hook->commits.handles_gaps) {
         record_loss(hook, (struct commit_range){.first = item->first, .last = item->last});
     }
 }
@@ -243,15 +245,15 @@ static void report_lag(const struct hook *hook, struct problems *out)
 {
     const struct script_host *host = hook->app->host;
     const uint64_t now_us = estimate_cluster_time_us(host);
-    const bool is_aging = hook->cursor.next_index <= host->view.aging_index;
-    if (now_us < hook->behind_since_us + (is_aging ? LAG_MIN_US : LAG_MAX_US)) {
+    const bool is_aging = hook->commits.cursor.next_index <= host->view.aging_index;
+    if (now_us < hook->commits.behind_since_us + (is_aging ? LAG_MIN_US : LAG_MAX_US)) {
         return;
     }
     const struct hook_label label = label_hook(hook);
     if (problems_find(out, PROBLEM_HOOK_FAILING, label.subject) == NULL) {
         problems_add(out, PROBLEM_HOOK_LAG, label.subject,
                      "%s is %" PRIu64 " s and %" PRIu64 " entries behind%s", label.text,
-                     (now_us - hook->behind_since_us) / 1000000, hook_lag(hook),
+                     (now_us - hook->commits.behind_since_us) / 1000000, hook_lag(hook),
                      is_aging ? ", which is more than half of the retained log" : "");
     }
 }
@@ -270,12 +272,12 @@ static void report_failing(const struct hook *hook, struct problems *out)
                      f->message);
         return;
     }
-    if (hook->is_gap_called) {
+    if (hook->commits.is_gap_called) {
         problem_set_remedy(
-            problems_add(out, PROBLEM_HOOK_FAILING, label.subject,
-                         "%s keeps failing in on_gap, for the entries %" PRIu64 " to %" PRIu64
-                         ": %s",
-                         label.text, hook->called.first, hook->called.last, f->message),
+            problems_add(
+                out, PROBLEM_HOOK_FAILING, label.subject,
+                "%s keeps failing in on_gap, for the entries %" PRIu64 " to %" PRIu64 ": %s",
+                label.text, hook->commits.called.first, hook->commits.called.last, f->message),
             "Fix the cause or deploy a corrected version; the call is repeated. To leave the whole "
             "gap unhandled, run moonkeeper apps hooks skip %s %" PRIu64,
             hook->app->name, f->index);
@@ -382,15 +384,16 @@ bool hooks_check_health(const struct script_host *host, struct problems *out)
         if (hook_is_failing(hook)) {
             can_change = true;
             report_failing(hook, out);
-        } else if (hook->cursor.ticket != 0 && host->feed.failing_since_us != 0) {
+        } else if (hook->commits.cursor.ticket != 0 && host->feed.failing_since_us != 0) {
             can_change = true;
             report_unreadable(hook, out);
         }
-        if (hook->is_behind) {
+        if (hook->commits.is_behind) {
             can_change = true;
             report_lag(hook, out);
         }
-        if (hook->unmatched_us != 0 && host_now_us(host) - hook->unmatched_us < SHOWN_US) {
+        if (hook->commits.unmatched_us != 0 &&
+            host_now_us(host) - hook->commits.unmatched_us < SHOWN_US) {
             can_change = true;
             report_unmatched(hook, out);
         }
@@ -406,8 +409,8 @@ bool hooks_check_health(const struct script_host *host, struct problems *out)
 static bool skip_call(struct hook *hook, uint64_t index)
 {
     /* The same order goes to all nodes. A hook that has not tried the entry by itself must ignore it. */
-    if (!hook_is_failing(hook) || hook->failures.is_batch || hook->called.first != index ||
-        hook->cursor.next_index != index) {
+    if (!hook_is_failing(hook) || hook->failures.is_batch || hook->commits.called.first != index ||
+        hook->commits.cursor.next_index != index) {
         return false;
     }
     log_warn(hook->app->host->options.log, "an operator has made a commit hook skip an entry",
@@ -417,10 +420,10 @@ static bool skip_call(struct hook *hook, uint64_t index)
         task_cancel(hook->call, ERR_CANCELED, "an operator has skipped the entry",
                     task_unwind_deadline(hook->call));
     }
-    if (hook->is_gap_called) {
-        record_loss(hook, hook->called);
+    if (hook->commits.is_gap_called) {
+        record_loss(hook, hook->commits.called);
     }
-    hook_pass_commits(hook);
+    commit_hook_advance(hook);
     hook->failures.count = 0;
     deadline_clear(&hook->app->host->deadlines, &hook->retry);
     hook_wake(hook);

@@ -65,7 +65,7 @@ void hook_take_failures(struct hook *hook);
 void hooks_drop_failures(struct app *app);
 
 /* Records how far a commit hook is behind, and reports a new gap. Must be called before the item
- * becomes hook->called. */
+ * becomes hook->commits.called. */
 void hook_note_item(struct hook *hook, const struct feed_item *item);
 /* Records that a commit hook has run out of entries, unless it is waiting for a read of the log. */
 void hook_note_no_item(struct hook *hook);

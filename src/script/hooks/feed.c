@@ -95,7 +95,7 @@ static uint64_t find_first_needed(const struct script_host *host)
     const struct hook *hook;
     TAILQ_FOREACH (hook, &host->hooks, link) {
         if (is_subscribed(hook)) {
-            index = min_u64(index, hook->cursor.next_index);
+            index = min_u64(index, hook->commits.cursor.next_index);
         }
     }
     return index;
@@ -151,8 +151,8 @@ static void send_next_read(struct script_host *host)
     }
     const struct hook *hook, *first = NULL;
     TAILQ_FOREACH (hook, &host->hooks, link) {
-        if (hook->cursor.ticket != 0 &&
-            (first == NULL || hook->cursor.ticket < first->cursor.ticket)) {
+        if (hook->commits.cursor.ticket != 0 &&
+            (first == NULL || hook->commits.cursor.ticket < first->commits.cursor.ticket)) {
             first = hook;
         }
     }
@@ -162,8 +162,8 @@ static void send_next_read(struct script_host *host)
     }
     struct buffer params = {0};
     write_array(&params, 1);
-    write_u64(&params, first->cursor.next_index);
-    feed->request_from = first->cursor.next_index;
+    write_u64(&params, first->commits.cursor.next_index);
+    feed->request_from = first->commits.cursor.next_index;
     feed->request_id = request_send(host, "read_commits", &params);
 }
 
@@ -186,8 +186,9 @@ static void on_read_failed(struct script_host *host, enum err err, const char *m
     /* The unreadable part of the log must not keep the other hooks from their turn. */
     struct hook *hook;
     TAILQ_FOREACH (hook, &host->hooks, link) {
-        if (hook->cursor.ticket != 0 && hook->cursor.next_index == feed->request_from) {
-            hook->cursor.ticket = ++feed->tickets;
+        if (hook->commits.cursor.ticket != 0 &&
+            hook->commits.cursor.next_index == feed->request_from) {
+            hook->commits.cursor.ticket = ++feed->tickets;
         }
     }
     deadline_set(&host->deadlines, &feed->retry, host_now_us(host) + READ_RETRY_US);
@@ -214,7 +215,7 @@ void feed_on_reply(struct script_host *host, uint64_t id, enum err err, const ch
     /* The reply says nothing about the entries before the request, which may still exist. */
     struct hook *hook;
     TAILQ_FOREACH (hook, &host->hooks, link) {
-        struct feed_cursor *cursor = &hook->cursor;
+        struct feed_cursor *cursor = &hook->commits.cursor;
         if (cursor->ticket != 0 && cursor->next_index >= feed->request_from &&
             cursor->next_index < batch.end) {
             cursor->ticket = 0;
@@ -261,29 +262,29 @@ static bool peek_batch(const struct commit_filter *filter, struct feed_cursor *c
 bool feed_find_start(struct hook *hook)
 {
     const struct script_host *host = hook->app->host;
-    if (hook->cursor.awaits_start && host->feed.has_started) {
-        hook->cursor.awaits_start = false;
+    if (hook->commits.cursor.awaits_start && host->feed.has_started) {
+        hook->commits.cursor.awaits_start = false;
         feed_advance(hook, host->view.start_index);
     }
-    return !hook->cursor.awaits_start;
+    return !hook->commits.cursor.awaits_start;
 }
 
 bool feed_peek(struct hook *hook, struct feed_item *out)
 {
     struct script_host *host = hook->app->host;
     struct feed *feed = &host->feed;
-    struct feed_cursor *cursor = &hook->cursor;
+    struct feed_cursor *cursor = &hook->commits.cursor;
     if (cursor->ticket != 0 || !feed_find_start(hook)) {
         return false;
     }
     if (cursor->batch.end != 0) {
-        if (peek_batch(&hook->filter, cursor, out)) {
+        if (peek_batch(&hook->commits.filter, cursor, out)) {
             return true;
         }
         close_batch(&cursor->batch);
     }
     if (cursor->next_index > max_u64(feed->floor, cursor->floor)) {
-        return peek_window(feed, &hook->filter, cursor, out);
+        return peek_window(feed, &hook->commits.filter, cursor, out);
     }
     cursor->ticket = ++feed->tickets;
     send_next_read(host);
@@ -293,13 +294,14 @@ bool feed_peek(struct hook *hook, struct feed_item *out)
 bool feed_peek_further(const struct hook *hook, struct feed_cursor *ahead, struct feed_item *item)
 {
     advance(ahead, item->last);
-    return ahead->batch.end != 0 ? peek_batch(&hook->filter, ahead, item)
-                                 : peek_window(&hook->app->host->feed, &hook->filter, ahead, item);
+    return ahead->batch.end != 0
+               ? peek_batch(&hook->commits.filter, ahead, item)
+               : peek_window(&hook->app->host->feed, &hook->commits.filter, ahead, item);
 }
 
 void feed_advance(struct hook *hook, uint64_t index)
 {
-    advance(&hook->cursor, index);
+    advance(&hook->commits.cursor, index);
 }
 
 /* Either the view or the feed may be ahead, so use the maximum. */
@@ -318,7 +320,7 @@ static uint64_t update_filters(struct script_host *host)
     const struct hook *hook;
     TAILQ_FOREACH (hook, &host->hooks, link) {
         if (is_subscribed(hook)) {
-            commit_filters_add(&filters, &hook->filter);
+            commit_filters_add(&filters, &hook->commits.filter);
         }
     }
     atomic_store(&host->feed.wanted, filters.accepts_all || filters.count > 0);
@@ -329,29 +331,31 @@ void feed_subscribe(struct hook *hook, uint64_t from_index)
 {
     struct script_host *host = hook->app->host;
     const uint64_t floor = update_filters(host);
-    hook->cursor = (struct feed_cursor){
+    hook->commits.cursor = (struct feed_cursor){
         .next_index = from_index, .awaits_start = from_index == 0, .floor = floor};
     const uint64_t deployed_index = app_newest_version(hook->app)->index;
-    if (from_index == 0 && hook->is_durable && deployed_index != 0) {
-        hook->cursor.next_index = deployed_index + 1;
-        hook->cursor.awaits_start = false;
+    if (from_index == 0 && hook->commits.is_durable && deployed_index != 0) {
+        hook->commits.cursor.next_index = deployed_index + 1;
+        hook->commits.cursor.awaits_start = false;
     } else if (from_index == 0) {
         /* The node applies entries while its local apps are loading. */
         const bool starts_with_node = host->current != NULL && host->current->starts_with_node;
-        hook->cursor.next_index = starts_with_node ? 1 : max_u64(feed_next_index(host), floor + 1);
+        hook->commits.cursor.next_index =
+            starts_with_node ? 1 : max_u64(feed_next_index(host), floor + 1);
     }
 }
 
 void feed_seek(struct hook *hook, uint64_t next_index)
 {
-    close_batch(&hook->cursor.batch);
-    hook->cursor = (struct feed_cursor){.next_index = next_index, .floor = hook->cursor.floor};
+    close_batch(&hook->commits.cursor.batch);
+    hook->commits.cursor =
+        (struct feed_cursor){.next_index = next_index, .floor = hook->commits.cursor.floor};
 }
 
 void feed_unsubscribe(struct hook *hook)
 {
-    close_batch(&hook->cursor.batch);
-    hook->cursor.ticket = 0;
+    close_batch(&hook->commits.cursor.batch);
+    hook->commits.cursor.ticket = 0;
     update_filters(hook->app->host);
 }
 

@@ -13,8 +13,7 @@
 #define MK_SCRIPT_HOOKS_HOOK_H
 
 #include "base/histogram.h"
-#include "script/debug/trace.h"
-#include "script/hooks/commit_event.h"
+#include "script/hooks/commit_hook.h"
 #include "script/hooks/failures.h"
 #include "script/host.h"
 #include "script/tasks/task.h"
@@ -49,7 +48,6 @@ struct hook {
     char name[SCRIPT_NAME_MAX];
     char where[TASK_WHERE_MAX];  /* task label, e.g. "hook commit/audit" */
     struct task_location origin; /* the line that registered the hook */
-    struct trace_run traced;     /* HOOK_COMMIT: the record of its successful calls */
     enum hook_kind kind;
     enum hook_state state;
     bool removed;
@@ -60,7 +58,6 @@ struct hook {
     lua_Integer priority;
     uint64_t order;
     uint64_t timeout_us;
-    uint64_t from_index;
     struct task *owner;
     TAILQ_ENTRY(hook) link;
     TAILQ_ENTRY(hook) due_link;
@@ -77,25 +74,9 @@ struct hook {
     enum event_group group;     /* HOOK_EVENT */
     struct event_queue failed;  /* HOOK_EVENT in a group: events whose calls did not succeed */
     bool is_repeating;          /* HOOK_EVENT in a group: the running call is a repetition */
-    struct commit_range called; /* HOOK_COMMIT: the entries or gap of the latest call */
-    bool is_gap_called;         /* HOOK_COMMIT */
-    bool handles_gaps;          /* HOOK_COMMIT: has an on_gap function */
-    bool is_behind;             /* HOOK_COMMIT: has been called since it last ran out of entries */
-    uint64_t behind_since_us;   /* HOOK_COMMIT: cluster time of the entry that it has reached */
-    uint64_t idle_since_us;     /* HOOK_COMMIT: cluster time at which it ran out of entries */
-    uint64_t writing_since_us;  /* HOOK_COMMIT: its first write since it was idle, or 0 */
-    uint64_t cursor_id;         /* HOOK_COMMIT: see struct script_delivery */
-    bool is_durable;    /* HOOK_COMMIT: resumes where its predecessor stopped (positions.h) */
-    uint32_t ordinal;   /* HOOK_COMMIT: see struct position */
-    uint64_t text_hash; /* of a declared state hook: detects an edit */
-    struct position *position; /* HOOK_COMMIT: NULL unless it is attached */
-    uint64_t unmatched_us; /* HOOK_COMMIT: when its predecessor was found to be uncertain, or 0 */
-    struct feed_cursor cursor;   /* HOOK_COMMIT */
-    struct commit_filter filter; /* HOOK_COMMIT */
-    commit_fields fields;        /* HOOK_COMMIT */
-    uint32_t batch_max;          /* HOOK_COMMIT: see struct hook_spec */
-    uint32_t batch_limit;        /* HOOK_COMMIT: at most batch_max; lower after a failure */
-    struct lead lead;            /* HOOK_LEAD */
+    uint64_t text_hash;         /* of a declared state hook: detects an edit */
+    struct commit_hook commits; /* HOOK_COMMIT */
+    struct lead lead;           /* HOOK_LEAD */
 
     uint64_t calls;
     uint64_t errors;
@@ -137,8 +118,11 @@ struct hook_list *app_hook_list(struct app *app);
 void hook_dispatch(struct hook *hook);
 /* Returns true if the hook's calls are repeated until they succeed. */
 bool hook_is_repeated(const struct hook *hook);
-/* Moves a commit hook past the entries or gap in hook->called. */
-void hook_pass_commits(struct hook *hook);
+/* Starts a call. `start` runs under app_protect() with `arg`, and must end with hook_spawn_call(). */
+void hook_invoke(struct hook *hook, lua_CFunction start, void *arg);
+/* Creates hook->call from the function and its argument on top of the stack, as task_spawn() does.
+ * Raises: out of memory. */
+void hook_spawn_call(lua_State *L, struct hook *hook);
 /* Completion callback for hook tasks. Updates statistics, and schedules the next call. */
 void hook_on_call_finished(struct task *task);
 /* Unanchors a removed, idle hook so that it can be garbage collected. */

@@ -5,7 +5,6 @@
 #include <string.h>
 
 #include "base/assert.h"
-#include "base/min.h"
 #include "base/text.h"
 #include "lua/value.h"
 #include "script/debug/span.h"
@@ -46,29 +45,6 @@ static void push_event(lua_State *L, const struct hook *hook, const struct queue
     }
 }
 
-/* Pushes a list of this entry and those at hand after it, and extends hook->called over them.
- * Stack: [-0, +1]. Raises: out of memory. */
-static void push_batch(lua_State *L, struct hook *hook, struct feed_item item)
-{
-    enum { BATCH_BYTES_MAX = 256 << 10 }; /* A larger entry forms its own batch. */
-    /* Batches start again at one entry after a failure, so a hook that cannot handle some entry
-     * ends up failing on that entry alone. */
-    hook->batch_limit = hook->failures.count > 0
-                            ? 1
-                            : (uint32_t)min_u64(2 * (uint64_t)hook->batch_limit, hook->batch_max);
-    struct feed_cursor ahead = hook->cursor;
-    uint32_t count = 0;
-    size_t bytes = 0;
-    lua_newtable(L);
-    do {
-        hook->called.last = item.last;
-        bytes += item.entry.size;
-        commit_event_push(L, &item, hook->app->host->view.term, hook->fields);
-        lua_rawseti(L, -2, ++count);
-    } while (count < hook->batch_limit && feed_peek_further(hook, &ahead, &item) &&
-             bytes + item.entry.size <= BATCH_BYTES_MAX);
-}
-
 /* ---- start ----------------------------------------------------------------------------------- */
 
 const struct task *hook_enclosing_call(const struct task *task)
@@ -92,36 +68,8 @@ bool hook_is_repeated(const struct hook *hook)
     return hook->kind == HOOK_COMMIT || hook->group != GROUP_NONE;
 }
 
-struct start {
-    struct hook *hook;
-    const struct queued_event *queued;
-    const struct feed_item *commit;
-};
-
-/* Runs under app_protect(). */
-static int start_call(lua_State *L)
+void hook_spawn_call(lua_State *L, struct hook *hook)
 {
-    const struct start *start = lua_touserdata(L, 1);
-    struct hook *hook = start->hook;
-    luaL_checkstack(L, 8, NULL);
-    hook_push(L, hook);
-    const bool is_gap = start->commit != NULL && start->commit->is_gap;
-    lua_getiuservalue(L, -1, is_gap ? HOOK_UV_ON_GAP : HOOK_UV_FUNCTION);
-    uint64_t term = hook->app->host->view.term;
-    uint64_t index = start->commit != NULL ? start->commit->first : 0;
-    if (is_gap) {
-        lua_createtable(L, 0, 2);
-        set_u64(L, "from", start->commit->first);
-        set_u64(L, "to", start->commit->last);
-    } else if (start->commit != NULL && hook->batch_max != 0) {
-        push_batch(L, hook, *start->commit);
-    } else if (start->commit != NULL) {
-        commit_event_push(L, start->commit, term, hook->fields);
-    } else {
-        push_event(L, hook, start->queued);
-        term = start->queued->event->term;
-        index = u64_field(L, "index");
-    }
     struct task_spec spec = {.kind = TASK_HOOK,
                              .parent = hook->owner,
                              .where = hook->where,
@@ -132,31 +80,28 @@ static int start_call(lua_State *L)
     /* An error in any task of the call makes the call fail, so that it is repeated. The calls of a
      * scoped hook pass their errors on to the work that registered the hook. */
     hook->call->is_owner = hook_is_repeated(hook) && hook->owner == NULL;
-    hook->call->event_term = term;
-    hook->call->event_index = index;
-    if (hook->kind != HOOK_COMMIT) {
-        span_begin_run(hook->call, &hook->origin);
-    }
-    return 0;
 }
 
-void hook_pass_commits(struct hook *hook)
+struct start {
+    struct hook *hook;
+    const struct queued_event *queued;
+};
+
+/* Runs under app_protect(). */
+static int start_call(lua_State *L)
 {
-    if (hook->cursor.next_index > hook->called.last) {
-        return; /* The hook was disabled, or an operator skipped the entry, during the call. */
-    }
-    feed_advance(hook, hook->called.last);
-    hook->app->host->positions.has_deliveries |= hook->is_durable;
-    const struct script_observer *observer = &hook->app->host->options.observer;
-    if (observer->commit != NULL) {
-        const struct script_delivery delivery = {.name = hook->name,
-                                                 .filter = &hook->filter,
-                                                 .cursor = hook->cursor_id,
-                                                 .first = hook->called.first,
-                                                 .last = hook->called.last,
-                                                 .is_gap = hook->is_gap_called};
-        observer->commit(observer->ctx, &delivery);
-    }
+    const struct start *start = lua_touserdata(L, 1);
+    struct hook *hook = start->hook;
+    luaL_checkstack(L, 8, NULL);
+    hook_push(L, hook);
+    lua_getiuservalue(L, -1, HOOK_UV_FUNCTION);
+    push_event(L, hook, start->queued);
+    const uint64_t index = u64_field(L, "index");
+    hook_spawn_call(L, hook);
+    hook->call->event_term = start->queued->event->term;
+    hook->call->event_index = index;
+    span_begin_run(hook->call, &hook->origin);
+    return 0;
 }
 
 enum call_outcome { CALL_SUCCEEDED, CALL_FAILED, CALL_INTERRUPTED };
@@ -174,19 +119,19 @@ static void end_call(struct hook *hook, enum call_outcome outcome)
     if (hook->group != GROUP_NONE) {
         states_end_call(hook, outcome == CALL_SUCCEEDED);
     } else if (hook->kind == HOOK_COMMIT && outcome == CALL_SUCCEEDED) {
-        hook_pass_commits(hook);
+        commit_hook_advance(hook);
     }
-    if (hook->once && outcome == CALL_SUCCEEDED && !hook->is_gap_called) {
+    if (hook->once && outcome == CALL_SUCCEEDED && !hook->commits.is_gap_called) {
         hook_remove(hook);
     }
     hook_wake(hook);
 }
 
-static void invoke_hook(struct hook *hook, const struct start *start)
+void hook_invoke(struct hook *hook, lua_CFunction start, void *arg)
 {
     struct script_host *host = hook->app->host;
     hook->calls++;
-    if (!app_protect(hook->app, start_call, (void *)start)) {
+    if (!app_protect(hook->app, start, arg)) {
         hook->call_start_us = host_now_us(host);
         text_copy(hook->failures.message, sizeof hook->failures.message,
                   "cannot start the call; see the log");
@@ -201,45 +146,17 @@ static void invoke_hook(struct hook *hook, const struct start *start)
     }
 }
 
-static void dispatch_commit(struct hook *hook)
-{
-    struct feed_item item;
-    /* The position of a durable hook is about to be saved for the last time. */
-    const bool is_stopping = hook->is_durable && hook->app->host->shutting_down;
-    if (is_stopping || deadline_is_set(&hook->retry) || !positions_attach(hook)) {
-        return;
-    }
-    const bool has_item = feed_peek(hook, &item);
-    if (hook->cursor.next_index > hook->failures.index) {
-        hook->failures.count = 0; /* The entry is gone, or no longer matches the filter. */
-    }
-    if (!has_item) {
-        hook_note_no_item(hook);
-        return;
-    }
-    hook_note_item(hook, &item);
-    hook->called = (struct commit_range){.first = item.first, .last = item.last};
-    hook->is_gap_called = item.is_gap;
-    if (item.is_gap && !hook->handles_gaps) {
-        hook_pass_commits(hook);
-        hook_wake(hook);
-        return;
-    }
-    hook->app->host->stats.commits_delivered++;
-    invoke_hook(hook, &(struct start){.hook = hook, .commit = &item});
-}
-
 static void dispatch_event(struct hook *hook)
 {
     hook_expire_failures(hook);
     if (hook->group != GROUP_NONE) {
-        const struct start start = {.hook = hook, .queued = states_begin_call(hook)};
+        struct start start = {.hook = hook, .queued = states_begin_call(hook)};
         if (start.queued != NULL) {
-            invoke_hook(hook, &start);
+            hook_invoke(hook, start_call, &start);
         }
     } else if (hook->queue.count > 0) {
         struct queued_event *queued = event_queue_take(&hook->queue, 0);
-        invoke_hook(hook, &(struct start){.hook = hook, .queued = queued});
+        hook_invoke(hook, start_call, &(struct start){.hook = hook, .queued = queued});
         queued_event_release(queued);
     }
 }
@@ -265,7 +182,7 @@ void hook_dispatch(struct hook *hook)
     } else if (!can_dispatch(hook)) {
         return;
     } else if (hook->state == HOOK_ON && hook->kind == HOOK_COMMIT) {
-        dispatch_commit(hook);
+        commit_hook_dispatch(hook);
     } else if (hook->state == HOOK_ON && hook->kind == HOOK_EVENT) {
         dispatch_event(hook);
     } else if (hook->state == HOOK_ON && hook->kind == HOOK_LEAD) {
@@ -341,15 +258,7 @@ uint64_t hook_lag(const struct hook *hook)
     if (hook->kind != HOOK_COMMIT) {
         return hook->queue.count + (states_find_retry(hook) != NULL);
     }
-    const struct script_host *host = hook->app->host;
-    uint64_t applied = host->view.last_applied;
-    if (applied < host->feed.last_index) {
-        applied = host->feed.last_index;
-    }
-    uint64_t next = hook->cursor.next_index;
-    return hook->state == HOOK_OFF || hook->cursor.awaits_start || next == 0 || applied < next
-               ? 0
-               : applied - next + 1;
+    return commit_hook_lag(hook);
 }
 
 const char *hook_state_name(enum hook_state state)

@@ -38,17 +38,17 @@ static bool is_of_app(const struct position *p, const struct app *app)
 
 static bool has_name_of(const struct position *p, const struct hook *hook)
 {
-    return is_of_app(p, hook->app) && p->ordinal == hook->ordinal &&
+    return is_of_app(p, hook->app) && p->ordinal == hook->commits.ordinal &&
            (hook->unnamed || strcmp(p->name, hook->name) == 0);
 }
 
 static bool has_filter_of(const struct position *p, const struct hook *hook)
 {
-    const bool is_equal = commit_filter_equal(&p->filter, &hook->filter);
+    const bool is_equal = commit_filter_equal(&p->filter, &hook->commits.filter);
     if (p->is_legacy) {
         return is_equal || !hook->unnamed;
     }
-    return is_equal && p->filter.includes_rejected == hook->filter.includes_rejected;
+    return is_equal && p->filter.includes_rejected == hook->commits.filter.includes_rejected;
 }
 
 static struct position *find_position(const struct hook *hook)
@@ -70,13 +70,13 @@ static struct position *find_position(const struct hook *hook)
 
 static bool needs_position(const struct hook *hook)
 {
-    return hook->is_durable && hook->state == HOOK_ON && hook->position == NULL;
+    return hook->commits.is_durable && hook->state == HOOK_ON && hook->commits.position == NULL;
 }
 
 static void update_from_hook(struct position *p)
 {
     if (p->hook != NULL) {
-        p->next_index = p->hook->cursor.next_index;
+        p->next_index = p->hook->commits.cursor.next_index;
         p->version = max_u64(p->version, p->hook->app->version.number);
     }
 }
@@ -92,7 +92,7 @@ void positions_begin_version(struct app *app)
 
 static bool shares_ordinals(const struct position *p, const struct hook *hook)
 {
-    return is_of_app(p, hook->app) && commit_filter_equal(&p->filter, &hook->filter);
+    return is_of_app(p, hook->app) && commit_filter_equal(&p->filter, &hook->commits.filter);
 }
 
 /* Returns the highest ordinal that the app uses for the hook's filter, or 0. */
@@ -101,8 +101,9 @@ static uint32_t find_last_ordinal(const struct hook *hook)
     uint64_t last = 0;
     const struct hook *other;
     TAILQ_FOREACH (other, app_hook_list(hook->app), link) {
-        if (other->app == hook->app && commit_filter_equal(&other->filter, &hook->filter)) {
-            last = max_u64(last, other->ordinal);
+        if (other->app == hook->app &&
+            commit_filter_equal(&other->commits.filter, &hook->commits.filter)) {
+            last = max_u64(last, other->commits.ordinal);
         }
     }
     /* A temporary hook may have moved its position past entries that a later hook still needs. */
@@ -118,7 +119,7 @@ static uint32_t find_last_ordinal(const struct hook *hook)
 void positions_declare(struct hook *hook)
 {
     if (hook->unnamed) {
-        hook->ordinal = find_last_ordinal(hook) + 1;
+        hook->commits.ordinal = find_last_ordinal(hook) + 1;
     }
     if (hook->app->is_applying_settings) {
         hook->app->resumption.is_planned = false;
@@ -130,21 +131,21 @@ void positions_declare(struct hook *hook)
 static void move_to_last_ordinal(const struct hook *removed)
 {
     const uint32_t last = find_last_ordinal(removed);
-    if (last <= removed->ordinal) {
+    if (last <= removed->commits.ordinal) {
         return;
     }
     struct hook *hook;
     TAILQ_FOREACH (hook, &removed->app->host->hooks, link) {
-        if (hook->app == removed->app && hook->ordinal == last &&
-            commit_filter_equal(&hook->filter, &removed->filter)) {
-            hook->ordinal = removed->ordinal;
+        if (hook->app == removed->app && hook->commits.ordinal == last &&
+            commit_filter_equal(&hook->commits.filter, &removed->commits.filter)) {
+            hook->commits.ordinal = removed->commits.ordinal;
         }
     }
     struct position *p;
     TAILQ_FOREACH (p, &removed->app->host->positions.list, link) {
         if (shares_ordinals(p, removed) && p->ordinal == last) {
-            p->ordinal = removed->ordinal;
-        } else if (shares_ordinals(p, removed) && p->ordinal == removed->ordinal) {
+            p->ordinal = removed->commits.ordinal;
+        } else if (shares_ordinals(p, removed) && p->ordinal == removed->commits.ordinal) {
             p->ordinal = last;
         }
     }
@@ -189,7 +190,7 @@ static uint64_t find_oldest_unclaimed(const struct app *app)
         p = find_position(hook);
         if (p != NULL) {
             p->is_retired = false;
-            p->app_serial = !hook->unnamed || hook->from_index != 0 ? app->serial : 0;
+            p->app_serial = !hook->unnamed || hook->commits.from_index != 0 ? app->serial : 0;
         } else if (hook->unnamed && app_newest_version(app)->index != 0) {
             /* Any of the unnamed hooks may be the new one. */
             index = app_newest_version(app)->index + 1;
@@ -208,14 +209,14 @@ static void warn_of_repetitions(const struct app *app)
     bool has_warned = false;
     struct hook *hook;
     TAILQ_FOREACH (hook, &app->host->hooks, link) {
-        if (hook->app != app || !needs_position(hook) || hook->ordinal == 0 ||
-            hook->from_index != 0) {
+        if (hook->app != app || !needs_position(hook) || hook->commits.ordinal == 0 ||
+            hook->commits.from_index != 0) {
             continue;
         }
         const struct position *p = find_position(hook);
-        if (app->resumption.index < (p != NULL ? p->next_index : hook->cursor.next_index)) {
+        if (app->resumption.index < (p != NULL ? p->next_index : hook->commits.cursor.next_index)) {
             has_warned = true;
-            hook->unmatched_us = host_now_us(app->host);
+            hook->commits.unmatched_us = host_now_us(app->host);
             log_warn(app->host->options.log,
                      "cannot match an unnamed commit hook with its predecessor",
                      log_text("app", app->name), log_text("hook", hook->name),
@@ -255,9 +256,9 @@ static struct position *add_position(struct hook *hook)
     struct position *p = NEW(struct position);
     text_copy(p->app, sizeof p->app, hook->app->name);
     text_copy(p->name, sizeof p->name, hook->unnamed ? "" : hook->name);
-    p->ordinal = hook->ordinal;
-    p->filter = hook->filter;
-    p->next_index = min_u64(hook->cursor.next_index, hook->app->resumption.index);
+    p->ordinal = hook->commits.ordinal;
+    p->filter = hook->commits.filter;
+    p->next_index = min_u64(hook->commits.cursor.next_index, hook->app->resumption.index);
     /* If the hook handled an entry before its position is on disk, a crash would make it a new hook
      * again, which would continue at the present and leave a hole. */
     p->awaits_save = host->manager != NULL;
@@ -284,9 +285,9 @@ static void attach(struct hook *hook)
         return; /* The last call of this hook's predecessor is still running. */
     } else if (p->is_legacy) {
         p->is_legacy = false;
-        p->filter = hook->filter;
+        p->filter = hook->commits.filter;
     }
-    if (hook->from_index == 0) {
+    if (hook->commits.from_index == 0) {
         feed_seek(hook, p->next_index);
     }
     /* As in a reload, the errors of a hook that was already failing do not fail the trial. */
@@ -294,7 +295,7 @@ static void attach(struct hook *hook)
         hook->failures = p->failures;
         p->failures.count = 0;
     }
-    hook->position = p;
+    hook->commits.position = p;
     p->hook = hook;
     p->app_serial = hook->app->serial;
     p->is_retired = false;
@@ -305,16 +306,17 @@ bool positions_attach(struct hook *hook)
     if (needs_position(hook) && !hook->app->host->positions.awaits_import) {
         attach(hook);
     }
-    return !hook->is_durable || (hook->position != NULL && !hook->position->awaits_save);
+    return !hook->commits.is_durable ||
+           (hook->commits.position != NULL && !hook->commits.position->awaits_save);
 }
 
 void positions_detach(struct hook *hook)
 {
-    struct position *p = hook->position;
+    struct position *p = hook->commits.position;
     if (p != NULL) {
         update_from_hook(p);
         p->hook = NULL;
-        hook->position = NULL;
+        hook->commits.position = NULL;
     }
 }
 

@@ -1,0 +1,172 @@
+#include "script/hooks/commit_hook.h"
+
+#include <lauxlib.h>
+
+#include "base/min.h"
+#include "script/hooks/hook.h"
+
+/* Time for the running call of a commit hook that new settings have removed, as in a reload. */
+enum { LAST_CALL_US = 2000000 };
+
+void commit_hook_init(struct hook *hook, const struct hook_spec *spec, const struct hook *old)
+{
+    hook->commits = (struct commit_hook){
+        .from_index = spec->from_index,
+        .filter = spec->filter,
+        .fields = spec->fields,
+        .batch_max = spec->batch_max,
+        .batch_limit = spec->batch_max,
+        .is_durable = hook->is_declared || (old != NULL && old->commits.is_durable),
+    };
+    if (hook->is_declared) {
+        positions_declare(hook);
+    }
+}
+
+void commit_hook_start(struct hook *hook)
+{
+    hook->commits.cursor_id = ++hook->app->host->cursors;
+    feed_subscribe(hook, hook->commits.from_index);
+}
+
+void commit_hook_stop(struct hook *hook)
+{
+    if (hook->app->phase != APP_STAGED) { /* A staged hook has no subscription yet. */
+        feed_unsubscribe(hook);
+    }
+    if (hook->commits.is_durable && hook->app->is_applying_settings) {
+        positions_hand_over(hook);
+        hook_limit_call(hook, LAST_CALL_US);
+    }
+}
+
+void commit_hook_release(struct hook *hook)
+{
+    positions_detach(hook);
+    if (hook->commits.is_durable) {
+        hooks_wake_app(hook->app); /* New settings may have given its successor another name. */
+    }
+}
+
+/* Pushes a list of this entry and those at hand after it, and extends hook->commits.called over them.
+ * Stack: [-0, +1]. Raises: out of memory. */
+static void push_batch(lua_State *L, struct hook *hook, struct feed_item item)
+{
+    enum { BATCH_BYTES_MAX = 256 << 10 }; /* A larger entry forms its own batch. */
+    /* Batches start again at one entry after a failure, so a hook that cannot handle some entry
+     * ends up failing on that entry alone. */
+    hook->commits.batch_limit =
+        hook->failures.count > 0
+            ? 1
+            : (uint32_t)min_u64(2 * (uint64_t)hook->commits.batch_limit, hook->commits.batch_max);
+    struct feed_cursor ahead = hook->commits.cursor;
+    uint32_t count = 0;
+    size_t bytes = 0;
+    lua_newtable(L);
+    do {
+        hook->commits.called.last = item.last;
+        bytes += item.entry.size;
+        commit_event_push(L, &item, hook->app->host->view.term, hook->commits.fields);
+        lua_rawseti(L, -2, ++count);
+    } while (count < hook->commits.batch_limit && feed_peek_further(hook, &ahead, &item) &&
+             bytes + item.entry.size <= BATCH_BYTES_MAX);
+}
+
+/* Stack: [-0, +1]. Raises: out of memory. */
+static void push_gap(lua_State *L, const struct feed_item *gap)
+{
+    lua_createtable(L, 0, 2);
+    lua_pushinteger(L, (lua_Integer)gap->first);
+    lua_setfield(L, -2, "from");
+    lua_pushinteger(L, (lua_Integer)gap->last);
+    lua_setfield(L, -2, "to");
+}
+
+struct start {
+    struct hook *hook;
+    const struct feed_item *item;
+};
+
+/* Runs under app_protect(). */
+static int start_call(lua_State *L)
+{
+    const struct start *start = lua_touserdata(L, 1);
+    struct hook *hook = start->hook;
+    const struct feed_item *item = start->item;
+    const uint64_t term = hook->app->host->view.term;
+    luaL_checkstack(L, 8, NULL);
+    hook_push(L, hook);
+    lua_getiuservalue(L, -1, item->is_gap ? HOOK_UV_ON_GAP : HOOK_UV_FUNCTION);
+    if (item->is_gap) {
+        push_gap(L, item);
+    } else if (hook->commits.batch_max != 0) {
+        push_batch(L, hook, *item);
+    } else {
+        commit_event_push(L, item, term, hook->commits.fields);
+    }
+    hook_spawn_call(L, hook);
+    hook->call->event_term = term;
+    hook->call->event_index = item->first;
+    return 0;
+}
+
+void commit_hook_dispatch(struct hook *hook)
+{
+    struct feed_item item;
+    /* The position of a durable hook is about to be saved for the last time. */
+    const bool is_stopping = hook->commits.is_durable && hook->app->host->shutting_down;
+    if (is_stopping || deadline_is_set(&hook->retry) || !positions_attach(hook)) {
+        return;
+    }
+    const bool has_item = feed_peek(hook, &item);
+    if (hook->commits.cursor.next_index > hook->failures.index) {
+        hook->failures.count = 0; /* The entry is gone, or no longer matches the filter. */
+    }
+    if (!has_item) {
+        hook_note_no_item(hook);
+        return;
+    }
+    hook_note_item(hook, &item);
+    hook->commits.called = (struct commit_range){.first = item.first, .last = item.last};
+    hook->commits.is_gap_called = item.is_gap;
+    if (item.is_gap && !hook->commits.handles_gaps) {
+        commit_hook_advance(hook);
+        hook_wake(hook);
+        return;
+    }
+    hook->app->host->stats.commits_delivered++;
+    hook_invoke(hook, start_call, &(struct start){.hook = hook, .item = &item});
+}
+
+void commit_hook_advance(struct hook *hook)
+{
+    if (hook->commits.cursor.next_index > hook->commits.called.last) {
+        return; /* The hook was disabled, or an operator skipped the entry, during the call. */
+    }
+    feed_advance(hook, hook->commits.called.last);
+    hook->app->host->positions.has_deliveries |= hook->commits.is_durable;
+    const struct script_observer *observer = &hook->app->host->options.observer;
+    if (observer->commit != NULL) {
+        const struct script_delivery delivery = {.name = hook->name,
+                                                 .filter = &hook->commits.filter,
+                                                 .cursor = hook->commits.cursor_id,
+                                                 .first = hook->commits.called.first,
+                                                 .last = hook->commits.called.last,
+                                                 .is_gap = hook->commits.is_gap_called};
+        observer->commit(observer->ctx, &delivery);
+    }
+}
+
+uint64_t commit_hook_lag(const struct hook *hook)
+{
+    const struct script_host *host = hook->app->host;
+    uint64_t applied = host->view.last_applied;
+    if (applied < host->feed.last_index) {
+        applied = host->feed.last_index;
+    }
+    uint64_t next = hook->commits.cursor.next_index;
+    return hook->state == HOOK_OFF || hook->commits.cursor.awaits_start || next == 0 ||
+                   applied < next
+               ? 0
+               : applied - next + 1;
+}
