@@ -380,10 +380,11 @@ static bool shutdown_hooks_done(const struct script_host *host)
     TAILQ_FOREACH (hook, &host->hooks, link) {
         /* A leader's hooks must be able to demote its host. The app manager saves the events and
          * leases that other apps submit while they stop. */
-        bool is_awaited = strcmp(hook->event, "shutdown") == 0 || hook->group == GROUP_ELECTION ||
+        bool is_awaited = strcmp(hook->event, "shutdown") == 0 ||
+                          hook->events.group == GROUP_ELECTION ||
                           (hook->app->kind == SCRIPT_APP_MANAGER &&
                            strncmp(hook->event, "moonkeeper.", strlen("moonkeeper.")) == 0);
-        if (is_awaited && (hook->call != NULL || hook->queue.count > 0 ||
+        if (is_awaited && (hook->call != NULL || hook->events.queue.count > 0 ||
                            states_will_repeat_demotion(hook, host->planned_end_us))) {
             return false;
         }
@@ -416,7 +417,7 @@ static struct hook_row make_hook_row(const struct hook *hook)
         .killed = hook->killed,
         .lag = hook_lag(hook),
         .p99_us = hook_p99_us(hook),
-        .dropped = hook->dropped,
+        .dropped = hook->events.dropped,
         .durations = hook->durations,
     };
 }

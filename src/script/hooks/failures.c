@@ -73,8 +73,9 @@ bool hook_is_failing(const struct hook *hook)
     if (hook->failures.count == 0 || hook->state == HOOK_OFF || hook->kind == HOOK_LEAD) {
         return false;
     }
-    if (hook->group != GROUP_NONE) {
-        return hook->call != NULL || hook->queue.count > 0 || states_find_retry(hook) != NULL;
+    if (hook->events.group != GROUP_NONE) {
+        return hook->call != NULL || hook->events.queue.count > 0 ||
+               states_find_retry(hook) != NULL;
     }
     return hook->kind == HOOK_COMMIT ||
            host_now_us(hook->app->host) - hook->failures.last_us < SHOWN_US;
@@ -104,14 +105,14 @@ void hook_leave_failures(const struct hook *hook)
     text_copy(removed->name, sizeof removed->name, hook->name);
     removed->unnamed = hook->unnamed;
     removed->origin = hook->origin;
-    removed->text_hash = hook->text_hash;
+    removed->text_hash = hook->events.text_hash;
     removed->next = hook->app->removed_failures;
     hook->app->removed_failures = removed;
 }
 
 static bool is_same_hook(const struct removed_failures *removed, const struct hook *hook)
 {
-    if (strcmp(removed->event, hook->event) != 0 || removed->text_hash != hook->text_hash) {
+    if (strcmp(removed->event, hook->event) != 0 || removed->text_hash != hook->events.text_hash) {
         return false;
     }
     if (removed->unnamed && hook->unnamed) {

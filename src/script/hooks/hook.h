@@ -2,18 +2,25 @@
  *
  * Calls of one hook run sequentially in event order. Calls of different hooks run as concurrent
  * tasks, started by priority and then by registration order, except for state events (states.h).
- * Each hook has a bounded event queue; commit hooks read from the feed instead (feed.h).
+ *
+ * This file has what all hooks share. Each kind has its own structure and states: event hooks
+ * (event_hook.h), commit hooks (commit_hook.h) and leader-only work (tasks/lead.h).
  *
  * A hook is identified across generations of its app by its event and name. An unnamed hook that the
  * app declares is named after its position among such hooks, as in "#2".
  *
- * A hook is a userdata, anchored in the registry until it has been removed and its last call has
- * finished. A while_leader (lead.h) is also a hook, with a name, state and statistics. */
+ * A hook is a userdata, anchored in the registry until it is released. It passes through these stages:
+ *
+ *   staged    Its app is loading beside an earlier generation, and it receives nothing yet.
+ *   active    It is on host->hooks. The hooks of an app that is not staged begin here.
+ *   removed   It receives nothing more, but its last call may still be running.
+ *   released  That call has ended, and the hook can be garbage collected. */
 #ifndef MK_SCRIPT_HOOKS_HOOK_H
 #define MK_SCRIPT_HOOKS_HOOK_H
 
 #include "base/histogram.h"
 #include "script/hooks/commit_hook.h"
+#include "script/hooks/event_hook.h"
 #include "script/hooks/failures.h"
 #include "script/host.h"
 #include "script/tasks/task.h"
@@ -54,7 +61,6 @@ struct hook {
     bool once;
     bool unnamed;     /* name was generated */
     bool is_declared; /* part of a version; see is_declaring in struct task */
-    bool replay;
     lua_Integer priority;
     uint64_t order;
     uint64_t timeout_us;
@@ -63,18 +69,14 @@ struct hook {
     TAILQ_ENTRY(hook) due_link;
     bool due; /* on host->due_hooks */
 
-    struct event_queue queue;
-    struct event_queue replayed; /* the events that it receives only because it has started */
-    uint64_t dropped;
     struct task *call; /* running call, or NULL */
     uint64_t call_start_us;
     struct deadline timeout;
     struct deadline retry; /* set during the backoff after a call that did not succeed */
 
-    enum event_group group;     /* HOOK_EVENT */
-    struct event_queue failed;  /* HOOK_EVENT in a group: events whose calls did not succeed */
-    bool is_repeating;          /* HOOK_EVENT in a group: the running call is a repetition */
-    uint64_t text_hash;         /* of a declared state hook: detects an edit */
+    /* Only the part for the hook's kind is in use. The others stay zeroed, so a loop over all hooks
+     * may read them. */
+    struct event_hook events;   /* HOOK_EVENT */
     struct commit_hook commits; /* HOOK_COMMIT */
     struct lead lead;           /* HOOK_LEAD */
 
@@ -127,17 +129,9 @@ void hook_spawn_call(lua_State *L, struct hook *hook);
 void hook_on_call_finished(struct task *task);
 /* Unanchors a removed, idle hook so that it can be garbage collected. */
 void hook_release(struct hook *hook);
-bool hook_wants_event(const struct hook *hook, const struct script_event *event);
-/* Queues an event that occurred before the hook was registered, unless the hook already has it. */
-void hook_queue_missed(struct hook *hook, struct queued_event *queued);
 
 /* Returns the enclosing hook task, whose owner field is the hook, or NULL. */
 const struct task *hook_enclosing_call(const struct task *task);
-
-/* Assigns a sequence number and queues the event for all matching hooks. Takes ownership. */
-void hooks_deliver(struct script_host *host, struct script_event *event_take);
-/* Creates and delivers an event that originates in the script host. */
-void hooks_emit(struct script_host *host, const char *name, struct bytes fields);
 
 uint64_t hook_p99_us(const struct hook *hook);
 /* Returns the number of events or commits pending for this hook. */

@@ -1,4 +1,4 @@
-/* Hook invocation: event tables, dispatch, completion and statistics. */
+/* Hook invocation: dispatch, completion and statistics. */
 #include <inttypes.h>
 #include <lauxlib.h>
 #include <stdlib.h>
@@ -6,44 +6,11 @@
 
 #include "base/assert.h"
 #include "base/text.h"
-#include "lua/value.h"
 #include "script/debug/span.h"
 #include "script/hooks/hook.h"
 #include "script/hooks/states.h"
 #include "script/report.h"
 #include "script/tasks/failure.h"
-
-/* ---- event tables ---------------------------------------------------------------------------- */
-
-static void set_text(lua_State *L, const char *key, const char *value)
-{
-    lua_pushstring(L, value);
-    lua_setfield(L, -2, key);
-}
-
-static void set_u64(lua_State *L, const char *key, uint64_t value)
-{
-    lua_pushinteger(L, (lua_Integer)value);
-    lua_setfield(L, -2, key);
-}
-
-static void push_event(lua_State *L, const struct hook *hook, const struct queued_event *queued)
-{
-    const struct script_event *event = queued->event;
-    int top = lua_gettop(L);
-    if (value_decode(L, slice_bytes(event->fields), NULL, NULL) != ERR_OK || !lua_istable(L, -1)) {
-        lua_settop(L, top);
-        lua_createtable(L, 0, 4);
-    }
-    set_text(L, "name", event->name);
-    set_u64(L, "seq", event->seq);
-    set_u64(L, "time_ms", (uint64_t)event->time_ms);
-    set_u64(L, "term", event->term);
-    if (event->is_recovered || event_queue_contains(&hook->replayed, queued)) {
-        lua_pushboolean(L, true);
-        lua_setfield(L, -2, "replayed");
-    }
-}
 
 /* ---- start ----------------------------------------------------------------------------------- */
 
@@ -55,17 +22,9 @@ const struct task *hook_enclosing_call(const struct task *task)
     return task;
 }
 
-static uint64_t u64_field(lua_State *L, const char *key)
-{
-    lua_getfield(L, -1, key);
-    uint64_t value = lua_isinteger(L, -1) ? (uint64_t)lua_tointeger(L, -1) : 0;
-    lua_pop(L, 1);
-    return value;
-}
-
 bool hook_is_repeated(const struct hook *hook)
 {
-    return hook->kind == HOOK_COMMIT || hook->group != GROUP_NONE;
+    return hook->kind == HOOK_COMMIT || hook->events.group != GROUP_NONE;
 }
 
 void hook_spawn_call(lua_State *L, struct hook *hook)
@@ -82,28 +41,6 @@ void hook_spawn_call(lua_State *L, struct hook *hook)
     hook->call->is_owner = hook_is_repeated(hook) && hook->owner == NULL;
 }
 
-struct start {
-    struct hook *hook;
-    const struct queued_event *queued;
-};
-
-/* Runs under app_protect(). */
-static int start_call(lua_State *L)
-{
-    const struct start *start = lua_touserdata(L, 1);
-    struct hook *hook = start->hook;
-    luaL_checkstack(L, 8, NULL);
-    hook_push(L, hook);
-    lua_getiuservalue(L, -1, HOOK_UV_FUNCTION);
-    push_event(L, hook, start->queued);
-    const uint64_t index = u64_field(L, "index");
-    hook_spawn_call(L, hook);
-    hook->call->event_term = start->queued->event->term;
-    hook->call->event_index = index;
-    span_begin_run(hook->call, &hook->origin);
-    return 0;
-}
-
 enum call_outcome { CALL_SUCCEEDED, CALL_FAILED, CALL_INTERRUPTED };
 
 static void end_call(struct hook *hook, enum call_outcome outcome)
@@ -116,7 +53,7 @@ static void end_call(struct hook *hook, enum call_outcome outcome)
     if (outcome != CALL_SUCCEEDED && hook_is_repeated(hook) && hook->state == HOOK_ON) {
         hook_back_off(hook);
     }
-    if (hook->group != GROUP_NONE) {
+    if (hook->events.group != GROUP_NONE) {
         states_end_call(hook, outcome == CALL_SUCCEEDED);
     } else if (hook->kind == HOOK_COMMIT && outcome == CALL_SUCCEEDED) {
         commit_hook_advance(hook);
@@ -141,23 +78,8 @@ void hook_invoke(struct hook *hook, lua_CFunction start, void *arg)
     hook->call_start_us = hook->call->created_us;
     if (hook->timeout_us != 0) {
         const uint64_t from_us =
-            hook->group != GROUP_NONE ? states_timeout_start_us(hook) : hook->call_start_us;
+            hook->events.group != GROUP_NONE ? states_timeout_start_us(hook) : hook->call_start_us;
         deadline_set(&host->deadlines, &hook->timeout, from_us + hook->timeout_us);
-    }
-}
-
-static void dispatch_event(struct hook *hook)
-{
-    hook_expire_failures(hook);
-    if (hook->group != GROUP_NONE) {
-        struct start start = {.hook = hook, .queued = states_begin_call(hook)};
-        if (start.queued != NULL) {
-            hook_invoke(hook, start_call, &start);
-        }
-    } else if (hook->queue.count > 0) {
-        struct queued_event *queued = event_queue_take(&hook->queue, 0);
-        hook_invoke(hook, start_call, &(struct start){.hook = hook, .queued = queued});
-        queued_event_release(queued);
     }
 }
 
@@ -184,7 +106,7 @@ void hook_dispatch(struct hook *hook)
     } else if (hook->state == HOOK_ON && hook->kind == HOOK_COMMIT) {
         commit_hook_dispatch(hook);
     } else if (hook->state == HOOK_ON && hook->kind == HOOK_EVENT) {
-        dispatch_event(hook);
+        event_hook_dispatch(hook);
     } else if (hook->state == HOOK_ON && hook->kind == HOOK_LEAD) {
         lead_dispatch(hook);
     }
@@ -255,10 +177,10 @@ uint64_t hook_p99_us(const struct hook *hook)
 
 uint64_t hook_lag(const struct hook *hook)
 {
-    if (hook->kind != HOOK_COMMIT) {
-        return hook->queue.count + (states_find_retry(hook) != NULL);
+    if (hook->kind == HOOK_EVENT) {
+        return event_hook_lag(hook);
     }
-    return commit_hook_lag(hook);
+    return hook->kind == HOOK_COMMIT ? commit_hook_lag(hook) : 0;
 }
 
 const char *hook_state_name(enum hook_state state)
