@@ -1,5 +1,6 @@
 #include "swarm/faults.h"
 
+#include "sim/script_actions.h"
 #include "swarm/faults_internal.h"
 
 typedef bool (*fault_fn)(struct faults *f, uint32_t host);
@@ -120,10 +121,15 @@ void faults_start(struct faults *f)
     if (f->plan.enabled[FAULT_MEMBERS]) {
         faults_schedule(f, 0, on_members, 0);
     }
+    if (f->plan.request_loss > 0) {
+        const struct mock_handler observer = {.submit = faults_on_action, .ctx = f};
+        script_actions_observe(cluster_actions(f->cluster), &observer);
+    }
 }
 
 void faults_stop(struct faults *f)
 {
+    script_actions_observe(cluster_actions(f->cluster), &(struct mock_handler){0});
     f->round++;
     f->crash_promised = 0;
     f->crash_transfer = 0;

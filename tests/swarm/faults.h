@@ -55,6 +55,7 @@ struct fault_plan {
     uint64_t unit_us;         /* minimum election timeout; the base unit for durations */
     struct sim_span interval; /* interval between faults */
     bool enabled[FAULT_COUNT];
+    double request_loss;     /* probability that a request of a script, or its reply, is lost */
     int32_t rate_ppm_max;    /* maximum drift in either direction */
     struct sim_net_rule net; /* baseline network and disk behavior */
     struct sim_disk_rule disk;

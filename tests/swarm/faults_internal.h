@@ -4,12 +4,14 @@
  *   faults_process.c: process and host faults
  *   faults_path.c: network faults
  *   faults_disk.c: disk faults
+ *   faults_requests.c: lost requests of scripts
  *   faults_cluster.c: clock faults and operator actions
  *
  * Faults always run as scheduled callbacks, never from inside the code under test. */
 #ifndef MK_SWARM_FAULTS_INTERNAL_H
 #define MK_SWARM_FAULTS_INTERNAL_H
 
+#include "sim/mock_handler.h"
 #include "swarm/faults.h"
 
 /* A callback argument encodes the scheduling round and the target host. */
@@ -21,6 +23,9 @@ uint64_t faults_random_duration(struct faults *f);
 
 /* Boots the host if it is down. */
 void faults_on_boot(void *ctx, uint64_t arg);
+
+/* Observes the actions of scripts, and marks some requests to be lost. ctx is the struct faults. */
+void faults_on_action(void *ctx, const struct mock_call *call);
 
 /* Fault injectors. Each returns false if the fault was not injected. */
 bool fault_crash(struct faults *f, uint32_t host);

@@ -50,7 +50,7 @@ static const char apps_config[] =
     "    worker('" JOB_FIRST_WORKER "'), worker('" JOB_SECOND_WORKER "') } } } } }\n";
 
 /* Consecutive seeds take turns, so that even the shortest test has both special variants. */
-enum { VARIANT_OUTAGE = 1, VARIANT_NO_FAULTS = 2, VARIANTS = 6 };
+enum { VARIANT_OUTAGE = 1, VARIANT_NO_FAULTS = 2, VARIANT_FIRST_WITH_LOSSES = 3, VARIANTS = 6 };
 
 struct run {
     uint64_t variant;
@@ -106,6 +106,9 @@ static struct fault_plan make_fault_plan(struct run *r, const struct cluster_opt
      * can suspend a cron job until an operator intervenes. */
     plan.enabled[FAULT_CLOCK_JUMP] = plan.enabled[FAULT_WALL_CLOCK] = false;
     plan.enabled[FAULT_DAMAGE] = plan.enabled[FAULT_MEMBERS] = false;
+    if (r->variant >= VARIANT_FIRST_WITH_LOSSES) {
+        plan.request_loss = 0.1 * rng_unit(&r->rng);
+    }
     return plan;
 }
 

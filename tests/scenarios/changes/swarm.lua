@@ -5,11 +5,13 @@ local Ledger = require "ledger"
 local Oracle = require "oracle"
 local Reports = require "reports"
 local bad_neighbor = require "bad_neighbor"
+local lost_requests = require "lost_requests"
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 local versions = require "versions"
 
 local STEPS, TRIAL_MS, RETRY_MS, TIMEOUT_MS = 5, 2000, 200, 120000
+local AFTERMATH_MS = 2000 -- time in which the nodes act on a change that has been committed
 local FAULTS = {
   "crash",
   "crash",
@@ -334,6 +336,15 @@ local function change_app_under_faults()
   end)
 end
 
+local function change_app_with_lost_requests()
+  is_undisturbed = false
+  reports:allow_errors()
+  lost_requests.during(c, pick { 0.02, 0.1 }, function()
+    change_app()
+    c:run_for(AFTERMATH_MS)
+  end)
+end
+
 -- Without a trial, a broken version can become current. `status` must then say so until it is replaced.
 local function force_broken()
   settle()
@@ -374,6 +385,8 @@ local KINDS_OF_STEP = {
   change_app_under_faults,
   change_app_under_faults,
   change_app_under_faults,
+  change_app_with_lost_requests,
+  change_app_with_lost_requests,
   suffer_faults,
   change_members,
   change_members,
