@@ -135,6 +135,17 @@ it(
   { ttl_ms = 30000 }
 )
 
+it("each order to manage gives the host the full time to recover [slow]", function(hosts, c, net)
+  net.link_down[1] = true
+  c:run_for(20000)
+  order(hosts, {})
+  order(hosts, UNMANAGED)
+  c:run_for(10000)
+  order(hosts, {})
+  expect_undisturbed(net)
+  hosts:wait_running(2, PARTS, 25000)
+end)
+
 it("a host that fails to adopt the service gives it up [slow]", function(hosts, c)
   c:program("systemd-run", { node = 1, code = 1, run_ms = 1 })
   order(hosts, {})

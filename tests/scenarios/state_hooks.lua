@@ -247,6 +247,27 @@ t.describe("an app that starts", function()
     t.match(t.ok(err).message, "the proxy is down")
   end, ONCE)
 
+  -- Returns the duration of a successful deployment whose hook takes 200 s.
+  local function time_deployment_of_slow_hook(trial_ms)
+    local c <close>, proxy = start(DEPLOYED, { events = {} }, 1)
+    local config = { events = { "leader_ready" }, sleep_ms = 200000, timeout_ms = 250000 }
+    local began_ms = c:now_ms()
+    t.ok(c:deploy("state_reporter", SCRIPT, { config = config, trial_ms = trial_ms, wait = false }))
+    t.ok(c:wait_rollout("state_reporter", 250000))
+    t.eq(proxy.reports[1], {}, "the hook is still running")
+    return c:now_ms() - began_ms
+  end
+
+  t.it("does not wait for its hooks if it has no trial", function()
+    t.lt(time_deployment_of_slow_hook(0), 2000)
+  end, ONCE)
+
+  t.it("waits at most two minutes for its hooks [slow]", function()
+    local duration_ms = time_deployment_of_slow_hook(500)
+    t.ge(duration_ms, 120000)
+    t.lt(duration_ms, 125000)
+  end, ONCE)
+
   t.it("receives the events in order, although its predecessor has failed on one [slow]", function()
     local events = { "leader_elected", "leader_ready" }
     local c <close>, proxy = start(DEPLOYED, { events = events })

@@ -128,6 +128,31 @@ t.it("leader-only work becomes a singleton of the same name after its cleanup", 
   t.ge(run.started_ms, c:programs("undo")[1].ended_ms or math.huge)
 end)
 
+t.it("a node that fails to list the work of an app does not declare that it has none", function()
+  t.ok(deploy({ work("singleton", "a") }, { trial_ms = 0 }))
+  wait_running "a"
+  c:run_for(1000)
+  -- A node lists the work several times during a switch, so one success would repair the record.
+  for _ = 1, 20 do
+    c:inject { fault = "lose_request", subject = "^moonkeeper%.singletons%.app$" }
+  end
+  t.ok(deploy({ work("singleton", "a") }, { edition = 2, trial_ms = 0, wait = false }))
+  local function count_updated_records()
+    local count = 0
+    for _, item in ipairs(t.ok(c:query("kv", "list", { prefix = PREFIX })).items) do
+      local latest, previous = table.unpack(item.value)
+      t.ok(next(latest.work), item.key .. " declares the singleton")
+      if previous then
+        count = count + 1
+      end
+    end
+    return count
+  end
+  poll(function()
+    return count_updated_records() == 3
+  end, 30000, "the declarations of the new version")
+end)
+
 t.it("removed leader-only work does not start on a new leader [slow]", function()
   t.ok(deploy { work("leader", "old", { program = "other" }) })
   t.ok(deploy({}, { wait = false, trial_ms = 2000 }))

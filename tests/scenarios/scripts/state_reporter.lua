@@ -12,6 +12,7 @@ end
 for _, event in ipairs(mk.config.get "events") do
   mk.on(event, function(ev)
     if mk.config.get("waits_for_leader", false) then assert(mk.raft.wait_leader()) end
+    if mk.config.get("sleep_ms", 0) > 0 then mk.task.sleep(mk.config.get "sleep_ms") end
     if mk.config.get("spawns", false) then mk.task.spawn(report, ev) else report(ev) end
   end, { timeout_ms = mk.config.get("timeout_ms", 5000) })
 end
