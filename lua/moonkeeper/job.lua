@@ -18,6 +18,7 @@
 --
 -- Work that finishes runs in a queue (moonkeeper.queue). Work that does not is a singleton.
 local budget = require "moonkeeper.lease.budget"
+local backoff = require "moonkeeper.backoff"
 local core = require "moonkeeper.core"
 local nodes = require "moonkeeper.job.nodes"
 local program = require "moonkeeper.job.program"
@@ -122,14 +123,7 @@ function job.lease_timing(lease_ms, grace_ms)
   return budget.ttl_for(lease_ms, math.min(grace_ms, lease_ms)), lease_ms // RENEWALS_PER_LEASE
 end
 
--- Returns the delay after the given number of consecutive failures.
-function job.backoff_ms(first_ms, max_ms, failures)
-  local doublings = math.max(0, failures - 1)
-  if first_ms > max_ms >> doublings then
-    return max_ms -- The comparison cannot overflow.
-  end
-  return first_ms << doublings
-end
+job.backoff_ms = backoff.delay_ms
 
 local process_id
 
