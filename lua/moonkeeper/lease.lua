@@ -4,6 +4,14 @@
 -- which pauses during elections. The owner measures the TTL from the moment it sent the renewal and allows
 -- for clock drift (lease/budget.lua), so the lease expires locally first. If the node exits, its peers
 -- release the lease early (src/node/requests/script_leases.h).
+--
+-- Lease:run() puts work under a lease. The lease is then "active", "stopping" once the work has been
+-- told to stop, and "released" after the work and its cleanup. Work can take another lease, which is
+-- then an inner lease of the enclosing, outer one. A lease has three local time limits:
+--
+--   until_ms        end of its own validity
+--   expiry_ms()     the same, but no later than the deadline of the outer lease
+--   deadline_ms()   the expiry less the time for cleanup commands; the work is killed then
 local budget = require "moonkeeper.lease.budget"
 local cleanup = require "moonkeeper.lease.cleanup"
 local core = require "moonkeeper.core"
@@ -18,6 +26,28 @@ local lease = { scale = budget.scale }
 
 local FOREVER_MS = 1 << 40
 
+--- The modules in lease/ implement parts of this class, and declare the fields that they maintain.
+---@class lease.Lease: lease.Settings, lease.WorkFields, lease.CleanupFields, lease.RenewalFields
+---@field id integer
+---@field description string Name in messages.
+---@field granted_ms integer When the grant was requested.
+---@field renewed_ms integer When the last renewal before any loss was sent.
+---@field until_ms integer End of the validity on the local clock.
+---@field expired boolean? True once the lease has ended on this node, for any reason.
+---@field owner mk.Task Task whose end stops the renewals. run() passes that role to the work.
+---@field renewer table The lease.renewer that has this lease.
+---@field relaxed boolean? True if renewals are less frequent.
+---@field is_bound boolean True if the exit proof of this node releases the lease.
+---@field is_standby boolean? True while its lock or singleton has not been acquired yet.
+---@field is_nonexclusive boolean? True if the lease has no local deadline.
+---@field outlasts_shutdown boolean True if a shutdown waits for the work instead of stopping it.
+---@field holder mk.Holder? The lock or singleton that rests on the lease.
+---@field key string? Key of that holder, or of a claim in progress.
+---@field start_key string? Key to delete with a late revocation.
+---@field processes table[] Processes that are killed at the deadline.
+---@field ended mk.Event Set together with `expired`.
+---@field changed mk.Event Set when a deadline moves, or the work must stop or has finished.
+---@field renewal mk.Event Set and replaced at each renewal. Also set when the lease ends.
 local Lease = { run = holder.run, cancel_work = holder.cancel }
 Lease.__index = Lease
 Lease.__name = "lease"
@@ -44,10 +74,30 @@ function Lease:is_lost()
   return core.now_ms() >= self:deadline_ms()
 end
 
+-- Dedicates the lease to a lock or singleton that has yet to be acquired. For `flags`, see
+-- lease.Settings.
+function Lease:begin_standby(description, flags)
+  self.description = description
+  self.is_standby = true
+  self.outlasts_election = flags.outlasts_election
+  self.has_default_grace = flags.has_default_grace
+  self.has_default_ttl = flags.has_default_ttl
+end
+
+function Lease:end_standby()
+  self.is_standby = false
+end
+
+function Lease:set_outlasts_shutdown(outlasts_shutdown)
+  self.outlasts_shutdown = outlasts_shutdown
+end
+
 -- Makes the lease the basis of a lock or singleton that has just been acquired. The optional
 -- on_loss(held) is called if the lease is lost, and must not yield.
 function Lease:set_holder(held, on_loss)
-  self.holder, self.key, self.on_loss = held, held.key, on_loss
+  self.holder = held
+  self.key = held.key
+  self.on_loss = on_loss
   if self.expired then
     return
   end
@@ -58,11 +108,14 @@ end
 -- Keeps the lease valid until it is released or the cluster reports that it has ended. Work under it can
 -- therefore overlap with that of the next holder.
 function Lease:waive_exclusivity()
-  self.is_nonexclusive, self.until_ms = true, core.now_ms() + FOREVER_MS
+  self.is_nonexclusive = true
+  self.until_ms = core.now_ms() + FOREVER_MS
 end
 
+-- Ends the lease on this node: it becomes invalid and is no longer renewed. May be called repeatedly.
+-- `is_revoked` is true if the cluster has ended it first.
 function Lease:finish(is_revoked)
-  -- The wait for an unkillable process ends with the lease.
+  -- The release waits for an unkillable process until the lease expires, so it needs a real expiry.
   if self.is_nonexclusive then
     self.until_ms = math.min(self.until_ms, core.now_ms() + self.ttl_ms)
   end
@@ -107,7 +160,10 @@ end
 
 -- Returns the time by which all work and cleanup must be finished, taking enclosing leases into account.
 function Lease:expiry_ms()
-  return self.outer and math.min(self.until_ms, self.outer:deadline_ms()) or self.until_ms
+  if self.outer then
+    return math.min(self.until_ms, self.outer:deadline_ms())
+  end
+  return self.until_ms
 end
 
 -- Returns the time at which the lease's processes are killed.
@@ -122,7 +178,10 @@ end
 
 -- Returns the process scopes of this lease and its enclosing leases, innermost first.
 function Lease:scopes()
-  return { self.scope, table.unpack(self.outer and self.outer:scopes() or {}) }
+  if self.outer then
+    return { self.scope, table.unpack(self.outer:scopes()) }
+  end
+  return { self.scope }
 end
 
 -- Returns the environment of a program under this lease, with the token of the innermost lock or singleton.
@@ -212,10 +271,10 @@ end
 -- Renews the lease and returns true, or returns false if it can no longer be renewed.
 function Lease:renew()
   self:renew_soon()
-  return not self.owner:is_done()
-    and self:is_valid()
-    and self.renewal:wait(self:remaining_ms())
-    and self:is_valid()
+  if self.owner:is_done() or not self:is_valid() then
+    return false
+  end
+  return self.renewal:wait(self:remaining_ms()) and self:is_valid()
 end
 
 -- Changes the TTL. If `relaxed` is set, renewals are less frequent. A shorter TTL takes effect
@@ -224,12 +283,18 @@ function Lease:set_ttl(ttl_ms, relaxed)
   if ttl_ms == self.ttl_ms then
     return
   end
-  self.ttl_ms, self.relaxed = ttl_ms, relaxed
+  self.ttl_ms = ttl_ms
+  self.relaxed = relaxed
   self.until_ms = math.min(self.until_ms, core.now_ms() + budget.local_ttl_ms(ttl_ms))
   self:renew_soon()
 end
 
 -- ---- granting and revoking -----------------------------------------------------------------------
+
+-- Names a key without a lease that ensure_revocation() also deletes; see singleton.starts.
+function Lease:set_start_key(key)
+  self.start_key = key
+end
 
 -- Has the app manager revoke the lease of a lock or singleton as soon as that is possible, even after a
 -- restart of the node; see apps.revocations. Nothing may depend on the lease anymore.
@@ -248,6 +313,7 @@ function Lease:send_revocation(send)
   if is_doubtful then
     self:ensure_revocation()
   end
+  -- The last renewal succeeded only as a remote proposal, so the revocation may need that path too.
   if self.method == "propose_remotely" then
     core.notify(self.method, "kv", "lease_revoke", { id = self.id }, {})
   end
@@ -303,17 +369,17 @@ local function new_lease(ttl_ms, opts)
     description = "the lease",
     owner = core.current(),
     granted_ms = core.now_ms(),
-    renewed_ms = core.now_ms(), -- when the last renewal before any loss was sent
+    renewed_ms = core.now_ms(),
     -- A lease granted on behalf of a client is not released early when the node exits.
     is_bound = not core.runs_as_user(),
     processes = {},
     cleanups = {},
     cleanup_ms = 0,
-    inner = {}, -- leases whose work is nested in this lease's work, by ID
+    inner = {},
     ended = task.event(),
     changed = task.event(),
     released = task.event(),
-    renewal = task.event(), -- replaced with a new event after each renewal
+    renewal = task.event(),
   }, Lease)
 end
 
@@ -325,10 +391,13 @@ function lease.grant(ttl_ms, opts)
   names.check_options(opts, grant_options, 2)
   opts = opts or {}
   names.check_integers(opts, { grace_ms = 0, expiry_grace_ms = 0, renew_ms = 1 }, 2)
-  local self, proposal = new_lease(ttl_ms, opts), {}
-  local budget_error = (opts.grace_ms or opts.renew_ms) and budget.find_error(self, 0)
-  if budget_error then
-    error("cannot grant the lease: " .. budget_error, 2)
+  local self = new_lease(ttl_ms, opts)
+  local proposal = {}
+  if opts.grace_ms or opts.renew_ms then
+    local budget_error = budget.find_error(self, 0)
+    if budget_error then
+      error("cannot grant the lease: " .. budget_error, 2)
+    end
   end
   for name in pairs(options.propose) do
     proposal[name] = opts[name]
@@ -343,7 +412,8 @@ function lease.grant(ttl_ms, opts)
   if not granted then
     return nil, err
   end
-  self.id, self.until_ms = granted.id, self.granted_ms + budget.local_ttl_ms(ttl_ms)
+  self.id = granted.id
+  self.until_ms = self.granted_ms + budget.local_ttl_ms(ttl_ms)
   -- The lease of a client is renewed with that client's permissions, and therefore alone.
   self.renewer = self.is_bound and app_renewer or new_renewer(core.start_daemon)
   self.renewer:add(self)

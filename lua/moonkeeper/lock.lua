@@ -17,10 +17,20 @@ local FRONT_SIZE = 20
 -- Only a seventh of this TTL may be left when its renewal is due, and that must outlast a stall.
 local QUEUE_TTL_MS = math.max(60000, 7 * budget.OUTAGE_MS)
 local RECHECK_MS = 30000 -- maximum interval between predecessor lookups
+local RETRY_MS = 100 -- pause after a failed query
+local TICKET_DIGITS = 16 -- hexadecimal digits of the index in a ticket's key
+local LOOKBACK_DISTANCES = { 64, 512 } -- log entries before a ticket in which to seek its predecessor
 local PROGRAM_POLL_MS = 20 -- interval at which a closed lock checks whether its programs have ended
 
 local lock = {}
 
+--- A contender's record, called `held`. The caller receives it once its ticket is first.
+---@class lock.Lock
+---@field name string
+---@field lease lease.Lease
+---@field key string Key of the ticket.
+---@field token integer Log index of the ticket.
+---@field process_scope integer Identifies the programs that were started after the acquisition.
 local Lock = {}
 Lock.__index = Lock
 Lock.__name = "holder"
@@ -100,11 +110,11 @@ end
 
 -- Tickets of the lock "a/b" share the prefix of the lock "a", but have a different length.
 local function is_ticket(key, prefix)
-  return #key == #prefix + 16
+  return #key == #prefix + TICKET_DIGITS
 end
 
--- Scans one page. Returns the last ticket before ours (or false) and the cursor for the next page,
--- which is nil once our ticket is reached. Returns nil and an error if the query fails.
+-- Scans one page of keys. Returns { ticket, cursor }, or nil and an error. `ticket` is the page's
+-- last ticket before ours, if any. `cursor` leads to the next page, and is nil once ours is reached.
 local function scan_page(held, prefix, limit, after)
   local page, err = raft.query(
     "kv",
@@ -115,77 +125,103 @@ local function scan_page(held, prefix, limit, after)
   if not page then
     return nil, err
   end
-  local last = false
+  local scan = {}
   for _, item in ipairs(page.items) do
     if item.key >= held.key then
-      return last
+      return scan
     end
     if is_ticket(item.key, prefix) then
-      last = item
+      scan.ticket = item
     end
   end
-  return last, page.next ~= core.null and page.next or nil
+  if page.next ~= core.null then
+    scan.cursor = page.next
+  end
+  return scan
 end
 
--- Returns two values: a ticket that precedes ours (false if ours is first), and whether at least FRONT_SIZE
--- keys precede ours. Tickets are ordered by index, so the immediate predecessor can usually be found without
--- a full scan. If it cannot, any earlier ticket is sufficient. `old` is a ticket that an earlier call
--- returned and that is known to still exist.
-local function find_predecessor(held, prefix, old)
-  local before, after
-  repeat
-    before, after = scan_page(held, prefix, FRONT_SIZE, after)
-    if before == nil then
-      return nil, after
-    end
-  until before or not after
-  if not after then
-    return before, false
-  end
-  if old then
-    return old, true
-  end
-  for _, step in ipairs { 64, 512 } do
-    local closer =
-      scan_page(held, prefix, step, ("%s%016x"):format(prefix, math.max(0, held.token - step)))
-    if closer then
-      return closer, true
+-- Returns a ticket that was created shortly before ours, or nil. Tickets are ordered by index, so
+-- this usually finds the immediate predecessor without a scan of the whole queue.
+local function find_nearby_ticket(held, prefix)
+  for _, distance in ipairs(LOOKBACK_DISTANCES) do
+    local after = ("%s%016x"):format(prefix, math.max(0, held.token - distance))
+    local scan = scan_page(held, prefix, distance, after)
+    if scan and scan.ticket then
+      return scan.ticket
     end
   end
-  return before, true
+  return nil
+end
+
+-- Returns our place in the queue as { predecessor, is_far }, or nil and an error. `predecessor` is
+-- nil if our ticket is first. Otherwise, it is preferably the immediate one, but any earlier ticket
+-- is sufficient. `is_far` is true if at least FRONT_SIZE keys precede ours. `known` is an optional
+-- predecessor from an earlier call that still exists.
+local function find_place(held, prefix, known)
+  local cursor
+  while true do
+    local scan, err = scan_page(held, prefix, FRONT_SIZE, cursor)
+    if not scan then
+      return nil, err
+    end
+    if not scan.cursor then
+      return { predecessor = scan.ticket, is_far = false }
+    end
+    if scan.ticket then
+      local predecessor = known or find_nearby_ticket(held, prefix) or scan.ticket
+      return { predecessor = predecessor, is_far = true }
+    end
+    cursor = scan.cursor
+  end
+end
+
+-- Waits for a limited time until a ticket changes. Returns the ticket if it is known to be unchanged.
+local function watch_ticket(held, ticket, left_ms)
+  local _, err = raft.query("kv", "get", { key = ticket.key }, {
+    read = "local",
+    index = held.token,
+    changed_from = ticket.version,
+    timeout_ms = math.max(1, math.min(left_ms or RECHECK_MS, held:remaining_ms(), RECHECK_MS)),
+  })
+  if err and err.code == "timeout" then
+    return ticket
+  end
+  if err then
+    task.sleep(RETRY_MS)
+  end
+  return nil
+end
+
+-- Returns the time until a deadline, or nil if there is no deadline.
+local function time_left_ms(until_ms)
+  return until_ms and math.max(0, until_ms - core.now_ms())
 end
 
 -- Waits until our ticket is first. Returns true, or nil and an error. Watching only the predecessor
 -- avoids waking every waiter on each release.
-local function wait_turn(held, prefix, ttl_ms, until_ms)
-  local old
+local function wait_until_first(held, prefix, ttl_ms, until_ms)
+  local known
   while held:is_valid() do
-    local before, is_far = find_predecessor(held, prefix, old)
-    if before == false then
-      held.lease.is_standby = false
+    local place, err = find_place(held, prefix, known)
+    if place and not place.predecessor then
+      held.lease:end_standby()
       held.lease:set_ttl(ttl_ms)
       return true
     end
-    local left = until_ms and math.max(0, until_ms - core.now_ms())
-    if left == 0 then
-      if before == nil then
-        return nil, is_far -- The second result is the query error.
+    local left_ms = time_left_ms(until_ms)
+    if left_ms == 0 then
+      if not place then
+        return nil, err
       end
       return nil, core.error("timeout", "timed out waiting for lock " .. held.name)
     end
-    local _, err
-    if before then
-      held.lease:set_ttl(is_far and math.max(ttl_ms, QUEUE_TTL_MS) or ttl_ms, is_far)
-      _, err = raft.query("kv", "get", { key = before.key }, {
-        read = "local",
-        index = held.token,
-        changed_from = before.version,
-        timeout_ms = math.max(1, math.min(left or RECHECK_MS, held:remaining_ms(), RECHECK_MS)),
-      })
-    end
-    old = err and err.code == "timeout" and before or nil
-    if not before or err and not old then
-      task.sleep(100) -- The node may still be starting.
+    if place then
+      local waiting_ttl_ms = place.is_far and math.max(ttl_ms, QUEUE_TTL_MS) or ttl_ms
+      held.lease:set_ttl(waiting_ttl_ms, place.is_far)
+      known = watch_ticket(held, place.predecessor, left_ms)
+    else
+      known = nil
+      task.sleep(RETRY_MS) -- The node may still be starting.
     end
   end
   return nil, core.error("fenced", "lease expired while waiting for the lock")
@@ -204,37 +240,33 @@ local Attempt = {
 local function acquire(name, opts)
   local until_ms = opts.timeout_ms and core.now_ms() + opts.timeout_ms
   local prefix = "lock/" .. name .. "/"
-  local function limits()
-    return { timeout_ms = until_ms and math.max(0, until_ms - core.now_ms()) }
-  end
   local terms = opts.ttl_ms and opts or defaults.for_lock()
   local ticket_lease, err =
-    lease.grant(terms.ttl_ms, { renew_ms = terms.renew_ms, timeout_ms = limits().timeout_ms })
+    lease.grant(terms.ttl_ms, { renew_ms = terms.renew_ms, timeout_ms = time_left_ms(until_ms) })
   if not ticket_lease then
     return nil, err
   end
-  ticket_lease.description, ticket_lease.is_standby = "the lock " .. name, true
-  ticket_lease.has_default_ttl = not opts.ttl_ms
+  ticket_lease:begin_standby("the lock " .. name, { has_default_ttl = not opts.ttl_ms })
   local held = setmetatable({ name = name, lease = ticket_lease }, Lock)
   local attempt <close> = setmetatable({ lock = held }, Attempt)
-  local ticket
-  ticket, err = raft.propose("kv", "create", {
+  local ticket, create_err = raft.propose("kv", "create", {
     prefix = prefix,
     value = core.info().id,
     lease = ticket_lease.id,
-  }, limits())
-  if ticket then
-    held.key, held.token = ticket.key, ticket.index
-    local acquired, wait_err = wait_turn(held, prefix, ticket_lease.ttl_ms, until_ms)
-    if acquired then
-      held.process_scope = core.process_scope()
-      attempt.transferred = true
-      ticket_lease:set_holder(held, record_loss)
-      return held
-    end
-    err = wait_err
+  }, { timeout_ms = time_left_ms(until_ms) })
+  if not ticket then
+    return nil, create_err
   end
-  return nil, err
+  held.key = ticket.key
+  held.token = ticket.index
+  local acquired, wait_err = wait_until_first(held, prefix, ticket_lease.ttl_ms, until_ms)
+  if not acquired then
+    return nil, wait_err
+  end
+  held.process_scope = core.process_scope()
+  attempt.transferred = true
+  ticket_lease:set_holder(held, record_loss)
+  return held
 end
 
 -- Acquires a lock, waiting up to timeout_ms (default: no limit). The lock is held until it is
@@ -256,7 +288,8 @@ end
 -- processes started by fn have finished and the lock's cleanup commands have succeeded.
 function lock.with(name, opts, fn)
   if fn == nil then
-    opts, fn = {}, opts
+    fn = opts
+    opts = {}
   end
   opts = opts or {}
   check_args(name, opts, with_options, 2)
@@ -267,7 +300,7 @@ function lock.with(name, opts, fn)
   if not held then
     return nil, err
   end
-  held.lease.outlasts_shutdown = opts.stop_on_shutdown == false
+  held.lease:set_outlasts_shutdown(opts.stop_on_shutdown == false)
   local _ <close> = core.begin_span("wait", "holding the lock " .. name)
   return held.lease:run(fn, held)
 end

@@ -12,11 +12,38 @@
 -- so it must then fit in the renewal window together with the renewal interval.
 local core = require "moonkeeper.core"
 
+--- What the budget depends on. Leases and singletons both have these fields.
+---@class lease.Settings
+---@field ttl_ms integer
+---@field renew_ms integer? Renewal interval.
+---@field grace_ms integer? Time for the work to stop.
+---@field expiry_grace_ms integer? Limit on that time after a failed renewal.
+---@field outlasts_election boolean? True if the renewal window must have room for an election.
+---@field has_default_ttl boolean? True if the TTL comes from lease.defaults.
+---@field has_default_grace boolean? True if the user has not set grace_ms.
+
 local budget = {}
 
-local ELECTION_MS, DEFAULT_ELECTION_MS = core.info().election_ms, 1200
+local ELECTION_MS = core.info().election_ms
+local DEFAULT_ELECTION_MS = 1200
 local FAILOVER_MS = ELECTION_MS + ELECTION_MS // 10 -- includes the votes and the first commit
 local STEP_MS = 100 -- precision of the default TTLs and of the values in error messages
+local STEPS_MAX = 1 << 32 -- upper bound of find_first()
+local REFERENCE_TTL_MS = 10000
+
+-- Relative rates of a clock that runs 10% slow and of one that runs 10% fast.
+local SLOW_RATE <const> = 9
+local FAST_RATE <const> = 11
+
+-- Periods that are a fraction of the TTL.
+local EXIT_DIVISOR <const> = 20 -- time for killed processes to exit
+local WINDOW_MIN_DIVISOR <const> = 10 -- shortest renewal window
+local INTERVAL_MAX_DIVISOR <const> = 10 -- longest renewal interval with a shortened window
+local GRACE_DIVISOR <const> = 5 -- longest default grace period
+
+local RENEWALS_PER_WINDOW <const> = 3
+-- With a longer grace period relative to the window, the window would fall below its minimum.
+local GRACE_PER_WINDOW_MAX <const> = 7
 
 -- The longest time for which a stall of stall_tolerance_ms can prevent renewals.
 budget.OUTAGE_MS = core.outage_ms()
@@ -29,13 +56,16 @@ budget.TIMEOUT_MAX_MS = 10000
 -- Returns the duration of a lease on the local clock. The result allows for the holder's clock running 10%
 -- slow and the leader's clock running 10% fast.
 function budget.local_ttl_ms(ttl_ms)
-  return ttl_ms * 9 // 11
+  return ttl_ms * SLOW_RATE // FAST_RATE
 end
 
 -- Returns the time to reserve for cleanup commands whose timeouts add up to cleanup_ms. The result includes
 -- time for killed processes to exit.
 function budget.reserve_ms(ttl_ms, cleanup_ms)
-  return cleanup_ms > 0 and cleanup_ms + ttl_ms // 20 or 0
+  if cleanup_ms > 0 then
+    return cleanup_ms + ttl_ms // EXIT_DIVISOR
+  end
+  return 0
 end
 
 -- Returns the time that the renewal window and the grace period share.
@@ -44,11 +74,11 @@ local function usable_ms(settings, cleanup_ms)
 end
 
 local function window_min_ms(settings)
-  return math.max(settings.ttl_ms // 10, 2 * (settings.renew_ms or 0))
+  return math.max(settings.ttl_ms // WINDOW_MIN_DIVISOR, 2 * (settings.renew_ms or 0))
 end
 
 function budget.default_grace_ms(ttl_ms)
-  return math.min(budget.GRACE_MS, ttl_ms // 5)
+  return math.min(budget.GRACE_MS, ttl_ms // GRACE_DIVISOR)
 end
 
 -- Returns the grace period after a failed renewal, which is never longer than the renewal window.
@@ -64,17 +94,19 @@ end
 
 -- Returns a TTL whose renewal window is at least outage_ms.
 function budget.ttl_for(outage_ms, grace_ms)
-  return (math.max(outage_ms, grace_ms // 7 + 1) + grace_ms) * 11 // 9 + 1
+  local renewal_ms = math.max(outage_ms, grace_ms // GRACE_PER_WINDOW_MAX + 1)
+  return (renewal_ms + grace_ms) * FAST_RATE // SLOW_RATE + 1
 end
 
--- Renewal gets only about half of any additional TTL, because the other periods grow with it.
+-- Adapts a TTL that suits the default election time to a cluster with slower elections. The excess
+-- is added twice, because the renewal window gets only about half of any additional TTL.
 function budget.scale(ttl_ms)
   return ttl_ms + 2 * math.max(0, ELECTION_MS - DEFAULT_ELECTION_MS)
 end
 
 -- The lease whose proportions give a default lease its cleanup timeouts and its longest grace period.
 -- Taken from the actual TTL, these would grow with the tolerance.
-budget.REFERENCE = { ttl_ms = budget.scale(10000) }
+budget.REFERENCE = { ttl_ms = budget.scale(REFERENCE_TTL_MS) }
 
 -- Returns the renewal interval for the settings {ttl_ms, grace_ms, renew_ms}. A lease with a shortened
 -- renewal window is renewed more often, so that most of the window remains when an outage begins.
@@ -83,9 +115,12 @@ function budget.interval_ms(settings, cleanup_ms)
     return settings.renew_ms
   end
   if not settings.grace_ms and cleanup_ms == 0 then
-    return settings.ttl_ms // 3
+    return settings.ttl_ms // RENEWALS_PER_WINDOW
   end
-  return math.min(settings.ttl_ms // 10, window_ms(settings, cleanup_ms) // 3)
+  return math.min(
+    settings.ttl_ms // INTERVAL_MAX_DIVISOR,
+    window_ms(settings, cleanup_ms) // RENEWALS_PER_WINDOW
+  )
 end
 
 -- Returns the longest time without renewals that the work under a lease is certain to survive.
@@ -98,9 +133,11 @@ local function outlasts_election(settings, cleanup_ms)
     and budget.survived_outage_ms(settings, cleanup_ms) >= FAILOVER_MS
 end
 
--- Returns the first multiple of STEP_MS for which a condition holds that holds for all greater ones.
+-- Returns the smallest multiple of STEP_MS that satisfies a condition, by binary search. All greater
+-- values must satisfy the condition too.
 local function find_first(condition)
-  local low, high = 0, 1 << 32
+  local low = 0
+  local high = STEPS_MAX
   while low < high do
     local middle = (low + high) // 2
     if condition(middle * STEP_MS) then
@@ -152,8 +189,10 @@ end
 
 local function describe_election_error(settings, cleanup_ms)
   local ttl_ms = find_first(function(ttl_ms)
-    local grace_ms = settings.has_default_grace and budget.default_grace_ms(ttl_ms)
-      or settings.grace_ms
+    local grace_ms = settings.grace_ms
+    if settings.has_default_grace then
+      grace_ms = budget.default_grace_ms(ttl_ms)
+    end
     return outlasts_election({
       ttl_ms = ttl_ms,
       grace_ms = grace_ms,

@@ -1,11 +1,39 @@
 -- The cleanup commands of a lease (mk.exec.defer). Each command has a supervisor process that determines when
 -- to run and retry the command (struct process_cleanup in src/port/process.h), so this module only starts and
--- monitors the supervisors. A run of leader-only work takes the place of a lease; see leader_run.lua.
+-- monitors the supervisors. A tenure of leader-only work can stand in for a lease; see leader_run.lua.
+--
+-- A lease is released early only if all of its commands have succeeded. Otherwise, it must expire.
+--
+-- A command is armed once its supervisor has started, due once the work has ended, and finished once
+-- its last supervisor has exited. process_signal(handle, "KILL") does not kill a supervisor, but
+-- tells it to run the command now. A negative exit status is the signal that did kill a supervisor.
 local budget = require "moonkeeper.lease.budget"
 local core = require "moonkeeper.core"
 local private_output = require "moonkeeper.job.private_output"
 local retry_while_busy = require "moonkeeper.retry_while_busy"
 local task = require "moonkeeper.task"
+
+--- A cleanup command. It also has the `argv`, `env`, `cwd` and `user` of its program.
+---@class cleanup.Command
+---@field timeout_ms integer Time limit of one attempt.
+---@field position integer Number of commands that were registered before it. They run after it.
+---@field lead_ms integer Time before the expiry at which it must start, to leave time for those.
+---@field description string Text that identifies it in its health problem.
+---@field handle any Its current supervisor.
+---@field unconfirmed any Handle of a killed supervisor whose runner may still be running the command.
+---@field start_error any Why the first supervisor could not start.
+---@field is_due boolean?
+---@field is_reported boolean? True once a failure has been reported.
+---@field failed boolean?
+---@field registered mk.Event Set once it is armed or has a `start_error`.
+---@field finished mk.Event
+
+--- The fields of a lease that this module maintains.
+---@class lease.CleanupFields
+---@field cleanups cleanup.Command[] Commands in the order of their registration.
+---@field cleanup_ms integer Sum of their timeouts.
+---@field proof { secret: string, hash: string }? Cleanup proof, which nested leases share.
+---@field proof_keeper cleanup.Command? The command that is kept for the sake of that proof.
 
 local cleanup = {}
 
@@ -55,7 +83,10 @@ local function start_supervisor(lease, command)
       token = lease.leader_token,
     },
   })
-  command.handle = handle or error(err, 0)
+  if not handle then
+    error(err, 0)
+  end
+  command.handle = handle
   lease:update_deadlines()
   if command.is_due then
     core.process_signal(handle, "KILL")
@@ -117,6 +148,44 @@ local function wait_for_supervisor(command)
   end
 end
 
+-- Replaces killed supervisors until the lease expires. Returns the exit status of the last one.
+local function wait_for_last_supervisor(lease, command)
+  local status = wait_for_supervisor(command)
+  while status < 0 and core.now_ms() < lease:expiry_ms() do
+    if not replace_supervisor(lease, command, status) then
+      break
+    end
+    status = wait_for_supervisor(command)
+  end
+  return status
+end
+
+local function record_result(command, status)
+  if status < 0 then
+    report_failure(command, "its supervisor was killed")
+  elseif status == 0 then
+    clear_failure(command)
+  elseif not command.is_reported then
+    report_failure(command, "its supervisor gave no reason")
+  end
+  command.failed = status ~= 0 or command.unconfirmed ~= nil
+end
+
+-- Enclosing leases remain bound to the cleanup proof. The guardian retains that proof only as part of a
+-- command, so one command is kept until the outermost lease is released.
+local function wait_for_release(lease, command)
+  local outermost = lease
+  while outermost.outer do
+    outermost = outermost.outer
+  end
+  if not command.failed and not outermost.proof_keeper then
+    outermost.proof_keeper = command
+    outermost.released:wait()
+  else
+    lease.released:wait()
+  end
+end
+
 -- Runs as a daemon task that owns the supervisor and starts a replacement if the supervisor is killed. The
 -- task lasts until the lease is released, because the guardian needs the command's result if the node crashes
 -- before the release.
@@ -127,43 +196,20 @@ local function supervise(lease, command)
   if not started then
     return command.finished:set()
   end
-  local status = wait_for_supervisor(command)
-  while
-    status < 0
-    and core.now_ms() < lease:expiry_ms()
-    and replace_supervisor(lease, command, status)
-  do
-    status = wait_for_supervisor(command)
-  end
-  if status < 0 then
-    report_failure(command, "its supervisor was killed")
-  elseif status == 0 then
-    clear_failure(command)
-  elseif not command.is_reported then
-    report_failure(command, "its supervisor gave no reason")
-  end
-  command.failed = status ~= 0 or command.unconfirmed ~= nil
+  local status = wait_for_last_supervisor(lease, command)
+  record_result(command, status)
   lease:finish() -- The supervisor may have reached its deadline before the holder detected the expiration.
   command.finished:set()
-  local outermost = lease
-  while outermost.outer do
-    outermost = outermost.outer
-  end
-  -- Enclosing leases remain bound to the cleanup proof. The guardian retains that proof only as part of a
-  -- command, so one command is kept until the outermost lease is released.
-  if not command.failed then
-    outermost.proof_keeper = outermost.proof_keeper or command
-  end
-  local owner = outermost.proof_keeper == command and outermost or lease
-  owner.released:wait()
+  wait_for_release(lease, command)
 end
 
--- The caller can notice the loss of a lease before the guard does. It must end as if the guard had been
--- first, because a cancellation is not a script error.
+-- The caller can notice the loss of a lease before the guard task of lease.holder cancels the work.
+-- It must end as if the guard had been first, because a cancellation is not a script error.
 local function raise_loss(lease)
   lease:cancel_work()
   core.check()
-  error(core.error("fenced", "cannot defer the command: the lease was lost")) -- in a deferred function
+  -- Only a deferred function gets here, because the cancellation does not interrupt it.
+  error(core.error("fenced", "cannot defer the command: the lease was lost"))
 end
 
 -- Binds a lease and its enclosing leases to a cleanup proof, so that the exit proof no longer releases them.
@@ -173,10 +219,13 @@ local function bind_to_cleanup_proof(lease)
   if lease.outer then
     bind_to_cleanup_proof(lease.outer)
   end
-  local proof = lease.proof
-    or lease.outer and lease.outer.proof
-    or assert(retry_while_busy(core.request, "cleanup_proof"))
-  lease.proof = lease.proof or proof -- Another task may have set the proof in the meantime.
+  if not lease.proof and lease.outer then
+    lease.proof = lease.outer.proof
+  end
+  if not lease.proof then
+    local proof = assert(retry_while_busy(core.request, "cleanup_proof"))
+    lease.proof = lease.proof or proof -- Another task may have set the proof in the meantime.
+  end
   repeat
     if not lease:renew() then
       raise_loss(lease)
@@ -187,9 +236,11 @@ end
 -- Adds a command and starts its supervisor. Must be called atomically, and followed by wait_until_armed().
 function cleanup.add(lease, command)
   lease.cleanup_ms = lease.cleanup_ms + command.timeout_ms
-  command.lead_ms, command.position = lease.cleanup_ms, #lease.cleanups
+  command.lead_ms = lease.cleanup_ms
+  command.position = #lease.cleanups
   command.description = describe(lease, command)
-  command.registered, command.finished = task.event(), task.event()
+  command.registered = task.event()
+  command.finished = task.event()
   core.start_daemon(supervise, lease, command)
   table.insert(lease.cleanups, command)
 end
@@ -201,6 +252,7 @@ function cleanup.wait_until_armed(command)
   end
 end
 
+-- Adds a command if the TTL has room for it. Otherwise, returns an error message.
 local function reserve_time(lease, command)
   command.timeout_ms = command.timeout_ms or budget.default_timeout_ms(lease, lease.cleanup_ms)
   local err = budget.find_error(lease, lease.cleanup_ms + command.timeout_ms)

@@ -8,6 +8,19 @@ local by_task = require "moonkeeper.lease.by_task"
 local cleanup = require "moonkeeper.lease.cleanup"
 local core = require "moonkeeper.core"
 
+--- The fields of a lease that this module maintains.
+---@class lease.WorkFields
+---@field work mk.Task?
+---@field releaser mk.Task?
+---@field scope integer? Process scope, which identifies the processes of the work.
+---@field outer lease.Lease? Lease whose work encloses this lease's work.
+---@field inner table<integer, lease.Lease> Leases whose `outer` is this one, by ID.
+---@field stop_error mk.Error? Why the work was told to stop. The code is "fenced" after a loss.
+---@field results table? Packed results of the protected call of the function.
+---@field is_work_finished boolean?
+---@field before_release fun()?
+---@field released mk.Event Set once the releaser has revoked the lease or let it expire.
+
 local SURVIVOR_POLL_MS = 50
 -- If the lease is running out, the child tasks of the work leave this time to its deferred functions.
 local DEFERRED_RESERVE_MS = 50
@@ -20,6 +33,11 @@ local ended -- set to {at_ms, err, is_restart} when the application begins to st
 
 local function lost_error(lease)
   return core.error("fenced", lease.description .. " was lost")
+end
+
+-- Arranges for fn() to be called after the work and its cleanup, but before the revocation.
+function holder.set_before_release(lease, fn)
+  lease.before_release = fn
 end
 
 -- Cancels the work gracefully, so that run() returns err.
@@ -60,10 +78,13 @@ local function wait_for_grace(lease)
   if not wait(DEFERRED_RESERVE_MS) then
     return false
   end
+  -- The deferred functions of the work may get extra time, up to another grace period.
   end_ms = end_ms + math.min(core.extend_for_deferred(lease.work), lease.grace_ms)
   return wait(0)
 end
 
+-- Cancels the work when it is told to stop, or when only the grace period is left of the lease.
+-- Kills the work if it outlasts that period.
 local function guard(lease)
   local is_due = wait_while_valid(lease, function()
     if lease.stop_error then
@@ -87,8 +108,8 @@ local function stop_if_expired(lease)
   end
 end
 
--- A task stops waiting for an unkillable process after some time. The lease must then expire instead of being
--- revoked.
+-- A task stops waiting for an unkillable process after some time, so a process can survive the work.
+-- Returns false if one still exists at the expiry, in which case the lease must not be revoked.
 local function wait_for_survivors(lease)
   while core.process_is_dying_in(lease.scope) and core.now_ms() < lease:expiry_ms() do
     core.sleep_until(core.now_ms() + SURVIVOR_POLL_MS)
@@ -96,10 +117,11 @@ local function wait_for_survivors(lease)
   return not core.process_is_dying_in(lease.scope)
 end
 
+-- Runs as `lease.releaser`. The order is: the work, the inner leases, the cleanup, the revocation.
 local function release(lease)
   local guard_task = core.spawn(guard, lease)
   core.wait_task(lease.work)
-  -- A canceled guard would be reported as overdue if the node were paused before the guard's next turn.
+  -- A canceled guard would be reported as overdue if the node were paused before the guard ran again.
   lease.is_work_finished = true
   lease.changed:set()
   stop_if_expired(lease)
@@ -116,8 +138,12 @@ local function release(lease)
     lease.before_release()
   end
   if is_clean then
-    local waits = not is_lost and (lease.stop_error or lease.proof)
-    lease:send_revocation(waits and core.request or core.notify)
+    local needs_confirmation = lease.stop_error or lease.proof
+    if needs_confirmation and not is_lost then
+      lease:send_revocation(core.request)
+    else
+      lease:send_revocation(core.notify)
+    end
   else
     core.sleep_until(lease:expiry_ms())
   end
@@ -136,20 +162,27 @@ local function work(lease, fn, ...)
   end)
   local results = table.pack(core.try(fn, ...))
   stop_if_expired(lease) -- The host may have canceled the work before the guard could run.
-  lease.results = (results[1] or not lease.stop_error) and results or nil
-  if not results[1] then
+  local has_returned = results[1]
+  -- After a stop, run() returns `stop_error` instead of raising the function's error.
+  if has_returned or not lease.stop_error then
+    lease.results = results
+  end
+  if not has_returned then
     error(results[2], 0)
   end
 end
 
 local function start(lease, fn, ...)
   lease.work = core.spawn_block(work, lease, fn, ...)
-  by_task[lease.work], lease.owner, lease.scope = lease, lease.work, core.process_scope()
+  by_task[lease.work] = lease
+  lease.owner = lease.work
+  lease.scope = core.process_scope()
   lease.releaser = core.start_daemon(release, lease)
   core.set_owner(lease.work, false)
   core.set_urgent(lease.work, false)
   core.set_urgent(lease.releaser, true)
-  running[lease.id], lease.outer = lease, core.lookup_inherited(by_task)
+  running[lease.id] = lease
+  lease.outer = core.lookup_inherited(by_task)
   if lease.outer then
     lease.outer.inner[lease.id] = lease
   end
@@ -159,7 +192,8 @@ end
 -- Returns the result of propose(), which attaches `key` to a lease that has no work yet. A proposal that
 -- fails, or that a shutdown interrupts, can still be committed and would block the next holder.
 function holder.claim(lease, key, propose)
-  lease.key, claiming[lease.id] = key, lease
+  lease.key = key
+  claiming[lease.id] = lease
   local _ <close> = setmetatable({}, {
     __close = function()
       claiming[lease.id] = nil
@@ -180,8 +214,12 @@ function holder.run(lease, fn, ...)
   end
   -- A lease that is requested after the application has begun to stop, for example by a shutdown hook, can
   -- still be used.
-  local err = ended and lease.granted_ms < ended.at_ms and ended.err
-    or lease:remaining_ms() <= budget.grace_ms(lease, 0) and lost_error(lease)
+  local err
+  if ended and lease.granted_ms < ended.at_ms then
+    err = ended.err
+  elseif lease:remaining_ms() <= budget.grace_ms(lease, 0) then
+    err = lost_error(lease)
+  end
   if err then
     lease:__close()
     core.check()
@@ -227,7 +265,8 @@ function holder.stop_all(err, is_restart)
     leases[#leases + 1] = lease
   end
   for _, lease in ipairs(leases) do
-    if not (lease.outlasts_shutdown and err.code == "shutdown") then
+    local may_finish = lease.outlasts_shutdown and err.code == "shutdown"
+    if not may_finish then
       holder.stop(lease, err)
     end
   end

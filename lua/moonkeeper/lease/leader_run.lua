@@ -1,7 +1,8 @@
--- The cleanup commands of a run of leader-only work. A Run provides what cleanup.lua needs of a lease.
+-- The cleanup commands of a tenure, which is one execution of leader-only work.
 --
--- The leader lease is too short to reserve time for the commands. They start when the run has ended or the
--- lease has expired, and the run's cleaner (src/script/tasks/lead.h) holds up whatever must follow them.
+-- The leader lease is too short to reserve time for the commands. They start when the tenure has
+-- ended or the lease has expired, and the tenure's cleaner (src/script/tasks/lead.h) holds up
+-- whatever must follow them. `lead` is the holder object that the work has received.
 local budget = require "moonkeeper.lease.budget"
 local cleanup = require "moonkeeper.lease.cleanup"
 local core = require "moonkeeper.core"
@@ -10,84 +11,95 @@ local task = require "moonkeeper.task"
 
 local MARGIN_MS = 1000 -- time for starting and killing processes
 
-local leader_run = {}
+local leader_tenure = {}
 
-local runs = {} -- runs that have a cleaner, by lead.key
+local tenures = {} -- tenures that have a cleaner, by lead.key
 
-local Run = {}
-Run.__index = Run
+--- Provides the fields and methods that lease.cleanup needs of a lease.
+---@class lease.LeaderTenure: lease.CleanupFields
+---@field description string Name in messages.
+---@field leader_token integer Fencing token of the work.
+---@field cleaner mk.Task Task that waits for the end of the work and then runs the commands.
+---@field scope integer Process scope of the work.
+---@field ended_ms integer? When the work ended.
+---@field released mk.Event Set once all commands have finished.
+local Tenure = {}
+Tenure.__index = Tenure
 
-function Run:scopes()
+function Tenure:scopes()
   return { self.scope }
 end
 
-function Run:limit_ms()
+-- Returns the time that all commands together may take.
+function Tenure:limit_ms()
   return self.cleanup_ms + MARGIN_MS
 end
 
 -- Returns the time after which a killed supervisor is no longer replaced.
-function Run:expiry_ms()
+function Tenure:expiry_ms()
   return self.ended_ms and self.ended_ms + self:limit_ms() or math.maxinteger
 end
 
 -- The node extends the supervisors' deadlines whenever it renews the leader lease.
-function Run.cleanup_deadline_ms()
+function Tenure.cleanup_deadline_ms()
   return nil
 end
-function Run.update_deadlines() end
+function Tenure.update_deadlines() end
 
--- A command that has run, or has permanently lost its supervisor, no longer matches a run that continues.
-function Run:finish()
+-- Called when a command has finished or has permanently lost its supervisor. Work that is still
+-- running would have no cleanup anymore, so it is restarted.
+function Tenure:finish()
   core.restart_run(self.cleaner, "a cleanup command has ended")
 end
 
-local function clean(run, key)
-  while core.has_run(run.cleaner) do
+local function clean(tenure, key)
+  while core.has_run(tenure.cleaner) do
     core.park()
     core.check()
   end
-  runs[key], run.ended_ms = nil, core.now_ms()
-  local commands = core.spawn(cleanup.run_all, run)
+  tenures[key] = nil
+  tenure.ended_ms = core.now_ms()
+  local commands = core.spawn(cleanup.run_all, tenure)
   -- Only a process that cannot be killed takes longer, and it must not prevent a transfer.
-  commands:join(run:limit_ms())
+  commands:join(tenure:limit_ms())
   if not commands:is_done() then
-    core.abandon_cleaner(run.cleaner)
+    core.abandon_cleaner(tenure.cleaner)
   end
   core.wait_task(commands)
-  run.released:set()
+  tenure.released:set()
 end
 
 local function add(lead, proof, command)
-  local run = runs[lead.key]
-  if not run then
+  local tenure = tenures[lead.key]
+  if not tenure then
     local _, name = core.current_lead()
-    run = setmetatable({
+    tenure = setmetatable({
       description = "leader-only work " .. name,
       leader_token = lead.token,
       proof = proof,
       cleanups = {},
       cleanup_ms = 0,
       released = task.event(),
-    }, Run)
-    run.cleaner = core.start_daemon(clean, run, lead.key)
-    core.set_urgent(run.cleaner, true)
-    runs[lead.key] = run
+    }, Tenure)
+    tenure.cleaner = core.start_daemon(clean, tenure, lead.key)
+    core.set_urgent(tenure.cleaner, true)
+    tenures[lead.key] = tenure
   end
-  run.scope = core.set_cleaner(run.cleaner, run:limit_ms() + command.timeout_ms)
-  cleanup.add(run, command)
+  tenure.scope = core.set_cleaner(tenure.cleaner, tenure:limit_ms() + command.timeout_ms)
+  cleanup.add(tenure, command)
 end
 
 -- Registers a cleanup command {argv, env, cwd, user, timeout_ms?}. Raises an error on failure.
-function leader_run.register(lead, command)
+function leader_tenure.register(lead, command)
   command.timeout_ms = command.timeout_ms or budget.TIMEOUT_MAX_MS
-  -- No lease is bound to the proof, but the guardian tracks the commands of a run by its secret.
+  -- No lease is bound to the proof, but the guardian tracks the commands of a tenure by its secret.
   local proof = assert(retry_while_busy(core.request, "cleanup_proof"))
   core.call_atomic(add, lead, proof, command)
   cleanup.wait_until_armed(command)
 end
 
--- Adds the variables that the run's other programs receive, because a daemon task starts the supervisor.
-function leader_run.environment(lead, env)
+-- Adds the variables that the tenure's other programs receive, because a daemon task starts the supervisor.
+function leader_tenure.environment(lead, env)
   local merged = {
     MOONKEEPER_TERM = tostring(lead.term),
     MOONKEEPER_FENCE = tostring(lead.token),
@@ -99,4 +111,4 @@ function leader_run.environment(lead, env)
   return merged
 end
 
-return leader_run
+return leader_tenure

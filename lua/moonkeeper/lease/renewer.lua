@@ -14,7 +14,17 @@ local task = require "moonkeeper.task"
 local COMBINING_KV_VERSION = 3 -- the first whose lease_keep takes a list
 local COMBINED_MAX = 256 -- leases per command; see kv.sm.lua
 
-local can_combine = false
+local RETRY_MIN_MS = 10
+local RETRIES_PER_TTL = 30
+local TIMEOUTS_PER_TTL = 3
+local JITTER_PRIME = 7919 -- scatters the renewals of leases with consecutive IDs
+
+local can_combine = false -- true once the cluster has COMBINING_KV_VERSION
+
+--- The fields of a lease that this module maintains.
+---@class lease.RenewalFields
+---@field method "propose"|"propose_remotely"|nil How the last successful renewal was sent.
+---@field has_cleanup_proof boolean? True once a renewal has bound the lease to its cleanup proof.
 
 --- The renewer's record of one lease.
 ---@class Renewal
@@ -24,6 +34,13 @@ local can_combine = false
 ---@field proposal mk.Task? The last ordinary proposal, until any request has succeeded.
 ---@field goes_alone boolean? Whether a combined renewal was rejected or did not find the lease.
 
+---@class Renewer
+---@field renewals table<integer, Renewal> Records by lease ID.
+---@field count integer Number of those records.
+---@field start_task function
+---@field task mk.Task? Task that sends the renewals. It exists while there are leases.
+---@field wake_ms integer Time until which the task sleeps.
+---@field changed mk.Event Wakes the task earlier.
 local Renewer = {}
 Renewer.__index = Renewer
 
@@ -40,7 +57,7 @@ local function schedule_next(self, renewal, renewed_ms)
   local lease = renewal.lease
   if lease.relaxed then
     local third_ms = lease.ttl_ms // 3
-    local jitter_ms = lease.id * 7919 % third_ms
+    local jitter_ms = lease.id * JITTER_PRIME % third_ms
     schedule(self, renewal, renewed_ms, third_ms + jitter_ms)
   else
     schedule(self, renewal, renewed_ms, budget.interval_ms(lease, lease.cleanup_ms))
@@ -48,7 +65,7 @@ local function schedule_next(self, renewal, renewed_ms)
 end
 
 local function schedule_retry(self, renewal, sent_ms)
-  schedule(self, renewal, sent_ms, math.max(10, renewal.lease.ttl_ms // 30))
+  schedule(self, renewal, sent_ms, math.max(RETRY_MIN_MS, renewal.lease.ttl_ms // RETRIES_PER_TTL))
 end
 
 local function has_unsent_proof(lease)
@@ -59,7 +76,9 @@ end
 
 local function record_success(self, renewal, method, sent_ms, ttl_ms)
   local lease = renewal.lease
-  renewal.proposal, renewal.goes_alone, lease.method = nil, nil, method
+  renewal.proposal = nil
+  renewal.goes_alone = nil
+  lease.method = method
   lease:extend(sent_ms + budget.local_ttl_ms(math.min(ttl_ms, lease.ttl_ms)))
   -- The terms of the lease may have changed while the request was in flight.
   if ttl_ms ~= lease.ttl_ms or has_unsent_proof(lease) then
@@ -72,7 +91,8 @@ local function propose(method, batch, args)
   local opts = { timeout_ms = 0, batchable = true }
   for _, renewal in ipairs(batch) do
     local lease = renewal.lease
-    opts.timeout_ms = math.max(opts.timeout_ms, math.min(lease.ttl_ms // 3, lease:remaining_ms()))
+    local timeout_ms = math.min(lease.ttl_ms // TIMEOUTS_PER_TTL, lease:remaining_ms())
+    opts.timeout_ms = math.max(opts.timeout_ms, timeout_ms)
     opts.batchable = opts.batchable and lease.relaxed
   end
   return core.request(method, "kv", "lease_keep", args, opts)
@@ -80,12 +100,14 @@ end
 
 local function request_single(self, method, batch)
   local lease = batch[1].lease
-  local sent_ms, ttl_ms, proof = core.now_ms(), lease.ttl_ms, lease.proof
-  local reply = propose(
-    method,
-    batch,
-    { id = lease.id, ttl_ms = ttl_ms, proof = lease.is_bound and proof and proof.hash or nil }
-  )
+  local sent_ms = core.now_ms()
+  local ttl_ms = lease.ttl_ms
+  local proof = lease.proof
+  local args = { id = lease.id, ttl_ms = ttl_ms }
+  if lease.is_bound and proof then
+    args.proof = proof.hash
+  end
+  local reply = propose(method, batch, args)
   if not reply then
     return
   end
@@ -97,19 +119,25 @@ local function request_single(self, method, batch)
 end
 
 local function request_combined(self, method, batch)
-  local sent_ms, ids, ttls_ms = core.now_ms(), {}, {}
+  local sent_ms = core.now_ms()
+  local ids = {}
+  local ttls_ms = {}
   for i, renewal in ipairs(batch) do
-    ids[i], ttls_ms[i] = renewal.lease.id, renewal.lease.ttl_ms
+    ids[i] = renewal.lease.id
+    ttls_ms[i] = renewal.lease.ttl_ms
   end
   local reply, err = propose(method, batch, { ids = ids, ttls_ms = ttls_ms })
   -- An operator may have installed a modified kv state machine, which has a high version but takes no lists.
+  -- It rejects the command, and each lease is then renewed alone. Other errors wait for the retry.
   if not reply and err.code ~= "rejected" then
     return
   end
   -- This reply can overtake the log (src/node/requests/renewal_notices.h), so the node may still see the keys
   -- of a missing lease. A renewal of that lease alone reports its end in order.
-  for _, position in ipairs(reply and reply.missing or {}) do
-    batch[position].goes_alone = true
+  if reply and reply.missing then
+    for _, position in ipairs(reply.missing) do
+      batch[position].goes_alone = true
+    end
   end
   for i, renewal in ipairs(batch) do
     if not reply or renewal.goes_alone then
@@ -122,7 +150,8 @@ local function request_combined(self, method, batch)
 end
 
 local function divide_into_batches(renewals)
-  local batches, combined = {}, nil
+  local batches = {}
+  local combined = nil
   for _, renewal in ipairs(renewals) do
     if not can_combine or renewal.goes_alone or has_unsent_proof(renewal.lease) then
       batches[#batches + 1] = { renewal }
@@ -166,15 +195,18 @@ end
 -- ---- the loop ------------------------------------------------------------------------------------
 
 local function attempt_renewals(self, now_ms)
-  local ordinary, remote = {}, {}
+  local ordinary = {}
+  local remote = {}
   for _, renewal in pairs(self.renewals) do
     local lease = renewal.lease
-    local is_ready = (can_combine and renewal.early_ms or renewal.due_ms) <= now_ms
-      and lease:is_valid()
+    local ready_ms = can_combine and renewal.early_ms or renewal.due_ms
+    local is_ready = ready_ms <= now_ms and lease:is_valid()
     if is_ready and lease.owner:is_done() then
-      renewal.early_ms, renewal.due_ms = lease.until_ms, lease.until_ms
+      -- The lease is left to expire. A last visit at that time ends it locally.
+      renewal.early_ms = lease.until_ms
+      renewal.due_ms = lease.until_ms
     elseif is_ready then
-      local proposal = renewal.proposal
+      local proposal = renewal.proposal -- If there is one, this attempt is a retry.
       if proposal and lease.is_bound and not lease.is_standby then
         remote[#remote + 1] = renewal
       end
@@ -199,9 +231,12 @@ local function find_earliest_due_ms(self)
 end
 
 -- Runs as a daemon task, so that renewal continues while the owners unwind and stop their work.
-local function run(self)
+local function renew_leases(self)
   while true do
-    can_combine = can_combine or (core.request "kv_version" or 0) >= COMBINING_KV_VERSION
+    if not can_combine then
+      local kv_version = core.request "kv_version" or 0
+      can_combine = kv_version >= COMBINING_KV_VERSION
+    end
     if find_earliest_due_ms(self) <= core.now_ms() then
       attempt_renewals(self, core.now_ms())
     end
@@ -218,12 +253,13 @@ end
 -- Renews a lease that has just been granted, until it ends or its owner has finished.
 function Renewer:add(lease)
   if not self.task or self.task:is_done() then
-    self.task = self.start_task(run, self)
+    self.task = self.start_task(renew_leases, self)
     core.set_urgent(self.task, true)
   end
   local renewal = { lease = lease }
   schedule_next(self, renewal, lease.granted_ms)
-  self.renewals[lease.id], self.count = renewal, self.count + 1
+  self.renewals[lease.id] = renewal
+  self.count = self.count + 1
 end
 
 -- Forgets a lease that has ended.
@@ -231,7 +267,8 @@ function Renewer:remove(lease)
   if not self.renewals[lease.id] then
     return
   end
-  self.renewals[lease.id], self.count = nil, self.count - 1
+  self.renewals[lease.id] = nil
+  self.count = self.count - 1
   if self.count == 0 then
     self.changed:set()
   end
@@ -250,8 +287,8 @@ return function(start_task)
   return setmetatable({
     start_task = start_task,
     renewals = {},
-    count = 0, -- by lease ID
+    count = 0,
     wake_ms = 0,
-    changed = task.event(), -- The task sleeps until that time or event.
+    changed = task.event(),
   }, Renewer)
 end
