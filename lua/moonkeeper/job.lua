@@ -8,7 +8,7 @@
 --   job.nodes        labels, drain states and placement rules
 --   job.accounts     the accounts that each host allows
 --   job.controls     the replicated records that operator commands write
---   job.roster       the work that an app defines, and how it decides a trial
+--   job.roster       the work registry: what an app defines, and how it decides a trial
 --   job.shutdown     stopping work before a shutdown ends the quorum
 --
 -- The commands require the following modules directly:
@@ -73,8 +73,11 @@ end
 
 -- Returns the rule of an optional setting. A second argument, even nil, replaces its default.
 function job.setting(name, ...)
+  if not OPTIONAL_FIELDS[name] then
+    reject_setting(name)
+  end
   local rule = {}
-  for attribute, value in pairs(OPTIONAL_FIELDS[name] or reject_setting(name)) do
+  for attribute, value in pairs(OPTIONAL_FIELDS[name]) do
     rule[attribute] = value
   end
   if select("#", ...) > 0 then
@@ -91,12 +94,14 @@ function job.load_handler(handler, directory)
   end
   local module, name = handler:match "^(.+)%.([%a_][%w_]*)$"
   local ok, loaded = pcall(require, module or handler)
-  local fn = ok and type(loaded) == "table" and loaded[name]
+  if not ok then
+    return nil, ("cannot load handler %s: %s"):format(handler, tostring(loaded))
+  end
+  local fn = type(loaded) == "table" and loaded[name]
   if type(fn) == "function" then
     return fn
   end
-  return nil,
-    ("cannot load handler %s: %s"):format(handler, ok and "no such function" or tostring(loaded))
+  return nil, ("cannot load handler %s: no such function"):format(handler)
 end
 
 -- Returns a schema with the selected shared settings and the script's own, which take precedence.
@@ -104,7 +109,10 @@ function job.fields(own, selected)
   local fields = {}
   if selected then
     for _, name in ipairs(selected) do
-      fields[name] = shared_fields[name] or reject_setting(name)
+      if not shared_fields[name] then
+        reject_setting(name)
+      end
+      fields[name] = shared_fields[name]
     end
   else
     for name, rule in pairs(shared_fields) do
@@ -129,8 +137,10 @@ local process_id
 
 -- Returns a string that identifies this node process in all apps and across reloads.
 function job.process_id()
-  process_id = process_id
-    or assert(retry_while_busy(core.request, "exit_hash")):sub(1, PROCESS_ID_DIGITS)
+  if not process_id then
+    local exit_hash = assert(retry_while_busy(core.request, "exit_hash"))
+    process_id = exit_hash:sub(1, PROCESS_ID_DIGITS)
+  end
   return process_id
 end
 

@@ -17,6 +17,7 @@ local me = core.info().id
 local uses = {} -- by account name, a set with one { job } for each call of use()
 local monitor
 
+-- Checks an account on this host and tells job.nodes. Returns a cause and a remedy if it is missing.
 local function find_problem(user)
   local cause, remedy = account.find_problem(user)
   nodes.set_account_missing(user, cause ~= nil)
@@ -35,7 +36,8 @@ local function publish(user, is_allowed)
   )
 end
 
--- Returns nil if no job would run on this node anyway. It is an error if a job has no node left.
+-- Returns the severity of a missing account: "error" if a job has no node left, nil if no job would
+-- run on this node anyway, and otherwise "warning".
 local function find_severity(user)
   local severity
   for use in pairs(uses[user] or {}) do
@@ -73,7 +75,8 @@ end
 
 -- Declares that a job is configured on this node. Returns a function to call when it no longer is.
 function accounts.use(job)
-  local user, use = job.user, { job = job }
+  local user = job.user
+  local use = { job = job }
   if not user then
     return function() end
   end

@@ -40,13 +40,17 @@ return function(codec)
     if is_deeper(task.args, LEVELS_MAX) then
       return
     end
-    task.args, task.packed_args, task.json_bytes = nil, packed, #codec.to_json(task.args)
+    -- This comes first, because it raises an error for invalid arguments, which must stay as they are.
+    task.json_bytes = #codec.to_json(task.args)
+    task.packed_args = packed
+    task.args = nil
   end
 
   local function unpack(record)
     local args = codec.decode(record.packed_args)
     if args ~= nil and not is_deeper(args, LEVELS_MAX) then
-      record.args, record.packed_args = args, nil
+      record.args = args
+      record.packed_args = nil
     end
   end
 

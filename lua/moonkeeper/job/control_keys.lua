@@ -33,7 +33,10 @@ end
 
 local function is_list(value)
   return is_table_of_strings(value, function(i)
-    return is_integer(i) and (i == 1 or value[i - 1])
+    if not is_integer(i) then
+      return false
+    end
+    return i == 1 or value[i - 1] -- A list has no gaps.
   end)
 end
 
@@ -69,7 +72,8 @@ function keys.read(value)
   if type(value) ~= "table" then
     return nil
   end
-  local record, omitted = {}, nil
+  local record = {}
+  local omitted = nil
   for name, field in pairs(value) do
     if not FIELDS[name] or FIELDS[name](field) then
       record[name] = field

@@ -1,5 +1,12 @@
 -- Decides from the status replies of all members whether a draining node can be stopped. The module performs
 -- no I/O; `moonkeeper drain` and c:drain in scenarios collect the replies repeatedly.
+--
+-- A node can be stopped if the quorum survives without it, it does not lead, its singletons have
+-- stayed up elsewhere, and its apps report nothing to wait for. Its drain record has three states:
+--
+--   pending     the node hands over its work, but takes back work that fails elsewhere
+--   complete    the node takes no work back
+--   undrained   the node works normally
 local drain = { COMPLETION_MS = 5000 } -- least time allowed for the check of a completion record
 
 -- What the apps report in a status can be this much older than the rest, such as the node's role.
@@ -21,10 +28,11 @@ function drain.record(id, is_draining)
 end
 
 --- Returns the record after which the node takes no work back. It must replace the first one once a check has
---- found no obstacle, and then be checked in turn, because work may have returned in between.
+--- found no obstacle, and then be checked itself, because work may have returned in between.
 function drain.completion(id)
   local record = drain.record(id, true)
-  record.action, record.is_pending = "drained " .. id, nil
+  record.action = "drained " .. id
+  record.is_pending = nil
   return record
 end
 
@@ -39,6 +47,24 @@ end
 
 local function add(reasons, format, ...)
   reasons[#reasons + 1] = format:format(...)
+end
+
+-- Returns the apps of a member. An unreachable member has none.
+local function list_apps(member)
+  if not member.status then
+    return {}
+  end
+  return member.status.apps or {}
+end
+
+local function list_other_members(cluster, node)
+  local others = {}
+  for _, member in ipairs(cluster.nodes) do
+    if member ~= node then
+      others[#others + 1] = member
+    end
+  end
+  return others
 end
 
 local function find_leader(cluster)
@@ -65,7 +91,9 @@ end
 
 -- A node that is also draining may be stopped at any moment, so it does not count.
 local function check_quorum(reasons, cluster, node, index)
-  local voters, available, missing = 0, 0, {}
+  local voters = 0
+  local available = 0
+  local missing = {}
   for _, member in ipairs(cluster.nodes) do
     if member.voter then
       voters = voters + 1
@@ -95,8 +123,8 @@ end
 -- Returns the entry of each singleton that is running on another node, by name.
 local function find_successors(cluster, node)
   local running = {}
-  for _, member in ipairs(cluster.nodes) do
-    for _, app in ipairs(member ~= node and member.status and member.status.apps or {}) do
+  for _, member in ipairs(list_other_members(cluster, node)) do
+    for _, app in ipairs(list_apps(member)) do
       for _, singleton in ipairs(app.singletons) do
         if singleton.state == "running" then
           running[singleton.name] = singleton
@@ -112,12 +140,11 @@ local function check_leadership(reasons, cluster, node)
   if node.status.role ~= "leader" then
     return
   end
-  local elsewhere, missing = {}, {}
-  for _, member in ipairs(cluster.nodes) do
-    for _, app in
-      ipairs(member ~= node and member.voter and member.status and member.status.apps or {})
-    do
-      if app.state ~= "failed" then
+  local elsewhere = {} -- set of the apps that another voter runs
+  local missing = {}
+  for _, member in ipairs(list_other_members(cluster, node)) do
+    for _, app in ipairs(list_apps(member)) do
+      if member.voter and app.state ~= "failed" then
         elsewhere[app.app] = true
       end
     end
@@ -127,18 +154,21 @@ local function check_leadership(reasons, cluster, node)
       missing[#missing + 1] = app.app
     end
   end
-  add(
-    reasons,
-    "%s is still the leader%s",
-    node.id,
-    missing[1] and "; no other voter runs " .. table.concat(missing, ", ") or ""
-  )
+  local hint = ""
+  if #missing > 0 then
+    hint = "; no other voter runs " .. table.concat(missing, ", ")
+  end
+  add(reasons, "%s is still the leader%s", node.id, hint)
 end
 
 -- A singleton that is idle, or that does not work on this node anyway, does not depend on the node.
 local function check_singleton(reasons, singleton, successor)
-  local name, state = singleton.name, singleton.state
-  if singleton.is_idle and state ~= "stopping" or singleton.is_futile and state == "draining" then
+  local name = singleton.name
+  local state = singleton.state
+  if singleton.is_idle and state ~= "stopping" then
+    return
+  end
+  if singleton.is_futile and state == "draining" then
     return
   end
   if state == "running" or state == "starting" then
@@ -147,10 +177,13 @@ local function check_singleton(reasons, singleton, successor)
     add(reasons, "singleton %s is stopping", name)
   elseif state == "standby" or state == "failing" then
     add(reasons, "singleton %s may be about to start", name)
-  elseif state == "draining" and not successor then
-    add(reasons, "singleton %s is not running on another node yet", name)
-  elseif state == "draining" and (singleton.is_fallback or not successor.has_stayed_up) then
-    add(reasons, "singleton %s has yet to stay up on %s", name, successor.holder or "its next node")
+  elseif state == "draining" then
+    if not successor then
+      add(reasons, "singleton %s is not running on another node yet", name)
+    elseif singleton.is_fallback or not successor.has_stayed_up then
+      local holder = successor.holder or "its next node"
+      add(reasons, "singleton %s has yet to stay up on %s", name, holder)
+    end
   end
 end
 
@@ -183,6 +216,47 @@ local function check_app(reasons, app, version)
   end
 end
 
+-- Adds the reasons that follow from the node's health problems. Returns why the drain has failed, or nil.
+local function check_problems(reasons, node, version)
+  for _, problem in ipairs(node.status.problems) do
+    if problem.code == "drain_failed" and tonumber(problem.subject) >= version then
+      return problem.cause
+    end
+    if problem.code == "drain_pending" then
+      add(reasons, "%s", problem.cause)
+    end
+    if IS_STARTING[problem.code] then
+      add(reasons, "%s is still starting: %s", node.id, problem.cause)
+    end
+  end
+  return nil
+end
+
+-- Adds the reasons that follow from the node's apps. Returns why the drain has failed, or nil.
+local function check_apps(reasons, cluster, node, version)
+  local successors = find_successors(cluster, node)
+  for _, app in ipairs(node.status.apps) do
+    for _, singleton in ipairs(app.singletons) do
+      local failure = find_failure(singleton, version)
+      if failure then
+        return failure
+      end
+      check_singleton(reasons, singleton, successors[singleton.name])
+    end
+    if cluster.apps[app.app] and cluster.apps[app.app].rollout then
+      add(reasons, "app %s is being rolled out, and a restart would fail its trial", app.app)
+    end
+    if app.state ~= "failed" then
+      check_app(reasons, app, version)
+    end
+  end
+  return nil
+end
+
+---@class drain.Check
+---@field version integer Version of the drain record. Reports about older ones do not count.
+---@field index integer Log index that the other voters must have stored.
+---@field clear_ms integer? Time since which no obstacle has been found.
 local Check = {}
 Check.__index = Check
 
@@ -204,7 +278,8 @@ end
 
 --- Continues with the version of the completion record.
 function Check:advance(version)
-  self.version, self.clear_ms = version, nil
+  self.version = version
+  self.clear_ms = nil
 end
 
 --- Returns the reasons why the node cannot be stopped yet, one sentence each.
@@ -213,43 +288,26 @@ end
 ---@param node table The element of cluster.nodes that is being drained.
 ---@return string[] reasons, boolean? has_failed True if waiting is futile.
 function Check:find_obstacles(cluster, node, now_ms)
-  local reasons, status, leader = {}, node.status, find_leader(cluster)
+  local reasons = {}
+  local status = node.status
+  local leader = find_leader(cluster)
   check_quorum(reasons, cluster, node, self.index)
   if leader then
-    self.index = math.max(self.index, leader.commit_index) -- Due by the next call.
+    -- The other voters have until the next call to store what is committed now.
+    self.index = math.max(self.index, leader.commit_index)
   end
-  local successors = find_successors(cluster, node)
   if not status then
     add(reasons, "%s is unreachable, so its work is unknown", node.id)
     self:reset()
     return reasons
   end
   check_leadership(reasons, cluster, node)
-  for _, problem in ipairs(status.problems) do
-    if problem.code == "drain_failed" and tonumber(problem.subject) >= self.version then
-      return { problem.cause }, true
-    end
-    if problem.code == "drain_pending" then
-      add(reasons, "%s", problem.cause)
-    end
-    if IS_STARTING[problem.code] then
-      add(reasons, "%s is still starting: %s", node.id, problem.cause)
-    end
+  local failure = check_problems(reasons, node, self.version)
+  if not failure then
+    failure = check_apps(reasons, cluster, node, self.version)
   end
-  for _, app in ipairs(status.apps) do
-    for _, singleton in ipairs(app.singletons) do
-      local failure = find_failure(singleton, self.version)
-      if failure then
-        return { failure }, true
-      end
-      check_singleton(reasons, singleton, successors[singleton.name])
-    end
-    if cluster.apps[app.app] and cluster.apps[app.app].rollout then
-      add(reasons, "app %s is being rolled out, and a restart would fail its trial", app.app)
-    end
-    if app.state ~= "failed" then
-      check_app(reasons, app, self.version)
-    end
+  if failure then
+    return { failure }, true
   end
   if #reasons > 0 then
     self:reset()

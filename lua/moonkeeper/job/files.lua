@@ -24,7 +24,10 @@ local function run_as(user, operation, path, data, opts)
     return nil, err
   end
   if result.code == 0 then
-    return result.stdout == "" or core.msgpack.decode(result.stdout)
+    if result.stdout == "" then
+      return true -- The operation has no result.
+    end
+    return (core.msgpack.decode(result.stdout))
   end
   local code, message = result.stdout:match "^([%l_]+) (.*)"
   if code then
@@ -71,7 +74,8 @@ return function(user, operation, path, data, opts)
   end
   opts = opts or {}
   -- Looking up a name can block on the network, so the node leaves it to a process even without a user.
-  if is_real and (user or opts.ownership) then
+  local needs_process = user or opts.ownership
+  if is_real and needs_process then
     return run_as(user, operation, path, data, opts)
   elseif operation == "write" then
     return core.fs.write(path, data, { mode = opts.mode })

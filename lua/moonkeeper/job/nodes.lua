@@ -12,7 +12,8 @@ local task = require "moonkeeper.task"
 
 local REPORT_MS = 100 -- interval at which a draining node updates its report
 local REASONS_MAX = 20 -- reasons in the report of one app
-local CALL_MS, SYNC_MS = 1000, 10000
+local CALL_MS = 1000
+local SYNC_MS = 10000
 
 local nodes = { DRAIN_TOPIC = "moonkeeper.drain_failed" }
 
@@ -22,27 +23,30 @@ nodes.FIELDS = { nodes = NAMES, labels = NAMES }
 local me = core.info().id
 local labels = {} -- list of labels by node ID
 local drains = {} -- version of the drain record by node ID, for the nodes that are draining
-local is_drained = {} -- set of the draining nodes that the operator has been told to be safe to stop
+local is_drained = {} -- set of the draining nodes that have been declared safe to stop
 local witnesses = {} -- set of node IDs
 local accounts = {} -- set of the nodes that allow an account, by its name
 local is_missing_here = {} -- by account name; this node knows that before its record says so
-local listeners, is_watching, synced = {}, false, task.event()
+local listeners = {}
+local is_watching = false
+local synced = task.event()
 
 -- ---- view ----------------------------------------------------------------------------------------
 
 local function apply(name, record, version)
+  record = record or {} -- A deletion has the same effect as an empty record.
   local node, field = name:match "^(.*)/(%l+)$"
   local owner, user = name:match "^(.*)/account=(.+)$"
   if user then
     accounts[user] = accounts[user] or {}
-    accounts[user][owner] = record and record.is_allowed == true or nil
+    accounts[user][owner] = record.is_allowed or nil
   elseif field == "labels" then
-    labels[node] = record and record.labels
+    labels[node] = record.labels
   elseif field == "drain" then
-    drains[node] = record and record.state and version or nil
+    drains[node] = record.state and version or nil
     is_drained[node] = drains[node] and not record.is_pending
   elseif field == "witness" then
-    witnesses[node] = record and record.state and true or nil
+    witnesses[node] = record.state and true or nil
   end
 end
 
@@ -182,7 +186,8 @@ end
 -- Returns true if the job may start on the node.
 function nodes.is_eligible(spec, node)
   require_view()
-  return synced.is_set and not drains[node or me] and nodes.allows(spec, node)
+  node = node or me
+  return synced.is_set and not drains[node] and nodes.allows(spec, node)
 end
 
 -- Extends the remedy for work that is down if a draining node could run it.

@@ -12,8 +12,13 @@ end
 ---@param queue string
 ---@param run mk.Run
 return function(queue, run)
-  local tail = run.state ~= "running" and run.output
-  if not run.node or tail and not run.is_output_cut then
+  -- The record of a finished attempt has the end of its output, which may be all of it.
+  local tail
+  if run.state ~= "running" then
+    tail = run.output
+  end
+  local is_tail_complete = tail and not run.is_output_cut
+  if not run.node or is_tail_complete then
     return tail or ""
   end
   local at = {

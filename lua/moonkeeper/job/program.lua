@@ -119,7 +119,11 @@ function program.describe_exit(status, process)
     return nil
   end
   local hint = process and exec.find_sandbox_hint(process)
-  return "exited with code " .. status.code .. (hint and "; " .. hint or "")
+  local text = "exited with code " .. status.code
+  if hint then
+    return text .. "; " .. hint
+  end
+  return text
 end
 
 return program

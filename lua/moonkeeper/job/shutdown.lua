@@ -13,7 +13,10 @@
 local mk = require "moonkeeper"
 local core = require "moonkeeper.core"
 
-local ASK_MS, ASK_INTERVAL_MS = 1000, 200
+local ASK_MS = 1000
+local ASK_INTERVAL_MS = 200
+local COVER_MS = 2 * ASK_MS -- time for which an inquiry shows that its sender is still waiting
+local HOOK_MARGIN_MS = 3 * ASK_MS -- time for the last round of inquiries
 local RETURN_MS = 5000 -- time for another voter to return
 local SUSPENSION_MS = 3000
 local LEADERLESS_MS = 4000 -- time without a leader after which the quorum is considered lost already
@@ -21,8 +24,11 @@ local UNIT_LOCKS = "lock/singleton/unit/"
 
 local shutdown = {}
 
-local me, TOPIC = mk.info().id, "service.shutdown/"
-local suspended_until_ms, limit_ms, hook = 0, 0, nil
+local me = mk.info().id
+local TOPIC = "service.shutdown/"
+local suspended_until_ms = 0
+local limit_ms = 0 -- longest time that any units need to stop
+local hook -- the shutdown hook, whose timeout depends on limit_ms
 local covers = {} -- by waiting node, { ids, at_ms } from its last inquiry
 
 -- Returns true if the member is not shutting down. Adds the nodes that cover for this one to `covering`.
@@ -45,7 +51,10 @@ end
 -- Returns true if this node is a voter, and the other voters that stay are no majority. The second result is
 -- the set of the nodes for which it covers if it waits.
 local function is_needed(apps, should_suspend, covered)
-  local members, staying, covering, leaving = mk.cluster.members() or {}, {}, {}, {}
+  local members = mk.cluster.members() or {}
+  local staying = {}
+  local covering = {}
+  local leaving = {}
   local inquiry = { id = me, should_suspend = should_suspend, covered = covered }
   mk.task.map(members, math.huge, function(member)
     if member.id == me then
@@ -58,7 +67,9 @@ local function is_needed(apps, should_suspend, covered)
       leaving[member.id] = true
     end
   end)
-  local voters, votes, is_voter = 0, 0, false
+  local voters = 0
+  local votes = 0
+  local is_voter = false
   for _, member in ipairs(members) do
     if member.id == me then
       is_voter = member.voter
@@ -66,7 +77,8 @@ local function is_needed(apps, should_suspend, covered)
     if member.voter then
       voters = voters + 1
     end
-    local stays = staying[member.id] or member.online and covering[member.id]
+    local is_covering = member.online and covering[member.id]
+    local stays = staying[member.id] or is_covering
     if member.voter and stays then
       votes = votes + 1
     end
@@ -82,17 +94,22 @@ local function has_locked_units()
   end
   for _, item in ipairs(items) do
     if item.lease then
-      return true -- The other units are unmanaged.
+      return true -- A lock without a lease belongs to an unmanaged unit.
     end
   end
   return false
 end
 
+-- Delays the shutdown of this node for as long as units depend on its vote.
 -- A node counts as stopping before it asks, so of two nodes that stop together, at least one sees the other.
 local function keep_quorum(apps)
-  local began_ms, covered = mk.time.now_ms(), {}
-  local led_ms = began_ms
-  while apps[1] do
+  local began_ms = mk.time.now_ms()
+  local covered = {}
+  local led_ms = began_ms -- when the cluster last had a leader
+  if #apps == 0 then
+    return
+  end
+  while true do
     local waited_ms = mk.time.now_ms() - began_ms
     local must_stay, leaving = is_needed(apps, waited_ms >= RETURN_MS, covered)
     if not must_stay or not has_locked_units() then
@@ -118,12 +135,13 @@ function shutdown.allow(stop_ms, list_apps)
   if hook then
     hook:remove()
   end
-  limit_ms, list_apps = stop_ms, list_apps or function()
+  limit_ms = stop_ms
+  list_apps = list_apps or function()
     return { mk.info().app }
   end
   hook = mk.on("shutdown", function()
     keep_quorum(list_apps())
-  end, { name = "keep_quorum", timeout_ms = RETURN_MS + limit_ms + 3 * ASK_MS })
+  end, { name = "keep_quorum", timeout_ms = RETURN_MS + limit_ms + HOOK_MARGIN_MS })
 end
 
 local Guard = {}
@@ -138,10 +156,13 @@ function Guard.is_suspended()
   return mk.time.now_ms() < suspended_until_ms
 end
 
+-- Returns the set of the waiting nodes that cover for a node.
 local function find_covering(id)
   local covering = {}
   for other, cover in pairs(covers) do
-    covering[other] = cover.ids[id] and mk.time.now_ms() - cover.at_ms <= 2 * ASK_MS or nil
+    if cover.ids[id] and mk.time.now_ms() - cover.at_ms <= COVER_MS then
+      covering[other] = true
+    end
   end
   return covering
 end

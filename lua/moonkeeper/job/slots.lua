@@ -8,17 +8,21 @@ local POLL_MS = 250 -- interval at which the other callers check whether they sh
 
 local slots = {}
 
-local queue = { first = 1, last = 0 } -- places; the first one never has `has_left` set
+-- Each waiting caller has a place, { at_front, has_left }. A place whose caller has left stays in the
+-- queue until it reaches the front, so the first place always belongs to a caller that is waiting.
+local queue = { first = 1, last = 0 }
 
 local function join(place)
   queue.last = queue.last + 1
   queue[queue.last] = place
 end
 
+-- Gives up a place. Returns the place that is now first, or nil.
 local function leave(place)
   place.has_left = true
   while queue[queue.first] and queue[queue.first].has_left do
-    queue[queue.first], queue.first = nil, queue.first + 1
+    queue[queue.first] = nil
+    queue.first = queue.first + 1
   end
   return queue[queue.first]
 end
@@ -28,7 +32,7 @@ local Place = {}
 function Place:__close()
   local first = core.call_atomic(leave, self)
   if first then
-    first.turn:set()
+    first.at_front:set()
   end
 end
 
@@ -45,7 +49,7 @@ function slots.start(start, should_wait)
       return process, err
     end
   end
-  local place <close> = setmetatable({ turn = task.event() }, Place)
+  local place <close> = setmetatable({ at_front = task.event() }, Place)
   core.call_atomic(join, place)
   while not should_wait or should_wait() do
     if queue[queue.first] == place then
@@ -55,7 +59,7 @@ function slots.start(start, should_wait)
       end
       task.sleep(RETRY_MS)
     else
-      place.turn:wait(should_wait and POLL_MS)
+      place.at_front:wait(should_wait and POLL_MS)
     end
   end
   return nil, core.error("busy", "stopped waiting for a process slot")
