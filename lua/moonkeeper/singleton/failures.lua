@@ -1,23 +1,13 @@
 -- Remembers on which nodes the work of a singleton has failed. Each node maintains its own key `failed=NODE`,
--- which has no lease and therefore survives restarts and deployments:
---
---   reason      summary of the failure
---   token       fencing token of the attempt
---   app_version version of the app at that time
---   at_ms       wall-clock time of the failure
---   worked_ms   time for which the attempt had appeared to work
---   stall_ms    see job.stability
---   stable_ms   time for which the next attempt must last, if this one was futile
+-- which has no lease and therefore survives restarts and deployments.
 --
 -- A node with a failure never takes the singleton from a holder. Only evidence of repair ends that: the work
 -- stays up on the node, its health check detects the fault and can thus also detect the repair, or an
 -- operator runs `moonkeeper singletons reset`. All other effects of a failure end with time.
 --
--- Fields of the singleton:
---
---   unsaved_failure   this node's record until the view contains it; false for a pending deletion
---   own_failure       this node's last record, even if it has been deleted
---   reset_version     version of the operator's last reset, which voids all older records
+-- An attempt is one tenure of a holder. It is futile if it got nowhere; see job.stability. The
+-- version of a record is the log index of its write, so it can be compared with fencing tokens. A
+-- reset voids all records that are older than the singleton's `reset_version`.
 local core = require "moonkeeper.core"
 local keys = require "moonkeeper.singleton.keys"
 local kv = require "moonkeeper.kv"
@@ -25,7 +15,23 @@ local stability = require "moonkeeper.job.stability"
 local stored = require "moonkeeper.job.stored"
 local summarize = require "moonkeeper.history.summarize"
 
+---@class singleton.Failure
+---@field reason string Summary of the failure.
+---@field token integer Fencing token of the attempt.
+---@field app_version integer? Version of the app at that time.
+---@field at_ms integer Wall-clock time of the failure.
+---@field worked_ms integer Time for which the attempt had appeared to work.
+---@field stall_ms integer Longest time for which none of its tasks or programs ran.
+---@field stable_ms integer? Time for which the next attempt must last. Set if this one was futile.
+
+--- The fields of a singleton that this module maintains.
+---@class failures.Fields
+---@field unsaved_failure singleton.Failure|false|nil This node's record until the view contains it.
+--- False stands for a pending deletion.
+---@field own_failure singleton.Failure? This node's last record, even if it has been deleted.
+
 local WRITE_MS = 1000
+local OWN_STABLE_MAX_MS = 2 * stability.LONG_MS -- limit on the `stable_ms` of an old local failure
 local AVOID_MS = 600000 -- how long a node comes last for a vacancy
 
 local failures = { RECENT_MS = 60000 } -- duration of the warning and of an increased backoff
@@ -63,7 +69,8 @@ end
 --- may stand for the freshness of data, so a failure overrides it only briefly.
 function failures.penalty(self, node)
   local record, version = failures.get(self, node)
-  if record and age_ms(record) < (self.rank and failures.RECENT_MS or AVOID_MS) then
+  local penalty_ms = self.rank and failures.RECENT_MS or AVOID_MS
+  if record and age_ms(record) < penalty_ms then
     return version
   end
   return 0
@@ -75,7 +82,9 @@ local function find_latest(self, index)
   for _, member in ipairs(core.members()) do
     local record, version = failures.get(self, member.id)
     if record and version > index then
-      latest, node, index = record, member.id, version
+      latest = record
+      node = member.id
+      index = version
     end
   end
   return latest, node
@@ -99,23 +108,30 @@ function failures.describe_latest(self, index)
 end
 
 --- Returns how long the work must stay up on this node to count as working. It must clearly outlast a futile
---- attempt on this node, and the one that it succeeds.
+--- attempt on this node, and the latest failed attempt of the current outage.
 function failures.stable_ms(self)
-  local own_ms =
-    math.min(stored.count((failures.get(self, me) or {}).stable_ms), 2 * stability.LONG_MS)
-  return math.max(stability.MIN_MS, own_ms, stored.count(failures.get_current(self).stable_ms))
+  local own = failures.get(self, me)
+  local own_ms = 0
+  if own then
+    own_ms = math.min(stored.count(own.stable_ms), OWN_STABLE_MAX_MS)
+  end
+  local latest_ms = stored.count(failures.get_current(self).stable_ms)
+  return math.max(stability.MIN_MS, own_ms, latest_ms)
 end
 
 --- Returns how long the attempt that was last found stable had in fact been hanging.
 function failures.hidden_ms(self)
   local record = failures.get_current(self)
-  return record.stable_ms and record.token == self.stable_token and stored.count(record.stall_ms)
-    or 0
+  if record.stable_ms and record.token == self.stable_token then
+    return stored.count(record.stall_ms)
+  end
+  return 0
 end
 
 --- Makes one attempt to commit a pending change of this node's record.
 function failures.save(self)
-  local record, key = self.unsaved_failure, keys.path(self.name, "failed=" .. me)
+  local record = self.unsaved_failure
+  local key = keys.path(self.name, "failed=" .. me)
   if record then
     kv.set(key, record, { reserve = true, timeout_ms = WRITE_MS })
   elseif record == false then
@@ -133,12 +149,14 @@ function failures.add(self, held, reason)
     worked_ms = math.floor(held.worked_ms or 0),
     stall_ms = held.task and core.stall_ms(held.task) or 0,
   }
-  local previous, own = find_latest(self, 0) or {}, self.own_failure
+  local previous = find_latest(self, 0) or {}
+  local own = self.own_failure
   if own and own.token > stored.count(previous.token) then
     previous = own
   end
   record.stable_ms = stability.required_ms(record, stored.count(previous.worked_ms))
-  self.unsaved_failure, self.own_failure = record, record
+  self.unsaved_failure = record
+  self.own_failure = record
   failures.save(self)
   return record
 end
@@ -153,7 +171,11 @@ end
 --- Drops the pending change once the view contains it.
 function failures.update(self)
   local saved = stored.table((keys.get(self.name, "failed=" .. me)))
-  if saved.token == (self.unsaved_failure or {}).token then
+  local expected_token -- stays nil for a pending deletion
+  if self.unsaved_failure then
+    expected_token = self.unsaved_failure.token
+  end
+  if saved.token == expected_token then
     self.unsaved_failure = nil
   end
 end

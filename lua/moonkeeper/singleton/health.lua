@@ -1,15 +1,18 @@
--- Runs the health check of a singleton and maintains these fields of the singleton:
---
---   healthy         the result after `rise` and `fall` have been applied
---   was_healthy     true once `healthy` has been true; the first checks often fail while an app starts
---   has_passed      the result of the latest check; nil before the first result
---   check_failure   why a check last failed
---   failed_check_ms when that check began
---   is_preparing    true during the first call of the option `prepare`
+-- Runs the health check of a singleton. A node becomes healthy after `rise` consecutive checks have
+-- passed, and unhealthy after `fall` consecutive checks have failed.
 local callback = require "moonkeeper.callback"
 local core = require "moonkeeper.core"
 local error_text = require "moonkeeper.error_text"
 local task = require "moonkeeper.task"
+
+--- The fields of a singleton that this module maintains.
+---@class singleton.HealthFields
+---@field healthy boolean The result after `rise` and `fall` have been applied.
+---@field was_healthy boolean? True once `healthy` has been true. Checks often fail while an app starts.
+---@field has_passed boolean? Result of the latest check. Nil before the first result.
+---@field check_failure string Why a check last failed.
+---@field failed_check_ms integer? When that check began.
+---@field is_preparing boolean? True during the first call of the option `prepare`.
 
 local health = {}
 
@@ -18,8 +21,11 @@ local function unblocked_time_ms()
   return core.now_ms() - core.blocked_ms()
 end
 
---- Calls a callback of the script like callback.try, but returns nil if it has not finished within limit_ms.
---- An error of one of its tasks has no text.
+--- Calls a function of the script with a time limit. Returns one of:
+---
+---   true and its first two results   if it has returned
+---   false, the error and its text    if it has failed; the error of a child task has no text
+---   nothing                          if it has timed out, in which case it is killed
 function health.call(fn, limit_ms)
   local text
   local call = core.spawn(pcall, task.scope, function()
@@ -61,17 +67,19 @@ local function run_check(self)
 end
 
 function health.set(self, healthy)
-  self.healthy, self.was_healthy = healthy, self.was_healthy or healthy
-  core.log(
-    healthy and "info" or "warn",
-    "singleton health changed",
-    { singleton = self.name, healthy = healthy, reason = not healthy and self.check_failure or nil }
-  )
+  self.healthy = healthy
+  self.was_healthy = self.was_healthy or healthy
+  local fields = { singleton = self.name, healthy = healthy }
+  if not healthy then
+    fields.reason = self.check_failure
+  end
+  core.log(healthy and "info" or "warn", "singleton health changed", fields)
 end
 
 -- Calls `prepare` until it returns. An error only keeps this node unhealthy, like a failed check.
 local function prepare(self, on_change)
-  self.is_preparing, self.check_failure = true, "it is still being prepared"
+  self.is_preparing = true
+  self.check_failure = "it is still being prepared"
   for attempt = 1, math.huge do
     local returned, err, text = callback.try(callback.call, self.prepare)
     self.is_preparing = nil
@@ -91,22 +99,28 @@ function health.monitor(self, on_change)
   end
   local streak = 0 -- number of consecutive checks with the same result
   while true do
-    local next_ms = core.now_ms() + self.interval_ms
+    local began_ms = core.now_ms()
     local failure = run_check(self)
     local has_passed = failure == nil
-    streak = has_passed == self.has_passed and streak + 1 or 1
-    self.has_passed, self.check_failure = has_passed, failure or self.check_failure
-    if failure then
-      self.failed_check_ms = next_ms - self.interval_ms
+    if has_passed == self.has_passed then
+      streak = streak + 1
+    else
+      streak = 1
     end
-    local flips = has_passed ~= self.healthy and streak >= (has_passed and self.rise or self.fall)
+    self.has_passed = has_passed
+    if failure then
+      self.check_failure = failure
+      self.failed_check_ms = began_ms
+    end
+    local required_streak = has_passed and self.rise or self.fall
+    local flips = has_passed ~= self.healthy and streak >= required_streak
     if flips then
       health.set(self, has_passed)
     end
     if flips or streak == 1 or failure then
       on_change(self)
     end
-    core.sleep_until(next_ms)
+    core.sleep_until(began_ms + self.interval_ms)
   end
 end
 

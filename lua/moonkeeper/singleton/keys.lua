@@ -11,7 +11,10 @@ local names = require "moonkeeper.names"
 
 local PREFIX = "lock/singleton/"
 
-local keys = { is_synced = false, synced_index = 0 } -- The index is the highest version in the first listing.
+local keys = {
+  is_synced = false, -- true once the first listing is complete
+  synced_index = 0, -- highest version in that listing
+}
 
 local records = {} -- { value, version } by key without PREFIX
 local loads = {} -- number of singletons that each node holds
@@ -34,7 +37,8 @@ function keys.load(node)
   return loads[node] or 0
 end
 
---- Returns the log index before which the failures of a singleton are past.
+--- Returns the token of the last holder whose work stayed up, or else the log index at which the
+--- view began. Failures before that index do not belong to the current outage.
 function keys.recovery_index(singleton)
   return singleton.stable_token or singleton.former_stable_token or keys.synced_index
 end
@@ -50,17 +54,20 @@ local function count_holder(record, change)
   end
 end
 
+local function track_start(name, token, exists)
+  local tokens = starts[name] or {}
+  tokens[token] = exists or nil
+  starts[name] = next(tokens) and tokens or nil
+end
+
 -- Updates the view. Returns the name of the singleton that the key belongs to, or nil.
 local function apply(key, value, version)
-  local old, new = records[key], version and { value = value, version = version }
+  local old = records[key]
+  local new = version and { value = value, version = version }
   records[key] = new
   local name, token = key:match "^(.*)/start=(%d+)$"
   if math.tointeger(token) then
-    starts[name] = starts[name] or {}
-    starts[name][math.tointeger(token)] = new and true
-    if not next(starts[name]) then
-      starts[name] = nil
-    end
+    track_start(name, math.tointeger(token), new ~= nil)
     return name
   end
   name = key:match "^(.*)/holder$"

@@ -8,7 +8,10 @@ local task = require "moonkeeper.task"
 local RETRY_MS = 200
 local NONE = { version = 0 }
 -- Where release 0.4 has stored its orders, and the prefix that makes their names those of singletons.
-local OLD_KINDS = { { "worker", "" }, { "service", "service/" } }
+local OLD_KINDS = {
+  { kind = "worker", name_prefix = "" },
+  { kind = "service", name_prefix = "service/" },
+}
 
 local orders = { is_synced = false }
 
@@ -33,11 +36,14 @@ function orders.permits_start(name)
   return not err and not is_stop(record)
 end
 
--- Moves the orders to stop of release 0.4 to their present keys. Returns false if it must be repeated.
-local function convert(kind, name_prefix)
+-- Moves the stop orders that release 0.4 has stored to their present keys. Returns false on failure.
+local function convert_old_orders(kind, name_prefix)
   local prefix = controls.key(kind, "")
   local items = kv.list(prefix)
-  for _, item in ipairs(items or {}) do
+  if not items then
+    return false
+  end
+  for _, item in ipairs(items) do
     if is_stop(item.value) then
       item.value.action = nil -- The history has the command already.
       local ops = {
@@ -49,14 +55,14 @@ local function convert(kind, name_prefix)
       end
     end
   end
-  return items ~= nil
+  return true
 end
 
 --- Follows the control records of all singletons. Calls on_record(key, record, version) for each, as
 --- job.controls does, and on_order(name) when an order has changed. The name is nil after a listing.
 function orders.watch(on_record, on_order)
   for _, old in ipairs(OLD_KINDS) do
-    while not convert(table.unpack(old)) do
+    while not convert_old_orders(old.kind, old.name_prefix) do
       task.sleep(RETRY_MS)
     end
   end

@@ -2,14 +2,16 @@
 --
 -- An outage begins when the holder changes or declares that it is not working. It ends when a holder is
 -- stable, which means that its work has stayed up for failures.stable_ms(). The other nodes question the
--- holder only during an outage. `self.outage` is nil or has these fields:
+-- holder only during an outage.
 --
---   since_ms    start of the outage
---   hidden_ms   time before that for which the work turned out to have been hanging
---   held_ms     when the singleton last had a holder, or was vacant as planned
---   cause       why the outage is not a planned one, or nil
---   is_delayed  true while singleton.starts keeps the work from starting
---   is_error    true while an error is reported
+-- A singleton can have three problems on a node:
+--
+--   singleton/NAME          it has no holder, keeps failing, or is slow to start or stop
+--   singleton_error/NAME    its work has recently failed on this node
+--   singleton_health/NAME   this node fails the health check
+--
+-- The parameter find_obstacle(self) returns the state that keeps this node from claiming the
+-- singleton and its description, or nil.
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
 local keys = require "moonkeeper.singleton.keys"
@@ -21,6 +23,23 @@ local rivals = require "moonkeeper.singleton.rivals"
 local starts = require "moonkeeper.singleton.starts"
 local succession = require "moonkeeper.succession"
 local task = require "moonkeeper.task"
+
+---@class singleton.Outage
+---@field since_ms integer Start of the outage.
+---@field hidden_ms integer? Time before that for which the work turned out to have been hanging.
+---@field held_ms integer When the singleton last had a holder, or was vacant as planned.
+---@field cause string? Why the outage is not a planned one.
+---@field is_delayed boolean? True while singleton.starts keeps the work from starting.
+---@field is_error boolean? True while an error is reported.
+
+--- The fields of a singleton that this module maintains.
+---@class outage.Fields
+---@field outage singleton.Outage?
+---@field stable_token integer? Token of the holder that was last found stable.
+---@field stable_node string? Node of that holder.
+---@field active_ms integer When this node last held the singleton or left it to another node.
+---@field unfit_due_ms integer? Time from which the failing health check is reported.
+---@field reported_reason string? Failure of the health check that is being reported.
 
 local DOWN_MS = 10000 -- duration after which any outage is reported
 local POLL_MS = 250
@@ -38,6 +57,16 @@ local outages = { DOWN_MS = DOWN_MS }
 local me = core.info().id
 
 -- ---- observation ---------------------------------------------------------------------------------
+
+--- Restarts the period after which a vacancy is reported.
+function outages.mark_active(self)
+  self.active_ms = core.now_ms()
+end
+
+--- Returns the time that a healthy node needs to pass its first health checks.
+function outages.rise_ms(self)
+  return self.check and self.rise * self.interval_ms or 0
+end
 
 --- Returns { working_ms, is_stable } if this node is the holder. Both are absent unless the work is up.
 function outages.get_progress(self)
@@ -93,7 +122,8 @@ local function find_fault(self, held)
   if not self.healthy then
     return ("%s has become unhealthy: %s"):format(me, self.check_failure)
   end
-  if (held.lease.stop_error or {}).code == "fenced" then
+  local stop_error = held.lease.stop_error
+  if stop_error and stop_error.code == "fenced" then
     return me .. " has lost its lease"
   end
 end
@@ -103,15 +133,21 @@ function outages.has_stayed_up(self)
   return self.current ~= nil and self.outage == nil and not self.is_idle
 end
 
+local function is_still_stable(self, node, token)
+  if not node or token ~= self.stable_token then
+    return false
+  end
+  if self.current then
+    return outages.get_progress(self).working_ms ~= nil
+  end
+  return is_member(node)
+end
+
 --- Begins an outage unless the holder that was last found stable is still working.
 function outages.update(self)
-  local held, node, token = self.current, find_holder(self)
-  if
-    node
-    and token == self.stable_token
-    and (held or is_member(node))
-    and (not held or outages.get_progress(self).working_ms)
-  then
+  local held = self.current
+  local node, token = find_holder(self)
+  if is_still_stable(self, node, token) then
     return
   end
   if self.is_idle then
@@ -135,8 +171,9 @@ local function format_members()
   return table.concat(ids, " ")
 end
 
---- Runs forever, and calls on_change() after each change of the membership. The removal of a holder changes
---- no key, and ends the error about an unreachable member.
+--- Runs forever, and calls on_change() after each change of the membership. When an operator
+--- removes the holder's node, the error about an unreachable member ends although the work is still
+--- down. No key changes, so nothing else would begin the outage.
 function outages.watch_members(on_change)
   while true do
     local before = format_members()
@@ -149,30 +186,21 @@ end
 
 -- ---- problems ------------------------------------------------------------------------------------
 
--- Returns a problem if the singleton appears to have no holder. The local copy of the holder key alone is
--- insufficient, because a node with a hung disk or without a leader does not learn of a new holder.
-local function find_missing_holder(self, find_obstacle)
-  local record = raft.query(
-    "kv",
-    "get",
-    { key = keys.path(self.name, "holder") },
-    { timeout_ms = CONFIRM_MS }
-  )
-  if self.current or record and record.value and record.value ~= me then
-    return nil
+local function get_node_health()
+  return core.request "health" or {}
+end
+
+local function is_removed_by_deployment(self)
+  if not self.is_declared then
+    return false
   end
-  if not record then
-    if (core.request "health" or {}).has_leader ~= false then
-      return nil
-    end
-    return {
-      cause = ("singleton %s may not be running; this node has no leader"):format(self.name),
-      remedy = NO_HOLDER_REMEDY,
-    }
-  end
-  if self.is_declared and (succession.find_obstacle(self.title) or {}).is_removed then
-    return nil
-  end
+  local obstacle = succession.find_obstacle(self.title)
+  return obstacle and obstacle.is_removed
+end
+
+-- Returns the problem of a confirmed vacancy. `has_stale_key` is true if the holder key still names
+-- this node.
+local function describe_vacancy(self, find_obstacle, has_stale_key)
   local state, reason = find_obstacle(self)
   local remedy = NO_HOLDER_REMEDY
   if self.user and not nodes.has_account(me, self.user) then
@@ -184,9 +212,9 @@ local function find_missing_holder(self, find_obstacle)
       .. self.name
   elseif state == "excluded" or state == "draining" then
     remedy = PLACEMENT_REMEDY
-  elseif not state and record.value then
-    reason, remedy =
-      "the lease of a previous process has not expired yet", "Wait until the lease expires"
+  elseif not state and has_stale_key then
+    reason = "the lease of a previous process has not expired yet"
+    remedy = "Wait until the lease expires"
   end
   return {
     remedy = remedy,
@@ -195,6 +223,30 @@ local function find_missing_holder(self, find_obstacle)
       reason or "its lease is unavailable"
     ),
   }
+end
+
+-- Returns a problem if the singleton appears to have no holder. The local copy of the holder key alone is
+-- insufficient, because a node with a hung disk or without a leader does not learn of a new holder.
+local function find_missing_holder(self, find_obstacle)
+  local key = keys.path(self.name, "holder")
+  local record = raft.query("kv", "get", { key = key }, { timeout_ms = CONFIRM_MS })
+  if self.current then
+    return nil
+  end
+  if not record then
+    if get_node_health().has_leader ~= false then
+      return nil
+    end
+    return {
+      cause = ("singleton %s may not be running; this node has no leader"):format(self.name),
+      remedy = NO_HOLDER_REMEDY,
+    }
+  end
+  local is_held_elsewhere = record.value and record.value ~= me
+  if is_held_elsewhere or is_removed_by_deployment(self) then
+    return nil
+  end
+  return describe_vacancy(self, find_obstacle, record.value == me)
 end
 
 local function describe_outage(self, cause)
@@ -206,7 +258,10 @@ local function describe_outage(self, cause)
 end
 
 local function describe_start(held)
-  return "still starting" .. (held.detail and "; " .. held.detail or "")
+  if held and held.detail then
+    return "still starting; " .. held.detail
+  end
+  return "still starting"
 end
 
 -- Returns the problem of a planned start or stop on this node. A stop is limited by the grace period.
@@ -224,27 +279,34 @@ local function describe_transition(self, held)
   }
 end
 
--- `progress` is nil if the singleton is vacant.
+local function is_holder_overdue(self, outage, now_ms)
+  local limit_ms = NO_HOLDER_MS + outages.rise_ms(self)
+  return now_ms - math.max(outage.held_ms, self.active_ms) >= limit_ms
+end
+
+-- Returns the problem of an outage, or nil if none is due. `progress` is nil during a vacancy.
 local function find_problem(self, outage, progress, find_obstacle)
-  local now_ms, working_ms = core.now_ms(), progress and progress.working_ms
+  local now_ms = core.now_ms()
+  local working_ms = progress and progress.working_ms
   -- An attempt that appears to work neither raises the error nor clears it.
-  local is_long = now_ms - (working_ms or 0) - outage.since_ms + outage.hidden_ms >= DOWN_MS
-  if not progress then
-    local limit_ms = NO_HOLDER_MS + (self.check and self.rise * self.interval_ms or 0)
-    local is_due = now_ms - math.max(outage.held_ms, self.active_ms) >= limit_ms
-    local problem = is_due and find_missing_holder(self, find_obstacle)
-    if problem or is_due and not find_holder(self) then
+  local down_ms = now_ms - (working_ms or 0) - outage.since_ms + outage.hidden_ms
+  local is_long = down_ms >= DOWN_MS
+  if not progress and is_holder_overdue(self, outage, now_ms) then
+    local problem = find_missing_holder(self, find_obstacle)
+    -- That call yields, so a holder may have appeared, to which the rules below apply.
+    if problem or not find_holder(self) then
       return problem
     end
   end
-  if outage.cause and (is_long or outage.is_error) then
+  local is_reportable = is_long or outage.is_error
+  if outage.cause and is_reportable then
     return describe_outage(self, outage.cause)
   end
   if not progress or working_ms then
     return nil
   end
   if outage.is_error then
-    return describe_outage(self, "it is " .. describe_start(self.current or {}))
+    return describe_outage(self, "it is " .. describe_start(self.current))
   end
   if is_long and self.current and not outages.get_progress(self).working_ms then
     return describe_transition(self, self.current)
@@ -253,12 +315,13 @@ end
 
 -- A node whose view is out of date leaves the report to the others.
 local function is_lagging()
-  local status = core.request "health" or {}
+  local status = get_node_health()
   return status.has_leader and status.is_stale
 end
 
--- The lease of a removed member expires, but a key that was written by hand may have none.
-local function describe_stranger(self, outage, node)
+-- Returns the problem of a holder that is not a member, once its lease should have expired. The
+-- lease of a removed member does expire, but a key that was written by hand may have none.
+local function describe_nonmember(self, outage, node)
   if core.now_ms() - outage.held_ms < math.max(DOWN_MS, self.ttl_ms) + NO_HOLDER_MS then
     return nil
   end
@@ -273,12 +336,48 @@ local function is_planned_vacancy(self, outage)
   return reservation.get(self.name) ~= nil and not outage.cause and not outage.is_error
 end
 
+-- Records that the holder on `node` is stable.
+local function end_outage(self, node, token)
+  local has_moved_here = node == me and self.stable_node and self.stable_node ~= me
+  if has_moved_here then
+    report.failover(self, self.stable_node)
+  end
+  self.outage = nil
+  self.stable_token = token
+  self.stable_node = node
+  if node == me then
+    failures.clear(self)
+  end
+end
+
+-- Updates an outage that continues, and returns its problem, if any. `node` is the holder, or nil.
+local function review_ongoing(self, outage, node, progress, find_obstacle)
+  local failure = failures.describe_latest(self, keys.recovery_index(self))
+  outage.cause = failure or outage.cause
+  outage.hidden_ms = math.max(outage.hidden_ms or 0, failures.hidden_ms(self))
+  -- Work that appears to be up is doubted only if an earlier attempt has failed.
+  if progress and progress.working_ms and not failure then
+    outage.is_error = false
+    return nil
+  end
+  local problem = find_problem(self, outage, progress, find_obstacle)
+  local is_held_elsewhere = node and node ~= me
+  if problem and is_held_elsewhere and is_lagging() then
+    return nil
+  end
+  outage.is_error = problem and problem.severity ~= "warning"
+  if outage.is_error then
+    problem.remedy = nodes.suggest_undrain(self, problem.remedy)
+  end
+  return problem
+end
+
 -- Ends the outage or returns its problem, if any.
 local function review(self, outage, find_obstacle)
   local node, token = find_holder(self)
   if node and not is_member(node) then
-    self.active_ms = core.now_ms() -- The vacancy begins only when the lease has expired.
-    return describe_stranger(self, outage, node)
+    outages.mark_active(self) -- The vacancy begins only when the lease has expired.
+    return describe_nonmember(self, outage, node)
   end
   local progress = node and fetch_progress(self, node)
   if node or is_planned_vacancy(self, outage) then
@@ -288,47 +387,29 @@ local function review(self, outage, find_obstacle)
     return nil -- The node itself reports an unreachable member.
   end
   if progress and progress.is_stable then
-    if node == me and (self.stable_node or me) ~= me then
-      report.failover(self, self.stable_node)
-    end
-    self.outage, self.stable_token, self.stable_node = nil, token, node
-    if node == me then
-      failures.clear(self)
-    end
+    end_outage(self, node, token)
   elseif self.is_idle then
     self.outage = nil
   elseif self.wait_reason then -- The wait has its own report.
-    outage.since_ms, outage.held_ms = core.now_ms(), core.now_ms()
+    outage.since_ms = core.now_ms()
+    outage.held_ms = core.now_ms()
   else
-    local failure = failures.describe_latest(self, keys.recovery_index(self))
-    outage.cause = failure or outage.cause
-    outage.hidden_ms = math.max(outage.hidden_ms or 0, failures.hidden_ms(self))
-    -- Work that appears to be up is doubted only if an earlier attempt has failed.
-    local is_up = progress and progress.working_ms and not failure
-    local problem = not is_up and find_problem(self, outage, progress, find_obstacle)
-    if problem and node and node ~= me and is_lagging() then
-      return nil
-    end
-    outage.is_error = problem and problem.severity ~= "warning"
-    if outage.is_error then
-      problem.remedy = nodes.suggest_undrain(self, problem.remedy)
-    end
-    return problem
+    return review_ongoing(self, outage, node, progress, find_obstacle)
   end
 end
 
 -- A failure under another version, which may have been rejected for it, says nothing about the host.
 local function describe_failure(self)
   local failure = failures.get_recent(self)
-  return failure
-      and failure.app_version == core.info().app_version
-      and {
-        severity = "warning",
-        cause = ("singleton %s has failed on this node: %s"):format(self.name, failure.reason),
-        remedy = "See moonkeeper apps logs, repair the host, and then run moonkeeper singletons reset "
-          .. self.name,
-      }
-    or nil
+  if not failure or failure.app_version ~= core.info().app_version then
+    return nil
+  end
+  return {
+    severity = "warning",
+    cause = ("singleton %s has failed on this node: %s"):format(self.name, failure.reason),
+    remedy = "See moonkeeper apps logs, repair the host, and then run moonkeeper singletons reset "
+      .. self.name,
+  }
 end
 
 -- Returns why this node fails the health check, or nil if it passes or is not needed.
@@ -339,15 +420,22 @@ local function find_unfit_reason(self)
   return nodes.allows(self) and self.check_failure or nil
 end
 
--- The delay lets a node that has just started pass its first checks.
-local function describe_health(self)
+-- Returns the warning about a failing health check, or nil. The warning is delayed, so that a node
+-- that has just started can pass its first checks.
+local function review_health(self)
   local reason = find_unfit_reason(self)
-  self.unfit_due_ms = reason
-    and (self.unfit_due_ms or core.now_ms() + (self.rise + 1) * self.interval_ms)
-  self.reported_reason = reason and core.now_ms() >= self.unfit_due_ms and reason or nil
-  if not self.reported_reason then
+  self.reported_reason = nil
+  if not reason then
+    self.unfit_due_ms = nil
     return nil
   end
+  if not self.unfit_due_ms then
+    self.unfit_due_ms = core.now_ms() + (self.rise + 1) * self.interval_ms
+  end
+  if core.now_ms() < self.unfit_due_ms then
+    return nil
+  end
+  self.reported_reason = reason
   return {
     severity = "warning",
     remedy = self.remedy or "Repair the host, or exclude it with `nodes`",
@@ -373,7 +461,8 @@ end
 
 --- Runs forever. Calls on_change(self) when an outage, a delay or the penalty for a failure has ended.
 function outages.monitor(self, find_obstacle, on_change)
-  local outage_key, failure_key = "singleton/" .. self.name, "singleton_error/" .. self.name
+  local outage_key = "singleton/" .. self.name
+  local failure_key = "singleton_error/" .. self.name
   local health_key = "singleton_health/" .. self.name
   local _ <close> = setmetatable({}, {
     __close = function()
@@ -388,10 +477,11 @@ function outages.monitor(self, find_obstacle, on_change)
     self.outage.held_ms = core.now_ms()
   end
   while self.unsettled:wait() do
-    local outage, unsaved = self.outage, self.unsaved_failure
+    local outage = self.outage
+    local unsaved = self.unsaved_failure
     set_problem(outage_key, outage and review(self, outage, find_obstacle))
     set_problem(failure_key, describe_failure(self))
-    set_problem(health_key, describe_health(self))
+    set_problem(health_key, review_health(self))
     if not outages.is_unsettled(self) then
       self.unsettled:clear()
     end
@@ -400,6 +490,7 @@ function outages.monitor(self, find_obstacle, on_change)
       on_change(self)
     end
     task.sleep(POLL_MS)
+    -- A change of this node's failure record that has been pending since the last poll is written now.
     if self.unsaved_failure == unsaved then
       failures.save(self)
     end

@@ -11,13 +11,16 @@ local report = {}
 
 local me = core.info().id
 
--- The singletons whose latest run on this node has failed. Only failures and the attempts that follow them
--- are merged, so that every other move stays visible.
+-- The singletons whose latest tenure on this node has failed. The history may merge only failures and
+-- the attempts that follow them, so that every other move stays visible.
 local failing = setmetatable({}, { __mode = "k" })
 
 local function record_event(self, kind, token, event)
-  event.id, event.kind, event.token = ("%s/%d"):format(kind, token), kind, token
-  event.source, event.subject = "singleton", self.name
+  event.id = ("%s/%d"):format(kind, token)
+  event.kind = kind
+  event.token = token
+  event.source = "singleton"
+  event.subject = self.name
   submit_event(event)
 end
 

@@ -11,7 +11,9 @@ local keys = require "moonkeeper.singleton.keys"
 local kv = require "moonkeeper.kv"
 local raft = require "moonkeeper.raft"
 
-local TTL_MS, RENEW_MS, WRITE_MS = 5000, 1000, 1000
+local TTL_MS = 5000
+local RENEW_MS = 1000
+local WRITE_MS = 1000
 
 local reservation = {}
 

@@ -1,6 +1,12 @@
 -- Decides which of several eligible nodes should take a singleton. Candidates ask each other directly when a
 -- decision is due, so an idle standby writes nothing, and a rank is never older than the vacancy.
 --
+-- A node that sees a vacancy defers to a better node for a limited time. One rule applies:
+--
+--   rotation   if this node has failed or is draining, nodes that come earlier in the rotation
+--   rank       otherwise, if the singleton has a `rank` function, nodes with a higher rank
+--   load       otherwise, if this node has its share of all singletons, nodes with fewer
+--
 -- These decisions affect only placement. If a node does not answer, the others proceed without it.
 local account = require "moonkeeper.account"
 local core = require "moonkeeper.core"
@@ -11,15 +17,33 @@ local names = require "moonkeeper.names"
 local nodes = require "moonkeeper.job.nodes"
 local task = require "moonkeeper.task"
 
+--- A node's answer to an inquiry. The state is that of its candidate, with these differences:
+---
+---   running       holds the singleton, even if the work is still starting
+---   starting      is not ready yet, but is expected to become ready
+---   fallback      is draining, but would take the singleton back
+---   stale         cannot keep up with the log
+---   absent        does not have the app or the singleton
+---   unreachable   has not answered
+---@class rivals.Answer
+---@field state string
+---@field progress table? The holder's progress; see singleton.outage.
+---@field sees_vacancy boolean? True if the node's view has no holder.
+---@field rank number[]? Rank of a standby.
+---@field is_preparing boolean? True during the first call of the option `prepare`.
+---@field check_failure string? Why the node is unhealthy.
+
 local ASK_MS = 250 -- time limit for an answer, in addition to the time for computing a rank
 local STARTUP_MS = 2000 -- how long a new singleton waits for nodes that are still starting it
 local DEFER_MAX_MS = 5000 -- how long a vacancy is left to a node that reports that it is ready
-local LOWEST_RANK, RANK_PARTS_MAX = { -math.huge }, 8
+local LOWEST_RANK = { -math.huge }
+local RANK_PARTS_MAX = 8
 local IS_READY = { standby = true, failing = true, fallback = true }
 
 local rivals = { RECHECK_MS = 250 }
 
-local me, app = core.info().id, core.info().app
+local me = core.info().id
+local app = core.info().app
 local TOPIC = "mk.singleton/" .. app
 
 -- ---- inquiries -----------------------------------------------------------------------------------
@@ -27,7 +51,8 @@ local TOPIC = "mk.singleton/" .. app
 -- A rank is a list of numbers. The first difference decides, and a missing number is the lowest.
 local function is_higher(rank, other)
   for i = 1, math.max(#rank, #other) do
-    local number, other_number = rank[i] or -math.huge, other[i] or -math.huge
+    local number = rank[i] or -math.huge
+    local other_number = other[i] or -math.huge
     if number ~= other_number then
       return number > other_number
     end
@@ -72,11 +97,13 @@ end
 -- Returns a task whose result is this node's rank. During a vacancy, all nodes must compare the same values.
 -- With a rank that grows over time, each node would otherwise find the others better.
 local function start_ranking(self)
-  local ranking, now_ms = self.ranking, core.now_ms()
+  local ranking = self.ranking
+  local now_ms = core.now_ms()
   if keys.get(self.name, "holder") then
     return core.spawn_shared(compute_rank, self)
   end
-  if not ranking or ranking.after ~= self.last_holder or now_ms >= ranking.until_ms then
+  local is_same_vacancy = ranking and ranking.after == self.last_holder
+  if not is_same_vacancy or now_ms >= ranking.until_ms then
     self.ranking = {
       task = core.spawn_shared(compute_rank, self),
       after = self.last_holder,
@@ -86,8 +113,37 @@ local function start_ranking(self)
   return self.ranking.task
 end
 
+-- Returns true if this host allows the singleton's account, but its record does not say so yet.
 local function is_publishing_account(self)
   return self.user and not nodes.has_account(me, self.user) and not account.find_problem(self.user)
+end
+
+local function is_getting_ready(self, state)
+  if state == "unhealthy" then
+    return self.has_passed or not self.was_healthy
+  end
+  if state == "excluded" then
+    return is_publishing_account(self)
+  end
+  return state == "waiting"
+end
+
+-- Translates the state of this node's candidate to that of a rivals.Answer.
+local function to_answer_state(self, state)
+  if state == "starting" then
+    return "running"
+  end
+  if is_getting_ready(self, state) then
+    return "starting"
+  end
+  if state == "draining" and self.is_fallback and not core.is_node_stopping() then
+    state = "fallback"
+  end
+  -- A node whose latest check has failed is a poor successor, even before `fall` is reached.
+  if IS_READY[state] and self.has_passed == false then
+    return "unhealthy"
+  end
+  return state
 end
 
 --- Answers the inquiries of other nodes. describe(name) returns a singleton, its state and its progress
@@ -99,26 +155,10 @@ function rivals.listen(describe)
       return { state = "absent" }
     end
     local is_unhealthy = state == "unhealthy"
-    if state == "starting" then
-      state = "running" -- In an answer, that state refers to the health check.
-    end
-    if state == "unhealthy" and (self.has_passed or not self.was_healthy) then
-      state = "starting"
-    end
-    if state == "waiting" then
-      state = "starting"
-    end
-    if state == "excluded" and is_publishing_account(self) then
-      state = "starting"
-    end
-    if state == "draining" and self.is_fallback and not core.is_node_stopping() then
-      state = "fallback"
-    end
-    if IS_READY[state] and self.has_passed == false then
-      state = "unhealthy" -- `fall` is not reached.
-    end
+    state = to_answer_state(self, state)
     -- A node that cannot keep up with the log would not notice a vacancy.
-    if (core.request "health" or {}).is_stale then
+    local node_health = core.request "health"
+    if node_health and node_health.is_stale then
       state = "stale"
     end
     local answer = {
@@ -135,8 +175,7 @@ function rivals.listen(describe)
   end)
 end
 
--- Returns { state, progress, sees_vacancy, rank, is_preparing, check_failure }. The state is "unreachable" if
--- the node does not answer.
+---@return rivals.Answer
 local function ask(self, node)
   local wants_rank = self.rank ~= nil
   local answer, err = core.cluster_call(
@@ -145,7 +184,10 @@ local function ask(self, node)
     { name = self.name, wants_rank = wants_rank },
     ASK_MS + (wants_rank and self.interval_ms or 0)
   )
-  return answer or { state = err.code == "not_found" and "absent" or "unreachable" }
+  if answer then
+    return answer
+  end
+  return { state = err.code == "not_found" and "absent" or "unreachable" }
 end
 
 rivals.ask = ask
@@ -156,13 +198,19 @@ local function ask_all(self, list)
   end)
 end
 
---- Returns the other eligible nodes, least loaded first. Offline members count until the singleton has had a
---- holder, because the whole cluster may be starting. So do those that have yet to publish its account.
+--- Returns the other eligible nodes, least loaded first. Until the singleton has had a holder, the
+--- whole cluster may be starting. The list then includes members that are offline, and those that
+--- have yet to publish the singleton's account.
 function rivals.list(self)
-  local list, spec = {}, self.last_holder and self or { nodes = self.nodes, labels = self.labels }
+  local is_first_start = not self.last_holder
+  local placement = self
+  if is_first_start then
+    placement = { nodes = self.nodes, labels = self.labels } -- without `user`
+  end
+  local list = {}
   for _, member in ipairs(core.members()) do
-    local is_present = not member.is_self and (member.online or not self.last_holder)
-    if is_present and nodes.is_eligible(spec, member.id) then
+    local is_present = member.online or is_first_start
+    if not member.is_self and is_present and nodes.is_eligible(placement, member.id) then
       list[#list + 1] = member.id
     end
   end
@@ -183,16 +231,24 @@ function rivals.can_take(self, node)
   return IS_READY[ask(self, node).state] == true
 end
 
-local function find_standby(self, list)
-  if self.rank then
-    local best, best_rank
-    for i, answer in ipairs(ask_all(self, list)) do
+local function find_highest_standby(self, list)
+  local best, best_rank
+  for i, answer in ipairs(ask_all(self, list)) do
+    if answer.state == "standby" then
       local rank = answer.rank or LOWEST_RANK
-      if answer.state == "standby" and (not best or is_higher(rank, best_rank)) then
-        best, best_rank = list[i], rank
+      if not best or is_higher(rank, best_rank) then
+        best = list[i]
+        best_rank = rank
       end
     end
-    return best
+  end
+  return best
+end
+
+-- Returns the best standby in `list`: by rank, or else by `prefer` and then by the order of the list.
+local function find_standby(self, list)
+  if self.rank then
+    return find_highest_standby(self, list)
   end
   for _, order in ipairs { self.prefer, list } do
     for _, node in ipairs(order) do
@@ -228,6 +284,7 @@ end
 --- Returns true if a draining node is ready to take the singleton back.
 function rivals.has_fallback(self)
   for _, member in ipairs(core.members()) do
+    -- The member is draining, and the work has not failed there since the drain began.
     local is_untried = failures.penalty(self, member.id) < (nodes.drain_version(member.id) or 0)
     if is_untried and not member.is_self and ask(self, member.id).state == "fallback" then
       return true
@@ -261,9 +318,10 @@ local function fair_share(list)
   end
   table.sort(loads)
   local total = counts.vacant + counts.claiming
+  -- Level the `count` least loaded nodes, and include the next one if they would rise above it.
   for count, load in ipairs(loads) do
     total = total + load
-    local share = (total + count - 1) // count
+    local share = (total + count - 1) // count -- rounded up
     if count == #loads or share <= loads[count + 1] then
       return share
     end
@@ -278,7 +336,8 @@ local rollout = { checked_ms = math.mininteger }
 local function is_rolling_out()
   if core.now_ms() - rivals.RECHECK_MS >= rollout.checked_ms then
     rollout.checked_ms = core.now_ms()
-    local deployed = (core.request("query", "mk.apps", "list", nil, { read = "local" }) or {})[app]
+    local apps = core.request("query", "mk.apps", "list", nil, { read = "local" }) or {}
+    local deployed = apps[app]
     rollout.is_switching = deployed and deployed.rollout and deployed.rollout.phase == "switching"
   end
   return rollout.is_switching
@@ -300,24 +359,24 @@ local function is_worth_waiting(self, answer, deferral)
   if not IS_READY[answer.state] and answer.state ~= "running" then
     return false
   end
-  return now_ms - deferral.since_ms < (answer.sees_vacancy and DEFER_MAX_MS or rivals.RECHECK_MS)
+  local limit_ms = answer.sees_vacancy and DEFER_MAX_MS or rivals.RECHECK_MS
+  return now_ms - deferral.since_ms < limit_ms
 end
 
--- Nodes are tried in the order of this number: first those without a failure, and then the one whose failure
--- is oldest. A draining node comes after all nodes that have not failed since its drain began.
-local function get_turn(self, node)
+-- The rotation tries the nodes in the order of this log index: first those without a failure, whose
+-- index is 0, and then the one whose failure is oldest. A draining node comes after all nodes that
+-- have not failed since its drain began.
+local function get_rotation_index(self, node)
   return math.max(failures.penalty(self, node), nodes.drain_version(node) or 0)
 end
 
-local function defers_by_turn(self, deferral)
+local function defers_by_rotation(self, deferral)
   for _, member in ipairs(core.members()) do
     local node = member.id
-    if
-      member.online
+    local comes_earlier = member.online
       and nodes.allows(self, node)
-      and get_turn(self, node) < get_turn(self, me)
-      and is_worth_waiting(self, ask(self, node), deferral)
-    then
+      and get_rotation_index(self, node) < get_rotation_index(self, me)
+    if comes_earlier and is_worth_waiting(self, ask(self, node), deferral) then
       return true
     end
   end
@@ -328,13 +387,18 @@ local function defers_by_rank(self, deferral)
   local ranking = start_ranking(self)
   local answers = ask_all(self, rivals.list(self))
   local rank = ranking:join()
+  -- Computing the ranks takes time, so the wait begins only when they are known.
   if not deferral.has_ranks then
-    deferral.has_ranks, deferral.since_ms = true, core.now_ms()
+    deferral.has_ranks = true
+    deferral.since_ms = core.now_ms()
   end
   for _, answer in ipairs(answers) do
-    local is_better = answer.state ~= "failing"
-      and (answer.rank == nil or is_higher(answer.rank, rank))
-    if is_better and is_worth_waiting(self, answer, deferral) then
+    local may_rank_higher = answer.rank == nil or is_higher(answer.rank, rank)
+    if
+      answer.state ~= "failing"
+      and may_rank_higher
+      and is_worth_waiting(self, answer, deferral)
+    then
       return true
     end
   end
@@ -343,9 +407,10 @@ end
 
 -- The previous holder is left out: it has usually failed, and asking it would delay the failover.
 local function defers_by_load(self, deferral)
-  local list, previous = {}, self.last_holder and self.last_holder.node
+  local list = {}
+  local previous = self.last_holder and self.last_holder.node
   for _, node in ipairs(rivals.list(self)) do
-    if node ~= previous and get_turn(self, node) == 0 then
+    if node ~= previous and get_rotation_index(self, node) == 0 then
       list[#list + 1] = node
     end
   end
@@ -361,13 +426,11 @@ local function defers_by_load(self, deferral)
   return false
 end
 
---- Returns true if this node should leave the vacant singleton to another node for now: to one whose turn
---- comes first, to one with a higher rank or, if this node already has its share of all singletons, to one
---- with fewer.
+--- Returns true if this node should leave the vacant singleton to another node for now.
 ---@param deferral { since_ms: integer } Start of the wait; this function can postpone it.
 function rivals.should_defer(self, deferral)
-  if get_turn(self, me) > 0 then
-    return defers_by_turn(self, deferral)
+  if get_rotation_index(self, me) > 0 then
+    return defers_by_rotation(self, deferral)
   end
   if self.rank then
     return defers_by_rank(self, deferral)

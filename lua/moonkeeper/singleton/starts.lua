@@ -8,6 +8,9 @@
 --   process       ID of the node process
 --   app_version   version of the app that has created the singleton; another version starts afresh
 --   due_ms        cluster time before which the work must not start again if the node is lost
+--
+-- The singleton's field `lasting_token` is the token up to which all keys can be deleted.
+local backoff = require "moonkeeper.backoff"
 local core = require "moonkeeper.core"
 local job = require "moonkeeper.job"
 local keys = require "moonkeeper.singleton.keys"
@@ -17,7 +20,10 @@ local stability = require "moonkeeper.job.stability"
 local stored = require "moonkeeper.job.stored"
 local task = require "moonkeeper.task"
 
-local LOSSES_MIN, DELAY_MIN_MS, DELAY_MAX_MS = 4, 8000, 600000 -- Each further loss quadruples the delay.
+local LOSSES_MIN = 4 -- consecutive losses from which the start is delayed
+local DELAY_MIN_MS = 8000
+local DELAY_MAX_MS = 600000
+local DOUBLINGS_PER_LOSS = 2 -- Each further loss quadruples the delay.
 local KEYS_MAX = 9 -- enough to reach the longest delay
 local WRITE_MS = 1000
 
@@ -27,8 +33,10 @@ local function suffix_of(token)
   return "start=" .. token
 end
 
+-- Returns the start records of this version since the operator's last reset or order, oldest first.
 local function list_losses(self)
-  local losses, since = {}, math.max(self.reset_version, orders.get(self.name).version)
+  local losses = {}
+  local since = math.max(self.reset_version, orders.get(self.name).version)
   for _, token in ipairs(keys.list_starts(self.name)) do
     local record = stored.table((keys.get(self.name, suffix_of(token))))
     if token > since and record.app_version == self.app_version then
@@ -57,8 +65,9 @@ end
 
 --- Records the start of an attempt in the task of that attempt. A failed write does not prevent the start.
 function starts.record(self, held)
-  local limit_ms =
-    job.backoff_ms(DELAY_MIN_MS, DELAY_MAX_MS, 2 * (#list_losses(self) + 1 - LOSSES_MIN) + 1)
+  local losses = #list_losses(self) + 1 -- if this node is lost too
+  local doublings = DOUBLINGS_PER_LOSS * (losses - LOSSES_MIN)
+  local limit_ms = backoff.delay_ms(DELAY_MIN_MS, DELAY_MAX_MS, doublings + 1)
   -- The random part separates the culprit from other work that has been lost with the same nodes.
   local due_ms = core.cluster_time_ms() + math.random(limit_ms // 2, limit_ms)
   kv.set(
@@ -82,12 +91,15 @@ function starts.withdraw(self, held)
   if self.stable_token == held.token then
     self.lasting_token = held.token
   end
-  held.lease.start_key = keys.path(self.name, suffix_of(held.token))
-  core.notify("propose", "kv", "delete", { key = held.lease.start_key }, {})
+  local key = keys.path(self.name, suffix_of(held.token))
+  held.lease:set_start_key(key)
+  core.notify("propose", "kv", "delete", { key = key }, {})
 end
 
+-- Returns the token of the oldest key that can be deleted, or nil.
 local function find_obsolete(self)
-  local tokens, _, holder_token = keys.list_starts(self.name), keys.get(self.name, "holder")
+  local tokens = keys.list_starts(self.name)
+  local _, holder_token = keys.get(self.name, "holder")
   for _, token in ipairs(tokens) do
     local record = stored.table((keys.get(self.name, suffix_of(token))))
     local has_survived = token ~= holder_token and record.process == job.process_id()

@@ -1,11 +1,22 @@
--- Decides for job.roster whether a singleton runs and stays up under a version on trial. It does not if it
--- fails twice, or once with an outage that `status` reports. After the trial period, it also does not if no
--- node takes it, or if its start exceeds all time limits.
+-- Decides for the work registry (job.roster) whether a singleton works under a version on trial.
+--
+-- The version fails if the singleton fails twice, or once with an outage that `status` reports.
+-- After the trial period, the version also fails if no node takes the singleton, or if the start
+-- exceeds all time limits.
 local core = require "moonkeeper.core"
 local failures = require "moonkeeper.singleton.failures"
 local outages = require "moonkeeper.singleton.outage"
 local rivals = require "moonkeeper.singleton.rivals"
 local stored = require "moonkeeper.job.stored"
+
+--- What a singleton has observed during one trial. It is kept in the singleton's field `trial`.
+---@class singleton.TrialState
+---@field id integer Log index of the deployment.
+---@field tokens table<integer, true> Failed attempts that have been seen.
+---@field nodes table<string, true> Nodes of those attempts.
+---@field count integer Failures that count against the version.
+---@field failure string? Description of the last failure.
+---@field preparing_ms integer When a node was last seen running the option `prepare`.
 
 local FAILURES_MAX = 2
 
@@ -13,8 +24,10 @@ local trial = {}
 
 --- Returns true if the work is down under the running version. Work that is merely starting is not, nor is
 --- work that is recovering from a rejected version.
+---@param is_first boolean False if another node has switched already. Any outage counts then.
 function trial.is_down(self, is_first)
-  local outage, failure = self.outage, failures.get_current(self)
+  local outage = self.outage
+  local failure = failures.get_current(self)
   if not outage then
     return false
   end
@@ -29,15 +42,13 @@ end
 local function count_failures(self, state, current)
   for _, member in ipairs(core.members()) do
     local record, index = failures.get(self, member.id)
-    local token = record
-      and record.app_version == current.version
-      and index > current.id
-      and record.token
-    if token and not state.tokens[token] then
+    local is_from_trial = record and record.app_version == current.version and index > current.id
+    if is_from_trial and record.token and not state.tokens[record.token] then
       if current.began_ms or not state.nodes[member.id] then
         state.count = state.count + 1
       end
-      state.tokens[token], state.nodes[member.id] = true, true
+      state.tokens[record.token] = true
+      state.nodes[member.id] = true
       state.failure = ("singleton %s has failed on %s: %s"):format(
         self.name,
         member.id,
@@ -50,7 +61,7 @@ end
 
 -- Returns why no node takes the singleton, once they have all had the time to.
 local function find_refusal(self, state, current)
-  local limit_ms = outages.DOWN_MS + (self.check and self.rise * self.interval_ms or 0)
+  local limit_ms = outages.DOWN_MS + outages.rise_ms(self)
   local vacant_ms = core.now_ms()
     - math.max(self.outage.held_ms, current.began_ms, state.preparing_ms)
   if vacant_ms < limit_ms // 2 then
@@ -73,11 +84,12 @@ end
 --- Returns the reason why the version has failed, or nil and the reason why it cannot be accepted yet.
 ---@param current roster.Trial
 function trial.judge(self, current)
-  if (self.trial or {}).id ~= current.id then
+  if not self.trial or self.trial.id ~= current.id then
     self.trial = { id = current.id, tokens = {}, nodes = {}, count = 0, preparing_ms = 0 }
   end
   local count, failure = count_failures(self, self.trial, current)
-  if count >= FAILURES_MAX or failure and self.outage and self.outage.is_error then
+  local has_reported_failure = failure and self.outage and self.outage.is_error
+  if count >= FAILURES_MAX or has_reported_failure then
     return failure
   end
   if not self.outage then
