@@ -1,7 +1,9 @@
 -- mk.singleton: runs a function on at most one healthy node.
 --
 -- A node becomes the holder by creating the singleton's holder key under a lease. This file is the public
--- interface, and connects the app's singletons to the views that they share.
+-- interface, and connects the app's singletons to the views that they share. A view is a local copy
+-- of replicated keys, which may be out of date. The modules below each handle one aspect of a
+-- singleton, and receive its record as `self`.
 --
 --   singleton.candidate     states of one singleton on this node: claiming, holding and releasing
 --   singleton.keys          view of the replicated keys
@@ -30,23 +32,48 @@ local nodes = require "moonkeeper.job.nodes"
 local orders = require "moonkeeper.singleton.orders"
 local outages = require "moonkeeper.singleton.outage"
 local rivals = require "moonkeeper.singleton.rivals"
-local roster = require "moonkeeper.job.roster"
 local succession = require "moonkeeper.succession"
 local task = require "moonkeeper.task"
 local trial = require "moonkeeper.singleton.trial"
+local work_registry = require "moonkeeper.job.roster"
 
-local INTERVAL_MS, RISE, FALL = 1000, 2, 2
+-- Defaults of the options with the same names.
+local INTERVAL_MS = 1000
+local RISE = 2
+local FALL = 2
 local START_MS = 90000
+
 local NAME_BYTES_MAX = 200
 local MEMBERS_MS = 10000 -- interval at which `prefer` is compared with the members
 local PUBLISH_MS = 50 -- minimum interval between updates of the node status
 
+--- One singleton on this node. Besides its options and the fields below, which this file maintains,
+--- it has a group of fields for each module. The constructor gives those their first values.
+---@class singleton.Record: singleton.ModuleFields
+---@field name string
+---@field title string Name in messages and in moonkeeper.succession.
+---@field fn function The work.
+---@field task mk.Task Task that runs the candidate.
+---@field app_version integer? Version of the app that has created the singleton.
+---@field position integer Position of this node in `prefer`, or the first one beyond that list.
+---@field is_declared boolean True if the singleton is part of the app's version.
+---@field is_declared_idle true? Set while the script has declared that there is nothing to do.
+---@field stopped boolean? True once the script has called stop().
+---@field will_restart boolean? True if the script is going to create the singleton again.
+---@field move_request table? Control record of the last `moonkeeper singletons move`.
+---@field former_stable_token integer? `stable_token` of the object that this one has replaced.
+---@field changed mk.Event Wakes the tasks that wait for a condition of the singleton.
+---@field unsettled mk.Event Set while singleton.outage has something to follow.
+---@field on_state fun() Schedules an update of the node status.
+
+---@class singleton.ModuleFields: candidate.Fields, singleton.HealthFields, failures.Fields, outage.Fields
+
 -- ---- the app's singletons ------------------------------------------------------------------------
 
 local by_name = {}
-local stable_tokens = {} -- of stopped singletons, for their replacements
+local stable_tokens = {} -- `stable_token` of each stopped singleton by name, for its replacement
 local resets = {} -- version of the last reset by name, also for singletons that do not exist yet
-local unpublished = task.event()
+local unpublished = task.event() -- set while the node status is out of date
 local has_started = false
 local prefer_monitor -- exists once a singleton has a preference
 
@@ -61,31 +88,46 @@ local function list_singletons()
   return list
 end
 
+-- Returns a singleton's entry in the node status. Flags that are false are omitted.
+local function describe_status(self, state)
+  local node, token = keys.get(self.name, "holder")
+  local entry = {
+    name = self.name,
+    state = state,
+    holder = node,
+    token = token,
+    moved_by = self.moved_by,
+    is_idle = self.is_idle,
+    has_stayed_up = outages.has_stayed_up(self) or nil,
+    is_futile = failures.is_futile_here(self) or nil,
+  }
+  if self.current then
+    entry.pid = self.current.pid
+    entry.drain_failure = self.current.drain_failure
+  end
+  if self.rank or self.prefer[1] then
+    entry.has_preference = true
+  end
+  -- A fallback is needed only until a successor is stable, which ends the outage.
+  if self.is_fallback and self.outage then
+    entry.is_fallback = true
+  end
+  local failure = failures.get(self, core.info().id)
+  if failure then
+    entry.failure = { reason = failure.reason, token = failure.token }
+  end
+  return entry
+end
+
 local function publish()
   unpublished:clear()
   local list = core.array {}
   for i, self in ipairs(list_singletons()) do
-    local node, token = keys.get(self.name, "holder")
-    local failure = failures.get(self, core.info().id)
     local state = candidate.state(self)
     self.metrics.running:set(state == "running" and 1 or 0)
     self.metrics.healthy:set(self.healthy and 1 or 0)
     self.metrics.idle:set(self.is_idle and 1 or 0)
-    list[i] = {
-      name = self.name,
-      state = state,
-      holder = node,
-      token = token,
-      moved_by = self.moved_by,
-      is_idle = self.is_idle,
-      pid = self.current and self.current.pid,
-      has_preference = (self.rank or self.prefer[1]) and true,
-      has_stayed_up = outages.has_stayed_up(self) or nil,
-      is_futile = failures.is_futile_here(self) or nil,
-      is_fallback = self.is_fallback and self.outage ~= nil or nil, -- until a successor is stable
-      failure = failure and { reason = failure.reason, token = failure.token },
-      drain_failure = self.current and self.current.drain_failure,
-    }
+    list[i] = describe_status(self, state)
   end
   core.publish_status("singletons", list)
 end
@@ -103,8 +145,12 @@ end
 
 -- Updates one singleton, or all of them if the name is nil.
 local function update(name)
-  for _, self in ipairs(name and { by_name[name] } or list_singletons()) do
-    candidate.update(self)
+  if not name then
+    for _, self in ipairs(list_singletons()) do
+      candidate.update(self)
+    end
+  elseif by_name[name] then
+    candidate.update(by_name[name])
   end
 end
 
@@ -133,7 +179,7 @@ local function on_drain()
   return {}
 end
 
--- Answers apps.declarations.
+-- Tells apps.declarations, by title, whether each singleton is part of the app's version.
 local function list_declared()
   local work = {}
   for _, self in pairs(by_name) do
@@ -146,7 +192,8 @@ end
 
 -- Returns a warning for each preferred node that is not a member. It names the first singleton concerned.
 local function check_preferences()
-  local is_known, problems = {}, {}
+  local is_known = {}
+  local problems = {}
   for _, member in ipairs(core.members()) do
     is_known[member.id] = true
   end
@@ -188,9 +235,10 @@ local function start_views()
 end
 
 local function unregister(self)
-  by_name[self.name], stable_tokens[self.name] = nil, self.stable_token or self.former_stable_token
+  by_name[self.name] = nil
+  stable_tokens[self.name] = self.stable_token or self.former_stable_token
   self.release_account()
-  self.leave_roster()
+  self.leave_registry()
   for _, metric in pairs(self.metrics) do
     metric:remove()
   end
@@ -198,7 +246,7 @@ local function unregister(self)
   on_state()
 end
 
-local function run(self)
+local function run_candidate(self)
   core.defer(function()
     core.cancel_children("the singleton was stopped")
     core.join_children()
@@ -216,7 +264,10 @@ Singleton.__name = "singleton"
 
 -- Returns the mk.Holder object if this node is the holder, or nil otherwise.
 function Singleton:held()
-  return self.current and self.current:is_valid() and self.current or nil
+  if self.current and self.current:is_valid() then
+    return self.current
+  end
+  return nil
 end
 
 -- Returns true if this node is healthy. Otherwise, returns false and the reason why the last health check
@@ -229,7 +280,8 @@ function Singleton:is_healthy()
 end
 
 function Singleton:resign(pause_ms, node)
-  if pause_ms ~= nil and (math.type(pause_ms) ~= "integer" or pause_ms < 0) then
+  local is_duration = math.type(pause_ms) == "integer" and pause_ms >= 0
+  if pause_ms ~= nil and not is_duration then
     error("resign(pause_ms): pause_ms must be a non-negative integer", 2)
   end
   if node ~= nil and type(node) ~= "string" then
@@ -268,14 +320,15 @@ end
 -- Names the main process of the work, for `moonkeeper singletons list`.
 function Singleton:set_pid(pid)
   if self.current then
-    self.current.pid = pid
+    candidate.set_pid(self.current, pid)
   end
   on_state()
 end
 
 -- Sets the name and the remedy in the warning about a node that fails the health check.
 function Singleton:describe(description, remedy)
-  self.description, self.remedy = description, remedy
+  self.description = description
+  self.remedy = remedy
 end
 
 -- Returns true if the singleton has just been moved here from a node that can take it back.
@@ -296,10 +349,11 @@ end
 
 -- Declares whether the singleton currently has nothing to do, so that it does not need a holder.
 function Singleton:set_idle(is_idle)
-  if self.is_declared_idle == (is_idle and true or nil) then
+  local flag = is_idle and true or nil
+  if self.is_declared_idle == flag then
     return
   end
-  self.is_declared_idle = is_idle and true or nil
+  self.is_declared_idle = flag
   candidate.update(self)
 end
 
@@ -307,7 +361,8 @@ end
 -- finished.
 function Singleton:stop(opts)
   names.check_options(opts, { will_restart = "boolean" }, 2)
-  self.stopped, self.will_restart = true, opts and opts.will_restart
+  self.stopped = true
+  self.will_restart = opts and opts.will_restart
   candidate.update(self)
   core.wait_task(self.task)
 end
@@ -355,7 +410,8 @@ local function check_placement(opts, rank, level)
   if not is_list_of_strings(opts.prefer) then
     error("prefer must be a list of node IDs", level)
   end
-  if not is_list_of_strings(opts.nodes) or opts.nodes and #opts.nodes == 0 then
+  local permits_no_node = opts.nodes and #opts.nodes == 0
+  if not is_list_of_strings(opts.nodes) or permits_no_node then
     error("nodes must be a non-empty list of node IDs", level)
   end
   if not is_list_of_strings(opts.labels) then
@@ -367,12 +423,17 @@ local function check_placement(opts, rank, level)
 end
 
 local function set_placement(self, opts)
-  local me, prefer, position = core.info().id, opts.prefer or {}, 1
+  local me = core.info().id
+  local prefer = opts.prefer or {}
+  local position = 1
   -- An unlisted node comes after the last listed one.
   while prefer[position] and prefer[position] ~= me do
     position = position + 1
   end
-  self.nodes, self.labels, self.prefer, self.position = opts.nodes, opts.labels, prefer, position
+  self.nodes = opts.nodes
+  self.labels = opts.labels
+  self.prefer = prefer
+  self.position = position
   if prefer_monitor then
     prefer_monitor:wake()
   elseif prefer[1] then
@@ -421,9 +482,11 @@ end
 local function set_lease_terms(self, opts)
   local terms, grace_ms
   if opts.ttl_ms then
-    terms, grace_ms = opts, budget.default_grace_ms(opts.ttl_ms)
+    terms = opts
+    grace_ms = budget.default_grace_ms(opts.ttl_ms)
   else
-    terms, grace_ms = defaults.for_singleton(opts), budget.GRACE_MS
+    terms = defaults.for_singleton(opts)
+    grace_ms = budget.GRACE_MS
   end
   self.ttl_ms = terms.ttl_ms
   self.renew_ms = terms.renew_ms
@@ -433,11 +496,9 @@ local function set_lease_terms(self, opts)
   self.has_default_grace = not opts.grace_ms
 end
 
-return function(name, fn, opts)
-  opts = opts or {}
-  check_args(name, fn, opts)
+local function new_singleton(name, fn, opts)
   local is_exclusive = opts.exclusive ~= false
-  local self = setmetatable({
+  return setmetatable({
     name = name,
     fn = fn,
     user = opts.user,
@@ -454,29 +515,24 @@ return function(name, fn, opts)
     fall = opts.fall or FALL,
     healthy = not opts.check,
     check_failure = "the health check has not passed yet",
-    failures = 0, -- consecutive errors of fn on this node
+    failures = 0,
     reset_version = resets[name] or 0,
     order_version = 0,
     former_stable_token = stable_tokens[name],
     restart_in_place = opts.restart_in_place,
     app_version = core.info().app_version,
-    active_ms = 0, -- when this node last held the singleton or left it to another node
+    active_ms = 0,
     outage = { since_ms = core.now_ms(), held_ms = core.now_ms() }, -- until a holder is known to work
     changed = task.event(),
     unsettled = task.event(),
     on_state = on_state,
   }, Singleton)
-  set_placement(self, opts)
-  set_lease_terms(self, opts)
-  local err = budget.find_error(self, 0)
-  if err then
-    error(("cannot create singleton %s: %s"):format(name, err), 2)
-  end
-  if not has_started then
-    start_views()
-  end
-  self.release_account, self.metrics = accounts.use(self), new_metrics(name)
-  self.leave_roster = roster.add {
+end
+
+-- Lets the singleton decide the trials of its app. Returns a function that withdraws it.
+local function register_work(self)
+  local name = self.name
+  return work_registry.add {
     id = "singleton/" .. name,
     title = self.title,
     placement = self,
@@ -493,7 +549,25 @@ return function(name, fn, opts)
       return trial.judge(self, current)
     end,
   }
-  self.task = core.spawn_daemon(run, self)
+end
+
+return function(name, fn, opts)
+  opts = opts or {}
+  check_args(name, fn, opts)
+  local self = new_singleton(name, fn, opts)
+  set_placement(self, opts)
+  set_lease_terms(self, opts)
+  local err = budget.find_error(self, 0)
+  if err then
+    error(("cannot create singleton %s: %s"):format(name, err), 2)
+  end
+  if not has_started then
+    start_views()
+  end
+  self.release_account = accounts.use(self)
+  self.metrics = new_metrics(name)
+  self.leave_registry = register_work(self)
+  self.task = core.spawn_daemon(run_candidate, self)
   core.set_urgent(self.task, true)
   by_name[name] = self
   on_state()

@@ -1,0 +1,332 @@
+-- The state of this node as a candidate for one singleton. The state is not stored, but derived from
+-- the singleton's record (`self`) and the views of the replicated keys. update() must be called
+-- whenever either has changed. It ends a tenure that must not continue, and wakes the waiting tasks.
+--
+-- The state, as `moonkeeper status` shows it, is the first of these that applies:
+--
+--   stopping    holds the singleton and is stopping its work
+--   starting    holds the singleton, whose function has declared that it is not working yet
+--   running     holds the singleton
+--   stopped     an operator has stopped the singleton
+--   excluded    `nodes` or `labels` does not permit this node
+--   unhealthy   the health check fails, or has not passed `rise` times yet
+--   backoff     waits after an error, after resigning, or after the loss of nodes; see singleton.starts
+--   draining    takes no new work, because the node is draining or shutting down
+--   waiting     a deployment is adding or removing the singleton; see moonkeeper.succession
+--   failing     fills a vacancy, but does not take the singleton from a holder; see singleton.failures
+--   standby     ready
+--
+-- A draining node remains a fallback until its drain is complete. It takes the singleton back if no other
+-- node is left to try.
+local cleanup = require "moonkeeper.lease.cleanup"
+local core = require "moonkeeper.core"
+local failures = require "moonkeeper.singleton.failures"
+local health = require "moonkeeper.singleton.health"
+local holder = require "moonkeeper.lease.holder"
+local keys = require "moonkeeper.singleton.keys"
+local nodes = require "moonkeeper.job.nodes"
+local orders = require "moonkeeper.singleton.orders"
+local outages = require "moonkeeper.singleton.outage"
+local report = require "moonkeeper.singleton.report"
+local reservation = require "moonkeeper.singleton.reservation"
+local rivals = require "moonkeeper.singleton.rivals"
+local starts = require "moonkeeper.singleton.starts"
+
+--- The fields of a singleton that the three files of singleton.candidate maintain.
+---@class candidate.Fields
+---@field current singleton.Held? This node's tenure, while it is the holder.
+---@field last_holder singleton.LastHolder?
+---@field last_lease lease.Lease? Lease of this node's latest tenure.
+---@field moved_by string? Operator who has moved the singleton to this node.
+---@field is_claiming boolean? True once this node has decided to fill a vacancy.
+---@field is_fallback boolean? True if this node is draining, but would take the singleton back.
+---@field is_idle true? Set if the script or an operator has declared that no holder is needed.
+---@field failures integer Consecutive failures on this node, which determine the backoff.
+---@field failed_ms integer? Time of the last failure on this node.
+---@field backoff_reason string? Why the node is pausing after a tenure.
+---@field wait_reason string? Why the node is waiting for another version of the app.
+---@field order_version integer Version of the operator's last order.
+---@field reset_version integer Version of the operator's last reset.
+
+local state = {}
+
+local me = core.info().id
+
+function state.is_stopped(self)
+  return self.stopped or holder.is_app_stopping()
+end
+
+-- Returns the state that keeps this node from claiming the singleton and a description of it, or nil.
+function state.find_obstacle(self)
+  if orders.get(self.name).is_stopped then
+    return "stopped", "an operator has stopped it"
+  end
+  if self.user and not nodes.has_account(me, self.user) then
+    return "excluded", ("the node does not allow the account %s"):format(self.user)
+  end
+  if not nodes.allows(self) then
+    return "excluded", "the nodes or labels setting excludes the node"
+  end
+  if not self.healthy then
+    return "unhealthy", self.check_failure
+  end
+  if self.backoff_reason then
+    return "backoff", self.backoff_reason
+  end
+  local delay = starts.find_delay(self)
+  if delay then
+    return "backoff", delay
+  end
+  if core.is_node_stopping() then
+    return "draining", "the node is shutting down"
+  end
+  -- Resuming a singleton after a restart of the app does not count as new work.
+  if nodes.is_draining() and not reservation.is_own(self.name) then
+    return "draining", "the node is draining"
+  end
+  if self.wait_reason then
+    return "waiting", self.wait_reason
+  end
+end
+
+-- Returns true if `prefer` lists this node.
+function state.is_preferred(self)
+  return self.prefer[self.position] ~= nil
+end
+
+--- Returns one of the states that are listed above.
+function state.get(self)
+  local held = self.current
+  if held and held.lease.stop_error then
+    return "stopping"
+  end
+  if held then
+    return held.working_since_ms and "running" or "starting"
+  end
+  local obstacle = state.find_obstacle(self)
+  if obstacle then
+    return obstacle
+  end
+  if failures.penalty(self, me) > 0 then
+    return "failing"
+  end
+  -- A failure keeps a preferred node from preempting the holder even after the penalty has ended.
+  if state.is_preferred(self) and failures.get(self, me) then
+    return "failing"
+  end
+  return "standby"
+end
+
+-- Returns true if this node may fill a vacancy.
+function state.is_eligible(self)
+  local has_views = keys.is_synced and orders.is_synced and nodes.is_synced()
+  if not has_views or state.is_stopped(self) then
+    return false
+  end
+  local obstacle = state.find_obstacle(self)
+  if obstacle == "draining" then
+    return self.is_fallback and not core.is_node_stopping()
+  end
+  return not obstacle
+end
+
+-- Returns the ID of a ready node that comes before this one in `prefer`, or nil.
+local function find_preferred(self)
+  for position = 1, self.position - 1 do
+    local node = keys.get(self.name, "ready/" .. position)
+    -- After a change of `prefer`, a holder remains announced at its old position.
+    if node == self.prefer[position] then
+      return node
+    end
+  end
+end
+
+-- Returns true if the singleton is vacant, and neither a reservation nor `prefer` gives it to another node.
+function state.can_claim(self)
+  if keys.get(self.name, "holder") then
+    return false
+  end
+  local reserved = reservation.get(self.name)
+  if reserved then
+    return reserved.node == me
+  end
+  return not find_preferred(self)
+end
+
+-- Returns the reason why the holder must release the singleton at once, or nil. A draining node keeps the
+-- singleton until it has a successor, and `prefer` does not undo a move by an operator.
+function state.find_reason_to_release(self)
+  if state.is_stopped(self) then
+    return "the singleton was stopped"
+  end
+  local obstacle, reason = state.find_obstacle(self)
+  if obstacle and obstacle ~= "draining" then
+    return reason
+  end
+  if self.moved_by then
+    return nil
+  end
+  local preferred = find_preferred(self)
+  if preferred then
+    return ("the preferred node %s is ready"):format(preferred)
+  end
+  return nil
+end
+
+-- Begins to stop the work on this node. The lease is revoked once the work has stopped.
+function state.release(self, reason)
+  holder.stop(self.current.lease, core.error("canceled", reason))
+end
+
+-- ---- reacting to changes -------------------------------------------------------------------------
+
+--- The latest holder that this node knows of.
+---@class singleton.LastHolder
+---@field node string
+---@field token integer
+---@field has_ended boolean? True once this node has seen that the holder key is gone.
+---@field is_pending boolean? True from this node's own claim until the view contains it.
+---@field is_recorded boolean? True if it was this singleton object, which records its own release.
+
+-- Updates `last_holder` from the view, and records the end of another holder in the history.
+local function track_holder(self)
+  local node, token = keys.get(self.name, "holder")
+  local last = self.last_holder
+  if token then
+    if not last or token > last.token then
+      self.last_holder = { node = tostring(node), token = token }
+    elseif token == last.token then
+      last.is_pending = false
+    end
+  elseif last and not last.is_pending then
+    if not last.has_ended and not last.is_recorded then
+      report.vacancy(self, last)
+    end
+    last.has_ended = true
+  end
+end
+
+-- Tells singleton.rivals whether the singleton is among the vacant ones to spread over the nodes.
+function state.count_for_spreading(self)
+  local needs_holder = not self.stopped and not self.is_idle and not keys.get(self.name, "holder")
+  if not needs_holder or not nodes.allows(self) then
+    return rivals.count(self, nil)
+  end
+  rivals.count(self, self.is_claiming and "claiming" or "vacant")
+end
+
+-- Returns the time within which the health check reacts to a fault.
+function state.detection_ms(self)
+  return (self.fall + 1) * self.interval_ms
+end
+
+-- Returns true if the health check has confirmed the last failure while this node was a standby.
+local function has_check_detected_failure(self)
+  if self.healthy or not self.failed_ms or not self.failed_check_ms then
+    return false
+  end
+  local delay_ms = self.failed_check_ms - self.failed_ms
+  return delay_ms >= 0 and delay_ms <= state.detection_ms(self)
+end
+
+-- A node normally needs `rise` passed checks, so that it does not disturb the work right after it
+-- has started or recovered. One check is enough for a holder whose app has restarted. It is also
+-- enough for a new candidate that finds the singleton vacant, if the singleton has never had a
+-- holder or the check has never failed here.
+local function is_one_check_enough(self)
+  if reservation.is_own(self.name) then
+    return true
+  end
+  if self.was_healthy or not keys.is_synced or keys.get(self.name, "holder") then
+    return false
+  end
+  return not self.last_holder or not self.failed_check_ms
+end
+
+local function reset_backoff(self)
+  self.failures = 0
+  self.backoff_reason = nil
+end
+
+local function apply_order(self, order)
+  if order.version > self.order_version then
+    reset_backoff(self)
+  end
+  self.order_version = order.version
+  if self.is_declared_idle or order.is_stopped then
+    self.is_idle = true
+  else
+    self.is_idle = nil
+  end
+end
+
+local function is_fallback(self)
+  if not nodes.is_fallback() or self.is_idle or failures.is_futile_here(self) then
+    return false
+  end
+  -- A singleton that has never had a holder is new work, which a draining node does not take.
+  return self.last_holder ~= nil or failures.describe_latest(self, 0) ~= nil
+end
+
+-- Ends this node's tenure if it must not continue.
+local function review_tenure(self, held, order)
+  local last = self.last_holder
+  if last.token ~= held.token or last.has_ended then
+    held.lease:finish(true) -- An administrator has deleted the holder key or revoked the lease.
+    return
+  end
+  local reason = state.find_reason_to_release(self)
+  -- Versions and tokens are both log indexes, so this order is more recent than the claim.
+  local is_restart_ordered = order.version > held.token
+  if reason then
+    state.release(self, reason)
+  elseif is_restart_ordered and not held.lease.stop_error then
+    held.pause_ms = 0
+    held.successor = { node = me, moved_by = self.moved_by }
+    state.release(self, "an operator has restarted it")
+  end
+end
+
+--- Reacts to a change of anything that the decisions of the candidate depend on.
+function state.update(self)
+  local order = orders.get(self.name)
+  apply_order(self, order)
+  track_holder(self)
+  failures.update(self)
+  if has_check_detected_failure(self) then
+    failures.clear(self)
+  end
+  self.is_fallback = is_fallback(self)
+  if not self.healthy and self.has_passed and is_one_check_enough(self) then
+    health.set(self, true)
+  end
+  if self.current then
+    review_tenure(self, self.current, order)
+  end
+  state.count_for_spreading(self)
+  outages.update(self)
+  if outages.is_unsettled(self) then
+    self.unsettled:set()
+  end
+  self.changed:set()
+  self.on_state()
+end
+
+--- Carries out `moonkeeper singletons reset`. `version` is that of its control record.
+function state.reset(self, version)
+  self.reset_version = version
+  reset_backoff(self)
+  if self.last_lease then
+    cleanup.clear_problems(self.last_lease)
+  end
+  state.update(self)
+end
+
+-- Waits until condition(self) is true. `ms` is an optional timeout.
+function state.wait_until(self, condition, ms)
+  self.changed:wait_until(function()
+    return condition(self)
+  end, ms)
+end
+
+return state

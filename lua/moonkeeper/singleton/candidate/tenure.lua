@@ -1,0 +1,405 @@
+-- A tenure: the time for which this node holds a singleton (`self`), from its claim to its release.
+--
+--   1. The singleton's function runs under the lease. The tenure continues if the function returns.
+--   2. An error, a resignation, a handover or the loss of the lease stops the work.
+--   3. After the cleanup, the node records the outcome, and may reserve the singleton for a successor.
+--   4. The lease is revoked. After a failure or a resignation, the node pauses before it competes again.
+--
+-- Step 3 precedes the revocation, so that the other nodes know the outcome when they see the vacancy.
+local backoff = require "moonkeeper.backoff"
+local callback = require "moonkeeper.callback"
+local core = require "moonkeeper.core"
+local failures = require "moonkeeper.singleton.failures"
+local holder = require "moonkeeper.lease.holder"
+local keys = require "moonkeeper.singleton.keys"
+local nodes = require "moonkeeper.job.nodes"
+local outages = require "moonkeeper.singleton.outage"
+local report = require "moonkeeper.singleton.report"
+local reservation = require "moonkeeper.singleton.reservation"
+local rivals = require "moonkeeper.singleton.rivals"
+local stability = require "moonkeeper.job.stability"
+local starts = require "moonkeeper.singleton.starts"
+local state = require "moonkeeper.singleton.candidate.state"
+local supervise = require "moonkeeper.supervise"
+local task = require "moonkeeper.task"
+
+local BACKOFF_MIN_MS = 1000
+local BACKOFF_MAX_MS = 10000
+local RESIGN_MS = 1000 -- default pause after a resignation
+local SEARCH_MAX_MS = 2000 -- longest pause of a draining holder in its search for a successor
+local MOVE_MS = 3000 -- time for the target of a move to confirm that it is ready
+
+local tenure = {}
+
+local me = core.info().id
+
+--- The record of a tenure, called `held`. The singleton's function receives it as its mk.Holder.
+---@class singleton.Held
+---@field singleton singleton.Record
+---@field lease lease.Lease
+---@field key string The holder key.
+---@field token integer Fencing token, which is the log index of the claim.
+---@field task mk.Task? Task that runs the singleton's function.
+---@field pid integer? Main process of the work.
+---@field predecessor string? Node that has handed the singleton over, for `prefer` or a move.
+---@field successor { node: string, moved_by: string? }? Node to reserve the singleton for.
+---@field pause_ms integer? Time for which this node does not compete after the release.
+---@field starting_since_ms integer When the work last began to start.
+---@field working_since_ms integer? When the work came up. Nil while it is starting.
+---@field worked_ms integer? Time for which the work had been up when it began to stop.
+---@field detail string? The function's description of its start.
+---@field failure any The function's error, or the reason that was passed to fail().
+---@field failure_reason string? The reason that was passed to fail().
+---@field error_text string? Public text of the function's error.
+---@field must_move boolean? True if `restart_in_place` does not apply to the failure.
+---@field has_failed boolean? True once singleton.failures has the failure.
+---@field is_retried boolean? True if the failed work restarts on this node at once.
+---@field is_recorded boolean? True once the event history has the release.
+---@field drain_failure { version: integer, reason: string }? Why a drain could not move the work.
+local Held = {}
+Held.__index = Held
+Held.__name = "holder"
+
+function Held:is_valid()
+  return self.lease:is_valid()
+end
+
+function Held:remaining_ms()
+  return self.lease:remaining_ms()
+end
+
+function Held:release()
+  tenure.resign(self)
+  return true
+end
+
+-- Releases the singleton gracefully. This node does not compete for it during the next pause_ms.
+function tenure.resign(held, pause_ms, node)
+  held.pause_ms = pause_ms or RESIGN_MS
+  if node == me then
+    -- A restart in place does not undo an operator's move.
+    held.successor = { node = me, moved_by = held.singleton.moved_by or nil }
+  elseif node then
+    held.successor = { node = node }
+  end
+  holder.stop(held.lease, core.error("canceled", "the holder resigned"))
+end
+
+-- Releases the singleton as an error would, for a cause that is not a defect of the script.
+function tenure.fail(held, reason, must_move)
+  if held.lease.stop_error then
+    return
+  end
+  held.failure = reason
+  held.failure_reason = reason
+  held.must_move = must_move
+  holder.stop(held.lease, core.error("canceled", reason))
+end
+
+function tenure.set_pid(held, pid)
+  held.pid = pid
+end
+
+function tenure.set_starting(held, is_starting, detail)
+  if not is_starting then
+    held.working_since_ms = held.working_since_ms or core.now_ms()
+  elseif held.working_since_ms then
+    held.starting_since_ms = core.now_ms()
+    held.working_since_ms = nil
+  end
+  held.detail = detail
+  state.update(held.singleton)
+end
+
+-- ---- handing over --------------------------------------------------------------------------------
+
+-- Returns the node on which the work was up before this attempt, if the work can return there.
+local function find_predecessor(self, held)
+  local node = held.predecessor
+  if not node or self.stable_token == held.token or failures.get(self, node) then
+    return nil
+  end
+  return rivals.can_take(self, node) and node or nil
+end
+
+-- Returns true if the previous holder or a draining node could take the singleton back.
+function tenure.has_fallback(self)
+  if self.current and find_predecessor(self, self.current) then
+    return true
+  end
+  return rivals.has_fallback(self)
+end
+
+local function find_target(self, request)
+  if not request.node then
+    return rivals.find_successor(self, math.maxinteger)
+  end
+  return rivals.can_take(self, request.node) and request.node or nil
+end
+
+-- Carries out `moonkeeper singletons move`. The target may be slow to answer, or this node may not have seen
+-- the end of its drain yet. A request is tried only briefly, because the operator is waiting for the outcome
+-- and must not be surprised by a move at some later time.
+local function move(self, held, request)
+  local until_ms = core.now_ms() + MOVE_MS
+  local node = find_target(self, request)
+  while not node and core.now_ms() < until_ms do
+    task.sleep(rivals.RECHECK_MS)
+    if self.move_request ~= request or held.lease.stop_error then
+      return
+    end
+    node = find_target(self, request)
+  end
+  if not node then
+    return core.log(
+      "warn",
+      "cannot move the singleton: no node is ready",
+      { singleton = self.name }
+    )
+  end
+  held.successor = { node = node, moved_by = tostring(request.user) }
+  state.release(self, ("%s moved it to %s"):format(request.user, node))
+end
+
+-- Publishes the latest failure since the drain began, so that `moonkeeper drain` can give up.
+local function publish_drain_failure(self, held, drain_version)
+  local reason = drain_version and failures.describe_latest(self, drain_version)
+  if reason then
+    held.drain_failure = { version = drain_version, reason = reason }
+  else
+    held.drain_failure = nil
+  end
+  self.on_state()
+end
+
+-- Runs for the whole tenure. After an operator has requested a move or a drain, releases the
+-- singleton as soon as another node is ready to take it.
+local function hand_over(self, held)
+  local handled -- the last move request that was tried
+  local failed_searches = 0
+  local function is_move_requested()
+    local request = self.move_request
+    return request ~= nil and request ~= handled and request.token == held.token
+  end
+  while true do
+    state.wait_until(self, function()
+      return is_move_requested() or nodes.is_draining()
+    end)
+    if held.lease.stop_error then
+      return
+    end
+    local drain_version = nodes.drain_version()
+    if is_move_requested() then
+      handled = self.move_request
+      move(self, held, handled)
+    elseif rivals.find_successor(self, drain_version or 0) and nodes.is_draining() then
+      state.release(self, "the node is draining")
+    else
+      publish_drain_failure(self, held, drain_version)
+      failed_searches = failed_searches + 1
+      local pause_ms = backoff.delay_ms(rivals.RECHECK_MS, SEARCH_MAX_MS, failed_searches)
+      state.wait_until(self, is_move_requested, pause_ms)
+    end
+  end
+end
+
+-- ---- ending a tenure -----------------------------------------------------------------------------
+
+-- Returns why the tenure counts as a failure, or nil.
+local function find_failure(self, held)
+  if held.failure ~= nil then
+    return held.failure_reason
+      or held.error_text
+      or core.public_error("singleton " .. self.name, held.failure)
+  end
+  -- The check has failed as soon as the node became the holder. It may be one that always passes
+  -- on a standby, so the check alone would not keep the node from taking the singleton again.
+  if not self.healthy and (held.worked_ms or 0) <= state.detection_ms(self) then
+    return self.check_failure
+  end
+end
+
+-- If the tenure has failed, records that once. Then reserves the singleton for a restart in place,
+-- or for the node on which the work was up before.
+local function record_failure(self, held)
+  if held.has_failed then
+    return
+  end
+  local reason = find_failure(self, held)
+  if not reason then
+    return
+  end
+  if core.now_ms() - (self.failed_ms or 0) >= failures.RECENT_MS then
+    self.failures = 0
+  end
+  local is_relapse = self.failed_ms and core.now_ms() - self.failed_ms < stability.RELAPSE_MS
+  held.has_failed = true
+  self.failed_ms = core.now_ms()
+  self.metrics.failures_total:add(1)
+  local has_stayed_up = self.stable_token == held.token
+  local is_futile = failures.add(self, held, reason).stable_ms ~= nil
+  if not is_futile then
+    self.failures = 0
+  end
+  held.is_retried = self.restart_in_place
+    and has_stayed_up
+    and self.healthy
+    and not is_relapse
+    and not held.must_move
+  if held.is_retried then
+    return reservation.make(self.name, me, self.moved_by)
+  end
+  local predecessor = find_predecessor(self, held)
+  if predecessor then
+    reservation.make(self.name, predecessor)
+  end
+end
+
+-- Returns true if the app is being replaced or is applying settings. The other nodes learn only afterward
+-- whether the singleton has been removed, and must not take it in the meantime.
+local function may_return(self)
+  if self.will_restart or holder.is_app_restarting() then
+    return true
+  end
+  return self.stopped and core.is_deploying_settings()
+end
+
+-- Runs after the work and its cleanup, but before the lease is revoked. A reservation must be committed by
+-- then, and a node that is shutting down exits right after the revocation.
+local function before_release(self, held)
+  local lease = held.lease
+  starts.withdraw(self, held)
+  record_failure(self, held)
+  if held.failure ~= nil or not lease.stop_error then
+    return
+  end
+  held.is_recorded = true
+  -- The lease can also expire during a planned stop.
+  if lease:is_lost() or core.now_ms() >= lease:expiry_ms() then
+    return report.loss(self, held.token, lease)
+  end
+  report.release(self, held.token, lease.stop_error.message)
+  if held.successor then
+    reservation.make(self.name, held.successor.node, held.successor.moved_by)
+  elseif may_return(self) and not held.pause_ms and self.healthy then
+    reservation.make(self.name, me, self.moved_by)
+  end
+end
+
+-- Stays in the state "backoff" for `ms`. A stop, a reset or an operator's order ends it early.
+local function pause(self, reason, ms)
+  self.backoff_reason = reason
+  state.update(self)
+  state.wait_until(self, function()
+    return state.is_stopped(self) or not self.backoff_reason
+  end, ms)
+  self.backoff_reason = nil
+end
+
+local function back_off(self, held, reason)
+  local what = (held.failure_reason and "failed: " or "raised an error: ") .. reason
+  local delay_ms = backoff.delay_ms(BACKOFF_MIN_MS, BACKOFF_MAX_MS, self.failures + 1)
+  if held.is_retried then
+    delay_ms = 0
+  end
+  self.failures = self.failures + 1
+  core.log(
+    "error",
+    "singleton failed",
+    { singleton = self.name, err = held.failure, retry_in_ms = delay_ms }
+  )
+  pause(self, "it " .. what, delay_ms)
+end
+
+-- ---- the course of a tenure ----------------------------------------------------------------------
+
+-- Runs the singleton's function until it fails, which sets held.failure, or until the lease is
+-- stopped. Returns the error with which the lease was stopped, if any.
+local function run_function(self, held, where)
+  local returned, run_error, stop_error = pcall(held.lease.run, held.lease, function()
+    local _ <close> = setmetatable({}, {
+      __close = function() -- The state has become "stopping".
+        held.worked_ms = held.working_since_ms and core.now_ms() - held.working_since_ms
+        state.update(self)
+      end,
+    })
+    local _, failure, text = supervise(where, function()
+      held.task = core.current()
+      starts.record(self, held)
+      held.working_since_ms = core.now_ms()
+      callback.call(self.fn, held, self)
+      task.event():wait() -- Keeps the singleton function's processes and timers running.
+    end)
+    held.failure = failure or "the function was canceled"
+    held.error_text = text
+  end)
+  if returned then
+    return stop_error
+  end
+  core.check()
+  core.report_error(where, run_error)
+  held.failure = held.failure or run_error
+end
+
+local function begin_tenure(self, lease, token, predecessor)
+  local held = setmetatable({
+    token = token,
+    lease = lease,
+    key = keys.path(self.name, "holder"),
+    singleton = self,
+    predecessor = predecessor,
+    working_since_ms = core.now_ms(),
+    starting_since_ms = core.now_ms(),
+  }, Held)
+  lease:set_holder(held)
+  lease:end_standby()
+  holder.set_before_release(lease, function()
+    before_release(self, held)
+  end)
+  report.acquisition(self, token)
+  self.metrics.starts_total:add(1)
+  -- The view may not contain the claim yet. Until it does, a missing holder key is not a deletion.
+  if not self.last_holder or self.last_holder.token < token then
+    self.last_holder = { node = me, token = token, is_pending = true }
+  end
+  self.last_holder.is_recorded = self.last_holder.token == token
+  self.current = held
+  self.last_lease = lease
+  state.update(self)
+  return held
+end
+
+local function end_tenure(self, held, stop_error)
+  self.current = nil
+  self.moved_by = nil
+  self.is_claiming = false
+  outages.mark_active(self)
+  record_failure(self, held) -- The error of a child task is known only now.
+  local reason
+  if held.failure ~= nil then
+    reason = find_failure(self, held)
+  end
+  reason = reason or stop_error.message
+  if not held.is_recorded then
+    report.release(self, held.token, reason, held.failure ~= nil)
+  end
+  if held.failure ~= nil then
+    back_off(self, held, reason)
+  else
+    core.log("info", "singleton released", { singleton = self.name, reason = reason })
+  end
+  if held.pause_ms then
+    pause(self, "it has resigned", held.pause_ms)
+  end
+end
+
+--- Holds a singleton that has just been claimed. Returns when the node may compete for it again.
+function tenure.hold(self, lease, token, predecessor)
+  local held = begin_tenure(self, lease, token, predecessor)
+  local mover = core.spawn(hand_over, self, held)
+  local stop_error = run_function(self, held, "singleton " .. self.name)
+  mover:cancel "the singleton was released"
+  end_tenure(self, held, stop_error)
+end
+
+return tenure
