@@ -1,4 +1,5 @@
--- Decides whether this node can hold a group. Unless noted, functions return a true value, or nil and a
+-- Decides whether this node can hold a group (see service.group). A node is eligible once prepare() has
+-- succeeded, and for as long as node() does. Unless noted, functions return a true value, or nil and a
 -- message.
 local mk = require "moonkeeper"
 local address = require "service.address"
@@ -13,7 +14,8 @@ local ACCOUNT_TIMEOUT_MS = 5000
 
 local check = {}
 
--- Otherwise, a standby would learn that the account is not allowed only after it has started the units.
+-- Verifies that the node may use the account of the group's `check`. Without this step, a standby would learn
+-- that the account is not allowed only after it has started the units.
 local function check_account(group)
   local user = group.check and group.check.user
   if not user then
@@ -36,7 +38,8 @@ local function check_members(vip)
     return nil, "cannot list the members: " .. tostring(err)
   end
   for _, member in ipairs(members) do
-    if address.normalize(member.addr:match "^%[?(.-)%]?:%d+$" or "") == vip.ip then
+    local host = member.addr:match "^%[?(.-)%]?:%d+$" -- HOST:PORT or [HOST]:PORT
+    if address.normalize(host or "") == vip.ip then
       return nil, ("%s is the peer address of %s"):format(vip.ip, member.id)
     end
   end
@@ -48,7 +51,7 @@ end
 local function choose_account(vip, group)
   local allowed, reason = interface.check_permission(vip, group.user)
   vip.user = group.user
-  if allowed or group.user then
+  if allowed or group.has_units then
     return allowed, reason
   end
   if not interface.check_permission(vip, systemd.USER) then
@@ -83,12 +86,18 @@ function check.find_unit_error(group, states)
       return ("%s has Accept=yes, so its connections would outlive the service"):format(state.Id)
     end
     -- Killing a unit such as Debian's postgresql.service would have no effect on the server.
-    for part in (state.Type == "oneshot" and state.ConsistsOf or ""):gmatch "%S+" do
-      if not listed[part] then
-        return ("%s only controls other units; list %s instead"):format(group.units[i], part)
+    if state.Type == "oneshot" and state.ConsistsOf then
+      for part in state.ConsistsOf:gmatch "%S+" do
+        if not listed[part] then
+          return ("%s only controls other units; list %s instead"):format(group.units[i], part)
+        end
       end
     end
   end
+end
+
+local function is_missing_interface(reason)
+  return reason:find "Cannot find device" or reason:find "does not exist"
 end
 
 --- Returns the reason why a group or an entry of the configuration does not fit this host, or nil. Changes
@@ -96,11 +105,19 @@ end
 function check.find_setup_error(entry, states)
   for _, vip in ipairs(entry.addresses or {}) do
     local _, reason = interface.check_link(vip)
-    if reason and (reason:find "Cannot find device" or reason:find "does not exist") then
+    if reason and is_missing_interface(reason) then
       return reason
     end
   end
-  return states and (check.find_unit_error(entry, states) or select(2, check_account(entry)))
+  if not states then
+    return nil
+  end
+  local unit_error = check.find_unit_error(entry, states)
+  if unit_error then
+    return unit_error
+  end
+  local _, account_error = check_account(entry)
+  return account_error
 end
 
 -- ---- the node ------------------------------------------------------------------------------------
@@ -109,10 +126,12 @@ end
 --- no part of the group is active on it. Otherwise, a preferred node that cannot start the group would
 --- repeatedly take it from a healthy holder.
 function check.prepare(group)
-  for _, step in ipairs(group.user and { parts.stop_leftover_units, systemd.check_watchdogs } or {}) do
-    local ok, reason = step(group)
-    if not ok then
-      return nil, reason
+  if group.has_units then
+    for _, step in ipairs { parts.stop_leftover_units, systemd.check_watchdogs } do
+      local ok, reason = step(group)
+      if not ok then
+        return nil, reason
+      end
     end
   end
   for _, vip in ipairs(group.addresses) do
@@ -143,7 +162,7 @@ function check.node(group)
     end
     checked[vip.interface] = true
   end
-  if group.user or group.is_detached then
+  if group.has_units or group.is_detached then
     return true
   end
   return probe.run(group)

@@ -1,5 +1,8 @@
 -- A group: addresses and systemd units that run together on one node, as one singleton. This module connects
 -- the singleton to service.check and service.holder, and watches the group's parts on every node.
+--
+-- The *parts* of a group are its addresses and units. A *leftover* is a part that is active on a host that
+-- does not hold the group, as after a crash. A node is eligible only after it has stopped its leftovers.
 local mk = require "moonkeeper"
 local address = require "service.address"
 local check = require "service.check"
@@ -19,16 +22,22 @@ local systemd = require "service.systemd"
 local VIP_TTL_MS = mk.lease.scale(5000)
 -- Units need more of the lease for their cleanup. The lifetimes of the parts end before the lease does, so
 -- the minimums are higher than those of mk.singleton.
-local TTL_MIN_MS, UNITS_TTL_MIN_MS = mk.lease.scale(4000), mk.lease.scale(6000)
-local NONEXCLUSIVE_TTL_MS, NONEXCLUSIVE_TTL_MIN_MS = 1500, 1000
+local TTL_MIN_MS = mk.lease.scale(4000)
+local UNITS_TTL_MIN_MS = mk.lease.scale(6000)
+local NONEXCLUSIVE_TTL_MS = 1500
+local NONEXCLUSIVE_TTL_MIN_MS = 1000
 local NONEXCLUSIVE_GRACE_MS = 2000 -- time to remove the address
-local START_MS, WARMUP_MS = 90000, 10000 -- The setting start_ms replaces both.
+-- Time for the units to start, and then for the check to pass. The setting start_ms replaces both.
+local START_MS = 90000
+local WARMUP_MS = 10000
+local RENEWALS_PER_TTL_MIN = 3
 local RENEW_MS = 500
 -- The address of bundled:vip lasts for about 2.8 s after a renewal. That must cover this interval, an
 -- outage of 2 s, and the reconnection and election that follow it.
 local VIP_RENEW_MS = 250
 local EXPIRY_GRACE_MS = 500 -- A longer period would make the units stop during an election.
-local RETRY_MS, OBSERVE_MS = 1000, 10000
+local RETRY_MS = 1000
+local OBSERVE_MS = 10000
 local HOLDER_OBSERVE_MS = 60000 -- service.holder monitors the units itself.
 local RELEASE_POLL_MS = 100
 
@@ -37,32 +46,55 @@ local RELEASE_POLL_MS = 100
 ---@field has_units boolean? Whether a group can have units.
 ---@field quorum_guard mk.QuorumGuard? Set by groups.open() if it can.
 
----@class service.Group The settings of the group, and the following fields.
+---@class service.Vip An address of a group.
+---@field ip string Canonical form, without the prefix length.
+---@field cidr string
+---@field is_ipv6 boolean
+---@field interface string
+---@field user string? The account that configures it, chosen by service.check; nil for the node's own.
+---@field static_cidr string? Set by service.parts if the host had the address without a lifetime.
+---@field expires_ms number End of its lifetime on this host; 0 until the holder has added it.
+---@field announcer mk.Task? Announces the address to the neighbors.
+---@field announce_error string? Why the latest announcement has failed.
+---@field is_contested mk.TaskEvent Set to have the holder announce the address again.
+
+--- A group has the settings in scripts/service.md and the following fields. All modules read them, but each
+--- field is written by only one. This module writes the first ones.
+---@class service.Group
 ---@field kind service.Kind
 ---@field title string Name of the group in messages.
----@field addresses table[] Parsed addresses; see service.interface.
+---@field singleton mk.Singleton
+---@field addresses service.Vip[]
+---@field has_units boolean
 ---@field user string? The account that manages the units; nil if the group has none.
 ---@field is_exclusive boolean False only for a single address; see service.nonexclusive.
----@field withdrawal mk.Task? Removes such an address after the end of its lease.
+---@field warmup_ms integer Time for the check to pass once the units are active.
+---@field created_ms number When this node created the group.
+---@field watcher mk.Task Watches the parts on this host.
+---@field inspected mk.TaskEvent Set when this node has tried to stop its leftovers, or is excluded.
 ---@field obstacle string? Why this node cannot hold the group, apart from the periodic checks.
----@field is_stopped boolean? Whether this node has withdrawn, and the group has stopped on it.
----@field is_detached boolean? Whether the parts may be running on this host without lifetimes.
----@field is_evicting boolean? Whether such parts are being stopped.
----@field is_adopted boolean? Whether the holder has taken over such parts, and their check has yet to pass.
----@field version integer? The deployed version that has created the group.
----@field is_valid boolean? Whether this host has no objection to that version.
----@field is_unreadable boolean? Whether is_detached is unknown, because its file keeps failing to be read.
----@field inspected mk.Event Set when this node has tried to stop its leftovers, or is excluded.
 ---@field states service.UnitState[]? The latest observation of the units.
 ---@field observe_error string? Why the latest attempt to observe the units has failed.
----@field is_unresponsive boolean? Whether the holder's latest attempt has failed.
----@field last_active table? When the holder last found all units active: { stamp, at_ms }.
 ---@field stray_unit string? A unit that is running although this node does not hold the group.
----@field phase string? See holder.run().
----@field running mk.Holder? The latest term as the holder in which the group began to start.
----@field timer table? The lease unit as { pid, expires_ms, delay_ms }; nil if it has ended.
----@field warmup_ms integer Time for the check to pass once the units are active.
+---@field is_stopped boolean? Whether this node has withdrawn, and the group has stopped on it.
+--- Written by service.holder:
+---@field phase string? State of the holder. It is meaningful only while the singleton is held.
+---@field tenure mk.Holder? The latest tenure in which the group began to start.
+---@field timer service.Timer? nil if the lease unit has ended.
+---@field is_unresponsive boolean? Whether the holder's latest attempt to observe the units has failed.
+---@field last_active table? When the holder last found all units active: { stamp, at_ms }.
+---@field is_adopted boolean? Whether the holder has taken over detached parts, whose check has yet to pass.
+--- Written by service.maintenance:
+---@field is_detached boolean? Whether the parts may be running on this host without lifetimes.
+---@field is_evicting boolean? Whether such parts are being stopped.
+---@field is_unreadable boolean? Whether is_detached is unknown, because its file keeps failing to be read.
+--- Written by service.rollout:
+---@field version integer? The deployed version that has created the group.
+---@field is_valid boolean? Whether this host has no objection to that version.
+--- Written by service.monitor:
 ---@field last_held table? The latest lease and when it was last seen to be held: { lease, at_ms }.
+--- Written by service.nonexclusive:
+---@field withdrawal mk.Task? Removes the address after the end of its lease.
 
 local groups = {}
 
@@ -93,8 +125,10 @@ end
 --- Returns an error message if the lease of a group with these settings is too short.
 function groups.find_ttl_error(entry)
   if entry.exclusive == false then
-    local is_short = entry.ttl_ms and entry.ttl_ms < NONEXCLUSIVE_TTL_MIN_MS
-    return is_short and ("ttl_ms must be at least %d"):format(NONEXCLUSIVE_TTL_MIN_MS) or nil
+    if entry.ttl_ms and entry.ttl_ms < NONEXCLUSIVE_TTL_MIN_MS then
+      return ("ttl_ms must be at least %d"):format(NONEXCLUSIVE_TTL_MIN_MS)
+    end
+    return nil
   end
   local min_ms = entry.units and UNITS_TTL_MIN_MS or TTL_MIN_MS
   if not entry.ttl_ms or entry.ttl_ms >= min_ms then
@@ -109,7 +143,7 @@ end
 --- Returns an error message if two groups, or two parts of one, have the same address or unit. An element of
 --- the list has the fields `addresses` and `units`, both optional.
 function groups.find_duplicate(entries)
-  local first = {}
+  local first = {} -- by part, the position of the first element that has it
   for i, entry in ipairs(entries) do
     local listed = {}
     for _, vip in ipairs(entry.addresses or {}) do
@@ -134,20 +168,33 @@ end
 
 -- On a host that must not run the group, units of the same names may serve another purpose.
 local function may_touch(group)
-  return not group.user or mk.unstable.job.allows { nodes = group.nodes, labels = group.labels }
+  return not group.has_units
+    or mk.unstable.job.allows { nodes = group.nodes, labels = group.labels }
 end
 
--- A host that has been excluded keeps its guards, because its units may be enabled at boot. So does a
--- unit that is unmanaged but no longer configured, which any unit may be until the pins are known.
+local function is_placement_known(group)
+  return not group.labels or has_labels.is_set
+end
+
+-- Returns a table for guards.update(): a unit maps to true if it needs a guard, and to false if it keeps the
+-- one that it may have. The guards of all other units are removed.
 local function list_managed_units()
-  local units = orders.loaded.is_set and {} or { ["*"] = false }
+  local units = {}
+  -- An unmanaged unit keeps its guard even if it is no longer configured. Until the pins, which list the
+  -- unmanaged units, are known, that could be any unit.
+  if not orders.loaded.is_set then
+    units["*"] = false
+  end
   for _, pin in pairs(orders.list_pins()) do
-    for _, unit in ipairs(pin.app == mk.info().app and pin.units or {}) do
-      units[unit] = false
+    if pin.app == mk.info().app then
+      for _, unit in ipairs(pin.units or {}) do
+        units[unit] = false
+      end
     end
   end
   for _, group in pairs(by_name) do
-    local needs_guard = (not group.labels or has_labels.is_set) and may_touch(group)
+    -- A host that has been excluded keeps its guards, because its units may be enabled at boot.
+    local needs_guard = is_placement_known(group) and may_touch(group)
     for _, unit in ipairs(group.units) do
       units[unit] = needs_guard
     end
@@ -170,20 +217,37 @@ local function find_stray_unit(group, states)
   end
 end
 
--- Returns the reason why the units cannot be managed, or nil.
+-- Returns a true value if this node holds the units, possibly for another group, or they are unmanaged here.
+local function may_units_run_here(group)
+  if group.singleton:held() then
+    return true
+  end
+  if group.is_detached and not group.is_evicting then
+    return true
+  end
+  if parts.find_locked_unit(group) then
+    return true
+  end
+  return group.obstacle and parts.find_unmanaged_owner(group)
+end
+
+-- Updates the group's view of its units. Returns the reason why they cannot be managed, or nil.
 local function observe_units(group)
-  local was_held = group.singleton:held()
-    or group.is_detached and not group.is_evicting
-    or parts.find_locked_unit(group)
-    or group.obstacle and parts.find_unmanaged_owner(group)
+  local was_held = may_units_run_here(group)
   local states, err = systemd.observe(group)
   group.observe_error = err
   if not states and not group.states then
     return err
   end
   if states then
+    -- A tenure can begin or end during the observation, so both ends of it count.
     local is_held = was_held or group.singleton:held() or parts.find_locked_unit(group)
-    group.states, group.stray_unit = states, not is_held and find_stray_unit(group, states) or nil
+    group.states = states
+    if is_held then
+      group.stray_unit = nil
+    else
+      group.stray_unit = find_stray_unit(group, states)
+    end
   end
   local reason = check.find_unit_error(group, group.states)
   if reason then
@@ -192,41 +256,71 @@ local function observe_units(group)
   return reason
 end
 
+-- A host with a problem is inspected often. A healthy holder is inspected rarely, and when its tenure ends.
+local function wait_for_next_inspection(group)
+  if group.obstacle or group.stray_unit then
+    mk.task.sleep(RETRY_MS)
+  else
+    mk.task.sleep(OBSERVE_MS)
+  end
+  if group.obstacle or group.observe_error or guards.error then
+    return
+  end
+  local held = group.singleton:held()
+  if not held or not group.has_units then
+    return
+  end
+  if held.lease:wait_end(HOLDER_OBSERVE_MS - OBSERVE_MS) then
+    -- Until the cleanup has finished, a surviving unit appears to be still in use.
+    while mk.unstable.lease.phase(held.lease) ~= "released" do
+      mk.task.sleep(RELEASE_POLL_MS)
+    end
+  end
+end
+
 -- Maintains group.obstacle. These steps are not part of the singleton's health check, because they can exceed
 -- its timeout without being a failure: a leftover unit stops slowly, or systemd reloads its configuration.
 local function watch_host(group)
   if group.kind.has_units then
     maintenance.load(group)
   end
-  if group.user and group.labels then
+  if group.has_units and group.labels then
     has_labels:wait()
   end
   rollout.admit(group, may_touch(group))
   local is_prepared = false
-  while not is_prepared or group.user do
+  -- Addresses need no further inspection once the host is prepared, but units are observed forever.
+  while not is_prepared or group.has_units do
     local reason
     update_host(group.kind)
     if may_touch(group) then
       if not is_prepared then
         is_prepared, reason = check.prepare(group)
       end
-      local unit_error = group.user and observe_units(group)
-      reason = reason or unit_error
+      if group.has_units then
+        local unit_error = observe_units(group)
+        reason = reason or unit_error
+      end
     else
       reason = "the nodes or labels setting excludes the node"
-      group.stray_unit, group.observe_error = nil, nil
+      group.stray_unit = nil
+      group.observe_error = nil
     end
     group.obstacle = reason
     group.inspected:set()
-    mk.task.sleep((reason or group.stray_unit) and RETRY_MS or OBSERVE_MS)
-    local held = not (reason or group.observe_error or guards.error) and group.singleton:held()
-    if held and group.user and held.lease:wait_end(HOLDER_OBSERVE_MS - OBSERVE_MS) then
-      -- Until the cleanup has finished, a surviving unit appears to be still in use.
-      while mk.unstable.lease.phase(held.lease) ~= "released" do
-        mk.task.sleep(RELEASE_POLL_MS)
-      end
-    end
+    wait_for_next_inspection(group)
   end
+end
+
+local function watch_group(group)
+  mk.task.spawn(watch_host, group)
+  if not group.kind.has_units then
+    return
+  end
+  group.inspected:wait()
+  orders.loaded:wait()
+  guards.update(list_managed_units)
+  maintenance.watch(group)
 end
 
 -- ---- starting and stopping -----------------------------------------------------------------------
@@ -241,7 +335,7 @@ local function choose_renew_ms(group, ttl_ms)
   if group.is_exclusive and not group.kind.has_units then
     return VIP_RENEW_MS
   end
-  return math.min(RENEW_MS, ttl_ms // 3)
+  return math.min(RENEW_MS, ttl_ms // RENEWALS_PER_TTL_MIN)
 end
 
 -- Returns the TTL and the grace period of the group's singleton.
@@ -252,7 +346,7 @@ local function choose_timing(group)
   if not group.kind.has_units then
     return group.ttl_ms or VIP_TTL_MS, 0
   end
-  local grace_ms = group.user and group.stop_ms + systemd.KILL_MS or 0
+  local grace_ms = group.has_units and group.stop_ms + systemd.KILL_MS or 0
   local default = mk.unstable.lease.defaults.fit {
     renew_ms = RENEW_MS,
     grace_ms = math.min(grace_ms, EXPIRY_GRACE_MS),
@@ -261,25 +355,43 @@ local function choose_timing(group)
   return group.ttl_ms or default.ttl_ms, grace_ms
 end
 
---- Makes this node a candidate for a group. `group` has the settings of bundled:service, and becomes a
---- service.Group.
-function groups.start(kind, title, group)
-  group.kind, group.title, group.units, group.prefer =
-    kind, title, group.units or {}, group.prefer or {}
-  group.user = #group.units > 0 and systemd.USER or nil
-  group.inspected, group.is_exclusive = mk.task.event(), group.exclusive ~= false
-  group.start_ms, group.warmup_ms = group.start_ms or START_MS, group.start_ms or WARMUP_MS
-  group.created_ms, group.version = mk.time.now_ms(), mk.info().app_version
+---@return service.Vip
+local function new_vip(entry, user)
+  local vip = address.parse(entry.address)
+  vip.interface = entry.interface
+  vip.user = user
+  vip.expires_ms = 0
+  vip.is_contested = mk.task.event()
+  return vip
+end
+
+-- Adds the defaults and the derived fields to the settings of a group.
+local function complete_settings(group)
+  group.units = group.units or {}
+  group.prefer = group.prefer or {}
+  group.has_units = #group.units > 0
+  group.user = group.has_units and systemd.USER or nil
+  group.is_exclusive = group.exclusive ~= false
+  if group.start_ms then
+    group.warmup_ms = group.start_ms
+  else
+    group.start_ms = START_MS
+    group.warmup_ms = WARMUP_MS
+  end
   local addresses = {}
   for i, entry in ipairs(group.addresses or {}) do
-    addresses[i] = address.parse(entry.address)
-    addresses[i].interface, addresses[i].user, addresses[i].expires_ms =
-      entry.interface, group.user, 0
-    addresses[i].is_contested = mk.task.event() -- set to have the holder announce the address again
+    addresses[i] = new_vip(entry, group.user)
   end
   group.addresses = addresses
+end
+
+local function start_singleton(group)
   local ttl_ms, grace_ms = choose_timing(group)
-  group.singleton = mk.singleton(kind.name .. "/" .. group.name, function(held)
+  local start_ms
+  if group.has_units then
+    start_ms = group.stop_ms + group.start_ms -- A start first waits for leftovers to stop.
+  end
+  group.singleton = mk.singleton(group.kind.name .. "/" .. group.name, function(held)
     holder.run(group, held)
   end, {
     prepare = function()
@@ -300,28 +412,30 @@ function groups.start(kind, title, group)
     exclusive = group.is_exclusive,
     grace_ms = grace_ms,
     expiry_grace_ms = EXPIRY_GRACE_MS,
-    start_ms = group.user and group.stop_ms + group.start_ms, -- A start first waits for leftovers to stop.
+    start_ms = start_ms,
   })
-  mk.unstable.singleton.describe(
-    group.singleton,
-    title,
-    group.user and "Repair the unit or the interface, or exclude this node with the nodes setting"
-      or "Repair the service or the interface; under systemd, install conf/systemd/vip.conf"
-  )
-  group.watcher = mk.task.spawn_daemon(function()
-    mk.task.spawn(watch_host, group)
-    if not kind.has_units then
-      return
-    end
-    group.inspected:wait()
-    orders.loaded:wait()
-    guards.update(list_managed_units)
-    maintenance.watch(group)
-  end)
+  local remedy = "Repair the service or the interface; under systemd, install conf/systemd/vip.conf"
+  if group.has_units then
+    remedy = "Repair the unit or the interface, or exclude this node with the nodes setting"
+  end
+  mk.unstable.singleton.describe(group.singleton, group.title, remedy)
+end
+
+--- Makes this node a candidate for a group. `group` has the settings of bundled:service, and becomes a
+--- service.Group.
+function groups.start(kind, title, group)
+  group.kind = kind
+  group.title = title
+  group.inspected = mk.task.event()
+  group.created_ms = mk.time.now_ms()
+  rollout.record_version(group)
+  complete_settings(group)
+  start_singleton(group)
+  group.watcher = mk.task.spawn_daemon(watch_group, group)
   by_name[group.name] = group
   obey_orders(group.name)
   monitor.add(group)
-  if group.user then
+  if group.has_units then
     kind.quorum_guard:allow(group.stop_ms + systemd.KILL_MS)
   end
   return group
@@ -332,8 +446,9 @@ function groups.place(group, placement)
   if not mk.unstable.singleton.place(group.singleton, placement) then
     return false
   end
-  group.nodes, group.labels, group.prefer =
-    placement.nodes, placement.labels, placement.prefer or {}
+  group.nodes = placement.nodes
+  group.labels = placement.labels
+  group.prefer = placement.prefer or {}
   return true
 end
 
@@ -350,10 +465,13 @@ function groups.stop(group, is_removed)
   update_host(group.kind)
 end
 
+-- Stops the units gracefully. The quorum guard calls this before a shutdown of nodes ends the quorum, after
+-- which systemd would kill them.
 local function suspend_units()
   for _, name in ipairs(mk.unstable.sorted_keys(by_name)) do
-    if by_name[name].user and not by_name[name].is_detached then
-      holder.interrupt(by_name[name])
+    local group = by_name[name]
+    if group.has_units and not group.is_detached then
+      holder.interrupt(group)
     end
   end
 end
@@ -370,6 +488,10 @@ local function release_parts(kind)
   update_host(kind)
 end
 
+local function find_group(name)
+  return by_name[name]
+end
+
 --- Starts the tasks that all groups of a kind share. Must be called by the main chunk.
 function groups.open(kind)
   if kind.has_units then
@@ -384,13 +506,9 @@ function groups.open(kind)
   mk.unstable.job.watch_nodes(function()
     has_labels:set()
   end)
-  parts.listen(function(name)
-    return by_name[name]
-  end)
+  parts.listen(find_group)
   if not kind.has_units then
-    nonexclusive.listen(function(name)
-      return by_name[name]
-    end)
+    nonexclusive.listen(find_group)
   end
   monitor.start()
   mk.task.spawn_daemon(interface.monitor_links)

@@ -5,10 +5,12 @@ local guards = require "service.guards"
 local orders = require "service.orders"
 
 local INTERVAL_MS = 1000
+-- A condition is reported only after it has lasted for one of these times.
+local WAITING_MS = 3000
 local STRAY_MS = 4000 -- An observation may have seen a cleanup in progress.
 local UNOBSERVED_MS = 30000 -- systemd does not answer while it reloads its configuration.
+
 local SETTLED_MS = 20000 -- time after a release within which the units have been observed again
-local WAITING_MS = 3000
 
 local monitor = {}
 
@@ -76,12 +78,8 @@ local function add_unit_problems(group, problems)
       remedy = "Check that systemctl status works on that host",
     }
   end
-  if
-    guards.error
-    and group.states
-    and not group.observe_error
-    and mk.unstable.job.allows(group)
-  then
+  local is_observed = group.states and not group.observe_error
+  if guards.error and is_observed and mk.unstable.job.allows(group) then
     problems.guards = {
       severity = "warning",
       cause = "this host cannot prevent starts of units that it does not hold: " .. guards.error,
@@ -106,7 +104,7 @@ local function review_cleanup(group)
   group.last_held = nil
 end
 
-local function check()
+local function list_problems()
   local problems = {}
   for group in pairs(watched) do
     problems[group.name] = find_problem(group)
@@ -114,6 +112,11 @@ local function check()
     review_cleanup(group)
   end
   return problems
+end
+
+--- Remembers the lease of a new tenure, so that the problems of its cleanup commands can be cleared later.
+function monitor.track_lease(group, lease)
+  group.last_held = { lease = lease, at_ms = mk.time.now_ms() }
 end
 
 function monitor.add(group)
@@ -125,7 +128,7 @@ function monitor.remove(group)
 end
 
 function monitor.start()
-  mk.health.monitor(check, { interval_ms = INTERVAL_MS })
+  mk.health.monitor(list_problems, { interval_ms = INTERVAL_MS })
 end
 
 return monitor

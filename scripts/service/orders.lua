@@ -1,20 +1,37 @@
--- Follows the control records for the maintenance of services. `moonkeeper services` writes the first. The
--- second has a kind of its own, so that the permission `operate` does not allow writing it.
+-- Keeps this node's view of the two control records for the maintenance of a service:
 --
---   service/NAME           { state = "unmanaged", token } for one holder, { refusal } if that has failed,
---                          or { is_forced } after `manage --force`
---   service-pin/NAME       { node, app, locks, units, parts, confirm_ms, is_complete }: only this node
---                          may run the service; see service.maintenance
+--   service/NAME       The *order* says what the operator wants. `moonkeeper services` writes it.
+--   service-pin/NAME   The *pin* names the only node that may run the service while it is unmanaged. The
+--                      holder writes it; see service.maintenance.
+--
+-- The pin is a record of another kind, so that the permission `operate` does not allow writing it.
 local mk = require "moonkeeper"
 local address = require "service.address"
 
 -- Without the final slash, one watch delivers both kinds in the order of their commits.
 local PREFIX = mk.unstable.job.control_key("service", ""):sub(1, -2)
 
+---@class service.Order
+---@field state "unmanaged"? nil if the service should be managed.
+---@field token integer? Fencing token of the holder for which the order is meant.
+---@field refusal string? Why the holder has withdrawn the order.
+---@field is_forced boolean? Set by `manage --force`.
+
+---@class service.Pin
+---@field node string
+---@field app string
+---@field locks table<string, string> Result of parts.list_locks().
+---@field units string[]
+---@field parts string Result of orders.format_parts().
+---@field confirm_ms integer Time that the node may need to end the maintenance.
+---@field is_complete boolean Whether the parts have lost their lifetimes, and no longer depend on the node.
+
 local orders = { loaded = mk.task.event() } -- set when the existing records are known
 
 local me = mk.info().id
-local records, versions, changed = {}, {}, mk.task.event() -- by key
+local records = {} -- by key
+local versions = {} -- by key
+local changed = mk.task.event()
 
 function orders.key(group)
   return mk.unstable.job.control_key("service", group.name)
@@ -24,6 +41,7 @@ function orders.pin_key(group)
   return mk.unstable.job.control_key("service-pin", group.name)
 end
 
+---@return service.Order
 function orders.get(group)
   return records[orders.key(group)] or {}
 end
@@ -32,13 +50,23 @@ function orders.is_unmanaged(group)
   return orders.get(group).state == "unmanaged"
 end
 
+---@return service.Pin?
 function orders.get_pin(group)
   local pin = records[orders.pin_key(group)]
-  return pin and pin.locks and pin or nil
+  if pin and pin.locks then
+    return pin
+  end
+  return nil
 end
 
 function orders.is_pinned_here(group)
-  return (orders.get_pin(group) or {}).node == me
+  local pin = orders.get_pin(group)
+  return pin ~= nil and pin.node == me
+end
+
+function orders.has_complete_pin(group)
+  local pin = orders.get_pin(group)
+  return pin and pin.is_complete
 end
 
 --- Returns the pins of all services by name, including those that are no longer configured.
@@ -53,7 +81,8 @@ end
 
 --- Lists what a drain of this node must wait for, whether or not it holds the singletons.
 function orders.list_drain_reasons()
-  local pins, reasons = orders.list_pins(), {}
+  local pins = orders.list_pins()
+  local reasons = {}
   if not orders.loaded.is_set then
     return { "the states of the services are not known yet" }
   end
@@ -75,7 +104,9 @@ function orders.format_parts(entry)
     local cidr = vip.cidr or address.parse(vip.address).cidr
     table.insert(words, cidr .. "@" .. mk.unstable.config.conceal(vip.interface))
   end
-  words[#words + 1] = entry.check and entry.check.user
+  if entry.check and entry.check.user then
+    table.insert(words, entry.check.user)
+  end
   return table.concat(words, " ")
 end
 
@@ -86,7 +117,8 @@ end
 
 --- Returns the comparisons for mk.kv.txn which verify that the order and the pin are as this node knows them.
 function orders.compare(group)
-  local key, pin_key = orders.key(group), orders.pin_key(group)
+  local key = orders.key(group)
+  local pin_key = orders.pin_key(group)
   return {
     { key = key, version = versions[key] or 0 },
     { key = pin_key, version = versions[pin_key] or 0 },
@@ -102,14 +134,15 @@ function orders.find_obstacle(group)
   if orders.has_other_parts(group) then
     return "its parts have changed while it is unmanaged"
   end
-  if group.is_evicting or group.is_detached and not pin then
+  local is_orphaned = group.is_detached and not pin
+  if group.is_evicting or is_orphaned then
     return "its unmanaged parts have not stopped"
   end
 end
 
 --- Declares whether the singleton needs a holder.
 function orders.update_idle(group)
-  local is_unmanaged = group.is_detached or (orders.get_pin(group) or {}).is_complete
+  local is_unmanaged = group.is_detached or orders.has_complete_pin(group)
   mk.unstable.singleton.set_idle(group.singleton, is_unmanaged and not group.singleton:held())
 end
 
@@ -124,7 +157,8 @@ function orders.watch(on_change)
     if not key then
       return orders.loaded:set()
     end
-    records[PREFIX .. key], versions[PREFIX .. key] = mk.unstable.job.read_control(record), version
+    records[PREFIX .. key] = mk.unstable.job.read_control(record)
+    versions[PREFIX .. key] = version
     changed:set()
     on_change(key:match "/([^/]*)")
   end)

@@ -7,6 +7,8 @@
 --
 -- A holder locks its units and then verifies that its version has not been rejected, whereas stage 3 follows
 -- the rejection and waits until the units are unlocked. A restored unit therefore never overlaps a holder.
+--
+-- An *entry* is an element of the setting `services`, from which service.group creates a group.
 local mk = require "moonkeeper"
 local check = require "service.check"
 local interface = require "service.interface"
@@ -14,19 +16,30 @@ local orders = require "service.orders"
 local parts = require "service.parts"
 local systemd = require "service.systemd"
 
-local POLL_MS, ASK_MS = 100, 2000
+local POLL_MS = 100
+local ASK_MS = 2000
 
 local rollout = {}
 
 local format_parts = orders.format_parts
-local me, APP = mk.info().id, mk.info().app
-local VALIDATE_TOPIC, VERDICT_TOPIC = "service.validate/" .. APP, "service.verdict/" .. APP
+local me = mk.info().id
+local APP = mk.info().app
+local VALIDATE_TOPIC = "service.validate/" .. APP
+local VERDICT_TOPIC = "service.verdict/" .. APP
 
 local groups -- this node's groups by name
 local previous_units -- the set of the units in the previous configuration, if this app has run it
 local is_validating = false -- The app already has the next version, but the groups do not.
-local adopted = {} -- the parts for stage 3 in start order, as { unit or vip, group, version }
 
+---@class service.AdoptedPart A unit or an address that a version on trial has taken over from the host.
+---@field unit string?
+---@field vip service.Vip? Set if `unit` is not.
+---@field group service.Group
+---@field version integer
+
+local adopted = {} ---@type service.AdoptedPart[] for stage 3, in start order
+
+-- Asks until it gets an answer. An app that is not deployed has no version, and is never rejected.
 local function is_rejected(version)
   while version and mk.info().app_version do
     local rejected, err = mk.unstable.health.is_rejected(version)
@@ -38,10 +51,19 @@ local function is_rejected(version)
   return false
 end
 
--- With --trial 0, a host that cannot run a group only reports a warning.
+-- Returns the current trial, unless it was started with --trial 0. In that case, a host that cannot run a
+-- group only reports a warning.
 local function find_strict_trial()
   local trial = mk.health.trial()
-  return trial and trial.period_ms > 0 and trial or nil
+  if trial and trial.period_ms > 0 then
+    return trial
+  end
+  return nil
+end
+
+--- Makes the group belong to the version that the app has now.
+function rollout.record_version(group)
+  group.version = mk.info().app_version
 end
 
 --- Rejects the version on trial, if any.
@@ -62,17 +84,20 @@ function rollout.wait_if_rejected(group)
     mk.task.sleep(POLL_MS)
   end
   mk.task.sleep(POLL_MS) -- The reconciler stops the obsolete groups in tasks of their own.
-  group.version = mk.info().app_version
+  rollout.record_version(group)
 end
 
 -- ---- stage 1 -------------------------------------------------------------------------------------
 
+-- Answers VALIDATE_TOPIC. Returns the reason why one of the entries cannot run on this host, or false.
 local function find_error(entries)
   for _, entry in ipairs(entries) do
-    local reason = mk.unstable.job.allows { nodes = entry.nodes, labels = entry.labels }
-      and check.find_setup_error(entry, (systemd.observe(entry)))
-    if reason then
-      return ("cannot run the service %s: %s on %s"):format(entry.name, reason, me)
+    if mk.unstable.job.allows { nodes = entry.nodes, labels = entry.labels } then
+      local states = systemd.observe(entry)
+      local reason = check.find_setup_error(entry, states)
+      if reason then
+        return ("cannot run the service %s: %s on %s"):format(entry.name, reason, me)
+      end
     end
   end
   return false
@@ -99,12 +124,16 @@ local function validate_unmanaged(entries)
   end
 end
 
+local function has_new_parts(entry)
+  local group = groups[entry.name]
+  return not group or format_parts(group) ~= format_parts(entry)
+end
+
 local function validate_changes(entries)
   validate_unmanaged(entries)
   local changed = {}
   for _, entry in ipairs(entries) do
-    local old = groups[entry.name]
-    if entry.units and not (old and format_parts(old) == format_parts(entry)) then
+    if entry.units and has_new_parts(entry) then
       table.insert(changed, entry)
     end
   end
@@ -113,7 +142,7 @@ local function validate_changes(entries)
   end
   local reason
   parts.for_each_host(function(node)
-    -- The values of references apply only to this host.
+    -- If the settings refer to files or variables of this host, their values do not apply to other hosts.
     if node == me or not mk.unstable.config.has_secrets() then
       reason = mk.cluster.call(node, VALIDATE_TOPIC, changed, ASK_MS) or reason
     end
@@ -141,9 +170,11 @@ end
 
 -- ---- stage 2 -------------------------------------------------------------------------------------
 
+-- Answers VERDICT_TOPIC. Returns true once this host has validated all of its groups, and has the group
+-- `wanted`, which is { name, units }. The latter shows that the new version has arrived here.
 local function are_all_valid(wanted)
   for _, group in pairs(groups) do
-    if group.user and not group.is_valid then
+    if group.has_units and not group.is_valid then
       return false
     end
   end
@@ -162,46 +193,83 @@ local function wait_for_verdicts(group)
   end)
 end
 
---- Returns when a group that has just been created may stop its parts on this host.
-function rollout.admit(group, is_permitted)
-  local trial = mk.health.trial()
-  local states = trial and group.user and is_permitted and systemd.observe(group)
-  local reason = states and check.find_setup_error(group, states)
-  while reason and find_strict_trial() do
-    rollout.reject(group, reason)
-    mk.task.sleep(POLL_MS)
+-- Returns true if the previous version, if there is one, is known not to have managed the unit.
+local function is_new_unit(unit, trial)
+  if not trial.previous then
+    return true
   end
-  rollout.wait_if_rejected(group)
-  group.is_valid = true
-  for _, vip in ipairs(trial and group.addresses or {}) do
+  return previous_units ~= nil and not previous_units[unit]
+end
+
+-- Remembers the parts that stage 3 may have to restore. If a unit has been running without moonkeeper, waits
+-- for the other hosts to validate the version. `states` is nil if the units were not observed.
+local function adopt_parts(group, trial, states)
+  for _, vip in ipairs(group.addresses) do
     table.insert(adopted, { vip = vip, group = group, version = trial.version })
   end
   for i, state in ipairs(states or {}) do
     local unit = group.units[i]
-    local is_new = not trial.previous or previous_units and not previous_units[unit]
-    if is_new and systemd.is_active(state) then
+    if is_new_unit(unit, trial) and systemd.is_active(state) then
       table.insert(adopted, { unit = unit, group = group, version = trial.version })
       wait_for_verdicts(group)
     end
   end
+end
+
+--- Returns when a group that has just been created may stop its parts on this host. `is_permitted` tells
+--- whether the group's placement allows this host.
+function rollout.admit(group, is_permitted)
+  local trial = mk.health.trial()
+  local states
+  if trial and group.has_units and is_permitted then
+    states = systemd.observe(group)
+  end
+  if states then
+    local reason = check.find_setup_error(group, states)
+    while reason and find_strict_trial() do
+      rollout.reject(group, reason)
+      mk.task.sleep(POLL_MS)
+    end
+  end
   rollout.wait_if_rejected(group)
+  group.is_valid = true
+  if trial then
+    adopt_parts(group, trial, states)
+  end
+  rollout.wait_if_rejected(group) -- Another host may have rejected the version in the meantime.
 end
 
 -- ---- stage 3 -------------------------------------------------------------------------------------
 
-local function restart(entry)
-  local name, vip = entry.unit or entry.vip.ip, entry.vip
-  local ok, reason =
-    parts.wait_unlocked(entry, entry.group.singleton.grace_ms + entry.group.singleton.ttl_ms)
-  if ok and vip then
-    ok, reason = interface.restore(vip)
+local function get_name(part)
+  return part.unit or part.vip.ip
+end
+
+-- An address is restored only if service.parts has found it on the host without a lifetime.
+local function was_running(part)
+  return part.unit ~= nil or part.vip.static_cidr ~= nil
+end
+
+-- Returns a true value, or nil and a message.
+local function start_when_unlocked(part)
+  local singleton = part.group.singleton
+  local ok, reason = parts.wait_unlocked(part, singleton.grace_ms + singleton.ttl_ms)
+  if not ok then
+    return nil, reason
   end
-  if ok and vip then
-    interface.announce(vip)
+  if part.unit then
+    return systemd.start(part.unit)
   end
-  if ok and entry.unit then
-    ok, reason = systemd.start(entry.unit)
+  ok, reason = interface.restore(part.vip)
+  if ok then
+    interface.announce(part.vip)
   end
+  return ok, reason
+end
+
+local function restore_part(part)
+  local name = get_name(part)
+  local ok, reason = start_when_unlocked(part)
   if ok then
     return mk.log.info("service: part restored after a rejected deployment", { part = name })
   end
@@ -215,7 +283,9 @@ end
 --- Restores the parts that a rejected version has stopped and that no group has anymore. The guards of the
 --- units must have been removed.
 function rollout.restore()
-  local managed, kept, released = {}, {}, {}
+  local managed = {}
+  local kept = {}
+  local released = {}
   for _, group in pairs(groups) do
     for _, unit in ipairs(group.units) do
       managed[unit] = true
@@ -224,15 +294,20 @@ function rollout.restore()
       managed[vip.ip] = true
     end
   end
-  for _, entry in ipairs(adopted) do
-    if entry.unit or entry.vip.static_cidr or not entry.group.is_stopped then
-      table.insert(managed[entry.unit or entry.vip.ip] and kept or released, entry)
+  for _, part in ipairs(adopted) do
+    -- Until its group has stopped, an address can still turn out to be static.
+    if was_running(part) or not part.group.is_stopped then
+      if managed[get_name(part)] then
+        table.insert(kept, part)
+      else
+        table.insert(released, part)
+      end
     end
   end
   adopted = kept
-  for _, entry in ipairs(released) do
-    if (entry.unit or entry.vip.static_cidr) and is_rejected(entry.version) then
-      restart(entry)
+  for _, part in ipairs(released) do
+    if was_running(part) and is_rejected(part.version) then
+      restore_part(part)
     end
   end
 end
