@@ -11,9 +11,22 @@
 --      systemd for the units, so it does not depend on any process of moonkeeper.
 --
 -- An address that is not exclusive has no cleanup command and a fixed lifetime; see service.nonexclusive.
+--
+-- The *parts* of a group are its addresses and units; see service.group for its fields. A *tenure* is one
+-- period as the holder, and `held` is its mk.Holder. During a tenure, group.phase is one of these states:
+--
+--   Phase       Meaning                                         Next phase
+--   starting    The parts are starting, or the check has yet    waiting, running, unmanaged or stopping
+--               to pass.
+--   waiting     Another group has locked one of the parts.      starting
+--   running     The parts are up, and are being monitored.      starting (if someone restarts a unit),
+--                                                               unmanaged or stopping
+--   unmanaged   The parts run on their own during maintenance.  starting
+--   stopping    The tenure is ending, and the units stop.       none
 local mk = require "moonkeeper"
 local interface = require "service.interface"
 local maintenance = require "service.maintenance"
+local monitor = require "service.monitor"
 local nonexclusive = require "service.nonexclusive"
 local orders = require "service.orders"
 local parts = require "service.parts"
@@ -29,91 +42,114 @@ local LATENESS_MS = 1200
 local LAST_SECOND_MS = 1100
 local NOTIFY_DELAY_MS = 300 -- part of LATENESS_MS that a slow command may use
 local GAIN_MIN_MS = 750 -- An extension of the units' lifetime by less than this is not worth a request.
-local REMOVAL_MS, REMOVAL_MIN_MS = 500, 100 -- time to remove all addresses; least time for each
-local ANNOUNCE_MIN_MS, ANNOUNCE_MAX_MS = 1000, 60000
+local REMOVAL_MS = 500 -- time to remove all addresses
+local REMOVAL_MIN_MS = 100 -- least time to remove each of them
+local ANNOUNCE_MIN_MS = 1000
+local ANNOUNCE_MAX_MS = 60000
 local NONEXCLUSIVE_ANNOUNCE_MAX_MS = 8000 -- A second holder can disappear without notice.
 local RESUME_POLL_MS = 200
--- Longest time for which active units are assumed to stay active, with a check and without one.
-local UNCHANGED_MS, UNCHECKED_MS = 10000, 3000
+-- While systemd shows no sign of a change, active units are assumed to stay active for this long.
+local ASSUME_ACTIVE_WITH_CHECK_MS = 10000
+local ASSUME_ACTIVE_WITHOUT_CHECK_MS = 3000
+
+---@class service.Timer The watchdog timer of the lease unit, which is the lifetime of the units.
+---@field pid string Main process of the lease unit.
+---@field expires_ms number Earliest time at which the timer expires.
+---@field delay_ms integer Duration of the latest request that reset it.
+
+---@class service.Coprocesses Cheaper substitutes for two frequent commands; see service.coprocess.
+---@field extend_lease function Like systemd.extend_lease().
+---@field assign function Like interface.assign().
 
 local holder = {}
 
--- Returns the result of a step if it has succeeded. Otherwise, gives up the group and does not return.
-local function must(group, result, reason)
-  if result then
-    return result
-  end
+-- Ends the tenure as a failure, unless it is already ending. Does not return.
+local function give_up(group, reason)
   if group.singleton:held() and group.phase ~= "stopping" then
     group.singleton:fail(reason)
   end
   mk.task.event():wait() -- until the task is canceled
 end
 
+-- Takes the results of a step. Returns the first if the step has succeeded, and otherwise gives up.
+local function check_step(group, result, reason)
+  if not result then
+    give_up(group, reason)
+  end
+  return result
+end
+
 -- ---- lifetimes -----------------------------------------------------------------------------------
 
+-- Returns the usable lease time: the longest lifetime that a part may get now.
 local function usable_ms(held)
   return math.floor(held:remaining_ms()) - LATENESS_MS
 end
 
--- Calls extend(group, held, fast) now and after each lease renewal, and sets `extended` after the first call.
+-- Calls extend(group, held, coprocesses) now and after each lease renewal. Sets the optional event
+-- `extended` after the first call.
+--
 -- The lifetime of an address is rounded down to whole seconds, so it can end before the usable lease time
 -- does. If renewals stop, a final call covers most of the difference.
-local function keep(extend, group, held, extended)
+local function keep_alive(extend, group, held, extended)
   mk.unstable.task.set_urgent() -- Like the renewal, the update must not wait for long computations.
-  local fast = {
+  local first_vip = group.addresses[1]
+  local coprocesses = { ---@type service.Coprocesses
     extend_lease = systemd.new_extender(),
-    assign = interface.new_assigner((group.addresses[1] or {}).user),
+    assign = interface.new_assigner(first_vip and first_vip.user),
   }
   while held:is_valid() do
     local delay_ms = usable_ms(held) - LAST_SECOND_MS
     local final_ms = mk.time.now_ms() + delay_ms
-    extend(group, held, fast)
+    extend(group, held, coprocesses)
     if extended then
       extended:set()
     end
-    if group.is_exclusive then
-      local wait_ms = delay_ms > 0 and math.max(0, final_ms - mk.time.now_ms()) or nil
-      mk.unstable.lease.wait_renewal(held.lease, wait_ms)
-    else
-      nonexclusive.wait(group.addresses[1], held)
+    if not group.is_exclusive then
+      nonexclusive.wait(first_vip, held)
+    elseif delay_ms > 0 then
+      mk.unstable.lease.wait_renewal(held.lease, math.max(0, final_ms - mk.time.now_ms()))
+    else -- That was the final call, so only a renewal is a reason for another.
+      mk.unstable.lease.wait_renewal(held.lease)
     end
   end
 end
 
 -- Repeats the announcement at increasing intervals, because neighboring hosts may miss an announcement.
 local function announce(group, vip)
-  local wait_ms = ANNOUNCE_MIN_MS
+  local max_ms = group.is_exclusive and ANNOUNCE_MAX_MS or NONEXCLUSIVE_ANNOUNCE_MAX_MS
+  local count = 0 -- announcements in the current series
   while true do
     vip.is_contested:clear()
-    vip.announce_error = select(2, interface.announce(vip))
-    if vip.announce_error then
-      wait_ms = ANNOUNCE_MIN_MS
-    end
-    if vip.is_contested:wait(wait_ms) then
-      wait_ms = ANNOUNCE_MIN_MS
+    local _, err = interface.announce(vip)
+    vip.announce_error = err
+    if err then
+      count = 1
     else
-      wait_ms = math.min(
-        2 * wait_ms,
-        group.is_exclusive and ANNOUNCE_MAX_MS or NONEXCLUSIVE_ANNOUNCE_MAX_MS
-      )
+      count = count + 1
+    end
+    if vip.is_contested:wait(mk.unstable.job.backoff_ms(ANNOUNCE_MIN_MS, max_ms, count)) then
+      count = 0
     end
   end
 end
 
-local function extend_address(group, held, vip, fast)
+-- Adds an address or renews its lifetime. If `coprocesses` is nil or has failed, runs the ordinary command.
+local function extend_address(group, held, vip, coprocesses)
   local now_ms = mk.time.now_ms()
-  local seconds = (group.is_exclusive and usable_ms(held) or nonexclusive.LIFETIME_MS) // 1000
+  local lifetime_ms = group.is_exclusive and usable_ms(held) or nonexclusive.LIFETIME_MS
+  local seconds = lifetime_ms // 1000
   if seconds <= 0 then
     return
   end
-  if not fast then
+  if not coprocesses then
     local assigned, reason, has_timed_out = interface.assign(vip, seconds)
     -- A stall of the host can cause a timeout, which does no harm while the address lasts.
     if has_timed_out and mk.time.now_ms() < vip.expires_ms then
       return extend_address(group, held, vip)
     end
-    must(group, assigned, reason)
-  elseif not fast.assign(vip, seconds) then
+    check_step(group, assigned, reason)
+  elseif not coprocesses.assign(vip, seconds) then
     return extend_address(group, held, vip) -- The attempt may have used up some of the lifetime.
   end
   if mk.time.now_ms() >= vip.expires_ms then -- The address was just added, or restored after it expired.
@@ -129,41 +165,60 @@ local function extend_address(group, held, vip, fast)
   vip.expires_ms = now_ms + 1000 * seconds
 end
 
-local function extend_addresses(group, held, fast)
+local function extend_addresses(group, held, coprocesses)
   for _, vip in ipairs(group.addresses) do
-    extend_address(group, held, vip, fast)
+    extend_address(group, held, vip, coprocesses)
   end
 end
 
--- systemd measures the lifetime from the moment at which it gets the request. A request is expected to be as
--- late as the previous one. Returns false if it was much later, so that the timer is set too late.
-local function reset_timer(group, timer, held, fast)
-  local sent_ms, expected_ms = mk.time.now_ms(), timer.delay_ms
+-- Renews the lifetime of the units. If `coprocesses` is nil or has failed, runs the ordinary command.
+--
+-- systemd measures the lifetime from the moment at which it gets the request, so a slow request makes the
+-- timer expire late. The lifetime is therefore shortened on the assumption that this request is as slow as
+-- the previous one. Returns false if it was much slower, in which case the timer must be set again.
+local function reset_timer(group, timer, held, coprocesses)
+  local sent_ms = mk.time.now_ms()
+  local expected_ms = timer.delay_ms
   local lifetime_ms = usable_ms(held) - math.max(0, expected_ms - NOTIFY_DELAY_MS)
-  if not fast then
-    must(group, systemd.extend_lease(timer.pid, math.max(1, lifetime_ms)))
-  elseif not fast.extend_lease(timer.pid, math.max(1, lifetime_ms)) then
+  if not coprocesses then
+    check_step(group, systemd.extend_lease(timer.pid, math.max(1, lifetime_ms)))
+  elseif not coprocesses.extend_lease(timer.pid, math.max(1, lifetime_ms)) then
     return reset_timer(group, timer, held)
   end
-  timer.expires_ms, timer.delay_ms = sent_ms + lifetime_ms, math.floor(mk.time.now_ms() - sent_ms)
-  return timer.delay_ms <= math.max(NOTIFY_DELAY_MS, expected_ms + NOTIFY_DELAY_MS // 2)
+  timer.expires_ms = sent_ms + lifetime_ms
+  timer.delay_ms = math.floor(mk.time.now_ms() - sent_ms)
+  local tolerated_ms = math.max(NOTIFY_DELAY_MS, expected_ms + NOTIFY_DELAY_MS // 2)
+  return timer.delay_ms <= tolerated_ms
 end
 
-local function extend_units(group, held, fast)
-  local timer, lifetime_ms = group.timer, usable_ms(held)
-  local is_last = lifetime_ms <= LAST_SECOND_MS + NOTIFY_DELAY_MS
+local function extend_units(group, held, coprocesses)
+  local timer = group.timer
+  local lifetime_ms = usable_ms(held)
+  local is_final = lifetime_ms <= LAST_SECOND_MS + NOTIFY_DELAY_MS
   if not timer then
     return
   end
-  if not is_last and mk.time.now_ms() + lifetime_ms - timer.expires_ms < GAIN_MIN_MS then
-    return
+  if not is_final then
+    local gain_ms = mk.time.now_ms() + lifetime_ms - timer.expires_ms
+    if gain_ms < GAIN_MIN_MS then
+      return
+    end
   end
-  if not reset_timer(group, timer, held, fast) then
+  if not reset_timer(group, timer, held, coprocesses) then
     reset_timer(group, timer, held)
   end
 end
 
 -- ---- units ---------------------------------------------------------------------------------------
+
+-- Returns a true value, or false or nil and a message. If systemctl has recently failed to answer, a short
+-- query comes first, because a stop that hangs would take all of stop_ms.
+local function stop_gracefully(group)
+  if group.is_unresponsive and systemd.are_all_active(group) == nil then
+    return false, "systemctl does not respond"
+  end
+  return systemd.stop(group, group.stop_ms)
+end
 
 -- Runs after the holder's other tasks have been canceled, so it keeps the parts alive itself. If that fails,
 -- their lifetimes end the stop early.
@@ -181,12 +236,9 @@ local function stop_units(group, held)
   end
   local keepers = {}
   for i, extend in ipairs { extend_addresses, extend_units } do
-    keepers[i] = mk.task.spawn(keep, extend, group, held)
+    keepers[i] = mk.task.spawn(keep_alive, extend, group, held)
   end
-  local stopped, reason = false, "systemctl does not respond"
-  if not group.is_unresponsive or systemd.are_all_active(group) ~= nil then
-    stopped, reason = systemd.stop(group, group.stop_ms)
-  end
+  local stopped, reason = stop_gracefully(group)
   if not stopped then
     mk.log.warn("service: killing the units", { service = group.name, reason = reason })
     systemd.kill(group, group.states)
@@ -198,139 +250,227 @@ end
 
 local function start_units(group)
   for _, unit in ipairs(group.units) do
-    must(group, systemd.start(unit))
+    check_step(group, systemd.start(unit))
   end
   return true
 end
 
--- A failure to observe the units says nothing about them. If systemd hangs, extend_units() fails. Gives up
--- at once if the lease unit has ended, because extend_units() may not notice that. The second result is true
--- if all units that are not active are being restarted on request.
-local function find_failed_unit(group, is_suspect)
-  local stamp, now_ms, last = systemd.get_change_stamp(), mk.time.now_ms(), group.last_active
-  local limit_ms = group.check and UNCHANGED_MS or UNCHECKED_MS
-  if last and last.stamp == stamp and now_ms - last.at_ms < limit_ms and not is_suspect then
-    return
+-- ---- monitoring the units ------------------------------------------------------------------------
+
+-- Returns true if all units were active a short time ago, and systemd's change stamp is still the same.
+local function may_assume_active(group, stamp, now_ms)
+  local last = group.last_active
+  if not last or last.stamp ~= stamp then
+    return false
   end
-  local are_active = systemd.are_all_active(group)
-  group.last_active = are_active and stamp and { stamp = stamp, at_ms = now_ms }
-  local states = are_active == false and systemd.observe(group)
-  group.is_unresponsive = not are_active and not states
-  if not states then
+  local limit_ms = group.check and ASSUME_ACTIVE_WITH_CHECK_MS or ASSUME_ACTIVE_WITHOUT_CHECK_MS
+  return now_ms - last.at_ms < limit_ms
+end
+
+-- Returns the states of the units if one of them is not active. Returns nil if all are active or systemd does
+-- not answer. Only a successful observation counts; if systemd hangs, extend_units() fails.
+local function observe_if_inactive(group, must_ask)
+  local stamp = systemd.get_change_stamp()
+  local now_ms = mk.time.now_ms()
+  if not must_ask and may_assume_active(group, stamp, now_ms) then
     return nil
   end
+  local are_active = systemd.are_all_active(group) -- nil after a timeout
+  if are_active and stamp then
+    group.last_active = { stamp = stamp, at_ms = now_ms }
+  else
+    group.last_active = nil
+  end
+  local states
+  if are_active == false then
+    states = systemd.observe(group)
+  end
+  group.is_unresponsive = not are_active and not states
+  return states
+end
+
+local function describe_state(unit, state)
+  local text = ("%s is %s"):format(unit, state.ActiveState)
+  if state.ActiveState == "failed" and state.Result then
+    return ("%s (%s)"):format(text, state.Result)
+  end
+  return text
+end
+
+-- Returns "failed" if a unit is down, or "restarting" if all units that are down are being restarted on
+-- request, together with a message. Otherwise, returns "ok". `must_ask` bypasses may_assume_active().
+local function judge_units(group, must_ask)
+  local states = observe_if_inactive(group, must_ask)
+  if not states then
+    return "ok"
+  end
+  -- extend_units() may not notice that the lease unit has ended.
   if states.lease.MainPID ~= group.timer.pid then
     group.timer = nil
-    must(group, nil, states.lease.Id .. " has expired or was stopped")
+    give_up(group, states.lease.Id .. " has expired or was stopped")
   end
-  local change
+  local restart_message
   for i, state in ipairs(states) do
     if not systemd.is_active(state) then
-      local text = ("%s is %s"):format(group.units[i], state.ActiveState)
-      if state.ActiveState == "failed" and state.Result then
-        text = ("%s (%s)"):format(text, state.Result)
-      end
+      local message = describe_state(group.units[i], state)
       if not systemd.is_changing(state) then
-        return text
+        return "failed", message
       end
-      change = change or text
+      restart_message = restart_message or message
     end
   end
-  return change, change ~= nil
+  if restart_message then
+    return "restarting", restart_message
+  end
+  return "ok"
 end
 
--- Gives up after `fall` consecutive failures. Until the check has passed once, or the time is
--- ready_ms, only the states of the units count. A restart by an administrator or a package script has the
--- time limits of a stop and a start.
+---@class service.Health What watch_units() remembers between its inspections.
+---@field failures integer Consecutive failures that count toward `fall`.
+---@field ready_ms number End of the warmup. It is postponed by the time for which the node was paused.
+---@field restart_until_ms number? Deadline of a restart that someone else has requested.
+---@field extension_ms integer? Result of warmup.extend(), once it has been called for this start.
+
+-- Inspects the units, and runs the check if they are up. Returns the verdict of judge_units(), and a message
+-- if either the units or the check have failed.
+local function inspect_service(group, health)
+  -- If systemctl hangs, a series of failed checks waits for it only once.
+  if health.failures == 0 or not group.is_unresponsive then
+    local verdict, message = judge_units(group, false)
+    if verdict ~= "ok" then
+      return verdict, message
+    end
+  end
+  local failure, paused_ms = probe.find_failure(group)
+  health.ready_ms = health.ready_ms + paused_ms
+  local verdict = "ok"
+  -- The check may have failed because a restart has just begun.
+  if failure and not group.is_unresponsive then
+    verdict = judge_units(group, true)
+  end
+  return verdict, failure
+end
+
+-- A restart by an administrator or a package script has the time limits of a stop and a start. The units
+-- may be active again by the next inspection at next_ms, so a new warmup is counted from then.
+local function allow_restart(group, health, next_ms)
+  if not health.restart_until_ms then
+    health.restart_until_ms = mk.time.now_ms() + group.stop_ms + group.start_ms
+  end
+  health.ready_ms = math.min(health.restart_until_ms, next_ms + group.warmup_ms)
+  group.phase = "starting"
+end
+
+local function extend_warmup_once(group, health)
+  if not health.extension_ms and mk.time.now_ms() >= health.ready_ms then
+    health.extension_ms = warmup.extend(group)
+    health.ready_ms = health.ready_ms + health.extension_ms
+  end
+end
+
+local function record_success(group, health)
+  if group.phase ~= "running" then
+    group.singleton:set_starting(false)
+    local was_extended = (health.extension_ms or 0) > 0
+    warmup.finish(group, was_extended)
+    group.is_adopted = false
+  end
+  health.failures = 0
+  health.restart_until_ms = nil
+  health.extension_ms = nil
+  group.phase = "running"
+end
+
+local function is_warming_up(group, health)
+  return group.phase ~= "running" and mk.time.now_ms() < health.ready_ms
+end
+
+local function record_failure(group, health, verdict, failure)
+  if group.phase == "starting" then
+    group.singleton:set_starting(true, failure)
+    if verdict == "ok" then -- Only the check has failed, so the service may just be slow.
+      extend_warmup_once(group, health)
+    end
+  end
+  if verdict ~= "failed" then
+    if is_warming_up(group, health) then
+      return
+    end
+    if group.phase == "starting" then
+      failure = failure .. " (raise start_ms if the service needs longer to warm up)"
+    end
+  end
+  health.failures = health.failures + 1
+  if health.failures >= group.fall then
+    give_up(group, failure)
+  end
+end
+
+-- Gives up after `fall` consecutive failures. During the warmup, which lasts until the check has passed once
+-- or the time is ready_ms, only a failed unit counts.
 local function watch_units(group, ready_ms)
-  local failures, restart_until_ms, extension_ms = 0, nil, nil
+  local health = { failures = 0, ready_ms = ready_ms } ---@type service.Health
   while true do
     local next_ms = mk.time.now_ms() + group.interval_ms
-    -- If systemctl hangs, a series of failed checks waits for it only once.
-    local failed_unit, is_restart
-    if failures == 0 or not group.is_unresponsive then
-      failed_unit, is_restart = find_failed_unit(group)
+    local verdict, failure = inspect_service(group, health)
+    if verdict == "restarting" then
+      allow_restart(group, health, next_ms)
     end
-    local failure = failed_unit
-    if not failure then
-      local paused_ms
-      failure, paused_ms = probe.find_failure(group)
-      ready_ms = ready_ms + paused_ms
+    if failure then
+      record_failure(group, health, verdict, failure)
+    else
+      record_success(group, health)
     end
-    if failure and not failed_unit and not group.is_unresponsive then -- A restart may have just begun.
-      failed_unit, is_restart = find_failed_unit(group, true)
-    end
-    if is_restart then
-      restart_until_ms = restart_until_ms or mk.time.now_ms() + group.stop_ms + group.start_ms
-      ready_ms = math.min(restart_until_ms, next_ms + group.warmup_ms)
-      group.phase, failed_unit = "starting", nil
-    end
-    if failure and group.phase == "starting" then
-      group.singleton:set_starting(true, failure)
-      if not (extension_ms or failed_unit or is_restart) and mk.time.now_ms() >= ready_ms then
-        extension_ms = warmup.extend(group)
-        ready_ms = ready_ms + extension_ms
-      end
-    end
-    if not failure then
-      if group.phase ~= "running" then
-        group.singleton:set_starting(false)
-        warmup.finish(group, (extension_ms or 0) > 0)
-        group.is_adopted = false
-      end
-      failures, restart_until_ms, extension_ms, group.phase = 0, nil, nil, "running"
-    elseif failed_unit or group.phase == "running" or mk.time.now_ms() >= ready_ms then
-      failures = failures + 1
-      if not failed_unit and group.phase == "starting" then
-        failure = failure .. " (raise start_ms if the service needs longer to warm up)"
-      end
-      must(group, failures < group.fall, failure)
-    end
-    ready_ms = ready_ms + probe.wait(next_ms)
+    local paused_ms = probe.wait(next_ms)
+    health.ready_ms = health.ready_ms + paused_ms
   end
 end
 
+-- ---- the singleton's function --------------------------------------------------------------------
+
+-- Starts the lease unit and keeps it alive. The units are stopped when the calling task ends.
 local function start_timer(group, held)
-  local pid = must(group, systemd.start_lease(group, math.max(1, usable_ms(held))))
-  group.timer, group.is_unresponsive = { pid = pid, expires_ms = 0, delay_ms = 0 }, false
+  local pid = check_step(group, systemd.start_lease(group, math.max(1, usable_ms(held))))
+  group.timer = { pid = pid, expires_ms = 0, delay_ms = 0 }
+  group.is_unresponsive = false
   -- The scope shields the tasks of the stop from any further cancellation.
   mk.task.defer(function()
     mk.task.scope(stop_units, group, held)
   end)
   local extended = mk.task.event()
-  mk.task.spawn(keep, extend_units, group, held, extended)
+  mk.task.spawn(keep_alive, extend_units, group, held, extended)
   extended:wait()
 end
 
 local function run_units(group)
   local ready_ms = mk.time.now_ms() + group.start_ms
-  must(
-    group,
-    mk.task.with_timeout(group.start_ms, start_units, group),
-    ("the units did not start within %d ms"):format(group.start_ms)
-  )
+  if not mk.task.with_timeout(group.start_ms, start_units, group) then
+    give_up(group, ("the units did not start within %d ms"):format(group.start_ms))
+  end
   mk.log.info("service: units started", { service = group.name })
   mk.task.spawn(watch_units, group, math.min(ready_ms, mk.time.now_ms() + group.warmup_ms))
 end
 
--- ---- the singleton's function --------------------------------------------------------------------
-
--- Starts the parts or adopts those that are running, and keeps them until the group has been marked.
+-- Starts the parts or adopts those that are running. Returns when an operator has ordered maintenance, and
+-- service.maintenance has marked the group so that no cleanup stops them.
 local function run_managed(group, held)
   mk.unstable.task.set_urgent()
   group.singleton:set_starting(true)
-  group.phase, group.is_adopted = "starting", group.is_detached
+  group.phase = "starting"
+  group.is_adopted = group.is_detached
   for _, vip in ipairs(group.addresses) do
-    vip.expires_ms, vip.announcer, vip.announce_error = 0, nil, nil
+    vip.expires_ms = 0
+    vip.announcer = nil
+    vip.announce_error = nil
   end
   local assigned = mk.task.event()
-  mk.task.spawn(keep, extend_addresses, group, held, assigned)
+  mk.task.spawn(keep_alive, extend_addresses, group, held, assigned)
   assigned:wait()
-  if group.user then
+  if group.has_units then
     start_timer(group, held)
   end
-  must(group, maintenance.unpin(group, held)) -- From here on, a failure can move the group.
-  if group.user then
+  check_step(group, maintenance.unpin(group, held)) -- From here on, a failure can move the group.
+  if group.has_units then
     run_units(group)
   else
     group.singleton:set_starting(false)
@@ -341,9 +481,10 @@ local function run_managed(group, held)
   mk.unstable.task.cancel_children "the group is unmanaged"
 end
 
+-- Leaves the parts to themselves. Returns when the order for maintenance has been withdrawn.
 local function run_unmanaged(group, held)
   group.phase = "unmanaged"
-  must(group, maintenance.detach(group, held))
+  check_step(group, maintenance.detach(group, held))
   group.singleton:set_starting(false)
   orders.wait(function()
     return not orders.is_unmanaged(group)
@@ -356,7 +497,7 @@ end
 
 --- Returns the sum of the timeouts of the cleanup commands that run() registers for an exclusive group.
 function holder.cleanup_ms(group)
-  local total_ms = group.user and systemd.CLEANUP_MS or 0
+  local total_ms = group.has_units and systemd.CLEANUP_MS or 0
   if #group.addresses > 0 then
     total_ms = total_ms + #group.addresses * removal_timeout_ms(group)
   end
@@ -365,36 +506,14 @@ end
 
 --- Stops the group gracefully if it runs on this node, which then takes the singleton again.
 function holder.interrupt(group)
-  local held = group.running
+  local held = group.tenure
   if held and held:is_valid() and mk.unstable.lease.phase(held.lease) == "active" then
     group.singleton:resign(0, mk.info().id)
   end
 end
 
---- Starts the group and keeps it running. Sets group.phase, which is meaningful only while the singleton is
---- held, to "waiting", "starting", "running", "unmanaged" or "stopping".
-function holder.run(group, held)
-  mk.unstable.task.set_urgent()
-  group.singleton:set_starting(true)
-  group.phase, group.last_held = "starting", { lease = held.lease, at_ms = mk.time.now_ms() }
-  if group.kind.has_units then
-    orders.loaded:wait()
-  end
-  while group.user and group.kind.quorum_guard:is_suspended() do
-    mk.task.sleep(RESUME_POLL_MS)
-  end
-  group.running = held
-  if not parts.lock(group, held, function()
-    group.phase = "waiting"
-  end) then
-    return held:release()
-  end
-  group.phase = "starting"
-  if group.user then
-    parts.wait_for_leftovers(group)
-  end
-  rollout.wait_if_rejected(group)
-  -- Cleanup commands run in reverse order, so the addresses are removed after the units have stopped.
+-- Cleanup commands run in reverse order, so the addresses are removed after the units have stopped.
+local function register_cleanup(group, held)
   if group.is_exclusive then
     for _, vip in ipairs(group.addresses) do
       interface.defer_removal(vip, removal_timeout_ms(group))
@@ -402,13 +521,42 @@ function holder.run(group, held)
   else
     nonexclusive.defer_removal(group, held)
   end
-  if group.user then
+  if group.has_units then
     systemd.defer_stop(group)
   end
-  -- If the pin is incomplete, the cleanup of the previous term may have stopped the parts.
+end
+
+--- Starts the group and keeps it running for one tenure.
+function holder.run(group, held)
+  mk.unstable.task.set_urgent()
+  group.singleton:set_starting(true)
+  group.phase = "starting"
+  monitor.track_lease(group, held.lease)
+  if group.kind.has_units then
+    orders.loaded:wait()
+  end
+  -- No units start while the quorum guard expects a shutdown of nodes to end the quorum.
+  while group.has_units and group.kind.quorum_guard:is_suspended() do
+    mk.task.sleep(RESUME_POLL_MS)
+  end
+  group.tenure = held
+  local is_locked = parts.lock(group, held, function()
+    group.phase = "waiting"
+  end)
+  if not is_locked then
+    return held:release()
+  end
+  group.phase = "starting"
+  if group.has_units then
+    parts.wait_for_leftovers(group)
+  end
+  rollout.wait_if_rejected(group)
+  register_cleanup(group, held)
+  -- A group that was already unmanaged stays so. If its pin is incomplete, however, the cleanup of the
+  -- previous tenure may have stopped the parts, so they are started first.
   local pin = orders.get_pin(group)
   if pin and pin.is_complete and orders.is_unmanaged(group) then
-    must(group, maintenance.mark(group))
+    check_step(group, maintenance.mark(group))
     run_unmanaged(group, held)
   end
   while true do

@@ -1,4 +1,7 @@
--- Carries out `moonkeeper services unmanage` and `manage`. An unmanaged group is exclusive without a lease:
+-- Carries out `moonkeeper services unmanage` and `manage`, which write the *order*. The parts of a managed
+-- group, its addresses and units, have lifetimes that end before the holder's lease. An unmanaged group is
+-- instead kept exclusive by its *pin*, a record that names its host. The first three steps begin the
+-- maintenance, and the last two end it:
 --
 --   pin      The holder commits the pin (service.orders), and makes the locks of the parts permanent.
 --   mark     It creates a local file and the marker of service.systemd, while it still keeps the parts alive.
@@ -42,33 +45,50 @@ end
 
 -- ---- the pin and the file ------------------------------------------------------------------------
 
--- Replaces or deletes the pin together with the locks, unless the orders or the holder have changed. Without
--- `held`, the singleton must be vacant. Returns true once the view has the change, and false after a pause.
-local function commit(group, held, pin)
-  local old, compare = orders.get_pin(group), orders.compare(group)
+-- Returns the operations that store the pin, or delete it if it is nil. The locks of the parts are permanent
+-- with a pin, and otherwise belong to the holder's lease. Without a holder, they are deleted.
+local function list_pin_operations(group, held, old_pin, pin)
   local locks = held and parts.list_locks(group) or {}
   local ops = { { op = pin and "set" or "delete", key = orders.pin_key(group), value = pin } }
-  local holder_key = mk.unstable.singleton.state(group.singleton).key
-  table.insert(compare, { key = holder_key, version = held and held.token or 0 })
-  for key in pairs(old and old.locks or {}) do
-    if not locks[key] then
-      table.insert(ops, { op = "delete", key = key })
+  if old_pin then
+    for key in pairs(old_pin.locks) do
+      if not locks[key] then
+        table.insert(ops, { op = "delete", key = key })
+      end
     end
   end
   for key, value in pairs(locks) do
-    table.insert(
-      ops,
-      { op = "set", key = key, value = value, lease = not pin and held.lease.id or nil }
-    )
+    local op = { op = "set", key = key, value = value }
+    if not pin then
+      op.lease = held.lease.id
+    end
+    table.insert(ops, op)
   end
-  local is_done = mk.kv.txn(ops, { compare = compare, reserve = true }) ~= nil
-  orders.wait(function()
-    return orders.get_pin(group) ~= old
-  end, not is_done and RETRY_MS or nil)
-  return is_done
+  return ops
 end
 
-local function pin(group, held, is_complete)
+-- Replaces or deletes the pin together with the locks, unless the orders or the holder have changed. Without
+-- `held`, the singleton must be vacant. Returns true once service.orders has seen the change. After a
+-- failure, it pauses and returns false, so the caller can retry at once.
+local function commit_pin(group, held, pin)
+  local old_pin = orders.get_pin(group)
+  local compare = orders.compare(group)
+  local ops = list_pin_operations(group, held, old_pin, pin)
+  local holder_key = mk.unstable.singleton.state(group.singleton).key
+  table.insert(compare, { key = holder_key, version = held and held.token or 0 })
+  local function has_pin_changed()
+    return orders.get_pin(group) ~= old_pin
+  end
+  if mk.kv.txn(ops, { compare = compare, reserve = true }) then
+    orders.wait(has_pin_changed)
+    return true
+  end
+  orders.wait(has_pin_changed, RETRY_MS)
+  return false
+end
+
+-- Pins the group to this host and returns true. Returns nothing if the order is withdrawn first.
+local function pin_here(group, held, is_complete)
   while orders.is_unmanaged(group) do
     local record = {
       node = me,
@@ -82,7 +102,7 @@ local function pin(group, held, is_complete)
       at_ms = mk.time.wall_ms(),
       action = (is_complete and "detached " or "pinned ") .. group.title,
     }
-    if commit(group, held, record) then
+    if commit_pin(group, held, record) then
       return true
     end
   end
@@ -108,9 +128,11 @@ local function refuse(group, reason)
   end
 end
 
--- The operator has not seen this holder, on which the service may never have worked.
+-- Refuses an order that was meant for an earlier holder. The operator has not seen this holder, on which the
+-- service may never have worked.
 local function refuse_if_inherited(group, held)
-  if (orders.get(group).token or held.token) ~= held.token then
+  local token = orders.get(group).token
+  if token and token ~= held.token then
     refuse(group, "it has been restarted")
   end
 end
@@ -157,7 +179,7 @@ function maintenance.unpin(group, held)
     end
   end
   while orders.get_pin(group) do
-    commit(group, held, nil)
+    commit_pin(group, held, nil)
   end
   return true
 end
@@ -172,7 +194,7 @@ function maintenance.mark(group)
   if not ok then
     return nil, ("cannot write %s: %s"):format(parts.file_name(group), err)
   end
-  if not group.user then
+  if not group.has_units then
     return true
   end
   return systemd.set_marker(group, true)
@@ -185,43 +207,53 @@ function maintenance.wait_until_marked(group, held)
       return orders.is_unmanaged(group) or orders.get_pin(group)
     end)
     refuse_if_inherited(group, held)
-    if pin(group, held, false) then
+    if pin_here(group, held, false) then
       local ok, reason = maintenance.mark(group)
       if ok then
         return
       end
       refuse(group, reason)
-      while group.user and not systemd.set_marker(group, false) do
+      while group.has_units and not systemd.set_marker(group, false) do
         mk.task.sleep(RETRY_MS)
       end
     end
-    -- An attempt with an unknown outcome can also outlast its order.
+    -- The order is gone, but a pin may exist: marking has failed, or a write with an unknown outcome has
+    -- taken effect after all.
     while not maintenance.unpin(group, held) do
       mk.task.sleep(RETRY_MS)
     end
   end
 end
 
+-- Removes the lifetimes of the addresses. Returns the first error, or nil.
+local function make_addresses_permanent(group)
+  for _, vip in ipairs(group.addresses) do
+    local _, err = interface.assign(vip, "forever")
+    if err then
+      return err
+    end
+  end
+  return nil
+end
+
 --- Makes the parts of a marked group independent of this node, or withdraws a new order if an address cannot
 --- be made permanent. After a reboot, this restores the addresses and the permits.
 function maintenance.detach(group, held)
-  local address_error
-  for _, vip in ipairs(group.addresses) do
-    address_error = address_error or select(2, interface.assign(vip, "forever"))
-  end
-  if group.user then -- Adopting the units again also requires the end of the lease unit.
+  local address_error = make_addresses_permanent(group)
+  -- This is necessary even after an error, because adopting the units again starts a new lease unit.
+  if group.has_units then
     local ok, reason = systemd.detach(group)
     if not ok then
       return nil, reason
     end
   end
-  if address_error and (orders.get_pin(group) or {}).is_complete then
+  if address_error and orders.has_complete_pin(group) then
     return nil, address_error
   end
   if address_error then
     refuse(group, address_error)
   else
-    pin(group, held, true)
+    pin_here(group, held, true)
   end
   return true
 end
@@ -248,30 +280,45 @@ local function find_state(group)
   return "managed"
 end
 
--- Stops the detached parts. A node that is catching up must not do that because of an obsolete order.
-local function evict(group)
+-- Returns true if a quorum confirms the order and the pin that this node knows.
+local function are_orders_current(group)
   for _, known in ipairs(orders.compare(group)) do
     local _, err, record = mk.kv.get(known.key)
-    if err or (record and record.version or 0) ~= known.version then
-      return
+    local version = record and record.version or 0
+    if err or version ~= known.version then
+      return false
     end
   end
-  if group.singleton:held() then
+  return true
+end
+
+-- Returns true if all parts have stopped.
+local function stop_parts(group)
+  if group.has_units and not parts.stop_units(group, group.states) then
+    return false
+  end
+  for _, vip in ipairs(group.addresses) do
+    if not interface.remove(vip) then
+      return false
+    end
+  end
+  return true
+end
+
+-- Stops the detached parts. A node that is catching up must not do that because of an obsolete order.
+local function evict(group)
+  if not are_orders_current(group) or group.singleton:held() then
     return
   end
   group.is_evicting = true
-  local ok = not group.user or parts.stop_units(group, group.states)
-  for _, vip in ipairs(group.addresses) do
-    ok = ok and interface.remove(vip)
-  end
-  if ok then
+  if stop_parts(group) then
     remove_file(group)
   end
   group.is_evicting = false
 end
 
--- Returns true if even a healthy host cannot claim the singleton now. An attempt that has failed since the
--- order is no excuse.
+-- Returns true if even a healthy host cannot claim the singleton now. If this host has tried and failed since
+-- the order, it is not healthy, so the backoff after that failure does not count as a delay.
 local function is_claim_delayed(singleton, ordered_ms)
   if singleton:held() or not mk.raft.status().leader_id then
     return true
@@ -299,7 +346,7 @@ local function give_up(group)
   if group.is_detached then
     evict(group)
   else
-    commit(group, nil, nil)
+    commit_pin(group, nil, nil)
   end
 end
 
@@ -319,7 +366,7 @@ function maintenance.watch(group)
     elseif state == "returning" and is_claim_late(group, claim) then
       give_up(group)
     elseif state ~= "managed" and orders.get(group).is_forced and not group.is_detached then
-      commit(group, nil, nil)
+      commit_pin(group, nil, nil)
     end
     orders.update_idle(group)
     -- One more pass discards the claim, so that the next maintenance does not inherit its times.

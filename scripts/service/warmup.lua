@@ -1,10 +1,13 @@
 -- Decides how long the check of a service without start_ms may fail once its units are active.
 --
+-- An *attempt* is one start of the service on one host. A short attempt gives the check group.warmup_ms, and
+-- an extended one up to group.start_ms.
+--
 -- A slow service looks like a broken one, and no other host can try while an attempt lasts. An attempt is
 -- therefore extended only if the service cannot return to a working host, and if the key
 -- lock/singleton/service/NAME/warmup allows it:
 --
---   absent, or 0   The next attempt of last resort is extended.
+--   absent, or 0   The next attempt during a trial, or on a host that has already failed, is extended.
 --   N              N short attempts come first, because the service was fast or an extension was in vain.
 --   "slow"         The last successful attempt needed the extension, so every attempt gets it.
 local mk = require "moonkeeper"
@@ -13,6 +16,11 @@ local SHORT_ATTEMPTS = 10
 local TRIAL_EXTENSION_MS = 20000 -- The rollback of a deployment waits for the attempt.
 
 local warmup = {}
+
+-- The setting start_ms replaces both limits, whose defaults differ.
+local function has_explicit_limit(group)
+  return group.warmup_ms == group.start_ms
+end
 
 local function key_of(group)
   return (mk.unstable.singleton.state(group.singleton).key:gsub("holder$", "warmup"))
@@ -33,7 +41,7 @@ end
 
 --- Returns the additional time for an attempt that has used up group.warmup_ms, which may be 0.
 function warmup.extend(group)
-  if group.warmup_ms == group.start_ms then
+  if has_explicit_limit(group) then
     return 0
   end
   if mk.unstable.singleton.has_fallback(group.singleton) then
@@ -51,9 +59,12 @@ function warmup.extend(group)
     if not trial and not mk.unstable.singleton.state(group.singleton).is_avoided then
       return 0
     end
-    store(group, SHORT_ATTEMPTS)
+    store(group, SHORT_ATTEMPTS) -- If the extension helps, finish() replaces this value.
   end
-  return trial and TRIAL_EXTENSION_MS or group.start_ms - group.warmup_ms
+  if trial then
+    return TRIAL_EXTENSION_MS
+  end
+  return group.start_ms - group.warmup_ms
 end
 
 --- Records that the check has passed after a start.
@@ -61,7 +72,7 @@ function warmup.finish(group, was_extended)
   if group.is_adopted and not was_extended then
     return -- The units may have been warm already.
   end
-  if group.warmup_ms ~= group.start_ms then
+  if not has_explicit_limit(group) then
     store(group, was_extended and "slow" or SHORT_ATTEMPTS)
   end
 end
