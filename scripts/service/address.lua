@@ -2,9 +2,22 @@
 -- singleton.
 local address = {}
 
+local IPV6_GROUPS = 8
+-- The first byte or group of an address tells its purpose.
+local IPV4_LOOPBACK = 127
+local IPV4_MULTICAST_MIN = 224
+local IPV6_MULTICAST_MIN = 0xff00
+
+-- Returns the value of up to three digits without a leading zero, or nil if they are invalid or exceed `max`.
 local function parse_decimal(text, max)
-  local value = (text == "0" or text:find "^[1-9]%d?%d?$") and tonumber(text)
-  return value and value <= max and value or nil
+  if text ~= "0" and not text:find "^[1-9]%d?%d?$" then
+    return nil
+  end
+  local value = tonumber(text)
+  if value > max then
+    return nil
+  end
+  return value
 end
 
 -- Returns the four bytes of an IPv4 address as a list, or nil.
@@ -19,9 +32,13 @@ local function parse_ipv4(text)
   return bytes
 end
 
+-- Returns the values of hexadecimal groups that are separated by single colons, or nil.
 local function parse_groups(text)
   local groups = {}
-  for group in (text == "" and "" or text .. ":"):gmatch "([^:]*):" do
+  if text == "" then
+    return groups
+  end
+  for group in (text .. ":"):gmatch "([^:]*):" do
     if not group:find "^%x%x?%x?%x?$" then
       return nil
     end
@@ -33,21 +50,28 @@ end
 -- Returns the eight 16-bit groups of an IPv6 address as a list, or nil.
 local function parse_ipv6(text)
   local before, after = text:match "^(.-)::(.*)$"
-  local groups, tail = parse_groups(before or text), parse_groups(after or "")
-  if not groups or not tail or before and #groups + #tail > 7 then
+  local groups = parse_groups(before or text)
+  local tail = parse_groups(after or "")
+  if not groups or not tail then
     return nil
   end
-  while before and #groups + #tail < 8 do
-    groups[#groups + 1] = 0
+  if before then -- "::" stands for at least one zero group.
+    local omitted = IPV6_GROUPS - #groups - #tail
+    if omitted < 1 then
+      return nil
+    end
+    for _ = 1, omitted do
+      table.insert(groups, 0)
+    end
   end
   table.move(tail, 1, #tail, #groups + 1, groups)
-  return #groups == 8 and groups or nil
+  return #groups == IPV6_GROUPS and groups or nil
 end
 
 -- Abbreviates the longest run of two or more zero groups, or the first such run if there is a tie (RFC 5952).
 local function format_ipv6(groups)
-  local text = (":%x"):rep(8):format(table.unpack(groups)) .. ":"
-  for length = 8, 2, -1 do
+  local text = (":%x"):rep(IPV6_GROUPS):format(table.unpack(groups)) .. ":"
+  for length = IPV6_GROUPS, 2, -1 do
     local from, to = text:find((":0"):rep(length) .. ":", 1, true)
     if from then
       return text:sub(2, from - 1) .. "::" .. text:sub(to + 1, -2)
@@ -59,12 +83,15 @@ end
 -- Returns the canonical form of an address without a prefix length and whether it is a unicast address
 -- that other hosts can reach. Returns nil if the text is not an address.
 function address.normalize(text)
-  local bytes, groups = parse_ipv4(text), parse_ipv6(text)
+  local bytes = parse_ipv4(text)
+  local groups = parse_ipv6(text)
   if bytes then
-    return table.concat(bytes, "."), bytes[1] > 0 and bytes[1] ~= 127 and bytes[1] < 224
+    local is_unicast = bytes[1] > 0 and bytes[1] ~= IPV4_LOOPBACK and bytes[1] < IPV4_MULTICAST_MIN
+    return table.concat(bytes, "."), is_unicast
   end
   if groups then
-    return format_ipv6(groups), groups[1] > 0 and groups[1] < 0xff00
+    local is_unicast = groups[1] > 0 and groups[1] < IPV6_MULTICAST_MIN
+    return format_ipv6(groups), is_unicast
   end
 end
 
@@ -80,14 +107,11 @@ function address.parse(text)
   end
   local is_ipv6 = ip:find ":" ~= nil
   local bits = is_ipv6 and 128 or 32
-  if not length or (parse_decimal(length, bits) or 0) == 0 then
-    return nil,
-      ("'%s' needs a prefix length from 1 to %d, as in %s/%d"):format(
-        text,
-        bits,
-        ip,
-        is_ipv6 and 64 or 24
-      )
+  local prefix_bits = parse_decimal(length or "", bits)
+  if not prefix_bits or prefix_bits == 0 then
+    local usual_bits = is_ipv6 and 64 or 24
+    local message = "'%s' needs a prefix length from 1 to %d, as in %s/%d"
+    return nil, message:format(text, bits, ip, usual_bits)
   end
   return { ip = ip, cidr = ip .. "/" .. length, is_ipv6 = is_ipv6 }
 end

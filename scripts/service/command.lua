@@ -4,7 +4,8 @@
 -- output of our own commands, which describes only units and interfaces.
 local mk = require "moonkeeper"
 
-local OUTPUT_BYTES, TAIL_BYTES = 65536, 200
+local OUTPUT_BYTES = 65536
+local TAIL_BYTES = 200
 local LOG_INTERVAL_MS = 10000
 
 local logged_ms = setmetatable({}, { __mode = "k" }) -- by argv
@@ -16,6 +17,13 @@ local function log_output(argv, output)
     logged_ms[argv] = now_ms
     mk.unstable.private_output.log(argv[1], output)
   end
+end
+
+local function describe_exit(result)
+  if result.code then
+    return "exit status " .. result.code
+  end
+  return "SIG" .. tostring(result.signal)
 end
 
 return function(label, argv, opts)
@@ -41,8 +49,7 @@ return function(label, argv, opts)
   if result.timed_out then
     return nil, label .. " timed out", true
   end
-  local status = result.code and "exit status " .. result.code or "SIG" .. tostring(result.signal)
-  local failure = ("%s failed with %s"):format(label, status)
+  local failure = ("%s failed with %s"):format(label, describe_exit(result))
   local output = mk.unstable.config.conceal(result.tail or ""):gsub("%s+", " "):gsub(" $", "")
   if output == "" then
     return nil, failure

@@ -5,8 +5,15 @@
 local mk = require "moonkeeper"
 
 local REPLY_MS = 500
-local START_DELAY_MS, RESTART_DELAY_MS = 2000, 30000 -- The first start must not slow down a failover.
+local START_DELAY_MS = 2000 -- The first start must not slow down a failover.
+local RESTART_DELAY_MS = 30000
 
+---@class service.Coprocess
+---@field argv string[]
+---@field user string?
+---@field env table<string, string>?
+---@field start_ms number Earliest time for the next start.
+---@field process mk.Process? nil while the program is not running.
 local Coprocess = {}
 Coprocess.__index = Coprocess
 

@@ -39,23 +39,27 @@ done
 local guards = {} -- guards.error tells why the latest update has failed.
 
 local applied -- the arguments of the latest update, if it has succeeded
-local idle = mk.task.event()
+local idle = mk.task.event() -- a mutex: cleared while an update is in progress
 idle:set()
 
 local function apply(wanted)
   local argv = { "sh", "-c", SCRIPT, ("moonkeeper-guard-%s.conf"):format(mk.info().app) }
+  local first_argument = #argv + 1
   for _, unit in ipairs(mk.unstable.sorted_keys(wanted)) do
     table.insert(argv, unit)
     table.insert(argv, wanted[unit] and systemd.permit_path(unit) or "")
   end
-  local arguments = table.concat(argv, " ", 5)
+  local arguments = table.concat(argv, " ", first_argument)
   if arguments == applied then
     return
   end
   applied = nil
   local done, err =
     run("updating the drop-in files", argv, { user = systemd.USER, timeout_ms = TIMEOUT_MS })
-  applied, guards.error = done and arguments, err
+  if done then
+    applied = arguments
+  end
+  guards.error = err
 end
 
 --- Updates all guards together, because systemd is unresponsive during each reload. list_wanted() returns a

@@ -6,7 +6,8 @@ local coprocess = require "service.coprocess"
 local run = require "service.command"
 
 local TIMEOUT_MS = 2000
-local SUBSCRIBE_MS, LINK_CACHE_MS = 1000, 30000
+local SUBSCRIBE_MS = 1000 -- time after which `ip monitor` is assumed to report all changes
+local LINK_CACHE_MS = 30000
 
 local interface = {}
 
@@ -17,14 +18,14 @@ local function run_ip(argv, user)
 end
 
 -- Unlike `ip address delete`, this command succeeds if the address is absent.
-local function removal(vip, filter)
+local function build_removal(vip, filter)
   return { "ip", "address", "flush", "dev", vip.interface, "to", vip.ip, filter }
 end
 
 -- Registers the removal of the address as a cleanup command, which spares an address without a lifetime.
 -- Raises an error on failure.
 function interface.defer_removal(vip, timeout_ms)
-  mk.exec.defer(removal(vip, "dynamic"), { timeout_ms = timeout_ms, user = vip.user })
+  mk.exec.defer(build_removal(vip, "dynamic"), { timeout_ms = timeout_ms, user = vip.user })
 end
 
 -- Returns the address's line in `ip address`, which is empty if the address is not configured.
@@ -33,10 +34,10 @@ function interface.describe_address(vip)
 end
 
 function interface.remove(vip)
-  return run_ip(removal(vip), vip.user)
+  return run_ip(build_removal(vip), vip.user)
 end
 
-local function assignment(vip, seconds)
+local function build_assignment(vip, seconds)
   local lifetime = tostring(seconds)
   local argv = { "ip", "address", "replace", vip.cidr, "dev", vip.interface, "valid_lft", lifetime }
   -- Without these IPv6 options, the node's own connections could use the address as their source, duplicate
@@ -49,7 +50,7 @@ end
 
 -- Adds the address or resets its lifetime, which may be "forever".
 function interface.assign(vip, seconds)
-  return run_ip(assignment(vip, seconds), vip.user)
+  return run_ip(build_assignment(vip, seconds), vip.user)
 end
 
 -- Returns a function like assign() that uses a service.coprocess. `ip` exits if a command fails, so the
@@ -57,7 +58,8 @@ end
 function interface.new_assigner(user)
   local batch = coprocess({ "ip", "-brief", "-batch", "-" }, user)
   return function(vip, seconds)
-    return batch:ask(table.concat(assignment(vip, seconds), " ", 2) .. "\nlink show dev lo\n")
+    local command = table.concat(build_assignment(vip, seconds), " ", 2) -- without the leading "ip"
+    return batch:ask(command .. "\nlink show dev lo\n")
   end
 end
 
@@ -82,7 +84,8 @@ end
 
 -- Verifies that the interface is up and has a carrier.
 function interface.check_link(vip)
-  local cache, now_ms = links_up or {}, mk.time.now_ms()
+  local cache = links_up or {}
+  local now_ms = mk.time.now_ms()
   if cache[vip.interface] and now_ms - cache[vip.interface] < LINK_CACHE_MS then
     return true
   end

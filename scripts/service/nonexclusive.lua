@@ -7,13 +7,16 @@ local mk = require "moonkeeper"
 local interface = require "service.interface"
 local parts = require "service.parts"
 
-local LIFETIME_MS, REFRESH_MS = 3000, 1000
-local POLL_MS, ASK_MS = 200, 250
-local CONTESTS_MAX = 25
+local LIFETIME_MS = 3000
+local REFRESH_MS = 1000
+local POLL_MS = 200
+local ASK_MS = 250
+local CONTESTS_MAX = 25 -- attempts to reach the new holder after the removal
 
 local nonexclusive = { LIFETIME_MS = LIFETIME_MS }
 
-local me, TOPIC = mk.info().id, "service.announce/" .. mk.info().app
+local me = mk.info().id
+local TOPIC = "service.announce/" .. mk.info().app
 
 --- Waits until the lifetime should be renewed.
 function nonexclusive.wait(vip, held)
@@ -42,19 +45,23 @@ local function contest(group)
   return is_held
 end
 
--- Keeps the address while this node may fill the vacancy. The other nodes are asked as well, because a node
--- that cannot apply its log never sees the new holder.
+-- Returns true if the singleton has no other holder, and this node could take it again.
+local function may_fill_vacancy(group)
+  local state = mk.unstable.singleton.state(group.singleton)
+  local has_successor = state.holder and state.holder ~= me
+  if not state.is_eligible or has_successor then
+    return false
+  end
+  -- A node that cannot apply its log never sees the new holder, so the other nodes are asked as well.
+  return not contest(group)
+end
+
+-- Keeps the address after the end of the lease, for as long as this node may become the holder again.
 local function bridge_vacancy(group, vip)
-  while true do
-    local state = mk.unstable.singleton.state(group.singleton)
-    if not state.is_eligible or (state.holder or me) ~= me or contest(group) then
-      return
-    end
+  while may_fill_vacancy(group) do
     local now_ms = mk.time.now_ms()
-    if
-      vip.expires_ms - now_ms <= LIFETIME_MS - REFRESH_MS
-      and interface.assign(vip, LIFETIME_MS // 1000)
-    then
+    local is_refresh_due = vip.expires_ms - now_ms <= LIFETIME_MS - REFRESH_MS
+    if is_refresh_due and interface.assign(vip, LIFETIME_MS // 1000) then
       vip.expires_ms = now_ms + LIFETIME_MS
     end
     mk.task.sleep(POLL_MS)
@@ -85,6 +92,7 @@ function nonexclusive.defer_removal(group, held)
     withdraw(group, vip)
   end)
   group.withdrawal = withdrawal
+  -- If the holder stops while its lease is valid, as in a planned move, it removes the address at once.
   mk.task.defer(function()
     if not held:is_valid() then
       return

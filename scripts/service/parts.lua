@@ -1,20 +1,31 @@
--- Who may run the parts of a group. The singleton makes a group exclusive, but a part can also be left over
--- from a crash, run since before the deployment, or belong to another group while a new configuration is
--- rolled out. Unless noted, functions return a true value, or nil and a message.
+-- Keeps each part of a group, an address or a unit, on one host. The singleton makes the group exclusive,
+-- which leaves two cases:
+--
+--   * A part can belong to two groups while a new configuration is rolled out. The holder therefore also
+--     locks each part.
+--   * A part can be a *leftover*, which has survived a crash or has run since before the deployment. Each
+--     node stops its leftovers, and the holder of a new group waits until the units among them have stopped.
+--
+-- The parts of an unmanaged group are not leftovers. Such a group is *pinned* to a host and *detached* from
+-- its lease; see service.maintenance. Unless noted, functions return a true value, or nil and a message.
 local mk = require "moonkeeper"
 local interface = require "service.interface"
 local orders = require "service.orders"
 local systemd = require "service.systemd"
 
-local RETRY_MIN_MS, RETRY_MAX_MS = 50, 1000
-local READ_MS, ASK_MS, ASK_INTERVAL_MS = 200, 250, 100
+local RETRY_MIN_MS = 50
+local RETRY_MAX_MS = 1000
+local READ_MS = 200
+local ASK_MS = 250
+local ASK_INTERVAL_MS = 100
 local TIMEOUTS_MAX = 4 -- unanswered inquiries after which a node that has never answered is ignored
 local OBSERVE_MS = 2000 -- interval at which units are observed while they stop
 local ROLLOUT_MS = 10000 -- time for a rollout to reach the other nodes
 
 local parts = { UNIT_LOCKS = "lock/singleton/unit/" } -- The quorum guard waits for these keys.
 
-local me, TOPIC = mk.info().id, "service.leftovers/" .. mk.info().app
+local me = mk.info().id
+local TOPIC = "service.leftovers/" .. mk.info().app
 
 -- ---- locks ---------------------------------------------------------------------------------------
 
@@ -27,10 +38,10 @@ local function unit_key(unit)
   return parts.UNIT_LOCKS .. unit .. "/owner"
 end
 
-local has_read = false
+local has_read = false -- whether may_be_owner() has ever succeeded in reading a lock
 
--- Returns true if the key may have this value. A node that has never had a quorum cannot answer even a local
--- read, but it holds no lock either.
+-- Returns true if the lock has this owner, or if that cannot be ruled out because the read fails. A node that
+-- has never had a quorum cannot answer even a local read, but it holds no lock either.
 local function may_be_owner(key, owner)
   repeat
     local value, err = mk.kv.get(key, { read = "local", timeout_ms = READ_MS })
@@ -93,19 +104,23 @@ end
 function parts.lock(group, held, on_wait)
   local locks = parts.list_locks(group)
   if locks[held.key] then
-    return true -- bundled:vip
+    return true -- In bundled:vip, the key of the singleton is already the lock of the only part.
   end
   for failures = 1, math.maxinteger do
     if orders.find_obstacle(group) then
       return false
     end
-    local ops, compare, pin = {}, orders.compare(group), orders.get_pin(group)
+    local ops = {}
+    local compare = orders.compare(group)
+    local pin = orders.get_pin(group)
     for key, value in pairs(locks) do
-      local lease = not (pin and pin.locks[key]) and held.lease.id or nil
-      if lease then
+      local op = { op = "set", key = key, value = value }
+      local is_pinned = pin and pin.locks[key]
+      if not is_pinned then
+        op.lease = held.lease.id
         table.insert(compare, { key = key, version = 0 })
       end
-      table.insert(ops, { op = "set", key = key, value = value, lease = lease })
+      table.insert(ops, op)
     end
     local locked, err = mk.kv.txn(ops, { compare = compare, reserve = true })
     if locked or err.code ~= "conflict" then
@@ -128,8 +143,9 @@ end
 --- Waits until no node has locked the part, which is { unit } or { vip }.
 function parts.wait_unlocked(part, timeout_ms)
   local until_ms = mk.time.now_ms() + timeout_ms
+  local key = part.vip and address_key(part.vip) or unit_key(part.unit)
   repeat
-    local owner, err = mk.kv.get(part.vip and address_key(part.vip) or unit_key(part.unit))
+    local owner, err = mk.kv.get(key)
     if owner == nil and not err then
       return true
     end
@@ -150,8 +166,9 @@ function parts.remove_stale_address(vip, group)
   if not description or description == "" then
     return description, err
   end
+  local has_lifetime = description:find " dynamic "
   -- The lock may be that of a previous process, but then the address's lifetime is about to end.
-  if description:find " dynamic " and may_be_owner(address_key(vip), me) then
+  if has_lifetime and may_be_owner(address_key(vip), me) then
     return true
   end
   local conflict = parts.find_unmanaged_owner(group)
@@ -162,7 +179,7 @@ function parts.remove_stale_address(vip, group)
     group.kind.name .. ": removing a stale address",
     { address = vip.ip, interface = vip.interface }
   )
-  if not description:find " dynamic " then
+  if not has_lifetime then
     vip.static_cidr = description:match "inet6? (%S+)"
   end
   return interface.remove(vip)
@@ -208,9 +225,11 @@ function parts.stop_leftover_units(group)
   if group.is_detached then
     return true
   end
-  local locked = not orders.is_pinned_here(group) and parts.find_locked_unit(group)
-  if locked then
-    return nil, locked .. " belongs to another service on this node"
+  if not orders.is_pinned_here(group) then
+    local locked = parts.find_locked_unit(group)
+    if locked then
+      return nil, locked .. " belongs to another service on this node"
+    end
   end
   local conflict = parts.find_unmanaged_owner(group)
   if conflict then
@@ -227,8 +246,9 @@ function parts.stop_leftover_units(group)
   return parts.stop_units(group, states)
 end
 
---- Answers other nodes. find_group(name) returns one of this node's groups, or nil. The answer is the list
---- of the units that this node has tried to stop, which lacks a new unit until the rollout arrives here.
+--- Answers the holders that wait for this node's leftovers. find_group(name) returns one of this node's
+--- groups, or nil. The answer is "unknown" if there is no such group, "stopping" while the holder must wait,
+--- and then the units that this node has tried to stop. They lack a new unit until the rollout arrives here.
 function parts.listen(find_group)
   mk.cluster.handle(TOPIC, function(name)
     local group = find_group(name)
@@ -236,7 +256,10 @@ function parts.listen(find_group)
       return "unknown"
     end
     -- A node that cannot read its files stops nothing, so the holder would wait in vain.
-    return (group.inspected.is_set or group.is_unreadable) and group.units or "stopping"
+    if group.inspected.is_set or group.is_unreadable then
+      return group.units
+    end
+    return "stopping"
   end)
 end
 
@@ -268,17 +291,27 @@ function parts.covers(units, group)
   return true
 end
 
+-- Returns true if the answer comes from a node whose settings lack the group or one of its units.
+local function lacks_units(answer, group)
+  if type(answer) == "table" then
+    return not parts.covers(answer, group)
+  end
+  return answer == "unknown"
+end
+
+-- Waits while the node is stopping its leftovers, or is about to get the version that makes it do so.
 local function wait_for_node(node, group)
-  local is_stopping, timeouts = false, 0
+  local is_stopping = false
+  local timeouts = 0
   while is_new(group) do
     local answer, err = mk.cluster.call(node, TOPIC, group.name, ASK_MS)
     if answer == "stopping" then
       is_stopping = true
-    elseif answer == "unknown" or type(answer) == "table" and not parts.covers(answer, group) then
+    elseif lacks_units(answer, group) then
       if not mk.health.trial() then
         return
       end
-    elseif err and err.code == "not_found" then
+    elseif err and err.code == "not_found" then -- The node does not run the app.
       if not parts.is_rolling_out(group) or not mk.health.trial() then
         return
       end
@@ -294,10 +327,17 @@ local function wait_for_node(node, group)
   end
 end
 
+local function is_available_host(member)
+  if member.id == me then
+    return true
+  end
+  return member.online and not mk.unstable.job.is_witness(member.id)
+end
+
 --- Calls fn(id) concurrently for this node and the online members, except witnesses, which lack the app.
 function parts.for_each_host(fn)
   mk.task.map(mk.cluster.members() or {}, math.huge, function(member)
-    if member.id == me or member.online and not mk.unstable.job.is_witness(member.id) then
+    if is_available_host(member) then
       fn(member.id)
     end
   end)

@@ -1,4 +1,5 @@
--- The setting `check` of an address, a service or a worker, which is called the entry here.
+-- Declares and runs the setting `check`. An *entry* is the address, service or worker that has the setting.
+-- A check passes if its URL answers with a status of 2xx or 3xx, or if its program exits with 0.
 local mk = require "moonkeeper"
 local run = require "service.command"
 
@@ -7,26 +8,31 @@ local probe = {
   FALL_RULE = { type = "integer", min = 1, default = 2 },
 }
 
+local function find_url_error(url)
+  if not url:find "^https?://[^/%s]%S*$" then
+    return "must be a URL such as http://127.0.0.1:8080/health"
+  end
+  return false
+end
+
+local function find_setting_error(setting)
+  if setting.user and not setting.argv then
+    return "can have user only with argv"
+  end
+  if (setting.http == nil) == (setting.argv == nil) then
+    return "must have exactly one of http and argv"
+  end
+  return false
+end
+
 probe.RULE = {
   type = "table",
   fields = {
-    http = {
-      type = "string",
-      check = function(url)
-        return not url:find "^https?://[^/%s]%S*$"
-          and "must be a URL such as http://127.0.0.1:8080/health"
-      end,
-    },
+    http = { type = "string", check = find_url_error },
     argv = { type = "table", min = 1, items = { type = "string" } },
     user = mk.unstable.job.fields({}, { "user" }).user,
   },
-  check = function(service)
-    if service.user and not service.argv then
-      return "can have user only with argv"
-    end
-    return (service.http == nil) == (service.argv == nil)
-      and "must have exactly one of http and argv"
-  end,
+  check = find_setting_error,
 }
 
 -- The message omits the URL, which can contain credentials.

@@ -53,10 +53,18 @@ local systemd = {
   CLEANUP_MS = 1000, -- time limit of the command of defer_stop()
 }
 
+local function is_supported_name(unit)
+  if #unit > NAME_BYTES_MAX then
+    return false
+  end
+  local suffix = unit:match "^[%w_][%w:_.\\@-]*%.(%l+)$"
+  local is_template = unit:find "@%.%l+$" -- such as getty@.service
+  return TYPES[suffix] and not is_template
+end
+
 --- Returns the reason why a unit cannot be part of a group, or nil.
 function systemd.find_error(unit)
-  local suffix = #unit <= NAME_BYTES_MAX and unit:match "^[%w_][%w:_.\\@-]*%.(%l+)$"
-  if not TYPES[suffix] or unit:find "@%.%l+$" then
+  if not is_supported_name(unit) then
     return 'must be the full name of a service, mount or socket unit, such as "nginx.service"'
   elseif unit:find "^moonkeeper[.-]" then
     return "must not be one of moonkeeper's own units"
@@ -71,6 +79,7 @@ local function marker_path(group)
   return "/run/moonkeeper-unmanaged-" .. group.name
 end
 
+-- Returns a line that ends a shell script if the marker exists.
 local function skip_if_unmanaged(group)
   return ("[ ! -e %s ] || exit 0\n"):format(marker_path(group))
 end
@@ -129,7 +138,8 @@ function systemd.observe(group)
     "--property=Id,LoadState,ActiveState,ControlGroup,ConsistsOf,After,CanStop,Accept,Type,"
       .. "Result,MainPID,Job,NRestarts",
   }
-  table.insert(append(argv, group.units), lease_unit(group))
+  append(argv, group.units)
+  table.insert(argv, lease_unit(group))
   local output, err = run("`systemctl show`", argv, { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
   if not output then
     return nil, err
@@ -164,13 +174,15 @@ end
 --- Returns a value that changes when any unit begins to run commands or has stopped, or nil. systemd has a
 --- link in this directory for each such unit. That is not a documented interface, so it is only a hint.
 function systemd.get_change_stamp()
-  return (mk.fs.stat "/run/systemd/units" or {}).modified_ms
+  local info = mk.fs.stat "/run/systemd/units"
+  return info and info.modified_ms
 end
 
 --- Returns true unless the unit has stopped completely.
 function systemd.is_running(state)
-  return state.ActiveState ~= "inactive" and state.ActiveState ~= "failed"
-    or state.ControlGroup ~= ""
+  local is_down = state.ActiveState == "inactive" or state.ActiveState == "failed"
+  local has_processes = state.ControlGroup ~= ""
+  return not is_down or has_processes
 end
 
 --- Returns true if the unit has started and is not stopping.
@@ -180,7 +192,8 @@ end
 
 --- Returns true while systemd carries out a request for the unit, as opposed to a restart after a crash.
 function systemd.is_changing(state)
-  local has_crashed = state.ActiveState == "activating" and (state.NRestarts or "0") ~= "0"
+  local restarts = state.NRestarts or "0"
+  local has_crashed = state.ActiveState == "activating" and restarts ~= "0"
   return state.Job ~= "" and not has_crashed
 end
 
@@ -227,8 +240,9 @@ timeout 0.5 systemctl stop --job-mode=ignore-dependencies UNITS
 
 -- Returns the shell script that kills the units. Mounts and oneshot services have effects that killing does
 -- not undo, so they are stopped in order afterward.
-local function write_kill_script(group, states)
-  local killed, lines = {}, {}
+local function build_kill_script(group, states)
+  local killed = {}
+  local lines = {}
   for i = #group.units, 1, -1 do
     local quoted = "'" .. group.units[i] .. "'"
     if quoted:find "%.mount'$" then
@@ -249,7 +263,7 @@ end
 function systemd.kill(group, states)
   return run(
     "killing the units",
-    { "sh", "-c", write_kill_script(group, states) },
+    { "sh", "-c", build_kill_script(group, states) },
     { user = USER, timeout_ms = systemd.KILL_MS }
   )
 end
@@ -286,8 +300,7 @@ local function list_earlier_units(group)
   return units
 end
 
---- Starts the lease unit, which ends after lifetime_ms. Returns the ID of its main process.
-function systemd.start_lease(group, lifetime_ms)
+local function list_lease_properties(group, lifetime_ms)
   local properties = {
     "Description=moonkeeper lease of " .. group.title,
     ("WatchdogSec=%dms"):format(lifetime_ms),
@@ -304,11 +317,17 @@ function systemd.start_lease(group, lifetime_ms)
     "ExecStopPost=-sh",
     "StandardInput=data",
     "StandardInputData="
-      .. mk.base64.encode(skip_if_unmanaged(group) .. write_kill_script(group, group.states)),
+      .. mk.base64.encode(skip_if_unmanaged(group) .. build_kill_script(group, group.states)),
   }
   for _, unit in ipairs(list_earlier_units(group)) do
     table.insert(properties, "After=" .. unit)
   end
+  return properties
+end
+
+--- Starts the lease unit, which ends after lifetime_ms. Returns the ID of its main process.
+function systemd.start_lease(group, lifetime_ms)
+  local properties = list_lease_properties(group, lifetime_ms)
   local argv = { "systemd-run", "--quiet", "--collect", "--unit=" .. lease_unit(group) }
   for _, property in ipairs(properties) do
     table.insert(argv, "--property=" .. property:gsub("\\", "\\\\"))
@@ -350,8 +369,8 @@ function systemd.detach(group)
   return run("detaching the units", argv, { user = USER, timeout_ms = SHOW_TIMEOUT_MS })
 end
 
---- Makes the lease unit end lifetime_ms after systemd has processed the request, which it has on return. Root
---- may send notifications on behalf of another process; see sd_pid_notify(3).
+--- Makes the lease unit end lifetime_ms after systemd has processed the request, and waits until it has.
+--- Root may send notifications on behalf of another process; see sd_pid_notify(3).
 function systemd.extend_lease(pid, lifetime_ms)
   local argv = { "systemd-notify", "--pid=" .. pid, "WATCHDOG_USEC=" .. 1000 * lifetime_ms }
   return run(
