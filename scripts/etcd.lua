@@ -6,6 +6,7 @@
 --   etcd.transport       call handling for both protocols
 --   etcd.leader_monitor  the end of streams that require a leader
 --   etcd.capacity        limits on the memory of streams, watches and calls
+--   etcd.codes           gRPC status codes
 --   etcd.messages        errors and parts of responses
 --   etcd.range           range reads and compaction
 --   etcd.txn             put, delete and transactions
@@ -98,11 +99,15 @@ local methods = {
 }
 local PACKAGES = { Lock = "v3lockpb", Election = "v3electionpb", Health = "grpc.health.v1" }
 
-local by_grpc_path, by_json_path = {}, {}
+local by_grpc_path = {}
+local by_json_path = {}
 for name, method in pairs(methods) do
   local schema = protobuf.methods["etcdserverpb." .. name]
-  method.input, method.output = schema.input, schema.output
-  by_grpc_path[("/%s.%s"):format(PACKAGES[name:match "%a+"] or "etcdserverpb", name)] = method
+  method.input = schema.input
+  method.output = schema.output
+  local service = name:match "%a+"
+  local package_name = PACKAGES[service] or "etcdserverpb"
+  by_grpc_path[("/%s.%s"):format(package_name, name)] = method
   for _, path in ipairs(method) do
     by_json_path[path] = method
   end
@@ -117,7 +122,10 @@ local AS_USER = { permission = "public", as_user = true }
 
 local function serve_grpc(req)
   local method = by_grpc_path[req.path]
-  return method and grpc.serve(method, req) or grpc.reject(req)
+  if not method then
+    return grpc.reject(req)
+  end
+  return grpc.serve(method, req)
 end
 
 mk.http.route("GRPC", "/:service/:method", serve_grpc, AS_USER)
@@ -133,7 +141,10 @@ end, AS_USER)
 for _, prefix in ipairs { "/v3", "/v3beta", "/v3alpha" } do
   mk.http.route("POST", prefix .. "/*call", function(req)
     local method = by_json_path[req.params.call]
-    return method and json.serve(method, req) or { status = 404, body = "Not Found\n" }
+    if not method then
+      return { status = 404, body = "Not Found\n" }
+    end
+    return json.serve(method, req)
   end, AS_USER)
   mk.http.route("POST", prefix .. "/lease/keepalive", function(req)
     return json.serve(KEEP_ALIVE, req)

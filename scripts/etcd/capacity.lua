@@ -1,24 +1,35 @@
 -- Limits the streams, watches and calls of each user, so that they cannot exhaust the script's memory.
+--
+-- A stream or a watch holds a *claim* on an estimated number of *units*, each 1 KiB of the heap. Together,
+-- they may use three quarters of the heap. Short-lived work is measured instead; see claim_heap().
+local codes = require "etcd.codes"
 local core = require "moonkeeper.core"
 local messages = require "etcd.messages"
 
 local capacity = {}
 
-local UNITS_MAX = core.heap_limit() // 4 * 3 >> 10 -- One unit is 1 KiB of the heap.
+local UNIT_BYTES = 1024
+local STREAM_UNITS = 14
+local RENEWAL_STREAM_UNITS = 11 -- Unlike other streams, it has no second long-lived task.
+local WATCH_UNITS = 6
+local WATCH_KEY_BYTES_PER_UNIT = 512
+local UNITS_MAX = core.heap_limit() // 4 * 3 // UNIT_BYTES
 local RENEWAL_RESERVE_UNITS = UNITS_MAX // 16 -- in addition, so that watches cannot cost a client its leases
 
---- Returns the units of a stream. Only one that renews leases has no further long-lived task. A JSON stream
---- retains its requests.
+--- Returns the units of a stream. A JSON stream retains its requests.
 function capacity.stream_units(method, req)
-  return (method.is_renewal and 11 or 14) + #(req.body or "") // 1024
+  local units = method.is_renewal and RENEWAL_STREAM_UNITS or STREAM_UNITS
+  return units + #(req.body or "") // UNIT_BYTES
 end
 
 --- Returns the units of a watch, which retains its range and the common prefix of the bounds.
 function capacity.watch_units(request)
-  return 6 + (2 * #request.key + #(request.range_end or "")) // 512
+  local key_bytes = 2 * #request.key + #(request.range_end or "")
+  return WATCH_UNITS + key_bytes // WATCH_KEY_BYTES_PER_UNIT
 end
 
-local total, totals_by_user = 0, {}
+local total = 0
+local totals_by_user = {}
 
 local function add_units(user, units)
   total = total + units
@@ -50,14 +61,17 @@ end
 ---@param user string? nil for clients that need no token.
 ---@param is_renewal? boolean Whether the capacity is needed to renew leases.
 function capacity.has_room(user, is_renewal)
-  local free = UNITS_MAX - total + (is_renewal and RENEWAL_RESERVE_UNITS or 0)
+  local free = UNITS_MAX - total
+  if is_renewal then
+    free = free + RENEWAL_RESERVE_UNITS
+  end
   return (totals_by_user[user] or 0) < 2 * free
 end
 
 --- Raises an error if the user may not create another watch. UNAVAILABLE would end the whole stream.
 function capacity.check(user)
   if not capacity.has_room(user) then
-    messages.fail(8, "etcdserver: too many requests")
+    messages.fail(codes.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
   end
 end
 

@@ -1,4 +1,5 @@
 -- The gRPC protocol. The node's HTTP server handles HTTP/2 and splits the input into messages.
+local codes = require "etcd.codes"
 local messages = require "etcd.messages"
 local protobuf = require "moonkeeper.protobuf"
 local transport = require "etcd.transport"
@@ -6,7 +7,8 @@ local transport = require "etcd.transport"
 local grpc = {}
 
 -- Clients that receive this error authenticate again.
-local INVALID_TOKEN = { grpc_code = 16, message = "etcdserver: invalid auth token" }
+local INVALID_TOKEN =
+  { grpc_code = codes.UNAUTHENTICATED, message = "etcdserver: invalid auth token" }
 
 -- Maps each unimplemented method or service to the equivalent moonkeeper subcommand.
 local EQUIVALENTS = {
@@ -18,6 +20,7 @@ local EQUIVALENTS = {
   Snapshot = "backup",
 }
 
+-- A message is preceded by a byte that tells whether it is compressed, and by its size.
 local function frame(size)
   return (">BI4"):pack(0, size), ""
 end
@@ -30,11 +33,15 @@ local function decode(type_name, bytes)
   if err.code == "too_large" then
     messages.raise(err)
   end
-  messages.fail(3, "cannot decode the request: it is not a valid " .. type_name)
+  messages.fail(
+    codes.INVALID_ARGUMENT,
+    "cannot decode the request: it is not a valid " .. type_name
+  )
 end
 
+-- Returns the headers or trailers for an error. A denied client that has no user is told to authenticate.
 local function status_of(err, req)
-  if err.grpc_code == 7 and not req.user then
+  if err.grpc_code == codes.PERMISSION_DENIED and not req.user then
     err = req.has_token and INVALID_TOKEN or messages.NO_USER
   end
   return { ["grpc-status"] = err.grpc_code, ["grpc-message"] = err.message:gsub("%c", " ") }
@@ -44,7 +51,7 @@ local function open_stream(method, req)
   local response = {}
   function response.body(send, receive)
     local function receive_request()
-      local bytes = req.body or receive()
+      local bytes = req.body or receive() -- The first message arrives as the body.
       req.body = nil
       if not bytes then
         return nil
@@ -74,7 +81,8 @@ end
 --- Serves one call.
 ---@param method etcd.Method
 function grpc.serve(method, req)
-  req.format, req.requires_leader = "protobuf", req.headers.hasleader == "true"
+  req.format = "protobuf"
+  req.requires_leader = req.headers.hasleader == "true"
   req.has_token = req.headers.authorization ~= nil
   local response, err = messages.try(respond, method, req)
   return response or { headers = status_of(err, req) }
@@ -82,13 +90,14 @@ end
 
 --- Rejects a call of an unimplemented method.
 function grpc.reject(req)
-  local service, name = req.params.service, req.params.method
+  local service = req.params.service
+  local name = req.params.method
   local message = "moonkeeper does not implement this method"
   local command = EQUIVALENTS[name] or EQUIVALENTS[service]
   if command then
     message = ("%s; use `moonkeeper %s`"):format(message, command)
   end
-  return { headers = status_of({ grpc_code = 12, message = message }, req) }
+  return { headers = status_of({ grpc_code = codes.UNIMPLEMENTED, message = message }, req) }
 end
 
 return grpc

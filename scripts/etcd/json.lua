@@ -1,4 +1,8 @@
 -- The JSON gateway: requests and responses in the Protocol Buffers JSON mapping over HTTP/1.1.
+--
+-- A request is converted to the same table as a gRPC request, so the handlers do not depend on the protocol.
+-- The body of a streaming call is a *sequence*: all of its requests, as consecutive JSON objects.
+local codes = require "etcd.codes"
 local core = require "moonkeeper.core"
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"
@@ -10,20 +14,22 @@ local json = {}
 local HEADERS = { ["content-type"] = "application/json" }
 -- HTTP status for each gRPC code.
 local STATUS = {
-  [3] = 400,
-  [5] = 404,
-  [7] = 403,
-  [8] = 429,
-  [9] = 412,
-  [11] = 400,
-  [12] = 501,
-  [13] = 500,
-  [14] = 503,
+  [codes.INVALID_ARGUMENT] = 400,
+  [codes.NOT_FOUND] = 404,
+  [codes.PERMISSION_DENIED] = 403,
+  [codes.RESOURCE_EXHAUSTED] = 429,
+  [codes.FAILED_PRECONDITION] = 412,
+  [codes.OUT_OF_RANGE] = 400,
+  [codes.UNIMPLEMENTED] = 501,
+  [codes.INTERNAL] = 500,
+  [codes.UNAVAILABLE] = 503,
 }
 
 -- These limits keep the conversion of a request well within the CPU budget of its task.
+local INTEGER_BYTES_MAX = 64
 local LIST_ELEMENTS_MAX = 4096 -- in all lists of a request
-local SEQUENCE_BYTES_MAX, SEQUENCE_REQUESTS_MAX = 64 << 10, 128
+local SEQUENCE_BYTES_MAX = 64 << 10
+local SEQUENCE_REQUESTS_MAX = 128
 
 -- ---- requests ------------------------------------------------------------------------------------
 
@@ -39,25 +45,34 @@ local read = {}
 
 function read.string(value)
   if type(value) ~= "string" then
-    messages.fail(3, "expected a string, got " .. type(value))
+    messages.fail(codes.INVALID_ARGUMENT, "expected a string, got " .. type(value))
   end
   return value
 end
 
 function read.bytes(value)
-  return mk.base64.decode(read.string(value)) or messages.fail(3, "illegal base64 data")
+  local bytes = mk.base64.decode(read.string(value))
+  if not bytes then
+    messages.fail(codes.INVALID_ARGUMENT, "illegal base64 data")
+  end
+  return bytes
 end
 
 function read.integer(value)
-  local is_decimal = type(value) == "string" and #value <= 64 and value:find "^%-?%d+$"
-  local number = is_decimal and tonumber(value) or value
-  number = type(number) == "number" and math.tointeger(number)
-  return number or messages.fail(3, "expected an integer")
+  -- The JSON mapping allows a decimal string in place of a number.
+  if type(value) == "string" and #value <= INTEGER_BYTES_MAX and value:find "^%-?%d+$" then
+    value = tonumber(value)
+  end
+  local integer = type(value) == "number" and math.tointeger(value)
+  if not integer then
+    messages.fail(codes.INVALID_ARGUMENT, "expected an integer")
+  end
+  return integer
 end
 
 function read.bool(value)
   if type(value) ~= "boolean" then
-    messages.fail(3, "expected a boolean")
+    messages.fail(codes.INVALID_ARGUMENT, "expected a boolean")
   end
   return value
 end
@@ -66,12 +81,16 @@ function read.enum(value, field)
   if type(value) ~= "string" then
     return read.integer(value)
   end
-  return field.values[value] or messages.fail(3, "unknown value for enum " .. field.name)
+  local number = field.values[value]
+  if not number then
+    messages.fail(codes.INVALID_ARGUMENT, "unknown value for enum " .. field.name)
+  end
+  return number
 end
 
 local function read_list(values, field, left)
   if type(values) ~= "table" then
-    messages.fail(3, "expected a list")
+    messages.fail(codes.INVALID_ARGUMENT, "expected a list")
   end
   left.elements = left.elements - #values
   if left.elements < 0 then
@@ -86,7 +105,7 @@ end
 
 local function read_message(object, type_name, left)
   if type(object) ~= "table" then
-    messages.fail(3, "expected an object")
+    messages.fail(codes.INVALID_ARGUMENT, "expected an object")
   end
   local message = {}
   for _, field in ipairs(protobuf.types[type_name]) do
@@ -95,7 +114,11 @@ local function read_message(object, type_name, left)
       value = object[field.camel_case]
     end
     if value ~= nil and value ~= mk.null then
-      message[field.name] = (field.repeated and read_list or read[field.kind])(value, field, left)
+      if field.repeated then
+        message[field.name] = read_list(value, field, left)
+      else
+        message[field.name] = read[field.kind](value, field, left)
+      end
     end
   end
   return message
@@ -126,8 +149,9 @@ local function iterate_sequence(type_name, text)
     end
     -- An unanchored search would take quadratic time on unbalanced input.
     local object, after = text:match("^%s*(%b{})%s*()", position)
-    if not object then
-      object, after = text:sub(position), #text + 1
+    if not object then -- decode() reports what is wrong with the rest.
+      object = text:sub(position)
+      after = #text + 1
     end
     position = after <= #text and after or nil
     return decode(type_name, object)
@@ -153,7 +177,10 @@ end
 
 -- An error message can quote a key that is not UTF-8, which mk.json.encode would reject.
 local function printable(message)
-  return utf8.len(message) and message or (message:gsub("[\128-\255]", "?"))
+  if utf8.len(message) then
+    return message
+  end
+  return (message:gsub("[\128-\255]", "?"))
 end
 
 -- Returns an HTTP response with a plain table as its JSON body.
@@ -180,7 +207,8 @@ end
 
 local function open_stream(method, req)
   transport.check_stream_request(req.body)
-  method.check(iterate_sequence(method.input, req.body)())
+  local read_first = iterate_sequence(method.input, req.body)
+  method.check(read_first())
   return function(send)
     local receive = iterate_sequence(method.input, req.body)
     local err = transport.run_stream(method, req, receive, send, frame_result)
@@ -191,7 +219,7 @@ local function open_stream(method, req)
 end
 
 local function error_response(err, req)
-  if err.grpc_code == 7 and not req.user then
+  if err.grpc_code == codes.PERMISSION_DENIED and not req.user then
     err = messages.NO_USER
   end
   local message = printable(err.message)
@@ -221,7 +249,8 @@ end
 --- Serves one HTTP request.
 ---@param method etcd.Method
 function json.serve(method, req)
-  req.format, req.requires_leader = "json", req.headers["grpc-metadata-hasleader"] == "true"
+  req.format = "json"
+  req.requires_leader = req.headers["grpc-metadata-hasleader"] == "true"
   local body, err = messages.try(build_body, method, req)
   if body then
     return { headers = HEADERS, body = body }

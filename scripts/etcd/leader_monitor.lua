@@ -7,7 +7,8 @@ local leader_monitor = {}
 
 local POLL_MS = 500
 
-local tasks_by_stream, has_streams = {}, mk.task.event()
+local tasks_by_stream = {}
+local has_streams = mk.task.event()
 local has_had_leader = false
 
 --- Call at startup and after each election.
@@ -17,10 +18,14 @@ end
 
 --- Returns true if the node has had a leader since it started, and has been without one for seconds.
 function leader_monitor.has_lost_leader()
-  return has_had_leader and (mk.health.status() or {}).is_stale
+  if not has_had_leader then
+    return false
+  end
+  local health = mk.health.status()
+  return health and health.is_stale
 end
 
---- Arranges to set stream.has_lost_leader and to cancel the current task when the node is stale.
+--- Arranges to call stream:mark_leader_lost() and to cancel the current task when the node is stale.
 function leader_monitor.add(stream)
   tasks_by_stream[stream] = core.current()
   has_streams:set()
@@ -34,7 +39,7 @@ local function end_streams()
   local ending = tasks_by_stream
   tasks_by_stream = {}
   for stream, task in pairs(ending) do
-    stream.has_lost_leader = true
+    stream:mark_leader_lost()
     task:cancel "the node has no leader"
     mk.task.checkpoint() -- A canceled task has only a short time to unwind.
   end

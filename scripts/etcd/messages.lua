@@ -1,4 +1,6 @@
--- Error values and response builders shared by the etcd handlers.
+-- Error values and response builders shared by the etcd handlers. A handler fails by raising a *gRPC error*,
+-- a table { grpc_code, message }, which the protocol sends to the client. Any other error is a bug.
+local codes = require "etcd.codes"
 local core = require "moonkeeper.core"
 local mk = require "moonkeeper"
 local protobuf = require "moonkeeper.protobuf"
@@ -8,7 +10,8 @@ local messages = {}
 -- ---- errors --------------------------------------------------------------------------------------
 
 -- When etcd clients receive this error, they authenticate and retry the request.
-messages.NO_USER = { grpc_code = 3, message = "etcdserver: user name is empty" }
+messages.NO_USER =
+  { grpc_code = codes.INVALID_ARGUMENT, message = "etcdserver: user name is empty" }
 
 -- Raises a gRPC error. Clients match on the message text.
 function messages.fail(code, message)
@@ -27,64 +30,68 @@ function messages.try(fn, ...)
   return nil, result
 end
 
-local INTERNAL, UNAVAILABLE = 13, 14
-
 -- The gRPC code and message for each error code in src/base/err.h. Without a message, ours is used. Every
 -- condition that a retry or another member can resolve is UNAVAILABLE. The Go client derives the code from
 -- the messages of etcd, so an entry must not combine such a message with another code than etcd does.
 local ERRORS_BY_CODE = {
-  not_leader = { UNAVAILABLE, "etcdserver: no leader" },
-  timeout = { UNAVAILABLE, "etcdserver: request timed out" },
-  outcome_unknown = { UNAVAILABLE, "etcdserver: request timed out" },
-  unreachable = { UNAVAILABLE, "etcdserver: request timed out" },
-  shutdown = { UNAVAILABLE, "etcdserver: server stopped" },
-  busy = { UNAVAILABLE },
-  canceled = { UNAVAILABLE },
-  expired = { UNAVAILABLE },
+  not_leader = { codes.UNAVAILABLE, "etcdserver: no leader" },
+  timeout = { codes.UNAVAILABLE, "etcdserver: request timed out" },
+  outcome_unknown = { codes.UNAVAILABLE, "etcdserver: request timed out" },
+  unreachable = { codes.UNAVAILABLE, "etcdserver: request timed out" },
+  shutdown = { codes.UNAVAILABLE, "etcdserver: server stopped" },
+  busy = { codes.UNAVAILABLE },
+  canceled = { codes.UNAVAILABLE },
+  expired = { codes.UNAVAILABLE },
   -- These errors concern only one node.
-  corrupt = { UNAVAILABLE },
-  io = { UNAVAILABLE },
-  locked = { UNAVAILABLE },
-  no_cluster = { UNAVAILABLE },
-  no_space = { UNAVAILABLE },
-  stuck = { UNAVAILABLE },
-  version = { UNAVAILABLE },
-  wrong_cluster = { UNAVAILABLE },
-  wrong_node = { UNAVAILABLE },
+  corrupt = { codes.UNAVAILABLE },
+  io = { codes.UNAVAILABLE },
+  locked = { codes.UNAVAILABLE },
+  no_cluster = { codes.UNAVAILABLE },
+  no_space = { codes.UNAVAILABLE },
+  stuck = { codes.UNAVAILABLE },
+  version = { codes.UNAVAILABLE },
+  wrong_cluster = { codes.UNAVAILABLE },
+  wrong_node = { codes.UNAVAILABLE },
   -- Every node would reject the request.
-  invalid = { 3 },
-  rejected = { 3 },
-  machine_error = { 3 },
-  truncated = { 3 },
-  too_large = { 3, "etcdserver: request is too large" },
-  not_found = { 5 },
-  denied = { 7, "etcdserver: permission denied" },
-  quota_exceeded = { 8, "etcdserver: mvcc: database space exceeded" },
-  conflict = { 9 },
-  fenced = { 9 },
-  exists = { 9, "etcdserver: lease already exists" },
+  invalid = { codes.INVALID_ARGUMENT },
+  rejected = { codes.INVALID_ARGUMENT },
+  machine_error = { codes.INVALID_ARGUMENT },
+  truncated = { codes.INVALID_ARGUMENT },
+  too_large = { codes.INVALID_ARGUMENT, "etcdserver: request is too large" },
+  not_found = { codes.NOT_FOUND },
+  denied = { codes.PERMISSION_DENIED, "etcdserver: permission denied" },
+  quota_exceeded = { codes.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded" },
+  conflict = { codes.FAILED_PRECONDITION },
+  fenced = { codes.FAILED_PRECONDITION },
+  exists = { codes.FAILED_PRECONDITION, "etcdserver: lease already exists" },
 }
 -- A reason takes precedence over the code.
 local ERRORS_BY_REASON = {
-  compacted = { 11, "etcdserver: mvcc: required revision has been compacted" },
-  future_revision = { 11, "etcdserver: mvcc: required revision is a future revision" },
-  cursor_closed = { UNAVAILABLE, "etcdserver: request timed out" },
-  unknown_machine = { UNAVAILABLE }, -- A new cluster has not installed kv yet.
-  lease_not_found = { 5, "etcdserver: requested lease not found" },
-  key_not_found = { 3, "etcdserver: key not found" },
-  duplicate_key = { 3, "etcdserver: duplicate key given in txn request" },
-  too_many_operations = { 3, "etcdserver: too many operations in txn request" },
+  compacted = { codes.OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted" },
+  future_revision = {
+    codes.OUT_OF_RANGE,
+    "etcdserver: mvcc: required revision is a future revision",
+  },
+  cursor_closed = { codes.UNAVAILABLE, "etcdserver: request timed out" },
+  unknown_machine = { codes.UNAVAILABLE }, -- A new cluster has not installed kv yet.
+  lease_not_found = { codes.NOT_FOUND, "etcdserver: requested lease not found" },
+  key_not_found = { codes.INVALID_ARGUMENT, "etcdserver: key not found" },
+  duplicate_key = { codes.INVALID_ARGUMENT, "etcdserver: duplicate key given in txn request" },
+  too_many_operations = { codes.INVALID_ARGUMENT, "etcdserver: too many operations in txn request" },
 }
 
 -- Raises the etcd equivalent of a moonkeeper error.
 function messages.raise(err)
-  local mapped = ERRORS_BY_REASON[err.reason] or ERRORS_BY_CODE[err.code] or { INTERNAL }
+  local mapped = ERRORS_BY_REASON[err.reason] or ERRORS_BY_CODE[err.code] or { codes.INTERNAL }
   messages.fail(mapped[1], mapped[2] or err.message or err.code)
 end
 
 -- Returns the result of a request to the node, or raises its error.
 function messages.check(result, err)
-  return result or messages.raise(err)
+  if not result then
+    messages.raise(err)
+  end
+  return result
 end
 
 -- Calls "propose" or "query" on the kv state machine. A stored value that is a table stays encoded, because
@@ -101,30 +108,34 @@ function messages.query(name, args, opts)
   return messages.check(messages.request("query", name, args, opts))
 end
 
+local BAD_TOKEN_ERRORS = { denied = true, invalid = true, too_large = true }
+
 -- Returns the name of a token's user, or nil if the token is invalid. Raises UNAVAILABLE if the node cannot
 -- verify the token.
 function messages.user_of(token)
   local name, err = mk.unstable.http.user_of(token)
-  local is_bad_token = err
-    and (err.code == "denied" or err.code == "invalid" or err.code == "too_large")
-  if err and not is_bad_token then
-    messages.fail(UNAVAILABLE, err.message)
+  if err and not BAD_TOKEN_ERRORS[err.code] then
+    messages.fail(codes.UNAVAILABLE, err.message)
   end
   return name
 end
 
 -- ---- responses ----------------------------------------------------------------------------------
 
+local FNV_OFFSET_BASIS = 0xcbf29ce484222325
+local FNV_PRIME = 0x100000001b3
+
 -- Derives a stable numeric ID from a name with FNV-1a.
 function messages.id_of(name)
-  local hash = 0xcbf29ce484222325
+  local hash = FNV_OFFSET_BASIS
   for i = 1, #name do
-    hash = (hash ~ name:byte(i)) * 0x100000001b3
+    hash = (hash ~ name:byte(i)) * FNV_PRIME
   end
   return hash & math.maxinteger
 end
 
-local cluster_id, member_id = messages.id_of(mk.info().cluster), messages.id_of(mk.info().id)
+local cluster_id = messages.id_of(mk.info().cluster)
+local member_id = messages.id_of(mk.info().id)
 
 -- Returns a ResponseHeader. The revision defaults to the last applied index.
 function messages.header(index)
@@ -137,7 +148,7 @@ function messages.header(index)
   }
 end
 
-local texts_by_task = setmetatable({}, { __mode = "k" })
+local texts_by_task = setmetatable({}, { __mode = "k" }) -- the buffers that to_json() has created
 
 -- Frees the JSON texts that the current task has converted, including those that it did not encode.
 function messages.release_texts()
@@ -198,7 +209,10 @@ function messages.check_buffered(result, err)
   if err.code ~= "too_large" then
     messages.raise(err)
   end
-  messages.fail(8, "cannot send the response: it exceeds 128 MiB; request fewer keys")
+  messages.fail(
+    codes.RESOURCE_EXHAUSTED,
+    "cannot send the response: it exceeds 128 MiB; request fewer keys"
+  )
 end
 
 -- Returns an empty list for a repeated field of a unary response. Its elements are encoded as they
@@ -234,12 +248,16 @@ end
 
 messages.RESPONSE_BYTES_MAX = 128 << 20
 
+-- Size of an encoded record, apart from its key and value.
+local JSON_RECORD_BYTES = 110
+local PROTOBUF_RECORD_BYTES = 16
+
 -- Estimates the encoded size of a range from its `records` and `bytes`. The estimate is slightly high.
 function messages.estimate_bytes(req, size)
   if req.format == "json" then
-    return size.bytes * 4 // 3 + size.records * 110
+    return size.bytes * 4 // 3 + size.records * JSON_RECORD_BYTES -- Base64 adds a third.
   end
-  return size.bytes + size.records * 16
+  return size.bytes + size.records * PROTOBUF_RECORD_BYTES
 end
 
 return messages

@@ -1,14 +1,26 @@
 -- Request handling shared by gRPC and the JSON gateway.
 --
--- `req` is the route's request, to which the protocol adds `format` (for moonkeeper.protobuf) and
--- `requires_leader`, and transport.admit adds `task`, the task of the handler. A `frame` function takes
--- the size of an encoded message and returns the text that precedes and follows it.
+-- A unary call has one request and one response, and a stream has any number of both. A response that waits
+-- for a slow client stays outside the Lua heap, which all users share.
+--
+-- The protocol supplies three functions. decode(type_name, body) returns a request. frame(size) returns the
+-- texts that precede and follow an encoded message. send(chunk) writes to the client.
 local capacity = require "etcd.capacity"
+local codes = require "etcd.codes"
 local core = require "moonkeeper.core"
 local leader_monitor = require "etcd.leader_monitor"
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"
 local protobuf = require "moonkeeper.protobuf"
+
+---@class etcd.Call The request of an HTTP route, always named `req`, with these additional fields.
+---@field format "protobuf"|"json" Set by the protocol.
+---@field requires_leader boolean Whether the client wants an error if the node has no leader.
+---@field has_token boolean? Whether a gRPC client has sent a token, which may be invalid.
+---@field task mk.Task The task of the handler.
+---@field lists userdata[] The buffers of a unary response; see messages.records.
+---@field committed_at integer? Revision of a write that the handler has committed.
+---@field response_bytes integer? Size of a response that is sent in chunks.
 
 local transport = {}
 
@@ -29,7 +41,7 @@ function transport.admit(method, req)
   if method.unary or leader_monitor.has_lost_leader() then
     messages.raise { code = "not_leader" }
   end
-  messages.fail(14, "cannot open the stream yet: the cluster is electing a leader")
+  messages.fail(codes.UNAVAILABLE, "cannot open the stream yet: the cluster is electing a leader")
 end
 
 -- Waits until the client can take more data. A task that blocked with a chunk in hand would keep it in the
@@ -40,7 +52,10 @@ end
 
 local function send_next_chunk(send, spool, prefix, suffix)
   local chunk = prefix .. spool:read()
-  return send(#spool == 0 and chunk .. suffix or chunk)
+  if #spool == 0 then
+    return send(chunk .. suffix)
+  end
+  return send(chunk)
 end
 
 -- Ends a call at a point where no status can be sent. Does not return. Unlike an error, a cancellation is
@@ -83,6 +98,8 @@ local Lists = {
   end,
 }
 
+-- Returns the encoded response. A handler that has to wait returns a function instead of a response; the
+-- result is then a streaming etcd.Method that calls this function.
 local function run_unary(method, req, request, frame)
   local response = method.unary(request, req)
   if type(response) == "function" then
@@ -94,7 +111,7 @@ local function run_unary(method, req, request, frame)
     }
   end
   for _, list in ipairs(req.lists) do
-    list:reserve(0)
+    list:reserve(0) -- releases the space that was reserved but not used
   end
   return transport.encode(req, method.output, response, frame)
 end
@@ -105,25 +122,40 @@ local function begin_call(method, req, decode, frame)
   local _ <close> = capacity.claim_heap()
   local lists <close> = setmetatable({}, Lists) -- filled by messages.records
   req.lists = lists
-  local request = method.input == "EmptyRequest" and {} or decode(method.input, req.body)
+  local request
+  if method.input == "EmptyRequest" then
+    request = {}
+  else
+    request = decode(method.input, req.body)
+  end
   req.body = nil -- The handler may wait for a long time.
   local encoded, err = messages.try(run_unary, method, req, request, frame)
   req.headers = nil -- The client may take a long time to read the response.
   if err and req.committed_at then
     local message = "cannot complete the request, although it changed keys at revision %d: %s"
-    messages.fail(14, message:format(req.committed_at, err.message))
+    messages.fail(codes.UNAVAILABLE, message:format(req.committed_at, err.message))
   end
   if type(encoded) == "table" then
     return nil, encoded
   end
-  return encoded or error(err, 0)
+  if not encoded then
+    error(err, 0)
+  end
+  return encoded
 end
 
 -- ---- streams -------------------------------------------------------------------------------------
 
 --- A streaming call. It ends when all of its tasks have returned or one has raised a gRPC error.
 ---@class etcd.Stream
----@field req table
+---@field req etcd.Call
+---@field id integer Identifies the stream to the HTTP server.
+---@field output string Type of the responses.
+---@field send_chunk function The protocol's `send`.
+---@field frame function
+---@field mutex table Its `slot` is a channel of size 1, which is full while a task holds the lock.
+---@field is_locked boolean
+---@field has_lost_leader boolean? Whether etcd.leader_monitor has ended the stream.
 ---@field claim table The stream's capacity; see capacity.claim.
 ---@field receive fun(): table? Waits for the next request. Returns nil after the last one.
 local Stream = {}
@@ -189,6 +221,11 @@ end
 function Stream:send(response)
   local _ <close> = self:lock()
   self:write(response)
+end
+
+--- Makes the stream end with the error "no leader" once its task has been canceled.
+function Stream:mark_leader_lost()
+  self.has_lost_leader = true
 end
 
 function Stream:__close()
