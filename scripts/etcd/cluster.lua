@@ -1,4 +1,6 @@
--- The etcd Cluster, Maintenance and Auth APIs.
+-- The etcd Cluster, Maintenance and Auth APIs. They only describe the cluster and verify tokens; members and
+-- users are changed with moonkeeper's own commands.
+local codes = require "etcd.codes"
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"
 
@@ -14,12 +16,13 @@ local ALARM_ACTIVATE = 1
 -- already use. Patroni lists the members before it authenticates.
 function cluster.list_members(_, req)
   local members = {}
-  local is_run = req.headers["moonkeeper-run"] ~= nil
-  local url = (is_run and "http" or req.scheme) .. "://" .. (req.headers.host or "")
+  local is_under_run_command = req.headers["moonkeeper-run"] ~= nil
+  local scheme = is_under_run_command and "http" or req.scheme
+  local url = scheme .. "://" .. (req.headers.host or "")
   if not req.authenticated then
     return { members = { { clientURLs = { url } } } }
   end
-  if is_run then
+  if is_under_run_command then
     members[1] = { ID = messages.id_of "run", name = "run", clientURLs = { url } }
     return { header = messages.header(), members = members }
   end
@@ -72,7 +75,7 @@ end
 function cluster.alarm(request)
   if request.action == ALARM_ACTIVATE then
     messages.fail(
-      12,
+      codes.UNIMPLEMENTED,
       "moonkeeper does not implement alarms; use `moonkeeper quota` to limit writes"
     )
   end
@@ -88,9 +91,12 @@ function cluster.authenticate(request, req)
   -- Only a node that requires no tokens accepts a request without a user. Clients recognize this error, and
   -- continue without a token.
   if req.authenticated and not req.user then
-    messages.fail(9, "etcdserver: authentication is not enabled")
+    messages.fail(codes.FAILED_PRECONDITION, "etcdserver: authentication is not enabled")
   end
-  messages.fail(3, "etcdserver: authentication failed, invalid user ID or password")
+  messages.fail(
+    codes.INVALID_ARGUMENT,
+    "etcdserver: authentication failed, invalid user ID or password"
+  )
 end
 
 return cluster

@@ -1,13 +1,14 @@
--- The etcd Election service. An election is a queue as in etcd.lock, whose owner is the leader.
+-- The etcd Election service. An election is a queue as in etcd.lock, whose owner is the leader. In this file,
+-- "leader" always means that client, and never the Raft leader. etcd reports the errors of this service with
+-- the status UNKNOWN.
 local capacity = require "etcd.capacity"
+local codes = require "etcd.codes"
 local lock = require "etcd.lock"
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"
 local range = require "etcd.range"
 
 local election = {}
-
-local UNKNOWN = 2 -- etcd's status for all errors of this service
 
 local function campaign_response(place, header)
   return {
@@ -36,7 +37,10 @@ local function change_key(leader, op)
 end
 
 local function check_leader(request)
-  local leader = request.leader or messages.fail(UNKNOWN, '"leader" field must be provided')
+  local leader = request.leader
+  if not leader then
+    messages.fail(codes.UNKNOWN, '"leader" field must be provided')
+  end
   range.check_key(leader)
   return leader
 end
@@ -48,13 +52,14 @@ function election.proclaim(request, req)
     { op = "set", value = request.value or "", lease = lock.lease_of(leader.lease, req) }
   )
   if not result.succeeded then
-    messages.fail(UNKNOWN, "election: not leader")
+    messages.fail(codes.UNKNOWN, "election: not leader")
   end
   return { header = messages.header(result.index) }
 end
 
 function election.resign(request)
-  return { header = messages.header(change_key(check_leader(request), { op = "delete" }).index) }
+  local result = change_key(check_leader(request), { op = "delete" })
+  return { header = messages.header(result.index) }
 end
 
 local function leader_response(record, revision)
@@ -64,7 +69,7 @@ end
 function election.leader(request)
   local found = lock.find { prefix = lock.prefix_of(request), sort = "created" }
   if not found.item then
-    messages.fail(UNKNOWN, "election: no leader")
+    messages.fail(codes.UNKNOWN, "election: no leader")
   end
   return leader_response(found.item, found.index)
 end
@@ -79,8 +84,10 @@ end
 ---@field revision integer? Revision up to which the election has been reported.
 ---@field sent string? Identifies the last record that was sent.
 
+-- Notes the leader's record. Returns the response for it, or nil if the client already has it.
 local function report(observer, record, revision)
-  observer.key, observer.revision = record.key, revision
+  observer.key = record.key
+  observer.revision = revision
   local identity = record.version .. ":" .. record.key
   if identity == observer.sent then
     return nil -- After a gap, the record can be unchanged.
@@ -91,7 +98,8 @@ end
 
 local function read_leader(observer)
   local found = lock.find { prefix = observer.prefix, sort = "created" }
-  observer.key, observer.revision = nil, found.index
+  observer.key = nil
+  observer.revision = found.index
   return found.item and report(observer, found.item, found.index)
 end
 

@@ -1,10 +1,13 @@
 -- The standard gRPC health service, grpc.health.v1. Like /health, it reports whether the node is ready.
+local codes = require "etcd.codes"
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"
 
 local health = {}
 
-local SERVING, NOT_SERVING, SERVICE_UNKNOWN = 1, 2, 3
+local SERVING = 1
+local NOT_SERVING = 2
+local SERVICE_UNKNOWN = 3
 local POLL_MS = 500
 local ANONYMOUS_WATCHES_MAX = 256
 
@@ -24,15 +27,18 @@ end
 
 function health.check(request)
   if not is_known(request) then
-    messages.fail(5, "unknown service")
+    messages.fail(codes.NOT_FOUND, "unknown service")
   end
   return { status = read_status() }
 end
 
 -- All watches share one request to the node, so that their number does not affect it.
-local latest, expires_ms = nil, 0
-local is_polling, polled = false, mk.task.event()
--- This also runs in a canceled task, which cannot use a channel.
+local latest
+local expires_ms = 0
+local is_polling = false
+local polled = mk.task.event()
+-- Closing this value ends a poll. That also happens in a canceled task, which cannot use a channel, so the
+-- mutex consists of a flag and an event.
 local POLLING = setmetatable({}, {
   __close = function()
     is_polling = false
@@ -75,7 +81,8 @@ function health.watch(stream)
   if not stream.req.authenticated then
     admit_anonymous()
   end
-  local has_status, sent = is_known(stream.receive() or {}), nil
+  local has_status = is_known(stream.receive() or {})
+  local sent
   while true do
     local status = has_status and poll_status() or SERVICE_UNKNOWN
     if status ~= sent then

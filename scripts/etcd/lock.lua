@@ -4,6 +4,7 @@
 -- revision is the owner. Client libraries use the same layout for the locks and elections that they
 -- implement themselves, so both kinds of clients can share a name.
 local capacity = require "etcd.capacity"
+local codes = require "etcd.codes"
 local core = require "moonkeeper.core"
 local cursor = require "moonkeeper.cursor"
 local lease = require "etcd.lease"
@@ -16,7 +17,6 @@ local lock = {}
 local DEFAULT_TTL = 60 -- seconds, as in etcd
 local RETRY_MS = 100
 local LEAVE_TIMEOUT_MS = 60000 -- outlasts an election
-local UNKNOWN, UNAVAILABLE = 2, 14
 local LOCAL_READ = { read = "local" }
 
 -- ---- shared with the Election service ------------------------------------------------------------
@@ -37,7 +37,7 @@ end
 function lock.propose(command, args)
   local result, err = messages.request("propose", command, args)
   if err and err.reason == "lease_not_found" then
-    messages.fail(UNKNOWN, "etcdserver: requested lease not found")
+    messages.fail(codes.UNKNOWN, "etcdserver: requested lease not found")
   end
   return messages.check(result, err)
 end
@@ -56,7 +56,7 @@ function lock.retry(fn, ...)
     if not err then
       return result
     end
-    if err.grpc_code ~= UNAVAILABLE then
+    if err.grpc_code ~= codes.UNAVAILABLE then
       error(err, 0)
     end
     mk.task.sleep(RETRY_MS)
@@ -65,7 +65,7 @@ end
 
 -- ---- the queue -----------------------------------------------------------------------------------
 
----@class etcd.Place
+---@class etcd.Place The position of one call in a queue.
 ---@field prefix string
 ---@field key string
 ---@field lease integer
@@ -100,7 +100,8 @@ end
 -- outcome is unknown, the key is left to its lease, because only the revision tells whose write it is. A
 -- client's cancellation does not interrupt this function; it takes effect only if the call has to wait.
 local function join(request, value, req)
-  local prefix, id = lock.prefix_of(request), lock.lease_of(request.lease, req)
+  local prefix = lock.prefix_of(request)
+  local id = lock.lease_of(request.lease, req)
   local key = prefix .. ("%s%x"):format(id < 0 and "-" or "", math.abs(id))
   local written = lock.propose("set", { key = key, value = value, lease = id }).index
   local place = { prefix = prefix, key = key, lease = id, written = written }
@@ -111,14 +112,18 @@ local function join(request, value, req)
 end
 
 local function fail_expired()
-  messages.fail(UNKNOWN, "mutex: session is expired")
+  messages.fail(codes.UNKNOWN, "mutex: session is expired")
 end
 
 -- Returns the revision at which the key was still in its place and the key's version, or raises an error.
 local function check_place(place, opts)
   local own = lock.find({ key = place.key, keys_only = true }, opts)
-  place.created = place.created or own.item and own.item.created
-  if not own.item or own.item.created ~= place.created then
+  if not own.item then
+    fail_expired()
+  end
+  -- The first check learns the position. A later difference means that the key was deleted and created again.
+  place.created = place.created or own.item.created
+  if own.item.created ~= place.created then
     fail_expired()
   end
   return own.index, own.item.version
@@ -156,7 +161,9 @@ end
 -- Returns when the key may have changed. A gap or a failure of the watch also ends the wait.
 local function wait_for_change(key, from)
   local changes <close> = messages.check(mk.kv.watch(key, { from_index = from }))
-  changes.first_key, changes.end_key, changes.keeps_values_encoded = key, key .. "\0", true
+  changes.first_key = key
+  changes.end_key = key .. "\0"
+  changes.keeps_values_encoded = true
   repeat
     mk.unstable.watch.wait(changes)
     local _ <close> = capacity.claim_heap()
@@ -165,7 +172,7 @@ local function wait_for_change(key, from)
 end
 
 -- Each waiter watches only its predecessor, so a release wakes one of them.
-local function wait_for_turn(place, req)
+local function wait_for_ownership(place, req)
   local _ <close> = capacity.claim(req.user, capacity.watch_units(place))
   local found = lock.retry(find_predecessor, place)
   while found.item do
@@ -188,7 +195,7 @@ function lock.acquire(request, value, req, respond)
   if find_predecessor(place).item then
     place.has_predecessor = true
     return function()
-      return finish(wait_for_turn(place, req))
+      return finish(wait_for_ownership(place, req))
     end
   end
   return finish(take_ownership(place, LOCAL_READ)) -- The key may have been deleted with its predecessor.

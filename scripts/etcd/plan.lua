@@ -5,6 +5,7 @@
 -- read after the commit and sees only the writes that precede the range read in the transaction. If a range
 -- cannot be read, this is detected when its cursor is prepared. The read is then replaced with an "abort"
 -- operation, so the transaction has no effect if it takes that branch.
+local codes = require "etcd.codes"
 local cursor = require "moonkeeper.cursor"
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"
@@ -17,23 +18,23 @@ plan.DELETE_MAX = 1000 -- maximum number of keys that one kv operation can delet
 -- The rest of the maximum response size is reserved for the results of the state machine, and for keys that
 -- other clients write between the preparation and the commit.
 local RANGES_BYTES_MAX = messages.RESPONSE_BYTES_MAX - (16 << 20)
-local OUT_OF_RANGE, RESOURCE_EXHAUSTED = 11, 8
 
 local RELATIONS = { [0] = "=", ">", "<", "!=" }
 -- The etcd and kv field names for each comparison target.
 local FIELDS = {
-  [0] = { "version", "changes" },
-  { "create_revision", "created" },
-  { "mod_revision", "version" },
-  { "value", "value" },
-  { "lease", "lease" },
+  [0] = { etcd = "version", kv = "changes" },
+  { etcd = "create_revision", kv = "created" },
+  { etcd = "mod_revision", kv = "version" },
+  { etcd = "value", kv = "value" },
+  { etcd = "lease", kv = "lease" },
 }
 
 ---@class etcd.Plan
----@field req table
+---@field req etcd.Call
 ---@field is_inline boolean Whether the state machine returns the records of single keys.
 ---@field reads table<table, {cursor: mk.Cursor, list: userdata, revision: integer?}> Keyed by request.
----@field errors table[] Errors of the "abort" operations.
+---@field errors table<string, table> Errors of the "abort" operations, by the message of the operation.
+---@field errors_count integer
 ---@field read_options table? Options for the next cursor. Only the first read must be linearizable.
 ---@field bytes integer Estimated size of the reads in the branch that is being converted.
 ---@field puts table[] Put requests that have been converted.
@@ -53,29 +54,37 @@ end
 -- Estimates the encoded size of a prepared range, including the keys that the transaction adds to it.
 local function estimate_bytes(self, args, page)
   local size = { records = page.records, bytes = page.bytes }
-  for _, put in ipairs((args.revision or args.count_only) and {} or self.puts) do
-    if
-      put.key == args.key
-      or args.from and put.key >= args.from and (not args.to or put.key < args.to)
-    then
+  if args.revision or args.count_only then -- The response cannot contain the new records.
+    return messages.estimate_bytes(self.req, size)
+  end
+  for _, put in ipairs(self.puts) do
+    local is_in_range = put.key == args.key
+    if args.from and put.key >= args.from then
+      is_in_range = not args.to or put.key < args.to
+    end
+    if is_in_range then
       size.records = size.records + 1
-      size.bytes = size.bytes + #put.key + (args.keys_only and 0 or #(put.value or ""))
+      size.bytes = size.bytes + #put.key
+      if put.value and not args.keys_only then
+        size.bytes = size.bytes + #put.value
+      end
     end
   end
   return messages.estimate_bytes(self.req, size)
 end
 
 -- Prepares a cursor for a request and reserves space for its records in a field of the response.
-local function prepare(self, request, args, type_name, field)
+local function prepare_read(self, request, args, type_name, field)
   args.prepare = true
   local read =
     { cursor = messages.check(cursor.open(args, self.read_options)), revision = args.revision }
-  self.reads[request], self.read_options = read, { read = "local" }
+  self.reads[request] = read
+  self.read_options = { read = "local" }
   local bytes = estimate_bytes(self, args, read.cursor.page)
   if self.bytes + bytes > RANGES_BYTES_MAX then
     local message =
       "cannot run the transaction: its response could exceed %d MiB; request fewer keys"
-    messages.fail(RESOURCE_EXHAUSTED, message:format(RANGES_BYTES_MAX >> 20))
+    messages.fail(codes.RESOURCE_EXHAUSTED, message:format(RANGES_BYTES_MAX >> 20))
   end
   read.list = messages.records(self.req, type_name, field)
   messages.check_buffered(read.list:reserve(bytes))
@@ -83,10 +92,12 @@ local function prepare(self, request, args, type_name, field)
 end
 
 -- Copies the records from a prepared cursor into the read's result list. Returns the list and the last page.
-local function finish(self, read)
-  messages.check(
-    read.cursor:advance(read.revision or self.revision, read.revision and 0 or self.changes)
-  )
+local function finish_read(self, read)
+  if read.revision then -- A read of the history sees none of the transaction's changes.
+    messages.check(read.cursor:advance(read.revision, 0))
+  else
+    messages.check(read.cursor:advance(self.revision, self.changes))
+  end
   range.copy_pages(read.cursor, read.list)
   return read.list, read.cursor.page
 end
@@ -95,28 +106,33 @@ end
 -- For each kind of request, the function in `convert` returns a kv operation or nil. The function in
 -- `respond` builds the response, calling next_result to obtain the result of that operation.
 
-local convert, respond = {}, {}
+local convert = {}
+local respond = {}
 
 function convert.range(self, request)
   if self.is_inline and range.is_get(request) then
     return { op = "get", key = request.key }
   end
-  prepare(self, request, range.arguments(request), "RangeResponse", "kvs")
+  prepare_read(self, request, range.arguments(request), "RangeResponse", "kvs")
 end
 
 function respond.range(self, request, next_result)
   if not self.reads[request] then
     return range.get_response(request, next_result())
   end
-  local kvs, page = finish(self, self.reads[request])
+  local kvs, page = finish_read(self, self.reads[request])
   return { kvs = kvs, count = page.count, more = page.more }
 end
 
 -- Returns the arguments of the kv command "set" for a PutRequest.
 function plan.put_arguments(request)
+  local value
+  if not request.ignore_value then
+    value = request.value or ""
+  end
   return {
     key = request.key,
-    value = not request.ignore_value and (request.value or "") or nil,
+    value = value,
     lease = request.lease ~= 0 and request.lease or nil,
     previous = request.prev_kv or nil,
     keep_value = request.ignore_value or nil,
@@ -127,12 +143,16 @@ end
 -- Returns the KeyValue that a "set" or "delete" replaced, or nil.
 function plan.previous_of(request, result)
   local previous = result.previous
-  return previous and previous ~= mk.null and messages.record(previous, request.key) or nil
+  if not previous or previous == mk.null then
+    return nil
+  end
+  return messages.record(previous, request.key)
 end
 
 function convert.put(self, request)
   local op = plan.put_arguments(request)
-  op.op, self.has_writes = "set", true
+  op.op = "set"
+  self.has_writes = true
   table.insert(self.puts, request)
   return op
 end
@@ -149,15 +169,26 @@ function convert.delete_range(self, request)
     op.previous = true
   elseif request.prev_kv then
     local args = range.bounds(request, { packed = true, limit = plan.DELETE_MAX })
-    prepare(self, request, args, "DeleteRangeResponse", "prev_kvs")
+    prepare_read(self, request, args, "DeleteRangeResponse", "prev_kvs")
   end
   return op
 end
 
 function respond.delete_range(self, request, next_result)
-  local result, read = next_result(), self.reads[request]
-  local prev_kvs = read and finish(self, read) or { plan.previous_of(request, result) }
-  local deleted = range.is_single(request) and (result.deleted and 1 or 0) or #result.deleted
+  local result = next_result()
+  local read = self.reads[request]
+  local prev_kvs
+  if read then
+    prev_kvs = finish_read(self, read)
+  else
+    prev_kvs = { plan.previous_of(request, result) }
+  end
+  local deleted
+  if range.is_single(request) then
+    deleted = result.deleted and 1 or 0
+  else
+    deleted = #result.deleted
+  end
   self.changes = self.changes + deleted
   return { deleted = deleted, prev_kvs = prev_kvs }
 end
@@ -167,8 +198,9 @@ end
 -- Returns the operation type of a RequestOp and the request that it contains.
 function plan.unwrap(op)
   -- A second request would stay in memory without counting against the limits of the transaction.
-  if next(op, (next(op))) then
-    messages.fail(3, "cannot run an operation that has two requests")
+  local first_field = next(op)
+  if next(op, first_field) then
+    messages.fail(codes.INVALID_ARGUMENT, "cannot run an operation that has two requests")
   end
   if op.request_put then
     return "put", op.request_put
@@ -182,16 +214,14 @@ function plan.unwrap(op)
   if op.request_txn then
     return "txn", op.request_txn
   end
-  messages.fail(3, "etcdserver: key not found")
+  messages.fail(codes.INVALID_ARGUMENT, "etcdserver: key not found")
 end
 
 local function convert_comparison(item)
   local field = FIELDS[item.target or 0] or FIELDS[0]
-  local missing = field[1] == "value" and "" or 0
-  return range.bounds(
-    item,
-    { op = RELATIONS[item.result or 0], [field[2]] = item[field[1]] or missing }
-  )
+  local default = field.etcd == "value" and "" or 0
+  local operand = item[field.etcd] or default
+  return range.bounds(item, { op = RELATIONS[item.result or 0], [field.kv] = operand })
 end
 
 local function convert_branch(self, requests)
@@ -200,7 +230,7 @@ local function convert_branch(self, requests)
     local kind, request = plan.unwrap(wrapped)
     local op, err = messages.try(convert[kind], self, request)
     if err then
-      if err.grpc_code ~= OUT_OF_RANGE and err.grpc_code ~= RESOURCE_EXHAUSTED then
+      if err.grpc_code ~= codes.OUT_OF_RANGE and err.grpc_code ~= codes.RESOURCE_EXHAUSTED then
         error(err, 0)
       end
       -- The error counts only if this branch runs. The message of the abort identifies it.
@@ -214,10 +244,12 @@ local function convert_branch(self, requests)
 end
 
 function convert.txn(self, request)
-  local op, initial_bytes = { op = "txn", compare = mk.array {} }, self.bytes
+  local op = { op = "txn", compare = mk.array {} }
+  local initial_bytes = self.bytes
   for i, item in ipairs(request.compare or {}) do
     op.compare[i] = convert_comparison(item)
   end
+  -- Only one branch runs, so the larger one determines the size of the response.
   op.ops = convert_branch(self, request.success)
   local success_bytes = self.bytes
   self.bytes = initial_bytes
@@ -235,9 +267,12 @@ local function iterate(results)
 end
 
 function respond.txn(self, request, next_result)
-  local result, responses = next_result(), {}
-  local next_nested, header = iterate(result.results), { revision = result.index }
-  for i, wrapped in ipairs(request[result.succeeded and "success" or "failure"] or {}) do
+  local result = next_result()
+  local responses = {}
+  local next_nested = iterate(result.results)
+  local header = { revision = result.index }
+  local branch = result.succeeded and "success" or "failure"
+  for i, wrapped in ipairs(request[branch] or {}) do
     local kind, nested = plan.unwrap(wrapped)
     local response = respond[kind](self, nested, next_nested)
     response.header = header
@@ -271,8 +306,12 @@ local function try_execute(request, req, is_inline)
     end
     return nil, err
   end
-  req.committed_at = self.has_writes and result.index
-  self.revision = self.has_writes and result.index - 1 or result.index
+  if self.has_writes then
+    req.committed_at = result.index
+    self.revision = result.index - 1
+  else
+    self.revision = result.index
+  end
   local response = respond.txn(self, request, iterate { result })
   response.header = messages.header(result.index)
   return response

@@ -1,5 +1,6 @@
 -- The etcd Range and Compact APIs. The node filters, sorts and counts a range at one revision. The resulting
 -- pages are passed to the codec without being decoded, so no Lua code runs for string values.
+local codes = require "etcd.codes"
 local cursor = require "moonkeeper.cursor"
 local messages = require "etcd.messages"
 
@@ -11,7 +12,7 @@ local LOCAL_READ = { read = "local" }
 
 function range.check_key(request)
   if (request.key or "") == "" then
-    messages.fail(3, "etcdserver: key is not provided")
+    messages.fail(codes.INVALID_ARGUMENT, "etcdserver: key is not provided")
   end
 end
 
@@ -19,7 +20,7 @@ function range.check(request)
   range.check_key(request)
   local order = request.sort_order or 0
   if not SORT_FIELDS[request.sort_target or 0] or order < 0 or order > DESCEND then
-    messages.fail(3, "etcdserver: invalid sort option")
+    messages.fail(codes.INVALID_ARGUMENT, "etcdserver: invalid sort option")
   end
 end
 
@@ -32,7 +33,8 @@ function range.bounds(request, args)
   if range.is_single(request) then
     args.key = request.key
   else
-    args.from, args.to = request.key, request.range_end ~= "\0" and request.range_end or nil
+    args.from = request.key
+    args.to = request.range_end ~= "\0" and request.range_end or nil
   end
   return args
 end
@@ -45,7 +47,8 @@ function range.is_get(request)
     | (request.max_mod_revision or 0)
     | (request.min_create_revision or 0)
     | (request.max_create_revision or 0)
-  return filters == 0 and (request.revision or 0) <= 0 and range.is_single(request)
+  local is_latest = (request.revision or 0) <= 0
+  return filters == 0 and is_latest and range.is_single(request)
 end
 
 -- Builds a RangeResponse, without its header, from the result of "get".
@@ -65,7 +68,10 @@ end
 -- ---- ranges --------------------------------------------------------------------------------------
 
 local function positive(number)
-  return number and number > 0 and number or nil
+  if number and number > 0 then
+    return number
+  end
+  return nil
 end
 
 -- Converts a RangeRequest to the arguments of a cursor.
@@ -102,7 +108,10 @@ end
 -- and stale data after a partition would make it take the leader key back from the new primary.
 function range.handle(request, req)
   range.check(request)
-  local opts = request.serializable and not req.headers["moonkeeper-run"] and LOCAL_READ or nil
+  local opts
+  if request.serializable and not req.headers["moonkeeper-run"] then
+    opts = LOCAL_READ
+  end
   if range.is_get(request) then
     local found = messages.query("get", { key = request.key }, opts)
     local response = range.get_response(request, found)
@@ -110,10 +119,11 @@ function range.handle(request, req)
     return response
   end
   local records <close> = messages.check(cursor.open(range.arguments(request), opts))
-  local first, kvs = records.page, messages.records(req, "RangeResponse", "kvs")
+  local first = records.page
+  local kvs = messages.records(req, "RangeResponse", "kvs")
   -- Reserve space in advance. Otherwise, concurrent large responses could all run out of memory before any of
   -- them is complete.
-  if first.cursor then
+  if first.cursor then -- There are more pages.
     local estimate = math.min(messages.estimate_bytes(req, first), messages.RESPONSE_BYTES_MAX)
     messages.check_buffered(kvs:reserve(math.max(estimate, first.bytes)))
   end

@@ -1,4 +1,7 @@
--- The etcd Put, DeleteRange and Txn APIs, mapped to kv commands.
+-- The etcd Put, DeleteRange and Txn APIs, mapped to kv commands. A request is validated completely before it
+-- changes any key. etcd.plan executes the transactions. `request` is the decoded message, and `req` is the
+-- etcd.Call that carries it.
+local codes = require "etcd.codes"
 local core = require "moonkeeper.core"
 local cursor = require "moonkeeper.cursor"
 local messages = require "etcd.messages"
@@ -15,24 +18,26 @@ local DEPTH_MAX = 10 -- maximum transaction nesting depth that kv arguments and 
 
 local function check_put(request)
   range.check_key(request)
-  if request.ignore_value and (request.value or "") ~= "" then
-    messages.fail(3, "etcdserver: value is provided")
-  elseif request.ignore_lease and (request.lease or 0) ~= 0 then
-    messages.fail(3, "etcdserver: lease is provided")
+  if request.ignore_value and request.value and request.value ~= "" then
+    messages.fail(codes.INVALID_ARGUMENT, "etcdserver: value is provided")
+  elseif request.ignore_lease and request.lease and request.lease ~= 0 then
+    messages.fail(codes.INVALID_ARGUMENT, "etcdserver: lease is provided")
   end
 end
 
+-- `ops_left` limits the length of each list, and a nested transaction gets what its parent has left over.
 -- `seen.items` counts the operations and comparisons of the whole request.
 local function check_txn(request, ops_left, depth, seen)
   if depth > DEPTH_MAX then
-    messages.fail(3, "cannot run the transaction: it is nested too deeply")
+    messages.fail(codes.INVALID_ARGUMENT, "cannot run the transaction: it is nested too deeply")
   end
-  local compare, success, failure =
-    request.compare or {}, request.success or {}, request.failure or {}
+  local compare = request.compare or {}
+  local success = request.success or {}
+  local failure = request.failure or {}
   local count = math.max(#compare, #success, #failure)
   seen.items = seen.items + #compare + #success + #failure
   if count > ops_left or seen.items > ITEMS_MAX then
-    messages.fail(3, "etcdserver: too many operations in txn request")
+    messages.fail(codes.INVALID_ARGUMENT, "etcdserver: too many operations in txn request")
   end
   for _, item in ipairs(compare) do
     range.check_key(item)
@@ -58,8 +63,10 @@ local function is_deleted(deletes, key)
       if key == request.key then
         return true
       end
-    elseif key >= request.key and (to == "\0" or key < to) then
-      return true
+    elseif key >= request.key then
+      if to == "\0" or key < to then -- "\0" means that the range has no end.
+        return true
+      end
     end
   end
   return false
@@ -68,14 +75,15 @@ end
 -- Rejects a key that is put twice, or both put and deleted, except in opposite branches of a nested
 -- transaction. Returns the set of put keys and the list of deletions.
 local function check_duplicates(ops)
-  local puts, deletes = {}, {}
-  local function add(key, exclusive)
-    if exclusive and exclusive[key] then
+  local puts = {}
+  local deletes = {}
+  local function add(key, opposite_puts)
+    if opposite_puts and opposite_puts[key] then
       return
     end
     core.reset_budget() -- Lua compares strings with many NUL bytes slowly.
     if puts[key] or is_deleted(deletes, key) then
-      messages.fail(3, "etcdserver: duplicate key given in txn request")
+      messages.fail(codes.INVALID_ARGUMENT, "etcdserver: duplicate key given in txn request")
     end
     puts[key] = true
   end
@@ -156,12 +164,15 @@ function txn.delete(request, req)
   if range.is_single(request) then
     return delete_key(request)
   end
-  local response =
-    { deleted = 0, prev_kvs = request.prev_kv and reserve_previous(request, req) or nil }
+  local prev_kvs
+  if request.prev_kv then
+    prev_kvs = reserve_previous(request, req)
+  end
+  local response = { deleted = 0, prev_kvs = prev_kvs }
   repeat
     local result = delete_batch(request, req, response.prev_kvs)
-    response.header, response.deleted =
-      messages.header(result.index), response.deleted + #result.deleted
+    response.header = messages.header(result.index)
+    response.deleted = response.deleted + #result.deleted
   until not result.more
   return response
 end

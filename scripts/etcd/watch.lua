@@ -3,7 +3,12 @@
 -- The stream's main task handles requests in order. Each watch has a task that sends its events, and a
 -- separate task reports progress. Tasks hold the stream's lock while they send a response or modify the
 -- session. The most common events bypass the watch's task; see "fan-out" below.
+--
+-- A *session* is the state of one stream, and a *watcher* that of one watch. A watcher reads *changes* from
+-- mk.kv.watch and sends them as etcd *events*, in the order of their revisions and without omitting any.
+-- `events` is usually a list of moonkeeper.protobuf, which is already encoded: #events is its size in bytes.
 local capacity = require "etcd.capacity"
+local codes = require "etcd.codes"
 local core = require "moonkeeper.core"
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"
@@ -12,7 +17,7 @@ local range = require "etcd.range"
 
 local watch = {}
 
-local REVISIONS_PER_TURN = 64 -- revisions that a watch sends before yielding to other watches on its stream
+local REVISIONS_PER_SLICE = 64 -- revisions that a watch sends before yielding to other watches on its stream
 local BATCH_BYTES = 32 << 10 -- size at which a batch of historical events is sent
 local FRAGMENT_BYTES = 1 << 20
 local SHARED_BYTES_MAX = 48 << 10 -- limit on the changes in a shared response, including previous values
@@ -55,7 +60,9 @@ local EVENT_TYPES = { set = 0, delete = 1 }
 
 -- Returns the common prefix of a range, computed in the same way as for permission checks.
 local function prefix_of(request)
-  local first, last, size = request.key, request.range_end, 0
+  local first = request.key
+  local last = request.range_end
+  local size = 0
   if range.is_single(request) then
     return first
   end
@@ -65,10 +72,12 @@ local function prefix_of(request)
   while size < #first and first:byte(size + 1) == last:byte(size + 1) do
     size = size + 1
   end
-  local is_next = size < #first
-    and size + 1 == #last
-    and first:byte(size + 1) + 1 == last:byte(size + 1)
-  return first:sub(1, is_next and size + 1 or size) -- "a/" and "a0"
+  -- If the end is the successor of a prefix, as "a0" is of "a/", the differing byte is part of that prefix.
+  local differs_in_last_byte = size < #first and size + 1 == #last
+  if differs_in_last_byte and first:byte(size + 1) + 1 == last:byte(size + 1) then
+    return first:sub(1, size + 1)
+  end
+  return first:sub(1, size)
 end
 
 -- Returns the first key of a range and its exclusive end, or nil if the range is unbounded.
@@ -76,27 +85,38 @@ local function bounds_of(request)
   if range.is_single(request) then
     return request.key, request.key .. "\0"
   end
-  return request.key, request.range_end ~= "\0" and request.range_end or nil
+  if request.range_end == "\0" then
+    return request.key, nil
+  end
+  return request.key, request.range_end
 end
 
 local function matches(watcher, change)
-  local excluded, end_key = watcher.excluded, watcher.end_key
+  local excluded = watcher.excluded
+  local end_key = watcher.end_key
   if excluded and excluded[EVENT_TYPES[change.type]] then
     return false
   end
   if change.key == watcher.first_key then
     return true
   end
-  return change.key > watcher.first_key and (not end_key or change.key < end_key)
+  if change.key <= watcher.first_key then
+    return false
+  end
+  return not end_key or change.key < end_key
 end
 
-local function event_of(change, prev_kv)
-  return {
-    type = EVENT_TYPES[change.type],
-    kv = change.type == "set" and messages.record(change)
-      or { key = change.key, mod_revision = change.index },
-    prev_kv = prev_kv and change.previous and messages.record(change.previous, change.key),
-  }
+local function event_of(change, wants_previous)
+  local kv, prev_kv
+  if change.type == "set" then
+    kv = messages.record(change)
+  else
+    kv = { key = change.key, mod_revision = change.index }
+  end
+  if wants_previous and change.previous then
+    prev_kv = messages.record(change.previous, change.key)
+  end
+  return { type = EVENT_TYPES[change.type], kv = kv, prev_kv = prev_kv }
 end
 
 local function is_open(session, watcher)
@@ -129,7 +149,8 @@ local function add_next_event(watcher, events)
 end
 
 local function write_events(session, watcher, events, revision, is_fragment)
-  session.revision, watcher.is_quiet = math.max(session.revision, revision), false
+  session.revision = math.max(session.revision, revision)
+  watcher.is_quiet = false
   session.stream:write {
     header = messages.header(revision),
     watch_id = watcher.id,
@@ -146,7 +167,7 @@ local function add_revision(session, watcher, events)
   while true do
     local revision, is_last_or_err = add_next_event(watcher, events)
     if not revision and is_fragmented then
-      messages.fail(14, "cannot finish a fragmented response")
+      messages.fail(codes.UNAVAILABLE, "cannot finish a fragmented response")
     end
     if not revision then
       return nil, is_last_or_err
@@ -179,18 +200,23 @@ local function can_batch(session, watcher, events, revision)
     and #events < BATCH_BYTES
 end
 
+-- Sends a slice of the available events. The first result is true if watcher.changes can still be used. The
+-- second is the error that ended the slice, if any; "timeout" only means that no more changes are available.
+--
 -- Changes are decoded only under the lock, so the watches of a blocked stream hold no copies of them.
 --
--- A turn does not end within a batch from the history. Otherwise, the batches of waiting watches could use up
--- the user's memory, and the holder of the lock would wait for memory that only they can release.
+-- The lock is not released within a batch from the history. Otherwise, the batches of waiting watches could
+-- use up the user's memory, and the holder of the lock would wait for memory that only they can release.
 local function send_available(session, watcher)
   local _ <close> = session.stream:lock()
   local events <close> = protobuf.list(session.stream.req.format, "WatchResponse", "events")
-  local latest, count = nil, 0
-  while count < REVISIONS_PER_TURN or watcher.changes:has_batch() do
+  local latest
+  local count = 0
+  while count < REVISIONS_PER_SLICE or watcher.changes:has_batch() do
     local complete_bytes = #events
     local revision, err = add_revision(session, watcher, events)
     if not revision then
+      -- If a revision was interrupted after some of its events, the list must not be sent.
       local is_complete = #events == complete_bytes
       if is_complete and latest then
         flush(session, watcher, events, latest)
@@ -200,7 +226,8 @@ local function send_available(session, watcher)
     if not can_batch(session, watcher, events, revision) then
       flush(session, watcher, events, revision)
     end
-    latest, count = revision, count + 1
+    latest = revision
+    count = count + 1
   end
   flush(session, watcher, events, latest)
   return true
@@ -211,7 +238,9 @@ end
 -- If a watch has exactly one small revision to send, the task that dispatches changes therefore writes a
 -- shared response to its stream. In all other cases, the watch's own task is woken.
 
-local shared = {} -- for the latest list of queued changes: `source`, `changes` and the responses by variant
+-- The dispatcher passes the same list of encoded changes, the *source*, to one watch after another. This
+-- cache has the latest `source`, its decoded `changes`, and the encoded response for each watcher.variant.
+local shared = {}
 
 -- Returns a queued change in the form of mk.Watch.next, or nil if its conversion could be slow.
 local function decode_change(queued)
@@ -226,19 +255,26 @@ local function decode_change(queued)
   end
   local change = decoded.after or {}
   change.type = decoded.after and "set" or "delete"
-  change.key, change.index, change.previous = decoded.key, decoded.index, decoded.before
+  change.key = decoded.key
+  change.index = decoded.index
+  change.previous = decoded.before
   return change
 end
 
+-- Returns the decoded changes, or nil if they are unsuitable for a shared response.
 local function decode_shared(source)
   if shared.source == source then
     return shared.changes
   end
   shared = { source = source }
-  local changes, bytes = {}, 0
+  local changes = {}
+  local bytes = 0
   for i, queued in ipairs(source) do
     bytes = bytes + #queued.encoded
-    changes[i] = bytes <= SHARED_BYTES_MAX and decode_change(queued)
+    if bytes > SHARED_BYTES_MAX then
+      return nil
+    end
+    changes[i] = decode_change(queued)
     if not changes[i] then
       return nil
     end
@@ -247,7 +283,7 @@ local function decode_shared(source)
   return changes
 end
 
--- Returns false if the response does not fit in one chunk.
+-- Returns the encoded response for the cached changes, or false if it does not fit in one chunk.
 local function encode_shared(session, watcher)
   if shared[watcher.variant] ~= nil then
     return shared[watcher.variant]
@@ -284,7 +320,9 @@ local function send_shared(session, watcher, source)
   if not changes then
     return nil
   end
-  local revision, is_wanted = changes[1].index, matches(watcher, changes[1])
+  -- The response contains all changes of the revision, so the watch must want either all or none of them.
+  local revision = changes[1].index
+  local is_wanted = matches(watcher, changes[1])
   for i = 2, #changes do
     if matches(watcher, changes[i]) ~= is_wanted then
       return nil
@@ -298,19 +336,24 @@ local function send_shared(session, watcher, source)
     if not session.stream:offer(response, watcher.id_field) then
       return "blocked"
     end
-    session.revision, watcher.is_quiet = math.max(session.revision, revision), false
+    session.revision = math.max(session.revision, revision)
+    watcher.is_quiet = false
   end
   watcher.next_revision = revision + 1
   return "sent"
 end
 
--- The watch is idle, so it has sent all earlier events. The lock holder may be in the middle of a message.
+-- The dispatcher calls this function for an idle watch, which has sent all earlier events. Returns "sent",
+-- "held" if the relay task will send the response, or nil to wake the watch's task.
 local function deliver(changes, source)
   local watcher = changes.watcher
   local session = watcher.session
-  local outcome = session.stream.is_locked and "blocked" or send_shared(session, watcher, source)
-  if outcome ~= "blocked" then
-    return outcome
+  -- The holder of the lock may be in the middle of a message.
+  if not session.stream.is_locked then
+    local outcome = send_shared(session, watcher, source)
+    if outcome ~= "blocked" then
+      return outcome
+    end
   end
   if not session.relay then
     return nil
@@ -367,7 +410,9 @@ local function close_watcher(session, watcher, response)
   if session.relay then
     session.relay.ready:set()
   end
-  response.header, response.watch_id, response.canceled = messages.header(), watcher.id, true
+  response.header = messages.header()
+  response.watch_id = watcher.id
+  response.canceled = true
   session.stream:write(response)
 end
 
@@ -378,14 +423,20 @@ local function send_events(session, watcher)
   if not changes or not is_open(session, watcher) then
     return open_err
   end
-  watcher.changes, changes.keeps_values_encoded = changes, true
-  changes.first_key, changes.end_key = watcher.first_key, watcher.end_key
-  changes.watcher, changes.deliver = watcher, watcher.id_field and deliver
+  watcher.changes = changes
+  changes.keeps_values_encoded = true
+  changes.first_key = watcher.first_key
+  changes.end_key = watcher.end_key
+  changes.watcher = watcher
+  changes.deliver = watcher.id_field and deliver
   while true do
     mk.unstable.watch.wait(changes)
     local is_intact, err = send_available(session, watcher)
     if not is_intact then
-      return err and err.code ~= "timeout" and err
+      if err and err.code ~= "timeout" then
+        return err
+      end
+      return nil
     end
     if not err then
       mk.task.sleep(0) -- More events are available, but other tasks may need the lock.
@@ -414,7 +465,9 @@ end
 -- Returns a revision up to which the watch has sent all events. The caller holds the stream's lock.
 local function progress_of(watcher)
   local revision = watcher.changes and mk.unstable.watch.progress(watcher.changes)
-  skip_to(watcher, revision and revision + 1)
+  if revision then
+    skip_to(watcher, revision + 1)
+  end
   return watcher.next_revision - 1
 end
 
@@ -435,10 +488,12 @@ end
 local function report_quiet_watchers(session)
   local _ <close> = session.stream:lock()
   for id, watcher in pairs(session.watchers) do
-    local revision = watcher.request.progress_notify and watcher.is_quiet and progress_of(watcher)
-    if revision and revision >= watcher.created and revision <= mk.raft.status().last_applied then
-      session.revision = math.max(session.revision, revision)
-      session.stream:write { header = messages.header(revision), watch_id = id }
+    if watcher.request.progress_notify and watcher.is_quiet then
+      local revision = progress_of(watcher)
+      if revision >= watcher.created and revision <= mk.raft.status().last_applied then
+        session.revision = math.max(session.revision, revision)
+        session.stream:write { header = messages.header(revision), watch_id = id }
+      end
     end
     watcher.is_quiet = true
   end
@@ -468,7 +523,8 @@ end
 
 -- ---- requests ------------------------------------------------------------------------------------
 
--- Replaces the list of filters, which can be long, with the set of excluded event types.
+-- Removes the list of filters, which can be long, from the request. Returns the set of the excluded event
+-- types, or false if there are none.
 local function reduce_filters(request)
   local excluded = {}
   for _, filter in ipairs(request.filters or {}) do
@@ -477,7 +533,10 @@ local function reduce_filters(request)
     end
   end
   request.filters = nil
-  return next(excluded) ~= nil and excluded
+  if next(excluded) == nil then
+    return false
+  end
+  return excluded
 end
 
 -- Checks that the user may read the range. Returns the node's current revision.
@@ -492,7 +551,7 @@ end
 local function choose_id(session, requested)
   if requested ~= 0 then
     if session.watchers[requested] then
-      messages.fail(3, "mvcc: duplicate watch ID provided on the WatchStream")
+      messages.fail(codes.INVALID_ARGUMENT, "mvcc: duplicate watch ID provided on the WatchStream")
     end
     return requested
   end
@@ -504,14 +563,12 @@ local function choose_id(session, requested)
 end
 
 local function new_watcher(session, request)
-  local excluded = reduce_filters(request) -- before the first wait
-  local now, start = authorize(request), request.start_revision or 0
-  if
-    not range.is_single(request)
-    and request.range_end ~= "\0"
-    and request.key >= request.range_end
-  then
-    messages.fail(3, "mvcc: watcher range is empty")
+  local excluded = reduce_filters(request) -- The list must not stay in memory while authorize() waits.
+  local now = authorize(request)
+  local start = request.start_revision or 0
+  local has_end = not range.is_single(request) and request.range_end ~= "\0"
+  if has_end and request.key >= request.range_end then
+    messages.fail(codes.INVALID_ARGUMENT, "mvcc: watcher range is empty")
   end
   local compacted = start ~= 0 and range.compact_revision() or 0
   capacity.check(session.stream.req.user)
@@ -530,7 +587,7 @@ end
 local function create(session, request)
   local stream = session.stream
   local watcher, err = messages.try(new_watcher, session, request)
-  if err and err.grpc_code == 14 then
+  if err and err.grpc_code == codes.UNAVAILABLE then
     error(err, 0) -- The client retries on a new stream.
   end
   if err then
@@ -575,7 +632,10 @@ end
 
 --- Validates the first request of a stream, so that the JSON gateway can report an error as an HTTP status.
 function watch.check(request)
-  local create_request = request.create_request or messages.fail(3, "expected a create_request")
+  local create_request = request.create_request
+  if not create_request then
+    messages.fail(codes.INVALID_ARGUMENT, "expected a create_request")
+  end
   reduce_filters(create_request)
   authorize(create_request)
 end
