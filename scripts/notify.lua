@@ -29,7 +29,9 @@ local forward = require "notify.forward"
 local incidents = require "notify.incidents"
 local receiver = require "notify.receiver"
 
-local WARNING_MS, ERROR_MS = 30000, 600000 -- delays of an event that are reported with these severities
+-- An event that is delayed for this long causes a health problem of that severity.
+local WARNING_MS = 30000
+local ERROR_MS = 600000
 
 local settings = mk.config.declare({
   prefix = { type = "string", min = 1, default = "notify" },
@@ -75,13 +77,19 @@ if settings.keep < settings.rate_limit then
   error("config: keep must be at least rate_limit", 0)
 end
 if not settings.events then
-  settings.events = settings.forward[1] and {} or events.default_kinds
+  local is_forwarding = #settings.forward > 0
+  settings.events = is_forwarding and {} or events.default_kinds
 end
 local is_wanted = {} -- by event type
 for _, kind in ipairs(settings.events) do
   is_wanted[kind] = true
 end
 
+---@class notify.Keys
+---@field events string Prefix of the events.
+---@field incidents string Prefix of the open incidents.
+---@field trimmed string Key of the watermark, below which events have been deleted; see notify.outbox.
+---@field attempt string Key of the retry state.
 local keys = {
   events = settings.prefix .. "/events/",
   incidents = settings.prefix .. "/incidents/",
@@ -95,19 +103,23 @@ if is_wanted.health_change then
   incidents.start(keys)
 end
 
+-- The state that survives a reload. `process` identifies this node process to notify.backoff.
+local saved = mk.saved
+if not saved then
+  saved = { accepted = {}, process = ("%x-%x"):format(mk.time.wall_ms(), math.random(1 << 31)) }
+end
 -- IDs of events that were delivered but are not yet recorded as accepted. They prevent a duplicate
 -- delivery if the leader's lease lapses and resumes in the same term.
-local saved = mk.saved
-  or { accepted = {}, process = ("%x-%x"):format(mk.time.wall_ms(), math.random(1 << 31)) }
 local accepted_here = saved.accepted
-local is_saved = false -- After the state is saved, deliveries must be reported to the next generation.
+local is_saved = false
 
 mk.on_reload(function()
   is_saved = true
   return saved
 end)
 
--- Events emitted during a reload are queued for the next generation's hook.
+-- A delivery can finish after a reload has saved the state. The old app then emits this event, which is
+-- queued for the hook of the new one.
 mk.on("notify.accepted", function(ev)
   if ev.payload.prefix == settings.prefix then
     accepted_here[ev.payload.id] = true
@@ -130,6 +142,11 @@ local function report_delay(delay_ms, reason)
   })
 end
 
+---@class notify.Sender Delivers the events, one at a time, while this node is the leader.
+---@field lead mk.Holder
+---@field outbox notify.Outbox
+---@field backoff notify.Backoff
+---@field is_throttled boolean Whether the previous step had to wait for the rate limit.
 local Sender = {}
 Sender.__index = Sender
 
@@ -208,16 +225,41 @@ function Sender:step()
     end
     return pause_ms
   end
-  local wait_ms, throttled = self.outbox:rate_delay_ms(finished), self.throttled
-  self.throttled = wait_ms > 0
-  if self.throttled then
+  local wait_ms = self.outbox:rate_delay_ms(finished)
+  local was_throttled = self.is_throttled
+  self.is_throttled = wait_ms > 0
+  if self.is_throttled then
     return wait_ms
   end
-  if throttled and #pending > 1 then
+  -- The events that have accumulated behind the rate limit are sent as one.
+  if was_throttled and #pending > 1 then
     self.outbox:summarize(pending)
     return 0
   end
   return self:deliver(pending[1])
+end
+
+-- Delivers events whenever the outbox has changed. Does not return.
+function Sender:deliver_forever(changed)
+  while true do
+    changed:wait()
+    changed:clear()
+    while self.outbox.synced do
+      local wait_ms = self:step()
+      if not wait_ms then
+        break
+      end
+      mk.task.sleep(wait_ms)
+    end
+  end
+end
+
+function Sender:forget_recorded_deliveries()
+  for id in pairs(accepted_here) do
+    if not self.outbox:is_pending(id) then
+      accepted_here[id] = nil
+    end
+  end
 end
 
 mk.while_leader("notify", function(lead)
@@ -238,7 +280,7 @@ mk.while_leader("notify", function(lead)
   local sender = setmetatable({
     lead = lead,
     outbox = outbox.new(lead, settings, keys),
-    throttled = false, -- If the rate limit was reached, pending events are summarized.
+    is_throttled = false,
   }, Sender)
   -- Wait for proposals that this node made before its lease lapsed.
   sender.outbox:barrier()
@@ -248,22 +290,8 @@ mk.while_leader("notify", function(lead)
   end)
   mk.task.spawn(function()
     sender.outbox:follow(changed, function()
-      for id in pairs(accepted_here) do
-        if not sender.outbox:is_pending(id) then
-          accepted_here[id] = nil
-        end
-      end
+      sender:forget_recorded_deliveries()
     end)
   end)
-  while true do
-    changed:wait()
-    changed:clear()
-    while sender.outbox.synced do
-      local wait_ms = sender:step()
-      if not wait_ms then
-        break
-      end
-      mk.task.sleep(wait_ms)
-    end
-  end
+  sender:deliver_forever(changed)
 end, { interruptible = true })

@@ -1,18 +1,40 @@
 -- Replicated retry state, which lets a new leader continue the backoff of its predecessor. Each
 -- attempt is recorded before it starts, so that it counts even if it crashes the leader.
+--
+-- The state in the record tells the next leader what to do:
+--
+--   trying    An attempt has started. If another process wrote this, that leader is presumed to have failed
+--             during the attempt, so the failure is counted and the pause applies.
+--   waiting   The attempt has failed, and the pause applies.
+--   stopped   An orderly change of the leader has interrupted the attempt, which is repeated at once.
 local mk = require "moonkeeper"
 
 local RETRY_MS = 100
+local WRITE_TIMEOUT_MS = 2000
 local CLOSE_MS = 1000 -- less than the grace period of leader-only work
 local LOST_MAX = 5 -- leader failures after which an event is abandoned
 
+---@class notify.Backoff
+---@field lead mk.Holder
+---@field settings table
+---@field key string Key of the record.
+---@field process string Identifies this node process.
+---@field pause_ms integer Delay after the next failure.
+---@field until_ms integer End of the pause that the previous leader has begun, in cluster time.
+---@field id string? ID of the current event.
+---@field lost integer Consecutive attempts for that event during which the leader has failed.
+---@field is_trying boolean Whether an attempt is in progress.
 local Backoff = {}
 Backoff.__index = Backoff
 
 local backoff = {}
 
+-- A record can be edited by hand or stem from other settings, so its numbers are not trusted.
 local function clamp(value, min, max)
-  return math.type(value) == "integer" and math.max(min, math.min(value, max)) or min
+  if math.type(value) ~= "integer" then
+    return min
+  end
+  return math.max(min, math.min(value, max))
 end
 
 -- Loads the retry state when this node becomes leader.
@@ -22,10 +44,9 @@ function backoff.new(lead, settings, key, process)
     settings = settings,
     key = key,
     process = process,
-    pause_ms = settings.retry_ms, -- delay after the next failure
-    until_ms = 0, -- earliest next attempt, in cluster time
-    id = nil,
-    lost = 0, -- current event, and leader failures while delivering it
+    pause_ms = settings.retry_ms,
+    until_ms = 0,
+    lost = 0,
     is_trying = false,
   }, Backoff)
   local record = self:fetch()
@@ -33,10 +54,12 @@ function backoff.new(lead, settings, key, process)
     return self
   end
   self.pause_ms = clamp(record.pause_ms, settings.retry_ms, settings.retry_max_ms)
-  self.id, self.lost = record.id, clamp(record.lost, 0, LOST_MAX)
+  self.id = record.id
+  self.lost = clamp(record.lost, 0, LOST_MAX)
   local was_lost = record.state == "trying" and record.process ~= process
   if was_lost then
-    self.lost, self.pause_ms = self.lost + 1, math.min(self.pause_ms * 2, settings.retry_max_ms)
+    self.lost = self.lost + 1
+    self.pause_ms = math.min(self.pause_ms * 2, settings.retry_max_ms)
   end
   if was_lost or record.state == "waiting" then
     self.until_ms = clamp(record.until_ms, 0, mk.time.cluster_time_ms() + settings.give_up_ms)
@@ -64,7 +87,8 @@ function Backoff:write(state, wait_ms)
     until_ms = mk.time.cluster_time_ms() + wait_ms,
     process = self.process,
   }
-  while not mk.kv.set(self.key, record, { fence = self.lead, reserve = true, timeout_ms = 2000 }) do
+  local options = { fence = self.lead, reserve = true, timeout_ms = WRITE_TIMEOUT_MS }
+  while not mk.kv.set(self.key, record, options) do
     mk.unstable.lead.check(self.lead)
     mk.task.sleep(RETRY_MS)
   end
@@ -73,7 +97,8 @@ end
 -- Records the start of an attempt. Returns false if the event has caused too many leader failures.
 function Backoff:begin(id)
   if self.id ~= id then
-    self.id, self.lost = id, 0
+    self.id = id
+    self.lost = 0
   end
   if self.lost >= LOST_MAX then
     return false
@@ -85,12 +110,16 @@ end
 
 -- Resets the backoff after an event is finished. The outbox deletes the replicated key.
 function Backoff:reset()
-  self.is_trying, self.pause_ms, self.id, self.lost = false, self.settings.retry_ms, nil, 0
+  self.is_trying = false
+  self.pause_ms = self.settings.retry_ms
+  self.id = nil
+  self.lost = 0
 end
 
 -- Records a failure and returns the retry delay. after_ms is the receiver's Retry-After value.
 function Backoff:failed(after_ms)
-  self.is_trying, self.lost = false, 0
+  self.is_trying = false
+  self.lost = 0
   local wait_ms = math.max(self.pause_ms, math.min(after_ms or 0, self.settings.give_up_ms))
   self.pause_ms = math.min(self.pause_ms * 2, self.settings.retry_max_ms)
   self:write("waiting", wait_ms)

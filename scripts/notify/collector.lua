@@ -8,21 +8,30 @@ local receiver = require "notify.receiver"
 
 local QUEUE_SIZE = 1000
 local URGENT_QUEUE_SIZE = 10
+local FOLLOWER_DELAY_MIN_MS = 20
+local FOLLOWER_DELAY_MAX_MS = 60
+local NO_TOKEN = 0 -- the fencing token of an event that is sent directly
 local HOOK = { name = "notify" }
 
 local collector = {}
 
--- Retries until the event is recorded. Followers wait briefly because the leader usually records it
--- first. Events below the watermark are skipped, because a lagging node can report old membership events.
+-- A lagging node can observe an old event whose record the leader has already deleted. `trimmed` is the
+-- watermark: the highest log index and term of the deleted events.
+local function is_trimmed(event, trimmed)
+  if event.details.index then
+    return event.details.index <= (trimmed.index or trimmed.term)
+  end
+  return event.term <= trimmed.term
+end
+
+-- Retries until the event is recorded. Followers wait briefly because the leader usually records it first.
 local function record(settings, keys, event)
   if not mk.raft.is_leader() then
-    mk.task.sleep(math.random(20, 60))
+    mk.task.sleep(math.random(FOLLOWER_DELAY_MIN_MS, FOLLOWER_DELAY_MAX_MS))
   end
   while not mk.kv.get(keys.events .. event.id, { read = "local" }) do
     local trimmed, err = mk.kv.get(keys.trimmed)
-    local number = event.details.index or event.term
-    local is_trimmed = trimmed and number <= (event.details.index and trimmed.index or trimmed.term)
-    if is_trimmed and not events.is_unique[event.event] then
+    if trimmed and is_trimmed(event, trimmed) and not events.is_unique[event.event] then
       return
     end
     if not err then
@@ -42,7 +51,7 @@ end
 local function deliver_directly(settings, event)
   local pause_ms = settings.retry_ms
   while true do
-    local accepted, reason, after_ms, is_permanent = receiver.send(settings, event, 0)
+    local accepted, reason, after_ms, is_permanent = receiver.send(settings, event, NO_TOKEN)
     if accepted or is_permanent then
       return accepted
     end
@@ -157,7 +166,7 @@ function collector.start(settings, keys)
     elseif kind == "quorum_lost" then
       collect_quorum_losses(settings, queue)
     elseif kind == "leader_elected" and settings.events == events.default_kinds then
-      collect_failovers(queue)
+      collect_failovers(queue) -- A planned election is reported only if the settings list the event.
     else
       collect(kind, queue)
     end

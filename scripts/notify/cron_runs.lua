@@ -24,7 +24,10 @@ function cron_runs.find_failure(problem, status)
     return nil
   end
   local reply = mk.raft.query("mk.jobs", "kind", { queue = queue, kind = job }, LOCAL)
-  local failure = reply and reply.kind and reply.kind.failure
+  if not reply or not reply.kind then
+    return nil
+  end
+  local failure = reply.kind.failure
   if not failure or failure.is_retrying then
     return nil
   end

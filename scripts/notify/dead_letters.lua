@@ -14,6 +14,11 @@ local rejected = mk.metrics.counter(
   { help = "Number of events that the receiver rejected permanently." }
 )
 
+---@class notify.DeadLetters
+---@field prefix string
+---@field limit integer Number of records to keep.
+---@field next_log_ms number Earliest time at which another rejection is logged.
+---@field suppressed integer? Rejections since the last one that was logged.
 local DeadLetters = {}
 DeadLetters.__index = DeadLetters
 
@@ -47,12 +52,7 @@ local function to_record(event, reason)
   return record
 end
 
--- Stores an event and removes the oldest records beyond the limit. Raises an error on failure.
-function DeadLetters:add(event, reason, lead)
-  local key = self.prefix .. event.id
-  local options = { fence = lead, reserve = true }
-  assert(mk.kv.set(key, to_record(event, reason), options))
-  rejected:add()
+function DeadLetters:log_rejection(event, reason, key)
   if mk.time.now_ms() >= self.next_log_ms then
     self.next_log_ms = mk.time.now_ms() + LOG_INTERVAL_MS
     mk.log.error(
@@ -63,7 +63,11 @@ function DeadLetters:add(event, reason, lead)
   else
     self.suppressed = (self.suppressed or 0) + 1
   end
-  local items, ops = assert(mk.kv.list(self.prefix, { keys_only = true })), {}
+end
+
+function DeadLetters:remove_oldest(options)
+  local items = assert(mk.kv.list(self.prefix, { keys_only = true }))
+  local ops = {}
   table.sort(items, function(a, b)
     return a.version < b.version
   end)
@@ -73,6 +77,16 @@ function DeadLetters:add(event, reason, lead)
   if ops[1] then
     assert(mk.kv.txn(ops, options))
   end
+end
+
+-- Stores an event and removes the oldest records beyond the limit. Raises an error on failure.
+function DeadLetters:add(event, reason, lead)
+  local key = self.prefix .. event.id
+  local options = { fence = lead, reserve = true }
+  assert(mk.kv.set(key, to_record(event, reason), options))
+  rejected:add()
+  self:log_rejection(event, reason, key)
+  self:remove_oldest(options)
 end
 
 -- Reports a health problem while the list is not empty. Runs until the calling task is canceled.
@@ -91,7 +105,7 @@ function DeadLetters:monitor()
         remedy = ("Inspect and then delete the keys under %s."):format(self.prefix),
       })
     end
-    watch(CHECK_MS)
+    watch(CHECK_MS) -- waits for the next change, or for this long
   end
 end
 

@@ -1,9 +1,24 @@
--- Supported event types, with their IDs and descriptions.
+-- Converts hook events and health problems into records for notify.outbox. The ID of a record determines its
+-- key, so observations that get the same ID result in one notification.
 local mk = require "moonkeeper"
 
 local HOUR_MS = 3600000
 
 local me = mk.info().id
+
+---@class notify.Event
+---@field id string
+---@field event string One of events.kinds, or "summary".
+---@field text string
+---@field term integer
+---@field details table
+---@field observed_by string ID of a node.
+---@field observed_ms integer Unix time.
+---@field state "pending"|"accepted"|"summarized"|"rejected"|"given_up"
+---@field finished_ms integer? Unix time at which it ceased to be pending.
+---@field token integer? Fencing token of the leader that finished it.
+---@field count integer? For a summary, the number of events that it replaces.
+---@field events table[]? For a summary, the first of those events.
 
 local events = {}
 
@@ -119,7 +134,8 @@ end
 
 -- Converts a hook event into an outbox record.
 function events.describe(ev)
-  local kind, details = ev.name:match "[^.]*$", ev.payload or {}
+  local kind = ev.name:match "[^.]*$" -- without the prefix "moonkeeper."
+  local details = ev.payload or {}
   for _, name in ipairs(FIELDS) do
     details[name] = ev[name]
   end

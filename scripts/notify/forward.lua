@@ -16,7 +16,8 @@ local function describe_change(change)
     error = change.err and tostring(change.err),
   }
   if not utf8.len(change.key) then
-    fields.key, fields.key_base64 = nil, mk.base64.encode(change.key)
+    fields.key = nil
+    fields.key_base64 = mk.base64.encode(change.key)
   end
   if not mk.task.try(receiver.encode, { { fields } }) then -- same nesting depth as in the request body
     mk.task.checkpoint()
@@ -37,10 +38,13 @@ local function describe_entry(rule, changes)
   local event =
     { id = last.id, details = { name = rule.name, prefix = rule.prefix, index = last.index } }
   if last.type == "gap" then
-    event.event, event.count = "gap", last.count
+    event.event = "gap"
+    event.count = last.count
     event.text = ("changes dropped under %s: %d"):format(rule.prefix, last.count)
   else
-    event.event, event.count, event.changes = "change", #changes, {}
+    event.event = "change"
+    event.count = #changes
+    event.changes = {}
     event.text = ("keys changed under %s: %d"):format(rule.prefix, #changes)
     for i, change in ipairs(changes) do
       event.changes[i] = describe_change(change)
@@ -49,6 +53,12 @@ local function describe_entry(rule, changes)
   return event
 end
 
+---@class notify.Forwarder
+---@field settings table
+---@field rule table An element of the setting `forward`.
+---@field dead_letters notify.DeadLetters
+---@field sent_index integer When a batch is retried, log entries up to this index are skipped.
+---@field resume_ms number End of the delay that the receiver requested with Retry-After.
 local Forwarder = {}
 Forwarder.__index = Forwarder
 
@@ -67,12 +77,13 @@ function Forwarder:send(event, lead)
   end
 end
 
+-- Sends one event for each log entry in a batch. `change.last` marks the last change of an entry.
 function Forwarder:deliver(changes, lead)
-  local first = 1
+  local first = 1 -- position of the current entry's first change
   for i, change in ipairs(changes) do
     if change.last and change.index > self.sent_index then
-      local failure =
-        self:send(describe_entry(self.rule, table.move(changes, first, i, 1, {})), lead)
+      local entry_changes = table.move(changes, first, i, 1, {})
+      local failure = self:send(describe_entry(self.rule, entry_changes), lead)
       if failure then
         return mk.kv.retry(failure)
       end
@@ -101,8 +112,8 @@ function forward.start(settings, dead_letters)
       settings = settings,
       rule = rule,
       dead_letters = dead_letters,
-      sent_index = 0, -- When a batch is retried, entries up to this index are skipped.
-      resume_ms = 0, -- end of the delay that the receiver requested with Retry-After
+      sent_index = 0,
+      resume_ms = 0,
     }, Forwarder)
     mk.kv.subscribe(rule.name, rule.prefix, function(...)
       return forwarder:deliver(...)

@@ -1,4 +1,5 @@
--- Turns the health problems of all members into one message and one resolution per incident.
+-- Turns the health problems of all members into one message and one resolution per incident. An *incident*
+-- is a set of problems that have a common cause; notify.problems decides which belong together.
 --
 -- The leader regularly compares the members' status with the open incidents, which are replicated.
 -- It looks at the present instead of at changes, so neither a restart nor a move of the work can repeat
@@ -54,11 +55,16 @@ end
 
 -- ---- the members' reports ------------------------------------------------------------------------
 
+local RANKS = { routine_warning = 0, serious_warning = 1, error = 2 }
+
 local function rank(problem, settings)
   if problem.severity ~= "warning" then
-    return 2
+    return RANKS.error
   end
-  return problems.needs_person(problem, settings.all_warnings) and 1 or 0
+  if problems.needs_person(problem, settings.all_warnings) then
+    return RANKS.serious_warning
+  end
+  return RANKS.routine_warning
 end
 
 local function add_problem(reports, problem, node, settings)
@@ -79,6 +85,18 @@ end
 ---@field statuses table<string, table> The status of each member that has replied.
 ---@field is_unknown table<string, boolean> Members that may have problems that the survey lacks.
 
+local function add_status(survey, node, status, settings)
+  for _, problem in ipairs(status.problems or {}) do
+    if problems.is_transition(problem) then
+      survey.is_unknown[node] = true
+    end
+    -- A message about the receiver could arrive only when it is no longer true.
+    if problem.subject ~= events.DELIVERY_SUBJECT then
+      add_problem(survey.reports, problem, node, settings)
+    end
+  end
+end
+
 ---@return notify.Survey
 local function take_survey(settings)
   local members = mk.cluster.members()
@@ -90,14 +108,8 @@ local function take_survey(settings)
     local status = statuses[i]
     survey.statuses[member.id] = status
     survey.is_unknown[member.id] = status == nil
-    for _, problem in ipairs(status and status.problems or {}) do
-      if problems.is_transition(problem) then
-        survey.is_unknown[member.id] = true
-      end
-      -- A message about the receiver could arrive only when it is no longer true.
-      if problem.subject ~= events.DELIVERY_SUBJECT then
-        add_problem(survey.reports, problem, member.id, settings)
-      end
+    if status then
+      add_status(survey, member.id, status, settings)
     end
     mk.task.checkpoint()
   end
@@ -116,6 +128,12 @@ end
 
 -- ---- transitions ---------------------------------------------------------------------------------
 
+---@class notify.Tracker
+---@field lead mk.Holder
+---@field settings table
+---@field keys notify.Keys
+---@field since_ms table<string, number> By incident, since when it has needed a person.
+---@field versions table<string, integer> By incident, the version of its key.
 local Tracker = {}
 Tracker.__index = Tracker
 
@@ -250,8 +268,8 @@ function incidents.track(lead, settings, keys)
     lead = lead,
     settings = settings,
     keys = keys,
-    since_ms = {}, -- see update_ages()
-    versions = {}, -- of the incidents' keys, by name
+    since_ms = {},
+    versions = {},
   }, Tracker)
   while true do
     tracker:step()
@@ -263,7 +281,7 @@ end
 
 --- Prepares this node for tracking, and for the calls of incidents.hand_over().
 function incidents.start(keys)
-  mk.unstable.job.watch_nodes(function() end)
+  mk.unstable.job.watch_nodes(function() end) -- keeps job.is_draining() up to date
   mk.cluster.handle(TOPIC, function(report)
     local key = keys.incidents .. problems.name_incident(report.problem, report.node)
     local _, err = mk.kv.set(key, new_incident(report), { if_version = 0, reserve = true })

@@ -1,26 +1,39 @@
 -- The replicated event queue: a local cache and the leader's operations on it.
+--
+-- Each event is a key. Any node can add one, but only the leader changes or deletes it. An event is
+-- *finished* once its state is no longer "pending". Its key then remains, so that a slower node cannot record
+-- it again. When old keys are deleted, the *watermark*, their highest term and log index, takes on that role.
 local mk = require "moonkeeper"
 local is_unique = require("notify.events").is_unique
 
 local BATCH = 100 -- events modified per command
+local RETRY_MS = 100
 
+---@class notify.Item A cached event.
+---@field key string
+---@field value notify.Event
+---@field version integer
+---@field since_ms number Monotonic time at which it finished or, if it is pending, was observed.
+
+---@class notify.Outbox
+---@field lead mk.Holder
+---@field settings table
+---@field keys notify.Keys
+---@field items table<string, notify.Item> The cache, by key.
+---@field synced boolean Whether the cache is complete.
 local Outbox = {}
 Outbox.__index = Outbox
 
 local outbox = {}
 
--- Creates the outbox when this node becomes leader. keys.events is the key prefix for events.
--- keys.trimmed and keys.attempt are the keys that store the watermark and the retry state.
+-- Creates the outbox when this node becomes leader.
 function outbox.new(lead, settings, keys)
   return setmetatable({
     lead = lead,
     settings = settings,
     keys = keys,
-    -- Maps keys to { key, value, version, since_ms }. For a pending event, since_ms is the
-    -- monotonic time at which the event was observed. For any other event, it is the time at which
-    -- the event finished.
     items = {},
-    synced = false, -- true once the cache is complete
+    synced = false,
   }, Outbox)
 end
 
@@ -37,30 +50,44 @@ end
 
 -- Records are validated because they can be edited by hand.
 local function is_event(value, id)
-  return type(value) == "table"
-    and value.id == id
+  if type(value) ~= "table" then
+    return false
+  end
+  if value.state ~= "pending" and math.type(value.finished_ms) ~= "integer" then
+    return false
+  end
+  return value.id == id
     and type(value.event) == "string"
     and type(value.text) == "string"
     and math.type(value.term) == "integer"
     and type(value.details) == "table"
     and math.type(value.observed_ms) == "integer"
-    and (value.state == "pending" or math.type(value.finished_ms) == "integer")
+end
+
+function Outbox:apply_write(ev)
+  local id = ev.key:sub(#self.keys.events + 1)
+  if not is_event(ev.value, id) then
+    mk.log.warn("notify: ignoring invalid event record", { key = ev.key })
+    self.items[ev.key] = nil
+    return
+  end
+  -- commit() caches its own writes at once, so the cache can be ahead of the watch.
+  local cached = self.items[ev.key]
+  if not cached or cached.version < ev.version then
+    self:cache(ev.key, ev.value, ev.version)
+  end
 end
 
 -- Keeps the cache current. Sets `changed` on each update and calls on_synced after a full listing.
--- Only the leader modifies existing records.
 function Outbox:follow(changed, on_synced)
   for ev in mk.kv.watch(self.keys.events, { initial = true }) do
-    local cached = self.items[ev.key]
-    if ev.type == "set" and not is_event(ev.value, ev.key:sub(#self.keys.events + 1)) then
-      mk.log.warn("notify: ignoring invalid event record", { key = ev.key })
-      self.items[ev.key] = nil
-    elseif ev.type == "set" and (not cached or cached.version < ev.version) then
-      self:cache(ev.key, ev.value, ev.version)
+    if ev.type == "set" then
+      self:apply_write(ev)
     elseif ev.type == "delete" then
       self.items[ev.key] = nil
     elseif ev.type == "gap" then
-      self.items, self.synced = {}, false
+      self.items = {}
+      self.synced = false
     elseif ev.type == "synced" then
       self.synced = true
       on_synced()
@@ -78,9 +105,14 @@ end
 
 -- Returns the pending events and the finished events, each in log order.
 function Outbox:sorted()
-  local pending, finished = {}, {}
+  local pending = {}
+  local finished = {}
   for _, item in pairs(self.items) do
-    table.insert(item.value.state == "pending" and pending or finished, item)
+    if item.value.state == "pending" then
+      table.insert(pending, item)
+    else
+      table.insert(finished, item)
+    end
   end
   local function earlier(a, b)
     return a.version < b.version
@@ -99,8 +131,12 @@ function Outbox:rate_delay_ms(finished)
       delivered[#delivered + 1] = item.since_ms
     end
   end
+  -- The next delivery must wait until the oldest of the last rate_limit deliveries has left the window.
   local first_ms = delivered[#delivered - self.settings.rate_limit + 1]
-  return first_ms and math.max(0, first_ms + self.settings.window_ms - mk.time.now_ms()) or 0
+  if not first_ms then
+    return 0
+  end
+  return math.max(0, first_ms + self.settings.window_ms - mk.time.now_ms())
 end
 
 -- Commits a fenced transaction, retrying until it succeeds. Returns false on a conflict, which
@@ -119,7 +155,7 @@ function Outbox:commit(ops)
       return true
     end
     mk.unstable.lead.check(self.lead)
-    mk.task.sleep(100)
+    mk.task.sleep(RETRY_MS)
     if err.code == "conflict" then
       return false
     end
@@ -131,19 +167,22 @@ function Outbox:barrier()
   self:commit { { op = "get", key = self.keys.trimmed } }
 end
 
-local function with_state(item, state, lead)
+-- Returns the operation that gives an event its final state.
+local function build_finish_op(item, state, lead)
   local value = {}
   for name, field in pairs(item.value) do
     value[name] = field
   end
-  value.state, value.finished_ms, value.token = state, mk.time.wall_ms(), lead.token
+  value.state = state
+  value.finished_ms = mk.time.wall_ms()
+  value.token = lead.token
   return { op = "set", key = item.key, value = value, if_version = item.version }
 end
 
 -- Marks an event as finished and clears the retry state. Returns false on a conflict.
 function Outbox:close(item, state)
   return self:commit {
-    with_state(item, state, self.lead),
+    build_finish_op(item, state, self.lead),
     { op = "delete", key = self.keys.attempt },
   }
 end
@@ -165,17 +204,13 @@ function Outbox:summarize(pending)
   local ops = {}
   for i = 1, last do
     local value = pending[i].value
+    -- An earlier summary contributes its own list. All events are counted, but at most BATCH are listed.
     local parts = value.events
       or { { id = value.id, text = value.text, time_ms = value.observed_ms } }
     summary.count = summary.count + (value.count or 1)
-    table.move(
-      parts,
-      1,
-      math.min(#parts, BATCH - #summary.events),
-      #summary.events + 1,
-      summary.events
-    )
-    ops[i] = with_state(pending[i], "summarized", self.lead)
+    local listed_count = math.min(#parts, BATCH - #summary.events)
+    table.move(parts, 1, listed_count, #summary.events + 1, summary.events)
+    ops[i] = build_finish_op(pending[i], "summarized", self.lead)
   end
   summary.text = ("%d events, most recent: %s"):format(summary.count, pending[last].value.text)
   ops[#ops + 1] =

@@ -1,4 +1,5 @@
--- Delivery of an event to a webhook or a program.
+-- Delivers an event to the receiver, which is a webhook or a program. A status of 2xx or an exit code of 0
+-- accepts the event. Most 4xx statuses reject it permanently, and every other failure is temporary.
 local mk = require "moonkeeper"
 local cron_runs = require "notify.cron_runs"
 
@@ -8,8 +9,10 @@ local receiver = {}
 
 -- Validators for mk.config.declare. Each returns an error message for an invalid value.
 function receiver.check_url(url)
-  local is_url = url:find "^[Hh][Tt][Tt][Pp][Ss]?://[%w%[]"
-  return not is_url and "must begin with http:// or https:// followed by a host"
+  if not url:find "^[Hh][Tt][Tt][Pp][Ss]?://[%w%[]" then
+    return "must begin with http:// or https:// followed by a host"
+  end
+  return false
 end
 
 function receiver.check_headers(headers)
@@ -42,7 +45,48 @@ local function compose_text(settings, event)
     return text
   end
   local output = cron_runs.read_output(event.details.queue, event.details.run)
-  return output and text .. "\n\n" .. output or text
+  if not output then
+    return text
+  end
+  return text .. "\n\n" .. output
+end
+
+local function post_to_webhook(settings, event, body)
+  local headers = { ["content-type"] = "application/json", ["idempotency-key"] = event.id }
+  for name, value in pairs(settings.headers or {}) do
+    headers[name] = value
+  end
+  local resp, err =
+    mk.http.post(settings.url, { body = body, headers = headers, timeout_ms = settings.timeout_ms })
+  -- The reason is stored in the outbox, and the error can quote a URL that is secret.
+  if not resp then
+    return false, mk.unstable.config.redact("webhook", err)
+  end
+  local is_accepted = resp.status // 100 == 2
+  local is_client_error = resp.status // 100 == 4
+  local is_permanent = is_client_error and not TEMPORARY[resp.status] and not resp.retry_after_ms
+  return is_accepted, "status " .. resp.status, resp.retry_after_ms, is_permanent
+end
+
+local function run_program(settings, event, body, text)
+  local result, err = mk.exec.run(settings.argv, {
+    user = settings.user,
+    stdin = body,
+    timeout_ms = settings.timeout_ms,
+    tail_bytes = OUTPUT_BYTES,
+    net_admin = false,
+    env = { NOTIFY_ID = event.id, NOTIFY_EVENT = event.event, NOTIFY_TEXT = text },
+  })
+  if not result then
+    return false, mk.unstable.config.redact("receiver", err)
+  end
+  if result.code == 0 then
+    return true
+  end
+  local output = result.tail or ""
+  mk.unstable.private_output.log(settings.argv[1], output)
+  local failure = ("exit code %s"):format(result.code or result.signal)
+  return false, mk.unstable.private_output.describe(failure, output)
 end
 
 -- Attempts one delivery. Returns whether it was accepted, the failure reason, any Retry-After
@@ -64,41 +108,9 @@ function receiver.send(settings, event, token)
     token = token,
   }
   if settings.url then
-    local headers = { ["content-type"] = "application/json", ["idempotency-key"] = event.id }
-    for name, value in pairs(settings.headers or {}) do
-      headers[name] = value
-    end
-    local resp, err = mk.http.post(
-      settings.url,
-      { body = body, headers = headers, timeout_ms = settings.timeout_ms }
-    )
-    -- The reason is stored in the outbox, and the error can quote a URL that is secret.
-    if not resp then
-      return false, mk.unstable.config.redact("webhook", err)
-    end
-    local is_permanent = resp.status // 100 == 4
-      and not TEMPORARY[resp.status]
-      and not resp.retry_after_ms
-    return resp.status // 100 == 2, "status " .. resp.status, resp.retry_after_ms, is_permanent
+    return post_to_webhook(settings, event, body)
   end
-  local r, err = mk.exec.run(settings.argv, {
-    user = settings.user,
-    stdin = body,
-    timeout_ms = settings.timeout_ms,
-    tail_bytes = OUTPUT_BYTES,
-    net_admin = false,
-    env = { NOTIFY_ID = event.id, NOTIFY_EVENT = event.event, NOTIFY_TEXT = text },
-  })
-  if not r then
-    return false, mk.unstable.config.redact("receiver", err)
-  end
-  if r.code == 0 then
-    return true
-  end
-  local output = r.tail or ""
-  mk.unstable.private_output.log(settings.argv[1], output)
-  return false,
-    mk.unstable.private_output.describe(("exit code %s"):format(r.code or r.signal), output)
+  return run_program(settings, event, body, text)
 end
 
 return receiver
