@@ -154,7 +154,8 @@ function files.want(file, text, has_secret)
     wanted.mode = PUBLIC_MODE -- The sandbox's umask would hide a new file.
   end
   local needs_owner = file.has_wrong_owner or not file.present.text
-  if needs_owner and (spec.owner or spec.group) then
+  local has_owner_setting = spec.owner or spec.group
+  if needs_owner and has_owner_setting then
     wanted.ownership = (spec.owner or "") .. ":" .. (spec.group or "")
   end
   file.wanted = wanted

@@ -1,5 +1,7 @@
 -- The template language: text with embedded Lua. A template is translated into one chunk, in which its text
 -- appears as string literals. Values only ever pass through write(), so they are never evaluated.
+--
+--   <% code %>   <%= expression %>   <%# comment %>   <%% for a literal <%
 local language = {}
 
 -- ---- translation ---------------------------------------------------------------------------------
@@ -51,6 +53,8 @@ local function translate(source)
     elseif not close then
       error(("line %d: <%% has no matching %%>"):format(line + count_newlines(text)), 0)
     else
+      -- A tag that inserts nothing and is alone on its line disappears with that line. Any tag that ends in
+      -- "-%>" takes the following line break with it.
       local code, dash = source:sub(inside + 1, close - 1):match "^(.-)(%-?)$"
       local rest_of_line = source:match("^[ \t]*\r?\n", close + 2)
       local indent = #text:reverse():match "^[ \t]*"

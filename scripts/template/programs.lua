@@ -1,7 +1,8 @@
 -- The programs of a service: its checks, its reload, and systemctl. They all run as the service's `user`.
 -- All functions raise errors. A program can quote a rendering, so its output goes only to the app's log.
 --
--- A unit is started only if it went down during a reload of ours, which the note `reload` records.
+-- A unit is started only if it went down during a reload of ours, which the note `reload` records. A note is
+-- a hidden file beside a destination (see template.files), and `set` is a list of template.File.
 local mk = require "moonkeeper"
 local files = require "template.files"
 
