@@ -13,199 +13,72 @@
 -- history has lost the changes too does the watch emit a "gap" and list the keys again. A change that the
 -- listing already reflects is skipped. All changes made by one log entry become readable together.
 --
+-- This file makes all requests to the node. watch/dispatcher.lua fills the queues, and watch/catch_up.lua
+-- keeps the position in the history.
+--
 -- A task can be killed anywhere in this module, so shared state is changed inside core.call_atomic().
+local bags = require "moonkeeper.watch.bag"
+local catch_up = require "moonkeeper.watch.catch_up"
 local core = require "moonkeeper.core"
+local dispatcher = require "moonkeeper.watch.dispatcher"
 local names = require "moonkeeper.names"
+local queues = require "moonkeeper.watch.queue"
 local raft = require "moonkeeper.raft"
 local task = require "moonkeeper.task"
 
+local open_watches = dispatcher.watches
+local is_readable = dispatcher.is_readable
+local dequeue = queues.pop
+
 local QUEUE_MAX = 4096
-local QUEUES_BYTES_MAX = 16 << 20 -- memory of all queues and their changes
-local QUEUES_BYTES_TRIMMED = 12 << 20 -- what may remain after that limit was exceeded
-local CHANGE_OVERHEAD_BYTES = 176 -- a change's table and string header
-local SLOT_BYTES = 48 -- a queue's reference to a change, in a table that may be half empty
-local BATCHES_BYTES = 4 << 20 -- divided among the watches that read from the history
-local PART_CHANGES_MAX, PART_BYTES = 16, 64 << 10 -- A larger log entry is dispatched in several parts.
+local PAGE_KEYS_MAX = 1000
 local WAIT_MS = 60000
 local RETRY_MS = 100
 local REAUTHORIZE_MS = 1000 -- how often an idle watch checks for permission changes
 
+---@class watch.State
+---@field prefix string
+---@field owner userdata? Task whose end closes the watch.
+---@field closed boolean?
+---@field failure table|false Error that ends the watch.
+---@field ready table Event that wakes the reader.
+---@field must_retry boolean? True if the last request has failed with a temporary error.
+---@field generation integer? Generation of the user table that was checked, if the reader acts for a user.
+---@field registration userdata Result of core.watch_prefix().
+---@field registered_index integer First index for which the follower receives the changes of the prefix.
+--- The listing:
+---@field gap_index integer? Index of a "gap" event that the reader has yet to receive.
+---@field must_list boolean True until the first page of a listing has been read.
+---@field listed { items: table[], first: integer, is_last: boolean }? Current page, unread from `first` on.
+---@field pages { index: integer, upto: string? }[]? Log index and last key of each page.
+--- The history:
+---@field history { batch: userdata, index: integer }? Current batch, and the index of its current change.
+---@field history_index integer? Start of the next batch. Set while the watch is behind.
+---@field history_skip integer? Number of changes at history_index that the reader has already received.
+--- The queue:
+---@field queue watch.Queue
+---@field capacity integer Queue length beyond which the watch falls behind.
+---@field from integer First index whose changes go to the queue.
+---@field has_start boolean True if the caller has given from_index.
+---@field pending_index integer? Last index for which the dispatcher has decided to wake the reader.
+---@field idle_from integer|false First index that `deliver` may receive, while the reader is idle.
+--- Private options, which bundled:etcd sets:
+---@field first_key string? See read_changes().
+---@field end_key string?
+---@field keeps_values_encoded boolean? Argument for core.decode_change().
+---@field deliver function? See offer_changes() in watch/dispatcher.lua.
 local Watch = {}
 Watch.__index = Watch
 Watch.__name = "watch"
 
--- ---- registry -----------------------------------------------------------------------------------
+-- ---- the follower --------------------------------------------------------------------------------
 
-local all, behind = {}, {}
-local by_prefix, by_owner = {}, {}
-local lengths = {} -- number of watches per prefix length
+---@class watch.Follower
+---@field next_index integer Start of the next batch that the follower requests.
+---@field queued_until integer Index before which all changes have been dispatched.
+
+---@type watch.Follower?
 local follower -- nil while there is no watch
-
---- A change in the queues. All watches of its key share one such table.
----@class QueuedChange
----@field index integer Log index.
----@field encoded string
----@field references integer Number of queues that contain the change.
-
-local queued_bytes = 0 -- memory of all queues, in which a shared change counts once
-
-local function size_of(change)
-  return CHANGE_OVERHEAD_BYTES + #change.encoded
-end
-
-local function retain(change)
-  if change.references == 0 then
-    queued_bytes = queued_bytes + size_of(change)
-  end
-  change.references = change.references + 1
-  queued_bytes = queued_bytes + SLOT_BYTES
-end
-
-local function release(change)
-  queued_bytes = queued_bytes - SLOT_BYTES
-  change.references = change.references - 1
-  if change.references == 0 then
-    queued_bytes = queued_bytes - size_of(change)
-  end
-end
-
--- `bytes` is the size of the queue's changes, including those that it shares.
--- `taken` counts the changes of the entry `taken_index` that the reader has removed. `held` is the list of
--- all queued changes while they are held; see offer().
-local function new_queue()
-  return { first = 1, last = 0, bytes = 0, taken_index = 0, taken = 0 }
-end
-
-local function drop_queue(watch)
-  local queue = watch.queue
-  if queue.last == 0 then
-    return
-  end
-  watch.queue = new_queue() -- This can run out of memory, so it precedes the releases.
-  for position = queue.first, queue.last do
-    release(queue[position])
-  end
-end
-
--- A bag is an unordered array. Each item stores its position for constant-time removal.
-local function bag_add(bag, item)
-  item[bag] = #bag + 1
-  bag[#bag + 1] = item
-end
-
-local function bag_remove(bag, item)
-  local position, last = item[bag], bag[#bag]
-  bag[position], last[bag] = last, position
-  bag[#bag], item[bag] = nil, nil
-end
-
-local function index_add(bags, key, item)
-  bags[key] = bags[key] or {}
-  bag_add(bags[key], item)
-end
-
-local function index_remove(bags, key, item)
-  bag_remove(bags[key], item)
-  if #bags[key] == 0 then
-    bags[key] = nil
-  end
-end
-
-local function copy_bag(bag)
-  return table.move(bag, 1, #bag, 1, {})
-end
-
--- The reader has already received the first `skip` changes of the entry at `index`.
-local function enter_history(watch, index, skip)
-  watch.history_index, watch.history_skip = index, skip
-  bag_add(behind, watch)
-end
-
--- watch.history is { batch, index }, where index belongs to the batch's current change. The batch stays
--- outside the Lua heap, and is charged to the watch's user until it is closed. history_index then refers to
--- the next batch.
-local function close_batch(watch)
-  if watch.history then
-    watch.history.batch:close()
-  end
-  watch.history = nil
-end
-
-local function leave_history(watch)
-  close_batch(watch)
-  if watch.history_index then
-    bag_remove(behind, watch)
-  end
-  watch.history_index = nil
-end
-
--- Returns true if some changes are neither in the current batch nor in the queue, which is then empty.
-local function needs_history(watch)
-  return watch.history_index and watch.history_index < watch.from
-end
-
--- Moves to the next change that the queue does not contain.
-local function advance_history(watch)
-  local index = watch.history.batch:next()
-  watch.history.index = index
-  if index and index < watch.from then
-    return
-  end
-  if needs_history(watch) then
-    close_batch(watch)
-  else
-    leave_history(watch)
-  end
-end
-
-local function remove(watch)
-  if watch.closed then
-    return
-  end
-  watch.closed, watch.idle_from = true, false
-  core.unwatch_prefix(watch.registration)
-  drop_queue(watch)
-  leave_history(watch)
-  bag_remove(all, watch)
-  index_remove(by_prefix, watch.prefix, watch)
-  if watch.owner then
-    index_remove(by_owner, watch.owner, watch)
-  end
-  local length = #watch.prefix
-  lengths[length] = lengths[length] > 1 and lengths[length] - 1 or nil
-end
-
--- ---- queues -------------------------------------------------------------------------------------
-
--- Returns true if the next event can come only from the queue, provided that the reader is authorized.
-local function is_caught_up(watch)
-  return not (
-    watch.closed
-    or watch.failure
-    or watch.must_list
-    or watch.listed
-    or watch.history_index
-  )
-end
-
--- Makes the watch read its queued changes, and those of the log entries `first` through `last`, from the
--- history.
-local function fall_behind(watch, first, last)
-  local queue = watch.queue
-  if not watch.history_index then
-    local index = queue.first <= queue.last and queue[queue.first].index or first
-    enter_history(watch, index, queue.taken_index == index and queue.taken or 0)
-  end
-  drop_queue(watch)
-  watch.from, watch.idle_from = last + 1, false
-  watch.ready:set()
-end
-
--- Returns the first index that the queue accepts. A watch without a start index ignores the entries that the
--- node replays after a restart.
-local function first_wanted_index(watch)
-  return watch.has_start and watch.from or math.max(watch.from, core.replay_index() + 1)
-end
 
 -- Reads a watch's changes from the history. bundled:etcd narrows the prefix with `first_key` and `end_key`,
 -- so that evicted changes to other keys do not count as lost.
@@ -213,7 +86,8 @@ local function read_changes(watch, from, last, batch_bytes)
   return core.changes(watch.prefix, from, 0, watch.first_key, watch.end_key, last, batch_bytes)
 end
 
--- `answers` avoids repeating the request for watches of the same keys.
+-- Returns true if the history proves that the log entries `from` through `last` have changed none of the
+-- watch's keys. `answers` caches the results, because many watches can have the same keys.
 local function is_unchanged(watch, from, last, answers)
   local question = ("sssj"):pack(watch.prefix, watch.first_key or "", watch.end_key or "", from)
   if answers[question] == nil then
@@ -227,174 +101,16 @@ end
 -- queue, because the history may have lost the queued changes too.
 local function skip_entries(first, last)
   local answers = {}
-  for _, watch in ipairs(core.call_atomic(copy_bag, all)) do
+  for _, watch in ipairs(core.call_atomic(bags.list, open_watches)) do
     core.reset_budget()
-    local from = math.max(first, first_wanted_index(watch))
+    local from = math.max(first, dispatcher.first_wanted_index(watch))
     local is_affected = from <= last
       and not watch.closed
       and not is_unchanged(watch, from, last, answers)
+    -- is_unchanged() can yield, so the watch may have been closed by now.
     if is_affected and not watch.closed then
-      core.call_atomic(fall_behind, watch, from, last)
+      core.call_atomic(catch_up.fall_behind, watch, from, last)
     end
-  end
-end
-
-local function list_by_queue_size()
-  local watches = copy_bag(all)
-  table.sort(watches, function(a, b)
-    if a.queue.bytes ~= b.queue.bytes then
-      return a.queue.bytes > b.queue.bytes
-    end
-    return a[all] < b[all]
-  end)
-  return watches
-end
-
--- Discards queues, largest first, while the entry at `index` is being dispatched. A change is freed
--- only with the last queue that contains it, so discarding a short queue would rarely help. Freeing
--- more than necessary avoids sorting the watches again for the next change.
-local function trim_queues(index)
-  for _, watch in ipairs(core.call_atomic(list_by_queue_size)) do
-    core.reset_budget() -- This can yield, after which the watch may be closed or fully read.
-    if queued_bytes <= QUEUES_BYTES_TRIMMED then
-      return
-    end
-    if watch.queue.bytes > 0 then
-      core.call_atomic(fall_behind, watch, index, index)
-    end
-  end
-end
-
----@param change QueuedChange
-local function enqueue(watch, change)
-  if watch.closed or watch.failure or change.index < first_wanted_index(watch) then
-    return
-  end
-  local queue = watch.queue
-  if needs_history(watch) or queue.last - queue.first >= watch.capacity then
-    return fall_behind(watch, change.index, change.index)
-  end
-  queue[queue.last + 1] = change
-  queue.last = queue.last + 1
-  queue.bytes = queue.bytes + size_of(change)
-  retain(change)
-end
-
-local function enqueue_all(watch, changes, is_held)
-  watch.idle_from = false
-  for i = 1, #changes do
-    enqueue(watch, changes[i])
-  end
-  local queue = watch.queue
-  queue.held = is_held and queue.first <= queue.last and changes or nil -- It may have been discarded.
-end
-
-local function dequeue(queue)
-  local change = queue[queue.first]
-  queue[queue.first], queue.held = nil, nil
-  queue.bytes = queue.bytes - size_of(change)
-  release(change)
-  queue.first = queue.first + 1
-  queue.taken = queue.taken_index == change.index and queue.taken + 1 or 1
-  queue.taken_index = change.index
-  return change
-end
-
--- ---- the follower --------------------------------------------------------------------------------
-
-local dispatch_index -- index of the entry that is being queued in several parts
-
--- Returns true if all changes of the entry have been queued.
-local function is_readable(change)
-  return change.index ~= dispatch_index
-end
-
--- bundled:etcd can send changes without switching to the reader's task. While the reader has nothing to
--- read, `idle_from` is set, and an entry with only one part is first offered to `deliver(watch, changes)`.
--- That function must not yield. It returns "sent", nil to decline, or "held" to have the changes queued
--- without waking the reader, in which case the script must later call skip_held() or wake().
-local function offer(watch, changes, generation)
-  local from, checked = watch.idle_from, watch.generation
-  if not from or changes[1].index < from or checked and checked ~= generation then
-    return nil
-  end
-  return watch.deliver(watch, changes)
-end
-
--- A part is an array of watches that also maps each of them to the list of its changes. Watches with the same
--- changes get the same list, by which `deliver` recognizes that they can share a response.
-local function add_to_part(part, change, watches)
-  local extended = { [false] = { change } } -- the new lists, by the old ones
-  for i = 1, #watches do
-    core.reset_budget()
-    local watch = watches[i]
-    local old = part[watch] or false
-    if not old then
-      part[#part + 1] = watch
-    elseif not extended[old] then
-      extended[old] = table.move(old, 1, #old, 1, {})
-      table.insert(extended[old], change)
-    end
-    part[watch] = extended[old]
-  end
-end
-
--- Returns the next part of the entry at `index`, and the index of the change that follows it in the batch.
-local function read_part(batch, index)
-  local part, count, bytes, next_index = {}, 0, 0, index
-  while next_index == index and count < PART_CHANGES_MAX and bytes < PART_BYTES do
-    core.reset_budget()
-    local watches = batch:match(by_prefix, lengths)
-    if watches then
-      local change = { index = index, encoded = batch:encoded(), references = 0 }
-      add_to_part(part, change, watches)
-      count, bytes = count + 1, bytes + #change.encoded
-    end
-    next_index = batch:next()
-  end
-  return part, next_index
-end
-
--- Adds each watch to `pending` once per entry, however many parts the entry has.
-local function dispatch(part, index, pending)
-  local generation = core.users_generation()
-  for _, watch in ipairs(part) do
-    core.reset_budget()
-    local outcome = index ~= dispatch_index and offer(watch, part[watch], generation)
-    if outcome ~= "sent" then
-      core.call_atomic(enqueue_all, watch, part[watch], outcome == "held")
-    end
-    if queued_bytes > QUEUES_BYTES_MAX then
-      trim_queues(index)
-    end
-    if not outcome and watch.pending_index ~= index then
-      watch.pending_index = index
-      pending[#pending + 1] = watch
-    end
-  end
-end
-
-local function wake_pending(pending)
-  for i = 1, #pending do
-    core.reset_budget()
-    pending[i].ready:set()
-    pending[i] = nil
-  end
-end
-
-local function dispatch_batch(batch)
-  local pending, index = {}, batch:next()
-  while index do
-    local part, next_index = read_part(batch, index)
-    if next_index == index then
-      dispatch_index = index
-    end
-    dispatch(part, index, pending)
-    if next_index ~= index then
-      dispatch_index = nil
-      wake_pending(pending)
-    end
-    index = next_index
   end
 end
 
@@ -407,10 +123,13 @@ local function fail_all(self)
   if follower ~= self then
     return
   end
-  follower, dispatch_index = nil, nil
-  for i = 1, #all do
-    all[i].failure, all[i].idle_from = FOLLOWER_FAILED, false
-    all[i].ready:set()
+  follower = nil
+  dispatcher.abandon_batch()
+  for i = 1, #open_watches do
+    local watch = open_watches[i]
+    watch.failure = FOLLOWER_FAILED
+    watch.idle_from = false
+    watch.ready:set()
   end
 end
 
@@ -421,7 +140,7 @@ local Follower = {
 }
 
 local function retire_if_idle()
-  if #all == 0 then
+  if #open_watches == 0 then
     follower = nil
   end
   return not follower
@@ -437,7 +156,7 @@ local function follow(self)
       if compacted then
         skip_entries(from, next_index - 1)
       end
-      dispatch_batch(batch)
+      dispatcher.dispatch_batch(batch)
       self.queued_until = next_index
     else -- The node is shutting down or overloaded.
       task.sleep(RETRY_MS)
@@ -447,32 +166,51 @@ end
 
 local function start_follower()
   local self = setmetatable({ next_index = core.next_index() }, Follower)
-  self.queued_until = self.next_index -- all earlier changes are in the queues
+  self.queued_until = self.next_index
   core.spawn_shared(follow, self)
   return self
 end
 
-local function add(watch, from)
-  follower = follower or start_follower()
-  -- The follower receives only those changes under this prefix whose index is at least registered_index.
+-- ---- registration --------------------------------------------------------------------------------
+
+local by_owner = {} -- bag of the open watches of each task
+
+-- `from` is the option from_index, which may be nil.
+local function register_watch(watch, from)
+  if not follower then
+    follower = start_follower()
+  end
   watch.registration, watch.registered_index = core.watch_prefix(watch.prefix)
   watch.from = math.max(from or core.next_index(), follower.next_index, watch.registered_index)
   watch.has_start = from ~= nil
-  -- The node applies entries while its local apps are loading.
+  -- The node applies entries while its local apps are loading, and their watches must not miss those.
   if not from and core.starts_with_node() then
     from = core.replay_index() + 1
   end
-  -- A listing reflects every change in the history.
+  -- A listing reflects every change in the history, so a watch that starts with one is not behind.
   if from and from < watch.from and not watch.must_list then
-    enter_history(watch, from, 0)
+    catch_up.start(watch, from, 0)
   end
   watch.owner = core.watch_exit()
-  bag_add(all, watch)
-  index_add(by_prefix, watch.prefix, watch)
+  dispatcher.add_watch(watch)
   if watch.owner then
-    index_add(by_owner, watch.owner, watch)
+    bags.add_by_key(by_owner, watch.owner, watch)
   end
-  lengths[#watch.prefix] = (lengths[#watch.prefix] or 0) + 1
+end
+
+local function unregister_watch(watch)
+  if watch.closed then
+    return
+  end
+  watch.idle_from = false
+  watch.closed = true
+  core.unwatch_prefix(watch.registration)
+  watch.queue = queues.discard(watch.queue)
+  catch_up.stop(watch)
+  dispatcher.remove_watch(watch)
+  if watch.owner then
+    bags.remove_by_key(by_owner, watch.owner, watch)
+  end
 end
 
 -- The reaper closes the watches left open by finished tasks. The reaper does not run until this generation of
@@ -497,93 +235,80 @@ local function start_reaper()
   end
 end
 
--- ---- reading -------------------------------------------------------------------------------------
+-- ---- requests ------------------------------------------------------------------------------------
 
 local PERMANENT = { denied = true, invalid = true, rejected = true, too_large = true }
 
--- Fails the watch if the error is permanent.
 local function fail_if_permanent(watch, err)
   if PERMANENT[err.code] then
     watch.failure = err
   end
 end
 
--- Returns the event for a queued change, or fails the watch and returns nil. The etcd script sets
--- keeps_values_encoded, which is not part of the public API.
-local function decode(watch, queued_change)
-  local ok, change, err =
-    pcall(core.decode_change, queued_change.encoded, watch.keeps_values_encoded)
-  if not ok or not change then
-    watch.failure = err or core.error("too_large", "cannot decode a change: " .. tostring(change))
-    return nil
+-- Reads the next page of the listing. Returns false if the request has failed.
+local function read_page(watch)
+  local pages = watch.pages or {}
+  local args = { prefix = watch.prefix, limit = PAGE_KEYS_MAX }
+  if #pages > 0 then
+    args.after = pages[#pages].upto
   end
-  local event = change.after or {}
-  event.type = change.after and "set" or "delete"
-  event.key, event.index, event.previous = change.key, change.index, change.before
-  return event
-end
-
--- Reads the next page of the listing, which precedes queued changes. Returns false to request a
--- retry.
-function Watch:read_page()
-  local pages = self.pages or {}
-  local after = pages[1] and pages[#pages].upto
-  local page, err = raft.query(
-    "kv",
-    "list",
-    { prefix = self.prefix, after = after, limit = 1000 },
-    { read = "local" }
-  )
+  local page, err = raft.query("kv", "list", args, { read = "local" })
   if not page then
-    fail_if_permanent(self, err)
+    fail_if_permanent(watch, err)
     return false
   end
   pages[#pages + 1] = { index = page.index, upto = page.next }
-  self.capacity = self.capacity + #page.items -- A long listing must not cause a queue overflow.
-  self.pages, self.listed = pages, { items = page.items, first = 1, is_last = not page.next }
+  watch.capacity = watch.capacity + #page.items -- A long listing must not cause a queue overflow.
+  watch.listed = { items = page.items, first = 1, is_last = not page.next }
+  watch.pages = pages
+  watch.must_list = false
   return true
 end
 
--- The listing that follows a gap replaces all changes before `from`.
+-- Schedules a "gap" event and a new listing, which replaces all changes before watch.from.
 local function mark_gap(watch, index)
-  leave_history(watch)
-  watch.gap_index, watch.must_list, watch.pages, watch.capacity = index, true, nil, QUEUE_MAX
+  catch_up.stop(watch)
+  watch.capacity = QUEUE_MAX
+  watch.pages = nil
+  watch.must_list = true
+  watch.gap_index = index
 end
 
-local function open_batch(watch, batch, next_index)
-  watch.history, watch.history_index, watch.history_skip = { batch = batch }, next_index, 0
-  advance_history(watch)
-end
-
--- Reads the next batch from the history. Returns false to request a retry.
-function Watch:read_history()
-  local position = self.history_index
-  local from, skip = position, self.history_skip
-  -- The history may have lost changes that the whole listing reflects.
-  if self.pages and from <= self.pages[1].index then
-    from, skip = self.pages[1].index + 1, 0
+-- Reads the next batch from the history. Returns false if the request has failed.
+local function read_history(watch)
+  local position = watch.history_index
+  local from = position
+  local skip = watch.history_skip
+  -- Changes that the whole listing reflects are not requested, because the history may have lost them.
+  if watch.pages and from <= watch.pages[1].index then
+    from = watch.pages[1].index + 1
+    skip = 0
   end
   local batch, next_or_err, compacted
-  if skip > 0 then -- `skip` counts queued changes, which first_key and end_key do not narrow.
-    batch, next_or_err, compacted = core.changes(self.prefix, from, 0, nil, nil, from)
+  if skip > 0 then
+    -- `skip` counts queued changes, and a queue receives the changes of the whole prefix. This one log
+    -- entry is therefore read without first_key and end_key.
+    batch, next_or_err, compacted = core.changes(watch.prefix, from, 0, nil, nil, from)
   else
-    batch, next_or_err, compacted = read_changes(self, from, nil, BATCHES_BYTES // #behind + 1)
+    batch, next_or_err, compacted = read_changes(watch, from, nil, catch_up.get_batch_bytes())
   end
   if not batch then
-    fail_if_permanent(self, next_or_err)
+    fail_if_permanent(watch, next_or_err)
     return false
   end
   for _ = 1, skip do
     core.reset_budget()
     batch:next()
   end
-  if self.history or self.history_index ~= position then -- Another task has closed or read the watch.
+  -- Another task may have closed or read the watch in the meantime.
+  local is_obsolete = watch.history or watch.history_index ~= position
+  if is_obsolete then
     batch:close()
   elseif compacted then
     batch:close()
-    core.call_atomic(mark_gap, self, from - 1)
+    core.call_atomic(mark_gap, watch, from - 1)
   else
-    core.call_atomic(open_batch, self, batch, next_or_err)
+    core.call_atomic(catch_up.open_batch, watch, batch, next_or_err)
   end
   return true
 end
@@ -603,36 +328,52 @@ local function needs_authorization(watch)
   return watch.generation and watch.generation ~= core.users_generation()
 end
 
--- Returns false to request a retry.
-function Watch:reauthorize()
-  local generation, err = authorize(self.prefix)
-  if generation then
-    self.generation = generation
-  else
-    fail_if_permanent(self, err)
+-- Checks the permission again after the user table has changed. Returns false if the request has failed.
+local function reauthorize(watch)
+  local generation, err = authorize(watch.prefix)
+  if not generation then
+    fail_if_permanent(watch, err)
+    return false
   end
-  return generation ~= nil
+  watch.generation = generation
+  return true
 end
 
 local function needs_page(watch)
+  if watch.must_list then
+    return true
+  end
   local listed = watch.listed
-  return watch.must_list or listed and not listed.is_last and listed.first > #listed.items
+  return listed and not listed.is_last and listed.first > #listed.items
 end
 
--- Performs any request that must complete before the next event is delivered. Returns false if the
--- caller should retry, or nil if no request is needed.
-function Watch:read_ahead()
-  if needs_authorization(self) then
-    return self:reauthorize()
-  elseif needs_page(self) then
-    local done = self:read_page()
-    if done then
-      self.must_list = false
-    end
-    return done
-  elseif self.history_index and not self.history and not self.listed then
-    return self:read_history()
+-- If a request must succeed before the next event is delivered, returns the function that makes it.
+local function find_due_request(watch)
+  if needs_authorization(watch) then
+    return reauthorize
+  elseif needs_page(watch) then
+    return read_page
+  elseif watch.history_index and not watch.history and not watch.listed then
+    return read_history
   end
+end
+
+-- ---- reading -------------------------------------------------------------------------------------
+
+-- Returns the event for an encoded change, or fails the watch and returns nil.
+local function decode(watch, queued_change)
+  local ok, change, err =
+    pcall(core.decode_change, queued_change.encoded, watch.keeps_values_encoded)
+  if not ok or not change then
+    watch.failure = err or core.error("too_large", "cannot decode a change: " .. tostring(change))
+    return nil
+  end
+  local event = change.after or {}
+  event.type = change.after and "set" or "delete"
+  event.previous = change.before
+  event.index = change.index
+  event.key = change.key
+  return event
 end
 
 -- Returns true if the listing already reflects the event. Each page was read at its own index.
@@ -645,7 +386,9 @@ function Watch:is_listed(event)
     self.pages = nil -- All later events are also newer than the listing.
     return false
   end
-  local low, high = 1, #pages -- bounds of the first page that reaches the key; the last page has no `upto`
+  -- A binary search finds the page that covers the key. It never examines the last page, which has no `upto`.
+  local low = 1
+  local high = #pages
   while low < high do
     local middle = (low + high) // 2
     if event.key <= pages[middle].upto then
@@ -657,20 +400,25 @@ function Watch:is_listed(event)
   return event.index <= pages[low].index
 end
 
+-- Like Watch:is_listed, for a change that is still encoded.
 local function is_redundant(watch, change)
-  local event = watch.pages and decode(watch, change)
+  if not watch.pages then
+    return false
+  end
+  local event = decode(watch, change)
   return event and watch:is_listed(event)
 end
 
 -- Returns true if no further event will be delivered for the log entry at `index`.
 function Watch:is_entry_complete(index)
   while self.history and self.history.index == index do
-    if not (self.pages and is_redundant(self, { encoded = self.history.batch:encoded() })) then
+    if not self.pages or not is_redundant(self, { encoded = self.history.batch:encoded() }) then
       return false
     end
-    core.call_atomic(advance_history, self)
+    core.call_atomic(catch_up.advance, self)
   end
-  local changes, position = self.queue, self.queue.first
+  local changes = self.queue
+  local position = self.queue.first
   while changes[position] and changes[position].index == index do
     if not is_redundant(self, changes[position]) then
       return false
@@ -680,16 +428,18 @@ function Watch:is_entry_complete(index)
   return not self.closed
 end
 
--- Returns the next event of the listing if there is one. Otherwise returns the next encoded change
--- and true, or nil if no change is available.
-local function pop(watch)
+-- Takes the next item from the history, the listing or the queue. Returns an event of the listing, or an
+-- encoded change and true, or nil if nothing is available.
+local function take_item(watch)
   if needs_authorization(watch) then
     return nil
   end
-  local listed, history, queue = watch.listed, watch.history, watch.queue
+  local listed = watch.listed
+  local history = watch.history
+  local queue = watch.queue
   if history then
     local change = { index = history.index, encoded = history.batch:encoded() }
-    advance_history(watch)
+    catch_up.advance(watch)
     return change, true
   elseif listed then
     local item = listed.items[listed.first]
@@ -697,7 +447,7 @@ local function pop(watch)
       watch.listed = nil
       return { type = "synced", index = watch.pages[1].index }
     end
-    listed.items[listed.first] = false
+    listed.items[listed.first] = false -- Unlike nil, this preserves the length of the list.
     listed.first = listed.first + 1
     return {
       type = "set",
@@ -713,12 +463,21 @@ end
 
 -- Waits until the watch may have work to do. Returns false if until_ms passes first.
 local function wait_ready(watch, until_ms)
-  local ms = until_ms and math.max(0, until_ms - core.now_ms())
-  local polls = watch.generation and (not ms or ms > REAUTHORIZE_MS)
-  return needs_authorization(watch)
-    or watch.ready:wait(polls and REAUTHORIZE_MS or ms)
-    or polls
-    or not ms
+  local left_ms
+  if until_ms then
+    left_ms = math.max(0, until_ms - core.now_ms())
+  end
+  if needs_authorization(watch) then
+    return true
+  end
+  -- A change of permissions does not wake the reader, so the watch of a user polls for it.
+  local is_long_wait = not left_ms or left_ms > REAUTHORIZE_MS
+  if watch.generation and is_long_wait then
+    watch.ready:wait(REAUTHORIZE_MS)
+    return true
+  end
+  local is_woken = watch.ready:wait(left_ms)
+  return is_woken or not until_ms
 end
 
 -- Waits up to ms for the next event. Returns nil if the watch is closed, or nil and an error on
@@ -736,44 +495,64 @@ function Watch:next(ms)
       self.gap_index = nil
       return event
     end
-    local is_read = self:read_ahead()
-    self.must_retry = is_read == false and not self.failure
-    if self.must_retry then -- The node is starting, or the user is at one of its limits.
-      if until_ms and core.now_ms() >= until_ms then
-        return nil, core.error("timeout", "the state of this node cannot be read yet")
+    local send_request = find_due_request(self)
+    if send_request then
+      local has_succeeded = send_request(self)
+      self.must_retry = not has_succeeded and not self.failure
+      if self.must_retry then -- The node is starting, or the user is at one of its limits.
+        if until_ms and core.now_ms() >= until_ms then
+          return nil, core.error("timeout", "the state of this node cannot be read yet")
+        end
+        task.sleep(RETRY_MS)
       end
-      task.sleep(RETRY_MS)
-    elseif is_read == nil then
-      local event, is_change = core.call_atomic(pop, self)
-      if not event then
+    else
+      self.must_retry = false
+      local item, is_encoded = core.call_atomic(take_item, self)
+      if not item then
         if not wait_ready(self, until_ms) then
           return nil, core.error("timeout", "timed out waiting for a change")
         end
-      elseif not is_change then
-        return event
+      elseif not is_encoded then
+        return item
       else
-        event = decode(self, event)
+        local event = decode(self, item)
         if event and not self:is_listed(event) then
           event.last = self:is_entry_complete(event.index)
           return event
         end
-        core.reset_budget() -- A long listing can make a long run of changes redundant.
+        core.reset_budget() -- A long listing can make many consecutive changes redundant.
       end
     end
   end
   return nil, self.failure or nil
 end
 
+-- ---- private methods for the bundled scripts -----------------------------------------------------
+
+-- Returns true if the next event can come only from the queue.
 local function is_following(watch)
-  return is_caught_up(watch) and not needs_authorization(watch)
+  if watch.closed or watch.failure then
+    return false
+  end
+  local is_catching_up = watch.must_list or watch.listed or watch.history_index
+  return not is_catching_up and not needs_authorization(watch)
 end
 
-local function is_idle(watch)
+-- Returns true if the reader has nothing to do. While its queue is empty, new changes may go to `deliver`.
+local function prepare_to_wait(watch)
   local change = watch.queue[watch.queue.first]
   watch.ready:clear()
-  local is_waiting = is_following(watch) and not (change and is_readable(change))
-  watch.idle_from = is_waiting and not change and watch.deliver and watch.from or false
-  return is_waiting
+  watch.idle_from = false
+  if not is_following(watch) then
+    return false
+  end
+  if change then
+    return not is_readable(change)
+  end
+  if watch.deliver then
+    watch.idle_from = watch.from
+  end
+  return true
 end
 
 -- Waits until next() has work to do. Does not decode any events.
@@ -782,14 +561,17 @@ function Watch:wait()
   if self.must_retry then
     task.sleep(RETRY_MS)
   end
-  while core.call_atomic(is_idle, self) do
+  while core.call_atomic(prepare_to_wait, self) do
     wait_ready(self)
   end
 end
 
--- Returns the held changes if nothing else has happened to the watch since; see offer().
+-- Returns the changes for which `deliver` has returned "held", if nothing has happened to the watch since.
 function Watch:peek_held()
-  return is_following(self) and self.queue.held or nil
+  if not is_following(self) then
+    return nil
+  end
+  return self.queue.held
 end
 
 -- Removes the changes that peek_held() has returned.
@@ -815,7 +597,10 @@ local function first_unread_index(watch)
     return nil
   end
   local change = watch.queue[watch.queue.first]
-  return change and change.index or math.max(follower.queued_until, watch.registered_index)
+  if change then
+    return change.index
+  end
+  return math.max(follower.queued_until, watch.registered_index)
 end
 
 -- Returns a log index up to which next() has returned every change, or nil while the watch is catching up.
@@ -824,13 +609,16 @@ function Watch:progress()
   if not from then
     return nil
   end
-  -- The follower's position does not advance past entries that do not change a watched key.
+  -- The follower's position does not advance past entries that do not change a watched key, so only the
+  -- history can tell how far the log has grown without such a change.
   local batch <close>, next_index, compacted = read_changes(self, from)
   if not batch or compacted then
     return from - 1
   end
   return (batch:next() or next_index) - 1
 end
+
+-- ---- iterating, closing and opening --------------------------------------------------------------
 
 -- The iterator raises an error on failure, because a for loop would treat nil as the end of the
 -- watch.
@@ -846,7 +634,7 @@ function Watch:__call(ms)
 end
 
 function Watch:close()
-  core.call_atomic(remove, self)
+  core.call_atomic(unregister_watch, self)
   self.ready:set()
 end
 
@@ -858,12 +646,14 @@ local function check_args(prefix, opts)
   end
   names.check_options(opts, { initial = "boolean", from_index = true }, 3)
   local from = opts.from_index
-  if from ~= nil and (math.type(from) ~= "integer" or from < 1) then
+  local is_log_index = math.type(from) == "integer" and from >= 1
+  if from ~= nil and not is_log_index then
     error("from_index must be a log index (a positive integer)", 3)
   end
 end
 
-local function watch(prefix, opts)
+-- Returns the watch, or nil and an error. The watch is also the fourth result, so that a for loop closes it.
+local function open_watch(prefix, opts)
   opts = opts or {}
   check_args(prefix, opts)
   core.ticket() -- Raises an error if the caller cannot yield.
@@ -875,23 +665,24 @@ local function watch(prefix, opts)
     return nil, err
   end
   core.call_atomic(start_reaper)
-  -- After a wait, this watch and the task's next ones would miss the changes since the node started.
+  -- A task that starts with the node must not wait. Otherwise, this watch and the task's next ones would
+  -- miss the changes since the node started.
   if not core.starts_with_node() then
     reaper_started:wait()
   end
   core.reset_budget()
   local self = setmetatable({
     prefix = prefix,
-    queue = new_queue(),
+    queue = queues.new(),
     capacity = QUEUE_MAX,
     failure = false,
     generation = generation,
     idle_from = false,
     ready = task.event(),
-    must_list = opts.initial and true or false,
+    must_list = opts.initial or false,
   }, Watch)
-  core.call_atomic(add, self, opts.from_index)
+  core.call_atomic(register_watch, self, opts.from_index)
   return self, nil, nil, self
 end
 
-return watch
+return open_watch
