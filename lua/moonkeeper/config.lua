@@ -1,66 +1,81 @@
 -- mk.config: access to application settings and schema validation.
+--
+-- A changed configuration takes effect only if it is valid and the script's handler accepts it.
+--
+-- A *reference* is a setting that each node reads from a file or a variable, its *source*. Its value is a
+-- secret, which must not reach the cluster's state or a published error. apps/references.lua has already
+-- inserted the values, and describes them in *hidden settings* (see names.lua), which scripts never see.
 local callback = require "moonkeeper.callback"
 local core = require "moonkeeper.core"
-local error_text = require "moonkeeper.error_text"
 local names = require "moonkeeper.names"
 local reconciler = require "moonkeeper.reconciler"
+local schemas = require "moonkeeper.config.schema"
+local tree = require "moonkeeper.config.tree"
+local validator = require "moonkeeper.config.validator"
 
 local ERRORS_MAX = 10 -- errors reported per validation
-local ITEMS_PER_YIELD = 200 -- A long list must not exhaust the CPU time limit of a task.
 local STAND_INS = { string = "<secret>", integer = 1, number = 1.5, boolean = true } -- for secrets, by type
 
 local config = {}
 
-local may_lack_secret = setmetatable({}, { __mode = "k" }) -- tables whose schema has `missing_secret`
-local sources = {} -- of each string that has come from a reference, also in an earlier configuration
+-- References --------------------------------------------------------------------------------------
 
-local function descend(value, keys)
-  for _, key in ipairs(keys) do
-    value = value[key]
-  end
-  return value
-end
+---@class config.Reference
+---@field keys (string|integer)[] Keys that lead to the setting.
+---@field source string? Description of the source, if a string was read from it.
+---@field is_unchecked boolean? See config/validator.lua.
+---@field is_placeholder boolean?
 
-local referenced = setmetatable({}, { __mode = "k" }) -- by configuration, its names.RESOLVED_SETTING
+-- The source of each string that has come from a reference, also in an earlier configuration.
+local sources = {}
 
-local function replace_setting(values, keys, value)
-  local parent = descend(values, { table.unpack(keys, 1, #keys - 1) })
-  parent[keys[#keys]] = value
-end
+-- The references of each configuration, by a path such as "config.jobs.1.env".
+---@type table<table, table<string, config.Reference>>
+local referenced = setmetatable({}, { __mode = "k" })
 
 -- Removes the hidden settings. Returns the jobs that lack a referenced value, as a list of { job, message }.
 local function strip_hidden(values)
-  local missing, resolved =
-    values[names.MISSING_SETTING] or {}, values[names.RESOLVED_SETTING] or {}
-  values[names.HIDDEN_SETTING], values[names.MISSING_SETTING], values[names.RESOLVED_SETTING] =
-    nil, nil, nil
+  local missing = values[names.MISSING_SETTING] or {}
+  local resolved = values[names.RESOLVED_SETTING] or {}
+  values[names.HIDDEN_SETTING] = nil
+  values[names.MISSING_SETTING] = nil
+  values[names.RESOLVED_SETTING] = nil
   for _, entry in ipairs(missing) do
-    entry.job = descend(values, entry.keys)
+    entry.job = tree.descend(values, entry.keys)
   end
-  for _, path in ipairs(names.sorted_keys(resolved)) do -- Two sources can have the same text.
-    if resolved[path].source then
-      sources[descend(values, resolved[path].keys)] = resolved[path].source
+  -- Two sources can have the same text, so the paths are sorted to make the choice deterministic.
+  for _, path in ipairs(names.sorted_keys(resolved)) do
+    local reference = resolved[path]
+    if reference.source then
+      local secret = tree.descend(values, reference.keys)
+      sources[secret] = reference.source
     end
   end
   referenced[values] = resolved
   return missing
 end
 
--- Replaces the occurrences that are not part of a longer word.
+-- Replaces each secret in a text with "<source>", unless it is part of a longer word.
 local function conceal_within(text)
   local secrets = names.sorted_keys(sources)
+  -- One secret can contain another, so the longest is replaced first.
   table.sort(secrets, function(a, b)
     return #a > #b
-  end) -- One secret can contain another.
+  end)
   for _, secret in ipairs(secrets) do
-    text = text:gsub("()" .. secret:gsub("%p", "%%%0") .. "()", function(first, after)
+    local escaped = secret:gsub("%p", "%%%0")
+    text = text:gsub("()" .. escaped .. "()", function(first, after)
       local neighbors = text:sub(first - 1, first - 1) .. text:sub(after, after)
-      return not neighbors:find "%w" and "<" .. sources[secret] .. ">"
+      if neighbors:find "%w" then
+        return nil -- gsub keeps the match.
+      end
+      return "<" .. sources[secret] .. ">"
     end)
   end
   return text
 end
 
+-- Returns a copy of any value in which the secrets are replaced with their sources.
 function config.conceal(value)
   if sources[value] then
     return "<" .. sources[value] .. ">"
@@ -92,19 +107,21 @@ function config.has_reference(values, keys)
   return false
 end
 
--- Marks those jobs after validation, or raises an error if the schema of one has not provided for that.
+-- Sets `missing_secret` in each job that strip_hidden() has returned. Raises an error unless the job has been
+-- validated against a schema with that setting, because the script would otherwise use an empty secret.
 local function mark_missing(missing)
   for _, entry in ipairs(missing) do
-    if not may_lack_secret[entry.job] then
+    if not validator.may_lack_secret(entry.job) then
       error(entry.message, 0)
     end
     entry.job.missing_secret = entry.message
   end
 end
 
+-- Lookups -----------------------------------------------------------------------------------------
+
 local current = core.config()
 local initially_missing = strip_hidden(current)
-local declared_schema, local_settings, has_handler
 
 local function lookup(path)
   local value = current
@@ -137,392 +154,12 @@ function config.get(path, default)
   return default
 end
 
-local function sorted_keys(t)
-  local keys = {}
-  for key in pairs(t) do
-    keys[#keys + 1] = tostring(key)
-  end
-  table.sort(keys)
-  return keys
-end
+-- Validation --------------------------------------------------------------------------------------
 
-local function type_of(value)
-  return math.type(value) == "integer" and "integer" or type(value)
-end
+local declared_schema
+local local_settings -- If declared, only these settings stay on the node and may be references.
 
-local function fail(path, text, ...)
-  error(("config: %s " .. text):format(path, ...), 0)
-end
-
-local checks = {}
-
--- Each check validates one rule attribute and raises an error on a violation.
-function checks.type(path, value, rule)
-  local actual = type_of(value)
-  if actual ~= rule.type and not (rule.type == "number" and actual == "integer") then
-    local expected = rule.items and "list" or rule.type
-    fail(path, "must be %s %s, got %s", expected == "integer" and "an" or "a", expected, actual)
-  end
-end
-
-local length_units = { table = "element", string = "byte" }
-
--- Bounds apply to the value of a number and to the length of a list or string.
-function checks.bounds(path, value, rule)
-  local unit = length_units[type(value)]
-  local size = unit and #value or value
-  local function report(relation, bound)
-    if value == "" then
-      fail(path, "must not be empty")
-    end
-    if not unit then
-      fail(path, "must be %s %s, got %s", relation, bound, size)
-    end
-    fail(
-      path,
-      "must have %s %s %s%s, got %s",
-      relation,
-      bound,
-      unit,
-      bound ~= 1 and "s" or "",
-      size
-    )
-  end
-  if rule.min and size < rule.min then
-    report("at least", rule.min)
-  end
-  if rule.max and size > rule.max then
-    report("at most", rule.max)
-  end
-end
-
-function checks.one_of(path, value, rule)
-  for _, allowed in ipairs(rule.one_of) do
-    if allowed == value then
-      return
-    end
-  end
-  fail(path, "must be one of %s, got %s", table.concat(rule.one_of, ", "), tostring(value))
-end
-
-local function check_schedule(spec, tz)
-  local _, err = core.schedule(spec, tz)
-  return err and err.message
-end
-
--- Predefined formats: the required type and a validator that returns an error message.
-local formats = {
-  name = {
-    "string",
-    function(value)
-      return not value:find "^[%w_.-]+$"
-        and "name must contain only letters, digits, '_', '-' and '.'"
-    end,
-  },
-  environment = {
-    "table",
-    function(variables)
-      for _, name in ipairs(sorted_keys(variables)) do
-        if name == "" or name:find "[=\0]" then
-          return ("invalid variable name '%s'"):format(name)
-        end
-      end
-    end,
-  },
-  schedule = {
-    "string",
-    function(spec)
-      return check_schedule(spec, "UTC")
-    end,
-  },
-  time_zone = {
-    "string",
-    function(tz)
-      return check_schedule("@daily", tz)
-    end,
-  },
-}
-
-local function report(path, problem)
-  if problem then
-    error(("config: %s: %s"):format(path, error_text(problem)), 0)
-  end
-end
-
----@class config.Errors: string[] The messages of one validation.
----@field values table The settings.
----@field unchecked table<string, table> The references without a value; see references.substitute().
----@field is_public boolean? The messages may be published, and `values` has stand-ins for the secrets.
-
--- Converts "jobs[1].env" to "config.jobs.1.env".
-local function to_reference_path(path)
-  return "config." .. path:gsub("%[(%d+)%]", ".%1")
-end
-
--- Only the type of a placeholder is known. It gives way to a value that the script is sure to accept, if
--- the rule has one.
-function checks.placeholder(path, value, rule, errors, keys)
-  checks.type(path, value, rule)
-  if rule.default ~= nil then
-    replace_setting(errors.values, keys, rule.default)
-  elseif rule.one_of then
-    replace_setting(errors.values, keys, rule.one_of[1])
-  elseif type(value) == "number" then
-    replace_setting(errors.values, keys, math.max(value, rule.min or value))
-  end
-end
-
-function checks.custom(path, value, rule, errors)
-  local has_real_values = not errors.is_public and not next(errors.unchecked)
-  if has_real_values then
-    report(path, callback.call(rule.check, value, path))
-  else
-    report(path, require("moonkeeper.config_check").find_problem(rule, value, path, errors))
-  end
-end
-
----@param errors config.Errors
-local function check(path, value, rule, errors)
-  local reference = next(errors.unchecked) and errors.unchecked[to_reference_path(path)]
-  if reference then
-    if reference.is_placeholder then
-      checks.placeholder(path, value, rule, errors, reference.keys)
-    end
-    return
-  end
-  local before = #errors
-  checks.type(path, value, rule)
-  if rule.items then
-    checks.list(path, value)
-  end
-  if rule.min or rule.max then
-    checks.bounds(path, value, rule)
-  end
-  if rule.one_of then
-    checks.one_of(path, value, rule)
-  end
-  if rule.fields then
-    checks.fields(path .. ".", value, rule.fields, errors)
-  end
-  if rule.items then
-    checks.items(path, value, rule.items, errors)
-  end
-  if rule.values then
-    checks.values(path, value, rule.values, errors)
-  end
-  if #errors > before then
-    return -- The remaining checks assume a valid structure.
-  end
-  if rule.unique then
-    checks.unique(path, value, rule.unique, errors.unchecked)
-  end
-  if rule.format then
-    report(path, formats[rule.format][2](value))
-  end
-  if rule.check then
-    checks.custom(path, value, rule, errors)
-  end
-end
-
--- Records a failure instead of raising it, so that sibling values are also validated.
-local function collect_errors(path, value, rule, errors)
-  local ok, problem = pcall(check, path, value, rule, errors)
-  if not ok then
-    errors[#errors + 1] = error_text(problem)
-  end
-end
-
-local keys_of_schema = setmetatable({}, { __mode = "k" }) -- The items of a list share one schema.
-
-local function list_valid_keys(schema)
-  local keys = {}
-  for _, key in ipairs(sorted_keys(schema)) do
-    if not schema[key].removed then
-      keys[#keys + 1] = key
-    end
-  end
-  return keys
-end
-
--- Returns the keys that an error may suggest. Only mark_missing() is meant to set `missing_secret`.
-local function list_public_keys(known)
-  local keys = {}
-  for _, key in ipairs(known) do
-    if key ~= "missing_secret" then
-      keys[#keys + 1] = key
-    end
-  end
-  return keys
-end
-
-function checks.fields(prefix, values, schema, errors)
-  keys_of_schema[schema] = keys_of_schema[schema] or list_valid_keys(schema)
-  if schema.missing_secret then
-    may_lack_secret[values] = true
-  end
-  local known, suggested = keys_of_schema[schema], {}
-  for _, key in ipairs(sorted_keys(values)) do
-    if not schema[key] then
-      local public = list_public_keys(known)
-      local hint = names.nearest(key, public)
-      if hint then
-        suggested[hint] = true
-      end
-      errors[#errors + 1] = ("config: unknown key '%s%s'; %s"):format(
-        prefix,
-        key,
-        names.suggest(hint, public)
-      )
-    elseif schema[key].removed then
-      errors[#errors + 1] = ("config: %s%s has been removed; %s"):format(
-        prefix,
-        key,
-        schema[key].removed
-      )
-    end
-  end
-  for _, key in ipairs(known) do
-    local rule, value = schema[key], values[key]
-    if value ~= nil and value ~= core.null then
-      collect_errors(prefix .. key, value, rule, errors)
-    elseif not rule.required then
-      values[key] = rule.default
-    elseif not suggested[key] then
-      errors[#errors + 1] = ("config: %s%s is missing"):format(prefix, key)
-    end
-  end
-end
-
--- Checks that the keys are consecutive integers starting at 1.
-function checks.list(path, list)
-  for key in pairs(list) do
-    if math.type(key) ~= "integer" or key < 1 or key > #list then
-      fail(path, "must be a list, but has the key '%s'", tostring(key))
-    end
-  end
-end
-
-function checks.items(path, list, rule, errors)
-  for i, value in ipairs(list) do
-    collect_errors(("%s[%d]"):format(path, i), value, rule, errors)
-    if i % ITEMS_PER_YIELD == 0 then
-      core.reset_budget()
-    end
-  end
-end
-
--- Checks that the elements, or their values for the given key, are distinct.
-function checks.unique(path, list, key, unchecked)
-  local first = {}
-  local function at(i)
-    return ("%s[%d]%s"):format(path, i, key ~= true and "." .. key or "")
-  end
-  for i, element in ipairs(list) do
-    local value = element
-    if key ~= true then
-      value = element[key]
-    end
-    if next(unchecked) and unchecked[to_reference_path(at(i))] then
-      value = nil
-    end
-    if first[value] then
-      fail(at(i), "must be unique, but %s is also '%s'", at(first[value]), tostring(value))
-    end
-    if value ~= nil then
-      first[value] = i
-    end
-  end
-end
-
--- Checks every value of a map with arbitrary string keys.
-function checks.values(path, map, rule, errors)
-  for _, key in ipairs(sorted_keys(map)) do
-    if map[key] == nil then
-      fail(path, "must have string keys, got %s", key)
-    end
-    collect_errors(path .. "." .. key, map[key], rule, errors)
-  end
-end
-
--- Schemas -----------------------------------------------------------------------------------------
-
-local types = { string = true, number = true, integer = true, boolean = true, table = true }
-local attributes = {
-  "check",
-  "default",
-  "fields",
-  "format",
-  "items",
-  "max",
-  "min",
-  "one_of",
-  "removed",
-  "required",
-  "type",
-  "unique",
-  "values",
-}
-local has_bounds = { number = true, integer = true, string = true }
-local check_schema
-
--- Rejects unknown attributes, because a misspelled constraint would not be enforced.
-local function check_attributes(path, rule)
-  for _, attribute in ipairs(sorted_keys(rule)) do
-    if not names.is_one_of(attribute, attributes) then
-      local hint = names.nearest(attribute, attributes)
-      error(
-        ("declare: %s has unknown attribute '%s'; %s"):format(
-          path,
-          attribute,
-          names.suggest(hint, attributes)
-        ),
-        0
-      )
-    end
-  end
-  if (rule.min or rule.max) and not (has_bounds[rule.type] or rule.items) then
-    error(("declare: %s: min and max apply only to numbers, strings and lists"):format(path), 0)
-  end
-  local format = formats[rule.format]
-  if rule.format and (not format or format[1] ~= rule.type) then
-    error(
-      ("declare: %s: format '%s' is %s"):format(
-        path,
-        tostring(rule.format),
-        format and "only valid for a " .. format[1]
-          or "not one of " .. table.concat(sorted_keys(formats), ", ")
-      ),
-      0
-    )
-  end
-  local key, fields = rule.unique, rule.items and rule.items.fields
-  if key and not (rule.items and key == true) and not (fields and fields[key]) then
-    error(("declare: %s: unique must be true or a field name of the list items"):format(path), 0)
-  end
-end
-
-local function check_rule(path, rule)
-  if type(rule) ~= "table" or not (types[rule.type] or rule.removed) then
-    error(("declare: %s needs a type (string, number, integer, boolean, table)"):format(path), 0)
-  end
-  check_attributes(path, rule)
-  if rule.fields then
-    check_schema(path .. ".", rule.fields)
-  end
-  if rule.items then
-    check_rule(path .. "[]", rule.items)
-  end
-  if rule.values then
-    check_rule(path .. ".*", rule.values)
-  end
-end
-
-function check_schema(prefix, schema)
-  for _, key in ipairs(sorted_keys(schema)) do
-    check_rule(prefix .. key, schema[key])
-  end
-end
-
+-- Returns true if `keys` lead to or into a setting such as "jobs.*.env", where "*" matches any key.
 local function is_within(keys, setting)
   local depth = 0
   for name in setting:gmatch "[^.]+" do
@@ -545,7 +182,10 @@ end
 
 -- Returns a message if a setting that the app replicates is a reference.
 local function check_references(values)
-  local resolved = local_settings and referenced[values] or {}
+  if not local_settings then
+    return nil
+  end
+  local resolved = referenced[values] or {}
   for _, path in ipairs(names.sorted_keys(resolved)) do
     if not is_local(resolved[path].keys) then
       local message = (
@@ -556,17 +196,6 @@ local function check_references(values)
       return message
     end
   end
-end
-
-local function list_errors(values, schema, references, is_public)
-  local errors = { values = values, unchecked = {}, is_public = is_public }
-  for path, reference in pairs(references) do
-    if reference.is_unchecked then
-      errors.unchecked[path] = reference
-    end
-  end
-  checks.fields("", values, schema, errors)
-  return errors
 end
 
 local function join_errors(errors)
@@ -581,9 +210,9 @@ end
 local function copy_without_secrets(values)
   local copy = core.msgpack.decode(core.msgpack.encode(values))
   for _, reference in pairs(referenced[values]) do
-    local stand_in = STAND_INS[type_of(descend(copy, reference.keys))]
+    local stand_in = STAND_INS[tree.type_of(tree.descend(copy, reference.keys))]
     if stand_in then
-      replace_setting(copy, reference.keys, stand_in)
+      tree.replace(copy, reference.keys, stand_in)
     end
   end
   return copy
@@ -597,10 +226,11 @@ local function find_public_errors(copy, schema, references)
     unchecked[path] = { keys = reference.keys, is_unchecked = true }
   end
   local is_public = {}
-  for _, skipped in ipairs { {}, unchecked } do
-    for _, message in ipairs(list_errors(copy, schema, skipped, true)) do
-      is_public[message] = true
-    end
+  for _, message in ipairs(validator.list_errors(copy, schema, {}, true)) do
+    is_public[message] = true
+  end
+  for _, message in ipairs(validator.list_errors(copy, schema, unchecked, true)) do
+    is_public[message] = true
   end
   return is_public
 end
@@ -608,9 +238,14 @@ end
 -- Returns the message for an app with secrets. An error cannot quote a secret if the same error occurs
 -- without the secrets, so such errors come first and are published.
 local function publish_errors(errors, is_public)
-  local public, private = {}, {}
+  local public = {}
+  local private = {}
   for _, message in ipairs(errors) do
-    table.insert(is_public[message] and public or private, message)
+    if is_public[message] then
+      table.insert(public, message)
+    else
+      table.insert(private, message)
+    end
   end
   if #public > 0 then
     core.mark_error_harmless(join_errors(public), #private > 0)
@@ -629,7 +264,7 @@ local function validate(values, schema)
   if referenced[values] and core.has_secrets() then
     has_copy, copy = pcall(copy_without_secrets, values) -- The script may have added a function.
   end
-  local errors = list_errors(values, schema, referenced[values] or {})
+  local errors = validator.list_errors(values, schema, referenced[values] or {})
   if #errors == 0 then
     return nil
   end
@@ -646,7 +281,7 @@ config.validate = validate
 function config.declare(schema, opts)
   names.check_options(opts, { local_settings = "table" }, 2)
   local_settings = opts and opts.local_settings
-  local ok, problem = pcall(check_schema, "", schema)
+  local ok, problem = pcall(schemas.check, "", schema)
   if not ok then
     error(problem, 2)
   end
@@ -662,6 +297,9 @@ end
 
 -- Reconfiguration ---------------------------------------------------------------------------------
 
+local has_handler = false
+
+-- Makes fn(new, old) the handler of valid changes. If fn returns false, the change requires a restart.
 -- `policy` lets `apps deploy --dry-run` predict the effect of fn. See moonkeeper.cli.apps.preview.
 local function register(fn, policy)
   if has_handler then
@@ -671,7 +309,9 @@ local function register(fn, policy)
   core.on_reconfigure(function(values)
     local missing = strip_hidden(values)
     local problem = check_references(values)
-      or declared_schema and validate(values, declared_schema)
+    if not problem and declared_schema then
+      problem = validate(values, declared_schema)
+    end
     if problem then
       error(problem, 0)
     end
@@ -719,17 +359,18 @@ local action_types = {
 -- Starts an instance for each element of a list setting and updates the instances when the list changes.
 function config.reconcile(setting, actions)
   names.check_options(actions, action_types, 2)
-  if type(setting) ~= "string" or not (actions and actions.start and actions.stop) then
+  local has_required_actions = actions and actions.start and actions.stop
+  if type(setting) ~= "string" or not has_required_actions then
     error(
       "reconcile(setting, actions): a setting name and the actions start and stop are required",
       2
     )
   end
   mark_missing(initially_missing)
-  local instances, other_settings =
-    reconciler.new(actions), encode_without_list_setting(current, setting)
+  local instances = reconciler.new(actions)
+  local other_settings = encode_without_list_setting(current, setting)
   instances:apply(current[setting] or {})
-  register(function(new, old)
+  local function apply_change(new, old)
     if encode_without_list_setting(new, setting) ~= other_settings then
       return false
     end
@@ -742,12 +383,12 @@ function config.reconcile(setting, actions)
     end
     instances:apply(old[setting] or {})
     error(err, 0)
-  end, {
-    setting = setting,
-    key = instances.key,
-    updates = actions.update ~= nil,
-    placement = actions.place and reconciler.PLACEMENT,
-  })
+  end
+  local policy = { setting = setting, key = instances.key, updates = actions.update ~= nil }
+  if actions.place then
+    policy.placement = reconciler.PLACEMENT
+  end
+  register(apply_change, policy)
 end
 
 return config
