@@ -1,4 +1,8 @@
 -- mk.http: HTTP client and server routes.
+--
+-- This module validates arguments and converts headers, which are tables for scripts, but lists of
+-- alternating names and values for the C code. A response with any status is a success, unless the request
+-- has the option `check`.
 local core = require "moonkeeper.core"
 local json = require "moonkeeper.json"
 local names = require "moonkeeper.names"
@@ -9,6 +13,7 @@ local http = {}
 local TIMEOUT_MS = 10000
 local BODY_MAX = 1 << 20
 local ROUTE_TIMEOUT_MS = 30000
+local RETRY_AFTER_MAX_S = 1 << 31
 local methods = {
   ["*"] = true,
   GET = true,
@@ -66,7 +71,8 @@ local function add_query(url, query)
     return url
   end
   local base, fragment = url:match "^([^#]*)(.*)$"
-  return base .. (base:find("?", 1, true) and "&" or "?") .. parameters .. fragment
+  local separator = base:find("?", 1, true) and "&" or "?"
+  return base .. separator .. parameters .. fragment
 end
 
 -- Flattens a header table into a list of alternating names and values. A list value produces one
@@ -75,7 +81,8 @@ local function flatten_headers(headers, level)
   if not headers then
     return {}
   end
-  local given, list = {}, {}
+  local given = {}
+  local list = {}
   for name in pairs(headers) do
     if type(name) ~= "string" then
       error("headers: names must be strings", level + 1)
@@ -112,13 +119,18 @@ local function index_headers(list)
   local headers = {}
   for i = 1, #list, 2 do
     local name = list[i]:lower()
-    headers[name] = headers[name] and headers[name] .. ", " .. list[i + 1] or list[i + 1]
+    if headers[name] then
+      headers[name] = headers[name] .. ", " .. list[i + 1]
+    else
+      headers[name] = list[i + 1]
+    end
   end
   return headers
 end
 
--- Parses the three HTTP date formats (RFC 9110, 5.6.7) into Unix milliseconds, or returns nil.
-local months = {
+local EPOCH_YEAR = 1970
+local EPOCH_DAY = 719469 -- January 1, 1970, if March 1 of the year 0 is day 1
+local MONTHS = {
   Jan = 1,
   Feb = 2,
   Mar = 3,
@@ -133,30 +145,42 @@ local months = {
   Dec = 12,
 }
 
-local function parse_date(text)
-  local d, month, y, h, m, s = text:match "^%a+, (%d+)[ -](%a+)[ -](%d+) (%d+):(%d+):(%d+) GMT$"
-  if not d then
-    month, d, h, m, s, y = text:match "^%a+ (%a+) +(%d+) (%d+):(%d+):(%d+) (%d+)$"
+local function count_days_since_epoch(year, month, day)
+  -- Starting the year in March puts the leap day last.
+  if month < MONTHS.Mar then
+    year = year - 1
   end
-  month = months[month]
-  if not month or #y > 4 or #d > 2 then
+  local months_since_march = (month - MONTHS.Mar) % 12
+  local leap_days = year // 4 - year // 100 + year // 400
+  -- From March on, the lengths 31, 30, 31, 30, 31 repeat, which makes 153 days in 5 months.
+  local days_before_month = (153 * months_since_march + 2) // 5
+  return year * 365 + leap_days + days_before_month + day - EPOCH_DAY
+end
+
+-- Parses the three HTTP date formats (RFC 9110, 5.6.7) into Unix milliseconds, or returns nil.
+local function parse_date(text)
+  -- "Fri, 01 Mar 2024 12:00:00 GMT" or "Friday, 01-Mar-24 12:00:00 GMT"
+  local day, month_name, year, hour, minute, second =
+    text:match "^%a+, (%d+)[ -](%a+)[ -](%d+) (%d+):(%d+):(%d+) GMT$"
+  if not day then
+    -- "Fri Mar  1 12:00:00 2024"
+    month_name, day, hour, minute, second, year =
+      text:match "^%a+ (%a+) +(%d+) (%d+):(%d+):(%d+) (%d+)$"
+  end
+  local month = MONTHS[month_name]
+  if not month or #year > 4 or #day > 2 then
     return nil
   end
-  y = math.tointeger(y)
-  if y < 100 then
-    y = y + (y < 70 and 2000 or 1900)
+  year = math.tointeger(year)
+  if year < 100 then -- Two digits stand for a year from 1970 through 2069.
+    year = year + 1900
+    if year < EPOCH_YEAR then
+      year = year + 100
+    end
   end
-  if month <= 2 then
-    y = y - 1 -- Starting the year in March puts the leap day last.
-  end
-  local days = y * 365
-    + y // 4
-    - y // 100
-    + y // 400
-    + (153 * ((month + 9) % 12) + 2) // 5
-    + d
-    - 719469
-  return math.tointeger((((days * 24 + h) * 60 + m) * 60 + s) * 1000)
+  local days = count_days_since_epoch(year, month, day)
+  local seconds = ((days * 24 + hour) * 60 + minute) * 60 + second
+  return math.tointeger(seconds * 1000)
 end
 
 -- Returns the Retry-After delay in ms. An absolute time is measured against the server's clock.
@@ -166,39 +190,48 @@ local function retry_after(headers)
     return nil
   end
   if value:find "^%d+$" then
-    return math.tointeger(math.min(tonumber(value), 1 << 31)) * 1000
+    return math.tointeger(math.min(tonumber(value), RETRY_AFTER_MAX_S)) * 1000
   end
   local at_ms = parse_date(value)
-  return at_ms and math.max(0, at_ms - (parse_date(headers.date or "") or core.wall_ms()))
+  if not at_ms then
+    return nil
+  end
+  local server_now_ms = parse_date(headers.date or "") or core.wall_ms()
+  return math.max(0, at_ms - server_now_ms)
 end
 
--- Implements the option `check`. The error names only the host, because the other parts of a URL can contain
--- credentials.
-local function check_outcome(method, url, status, err)
-  if status and status >= 200 and status <= 299 then
-    return
-  end
+-- Returns the error message for the option `check`, and allows `failure` to be published. The message names
+-- only the host, because the other parts of a URL can contain credentials.
+local function publish_failure(method, url, failure)
   local authority = url:match "^%a+://([^/?#]+)" or "an invalid URL"
-  local operation = ("%s to %s failed"):format(method, (authority:gsub("^.*@", "")))
-  if status then
-    local failure = "the server answered with status " .. status
-    core.mark_error_harmless(failure, true)
-    error(("%s: %s"):format(operation, failure), 0)
-  end
-  local failure = ("no response (%s)"):format(err.code)
+  local host = authority:gsub("^.*@", "")
   core.mark_error_harmless(failure, true)
-  error(core.error(err.code, ("%s: %s: %s"):format(operation, failure, err.message)))
+  return ("%s to %s failed: %s"):format(method, host, failure)
+end
+
+local function check_status(method, url, status)
+  local is_success = status >= 200 and status <= 299
+  if not is_success then
+    error(publish_failure(method, url, "the server answered with status " .. status), 0)
+  end
+end
+
+local function raise_no_response(method, url, err)
+  local message = publish_failure(method, url, ("no response (%s)"):format(err.code))
+  error(core.error(err.code, ("%s: %s"):format(message, err.message)))
 end
 
 -- The public functions reach this one through a tail call, so the script is at stack level 2.
 local function request(opts, method)
   check_options(opts, 2)
   local url = opts.query and add_query(opts.url, opts.query) or opts.url
-  local fields, body = flatten_headers(opts.headers, 2), opts.body or ""
+  local fields = flatten_headers(opts.headers, 2)
+  local body = opts.body or ""
   if opts.json ~= nil then
     body = json.encode(opts.json)
     if not index_headers(fields)["content-type"] then
-      table.move({ "content-type", "application/json" }, 1, 2, #fields + 1, fields)
+      table.insert(fields, "content-type")
+      table.insert(fields, "application/json")
     end
   end
   if opts.aws then
@@ -218,14 +251,23 @@ local function request(opts, method)
     opts.cert_file,
     opts.key_file
   )
-  if opts.check then
-    check_outcome(method, url, res and res[1], err)
-  end
   if not res then
+    if opts.check then
+      raise_no_response(method, url, err)
+    end
     return nil, err
   end
-  local headers = index_headers(res[2])
-  return { status = res[1], headers = headers, body = res[3], retry_after_ms = retry_after(headers) }
+  local status, response_fields, response_body = table.unpack(res)
+  if opts.check then
+    check_status(method, url, status)
+  end
+  local headers = index_headers(response_fields)
+  return {
+    status = status,
+    headers = headers,
+    body = response_body,
+    retry_after_ms = retry_after(headers),
+  }
 end
 
 -- Returns an mk.HttpResponse for any HTTP status, or nil and an error if there is no response.
@@ -269,12 +311,14 @@ end
 -- Parses "a=1&b" into { a = "1", b = "" }. The first occurrence of a parameter wins. Returns nil if
 -- there are too many, because the table would be many times as large as the text.
 local function parse_query(text)
-  local query, count = {}, 0
+  local query = {}
+  local count = 0
   if text == "" then
     return query
   end
   for name, value in text:gmatch "([^&=]+)=?([^&]*)" do
-    name, count = url_decode(name), count + 1
+    name = url_decode(name)
+    count = count + 1
     if count > QUERY_PARAMETERS_MAX then
       return nil
     end
@@ -292,14 +336,16 @@ local function send_body(res, headers)
   if not stream then
     error(err, 0)
   end
-  res.body(function(chunk)
+  local function send(chunk)
     if type(chunk) ~= "string" then
       error("send(chunk): chunk must be a string, got " .. type(chunk), 2)
     end
     return core.http_send(stream, chunk)
-  end, function()
+  end
+  local function receive()
     return core.http_receive(stream)
-  end)
+  end
+  res.body(send, receive)
   return 200, flatten_headers(res.trailers, 1), ""
 end
 
@@ -308,7 +354,8 @@ local function respond(res, method)
   if type(res) ~= "table" then
     error("route handler must return { status, headers, body }, got " .. type(res), 0)
   end
-  local headers, body = flatten_headers(res.headers, 1), res.body or ""
+  local headers = flatten_headers(res.headers, 1)
+  local body = res.body or ""
   if type(body) == "function" then
     if method ~= "HEAD" then
       return send_body(res, headers)
@@ -350,20 +397,24 @@ function http.route(method, path, fn, opts)
   if type(fn) ~= "function" then
     error("route handler must be a function, got " .. type(fn), 2)
   end
+  local function handle_request(req)
+    req.query = parse_query(req.query)
+    req.headers = index_headers(req.headers)
+    if not req.query then
+      return respond(TOO_MANY_PARAMETERS, req.method)
+    end
+    return respond(fn(req), req.method)
+  end
+  opts = opts or {}
+  local timeout_ms = math.ceil(opts.timeout_ms or ROUTE_TIMEOUT_MS)
   local id, err = core.http_route(
     method,
     path,
-    function(req)
-      req.query, req.headers = parse_query(req.query), index_headers(req.headers)
-      if not req.query then
-        return respond(TOO_MANY_PARAMETERS, req.method)
-      end
-      return respond(fn(req), req.method)
-    end,
-    math.ceil(opts and opts.timeout_ms or ROUTE_TIMEOUT_MS),
-    opts and opts.cross_origin,
-    opts and opts.permission,
-    opts and opts.as_user
+    handle_request,
+    timeout_ms,
+    opts.cross_origin,
+    opts.permission,
+    opts.as_user
   )
   if not id then
     error(err, 2)

@@ -10,9 +10,13 @@ local new_reader = require "moonkeeper.net.reader"
 
 local net = {}
 
-local TIMEOUT_MS, TIMEOUT_MAX_MS = 10000, (1 << 31) - 1
-local MAX_BYTES, MAX_BYTES_LIMIT = 1 << 20, 16 << 20
+local TIMEOUT_MS = 10000
+local TIMEOUT_MAX_MS = (1 << 31) - 1
+local MAX_BYTES = 1 << 20
+local MAX_BYTES_LIMIT = 16 << 20
 local HOST_MAX = 255
+local PORT_MAX = 65535
+local UNIX_PORT = 0 -- marks an address as the path of a Unix socket
 
 local usage_error = core.usage_error
 
@@ -27,7 +31,8 @@ local function check_options(opts, known)
 end
 
 local function check_timeout(ms)
-  if type(ms) ~= "number" or not (ms >= 0 and ms <= TIMEOUT_MAX_MS) then
+  local is_valid = type(ms) == "number" and ms >= 0 and ms <= TIMEOUT_MAX_MS
+  if not is_valid then
     usage_error(
       ("timeout must be between 0 and %d ms, got %s"):format(
         TIMEOUT_MAX_MS,
@@ -42,26 +47,36 @@ local function is_host(text)
   return #text >= 1 and #text <= HOST_MAX and not text:find "[%c%s/]"
 end
 
--- Accepts (host, port), ("host:port") and ("unix:/path"). Returns the host or path and the port, which is 0
--- for a path. A bad address often comes from data, so it is returned as an error instead of being raised.
+-- Splits "host:port" or "[IPv6 address]:port". Returns nil for any other text.
+local function split_address(address)
+  local host, port = address:match "^(%b[]):(%d+)$"
+  if host then
+    return host, port
+  end
+  return address:match "^([^:]+):(%d+)$"
+end
+
+-- Accepts (host, port), ("host:port") and ("unix:/path"). Returns the host and the port, or the path and
+-- UNIX_PORT. A bad address often comes from data, so it is returned as an error instead of being raised.
 local function parse_address(host, port)
   if type(host) ~= "string" then
     usage_error("address must be a string, got " .. type(host))
   end
   local given = port and ("%s:%s"):format(host, port) or host
-  local path = not port and host:match "^unix:(/[^\0]*)$"
-  if path then
-    return path, 0
-  end
   if not port then
-    host, port = host:match "^(%b[]):(%d+)$"
+    local path = given:match "^unix:(/[^\0]*)$"
+    if path then
+      return path, UNIX_PORT
+    end
+    host, port = split_address(given)
   end
-  if not port then
-    host, port = given:match "^([^:]+):(%d+)$"
-  end
-  host, port = host and (host:match "^%[(.*)%]$" or host), math.tointeger(port)
-  if host and is_host(host) and port and port >= 1 and port <= 65535 then
-    return host, port
+  if host then
+    host = host:match "^%[(.*)%]$" or host
+    port = math.tointeger(port)
+    local is_valid_port = port and port >= 1 and port <= PORT_MAX
+    if is_host(host) and is_valid_port then
+      return host, port
+    end
   end
   return nil,
     core.error(
@@ -104,6 +119,9 @@ end
 
 -- Returns the time at which a lease or an enclosing one ends, or 0 if one was released. Returns nil for nil.
 local function get_deadline_ms(lease)
+  if not lease then
+    return nil
+  end
   local enclosing = lease
   while enclosing do
     if enclosing.expired then
@@ -111,10 +129,10 @@ local function get_deadline_ms(lease)
     end
     enclosing = enclosing.outer
   end
-  return lease and lease:deadline_ms()
+  return lease:deadline_ms()
 end
 
--- A call is governed by the leases of the socket's owner and by those of the calling task.
+-- Returns the earliest deadline among the leases of the socket's owner and of the calling task, or nil.
 local function get_lease_ms(connection)
   local owner_ms = get_deadline_ms(connection.lease)
   local caller_ms = get_deadline_ms(core.lookup_inherited(leases_by_task))
@@ -124,7 +142,8 @@ local function get_lease_ms(connection)
   return owner_ms or caller_ms
 end
 
--- The work under a lease is canceled when the lease ends, but its deferred functions may run for longer.
+-- Aborts the connections of the work under a lease when the lease ends. The work is canceled at that time,
+-- but its deferred functions may run for longer.
 local function abort_at_end(lease)
   while lease:is_valid() and core.now_ms() < lease:deadline_ms() do
     lease:wait_end(lease:deadline_ms() - core.now_ms())
@@ -132,17 +151,28 @@ local function abort_at_end(lease)
   core.socket_abort_under(lease.work)
 end
 
+local watchers = setmetatable({}, { __mode = "k" }) -- for each lease, the task that runs abort_at_end()
+
 local function watch_leases(lease)
-  while lease and not lease.socket_watcher do
-    lease.socket_watcher = core.start_daemon(abort_at_end, lease)
+  while lease and not watchers[lease] do
+    watchers[lease] = core.start_daemon(abort_at_end, lease)
     lease = lease.outer
   end
 end
 
 -- ---- connections ---------------------------------------------------------------------------------
 
--- A connection is { id, host, label, lease, reader, receiving, sending, is_datagram, uses_tls,
--- is_shut_down }.
+---@class net.Connection
+---@field id integer? Set by core.socket_connect() before it waits.
+---@field host string Host, or path of a Unix socket.
+---@field label string Address for error messages.
+---@field lease table? Lease under which the socket was created.
+---@field reader net.Reader
+---@field receiving net.Mutex
+---@field sending net.Mutex
+---@field is_datagram boolean
+---@field uses_tls boolean?
+---@field is_shut_down boolean? True after shutdown("send").
 
 -- The text gives the error the reason "closed" (src/wire/reason.c).
 local function closed_error(detail)
@@ -153,29 +183,41 @@ local function explain(connection, operation, err)
   if err.code == "timeout" then
     return core.error("timeout", ("cannot %s %s: timed out"):format(operation, connection.label))
   end
-  if err.reason == "closed" and (get_lease_ms(connection) or math.huge) <= core.now_ms() then
-    return core.error("fenced", "the lease has ended")
+  if err.reason == "closed" then
+    local lease_end_ms = get_lease_ms(connection) or math.huge
+    if lease_end_ms <= core.now_ms() then
+      return core.error("fenced", "the lease has ended")
+    end
   end
   return err
 end
 
--- A turn is the right to use one direction of a connection. If it ends while is_unfinished is set, even by a
--- cancellation, the peer has seen a part of an operation, so the connection is aborted.
-local Turn = {}
+--- The right to use one direction of a connection. Tasks do not wait for it: concurrent use is an error.
+--- If it is released during an operation, even by a cancellation, the peer may have seen only a part of the
+--- operation, so the connection is aborted.
+---@class net.Mutex
+---@field connection net.Connection
+---@field verb string What its holder is doing, for error messages.
+---@field is_taken boolean?
+---@field is_unfinished boolean? True while a release must abort the connection.
+local Mutex = {}
 
-function Turn:__close()
+function Mutex:__close()
   if self.is_unfinished and self.connection.id then
     core.socket_close(self.connection.id, true)
   end
-  self.is_taken, self.is_unfinished = false, false
+  self.is_taken = false
+  self.is_unfinished = false
 end
 
-local function take_turn(turn, is_unfinished)
-  if turn.is_taken then
-    usage_error(("another task is already %s on this socket"):format(turn.verb))
+-- Returns the mutex, which the caller releases by closing it.
+local function take_mutex(mutex, is_unfinished)
+  if mutex.is_taken then
+    usage_error(("another task is already %s on this socket"):format(mutex.verb))
   end
-  turn.is_taken, turn.is_unfinished = true, is_unfinished
-  return turn
+  mutex.is_taken = true
+  mutex.is_unfinished = is_unfinished
+  return mutex
 end
 
 -- Returns a datagram, or a chunk of a stream.
@@ -191,6 +233,7 @@ local function receive(connection, until_ms)
   end
 end
 
+-- Supplies the data for a net.Reader. The C code reports the end of the stream as an empty string.
 local function fetch_chunk(connection, until_ms)
   local data, err = receive(connection, until_ms)
   if data == "" then
@@ -200,7 +243,7 @@ local function fetch_chunk(connection, until_ms)
 end
 
 local function send(connection, data, until_ms)
-  local turn <close> = take_turn(connection.sending, not connection.is_datagram)
+  local mutex <close> = take_mutex(connection.sending, not connection.is_datagram)
   local offset = 0
   repeat
     local sent, err =
@@ -210,11 +253,11 @@ local function send(connection, data, until_ms)
     end
     offset = offset + (sent or 0)
   until sent and offset == #data
-  turn.is_unfinished = false
+  mutex.is_unfinished = false
   return #data
 end
 
--- The caller has both turns.
+-- The caller holds both mutexes.
 local function start_tls(connection, opts, until_ms)
   connection.uses_tls = true
   local started, err = core.socket_start_tls(
@@ -241,12 +284,14 @@ end
 local function new_connection(socket, host, port)
   local connection =
     { host = host, lease = socket.lease, label = host, is_datagram = socket.is_datagram }
-  if port ~= 0 then
-    connection.label = (host:find ":" and "[%s]:%d" or "%s:%d"):format(host, port)
+  if port ~= UNIX_PORT then
+    local is_ipv6 = host:find ":"
+    local format = is_ipv6 and "[%s]:%d" or "%s:%d"
+    connection.label = format:format(host, port)
   end
   connection.reader = new_reader(fetch_chunk, socket.max_bytes)
-  connection.receiving = setmetatable({ connection = connection, verb = "receiving" }, Turn)
-  connection.sending = setmetatable({ connection = connection, verb = "sending" }, Turn)
+  connection.receiving = setmetatable({ connection = connection, verb = "receiving" }, Mutex)
+  connection.sending = setmetatable({ connection = connection, verb = "sending" }, Mutex)
   return connection
 end
 
@@ -254,17 +299,20 @@ end
 local function connect(socket, host, port, tls)
   host, port = parse_address(host, port)
   if not host then
-    return nil, port
+    local err = port
+    return nil, err
   end
   if tls then
     check_server_name(host, tls)
   end
   socket:close()
-  local connection, until_ms = new_connection(socket, host, port), core.now_ms() + socket.timeout_ms
+  local connection = new_connection(socket, host, port)
+  local until_ms = core.now_ms() + socket.timeout_ms
   socket.connection = connection
-  local turn <close> = take_turn(connection.sending, true)
-  local _ <close> = take_turn(connection.receiving)
-  connection.sending.verb, connection.receiving.verb = "connecting", "connecting"
+  local mutex <close> = take_mutex(connection.sending, true)
+  local _ <close> = take_mutex(connection.receiving)
+  connection.sending.verb = "connecting"
+  connection.receiving.verb = "connecting"
   watch_leases(socket.lease)
   local connected, err = core.socket_connect(
     connection,
@@ -284,15 +332,27 @@ local function connect(socket, host, port, tls)
       return nil, err
     end
   end
-  connection.sending.verb, connection.receiving.verb = "sending", "receiving"
-  turn.is_unfinished = false
+  connection.sending.verb = "sending"
+  connection.receiving.verb = "receiving"
+  mutex.is_unfinished = false
   return true
 end
 
 -- ---- methods of all sockets ----------------------------------------------------------------------
 
-local Tcp, Udp = { __name = "tcp socket" }, { __name = "udp socket" }
-Tcp.__index, Udp.__index = Tcp, Udp
+--- An instance of Tcp or Udp.
+---@class net.Socket
+---@field owner userdata Task that created the socket.
+---@field lease table? Lease that the owner held at that time.
+---@field timeout_ms integer Time limit of each call.
+---@field max_bytes integer Maximum size of one result.
+---@field is_datagram boolean
+---@field connection net.Connection?
+
+local Tcp = { __name = "tcp socket" }
+local Udp = { __name = "udp socket" }
+Tcp.__index = Tcp
+Udp.__index = Udp
 
 -- Returns the socket's connection, or nil and an error. A cancellation can close the socket, and must not
 -- look like a failure that is worth a retry.
@@ -349,7 +409,8 @@ for _, Socket in ipairs { Tcp, Udp } do
   function Socket:close()
     local connection = self.connection
     self.connection = nil
-    -- If another task is sending, the peer could otherwise take a part of its data for the whole.
+    -- If another task is sending, the connection is aborted, so that the peer does not take a part of the
+    -- data for the whole.
     if connection and connection.id then
       core.socket_close(connection.id, connection.sending.is_taken)
     end
@@ -363,10 +424,14 @@ end
 
 function Tcp:connect(host, port, opts)
   if type(port) == "table" and opts == nil then
-    port, opts = nil, port
+    opts = port
+    port = nil
   end
   local tls = check_options(opts, { tls = true }).tls
-  return connect(self, host, port, tls and check_tls(tls))
+  if tls then
+    tls = check_tls(tls)
+  end
+  return connect(self, host, port, tls)
 end
 
 function Tcp:starttls(opts)
@@ -379,16 +444,16 @@ function Tcp:starttls(opts)
     usage_error "the socket already uses TLS"
   end
   check_server_name(connection.host, opts)
-  local _ <close> = take_turn(connection.receiving)
-  local turn <close> = take_turn(connection.sending, true)
-  -- An attacker could have appended such data, which would later pass for a part of the secure stream.
+  local _ <close> = take_mutex(connection.receiving)
+  local mutex <close> = take_mutex(connection.sending, true)
+  -- Unread plaintext may come from an attacker, and would later pass for a part of the secure stream.
   if not connection.reader:is_empty() then
     return nil,
       core.error("io", connection.label .. " sent unexpected data before the TLS handshake")
   end
   local started
   started, err = start_tls(connection, opts, core.now_ms() + self.timeout_ms)
-  turn.is_unfinished = not started
+  mutex.is_unfinished = not started
   return started, err
 end
 
@@ -398,27 +463,28 @@ function Tcp:peer_certificate()
     return nil
   end
   local der, algorithm = core.socket_peer_certificate(connection.id)
-  return der and { der = der, algorithm = algorithm }
+  if not der then
+    return nil
+  end
+  return { der = der, algorithm = algorithm }
 end
 
+-- Calls the named method of the connection's net.Reader.
 local function read(socket, method, argument)
   core.reset_budget() -- One chunk can serve thousands of calls.
   local connection, err = get_connection(socket)
   if not connection then
     return nil, err, ""
   end
-  local turn <close> = take_turn(connection.receiving)
+  local mutex <close> = take_mutex(connection.receiving)
+  local reader = connection.reader
+  local until_ms = core.now_ms() + socket.timeout_ms
   local data, partial
-  data, err, partial = connection.reader[method](
-    connection.reader,
-    argument,
-    connection,
-    core.now_ms() + socket.timeout_ms
-  )
+  data, err, partial = reader[method](reader, argument, connection, until_ms)
   if data then
     return data
   end
-  turn.is_unfinished = err.code == "too_large" -- The rest of the stream cannot be interpreted.
+  mutex.is_unfinished = err.code == "too_large" -- The rest of the stream cannot be interpreted.
   return nil, err, partial
 end
 
@@ -440,7 +506,8 @@ function Tcp:receiveuntil(delimiter, opts)
   if type(delimiter) ~= "string" or delimiter == "" then
     usage_error "receiveuntil(delimiter): delimiter must be a nonempty string"
   end
-  local suffix = check_options(opts, { inclusive = "boolean" }).inclusive and delimiter or ""
+  opts = check_options(opts, { inclusive = "boolean" })
+  local suffix = opts.inclusive and delimiter or ""
   return function(size)
     if size ~= nil then
       usage_error "the function that receiveuntil returns takes no argument"
@@ -461,7 +528,7 @@ function Tcp:shutdown(direction)
   if not connection then
     return nil, err
   end
-  local _ <close> = take_turn(connection.sending)
+  local _ <close> = take_mutex(connection.sending)
   connection.is_shut_down = true
   return core.socket_shutdown(connection.id)
 end
@@ -480,10 +547,10 @@ function Udp:receive(max_bytes)
   if not connection then
     return nil, err
   end
-  local _ <close> = take_turn(connection.receiving)
+  local _ <close> = take_mutex(connection.receiving)
   local data
   data, err = receive(connection, core.now_ms() + self.timeout_ms)
-  if data and #data > (max_bytes or #data) then
+  if data and max_bytes and #data > max_bytes then
     return nil,
       core.error(
         "too_large",
@@ -519,7 +586,8 @@ end
 
 function net.connect(host, port, opts)
   if type(port) == "table" and opts == nil then
-    port, opts = nil, port
+    opts = port
+    port = nil
   end
   opts = check_options(opts, { timeout_ms = "number", max_bytes = "number", tls = true })
   local socket = new_socket(Tcp, opts)

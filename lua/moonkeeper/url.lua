@@ -7,7 +7,8 @@ function url.encode_query(query)
   if type(query) ~= "table" then
     error("query must be a table, got " .. type(query), 2)
   end
-  local given, parameters = {}, {}
+  local given = {}
+  local parameters = {}
   for name in pairs(query) do
     if type(name) ~= "string" then
       core.usage_error "query: names must be strings"

@@ -27,7 +27,7 @@ local UNSIGNED = {
   ["user-agent"] = true,
 }
 
--- The messages never quote a value.
+-- The options include credentials, so the messages never quote a value.
 local function check_options(opts)
   local message = names.option_error(opts, OPTIONS)
   if message then
@@ -104,11 +104,17 @@ local function canonical_values(fields)
   return values
 end
 
+local function append_header(fields, name, value)
+  table.insert(fields, name)
+  table.insert(fields, value)
+end
+
 -- Appends the headers that a signature requires to request.fields. Returns the result of canonical_values.
 local function add_headers(request, opts, host, time)
-  local fields, values = request.fields, canonical_values(request.fields)
+  local fields = request.fields
+  local values = canonical_values(request.fields)
   local function add(name, value)
-    table.move({ name, value }, 1, 2, #fields + 1, fields)
+    append_header(fields, name, value)
     values[name] = value
   end
   for _, name in ipairs { "authorization", "x-amz-date", "x-amz-security-token" } do
@@ -158,7 +164,8 @@ function aws.sign(request, opts, wall_ms)
 
   local time = os.date("!%Y%m%dT%H%M%SZ", wall_ms // 1000)
   local values = add_headers(request, opts, host:lower(), time)
-  local signed, lines = names.sorted_keys(values), {}
+  local signed = names.sorted_keys(values)
+  local lines = {}
   for i, name in ipairs(signed) do
     lines[i] = name .. ":" .. values[name] .. "\n"
   end
@@ -172,7 +179,8 @@ function aws.sign(request, opts, wall_ms)
     values["x-amz-content-sha256"] or sha256_hex(request.body),
   }, "\n")
 
-  local scope = table.concat({ time:sub(1, 8), opts.region, opts.service, "aws4_request" }, "/")
+  local date = time:sub(1, #"YYYYMMDD")
+  local scope = table.concat({ date, opts.region, opts.service, "aws4_request" }, "/")
   local signature = compute_signature(opts.secret_access_key, scope, time, canonical_request)
   local authorization = ("%s Credential=%s/%s, SignedHeaders=%s, Signature=%s"):format(
     ALGORITHM,
@@ -181,7 +189,7 @@ function aws.sign(request, opts, wall_ms)
     signed_list,
     signature
   )
-  table.move({ "authorization", authorization }, 1, 2, #request.fields + 1, request.fields)
+  append_header(request.fields, "authorization", authorization)
 end
 
 return aws

@@ -4,6 +4,16 @@
 -- therefore loses no data, and a long result is not copied again for each chunk.
 local core = require "moonkeeper.core"
 
+local CARRIAGE_RETURN = ("\r"):byte()
+
+--- The unread bytes are the `parts`, followed by `chunk` from the position `from` on.
+---@class net.Reader
+---@field fetch function See new().
+---@field max_bytes integer Maximum size of one result.
+---@field chunk string
+---@field from integer
+---@field parts string[]
+---@field size integer Total size of the parts.
 local Reader = {}
 Reader.__index = Reader
 
@@ -29,14 +39,17 @@ local function take(self, last, next_from)
   end
   table.insert(self.parts, data)
   data = table.concat(self.parts)
-  self.parts, self.size = {}, 0
+  self.parts = {}
+  self.size = 0
   return data
 end
 
--- Returns the parts of an interrupted call to the chunk, because the next call may divide them differently.
+-- Moves the parts of an interrupted call back into the chunk, because the next call may divide them
+-- differently.
 local function rewind(self)
   if self.size > 0 then
-    self.chunk, self.from = take(self, #self.chunk), 1
+    self.chunk = take(self, #self.chunk)
+    self.from = 1
   end
 end
 
@@ -51,7 +64,8 @@ local function refill(self, overlap, ...)
     table.insert(self.parts, self.chunk:sub(self.from, last))
     self.size = self.size + last - self.from + 1
   end
-  self.chunk, self.from = self.chunk:sub(last + 1) .. data, 1
+  self.chunk = self.chunk:sub(last + 1) .. data
+  self.from = 1
   return true
 end
 
@@ -111,6 +125,7 @@ function Reader:read_until(delimiter, ...)
     if count_buffered(self) >= self.max_bytes + #delimiter then
       return fail_too_large(self)
     end
+    -- The delimiter may span two chunks, so the end of this chunk is searched again.
     local filled, err = refill(self, #delimiter - 1, ...)
     if not filled then
       return fail(self, err)
@@ -123,7 +138,7 @@ function Reader:read_line(...)
   if not line then
     return nil, err, partial
   end
-  if line:byte(-1) == 13 then
+  if line:byte(-1) == CARRIAGE_RETURN then
     return line:sub(1, -2)
   end
   return line
