@@ -6,6 +6,7 @@ local NAME_BYTES_MAX = 32
 
 local account = {}
 
+-- Returns a cause and a remedy for a result of core.process_check_user(), or nothing if all is well.
 local function describe(user, state)
   if state == "not_running" then
     return ("the runner of the account %s is not running"):format(user),
@@ -57,8 +58,10 @@ function account.find_error(user, program)
     return nil -- A connection starts the runner, or waits for its restart.
   end
   local cause, remedy = describe(user, state)
-  return cause
-    and core.error("denied", ("cannot run %s as %s: %s. %s"):format(program, user, cause, remedy))
+  if not cause then
+    return nil
+  end
+  return core.error("denied", ("cannot run %s as %s: %s. %s"):format(program, user, cause, remedy))
 end
 
 return account

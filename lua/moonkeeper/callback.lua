@@ -5,7 +5,8 @@
 -- The problem belongs to the task that makes the calls and ends with it, so a task serves one callback.
 local core = require "moonkeeper.core"
 
-local set_failing, describe_error = core.health.set_failing, core.health.describe_error
+local set_failing = core.health.set_failing
+local describe_error = core.health.describe_error
 local traceback = debug.traceback
 
 local KEY_BYTES_MAX = 80
@@ -21,7 +22,11 @@ local function abbreviate(key)
   return key:sub(1, KEY_BYTES_MAX):gsub("[\xC0-\xFF][\x80-\xBF]*$", "") .. "..."
 end
 
---- Reports, until clear(), that fn has been failing since a time. `text` is from describe_error().
+--- Reports that fn keeps failing. The problem appears 10 s after `since_ms` and lasts until clear().
+---@param text string Public text of the error, as returned by try().
+---@param since_ms integer Time of the first failure.
+---@param for_ms integer? Time from now after which the problem ends by itself.
+---@param key string|false|nil What the call was for.
 function callback.report(fn, text, since_ms, for_ms, key)
   local subject = key and (" for %q"):format(abbreviate(key)) or ""
   set_failing(
@@ -41,40 +46,50 @@ end
 --- Calls fn(...) like mk.task.try. Returns true and the first two results, or else false, the error, its
 --- public text with the line, and a traceback.
 function callback.try(fn, ...)
-  local text, trace = nil, ""
+  local text = nil
+  local trace = ""
   local ok, result, second = xpcall(fn, function(err)
-    text, trace = describe_error(err), traceback(nil, 3)
+    text = describe_error(err)
+    trace = traceback(nil, 3)
     return err
   end, ...)
   if ok then
     return true, result, second
   end
   core.check() -- A cancellation is not a failure.
-  return false, result, text or describe_error(result), trace -- Lua calls no handler for a lack of memory.
+  -- Lua calls no message handler for a memory error, so the text may be missing.
+  return false, result, text or describe_error(result), trace
 end
 
 -- ---- periodic calls ------------------------------------------------------------------------------
 
---- Returns a function that calls run() in a new task and waits for it. The caller decides when to repeat
---- that, so only a further failure shows that an error has lasted.
+--- Returns a function that calls fn once, in a new task, and waits for it. The caller decides when to repeat
+--- the call. An error is therefore reported only when a call fails at least 10 s after the first failure.
 ---@param where string Label for error reports.
----@param fn function The function whose line is reported, and the default for `run`.
+---@param fn function The function whose line is reported.
 ---@param hang_ms integer? Time after which a call is reported. By default, calls may run forever, and one
 --- that has run 10 s longer than the last failed one counts as a success.
-function callback.periodic(where, fn, hang_ms, run)
-  local since_ms, recovery_ms, text -- `text` is set while the error is reported.
+---@param wrapper function? Function to call in place of fn.
+function callback.periodic(where, fn, hang_ms, wrapper)
+  local since_ms -- time of the first of the consecutive failures
+  local recovery_ms -- duration after which a call counts as a success
+  local text -- text of the error, while it is reported
   return function()
     if text then
       callback.report(fn, text, since_ms, recovery_ms)
     elseif hang_ms then
       set_failing(fn, "has not returned", hang_ms)
     end
-    local start_ms, call = core.now_ms(), core.spawn_named(where, callback.call, run or fn)
+    local start_ms = core.now_ms()
+    local call = core.spawn_named(where, callback.call, wrapper or fn)
     core.wait_task(call)
-    local now_ms, has_failed = core.now_ms(), core.failed(call)
+    local now_ms = core.now_ms()
+    local has_failed = core.failed(call)
     callback.clear()
-    if not has_failed or recovery_ms and now_ms - start_ms >= recovery_ms then
-      since_ms, text = nil, nil
+    local had_recovered = recovery_ms and now_ms - start_ms >= recovery_ms
+    if not has_failed or had_recovered then
+      since_ms = nil
+      text = nil
     end
     if not has_failed then
       return
@@ -93,10 +108,27 @@ end
 
 -- ---- calls with backoff --------------------------------------------------------------------------
 
--- `failed` has { key, args, count, text, since_ms, due_ms } for each key whose last call has failed. `list`
--- has the same records from the position `oldest` on, in the order of their first failures, mixed with
--- resolved ones, which have no `args`. Any number of keys can fail, so retry() does not search the list each
--- time. It makes passes, which start at `due_ms` and run from `cursor` to `last`.
+--- The consecutive failed calls for one key. It is *resolved* when a call succeeds or the key is forgotten.
+---@class callback.Failure
+---@field key string|false
+---@field args table? Packed arguments of the last call, or nil once the failure is resolved.
+---@field count integer Number of failed calls.
+---@field text string Public text of the last error.
+---@field since_ms integer Start of the first call.
+---@field due_ms integer Earliest time of the next call.
+
+--- Any number of keys can fail, so retry() does not search all failures each time. It makes *passes* over
+--- the list, and each call of retry() continues the current pass.
+---@class callback.Retrier
+---@field where string
+---@field fn function
+---@field set_due function? See callback.retrier().
+---@field failed table<string|false, callback.Failure> Unresolved failures, by key.
+---@field list callback.Failure[] Failures, oldest first. Resolved ones remain until a pass ends.
+---@field oldest integer Position in the list before which all failures are resolved.
+---@field due_ms integer? Start of the current or the next pass.
+---@field cursor integer Position at which the pass continues.
+---@field last integer? Position at which the current pass ends.
 local Retrier = {}
 Retrier.__index = Retrier
 
@@ -111,16 +143,23 @@ local function report_oldest(self)
     self.oldest = self.oldest + 1
   end
   local failure = list[self.oldest]
-  if self.set_due then
-    self.set_due(failure and failure.since_ms + ERROR_AFTER_MS)
-  elseif failure then
-    callback.report(self.fn, failure.text, failure.since_ms, nil, failure.key)
-  else
-    callback.clear()
+  if not failure then
+    if self.set_due then
+      self.set_due(nil)
+    else
+      callback.clear()
+    end
+    return false
   end
-  return failure ~= nil
+  if self.set_due then
+    self.set_due(failure.since_ms + ERROR_AFTER_MS)
+  else
+    callback.report(self.fn, failure.text, failure.since_ms, nil, failure.key)
+  end
+  return true
 end
 
+-- Schedules a report for the case that the next call does not return in time.
 local function report_hang(self)
   if self.set_due then
     self.set_due(core.now_ms() + ERROR_AFTER_MS)
@@ -132,7 +171,8 @@ end
 --- Gives up on the failed call for a key, if there is one.
 function Retrier:forget(key)
   if self.failed[key] then
-    self.failed[key].args, self.failed[key] = nil, nil
+    self.failed[key].args = nil
+    self.failed[key] = nil
   end
   report_oldest(self)
 end
@@ -148,18 +188,20 @@ function Retrier:call(key, ...)
     return self:forget(key)
   end
   if not self.set_due then
-    core.report_error(
-      self.where,
-      err,
-      key and ("in the call for %q\n%s"):format(key, trace) or trace
-    )
+    if key then
+      trace = ("in the call for %q\n%s"):format(key, trace)
+    end
+    core.report_error(self.where, err, trace)
   end
   local failure = self.failed[key]
   if not failure then
     failure = { key = key, count = 0, since_ms = start_ms }
-    self.failed[key], self.list[#self.list + 1] = failure, failure
+    self.failed[key] = failure
+    self.list[#self.list + 1] = failure
   end
-  failure.args, failure.count, failure.text = table.pack(...), failure.count + 1, text
+  failure.args = table.pack(...)
+  failure.count = failure.count + 1
+  failure.text = text
   failure.due_ms = core.now_ms() + core.health.retry_times(failure.count)
   self.due_ms = math.min(self.due_ms or math.huge, failure.due_ms)
   report_oldest(self)
@@ -167,14 +209,22 @@ end
 
 -- Drops the resolved records, and schedules the next pass.
 local function end_pass(self)
-  local list, due_ms = {}, nil
+  local list = {}
+  local due_ms = nil
   for _, failure in ipairs(self.list) do
     if failure.args then
-      list[#list + 1], due_ms = failure, math.min(due_ms or math.huge, failure.due_ms)
+      list[#list + 1] = failure
+      due_ms = math.min(due_ms or math.huge, failure.due_ms)
     end
   end
-  self.list, self.oldest, self.cursor, self.last = list, 1, 1, nil
-  self.due_ms = due_ms and math.max(due_ms, core.now_ms() + RETRY_MIN_MS)
+  self.list = list
+  self.oldest = 1
+  self.cursor = 1
+  self.last = nil
+  if due_ms then
+    due_ms = math.max(due_ms, core.now_ms() + RETRY_MIN_MS)
+  end
+  self.due_ms = due_ms
 end
 
 --- Repeats at most one failed call. Returns the time in ms until retry() is due again, or nil for never.
@@ -192,14 +242,17 @@ function Retrier:retry()
     end
     end_pass(self)
   end
-  return self.due_ms and self.due_ms - now_ms
+  if not self.due_ms then
+    return nil
+  end
+  return self.due_ms - now_ms
 end
 
 --- Returns a closable object that calls fn, and repeats the last call for each key with the backoff of hooks
 --- until it succeeds. A key is a string or false. A call that takes 10 s is reported, but not canceled.
 ---@param where string Label for error reports.
----@param set_due fun(due_ms: integer?)? For a caller that words its own problem, because a failure is no
---- fault of the script. Receives the time from which to report it, or nil once fn has succeeded.
+---@param set_due fun(due_ms: integer?)? Replaces the default reports, for failures that are not the
+--- script's fault. Receives the time from which the caller should report a problem, or nil for no problem.
 function callback.retrier(where, fn, set_due)
   return setmetatable(
     { where = where, fn = fn, set_due = set_due, failed = {}, list = {}, oldest = 1, cursor = 1 },

@@ -13,9 +13,12 @@ local task = require "moonkeeper.task"
 
 local exec = {}
 
+local STOP_SIGNAL = "TERM"
 local STOP_MS = 5000
 local OUTPUT_MAX = 1 << 20
-local LINE_MAX = 8192
+local LINE_MAX = 8192 -- A longer line is logged in pieces.
+local UTF8_CONTINUATION_MIN = 0x80
+local UTF8_CONTINUATION_MAX = 0xBF
 local LAST_ERRORS_BYTES = 1024 -- of stderr, which are searched for the cause of a failure
 local WARN_INTERVAL_MS = 10000
 
@@ -59,7 +62,8 @@ local function check_args(argv, opts, level)
     )
   end
   names.check_options(opts, option_types, level + 1)
-  if opts.tail_bytes and (math.type(opts.tail_bytes) ~= "integer" or opts.tail_bytes < 1) then
+  local is_valid_tail = math.type(opts.tail_bytes) == "integer" and opts.tail_bytes >= 1
+  if opts.tail_bytes and not is_valid_tail then
     error("tail_bytes must be a positive integer", level + 1)
   end
   if opts.stop_signal then
@@ -69,6 +73,31 @@ end
 
 -- Processes ---------------------------------------------------------------------------------------
 
+--- A *stream* is "stdout" or "stderr".
+---@class exec.Process
+---@field handle userdata
+---@field pid integer
+---@field number integer Sequence number of the start.
+---@field program string
+---@field job string? Label for the log.
+---@field user string?
+---@field stop_signal string
+---@field stop_ms number
+---@field is_stopping boolean? True once the stop signal has been sent.
+---@field exited table Event that is set when the process has exited or is no longer monitored.
+---@field status { code: integer?, signal: string?, leftovers: string? }? Exit status, if it is known.
+---@field output table<string, "capture"|"log"|"drop"> Treatment of each stream.
+---@field offset table<string, integer> Number of bytes read from each stream.
+---@field logged table<string, table> Event for each logged stream, which is set when the logging ends.
+---@field is_quiet boolean? True if the logged streams are read, but kept out of the log.
+---@field on_output function?
+---@field tail_bytes integer?
+---@field recent string? Last tail_bytes of both streams.
+---@field recent_errors string? Last tail_bytes of stderr.
+---@field last_errors string Last LAST_ERRORS_BYTES of stderr.
+---@field unread string Buffer of read_line().
+---@field from integer Position of the next line in that buffer.
+---@field at_eof boolean True once read_line() has reached the end of stdout.
 local Process = {}
 Process.__index = Process
 Process.__name = "process"
@@ -82,6 +111,7 @@ function Process:__tostring()
   return ("process %d (%s)"):format(self.pid, self.program)
 end
 
+-- Records for diagnostics that the current task waits for the process, until the result is closed.
 local function label_wait(p)
   return core.begin_span("wait", ("%s (pid %d)"):format(p.program, p.pid))
 end
@@ -140,23 +170,29 @@ function Process:close_stdin()
   core.process_close_input(self.handle)
 end
 
--- Returns the next chunk of a stream, or nil at EOF.
-local function read(p, stream, ms)
-  local data, err = core.process_read(p.handle, stream, p.offset[stream], ms)
-  if data then
-    p.offset[stream] = p.offset[stream] + #data
-  end
-  if data and p.tail_bytes then
+local function update_tails(p, stream, data)
+  if p.tail_bytes then
     p.recent = ((p.recent or "") .. data):sub(-p.tail_bytes)
   end
-  if data and p.tail_bytes and stream == "stderr" then
-    p.recent_errors = ((p.recent_errors or "") .. data):sub(-p.tail_bytes)
-  end
-  if data and stream == "stderr" then
+  if stream == "stderr" then
+    if p.tail_bytes then
+      p.recent_errors = ((p.recent_errors or "") .. data):sub(-p.tail_bytes)
+    end
     p.last_errors = (p.last_errors .. data):sub(-LAST_ERRORS_BYTES)
   end
-  if data and p.on_output then
-    -- If the reader ended, the program would block on a full pipe, and mk.exec.run would never return.
+end
+
+-- Returns the next chunk of a stream, nil at EOF, or nil and an error.
+local function read(p, stream, ms)
+  local data, err = core.process_read(p.handle, stream, p.offset[stream], ms)
+  if not data then
+    return data, err
+  end
+  p.offset[stream] = p.offset[stream] + #data
+  update_tails(p, stream, data)
+  if p.on_output then
+    -- An error in on_output must not end the reading task. The program would then block on a full pipe,
+    -- and mk.exec.run would never return.
     local ok, failure, _, trace = callback.try(callback.call, p.on_output, data)
     if not ok then
       core.report_error("on_output", failure, trace)
@@ -165,10 +201,17 @@ local function read(p, stream, ms)
   return data, err
 end
 
+local function wait_until_logged(p)
+  for _, logged in pairs(p.logged) do
+    logged:wait()
+  end
+end
+
 -- Returns an explanation if the program has failed in a way that the systemd sandbox can cause. A program
 -- with a user runs outside the sandbox. Captured stderr must have been read.
 function exec.find_sandbox_hint(p)
-  if p.user or not p.status or (p.status.code or 0) == 0 then
+  local has_error_code = p.status and p.status.code and p.status.code ~= 0
+  if p.user or not has_error_code then
     return nil
   end
   if p.logged.stderr then
@@ -180,10 +223,11 @@ end
 -- Returns the most recent output, or nil. If the process has exited, first waits until all output has been
 -- logged.
 function Process:tail()
-  for _, logged in pairs(self.exited.is_set and self.logged or {}) do
-    logged:wait()
+  if self.exited.is_set then
+    wait_until_logged(self)
   end
-  if not self.recent or #self.recent == self.offset.stdout + self.offset.stderr then
+  local total_bytes = self.offset.stdout + self.offset.stderr
+  if not self.recent or #self.recent == total_bytes then
     return self.recent
   end
   return "..." .. self.recent:gsub("^[\x80-\xBF]+", "") -- Drops a partial UTF-8 character.
@@ -197,21 +241,31 @@ function Process:read_line(ms)
   local until_ms = core.until_ms(ms)
   core.reset_budget()
   while true do
-    local stop = self.unread:find("\n", self.from, true)
-    if stop or (self.at_eof and self.from <= #self.unread) then
-      local line = self.unread:sub(self.from, (stop or #self.unread + 1) - 1)
-      self.from = (stop or #self.unread) + 1
+    local newline = self.unread:find("\n", self.from, true)
+    if newline then
+      local line = self.unread:sub(self.from, newline - 1)
+      self.from = newline + 1
       return line
     end
     if self.at_eof then
-      return nil
+      if self.from > #self.unread then
+        return nil
+      end
+      local unterminated_line = self.unread:sub(self.from)
+      self.from = #self.unread + 1
+      return unterminated_line
     end
     local _ <close> = label_wait(self)
-    local data, err = read(self, "stdout", until_ms and math.max(0, until_ms - core.now_ms()))
+    local left_ms
+    if until_ms then
+      left_ms = math.max(0, until_ms - core.now_ms())
+    end
+    local data, err = read(self, "stdout", left_ms)
     if err then
       return nil, err
     end
-    self.unread, self.from = self.unread:sub(self.from) .. (data or ""), 1
+    self.unread = self.unread:sub(self.from) .. (data or "")
+    self.from = 1
     self.at_eof = not data
   end
 end
@@ -220,21 +274,44 @@ end
 local function utf8_boundary(text, last)
   for at = last + 1, last - 2, -1 do
     local byte = text:byte(at)
-    if byte < 0x80 or byte >= 0xC0 then
+    if byte < UTF8_CONTINUATION_MIN or byte > UTF8_CONTINUATION_MAX then
       return at - 1
     end
   end
   return last
 end
 
--- When an app stops, the daemon tasks of a process are canceled together with any daemon task that owns it,
--- such as a health monitor. The owner must not wait for them in vain.
+-- Returns a closable value that sets the event, even if the task is canceled. When an app stops, the daemon
+-- tasks that serve a process are canceled. The owner of the process, such as a health monitor, may be
+-- unwinding at the same time, and must not wait for their events in vain.
 local function set_on_exit(event)
   return setmetatable({}, {
     __close = function()
       event:set()
     end,
   })
+end
+
+-- Logs the lines of a text. Returns an incomplete last line, unless the stream has ended.
+local function log_text(p, stream, text, is_at_eof)
+  local from = 1
+  while from <= #text do
+    local newline = text:find("\n", from, true)
+    local last = newline and newline - 1 or #text
+    local is_too_long = last - from >= LINE_MAX
+    if is_too_long then
+      last = utf8_boundary(text, from + LINE_MAX - 1)
+    elseif not newline and not is_at_eof then
+      break
+    end
+    local line = text:sub(from, last)
+    core.log("info", line, { job = p.job, program = p.program, pid = p.pid, stream = stream })
+    from = last + 1
+    if from == newline then
+      from = from + 1
+    end
+  end
+  return text:sub(from)
 end
 
 -- Logs each line of a stream until EOF. Runs as a daemon task.
@@ -246,27 +323,14 @@ local function log_lines(p, stream)
     if data and not p.is_quiet then
       unread = unread .. data
     end
-    local from = 1
-    while from <= #unread do
-      local stop = unread:find("\n", from, true)
-      if not stop and data and #unread - from < LINE_MAX then
-        break
-      end
-      local last = stop and stop - 1 or #unread
-      if last - from >= LINE_MAX then
-        last = utf8_boundary(unread, from + LINE_MAX - 1)
-      end
-      local line = unread:sub(from, last)
-      core.log("info", line, { job = p.job, program = p.program, pid = p.pid, stream = stream })
-      from = from + #line + (stop == from + #line and 1 or 0)
-    end
-    unread = unread:sub(from)
+    unread = log_text(p, stream, unread, not data)
   until not data
 end
 
 local warned_ms = {} -- when leftover processes were last logged, by their name
 
--- Returns the text for the field `leftovers` of an exit status. A periodic check must not flood the log.
+-- Warns about a descendant that has outlived the program, and returns the text for the field `leftovers` of
+-- the exit status. The warnings are limited, because a periodic check would otherwise flood the log.
 local function report_leftovers(p, name)
   local text = (
     "%s was stopped because it outlived the program; run a daemon in the foreground with "
@@ -293,18 +357,22 @@ local function monitor(p, owner)
   local _ <close> = set_on_exit(p.exited)
   local status, leftover = retry_while_busy(core.process_wait, p.handle)
   if status then
-    p.status = status >= 0 and { code = status } or { signal = core.signal_name(-status) }
+    if status >= 0 then
+      p.status = { code = status }
+    else
+      p.status = { signal = core.signal_name(-status) }
+    end
     if leftover and not p.is_stopping then
       p.status.leftovers = report_leftovers(p, leftover)
     end
   end
   p.exited:set()
-  for _, logged in pairs(p.logged) do
-    logged:wait()
-  end
-  local hint = p.logged.stderr and not p.is_quiet and exec.find_sandbox_hint(p)
-  if hint then
-    core.log("warn", "program failed", { job = p.job, program = p.program, hint = hint })
+  wait_until_logged(p)
+  if p.logged.stderr and not p.is_quiet then
+    local hint = exec.find_sandbox_hint(p)
+    if hint then
+      core.log("warn", "program failed", { job = p.job, program = p.program, hint = hint })
+    end
   end
   running[owner][p.number] = nil
   if owner ~= APP and next(running[owner]) == nil then
@@ -314,7 +382,8 @@ end
 
 -- Stops all processes of an owner concurrently.
 local function stop_all(owner)
-  local stopping, numbered = {}, names.sorted_keys(running[owner] or {})
+  local stopping = {}
+  local numbered = names.sorted_keys(running[owner] or {})
   for i, number in ipairs(numbered) do
     stopping[i] = running[owner][number]
   end
@@ -332,13 +401,11 @@ local function stop_all(owner)
     p:stop()
   end
   for _, p in ipairs(stopping) do
-    for _, logged in pairs(p.logged) do
-      logged:wait()
-    end
+    wait_until_logged(p)
   end
 end
 
-local after_removal
+local after_removal -- the function that was passed to mk.on_remove
 
 function exec.on_remove(fn)
   if type(fn) ~= "function" then
@@ -381,15 +448,11 @@ local function register(p, is_owned)
   core.start_daemon(monitor, p, owner)
 end
 
-local function start(argv, opts, output)
-  local err = account.find_error(opts.user, argv[1])
-  if err then
-    return nil, err
-  end
-  local lease = core.lookup_inherited(leases_by_task)
-  local stop_signal, stop_ms = opts.stop_signal or "TERM", opts.stop_ms or STOP_MS
-  local handle, pid, is_owned = core.process_start(argv, {
-    env = account.environment(opts.user, lease and lease:environment(opts.env) or opts.env),
+-- Returns the options for core.process_start(). `lease` is the lease that the caller holds, if any.
+local function build_spec(opts, output, lease)
+  local env = lease and lease:environment(opts.env) or opts.env
+  local spec = {
+    env = account.environment(opts.user, env),
     cwd = opts.cwd,
     user = opts.user,
     drops_net_admin = opts.net_admin == false,
@@ -397,23 +460,37 @@ local function start(argv, opts, output)
     input = opts.stdin and true or false,
     stdout = output.stdout ~= "drop",
     stderr = output.stderr ~= "drop",
-    until_ms = lease and lease:deadline_ms(),
-    scopes = lease and lease:scopes(),
-    stop_signal = stop_signal,
-    stop_ms = stop_ms,
+    stop_signal = opts.stop_signal or STOP_SIGNAL,
+    stop_ms = opts.stop_ms or STOP_MS,
     signals_main_only = opts.stop_scope == "main",
-  })
+  }
+  if lease then
+    spec.until_ms = lease:deadline_ms()
+    spec.scopes = lease:scopes()
+  end
+  return spec
+end
+
+-- Starts a program and the tasks that serve it. Returns an exec.Process, or nil and an error.
+local function start(argv, opts, output)
+  local err = account.find_error(opts.user, argv[1])
+  if err then
+    return nil, err
+  end
+  local lease = core.lookup_inherited(leases_by_task)
+  local spec = build_spec(opts, output, lease)
+  local handle, pid_or_err, is_owned = core.process_start(argv, spec)
   if not handle then
-    return nil, pid
+    return nil, pid_or_err
   end
   local p = setmetatable({
     handle = handle,
-    pid = pid,
+    pid = pid_or_err,
     program = tostring(argv[1]),
     job = opts.job,
     output = output,
-    stop_signal = stop_signal,
-    stop_ms = stop_ms,
+    stop_signal = spec.stop_signal,
+    stop_ms = spec.stop_ms,
     exited = task.event(),
     logged = {},
     offset = { stdout = 0, stderr = 0 },
@@ -463,14 +540,17 @@ end
 
 -- Captures up to max bytes of a stream and discards the rest.
 local function collect(p, stream, max, result, done)
-  local chunks, size = {}, 0
+  local chunks = {}
+  local size = 0
   local data = retry_while_busy(read, p, stream)
   while data do
     if size < max then
       chunks[#chunks + 1] = data:sub(1, max - size)
     end
     size = size + #data
-    result.truncated = result.truncated or size > max
+    if size > max then
+      result.truncated = true
+    end
     data = retry_while_busy(read, p, stream)
   end
   result[stream] = table.concat(chunks)
@@ -483,10 +563,21 @@ local function write_input(p, input)
   core.process_close_input(p.handle)
 end
 
+-- Appends a hint to the output. Scripts quote the output in their errors, and would overlook another field.
+local function append_hint(result, hint)
+  for _, name in ipairs { "stderr", "tail" } do
+    if result[name] then
+      local output = result[name]:gsub("\n$", "")
+      result[name] = ("%s\nmoonkeeper: %s\n"):format(output, hint)
+    end
+  end
+end
+
 -- Returns the mk.RunResult of a process once it has exited.
-local function finish_run(p, opts)
+local function await_result(p, opts)
   local _ <close> = label_wait(p)
-  local result, collected = { timed_out = false, truncated = false }, {}
+  local result = { timed_out = false, truncated = false }
+  local collected = {}
   for stream, kind in pairs(p.output) do
     if kind == "capture" then
       local done = task.event()
@@ -505,14 +596,17 @@ local function finish_run(p, opts)
   for _, done in ipairs(collected) do
     done:wait()
   end
-  result.tail = opts.tail_bytes and p:tail()
-  result.code, result.signal = status and status.code, status and status.signal
-  result.leftovers = status and status.leftovers
-  -- Scripts quote these fields in their errors, and would overlook a separate one.
+  if opts.tail_bytes then
+    result.tail = p:tail()
+  end
+  if status then
+    result.code = status.code
+    result.signal = status.signal
+    result.leftovers = status.leftovers
+  end
   local hint = exec.find_sandbox_hint(p)
-  for _, name in ipairs(hint and { "stderr", "tail" } or {}) do
-    result[name] = result[name]
-      and ("%s\nmoonkeeper: %s\n"):format(result[name]:gsub("\n$", ""), hint)
+  if hint then
+    append_hint(result, hint)
   end
   return result
 end
@@ -570,7 +664,7 @@ function exec.run(argv, opts)
   elseif not p then
     return nil, err
   end
-  local result = finish_run(p, opts)
+  local result = await_result(p, opts)
   if opts.check then
     check_result(p, result)
   end
@@ -588,7 +682,8 @@ function exec.defer(argv, opts)
   )
   names.check_integers(opts, { timeout_ms = 1 }, 2)
   check_args(argv, opts, 2)
-  local lease, lead = core.lookup_inherited(leases_by_task), core.current_lead()
+  local lease = core.lookup_inherited(leases_by_task)
+  local lead = core.current_lead()
   if not lease and not lead then
     error(
       "cannot defer the command: no lease is held. Call it inside mk.while_leader, mk.singleton or "

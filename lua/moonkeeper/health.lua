@@ -1,4 +1,7 @@
 -- mk.health: problems that an application reports, directly or through a periodic check.
+--
+-- A monitor calls a check function, which returns problems by key. Each result replaces the previous one. A
+-- problem with `after_ms` is reported only when it has lasted that long.
 local callback = require "moonkeeper.callback"
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.names"
@@ -11,7 +14,8 @@ local HANG_MS = 30000 -- Without a quorum, a correct check can wait for several 
 local RECHECK_MS = 1000 -- check interval while a problem has after_ms set or the check result is unknown
 local COALESCE_MS = 200 -- delay for coalescing a burst of changes into one check
 local REPORTED_MAX = 255 -- An app can have 256 problems, and the last is needed for the summary.
-local SUMMARY_KEY, SUMMARY_EXAMPLES = "(more)", 3
+local SUMMARY_KEY = "(more)"
+local SUMMARY_EXAMPLES = 3
 
 local health = {
   report = core.health.report,
@@ -41,23 +45,23 @@ local RESERVED_FIELDS = {
   "version",
 }
 
-local FIELDS_MAX, FIELD_BYTES_MAX = 8, 256 << 10
+local FIELD_NAME_BYTES_MAX = 31
+local FIELDS_MAX = 8
+local FIELD_BYTES_MAX = 256 << 10
 local published = {} -- names of the fields
 
 -- Sets a field of the app's entry in the node status, until the app has stopped.
 function health.publish(field, value)
-  if
-    type(field) ~= "string"
-    or #field > 31
-    or not field:find "^%l[%l%d_]*$"
-    or type(value) ~= "table"
-  then
+  local is_valid_name = type(field) == "string"
+    and #field <= FIELD_NAME_BYTES_MAX
+    and field:find "^%l[%l%d_]*$"
+  if not is_valid_name or type(value) ~= "table" then
     error("publish(field, value) takes a snake_case name of at most 31 bytes and a table", 2)
   end
   if names.is_one_of(field, RESERVED_FIELDS) then
     error(("the field %s is reserved"):format(field), 2)
   end
-  -- The status encloses the value in further tables, and must remain readable.
+  -- The status encloses the value in further tables. Doing so here rejects a value that is nested too deeply.
   if #core.msgpack.encode { { { { value } } } } > FIELD_BYTES_MAX then
     error("the value exceeds 256 KiB", 2)
   end
@@ -70,6 +74,10 @@ function health.publish(field, value)
   core.publish_status(field, value)
 end
 
+---@class health.Monitor
+---@field changed table Event that causes an early check.
+---@field since_ms table<string, integer> Time at which each problem of the last check first appeared.
+---@field reported table<string, table> Problems that are being reported, by key.
 local Monitor = {}
 Monitor.__index = Monitor
 Monitor.__name = "monitor"
@@ -80,10 +88,15 @@ end
 
 -- Returns the keys of the problems that have persisted long enough, and whether any problem has after_ms set.
 local function find_due(self, problems)
-  local now_ms, since_ms, due, has_delay = core.now_ms(), {}, {}, false
+  local now_ms = core.now_ms()
+  local since_ms = {}
+  local due = {}
+  local has_delay = false
   for key, problem in pairs(problems) do
     since_ms[key] = self.since_ms[key] or now_ms
-    has_delay = has_delay or problem.after_ms ~= nil
+    if problem.after_ms ~= nil then
+      has_delay = true
+    end
     local is_due = now_ms - since_ms[key] >= (problem.after_ms or 0)
     if is_due or self.reported[key] then
       due[#due + 1] = key
@@ -96,7 +109,9 @@ end
 -- Puts the reported problems first, because a problem that is displaced would appear to be resolved. Errors
 -- precede warnings, and the keys decide the rest, so that all nodes tend to report the same problems.
 local function prioritize(self, keys, problems)
-  local reported, errors, warnings = {}, {}, {}
+  local reported = {}
+  local errors = {}
+  local warnings = {}
   table.sort(keys)
   for _, key in ipairs(keys) do
     local group = errors
@@ -107,13 +122,17 @@ local function prioritize(self, keys, problems)
     end
     group[#group + 1] = key
   end
-  table.move(warnings, 1, #warnings, #errors + 1, errors)
-  return table.move(errors, 1, #errors, #reported + 1, reported)
+  local ordered = {}
+  for _, group in ipairs { reported, errors, warnings } do
+    table.move(group, 1, #group, #ordered + 1, ordered)
+  end
+  return ordered
 end
 
 -- Returns one problem that stands for those after the first REPORTED_MAX.
 local function summarize_rest(keys, problems)
-  local examples, severity = {}, "warning"
+  local examples = {}
+  local severity = "warning"
   for i = REPORTED_MAX + 1, #keys do
     local problem = problems[keys[i]]
     if problem.severity ~= "warning" then
@@ -134,7 +153,7 @@ local function summarize_rest(keys, problems)
 end
 
 -- Replaces the reported problems. Returns true if any problem has after_ms set.
-local function publish(self, problems)
+local function replace_problems(self, problems)
   local keys, has_delay = find_due(self, problems)
   local selected = {}
   if #keys > REPORTED_MAX then
@@ -163,7 +182,11 @@ local function check_loop(self, check, interval_ms)
   local wait_ms
   local call = callback.periodic("health monitor", check, HANG_MS, function()
     local problems = callback.call(check)
-    if not problems or publish(self, problems) then
+    local must_recheck = true -- A check that returns nil could not determine the problems.
+    if problems then
+      must_recheck = replace_problems(self, problems)
+    end
+    if must_recheck then
       wait_ms = math.min(wait_ms, RECHECK_MS)
     end
   end)

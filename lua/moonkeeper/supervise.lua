@@ -6,7 +6,7 @@ local function stop_children()
   core.join_children()
 end
 
-local function run(fn, ...)
+local function call_with_cleanup(fn, ...)
   core.defer(stop_children) -- Other deferred functions may have spawned tasks.
   return fn(...)
 end
@@ -18,7 +18,7 @@ end
 ---@return any result The first result of fn, or the error.
 ---@return string? text The public text of the error, with its line.
 return function(where, fn, ...)
-  local owner = core.spawn_named(where, run, fn, ...)
+  local owner = core.spawn_named(where, call_with_cleanup, fn, ...)
   core.set_owner(owner, true)
   core.wait_task(owner) -- Unlike join, this leaves the error to be reported.
   local result, err = owner:join()

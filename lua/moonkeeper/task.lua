@@ -1,4 +1,7 @@
 -- mk.task: structured concurrency, events and channels.
+--
+-- The scheduler is in src/script/tasks. This module adds blocks (scope, with_timeout and map), which return
+-- only after the tasks that were spawned in them have ended, and the means by which tasks wait for others.
 local core = require "moonkeeper.core"
 
 local task = {
@@ -50,14 +53,15 @@ function task.scope(fn, ...)
       end
     end)
     local results = table.pack(core.try(fn, ...))
-    if not results[1] then
+    local ok = results[1]
+    if not ok then
       core.cancel_children("scope failed")
     end
     local child_error = core.join_children()
     if child_error ~= nil then
       error(child_error, 0)
     end
-    if not results[1] then
+    if not ok then
       error(results[2], 0)
     end
     return table.unpack(results, 2, results.n)
@@ -65,9 +69,11 @@ function task.scope(fn, ...)
   return unwrap_results(child, child:join())
 end
 
-local Run = {
-  __close = function(run)
-    run.finished = true
+-- The call of fn in with_timeout(). `finished` is set once fn has returned or raised an error, and `results`
+-- only if it has returned. Its task may then still be stopping what fn has left behind.
+local TimedCall = {
+  __close = function(call)
+    call.finished = true
   end,
 }
 
@@ -79,22 +85,22 @@ function task.with_timeout(ms, fn, ...)
     error("duration in ms must be a number, got " .. type(ms), 2)
   end
   core.until_ms(ms) -- Validates ms before fn starts.
-  local run = setmetatable({}, Run)
+  local call = setmetatable({}, TimedCall)
   local child = core.spawn_block(function(...)
     core.defer(function()
       core.cancel_children("with_timeout")
       core.join_children()
     end)
-    local _ <close> = run
-    run.results = table.pack(fn(...))
-    return table.unpack(run.results, 1, run.results.n)
+    local _ <close> = call
+    call.results = table.pack(fn(...))
+    return table.unpack(call.results, 1, call.results.n)
   end, ...)
   child:join(ms)
-  if run.finished or child:is_done() then
+  if call.finished or child:is_done() then
     local results = table.pack(child:join())
-    if run.results and core.was_killed(child) then
+    if call.results and core.was_killed(child) then
       core.log("warn", "killed leftover tasks or processes", { reason = tostring(results[2]) })
-      return table.unpack(run.results, 1, run.results.n)
+      return table.unpack(call.results, 1, call.results.n)
     end
     return unwrap_results(child, table.unpack(results, 1, results.n))
   end
@@ -104,13 +110,16 @@ function task.with_timeout(ms, fn, ...)
 end
 
 -- Calls fn(item, index) for each item, at most `limit` at a time, and returns the results in order.
--- If calls return nil and an error, a second table holds those errors. The first raised error cancels the
--- remaining calls and is propagated.
+-- If calls return nil and an error, also returns the error of the earliest item and all errors by index.
+-- The first raised error cancels the remaining calls and is propagated.
 function task.map(list, limit, fn)
   if type(limit) ~= "number" or limit < 1 then
     error("map(list, limit, fn): limit must be at least 1", 2)
   end
-  local results, errors, next_index, count = {}, {}, 1, #list
+  local results = {}
+  local errors = {}
+  local next_index = 1
+  local count = #list
   local function worker()
     while next_index <= count do
       local index = next_index
@@ -142,7 +151,8 @@ end
 -- modified only through core.call_atomic().
 local function new_ring()
   local ring = {}
-  ring.prev, ring.next = ring, ring
+  ring.prev = ring
+  ring.next = ring
   return ring
 end
 
@@ -155,11 +165,13 @@ local function unlink(waiter)
   waiter.next = nil
 end
 
+-- Appends the waiter to the ring if must_wait(subject) is true. Returns whether it has done so.
 local function link(ring, waiter, must_wait, subject)
   if not must_wait(subject) then
     return false
   end
-  waiter.prev, waiter.next = ring.prev, ring
+  waiter.prev = ring.prev
+  waiter.next = ring
   ring.prev.next = waiter
   ring.prev = waiter
   return true
@@ -180,6 +192,7 @@ local function wait_in(ring, ms, must_wait, subject)
   return reason == "woken"
 end
 
+-- Wakes the first task that is still waiting. Returns false if there is none.
 local function wake_first(ring)
   while ring.next ~= ring do
     local waiter = ring.next
@@ -229,9 +242,13 @@ function Event:wait_until(condition, ms)
     if condition() then
       return true
     end
-    -- wait() ignores the time limit if the event was set while the condition yielded.
-    local left_ms = until_ms and math.max(0, until_ms - core.now_ms())
-  until not self:wait(left_ms) or left_ms == 0
+    local left_ms
+    if until_ms then
+      left_ms = math.max(0, until_ms - core.now_ms())
+    end
+    -- If the event was set while the condition yielded, wait() succeeds even though no time is left.
+    local was_set = self:wait(left_ms)
+  until not was_set or left_ms == 0
   return false
 end
 
@@ -239,6 +256,14 @@ function task.event()
   return setmetatable({ is_set = false, waiters = new_ring() }, Event)
 end
 
+---@class task.Channel
+---@field items table<integer, any> The values, at the positions `first` through `last`.
+---@field first integer
+---@field last integer
+---@field count integer
+---@field capacity number
+---@field senders table Ring of the tasks that wait for space.
+---@field receivers table Ring of the tasks that wait for a value.
 local Channel = {}
 Channel.__index = Channel
 Channel.__name = "channel"
@@ -289,8 +314,11 @@ function Channel:recv(ms)
   core.reset_budget()
   local value = core.call_atomic(try_pop, self)
   while value == nil do
-    local left = until_ms and math.max(0, until_ms - core.now_ms())
-    local woken = wait_in(self.receivers, left, is_empty, self)
+    local left_ms
+    if until_ms then
+      left_ms = math.max(0, until_ms - core.now_ms())
+    end
+    local woken = wait_in(self.receivers, left_ms, is_empty, self)
     value = core.call_atomic(try_pop, self)
     if value == nil and not woken then
       return nil, core.error("timeout", "timed out waiting for a value")

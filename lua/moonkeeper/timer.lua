@@ -24,14 +24,16 @@ function timer.every(ms, fn)
   end
   return setmetatable({
     task = core.spawn_timer(function()
-      local at, call = core.now_ms(), callback.periodic("timer", fn)
+      local tick_ms = core.now_ms()
+      local call = callback.periodic("timer", fn)
       while true do
-        local now = core.now_ms()
-        at = at + ms
-        if at <= now then
-          at = at + ((now - at) // ms + 1) * ms
+        local now_ms = core.now_ms()
+        tick_ms = tick_ms + ms
+        if tick_ms <= now_ms then
+          local missed_ticks = (now_ms - tick_ms) // ms + 1
+          tick_ms = tick_ms + missed_ticks * ms
         end
-        core.sleep_until(at)
+        core.sleep_until(tick_ms)
         call()
       end
     end),
